@@ -91,19 +91,21 @@ docs: ## Check the binaries for rustdoc warnings too
 
 # Tests that need redis-server, mounts or 9,000 connections, or take about a minute: data of all releases, simultaneous disk
 # losses, and long random histories.
-SYSTEM_TESTS := differential:: from_redis:: full_disk:: same_order_as_by_redis many_connections every_wish_while_every_change_runs any_story walks:: released::data:: \
+SYSTEM_TESTS := differential:: from_redis:: full_disk:: same_order_as_by_redis many_connections every_pair_of_changes_converges any_scenario_converges walks:: released::data:: \
 	a_restore_that_failed_begins one_large_collection two_nodes_that_lose_their_disks any_change_at_any_moment \
 	a_bug_that_is_put_in
 SHORT_TESTS := --tests -- $(addprefix --skip ,$(SYSTEM_TESTS))
-# These saturate the CPU and allow no request to time out, so no other test runs beside them.
+# These saturate the CPU and allow no request to time out, so they run one at a time, after the others.
 EXCLUSIVE_TESTS := atomic::
 # Most tests wait more than they compute, so run at least four at a time, even on fewer CPUs.
 unit: export RUST_TEST_THREADS := $(or $(RUST_TEST_THREADS),$(shell nproc | awk '{print ($$1 > 4 ? $$1 : 4)}'))
 
 .PHONY: unit
 unit: ## Fast unit, property and process tests, or a selection: ONLY="--test processes dev::"
-	$(TEST) --no-fail-fast $(or $(ONLY),$(SHORT_TESTS) --skip $(EXCLUSIVE_TESTS))
-	$(if $(ONLY),,$(TEST) --no-fail-fast $(SHORT_TESTS) $(EXCLUSIVE_TESTS))
+	status=0; \
+	$(TEST) --no-fail-fast $(or $(ONLY),$(SHORT_TESTS) --skip $(EXCLUSIVE_TESTS)) || status=$$?; \
+	$(if $(ONLY),,$(TEST) --no-fail-fast $(SHORT_TESTS) --test-threads=1 $(EXCLUSIVE_TESTS) || status=$$?;) \
+	exit $$status
 
 .PHONY: unit-system
 unit-system: ## Tests that are slow, need 20,000 open files, or compare with redis-server (which this installs)

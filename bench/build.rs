@@ -1,4 +1,4 @@
-//! Generates clients of etcd, without a system `protoc`.
+//! Generates the etcd client, without needing `protoc`.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");

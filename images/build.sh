@@ -1,19 +1,17 @@
 #!/usr/bin/env bash
-# Builds container images without a container engine, into archives that any
-# containerd, Docker or kind can load.
+# Builds container images without a container engine, as archives that containerd, Docker or kind can load.
 #
-#   build.sh [node] [operator] [pause] [shell]    all four unless named
+#   build.sh [node] [operator] [pause] [shell]    default: all four
 #
 #   node, operator   Annulus: localhost/annulus-node:dev, localhost/annulus-operator:dev
 #   pause, shell     for the local cluster: localhost/pause:1, localhost/shell:1 (BusyBox)
 #
-# Archives are ~/.cache/annulus/images/NAME.tar (XDG_CACHE_HOME is honoured). One
-# whose contents did not change is left as it is. Annulus's images hold the program
-# that the tests run, without debug information, and the shared libraries it needs.
+# The archives are written to ~/.cache/annulus/images/NAME.tar (XDG_CACHE_HOME is honoured). An archive is not rewritten if its
+# contents are unchanged. The Annulus images contain the binary, without debug information, and its shared libraries.
 #
-#   ANNULUS_PROFILE    the Cargo profile: dev unless set; release or fast for use
-#   ANNULUS_REGISTRY, ANNULUS_VERSION   what the names of Annulus's images begin and end with: localhost and dev unless set
-#   ANNULUS_IMAGES     another folder for the archives
+#   ANNULUS_PROFILE    the Cargo profile (default: dev); use release or fast for production
+#   ANNULUS_REGISTRY, ANNULUS_VERSION   registry and tag of the Annulus images (default: localhost and dev)
+#   ANNULUS_IMAGES     a different directory for the archives
 #   CARGO_TARGET_DIR   default ~/.cache/annulus/target
 set -euo pipefail
 folder=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
@@ -29,7 +27,7 @@ main() {
   done
   "$checkout/tests/packages.sh" buildah=buildah gcc=gcc strip=binutils /usr/include/stdio.h=libc6-dev busybox=busybox-static
   mkdir -p "$images"
-  # Not local: the trap that removes it runs after main is left.
+  # Not a local variable, because the trap that removes the directory runs after main returns.
   work=$(mktemp -d)
   trap 'rm -rf "$work"' EXIT
   compile "$@"
@@ -61,7 +59,7 @@ contents_of_shell() {
   done
 }
 
-# compile NAME...: those of them that are Annulus.
+# compile NAME...: builds the binaries of the Annulus images among NAME.
 compile() {
   local name programs=()
   for name; do
@@ -80,8 +78,8 @@ program() {
   install_program "$target_dir/$output/$1" "$2/rootfs/usr/local/bin"
 }
 
-# install_program FILE FOLDER: without debug information, but with the names that make a backtrace readable. FOLDER is in a
-# rootfs, which gets the program's shared libraries, too. (glibc 2.34 or newer loads no others by itself.)
+# install_program FILE DIRECTORY: copies a binary without debug information, but with symbols for backtraces. DIRECTORY is inside
+# a root file system, which also gets the binary's shared libraries. (glibc 2.34 and later load no others implicitly.)
 install_program() {
   local library
   mkdir -p "$2"
@@ -91,7 +89,7 @@ install_program() {
   done < <(ldd "$1" | grep -o '/[^ ]*')
 }
 
-# All that goes into an image, as one hash.
+# Prints one hash of all inputs of an image.
 key_of() {
   {
     tag_of "$1"
@@ -103,7 +101,7 @@ key_of() {
 
 current() { [[ -f $images/$1.tar && $(cat "$images/$1.key" 2>/dev/null) == "$2" ]]; }
 
-# The lock is for writing only, so an unchanged image never waits for another.
+# Only writing takes the lock, so an unchanged image never waits for another build.
 archive() {
   local tag key
   tag=$(tag_of "$1")
@@ -121,7 +119,7 @@ archive() {
   say "built $tag: $images/$1.tar, $(du -h --apparent-size "$images/$1.tar" | cut -f1)"
 }
 
-# buildah with a store and a policy of its own: it touches nothing of the host's.
+# Runs buildah with its own storage and policy, so that it does not affect the host's.
 bare_buildah() {
   local verb=$1
   shift

@@ -1,12 +1,11 @@
 #!/usr/bin/env bash
-# Loads the images that build.sh made into the current cluster, so that pods
-# with imagePullPolicy IfNotPresent or Never find them.
+# Loads the images from build.sh into the current cluster, for pods with imagePullPolicy IfNotPresent or Never.
 #
-#   load.sh [NAME...]    node and operator unless named
+#   load.sh [NAME...]    default: node and operator
 #
 #   ANNULUS_TARGET   local (default): every node of the local cluster
 #                    kind: the kind cluster $KIND_CLUSTER, default annulus
-#                    context: nothing can be loaded; says what to do instead
+#                    context: cannot load images; prints instructions instead
 set -euo pipefail
 folder=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
 for part in settings processes nodes; do

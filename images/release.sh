@@ -1,19 +1,19 @@
 #!/usr/bin/env bash
-# Builds a release for this machine's architecture, into one folder:
+# Builds a release for this machine's architecture, into one directory:
 #
-#   annulus-node-VERSION-ARCH.tar, annulus-operator-VERSION-ARCH.tar   images, as docker, ctr and skopeo take them
+#   annulus-node-VERSION-ARCH.tar, annulus-operator-VERSION-ARCH.tar   images for docker, ctr or skopeo
 #   annulus-VERSION.tgz                                               the chart, which pulls these images
 #   annulus-VERSION-linux-ARCH.tar.gz                                 annulus-node, annulus-operator, kubectl-annulus, examples
-#   annulus-VERSION-linux-ARCH.cdx.json                               the components of the programs (CycloneDX)
+#   annulus-VERSION-linux-ARCH.cdx.json                               software bill of materials (CycloneDX)
 #   annulus-VERSION-linux-ARCH.sha256                                 checksums of all of these
 #
-#   release.sh [FOLDER]    default dist/VERSION
+#   release.sh [DIRECTORY]    default: dist/VERSION
 #
-#   ANNULUS_PROFILE        the Cargo profile: fast unless set, which takes some 20 minutes on two cores
+#   ANNULUS_PROFILE        the Cargo profile (default: fast, which takes about 20 minutes on two cores)
 set -euo pipefail
 cd "${BASH_SOURCE[0]%/*}/.."
 export ANNULUS_PROFILE=${ANNULUS_PROFILE:-fast}
-# Clippy, which compiles what is tested, optimises less.
+# Do not compile with Clippy, as the tests do, because it skips some optimisations.
 [[ $ANNULUS_PROFILE == dev ]] || unset RUSTC_WORKSPACE_WRAPPER
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/annulus/target}
 
@@ -45,7 +45,7 @@ for image in node operator; do
   mv "$work/images/$image.tar" "$folder/annulus-$image-$version-$arch.tar"
 done
 
-# The same bytes from the same files, whoever packs them and when.
+# Make the archive reproducible: independent of the user and the time.
 archive() {
   tar --create --sort=name --owner=0 --group=0 --numeric-owner --mtime=@0 --mode=u=rwX,go=rX --dereference "${@:2}" | gzip -n >"$1"
 }

@@ -1,18 +1,19 @@
 #!/usr/bin/env bash
-# Whether the chart takes all names and empty values, and whether Prometheus takes its alerts, and they fire when alerts.yaml says. Needs helm.
+# Checks that the chart accepts numeric names and empty values, and that its Prometheus alerts are valid and fire as alerts.yaml
+# expects. Needs helm.
 set -euo pipefail
 cd "${BASH_SOURCE[0]%/*}"
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-# Namespaces, releases and accounts may have numbers for names, which YAML would take for numbers.
+# Namespaces, releases and service accounts may have numeric names, which YAML parses as numbers unless they are quoted.
 helm template 12 ../charts/annulus --namespace 34 --set monitoring.podMonitors=true,monitoring.alerts=true \
   --set-string 'watchNamespaces={56,78},serviceAccount.name=90' >"$work/numbers.yaml"
 if grep -nE '(name|namespace|instance|serviceAccountName): [0-9]+$' "$work/numbers.yaml"; then exit 1; fi
-# What is empty has the operator's default. An empty variable would be no number, and the operator would not start.
+# An empty value must select the operator's default. An empty variable is not a number, so the operator would not start.
 printf '%s:\n' watchNamespaces watchNamespace resyncSeconds nodeTimeoutMs log crds sidecar monitoring rbac serviceAccount |
   helm template annulus ../charts/annulus --show-only templates/deployment.yaml --values - >"$work/empty.yaml"
 if grep -nE 'RESYNC|TIMEOUT|LOG' "$work/empty.yaml"; then exit 1; fi
-# Argo CD shows what the API server fills in as a difference, for ever.
+# Argo CD reports fields that the API server fills in as a permanent difference.
 policy() { helm template annulus ../charts/annulus --show-only templates/sidecar.yaml --api-versions admissionregistration.k8s.io/v1/MutatingAdmissionPolicy "$@"; }
 policy --set 'sidecar.resources.limits.cpu=1' >"$work/policy.yaml"
 grep -qF 'requests: {"cpu": variables.cpu, }, limits: {"cpu":"1"}' "$work/policy.yaml"
@@ -23,11 +24,11 @@ grep -qF 'requests: {"cpu": variables.cpu, "memory":"32Mi"}, limits: {"memory":"
 grep -qF "sidecar-cpu'].orValue('10m')" "$work/policy.yaml"
 promtool=$(command -v promtool || true)
 if [[ -z $promtool ]]; then
-  # Without installing it, which would start a server.
+  # Do not install the package, because that would start a server.
   (cd "$work" && chmod 755 . && apt-get -qq download prometheus && dpkg -x prometheus_*.deb .)
   promtool=$work/usr/bin/promtool
 fi
-# What a PrometheusRule holds is a file of rules.
+# The spec of a PrometheusRule is a Prometheus rule file.
 helm template annulus ../charts/annulus --show-only templates/alerts.yaml --set monitoring.alerts=true,monitoring.runbook=runbook |
   sed '1,/^spec:/d; s/^  //' >"$work/rules.yaml"
 cp alerts.yaml "$work"

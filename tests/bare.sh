@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Runs a command as CI would, where nothing was built or downloaded yet, and says how long it took: bare.sh make demo
+# Runs a command with empty caches, as in CI, and prints how long it took: bare.sh make demo
 #
-# Rust, Go and Debian's packages are those of this machine. What the command downloads and builds goes into a folder of
-# its own, which is removed at the end; KEEP_CACHE=1 keeps it, and CACHE=FOLDER goes on with one that was kept.
+# It uses this machine's Rust, Go and Debian packages. Downloads and build output go to a temporary directory, which is removed at
+# the end. KEEP_CACHE=1 keeps that directory, and CACHE=DIRECTORY reuses a kept one.
 set -euo pipefail
 (($#)) || { echo "usage: bare.sh COMMAND..." >&2; exit 2; }
 folder=${CACHE:-$(mktemp -d /var/tmp/annulus-bare.XXXXXX)}

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Compiles what a demo or a test needs, and beside it the local Kubernetes, if it is that which they will run on.
+# Compiles the binaries for a demo or a test. If they will run on the local Kubernetes, builds that in parallel.
 #
-#   build.sh ARGUMENT...    as `cargo build` or `cargo test --no-run` has them: build.sh build --bin annulus-node
+#   build.sh ARGUMENT...    arguments for cargo, for example: build.sh build --bin annulus-node
 set -euo pipefail
 folder=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/annulus/target}

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# The demo: a real Kubernetes, the operator by Helm, a cluster of three nodes by kubectl, scaled to five and back under
-# load. KEEP=1 leaves it all up and says how to talk to it.
+# The demo: starts a real Kubernetes, installs the operator with Helm, creates a three-node cluster, and scales it to five nodes
+# and back under load. KEEP=1 leaves everything running and prints how to connect.
 set -euo pipefail
 folder=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
 checkout=$(cd "$folder/.." && pwd)
@@ -11,13 +11,13 @@ cd "$checkout"
 settings=$("$folder/install.sh")
 eval "$settings"
 
-# A demo that was run before leaves nothing behind for this one.
+# Remove anything left by an earlier demo.
 $IN kubectl delete kvc/demo --ignore-not-found --wait=true --timeout=120s
 $IN kubectl delete pvc -l app.kubernetes.io/instance=demo --ignore-not-found --wait=true --timeout=120s
 
 arguments=()
 if [[ $ANNULUS_TARGET != local ]]; then
-  # From outside a cluster its Services are not reached; a port-forward is kept up while the demo runs.
+  # Services are not reachable from outside the cluster, so keep a port-forward open during the demo.
   (while sleep 1; do kubectl port-forward service/demo 16379:6379 >/dev/null 2>&1 || true; done) &
   forward=$!
   trap 'kill "$forward" 2>/dev/null || true' EXIT

@@ -1,23 +1,23 @@
 #!/usr/bin/env bash
-# Runs the commands of the documentation as they stand: those of the quick start on this machine, the others on a real Kubernetes
-# with three hosts, page by page. What a reader puts in is put in here: an application to restart, the name of a host.
+# Runs the commands in the documentation verbatim, page by page: the quick start on this machine, and the others on a real
+# Kubernetes with three hosts. Placeholders, such as an application or a host name, are filled in.
 #
-#   documentation.sh [PAGE...]    of docs/, without .md; all unless named
+#   documentation.sh [PAGE...]    pages in docs/, without .md (default: all)
 set -euo pipefail
 shopt -s expand_aliases
 folder=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/annulus/target}
 cd "$folder/.."
 
-# The commands in the console blocks of a page, one a line.
+# Prints the commands in a page's console blocks, one per line.
 commands_of() {
   awk '/^ *```/ { inside = /console/; next } inside' "docs/$1.md" | sed -E ':a; /\\$/ { N; s/\\\n *//; ta }; s/^ *\$ //'
 }
 
-# The scripts of a page, which are run whole.
+# Prints a page's scripts, which are run as a whole.
 scripts_of() { awk '/^```/ { inside = /sh$/; next } inside' "docs/$1.md"; }
 
-# Runs a page. What goes on until somebody ends it is ended after a while.
+# Runs the commands of a page. Commands that would run until interrupted are stopped after a timeout.
 page() {
   local command
   while read -r command <&3; do
@@ -25,7 +25,7 @@ page() {
     case $command in
       *' &') eval "$command" && sleep 3 ;;
       *--watch* | *port-forward*) eval "timeout --foreground 20 $command" || (($? == 124)) ;;
-      # The ring runs already, and images were built here.
+      # The ring is already running, and the images were built locally.
       'make try' | 'make release' | 'skopeo copy '*) continue ;;
       *) eval "$command" ;;
     esac
@@ -48,7 +48,7 @@ quick_start() {
   trap - EXIT
 }
 
-# On Kubernetes, in its network. The images are those that were built here.
+# The rest runs in the Kubernetes cluster's network. Helm installs the locally built images.
 helm() {
   local images=()
   [[ $1 != install && $1 != upgrade ]] || images=(--wait --set image.repository=localhost/annulus-operator --set image.tag=dev
@@ -61,7 +61,7 @@ settled() { kubectl wait kvc/demo --for=condition=Ready --timeout=5m; }
 on_kubernetes() {
   local name
   export PATH=$CARGO_TARGET_DIR/debug:$PATH
-  # What the commands write.
+  # Remove the files that the commands write.
   trap 'rm -f demo-report.txt alerts.yaml' EXIT
   command helm uninstall annulus --namespace annulus-system --wait
   kubectl delete kvc --all --wait=true

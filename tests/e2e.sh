@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# End-to-end tests on a real Kubernetes, and those of the operator on its API server alone.
+# Runs the end-to-end tests on a real Kubernetes, and the operator tests that need only its API server.
 #
 #   e2e.sh         all; ONLY=NAME runs those whose names contain NAME
-#   e2e.sh life    the tests of a cluster's whole life and of what is admitted, with one host
+#   e2e.sh life    the lifecycle and admission tests, on one host
 #
 # KEEP=1 leaves the cluster up.
 set -euo pipefail
@@ -11,12 +11,12 @@ export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/annu
 cd "$folder/.."
 result=0
 
-# run TEST [NAME]: one after the other, since two cores carry one cluster under load.
+# run TEST [NAME]: runs the tests sequentially, because two cores can sustain only one cluster under load.
 run() {
   $IN cargo test --workspace --locked --offline --test "$1" -- --ignored --nocapture --test-threads=1 ${2:+"$2"} || result=$?
 }
 
-# Operators that die, and specs that are generated: the installed one stands aside meanwhile.
+# These tests run their own operators, which crash or get generated specs, so the installed operator is stopped meanwhile.
 on_the_api_server_alone() {
   local installed=(--namespace annulus-system -l app.kubernetes.io/name=annulus-operator) replicas
   replicas=$($IN kubectl get deployment "${installed[@]}" -o 'jsonpath={.items[0].spec.replicas}')
@@ -27,7 +27,7 @@ on_the_api_server_alone() {
   $IN kubectl rollout status deployment "${installed[@]}" --timeout=180s
 }
 
-# Built out here, since in the cluster's network there is no way to a registry.
+# Build outside the cluster's network, which cannot reach a package registry.
 if [[ ${1-} == life ]]; then
   "$folder/build.sh" test --no-run --test e2e
   settings=$("$folder/install.sh")

@@ -1,6 +1,6 @@
 #!/usr/bin/awk -f
-# Reads what `cargo test` said, and prints for each test that failed the command that runs it alone. Those of `part`
-# e2e or life need a Kubernetes.
+# Reads the output of `cargo test`, and prints the command that reruns each failed test. If `part` is e2e or life, the tests need
+# a Kubernetes cluster.
 /^failures:$/ { count = 0; listed = 1; next }
 listed && /^    [^ ]+$/ { names[++count] = $1 }
 /^test result:/ { listed = 0 }

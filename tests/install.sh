@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Brings up a Kubernetes (see cluster/target.sh), builds the images, and installs the operator with Helm.
-# Prints what to evaluate to talk to that cluster, as target.sh does; everything else goes to standard error.
-# NODES=K: on K hosts in K zones, where the cluster is ours to bring up.
+# Starts a Kubernetes cluster (see cluster/target.sh), builds the images, and installs the operator with Helm.
+# Prints the shell variables for accessing the cluster, as target.sh does. All other output goes to standard error.
+# NODES=K creates K hosts in K zones, unless the cluster is an existing context.
 set -euo pipefail
 folder=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
 checkout=$(cd "$folder/.." && pwd)
@@ -15,7 +15,7 @@ eval "$target"
 "$checkout/images/load.sh" >&2
 
 say "installing the operator with Helm"
-# The tag does not change with the program. The annotation does, so that an operator that ran before is replaced.
+# The image tag does not change with the binary. The annotation does, so that a running operator is replaced.
 $IN helm upgrade --install annulus "$checkout/charts/annulus" --namespace "$namespace" --create-namespace \
   --set image.repository=localhost/annulus-operator --set image.tag=dev --set image.pullPolicy=IfNotPresent \
   --set nodeImage.repository=localhost/annulus-node --set nodeImage.tag=dev \

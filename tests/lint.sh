@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# What Clippy finds in the code.
+# Reports Clippy's warnings.
 set -euo pipefail
 cd "${BASH_SOURCE[0]%/*}/.."
 log=$(mktemp)
 trap 'rm -f "$log"' EXIT
 code=0
 
-# The build of the tests, which Clippy compiles (see the Makefile). Warnings do not stop it, so that tests run all the same. Cargo
-# repeats them each time.
+# This is the test build, which uses Clippy as its compiler (see the Makefile). Warnings do not fail the build, so that the tests
+# can still run. Cargo replays them on every build.
 export RUSTC_WORKSPACE_WRAPPER=$PWD/tests/rustc.sh
 cargo test --workspace --locked --no-run 2>&1 | tee "$log" || code=1
 ! grep -Eq '^warning: .* generated [0-9]+ warning' "$log" || code=1

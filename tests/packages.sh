@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Installs what is missing on this machine, from Debian's packages.
+# Installs the Debian packages that are missing on this machine.
 #
 #   packages.sh WHAT=PACKAGE...    WHAT: a command, or the path of a file; A|B if either will do
 #
-# Safe to run at the same time as itself: the second waits for the first.
+# Safe to run concurrently: the second run waits for the first.
 set -euo pipefail
 PATH=$PATH:/usr/sbin:/sbin
 log=${XDG_CACHE_HOME:-$HOME/.cache}/annulus/packages.log
@@ -28,8 +28,7 @@ missing_packages() {
   done | sort -u
 }
 
-# Some packages start a daemon where there is systemd. Tests start their own, so
-# theirs must neither run now nor after the next boot.
+# Some packages start a daemon under systemd. The tests start their own, so the packaged one must not run now or after a reboot.
 install_packages() {
   local forbids=/usr/sbin/policy-rc.d unit
   printf 'installing %s\n' "$*" >&2

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# The ring page in a real browser: at rest, while data moves, and with a node down. Each time the page must say so, at
-# three widths. SHOTS=DIR keeps a picture of each, light and dark.
+# Tests the ring page in a real browser: idle, while data moves, and with a node down. The page must show each state at three
+# widths. SHOTS=DIR saves light and dark screenshots.
 set -euo pipefail
 cd "${BASH_SOURCE[0]%/*}/.."
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/annulus/target}
@@ -12,12 +12,12 @@ port=21801
 ring=$!
 trap 'kill "$ring" 2>/dev/null || true; wait "$ring" || true; rm -rf "$scratch"' EXIT
 
-# Chromium starts as root only without its sandbox; the page comes from this machine.
+# Chromium runs as root only without its sandbox. That is safe here, because the page is local.
 browser=(chromium --headless --disable-gpu --disable-quic --no-first-run --disable-background-networking --disable-sync
   --disable-component-update --user-data-dir="$scratch/browser")
 ((EUID)) || browser+=(--no-sandbox)
 
-# expect NAME TEXT...: the page has these words within half a minute, at each width. Leaves its markup in $page.
+# expect NAME TEXT...: checks that the page contains the texts within 30 seconds, at each width. Leaves its markup in $page.
 expect() {
   local name=$1 width text missing
   shift

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Builds a release and installs it on a Kubernetes of its own, to which nothing else of this checkout comes: the images, the chart,
-# the examples and the program for kubectl are those of the release.
+# Builds a release, and installs it on a separate Kubernetes cluster. Only the release's images, chart, examples and kubectl
+# plugin are used, and nothing else from this checkout.
 #
-#   ANNULUS_PROFILE    the Cargo profile: dev unless set, so that the programs are those of the other tests
+#   ANNULUS_PROFILE    the Cargo profile (default: dev, which reuses the binaries of the other tests)
 set -euo pipefail
 folder=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
 export ANNULUS_PROFILE=${ANNULUS_PROFILE:-dev} ANNULUS_CLUSTER_NAME=release

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs parts of the tests, each by `make PART`, and goes on after one that fails. At the end it says how long each took,
-# slowest first, and by which command that alone is run which failed.
+# Runs parts of the test suite with `make PART`, and continues after a failure. At the end, it prints the duration of each part,
+# slowest first, and the commands that rerun the failed tests.
 #
 #   run.sh PART...
 set -euo pipefail
@@ -16,12 +16,12 @@ run() {
   return "$code"
 }
 
-# The local Kubernetes takes minutes to build the first time. What the parts before leave of the processors is enough for it.
+# The first build of the local Kubernetes takes minutes, so run it in the background on spare CPU time.
 if [[ " $* " == *" life "* || " $* " == *" e2e "* ]] && [[ $(tests/cluster/target.sh) == *TARGET=local* ]]; then
   nice -n 10 tests/cluster/tools.sh >"$logs/kubernetes.log" 2>&1 &
 fi
 
-# The simulation has a clock of its own, so it does not mind to run behind the others, on what is left then.
+# The simulation uses a virtual clock, so it can run in the background at a low priority.
 simulation=
 for part; do
   if [[ $part == sim* ]]; then

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Finds what is wrong in a crate's documentation, links above all. `cargo test --doc` calls it in the place of rustdoc, and so with
-# the libraries that all tests use; `cargo doc` would compile every dependency once more.
+# Checks a crate's documentation, especially its links. `cargo test --doc` runs this script instead of rustdoc, so it reuses the
+# libraries of the test build. `cargo doc` would compile every dependency again.
 set -euo pipefail
 arguments=()
 while (($#)); do
@@ -13,5 +13,5 @@ while (($#)); do
 done
 pages=$(mktemp -d)
 trap 'rm -rf "$pages"' EXIT
-# Who reads the code finds private items too.
+# Links to private items are allowed, because readers of the source can follow them.
 rustdoc "${arguments[@]}" --out-dir "$pages" -D warnings -A rustdoc::private-intra-doc-links

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# A ring on loopback, with items in it and a client that reads and writes. Ctrl+C ends it. It begins with three nodes, and goes on with as many
-# as it was scaled to.
+# Runs a ring on loopback, with sample data and a client that reads and writes. Press Ctrl+C to stop it. A new ring has three
+# nodes, and a restarted one keeps the size that it was scaled to.
 #   PORT=7001    the first node's RESP port
 set -euo pipefail
 cd "${BASH_SOURCE[0]%/*}/.."

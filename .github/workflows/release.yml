@@ -1,5 +1,5 @@
-# A version tag builds a release on both architectures, by the command that builds one anywhere (images/release.sh), and publishes it.
-# Untried: there has been no hosted run of it yet.
+# Builds a release for both architectures with images/release.sh when a version tag is pushed, and publishes it.
+# This workflow has not yet run on GitHub.
 name: release
 on:
   push:
@@ -12,7 +12,7 @@ jobs:
   build:
     strategy:
       matrix:
-        # The oldest that are offered: programs run with the C library of where they were built, or a newer one.
+        # Use the oldest available runners, because the binaries need at least the glibc version that they were built with.
         runner: [ubuntu-22.04, ubuntu-22.04-arm]
     runs-on: ${{ matrix.runner }}
     permissions:

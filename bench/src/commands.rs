@@ -1,9 +1,9 @@
-//! Common commands from a plain client, beside Redis and Kvrocks. The client is `redis-benchmark`, connected to one address.
+//! Compares common commands with Redis and Kvrocks. The client is `redis-benchmark`, connected to one node.
 
-use crate::process::processor_time;
+use crate::process::cpu_time;
 use crate::report::median;
 use crate::ring::Ring;
-use crate::systems::{Process, connect, is_installed, node_program};
+use crate::systems::{Process, connect, is_installed, node_binary};
 use anyhow::{Context, ensure};
 use std::any::Any;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use std::process::Command;
 /// Port of the first server of the first system. Those of each further system are ten higher.
 const PORT: u16 = 17701;
 const VALUE_BYTES: usize = 200;
-/// Requests of the run that estimates how many fit into a turn.
+/// Number of requests in the initial run, which estimates the rate so that later runs take `--seconds`.
 const PROBE_REQUESTS: f64 = 3200.0;
 const RATE_LIMIT: &str =
     "local n = redis.call('INCR', KEYS[1]) if n == 1 then redis.call('EXPIRE', KEYS[1], 600) end return n";
@@ -26,27 +26,27 @@ pub struct Arguments {
     /// Number of keys from which random ones are drawn.
     #[arg(long, default_value_t = 100_000)]
     keys: u32,
-    /// Approximate duration of one turn, in seconds.
+    /// Approximate duration of each measurement, in seconds.
     #[arg(long, default_value_t = 3.0)]
     seconds: f64,
-    /// Number of turns of each system with each load. The median is reported.
+    /// Number of measurements of each workload on each system. The median is reported.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Loads to run, by name. Default: all.
+    /// Workloads to run, by name. Default: all.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// The Kvrocks program. It is left out if it cannot be run.
+    /// Path of the Kvrocks binary. Kvrocks is skipped if it cannot be run.
     #[arg(long, default_value = "kvrocks")]
     kvrocks: PathBuf,
-    /// The Redis program. It is left out if it cannot be run.
+    /// Path of the Redis binary. Redis is skipped if it cannot be run.
     #[arg(long, default_value = "redis-server")]
     redis: PathBuf,
-    /// Other node programs to measure in the same run, such as an earlier release.
+    /// Other node binaries to measure in the same run, such as an earlier release.
     #[arg(long, value_delimiter = ',')]
     baseline: Vec<PathBuf>,
 }
 
-/// A row of the table.
+/// A workload, which is one row of the table.
 struct Load {
     name: &'static str,
     pipeline: u32,
@@ -63,23 +63,23 @@ struct Servers {
     _owner: Box<dyn Any>,
 }
 
-/// The result of one turn.
+/// The result of one measurement.
 #[derive(Clone, Copy)]
-struct Turn {
+struct Measurement {
     rate: f64,
     /// CPU time of all servers for each request.
     cpu_micros: f64,
 }
 
-/// Measures all loads and prints them, as Markdown.
+/// Measures all workloads, and prints a Markdown table.
 ///
 /// # Errors
-/// When a system cannot be started, or a request fails.
+/// Fails if a system cannot be started, or a request fails.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let names: Vec<&str> = loads().iter().map(|load| load.name).collect();
     ensure!(
         arguments.only.iter().all(|name| names.contains(&name.as_str())),
-        "the loads are: {}",
+        "unknown workload; choose from: {}",
         names.join(", ")
     );
     let directory = tempfile::tempdir().context("creating a directory for the data")?;
@@ -89,10 +89,13 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     }
     let names: String = systems.iter().map(|system| format!(" {} | CPU, µs |", system.name)).collect();
     println!("| requests a second |{names}\n|---|{}", "---:|---:|".repeat(systems.len()));
-    let is_wanted = |load: &Load| arguments.only.is_empty() || arguments.only.iter().any(|name| name == load.name);
-    for load in loads().into_iter().filter(is_wanted) {
-        let turns = arguments.in_turns(&systems, &load)?;
-        let cells = turns.iter().map(|turn| format!(" {:.0} | {:.0} |", turn.rate, turn.cpu_micros));
+    let is_selected =
+        |load: &Load| arguments.only.is_empty() || arguments.only.iter().any(|name| name == load.name);
+    for load in loads().into_iter().filter(is_selected) {
+        let measurements = arguments.measure_alternately(&systems, &load)?;
+        let cells = measurements
+            .iter()
+            .map(|measurement| format!(" {:.0} | {:.0} |", measurement.rate, measurement.cpu_micros));
         println!("| {} |{}", load.name, cells.collect::<String>());
     }
     Ok(())
@@ -116,7 +119,7 @@ fn loads() -> Vec<Load> {
     ]
 }
 
-/// Random characters, which do not compress well.
+/// Returns random characters, which do not compress well.
 fn value() -> String {
     (0..VALUE_BYTES).map(|_| rand::random_range('a'..='z')).collect()
 }
@@ -129,7 +132,7 @@ impl Load {
 
 impl Arguments {
     fn start_all(&self, directory: &Path) -> anyhow::Result<Vec<Servers>> {
-        let mut systems = vec![Servers::annulus("Annulus", &node_program()?, directory, PORT)?];
+        let mut systems = vec![Servers::annulus("Annulus", &node_binary()?, directory, PORT)?];
         let next_port = |systems: &[Servers]| systems.last().map_or(PORT, |last| last.port + 10);
         for program in &self.baseline {
             let name = program.file_name().unwrap_or_default().to_string_lossy();
@@ -154,40 +157,44 @@ impl Arguments {
             let pairs: Vec<_> = numbers.iter().map(|number| (format!("key:{number:012}"), &value)).collect();
             redis::cmd("MSET").arg(&pairs).exec(&mut connection)?;
         }
-        self.turn(system, &Load::new("", 16, "INCR counter:__rand_int__"), f64::from(self.keys) / 2.0).map(drop)
+        self.measure(system, &Load::new("", 16, "INCR counter:__rand_int__"), f64::from(self.keys) / 2.0).map(drop)
     }
 
-    /// The medians of each system.
-    fn in_turns(&self, systems: &[Servers], load: &Load) -> anyhow::Result<Vec<Turn>> {
-        let probe = |system| Ok(vec![self.turn(system, load, PROBE_REQUESTS * f64::from(load.pipeline))?]);
-        let mut turns = systems.iter().map(probe).collect::<anyhow::Result<Vec<_>>>()?;
+    /// Measures a workload on all systems alternately, and returns the medians of each system.
+    fn measure_alternately(&self, systems: &[Servers], load: &Load) -> anyhow::Result<Vec<Measurement>> {
+        let probe = |system| Ok(vec![self.measure(system, load, PROBE_REQUESTS * f64::from(load.pipeline))?]);
+        let mut measurements = systems.iter().map(probe).collect::<anyhow::Result<Vec<_>>>()?;
         for _ in 0..self.rounds {
-            for (system, turns) in systems.iter().zip(&mut turns) {
-                let requests = turns.last().map_or(0.0, |last| last.rate * self.seconds);
-                turns.push(self.turn(system, load, requests)?);
+            for (system, measurements) in systems.iter().zip(&mut measurements) {
+                let requests = measurements.last().map_or(0.0, |last| last.rate * self.seconds);
+                measurements.push(self.measure(system, load, requests)?);
             }
         }
-        let medians = |turns: &Vec<Turn>| {
-            let of = |figure: fn(&Turn) -> f64| median(turns[1..].iter().map(figure).collect());
-            Turn { rate: of(|turn| turn.rate), cpu_micros: of(|turn| turn.cpu_micros) }
+        let medians = |measurements: &Vec<Measurement>| {
+            let median_of =
+                |metric: fn(&Measurement) -> f64| median(measurements[1..].iter().map(metric).collect());
+            Measurement {
+                rate: median_of(|measurement| measurement.rate),
+                cpu_micros: median_of(|measurement| measurement.cpu_micros),
+            }
         };
-        Ok(turns.iter().map(medians).collect())
+        Ok(measurements.iter().map(medians).collect())
     }
 
-    fn turn(&self, system: &Servers, load: &Load, requests: f64) -> anyhow::Result<Turn> {
+    fn measure(&self, system: &Servers, load: &Load, requests: f64) -> anyhow::Result<Measurement> {
         let requests = requests.max(f64::from(u32::from(self.clients) * load.pipeline)).round();
         let mut command = Command::new("redis-benchmark");
         command.args(["--csv", "-h", "127.0.0.1", "-p", &system.port.to_string(), "-n", &requests.to_string()]);
         command.args(["-c", &self.clients.to_string(), "-P", &load.pipeline.to_string()]);
         command.args(["-r", &self.keys.to_string()]).args(&load.command);
-        let before = processor_time(&system.pids)?;
+        let before = cpu_time(&system.pids)?;
         let output = command.output().context("running redis-benchmark")?;
-        let cpu = processor_time(&system.pids)?.saturating_sub(before);
+        let cpu = cpu_time(&system.pids)?.saturating_sub(before);
         ensure!(output.status.success(), "{}: {}", system.name, String::from_utf8_lossy(&output.stderr));
         let report = String::from_utf8_lossy(&output.stdout);
         let rate = report.lines().last().and_then(|line| line.split("\",\"").nth(1)?.parse().ok());
         let rate = rate.with_context(|| format!("no rate in the output of redis-benchmark: {report}"))?;
-        Ok(Turn { rate, cpu_micros: cpu.as_secs_f64() * 1e6 / requests })
+        Ok(Measurement { rate, cpu_micros: cpu.as_secs_f64() * 1e6 / requests })
     }
 }
 
@@ -200,7 +207,7 @@ impl Servers {
         Ok(Self { name: name.to_owned(), port, pids, _owner: Box::new(ring) })
     }
 
-    /// A primary and two replicas of Redis or Kvrocks.
+    /// Starts a primary and two replicas of Redis or Kvrocks.
     fn replicated(
         name: &str,
         program: &Path,
@@ -219,7 +226,7 @@ impl Servers {
             processes.push(Process::start(command.args(options), &directory.join("server.log"))?);
         }
         for (process, own_port) in processes.iter_mut().zip(port..) {
-            process.until_ready(name, || {
+            process.wait_until_ready(name, || {
                 let info: String =
                     redis::cmd("INFO").arg("replication").query(&mut connect(&address(own_port))?)?;
                 let is_linked = info.contains("master_link_status:up") || info.contains("connected_slaves:2");

@@ -1,10 +1,10 @@
-//! Well-behaved clients beside one that misbehaves: their throughput relative to that without it, their errors, and the node's memory.
-//! A redis-server gets the same load in the same run.
+//! Measures how one misbehaving client affects the throughput and errors of well-behaved clients, and the node's memory. A
+//! redis-server gets the same load in the same run.
 
 use crate::process::peak_resident_bytes;
 use crate::report::median;
 use crate::ring::Ring;
-use crate::systems::{Process, node_program};
+use crate::systems::{Process, node_binary};
 use anyhow::{Context, bail, ensure};
 use clap::ValueEnum;
 use redis::{Connection, cmd};
@@ -39,10 +39,10 @@ pub struct Arguments {
     /// Misbehaving clients to run. Default: all.
     #[arg(long, value_delimiter = ',')]
     only: Vec<Misbehaviour>,
-    /// Duration of each measurement. A burst is measured to its end.
+    /// Duration of each measurement, in seconds. It is extended until a burst of requests has finished.
     #[arg(long, default_value_t = 5.0)]
     seconds: f64,
-    /// Number of measurements with and without the misbehaving client, in turns.
+    /// Number of measurements with and without the misbehaving client, which alternate.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
     /// Number of `BLPOP`s that time out in each round.
@@ -69,7 +69,7 @@ enum Misbehaviour {
     BusyClients,
 }
 
-/// What the misbehaving client does periodically during a measurement. Its connections close when this is dropped.
+/// The action that the misbehaving client repeats during a measurement. Dropping it closes the client's connections.
 type Step = Box<dyn FnMut() -> anyhow::Result<()>>;
 
 /// A server under test.
@@ -77,15 +77,15 @@ struct Target {
     address: String,
     /// A key of 1 MiB, of which the first node of a ring has no replica.
     large_key: String,
-    /// The file in which the operator gives users to the nodes. `None` for Redis.
+    /// The ACL file through which the operator passes users to the nodes. `None` for Redis.
     users_file: Option<PathBuf>,
 }
 
 /// The measurements of all rounds on one server.
 #[derive(Default)]
-struct Figures {
+struct Measurements {
     /// Operations per second without the misbehaving client.
-    alone: Vec<f64>,
+    baseline: Vec<f64>,
     /// Relative throughput while that client sends its burst of requests.
     during: Vec<f64>,
     /// Relative throughput afterwards, while its connections stay open.
@@ -95,10 +95,10 @@ struct Figures {
     slowest: Duration,
 }
 
-/// Runs each misbehaving client against a new ring of four nodes and a new redis-server in turns, and prints a table.
+/// Runs each misbehaving client against a new ring of four nodes and a new redis-server alternately, and prints a table.
 ///
 /// # Errors
-/// When a server cannot be started, or a check of `--strict` fails.
+/// Fails if a server cannot be started, or a check of `--strict` fails.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     println!(
         "| beside | server | alone, ops/s | ratio during | ratio after | errors | slowest request, ms | peak RSS, MiB | limit, MiB |"
@@ -110,11 +110,11 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
         let directory = tempfile::tempdir().context("creating a directory for the data")?;
         let (ring, target) = start_ring(directory.path(), limit_mib * MIB)?;
         let (redis, redis_target) = start_redis(directory.path(), limit_mib * MIB)?;
-        let (mut figures, mut redis_figures) = (Figures::default(), Figures::default());
+        let (mut measurements, mut redis_measurements) = (Measurements::default(), Measurements::default());
         for round in 0..arguments.rounds {
-            figures.add_round(&target, misbehaviour, arguments, round).context("measuring Annulus")?;
+            measurements.add_round(&target, misbehaviour, arguments, round).context("measuring Annulus")?;
             if !matches!(misbehaviour, Misbehaviour::LongRules) {
-                redis_figures
+                redis_measurements
                     .add_round(&redis_target, misbehaviour, arguments, round)
                     .context("measuring Redis")?;
             }
@@ -122,18 +122,18 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
         let pids = ring.status()?.nodes.into_iter().filter_map(|node| node.pid);
         let peaks = pids.map(peak_resident_bytes).collect::<anyhow::Result<Vec<_>>>()?;
         let peak_mib = peaks.into_iter().max().unwrap_or(0) >> 20;
-        let is_isolated = figures.errors == 0 && peak_mib < limit_mib as u64;
-        println!("| {misbehaviour:?} | Annulus | {} | {peak_mib} | {limit_mib} |", figures.cells());
-        if !redis_figures.alone.is_empty() {
+        let is_isolated = measurements.errors == 0 && peak_mib < limit_mib as u64;
+        println!("| {misbehaviour:?} | Annulus | {} | {peak_mib} | {limit_mib} |", measurements.cells());
+        if !redis_measurements.baseline.is_empty() {
             let peak_mib = peak_resident_bytes(redis.pid())? >> 20;
-            println!("| {misbehaviour:?} | Redis | {} | {peak_mib} | |", redis_figures.cells());
+            println!("| {misbehaviour:?} | Redis | {} | {peak_mib} | |", redis_measurements.cells());
         }
-        ensure!(!arguments.strict || is_isolated, "{misbehaviour:?} affects others");
+        ensure!(!arguments.strict || is_isolated, "{misbehaviour:?} affects other clients");
     }
     Ok(())
 }
 
-impl Figures {
+impl Measurements {
     fn add_round(
         &mut self,
         target: &Target,
@@ -142,24 +142,24 @@ impl Figures {
         round: usize,
     ) -> anyhow::Result<()> {
         let duration = Duration::from_secs_f64(arguments.seconds);
-        let (alone, ()) = self.measure(target, || repeat(&mut idle(Vec::new()), Instant::now() + duration))?;
+        let (baseline, ()) = self.measure(target, || repeat(&mut idle(Vec::new()), Instant::now() + duration))?;
         let (during, mut step) = self.measure(target, || {
-            let until = Instant::now() + duration;
+            let deadline = Instant::now() + duration;
             let mut step = misbehaviour.start(target, arguments, round)?;
-            repeat(&mut step, until).map(|()| step)
+            repeat(&mut step, deadline).map(|()| step)
         })?;
         let (after, ()) = self.measure(target, || repeat(&mut step, Instant::now() + duration))?;
-        self.alone.push(alone);
-        self.during.push(during / alone);
-        self.after.push(after / alone);
+        self.baseline.push(baseline);
+        self.during.push(during / baseline);
+        self.after.push(after / baseline);
         Ok(())
     }
 
-    /// Runs the well-behaved clients until `other` returns. Returns their operations per second, and its result.
+    /// Runs the well-behaved clients until `action` returns. Returns their operations per second, and the result of `action`.
     fn measure<T>(
         &mut self,
         target: &Target,
-        other: impl FnOnce() -> anyhow::Result<T>,
+        action: impl FnOnce() -> anyhow::Result<T>,
     ) -> anyhow::Result<(f64, T)> {
         let mut connections =
             (0..CLIENTS).map(|_| connect(&target.address)).collect::<anyhow::Result<Vec<_>>>()?;
@@ -170,30 +170,30 @@ impl Figures {
                 self.errors += 1;
             }
         }
-        let (began, stop) = (Instant::now(), &AtomicBool::new(false));
+        let (started, stop) = (Instant::now(), &AtomicBool::new(false));
         thread::scope(|threads| {
-            let spawn = |(client, connection)| threads.spawn(move || work(client, connection, stop));
+            let spawn = |(client, connection)| threads.spawn(move || run_client(client, connection, stop));
             let clients: Vec<_> = connections.into_iter().enumerate().map(spawn).collect();
-            let (result, mut operations) = (other(), 0);
+            let (result, mut operations) = (action(), 0);
             stop.store(true, Relaxed);
             for client in clients {
                 let (done, failed, slowest) = client.join().map_err(|_| anyhow::anyhow!("a client panicked"))?;
                 (operations, self.errors) = (operations + done, self.errors + failed);
                 self.slowest = self.slowest.max(slowest);
             }
-            Ok((operations as f64 / began.elapsed().as_secs_f64(), result?))
+            Ok((operations as f64 / started.elapsed().as_secs_f64(), result?))
         })
     }
 
-    /// The medians and the errors, as cells of the table.
+    /// Formats the medians and the errors as table cells.
     fn cells(self) -> String {
-        let [alone, during, after] = [self.alone, self.during, self.after].map(median);
-        format!("{alone:.0} | {during:.2} | {after:.2} | {} | {}", self.errors, self.slowest.as_millis())
+        let [baseline, during, after] = [self.baseline, self.during, self.after].map(median);
+        format!("{baseline:.0} | {during:.2} | {after:.2} | {} | {}", self.errors, self.slowest.as_millis())
     }
 }
 
-fn repeat(step: &mut Step, until: Instant) -> anyhow::Result<()> {
-    while Instant::now() < until {
+fn repeat(step: &mut Step, deadline: Instant) -> anyhow::Result<()> {
+    while Instant::now() < deadline {
         step()?;
         thread::sleep(STEP_INTERVAL);
     }
@@ -213,13 +213,13 @@ fn start_ring(directory: &Path, memory_bytes: usize) -> anyhow::Result<(Ring, Ta
     std::fs::write(&acl_file, "user default on nopass ~* &* +@all\n")?;
     let directory = directory.join("ring");
     let mut command = Command::new("env");
-    command.arg(format!("ANNULUS_MEMORY_BYTES={memory_bytes}")).arg(node_program()?);
+    command.arg(format!("ANNULUS_MEMORY_BYTES={memory_bytes}")).arg(node_binary()?);
     command.arg("dev").arg("--dir").arg(&directory).arg("--acl-file").arg(acl_file);
     command.args(["--nodes", "4", "--partitions", "16", "--resp-port", &PORT.to_string()]);
     let users_file = directory.join("tls/users.acl");
     let ring = Ring::supervise(directory, &command)?;
-    let address = ring.status()?.nodes.first().context("a ring without nodes")?.resp.clone();
-    let large_key = key_held_elsewhere(&mut connect(&address)?)?;
+    let address = ring.status()?.nodes.first().context("the ring has no nodes")?.resp.clone();
+    let large_key = find_remote_key(&mut connect(&address)?)?;
     Ok((ring, Target::filled(address, large_key, Some(users_file))?))
 }
 
@@ -232,7 +232,7 @@ fn start_redis(directory: &Path, memory_bytes: usize) -> anyhow::Result<(Process
     command.args(["--client-output-buffer-limit", "normal 32mb 0 0"]);
     let (mut redis, address) =
         (Process::start(&command, &directory.join("redis.log"))?, format!("127.0.0.1:{REDIS_PORT}"));
-    redis.until_ready("Redis", || Ok(cmd("PING").exec(&mut connect(&address)?)?))?;
+    redis.wait_until_ready("Redis", || Ok(cmd("PING").exec(&mut connect(&address)?)?))?;
     Ok((redis, Target::filled(address, String::from("large"), None)?))
 }
 
@@ -253,7 +253,7 @@ fn connect(address: &str) -> anyhow::Result<Connection> {
     Ok(connection)
 }
 
-fn key_held_elsewhere(connection: &mut Connection) -> anyhow::Result<String> {
+fn find_remote_key(connection: &mut Connection) -> anyhow::Result<String> {
     for key in (0..1000).map(|number| format!("large{number}")) {
         let location: HashMap<String, redis::Value> = cmd("ANNULUS").arg("WHERE").arg(&key).query(connection)?;
         if !format!("{:?}", location.get("preference-list")).contains("node-0") {
@@ -263,14 +263,14 @@ fn key_held_elsewhere(connection: &mut Connection) -> anyhow::Result<String> {
     bail!("the first node has a replica of every key")
 }
 
-/// One well-behaved client: a write, an increment, a read of 100 KB, and pipelines of 4 small reads. Returns its operations, its errors,
-/// and its highest latency.
-fn work(client: usize, mut connection: Connection, stop: &AtomicBool) -> (u64, u64, Duration) {
+/// Runs one well-behaved client: a write, an increment, a read of 100 KB, and pipelines of 4 small reads. Returns its numbers of
+/// operations and errors, and its highest latency.
+fn run_client(client: usize, mut connection: Connection, stop: &AtomicBool) -> (u64, u64, Duration) {
     let (mut operations, mut errors, mut slowest) = (0, 0, Duration::ZERO);
-    for turn in (0..).take_while(|_| !stop.load(Relaxed)) {
-        let key = |offset: usize| format!("key:{client}:{}", (turn / 8 + offset) % 100);
+    for iteration in (0..).take_while(|_| !stop.load(Relaxed)) {
+        let key = |offset: usize| format!("key:{client}:{}", (iteration / 8 + offset) % 100);
         let mut request = redis::pipe();
-        match turn % 8 {
+        match iteration % 8 {
             0 => request.set(key(0), &[b'x'; 100]),
             1 => request.incr(format!("counter:{client}"), 1),
             2 => request.get("page"),
@@ -301,7 +301,7 @@ impl Misbehaviour {
                 connection.read_exact(&mut [0; 5])?;
                 connection.write_all(get.repeat(1000).as_bytes())?;
                 Box::new(move || {
-                    // It may be disconnected.
+                    // Ignore errors, because the server may disconnect this client.
                     let _ = connection.read(&mut [0; 64 << 10]);
                     Ok(())
                 })
@@ -320,12 +320,12 @@ impl Misbehaviour {
                 send_waves(target, |wave| wave < waves, request)?;
                 idle(Vec::new())
             }
-            Self::LongRules => change_users(target.users_file.clone().context("the server has no file of users")?),
+            Self::LongRules => change_users(target.users_file.clone().context("the server has no ACL file")?),
             Self::BusyClients => {
-                let until = Instant::now() + Duration::from_secs_f64(arguments.seconds);
+                let deadline = Instant::now() + Duration::from_secs_f64(arguments.seconds);
                 send_waves(
                     target,
-                    |_| Instant::now() < until,
+                    |_| Instant::now() < deadline,
                     |_, number| redis::Cmd::get(format!("none:{number}")),
                 )?;
                 idle(Vec::new())
@@ -339,12 +339,13 @@ fn send(target: &Target, requests: &str) -> anyhow::Result<TcpStream> {
     let mut connection = TcpStream::connect(&target.address)?;
     connection.set_read_timeout(Some(REPLY_TIMEOUT))?;
     connection.set_write_timeout(Some(REPLY_TIMEOUT))?;
-    // The node may close it meanwhile.
+    // Ignore errors, because the server may close the connection.
     let _ = connection.write_all(requests.as_bytes());
     Ok(connection)
 }
 
-/// Sends one request on each of many connections, and the next wave when all have a reply of one line.
+/// Sends waves of requests, one on each of many connections. A wave starts when each connection has read a one-line reply to the
+/// previous one.
 fn send_waves(
     target: &Target,
     continues: impl Fn(usize) -> bool,
@@ -365,7 +366,7 @@ fn send_waves(
     Ok(())
 }
 
-/// Replaces the file of users every tenth step, as the kubelet does.
+/// Returns a step that replaces the ACL file on every tenth call, by renaming, as the kubelet does.
 fn change_users(path: PathBuf) -> Step {
     let unknown: String = (0..446).map(|number| format!(" +{number}")).collect();
     let rules = format!("{}{unknown}", " +@set".repeat(340));

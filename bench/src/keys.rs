@@ -1,4 +1,4 @@
-//! The keys and values of a run.
+//! Generates the keys and values of a benchmark run.
 
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
@@ -7,22 +7,22 @@ use std::sync::Arc;
 
 /// Exponent of the zipfian distribution, as in YCSB.
 const ZIPF_EXPONENT: f64 = 0.99;
-/// Different bytes that values are cut from, so that nothing is won by writing the same one again.
+/// Size of the random block from which values are sliced. Values differ, so that no system benefits from repetition.
 const BLOCK_BYTES: usize = 1 << 20;
 
-/// The keys of a run and how often each is wanted.
+/// The keys of a run, and their popularity in the zipfian distribution.
 pub struct KeySpace {
     count: usize,
     value_bytes: usize,
-    /// Share of the keys up to each rank.
+    /// The cumulative probability of each popularity rank.
     cumulative: Vec<f64>,
-    /// Key of each rank, so that the most wanted ones are not neighbours.
+    /// The key of each rank. The keys are shuffled, so that the most popular ones are not adjacent.
     ranked: Vec<u32>,
     block: Vec<u8>,
 }
 
 impl KeySpace {
-    /// Keys `key:000000000000` and on, with values of this many bytes.
+    /// Creates `count` keys, numbered from `key:000000000000`, with values of `value_bytes` bytes.
     #[must_use]
     pub fn new(count: usize, value_bytes: usize) -> Arc<Self> {
         let mut random = SmallRng::seed_from_u64(1);
@@ -35,41 +35,41 @@ impl KeySpace {
                 sum
             })
             .collect();
-        cumulative.iter_mut().for_each(|share| *share /= sum);
+        cumulative.iter_mut().for_each(|probability| *probability /= sum);
         let mut block = vec![0; BLOCK_BYTES + value_bytes];
         random.fill(block.as_mut_slice());
         Arc::new(Self { count, value_bytes, cumulative, ranked, block })
     }
 
-    /// Number of keys.
+    /// Returns the number of keys.
     #[must_use]
     pub fn count(&self) -> usize {
         self.count
     }
 
-    /// Bytes of a value.
+    /// Returns the size of each value.
     #[must_use]
     pub fn value_bytes(&self) -> usize {
         self.value_bytes
     }
 
-    /// A value, another one for almost every number.
+    /// Returns a value that differs for almost every `number`.
     #[must_use]
     pub fn value(&self, number: u64) -> &[u8] {
         let at = (number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 44) as usize % BLOCK_BYTES;
         &self.block[at..at + self.value_bytes]
     }
 
-    /// Name of a key.
+    /// Returns the name of the key with this number.
     #[must_use]
     pub fn key(number: u32) -> String {
         format!("key:{number:012}")
     }
 
-    /// The key up to which this share of all operations goes, by the zipfian distribution.
+    /// Maps a uniform random number between 0 and 1 to a key number with a zipfian distribution.
     #[must_use]
-    pub fn wanted(&self, share: f64) -> u32 {
-        let rank = self.cumulative.partition_point(|&up_to| up_to < share);
+    pub fn zipfian_key(&self, probability: f64) -> u32 {
+        let rank = self.cumulative.partition_point(|&up_to| up_to < probability);
         self.ranked[rank.min(self.count - 1)]
     }
 }

@@ -1,7 +1,7 @@
-//! Benchmarks of Annulus, each beside its peer or its limit in one run.
+//! Benchmarks of Annulus, each measured against its baseline in the same run.
 //!
-//! What is compared runs in turns, A B A B, on the same machine within the same minutes, so that a busy neighbour or a
-//! throttled disk falls on both. Read the ratios; the absolute numbers are the machine's.
+//! The systems run alternately (A B A B) on the same machine, so that a noisy neighbour or a throttled disk affects all of them.
+//! Compare the ratios: the absolute numbers depend on the machine.
 
 mod commands;
 mod compare;
@@ -23,7 +23,7 @@ mod transactions;
 use clap::{Parser, Subcommand};
 use std::process::ExitCode;
 
-/// The node's.
+/// Uses the same allocator as the node.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -36,23 +36,23 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Benchmark {
-    /// Common commands from a plain client, beside Redis and Kvrocks.
+    /// Compare common commands with Redis and Kvrocks, using a non-cluster client.
     Commands(commands::Arguments),
-    /// Annulus beside Redis Cluster and etcd under the same loads.
+    /// Compare Annulus with Redis Cluster and etcd under the same workloads.
     Compare(compare::Arguments),
-    /// What job queues and caches ask for, beside Redis: workers that wait, a group with many consumers, and a flush.
+    /// Compare job queue and cache workloads with Redis: blocked workers, a large consumer group, and FLUSHDB.
     Queues(queues::Arguments),
-    /// Atomic transactions over several hash slots, beside execution slot by slot and beside a hash tag.
+    /// Compare atomic cross-slot transactions with slot-by-slot execution, and with keys that share a hash tag.
     Transactions(transactions::Arguments),
-    /// Well-behaved clients beside one that misbehaves: their throughput, their errors, and the memory of the nodes.
+    /// Measure how a misbehaving client affects the throughput and errors of other clients, and the nodes' memory.
     Isolation(isolation::Arguments),
-    /// What nodes cost in rings of several sizes: idle, and when keys are deleted.
+    /// Measure CPU and memory use in rings of several sizes, while idle and while keys are deleted.
     Sizes(sizes::Arguments),
-    /// Changes of a ring under load: what is moved beside the least possible, how fast, and what clients notice.
+    /// Scale a ring under load, and measure the bytes moved, the transfer rate and the clients' latency.
     Moves(moves::Arguments),
-    /// Disk use beside live data while expiring keys are written at full speed.
+    /// Compare disk use with the size of the live data, while expiring keys are written at full speed.
     Sessions(sessions::Arguments),
-    /// Data larger than memory, on a local disk and on a slow one, beside Kvrocks. Needs root.
+    /// Compare with Kvrocks on data larger than memory, on a local disk and on a slow one. Needs root.
     Large(large::Arguments),
 }
 
@@ -60,7 +60,7 @@ fn main() -> ExitCode {
     match run(Arguments::parse().benchmark) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // Without a backtrace, behind which the end of a log would not show it.
+            // Omit the backtrace, which would push the message out of the tail of a log.
             eprintln!("Error: {error:#}");
             ExitCode::FAILURE
         }

@@ -1,7 +1,7 @@
-//! Generated clients and servers.
+//! Generated gRPC code.
 #![allow(missing_docs, clippy::all, clippy::too_many_lines, unused_qualifications)]
 
-/// etcd's API, as far as the driver uses it.
+/// The part of etcd's API that the load generator uses.
 pub mod etcd {
     tonic::include_proto!("etcdserverpb");
 }

@@ -1,14 +1,14 @@
-//! A ring of `annulus-node dev` that is changed while it runs.
+//! Runs a ring with `annulus-node dev`, and scales it.
 
-use crate::process::until_idle;
-use crate::systems::{Process, node_program};
+use crate::process::wait_until_idle;
+use crate::systems::{Process, node_binary};
 use anyhow::{bail, ensure};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// How long a change may take.
-const CHANGE_MAX: Duration = Duration::from_secs(3600);
+/// Timeout for a rebalance, and for the nodes to become idle.
+const REBALANCE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// A running ring.
 pub struct Ring {
@@ -16,15 +16,16 @@ pub struct Ring {
     _supervisor: Process,
 }
 
-/// What the supervisor says last.
+/// The contents of the supervisor's `status.json`.
 #[derive(Debug, serde::Deserialize)]
 pub struct Status {
     settled: bool,
-    wish: Option<DesiredRing>,
+    #[serde(rename = "wish")]
+    desired: Option<DesiredRing>,
     epoch: u64,
     bytes_moved: u64,
     bytes_minimum: u64,
-    pub nodes: Vec<NodeLine>,
+    pub nodes: Vec<NodeStatus>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
@@ -33,28 +34,29 @@ struct DesiredRing {
     n: u8,
 }
 
-/// One node.
+/// The status of one node.
 #[derive(Debug, serde::Deserialize)]
-pub struct NodeLine {
+pub struct NodeStatus {
     pub pid: Option<u32>,
     pub resp: String,
     pub answers: bool,
 }
 
-/// What a change came to.
+/// The measurements of one rebalance.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Change {
+pub struct Rebalance {
     /// Bytes that nodes have received.
     pub moved: u64,
-    /// The least that could have been moved, at the time that the change began.
+    /// The minimum number of bytes that had to move, as of the start of the rebalance.
     pub minimum: u64,
     pub seconds: f64,
-    copied_meanwhile: u64,
+    /// Bytes received between the first and the last observed progress, and the time between the two.
+    copied_bytes: u64,
     copying_seconds: f64,
 }
 
 impl Ring {
-    /// Starts a ring of so many nodes with so many replicas.
+    /// Starts a ring with `nodes` nodes and the replication factor `n`.
     pub fn start(
         directory: PathBuf,
         (nodes, n): (usize, u8),
@@ -63,7 +65,7 @@ impl Ring {
         bytes_per_second_max: u64,
         insecure: bool,
     ) -> anyhow::Result<Self> {
-        let mut command = Command::new(node_program()?);
+        let mut command = Command::new(node_binary()?);
         command.arg("dev").arg("--dir").arg(&directory);
         command.args(["--nodes", &nodes.to_string(), "--resp-port", &port.to_string()]);
         command.args(["--replication-factor", &n.to_string(), "--partitions", &partitions.to_string()]);
@@ -76,9 +78,9 @@ impl Ring {
     pub fn supervise(directory: PathBuf, command: &Command) -> anyhow::Result<Self> {
         std::fs::create_dir_all(&directory)?;
         let mut supervisor = Process::start(command, &directory.join("supervisor.log"))?;
-        supervisor.until_ready("the ring", || {
+        supervisor.wait_until_ready("the ring", || {
             let status = Self::status_in(&directory)?;
-            ensure!(status.settled && status.nodes.iter().all(|node| node.answers), "it has not settled");
+            ensure!(status.settled && status.nodes.iter().all(|node| node.answers), "the ring has not settled");
             Ok(())
         })?;
         Ok(Self { directory, _supervisor: supervisor })
@@ -92,45 +94,48 @@ impl Ring {
         Ok(serde_json::from_slice(&std::fs::read(directory.join("status.json"))?)?)
     }
 
-    /// Waits until the nodes do next to nothing.
-    pub fn until_idle(&self) -> anyhow::Result<()> {
+    /// Waits until the nodes are almost idle.
+    pub fn wait_until_idle(&self) -> anyhow::Result<()> {
         let pids: Vec<u32> = self.status()?.nodes.iter().filter_map(|node| node.pid).collect();
-        ensure!(until_idle(&pids, CHANGE_MAX)?, "the nodes are still busy after {CHANGE_MAX:?}");
+        ensure!(
+            wait_until_idle(&pids, REBALANCE_TIMEOUT)?,
+            "the nodes are still busy after {REBALANCE_TIMEOUT:?}"
+        );
         Ok(())
     }
 
-    /// Changes the ring to so many nodes and replicas, and waits until it is as asked.
-    pub fn change(&self, (nodes, n): (usize, u8)) -> anyhow::Result<Change> {
+    /// Scales the ring to `nodes` nodes and the replication factor `n`, and waits until it has settled.
+    pub fn scale(&self, (nodes, n): (usize, u8)) -> anyhow::Result<Rebalance> {
         let epoch_before = self.status()?.epoch;
-        let mut command = Command::new(node_program()?);
+        let mut command = Command::new(node_binary()?);
         command.args(["dev", "scale", &nodes.to_string(), "--replication-factor", &n.to_string(), "--no-wait"]);
         let output = command.arg("--dir").arg(&self.directory).output()?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        let began = Instant::now();
-        let (mut change, mut first) = (Change::default(), None);
-        while began.elapsed() < CHANGE_MAX {
+        let started = Instant::now();
+        let (mut rebalance, mut first) = (Rebalance::default(), None);
+        while started.elapsed() < REBALANCE_TIMEOUT {
             let status = self.status()?;
-            if status.wish == Some(DesiredRing { nodes, n }) {
-                if status.bytes_moved > change.moved {
+            if status.desired == Some(DesiredRing { nodes, n }) {
+                if status.bytes_moved > rebalance.moved {
                     let (at, before) = *first.get_or_insert((Instant::now(), status.bytes_moved));
-                    change.copying_seconds = at.elapsed().as_secs_f64();
-                    change.copied_meanwhile = status.bytes_moved - before;
+                    rebalance.copying_seconds = at.elapsed().as_secs_f64();
+                    rebalance.copied_bytes = status.bytes_moved - before;
                 }
-                change.moved = status.bytes_moved.max(change.moved);
-                change.minimum = status.bytes_minimum.max(change.minimum);
+                rebalance.moved = status.bytes_moved.max(rebalance.moved);
+                rebalance.minimum = status.bytes_minimum.max(rebalance.minimum);
                 if status.settled && status.epoch > epoch_before {
-                    return Ok(Change { seconds: began.elapsed().as_secs_f64(), ..change });
+                    return Ok(Rebalance { seconds: started.elapsed().as_secs_f64(), ..rebalance });
                 }
             }
             std::thread::sleep(Duration::from_millis(50));
         }
-        bail!("the ring has not settled within {CHANGE_MAX:?}: {:?}", self.status()?)
+        bail!("the ring has not settled within {REBALANCE_TIMEOUT:?}: {:?}", self.status()?)
     }
 }
 
-impl Change {
-    /// Bytes a second that arrived, from the first to the last.
+impl Rebalance {
+    /// Returns the transfer rate while data was moving, in bytes per second.
     pub fn rate(&self) -> f64 {
-        self.copied_meanwhile as f64 / self.copying_seconds.max(0.001)
+        self.copied_bytes as f64 / self.copying_seconds.max(0.001)
     }
 }

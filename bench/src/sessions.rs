@@ -1,7 +1,8 @@
-//! A session store: new keys that all expire, written as fast as the ring accepts them. Disk use must level off.
+//! Models a session store: writes new, expiring keys as fast as the ring accepts them. Disk use must level off.
 
 use crate::report::disk_chart;
 use crate::ring::Ring;
+use crate::systems::connect;
 use anyhow::{Context, ensure};
 use dynamo::ring::COPY_BYTES_PER_SECOND;
 use rand::rngs::SmallRng;
@@ -16,7 +17,7 @@ const PORT: u16 = 17401;
 const NODES: usize = 3;
 const PIPELINE: u64 = 64;
 const KEY_BYTES: usize = "session:".len() + 32;
-/// Samples in the time that a key lives.
+/// Number of samples per key lifetime.
 const SAMPLES_PER_EXPIRY: usize = 24;
 
 /// Arguments of `sessions`.
@@ -28,20 +29,20 @@ pub struct Arguments {
     /// Expiry of each key, in seconds.
     #[arg(long, default_value_t = 120)]
     expiry_seconds: u64,
-    /// Bytes of a value. Values do not compress.
+    /// Size of each value, in bytes. Values do not compress.
     #[arg(long, default_value_t = 1000)]
     value_bytes: usize,
-    /// Connections, each with a pipeline of 64 commands.
+    /// Number of connections, each with a pipeline of 64 commands.
     #[arg(long, default_value_t = 6)]
     clients: usize,
-    /// Write the curves to this SVG file.
+    /// Write a chart to this SVG file.
     #[arg(long)]
     svg: Option<PathBuf>,
 }
 
 /// The state of the ring at one moment.
 struct Sample {
-    /// Since the start.
+    /// Time since the start.
     seconds: f64,
     /// Keys and values that have not expired. Each node stores all of them.
     live_bytes: u64,
@@ -50,13 +51,13 @@ struct Sample {
     written: u64,
 }
 
-/// Runs the load and prints disk use beside live data.
+/// Runs the load and prints the disk use and the size of the live data.
 ///
 /// # Errors
-/// When the ring does not start, or a connection fails.
+/// Fails if the ring does not start, or a connection fails.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    let place = tempfile::tempdir().context("creating a directory for the data")?;
-    let ring = Ring::start(place.path().to_owned(), (NODES, 3), PORT, 256, COPY_BYTES_PER_SECOND, false)?;
+    let data_dir = tempfile::tempdir().context("creating a directory for the data")?;
+    let ring = Ring::start(data_dir.path().to_owned(), (NODES, 3), PORT, 256, COPY_BYTES_PER_SECOND, false)?;
     let (nodes, written, failed) = (ring.status()?.nodes, AtomicU64::new(0), AtomicU64::new(0));
     let is_stopped = AtomicBool::new(false);
     let samples = std::thread::scope(|threads| {
@@ -66,12 +67,12 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
             threads.spawn(move || write(arguments, address, counters, is_stopped))
         };
         let clients: Vec<_> = (0..arguments.clients).map(start).collect();
-        let samples = sample(arguments, place.path(), &written);
+        let samples = sample(arguments, data_dir.path(), &written);
         is_stopped.store(true, Relaxed);
         clients.into_iter().try_for_each(|client| client.join().ok().context("a client panicked")?)?;
         anyhow::Ok(samples)
     })?;
-    // The first keys have expired, and as much time again has passed.
+    // Disk use is in a steady state after twice the expiry time.
     let steady = samples.get(2 * SAMPLES_PER_EXPIRY..).unwrap_or_default();
     let mut ratios: Vec<f64> =
         steady.iter().map(|sample| sample.disk_bytes as f64 / sample.live_bytes as f64).collect();
@@ -95,7 +96,7 @@ fn write(
     [written, failed]: [&AtomicU64; 2],
     is_stopped: &AtomicBool,
 ) -> anyhow::Result<()> {
-    let mut connection = redis::Client::open(format!("redis://{address}"))?.get_connection()?;
+    let mut connection = connect(address)?;
     let (mut random, mut value) = (SmallRng::from_os_rng(), vec![0; arguments.value_bytes]);
     while !is_stopped.load(Relaxed) {
         let mut pipeline = redis::pipe();
@@ -122,8 +123,8 @@ fn sample(arguments: &Arguments, directory: &Path, written: &AtomicU64) -> Vec<S
         let expired = samples.len().checked_sub(SAMPLES_PER_EXPIRY).map_or(0, |index| samples[index].written);
         let (seconds, written) = (started.elapsed().as_secs_f64(), written.load(Relaxed));
         let live_bytes = (written - expired) * (KEY_BYTES + arguments.value_bytes) as u64;
-        let of_nodes = (0..NODES).map(|node| allocated_bytes(&directory.join(format!("node-{node}"))));
-        let disk_bytes = of_nodes.max().unwrap_or(0);
+        let bytes_by_node = (0..NODES).map(|node| allocated_bytes(&directory.join(format!("node-{node}"))));
+        let disk_bytes = bytes_by_node.max().unwrap_or(0);
         samples.push(Sample { seconds, live_bytes, disk_bytes, written });
         if samples.len() % (SAMPLES_PER_EXPIRY / 2) == 0 {
             println!("{seconds:>7.0} {:>8} {:>8}", live_bytes / 1_000_000, disk_bytes / 1_000_000);

@@ -1,9 +1,9 @@
-//! What a node costs in rings of several sizes, as processor time and memory of the nodes alone: that a machine is busy with
-//! something else makes no difference.
+//! Measures the CPU time and memory of nodes in rings of several sizes. Only the node processes are counted, so other load on the
+//! machine does not affect the results.
 
-use crate::process::{processor_time, resident_bytes};
-use crate::ring::{NodeLine, Ring};
-use crate::systems::until_ready;
+use crate::process::{cpu_time, resident_bytes};
+use crate::ring::{NodeStatus, Ring};
+use crate::systems::{connect, wait_until_ready};
 use anyhow::{Context, ensure};
 use dynamo::ring::COPY_BYTES_PER_SECOND;
 use nix::sys::signal::{Signal, kill};
@@ -13,58 +13,64 @@ use std::time::{Duration, Instant};
 /// Port of the first node.
 const PORT: u16 = 17301;
 const MIB: f64 = (1 << 20) as f64;
-/// Keys that are deleted at once.
+/// Number of keys that one `DEL` deletes.
 const KEYS: usize = 30;
-/// In this time they are forgotten everywhere.
-const FORGOTTEN_WITHIN: Duration = Duration::from_secs(10);
-/// In this time nodes have done what follows a change.
-const REST: Duration = Duration::from_secs(8);
+/// Time within which all nodes collect the tombstones.
+const TOMBSTONE_GC_TIME: Duration = Duration::from_secs(10);
+/// Time for the nodes to finish their background work after a start or a write.
+const SETTLE_TIME: Duration = Duration::from_secs(8);
 
 /// Arguments of `sizes`.
 #[derive(clap::Args)]
 pub struct Arguments {
-    /// Numbers of nodes, one ring after the other.
+    /// Ring sizes to measure, in nodes.
     #[arg(long, value_delimiter = ',', default_value = "3,12,30")]
     nodes: Vec<usize>,
-    /// Partitions of each ring.
+    /// Number of partitions in each ring.
     #[arg(long, default_value_t = 1024)]
     partitions: u32,
-    /// Seconds for which nodes are watched while idle.
+    /// How long to measure the idle nodes, in seconds.
     #[arg(long, default_value_t = 20.0)]
     seconds: f64,
-    /// Kill a node of each ring, and add one, too.
+    /// Also measure killing a node and adding a node in each ring.
     #[arg(long)]
     change: bool,
 }
 
-/// Runs a ring of each size and prints what its nodes cost.
+/// Runs a ring of each size and prints the resource use of its nodes.
 ///
 /// # Errors
-/// When a ring does not settle.
+/// Fails if a ring does not settle.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     println!(
         "nodes  ready s  CPU s   idle: % of a core, each     all  MiB each   {KEYS} deletions: CPU ms of all"
     );
     for &nodes in &arguments.nodes {
-        let place = tempfile::tempdir().context("making a place for the data")?;
-        let began = Instant::now();
+        let data_dir = tempfile::tempdir().context("creating a directory for the data")?;
+        let started = Instant::now();
         let size = (nodes, 3);
-        let ring =
-            Ring::start(place.path().to_owned(), size, PORT, arguments.partitions, COPY_BYTES_PER_SECOND, false)?;
-        let (ready, pids) = (began.elapsed().as_secs_f64(), pids(&ring)?);
-        let started = processor_time(&pids)?.as_secs_f64();
-        std::thread::sleep(REST);
-        let idle = usage(&pids, Duration::from_secs_f64(arguments.seconds), || Ok(()))?;
-        let deleting = deletions(&ring, &pids)? - idle * FORGOTTEN_WITHIN.as_secs_f64();
+        let ring = Ring::start(
+            data_dir.path().to_owned(),
+            size,
+            PORT,
+            arguments.partitions,
+            COPY_BYTES_PER_SECOND,
+            false,
+        )?;
+        let (ready, pids) = (started.elapsed().as_secs_f64(), pids(&ring)?);
+        let startup_cpu = cpu_time(&pids)?.as_secs_f64();
+        std::thread::sleep(SETTLE_TIME);
+        let idle = cores_used(&pids, Duration::from_secs_f64(arguments.seconds), || Ok(()))?;
+        let deleting = deletion_cpu_seconds(&ring, &pids)? - idle * TOMBSTONE_GC_TIME.as_secs_f64();
         println!(
-            "{nodes:>5} {ready:>8.1} {started:>6.1} {:>25.2} {:>8.1} {:>9.0} {:>27.0}",
+            "{nodes:>5} {ready:>8.1} {startup_cpu:>6.1} {:>25.2} {:>8.1} {:>9.0} {:>27.0}",
             100.0 * idle / nodes as f64,
             100.0 * idle,
             resident_bytes(&pids)? as f64 / MIB / nodes as f64,
             deleting.max(0.0) * 1000.0,
         );
         if arguments.change {
-            change(&ring, nodes)?;
+            kill_and_add_node(&ring, nodes)?;
         }
     }
     Ok(())
@@ -74,22 +80,22 @@ fn pids(ring: &Ring) -> anyhow::Result<Vec<u32>> {
     Ok(ring.status()?.nodes.iter().filter_map(|node| node.pid).collect())
 }
 
-/// Processor seconds of these processes for each second from when something is done.
-fn usage(pids: &[u32], watched: Duration, act: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<f64> {
-    let (before, began) = (processor_time(pids)?, Instant::now());
-    act()?;
-    std::thread::sleep(watched.saturating_sub(began.elapsed()));
-    Ok((processor_time(pids)? - before).as_secs_f64() / began.elapsed().as_secs_f64())
+/// Runs `action`, and returns the mean number of cores that the processes use during `window`, counted from its start.
+fn cores_used(pids: &[u32], window: Duration, action: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<f64> {
+    let (before, started) = (cpu_time(pids)?, Instant::now());
+    action()?;
+    std::thread::sleep(window.saturating_sub(started.elapsed()));
+    Ok((cpu_time(pids)? - before).as_secs_f64() / started.elapsed().as_secs_f64())
 }
 
-/// Writes some keys at the first node and reads them at the last.
+/// Writes some keys through the first node, and reads them through the last. Returns the first connection and the keys.
 fn write_and_read(ring: &Ring) -> anyhow::Result<(redis::Connection, Vec<String>)> {
     let status = ring.status()?;
-    let connect = |node: Option<&NodeLine>| -> anyhow::Result<redis::Connection> {
-        let address = &node.context("a ring without nodes")?.resp;
-        Ok(redis::Client::open(format!("redis://{address}"))?.get_connection()?)
+    let connect_to = |node: Option<&NodeStatus>| -> anyhow::Result<redis::Connection> {
+        let address = &node.context("the ring has no nodes")?.resp;
+        connect(address)
     };
-    let (mut first, mut last) = (connect(status.nodes.first())?, connect(status.nodes.last())?);
+    let (mut first, mut last) = (connect_to(status.nodes.first())?, connect_to(status.nodes.last())?);
     let keys: Vec<String> = (0..KEYS).map(|number| format!("key:{number}")).collect();
     for key in &keys {
         redis::cmd("SET").arg(key).arg("value").exec(&mut first).context("writing")?;
@@ -101,30 +107,30 @@ fn write_and_read(ring: &Ring) -> anyhow::Result<(redis::Connection, Vec<String>
     Ok((first, keys))
 }
 
-/// Processor seconds of all nodes from the deletion of some keys until they are forgotten.
-fn deletions(ring: &Ring, pids: &[u32]) -> anyhow::Result<f64> {
+/// Returns the CPU seconds of all nodes from the deletion of some keys until their tombstones are collected.
+fn deletion_cpu_seconds(ring: &Ring, pids: &[u32]) -> anyhow::Result<f64> {
     let (mut connection, keys) = write_and_read(ring)?;
-    std::thread::sleep(REST);
+    std::thread::sleep(SETTLE_TIME);
     let delete = || Ok(redis::cmd("DEL").arg(&keys).exec(&mut connection)?);
-    Ok(usage(pids, FORGOTTEN_WITHIN, delete)? * FORGOTTEN_WITHIN.as_secs_f64())
+    Ok(cores_used(pids, TOMBSTONE_GC_TIME, delete)? * TOMBSTONE_GC_TIME.as_secs_f64())
 }
 
-/// Kills a node, which is started again, and adds one.
-fn change(ring: &Ring, nodes: usize) -> anyhow::Result<()> {
+/// Kills a node, waits for its restart, and then adds a node.
+fn kill_and_add_node(ring: &Ring, nodes: usize) -> anyhow::Result<()> {
     let before = ring.status()?.nodes.pop().and_then(|node| node.pid).context("the last node has no process")?;
-    let (killed, used) = (Instant::now(), processor_time(&pids(ring)?)?);
+    let (killed, used) = (Instant::now(), cpu_time(&pids(ring)?)?);
     kill(Pid::from_raw(i32::try_from(before)?), Signal::SIGKILL)?;
-    until_ready("the killed node", || {
-        let is_back = |node: &NodeLine| node.answers && node.pid != Some(before);
-        ensure!(ring.status()?.nodes.last().is_some_and(is_back), "it is not back");
+    wait_until_ready("the killed node", || {
+        let is_back = |node: &NodeStatus| node.answers && node.pid != Some(before);
+        ensure!(ring.status()?.nodes.last().is_some_and(is_back), "the node has not restarted");
         Ok(())
     })?;
-    println!("      one killed: back after {:.1} s", killed.elapsed().as_secs_f64());
-    let added = ring.change((nodes + 1, 3))?;
-    let all = processor_time(&pids(ring)?)?.saturating_sub(used);
+    println!("      node killed: restarted after {:.1} s", killed.elapsed().as_secs_f64());
+    let added = ring.scale((nodes + 1, 3))?;
+    let all = cpu_time(&pids(ring)?)?.saturating_sub(used);
     write_and_read(ring)?;
     println!(
-        "      one added: settled after {:.1} s; CPU of all for both {:.1} s",
+        "      node added: settled after {:.1} s; total CPU time of both changes {:.1} s",
         added.seconds,
         all.as_secs_f64()
     );

@@ -1,7 +1,7 @@
-//! What atomic transactions over several hash slots cost, each figure beside its limit.
+//! Measures the throughput of atomic cross-slot transactions, each workload relative to a baseline.
 
 use crate::ring::Ring;
-use crate::systems::node_program;
+use crate::systems::{self, node_binary};
 use anyhow::{Context, anyhow, ensure};
 use redis::{Connection, Pipeline, cmd, pipe};
 use std::path::{Path, PathBuf};
@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 /// Ports of the first nodes of the ring that is measured, and of the baseline.
 const PORTS: [u16; 2] = [17801, 17851];
-const REPLY_MAX: Duration = Duration::from_secs(120);
-/// Commands that are sent at once while keys are created.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(120);
+/// Number of commands per pipeline while creating the keys.
 const FILL_BATCH: usize = 500;
 const QUEUE_SCRIPT: &str = "redis.call('LPUSH', KEYS[1], redis.call('INCR', KEYS[2]))";
 const DELETE_SCRIPT: &str = "for _, key in ipairs(KEYS) do redis.call('DEL', key) end";
@@ -19,13 +19,13 @@ const DELETE_SCRIPT: &str = "for _, key in ipairs(KEYS) do redis.call('DEL', key
 /// Arguments of `transactions`.
 #[derive(clap::Args)]
 pub struct Arguments {
-    /// Node program of the baseline, such as an earlier release. Default: this one, with `crossSlotTransactions: Batch`.
+    /// Node binary of the baseline, such as an earlier release. Default: the current binary with `crossSlotTransactions: Batch`.
     #[arg(long)]
     baseline: Option<PathBuf>,
     /// Sizes of the rings. `EXEC` is measured on each, and everything else on the first.
     #[arg(long, value_delimiter = ',', default_value = "3,12", value_parser = clap::value_parser!(u16).range(3..=50))]
     nodes: Vec<u16>,
-    /// Clients, each connected to one node.
+    /// Number of clients, each connected to one node.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..))]
     clients: u16,
     /// Number of keys from which random ones are drawn.
@@ -34,15 +34,15 @@ pub struct Arguments {
     /// Number of keys that the large script deletes.
     #[arg(long, default_value_t = 3000, value_parser = clap::value_parser!(u32).range(1..))]
     script_keys: u32,
-    /// Duration of one load.
+    /// Duration of each measurement, in seconds.
     #[arg(long, default_value_t = 4.0)]
     seconds: f64,
-    /// How often each load runs. It takes turns with its baseline, and the medians are compared.
+    /// Number of measurements of each workload. They alternate with those of its baseline, and the medians are compared.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
 }
 
-/// One request of a client.
+/// The request that each client repeats.
 #[derive(Clone, Copy)]
 enum Load {
     /// A script on these two keys.
@@ -57,11 +57,11 @@ enum Load {
 /// Measures and prints all ratios, as Markdown.
 ///
 /// # Errors
-/// When a ring cannot be started, or a request fails.
+/// Fails if a ring cannot be started, or a request fails.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     println!("| load | nodes | a second | baseline | a second | ratio | goal |");
     println!("|---|---:|---:|---|---:|---:|---:|");
-    let program = node_program()?;
+    let program = node_binary()?;
     let (baseline_program, name) =
         arguments.baseline.as_ref().map_or((&program, "`Batch`"), |earlier| (earlier, "other program"));
     for (index, &nodes) in arguments.nodes.iter().enumerate() {
@@ -75,24 +75,24 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
                 rate / limit
             );
         };
-        let beside_baseline = |load| arguments.in_turns([(&atomic, load), (&baseline, load)]);
-        row("`EXEC` on five random keys", name, 0.7, beside_baseline(Load::Exec)?);
+        let against_baseline = |load| arguments.measure_alternately([(&atomic, load), (&baseline, load)]);
+        row("`EXEC` on five random keys", name, 0.7, against_baseline(Load::Exec)?);
         if index > 0 {
             continue;
         }
         let queues = [["q:wait", "q:id"], ["{q}:wait", "{q}:id"]].map(|keys| (&atomic, Load::Queue(keys)));
-        row("script on two hot slots", "with a hash tag", 0.5, arguments.in_turns(queues)?);
+        row("script on two hot slots", "with a hash tag", 0.5, arguments.measure_alternately(queues)?);
         let load = format!("keys of a script that deletes {}", arguments.script_keys);
         row(&load, "pipelined `INCR`", 0.5, arguments.large_script(&atomic)?);
         for (load, command) in [(Load::Incr, "`INCR`"), (Load::Set, "`SET`"), (Load::Get, "`GET`")] {
-            row(command, name, 1.0, beside_baseline(load)?);
+            row(command, name, 1.0, against_baseline(load)?);
         }
     }
     Ok(())
 }
 
 impl Arguments {
-    /// Starts a ring and increments each counter once, so that the slots have their ballots.
+    /// Starts a ring and increments each counter once, so that the hash slots have elected their leaders.
     fn start(&self, program: &Path, mode: &str, directory: &Path, nodes: u16, port: u16) -> anyhow::Result<Ring> {
         let mut command = Command::new("env");
         command.arg(format!("ANNULUS_CROSS_SLOT_TRANSACTIONS={}", mode.to_lowercase()));
@@ -106,12 +106,12 @@ impl Arguments {
         Ok(ring)
     }
 
-    /// The median rates of two loads.
-    fn in_turns(&self, loads: [(&Ring, Load); 2]) -> anyhow::Result<[f64; 2]> {
+    /// Measures two workloads alternately, and returns their median rates.
+    fn measure_alternately(&self, loads: [(&Ring, Load); 2]) -> anyhow::Result<[f64; 2]> {
         self.medians(|| Ok([self.rate(loads[0])?, self.rate(loads[1])?]))
     }
 
-    /// Keys a second, of a script that deletes them and of the pipeline that creates them.
+    /// Returns the keys per second of a script that deletes many keys, and of the pipeline that creates them.
     fn large_script(&self, ring: &Ring) -> anyhow::Result<[f64; 2]> {
         let (keys, mut connection) = (names("cached", self.script_keys), connect(ring, 1)?.remove(0));
         let mut round = || {
@@ -121,7 +121,7 @@ impl Arguments {
             cmd("EVAL").arg(DELETE_SCRIPT).arg(keys.len()).arg(&keys).exec(&mut connection)?;
             Ok([start.elapsed() - pipeline, pipeline].map(|time| keys.len() as f64 / time.as_secs_f64()))
         };
-        // In the first round, the pipeline would pay for the ballots of both.
+        // Discard the first round, in which only the pipeline would pay for electing the slots' leaders.
         round()?;
         self.medians(round)
     }
@@ -131,7 +131,7 @@ impl Arguments {
         Ok([0, 1].map(|side| crate::report::median(rounds.iter().map(|rates| rates[side]).collect())))
     }
 
-    /// Requests a second of all clients, each in a closed loop.
+    /// Returns the total requests per second of closed-loop clients.
     fn rate(&self, (ring, load): (&Ring, Load)) -> anyhow::Result<f64> {
         let (connections, duration) = (connect(ring, self.clients)?, Duration::try_from_secs_f64(self.seconds)?);
         let start = Instant::now();
@@ -149,7 +149,7 @@ impl Arguments {
                 clients.into_iter().map(|client| client.join().map_err(|_| anyhow!("a client panicked"))?);
             counts.sum::<anyhow::Result<u32>>()
         })?;
-        ensure!(requests > 0, "no request was answered");
+        ensure!(requests > 0, "no request completed");
         Ok(f64::from(requests) / start.elapsed().as_secs_f64())
     }
 
@@ -166,12 +166,12 @@ impl Arguments {
     }
 }
 
-/// Connections to the nodes in turn.
+/// Opens `count` connections, spread evenly over the nodes.
 fn connect(ring: &Ring, count: u16) -> anyhow::Result<Vec<Connection>> {
     let nodes = ring.status()?.nodes;
     let connections = nodes.iter().cycle().take(count.into()).map(|node| {
-        let connection = redis::Client::open(format!("redis://{}", node.resp))?.get_connection()?;
-        connection.set_read_timeout(Some(REPLY_MAX))?;
+        let connection = systems::connect(&node.resp)?;
+        connection.set_read_timeout(Some(REPLY_TIMEOUT))?;
         Ok(connection)
     });
     connections.collect()

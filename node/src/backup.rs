@@ -3,8 +3,8 @@
 
 use crate::serve::stop_signal;
 use annulus_backup::{
-    Error, Folder, Identity, Keep, Options, Phase, Progress, Recipient, RestoreOptions, backups, create, restore,
-    verify,
+    Error, Identity, Location, Options, Phase, Progress, Recipient, RestoreOptions, Retention, backups, create,
+    restore, verify,
 };
 use annulus_node::config::Limits;
 use annulus_node::guest::Guest;
@@ -72,8 +72,8 @@ pub struct Restore {
     only_missing: bool,
     /// Discard the data from an incomplete restore of another backup. All existing keys are deleted or replaced, so use this only
     /// if no client has written to the cluster.
-    #[arg(long, env = "ANNULUS_RESTORE_ANEW", conflicts_with_all = ["keys", "only_missing"])]
-    anew: bool,
+    #[arg(long = "anew", env = "ANNULUS_RESTORE_ANEW", conflicts_with_all = ["keys", "only_missing"])]
+    may_replace: bool,
     /// Run as a standby: continuously restore each newer backup of the same cluster, and delete the keys that it does not
     /// contain. Requires --anew, and clients must stay disconnected. To promote the standby, stop this command and run it again
     /// without --follow.
@@ -90,8 +90,8 @@ pub struct Restore {
 #[derive(clap::Args)]
 pub struct Backups {
     /// URL of the backup directory.
-    #[arg(long, value_name = "URL")]
-    at: String,
+    #[arg(long = "at", value_name = "URL")]
+    url: String,
     /// Read all files, verify their checksums, and report the corrupt ones.
     #[arg(long)]
     check: bool,
@@ -121,10 +121,10 @@ pub struct GuestArguments {
 }
 
 /// Exits the process with code 0 on success, 1 for an error that a retry may fix, and 2 for a permanent error.
-pub fn exit(ended: Result<(), Error>) -> ! {
-    std::process::exit(match ended {
+pub fn exit(outcome: Result<(), Error>) -> ! {
+    std::process::exit(match outcome {
         Ok(()) => 0,
-        Err(error) if error.is_final() => 2,
+        Err(error) if error.is_permanent() => 2,
         Err(_) => 1,
     })
 }
@@ -137,7 +137,7 @@ impl Backup {
         let mut options = Options {
             name,
             run,
-            keep: Keep { newest: keep.map(count), days: keep_days.map(count) },
+            keep: Retention { newest: keep.map(count), days: keep_days.map(count) },
             after_loss,
             lost_at: environment().remove("ANNULUS_LOST_AT"),
             before_loss: environment().remove("ANNULUS_BEFORE_LOSS"),
@@ -146,11 +146,11 @@ impl Backup {
             ..Options::default()
         };
         guest
-            .report(async |progress| {
-                let folder = Folder::open(&to, &environment())?;
-                options.recipient = Recipient::of(&environment())?;
+            .run_with_progress(async |progress| {
+                let location = Location::open(&to, &environment())?;
+                options.recipient = Recipient::from_environment(&environment())?;
                 let cluster = guest.join(Limits::default()).await?;
-                let manifest = create(cluster, &folder, &options, progress).await?;
+                let manifest = create(cluster, &location, &options, progress).await?;
                 progress.update(|report| {
                     (report.name, report.keys, report.bytes) = (manifest.name, manifest.keys, manifest.bytes);
                     (report.keys_total, report.after_loss) = (Some(manifest.keys), manifest.after_loss);
@@ -164,16 +164,17 @@ impl Backup {
 impl Restore {
     /// Restores a backup or an RDB file.
     pub async fn run(self) -> Result<(), Error> {
-        let Self { from, keys, only_missing, anew, follow, value_bytes_max, guest } = self;
+        let Self { from, keys, only_missing, may_replace, follow, value_bytes_max, guest } = self;
         let (keys, wait_max) = (keys.map(Bytes::from), Duration::from_secs(guest.wait));
         guest
-            .report(async |progress| {
-                let folder = Folder::open(&from, &environment())?;
-                let identity = Identity::of(&environment())?;
-                let options = RestoreOptions { keys, only_missing, wait_max, identity, anew, run: run(), follow };
+            .run_with_progress(async |progress| {
+                let location = Location::open(&from, &environment())?;
+                let identity = Identity::from_environment(&environment())?;
+                let options =
+                    RestoreOptions { keys, only_missing, wait_max, identity, may_replace, run: run_id(), follow };
                 let cluster = guest.join(Limits { value_bytes_max, ..Limits::default() }).await?;
                 let store = cluster.store();
-                restore(cluster, store, (&from, &folder), &options, progress).await
+                restore(cluster, store, (&from, &location), &options, progress).await
             })
             .await
     }
@@ -183,26 +184,26 @@ impl Backups {
     /// Lists the backups.
     pub async fn run(self) -> Result<(), Error> {
         let list = async {
-            let folder = Folder::open(&self.at, &environment())?;
-            let identity = Identity::of(&environment())?;
-            let mut damaged = 0;
-            for backup in backups(&folder).await? {
+            let location = Location::open(&self.url, &environment())?;
+            let identity = Identity::from_environment(&environment())?;
+            let mut corrupt_count = 0;
+            for backup in backups(&location).await? {
                 let mut line = serde_json::json!({
-                    "name": backup.name, "cluster": backup.cluster, "beganAt": backup.began_at,
+                    "name": backup.name, "cluster": backup.cluster, "beganAt": backup.started_at,
                     "finishedAt": backup.finished_at, "keys": backup.keys, "bytes": backup.bytes,
                     "files": backup.files.len(), "encryptedFor": backup.encrypted_for, "afterLoss": backup.after_loss,
-                    "ofFuture": backup.is_of_future(now_ms()),
+                    "ofFuture": backup.is_dated_in_future(now_ms()),
                 });
                 if self.check {
-                    let found = verify(&folder.child(&backup.name), &backup, identity.as_ref()).await?;
-                    damaged += found.len();
-                    line["damaged"] = found.iter().map(ToString::to_string).collect();
+                    let corrupt_files = verify(&location.child(&backup.name), &backup, identity.as_ref()).await?;
+                    corrupt_count += corrupt_files.len();
+                    line["damaged"] = corrupt_files.iter().map(ToString::to_string).collect();
                 }
                 anstream::println!("{line}");
             }
-            match damaged {
+            match corrupt_count {
                 0 => Ok(()),
-                _ => Err(Error::Invalid(format!("{damaged} files are corrupt"))),
+                _ => Err(Error::Invalid(format!("{corrupt_count} files are corrupt"))),
             }
         };
         list.await.inspect_err(|error| eprintln!("{error}"))
@@ -217,62 +218,66 @@ pub fn environment() -> BTreeMap<String, String> {
 }
 
 /// Returns the run ID. All pods of a Job share the Job's UID, and all manual runs share the empty ID.
-pub fn run() -> String {
+pub fn run_id() -> String {
     environment().remove("ANNULUS_JOB_UID").unwrap_or_default()
 }
 
-/// Returns the error for a run that a signal has interrupted. `said` is the last progress message.
-fn interrupted(said: &str) -> Error {
-    let said = if said.is_empty() { String::new() } else { format!(" ({said})") };
-    Error::Cluster(format!("interrupted; run it again to resume{said}"))
+/// Returns the error for a run that a signal has interrupted. It includes the last progress message.
+fn interrupted(last_message: &str) -> Error {
+    let last_message = if last_message.is_empty() { String::new() } else { format!(" ({last_message})") };
+    Error::Cluster(format!("interrupted; run it again to resume{last_message}"))
 }
 
 impl GuestArguments {
     /// Runs `work`, serves its progress over HTTP, and writes the final report.
-    pub async fn report(&self, work: impl AsyncFnOnce(&Progress) -> Result<(), Error>) -> Result<(), Error> {
+    pub async fn run_with_progress(
+        &self,
+        work: impl AsyncFnOnce(&Progress) -> Result<(), Error>,
+    ) -> Result<(), Error> {
         let progress = Progress::default();
         if let Some(address) = self.http {
             let listener = tokio::net::TcpListener::bind(address).await;
             let listener =
                 listener.map_err(|error| Error::Invalid(format!("cannot listen on {address}: {error}")));
             let listener = listener.inspect_err(|error| eprintln!("{error}"))?;
-            let asked = progress.clone();
-            let routes = Router::new().route("/progress", get(move || async move { Json(asked.report()) }));
+            let shared_progress = progress.clone();
+            let routes =
+                Router::new().route("/progress", get(move || async move { Json(shared_progress.report()) }));
             tokio::spawn(axum::serve(listener, routes).into_future());
         }
-        let ended = match stop_signal() {
+        let outcome = match stop_signal() {
             Err(error) => Err(Error::Invalid(error.to_string())),
             Ok(stop) => tokio::select! {
-                ended = work(&progress) => ended,
+                outcome = work(&progress) => outcome,
                 () = stop => Err(interrupted(&progress.report().message)),
             },
         };
-        progress.update(|report| match &ended {
+        progress.update(|report| match &outcome {
             Ok(()) => report.phase = Phase::Succeeded,
             Err(error) => (report.phase, report.message) = (Phase::Failed, error.to_string()),
         });
-        let mut last = progress.report();
-        last.message.truncate(last.message.floor_char_boundary(MESSAGE_BYTES_MAX));
-        let last = serde_json::to_string(&last).unwrap_or_default();
+        let mut final_report = progress.report();
+        final_report.message.truncate(final_report.message.floor_char_boundary(MESSAGE_BYTES_MAX));
+        let final_report = serde_json::to_string(&final_report).unwrap_or_default();
         if let Some(path) = &self.result
-            && let Err(error) = std::fs::write(path, &last)
+            && let Err(error) = std::fs::write(path, &final_report)
         {
             tracing::warn!(%error, path = %path.display(), "cannot write the report");
         }
-        eprintln!("{last}");
-        ended
+        eprintln!("{final_report}");
+        outcome
     }
 
     /// Connects to the cluster. Retries until a node responds or `--wait` expires.
     pub async fn join(&self, limits: Limits) -> Result<Arc<Guest>, Error> {
         let tls = self.peer_tls.clone().zip(self.cluster);
-        let tls = tls.map(|(folder, cluster)| Tls::open(folder, None, &cluster.to_string())).transpose();
+        let tls = tls.map(|(directory, cluster)| Tls::open(directory, None, &cluster.to_string())).transpose();
         let tls = tls.map_err(|error| Error::Invalid(format!("reading the credentials: {error}")))?;
-        let until = tokio::time::Instant::now() + Duration::from_secs(self.wait);
+        let deadline = tokio::time::Instant::now() + Duration::from_secs(self.wait);
         loop {
             match Guest::join(&self.nodes, tls.clone(), limits.clone()).await {
                 Ok(guest) => return Ok(Arc::new(guest)),
-                Err(error) if tokio::time::Instant::now() >= until => {
+                Err(error) if tokio::time::Instant::now() >= deadline => {
                     return Err(Error::Cluster(error.to_string()));
                 }
                 Err(error) => {

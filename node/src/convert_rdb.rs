@@ -1,7 +1,7 @@
 //! `annulus-node convert-rdb`: converts a Redis RDB file to commands, for migration from Redis.
 
 use annulus_node::storage::now_ms;
-use annulus_redis::rdb::{Converted, convert};
+use annulus_redis::rdb::{ConversionStats, convert};
 use anyhow::Context;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read};
@@ -20,22 +20,22 @@ pub struct Arguments {
 /// Writes the commands to standard output, and reports on standard error any data that cannot be converted.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let path = &arguments.file;
-    let from: Box<dyn Read> = match path.to_str() {
+    let input: Box<dyn Read> = match path.to_str() {
         Some("-") => Box::new(io::stdin().lock()),
         _ => Box::new(File::open(path).with_context(|| format!("opening {}", path.display()))?),
     };
     let converted = convert(
-        BufReader::with_capacity(1 << 20, from),
+        BufReader::with_capacity(1 << 20, input),
         BufWriter::with_capacity(1 << 20, io::stdout().lock()),
         arguments.replace,
         now_ms(),
         |key, loss| eprintln!("key {:?}: {loss}", String::from_utf8_lossy(key)),
     );
     let converted = converted.with_context(|| format!("reading {}", path.display()))?;
-    let Converted { keys, lasting, expired, left_out, libraries } = converted;
+    let ConversionStats { keys, lost_expiries, expired, unsupported, libraries } = converted;
     eprintln!(
-        "{keys} keys converted, of which {lasting} lost the expiry of their fields or members; skipped: \
-         {expired} expired keys, {left_out} that cannot be stored. {libraries} function libraries converted"
+        "{keys} keys converted, of which {lost_expiries} lost the expiry of their fields or members; skipped: \
+         {expired} expired keys, {unsupported} that cannot be stored. {libraries} function libraries converted"
     );
     Ok(())
 }

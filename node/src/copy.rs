@@ -1,13 +1,13 @@
 //! `annulus-node copy`: live migration from a running Redis.
 
 use crate::backup::{self, GuestArguments, environment};
-use annulus_backup::{Error, wait_for_all};
-use annulus_copy::{Access, Options, copy};
+use annulus_backup::{Error, wait_for_all_members};
+use annulus_copy::{Options, SourceConfig, copy};
 use annulus_node::config::Limits;
 use std::time::Duration;
 
 /// Environment variable with which the operator allows the data of an incomplete restore or migration to be deleted.
-const ANEW: &str = "ANNULUS_RESTORE_ANEW";
+const MAY_REPLACE_VARIABLE: &str = "ANNULUS_RESTORE_ANEW";
 
 /// Flags of `copy`.
 #[derive(clap::Args)]
@@ -23,8 +23,8 @@ pub struct Arguments {
     once: bool,
     /// Copy into a cluster that has already completed a migration, or that contains other keys. Keys that the source does not
     /// have are deleted.
-    #[arg(long)]
-    anew: bool,
+    #[arg(long = "anew")]
+    overwrite: bool,
     /// Maximum value size that the cluster accepts, in bytes.
     #[arg(long, env = "ANNULUS_VALUE_BYTES_MAX", default_value_t = Limits::default().value_bytes_max)]
     value_bytes_max: usize,
@@ -34,18 +34,24 @@ pub struct Arguments {
 
 /// Runs the migration until cutover.
 pub async fn run(arguments: Arguments) -> Result<(), Error> {
-    let Arguments { from, once, anew, value_bytes_max, guest } = arguments;
+    let Arguments { from, once, overwrite, value_bytes_max, guest } = arguments;
     guest
-        .report(async |progress| {
-            let access = Access::read(&from, &environment());
-            let access = access.map_err(|error| Error::Invalid(format!("--from: {error:#}")))?;
+        .run_with_progress(async |progress| {
+            let source = SourceConfig::parse(&from, &environment());
+            let source = source.map_err(|error| Error::Invalid(format!("--from: {error:#}")))?;
             // The migration reads whole collections, which may exceed the reply limit for clients.
             let connection_reply_bytes_max = usize::MAX;
             let limits = Limits { value_bytes_max, connection_reply_bytes_max, ..Limits::default() };
             let cluster = guest.join(limits).await?;
-            wait_for_all(&*cluster, Duration::from_secs(guest.wait), progress).await?;
-            let may_replace = std::env::var(ANEW).is_ok_and(|value| value == "true");
-            copy(&access, cluster.store(), Options { once, anew, may_replace, run: backup::run() }, progress).await
+            wait_for_all_members(&*cluster, Duration::from_secs(guest.wait), progress).await?;
+            let may_replace = std::env::var(MAY_REPLACE_VARIABLE).is_ok_and(|value| value == "true");
+            copy(
+                &source,
+                cluster.store(),
+                Options { once, overwrite, may_replace, run: backup::run_id() },
+                progress,
+            )
+            .await
         })
         .await
 }

@@ -1,7 +1,7 @@
 //! Deliberate bugs that test the simulation itself: a checker that has never found a bug proves little.
 //!
-//! Without the feature `planted`, which no shipped build enables, [`is`] is `false` at compile time and the bugs are compiled
-//! out.
+//! Without the feature `planted`, which no shipped build enables, [`is_enabled`] is `false` at compile time and the bugs are
+//! compiled out.
 
 use dynamo::object::{Change, Object};
 
@@ -13,28 +13,28 @@ static BUG: std::sync::LazyLock<Option<String>> =
 /// Returns whether the environment variable `ANNULUS_PLANTED` enables the bug with this name.
 #[cfg(feature = "planted")]
 #[must_use]
-pub fn is(bug: &str) -> bool {
+pub fn is_enabled(bug: &str) -> bool {
     BUG.as_deref() == Some(bug)
 }
 
 /// Returns `false`: no bug can be enabled in this build.
 #[cfg(not(feature = "planted"))]
 #[must_use]
-pub const fn is(_bug: &str) -> bool {
+pub const fn is_enabled(_bug: &str) -> bool {
     false
 }
 
 /// Returns the incorrect change that an injected bug applies to the result of a merge, if there is one.
 #[cfg(feature = "planted")]
 #[must_use]
-pub fn after_merge(mine: &Object, theirs: &Object) -> Option<Change> {
+pub fn after_merge(local: &Object, remote: &Object) -> Option<Change> {
     let number = |object: &Object| {
-        let counter = object.visible(0).filter(|_| object.is_of_transactions())?;
+        let counter = object.visible(0).filter(|_| object.is_transactional())?;
         std::str::from_utf8(&counter.string()).ok()?.parse::<i64>().ok()
     };
-    if is("increments-added-up") {
+    if is_enabled("increments-added-up") {
         // Treats the other replica's whole count as new increments.
-        let (before, by) = (number(mine)?, number(theirs)?);
+        let (before, by) = (number(local)?, number(remote)?);
         return (before != by).then_some(Change::Increment { by });
     }
     None

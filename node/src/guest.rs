@@ -1,24 +1,25 @@
-//! A guest is a process that has a node's certificate but is not a member of the ring. It coordinates requests as a node does, by
-//! querying the replicas, but stores no data. Backups, restores and live migrations run as guests.
+//! Connects backups, restores and live migrations to a ring as a *guest*: a process that has a node's certificate but is not a
+//! member. A guest coordinates requests as a node does, by querying the replicas, but stores no data.
 //!
 //! Tombstone collection waits only for members. A guest therefore sends no read repairs or hints to members: a late one could
 //! resurrect a deleted key.
 
 use crate::config::Limits;
-use crate::coordinator::{Coordinator, NodeParts};
+use crate::dispatcher::Dispatcher;
 use crate::net::{self, ChannelError, Connector};
 use crate::node::{self, Identity, NodeError, Resources};
+use crate::parts::NodeParts;
 use crate::peers::{CallError, call};
 use crate::ring_state::InstallError;
 use crate::storage::MemoryEngine;
-use crate::sync::Exporting;
+use crate::sync::ExportReader;
 use crate::tls::Tls;
 use annulus_backup::{Cluster, MemberStatus, Pages, SnapshotStep};
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::control_client::ControlClient;
 use annulus_proto::v1::snapshot_request::Step;
 use annulus_proto::v1::{GetRingRequest, NodeStatus, SignedRing, SnapshotRequest, StatusRequest};
-use annulus_redis::Backups;
+use annulus_redis::BackupRegistry;
 use annulus_redis::store::KeyValue;
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
@@ -33,11 +34,11 @@ use uuid::Uuid;
 /// Timeout for calls to a node.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between polls for a newer ring.
-const RING_PAUSE: Duration = Duration::from_millis(500);
+const RING_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A guest of a ring. Dropping it closes its connections.
 pub struct Guest {
-    coordinator: Coordinator,
+    dispatcher: Arc<Dispatcher>,
     _background: DropGuard,
 }
 
@@ -46,7 +47,7 @@ pub struct Guest {
 pub enum GuestError {
     /// None of the nodes returned a ring.
     #[error("no node responds: {0}")]
-    NobodyThere(String),
+    Unreachable(String),
     /// The ring document cannot be parsed.
     #[error(transparent)]
     Document(#[from] DocumentError),
@@ -65,16 +66,17 @@ impl Guest {
     /// [`GuestError`].
     pub async fn join(nodes: &[String], tls: Option<Arc<Tls>>, limits: Limits) -> Result<Self, GuestError> {
         let connector = net::tcp_connector();
-        let dial = tls.as_ref().map_or_else(|| connector.clone(), |tls| tls.connector(connector.clone()));
+        let node_connector =
+            tls.as_ref().map_or_else(|| connector.clone(), |tls| tls.connector(connector.clone()));
         let mut failures = Vec::new();
         for node in nodes {
-            match ring_of(&dial, node).await {
+            match fetch_ring(&node_connector, node).await {
                 Ok(Some(ring)) => return Self::with_ring(ring, connector, tls, limits).await,
                 Ok(None) => failures.push(format!("{node} (it has no ring yet)")),
                 Err(error) => failures.push(format!("{node} ({error})")),
             }
         }
-        Err(GuestError::NobodyThere(failures.join(", ")))
+        Err(GuestError::Unreachable(failures.join(", ")))
     }
 
     async fn with_ring(
@@ -92,37 +94,37 @@ impl Guest {
         // A guest's engine is in memory, so it needs no cache.
         let limits = Limits { object_cache_bytes_max: 0, ..limits };
         let resources = Resources::open(Arc::new(MemoryEngine::new()), &limits, tls.clone())?;
-        let coordinator = node::assemble(identity, limits, connector, resources, &background)?;
-        let parts = &coordinator.parts;
+        let dispatcher = Dispatcher::new(node::assemble(identity, limits, connector, resources, &background)?);
+        let parts = &dispatcher.parts;
         parts.ring.install(ring, || parts.replica.fence_writers()).await?;
         tokio::spawn(parts.peers.clone().follow_ring());
-        tokio::spawn(background.clone().run_until_cancelled_owned(ask_for_rings(parts.clone())));
+        tokio::spawn(background.clone().run_until_cancelled_owned(poll_rings(parts.clone())));
         if let Some(tls) = tls {
-            tokio::spawn(background.clone().run_until_cancelled_owned(tls.follow()));
+            tokio::spawn(background.clone().run_until_cancelled_owned(tls.reload_periodically()));
         }
-        Ok(Self { coordinator, _background: background.drop_guard() })
+        Ok(Self { dispatcher, _background: background.drop_guard() })
     }
 
-    /// Returns the coordinator, which reads and writes through the replicas.
+    /// Returns the store, which reads and writes through the replicas.
     #[must_use]
-    pub fn store(&self) -> Arc<Coordinator> {
-        Arc::new(self.coordinator.clone())
+    pub fn store(&self) -> Arc<Dispatcher> {
+        self.dispatcher.clone()
     }
 }
 
 #[tonic::async_trait]
 impl Cluster for Guest {
     fn ring(&self) -> Option<Arc<RingView>> {
-        self.coordinator.ring()
+        self.dispatcher.ring()
     }
 
-    async fn look(&self, member: MemberIndex) -> Result<MemberStatus, String> {
-        let status = status_of(&self.coordinator.parts, member).await.map_err(|error| error.to_string())?;
+    async fn member_status(&self, member: MemberIndex) -> Result<MemberStatus, String> {
+        let status = fetch_status(&self.dispatcher.parts, member).await.map_err(|error| error.to_string())?;
         if status.epoch == 0 {
             return Err(String::from("it has no ring"));
         }
-        let keeps_for = status.hinted.iter().filter_map(|id| Uuid::from_slice(id).ok()).collect();
-        Ok(MemberStatus { keeps_for, keys_owned: status.keys_owned, bytes: status.bytes })
+        let hint_targets = status.hinted.iter().filter_map(|id| Uuid::from_slice(id).ok()).collect();
+        Ok(MemberStatus { hint_targets, keys_owned: status.keys_owned, bytes: status.bytes })
     }
 
     async fn export(
@@ -132,8 +134,8 @@ impl Cluster for Guest {
         slots: RangeInclusive<u16>,
         snapshot: Option<u64>,
     ) -> Result<Box<dyn Pages>, String> {
-        let exporting = Exporting::begin(&self.coordinator.parts.peers, view, member, slots, snapshot).await;
-        Ok(Box::new(exporting.map_err(|error| error.to_string())?))
+        let reader = ExportReader::start(&self.dispatcher.parts.peers, view, member, slots, snapshot).await;
+        Ok(Box::new(reader.map_err(|error| error.to_string())?))
     }
 
     async fn snapshot(
@@ -144,7 +146,7 @@ impl Cluster for Guest {
         step: SnapshotStep,
     ) -> Result<(), String> {
         let (mut client, incarnation) =
-            self.coordinator.parts.peers.client(member).await.map_err(|error| error.to_string())?;
+            self.dispatcher.parts.peers.client(member).await.map_err(|error| error.to_string())?;
         let step = match step {
             SnapshotStep::Pause => Step::Pause,
             SnapshotStep::Take => Step::Take,
@@ -158,24 +160,24 @@ impl Cluster for Guest {
     }
 
     async fn begin_backup(&self) -> Result<u64, String> {
-        Backups::begin(&self.coordinator).await.map_err(|error| error.to_string())
+        BackupRegistry::begin(&*self.dispatcher).await.map_err(|error| error.to_string())
     }
 
     async fn renew_backup(&self, number: u64) -> Result<bool, String> {
-        Backups::renew(&self.coordinator, number).await.map_err(|error| error.to_string())
+        BackupRegistry::renew(&*self.dispatcher, number).await.map_err(|error| error.to_string())
     }
 
     async fn end_backup(&self, number: u64) -> Result<(), String> {
-        Backups::end(&self.coordinator, number).await.map_err(|error| error.to_string())
+        BackupRegistry::end(&*self.dispatcher, number).await.map_err(|error| error.to_string())
     }
 
     fn now_ms(&self) -> u64 {
-        self.coordinator.now_ms()
+        self.dispatcher.now_ms()
     }
 }
 
 #[tonic::async_trait]
-impl Pages for Exporting {
+impl Pages for ExportReader {
     async fn next_page(&mut self) -> Result<Option<Vec<(Bytes, Bytes)>>, String> {
         self.fetch_next().await.map_err(|error| error.to_string())
     }
@@ -186,14 +188,14 @@ impl Pages for Exporting {
 }
 
 /// Polls for newer rings. Members push rings to each other, but they never connect to a guest.
-async fn ask_for_rings(parts: Arc<NodeParts>) {
+async fn poll_rings(parts: Arc<NodeParts>) {
     loop {
-        tokio::time::sleep(RING_PAUSE).await;
+        tokio::time::sleep(RING_POLL_INTERVAL).await;
         let Some(installed) = parts.ring.load() else { continue };
         let members = installed.view.ring().members.iter().filter(|member| !member.gone);
         for member in members {
             // Members exchange rings, so one response is enough.
-            if status_of(&parts, member.index).await.is_ok() {
+            if fetch_status(&parts, member.index).await.is_ok() {
                 break;
             }
         }
@@ -201,20 +203,20 @@ async fn ask_for_rings(parts: Arc<NodeParts>) {
 }
 
 /// Returns a member's status. If the member has a newer ring, installs that ring.
-async fn status_of(parts: &NodeParts, member: MemberIndex) -> Result<NodeStatus, CallError> {
+async fn fetch_status(parts: &NodeParts, member: MemberIndex) -> Result<NodeStatus, CallError> {
     let (channel, _) = parts.peers.bulk_channel(member).await?;
     let mut client = ControlClient::new(channel).max_decoding_message_size(crate::control::RING_BYTES_MAX);
     let status = call(CALL_TIMEOUT, client.status(StatusRequest {})).await?;
     if parts.ring.load().is_some_and(|installed| status.epoch > installed.view.epoch())
-        && let Ok(answer) = call(CALL_TIMEOUT, client.get_ring(GetRingRequest {})).await
-        && let Some(ring) = answer.ring
+        && let Ok(response) = call(CALL_TIMEOUT, client.get_ring(GetRingRequest {})).await
+        && let Some(ring) = response.ring
     {
         parts.peers.offer_ring(ring).await;
     }
     Ok(status)
 }
 
-async fn ring_of(connector: &Connector, node: &str) -> Result<Option<SignedRing>, CallError> {
+async fn fetch_ring(connector: &Connector, node: &str) -> Result<Option<SignedRing>, CallError> {
     let channel: Result<Channel, ChannelError> = net::channel(connector, node, CALL_TIMEOUT).await;
     let client = ControlClient::new(channel?);
     let mut client = client.max_decoding_message_size(crate::control::RING_BYTES_MAX);

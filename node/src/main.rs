@@ -65,7 +65,7 @@ fn main() -> anyhow::Result<()> {
         .init();
     // A sidecar does little work, and uses less memory with a single thread.
     let threads = matches!(arguments.command, Command::Sidecar(_)).then_some(1);
-    let runtime = runtime(threads).context("starting the runtime")?;
+    let runtime = build_runtime(threads).context("starting the runtime")?;
     match arguments.command {
         Command::Serve(arguments) => runtime.block_on(serve::run(*arguments)),
         Command::Dev(arguments) => runtime.block_on(dev::run(arguments)),
@@ -89,15 +89,15 @@ fn default_log_filter() -> Targets {
 
 /// Memory that each runtime thread requires, because the allocator reserves some per thread. This limits the number of threads of
 /// a small container on a large host.
-const MEMORY_BYTES_BY_THREAD: u64 = 64 << 20;
+const MEMORY_BYTES_PER_THREAD: u64 = 64 << 20;
 
 /// Builds the runtime. The number of threads is `TOKIO_WORKER_THREADS` if it is set, otherwise `threads`, otherwise the number of
 /// CPUs. A single thread does not need the work-stealing scheduler.
-fn runtime(threads: Option<usize>) -> std::io::Result<tokio::runtime::Runtime> {
-    let told = std::env::var("TOKIO_WORKER_THREADS").ok().and_then(|told| told.parse().ok());
-    let threads = told.or(threads).unwrap_or_else(|| {
-        let room = usize::try_from(available_bytes() / MEMORY_BYTES_BY_THREAD).unwrap_or(usize::MAX);
-        std::thread::available_parallelism().map_or(1, usize::from).min(room.max(1))
+fn build_runtime(threads: Option<usize>) -> std::io::Result<tokio::runtime::Runtime> {
+    let configured = std::env::var("TOKIO_WORKER_THREADS").ok().and_then(|text| text.parse().ok());
+    let threads = configured.or(threads).unwrap_or_else(|| {
+        let threads_max = usize::try_from(available_bytes() / MEMORY_BYTES_PER_THREAD).unwrap_or(usize::MAX);
+        std::thread::available_parallelism().map_or(1, usize::from).min(threads_max.max(1))
     });
     if threads == 1 {
         return tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -107,7 +107,7 @@ fn runtime(threads: Option<usize>) -> std::io::Result<tokio::runtime::Runtime> {
 
 #[test]
 fn the_command_line_accepts_what_releases_did() {
-    released::keep(<Arguments as clap::CommandFactory>::command());
+    released::check_compatibility(<Arguments as clap::CommandFactory>::command());
 }
 
 #[cfg(test)]

@@ -12,15 +12,15 @@ const MEBIBYTE: u64 = 1 << 20;
 /// Minimum memory that a node needs under load, in bytes. With less, it starts but may be OOM-killed.
 pub const MEMORY_BYTES_MIN: u64 = 256 * MEBIBYTE;
 /// Memory use of an idle node, in bytes.
-const AT_REST_BYTES: u64 = 48 * MEBIBYTE;
+const IDLE_BYTES: u64 = 48 * MEBIBYTE;
 /// Percentage of the remaining memory that is divided into budgets.
-const DIVIDED_PERCENT: u64 = 65;
+const BUDGETED_PERCENT: u64 = 65;
 /// Memory per connection in bytes: its idle footprint, plus the amount that it may always buffer regardless of other connections.
 const CONNECTION_BYTES: u64 = 16 << 10;
 /// Without a memory limit, the machine's memory is divided by this number, because other processes run there too.
-const PART_OF_MACHINE: u64 = 4;
+const MACHINE_MEMORY_DIVISOR: u64 = 4;
 /// Assumed memory of the machine if it cannot be determined, in bytes.
-const MACHINE_BYTES_UNKNOWN: u64 = 4096 * MEBIBYTE;
+const MACHINE_BYTES_DEFAULT: u64 = 4096 * MEBIBYTE;
 /// A node with less memory than this, in bytes, disables transparent huge pages.
 const HUGE_PAGES_MEMORY_BYTES_MIN: u64 = 2048 * MEBIBYTE;
 
@@ -44,14 +44,14 @@ pub struct MemoryBudgets {
 impl MemoryBudgets {
     /// Divides `memory_bytes`. Buffers and queues are capped at the size that is useful, and the caches get the rest.
     #[must_use]
-    pub fn of(memory_bytes: u64) -> Self {
-        let divided = memory_bytes.max(MEMORY_BYTES_MIN).saturating_sub(AT_REST_BYTES) / 100 * DIVIDED_PERCENT;
-        let part = |percent: u64, mebibytes_max: u64| (divided / 100 * percent).min(mebibytes_max * MEBIBYTE);
-        let write_buffers = part(30, 256);
-        let commit_queue = part(10, 64);
-        let peers = part(10, 256);
-        let clients = part(22, 8192);
-        let caches = divided - write_buffers - commit_queue - 2 * peers - clients;
+    pub fn new(memory_bytes: u64) -> Self {
+        let budgeted = memory_bytes.max(MEMORY_BYTES_MIN).saturating_sub(IDLE_BYTES) / 100 * BUDGETED_PERCENT;
+        let share = |percent: u64, mebibytes_max: u64| (budgeted / 100 * percent).min(mebibytes_max * MEBIBYTE);
+        let write_buffers = share(30, 256);
+        let commit_queue = share(10, 64);
+        let peers = share(10, 256);
+        let clients = share(22, 8192);
+        let caches = budgeted - write_buffers - commit_queue - 2 * peers - clients;
         let block_cache = caches / 3;
         Self { block_cache, object_cache: caches - block_cache, write_buffers, commit_queue, peers, clients }
     }
@@ -59,13 +59,13 @@ impl MemoryBudgets {
     /// Returns the size at which the engine flushes a memtable. Up to five memtables of objects may exist at a time, plus some
     /// for other keyspaces.
     #[must_use]
-    pub fn write_buffer(&self) -> u64 {
+    pub fn memtable_bytes(&self) -> u64 {
         self.write_buffers / 6
     }
 
     /// Returns the number of client connections that the budget allows.
     #[must_use]
-    pub fn connections(&self) -> usize {
+    pub fn connections_max(&self) -> usize {
         usize::try_from(self.clients / CONNECTION_BYTES).unwrap_or(usize::MAX)
     }
 }
@@ -74,13 +74,13 @@ impl MemoryBudgets {
 /// machine's memory.
 #[must_use]
 pub fn available_bytes() -> u64 {
-    available_below(Path::new("/"))
+    available_bytes_in(Path::new("/"))
 }
 
 /// Turns transparent huge pages off for the process if it has little memory.
 ///
-/// The allocator gives each thread pages of its own for each size of allocation, and most stay nearly empty. Huge pages make all of that
-/// resident: 40 to 100 MiB with the threads that read the disk, which a small node needs for the page cache.
+/// The allocator keeps separate pages for each thread and size class, and most stay nearly empty. Huge pages make them fully
+/// resident, which wastes 40 to 100 MiB, including the disk reader threads. A small node needs that memory for the page cache.
 pub fn limit_huge_pages(memory_bytes: u64) {
     if memory_bytes < HUGE_PAGES_MEMORY_BYTES_MIN {
         #[cfg(target_os = "linux")]
@@ -90,11 +90,11 @@ pub fn limit_huge_pages(memory_bytes: u64) {
     }
 }
 
-fn available_below(root: &Path) -> u64 {
-    let machine = machine_bytes(root).unwrap_or(MACHINE_BYTES_UNKNOWN);
+fn available_bytes_in(root: &Path) -> u64 {
+    let machine = machine_bytes(root).unwrap_or(MACHINE_BYTES_DEFAULT);
     // For an unlimited group, cgroup v1 reports a number larger than the machine's memory.
-    let limit = limits(root).into_iter().filter(|limit| *limit < machine).min();
-    limit.unwrap_or(machine / PART_OF_MACHINE)
+    let limit = cgroup_limits(root).into_iter().filter(|limit| *limit < machine).min();
+    limit.unwrap_or(machine / MACHINE_MEMORY_DIVISOR)
 }
 
 fn machine_bytes(root: &Path) -> Option<u64> {
@@ -106,7 +106,7 @@ fn machine_bytes(root: &Path) -> Option<u64> {
 
 /// Returns the limits of this process's cgroups and their ancestors. A container sees its own cgroup as the root, although
 /// `/proc/self/cgroup` often shows the path on the host. Paths that do not exist are therefore skipped.
-fn limits(root: &Path) -> Vec<u64> {
+fn cgroup_limits(root: &Path) -> Vec<u64> {
     let groups = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
     let mut limits = Vec::new();
     for line in groups.lines() {
@@ -120,15 +120,15 @@ fn limits(root: &Path) -> Vec<u64> {
             _ => continue,
         };
         let parts = Path::new(group).components().filter(|part| matches!(part, Component::Normal(_)));
-        let mut folder = root.join(mount);
-        let mut add = |folder: &Path| {
-            let read = |file: &&str| read_to_string(folder.join(file)).ok()?.trim().parse::<u64>().ok();
+        let mut directory = root.join(mount);
+        let mut add = |directory: &Path| {
+            let read = |file: &&str| read_to_string(directory.join(file)).ok()?.trim().parse::<u64>().ok();
             limits.extend(files.iter().filter_map(read));
         };
-        add(&folder);
+        add(&directory);
         for part in parts {
-            folder.push(part);
-            add(&folder);
+            directory.push(part);
+            add(&directory);
         }
     }
     limits
@@ -140,10 +140,10 @@ mod tests {
     use proptest::prelude::*;
 
     fn sum(budgets: &MemoryBudgets) -> u64 {
-        each(budgets).iter().sum()
+        as_array(budgets).iter().sum()
     }
 
-    fn each(budgets: &MemoryBudgets) -> [u64; 6] {
+    fn as_array(budgets: &MemoryBudgets) -> [u64; 6] {
         let MemoryBudgets { block_cache, object_cache, write_buffers, commit_queue, peers, clients } = *budgets;
         [block_cache, object_cache, write_buffers, commit_queue, peers, clients]
     }
@@ -154,22 +154,22 @@ mod tests {
             bytes in MEMORY_BYTES_MIN..1 << 42,
             more in 0..1u64 << 40,
         ) {
-            let (less, more) = (MemoryBudgets::of(bytes), MemoryBudgets::of(bytes + more));
-            prop_assert!(sum(&less) + AT_REST_BYTES < bytes / 100 * 80, "{less:?}");
+            let (less, more) = (MemoryBudgets::new(bytes), MemoryBudgets::new(bytes + more));
+            prop_assert!(sum(&less) + IDLE_BYTES < bytes / 100 * 80, "{less:?}");
             // Rounding may take a few bytes from any budget.
-            let grown = each(&less).into_iter().zip(each(&more)).all(|(less, more)| less <= more + 1000);
+            let grown = as_array(&less).into_iter().zip(as_array(&more)).all(|(less, more)| less <= more + 1000);
             prop_assert!(grown, "{less:?}\n{more:?}");
-            prop_assert!(each(&less).iter().all(|part| *part >= 4 * MEBIBYTE), "{less:?}");
+            prop_assert!(as_array(&less).iter().all(|part| *part >= 4 * MEBIBYTE), "{less:?}");
         }
     }
 
     #[test]
     fn large_memory_goes_mostly_to_caches_and_extreme_sizes_are_handled() {
         let gibibyte = 1 << 30;
-        let large = MemoryBudgets::of(64 * gibibyte);
+        let large = MemoryBudgets::new(64 * gibibyte);
         assert!(large.object_cache + large.block_cache > 30 * gibibyte, "{large:?}");
-        assert_eq!(MemoryBudgets::of(0), MemoryBudgets::of(MEMORY_BYTES_MIN));
-        assert!(sum(&MemoryBudgets::of(u64::MAX)) < u64::MAX);
+        assert_eq!(MemoryBudgets::new(0), MemoryBudgets::new(MEMORY_BYTES_MIN));
+        assert!(sum(&MemoryBudgets::new(u64::MAX)) < u64::MAX);
     }
 
     /// Returns the available memory in MiB, with these files in a temporary directory as the root file system.
@@ -181,7 +181,7 @@ mod tests {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, text).unwrap();
         }
-        available_below(root.path()) / MEBIBYTE
+        available_bytes_in(root.path()) / MEBIBYTE
     }
 
     #[test]

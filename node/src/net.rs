@@ -1,7 +1,7 @@
-//! A node's access to the network. It is an abstraction, so that a whole node can also run over simulated sockets.
+//! Byte streams, listeners and connectors. They abstract the network, so that a whole node can also run over simulated sockets.
 
 use annulus_pki::{Role, SIDECAR_PROTOCOL};
-use annulus_redis::clients::{ClientIo, Ends};
+use annulus_redis::clients::{ClientIo, Endpoints};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use hyper_util::rt::TokioIo;
@@ -74,10 +74,10 @@ impl ClientIo for BoxedIo {
 /// A type-erased byte stream.
 pub struct BoxedIo {
     io: Box<dyn Io>,
-    ends: Ends,
+    addresses: Endpoints,
     caller: Caller,
     /// Bytes that were read and then pushed back.
-    unread: Bytes,
+    pushed_back: Bytes,
 }
 
 /// Identity of the peer that opened a connection, as far as the connection proves it.
@@ -93,7 +93,7 @@ pub enum Caller {
 impl Caller {
     /// Returns whether the caller may act in this role.
     #[must_use]
-    pub fn is(self, role: Role) -> bool {
+    pub fn has_role(self, role: Role) -> bool {
         match self {
             Self::Unknown => true,
             Self::Member(own) => own == role,
@@ -104,23 +104,23 @@ impl Caller {
 impl BoxedIo {
     /// Erases the type of a stream.
     pub fn new(io: impl Io) -> Self {
-        Self::between(io, Ends::default())
+        Self::with_addresses(io, Endpoints::default())
     }
 
     /// Erases the type of a stream whose addresses are known.
-    pub fn between(io: impl Io, ends: Ends) -> Self {
-        Self { io: Box::new(io), ends, caller: Caller::Unknown, unread: Bytes::new() }
+    pub fn with_addresses(io: impl Io, addresses: Endpoints) -> Self {
+        Self { io: Box::new(io), addresses, caller: Caller::Unknown, pushed_back: Bytes::new() }
     }
 
     /// Erases the type of a stream whose caller has presented a certificate for `role`.
-    pub fn authenticated(io: impl Io, ends: Ends, role: Role) -> Self {
-        Self { caller: Caller::Member(role), ..Self::between(io, ends) }
+    pub fn authenticated(io: impl Io, addresses: Endpoints, role: Role) -> Self {
+        Self { caller: Caller::Member(role), ..Self::with_addresses(io, addresses) }
     }
 
     /// Returns the local and remote addresses.
     #[must_use]
-    pub fn ends(&self) -> Ends {
-        self.ends
+    pub fn addresses(&self) -> Endpoints {
+        self.addresses
     }
 
     /// Returns the identity of the peer that opened the connection.
@@ -130,18 +130,18 @@ impl BoxedIo {
     }
 
     /// Pushes back the first bytes of the stream, so that they are read again.
-    pub fn unread(&mut self, first: &[u8]) {
-        self.unread = Bytes::copy_from_slice(first);
+    pub fn push_back(&mut self, first: &[u8]) {
+        self.pushed_back = Bytes::copy_from_slice(first);
     }
 }
 
 impl AsyncRead for BoxedIo {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if self.unread.is_empty() {
+        if self.pushed_back.is_empty() {
             return Pin::new(&mut self.io).poll_read(cx, buf);
         }
-        let bytes = self.unread.len().min(buf.remaining());
-        buf.put_slice(&self.unread.split_to(bytes));
+        let bytes = self.pushed_back.len().min(buf.remaining());
+        buf.put_slice(&self.pushed_back.split_to(bytes));
         Poll::Ready(Ok(()))
     }
 }
@@ -201,7 +201,7 @@ pub fn tcp_connector() -> Connector {
 
 /// Adds a timeout to a connector.
 #[must_use]
-pub fn within(timeout: Duration, connect: Connector) -> Connector {
+pub fn with_timeout(timeout: Duration, connect: Connector) -> Connector {
     Arc::new(move |address: String| {
         let connecting = connect(address);
         Box::pin(async move { tokio::time::timeout(timeout, connecting).await? })
@@ -246,9 +246,10 @@ pub async fn tcp_incoming(address: SocketAddr) -> io::Result<(SocketAddr, Incomi
         let accepted = match listener.accept().await {
             Ok((stream, remote)) => {
                 // On a dual-stack listener, report an IPv4 client by its IPv4 address.
-                let plain = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
-                let ends = Ends { remote: Some(plain(remote)), local: stream.local_addr().ok().map(plain) };
-                configure(&stream).map(|()| BoxedIo::between(stream, ends))
+                let canonical = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
+                let addresses =
+                    Endpoints { remote: Some(canonical(remote)), local: stream.local_addr().ok().map(canonical) };
+                configure(&stream).map(|()| BoxedIo::with_addresses(stream, addresses))
             }
             Err(error) => {
                 // Most likely the process is out of file descriptors. Give open connections time to close.
@@ -299,8 +300,8 @@ fn dialer(
 ) -> impl Service<Uri, Response = TokioIo<BoxedIo>, Error = io::Error, Future: Send> + Send + use<> {
     let (connector, address) = (connector.clone(), address.to_owned());
     service_fn(move |_: Uri| {
-        let opening = connector(address.clone());
-        async move { opening.await.map(TokioIo::new) }
+        let connecting = connector(address.clone());
+        async move { connecting.await.map(TokioIo::new) }
     })
 }
 
@@ -325,7 +326,7 @@ mod tests {
         let (address, mut incoming) = tcp_incoming("[::]:0".parse().unwrap()).await.unwrap();
         let client = TcpStream::connect((Ipv4Addr::LOCALHOST, address.port())).await.unwrap();
         let accepted = futures::StreamExt::next(&mut incoming).await.unwrap().unwrap();
-        assert_eq!(accepted.ends().remote, client.local_addr().ok());
+        assert_eq!(accepted.addresses().remote, client.local_addr().ok());
     }
 
     #[tokio::test]
@@ -351,11 +352,11 @@ mod tests {
         let mut near = BoxedIo::new(near);
         let mut first = [0; 8];
         near.read_exact(&mut first).await.unwrap();
-        near.unread(&first);
-        let mut little = [0; 3];
-        near.read_exact(&mut little).await.unwrap();
+        near.push_back(&first);
+        let mut prefix = [0; 3];
+        near.read_exact(&mut prefix).await.unwrap();
         let mut rest = String::new();
         near.read_to_string(&mut rest).await.unwrap();
-        assert_eq!((&little, rest.as_str()), (b"0.1", ".2.3.and the rest"));
+        assert_eq!((&prefix, rest.as_str()), (b"0.1", ".2.3.and the rest"));
     }
 }

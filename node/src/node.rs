@@ -1,25 +1,27 @@
 //! Assembles a node from its components, starts its servers, and shuts it down.
 
 use crate::config::{ClientTls, Limits};
-use crate::control::{RING_BYTES_MAX, check_role};
-use crate::coordinator::{self, Coordinator, NodeMetrics, NodeParts, Slots};
+use crate::control::{ControlService, RING_BYTES_MAX, check_role};
+use crate::coordinator::{self, Coordinator};
+use crate::dispatcher::Dispatcher;
 use crate::fault_injection;
 use crate::net::{self, Connector, Incoming};
+use crate::parts::NodeParts;
 use crate::peers::{FRAME_BYTES_MAX, PeerService, Peers, split_protocols};
 use crate::replica::{self, Overlay, Overlays, READ_LEASE_TERM, Replica, WallClock};
 use crate::ring_state::RingState;
 use crate::server;
-use crate::storage::{ActorIds, Committer, DiskMetrics, Engine, EngineError, Space};
-use crate::sync::{AntiEntropy, Delivery, Filling, Puller, Snapshots, Unlisted};
+use crate::services::{BulkService, NodeMetrics};
+use crate::storage::{ActorIds, Committer, DiskMetrics, Engine, EngineError, Keyspace};
+use crate::sync::{AntiEntropy, Filling, Handover, HintedHandoff, Puller, Snapshots};
 use crate::tls::Tls;
-use crate::tombstones::{Backpressure, Collector, Evictor, sweep_collections};
+use crate::tombstones::{Backpressure, Collector, Evictor, run_sweeps};
 use annulus_pki::Role;
 use annulus_proto::v1::SignedRing;
 use annulus_proto::v1::control_server::ControlServer;
 use annulus_proto::v1::peer_server::PeerServer;
 use annulus_redis::Acl;
-use annulus_redis::clients::metrics::FrontMetrics;
-use annulus_redis::store::KeyValue;
+use annulus_redis::clients::metrics::FrontEndMetrics;
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryStreamExt};
 use prometheus_client::metrics::family::Family;
@@ -36,12 +38,12 @@ use tonic::{Request, Status};
 use uuid::Uuid;
 
 /// How long a node that has left the ring continues to serve its connected clients after shutdown is requested.
-const LEAVING_DRAIN_MAX: Duration = Duration::from_secs(12);
+const LEAVING_DRAIN_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long connections may take to finish their in-flight requests during shutdown.
-const DRAIN_MAX: Duration = Duration::from_secs(20);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a stopping node waits for in-flight requests from peers, and then again for its own in-flight work.
-const HAND_OVER_MAX: Duration = Duration::from_secs(2);
+const PEER_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for connecting to a member. If it expires, the member is down or its address has changed.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -76,11 +78,11 @@ pub struct Listeners {
 pub struct Resources {
     /// Storage engine.
     pub engine: Arc<dyn Engine>,
-    /// The commit queue in front of the engine. Its callback clears `overlays`.
+    /// The commit queue in front of the engine. Its callback removes committed objects from `overlays`.
     pub committer: Committer,
-    /// Pending objects.
+    /// Objects that are written but not yet committed, which reads must already see.
     pub overlays: Overlays,
-    /// Source of unique numbers for new actors.
+    /// Source of unique IDs for new actors, the writers in version vectors.
     pub actor_ids: ActorIds,
     /// Wall clock.
     pub wall: WallClock,
@@ -132,9 +134,9 @@ pub enum NodeError {
 pub fn overlays(limits: &Limits) -> Overlays {
     let object_cache_bytes_max = limits.object_cache_bytes_max;
     Overlays {
-        data: Overlay::new(Space::Data, object_cache_bytes_max),
-        hints: Overlay::new(Space::Hints, 0),
-        slots: Overlay::new(Space::Slots, (object_cache_bytes_max / 8).min(RECORD_CACHE_BYTES)),
+        data: Overlay::new(Keyspace::Data, object_cache_bytes_max),
+        hints: Overlay::new(Keyspace::Hints, 0),
+        slots: Overlay::new(Keyspace::Slots, (object_cache_bytes_max / 8).min(RECORD_CACHE_BYTES)),
     }
 }
 
@@ -156,10 +158,10 @@ pub async fn run(
 ) -> Result<(), NodeError> {
     let committer = resources.committer.clone();
     let background = CancellationToken::new();
-    let coordinator = assemble(identity, limits, connector, resources, &background)?;
-    let parts = &coordinator.parts;
+    let dispatcher = Dispatcher::new(assemble(identity, limits, connector, resources, &background)?);
+    let parts = &dispatcher.parts;
     // The previous process may have granted read leases that this one does not know about. Wait until they have expired.
-    if parts.ring.epoch() > 0 && !fault_injection::is("serves-at-once") {
+    if parts.ring.epoch() > 0 && !fault_injection::is_enabled("serves-at-once") {
         tokio::time::sleep(READ_LEASE_TERM).await;
     }
     if let Some(ring) = ring {
@@ -168,16 +170,16 @@ pub async fn run(
             tracing::warn!(%error, "cannot install the ring document given at startup");
         }
     }
-    let mut tasks = start_background(&coordinator, &background);
+    let mut tasks = start_background(&dispatcher, &background);
     // Unlike the other tasks, this one is not cancelled at an arbitrary await point: it first finishes its current transaction.
-    tasks.spawn(sweep_collections(Arc::new(coordinator.clone()), parts.collector.clone(), background.clone()));
-    tasks.spawn(parts.evictor.clone().run(Arc::new(coordinator.clone()), background.clone()));
-    let served = serve(&coordinator, listeners, &shutdown).await;
+    tasks.spawn(run_sweeps(dispatcher.clone(), parts.collector.clone(), background.clone()));
+    tasks.spawn(parts.evictor.clone().run(dispatcher.clone(), background.clone()));
+    let served = serve(&dispatcher, listeners, &shutdown).await;
     background.cancel();
-    let drained = drain(tasks).await;
+    let drained = join_tasks(tasks).await;
     committer.close().await;
     if drained && served.is_ok() {
-        keep_counts(parts);
+        save_counters(parts);
     }
     served
 }
@@ -188,10 +190,10 @@ pub(crate) fn assemble(
     connector: Connector,
     resources: Resources,
     background: &CancellationToken,
-) -> Result<Coordinator, NodeError> {
+) -> Result<NodeParts, NodeError> {
     let limits = Arc::new(limits);
     let Resources { engine, committer, overlays, actor_ids, wall, tls } = resources;
-    let connector = net::within(CONNECT_TIMEOUT, connector);
+    let connector = net::with_timeout(CONNECT_TIMEOUT, connector);
     let connector = match &tls {
         Some(tls) => tls.connector(connector),
         None => connector,
@@ -206,11 +208,20 @@ pub(crate) fn assemble(
     let filling = Filling::open(puller.clone())?;
     let anti_entropy = AntiEntropy::new(puller.clone(), limits.repair_pause);
     let collector = Collector::new(ring.clone(), replica.clone(), peers.clone(), &limits);
-    let parts = NodeParts {
+    Ok(NodeParts {
         snapshots: Snapshots::new(ring.clone(), replica.clone(), limits.disk_reserve_bytes),
         name: identity.name,
         started: Instant::now(),
         evictor: Evictor::new(replica.clone(), Backpressure::new(peers.clone(), limits.request_timeout), &limits),
+        broker: Arc::default(),
+        coordinator: Coordinator::new(
+            limits.clone(),
+            ring.clone(),
+            replica.clone(),
+            peers.clone(),
+            Arc::new(annulus_redis::Runner::new(limits.clone())),
+        ),
+        acl: Arc::new(Acl::open(&limits.redis)),
         ring,
         replica,
         peers,
@@ -218,56 +229,55 @@ pub(crate) fn assemble(
         filling,
         anti_entropy,
         collector,
-        broker: Arc::default(),
-        programs: Arc::new(annulus_redis::Runner::new(limits.clone())),
-        slots: Slots::default(),
-        acl: Arc::new(Acl::open(&limits.redis)),
         tls,
         limits,
-    };
-    Ok(Coordinator { parts: Arc::new(parts) })
+    })
 }
 
 /// Starts the node's background tasks. `stop` cancels each of them at any await point.
-fn start_background(coordinator: &Coordinator, stop: &CancellationToken) -> JoinSet<()> {
-    let NodeParts { limits, peers, puller, filling, anti_entropy, collector, tls, .. } = &*coordinator.parts;
+fn start_background(dispatcher: &Arc<Dispatcher>, stop: &CancellationToken) -> JoinSet<()> {
+    let NodeParts { limits, peers, puller, filling, anti_entropy, collector, tls, .. } = &*dispatcher.parts;
     let mut tasks = JoinSet::new();
     let mut start = |task: BoxFuture<'static, ()>| {
         tasks.spawn(stop.clone().run_until_cancelled_owned(task).map(drop));
     };
     if let Some(tls) = tls {
-        start(tls.clone().follow().boxed());
+        start(tls.clone().reload_periodically().boxed());
     }
     start(peers.clone().follow_ring().boxed());
-    start(coordinator.parts.replica.clone().advise_engine(limits.disk_reserve_bytes).boxed());
-    start(coordinator.parts.replica.clone().keep_checkpoint(limits.disk_reserve_bytes).boxed());
+    start(dispatcher.parts.replica.clone().run_live_data_reporter(limits.disk_reserve_bytes).boxed());
+    start(dispatcher.parts.replica.clone().run_checkpointer(limits.disk_reserve_bytes).boxed());
     start(filling.clone().run().boxed());
     start(anti_entropy.clone().run().boxed());
-    start(Unlisted::new(puller.clone()).run().boxed());
+    start(Handover::new(puller.clone()).run().boxed());
     start(collector.clone().run().boxed());
-    start(Delivery { pause: limits.hint_pause, puller: puller.clone() }.run().boxed());
-    start(coordinator::recover_pending_transactions(coordinator.clone()).boxed());
-    start(coordinator::notify_of_gone_keys(coordinator.clone()).boxed());
-    start(coordinator::announce_listeners(coordinator.clone()).boxed());
-    start(coordinator::tell_of_changes(coordinator.clone()).boxed());
-    start(coordinator::call_blocked_clients(coordinator.clone()).boxed());
+    start(HintedHandoff { interval: limits.hint_pause, puller: puller.clone() }.run().boxed());
+    start(coordinator::recover_pending_transactions(dispatcher.parts.coordinator.clone()).boxed());
+    start(dispatcher.keyspace_events.clone().publish_removed_keys().boxed());
+    start(dispatcher.keyspace_events.clone().announce_periodically(dispatcher.clone()).boxed());
+    start(dispatcher.tracking.clone().exchange_changes().boxed());
+    start(dispatcher.wait_queues.clone().wake_blocked_clients().boxed());
     tasks
 }
 
 /// Rejects a request to the peer API unless the caller is a node.
-fn only_nodes(request: Request<()>) -> Result<Request<()>, Status> {
+fn require_node_role(request: Request<()>) -> Result<Request<()>, Status> {
     check_role(&request, Role::Node)?;
     Ok(request)
 }
 
 /// Adds TLS to the peer and client ports. The HTTP port stays unencrypted, because it exposes no secrets.
-fn secure(listeners: Listeners, tls: &Arc<Tls>, wanted: ClientTls) -> Listeners {
+fn add_tls(listeners: Listeners, tls: &Arc<Tls>, mode: ClientTls) -> Listeners {
     Listeners {
-        resp: tls.accept_clients(listeners.resp, wanted, b"-ERR this server speaks TLS only\r\n"),
-        grpc: tls.accept_clients(listeners.grpc, wanted, b""),
+        resp: tls.accept_clients(listeners.resp, mode, b"-ERR this server speaks TLS only\r\n"),
+        grpc: tls.accept_clients(listeners.grpc, mode, b""),
         peer: tls.accept_members(listeners.peer),
         http: listeners.http,
     }
+}
+
+fn control_service(dispatcher: &Dispatcher) -> ControlService {
+    ControlService::new(&dispatcher.parts, dispatcher.statistics.clone(), dispatcher.key_counter.clone())
 }
 
 fn registry_with_build_info() -> Registry {
@@ -280,13 +290,13 @@ fn registry_with_build_info() -> Registry {
 
 /// Serves on all listeners until `shutdown` is cancelled. If a server exits unexpectedly, the node stops.
 async fn serve(
-    coordinator: &Coordinator,
+    dispatcher: &Arc<Dispatcher>,
     listeners: Listeners,
     shutdown: &CancellationToken,
 ) -> Result<(), NodeError> {
-    let parts = &coordinator.parts;
+    let parts = &dispatcher.parts;
     let Listeners { resp, grpc, peer, http } = match &parts.tls {
-        Some(tls) => secure(listeners, tls, coordinator.limits().redis.tls),
+        Some(tls) => add_tls(listeners, tls, parts.limits.redis.tls),
         None => listeners,
     };
     let mut registry = registry_with_build_info();
@@ -297,47 +307,47 @@ async fn serve(
     registry.register_collector(Box::new(acl.clone()));
     registry.register_collector(Box::new(parts.replica.committer().stats().clone()));
     registry.register_collector(Box::new(DiskMetrics(parts.replica.engine().clone())));
-    registry.register_collector(Box::new(NodeMetrics(coordinator.clone())));
-    let front = Arc::new(FrontMetrics::new(coordinator.limits()));
-    let store = Arc::new(coordinator.clone());
-    let metrics = server::Metrics::new(front.clone(), registry);
+    registry.register_collector(Box::new(NodeMetrics::new(parts, dispatcher.statistics.clone())));
+    let client_metrics = Arc::new(FrontEndMetrics::new(&parts.limits));
+    let store = dispatcher.clone();
+    let metrics = server::Metrics::new(client_metrics.clone(), registry);
     let clients_done = CancellationToken::new();
     let service = PeerService::new(parts.peers.clone(), store.clone());
-    let peer_api = PeerServer::from_arc(store.clone())
+    let peer_api = PeerServer::new(BulkService::new(parts))
         .max_decoding_message_size(FRAME_BYTES_MAX)
         .max_encoding_message_size(FRAME_BYTES_MAX);
     let peer_router = tonic::transport::Server::builder()
         .initial_stream_window_size(Some(4 << 20))
         .initial_connection_window_size(Some(16 << 20))
-        .add_service(InterceptedService::new(peer_api, only_nodes))
-        .add_service(ControlServer::from_arc(store.clone()).max_decoding_message_size(RING_BYTES_MAX));
+        .add_service(InterceptedService::new(peer_api, require_node_role))
+        .add_service(ControlServer::new(control_service(dispatcher)).max_decoding_message_size(RING_BYTES_MAX));
     let peer = split_protocols(peer, service.clone(), clients_done.clone());
     let peers = peer_router.serve_with_incoming_shutdown(peer, clients_done.clone().cancelled_owned());
     let mut peers = tokio::spawn(peers);
     let web = server::http::serve(http, store.clone(), acl.clone(), metrics.clone(), clients_done.clone());
     let web = tokio::spawn(web);
     let stop = CancellationToken::new();
-    tokio::spawn(drain_clients(parts.clone(), front.clone(), shutdown.clone(), stop.clone()));
+    tokio::spawn(drain_clients(parts.clone(), client_metrics.clone(), shutdown.clone(), stop.clone()));
     let rpc = server::grpc::serve(grpc, store.clone(), acl.clone(), metrics, stop.clone());
     let mut rpc = tokio::spawn(rpc);
     let resp = resp.map_ok(|io| {
-        let ends = io.ends();
-        (io, ends)
+        let addresses = io.addresses();
+        (io, addresses)
     });
-    let clients = annulus_redis::serve(resp, store, acl, front, stop.clone());
+    let clients = annulus_redis::serve(resp, store, acl, client_metrics, stop.clone());
     let result = tokio::select! {
         () = clients => Ok(()),
-        () = broken(parts) => Err(NodeError::Broken),
-        why = ended_early(&mut rpc, &stop) => Err(NodeError::Server("gRPC", why)),
-        ended = &mut peers => Err(NodeError::Server("peer", format!("{ended:?}"))),
+        () = wait_for_storage_failure(parts) => Err(NodeError::Broken),
+        reason = wait_for_unexpected_exit(&mut rpc, &stop) => Err(NodeError::Server("gRPC", reason)),
+        outcome = &mut peers => Err(NodeError::Server("peer", format!("{outcome:?}"))),
     };
     shutdown.cancel();
     stop.cancel();
     if !rpc.is_finished() {
-        let _ = tokio::time::timeout(DRAIN_MAX, rpc).await;
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, rpc).await;
     }
     // Keep serving peers until the last client is done, because this node's own requests may depend on them.
-    hand_over(parts, &service).await;
+    drain_peers(parts, &service).await;
     clients_done.cancel();
     let _ = tokio::time::timeout(Duration::from_secs(1), web).await;
     result
@@ -347,68 +357,71 @@ async fn serve(
 /// its clients for a while, because their slot maps still include it and are refreshed only about every ten seconds.
 async fn drain_clients(
     parts: Arc<NodeParts>,
-    front: Arc<FrontMetrics>,
+    client_metrics: Arc<FrontEndMetrics>,
     shutdown: CancellationToken,
     stop: CancellationToken,
 ) {
     shutdown.cancelled().await;
-    let left = parts.ring.load().is_some_and(|installed| {
+    let has_left = parts.ring.load().is_some_and(|installed| {
         let ring = installed.view.ring();
-        installed.me.is_none_or(|me| ring.listed(me) == 0)
+        installed.me.is_none_or(|me| ring.listed_partitions(me) == 0)
     });
-    if left {
-        let gone = async {
-            while front.connections.load(Relaxed) > 0 {
+    if has_left {
+        let all_disconnected = async {
+            while client_metrics.connections.load(Relaxed) > 0 {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         };
-        let _ = tokio::time::timeout(LEAVING_DRAIN_MAX, gone).await;
+        let _ = tokio::time::timeout(LEAVING_DRAIN_TIMEOUT, all_disconnected).await;
     }
     stop.cancel();
 }
 
 /// Makes the other nodes stop sending requests to this one, and waits for in-flight work. That includes work that continues after
 /// the reply, such as notifying a hash slot's replicas that a transaction is decided.
-async fn hand_over(parts: &NodeParts, service: &PeerService) {
+async fn drain_peers(parts: &NodeParts, service: &PeerService) {
     // Writes on other nodes wait for a node that holds a read lease, and could not reach it after it has left. Let the leases
     // expire first.
     if parts.replica.read_leases.holds_any(Instant::now()) {
         tokio::time::sleep(READ_LEASE_TERM).await;
     }
-    parts.peers.leave();
-    // Nodes of earlier versions do not close their streams, so this needs a timeout.
-    let _ = tokio::time::timeout(HAND_OVER_MAX, service.ended()).await;
-    let _ = tokio::time::timeout(HAND_OVER_MAX, parts.replica.grace_period().passed()).await;
+    parts.peers.announce_shutdown();
+    // Nodes of version 0.3.0 and earlier do not close their streams, so this needs a timeout.
+    let _ = tokio::time::timeout(PEER_DRAIN_TIMEOUT, service.wait_until_closed()).await;
+    let _ = tokio::time::timeout(PEER_DRAIN_TIMEOUT, parts.replica.grace_period().wait_for_in_flight()).await;
 }
 
 /// Returns if a server exits unexpectedly, and never after `shutdown` is cancelled. A server without connections exits
 /// immediately on shutdown, which must not interrupt the other servers while they are still answering clients.
-async fn ended_early<T: std::fmt::Debug>(server: &mut JoinHandle<T>, shutdown: &CancellationToken) -> String {
-    let ended = server.await;
+async fn wait_for_unexpected_exit<T: std::fmt::Debug>(
+    server: &mut JoinHandle<T>,
+    shutdown: &CancellationToken,
+) -> String {
+    let outcome = server.await;
     if shutdown.is_cancelled() {
         std::future::pending::<()>().await;
     }
-    format!("{ended:?}")
+    format!("{outcome:?}")
 }
 
 /// Returns when storage has failed permanently. Only reopening it helps, so the node exits and is restarted.
-async fn broken(parts: &NodeParts) {
+async fn wait_for_storage_failure(parts: &NodeParts) {
     while !parts.replica.committer().is_broken() {
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
 }
 
 /// Waits up to five seconds for the tasks to finish. Returns whether all have finished.
-async fn drain(mut tasks: JoinSet<()>) -> bool {
+async fn join_tasks(mut tasks: JoinSet<()>) -> bool {
     let all = async { while tasks.join_next().await.is_some() {} };
     tokio::time::timeout(Duration::from_secs(5), all).await.is_ok()
 }
 
-fn keep_counts(parts: &NodeParts) {
-    if let Err(error) = parts.replica.keep_counts() {
+fn save_counters(parts: &NodeParts) {
+    if let Err(error) = parts.replica.save_counters() {
         tracing::warn!(%error, "cannot save a checkpoint of the counters; the next start replays their log");
     }
 }
 
 #[cfg(test)]
-mod tests;
+mod single_node_tests;

@@ -1,13 +1,13 @@
 //! The node's current ring. Each epoch is installed once, and is persisted before it takes effect.
 
 use crate::fault_injection;
-use crate::storage::{Change, Committer, Engine, EngineError, Space, StorageError};
+use crate::storage::{Change, Committer, Engine, EngineError, Keyspace, StorageError};
 use crate::tls::Tls;
 use annulus_proto::v1::SignedRing;
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
+use dynamo::anti_entropy::participants;
 use dynamo::preference::MemberIndex;
-use dynamo::reconcile::holders;
 use dynamo::ring::{DocumentError, Placement, Ring, RingView, from_json};
 use dynamo::token::Token;
 use std::collections::BTreeMap;
@@ -41,16 +41,16 @@ const RETIRED_KEY: &[u8] = b"retired";
 /// # Errors
 /// Fails if the engine cannot be read.
 pub fn is_retired(engine: &dyn Engine) -> Result<bool, EngineError> {
-    Ok(engine.get(Space::Meta, RETIRED_KEY)?.is_some())
+    Ok(engine.get(Keyspace::Meta, RETIRED_KEY)?.is_some())
 }
 
 /// Returns the ring document that is stored in `engine`, with its signature.
 ///
 /// # Errors
 /// Fails if the engine cannot be read.
-pub fn stored(engine: &dyn Engine) -> Result<Option<SignedRing>, EngineError> {
-    let Some(document) = engine.get(Space::Meta, RING_KEY)? else { return Ok(None) };
-    let signature = engine.get(Space::Meta, RING_SIGNATURE_KEY)?.unwrap_or_default();
+pub fn read_ring(engine: &dyn Engine) -> Result<Option<SignedRing>, EngineError> {
+    let Some(document) = engine.get(Keyspace::Meta, RING_KEY)? else { return Ok(None) };
+    let signature = engine.get(Keyspace::Meta, RING_SIGNATURE_KEY)?.unwrap_or_default();
     Ok(Some(SignedRing { document, signature }))
 }
 
@@ -58,13 +58,13 @@ pub fn stored(engine: &dyn Engine) -> Result<Option<SignedRing>, EngineError> {
 ///
 /// # Errors
 /// Fails if the engine cannot be written.
-pub fn store(engine: &dyn Engine, ring: &SignedRing) -> Result<(), EngineError> {
-    engine.commit(&kept(ring))
+pub fn write_ring(engine: &dyn Engine, ring: &SignedRing) -> Result<(), EngineError> {
+    engine.commit(&to_changes(ring))
 }
 
-fn kept(ring: &SignedRing) -> Vec<Change> {
+fn to_changes(ring: &SignedRing) -> Vec<Change> {
     let put = |key, value: &Bytes| Change::Put {
-        space: Space::Meta,
+        space: Keyspace::Meta,
         key: Bytes::from_static(key),
         value: value.clone(),
     };
@@ -73,7 +73,7 @@ fn kept(ring: &SignedRing) -> Vec<Change> {
 
 /// An installed ring, with the data that this node derives from it.
 #[derive(Debug)]
-pub struct Installed {
+pub struct InstalledRing {
     /// The parsed ring, prepared for serving requests.
     pub view: Arc<RingView>,
     /// The document as received, to be forwarded to nodes that have an older one.
@@ -84,11 +84,11 @@ pub struct Installed {
     shared: BTreeMap<MemberIndex, Vec<u32>>,
 }
 
-impl Installed {
+impl InstalledRing {
     /// Derives the data needed for serving from a document.
     fn new(ring: Ring, document: SignedRing, incarnation: Uuid) -> Option<Self> {
         let me = ring.member_by_incarnation(incarnation).map(|member| member.index);
-        let shared = me.map(|me| shared(&ring, me)).unwrap_or_default();
+        let shared = me.map(|me| shared_partitions(&ring, me)).unwrap_or_default();
         Some(Self { view: Arc::new(RingView::new(ring)?), document, me, shared })
     }
 
@@ -101,8 +101,8 @@ impl Installed {
 
     /// Returns the incarnations of the replicas of a token's partition, as the low 64 bits of their UUIDs.
     #[must_use]
-    pub fn holders(&self, token: Token) -> Vec<u64> {
-        let members = self.placement(token).holders().into_iter().filter_map(|index| self.view.member(index));
+    pub fn replica_node_ids(&self, token: Token) -> Vec<u64> {
+        let members = self.placement(token).replicas().into_iter().filter_map(|index| self.view.member(index));
         members.map(|member| member.incarnation.as_u64_pair().1).collect()
     }
 
@@ -113,7 +113,7 @@ impl Installed {
 
     /// Returns the partitions that both this node and `member` must store, in ascending order.
     #[must_use]
-    pub fn shared_with(&self, member: MemberIndex) -> &[u32] {
+    pub fn partitions_shared_with(&self, member: MemberIndex) -> &[u32] {
         self.shared.get(&member).map_or(&[], Vec::as_slice)
     }
 
@@ -125,12 +125,12 @@ impl Installed {
 }
 
 /// Returns, for each other member, the partitions that both it and `me` must store. Takes one pass over the ring.
-fn shared(ring: &Ring, me: MemberIndex) -> BTreeMap<MemberIndex, Vec<u32>> {
+fn shared_partitions(ring: &Ring, me: MemberIndex) -> BTreeMap<MemberIndex, Vec<u32>> {
     let mut shared: BTreeMap<MemberIndex, Vec<u32>> = BTreeMap::new();
     for (partition, placement) in (0u32..).zip(&ring.partitions) {
-        let holders = holders(placement);
-        if holders.contains(&me) {
-            let others = holders.into_iter().filter(|&member| member != me);
+        let replicas = participants(placement);
+        if replicas.contains(&me) {
+            let others = replicas.into_iter().filter(|&member| member != me);
             others.for_each(|member| shared.entry(member).or_default().push(partition));
         }
     }
@@ -171,7 +171,7 @@ pub enum InstallError {
 pub struct RingState {
     cluster: Uuid,
     incarnation: Uuid,
-    installed: ArcSwapOption<Installed>,
+    installed: ArcSwapOption<InstalledRing>,
     epoch: watch::Sender<u64>,
     /// When the current ring was installed, or `None` if that was before this process started.
     installed_at: parking_lot::Mutex<Option<Instant>>,
@@ -195,9 +195,9 @@ impl RingState {
         tls: Option<Arc<Tls>>,
     ) -> Result<Self, EngineError> {
         let mut installed = None;
-        if let Some(document) = stored(engine)? {
+        if let Some(document) = read_ring(engine)? {
             match from_json(&document.document) {
-                Ok(ring) if ring.cluster == cluster => installed = Installed::new(ring, document, incarnation),
+                Ok(ring) if ring.cluster == cluster => installed = InstalledRing::new(ring, document, incarnation),
                 Ok(ring) => tracing::warn!(cluster = %ring.cluster, "the stored ring belongs to another cluster"),
                 Err(error) => tracing::warn!(%error, "cannot read the stored ring"),
             }
@@ -236,13 +236,13 @@ impl RingState {
 
     /// Returns the current ring.
     #[must_use]
-    pub fn load(&self) -> Option<Arc<Installed>> {
+    pub fn load(&self) -> Option<Arc<InstalledRing>> {
         self.installed.load_full()
     }
 
-    /// Calls `look` with the current ring, which it should borrow only briefly. Returns `None` if there is no ring.
-    pub fn look<T>(&self, look: impl FnOnce(&Installed) -> T) -> Option<T> {
-        self.installed.load().as_deref().map(look)
+    /// Calls `read` with the current ring, which it should borrow only briefly. Returns `None` if there is no ring.
+    pub fn with_current<T>(&self, read: impl FnOnce(&InstalledRing) -> T) -> Option<T> {
+        self.installed.load().as_deref().map(read)
     }
 
     /// Returns the current epoch, or zero if there is no ring.
@@ -259,16 +259,16 @@ impl RingState {
 
     /// Waits up to `RING_WAIT_MAX` for a ring of at least `epoch`, which another node already has. Returns whether it has
     /// arrived.
-    pub async fn reached(&self, epoch: u64) -> bool {
+    pub async fn wait_for_epoch(&self, epoch: u64) -> bool {
         let mut watch = self.epoch.subscribe();
         tokio::time::timeout(RING_WAIT_MAX, watch.wait_for(|installed| *installed >= epoch)).await.is_ok()
     }
 
-    /// Waits until `time` has passed since the current ring was installed.
-    pub async fn lasts(&self, time: Duration) {
+    /// Waits until `duration` has passed since the current ring was installed.
+    pub async fn wait_until_installed_for(&self, duration: Duration) {
         let installed_at = *self.installed_at.lock();
         if let Some(installed_at) = installed_at {
-            tokio::time::sleep_until(installed_at + time).await;
+            tokio::time::sleep_until(installed_at + duration).await;
         }
     }
 
@@ -281,15 +281,15 @@ impl RingState {
     /// Fails with [`InstallError`], and the previous ring stays in effect.
     pub async fn install(&self, document: SignedRing, fence_writers: impl Fn()) -> Result<u64, InstallError> {
         // Verify the signature before parsing the document.
-        let signed = |tls: &Arc<Tls>| tls.ring_keys().verify(&document.document, &document.signature);
-        if !self.tls.as_ref().is_none_or(signed) {
+        let is_signed = |tls: &Arc<Tls>| tls.ring_keys().verify(&document.document, &document.signature);
+        if !self.tls.as_ref().is_none_or(is_signed) {
             return Err(InstallError::Signature);
         }
         let ring = from_json(&document.document)?;
         if ring.cluster != self.cluster {
             return Err(InstallError::OtherCluster { ours: self.cluster, theirs: ring.cluster });
         }
-        let _one_at_a_time = self.installing.lock().await;
+        let _guard = self.installing.lock().await;
         let current = self.epoch();
         if ring.epoch <= current {
             return Ok(current);
@@ -298,14 +298,14 @@ impl RingState {
         if epoch - current > EPOCH_STEP_MAX {
             return Err(InstallError::Epoch { epoch, current });
         }
-        let Some(installed) = Installed::new(ring, document, self.incarnation) else {
+        let Some(installed) = InstalledRing::new(ring, document, self.incarnation) else {
             return Ok(current);
         };
-        let wanted = installed.me.is_some_and(|me| !installed.view.ring().is_released(me));
-        if !fault_injection::is("ring-not-persisted") {
-            self.persist(&installed.document, wanted && self.is_retired()).await?;
+        let is_needed = installed.me.is_some_and(|me| !installed.view.ring().is_released(me));
+        if !fault_injection::is_enabled("ring-not-persisted") {
+            self.persist(&installed.document, is_needed && self.is_retired()).await?;
         }
-        if wanted {
+        if is_needed {
             self.retired.store(false, Ordering::Release);
         }
         {
@@ -327,13 +327,13 @@ impl RingState {
     /// # Errors
     /// Fails with [`StorageError`], and the node is not retired.
     pub async fn retire(&self, epoch: u64) -> Result<(), StorageError> {
-        let _one_at_a_time = self.installing.lock().await;
-        let released = |installed: &Installed| {
+        let _guard = self.installing.lock().await;
+        let is_released = |installed: &InstalledRing| {
             installed.view.epoch() == epoch && installed.me.is_some_and(|me| installed.view.ring().is_released(me))
         };
-        if !self.is_retired() && self.look(released).unwrap_or(false) {
+        if !self.is_retired() && self.with_current(is_released).unwrap_or(false) {
             let key = Bytes::from_static(RETIRED_KEY);
-            self.commit(vec![Change::Put { space: Space::Meta, key, value: Bytes::new() }]).await?;
+            self.commit(vec![Change::Put { space: Keyspace::Meta, key, value: Bytes::new() }]).await?;
             self.retired.store(true, Ordering::Release);
             tracing::info!(epoch, "no partition is assigned to this node any more; releasing its data directory");
         }
@@ -346,17 +346,17 @@ impl RingState {
         self.retired.load(Ordering::Acquire)
     }
 
-    /// Persists the document. If `wanted_again` is set, cancels this node's retirement in the same commit.
-    async fn persist(&self, ring: &SignedRing, wanted_again: bool) -> Result<(), StorageError> {
-        let mut changes = kept(ring);
-        if wanted_again {
-            changes.push(Change::Remove { space: Space::Meta, key: Bytes::from_static(RETIRED_KEY) });
+    /// Persists the document. If `cancels_retirement` is set, cancels this node's retirement in the same commit.
+    async fn persist(&self, ring: &SignedRing, cancels_retirement: bool) -> Result<(), StorageError> {
+        let mut changes = to_changes(ring);
+        if cancels_retirement {
+            changes.push(Change::Remove { space: Keyspace::Meta, key: Bytes::from_static(RETIRED_KEY) });
         }
         self.commit(changes).await
     }
 
     async fn commit(&self, changes: Vec<Change>) -> Result<(), StorageError> {
-        let reservation = self.committer.reserve_control().await;
+        let reservation = self.committer.reserve_maintenance().await;
         self.committer.submit(changes, reservation).await
     }
 }
@@ -364,27 +364,27 @@ impl RingState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dynamo::moves::{self, DesiredRing, Wanted};
+    use dynamo::moves::{self, DesiredMember, DesiredRing};
     use dynamo::ring::{PendingReplicas, Phase};
     use dynamo::token::{HashKey, PartitionCount};
 
     /// Returns a ring with seven members and three replicas, in which some partitions are filling and some are retiring.
     fn ring() -> Ring {
-        let members = (0..7).map(|number: u128| Wanted {
+        let members = (0..7).map(|number: u128| DesiredMember {
             incarnation: Uuid::from_u128(number + 1),
             name: format!("node-{number}"),
-            ..Wanted::default()
+            ..DesiredMember::default()
         });
-        let wish = DesiredRing {
+        let desired = DesiredRing {
             partitions: PartitionCount::new(64).unwrap(),
             members: members.collect(),
             ..DesiredRing::default()
         };
-        let mut ring = moves::create(Uuid::nil(), HashKey([1; 16]), &wish).unwrap();
-        for at in (0..64).step_by(3) {
-            let list = ring.partitions[(at + 5) % 64].preference.clone();
-            let phase = if at % 2 == 0 { Phase::Filling } else { Phase::Retiring };
-            ring.partitions[at].pending = Some(PendingReplicas { list, phase });
+        let mut ring = moves::create(Uuid::nil(), HashKey([1; 16]), &desired).unwrap();
+        for index in (0..64).step_by(3) {
+            let list = ring.partitions[(index + 5) % 64].preference.clone();
+            let phase = if index % 2 == 0 { Phase::Filling } else { Phase::Retiring };
+            ring.partitions[index].pending = Some(PendingReplicas { list, phase });
         }
         ring
     }
@@ -394,18 +394,18 @@ mod tests {
         let ring = ring();
         for me in &ring.members {
             let document = SignedRing::unsigned(Bytes::new());
-            let installed = Installed::new(ring.clone(), document, me.incarnation).unwrap();
+            let installed = InstalledRing::new(ring.clone(), document, me.incarnation).unwrap();
             for other in ring.members.iter().filter(|other| other.index != me.index) {
                 let both = |partition: &u32| {
-                    let holders = holders(&ring.partitions[*partition as usize]);
-                    holders.contains(&me.index) && holders.contains(&other.index)
+                    let replicas = participants(&ring.partitions[*partition as usize]);
+                    replicas.contains(&me.index) && replicas.contains(&other.index)
                 };
                 let expected: Vec<u32> = (0..64).filter(both).collect();
-                assert_eq!(installed.shared_with(other.index), expected);
-                let named = installed.neighbours().any(|(member, _)| member == other.index);
-                assert_eq!(named, !expected.is_empty());
+                assert_eq!(installed.partitions_shared_with(other.index), expected);
+                let is_neighbour = installed.neighbours().any(|(member, _)| member == other.index);
+                assert_eq!(is_neighbour, !expected.is_empty());
             }
-            assert!(installed.shared_with(me.index).is_empty());
+            assert!(installed.partitions_shared_with(me.index).is_empty());
         }
     }
 }

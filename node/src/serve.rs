@@ -6,7 +6,7 @@ use annulus_node::net::{self, Incoming};
 use annulus_node::node::{self, Identity, Listeners, Resources};
 use annulus_node::standby;
 use annulus_node::storage::{DataDirectory, FjallEngine, FjallOptions};
-use annulus_node::tls::{ForClients, Tls};
+use annulus_node::tls::{CustomCertificate, Tls};
 use annulus_node::volume::Volume;
 use annulus_proto::v1::SignedRing;
 use anyhow::Context;
@@ -110,8 +110,8 @@ pub struct Arguments {
     #[arg(long, env = "ANNULUS_STOP_DELAY_SECONDS", default_value_t = 0)]
     stop_delay_seconds: u64,
     /// Exit when standard input is closed, so that the node does not outlive its supervisor.
-    #[arg(long, hide = true)]
-    end_with_stdin: bool,
+    #[arg(long = "end-with-stdin", hide = true)]
+    exit_with_stdin: bool,
     /// Has no effect. Accepted for compatibility with earlier releases.
     #[arg(long, env = "ANNULUS_FLUSH_ALLOWED", hide = true)]
     flush_allowed: bool,
@@ -124,24 +124,25 @@ pub struct Arguments {
 pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let shutdown = CancellationToken::new();
     let stop_delay = Duration::from_secs(arguments.stop_delay_seconds);
-    stop_on_signals(&shutdown, stop_delay, arguments.end_with_stdin)?;
+    stop_on_signals(&shutdown, stop_delay, arguments.exit_with_stdin)?;
     let memory_bytes = arguments.memory_bytes.unwrap_or_else(available_bytes);
-    let memory = MemoryBudgets::of(memory_bytes);
+    let memory = MemoryBudgets::new(memory_bytes);
     limit_huge_pages(memory_bytes);
     tracing::info!(mebibytes = memory_bytes >> 20, "memory budget");
-    let limits = limits(&arguments, &memory);
-    warn_of_retired_flags(&arguments);
-    let tls = credentials(&arguments)?;
+    let limits = build_limits(&arguments, &memory);
+    warn_about_obsolete_flags(&arguments);
+    let tls = load_credentials(&arguments)?;
     if let Some(path) = &arguments.acl_file {
         annulus_redis::check_acl_file(path).context("reading the ACL file")?;
     }
     let defaults = FjallOptions::default();
     let options = FjallOptions {
         cache_bytes: arguments.cache_bytes.unwrap_or(memory.block_cache),
-        write_buffer_bytes: memory.write_buffer().min(defaults.write_buffer_bytes),
+        write_buffer_bytes: memory.memtable_bytes().min(defaults.write_buffer_bytes),
         ..defaults
     };
-    let Some((directory, engine)) = usable_volume(&arguments, &options, tls.as_ref(), &shutdown).await? else {
+    let Some((directory, engine)) = open_usable_volume(&arguments, &options, tls.as_ref(), &shutdown).await?
+    else {
         return Ok(());
     };
     let engine = engine.before_split(directory.before_split());
@@ -161,7 +162,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
 
 /// Logs the replacement for each obsolete flag that is set. These flags are still accepted, so that existing deployments keep
 /// working.
-fn warn_of_retired_flags(arguments: &Arguments) {
+fn warn_about_obsolete_flags(arguments: &Arguments) {
     if arguments.flush_allowed {
         tracing::warn!(
             "--flush-allowed has no effect: FLUSHALL is controlled by user ACLs; deny it with `-flushall` in the ACL file"
@@ -176,13 +177,13 @@ fn warn_of_retired_flags(arguments: &Arguments) {
 }
 
 /// Reads the node's credentials. Without credentials, the peer port must be on loopback, or `--insecure` must be set.
-fn credentials(arguments: &Arguments) -> anyhow::Result<Option<Arc<Tls>>> {
+fn load_credentials(arguments: &Arguments) -> anyhow::Result<Option<Arc<Tls>>> {
     let address = arguments.peer;
     match &arguments.peer_tls {
-        Some(folder) => {
+        Some(directory) => {
             let names = arguments.client_tls_names.clone();
-            let clients = arguments.client_tls.clone().map(|folder| ForClients { folder, names });
-            let tls = Tls::open(folder.clone(), clients, &arguments.cluster.to_string());
+            let clients = arguments.client_tls.clone().map(|directory| CustomCertificate { directory, names });
+            let tls = Tls::open(directory.clone(), clients, &arguments.cluster.to_string());
             Ok(Some(tls.context("reading this node's credentials")?))
         }
         None if address.ip().is_loopback() || arguments.insecure => Ok(None),
@@ -204,7 +205,7 @@ fn read_ring(path: &Path) -> Option<SignedRing> {
 
 /// Opens the data directory. While its data is unusable, the node reports the reason instead of serving. Returns `None` if the
 /// node is shut down in that state.
-async fn usable_volume(
+async fn open_usable_volume(
     arguments: &Arguments,
     options: &FjallOptions,
     tls: Option<&Arc<Tls>>,
@@ -217,9 +218,10 @@ async fn usable_volume(
             Volume::Unusable(unusable) => unusable,
         };
         // The operator may have published a ring that adopts the data before this process started.
-        let known = arguments.ring_file.as_deref().and_then(read_ring);
-        let known = known.filter(|ring| standby::accept(cluster, &unusable.report, tls, ring).is_ok());
-        let ring = match known {
+        let initial_ring = arguments.ring_file.as_deref().and_then(read_ring);
+        let initial_ring =
+            initial_ring.filter(|ring| standby::validate_ring(cluster, &unusable.report, tls, ring).is_ok());
+        let ring = match initial_ring {
             Some(ring) => ring,
             None => {
                 let peer = open_port("the operator", arguments.peer).await?;
@@ -229,7 +231,7 @@ async fn usable_volume(
                 ring
             }
         };
-        unusable.take_over(cluster, &ring).context("adopting the data of another cluster")?;
+        unusable.adopt(cluster, &ring).context("adopting the data of another cluster")?;
     }
 }
 
@@ -242,20 +244,20 @@ async fn listen(arguments: &Arguments) -> anyhow::Result<Listeners> {
     })
 }
 
-async fn open_port(what: &str, address: SocketAddr) -> anyhow::Result<Incoming> {
+async fn open_port(purpose: &str, address: SocketAddr) -> anyhow::Result<Incoming> {
     let opened = net::tcp_incoming(address).await;
-    let (address, incoming) = opened.with_context(|| format!("listening on {address} for {what}"))?;
-    tracing::info!(%address, what, "listening");
+    let (address, incoming) = opened.with_context(|| format!("listening on {address} for {purpose}"))?;
+    tracing::info!(%address, what = purpose, "listening");
     Ok(incoming)
 }
 
-fn limits(arguments: &Arguments, memory: &MemoryBudgets) -> Limits {
+fn build_limits(arguments: &Arguments, memory: &MemoryBudgets) -> Limits {
     let bytes = |budget: u64| usize::try_from(budget).unwrap_or(usize::MAX);
     let limits = Limits::default();
     Limits {
         value_bytes_max: arguments.value_bytes_max,
         hint_bytes_max: arguments.hint_bytes_max,
-        connections_max: arguments.connections_max.unwrap_or(memory.connections().min(limits.connections_max)),
+        connections_max: arguments.connections_max.unwrap_or(memory.connections_max().min(limits.connections_max)),
         client_bytes_max: bytes(memory.clients),
         commit_queue_bytes_max: bytes(memory.commit_queue),
         peer_queue_bytes_max: bytes(memory.peers),
@@ -264,8 +266,8 @@ fn limits(arguments: &Arguments, memory: &MemoryBudgets) -> Limits {
         read_leases: !arguments.no_read_leases,
         redis: RedisSettings {
             acl_file: arguments.acl_file.clone(),
-            given_users: arguments.peer_tls.as_ref().map(|folder| folder.join("users.acl")),
-            token_keys: arguments.peer_tls.as_ref().map(|folder| folder.join("service-accounts.json")),
+            given_users: arguments.peer_tls.as_ref().map(|directory| directory.join("users.acl")),
+            token_keys: arguments.peer_tls.as_ref().map(|directory| directory.join("service-accounts.json")),
             login_optional: arguments.login_optional,
             cross_slot_transactions: arguments.cross_slot_transactions,
             tls: match (&arguments.peer_tls, arguments.require_client_tls) {
@@ -290,7 +292,7 @@ pub fn stop_signal() -> std::io::Result<impl Future<Output = ()>> {
     })
 }
 
-fn stop_on_signals(shutdown: &CancellationToken, delay: Duration, end_with_stdin: bool) -> anyhow::Result<()> {
+fn stop_on_signals(shutdown: &CancellationToken, delay: Duration, exit_with_stdin: bool) -> anyhow::Result<()> {
     let (stop_signal, stop) = (stop_signal()?, shutdown.clone());
     tokio::spawn(async move {
         stop_signal.await;
@@ -301,7 +303,7 @@ fn stop_on_signals(shutdown: &CancellationToken, delay: Duration, end_with_stdin
         tracing::info!("stopping: completing client requests");
         stop.cancel();
     });
-    if end_with_stdin {
+    if exit_with_stdin {
         let stop = shutdown.clone();
         // Use a dedicated thread, because a read of standard input cannot be cancelled and must not block the runtime's shutdown.
         std::thread::spawn(move || {

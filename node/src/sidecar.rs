@@ -17,16 +17,16 @@ const HTTP_CONNECTIONS_MAX: usize = 16;
 /// Runs the sidecar until SIGTERM or SIGINT.
 pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let stop = CancellationToken::new();
-    let (stop_signal, stops) = (stop_signal()?, stop.clone());
+    let (stop_signal, on_signal) = (stop_signal()?, stop.clone());
     tokio::spawn(async move {
         stop_signal.await;
-        stops.cancel();
+        on_signal.cancel();
     });
     let (port, http) = (arguments.port, arguments.http);
     let sidecar = Sidecar::listen(arguments).await?;
     let (address, probes) =
         net::tcp_incoming(http).await.with_context(|| format!("listening on {http} for probes"))?;
-    tokio::spawn(http::serve_pages(probes, pages(sidecar.metrics()), HTTP_CONNECTIONS_MAX, stop.clone()));
+    tokio::spawn(http::serve_routes(probes, pages(sidecar.metrics()), HTTP_CONNECTIONS_MAX, stop.clone()));
     tracing::info!(port, http = %address, "the store is available on localhost");
     sidecar.serve(stop).await;
     Ok(())
@@ -39,7 +39,7 @@ fn pages(registry: Registry) -> Router {
     let metrics = move || {
         let mut text = String::new();
         let encoded = prometheus_client::encoding::text::encode(&mut text, &registry);
-        std::future::ready(http::metrics_page(encoded.map(|()| text)))
+        std::future::ready(http::metrics_response(encoded.map(|()| text)))
     };
     Router::new().route("/healthz", get(async || "ok\n")).route("/metrics", get(metrics))
 }

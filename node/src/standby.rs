@@ -1,9 +1,9 @@
-//! The mode of a node whose data is unusable. It stays up and answers the operator and probes, but serves neither clients nor
-//! peers.
+//! Standby mode, for a node whose data is unusable. The node stays up and answers the operator and probes, but serves neither
+//! clients nor peers.
 
 use crate::control::{RING_BYTES_MAX, check_role};
 use crate::net::Incoming;
-use crate::server::http::serve_pages;
+use crate::server::http::serve_routes;
 use crate::tls::Tls;
 use crate::volume::Report;
 use annulus_pki::Role;
@@ -27,9 +27,9 @@ use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
 /// Maximum number of connections for probes.
-const PROBES_MAX: usize = 64;
+const PROBE_CONNECTIONS_MAX: usize = 64;
 /// How long in-flight requests may take to finish.
-const DRAIN_MAX: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Answers the operator and probes until `shutdown` is cancelled, or until the operator sends a ring with which the data can be
 /// adopted. Returns that ring.
@@ -53,7 +53,7 @@ pub async fn run(
     }));
     let peer = match &tls {
         Some(tls) => {
-            tasks.spawn(stop.clone().run_until_cancelled_owned(tls.clone().follow()).map(drop));
+            tasks.spawn(stop.clone().run_until_cancelled_owned(tls.clone().reload_periodically()).map(drop));
             tls.accept_members(peer)
         }
         None => peer,
@@ -61,14 +61,14 @@ pub async fn run(
     // Probes see that the process is alive but not ready. Their port is closed when the task has finished.
     let not_ready = (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {}\n", report.message));
     let probes = Router::new().route("/healthz", get(async || "ok\n")).fallback(not_ready);
-    tasks.spawn(serve_pages(http, probes, PROBES_MAX, stop.clone()));
+    tasks.spawn(serve_routes(http, probes, PROBE_CONNECTIONS_MAX, stop.clone()));
     let (accepted, mut rings) = mpsc::channel(1);
     let service = Service { cluster, report: report.clone(), tls, accepted };
     let service = ControlServer::new(service).max_decoding_message_size(RING_BYTES_MAX);
     let server = tonic::transport::Server::builder().add_service(service);
-    let ended = stop.clone();
+    let stopped = stop.clone();
     tasks.spawn(async move {
-        let served = server.serve_with_incoming_shutdown(peer, ended.cancelled_owned()).await;
+        let served = server.serve_with_incoming_shutdown(peer, stopped.cancelled_owned()).await;
         if let Err(error) = served {
             tracing::warn!(%error, "the peer server stopped");
         }
@@ -78,8 +78,8 @@ pub async fn run(
         ring = rings.recv() => ring,
     };
     stop.cancel();
-    let ended = async { while tasks.join_next().await.is_some() {} };
-    let _ = tokio::time::timeout(DRAIN_MAX, ended).await;
+    let all_finished = async { while tasks.join_next().await.is_some() {} };
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, all_finished).await;
     tasks.shutdown().await;
     closed.cancelled().await;
     ring
@@ -101,7 +101,8 @@ impl Control for Service {
     ) -> Result<Response<InstallRingResponse>, Status> {
         check_role(&request, Role::Operator)?;
         let ring = request.into_inner().ring.unwrap_or_default();
-        accept(self.cluster, &self.report, self.tls.as_ref(), &ring).map_err(Status::failed_precondition)?;
+        validate_ring(self.cluster, &self.report, self.tls.as_ref(), &ring)
+            .map_err(Status::failed_precondition)?;
         // One ring is enough, so a full channel is not an error.
         let _ = self.accepted.try_send(ring);
         Ok(Response::new(InstallRingResponse { epoch: 0 }))
@@ -115,7 +116,7 @@ impl Control for Service {
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<NodeStatus>, Status> {
         let Report { reason, message, incarnation, cluster, ring } = &self.report;
         let id = |id: &Option<Uuid>| id.map(|id| Bytes::copy_from_slice(id.as_bytes())).unwrap_or_default();
-        let held = ring.as_ref().and_then(|ring| from_json(&ring.document).ok());
+        let stored_ring = ring.as_ref().and_then(|ring| from_json(&ring.document).ok());
         Ok(Response::new(NodeStatus {
             cluster: id(cluster),
             incarnation: id(incarnation),
@@ -126,7 +127,7 @@ impl Control for Service {
             standby: Some(Standby {
                 reason: (*reason).into(),
                 message: message.clone(),
-                ring_epoch: held.map_or(0, |ring| ring.epoch),
+                ring_epoch: stored_ring.map_or(0, |ring| ring.epoch),
             }),
             ..NodeStatus::default()
         }))
@@ -137,9 +138,14 @@ impl Control for Service {
 ///
 /// # Errors
 /// Fails with a human-readable reason.
-pub fn accept(cluster: Uuid, report: &Report, tls: Option<&Arc<Tls>>, ring: &SignedRing) -> Result<(), String> {
-    let signed = |tls: &Arc<Tls>| tls.ring_keys().verify(&ring.document, &ring.signature);
-    if !tls.is_none_or(signed) {
+pub fn validate_ring(
+    cluster: Uuid,
+    report: &Report,
+    tls: Option<&Arc<Tls>>,
+    ring: &SignedRing,
+) -> Result<(), String> {
+    let is_signed = |tls: &Arc<Tls>| tls.ring_keys().verify(&ring.document, &ring.signature);
+    if !tls.is_none_or(is_signed) {
         return Err("the ring is not signed by this cluster's operator".to_owned());
     }
     report.check(cluster, ring)

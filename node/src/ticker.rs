@@ -11,43 +11,43 @@ use tokio::time::{Instant, Sleep, sleep_until};
 /// The time base that all periodic tasks of a node share.
 #[derive(Clone, Copy, Debug)]
 pub struct Ticker {
-    since: Instant,
+    started: Instant,
 }
 
 /// The ticks of one task: at a short interval while the task needs that, and otherwise at a long one.
 #[derive(Debug)]
-pub struct Beats {
+pub struct Ticks {
     ticker: Ticker,
-    often: Duration,
-    seldom: Duration,
-    /// Set for the next multiple of `often` if `runs_often` is true, and otherwise of `seldom`.
+    short_period: Duration,
+    long_period: Duration,
+    /// Set for the next multiple of `short_period` if `is_set_short` is true, and otherwise of `long_period`.
     timer: Pin<Box<Sleep>>,
-    runs_often: bool,
+    is_set_short: bool,
 }
 
 impl Ticker {
     /// Creates a ticker that starts now.
     #[must_use]
     pub fn new() -> Self {
-        Self { since: Instant::now() }
+        Self { started: Instant::now() }
     }
 
-    /// Returns ticks at the future multiples of `often` or of `seldom`, counted from the ticker's start. `seldom` must be a
-    /// multiple of `often`.
+    /// Returns ticks at the future multiples of either period, counted from the ticker's start. `long_period` must be a multiple
+    /// of `short_period`.
     #[must_use]
-    pub fn beats(&self, often: Duration, seldom: Duration) -> Beats {
-        let timer = Box::pin(sleep_until(self.next(seldom, Instant::now())));
-        Beats { ticker: *self, often, seldom, timer, runs_often: false }
+    pub fn ticks(&self, short_period: Duration, long_period: Duration) -> Ticks {
+        let timer = Box::pin(sleep_until(self.next_tick(long_period, Instant::now())));
+        Ticks { ticker: *self, short_period, long_period, timer, is_set_short: false }
     }
 
-    fn next(&self, period: Duration, now: Instant) -> Instant {
-        now + period.saturating_sub(self.time_into(period, now))
+    fn next_tick(&self, period: Duration, now: Instant) -> Instant {
+        now + period.saturating_sub(self.time_since_tick(period, now))
     }
 
     /// Returns the time since the last multiple of `period`.
-    fn time_into(&self, period: Duration, now: Instant) -> Duration {
-        let into = (now - self.since).as_nanos() % period.as_nanos().max(1);
-        Duration::from_nanos(u64::try_from(into).unwrap_or(0))
+    fn time_since_tick(&self, period: Duration, now: Instant) -> Duration {
+        let elapsed = (now - self.started).as_nanos() % period.as_nanos().max(1);
+        Duration::from_nanos(u64::try_from(elapsed).unwrap_or(0))
     }
 }
 
@@ -57,20 +57,21 @@ impl Default for Ticker {
     }
 }
 
-impl Beats {
-    /// Waits for the next tick, and skips missed ones. `is_often` is evaluated whenever the task is woken, so any code that
-    /// changes its result must wake the task. This method is cancel safe.
-    pub async fn next(&mut self, is_often: impl Fn() -> bool) {
+impl Ticks {
+    /// Waits for the next tick, and skips missed ones. `needs_short_period` is evaluated whenever the task is woken, so any code
+    /// that changes its result must wake the task. This method is cancel safe.
+    pub async fn next(&mut self, needs_short_period: impl Fn() -> bool) {
         poll_fn(|cx| {
             loop {
-                let often = is_often();
-                if often && !self.runs_often {
-                    self.set(often);
+                let is_short = needs_short_period();
+                if is_short && !self.is_set_short {
+                    self.reset_timer(is_short);
                 }
                 ready!(self.timer.as_mut().poll(cx));
                 // If the timer was set for the short interval, it may have fired between two ticks of the long one.
-                let is_due = often || self.ticker.time_into(self.seldom, self.timer.deadline()).is_zero();
-                self.set(often);
+                let is_due =
+                    is_short || self.ticker.time_since_tick(self.long_period, self.timer.deadline()).is_zero();
+                self.reset_timer(is_short);
                 if is_due {
                     return Poll::Ready(());
                 }
@@ -79,10 +80,10 @@ impl Beats {
         .await;
     }
 
-    fn set(&mut self, often: bool) {
-        let period = if often { self.often } else { self.seldom };
-        self.timer.as_mut().reset(self.ticker.next(period, Instant::now()));
-        self.runs_often = often;
+    fn reset_timer(&mut self, is_short: bool) {
+        let period = if is_short { self.short_period } else { self.long_period };
+        self.timer.as_mut().reset(self.ticker.next_tick(period, Instant::now()));
+        self.is_set_short = is_short;
     }
 }
 
@@ -92,35 +93,35 @@ mod tests {
     use std::cell::Cell;
     use tokio::time::{sleep, timeout};
 
-    const OFTEN: Duration = Duration::from_millis(250);
-    const SELDOM: Duration = Duration::from_secs(4);
+    const SHORT: Duration = Duration::from_millis(250);
+    const LONG: Duration = Duration::from_secs(4);
 
     #[tokio::test(start_paused = true)]
     async fn ticks_are_aligned_regardless_of_when_a_task_joins() {
         let ticker = Ticker::new();
-        let mut first = ticker.beats(OFTEN, SELDOM);
+        let mut first = ticker.ticks(SHORT, LONG);
         sleep(Duration::from_millis(70)).await;
-        let mut second = ticker.beats(OFTEN, OFTEN);
+        let mut second = ticker.ticks(SHORT, SHORT);
         tokio::join!(first.next(|| true), second.next(|| false));
-        assert_eq!(Instant::now(), ticker.since + OFTEN);
-        sleep(OFTEN * 5 / 2).await;
+        assert_eq!(Instant::now(), ticker.started + SHORT);
+        sleep(SHORT * 5 / 2).await;
         first.next(|| true).await;
         first.next(|| true).await;
-        assert_eq!(Instant::now(), ticker.since + OFTEN * 4, "what was missed is left out");
+        assert_eq!(Instant::now(), ticker.started + SHORT * 4, "missed ticks are skipped");
     }
 
     #[tokio::test(start_paused = true)]
     async fn ticks_are_frequent_only_while_the_task_needs_them() {
         let ticker = Ticker::new();
-        let (mut beats, often) = (ticker.beats(OFTEN, SELDOM), Cell::new(false));
-        assert!(timeout(SELDOM * 3 / 4, beats.next(|| often.get())).await.is_err());
-        often.set(true);
-        beats.next(|| often.get()).await;
-        assert_eq!(Instant::now(), ticker.since + SELDOM * 3 / 4 + OFTEN);
-        often.set(false);
-        beats.next(|| often.get()).await;
-        assert_eq!(Instant::now(), ticker.since + SELDOM);
-        beats.next(|| often.get()).await;
-        assert_eq!(Instant::now(), ticker.since + SELDOM * 2);
+        let (mut ticks, is_short) = (ticker.ticks(SHORT, LONG), Cell::new(false));
+        assert!(timeout(LONG * 3 / 4, ticks.next(|| is_short.get())).await.is_err());
+        is_short.set(true);
+        ticks.next(|| is_short.get()).await;
+        assert_eq!(Instant::now(), ticker.started + LONG * 3 / 4 + SHORT);
+        is_short.set(false);
+        ticks.next(|| is_short.get()).await;
+        assert_eq!(Instant::now(), ticker.started + LONG);
+        ticks.next(|| is_short.get()).await;
+        assert_eq!(Instant::now(), ticker.started + LONG * 2);
     }
 }

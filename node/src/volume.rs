@@ -5,7 +5,7 @@
 
 use crate::ring_state::{self, is_retired};
 use crate::storage::{
-    DataDirectory, DirectoryError, Engine, EngineError, FjallEngine, FjallOptions, ScanRange, Space,
+    DataDirectory, DirectoryError, Engine, EngineError, FjallEngine, FjallOptions, Keyspace, ScanRange,
 };
 use annulus_proto::v1::{SignedRing, standby::Reason};
 use dynamo::ring::{Ring, from_json};
@@ -63,29 +63,30 @@ impl Volume {
     /// instead.
     pub fn open(path: &Path, cluster: Uuid, options: &FjallOptions) -> Result<Self, VolumeError> {
         let opened = DataDirectory::open(path).and_then(|directory| Ok((directory.cluster()?, directory)));
-        let (theirs, mut directory) = match opened {
+        let (stored_cluster, mut directory) = match opened {
             Ok(opened) => opened,
-            Err(error @ DirectoryError::Damaged { .. }) => return Ok(Self::unreadable(Reason::Damaged, &error)),
+            Err(error @ DirectoryError::Corrupt { .. }) => return Ok(Self::unreadable(Reason::Damaged, &error)),
             Err(error @ DirectoryError::Format { .. }) => {
                 return Ok(Self::unreadable(Reason::OtherFormat, &error));
             }
             Err(error) => return Err(error.into()),
         };
-        if theirs.is_none() {
+        if stored_cluster.is_none() {
             directory.bind_cluster(cluster)?;
-        } else if FjallEngine::is_absent(&directory.data()) {
+        } else if FjallEngine::is_missing_or_empty(&directory.data()) {
             // The data was deleted externally. Start a new incarnation, so that the empty node is not mistaken for the one that
             // had the data.
             let before = directory.incarnation();
-            directory.renew()?;
+            directory.reset()?;
             tracing::warn!(%before, now = %directory.incarnation(), "the data is missing; this node starts as a new member");
         }
-        let theirs = theirs.unwrap_or(cluster);
+        let stored_cluster = stored_cluster.unwrap_or(cluster);
         let incarnation = Some(directory.incarnation());
-        let report = |reason, message, ring| Report { reason, message, incarnation, cluster: Some(theirs), ring };
+        let report =
+            |reason, message, ring| Report { reason, message, incarnation, cluster: Some(stored_cluster), ring };
         let engine = match FjallEngine::open(&directory.data(), options) {
-            Err(EngineError::Damaged(damage)) => {
-                let report = report(Reason::Damaged, damage, None);
+            Err(EngineError::Corrupt(corruption)) => {
+                let report = report(Reason::Damaged, corruption, None);
                 return Ok(Self::Unusable(Box::new(Unusable {
                     report,
                     directory: Some(directory),
@@ -94,17 +95,17 @@ impl Volume {
             }
             engine => engine?,
         };
-        if theirs != cluster {
-            let held = ring_state::stored(&engine)?;
-            let is_ours = held.as_ref().and_then(ring_of).is_some_and(|ring| ring.cluster == cluster);
-            if !is_ours && (held.is_some() || !is_empty(&engine)?) {
-                let message = format!("its volume holds the data of cluster {theirs}");
-                let report = report(Reason::OtherCluster, message, held);
+        if stored_cluster != cluster {
+            let stored_ring = ring_state::read_ring(&engine)?;
+            let is_ours = stored_ring.as_ref().and_then(parse_ring).is_some_and(|ring| ring.cluster == cluster);
+            if !is_ours && (stored_ring.is_some() || !is_empty(&engine)?) {
+                let message = format!("its volume holds the data of cluster {stored_cluster}");
+                let report = report(Reason::OtherCluster, message, stored_ring);
                 let (directory, engine) = (Some(directory), Some(engine));
                 return Ok(Self::Unusable(Box::new(Unusable { report, directory, engine })));
             }
             // Either the directory was created for a cluster that never had a ring, or the process crashed between the two steps
-            // of `take_over`.
+            // of `adopt`.
             directory.bind_cluster(cluster)?;
         }
         if !is_retired(&engine)? {
@@ -112,7 +113,7 @@ impl Volume {
         }
         drop(engine);
         let before = directory.incarnation();
-        directory.renew()?;
+        directory.reset()?;
         tracing::info!(%before, now = %directory.incarnation(), "removed the data of a node that left its ring");
         let engine = FjallEngine::open(&directory.data(), options)?;
         Ok(Self::Usable(directory, engine))
@@ -138,8 +139,8 @@ impl Report {
         if ring.cluster != cluster {
             return Err(format!("the ring belongs to cluster {}, this node to cluster {cluster}", ring.cluster));
         }
-        match self.ring.as_ref().and_then(ring_of) {
-            Some(held) if held.hash_key == ring.hash_key => Ok(()),
+        match self.ring.as_ref().and_then(parse_ring) {
+            Some(stored_ring) if stored_ring.hash_key == ring.hash_key => Ok(()),
             _ => Err(format!("{}, which is unrelated to this ring", self.message)),
         }
     }
@@ -151,22 +152,22 @@ impl Unusable {
     ///
     /// # Errors
     /// Fails with [`VolumeError`]. If only the first step succeeded, the next [`Volume::open`] completes the adoption.
-    pub fn take_over(self, cluster: Uuid, ring: &SignedRing) -> Result<(), VolumeError> {
+    pub fn adopt(self, cluster: Uuid, ring: &SignedRing) -> Result<(), VolumeError> {
         let (Some(directory), Some(engine)) = (self.directory, self.engine) else { return Ok(()) };
         // Store the ring first: after a crash between the two steps, it shows which cluster the data belongs to.
-        ring_state::store(&engine, ring)?;
+        ring_state::write_ring(&engine, ring)?;
         directory.bind_cluster(cluster)?;
         tracing::info!(before = ?self.report.cluster, now = %cluster, "adopted the data of another cluster");
         Ok(())
     }
 }
 
-fn ring_of(signed: &SignedRing) -> Option<Ring> {
+fn parse_ring(signed: &SignedRing) -> Option<Ring> {
     from_json(&signed.document).ok()
 }
 
 fn is_empty(engine: &dyn Engine) -> Result<bool, EngineError> {
-    for space in [Space::Data, Space::Hints, Space::Slots] {
+    for space in [Keyspace::Data, Keyspace::Hints, Keyspace::Slots] {
         if !engine.scan(space, &ScanRange::everything(), 1, 1)?.items.is_empty() {
             return Ok(false);
         }
@@ -179,31 +180,31 @@ mod tests {
     use super::*;
     use crate::storage::Change;
     use bytes::Bytes;
-    use dynamo::moves::{DesiredRing, Wanted, create};
+    use dynamo::moves::{DesiredMember, DesiredRing, create};
     use dynamo::ring::{Quorums, to_json};
     use dynamo::token::HashKey;
 
     fn ring(cluster: Uuid, incarnation: Uuid, hash_key: u8) -> SignedRing {
-        let members = vec![Wanted { incarnation, name: "demo-0".to_owned(), ..Wanted::default() }];
+        let members = vec![DesiredMember { incarnation, name: "demo-0".to_owned(), ..DesiredMember::default() }];
         let quorums = Quorums { n: 1, r: 1, w: 1, sloppy: true };
-        let wish = DesiredRing { quorums, members, ..DesiredRing::default() };
-        SignedRing::unsigned(to_json(&create(cluster, HashKey([hash_key; 16]), &wish).unwrap()))
+        let desired = DesiredRing { quorums, members, ..DesiredRing::default() };
+        SignedRing::unsigned(to_json(&create(cluster, HashKey([hash_key; 16]), &desired).unwrap()))
     }
 
     fn open(path: &Path, cluster: Uuid) -> Volume {
         Volume::open(path, cluster, &FjallOptions::default()).unwrap()
     }
 
-    fn usable(path: &Path, cluster: Uuid) -> (DataDirectory, FjallEngine) {
+    fn open_usable(path: &Path, cluster: Uuid) -> (DataDirectory, FjallEngine) {
         match open(path, cluster) {
             Volume::Usable(directory, engine) => (directory, engine),
             Volume::Unusable(unusable) => panic!("{}", unusable.report.message),
         }
     }
 
-    fn unusable(path: &Path, cluster: Uuid) -> Unusable {
+    fn open_unusable(path: &Path, cluster: Uuid) -> Unusable {
         match open(path, cluster) {
-            Volume::Usable(..) => panic!("it is used"),
+            Volume::Usable(..) => panic!("the volume is usable"),
             Volume::Unusable(unusable) => *unusable,
         }
     }
@@ -211,69 +212,68 @@ mod tests {
     const KEY: Bytes = Bytes::from_static(b"12345678key");
 
     /// Creates a data directory with a ring and one key of `cluster`. Returns its incarnation.
-    fn written(path: &Path, cluster: Uuid) -> Uuid {
-        let (directory, engine) = usable(path, cluster);
-        ring_state::store(&engine, &ring(cluster, directory.incarnation(), 7)).unwrap();
-        engine.commit(&[Change::Put { space: Space::Data, key: KEY, value: Bytes::from_static(b"v") }]).unwrap();
+    fn populate(path: &Path, cluster: Uuid) -> Uuid {
+        let (directory, engine) = open_usable(path, cluster);
+        ring_state::write_ring(&engine, &ring(cluster, directory.incarnation(), 7)).unwrap();
+        engine
+            .commit(&[Change::Put { space: Keyspace::Data, key: KEY, value: Bytes::from_static(b"v") }])
+            .unwrap();
         directory.incarnation()
     }
 
     #[test]
     fn data_of_another_cluster_is_adopted_only_with_a_ring_that_continues_its_own() {
-        let place = tempfile::tempdir().unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
         let (old, new) = (Uuid::new_v4(), Uuid::new_v4());
-        let incarnation = written(place.path(), old);
-        let kept = unusable(place.path(), new);
-        let said = &kept.report;
+        let incarnation = populate(temp_dir.path(), old);
+        let unusable = open_unusable(temp_dir.path(), new);
+        let report = &unusable.report;
         assert_eq!(
-            (said.reason, said.incarnation, said.cluster),
+            (report.reason, report.incarnation, report.cluster),
             (Reason::OtherCluster, Some(incarnation), Some(old))
         );
-        assert!(
-            said.check(new, &ring(new, incarnation, 8)).is_err(),
-            "of a cluster that has nothing to do with it"
-        );
-        assert!(said.check(new, &ring(old, incarnation, 7)).is_err(), "not of this node's cluster");
-        let carried_on = ring(new, incarnation, 7);
-        said.check(new, &carried_on).unwrap();
-        kept.take_over(new, &carried_on).unwrap();
-        let (directory, engine) = usable(place.path(), new);
+        assert!(report.check(new, &ring(new, incarnation, 8)).is_err(), "the ring is unrelated to the data");
+        assert!(report.check(new, &ring(old, incarnation, 7)).is_err(), "the ring belongs to another cluster");
+        let continuation = ring(new, incarnation, 7);
+        report.check(new, &continuation).unwrap();
+        unusable.adopt(new, &continuation).unwrap();
+        let (directory, engine) = open_usable(temp_dir.path(), new);
         assert_eq!(directory.incarnation(), incarnation);
-        assert!(engine.get(Space::Data, &KEY).unwrap().is_some());
+        assert!(engine.get(Keyspace::Data, &KEY).unwrap().is_some());
         drop((directory, engine));
         assert_eq!(
-            unusable(place.path(), old).report.reason,
+            open_unusable(temp_dir.path(), old).report.reason,
             Reason::OtherCluster,
-            "it is no longer the old one's"
+            "the data no longer belongs to the old cluster"
         );
     }
 
     #[test]
     fn directory_with_deleted_data_gets_a_new_incarnation() {
-        let (place, cluster) = (tempfile::tempdir().unwrap(), Uuid::new_v4());
-        let before = written(place.path(), cluster);
-        std::fs::remove_dir_all(place.path().join("data")).unwrap();
-        let (directory, engine) = usable(place.path(), cluster);
+        let (temp_dir, cluster) = (tempfile::tempdir().unwrap(), Uuid::new_v4());
+        let before = populate(temp_dir.path(), cluster);
+        std::fs::remove_dir_all(temp_dir.path().join("data")).unwrap();
+        let (directory, engine) = open_usable(temp_dir.path(), cluster);
         assert_ne!(directory.incarnation(), before);
-        assert!(engine.get(Space::Data, &KEY).unwrap().is_none());
+        assert!(engine.get(Keyspace::Data, &KEY).unwrap().is_none());
     }
 
     #[test]
     fn interrupted_adoption_is_completed_on_open() {
-        let place = tempfile::tempdir().unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
         let (old, new) = (Uuid::new_v4(), Uuid::new_v4());
-        let incarnation = written(place.path(), old);
-        let kept = unusable(place.path(), new);
-        ring_state::store(kept.engine.as_ref().unwrap(), &ring(new, incarnation, 7)).unwrap();
-        drop(kept);
-        assert_eq!(usable(place.path(), new).0.cluster().unwrap(), Some(new));
+        let incarnation = populate(temp_dir.path(), old);
+        let unusable = open_unusable(temp_dir.path(), new);
+        ring_state::write_ring(unusable.engine.as_ref().unwrap(), &ring(new, incarnation, 7)).unwrap();
+        drop(unusable);
+        assert_eq!(open_usable(temp_dir.path(), new).0.cluster().unwrap(), Some(new));
     }
 
     #[test]
     fn empty_directory_is_usable_by_any_cluster() {
-        let place = tempfile::tempdir().unwrap();
-        drop(usable(place.path(), Uuid::new_v4()));
-        drop(usable(place.path(), Uuid::new_v4()));
+        let temp_dir = tempfile::tempdir().unwrap();
+        drop(open_usable(temp_dir.path(), Uuid::new_v4()));
+        drop(open_usable(temp_dir.path(), Uuid::new_v4()));
     }
 
     #[test]
@@ -283,14 +283,14 @@ mod tests {
             ("cluster", "?", Reason::Damaged),
             ("format", "annulus data 9", Reason::OtherFormat),
         ] {
-            let place = tempfile::tempdir().unwrap();
+            let temp_dir = tempfile::tempdir().unwrap();
             let cluster = Uuid::new_v4();
-            written(place.path(), cluster);
-            std::fs::write(place.path().join(file), text).unwrap();
-            let said = unusable(place.path(), cluster).report;
-            assert_eq!(said.reason, reason);
-            assert!(said.message.contains(file), "{}", said.message);
-            assert!(place.path().join("data").exists());
+            populate(temp_dir.path(), cluster);
+            std::fs::write(temp_dir.path().join(file), text).unwrap();
+            let report = open_unusable(temp_dir.path(), cluster).report;
+            assert_eq!(report.reason, reason);
+            assert!(report.message.contains(file), "{}", report.message);
+            assert!(temp_dir.path().join("data").exists());
         }
     }
 }

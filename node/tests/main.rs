@@ -2,6 +2,6 @@
 //! parallel.
 
 mod counting;
-mod front;
-mod repair;
+mod front_ends;
+mod multi_node;
 mod storage;

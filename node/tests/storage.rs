@@ -1,10 +1,10 @@
 //! The storage of a node on a real disk: crashes, full disks, two processes on one directory.
-#![allow(clippy::unwrap_used, clippy::cast_possible_truncation, reason = "a test ends at what it does not expect")]
+#![allow(clippy::unwrap_used, clippy::cast_possible_truncation, reason = "tests may panic")]
 
 use annulus_node::config::Limits;
 use annulus_node::storage::{
-    ActorIds, Change, Committer, DataDirectory, DirectoryError, Engine, FjallEngine, FjallOptions, ScanRange,
-    Space, StorageError,
+    ActorIds, Change, Committer, DataDirectory, DirectoryError, Engine, FjallEngine, FjallOptions, Keyspace,
+    ScanRange, StorageError,
 };
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,9 +15,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const WRITERS: u64 = 8;
-const KEYS_OF_WRITER: u64 = 300;
-const DIRECTORY: &str = "ANNULUS_TEST_STORAGE_DIRECTORY";
-const FIRST: &str = "ANNULUS_TEST_STORAGE_FIRST";
+const KEYS_PER_WRITER: u64 = 300;
+const DIRECTORY_VARIABLE: &str = "ANNULUS_TEST_STORAGE_DIRECTORY";
+const FIRST_NUMBERS_VARIABLE: &str = "ANNULUS_TEST_STORAGE_FIRST";
 
 /// Small tables, so that a second of writing flushes and compacts many times over.
 fn options() -> FjallOptions {
@@ -25,7 +25,7 @@ fn options() -> FjallOptions {
 }
 
 fn key(writer: u64, number: u64) -> Bytes {
-    let token = (number % KEYS_OF_WRITER).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let token = (number % KEYS_PER_WRITER).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     Bytes::from([token.to_be_bytes(), writer.to_be_bytes()].concat())
 }
 
@@ -38,7 +38,7 @@ fn value(number: u64) -> Option<Bytes> {
 /// Returns a writer's changes for a sequence number: two changes that must be committed atomically.
 fn changes(writer: u64, number: u64) -> [Change; 2] {
     let key = key(writer, number);
-    [Space::Data, Space::Hints].map(|space| match value(number) {
+    [Keyspace::Data, Keyspace::Hints].map(|space| match value(number) {
         Some(value) => Change::Put { space, key: key.clone(), value },
         None => Change::Remove { space, key: key.clone() },
     })
@@ -46,10 +46,10 @@ fn changes(writer: u64, number: u64) -> [Change; 2] {
 
 /// Not a test, but the process that other tests start and kill. It prints a line for each durable write.
 #[test]
-#[ignore = "run by other tests as a process of its own"]
+#[ignore = "run by other tests as a child process"]
 fn writer_process() {
-    let Ok(directory) = std::env::var(DIRECTORY) else { return };
-    let first = std::env::var(FIRST).unwrap();
+    let Ok(directory) = std::env::var(DIRECTORY_VARIABLE) else { return };
+    let first = std::env::var(FIRST_NUMBERS_VARIABLE).unwrap();
     let first: Vec<u64> = first.split(',').map(|number| number.parse().unwrap()).collect();
     let directory = DataDirectory::open(Path::new(&directory)).unwrap();
     let engine: Arc<dyn Engine> = Arc::new(FjallEngine::open(&directory.data(), &options()).unwrap());
@@ -78,57 +78,59 @@ fn writer_process() {
 }
 
 /// A child process that is killed when this is dropped.
-struct Running(Child);
+struct ChildGuard(Child);
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-fn start_writer(directory: &Path, first: &[u64]) -> (Running, impl Iterator<Item = String>) {
+fn start_writer(directory: &Path, first: &[u64]) -> (ChildGuard, impl Iterator<Item = String>) {
     let first: Vec<String> = first.iter().map(u64::to_string).collect();
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "storage::writer_process", "--ignored", "--nocapture"])
-        .env(DIRECTORY, directory)
-        .env(FIRST, first.join(","))
+        .env(DIRECTORY_VARIABLE, directory)
+        .env(FIRST_NUMBERS_VARIABLE, first.join(","))
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
     let lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
-    (Running(child), lines)
+    (ChildGuard(child), lines)
 }
 
+/// The output of the writer processes so far.
 #[derive(Default)]
-struct Said {
+struct WriterOutput {
+    /// The last acknowledged sequence number of each writer.
     acked: Vec<u64>,
     actor_ids: Vec<u64>,
     acks: u64,
 }
 
 /// Runs the writer for `run`, kills it with SIGKILL, and records its output. Returns the number of acknowledged writes.
-fn kill_after(directory: &Path, run: Duration, said: &mut Said) -> u64 {
-    let first: Vec<u64> = said.acked.iter().map(|acked| acked + 1).collect();
+fn kill_after(directory: &Path, run: Duration, output: &mut WriterOutput) -> u64 {
+    let first: Vec<u64> = output.acked.iter().map(|acked| acked + 1).collect();
     let (running, lines) = start_writer(directory, &first);
     let killer = std::thread::spawn(move || {
         std::thread::sleep(run);
         drop(running);
     });
-    let before = said.acks;
+    let before = output.acks;
     for line in lines {
         match line.split(' ').collect::<Vec<_>>()[..] {
             ["ack", writer, number] => {
-                let acked = &mut said.acked[writer.parse::<usize>().unwrap()];
+                let acked = &mut output.acked[writer.parse::<usize>().unwrap()];
                 *acked = number.parse().unwrap();
-                said.acks += 1;
+                output.acks += 1;
             }
-            [.., "birth", birth] => said.actor_ids.push(birth.parse().unwrap()),
+            [.., "birth", birth] => output.actor_ids.push(birth.parse().unwrap()),
             _ => {}
         }
     }
     killer.join().unwrap();
-    said.acks - before
+    output.acks - before
 }
 
 /// Checks that all acknowledged writes are stored.
@@ -137,18 +139,18 @@ fn verify(directory: &Path, acked: &[u64]) {
     let engine = FjallEngine::open(&directory.data(), &options()).unwrap();
     for (writer, &acked) in (0..).zip(acked) {
         let mut expected: BTreeMap<Bytes, u64> = BTreeMap::new();
-        for number in (acked + 1).saturating_sub(KEYS_OF_WRITER).max(1)..=acked {
+        for number in (acked + 1).saturating_sub(KEYS_PER_WRITER).max(1)..=acked {
             expected.insert(key(writer, number), number);
         }
         // The write after the last acknowledged one may have been submitted, and may have been stored.
-        let perhaps = key(writer, acked + 1);
-        let stored = engine.get(Space::Data, &perhaps).unwrap();
-        assert_eq!(stored, engine.get(Space::Hints, &perhaps).unwrap(), "half of a submit was stored");
+        let uncertain = key(writer, acked + 1);
+        let stored = engine.get(Keyspace::Data, &uncertain).unwrap();
+        assert_eq!(stored, engine.get(Keyspace::Hints, &uncertain).unwrap(), "half of a submit was stored");
         if stored == value(acked + 1) {
-            expected.remove(&perhaps);
+            expected.remove(&uncertain);
         }
         for (key, number) in expected {
-            for space in [Space::Data, Space::Hints] {
+            for space in [Keyspace::Data, Keyspace::Hints] {
                 let stored = engine.get(space, &key).unwrap();
                 assert!(stored == value(number), "writer {writer}: {number} is lost, {acked} was acknowledged");
             }
@@ -156,7 +158,7 @@ fn verify(directory: &Path, acked: &[u64]) {
     }
     // After a kill, the engine must still accept writes.
     let started = Instant::now();
-    let probe = Change::Put { space: Space::Meta, key: Bytes::from_static(b"probe"), value: Bytes::new() };
+    let probe = Change::Put { space: Keyspace::Meta, key: Bytes::from_static(b"probe"), value: Bytes::new() };
     engine.commit(&[probe]).unwrap();
     assert!(started.elapsed() < Duration::from_secs(20), "a commit was stuck after a kill");
 }
@@ -164,8 +166,8 @@ fn verify(directory: &Path, acked: &[u64]) {
 #[test]
 fn acknowledged_writes_survive_kills() {
     let cycles: u64 = std::env::var("ANNULUS_CRASH_CYCLES").map_or(8, |cycles| cycles.parse().unwrap());
-    let place = tempfile::tempdir().unwrap();
-    let mut said = Said { acked: vec![0; usize::try_from(WRITERS).unwrap()], ..Said::default() };
+    let directory = tempfile::tempdir().unwrap();
+    let mut output = WriterOutput { acked: vec![0; usize::try_from(WRITERS).unwrap()], ..WriterOutput::default() };
     for cycle in 0..cycles {
         // Some kills happen while the engine is still opening, or has just started to write.
         let run = Duration::from_millis(match cycle % 4 {
@@ -174,53 +176,58 @@ fn acknowledged_writes_survive_kills() {
             2 => 400,
             _ => 900,
         });
-        let acks = kill_after(place.path(), run, &mut said);
+        let acks = kill_after(directory.path(), run, &mut output);
         println!("cycle {cycle}: {acks} acknowledged in {run:?}");
-        verify(place.path(), &said.acked);
+        verify(directory.path(), &output.acked);
     }
-    assert!(said.acked.iter().all(|&acked| acked > cycles), "the writers hardly wrote: {:?}", said.acked);
-    let distinct: BTreeSet<u64> = said.actor_ids.iter().copied().collect();
-    assert_eq!(distinct.len(), said.actor_ids.len(), "a birth was handed out twice");
+    assert!(
+        output.acked.iter().all(|&acked| acked > cycles),
+        "too few writes were acknowledged: {:?}",
+        output.acked
+    );
+    let distinct: BTreeSet<u64> = output.actor_ids.iter().copied().collect();
+    assert_eq!(distinct.len(), output.actor_ids.len(), "an actor ID was issued twice");
 }
 
 #[test]
 fn a_directory_whose_first_start_was_killed_opens() {
     for run in (0..60).step_by(5).map(Duration::from_millis) {
-        let place = tempfile::tempdir().unwrap();
-        let mut said = Said { acked: vec![0; usize::try_from(WRITERS).unwrap()], ..Said::default() };
-        kill_after(place.path(), run, &mut said);
-        verify(place.path(), &said.acked);
+        let directory = tempfile::tempdir().unwrap();
+        let mut output =
+            WriterOutput { acked: vec![0; usize::try_from(WRITERS).unwrap()], ..WriterOutput::default() };
+        kill_after(directory.path(), run, &mut output);
+        verify(directory.path(), &output.acked);
     }
 }
 
 #[test]
 fn two_processes_cannot_have_one_directory() {
-    let place = tempfile::tempdir().unwrap();
-    let (running, mut lines) = start_writer(place.path(), &[1; 8]);
-    assert!(lines.any(|line| line.starts_with("ack")), "the writer ended");
-    let refused = DataDirectory::open(place.path()).unwrap_err();
+    let directory = tempfile::tempdir().unwrap();
+    let (running, mut lines) = start_writer(directory.path(), &[1; 8]);
+    assert!(lines.any(|line| line.starts_with("ack")), "the writer exited");
+    let refused = DataDirectory::open(directory.path()).unwrap_err();
     assert!(matches!(refused, DirectoryError::InUse(_)), "{refused}");
     drop(running);
-    DataDirectory::open(place.path()).unwrap();
+    DataDirectory::open(directory.path()).unwrap();
 }
 
 #[test]
 fn scans_return_a_range_in_order_page_by_page() {
-    let place = tempfile::tempdir().unwrap();
-    let engine = FjallEngine::open(place.path(), &options()).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let engine = FjallEngine::open(directory.path(), &options()).unwrap();
     let key = |token: u64, name: &str| Bytes::from([&token.to_be_bytes(), name.as_bytes()].concat());
     let tokens = [0, 1, 2, u64::MAX - 1, u64::MAX];
     let names = ["", "a", "b\u{ff}", "\u{10ffff}"];
     for token in tokens {
         let value = Bytes::from(vec![token as u8; 5000]);
-        let put = |name: &&str| Change::Put { space: Space::Data, key: key(token, name), value: value.clone() };
+        let put = |name: &&str| Change::Put { space: Keyspace::Data, key: key(token, name), value: value.clone() };
         engine.commit(&names.iter().map(put).collect::<Vec<_>>()).unwrap();
     }
-    let all = |first, last, items_max, bytes_max| {
+    let scan_all = |first, last, items_max, bytes_max| {
         let mut range = ScanRange::tokens(first, last);
         let mut keys = Vec::new();
         loop {
-            let page = engine.scan(Space::Data, &range, items_max, bytes_max).unwrap();
+            let page = engine.scan(Keyspace::Data, &range, items_max, bytes_max).unwrap();
             assert!(page.items.len() <= items_max.max(1));
             range.after = page.items.last().map(|(key, _)| key.clone());
             keys.extend(page.items.into_iter().map(|(key, _)| key));
@@ -233,27 +240,27 @@ fn scans_return_a_range_in_order_page_by_page() {
         let inside = tokens.iter().filter(|token| (first..=last).contains(*token));
         let expected: Vec<_> = inside.flat_map(|&token| names.map(|name| key(token, name))).collect();
         for (items_max, bytes_max) in [(100, usize::MAX), (3, usize::MAX), (1, 1), (0, 0), (100, 6000)] {
-            assert_eq!(all(first, last, items_max, bytes_max), expected, "{first}..={last} by {items_max}");
+            assert_eq!(scan_all(first, last, items_max, bytes_max), expected, "{first}..={last} by {items_max}");
         }
     }
-    let turned = ScanRange { until: Some(Bytes::from_static(b"a")), ..ScanRange::prefix(b"b") };
-    assert!(engine.scan(Space::Data, &turned, 10, 10).unwrap().items.is_empty());
-    let spent = ScanRange { after: Some(key(9, "")), ..ScanRange::tokens(0, 2) };
-    assert!(engine.scan(Space::Data, &spent, 10, 10).unwrap().items.is_empty());
+    let inverted = ScanRange { until: Some(Bytes::from_static(b"a")), ..ScanRange::prefix(b"b") };
+    assert!(engine.scan(Keyspace::Data, &inverted, 10, 10).unwrap().items.is_empty());
+    let exhausted = ScanRange { after: Some(key(9, "")), ..ScanRange::tokens(0, 2) };
+    assert!(engine.scan(Keyspace::Data, &exhausted, 10, 10).unwrap().items.is_empty());
     assert_eq!(ScanRange::prefix(&[1, 255, 255]).until.unwrap().as_ref(), [2]);
     assert_eq!(ScanRange::prefix(&[255, 255]).until, None);
 }
 
 #[test]
 fn empty_or_oversized_key_is_an_error() {
-    let place = tempfile::tempdir().unwrap();
-    let engine = FjallEngine::open(place.path(), &options()).unwrap();
-    for (bytes, taken) in [(0, false), (1, true), (65_535, true), (65_536, false)] {
+    let directory = tempfile::tempdir().unwrap();
+    let engine = FjallEngine::open(directory.path(), &options()).unwrap();
+    for (bytes, is_accepted) in [(0, false), (1, true), (65_535, true), (65_536, false)] {
         let key = Bytes::from(vec![1; bytes]);
-        let put = Change::Put { space: Space::Data, key: key.clone(), value: Bytes::from_static(b"v") };
-        assert_eq!(engine.commit(&[put]).is_ok(), taken, "{bytes} bytes");
-        if taken {
-            assert_eq!(engine.get(Space::Data, &key).unwrap().unwrap(), "v");
+        let put = Change::Put { space: Keyspace::Data, key: key.clone(), value: Bytes::from_static(b"v") };
+        assert_eq!(engine.commit(&[put]).is_ok(), is_accepted, "{bytes} bytes");
+        if is_accepted {
+            assert_eq!(engine.get(Keyspace::Data, &key).unwrap().unwrap(), "v");
         }
     }
 }
@@ -263,13 +270,17 @@ struct SmallDisk(tempfile::TempDir);
 
 impl SmallDisk {
     fn mount(bytes: u64) -> Result<Self, String> {
-        let place = tempfile::tempdir().map_err(|error| error.to_string())?;
+        let directory = tempfile::tempdir().map_err(|error| error.to_string())?;
         let mount = Command::new("mount")
             .args(["-t", "tmpfs", "-o", &format!("size={bytes}"), "none"])
-            .arg(place.path())
+            .arg(directory.path())
             .output()
             .map_err(|error| error.to_string())?;
-        if mount.status.success() { Ok(Self(place)) } else { Err(String::from_utf8_lossy(&mount.stderr).into()) }
+        if mount.status.success() {
+            Ok(Self(directory))
+        } else {
+            Err(String::from_utf8_lossy(&mount.stderr).into())
+        }
     }
 }
 
@@ -294,7 +305,7 @@ fn noise(number: u64) -> Bytes {
 async fn write_noise(committer: &Committer, number: u64) -> Result<(), StorageError> {
     let key = Bytes::copy_from_slice(&number.to_be_bytes());
     let reservation = committer.reserve(10_000).await?;
-    committer.submit([Change::Put { space: Space::Data, key, value: noise(number) }], reservation).await
+    committer.submit([Change::Put { space: Keyspace::Data, key, value: noise(number) }], reservation).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -317,17 +328,17 @@ async fn full_disk_stays_readable_across_restarts_and_accepts_writes_once_freed(
             Ok(()) => stored += 1,
             Err(error) => break error,
         }
-        assert!(stored < 26_000, "more than the disk holds");
+        assert!(stored < 26_000, "more was stored than fits on the disk");
     };
     println!("{stored} values of 10,000 bytes stored, then: {refused}");
     assert!(matches!(refused, StorageError::DiskFull { .. }), "{refused}");
     // Background work continues in the reserved space.
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(!committer.is_broken());
-    let all_there = |engine: &FjallEngine| {
-        (0..stored).all(|number| engine.get(Space::Data, &number.to_be_bytes()).unwrap() == Some(noise(number)))
+    let has_all_values = |engine: &FjallEngine| {
+        (0..stored).all(|number| engine.get(Keyspace::Data, &number.to_be_bytes()).unwrap() == Some(noise(number)))
     };
-    assert!(all_there(&engine));
+    assert!(has_all_values(&engine));
     committer.close().await;
     drop((engine, committer));
     // Another process fills the rest of the disk.
@@ -338,7 +349,7 @@ async fn full_disk_stays_readable_across_restarts_and_accepts_writes_once_freed(
         let (engine, committer) = open();
         // Starting a node writes to the disk.
         ActorIds::open(engine.clone(), 7).unwrap();
-        assert!(all_there(&engine));
+        assert!(has_all_values(&engine));
         let refused = write_noise(&committer, 0).await;
         assert!(matches!(refused, Err(StorageError::DiskFull { .. })), "{refused:?}");
         committer.close().await;
@@ -356,6 +367,6 @@ async fn full_disk_stays_readable_across_restarts_and_accepts_writes_once_freed(
     drop((engine, committer));
     let (engine, committer) = open();
     write_noise(&committer, 0).await.unwrap();
-    assert!(all_there(&engine));
+    assert!(has_all_values(&engine));
     committer.close().await;
 }

@@ -22,12 +22,12 @@ use tower::layer::layer_fn;
 use tower::{BoxError, Service};
 
 /// A namespaced Kubernetes resource type that can be deserialized.
-pub(crate) trait Object:
+pub(crate) trait NamespacedResource:
     Resource<DynamicType = (), Scope = NamespaceResourceScope> + DeserializeOwned + Clone + Debug
 {
 }
 
-impl<T> Object for T where
+impl<T> NamespacedResource for T where
     T: Resource<DynamicType = (), Scope = NamespaceResourceScope> + DeserializeOwned + Clone + Debug
 {
 }
@@ -35,21 +35,21 @@ impl<T> Object for T where
 /// A request timed out. If it was a write, it may still have been applied.
 #[derive(Debug, thiserror::Error)]
 #[error("the API server did not respond within {} s", .0.as_secs_f64())]
-struct Unanswered(Duration);
+struct RequestTimeout(Duration);
 
 /// The time of the last successful response from the API server. Clones share the value.
 #[derive(Clone, Debug)]
-pub struct LastAnswer(Arc<Mutex<Instant>>);
+pub struct LastResponse(Arc<Mutex<Instant>>);
 
-impl Default for LastAnswer {
+impl Default for LastResponse {
     /// Starts at the current time.
     fn default() -> Self {
         Self(Arc::new(Mutex::new(Instant::now())))
     }
 }
 
-impl LastAnswer {
-    fn note(&self) {
+impl LastResponse {
+    fn record(&self) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
@@ -60,9 +60,9 @@ impl LastAnswer {
     }
 
     /// Waits until there has been no response for `time`.
-    pub async fn missing_for(&self, time: Duration) {
-        while let Some(left) = time.checked_sub(self.age()).filter(|left| !left.is_zero()) {
-            tokio::time::sleep(left).await;
+    pub async fn wait_for_silence(&self, time: Duration) {
+        while let Some(remaining) = time.checked_sub(self.age()).filter(|remaining| !remaining.is_zero()) {
+            tokio::time::sleep(remaining).await;
         }
     }
 }
@@ -72,20 +72,21 @@ impl LastAnswer {
 ///
 /// # Errors
 /// Fails if the configuration is invalid.
-pub fn client(config: Config, timeout: Duration, last_answer: &LastAnswer) -> Result<Client, kube::Error> {
-    let last_answer = last_answer.clone();
-    let timed = layer_fn(move |inner| Timed { inner, timeout, last_answer: last_answer.clone() });
-    Ok(ClientBuilder::try_from(config)?.with_layer(&timed).build())
+pub fn client(config: Config, timeout: Duration, last_response: &LastResponse) -> Result<Client, kube::Error> {
+    let last_response = last_response.clone();
+    let timeout_layer =
+        layer_fn(move |inner| TimeoutService { inner, timeout, last_response: last_response.clone() });
+    Ok(ClientBuilder::try_from(config)?.with_layer(&timeout_layer).build())
 }
 
 /// Middleware that applies a timeout to each request.
-struct Timed<S> {
+struct TimeoutService<S> {
     inner: S,
     timeout: Duration,
-    last_answer: LastAnswer,
+    last_response: LastResponse,
 }
 
-impl<S, B> Service<Request<Body>> for Timed<S>
+impl<S, B> Service<Request<Body>> for TimeoutService<S>
 where
     S: Service<Request<Body>, Response = Response<B>>,
     S::Future: Send + 'static,
@@ -102,11 +103,12 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let watches = request.uri().query().is_some_and(|query| query.contains("watch=true"));
-        let (answer, timeout, last_answer) = (self.inner.call(request), self.timeout, self.last_answer.clone());
+        let is_watch = request.uri().query().is_some_and(|query| query.contains("watch=true"));
+        let (pending, timeout, last_response) =
+            (self.inner.call(request), self.timeout, self.last_response.clone());
         let exchange = async move {
-            let (head, body) = answer.await.map_err(Into::<BoxError>::into)?.into_parts();
-            let body = match watches {
+            let (head, body) = pending.await.map_err(Into::<BoxError>::into)?.into_parts();
+            let body = match is_watch {
                 true => Either::Right(body),
                 // Read the whole body here, so that the timeout covers it too.
                 false => Either::Left(Full::new(body.collect().await.map_err(Into::<BoxError>::into)?.to_bytes())),
@@ -114,10 +116,11 @@ where
             Ok::<_, BoxError>(Response::from_parts(head, body))
         };
         Box::pin(async move {
-            let response = tokio::time::timeout(timeout, exchange).await.map_err(|_| Unanswered(timeout))??;
+            let response =
+                tokio::time::timeout(timeout, exchange).await.map_err(|_| RequestTimeout(timeout))??;
             // Only successes count, because an error may come from a proxy instead of the API server.
             if response.status().is_success() {
-                last_answer.note();
+                last_response.record();
             }
             Ok(response)
         })
@@ -127,7 +130,7 @@ where
 /// Returns a readable message for an error: the API server's own message without the enclosing `Status` object, or the root
 /// cause.
 #[must_use]
-pub fn explain(error: &kube::Error) -> String {
+pub fn describe_error(error: &kube::Error) -> String {
     if let kube::Error::Api(status) = error {
         return match status.message.is_empty() {
             true => format!("the API server returned {} {}", status.code, status.reason),
@@ -158,26 +161,29 @@ mod tests {
         let url = format!("http://{}", listener.local_addr().unwrap());
         // Accepts connections, but never responds.
         tokio::spawn(async move {
-            let mut taken = Vec::new();
+            let mut accepted = Vec::new();
             while let Ok((stream, _)) = listener.accept().await {
-                taken.push(stream);
+                accepted.push(stream);
             }
         });
-        let last_answer = LastAnswer::default();
-        let client = client(Config::new(url.parse().unwrap()), Duration::from_millis(50), &last_answer).unwrap();
+        let last_response = LastResponse::default();
+        let client = client(Config::new(url.parse().unwrap()), Duration::from_millis(50), &last_response).unwrap();
         let pods: Api<Pod> = Api::namespaced(client, "default");
         let error = pods.get("demo-0").await.unwrap_err();
-        assert_eq!(explain(&error), "the API server did not respond within 0.05 s");
-        assert!(last_answer.age() >= Duration::from_millis(50));
-        last_answer.missing_for(Duration::from_millis(60)).await;
-        assert!(last_answer.age() >= Duration::from_millis(60));
+        assert_eq!(describe_error(&error), "the API server did not respond within 0.05 s");
+        assert!(last_response.age() >= Duration::from_millis(50));
+        last_response.wait_for_silence(Duration::from_millis(60)).await;
+        assert!(last_response.age() >= Duration::from_millis(60));
     }
 
     #[test]
     fn explain_extracts_the_message_from_a_status() {
         let status = Status::failure("pods \"demo-0\" is forbidden", "Forbidden").with_code(403);
-        assert_eq!(explain(&kube::Error::Api(status.boxed())), "pods \"demo-0\" is forbidden");
-        let silent = Status::failure("", "Timeout").with_code(504);
-        assert_eq!(explain(&kube::Error::Api(silent.boxed())), "the API server returned 504 Timeout");
+        assert_eq!(describe_error(&kube::Error::Api(status.boxed())), "pods \"demo-0\" is forbidden");
+        let without_message = Status::failure("", "Timeout").with_code(504);
+        assert_eq!(
+            describe_error(&kube::Error::Api(without_message.boxed())),
+            "the API server returned 504 Timeout"
+        );
     }
 }

@@ -8,16 +8,16 @@ mod ring;
 
 pub use jobs::AppliedJobs;
 
-use crate::api_server::{Object, explain};
-use crate::build::{self, BUILT_FROM, Built, Certificate};
+use crate::api_server::{NamespacedResource, describe_error};
+use crate::build::{self, Certificate, DesiredObjects, FINGERPRINT_ANNOTATION};
 use crate::crd::KeyValueCluster;
-use crate::nodes::{GrpcNodes, NodeError};
-use crate::observe::Seen;
-use crate::ownership::{self, FIELD_MANAGER, Foreign, ForeignClaims};
+use crate::nodes::{NodeClient, NodeError};
+use crate::observe::Snapshot;
+use crate::ownership::{self, FIELD_MANAGER, ForeignClaims, ForeignObject};
 use crate::quantity;
-use crate::refusal::{Refusal, refused};
+use crate::rejection::{Rejection, rejection_message};
 use annulus_planner::{Action, Desired, Plan, Scaling};
-use dynamo::moves::NotYet;
+use dynamo::moves::RemovalBlocker;
 use dynamo::ring::Ring;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use futures::try_join;
@@ -36,7 +36,7 @@ use std::collections::BTreeSet;
 use uuid::Uuid;
 
 /// Maximum number of concurrent PVC lookups.
-const CLAIMS_AT_ONCE_MAX: usize = 16;
+const CLAIM_LOOKUP_CONCURRENCY: usize = 16;
 /// Length of a generated password, which gives 238 bits of entropy.
 const PASSWORD_LENGTH: usize = 40;
 
@@ -44,26 +44,26 @@ const PASSWORD_LENGTH: usize = 40;
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
     /// The API server rejected a write, or did not respond. In the latter case, the write may have been applied.
-    #[error("writing {what} failed: {}", explain(source))]
+    #[error("writing {target} failed: {}", describe_error(source))]
     Write {
         /// The object that was being written.
-        what: String,
+        target: String,
         /// The underlying error.
         #[source]
         source: kube::Error,
     },
     /// The API server rejected a read, or did not respond.
-    #[error("reading {what} failed; nothing was changed: {}", explain(source))]
+    #[error("reading {target} failed; nothing was changed: {}", describe_error(source))]
     Read {
         /// The object that was being read.
-        what: String,
+        target: String,
         /// The underlying error.
         #[source]
         source: kube::Error,
     },
     /// A name that the cluster needs is taken by an object that it does not own. The object was not changed.
     #[error(transparent)]
-    Foreign(#[from] Foreign),
+    ForeignObject(#[from] ForeignObject),
     /// PVCs with names that the cluster needs belong to something else. Nothing was changed.
     #[error(transparent)]
     ForeignClaims(#[from] ForeignClaims),
@@ -81,7 +81,7 @@ pub enum ApplyError {
     #[error(
         "pods of an earlier cluster with this name are still running; they are being stopped, and this cluster will adopt their volumes"
     )]
-    Predecessor,
+    PredecessorRunning,
     /// The API server does not serve cert-manager's `Certificate` resource.
     #[error(
         "spec.tls.issuerRef needs cert-manager, which is not installed; install it, or name a Secret in spec.tls.secretName. Until then, nodes present the cluster's own certificate to clients"
@@ -90,17 +90,17 @@ pub enum ApplyError {
     /// The ring could not be signed. Nothing was changed.
     #[error("the ring was not published: {0}")]
     Sign(#[from] NodeError),
-    /// A node's proof that its pod can be removed failed the final check. Nothing was changed.
-    #[error("{pod} cannot be removed yet: {why}")]
+    /// The final check before scaling in found that a node may still be needed. Nothing was changed.
+    #[error("{pod} cannot be removed yet: {reason}")]
     Proof {
         /// Name of the pod.
         pod: String,
         /// The condition that was not met.
-        why: NotYet,
+        reason: RemovalBlocker,
     },
     /// An object changed between planning and the final check. Nothing was changed.
     #[error("{0} was modified concurrently")]
-    Changed(&'static str),
+    ConcurrentChange(&'static str),
 }
 
 impl ApplyError {
@@ -108,13 +108,15 @@ impl ApplyError {
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
-            Self::Foreign(_) | Self::ForeignClaims(_) => "ObjectNotOwned",
+            Self::ForeignObject(_) | Self::ForeignClaims(_) => "ObjectNotOwned",
             Self::Credentials { .. } => "CredentialsUnusable",
-            Self::Predecessor => "PredecessorRuns",
+            Self::PredecessorRunning => "PredecessorRuns",
             Self::NoCertManager => "NoCertManager",
-            Self::Write { .. } | Self::Read { .. } | Self::Sign(_) | Self::Proof { .. } | Self::Changed(_) => {
-                "ActionFailed"
-            }
+            Self::Write { .. }
+            | Self::Read { .. }
+            | Self::Sign(_)
+            | Self::Proof { .. }
+            | Self::ConcurrentChange(_) => "ActionFailed",
         }
     }
 }
@@ -125,13 +127,13 @@ pub struct Applied {
     /// The ring that the action published, if any.
     pub ring: Option<Box<Ring>>,
     /// The error from requesting a certificate from cert-manager, if any. It does not affect the rest of the action.
-    pub no_certificate: Option<ApplyError>,
+    pub certificate_error: Option<ApplyError>,
     /// Objects that the API server rejected. The other objects were written.
-    pub refused: Vec<Refusal>,
+    pub rejections: Vec<Rejection>,
     /// Generation of the `StatefulSet` after its pod template was written.
     pub generation: Option<i64>,
     /// The field manager whose edit of the pod template was reverted, if any.
-    pub put_back: Option<String>,
+    pub reverted_editor: Option<String>,
 }
 
 /// Executes actions on one cluster.
@@ -139,13 +141,13 @@ pub struct ActionExecutor<'a> {
     /// Client for the API server.
     pub client: &'a Client,
     /// Client for the nodes.
-    pub nodes: &'a GrpcNodes,
+    pub nodes: &'a NodeClient,
     /// The cluster's resource.
     pub cluster: &'a KeyValueCluster,
     /// The observed state.
-    pub seen: &'a Seen,
+    pub snapshot: &'a Snapshot,
     /// The desired objects.
-    pub built: &'a Built,
+    pub desired_objects: &'a DesiredObjects,
 }
 
 impl ActionExecutor<'_> {
@@ -159,9 +161,9 @@ impl ActionExecutor<'_> {
             Some(action) => self.perform(action).await?,
             None => Applied::default(),
         };
-        match (&applied.ring, self.seen.observed.ring()) {
-            (Some(ring), _) => self.hand_over(ring, &|_| true).await,
-            (None, Some(ring)) => self.hand_over(ring, &|pod| plan.lagging.iter().any(|name| name == pod)).await,
+        match (&applied.ring, self.snapshot.observed.ring()) {
+            (Some(ring), _) => self.send_ring(ring, &|_| true).await,
+            (None, Some(ring)) => self.send_ring(ring, &|pod| plan.lagging.iter().any(|name| name == pod)).await,
             (None, None) => {}
         }
         Ok(applied)
@@ -172,14 +174,14 @@ impl ActionExecutor<'_> {
     ///
     /// # Errors
     /// Fails with an [`ApplyError`]. Some of the PVCs may already have been changed.
-    pub async fn own_claims(&self, desired: Option<&Desired>) -> Result<(), ApplyError> {
+    pub async fn update_claim_owners(&self, desired: Option<&Desired>) -> Result<(), ApplyError> {
         let Some(desired) = desired else { return Ok(()) };
-        let (observed, workload) = (&self.seen.observed, self.seen.stateful_set.as_ref());
-        for claim in &self.seen.claims {
+        let (observed, workload) = (&self.snapshot.observed, self.snapshot.stateful_set.as_ref());
+        for claim in &self.snapshot.claims {
             let name = claim.name_any();
             let volume = observed.volumes.iter().find(|volume| volume.name == name);
             let is_own = volume.is_some_and(|volume| desired.owns(observed.ring(), volume));
-            if let Some(patch) = ownership::claim_patch(self.cluster, workload, &claim.metadata, is_own) {
+            if let Some(patch) = ownership::claim_owner_patch(self.cluster, workload, &claim.metadata, is_own) {
                 self.patch::<PersistentVolumeClaim>(&name, &patch, "owner references").await?;
             }
         }
@@ -188,35 +190,35 @@ impl ActionExecutor<'_> {
 
     async fn perform(&self, action: &Action) -> Result<Applied, ApplyError> {
         match action {
-            Action::ApplyObjects { replicas, proven } => {
-                self.check_names().await?;
-                self.take_claims(*replicas).await?;
+            Action::ApplyObjects { replicas, decommissioned } => {
+                self.check_name_conflicts().await?;
+                self.adopt_claims(*replicas).await?;
                 let mut applied = Applied::default();
                 // Revert manual edits first, so that no pod is recreated from the edited template.
-                let put_back = self.put_back_template().await;
-                applied.put_back = unless_refused(put_back, &mut applied.refused)?.flatten();
-                self.apply_objects(*replicas, proven, &mut applied).await?;
+                let reverted_editor = self.revert_template_edits().await;
+                applied.reverted_editor = record_rejection(reverted_editor, &mut applied.rejections)?.flatten();
+                self.apply_objects(*replicas, decommissioned, &mut applied).await?;
                 // This comes last and does not fail the action, because nodes can fall back to the cluster's own certificate.
-                applied.no_certificate = self.order_certificate().await.err();
+                applied.certificate_error = self.request_certificate().await.err();
                 return Ok(applied);
             }
-            Action::ScaleWorkload { replicas, proven, why } => {
+            Action::ScaleWorkload { replicas, decommissioned, why } => {
                 let version = match why {
                     Scaling::Grow | Scaling::PutBack { .. } => {
-                        self.take_claims(*replicas).await?;
+                        self.adopt_claims(*replicas).await?;
                         None
                     }
                     Scaling::Shrink { proofs, resource_version } => {
-                        self.check_again(proofs).await?;
+                        self.recheck_proofs(proofs).await?;
                         Some(resource_version.as_str())
                     }
                 };
-                self.apply_stateful_set(*replicas, proven, version).await?;
+                self.apply_stateful_set(*replicas, decommissioned, version).await?;
             }
             Action::RetryPods => {
                 // Any change to the `StatefulSet` makes its controller retry.
                 let now = Timestamp::now().to_string();
-                let patch = serde_json::json!({"metadata": {"annotations": {build::RETRIED: now}}});
+                let patch = serde_json::json!({"metadata": {"annotations": {build::RETRIED_ANNOTATION: now}}});
                 self.patch::<StatefulSet>(&self.cluster.name_any(), &patch, "retry annotation").await?;
             }
             Action::KeepClaims { uid } => {
@@ -251,8 +253,8 @@ impl ActionExecutor<'_> {
     }
 
     /// Verifies, before anything is written, that no name that the cluster needs is taken by an object that it does not own.
-    async fn check_names(&self) -> Result<(), ApplyError> {
-        let Built {
+    async fn check_name_conflicts(&self) -> Result<(), ApplyError> {
+        let DesiredObjects {
             nodes_service,
             client_service,
             pod_disruption_budget,
@@ -260,36 +262,38 @@ impl ActionExecutor<'_> {
             stateful_set,
             certificate: _,
             user_secret,
-        } = self.built;
+        } = self.desired_objects;
         let (nodes_service, client_service) = (nodes_service.name_any(), client_service.name_any());
         let (budget, stateful_set) = (pod_disruption_budget.name_any(), stateful_set.name_any());
         try_join!(
-            self.own_uid::<Service>(&nodes_service),
-            self.own_uid::<Service>(&client_service),
-            self.own_uid::<PodDisruptionBudget>(&budget),
-            self.own_uid::<StatefulSet>(&stateful_set),
-            self.check_ring_name(),
+            self.owned_uid::<Service>(&nodes_service),
+            self.owned_uid::<Service>(&client_service),
+            self.owned_uid::<PodDisruptionBudget>(&budget),
+            self.owned_uid::<StatefulSet>(&stateful_set),
+            self.check_ring_name_conflict(),
         )?;
         if let Some(policy) = network_policy {
-            self.own_uid::<NetworkPolicy>(&policy.name_any()).await?;
+            self.owned_uid::<NetworkPolicy>(&policy.name_any()).await?;
         }
         if let Some(name) = user_secret {
-            self.find_user(name).await?;
+            self.find_user_secret(name).await?;
         }
         Ok(())
     }
 
     /// Verifies that new pods would not mount PVCs that belong to something else. Otherwise the pods would write to them, and
     /// `onDelete: Delete` would delete them with the cluster. Labels the adopted PVCs, so that later reconciliations find them.
-    async fn take_claims(&self, replicas: u32) -> Result<(), ApplyError> {
-        let there = self.seen.observed.workload.as_ref().map_or(0, |workload| workload.replicas);
-        let names = (there..replicas).map(|ordinal| format!("data-{}-{ordinal}", self.cluster.name_any()));
+    async fn adopt_claims(&self, replicas: u32) -> Result<(), ApplyError> {
+        let current_replicas = self.snapshot.observed.workload.as_ref().map_or(0, |workload| workload.replicas);
+        let names =
+            (current_replicas..replicas).map(|ordinal| format!("data-{}-{ordinal}", self.cluster.name_any()));
         let found = names.map(|name| async move { self.metadata::<PersistentVolumeClaim>(&name).await });
-        let found: Vec<_> = stream::iter(found).buffered(CLAIMS_AT_ONCE_MAX).try_collect().await?;
+        let found: Vec<_> = stream::iter(found).buffered(CLAIM_LOOKUP_CONCURRENCY).try_collect().await?;
         let found: Vec<ObjectMeta> = found.into_iter().flatten().collect();
-        let foreign = found.iter().filter(|claim| !ownership::may_take(self.cluster, claim));
-        let foreign = foreign.map(|claim| ownership::foreign(self.cluster, "PersistentVolumeClaim", claim));
-        let foreign: Vec<Foreign> = foreign.collect();
+        let foreign = found.iter().filter(|claim| !ownership::may_adopt(self.cluster, claim));
+        let foreign =
+            foreign.map(|claim| ownership::describe_foreign(self.cluster, "PersistentVolumeClaim", claim));
+        let foreign: Vec<ForeignObject> = foreign.collect();
         if !foreign.is_empty() {
             return Err(ForeignClaims(foreign).into());
         }
@@ -304,20 +308,20 @@ impl ActionExecutor<'_> {
     /// Returns the UID of the object with this name, if it exists.
     ///
     /// # Errors
-    /// Fails with [`ApplyError::Foreign`] if the object does not belong to the cluster.
-    async fn own_uid<T: Object>(&self, name: &str) -> Result<Option<String>, ApplyError> {
+    /// Fails with [`ApplyError::ForeignObject`] if the object does not belong to the cluster.
+    async fn owned_uid<T: NamespacedResource>(&self, name: &str) -> Result<Option<String>, ApplyError> {
         match self.metadata::<T>(name).await? {
             Some(found) if !ownership::may_write(self.cluster, &T::kind(&()), &found) => {
-                Err(ownership::foreign(self.cluster, &T::kind(&()), &found).into())
+                Err(ownership::describe_foreign(self.cluster, &T::kind(&()), &found).into())
             }
             found => Ok(found.and_then(|found| found.uid)),
         }
     }
 
-    async fn metadata<T: Object>(&self, name: &str) -> Result<Option<ObjectMeta>, ApplyError> {
+    async fn metadata<T: NamespacedResource>(&self, name: &str) -> Result<Option<ObjectMeta>, ApplyError> {
         let found = self.api::<T>().get_metadata_opt(name).await;
-        let what = || format!("{} {name}", T::kind(&()));
-        let found = found.map_err(|source| ApplyError::Read { what: what(), source })?;
+        let target = || format!("{} {name}", T::kind(&()));
+        let found = found.map_err(|source| ApplyError::Read { target: target(), source })?;
         Ok(found.map(|found| found.metadata))
     }
 
@@ -325,10 +329,10 @@ impl ActionExecutor<'_> {
     async fn apply_objects(
         &self,
         replicas: u32,
-        proven: &BTreeSet<Uuid>,
+        decommissioned: &BTreeSet<Uuid>,
         applied: &mut Applied,
     ) -> Result<(), ApplyError> {
-        let Built {
+        let DesiredObjects {
             nodes_service,
             client_service,
             pod_disruption_budget,
@@ -336,82 +340,86 @@ impl ActionExecutor<'_> {
             stateful_set: _,
             certificate: _,
             user_secret,
-        } = self.built;
+        } = self.desired_objects;
         if let Some(name) = user_secret {
-            self.keep_user(name).await?;
-            unless_refused(self.apply_secret_template(name).await, &mut applied.refused)?;
+            self.ensure_user_secret(name).await?;
+            record_rejection(self.apply_secret_template(name).await, &mut applied.rejections)?;
         }
-        let refused = &mut applied.refused;
-        unless_refused(self.apply_one(nodes_service).await, refused)?;
-        unless_refused(self.apply_one(client_service).await, refused)?;
-        unless_refused(self.apply_one(pod_disruption_budget).await, refused)?;
+        let rejections = &mut applied.rejections;
+        record_rejection(self.apply_object(nodes_service).await, rejections)?;
+        record_rejection(self.apply_object(client_service).await, rejections)?;
+        record_rejection(self.apply_object(pod_disruption_budget).await, rejections)?;
         match network_policy {
-            Some(policy) => drop(unless_refused(self.apply_one(policy).await, refused)?),
+            Some(policy) => drop(record_rejection(self.apply_object(policy).await, rejections)?),
             None => self.remove::<NetworkPolicy>(&self.cluster.name_any()).await?,
         }
-        if let Some(name) = build::needless_certificate(self.cluster, self.seen.stateful_set.as_ref()) {
+        if let Some(name) = build::obsolete_certificate(self.cluster, self.snapshot.stateful_set.as_ref()) {
             self.remove::<Certificate>(&name).await?;
         }
-        let written = self.apply_stateful_set(replicas, proven, None).await;
-        applied.generation = unless_refused(written, refused)?.and_then(|written| written.generation);
+        let result = self.apply_stateful_set(replicas, decommissioned, None).await;
+        applied.generation = record_rejection(result, rejections)?.and_then(|result| result.generation);
         Ok(())
     }
 
     /// Reverts edits that others have made to the pod template, and returns the editor's field manager. Server-side apply alone
     /// would keep the fields that the operator does not set.
-    async fn put_back_template(&self) -> Result<Option<String>, ApplyError> {
-        let editor = |there| Some((there, ownership::template_editor(there)?));
-        let Some((there, editor)) = self.seen.stateful_set.as_ref().and_then(editor) else { return Ok(None) };
-        let name = there.name_any();
-        let patch = Patch::Merge(build::template_patch(there, &self.built.stateful_set));
+    async fn revert_template_edits(&self) -> Result<Option<String>, ApplyError> {
+        let editor = |existing| Some((existing, ownership::template_editor(existing)?));
+        let Some((existing, editor)) = self.snapshot.stateful_set.as_ref().and_then(editor) else {
+            return Ok(None);
+        };
+        let name = existing.name_any();
+        let patch = Patch::Merge(build::template_patch(existing, &self.desired_objects.stateful_set));
         let parameters = PatchParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PatchParams::default() };
-        let written = self.api::<StatefulSet>().patch(&name, &parameters, &patch).await;
-        let what = || format!("StatefulSet {name}");
-        let written = written.map_err(|source| ApplyError::Write { what: what(), source })?;
-        // If the spec has changed too, a changed template does not show that an edit was reverted.
-        let same_spec =
-            there.annotations().get(BUILT_FROM) == self.built.stateful_set.annotations().get(BUILT_FROM);
-        Ok((same_spec && written.metadata.generation != there.metadata.generation).then_some(editor))
+        let result = self.api::<StatefulSet>().patch(&name, &parameters, &patch).await;
+        let target = || format!("StatefulSet {name}");
+        let result = result.map_err(|source| ApplyError::Write { target: target(), source })?;
+        // If the spec has changed too, the template changes in any case, so it is unknown whether an edit was reverted.
+        let same_spec = existing.annotations().get(FINGERPRINT_ANNOTATION)
+            == self.desired_objects.stateful_set.annotations().get(FINGERPRINT_ANNOTATION);
+        Ok((same_spec && result.metadata.generation != existing.metadata.generation).then_some(editor))
     }
 
     /// Returns the metadata of the default user's Secret, if it exists. It may be left over, together with the volumes, from an
     /// earlier cluster with the same name.
-    async fn find_user(&self, name: &str) -> Result<Option<ObjectMeta>, ApplyError> {
+    async fn find_user_secret(&self, name: &str) -> Result<Option<ObjectMeta>, ApplyError> {
         let is_ours = |found: &ObjectMeta| {
-            ownership::controls(self.cluster, found) || ownership::stayed_behind(self.cluster, found)
+            ownership::controls(self.cluster, found) || ownership::is_leftover(self.cluster, found)
         };
         match self.metadata::<Secret>(name).await? {
-            Some(found) if !is_ours(&found) => Err(ownership::foreign(self.cluster, "Secret", &found).into()),
+            Some(found) if !is_ours(&found) => {
+                Err(ownership::describe_foreign(self.cluster, "Secret", &found).into())
+            }
             found => Ok(found),
         }
     }
 
     /// Creates the default user's Secret if it is missing. Its password is never changed afterwards, because applications have
     /// read it. The PVCs are added as owners, so that the Secret is deleted only with the last of them.
-    async fn keep_user(&self, name: &str) -> Result<(), ApplyError> {
+    async fn ensure_user_secret(&self, name: &str) -> Result<(), ApplyError> {
         let api = self.api::<Secret>();
-        let owners = build::user_owners(self.cluster, &self.seen.observed.volumes);
-        let what = || format!("Secret {name}");
-        let mut secret = match self.find_user(name).await? {
+        let owners = build::user_secret_owners(self.cluster, &self.snapshot.observed.volumes);
+        let target = || format!("Secret {name}");
+        let mut secret = match self.find_user_secret(name).await? {
             Some(found) if found.owner_references.as_ref() == Some(&owners) => return Ok(()),
-            Some(_) => api.get(name).await.map_err(|source| ApplyError::Read { what: what(), source })?,
+            Some(_) => api.get(name).await.map_err(|source| ApplyError::Read { target: target(), source })?,
             None => {
-                let mut secret = build::user_secret(self.cluster, &new_password());
-                if self.seen.observed.ring().is_some() {
+                let mut secret = build::user_secret(self.cluster, &generate_password());
+                if self.snapshot.observed.ring().is_some() {
                     let now = Timestamp::now().to_string();
-                    secret.annotations_mut().insert(build::PASSWORD_SINCE.to_owned(), now);
+                    secret.annotations_mut().insert(build::PASSWORD_SINCE_ANNOTATION.to_owned(), now);
                 }
                 secret
             }
         };
         secret.metadata.owner_references = Some(owners);
-        store(&api, &secret).await.map_err(|source| ApplyError::Write { what: what(), source })
+        create_or_replace(&api, &secret).await.map_err(|source| ApplyError::Write { target: target(), source })
     }
 
     /// Applies `spec.auth.secretTemplate` to the default user's Secret.
     async fn apply_secret_template(&self, name: &str) -> Result<(), ApplyError> {
-        let (api, what) = (self.api::<Secret>(), || format!("Secret {name}"));
-        let found = api.get(name).await.map_err(|source| ApplyError::Read { what: what(), source })?;
+        let (api, target) = (self.api::<Secret>(), || format!("Secret {name}"));
+        let found = api.get(name).await.map_err(|source| ApplyError::Read { target: target(), source })?;
         let mut secret = found.clone();
         build::apply_template(
             &mut secret,
@@ -420,23 +428,24 @@ impl ActionExecutor<'_> {
         if secret == found {
             return Ok(());
         }
-        store(&api, &secret).await.map_err(|source| ApplyError::Write { what: what(), source })
+        create_or_replace(&api, &secret).await.map_err(|source| ApplyError::Write { target: target(), source })
     }
 
     async fn apply_stateful_set(
         &self,
         replicas: u32,
-        proven: &BTreeSet<Uuid>,
+        decommissioned: &BTreeSet<Uuid>,
         version: Option<&str>,
     ) -> Result<ObjectMeta, ApplyError> {
-        let mut stateful_set = build::scaled(self.built.stateful_set.clone(), replicas, proven);
+        let mut stateful_set =
+            build::with_replicas(self.desired_objects.stateful_set.clone(), replicas, decommissioned);
         stateful_set.metadata.resource_version = version.map(str::to_owned);
-        self.apply_one::<StatefulSet>(&stateful_set).await
+        self.apply_object::<StatefulSet>(&stateful_set).await
     }
 
-    async fn order_certificate(&self) -> Result<(), ApplyError> {
-        let Some(certificate) = &self.built.certificate else { return Ok(()) };
-        self.apply_one(certificate).await.map(drop).map_err(|error| match error {
+    async fn request_certificate(&self) -> Result<(), ApplyError> {
+        let Some(certificate) = &self.desired_objects.certificate else { return Ok(()) };
+        self.apply_object(certificate).await.map(drop).map_err(|error| match error {
             ApplyError::Write { source: kube::Error::Api(status), .. } if status.is_not_found() => {
                 ApplyError::NoCertManager
             }
@@ -445,10 +454,10 @@ impl ActionExecutor<'_> {
     }
 
     /// Deletes an object that the spec no longer requires, unless it does not belong to the cluster.
-    async fn remove<T: Object>(&self, name: &str) -> Result<(), ApplyError> {
-        match self.own_uid::<T>(name).await {
+    async fn remove<T: NamespacedResource>(&self, name: &str) -> Result<(), ApplyError> {
+        match self.owned_uid::<T>(name).await {
             Ok(Some(uid)) => self.delete::<T>(name, &uid).await,
-            Ok(None) | Err(ApplyError::Foreign(_)) => Ok(()),
+            Ok(None) | Err(ApplyError::ForeignObject(_)) => Ok(()),
             Err(error) => Err(error),
         }
     }
@@ -456,62 +465,70 @@ impl ActionExecutor<'_> {
     async fn grow_volume(&self, name: &str, bytes: u128) -> Result<Applied, ApplyError> {
         let size = &self.cluster.spec.storage.size;
         let is_automatic = quantity::bytes(size) != Some(bytes);
-        let size = if is_automatic { quantity::of_bytes(bytes) } else { size.clone() };
+        let size = if is_automatic { quantity::format_bytes(bytes) } else { size.clone() };
         let patch = serde_json::json!({"spec": {"resources": {"requests": {"storage": size}}}});
         let mut applied = Applied::default();
-        unless_refused(self.patch::<PersistentVolumeClaim>(name, &patch, "size").await, &mut applied.refused)?;
-        for refusal in applied.refused.iter_mut().filter(|_| is_automatic) {
-            refusal.why = refusal.why.replace("spec.storage.size", "spec.storage.maxSize");
+        record_rejection(
+            self.patch::<PersistentVolumeClaim>(name, &patch, "size").await,
+            &mut applied.rejections,
+        )?;
+        for rejection in applied.rejections.iter_mut().filter(|_| is_automatic) {
+            rejection.message = rejection.message.replace("spec.storage.size", "spec.storage.maxSize");
         }
         Ok(applied)
     }
 
-    async fn patch<T: Object>(&self, name: &str, patch: &serde_json::Value, part: &str) -> Result<(), ApplyError> {
+    async fn patch<T: NamespacedResource>(
+        &self,
+        name: &str,
+        patch: &serde_json::Value,
+        part: &str,
+    ) -> Result<(), ApplyError> {
         let parameters = PatchParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PatchParams::default() };
         // Use a strategic merge patch. A JSON merge patch would replace the whole list of owners, including unrelated ones.
-        let written = self.api::<T>().patch(name, &parameters, &Patch::Strategic(patch)).await;
-        let what = || format!("{} {name} ({part})", T::kind(&()));
-        written.map(|_| ()).map_err(|source| ApplyError::Write { what: what(), source })
+        let result = self.api::<T>().patch(name, &parameters, &Patch::Strategic(patch)).await;
+        let target = || format!("{} {name} ({part})", T::kind(&()));
+        result.map(|_| ()).map_err(|source| ApplyError::Write { target: target(), source })
     }
 
     /// Applies an object, unless its name is taken by one that does not belong to the cluster. Returns the resulting metadata.
-    async fn apply_one<T: Object + Serialize>(&self, object: &T) -> Result<ObjectMeta, ApplyError> {
+    async fn apply_object<T: NamespacedResource + Serialize>(&self, object: &T) -> Result<ObjectMeta, ApplyError> {
         let name = object.name_any();
         let mut object = object.clone();
         // With the UID set, the API server rejects the write if the object has been replaced in the meantime. If there was no
         // object, the apply is not forced, so that it conflicts with one that was created in the meantime.
-        object.meta_mut().uid = self.own_uid::<T>(&name).await?;
+        object.meta_mut().uid = self.owned_uid::<T>(&name).await?;
         let force = object.meta().uid.is_some();
         let parameters = PatchParams { force, ..PatchParams::apply(FIELD_MANAGER) };
-        let written = self.api::<T>().patch(&name, &parameters, &Patch::Apply(&object)).await;
-        let what = || format!("{} {name}", T::kind(&()));
-        written.map(|object| object.meta().clone()).map_err(|source| ApplyError::Write { what: what(), source })
+        let result = self.api::<T>().patch(&name, &parameters, &Patch::Apply(&object)).await;
+        let target = || format!("{} {name}", T::kind(&()));
+        result.map(|object| object.meta().clone()).map_err(|source| ApplyError::Write { target: target(), source })
     }
 
     /// Deletes the object with this UID, and succeeds if it is already gone. The deletion cascades, because a Job's pods would
     /// otherwise remain.
-    async fn delete<T: Object>(&self, name: &str, uid: &str) -> Result<(), ApplyError> {
+    async fn delete<T: NamespacedResource>(&self, name: &str, uid: &str) -> Result<(), ApplyError> {
         let preconditions = Preconditions { uid: Some(uid.to_owned()), resource_version: None };
         let parameters = DeleteParams { preconditions: Some(preconditions), ..DeleteParams::background() };
         match self.api::<T>().delete(name, &parameters).await {
             Ok(_) => Ok(()),
             Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
-            Err(source) => Err(ApplyError::Write { what: format!("{} {name}", T::kind(&())), source }),
+            Err(source) => Err(ApplyError::Write { target: format!("{} {name}", T::kind(&())), source }),
         }
     }
 
-    fn api<T: Object>(&self) -> Api<T> {
+    fn api<T: NamespacedResource>(&self) -> Api<T> {
         Api::namespaced(self.client.clone(), &self.cluster.namespace().unwrap_or_default())
     }
 }
 
 /// Generates a password that needs no escaping in a URL.
-pub(crate) fn new_password() -> String {
+pub(crate) fn generate_password() -> String {
     rand::rng().sample_iter(Alphanumeric).take(PASSWORD_LENGTH).map(char::from).collect()
 }
 
 /// Writes the status of an object, unless it has been replaced by another with the same name. Returns the updated object.
-pub(crate) async fn store_status<T: Object>(
+pub(crate) async fn apply_status<T: NamespacedResource>(
     client: &Client,
     object: &T,
     status: &impl Serialize,
@@ -527,26 +544,32 @@ pub(crate) async fn store_status<T: Object>(
 }
 
 /// Creates the object, or replaces it with compare-and-swap if it has a resource version.
-pub(crate) async fn store<T: Object + Serialize>(api: &Api<T>, object: &T) -> Result<(), kube::Error> {
+pub(crate) async fn create_or_replace<T: NamespacedResource + Serialize>(
+    api: &Api<T>,
+    object: &T,
+) -> Result<(), kube::Error> {
     let parameters = PostParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PostParams::default() };
-    let written = match object.meta().resource_version {
+    let result = match object.meta().resource_version {
         None => api.create(&parameters, object).await,
         Some(_) => api.replace(&object.name_any(), &parameters, object).await,
     };
-    written.map(drop)
+    result.map(drop)
 }
 
-/// Passes on the result of a write, except that a rejection by validation or admission is recorded in `noted` and returns `None`.
-fn unless_refused<T>(written: Result<T, ApplyError>, noted: &mut Vec<Refusal>) -> Result<Option<T>, ApplyError> {
-    let error = match written {
-        Ok(written) => return Ok(Some(written)),
+/// If validation or admission rejected a write, appends it to `rejections` and returns `None`. Other results pass through.
+fn record_rejection<T>(
+    result: Result<T, ApplyError>,
+    rejections: &mut Vec<Rejection>,
+) -> Result<Option<T>, ApplyError> {
+    let error = match result {
+        Ok(result) => return Ok(Some(result)),
         Err(error) => error,
     };
-    let refusal = match &error {
-        ApplyError::Write { what, source } => refused(source).zip(what.split_once(' ')),
+    let rejection = match &error {
+        ApplyError::Write { target, source } => rejection_message(source).zip(target.split_once(' ')),
         _ => None,
     };
-    let Some((why, (kind, name))) = refusal else { return Err(error) };
-    noted.push(Refusal { kind: kind.to_owned(), name: name.to_owned(), why });
+    let Some((message, (kind, name))) = rejection else { return Err(error) };
+    rejections.push(Rejection { kind: kind.to_owned(), name: name.to_owned(), message });
     Ok(None)
 }

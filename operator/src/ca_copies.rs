@@ -3,7 +3,7 @@
 //! Each namespace with a `ServiceAccount` among the cluster's users gets a `ConfigMap` named `NAME.NAMESPACE-ca`. Its contents
 //! are public.
 
-use crate::apply::store;
+use crate::apply::create_or_replace;
 use crate::build;
 use crate::crd::KeyValueCluster;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
@@ -19,11 +19,11 @@ pub async fn publish(client: &Client, cluster: &KeyValueCluster, original: &Conf
         // The cluster has only its default user, and no `ServiceAccount` users.
         return;
     }
-    let own = cluster.namespace().unwrap_or_default();
+    let own_namespace = cluster.namespace().unwrap_or_default();
     let (secret, key) = build::users(cluster);
-    let users = Api::<Secret>::namespaced(client.clone(), &own).get_opt(&secret).await.ok().flatten();
+    let users = Api::<Secret>::namespaced(client.clone(), &own_namespace).get_opt(&secret).await.ok().flatten();
     let users = users.and_then(|secret| secret.data?.remove(&key)).unwrap_or_default();
-    for namespace in namespaces(&String::from_utf8_lossy(&users.0), &own) {
+    for namespace in namespaces(&String::from_utf8_lossy(&users.0), &own_namespace) {
         if let Err(error) = copy(client, cluster, original, &namespace).await {
             let cluster = cluster.name_any();
             tracing::warn!(%error, cluster, namespace, "cannot copy the CA certificate to an application's namespace");
@@ -38,23 +38,24 @@ async fn copy(
     namespace: &str,
 ) -> Result<(), kube::Error> {
     let api = Api::<ConfigMap>::namespaced(client.clone(), namespace);
-    let mut wanted = build::ca_copy(cluster, original, namespace);
-    if let Some(found) = api.get_opt(&wanted.name_any()).await? {
+    let mut desired = build::ca_copy(cluster, original, namespace);
+    if let Some(found) = api.get_opt(&desired.name_any()).await? {
         // Do not overwrite a `ConfigMap` with this name that the operator did not create.
-        if found.data == wanted.data || found.labels() != wanted.labels() {
+        if found.data == desired.data || found.labels() != desired.labels() {
             return Ok(());
         }
-        wanted.metadata.resource_version = found.resource_version();
+        desired.metadata.resource_version = found.resource_version();
     }
-    store(&api, &wanted).await
+    create_or_replace(&api, &desired).await
 }
 
 /// Returns the namespaces of the `ServiceAccount` users in an ACL file, excluding the cluster's own namespace.
-fn namespaces(users: &str, own: &str) -> BTreeSet<String> {
+fn namespaces(users: &str, own_namespace: &str) -> BTreeSet<String> {
     let lines = users.lines().map(str::split_whitespace);
     let names = lines.filter_map(|mut words| words.next().filter(|word| !word.starts_with('#')).and(words.next()));
     let accounts = names.filter_map(|name| name.strip_prefix("system:serviceaccount:")?.split_once(':'));
-    let others = accounts.map(|(namespace, _)| namespace.to_owned()).filter(|namespace| namespace != own);
+    let others =
+        accounts.map(|(namespace, _)| namespace.to_owned()).filter(|namespace| namespace != own_namespace);
     others.take(NAMESPACES_MAX).collect()
 }
 

@@ -9,19 +9,19 @@ use uuid::Uuid;
 
 /// Returns the Events for a completed action.
 #[must_use]
-pub fn of_action(action: &Action, observed: &Observed, cluster: &str) -> Vec<Event> {
+pub fn for_action(action: &Action, observed: &Observed, cluster: &str) -> Vec<Event> {
     match action {
         Action::ApplyObjects { replicas, .. } => {
             let found = observed.workload.as_ref().map(|workload| workload.replicas);
             found
                 .filter(|found| found < replicas)
-                .map(|found| put_back(cluster, found, *replicas))
+                .map(|found| scaling_reverted(cluster, found, *replicas))
                 .into_iter()
                 .collect()
         }
         Action::ScaleWorkload { replicas, why, .. } => vec![match why {
             Scaling::Grow => normal("Scaling", format!("scaling the StatefulSet to {replicas} pods")),
-            Scaling::PutBack { found } => put_back(cluster, *found, *replicas),
+            Scaling::PutBack { found } => scaling_reverted(cluster, *found, *replicas),
             Scaling::Shrink { proofs, .. } => {
                 let pods: Vec<&str> = proofs.iter().map(annulus_planner::Proof::pod).collect();
                 let note = match pods.as_slice() {
@@ -47,13 +47,13 @@ pub fn of_action(action: &Action, observed: &Observed, cluster: &str) -> Vec<Eve
         }
         Action::RestoreRing { ring, from } => {
             let why = match &observed.stored {
-                StoredRing::Damaged { why, .. } => format!(", since the ConfigMap was unusable: {why}"),
-                StoredRing::Missing | StoredRing::Held { .. } => String::new(),
+                StoredRing::Corrupt { why, .. } => format!(", since the ConfigMap was unusable: {why}"),
+                StoredRing::Missing | StoredRing::Valid { .. } => String::new(),
             };
             vec![warning("RingRestored", format!("ring epoch {} was restored from {from}{why}", ring.epoch))]
         }
-        Action::AdoptRing { ring, from } => vec![adopted(cluster, ring, *from, observed)],
-        Action::PublishRing { ring, change } => published(ring, change.retargeted, observed),
+        Action::AdoptRing { ring, from } => vec![adoption_event(cluster, ring, *from, observed)],
+        Action::PublishRing { ring, change } => rebalance_events(ring, change.retargeted, observed),
         Action::DeleteVolume { name, .. } => {
             vec![normal("VolumeDeleted", format!("PVC {name} was deleted after scale-in"))]
         }
@@ -64,7 +64,7 @@ pub fn of_action(action: &Action, observed: &Observed, cluster: &str) -> Vec<Eve
             vec![warning("NodeReplaced", note)]
         }
         Action::GrowVolume { name, bytes } => {
-            let size = crate::quantity::of_bytes(*bytes);
+            let size = crate::quantity::format_bytes(*bytes);
             vec![normal("VolumeGrown", format!("PVC {name} is being expanded to {size}"))]
         }
         Action::LabelPod { name, .. } => {
@@ -81,19 +81,22 @@ pub fn of_action(action: &Action, observed: &Observed, cluster: &str) -> Vec<Eve
 
 /// Returns the Events for backups and restores that finished between two reports.
 #[must_use]
-pub fn of_jobs(before: &JobReport, after: &JobReport) -> Vec<Event> {
-    let said = |job: &JobStatus| job.message.clone().unwrap_or_else(|| "no reason was reported".to_owned());
+pub fn for_jobs(before: &JobReport, after: &JobReport) -> Vec<Event> {
+    let failure_message =
+        |job: &JobStatus| job.message.clone().unwrap_or_else(|| "no reason was reported".to_owned());
     let backup = |report: &JobReport| report.backup.clone().unwrap_or_default();
-    let (earlier, backup) = (backup(before), backup(after));
+    let (previous, backup) = (backup(before), backup(after));
     let mut events = Vec::new();
-    if let Some(done) = backup.last_success.filter(|done| earlier.last_success.as_ref() != Some(done)) {
+    if let Some(done) = backup.last_success.filter(|done| previous.last_success.as_ref() != Some(done)) {
         let (name, keys) = (done.name.unwrap_or_default(), done.keys.unwrap_or(0));
-        let left = done.message.map(|left| format!("; {left}")).unwrap_or_default();
-        events.push(normal("BackupCompleted", format!("backup {name} is complete: {keys} keys{left}")));
+        let detail = done.message.map(|detail| format!("; {detail}")).unwrap_or_default();
+        events.push(normal("BackupCompleted", format!("backup {name} is complete: {keys} keys{detail}")));
     }
-    if let Some(failed) = backup.last_failure.filter(|failed| earlier.last_failure.as_ref() != Some(failed)) {
-        events
-            .push(warning("BackupFailed", format!("the backup of Job {} failed: {}", failed.job, said(&failed))));
+    if let Some(failed) = backup.last_failure.filter(|failed| previous.last_failure.as_ref() != Some(failed)) {
+        events.push(warning(
+            "BackupFailed",
+            format!("the backup of Job {} failed: {}", failed.job, failure_message(&failed)),
+        ));
     }
     let phase = |report: &JobReport| report.restore.as_ref().map(|restore| restore.job.phase);
     if let Some(restore) = after.restore.as_ref().filter(|_| phase(before) != phase(after)) {
@@ -105,7 +108,8 @@ pub fn of_jobs(before: &JobReport, after: &JobReport) -> Vec<Event> {
                 events.push(normal("RestoreCompleted", note));
             }
             JobPhase::Failed => {
-                events.push(warning("RestoreFailed", format!("{from} was not restored: {}", said(job))));
+                events
+                    .push(warning("RestoreFailed", format!("{from} was not restored: {}", failure_message(job))));
             }
             JobPhase::Waiting | JobPhase::Running => {}
         }
@@ -113,9 +117,9 @@ pub fn of_jobs(before: &JobReport, after: &JobReport) -> Vec<Event> {
     events
 }
 
-fn adopted(cluster: &str, ring: &Ring, from: Uuid, observed: &Observed) -> Event {
-    let kept = |pod: &&Pod| pod.standby().is_some_and(|standby| standby.belongs_to(ring));
-    let pods: Vec<&str> = observed.pods.iter().filter(kept).map(|pod| pod.name.as_str()).collect();
+fn adoption_event(cluster: &str, ring: &Ring, from: Uuid, observed: &Observed) -> Event {
+    let is_adopted = |pod: &&Pod| pod.standby().is_some_and(|standby| standby.belongs_to(ring));
+    let pods: Vec<&str> = observed.pods.iter().filter(is_adopted).map(|pod| pod.name.as_str()).collect();
     let note = format!(
         "the volumes of {} contain the data of an earlier KeyValueCluster {cluster} (UID {from}); this cluster adopts it, from ring epoch {}",
         pods.join(", "),
@@ -124,22 +128,23 @@ fn adopted(cluster: &str, ring: &Ring, from: Uuid, observed: &Observed) -> Event
     normal("VolumesAdopted", note)
 }
 
-fn published(ring: &Ring, retargeted: bool, observed: &Observed) -> Vec<Event> {
-    let meant = |ring: &Ring| ring.members.iter().filter(|m| m.state != MemberState::Leaving).count();
+fn rebalance_events(ring: &Ring, retargeted: bool, observed: &Observed) -> Vec<Event> {
+    let staying_members = |ring: &Ring| ring.members.iter().filter(|m| m.state != MemberState::Leaving).count();
     let before = observed.ring();
     if retargeted && let Some(target) = &ring.target {
-        let from = before.map_or(0, meant);
-        let note = format!("from {from} to {} members, {} replica moves", meant(ring), target.replica_moves);
+        let from = before.map_or(0, staying_members);
+        let note =
+            format!("from {from} to {} members, {} replica moves", staying_members(ring), target.replica_moves);
         return vec![normal("RebalanceStarted", note)];
     }
     if ring.target.is_none() && before.is_some_and(|before| before.target.is_some()) {
-        let note = format!("{} members store {} partitions", meant(ring), ring.partitions.len());
+        let note = format!("{} members store {} partitions", staying_members(ring), ring.partitions.len());
         return vec![normal("RebalanceFinished", note)];
     }
     Vec::new()
 }
 
-fn put_back(cluster: &str, found: u32, replicas: u32) -> Event {
+fn scaling_reverted(cluster: &str, found: u32, replicas: u32) -> Event {
     warning(
         "StatefulSetScaledBack",
         format!(

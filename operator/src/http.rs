@@ -1,6 +1,6 @@
 //! The operator's HTTP endpoints: `/metrics`, `/healthz` and `/readyz`.
 
-use crate::api_server::LastAnswer;
+use crate::api_server::LastResponse;
 use crate::metrics::Metrics;
 use axum::Router;
 use axum::extract::State;
@@ -22,19 +22,19 @@ use tokio::task::JoinSet;
 /// Maximum number of connections. A new connection evicts the oldest, so that idle connections cannot block probes.
 const CONNECTIONS_MAX: usize = 64;
 /// The operator becomes unready if the API server has not responded for this long.
-const UNANSWERED_MAX: Duration = Duration::from_secs(30);
+const RESPONSE_AGE_MAX: Duration = Duration::from_secs(30);
 /// Backoff after a failed accept, for example when file descriptors run out.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The state that the endpoints report.
 #[derive(Clone, Debug, Default)]
-pub struct Pages {
+pub struct HttpState {
     /// The metrics.
     pub metrics: Arc<Metrics>,
     /// Whether the API server has responded at least once, so that the operator is the leader or a candidate.
     pub ready: Arc<AtomicBool>,
     /// When the API server last responded.
-    pub last_answer: LastAnswer,
+    pub last_response: LastResponse,
 }
 
 /// Binds the HTTP listener. `[::]` listens on all IPv6 and IPv4 addresses.
@@ -52,12 +52,12 @@ pub async fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
 }
 
 /// Serves the endpoints until `stop` completes.
-pub async fn serve(listener: TcpListener, pages: Pages, stop: impl Future<Output = ()> + Send + 'static) {
+pub async fn serve(listener: TcpListener, state: HttpState, stop: impl Future<Output = ()> + Send + 'static) {
     let router = Router::new()
         .route("/metrics", get(metrics))
         .route("/healthz", get(async || "alive\n"))
         .route("/readyz", get(ready))
-        .with_state(pages);
+        .with_state(state);
     let (mut connections, mut newest, mut stop) = (JoinSet::new(), VecDeque::new(), pin!(stop));
     loop {
         let accepted = tokio::select! {
@@ -65,7 +65,7 @@ pub async fn serve(listener: TcpListener, pages: Pages, stop: impl Future<Output
             accepted = listener.accept() => accepted,
         };
         let Ok((stream, _)) = accepted else {
-            tokio::time::sleep(ACCEPT_PAUSE).await;
+            tokio::time::sleep(ACCEPT_BACKOFF).await;
             continue;
         };
         let service = TowerToHyperService::new(router.clone());
@@ -77,21 +77,21 @@ pub async fn serve(listener: TcpListener, pages: Pages, stop: impl Future<Output
     }
 }
 
-async fn metrics(State(pages): State<Pages>) -> Response {
-    const TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    match pages.metrics.text() {
-        Ok(text) => ([(header::CONTENT_TYPE, TYPE)], text).into_response(),
+async fn metrics(State(state): State<HttpState>) -> Response {
+    const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+    match state.metrics.text() {
+        Ok(text) => ([(header::CONTENT_TYPE, CONTENT_TYPE)], text).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
     }
 }
 
-async fn ready(State(pages): State<Pages>) -> Response {
-    let why = match pages.last_answer.age() {
-        _ if !pages.ready.load(Ordering::Relaxed) => "the API server has not responded yet\n".to_owned(),
-        age if age > UNANSWERED_MAX => format!("the API server has not responded for {} s\n", age.as_secs()),
+async fn ready(State(state): State<HttpState>) -> Response {
+    let message = match state.last_response.age() {
+        _ if !state.ready.load(Ordering::Relaxed) => "the API server has not responded yet\n".to_owned(),
+        age if age > RESPONSE_AGE_MAX => format!("the API server has not responded for {} s\n", age.as_secs()),
         _ => return "ready\n".into_response(),
     };
-    (StatusCode::SERVICE_UNAVAILABLE, why).into_response()
+    (StatusCode::SERVICE_UNAVAILABLE, message).into_response()
 }
 
 #[cfg(test)]
@@ -104,16 +104,16 @@ mod tests {
     async fn idle_connections_do_not_block_probes() {
         let listener = listen("[::]:0".parse().unwrap()).await.unwrap();
         let address = (Ipv4Addr::LOCALHOST, listener.local_addr().unwrap().port());
-        tokio::spawn(serve(listener, Pages::default(), std::future::pending()));
+        tokio::spawn(serve(listener, HttpState::default(), std::future::pending()));
         let mut idle = Vec::new();
         for _ in 0..3 * CONNECTIONS_MAX {
             idle.push(TcpStream::connect(address).await.unwrap());
         }
         let mut probe = TcpStream::connect(address).await.unwrap();
         probe.write_all(b"GET /healthz HTTP/1.1\r\nHost: operator\r\nConnection: close\r\n\r\n").await.unwrap();
-        let mut answer = String::new();
-        probe.read_to_string(&mut answer).await.unwrap();
-        assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("alive\n"), "{answer}");
+        let mut response = String::new();
+        probe.read_to_string(&mut response).await.unwrap();
+        assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("alive\n"), "{response}");
         assert_eq!(idle[0].read(&mut [0]).await.unwrap(), 0, "the oldest connection is still open");
     }
 }

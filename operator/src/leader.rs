@@ -4,7 +4,7 @@
 //! compare-and-swap, pods and volumes are deleted by UID, and scaling in requires the observed resource version of the
 //! `StatefulSet`.
 
-use crate::api_server::LastAnswer;
+use crate::api_server::LastResponse;
 use kube::Client;
 use kube_lease_manager::{LeaseManager, LeaseManagerBuilder, LeaseManagerError};
 use std::time::Duration;
@@ -14,28 +14,28 @@ use tokio::task::JoinHandle;
 /// Duration of the lease.
 const LEASE_SECONDS: u64 = 15;
 /// How long before expiry the lease is renewed. This leaves time for a retry if a connection has failed.
-const RENEWAL_SECONDS: u64 = 10;
+const RENEW_BEFORE_SECONDS: u64 = 10;
 /// Timeout for lease requests.
 pub const LEASE_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// A candidate gives up after this long without a successful response. It polls at least once per lease duration, so the Lease
 /// may have been deleted, and only a restart recreates it.
-const UNANSWERED_MAX: Duration = Duration::from_secs(60);
+const RESPONSE_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// A leader election candidate, with the task that acquires and renews the lease.
 pub struct Leadership {
-    holds: watch::Receiver<bool>,
-    last_answer: LastAnswer,
-    keeper: JoinHandle<Result<LeaseManager, LeaseManagerError>>,
+    is_leader: watch::Receiver<bool>,
+    last_response: LastResponse,
+    lease_task: JoinHandle<Result<LeaseManager, LeaseManagerError>>,
 }
 
 impl Leadership {
-    /// Starts competing for the lease. `last_answer` must track the responses to `client`.
+    /// Starts competing for the lease. `last_response` must track the responses to `client`.
     ///
     /// # Errors
     /// Fails if the lease cannot be read or created.
-    pub async fn contend(
+    pub async fn start(
         client: Client,
-        last_answer: LastAnswer,
+        last_response: LastResponse,
         namespace: &str,
         name: &str,
         identity: &str,
@@ -44,38 +44,38 @@ impl Leadership {
             .with_namespace(namespace)
             .with_identity(identity)
             .with_duration(LEASE_SECONDS)
-            .with_grace(RENEWAL_SECONDS)
+            .with_grace(RENEW_BEFORE_SECONDS)
             .build()
             .await?;
-        let (holds, keeper) = manager.watch().await;
-        Ok(Self { holds, last_answer, keeper })
+        let (is_leader, lease_task) = manager.watch().await;
+        Ok(Self { is_leader, last_response, lease_task })
     }
 
     /// Waits until this operator holds the lease. Returns `false` if it never will, because the lease task has exited or its
     /// requests keep failing.
-    pub async fn won(&mut self) -> bool {
+    pub async fn acquire(&mut self) -> bool {
         tokio::select! {
-            held = self.holds.wait_for(|holds| *holds) => held.is_ok(),
-            () = self.last_answer.missing_for(UNANSWERED_MAX) => false,
+            held = self.is_leader.wait_for(|is_leader| *is_leader) => held.is_ok(),
+            () = self.last_response.wait_for_silence(RESPONSE_AGE_MAX) => false,
         }
     }
 
     /// Returns a future that completes when the lease is lost, or may have expired because it could not be renewed.
-    pub fn lost(&self) -> impl Future<Output = ()> + Send + 'static {
-        let (mut holds, last_answer) = (self.holds.clone(), self.last_answer.clone());
+    pub fn wait_until_lost(&self) -> impl Future<Output = ()> + Send + 'static {
+        let (mut is_leader, last_response) = (self.is_leader.clone(), self.last_response.clone());
         async move {
             tokio::select! {
                 // An error means that the lease task has exited, so the lease is lost too.
-                _ = holds.wait_for(|holds| !*holds) => {}
-                () = last_answer.missing_for(Duration::from_secs(LEASE_SECONDS)) => {}
+                _ = is_leader.wait_for(|is_leader| !*is_leader) => {}
+                () = last_response.wait_for_silence(Duration::from_secs(LEASE_SECONDS)) => {}
             }
         }
     }
 
     /// Releases the lease, so that another operator need not wait for it to expire.
     pub async fn release(self) {
-        drop(self.holds);
-        match self.keeper.await {
+        drop(self.is_leader);
+        match self.lease_task.await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => tracing::warn!(%error, "cannot release the lease"),
             Err(error) => tracing::warn!(%error, "lease renewal failed"),
@@ -100,13 +100,13 @@ mod tests {
         });
         let lease = json!({"metadata": {"name": "lease"}, "spec": spec}).to_string();
         let service = tower::service_fn(move |_: Request<Body>| {
-            let answer = Response::new(Body::from(lease.clone().into_bytes()));
-            async move { Ok::<_, Infallible>(answer) }
+            let response = Response::new(Body::from(lease.clone().into_bytes()));
+            async move { Ok::<_, Infallible>(response) }
         });
         let client = Client::new(service, "default");
         // Not connected to `client`, so that no response is ever recorded.
-        let last_answer = LastAnswer::default();
-        let leadership = Leadership::contend(client, last_answer, "default", "lease", "this");
-        assert!(!leadership.await.unwrap().won().await);
+        let last_response = LastResponse::default();
+        let leadership = Leadership::start(client, last_response, "default", "lease", "this");
+        assert!(!leadership.await.unwrap().acquire().await);
     }
 }

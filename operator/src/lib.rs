@@ -1,6 +1,6 @@
 //! The Annulus operator. It reconciles a `KeyValueCluster` into a `StatefulSet` of nodes, and sends them the ring.
 //!
-//! Each reconciliation, called a round in the code, has six steps:
+//! Each reconciliation has six steps:
 //!
 //! 1. [`observe`] the objects, the pods, and the status of each node.
 //! 2. [`validate`] the spec.
@@ -31,7 +31,7 @@ pub mod nodes;
 pub mod observe;
 pub mod ownership;
 pub mod quantity;
-pub mod refusal;
+pub mod rejection;
 pub mod schedule;
 pub mod status;
 pub mod token_keys;

@@ -26,24 +26,26 @@ impl Location {
     /// # Errors
     /// Fails with [`LocationError`] if `text` is not a valid backup location.
     pub fn parse(text: &str) -> Result<Self, LocationError> {
-        let refused = || LocationError(text.to_owned());
-        let (scheme, rest) = text.split_once("://").ok_or_else(refused)?;
-        let (root, folder) = rest.split_once('/').unwrap_or((rest, ""));
-        let inner = |letter: char| letter.is_ascii_alphanumeric() || "-._".contains(letter);
-        let root_works = root.starts_with(|first: char| first.is_ascii_alphanumeric()) && root.chars().all(inner);
-        let folder_works = !folder.contains(|letter: char| letter.is_control() || " ?#".contains(letter))
-            && !folder.split('/').any(|part| part == "..");
-        if !root_works || !folder_works {
-            return Err(refused());
+        let invalid = || LocationError(text.to_owned());
+        let (scheme, rest) = text.split_once("://").ok_or_else(invalid)?;
+        let (root, directory) = rest.split_once('/').unwrap_or((rest, ""));
+        let is_allowed = |character: char| character.is_ascii_alphanumeric() || "-._".contains(character);
+        let is_valid_root =
+            root.starts_with(|first: char| first.is_ascii_alphanumeric()) && root.chars().all(is_allowed);
+        let is_valid_directory = !directory
+            .contains(|character: char| character.is_control() || " ?#".contains(character))
+            && !directory.split('/').any(|part| part == "..");
+        if !is_valid_root || !is_valid_directory {
+            return Err(invalid());
         }
         match scheme {
             "s3" | "gs" | "az" if root.len() > 1 => Ok(Self { url: text.to_owned(), claim: None }),
-            "pvc" if !root.contains(|letter: char| letter.is_ascii_uppercase() || letter == '_') => {
-                let folder = folder.trim_matches('/');
-                let url = format!("file://{CLAIM_DIRECTORY}/{folder}");
+            "pvc" if !root.contains(|character: char| character.is_ascii_uppercase() || character == '_') => {
+                let directory = directory.trim_matches('/');
+                let url = format!("file://{CLAIM_DIRECTORY}/{directory}");
                 Ok(Self { url: url.trim_end_matches('/').to_owned(), claim: Some(root.to_owned()) })
             }
-            _ => Err(refused()),
+            _ => Err(invalid()),
         }
     }
 
@@ -52,33 +54,33 @@ impl Location {
     ///
     /// # Errors
     /// Fails with [`LocationError`] if `text` is neither.
-    pub fn of_data(text: &str) -> Result<Self, LocationError> {
-        let place = Self { url: text.to_owned(), claim: None };
-        if !place.is_server() {
+    pub fn parse_restore_source(text: &str) -> Result<Self, LocationError> {
+        let location = Self { url: text.to_owned(), claim: None };
+        if !location.is_redis_server() {
             return Self::parse(text);
         }
         let (_, server) = text.split_once("://").unwrap_or_default();
         let (user, host) = server.rsplit_once('@').unwrap_or(("", server));
-        let works = !host.is_empty()
+        let is_valid = !host.is_empty()
             && !user.contains(':')
-            && !server.contains(|letter: char| letter.is_control() || " ?#/".contains(letter));
-        if works { Ok(place) } else { Err(LocationError(text.to_owned())) }
+            && !server.contains(|character: char| character.is_control() || " ?#/".contains(character));
+        if is_valid { Ok(location) } else { Err(LocationError(text.to_owned())) }
     }
 
     /// Returns whether this is a running Redis server instead of a backup location.
     #[must_use]
-    pub fn is_server(&self) -> bool {
+    pub fn is_redis_server(&self) -> bool {
         self.url.starts_with("redis://") || self.url.starts_with("rediss://")
     }
 }
 
 /// Returns whether `text` is a valid backup name.
 #[must_use]
-pub fn is_name(text: &str) -> bool {
-    let inner = |letter: char| letter.is_ascii_alphanumeric() || "-._".contains(letter);
+pub fn is_backup_name(text: &str) -> bool {
+    let is_allowed = |character: char| character.is_ascii_alphanumeric() || "-._".contains(character);
     text.len() <= NAME_LENGTH_MAX
         && text.starts_with(|first: char| first.is_ascii_alphanumeric())
-        && text.chars().all(inner)
+        && text.chars().all(is_allowed)
         && text != "latest"
         && !text.ends_with(".rdb")
 }
@@ -110,10 +112,10 @@ mod tests {
     fn backup_names_are_portable_file_names() {
         let longest = "a".repeat(63);
         for name in ["before-2.0", "7", "2026-01-01_03.00", longest.as_str()] {
-            assert!(is_name(name), "{name}");
+            assert!(is_backup_name(name), "{name}");
         }
         for name in ["", "latest", "a.rdb", "-x", ".x", "a/b", "a b", "ä", &format!("{longest}a")] {
-            assert!(!is_name(name), "{name}");
+            assert!(!is_backup_name(name), "{name}");
         }
     }
 
@@ -147,10 +149,10 @@ mod tests {
     #[test]
     fn restore_source_can_be_a_redis_url_without_a_password() {
         for text in ["redis://old", "rediss://me@old.shop.svc:6380", "s3://backups/old/dump.rdb"] {
-            assert!(Location::of_data(text).is_ok_and(|place| place.url == text), "{text:?}");
+            assert!(Location::parse_restore_source(text).is_ok_and(|location| location.url == text), "{text:?}");
         }
         for text in ["redis://", "redis://me:secret@old", "redis://old/3", "redis://old?x=y", "http://old"] {
-            assert!(Location::of_data(text).is_err(), "{text:?}");
+            assert!(Location::parse_restore_source(text).is_err(), "{text:?}");
         }
     }
 }

@@ -1,10 +1,10 @@
 //! The `annulus-operator` binary. `run` reconciles clusters, `crd` prints the CRDs, and `check` verifies that the API server
 //! provides what `run` needs.
 
-use annulus_operator::api_server::{self, LastAnswer, explain};
+use annulus_operator::api_server::{self, LastResponse, describe_error};
 use annulus_operator::build::{Defaults, NODE_USER};
 use annulus_operator::controller::Operator;
-use annulus_operator::http::{self, Pages};
+use annulus_operator::http::{self, HttpState};
 use annulus_operator::leader::{LEASE_REQUEST_TIMEOUT, Leadership};
 use annulus_operator::{check, crd};
 use anyhow::Context;
@@ -28,7 +28,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 /// Timeout for requests to the API server.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval between attempts to reach the API server at startup.
-const VERSION_PAUSE: Duration = Duration::from_secs(2);
+const CONNECT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Parser)]
 #[command(name = "annulus-operator", version = annulus_version::full(), about = "Runs Annulus clusters on Kubernetes")]
@@ -114,90 +114,90 @@ async fn main() -> anyhow::Result<()> {
             anstream::println!("the API server serves KeyValueClusters and lists {count}");
             Ok(())
         }
-        Command::Run(run) => operate(*run).await,
+        Command::Run(run) => run_operator(*run).await,
     }
 }
 
 /// Treats an empty value, as from an empty environment variable, as unset.
-fn present(text: Option<String>) -> Option<String> {
+fn non_empty(text: Option<String>) -> Option<String> {
     text.filter(|text| !text.is_empty())
 }
 
-async fn operate(run: Run) -> anyhow::Result<()> {
-    log(run.log_format);
-    let stopped = signalled()?;
+async fn run_operator(run: Run) -> anyhow::Result<()> {
+    init_logging(run.log_format);
+    let stopped = shutdown_signal()?;
 
     let config = Config::infer().await.context("cannot determine how to reach the API server")?;
-    let pages = Pages::default();
-    let client = api_server::client(config.clone(), REQUEST_TIMEOUT, &LastAnswer::default());
+    let state = HttpState::default();
+    let client = api_server::client(config.clone(), REQUEST_TIMEOUT, &LastResponse::default());
     let client = client.context("cannot connect to the API server")?;
-    let lease_client = api_server::client(config, LEASE_REQUEST_TIMEOUT, &pages.last_answer);
+    let lease_client = api_server::client(config, LEASE_REQUEST_TIMEOUT, &state.last_response);
     let lease_client = lease_client.context("cannot connect to the API server")?;
     let listener = http::listen(run.http).await.with_context(|| format!("cannot listen on {}", run.http))?;
-    let serving = tokio::spawn(http::serve(listener, pages.clone(), stopped.clone()));
+    let serving = tokio::spawn(http::serve(listener, state.clone(), stopped.clone()));
     let version = tokio::select! {
-        version = version(&client) => version,
+        version = wait_for_api_server(&client) => version,
         () = stopped.clone() => return Ok(()),
     };
     tracing::info!(version = annulus_version::full(), kubernetes = version.git_version, "operator started");
-    pages.ready.store(true, Ordering::Relaxed);
+    state.ready.store(true, Ordering::Relaxed);
 
-    act(run, client, lease_client, &pages, stopped).await?;
+    run_as_leader(run, client, lease_client, &state, stopped).await?;
     serving.await.context("the HTTP server failed")?;
     tracing::info!("operator stopped");
     Ok(())
 }
 
 /// Waits until the API server responds, and returns its version. Exiting instead would only add the kubelet's restart backoff.
-async fn version(client: &Client) -> Info {
+async fn wait_for_api_server(client: &Client) -> Info {
     loop {
         match client.apiserver_version().await {
             Ok(version) => return version,
-            Err(error) => tracing::warn!(error = explain(&error), "the API server is not responding"),
+            Err(error) => tracing::warn!(error = describe_error(&error), "the API server is not responding"),
         }
-        tokio::time::sleep(VERSION_PAUSE).await;
+        tokio::time::sleep(CONNECT_RETRY_INTERVAL).await;
     }
 }
 
 /// Runs leader election and, after acquiring the lease, reconciles clusters until `stopped` completes.
-async fn act(
+async fn run_as_leader(
     run: Run,
     client: Client,
     lease_client: Client,
-    pages: &Pages,
-    stopped: Signalled,
+    state: &HttpState,
+    stopped: ShutdownSignal,
 ) -> anyhow::Result<()> {
     let own_namespace = client.default_namespace().to_owned();
-    let namespace = present(run.lease_namespace).unwrap_or_else(|| own_namespace.clone());
-    let identity = present(std::env::var("POD_NAME").ok());
+    let namespace = non_empty(run.lease_namespace).unwrap_or_else(|| own_namespace.clone());
+    let identity = non_empty(std::env::var("POD_NAME").ok());
     let identity = identity.unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
-    let (metrics, last_answer) = (&pages.metrics, pages.last_answer.clone());
-    let leadership = Leadership::contend(lease_client, last_answer, &namespace, &run.lease_name, &identity);
+    let (metrics, last_response) = (&state.metrics, state.last_response.clone());
+    let leadership = Leadership::start(lease_client, last_response, &namespace, &run.lease_name, &identity);
     let mut leadership = leadership.await.context("cannot read or create the lease")?;
     tracing::info!(lease = run.lease_name, namespace, identity, "waiting for the lease");
     let (won, mut lost) = tokio::select! {
-        won = leadership.won() => (won, !won),
+        won = leadership.acquire() => (won, !won),
         () = stopped.clone() => (false, false),
     };
     if won {
         tracing::info!("became the leader");
-        metrics.leads(true);
+        metrics.set_leader(true);
         let defaults = Defaults {
-            node_image: present(run.node_image),
+            node_image: non_empty(run.node_image),
             operator_namespace: own_namespace,
             user: Some(run.node_user).filter(|user| *user > 0),
         };
         let timeout = Duration::from_millis(run.node_timeout_ms);
         let mut operator = Operator::new(client, timeout, defaults, metrics.clone());
-        operator.resync = Duration::from_secs(run.resync_seconds);
+        operator.resync_interval = Duration::from_secs(run.resync_seconds);
         operator.namespaces = run.scope.namespaces();
-        let acting = Arc::new(operator).run(stopped);
+        let controller = Arc::new(operator).run(stopped);
         // If the lease is lost, cancel running reconciliations immediately, because another operator may now be the leader.
         lost = tokio::select! {
-            () = acting => false,
-            () = leadership.lost() => true,
+            () = controller => false,
+            () = leadership.wait_until_lost() => true,
         };
-        metrics.leads(false);
+        metrics.set_leader(false);
     }
     leadership.release().await;
     if lost {
@@ -207,28 +207,28 @@ async fn act(
 }
 
 /// A cloneable future that completes when the operator receives SIGTERM or SIGINT.
-type Signalled = Shared<BoxFuture<'static, ()>>;
+type ShutdownSignal = Shared<BoxFuture<'static, ()>>;
 
-fn signalled() -> anyhow::Result<Signalled> {
+fn shutdown_signal() -> anyhow::Result<ShutdownSignal> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let signalled = async move {
+    let shutdown_signal = async move {
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
         tracing::info!("shutting down");
     };
-    Ok(signalled.boxed().shared())
+    Ok(shutdown_signal.boxed().shared())
 }
 
-fn log(format: LogFormat) {
+fn init_logging(format: LogFormat) {
     let filter: Option<Targets> = std::env::var("RUST_LOG").ok().and_then(|filter| filter.parse().ok());
     let filter = filter
         .unwrap_or_else(|| Targets::new().with_default(Level::INFO).with_target("kube_runtime", Level::WARN));
-    let colours = std::io::stderr().is_terminal();
+    let use_color = std::io::stderr().is_terminal();
     let subscriber =
-        tracing_subscriber::fmt().with_ansi(colours).with_max_level(Level::TRACE).with_writer(std::io::stderr);
+        tracing_subscriber::fmt().with_ansi(use_color).with_max_level(Level::TRACE).with_writer(std::io::stderr);
     match format {
         LogFormat::Text => subscriber.finish().with(filter).init(),
         LogFormat::Json => subscriber.json().finish().with(filter).init(),
@@ -237,7 +237,7 @@ fn log(format: LogFormat) {
 
 #[test]
 fn the_command_line_accepts_what_releases_did() {
-    released::keep(<Cli as clap::CommandFactory>::command());
+    released::check_compatibility(<Cli as clap::CommandFactory>::command());
 }
 
 #[cfg(test)]

@@ -124,27 +124,27 @@ impl Default for Metrics {
 
 impl Metrics {
     /// Records one reconciliation.
-    pub fn round(&self, cluster: &ClusterLabels, took: Duration, failed: bool) {
+    pub fn record_reconcile(&self, cluster: &ClusterLabels, duration: Duration, failed: bool) {
         self.reconciles.get_or_create(cluster).inc();
         self.errors.get_or_create(cluster).inc_by(u64::from(failed));
-        self.duration.observe(took.as_secs_f64());
+        self.duration.observe(duration.as_secs_f64());
     }
 
     /// Updates a cluster's gauges from the result of a reconciliation.
-    pub fn found(&self, cluster: &ClusterLabels, status: &KeyValueClusterStatus, waiting: &[Reason]) {
+    pub fn record_status(&self, cluster: &ClusterLabels, status: &KeyValueClusterStatus, waiting: &[Reason]) {
         let epoch = status.ring.as_ref().map_or(0, |ring| ring.epoch);
         self.epoch.get_or_create(cluster).set(epoch);
         self.ready.get_or_create(cluster).set(status.ready_replicas.into());
         // Only a lost quorum counts as unavailable. Nodes keep serving if the ring's ConfigMap is missing.
-        let is_cut_off = |condition: &Condition| condition.reason == "PartitionsWithoutQuorum";
-        self.available.get_or_create(cluster).set((!status.conditions.iter().any(is_cut_off)).into());
+        let lacks_quorum = |condition: &Condition| condition.reason == "PartitionsWithoutQuorum";
+        self.available.get_or_create(cluster).set((!status.conditions.iter().any(lacks_quorum)).into());
         let (left, moved) = match (&status.rebalance, &status.last_rebalance) {
             (Some(running), _) => (running.partitions_left.into(), running.bytes_moved),
             (None, last) => (0, last.as_ref().map_or(0, |last| last.bytes_moved)),
         };
         self.partitions_left.get_or_create(cluster).set(left);
         self.bytes_moved.get_or_create(cluster).set(moved);
-        self.found_backups(cluster, status.backup.as_ref());
+        self.record_backups(cluster, status.backup.as_ref());
         let restore = status.restore.as_ref().filter(|restore| restore.job.phase != JobPhase::Succeeded);
         match restore.and_then(|restore| restore.up_to.as_ref()) {
             Some(up_to) => _ = self.restore_up_to.get_or_create(cluster).set(up_to.0.as_second()),
@@ -157,25 +157,25 @@ impl Metrics {
             let labels = WaitLabels { namespace, name, reason, needs_help };
             *counts.entry(labels).or_default() += 1;
         }
-        let now: BTreeSet<WaitLabels> = counts.keys().cloned().collect();
+        let current: BTreeSet<WaitLabels> = counts.keys().cloned().collect();
         for (labels, count) in counts {
             self.waiting.get_or_create(&labels).set(count);
         }
         let mut reasons = self.reasons.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = reasons.insert(cluster.clone(), now.clone()).unwrap_or_default();
-        for stale in before.difference(&now) {
+        let previous = reasons.insert(cluster.clone(), current.clone()).unwrap_or_default();
+        for stale in previous.difference(&current) {
             self.waiting.remove(stale);
         }
     }
 
     /// Updates the backup timestamps, or removes them if backups are not configured.
-    fn found_backups(&self, cluster: &ClusterLabels, backup: Option<&BackupStatus>) {
+    fn record_backups(&self, cluster: &ClusterLabels, backup: Option<&BackupStatus>) {
         let seconds = |time: Option<&Time>| time.map(|time| time.0.as_second());
-        let ended =
+        let finished_seconds =
             |job: &Option<JobStatus>| seconds(job.as_ref().and_then(|job| job.finished_at.as_ref())).unwrap_or(0);
         for (family, value) in [
-            (&self.backup_success, backup.map(|backup| ended(&backup.last_success))),
-            (&self.backup_failure, backup.map(|backup| ended(&backup.last_failure))),
+            (&self.backup_success, backup.map(|backup| finished_seconds(&backup.last_success))),
+            (&self.backup_failure, backup.map(|backup| finished_seconds(&backup.last_failure))),
             (&self.backup_due, backup.and_then(|backup| seconds(backup.due.as_ref()))),
         ] {
             match value {
@@ -186,10 +186,10 @@ impl Metrics {
     }
 
     /// Removes the series of a deleted cluster.
-    pub fn forget(&self, cluster: &ClusterLabels) {
+    pub fn remove_cluster(&self, cluster: &ClusterLabels) {
         self.reconciles.remove(cluster);
         self.errors.remove(cluster);
-        self.found_backups(cluster, None);
+        self.record_backups(cluster, None);
         self.restore_up_to.remove(cluster);
         for family in [&self.epoch, &self.ready, &self.available, &self.partitions_left, &self.bytes_moved] {
             family.remove(cluster);
@@ -201,8 +201,8 @@ impl Metrics {
     }
 
     /// Records whether this operator is the leader.
-    pub fn leads(&self, leads: bool) {
-        self.leader.set(leads.into());
+    pub fn set_leader(&self, is_leader: bool) {
+        self.leader.set(is_leader.into());
     }
 
     /// Encodes all metrics as text.

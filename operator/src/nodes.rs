@@ -21,21 +21,21 @@ pub struct Credentials {
     /// TLS configuration with the operator's certificate.
     pub client: Arc<ClientConfig>,
     /// TLS configuration for status requests, which also works during a CA rotation.
-    pub reader: Arc<ClientConfig>,
+    pub status_tls: Arc<ClientConfig>,
     /// Whether the nodes' certificates are still from the previous CA.
-    pub authority_is_new: bool,
+    pub is_rotating_ca: bool,
     /// The nodes' credentials.
-    pub members: Bundle,
+    pub node_bundle: Bundle,
     /// The key that signs new rings.
     pub signer: RingSigner,
     /// The public keys that are accepted for ring signatures.
     pub ring_keys: RingKeys,
     /// Whether an administrator has chosen to trust the nodes' rings regardless of their signatures.
-    pub nodes_trusted: bool,
+    pub trusts_node_rings: bool,
 }
 
 impl Credentials {
-    /// Issues the operator a certificate that is valid for one day, for connecting to nodes that have the bundle `members`.
+    /// Issues the operator a certificate that is valid for one day, for connecting to nodes that have the bundle `node_bundle`.
     ///
     /// # Errors
     /// Fails with [`PkiError`] if the keys are invalid.
@@ -43,30 +43,31 @@ impl Credentials {
         cluster: &str,
         authority: &Authority,
         signer: RingSigner,
-        members: &Bundle,
+        node_bundle: &Bundle,
         now: UnixTime,
     ) -> Result<Self, PkiError> {
         let subject = Subject { role: Role::Operator, dns_names: Vec::new(), addresses: Vec::new() };
-        let own = Bundle {
+        let own_bundle = Bundle {
             // Nodes may still have certificates from the previous CA.
-            authorities: members.authorities.clone(),
-            ..Bundle::issue(authority, &signer, &subject, now, DAY)?
+            authorities: node_bundle.authorities.clone(),
+            ..Bundle::issue(authority, &signer, &subject, now, OPERATOR_CERTIFICATE_VALIDITY)?
         };
-        let client = |bundle| Ok::<_, PkiError>(Arc::new(Identity::new(cluster, bundle, now)?.member_client()?));
-        let authority_is_new = !is_issued_by(cluster, authority, members, now);
+        let client =
+            |bundle| Ok::<_, PkiError>(Arc::new(Identity::new(cluster, bundle, now)?.mtls_client_config()?));
+        let is_rotating_ca = !is_issued_by(cluster, authority, node_bundle, now);
         // Nodes that do not trust the new CA yet still accept each other, so use their certificate for status requests.
-        let reader = client(if authority_is_new { members } else { &own })?;
-        let (client, ring_keys) = (client(&own)?, RingKeys::parse(&members.ring_keys)?);
-        let members = members.clone();
-        Ok(Self { client, reader, authority_is_new, members, signer, ring_keys, nodes_trusted: false })
+        let status_tls = client(if is_rotating_ca { node_bundle } else { &own_bundle })?;
+        let (client, ring_keys) = (client(&own_bundle)?, RingKeys::parse(&node_bundle.ring_keys)?);
+        let node_bundle = node_bundle.clone();
+        Ok(Self { client, status_tls, is_rotating_ca, node_bundle, signer, ring_keys, trusts_node_rings: false })
     }
 }
 
 /// Returns whether the bundle's certificate was issued by `authority` and is valid at `now`.
 #[must_use]
 pub fn is_issued_by(cluster: &str, authority: &Authority, bundle: &Bundle, now: UnixTime) -> bool {
-    let alone = Bundle { authorities: authority.certificate().to_owned(), ..bundle.clone() };
-    Identity::new(cluster, &alone, now).is_ok()
+    let with_this_ca_only = Bundle { authorities: authority.certificate().to_owned(), ..bundle.clone() };
+    Identity::new(cluster, &with_this_ca_only, now).is_ok()
 }
 
 /// A request to a node failed. If it was sending a ring, the node may or may not have installed it.
@@ -82,7 +83,7 @@ pub enum NodeError {
     },
     /// The node returned an error.
     #[error("{address} returned {}: {}", .status.code(), .status.message())]
-    Refused {
+    Rpc {
         /// Address of the node.
         address: SocketAddr,
         /// The gRPC status.
@@ -102,7 +103,7 @@ pub enum NodeError {
 /// Client for the nodes' control API, over gRPC with mutual TLS. Each request uses a new connection, so that no connection
 /// outlives its pod.
 #[derive(Clone)]
-pub struct GrpcNodes {
+pub struct NodeClient {
     /// Timeout for a request, including the connection setup.
     pub timeout: Duration,
     /// The operator's credentials. With `None`, all requests fail.
@@ -110,20 +111,20 @@ pub struct GrpcNodes {
 }
 
 /// Maximum response size. A ring with 16384 partitions is below 1 MiB, even if all of them are moving.
-const ANSWER_BYTES_MAX: usize = 8 << 20;
+const RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// Validity period of the operator's certificate.
-const DAY: Duration = Duration::from_secs(24 * 3600);
+const OPERATOR_CERTIFICATE_VALIDITY: Duration = Duration::from_secs(24 * 3600);
 
-impl GrpcNodes {
+impl NodeClient {
     /// Returns the node's status.
     ///
     /// # Errors
     /// Fails with [`NodeError`] if the node does not respond in time, or there are no credentials.
     pub async fn status(&self, node: IpAddr) -> Result<NodeStatus, NodeError> {
         let address = SocketAddr::new(node, PEER_PORT);
-        self.within(async move {
-            let mut client = self.connect(address, &self.credentials()?.reader).await?;
-            Ok(client.status(StatusRequest {}).await.map_err(refused(address))?.into_inner())
+        self.with_timeout(async move {
+            let mut client = self.connect(address, &self.credentials()?.status_tls).await?;
+            Ok(client.status(StatusRequest {}).await.map_err(rpc_error(address))?.into_inner())
         })
         .await
     }
@@ -134,10 +135,10 @@ impl GrpcNodes {
     /// Fails in the same cases as [`status`](Self::status).
     pub async fn ring(&self, node: IpAddr) -> Result<SignedRing, NodeError> {
         let address = SocketAddr::new(node, PEER_PORT);
-        self.within(async move {
+        self.with_timeout(async move {
             let mut client = self.connect(address, &self.credentials()?.client).await?;
-            let answer = client.get_ring(GetRingRequest {}).await.map_err(refused(address))?;
-            Ok(answer.into_inner().ring.unwrap_or_default())
+            let response = client.get_ring(GetRingRequest {}).await.map_err(rpc_error(address))?;
+            Ok(response.into_inner().ring.unwrap_or_default())
         })
         .await
     }
@@ -148,10 +149,10 @@ impl GrpcNodes {
     /// Fails in the same cases as [`status`](Self::status). The node may still have installed the ring.
     pub async fn install(&self, node: IpAddr, ring: SignedRing) -> Result<(), NodeError> {
         let address = SocketAddr::new(node, PEER_PORT);
-        self.within(async move {
+        self.with_timeout(async move {
             let mut client = self.connect(address, &self.credentials()?.client).await?;
             let request = InstallRingRequest { ring: Some(ring) };
-            client.install_ring(request).await.map(drop).map_err(refused(address))
+            client.install_ring(request).await.map(drop).map_err(rpc_error(address))
         })
         .await
     }
@@ -176,7 +177,7 @@ impl GrpcNodes {
     /// Returns whether a ring from a node can be trusted: it has a valid signature, or an administrator has waived the check.
     #[must_use]
     pub fn trusts(&self, ring: &SignedRing) -> bool {
-        self.credentials.as_ref().is_some_and(|credentials| credentials.nodes_trusted) || self.verify(ring)
+        self.credentials.as_ref().is_some_and(|credentials| credentials.trusts_node_rings) || self.verify(ring)
     }
 
     async fn connect(
@@ -198,18 +199,21 @@ impl GrpcNodes {
             }
         });
         let channel = endpoint.connect_with_connector(connect).await.map_err(failed)?;
-        Ok(ControlClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX))
+        Ok(ControlClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX))
     }
 
     fn credentials(&self) -> Result<&Credentials, NodeError> {
         self.credentials.as_deref().ok_or(NodeError::NoCredentials)
     }
 
-    async fn within<T>(&self, request: impl Future<Output = Result<T, NodeError>> + Send) -> Result<T, NodeError> {
+    async fn with_timeout<T>(
+        &self,
+        request: impl Future<Output = Result<T, NodeError>> + Send,
+    ) -> Result<T, NodeError> {
         tokio::time::timeout(self.timeout, request).await.map_err(|_| NodeError::Timeout(self.timeout))?
     }
 }
 
-fn refused(address: SocketAddr) -> impl Fn(tonic::Status) -> NodeError {
-    move |status| NodeError::Refused { address, status: Box::new(status) }
+fn rpc_error(address: SocketAddr) -> impl Fn(tonic::Status) -> NodeError {
+    move |status| NodeError::Rpc { address, status: Box::new(status) }
 }

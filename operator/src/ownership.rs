@@ -1,7 +1,7 @@
 //! Determines who owns an object. The operator writes and deletes only objects that its cluster controls. If an unrelated object
 //! has a name that the cluster needs, it is left unchanged, and the status reports its owner.
 
-use crate::build::{CLUSTER, CLUSTER_UID, selector};
+use crate::build::{CLUSTER_LABEL, CLUSTER_UID_LABEL, selector};
 use crate::crd::{KeyValueCluster, VolumePolicy};
 use crate::validate::NODE_CONTAINER;
 use k8s_openapi::api::apps::v1::StatefulSet;
@@ -15,20 +15,20 @@ pub const FIELD_MANAGER: &str = "annulus-operator";
 
 /// An object that has a name that the cluster needs, but does not belong to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the cluster needs the name of {kind} {name}, which {whose}; {}", advice(.kind, *.leaves))]
-pub struct Foreign {
+#[error("the cluster needs the name of {kind} {name}, which {owner_description}; {}", advice(.kind, *.is_being_deleted))]
+pub struct ForeignObject {
     /// Kind of the object.
     pub kind: String,
     /// Name of the object.
     pub name: String,
     /// Describes the owner, as a clause such as "belongs to Deployment demo".
-    pub whose: String,
+    pub owner_description: String,
     /// Whether the object will disappear without intervention, for example because a cluster with the same name was just deleted.
-    pub leaves: bool,
+    pub is_being_deleted: bool,
 }
 
-fn advice(kind: &str, leaves: bool) -> &'static str {
-    match (leaves, kind) {
+fn advice(kind: &str, is_being_deleted: bool) -> &'static str {
+    match (is_being_deleted, kind) {
         (true, _) => "Kubernetes will delete it with that cluster, and this cluster will then be created",
         (false, "StatefulSet") => {
             "it was left unchanged. Delete it if it is unused, but first set its persistentVolumeClaimRetentionPolicy to Retain, or its volumes are deleted too; or choose another name for the cluster"
@@ -41,13 +41,13 @@ fn advice(kind: &str, leaves: bool) -> &'static str {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the cluster needs the names of PVCs that it does not own: {}. They were left unchanged, since they may contain the only copy of their data. Choose another name for the cluster",
-    listed(.0)
+    format_claims(.0)
 )]
-pub struct ForeignClaims(pub Vec<Foreign>);
+pub struct ForeignClaims(pub Vec<ForeignObject>);
 
-fn listed(claims: &[Foreign]) -> String {
+fn format_claims(claims: &[ForeignObject]) -> String {
     let claims: Vec<String> =
-        claims.iter().map(|claim| format!("{}, which {}", claim.name, claim.whose)).collect();
+        claims.iter().map(|claim| format!("{}, which {}", claim.name, claim.owner_description)).collect();
     claims.join("; ")
 }
 
@@ -63,28 +63,28 @@ pub fn controls(owner: &impl ResourceExt, object: &ObjectMeta) -> bool {
 /// earlier one with the same name, or if nothing identifies its creator, as after a manual restore. Labels decide this, because
 /// PVCs may outlive their `StatefulSet` and have no owner reference.
 #[must_use]
-pub fn may_take(cluster: &KeyValueCluster, claim: &ObjectMeta) -> bool {
+pub fn may_adopt(cluster: &KeyValueCluster, claim: &ObjectMeta) -> bool {
     let uid = cluster.uid();
-    if uid.is_some() && label(claim, CLUSTER_UID) == uid.as_ref() {
+    if uid.is_some() && label(claim, CLUSTER_UID_LABEL) == uid.as_ref() {
         return true;
     }
     // Such labels identify another application, because a StatefulSet's PVCs always have the labels that select its pods.
-    let names_another = |key: &String| !key.contains('/') || key.starts_with("app.kubernetes.io/");
+    let identifies_other_app = |key: &String| !key.contains('/') || key.starts_with("app.kubernetes.io/");
     let is_owned = claim.owner_references.iter().flatten().any(|owner| Some(&owner.uid) != uid.as_ref());
     !is_owned
-        && match label(claim, CLUSTER) {
+        && match label(claim, CLUSTER_LABEL) {
             Some(name) => *name == cluster.name_any(),
-            None => !claim.labels.iter().flatten().any(|(key, _)| names_another(key)),
+            None => !claim.labels.iter().flatten().any(|(key, _)| identifies_other_app(key)),
         }
 }
 
-/// Returns a patch that makes the cluster an owner of a PVC exactly if the PVC should be deleted with it, or `None` if nothing
-/// needs to change. The patch also removes the `StatefulSet` as an owner, which earlier releases set, so that deleting only the
-/// `StatefulSet` keeps the data.
+/// Returns a patch for a PVC's owner references, or `None` if they are correct. The cluster must be an owner only if the PVC
+/// should be deleted with it. The patch also removes the `StatefulSet` as an owner, which earlier releases set, so that deleting
+/// only the `StatefulSet` keeps the data.
 ///
 /// `workload` is the cluster's `StatefulSet`, and `is_own` is whether the PVC holds this cluster's data.
 #[must_use]
-pub fn claim_patch(
+pub fn claim_owner_patch(
     cluster: &KeyValueCluster,
     workload: Option<&StatefulSet>,
     claim: &ObjectMeta,
@@ -97,19 +97,19 @@ pub fn claim_patch(
     let is_owner = owners().any(|found| found.uid == owner.uid);
     // A PVC still belongs to the cluster after scaling in. One that an earlier cluster left behind does not, until it is adopted.
     let was_own = workload.is_some_and(|own| owners().any(|found| Some(&found.uid) == own.metadata.uid.as_ref()));
-    let goes = deletes && (is_own || is_owner || was_own);
-    let is_needless = |found: &&OwnerReference| is_workload(found) || (found.uid == owner.uid && !goes);
-    let needless = owners().filter(is_needless).map(|found| json!({"$patch": "delete", "uid": found.uid}));
-    let missing = (goes && !is_owner).then(|| json!(owner));
-    let changes: Vec<Value> = needless.chain(missing).collect();
+    let should_own = deletes && (is_own || is_owner || was_own);
+    let is_obsolete = |found: &&OwnerReference| is_workload(found) || (found.uid == owner.uid && !should_own);
+    let obsolete = owners().filter(is_obsolete).map(|found| json!({"$patch": "delete", "uid": found.uid}));
+    let missing = (should_own && !is_owner).then(|| json!(owner));
+    let changes: Vec<Value> = obsolete.chain(missing).collect();
     (!changes.is_empty()).then(|| json!({"metadata": {"uid": claim.uid, "ownerReferences": changes}}))
 }
 
 /// Returns whether an earlier cluster with the same name left this object behind, either together with its volumes or because it
 /// was deleted with `--cascade=orphan`.
 #[must_use]
-pub fn stayed_behind(cluster: &KeyValueCluster, object: &ObjectMeta) -> bool {
-    is_orphan(object) && label(object, CLUSTER) == Some(&cluster.name_any())
+pub fn is_leftover(cluster: &KeyValueCluster, object: &ObjectMeta) -> bool {
+    is_orphan(object) && label(object, CLUSTER_LABEL) == Some(&cluster.name_any())
 }
 
 /// Returns whether the operator wrote an object that now has no controller.
@@ -129,23 +129,23 @@ pub fn has_labels(cluster: &KeyValueCluster, object: &ObjectMeta) -> bool {
 /// behind. A leftover `StatefulSet` is excluded, because its pods would still belong to the earlier cluster.
 #[must_use]
 pub fn may_write(cluster: &KeyValueCluster, kind: &str, object: &ObjectMeta) -> bool {
-    controls(cluster, object) || (kind != "StatefulSet" && stayed_behind(cluster, object))
+    controls(cluster, object) || (kind != "StatefulSet" && is_leftover(cluster, object))
 }
 
 /// Returns the cluster UID from the arguments of a pod's node container, if present.
 #[must_use]
-pub fn runs_for(pod: &Pod) -> Option<&String> {
+pub fn pod_cluster_uid(pod: &Pod) -> Option<&String> {
     let mut containers = pod.spec.iter().flat_map(|spec| &spec.containers);
     let node = containers.find(|container| container.name == NODE_CONTAINER)?;
     let mut arguments = node.args.iter().flatten().skip_while(|argument| *argument != "--cluster");
     arguments.nth(1)
 }
 
-/// Returns a field manager other than the operator's server-side apply that has set fields in a `StatefulSet`'s pod template.
-/// Annotations are ignored, because `kubectl rollout restart` sets one.
+/// Returns the field manager of a manual edit to a `StatefulSet`'s pod template, if there is one. Annotations are ignored,
+/// because `kubectl rollout restart` sets one.
 #[must_use]
 pub fn template_editor(stateful_set: &StatefulSet) -> Option<String> {
-    let is_set = |entry: &&ManagedFieldsEntry| {
+    let sets_template = |entry: &&ManagedFieldsEntry| {
         let template = entry.fields_v1.as_ref().and_then(|fields| fields.0.pointer("/f:spec/f:template"));
         let parts = |value: &Value| value.as_object().map(|parts| parts.keys().cloned().collect::<Vec<_>>());
         let metadata = template.and_then(|template| parts(template.get("f:metadata")?)).unwrap_or_default();
@@ -153,7 +153,10 @@ pub fn template_editor(stateful_set: &StatefulSet) -> Option<String> {
             || metadata.iter().any(|part| part != "f:annotations" && part != ".")
     };
     let entries = stateful_set.metadata.managed_fields.iter().flatten();
-    entries.filter(|entry| !is_applied(entry)).find(is_set).map(|entry| entry.manager.clone().unwrap_or_default())
+    entries
+        .filter(|entry| !is_applied(entry))
+        .find(sets_template)
+        .map(|entry| entry.manager.clone().unwrap_or_default())
 }
 
 /// Returns a field manager that has changed a spec field that the operator applied. Such a change transfers ownership of the
@@ -164,8 +167,9 @@ pub fn editor(object: &ObjectMeta, applied: &Value) -> Option<String> {
     let spec = |entry: &ManagedFieldsEntry| entry.fields_v1.as_ref()?.0.get("f:spec").cloned();
     let ours = entries().find(|entry| is_applied(entry)).and_then(spec)?;
     let others = entries().filter(|entry| !is_applied(entry));
-    let has_taken =
-        |entry: &&ManagedFieldsEntry| spec(entry).is_some_and(|theirs| is_taken(&theirs, Some(&ours), applied));
+    let has_taken = |entry: &&ManagedFieldsEntry| {
+        spec(entry).is_some_and(|theirs| has_taken_field(&theirs, Some(&ours), applied))
+    };
     others.filter(has_taken).map(|entry| entry.manager.clone().unwrap_or_default()).next()
 }
 
@@ -175,31 +179,35 @@ fn is_applied(entry: &ManagedFieldsEntry) -> bool {
 }
 
 /// Returns whether some field of `applied` is in `theirs` but not in `ours`. Both sets are in the `managedFields` format.
-fn is_taken(theirs: &Value, ours: Option<&Value>, applied: &Value) -> bool {
+fn has_taken_field(theirs: &Value, ours: Option<&Value>, applied: &Value) -> bool {
     let part = |fields: &Value, name: &str| fields.get(name).cloned();
     match (applied, theirs.as_object()) {
         (Value::Object(fields), Some(parts)) if !parts.is_empty() => fields.iter().any(|(name, value)| {
             let name = format!("f:{name}");
             let ours = ours.and_then(|ours| part(ours, &name));
-            part(theirs, &name).is_some_and(|theirs| is_taken(&theirs, ours.as_ref(), value))
+            part(theirs, &name).is_some_and(|theirs| has_taken_field(&theirs, ours.as_ref(), value))
         }),
         // List items that others have added do not count as edits.
         (Value::Array(items), Some(parts)) if !parts.is_empty() => parts.iter().any(|(key, theirs)| {
             let ours = ours.and_then(|ours| part(ours, key));
-            ours.is_some_and(|ours| items.iter().any(|item| is_taken(theirs, Some(&ours), item)))
+            ours.is_some_and(|ours| items.iter().any(|item| has_taken_field(theirs, Some(&ours), item)))
         }),
         _ => ours.is_none(),
     }
 }
 
-/// Describes an object that does not belong to `wants`, the cluster or user that needs its name.
+/// Describes an object that does not belong to `claimant`, the cluster or user that needs its name.
 #[must_use]
-pub fn foreign<T: Resource<DynamicType = ()>>(wants: &T, kind: &str, object: &ObjectMeta) -> Foreign {
+pub fn describe_foreign<T: Resource<DynamicType = ()>>(
+    claimant: &T,
+    kind: &str,
+    object: &ObjectMeta,
+) -> ForeignObject {
     // Names are unique, so an owner with the same kind and name must be a deleted predecessor.
-    let is_of_this_name = |owner: &OwnerReference| owner.kind == T::kind(&()) && owner.name == wants.name_any();
-    let leaves = object.deletion_timestamp.is_some() || controller(object).is_some_and(is_of_this_name);
+    let is_predecessor = |owner: &OwnerReference| owner.kind == T::kind(&()) && owner.name == claimant.name_any();
+    let is_being_deleted = object.deletion_timestamp.is_some() || controller(object).is_some_and(is_predecessor);
     let name = object.name.clone().unwrap_or_default();
-    Foreign { kind: kind.to_owned(), name, whose: whose(object), leaves }
+    ForeignObject { kind: kind.to_owned(), name, owner_description: owner_description(object), is_being_deleted }
 }
 
 fn controller(object: &ObjectMeta) -> Option<&OwnerReference> {
@@ -210,12 +218,12 @@ fn label<'a>(object: &'a ObjectMeta, key: &str) -> Option<&'a String> {
     object.labels.as_ref()?.get(key)
 }
 
-fn whose(object: &ObjectMeta) -> String {
+fn owner_description(object: &ObjectMeta) -> String {
     if let Some(owner) = controller(object).or_else(|| object.owner_references.iter().flatten().next()) {
         return format!("belongs to {} {} (UID {})", owner.kind, owner.name, owner.uid);
     }
-    if let Some(uid) = label(object, CLUSTER_UID) {
-        let name = label(object, CLUSTER)
+    if let Some(uid) = label(object, CLUSTER_UID_LABEL) {
+        let name = label(object, CLUSTER_LABEL)
             .map_or("another KeyValueCluster".to_owned(), |name| format!("KeyValueCluster {name}"));
         return format!("contains data of {name} (UID {uid})");
     }
@@ -265,7 +273,7 @@ mod tests {
     #[test]
     fn pvcs_are_adopted_unless_they_belong_to_something_else() {
         let cluster = cluster();
-        for (fields, taken) in [
+        for (fields, is_adoptable) in [
             (json!({"labels": {"annulus.dev/cluster-uid": "one", "app": "x"}}), true),
             (json!({"labels": {"annulus.dev/cluster-uid": "two", "annulus.dev/cluster": "demo"}}), true),
             (json!({"labels": {"annulus.dev/cluster-uid": "two", "annulus.dev/cluster": "other"}}), false),
@@ -276,7 +284,7 @@ mod tests {
             (json!({"ownerReferences": [owner("StatefulSet", "7", false)]}), false),
             (json!({"ownerReferences": [owner("KeyValueCluster", "one", false)]}), true),
         ] {
-            assert_eq!(may_take(&cluster, &meta(fields.clone())), taken, "{fields}");
+            assert_eq!(may_adopt(&cluster, &meta(fields.clone())), is_adoptable, "{fields}");
         }
     }
 
@@ -284,8 +292,8 @@ mod tests {
     fn cluster_uid_is_read_from_the_pod_arguments() {
         let pod = |containers| serde_json::from_value::<Pod>(json!({"spec": {"containers": containers}})).unwrap();
         let node = json!({"name": "node", "args": ["serve", "--data-dir", "/data", "--cluster", "7"]});
-        assert_eq!(runs_for(&pod(json!([{"name": "sidecar"}, node]))).map(String::as_str), Some("7"));
-        assert_eq!(runs_for(&pod(json!([{"name": "node", "args": ["--cluster"]}]))), None);
+        assert_eq!(pod_cluster_uid(&pod(json!([{"name": "sidecar"}, node]))).map(String::as_str), Some("7"));
+        assert_eq!(pod_cluster_uid(&pod(json!([{"name": "node", "args": ["--cluster"]}]))), None);
     }
 
     #[test]
@@ -299,15 +307,15 @@ mod tests {
         let all = json!({"f:selector": {}, "f:ports": {port: {".": {}, "f:port": {}, "f:targetPort": {}}}});
         let no_selector = json!({"f:ports": {port: {".": {}, "f:port": {}, "f:targetPort": {}}}});
         let no_target = json!({"f:selector": {}, "f:ports": {port: {".": {}, "f:port": {}}}});
-        for (ours_is, theirs_is, edited) in [
+        for (our_fields, their_fields, edited) in [
             (&all, json!({"f:sessionAffinity": {}}), false),
             (&all, json!({"f:selector": {}}), false),
             (&all, json!({"f:ports": {r#"k:{"port":1,"protocol":"TCP"}"#: {"f:port": {}}}}), false),
             (&no_selector, json!({"f:selector": {}}), true),
             (&no_target, json!({"f:ports": {port: {"f:targetPort": {}}}}), true),
         ] {
-            let object = meta(json!({"managedFields": [ours(ours_is.clone()), theirs(theirs_is.clone())]}));
-            assert_eq!(editor(&object, &applied).is_some(), edited, "{theirs_is}");
+            let object = meta(json!({"managedFields": [ours(our_fields.clone()), theirs(their_fields.clone())]}));
+            assert_eq!(editor(&object, &applied).is_some(), edited, "{their_fields}");
         }
     }
 
@@ -323,7 +331,7 @@ mod tests {
             (json!({"managedFields": [{"manager": "kubectl"}]}), "has no owner and was written by kubectl"),
             (json!({}), "has no owner"),
         ] {
-            assert_eq!(foreign(&cluster(), "Service", &meta(fields)).whose, expected);
+            assert_eq!(describe_foreign(&cluster(), "Service", &meta(fields)).owner_description, expected);
         }
     }
 }

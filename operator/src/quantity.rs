@@ -8,7 +8,7 @@ pub fn bytes(text: &str) -> Option<u128> {
 
 /// Formats a size as a quantity, in the largest binary unit that divides it.
 #[must_use]
-pub fn of_bytes(bytes: u128) -> String {
+pub fn format_bytes(bytes: u128) -> String {
     let mut units = [("Ti", 40), ("Gi", 30), ("Mi", 20)].into_iter();
     let unit = units.find(|(_, power)| bytes.trailing_zeros() >= *power);
     unit.map_or_else(|| bytes.to_string(), |(unit, power)| format!("{}{unit}", bytes >> power))
@@ -41,7 +41,7 @@ pub fn seconds(text: &str) -> Option<u64> {
     (!text.is_empty()).then_some(total)
 }
 
-fn parse(text: &str, parts: u128) -> Option<u128> {
+fn parse(text: &str, multiplier: u128) -> Option<u128> {
     let text = text.strip_prefix('+').unwrap_or(text);
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
     let (number, suffix) = text.split_at(end);
@@ -52,7 +52,7 @@ fn parse(text: &str, parts: u128) -> Option<u128> {
     let digits: u128 = format!("{whole}{fraction}").parse().ok()?;
     let (numerator, denominator) = scale(suffix)?;
     let denominator = 10u128.checked_pow(u32::try_from(fraction.len()).ok()?)?.checked_mul(denominator)?;
-    digits.checked_mul(numerator)?.checked_mul(parts).map(|product| product.div_ceil(denominator))
+    digits.checked_mul(numerator)?.checked_mul(multiplier).map(|product| product.div_ceil(denominator))
 }
 
 /// Returns the multiplier of a suffix, as numerator and denominator.
@@ -60,18 +60,19 @@ fn scale(suffix: &str) -> Option<(u128, u128)> {
     const BINARY: [&str; 6] = ["Ki", "Mi", "Gi", "Ti", "Pi", "Ei"];
     const DECIMAL: [&str; 6] = ["k", "M", "G", "T", "P", "E"];
     const SMALL: [&str; 3] = ["m", "u", "n"];
-    let at = |names: &[&str]| names.iter().position(|name| *name == suffix).and_then(|at| u32::try_from(at).ok());
+    let index =
+        |names: &[&str]| names.iter().position(|name| *name == suffix).and_then(|index| u32::try_from(index).ok());
     if suffix.is_empty() {
         return Some((1, 1));
     }
-    if let Some(at) = at(&BINARY) {
-        return Some((1024u128.pow(at + 1), 1));
+    if let Some(index) = index(&BINARY) {
+        return Some((1024u128.pow(index + 1), 1));
     }
-    if let Some(at) = at(&DECIMAL) {
-        return Some((1000u128.pow(at + 1), 1));
+    if let Some(index) = index(&DECIMAL) {
+        return Some((1000u128.pow(index + 1), 1));
     }
-    if let Some(at) = at(&SMALL) {
-        return Some((1, 1000u128.pow(at + 1)));
+    if let Some(index) = index(&SMALL) {
+        return Some((1, 1000u128.pow(index + 1)));
     }
     let exponent: i32 = suffix.strip_prefix(['e', 'E'])?.parse().ok()?;
     let power = 10u128.checked_pow(exponent.unsigned_abs().min(30))?;

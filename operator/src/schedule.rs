@@ -1,14 +1,15 @@
 //! Evaluates five-field cron schedules as Kubernetes does. Kubernetes starts the backups; the operator only computes when the
 //! next one is due, to detect overdue backups.
 
+use chrono::DateTime;
+use croner::Cron;
+use croner::parser::CronParser;
 use k8s_openapi::jiff::Timestamp;
-use k8s_openapi::jiff::civil::Date;
-use k8s_openapi::jiff::tz::TimeZone;
 
-/// Maximum number of days to search. February 29 occurs at least once in eight years.
-const DAYS_MAX: usize = 8 * 366;
-const MONTHS: &str = "janfebmaraprmayjunjulaugsepoctnovdec";
-const WEEKDAYS: &str = "sunmontuewedthufrisat";
+/// The largest value of each field: minute, hour, day of month, month and day of week.
+const FIELD_MAX: [u32; 5] = [59, 23, 31, 12, 6];
+/// A step above every field's range. All larger steps have the same meaning.
+const STEP_MAX: u32 = 60;
 
 /// An invalid cron schedule.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -17,78 +18,45 @@ const WEEKDAYS: &str = "sunmontuewedthufrisat";
 )]
 pub struct ScheduleError(String);
 
-/// The values that one cron field matches.
-#[derive(Clone, Copy)]
-struct Field {
-    /// A bitmask of the matching values.
-    numbers: u64,
-    /// Whether the field is `*`. If one of the two day fields is, only the other one restricts the days.
-    any: bool,
-}
-
-impl Field {
-    /// Parses a field. `names` concatenates the three-letter names of the values, starting at `min`.
-    fn parse(text: &str, min: u32, max: u32, names: &str) -> Option<Self> {
-        let number = |text: &str| {
-            let at = (text.len() == 3).then(|| names.find(&text.to_ascii_lowercase())).flatten();
-            let named = at.filter(|at| at % 3 == 0).and_then(|at| u32::try_from(at / 3).ok());
-            let number = named.map(|at| at + min).or_else(|| text.parse().ok())?;
-            (min..=max).contains(&number).then_some(number)
-        };
-        let mut field = Self { numbers: 0, any: false };
-        for part in text.split(',') {
-            let (range, step) = part.split_once('/').map_or((part, None), |(range, step)| (range, Some(step)));
-            let every: u32 = step.map_or(Some(1), |step| step.parse().ok()).filter(|every| *every > 0)?;
-            let (first, last) = match range.split_once('-') {
-                _ if matches!(range, "*" | "?") => (min, max),
-                Some((first, last)) => (number(first)?, number(last)?),
-                None if step.is_some() => (number(range)?, max),
-                None => (number(range)?, number(range)?),
-            };
-            if first > last {
-                return None;
-            }
-            field.any |= matches!(range, "*" | "?") && every == 1;
-            (first..=last).step_by(every as usize).for_each(|number| field.numbers |= 1 << number);
-        }
-        Some(field)
-    }
-
-    fn has(self, number: i8) -> bool {
-        self.numbers >> number & 1 == 1
-    }
-
-    fn all(self) -> impl Iterator<Item = i8> {
-        (0..60).filter(move |number| self.has(*number))
-    }
-}
-
 /// Returns the first scheduled time after `after`, in UTC, or `None` if the schedule never matches, as for February 30.
 ///
 /// # Errors
 /// Fails with [`ScheduleError`] if the schedule is invalid.
 pub fn next(schedule: &str, after: Timestamp) -> Result<Option<Timestamp>, ScheduleError> {
-    let refused = || ScheduleError(schedule.to_owned());
-    let fields: Vec<&str> = schedule.split_whitespace().collect();
-    let [minute, hour, day, month, weekday] = fields[..] else { return Err(refused()) };
-    let minutes = Field::parse(minute, 0, 59, "").ok_or_else(refused)?;
-    let hours = Field::parse(hour, 0, 23, "").ok_or_else(refused)?;
-    let days = Field::parse(day, 1, 31, "").ok_or_else(refused)?;
-    let months = Field::parse(month, 1, 12, MONTHS).ok_or_else(refused)?;
-    let weekdays = Field::parse(weekday, 0, 6, WEEKDAYS).ok_or_else(refused)?;
-    let is_day = |date: &Date| {
-        let (day, weekday) = (days.has(date.day()), weekdays.has(date.weekday().to_sunday_zero_offset()));
-        let fits = if days.any || weekdays.any { day && weekday } else { day || weekday };
-        fits && months.has(date.month())
+    let cron = parse(schedule).ok_or_else(|| ScheduleError(schedule.to_owned()))?;
+    let after = DateTime::from_timestamp(after.as_second(), 0);
+    let next = after.and_then(|after| cron.find_next_occurrence(&after, false).ok());
+    Ok(next.and_then(|next| Timestamp::from_second(next.timestamp()).ok()))
+}
+
+/// Parses a schedule in the dialect of Kubernetes.
+fn parse(schedule: &str) -> Option<Cron> {
+    let fields: [&str; 5] = schedule.split_whitespace().collect::<Vec<_>>().try_into().ok()?;
+    let normalize_list = |(field, max): (&str, u32)| field.split(',').map(|entry| normalize(entry, max)).collect();
+    let fields: Vec<Vec<String>> = fields.into_iter().zip(FIELD_MAX).map(normalize_list).collect::<Option<_>>()?;
+    // A day must match either of the two day fields, unless one of them contains a wildcard. Then it must match both.
+    let has_wildcard = fields[2].iter().chain(&fields[4]).any(|entry| entry == "*/1");
+    let fields: Vec<String> = fields.iter().map(|entries| entries.join(",")).collect();
+    CronParser::builder().dom_and_dow(has_wildcard).build().parse(&fields.join(" ")).ok()
+}
+
+/// Rewrites one entry of a field's list as `FIRST-LAST/STEP` or `*/STEP`, which mean the same to `croner` and to Kubernetes.
+/// Other forms may not: `croner` has extensions such as `L` and `#`, and its weeks end with a second Sunday, numbered 7.
+fn normalize(entry: &str, max: u32) -> Option<String> {
+    let (range, step) = entry.split_once('/').map_or((entry, None), |(range, step)| (range, Some(step)));
+    let value = |text: &str| match text.parse::<u32>() {
+        Ok(number) => (number <= max).then(|| number.to_string()),
+        Err(_) if max == FIELD_MAX[4] && text.eq_ignore_ascii_case("sun") => Some(String::from("0")),
+        Err(_) => text.bytes().all(|byte| byte.is_ascii_alphabetic()).then(|| text.to_owned()),
     };
-    let today = after.to_zoned(TimeZone::UTC).date();
-    let dates = std::iter::successors(Some(today), |date| date.tomorrow().ok()).take(DAYS_MAX);
-    let times = dates.filter(is_day).flat_map(|date| {
-        let of_hour = move |hour| minutes.all().map(move |minute| date.at(hour, minute, 0, 0));
-        hours.all().flat_map(of_hour)
-    });
-    let times = times.filter_map(|time| time.to_zoned(TimeZone::UTC).ok()).map(|time| time.timestamp());
-    Ok(times.into_iter().find(|time| *time > after))
+    let range = match range.split_once('-') {
+        _ if matches!(range, "*" | "?") => String::from("*"),
+        Some((first, last)) => format!("{}-{}", value(first)?, value(last)?),
+        None if step.is_some() => format!("{}-{max}", value(range)?),
+        None => format!("{0}-{0}", value(range)?),
+    };
+    let step: u32 = step.unwrap_or("1").parse().ok()?;
+    Some(format!("{range}/{}", step.min(STEP_MAX)))
 }
 
 #[cfg(test)]
@@ -111,6 +79,13 @@ mod tests {
             ("0 0 * * 5", "2026-01-02T00:00:00Z", Some("2026-01-09T00:00:00Z")),
             ("0 0 29 2 *", "2096-03-01T00:00:00Z", Some("2104-02-29T00:00:00Z")),
             ("0 0 30 2 *", "2026-01-01T00:00:00Z", None),
+            ("? ? ? ? ?", "2026-01-01T00:00:00.5Z", Some("2026-01-01T00:01:00Z")),
+            ("*/100000 * * * *", "2026-01-01T00:00:00Z", Some("2026-01-01T01:00:00Z")),
+            ("0 0 * * 1/2", "2026-01-03T00:00:00Z", Some("2026-01-05T00:00:00Z")),
+            ("0 0 * * 0-sun", "2026-01-01T00:00:00Z", Some("2026-01-04T00:00:00Z")),
+            ("0 0 * jul wed", "2026-01-01T00:00:00Z", Some("2026-07-01T00:00:00Z")),
+            ("0 0 */1 * mon", "2026-01-01T00:00:00Z", Some("2026-01-05T00:00:00Z")),
+            ("0 0 13 * 5,*", "2026-01-01T00:00:00Z", Some("2026-01-13T00:00:00Z")),
         ];
         for (schedule, after, expected) in cases {
             let expected = expected.map(|time| time.parse::<Timestamp>().unwrap());
@@ -137,6 +112,12 @@ mod tests {
             "1, 3 * * *",
             "- - - - -",
             "a b c d e",
+            "/5 3 * * *",
+            "0 3 L * *",
+            "0 3 15W * *",
+            "0 3 * * FRIL",
+            "0 3 * * 5#2",
+            "0 3 * * sat-sun",
         ];
         for text in cases {
             assert!(next(text, Timestamp::UNIX_EPOCH).is_err(), "{text:?}");

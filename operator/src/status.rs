@@ -7,10 +7,10 @@ mod rebalance;
 use crate::apply::ApplyError;
 use crate::build;
 use crate::crd::{KeyValueCluster, KeyValueClusterStatus, LostData, NodeVersion, NodeVolume, RingStatus};
-use crate::validate::Invalid;
-use annulus_planner::{Action, Loss, Objects, Observed, Plan, Pod, Reason};
+use crate::validate::SpecError;
+use annulus_planner::{Action, Loss, ObjectsState, Observed, Plan, Pod, Reason};
 use dynamo::ring::{Member, MemberState, Placement, Ring};
-use dynamo::transaction::{Accepting, Lists};
+use dynamo::transaction::{AcceptQuorum, ReplicaLists};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
@@ -19,13 +19,13 @@ use uuid::Uuid;
 
 /// The results of one reconciliation, from which the status is computed.
 #[derive(Clone, Copy, Debug)]
-pub struct Round<'a> {
+pub struct StatusInput<'a> {
     /// The resource as it was read.
     pub cluster: &'a KeyValueCluster,
     /// The observed state.
     pub observed: &'a Observed,
     /// The validation error of the spec, if any.
-    pub invalid: Option<&'a Invalid>,
+    pub invalid: Option<&'a SpecError>,
     /// The planner's decision.
     pub plan: &'a Plan,
     /// The error of the planned action, if it failed.
@@ -39,18 +39,18 @@ pub struct Round<'a> {
     /// Volumes with the data of an earlier cluster with this name, which this cluster did not adopt.
     pub left_volumes: &'a [String],
     /// Whether a CA rotation is in progress.
-    pub authority_is_new: bool,
+    pub is_rotating_ca: bool,
     /// When the default user's password was regenerated, if it was.
     pub password_since: Option<&'a str>,
     /// The current time.
     pub now: Timestamp,
 }
 
-impl Round<'_> {
+impl StatusInput<'_> {
     /// Returns whether the reconciliation changes anything. Reapplying unchanged objects does not count.
-    fn changes(&self) -> bool {
+    fn makes_changes(&self) -> bool {
         match &self.plan.action {
-            Some(Action::ApplyObjects { .. }) => self.observed.objects != Objects::Due,
+            Some(Action::ApplyObjects { .. }) => self.observed.objects != ObjectsState::ReapplyDue,
             action => action.is_some(),
         }
     }
@@ -58,50 +58,50 @@ impl Round<'_> {
 
 /// Computes the status after a reconciliation.
 #[must_use]
-pub fn status(round: &Round<'_>) -> KeyValueClusterStatus {
-    let before = round.cluster.status.clone().unwrap_or_default().of_any_release();
-    let name = round.cluster.name_any();
-    let observed = round.observed;
+pub fn status(input: &StatusInput<'_>) -> KeyValueClusterStatus {
+    let previous = input.cluster.status.clone().unwrap_or_default().with_renamed_fields();
+    let name = input.cluster.name_any();
+    let observed = input.observed;
     // Keep the ring in the status while it is lost, as evidence that the cluster has had one.
-    let ring = round.ring.map(ring_status).or(before.ring.clone());
-    let (rebalance, last_rebalance) = rebalance::rebalance(round, &before);
-    let health = health(observed, round.ring);
-    let disks = disks::disks(observed, before.disks);
-    let lost_data = round.plan.loss(observed).map(|loss| lost_data(loss, round.cluster));
+    let ring = input.ring.map(ring_status).or(previous.ring.clone());
+    let (rebalance, last_rebalance) = rebalance::rebalance(input, &previous);
+    let health = health(observed, input.ring);
+    let disks = disks::disks(observed, previous.disks);
+    let lost_data = input.plan.loss(observed).map(|loss| lost_data(loss, input.cluster));
     let backup_before_loss = lost_data.as_ref().and_then(|lost| lost.last_backup.as_ref()?.name.clone());
     KeyValueClusterStatus {
         disk_use: disks::fullest(&disks),
         disks,
-        phase: Some(phase(round, &health).to_owned()),
-        conditions: conditions::conditions(round, &health, rebalance.as_ref(), &before.conditions),
-        observed_generation: round.cluster.metadata.generation,
-        replicas: count(observed.pods.iter().filter(|pod| !pod.terminating).count()),
-        selector: Some(build::selector_text(&name)),
-        ready_replicas: count(observed.pods.iter().filter(|pod| pod.ready && !pod.terminating).count()),
-        volume_size: round.volume_size.map(|size| size.0.clone()).or(before.volume_size),
+        phase: Some(phase(input, &health).to_owned()),
+        conditions: conditions::conditions(input, &health, rebalance.as_ref(), &previous.conditions),
+        observed_generation: input.cluster.metadata.generation,
+        replicas: to_i32(observed.pods.iter().filter(|pod| !pod.terminating).count()),
+        selector: Some(build::selector_string(&name)),
+        ready_replicas: to_i32(observed.pods.iter().filter(|pod| pod.ready && !pod.terminating).count()),
+        volume_size: input.volume_size.map(|size| size.0.clone()).or(previous.volume_size),
         ring,
-        data_level: round.ring.and_then(|ring| i32::try_from(ring.level).ok()).or(before.data_level),
+        data_level: input.ring.and_then(|ring| i32::try_from(ring.level).ok()).or(previous.data_level),
         operator_version: Some(annulus_version::full().to_owned()),
-        node_versions: node_versions(observed, &before.node_versions),
+        node_versions: node_versions(observed, &previous.node_versions),
         rebalance,
         last_rebalance,
         lost_data,
-        backup_before_loss: backup_before_loss.or(before.backup_before_loss),
-        volumes: volumes(round, before.volumes),
-        left_volumes: if round.ring.is_some() { round.left_volumes.to_vec() } else { Vec::new() },
-        waiting: round.plan.waiting.iter().map(ToString::to_string).collect(),
+        backup_before_loss: backup_before_loss.or(previous.backup_before_loss),
+        volumes: volumes(input, previous.volumes),
+        left_volumes: if input.ring.is_some() { input.left_volumes.to_vec() } else { Vec::new() },
+        waiting: input.plan.waiting.iter().map(ToString::to_string).collect(),
         // These are the previous values. `JobReport` overwrites them with the current ones.
-        backup: before.backup,
-        restore: before.restore,
-        request: before.request,
+        backup: previous.backup,
+        restore: previous.restore,
+        request: previous.request,
     }
 }
 
 /// Availability of the ring's members and partitions.
 struct Health {
     /// Unresponsive members, excluding leaving members that are in no preference list.
-    silent: Vec<String>,
-    /// The only unresponsive member, if it is merely restarting. It is then not in `silent`.
+    unresponsive: Vec<String>,
+    /// The only unresponsive member, if it is merely restarting. It is then not in `unresponsive`.
     restarting: Option<String>,
     /// Number of partitions with too few responding replicas for the default quorums.
     without_quorum: usize,
@@ -109,58 +109,62 @@ struct Health {
 
 fn health(observed: &Observed, ring: Option<&Ring>) -> Health {
     let Some(ring) = ring else {
-        return Health { silent: Vec::new(), restarting: None, without_quorum: 0 };
+        return Health { unresponsive: Vec::new(), restarting: None, without_quorum: 0 };
     };
-    let answers = |incarnation| observed.answer_of(incarnation).is_some();
-    let listed = |index| ring.partitions.iter().any(|placement| placement.names(index));
-    let mut silent: Vec<String> = ring
+    let responds = |incarnation| observed.serving_node(incarnation).is_some();
+    let listed = |index| ring.partitions.iter().any(|placement| placement.contains(index));
+    let mut unresponsive: Vec<String> = ring
         .members
         .iter()
         .filter(|member| member.state != MemberState::Leaving || listed(member.index))
-        .filter(|member| !answers(member.incarnation))
+        .filter(|member| !responds(member.incarnation))
         .map(|member| member.name.clone())
         .collect();
-    let answering: std::collections::BTreeSet<_> =
-        ring.members.iter().filter(|member| answers(member.incarnation)).map(|member| member.index).collect();
-    let short = |list: &[dynamo::preference::MemberIndex]| {
-        let (r, w) = ring.quorums.of_list(list.len());
-        list.iter().filter(|index| answering.contains(index)).count() < r.max(w).min(list.len())
+    let responding: std::collections::BTreeSet<_> =
+        ring.members.iter().filter(|member| responds(member.incarnation)).map(|member| member.index).collect();
+    let lacks_quorum = |list: &[dynamo::preference::MemberIndex]| {
+        let (r, w) = ring.quorums.for_list(list.len());
+        list.iter().filter(|index| responding.contains(index)).count() < r.max(w).min(list.len())
     };
     // Transactions also need a majority of a partition's pending preference list.
-    let undecided = |placement: &Placement| {
-        let mut lists = Lists::of(ring, placement).accepting.into_iter();
-        lists.any(|Accepting { list, least, .. }| {
-            list.iter().filter(|index| answering.contains(index)).count() < least
+    let lacks_transaction_quorum = |placement: &Placement| {
+        let mut lists = ReplicaLists::of(ring, placement).accepting.into_iter();
+        lists.any(|AcceptQuorum { list, required: least, .. }| {
+            list.iter().filter(|index| responding.contains(index)).count() < least
         })
     };
-    let without_quorum =
-        ring.partitions.iter().filter(|placement| short(&placement.preference) || undecided(placement)).count();
-    let restarting = if silent.len() == 1 { silent.pop_if(|name| restarts(observed, name)) } else { None };
-    Health { silent, restarting, without_quorum }
+    let without_quorum = ring
+        .partitions
+        .iter()
+        .filter(|placement| lacks_quorum(&placement.preference) || lacks_transaction_quorum(placement))
+        .count();
+    let restarting =
+        if unresponsive.len() == 1 { unresponsive.pop_if(|name| is_restarting(observed, name)) } else { None };
+    Health { unresponsive, restarting, without_quorum }
 }
 
 /// Returns whether a node is unresponsive only because its pod is being recreated, as in a rolling restart.
-fn restarts(observed: &Observed, name: &str) -> bool {
+fn is_restarting(observed: &Observed, name: &str) -> bool {
     match observed.pods.iter().find(|pod| pod.name == name) {
-        Some(pod) => (pod.terminating || pod.starting) && pod.silent_host.is_none(),
+        Some(pod) => (pod.terminating || pod.starting) && pod.unreachable_host.is_none(),
         None => observed.workload.as_ref().is_some_and(|workload| workload.refused.is_none()),
     }
 }
 
-fn phase(round: &Round<'_>, health: &Health) -> &'static str {
-    let rebalancing = round.ring.is_some_and(is_rebalancing);
-    match round.ring {
-        _ if round.cluster.spec.paused => "Paused",
-        None if round.invalid.is_some() || round.observed.workload.is_none() => "Pending",
-        None if round.cluster.status.as_ref().is_some_and(|status| status.ring.is_some()) => "Degraded",
+fn phase(input: &StatusInput<'_>, health: &Health) -> &'static str {
+    let rebalancing = input.ring.is_some_and(is_rebalancing);
+    match input.ring {
+        _ if input.cluster.spec.paused => "Paused",
+        None if input.invalid.is_some() || input.observed.workload.is_none() => "Pending",
+        None if input.cluster.status.as_ref().is_some_and(|status| status.ring.is_some()) => "Degraded",
         None => "Creating",
         // The Service was built from the previous status, so it opens only in the next reconciliation.
-        Some(_) if build::clients_wait(round.cluster) && !build::follows(round.cluster) => "Restoring",
+        Some(_) if build::is_awaiting_restore(input.cluster) && !build::is_following(input.cluster) => "Restoring",
         Some(_) if rebalancing => "Rebalancing",
-        Some(_) if !health.silent.is_empty() || round.invalid.is_some() => "Degraded",
-        Some(_) if round.plan.waiting.iter().any(Reason::needs_help) => "Degraded",
-        Some(_) if round.changes() || round.failed.is_some() || !round.plan.waiting.is_empty() => "Updating",
-        Some(_) if build::follows(round.cluster) => "Following",
+        Some(_) if !health.unresponsive.is_empty() || input.invalid.is_some() => "Degraded",
+        Some(_) if input.plan.waiting.iter().any(Reason::needs_help) => "Degraded",
+        Some(_) if input.makes_changes() || input.failed.is_some() || !input.plan.waiting.is_empty() => "Updating",
+        Some(_) if build::is_following(input.cluster) => "Following",
         Some(_) => "Running",
     }
 }
@@ -173,51 +177,51 @@ fn is_rebalancing(ring: &Ring) -> bool {
 fn ring_status(ring: &Ring) -> RingStatus {
     RingStatus {
         epoch: i64::try_from(ring.epoch).unwrap_or(i64::MAX),
-        partitions: count(ring.partitions.len()),
-        members: count(ring.members.len()),
+        partitions: to_i32(ring.partitions.len()),
+        members: to_i32(ring.members.len()),
     }
 }
 
-/// Returns the volumes of the ring's members. The entry of an unresponsive member is kept, because it is the only way to
-/// distinguish the member's volume from those that its pod has used since.
-fn volumes(round: &Round<'_>, before: Vec<NodeVolume>) -> Vec<NodeVolume> {
-    let Some(ring) = round.ring else { return before };
+/// Returns the volumes of the ring's members. An unresponsive member keeps its entry, because its pod may have moved to another
+/// volume, and nothing else identifies the original one.
+fn volumes(input: &StatusInput<'_>, previous: Vec<NodeVolume>) -> Vec<NodeVolume> {
+    let Some(ring) = input.ring else { return previous };
     let volume = |member: &Member| {
         let incarnation = member.incarnation.to_string();
         let known =
-            || before.iter().find(|known| known.incarnation == incarnation).map(|known| known.volume.clone());
-        let volume = round.volumes_in_use.get(&member.incarnation).cloned().or_else(known)?;
+            || previous.iter().find(|known| known.incarnation == incarnation).map(|known| known.volume.clone());
+        let volume = input.volumes_in_use.get(&member.incarnation).cloned().or_else(known)?;
         Some(NodeVolume { node: member.name.clone(), incarnation, volume })
     };
     ring.members.iter().filter(|member| !member.gone).filter_map(volume).collect()
 }
 
 /// Returns the version of each pod's node. A node that is not serving keeps its previous entry.
-fn node_versions(observed: &Observed, before: &[NodeVersion]) -> Vec<NodeVersion> {
-    let entry = |pod: &Pod| match pod.answer() {
+fn node_versions(observed: &Observed, previous: &[NodeVersion]) -> Vec<NodeVersion> {
+    let entry = |pod: &Pod| match pod.serving() {
         Some(answer) => {
             let version = annulus_version::describe(&answer.status.version, &answer.status.commit);
             Some(NodeVersion { node: pod.name.clone(), version })
         }
-        None => before.iter().find(|known| known.node == pod.name).cloned(),
+        None => previous.iter().find(|known| known.node == pod.name).cloned(),
     };
     observed.pods.iter().filter_map(entry).collect()
 }
 
 fn lost_data(loss: &Loss, cluster: &KeyValueCluster) -> LostData {
     LostData {
-        partitions: count(loss.partitions),
+        partitions: to_i32(loss.partitions),
         nodes: loss.members.clone(),
         incarnations: loss.incarnations.iter().map(ToString::to_string).collect(),
         last_backup: cluster.last_backup(),
     }
 }
 
-fn count(number: usize) -> i32 {
+fn to_i32(number: usize) -> i32 {
     i32::try_from(number).unwrap_or(i32::MAX)
 }
 
 /// Returns the number of pods whose nodes respond.
-fn answering(observed: &Observed) -> usize {
-    observed.pods.iter().filter_map(Pod::answer).count()
+fn responding(observed: &Observed) -> usize {
+    observed.pods.iter().filter_map(Pod::serving).count()
 }

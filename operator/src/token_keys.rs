@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 /// How long tokens from the previous issuer are still accepted. Tokens last an hour, but one that a pod received at startup may
 /// last longer.
-const KEPT_SECONDS: i64 = 24 * 3600;
+const PREVIOUS_ISSUER_SECONDS: i64 = 24 * 3600;
 
 /// The fields of the discovery document that the operator uses.
 #[derive(Deserialize)]
@@ -24,36 +24,37 @@ struct Discovery {
 /// Returns the up-to-date token keys file for a cluster's nodes. If the keys cannot be fetched, returns the existing file from
 /// `peers`.
 pub async fn current(client: &Client, cluster: &KeyValueCluster, peers: Option<&Secret>) -> Option<ByteString> {
-    match ask(client).await {
+    match fetch_keys(client).await {
         Ok((issuer, keys)) => {
-            let before = peers.and_then(of).and_then(|file| before(file, &issuer, Timestamp::now()));
-            Some(build::token_keys(cluster, &issuer, &keys, before))
+            let previous_issuer =
+                peers.and_then(from_secret).and_then(|file| previous_issuer(file, &issuer, Timestamp::now()));
+            Some(build::token_keys(cluster, &issuer, &keys, previous_issuer))
         }
         Err(error) => {
             let cluster = cluster.name_any();
             tracing::warn!(%error, cluster, "the API server returned no keys for verifying tokens; nodes keep their current keys");
-            peers.and_then(of).cloned()
+            peers.and_then(from_secret).cloned()
         }
     }
 }
 
 /// Returns the token keys file in the nodes' Secret.
 #[must_use]
-pub fn of(peers: &Secret) -> Option<&ByteString> {
-    peers.data.as_ref()?.get(build::TOKEN_KEYS)
+pub fn from_secret(peers: &Secret) -> Option<&ByteString> {
+    peers.data.as_ref()?.get(build::TOKEN_KEYS_FILE)
 }
 
 /// Returns the previous issuer, based on the nodes' current file, if the issuer has changed recently.
-fn before(file: &ByteString, issuer: &str, now: Timestamp) -> Option<Value> {
+fn previous_issuer(file: &ByteString, issuer: &str, now: Timestamp) -> Option<Value> {
     let file: Value = serde_json::from_slice(&file.0).ok()?;
     if file["issuer"] != issuer {
         return Some(json!({"issuer": file["issuer"], "since": now.to_string()}));
     }
     let since: Timestamp = file["before"]["since"].as_str()?.parse().ok()?;
-    (now.as_second() - since.as_second() < KEPT_SECONDS).then(|| file["before"].clone())
+    (now.as_second() - since.as_second() < PREVIOUS_ISSUER_SECONDS).then(|| file["before"].clone())
 }
 
-async fn ask(client: &Client) -> Result<(String, Value), kube::Error> {
+async fn fetch_keys(client: &Client) -> Result<(String, Value), kube::Error> {
     let get = |path| Request::get(path).body(Vec::new()).map_err(kube::Error::HttpError);
     let Discovery { issuer } = client.request(get("/.well-known/openid-configuration")?).await?;
     Ok((issuer, client.request(get("/openid/v1/jwks")?).await?))
@@ -68,16 +69,18 @@ mod tests {
     #[test]
     fn previous_issuer_is_accepted_for_a_day() {
         let at = |time: &str| -> Timestamp { time.parse().unwrap() };
-        let file = |before: Option<Value>| {
+        let file = |previous_issuer: Option<Value>| {
             let mut file = json!({"issuer": "new", "keys": []});
-            file.as_object_mut().unwrap().extend(before.map(|before| ("before".to_owned(), before)));
+            file.as_object_mut()
+                .unwrap()
+                .extend(previous_issuer.map(|previous_issuer| ("before".to_owned(), previous_issuer)));
             ByteString(file.to_string().into_bytes())
         };
         let (changed, a_day_later) = (at("2026-01-01T00:00:00Z"), at("2026-01-02T00:00:00Z"));
-        assert_eq!(before(&file(None), "new", changed), None);
-        let kept = before(&file(None), "newest", changed);
+        assert_eq!(previous_issuer(&file(None), "new", changed), None);
+        let kept = previous_issuer(&file(None), "newest", changed);
         assert_eq!(kept, Some(json!({"issuer": "new", "since": "2026-01-01T00:00:00Z"})));
-        assert_eq!(before(&file(kept.clone()), "new", at("2026-01-01T23:59:59Z")), kept);
-        assert_eq!(before(&file(kept), "new", a_day_later), None);
+        assert_eq!(previous_issuer(&file(kept.clone()), "new", at("2026-01-01T23:59:59Z")), kept);
+        assert_eq!(previous_issuer(&file(kept), "new", a_day_later), None);
     }
 }

@@ -6,13 +6,13 @@
 
 use crate::build;
 use crate::crd::{CrossSlotTransactions, EvictionPolicy, KeyValueCluster, NAME_LENGTH_MAX, VolumePolicy};
-use crate::location::{Location, LocationError, is_name};
+use crate::location::{Location, LocationError, is_backup_name};
 use crate::quantity;
 use crate::schedule::{self, ScheduleError};
 use annulus_planner::Desired;
 use dynamo::ring::{
-    COPY_BYTES_PER_SECOND, Eviction, EvictionOrder, LEVEL_ATOMIC, LEVEL_FIRST, LEVEL_NEWEST, LEVEL_POLICY, Policy,
-    Quorums, Ring,
+    COPY_BYTES_PER_SECOND, DATA_LEVEL_1, DATA_LEVEL_ATOMIC, DATA_LEVEL_MAX, DATA_LEVEL_POLICY, Eviction,
+    EvictionOrder, Policy, Quorums, Ring,
 };
 use dynamo::token::PartitionCount;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -40,7 +40,7 @@ pub const NODE_CONTAINER: &str = "node";
 
 /// Why a spec is invalid. The message says how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Invalid {
+pub enum SpecError {
     /// The UID is not a UUID.
     #[error("metadata.uid {0:?} is not a UUID")]
     Uid(String),
@@ -86,7 +86,7 @@ pub enum Invalid {
     },
     /// Atomic transactions need a higher data level than the cluster has.
     #[error(
-        "spec.redis.crossSlotTransactions: Atomic needs data level {LEVEL_ATOMIC}, and the cluster has {0}; raise spec.dataLevel, or choose Batch"
+        "spec.redis.crossSlotTransactions: Atomic needs data level {DATA_LEVEL_ATOMIC}, and the cluster has {0}; raise spec.dataLevel, or choose Batch"
     )]
     AtomicBelowLevel(i32),
     /// The volume size is not a positive quantity.
@@ -110,7 +110,7 @@ pub enum Invalid {
     },
     /// Nodes of earlier releases may still have to read the ring.
     #[error(
-        "spec.eviction needs data level {LEVEL_POLICY}, and nothing is evicted until then; set spec.dataLevel"
+        "spec.eviction needs data level {DATA_LEVEL_POLICY}, and nothing is evicted until then; set spec.dataLevel"
     )]
     EvictionLevel,
     /// `spec.replaceAfter` is malformed or too short.
@@ -128,12 +128,12 @@ pub enum Invalid {
     #[error(
         "spec.restore.from: clients already use the cluster, and {0} would overwrite their writes; copy it into a new cluster"
     )]
-    CopyTooLate(String),
+    RestoreWouldDeleteWrites(String),
     /// `onlyMissing` is set for a live migration, which always copies all keys.
     #[error(
         "spec.restore.onlyMissing applies only to backups, but {0} is a live server, which is always copied in full; remove onlyMissing"
     )]
-    CopyOnlyMissing(String),
+    OnlyMissingWithServer(String),
     /// `follow` is set together with `onlyMissing`, or for a source that is not a backup directory.
     #[error(
         "spec.restore.follow requires a backup directory and restores all keys, so it cannot be used with {0}; set spec.restore.from to a directory, and remove onlyMissing"
@@ -166,45 +166,45 @@ pub enum Invalid {
     /// The API server rejects an object that was built from the spec. The existing object is kept, and the rest is still
     /// reconciled.
     #[error("the API server rejects {0}")]
-    Refused(String),
+    Rejected(String),
 }
 
 /// Validates the spec, and converts it to the planner's input.
 ///
 /// # Errors
-/// Fails with the first [`Invalid`] setting.
-pub fn validate(cluster: &KeyValueCluster, default_image: Option<&str>) -> Result<Desired, Invalid> {
+/// Fails with the first [`SpecError`] setting.
+pub fn validate(cluster: &KeyValueCluster, default_image: Option<&str>) -> Result<Desired, SpecError> {
     let name = cluster.name_any();
     let uid = cluster.uid().unwrap_or_default();
-    let uid = Uuid::parse_str(&uid).map_err(|_| Invalid::Uid(uid))?;
-    if !name_works(&name) {
-        return Err(Invalid::Name(name));
+    let uid = Uuid::parse_str(&uid).map_err(|_| SpecError::Uid(uid))?;
+    if !is_valid_name(&name) {
+        return Err(SpecError::Name(name));
     }
     let spec = &cluster.spec;
-    range("replicas", spec.replicas, 1, 500)?;
+    check_range("replicas", spec.replicas, 1, 500)?;
     let quorums = quorums(cluster)?;
     let partitions = u32::try_from(spec.partitions).ok().and_then(|count| PartitionCount::new(count).ok());
-    let partitions = partitions.ok_or(Invalid::Partitions(spec.partitions))?;
+    let partitions = partitions.ok_or(SpecError::Partitions(spec.partitions))?;
     let ring = cluster.status.as_ref().and_then(|status| status.ring.as_ref());
     if let Some(ring) = ring.filter(|ring| ring.partitions > spec.partitions) {
-        return Err(Invalid::PartitionsShrunk { ring: ring.partitions, spec: spec.partitions });
+        return Err(SpecError::PartitionsShrunk { ring: ring.partitions, spec: spec.partitions });
     }
     let size = &spec.storage.size;
     let volume_bytes = quantity::bytes(size).filter(|bytes| *bytes > 0);
-    let volume_bytes = volume_bytes.ok_or_else(|| Invalid::Size(size.clone()))?;
+    let volume_bytes = volume_bytes.ok_or_else(|| SpecError::Size(size.clone()))?;
     let volume_bytes_max = spec.storage.max_size.as_ref().map_or(Ok(0), |Quantity(size)| {
-        let invalid = || Invalid::Quantity { field: "spec.storage.maxSize".to_owned(), value: size.clone() };
+        let invalid = || SpecError::Quantity { field: "spec.storage.maxSize".to_owned(), value: size.clone() };
         quantity::bytes(size).ok_or_else(invalid)
     })?;
     if ring.is_none() {
         if volume_bytes < VOLUME_BYTES_MIN {
-            return Err(Invalid::SizeTooSmall(size.clone()));
+            return Err(SpecError::SizeTooSmall(size.clone()));
         }
         check_pods(cluster, default_image)?;
     }
     let zones = spec.zones.clone().unwrap_or_default();
     for weight in zones.weights.values() {
-        range("zones.weights", *weight, 1, ZONE_WEIGHT_MAX)?;
+        check_range("zones.weights", *weight, 1, ZONE_WEIGHT_MAX)?;
     }
     Ok(Desired {
         cluster: uid,
@@ -215,34 +215,37 @@ pub fn validate(cluster: &KeyValueCluster, default_image: Option<&str>) -> Resul
         level: data_level(cluster)?,
         quorums,
         copy_bytes_per_second: copy_bytes_per_second(cluster)?,
-        policy: Policy { read_only: build::is_closed(cluster), eviction: eviction(cluster, volume_bytes)? },
+        policy: Policy {
+            read_only: build::is_closed_to_clients(cluster),
+            eviction: eviction(cluster, volume_bytes)?,
+        },
         zones: spec.zones.is_some(),
         zone_weights: zones.weights.into_iter().map(|(zone, weight)| (zone, weight.unsigned_abs())).collect(),
         replace_after_seconds: replace_after(spec.replace_after.as_deref())?,
         delete_on_scale_in: spec.storage.on_scale_in == VolumePolicy::Delete,
         volume_bytes,
         volume_bytes_max,
-        notes_losses: true,
+        records_losses: true,
         paused: spec.paused,
     })
 }
 
-fn copy_bytes_per_second(cluster: &KeyValueCluster) -> Result<u64, Invalid> {
+fn copy_bytes_per_second(cluster: &KeyValueCluster) -> Result<u64, SpecError> {
     let rate = cluster.spec.rebalance.as_ref().and_then(|rebalance| rebalance.max_bytes_per_second);
     let Some(rate) = rate else { return Ok(COPY_BYTES_PER_SECOND) };
     let (field, min) = ("rebalance.maxBytesPerSecond", COPY_BYTES_PER_SECOND_MIN);
     let enough = u64::try_from(rate).ok().filter(|rate| *rate >= min.unsigned_abs());
-    enough.ok_or(Invalid::Range { field, value: rate, min, max: i64::MAX })
+    enough.ok_or(SpecError::Range { field, value: rate, min, max: i64::MAX })
 }
 
-fn eviction(cluster: &KeyValueCluster, volume_bytes: u128) -> Result<Option<Eviction>, Invalid> {
-    let Some(wanted) = cluster.spec.eviction else { return Ok(None) };
-    let order = match wanted.policy {
+fn eviction(cluster: &KeyValueCluster, volume_bytes: u128) -> Result<Option<Eviction>, SpecError> {
+    let Some(requested) = cluster.spec.eviction else { return Ok(None) };
+    let order = match requested.policy {
         EvictionPolicy::VolatileTtl => EvictionOrder::VolatileTtl,
         EvictionPolicy::AllkeysLrm => EvictionOrder::AllkeysLrm,
     };
-    let percent = wanted.threshold_percent.unwrap_or(Eviction::THRESHOLD_PERCENT.into());
-    let percent = range("eviction.thresholdPercent", percent, 1, Eviction::THRESHOLD_PERCENT_MAX.into())?;
+    let percent = requested.threshold_percent.unwrap_or(Eviction::THRESHOLD_PERCENT.into());
+    let percent = check_range("eviction.thresholdPercent", percent, 1, Eviction::THRESHOLD_PERCENT_MAX.into())?;
     let threshold_percent = u8::try_from(percent).unwrap_or(Eviction::THRESHOLD_PERCENT);
     // Volumes that have grown are larger than the spec says, also after `maxSize` is removed.
     let actual_bytes = cluster.status.as_ref().and_then(|status| quantity::bytes(status.volume_size.as_ref()?));
@@ -253,94 +256,95 @@ fn eviction(cluster: &KeyValueCluster, volume_bytes: u128) -> Result<Option<Evic
 /// Checks that the data level supports the eviction policy. If not, the rest of the spec is still applied.
 ///
 /// # Errors
-/// [`Invalid::EvictionLevel`].
-pub fn check_eviction(cluster: &KeyValueCluster, ring: Option<&Ring>) -> Result<(), Invalid> {
-    let wanted = cluster.spec.data_level.and_then(|level| u32::try_from(level).ok());
-    let is_too_low = ring.map(|ring| ring.level).max(wanted).is_some_and(|level| level < LEVEL_POLICY);
-    if cluster.spec.eviction.is_some() && is_too_low { Err(Invalid::EvictionLevel) } else { Ok(()) }
+/// [`SpecError::EvictionLevel`].
+pub fn check_eviction(cluster: &KeyValueCluster, ring: Option<&Ring>) -> Result<(), SpecError> {
+    let requested = cluster.spec.data_level.and_then(|level| u32::try_from(level).ok());
+    let is_too_low = ring.map(|ring| ring.level).max(requested).is_some_and(|level| level < DATA_LEVEL_POLICY);
+    if cluster.spec.eviction.is_some() && is_too_low { Err(SpecError::EvictionLevel) } else { Ok(()) }
 }
 
-fn data_level(cluster: &KeyValueCluster) -> Result<Option<u32>, Invalid> {
+fn data_level(cluster: &KeyValueCluster) -> Result<Option<u32>, SpecError> {
     let level = cluster.spec.data_level;
     let setting = cluster.spec.redis.as_ref().and_then(|redis| redis.cross_slot_transactions);
     // The data level never decreases. A new cluster that does not set one gets the newest.
     let highest = level.max(cluster.status.as_ref().and_then(|status| status.data_level));
-    if let Some(level) = highest.filter(|&level| i64::from(level) < LEVEL_ATOMIC.into())
+    if let Some(level) = highest.filter(|&level| i64::from(level) < DATA_LEVEL_ATOMIC.into())
         && setting == Some(CrossSlotTransactions::Atomic)
     {
-        return Err(Invalid::AtomicBelowLevel(level));
+        return Err(SpecError::AtomicBelowLevel(level));
     }
-    level.map(|level| range("dataLevel", level, LEVEL_FIRST, LEVEL_NEWEST)).transpose()
+    level.map(|level| check_range("dataLevel", level, DATA_LEVEL_1, DATA_LEVEL_MAX)).transpose()
 }
 
-fn replace_after(text: Option<&str>) -> Result<u64, Invalid> {
+fn replace_after(text: Option<&str>) -> Result<u64, SpecError> {
     let Some(text) = text else { return Ok(REPLACE_AFTER_SECONDS) };
     let long_enough = quantity::seconds(text).filter(|seconds| *seconds >= REPLACE_AFTER_SECONDS_MIN);
-    long_enough.ok_or_else(|| Invalid::ReplaceAfter(text.to_owned()))
+    long_enough.ok_or_else(|| SpecError::ReplaceAfter(text.to_owned()))
 }
 
 /// Returns whether `name` is valid as the base name of pods and Services.
-fn name_works(name: &str) -> bool {
-    let inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+fn is_valid_name(name: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     name.len() <= NAME_LENGTH_MAX
         && name.starts_with(|c: char| c.is_ascii_lowercase())
-        && name.chars().all(inner)
+        && name.chars().all(is_allowed)
         && !name.ends_with('-')
 }
 
-fn range(field: &'static str, value: i32, min: u32, max: u32) -> Result<u32, Invalid> {
+fn check_range(field: &'static str, value: i32, min: u32, max: u32) -> Result<u32, SpecError> {
     let inside = u32::try_from(value).ok().filter(|value| (min..=max).contains(value));
-    inside.ok_or(Invalid::Range { field, value: value.into(), min: min.into(), max: max.into() })
+    inside.ok_or(SpecError::Range { field, value: value.into(), min: min.into(), max: max.into() })
 }
 
 /// Returns the replication factor and the default quorums, which are a majority unless the spec sets them.
 ///
 /// # Errors
-/// Fails with the first [`Invalid`] setting.
-pub(crate) fn quorums(cluster: &KeyValueCluster) -> Result<Quorums, Invalid> {
+/// Fails with the first [`SpecError`] setting.
+pub(crate) fn quorums(cluster: &KeyValueCluster) -> Result<Quorums, SpecError> {
     let spec = &cluster.spec;
-    let n = range("replicationFactor", spec.replication_factor, 1, 15)?;
+    let n = check_range("replicationFactor", spec.replication_factor, 1, 15)?;
     if spec.replicas < spec.replication_factor {
-        return Err(Invalid::TooFewReplicas { replicas: spec.replicas, n: spec.replication_factor });
+        return Err(SpecError::TooFewReplicas { replicas: spec.replicas, n: spec.replication_factor });
     }
     let consistency = spec.consistency.clone().unwrap_or_default();
     let majority = n / 2 + 1;
-    let quorum = |field, wanted: Option<i32>| wanted.map_or(Ok(majority), |value| range(field, value, 1, n));
+    let quorum =
+        |field, requested: Option<i32>| requested.map_or(Ok(majority), |value| check_range(field, value, 1, n));
     let r = quorum("consistency.read", consistency.read)?;
     let w = quorum("consistency.write", consistency.write)?;
     // All three are at most 15.
-    let small = |count: u32| u8::try_from(count).unwrap_or(u8::MAX);
-    Ok(Quorums { n: small(n), r: small(r), w: small(w), sloppy: consistency.sloppy.unwrap_or(true) })
+    let to_u8 = |count: u32| u8::try_from(count).unwrap_or(u8::MAX);
+    Ok(Quorums { n: to_u8(n), r: to_u8(r), w: to_u8(w), sloppy: consistency.sloppy.unwrap_or(true) })
 }
 
 /// Validates the settings that affect only the pods.
 ///
 /// # Errors
-/// Fails with the first [`Invalid`] setting.
-pub fn check_pods(cluster: &KeyValueCluster, default_image: Option<&str>) -> Result<(), Invalid> {
+/// Fails with the first [`SpecError`] setting.
+pub fn check_pods(cluster: &KeyValueCluster, default_image: Option<&str>) -> Result<(), SpecError> {
     let spec = &cluster.spec;
     if spec.image.is_none() && default_image.is_none() {
-        return Err(Invalid::NoImage);
+        return Err(SpecError::NoImage);
     }
     let values =
         [("spec.resources", to_value(&spec.resources)), ("spec.podTemplate", to_value(&spec.pod_template))];
-    values.iter().try_for_each(|(field, value)| quantities(field, value))?;
+    values.iter().try_for_each(|(field, value)| check_quantities(field, value))?;
     let limits = spec.resources.as_ref().and_then(|resources| resources.limits.as_ref());
     let memory = limits.and_then(|limits| limits.get("memory"));
     let is_new = cluster.status.as_ref().is_none_or(|status| status.ring.is_none());
     let too_small = |memory: &&Quantity| quantity::bytes(&memory.0).is_some_and(|bytes| bytes < MEMORY_BYTES_MIN);
     if let Some(memory) = memory.filter(too_small).filter(|_| is_new) {
-        return Err(Invalid::MemoryTooSmall(memory.0.clone()));
+        return Err(SpecError::MemoryTooSmall(memory.0.clone()));
     }
     let Some(template) = &spec.pod_template else { return Ok(()) };
     let mut names = std::collections::BTreeSet::from([NODE_CONTAINER]);
     let mut containers = template.sidecars.iter().chain(&template.init_containers);
-    if let Some(taken) = containers.find(|container| !names.insert(&container.name)) {
-        return Err(Invalid::SidecarName(taken.name.clone()));
+    if let Some(duplicate) = containers.find(|container| !names.insert(&container.name)) {
+        return Err(SpecError::SidecarName(duplicate.name.clone()));
     }
-    let ours = |name: &str| name.starts_with("ANNULUS_") || name == "POD_NAME";
-    match template.env.iter().find(|variable| ours(&variable.name)) {
-        Some(variable) => Err(Invalid::Env(variable.name.clone())),
+    let is_reserved = |name: &str| name.starts_with("ANNULUS_") || name == "POD_NAME";
+    match template.env.iter().find(|variable| is_reserved(&variable.name)) {
+        Some(variable) => Err(SpecError::Env(variable.name.clone())),
         None => Ok(()),
     }
 }
@@ -348,32 +352,32 @@ pub fn check_pods(cluster: &KeyValueCluster, default_image: Option<&str>) -> Res
 /// Validates the backup and restore settings. An error here does not prevent the cluster from being created or reconciled.
 ///
 /// # Errors
-/// Fails with the first [`Invalid`] setting.
-pub fn check_backups(cluster: &KeyValueCluster) -> Result<(), Invalid> {
+/// Fails with the first [`SpecError`] setting.
+pub fn check_backups(cluster: &KeyValueCluster) -> Result<(), SpecError> {
     if let Some(restore) = &cluster.spec.restore {
-        let source = Location::of_data(&restore.from);
-        let source = source.map_err(|source| Invalid::Location { field: "spec.restore.from", source })?;
-        if restore.only_missing && source.is_server() {
-            return Err(Invalid::CopyOnlyMissing(restore.from.clone()));
+        let source = Location::parse_restore_source(&restore.from);
+        let source = source.map_err(|source| SpecError::Location { field: "spec.restore.from", source })?;
+        if restore.only_missing && source.is_redis_server() {
+            return Err(SpecError::OnlyMissingWithServer(restore.from.clone()));
         }
-        if restore.follow && (restore.only_missing || source.is_server() || source.url.ends_with(".rdb")) {
-            return Err(Invalid::Follow(restore.from.clone()));
+        if restore.follow && (restore.only_missing || source.is_redis_server() || source.url.ends_with(".rdb")) {
+            return Err(SpecError::Follow(restore.from.clone()));
         }
-        if build::copies_too_late(cluster) {
-            return Err(Invalid::CopyTooLate(restore.from.clone()));
+        if build::restore_would_delete_writes(cluster) {
+            return Err(SpecError::RestoreWouldDeleteWrites(restore.from.clone()));
         }
     }
     let Some(backup) = &cluster.spec.backup else { return Ok(()) };
-    Location::parse(&backup.to).map_err(|source| Invalid::Location { field: "spec.backup.to", source })?;
+    Location::parse(&backup.to).map_err(|source| SpecError::Location { field: "spec.backup.to", source })?;
     for (field, kept) in [("backup.keep", backup.keep), ("backup.keepDays", backup.keep_days)] {
-        kept.map_or(Ok(()), |kept| range(field, kept, 1, BACKUPS_KEPT_MAX).map(drop))?;
+        kept.map_or(Ok(()), |kept| check_range(field, kept, 1, BACKUPS_KEPT_MAX).map(drop))?;
     }
-    if let Some(name) = backup.now.as_ref().filter(|name| !is_name(name)) {
-        return Err(Invalid::BackupName(name.clone()));
+    if let Some(name) = backup.now.as_ref().filter(|name| !is_backup_name(name)) {
+        return Err(SpecError::BackupName(name.clone()));
     }
     let Some(schedule) = &backup.schedule else { return Ok(()) };
     let next = schedule::next(schedule, Timestamp::UNIX_EPOCH);
-    next.map(drop).map_err(|source| Invalid::Schedule { schedule: schedule.clone(), source })
+    next.map(drop).map_err(|source| SpecError::Schedule { schedule: schedule.clone(), source })
 }
 
 fn to_value<T: serde::Serialize>(part: &T) -> Value {
@@ -381,32 +385,32 @@ fn to_value<T: serde::Serialize>(part: &T) -> Value {
 }
 
 /// Maps with user-defined keys. They are skipped, because a key could have the same name as a quantity field.
-const FREE: [&str; 5] = ["labels", "annotations", "nodeSelector", "matchLabels", "volumeAttributes"];
+const FREE_FORM_MAPS: [&str; 5] = ["labels", "annotations", "nodeSelector", "matchLabels", "volumeAttributes"];
 
 /// Recursively checks for malformed quantities, which the API server would reject without naming the field.
-fn quantities(field: &str, value: &Value) -> Result<(), Invalid> {
+fn check_quantities(field: &str, value: &Value) -> Result<(), SpecError> {
     match value {
         Value::Object(fields) => fields.iter().try_for_each(|(name, value)| {
             let field = format!("{field}.{name}");
             match (name.as_str(), value) {
-                ("limits" | "requests", Value::Object(amounts)) => {
-                    amounts.iter().try_for_each(|(name, amount)| is_quantity(&format!("{field}.{name}"), amount))
-                }
-                ("divisor" | "sizeLimit", amount) => is_quantity(&field, amount),
-                (free, _) if FREE.contains(&free) => Ok(()),
-                _ => quantities(&field, value),
+                ("limits" | "requests", Value::Object(amounts)) => amounts
+                    .iter()
+                    .try_for_each(|(name, amount)| check_quantity(&format!("{field}.{name}"), amount)),
+                ("divisor" | "sizeLimit", amount) => check_quantity(&field, amount),
+                (free, _) if FREE_FORM_MAPS.contains(&free) => Ok(()),
+                _ => check_quantities(&field, value),
             }
         }),
         Value::Array(items) => {
-            items.iter().enumerate().try_for_each(|(at, item)| quantities(&format!("{field}[{at}]"), item))
+            items.iter().enumerate().try_for_each(|(at, item)| check_quantities(&format!("{field}[{at}]"), item))
         }
         _ => Ok(()),
     }
 }
 
-fn is_quantity(field: &str, value: &Value) -> Result<(), Invalid> {
+fn check_quantity(field: &str, value: &Value) -> Result<(), SpecError> {
     match value.as_str().is_none_or(|text| quantity::bytes(text).is_some()) {
         true => Ok(()),
-        false => Err(Invalid::Quantity { field: field.to_owned(), value: value.to_string() }),
+        false => Err(SpecError::Quantity { field: field.to_owned(), value: value.to_string() }),
     }
 }

@@ -16,10 +16,10 @@ const tornMGET anomaly = "torn-mget"
 // verdict is the result of checking one history.
 type verdict struct {
 	result porcupine.CheckResult
-	// anomalies are those without which the history would be illegal.
+	// anomalies are the tolerated anomalies that the history needs in order to be legal.
 	anomalies []anomaly
-	// culprit is the view that is illegal or inconclusive, or else the one that needs the anomalies.
-	culprit history
+	// evidence is the part of the history that is illegal or inconclusive. Otherwise it is the whole history.
+	evidence history
 }
 
 // checker checks histories.
@@ -31,29 +31,29 @@ type checker struct {
 // check tries plain linearizability first, so that each use of a tolerated anomaly is counted.
 func (c checker) check(h history) verdict {
 	h = h.without(func(op operation) bool { return op.outcome == refused })
-	// Each unknown transaction multiplies the search. A legal order without some of them is also legal with them at its end.
-	if seen := h.without(h.isUnseenTransaction); len(seen) < len(h) && c.search(seen) == porcupine.Ok {
-		return verdict{result: porcupine.Ok, culprit: h}
+	// Each unknown transaction multiplies the search. If the history is legal without the unobserved ones, they can be ordered last.
+	if seen := h.without(h.isUnobservedTransaction); len(seen) < len(h) && c.search(seen) == porcupine.Ok {
+		return verdict{result: porcupine.Ok, evidence: h}
 	}
 	result := c.search(h)
-	whole := h.without(h.isTornByPendingMSET)
-	if result == porcupine.Ok || len(whole) == len(h) || !slices.Contains(c.tolerated, tornMGET) {
-		return verdict{result: result, culprit: h}
+	untorn := h.without(h.isTornByPendingMSET)
+	if result == porcupine.Ok || len(untorn) == len(h) || !slices.Contains(c.tolerated, tornMGET) {
+		return verdict{result: result, evidence: h}
 	}
-	for _, view := range []history{whole, h.ofKey(0), h.ofKey(1)} {
+	for _, view := range []history{untorn, h.forKey(0), h.forKey(1)} {
 		if result := c.search(view); result != porcupine.Ok {
-			return verdict{result: result, culprit: view}
+			return verdict{result: result, evidence: view}
 		}
 	}
-	return verdict{result: porcupine.Ok, anomalies: []anomaly{tornMGET}, culprit: h}
+	return verdict{result: porcupine.Ok, anomalies: []anomaly{tornMGET}, evidence: h}
 }
 
 func (c checker) search(h history) porcupine.CheckResult {
-	return porcupine.CheckOperationsTimeout(model, steps(h), c.timeout)
+	return porcupine.CheckOperationsTimeout(model, toPorcupine(h), c.timeout)
 }
 
-// isUnseenTransaction reports whether op is a transaction with an unknown outcome whose value is in no reply.
-func (h history) isUnseenTransaction(op operation) bool {
+// isUnobservedTransaction reports whether op is a transaction with an unknown outcome whose value is in no reply.
+func (h history) isUnobservedTransaction(op operation) bool {
 	if op.outcome != unknown || !op.command.isTransaction() {
 		return false
 	}
@@ -73,8 +73,8 @@ func (h history) isTornByPendingMSET(op operation) bool {
 	})
 }
 
-// ofKey is the history of one of the two keys of an MSET.
-func (h history) ofKey(index int) history {
+// forKey is the history of one of the two keys of an MSET.
+func (h history) forKey(index int) history {
 	view := slices.Clone(h)
 	for i, op := range view {
 		switch op.command {

@@ -121,7 +121,7 @@ func TestExamples(t *testing.T) {
 
 func TestExcerptOmitsUnrelatedOperations(t *testing.T) {
 	h := parse("1-2 INCR 1; 3-4 INCR 2; 5-6 GET 2; 7-8 INCR 3; 9-10 GET 3; 11-12 GET nil; 13-14 INCR 4")
-	want := append(history{{command: forget, call: -2, ret: -1}}, parse("9-10 GET 3; 11-12 GET nil")...)
+	want := append(history{{command: unknownStart, call: -2, ret: -1}}, parse("9-10 GET 3; 11-12 GET nil")...)
 	if got := excerpt(h); !slices.Equal(got, want) {
 		t.Errorf("got\n%swant\n%s", got, want)
 	}
@@ -156,7 +156,7 @@ func TestReductionsKeepLegalHistoriesLegal(t *testing.T) {
 		reductions := []history{h}
 		for i, op := range h {
 			reductions = append(reductions, h.until(op.ret), h.since(op.call))
-			if op.isObservation() || h.isUnobserved(op) {
+			if op.isReadOnly() || h.isUnobserved(op) {
 				reductions = append(reductions, slices.Delete(slices.Clone(h), i, i+1))
 			}
 		}
@@ -188,7 +188,7 @@ func TestErrorsHaveTheDocumentedOutcomes(t *testing.T) {
 }
 
 func TestRunWithoutEvidenceFails(t *testing.T) {
-	for want, spoil := range map[string]func(*scenario, *report, *tally){
+	for want, mutate := range map[string]func(*scenario, *report, *tally){
 		"":             func(*scenario, *report, *tally) {},
 		"too few":      func(_ *scenario, _ *report, t *tally) { t.writes = 3 },
 		"succeeded":    func(_ *scenario, _ *report, t *tally) { t.unknown = 5000 },
@@ -202,7 +202,7 @@ func TestRunWithoutEvidenceFails(t *testing.T) {
 		r.addFault(pause, event{})
 		tally := r.tallies[workloads[0].name]
 		tally.reads, tally.writes = 1000, 1000
-		spoil(&s, r, tally)
+		mutate(&s, r, tally)
 		if err := r.result(s); (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
 			t.Errorf("got %v, want %q", err, want)
 		}

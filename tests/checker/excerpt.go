@@ -34,7 +34,7 @@ func excerpt(h history) history {
 	for length := len(h) + 1; len(h) < length; {
 		length = len(h)
 		for i := len(h) - 1; i >= 0; i-- {
-			if h[i].isObservation() || h.isUnobserved(h[i]) {
+			if h[i].isReadOnly() || h.isUnobserved(h[i]) {
 				reduce(slices.Delete(slices.Clone(h), i, i+1))
 			}
 		}
@@ -42,8 +42,8 @@ func excerpt(h history) history {
 	return h
 }
 
-// withSources adds the writes of the values that an excerpt reads, refused ones included, for whoever investigates it.
-func (h history) withSources(complete history) history {
+// withSourceWrites adds the writes of the values that an excerpt reads, refused ones included, to help with debugging.
+func (h history) withSourceWrites(complete history) history {
 	return slices.Concat(h, complete.without(func(write operation) bool {
 		isRead := func(op operation) bool {
 			return op.command.isRead() && slices.Contains(strings.Split(op.reply, separator), write.argument)
@@ -64,7 +64,7 @@ func (h history) times(of func(operation) time.Duration) []time.Duration {
 
 // until omits the operations that were sent after end, except for writes that an earlier operation may have observed.
 func (h history) until(end time.Duration) history {
-	h = h.without(func(op operation) bool { return op.call > end || op.isObservation() && op.ret > end })
+	h = h.without(func(op operation) bool { return op.call > end || op.isReadOnly() && op.ret > end })
 	for i, op := range h {
 		if op.outcome == acknowledged && op.ret > end && !op.command.isPlainWrite() {
 			h[i].outcome, h[i].reply = unknown, "its reply came after this excerpt"
@@ -75,19 +75,19 @@ func (h history) until(end time.Duration) history {
 
 // since replaces the operations that ended before start with an arbitrary value.
 func (h history) since(start time.Duration) history {
-	h = h.without(func(op operation) bool { return op.deadline() < start || op.isObservation() && op.call < start })
+	h = h.without(func(op operation) bool { return op.deadline() < start || op.isReadOnly() && op.call < start })
 	for i, op := range h {
 		if op.outcome == acknowledged && op.call < start {
 			h[i].outcome, h[i].reply = unknown, "acknowledged, but may precede this excerpt"
 		}
 	}
-	return append(history{{command: forget, call: -2, ret: -1}}, h...)
+	return append(history{{command: unknownStart, call: -2, ret: -1}}, h...)
 }
 
 // isUnobserved reports whether write is a plain write on which no reply can depend.
 func (h history) isUnobserved(write operation) bool {
 	return write.command.isPlainWrite() && !slices.ContainsFunc(h, func(op operation) bool {
-		isBlind := op.command.isPlainWrite() || op.command == forget
+		isBlind := op.command.isPlainWrite() || op.command == unknownStart
 		return !isBlind && op.deadline() >= write.call && (!op.command.isRead() || op.reply == write.argument)
 	})
 }

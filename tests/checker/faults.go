@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// fault is a kind of disturbance. Only one node is affected at a time: the guarantees of reads end there.
+// fault is a kind of fault. Only one node is affected at a time, because the read guarantees assume at most one faulty node.
 type fault string
 
 const (
@@ -20,11 +20,11 @@ const (
 	scale     fault = "scale"
 )
 
-// firstFaults are the faults of the shortest run. It scales twice, and so both out and in.
-var firstFaults = []fault{pause, pause, pause, pause, kill, partition, scale, scale}
+// requiredFaults are the faults of the shortest run. It scales twice, and so both out and in.
+var requiredFaults = []fault{pause, pause, pause, pause, kill, partition, scale, scale}
 
-// laterFaults are drawn with equal probability after them. Scaling is rare, because it takes the longest.
-var laterFaults = slices.Concat(slices.Repeat([]fault{pause, pause, pause, kill, partition}, 3), []fault{scale})
+// randomFaults are drawn with equal probability after them. Scaling is rare, because it takes the longest.
+var randomFaults = slices.Concat(slices.Repeat([]fault{pause, pause, pause, kill, partition}, 3), []fault{scale})
 
 // event is an entry of the fault timeline.
 type event struct {
@@ -49,7 +49,7 @@ func inject(ctx context.Context, f fault, s system, now func() time.Duration) (s
 		// The supervisor restarts the node as soon as it resumes.
 		err := suspend(r.command.Process.Pid, func() error {
 			err := syscall.Kill(r.pid(node), syscall.SIGKILL)
-			sleep(ctx, between(0, 3*time.Second))
+			sleep(ctx, randomDuration(0, 3*time.Second))
 			return err
 		})
 		if err != nil {
@@ -58,7 +58,7 @@ func inject(ctx context.Context, f fault, s system, now func() time.Duration) (s
 		killed := r.pid(node)
 		return description, await(ctx, "a restart after the "+description, func() bool { return syscall.Kill(killed, 0) != nil })
 	case partition:
-		return description, isolate(ctx, r, node, between(500*time.Millisecond, 5*time.Second))
+		return description, isolate(ctx, r, node, randomDuration(500*time.Millisecond, 5*time.Second))
 	}
 	return scaleRing(ctx, r, now)
 }
@@ -73,7 +73,7 @@ func scaleRing(ctx context.Context, r *ring, now func() time.Duration) (string, 
 	if err := r.scale(nodes); err != nil {
 		return description, err
 	}
-	sleep(ctx, between(time.Second, 5*time.Second))
+	sleep(ctx, randomDuration(time.Second, 5*time.Second))
 	start := now()
 	if err := pauseProcess(ctx, r.pid(paused)); err != nil {
 		return description, err
@@ -84,20 +84,20 @@ func scaleRing(ctx context.Context, r *ring, now func() time.Duration) (string, 
 
 func pauseProcess(ctx context.Context, pid int) error {
 	return suspend(pid, func() error {
-		sleep(ctx, between(200*time.Millisecond, 3*time.Second))
+		sleep(ctx, randomDuration(200*time.Millisecond, 3*time.Second))
 		return nil
 	})
 }
 
-// suspend stops a process while meanwhile runs.
-func suspend(pid int, meanwhile func() error) error {
+// suspend stops a process while action runs.
+func suspend(pid int, action func() error) error {
 	if err := syscall.Kill(pid, syscall.SIGSTOP); err != nil {
 		return fmt.Errorf("stopping process %d: %w", pid, err)
 	}
-	err := meanwhile()
+	err := action()
 	return errors.Join(err, syscall.Kill(pid, syscall.SIGCONT))
 }
 
-func between(shortest, longest time.Duration) time.Duration {
+func randomDuration(shortest, longest time.Duration) time.Duration {
 	return shortest + rand.N(longest-shortest)
 }

@@ -28,8 +28,8 @@ const (
 	appendLists
 	audit
 	transfer
-	// forget starts an excerpt: the key may have any value after it. No client sends it.
-	forget
+	// unknownStart begins an excerpt: the key may have any value after it. No client sends it.
+	unknownStart
 )
 
 var commandNames = [...]string{
@@ -88,8 +88,8 @@ func (op operation) deadline() time.Duration {
 	return op.ret
 }
 
-// isObservation reports whether the operation is known to have changed nothing.
-func (op operation) isObservation() bool {
+// isReadOnly reports whether the operation is known to have changed nothing.
+func (op operation) isReadOnly() bool {
 	isConditional := op.command == setNX || op.command == unlock
 	return op.command.isRead() || isConditional && op.outcome == acknowledged && op.reply == "0"
 }
@@ -97,7 +97,7 @@ func (op operation) isObservation() bool {
 func (op operation) String() string {
 	request := strings.TrimSpace(op.command.String() + " " + op.argument)
 	switch {
-	case op.command == forget:
+	case op.command == unknownStart:
 		return request
 	case op.outcome == unknown:
 		return request + " -> unknown: " + op.reply
@@ -126,7 +126,7 @@ func (h history) String() string {
 	slices.SortStableFunc(sorted, func(a, b operation) int { return int(a.call - b.call) })
 	var text strings.Builder
 	for _, op := range sorted {
-		if op.command == forget {
+		if op.command == unknownStart {
 			text.WriteString("    (earlier operations omitted; no initial value explains the following)\n")
 			continue
 		}

@@ -20,7 +20,7 @@ const (
 type load struct {
 	start    time.Time
 	interval time.Duration
-	series   []*series
+	series   []*keySeries
 	clients  sync.WaitGroup
 	report   *report
 }
@@ -30,7 +30,7 @@ func startLoad(ctx context.Context, s scenario, r *report) *load {
 	perTick := float64(len(s.workloads)*s.system.size()) * averageBurst
 	l := &load{start: time.Now(), interval: time.Duration(perTick / s.rate * float64(time.Second)), report: r}
 	for _, w := range s.workloads {
-		series := &series{workload: w}
+		series := &keySeries{workload: w}
 		l.series = append(l.series, series)
 		for node := range s.system.sizeMax() {
 			l.clients.Go(func() { l.runClient(ctx, s.client(node), series) })
@@ -46,7 +46,7 @@ func (l *load) awaitTick(ctx context.Context, spread time.Duration) bool {
 	return sleep(ctx, l.interval-l.now()%l.interval+rand.N(spread))
 }
 
-func (l *load) runClient(ctx context.Context, c *client, s *series) {
+func (l *load) runClient(ctx context.Context, c *client, s *keySeries) {
 	defer c.close()
 	for l.awaitTick(ctx, jitterMax) {
 		for left := 1 + rand.IntN(burstMax); left > 0 && c.connect() == nil; left-- {
@@ -78,7 +78,7 @@ func (l *load) readRetired(ctx context.Context, s scenario, hasStopped bool) ([]
 	return keys, errors.Join(failures...)
 }
 
-func (l *load) readAll(ctx context.Context, c *client, s *series, keys []*key) error {
+func (l *load) readAll(ctx context.Context, c *client, s *keySeries, keys []*key) error {
 	defer c.close()
 	for _, key := range keys {
 		op := operation{outcome: refused, reply: "no connection"}
@@ -114,10 +114,10 @@ const (
 )
 
 // await polls until isDone.
-func await(ctx context.Context, what string, isDone func() bool) error {
+func await(ctx context.Context, condition string, isDone func() bool) error {
 	for start := time.Now(); !isDone(); {
 		if time.Since(start) > awaitTimeout {
-			return fmt.Errorf("waited %s for %s", awaitTimeout, what)
+			return fmt.Errorf("waited %s for %s", awaitTimeout, condition)
 		}
 		if !sleep(ctx, pollInterval) {
 			return ctx.Err()

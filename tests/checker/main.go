@@ -56,7 +56,7 @@ func parseFlags(arguments []string) (options, error) {
 	_ = flags.Parse(arguments) // It exits after an error.
 
 	chosen, workloadError := choose(*workloadNames, workloads, func(w workload) string { return w.name })
-	faults, faultError := choose(*faultNames, firstFaults, func(f fault) string { return string(f) })
+	faults, faultError := choose(*faultNames, requiredFaults, func(f fault) string { return string(f) })
 	tolerated, anomalyError := choose(*anomalyNames, []anomaly{tornMGET}, func(a anomaly) string { return string(a) })
 	strict, lenient := checker{timeout: checkTimeout}, checker{tolerated, checkTimeout}
 	scenarios, scenarioError := choose(*names, []scenario{

@@ -47,7 +47,7 @@ func apply(value string, op operation) (string, bool) {
 	case rpush:
 		next = strings.TrimPrefix(value+separator+op.argument, separator)
 		reply = strconv.Itoa(strings.Count(next, separator) + 1)
-	case forget:
+	case unknownStart:
 		next = anyValue
 	}
 	return next, op.outcome == unknown || reply == op.reply
@@ -79,8 +79,8 @@ var model = porcupine.Model{
 	DescribeState:     func(value any) string { return strconv.Quote(value.(string)) },
 }
 
-// steps converts a history for Porcupine.
-func steps(h history) []porcupine.Operation {
+// toPorcupine converts a history for Porcupine.
+func toPorcupine(h history) []porcupine.Operation {
 	operations := make([]porcupine.Operation, len(h))
 	for i, op := range h {
 		operations[i] = porcupine.Operation{ClientId: i, Input: op, Call: int64(op.call), Return: int64(op.deadline())}

@@ -20,8 +20,8 @@ const (
 	failuresMax = 20
 	// acknowledgedMin is the number of reads, and of writes, that each workload needs for its result to count.
 	acknowledgedMin = 50
-	// faultContext is how long before an excerpt a fault may have ended to be printed with it.
-	faultContext = 5 * time.Second
+	// faultLookback is how long before an excerpt a fault may have ended to be printed with it.
+	faultLookback = 5 * time.Second
 )
 
 const (
@@ -108,9 +108,9 @@ func (r *report) addKey(k *key) {
 
 // save writes a history and its visualization, and prints an excerpt unless the finding is tolerated.
 func (r *report) save(k *key, finding string, v verdict) error {
-	short, path := v.culprit, filepath.Join(r.directory, finding+"-"+k.name)
+	short, path := v.evidence, filepath.Join(r.directory, finding+"-"+k.name)
 	if finding != inconclusive {
-		short = excerpt(v.culprit).withSources(k.history)
+		short = excerpt(v.evidence).withSourceWrites(k.history)
 	}
 	text := fmt.Sprintf("%s: key %s (%s.txt)\n%s  faults:\n", finding, k.name, path, short)
 	for _, e := range r.faultsNear(short) {
@@ -123,18 +123,18 @@ func (r *report) save(k *key, finding string, v verdict) error {
 		fmt.Println(text)
 	}
 	text += fmt.Sprintf("  complete history:\n%s", k.history)
-	return errors.Join(os.WriteFile(path+".txt", []byte(text), 0o644), r.visualize(v.culprit, path+".html"))
+	return errors.Join(os.WriteFile(path+".txt", []byte(text), 0o644), r.visualize(v.evidence, path+".html"))
 }
 
 func (r *report) faultsNear(h history) []event {
-	h = h.without(func(op operation) bool { return op.command == forget })
+	h = h.without(func(op operation) bool { return op.command == unknownStart })
 	first := h.times(func(op operation) time.Duration { return op.call })[0]
 	last := slices.Max(h.times(func(op operation) time.Duration { return op.ret }))
-	return slices.DeleteFunc(slices.Clone(r.timeline), func(e event) bool { return e.end < first-faultContext || e.start > last })
+	return slices.DeleteFunc(slices.Clone(r.timeline), func(e event) bool { return e.end < first-faultLookback || e.start > last })
 }
 
 func (r *report) visualize(h history, path string) error {
-	_, info := porcupine.CheckOperationsVerbose(model, steps(h), r.checker.timeout)
+	_, info := porcupine.CheckOperationsVerbose(model, toPorcupine(h), r.checker.timeout)
 	var annotations []porcupine.Annotation
 	for _, e := range r.faultsNear(h) {
 		annotations = append(annotations, porcupine.Annotation{Tag: "faults", Start: int64(e.start), End: int64(e.end), Description: e.description})

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs what the checker needs, builds it and runs it.
+# Installs the checker's dependencies, builds the checker and runs it.
 #
 #   run.sh -node PROGRAM [FLAG...]    run.sh -help lists the flags
 set -euo pipefail

@@ -12,8 +12,8 @@ import (
 )
 
 const (
-	// faultSpread is how long after a tick a fault starts at the latest, so that it hits requests in flight.
-	faultSpread      = 15 * time.Millisecond
+	// faultDelayMax is how long after a tick a fault starts at the latest, so that it hits requests in flight.
+	faultDelayMax    = 15 * time.Millisecond
 	progressInterval = time.Minute
 )
 
@@ -47,7 +47,7 @@ func (s scenario) run(ctx context.Context, directory string) error {
 		return err
 	}
 	r := newReport(s, directory)
-	if err := s.exercise(ctx, r); ctx.Err() != nil {
+	if err := s.runLoadAndFaults(ctx, r); ctx.Err() != nil {
 		r.fail(errors.New("interrupted"))
 	} else {
 		r.fail(err)
@@ -62,7 +62,7 @@ func (s scenario) run(ctx context.Context, directory string) error {
 	return r.result(s)
 }
 
-func (s scenario) exercise(ctx context.Context, r *report) error {
+func (s scenario) runLoadAndFaults(ctx context.Context, r *report) error {
 	if err := s.system.awaitHealthy(ctx); err != nil {
 		return err
 	}
@@ -87,13 +87,13 @@ func (s scenario) exercise(ctx context.Context, r *report) error {
 func (s scenario) injectFaults(ctx context.Context, l *load, r *report) error {
 	round, nextProgress := slices.Clone(s.faults), progressInterval
 	rand.Shuffle(len(round), func(a, b int) { round[a], round[b] = round[b], round[a] })
-	later := slices.DeleteFunc(slices.Clone(laterFaults), func(f fault) bool { return !slices.Contains(round, f) })
+	later := slices.DeleteFunc(slices.Clone(randomFaults), func(f fault) bool { return !slices.Contains(round, f) })
 	for i := 0; i < len(round) || l.now() < s.duration; i++ {
 		f := pick(later)
 		if i < len(round) {
 			f = round[i]
 		}
-		if !sleep(ctx, between(0, time.Second)) || !l.awaitTick(ctx, faultSpread) {
+		if !sleep(ctx, randomDuration(0, time.Second)) || !l.awaitTick(ctx, faultDelayMax) {
 			return ctx.Err()
 		}
 		start := l.now()

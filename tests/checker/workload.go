@@ -26,7 +26,7 @@ var workloads = []workload{
 }
 
 // keyLengths are the numbers of operations after which a key is retired. Short histories expose races on new keys, before
-// a later write hides their result. The longest leaves room in an operationSet for the final reads.
+// a later write hides their result. Long ones test longer sequences of operations.
 var keyLengths = []int{2, 3, 3, 4, 6, 6, 12, 24, 56}
 
 // valueStep keeps written values so far apart that INCR cannot reach one from another.
@@ -41,8 +41,8 @@ type key struct {
 	history  history
 }
 
-// series hands out the operations of one workload, on one key after the other.
-type series struct {
+// keySeries hands out the operations of one workload, on one key after the other.
+type keySeries struct {
 	workload workload
 	mutex    sync.Mutex
 	current  *key
@@ -54,7 +54,7 @@ type series struct {
 }
 
 // start chooses the next operation of the client at a node.
-func (s *series) start(node int) (*key, operation) {
+func (s *keySeries) start(node int) (*key, operation) {
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
 	if s.current == nil || s.current.started == s.current.length {
@@ -84,7 +84,7 @@ func newOperation(c command, value int) operation {
 }
 
 // finish records an operation that has returned.
-func (s *series) finish(k *key, op operation) {
+func (s *keySeries) finish(k *key, op operation) {
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
 	mayHoldLock := op.command == setNX && (op.reply == "1" || op.outcome == unknown)
@@ -96,14 +96,14 @@ func (s *series) finish(k *key, op operation) {
 	}
 }
 
-func (s *series) addFinalRead(k *key, op operation) {
+func (s *keySeries) addFinalRead(k *key, op operation) {
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
 	k.history = append(k.history, op)
 }
 
 // takeRetired returns the keys that were retired since the last call. Once the clients have stopped, it adds the current key.
-func (s *series) takeRetired(hasStopped bool) []*key {
+func (s *keySeries) takeRetired(hasStopped bool) []*key {
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
 	keys := s.retired

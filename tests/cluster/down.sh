@@ -1,8 +1,6 @@
 #!/usr/bin/env bash
-# Takes the local Kubernetes down and removes all that it made: processes,
-# containers, mounts, network namespaces, cgroups, its run directory with all
-# volumes. Built programs and images stay in the cache. Fine to call when
-# nothing runs, or after a crash.
+# Stops the local Kubernetes and removes its processes, containers, mounts, network namespaces, cgroups, and its run directory
+# with all volumes. Binaries and images stay in the cache. Safe to run when nothing is running, or after a crash.
 #
 #   down.sh
 set -euo pipefail

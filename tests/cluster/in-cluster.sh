@@ -1,12 +1,11 @@
 #!/usr/bin/env bash
-# Runs a command inside the local cluster's network, where its API server, pods,
-# Services and their names are reached. It has KUBECONFIG for an administrator,
-# this cluster's kubectl and helm first in PATH, and resolves names as a pod
-# in namespace default does. It reaches nothing else.
+# Runs a command in the local cluster's network, from which only the API server, pods and Services are reachable. The command gets
+# an administrator's KUBECONFIG, has this cluster's kubectl and helm first in PATH, and resolves names like a pod in the default
+# namespace.
 #
 #   in-cluster.sh COMMAND [ARGUMENT...]     e.g. in-cluster.sh kubectl get pods -A
 #
-# The command replaces this script, so signals and the exit code are its own.
+# The script execs the command, so signals and the exit code pass through.
 set -euo pipefail
 # shellcheck source=parts/settings.sh
 source "$(cd "${BASH_SOURCE[0]%/*}" && pwd)/parts/settings.sh"
@@ -15,11 +14,11 @@ need_root
 [[ -e $netns && -e $run/admin.conf ]] || die "cluster $cluster is not up; start it with $checkout/tests/cluster/up.sh"
 export KUBECONFIG=$run/admin.conf PATH=$bin:$PATH
 export ANNULUS_CLUSTER_NAME=$cluster ANNULUS_RUN_DIR=$run
-# For a command that has to reach out, to node.sh say: a process outside.
+# The PID of a process outside the cluster's namespaces, for commands that must leave them, for example to run node.sh.
 export ANNULUS_OUTSIDE_PID=$PPID
 unset http_proxy https_proxy HTTP_PROXY HTTPS_PROXY all_proxy ALL_PROXY
-# Its own mount namespace, in which resolv.conf is another. "slave" lets the
-# host's unmounts through, so that no pod's volume is held by it.
+# Use a separate mount namespace with the cluster's resolv.conf. "slave" propagates the host's unmounts, so that this namespace
+# does not keep any pod's volume mounted.
 # shellcheck disable=SC2016 # the inner shell expands these
 exec nsenter --net="$netns" -- unshare --mount --propagation slave -- \
   bash -c 'mount --bind "$0" /etc/resolv.conf && exec "$@"' "$run/resolv.conf" "$@"

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Loses a node of the local cluster, and gets it back.
+# Crashes or restarts a node of the local cluster.
 #
 #   node.sh crash NODE    power loss: kubelet, containerd and all containers of the
-#                         node end at once; its volumes stay
+#                         node are killed; its volumes remain
 #   node.sh start NODE    the node comes back, with its volumes and its pods
 #
-# NODE is node-1, node-2 ... The control plane and DNS are not on any node, so even
-# node-1 may go. The API server notices within a minute, as it does anywhere.
+# NODE is node-1, node-2, and so on. The control plane and DNS do not run on a node, so any node can be crashed. As in a real
+# cluster, the API server notices within a minute.
 set -euo pipefail
 folder=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
 for part in settings processes network certificates control-plane nodes; do

@@ -1,11 +1,9 @@
 #!/usr/bin/env bash
-# Proves that the local Kubernetes does what the tests of Annulus need of one:
-# restricted pods with volumes, names, Services, exec, logs, graceful ends,
-# scaling, reclaimed and retained volumes, admission by CEL, loss of a node, no
-# way out; and that nothing is left when it is down.
+# Checks that the local Kubernetes has the features that the tests need: restricted pods with volumes, DNS, Services, exec, logs,
+# graceful termination, scaling, reclaimed and retained volumes, CEL admission, node loss and network isolation. Also checks that
+# down.sh leaves nothing behind.
 #
-#   selftest.sh    takes about two minutes; uses a cluster of its own, selftest,
-#                  beside one that runs
+#   selftest.sh    takes about two minutes; uses a separate cluster, named selftest
 set -euo pipefail
 folder=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
 export ANNULUS_CLUSTER_NAME=selftest
@@ -19,11 +17,11 @@ work=$(mktemp -d)
 passed=0
 failed=0
 
-# check WHAT COMMAND...: counts, with the time it took; goes on after a failure.
+# check WHAT COMMAND...: runs a check, and reports its result and duration. Continues after a failure.
 check() {
   local what=$1 begun=$EPOCHREALTIME code
   shift
-  # Not as a condition: there, bash would go on after what fails inside.
+  # Do not run this as a condition, because bash would then ignore failures inside it.
   set +e
   (
     set -e
@@ -42,8 +40,8 @@ check() {
   fi
 }
 
-# A picture of what a cluster can leave on a host. What does not tell whose it is
-# counts only while no other cluster makes and removes such things, too.
+# Prints a snapshot of everything that a cluster can leave on a host. Items without an identifiable owner are included only while
+# no other cluster could be creating or removing them.
 traces() {
   {
     set +e

@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
-# Shows what of the local Kubernetes runs: processes, nodes, pods, images. Exits
-# with 0 when all that should run does, 1 otherwise.
+# Shows the local Kubernetes' processes, nodes, pods and images. Exits with 0 if everything is running, and 1 otherwise.
 #
 #   status.sh
 set -euo pipefail

@@ -1,23 +1,21 @@
 #!/usr/bin/env bash
-# Decides on which Kubernetes the demo and the end-to-end tests run, and prints
-# it as variables for a shell to evaluate:
+# Selects the Kubernetes cluster for the demo and the end-to-end tests, and prints shell variables for it:
 #
 #   eval "$(tests/cluster/target.sh)"
 #   $IN kubectl get nodes
 #
-#   target.sh                   only decides
-#   target.sh --up [--nodes K]  also brings that cluster up, if it is ours to bring up
+#   target.sh                   only selects the cluster
+#   target.sh --up [--nodes K]  also starts it, unless it is an existing context
 #
-# The first of these that applies:
+# The first matching rule applies:
 #   CONTEXT=NAME                   that context's cluster         ANNULUS_TARGET=context
-#   docker answers, kind exists    a kind cluster named annulus   ANNULUS_TARGET=kind
+#   Docker and kind are available  a kind cluster named annulus   ANNULUS_TARGET=kind
 #   otherwise                      the cluster of up.sh           ANNULUS_TARGET=local
-# ANNULUS_TARGET=kind or =local in the environment decides it, too. KUBECONFIG only
-# says where the context is looked up: what runs there replaces and deletes things,
-# so an existing cluster is never used unless it is named.
+# ANNULUS_TARGET=kind or ANNULUS_TARGET=local also selects a cluster. KUBECONFIG only sets where the context is looked up. The
+# tests replace and delete resources, so an existing cluster is never used unless it is named.
 #
-# It prints ANNULUS_TARGET, KUBECONFIG, KIND_CLUSTER (kind only) and IN: what to
-# put before a command that talks to the cluster, empty where nothing is needed.
+# Prints ANNULUS_TARGET, KUBECONFIG, KIND_CLUSTER (kind only) and IN. IN is the prefix for commands that access the cluster, and
+# is empty if none is needed.
 set -euo pipefail
 folder=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
 # shellcheck source=parts/settings.sh
@@ -56,11 +54,11 @@ decide() {
   fi
 }
 
-# A kubeconfig with that context alone, so that no program can pick another.
+# Write a kubeconfig with only that context, so that no program can select another.
 target_context() {
   local file=$cache/context.conf
   mkdir -p "$cache"
-  # KUBECONFIG may name this very file.
+  # KUBECONFIG may point to this same file.
   (umask 077 && kubectl_of_host config view --raw --flatten --minify --context="$CONTEXT" >"$file.new") ||
     die "there is no context $CONTEXT"
   mv "$file.new" "$file"
@@ -82,7 +80,7 @@ target_kind() {
   print ANNULUS_TARGET=kind "KUBECONFIG=$file" "KIND_CLUSTER=$kind_cluster" IN=
 }
 
-# One node, or a control plane and K workers, in zones a, b, c ... as up.sh does.
+# One node, or a control plane and K workers in the zones a, b, c and so on, as with up.sh.
 kind_nodes() {
   local number zones=abcdefghi
   printf 'kind: Cluster\napiVersion: kind.x-k8s.io/v1alpha4\nnodes:\n- role: control-plane\n'

@@ -1,11 +1,10 @@
 #!/usr/bin/env bash
-# Installs what the local cluster is made of, as far as it is missing: Debian's
-# packages, and Kubernetes, CoreDNS and Helm, built from their Go modules into
-# ~/.cache/annulus (XDG_CACHE_HOME is honoured).
+# Installs any missing components of the local cluster: Debian packages, and Kubernetes, CoreDNS and Helm, which are built from
+# their Go modules into ~/.cache/annulus (XDG_CACHE_HOME is honoured).
 #
 #   tools.sh
 #
-# Safe to run at the same time as itself: the second waits for the first.
+# Safe to run concurrently: the second run waits for the first.
 set -euo pipefail
 folder=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
 # shellcheck source=parts/settings.sh
@@ -24,7 +23,7 @@ main() {
   build_programs
 }
 
-# One program with many names, see kube/main.go. It appears only when it is whole.
+# A multi-call binary; see kube/main.go. It is moved into place only when complete.
 build_programs() {
   local recipe version=k8s.io/component-base/version helm=helm.sh/helm/v4/pkg/chart/common begun=$SECONDS name
   recipe=$(cat "${BASH_SOURCE[0]}" "$folder"/kube/* | sha256sum | cut -d' ' -f1)
@@ -36,7 +35,7 @@ build_programs() {
   links+=(-X "$version.gitVersion=v$kubernetes_version" -X "$version.gitTreeState=clean")
   links+=(-X "$version.gitMajor=1" -X "$version.gitMinor=$minor")
   links+=(-X "$helm.k8sVersionMajor=1" -X "$helm.k8sVersionMinor=$minor")
-  # Without inlining and debug information, which take a third of the compiler's time.
+  # Disable inlining and debug information, which take a third of the compile time.
   local flags=(-buildvcs=false -gcflags='all=-l -dwarf=false' -ldflags "${links[*]}")
   (cd "$folder/kube" && CGO_ENABLED=0 go build "${flags[@]}" -o "$bin/kube.new" .) >"$bin/build.log" 2>&1 || {
     tail -n 20 "$bin/build.log" >&2
@@ -50,7 +49,7 @@ build_programs() {
   say "built Kubernetes in $((SECONDS - begun)) s"
 }
 
-# Asked in the module's folder, go also tells whether it is new enough for it.
+# When run in the module's directory, go also checks that its version is new enough.
 need_go() {
   command -v go >/dev/null || die "needs Go 1.25 or newer, once, to build Kubernetes (https://go.dev/dl)"
   (cd "$folder/kube" && go list -m) >/dev/null 2>&1 ||

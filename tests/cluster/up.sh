@@ -1,13 +1,11 @@
 #!/usr/bin/env bash
-# Brings up a real Kubernetes on this machine: control plane and nodes as plain
-# processes in a network namespace without a way out. Needs root and Debian's
-# packages (see tools.sh), no container engine and no image registry.
+# Starts a real Kubernetes on this machine. The control plane and the nodes are plain processes in an isolated network namespace.
+# Needs root and Debian packages (see tools.sh), but no container engine or image registry.
 #
-#   up.sh [--nodes K]    K nodes in zones a, b, c ..., 1 unless said otherwise
+#   up.sh [--nodes K]    K nodes in the zones a, b, c and so on (default: 1)
 #
-# May be called at any time: what runs is kept, missing nodes are added, a
-# crashed node is started again, and a broken cluster is replaced by a new one.
-# Settings: parts/settings.sh. Use it by in-cluster.sh, end it by down.sh.
+# Safe to run at any time: it keeps running components, adds missing nodes, restarts crashed nodes, and replaces a broken cluster.
+# The settings are in parts/settings.sh. Access the cluster with in-cluster.sh, and stop it with down.sh.
 set -euo pipefail
 folder=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
 for part in settings processes network certificates control-plane nodes services dismantle; do
@@ -48,7 +46,7 @@ fresh_control_plane() {
   make_network
   make_certificates
   say "starting etcd, API server, controller manager, scheduler"
-  # The first node's containerd needs no API server, so it starts beside it.
+  # The first node's containerd does not need the API server, so start both in parallel.
   start_containerd 1
   start_control_plane
 }

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# BullMQ's own tests against a ring of three nodes: with the prefix {bull}, which puts all keys into one hash slot, and with the default
-# prefix. Fails if a test passes only with {bull}.
+# Runs BullMQ's own tests against a three-node ring: with the prefix {bull}, which puts all keys into one hash slot, and with the
+# default prefix. Fails if a test passes only with {bull}.
 #
-#   bullmq.sh install             fetches the tests from BULLMQ_REPOSITORY, and installs what they need
-#   bullmq.sh [FILE...]           runs all, or some such as tests/flow.test.ts, against the program ANNULUS_NODE
+#   bullmq.sh install             fetches the tests from BULLMQ_REPOSITORY, and installs their dependencies
+#   bullmq.sh [FILE...]           runs all test files, or the given ones, against the binary ANNULUS_NODE
 set -euo pipefail
 source=${XDG_CACHE_HOME:-$HOME/.cache}/annulus/compat/bullmq
 version=v6.2.0
@@ -13,7 +13,7 @@ if [ "${1:-}" = install ]; then
   rm -rf "$source"
   git -c advice.detachedHead=false clone -q --depth 1 --branch "$version" "${BULLMQ_REPOSITORY:-https://github.com/taskforcesh/bullmq}" "$source"
   cd "$source"
-  # Without the tools for its documentation and releases.
+  # Skip the tools for BullMQ's documentation and releases.
   node -e 'const all = require("./package.json");
     const needed = /^(@types\/node|fast-glob|glob|ioredis|minimatch|moment|pg|progress|redis|rrule|sinon|ts-node|typescript|vitest)$/;
     all.devDependencies = Object.fromEntries(Object.entries(all.devDependencies).filter(([name]) => needed.test(name)));
@@ -44,7 +44,7 @@ if [ "${1:-}" = ring ]; then
   exit
 fi
 
-# Some tests connect to port 6379 whatever they are told, so they get a network of their own.
+# Some tests always connect to port 6379, so run them in a separate network namespace.
 run() { unshare --map-root-user --net "$0" ring "$@"; }
 
 # Prints the names of the tests that have passed in any of these runs.

@@ -1,15 +1,14 @@
 #!/usr/bin/env bash
-# Runs the examples of docs/connect.md as they stand there, in the way that their headings say. Libraries are those that run.sh has
-# installed for the other checks.
+# Runs the examples in docs/connect.md verbatim, each as its heading describes. Uses the libraries that run.sh has installed.
 #
-#   documented.sh [HEADING...]    all unless named
+#   documented.sh [HEADING...]    default: all
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/annulus/compat
 work=$(mktemp -d)
 trap 'rm -rf "$work" "$cache/javascript/documented.mjs"' EXIT
 
-# blocks HEADING FOLDER: writes the blocks below a heading into files, each named after its number and its language.
+# blocks HEADING DIRECTORY: writes each code block under a heading to a file that is named after its number and language.
 blocks() {
   mkdir "$2"
   awk -v heading="$1" -v folder="$2" '
@@ -19,7 +18,7 @@ blocks() {
   sed -i "s|/etc/demo-ca/ca.crt|$ANNULUS_CA|; s|/tmp/trust.p12|$work/trust.p12|" "$2"/*
 }
 
-# program FILE: the example as a whole. One that takes the place of `store` needs what the first example of its language has around that.
+# program FILE: prints a complete example. A snippet that only redefines `store` is embedded in the first example of its language.
 program() {
   local first
   first=$(echo "$work/first"/*."${1##*.}")
@@ -28,7 +27,7 @@ program() {
 
 ask() { redis-cli -u "$REDIS_URL" --cacert "$ANNULUS_CA" --no-auth-warning "$@"; }
 
-# Runs a program until it has greeted. Some go on, since they keep their connection.
+# Runs a program until it prints its greeting. Some never exit, because they keep their connection open.
 greets() {
   ask del greeting >/dev/null
   timeout 60 "$@" &

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# A cluster on a real Kubernetes for run.sh, which sources this. Clients run where pods can be reached.
+# Runs a cluster on a real Kubernetes. Sourced by run.sh. The clients run in the cluster's network.
 settings=$(NODES=3 "$here/../install.sh")
 eval "$settings"
 [ "$ANNULUS_TARGET" = local ] || echo "clients have to reach the pods of this cluster by themselves" >&2
@@ -16,25 +16,25 @@ metadata: {name: compat}
 spec: {replicas: 3, partitions: 256, storage: {size: 1Gi}}
 MANIFEST
 $IN kubectl wait kvc/compat --for=condition=Available --timeout=180s
-# The nodes are available before the proxies of all hosts know it.
+# The nodes become available before kube-proxy on every host routes to them.
 for _ in $(seq 100); do
   $IN timeout 2 bash -c '</dev/tcp/compat/6379' 2>/dev/null && break
   sleep 0.2
 done
-# The Service, which sends connections to whatever nodes are ready.
+# The Service, which routes connections to the ready nodes.
 export ANNULUS_HOST=compat ANNULUS_PORT=6379
 REDIS_URL=$($IN kubectl get secret compat-user -o 'jsonpath={.data.REDIS_URL}' | base64 -d)
 export REDIS_URL ANNULUS_CA=$scripts/ca.crt
 $IN kubectl get configmap compat-ca -o 'jsonpath={.data.ca\.crt}' >"$ANNULUS_CA"
 export ANNULUS_NODES="compat-0.compat-nodes:6379 compat-1.compat-nodes:6379 compat-2.compat-nodes:6379"
 
-# A pod is killed without warning; its StatefulSet recreates it. The clients, which call this, are inside already.
+# Force-deletes a pod, which its StatefulSet recreates. The clients that call this are already in the cluster's network.
 offer kill <<KILL
 which=\$(cat "$scripts/which" 2>/dev/null || echo 1)
 echo \$((3 - which)) >"$scripts/which"
 kubectl delete pod "compat-\$which" --grace-period=0 --force >/dev/null 2>&1
 KILL
-# Running is when everything is as the spec says and nothing moves.
+# The phase is Running when the cluster matches its spec and no data is moving.
 offer scale <<'SCALE'
 kubectl scale kvc/compat --replicas="$1" >/dev/null
 for _ in $(seq 600); do

@@ -1,9 +1,9 @@
 # shellcheck shell=bash
-# A ring of processes on this machine for run.sh, which sources this.
+# Runs a ring of processes on this machine. Sourced by run.sh.
 node=$target/debug/annulus-node
 [ -x "$node" ] || { echo "build annulus-node first: cargo build --workspace --bin annulus-node" >&2; exit 1; }
 export ANNULUS_HOST=127.0.0.1 ANNULUS_PORT=${ANNULUS_PORT:-17600}
-# As on Kubernetes: nothing is served without the user, and clients take it from this variable.
+# As on Kubernetes, clients must authenticate, and read their credentials from this variable.
 export REDIS_URL=redis://default:swordfish@$ANNULUS_HOST:$ANNULUS_PORT
 export ANNULUS_CA=$scripts/ring/tls/ca.crt
 echo 'user default on >swordfish allkeys allchannels +@all' >"$scripts/users.acl"
@@ -18,7 +18,7 @@ for _ in $(seq 300); do
 done
 export ANNULUS_NODES="127.0.0.1:$ANNULUS_PORT 127.0.0.1:$((ANNULUS_PORT + 1)) 127.0.0.1:$((ANNULUS_PORT + 2))"
 
-# Node 1, then node 2, then node 1 …; the supervisor starts it again.
+# Kills nodes 1 and 2 alternately. The supervisor restarts them.
 offer kill <<KILL
 which=\$(cat "$scripts/which" 2>/dev/null || echo 1)
 echo \$((3 - which)) >"$scripts/which"

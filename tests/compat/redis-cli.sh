@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# redis-cli against a ring: plain, as a cluster client, and in both versions of the protocol.
+# Tests redis-cli against a ring: in standalone and cluster mode, and with RESP2 and RESP3.
 set -euo pipefail
 ask() { redis-cli -u "$REDIS_URL" --no-auth-warning "$@"; }
 is() { [ "$1" = "$2" ] || { echo "redis-cli: got '$1', wanted '$2'"; exit 1; }; }

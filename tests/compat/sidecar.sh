@@ -1,6 +1,6 @@
 # shellcheck shell=bash
-# A sidecar before the ring of loopback.sh, for run.sh, which sources both. Plain clients use the ring through it. Cluster clients begin
-# there and go on to the nodes by themselves, so they still need the password in REDIS_URL.
+# Runs a sidecar in front of the ring of loopback.sh. run.sh sources both. Non-cluster clients use the ring through the sidecar.
+# Cluster clients use it only as a seed and then connect to the nodes directly, so they still need the password in REDIS_URL.
 mkdir "$scripts/credentials"
 ln -s "$ANNULUS_CA" "$scripts/credentials/ca.crt"
 printf swordfish >"$scripts/credentials/password"

@@ -7,11 +7,11 @@ use clap::{Arg, Command};
 use std::collections::BTreeSet;
 
 /// Checks that the subcommands, flags, values and environment variables of all releases are still accepted.
-pub fn keep(mut program: Command) {
+pub fn check_compatibility(mut program: Command) {
     program.build();
     let mut lines = BTreeSet::new();
     describe(&mut lines, program.get_name(), &program);
-    list::keep(program.get_name(), &lines);
+    list::check_compatibility(program.get_name(), &lines);
 }
 
 fn describe(lines: &mut BTreeSet<String>, path: &str, command: &Command) {

@@ -7,9 +7,9 @@ use redis::Value;
 use std::path::Path;
 
 /// The marker in a command list at which all keys are deleted.
-const EMPTY: &str = "@empty";
+const FLUSH_MARKER: &str = "@empty";
 /// Excluded commands: they close the connection, change its protocol, or have more than one reply.
-const APART: [&str; 9] =
+const EXCLUDED: [&str; 9] =
     ["QUIT", "HELLO", "RESET", "AUTH", "CLIENT REPLY", "SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE", "MONITOR"];
 
 /// Returns the commands from the test scripts that this ring executes without an error.
@@ -19,7 +19,7 @@ pub fn accepted(ring: &Ring) -> anyhow::Result<String> {
     let mut lines = Vec::new();
     for script in scripts {
         let text = std::fs::read_to_string(script.path())?;
-        lines.push(EMPTY.to_owned());
+        lines.push(FLUSH_MARKER.to_owned());
         let commands = text.lines().map(|line| line.trim_start_matches(['~', '?', '!']).trim());
         lines.extend(commands.filter(|line| is_command(line)).map(str::to_owned));
     }
@@ -43,7 +43,10 @@ pub fn check(ring: &Ring, path: &Path) -> anyhow::Result<()> {
     let replies = run(&mut ring.client(0)?, &lines)?;
     let refused = lines.iter().zip(replies).filter(|(_, reply)| matches!(reply, Value::ServerError(_)));
     let refused: Vec<_> = refused.collect();
-    ensure!(lines.len() > 100 && refused.is_empty(), "accepted by a release, and refused now: {refused:#?}");
+    ensure!(
+        lines.len() > 100 && refused.is_empty(),
+        "a release accepted these commands, but they are now rejected: {refused:#?}"
+    );
     Ok(())
 }
 
@@ -53,24 +56,26 @@ fn is_command(line: &str) -> bool {
     !line.is_empty()
         && !line.starts_with(['#', '@'])
         && !waits_forever
-        && !APART.iter().any(|apart| upper.starts_with(apart))
+        && !EXCLUDED.iter().any(|excluded| upper.starts_with(excluded))
 }
 
 fn run(client: &mut Client, lines: &[String]) -> anyhow::Result<Vec<Value>> {
     let mut replies = Vec::new();
-    for part in lines.split_inclusive(|line| line == EMPTY) {
-        let (commands, empty) = match part.split_last() {
-            Some((last, commands)) if last == EMPTY => (commands, true),
+    for part in lines.split_inclusive(|line| line == FLUSH_MARKER) {
+        let (commands, should_flush) = match part.split_last() {
+            Some((last, commands)) if last == FLUSH_MARKER => (commands, true),
             _ => (part, false),
         };
-        replies.extend(client.lines(commands)?);
-        if empty {
+        replies.extend(client.execute_inline_all(commands)?);
+        if should_flush {
             // A transaction may still be open.
             for line in ["DISCARD", "SELECT 0", "FLUSHALL"] {
-                client.line(line)?;
+                client.execute_inline(line)?;
             }
             // Not every release allows `FLUSHALL`, so also delete the keys individually.
-            let Value::Array(keys) = client.line("KEYS *")? else { anyhow::bail!("no keys are told of") };
+            let Value::Array(keys) = client.execute_inline("KEYS *")? else {
+                anyhow::bail!("KEYS did not return an array")
+            };
             let keys = keys.into_iter().map(redis::from_redis_value::<Vec<u8>>);
             let deletions = keys.map(|key| Ok(redis::cmd("DEL").arg(key?).clone()));
             client.send(&deletions.collect::<anyhow::Result<Vec<_>>>()?)?;

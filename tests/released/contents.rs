@@ -8,29 +8,29 @@ use std::fmt::Write;
 
 const COMMANDS: &str = include_str!("written.txt");
 const DATABASES: u8 = 16;
-/// Prefix of the keys that the comparison excludes; see [`super::under_way`].
-pub const APART: &str = "{apart:";
+/// Prefix of the keys that the comparison excludes; see [`super::in_flight`].
+pub const EXCLUDED_PREFIX: &str = "{apart:";
 
 /// A section of `written.txt`.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Part {
+pub enum Phase {
     /// Commands that run while all nodes are up.
-    Whole,
+    AllUp,
     /// Commands that run while the last node is down.
-    Away,
+    OneDown,
 }
 
 /// Executes the commands. Returns those that the release rejected.
-pub fn write(ring: &Ring, part: Part) -> anyhow::Result<Vec<String>> {
-    let (whole, away) = COMMANDS.split_once("\n@away\n").context("no node is ever away")?;
-    let mut clients = (0..NODES - u16::from(part == Part::Away)).map(|node| ring.client(node));
+pub fn write(ring: &Ring, phase: Phase) -> anyhow::Result<Vec<String>> {
+    let (all_up, one_down) = COMMANDS.split_once("\n@away\n").context("written.txt has no @away section")?;
+    let mut clients = (0..NODES - u16::from(phase == Phase::OneDown)).map(|node| ring.client(node));
     let mut clients: Vec<Client> = clients.by_ref().collect::<anyhow::Result<_>>()?;
     let (mut node, mut refused) = (0, Vec::new());
-    let lines = if part == Part::Whole { whole } else { away }.lines();
+    let lines = if phase == Phase::AllUp { all_up } else { one_down }.lines();
     for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
         if let Some(other) = line.strip_prefix("@node ") {
             node = other.parse()?;
-        } else if let Value::ServerError(error) = clients[node].line(line)? {
+        } else if let Value::ServerError(error) = clients[node].execute_inline(line)? {
             refused.push(format!("{line}: {error:?}"));
         }
     }
@@ -41,25 +41,28 @@ pub fn write(ring: &Ring, part: Part) -> anyhow::Result<Vec<String>> {
 pub fn read(client: &mut Client) -> anyhow::Result<String> {
     let mut text = String::new();
     for database in 0..DATABASES {
-        if matches!(client.line(&format!("SELECT {database}"))?, Value::ServerError(_)) {
+        if matches!(client.execute_inline(&format!("SELECT {database}"))?, Value::ServerError(_)) {
             continue;
         }
-        let Value::Array(found) = client.line("KEYS *")? else { bail!("no keys are told of") };
+        let Value::Array(found) = client.execute_inline("KEYS *")? else { bail!("KEYS did not return an array") };
         let mut keys: Vec<Vec<u8>> = found.into_iter().map(bytes).collect::<anyhow::Result<_>>()?;
-        keys.retain(|key| !key.starts_with(APART.as_bytes()));
+        keys.retain(|key| !key.starts_with(EXCLUDED_PREFIX.as_bytes()));
         keys.sort();
         let kinds = client.send(&keys.iter().map(|key| command("TYPE", key, &[])).collect::<Vec<_>>())?;
-        let kinds: Vec<String> = kinds.iter().map(shown).collect();
+        let kinds: Vec<String> = kinds.iter().map(format_reply).collect();
         let expiry = client.send(&keys.iter().map(|key| command("PEXPIRETIME", key, &[])).collect::<Vec<_>>())?;
-        let values =
-            keys.iter().zip(&kinds).map(|(key, kind)| content(key, kind)).collect::<anyhow::Result<Vec<_>>>()?;
+        let values = keys
+            .iter()
+            .zip(&kinds)
+            .map(|(key, kind)| read_command(key, kind))
+            .collect::<anyhow::Result<Vec<_>>>()?;
         let values = client.send(&values)?;
         for (((key, kind), expiry), value) in keys.iter().zip(&kinds).zip(&expiry).zip(&values) {
-            let (expires, value) = (shown(expiry), abridged(in_order(kind, value)));
+            let (expires, value) = (format_reply(expiry), abridge(format_sorted(kind, value)));
             writeln!(text, "{database} {kind} \"{}\" {expires} {value}", key.escape_ascii())?;
         }
     }
-    client.line("SELECT 0")?;
+    client.execute_inline("SELECT 0")?;
     // State that the reads above do not show: pending stream entries, scripts, functions, and the expiry of hash fields.
     let more = [
         "XPENDING stream:log workers",
@@ -69,11 +72,11 @@ pub fn read(client: &mut Client) -> anyhow::Result<String> {
         "HPEXPIRETIME hash:expiring FIELDS 2 kept expires",
     ];
     for line in more {
-        let reply = client.line(line)?;
-        let is_none =
-            matches!(reply, Value::ServerError(_)) || ["0", "[0]", "[-2, -2]"].contains(&shown(&reply).as_str());
+        let reply = client.execute_inline(line)?;
+        let is_none = matches!(reply, Value::ServerError(_))
+            || ["0", "[0]", "[-2, -2]"].contains(&format_reply(&reply).as_str());
         if !is_none {
-            writeln!(text, "{line}: {}", shown(&reply))?;
+            writeln!(text, "{line}: {}", format_reply(&reply))?;
         }
     }
     Ok(text)
@@ -86,7 +89,7 @@ fn command(name: &str, key: &[u8], rest: &[&str]) -> Cmd {
 }
 
 /// Returns the command that reads a whole value.
-fn content(key: &[u8], kind: &str) -> anyhow::Result<Cmd> {
+fn read_command(key: &[u8], kind: &str) -> anyhow::Result<Cmd> {
     Ok(match kind {
         "string" => command("GET", key, &[]),
         "set" => command("SMEMBERS", key, &[]),
@@ -101,44 +104,52 @@ fn content(key: &[u8], kind: &str) -> anyhow::Result<Cmd> {
 fn bytes(value: Value) -> anyhow::Result<Vec<u8>> {
     match value {
         Value::BulkString(bytes) => Ok(bytes),
-        other => bail!("{other:?} is no string"),
+        other => bail!("{other:?} is not a string"),
     }
 }
 
 /// Formats a value, sorting the members of a set and the fields of a hash, whose order is unspecified.
-fn in_order(kind: &str, value: &Value) -> String {
-    let Value::Array(items) = value else { return shown(value) };
-    let each = match kind {
+fn format_sorted(kind: &str, value: &Value) -> String {
+    let Value::Array(items) = value else { return format_reply(value) };
+    let chunk_size = match kind {
         "set" => 1,
         "hash" => 2,
-        _ => return shown(value),
+        _ => return format_reply(value),
     };
-    let mut items: Vec<String> =
-        items.chunks(each).map(|items| items.iter().map(shown).collect::<Vec<_>>().join(" = ")).collect();
+    let mut items: Vec<String> = items
+        .chunks(chunk_size)
+        .map(|items| items.iter().map(format_reply).collect::<Vec<_>>().join(" = "))
+        .collect();
     items.sort();
     format!("[{}]", items.join(", "))
 }
 
 /// Formats a reply on one line. Long strings are replaced by their length and a checksum.
-pub fn shown(value: &Value) -> String {
+pub fn format_reply(value: &Value) -> String {
     match value {
         Value::Nil => "nil".to_owned(),
         Value::Int(number) => number.to_string(),
-        Value::BulkString(bytes) if bytes.len() > 200 => format!("{} bytes of sum {}", bytes.len(), sum(bytes)),
+        Value::BulkString(bytes) if bytes.len() > 200 => {
+            format!("{} bytes of sum {}", bytes.len(), checksum(bytes))
+        }
         Value::BulkString(bytes) => format!("\"{}\"", bytes.escape_ascii()),
         Value::SimpleString(text) => text.clone(),
         Value::Okay => "OK".to_owned(),
-        Value::Array(items) => format!("[{}]", items.iter().map(shown).collect::<Vec<_>>().join(", ")),
+        Value::Array(items) => format!("[{}]", items.iter().map(format_reply).collect::<Vec<_>>().join(", ")),
         other => format!("{other:?}"),
     }
 }
 
 /// Replaces the text of a large collection by its length and a checksum.
-fn abridged(text: String) -> String {
-    if text.len() > 1000 { format!("{} characters of sum {}", text.len(), sum(text.as_bytes())) } else { text }
+fn abridge(text: String) -> String {
+    if text.len() > 1000 {
+        format!("{} characters of sum {}", text.len(), checksum(text.as_bytes()))
+    } else {
+        text
+    }
 }
 
-fn sum(bytes: &[u8]) -> u64 {
+fn checksum(bytes: &[u8]) -> u64 {
     bytes.iter().fold(7, |sum: u64, &byte| sum.wrapping_mul(31).wrapping_add(byte.into()))
 }
 
@@ -156,8 +167,8 @@ pub fn differences(expected: &str, found: &str) -> String {
 }
 
 /// Fails with the differing lines unless the texts have the same lines.
-pub fn compare(expected: &str, found: &str, what: &str) -> anyhow::Result<()> {
+pub fn compare(expected: &str, found: &str, description: &str) -> anyhow::Result<()> {
     let differences = differences(expected, found);
-    ensure!(differences.is_empty(), "{what} (-: as released, +: now){differences}");
+    ensure!(differences.is_empty(), "{description} (-: as released, +: now){differences}");
     Ok(())
 }

@@ -1,8 +1,8 @@
 //! Checks that the current version can open data directories written by earlier releases.
 
-use super::contents::{self, Part};
+use super::contents::{self, Phase};
 use super::ring::{self, Client, NODES, Ring, USERS};
-use super::{commands, interface, list, under_way};
+use super::{commands, in_flight, interface, list};
 use annulus_tests::capacity::{Metrics, eventually};
 use annulus_tests::kvc::sibling_binary;
 use anyhow::{Context, bail, ensure};
@@ -20,7 +20,7 @@ const ARCHIVE: &str = "data.tar.gz";
 const CONTENTS: &str = "contents.txt";
 const COMMANDS: &str = "commands.txt";
 /// Separates the data from the transactions in [`CONTENTS`].
-const UNDER_WAY: &str = "@under-way\n";
+const IN_FLIGHT_MARKER: &str = "@under-way\n";
 
 // The name of each version's directory.
 const V0_1_0: &str = "778fd02";
@@ -30,7 +30,7 @@ const V0_4_0: &str = "192beb9";
 const V0_5_0: &str = "4ae61ed2";
 
 /// Returns the directory of a release.
-fn folder(release: &str) -> PathBuf {
+fn release_directory(release: &str) -> PathBuf {
     Path::new("released").join(release)
 }
 
@@ -41,22 +41,22 @@ fn folder(release: &str) -> PathBuf {
 fn record() -> anyhow::Result<()> {
     let variable = |name| std::env::var(name).with_context(|| format!("{name} is not set; see README.md"));
     let (release, program) = (variable("RELEASE")?, PathBuf::from(variable("PROGRAM")?));
-    let folder = folder(&release);
-    std::fs::create_dir_all(&folder)?;
+    let directory = release_directory(&release);
+    std::fs::create_dir_all(&directory)?;
     let ring_in = |dir: &Path| {
         std::fs::create_dir(dir)?;
         std::fs::write(dir.join(USERS), USERS_TEXT)?;
         Ring::start(&program, dir)
     };
-    let place = tempfile::tempdir()?;
-    let ring = ring_in(&place.path().join("commands"))?;
-    std::fs::write(folder.join(COMMANDS), commands::accepted(&ring)?)?;
-    list::keep("nodes", &interface::offered(&ring)?);
+    let temp_dir = tempfile::tempdir()?;
+    let ring = ring_in(&temp_dir.path().join("commands"))?;
+    std::fs::write(directory.join(COMMANDS), commands::accepted(&ring)?)?;
+    list::check_compatibility("nodes", &interface::node_interface(&ring)?);
     ring.stop()?;
 
-    let dir = place.path().join("ring");
+    let dir = temp_dir.path().join("ring");
     let ring = ring_in(&dir)?;
-    let refused = contents::write(&ring, Part::Whole)?;
+    let refused = contents::write(&ring, Phase::AllUp)?;
     println!("{release} refused:\n{}", refused.join("\n"));
     fill_tables(&ring)?;
     ring.stop()?;
@@ -67,21 +67,21 @@ fn record() -> anyhow::Result<()> {
     // Stop the supervisor, which would restart the nodes.
     kill(supervisor, Signal::SIGSTOP)?;
     kill(pids[2], Signal::SIGTERM)?;
-    ring::until_ended(pids[2])?;
-    contents::write(&ring, Part::Away)?;
+    ring::wait_for_exit(pids[2])?;
+    contents::write(&ring, Phase::OneDown)?;
     let mut client = ring.client(0)?;
-    let held = contents::read(&mut client)?;
+    let released_data = contents::read(&mut client)?;
     // This key is live when the archive is created, and expired when it is opened.
-    client.line("SET text:expires-meanwhile x PX 60000")?;
-    let under_way = under_way::raise_until(&ring, || {
+    client.execute_inline("SET text:expires-meanwhile x PX 60000")?;
+    let in_flight = in_flight::increment_until_killed(&ring, || {
         for pid in [pids[0], pids[1], supervisor] {
             kill(pid, Signal::SIGKILL)?;
         }
         Ok(())
     })?;
     ring.reap()?;
-    std::fs::write(folder.join(CONTENTS), format!("{held}{UNDER_WAY}{under_way}"))?;
-    let archive = folder.join(ARCHIVE);
+    std::fs::write(directory.join(CONTENTS), format!("{released_data}{IN_FLIGHT_MARKER}{in_flight}"))?;
+    let archive = directory.join(ARCHIVE);
     // Journals are mostly sparse. TLS keys and logs are recreated on each start.
     let packed = Command::new("tar")
         .args(["--create", "--gzip", "--sparse", "--hole-detection=raw", "--sort=name", "--owner=0", "--group=0"])
@@ -102,7 +102,7 @@ fn fill_tables(ring: &Ring) -> anyhow::Result<()> {
     for number in 0..80 {
         let filler = format!("filler:{number}");
         for line in [format!("SETRANGE {filler} 1000000 x"), format!("DEL {filler}")] {
-            let reply = client.line(&line)?;
+            let reply = client.execute_inline(&line)?;
             ensure!(!matches!(reply, Value::ServerError(_)), "{line}: {reply:?}");
         }
     }
@@ -111,46 +111,49 @@ fn fill_tables(ring: &Ring) -> anyhow::Result<()> {
 
 /// Opens an archive with the current version, and checks its data.
 fn open(release: &str) -> anyhow::Result<()> {
-    let place = tempfile::tempdir()?;
-    let folder = folder(release);
-    unpack(&folder.join(ARCHIVE), place.path())?;
-    let expected = std::fs::read_to_string(folder.join(CONTENTS))?;
-    let (held, under_way) = expected.split_once(UNDER_WAY).context("the text has no second part")?;
-    let ring = Ring::start(&sibling_binary("annulus-node")?, place.path())?;
+    let temp_dir = tempfile::tempdir()?;
+    let directory = release_directory(release);
+    unpack(&directory.join(ARCHIVE), temp_dir.path())?;
+    let expected = std::fs::read_to_string(directory.join(CONTENTS))?;
+    let (released_data, in_flight) =
+        expected.split_once(IN_FLIGHT_MARKER).context("the file has no section for in-flight transactions")?;
+    let ring = Ring::start(&sibling_binary("annulus-node")?, temp_dir.path())?;
     ring.settle()?;
     for node in 0..NODES {
         let mut client = ring.client(node)?;
         // Read only this node's local copies.
-        client.line("ANNULUS CONSISTENCY 1 2 SLOPPY")?;
-        until_it_holds(&mut client, held, &format!("node {node} holds something else"))?;
-        client.line("ANNULUS CONSISTENCY DEFAULT")?;
-        under_way::check(&mut client, under_way)?;
+        client.execute_inline("ANNULUS CONSISTENCY 1 2 SLOPPY")?;
+        wait_for_data(&mut client, released_data, &format!("node {node} has different data"))?;
+        client.execute_inline("ANNULUS CONSISTENCY DEFAULT")?;
+        in_flight::check(&mut client, in_flight)?;
     }
     check_users(&ring)?;
-    list::keep("nodes", &interface::offered(&ring)?);
+    list::check_compatibility("nodes", &interface::node_interface(&ring)?);
     // All the data must still be writable.
-    for part in [Part::Whole, Part::Away] {
-        let refused = contents::write(&ring, part)?;
-        ensure!(refused.iter().all(|line| is_refused_rightly(line)), "refused now: {refused:#?}");
+    for phase in [Phase::AllUp, Phase::OneDown] {
+        let refused = contents::write(&ring, phase)?;
+        ensure!(refused.iter().all(|line| is_expected_failure(line)), "refused now: {refused:#?}");
     }
-    if !under_way.is_empty() {
-        let logs = (0..NODES).map(|node| std::fs::read_to_string(place.path().join(format!("node-{node}.log"))));
+    if !in_flight.is_empty() {
+        let logs =
+            (0..NODES).map(|node| std::fs::read_to_string(temp_dir.path().join(format!("node-{node}.log"))));
         let logs = logs.collect::<Result<String, _>>()?;
-        ensure!(logs.contains("recovering an undecided batch"), "no transaction was under way");
+        ensure!(logs.contains("recovering an undecided batch"), "no transaction was in flight");
     }
-    commands::check(&ring, &folder.join(COMMANDS))?;
+    commands::check(&ring, &directory.join(COMMANDS))?;
     ring.stop()
 }
 
 /// Raises the data level of an archive, and compares each node's data after its store has been split and reopened.
 fn split(release: &str) -> anyhow::Result<()> {
-    let (place, program) = (tempfile::tempdir()?, sibling_binary("annulus-node")?);
-    unpack(&folder(release).join(ARCHIVE), place.path())?;
-    let expected = std::fs::read_to_string(folder(release).join(CONTENTS))?;
-    let (held, _) = expected.split_once(UNDER_WAY).context("the text has no second part")?;
-    let ring = Ring::start_with(&program, place.path(), &["--data-level", "5"])?;
+    let (temp_dir, program) = (tempfile::tempdir()?, sibling_binary("annulus-node")?);
+    unpack(&release_directory(release).join(ARCHIVE), temp_dir.path())?;
+    let expected = std::fs::read_to_string(release_directory(release).join(CONTENTS))?;
+    let (released_data, _) =
+        expected.split_once(IN_FLIGHT_MARKER).context("the file has no section for in-flight transactions")?;
+    let ring = Ring::start_with(&program, temp_dir.path(), &["--data-level", "5"])?;
     for node in 0..NODES {
-        eventually(ring::WAIT_MAX, || {
+        eventually(ring::WAIT_TIMEOUT, || {
             let shards =
                 Metrics::read(&format!("127.0.0.1:{}", ring.port(node) + 3000))?.get("annulus_storage_shards")?;
             ensure!(shards == 16, "node {node} has {shards} shards");
@@ -158,23 +161,23 @@ fn split(release: &str) -> anyhow::Result<()> {
         })?;
     }
     ring.stop()?;
-    let ring = Ring::start(&program, place.path())?;
+    let ring = Ring::start(&program, temp_dir.path())?;
     ring.settle()?;
     for node in 0..NODES {
         let mut client = ring.client(node)?;
-        client.line("ANNULUS CONSISTENCY 1 2 SLOPPY")?;
-        until_it_holds(&mut client, held, &format!("node {node} has other data after the split"))?;
+        client.execute_inline("ANNULUS CONSISTENCY 1 2 SLOPPY")?;
+        wait_for_data(&mut client, released_data, &format!("node {node} has different data after the split"))?;
     }
     ring.stop()
 }
 
 /// Waits until a node has the release's data locally. It gets the transactions that it missed while it was down from the other
 /// nodes.
-fn until_it_holds(client: &mut Client, held: &str, otherwise: &str) -> anyhow::Result<()> {
-    let began = Instant::now();
+fn wait_for_data(client: &mut Client, released_data: &str, message: &str) -> anyhow::Result<()> {
+    let started = Instant::now();
     loop {
-        let compared = contents::compare(held, &contents::read(client)?, otherwise);
-        if compared.is_ok() || began.elapsed() > ring::WAIT_MAX {
+        let compared = contents::compare(released_data, &contents::read(client)?, message);
+        if compared.is_ok() || started.elapsed() > ring::WAIT_TIMEOUT {
             return compared;
         }
         std::thread::sleep(Duration::from_millis(200));
@@ -184,7 +187,7 @@ fn until_it_holds(client: &mut Client, held: &str, otherwise: &str) -> anyhow::R
 /// Whether a command is expected to fail when it runs a second time: stream IDs must increase, the consumer group exists, a
 /// counter is at its maximum, or a key was renamed. Commands that need a higher data level also fail, because the level is never
 /// raised automatically.
-fn is_refused_rightly(line: &str) -> bool {
+fn is_expected_failure(line: &str) -> bool {
     ["XADD ", "XGROUP CREATE ", "INCRBY count:largest ", "RENAME "].iter().any(|name| line.starts_with(name))
         || line.contains("needs spec.dataLevel")
 }
@@ -199,11 +202,18 @@ fn unpack(archive: &Path, to: &Path) -> anyhow::Result<()> {
 /// Checks that the release's ACL file still grants the same permissions.
 fn check_users(ring: &Ring) -> anyhow::Result<()> {
     let mut reader = Client::connect(ring.port(1))?;
-    ensure!(matches!(reader.line("GET text:plain")?, Value::ServerError(_)), "nobody has logged in");
-    reader.line("AUTH reader letmein")?;
-    match (reader.line("GET text:plain")?, reader.line("GET set:small")?, reader.line("SET text:plain x")?) {
+    ensure!(
+        matches!(reader.execute_inline("GET text:plain")?, Value::ServerError(_)),
+        "an unauthenticated client can read"
+    );
+    reader.execute_inline("AUTH reader letmein")?;
+    match (
+        reader.execute_inline("GET text:plain")?,
+        reader.execute_inline("GET set:small")?,
+        reader.execute_inline("SET text:plain x")?,
+    ) {
         (Value::BulkString(_), Value::ServerError(_), Value::ServerError(_)) => Ok(()),
-        other => bail!("the user reader has other rights: {other:?}"),
+        other => bail!("the user reader has different permissions: {other:?}"),
     }
 }
 

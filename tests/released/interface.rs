@@ -1,12 +1,12 @@
 //! Checks the interfaces that users' programs depend on: the resource's fields and objects, chart values, gRPC calls, and the
 //! responses of a running node. Command lines are checked by each binary's own tests.
 
-use super::contents::shown;
+use super::contents::format_reply;
 use super::list;
 use super::ring::Ring;
-use annulus_operator::build::{Built, Defaults, build, user_secret};
+use annulus_operator::build::{Defaults, DesiredObjects, build, user_secret};
 use annulus_operator::crd::{self, KeyValueCluster};
-use annulus_planner::TRUST_RINGS;
+use annulus_planner::TRUST_RINGS_ANNOTATION;
 use anyhow::Context;
 use redis::Value as Reply;
 use serde_json::{Value, json};
@@ -25,19 +25,19 @@ const EVENTS: &str = include_str!("../../operator/src/events.rs");
 fn crd_retains_all_released_fields() -> anyhow::Result<()> {
     let definition = crd::definition();
     let mut lines = BTreeSet::new();
-    for (name, value) in definition["spec"]["names"].as_object().context("it has no names")? {
+    for (name, value) in definition["spec"]["names"].as_object().context("the CRD has no names")? {
         lines.insert(format!("{name}: {value}"));
     }
     let version = &definition["spec"]["versions"][0];
     lines.insert(format!("{}/{}", definition["spec"]["group"], version["name"]).replace('"', ""));
     lines.insert(format!("scale: {}", version["subresources"]["scale"]));
-    for column in version["additionalPrinterColumns"].as_array().context("it has no columns")? {
+    for column in version["additionalPrinterColumns"].as_array().context("the CRD has no columns")? {
         lines.insert(format!("column {}: {}", column["name"], column["jsonPath"]).replace('"', ""));
     }
     for part in ["spec", "status"] {
         fields(&mut lines, part, &version["schema"]["openAPIV3Schema"]["properties"][part]);
     }
-    list::keep("resource", &lines);
+    list::check_compatibility("resource", &lines);
     Ok(())
 }
 
@@ -50,10 +50,11 @@ fn fields(lines: &mut BTreeSet<String>, path: &str, schema: &Value) {
     let values = schema["enum"].as_array().into_iter().flatten().filter_map(Value::as_str);
     lines.extend(values.map(|value| format!("{path} = {value}")));
     if kind == "integer" && path.starts_with("spec.") {
-        let (least, most) = (schema["minimum"].as_f64(), schema["maximum"].as_f64());
+        let (minimum, maximum) = (schema["minimum"].as_f64(), schema["maximum"].as_f64());
         #[allow(clippy::cast_precision_loss, reason = "they are far below 2^52")]
         let accepted = |number: &&i64| {
-            least.is_none_or(|least| **number as f64 >= least) && most.is_none_or(|most| **number as f64 <= most)
+            minimum.is_none_or(|minimum| **number as f64 >= minimum)
+                && maximum.is_none_or(|maximum| **number as f64 <= maximum)
         };
         lines.extend(NUMBERS.iter().filter(accepted).map(|number| format!("{path} = {number}")));
     }
@@ -84,8 +85,9 @@ fn cluster_objects_retain_their_released_names() -> anyhow::Result<()> {
         operator_namespace: "annulus-system".to_owned(),
         user: Some(65532),
     };
-    let Built { nodes_service, client_service, pod_disruption_budget, network_policy, stateful_set, .. } =
-        build(&cluster, &defaults, None);
+    let DesiredObjects {
+        nodes_service, client_service, pod_disruption_budget, network_policy, stateful_set, ..
+    } = build(&cluster, &defaults, None);
     let objects = [
         ("Service", serde_json::to_value(nodes_service)?),
         ("Service", serde_json::to_value(client_service)?),
@@ -95,7 +97,7 @@ fn cluster_objects_retain_their_released_names() -> anyhow::Result<()> {
         ("StatefulSet", serde_json::to_value(stateful_set)?),
         ("Secret", serde_json::to_value(user_secret(&cluster, "password"))?),
     ];
-    let mut lines = BTreeSet::from([format!("KeyValueCluster annotation {TRUST_RINGS}")]);
+    let mut lines = BTreeSet::from([format!("KeyValueCluster annotation {TRUST_RINGS_ANNOTATION}")]);
     for (kind, object) in &objects {
         let title = format!("{kind} {}", object["metadata"]["name"].as_str().unwrap_or("demo-0"));
         lines.insert(title.clone());
@@ -115,7 +117,7 @@ fn cluster_objects_retain_their_released_names() -> anyhow::Result<()> {
             object["stringData"].as_object().into_iter().flatten().map(|(key, _)| format!("{title} key {key}")),
         );
     }
-    list::keep("objects", &lines);
+    list::check_compatibility("objects", &lines);
     Ok(())
 }
 
@@ -131,7 +133,7 @@ fn conditions_and_reasons_retain_their_released_names() {
     let codes = rows.flat_map(|row| row.split('`').skip(1).step_by(2)).filter(is_code).map(str::to_owned);
     let events = ["normal(\"", "warning(\""].into_iter().flat_map(|call| EVENTS.split(call).skip(1));
     let events = events.filter_map(|rest| rest.split('"').next()).map(|reason| format!("Event {reason}"));
-    list::keep("conditions", &codes.chain(events).collect());
+    list::check_compatibility("conditions", &codes.chain(events).collect());
 }
 
 #[test]
@@ -139,7 +141,7 @@ fn chart_accepts_all_released_values() -> anyhow::Result<()> {
     let schema: Value = serde_json::from_str(CHART)?;
     let mut lines = BTreeSet::new();
     values(&mut lines, "", &schema, &schema);
-    list::keep("chart", &lines);
+    list::check_compatibility("chart", &lines);
     Ok(())
 }
 
@@ -161,49 +163,51 @@ fn values(lines: &mut BTreeSet<String>, path: &str, schema: &Value, root: &Value
 /// Names and field numbers on the wire. Assumes that each line of the .proto file is a declaration, a comment or a closing brace.
 #[test]
 fn grpc_api_retains_all_released_calls_and_fields() {
-    let (mut lines, mut within) = (BTreeSet::new(), Vec::new());
+    let (mut lines, mut enclosing) = (BTreeSet::new(), Vec::new());
     for line in GRPC.lines().filter_map(|line| line.split("//").next()).map(str::trim) {
         let mut words = line.split_whitespace();
         match (words.next(), words.next()) {
-            (Some("service" | "message" | "enum"), Some(name)) => within.push(name),
+            (Some("service" | "message" | "enum"), Some(name)) => enclosing.push(name),
             // The fields of a oneof belong to the enclosing message.
-            (Some("oneof"), _) => within.push(""),
-            (Some("}"), _) => _ = within.pop(),
+            (Some("oneof"), _) => enclosing.push(""),
+            (Some("}"), _) => _ = enclosing.pop(),
             (Some("syntax" | "package" | "import") | None, _) => {}
             _ => {
-                let place: Vec<&str> = within.iter().copied().filter(|name| !name.is_empty()).collect();
+                let scope: Vec<&str> = enclosing.iter().copied().filter(|name| !name.is_empty()).collect();
                 // Ignore `optional`, which does not change the wire format.
                 let declared = line.trim_end_matches(';').trim_start_matches("optional ");
-                lines.insert(format!("{}: {declared}", place.join(".")));
+                lines.insert(format!("{}: {declared}", scope.join(".")));
             }
         }
     }
-    list::keep("grpc", &lines);
+    list::check_compatibility("grpc", &lines);
 }
 
 /// Lists the interface of a running node: metrics, HTTP paths, commands, settings and `INFO` fields.
-pub fn offered(ring: &Ring) -> anyhow::Result<BTreeSet<String>> {
+pub fn node_interface(ring: &Ring) -> anyhow::Result<BTreeSet<String>> {
     let mut lines = BTreeSet::new();
     for path in ["/metrics", "/healthz", "/readyz", "/ui", "/ui/ring.json"] {
-        let answer = get(ring, path)?;
-        lines.extend(answer.starts_with("HTTP/1.1 200 ").then(|| format!("GET {path}")));
-        let metrics = answer.lines().filter_map(|line| line.strip_prefix("# TYPE "));
+        let response = get(ring, path)?;
+        lines.extend(response.starts_with("HTTP/1.1 200 ").then(|| format!("GET {path}")));
+        let metrics = response.lines().filter_map(|line| line.strip_prefix("# TYPE "));
         lines.extend(metrics.map(|metric| format!("metric {metric}")));
     }
     let mut client = ring.client(0)?;
     let names = |reply: Reply| -> Vec<String> {
         let Reply::Array(names) = reply else { return Vec::new() };
-        names.iter().map(|name| shown(name).replace('"', "")).collect()
+        names.iter().map(|name| format_reply(name).replace('"', "")).collect()
     };
-    lines.extend(names(client.line("COMMAND LIST")?).into_iter().map(|name| format!("command {name}")));
-    let settings = names(client.line("CONFIG GET *")?);
+    lines.extend(names(client.execute_inline("COMMAND LIST")?).into_iter().map(|name| format!("command {name}")));
+    let settings = names(client.execute_inline("CONFIG GET *")?);
     lines.extend(settings.iter().step_by(2).map(|name| format!("CONFIG GET {name}")));
-    let Reply::BulkString(information) = client.line("INFO everything")? else { anyhow::bail!("no INFO") };
+    let Reply::BulkString(information) = client.execute_inline("INFO everything")? else {
+        anyhow::bail!("no INFO")
+    };
     let information = String::from_utf8(information)?;
     // Skip per-command statistics, which depend on the commands that have run.
     let fields = information.lines().filter_map(|line| line.split_once(':')).map(|(name, _)| name);
-    let of_commands = ["cmdstat_", "errorstat_", "latency_"];
-    let fields = fields.filter(|name| !of_commands.iter().any(|prefix| name.starts_with(prefix)));
+    let per_command = ["cmdstat_", "errorstat_", "latency_"];
+    let fields = fields.filter(|name| !per_command.iter().any(|prefix| name.starts_with(prefix)));
     // A database is listed only while it has keys, and only database 0 has keys in every ring.
     let fields = fields.filter(|name| *name == "db0" || !name.starts_with("db"));
     lines.extend(fields.map(|name| format!("INFO {name}")));
@@ -215,7 +219,7 @@ fn get(ring: &Ring, path: &str) -> anyhow::Result<String> {
     // The user and password of the test rings.
     let user = "Authorization: Basic ZGVmYXVsdDpzd29yZGZpc2g=";
     write!(connection, "GET {path} HTTP/1.1\r\nHost: localhost\r\n{user}\r\nConnection: close\r\n\r\n")?;
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer)?;
-    Ok(answer)
+    let mut response = String::new();
+    connection.read_to_string(&mut response)?;
+    Ok(response)
 }

@@ -4,7 +4,7 @@
 mod commands;
 mod contents;
 mod data;
+mod in_flight;
 mod interface;
 mod list;
 mod ring;
-mod under_way;

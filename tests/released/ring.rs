@@ -17,8 +17,8 @@ pub const NODES: u16 = 3;
 /// Name of the ACL file in a ring's directory.
 pub const USERS: &str = "users.acl";
 /// Timeout for every wait.
-pub const WAIT_MAX: Duration = Duration::from_secs(60);
-const REPLY_MAX: Duration = Duration::from_secs(20);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A running ring. Dropping it stops it with SIGTERM.
 pub struct Ring {
@@ -49,12 +49,16 @@ impl Ring {
             .with_context(|| format!("starting {}", program.display()))?;
         let mut ring = Self { program: program.to_owned(), dir: dir.to_owned(), port, supervisor };
         let output = ring.supervisor.stdout.take().context("no output")?;
-        let (said, first) = mpsc::channel();
+        let (sender, first) = mpsc::channel();
         // Keep draining the output, so that the pipe never fills up.
-        std::thread::spawn(move || BufReader::new(output).lines().for_each(|line| _ = said.send(line.ok())));
+        std::thread::spawn(move || BufReader::new(output).lines().for_each(|line| _ = sender.send(line.ok())));
         // A timeout is needed, because nodes that cannot open their data are restarted forever.
-        let first = first.recv_timeout(WAIT_MAX).ok().flatten();
-        ensure!(first.as_deref() == Some("ready"), "it does not serve; node-0 says: {}", ring.error(0));
+        let first = first.recv_timeout(WAIT_TIMEOUT).ok().flatten();
+        ensure!(
+            first.as_deref() == Some("ready"),
+            "the ring did not become ready; node-0 logged: {}",
+            ring.error(0)
+        );
         Ok(ring)
     }
 
@@ -91,21 +95,21 @@ impl Ring {
     /// Connects to a node and authenticates.
     pub fn client(&self, node: u16) -> anyhow::Result<Client> {
         let mut client = Client::connect(self.port(node))?;
-        let reply = client.line("AUTH default swordfish")?;
+        let reply = client.execute_inline("AUTH default swordfish")?;
         ensure!(reply == Value::Okay, "the login was refused: {reply:?}");
         Ok(client)
     }
 
     /// Waits until all nodes respond and have delivered their hints.
     pub fn settle(&self) -> anyhow::Result<()> {
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
             let status = self.status()?;
             let nodes = status["nodes"].as_array().context("there are no nodes")?;
             if nodes.iter().all(|node| node["answers"] == true && node["hints"] == 0) {
                 return Ok(());
             }
-            ensure!(began.elapsed() < WAIT_MAX, "hints are not delivered: {status}");
+            ensure!(started.elapsed() < WAIT_TIMEOUT, "hints are not delivered: {status}");
             std::thread::sleep(Duration::from_millis(100));
         }
     }
@@ -113,8 +117,8 @@ impl Ring {
     /// Shuts the ring down gracefully.
     pub fn stop(mut self) -> anyhow::Result<()> {
         kill(self.supervisor()?, Signal::SIGTERM)?;
-        let ended = self.supervisor.wait()?;
-        ensure!(ended.success(), "the supervisor ended with {ended}");
+        let exit_status = self.supervisor.wait()?;
+        ensure!(exit_status.success(), "the supervisor exited with {exit_status}");
         Ok(())
     }
 
@@ -137,15 +141,15 @@ impl Drop for Ring {
 }
 
 /// Waits until a process has exited, whether or not its parent has reaped it.
-pub fn until_ended(process: Pid) -> anyhow::Result<()> {
-    let began = Instant::now();
+pub fn wait_for_exit(process: Pid) -> anyhow::Result<()> {
+    let started = Instant::now();
     loop {
         let status = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
         // The state follows the command name, which may contain any character.
         if status.rsplit_once(") ").is_none_or(|(_, rest)| rest.starts_with('Z')) {
             return Ok(());
         }
-        ensure!(began.elapsed() < WAIT_MAX, "process {process} goes on");
+        ensure!(started.elapsed() < WAIT_TIMEOUT, "process {process} is still running");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -160,19 +164,19 @@ impl Client {
     /// Connects without authenticating.
     pub fn connect(port: u16) -> anyhow::Result<Self> {
         let stream = TcpStream::connect(("127.0.0.1", port))?;
-        stream.set_read_timeout(Some(REPLY_MAX))?;
+        stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
         stream.set_nodelay(true)?;
         Ok(Self { stream: BufReader::new(stream), parser: Parser::new() })
     }
 
     /// Executes an inline command.
-    pub fn line(&mut self, line: &str) -> anyhow::Result<Value> {
+    pub fn execute_inline(&mut self, line: &str) -> anyhow::Result<Value> {
         self.stream.get_mut().write_all(format!("{line}\r\n").as_bytes())?;
         self.reply().with_context(|| format!("no reply to {line}"))
     }
 
     /// Executes inline commands as a pipeline.
-    pub fn lines(&mut self, lines: &[String]) -> anyhow::Result<Vec<Value>> {
+    pub fn execute_inline_all(&mut self, lines: &[String]) -> anyhow::Result<Vec<Value>> {
         let text: String = lines.iter().map(|line| format!("{line}\r\n")).collect();
         self.stream.get_mut().write_all(text.as_bytes())?;
         lines.iter().map(|line| self.reply().with_context(|| format!("no reply to {line}"))).collect()

@@ -17,7 +17,7 @@ const PIPELINE: usize = 32;
 const HASH_EVERY: u64 = 16;
 /// The disks count as full once every write has been refused for this long, because a node accepts more writes after it deletes a
 /// journal.
-const FULL_FOR: Duration = Duration::from_secs(5);
+const FULL_AFTER: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -81,7 +81,7 @@ impl Filler {
         while started.elapsed() < timeout {
             if !self.write_pipeline()? {
                 accepted_at = Instant::now();
-            } else if accepted_at.elapsed() > FULL_FOR {
+            } else if accepted_at.elapsed() > FULL_AFTER {
                 return Ok(true);
             }
         }
@@ -234,7 +234,7 @@ pub fn eventually<T>(timeout: Duration, mut check: impl FnMut() -> anyhow::Resul
 #[must_use]
 pub fn disk_use(directory: &std::path::Path) -> (u64, u64) {
     use std::os::unix::fs::MetadataExt;
-    let of_entry = |entry: std::fs::DirEntry| match entry.metadata() {
+    let entry_usage = |entry: std::fs::DirEntry| match entry.metadata() {
         Ok(file) if file.is_dir() => disk_use(&entry.path()),
         Ok(file) if entry.path().extension().is_some_and(|extension| extension == "jnl") => {
             (0, file.blocks() * 512)
@@ -244,5 +244,5 @@ pub fn disk_use(directory: &std::path::Path) -> (u64, u64) {
         Err(_) => (0, 0),
     };
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    entries.map(of_entry).fold((0, 0), |sum, more| (sum.0 + more.0, sum.1 + more.1))
+    entries.map(entry_usage).fold((0, 0), |sum, more| (sum.0 + more.0, sum.1 + more.1))
 }

@@ -44,8 +44,8 @@ pub async fn kubectl(arguments: &[&str], input: &str) -> anyhow::Result<Output> 
 /// Fails with its error output if it does not succeed.
 pub async fn kubectl_ok(arguments: &[&str], input: &str) -> anyhow::Result<String> {
     let output = kubectl(arguments, input).await?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "kubectl {} failed: {said}", arguments.join(" "));
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "kubectl {} failed: {stderr}", arguments.join(" "));
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
@@ -113,16 +113,16 @@ impl Kvc {
     /// Polls the resource until `done` returns true for it.
     ///
     /// # Errors
-    /// Fails with the last status if that takes longer than `limit`.
-    pub async fn until(
+    /// Fails with the last status if that takes longer than `timeout`.
+    pub async fn wait_until(
         &self,
-        what: &str,
-        limit: Duration,
+        description: &str,
+        timeout: Duration,
         mut done: impl FnMut(&KeyValueCluster) -> bool,
     ) -> anyhow::Result<KeyValueCluster> {
         let start = Instant::now();
         let mut last = String::from("never read");
-        while start.elapsed() < limit {
+        while start.elapsed() < timeout {
             match self.get().await {
                 Ok(cluster) if done(&cluster) => return Ok(cluster),
                 Ok(cluster) => last = serde_json::to_string(&cluster.status)?,
@@ -130,16 +130,18 @@ impl Kvc {
             }
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
-        bail!("{}/{}: not {what} after {limit:?}; status: {last}", self.namespace, self.name)
+        bail!("{}/{}: not {description} after {timeout:?}; status: {last}", self.namespace, self.name)
     }
 
     /// Waits until the ring has `replicas` members, rebalancing has finished and every pod is ready.
     ///
     /// # Errors
-    /// Fails like [`Kvc::until`].
-    pub async fn settled(&self, replicas: i32, limit: Duration) -> anyhow::Result<KeyValueCluster> {
-        self.until(&format!("settled with {replicas} replicas"), limit, |cluster| is_settled(cluster, replicas))
-            .await
+    /// Fails like [`Kvc::wait_until`].
+    pub async fn wait_until_settled(&self, replicas: i32, timeout: Duration) -> anyhow::Result<KeyValueCluster> {
+        self.wait_until(&format!("settled with {replicas} replicas"), timeout, |cluster| {
+            is_settled(cluster, replicas)
+        })
+        .await
     }
 
     /// Lists the cluster's pods.
@@ -201,7 +203,8 @@ pub fn is_settled(cluster: &KeyValueCluster, replicas: i32) -> bool {
 /// Fails if it has not been built.
 pub fn sibling_binary(name: &str) -> anyhow::Result<std::path::PathBuf> {
     let exe = std::env::current_exe()?;
-    let profile = exe.parent().and_then(|deps| deps.parent()).context("an odd place for a test")?;
+    let profile =
+        exe.parent().and_then(|deps| deps.parent()).context("the test binary is not in a target directory")?;
     let path = profile.join(name);
     ensure!(path.exists(), "{} is not built: cargo build --workspace --bin {name}", path.display());
     Ok(path)

@@ -14,14 +14,14 @@ pub struct Latencies(Histogram<u64>);
 impl Default for Latencies {
     fn default() -> Self {
         let bounds = Histogram::new_with_bounds(1, LATENCY_MICROS_MAX, 3);
-        Self(bounds.unwrap_or_else(|_| unreachable!("three digits and these bounds are allowed")))
+        Self(bounds.unwrap_or_else(|_| unreachable!("these bounds and this precision are valid")))
     }
 }
 
 impl Latencies {
     /// Records a sample.
-    pub fn record(&mut self, took: Duration) {
-        self.0.saturating_record(took.as_micros() as u64);
+    pub fn record(&mut self, elapsed: Duration) {
+        self.0.saturating_record(elapsed.as_micros() as u64);
     }
 
     /// Returns the latency at this quantile, in milliseconds.
@@ -31,9 +31,9 @@ impl Latencies {
     }
 
     /// Merges another histogram into this one.
-    pub fn add(&mut self, others: &Self) {
+    pub fn add(&mut self, other: &Self) {
         // This cannot fail, because both have the same bounds.
-        let _ = self.0.add(&others.0);
+        let _ = self.0.add(&other.0);
     }
 
     /// Returns the number of samples.
@@ -45,13 +45,13 @@ impl Latencies {
 
 /// A shared histogram of the samples since the last `take`.
 #[derive(Debug, Default)]
-pub struct Lately(Mutex<Latencies>);
+pub struct RecentLatencies(Mutex<Latencies>);
 
-impl Lately {
+impl RecentLatencies {
     /// Records a sample.
-    pub fn record(&self, took: Duration) {
+    pub fn record(&self, elapsed: Duration) {
         if let Ok(mut latencies) = self.0.lock() {
-            latencies.record(took);
+            latencies.record(elapsed);
         }
     }
 

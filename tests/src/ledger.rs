@@ -74,7 +74,7 @@ impl Ledger {
     }
 
     /// Merges another ledger's keys into this one.
-    pub fn absorb(&mut self, other: Self) {
+    pub fn merge(&mut self, other: Self) {
         self.keys.extend(other.keys);
     }
 }

@@ -6,7 +6,7 @@ pub mod kvc;
 pub mod latencies;
 pub mod ledger;
 pub mod probe;
-pub mod promise;
 pub mod redis_server;
 pub mod ring;
+pub mod standby;
 pub mod workload;

@@ -1,6 +1,6 @@
 //! Measures the machine's baseline latencies while requests run: syncing a write to the disk, and waking up a thread.
 
-use crate::latencies::{Lately, Latencies};
+use crate::latencies::{Latencies, RecentLatencies};
 use anyhow::Context;
 use std::fs::File;
 use std::io::{Seek, SeekFrom, Write};
@@ -11,34 +11,34 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// Interval between samples of each kind.
-const PAUSE: Duration = Duration::from_millis(10);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 /// Size of each write, about that of a request.
-const BYTES: usize = 1_000;
+const WRITE_BYTES: usize = 1_000;
 /// File size at which writing wraps around to the start.
 const FILE_BYTES_MAX: usize = 16 << 20;
 
 /// Measures until dropped.
 pub struct Probe {
     stop: Arc<AtomicBool>,
-    sync: Arc<Lately>,
-    wake: Arc<Lately>,
+    sync: Arc<RecentLatencies>,
+    wake: Arc<RecentLatencies>,
     threads: Vec<JoinHandle<()>>,
 }
 
 /// The samples from one period.
 #[derive(Debug, Default)]
-pub struct Measured {
+pub struct ProbeSamples {
     /// Latency of appending to a file and syncing it.
     pub sync: Latencies,
     /// How much later than requested a sleeping thread wakes up.
     pub wake: Latencies,
 }
 
-impl Measured {
+impl ProbeSamples {
     /// Merges the samples of another period.
-    pub fn add(&mut self, others: &Self) {
-        self.sync.add(&others.sync);
-        self.wake.add(&others.wake);
+    pub fn add(&mut self, other: &Self) {
+        self.sync.add(&other.sync);
+        self.wake.add(&other.wake);
     }
 }
 
@@ -49,23 +49,23 @@ impl Probe {
     /// Fails if the file cannot be created.
     pub fn start(directory: &Path) -> anyhow::Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
-        let (sync, wake) = (Arc::<Lately>::default(), Arc::<Lately>::default());
-        let file = tempfile::tempfile_in(directory).context("making a file to write to")?;
+        let (sync, wake) = (Arc::<RecentLatencies>::default(), Arc::<RecentLatencies>::default());
+        let file = tempfile::tempfile_in(directory).context("creating a temporary file")?;
         let syncing = std::thread::spawn({
             let (stop, sync) = (stop.clone(), sync.clone());
-            move || syncs(file, &stop, &sync)
+            move || measure_syncs(file, &stop, &sync)
         });
         let waking = std::thread::spawn({
             let (stop, wake) = (stop.clone(), wake.clone());
-            move || wakes(&stop, &wake)
+            move || measure_wakeups(&stop, &wake)
         });
         Ok(Self { stop, sync, wake, threads: vec![syncing, waking] })
     }
 
     /// Returns the samples since the last call.
     #[must_use]
-    pub fn take(&self) -> Measured {
-        Measured { sync: self.sync.take(), wake: self.wake.take() }
+    pub fn take(&self) -> ProbeSamples {
+        ProbeSamples { sync: self.sync.take(), wake: self.wake.take() }
     }
 }
 
@@ -79,26 +79,26 @@ impl Drop for Probe {
     }
 }
 
-fn syncs(mut file: File, stop: &AtomicBool, sync: &Lately) {
+fn measure_syncs(mut file: File, stop: &AtomicBool, sync: &RecentLatencies) {
     let mut written = 0;
     while !stop.load(Ordering::Relaxed) {
-        let begun = Instant::now();
-        let durable = file.write_all(&[7; BYTES]).and_then(|()| file.sync_data());
+        let started = Instant::now();
+        let durable = file.write_all(&[7; WRITE_BYTES]).and_then(|()| file.sync_data());
         if durable.is_ok() {
-            sync.record(begun.elapsed());
+            sync.record(started.elapsed());
         }
-        written += BYTES;
+        written += WRITE_BYTES;
         if written > FILE_BYTES_MAX && file.seek(SeekFrom::Start(0)).is_ok() {
             written = 0;
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(SAMPLE_INTERVAL);
     }
 }
 
-fn wakes(stop: &AtomicBool, wake: &Lately) {
+fn measure_wakeups(stop: &AtomicBool, wake: &RecentLatencies) {
     while !stop.load(Ordering::Relaxed) {
-        let begun = Instant::now();
-        std::thread::sleep(PAUSE);
-        wake.record(begun.elapsed().saturating_sub(PAUSE));
+        let started = Instant::now();
+        std::thread::sleep(SAMPLE_INTERVAL);
+        wake.record(started.elapsed().saturating_sub(SAMPLE_INTERVAL));
     }
 }

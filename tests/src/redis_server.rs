@@ -24,7 +24,7 @@ impl RedisServer {
         // The cluster bus uses the port plus 10,000. Both must be below the ephemeral ports, which start at 32,768.
         let mut ports = std::iter::repeat_with(|| rand::random_range(16_000..20_000_u16));
         let is_free =
-            |port: &u16| [0, 10_000].iter().all(|more| TcpListener::bind(("127.0.0.1", port + more)).is_ok());
+            |port: &u16| [0, 10_000].iter().all(|offset| TcpListener::bind(("127.0.0.1", port + offset)).is_ok());
         let port = ports.find(is_free).context("no port is free")?;
         let (dir, settings) = (tempfile::tempdir()?, settings.iter().map(ToString::to_string).collect::<Vec<_>>());
         let process = run(port, &dir, &settings)?;
@@ -52,7 +52,7 @@ impl RedisServer {
     pub fn restart(&mut self) -> anyhow::Result<()> {
         // `SHUTDOWN` has no reply.
         let _ = cmd("SHUTDOWN").arg("SAVE").exec(&mut self.connect()?);
-        ensure!(self.process.wait()?.success(), "it did not end in good order");
+        ensure!(self.process.wait()?.success(), "redis-server did not shut down cleanly");
         self.process = run(self.port, &self.dir, &self.settings)?;
         Ok(())
     }
@@ -74,14 +74,14 @@ fn run(port: u16, dir: &tempfile::TempDir, settings: &[String]) -> anyhow::Resul
         .spawn()
         .context("starting redis-server")?;
     for _ in 0..600 {
-        let answers = redis::Client::open(format!("redis://127.0.0.1:{port}"))?
+        let responds = redis::Client::open(format!("redis://127.0.0.1:{port}"))?
             .get_connection()
             .is_ok_and(|mut connection| cmd("PING").exec(&mut connection).is_ok());
-        if answers {
+        if responds {
             return Ok(process);
         }
-        ensure!(process.try_wait()?.is_none(), "redis-server has ended");
+        ensure!(process.try_wait()?.is_none(), "redis-server has exited");
         std::thread::sleep(Duration::from_millis(50));
     }
-    anyhow::bail!("redis-server does not answer")
+    anyhow::bail!("redis-server does not respond")
 }

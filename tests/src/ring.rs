@@ -20,21 +20,21 @@ pub struct Ring {
 }
 
 impl Ring {
-    /// Starts a new ring and waits until it is ready. `more` contains additional flags, such as the number of nodes.
+    /// Starts a new ring and waits until it is ready. `flags` are passed to `annulus-node dev`, for example `--nodes`.
     ///
     /// # Errors
     /// Fails if the ring cannot be started.
-    pub fn start(more: &[&str]) -> anyhow::Result<Self> {
-        Self::start_in(&[], more)
+    pub fn start(flags: &[&str]) -> anyhow::Result<Self> {
+        Self::start_with_env(&[], flags)
     }
 
     /// Starts a new ring whose nodes have additional environment variables, and waits until it is ready.
     ///
     /// # Errors
     /// Fails if the ring cannot be started.
-    pub fn start_in(environment: &[(&str, &str)], more: &[&str]) -> anyhow::Result<Self> {
+    pub fn start_with_env(environment: &[(&str, &str)], flags: &[&str]) -> anyhow::Result<Self> {
         let (dir, resp_port) = (tempfile::tempdir()?, free_ports()?);
-        let supervisor = supervise(dir.path(), resp_port, environment, more)?;
+        let supervisor = supervise(dir.path(), resp_port, environment, flags)?;
         Ok(Self { supervisor, dir, resp_port })
     }
 
@@ -85,8 +85,8 @@ impl Ring {
     /// Fails if the supervisor does not exit successfully.
     pub fn stop(&mut self) -> anyhow::Result<()> {
         signal(i32::try_from(self.supervisor.id())?, Signal::SIGTERM)?;
-        let ended = self.supervisor.wait()?;
-        ensure!(ended.success(), "the supervisor ended with {ended}");
+        let exit_status = self.supervisor.wait()?;
+        ensure!(exit_status.success(), "the supervisor exited with {exit_status}");
         Ok(())
     }
 }
@@ -127,19 +127,19 @@ pub fn supervise(
     dir: &Path,
     resp_port: u16,
     environment: &[(&str, &str)],
-    more: &[&str],
+    flags: &[&str],
 ) -> anyhow::Result<Child> {
     let mut supervisor = Command::new(sibling_binary("annulus-node")?)
         .args(["dev", "--resp-port", &resp_port.to_string(), "--dir", &dir.display().to_string()])
-        .args(more)
+        .args(flags)
         .env("RUST_LOG", "info,annulus_node::ring_state=debug")
         .envs(environment.iter().copied())
         .stdout(Stdio::piped())
         .spawn()?;
     let stdout = supervisor.stdout.take().context("no output")?;
     let mut lines = BufReader::new(stdout).lines();
-    let first = lines.next().context("it ended before it was ready")??;
-    ensure!(first == "ready", "it said {first:?} instead of ready");
+    let first = lines.next().context("the supervisor exited before the ring was ready")??;
+    ensure!(first == "ready", "the supervisor printed {first:?} instead of ready");
     // Keep draining the output, so that the pipe never fills up.
     std::thread::spawn(move || lines.for_each(drop));
     Ok(supervisor)

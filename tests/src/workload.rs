@@ -3,7 +3,7 @@
 //! It uses a standard client: the `redis` crate's connection manager, which reconnects automatically. Failed requests are
 //! retried, as redis-py and others do by default. Both retries and failures are counted.
 
-use crate::latencies::{Lately, Latencies};
+use crate::latencies::{Latencies, RecentLatencies};
 use crate::ledger::{Ledger, Tally, Verdict, value};
 use anyhow::{Context, ensure};
 use rand::{Rng, SeedableRng, rngs::StdRng};
@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 /// Number of attempts before a request counts as failed.
-const TRIES_MAX: u32 = 4;
-const TRY_PAUSE: Duration = Duration::from_millis(100);
+const ATTEMPTS_MAX: u32 = 4;
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Counters of a running workload.
@@ -36,7 +36,7 @@ pub struct Counters {
     /// The number of occurrences of each error reply. Connection errors are not included.
     pub error_replies: std::sync::Mutex<BTreeMap<String, u64>>,
     /// Request latencies, including retries and backoff.
-    latencies: Lately,
+    latencies: RecentLatencies,
 }
 
 impl Counters {
@@ -71,7 +71,7 @@ impl Shape {
         format!("item:{writer}:{number}")
     }
 
-    fn keys_each(&self) -> usize {
+    fn keys_per_writer(&self) -> usize {
         self.keys.div_ceil(self.writers)
     }
 }
@@ -101,7 +101,7 @@ pub async fn load(addresses: &[String], shape: Shape) -> anyhow::Result<Vec<Ledg
         let counters = counters.clone();
         writers.spawn(async move {
             let mut ledger = Ledger::default();
-            for number in 0..shape.keys_each() {
+            for number in 0..shape.keys_per_writer() {
                 let key = shape.key(writer, number);
                 write(&mut connection, &mut ledger, &key, shape.value_bytes, &counters).await;
             }
@@ -127,7 +127,7 @@ impl Workload {
         addresses: &[String],
         shape: Shape,
         ledgers: Vec<Ledger>,
-        pause: Duration,
+        request_interval: Duration,
     ) -> anyhow::Result<Self> {
         let (stop, counters) = (Arc::new(AtomicBool::new(false)), Arc::new(Counters::default()));
         let mut workers = JoinSet::new();
@@ -137,13 +137,13 @@ impl Workload {
             workers.spawn(async move {
                 let mut random = StdRng::seed_from_u64(writer as u64);
                 while !stop.load(Ordering::Relaxed) {
-                    let key = shape.key(writer, random.random_range(0..shape.keys_each()));
+                    let key = shape.key(writer, random.random_range(0..shape.keys_per_writer()));
                     if random.random_bool(0.5) {
                         write(&mut connection, &mut ledger, &key, shape.value_bytes, &counters).await;
                     } else {
                         check(&mut connection, &ledger, &key, &counters).await;
                     }
-                    tokio::time::sleep(pause).await;
+                    tokio::time::sleep(request_interval).await;
                 }
                 ledger
             });
@@ -159,7 +159,7 @@ impl Workload {
         self.stop.store(true, Ordering::Relaxed);
         let mut all = Ledger::default();
         while let Some(ledger) = self.workers.join_next().await {
-            all.absorb(ledger?);
+            all.merge(ledger?);
         }
         Ok(all)
     }
@@ -225,17 +225,17 @@ pub async fn request<T: FromRedisValue>(
     command: &Cmd,
     counters: &Counters,
 ) -> Option<T> {
-    let begun = Instant::now();
-    for attempt in 0..TRIES_MAX {
+    let started = Instant::now();
+    for attempt in 0..ATTEMPTS_MAX {
         if attempt > 0 {
             counters.retries.fetch_add(1, Ordering::Relaxed);
-            tokio::time::sleep(TRY_PAUSE * attempt).await;
+            tokio::time::sleep(RETRY_BACKOFF * attempt).await;
         }
         match command.query_async(connection).await {
-            Ok(answer) => {
+            Ok(reply) => {
                 counters.requests.fetch_add(1, Ordering::Relaxed);
-                counters.latencies.record(begun.elapsed());
-                return Some(answer);
+                counters.latencies.record(started.elapsed());
+                return Some(reply);
             }
             Err(error) => {
                 if let Ok(mut replies) = counters.error_replies.lock()

@@ -1,4 +1,4 @@
-//! Plain clients in a closed loop, each on a thread of its own.
+//! Closed-loop, non-cluster clients, each on its own thread.
 
 use crate::keys::KeySpace;
 use crate::systems::connect;
@@ -12,7 +12,7 @@ pub const VALUE_BYTES: usize = 500;
 const LOADERS: u32 = 8;
 /// Keys in one `MSET`.
 const LOAD_BATCH: usize = 128;
-/// A request may time out on a busy machine, which should not end a long load.
+/// A request may time out on a busy machine, which should not abort the lengthy loading of the keys.
 const LOAD_ATTEMPTS: u32 = 5;
 
 /// Clients that send one command at a time, each for a random key.
@@ -25,7 +25,7 @@ pub struct Load {
 }
 
 pub struct Outcome {
-    /// Of successful requests, in microseconds.
+    /// Latencies of successful requests, in microseconds.
     latency: Histogram<u64>,
     seconds: f64,
     pub errors: Vec<String>,
@@ -60,7 +60,7 @@ pub fn fill(address: &str, keys: u32) -> anyhow::Result<()> {
                 match mset.exec(&mut connection) {
                     Ok(()) => break,
                     Err(error) if attempts_left > 0 => {
-                        eprintln!("loading, to be retried: {:.200}", error.to_string())
+                        eprintln!("retrying a failed MSET: {:.200}", error.to_string())
                     }
                     Err(error) => return Err(error).context("loading the keys"),
                 }
@@ -77,7 +77,7 @@ pub fn fill(address: &str, keys: u32) -> anyhow::Result<()> {
 impl Load {
     /// Runs until `is_over`, with the clients spread over the addresses.
     pub fn run(self, addresses: &[String], is_over: &(dyn Fn() -> bool + Sync)) -> anyhow::Result<Outcome> {
-        let began = Instant::now();
+        let started = Instant::now();
         let mut all = Outcome { latency: Histogram::new(3)?, seconds: 0.0, errors: Vec::new() };
         std::thread::scope(|threads| {
             let start = |address| threads.spawn(move || self.client(address, is_over));
@@ -88,11 +88,11 @@ impl Load {
                 all.latency.add(latency)?;
                 all.errors.extend(error);
             }
-            Ok(Outcome { seconds: began.elapsed().as_secs_f64(), ..all })
+            Ok(Outcome { seconds: started.elapsed().as_secs_f64(), ..all })
         })
     }
 
-    /// A client stops at its first error.
+    /// Runs one client until `is_over` or its first error. Returns its latencies and that error.
     fn client(
         self,
         address: &str,

@@ -1,16 +1,16 @@
-//! Data that is several times larger than memory: one node beside Kvrocks, and a ring that scales out on slow disks.
+//! Benchmarks with data several times larger than memory: compares one node with Kvrocks, or scales out a ring on slow disks.
 
+mod cgroup;
 mod clients;
-mod host;
 
 use crate::keys::KeySpace;
-use crate::process::{processor_time, until_idle};
+use crate::process::{cpu_time, wait_until_idle};
 use crate::report::median;
 use crate::ring::Ring;
-use crate::systems::{Process, connect, is_installed, node_program};
+use crate::systems::{Process, connect, is_installed, node_binary};
 use anyhow::{Context, ensure};
+use cgroup::{Cgroup, Disk};
 use clients::{Load, Outcome, VALUE_BYTES};
-use host::{Disk, Host};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -30,19 +30,19 @@ pub struct Arguments {
     /// Memory of each server, page cache included, in MiB.
     #[arg(long, default_value_t = 768)]
     memory_mib: u64,
-    /// Duration of each load in each round, in seconds.
+    /// Duration of each measurement, in seconds.
     #[arg(long, default_value_t = 5.0)]
     seconds: f64,
-    /// Number of rounds of each load. The median is reported.
+    /// Number of measurements of each workload. The median is reported.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// The Kvrocks program. It is left out if it cannot be run.
+    /// Path of the Kvrocks binary. Kvrocks is skipped if it cannot be run.
     #[arg(long, default_value = "kvrocks")]
     kvrocks: PathBuf,
     /// Instead of the comparison, scale a ring from three nodes to five under load.
     #[arg(long)]
     scale: bool,
-    /// Keep the data of Annulus in this directory. `--scale` loads no keys if an earlier run has left them there.
+    /// Keep Annulus' data in this directory. `--scale` reuses the keys that an earlier run has left there.
     #[arg(long)]
     keep: Option<PathBuf>,
 }
@@ -57,14 +57,14 @@ enum System {
 struct Server<'a> {
     system: System,
     arguments: &'a Arguments,
-    host: Host,
+    cgroup: Cgroup,
     directory: &'a Path,
 }
 
-/// Prints the table.
+/// Runs the benchmark, and prints a table.
 ///
 /// # Errors
-/// When a server cannot be run, or a request fails.
+/// Fails if a server cannot be run, or a request fails.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     ensure!(arguments.rounds > 0 && arguments.keys >= CACHED.keys, "too few rounds or keys");
     if arguments.scale {
@@ -74,69 +74,72 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let systems = [System::Annulus].into_iter().chain(is_installed(&arguments.kvrocks).then_some(System::Kvrocks));
     let mut columns = Vec::new();
     for system in systems {
-        let place = tempfile::tempdir().context("creating a directory for the data")?;
-        let host = Host::new(place.path(), arguments.memory_mib << 20)?;
-        columns.push((system, Server { system, arguments, host, directory: place.path() }.measure()?));
+        let data_dir = tempfile::tempdir().context("creating a directory for the data")?;
+        let cgroup = Cgroup::new(data_dir.path(), arguments.memory_mib << 20)?;
+        columns.push((system, Server { system, arguments, cgroup, directory: data_dir.path() }.measure()?));
     }
     let names: String = columns.iter().map(|(system, _)| format!(" {system:?} |")).collect();
     println!("| |{names}\n|---|{}", "---:|".repeat(columns.len()));
     for (row, (name, _)) in columns[0].1.iter().enumerate() {
-        let cell = |figure: f64| format!(" {figure:.*} |", if figure < 100.0 { 2 } else { 0 });
-        println!("| {name} |{}", columns.iter().map(|(_, figures)| cell(figures[row].1)).collect::<String>());
+        let cell = |metric: f64| format!(" {metric:.*} |", if metric < 100.0 { 2 } else { 0 });
+        println!(
+            "| {name} |{}",
+            columns.iter().map(|(_, measurements)| cell(measurements[row].1)).collect::<String>()
+        );
     }
     Ok(())
 }
 
 impl Server<'_> {
     fn measure(&self) -> anyhow::Result<Vec<(&'static str, f64)>> {
-        let (keys, mut figures) = (self.arguments.keys, Vec::new());
-        let mut note = |name, figure: f64| {
-            eprintln!("{:?}: {name}: {figure:.2}", self.system);
-            figures.push((name, figure));
+        let (keys, mut measurements) = (self.arguments.keys, Vec::new());
+        let mut record = |name, metric: f64| {
+            eprintln!("{:?}: {name}: {metric:.2}", self.system);
+            measurements.push((name, metric));
         };
         let [reads, writes] = [false, true].map(|writes| Load { clients: CLIENTS, keys, writes });
         // Kvrocks is loaded without syncs, to save time.
-        let (mut server, began) = (self.start(Disk::Local, false)?, Instant::now());
+        let (mut server, started) = (self.start(Disk::Local, false)?, Instant::now());
         clients::fill(&address(0), keys)?;
-        note("keys loaded a second", f64::from(keys) / began.elapsed().as_secs_f64());
+        record("keys loaded a second", f64::from(keys) / started.elapsed().as_secs_f64());
         let data_bytes = f64::from(keys) * (KeySpace::key(0).len() + VALUE_BYTES) as f64;
-        note("bytes written ÷ data, while loading", self.host.written_bytes()? as f64 / data_bytes);
-        note("peak resident memory while loading, MiB", self.host.peak_memory_mib()?);
+        record("bytes written ÷ data, while loading", self.cgroup.written_bytes()? as f64 / data_bytes);
+        record("peak resident memory while loading, MiB", self.cgroup.peak_memory_mib()?);
         if self.system == System::Kvrocks {
             drop(server);
             server = self.start(Disk::Local, true)?;
         }
         self.load(writes)?;
-        self.host.kill()?;
+        self.cgroup.kill()?;
         drop(server);
-        let began = Instant::now();
+        let started = Instant::now();
         let server = self.start(Disk::Local, true)?;
-        note("serving again after `kill -9`, s", began.elapsed().as_secs_f64());
-        self.until_idle()?;
-        note("random `GET`s a second, local disk", self.median(|| Ok(self.load(reads)?.rate()))?);
-        note("server CPU for each, µs", self.median(|| self.cpu_micros(reads))?);
+        record("serving again after `kill -9`, s", started.elapsed().as_secs_f64());
+        self.wait_until_idle()?;
+        record("random `GET`s a second, local disk", self.median(|| Ok(self.load(reads)?.rate()))?);
+        record("server CPU for each, µs", self.median(|| self.cpu_micros(reads))?);
         drop(server);
         let _server = self.start(Disk::Network, true)?;
-        self.until_idle()?;
-        note("random `GET`s a second, network volume", self.median(|| Ok(self.load(reads)?.rate()))?);
+        self.wait_until_idle()?;
+        record("random `GET`s a second, network volume", self.median(|| Ok(self.load(reads)?.rate()))?);
         self.load(CACHED)?;
-        note("median latency of cached `GET`s, ms", self.median(|| Ok(self.load(CACHED)?.latency_ms(0.5)))?);
-        let beside = |clients| {
+        record("median latency of cached `GET`s, ms", self.median(|| Ok(self.load(CACHED)?.latency_ms(0.5)))?);
+        let cached_latency_with = |clients| {
             let random = Load { clients, ..reads };
-            self.median(|| Ok(both(|| self.load(CACHED), || self.load(random))?.0.latency_ms(0.5)))
+            self.median(|| Ok(join(|| self.load(CACHED), || self.load(random))?.0.latency_ms(0.5)))
         };
-        note("the same, beside random `GET`s of 8 clients", beside(8)?);
-        note("the same, beside random `GET`s of 64 clients", beside(CLIENTS)?);
-        note("`SET`s of existing keys a second, network volume", self.median(|| Ok(self.load(writes)?.rate()))?);
-        note("peak resident memory on the network volume, MiB", self.host.peak_memory_mib()?);
-        Ok(figures)
+        record("the same, beside random `GET`s of 8 clients", cached_latency_with(8)?);
+        record("the same, beside random `GET`s of 64 clients", cached_latency_with(CLIENTS)?);
+        record("`SET`s of existing keys a second, network volume", self.median(|| Ok(self.load(writes)?.rate()))?);
+        record("peak resident memory on the network volume, MiB", self.cgroup.peak_memory_mib()?);
+        Ok(measurements)
     }
 
     /// Returns once the server answers a read.
     fn start(&self, disk: Disk, syncs: bool) -> anyhow::Result<Process> {
-        let (mut command, data) = (self.host.command(disk), self.directory.join("data"));
+        let (mut command, data) = (self.cgroup.command(disk), self.directory.join("data"));
         if self.system == System::Annulus {
-            annulus(&mut command, self.arguments, self.arguments.keep.as_ref().unwrap_or(&data))?;
+            add_ring_arguments(&mut command, self.arguments, self.arguments.keep.as_ref().unwrap_or(&data))?;
         } else {
             command.arg(&self.arguments.kvrocks).args(["--bind", "127.0.0.1", "--port", &PORT.to_string()]);
             command.args(["--workers", "8", "--rocksdb.write_options.sync", if syncs { "yes" } else { "no" }]);
@@ -144,28 +147,28 @@ impl Server<'_> {
             command.args(["--rocksdb.max_write_buffer_number", "3", "--dir"]).arg(&data);
         }
         let mut server = Process::start(&command, &self.directory.join("server.log"))?;
-        server.until_ready("the server", || {
+        server.wait_until_ready("the server", || {
             Ok(redis::cmd("GET").arg("probe").exec(&mut connect(&address(0))?)?)
         })?;
         Ok(server)
     }
 
     /// Waits for compactions to end, for two minutes at most.
-    fn until_idle(&self) -> anyhow::Result<()> {
-        until_idle(&self.host.pids()?, Duration::from_secs(120)).map(drop)
+    fn wait_until_idle(&self) -> anyhow::Result<()> {
+        wait_until_idle(&self.cgroup.pids()?, Duration::from_secs(120)).map(drop)
     }
 
     fn load(&self, load: Load) -> anyhow::Result<Outcome> {
-        let until = Instant::now() + Duration::from_secs_f64(self.arguments.seconds);
-        let outcome = load.run(&[address(0)], &|| Instant::now() >= until)?;
+        let deadline = Instant::now() + Duration::from_secs_f64(self.arguments.seconds);
+        let outcome = load.run(&[address(0)], &|| Instant::now() >= deadline)?;
         ensure!(outcome.errors.is_empty(), "{:?}: {}", self.system, outcome.errors[0]);
         Ok(outcome)
     }
 
     fn cpu_micros(&self, load: Load) -> anyhow::Result<f64> {
-        let pids = self.host.pids()?;
-        let (before, requests) = (processor_time(&pids)?, self.load(load)?.requests());
-        Ok(processor_time(&pids)?.saturating_sub(before).as_secs_f64() * 1e6 / requests.max(1) as f64)
+        let pids = self.cgroup.pids()?;
+        let (before, requests) = (cpu_time(&pids)?, self.load(load)?.requests());
+        Ok(cpu_time(&pids)?.saturating_sub(before).as_secs_f64() * 1e6 / requests.max(1) as f64)
     }
 
     fn median(&self, measure: impl Fn() -> anyhow::Result<f64>) -> anyhow::Result<f64> {
@@ -173,28 +176,28 @@ impl Server<'_> {
     }
 }
 
-/// Three nodes that each have all keys grow to five, on network volumes, while clients read and write.
+/// Scales a ring from three nodes to five on simulated network volumes, while clients read and write.
 fn scale(arguments: &Arguments) -> anyhow::Result<()> {
-    let place = tempfile::tempdir().context("creating a directory for the data")?;
-    let host = Host::new(place.path(), 5 * (arguments.memory_mib << 20))?;
-    let data = arguments.keep.clone().unwrap_or_else(|| place.path().join("data"));
+    let data_dir = tempfile::tempdir().context("creating a directory for the data")?;
+    let cgroup = Cgroup::new(data_dir.path(), 5 * (arguments.memory_mib << 20))?;
+    let data = arguments.keep.clone().unwrap_or_else(|| data_dir.path().join("data"));
     let start = |disk| {
-        let mut command = host.command(disk);
-        annulus(&mut command, arguments, &data)?;
-        // Or the previous run would be taken for this one.
+        let mut command = cgroup.command(disk);
+        add_ring_arguments(&mut command, arguments, &data)?;
+        // Remove the status of the previous ring, which would be mistaken for this one's.
         let _ = std::fs::remove_file(data.join("status.json"));
         Ring::supervise(data.clone(), &command)
     };
     let is_loaded = data.exists();
     let ring = start(Disk::Local)?;
-    // Copying the keys takes less time than writing them three times.
+    // Load the keys into one node and then scale out, which is faster than writing three replicas.
     if !is_loaded {
         clients::fill(&address(0), arguments.keys)?;
     }
     if ring.status()?.nodes.len() != 3 {
-        ring.change((3, 3))?;
+        ring.scale((3, 3))?;
     }
-    ring.until_idle()?;
+    ring.wait_until_idle()?;
     drop(ring);
     eprintln!("three nodes have all keys");
     let (ring, is_scaled) = (start(Disk::Network)?, AtomicBool::new(false));
@@ -204,13 +207,13 @@ fn scale(arguments: &Arguments) -> anyhow::Result<()> {
     let load = |load: Load| load.run(&addresses, &|| is_scaled.load(Relaxed));
     let random = |writes| load(Load { clients: 4, keys: arguments.keys, writes });
     let change = || {
-        let change = ring.change((5, 3));
+        let change = ring.scale((5, 3));
         is_scaled.store(true, Relaxed);
         change
     };
     let (change, (cached, (reads, writes))) =
-        both(change, || both(|| load(CACHED), || both(|| random(false), || random(true))))?;
-    let (seconds, moved_mb, peak_mib) = (change.seconds, change.moved / 1_000_000, host.peak_memory_mib()?);
+        join(change, || join(|| load(CACHED), || join(|| random(false), || random(true))))?;
+    let (seconds, moved_mb, peak_mib) = (change.seconds, change.moved / 1_000_000, cgroup.peak_memory_mib()?);
     println!("3 → 5 nodes in {seconds:.0} s, {moved_mb} MB moved, peak resident memory {peak_mib} MiB\n");
     println!("| | a second | median, ms | 99th percentile, ms | failed clients |\n|---|---:|---:|---:|---:|");
     let outcomes = [("cached `GET`s", cached), ("random `GET`s", reads), ("random `SET`s", writes)];
@@ -223,9 +226,9 @@ fn scale(arguments: &Arguments) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Adds a ring to a command. A new ring has one node.
-fn annulus(command: &mut Command, arguments: &Arguments, data: &Path) -> anyhow::Result<()> {
-    command.arg(format!("ANNULUS_MEMORY_BYTES={}", arguments.memory_mib << 20)).arg(node_program()?);
+/// Appends the arguments that start an Annulus ring. A new ring has one node.
+fn add_ring_arguments(command: &mut Command, arguments: &Arguments, data: &Path) -> anyhow::Result<()> {
+    command.arg(format!("ANNULUS_MEMORY_BYTES={}", arguments.memory_mib << 20)).arg(node_binary()?);
     command.args(["dev", "--replication-factor", "1", "--resp-port", &PORT.to_string(), "--dir"]).arg(data);
     Ok(())
 }
@@ -234,8 +237,8 @@ fn address(node: u16) -> String {
     format!("127.0.0.1:{}", PORT + node)
 }
 
-/// Runs two things at the same time.
-fn both<A, B: Send>(
+/// Runs two functions concurrently, and returns both results.
+fn join<A, B: Send>(
     first: impl FnOnce() -> anyhow::Result<A>,
     second: impl FnOnce() -> anyhow::Result<B> + Send,
 ) -> anyhow::Result<(A, B)> {

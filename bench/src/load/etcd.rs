@@ -1,6 +1,6 @@
-//! Clients of etcd: its gRPC API by tonic, one connection to a client, spread over the members.
+//! gRPC clients for etcd. Each has one connection, and they are spread evenly over the members.
 
-use super::{Draw, MEASURING, STOPPED, Shared, Tally};
+use super::{MEASURING, RequestGenerator, STOPPED, Shared, Stats};
 use crate::keys::KeySpace;
 use crate::proto::etcd::kv_client::KvClient;
 use crate::proto::etcd::request_op::Request;
@@ -13,7 +13,7 @@ use std::time::Instant;
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 
-/// Writes in one transaction while filling; etcd allows 128.
+/// Number of writes per transaction while loading the keys. etcd allows at most 128.
 const FILL_BATCH: usize = 100;
 
 /// Connects all clients and starts them.
@@ -25,8 +25,8 @@ pub(super) async fn start(
     let mut started = Vec::new();
     for client in 0..clients {
         let connection = connect(&endpoints[client % endpoints.len()]).await?;
-        let draw = Draw::new(shared.keys.clone(), shared.workload, client, None);
-        started.push(tokio::spawn(work(shared.clone(), draw, connection)));
+        let generator = RequestGenerator::new(shared.keys.clone(), shared.workload, client, None);
+        started.push(tokio::spawn(run_client(shared.clone(), generator, connection)));
     }
     Ok(started)
 }
@@ -35,26 +35,30 @@ async fn connect(endpoint: &str) -> anyhow::Result<KvClient<Channel>> {
     KvClient::connect(endpoint.to_owned()).await.context("connecting to etcd")
 }
 
-async fn work(shared: Arc<Shared>, mut draw: Draw, mut connection: KvClient<Channel>) -> anyhow::Result<()> {
-    let mut tally = Tally::new()?;
+async fn run_client(
+    shared: Arc<Shared>,
+    mut generator: RequestGenerator,
+    mut connection: KvClient<Channel>,
+) -> anyhow::Result<()> {
+    let mut stats = Stats::new()?;
     let mut batch = Vec::new();
     loop {
-        draw.batch(&mut batch);
-        let (key, writes) = (batch[0], draw.writes());
-        let asked = Instant::now();
-        let answer = if writes {
-            let answer = connection.put(put(key, draw.value())).await;
-            answer.map(|_| ()).map_err(|error| error.to_string())
+        generator.next_batch(&mut batch);
+        let (key, writes) = (batch[0], generator.next_is_write());
+        let sent_at = Instant::now();
+        let result = if writes {
+            let result = connection.put(put(key, generator.value())).await;
+            result.map(|_| ()).map_err(|error| error.to_string())
         } else {
             get(&mut connection, key, shared.keys.value_bytes()).await
         };
         match shared.phase.load(Ordering::Relaxed) {
-            MEASURING => tally.count(1, asked, answer),
+            MEASURING => stats.record(1, sent_at, result),
             STOPPED => break,
             _ => {}
         }
     }
-    shared.tallies.lock().push(tally);
+    shared.client_stats.lock().push(stats);
     Ok(())
 }
 
@@ -62,13 +66,13 @@ fn put(key: u32, value: &[u8]) -> PutRequest {
     PutRequest { key: KeySpace::key(key).into(), value: Bytes::copy_from_slice(value) }
 }
 
-/// A linearizable read, which is what etcd does unless told otherwise.
+/// Reads a key. Reads in etcd are linearizable by default.
 async fn get(connection: &mut KvClient<Channel>, key: u32, value_bytes: usize) -> Result<(), String> {
     let request = RangeRequest { key: KeySpace::key(key).into() };
     let response = connection.range(request).await.map_err(|error| error.to_string())?.into_inner();
     match response.kvs.first() {
         Some(found) if found.value.len() == value_bytes => Ok(()),
-        _ => Err(String::from("the value is not there")),
+        _ => Err(String::from("the value is missing or has the wrong size")),
     }
 }
 

@@ -1,11 +1,12 @@
-//! The driver: clients in a closed loop, the same for every system.
+//! The load generator, or driver. It runs the same closed-loop clients against every system: each waits for a reply before it sends
+//! its next request.
 
-mod draw;
+mod atomic;
 mod etcd;
+mod generator;
 mod resp;
-mod steps;
 
-use draw::Draw;
+use generator::RequestGenerator;
 
 use crate::keys::KeySpace;
 use crate::process;
@@ -17,28 +18,28 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
-/// What clients ask for.
+/// The operations that clients send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mix {
-    /// Writes alone.
+    /// Only writes.
     Put,
-    /// Reads alone.
+    /// Only reads.
     Get,
     /// As many reads as writes.
-    Half,
-    /// Locks that are taken: `SET NX PX`.
+    ReadWrite,
+    /// Acquires a lock with `SET NX PX`.
     Lock,
-    /// Locks that are taken, and released by the script that compares and deletes.
+    /// Acquires a lock, and releases it with a compare-and-delete script.
     LockAndRelease,
     /// `MULTI`, `SET`, `INCR`, `EXEC`.
     Multi,
-    /// One command that changes a key.
-    Change(Change),
+    /// A single write command.
+    WriteCommand(WriteCommand),
 }
 
-/// Commands whose answer depends on what a key holds, and plain `SET` to compare them with.
+/// Read-modify-write commands, and plain `SET` as their baseline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum WriteCommand {
     /// `SET`
     Set,
     /// `SET … NX`
@@ -57,8 +58,8 @@ pub enum Change {
     Lpush,
 }
 
-impl Change {
-    /// All, in the order of tables.
+impl WriteCommand {
+    /// All commands, in the order of the table's rows.
     pub const ALL: [Self; 8] =
         [Self::Set, Self::SetNx, Self::Incr, Self::Expire, Self::Hset, Self::Sadd, Self::Zadd, Self::Lpush];
 
@@ -77,104 +78,104 @@ impl Change {
 }
 
 impl Mix {
-    /// Whether its operations test before they write, or write several keys, in one step.
+    /// Whether this mix measures atomic operations: conditional writes, read-modify-write commands or transactions.
     #[must_use]
-    pub fn is_of_steps(self) -> bool {
-        matches!(self, Self::Lock | Self::LockAndRelease | Self::Multi | Self::Change(_))
+    pub fn is_atomic(self) -> bool {
+        matches!(self, Self::Lock | Self::LockAndRelease | Self::Multi | Self::WriteCommand(_))
     }
 }
 
 /// How keys are chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Distribution {
-    /// All alike.
+    /// All keys are equally likely.
     Uniform,
-    /// The k-th most wanted key in proportion to 1/k^0.99, as in YCSB.
+    /// The k-th most popular key has a probability proportional to 1/k^0.99, as in YCSB.
     Zipfian,
 }
 
-/// A load of one kind.
+/// The requests that clients send in one measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Workload {
     /// Reads, writes or both.
     pub mix: Mix,
-    /// Which keys.
+    /// How keys are chosen.
     pub distribution: Distribution,
-    /// Operations that a client sends at once.
-    pub pipelined: usize,
+    /// Number of operations in each pipeline.
+    pub pipeline_depth: usize,
 }
 
 impl Workload {
-    /// Name in tables.
+    /// Returns the name that tables and `--only` use.
     #[must_use]
     pub fn name(&self) -> String {
         let mix = match self.mix {
             Mix::Put => "put",
             Mix::Get => "get",
-            Mix::Half => "50/50",
+            Mix::ReadWrite => "50/50",
             Mix::Lock => "lock",
             Mix::LockAndRelease => "lock and release",
             Mix::Multi => "multi",
-            Mix::Change(change) => change.name(),
+            Mix::WriteCommand(command) => command.name(),
         };
         let distribution = if self.distribution == Distribution::Zipfian { " zipfian" } else { "" };
-        let pipelined = if self.pipelined > 1 { format!(" ×{}", self.pipelined) } else { String::new() };
-        format!("{mix}{distribution}{pipelined}")
+        let suffix = if self.pipeline_depth > 1 { format!(" ×{}", self.pipeline_depth) } else { String::new() };
+        format!("{mix}{distribution}{suffix}")
     }
 }
 
-/// How much load for how long.
+/// The concurrency and duration of one measurement.
 #[derive(Clone, Copy, Debug)]
-pub struct Size {
-    /// Clients, each with connections of its own, each waiting for its answer before it asks again.
+pub struct RunSettings {
+    /// Number of clients. Each has its own connections.
     pub clients: usize,
-    /// Before anything is counted.
+    /// Duration of the warm-up, which is not measured.
     pub warm_up: Duration,
-    /// While everything is counted.
+    /// Duration of the measurement.
     pub measured: Duration,
 }
 
-/// What came of a load.
+/// The results of one measurement.
 #[derive(Clone, Debug)]
 pub struct Outcome {
     /// Time measured, in seconds.
     pub seconds: f64,
-    /// Operations answered as they should be.
+    /// Operations that got the expected reply.
     pub operations: u64,
     /// Operations that failed.
     pub errors: u64,
-    /// What the first of them said.
+    /// The message of the first error.
     pub first_error: Option<String>,
-    /// Microseconds from asking to the answer; with pipelining, those of the whole batch.
+    /// Latencies in microseconds. With pipelining, each sample covers a whole pipeline.
     pub latency: Histogram<u64>,
-    /// Processor time of all servers, in seconds.
+    /// CPU time of all servers, in seconds.
     pub server_seconds: f64,
-    /// Processor time of the driver, in seconds.
+    /// CPU time of the driver, in seconds.
     pub driver_seconds: f64,
     /// Resident memory of all servers afterwards, in bytes.
     pub resident_bytes: u64,
 }
 
 impl Outcome {
-    /// Operations a second.
+    /// Returns the operations per second.
     #[must_use]
     pub fn rate(&self) -> f64 {
         self.operations as f64 / self.seconds
     }
 
-    /// Processor time of all servers for one operation, in microseconds.
+    /// Returns the CPU time of all servers per operation, in microseconds.
     #[must_use]
     pub fn server_micros(&self) -> f64 {
         self.server_seconds * 1e6 / self.operations.max(1) as f64
     }
 
-    /// Processor time of the driver for one operation, in microseconds.
+    /// Returns the CPU time of the driver per operation, in microseconds.
     #[must_use]
     pub fn driver_micros(&self) -> f64 {
         self.driver_seconds * 1e6 / self.operations.max(1) as f64
     }
 
-    /// Returns the round with the median rate, with the errors of all rounds. `None`: there are no rounds.
+    /// Returns the round with the median rate, with the errors of all rounds. Returns `None` if there are no rounds.
     #[must_use]
     pub fn median(mut rounds: Vec<Self>) -> Option<Self> {
         let errors = rounds.iter().map(|round| round.errors).sum();
@@ -189,23 +190,23 @@ const WARMING: u8 = 0;
 const MEASURING: u8 = 1;
 const STOPPED: u8 = 2;
 
-/// What all clients of a load share.
+/// The state that all clients of a measurement share.
 struct Shared {
     keys: Arc<KeySpace>,
     workload: Workload,
     phase: AtomicU8,
-    tallies: Mutex<Vec<Tally>>,
+    client_stats: Mutex<Vec<Stats>>,
 }
 
-/// What one client has counted.
-struct Tally {
+/// The statistics of one client.
+struct Stats {
     operations: u64,
     errors: u64,
     first_error: Option<String>,
     latency: Histogram<u64>,
 }
 
-impl Tally {
+impl Stats {
     fn new() -> anyhow::Result<Self> {
         Ok(Self {
             operations: 0,
@@ -215,12 +216,12 @@ impl Tally {
         })
     }
 
-    /// Counts a batch whose answers came while measuring.
-    fn count(&mut self, batch: u64, asked: Instant, answer: Result<(), String>) {
-        match answer {
+    /// Records a batch of operations that completed during the measurement.
+    fn record(&mut self, batch: u64, sent_at: Instant, result: Result<(), String>) {
+        match result {
             Ok(()) => {
                 self.operations += batch;
-                self.latency.saturating_record(u64::try_from(asked.elapsed().as_micros()).unwrap_or(u64::MAX));
+                self.latency.saturating_record(u64::try_from(sent_at.elapsed().as_micros()).unwrap_or(u64::MAX));
             }
             Err(error) => {
                 self.errors += batch;
@@ -230,49 +231,49 @@ impl Tally {
     }
 }
 
-/// Puts a load on a system and counts.
+/// Runs a workload against a system, and measures it.
 ///
 /// # Errors
-/// When clients cannot connect or a server has ended.
+/// Fails if clients cannot connect, a server has exited, or no operation succeeds.
 pub async fn run(
     system: &System,
     keys: &Arc<KeySpace>,
     workload: Workload,
-    size: Size,
+    settings: RunSettings,
 ) -> anyhow::Result<Outcome> {
     let shared = Arc::new(Shared {
         keys: keys.clone(),
         workload,
         phase: AtomicU8::new(WARMING),
-        tallies: Mutex::default(),
+        client_stats: Mutex::default(),
     });
     let pids = system.pids();
     let clients = match &system.target {
-        Target::Resp(target) if workload.mix.is_of_steps() => steps::start(&shared, target, size.clients)?,
-        Target::Resp(target) => resp::start(&shared, target, size.clients)?,
-        Target::Etcd(endpoints) => etcd::start(&shared, endpoints, size.clients).await?,
+        Target::Resp(target) if workload.mix.is_atomic() => atomic::start(&shared, target, settings.clients)?,
+        Target::Resp(target) => resp::start(&shared, target, settings.clients)?,
+        Target::Etcd(endpoints) => etcd::start(&shared, endpoints, settings.clients).await?,
     };
-    tokio::time::sleep(size.warm_up).await;
-    let (server_before, driver_before) = (process::processor_time(&pids)?, process::own_processor_time()?);
+    tokio::time::sleep(settings.warm_up).await;
+    let (server_before, driver_before) = (process::cpu_time(&pids)?, process::own_cpu_time()?);
     let started = Instant::now();
     shared.phase.store(MEASURING, Ordering::Relaxed);
-    tokio::time::sleep(size.measured).await;
+    tokio::time::sleep(settings.measured).await;
     shared.phase.store(STOPPED, Ordering::Relaxed);
     let seconds = started.elapsed().as_secs_f64();
-    let server = process::processor_time(&pids)? - server_before;
-    let driver = process::own_processor_time()? - driver_before;
+    let server = process::cpu_time(&pids)? - server_before;
+    let driver = process::own_cpu_time()? - driver_before;
     for client in clients {
         client.await.context("a client panicked")??;
     }
-    let mut total = Tally::new()?;
-    for tally in shared.tallies.lock().drain(..) {
-        total.operations += tally.operations;
-        total.errors += tally.errors;
-        total.first_error = total.first_error.or(tally.first_error);
-        total.latency.add(tally.latency)?;
+    let mut total = Stats::new()?;
+    for stats in shared.client_stats.lock().drain(..) {
+        total.operations += stats.operations;
+        total.errors += stats.errors;
+        total.first_error = total.first_error.or(stats.first_error);
+        total.latency.add(stats.latency)?;
     }
     if total.operations == 0 {
-        bail!("{}: nothing was answered; {}", system.name, total.first_error.unwrap_or_default());
+        bail!("{}: no operation succeeded; {}", system.name, total.first_error.unwrap_or_default());
     }
     Ok(Outcome {
         seconds,
@@ -289,7 +290,7 @@ pub async fn run(
 /// Writes every key once.
 ///
 /// # Errors
-/// When a write fails.
+/// Fails if a write fails.
 pub async fn fill(system: &System, keys: &Arc<KeySpace>) -> anyhow::Result<()> {
     match &system.target {
         Target::Resp(target) => {

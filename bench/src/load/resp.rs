@@ -1,8 +1,8 @@
-//! Clients of the Redis protocol: the `redis` crate's, one to a thread.
+//! `GET` and `SET` clients for the Redis protocol. Each runs on its own thread.
 
-use super::{Draw, MEASURING, STOPPED, Shared, Tally};
+use super::{MEASURING, RequestGenerator, STOPPED, Shared, Stats};
 use crate::keys::KeySpace;
-use crate::systems::{RespTarget, Wait};
+use crate::systems::{self, RespTarget, WaitMode};
 use anyhow::{Context, bail};
 use redis::cluster::{ClusterClient, ClusterConnection};
 use redis::cluster_routing::{Route, RoutingInfo, SingleNodeRoutingInfo, SlotAddr};
@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 use tokio::task::JoinHandle;
 
-/// Writes sent at once while filling.
+/// Number of writes per pipeline while loading the keys.
 const FILL_BATCH: usize = 128;
 
 /// Connects all clients and starts them.
@@ -22,30 +22,30 @@ pub(super) fn start(
     clients: usize,
 ) -> anyhow::Result<Vec<JoinHandle<anyhow::Result<()>>>> {
     let connections: Vec<Connection> =
-        (0..clients).map(|client| Connection::of(target, client)).collect::<anyhow::Result<_>>()?;
+        (0..clients).map(|client| Connection::open(target, client)).collect::<anyhow::Result<_>>()?;
     let start = |(client, connection)| {
-        let draw = Draw::new(shared.keys.clone(), shared.workload, client, Some(target));
+        let generator = RequestGenerator::new(shared.keys.clone(), shared.workload, client, Some(target));
         let (shared, target) = (shared.clone(), target.clone());
-        tokio::task::spawn_blocking(move || work(&shared, &target, draw, connection))
+        tokio::task::spawn_blocking(move || run_client(&shared, &target, generator, connection))
     };
     Ok(connections.into_iter().enumerate().map(start).collect())
 }
 
 /// How a client reaches the nodes.
 enum Connection {
-    /// It asks the node that a key belongs to.
+    /// Sends each request to the node that owns the key.
     Cluster(Box<ClusterConnection>),
-    /// It asks the same node for everything.
+    /// Sends all requests to one node.
     Single(Box<redis::Connection>),
 }
 
 impl Connection {
-    fn of(target: &RespTarget, client: usize) -> anyhow::Result<Self> {
-        if target.knows_nodes_of_keys {
+    fn open(target: &RespTarget, client: usize) -> anyhow::Result<Self> {
+        if target.is_cluster_aware {
             return Ok(Self::Cluster(Box::new(connect(target)?)));
         }
         let address = &target.addresses[client % target.addresses.len()];
-        Ok(Self::Single(Box::new(redis::Client::open(format!("redis://{address}"))?.get_connection()?)))
+        Ok(Self::Single(Box::new(systems::connect(address)?)))
     }
 }
 
@@ -54,51 +54,57 @@ fn connect(target: &RespTarget) -> anyhow::Result<ClusterConnection> {
     client.get_connection().context("connecting to the cluster")
 }
 
-fn work(shared: &Shared, target: &RespTarget, mut draw: Draw, mut connection: Connection) -> anyhow::Result<()> {
-    let mut tally = Tally::new()?;
+fn run_client(
+    shared: &Shared,
+    target: &RespTarget,
+    mut generator: RequestGenerator,
+    mut connection: Connection,
+) -> anyhow::Result<()> {
+    let mut stats = Stats::new()?;
     let mut batch = Vec::new();
     let mut request = Request::default();
-    let batch_operations = shared.workload.pipelined as u64;
+    let batch_operations = shared.workload.pipeline_depth as u64;
     loop {
-        draw.batch(&mut batch);
+        generator.next_batch(&mut batch);
         request.clear();
-        let writes = draw.writes();
+        let writes = generator.next_is_write();
         for &key in &batch {
-            if writes { request.put(key, draw.value()) } else { request.get(key) }
+            if writes { request.put(key, generator.value()) } else { request.get(key) }
         }
-        // A batch that goes out at once takes its WAIT along.
-        let wait = if batch.len() > 1 && target.wait == Wait::After { Wait::Along } else { target.wait };
-        if writes && wait == Wait::Along {
+        // A pipeline always includes its `WAIT`.
+        let wait =
+            if batch.len() > 1 && target.wait == WaitMode::AfterReply { WaitMode::Pipelined } else { target.wait };
+        if writes && wait == WaitMode::Pipelined {
             request.wait();
         }
-        let asked = Instant::now();
-        let mut answer = request.send(&mut connection, shared.keys.value_bytes());
-        if writes && wait == Wait::After && answer.is_ok() {
-            answer = wait_at(&mut connection, batch[0]);
+        let sent_at = Instant::now();
+        let mut result = request.send(&mut connection, shared.keys.value_bytes());
+        if writes && wait == WaitMode::AfterReply && result.is_ok() {
+            result = wait_at(&mut connection, batch[0]);
         }
         match shared.phase.load(Ordering::Relaxed) {
-            MEASURING => tally.count(batch_operations, asked, answer),
+            MEASURING => stats.record(batch_operations, sent_at, result),
             STOPPED => break,
             _ => {}
         }
     }
-    shared.tallies.lock().push(tally);
+    shared.client_stats.lock().push(stats);
     Ok(())
 }
 
 /// Writes every key once, node by node.
 pub(super) fn fill(keys: &KeySpace, target: &RespTarget) -> anyhow::Result<()> {
     let mut connection = Connection::Cluster(Box::new(connect(target)?));
-    let mut of_nodes: Vec<Vec<u32>> = vec![Vec::new(); target.addresses.len().max(1)];
+    let mut keys_by_node: Vec<Vec<u32>> = vec![Vec::new(); target.addresses.len().max(1)];
     for key in 0..keys.count() as u32 {
-        let node = target.nodes_of_keys.get(key as usize).copied().unwrap_or(0);
-        of_nodes[usize::from(node)].push(key);
+        let node = target.node_by_key.get(key as usize).copied().unwrap_or(0);
+        keys_by_node[usize::from(node)].push(key);
     }
     let mut request = Request::default();
-    for batch in of_nodes.iter().flat_map(|keys| keys.chunks(FILL_BATCH)) {
+    for batch in keys_by_node.iter().flat_map(|keys| keys.chunks(FILL_BATCH)) {
         request.clear();
         batch.iter().for_each(|&key| request.put(key, keys.value(u64::from(key))));
-        if target.wait != Wait::No {
+        if target.wait != WaitMode::No {
             request.wait();
         }
         if let Err(error) = request.send(&mut connection, keys.value_bytes()) {
@@ -108,14 +114,14 @@ pub(super) fn fill(keys: &KeySpace, target: &RespTarget) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// For one replica, for at most five seconds.
+/// Returns a `WAIT` for one replica, with a timeout of five seconds.
 pub(super) fn wait_command() -> Cmd {
     let mut command = redis::cmd("WAIT");
     command.arg(1).arg(5000);
     command
 }
 
-/// Waits at the node that has a key.
+/// Sends `WAIT` to the node that owns a key.
 fn wait_at(connection: &mut Connection, key: u32) -> Result<(), String> {
     let route = Route::new(dynamo::token::slot(KeySpace::key(key).as_bytes()), SlotAddr::Master);
     let routing = RoutingInfo::SingleNode(SingleNodeRoutingInfo::SpecificNode(route));
@@ -130,7 +136,7 @@ fn wait_at(connection: &mut Connection, key: u32) -> Result<(), String> {
     }
 }
 
-/// Commands that go out together and what is expected of their replies.
+/// A pipeline of encoded commands, and the expected replies.
 #[derive(Default)]
 struct Request {
     packed: Vec<u8>,
@@ -160,13 +166,13 @@ impl Request {
         self.expected.push(Expected::Value);
     }
 
-    /// Waits for a replica to have what was written before.
+    /// Appends a `WAIT` for the preceding writes.
     fn wait(&mut self) {
         wait_command().write_packed_command(&mut self.packed);
         self.expected.push(Expected::Replica);
     }
 
-    /// One round trip. An answer that is not as it should be is an error.
+    /// Sends the pipeline in one round trip. Fails on any unexpected reply.
     fn send(&self, connection: &mut Connection, value_bytes: usize) -> Result<(), String> {
         let connection: &mut dyn ConnectionLike = match connection {
             Connection::Cluster(connection) => connection.as_mut(),

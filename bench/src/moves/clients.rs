@@ -1,6 +1,7 @@
-//! Clients that go on while data moves: how long their requests take, and which fail.
+//! Background clients that record their latencies and failures while data moves.
 
 use crate::keys::KeySpace;
+use crate::systems::connect;
 use anyhow::ensure;
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
@@ -10,10 +11,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Pause of a client between two requests: they are to notice what moving does, not to take all the machine has.
-const PAUSE: Duration = Duration::from_millis(2);
+/// Delay between a client's requests. The clients should observe the effect of a rebalance, not saturate the machine.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Clients in a closed loop with pauses, half reads and half writes.
+/// Rate-limited clients that send equal numbers of reads and writes.
 pub(super) struct Clients {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
@@ -21,67 +22,67 @@ pub(super) struct Clients {
 
 struct Shared {
     stop: AtomicBool,
-    tally: Mutex<Tally>,
+    stats: Mutex<Stats>,
 }
 
-/// What clients have seen since it was last asked.
-struct Tally {
-    /// Microseconds of each request that was answered.
+/// The statistics of all clients in one period.
+struct Stats {
+    /// Latencies of successful requests, in microseconds.
     latency: Histogram<u64>,
     failed: u64,
     first_failure: Option<String>,
 }
 
-impl Tally {
+impl Stats {
     fn new() -> anyhow::Result<Self> {
         Ok(Self { latency: Histogram::new_with_bounds(1, 60_000_000, 3)?, failed: 0, first_failure: None })
     }
 
-    /// 99th percentile in milliseconds.
+    /// Returns the 99th percentile in milliseconds.
     fn p99_ms(&self) -> f64 {
         self.latency.value_at_quantile(0.99) as f64 / 1000.0
     }
 }
 
-/// What clients felt before something, while it happened, and after it.
-pub(super) struct Felt([Tally; 3]);
+/// The clients' statistics before, during and after a change.
+pub(super) struct ClientImpact([Stats; 3]);
 
-/// What [`Felt`] is printed below.
+/// The column headings for a printed [`ClientImpact`].
 pub(super) const P99_HEADINGS: &str = "p99 ms before  during   after  during/mean  failed";
 
-impl Felt {
-    /// Watches clients for so many seconds before and after something.
-    pub(super) fn of<T>(
+impl ClientImpact {
+    /// Runs `change`, and measures the clients during it and for `seconds` before and after it.
+    pub(super) fn measure<T>(
         clients: &Clients,
         seconds: f64,
         change: impl FnOnce() -> anyhow::Result<T>,
     ) -> anyhow::Result<(T, Self)> {
-        let rest = || std::thread::sleep(Duration::from_secs_f64(seconds));
+        let wait = || std::thread::sleep(Duration::from_secs_f64(seconds));
         clients.take()?;
-        rest();
+        wait();
         let before = clients.take()?;
         let change = change()?;
         let during = clients.take()?;
-        rest();
+        wait();
         Ok((change, Self([before, during, clients.take()?])))
     }
 
     /// # Errors
-    /// When a request has failed.
+    /// Fails if a request has failed.
     pub(super) fn ensure_nothing_failed(&self) -> anyhow::Result<()> {
-        let why = self.0.iter().find_map(|tally| tally.first_failure.as_deref()).unwrap_or_default();
-        ensure!(self.failed() == 0, "requests have failed: {why}");
+        let reason = self.0.iter().find_map(|stats| stats.first_failure.as_deref()).unwrap_or_default();
+        ensure!(self.failed() == 0, "requests have failed: {reason}");
         Ok(())
     }
 
     fn failed(&self) -> u64 {
-        self.0.iter().map(|tally| tally.failed).sum()
+        self.0.iter().map(|stats| stats.failed).sum()
     }
 }
 
-impl fmt::Display for Felt {
+impl fmt::Display for ClientImpact {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [before, during, after] = self.0.each_ref().map(Tally::p99_ms);
+        let [before, during, after] = self.0.each_ref().map(Stats::p99_ms);
         let ratio = 2.0 * during / (before + after);
         write!(f, "{before:>13.2} {during:>7.2} {after:>7.2} {ratio:>12.2} {:>7}", self.failed())
     }
@@ -90,20 +91,19 @@ impl fmt::Display for Felt {
 impl Clients {
     /// Starts `count` clients, each with a connection to one of these addresses.
     pub(super) fn start(addresses: &[String], keys: &Arc<KeySpace>, count: usize) -> anyhow::Result<Self> {
-        let shared = Arc::new(Shared { stop: AtomicBool::new(false), tally: Mutex::new(Tally::new()?) });
+        let shared = Arc::new(Shared { stop: AtomicBool::new(false), stats: Mutex::new(Stats::new()?) });
         let mut threads = Vec::new();
         for number in 0..count {
-            let client = redis::Client::open(format!("redis://{}", addresses[number % addresses.len()]))?;
-            let connection = client.get_connection()?;
+            let connection = connect(&addresses[number % addresses.len()])?;
             let (shared, keys) = (shared.clone(), keys.clone());
-            threads.push(std::thread::spawn(move || work(&shared, &keys, number, connection)));
+            threads.push(std::thread::spawn(move || run_client(&shared, &keys, number, connection)));
         }
         Ok(Self { shared, threads })
     }
 
-    /// What was seen since the last time.
-    fn take(&self) -> anyhow::Result<Tally> {
-        Ok(std::mem::replace(&mut *self.shared.tally.lock(), Tally::new()?))
+    /// Returns the statistics since the last call, and resets them.
+    fn take(&self) -> anyhow::Result<Stats> {
+        Ok(std::mem::replace(&mut *self.shared.stats.lock(), Stats::new()?))
     }
 }
 
@@ -116,33 +116,33 @@ impl Drop for Clients {
     }
 }
 
-fn work(shared: &Shared, keys: &KeySpace, number: usize, mut connection: redis::Connection) {
-    let mut at = number as u64;
+fn run_client(shared: &Shared, keys: &KeySpace, number: usize, mut connection: redis::Connection) {
+    let mut position = number as u64;
     while !shared.stop.load(Ordering::Relaxed) {
-        // A step that has no divisor in common with the usual numbers of keys visits them all.
-        at = at.wrapping_add(1_000_003);
-        let key = KeySpace::key(u32::try_from(at % keys.count() as u64).unwrap_or(0));
-        let asked = Instant::now();
-        let answer = match at % 2 {
+        // The stride is prime, so it visits every key for the usual key counts.
+        position = position.wrapping_add(1_000_003);
+        let key = KeySpace::key(u32::try_from(position % keys.count() as u64).unwrap_or(0));
+        let sent_at = Instant::now();
+        let result = match position % 2 {
             0 => {
                 redis::cmd("GET").arg(&key).query::<Option<Vec<u8>>>(&mut connection).map(|value| value.is_some())
             }
-            _ => redis::cmd("SET").arg(&key).arg(keys.value(at)).query::<()>(&mut connection).map(|()| true),
+            _ => redis::cmd("SET").arg(&key).arg(keys.value(position)).query::<()>(&mut connection).map(|()| true),
         };
-        let micros = u64::try_from(asked.elapsed().as_micros()).unwrap_or(u64::MAX);
-        let mut tally = shared.tally.lock();
-        match answer {
-            Ok(true) => tally.latency.saturating_record(micros),
+        let micros = u64::try_from(sent_at.elapsed().as_micros()).unwrap_or(u64::MAX);
+        let mut stats = shared.stats.lock();
+        match result {
+            Ok(true) => stats.latency.saturating_record(micros),
             Ok(false) => {
-                tally.failed += 1;
-                tally.first_failure.get_or_insert_with(|| format!("{key} is not found"));
+                stats.failed += 1;
+                stats.first_failure.get_or_insert_with(|| format!("{key} is not found"));
             }
             Err(error) => {
-                tally.failed += 1;
-                tally.first_failure.get_or_insert_with(|| error.to_string());
+                stats.failed += 1;
+                stats.first_failure.get_or_insert_with(|| error.to_string());
             }
         }
-        drop(tally);
-        std::thread::sleep(PAUSE);
+        drop(stats);
+        std::thread::sleep(REQUEST_INTERVAL);
     }
 }

@@ -1,15 +1,15 @@
-//! Figures as SVG charts.
+//! Draws the results as SVG charts.
 
 use super::Row;
 use std::fmt::Write;
 
 const WIDTH: f64 = 860.0;
-const LABEL: f64 = 210.0;
-const BARS: f64 = 260.0;
-const SECOND: f64 = LABEL + BARS + 90.0;
-const LINE: f64 = 18.0;
+const LABEL_WIDTH: f64 = 210.0;
+const BAR_WIDTH_MAX: f64 = 260.0;
+const RIGHT_CHART_X: f64 = LABEL_WIDTH + BAR_WIDTH_MAX + 90.0;
+const LINE_HEIGHT: f64 = 18.0;
 
-/// Operations a second on the left, processor time of the servers for each on the right.
+/// Draws bar charts of the throughput on the left, and of the servers' CPU time per operation on the right.
 #[must_use]
 pub fn chart(rows: &[Row]) -> String {
     let mut loads = Vec::new();
@@ -18,30 +18,37 @@ pub fn chart(rows: &[Row]) -> String {
             loads.push(row.load);
         }
     }
-    let height = 70.0 + loads.len() as f64 * (LINE + 10.0) + rows.len() as f64 * LINE;
+    let height = 70.0 + loads.len() as f64 * (LINE_HEIGHT + 10.0) + rows.len() as f64 * LINE_HEIGHT;
     let mut svg = String::new();
     let _ = writeln!(
         svg,
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" font-family=\"sans-serif\" font-size=\"12\">\n\
          <rect width=\"100%\" height=\"100%\" fill=\"white\"/>\n\
-         <text x=\"{LABEL}\" y=\"24\" font-weight=\"bold\">operations a second</text>\n\
-         <text x=\"{SECOND}\" y=\"24\" font-weight=\"bold\">server CPU µs per operation</text>"
+         <text x=\"{LABEL_WIDTH}\" y=\"24\" font-weight=\"bold\">operations a second</text>\n\
+         <text x=\"{RIGHT_CHART_X}\" y=\"24\" font-weight=\"bold\">server CPU µs per operation</text>"
     );
     let mut y = 50.0;
     for load in loads {
-        let of_load: Vec<&Row> = rows.iter().filter(|row| row.load == load).collect();
+        let load_rows: Vec<&Row> = rows.iter().filter(|row| row.load == load).collect();
         let rate = |row: &Row| row.outcome.rate();
         let micros = |row: &Row| row.outcome.server_micros();
-        let most = |figures: Vec<f64>| figures.into_iter().fold(1e-9, f64::max);
-        let most_rate = most(of_load.iter().map(|row| rate(row)).collect());
-        let most_micros = most(of_load.iter().map(|row| micros(row)).collect());
+        let maximum = |values: Vec<f64>| values.into_iter().fold(1e-9, f64::max);
+        let rate_max = maximum(load_rows.iter().map(|row| rate(row)).collect());
+        let micros_max = maximum(load_rows.iter().map(|row| micros(row)).collect());
         let _ = writeln!(svg, "<text x=\"10\" y=\"{y}\" font-weight=\"bold\">{}</text>", load.name());
-        y += LINE;
-        for row in of_load {
+        y += LINE_HEIGHT;
+        for row in load_rows {
             let _ = writeln!(svg, "<text x=\"24\" y=\"{y}\">{}</text>", row.system);
-            bar(&mut svg, LABEL, y, rate(row) / most_rate, &format!("{:.0}", rate(row)), row.system);
-            bar(&mut svg, SECOND, y, micros(row) / most_micros * 0.7, &format!("{:.1}", micros(row)), row.system);
-            y += LINE;
+            bar(&mut svg, LABEL_WIDTH, y, rate(row) / rate_max, &format!("{:.0}", rate(row)), row.system);
+            bar(
+                &mut svg,
+                RIGHT_CHART_X,
+                y,
+                micros(row) / micros_max * 0.7,
+                &format!("{:.1}", micros(row)),
+                row.system,
+            );
+            y += LINE_HEIGHT;
         }
         y += 10.0;
     }
@@ -49,7 +56,7 @@ pub fn chart(rows: &[Row]) -> String {
     svg
 }
 
-/// Live data and disk use over time, from points of seconds, live bytes and bytes on disk.
+/// Draws live data and disk use over time. Each point is `[seconds, live bytes, bytes on disk]`.
 #[must_use]
 pub fn disk_chart(points: &[[f64; 3]]) -> String {
     const LEFT: f64 = 70.0;
@@ -99,7 +106,7 @@ fn bar(svg: &mut String, x: f64, y: f64, share: f64, label: &str, system: &str) 
         "Annulus" => "#2f7d5b",
         _ => "#79b89a",
     };
-    let width = (share * BARS).max(1.0);
+    let width = (share * BAR_WIDTH_MAX).max(1.0);
     let (top, end) = (y - 11.0, x + width + 5.0);
     let _ = writeln!(
         svg,

@@ -1,4 +1,4 @@
-//! What is printed and drawn.
+//! Prints the results as tables, and draws them as charts.
 
 mod chart;
 
@@ -6,42 +6,42 @@ pub use chart::{chart, disk_chart};
 
 use crate::load::{Outcome, Workload};
 
-/// One system under one load.
+/// The result of one workload on one system.
 pub struct Row {
     /// The system.
     pub system: &'static str,
-    /// The load.
+    /// The workload.
     pub load: Workload,
     /// Its result.
     pub outcome: Outcome,
 }
 
-/// The median, or the higher of the two middle values. NaN if there are no values.
+/// Returns the median, or the higher of the two middle values. Returns NaN if there are no values.
 pub fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
 }
 
-/// Prints the load and the machine.
+/// Prints the parameters of the run and the number of CPUs.
 ///
 /// # Errors
-/// When the number of processors is unknown.
-pub fn machine(clients: usize, keys: usize, value_bytes: usize) -> anyhow::Result<()> {
-    let processors = std::thread::available_parallelism()?;
+/// Fails if the number of CPUs is unknown.
+pub fn print_setup(clients: usize, keys: usize, value_bytes: usize) -> anyhow::Result<()> {
+    let cpus = std::thread::available_parallelism()?;
     println!(
-        "{clients} clients in a closed loop, {keys} keys, values of {value_bytes} bytes, {processors} processors for \
-         servers and driver together"
+        "{clients} clients in a closed loop, {keys} keys, values of {value_bytes} bytes, {cpus} CPUs shared by \
+         the servers and the driver"
     );
     Ok(())
 }
 
-/// Prints the result of one load.
-pub fn progress(system: &str, load: Workload, outcome: &Outcome) {
+/// Prints the result of one workload.
+pub fn print_progress(system: &str, load: Workload, outcome: &Outcome) {
     eprintln!("{system:<26} {:<16} {:>9.0} ops/s", load.name(), outcome.rate());
 }
 
-/// Prints every figure, as Markdown.
-pub fn table(rows: &[Row]) {
+/// Prints all results as a Markdown table.
+pub fn print_table(rows: &[Row]) {
     println!();
     println!(
         "| load | system | ops/s | p50 ms | p99 ms | p99.9 ms | errors | server CPU µs/op | driver CPU µs/op | servers' memory MB |"
@@ -67,11 +67,11 @@ pub fn table(rows: &[Row]) {
     }
 }
 
-/// Prints how Annulus compares, as Markdown. A ratio above 1 means that Annulus does better, except in the last
-/// columns, where less is better.
-pub fn ratios(rows: &[Row]) {
+/// Prints the ratios of Annulus to each other system as a Markdown table. Higher is better for throughput, and lower is better for
+/// latency and CPU time.
+pub fn print_ratios(rows: &[Row]) {
     println!();
-    println!("| load | | beside | ops/s ratio | p99 ratio | server CPU/op ratio |");
+    println!("| load | | compared with | ops/s ratio | p99 ratio | server CPU/op ratio |");
     println!("|---|---|---|---:|---:|---:|");
     for row in rows.iter().filter(|row| row.system.starts_with("Annulus")) {
         for other in rows.iter().filter(|other| other.load == row.load && !other.system.starts_with("Annulus")) {
@@ -89,14 +89,17 @@ pub fn ratios(rows: &[Row]) {
     }
 }
 
-/// Prints how many operations the servers carry out for each second of their processor time in a larger ring, as a part of what they
-/// do in the usual one. Pairs are the names of both.
-pub fn larger_ring(rows: &[Row], pairs: [(&str, &str); 2]) {
-    for (usual, larger) in pairs {
+/// Prints the throughput per CPU of a larger ring relative to the default ring. Each pair has the names of the default and the larger
+/// ring.
+pub fn print_scaling_efficiency(rows: &[Row], pairs: [(&str, &str); 2]) {
+    for (default_ring, larger) in pairs {
         for row in rows.iter().filter(|row| row.system == larger) {
-            if let Some(other) = rows.iter().find(|other| other.load == row.load && other.system == usual) {
+            if let Some(other) = rows.iter().find(|other| other.load == row.load && other.system == default_ring) {
                 let ratio = other.outcome.server_micros() / row.outcome.server_micros();
-                println!("\n{}: {larger} does {ratio:.2} of what {usual} does with a processor", row.load.name());
+                println!(
+                    "\n{}: {larger} has {ratio:.2} times the throughput per CPU of {default_ring}",
+                    row.load.name()
+                );
             }
         }
     }

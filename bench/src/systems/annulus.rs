@@ -1,25 +1,25 @@
-//! A ring of Annulus nodes by `annulus-node dev`.
+//! Runs a ring of Annulus nodes with `annulus-node dev`.
 
-use super::{Process, System, Target, Wait, resp_target};
+use super::{Process, System, Target, WaitMode, connect, discover_target};
 use crate::keys::KeySpace;
 use anyhow::{Context, bail};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// How a ring is to be run.
+/// The settings of a ring.
 #[derive(Clone, Debug)]
 pub struct Annulus {
-    /// Where its data goes.
+    /// The data directory.
     pub directory: PathBuf,
-    /// How many nodes.
+    /// Number of nodes.
     pub nodes: usize,
-    /// RESP port of the first; gRPC, peers and HTTP are 1000, 2000 and 3000 above.
+    /// RESP port of the first node. Its gRPC, peer and HTTP ports are 1000, 2000 and 3000 higher.
     pub port: u16,
-    /// Replicas that a read asks.
+    /// The read quorum.
     pub r: u8,
-    /// Replicas of an item; more than half of them take a write.
+    /// The replication factor. The write quorum is a majority of the replicas.
     pub n: u8,
-    /// Whether there is no TLS between nodes.
+    /// Disables TLS between nodes.
     pub insecure: bool,
     /// Name in tables.
     pub name: &'static str,
@@ -28,26 +28,26 @@ pub struct Annulus {
 #[derive(serde::Deserialize)]
 struct Status {
     settled: bool,
-    nodes: Vec<NodeLine>,
+    nodes: Vec<NodeStatus>,
 }
 
 #[derive(serde::Deserialize)]
-struct NodeLine {
+struct NodeStatus {
     pid: Option<u32>,
     resp: String,
     answers: bool,
 }
 
 impl Annulus {
-    /// Starts the ring; data that is in the directory already is served on.
+    /// Starts the ring. It serves any data that the directory already contains.
     ///
     /// # Errors
-    /// When the ring does not settle.
+    /// Fails if the ring does not settle.
     pub fn start(&self, keys: &KeySpace) -> anyhow::Result<System> {
         std::fs::create_dir_all(&self.directory)?;
-        // What a ring before this one has said last is not this one's word.
+        // Remove the status of a previous ring, which would be mistaken for this one's.
         let _ = std::fs::remove_file(self.directory.join("status.json"));
-        let mut command = Command::new(node_program()?);
+        let mut command = Command::new(node_binary()?);
         command.arg("dev").arg("--dir").arg(&self.directory);
         command.args(["--nodes", &self.nodes.to_string(), "--resp-port", &self.port.to_string()]);
         let w = self.n / 2 + 1;
@@ -55,13 +55,13 @@ impl Annulus {
         command.args(["--replication-factor", &self.n.to_string()]);
         command.args(self.insecure.then_some("--insecure"));
         let mut supervisor = Process::start(&command, &self.directory.join("supervisor.log"))?;
-        let status = supervisor.until_ready("the Annulus ring", || self.status())?;
+        let status = supervisor.wait_until_ready("the Annulus ring", || self.status())?;
         let servers = status.nodes.iter().filter_map(|node| node.pid).collect();
-        let seed = status.nodes.first().context("a ring without nodes")?;
-        let target = supervisor.until_ready("Annulus to serve", || {
-            let mut connection = redis::Client::open(format!("redis://{}", seed.resp))?.get_connection()?;
+        let seed = status.nodes.first().context("the ring has no nodes")?;
+        let target = supervisor.wait_until_ready("Annulus to serve", || {
+            let mut connection = connect(&seed.resp)?;
             redis::cmd("SET").arg("ready").arg("1").query::<()>(&mut connection)?;
-            resp_target(&seed.resp, keys, Wait::No)
+            discover_target(&seed.resp, keys, WaitMode::No)
         })?;
         Ok(System { name: self.name, target: Target::Resp(target), servers, _processes: vec![supervisor] })
     }
@@ -69,17 +69,17 @@ impl Annulus {
     fn status(&self) -> anyhow::Result<Status> {
         let status: Status = serde_json::from_slice(&std::fs::read(self.directory.join("status.json"))?)?;
         if !status.settled || status.nodes.len() != self.nodes || !status.nodes.iter().all(|node| node.answers) {
-            bail!("it has not settled");
+            bail!("the ring has not settled");
         }
         Ok(status)
     }
 }
 
-/// The node's program: what `ANNULUS_NODE` names, else the one built beside this.
+/// Returns the path of the node binary: `ANNULUS_NODE` if set, or else `annulus-node` next to this binary.
 ///
 /// # Errors
-/// When it is not there.
-pub fn node_program() -> anyhow::Result<PathBuf> {
+/// Fails if the file does not exist.
+pub fn node_binary() -> anyhow::Result<PathBuf> {
     let program = match std::env::var_os("ANNULUS_NODE") {
         Some(program) => PathBuf::from(program),
         None => std::env::current_exe()?.with_file_name("annulus-node"),

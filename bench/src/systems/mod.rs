@@ -1,8 +1,8 @@
-//! The systems compared, each started on loopback with data directories of its own on the same disk.
+//! Starts the systems under test. Each listens on loopback and has its own data directories, all on the same disk.
 
 mod annulus;
+mod child;
 mod etcd;
-mod program;
 mod redis;
 
 use crate::keys::KeySpace;
@@ -13,20 +13,20 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use self::redis::Sync;
-pub use annulus::{Annulus, node_program};
-pub use program::{Process, is_installed, until_ready};
+pub use self::redis::FsyncPolicy;
+pub use annulus::{Annulus, node_binary};
+pub use child::{Process, is_installed, wait_until_ready};
 
-/// How soon a node answers that is there.
-const ANSWER_MAX: Duration = Duration::from_secs(1);
+/// A node that does not reply to `PING` within this time counts as down.
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// Name of Redis Cluster in tables.
 pub const REDIS: &str = "Redis Cluster";
-/// Its name when clients send `WAIT` along with the write.
-pub const REDIS_ALONG: &str = "Redis Cluster, WAIT along";
-/// Name of the one that syncs its logs each second.
-pub const REDIS_EACH_SECOND: &str = "Redis Cluster, everysec";
+/// Name of Redis Cluster when clients pipeline `WAIT` with each write.
+pub const REDIS_PIPELINED_WAIT: &str = "Redis Cluster, WAIT along";
+/// Name of Redis Cluster with `appendfsync everysec`.
+pub const REDIS_EVERYSEC: &str = "Redis Cluster, everysec";
 
-/// Opens a connection of a plain client.
+/// Opens a non-cluster connection to `host:port`.
 ///
 /// # Errors
 /// Fails if the server cannot be reached.
@@ -38,74 +38,74 @@ pub fn connect(address: &str) -> anyhow::Result<::redis::Connection> {
 pub struct System {
     /// Name in tables.
     pub name: &'static str,
-    /// How it is reached.
+    /// How clients connect to it.
     pub target: Target,
-    /// Processes whose time and memory count; others only start and watch them.
+    /// The PIDs whose CPU time and memory are measured. Supervisors are excluded.
     servers: Vec<u32>,
-    /// They end with the system.
+    /// Dropping the system stops these processes.
     _processes: Vec<Process>,
 }
 
-/// A process that is stopped for as long as the value is there.
-pub struct Stopped(Pid);
+/// A process that is paused with SIGSTOP. Dropping this value resumes it.
+pub struct PausedProcess(Pid);
 
-impl Stopped {
+impl PausedProcess {
     fn new(pid: u32) -> anyhow::Result<Self> {
         let pid = Pid::from_raw(i32::try_from(pid)?);
-        kill(pid, Signal::SIGSTOP).context("stopping a server")?;
+        kill(pid, Signal::SIGSTOP).context("pausing a server")?;
         Ok(Self(pid))
     }
 }
 
-impl Drop for Stopped {
+impl Drop for PausedProcess {
     fn drop(&mut self) {
         let _ = kill(self.0, Signal::SIGCONT);
     }
 }
 
-/// How a system is reached.
+/// The protocol and addresses through which clients connect to a system.
 pub enum Target {
-    /// By the Redis protocol.
+    /// The Redis protocol.
     Resp(RespTarget),
-    /// By etcd's gRPC: the URLs of its members.
+    /// etcd's gRPC API, with the URLs of the members.
     Etcd(Vec<String>),
 }
 
-/// A cluster that speaks Redis.
+/// A cluster that uses the Redis protocol.
 #[derive(Clone, Debug)]
 pub struct RespTarget {
-    /// `host:port` of the nodes that slots belong to.
+    /// `host:port` of each node that owns hash slots.
     pub addresses: Vec<String>,
-    /// Which of them each key of the run belongs to.
-    pub nodes_of_keys: Arc<[u8]>,
-    /// Whether clients know that. Else each asks one node for everything.
-    pub knows_nodes_of_keys: bool,
-    /// The `WAIT` behind each write, or batch of writes.
-    pub wait: Wait,
+    /// For each key number, the index of its node in `addresses`.
+    pub node_by_key: Arc<[u8]>,
+    /// Whether clients send each request to the key's node. Otherwise each client uses one node for all keys.
+    pub is_cluster_aware: bool,
+    /// How clients send `WAIT` after each write or pipeline of writes.
+    pub wait: WaitMode,
 }
 
-/// How a client waits for a replica to have what it wrote.
+/// How a client waits until its write is replicated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wait {
-    /// Not at all: the answer to the write says so already.
+pub enum WaitMode {
+    /// It sends no `WAIT`.
     No,
-    /// By a `WAIT 1` once the write is answered, as a program with one call after the other does.
-    After,
-    /// By a `WAIT 1` sent along with the write, which saves a round trip.
-    Along,
+    /// It sends `WAIT 1` after the write's reply, as an application with sequential calls does.
+    AfterReply,
+    /// It pipelines `WAIT 1` with the write, which saves a round trip.
+    Pipelined,
 }
 
 impl System {
-    /// The same servers with clients that wait in another way. They end with the system that this was called on.
+    /// Returns a view of this system whose clients use another `WAIT` mode. `self` still owns the processes.
     #[must_use]
-    pub fn waiting(&self, wait: Wait, name: &'static str) -> Self {
+    pub fn with_wait_mode(&self, wait: WaitMode, name: &'static str) -> Self {
         self.with_clients(name, |target| RespTarget { wait, ..target })
     }
 
-    /// The same servers with clients of which each asks one node for everything.
+    /// Returns a view of this system in which each client uses one node for all keys.
     #[must_use]
-    pub fn by_any_node(&self, name: &'static str) -> Self {
-        self.with_clients(name, |target| RespTarget { knows_nodes_of_keys: false, ..target })
+    pub fn with_non_cluster_clients(&self, name: &'static str) -> Self {
+        self.with_clients(name, |target| RespTarget { is_cluster_aware: false, ..target })
     }
 
     fn with_clients(&self, name: &'static str, change: impl FnOnce(RespTarget) -> RespTarget) -> Self {
@@ -116,66 +116,70 @@ impl System {
         Self { name, target, servers: self.servers.clone(), _processes: Vec::new() }
     }
 
-    /// The same without its first server, which is stopped. Returns once the others serve all keys.
+    /// Pauses the first server, and waits until the others serve all keys. Returns a view of the remaining servers.
     ///
     /// # Errors
-    /// When they do not within a minute.
-    pub fn without_one(&self, keys: &KeySpace) -> anyhow::Result<(Self, Stopped)> {
-        let Target::Resp(all) = &self.target else { bail!("{} does not speak Redis", self.name) };
+    /// Fails if the failover times out.
+    pub fn pause_first_server(&self, keys: &KeySpace) -> anyhow::Result<(Self, PausedProcess)> {
+        let Target::Resp(all) = &self.target else { bail!("{} does not use the Redis protocol", self.name) };
         let (&first, others) = self.servers.split_first().context("a system without servers")?;
-        let stopped = Stopped::new(first)?;
-        let target = until_ready("the other nodes to take over", || {
-            let seed = all.addresses.iter().find(|address| answers(address)).context("no node answers")?;
-            let target = resp_target(seed, keys, all.wait)?;
-            match target.addresses.iter().find(|address| !answers(address)) {
-                Some(address) => bail!("{address} has keys and does not answer"),
+        let paused = PausedProcess::new(first)?;
+        let target = wait_until_ready("the failover", || {
+            let seed = all.addresses.iter().find(|address| is_responsive(address)).context("no node responds")?;
+            let target = discover_target(seed, keys, all.wait)?;
+            match target.addresses.iter().find(|address| !is_responsive(address)) {
+                Some(address) => bail!("{address} owns keys but does not respond"),
                 None => Ok(target),
             }
         })?;
         let (target, servers) = (Target::Resp(target), others.to_vec());
-        Ok((Self { name: self.name, target, servers, _processes: Vec::new() }, stopped))
+        Ok((Self { name: self.name, target, servers, _processes: Vec::new() }, paused))
     }
 
-    /// Ids of the processes that serve.
+    /// Returns the PIDs of the servers.
     #[must_use]
     pub fn pids(&self) -> Vec<u32> {
         self.servers.clone()
     }
 }
 
-/// Whether a node that speaks Redis answers within a second.
-fn answers(address: &str) -> bool {
+/// Whether a node replies to `PING` in time.
+fn is_responsive(address: &str) -> bool {
     let ping = || -> anyhow::Result<()> {
         let client = ::redis::Client::open(format!("redis://{address}"))?;
-        let mut connection = client.get_connection_with_timeout(ANSWER_MAX)?;
-        connection.set_read_timeout(Some(ANSWER_MAX))?;
+        let mut connection = client.get_connection_with_timeout(PING_TIMEOUT)?;
+        connection.set_read_timeout(Some(PING_TIMEOUT))?;
         Ok(::redis::cmd("PING").exec(&mut connection)?)
     };
     ping().is_ok()
 }
 
-/// Redis Cluster: three primaries with so many replicas each, and either `appendfsync always` with `WAIT 1` behind each write, or
-/// `appendfsync everysec`.
+/// Starts Redis Cluster with three primaries, each with `replicas` replicas.
 ///
 /// # Errors
-/// When it cannot be started.
-pub fn redis_cluster(directory: &Path, keys: &KeySpace, replicas: u16, sync: Sync) -> anyhow::Result<System> {
+/// Fails if the cluster cannot be started.
+pub fn redis_cluster(
+    directory: &Path,
+    keys: &KeySpace,
+    replicas: u16,
+    sync: FsyncPolicy,
+) -> anyhow::Result<System> {
     redis::start(&directory.join(format!("redis-{sync:?}")), keys, replicas, sync)
 }
 
-/// etcd: three members.
+/// Starts an etcd cluster of three members.
 ///
 /// # Errors
-/// When it cannot be started.
+/// Fails if the cluster cannot be started.
 pub fn etcd(directory: &Path) -> anyhow::Result<System> {
     etcd::start(&directory.join("etcd"))
 }
 
-/// Asks a cluster which of its nodes each key belongs to.
-fn resp_target(seed: &str, keys: &KeySpace, wait: Wait) -> anyhow::Result<RespTarget> {
-    let mut connection = ::redis::Client::open(format!("redis://{seed}"))?.get_connection()?;
+/// Fetches a cluster's slot map from the node `seed`, and computes the node of each key.
+fn discover_target(seed: &str, keys: &KeySpace, wait: WaitMode) -> anyhow::Result<RespTarget> {
+    let mut connection = connect(seed)?;
     let value: ::redis::Value = ::redis::cmd("CLUSTER").arg("SLOTS").query(&mut connection)?;
-    let ranges = slots(&value).context("reading CLUSTER SLOTS")?;
+    let ranges = parse_slots(&value).context("reading CLUSTER SLOTS")?;
     let mut addresses: Vec<String> = Vec::new();
     let mut slots = vec![u8::MAX; 16384];
     for (first, last, nodes) in ranges {
@@ -194,14 +198,14 @@ fn resp_target(seed: &str, keys: &KeySpace, wait: Wait) -> anyhow::Result<RespTa
         let slot = dynamo::token::slot(KeySpace::key(key).as_bytes());
         slots[usize::from(slot)]
     };
-    let nodes_of_keys = (0..keys.count() as u32).map(node_of).collect();
-    Ok(RespTarget { addresses, nodes_of_keys, knows_nodes_of_keys: true, wait })
+    let node_by_key = (0..keys.count() as u32).map(node_of).collect();
+    Ok(RespTarget { addresses, node_by_key, is_cluster_aware: true, wait })
 }
 
-/// First slot, last slot, and the hosts and ports of the nodes that have them.
+/// An entry of `CLUSTER SLOTS`: the first slot, the last slot, and the host and port of each node.
 type SlotRange = (u16, u16, Vec<(String, u16)>);
 
-fn slots(value: &::redis::Value) -> Option<Vec<SlotRange>> {
+fn parse_slots(value: &::redis::Value) -> Option<Vec<SlotRange>> {
     use ::redis::Value;
     let items = |value: &Value| match value {
         Value::Array(items) => Some(items.clone()),

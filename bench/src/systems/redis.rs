@@ -1,47 +1,52 @@
-//! Redis Cluster, from the distribution's package.
+//! Runs Redis Cluster with the installed `redis-server`.
 
-use super::{Process, System, Target, Wait, resp_target};
+use super::{Process, System, Target, WaitMode, connect, discover_target};
 use crate::keys::KeySpace;
 use anyhow::{Context, bail};
 use std::path::Path;
 use std::process::Command;
 
-/// Port of the first node; the cluster bus is 10,000 above. None is one that the kernel gives to a connection that
-/// goes out, which would keep a node from listening there.
+/// Port of the first node. The cluster bus port is 10,000 higher. All are below the ephemeral port range, so that no outgoing
+/// connection can occupy them.
 const PORT: u16 = 22101;
-/// Most nodes: three primaries with two replicas each.
+/// Maximum number of nodes: three primaries with two replicas each.
 const NODES_MAX: u16 = 9;
 
-/// When an answered write is safe.
+/// When an acknowledged write is durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Sync {
-    /// Once it is answered: on disk at its primary, and in memory at a replica.
-    EachWrite,
-    /// About a second later, as Redis is mostly run.
-    EachSecond,
+pub enum FsyncPolicy {
+    /// Immediately: it is on disk at the primary (`appendfsync always`), and in memory at a replica (`WAIT 1`).
+    Always,
+    /// About a second later (`appendfsync everysec`), which is the usual configuration.
+    EverySecond,
 }
 
-/// Starts three primaries with so many replicas each.
-pub(super) fn start(directory: &Path, keys: &KeySpace, replicas: u16, sync: Sync) -> anyhow::Result<System> {
+/// Starts three primaries with `replicas` replicas each.
+pub(super) fn start(
+    directory: &Path,
+    keys: &KeySpace,
+    replicas: u16,
+    sync: FsyncPolicy,
+) -> anyhow::Result<System> {
     let (name, port, appendfsync, wait) = match sync {
-        Sync::EachWrite => (super::REDIS, PORT, "always", Wait::After),
-        Sync::EachSecond => (super::REDIS_EACH_SECOND, PORT + NODES_MAX, "everysec", Wait::No),
+        FsyncPolicy::Always => (super::REDIS, PORT, "always", WaitMode::AfterReply),
+        FsyncPolicy::EverySecond => (super::REDIS_EVERYSEC, PORT + NODES_MAX, "everysec", WaitMode::No),
     };
     let nodes = (3 * (replicas + 1)).min(NODES_MAX);
     let addresses: Vec<String> = (0..nodes).map(|node| format!("127.0.0.1:{}", port + node)).collect();
     let mut processes = Vec::new();
     for node in 0..nodes {
-        let place = directory.join(format!("node-{node}"));
-        std::fs::create_dir_all(&place)?;
+        let node_dir = directory.join(format!("node-{node}"));
+        std::fs::create_dir_all(&node_dir)?;
         let mut command = Command::new("redis-server");
-        command.args(["--port", &(port + node).to_string(), "--bind", "127.0.0.1"]).arg("--dir").arg(&place);
+        command.args(["--port", &(port + node).to_string(), "--bind", "127.0.0.1"]).arg("--dir").arg(&node_dir);
         command.args(["--cluster-enabled", "yes", "--appendonly", "yes", "--appendfsync", appendfsync]);
-        // Snapshots besides the log are not what is compared.
+        // Disable RDB snapshots, so that only the append-only file is measured.
         command.args(["--save", ""]);
-        processes.push(Process::start(&command, &place.join("log"))?);
+        processes.push(Process::start(&command, &node_dir.join("log"))?);
     }
     for (process, address) in processes.iter_mut().zip(&addresses) {
-        process.until_ready("Redis", || ask(address, &["PING"]).map(drop))?;
+        process.wait_until_ready("Redis", || query(address, &["PING"]).map(drop))?;
     }
     let created = Command::new("redis-cli")
         .args(["--cluster", "create"])
@@ -53,17 +58,17 @@ pub(super) fn start(directory: &Path, keys: &KeySpace, replicas: u16, sync: Sync
         bail!("creating the Redis cluster: {}", String::from_utf8_lossy(&created.stdout));
     }
     for (process, address) in processes.iter_mut().zip(&addresses) {
-        process.until_ready("the Redis cluster", || is_ready(address))?;
+        process.wait_until_ready("the Redis cluster", || check_ready(address))?;
     }
-    let target = resp_target(&addresses[0], keys, wait)?;
+    let target = discover_target(&addresses[0], keys, wait)?;
     let servers = processes.iter().map(Process::pid).collect();
     Ok(System { name, target: Target::Resp(target), servers, _processes: processes })
 }
 
-/// Every node knows the cluster, primaries have their replica, and replicas their primary.
-fn is_ready(address: &str) -> anyhow::Result<()> {
-    let cluster = ask(address, &["CLUSTER", "INFO"])?;
-    let replication = ask(address, &["INFO", "replication"])?;
+/// Checks that a node considers the cluster healthy, and that its replication link is up.
+fn check_ready(address: &str) -> anyhow::Result<()> {
+    let cluster = query(address, &["CLUSTER", "INFO"])?;
+    let replication = query(address, &["INFO", "replication"])?;
     let linked = replication.contains("master_link_status:up") || replication.contains("state=online");
     if !cluster.contains("cluster_state:ok") || !linked {
         bail!("{address} is not ready");
@@ -71,8 +76,8 @@ fn is_ready(address: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn ask(address: &str, command: &[&str]) -> anyhow::Result<String> {
-    let mut connection = redis::Client::open(format!("redis://{address}"))?.get_connection()?;
+fn query(address: &str, command: &[&str]) -> anyhow::Result<String> {
+    let mut connection = connect(address)?;
     let mut request = redis::cmd(command[0]);
     request.arg(&command[1..]);
     Ok(request.query(&mut connection)?)
@@ -83,10 +88,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_node_listens_where_a_connection_may_have_gone_out() {
+    fn all_ports_are_below_the_ephemeral_range() {
         let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap();
         let first: u16 = range.split_whitespace().next().unwrap().parse().unwrap();
         let last_bus = PORT + 10_000 + 2 * NODES_MAX - 1;
-        assert!(last_bus < first, "the bus of the last node is at {last_bus}, connections go out from {first} on");
+        assert!(last_bus < first, "the last bus port is {last_bus}, but ephemeral ports start at {first}");
     }
 }

@@ -16,7 +16,7 @@ pub trait Cluster: Send + Sync + 'static {
     fn ring(&self) -> Option<Arc<RingView>>;
 
     /// Queries a member's status.
-    async fn look(&self, member: MemberIndex) -> Result<MemberStatus, String>;
+    async fn member_status(&self, member: MemberIndex) -> Result<MemberStatus, String>;
 
     /// Exports a member's data for some hash slots of one partition, at a single point in time. The export contains every write
     /// that the member has acknowledged, and each transaction completely or not at all. It fails if the member's preference lists
@@ -38,13 +38,13 @@ pub trait Cluster: Send + Sync + 'static {
         step: SnapshotStep,
     ) -> Result<(), String>;
 
-    /// See [`Backups::begin`](annulus_redis::Backups::begin).
+    /// See [`BackupRegistry::begin`](annulus_redis::BackupRegistry::begin).
     async fn begin_backup(&self) -> Result<u64, String>;
 
-    /// See [`Backups::renew`](annulus_redis::Backups::renew).
+    /// See [`BackupRegistry::renew`](annulus_redis::BackupRegistry::renew).
     async fn renew_backup(&self, number: u64) -> Result<bool, String>;
 
-    /// See [`Backups::end`](annulus_redis::Backups::end).
+    /// See [`BackupRegistry::end`](annulus_redis::BackupRegistry::end).
     async fn end_backup(&self, number: u64) -> Result<(), String>;
 
     /// Returns the current time, in milliseconds since the Unix epoch.
@@ -70,7 +70,7 @@ pub enum SnapshotStep {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberStatus {
     /// The members for which it stores hints.
-    pub keeps_for: BTreeSet<Uuid>,
+    pub hint_targets: BTreeSet<Uuid>,
     /// Number of keys in the partitions that it owns.
     pub keys_owned: u64,
     /// Size of its data, in bytes.

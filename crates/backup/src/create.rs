@@ -1,17 +1,18 @@
-//! Takes a backup.
+//! Takes a backup: reads the hash slots in order, in ranges called *spans*, and writes their keys to files. Checkpoints in
+//! `unfinished.json` let an interrupted backup resume. When the backup is complete, obsolete ones are deleted.
 
 use crate::cluster::Cluster;
-use crate::cut::{self, NO_CUT};
+use crate::cut::{self, NO_CUT_WARNING};
 use crate::encryption::Recipient;
-use crate::file::OpenFile;
-use crate::folder::is_of_backup;
-use crate::follow::Takeover;
-use crate::keep::{Keep, Sorted};
-use crate::manifest::{Listing, name_at, rfc3339, unfinished};
+use crate::file::DataFileWriter;
+use crate::location::is_backup_file;
+use crate::manifest::{Listing, default_name, list_unfinished, rfc3339};
 use crate::progress::{Phase, Progress};
-use crate::reader::{LOOK_PAUSE, Reader, no_ring, span_slots};
-use crate::under_way::{self, MOVES_NOT_KEPT};
-use crate::{Error, Folder, Manifest};
+use crate::reader::{POLL_INTERVAL, Reader, no_ring_error, span_slots};
+use crate::registration::{self, UNREGISTERED_WARNING};
+use crate::retention::{Retention, RetentionPlan};
+use crate::standby::Promotion;
+use crate::{Error, Location, Manifest};
 use annulus_redis::rdb::Piece;
 use dynamo::ring::Ring;
 use dynamo::token::SLOTS;
@@ -23,7 +24,7 @@ use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
-/// Read-ahead limits: the number of spans of hash slots, and the number of pieces buffered for each span.
+/// Read-ahead limits: the number of spans of hash slots, and the number of pieces (batches of encoded keys) buffered for each span.
 const SPANS_AHEAD: usize = 4;
 const PIECES_AHEAD: usize = 4;
 /// Maximum number of consecutive attempts without progress, for example when replicas fail in the middle of a hash slot.
@@ -33,7 +34,7 @@ const ATTEMPTS_MAX: u32 = 20;
 const NEW_CUT_ATTEMPT_MAX: u32 = 5;
 /// A backup whose directory has not been written to for this long is abandoned, because a running one completes a file every few
 /// minutes. It is deleted instead of resumed. The limit is below a day, so that the next nightly backup can reclaim the space.
-const SILENT_MS_MAX: u64 = 12 * 3_600_000;
+const IDLE_MS_MAX: u64 = 12 * 3_600_000;
 
 /// Options for taking a backup.
 #[derive(Clone, Debug)]
@@ -44,7 +45,7 @@ pub struct Options {
     /// conflict.
     pub run: Option<String>,
     /// Which older backups are retained when this one is complete.
-    pub keep: Keep,
+    pub keep: Retention,
     /// Whether the cluster has lost data, and no administrator has confirmed the loss yet.
     pub after_loss: bool,
     /// When the loss was detected (RFC 3339), if that is known.
@@ -67,7 +68,7 @@ impl Default for Options {
         Self {
             name: None,
             run: None,
-            keep: Keep::default(),
+            keep: Retention::default(),
             after_loss: false,
             lost_at: None,
             before_loss: None,
@@ -79,7 +80,8 @@ impl Default for Options {
     }
 }
 
-/// Takes a backup in its own subdirectory of `to`, or resumes an interrupted one. The backup is valid only when it is complete.
+/// Takes a backup in its own subdirectory of `destination`, or resumes an interrupted one. The backup is valid only when it
+/// is complete.
 ///
 /// It contains every write that was acknowledged before it started. Each hash slot is read at a single point in time, so a
 /// transaction on one slot is included completely or not at all. From data level 5 on, that also holds for transactions across
@@ -89,85 +91,92 @@ impl Default for Options {
 /// Fails with [`Error`], and leaves existing backups unchanged.
 pub async fn create(
     cluster: Arc<dyn Cluster>,
-    to: &Folder,
+    destination: &Location,
     options: &Options,
     progress: &Progress,
 ) -> Result<Manifest, Error> {
     let now_ms = cluster.now_ms();
-    let name = options.name.clone().unwrap_or_else(|| name_at(now_ms));
+    let name = options.name.clone().unwrap_or_else(|| default_name(now_ms));
     check_name(&name)?;
-    let ring = cluster.ring().ok_or_else(no_ring)?;
+    let ring = cluster.ring().ok_or_else(no_ring_error)?;
     let id = ring.ring().cluster;
-    let data = data_of(ring.ring());
-    let taken_over = Takeover::find(to, [data, id]).await?;
+    let data = data_id(ring.ring());
+    let taken_over = Promotion::find(destination, [data, id]).await?;
     progress.update(|report| (report.name, report.taken_over) = (name.clone(), taken_over));
-    let folder = to.child(&name);
-    if let Some(done) = Manifest::read(&folder).await? {
-        if options.run.is_some() && done.run == options.run {
-            return Ok(done);
+    let directory = destination.child(&name);
+    if let Some(existing) = Manifest::read(&directory).await? {
+        if options.run.is_some() && existing.run == options.run {
+            return Ok(existing);
         }
-        let why = format!("backup {name} already exists, from {}; choose another name", done.began_at);
+        let why = format!("backup {name} already exists, from {}; choose another name", existing.started_at);
         return Err(Error::Invalid(why));
     }
-    let begun = Manifest::read_unfinished(&folder).await?;
-    if begun.is_none() && !folder.is_empty().await? {
+    let interrupted = Manifest::read_unfinished(&directory).await?;
+    if interrupted.is_none() && !directory.is_empty().await? {
         let why = "is not empty, and contains no backup to resume. Nothing was written; choose another name, or empty that directory";
-        return Err(Error::Invalid(format!("{} {why}", folder.path())));
+        return Err(Error::Invalid(format!("{} {why}", directory.path())));
     }
-    let attempt = begun.as_ref().map_or(0, |begun| begun.attempt + 1);
+    let attempt = interrupted.as_ref().map_or(0, |interrupted| interrupted.attempt + 1);
     let encrypted_for = options.recipient.map(|recipient| recipient.to_string());
-    let begun = begun.filter(|begun| begun.cluster == id && begun.encrypted_for == encrypted_for);
-    let begun = if is_left(&folder, now_ms).await? { None } else { begun };
+    let interrupted =
+        interrupted.filter(|interrupted| interrupted.cluster == id && interrupted.encrypted_for == encrypted_for);
+    let interrupted = if is_abandoned(&directory, now_ms).await? { None } else { interrupted };
     let reader = Arc::new(Reader::new(cluster.clone(), options.bytes_per_second, options.wait_max));
-    let bytes = reader.wait_for_holders(progress).await?;
-    let manifest = match begun {
-        Some(begun) if begun.number.is_none() || under_way::goes_on(&*cluster, begun.number).await? => begun,
+    let bytes = reader.wait_for_replicas(progress).await?;
+    let manifest = match interrupted {
+        Some(interrupted)
+            if interrupted.registration.is_none()
+                || registration::renew(&*cluster, interrupted.registration).await? =>
+        {
+            interrupted
+        }
         _ => {
-            let number = if cut::is_needed(&*cluster) { None } else { under_way::begin(&*cluster).await };
-            Manifest { encrypted_for, number, ..Manifest::begin(&name, id, now_ms) }
+            let number = if cut::is_needed(&*cluster) { None } else { registration::register(&*cluster).await };
+            Manifest { encrypted_for, registration: number, ..Manifest::new(&name, id, now_ms) }
         }
     };
     let after_loss = options.after_loss || manifest.after_loss;
     let (run, lost_at) = (options.run.clone(), options.lost_at.clone().or(manifest.lost_at.clone()));
     let manifest = Manifest { data, attempt, run, name: name.clone(), after_loss, lost_at, ..manifest };
     tracing::info!(name, first_slot = manifest.next_slot, "starting a backup");
-    if let Err(error) = remove_left(to, id, now_ms).await {
+    if let Err(error) = remove_abandoned(destination, id, now_ms).await {
         tracing::warn!(%error, "cannot remove earlier incomplete backups");
     }
     progress.update(|report| (report.phase, report.message) = (Phase::Running, String::new()));
-    let number = manifest.number;
-    let written = match write_all(&reader, &folder, manifest, options, bytes, progress).await {
-        Err(error) if error.lacks_room() => Err(without_room(&folder, &error).await),
+    let number = manifest.registration;
+    let written = match write_all(&reader, &directory, manifest, options, bytes, progress).await {
+        Err(error) if error.is_out_of_space() => Err(discard_for_lack_of_space(&directory, &error).await),
         // After any other error, a later attempt may resume the backup, so nothing is released.
         written => Ok(written?),
     };
-    under_way::end(&*cluster, number).await;
+    registration::unregister(&*cluster, number).await;
     if let Some(snapshots) = reader.snapshots() {
         snapshots.release(&*cluster).await;
     }
     let manifest = written?;
-    let said = remove_needless(to, &manifest, options).await.unwrap_or_else(|left| {
-        tracing::warn!(left);
-        Some(left)
+    let warnings = remove_obsolete(destination, &manifest, options).await.unwrap_or_else(|failure| {
+        tracing::warn!(left = failure);
+        Some(failure)
     });
-    let said: Vec<&str> = inconsistency(&*cluster, &manifest).into_iter().chain(said.as_deref()).collect();
-    progress.update(|report| report.message = said.join("; "));
+    let warnings: Vec<&str> =
+        consistency_warning(&*cluster, &manifest).into_iter().chain(warnings.as_deref()).collect();
+    progress.update(|report| report.message = warnings.join("; "));
     Ok(manifest)
 }
 
-/// Returns the message for a complete backup whose guarantees are weaker than is normal at the cluster's data level.
-fn inconsistency(cluster: &dyn Cluster, manifest: &Manifest) -> Option<&'static str> {
+/// Returns a warning if a complete backup lacks the consistency guarantee of the cluster's data level.
+fn consistency_warning(cluster: &dyn Cluster, manifest: &Manifest) -> Option<&'static str> {
     if cut::is_needed(cluster) {
-        manifest.cut.is_none().then_some(NO_CUT)
+        manifest.cut.is_none().then_some(NO_CUT_WARNING)
     } else {
-        manifest.number.is_none().then_some(MOVES_NOT_KEPT)
+        manifest.registration.is_none().then_some(UNREGISTERED_WARNING)
     }
 }
 
 /// Points the reader at the backup's cut. If there is no cut yet, or its snapshots are lost, the backup restarts with a new one.
-async fn with_cut(reader: &Reader, manifest: Manifest) -> Result<Manifest, Error> {
-    let is_read_without = manifest.cut.is_none() && manifest.next_slot > 0;
-    if !cut::is_needed(&*reader.cluster) || is_read_without {
+async fn prepare_cut(reader: &Reader, manifest: Manifest) -> Result<Manifest, Error> {
+    let started_without_cut = manifest.cut.is_none() && manifest.next_slot > 0;
+    if !cut::is_needed(&*reader.cluster) || started_without_cut {
         return Ok(manifest);
     }
     if let Some(cut) = &manifest.cut {
@@ -177,8 +186,8 @@ async fn with_cut(reader: &Reader, manifest: Manifest) -> Result<Manifest, Error
         }
         tracing::warn!("too few nodes still have the snapshots of the backup");
     }
-    let may_start_again = manifest.attempt <= NEW_CUT_ATTEMPT_MAX || manifest.next_slot == 0;
-    reader.read_from(if may_start_again { cut::take(reader).await? } else { None });
+    let may_restart = manifest.attempt <= NEW_CUT_ATTEMPT_MAX || manifest.next_slot == 0;
+    reader.read_from(if may_restart { cut::take(reader).await? } else { None });
     Ok(match reader.snapshots() {
         Some(new) => {
             Manifest { cut: Some(new.cut), next_slot: 0, keys: 0, bytes: 0, files: Vec::new(), ..manifest }
@@ -189,28 +198,28 @@ async fn with_cut(reader: &Reader, manifest: Manifest) -> Result<Manifest, Error
 
 /// Returns an ID of the cluster's data. It is derived from the hash key, which is random for each cluster and stays with its
 /// volumes.
-fn data_of(ring: &Ring) -> Uuid {
+fn data_id(ring: &Ring) -> Uuid {
     let mut id = [0; 16];
     id.copy_from_slice(&digest(&SHA256, &ring.hash_key.0).as_ref()[..16]);
     Uuid::from_bytes(id)
 }
 
-/// Returns whether the backup in `folder` is abandoned. That depends on its last write, not on when it started.
-async fn is_left(folder: &Folder, now_ms: u64) -> Result<bool, Error> {
-    Ok(now_ms.saturating_sub(folder.written_ms().await?) > SILENT_MS_MAX)
+/// Returns whether the backup in `directory` is abandoned. That depends on its last write, not on when it started.
+async fn is_abandoned(directory: &Location, now_ms: u64) -> Result<bool, Error> {
+    Ok(now_ms.saturating_sub(directory.last_modified_ms().await?) > IDLE_MS_MAX)
 }
 
 /// Deletes this cluster's abandoned backups, because the new backup may need their space.
-async fn remove_left(to: &Folder, cluster: Uuid, now_ms: u64) -> Result<(), Error> {
-    for left in unfinished(to).await?.iter().filter(|left| left.cluster == cluster) {
-        let folder = to.child(&left.name);
-        if is_left(&folder, now_ms).await? {
+async fn remove_abandoned(destination: &Location, cluster: Uuid, now_ms: u64) -> Result<(), Error> {
+    for backup in list_unfinished(destination).await?.iter().filter(|backup| backup.cluster == cluster) {
+        let directory = destination.child(&backup.name);
+        if is_abandoned(&directory, now_ms).await? {
             tracing::info!(
-                name = left.name,
-                began_at = left.began_at,
+                name = backup.name,
+                began_at = backup.started_at,
                 "removing a backup that was never completed"
             );
-            folder.remove_backup().await?;
+            directory.remove_backup().await?;
         }
     }
     Ok(())
@@ -218,62 +227,62 @@ async fn remove_left(to: &Folder, cluster: Uuid, now_ms: u64) -> Result<(), Erro
 
 /// Deletes a backup that ran out of space, and returns the error to report. The next backup has a different name and cannot
 /// resume this one, but needs its space.
-async fn without_room(folder: &Folder, error: &Error) -> Error {
-    let left = match folder.remove_backup().await {
+async fn discard_for_lack_of_space(directory: &Location, error: &Error) -> Error {
+    let cleanup = match directory.remove_backup().await {
         Ok(()) => String::from("the partial backup was removed"),
         Err(error) => format!("the partial backup could not be removed: {error}"),
     };
     Error::Invalid(format!(
-        "not enough space for backup {}: {error}; {left}, and earlier backups are unchanged. Free up space: old backups are removed only after a new one is complete",
-        folder.path()
+        "not enough space for backup {}: {error}; {cleanup}, and earlier backups are unchanged. Free up space: old backups are removed only after a new one is complete",
+        directory.path()
     ))
 }
 
 /// Reads and writes the remaining hash slots, and completes the backup. `bytes` is the size of the cluster's data.
 async fn write_all(
     reader: &Arc<Reader>,
-    folder: &Folder,
+    directory: &Location,
     manifest: Manifest,
     options: &Options,
     bytes: u64,
     progress: &Progress,
 ) -> Result<Manifest, Error> {
     let span_slots = manifest.span_slots.max(span_slots(bytes));
-    let manifest = with_cut(reader, Manifest { span_slots, ..manifest }).await?;
-    manifest.write_unfinished(folder).await?;
-    let noted_files = manifest.files.len();
-    let (folder, file_bytes, recipient) = (folder.clone(), options.file_bytes, options.recipient);
-    let mut writer = Writer { folder, manifest, open: None, noted_files, file_bytes, recipient };
-    let number = writer.manifest.number;
-    let work = cut::during(reader, fill_again(reader, &mut writer, bytes, progress));
-    writer.manifest.number = under_way::during(&*reader.cluster, number, work).await?;
+    let manifest = prepare_cut(reader, Manifest { span_slots, ..manifest }).await?;
+    manifest.write_unfinished(directory).await?;
+    let checkpointed_files = manifest.files.len();
+    let (directory, file_bytes, recipient) = (directory.clone(), options.file_bytes, options.recipient);
+    let mut writer = Writer { directory, manifest, open: None, checkpointed_files, file_bytes, recipient };
+    let number = writer.manifest.registration;
+    let work = cut::renew_during(reader, write_slots_with_retries(reader, &mut writer, bytes, progress));
+    writer.manifest.registration = registration::renew_during(&*reader.cluster, number, work).await?;
     writer.finish(reader.cluster.now_ms()).await
 }
 
-/// Runs `fill`. If a replica fails in the middle of a hash slot, or a file cannot be written, resumes after the last complete
-/// file.
-async fn fill_again(
+/// Runs `write_slots`. If a replica fails in the middle of a hash slot, or a file cannot be written, resumes after the last
+/// complete file.
+async fn write_slots_with_retries(
     reader: &Arc<Reader>,
     writer: &mut Writer,
     bytes: u64,
     progress: &Progress,
 ) -> Result<(), Error> {
-    let (mut attempts, mut reached) = (0, writer.manifest.next_slot);
-    while let Err(error) = fill(reader, writer, bytes, progress).await {
+    let (mut attempts, mut resumed_at) = (0, writer.manifest.next_slot);
+    while let Err(error) = write_slots(reader, writer, bytes, progress).await {
         writer.abort().await;
-        if error.is_final() {
+        if error.is_permanent() {
             return Err(error);
         }
         progress.update(|report| report.message = error.to_string());
-        writer.go_back(reader).await?;
+        writer.roll_back(reader).await?;
         let next = writer.manifest.next_slot;
-        attempts = if next > reached { 1 } else { attempts + 1 };
-        reached = next;
+        attempts = if next > resumed_at { 1 } else { attempts + 1 };
+        resumed_at = next;
         if attempts == ATTEMPTS_MAX {
             return Err(error);
         }
         tracing::warn!(%error, next_slot = next, "resuming from the last complete file");
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
@@ -281,9 +290,9 @@ async fn fill_again(
 /// Checks that `name` is a valid directory name in every store. It must not end in `.rdb`, because a restore would treat it as a
 /// file.
 fn check_name(name: &str) -> Result<(), Error> {
-    let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    let is_good = name.len() <= 63 && name.as_bytes().first().is_some_and(u8::is_ascii_alphanumeric);
-    if is_good && name.bytes().all(fits) && name != "latest" && !name.ends_with(".rdb") {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    let is_valid = name.len() <= 63 && name.as_bytes().first().is_some_and(u8::is_ascii_alphanumeric);
+    if is_valid && name.bytes().all(is_allowed) && name != "latest" && !name.ends_with(".rdb") {
         return Ok(());
     }
     Err(Error::Invalid(format!(
@@ -293,75 +302,91 @@ fn check_name(name: &str) -> Result<(), Error> {
 
 /// Deletes the leftover files and old backups that a complete backup makes obsolete, and no other files. Returns a message about
 /// backups that were retained beyond `keep`. An error lists what could not be deleted; the new backup is valid either way.
-async fn remove_needless(to: &Folder, newest: &Manifest, options: &Options) -> Result<Option<String>, String> {
-    let (folder, keep) = (to.child(&newest.name), options.keep);
-    folder.remove_beginnings();
-    let files = folder.files().await;
+async fn remove_obsolete(
+    destination: &Location,
+    newest: &Manifest,
+    options: &Options,
+) -> Result<Option<String>, String> {
+    let (directory, keep) = (destination.child(&newest.name), options.keep);
+    directory.remove_partial_files();
+    let files = directory.files().await;
     let files = files.map_err(|error| format!("the backup is complete, but cleanup failed: {error}"))?;
-    let files = files.iter().filter(|name| is_of_backup(name) && !newest.names(name));
-    let files: Vec<_> = files.map(|name| (folder.child(name), false)).collect();
+    let files = files.iter().filter(|name| is_backup_file(name) && !newest.lists_file(name));
+    let files: Vec<_> = files.map(|name| (directory.child(name), false)).collect();
     let not_removed = |error: Error| format!("the backup is complete, but old backups were not removed: {error}");
-    let all = if keep == Keep::default() { Ok(Listing::default()) } else { Listing::read(to).await };
-    let Listing { mut backups, unreadable } = all.map_err(not_removed)?;
+    let listing =
+        if keep == Retention::default() { Ok(Listing::default()) } else { Listing::read(destination).await };
+    let Listing { mut backups, unreadable } = listing.map_err(not_removed)?;
     for backup in &mut backups {
         backup.before_loss |= options.before_loss.as_ref() == Some(&backup.name);
     }
-    let Sorted { needless: old, spared, before_loss } = keep.sort(&backups, newest);
+    let RetentionPlan { obsolete: old, spared, before_loss } = keep.plan(&backups, newest);
     if let Some(last) = before_loss.filter(|last| !last.before_loss) {
         let marked = Manifest { before_loss: true, ..last.clone() };
-        marked.write(&to.child(&last.name)).await.map_err(not_removed)?;
+        marked.write(&destination.child(&last.name)).await.map_err(not_removed)?;
     }
-    for Manifest { name, began_at, keys, .. } in &old {
-        tracing::info!(name, began_at, keys, "removing an old backup: the newer backups to retain are complete");
+    for Manifest { name, started_at, keys, .. } in &old {
+        tracing::info!(
+            name,
+            began_at = started_at,
+            keys,
+            "removing an old backup: the newer backups to retain are complete"
+        );
     }
-    let needless: Vec<_> = files.into_iter().chain(old.iter().map(|old| (to.child(&old.name), true))).collect();
-    for (at, (place, is_backup)) in needless.iter().enumerate() {
-        let removed = if *is_backup { Manifest::remove(place).await } else { place.remove().await };
+    let obsolete: Vec<_> =
+        files.into_iter().chain(old.iter().map(|old| (destination.child(&old.name), true))).collect();
+    for (index, (location, is_backup)) in obsolete.iter().enumerate() {
+        let removed = if *is_backup { Manifest::remove(location).await } else { location.remove().await };
         if let Err(error) = removed {
-            let left: Vec<&str> = needless[at..].iter().map(|(place, _)| place.path()).collect();
-            return Err(format!("the backup is complete, but removing {} failed: {error}", left.join(", ")));
+            let remaining: Vec<&str> = obsolete[index..].iter().map(|(location, _)| location.path()).collect();
+            return Err(format!("the backup is complete, but removing {} failed: {error}", remaining.join(", ")));
         }
     }
     let spared: Vec<String> =
-        spared.iter().map(|old| format!("{} from {} with {} keys", old.name, old.began_at, old.keys)).collect();
+        spared.iter().map(|old| format!("{} from {} with {} keys", old.name, old.started_at, old.keys)).collect();
     let why = "kept beyond the retention policy, because newer backups may lack data";
     let spared = (!spared.is_empty()).then(|| format!("{}: {why}", spared.join(", ")));
     let unreadable = unreadable.first().map(|(name, error)| format!("{name} was left unchanged: {error}"));
-    Ok(spared.into_iter().chain(unreadable).reduce(|one, other| format!("{one}; {other}")))
+    Ok(spared.into_iter().chain(unreadable).reduce(|first, second| format!("{first}; {second}")))
 }
 
 /// Reads the remaining hash slots, several spans ahead of the writer. After a failure it does not read ahead: a node aborts an
 /// export that is idle for long, for example behind a slow object store, and the failure would repeat.
-async fn fill(reader: &Arc<Reader>, writer: &mut Writer, bytes: u64, progress: &Progress) -> Result<(), Error> {
+async fn write_slots(
+    reader: &Arc<Reader>,
+    writer: &mut Writer,
+    bytes: u64,
+    progress: &Progress,
+) -> Result<(), Error> {
     let span = span_slots(bytes);
-    let at_once = if writer.manifest.attempt == 0 { SPANS_AHEAD } else { 1 };
+    let spans_max = if writer.manifest.attempt == 0 { SPANS_AHEAD } else { 1 };
     let (mut ahead, mut next) = (VecDeque::new(), writer.manifest.next_slot);
     loop {
-        while ahead.len() < at_once && next < SLOTS {
+        while ahead.len() < spans_max && next < SLOTS {
             let last = next.saturating_add(span - 1).min(SLOTS - 1);
             let (sender, pieces) = mpsc::channel(PIECES_AHEAD);
-            let reading = tokio::spawn(reader.clone().read(next..=last, writer.manifest.number, sender));
+            let reading = tokio::spawn(reader.clone().read(next..=last, writer.manifest.registration, sender));
             ahead.push_back((last, pieces, AbortOnDropHandle::new(reading)));
             next = last + 1;
         }
         let Some((last, mut pieces, reading)) = ahead.pop_front() else { return Ok(()) };
         while let Some(piece) = pieces.recv().await {
             writer.write(piece).await?;
-            writer.tell(progress);
+            writer.report_progress(progress);
         }
         reading.await.map_err(|error| Error::Cluster(error.to_string()))??;
-        writer.end_slots(last + 1).await?;
+        writer.finish_slots(last + 1).await?;
     }
 }
 
 /// Writes the files of a backup, and records the point from which an interrupted backup can resume.
 struct Writer {
-    folder: Folder,
+    directory: Location,
     /// Lists the complete files.
     manifest: Manifest,
-    open: Option<OpenFile>,
-    /// Number of files recorded in `unfinished.json`, after which another attempt would resume.
-    noted_files: usize,
+    open: Option<DataFileWriter>,
+    /// Number of files recorded in `list_unfinished.json`, after which another attempt would resume.
+    checkpointed_files: usize,
     file_bytes: u64,
     recipient: Option<Recipient>,
 }
@@ -372,24 +397,24 @@ impl Writer {
         if piece.is_empty() {
             return Ok(());
         }
-        let ending = if self.recipient.is_some() { ".age" } else { "" };
+        let extension = if self.recipient.is_some() { ".age" } else { "" };
         let attempt = match self.manifest.attempt {
             0 => String::new(),
             attempt => format!("-{attempt}"),
         };
-        let name = format!("{:05}{attempt}.rdb.gz{ending}", self.manifest.files.len() + 1);
+        let name = format!("{:05}{attempt}.rdb.gz{extension}", self.manifest.files.len() + 1);
         let mut open = match self.open.take() {
             Some(open) => open,
-            None => OpenFile::create(&self.folder, name, self.recipient.as_ref()).await?,
+            None => DataFileWriter::create(&self.directory, name, self.recipient.as_ref()).await?,
         };
         let written = open.write(piece).await;
         let is_full = open.bytes() >= self.file_bytes;
         self.open = Some(open);
         written?;
-        if is_full { self.close().await } else { Ok(()) }
+        if is_full { self.close_file().await } else { Ok(()) }
     }
 
-    async fn close(&mut self) -> Result<(), Error> {
+    async fn close_file(&mut self) -> Result<(), Error> {
         let Some(open) = self.open.take() else { return Ok(()) };
         let file = open.finish().await?;
         self.manifest.keys += file.keys;
@@ -401,18 +426,18 @@ impl Writer {
     /// Records that all hash slots before `next` have been written. A backup can resume only at a slot boundary, so the open file
     /// is closed here if it is half full. It is also closed if the previous file filled up in the middle of a slot, so that both
     /// can be recorded.
-    async fn end_slots(&mut self, next: u16) -> Result<(), Error> {
-        let is_behind = self.noted_files < self.manifest.files.len();
+    async fn finish_slots(&mut self, next: u16) -> Result<(), Error> {
+        let has_unrecorded_files = self.checkpointed_files < self.manifest.files.len();
         let is_half_full = self.open.as_ref().is_some_and(|open| open.bytes() >= self.file_bytes / 2);
-        if is_half_full || is_behind || next == SLOTS {
-            self.close().await?;
+        if is_half_full || has_unrecorded_files || next == SLOTS {
+            self.close_file().await?;
         }
         if self.open.is_none() {
             self.manifest.next_slot = next;
-            if self.noted_files < self.manifest.files.len() {
-                self.noted().await?;
-                self.manifest.write_unfinished(&self.folder).await?;
-                self.noted_files = self.manifest.files.len();
+            if self.checkpointed_files < self.manifest.files.len() {
+                self.read_checkpoint().await?;
+                self.manifest.write_unfinished(&self.directory).await?;
+                self.checkpointed_files = self.manifest.files.len();
             }
         }
         Ok(())
@@ -420,11 +445,14 @@ impl Writer {
 
     /// Reads the recorded progress of this backup. Fails if another process has resumed it, for example because this one appeared
     /// to be dead.
-    async fn noted(&self) -> Result<Manifest, Error> {
-        let noted = Manifest::read_unfinished(&self.folder).await?;
-        let is_own = |noted: &Manifest| (&noted.run, noted.attempt) == (&self.manifest.run, self.manifest.attempt);
-        let taken = || Error::Invalid(format!("another process is writing or has removed {}", self.folder.path()));
-        noted.filter(is_own).ok_or_else(taken)
+    async fn read_checkpoint(&self) -> Result<Manifest, Error> {
+        let checkpoint = Manifest::read_unfinished(&self.directory).await?;
+        let is_own = |checkpoint: &Manifest| {
+            (&checkpoint.run, checkpoint.attempt) == (&self.manifest.run, self.manifest.attempt)
+        };
+        let conflict =
+            || Error::Invalid(format!("another process is writing or has removed {}", self.directory.path()));
+        checkpoint.filter(is_own).ok_or_else(conflict)
     }
 
     /// Aborts the file that is being written.
@@ -435,17 +463,17 @@ impl Writer {
     }
 
     /// Rolls back to the last recorded resume point, and starts a new attempt.
-    async fn go_back(&mut self, reader: &Reader) -> Result<(), Error> {
-        let noted = self.noted().await?;
-        let manifest = with_cut(reader, Manifest { attempt: noted.attempt + 1, ..noted }).await?;
+    async fn roll_back(&mut self, reader: &Reader) -> Result<(), Error> {
+        let checkpoint = self.read_checkpoint().await?;
+        let manifest = prepare_cut(reader, Manifest { attempt: checkpoint.attempt + 1, ..checkpoint }).await?;
         // Taking a cut may take minutes, during which another process may have resumed the backup.
-        self.noted().await?;
+        self.read_checkpoint().await?;
         self.manifest = manifest;
-        self.noted_files = self.manifest.files.len();
-        self.manifest.write_unfinished(&self.folder).await
+        self.checkpointed_files = self.manifest.files.len();
+        self.manifest.write_unfinished(&self.directory).await
     }
 
-    fn tell(&self, progress: &Progress) {
+    fn report_progress(&self, progress: &Progress) {
         let (keys, bytes) = self.open.as_ref().map_or((0, 0), |open| (open.keys(), open.bytes()));
         progress.update(|report| {
             (report.keys, report.bytes) = (self.manifest.keys + keys, self.manifest.bytes + bytes);
@@ -454,9 +482,9 @@ impl Writer {
     }
 
     async fn finish(mut self, now_ms: u64) -> Result<Manifest, Error> {
-        self.noted().await?;
+        self.read_checkpoint().await?;
         self.manifest.finished_at = rfc3339(now_ms);
-        self.manifest.write(&self.folder).await?;
+        self.manifest.write(&self.directory).await?;
         Ok(self.manifest)
     }
 }

@@ -4,11 +4,11 @@ use std::error::Error as _;
 use std::io;
 
 /// HTTP status and error codes with which object stores report that they are full.
-const FULL: [&str; 3] = ["507 Insufficient Storage", "StorageFull", "QuotaExceeded"];
+const OUT_OF_SPACE_CODES: [&str; 3] = ["507 Insufficient Storage", "StorageFull", "QuotaExceeded"];
 /// S3 error codes that have status 400 although a retry may succeed.
-const BAD_BY_CHANCE: [&str; 4] = ["RequestTimeout", "IncompleteBody", "BadDigest", "InvalidPart"];
+const TRANSIENT_400_CODES: [&str; 4] = ["RequestTimeout", "IncompleteBody", "BadDigest", "InvalidPart"];
 
-/// An error of a backup or restore. `is_final` distinguishes permanent from transient errors.
+/// An error of a backup or restore. `is_permanent` distinguishes permanent from transient errors.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The operation is invalid, and a retry would fail too.
@@ -19,17 +19,17 @@ pub enum Error {
     Credentials(String),
     /// A file is corrupt or missing.
     #[error("{file} is corrupt: {why}")]
-    Damaged {
+    Corrupt {
         /// The file's path.
         file: String,
         /// What is wrong with it.
         why: String,
     },
     /// A request to the file system or object store failed.
-    #[error("{}", say(.0))]
+    #[error("{}", describe(.0))]
     Store(#[from] object_store::Error),
     /// The upload of a file failed, and the file does not exist. It can be written again, whichever error the store returned.
-    #[error("a file could not be written: {}", say(.0))]
+    #[error("a file could not be written: {}", describe(.0))]
     Upload(object_store::Error),
     /// A request to the cluster failed.
     #[error("{0}")]
@@ -39,23 +39,23 @@ pub enum Error {
 impl Error {
     /// Returns whether the error is permanent, so that a retry would fail in the same way.
     #[must_use]
-    pub fn is_final(&self) -> bool {
+    pub fn is_permanent(&self) -> bool {
         match self {
-            Self::Invalid(_) | Self::Credentials(_) | Self::Damaged { .. } => true,
-            Self::Store(error) => is_final(error),
-            Self::Upload(error) => lacks_room(error),
+            Self::Invalid(_) | Self::Credentials(_) | Self::Corrupt { .. } => true,
+            Self::Store(error) => is_permanent(error),
+            Self::Upload(error) => is_out_of_space(error),
             Self::Cluster(_) => false,
         }
     }
 
     /// Returns whether the destination is out of space.
-    pub(crate) fn lacks_room(&self) -> bool {
-        matches!(self, Self::Store(error) | Self::Upload(error) if lacks_room(error))
+    pub(crate) fn is_out_of_space(&self) -> bool {
+        matches!(self, Self::Store(error) | Self::Upload(error) if is_out_of_space(error))
     }
 }
 
 /// Returns whether an error from an object store is permanent.
-pub(crate) fn is_final(error: &object_store::Error) -> bool {
+pub(crate) fn is_permanent(error: &object_store::Error) -> bool {
     use object_store::Error as Store;
     match error {
         Store::NotFound { .. }
@@ -67,17 +67,18 @@ pub(crate) fn is_final(error: &object_store::Error) -> bool {
         | Store::InvalidPath { .. } => true,
         error => {
             let text = error.to_string();
-            let is_bad = text.contains("400 Bad Request") && !BAD_BY_CHANCE.iter().any(|code| text.contains(code));
-            is_bad || text.contains("AccessDenied") || lacks_room(error)
+            let is_bad =
+                text.contains("400 Bad Request") && !TRANSIENT_400_CODES.iter().any(|code| text.contains(code));
+            is_bad || text.contains("AccessDenied") || is_out_of_space(error)
         }
     }
 }
 
-fn lacks_room(error: &object_store::Error) -> bool {
+fn is_out_of_space(error: &object_store::Error) -> bool {
     use io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
     let text = error.to_string();
     let is_full = |error: &io::Error| matches!(error.kind(), StorageFull | QuotaExceeded | ReadOnlyFilesystem);
-    FULL.iter().any(|code| text.contains(code))
+    OUT_OF_SPACE_CODES.iter().any(|code| text.contains(code))
         || causes(error).any(|cause| cause.downcast_ref::<io::Error>().is_some_and(is_full))
 }
 
@@ -86,23 +87,23 @@ fn causes(error: &object_store::Error) -> impl Iterator<Item = &(dyn std::error:
 }
 
 /// Returns a human-readable message for an error from an object store, without XML, JSON or the client's retry statistics.
-pub(crate) fn say(error: &object_store::Error) -> String {
+pub(crate) fn describe(error: &object_store::Error) -> String {
     let text = error.to_string();
     let cause = || causes(error).last().map_or_else(|| text.clone(), ToString::to_string);
     // The text looks like `… Error performing PUT http://…/file?partNumber=1 in 3ms, after 2 retries, … - Server returned non-2xx
     // status code: 403 Forbidden: <?xml …`.
-    let Some((request, answer)) =
+    let Some((request, response)) =
         text.split_once("Error performing ").and_then(|(_, request)| request.split_once(" - "))
     else {
         return cause();
     };
     let mut words = request.split(['?', ' ']);
     let (method, url) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
-    if answer.starts_with("HTTP error") {
+    if response.starts_with("HTTP error") {
         return format!("{method} {url}: {}", cause());
     }
-    let answer = answer.trim_start_matches("Server returned non-2xx status code: ");
-    let (status, body) = answer.split_at(answer.find(['<', '{']).unwrap_or(answer.len()));
+    let response = response.trim_start_matches("Server returned non-2xx status code: ");
+    let (status, body) = response.split_at(response.find(['<', '{']).unwrap_or(response.len()));
     let status = status.trim_end_matches([':', ' ']);
     let advice = match body.to_ascii_lowercase() {
         body if body.contains("checksum") || body.contains("content-md5") => {
@@ -110,21 +111,21 @@ pub(crate) fn say(error: &object_store::Error) -> String {
         }
         _ => "",
     };
-    match explanation(body) {
+    match response_message(body) {
         Some(why) => format!("{method} {url}: {status}: {why}{advice}"),
         None => format!("{method} {url}: {status}{advice}"),
     }
 }
 
 /// Extracts the message from an error response, which is XML for S3 and Azure, and JSON for Google Cloud.
-fn explanation(body: &str) -> Option<String> {
+fn response_message(body: &str) -> Option<String> {
     let element = |name: &str| {
         let (_, rest) = body.split_once(&format!("<{name}>"))?;
         Some(rest.split_once('<')?.0.trim().to_owned())
     };
-    let said = [element("Code"), element("Message")].into_iter().flatten().collect::<Vec<_>>().join(": ");
-    if !said.is_empty() {
-        return Some(said);
+    let message = [element("Code"), element("Message")].into_iter().flatten().collect::<Vec<_>>().join(": ");
+    if !message.is_empty() {
+        return Some(message);
     }
     let json: serde_json::Value = serde_json::from_str(body.trim()).ok()?;
     json["error"]["message"].as_str().map(str::to_owned)
@@ -134,9 +135,9 @@ fn explanation(body: &str) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn refused(answer: &str) -> object_store::Error {
+    fn store_error(response: &str) -> object_store::Error {
         let source = format!(
-            "Error performing PUT http://store/backups/demo/1?uploadId=7 in 1.3ms, after 2 retries, max_retries: 10, retry_timeout: 180s  - {answer}"
+            "Error performing PUT http://store/backups/demo/1?uploadId=7 in 1.3ms, after 2 retries, max_retries: 10, retry_timeout: 180s  - {response}"
         );
         object_store::Error::Generic { store: "S3", source: source.into() }
     }
@@ -144,7 +145,7 @@ mod tests {
     #[test]
     fn store_errors_are_formatted_readably() {
         let status = "Server returned non-2xx status code: ";
-        for (answer, expected) in [
+        for (response, expected) in [
             (
                 "403 Forbidden: <?xml version=\"1.0\"?><Error><Code>AccessDenied</Code><Message>Access Denied.</Message></Error>",
                 "403 Forbidden: AccessDenied: Access Denied.",
@@ -156,20 +157,23 @@ mod tests {
             ("502 Bad Gateway: <html><body>x</body></html>", "502 Bad Gateway"),
             ("404 Not Found: ", "404 Not Found"),
         ] {
-            let said = say(&refused(&format!("{status}{answer}")));
-            assert_eq!(said, format!("PUT http://store/backups/demo/1: {expected}"));
+            let message = describe(&store_error(&format!("{status}{response}")));
+            assert_eq!(message, format!("PUT http://store/backups/demo/1: {expected}"));
         }
     }
 
     #[test]
     fn only_permanent_errors_are_final() {
-        let bad =
-            |code| refused(&format!("Server returned non-2xx status code: 400 Bad Request: <Code>{code}</Code>"));
-        assert!(is_final(&bad("InvalidRequest")) && !is_final(&bad("RequestTimeout")));
+        let bad = |code| {
+            store_error(&format!("Server returned non-2xx status code: 400 Bad Request: <Code>{code}</Code>"))
+        };
+        assert!(is_permanent(&bad("InvalidRequest")) && !is_permanent(&bad("RequestTimeout")));
         let full = io::Error::from_raw_os_error(28);
         let full = Error::Upload(object_store::Error::Generic { store: "file", source: Box::new(full) });
-        assert!(full.is_final() && full.lacks_room() && full.to_string().contains("No space left on device"));
+        assert!(
+            full.is_permanent() && full.is_out_of_space() && full.to_string().contains("No space left on device")
+        );
         let gone = || object_store::Error::NotFound { path: String::new(), source: "NoSuchUpload".into() };
-        assert!(!Error::Upload(gone()).is_final() && Error::Store(gone()).is_final());
+        assert!(!Error::Upload(gone()).is_permanent() && Error::Store(gone()).is_permanent());
     }
 }

@@ -2,9 +2,8 @@
 //! checksum, which is verified before the part is used.
 
 use crate::Error;
-use crate::encryption::{Decrypted, Encrypter, Identity, Recipient};
-use crate::folder::{Folder, Upload};
-use crate::manifest::DataFile;
+use crate::encryption::{Encryptor, Identity, Recipient, plaintext};
+use crate::location::{Location, Upload};
 use annulus_redis::rdb::{FileWriter, Piece};
 use bytes::{Buf, Bytes};
 use flate2::Compression;
@@ -13,6 +12,7 @@ use flate2::write::GzEncoder;
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
+use serde::{Deserialize, Serialize};
 use std::fmt::Write as _;
 use std::io::{self, BufRead, Read, Write};
 use std::sync::Arc;
@@ -23,31 +23,46 @@ const PART_BYTES: usize = 4 << 20;
 /// Maximum decompressed size of a part when reading. It is many times the size that is written.
 const PART_BYTES_MAX: u64 = 256 << 20;
 
+/// A file of a backup: an RDB file, compressed with gzip, and encrypted with age if the backup is encrypted.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct DataFile {
+    /// File name within the backup's directory.
+    pub name: String,
+    /// Number of keys, counted in the same way as in the manifest.
+    pub keys: u64,
+    /// Size in bytes.
+    pub bytes: u64,
+    /// SHA-256 of the stored file, in hexadecimal.
+    pub sha256: String,
+}
+
 /// A file that is being written.
-pub(crate) struct OpenFile {
+pub(crate) struct DataFileWriter {
     upload: Upload,
     rdb: FileWriter,
-    first: Option<Bytes>,
-    encrypter: Option<Encrypter>,
+    rdb_header: Option<Bytes>,
+    encryptor: Option<Encryptor>,
     sha: Context,
     file: DataFile,
 }
 
-impl OpenFile {
-    /// Creates a file in `folder`.
+impl DataFileWriter {
+    /// Creates a file in `directory`.
     pub(crate) async fn create(
-        folder: &Folder,
+        directory: &Location,
         name: String,
         recipient: Option<&Recipient>,
     ) -> Result<Self, Error> {
-        let encrypting = recipient.map(Encrypter::begin).transpose()?;
-        let upload = folder.child(&name).upload().await?;
-        let (rdb, first) = FileWriter::begin();
+        let encrypting = recipient.map(Encryptor::start).transpose()?;
+        let upload = directory.child(&name).upload().await?;
+        let (rdb, rdb_header) = FileWriter::begin();
         let file = DataFile { name, ..DataFile::default() };
-        let (encrypter, header) = encrypting.unzip();
-        let mut open = Self { upload, rdb, first: Some(first), encrypter, sha: Context::new(&SHA256), file };
-        open.put(header.unwrap_or_default()).await?;
-        Ok(open)
+        let (encryptor, header) = encrypting.unzip();
+        let mut writer =
+            Self { upload, rdb, rdb_header: Some(rdb_header), encryptor, sha: Context::new(&SHA256), file };
+        writer.put(header.unwrap_or_default()).await?;
+        Ok(writer)
     }
 
     /// Returns the number of bytes written, after compression.
@@ -71,9 +86,9 @@ impl OpenFile {
     /// Compresses and appends `bytes`. A large collection becomes several parts.
     async fn append(&mut self, bytes: Bytes) -> Result<(), Error> {
         for part in bytes.chunks(PART_BYTES) {
-            let compressed = compressed(&[&self.first.take().unwrap_or_default(), part]);
-            let stored = match &mut self.encrypter {
-                Some(encrypter) => encrypter.add(&compressed)?,
+            let compressed = compress(&[&self.rdb_header.take().unwrap_or_default(), part]);
+            let stored = match &mut self.encryptor {
+                Some(encryptor) => encryptor.add(&compressed)?,
                 None => compressed,
             };
             self.put(stored).await?;
@@ -92,8 +107,8 @@ impl OpenFile {
         let (rdb, _) = FileWriter::begin();
         let last = std::mem::replace(&mut self.rdb, rdb).end();
         self.append(last).await?;
-        if let Some(encrypter) = self.encrypter.take() {
-            self.put(encrypter.end()?).await?;
+        if let Some(encryptor) = self.encryptor.take() {
+            self.put(encryptor.finish()?).await?;
         }
         let Self { upload, sha, mut file, .. } = self;
         upload.finish().await?;
@@ -108,7 +123,7 @@ impl OpenFile {
 }
 
 /// Compresses the slices into one gzip member. A gzip file may consist of several members.
-fn compressed(parts: &[&[u8]]) -> Bytes {
+fn compress(parts: &[&[u8]]) -> Bytes {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
     // Writing to memory cannot fail.
     let written = parts.iter().try_for_each(|part| encoder.write_all(part));
@@ -124,14 +139,14 @@ fn hex(bytes: &[u8]) -> String {
 
 /// The error that interrupted a download, if there was one. The code that parses the file sees only that it ends too early.
 #[derive(Clone, Default)]
-pub(crate) struct Failure(Arc<Mutex<Option<Error>>>);
+pub(crate) struct DownloadError(Arc<Mutex<Option<Error>>>);
 
-impl Failure {
+impl DownloadError {
     /// Returns the download's error. If there was none, or the file is missing, reports the file as corrupt.
-    pub(crate) fn or_damaged(&self, place: &Folder, why: String) -> Error {
+    pub(crate) fn or_corrupt(&self, location: &Location, why: String) -> Error {
         match self.0.lock().take() {
             None | Some(Error::Store(object_store::Error::NotFound { .. })) => {
-                Error::Damaged { file: place.path().to_owned(), why }
+                Error::Corrupt { file: location.path().to_owned(), why }
             }
             Some(error) => error,
         }
@@ -139,18 +154,18 @@ impl Failure {
 }
 
 /// A file that is being downloaded, as a blocking reader.
-pub(crate) struct Received {
+pub(crate) struct Download {
     parts: mpsc::Receiver<Result<Bytes, Error>>,
     part: Bytes,
     /// Checksum of all bytes received so far. `bytes` is their number.
     sha: Context,
     bytes: u64,
-    failure: Failure,
+    failure: DownloadError,
 }
 
-impl Received {
+impl Download {
     /// Starts to download a file, a few MiB ahead of the reading thread. The download stops when the result is dropped.
-    pub(crate) fn of(parts: impl Stream<Item = Result<Bytes, Error>> + Send + 'static) -> Self {
+    pub(crate) fn start(parts: impl Stream<Item = Result<Bytes, Error>> + Send + 'static) -> Self {
         let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(async move {
             let mut parts = std::pin::pin!(parts);
@@ -161,12 +176,12 @@ impl Received {
                 }
             }
         });
-        let (part, failure) = (Bytes::new(), Failure::default());
+        let (part, failure) = (Bytes::new(), DownloadError::default());
         Self { parts: receiver, part, sha: Context::new(&SHA256), bytes: 0, failure }
     }
 
     /// Returns a handle to the download's error.
-    pub(crate) fn failure(&self) -> Failure {
+    pub(crate) fn failure(&self) -> DownloadError {
         self.failure.clone()
     }
 
@@ -182,7 +197,7 @@ impl Received {
     }
 }
 
-impl BufRead for Received {
+impl BufRead for Download {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         if self.part.is_empty()
             && let Some(part) = self.parts.blocking_recv()
@@ -203,9 +218,9 @@ impl BufRead for Received {
     }
 }
 
-impl Read for Received {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        let bytes = self.fill_buf()?.read(to)?;
+impl Read for Download {
+    fn read(&mut self, output: &mut [u8]) -> io::Result<usize> {
+        let bytes = self.fill_buf()?.read(output)?;
         self.consume(bytes);
         Ok(bytes)
     }
@@ -213,50 +228,44 @@ impl Read for Received {
 
 /// Passes the decrypted and decompressed contents of a backup file to `read`, and then verifies the whole file against the
 /// manifest.
-pub(crate) fn read_whole<T>(
-    received: Received,
+pub(crate) fn read_verified<T>(
+    mut download: Download,
     identity: Option<&Identity>,
     file: &DataFile,
     read: impl FnOnce(&mut dyn Read) -> Result<T, String>,
 ) -> Result<T, String> {
-    let decrypted = Decrypted::open(received, identity).map_err(|error| error.to_string())?;
-    let mut verified = Verified::new(decrypted);
-    let read = read(&mut verified)?;
-    verified.into_inner().into_inner().check(file).map(|()| read)
+    let input = plaintext(&mut download, identity).map_err(|error| error.to_string())?;
+    let result = read(&mut Decompressor::new(input))?;
+    download.check(file).map(|()| result)
 }
 
 /// Decompresses a file, and yields each part only after verifying its checksum.
-struct Verified<R> {
-    from: R,
+struct Decompressor<R> {
+    input: R,
     part: Bytes,
 }
 
-impl<R: BufRead> Verified<R> {
-    fn new(from: R) -> Self {
-        Self { from, part: Bytes::new() }
-    }
-
-    /// Returns the underlying reader.
-    fn into_inner(self) -> R {
-        self.from
+impl<R: BufRead> Decompressor<R> {
+    fn new(input: R) -> Self {
+        Self { input, part: Bytes::new() }
     }
 }
 
-impl<R: BufRead> Read for Verified<R> {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+impl<R: BufRead> Read for Decompressor<R> {
+    fn read(&mut self, output: &mut [u8]) -> io::Result<usize> {
         while self.part.is_empty() {
-            if self.from.fill_buf()?.is_empty() {
+            if self.input.fill_buf()?.is_empty() {
                 return Ok(0);
             }
             let mut part = Vec::new();
-            GzDecoder::new(&mut self.from).take(PART_BYTES_MAX).read_to_end(&mut part)?;
+            GzDecoder::new(&mut self.input).take(PART_BYTES_MAX).read_to_end(&mut part)?;
             if part.len() as u64 == PART_BYTES_MAX {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, "a part of the file is too large"));
             }
             self.part = part.into();
         }
-        let bytes = self.part.len().min(to.len());
-        self.part.copy_to_slice(&mut to[..bytes]);
+        let bytes = self.part.len().min(output.len());
+        self.part.copy_to_slice(&mut output[..bytes]);
         Ok(bytes)
     }
 }
@@ -267,43 +276,43 @@ mod tests {
 
     fn read(bytes: &[u8]) -> io::Result<Vec<u8>> {
         let mut all = Vec::new();
-        Verified::new(bytes).read_to_end(&mut all).map(|_| all)
+        Decompressor::new(bytes).read_to_end(&mut all).map(|_| all)
     }
 
     #[tokio::test]
     async fn missing_file_counts_as_corrupt_but_failed_download_does_not() {
-        let place = Folder::open("file:///nowhere", &std::collections::BTreeMap::new()).unwrap();
+        let location = Location::open("file:///nowhere", &std::collections::BTreeMap::new()).unwrap();
         let (path, source) = (String::new, || "refused".into());
-        for (error, is_damage) in [
+        for (error, is_corrupt) in [
             (Error::Cluster(String::from("away")), false),
             (object_store::Error::PermissionDenied { path: path(), source: source() }.into(), false),
             (object_store::Error::NotFound { path: path(), source: source() }.into(), true),
         ] {
-            let mut received = Received::of(futures::stream::iter([Err(error)]));
-            let failure = received.failure();
-            let read = tokio::task::spawn_blocking(move || received.read_to_end(&mut Vec::new())).await.unwrap();
+            let mut download = Download::start(futures::stream::iter([Err(error)]));
+            let failure = download.failure();
+            let read = tokio::task::spawn_blocking(move || download.read_to_end(&mut Vec::new())).await.unwrap();
             assert!(read.is_err());
-            let error = failure.or_damaged(&place, String::new());
-            assert_eq!(matches!(error, Error::Damaged { .. }), is_damage, "{error}");
-            assert!(matches!(failure.or_damaged(&place, String::new()), Error::Damaged { .. }));
+            let error = failure.or_corrupt(&location, String::new());
+            assert_eq!(matches!(error, Error::Corrupt { .. }), is_corrupt, "{error}");
+            assert!(matches!(failure.or_corrupt(&location, String::new()), Error::Corrupt { .. }));
         }
     }
 
     #[test]
     fn parts_round_trip_and_corrupt_parts_are_never_returned() {
-        let parts = [compressed(&[b"first", b" part"]), compressed(&[b""]), compressed(&[&[7; 100_000]])];
+        let parts = [compress(&[b"first", b" part"]), compress(&[b""]), compress(&[&[7; 100_000]])];
         let whole = parts.concat();
         assert_eq!(read(&whole).unwrap(), [&b"first part"[..], &[7; 100_000]].concat());
         // Corrupt each byte after the first part. A change to a gzip header may be harmless.
         for at in parts[0].len()..whole.len() {
-            let mut damaged = whole.clone();
-            damaged[at] ^= 0x10;
-            let mut from = Verified::new(&damaged[..]);
-            let mut first = [0; 10];
-            from.read_exact(&mut first).unwrap();
-            assert_eq!(&first, b"first part");
+            let mut corrupt = whole.clone();
+            corrupt[at] ^= 0x10;
+            let mut input = Decompressor::new(&corrupt[..]);
+            let mut rdb_header = [0; 10];
+            input.read_exact(&mut rdb_header).unwrap();
+            assert_eq!(&rdb_header, b"first part");
             let mut rest = Vec::new();
-            assert!(from.read_to_end(&mut rest).is_err() || rest == [7; 100_000], "{at}");
+            assert!(input.read_to_end(&mut rest).is_err() || rest == [7; 100_000], "{at}");
         }
         assert!(read(&whole[..whole.len() - 1]).is_err());
     }

@@ -1,10 +1,10 @@
 //! The manifest, which describes a backup. It is written last, so a backup without one is incomplete.
 
 use crate::encryption::Identity;
-use crate::file::{Received, read_whole};
-use crate::folder::{MANIFEST, UNFINISHED};
+use crate::file::{DataFile, Download, read_verified};
+use crate::location::{MANIFEST, UNFINISHED};
 use crate::reader::SPAN_SLOTS_MAX;
-use crate::{Cut, Error, Folder};
+use crate::{Cut, Error, Location};
 use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 use std::io::Read;
@@ -14,11 +14,11 @@ use uuid::Uuid;
 /// The `format` field of a manifest. The number changes when older versions cannot read the files.
 const FORMAT: &str = "annulus backup 1";
 /// Prefix of every version's `format`. A `manifest.json` without it belongs to other software.
-const FORMAT_OF_ALL: &str = "annulus backup";
+const FORMAT_PREFIX: &str = "annulus backup";
 /// Tolerated clock skew. A backup that started further in the future than this was timestamped by an incorrect clock.
-const CLOCKS_APART_MAX_MS: u64 = 3_600_000;
+const CLOCK_SKEW_MS_MAX: u64 = 3_600_000;
 /// Number of manifests that are read concurrently.
-const READ_AT_ONCE: usize = 8;
+const CONCURRENT_READS_MAX: usize = 8;
 
 /// The metadata and file list of a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,18 +39,19 @@ pub struct Manifest {
     pub run: Option<String>,
     /// Number of times that the backup was resumed. Each attempt uses new file names, because an upload from an earlier one may
     /// still complete.
-    #[serde(default, skip_serializing_if = "is_first")]
+    #[serde(default, skip_serializing_if = "is_zero")]
     pub attempt: u32,
-    /// The number under which the cluster retained data that clients moved between hash slots during the backup. `None` if it did
-    /// not, as with earlier versions.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub number: Option<u64>,
+    /// The number under which the backup was registered with the cluster, so that the nodes retained data that clients moved
+    /// between hash slots. `None` if it was not registered throughout, as with earlier versions.
+    #[serde(default, skip_serializing_if = "Option::is_none", rename = "number")]
+    pub registration: Option<u64>,
     /// The consistent cut that the backup is read from. `None` if its hash slots are from different points in time, as below data
     /// level 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cut: Option<Cut>,
     /// Start time (RFC 3339). The backup contains every write that was acknowledged before it.
-    pub began_at: String,
+    #[serde(rename = "beganAt")]
+    pub started_at: String,
     /// Completion time, or empty if the backup is incomplete.
     #[serde(default)]
     pub finished_at: String,
@@ -68,8 +69,8 @@ pub struct Manifest {
     /// that were taken during the loss are deleted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub before_loss: bool,
-    /// Number of keys, excluding those that exist only to hold [moved data](annulus_redis::rdb::Taken), whose number is no
-    /// indication of data loss.
+    /// Number of keys, excluding those that exist only to hold [moved data](annulus_redis::dataset::MovedValues). Retention compares
+    /// this number between backups to detect data loss.
     pub keys: u64,
     /// Total size of the files, in bytes.
     pub bytes: u64,
@@ -86,113 +87,99 @@ fn span_slots_max() -> u16 {
     SPAN_SLOTS_MAX
 }
 
-/// A file of a backup: an RDB file, compressed with gzip, and encrypted with age if the backup is encrypted.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct DataFile {
-    /// File name within the backup's directory.
-    pub name: String,
-    /// Number of keys, counted in the same way as in the manifest.
-    pub keys: u64,
-    /// Size in bytes.
-    pub bytes: u64,
-    /// SHA-256 of the stored file, in hexadecimal.
-    pub sha256: String,
-}
-
-fn is_first(attempt: &u32) -> bool {
+fn is_zero(attempt: &u32) -> bool {
     *attempt == 0
 }
 
 impl Manifest {
     /// Creates the manifest of a backup that starts now.
     #[must_use]
-    pub fn begin(name: &str, cluster: Uuid, now_ms: u64) -> Self {
+    pub fn new(name: &str, cluster: Uuid, now_ms: u64) -> Self {
         let (format, name) = (String::from(FORMAT), name.to_owned());
-        Self { format, name, cluster, began_at: rfc3339(now_ms), ..Self::default() }
+        Self { format, name, cluster, started_at: rfc3339(now_ms), ..Self::default() }
     }
 
-    /// Reads the manifest of the complete backup in `folder`, if there is one.
+    /// Reads the manifest of the complete backup in `directory`, if there is one.
     ///
     /// # Errors
     /// Fails with [`Error`], which is [`Error::Invalid`] if a later version wrote the manifest.
-    pub async fn read(folder: &Folder) -> Result<Option<Self>, Error> {
-        Self::read_as(folder, MANIFEST).await
+    pub async fn read(directory: &Location) -> Result<Option<Self>, Error> {
+        Self::read_file(directory, MANIFEST).await
     }
 
-    /// Reads the manifest of a running or interrupted backup in `folder`.
-    pub(crate) async fn read_unfinished(folder: &Folder) -> Result<Option<Self>, Error> {
-        Self::read_as(folder, UNFINISHED).await
+    /// Reads the manifest of a running or interrupted backup in `directory`.
+    pub(crate) async fn read_unfinished(directory: &Location) -> Result<Option<Self>, Error> {
+        Self::read_file(directory, UNFINISHED).await
     }
 
-    async fn read_as(folder: &Folder, name: &str) -> Result<Option<Self>, Error> {
-        let file = folder.child(name);
+    async fn read_file(directory: &Location, name: &str) -> Result<Option<Self>, Error> {
+        let file = directory.child(name);
         let Some(text) = file.read().await? else { return Ok(None) };
-        let damaged =
-            |error: serde_json::Error| Error::Damaged { file: file.path().to_owned(), why: error.to_string() };
-        let value: serde_json::Value = serde_json::from_slice(&text).map_err(damaged)?;
+        let corrupt =
+            |error: serde_json::Error| Error::Corrupt { file: file.path().to_owned(), why: error.to_string() };
+        let value: serde_json::Value = serde_json::from_slice(&text).map_err(corrupt)?;
         let format = value["format"].as_str().unwrap_or_default();
-        if !format.starts_with(FORMAT_OF_ALL) {
+        if !format.starts_with(FORMAT_PREFIX) {
             return Ok(None);
         }
         if format != FORMAT {
             let why = format!("{} has format {format:?}; this version supports {FORMAT:?}", file.path());
             return Err(Error::Invalid(why));
         }
-        serde_json::from_value(value).map(Some).map_err(damaged)
+        serde_json::from_value(value).map(Some).map_err(corrupt)
     }
 
     /// Records the progress of an incomplete backup.
-    pub(crate) async fn write_unfinished(&self, folder: &Folder) -> Result<(), Error> {
-        folder.child(UNFINISHED).write(self.text()).await
+    pub(crate) async fn write_unfinished(&self, directory: &Location) -> Result<(), Error> {
+        directory.child(UNFINISHED).write(self.to_json()).await
     }
 
     /// Writes the final manifest, which completes the backup.
-    pub(crate) async fn write(&self, folder: &Folder) -> Result<(), Error> {
-        folder.child(MANIFEST).write(self.text()).await
+    pub(crate) async fn write(&self, directory: &Location) -> Result<(), Error> {
+        directory.child(MANIFEST).write(self.to_json()).await
     }
 
-    fn text(&self) -> bytes::Bytes {
+    fn to_json(&self) -> bytes::Bytes {
         serde_json::to_vec_pretty(self).unwrap_or_default().into()
     }
 
-    /// Deletes the backup in `folder`. The manifest is deleted first, so that a partly deleted backup never appears complete.
-    pub(crate) async fn remove(folder: &Folder) -> Result<(), Error> {
-        folder.child(MANIFEST).remove().await?;
-        folder.remove_backup().await
+    /// Deletes the backup in `directory`. The manifest is deleted first, so that a partly deleted backup never appears complete.
+    pub(crate) async fn remove(directory: &Location) -> Result<(), Error> {
+        directory.child(MANIFEST).remove().await?;
+        directory.remove_backup().await
     }
 
     /// Returns whether the backup is timestamped in the future, so that its real age is unknown.
     #[must_use]
-    pub fn is_of_future(&self, now_ms: u64) -> bool {
-        self.began_at > rfc3339(now_ms + CLOCKS_APART_MAX_MS)
+    pub fn is_dated_in_future(&self, now_ms: u64) -> bool {
+        self.started_at > rfc3339(now_ms + CLOCK_SKEW_MS_MAX)
     }
 
     /// Returns whether `file` is the manifest or one of the files that it lists.
-    pub(crate) fn names(&self, file: &str) -> bool {
-        file == MANIFEST || self.files.iter().any(|own| own.name == file)
+    pub(crate) fn lists_file(&self, file: &str) -> bool {
+        file == MANIFEST || self.files.iter().any(|listed| listed.name == file)
     }
 }
 
-/// Lists the complete backups in `folder`, newest first.
+/// Lists the complete backups in `directory`, newest first.
 ///
 /// # Errors
-/// [`Error`].
-pub async fn backups(folder: &Folder) -> Result<Vec<Manifest>, Error> {
-    let Listing { backups, unreadable } = Listing::read(folder).await?;
+/// Fails with [`Error`] if the directory or one of the manifests cannot be read.
+pub async fn backups(directory: &Location) -> Result<Vec<Manifest>, Error> {
+    let Listing { backups, unreadable } = Listing::read(directory).await?;
     unreadable.into_iter().next().map_or(Ok(backups), |(_, error)| Err(error))
 }
 
-/// Lists the incomplete backups in `folder`.
-pub(crate) async fn unfinished(folder: &Folder) -> Result<Vec<Manifest>, Error> {
-    let read = |place: Folder| async move {
-        match Manifest::read(&place).await? {
-            None => Manifest::read_unfinished(&place).await,
-            // In a store that forbids deletion, a complete backup still has its `unfinished.json`.
+/// Lists the incomplete backups in `directory`.
+pub(crate) async fn list_unfinished(directory: &Location) -> Result<Vec<Manifest>, Error> {
+    let read = |location: Location| async move {
+        match Manifest::read(&location).await? {
+            None => Manifest::read_unfinished(&location).await,
+            // In a store that forbids deletion, a complete backup still has its `list_unfinished.json`.
             Some(_) => Ok(None),
         }
     };
-    Ok(Listing::read_with(folder, read).await?.backups)
+    Ok(Listing::read_with(directory, read).await?.backups)
 }
 
 /// The backups in a directory. Tolerates unreadable manifests, so that one cannot stop unattended jobs.
@@ -206,39 +193,40 @@ pub(crate) struct Listing {
 
 impl Listing {
     /// Lists the finished backups. Fails if there are unreadable manifests and no others.
-    pub(crate) async fn read(folder: &Folder) -> Result<Self, Error> {
-        let mut listing = Self::read_with(folder, |place| async move { Manifest::read(&place).await }).await?;
+    pub(crate) async fn read(directory: &Location) -> Result<Self, Error> {
+        let mut listing =
+            Self::read_with(directory, |location| async move { Manifest::read(&location).await }).await?;
         match listing.unreadable.pop_if(|_| listing.backups.is_empty()) {
             Some((_, error)) => Err(error),
             None => Ok(listing),
         }
     }
 
-    async fn read_with<F>(folder: &Folder, read: impl Fn(Folder) -> F) -> Result<Self, Error>
+    async fn read_with<F>(directory: &Location, read: impl Fn(Location) -> F) -> Result<Self, Error>
     where
         F: Future<Output = Result<Option<Manifest>, Error>>,
     {
-        let all = futures::stream::iter(folder.folders().await?).map(|name| {
-            let read = read(folder.child(&name));
+        let all = futures::stream::iter(directory.subdirectories().await?).map(|name| {
+            let read = read(directory.child(&name));
             async move { (name, read.await) }
         });
         let mut listing = Self::default();
-        for (name, read) in all.buffer_unordered(READ_AT_ONCE).collect::<Vec<_>>().await {
+        for (name, read) in all.buffer_unordered(CONCURRENT_READS_MAX).collect::<Vec<_>>().await {
             match read {
                 Ok(found) => listing.backups.extend(found.map(|found| Manifest { name, ..found })),
-                Err(error) if error.is_final() => listing.unreadable.push((name, error)),
+                Err(error) if error.is_permanent() => listing.unreadable.push((name, error)),
                 Err(error) => return Err(error),
             }
         }
-        listing.backups.sort_by(|one, other| (&other.began_at, &other.name).cmp(&(&one.began_at, &one.name)));
+        listing.backups.sort_by(|a, b| (&b.started_at, &b.name).cmp(&(&a.started_at, &a.name)));
         Ok(listing)
     }
 
     /// Describes an unreadable backup that may be newer than all readable ones, judging by when its files were written.
-    pub(crate) async fn newer_unreadable(&self, folder: &Folder) -> Result<Option<String>, Error> {
-        let newest = self.backups.first().map(|newest| newest.began_at.as_str()).unwrap_or_default();
+    pub(crate) async fn newer_unreadable(&self, directory: &Location) -> Result<Option<String>, Error> {
+        let newest = self.backups.first().map(|newest| newest.started_at.as_str()).unwrap_or_default();
         for (name, error) in &self.unreadable {
-            if rfc3339(folder.child(name).written_ms().await?).as_str() >= newest {
+            if rfc3339(directory.child(name).last_modified_ms().await?).as_str() >= newest {
                 return Ok(Some(format!("backup {name} is skipped, and may be the newest: {error}")));
             }
         }
@@ -251,40 +239,40 @@ impl Listing {
 /// # Errors
 /// Fails with [`Error`] if a file cannot be downloaded.
 pub async fn verify(
-    folder: &Folder,
+    directory: &Location,
     manifest: &Manifest,
     identity: Option<&Identity>,
 ) -> Result<Vec<Error>, Error> {
-    let is_opaque = manifest.encrypted_for.is_some() && identity.is_none();
-    let mut damaged = Vec::new();
+    let lacks_key = manifest.encrypted_for.is_some() && identity.is_none();
+    let mut corrupt = Vec::new();
     for file in &manifest.files {
-        let place = folder.child(&file.name);
-        let mut received = Received::of(place.parts(file.bytes));
-        let failure = received.failure();
-        let (known, identity) = (file.clone(), identity.cloned());
+        let location = directory.child(&file.name);
+        let mut download = Download::start(location.download_parts(file.bytes));
+        let failure = download.failure();
+        let (expected, identity) = (file.clone(), identity.cloned());
         let read = tokio::task::spawn_blocking(move || {
             let skip = |from: &mut dyn Read| {
                 std::io::copy(from, &mut std::io::sink()).map(drop).map_err(|error| error.to_string())
             };
-            if is_opaque {
-                skip(&mut received)?;
-                return received.check(&known);
+            if lacks_key {
+                skip(&mut download)?;
+                return download.check(&expected);
             }
-            read_whole(received, identity.as_ref(), &known, skip)
+            read_verified(download, identity.as_ref(), &expected, skip)
         });
         if let Err(why) = read.await.map_err(|error| Error::Cluster(error.to_string()))? {
-            match failure.or_damaged(&place, why) {
-                error @ Error::Damaged { .. } => damaged.push(error),
+            match failure.or_corrupt(&location, why) {
+                error @ Error::Corrupt { .. } => corrupt.push(error),
                 error => return Err(error),
             }
         }
     }
-    Ok(damaged)
+    Ok(corrupt)
 }
 
 /// Returns the default name of a backup that starts at this time.
 #[must_use]
-pub fn name_at(now_ms: u64) -> String {
+pub fn default_name(now_ms: u64) -> String {
     rfc3339(now_ms).replace(['-', ':'], "")
 }
 

@@ -2,14 +2,15 @@
 
 use crate::Error;
 use crate::cluster::{Cluster, MemberStatus};
-use crate::cut::Snapshots;
-use crate::holders::Kept;
-use crate::large::Large;
-use crate::merge::Merged;
-use crate::pace::Pace;
+use crate::deferred::Deferred;
+use crate::merge::MergedExports;
 use crate::progress::Progress;
+use crate::rate_limiter::RateLimiter;
+use crate::replicas::PendingHints;
+use crate::snapshots::Snapshots;
 use annulus_redis::database::Database;
-use annulus_redis::rdb::{Item, Items, Piece, Taken};
+use annulus_redis::dataset::{ItemConverter, MovedValues};
+use annulus_redis::rdb::{Item, Piece};
 use dynamo::preference::MemberIndex;
 use dynamo::ring::RingView;
 use dynamo::token::{SLOTS, Token, slot_tokens, slots};
@@ -30,7 +31,7 @@ const SPAN_BYTES: u64 = 32 << 20;
 /// less than this many slots.
 pub(crate) const SPAN_SLOTS_MAX: u16 = SLOTS / 16;
 /// Interval between polls of members that are unreachable or still store hints.
-pub(crate) const LOOK_PAUSE: Duration = Duration::from_millis(500);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long exports from the snapshots of a partition are retried. After that, the backup checks whether it has lost its
 /// snapshots.
 const SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -40,7 +41,7 @@ pub(crate) trait Batch: Default + Send + 'static {
     fn add(&mut self, item: Item);
 
     /// Adds a key that exists only to hold moved data.
-    fn add_taken(&mut self, item: Item) {
+    fn add_moved(&mut self, item: Item) {
         self.add(item);
     }
 
@@ -57,7 +58,7 @@ impl Batch for Piece {
         }
     }
 
-    fn add_taken(&mut self, Item { database, key, value, expires_at_ms }: Item) {
+    fn add_moved(&mut self, Item { database, key, value, expires_at_ms }: Item) {
         if let Ok(value) = value {
             self.push_uncounted(database, &key, &value, expires_at_ms);
         }
@@ -72,13 +73,13 @@ impl Batch for Piece {
     }
 }
 
-pub(crate) fn no_ring() -> Error {
+pub(crate) fn no_ring_error() -> Error {
     Error::Cluster(String::from("the cluster has no ring"))
 }
 
-fn limit_of(cluster: &dyn Cluster, limit: Option<u64>) -> u64 {
-    let of_ring = || cluster.ring().map(|view| view.ring().copy_bytes_per_second);
-    limit.or_else(of_ring).unwrap_or(dynamo::ring::COPY_BYTES_PER_SECOND)
+fn effective_limit(cluster: &dyn Cluster, limit: Option<u64>) -> u64 {
+    let ring_limit = || cluster.ring().map(|view| view.ring().copy_bytes_per_second);
+    limit.or_else(ring_limit).unwrap_or(dynamo::ring::COPY_BYTES_PER_SECOND)
 }
 
 /// Returns the number of hash slots in a span, for a cluster with `bytes` of data.
@@ -90,19 +91,19 @@ pub(crate) fn span_slots(bytes: u64) -> u16 {
 /// Reads from a cluster.
 pub(crate) struct Reader {
     pub(crate) cluster: Arc<dyn Cluster>,
-    kept: Mutex<Kept>,
+    hints: Mutex<PendingHints>,
     /// `None` if the current data is read.
     snapshots: Mutex<Option<Snapshots>>,
-    pace: Arc<Pace>,
+    limiter: Arc<RateLimiter>,
     pub(crate) wait_max: Duration,
 }
 
 impl Reader {
     /// `limit` is the maximum read rate in bytes per second. `None` uses the ring's rate limit for copying.
     pub(crate) fn new(cluster: Arc<dyn Cluster>, limit: Option<u64>, wait_max: Duration) -> Self {
-        let asked = cluster.clone();
-        let pace = Arc::new(Pace::new(move || limit_of(&*asked, limit)));
-        Self { cluster, kept: Mutex::default(), snapshots: Mutex::default(), pace, wait_max }
+        let limited = cluster.clone();
+        let limiter = Arc::new(RateLimiter::new(move || effective_limit(&*limited, limit)));
+        Self { cluster, hints: Mutex::default(), snapshots: Mutex::default(), limiter, wait_max }
     }
 
     pub(crate) fn snapshots(&self) -> Option<Snapshots> {
@@ -115,56 +116,59 @@ impl Reader {
     }
 
     /// Returns the hints from before the backup that members still store.
-    pub(crate) fn hints(&self) -> Kept {
-        self.kept.lock().clone()
+    pub(crate) fn hints(&self) -> PendingHints {
+        self.hints.lock().clone()
     }
 
     /// Queries the status of all members, and records their hints. Returns the statuses of those that respond.
-    pub(crate) async fn look(&self, view: &RingView) -> BTreeMap<MemberIndex, MemberStatus> {
+    pub(crate) async fn poll_members(&self, view: &RingView) -> BTreeMap<MemberIndex, MemberStatus> {
         let members = view.ring().members.iter().filter(|member| !member.gone);
-        let asked = members.map(|member| async move { (member, self.cluster.look(member.index).await) });
-        let mut looks = BTreeMap::new();
-        for (member, look) in join_all(asked).await {
-            match look {
-                Ok(look) => {
-                    self.kept.lock().heard(member.incarnation, &look);
-                    looks.insert(member.index, look);
+        let requests =
+            members.map(|member| async move { (member, self.cluster.member_status(member.index).await) });
+        let mut statuses = BTreeMap::new();
+        for (member, status) in join_all(requests).await {
+            match status {
+                Ok(status) => {
+                    self.hints.lock().record(member.incarnation, &status);
+                    statuses.insert(member.index, status);
                 }
                 Err(error) => tracing::debug!(member = member.name, error, "a node is not responding"),
             }
         }
-        looks
+        statuses
     }
 
     /// Waits until each partition can be read. Returns the size of the cluster's data in bytes, including all replicas.
-    pub(crate) async fn wait_for_holders(&self, progress: &Progress) -> Result<u64, Error> {
-        let until = Instant::now() + self.wait_max;
+    pub(crate) async fn wait_for_replicas(&self, progress: &Progress) -> Result<u64, Error> {
+        let deadline = Instant::now() + self.wait_max;
         loop {
             let view = self.view()?;
-            let looks = self.look(&view).await;
+            let statuses = self.poll_members(&view).await;
             let members = view.ring().members.iter().filter(|member| !member.gone).count();
-            let keys_total = looks.values().map(|look| look.keys_owned).sum();
-            progress.update(|report| report.keys_total = (looks.len() == members).then_some(keys_total));
-            let Some(why) = self.missing(&view) else { return Ok(looks.values().map(|look| look.bytes).sum()) };
-            if Instant::now() >= until {
+            let keys_total = statuses.values().map(|status| status.keys_owned).sum();
+            progress.update(|report| report.keys_total = (statuses.len() == members).then_some(keys_total));
+            let Some(why) = self.unreadable_reason(&view) else {
+                return Ok(statuses.values().map(|status| status.bytes).sum());
+            };
+            if Instant::now() >= deadline {
                 return Err(Error::Cluster(why));
             }
             progress.update(|report| report.message.clone_from(&why));
-            tokio::time::sleep(LOOK_PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     fn view(&self) -> Result<Arc<RingView>, Error> {
-        self.cluster.ring().ok_or_else(no_ring)
+        self.cluster.ring().ok_or_else(no_ring_error)
     }
 
     /// Returns why some partition cannot be read, or `None` if all can.
-    fn missing(&self, view: &RingView) -> Option<String> {
-        let (ring, kept) = (view.ring(), self.kept.lock());
-        let mut choices = ring.partitions.iter().map(|placement| kept.choose(ring, placement));
+    fn unreadable_reason(&self, view: &RingView) -> Option<String> {
+        let (ring, hints) = (view.ring(), self.hints.lock());
+        let mut choices = ring.partitions.iter().map(|placement| hints.choose(ring, placement));
         choices.find(|choice| !choice.is_enough())?;
-        let open = ring.members.iter().filter(|member| !member.gone && !kept.is_settled(member.incarnation));
-        let names: Vec<&str> = open.map(|member| member.name.as_str()).collect();
+        let unsettled = ring.members.iter().filter(|member| !member.gone && !hints.is_settled(member.incarnation));
+        let names: Vec<&str> = unsettled.map(|member| member.name.as_str()).collect();
         let why = "are unreachable, or hold hints for nodes that were down";
         Some(format!("too few replicas have all acknowledged writes; these nodes {why}: {}", names.join(", ")))
     }
@@ -180,13 +184,14 @@ impl Reader {
         while next <= last {
             let (mut merged, end) = self.open(next, last).await?;
             let now_ms = self.cluster.now_ms();
-            let (mut batch, mut items, mut large) = (B::default(), Items::new(now_ms), Large::default());
-            let mut taken = Taken::new(number);
+            let (mut batch, mut items, mut deferred) =
+                (B::default(), ItemConverter::new(now_ms), Deferred::default());
+            let mut moved = MovedValues::new(number);
             let unreadable =
                 |why| Error::Cluster(format!("a key in hash slots {next} to {end} cannot be read: {why}"));
             while let Some((stored, object)) = merged.next().await.map_err(Error::Cluster)? {
-                taken.add(&stored, &object);
-                let Some((stored, object)) = large.take(stored, object) else { continue };
+                moved.add(&stored, &object);
+                let Some((stored, object)) = deferred.defer(stored, object) else { continue };
                 if let Some(item) = items.add(stored, object).map_err(unreadable)? {
                     batch.add(item);
                 }
@@ -197,28 +202,28 @@ impl Reader {
             }
             items.libraries().iter().for_each(|code| batch.add_library(code));
             // Fetch the keys that data was moved out of, one at a time, because each may be large.
-            for source in taken.sources() {
-                merged.again(vec![source]).await.map_err(Error::Cluster)?;
+            for source in moved.sources() {
+                merged.refetch(vec![source]).await.map_err(Error::Cluster)?;
                 while let Some((source, object)) = merged.next().await.map_err(Error::Cluster)? {
                     if object.visible(now_ms).is_some() {
-                        taken.occupy(&source);
+                        moved.mark_occupied(&source);
                     }
                 }
             }
-            large.sort(&taken);
+            deferred.sort(&moved);
             while let Some(collection) =
-                large.next(now_ms, &mut merged, &mut batch, &batches).await.map_err(unreadable)?
+                deferred.next(now_ms, &mut merged, &mut batch, &batches).await.map_err(unreadable)?
             {
                 for item in collection.finish() {
                     let item = item.map_err(unreadable)?;
-                    let add = if Database::numbered(item.database).is_some() { B::add } else { B::add_taken };
-                    taken.give_back(item).into_iter().for_each(|item| add(&mut batch, item));
+                    let add = if Database::from_number(item.database).is_some() { B::add } else { B::add_moved };
+                    moved.restore_to_source(item).into_iter().for_each(|item| add(&mut batch, item));
                 }
                 if batch.bytes() >= BATCH_BYTES && batches.send(std::mem::take(&mut batch)).await.is_err() {
                     return Ok(());
                 }
             }
-            std::iter::from_fn(|| taken.left_over()).for_each(|item| batch.add_taken(item));
+            std::iter::from_fn(|| moved.next_unmerged()).for_each(|item| batch.add_moved(item));
             if batch.bytes() > 0 {
                 let _ = batches.send(batch).await;
             }
@@ -229,33 +234,33 @@ impl Reader {
 
     /// Starts exports on enough replicas, from slot `first` up to `last` or the end of its partition. Also returns the last
     /// exported slot.
-    async fn open(&self, first: u16, last: u16) -> Result<(Merged, u16), Error> {
+    async fn open(&self, first: u16, last: u16) -> Result<(MergedExports, u16), Error> {
         let snapshots = self.snapshots();
         let cut = snapshots.as_ref().map(|snapshots| &snapshots.cut);
-        let until = Instant::now() + if cut.is_some() { SNAPSHOT_WAIT_MAX } else { self.wait_max };
+        let deadline = Instant::now() + if cut.is_some() { SNAPSHOT_WAIT_MAX } else { self.wait_max };
         loop {
             let view = snapshots.as_ref().map_or_else(|| self.view(), |snapshots| Ok(snapshots.view.clone()))?;
             let partition = view.partition(Token(slot_tokens(first).0));
             let end = u16::try_from(slots(partition, view.count()).end - 1).unwrap_or(last).min(last);
-            let placement = view.placement(partition).ok_or_else(no_ring)?;
-            let choice = cut.map_or(&*self.kept.lock(), |cut| &cut.hints).choose(view.ring(), placement);
+            let placement = view.placement(partition).ok_or_else(no_ring_error)?;
+            let choice = cut.map_or(&*self.hints.lock(), |cut| &cut.hints).choose(view.ring(), placement);
             let (mut exports, mut failures) = (Vec::new(), Vec::new());
-            for &holder in &choice.holders {
+            for &replica in &choice.replicas {
                 if exports.len() == choice.needed {
                     break;
                 }
-                match self.cluster.export(&view, holder, first..=end, cut.map(|cut| cut.id)).await {
+                match self.cluster.export(&view, replica, first..=end, cut.map(|cut| cut.id)).await {
                     Ok(pages) => exports.push(pages),
                     Err(error) => {
-                        let name = view.member(holder).map_or("?", |member| &member.name);
+                        let name = view.member(replica).map_or("?", |member| &member.name);
                         failures.push(format!("{name} ({error})"));
                     }
                 }
             }
             if exports.len() == choice.needed {
-                return Ok((Merged::new(view, exports, self.pace.clone()), end));
+                return Ok((MergedExports::new(view, exports, self.limiter.clone()), end));
             }
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 let (got, needed) = (exports.len(), choice.needed);
                 let why = format!(
                     "{got} of {needed} replicas of hash slot {first} can be read: {}",
@@ -263,8 +268,8 @@ impl Reader {
                 );
                 return Err(Error::Cluster(why));
             }
-            tokio::time::sleep(LOOK_PAUSE).await;
-            self.look(&view).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
+            self.poll_members(&view).await;
         }
     }
 }

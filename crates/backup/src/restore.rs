@@ -2,21 +2,24 @@
 
 use crate::cluster::Cluster;
 use crate::encryption::Identity;
-use crate::fill::{Equalizer, Filler, cluster_error};
-use crate::follow::{Takeover, all_at, follow, next};
-use crate::keep::latest;
-use crate::manifest::{DataFile, backups};
-use crate::note::{Followed, Note, noted, write_note};
-use crate::present::Present;
+use crate::existing_keys::ExistingKeys;
+use crate::file::DataFile;
+use crate::loader::{Loader, SyncState, cluster_error};
+use crate::marker::{RestoreMarker, StandbyState, read_marker, write_marker};
 use crate::progress::{Phase, Progress};
-use crate::{Error, Folder, Manifest};
-use annulus_redis::rdb;
+use crate::source::{Source, find};
+use crate::standby::{Promotion, next_source};
+use crate::{Error, Location, Manifest};
+use annulus_redis::dataset;
 use annulus_redis::store::KeyValue;
 use bytes::Bytes;
 use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// Interval at which a standby checks for a newer backup.
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Options for a restore.
 #[derive(Clone, Debug, Default)]
@@ -30,7 +33,7 @@ pub struct RestoreOptions {
     /// Private key for an encrypted backup.
     pub identity: Option<Identity>,
     /// Asserts that no client has been admitted yet, so the data of another, incomplete restore may be deleted.
-    pub anew: bool,
+    pub may_replace: bool,
     /// Run ID. Only the same run may resume an incomplete restore, because otherwise clients may have been admitted since.
     pub run: String,
     /// Run as a standby: restore each newer backup of the same cluster until interrupted. A restore without this option promotes
@@ -40,55 +43,25 @@ pub struct RestoreOptions {
 
 impl RestoreOptions {
     /// Returns whether this is a full restore, after which the cluster contains only the backup.
-    fn fills(&self) -> bool {
+    fn is_full(&self) -> bool {
         self.keys.is_none() && !self.only_missing
     }
 }
 
-/// The source of a restore.
-pub(crate) enum Source {
-    Backup(Folder, Box<Manifest>),
-    /// A Redis RDB file, with its size.
-    Rdb(Folder, u64),
-}
-
-impl Source {
-    fn name(&self) -> &str {
-        match self {
-            Self::Backup(_, manifest) => &manifest.name,
-            Self::Rdb(..) => "",
-        }
-    }
-
-    fn version(&self) -> String {
-        match self {
-            Self::Backup(_, manifest) => manifest.finished_at.clone(),
-            Self::Rdb(_, bytes) => format!("{bytes} bytes"),
-        }
-    }
-}
-
-impl Note {
-    /// Returns whether the marker refers to `source`, so that its restore can be resumed.
-    pub(crate) fn is_of(&self, source: &Source) -> bool {
-        self.name == source.name() && (self.version.is_empty() || self.version == source.version())
-    }
-}
-
 /// A restore that is ready to run.
-struct Begun {
+struct PreparedRestore {
     source: Source,
-    note: Note,
+    marker: RestoreMarker,
     /// Whether the cluster may contain keys that the source lacks.
-    holds_others: bool,
+    has_extra_keys: bool,
 }
 
 /// Restores from `from`, which is a backup, a file that ends in `.rdb`, or a backup directory. For a directory or `…/latest`, the
 /// latest backup is restored.
 ///
 /// Unless keys are selected, the cluster must be empty or contain only data from an earlier attempt of this restore. With
-/// [`anew`](RestoreOptions::anew), it may also contain data from another incomplete restore, which is replaced. Keys that cannot
-/// be stored are logged and counted, and expired keys are skipped.
+/// [`may_replace`](RestoreOptions::may_replace), it may also contain data from another incomplete restore,
+/// which is replaced. Keys that cannot be stored are logged and counted, and expired keys are skipped.
 ///
 /// A [standby](RestoreOptions::follow) is synchronized with the newest backup, regardless of its contents, and is then promoted.
 ///
@@ -97,60 +70,96 @@ struct Begun {
 pub async fn restore(
     cluster: Arc<dyn Cluster>,
     store: Arc<dyn KeyValue>,
-    from: (&str, &Folder),
+    from: (&str, &Location),
     options: &RestoreOptions,
     progress: &Progress,
 ) -> Result<(), Error> {
     if options.follow {
         return follow(&cluster, &store, from, options, progress).await;
     }
-    let Some(mut note) = catch_up(&cluster, &store, from, options, progress).await? else { return Ok(()) };
-    if let Some(followed) = &note.followed {
-        Takeover::leave(from.1, followed, &*store, progress).await;
+    let Some(mut marker) = catch_up(&cluster, &store, from, options, progress).await? else { return Ok(()) };
+    if let Some(standby) = &marker.standby {
+        Promotion::record(from.1, standby, &*store, progress).await;
     }
     // The URL may now name the standby's last backup instead of its directory. Record this URL, so that a repeated restore finds
     // that it is done.
-    from.0.clone_into(&mut note.from);
-    note.is_done = true;
-    write_note(&*store, &note).await
+    from.0.clone_into(&mut marker.from);
+    marker.is_done = true;
+    write_marker(&*store, &marker).await
+}
+
+/// Restores the newest backup in a directory, and then each newer one when it is complete, until the process is interrupted.
+/// Fails if it cannot start, or if the store rejects its credentials.
+async fn follow(
+    cluster: &Arc<dyn Cluster>,
+    store: &Arc<dyn KeyValue>,
+    from: (&str, &Location),
+    options: &RestoreOptions,
+    progress: &Progress,
+) -> Result<(), Error> {
+    if !options.may_replace {
+        return Err(Error::Invalid(String::from(
+            "following deletes all keys that are not in the backups; block client access, and add --anew",
+        )));
+    }
+    let mut has_started =
+        read_marker(&**store).await?.is_some_and(|marker| !marker.is_done && marker.standby.is_some());
+    loop {
+        match catch_up(cluster, store, from, options, progress).await {
+            Ok(Some(_)) => has_started = true,
+            Ok(None) => return Err(Error::Invalid(progress.report().message)),
+            Err(error) if error.is_permanent() && !has_started => return Err(error),
+            // The credentials may have been rotated. Only a new pod reads the Secret again, so this one exits with a retryable error.
+            Err(error @ (Error::Store(_) | Error::Credentials(_))) if error.is_permanent() => {
+                return Err(Error::Cluster(error.to_string()));
+            }
+            Err(error) => {
+                tracing::warn!(%error, "trying again");
+                progress.update(|report| (report.phase, report.message) = (Phase::Waiting, error.to_string()));
+            }
+        }
+        tokio::time::sleep(FOLLOW_INTERVAL).await;
+    }
 }
 
 /// Restores the data that the cluster lacks. Returns the marker to complete before clients are admitted, or `None` if there is
 /// none to write.
-pub(crate) async fn catch_up(
+async fn catch_up(
     cluster: &Arc<dyn Cluster>,
     store: &Arc<dyn KeyValue>,
-    from: (&str, &Folder),
+    from: (&str, &Location),
     options: &RestoreOptions,
     progress: &Progress,
-) -> Result<Option<Note>, Error> {
-    let filling = options.fills();
-    let known = if filling { noted(&**store).await? } else { None };
-    let own = known.as_ref().filter(|known| !known.is_done && (known.run == options.run || options.anew));
-    let followed = own.and_then(|own| own.followed.as_ref());
-    progress.update(|report| report.up_to = followed.and_then(Followed::up_to));
+) -> Result<Option<RestoreMarker>, Error> {
+    let is_full = options.is_full();
+    let previous = if is_full { read_marker(&**store).await? } else { None };
+    let resumable = previous
+        .as_ref()
+        .filter(|previous| !previous.is_done && (previous.run == options.run || options.may_replace));
+    let standby = resumable.and_then(|resumable| resumable.standby.as_ref());
+    progress.update(|report| report.up_to = standby.and_then(StandbyState::recovery_point));
     // A standby is compared with the backup, which does not need all of its nodes. Any other cluster must be provably empty,
     // which does.
-    if followed.is_none() {
-        wait_for_all(&**cluster, options.wait_max, progress).await?;
+    if standby.is_none() {
+        wait_for_all_members(&**cluster, options.wait_max, progress).await?;
     }
     let now_ms = cluster.now_ms();
-    if let Some(done) = known.as_ref().filter(|known| known.from == from.0 && known.is_done)
-        && rdb::holds_keys(&**store).await.map_err(cluster_error)?
+    if let Some(done) = previous.as_ref().filter(|previous| previous.from == from.0 && previous.is_done)
+        && dataset::has_keys(&**store).await.map_err(cluster_error)?
     {
-        let why = format!("already restored at {}; nothing was written", done.at);
+        let why = format!("already restored at {}; nothing was written", done.started_at);
         progress.update(|report| (report.name, report.message) = (done.name.clone(), why));
         return Ok(None);
     }
-    let source = match options.follow || followed.is_some() && !from.1.name().ends_with(".rdb") {
-        true => next(from, own, options.follow, now_ms, progress).await?,
-        false => Some(find_again(from, own, options, now_ms).await?),
+    let source = match options.follow || standby.is_some() && !from.1.name().ends_with(".rdb") {
+        true => next_source(from, resumable, options.follow, now_ms, progress).await?,
+        false => Some(find_or_resume(from, resumable, options, now_ms).await?),
     };
-    let Some(source) = source else { return Ok(own.cloned()) };
-    let Begun { source, mut note, holds_others } =
-        begin(&**store, from.0, source, (known.as_ref(), own), options, progress).await?;
-    tell_begin(&source, &note, filling, progress);
-    let filler = Filler {
+    let Some(source) = source else { return Ok(resumable.cloned()) };
+    let PreparedRestore { source, mut marker, has_extra_keys } =
+        prepare(&**store, from.0, source, (previous.as_ref(), resumable), options, progress).await?;
+    report_start(&source, &marker, is_full, progress);
+    let loader = Loader {
         store: store.clone(),
         keys: options.keys.clone(),
         only_missing: options.only_missing,
@@ -159,87 +168,93 @@ pub(crate) async fn catch_up(
         progress: progress.clone(),
     };
     match &source {
-        Source::Backup(folder, manifest) if holds_others => {
-            let present = Present::open(cluster.clone(), options.wait_max, progress).await?;
-            equalize(&filler, (folder, manifest), &mut note, present).await?;
+        Source::Backup(directory, manifest) if has_extra_keys => {
+            let existing = ExistingKeys::open(cluster.clone(), options.wait_max, progress).await?;
+            synchronize(&loader, (directory, manifest), &mut marker, existing).await?;
         }
-        source => fill(&filler, source, &mut note, filling).await?,
+        source => load_files(&loader, source, &mut marker, is_full).await?,
     }
-    if !filling {
+    if !is_full {
         let report = progress.report();
         return match report.keys + report.kept + report.skipped {
-            0 => Err(Error::Invalid(found_nothing(&source, options))),
+            0 => Err(Error::Invalid(no_match_message(&source, options))),
             _ => Ok(None),
         };
     }
     if let Source::Backup(_, manifest) = &source
-        && note.followed.is_some()
+        && marker.standby.is_some()
     {
-        note.followed = Some(Followed::of(manifest));
-        progress.update(|report| report.up_to = Some(manifest.began_at.clone()));
-        write_note(&**store, &note).await?;
+        marker.standby = Some(StandbyState::of(manifest));
+        progress.update(|report| report.up_to = Some(manifest.started_at.clone()));
+        write_marker(&**store, &marker).await?;
     }
-    Ok(Some(note))
+    Ok(Some(marker))
 }
 
 /// Finds the source at a URL. If a restore from that URL is incomplete, returns the backup that it had started with.
-async fn find_again(
-    (url, folder): (&str, &Folder),
-    begun: Option<&Note>,
+async fn find_or_resume(
+    (url, directory): (&str, &Location),
+    incomplete: Option<&RestoreMarker>,
     options: &RestoreOptions,
     now_ms: u64,
 ) -> Result<Source, Error> {
-    let own = begun.filter(|begun| begun.from == url);
-    let found = find(folder, own.map_or("", |own| &own.name), now_ms).await;
+    let resumable = incomplete.filter(|incomplete| incomplete.from == url);
+    let found = find(directory, resumable.map_or("", |resumable| &resumable.name), now_ms).await;
     match found {
         // The backup that the restore had started with is gone, but there may be another.
-        Err(Error::Invalid(_)) if own.is_some() && options.anew => find(folder, "", now_ms).await,
+        Err(Error::Invalid(_)) if resumable.is_some() && options.may_replace => find(directory, "", now_ms).await,
         found => found,
     }
 }
 
-/// Checks that the source may be restored, and prepares the cluster. `known` is the marker of the previous restore. `own` is the
-/// same marker if this run may resume that restore.
-async fn begin(
+/// Checks that the source may be restored, and prepares the cluster. `previous` is the marker of the previous restore.
+/// `resumable` is the same marker if this run may resume that restore.
+async fn prepare(
     store: &dyn KeyValue,
     url: &str,
     source: Source,
-    (known, own): (Option<&Note>, Option<&Note>),
+    (previous, resumable): (Option<&RestoreMarker>, Option<&RestoreMarker>),
     options: &RestoreOptions,
     progress: &Progress,
-) -> Result<Begun, Error> {
+) -> Result<PreparedRestore, Error> {
     if let Source::Backup(_, manifest) = &source {
         check_key(manifest, options.identity.as_ref())?;
     }
-    let goes_on = |own: &&Note| own.from == url && own.is_of(&source) && own.followed.is_none() && !own.equalizes;
-    if let Some(own) = own.filter(goes_on).filter(|_| !options.follow) {
-        return Ok(Begun { source, note: own.clone(), holds_others: false });
+    let is_same_restore = |resumable: &&RestoreMarker| {
+        resumable.from == url
+            && resumable.refers_to(&source)
+            && resumable.standby.is_none()
+            && !resumable.is_synchronizing
+    };
+    if let Some(resumable) = resumable.filter(is_same_restore).filter(|_| !options.follow) {
+        return Ok(PreparedRestore { source, marker: resumable.clone(), has_extra_keys: false });
     }
     let (name, version, run) = (source.name().to_owned(), source.version(), options.run.clone());
-    let mut note = Note { name, version, ..Note::begin(url.to_owned(), run, store.now_ms()) };
-    let followed = own.and_then(|own| own.followed.as_ref());
+    let mut marker = RestoreMarker { name, version, ..RestoreMarker::new(url.to_owned(), run, store.now_ms()) };
+    let standby = resumable.and_then(|resumable| resumable.standby.as_ref());
     if let Source::Backup(_, manifest) = &source
-        && (options.follow || followed.is_some())
+        && (options.follow || standby.is_some())
     {
-        let before = followed.filter(|followed| followed.is_of_same(manifest)).cloned();
-        note.followed = Some(before.unwrap_or_else(|| Followed::none_of(manifest)));
+        let before = standby.filter(|standby| standby.is_same_cluster(manifest)).cloned();
+        marker.standby = Some(before.unwrap_or_else(|| StandbyState::unsynchronized(manifest)));
     }
-    let is_certain = followed.is_some() || own.is_some_and(|own| own.equalizes);
-    if !options.fills() || !is_certain && !rdb::holds_keys(store).await.map_err(cluster_error)? {
-        return Ok(Begun { source, note, holds_others: false });
+    let may_have_keys = standby.is_some() || resumable.is_some_and(|resumable| resumable.is_synchronizing);
+    if !options.is_full() || !may_have_keys && !dataset::has_keys(store).await.map_err(cluster_error)? {
+        return Ok(PreparedRestore { source, marker, has_extra_keys: false });
     }
-    // Only `anew` guarantees that no client was admitted, so that all keys may be deleted.
-    if let Some(own) = own.filter(|_| options.anew) {
+    // Only `may_replace` guarantees that no client was admitted, so that all keys may be deleted.
+    if let Some(resumable) = resumable.filter(|_| options.may_replace) {
         let is_backup = matches!(source, Source::Backup(..));
         if !is_backup {
             // Record first that no previously restored data is complete any more.
-            write_note(store, &Note { equalizes: true, followed: None, ..own.clone() }).await?;
-            make_room(store, &own.from, progress).await?;
+            write_marker(store, &RestoreMarker { is_synchronizing: true, standby: None, ..resumable.clone() })
+                .await?;
+            clear_cluster(store, &resumable.from, progress).await?;
         }
-        return Ok(Begun { source, note, holds_others: is_backup });
+        return Ok(PreparedRestore { source, marker, has_extra_keys: is_backup });
     }
-    Err(Error::Invalid(match known.filter(|known| !known.is_done) {
-        Some(Note { from, .. }) => format!(
+    Err(Error::Invalid(match previous.filter(|previous| !previous.is_done) {
+        Some(RestoreMarker { from, .. }) => format!(
             "the cluster holds an incomplete restore of {from}; to delete it and restore another backup, add --anew"
         ),
         None => String::from(
@@ -250,33 +265,38 @@ async fn begin(
 
 /// Deletes all keys. The keys of a Redis RDB file are in arbitrary order, so they cannot be compared slot by slot to find those
 /// that it lacks.
-async fn make_room(store: &dyn KeyValue, from: &str, progress: &Progress) -> Result<(), Error> {
+async fn clear_cluster(store: &dyn KeyValue, from: &str, progress: &Progress) -> Result<(), Error> {
     tracing::warn!(from, "removing an earlier incomplete restore");
     progress.update(|report| report.message = format!("removing the incomplete restore of {from}"));
-    rdb::remove_all(store).await.map_err(Error::Cluster)?;
-    match rdb::holds_keys(store).await.map_err(cluster_error)? {
+    dataset::remove_all(store).await.map_err(Error::Cluster)?;
+    match dataset::has_keys(store).await.map_err(cluster_error)? {
         true => Err(Error::Cluster(format!("the cluster still holds keys of {from}"))),
         false => Ok(()),
     }
 }
 
-fn tell_begin(source: &Source, note: &Note, filling: bool, progress: &Progress) {
+fn report_start(source: &Source, marker: &RestoreMarker, is_full: bool, progress: &Progress) {
     progress.update(|report| {
         report.phase = Phase::Running;
         report.message.clear();
         (report.keys, report.bytes, report.skipped) = (0, 0, 0);
         if let Source::Backup(_, manifest) = source {
             report.name.clone_from(&manifest.name);
-            report.keys_total = filling.then_some(manifest.keys);
-            report.keys = manifest.files.iter().take(note.files).map(|file| file.keys).sum();
+            report.keys_total = is_full.then_some(manifest.keys);
+            report.keys = manifest.files.iter().take(marker.files).map(|file| file.keys).sum();
         }
     });
 }
 
 /// Restores the files that have not been restored yet.
-async fn fill(filler: &Filler, source: &Source, note: &mut Note, filling: bool) -> Result<(), Error> {
-    if filling {
-        write_note(&*filler.store, note).await?;
+async fn load_files(
+    loader: &Loader,
+    source: &Source,
+    marker: &mut RestoreMarker,
+    is_full: bool,
+) -> Result<(), Error> {
+    if is_full {
+        write_marker(&*loader.store, marker).await?;
     }
     let files = match source {
         Source::Backup(_, manifest) => manifest.files.clone(),
@@ -284,18 +304,18 @@ async fn fill(filler: &Filler, source: &Source, note: &mut Note, filling: bool) 
             vec![DataFile { name: file.name().to_owned(), bytes: *bytes, ..DataFile::default() }]
         }
     };
-    for file in files.into_iter().skip(note.files) {
+    for file in files.into_iter().skip(marker.files) {
         let bytes = file.bytes;
         match source {
-            Source::Backup(folder, _) => {
-                filler.restore_file(&folder.child(&file.name), bytes, Some(file), None).await?;
+            Source::Backup(directory, _) => {
+                loader.restore_file(&directory.child(&file.name), bytes, Some(file), None).await?;
             }
-            Source::Rdb(place, _) => filler.restore_file(place, bytes, None, None).await?,
+            Source::Rdb(location, _) => loader.restore_file(location, bytes, None, None).await?,
         }
-        filler.progress.update(|report| report.bytes += bytes);
-        note.files += 1;
-        if filling {
-            write_note(&*filler.store, note).await?;
+        loader.progress.update(|report| report.bytes += bytes);
+        marker.files += 1;
+        if is_full {
+            write_marker(&*loader.store, marker).await?;
         }
     }
     Ok(())
@@ -303,43 +323,43 @@ async fn fill(filler: &Filler, source: &Source, note: &mut Note, filling: bool) 
 
 /// Synchronizes a non-empty cluster with a backup. After an interruption, the comparison with this or any other backup restarts
 /// from the beginning.
-async fn equalize(
-    filler: &Filler,
-    (folder, manifest): (&Folder, &Manifest),
-    note: &mut Note,
-    present: Present,
+async fn synchronize(
+    loader: &Loader,
+    (directory, manifest): (&Location, &Manifest),
+    marker: &mut RestoreMarker,
+    existing: ExistingKeys,
 ) -> Result<(), Error> {
-    if let Some(followed) = &mut note.followed {
-        followed.is_whole = false;
+    if let Some(standby) = &mut marker.standby {
+        standby.is_in_sync = false;
     }
-    note.equalizes = true;
-    write_note(&*filler.store, note).await?;
-    let mut equal = Equalizer::new(present, manifest.span_slots);
+    marker.is_synchronizing = true;
+    write_marker(&*loader.store, marker).await?;
+    let mut sync = SyncState::new(existing, manifest.span_slots);
     for file in &manifest.files {
-        let place = folder.child(&file.name);
-        let written = filler.restore_file(&place, file.bytes, Some(file.clone()), Some(&mut equal)).await;
-        if matches!(written, Err(Error::Damaged { .. })) && Manifest::read(folder).await?.is_none() {
+        let location = directory.child(&file.name);
+        let written = loader.restore_file(&location, file.bytes, Some(file.clone()), Some(&mut sync)).await;
+        if matches!(written, Err(Error::Corrupt { .. })) && Manifest::read(directory).await?.is_none() {
             let why = "was removed while it was being applied; continuing with the next backup";
-            return Err(Error::Cluster(format!("{} {why}", folder.path())));
+            return Err(Error::Cluster(format!("{} {why}", directory.path())));
         }
         written?;
-        filler.progress.update(|report| report.bytes += file.bytes);
+        loader.progress.update(|report| report.bytes += file.bytes);
     }
-    filler.end(equal).await?;
-    (note.files, note.equalizes) = (manifest.files.len(), false);
+    loader.finish_sync(sync).await?;
+    (marker.files, marker.is_synchronizing) = (manifest.files.len(), false);
     Ok(())
 }
 
 /// Returns the error message for a selective restore that found no keys.
-fn found_nothing(source: &Source, options: &RestoreOptions) -> String {
-    let holds = match source {
+fn no_match_message(source: &Source, options: &RestoreOptions) -> String {
+    let contents = match source {
         Source::Backup(_, manifest) => {
-            format!("backup {} from {} holds {} keys", manifest.name, manifest.began_at, manifest.keys)
+            format!("backup {} from {} holds {} keys", manifest.name, manifest.started_at, manifest.keys)
         }
         Source::Rdb(file, _) => format!("{} was read", file.path()),
     };
-    let wanted = options.keys.as_ref().map(|keys| format!("matches {} and ", String::from_utf8_lossy(keys)));
-    format!("nothing was restored: {holds}, but no key {}is unexpired", wanted.unwrap_or_default())
+    let pattern = options.keys.as_ref().map(|keys| format!("matches {} and ", String::from_utf8_lossy(keys)));
+    format!("nothing was restored: {contents}, but no key {}is unexpired", pattern.unwrap_or_default())
 }
 
 /// Checks that the backup can be decrypted.
@@ -360,86 +380,27 @@ fn check_key(manifest: &Manifest, identity: Option<&Identity>) -> Result<(), Err
 ///
 /// # Errors
 /// Fails with [`Error::Cluster`] if a member is unreachable for longer than `wait_max`.
-pub async fn wait_for_all(cluster: &dyn Cluster, wait_max: Duration, progress: &Progress) -> Result<(), Error> {
-    let until = Instant::now() + wait_max;
+pub async fn wait_for_all_members(
+    cluster: &dyn Cluster,
+    wait_max: Duration,
+    progress: &Progress,
+) -> Result<(), Error> {
+    let deadline = Instant::now() + wait_max;
     loop {
         let ring = cluster.ring().ok_or_else(|| Error::Cluster(String::from("the cluster has no ring")))?;
         let members = ring.ring().members.iter().filter(|member| !member.gone);
-        let asked = members.map(|member| async move { (&member.name, cluster.look(member.index).await) });
-        let away =
-            join_all(asked).await.into_iter().find_map(|(name, look)| Some(format!("{name} ({})", look.err()?)));
-        let Some(away) = away else { return Ok(()) };
-        let why = format!("a node is not responding: {away}");
-        if Instant::now() >= until {
+        let requests =
+            members.map(|member| async move { (&member.name, cluster.member_status(member.index).await) });
+        let down = join_all(requests)
+            .await
+            .into_iter()
+            .find_map(|(name, status)| Some(format!("{name} ({})", status.err()?)));
+        let Some(down) = down else { return Ok(()) };
+        let why = format!("a node is not responding: {down}");
+        if Instant::now() >= deadline {
             return Err(Error::Cluster(why));
         }
         progress.update(|report| report.message = why);
         tokio::time::sleep(Duration::from_millis(500)).await;
-    }
-}
-
-/// Finds the source at `folder`. `begun` is the name of the backup whose restore from there is incomplete, or empty if there is
-/// none.
-async fn find(folder: &Folder, begun: &str, now_ms: u64) -> Result<Source, Error> {
-    let missing = |what| Error::Invalid(format!("there is no {what} at {}", folder.path()));
-    if folder.name().ends_with(".rdb") {
-        let bytes = folder.size().await?.ok_or_else(|| missing("file"))?;
-        return Ok(Source::Rdb(folder.clone(), bytes));
-    }
-    if let Some(manifest) = Manifest::read(folder).await? {
-        return Ok(Source::Backup(folder.clone(), Box::new(manifest)));
-    }
-    let all = all_at(folder);
-    let found = backups(&all).await?;
-    if !begun.is_empty() {
-        let chosen = found.into_iter().find(|backup| backup.name == begun);
-        return chosen
-            .map(|chosen| Source::Backup(all.child(begun), Box::new(chosen)))
-            .ok_or_else(|| missing("complete backup"));
-    }
-    let dated = found.iter().filter(|backup| !backup.is_of_future(now_ms));
-    let chosen =
-        latest(dated.clone()).or_else(|| latest(found.iter())).ok_or_else(|| missing("complete backup"))?;
-    if chosen.keys == 0
-        && let Some(other) = latest(dated.filter(|other| other.keys > 0))
-    {
-        return Err(Error::Invalid(format!(
-            "the latest backup, {} from {}, holds no keys, but {} from {} has {}; specify a backup by name instead of the latest",
-            chosen.name, chosen.began_at, other.name, other.began_at, other.keys
-        )));
-    }
-    for newer in found.iter().take_while(|newer| *newer != chosen) {
-        let why = if newer.is_of_future(now_ms) {
-            "its timestamp is in the future"
-        } else {
-            "it was taken after a data loss"
-        };
-        tracing::warn!(newer.name, newer.began_at, newer.keys, why, "skipping a newer backup");
-    }
-    Ok(Source::Backup(all.child(&chosen.name), Box::new(chosen.clone())))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn backup_dated_in_the_future_is_latest_only_if_there_is_no_other() {
-        const NOW_MS: u64 = 1_800_000_000_000;
-        let place = tempfile::tempdir().unwrap();
-        let url = format!("file://{}", place.path().display());
-        let folder = Folder::open(&url, &std::collections::BTreeMap::new()).unwrap();
-        let latest = async || find(&folder, "", NOW_MS).await.map(|found| found.name().to_owned()).unwrap();
-        for (name, minutes, expected) in [
-            ("ahead", 100_000, "ahead"),
-            ("old", -900, "old"),
-            ("new", -90, "new"),
-            ("by-another-clock", 2, "by-another-clock"),
-        ] {
-            let began_ms = NOW_MS.saturating_add_signed(minutes * 60_000);
-            let manifest = Manifest { keys: 1, ..Manifest::begin(name, uuid::Uuid::nil(), began_ms) };
-            manifest.write(&folder.child(name)).await.unwrap();
-            assert_eq!(latest().await, expected);
-        }
     }
 }

@@ -11,9 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// If this variable is `true`, the identity of the pod or machine may be used instead of credentials from the environment.
-const IDENTITY: &str = "ANNULUS_CLOUD_IDENTITY";
+const IDENTITY_VARIABLE: &str = "ANNULUS_CLOUD_IDENTITY";
 /// Variable with additional trusted CA certificates in PEM format, for a self-hosted object store.
-const AUTHORITIES: &str = "ANNULUS_STORE_CA";
+const CA_VARIABLE: &str = "ANNULUS_STORE_CA";
 /// Timeout for one request. No request transfers more than a few MiB.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -36,8 +36,8 @@ fn settings<'a, K: FromStr>(
     environment: &'a BTreeMap<String, String>,
     prefix: &'static str,
 ) -> impl Iterator<Item = (K, &'a String)> {
-    let named = environment.iter().filter(move |(name, _)| name.starts_with(prefix));
-    named.filter_map(|(name, value)| Some((name.to_ascii_lowercase().parse().ok()?, value)))
+    let matching = environment.iter().filter(move |(name, _)| name.starts_with(prefix));
+    matching.filter_map(|(name, value)| Some((name.to_ascii_lowercase().parse().ok()?, value)))
 }
 
 /// Returns the HTTP client's options. The public CA certificates are embedded, because the node image has no CA bundle.
@@ -45,14 +45,14 @@ fn client_options(environment: &BTreeMap<String, String>) -> Result<ClientOption
     // This fails if a provider is already installed, which is fine.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let mut options = ClientOptions::new().with_timeout(REQUEST_TIMEOUT);
-    for authority in webpki_root_certs::TLS_SERVER_ROOT_CERTS {
+    for certificate in webpki_root_certs::TLS_SERVER_ROOT_CERTS {
         options =
-            options.with_root_certificate(Certificate::from_der(authority).map_err(|error| error.to_string())?);
+            options.with_root_certificate(Certificate::from_der(certificate).map_err(|error| error.to_string())?);
     }
-    if let Some(authorities) = environment.get(AUTHORITIES) {
-        let authorities = Certificate::from_pem_bundle(authorities.as_bytes());
-        for authority in authorities.map_err(|error| format!("{AUTHORITIES} cannot be read: {error}"))? {
-            options = options.with_root_certificate(authority);
+    if let Some(certificates) = environment.get(CA_VARIABLE) {
+        let certificates = Certificate::from_pem_bundle(certificates.as_bytes());
+        for certificate in certificates.map_err(|error| format!("{CA_VARIABLE} cannot be read: {error}"))? {
+            options = options.with_root_certificate(certificate);
         }
     }
     Ok(options)
@@ -60,11 +60,15 @@ fn client_options(environment: &BTreeMap<String, String>) -> Result<ClientOption
 
 /// Fails if no credentials are given and the cloud identity is not enabled, so that the client does not search for credentials
 /// elsewhere.
-fn check(environment: &BTreeMap<String, String>, are_given: bool, names: &str) -> Result<(), String> {
-    if are_given || environment.get(IDENTITY).is_some_and(|value| value == "true") {
+fn require_credentials(
+    environment: &BTreeMap<String, String>,
+    has_credentials: bool,
+    names: &str,
+) -> Result<(), String> {
+    if has_credentials || environment.get(IDENTITY_VARIABLE).is_some_and(|value| value == "true") {
         return Ok(());
     }
-    Err(format!("no credentials: set {names}, or {IDENTITY}=true to use those of this machine or pod"))
+    Err(format!("no credentials: set {names}, or {IDENTITY_VARIABLE}=true to use those of this machine or pod"))
 }
 
 fn s3(url: &str, environment: &BTreeMap<String, String>) -> Result<impl ObjectStore, String> {
@@ -78,8 +82,8 @@ fn s3(url: &str, environment: &BTreeMap<String, String>) -> Result<impl ObjectSt
         }
     }
     let is_set = |key| builder.get_config_value(&key).is_some_and(|value| value != "false");
-    let given = is_set(AmazonS3ConfigKey::AccessKeyId) || is_set(AmazonS3ConfigKey::SkipSignature);
-    check(environment, given, "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")?;
+    let has_credentials = is_set(AmazonS3ConfigKey::AccessKeyId) || is_set(AmazonS3ConfigKey::SkipSignature);
+    require_credentials(environment, has_credentials, "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")?;
     builder.with_client_options(options).build().map_err(|error| error.to_string())
 }
 
@@ -96,10 +100,10 @@ fn google(url: &str, environment: &BTreeMap<String, String>) -> Result<impl Obje
     let is_set = |key| builder.get_config_value(&key).is_some_and(|value| value != "false");
     let keys =
         [GoogleConfigKey::ServiceAccountKey, GoogleConfigKey::ServiceAccount, GoogleConfigKey::SkipSignature];
-    let given = keys.into_iter().any(is_set)
+    let has_credentials = keys.into_iter().any(is_set)
         || is_set(GoogleConfigKey::ApplicationCredentials)
         || is_set(GoogleConfigKey::BearerToken);
-    check(environment, given, "GOOGLE_SERVICE_ACCOUNT_KEY")?;
+    require_credentials(environment, has_credentials, "GOOGLE_SERVICE_ACCOUNT_KEY")?;
     builder.with_client_options(options).build().map_err(|error| error.to_string())
 }
 
@@ -121,7 +125,7 @@ fn azure(url: &str, environment: &BTreeMap<String, String>) -> Result<impl Objec
         AzureConfigKey::SkipSignature,
         AzureConfigKey::UseEmulator,
     ];
-    let given = keys.into_iter().any(is_set);
-    check(environment, given, "AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ACCOUNT_KEY")?;
+    let has_credentials = keys.into_iter().any(is_set);
+    require_credentials(environment, has_credentials, "AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ACCOUNT_KEY")?;
     builder.with_client_options(options).build().map_err(|error| error.to_string())
 }

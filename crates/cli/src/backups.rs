@@ -1,7 +1,7 @@
 //! The backup and restore commands. They send a request to the operator in an annotation of the resource, and read the result
 //! from its status.
 
-use crate::cluster::Source;
+use crate::cluster::Kubernetes;
 use anyhow::{Context, bail, ensure};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, DynamicObject, ListParams, LogParams};
@@ -10,32 +10,32 @@ use std::fmt::Write;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// The annotation that carries a request to the operator.
-const REQUEST: &str = "annulus.dev/request";
+const REQUEST_ANNOTATION: &str = "annulus.dev/request";
 /// Timeout for the operator to pick up a request. A running operator needs only seconds.
-const TAKEN_UP_WITHIN: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_secs(1);
+const PICKUP_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Requests a backup, and waits for it to finish.
-pub async fn backup(source: &Source, cluster: &str, name: Option<&str>) -> anyhow::Result<String> {
-    let done = carry_out(source, cluster, &json!({"backup": {"name": name}})).await?;
-    let left = Some(text(&done, "message")).filter(|left| !left.is_empty());
-    let left = left.map(|left| format!("\n{left}")).unwrap_or_default();
-    Ok(format!("backup {} is complete: {}{left}", text(&done, "name"), amounts(&done)))
+pub async fn backup(kubernetes: &Kubernetes, cluster: &str, name: Option<&str>) -> anyhow::Result<String> {
+    let job = run_request(kubernetes, cluster, &json!({"backup": {"name": name}})).await?;
+    let message = Some(string_field(&job, "message")).filter(|message| !message.is_empty());
+    let message = message.map(|message| format!("\n{message}")).unwrap_or_default();
+    Ok(format!("backup {} is complete: {}{message}", string_field(&job, "name"), format_totals(&job)))
 }
 
 /// Lists the backups in the directory `at`, which defaults to the cluster's backup destination.
 pub async fn list(
-    source: &Source,
+    kubernetes: &Kubernetes,
     cluster: &str,
     at: Option<&str>,
     secret_name: Option<&str>,
 ) -> anyhow::Result<String> {
     let command = json!({"backups": {"at": at, "secretName": secret_name}});
-    let done = carry_out(source, cluster, &command).await?;
-    let pods: Api<Pod> = Api::namespaced(source.client().clone(), source.namespace());
-    let of_job = format!("batch.kubernetes.io/job-name={}", text(&done, "job"));
+    let job = run_request(kubernetes, cluster, &command).await?;
+    let pods: Api<Pod> = Api::namespaced(kubernetes.client().clone(), kubernetes.namespace());
+    let selector = format!("batch.kubernetes.io/job-name={}", string_field(&job, "job"));
     let found = pods
-        .list(&ListParams::default().labels(&of_job))
+        .list(&ListParams::default().labels(&selector))
         .await
         .context("reading the pod that lists the backups")?;
     let succeeded =
@@ -43,12 +43,12 @@ pub async fn list(
     let pod = found.items.iter().find(succeeded).and_then(|pod| pod.metadata.name.as_deref());
     let pod = pod.context("the pod that listed the backups no longer exists; try again")?;
     let log = pods.logs(pod, &LogParams::default()).await.context("reading the list from the pod's log")?;
-    Ok(table(&log))
+    Ok(format_table(&log))
 }
 
 /// Restores keys from a backup into the cluster, and waits for the restore to finish.
 pub async fn restore(
-    source: &Source,
+    kubernetes: &Kubernetes,
     cluster: &str,
     from: &str,
     secret_name: Option<&str>,
@@ -60,76 +60,79 @@ pub async fn restore(
         // Sent only if set, because older operators reject unknown fields.
         restore["onlyMissing"] = json!(true);
     }
-    let done = carry_out(source, cluster, &json!({"restore": restore})).await?;
-    let others = |name: &str, what: &str| match done[name].as_i64() {
-        Some(keys @ 1..) => format!("; {keys} {what}"),
+    let job = run_request(kubernetes, cluster, &json!({"restore": restore})).await?;
+    let count_clause = |name: &str, description: &str| match job[name].as_i64() {
+        Some(keys @ 1..) => format!("; {keys} {description}"),
         _ => String::new(),
     };
-    let (kept, skipped) =
-        (others("kept", "already existed and were left unchanged"), others("skipped", "could not be restored"));
+    let (kept, skipped) = (
+        count_clause("kept", "already existed and were left unchanged"),
+        count_clause("skipped", "could not be restored"),
+    );
     // Print the name of the backup that `latest` resolved to.
-    let name = Some(text(&done, "name")).filter(|name| !name.is_empty()).unwrap_or_else(|| from.to_owned());
-    Ok(format!("restored from {name}: {}{kept}{skipped}", amounts(&done)))
+    let name = Some(string_field(&job, "name")).filter(|name| !name.is_empty()).unwrap_or_else(|| from.to_owned());
+    Ok(format!("restored from {name}: {}{kept}{skipped}", format_totals(&job)))
 }
 
 /// Sends a request to the operator, and prints its progress until it finishes. Returns the final status of its Job.
-async fn carry_out(source: &Source, cluster: &str, command: &Value) -> anyhow::Result<Value> {
-    let resource = source.resource(cluster).await?;
+async fn run_request(kubernetes: &Kubernetes, cluster: &str, command: &Value) -> anyhow::Result<Value> {
+    let resource = kubernetes.resource(cluster).await?;
     ensure!(
         resource.data["spec"]["paused"] != true,
         "kvc/{cluster} is paused, so the operator will not act; remove spec.paused first"
     );
-    if let Some(job) = under_way(&resource) {
-        let delete = source.with_context(&format!("kubectl delete --namespace {} {job}", source.namespace()));
+    if let Some(job) = running_job(&resource) {
+        let delete =
+            kubernetes.with_context(&format!("kubectl delete --namespace {} {job}", kubernetes.namespace()));
         bail!("{job} of an earlier request is still running; wait for it to finish, or cancel it with {delete}");
     }
     let id = format!("{:x}", SystemTime::now().duration_since(UNIX_EPOCH)?.as_nanos());
-    source.annotate(cluster, REQUEST, &json!({"id": id, "command": command}).to_string()).await?;
-    let (asked, mut told) = (Instant::now(), String::new());
+    kubernetes.annotate(cluster, REQUEST_ANNOTATION, &json!({"id": id, "command": command}).to_string()).await?;
+    let (started, mut last_progress) = (Instant::now(), String::new());
     loop {
-        tokio::time::sleep(PAUSE).await;
-        let resource = source.resource(cluster).await?;
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let resource = kubernetes.resource(cluster).await?;
         let request = &resource.data["status"]["request"];
         if request["id"] != id.as_str() {
-            let replaced = request_id(&resource).is_some_and(|now| now != id);
+            let replaced = request_id(&resource).is_some_and(|current| current != id);
             ensure!(!replaced, "another request has replaced this one; see kubectl get jobs");
             ensure!(
-                asked.elapsed() < TAKEN_UP_WITHIN,
+                started.elapsed() < PICKUP_TIMEOUT,
                 "the operator did not start the request within {} s; check that it is running, and that its version supports backups",
-                TAKEN_UP_WITHIN.as_secs()
+                PICKUP_TIMEOUT.as_secs()
             );
             continue;
         }
         let job = &request["job"];
         match job["phase"].as_str() {
             Some("Succeeded") => return Ok(job.clone()),
-            Some("Failed") => bail!("{}", text(job, "message")),
+            Some("Failed") => bail!("{}", string_field(job, "message")),
             _ => {}
         }
-        let now = progress(job);
-        if now != told {
-            eprintln!("{now}");
-            told = now;
+        let current = format_progress(job);
+        if current != last_progress {
+            eprintln!("{current}");
+            last_progress = current;
         }
     }
 }
 
 /// Returns the Job of the previous request, if it is still in progress.
-fn under_way(resource: &DynamicObject) -> Option<String> {
+fn running_job(resource: &DynamicObject) -> Option<String> {
     let job = &resource.data["status"]["request"]["job"];
-    let runs = matches!(job["phase"].as_str(), Some("Waiting" | "Running"));
-    runs.then(|| format!("job/{}", text(job, "job")))
+    let is_running = matches!(job["phase"].as_str(), Some("Waiting" | "Running"));
+    is_running.then(|| format!("job/{}", string_field(job, "job")))
 }
 
 /// Returns the ID of the request that is currently in the annotation.
 fn request_id(resource: &DynamicObject) -> Option<String> {
-    let request = resource.metadata.annotations.as_ref()?.get(REQUEST)?;
+    let request = resource.metadata.annotations.as_ref()?.get(REQUEST_ANNOTATION)?;
     Some(serde_json::from_str::<Value>(request).ok()?["id"].as_str()?.to_owned())
 }
 
 /// Formats the progress of a Job as one line.
-pub fn progress(job: &Value) -> String {
-    let (phase, message) = (text(job, "phase"), text(job, "message"));
+pub fn format_progress(job: &Value) -> String {
+    let (phase, message) = (string_field(job, "phase"), string_field(job, "message"));
     let keys = job["keys"].as_i64().map(|keys| match job["keysTotal"].as_i64() {
         Some(total) => format!(", {keys} of {total} keys"),
         None => format!(", {keys} keys"),
@@ -138,17 +141,17 @@ pub fn progress(job: &Value) -> String {
     format!("{phase}{}{message}", keys.unwrap_or_default())
 }
 
-fn amounts(job: &Value) -> String {
+fn format_totals(job: &Value) -> String {
     let number = |name: &str| job[name].as_i64().unwrap_or(0);
     format!("{} keys, {} bytes", number("keys"), number("bytes"))
 }
 
-fn text(value: &Value, name: &str) -> String {
+fn string_field(value: &Value, name: &str) -> String {
     value[name].as_str().unwrap_or_default().to_owned()
 }
 
 /// Formats the backups in a pod's log as a table. Each backup is a JSON line, and other lines are ignored.
-fn table(log: &str) -> String {
+fn format_table(log: &str) -> String {
     let backups = log.lines().filter(|line| line.starts_with('{'));
     let backups: Vec<Value> = backups.filter_map(|line| serde_json::from_str(line).ok()).collect();
     if backups.is_empty() {
@@ -158,11 +161,11 @@ fn table(log: &str) -> String {
     for backup in &backups {
         let number =
             |name: &str| backup[name].as_u64().map_or_else(|| "-".to_owned(), |number| number.to_string());
-        let (name, finished) = (text(backup, "name"), text(backup, "finishedAt"));
+        let (name, finished) = (string_field(backup, "name"), string_field(backup, "finishedAt"));
         let notes =
             [("afterLoss", "  after data loss"), ("ofFuture", "  timestamp in the future; not used as latest")];
         let notes: String =
-            notes.into_iter().filter(|(mark, _)| backup[mark] == true).map(|(_, note)| note).collect();
+            notes.into_iter().filter(|(flag, _)| backup[flag] == true).map(|(_, note)| note).collect();
         let _ = write!(table, "\n{name:<32} {finished:<24} {:>12} {:>16}{notes}", number("keys"), number("bytes"));
     }
     table
@@ -177,7 +180,7 @@ mod tests {
         let log = "2026-01-02 INFO reads s3://backups/demo\n\
                    {\"name\":\"before-2.0\",\"finishedAt\":\"2026-01-02T03:00:00Z\",\"keys\":7,\"bytes\":70}\n\
                    {\"name\":\"2026-01-01\",\"afterLoss\":true}\n";
-        let table = table(log);
+        let table = format_table(log);
         let lines: Vec<Vec<&str>> = table.lines().map(|line| line.split_whitespace().collect()).collect();
         assert_eq!(lines[0], ["NAME", "FINISHED", "KEYS", "BYTES"]);
         assert_eq!(
@@ -187,7 +190,7 @@ mod tests {
                 vec!["2026-01-01", "-", "-", "after", "data", "loss"]
             ]
         );
-        assert_eq!(super::table("nothing\n"), "there are no backups");
+        assert_eq!(format_table("nothing\n"), "there are no backups");
     }
 
     #[test]
@@ -197,16 +200,16 @@ mod tests {
                 json!({"job": "demo-restore-1", "phase": phase, "keys": 3, "keysTotal": 9, "message": "slowly"});
             serde_json::from_value::<DynamicObject>(json!({
                 "apiVersion": "x/v1", "kind": "X",
-                "metadata": {"annotations": {REQUEST: "{\"id\": \"a\", \"command\": {}}"}},
+                "metadata": {"annotations": {REQUEST_ANNOTATION: "{\"id\": \"a\", \"command\": {}}"}},
                 "status": {"request": {"id": "a", "job": job}},
             }))
             .unwrap()
         };
-        assert_eq!(under_way(&resource("Running")).as_deref(), Some("job/demo-restore-1"));
-        assert_eq!(under_way(&resource("Failed")), None);
+        assert_eq!(running_job(&resource("Running")).as_deref(), Some("job/demo-restore-1"));
+        assert_eq!(running_job(&resource("Failed")), None);
         assert_eq!(request_id(&resource("Running")).as_deref(), Some("a"));
         assert_eq!(
-            progress(&resource("Running").data["status"]["request"]["job"]),
+            format_progress(&resource("Running").data["status"]["request"]["job"]),
             "Running, 3 of 9 keys: slowly"
         );
     }

@@ -9,7 +9,7 @@ use kube::{Client, Config};
 use serde_json::json;
 
 /// A connection to the API server, scoped to one namespace.
-pub struct Source {
+pub struct Kubernetes {
     client: Client,
     namespace: String,
     /// The kubeconfig context in use, if there is one.
@@ -28,7 +28,7 @@ pub struct ClusterEvent {
     pub message: String,
 }
 
-impl Source {
+impl Kubernetes {
     /// Connects with the caller's kubeconfig.
     pub async fn connect(namespace: Option<String>, context: Option<String>) -> anyhow::Result<Self> {
         let config = match &context {
@@ -47,7 +47,7 @@ impl Source {
 
     /// Adds `--context` to the kubectl commands in `text`, so that they target this Kubernetes cluster wherever they are pasted.
     pub fn with_context(&self, text: &str) -> String {
-        self.context.as_ref().map_or_else(|| text.to_owned(), |context| in_context(text, context))
+        self.context.as_ref().map_or_else(|| text.to_owned(), |context| add_context(text, context))
     }
 
     /// Returns the API server client.
@@ -61,7 +61,7 @@ impl Source {
     }
 
     /// Returns an untyped API for `KeyValueCluster`s, so that the plugin is not tied to a version of the operator.
-    fn resources(&self) -> Api<DynamicObject> {
+    fn cluster_api(&self) -> Api<DynamicObject> {
         let kind = GroupVersionKind::gvk("annulus.dev", "v1alpha1", "KeyValueCluster");
         Api::namespaced_with(self.client.clone(), &self.namespace, &ApiResource::from_gvk(&kind))
     }
@@ -69,13 +69,13 @@ impl Source {
     /// Sets an annotation of the resource.
     pub async fn annotate(&self, name: &str, annotation: &str, value: &str) -> anyhow::Result<()> {
         let patch = Patch::Merge(json!({"metadata": {"annotations": {annotation: value}}}));
-        let written = self.resources().patch(name, &PatchParams::default(), &patch).await;
+        let written = self.cluster_api().patch(name, &PatchParams::default(), &patch).await;
         written.map(drop).with_context(|| format!("annotating kvc/{name} in namespace {}", self.namespace))
     }
 
     /// Reads the `KeyValueCluster`.
     pub async fn resource(&self, name: &str) -> anyhow::Result<DynamicObject> {
-        self.resources()
+        self.cluster_api()
             .get(name)
             .await
             .with_context(|| format!("reading kvc/{name} in namespace {}", self.namespace))
@@ -86,7 +86,7 @@ impl Source {
         let api: Api<Event> = Api::namespaced(self.client.clone(), &self.namespace);
         let fields = format!("involvedObject.kind=KeyValueCluster,involvedObject.name={name}");
         let events = api.list(&ListParams::default().fields(&fields)).await.context("reading events")?;
-        let mut told: Vec<ClusterEvent> = events
+        let mut sorted: Vec<ClusterEvent> = events
             .into_iter()
             .map(|event| {
                 let last = event.series.and_then(|series| series.last_observed_time).or(event.event_time);
@@ -99,8 +99,8 @@ impl Source {
                 }
             })
             .collect();
-        told.sort_by(|one, other| one.at.cmp(&other.at));
-        Ok(told)
+        sorted.sort_by(|left, right| left.at.cmp(&right.at));
+        Ok(sorted)
     }
 
     /// Returns the connection URL of the default user, including its password.
@@ -127,7 +127,7 @@ impl Source {
 }
 
 /// Adds `--context` to each kubectl command in `text`.
-fn in_context(text: &str, context: &str) -> String {
+fn add_context(text: &str, context: &str) -> String {
     let is_plain = context.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:/@".contains(c));
     let context = if is_plain { context.to_owned() } else { format!("'{}'", context.replace('\'', r"'\''")) };
     // kubectl passes flags to a plugin only if they follow the plugin's name.
@@ -140,14 +140,14 @@ fn in_context(text: &str, context: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::in_context;
+    use super::add_context;
 
     #[test]
     fn context_is_added_to_each_kubectl_command() {
         let text = "run kubectl delete pod/demo-0, then kubectl annulus status demo";
         let expected =
             "run kubectl --context a@b delete pod/demo-0, then kubectl annulus --context a@b status demo";
-        assert_eq!(in_context(text, "a@b"), expected);
-        assert_eq!(in_context("kubectl get pod", "it's me"), r"kubectl --context 'it'\''s me' get pod");
+        assert_eq!(add_context(text, "a@b"), expected);
+        assert_eq!(add_context("kubectl get pod", "it's me"), r"kubectl --context 'it'\''s me' get pod");
     }
 }

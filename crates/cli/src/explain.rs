@@ -12,48 +12,49 @@ use std::fmt::Write;
 const EVENTS_MAX: usize = 8;
 
 /// Describes the desired state, the actual state, their differences, and what the operator is waiting for.
-pub fn explain(resource: &DynamicObject, ring: Option<&Ring>, told: &[ClusterEvent]) -> String {
+pub fn explain(resource: &DynamicObject, ring: Option<&Ring>, events: &[ClusterEvent]) -> String {
     let (spec, status) = (&resource.data["spec"], &resource.data["status"]);
     let name = resource.metadata.name.as_deref().unwrap_or("?");
     let phase = status["phase"].as_str().unwrap_or("Pending");
-    let mut text = format!("{name} is {phase}: {}.", meaning(phase));
+    let mut text = format!("{name} is {phase}: {}.", describe_phase(phase));
     if resource.metadata.generation != status["observedGeneration"].as_i64() {
         text.push_str(
             "\nThe operator has not processed the latest spec yet. If this persists, check that it is running.",
         );
     }
-    wishes(&mut text, spec, status, ring);
+    append_desired_state(&mut text, spec, status, ring);
     if let Some(ring) = ring {
-        members(&mut text, ring);
+        append_members(&mut text, ring);
     }
-    jobs(&mut text, status);
-    let waits: Vec<&str> = status["waiting"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-    if !waits.is_empty() {
+    append_jobs(&mut text, status);
+    let reasons: Vec<&str> =
+        status["waiting"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+    if !reasons.is_empty() {
         text.push_str("\n\nWaiting for:");
-        for reason in waits {
+        for reason in reasons {
             let _ = write!(text, "\n  - {reason}");
         }
     }
     for condition in status["conditions"].as_array().into_iter().flatten() {
-        let (kind, holds) = (condition["type"].as_str().unwrap_or("?"), condition["status"] == "True");
-        let is_well = match kind {
+        let (kind, is_true) = (condition["type"].as_str().unwrap_or("?"), condition["status"] == "True");
+        let is_healthy = match kind {
             // Never shown, because it only repeats the phase and `Progressing`.
             "Ready" => true,
             // `Valid` is also true if the spec uses a deprecated field, which should be shown.
-            "Valid" => holds && condition["reason"] != "FieldDeprecated",
-            "Available" | "AuthRequired" | "CertificatesValid" | "UsersValid" => holds,
+            "Valid" => is_true && condition["reason"] != "FieldDeprecated",
+            "Available" | "AuthRequired" | "CertificatesValid" | "UsersValid" => is_true,
             // `Progressing` is false both when there is nothing to do and when manual action is needed, so check the reason.
             "Progressing" => condition["reason"] == "Settled",
-            _ => !holds,
+            _ => !is_true,
         };
-        if !is_well {
+        if !is_healthy {
             let message = condition["message"].as_str().unwrap_or_default();
             let _ = write!(text, "\n\n{kind}: {message}");
         }
     }
-    if !told.is_empty() {
+    if !events.is_empty() {
         text.push_str("\n\nRecent events:");
-        for ClusterEvent { at, kind, reason, message } in told.iter().rev().take(EVENTS_MAX).rev() {
+        for ClusterEvent { at, kind, reason, message } in events.iter().rev().take(EVENTS_MAX).rev() {
             // Truncate to whole seconds.
             let at = at.split_once('.').map_or_else(|| at.clone(), |(at, _)| format!("{at}Z"));
             let _ = write!(text, "\n  {at}  {kind:<7} {reason}: {message}");
@@ -63,7 +64,7 @@ pub fn explain(resource: &DynamicObject, ring: Option<&Ring>, told: &[ClusterEve
 }
 
 /// Returns the description of a phase.
-fn meaning(phase: &str) -> &'static str {
+fn describe_phase(phase: &str) -> &'static str {
     match phase {
         "Running" => "the cluster matches the spec",
         "Creating" => "its first nodes are starting; the ring is created once all of them respond",
@@ -81,15 +82,16 @@ fn meaning(phase: &str) -> &'static str {
     }
 }
 
-fn wishes(text: &mut String, spec: &Value, status: &Value, ring: Option<&Ring>) {
+/// Appends the desired numbers of nodes and replicas, and the actual ones.
+fn append_desired_state(text: &mut String, spec: &Value, status: &Value, ring: Option<&Ring>) {
     let replicas = spec["replicas"].as_i64().unwrap_or(3);
     let n = spec["replicationFactor"].as_i64();
     let ready = status["readyReplicas"].as_i64().unwrap_or(0);
-    let _ = write!(text, "\nDesired: {}", counted(replicas, "node"));
+    let _ = write!(text, "\nDesired: {}", pluralize(replicas, "node"));
     if let Some(n) = n {
-        let _ = write!(text, ", and {} of each key", counted(n, "replica"));
+        let _ = write!(text, ", and {} of each key", pluralize(n, "replica"));
     }
-    let _ = write!(text, ". Ready: {}", counted(ready, "node"));
+    let _ = write!(text, ". Ready: {}", pluralize(ready, "node"));
     match ring {
         None => text.push_str("; there is no ring yet."),
         Some(ring) => {
@@ -99,42 +101,42 @@ fn wishes(text: &mut String, spec: &Value, status: &Value, ring: Option<&Ring>) 
     }
 }
 
-fn counted(number: i64, what: &str) -> String {
-    format!("{number} {what}{}", if number == 1 { "" } else { "s" })
+fn pluralize(number: i64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// Appends the state of backups and restores.
-fn jobs(text: &mut String, status: &Value) {
+fn append_jobs(text: &mut String, status: &Value) {
     let restore = &status["restore"];
     if restore["job"]["phase"].as_str().is_some_and(|phase| phase != "Succeeded") {
         let from = restore["from"].as_str().unwrap_or_default();
-        let _ = write!(text, "\nRestore of {from}: {}.", backups::progress(&restore["job"]));
+        let _ = write!(text, "\nRestore of {from}: {}.", backups::format_progress(&restore["job"]));
     }
     let backup = &status["backup"];
     if backup.is_null() {
         return;
     }
-    let at = |job: &Value| job["finishedAt"].as_str().unwrap_or_default().to_owned();
-    let (done, failed) = (&backup["lastSuccess"], &backup["lastFailure"]);
-    let _ = match done.is_null() {
+    let finished_at = |job: &Value| job["finishedAt"].as_str().unwrap_or_default().to_owned();
+    let (succeeded, failed) = (&backup["lastSuccess"], &backup["lastFailure"]);
+    let _ = match succeeded.is_null() {
         true => write!(text, "\nThere is no complete backup yet."),
         false => {
-            let after_loss = if done["afterLoss"] == true { ", after data was lost" } else { "" };
-            let name = done["name"].as_str().unwrap_or("?");
-            write!(text, "\nLast backup: {name}, completed at {}{after_loss}.", at(done))
+            let after_loss = if succeeded["afterLoss"] == true { ", after data was lost" } else { "" };
+            let name = succeeded["name"].as_str().unwrap_or("?");
+            write!(text, "\nLast backup: {name}, completed at {}{after_loss}.", finished_at(succeeded))
         }
     };
     if !backup["running"].is_null() {
-        let _ = write!(text, "\nBackup in progress: {}.", backups::progress(&backup["running"]));
+        let _ = write!(text, "\nBackup in progress: {}.", backups::format_progress(&backup["running"]));
     }
     // Kubernetes timestamps (RFC 3339 in UTC) sort lexicographically.
-    if at(failed) > at(done) {
+    if finished_at(failed) > finished_at(succeeded) {
         let _ = write!(text, "\nA later backup failed: {}", failed["message"].as_str().unwrap_or_default());
     }
 }
 
 /// Appends the members that are joining, leaving or moving data, with the number of partitions moving to and from each.
-fn members(text: &mut String, ring: &Ring) {
+fn append_members(text: &mut String, ring: &Ring) {
     let mut moving: BTreeMap<_, (usize, usize)> = BTreeMap::new();
     for placement in &ring.partitions {
         let Some(pending) = &placement.pending else { continue };
@@ -150,17 +152,17 @@ fn members(text: &mut String, ring: &Ring) {
             .for_each(|member| moving.entry(*member).or_default().1 += 1);
     }
     for member in &ring.members {
-        let (fills, retires) = moving.get(&member.index).copied().unwrap_or_default();
+        let (incoming, outgoing) = moving.get(&member.index).copied().unwrap_or_default();
         let state = match member.state {
             MemberState::Joining => "is joining",
             MemberState::Active => "is active",
             MemberState::Leaving => "is leaving",
         };
-        if member.state != MemberState::Active || fills + retires > 0 {
-            let holds = ring.listed(member.index);
+        if member.state != MemberState::Active || incoming + outgoing > 0 {
+            let stored = ring.listed_partitions(member.index);
             let _ = write!(
                 text,
-                "\n  {} {state}: stores {holds} partitions, with {fills} moving in and {retires} moving out",
+                "\n  {} {state}: stores {stored} partitions, with {incoming} moving in and {outgoing} moving out",
                 member.name
             );
         }
@@ -191,13 +193,13 @@ mod tests {
                 {"type": "Progressing", "status": "False", "reason": "Settled", "message": "nothing to do"},
             ],
         });
-        let told = |number: usize| ClusterEvent {
+        let event = |number: usize| ClusterEvent {
             at: format!("10:0{number}.123Z"),
             kind: String::from("Normal"),
             reason: String::from("Scaled"),
             message: format!("number {number}"),
         };
-        let text = explain(&resource(status), None, &(0..10).map(told).collect::<Vec<_>>());
+        let text = explain(&resource(status), None, &(0..10).map(event).collect::<Vec<_>>());
         assert!(text.starts_with("demo is Degraded: a node is unreachable"), "{text}");
         assert!(text.contains("Desired: 2 nodes, and 3 replicas of each key. Ready: 1 node;"), "{text}");
         assert!(text.contains("Waiting for:\n  - demo-1 has not answered"), "{text}");
@@ -225,19 +227,19 @@ mod tests {
 
     #[test]
     fn explain_shows_last_backup_and_only_a_later_failure() {
-        let of = |failed: &str| {
+        let explain_with_failure = |failed: &str| {
             let backup = json!({
                 "lastSuccess": {"name": "monday", "finishedAt": "2026-01-05T03:01:00Z"},
                 "lastFailure": {"message": "no such bucket", "finishedAt": failed},
             });
             explain(&resource(json!({"phase": "Running", "observedGeneration": 4, "backup": backup})), None, &[])
         };
-        let text = of("2026-01-06T03:01:00Z");
+        let text = explain_with_failure("2026-01-06T03:01:00Z");
         assert!(
             text.contains("Last backup: monday, completed at 2026-01-05") && text.contains("no such bucket"),
             "{text}"
         );
-        assert!(!of("2026-01-04T03:01:00Z").contains("no such bucket"));
+        assert!(!explain_with_failure("2026-01-04T03:01:00Z").contains("no such bucket"));
     }
 
     #[test]

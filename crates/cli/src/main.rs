@@ -11,7 +11,7 @@ mod report;
 mod show;
 
 use clap::{Parser, Subcommand};
-use cluster::Source;
+use cluster::Kubernetes;
 use std::io::{ErrorKind, IsTerminal, Write};
 use std::time::Duration;
 
@@ -120,45 +120,50 @@ enum Command {
 async fn main() -> anyhow::Result<()> {
     annulus_version::init(annulus_version::source_commit!());
     let arguments = Arguments::parse();
-    let source = Source::connect(arguments.namespace, arguments.context).await?;
-    let mut shown = String::new();
+    let kubernetes = Kubernetes::connect(arguments.namespace, arguments.context).await?;
+    let mut last_output = String::new();
     loop {
         let text = match &arguments.command {
             // These commands run only once, even with `--watch`.
             Command::Backup { name, backup } => {
-                print(&backups::backup(&source, name, backup.as_deref()).await?)?;
+                print(&backups::backup(&kubernetes, name, backup.as_deref()).await?)?;
                 return Ok(());
             }
             Command::Restore { name, from, secret_name, keys, only_missing } => {
                 let (secret_name, keys) = (secret_name.as_deref(), keys.as_deref());
-                print(&backups::restore(&source, name, from, secret_name, keys, *only_missing).await?)?;
+                print(&backups::restore(&kubernetes, name, from, secret_name, keys, *only_missing).await?)?;
                 return Ok(());
             }
             Command::Backups { name, at, secret_name } => {
-                print(&backups::list(&source, name, at.as_deref(), secret_name.as_deref()).await?)?;
+                print(&backups::list(&kubernetes, name, at.as_deref(), secret_name.as_deref()).await?)?;
                 return Ok(());
             }
             Command::ConfirmLoss { name } => {
-                print(&loss::confirm(&source, name).await?)?;
+                print(&loss::confirm(&kubernetes, name).await?)?;
                 return Ok(());
             }
-            Command::Status { name } => source.with_context(&show::status(&source.resource(name).await?)),
-            Command::Ring { name } => show::ring(&source.ring(name).await?),
-            Command::Moves { name } => show::moves(&source.ring(name).await?),
+            Command::Status { name } => kubernetes.with_context(&show::status(&kubernetes.resource(name).await?)),
+            Command::Ring { name } => show::ring(&kubernetes.ring(name).await?),
+            Command::Moves { name } => show::moves(&kubernetes.ring(name).await?),
             Command::Explain { name } => {
-                let (resource, told) = (source.resource(name).await?, source.events(name).await?);
+                let (resource, events) = (kubernetes.resource(name).await?, kubernetes.events(name).await?);
                 // The ring may not exist yet, which the explanation then says.
-                source.with_context(&explain::explain(&resource, source.ring(name).await.ok().as_ref(), &told))
+                kubernetes.with_context(&explain::explain(
+                    &resource,
+                    kubernetes.ring(name).await.ok().as_ref(),
+                    &events,
+                ))
             }
-            Command::Url { name } => source.url(name).await?,
-            Command::Report { name } => report::report(&source, name).await?,
-            Command::Where { name, key } => show::whereabouts(source.ring(name).await?, key)?,
+            Command::Url { name } => kubernetes.url(name).await?,
+            Command::Report { name } => report::report(&kubernetes, name).await?,
+            Command::Where { name, key } => show::key_placement(kubernetes.ring(name).await?, key)?,
         };
-        if text != shown {
+        if text != last_output {
             // On a terminal, replace the previous output. If the output is redirected, append to it.
-            let over = if arguments.watch && std::io::stdout().is_terminal() { "\x1b[H\x1b[2J" } else { "" };
-            print(&format!("{over}{text}"))?;
-            shown = text;
+            let clear_screen =
+                if arguments.watch && std::io::stdout().is_terminal() { "\x1b[H\x1b[2J" } else { "" };
+            print(&format!("{clear_screen}{text}"))?;
+            last_output = text;
         }
         if !arguments.watch {
             return Ok(());
@@ -177,7 +182,7 @@ fn print(text: &str) -> std::io::Result<()> {
 
 #[test]
 fn the_command_line_accepts_what_releases_did() {
-    released::keep(<Arguments as clap::CommandFactory>::command());
+    released::check_compatibility(<Arguments as clap::CommandFactory>::command());
 }
 
 #[cfg(test)]

@@ -11,15 +11,15 @@ use std::fmt::Write;
 /// Formats the cluster's status and what the operator is waiting for.
 pub fn status(resource: &DynamicObject) -> String {
     let status = &resource.data["status"];
-    let word = |path: &str| status.pointer(path).map_or_else(|| String::from("-"), plain);
+    let field = |path: &str| status.pointer(path).map_or_else(|| String::from("-"), unquoted);
     let name = resource.metadata.name.as_deref().unwrap_or("?");
     let mut text = format!(
         "{name}: {}, {}/{} nodes ready, ring epoch {} with {} members",
-        word("/phase"),
-        word("/readyReplicas"),
-        plain(&resource.data["spec"]["replicas"]),
-        word("/ring/epoch"),
-        word("/ring/members")
+        field("/phase"),
+        field("/readyReplicas"),
+        unquoted(&resource.data["spec"]["replicas"]),
+        field("/ring/epoch"),
+        field("/ring/members")
     );
     if let Some(rebalance) = status.get("rebalance").filter(|rebalance| !rebalance.is_null()) {
         let number = |key: &str| rebalance[key].as_i64().unwrap_or(0);
@@ -32,31 +32,33 @@ pub fn status(resource: &DynamicObject) -> String {
             number("bytesMoved"),
             number("bytesTotal"),
             number("bytesMinimum"),
-            rebalance.get("eta").map_or_else(|| String::from("-"), plain),
-            bar(number("bytesMoved"), number("bytesTotal"))
+            rebalance.get("eta").map_or_else(|| String::from("-"), unquoted),
+            progress_bar(number("bytesMoved"), number("bytesTotal"))
         );
     }
     let conditions = status["conditions"].as_array().into_iter().flatten();
-    for open in conditions.filter(|is| is["type"] == "AuthRequired" && is["status"] == "False") {
-        let _ = write!(text, "\nopen: {}", plain(&open["message"]));
+    for condition in
+        conditions.filter(|condition| condition["type"] == "AuthRequired" && condition["status"] == "False")
+    {
+        let _ = write!(text, "\nopen: {}", unquoted(&condition["message"]));
     }
     for waiting in status["waiting"].as_array().into_iter().flatten() {
-        let _ = write!(text, "\nwaiting: {}", plain(waiting));
+        let _ = write!(text, "\nwaiting: {}", unquoted(waiting));
     }
     text
 }
 
 /// Formats the ring's members, with the number of partitions that each one owns and stores.
 pub fn ring(ring: &Ring) -> String {
-    let q = &ring.quorums;
+    let quorums = &ring.quorums;
     let mut text = format!(
         "epoch {}, {} partitions, n = {}, r = {}, w = {}, {}\n{:<24} {:<8} {:<12} {:>6} {:>6}  address",
         ring.epoch,
         ring.partitions.len(),
-        q.n,
-        q.r,
-        q.w,
-        if q.sloppy { "sloppy" } else { "strict" },
+        quorums.n,
+        quorums.r,
+        quorums.w,
+        if quorums.sloppy { "sloppy" } else { "strict" },
         "member",
         "state",
         "zone",
@@ -71,7 +73,7 @@ pub fn ring(ring: &Ring) -> String {
             MemberState::Leaving => "leaving",
         };
         let owns = owners.iter().filter(|&&owner| owner == member.index).count();
-        let (zone, holds) = (member.zone.as_deref().unwrap_or("-"), ring.listed(member.index));
+        let (zone, holds) = (member.zone.as_deref().unwrap_or("-"), ring.listed_partitions(member.index));
         let (name, address) = (&member.name, &member.client_address);
         let _ = write!(text, "\n{name:<24} {state:<8} {zone:<12} {owns:>6} {holds:>6}  {address}");
     }
@@ -87,12 +89,14 @@ pub fn moves(ring: &Ring) -> String {
     );
     for (partition, placement) in ring.partitions.iter().enumerate() {
         let Some(pending) = &placement.pending else { continue };
-        let (here, other) = (names(ring, &placement.preference), names(ring, &pending.list));
+        let (serving, other) = (member_names(ring, &placement.preference), member_names(ring, &pending.list));
         let since = placement.epoch;
         let _ = match pending.phase {
-            Phase::Filling => write!(text, "\n{partition:>6}  filling   {here}  ->  {other}  since epoch {since}"),
+            Phase::Filling => {
+                write!(text, "\n{partition:>6}  filling   {serving}  ->  {other}  since epoch {since}")
+            }
             Phase::Retiring => {
-                write!(text, "\n{partition:>6}  retiring  {other}  ->  {here}  since epoch {since}")
+                write!(text, "\n{partition:>6}  retiring  {other}  ->  {serving}  since epoch {since}")
             }
         };
     }
@@ -100,7 +104,7 @@ pub fn moves(ring: &Ring) -> String {
 }
 
 /// Formats the placement of a key.
-pub fn whereabouts(ring: Ring, key: &str) -> anyhow::Result<String> {
+pub fn key_placement(ring: Ring, key: &str) -> anyhow::Result<String> {
     let view = RingView::new(ring).context("the ring document is corrupt")?;
     let token = view.token(key.as_bytes());
     let partition = view.partition(token);
@@ -109,28 +113,28 @@ pub fn whereabouts(ring: Ring, key: &str) -> anyhow::Result<String> {
         "slot {}, token {:#018x}, partition {partition}\npreference list: {}",
         token::slot(key.as_bytes()),
         token.0,
-        names(view.ring(), &placement.preference)
+        member_names(view.ring(), &placement.preference)
     );
     if let Some(pending) = &placement.pending {
-        let _ = write!(text, "\nmoving, also written to: {}", names(view.ring(), &pending.list));
+        let _ = write!(text, "\nmoving, also written to: {}", member_names(view.ring(), &pending.list));
     }
     let fallbacks: Vec<_> = view.fallbacks(partition).collect();
-    let _ = write!(text, "\nfallbacks: {}", names(view.ring(), &fallbacks));
+    let _ = write!(text, "\nfallbacks: {}", member_names(view.ring(), &fallbacks));
     Ok(text)
 }
 
-fn names(ring: &Ring, list: &[MemberIndex]) -> String {
+fn member_names(ring: &Ring, list: &[MemberIndex]) -> String {
     let name = |&index: &MemberIndex| ring.member(index).map_or_else(|| index.to_string(), |m| m.name.clone());
     let names: Vec<String> = list.iter().map(name).collect();
     if names.is_empty() { String::from("-") } else { names.join(", ") }
 }
 
-fn plain(value: &serde_json::Value) -> String {
+fn unquoted(value: &serde_json::Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
 /// Returns a progress bar that is 40 characters wide.
-fn bar(done: i64, total: i64) -> String {
+fn progress_bar(done: i64, total: i64) -> String {
     let filled = usize::try_from(done.saturating_mul(40) / total.max(1)).unwrap_or(0).min(40);
     format!("[{}{}]", "#".repeat(filled), ".".repeat(40 - filled))
 }

@@ -1,6 +1,6 @@
 //! Tests that run the `kubectl-annulus` binary.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 use serde_json::json;
 use std::io::{BufRead, BufReader, Write};
@@ -88,8 +88,8 @@ fn missing_kubeconfig_is_reported() {
         .env("KUBECONFIG", "/nowhere/config")
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && said.contains("kubeconfig"), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && stderr.contains("kubeconfig"), "{stderr}");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! A connection to a Redis server. It carries requests and replies, or the replication stream, whose commands are parsed like
 //! replies.
 
+use annulus_redis::protocol::encode_request;
 use anyhow::Context;
 use bytes::Bytes;
 use rustls::pki_types::pem::PemObject;
@@ -38,7 +39,7 @@ pub enum SourceError {
     Refused(String),
     /// The source is unreachable, or has returned a transient error.
     #[error("{0}")]
-    Lost(String),
+    Transient(String),
 }
 
 /// The address of a server.
@@ -49,7 +50,7 @@ pub struct Address {
 }
 
 /// The settings for connecting to the source's servers.
-pub struct Access {
+pub struct SourceConfig {
     /// The server that is contacted first.
     pub address: Address,
     login: Vec<String>,
@@ -93,10 +94,10 @@ pub struct Link {
 /// The write half of a connection whose read half is used separately.
 pub struct Outgoing(WriteHalf<Stream>);
 
-impl Access {
+impl SourceConfig {
     /// Parses `redis://USER:PASSWORD@HOST:PORT` or `rediss://…`. Certificates, and any credentials that the URL omits, come from
     /// the environment.
-    pub fn read(url: &str, environment: &BTreeMap<String, String>) -> anyhow::Result<Self> {
+    pub fn parse(url: &str, environment: &BTreeMap<String, String>) -> anyhow::Result<Self> {
         let uri: http::Uri = url.parse().context("it is not a valid URL")?;
         let authority = uri.authority().context("it has no host")?.as_str();
         let (user, password) = match authority.rsplit_once('@') {
@@ -126,7 +127,7 @@ impl Access {
 /// client certificate.
 fn trust(environment: &BTreeMap<String, String>) -> anyhow::Result<ClientConfig> {
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(annulus_backup::PUBLIC_AUTHORITIES.iter().cloned());
+    roots.add_parsable_certificates(annulus_backup::PUBLIC_ROOT_CERTIFICATES.iter().cloned());
     let certificates = |variable: &str| {
         let text = environment.get(variable).map_or("", String::as_str);
         let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
@@ -169,12 +170,7 @@ impl Requests {
     /// Adds a request.
     pub fn add(&mut self, words: &[&[u8]]) {
         self.count += 1;
-        self.bytes.extend(format!("*{}\r\n", words.len()).as_bytes());
-        for word in words {
-            self.bytes.extend(format!("${}\r\n", word.len()).as_bytes());
-            self.bytes.extend_from_slice(word);
-            self.bytes.extend_from_slice(b"\r\n");
-        }
+        self.bytes.extend(encode_request(words));
     }
 }
 
@@ -185,7 +181,7 @@ impl Reply {
             Self::Error(error) if FINAL.iter().any(|prefix| error.starts_with(prefix)) => {
                 Err(SourceError::Refused(error))
             }
-            Self::Error(error) => Err(SourceError::Lost(error)),
+            Self::Error(error) => Err(SourceError::Transient(error)),
             reply => Ok(reply),
         }
     }
@@ -261,8 +257,8 @@ impl<R: AsyncRead + Send + Unpin> Incoming<R> {
 
 impl Link {
     /// Connects and authenticates.
-    pub async fn open(access: &Access, address: &Address) -> Result<Self, SourceError> {
-        let lost = |error: String| SourceError::Lost(format!("{address}: {error}"));
+    pub async fn open(access: &SourceConfig, address: &Address) -> Result<Self, SourceError> {
+        let lost = |error: String| SourceError::Transient(format!("{address}: {error}"));
         let connecting = async {
             let stream = TcpStream::connect((address.host.as_str(), address.port)).await?;
             stream.set_nodelay(true)?;
@@ -280,23 +276,23 @@ impl Link {
         let mut link = Self { incoming: Incoming::new(from), to };
         if !access.login.is_empty() {
             let words = std::iter::once("AUTH").chain(access.login.iter().map(String::as_str));
-            link.ask(&words.map(str::as_bytes).collect::<Vec<_>>()).await?;
+            link.request(&words.map(str::as_bytes).collect::<Vec<_>>()).await?;
         }
         Ok(link)
     }
 
     /// Sends a request and returns its reply. An error reply becomes an error.
-    pub async fn ask(&mut self, words: &[&[u8]]) -> Result<Reply, SourceError> {
+    pub async fn request(&mut self, words: &[&[u8]]) -> Result<Reply, SourceError> {
         let mut requests = Requests::default();
         requests.add(words);
-        let mut replies = self.ask_all(&requests).await?;
+        let mut replies = self.request_all(&requests).await?;
         replies.pop().unwrap_or(Reply::Nothing).or_refused()
     }
 
     /// Sends a pipeline of requests, and returns their replies.
-    pub async fn ask_all(&mut self, requests: &Requests) -> Result<Vec<Reply>, SourceError> {
+    pub async fn request_all(&mut self, requests: &Requests) -> Result<Vec<Reply>, SourceError> {
         let lost =
-            |error: io::Error| SourceError::Lost(format!("the connection to the source has failed: {error}"));
+            |error: io::Error| SourceError::Transient(format!("the connection to the source has failed: {error}"));
         self.to.write_all(&requests.bytes).await.map_err(lost)?;
         self.to.flush().await.map_err(lost)?;
         let mut replies = Vec::with_capacity(requests.count);
@@ -316,11 +312,11 @@ impl Link {
 
 impl Outgoing {
     /// Sends a request periodically, until a write fails.
-    pub async fn repeat(mut self, words: &[&[u8]], pause: Duration) -> io::Error {
+    pub async fn repeat(mut self, words: &[&[u8]], interval: Duration) -> io::Error {
         let mut request = Requests::default();
         request.add(words);
         loop {
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(interval).await;
             if let Err(error) = self.0.write_all(&request.bytes).await {
                 return error;
             }
@@ -361,7 +357,7 @@ mod tests {
     fn address_comes_from_the_url_and_missing_credentials_from_the_environment() {
         let environment = |password: &str| BTreeMap::from([(String::from("REDIS_PASSWORD"), password.to_owned())]);
         let read = |url: &str| {
-            let access = Access::read(url, &environment("secret")).map_err(|error| error.to_string())?;
+            let access = SourceConfig::parse(url, &environment("secret")).map_err(|error| error.to_string())?;
             Ok::<_, String>(format!("{} {}", access.address, access.login.join(" ")))
         };
         assert_eq!(read("redis://old").as_deref(), Ok("old:6379 secret"));
@@ -369,6 +365,6 @@ mod tests {
         assert_eq!(read("redis://me:p%40ss@[::1]:7000").as_deref(), Ok("::1:7000 me p@ss"));
         assert!(read("http://old").is_err_and(|error| error.contains("redis://")));
         assert!(read("redis://old/3").is_err_and(|error| error.contains("all of them")));
-        assert!(Access::read("redis://old", &BTreeMap::new()).is_ok_and(|access| access.login.is_empty()));
+        assert!(SourceConfig::parse("redis://old", &BTreeMap::new()).is_ok_and(|access| access.login.is_empty()));
     }
 }

@@ -1,8 +1,9 @@
 //! The source of a migration: one server, or all primaries of a Redis Cluster.
 
-use super::follow::{Changes, Follower, StreamPosition, history};
-use super::link::{Access, Address, Link, Reply, Requests, SourceError};
-use annulus_redis::rdb::{self, Key, Value};
+use super::changes::{ChangeFeed, ChangeQueue, StreamPosition, replication_info};
+use super::link::{Address, Link, Reply, Requests, SourceConfig, SourceError};
+use annulus_redis::dataset::Key;
+use annulus_redis::rdb::{self, Value};
 use bytes::Bytes;
 use dynamo::token::slot;
 use futures::future::try_join_all;
@@ -11,16 +12,16 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 /// Maximum number of keys in a batch, and its approximate size in bytes.
-pub const KEYS_MAX: usize = 512;
-const BYTES_AT_ONCE: usize = 2 << 20;
+pub const BATCH_KEYS_MAX: usize = 512;
+const BATCH_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of keys in one pipeline of `DUMP` commands, which blocks the server's other clients.
-const ASKED_AT_ONCE: usize = 64;
+const PIPELINE_KEYS_MAX: usize = 64;
 /// Number of keys in the first pipeline, when their sizes are not known yet.
-const FIRST_ASKED: usize = 8;
+const FIRST_PIPELINE_KEYS: usize = 8;
 /// Maximum number of databases that are probed. Higher ones are found only if the server lists them in `INFO`.
 const DATABASES_MAX: u64 = 1000;
 /// The cutover key. While it exists, a migration finishes as soon as all keys are in sync. It is never copied.
-pub const SWITCH: &str = "annulus:switch";
+pub const CUTOVER_KEY: &str = "annulus:switch";
 
 /// Connections to all servers of a source.
 pub struct Source {
@@ -28,7 +29,7 @@ pub struct Source {
     /// Hash slot ranges, each with the index of its server. Empty for a standalone server.
     slots: Vec<(RangeInclusive<u64>, usize)>,
     /// Number of keys in the last batch, and their size in bytes.
-    last: (usize, usize),
+    last_batch: (usize, usize),
 }
 
 /// The state that is needed to reconnect to a source and resume.
@@ -41,9 +42,9 @@ pub struct ResumeState {
 
 /// The result of reading keys from a server.
 struct ReadKeys {
-    found: Vec<(Key, Found)>,
+    found: Vec<(Key, SourceValue)>,
     /// Keys that were not read.
-    left: Vec<Key>,
+    unread: Vec<Key>,
     /// Number of bytes read.
     bytes: usize,
 }
@@ -53,22 +54,22 @@ struct Server {
     link: Link,
     /// The connection's selected database.
     database: u64,
-    follower: Follower,
+    feed: ChangeFeed,
 }
 
 /// The value of a key on the source.
 #[derive(Debug)]
-pub enum Found {
-    Nothing,
+pub enum SourceValue {
+    Missing,
     Value {
         value: Value,
         /// Expiry time, in milliseconds since the Unix epoch.
         expires_at_ms: Option<u64>,
         /// Number of fields whose expiry is lost in the migration.
-        lasting: u64,
+        lost_expiries: u64,
     },
     /// A value that Annulus cannot store, with the reason.
-    Foreign(String),
+    Unsupported(String),
 }
 
 /// The position of a scan over the source's keys.
@@ -81,17 +82,17 @@ pub struct Cursor {
 }
 
 impl Source {
-    /// Connects to all servers, and starts to follow their changes. Also returns whether no change has been missed since `known`.
+    /// Connects to all servers, and starts to follow their changes. Also returns whether no change has been missed since `resume_state`.
     pub async fn open(
-        access: &Access,
-        changes: &Changes,
+        access: &SourceConfig,
+        changes: &ChangeQueue,
         known: &ResumeState,
     ) -> Result<(Self, bool), SourceError> {
-        let (mut first, asked) = any_server(access, known).await?;
+        let (mut first, queried) = connect_to_any(access, known).await?;
         let (mut addresses, mut slots) = (Vec::new(), Vec::new());
-        for range in slots_of(&mut first).await? {
-            let (range, address) = primary(range, &asked)
-                .ok_or_else(|| SourceError::Lost(String::from("CLUSTER SLOTS lists no primary")))?;
+        for range in cluster_slots(&mut first).await? {
+            let (range, address) = parse_slot_range(range, &queried)
+                .ok_or_else(|| SourceError::Transient(String::from("CLUSTER SLOTS lists no primary")))?;
             let server = addresses.iter().position(|known| *known == address).unwrap_or(addresses.len());
             if server == addresses.len() {
                 addresses.push(address);
@@ -99,41 +100,41 @@ impl Source {
             slots.push((range, server));
         }
         if addresses.is_empty() {
-            addresses.push(asked);
+            addresses.push(queried);
         }
-        let (mut servers, mut all) = (Vec::new(), true);
+        let (mut servers, mut all_resumed) = (Vec::new(), true);
         for address in addresses {
             let mut link = Link::open(access, &address).await?;
-            let (follower, missed_nothing) =
-                Follower::begin(access, &address, &mut link, changes, &known.positions).await?;
-            all &= missed_nothing;
-            servers.push(Server { address, link, database: 0, follower });
+            let (feed, missed_nothing) =
+                ChangeFeed::start(access, &address, &mut link, changes, &known.positions).await?;
+            all_resumed &= missed_nothing;
+            servers.push(Server { address, link, database: 0, feed });
         }
-        Ok((Self { servers, slots, last: (0, 0) }, all))
+        Ok((Self { servers, slots, last_batch: (0, 0) }, all_resumed))
     }
 
     /// Returns the state that is needed to reconnect and resume.
-    pub fn known(&self) -> ResumeState {
+    pub fn resume_state(&self) -> ResumeState {
         ResumeState {
-            positions: self.servers.iter().filter_map(|server| server.follower.position().cloned()).collect(),
+            positions: self.servers.iter().filter_map(|server| server.feed.position().cloned()).collect(),
             addresses: self.servers.iter().map(|server| server.address.clone()).collect(),
         }
     }
 
     /// Returns whether all servers have a replication stream, so that every change is reported.
-    pub fn tells_all(&self) -> bool {
-        self.servers.iter().all(|server| server.follower.position().is_some())
+    pub fn reports_all_changes(&self) -> bool {
+        self.servers.iter().all(|server| server.feed.position().is_some())
     }
 
     /// Returns whether some server may not report changes at all.
-    pub fn may_be_silent(&self) -> bool {
-        self.servers.iter().any(|server| server.follower.may_be_silent())
+    pub fn may_miss_all_changes(&self) -> bool {
+        self.servers.iter().any(|server| server.feed.may_miss_all_changes())
     }
 
     /// Fails if a server has stopped reporting changes.
     pub fn check(&self) -> Result<(), SourceError> {
-        match self.servers.iter().find(|server| server.follower.has_ended()) {
-            Some(server) => Err(SourceError::Lost(format!("{} has stopped sending changes", server.address))),
+        match self.servers.iter().find(|server| server.feed.has_ended()) {
+            Some(server) => Err(SourceError::Transient(format!("{} has stopped sending changes", server.address))),
             None => Ok(()),
         }
     }
@@ -142,8 +143,8 @@ impl Source {
     pub async fn offsets(&mut self) -> Result<Vec<u64>, SourceError> {
         let mut offsets = Vec::new();
         for server in &mut self.servers {
-            offsets.push(if server.follower.position().is_some() {
-                history(&mut server.link).await?.1
+            offsets.push(if server.feed.position().is_some() {
+                replication_info(&mut server.link).await?.1
             } else {
                 0
             });
@@ -152,11 +153,9 @@ impl Source {
     }
 
     /// Returns whether all changes up to `offsets` have been received.
-    pub fn has_told(&self, offsets: &[u64]) -> bool {
+    pub fn has_received(&self, offsets: &[u64]) -> bool {
         let mut servers = self.servers.iter().zip(offsets);
-        servers.all(|(server, offset)| {
-            server.follower.position().is_none_or(|position| position.has_reached(*offset))
-        })
+        servers.all(|(server, offset)| server.feed.position().is_none_or(|position| position.has_reached(*offset)))
     }
 
     /// Returns the number of keys.
@@ -169,13 +168,13 @@ impl Source {
     }
 
     /// Returns whether an administrator has set the cutover key.
-    pub async fn is_to_end(&mut self) -> Result<bool, SourceError> {
-        let switch = Key { database: 0, name: Bytes::from_static(SWITCH.as_bytes()) };
-        Ok(self.missing(vec![switch]).await?.is_empty())
+    pub async fn is_cutover_requested(&mut self) -> Result<bool, SourceError> {
+        let key = Key { database: 0, name: Bytes::from_static(CUTOVER_KEY.as_bytes()) };
+        Ok(self.missing(vec![key]).await?.is_empty())
     }
 
     /// Returns the next page of keys, or `None` at the end. A key that exists throughout the scan is returned at least once.
-    pub async fn list(&mut self, from: &mut Cursor) -> Result<Option<Vec<Key>>, SourceError> {
+    pub async fn scan(&mut self, from: &mut Cursor) -> Result<Option<Vec<Key>>, SourceError> {
         loop {
             let Some(server) = self.servers.get_mut(from.server) else { return Ok(None) };
             if from.databases.is_none() {
@@ -190,10 +189,10 @@ impl Source {
                 let why = format!("{} has keys in database {database}, but refuses to select it", server.address);
                 return Err(SourceError::Refused(why));
             }
-            let count = KEYS_MAX.to_string();
-            let page = server.link.ask(&[b"SCAN", &from.cursor, b"COUNT", count.as_bytes()]).await?.elements();
+            let count = BATCH_KEYS_MAX.to_string();
+            let page = server.link.request(&[b"SCAN", &from.cursor, b"COUNT", count.as_bytes()]).await?.elements();
             let [Reply::String(next), Reply::Array(names)] = &page[..] else {
-                return Err(SourceError::Lost(String::from("unexpected reply to SCAN")));
+                return Err(SourceError::Transient(String::from("unexpected reply to SCAN")));
             };
             from.cursor = next.clone();
             if next == "0" {
@@ -205,32 +204,36 @@ impl Source {
     }
 
     /// Returns the number of keys for the next batch, chosen to limit memory use on both sides.
-    pub fn batch(&self) -> usize {
-        let (keys, bytes) = self.last;
-        (BYTES_AT_ONCE * keys / bytes.max(1)).clamp(1, KEYS_MAX).min(if keys == 0 { 32 } else { KEYS_MAX })
+    pub fn batch_size(&self) -> usize {
+        let (keys, bytes) = self.last_batch;
+        (BATCH_BYTES_MAX * keys / bytes.max(1)).clamp(1, BATCH_KEYS_MAX).min(if keys == 0 {
+            32
+        } else {
+            BATCH_KEYS_MAX
+        })
     }
 
     /// Reads the current values of `keys`. Also returns the keys that were not read because the size limit was reached.
-    pub async fn read(&mut self, keys: Vec<Key>) -> Result<(Vec<(Key, Found)>, Vec<Key>), SourceError> {
+    pub async fn read(&mut self, keys: Vec<Key>) -> Result<(Vec<(Key, SourceValue)>, Vec<Key>), SourceError> {
         let parts = self.by_server(keys);
         let read = self.servers.iter_mut().zip(parts).map(|(server, keys)| server.read(keys));
-        let (mut found, mut left, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let (mut found, mut unread, mut bytes) = (Vec::new(), Vec::new(), 0);
         for part in try_join_all(read).await? {
             found.extend(part.found);
-            left.extend(part.left);
+            unread.extend(part.unread);
             bytes += part.bytes;
         }
         if !found.is_empty() {
-            self.last = (found.len(), bytes);
+            self.last_batch = (found.len(), bytes);
         }
-        Ok((found, left))
+        Ok((found, unread))
     }
 
     /// Returns those of `keys` that do not exist on the source.
     pub async fn missing(&mut self, keys: Vec<Key>) -> Result<Vec<Key>, SourceError> {
         let parts = self.by_server(keys);
-        let asked = self.servers.iter_mut().zip(parts).map(|(server, keys)| server.missing(keys));
-        Ok(try_join_all(asked).await?.concat())
+        let queried = self.servers.iter_mut().zip(parts).map(|(server, keys)| server.missing(keys));
+        Ok(try_join_all(queried).await?.concat())
     }
 
     /// Groups keys by server, and sorts each group by database.
@@ -253,8 +256,8 @@ impl Server {
     /// Selects a database. Returns whether it exists.
     async fn select(&mut self, database: u64) -> Result<bool, SourceError> {
         if self.database != database {
-            match self.link.ask(&[b"SELECT", database.to_string().as_bytes()]).await {
-                Err(SourceError::Lost(why)) if why.starts_with("ERR") => return Ok(false),
+            match self.link.request(&[b"SELECT", database.to_string().as_bytes()]).await {
+                Err(SourceError::Transient(why)) if why.starts_with("ERR") => return Ok(false),
                 selected => selected?,
             };
             self.database = database;
@@ -278,25 +281,25 @@ impl Server {
 
     /// Returns the non-empty databases that `INFO` reports, each with its number of keys.
     async fn keyspace(&mut self) -> Result<Vec<(u64, u64)>, SourceError> {
-        let told = self.link.ask(&[b"INFO", b"keyspace"]).await?.text();
+        let reply = self.link.request(&[b"INFO", b"keyspace"]).await?.text();
         let database = |line: &str| {
             let (number, rest) = line.strip_prefix("db")?.split_once(":keys=")?;
             Some((number.parse().ok()?, rest.split(',').next()?.parse().ok()?))
         };
-        Ok(told.lines().filter_map(database).collect())
+        Ok(reply.lines().filter_map(database).collect())
     }
 
     /// Reads the values of `keys`, until their total size reaches the limit.
     async fn read(&mut self, mut keys: Vec<Key>) -> Result<ReadKeys, SourceError> {
-        let (mut all, mut bytes, mut count) = (Vec::with_capacity(keys.len()), 0, FIRST_ASKED);
+        let (mut all, mut bytes, mut count) = (Vec::with_capacity(keys.len()), 0, FIRST_PIPELINE_KEYS);
         while let Some(first) = keys.first()
-            && bytes < BYTES_AT_ONCE
+            && bytes < BATCH_BYTES_MAX
         {
-            let of_database = keys.iter().take_while(|key| key.database == first.database).count();
-            let left = keys.split_off(of_database.min(count));
-            let keys = std::mem::replace(&mut keys, left);
+            let same_database = keys.iter().take_while(|key| key.database == first.database).count();
+            let unread = keys.split_off(same_database.min(count));
+            let keys = std::mem::replace(&mut keys, unread);
             if !self.select(keys[0].database).await? {
-                all.extend(keys.into_iter().map(|key| (key, Found::Nothing)));
+                all.extend(keys.into_iter().map(|key| (key, SourceValue::Missing)));
                 continue;
             }
             let mut requests = Requests::default();
@@ -305,30 +308,30 @@ impl Server {
                 requests.add(&[b"PTTL", &key.name]);
                 requests.add(&[b"DUMP", &key.name]);
             }
-            let mut replies = self.link.ask_all(&requests).await?.into_iter().map(Reply::or_refused);
+            let mut replies = self.link.request_all(&requests).await?.into_iter().map(Reply::or_refused);
             let mut next = || replies.next().unwrap_or(Ok(Reply::Nothing));
-            let now_ms = milliseconds(next()?);
+            let now_ms = parse_time_ms(next()?);
             for key in keys {
-                let (left, payload) = (next()?, next()?);
+                let (ttl, payload) = (next()?, next()?);
                 bytes += if let Reply::String(payload) = &payload { payload.len() } else { 0 };
-                all.push((key, found(&left, &payload, now_ms)));
+                all.push((key, parse_value(&ttl, &payload, now_ms)));
             }
             // Limit the pipeline's size, because the server buffers all replies until they are sent.
-            count = (BYTES_AT_ONCE * all.len() / bytes.max(1)).clamp(1, ASKED_AT_ONCE);
+            count = (BATCH_BYTES_MAX * all.len() / bytes.max(1)).clamp(1, PIPELINE_KEYS_MAX);
         }
-        Ok(ReadKeys { found: all, left: keys, bytes })
+        Ok(ReadKeys { found: all, unread: keys, bytes })
     }
 
     async fn missing(&mut self, keys: Vec<Key>) -> Result<Vec<Key>, SourceError> {
         let mut missing = Vec::new();
-        for keys in keys.chunk_by(|one, other| one.database == other.database) {
+        for keys in keys.chunk_by(|a, b| a.database == b.database) {
             if !self.select(keys[0].database).await? {
                 missing.extend_from_slice(keys);
                 continue;
             }
             let mut requests = Requests::default();
             keys.iter().for_each(|key| requests.add(&[b"EXISTS", &key.name]));
-            for (key, reply) in keys.iter().zip(self.link.ask_all(&requests).await?) {
+            for (key, reply) in keys.iter().zip(self.link.request_all(&requests).await?) {
                 if reply.or_refused()? == Reply::Number(0) {
                     missing.push(key.clone());
                 }
@@ -339,22 +342,22 @@ impl Server {
 }
 
 /// Connects to the configured server or, if it is unreachable, to another known one.
-async fn any_server(access: &Access, known: &ResumeState) -> Result<(Link, Address), SourceError> {
-    let named = Link::open(access, &access.address).await;
-    let Err(SourceError::Lost(_)) = &named else { return Ok((named?, access.address.clone())) };
+async fn connect_to_any(access: &SourceConfig, known: &ResumeState) -> Result<(Link, Address), SourceError> {
+    let configured = Link::open(access, &access.address).await;
+    let Err(SourceError::Transient(_)) = &configured else { return Ok((configured?, access.address.clone())) };
     for address in &known.addresses {
         if let Ok(link) = Link::open(access, address).await {
             return Ok((link, address.clone()));
         }
     }
-    named.map(|link| (link, access.address.clone()))
+    configured.map(|link| (link, access.address.clone()))
 }
 
 /// Returns the reply to `CLUSTER SLOTS`, which is empty for a standalone server.
-async fn slots_of(server: &mut Link) -> Result<Vec<Reply>, SourceError> {
-    match server.ask(&[b"CLUSTER", b"SLOTS"]).await {
+async fn cluster_slots(server: &mut Link) -> Result<Vec<Reply>, SourceError> {
+    match server.request(&[b"CLUSTER", b"SLOTS"]).await {
         Ok(slots) => Ok(slots.elements()),
-        Err(why) => match server.ask(&[b"INFO", b"cluster"]).await?.text().contains("cluster_enabled:1") {
+        Err(why) => match server.request(&[b"INFO", b"cluster"]).await?.text().contains("cluster_enabled:1") {
             true => Err(why),
             false => Ok(Vec::new()),
         },
@@ -362,58 +365,59 @@ async fn slots_of(server: &mut Link) -> Result<Vec<Reply>, SourceError> {
 }
 
 /// Converts the reply to `TIME` to milliseconds.
-fn milliseconds(time: Reply) -> u64 {
+fn parse_time_ms(time: Reply) -> u64 {
     let parts = time.elements();
-    let part =
-        |at: usize| parts.get(at).and_then(|part: &Reply| part.text().parse::<u64>().ok()).unwrap_or_default();
+    let part = |index: usize| {
+        parts.get(index).and_then(|part: &Reply| part.text().parse::<u64>().ok()).unwrap_or_default()
+    };
     part(0) * 1000 + part(1) / 1000
 }
 
 /// Converts the replies to `PTTL` and `DUMP` for a key.
-fn found(left: &Reply, payload: &Reply, now_ms: u64) -> Found {
-    let (Reply::Number(left_ms), Reply::String(payload)) = (left, payload) else { return Found::Nothing };
+fn parse_value(ttl: &Reply, payload: &Reply, now_ms: u64) -> SourceValue {
+    let (Reply::Number(ttl_ms), Reply::String(payload)) = (ttl, payload) else { return SourceValue::Missing };
     match rdb::restore_at(payload, now_ms) {
         // The key did not exist yet when `PTTL` ran.
-        _ if *left_ms == -2 => Found::Nothing,
-        Ok((value, _)) if value.is_empty_collection() => Found::Nothing,
-        Ok((value, lasting)) => {
-            let expires_at_ms = u64::try_from(*left_ms).ok().map(|left_ms| now_ms + left_ms);
-            Found::Value { value, expires_at_ms, lasting }
+        _ if *ttl_ms == -2 => SourceValue::Missing,
+        Ok((value, _)) if value.is_empty_collection() => SourceValue::Missing,
+        Ok((value, lost_expiries)) => {
+            let expires_at_ms = u64::try_from(*ttl_ms).ok().map(|ttl_ms| now_ms + ttl_ms);
+            SourceValue::Value { value, expires_at_ms, lost_expiries }
         }
-        Err(error) => Found::Foreign(error.to_string()),
+        Err(error) => SourceValue::Unsupported(error.to_string()),
     }
 }
 
 /// Parses an element of the reply to `CLUSTER SLOTS` into a slot range and its primary. An unknown host name means the server
 /// that was queried.
-fn primary(range: Reply, asked: &Address) -> Option<(RangeInclusive<u64>, Address)> {
+fn parse_slot_range(range: Reply, queried: &Address) -> Option<(RangeInclusive<u64>, Address)> {
     let range = range.elements();
     let [Reply::Number(first), Reply::Number(last), Reply::Array(primary), ..] = &range[..] else { return None };
     let [host, Reply::Number(port), ..] = &primary[..] else { return None };
     let host =
-        Some(host.text()).filter(|host| !host.is_empty() && host != "?").unwrap_or_else(|| asked.host.clone());
+        Some(host.text()).filter(|host| !host.is_empty() && host != "?").unwrap_or_else(|| queried.host.clone());
     let slots = u64::try_from(*first).ok()?..=u64::try_from(*last).ok()?;
     Some((slots, Address { host, port: u16::try_from(*port).ok()? }))
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::key_queue::KeyQueue;
     use super::super::link::Incoming;
-    use super::super::waiting::Waiting;
     use super::*;
     use parking_lot::Mutex;
     use std::collections::BTreeMap;
     use tokio::io::AsyncWriteExt;
     use tokio::net::{TcpListener, TcpStream};
 
-    /// Mocks a server that has three databases with one key each, and replies to `INFO` with `told`.
-    async fn answer(mut stream: TcpStream, told: &'static str) -> std::io::Result<()> {
+    /// Mocks a server that has three databases with one key each, and replies to `INFO` with `reply`.
+    async fn serve_mock(mut stream: TcpStream, reply: &'static str) -> std::io::Result<()> {
         let (from, mut to) = stream.split();
         let (mut from, mut database) = (Incoming::new(from), 0);
         loop {
             let command: Vec<String> = from.next(100).await?.elements().iter().map(Reply::text).collect();
-            let answer = match command[0].as_str() {
-                "INFO" => format!("${}\r\n{told}\r\n", told.len()),
+            let response = match command[0].as_str() {
+                "INFO" => format!("${}\r\n{reply}\r\n", reply.len()),
                 "SELECT" if "012".contains(&command[1]) => {
                     database = command[1].parse().unwrap_or(0);
                     String::from("+OK\r\n")
@@ -422,23 +426,23 @@ mod tests {
                 "SCAN" => format!("*2\r\n$1\r\n0\r\n*1\r\n$1\r\n{database}\r\n"),
                 _ => String::from("-NOPERM\r\n"),
             };
-            to.write_all(answer.as_bytes()).await?;
+            to.write_all(response.as_bytes()).await?;
         }
     }
 
     /// Scans a mock server, and returns its keys, each with its database.
-    async fn listed(told: &'static str) -> Result<Vec<String>, SourceError> {
+    async fn scan_mock(reply: &'static str) -> Result<Vec<String>, SourceError> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("redis://{}", listener.local_addr().unwrap());
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                tokio::spawn(answer(stream, told));
+                tokio::spawn(serve_mock(stream, reply));
             }
         });
-        let (access, changes) = (Access::read(&url, &BTreeMap::new()), Mutex::new(Waiting::new(1000)));
+        let (access, changes) = (SourceConfig::parse(&url, &BTreeMap::new()), Mutex::new(KeyQueue::new(1000)));
         let (mut source, _) = Source::open(&access.unwrap(), &Arc::new(changes), &ResumeState::default()).await?;
         let (mut cursor, mut keys) = (Cursor::default(), Vec::new());
-        while let Some(page) = source.list(&mut cursor).await? {
+        while let Some(page) = source.scan(&mut cursor).await? {
             let name = |key: Key| format!("{}/{}", key.database, String::from_utf8_lossy(&key.name));
             keys.extend(page.into_iter().map(name));
         }
@@ -448,17 +452,17 @@ mod tests {
 
     #[tokio::test]
     async fn databases_missing_from_info_are_scanned_too() {
-        assert_eq!(listed("db0:keys=1").await.unwrap(), ["0/0", "1/1", "2/2"]);
-        let refused = listed("db0:keys=1\r\ndb7:keys=1").await.unwrap_err();
+        assert_eq!(scan_mock("db0:keys=1").await.unwrap(), ["0/0", "1/1", "2/2"]);
+        let refused = scan_mock("db0:keys=1\r\ndb7:keys=1").await.unwrap_err();
         assert!(
             matches!(refused, SourceError::Refused(_)),
-            "keys of another database are taken for it: {refused}"
+            "a database that cannot be selected must fail the scan: {refused}"
         );
     }
 
     #[test]
     fn the_primary_of_a_range_of_slots_is_found() {
-        let asked = Address { host: String::from("old"), port: 6379 };
+        let queried = Address { host: String::from("old"), port: 6379 };
         let range = |host: &'static str| {
             let primary = vec![Reply::String(Bytes::from_static(host.as_bytes())), Reply::Number(7001)];
             Reply::Array(vec![
@@ -469,21 +473,23 @@ mod tests {
             ])
         };
         for (host, expected) in [("10.0.0.7", "10.0.0.7:7001"), ("", "old:7001"), ("?", "old:7001")] {
-            let found = primary(range(host), &asked).map(|(slots, address)| (slots, address.to_string()));
+            let found =
+                parse_slot_range(range(host), &queried).map(|(slots, address)| (slots, address.to_string()));
             assert_eq!(found, Some((0..=99, expected.to_owned())));
         }
-        assert_eq!(primary(Reply::Nothing, &asked), None);
+        assert_eq!(parse_slot_range(Reply::Nothing, &queried), None);
     }
 
     #[test]
     fn dumped_value_is_read_with_its_expiry() {
         let payload = Reply::String(rdb::dump(&Value::String(Bytes::from_static(b"x"))));
-        let expiry = |left_ms| match found(&Reply::Number(left_ms), &payload, 1000) {
-            Found::Value { expires_at_ms, .. } => Some(expires_at_ms),
+        let expiry = |ttl_ms| match parse_value(&Reply::Number(ttl_ms), &payload, 1000) {
+            SourceValue::Value { expires_at_ms, .. } => Some(expires_at_ms),
             _ => None,
         };
         assert_eq!((expiry(-1), expiry(500), expiry(-2)), (Some(None), Some(Some(1500)), None));
-        let damaged = found(&Reply::Number(-1), &Reply::String(Bytes::from_static(b"no dump of anything")), 0);
-        assert!(matches!(damaged, Found::Foreign(_)), "{damaged:?}");
+        let corrupt =
+            parse_value(&Reply::Number(-1), &Reply::String(Bytes::from_static(b"no dump of anything")), 0);
+        assert!(matches!(corrupt, SourceValue::Unsupported(_)), "{corrupt:?}");
     }
 }

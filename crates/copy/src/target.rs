@@ -1,116 +1,134 @@
 //! Writes, compares and deletes keys in the target cluster of a migration.
 
-use super::source::Found;
-use annulus_redis::rdb::{self, Item, Key, PutError, Value};
+use super::source::SourceValue;
+use annulus_redis::dataset::{self, Key, PutError};
+use annulus_redis::rdb::{Item, Value};
 use annulus_redis::store::KeyValue;
-use dynamo::ring::LEVEL_EXPIRING_FIELDS;
+use dynamo::ring::DATA_LEVEL_3;
 use futures::stream::{self, StreamExt};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Maximum number of concurrent writes.
-const AT_ONCE_MAX: usize = 256;
+const WRITES_IN_FLIGHT_MAX: usize = 256;
 /// Tolerance for comparing expiry times, in milliseconds. They are inexact because the source reports only the remaining TTL.
-const EXPIRY_APART_MAX_MS: u64 = 1000;
+const EXPIRY_TOLERANCE_MS: u64 = 1000;
 
 /// A collection with at least this many elements is read before it is written, because much of it may already be in the cluster.
-const LARGE: usize = 1000;
+const LARGE_ELEMENTS_MIN: usize = 1000;
 
 /// A key's value in the cluster, and its expiry.
-type Here = Option<(Value, Option<u64>)>;
+type CurrentValue = Option<(Value, Option<u64>)>;
 
 /// The result of synchronizing a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Written {
+pub enum SyncOutcome {
     /// It already matched the source.
     Equal,
-    /// It was updated. `lasting` is the number of fields whose expiry was lost, and `took` is the duration of the write for a
+    /// It was updated. `lost_expiries` is the number of fields whose expiry was lost, and `duration` is the duration of the write for a
     /// large collection.
-    Changed { lasting: u64, took: Duration },
+    Changed { lost_expiries: u64, duration: Duration },
     /// It cannot be stored in the cluster, for this reason.
     Refused(String),
     /// The write failed, and may succeed later.
     Failed(String),
 }
 
-/// Writes the source's values to the cluster. With `compares`, keys that already match are not written.
-pub async fn write(store: &Arc<dyn KeyValue>, found: Vec<(Key, Found)>, compares: bool) -> Vec<(Key, Written)> {
-    let found = found.into_iter().map(|(key, found)| (key, storable(found, store.level()))).collect::<Vec<_>>();
-    let since = Instant::now();
+/// Writes the source's values to the cluster. With `compare`, keys that already match are not written.
+pub async fn write(
+    store: &Arc<dyn KeyValue>,
+    incoming: Vec<(Key, SourceValue)>,
+    compare: bool,
+) -> Vec<(Key, SyncOutcome)> {
+    let incoming =
+        incoming.into_iter().map(|(key, incoming)| (key, downgrade(incoming, store.level()))).collect::<Vec<_>>();
+    let started = Instant::now();
     // Read before deleting, so that no tombstone is written for a key that does not exist. Read large collections too, so that
     // only the differences are written.
-    let is_read = |found: &Found| match found {
-        Found::Value { value, .. } => compares || value.elements() >= LARGE,
+    let needs_read = |incoming: &SourceValue| match incoming {
+        SourceValue::Value { value, .. } => compare || value.element_count() >= LARGE_ELEMENTS_MIN,
         _ => true,
     };
-    let (compared, others): (Vec<_>, Vec<_>) = found.into_iter().partition(|(_, found)| is_read(found));
+    let (compared, others): (Vec<_>, Vec<_>) =
+        incoming.into_iter().partition(|(_, incoming)| needs_read(incoming));
     let keys: Vec<Key> = compared.iter().map(|(key, _)| key.clone()).collect();
-    let here = if keys.is_empty() { Vec::new() } else { rdb::read_keys(&**store, &keys).await };
-    let is_equal = |found: &Found, here: &Result<Here, String>| match (found, here) {
-        (Found::Nothing, Ok(None)) => true,
-        (Found::Value { value, expires_at_ms, .. }, Ok(Some((here, until)))) => {
-            let apart = match (expires_at_ms, until) {
+    let current = if keys.is_empty() { Vec::new() } else { dataset::read_keys(&**store, &keys).await };
+    let is_equal = |incoming: &SourceValue, current: &Result<CurrentValue, String>| match (incoming, current) {
+        (SourceValue::Missing, Ok(None)) => true,
+        (SourceValue::Value { value, expires_at_ms, .. }, Ok(Some((current, current_expiry)))) => {
+            let difference_ms = match (expires_at_ms, current_expiry) {
                 (None, None) => 0,
-                (Some(one), Some(other)) => one.abs_diff(*other),
+                (Some(a), Some(b)) => a.abs_diff(*b),
                 _ => u64::MAX,
             };
-            apart <= EXPIRY_APART_MAX_MS && value.is_same(here)
+            difference_ms <= EXPIRY_TOLERANCE_MS && value.is_same(current)
         }
         _ => false,
     };
-    let others = others.into_iter().map(|(key, found)| (key, found, None));
-    let (mut done, mut different) = (Vec::new(), others.collect::<Vec<_>>());
-    for ((key, found), here) in compared.into_iter().zip(here) {
-        match found {
-            Found::Foreign(why) if here == Ok(None) => done.push((key, Written::Refused(why))),
-            found if is_equal(&found, &here) => done.push((key, Written::Equal)),
-            found => different.push((key, found, here.ok().flatten())),
+    let others = others.into_iter().map(|(key, incoming)| (key, incoming, None));
+    let (mut outcomes, mut different) = (Vec::new(), others.collect::<Vec<_>>());
+    for ((key, incoming), current) in compared.into_iter().zip(current) {
+        match incoming {
+            SourceValue::Unsupported(why) if current == Ok(None) => {
+                outcomes.push((key, SyncOutcome::Refused(why)))
+            }
+            incoming if is_equal(&incoming, &current) => outcomes.push((key, SyncOutcome::Equal)),
+            incoming => different.push((key, incoming, current.ok().flatten())),
         }
     }
-    let writes = stream::iter(different).map(|(key, found, here)| async {
-        let written = replace(&**store, &key, found, here, since).await;
-        (key, written)
+    let writes = stream::iter(different).map(|(key, incoming, current)| async {
+        let outcome = replace(&**store, &key, incoming, current, started).await;
+        (key, outcome)
     });
-    done.extend(writes.buffer_unordered(AT_ONCE_MAX).collect::<Vec<_>>().await);
-    done
+    outcomes.extend(writes.buffer_unordered(WRITES_IN_FLIGHT_MAX).collect::<Vec<_>>().await);
+    outcomes
 }
 
 /// Drops the field expiries that a ring at this data level cannot store.
-fn storable(found: Found, level: u32) -> Found {
-    match found {
-        Found::Value { mut value, expires_at_ms, lasting } if level < LEVEL_EXPIRING_FIELDS => {
-            let lasting = lasting + value.keep_fields();
-            Found::Value { value, expires_at_ms, lasting }
+fn downgrade(incoming: SourceValue, level: u32) -> SourceValue {
+    match incoming {
+        SourceValue::Value { mut value, expires_at_ms, lost_expiries } if level < DATA_LEVEL_3 => {
+            let lost_expiries = lost_expiries + value.persist_fields();
+            SourceValue::Value { value, expires_at_ms, lost_expiries }
         }
-        found => found,
+        incoming => incoming,
     }
 }
 
-async fn replace(store: &dyn KeyValue, key: &Key, found: Found, here: Here, since: Instant) -> Written {
-    let (value, expires_at_ms, lasting) = match found {
-        Found::Value { value, expires_at_ms, lasting } => (value, expires_at_ms, lasting),
-        found => {
+async fn replace(
+    store: &dyn KeyValue,
+    key: &Key,
+    incoming: SourceValue,
+    current: CurrentValue,
+    started: Instant,
+) -> SyncOutcome {
+    let (value, expires_at_ms, lost_expiries) = match incoming {
+        SourceValue::Value { value, expires_at_ms, lost_expiries } => (value, expires_at_ms, lost_expiries),
+        incoming => {
             // The source has no storable value, so any value in the cluster is stale.
-            return match (rdb::remove(store, key).await, found) {
-                (Err(error), _) => Written::Failed(error.to_string()),
-                (Ok(()), Found::Foreign(why)) => Written::Refused(why),
-                _ => Written::Changed { lasting: 0, took: Duration::ZERO },
+            return match (dataset::remove(store, key).await, incoming) {
+                (Err(error), _) => SyncOutcome::Failed(error.to_string()),
+                (Ok(()), SourceValue::Unsupported(why)) => SyncOutcome::Refused(why),
+                _ => SyncOutcome::Changed { lost_expiries: 0, duration: Duration::ZERO },
             };
         }
     };
-    let is_large = value.elements() >= LARGE;
+    let is_large = value.element_count() >= LARGE_ELEMENTS_MIN;
     let item = Item { database: key.database, key: key.name.clone(), value: Ok(value), expires_at_ms };
-    let put = match &here {
-        Some(here) => rdb::put_over(store, &item, here).await,
-        None => rdb::put(store, &item).await,
+    let put = match &current {
+        Some(current) => dataset::put_difference(store, &item, current).await,
+        None => dataset::put(store, &item).await,
     };
     match put {
-        Ok(()) => Written::Changed { lasting, took: if is_large { since.elapsed() } else { Duration::ZERO } },
-        // The cluster's old value does not match the source either, so delete it.
-        Err(PutError::Refused(why)) => match rdb::remove(store, key).await {
-            Ok(()) => Written::Refused(why),
-            Err(error) => Written::Failed(error.to_string()),
+        Ok(()) => SyncOutcome::Changed {
+            lost_expiries,
+            duration: if is_large { started.elapsed() } else { Duration::ZERO },
         },
-        Err(PutError::Request(error)) => Written::Failed(error.to_string()),
+        // The cluster's old value does not match the source either, so delete it.
+        Err(PutError::Refused(why)) => match dataset::remove(store, key).await {
+            Ok(()) => SyncOutcome::Refused(why),
+            Err(error) => SyncOutcome::Failed(error.to_string()),
+        },
+        Err(PutError::Request(error)) => SyncOutcome::Failed(error.to_string()),
     }
 }

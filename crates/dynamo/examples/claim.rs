@@ -49,10 +49,10 @@ fn main() {
         let plain = annulus(from, to, 0);
         print(&label, "claim", &plain.0);
         print("", "zones", &annulus(from, to, 3).0);
-        let least = plain.1;
-        print("", "modulo", &keys(from, to, least, &modulo));
-        print("", "tokens", &keys(from, to, least, &tokens));
-        print("", "jump", &keys(from, to, least, &jump));
+        let minimum = plain.1;
+        print("", "modulo", &keys(from, to, minimum, &modulo));
+        print("", "tokens", &keys(from, to, minimum, &tokens));
+        print("", "jump", &keys(from, to, minimum, &jump));
     }
     timing();
 }
@@ -64,14 +64,14 @@ fn print(change: &str, scheme: &str, row: &Row) {
 }
 
 /// The minimum movement, as fractions of all keys and of all replicas.
-type Least = (f64, f64);
+type Minimum = (f64, f64);
 
 fn members(count: usize, zones: u16) -> Vec<Candidate> {
     let zone = |index: u16| (zones > 0).then(|| index % zones);
     (0..count as u16).map(|index| Candidate { index: MemberIndex(index), weight: 1, zone: zone(index) }).collect()
 }
 
-fn annulus(from: usize, to: usize, zones: u16) -> (Row, Least) {
+fn annulus(from: usize, to: usize, zones: u16) -> (Row, Minimum) {
     let zone_of = |index: MemberIndex| -> Zone { (zones > 0).then(|| index.0 % zones) };
     let old = preference_lists(&owners(&vec![Vec::new(); Q as usize], from, zones), N, &zone_of);
     let new = claim(&old, &members(to, zones), N);
@@ -94,15 +94,15 @@ fn owners(current: &[Vec<MemberIndex>], size: usize, zones: u16) -> Vec<MemberIn
 /// A placement scheme: returns the nodes for each hash, given the cluster size.
 type Scheme = dyn Fn(&[u64], usize) -> Vec<Vec<usize>>;
 
-fn keys(from: usize, to: usize, least: Least, scheme: &Scheme) -> Row {
+fn keys(from: usize, to: usize, minimum: Minimum, scheme: &Scheme) -> Row {
     let hashes: Vec<u64> = (0..KEYS).map(|key| hash(&[0, key])).collect();
     let (old, new) = (scheme(&hashes, from), scheme(&hashes, to));
     let owners = old.iter().zip(&new).filter(|(old, new)| old[0] != new[0]).count() as f64;
     let added = |(old, new): (&Vec<usize>, &Vec<usize>)| new.iter().filter(|node| !old.contains(node)).count();
     let replicas = old.iter().zip(&new).map(added).sum::<usize>() as f64;
     Row {
-        owners: owners / KEYS as f64 / least.0,
-        replicas: replicas / (N as f64 * KEYS as f64) / least.1,
+        owners: owners / KEYS as f64 / minimum.0,
+        replicas: replicas / (N as f64 * KEYS as f64) / minimum.1,
         max_to_mean: max_to_mean(to, new),
         spacing: None,
     }

@@ -9,7 +9,7 @@ use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object, Payload, Value};
 use dynamo::preference::MemberIndex;
 use dynamo::transaction::{
-    Accepting, Answer, BallotNumber, Item, Lists, Message, OwnCopy, Proposer, Record, Rejection, Step,
+    AcceptQuorum, Answer, BallotNumber, Item, LocalCopy, Message, Proposer, Record, Rejection, ReplicaLists, Step,
 };
 
 /// A replica's acceptor state for the hash slot, and its copy of the key.
@@ -26,7 +26,7 @@ impl Replica {
             Message::Prepare(ballot) => match self.record.promise(ballot) {
                 Ok(()) => {
                     return Answer::Promised(
-                        self.record.found(|_| Ok::<_, ()>(self.object.encode())).unwrap_or_default(),
+                        self.record.last_accepted(|_| Ok::<_, ()>(self.object.encode())).unwrap_or_default(),
                     );
                 }
                 Err(promised) => return Answer::Refused(promised),
@@ -35,7 +35,7 @@ impl Replica {
             Message::Accept(proposal) | Message::AcceptIf(proposal, _) => match self.record.accept(proposal) {
                 Ok(decided) => decided,
                 Err(Rejection::Promised(ballot)) => return Answer::Refused(ballot),
-                Err(Rejection::Lacks(_)) => return Answer::Differs,
+                Err(Rejection::MissingKeys(_)) => return Answer::Differs,
             },
             Message::Decided(batch) => self.record.decide(batch),
         };
@@ -46,12 +46,12 @@ impl Replica {
 }
 
 /// Sends the leader's messages, and returns the step that results once a quorum has responded. Later responses have no effect.
-fn ask(step: &str, leader: &mut Proposer, replicas: &mut [Replica]) -> Step {
-    let (question, mut next) = (leader.question(), Step::Waiting);
+fn run_round(step: &str, leader: &mut Proposer, replicas: &mut [Replica]) -> Step {
+    let (round, mut next) = (leader.round(), Step::Waiting);
     for (member, message) in leader.messages() {
         let answer = replicas[usize::from(member.0)].answer(message);
         println!("{step:<8} replica {member} answers {answer:?}");
-        match leader.on_reply(question, member, Some(answer)) {
+        match leader.on_reply(round, member, Some(answer)) {
             Step::Waiting => {}
             enough => next = enough,
         }
@@ -64,21 +64,25 @@ pub fn main() {
     let key = Bytes::from_static(b"greeting");
     let mut replicas = [Replica::default(), Replica::default(), Replica::default()];
     let members: Vec<MemberIndex> = (0..3).map(MemberIndex).collect();
-    let accepting = vec![Accepting { list: members.clone(), least: 2, wanted: 2 }];
-    let lists = Lists { placement_epoch: 1, reading: (members, 2), accepting };
+    let accepting = vec![AcceptQuorum { list: members.clone(), required: 2, preferred: 2 }];
+    let lists = ReplicaLists { placement_epoch: 1, reading: (members, 2), accepting };
 
-    let ballot = BallotNumber::above(BallotNumber::default(), Actor::of_transactions(7, 1));
+    let ballot = BallotNumber::above(BallotNumber::default(), Actor::for_transactions(7, 1));
     let mut leader = Proposer::take_over(lists, ballot, false);
-    assert_eq!(ask("prepare", &mut leader, &mut replicas), Step::TookOver);
+    assert_eq!(run_round("prepare", &mut leader, &mut replicas), Step::TookOver);
 
-    leader.read(vec![OwnCopy { item: Item { key: key.clone(), object: Bytes::new() }, hash: 0 }]);
-    let Step::Read(found) = ask("read", &mut leader, &mut replicas) else { unreachable!("two of three answer") };
+    leader.read(vec![LocalCopy { item: Item { key: key.clone(), object: Bytes::new() }, hash: 0 }]);
+    let Step::Read(found) = run_round("read", &mut leader, &mut replicas) else {
+        unreachable!("two of three answer")
+    };
 
     let payload = Payload::Bytes(Bytes::from_static(b"hello"));
     let value = Value { timestamp: Hlc::from_wall(1), expires_at_ms: None, payload };
     let written = found[0].1.overwrite(ballot.actor, value);
     leader.propose(vec![Item { key, object: written.encode() }], Vec::new(), 0);
-    let Step::Decided(batch, _) = ask("accept", &mut leader, &mut replicas) else { unreachable!("all accept") };
+    let Step::Decided(batch, _) = run_round("accept", &mut leader, &mut replicas) else {
+        unreachable!("all accept")
+    };
 
     for (member, replica) in replicas.iter_mut().enumerate() {
         replica.answer(Message::Decided(batch));

@@ -23,19 +23,19 @@
 //!
 //! The claim is deterministic across machines: it uses no clock and no hash map, and its random numbers have constant seeds.
 
-mod board;
+mod assign;
 mod crowding;
-mod fair;
-mod fill;
+mod layout;
 mod matching;
 mod movement;
-mod polish;
+mod optimize;
 mod problem;
 mod sequence;
-mod take;
+mod shares;
+mod steal;
 
 use crate::preference::{MemberIndex, Zone};
-use board::Board;
+use layout::Layout;
 use problem::Problem;
 
 /// A member to which partitions may be assigned.
@@ -89,25 +89,25 @@ pub fn claim(lists: &[Vec<MemberIndex>], members: &[Candidate], n: usize) -> Cla
         if best.cost() == 0 || problem.moved_min == 0 {
             break;
         }
-        let board = arrange(&problem, seed);
-        if best.cost() <= board.cost() {
+        let layout = arrange(&problem, seed);
+        if best.cost() <= layout.cost() {
             break;
         }
-        best = board;
+        best = layout;
     }
     let moved = best.owners().iter().zip(&problem.old).filter(|(new, old)| new != old).count();
     Claim {
         owners: best.owners().iter().map(|&id| problem.members[id as usize].index).collect(),
         moved,
         moved_min: problem.moved_min,
-        replica_moves: best.additions(),
-        replica_moves_min: problem.additions_min,
+        replica_moves: best.replica_moves(),
+        replica_moves_min: problem.replica_moves_min,
         spacing_violations: best.violated().len(),
     }
 }
 
-fn arrange(problem: &Problem, seed: u64) -> Board<'_> {
-    let mut board = Board::new(problem, fill::fill(problem, seed));
-    polish::polish(&mut board, seed);
-    board
+fn arrange(problem: &Problem, seed: u64) -> Layout<'_> {
+    let mut layout = Layout::new(problem, assign::assign(problem, seed));
+    optimize::optimize(&mut layout, seed);
+    layout
 }

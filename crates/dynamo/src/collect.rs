@@ -18,7 +18,7 @@
 //! 5. **Remove.** Each replica removes the object if it is unchanged. A replica that misses this stage keeps the tombstone. That
 //!    is harmless: anti-entropy copies it back to the others, and a later attempt collects it.
 //!
-//! The [obsolete version vector entries](crate::object::Object::notes) of live objects are removed by the same protocol, even
+//! The [obsolete version vector entries](crate::object::Object::obsolete_entries) of live objects are removed by the same protocol, even
 //! while the objects change. For each such entry, every replica confirms that it has replaced the entry's writes, and the stages
 //! ensure that the same holds for any copy that can still arrive.
 //!
@@ -46,24 +46,24 @@ pub enum Stage {
 
 /// One attempt to garbage-collect a batch of dead objects.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Collection {
+pub struct GcAttempt {
     members: BTreeSet<MemberIndex>,
     stage: Stage,
     /// Members that have not responded in this stage.
-    open: BTreeSet<MemberIndex>,
+    pending: BTreeSet<MemberIndex>,
     /// Positions of the objects that no member has refused.
-    left: BTreeSet<usize>,
+    remaining: BTreeSet<usize>,
 }
 
-impl Collection {
+impl GcAttempt {
     /// Starts an attempt to collect a batch of `objects` objects. `members` must be all members of the ring, including the
     /// coordinator.
     #[must_use]
     pub fn new(members: impl IntoIterator<Item = MemberIndex>, objects: usize) -> Self {
         let members: BTreeSet<MemberIndex> = members.into_iter().collect();
-        let left: BTreeSet<usize> = (0..objects).collect();
-        let stage = if left.is_empty() || members.is_empty() { Stage::Done } else { Stage::Confirm };
-        Self { open: members.clone(), members, stage, left }
+        let remaining: BTreeSet<usize> = (0..objects).collect();
+        let stage = if remaining.is_empty() || members.is_empty() { Stage::Done } else { Stage::Confirm };
+        Self { pending: members.clone(), members, stage, remaining }
     }
 
     /// Returns the stage to request from the members that have not responded.
@@ -73,38 +73,38 @@ impl Collection {
     }
 
     /// Returns the members that have not responded in this stage.
-    pub fn open(&self) -> impl Iterator<Item = MemberIndex> {
-        self.open.iter().copied()
+    pub fn pending(&self) -> impl Iterator<Item = MemberIndex> {
+        self.pending.iter().copied()
     }
 
     /// Returns the positions of the objects that may still be collected, in ascending order. After the last stage, these are the
     /// objects that were collected.
-    pub fn left(&self) -> impl Iterator<Item = usize> {
-        self.left.iter().copied()
+    pub fn remaining(&self) -> impl Iterator<Item = usize> {
+        self.remaining.iter().copied()
     }
 
     /// Records that a member has completed the current stage, except for the objects at the positions in `refused`. When all
     /// members have responded, the next stage starts with the remaining objects.
     ///
     /// The caller must not pass responses to another stage, or a second response from the same member.
-    pub fn answered(&mut self, member: MemberIndex, refused: impl IntoIterator<Item = usize>) {
-        if !self.open.remove(&member) {
+    pub fn record_response(&mut self, member: MemberIndex, refused: impl IntoIterator<Item = usize>) {
+        if !self.pending.remove(&member) {
             return;
         }
         for position in refused {
-            self.left.remove(&position);
+            self.remaining.remove(&position);
         }
-        if self.open.is_empty() {
+        if self.pending.is_empty() {
             self.stage = self.next();
             if self.stage != Stage::Done {
-                self.open.clone_from(&self.members);
+                self.pending.clone_from(&self.members);
             }
         }
     }
 
     fn next(&self) -> Stage {
         match self.stage {
-            _ if self.left.is_empty() => Stage::Done,
+            _ if self.remaining.is_empty() => Stage::Done,
             Stage::Confirm => Stage::Settle,
             Stage::Settle => Stage::SettleAgain,
             Stage::SettleAgain => Stage::Check,
@@ -125,28 +125,28 @@ mod tests {
         for choice in 0..1u32 << 12 {
             let refuses =
                 |stage: usize, member: usize, object: usize| choice >> (stage * 6 + member * 2 + object) & 1 == 1;
-            let mut collection = Collection::new(members, 2);
+            let mut collection = GcAttempt::new(members, 2);
             let mut seen = Vec::new();
             while collection.stage() != Stage::Done {
                 let stage = collection.stage();
                 seen.push(stage);
                 if stage == Stage::Remove {
-                    for object in collection.left() {
+                    for object in collection.remaining() {
                         for (stage, member) in [(0, 0), (0, 1), (0, 2), (1, 0), (1, 1), (1, 2)] {
                             assert!(!refuses(stage, member, object));
                         }
                     }
                 }
                 for (at, member) in members.into_iter().enumerate() {
-                    assert!(collection.open().any(|open| open == member));
-                    assert_eq!(collection.stage(), stage, "not before everyone has answered");
+                    assert!(collection.pending().any(|pending| pending == member));
+                    assert_eq!(collection.stage(), stage, "the stage must not advance before all members respond");
                     let number = match stage {
                         Stage::Confirm => Some(0),
                         Stage::Check => Some(1),
                         _ => None,
                     };
                     let refused = (0..2).filter(|&object| number.is_some_and(|stage| refuses(stage, at, object)));
-                    collection.answered(member, refused.collect::<Vec<_>>());
+                    collection.record_response(member, refused.collect::<Vec<_>>());
                 }
             }
             let stays =
@@ -154,6 +154,6 @@ mod tests {
             assert_eq!(seen.contains(&Stage::Remove), !stays);
             assert!(seen.windows(2).all(|pair| pair[0] < pair[1]));
         }
-        assert_eq!(Collection::new(members, 0).stage(), Stage::Done);
+        assert_eq!(GcAttempt::new(members, 0).stage(), Stage::Done);
     }
 }

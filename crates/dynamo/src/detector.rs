@@ -13,78 +13,78 @@ use std::time::Duration;
 /// One observer's view of one member, for the lifetime of a connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Detector {
-    heard: Duration,
-    /// Number of outstanding requests. `asked` is the time at which it last became non-zero.
-    unanswered: usize,
-    asked: Duration,
+    last_message: Duration,
+    /// Number of outstanding requests. `busy_since` is the time at which it last became non-zero.
+    outstanding: usize,
+    busy_since: Duration,
     /// Number of outstanding requests that are *prompt*: a healthy member responds to them quickly under any circumstances.
-    waiting: usize,
-    /// When the last response to a prompt request arrived, or when `waiting` became non-zero if that was later.
-    progress: Duration,
+    prompt_outstanding: usize,
+    /// When the last response to a prompt request arrived, or when `prompt_outstanding` became non-zero if that was later.
+    last_progress: Duration,
 }
 
 impl Detector {
     /// Creates a detector for a member from which a message has just arrived.
     #[must_use]
     pub fn new(now: Duration) -> Self {
-        Self { heard: now, unanswered: 0, asked: now, waiting: 0, progress: now }
+        Self { last_message: now, outstanding: 0, busy_since: now, prompt_outstanding: 0, last_progress: now }
     }
 
     /// Records a heartbeat or any other message from the member.
-    pub fn heard(&mut self, now: Duration) {
-        self.heard = self.heard.max(now);
+    pub fn record_message(&mut self, now: Duration) {
+        self.last_message = self.last_message.max(now);
     }
 
     /// Records that a request was sent. `prompt` means that a healthy member responds to it quickly under any circumstances.
-    pub fn asked(&mut self, prompt: bool, now: Duration) {
-        if self.unanswered == 0 {
-            self.asked = now;
+    pub fn record_request(&mut self, prompt: bool, now: Duration) {
+        if self.outstanding == 0 {
+            self.busy_since = now;
         }
-        self.unanswered += 1;
+        self.outstanding += 1;
         if prompt {
-            if self.waiting == 0 {
-                self.progress = self.progress.max(now);
+            if self.prompt_outstanding == 0 {
+                self.last_progress = self.last_progress.max(now);
             }
-            self.waiting += 1;
+            self.prompt_outstanding += 1;
         }
     }
 
     /// Records a response to a request.
-    pub fn answered(&mut self, prompt: bool, now: Duration) {
-        self.given_up(prompt);
+    pub fn record_response(&mut self, prompt: bool, now: Duration) {
+        self.record_abandoned(prompt);
         if prompt {
-            self.progress = self.progress.max(now);
+            self.last_progress = self.last_progress.max(now);
         }
     }
 
     /// Records that the sender has stopped waiting for a response.
-    pub fn given_up(&mut self, prompt: bool) {
-        self.unanswered = self.unanswered.saturating_sub(1);
-        self.waiting = self.waiting.saturating_sub(usize::from(prompt));
+    pub fn record_abandoned(&mut self, prompt: bool) {
+        self.outstanding = self.outstanding.saturating_sub(1);
+        self.prompt_outstanding = self.prompt_outstanding.saturating_sub(usize::from(prompt));
     }
 
     /// Returns the time since which there have been outstanding requests, or `None` if there are none.
     #[must_use]
-    pub fn owes_since(&self) -> Option<Duration> {
-        (self.unanswered > 0).then_some(self.asked)
+    pub fn outstanding_since(&self) -> Option<Duration> {
+        (self.outstanding > 0).then_some(self.busy_since)
     }
 
     /// Time since the last message.
     #[must_use]
     pub fn silent_for(&self, now: Duration) -> Duration {
-        now.saturating_sub(self.heard)
+        now.saturating_sub(self.last_message)
     }
 
     /// Returns how long the member has been silent while requests were outstanding.
     #[must_use]
-    pub fn silent_while_owing(&self, now: Duration) -> Duration {
-        self.owes_since().map_or(Duration::ZERO, |since| now.saturating_sub(since.max(self.heard)))
+    pub fn silent_while_outstanding(&self, now: Duration) -> Duration {
+        self.outstanding_since().map_or(Duration::ZERO, |since| now.saturating_sub(since.max(self.last_message)))
     }
 
     /// Returns how long the member has had outstanding prompt requests without responding to any.
     #[must_use]
     pub fn stalled_for(&self, now: Duration) -> Duration {
-        if self.waiting == 0 { Duration::ZERO } else { now.saturating_sub(self.progress) }
+        if self.prompt_outstanding == 0 { Duration::ZERO } else { now.saturating_sub(self.last_progress) }
     }
 }
 
@@ -93,40 +93,40 @@ impl Detector {
 /// Time during which the observer itself was not running does not count. An observer that wakes up late may have unread messages,
 /// so it reads again before it decides, as in Lifeguard (Dadgar, Phillips, Currey 2018).
 #[derive(Clone, Copy, Debug)]
-pub struct Silence {
-    heard: Duration,
-    owing_max: Duration,
-    idle_max: Duration,
-    late_max: Duration,
+pub struct SilenceTimer {
+    last_message: Duration,
+    busy_timeout: Duration,
+    idle_timeout: Duration,
+    lateness_max: Duration,
 }
 
-impl Silence {
-    /// The timeout is `owing_max` while requests are outstanding, and `idle_max` otherwise. An observer that checks more than
-    /// `late_max` after the deadline is assumed to have been paused.
+impl SilenceTimer {
+    /// The timeout is `busy_timeout` while requests are outstanding, and `idle_timeout` otherwise. An observer that checks more than
+    /// `lateness_max` after the deadline is assumed to have been paused.
     #[must_use]
-    pub fn new(owing_max: Duration, idle_max: Duration, late_max: Duration, now: Duration) -> Self {
-        Self { heard: now, owing_max, idle_max, late_max }
+    pub fn new(busy_timeout: Duration, idle_timeout: Duration, lateness_max: Duration, now: Duration) -> Self {
+        Self { last_message: now, busy_timeout, idle_timeout, lateness_max }
     }
 
     /// Records a message from the member.
-    pub fn heard(&mut self, now: Duration) {
-        self.heard = now;
+    pub fn record_message(&mut self, now: Duration) {
+        self.last_message = now;
     }
 
-    /// Returns the deadline. `owes_since` is the time since which there have been outstanding requests, if there are any.
+    /// Returns the deadline. `outstanding_since` is the time since which there have been outstanding requests, if there are any.
     #[must_use]
-    pub fn due(&self, owes_since: Option<Duration>) -> Duration {
-        match owes_since {
-            Some(since) => self.heard.max(since) + self.owing_max,
-            None => self.heard + self.idle_max,
+    pub fn deadline(&self, outstanding_since: Option<Duration>) -> Duration {
+        match outstanding_since {
+            Some(since) => self.last_message.max(since) + self.busy_timeout,
+            None => self.last_message + self.idle_timeout,
         }
     }
 
-    /// Returns whether the timeout has expired. If not, check again when it is [`due`](Self::due).
-    pub fn is_too_long(&mut self, owes_since: Option<Duration>, now: Duration) -> bool {
-        let Some(late) = now.checked_sub(self.due(owes_since)) else { return false };
-        if late > self.late_max {
-            self.heard = now;
+    /// Returns whether the timeout has expired. If not, check again when it is [due](Self::deadline).
+    pub fn has_expired(&mut self, outstanding_since: Option<Duration>, now: Duration) -> bool {
+        let Some(late) = now.checked_sub(self.deadline(outstanding_since)) else { return false };
+        if late > self.lateness_max {
+            self.last_message = now;
             return false;
         }
         true

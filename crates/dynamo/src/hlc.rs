@@ -8,6 +8,10 @@
 //! clocks, determine which values are concurrent. A wrong clock can therefore make the wrong concurrent write win, but a write
 //! never loses to a value that it has seen.
 
+mod legacy;
+
+pub use legacy::Span;
+
 use std::fmt;
 use std::time::Duration;
 
@@ -15,7 +19,7 @@ use std::time::Duration;
 const COUNTER_BITS: u32 = 16;
 /// Number of low counter bits that a plain write does not derive from the time. The lower half of their range identifies the
 /// node, and the upper half is reserved for transactions.
-const MEMBER_BITS: u32 = 6;
+const TIEBREAK_BITS: u32 = 6;
 /// Largest number of milliseconds a timestamp can carry: the year 10889.
 const MILLIS_MAX: u64 = (1 << (64 - COUNTER_BITS)) - 1;
 
@@ -64,8 +68,8 @@ impl Hlc {
     /// Returns the next timestamp that this ring member may assign to a plain write. Members whose numbers differ modulo 32 never
     /// assign the same timestamp.
     #[must_use]
-    pub fn next_of_member(self, member: u64) -> Self {
-        let step = 1 << MEMBER_BITS;
+    pub fn next_for_member(self, member: u64) -> Self {
+        let step = 1 << TIEBREAK_BITS;
         Self((self.0 | (step - 1)).saturating_add(1 + member % (step / 2)))
     }
 }
@@ -73,41 +77,6 @@ impl Hlc {
 impl fmt::Display for Hlc {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.millis(), self.counter())
-    }
-}
-
-/// The range of timestamps that one attempt of a write may get, below
-/// [`LEVEL_SINGLE_TIMESTAMP`](crate::ring::LEVEL_SINGLE_TIMESTAMP).
-///
-/// A node that has not responded to a write may still execute it at any time, for example when it resumes after a pause. It must
-/// not overwrite writes that were acknowledged in the meantime. Each attempt therefore carries an upper bound for its timestamp,
-/// and the next attempt uses a later span. A node that would assign a timestamp outside the span writes nothing, and replies with
-/// that timestamp.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Span {
-    /// Exclusive lower bound.
-    pub after: Hlc,
-    /// Inclusive upper bound, if any.
-    pub until: Option<Hlc>,
-}
-
-impl Span {
-    /// Returns the first part of the span, for a request with a timeout of `ms` milliseconds. If the span is bounded, its last
-    /// `left_ms` milliseconds are reserved for the next attempt.
-    #[must_use]
-    pub fn first(self, now: Hlc, ms: u64, left_ms: u64) -> Self {
-        // An existing lower bound takes precedence over `now`, because it may come from another node's clock.
-        let from = if self.after == Hlc::default() { now } else { self.after };
-        let until = from.plus_ms(ms.min(Clock::DRIFT_MAX_MS / 2));
-        Self { until: Some(self.until.map_or(until, |last| until.min(last.minus_ms(left_ms)))), ..self }
-    }
-
-    /// Returns the remaining span after a node has refused the write because it would have assigned the timestamp `given`.
-    #[must_use]
-    pub fn refused(self, given: Hlc) -> Self {
-        // No node executes an attempt whose span ends that far in the future, so such a lower bound can be dropped.
-        let is_near = self.after <= given.plus_ms(Clock::DRIFT_MAX_MS);
-        Self { after: if is_near { self.after.max(given) } else { given }, ..self }
     }
 }
 
@@ -130,50 +99,33 @@ impl Clock {
         self.last
     }
 
-    /// Returns a timestamp for a value that replaces one with timestamp `at_least`. It is later than both `at_least` and [`now`].
+    /// Returns a timestamp for a value that replaces one with timestamp `replaced`. It is later than both `replaced` and [`now`].
     ///
-    /// If `at_least` is ahead of the wall clock by more than the drift limit, the result is still later. Otherwise the new value
+    /// If `replaced` is ahead of the wall clock by more than the drift limit, the result is still later. Otherwise the new value
     /// could lose to a copy of the value that it replaces. But the clock does not advance, so that a key written by a node with a
     /// wrong clock does not affect the timestamps of other keys.
     ///
     /// The only exception is the maximum timestamp, which is returned unchanged.
     ///
     /// [`now`]: Clock::now
-    pub fn next_after(&mut self, wall_ms: u64, at_least: Hlc) -> Hlc {
-        self.observe(at_least, wall_ms);
-        self.now(wall_ms).max(at_least.next())
+    pub fn next_after(&mut self, wall_ms: u64, replaced: Hlc) -> Hlc {
+        self.observe(replaced, wall_ms);
+        self.now(wall_ms).max(replaced.next())
     }
 
     /// Like [`next_after`](Clock::next_after), for a plain write on a ring member. It uses the wall time with microsecond
     /// precision, because one write may start after another was acknowledged within the same millisecond.
-    pub fn for_write(&mut self, wall: Duration, at_least: Hlc, member: u64) -> Hlc {
+    pub fn next_for_write(&mut self, wall: Duration, replaced: Hlc, member: u64) -> Hlc {
         let wall_ms = u64::try_from(wall.as_millis()).unwrap_or(u64::MAX);
-        let exact = Hlc(Hlc::from_wall(wall_ms).0 | u64::from(wall.subsec_micros() % 1000) << MEMBER_BITS);
-        self.observe(at_least, wall_ms);
-        self.last = self.last.max(exact).next_of_member(member);
-        self.last.max(at_least.next_of_member(member))
-    }
-
-    /// Returns a timestamp within `span`. `at_least` is the timestamp of the value that is being replaced, if any.
-    ///
-    /// # Errors
-    /// Fails with the timestamp that the value would get if the span has ended, or if it ends so far in the future that it must
-    /// come from a wrong clock.
-    pub fn next_within(&mut self, wall_ms: u64, at_least: Option<Hlc>, span: Span) -> Result<Hlc, Hlc> {
-        let next = match at_least {
-            Some(at_least) => self.next_after(wall_ms, at_least),
-            None => self.now(wall_ms),
-        };
-        if span.until.is_some_and(|until| until > next.plus_ms(Self::DRIFT_MAX_MS)) {
-            return Err(next);
-        }
-        let next = if next > span.after { next } else { self.next_after(wall_ms, span.after) };
-        if span.until.is_some_and(|until| next > until) { Err(next) } else { Ok(next) }
+        let exact = Hlc(Hlc::from_wall(wall_ms).0 | u64::from(wall.subsec_micros() % 1000) << TIEBREAK_BITS);
+        self.observe(replaced, wall_ms);
+        self.last = self.last.max(exact).next_for_member(member);
+        self.last.max(replaced.next_for_member(member))
     }
 
     /// Advances the clock to `timestamp` without checking the drift limit, so that all future timestamps are later regardless of
     /// this node's wall clock. Use it only for trusted timestamps, such as one that a majority of clocks has accepted.
-    pub fn pass(&mut self, timestamp: Hlc) {
+    pub fn advance_to(&mut self, timestamp: Hlc) {
         self.last = self.last.max(timestamp);
     }
 
@@ -185,11 +137,11 @@ impl Clock {
         if remote <= self.last {
             return true;
         }
-        let believable = remote.millis() <= wall_ms.saturating_add(Self::DRIFT_MAX_MS);
-        if believable {
+        let is_plausible = remote.millis() <= wall_ms.saturating_add(Self::DRIFT_MAX_MS);
+        if is_plausible {
             self.last = remote;
         }
-        believable
+        is_plausible
     }
 }
 
@@ -213,7 +165,7 @@ mod tests {
     fn writes_are_ordered_by_the_microsecond_and_members_never_tie() {
         let write = |micros, member| {
             let wall = Duration::from_millis(NOON_MS) + Duration::from_micros(micros);
-            Clock::default().for_write(wall, Hlc::default(), member)
+            Clock::default().next_for_write(wall, Hlc::default(), member)
         };
         assert!(write(1, 31) < write(2, 0) && write(999, 31) < write(1000, 0));
         assert!(write(1, 3) != write(1, 4));
@@ -238,7 +190,7 @@ mod tests {
         let before = clock.now(NOON_MS);
         let after = clock.now(NOON_MS - DAY_MS);
         assert!(after > before);
-        assert_eq!(after.millis(), NOON_MS, "it stands still instead");
+        assert_eq!(after.millis(), NOON_MS, "the clock must not go back");
     }
 
     #[test]
@@ -259,59 +211,6 @@ mod tests {
         let theirs = Clock::default().now(NOON_MS);
         let mut behind = Clock::default();
         assert!(behind.next_after(NOON_MS - DAY_MS, theirs) > theirs);
-    }
-
-    const PATIENCE_MS: u64 = 2000;
-
-    fn of_wall(ms: u64) -> Option<Hlc> {
-        Some(Hlc::from_wall(NOON_MS + ms))
-    }
-
-    #[test]
-    fn late_attempt_is_refused_or_timestamped_before_its_retry() {
-        let sent = Span::default().first(Hlc::from_wall(NOON_MS), PATIENCE_MS, 0);
-        assert_eq!(sent, Span { after: Hlc::default(), until: of_wall(PATIENCE_MS) });
-        // The sender abandons the attempt after a second.
-        let left = Span { after: sent.until.unwrap(), ..Span::default() };
-        let again = left.first(Hlc::from_wall(NOON_MS + 1000), PATIENCE_MS, 0);
-        let repeated = Clock::default().next_within(NOON_MS + 1000, None, again).unwrap();
-        assert!(Some(repeated) > sent.until && Some(repeated) <= again.until);
-        // The first node resumes.
-        let mut late = Clock::default();
-        assert!(late.next_within(NOON_MS + 1500, None, sent).unwrap() < repeated);
-        assert!(late.next_within(NOON_MS + 1500, Some(repeated), sent).unwrap_err() > repeated);
-        assert!(Clock::default().next_within(NOON_MS + 2001, None, sent).is_err());
-    }
-
-    #[test]
-    fn nested_attempt_reserves_end_of_span_for_retry() {
-        let whole = Span { after: Hlc::default(), until: of_wall(2000) };
-        assert_eq!(whole.first(Hlc::from_wall(NOON_MS), 1500, 500).until, of_wall(1500));
-        assert_eq!(whole.first(Hlc::from_wall(NOON_MS + 300), 1500, 500).until, of_wall(1500));
-    }
-
-    #[test]
-    fn wrong_clock_costs_one_retry_and_its_time_is_not_adopted() {
-        for wrong_ms in [NOON_MS - DAY_MS, NOON_MS + DAY_MS] {
-            let now = Hlc::from_wall(wrong_ms);
-            let sent = Span::default().first(now, PATIENCE_MS, 0);
-            // The attempt is either refused immediately, or follows an attempt that was lost on another node.
-            for left in [Span::default(), Span { after: sent.until.unwrap(), ..Span::default() }] {
-                let mut right = Clock::default();
-                let given = right.next_within(NOON_MS, None, left.first(now, PATIENCE_MS, 0)).unwrap_err();
-                let again = left.refused(given).first(now, PATIENCE_MS, 0);
-                assert_eq!(right.next_within(NOON_MS + 1, None, again).unwrap().millis(), NOON_MS + 1);
-            }
-        }
-    }
-
-    #[test]
-    fn key_with_future_timestamp_can_be_overwritten() {
-        let (now, tomorrow) = (Hlc::from_wall(NOON_MS), Hlc::from_wall(NOON_MS + DAY_MS));
-        let mut clock = Clock::default();
-        let given = clock.next_within(NOON_MS, Some(tomorrow), Span::default().first(now, PATIENCE_MS, 0));
-        let again = Span::default().refused(given.unwrap_err()).first(now, PATIENCE_MS, 0);
-        assert!(clock.next_within(NOON_MS, Some(tomorrow), again).unwrap() > tomorrow);
     }
 
     #[test]

@@ -6,18 +6,18 @@
 //! variable or entropy source: time and randomness are arguments, and changes are return values.
 #![forbid(unsafe_code)]
 
+pub mod anti_entropy;
 pub mod claim;
 pub mod collect;
-pub mod dating;
 pub mod detector;
 pub mod hlc;
 pub mod limiter;
-pub mod line;
 pub mod moves;
 pub mod object;
 pub mod preference;
 pub mod quorum;
-pub mod reconcile;
 pub mod ring;
+pub mod timestamping;
 pub mod token;
 pub mod transaction;
+pub mod wait_queue;

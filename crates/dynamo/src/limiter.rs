@@ -10,7 +10,7 @@ const BURST_SECONDS: f64 = 0.25;
 pub struct TokenBucket {
     /// Negative while the bucket is in debt.
     tokens: f64,
-    refilled: Duration,
+    refilled_at: Duration,
 }
 
 impl TokenBucket {
@@ -22,9 +22,9 @@ impl TokenBucket {
     /// Refills the bucket, and returns how long the next transfer must wait. `now` is relative to any fixed origin.
     pub fn refill(&mut self, bytes_per_second: u64, now: Duration) -> Duration {
         let rate = bytes_per_second.max(1) as f64;
-        let earned = now.saturating_sub(self.refilled).as_secs_f64() * rate;
+        let earned = now.saturating_sub(self.refilled_at).as_secs_f64() * rate;
         self.tokens = (self.tokens + earned).min(rate * BURST_SECONDS);
-        self.refilled = self.refilled.max(now);
+        self.refilled_at = self.refilled_at.max(now);
         Duration::try_from_secs_f64(-self.tokens / rate).unwrap_or_default()
     }
 }
@@ -35,12 +35,12 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Takes 100 bytes at a time for the duration `lasts`, and returns the total.
-    fn copied(bucket: &mut TokenBucket, bytes_per_second: u64, from: Duration, lasts: Duration) -> u64 {
+    /// Takes 100 bytes at a time for the duration `duration`, and returns the total.
+    fn copied(bucket: &mut TokenBucket, bytes_per_second: u64, from: Duration, duration: Duration) -> u64 {
         let (mut now, mut bytes) = (from, 0);
         loop {
             now += bucket.refill(bytes_per_second, now);
-            if now >= from + lasts {
+            if now >= from + duration {
                 return bytes;
             }
             bucket.take(100);

@@ -13,11 +13,11 @@ mod proof;
 
 pub use advance::advance;
 pub use membership::create;
-pub use progress::{Progress, landing, progress};
-pub use proof::{Certificate, NotYet, may_go};
+pub use progress::{Progress, incoming_replicas, progress};
+pub use proof::{RemovalBlocker, RemovalReport, check_removable};
 
 use crate::preference::MemberIndex;
-use crate::ring::{COPY_BYTES_PER_SECOND, LEVEL_NEWEST, Member, Policy, Quorums, Ring};
+use crate::ring::{COPY_BYTES_PER_SECOND, DATA_LEVEL_MAX, Member, Policy, Quorums, Ring};
 use crate::token::PartitionCount;
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
@@ -33,7 +33,7 @@ pub struct DesiredRing {
     /// Replication factor and default quorums.
     pub quorums: Quorums,
     /// The members that should hold data. All others in the document are leaving.
-    pub members: Vec<Wanted>,
+    pub members: Vec<DesiredMember>,
     /// Maximum rate at which each node sends, and receives, copied data, in bytes per second.
     pub copy_bytes_per_second: u64,
     /// The policy for client writes, if the data level supports it.
@@ -45,7 +45,7 @@ pub struct DesiredRing {
 
 /// One member that should hold data.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wanted {
+pub struct DesiredMember {
     /// Identity of its data directory, as the node itself reported it.
     pub incarnation: Uuid,
     /// Human-readable name.
@@ -65,7 +65,7 @@ impl Default for DesiredRing {
     fn default() -> Self {
         Self {
             partitions: PartitionCount::default(),
-            level: LEVEL_NEWEST,
+            level: DATA_LEVEL_MAX,
             quorums: Quorums::default(),
             members: Vec::new(),
             copy_bytes_per_second: COPY_BYTES_PER_SECOND,
@@ -75,7 +75,7 @@ impl Default for DesiredRing {
     }
 }
 
-impl Default for Wanted {
+impl Default for DesiredMember {
     /// A member with no name or addresses.
     fn default() -> Self {
         let Member { incarnation, name, peer_address, client_address, zone, weight, .. } = Member::default();
@@ -93,7 +93,7 @@ pub struct Report {
     /// Members that the node cannot reach now.
     pub unreachable: BTreeSet<Uuid>,
     /// The error from the node's last attempt to copy a partition, unless a later attempt succeeded.
-    pub held_up: Option<String>,
+    pub copy_error: Option<String>,
 }
 
 impl Report {
@@ -132,11 +132,11 @@ pub struct Change {
     /// Whether every partition was split.
     pub split: bool,
     /// Number of moves that started filling.
-    pub begun: usize,
+    pub started: usize,
     /// Number of moves that were cancelled, reversed or redirected to another list.
-    pub turned: usize,
+    pub redirected: usize,
     /// Number of moves whose new list now serves reads (retiring).
-    pub flipped: usize,
+    pub switched: usize,
     /// Number of moves that completed.
     pub done: usize,
 }
@@ -158,9 +158,9 @@ pub enum Reason {
         /// Number of partitions that the member has not reported as synced.
         partitions: usize,
         /// Whether the member responded to the status request.
-        answers: bool,
+        is_responding: bool,
         /// The copy error that the member reports, if any.
-        why: Option<String>,
+        error: Option<String>,
     },
     /// The member has not yet installed the epoch that retires old lists.
     Acknowledging {
@@ -185,13 +185,13 @@ impl std::fmt::Display for Reason {
                     "{member} is not yet reachable from all nodes; {partitions} partitions are waiting to move to it"
                 )
             }
-            Self::Copying { member, partitions, answers: true, why: None } => {
+            Self::Copying { member, partitions, is_responding: true, error: None } => {
                 write!(f, "{member} is copying {partitions} partitions")
             }
-            Self::Copying { member, partitions, answers: true, why: Some(why) } => {
-                write!(f, "{member} is copying {partitions} partitions but is blocked: {why}")
+            Self::Copying { member, partitions, is_responding: true, error: Some(error) } => {
+                write!(f, "{member} is copying {partitions} partitions but is blocked: {error}")
             }
-            Self::Copying { member, partitions, answers: false, .. } => {
+            Self::Copying { member, partitions, is_responding: false, .. } => {
                 write!(f, "{member} has {partitions} partitions to copy and is not responding")
             }
             Self::Acknowledging { member, epoch } => {
@@ -220,8 +220,8 @@ pub enum MoveError {
     },
     /// Two desired members have the same incarnation.
     #[error("incarnation {0} is requested twice")]
-    Twice(Uuid),
+    DuplicateIncarnation(Uuid),
     /// The document is full: indices are 16 bits wide.
     #[error("the ring has no free index for another member")]
-    NoIndex,
+    NoFreeIndex,
 }

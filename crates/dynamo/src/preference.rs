@@ -6,7 +6,7 @@
 //! does with racks. Continuing the walk after the first n members yields the fallbacks (Dynamo §4.6).
 //!
 //! If there are fewer zones than replicas, the zones are used evenly: with two zones, the members are split 2 + 1 for n = 3, and
-//! 3 + 2 for n = 5. In general, every zone contributes `rounds` members, or all its members if it has fewer. The remaining
+//! 3 + 2 for n = 5. In general, every zone contributes `per_zone` members, or all its members if it has fewer. The remaining
 //! members come from the zones whose next member is nearest, at most one from each. A member with an unknown zone counts as a
 //! zone of its own, because nothing indicates that it shares a failure domain.
 
@@ -39,8 +39,8 @@ pub fn preference_lists(
 ) -> Vec<Vec<MemberIndex>> {
     let members: Vec<MemberIndex> = owners.iter().copied().collect::<BTreeSet<_>>().into_iter().collect();
     let zones: Vec<Zone> = members.iter().map(|&member| zone_of(member)).collect();
-    let id = |owner: &MemberIndex| members.binary_search(owner).map_or(UNOWNED, |id| id as Id);
-    let (owners, rule): (Vec<Id>, _) = (owners.iter().map(id).collect(), Rule::new(&zones, &|_| true, n));
+    let id = |owner: &MemberIndex| members.binary_search(owner).map_or(UNOWNED, |id| id as DenseId);
+    let (owners, rule): (Vec<DenseId>, _) = (owners.iter().map(id).collect(), ZoneRule::new(&zones, &|_| true, n));
     let mut list = Vec::new();
     let lists = (0..owners.len()).map(|p| {
         rule.walk(&owners, p, &mut list);
@@ -52,30 +52,30 @@ pub fn preference_lists(
 /// Returns the members that may substitute for an unreachable replica of partition `p`, nearest first: each owner that is not in
 /// `preference`, once.
 pub fn fallbacks(owners: &[MemberIndex], p: u32, preference: &[MemberIndex]) -> impl Iterator<Item = MemberIndex> {
-    let mut met: BTreeSet<MemberIndex> = preference.iter().copied().collect();
-    clockwise(owners, p).filter(move |&owner| met.insert(owner))
+    let mut seen: BTreeSet<MemberIndex> = preference.iter().copied().collect();
+    clockwise(owners, p).filter(move |&owner| seen.insert(owner))
 }
 
 /// A dense, zero-based member number, so that vectors can be used instead of maps.
-pub(crate) type Id = u32;
+pub(crate) type DenseId = u32;
 
-/// The [`Id`] that marks a partition without an owner. The walk skips such partitions.
-pub(crate) const UNOWNED: Id = Id::MAX;
+/// The [`DenseId`] that marks a partition without an owner. The walk skips such partitions.
+pub(crate) const UNOWNED: DenseId = DenseId::MAX;
 
 /// The rule for how many members a list takes from each zone.
 #[derive(Clone, Debug)]
-pub(crate) struct Rule {
+pub(crate) struct ZoneRule {
     /// Length of a list: n, or the number of members if there are fewer.
     pub(crate) n: usize,
-    /// Zone of each member by [`Id`], dense from 0.
+    /// Zone of each member by [`DenseId`], dense from 0.
     pub(crate) zone: Vec<usize>,
     /// Every zone contributes this many members, or all its members if it has fewer.
-    pub(crate) rounds: usize,
-    /// Number of members still needed after the full rounds. Each comes from a different zone.
+    pub(crate) per_zone: usize,
+    /// Number of members still needed after every zone has contributed `per_zone`. Each comes from a different zone.
     pub(crate) extras: usize,
 }
 
-impl Rule {
+impl ZoneRule {
     /// Creates the rule for members in these zones. Only the members for which `present` is true own partitions.
     pub(crate) fn new(zones: &[Zone], present: &dyn Fn(usize) -> bool, n: usize) -> Self {
         let (zone, zone_count) = number_zones(zones);
@@ -84,20 +84,20 @@ impl Rule {
             sizes[zone] += usize::from(present(id));
         }
         let n = n.min(sizes.iter().sum());
-        let taken = |rounds: usize| sizes.iter().map(|&size| rounds.min(size)).sum::<usize>();
-        let mut rounds = 0;
-        while taken(rounds) < n && taken(rounds + 1) <= n {
-            rounds += 1;
+        let taken = |per_zone: usize| sizes.iter().map(|&size| per_zone.min(size)).sum::<usize>();
+        let mut per_zone = 0;
+        while taken(per_zone) < n && taken(per_zone + 1) <= n {
+            per_zone += 1;
         }
-        let extras = n - taken(rounds);
-        Self { n, zone, rounds, extras }
+        let extras = n - taken(per_zone);
+        Self { n, zone, per_zone, extras }
     }
 
     /// Walks from `p` and writes the preference list to `list`. Returns the number of partitions visited.
     ///
     /// One pass is enough, and preserves clockwise order: whether a member is taken depends only on how many members of its zone
     /// were taken before it, and on how many extras remain.
-    pub(crate) fn walk(&self, owners: &[Id], p: usize, list: &mut Vec<Id>) -> usize {
+    pub(crate) fn walk(&self, owners: &[DenseId], p: usize, list: &mut Vec<DenseId>) -> usize {
         list.clear();
         if self.n == 0 {
             return 0;
@@ -111,11 +111,11 @@ impl Rule {
                 continue;
             }
             let zone = self.zone[owner as usize];
-            let met = list.iter().filter(|&&id| self.zone[id as usize] == zone).count();
-            if met > self.rounds || (met == self.rounds && extras == 0) {
+            let seen = list.iter().filter(|&&id| self.zone[id as usize] == zone).count();
+            if seen > self.per_zone || (seen == self.per_zone && extras == 0) {
                 continue;
             }
-            extras -= usize::from(met == self.rounds);
+            extras -= usize::from(seen == self.per_zone);
             list.push(owner);
             if list.len() == self.n {
                 return step;

@@ -39,12 +39,12 @@ pub enum Progress {
     },
 }
 
-/// Returns how many of a list's `holders` replicas a new replica must copy from, so that it receives every write that w of them
+/// Returns how many of a list's `replicas` a new replica must copy from, so that it receives every write that w of them
 /// have. `gone` replicas have lost their data, along with any write that only they had, so the result is capped at the number of
 /// remaining replicas.
 #[must_use]
-pub fn holders_to_meet(holders: usize, w: usize, gone: usize) -> usize {
-    (holders + 1).saturating_sub(w.clamp(1, holders.max(1))).min(holders.saturating_sub(gone))
+pub fn copy_sources_needed(replicas: usize, w: usize, gone: usize) -> usize {
+    (replicas + 1).saturating_sub(w.clamp(1, replicas.max(1))).min(replicas.saturating_sub(gone))
 }
 
 /// The members of one list and its quorum size, which is at least one and at most the length of the list.
@@ -58,7 +58,7 @@ impl List {
     fn new(list: &[MemberIndex], need: usize) -> Self {
         let mut members = Vec::with_capacity(list.len());
         for member in list {
-            add_new(&mut members, *member);
+            push_unique(&mut members, *member);
         }
         let need = need.min(members.len()).max(1);
         Self { members, need }
@@ -86,7 +86,7 @@ pub struct WriteQuorum {
     failed: Vec<MemberIndex>,
     /// Pairs (member, lease holder): the member's copy counts only once the node to which it granted a read lease has the write
     /// too. If the lease holder is `None`, no copy can satisfy this condition.
-    bound: Vec<(MemberIndex, Option<MemberIndex>)>,
+    leases: Vec<(MemberIndex, Option<MemberIndex>)>,
 }
 
 impl WriteQuorum {
@@ -97,7 +97,7 @@ impl WriteQuorum {
     #[must_use]
     pub fn new<L: AsRef<[MemberIndex]>>(lists: &[(L, usize)], sloppy: bool) -> Self {
         let lists = lists.iter().map(|(list, w)| List::new(list.as_ref(), *w)).collect();
-        Self { lists, sloppy, stored: Vec::new(), hinted: Vec::new(), failed: Vec::new(), bound: Vec::new() }
+        Self { lists, sloppy, stored: Vec::new(), hinted: Vec::new(), failed: Vec::new(), leases: Vec::new() }
     }
 
     /// Returns the state of this write under new lists, after a ring change. All recorded copies and failures carry over,
@@ -110,69 +110,73 @@ impl WriteQuorum {
     /// Records the result for a member, and returns the new state.
     pub fn add_result(&mut self, member: MemberIndex, outcome: Outcome) -> Progress {
         match outcome {
-            Outcome::Stored => add_new(&mut self.stored, member),
-            Outcome::StoredByFallback(fallback) => add_new(&mut self.hinted, (member, fallback)),
-            Outcome::Failed => add_new(&mut self.failed, member),
+            Outcome::Stored => push_unique(&mut self.stored, member),
+            Outcome::StoredByFallback(fallback) => push_unique(&mut self.hinted, (member, fallback)),
+            Outcome::Failed => push_unique(&mut self.failed, member),
         }
         self.progress()
     }
 
-    /// Makes the member's copy count only once `reader`, which holds a read lease from it, has the write too. Otherwise the
-    /// reader could keep serving the old value after the write is acknowledged.
-    pub fn require_reader(&mut self, member: MemberIndex, reader: Option<MemberIndex>) {
-        add_new(&mut self.bound, (member, reader));
+    /// Makes the member's copy count only once `lease_holder`, which holds a read lease from it, has the write too. Otherwise the
+    /// lease holder could keep serving the old value after the write is acknowledged.
+    pub fn require_lease_holder(&mut self, member: MemberIndex, lease_holder: Option<MemberIndex>) {
+        push_unique(&mut self.leases, (member, lease_holder));
     }
 
     /// Makes the member's copy count without waiting for any lease holder.
-    pub fn forget_readers(&mut self, member: MemberIndex) {
-        self.bound.retain(|(bound, _)| *bound != member);
+    pub fn ignore_lease_holders(&mut self, member: MemberIndex) {
+        self.leases.retain(|(grantor, _)| *grantor != member);
     }
 
     /// Returns whether the member's copy does not count yet, because a lease holder lacks the write.
     #[must_use]
-    pub fn awaits_reader(&self, member: MemberIndex) -> bool {
-        let lacks = |reader: Option<MemberIndex>| reader.is_none_or(|reader| !self.stored.contains(&reader));
-        self.bound.iter().any(|(bound, reader)| *bound == member && lacks(*reader))
+    pub fn is_awaiting_lease_holder(&self, member: MemberIndex) -> bool {
+        let lacks = |lease_holder: Option<MemberIndex>| {
+            lease_holder.is_none_or(|lease_holder| !self.stored.contains(&lease_holder))
+        };
+        self.leases.iter().any(|(grantor, lease_holder)| *grantor == member && lacks(*lease_holder))
     }
 
     /// Returns whether the member holds a read lease from a replica that has stored the write. A hint cannot substitute for such
     /// a member, because it would keep serving the old value.
-    fn is_awaited(&self, member: MemberIndex) -> bool {
-        self.bound.iter().any(|(copy, reader)| *reader == Some(member) && self.stored.contains(copy))
+    fn holds_blocking_lease(&self, member: MemberIndex) -> bool {
+        self.leases.iter().any(|(copy, lease_holder)| *lease_holder == Some(member) && self.stored.contains(copy))
     }
 
     /// Returns whether the write is waiting only for lease holders.
     #[must_use]
-    pub fn waits_for_readers(&self) -> bool {
-        let unbound = Self { bound: Vec::new(), ..self.clone() };
-        self.progress() != Progress::Done && unbound.progress() == Progress::Done
+    pub fn is_blocked_by_leases(&self) -> bool {
+        let without_leases = Self { leases: Vec::new(), ..self.clone() };
+        self.progress() != Progress::Done && without_leases.progress() == Progress::Done
     }
 
     /// Returns the state of the write: done when every list is done, and failed when any list has failed.
     #[must_use]
     pub fn progress(&self) -> Progress {
-        let mut all = match self.lists.is_empty() {
+        let mut overall = match self.lists.is_empty() {
             true => Progress::Failed { list: 0, got: 0, need: 1 },
             false => Progress::Done,
         };
         for (at, list) in self.lists.iter().enumerate() {
-            let counts = |member: &MemberIndex| self.stored.contains(member) && !self.awaits_reader(*member);
-            let got =
-                self.count(list, counts, |member| !self.stored.contains(member) && !self.is_awaited(*member));
-            let open = |member: &MemberIndex| self.stored.contains(member) || !self.failed.contains(member);
-            let possible = self.count(list, open, |_| true);
+            let counts =
+                |member: &MemberIndex| self.stored.contains(member) && !self.is_awaiting_lease_holder(*member);
+            let got = self.count(list, counts, |member| {
+                !self.stored.contains(member) && !self.holds_blocking_lease(*member)
+            });
+            let may_succeed = |member: &MemberIndex| self.stored.contains(member) || !self.failed.contains(member);
+            let possible = self.count(list, may_succeed, |_| true);
             match list.progress(at, got, possible) {
                 Progress::Done => {}
-                Progress::Waiting => all = Progress::Waiting,
+                Progress::Waiting => overall = Progress::Waiting,
                 failed @ Progress::Failed { .. } => return failed,
             }
         }
-        all
+        overall
     }
 
     /// Returns the members that have not stored the write themselves, in ascending order.
     #[must_use]
-    pub fn without_copy(&self) -> Vec<MemberIndex> {
+    pub fn members_without_copy(&self) -> Vec<MemberIndex> {
         let mut members = self.members();
         members.retain(|member| !self.stored.contains(member));
         members
@@ -186,9 +190,10 @@ impl WriteQuorum {
         self.hinted.is_empty()
             || self.lists.iter().all(|list| {
                 let has_copy = |member: &&MemberIndex| self.stored.contains(member);
-                let copies = list.members.iter().filter(has_copy).filter(|member| !self.awaits_reader(**member));
-                let left = list.members.iter().filter(|member| has_copy(member) || !down.contains(member));
-                list.need == 1 || copies.count() >= list.need || left.count() < list.need
+                let copies =
+                    list.members.iter().filter(has_copy).filter(|member| !self.is_awaiting_lease_holder(**member));
+                let available = list.members.iter().filter(|member| has_copy(member) || !down.contains(member));
+                list.need == 1 || copies.count() >= list.need || available.count() < list.need
             })
     }
 
@@ -234,7 +239,7 @@ impl WriteQuorum {
 
     /// Returns (copies, required copies) for the list that is furthest from its quorum.
     #[must_use]
-    pub fn furthest_behind(&self) -> (usize, usize) {
+    pub fn worst_progress(&self) -> (usize, usize) {
         let counts = self
             .lists
             .iter()
@@ -247,15 +252,15 @@ impl WriteQuorum {
     fn count(
         &self,
         list: &List,
-        has_own: impl Fn(&MemberIndex) -> bool,
-        may_be_stood_in_for: impl Fn(&MemberIndex) -> bool,
+        has_copy: impl Fn(&MemberIndex) -> bool,
+        may_use_hint: impl Fn(&MemberIndex) -> bool,
     ) -> usize {
         let is_hinted = |member: &MemberIndex| self.hinted.iter().any(|(target, _)| target == member);
-        let is_away = |member: &MemberIndex| self.failed.contains(member) || is_hinted(member);
-        let is_reached = |member: &&MemberIndex| self.stored.contains(member) || !is_away(member);
+        let is_down = |member: &MemberIndex| self.failed.contains(member) || is_hinted(member);
+        let is_reached = |member: &&MemberIndex| self.stored.contains(member) || !is_down(member);
         match list.members.iter().filter(is_reached).count() >= list.need {
-            true => list.members.iter().filter(|member| has_own(member)).count(),
-            false => self.covered(list, has_own, may_be_stood_in_for).len(),
+            true => list.members.iter().filter(|member| has_copy(member)).count(),
+            false => self.covered(list, has_copy, may_use_hint).len(),
         }
     }
 
@@ -264,27 +269,27 @@ impl WriteQuorum {
     fn covered(
         &self,
         list: &List,
-        has_own: impl Fn(&MemberIndex) -> bool,
-        may_be_stood_in_for: impl Fn(&MemberIndex) -> bool,
+        has_copy: impl Fn(&MemberIndex) -> bool,
+        may_use_hint: impl Fn(&MemberIndex) -> bool,
     ) -> Vec<MemberIndex> {
-        let (mut covered, without): (Vec<_>, Vec<_>) = list.members.iter().copied().partition(has_own);
+        let (mut covered, without): (Vec<_>, Vec<_>) = list.members.iter().copied().partition(has_copy);
         if self.sloppy && !self.hinted.is_empty() {
-            let mut standing_in = Vec::new();
-            for member in without.into_iter().filter(may_be_stood_in_for) {
-                self.stand_in(list, member, &mut standing_in, &mut Vec::new());
+            let mut assignments = Vec::new();
+            for member in without.into_iter().filter(may_use_hint) {
+                self.assign_fallback(list, member, &mut assignments, &mut Vec::new());
             }
-            covered.extend(standing_in.iter().map(|(member, _)| *member));
+            covered.extend(assignments.iter().map(|(member, _)| *member));
         }
         covered
     }
 
     /// Assigns a fallback to a member, reassigning other members to their other fallbacks if necessary (an augmenting path in a
     /// bipartite matching). This maximises the number of covered members, and is cheap because a write has few hints.
-    fn stand_in(
+    fn assign_fallback(
         &self,
         list: &List,
         member: MemberIndex,
-        standing_in: &mut Vec<(MemberIndex, MemberIndex)>,
+        assignments: &mut Vec<(MemberIndex, MemberIndex)>,
         tried: &mut Vec<MemberIndex>,
     ) -> bool {
         for (_, fallback) in self.hinted.iter().filter(|(target, _)| *target == member) {
@@ -292,15 +297,15 @@ impl WriteQuorum {
                 continue;
             }
             tried.push(*fallback);
-            match standing_in.iter().find(|(_, taken)| taken == fallback).copied() {
+            match assignments.iter().find(|(_, taken)| taken == fallback).copied() {
                 None => {
-                    standing_in.push((member, *fallback));
+                    assignments.push((member, *fallback));
                     return true;
                 }
                 Some((other, _)) => {
-                    if self.stand_in(list, other, standing_in, tried) {
-                        standing_in.retain(|pair| *pair != (other, *fallback));
-                        standing_in.push((member, *fallback));
+                    if self.assign_fallback(list, other, assignments, tried) {
+                        assignments.retain(|pair| *pair != (other, *fallback));
+                        assignments.push((member, *fallback));
                         return true;
                     }
                 }
@@ -314,7 +319,7 @@ impl WriteQuorum {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadQuorum {
     list: List,
-    answered: Vec<MemberIndex>,
+    responded: Vec<MemberIndex>,
     failed: Vec<MemberIndex>,
 }
 
@@ -323,7 +328,7 @@ impl ReadQuorum {
     /// one.
     #[must_use]
     pub fn new(list: &[MemberIndex], r: usize) -> Self {
-        Self { list: List::new(list, r), answered: Vec::new(), failed: Vec::new() }
+        Self { list: List::new(list, r), responded: Vec::new(), failed: Vec::new() }
     }
 
     /// Returns the number of responses required.
@@ -333,9 +338,9 @@ impl ReadQuorum {
     }
 
     /// Records a response from a member, or from a fallback on its behalf. Members outside the list are ignored.
-    pub fn add_answer(&mut self, member: MemberIndex) -> Progress {
+    pub fn add_response(&mut self, member: MemberIndex) -> Progress {
         if self.list.members.contains(&member) {
-            add_new(&mut self.answered, member);
+            push_unique(&mut self.responded, member);
         }
         self.progress()
     }
@@ -343,7 +348,7 @@ impl ReadQuorum {
     /// Records that a member has failed. A later response from the member or its fallback still counts.
     pub fn add_failure(&mut self, member: MemberIndex) -> Progress {
         if self.list.members.contains(&member) {
-            add_new(&mut self.failed, member);
+            push_unique(&mut self.failed, member);
         }
         self.progress()
     }
@@ -351,21 +356,21 @@ impl ReadQuorum {
     /// Returns the state of the read.
     #[must_use]
     pub fn progress(&self) -> Progress {
-        let open = |member: &&MemberIndex| self.answered.contains(member) || !self.failed.contains(member);
-        let possible = self.list.members.iter().filter(open).count();
-        self.list.progress(0, self.answered.len(), possible)
+        let may_succeed = |member: &&MemberIndex| self.responded.contains(member) || !self.failed.contains(member);
+        let possible = self.list.members.iter().filter(may_succeed).count();
+        self.list.progress(0, self.responded.len(), possible)
     }
 
     /// Returns the members that have not responded, in list order.
     #[must_use]
     pub fn missing(&self) -> Vec<MemberIndex> {
-        let silent = |member: &&MemberIndex| !self.answered.contains(member);
+        let silent = |member: &&MemberIndex| !self.responded.contains(member);
         self.list.members.iter().filter(silent).copied().collect()
     }
 }
 
 /// Appends `new` unless it is already present.
-fn add_new<T: PartialEq>(known: &mut Vec<T>, new: T) {
+fn push_unique<T: PartialEq>(known: &mut Vec<T>, new: T) {
     if !known.contains(&new) {
         known.push(new);
     }

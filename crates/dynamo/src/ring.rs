@@ -18,33 +18,33 @@ use uuid::Uuid;
 pub const COPY_BYTES_PER_SECOND: u64 = 64 << 20;
 
 /// The data level that every release can read. Documents at this level omit the level field.
-pub const LEVEL_FIRST: u32 = 1;
+pub const DATA_LEVEL_1: u32 = 1;
 
 /// The data level from which hash fields can expire individually. The preceding level added collections that span several keys.
-pub const LEVEL_EXPIRING_FIELDS: u32 = 3;
+pub const DATA_LEVEL_3: u32 = 3;
 
 /// The data level from which nodes store internal keys that earlier releases would misread, such as those of commands in flight
-/// between hash slots, and prune [obsolete](crate::object::Object::needless_notes) version vector entries.
-pub const LEVEL_NOTES: u32 = 4;
+/// between hash slots, and prune [obsolete](crate::object::Object::prunable_entries) version vector entries.
+pub const DATA_LEVEL_4: u32 = 4;
 
 /// The data level from which nodes split their stores into shards. Until the next release, other new formats may use it too.
-pub const LEVEL_SHARDS: u32 = 5;
+pub const DATA_LEVEL_5: u32 = 5;
 
-/// The data level from which a plain write keeps [one timestamp](crate::dating) across all retries. Earlier releases would assign
+/// The data level from which a plain write keeps [one timestamp](crate::timestamping) across all retries. Earlier releases would assign
 /// a new one.
-pub const LEVEL_SINGLE_TIMESTAMP: u32 = LEVEL_SHARDS;
+pub const DATA_LEVEL_SINGLE_TIMESTAMP: u32 = DATA_LEVEL_5;
 
 /// The data level from which transactions across hash slots are [atomic](crate::transaction#several-slots).
-pub const LEVEL_ATOMIC: u32 = LEVEL_SHARDS;
+pub const DATA_LEVEL_ATOMIC: u32 = DATA_LEVEL_5;
 
 /// The level from which a document may have a [`Policy`]. Earlier releases reject unknown fields.
-pub const LEVEL_POLICY: u32 = LEVEL_SHARDS;
+pub const DATA_LEVEL_POLICY: u32 = DATA_LEVEL_5;
 
 /// The level from which small hashes record the order in which their fields were added. Earlier releases would not update it.
-pub const LEVEL_FIELD_ORDER: u32 = LEVEL_SHARDS;
+pub const DATA_LEVEL_FIELD_ORDER: u32 = DATA_LEVEL_5;
 
 /// The highest data level that this release can read.
-pub const LEVEL_NEWEST: u32 = LEVEL_SHARDS;
+pub const DATA_LEVEL_MAX: u32 = DATA_LEVEL_5;
 
 /// One version of the placement of a cluster's partitions.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,10 +53,10 @@ pub struct Ring {
     pub cluster: Uuid,
     /// Version of this document. It increases by one with each published change, and a node refuses an older one.
     pub epoch: u64,
-    /// The data level, which restricts nodes to formats that every member can read: see [`LEVEL_NEWEST`]. It never decreases.
+    /// The data level, which restricts nodes to formats that every member can read: see [`DATA_LEVEL_MAX`]. It never decreases.
     pub level: u32,
     /// The data level at which the ring was created, which selects the defaults that differ between releases. `None` below
-    /// [`LEVEL_ATOMIC`].
+    /// [`DATA_LEVEL_ATOMIC`].
     pub created_at_level: Option<u32>,
     /// Replication factor and default quorums.
     pub quorums: Quorums,
@@ -126,7 +126,7 @@ impl Policy {
     /// Returns the parts of the policy that a document of this level supports.
     #[must_use]
     pub fn at_level(self, level: u32) -> Self {
-        if level >= LEVEL_POLICY { self } else { Self::default() }
+        if level >= DATA_LEVEL_POLICY { self } else { Self::default() }
     }
 }
 
@@ -154,8 +154,8 @@ impl Default for Ring {
         Self {
             cluster: Uuid::nil(),
             epoch: 1,
-            level: LEVEL_NEWEST,
-            created_at_level: Some(LEVEL_NEWEST),
+            level: DATA_LEVEL_MAX,
+            created_at_level: Some(DATA_LEVEL_MAX),
             quorums: Quorums::default(),
             copy_bytes_per_second: COPY_BYTES_PER_SECOND,
             policy: Policy::default(),
@@ -200,11 +200,11 @@ impl Quorums {
     /// ```
     /// # use dynamo::ring::Quorums;
     /// let quorums = Quorums { n: 5, r: 3, w: 3, sloppy: true };
-    /// assert_eq!(quorums.of_list(5), (3, 3));
-    /// assert_eq!(quorums.of_list(3), (2, 2));
+    /// assert_eq!(quorums.for_list(5), (3, 3));
+    /// assert_eq!(quorums.for_list(3), (2, 2));
     /// ```
     #[must_use]
-    pub fn of_list(&self, members: usize) -> (usize, usize) {
+    pub fn for_list(&self, members: usize) -> (usize, usize) {
         let (n, r, w) = (usize::from(self.n), usize::from(self.r), usize::from(self.w));
         let members = members.max(1);
         if members == n {
@@ -213,15 +213,15 @@ impl Quorums {
         let majority = |members: usize| members / 2 + 1;
         let scaled = |number: usize| (majority(members) + number).saturating_sub(majority(n)).clamp(1, members);
         let (reading, writing) = (scaled(r), scaled(w));
-        let meets = if r + w > n { members + 1 - writing } else { 1 };
-        (reading.max(meets), writing)
+        let overlapping = if r + w > n { members + 1 - writing } else { 1 };
+        (reading.max(overlapping), writing)
     }
 
     /// Returns the smallest read and write quorum that any operation uses on a list of this length. Transactions need only a
     /// majority, even if r or w is larger.
     #[must_use]
-    pub fn least_of_list(&self, members: usize) -> (usize, usize) {
-        let ((r, w), majority) = (self.of_list(members), members / 2 + 1);
+    pub fn min_for_list(&self, members: usize) -> (usize, usize) {
+        let ((r, w), majority) = (self.for_list(members), members / 2 + 1);
         (r.min(majority), w.min(majority))
     }
 }
@@ -321,7 +321,7 @@ impl Ring {
 
     /// Returns whether a serving list contains a member whose data is destroyed, so that some replicas must still be rebuilt.
     #[must_use]
-    pub fn lacks_copies(&self) -> bool {
+    pub fn has_lost_replicas(&self) -> bool {
         self.partitions.iter().any(|placement| placement.preference.iter().any(|&index| self.is_gone(index)))
     }
 
@@ -351,14 +351,15 @@ impl Ring {
 
     /// Returns the number of partitions that have this member in either list.
     #[must_use]
-    pub fn listed(&self, index: MemberIndex) -> usize {
-        self.partitions.iter().filter(|placement| placement.names(index)).count()
+    pub fn listed_partitions(&self, index: MemberIndex) -> usize {
+        self.partitions.iter().filter(|placement| placement.contains(index)).count()
     }
 
     /// Returns whether the member is leaving and no longer in any list, so that its data is unused.
     #[must_use]
     pub fn is_released(&self, index: MemberIndex) -> bool {
-        self.member(index).is_some_and(|member| member.state == MemberState::Leaving) && self.listed(index) == 0
+        self.member(index).is_some_and(|member| member.state == MemberState::Leaving)
+            && self.listed_partitions(index) == 0
     }
 
     /// The zone of a member as a small number, equal for equal zone names; `None` when it has none.
@@ -373,7 +374,7 @@ impl Ring {
 impl Placement {
     /// Whether the member is in either list.
     #[must_use]
-    pub fn names(&self, index: MemberIndex) -> bool {
+    pub fn contains(&self, index: MemberIndex) -> bool {
         self.preference.contains(&index)
             || self.pending.as_ref().is_some_and(|pending| pending.list.contains(&index))
     }
@@ -382,19 +383,19 @@ impl Placement {
     /// member that is still filling is not.
     #[must_use]
     pub fn serves(&self, index: MemberIndex) -> bool {
-        let retires =
+        let is_retiring =
             |pending: &PendingReplicas| pending.phase == Phase::Retiring && pending.list.contains(&index);
-        self.preference.contains(&index) || self.pending.as_ref().is_some_and(retires)
+        self.preference.contains(&index) || self.pending.as_ref().is_some_and(is_retiring)
     }
 
     /// Returns the distinct members of both lists, starting with the serving list.
     #[must_use]
-    pub fn holders(&self) -> Vec<MemberIndex> {
-        let mut holders = self.preference.clone();
+    pub fn replicas(&self) -> Vec<MemberIndex> {
+        let mut replicas = self.preference.clone();
         if let Some(pending) = &self.pending {
-            holders.extend(pending.list.iter().copied().filter(|index| !self.preference.contains(index)));
+            replicas.extend(pending.list.iter().copied().filter(|index| !self.preference.contains(index)));
         }
-        holders
+        replicas
     }
 
     /// Returns whether this member must report the partition as synced before the filling list may serve reads.
@@ -403,7 +404,7 @@ impl Placement {
     /// too few of the w members that have a write might remain. This is unnecessary if each departing member is replaced: every
     /// new member has copied from enough of the old list to have the write.
     #[must_use]
-    pub fn is_to_sync(&self, index: MemberIndex) -> bool {
+    pub fn must_sync(&self, index: MemberIndex) -> bool {
         let filling = self.pending.as_ref().filter(|pending| pending.phase == Phase::Filling);
         filling.is_some_and(|pending| {
             let shorter = pending.list.len() < self.preference.len();

@@ -13,7 +13,7 @@
 //! 3. *Decided.* Replicas store the batch apart from the data until they learn that it is decided, at the latest from the next
 //!    proposal. Until then, a read of one of its keys [waits](Record::undecided_item).
 //!
-//! The read costs a round trip, which is skipped [where possible](Lists::allows_own_copies): the leader executes the program on
+//! The read costs a round trip, which is skipped [where possible](ReplicaLists::allows_local_copies): the leader executes the program on
 //! its local copies, and replicas accept the batch only if their copies match. The leader accepts such a batch only after another
 //! replica has. Otherwise a leader with stale copies could accept a wrong batch alone, and after its crash the next leader would
 //! complete that batch. If too many replicas differ, the ballot ends, and the next ballot reads from a quorum.
@@ -26,7 +26,7 @@
 //! A proposal may displace an accepted batch that is neither the proposed batch nor its predecessor. There are two cases. Either
 //! the displaced batch was never decided, and no longer can be. Or it was decided and followed by another, and a quorum merged it
 //! into the data in the commit that accepted its successor. The replica cannot distinguish these cases, so it first
-//! [reads](Proposer::of_holder) the keys of the displaced batch from a quorum. Otherwise a plain read whose quorum includes no
+//! [reads](Proposer::for_catch_up) the keys of the displaced batch from a quorum. Otherwise a plain read whose quorum includes no
 //! other replica with that batch could miss a write that was acknowledged before the read started.
 //!
 //! While a slot's partition moves, reads use the serving list, and a batch needs a quorum of each list. Records are never copied.
@@ -53,7 +53,7 @@ mod codec;
 mod proposer;
 mod record;
 
-pub use proposer::{Accepting, Lists, OwnCopy, Proposer, Step};
+pub use proposer::{AcceptQuorum, LocalCopy, Proposer, ReplicaLists, Step};
 pub use record::{Record, Rejection};
 
 use crate::object::{Actor, Object};
@@ -122,7 +122,7 @@ impl Condition {
     /// Returns whether this copy of the commit record proves the commit. `false` proves nothing, because the copy may be stale.
     #[must_use]
     pub fn is_met_by(&self, commit_record: &Object) -> bool {
-        commit_record.seen_of(self.ballot.actor) >= self.counter
+        commit_record.counter_of(self.ballot.actor) >= self.counter
     }
 }
 

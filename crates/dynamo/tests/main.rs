@@ -1,6 +1,7 @@
 //! Tests the algorithms against their definitions, oracles and models. The tests form one binary, so that they are linked once
 //! and run in parallel.
 
+mod anti_entropy;
 mod claim;
 mod detector;
 mod fuzz;
@@ -9,9 +10,8 @@ mod object_changes;
 mod object_codec;
 mod object_history;
 mod object_laws;
-mod object_stories;
+mod object_scenarios;
 mod preference;
 mod quorum;
-mod reconcile;
 mod token;
 mod transaction;

@@ -8,8 +8,8 @@
 
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::object::{Actor, By, Change, Expiry, Kind, Object, Outcome, Payload, Value};
-use dynamo::ring::LEVEL_FIRST;
+use dynamo::object::{Actor, Change, Expiry, Kind, Object, Outcome, Payload, Value, WriteContext};
+use dynamo::ring::DATA_LEVEL_1;
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ const REPLICAS: usize = 3;
 
 /// A client operation. Sets and hashes use few distinct names, so that operations conflict.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Ask {
+enum Operation {
     Set(i64),
     Delete,
     Increment(i64),
@@ -28,9 +28,9 @@ enum Ask {
 
 #[derive(Clone, Debug)]
 enum Step {
-    Ask {
+    Operation {
         replica: usize,
-        ask: Ask,
+        operation: Operation,
         skew: u64,
     },
     Send {
@@ -52,7 +52,7 @@ enum Step {
 }
 
 struct Event {
-    ask: Ask,
+    operation: Operation,
     actor: Actor,
     timestamp: Hlc,
     past: BTreeSet<usize>,
@@ -68,7 +68,7 @@ struct Run {
     replicas: Vec<Copy>,
     actor_ids: Vec<u64>,
     events: Vec<Event>,
-    kept: Vec<Copy>,
+    saved: Vec<Copy>,
     clock: u64,
     kind: Kind,
 }
@@ -79,7 +79,7 @@ impl Run {
             replicas: vec![Copy::default(); REPLICAS],
             actor_ids: vec![1; REPLICAS],
             events: Vec::new(),
-            kept: Vec::new(),
+            saved: Vec::new(),
             clock: 0,
             kind,
         }
@@ -87,29 +87,29 @@ impl Run {
 
     fn step(&mut self, step: &Step) {
         match step {
-            Step::Ask { replica, ask, skew } => self.ask(*replica, ask, *skew),
+            Step::Operation { replica, operation, skew } => self.operation(*replica, operation, *skew),
             Step::Send { from, to } => {
                 let copy = self.replicas[*from].clone();
-                self.arrive(&copy, *to);
+                self.receive(&copy, *to);
             }
-            Step::Keep { replica } => self.kept.push(self.replicas[*replica].clone()),
+            Step::Keep { replica } => self.saved.push(self.replicas[*replica].clone()),
             Step::Deliver { message, to } => {
-                if !self.kept.is_empty() {
-                    let copy = self.kept[message % self.kept.len()].clone();
-                    self.arrive(&copy, *to);
+                if !self.saved.is_empty() {
+                    let copy = self.saved[message % self.saved.len()].clone();
+                    self.receive(&copy, *to);
                 }
             }
             Step::Rebirth { replica } => self.actor_ids[*replica] += 1,
         }
     }
 
-    fn arrive(&mut self, copy: &Copy, to: usize) {
+    fn receive(&mut self, copy: &Copy, to: usize) {
         let here = &mut self.replicas[to];
         here.object = here.object.merge(&copy.object);
         here.known.extend(&copy.known);
     }
 
-    fn ask(&mut self, replica: usize, ask: &Ask, skew: u64) {
+    fn operation(&mut self, replica: usize, operation: &Operation, skew: u64) {
         let here = &self.replicas[replica];
         let actor = Actor { incarnation: replica as u64, birth: self.actor_ids[replica] };
         // The timestamp is unique, later than all that this replica knows, and otherwise follows the replica's skewed clock.
@@ -117,9 +117,9 @@ impl Run {
         let after = here.object.max_timestamp().map_or(0, |newest| newest.0 / 1000 + 1);
         let timestamp = Hlc(after.max(self.clock.saturating_sub(skew)) * 1000 + self.clock);
         let name = |name: &u8| Bytes::from(vec![b'a' + name]);
-        let by = By { actor, timestamp, now_ms: 0, level: LEVEL_FIRST };
-        let (object, outcome) = match (ask, self.kind) {
-            (Ask::Set(number), _) => {
+        let by = WriteContext { actor, timestamp, now_ms: 0, level: DATA_LEVEL_1 };
+        let (object, outcome) = match (operation, self.kind) {
+            (Operation::Set(number), _) => {
                 let value = Value {
                     timestamp,
                     expires_at_ms: None,
@@ -127,49 +127,51 @@ impl Run {
                 };
                 (Some(here.object.overwrite(actor, value)), None)
             }
-            (Ask::Delete, _) => {
+            (Operation::Delete, _) => {
                 let value = Value { timestamp, expires_at_ms: None, payload: Payload::Tombstone };
                 (Some(here.object.overwrite(actor, value)), None)
             }
-            (Ask::Increment(step), _) => with_outcome(here.object.change(&Change::Increment { by: *step }, by)),
-            (Ask::Put(member, _), Kind::Set) => {
+            (Operation::Increment(step), _) => {
+                with_outcome(here.object.change(&Change::Increment { by: *step }, by))
+            }
+            (Operation::Put(member, _), Kind::Set) => {
                 with_outcome(here.object.change(&Change::AddMembers(vec![name(member)]), by))
             }
-            (Ask::Put(field, value), _) => {
+            (Operation::Put(field, value), _) => {
                 let fields = vec![(name(field), Bytes::from(value.to_string()))];
                 with_outcome(here.object.change(&Change::SetFields(fields), by))
             }
-            (Ask::Remove(member), Kind::Set) => {
+            (Operation::Remove(member), Kind::Set) => {
                 with_outcome(here.object.change(&Change::RemoveMembers(vec![name(member)]), by))
             }
-            (Ask::Remove(field), _) => {
+            (Operation::Remove(field), _) => {
                 with_outcome(here.object.change(&Change::RemoveFields(vec![name(field)]), by))
             }
-            (Ask::IncrementField(field, step), _) => {
+            (Operation::IncrementField(field, step), _) => {
                 let change = Change::IncrementField { field: name(field), by: *step };
                 with_outcome(here.object.change(&change, by))
             }
         };
-        let expected = self.expected_answer(replica, ask);
+        let expected = self.expected_answer(replica, operation);
         if let (Some(outcome), Some(expected)) = (&outcome, expected) {
-            assert_eq!(*outcome, Outcome::Number(expected), "{ask:?}");
+            assert_eq!(*outcome, Outcome::Number(expected), "{operation:?}");
         }
         let Some(object) = object else { return };
         let past = self.replicas[replica].known.clone();
         let number = self.events.len();
-        self.events.push(Event { ask: ask.clone(), actor, timestamp, past });
+        self.events.push(Event { operation: operation.clone(), actor, timestamp, past });
         self.replicas[replica].object = object;
         self.replicas[replica].known.insert(number);
     }
 
-    fn expected_answer(&self, replica: usize, ask: &Ask) -> Option<i64> {
+    fn expected_answer(&self, replica: usize, operation: &Operation) -> Option<i64> {
         let known = &self.replicas[replica].known;
-        match ask {
-            Ask::Set(_) | Ask::Delete => None,
-            Ask::Increment(step) => Some(self.counter(known).unwrap_or(0) + step),
-            Ask::Put(name, _) => Some(i64::from(!self.has(known, *name))),
-            Ask::Remove(name) => Some(i64::from(self.has(known, *name))),
-            Ask::IncrementField(name, step) => {
+        match operation {
+            Operation::Set(_) | Operation::Delete => None,
+            Operation::Increment(step) => Some(self.counter(known).unwrap_or(0) + step),
+            Operation::Put(name, _) => Some(i64::from(!self.has(known, *name))),
+            Operation::Remove(name) => Some(i64::from(self.has(known, *name))),
+            Operation::IncrementField(name, step) => {
                 Some(self.field(known, *name).map_or(0, |value| value.parse().unwrap()) + step)
             }
         }
@@ -180,29 +182,31 @@ impl Run {
     }
 
     /// Returns the timestamp of the newest write that replaces the whole key.
-    fn wiped(&self, known: &BTreeSet<usize>) -> Hlc {
-        let wipes = known.iter().map(|&event| &self.events[event]);
-        let wipes = wipes.filter(|event| matches!(event.ask, Ask::Set(_) | Ask::Delete));
-        wipes.map(|event| event.timestamp).max().unwrap_or_default()
+    fn replaced_at(&self, known: &BTreeSet<usize>) -> Hlc {
+        let replaces_key = known.iter().map(|&event| &self.events[event]);
+        let replaces_key =
+            replaces_key.filter(|event| matches!(event.operation, Operation::Set(_) | Operation::Delete));
+        replaces_key.map(|event| event.timestamp).max().unwrap_or_default()
     }
 
-    fn wipes(event: &Event) -> bool {
-        matches!(event.ask, Ask::Set(_) | Ask::Delete)
+    fn replaces_key(event: &Event) -> bool {
+        matches!(event.operation, Operation::Set(_) | Operation::Delete)
     }
 
     /// Returns the puts of a name that no known event has replaced.
     fn puts(&self, known: &BTreeSet<usize>, name: u8) -> Vec<&Event> {
-        let wiped = self.wiped(known);
-        let of_name = |event: &Event| match event.ask {
-            Ask::Put(other, _) | Ask::Remove(other) => other == name,
-            _ => Self::wipes(event),
+        let replaced_at = self.replaced_at(known);
+        let of_name = |event: &Event| match event.operation {
+            Operation::Put(other, _) | Operation::Remove(other) => other == name,
+            _ => Self::replaces_key(event),
         };
         let replaced = |put: usize| {
             known.iter().any(|&event| of_name(&self.events[event]) && self.events[event].past.contains(&put))
         };
-        let puts =
-            known.iter().filter(|&&event| matches!(self.events[event].ask, Ask::Put(other, _) if other == name));
-        puts.filter(|&&put| !replaced(put) && self.events[put].timestamp >= wiped)
+        let puts = known
+            .iter()
+            .filter(|&&event| matches!(self.events[event].operation, Operation::Put(other, _) if other == name));
+        puts.filter(|&&put| !replaced(put) && self.events[put].timestamp >= replaced_at)
             .map(|&put| &self.events[put])
             .collect()
     }
@@ -214,7 +218,7 @@ impl Run {
         is_addition: &dyn Fn(&Event) -> Option<i64>,
         replaces: &dyn Fn(&Event) -> bool,
     ) -> Option<i64> {
-        let wiped = self.wiped(known);
+        let replaced_at = self.replaced_at(known);
         let mut by_actor: BTreeMap<Actor, Vec<usize>> = BTreeMap::new();
         for &event in known {
             if is_addition(&self.events[event]).is_some() {
@@ -224,7 +228,7 @@ impl Run {
         let mut total = None;
         for additions in by_actor.values() {
             let Some(last) = additions.last() else { continue };
-            if self.events[*last].timestamp < wiped {
+            if self.events[*last].timestamp < replaced_at {
                 continue;
             }
             for (at, &addition) in additions.iter().enumerate() {
@@ -235,7 +239,7 @@ impl Run {
                 let left_behind = additions[at + 1..].iter().any(|&later| {
                     let before = additions.iter().take_while(|&&other| other != later).last();
                     before.is_some_and(|&before| {
-                        self.events[before].timestamp < self.wiped(&self.events[later].past)
+                        self.events[before].timestamp < self.replaced_at(&self.events[later].past)
                     })
                 });
                 if !seen && !left_behind {
@@ -248,36 +252,38 @@ impl Run {
     }
 
     fn counter(&self, known: &BTreeSet<usize>) -> Option<i64> {
-        let step = |event: &Event| match event.ask {
-            Ask::Increment(step) => Some(step),
+        let step = |event: &Event| match event.operation {
+            Operation::Increment(step) => Some(step),
             _ => None,
         };
-        let added = self.additions(known, &step, &Self::wipes);
+        let added = self.additions(known, &step, &Self::replaces_key);
         let replaced = |write: usize| {
-            known.iter().any(|&event| Self::wipes(&self.events[event]) && self.events[event].past.contains(&write))
+            known
+                .iter()
+                .any(|&event| Self::replaces_key(&self.events[event]) && self.events[event].past.contains(&write))
         };
-        let writes = known.iter().filter(|&&event| Self::wipes(&self.events[event]) && !replaced(event));
+        let writes = known.iter().filter(|&&event| Self::replaces_key(&self.events[event]) && !replaced(event));
         let winner = writes.map(|&event| &self.events[event]).max_by_key(|event| event.timestamp);
-        match winner.map(|event| &event.ask) {
-            Some(Ask::Set(number)) => Some(number + added.unwrap_or(0)),
+        match winner.map(|event| &event.operation) {
+            Some(Operation::Set(number)) => Some(number + added.unwrap_or(0)),
             _ => added,
         }
     }
 
     fn field(&self, known: &BTreeSet<usize>, name: u8) -> Option<String> {
-        let step = |event: &Event| match event.ask {
-            Ask::IncrementField(other, step) if other == name => Some(step),
+        let step = |event: &Event| match event.operation {
+            Operation::IncrementField(other, step) if other == name => Some(step),
             _ => None,
         };
-        let replaces = |event: &Event| match event.ask {
-            Ask::Put(other, _) | Ask::Remove(other) => other == name,
-            _ => Self::wipes(event),
+        let replaces = |event: &Event| match event.operation {
+            Operation::Put(other, _) | Operation::Remove(other) => other == name,
+            _ => Self::replaces_key(event),
         };
         let added = self.additions(known, &step, &replaces);
         let puts = self.puts(known, name);
         let winner = puts.iter().max_by_key(|event| event.timestamp);
-        let base = winner.map(|event| match event.ask {
-            Ask::Put(_, value) => i64::from(value),
+        let base = winner.map(|event| match event.operation {
+            Operation::Put(_, value) => i64::from(value),
             _ => unreachable!(),
         });
         let number = match (base, added) {
@@ -325,25 +331,25 @@ fn with_outcome((object, outcome): (Option<Object>, Outcome)) -> (Option<Object>
     (object, Some(outcome))
 }
 
-fn ask(kind: Kind) -> BoxedStrategy<Ask> {
+fn operation(kind: Kind) -> BoxedStrategy<Operation> {
     match kind {
         Kind::String => prop_oneof![
-            2 => (-9i64..9).prop_map(Ask::Set),
-            1 => Just(Ask::Delete),
-            8 => (-9i64..9).prop_map(Ask::Increment),
+            2 => (-9i64..9).prop_map(Operation::Set),
+            1 => Just(Operation::Delete),
+            8 => (-9i64..9).prop_map(Operation::Increment),
         ]
         .boxed(),
         Kind::Set => prop_oneof![
-            1 => Just(Ask::Delete),
-            6 => (0u8..4).prop_map(|name| Ask::Put(name, 0)),
-            3 => (0u8..4).prop_map(Ask::Remove),
+            1 => Just(Operation::Delete),
+            6 => (0u8..4).prop_map(|name| Operation::Put(name, 0)),
+            3 => (0u8..4).prop_map(Operation::Remove),
         ]
         .boxed(),
         Kind::Hash => prop_oneof![
-            1 => Just(Ask::Delete),
-            4 => (0u8..4, any::<u8>()).prop_map(|(name, value)| Ask::Put(name, value)),
-            3 => (0u8..4).prop_map(Ask::Remove),
-            4 => (0u8..4, -9i64..9).prop_map(|(name, step)| Ask::IncrementField(name, step)),
+            1 => Just(Operation::Delete),
+            4 => (0u8..4, any::<u8>()).prop_map(|(name, value)| Operation::Put(name, value)),
+            3 => (0u8..4).prop_map(Operation::Remove),
+            4 => (0u8..4, -9i64..9).prop_map(|(name, step)| Operation::IncrementField(name, step)),
         ]
         .boxed(),
         Kind::List | Kind::SortedSet | Kind::Stream => unreachable!("these are kept as one value"),
@@ -353,8 +359,8 @@ fn ask(kind: Kind) -> BoxedStrategy<Ask> {
 fn steps(kind: Kind) -> impl Strategy<Value = Vec<Step>> {
     let replica = 0..REPLICAS;
     let step = prop_oneof![
-        8 => (replica.clone(), ask(kind), 0u64..8)
-            .prop_map(|(replica, ask, skew)| Step::Ask { replica, ask, skew }),
+        8 => (replica.clone(), operation(kind), 0u64..8)
+            .prop_map(|(replica, operation, skew)| Step::Operation { replica, operation, skew }),
         4 => (replica.clone(), replica.clone()).prop_map(|(from, to)| Step::Send { from, to }),
         2 => replica.clone().prop_map(|replica| Step::Keep { replica }),
         3 => (any::<usize>(), replica.clone()).prop_map(|(message, to)| Step::Deliver { message, to }),
@@ -398,7 +404,7 @@ proptest! {
     ) {
         let run = run(kind, &steps);
         let states: Vec<&Object> =
-            run.replicas.iter().chain(&run.kept).map(|copy| &copy.object).take(8).collect();
+            run.replicas.iter().chain(&run.saved).map(|copy| &copy.object).take(8).collect();
         for a in &states {
             prop_assert_eq!(&a.merge(a), *a);
             for b in &states {
@@ -417,7 +423,7 @@ proptest! {
     fn no_increment_is_lost(additions in prop::collection::vec((0..REPLICAS, -100i64..100), 1..60), order in any::<u64>()) {
         let mut run = Run::new(Kind::String);
         for (at, (replica, step)) in additions.iter().enumerate() {
-            run.step(&Step::Ask { replica: *replica, ask: Ask::Increment(*step), skew: 3 });
+            run.step(&Step::Operation { replica: *replica, operation: Operation::Increment(*step), skew: 3 });
             if order >> (at % 64) & 1 == 1 {
                 run.step(&Step::Send { from: *replica, to: (replica + 1) % REPLICAS });
             }
@@ -434,12 +440,12 @@ proptest! {
     }
 }
 
-fn by(actor: u64, timestamp: u64, now_ms: u64) -> By {
+fn by(actor: u64, timestamp: u64, now_ms: u64) -> WriteContext {
     let (actor, timestamp) = (Actor { incarnation: actor, birth: 1 }, Hlc::from_wall(timestamp));
-    By { actor, timestamp, now_ms, level: LEVEL_FIRST }
+    WriteContext { actor, timestamp, now_ms, level: DATA_LEVEL_1 }
 }
 
-fn changed(object: &Object, change: &Change, by: By) -> Object {
+fn changed(object: &Object, change: &Change, by: WriteContext) -> Object {
     object.change(change, by).0.unwrap()
 }
 

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::object::{Actor, By, Change, CodecError, Context, ContextError, Object, Payload, Value};
-use dynamo::ring::LEVEL_FIRST;
+use dynamo::object::{Actor, Change, CodecError, Context, ContextError, Object, Payload, Value, WriteContext};
+use dynamo::ring::DATA_LEVEL_1;
 use proptest::prelude::*;
 
 fn bytes_value(bytes: &'static [u8]) -> Value {
@@ -28,11 +28,11 @@ fn sample() -> Object {
 
 /// An object with a hash that has a counter field and an expiry, merged with a concurrent set and counter.
 fn structured() -> Object {
-    let by = |birth, timestamp| By {
+    let by = |birth, timestamp| WriteContext {
         actor: Actor { incarnation: 0x1122_3344_5566_7788, birth },
         timestamp: Hlc(timestamp),
         now_ms: 0,
-        level: LEVEL_FIRST,
+        level: DATA_LEVEL_1,
     };
     let change = |object: &Object, change, by| object.change(&change, by).0.unwrap_or_default();
     let hash = change(&Object::default(), Change::SetFields(vec![("f".into(), "v".into())]), by(300, 5));
@@ -48,7 +48,7 @@ fn structured_object_format_is_stable() {
     let stamp = |low: u8| [low, 0, 0, 0, 0, 0, 0, 0];
     let incarnation = [0x88, 0x77, 0x66, 0x55, 0x44, 0x33, 0x22, 0x11];
     let expected: Vec<u8> = [
-        // Two actors with three events and one event, and no siblings; `wiped` is zero; the expiry.
+        // Two actors with three events and one event, and no siblings; `replaced_at` is zero; the expiry.
         &[2, 2][..],
         &incarnation,
         &[0xac, 0x02, 3, 0],

@@ -46,7 +46,7 @@ enum Step {
     Wipe { replica: usize },
     /// The leader coordinates the pruning of its obsolete version vector entries. The removal reaches only the replicas whose
     /// bits are set.
-    RemoveNotes { leader: usize, reached: u8 },
+    Prune { leader: usize, reached: u8 },
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -64,7 +64,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => replica.clone().prop_map(|replica| Step::Restart { replica }),
         1 => replica.clone().prop_map(|replica| Step::Save { replica }),
         1 => replica.clone().prop_map(|replica| Step::Wipe { replica }),
-        2 => (replica, any::<u8>()).prop_map(|(leader, reached)| Step::RemoveNotes { leader, reached }),
+        2 => (replica, any::<u8>()).prop_map(|(leader, reached)| Step::Prune { leader, reached }),
     ]
 }
 
@@ -134,10 +134,10 @@ impl World {
     }
 
     /// Models the protocol of `dynamo::collect` for live objects.
-    fn remove_notes(&mut self, leader: usize, reached: u8) {
-        let is_holder = |incarnation| incarnation < REPLICAS as u64;
-        let notes = self.replicas[leader].now.object.needless_notes(is_holder, 5);
-        if !self.replicas.iter().all(|replica| replica.now.object.has_replaced(&notes)) {
+    fn prune(&mut self, leader: usize, reached: u8) {
+        let is_replica = |incarnation| incarnation < REPLICAS as u64;
+        let prunable = self.replicas[leader].now.object.prunable_entries(is_replica, 5);
+        if !self.replicas.iter().all(|replica| replica.now.object.has_replaced(&prunable)) {
             return;
         }
         // By now, all messages in flight have arrived, and contained nothing new.
@@ -145,7 +145,7 @@ impl World {
         for (at, replica) in self.replicas.iter_mut().enumerate() {
             replica.saved = replica.now.clone();
             if reached >> at & 1 == 1 {
-                replica.now.object = replica.now.object.without_notes(&notes, is_holder);
+                replica.now.object = replica.now.object.pruned(&prunable, is_replica);
             }
         }
     }
@@ -205,7 +205,7 @@ impl World {
                 replica.birth_floor = floor;
             }
             Step::Save { replica } => self.replicas[replica].saved = self.replicas[replica].now.clone(),
-            Step::RemoveNotes { leader, reached } => self.remove_notes(leader, reached),
+            Step::Prune { leader, reached } => self.prune(leader, reached),
             Step::Wipe { replica } => {
                 self.replicas[replica] = Replica { birth_floor: self.actor_ids + 1, ..Replica::default() };
             }

@@ -84,9 +84,9 @@ proptest! {
     #[test]
     fn object_is_live_exactly_if_a_sibling_is(object in object(), now_ms in 0u64..5) {
         let values = || object.siblings().map(|(_, value)| value);
-        prop_assert_eq!(object.live_at(now_ms), values().any(|value| value.live_at(now_ms)));
+        prop_assert_eq!(object.is_live_at(now_ms), values().any(|value| value.is_live_at(now_ms)));
         if object.visible(now_ms).is_some() {
-            prop_assert!(object.live_at(now_ms));
+            prop_assert!(object.is_live_at(now_ms));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Tests quorum counting with the cases in `quorum_cases.txt`, and with random runs against a brute-force model.
 
 use dynamo::preference::MemberIndex;
-use dynamo::quorum::{Outcome, Progress, ReadQuorum, WriteQuorum, holders_to_meet};
+use dynamo::quorum::{Outcome, Progress, ReadQuorum, WriteQuorum, copy_sources_needed};
 use dynamo::ring::Quorums;
 use proptest::prelude::*;
 use std::collections::BTreeSet;
@@ -13,17 +13,17 @@ fn quorums_scale_to_lists_of_other_lengths() {
     let triples = (1..=9u8).flat_map(|n| (1..=n).flat_map(move |r| (1..=n).map(move |w| (n, r, w))));
     for (n, r, w) in triples {
         let quorums = Quorums { n, r, w, sloppy: true };
-        assert_eq!(quorums.of_list(usize::from(n)), (usize::from(r), usize::from(w)));
+        assert_eq!(quorums.for_list(usize::from(n)), (usize::from(r), usize::from(w)));
         let raised = Quorums { n: n + 2, r: r + 1, w: w + 1, sloppy: true };
         for members in 1..=11 {
-            let (reading, writing) = quorums.of_list(members);
+            let (reading, writing) = quorums.for_list(members);
             assert!((1..=members).contains(&reading) && (1..=members).contains(&writing));
             assert!(r + w <= n || reading + writing > members, "{quorums:?} with {members}");
         }
         let both = [usize::from(n), usize::from(n) + 2];
         assert!(
             r + w <= n
-                || both.map(|members| quorums.of_list(members)) == both.map(|members| raised.of_list(members))
+                || both.map(|members| quorums.for_list(members)) == both.map(|members| raised.for_list(members))
         );
     }
 }
@@ -31,13 +31,13 @@ fn quorums_scale_to_lists_of_other_lengths() {
 type Lists = Vec<(Vec<MemberIndex>, usize)>;
 
 /// The quorum of the current case.
-enum Counting {
+enum CaseQuorum {
     Nothing,
     Write(WriteQuorum),
     Read(ReadQuorum),
 }
 
-impl Counting {
+impl CaseQuorum {
     fn progress(&self) -> String {
         let progress = match self {
             Self::Nothing => return String::from("no case"),
@@ -73,19 +73,19 @@ impl Counting {
             }
             (Self::Write(quorum), ["failed", at]) => quorum.add_result(member(at), Outcome::Failed),
             (Self::Write(quorum), ["bind", at, "to", reader]) => {
-                quorum.require_reader(member(at), reader.parse().ok().map(MemberIndex));
+                quorum.require_lease_holder(member(at), reader.parse().ok().map(MemberIndex));
                 quorum.progress()
             }
             (Self::Write(quorum), ["release", at]) => {
-                quorum.forget_readers(member(at));
+                quorum.ignore_lease_holders(member(at));
                 quorum.progress()
             }
             (Self::Write(quorum), ["readers"]) => {
-                return String::from(if quorum.waits_for_readers() { "awaited" } else { "not awaited" });
+                return String::from(if quorum.is_blocked_by_leases() { "awaited" } else { "not awaited" });
             }
             (Self::Write(quorum), ["missing"]) => return numbers(&quorum.missing()),
             (Self::Write(quorum), ["acknowledged"]) => return numbers(&quorum.acknowledged()),
-            (Self::Read(quorum), ["answer", at]) => quorum.add_answer(member(at)),
+            (Self::Read(quorum), ["answer", at]) => quorum.add_response(member(at)),
             (Self::Read(quorum), ["failed", at]) => quorum.add_failure(member(at)),
             (Self::Read(quorum), ["missing"]) => return numbers(&quorum.missing()),
             _ => return format!("not understood: {line}"),
@@ -95,7 +95,7 @@ impl Counting {
             Self::Read(quorum) => quorum.progress(),
             Self::Nothing => added,
         };
-        assert_eq!(added, now, "what adding returns is where the quorum stands");
+        assert_eq!(added, now, "adding a result must return the current progress");
         self.progress()
     }
 }
@@ -130,53 +130,57 @@ fn numbers(members: &[MemberIndex]) -> String {
 fn incomplete_write_reports_the_list_furthest_from_quorum() {
     let [a, b, c, d, e] = [0, 1, 2, 3, 4].map(MemberIndex);
     let mut quorum = WriteQuorum::new(&[(vec![a, b, c], 2), (vec![c, d, e], 2)], false);
-    assert_eq!(quorum.furthest_behind(), (0, 2));
+    assert_eq!(quorum.worst_progress(), (0, 2));
     for member in [a, b] {
         quorum.add_result(member, Outcome::Stored);
     }
-    assert_eq!(quorum.furthest_behind(), (0, 2));
+    assert_eq!(quorum.worst_progress(), (0, 2));
     quorum.add_result(c, Outcome::Stored);
-    assert_eq!(quorum.furthest_behind(), (1, 2));
+    assert_eq!(quorum.worst_progress(), (1, 2));
 }
 
 /// Any set of that many replicas has a copy of every write that still exists, and no smaller number guarantees this.
 #[test]
-fn holders_to_meet_is_the_minimum_that_covers_every_write() {
+fn copy_sources_are_the_minimum_that_covers_every_write() {
     let subsets = |of: u32, size: u32| (0..1_u32 << of).filter(move |set| set.count_ones() == size);
-    for holders in 1..=6_u32 {
-        for (w, gone) in (1..=holders).flat_map(|w| (0..1 << holders).map(move |gone: u32| (w, gone))) {
-            let left: Vec<u32> = (0..1 << holders).filter(|set| set & gone == 0).collect();
+    for replicas in 1..=6_u32 {
+        for (w, gone) in (1..=replicas).flat_map(|w| (0..1 << replicas).map(move |gone: u32| (w, gone))) {
+            let left: Vec<u32> = (0..1 << replicas).filter(|set| set & gone == 0).collect();
             let writes: Vec<u32> =
-                subsets(holders, w).map(|having| having & !gone).filter(|&had| had != 0).collect();
+                subsets(replicas, w).map(|having| having & !gone).filter(|&had| had != 0).collect();
             let meets_all = |met: &u32| writes.iter().all(|had| had & met != 0);
             let enough = |size| left.iter().filter(|met| met.count_ones() == size).all(meets_all);
-            let least = (0..=holders - gone.count_ones()).find(|&size| enough(size)).unwrap();
-            let told = holders_to_meet(holders as usize, w as usize, gone.count_ones() as usize);
-            assert_eq!(told, least as usize, "{holders} holders, w = {w}, gone {gone:b}");
+            let least = (0..=replicas - gone.count_ones()).find(|&size| enough(size)).unwrap();
+            let computed = copy_sources_needed(replicas as usize, w as usize, gone.count_ones() as usize);
+            assert_eq!(computed, least as usize, "{replicas} replicas, w = {w}, gone {gone:b}");
         }
     }
 }
 
 #[test]
 fn cases_in_the_text_file_pass() {
-    let mut counting = Counting::Nothing;
-    let (mut cases, mut wrong, mut why) = (0, Vec::new(), "");
+    let mut case = CaseQuorum::Nothing;
+    let (mut cases, mut failures, mut description) = (0, Vec::new(), "");
     for (at, line) in (1..).zip(include_str!("quorum_cases.txt").lines()) {
         if let Some(comment) = line.strip_prefix('#') {
-            (counting, why) = (Counting::Nothing, comment.trim());
+            (case, description) = (CaseQuorum::Nothing, comment.trim());
             continue;
         }
-        let Some((what, expected)) = line.split_once("->") else {
+        let Some((event, expected)) = line.split_once("->") else {
             assert!(line.trim().is_empty(), "line {at} expects nothing: {line}");
             continue;
         };
-        cases += usize::from(matches!(counting, Counting::Nothing));
-        let said = counting.take(what);
-        if said != expected.trim() {
-            wrong.push(format!("line {at}: {} -> {said}, not {} ({why})", what.trim(), expected.trim()));
+        cases += usize::from(matches!(case, CaseQuorum::Nothing));
+        let actual = case.take(event);
+        if actual != expected.trim() {
+            failures.push(format!(
+                "line {at}: {} -> {actual}, not {} ({description})",
+                event.trim(),
+                expected.trim()
+            ));
         }
     }
-    assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
+    assert!(failures.is_empty(), "\n{}", failures.join("\n"));
     assert!(cases >= 25, "only {cases} cases were found");
 }
 
@@ -206,7 +210,7 @@ fn feed(quorum: &mut WriteQuorum, results: &[(MemberIndex, Outcome)]) -> Progres
 }
 
 /// The results of a write, as sets.
-struct Facts {
+struct Model {
     stored: BTreeSet<MemberIndex>,
     failed: BTreeSet<MemberIndex>,
     hints: BTreeSet<(MemberIndex, MemberIndex)>,
@@ -214,7 +218,7 @@ struct Facts {
     targets: BTreeSet<MemberIndex>,
 }
 
-impl Facts {
+impl Model {
     fn of(results: &[(MemberIndex, Outcome)], sloppy: bool) -> Self {
         let with =
             |wanted| results.iter().filter(move |(_, outcome)| *outcome == wanted).map(|(member, _)| *member);
@@ -233,34 +237,34 @@ impl Facts {
 
     /// Returns the maximum number of copies by brute force: every member without its own copy tries each of its fallbacks, or
     /// none.
-    fn most(&self, list: &BTreeSet<MemberIndex>, own: &BTreeSet<MemberIndex>) -> usize {
+    fn copies_max(&self, list: &BTreeSet<MemberIndex>, own: &BTreeSet<MemberIndex>) -> usize {
         let without: Vec<MemberIndex> = list.difference(own).copied().collect();
-        list.intersection(own).count() + self.most_hints(list, &without, &mut BTreeSet::new())
+        list.intersection(own).count() + self.hints_max(list, &without, &mut BTreeSet::new())
     }
 
-    fn most_hints(
+    fn hints_max(
         &self,
         list: &BTreeSet<MemberIndex>,
         without: &[MemberIndex],
         taken: &mut BTreeSet<MemberIndex>,
     ) -> usize {
         let Some((member, rest)) = without.split_first() else { return 0 };
-        let mut most = self.most_hints(list, rest, taken);
+        let mut copies_max = self.hints_max(list, rest, taken);
         for (_, fallback) in self.hints.iter().filter(|(target, _)| target == member) {
             if !list.contains(fallback) && taken.insert(*fallback) {
-                most = most.max(1 + self.most_hints(list, rest, taken));
+                copies_max = copies_max.max(1 + self.hints_max(list, rest, taken));
                 taken.remove(fallback);
             }
         }
-        most
+        copies_max
     }
 
     /// Counts the copies. Hints count only if too few members have neither failed nor needed a hint.
     fn counted(&self, list: &BTreeSet<MemberIndex>, own: &BTreeSet<MemberIndex>, need: usize) -> usize {
         let is_hinted = |member: &MemberIndex| self.targets.contains(member);
-        let is_away = |member: &MemberIndex| self.failed.contains(member) || is_hinted(member);
-        let reached = list.iter().filter(|member| self.stored.contains(member) || !is_away(member));
-        if reached.count() < need { self.most(list, own) } else { list.intersection(own).count() }
+        let is_down = |member: &MemberIndex| self.failed.contains(member) || is_hinted(member);
+        let reached = list.iter().filter(|member| self.stored.contains(member) || !is_down(member));
+        if reached.count() < need { self.copies_max(list, own) } else { list.intersection(own).count() }
     }
 
     fn progress(&self, lists: &Lists) -> Progress {
@@ -269,12 +273,12 @@ impl Facts {
             let list: BTreeSet<MemberIndex> = list.iter().copied().collect();
             let need = (*w).min(list.len()).max(1);
             let got = self.counted(&list, &self.stored, need);
-            let hopeful: BTreeSet<MemberIndex> = list
+            let not_failed: BTreeSet<MemberIndex> = list
                 .iter()
                 .filter(|member| self.stored.contains(member) || !self.failed.contains(member))
                 .copied()
                 .collect();
-            if self.counted(&list, &hopeful, need) < need {
+            if self.counted(&list, &not_failed, need) < need {
                 return Progress::Failed { list: at, got, need };
             }
             waiting |= got < need;
@@ -296,7 +300,7 @@ proptest! {
     ) {
         let mut quorum = WriteQuorum::new(&lists, sloppy);
         for end in 0..=results.len() {
-            let expected = Facts::of(&results[..end], sloppy).progress(&lists);
+            let expected = Model::of(&results[..end], sloppy).progress(&lists);
             prop_assert_eq!(quorum.progress(), expected);
             if let Some((member, outcome)) = results.get(end) {
                 quorum.add_result(*member, *outcome);
@@ -332,24 +336,24 @@ proptest! {
     fn acknowledged_write_is_on_enough_distinct_disks(lists in any_lists(), results in prop::collection::vec(result(), 0..14)) {
         let mut quorum = WriteQuorum::new(&lists, true);
         let done = feed(&mut quorum, &results) == Progress::Done;
-        let facts = Facts::of(&results, true);
+        let model = Model::of(&results, true);
         let missing: BTreeSet<_> = quorum.missing().into_iter().collect();
         let acknowledged: BTreeSet<_> = quorum.acknowledged().into_iter().collect();
         for (list, w) in &lists {
             let list: BTreeSet<MemberIndex> = list.iter().copied().collect();
-            let own = list.intersection(&facts.stored).copied();
-            let hints = facts.hints.iter().filter(|(target, _)| list.contains(target)).map(|(_, fallback)| *fallback);
+            let own = list.intersection(&model.stored).copied();
+            let hints = model.hints.iter().filter(|(target, _)| list.contains(target)).map(|(_, fallback)| *fallback);
             let disks: BTreeSet<MemberIndex> = own.chain(hints).collect();
             prop_assert!(!done || disks.len() >= (*w).min(list.len()).max(1));
             for member in list {
                 prop_assert!(missing.contains(&member) != acknowledged.contains(&member));
                 prop_assert_eq!(quorum.has(member), acknowledged.contains(&member));
-                prop_assert!(!facts.stored.contains(&member) || acknowledged.contains(&member));
+                prop_assert!(!model.stored.contains(&member) || acknowledged.contains(&member));
             }
         }
         if let [(list, _)] = lists.as_slice() {
             let list: BTreeSet<MemberIndex> = list.iter().copied().collect();
-            prop_assert_eq!(acknowledged.len(), facts.most(&list, &facts.stored));
+            prop_assert_eq!(acknowledged.len(), model.copies_max(&list, &model.stored));
         }
     }
 
@@ -362,23 +366,23 @@ proptest! {
         let list: BTreeSet<MemberIndex> = list.into_iter().collect();
         let need = r.min(list.len()).max(1);
         prop_assert_eq!(quorum.needed(), need);
-        let (mut answered, mut failed) = (BTreeSet::new(), BTreeSet::new());
+        let (mut responded, mut failed) = (BTreeSet::new(), BTreeSet::new());
         for (member, answers) in results {
             let (set, progress) = match answers {
-                true => (&mut answered, quorum.add_answer(member)),
+                true => (&mut responded, quorum.add_response(member)),
                 false => (&mut failed, quorum.add_failure(member)),
             };
             set.extend(list.get(&member).copied());
-            let lost = failed.difference(&answered).count();
-            let expected = if answered.len() >= need {
+            let lost = failed.difference(&responded).count();
+            let expected = if responded.len() >= need {
                 Progress::Done
             } else if list.len() - lost >= need {
                 Progress::Waiting
             } else {
-                Progress::Failed { list: 0, got: answered.len(), need }
+                Progress::Failed { list: 0, got: responded.len(), need }
             };
             prop_assert_eq!(progress, expected);
-            let silent: BTreeSet<_> = list.difference(&answered).copied().collect();
+            let silent: BTreeSet<_> = list.difference(&responded).copied().collect();
             prop_assert_eq!(quorum.missing().into_iter().collect::<BTreeSet<_>>(), silent);
         }
     }

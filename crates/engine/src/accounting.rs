@@ -1,12 +1,13 @@
 //! Divides the free disk space among writes, deletions and compaction, and proposes the next full compaction.
 //!
-//! Writes are rejected first. They must leave enough free space to compact the largest shard, plus a quarter of that shard's size
-//! for deletions. Deletions must leave only the space for leveled compactions, and for a full compaction that can start now.
+//! As the disk fills, writes are rejected before deletions. A write is accepted only if enough space remains to compact the
+//! largest shard, plus a quarter of that shard's size for deletions. A deletion is accepted if enough space remains for leveled
+//! compactions, and for the proposed full compaction.
 
 use crate::compaction::Compactions;
-use crate::engine::{DiskSpace, DiskUsage, EngineError, Live};
+use crate::engine::{DiskSpace, DiskUsage, EngineError, LiveData};
+use crate::headroom::{HEADROOM_BYTES, disk_space};
 use crate::reclaim::{self, Candidate, FreeSpace};
-use crate::room::{KEPT_FREE_BYTES, disk_space};
 use crate::store::Store;
 use crate::tree::Tree;
 use parking_lot::Mutex;
@@ -16,8 +17,7 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Instant;
 
-/// Writes leave the size of the largest shard, divided by this, free for deletions. That is in addition to the node's own
-/// reserve.
+/// The space reserved for deletions is the size of the largest shard divided by this, in addition to the node's own reserve.
 const DELETIONS_DIVISOR: u64 = 4;
 const RATE_WINDOW_SECONDS: f64 = 20.0;
 
@@ -27,7 +27,7 @@ pub(super) struct Accounting {
     latest: Mutex<Measurement>,
     /// Free bytes below which the node refuses writes.
     pub(super) node_reserve_bytes: AtomicU64,
-    history: Mutex<HashMap<u64, History>>,
+    history: Mutex<HashMap<u64, TreeHistory>>,
 }
 
 /// One measurement of the disk.
@@ -46,10 +46,11 @@ pub(super) struct Measurement {
 
 /// Per-tree state that is carried from one measurement to the next.
 #[derive(Default)]
-struct History {
+struct TreeHistory {
+    /// Since when the tree has had enough garbage for a delayed full compaction.
     wasteful_since: Option<Instant>,
     /// The cached garbage estimate, with the tree version and the live data that it was computed from.
-    estimate: Option<((u64, Option<Live>), u64)>,
+    estimate: Option<((u64, Option<LiveData>), u64)>,
     write_rate: Rate,
 }
 
@@ -62,9 +63,9 @@ struct Rate {
 
 impl Rate {
     fn update(&mut self, total: u64) -> f64 {
-        if let Some((at, before)) = self.last.replace((Instant::now(), total)) {
-            let decay = (-at.elapsed().as_secs_f64() / RATE_WINDOW_SECONDS).exp();
-            self.per_second = self.per_second * decay + (total - before) as f64 / RATE_WINDOW_SECONDS;
+        if let Some((updated_at, previous_total)) = self.last.replace((Instant::now(), total)) {
+            let decay = (-updated_at.elapsed().as_secs_f64() / RATE_WINDOW_SECONDS).exp();
+            self.per_second = self.per_second * decay + (total - previous_total) as f64 / RATE_WINDOW_SECONDS;
         }
         self.per_second
     }
@@ -76,21 +77,21 @@ impl Accounting {
     }
 
     pub(super) fn space_for_writes(&self, store: &Store) -> Result<DiskSpace, EngineError> {
-        self.space(store, |measured| measured.free_for_writes)
+        self.free_space(store, |measured| measured.free_for_writes)
     }
 
     pub(super) fn space_for_deletions(&self, store: &Store) -> Result<DiskSpace, EngineError> {
-        self.space(store, |measured| measured.free_for_deletions)
+        self.free_space(store, |measured| measured.free_for_deletions)
     }
 
     /// Adjusts a measured amount of free space for the commits since the measurement. Committed bytes count twice, once for the
     /// journal and once for a table. The result is capped by the current free space, because other processes may have filled the
     /// disk.
-    fn space(&self, store: &Store, figure: impl Fn(&Measurement) -> u64) -> Result<DiskSpace, EngineError> {
+    fn free_space(&self, store: &Store, select: impl Fn(&Measurement) -> u64) -> Result<DiskSpace, EngineError> {
         let disk = disk_space(&store.directory).map_err(|error| EngineError::Disk(error.to_string()))?;
         let measured = self.latest();
         let committed_bytes = store.committed_bytes.load(Relaxed).saturating_sub(measured.committed_bytes);
-        let bytes_free = figure(&measured).saturating_sub(2 * committed_bytes);
+        let bytes_free = select(&measured).saturating_sub(2 * committed_bytes);
         Ok(DiskSpace {
             bytes_free: bytes_free.min(disk.bytes_free.saturating_sub(store.memtable_bytes())),
             ..disk
@@ -101,28 +102,31 @@ impl Accounting {
     pub(super) fn measure(&self, store: &Store, compactions: &Compactions) -> Result<(), fjall::Error> {
         let committed_bytes = store.committed_bytes.load(Relaxed);
         let candidates = self.candidates(store);
-        let (claimed_bytes, used_bytes) = compactions.measure(store);
+        let (running_reserved_bytes, running_used_bytes) = compactions.measure(store);
         let disk = disk_space(&store.directory)?;
         let available_bytes = disk.bytes_free.saturating_sub(store.memtable_bytes());
         // Running compactions write into the reserved space, so their output must not be subtracted twice.
-        let free_besides = |reserved: u64| available_bytes.saturating_sub(reserved.saturating_sub(used_bytes));
+        let free_excluding =
+            |reserved: u64| available_bytes.saturating_sub(reserved.saturating_sub(running_used_bytes));
 
-        let leveled_bytes = store.trees().map(Tree::leveled_compaction_bytes).max().unwrap_or(0) + KEPT_FREE_BYTES;
+        let leveled_bytes = store.trees().map(Tree::leveled_compaction_bytes).max().unwrap_or(0) + HEADROOM_BYTES;
         let shards = store.trees().filter(|tree| tree.is_shard());
         let shard_bytes = shards.map(|tree| tree.keyspace.disk_space()).max().unwrap_or(0);
-        let reserved_bytes = leveled_bytes.max(shard_bytes + KEPT_FREE_BYTES);
+        let reserved_bytes = leveled_bytes.max(shard_bytes + HEADROOM_BYTES);
         let deletion_bytes = shard_bytes / DELETIONS_DIVISOR;
-        let free_for_writes = free_besides(reserved_bytes.max(claimed_bytes)).saturating_sub(deletion_bytes);
+        let free_for_writes =
+            free_excluding(reserved_bytes.max(running_reserved_bytes)).saturating_sub(deletion_bytes);
         let writable_bytes = free_for_writes.saturating_sub(self.node_reserve_bytes.load(Relaxed));
         let next = reclaim::choose(&candidates, FreeSpace { available_bytes, reserved_bytes, writable_bytes });
-        let free_for_deletions =
-            free_besides(leveled_bytes.max(claimed_bytes).max(next.map_or(0, |next| next.needed_bytes)));
+        let free_for_deletions = free_excluding(
+            leveled_bytes.max(running_reserved_bytes).max(next.map_or(0, |next| next.needed_bytes)),
+        );
 
         let replaced_bytes: u64 =
             store.managed_trees().filter(|tree| tree.has_old_versions()).map(|tree| tree.transient_bytes(0)).sum();
         let current_bytes: u64 = store.trees().map(|tree| tree.keyspace.disk_space()).sum();
         let usage = DiskUsage {
-            table_bytes: current_bytes + replaced_bytes.max(used_bytes),
+            table_bytes: current_bytes + replaced_bytes.max(running_used_bytes),
             journal_bytes: journal_bytes(store),
             garbage_bytes: candidates.iter().map(|tree| tree.garbage_bytes).sum(),
             reserved_bytes: reserved_bytes + deletion_bytes,
@@ -148,17 +152,17 @@ impl Accounting {
     fn candidates(&self, store: &Store) -> Vec<Candidate> {
         let mut history = self.history.lock();
         let candidate = |tree: &Tree| {
-            let History { wasteful_since, estimate, write_rate } = history.entry(tree.id()).or_default();
-            let basis = (tree.version(), *tree.live.lock());
+            let TreeHistory { wasteful_since, estimate, write_rate } = history.entry(tree.id()).or_default();
+            let cache_key = (tree.version(), *tree.live.lock());
             let garbage_bytes = match *estimate {
-                Some((known, bytes)) if known == basis => bytes,
-                _ => estimate.insert((basis, tree.garbage_bytes())).1,
+                Some((cached_key, bytes)) if cached_key == cache_key => bytes,
+                _ => estimate.insert((cache_key, tree.garbage_bytes())).1,
             };
             let candidate = Candidate {
                 id: tree.id(),
                 disk_bytes: tree.keyspace.disk_space(),
                 garbage_bytes,
-                needed_bytes: tree.full_compaction_bytes() + KEPT_FREE_BYTES,
+                needed_bytes: tree.full_compaction_bytes() + HEADROOM_BYTES,
                 wasteful_for: wasteful_since.map(|since| since.elapsed()).unwrap_or_default(),
                 write_bytes_per_second: write_rate.update(tree.written_bytes.load(Relaxed)),
                 needs_rewrite: tree.needs_rewrite.load(Relaxed),

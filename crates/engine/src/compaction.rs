@@ -4,10 +4,10 @@
 //! fjall's own workers cannot do this: they compact until the disk is full, and a full compaction of one tree would block all of
 //! them.
 
-use crate::reclaim::Reclaim;
-use crate::room::{KEPT_FREE_BYTES, free_bytes};
+use crate::headroom::{HEADROOM_BYTES, free_bytes};
+use crate::reclaim::FullCompaction;
 use crate::store::Store;
-use crate::tree::{Shape, Tree};
+use crate::tree::{LeveledParams, Tree};
 use fjall::AbstractTree;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -24,7 +24,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// postponed.
 const SNAPSHOT_CHECKS: u32 = 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-const POSTPONED_FOR: Duration = Duration::from_secs(5);
+const POSTPONE_DELAY: Duration = Duration::from_secs(5);
 
 /// Schedules the compactions of a store.
 #[derive(Default)]
@@ -39,18 +39,20 @@ pub(super) struct Compactions {
 #[derive(Default)]
 struct State {
     /// The running compactions, by tree ID.
-    claims: HashMap<u64, Claim>,
-    /// For each tree, its version and level 0 threshold when leveled compaction last ran.
-    examined: HashMap<u64, (u64, u8)>,
-    proposed: Option<Reclaim>,
-    is_reclaiming: bool,
+    reservations: HashMap<u64, Reservation>,
+    /// For each tree ID, its version and level 0 threshold at its last leveled compaction. The next runs only after one changes.
+    last_leveled: HashMap<u64, (u64, u8)>,
+    /// The full compaction to run next.
+    proposed: Option<FullCompaction>,
+    /// Whether a full compaction is running.
+    is_full_running: bool,
     /// Earliest start times for the next full compaction: the first applies if it is urgent, the second otherwise.
     not_before: Option<(Instant, Instant)>,
 }
 
 /// The disk space reserved for a running compaction.
 #[derive(Clone, Copy)]
-struct Claim {
+struct Reservation {
     bytes: u64,
     /// The compaction's output tables have this ID or a higher one.
     first_table: u64,
@@ -59,29 +61,28 @@ struct Claim {
 }
 
 enum Job<'a> {
-    Leveled(&'a Tree, Shape),
+    Leveled(&'a Tree, LeveledParams),
     Full(&'a Tree),
 }
 
 impl Compactions {
     /// Sets the full compaction to run next, replacing any earlier proposal.
-    pub(super) fn propose(&self, reclaim: Option<Reclaim>) {
+    pub(super) fn propose(&self, proposal: Option<FullCompaction>) {
         let mut state = self.state.lock();
-        state.proposed = reclaim.filter(|_| !state.is_reclaiming);
+        state.proposed = proposal.filter(|_| !state.is_full_running);
     }
 
     /// Measures the running compactions. Returns the disk space that they have reserved, and the part that they have used.
     pub(super) fn measure(&self, store: &Store) -> (u64, u64) {
         let mut state = self.state.lock();
         for tree in store.managed_trees() {
-            if let Some(claim) = state.claims.get_mut(&tree.id()) {
-                claim.used_bytes = tree.transient_bytes(claim.first_table).min(claim.bytes);
+            if let Some(reservation) = state.reservations.get_mut(&tree.id()) {
+                reservation.used_bytes = tree.transient_bytes(reservation.first_table).min(reservation.bytes);
             }
         }
-        state
-            .claims
-            .values()
-            .fold((0, 0), |(claimed, used), claim| (claimed + claim.bytes, used + claim.used_bytes))
+        state.reservations.values().fold((0, 0), |(reserved, used), reservation| {
+            (reserved + reservation.bytes, used + reservation.used_bytes)
+        })
     }
 
     /// Returns the disk space that running compactions have reserved but not yet used.
@@ -94,17 +95,17 @@ impl Compactions {
         wait_for_recovery(store);
         while store.lifecycle.is_running() {
             let Some(job) = self.next_job(store)? else {
-                let delay = self.state.lock().reclaim_delay().filter(|delay| !delay.is_zero());
+                let delay = self.state.lock().proposal_delay().filter(|delay| !delay.is_zero());
                 thread::park_timeout(delay.unwrap_or(IDLE_INTERVAL));
                 continue;
             };
             let (Job::Leveled(tree, _) | Job::Full(tree)) = job;
             let version = tree.version();
             match job {
-                Job::Leveled(_, shape) => tree.compact_levels(shape, store.watermark())?,
-                Job::Full(_) => self.reclaim(store, tree)?,
+                Job::Leveled(_, params) => tree.compact_leveled(params, store.gc_watermark())?,
+                Job::Full(_) => self.run_full_compaction(store, tree)?,
             }
-            self.state.lock().claims.remove(&tree.id());
+            self.state.lock().reservations.remove(&tree.id());
             if tree.version() != version {
                 self.has_progressed.store(true, Relaxed);
                 store.lifecycle.wake_maintenance();
@@ -117,43 +118,44 @@ impl Compactions {
     fn next_job<'a>(&self, store: &'a Store) -> Result<Option<Job<'a>>, fjall::Error> {
         let available_bytes = free_bytes(&store.directory)?.saturating_sub(store.memtable_bytes());
         let mut state = self.state.lock();
-        let claimed_bytes = state.pending_bytes() + state.claims.len() as u64 * CONCURRENT_MARGIN_BYTES;
+        let reserved_bytes = state.pending_bytes() + state.reservations.len() as u64 * CONCURRENT_MARGIN_BYTES;
         let can_start = |tree: &Tree, bytes: u64| {
-            !state.claims.contains_key(&tree.id()) && claimed_bytes + bytes <= available_bytes
+            !state.reservations.contains_key(&tree.id()) && reserved_bytes + bytes <= available_bytes
         };
-        let basis = |tree: &Tree| (tree.version(), tree.shape(available_bytes).level_0_tables);
+        let tree_state = |tree: &Tree| (tree.version(), tree.leveled_params(available_bytes).level_0_tables);
         let leveled = store
             .managed_trees()
-            .filter(|tree| state.examined.get(&tree.id()) != Some(&basis(tree)))
+            .filter(|tree| state.last_leveled.get(&tree.id()) != Some(&tree_state(tree)))
             .map(|tree| {
-                (tree, tree.leveled_compaction_bytes() + KEPT_FREE_BYTES, tree.keyspace.tree.l0_run_count())
+                (tree, tree.leveled_compaction_bytes() + HEADROOM_BYTES, tree.keyspace.tree.l0_run_count())
             })
             .filter(|(tree, bytes, _)| can_start(tree, *bytes))
             .max_by_key(|(tree, _, runs)| (tree.is_behind(), *runs));
-        let full = state.proposed.filter(|_| state.reclaim_delay() == Some(Duration::ZERO)).and_then(|reclaim| {
-            let tree = store.managed_trees().find(|tree| tree.id() == reclaim.id)?;
-            can_start(tree, reclaim.needed_bytes).then_some((tree, reclaim.needed_bytes))
-        });
-        let is_pressing = leveled.is_some_and(|(tree, _, _)| tree.is_behind());
-        if let Some((tree, bytes)) = full.filter(|_| !is_pressing) {
-            (state.proposed, state.is_reclaiming) = (None, true);
-            state.claim(tree, bytes);
+        let full =
+            state.proposed.filter(|_| state.proposal_delay() == Some(Duration::ZERO)).and_then(|proposal| {
+                let tree = store.managed_trees().find(|tree| tree.id() == proposal.id)?;
+                can_start(tree, proposal.needed_bytes).then_some((tree, proposal.needed_bytes))
+            });
+        let is_leveled_behind = leveled.is_some_and(|(tree, _, _)| tree.is_behind());
+        if let Some((tree, bytes)) = full.filter(|_| !is_leveled_behind) {
+            (state.proposed, state.is_full_running) = (None, true);
+            state.reserve(tree, bytes);
             return Ok(Some(Job::Full(tree)));
         }
         Ok(leveled.map(|(tree, bytes, _)| {
-            state.examined.insert(tree.id(), basis(tree));
-            state.claim(tree, bytes);
-            Job::Leveled(tree, tree.shape(available_bytes))
+            state.last_leveled.insert(tree.id(), tree_state(tree));
+            state.reserve(tree, bytes);
+            Job::Leveled(tree, tree.leveled_params(available_bytes))
         }))
     }
 
     /// Runs a full compaction of a tree. Unless the disk is filling up, the next full compaction is delayed by the duration of
     /// this one.
-    fn reclaim(&self, store: &Store, tree: &Tree) -> Result<(), fjall::Error> {
+    fn run_full_compaction(&self, store: &Store, tree: &Tree) -> Result<(), fjall::Error> {
         let (started, bytes_before) = (Instant::now(), tree.keyspace.disk_space());
         let not_before = if prepare_full_compaction(store, tree)? {
             tree.needs_rewrite.store(false, Relaxed);
-            tree.compact_fully(store.watermark())?;
+            tree.compact_fully(store.gc_watermark())?;
             self.full_compactions.fetch_add(1, Relaxed);
             let (name, bytes_after, took) = (tree.keyspace.name(), tree.keyspace.disk_space(), started.elapsed());
             tracing::debug!(
@@ -165,40 +167,43 @@ impl Compactions {
             );
             (Instant::now(), Instant::now() + took)
         } else {
-            (Instant::now() + POSTPONED_FOR, Instant::now() + POSTPONED_FOR)
+            (Instant::now() + POSTPONE_DELAY, Instant::now() + POSTPONE_DELAY)
         };
         let mut state = self.state.lock();
-        (state.is_reclaiming, state.not_before) = (false, Some(not_before));
+        (state.is_full_running, state.not_before) = (false, Some(not_before));
         Ok(())
     }
 }
 
 impl State {
-    fn claim(&mut self, tree: &Tree, bytes: u64) {
-        self.claims
-            .insert(tree.id(), Claim { bytes, first_table: tree.keyspace.tree.next_table_id(), used_bytes: 0 });
+    fn reserve(&mut self, tree: &Tree, bytes: u64) {
+        self.reservations.insert(
+            tree.id(),
+            Reservation { bytes, first_table: tree.keyspace.tree.next_table_id(), used_bytes: 0 },
+        );
     }
 
     fn pending_bytes(&self) -> u64 {
-        self.claims.values().map(|claim| claim.bytes - claim.used_bytes).sum()
+        self.reservations.values().map(|reservation| reservation.bytes - reservation.used_bytes).sum()
     }
 
     /// Returns how long the proposed full compaction must wait, or `None` if none is proposed.
-    fn reclaim_delay(&self) -> Option<Duration> {
+    fn proposal_delay(&self) -> Option<Duration> {
         let is_urgent = self.proposed?.is_urgent;
-        let start = self.not_before.map(|(urgent, other)| if is_urgent { urgent } else { other });
+        let start = self.not_before.map(|(urgent, normal)| if is_urgent { urgent } else { normal });
         Some(start.map_or(Duration::ZERO, |start| start.saturating_duration_since(Instant::now())))
     }
 }
 
-/// Raises the garbage collection watermark above a tree's deletions, and flushes them. Returns `false` if an older snapshot, such
-/// as a backup's, stays open: the compaction would then retain the garbage, and its input tables could not be deleted.
+/// Flushes a tree, after raising the garbage collection watermark so that its tombstones can be dropped.
+/// Returns `false` if an older snapshot, such as a backup's, stays open. The compaction would then retain the garbage, and its
+/// input tables could not be deleted.
 fn prepare_full_compaction(store: &Store, tree: &Tree) -> Result<bool, fjall::Error> {
     let seqno = store.database.seqno();
     for _ in 0..SNAPSHOT_CHECKS {
-        store.release()?;
-        if store.watermark() >= seqno && !store.is_pinned_before(seqno) {
-            return Ok(store.mark(&[tree])? && store.flush(tree)?);
+        store.release_obsolete()?;
+        if store.gc_watermark() >= seqno && !store.is_pinned_before(seqno) {
+            return Ok(store.commit_markers(&[tree])? && store.flush(tree)?);
         }
         if !store.lifecycle.is_running() {
             break;

@@ -10,7 +10,7 @@ pub const KEY_BYTES_MAX: usize = 65_535;
 
 /// The keyspaces of a node. Each is sorted bytewise by key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Space {
+pub enum Keyspace {
     /// Objects, keyed by their token (8 bytes, big endian) followed by their key.
     Data,
     /// Hints: objects stored on behalf of other members.
@@ -21,7 +21,7 @@ pub enum Space {
     Slots,
 }
 
-impl Space {
+impl Keyspace {
     /// All keyspaces, in discriminant order.
     pub const ALL: [Self; 4] = [Self::Data, Self::Hints, Self::Meta, Self::Slots];
 
@@ -43,7 +43,7 @@ pub enum Change {
     /// Stores a value, replacing any existing value.
     Put {
         /// Keyspace.
-        space: Space,
+        space: Keyspace,
         /// Key: 1 to [`KEY_BYTES_MAX`] bytes.
         key: Bytes,
         /// Value.
@@ -52,7 +52,7 @@ pub enum Change {
     /// Removes a key. Does nothing if the key does not exist.
     Remove {
         /// Keyspace.
-        space: Space,
+        space: Keyspace,
         /// Key: 1 to [`KEY_BYTES_MAX`] bytes.
         key: Bytes,
     },
@@ -61,7 +61,7 @@ pub enum Change {
 impl Change {
     /// Returns the keyspace that the change applies to.
     #[must_use]
-    pub fn space(&self) -> Space {
+    pub fn space(&self) -> Keyspace {
         match self {
             Self::Put { space, .. } | Self::Remove { space, .. } => *space,
         }
@@ -103,7 +103,7 @@ impl ScanRange {
         Self::default()
     }
 
-    /// All keys of [`Space::Data`] whose token is in `first_token..=last_token`.
+    /// All keys of [`Keyspace::Data`] whose token is in `first_token..=last_token`.
     #[must_use]
     pub fn tokens(first_token: u64, last_token: u64) -> Self {
         let first = Bytes::copy_from_slice(&first_token.to_be_bytes());
@@ -114,9 +114,9 @@ impl ScanRange {
     /// All keys that begin with `prefix`.
     #[must_use]
     pub fn prefix(prefix: &[u8]) -> Self {
-        let until = prefix.iter().rposition(|&byte| byte != u8::MAX).map(|at| {
-            let mut next = prefix[..=at].to_vec();
-            next[at] += 1;
+        let until = prefix.iter().rposition(|&byte| byte != u8::MAX).map(|index| {
+            let mut next = prefix[..=index].to_vec();
+            next[index] += 1;
             Bytes::from(next)
         });
         Self { first: Bytes::copy_from_slice(prefix), until, after: None }
@@ -124,10 +124,10 @@ impl ScanRange {
 
     /// Returns the bounds of the keys that remain to be read, or `None` if the range is empty. The bounds are never inverted.
     pub(super) fn bounds(&self) -> Option<(Bound<&Bytes>, Bound<&Bytes>)> {
-        let seen = self.after.as_ref().filter(|after| **after >= self.first);
-        let from = seen.map_or(Bound::Included(&self.first), Bound::Excluded);
+        let cursor = self.after.as_ref().filter(|after| **after >= self.first);
+        let from = cursor.map_or(Bound::Included(&self.first), Bound::Excluded);
         let Some(until) = &self.until else { return Some((from, Bound::Unbounded)) };
-        (until > seen.unwrap_or(&self.first)).then_some((from, Bound::Excluded(until)))
+        (until > cursor.unwrap_or(&self.first)).then_some((from, Bound::Excluded(until)))
     }
 }
 
@@ -141,7 +141,7 @@ pub struct Page {
 }
 
 /// A visitor that receives the key and the value of each item.
-pub type See<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
+pub type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
 /// Page limits for the default implementation of `Engine::visit`.
 const VISIT_ITEMS: usize = 64;
@@ -167,7 +167,7 @@ pub struct DiskUsage {
     pub garbage_bytes: u64,
     /// Free bytes that new writes must leave for compaction and deletions.
     pub reserved_bytes: u64,
-    /// Number of complete shards. Zero means that the data is in a single tree.
+    /// Number of complete shards. Zero means that the data is still in one unsharded tree.
     pub shards: u64,
     /// Number of full compactions since the engine was opened.
     pub full_compactions: u64,
@@ -175,23 +175,23 @@ pub struct DiskUsage {
 
 /// The amount of live data in a keyspace or a range of it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Live {
+pub struct LiveData {
     /// Number of keys.
     pub items: u64,
     /// Total size of the keys and values.
     pub bytes: u64,
 }
 
-/// Statistics and settings that the node passes to its engine for reclaiming disk space. Wrong figures cost time or space, but
+/// Statistics and settings that the node passes to its engine for reclaiming disk space. Inaccurate values cost time or space, but
 /// never lose data.
-pub struct Advice<'a> {
-    /// Returns the live data of [`Space::Data`] in a range of tokens. The range always consists of whole hash slots.
-    pub data: &'a dyn Fn(RangeInclusive<u64>) -> Live,
-    /// The live data of [`Space::Hints`].
-    pub hints: Live,
+pub struct LiveDataReport<'a> {
+    /// Returns the live data of [`Keyspace::Data`] in a range of tokens. The range always consists of whole hash slots.
+    pub data: &'a dyn Fn(RangeInclusive<u64>) -> LiveData,
+    /// The live data of [`Keyspace::Hints`].
+    pub hints: LiveData,
     /// The node refuses writes when [`Engine::disk`] reports fewer free bytes than this.
     pub reserve_bytes: u64,
-    /// Whether the store may be split into shards. Earlier releases cannot open a split store.
+    /// Whether the store may be split into shards. Versions before 0.6.0 cannot open a split store.
     pub may_split: bool,
 }
 
@@ -207,10 +207,9 @@ pub enum EngineError {
         reason: String,
     },
     /// Acknowledged data is missing or corrupt. The remaining data was neither opened nor changed, and must not be served as if
-    /// it were complete. The process can stay up, report the corruption, and discard the data once other replicas have all of it
-    /// (`DataDirectory::renew`).
+    /// it were complete. The node can stay up, report the corruption, and discard the data once other replicas have all of it.
     #[error("the stored data is corrupt: {0}")]
-    Damaged(String),
+    Corrupt(String),
     /// A key is empty or longer than [`KEY_BYTES_MAX`]. Nothing was written.
     #[error("a key has {bytes} bytes; the storage engine accepts 1 to {KEY_BYTES_MAX}")]
     KeyLength {
@@ -240,7 +239,7 @@ pub trait Engine: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`EngineError::Read`].
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
+    fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
     /// Applies the changes atomically and in order. They are durable once this returns `Ok`.
     ///
@@ -257,23 +256,23 @@ pub trait Engine: Send + Sync + 'static {
     /// [`EngineError::Read`].
     fn scan(
         &self,
-        space: Space,
+        space: Keyspace,
         range: &ScanRange,
         items_max: usize,
         bytes_max: usize,
     ) -> Result<Page, EngineError>;
 
-    /// Passes the items of a range to `see` in key order, without copying them, until `see` returns `Break`. Has the same
+    /// Passes the items of a range to `visitor` in key order, without copying them, until `visitor` returns `Break`. Has the same
     /// consistency as [`scan`](Engine::scan).
     ///
     /// # Errors
     /// [`EngineError::Read`].
-    fn visit(&self, space: Space, range: &ScanRange, see: &mut See<'_>) -> Result<(), EngineError> {
+    fn visit(&self, space: Keyspace, range: &ScanRange, visitor: &mut Visitor<'_>) -> Result<(), EngineError> {
         let mut range = range.clone();
         loop {
             let page = self.scan(space, &range, VISIT_ITEMS, VISIT_BYTES)?;
             for (key, value) in &page.items {
-                if see(key, value).is_break() {
+                if visitor(key, value).is_break() {
                     return Ok(());
                 }
             }
@@ -289,19 +288,19 @@ pub trait Engine: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`EngineError::Read`].
-    fn freeze(&self, space: Space, range: &ScanRange) -> Result<Box<dyn Frozen>, EngineError> {
+    fn snapshot(&self, space: Keyspace, range: &ScanRange) -> Result<Box<dyn RangeSnapshot>, EngineError> {
         let items = self.scan(space, range, usize::MAX, usize::MAX)?.items;
         Ok(Box::new(items.into_iter().collect::<BTreeMap<_, _>>()))
     }
 
-    /// Returns the simulated latency of the next read, on the runtime's clock, if the engine's reads never block. Returns `None`
-    /// if reads may block on a real disk.
+    /// Returns `None` if reads may block on a real disk. An engine whose reads never block returns the latency to simulate for its
+    /// next read.
     fn simulated_read_time(&self) -> Option<Duration> {
         Some(Duration::ZERO)
     }
 
     /// Returns the number of threads with which a full scan is fastest.
-    fn scans_at_once(&self) -> usize {
+    fn scan_concurrency(&self) -> usize {
         1
     }
 
@@ -325,7 +324,7 @@ pub trait Engine: Send + Sync + 'static {
     }
 
     /// Reports the amount of live data to the engine. Call it about once a second. Never blocks.
-    fn advise(&self, _advice: &Advice<'_>) {}
+    fn report_live_data(&self, _report: &LiveDataReport<'_>) {}
 
     /// Checks that the engine is not known to be broken, without attempting a commit. Never blocks.
     ///
@@ -337,30 +336,30 @@ pub trait Engine: Send + Sync + 'static {
 }
 
 /// A point-in-time snapshot of a key range. Until it is dropped, the engine retains overwritten data on disk.
-pub trait Frozen: Send + Sync {
+pub trait RangeSnapshot: Send + Sync {
     /// Returns the value of a key in the snapshot.
     ///
     /// # Errors
     /// [`EngineError::Read`].
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
-    /// Passes the items to `see` in key order until it returns `Break`. Starts after the key `after`, or at the beginning if that
-    /// is `None`.
+    /// Passes the items to `visitor` in key order until it returns `Break`. Starts after the key `after`, or at the beginning if
+    /// that is `None`.
     ///
     /// # Errors
     /// [`EngineError::Read`].
-    fn visit(&self, after: Option<&Bytes>, see: &mut See<'_>) -> Result<(), EngineError>;
+    fn visit(&self, after: Option<&Bytes>, visitor: &mut Visitor<'_>) -> Result<(), EngineError>;
 }
 
 /// In-memory engines use a full copy as their snapshot.
-impl Frozen for BTreeMap<Bytes, Bytes> {
+impl RangeSnapshot for BTreeMap<Bytes, Bytes> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         Ok(Self::get(self, key).cloned())
     }
 
-    fn visit(&self, after: Option<&Bytes>, see: &mut See<'_>) -> Result<(), EngineError> {
+    fn visit(&self, after: Option<&Bytes>, visitor: &mut Visitor<'_>) -> Result<(), EngineError> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let _ = self.range::<Bytes, _>((from, Bound::Unbounded)).try_for_each(|(key, value)| see(key, value));
+        let _ = self.range::<Bytes, _>((from, Bound::Unbounded)).try_for_each(|(key, value)| visitor(key, value));
         Ok(())
     }
 }
@@ -370,6 +369,7 @@ impl Frozen for BTreeMap<Bytes, Bytes> {
 /// # Errors
 /// [`EngineError::KeyLength`].
 pub fn check_keys(changes: &[Change]) -> Result<(), EngineError> {
-    let bad = changes.iter().map(|change| change.key().len()).find(|bytes| !(1..=KEY_BYTES_MAX).contains(bytes));
-    bad.map_or(Ok(()), |bytes| Err(EngineError::KeyLength { bytes }))
+    let invalid =
+        changes.iter().map(|change| change.key().len()).find(|bytes| !(1..=KEY_BYTES_MAX).contains(bytes));
+    invalid.map_or(Ok(()), |bytes| Err(EngineError::KeyLength { bytes }))
 }

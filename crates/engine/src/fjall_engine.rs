@@ -2,17 +2,17 @@
 
 use crate::accounting::Accounting;
 use crate::compaction::{self, Compactions};
-use crate::damage::{self, Fault};
+use crate::corruption::{self, OpenError};
 use crate::engine::{
-    Advice, Change, DiskSpace, DiskUsage, Engine, EngineError, Frozen, Live, Page, ScanRange, See, Space,
-    check_keys,
+    Change, DiskSpace, DiskUsage, Engine, EngineError, Keyspace, LiveData, LiveDataReport, Page, RangeSnapshot,
+    ScanRange, Visitor, check_keys,
 };
-use crate::frozen::FrozenRange;
+use crate::headroom::{HEADROOM_BYTES, TableFiles, free_bytes, update_ballast_file};
 use crate::last_sync::LastSync;
 use crate::layout::{self, SHARDS};
-use crate::lifecycle::{Lifecycle, Role};
+use crate::lifecycle::{Lifecycle, ThreadKind};
 use crate::maintenance::Maintenance;
-use crate::room::{KEPT_FREE_BYTES, TableRoom, free_bytes, keep_spare_room};
+use crate::snapshot::PinnedRange;
 use crate::store::Store;
 use crate::{inspection, open, split};
 use bytes::Bytes;
@@ -27,7 +27,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 /// Maximum number of threads for the full scan at startup.
-const SCANS_AT_ONCE_MAX: usize = 8;
+const SCAN_THREADS_MAX: usize = 8;
 /// Minimum write buffer size, regardless of the options.
 const WRITE_BUFFER_BYTES_MIN: u64 = 1 << 20;
 
@@ -54,7 +54,7 @@ impl Default for FjallOptions {
     }
 }
 
-/// A callback that runs before a store switches to a layout that earlier releases cannot read. If it fails, the store is not
+/// A callback that runs before a store switches to a layout that versions before 0.6.0 cannot read. If it fails, the store is not
 /// split and the engine is marked as broken.
 pub type BeforeSplit = Box<dyn FnOnce() -> io::Result<()> + Send>;
 
@@ -82,32 +82,32 @@ impl FjallEngine {
     /// The store contains every commit that returned `Ok`. An incomplete last commit is discarded entirely.
     ///
     /// # Errors
-    /// [`EngineError::Damaged`] if acknowledged data is missing or corrupt, and [`EngineError::Open`] if the store cannot be
+    /// [`EngineError::Corrupt`] if acknowledged data is missing or corrupt, and [`EngineError::Open`] if the store cannot be
     /// opened for another reason.
     pub fn open(directory: &Path, options: &FjallOptions) -> Result<Self, EngineError> {
-        Self::try_open(directory, options).map_err(|fault| match fault {
-            Fault::Damaged(what) => {
-                damage::note(directory, &what);
-                EngineError::Damaged(what)
+        Self::try_open(directory, options).map_err(|error| match error {
+            OpenError::Corrupt(description) => {
+                corruption::write_marker(directory, &description);
+                EngineError::Corrupt(description)
             }
-            Fault::Io(reason) => EngineError::Open { directory: directory.display().to_string(), reason },
+            OpenError::Io(reason) => EngineError::Open { directory: directory.display().to_string(), reason },
         })
     }
 
-    fn try_open(directory: &Path, options: &FjallOptions) -> Result<Self, Fault> {
-        let failed = |error: io::Error| Fault::Io(error.to_string());
-        if Self::is_absent(directory) {
-            open::create(directory).map_err(|error| Fault::Io(format!("creating the database: {error}")))?;
+    fn try_open(directory: &Path, options: &FjallOptions) -> Result<Self, OpenError> {
+        let io_error = |error: io::Error| OpenError::Io(error.to_string());
+        if Self::is_missing_or_empty(directory) {
+            open::create(directory).map_err(|error| OpenError::Io(format!("creating the database: {error}")))?;
         }
         if let Some(torn) = inspection::inspect(directory)? {
-            tracing::warn!(journal_bytes_left = torn.at, "discarding an incomplete last commit");
-            torn.discard().map_err(|error| Fault::Io(format!("truncating a journal: {error}")))?;
+            tracing::warn!(journal_bytes_left = torn.offset, "discarding an incomplete last commit");
+            torn.discard().map_err(|error| OpenError::Io(format!("truncating a journal: {error}")))?;
         }
-        let tables = TableRoom::of(directory, &inspection::shard_keyspaces(directory))?;
-        let free = free_bytes(directory).map_err(failed)? + tables.orphan_bytes;
-        let read_only_below = Some(tables.compaction_bytes + KEPT_FREE_BYTES).filter(|needed| free < *needed);
-        keep_spare_room(directory, read_only_below.is_none());
-        let write_buffer_bytes = match read_only_below {
+        let tables = TableFiles::measure(directory, &inspection::read_shard_keyspaces(directory))?;
+        let free = free_bytes(directory).map_err(io_error)? + tables.orphan_bytes;
+        let read_only_below_bytes = Some(tables.compaction_bytes + HEADROOM_BYTES).filter(|needed| free < *needed);
+        update_ballast_file(directory, read_only_below_bytes.is_none());
+        let write_buffer_bytes = match read_only_below_bytes {
             Some(needed) => {
                 tracing::warn!(free, needed, "no disk space for compaction: the data is read-only");
                 u64::MAX
@@ -115,9 +115,9 @@ impl FjallEngine {
             None => options.write_buffer_bytes.max(WRITE_BUFFER_BYTES_MIN),
         };
         let lifecycle = Lifecycle::new(directory);
-        let opened = open::open(directory, options.cache_bytes, &lifecycle, read_only_below.is_some())?;
-        let newest_journal = inspection::journals(directory)?.last().copied().unwrap_or_default();
-        damage::forget(directory).map_err(failed)?;
+        let opened = open::open(directory, options.cache_bytes, &lifecycle, read_only_below_bytes.is_some())?;
+        let newest_journal = inspection::list_journals(directory)?.last().copied().unwrap_or_default();
+        corruption::remove_marker(directory).map_err(io_error)?;
         let last_sync = LastSync::open(directory, newest_journal);
         let store = Arc::new(Store::new(opened, directory.to_owned(), lifecycle, last_sync, write_buffer_bytes));
         let engine = Self {
@@ -127,25 +127,25 @@ impl FjallEngine {
             has_reported_missing_space: AtomicBool::new(false),
             before_split: Mutex::default(),
         };
-        engine.start(options, read_only_below).map_err(|error| Fault::Io(error.to_string()))?;
+        engine.start(options, read_only_below_bytes).map_err(|error| OpenError::Io(error.to_string()))?;
         Ok(engine)
     }
 
     /// Starts the background threads.
-    fn start(&self, options: &FjallOptions, read_only_below: Option<u64>) -> Result<(), fjall::Error> {
+    fn start(&self, options: &FjallOptions, read_only_below_bytes: Option<u64>) -> Result<(), fjall::Error> {
         let (store, compactions) = (&self.store, self.compactions.clone());
         self.accounting.measure(store, &compactions)?;
-        if read_only_below.is_none() {
+        if read_only_below_bytes.is_none() {
             *self.before_split.lock() = Some(Box::new(|| Ok(())));
             for _ in 0..compaction::THREADS {
-                let (compacted, compactions) = (store.clone(), compactions.clone());
-                store.lifecycle.spawn(Role::Compactor, move || compactions.run(&compacted))?;
+                let (thread_store, compactions) = (store.clone(), compactions.clone());
+                store.lifecycle.spawn(ThreadKind::Compactor, move || compactions.run(&thread_store))?;
             }
         }
         let (accounting, journal_bytes_max) = (self.accounting.clone(), options.journal_bytes_max);
         let maintenance =
-            Maintenance::new(store.clone(), compactions, accounting, journal_bytes_max, read_only_below);
-        Ok(store.lifecycle.spawn(Role::Maintenance, move || maintenance.run())?)
+            Maintenance::new(store.clone(), compactions, accounting, journal_bytes_max, read_only_below_bytes);
+        Ok(store.lifecycle.spawn(ThreadKind::Maintenance, move || maintenance.run())?)
     }
 
     /// Sets the callback that runs before the store is split.
@@ -159,7 +159,7 @@ impl FjallEngine {
 
     /// Returns whether the directory is missing or empty, in which case opening it creates a new store.
     #[must_use]
-    pub fn is_absent(directory: &Path) -> bool {
+    pub fn is_missing_or_empty(directory: &Path) -> bool {
         match fs::read_dir(directory) {
             Ok(mut entries) => entries.next().is_none(),
             Err(error) => error.kind() == ErrorKind::NotFound,
@@ -167,7 +167,7 @@ impl FjallEngine {
     }
 
     /// Starts the split if the disk has space for it, or resumes it. Does nothing if this process has already done so.
-    fn start_split(&self, live: &[Live]) {
+    fn start_split(&self, live: &[LiveData]) {
         let mut before_split = self.before_split.lock();
         let missing_bytes = split::missing_bytes(live, &self.accounting.latest());
         if before_split.is_some() && self.store.shards.get().is_none() && missing_bytes > 0 {
@@ -185,7 +185,7 @@ impl FjallEngine {
             before_split()?;
             split::run(&store, &compactions)
         };
-        if let Err(error) = self.store.lifecycle.spawn(Role::Splitter, split) {
+        if let Err(error) = self.store.lifecycle.spawn(ThreadKind::Splitter, split) {
             tracing::error!(%error, "cannot start splitting the store; will retry at the next start");
         }
     }
@@ -197,7 +197,7 @@ impl FjallEngine {
 }
 
 impl Engine for FjallEngine {
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+    fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         Ok(self.store.get(space, key)?.map(to_bytes))
     }
 
@@ -208,14 +208,14 @@ impl Engine for FjallEngine {
 
     fn scan(
         &self,
-        space: Space,
+        space: Keyspace,
         range: &ScanRange,
         items_max: usize,
         bytes_max: usize,
     ) -> Result<Page, EngineError> {
         let mut page = Page::default();
         let mut bytes = 0;
-        self.store.visit_in(&self.store.view(), space, range, |key, value| {
+        self.store.visit_view(&self.store.view(), space, range, |key, value| {
             if !page.items.is_empty() && (page.items.len() >= items_max || bytes >= bytes_max) {
                 page.more = true;
                 return ControlFlow::Break(());
@@ -227,20 +227,20 @@ impl Engine for FjallEngine {
         Ok(page)
     }
 
-    fn visit(&self, space: Space, range: &ScanRange, see: &mut See<'_>) -> Result<(), EngineError> {
-        self.store.visit_in(&self.store.view(), space, range, |key, value| see(&key, &value))
+    fn visit(&self, space: Keyspace, range: &ScanRange, visitor: &mut Visitor<'_>) -> Result<(), EngineError> {
+        self.store.visit_view(&self.store.view(), space, range, |key, value| visitor(&key, &value))
     }
 
-    fn freeze(&self, space: Space, range: &ScanRange) -> Result<Box<dyn Frozen>, EngineError> {
-        Ok(Box::new(FrozenRange::new(&self.store, space, range)))
+    fn snapshot(&self, space: Keyspace, range: &ScanRange) -> Result<Box<dyn RangeSnapshot>, EngineError> {
+        Ok(Box::new(PinnedRange::new(&self.store, space, range)))
     }
 
     fn simulated_read_time(&self) -> Option<Duration> {
         None
     }
 
-    fn scans_at_once(&self) -> usize {
-        std::thread::available_parallelism().map_or(1, usize::from).min(SCANS_AT_ONCE_MAX)
+    fn scan_concurrency(&self) -> usize {
+        std::thread::available_parallelism().map_or(1, usize::from).min(SCAN_THREADS_MAX)
     }
 
     fn disk(&self) -> Result<DiskSpace, EngineError> {
@@ -255,21 +255,21 @@ impl Engine for FjallEngine {
         self.accounting.latest().usage
     }
 
-    fn advise(&self, advice: &Advice<'_>) {
+    fn report_live_data(&self, report: &LiveDataReport<'_>) {
         let (store, complete_shards) = (&self.store, self.store.view().boundary.complete_shards());
-        self.accounting.node_reserve_bytes.store(advice.reserve_bytes, Relaxed);
-        *store.space(Space::Hints).live.lock() = Some(advice.hints);
-        let live: [Live; SHARDS] = std::array::from_fn(|shard| (advice.data)(layout::tokens(shard)));
-        let total = Live {
+        self.accounting.node_reserve_bytes.store(report.reserve_bytes, Relaxed);
+        *store.tree(Keyspace::Hints).live.lock() = Some(report.hints);
+        let live: [LiveData; SHARDS] = std::array::from_fn(|shard| (report.data)(layout::token_range(shard)));
+        let total = LiveData {
             items: live.iter().map(|live| live.items).sum(),
             bytes: live.iter().map(|live| live.bytes).sum(),
         };
-        // During the split, the live data of the single tree and of the shard that is being filled is unknown.
-        *store.space(Space::Data).live.lock() = store.shards.get().is_none().then_some(total);
+        // During the split, the amount of live data is unknown for the unsharded tree and for the shard that is being filled.
+        *store.tree(Keyspace::Data).live.lock() = store.shards.get().is_none().then_some(total);
         for (tree, live) in store.shards.get().into_iter().flatten().zip(live).take(complete_shards) {
             *tree.live.lock() = Some(live);
         }
-        if advice.may_split {
+        if report.may_split {
             self.start_split(&live);
         }
     }
@@ -295,28 +295,28 @@ mod tests {
 
     #[test]
     fn open_succeeds_after_crash_during_store_creation() {
-        let place = tempfile::tempdir().unwrap();
-        let directory = place.path().join("data");
+        let temp_dir = tempfile::tempdir().unwrap();
+        let directory = temp_dir.path().join("data");
         // fjall creates this file first, and fails if it already exists.
-        let half = place.path().join("data.new");
-        fs::create_dir(&half).unwrap();
-        fs::write(half.join("0.jnl"), [0; 4096]).unwrap();
-        let put = Change::Put { space: Space::Meta, key: Bytes::from_static(b"k"), value: Bytes::new() };
+        let partial = temp_dir.path().join("data.new");
+        fs::create_dir(&partial).unwrap();
+        fs::write(partial.join("0.jnl"), [0; 4096]).unwrap();
+        let put = Change::Put { space: Keyspace::Meta, key: Bytes::from_static(b"k"), value: Bytes::new() };
         FjallEngine::open(&directory, &FjallOptions::default()).unwrap().commit(&[put]).unwrap();
-        assert!(!half.exists());
+        assert!(!partial.exists());
         let engine = FjallEngine::open(&directory, &FjallOptions::default()).unwrap();
-        assert!(engine.get(Space::Meta, b"k").unwrap().is_some());
+        assert!(engine.get(Keyspace::Meta, b"k").unwrap().is_some());
     }
 
     #[test]
     fn small_and_large_values_round_trip() {
-        let place = tempfile::tempdir().unwrap();
-        let engine = FjallEngine::open(place.path(), &FjallOptions::default()).unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
+        let engine = FjallEngine::open(temp_dir.path(), &FjallOptions::default()).unwrap();
         for bytes in [0, 1, COPY_BYTES_MAX - 1, COPY_BYTES_MAX, 1 << 20] {
             let value = Bytes::from(vec![7; bytes]);
-            let put = Change::Put { space: Space::Data, key: Bytes::from_static(b"k"), value: value.clone() };
+            let put = Change::Put { space: Keyspace::Data, key: Bytes::from_static(b"k"), value: value.clone() };
             engine.commit(&[put]).unwrap();
-            assert!(engine.get(Space::Data, b"k").unwrap() == Some(value));
+            assert!(engine.get(Keyspace::Data, b"k").unwrap() == Some(value));
         }
         assert!(engine.disk().unwrap().bytes_free < engine.disk().unwrap().bytes_total);
     }

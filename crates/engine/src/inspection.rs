@@ -1,16 +1,16 @@
 //! Checks the integrity of the engine's files before fjall opens them.
 //!
-//! fjall treats a missing file as one that has not been created yet: it starts a new journal, and deletes keyspaces whose names
+//! fjall assumes that a missing file has not been created yet: it starts a new journal, and deletes keyspaces whose names
 //! it cannot look up. So this module first checks that all required files exist. It also reads all journals at every start, as
 //! fjall does afterwards. Tables are normally verified on demand, by the checksum of each block that is read. They are read in
 //! full here only if corruption has been detected before.
 
-use super::damage::{self, Fault, failed};
-use super::journal::{Rest, read_journal};
-use super::last_sync::{Synced, encode_numbers, read_numbers};
+use super::corruption::{self, OpenError, read_error};
+use super::journal::{Tail, read_journal};
+use super::last_sync::{SyncedCommit, encode_numbers, read_numbers};
 use super::manifest::{self, Table};
 use super::needed_journal::NeededJournal;
-use crate::engine::Space;
+use crate::engine::Keyspace;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
@@ -19,11 +19,11 @@ use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::Xxh3;
 
 /// The file by which fjall recognizes an existing store.
-const VERSION: &str = "version";
+const VERSION_FILE: &str = "version";
 /// The file that lists the keyspace IDs of the shards.
-const SHARDS: &str = "shards";
-/// Number of keyspaces in a store of the first release: fjall's internal keyspace, followed by each [`Space`] except the last.
-const KEYSPACES_MIN: usize = Space::ALL.len();
+const SHARDS_FILE: &str = "shards";
+/// Number of keyspaces in a store that version 0.1.0 created: fjall's internal keyspace, and each [`Keyspace`] except `Slots`.
+const KEYSPACES_MIN: usize = Keyspace::ALL.len();
 /// fjall starts a new journal once the current one exceeds this size.
 pub(super) const SEALED_JOURNAL_BYTES_MIN: u64 = 64_000_000;
 const READ_BYTES: usize = 1 << 20;
@@ -33,58 +33,58 @@ const READ_BYTES: usize = 1 << 20;
 pub(super) struct TornCommit {
     journal: PathBuf,
     /// The offset of the commit in the journal.
-    pub(super) at: u64,
+    pub(super) offset: u64,
 }
 
 impl TornCommit {
     /// Truncates the journal at the start of the torn commit.
     pub(super) fn discard(&self) -> io::Result<()> {
         let file = OpenOptions::new().write(true).open(&self.journal)?;
-        file.set_len(self.at)?;
+        file.set_len(self.offset)?;
         file.sync_all()
     }
 }
 
 /// Checks the engine's directory for corruption, without changing it. Returns the torn last commit, if there is one to discard.
-pub(super) fn inspect(directory: &Path) -> Result<Option<TornCommit>, Fault> {
-    let version = directory.join(VERSION);
-    fs::metadata(&version).map_err(failed(&version))?;
-    let synced = Synced::read(directory);
-    let shards = shard_keyspaces(directory);
+pub(super) fn inspect(directory: &Path) -> Result<Option<TornCommit>, OpenError> {
+    let version = directory.join(VERSION_FILE);
+    fs::metadata(&version).map_err(read_error(&version))?;
+    let synced = SyncedCommit::read(directory);
+    let shards = read_shard_keyspaces(directory);
     let tables = inspect_keyspaces(&directory.join("keyspaces"), synced.is_some(), &shards)?;
     let torn = inspect_journals(directory, synced)?;
-    if let Some(damage) = damage::noted(directory) {
-        tracing::warn!(%damage, tables = tables.len(), "verifying all tables because corruption was detected earlier");
-        read_tables(tables, &damage)?;
+    if let Some(description) = corruption::read_marker(directory) {
+        tracing::warn!(damage = %description, tables = tables.len(), "verifying all tables because corruption was detected earlier");
+        verify_tables(tables, &description)?;
     }
     Ok(torn)
 }
 
-/// Returns the keyspace IDs of the shards.
-pub(super) fn shard_keyspaces(directory: &Path) -> Vec<u64> {
-    read_numbers(&directory.join(SHARDS)).unwrap_or_default()
+/// Returns the keyspace IDs of the shards. The list is empty until the store is split.
+pub(super) fn read_shard_keyspaces(directory: &Path) -> Vec<u64> {
+    read_numbers(&directory.join(SHARDS_FILE)).unwrap_or_default()
 }
 
 /// Makes the keyspaces of new shards durable, and records their IDs so that every later start requires them.
-pub(super) fn require_keyspaces(directory: &Path, shards: impl Iterator<Item = u64>) -> io::Result<()> {
+pub(super) fn record_shard_keyspaces(directory: &Path, shards: impl Iterator<Item = u64>) -> io::Result<()> {
     File::open(directory.join("keyspaces"))?.sync_all()?;
-    let mut file = File::create(directory.join(SHARDS))?;
+    let mut file = File::create(directory.join(SHARDS_FILE))?;
     file.write_all(&encode_numbers(&shards.collect::<Vec<_>>()))?;
     file.sync_all()?;
     File::open(directory)?.sync_all()
 }
 
 /// Returns the numbers of the journals in a directory, oldest first.
-pub(super) fn journals(directory: &Path) -> Result<Vec<u64>, Fault> {
-    let mut numbers = numbered(directory, Some("jnl"))?;
+pub(super) fn list_journals(directory: &Path) -> Result<Vec<u64>, OpenError> {
+    let mut numbers = list_numbered(directory, Some("jnl"))?;
     numbers.sort_unstable();
     Ok(numbers)
 }
 
-fn inspect_journals(directory: &Path, synced: Option<Synced>) -> Result<Option<TornCommit>, Fault> {
+fn inspect_journals(directory: &Path, synced: Option<SyncedCommit>) -> Result<Option<TornCommit>, OpenError> {
     let path = |number: u64| directory.join(format!("{number}.jnl"));
-    let missing = |number: u64| Fault::Damaged(format!("the journal {} is missing", path(number).display()));
-    let numbers = journals(directory)?;
+    let missing = |number: u64| OpenError::Corrupt(format!("the journal {} is missing", path(number).display()));
+    let numbers = list_journals(directory)?;
     // fjall deletes journals oldest first and never deletes the newest, so at least one must exist and there must be no gaps.
     let newest = *numbers.last().ok_or_else(|| missing(synced.map_or(0, |synced| synced.journal)))?;
     if let Some(gap) = numbers.windows(2).find(|pair| pair[0] + 1 != pair[1]) {
@@ -102,39 +102,45 @@ fn inspect_journals(directory: &Path, synced: Option<Synced>) -> Result<Option<T
     let (mut last_seqno, mut torn) = (None, None);
     for number in numbers {
         let path = path(number);
-        let found = open_on_disk(&path).and_then(|file| read_journal(file, last_seqno)).map_err(failed(&path))?;
-        let damaged = |how: String| Err(Fault::Damaged(format!("the journal {} {how}", path.display())));
-        let at = found.sound_bytes;
-        last_seqno = found.last_seqno;
-        if let Rest::Commit(next) = found.rest {
-            return damaged(format!("is unreadable at byte {at}, and commits follow at byte {next}"));
+        let parsed =
+            open_on_disk(&path).and_then(|file| read_journal(file, last_seqno)).map_err(read_error(&path))?;
+        let corrupt =
+            |problem: String| Err(OpenError::Corrupt(format!("the journal {} {problem}", path.display())));
+        let offset = parsed.valid_bytes;
+        last_seqno = parsed.last_seqno;
+        if let Tail::Commit(next) = parsed.tail {
+            return corrupt(format!("is unreadable at byte {offset}, and commits follow at byte {next}"));
         }
-        if number < newest && (found.rest == Rest::Torn || at < SEALED_JOURNAL_BYTES_MIN) {
-            return damaged(format!("is unreadable at byte {at}, and there is a newer journal"));
+        if number < newest && (parsed.tail == Tail::Torn || offset < SEALED_JOURNAL_BYTES_MIN) {
+            return corrupt(format!("is unreadable at byte {offset}, and there is a newer journal"));
         }
         if synced
             .is_some_and(|synced| synced.journal == number && last_seqno.is_none_or(|last| last < synced.seqno))
         {
-            return damaged(format!("is unreadable at byte {at}, and later commits were acknowledged"));
+            return corrupt(format!("is unreadable at byte {offset}, and later commits were acknowledged"));
         }
-        torn = (found.rest == Rest::Torn).then_some(TornCommit { journal: path, at });
+        torn = (parsed.tail == Tail::Torn).then_some(TornCommit { journal: path, offset });
     }
     Ok(torn)
 }
 
-/// Reads the manifest of each keyspace, and checks that its tables exist. The shards are required. If `all` is set, so is every
-/// [`Space`].
-fn inspect_keyspaces(directory: &Path, all: bool, shards: &[u64]) -> Result<Vec<(PathBuf, Table)>, Fault> {
-    let required = if all { KEYSPACES_MIN + 1 } else { KEYSPACES_MIN };
+/// Reads the manifest of each keyspace, and checks that its tables exist. The keyspaces in `shards` must exist.
+/// `Keyspace::Slots`, which the oldest stores lack, must exist only if `requires_slots` is set.
+fn inspect_keyspaces(
+    directory: &Path,
+    requires_slots: bool,
+    shards: &[u64],
+) -> Result<Vec<(PathBuf, Table)>, OpenError> {
+    let required = if requires_slots { KEYSPACES_MIN + 1 } else { KEYSPACES_MIN };
     let required =
         (0..required as u64).chain(shards.iter().copied()).map(|number| directory.join(number.to_string()));
-    let others = keyspaces(directory)?;
+    let others = list_keyspaces(directory)?;
     let mut tables = Vec::new();
     for keyspace in required.chain(others).collect::<BTreeSet<_>>() {
         let path = |table: &Table| keyspace.join("tables").join(table.id.to_string());
         for table in manifest::read_tables(&keyspace)? {
             let path = path(&table);
-            fs::metadata(&path).map_err(failed(&path))?;
+            fs::metadata(&path).map_err(read_error(&path))?;
             tables.push((path, table));
         }
     }
@@ -142,18 +148,18 @@ fn inspect_keyspaces(directory: &Path, all: bool, shards: &[u64]) -> Result<Vec<
 }
 
 /// Returns the directories of the keyspaces. Skips those that a crash left partially created, because fjall recreates them.
-pub(super) fn keyspaces(directory: &Path) -> Result<Vec<PathBuf>, Fault> {
+pub(super) fn list_keyspaces(directory: &Path) -> Result<Vec<PathBuf>, OpenError> {
     let has_tables = |path: &Path| fs::read_dir(path.join("tables")).is_ok_and(|mut files| files.next().is_some());
-    let paths = numbered(directory, None)?.into_iter().map(|number| directory.join(number.to_string()));
+    let paths = list_numbered(directory, None)?.into_iter().map(|number| directory.join(number.to_string()));
     Ok(paths.filter(|path| path.join("current").exists() || has_tables(path)).collect())
 }
 
-/// Verifies the checksums of the tables, starting with those that `suspected` mentions.
-fn read_tables(mut tables: Vec<(PathBuf, Table)>, suspected: &str) -> Result<(), Fault> {
-    tables.sort_by_key(|(path, _)| !suspected.contains(&format!("{} ", path.display())));
+/// Verifies the checksums of the tables, starting with those that the description of the earlier corruption mentions.
+fn verify_tables(mut tables: Vec<(PathBuf, Table)>, description: &str) -> Result<(), OpenError> {
+    tables.sort_by_key(|(path, _)| !description.contains(&format!("{} ", path.display())));
     for (path, table) in tables {
-        if checksum(&path).map_err(failed(&path))? != table.checksum {
-            return Err(Fault::Damaged(format!("the table {} does not match its checksum", path.display())));
+        if checksum(&path).map_err(read_error(&path))? != table.checksum {
+            return Err(OpenError::Corrupt(format!("the table {} does not match its checksum", path.display())));
         }
     }
     Ok(())
@@ -184,12 +190,13 @@ fn open_on_disk(path: &Path) -> io::Result<File> {
 }
 
 /// Returns the numbers of the entries in a directory that have a numeric name and this extension.
-fn numbered(directory: &Path, extension: Option<&str>) -> Result<Vec<u64>, Fault> {
-    let entries =
-        fs::read_dir(directory).and_then(Iterator::collect::<io::Result<Vec<_>>>).map_err(failed(directory))?;
+fn list_numbered(directory: &Path, extension: Option<&str>) -> Result<Vec<u64>, OpenError> {
+    let entries = fs::read_dir(directory)
+        .and_then(Iterator::collect::<io::Result<Vec<_>>>)
+        .map_err(read_error(directory))?;
     let paths = entries.iter().map(fs::DirEntry::path);
-    let fitting = paths.filter(|path| path.extension().and_then(|other| other.to_str()) == extension);
-    Ok(fitting.filter_map(|path| path.file_stem()?.to_str()?.parse().ok()).collect())
+    let matching = paths.filter(|path| path.extension().and_then(|found| found.to_str()) == extension);
+    Ok(matching.filter_map(|path| path.file_stem()?.to_str()?.parse().ok()).collect())
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Parses a fjall journal (write-ahead log), and distinguishes a torn last commit from corruption.
 //!
 //! fjall truncates a journal at the first offset that it cannot parse. That is correct for a last commit that was interrupted by
-//! a power failure, but otherwise it loses all later commits. The two cases can be told apart: each commit is synced before the
+//! a power failure, but otherwise it loses all later commits. The two cases are distinguishable: each commit is synced before the
 //! next is written, so only the last can be incomplete. A complete commit after an unreadable region therefore proves that
 //! acknowledged data is missing.
 //!
@@ -18,48 +18,48 @@ const START_BYTES: usize = 1 + 4 + 8 + 1;
 /// The sequence numbers of consecutive commits differ by less than this. The check rules out nearly all bytes that only resemble
 /// a commit.
 const SEQNO_STEP_MAX: u64 = 1 << 32;
-/// Maximum number of bytes to parse in failed attempts to find a complete commit. Only data that is crafted to resemble many
-/// commits comes close.
-const TRIED_BYTES_MAX: u64 = 8 << 30;
+/// Maximum number of bytes to parse in failed attempts to find a complete commit. Beyond it, the journal counts as corrupt. Only
+/// data that is crafted to resemble many commits comes close.
+const SEARCH_BYTES_MAX: u64 = 8 << 30;
 
 /// The result of parsing a journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Journal {
+pub(super) struct ParsedJournal {
     /// Length of the valid prefix, which consists of complete commits.
-    pub(super) sound_bytes: u64,
+    pub(super) valid_bytes: u64,
     /// Sequence number of the last commit in the valid prefix or, if that is empty, of the last commit before this journal.
     pub(super) last_seqno: Option<u64>,
     /// The contents after the valid prefix.
-    pub(super) rest: Rest,
+    pub(super) tail: Tail,
 }
 
 /// The contents of a journal after its valid prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Rest {
+pub(super) enum Tail {
     /// Only zeros.
-    Nothing,
+    Zeros,
     /// Data that contains no complete commit. In the newest journal, this is a torn commit.
     Torn,
     /// A complete commit at this offset, which follows an unreadable region or is out of order.
     Commit(u64),
 }
 
-/// Parses a journal from the beginning. `before` is the sequence number of the last commit in the previous journal; sequence
-/// numbers must increase.
+/// Parses a journal from the beginning. `previous_seqno` is the sequence number of the last commit in the previous journal;
+/// sequence numbers must increase.
 ///
 /// # Errors
 /// Fails if reading from `source` fails. Reaching its end is not an error.
-pub(super) fn read_journal(source: impl Read + Seek, before: Option<u64>) -> io::Result<Journal> {
+pub(super) fn read_journal(source: impl Read + Seek, previous_seqno: Option<u64>) -> io::Result<ParsedJournal> {
     let mut reader = BufReader::with_capacity(READ_BYTES, source);
-    let (mut sound_bytes, mut last_seqno) = (0, before);
+    let (mut valid_bytes, mut last_seqno) = (0, previous_seqno);
     while let Some(commit) = read_commit(&mut reader)?
         && last_seqno.is_none_or(|last| (1..SEQNO_STEP_MAX).contains(&commit.seqno.wrapping_sub(last)))
     {
-        sound_bytes += commit.bytes;
+        valid_bytes += commit.bytes;
         last_seqno = Some(commit.seqno);
     }
-    let rest = read_rest(&mut reader, sound_bytes, last_seqno)?;
-    Ok(Journal { sound_bytes, last_seqno, rest })
+    let tail = read_tail(&mut reader, valid_bytes, last_seqno)?;
+    Ok(ParsedJournal { valid_bytes, last_seqno, tail })
 }
 
 struct Commit {
@@ -70,17 +70,17 @@ struct Commit {
 /// Parses the commit at the current position. Returns `None` unless it is complete and valid.
 fn read_commit(reader: &mut impl BufRead) -> io::Result<Option<Commit>> {
     let Some([1, start @ ..]) = read_array::<13>(reader)? else { return Ok(None) };
-    let (items, seqno) = (number(&start[..4]), number(&start[4..]));
+    let (items, seqno) = (read_le(&start[..4]), read_le(&start[4..]));
     let (mut bytes, mut hash) = (13, Xxh3::new());
     for _ in 0..items {
         let Some(item_bytes) = read_item(reader, &mut hash)? else { return Ok(None) };
         bytes += item_bytes;
     }
     let end = read_array::<13>(reader)?;
-    let whole = end.is_some_and(|end| {
-        end[0] == 3 && number(&end[1..9]) == hash.digest() && end[9..] == *b"FJL\x03" && items > 0
+    let is_complete = end.is_some_and(|end| {
+        end[0] == 3 && read_le(&end[1..9]) == hash.digest() && end[9..] == *b"FJL\x03" && items > 0
     });
-    Ok(whole.then_some(Commit { seqno, bytes: bytes + 13 }))
+    Ok(is_complete.then_some(Commit { seqno, bytes: bytes + 13 }))
 }
 
 /// Parses the item at the current position, and returns its length. Returns `None` if there is no complete item.
@@ -88,22 +88,22 @@ fn read_item(reader: &mut impl BufRead, hash: &mut Xxh3) -> io::Result<Option<u6
     let Some([tag]) = read_array::<1>(reader)? else { return Ok(None) };
     hash.update(&[tag]);
     match tag {
-        // A write. Its header has the type, the compression, the keyspace, and the lengths of the key, the value and the encoded
+        // A write. Its header has the value type, the compression type, the keyspace ID, and three lengths: key, value and encoded
         // value.
         2 => {
             let Some(header) = read_array::<20>(reader)? else { return Ok(None) };
             hash.update(&header);
-            let bytes = number(&header[10..12]) + number(&header[16..20]);
-            Ok(read_into(reader, hash, bytes)?.then_some(21 + bytes))
+            let bytes = read_le(&header[10..12]) + read_le(&header[16..20]);
+            Ok(hash_bytes(reader, hash, bytes)?.then_some(21 + bytes))
         }
         // A keyspace was cleared.
-        4 => Ok(read_into(reader, hash, 8)?.then_some(9)),
+        4 => Ok(hash_bytes(reader, hash, 8)?.then_some(9)),
         _ => Ok(None),
     }
 }
 
 /// Reads `bytes` bytes into the hash. Returns `false` if the input ends first.
-fn read_into(reader: &mut impl BufRead, hash: &mut Xxh3, mut bytes: u64) -> io::Result<bool> {
+fn hash_bytes(reader: &mut impl BufRead, hash: &mut Xxh3, mut bytes: u64) -> io::Result<bool> {
     while bytes > 0 {
         let buffer = reader.fill_buf()?;
         if buffer.is_empty() {
@@ -118,36 +118,36 @@ fn read_into(reader: &mut impl BufRead, hash: &mut Xxh3, mut bytes: u64) -> io::
 }
 
 /// Searches for a complete commit, starting at `from`, the end of the valid prefix.
-fn read_rest<R: Read + Seek>(reader: &mut BufReader<R>, from: u64, last: Option<u64>) -> io::Result<Rest> {
+fn read_tail<R: Read + Seek>(reader: &mut BufReader<R>, from: u64, last: Option<u64>) -> io::Result<Tail> {
     let (zeros, mut window) = (vec![0; READ_BYTES], vec![0; READ_BYTES]);
-    let (mut at, mut rest, mut tried_bytes) = (from, Rest::Nothing, 0);
+    let (mut offset, mut tail, mut searched_bytes) = (from, Tail::Zeros, 0);
     loop {
-        reader.seek(SeekFrom::Start(at))?;
+        reader.seek(SeekFrom::Start(offset))?;
         let length = read_up_to(reader, &mut window)?;
         // Compare the whole window first, because most journals end in a long run of zeros.
         if window[..length] != zeros[..length] {
-            rest = Rest::Torn;
+            tail = Tail::Torn;
             let starts = window[..length].windows(START_BYTES).enumerate();
-            for (place, _) in starts.filter(|(_, bytes)| may_start(bytes, last.unwrap_or(0))) {
-                let start = at + place as u64;
+            for (index, _) in starts.filter(|(_, bytes)| may_start_commit(bytes, last.unwrap_or(0))) {
+                let start = offset + index as u64;
                 reader.seek(SeekFrom::Start(start))?;
-                let whole = read_commit(reader)?.is_some();
-                tried_bytes += reader.stream_position()? - start;
-                if whole || tried_bytes > TRIED_BYTES_MAX {
-                    return Ok(Rest::Commit(start));
+                let is_complete = read_commit(reader)?.is_some();
+                searched_bytes += reader.stream_position()? - start;
+                if is_complete || searched_bytes > SEARCH_BYTES_MAX {
+                    return Ok(Tail::Commit(start));
                 }
             }
         }
         if length < window.len() {
-            return Ok(rest);
+            return Ok(tail);
         }
-        at += (length - (START_BYTES - 1)) as u64;
+        offset += (length - (START_BYTES - 1)) as u64;
     }
 }
 
 /// Returns whether these bytes could start a commit whose sequence number is close to `near`.
-fn may_start(bytes: &[u8], near: u64) -> bool {
-    bytes[0] == 1 && matches!(bytes[13], 2 | 4) && number(&bytes[5..13]).abs_diff(near) < SEQNO_STEP_MAX
+fn may_start_commit(bytes: &[u8], near: u64) -> bool {
+    bytes[0] == 1 && matches!(bytes[13], 2 | 4) && read_le(&bytes[5..13]).abs_diff(near) < SEQNO_STEP_MAX
 }
 
 fn read_up_to(reader: &mut impl Read, buffer: &mut [u8]) -> io::Result<usize> {
@@ -168,7 +168,8 @@ fn read_array<const N: usize>(reader: &mut impl Read) -> io::Result<Option<[u8; 
     Ok((read_up_to(reader, &mut array)? == N).then_some(array))
 }
 
-fn number(bytes: &[u8]) -> u64 {
+/// Decodes a little-endian number of up to 8 bytes.
+fn read_le(bytes: &[u8]) -> u64 {
     bytes.iter().rev().fold(0, |number, &byte| number << 8 | u64::from(byte))
 }
 
@@ -194,7 +195,7 @@ mod tests {
         bytes
     }
 
-    fn read(bytes: &[u8]) -> Journal {
+    fn read(bytes: &[u8]) -> ParsedJournal {
         read_journal(Cursor::new(bytes), None).unwrap()
     }
 
@@ -212,22 +213,22 @@ mod tests {
     #[test]
     fn valid_journal_may_end_in_zeros() {
         let (mut bytes, ends) = journal(5, 1000);
-        let sound = Journal { sound_bytes: ends[4] as u64, last_seqno: Some(50), rest: Rest::Nothing };
-        assert_eq!(read(&bytes), sound);
+        let valid = ParsedJournal { valid_bytes: ends[4] as u64, last_seqno: Some(50), tail: Tail::Zeros };
+        assert_eq!(read(&bytes), valid);
         bytes.resize(5 << 20, 0);
-        assert_eq!(read(&bytes), sound);
-        assert_eq!(read(&[]), Journal { sound_bytes: 0, last_seqno: None, rest: Rest::Nothing });
+        assert_eq!(read(&bytes), valid);
+        assert_eq!(read(&[]), ParsedJournal { valid_bytes: 0, last_seqno: None, tail: Tail::Zeros });
     }
 
     #[test]
     fn last_commit_truncated_at_any_offset_is_torn_not_corrupt() {
         let (bytes, ends) = journal(3, 10_000);
-        let torn = Journal { sound_bytes: ends[1] as u64, last_seqno: Some(20), rest: Rest::Torn };
+        let torn = ParsedJournal { valid_bytes: ends[1] as u64, last_seqno: Some(20), tail: Tail::Torn };
         for length in [ends[1] + 1, ends[1] + 13, ends[1] + 5000, ends[2] - 13, ends[2] - 1] {
             for zeros in [0, 3 << 20] {
-                let mut cut = bytes[..length].to_vec();
-                cut.resize(length + zeros, 0);
-                assert_eq!(read(&cut), torn, "cut off at {length}, {zeros} zeros behind");
+                let mut truncated = bytes[..length].to_vec();
+                truncated.resize(length + zeros, 0);
+                assert_eq!(read(&truncated), torn, "truncated at {length}, followed by {zeros} zeros");
             }
         }
         // Pages reach the disk in any order, so the first page or one in the middle may be missing.
@@ -244,18 +245,23 @@ mod tests {
         for (value_bytes, commits) in [(2_500_000, 4), (100, 400)] {
             let (bytes, ends) = journal(commits, value_bytes);
             let (first, last) = (ends[0], ends[ends.len() - 1]);
-            let spots = [0..4096, first - 1..first, first..first + 1, last / 2..last / 2 + 4096];
-            for spot in spots {
-                for filling in [0, 0xff, 1, 2] {
-                    let mut damaged = bytes.clone();
-                    damaged[spot.clone()].fill(filling);
-                    if damaged == bytes {
+            let regions = [0..4096, first - 1..first, first..first + 1, last / 2..last / 2 + 4096];
+            for region in regions {
+                for fill_byte in [0, 0xff, 1, 2] {
+                    let mut corrupt = bytes.clone();
+                    corrupt[region.clone()].fill(fill_byte);
+                    if corrupt == bytes {
                         continue;
                     }
-                    damaged.resize(damaged.len() + 3_000_000, 0);
-                    let found = read(&damaged);
-                    let Rest::Commit(at) = found.rest else { panic!("{spot:?} of {filling}: {found:?}") };
-                    assert!(found.sound_bytes <= spot.start as u64 && ends.contains(&(at as usize)), "{found:?}");
+                    corrupt.resize(corrupt.len() + 3_000_000, 0);
+                    let found = read(&corrupt);
+                    let Tail::Commit(offset) = found.tail else {
+                        panic!("{region:?} filled with {fill_byte}: {found:?}")
+                    };
+                    assert!(
+                        found.valid_bytes <= region.start as u64 && ends.contains(&(offset as usize)),
+                        "{found:?}"
+                    );
                 }
             }
         }
@@ -264,30 +270,30 @@ mod tests {
     #[test]
     fn out_of_order_commit_is_detected() {
         let (bytes, ends) = journal(3, 100);
-        let at = ends[1] as u64;
+        let offset = ends[1] as u64;
         // Three cases: a page from an older journal, and a sequence number (which no checksum covers) that is too low or too
         // high.
         let mut older = bytes.clone();
         older[ends[1]..].copy_from_slice(&commit(15, 100));
         let (mut lower, mut higher) = (bytes.clone(), bytes.clone());
         (lower[ends[1] + 5], higher[ends[0] + 6]) = (9, 1);
-        for damaged in [older, lower, higher] {
-            let found = read(&damaged);
-            assert_eq!((found.sound_bytes, found.rest), (at, Rest::Commit(at)));
+        for corrupt in [older, lower, higher] {
+            let found = read(&corrupt);
+            assert_eq!((found.valid_bytes, found.tail), (offset, Tail::Commit(offset)));
         }
-        let behind = read_journal(Cursor::new(&bytes), Some(30)).unwrap();
-        assert_eq!(behind, Journal { sound_bytes: 0, last_seqno: Some(30), rest: Rest::Commit(0) });
+        let out_of_order = read_journal(Cursor::new(&bytes), Some(30)).unwrap();
+        assert_eq!(out_of_order, ParsedJournal { valid_bytes: 0, last_seqno: Some(30), tail: Tail::Commit(0) });
     }
 
     /// For any input, the valid prefix is a valid journal by itself, and memory usage is bounded.
     #[test]
     fn any_journal_is_read() {
         let (bytes, ends) = journal(40, 60);
-        annulus_fuzz::fuzz("journals", |noise| {
-            let damaged = annulus_fuzz::damaged(noise, &bytes, &bytes[ends[3]..ends[5]]);
-            let found = annulus_fuzz::within(4 << 20, || read(&damaged));
-            let sound = usize::try_from(found.sound_bytes).unwrap();
-            assert_eq!(read(&damaged[..sound]), Journal { rest: Rest::Nothing, ..found });
+        annulus_fuzz::fuzz("journals", |rng| {
+            let corrupt = annulus_fuzz::mutate(rng, &bytes, &bytes[ends[3]..ends[5]]);
+            let found = annulus_fuzz::with_memory_limit(4 << 20, || read(&corrupt));
+            let valid = usize::try_from(found.valid_bytes).unwrap();
+            assert_eq!(read(&corrupt[..valid]), ParsedJournal { tail: Tail::Zeros, ..found });
         });
     }
 }

@@ -1,8 +1,8 @@
 //! Records the last synced commit in a file next to the journals.
 //!
 //! Without this record, the loss of a journal's tail, or of the newest journal, would be undetectable. So each commit is recorded
-//! once it is durable. The record itself is not synced, which keeps it cheap. That is safe because an outdated record is still
-//! true.
+//! once it is durable. The record itself is not synced, which keeps it cheap. That is safe because an outdated record still
+//! names a commit that must exist.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -14,18 +14,18 @@ use xxhash_rust::xxh3::xxh3_64;
 
 const FILE: &str = "synced";
 
-/// States that a journal contains a synced commit with this sequence number or a higher one.
+/// A record that a journal contains a synced commit with this sequence number or a higher one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Synced {
+pub(super) struct SyncedCommit {
     /// Number of the journal.
     pub(super) journal: u64,
     /// Sequence number.
     pub(super) seqno: u64,
 }
 
-impl Synced {
-    /// Reads the record from the engine's directory. Returns `None` if it is missing or unreadable, as in a store of an earlier
-    /// release.
+impl SyncedCommit {
+    /// Reads the record from the engine's directory. Returns `None` if it is missing or unreadable, as in a store that an older
+    /// version wrote.
     pub(super) fn read(directory: &Path) -> Option<Self> {
         let [journal, seqno] = read_numbers(&directory.join(FILE))?.try_into().ok()?;
         Some(Self { journal, seqno })
@@ -38,8 +38,8 @@ pub(super) fn read_numbers(path: &Path) -> Option<Vec<u64>> {
     let bytes = fs::read(path).ok()?;
     let (numbers, checksum) = bytes.split_last_chunk()?;
     let (chunks, rest) = numbers.as_chunks();
-    let is_whole = rest.is_empty() && u64::from_le_bytes(*checksum) == xxh3_64(numbers);
-    is_whole.then(|| chunks.iter().copied().map(u64::from_le_bytes).collect())
+    let is_valid = rest.is_empty() && u64::from_le_bytes(*checksum) == xxh3_64(numbers);
+    is_valid.then(|| chunks.iter().copied().map(u64::from_le_bytes).collect())
 }
 
 /// Encodes numbers, followed by their checksum.
@@ -105,24 +105,24 @@ mod tests {
 
     #[test]
     fn commit_is_recorded_unless_it_may_be_in_the_next_journal() {
-        let place = tempfile::tempdir().unwrap();
-        let noted = || Synced::read(place.path());
-        assert_eq!(noted(), None);
-        let last_sync = LastSync::open(place.path(), 3);
-        assert_eq!(noted(), None);
+        let temp_dir = tempfile::tempdir().unwrap();
+        let recorded = || SyncedCommit::read(temp_dir.path());
+        assert_eq!(recorded(), None);
+        let last_sync = LastSync::open(temp_dir.path(), 3);
+        assert_eq!(recorded(), None);
         last_sync.record(last_sync.journal(), 70, [(2, 5)]);
-        assert_eq!(noted(), Some(Synced { journal: 3, seqno: 70 }));
-        fs::write(place.path().join("4.jnl"), "").unwrap();
+        assert_eq!(recorded(), Some(SyncedCommit { journal: 3, seqno: 70 }));
+        fs::write(temp_dir.path().join("4.jnl"), "").unwrap();
         last_sync.record(last_sync.journal(), 80, [(2, 6)]);
-        assert_eq!(noted(), Some(Synced { journal: 3, seqno: 70 }));
+        assert_eq!(recorded(), Some(SyncedCommit { journal: 3, seqno: 70 }));
         last_sync.record(last_sync.journal(), 90, [(2, 7)]);
-        assert_eq!(noted(), Some(Synced { journal: 4, seqno: 90 }));
+        assert_eq!(recorded(), Some(SyncedCommit { journal: 4, seqno: 90 }));
         assert_eq!([1, 2].map(|keyspace| last_sync.memtable(3, keyspace)), [None, Some(5)]);
         assert_eq!([1, 2].map(|keyspace| last_sync.memtable(4, keyspace)), [None, Some(7)]);
         assert_eq!(last_sync.memtable(3, 2), None, "the journal was deleted");
-        let mut bytes = fs::read(place.path().join(FILE)).unwrap();
+        let mut bytes = fs::read(temp_dir.path().join(FILE)).unwrap();
         bytes[9] ^= 1;
-        fs::write(place.path().join(FILE), bytes).unwrap();
-        assert_eq!(noted(), None);
+        fs::write(temp_dir.path().join(FILE), bytes).unwrap();
+        assert_eq!(recorded(), None);
     }
 }

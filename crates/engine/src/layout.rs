@@ -1,7 +1,8 @@
-//! Maps each key of [`Space::Data`](crate::Space::Data) to the tree that stores it.
+//! Maps each key of [`Keyspace::Data`](crate::Keyspace::Data) to the tree that stores it.
 //!
-//! A store starts with a single tree, which every release can open. It is later split into [`SHARDS`] trees, chosen by the top
-//! bits of a key's token. The split advances in key order, so one key, the [`Boundary`], describes the layout at any moment.
+//! A store starts with one *unsharded* tree, which every version can open. At data level 5 it is split into [`SHARDS`] trees, the
+//! *shards*, chosen by the top bits of a key's token. The split advances in key order, so one key, the [`SplitBoundary`],
+//! describes the layout at any moment.
 
 use crate::engine::ScanRange;
 use bytes::Bytes;
@@ -11,24 +12,24 @@ use std::ops::RangeInclusive;
 pub(super) const SHARDS: usize = 1 << SHARD_BITS;
 const SHARD_BITS: u32 = 4;
 
-/// The key in [`Space::Meta`](crate::Space::Meta) that stores the encoded boundary. A store without this key has no data in
+/// The key in [`Keyspace::Meta`](crate::Keyspace::Meta) that stores the encoded boundary. A store without this key has no data in
 /// shards.
 pub(super) const BOUNDARY_KEY: &[u8] = b"shards";
 
 /// How far the split has advanced.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Boundary {
-    /// Keys below this one are in the shards, all others in the single tree.
+pub(super) enum SplitBoundary {
+    /// Keys below this one are in the shards, all others in the unsharded tree.
     At(Bytes),
     /// All keys are in the shards.
     End,
 }
 
-impl Boundary {
+impl SplitBoundary {
     /// No key is in a shard.
     pub(super) const START: Self = Self::At(Bytes::new());
 
-    /// Returns the shard that stores a key, or `None` if the key is still in the single tree.
+    /// Returns the shard that stores a key, or `None` if the key is still in the unsharded tree.
     pub(super) fn shard_of(&self, key: &[u8]) -> Option<usize> {
         let is_moved = match self {
             Self::At(boundary) => key < boundary.as_ref(),
@@ -45,7 +46,7 @@ impl Boundary {
         }
     }
 
-    /// Divides a range among the trees that store it, in key order. `None` stands for the single tree.
+    /// Divides a range among the trees that store it, in key order. `None` stands for the unsharded tree.
     ///
     /// Each part lies within the keys that its tree is responsible for. A tree may contain other keys, which must not be read.
     pub(super) fn divide(&self, range: &ScanRange) -> impl Iterator<Item = (Option<usize>, ScanRange)> {
@@ -63,8 +64,8 @@ impl Boundary {
             let next = (shard + 1 < SHARDS).then(|| first_key(shard + 1));
             (Some(shard), part(&first_key(shard), [next.as_ref(), boundary]))
         });
-        let in_single_tree = boundary.map(|boundary| (None, part(boundary, [None, None])));
-        in_shards.chain(in_single_tree).filter(|(_, part)| part.bounds().is_some())
+        let in_unsharded_tree = boundary.map(|boundary| (None, part(boundary, [None, None])));
+        in_shards.chain(in_unsharded_tree).filter(|(_, part)| part.bounds().is_some())
     }
 
     /// Encodes the boundary for [`BOUNDARY_KEY`]: the byte 0 followed by the key, or the byte 1 for `End`.
@@ -86,13 +87,13 @@ impl Boundary {
 }
 
 /// Returns the token range of a shard.
-pub(super) fn tokens(shard: usize) -> RangeInclusive<u64> {
+pub(super) fn token_range(shard: usize) -> RangeInclusive<u64> {
     let first = (shard as u64) << (u64::BITS - SHARD_BITS);
     first..=first | u64::MAX >> SHARD_BITS
 }
 
 /// Returns a key outside a shard's range. Reads never look for that key in the shard.
-pub(super) fn foreign_key(shard: usize) -> &'static [u8] {
+pub(super) fn out_of_range_key(shard: usize) -> &'static [u8] {
     if shard == 0 { &[u8::MAX] } else { &[0] }
 }
 
@@ -121,11 +122,12 @@ mod tests {
     #[test]
     fn divided_range_has_each_key_once_in_the_tree_that_stores_it() {
         let optional = || keys().into_iter().map(Some).chain([None]);
-        let boundaries = keys().into_iter().map(Boundary::At).chain([Boundary::START, Boundary::End]);
+        let boundaries =
+            keys().into_iter().map(SplitBoundary::At).chain([SplitBoundary::START, SplitBoundary::End]);
         let contains = |range: &ScanRange, key| range.bounds().is_some_and(|bounds| bounds.contains(&key));
         let all = keys();
         for boundary in boundaries {
-            assert_eq!(Boundary::decode(&boundary.encode()).as_ref(), Some(&boundary));
+            assert_eq!(SplitBoundary::decode(&boundary.encode()).as_ref(), Some(&boundary));
             for first in optional() {
                 for (until, after) in
                     optional().flat_map(|until| optional().map(move |after| (until.clone(), after)))
@@ -146,13 +148,13 @@ mod tests {
     }
 
     #[test]
-    fn shards_cover_all_tokens_and_exclude_their_foreign_keys() {
-        assert_eq!((*tokens(0).start(), *tokens(SHARDS - 1).end()), (0, u64::MAX));
+    fn shards_cover_all_tokens_and_exclude_their_out_of_range_keys() {
+        assert_eq!((*token_range(0).start(), *token_range(SHARDS - 1).end()), (0, u64::MAX));
         for number in 0..SHARDS {
-            let (first, last) = tokens(number).into_inner();
+            let (first, last) = token_range(number).into_inner();
             assert_eq!([shard(&first.to_be_bytes()), shard(&last.to_be_bytes())], [number; 2]);
             assert_eq!(first_key(number), first.to_be_bytes()[..1]);
-            assert_ne!(shard(foreign_key(number)), number);
+            assert_ne!(shard(out_of_range_key(number)), number);
         }
     }
 }

@@ -3,20 +3,20 @@
 //!
 //! | modules | purpose |
 //! |---|---|
-//! | `open`, `store`, `tree`, `layout` | the LSM trees of a store, and the mapping of keys to trees |
+//! | `open`, `store`, `tree`, `layout`, `snapshot` | the LSM trees of a store, the mapping of keys to trees, and snapshots |
 //! | `maintenance`, `compaction`, `split`, `lifecycle` | background threads |
-//! | `accounting`, `reclaim`, `room` | budgeting and reclaiming disk space |
-//! | `inspection`, `journal`, `manifest`, `last_sync`, `needed_journal`, `damage` | detecting corruption and missing files |
+//! | `accounting`, `reclaim`, `headroom` | budgeting and reclaiming disk space |
+//! | `inspection`, `journal`, `manifest`, `last_sync`, `needed_journal`, `corruption` | detecting corruption and missing files |
 //!
 //! The versions of fjall and lsm-tree are pinned: `journal`, `manifest` and `tree` parse their files, and the background threads
 //! call functions outside their documented interface. Review those first when upgrading.
 
 mod accounting;
 mod compaction;
-mod damage;
+mod corruption;
 mod engine;
 mod fjall_engine;
-mod frozen;
+mod headroom;
 mod inspection;
 mod journal;
 mod last_sync;
@@ -28,17 +28,17 @@ mod memory_engine;
 mod needed_journal;
 mod open;
 mod reclaim;
-mod room;
+mod snapshot;
 mod split;
 mod store;
 #[cfg(test)]
 mod tests;
 mod tree;
 
-pub use damage::now_ms;
+pub use corruption::now_ms;
 pub use engine::{
-    Advice, Change, DiskSpace, DiskUsage, Engine, EngineError, Frozen, KEY_BYTES_MAX, Live, Page, ScanRange,
-    Space, check_keys,
+    Change, DiskSpace, DiskUsage, Engine, EngineError, KEY_BYTES_MAX, Keyspace, LiveData, LiveDataReport, Page,
+    RangeSnapshot, ScanRange, check_keys,
 };
 pub use fjall_engine::{BeforeSplit, FjallEngine, FjallOptions};
-pub use memory_engine::{MemoryEngine, Scanned, Spaces};
+pub use memory_engine::{MemoryEngine, MemoryKeyspaces, ScanStats};

@@ -1,6 +1,6 @@
 //! Starts, wakes and stops the background threads of a store, and handles their failures.
 
-use crate::damage::{self, is_damage};
+use crate::corruption::{self, is_corruption};
 use crate::engine::EngineError;
 use parking_lot::Mutex;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 /// The kind of a background thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Role {
+pub(super) enum ThreadKind {
     Maintenance,
     Compactor,
     Splitter,
@@ -23,7 +23,7 @@ pub(super) struct Lifecycle {
     directory: PathBuf,
     broken: AtomicBool,
     closed_at: OnceLock<Instant>,
-    threads: Mutex<Vec<(Role, JoinHandle<()>)>>,
+    threads: Mutex<Vec<(ThreadKind, JoinHandle<()>)>>,
 }
 
 // Compaction filters must be unwind safe. A panic cannot leave the flags or the list of threads half updated.
@@ -42,7 +42,7 @@ impl Lifecycle {
     /// Starts a background thread. If it fails or panics, the store is marked as broken.
     pub(super) fn spawn(
         self: &Arc<Self>,
-        role: Role,
+        kind: ThreadKind,
         work: impl FnOnce() -> Result<(), fjall::Error> + Send + 'static,
     ) -> std::io::Result<()> {
         let lifecycle = self.clone();
@@ -50,16 +50,16 @@ impl Lifecycle {
             Ok(Ok(())) => {}
             // Closing aborts a long compaction.
             Ok(Err(_)) if lifecycle.closed_at.get().is_some() => {}
-            Ok(Err(error)) => lifecycle.fail(&format!("background work failed: {error}"), is_damage(&error)),
+            Ok(Err(error)) => lifecycle.fail(&format!("background work failed: {error}"), is_corruption(&error)),
             Err(_) => lifecycle.fail("background work panicked", true),
         };
-        let name = match role {
-            Role::Maintenance => "storage-flush",
-            Role::Compactor => "storage-compact",
-            Role::Splitter => "storage-split",
+        let name = match kind {
+            ThreadKind::Maintenance => "storage-flush",
+            ThreadKind::Compactor => "storage-compact",
+            ThreadKind::Splitter => "storage-split",
         };
         let thread = thread::Builder::new().name(name.to_owned()).spawn(run)?;
-        self.threads.lock().push((role, thread));
+        self.threads.lock().push((kind, thread));
         Ok(())
     }
 
@@ -68,7 +68,7 @@ impl Lifecycle {
         if self.set_broken() {
             tracing::error!("the storage engine must be reopened: {reason}");
             if may_be_corrupt {
-                damage::note(&self.directory, reason);
+                corruption::write_marker(&self.directory, reason);
             }
         }
     }
@@ -97,21 +97,24 @@ impl Lifecycle {
     }
 
     /// Returns the time since [`close`](Self::close) was called, or `None` if it has not been called.
-    pub(super) fn closing_for(&self) -> Option<Duration> {
+    pub(super) fn time_since_close(&self) -> Option<Duration> {
         self.closed_at.get().map(Instant::elapsed)
     }
 
     pub(super) fn wake_maintenance(&self) {
-        self.wake(Role::Maintenance);
+        self.wake(ThreadKind::Maintenance);
     }
 
     pub(super) fn wake_compactors(&self) {
-        self.wake(Role::Compactor);
+        self.wake(ThreadKind::Compactor);
     }
 
-    fn wake(&self, role: Role) {
+    fn wake(&self, kind: ThreadKind) {
         let threads = self.threads.lock();
-        threads.iter().filter(|(other, _)| *other == role).for_each(|(_, thread)| thread.thread().unpark());
+        threads
+            .iter()
+            .filter(|(thread_kind, _)| *thread_kind == kind)
+            .for_each(|(_, thread)| thread.thread().unpark());
     }
 
     /// Stops all threads and waits for them.

@@ -1,11 +1,12 @@
-//! The maintenance thread. It flushes memtables, and once a second checks the engine's health, frees obsolete files and measures the disk.
+//! The maintenance thread flushes memtables. Once a second, it also checks the engine's health, frees obsolete files and measures
+//! the disk.
 
 use crate::accounting::{Accounting, Measurement};
 use crate::compaction::Compactions;
-use crate::engine::Space;
+use crate::engine::Keyspace;
+use crate::headroom::{HEADROOM_BYTES, free_bytes};
 use crate::inspection;
 use crate::needed_journal::NeededJournal;
-use crate::room::{KEPT_FREE_BYTES, free_bytes};
 use crate::store::{Store, accepts_flush};
 use crate::tree::Tree;
 use fjall::{AbstractTree, PersistMode};
@@ -14,17 +15,18 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of bytes committed between two calls of [`release`](Store::release), which starts new journals and lets flushes
-/// drop overwritten values.
+/// Maximum number of bytes committed between two calls of [`release_obsolete`](Store::release_obsolete), which starts new journals
+/// and lets flushes drop overwritten values.
 const RELEASE_BYTES_MAX: u64 = 16 << 20;
 /// All memtables are flushed when a sealed journal has been the oldest for this long, so that idle trees do not retain journals.
 const JOURNAL_AGE_MAX: Duration = Duration::from_secs(30);
 /// Replaces `JOURNAL_AGE_MAX` while the journals are too large or the disk is full.
-const JOURNAL_AGE_MAX_WHEN_SHORT: Duration = Duration::from_secs(2);
+const JOURNAL_AGE_MAX_UNDER_PRESSURE: Duration = Duration::from_secs(2);
 /// The total size of sealed journals is limited to the total size of tables divided by this.
 const JOURNALS_DIVISOR: u64 = 12;
-/// A read-only store asks to be reopened once the disk has this much more free space than compaction needs.
-const REOPEN_BYTES: u64 = 64 << 20;
+/// A read-only store reports itself as broken, so that it is reopened for writing, once the free space exceeds the needs of
+/// compaction by this much.
+const REOPEN_MARGIN_BYTES: u64 = 64 << 20;
 
 /// The state of the maintenance thread.
 pub(super) struct Maintenance {
@@ -32,9 +34,9 @@ pub(super) struct Maintenance {
     compactions: Arc<Compactions>,
     accounting: Arc<Accounting>,
     journal_bytes_max: u64,
-    /// If the store was opened read-only, without background work: the free space that it would have needed.
+    /// The free space that the store needs to be writable. Set only if it was opened read-only, without background work.
     read_only_below_bytes: Option<u64>,
-    /// The store's `committed_bytes` at the last call of `Store::release`.
+    /// The store's `committed_bytes` at the last call of `Store::release_obsolete`.
     released_at_bytes: u64,
     /// The number of the oldest sealed journal, and the time at which it became the oldest.
     oldest_journal: Option<(u64, Instant)>,
@@ -80,7 +82,7 @@ impl Maintenance {
         let store = self.store.clone();
         let Some(tree) = store.next_flush() else { return Ok(false) };
         if self.is_release_due() {
-            self.release()?;
+            self.release_obsolete()?;
         }
         store.flush(tree)
     }
@@ -90,9 +92,9 @@ impl Maintenance {
         unreleased_bytes >= self.store.write_buffer_bytes.min(RELEASE_BYTES_MAX)
     }
 
-    fn release(&mut self) -> Result<(), fjall::Error> {
+    fn release_obsolete(&mut self) -> Result<(), fjall::Error> {
         self.released_at_bytes = self.store.committed_bytes.load(Relaxed);
-        self.store.release().map(drop)
+        self.store.release_obsolete().map(drop)
     }
 
     fn check(&mut self) -> Result<(), fjall::Error> {
@@ -102,11 +104,11 @@ impl Maintenance {
         if let Err(error) = store.database.persist(PersistMode::Buffer) {
             // If the disk is not full, the cause may be a corrupt table.
             let reason = format!("background work failed with {free_bytes} bytes free on the disk: {error}");
-            store.lifecycle.fail(&reason, free_bytes >= 2 * KEPT_FREE_BYTES);
+            store.lifecycle.fail(&reason, free_bytes >= 2 * HEADROOM_BYTES);
             return Ok(());
         }
         match self.read_only_below_bytes {
-            Some(bytes) if free_bytes >= bytes + REOPEN_BYTES => {
+            Some(bytes) if free_bytes >= bytes + REOPEN_MARGIN_BYTES => {
                 store.lifecycle.fail("disk space is available again", false)
             }
             Some(_) => {}
@@ -115,7 +117,7 @@ impl Maintenance {
                     || self.is_release_due()
                     || store.managed_trees().any(Tree::has_old_versions)
                 {
-                    self.release()?;
+                    self.release_obsolete()?;
                 }
             }
         }
@@ -125,7 +127,7 @@ impl Maintenance {
 
     /// Flushes all trees if sealed journals are too old or too large. Returns whether it did.
     fn evict_journals(&mut self) -> Result<bool, fjall::Error> {
-        let journals = inspection::journals(&self.store.directory).unwrap_or_default();
+        let journals = inspection::list_journals(&self.store.directory).unwrap_or_default();
         let [oldest, _, ..] = journals[..] else { return Ok(false) };
         let since = self
             .oldest_journal
@@ -135,18 +137,19 @@ impl Maintenance {
         let Measurement { usage, writable_bytes, .. } = self.accounting.latest();
         let bytes_max = self.journal_bytes_max.min(usage.table_bytes / JOURNALS_DIVISOR);
         let sealed_bytes = (journals.len() as u64 - 1) * inspection::SEALED_JOURNAL_BYTES_MIN;
-        let is_short = sealed_bytes > bytes_max.min(writable_bytes);
-        let is_old = since.elapsed() >= if is_short { JOURNAL_AGE_MAX_WHEN_SHORT } else { JOURNAL_AGE_MAX };
+        let is_under_pressure = sealed_bytes > bytes_max.min(writable_bytes);
+        let is_old =
+            since.elapsed() >= if is_under_pressure { JOURNAL_AGE_MAX_UNDER_PRESSURE } else { JOURNAL_AGE_MAX };
         // Under heavy load no journal stays the oldest for long, so their size must also trigger an eviction.
-        let is_far_over = sealed_bytes > bytes_max + inspection::SEALED_JOURNAL_BYTES_MIN;
+        let is_too_large = sealed_bytes > bytes_max + inspection::SEALED_JOURNAL_BYTES_MIN;
         let trees: Vec<&Tree> = self.store.managed_trees().collect();
         // Each eviction adds a level 0 run to every tree, so it is skipped while compaction is behind, unless the disk is full.
         let is_behind = writable_bytes > 0 && trees.iter().any(|tree| tree.is_behind());
-        if !(is_old || is_far_over) || is_behind || !trees.iter().all(|tree| accepts_flush(tree)) {
+        if !(is_old || is_too_large) || is_behind || !trees.iter().all(|tree| accepts_flush(tree)) {
             return Ok(false);
         }
         self.oldest_journal = None;
-        self.store.mark(&trees)?;
+        self.store.commit_markers(&trees)?;
         for tree in trees {
             self.store.flush(tree)?;
         }
@@ -156,10 +159,10 @@ impl Maintenance {
     /// Records the oldest journal while fjall still needs it, so that the next start can detect its loss.
     fn record_needed_journal(&self) {
         let Store { directory, last_sync, .. } = &*self.store;
-        let Some(&journal) = inspection::journals(directory).unwrap_or_default().first() else { return };
-        // Commits from before this start are known only from the existing record.
+        let Some(&journal) = inspection::list_journals(directory).unwrap_or_default().first() else { return };
+        // Only the existing record covers commits from before the store was opened.
         let recorded = NeededJournal::read(directory).filter(|recorded| recorded.journal == journal);
-        let mut needed = NeededJournal::new(journal, self.store.space(Space::Slots).id());
+        let mut needed = NeededJournal::new(journal, self.store.tree(Keyspace::Slots).id());
         for tree in self.store.managed_trees() {
             // Read the version first: if a flush replaces it concurrently, the recorded version is obsolete and has no effect.
             let version = tree.version();

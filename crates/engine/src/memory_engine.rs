@@ -1,18 +1,18 @@
 //! An in-memory engine for tests and simulation. Like a disk, it outlives the node that uses it.
 
-use super::engine::{Change, DiskSpace, Engine, EngineError, Page, ScanRange, Space, check_keys};
+use super::engine::{Change, DiskSpace, Engine, EngineError, Keyspace, Page, ScanRange, check_keys};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 
 /// The contents of an in-memory engine.
 #[derive(Clone, Debug, Default)]
-pub struct Spaces([BTreeMap<Bytes, Bytes>; 4]);
+pub struct MemoryKeyspaces([BTreeMap<Bytes, Bytes>; 4]);
 
-impl Spaces {
+impl MemoryKeyspaces {
     /// Returns the contents of a keyspace.
     #[must_use]
-    pub fn of(&self, space: Space) -> &BTreeMap<Bytes, Bytes> {
+    pub fn of(&self, space: Keyspace) -> &BTreeMap<Bytes, Bytes> {
         &self.0[space as usize]
     }
 
@@ -32,7 +32,7 @@ impl Spaces {
 
     /// Scans a range as specified by [`Engine::scan`].
     #[must_use]
-    pub fn scan(&self, space: Space, range: &ScanRange, items_max: usize, bytes_max: usize) -> Page {
+    pub fn scan(&self, space: Keyspace, range: &ScanRange, items_max: usize, bytes_max: usize) -> Page {
         let mut page = Page::default();
         let Some(bounds) = range.bounds() else { return page };
         let mut bytes = 0;
@@ -54,17 +54,17 @@ pub struct MemoryEngine(Mutex<State>);
 
 #[derive(Debug)]
 struct State {
-    spaces: Spaces,
+    spaces: MemoryKeyspaces,
     disk: DiskSpace,
     failures_left: u32,
     broken: bool,
     commits: u64,
-    scanned: [Scanned; 4],
+    scanned: [ScanStats; 4],
 }
 
 /// Scan statistics of a keyspace. Reads of single keys are not counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Scanned {
+pub struct ScanStats {
     /// Number of calls of [`Engine::scan`].
     pub scans: u64,
     /// Number of items that those calls returned.
@@ -83,7 +83,7 @@ impl MemoryEngine {
     pub fn new() -> Self {
         let disk = DiskSpace { bytes_free: 1 << 50, bytes_total: 1 << 50 };
         Self(Mutex::new(State {
-            spaces: Spaces::default(),
+            spaces: MemoryKeyspaces::default(),
             disk,
             failures_left: 0,
             broken: false,
@@ -115,25 +115,25 @@ impl MemoryEngine {
 
     /// Returns the scan statistics of a keyspace.
     #[must_use]
-    pub fn scanned(&self, space: Space) -> Scanned {
+    pub fn scan_stats(&self, space: Keyspace) -> ScanStats {
         self.0.lock().scanned[space as usize]
     }
 
     /// Returns the number of keys in a keyspace.
     #[must_use]
-    pub fn len(&self, space: Space) -> usize {
+    pub fn len(&self, space: Keyspace) -> usize {
         self.0.lock().spaces.of(space).len()
     }
 
     /// Returns whether a keyspace has no keys.
     #[must_use]
-    pub fn is_empty(&self, space: Space) -> bool {
+    pub fn is_empty(&self, space: Keyspace) -> bool {
         self.len(space) == 0
     }
 }
 
 impl Engine for MemoryEngine {
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+    fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         Ok(self.0.lock().spaces.of(space).get(key).cloned())
     }
 
@@ -141,11 +141,11 @@ impl Engine for MemoryEngine {
         check_keys(changes)?;
         let mut state = self.0.lock();
         if state.broken {
-            return Err(EngineError::Broken("told to be broken".to_owned()));
+            return Err(EngineError::Broken("injected failure: broken engine".to_owned()));
         }
         if state.failures_left > 0 {
             state.failures_left -= 1;
-            return Err(EngineError::Commit("told to fail".to_owned()));
+            return Err(EngineError::Commit("injected commit failure".to_owned()));
         }
         state.spaces.apply(changes);
         state.commits += 1;
@@ -154,7 +154,7 @@ impl Engine for MemoryEngine {
 
     fn scan(
         &self,
-        space: Space,
+        space: Keyspace,
         range: &ScanRange,
         items_max: usize,
         bytes_max: usize,
@@ -172,6 +172,10 @@ impl Engine for MemoryEngine {
     }
 
     fn health(&self) -> Result<(), EngineError> {
-        if self.0.lock().broken { Err(EngineError::Broken("told to be broken".to_owned())) } else { Ok(()) }
+        if self.0.lock().broken {
+            Err(EngineError::Broken("injected failure: broken engine".to_owned()))
+        } else {
+            Ok(())
+        }
     }
 }

@@ -4,7 +4,7 @@
 //! indistinguishable from a lost one. So the oldest journal is recorded together with the versions of the trees that have not
 //! flushed its entries. While any of those trees is still at the recorded version, fjall cannot have deleted the journal.
 
-use super::damage::Fault;
+use super::corruption::OpenError;
 use super::last_sync::{encode_numbers, read_numbers};
 use super::manifest;
 use std::fs;
@@ -19,13 +19,13 @@ const NO_VERSION: u64 = u64::MAX;
 pub(super) struct NeededJournal {
     /// The journal's number.
     pub(super) journal: u64,
-    /// For each keyspace ID, starting at 1, the tree version whose tables lack entries of the journal.
+    /// For each keyspace ID, starting at 1, the version of its tree that has not flushed the journal's entries, or `NO_VERSION`.
     versions: Vec<u64>,
 }
 
 impl NeededJournal {
-    /// Creates a record without any tree. It has at least `keyspaces` fields, because earlier releases expect one for each of
-    /// their keyspaces.
+    /// Creates a record without any tree. It is padded to `keyspaces` entries, because versions before 0.6.0 expect one for
+    /// each of their keyspaces.
     pub(super) fn new(journal: u64, keyspaces: u64) -> Self {
         Self { journal, versions: (0..keyspaces).map(|_| NO_VERSION).collect() }
     }
@@ -43,7 +43,7 @@ impl NeededJournal {
         let _ = fs::write(directory.join(FILE), encode_numbers(&[&[self.journal], &self.versions[..]].concat()));
     }
 
-    /// Records that this version of a keyspace lacks entries of the journal.
+    /// Records that this version of a keyspace has not flushed the journal's entries.
     pub(super) fn add(&mut self, keyspace: u64, version: u64) {
         let Some(index) = usize::try_from(keyspace).ok().and_then(|keyspace| keyspace.checked_sub(1)) else {
             return;
@@ -52,26 +52,26 @@ impl NeededJournal {
         self.versions[index] = version;
     }
 
-    /// Returns the recorded version of a keyspace, if that keyspace lacks entries of the journal.
+    /// Returns the recorded version of a keyspace, if it had not flushed the journal's entries.
     pub(super) fn version(&self, keyspace: u64) -> Option<u64> {
-        self.lacking().find(|(id, _)| *id == keyspace).map(|(_, version)| version)
+        self.unflushed().find(|(id, _)| *id == keyspace).map(|(_, version)| version)
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.lacking().next().is_none()
+        self.unflushed().next().is_none()
     }
 
     /// Returns whether the journal must still exist, because a tree is still at its recorded version.
-    pub(super) fn is_needed(&self, directory: &Path) -> Result<bool, Fault> {
-        for (keyspace, version) in self.lacking() {
-            if manifest::newest_list(&directory.join("keyspaces").join(keyspace.to_string()))?.0 == version {
+    pub(super) fn is_needed(&self, directory: &Path) -> Result<bool, OpenError> {
+        for (keyspace, version) in self.unflushed() {
+            if manifest::newest_manifest(&directory.join("keyspaces").join(keyspace.to_string()))?.0 == version {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    fn lacking(&self) -> impl Iterator<Item = (u64, u64)> {
+    fn unflushed(&self) -> impl Iterator<Item = (u64, u64)> {
         (1..).zip(self.versions.iter().copied()).filter(|(_, version)| *version != NO_VERSION)
     }
 }

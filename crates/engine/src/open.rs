@@ -1,11 +1,11 @@
 //! Creates and opens fjall's database.
 
-use crate::damage::{Fault, is_damage};
-use crate::engine::Space;
-use crate::layout::{BOUNDARY_KEY, Boundary, SHARDS};
+use crate::corruption::{OpenError, is_corruption};
+use crate::engine::Keyspace;
+use crate::headroom::CompactionGuard;
+use crate::layout::{BOUNDARY_KEY, SHARDS, SplitBoundary};
 use crate::lifecycle::Lifecycle;
-use crate::room::CompactionGuard;
-use crate::store::Opened;
+use crate::store::OpenedTrees;
 use crate::tree::{Tree, shard_name};
 use fjall::compaction::filter::Factory;
 use fjall::{AbstractTree, CompressionType, Database, DatabaseBuilder};
@@ -14,7 +14,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-/// fjall's workers rotate journals, maintain [`Space::Meta`], finish recovery, and flush any memtable that outgrows fjall's
+/// fjall's workers rotate journals, maintain [`Keyspace::Meta`], finish recovery, and flush any memtable that outgrows fjall's
 /// limit. They queue work for each other through a bounded channel, so a single worker could deadlock. With two workers, only one
 /// compacts.
 const WORKER_THREADS: usize = 2;
@@ -43,7 +43,7 @@ pub(super) fn open(
     cache_bytes: u64,
     lifecycle: &Arc<Lifecycle>,
     is_read_only: bool,
-) -> Result<Opened, Fault> {
+) -> Result<OpenedTrees, OpenError> {
     let open = || {
         let guard: Arc<dyn Factory> = Arc::new(CompactionGuard::new(directory, lifecycle.clone()));
         let builder = builder(directory)
@@ -56,12 +56,12 @@ pub(super) fn open(
         }
         Ok(opened)
     };
-    let corrupt = |what: &str| Fault::Damaged(format!("{}: {what}", directory.display()));
+    let corrupt = |problem: &str| OpenError::Corrupt(format!("{}: {problem}", directory.display()));
     // fjall panics on some kinds of corrupt files.
     match catch_unwind(AssertUnwindSafe(open)).map_err(|_| corrupt("the storage engine panicked"))? {
         Ok(opened) => opened.ok_or_else(|| corrupt("a shard or the layout record is missing")),
-        Err(error) if is_damage(&error) => Err(corrupt(&error.to_string())),
-        Err(error) => Err(Fault::Io(format!("{}: {error}", directory.display()))),
+        Err(error) if is_corruption(&error) => Err(corrupt(&error.to_string())),
+        Err(error) => Err(OpenError::Io(format!("{}: {error}", directory.display()))),
     }
 }
 
@@ -76,25 +76,25 @@ fn builder(directory: &Path) -> DatabaseBuilder<Database> {
 }
 
 fn open_spaces(database: &Database) -> Result<[Tree; 4], fjall::Error> {
-    let open = |space| Tree::of_space(database, space);
-    Ok([open(Space::Data)?, open(Space::Hints)?, open(Space::Meta)?, open(Space::Slots)?])
+    let open = |space| Tree::open_keyspace(database, space);
+    Ok([open(Keyspace::Data)?, open(Keyspace::Hints)?, open(Keyspace::Meta)?, open(Keyspace::Slots)?])
 }
 
 /// Opens all trees. Returns `None` if the stored layout is unreadable, or refers to shards that do not exist.
-fn open_trees(database: Database) -> Result<Option<Opened>, fjall::Error> {
+fn open_trees(database: Database) -> Result<Option<OpenedTrees>, fjall::Error> {
     let (spaces, shards) = (open_spaces(&database)?, OnceLock::new());
-    let Some(encoded) = spaces[Space::Meta as usize].keyspace.get(BOUNDARY_KEY)? else {
-        return Ok(Some(Opened { spaces, shards, boundary: Boundary::START, database }));
+    let Some(encoded) = spaces[Keyspace::Meta as usize].keyspace.get(BOUNDARY_KEY)? else {
+        return Ok(Some(OpenedTrees { spaces, shards, boundary: SplitBoundary::START, database }));
     };
     let has_shards = (0..SHARDS).all(|shard| database.keyspace_exists(&shard_name(shard)));
-    let Some(boundary) = Boundary::decode(&encoded).filter(|_| has_shards) else { return Ok(None) };
-    let trees = (0..SHARDS).map(|shard| Tree::of_shard(&database, shard)).collect::<Result<Vec<_>, _>>()?;
-    Ok(Some(Opened { spaces, shards: trees.into(), boundary, database }))
+    let Some(boundary) = SplitBoundary::decode(&encoded).filter(|_| has_shards) else { return Ok(None) };
+    let trees = (0..SHARDS).map(|shard| Tree::open_shard(&database, shard)).collect::<Result<Vec<_>, _>>()?;
+    Ok(Some(OpenedTrees { spaces, shards: trees.into(), boundary, database }))
 }
 
 /// Flushes recovered memtables, since a read-only store has no workers to do so. With four sealed memtables in one tree, a commit
 /// would block forever.
-fn flush_recovered(opened: &Opened) -> Result<(), fjall::Error> {
+fn flush_recovered(opened: &OpenedTrees) -> Result<(), fjall::Error> {
     let trees = opened.spaces.iter().chain(opened.shards.get().into_iter().flatten());
     for keyspace in trees.map(|tree| &tree.keyspace).filter(|keyspace| keyspace.sealed_memtable_count() > 2) {
         keyspace.tree.flush(&keyspace.tree.get_flush_lock(), 0)?;

@@ -1,16 +1,17 @@
 //! Chooses the tree for the next full compaction, which is the only way to make fjall free disk space on demand.
 //!
 //! Leveled compaction considers only the sizes of levels. Tombstones are small, so they stay in the upper levels, and the values
-//! that they delete stay on disk.
+//! that they delete stay on disk. Deleted and overwritten entries that still occupy space are called *garbage*.
 
 use std::time::Duration;
 
-/// A tree is compacted as soon as its garbage reaches its size divided by this. Each byte freed then costs at most two bytes
+/// A tree is compacted immediately once a third of it is garbage. Each byte freed then costs at most two bytes
 /// rewritten.
 const IMMEDIATE_DIVISOR: u64 = 3;
-/// The divisor for garbage that has persisted for [`DELAY`]. Idle data therefore occupies at most 1.2 times its size.
+/// A tree is also compacted once a sixth of it has been garbage for [`GARBAGE_DELAY`]. An idle tree therefore occupies at most 1.2
+/// times the size of its live data.
 const DELAYED_DIVISOR: u64 = 6;
-const DELAY: Duration = Duration::from_secs(60);
+const GARBAGE_DELAY: Duration = Duration::from_secs(60);
 /// Replaces `IMMEDIATE_DIVISOR` while the store has more garbage than space for new writes.
 const URGENT_DIVISOR: u64 = 128;
 /// Minimum amount of garbage that justifies a compaction.
@@ -49,7 +50,7 @@ pub(super) struct FreeSpace {
 
 /// A full compaction to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Reclaim {
+pub(super) struct FullCompaction {
     pub(super) id: u64,
     pub(super) needed_bytes: u64,
     /// Whether the disk is filling up. An urgent compaction is not rate-limited.
@@ -57,7 +58,7 @@ pub(super) struct Reclaim {
 }
 
 impl Candidate {
-    /// Returns whether the tree has enough garbage to be compacted after `DELAY`.
+    /// Returns whether the tree has enough garbage to be compacted after `GARBAGE_DELAY`.
     pub(super) fn is_wasteful(&self) -> bool {
         self.has_garbage(DELAYED_DIVISOR)
     }
@@ -73,11 +74,11 @@ impl Candidate {
 }
 
 /// Chooses the tree with the highest garbage ratio, among those that are due for compaction and fit into the free space.
-pub(super) fn choose(candidates: &[Candidate], free: FreeSpace) -> Option<Reclaim> {
+pub(super) fn choose(candidates: &[Candidate], free: FreeSpace) -> Option<FullCompaction> {
     let is_urgent = candidates.iter().map(|tree| tree.garbage_bytes).sum::<u64>() > free.writable_bytes;
     let is_due = |tree: &&Candidate| {
         tree.has_garbage(if is_urgent { URGENT_DIVISOR } else { IMMEDIATE_DIVISOR })
-            || tree.is_wasteful() && tree.wasteful_for >= DELAY
+            || tree.is_wasteful() && tree.wasteful_for >= GARBAGE_DELAY
             || tree.needs_rewrite
     };
     // Unless the disk is already full, a compaction must leave a quarter of the writable space to clients.
@@ -85,11 +86,11 @@ pub(super) fn choose(candidates: &[Candidate], free: FreeSpace) -> Option<Reclai
         0 => free.available_bytes,
         writable => free.available_bytes.min(free.reserved_bytes + writable / 4 * 3),
     };
-    let fitting = candidates.iter().filter(is_due).filter(|tree| tree.needed_bytes <= bytes_max);
-    let fitting = fitting.filter(|tree| free.writable_bytes == 0 || tree.can_absorb_writes());
+    let eligible = candidates.iter().filter(is_due).filter(|tree| tree.needed_bytes <= bytes_max);
+    let eligible = eligible.filter(|tree| free.writable_bytes == 0 || tree.can_absorb_writes());
     let best =
-        fitting.max_by_key(|tree| (u128::from(tree.garbage_bytes) << 32) / u128::from(tree.disk_bytes.max(1)))?;
-    Some(Reclaim { id: best.id, needed_bytes: best.needed_bytes, is_urgent })
+        eligible.max_by_key(|tree| (u128::from(tree.garbage_bytes) << 32) / u128::from(tree.disk_bytes.max(1)))?;
+    Some(FullCompaction { id: best.id, needed_bytes: best.needed_bytes, is_urgent })
 }
 
 #[cfg(test)]
@@ -112,15 +113,15 @@ mod tests {
     fn chosen(candidates: &[Candidate], reserved_mib: u64, writable_mib: u64) -> Option<(u64, bool)> {
         let (reserved_bytes, writable_bytes) = (reserved_mib * MIB, writable_mib * MIB);
         let available_bytes = reserved_bytes + writable_bytes + 128 * MIB;
-        let reclaim = choose(candidates, FreeSpace { available_bytes, reserved_bytes, writable_bytes })?;
-        Some((reclaim.id, reclaim.is_urgent))
+        let chosen_tree = choose(candidates, FreeSpace { available_bytes, reserved_bytes, writable_bytes })?;
+        Some((chosen_tree.id, chosen_tree.is_urgent))
     }
 
     #[test]
     fn one_third_garbage_is_reclaimed_immediately_and_one_sixth_after_a_delay() {
         assert_eq!(chosen(&[tree(1, 300, 99)], 300, 1000), None);
         assert_eq!(chosen(&[tree(1, 300, 100), tree(2, 100, 50), tree(3, 900, 310)], 900, 1000), Some((2, false)));
-        let waited = |garbage_mib| Candidate { wasteful_for: DELAY, ..tree(1, 300, garbage_mib) };
+        let waited = |garbage_mib| Candidate { wasteful_for: GARBAGE_DELAY, ..tree(1, 300, garbage_mib) };
         assert_eq!(chosen(&[waited(50)], 300, 1000), Some((1, false)));
         assert_eq!(chosen(&[waited(49)], 300, 1000), None);
     }
@@ -145,7 +146,7 @@ mod tests {
     fn a_single_tree_is_compacted_only_if_its_live_data_fits() {
         let single = [tree(1, 2000, 1000)];
         assert_eq!(chosen(&single, 250, 1000), Some((1, false)));
-        assert_eq!(chosen(&single, 250, 900), None, "clients would be refused meanwhile");
+        assert_eq!(chosen(&single, 250, 900), None, "writes would be rejected during the compaction");
         assert_eq!(chosen(&single, 250, 0), None);
         assert_eq!(chosen(&[tree(1, 2000, 1700)], 250, 0), Some((1, true)));
     }

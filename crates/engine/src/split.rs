@@ -1,16 +1,16 @@
-//! Splits the single tree into shards, in place and while the store serves reads and writes.
+//! Splits the unsharded tree into shards, in place and while the store serves reads and writes.
 //!
-//! Each step commits one page of entries to the shards together with the new [`Boundary`], so a crash loses nothing and the next
-//! start resumes there. Tables of the single tree are dropped as soon as the boundary has passed them, so the split frees space
-//! as it proceeds. Dropping tables can resurrect deleted entries in the single tree. That is harmless, because keys below the
-//! boundary are never read from that tree.
+//! Each step commits one page of entries to the shards together with the new [`SplitBoundary`], so a crash loses nothing and the
+//! next start resumes there. Tables of the unsharded tree are dropped as soon as the boundary has passed them, so the split frees
+//! space as it proceeds. Dropping tables can resurrect deleted entries in the unsharded tree. That is harmless, because keys below
+//! the boundary are never read from that tree.
 
 use crate::accounting::Measurement;
 use crate::compaction::{Compactions, wait_for_recovery};
-use crate::engine::{Change, EngineError, Live, ScanRange, Space};
+use crate::engine::{Change, EngineError, Keyspace, LiveData, ScanRange};
+use crate::headroom::{HEADROOM_BYTES, free_bytes};
 use crate::inspection;
-use crate::layout::{BOUNDARY_KEY, Boundary, SHARDS};
-use crate::room::{KEPT_FREE_BYTES, free_bytes};
+use crate::layout::{BOUNDARY_KEY, SHARDS, SplitBoundary};
 use crate::store::Store;
 use crate::tree::Tree;
 use bytes::Bytes;
@@ -23,10 +23,10 @@ use std::time::{Duration, Instant};
 /// Limits on the page that one step moves.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 const PAGE_ITEMS_MAX: usize = 4096;
-/// Number of steps between attempts to drop tables of the single tree.
+/// Number of steps between attempts to drop tables of the unsharded tree.
 const STEPS_PER_DROP: u32 = 8;
 /// Free space that a step leaves for flushes and small records, in addition to the space for compactions.
-const FREE_BYTES_MIN: u64 = 2 * KEPT_FREE_BYTES;
+const FREE_BYTES_MIN: u64 = 2 * HEADROOM_BYTES;
 const FULL_DISK_INTERVAL: Duration = Duration::from_secs(1);
 /// A shard above this size is rewritten once it is complete. Entries that arrive in key order reach the last level without a
 /// compaction, and such tables keep their indexes and filters in memory.
@@ -36,20 +36,20 @@ const REWRITE_ABOVE_BYTES: u64 = 256 << 20;
 ///
 /// Once the garbage is reclaimed, there must be space to compact the largest shard. Otherwise the split store would reject
 /// writes, and could not reclaim the space of data that moves to other nodes either.
-pub(super) fn missing_bytes(shards: &[Live], measured: &Measurement) -> u64 {
+pub(super) fn missing_bytes(shards: &[LiveData], measured: &Measurement) -> u64 {
     let (largest, total) =
         shards.iter().fold((0, 0), |(largest, total), live| (live.bytes.max(largest), total + live.bytes));
     let live_table_bytes = measured.usage.table_bytes.saturating_sub(measured.usage.garbage_bytes);
     let shard_bytes = u128::from(live_table_bytes) * u128::from(largest) / u128::from(total.max(1));
-    let needed_bytes = u64::try_from(shard_bytes).unwrap_or(live_table_bytes) + KEPT_FREE_BYTES;
+    let needed_bytes = u64::try_from(shard_bytes).unwrap_or(live_table_bytes) + HEADROOM_BYTES;
     needed_bytes.saturating_sub(measured.available_bytes + measured.usage.garbage_bytes)
 }
 
-/// The main loop of the split thread. It works at most half of the time, and exits when the single tree is empty.
+/// The main loop of the split thread. It works at most half of the time, and exits when the unsharded tree is empty.
 pub(super) fn run(store: &Store, compactions: &Compactions) -> Result<(), fjall::Error> {
     create_shards(store)?;
     let mut steps = 0;
-    while store.view().boundary != Boundary::End {
+    while store.view().boundary != SplitBoundary::End {
         if !store.lifecycle.is_running() {
             return Ok(());
         }
@@ -60,7 +60,7 @@ pub(super) fn run(store: &Store, compactions: &Compactions) -> Result<(), fjall:
         }
         let (started, complete_before) = (Instant::now(), store.view().boundary.complete_shards());
         // Retry after a delay. If the error is fatal, it has marked the store as broken, which ends the loop.
-        if let Err(error) = step(store) {
+        if let Err(error) = move_next_page(store) {
             tracing::warn!(%error, "cannot move data into shards");
             thread::park_timeout(FULL_DISK_INTERVAL);
         }
@@ -73,9 +73,9 @@ pub(super) fn run(store: &Store, compactions: &Compactions) -> Result<(), fjall:
         }
         thread::park_timeout(started.elapsed());
     }
-    // Recovery may have replayed journal entries into the single tree.
+    // Recovery may have replayed journal entries into the unsharded tree.
     wait_for_recovery(store);
-    while store.lifecycle.is_running() && !store.flush(store.space(Space::Data))? {
+    while store.lifecycle.is_running() && !store.flush(store.tree(Keyspace::Data))? {
         thread::park_timeout(FULL_DISK_INTERVAL);
     }
     drop_moved_tables(store)
@@ -92,32 +92,32 @@ fn has_space(store: &Store, compactions: &Compactions) -> Result<bool, fjall::Er
 fn create_shards(store: &Store) -> Result<(), fjall::Error> {
     if store.shards.get().is_none() {
         let shards =
-            (0..SHARDS).map(|shard| Tree::of_shard(&store.database, shard)).collect::<Result<Vec<_>, _>>()?;
-        inspection::require_keyspaces(&store.directory, shards.iter().map(Tree::id))?;
+            (0..SHARDS).map(|shard| Tree::open_shard(&store.database, shard)).collect::<Result<Vec<_>, _>>()?;
+        inspection::record_shard_keyspaces(&store.directory, shards.iter().map(Tree::id))?;
         store.shards.get_or_init(|| shards);
     }
     Ok(())
 }
 
-fn finish_shard(store: &Store, shard: usize, report: bool) {
+fn finish_shard(store: &Store, shard: usize, log_progress: bool) {
     if let Some(tree) = store.shards.get().map(|shards| &shards[shard]) {
         tree.needs_rewrite.store(tree.keyspace.disk_space() > REWRITE_ABOVE_BYTES, Relaxed);
     }
-    if report {
+    if log_progress {
         tracing::info!(complete = shard + 1, total = SHARDS, "splitting the store into shards");
     }
 }
 
 /// Moves the next page. It is read without the writer lock, so the changes committed meanwhile are applied on top of it.
-fn step(store: &Store) -> Result<(), EngineError> {
-    store.lock_for_commit()?.recorded = Some(Vec::new());
+fn move_next_page(store: &Store) -> Result<(), EngineError> {
+    store.lock_for_commit()?.concurrent_changes = Some(Vec::new());
     let page = read_page(store);
     let mut writer = store.lock_for_commit()?;
-    let recorded = writer.recorded.take().unwrap_or_default();
+    let concurrent_changes = writer.concurrent_changes.take().unwrap_or_default();
     let (mut changes, boundary) = page?;
-    changes.extend(recorded.into_iter().filter(|change| boundary.shard_of(change.key()).is_some()));
+    changes.extend(concurrent_changes.into_iter().filter(|change| boundary.shard_of(change.key()).is_some()));
     changes.push(Change::Put {
-        space: Space::Meta,
+        space: Keyspace::Meta,
         key: Bytes::from_static(BOUNDARY_KEY),
         value: boundary.encode(),
     });
@@ -125,19 +125,19 @@ fn step(store: &Store) -> Result<(), EngineError> {
 }
 
 /// Reads the page of entries that starts at the boundary. Returns them as changes, together with the new boundary.
-fn read_page(store: &Store) -> Result<(Vec<Change>, Boundary), EngineError> {
+fn read_page(store: &Store) -> Result<(Vec<Change>, SplitBoundary), EngineError> {
     let view = store.view();
-    let (mut changes, mut bytes, mut next) = (Vec::new(), 0, Boundary::End);
-    if let Boundary::At(first) = &view.boundary {
+    let (mut changes, mut bytes, mut next) = (Vec::new(), 0, SplitBoundary::End);
+    if let SplitBoundary::At(first) = &view.boundary {
         let rest = ScanRange { first: first.clone(), ..ScanRange::everything() };
-        store.visit_in(&view, Space::Data, &rest, |key, value| {
+        store.visit_view(&view, Keyspace::Data, &rest, |key, value| {
             if bytes >= PAGE_BYTES_MAX || changes.len() >= PAGE_ITEMS_MAX {
-                next = Boundary::At(Bytes::copy_from_slice(&key));
+                next = SplitBoundary::At(Bytes::copy_from_slice(&key));
                 return ControlFlow::Break(());
             }
             bytes += key.len() + value.len();
             changes.push(Change::Put {
-                space: Space::Data,
+                space: Keyspace::Data,
                 key: Bytes::from_owner(key),
                 value: Bytes::from_owner(value),
             });
@@ -147,9 +147,9 @@ fn read_page(store: &Store) -> Result<(Vec<Change>, Boundary), EngineError> {
     Ok((changes, next))
 }
 
-/// Drops the tables of the single tree that lie entirely below the boundary.
+/// Drops the tables of the unsharded tree that lie entirely below the boundary.
 fn drop_moved_tables(store: &Store) -> Result<(), fjall::Error> {
-    let tree = &store.space(Space::Data).keyspace.tree;
+    let tree = &store.tree(Keyspace::Data).keyspace.tree;
     let (version, boundary) = (tree.current_version(), store.view().boundary.clone());
     let is_moved = |table: &lsm_tree::Table| boundary.shard_of(table.metadata.key_range.max()).is_some();
     if !version.iter_tables().any(is_moved) {
@@ -157,10 +157,10 @@ fn drop_moved_tables(store: &Store) -> Result<(), fjall::Error> {
     }
     drop(version);
     match &boundary {
-        Boundary::At(key) => tree.drop_range::<&Bytes, _>(..key)?,
-        Boundary::End => tree.drop_range::<&Bytes, _>(..)?,
+        SplitBoundary::At(key) => tree.drop_range::<&Bytes, _>(..key)?,
+        SplitBoundary::End => tree.drop_range::<&Bytes, _>(..)?,
     }
-    store.release().map(drop)
+    store.release_obsolete().map(drop)
 }
 
 #[cfg(test)]
@@ -171,11 +171,11 @@ mod tests {
     fn split_requires_space_for_the_largest_shard_and_counts_garbage_as_free() {
         const GB: u64 = 1_000_000_000;
         let missing_gb = |largest_gb: u64, table_gb: u64, garbage_gb: u64, available_gb: u64| {
-            let mut shards = [Live { items: 1, bytes: 10 * GB }; SHARDS];
+            let mut shards = [LiveData { items: 1, bytes: 10 * GB }; SHARDS];
             shards[3].bytes = largest_gb * GB;
             let mut measured = Measurement::default();
             (measured.usage.table_bytes, measured.usage.garbage_bytes) = (table_gb * GB, garbage_gb * GB);
-            measured.available_bytes = available_gb * GB + KEPT_FREE_BYTES;
+            measured.available_bytes = available_gb * GB + HEADROOM_BYTES;
             missing_bytes(&shards, &measured) / GB
         };
         assert_eq!(missing_gb(10, 160, 0, 10), 0);

@@ -1,9 +1,9 @@
 //! The trees of an open store, and the reads, writes and flushes that the engine and its background threads share.
 
-use crate::damage::{self, is_damage};
-use crate::engine::{Change, EngineError, ScanRange, Space};
+use crate::corruption::{self, is_corruption};
+use crate::engine::{Change, EngineError, Keyspace, ScanRange};
 use crate::last_sync::LastSync;
-use crate::layout::Boundary;
+use crate::layout::SplitBoundary;
 use crate::lifecycle::Lifecycle;
 use crate::tree::Tree;
 use fjall::{AbstractTree, Database, OwnedWriteBatch, PersistMode, Readable, SeqNo, Snapshot, UserKey, UserValue};
@@ -17,10 +17,10 @@ use std::time::Duration;
 /// Memory limits, in multiples of the write buffer size. When the active memtables exceed the first, the largest is flushed. When
 /// all memtables exceed the second, commits stall.
 const FLUSH_ABOVE_BUFFERS: u64 = 3;
-const WAIT_ABOVE_BUFFERS: u64 = 5;
-/// Commits also stall while any memtable exceeds this size, so that even the largest batch cannot grow it to the size at which
-/// fjall flushes it.
-const WAIT_ABOVE_BYTES: u64 = 46 << 20;
+const STALL_ABOVE_BUFFERS: u64 = 5;
+/// Commits also stall while any memtable exceeds this size. Even after the largest batch, the memtable then stays below the size
+/// at which fjall would flush it.
+const STALL_ABOVE_BYTES: u64 = 46 << 20;
 /// A tree with this many runs in level 0 is not flushed. At 30, fjall would block a commit that holds the writer lock.
 const LEVEL_0_RUNS_MAX: usize = 27;
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -40,7 +40,7 @@ pub(super) struct Store {
     flushing_bytes: AtomicU64,
     writer: Mutex<Writer>,
     view: RwLock<Arc<View>>,
-    /// The sequence numbers of frozen ranges.
+    /// The sequence numbers of open range snapshots (see `snapshot`).
     pins: Mutex<Vec<Weak<SeqNo>>>,
     spaces: [Tree; 4],
     /// The shards. Set before the split moves its first key.
@@ -52,8 +52,8 @@ pub(super) struct Store {
 /// commit.
 #[derive(Default)]
 pub(super) struct Writer {
-    /// The changes committed to the single tree while the split is reading a page. `None` at other times.
-    pub(super) recorded: Option<Vec<Change>>,
+    /// The changes committed to the unsharded tree while the split is reading a page. `None` at other times.
+    pub(super) concurrent_changes: Option<Vec<Change>>,
 }
 
 /// A consistent view of the store as of one commit.
@@ -62,7 +62,7 @@ pub(super) struct Writer {
 /// advances the visible sequence number whenever it installs a flush or a compaction.
 pub(super) struct View {
     snapshot: Snapshot,
-    pub(super) boundary: Boundary,
+    pub(super) boundary: SplitBoundary,
 }
 
 impl View {
@@ -72,22 +72,22 @@ impl View {
 }
 
 /// The trees of a database that was just opened.
-pub(super) struct Opened {
+pub(super) struct OpenedTrees {
     pub(super) spaces: [Tree; 4],
     pub(super) shards: OnceLock<Vec<Tree>>,
-    pub(super) boundary: Boundary,
+    pub(super) boundary: SplitBoundary,
     pub(super) database: Database,
 }
 
 impl Store {
     pub(super) fn new(
-        opened: Opened,
+        opened: OpenedTrees,
         directory: PathBuf,
         lifecycle: Arc<Lifecycle>,
         last_sync: LastSync,
         write_buffer_bytes: u64,
     ) -> Self {
-        let Opened { spaces, shards, boundary, database } = opened;
+        let OpenedTrees { spaces, shards, boundary, database } = opened;
         Self {
             directory,
             lifecycle,
@@ -104,14 +104,15 @@ impl Store {
         }
     }
 
-    /// Returns the tree of a keyspace. For [`Space::Data`], that is the single (unsharded) tree.
-    pub(super) fn space(&self, space: Space) -> &Tree {
+    /// Returns the tree of a keyspace. For [`Keyspace::Data`], that is the unsharded tree.
+    pub(super) fn tree(&self, space: Keyspace) -> &Tree {
         &self.spaces[space as usize]
     }
 
-    /// Returns all trees except the one for [`Space::Meta`], which fjall flushes and compacts itself: see [`Store::release`].
+    /// Returns all trees except the one for [`Keyspace::Meta`], which fjall flushes and compacts itself: see
+    /// [`Store::release_obsolete`].
     pub(super) fn managed_trees(&self) -> impl Iterator<Item = &Tree> {
-        let meta = self.space(Space::Meta).id();
+        let meta = self.tree(Keyspace::Meta).id();
         self.trees().filter(move |tree| tree.id() != meta)
     }
 
@@ -124,30 +125,30 @@ impl Store {
         self.view.read().clone()
     }
 
-    fn tree_of(&self, space: Space, key: &[u8], boundary: &Boundary) -> &Tree {
-        self.shard_or(space, boundary.shard_of(key).filter(|_| space == Space::Data))
+    fn tree_for_key(&self, space: Keyspace, key: &[u8], boundary: &SplitBoundary) -> &Tree {
+        self.tree_for_shard(space, boundary.shard_of(key).filter(|_| space == Keyspace::Data))
     }
 
-    pub(super) fn shard_or(&self, space: Space, shard: Option<usize>) -> &Tree {
-        shard.zip(self.shards.get()).map_or(self.space(space), |(shard, shards)| &shards[shard])
+    pub(super) fn tree_for_shard(&self, space: Keyspace, shard: Option<usize>) -> &Tree {
+        shard.zip(self.shards.get()).map_or(self.tree(space), |(shard, shards)| &shards[shard])
     }
 
     /// Returns the latest value of a key.
-    pub(super) fn get(&self, space: Space, key: &[u8]) -> Result<Option<UserValue>, EngineError> {
-        let locate = || self.tree_of(space, key, &self.view.read().boundary);
+    pub(super) fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<UserValue>, EngineError> {
+        let locate = || self.tree_for_key(space, key, &self.view.read().boundary);
         let tree = locate();
         let mut value = tree.keyspace.get(key);
-        if space == Space::Data && !tree.is_shard() {
-            // The split may have moved the key meanwhile, and dropped it from the single tree.
+        if space == Keyspace::Data && !tree.is_shard() {
+            // The split may have moved the key meanwhile, and dropped it from the unsharded tree.
             let tree = locate();
             if tree.is_shard() {
                 value = tree.keyspace.get(key);
             }
         }
-        value.map_err(|error| self.unreadable(&error))
+        value.map_err(|error| self.handle_read_error(&error))
     }
 
-    /// Records that a frozen range reads the store as of this sequence number, until the result is dropped.
+    /// Records that a range snapshot reads the store as of this sequence number, until the result is dropped.
     pub(super) fn pin(&self, seqno: SeqNo) -> Arc<SeqNo> {
         let (pin, mut pins) = (Arc::new(seqno), self.pins.lock());
         pins.retain(|pin| pin.strong_count() > 0);
@@ -155,26 +156,28 @@ impl Store {
         pin
     }
 
-    /// Returns whether any frozen range is older than this sequence number.
+    /// Returns whether any range snapshot is older than this sequence number.
     pub(super) fn is_pinned_before(&self, seqno: SeqNo) -> bool {
         self.pins.lock().iter().filter_map(Weak::upgrade).any(|pin| *pin < seqno)
     }
 
-    /// Passes the entries of a range in a view to `see`, in key order, until it returns `Break`.
-    pub(super) fn visit_in(
+    /// Passes the entries of a range in a view to `visitor`, in key order, until it returns `Break`.
+    pub(super) fn visit_view(
         &self,
         view: &View,
-        space: Space,
+        space: Keyspace,
         range: &ScanRange,
-        mut see: impl FnMut(UserKey, UserValue) -> ControlFlow<()>,
+        mut visitor: impl FnMut(UserKey, UserValue) -> ControlFlow<()>,
     ) -> Result<(), EngineError> {
-        let unsplit = Boundary::START;
-        let boundary = if space == Space::Data { &view.boundary } else { &unsplit };
+        let unsplit = SplitBoundary::START;
+        let boundary = if space == Keyspace::Data { &view.boundary } else { &unsplit };
         for (shard, part) in boundary.divide(range) {
             let Some(bounds) = part.bounds() else { continue };
-            for entry in view.snapshot.range::<&bytes::Bytes, _>(&self.shard_or(space, shard).keyspace, bounds) {
-                let (key, value) = entry.into_inner().map_err(|error| self.unreadable(&error))?;
-                if see(key, value).is_break() {
+            for entry in
+                view.snapshot.range::<&bytes::Bytes, _>(&self.tree_for_shard(space, shard).keyspace, bounds)
+            {
+                let (key, value) = entry.into_inner().map_err(|error| self.handle_read_error(&error))?;
+                if visitor(key, value).is_break() {
                     return Ok(());
                 }
             }
@@ -186,18 +189,18 @@ impl Store {
     pub(super) fn commit(&self, changes: &[Change]) -> Result<(), EngineError> {
         let mut writer = self.lock_for_commit()?;
         let boundary = self.view.read().boundary.clone();
-        if let Some(recorded) = &mut writer.recorded {
+        if let Some(concurrent_changes) = &mut writer.concurrent_changes {
             let is_unmoved =
-                |change: &&Change| change.space() == Space::Data && boundary.shard_of(change.key()).is_none();
-            recorded.extend(changes.iter().filter(is_unmoved).cloned());
+                |change: &&Change| change.space() == Keyspace::Data && boundary.shard_of(change.key()).is_none();
+            concurrent_changes.extend(changes.iter().filter(is_unmoved).cloned());
         }
         self.write(&writer, changes, boundary)
     }
 
     /// Waits until the memtables are within their limits, then takes the writer lock.
     pub(super) fn lock_for_commit(&self) -> Result<MutexGuard<'_, Writer>, EngineError> {
-        while self.memtable_bytes() > self.write_buffer_bytes.saturating_mul(WAIT_ABOVE_BUFFERS)
-            || self.largest_memtable_bytes() > WAIT_ABOVE_BYTES && self.write_buffer_bytes < u64::MAX
+        while self.memtable_bytes() > self.write_buffer_bytes.saturating_mul(STALL_ABOVE_BUFFERS)
+            || self.largest_memtable_bytes() > STALL_ABOVE_BYTES && self.write_buffer_bytes < u64::MAX
         {
             self.lifecycle.check()?;
             self.lifecycle.wake_maintenance();
@@ -211,12 +214,12 @@ impl Store {
         &self,
         writer: &Writer,
         changes: &[Change],
-        boundary: Boundary,
+        boundary: SplitBoundary,
     ) -> Result<(), EngineError> {
         let mut batch = OwnedWriteBatch::with_capacity(self.database.clone(), changes.len());
         let mut written: Vec<&Tree> = Vec::new();
         for change in changes {
-            let tree = self.tree_of(change.space(), change.key(), &boundary);
+            let tree = self.tree_for_key(change.space(), change.key(), &boundary);
             // Copied, so that a small value does not retain the large buffer that it was received in.
             match change {
                 Change::Put { key, value, .. } => batch.insert(&tree.keyspace, key.as_ref(), value.as_ref()),
@@ -226,7 +229,7 @@ impl Store {
                 written.push(tree);
             }
         }
-        self.sync(writer, batch, &written, boundary).map_err(|error| {
+        self.commit_batch(writer, batch, &written, boundary).map_err(|error| {
             self.lifecycle.set_broken();
             EngineError::Broken(error.to_string())
         })?;
@@ -237,12 +240,13 @@ impl Store {
         Ok(())
     }
 
-    fn sync(
+    /// Commits and syncs a batch, and publishes the new view. The `Writer` argument proves that the caller holds the writer lock.
+    fn commit_batch(
         &self,
         _: &Writer,
         batch: OwnedWriteBatch,
         written: &[&Tree],
-        boundary: Boundary,
+        boundary: SplitBoundary,
     ) -> Result<(), fjall::Error> {
         if batch.is_empty() {
             return Ok(());
@@ -256,13 +260,13 @@ impl Store {
         Ok(())
     }
 
-    /// Commits a [marker](Tree::mark) to each of these trees. Returns `false` if the writer lock was not available.
-    pub(super) fn mark(&self, trees: &[&Tree]) -> Result<bool, fjall::Error> {
+    /// Commits a [marker](Tree::add_marker) to each of these trees. Returns `false` if the writer lock was not available.
+    pub(super) fn commit_markers(&self, trees: &[&Tree]) -> Result<bool, fjall::Error> {
         let Some(writer) = self.writer.try_lock_for(LOCK_TIMEOUT) else { return Ok(false) };
         let mut batch = OwnedWriteBatch::with_capacity(self.database.clone(), trees.len());
-        trees.iter().for_each(|tree| tree.mark(&mut batch));
+        trees.iter().for_each(|tree| tree.add_marker(&mut batch));
         let boundary = self.view.read().boundary.clone();
-        self.sync(&writer, batch, trees, boundary).map(|()| true)
+        self.commit_batch(&writer, batch, trees, boundary).map(|()| true)
     }
 
     /// Returns the size of all memtables that have not been written to tables yet.
@@ -295,17 +299,18 @@ impl Store {
     pub(super) fn next_flush(&self) -> Option<&Tree> {
         // Flushing tiny memtables does not help while a large one waits for its tree to be compacted.
         let (is_over_budget, bytes_min) = (self.is_over_budget(), self.largest_memtable_bytes() / 16);
-        // During a full compaction, level 0 has room for only a few more tables.
-        let can_relieve =
+        // During a full compaction, level 0 can take only a few more tables.
+        let is_worth_flushing =
             |tree: &Tree| tree.memtable_bytes.load(Relaxed) > bytes_min && !tree.is_compacting_fully.load(Relaxed);
-        let due = self.trees().filter(|tree| self.is_oversized(tree) || is_over_budget && can_relieve(tree));
-        due.filter(|tree| accepts_flush(tree)).max_by_key(|tree| tree.memtable_bytes.load(Relaxed))
+        let candidates =
+            self.trees().filter(|tree| self.is_oversized(tree) || is_over_budget && is_worth_flushing(tree));
+        candidates.filter(|tree| accepts_flush(tree)).max_by_key(|tree| tree.memtable_bytes.load(Relaxed))
     }
 
     /// Writes a tree's memtable as a table. Returns `false` if that is not possible now.
     pub(super) fn flush(&self, tree: &Tree) -> Result<bool, fjall::Error> {
-        if tree.id() == self.space(Space::Meta).id() {
-            return self.release();
+        if tree.id() == self.tree(Keyspace::Meta).id() {
+            return self.release_obsolete();
         }
         let flush_lock = tree.keyspace.tree.get_flush_lock();
         let Some(writer) = self.writer.try_lock_for(LOCK_TIMEOUT).filter(|_| accepts_flush(tree)) else {
@@ -315,18 +320,18 @@ impl Store {
         self.flushing_bytes.fetch_add(bytes, Relaxed);
         tree.measure_memtable();
         drop(writer);
-        tree.keyspace.tree.flush(&flush_lock, self.watermark())?;
+        tree.keyspace.tree.flush(&flush_lock, self.gc_watermark())?;
         self.flushing_bytes.fetch_sub(bytes, Relaxed);
         self.lifecycle.wake_compactors();
         Ok(true)
     }
 
-    /// Makes fjall raise the [watermark](Store::watermark), free replaced tables and flushed memtables, start a new journal if
+    /// Makes fjall raise the [watermark](Store::gc_watermark), free replaced tables and flushed memtables, start a new journal if
     /// one is due, and delete flushed journals. fjall does this only when it flushes a keyspace itself, so this function triggers
-    /// a flush of [`Space::Meta`]. Returns `false` if that is not possible now.
-    pub(super) fn release(&self) -> Result<bool, fjall::Error> {
-        let meta = self.space(Space::Meta);
-        if !accepts_flush(meta) || !self.mark(&[meta])? {
+    /// a flush of [`Keyspace::Meta`]. Returns `false` if that is not possible now.
+    pub(super) fn release_obsolete(&self) -> Result<bool, fjall::Error> {
+        let meta = self.tree(Keyspace::Meta);
+        if !accepts_flush(meta) || !self.commit_markers(&[meta])? {
             return Ok(false);
         }
         meta.memtable_bytes.store(0, Relaxed);
@@ -334,15 +339,15 @@ impl Store {
     }
 
     /// Returns the garbage collection watermark: no open snapshot has a lower sequence number.
-    pub(super) fn watermark(&self) -> SeqNo {
+    pub(super) fn gc_watermark(&self) -> SeqNo {
         self.database.supervisor.snapshot_tracker.get_seqno_safe_to_gc()
     }
 
     /// Converts a read error. If it indicates corruption, marks the engine as broken and makes the next start verify all tables.
-    pub(super) fn unreadable(&self, error: &fjall::Error) -> EngineError {
-        if is_damage(error) && self.lifecycle.set_broken() {
+    pub(super) fn handle_read_error(&self, error: &fjall::Error) -> EngineError {
+        if is_corruption(error) && self.lifecycle.set_broken() {
             tracing::error!(%error, "stored data cannot be read; all data will be verified at the next start");
-            damage::note(&self.directory, &format!("stored data could not be read: {error}"));
+            corruption::write_marker(&self.directory, &format!("stored data could not be read: {error}"));
         }
         EngineError::Read(error.to_string())
     }

@@ -1,8 +1,10 @@
 //! Tests of space reclamation, shards and the split. They measure the actual files on disk.
 
-use crate::inspection::journals;
-use crate::layout::{Boundary, SHARDS};
-use crate::{Advice, Change, Engine, EngineError, FjallEngine, FjallOptions, Live, ScanRange, Space};
+use crate::inspection::list_journals;
+use crate::layout::{SHARDS, SplitBoundary};
+use crate::{
+    Change, Engine, EngineError, FjallEngine, FjallOptions, Keyspace, LiveData, LiveDataReport, ScanRange,
+};
 use bytes::Bytes;
 use fjall::AbstractTree;
 use std::collections::BTreeMap;
@@ -22,17 +24,17 @@ struct Model {
     directory: PathBuf,
 }
 
-fn mix(number: u64) -> u64 {
+fn hash(number: u64) -> u64 {
     xxhash_rust::xxh3::xxh3_64(&number.to_be_bytes())
 }
 
 fn key(number: u64) -> Bytes {
-    [mix(number).to_be_bytes(), number.to_be_bytes()].concat().into()
+    [hash(number).to_be_bytes(), number.to_be_bytes()].concat().into()
 }
 
 /// Returns an incompressible value.
-fn noise(seed: u64, bytes: usize) -> Bytes {
-    (0..).flat_map(|word| mix(mix(seed) ^ word).to_be_bytes()).take(bytes).collect()
+fn random_bytes(seed: u64, bytes: usize) -> Bytes {
+    (0..).flat_map(|word| hash(hash(seed) ^ word).to_be_bytes()).take(bytes).collect()
 }
 
 fn open(directory: &Path) -> Result<FjallEngine, EngineError> {
@@ -48,11 +50,11 @@ fn directory_bytes(directory: &Path) -> u64 {
 }
 
 impl Model {
-    fn new(place: &Path, may_split: bool) -> Self {
-        let directory = place.join("data");
+    fn new(temp_dir: &Path, may_split: bool) -> Self {
+        let directory = temp_dir.join("data");
         let model = Self { engine: open(&directory).unwrap(), data: BTreeMap::new(), may_split, directory };
         if may_split {
-            model.until("the store is split", Self::is_split);
+            model.wait_until("the store is split", Self::is_split);
         }
         model
     }
@@ -63,7 +65,7 @@ impl Model {
     }
 
     fn is_split(&self) -> bool {
-        self.engine.store().view().boundary == Boundary::End
+        self.engine.store().view().boundary == SplitBoundary::End
     }
 
     /// Writes keys, or deletes those for which `value` returns `None`.
@@ -71,31 +73,31 @@ impl Model {
         let change = |number| match value(number) {
             Some(value) => {
                 self.data.insert(key(number), value.clone());
-                Change::Put { space: Space::Data, key: key(number), value }
+                Change::Put { space: Keyspace::Data, key: key(number), value }
             }
             None => {
                 self.data.remove(&key(number));
-                Change::Remove { space: Space::Data, key: key(number) }
+                Change::Remove { space: Keyspace::Data, key: key(number) }
             }
         };
         let changes: Vec<Change> = numbers.into_iter().map(change).collect();
         changes.chunks(256).for_each(|changes| self.engine.commit(changes).unwrap());
     }
 
-    fn live(&self, tokens: RangeInclusive<u64>) -> Live {
+    fn live(&self, tokens: RangeInclusive<u64>) -> LiveData {
         let range = ScanRange::tokens(*tokens.start(), *tokens.end());
         let entries = self.data.range::<Bytes, _>(range.bounds().unwrap());
-        entries.fold(Live::default(), |live, (key, value)| Live {
+        entries.fold(LiveData::default(), |live, (key, value)| LiveData {
             items: live.items + 1,
             bytes: live.bytes + (key.len() + value.len()) as u64,
         })
     }
 
-    fn advise(&self) {
+    fn report_live_data(&self) {
         let data = |tokens| self.live(tokens);
-        self.engine.advise(&Advice {
+        self.engine.report_live_data(&LiveDataReport {
             data: &data,
-            hints: Live::default(),
+            hints: LiveData::default(),
             reserve_bytes: 0,
             may_split: self.may_split,
         });
@@ -105,37 +107,44 @@ impl Model {
         directory_bytes(&self.directory.join("keyspaces"))
     }
 
-    fn until(&self, what: &str, condition: impl Fn(&Self) -> bool) {
+    fn wait_until(&self, description: &str, condition: impl Fn(&Self) -> bool) {
         let started = Instant::now();
         while !condition(self) {
-            assert!(started.elapsed() < TIMEOUT, "timed out until {what}: {:?}", self.engine.usage());
-            self.advise();
+            assert!(
+                started.elapsed() < TIMEOUT,
+                "timed out waiting until {description}: {:?}",
+                self.engine.usage()
+            );
+            self.report_live_data();
             std::thread::sleep(Duration::from_millis(50));
         }
     }
 
     fn verify(&self, numbers: Range<u64>) {
         for key in numbers.map(key) {
-            assert!(self.engine.get(Space::Data, &key).unwrap().as_ref() == self.data.get(&key), "{key:?}");
+            assert!(self.engine.get(Keyspace::Data, &key).unwrap().as_ref() == self.data.get(&key), "{key:?}");
         }
-        let page = self.engine.scan(Space::Data, &ScanRange::everything(), usize::MAX, usize::MAX).unwrap();
-        assert!(page.items.iter().map(|(key, value)| (key, value)).eq(&self.data), "a scan differs");
+        let page = self.engine.scan(Keyspace::Data, &ScanRange::everything(), usize::MAX, usize::MAX).unwrap();
+        assert!(
+            page.items.iter().map(|(key, value)| (key, value)).eq(&self.data),
+            "the scan does not match the model"
+        );
     }
 }
 
 #[test]
 fn deleted_data_is_reclaimed_and_does_not_reappear() {
     for may_split in [false, true] {
-        let place = tempfile::tempdir().unwrap();
-        let mut model = Model::new(place.path(), may_split);
-        model.write(0..6000, |number| Some(noise(number, 4000)));
+        let temp_dir = tempfile::tempdir().unwrap();
+        let mut model = Model::new(temp_dir.path(), may_split);
+        model.write(0..6000, |number| Some(random_bytes(number, 4000)));
         model.write((0..6000).filter(|number| number % 4 > 0), |_| None);
         let live_bytes = model.live(0..=u64::MAX).bytes;
-        model.until("three quarters are freed", |model| model.table_bytes() < live_bytes * 3 / 2);
+        model.wait_until("three quarters are freed", |model| model.table_bytes() < live_bytes * 3 / 2);
         let mut model = model.reopen();
         model.verify(0..6000);
         model.write(0..6000, |_| None);
-        model.until("all is freed", |model| model.table_bytes() < 1 << 20);
+        model.wait_until("all is freed", |model| model.table_bytes() < 1 << 20);
         assert_eq!(model.engine.usage().shards, if may_split { SHARDS as u64 } else { 0 });
         model.reopen().verify(0..6000);
     }
@@ -143,25 +152,25 @@ fn deleted_data_is_reclaimed_and_does_not_reappear() {
 
 #[test]
 fn compression_does_not_hide_garbage() {
-    let place = tempfile::tempdir().unwrap();
-    let mut model = Model::new(place.path(), true);
-    model.write(0..4000, |number| Some(noise(number, 4000).repeat(4).into()));
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut model = Model::new(temp_dir.path(), true);
+    model.write(0..4000, |number| Some(random_bytes(number, 4000).repeat(4).into()));
     let bytes_before = model.table_bytes();
     model.write((0..4000).filter(|number| number % 3 > 0), |_| None);
     assert!(bytes_before < model.live(0..=u64::MAX).bytes, "the tables are smaller than the remaining data");
-    model.until("the deleted values are freed", |model| model.table_bytes() < bytes_before / 2);
+    model.wait_until("the deleted values are freed", |model| model.table_bytes() < bytes_before / 2);
     model.verify(0..4000);
 }
 
 #[test]
 fn tree_without_garbage_reports_none() {
     for (keys, value_bytes) in [(60_000, 20), (6000, 1000), (300, 20_000)] {
-        let place = tempfile::tempdir().unwrap();
-        let mut model = Model::new(place.path(), false);
-        model.write(0..keys, |number| Some(noise(number, value_bytes)));
-        let (store, tree) = (model.engine.store(), model.engine.store().space(Space::Data));
+        let temp_dir = tempfile::tempdir().unwrap();
+        let mut model = Model::new(temp_dir.path(), false);
+        model.write(0..keys, |number| Some(random_bytes(number, value_bytes)));
+        let (store, tree) = (model.engine.store(), model.engine.store().tree(Keyspace::Data));
         assert!(store.flush(tree).unwrap());
-        model.advise();
+        model.report_live_data();
         assert_eq!(tree.garbage_bytes(), 0, "values of {value_bytes} bytes");
         assert!(tree.full_compaction_bytes() >= tree.keyspace.disk_space() * 9 / 10);
     }
@@ -169,72 +178,76 @@ fn tree_without_garbage_reports_none() {
 
 #[test]
 fn space_of_delivered_hints_is_reclaimed() {
-    let place = tempfile::tempdir().unwrap();
-    let model = Model::new(place.path(), false);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let model = Model::new(temp_dir.path(), false);
     for number in 0..100 {
-        let put = Change::Put { space: Space::Hints, key: key(number), value: noise(number, 100_000) };
+        let put = Change::Put { space: Keyspace::Hints, key: key(number), value: random_bytes(number, 100_000) };
         model.engine.commit(&[put]).unwrap();
     }
     let removals: Vec<_> =
-        (0..100).map(|number| Change::Remove { space: Space::Hints, key: key(number) }).collect();
+        (0..100).map(|number| Change::Remove { space: Keyspace::Hints, key: key(number) }).collect();
     model.engine.commit(&removals).unwrap();
-    model.until("the hints are freed", |model| model.table_bytes() < 1 << 20);
+    model.wait_until("the hints are freed", |model| model.table_bytes() < 1 << 20);
 }
 
 #[test]
-fn a_frozen_range_survives_the_split_and_holds_its_space_until_it_is_dropped() {
-    let place = tempfile::tempdir().unwrap();
-    let mut model = Model::new(place.path(), false);
-    model.write(0..3000, |number| Some(noise(number, 4000)));
-    let (frozen, before) =
-        (model.engine.freeze(Space::Data, &ScanRange::everything()).unwrap(), model.data.clone());
+fn a_snapshot_survives_the_split_and_holds_its_space_until_it_is_dropped() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut model = Model::new(temp_dir.path(), false);
+    model.write(0..3000, |number| Some(random_bytes(number, 4000)));
+    let (snapshot, before) =
+        (model.engine.snapshot(Keyspace::Data, &ScanRange::everything()).unwrap(), model.data.clone());
     model.may_split = true;
-    model.until("the store is split", Model::is_split);
+    model.wait_until("the store is split", Model::is_split);
     model.write(0..3000, |_| None);
-    model.until("garbage is reported", |model| model.engine.usage().garbage_bytes > 0);
+    model.wait_until("garbage is reported", |model| model.engine.usage().garbage_bytes > 0);
     let mut expected = before.iter();
     let mut compare = |key: &[u8], value: &[u8]| {
         assert!(expected.next().is_some_and(|entry| (&entry.0[..], &entry.1[..]) == (key, value)));
         ControlFlow::Continue(())
     };
-    frozen.visit(None, &mut compare).unwrap();
-    assert!(expected.next().is_none() && frozen.get(&key(7)).unwrap() == Some(noise(7, 4000)));
-    drop(frozen);
-    model.until("the space is freed", |model| model.table_bytes() < 5 << 20);
+    snapshot.visit(None, &mut compare).unwrap();
+    assert!(expected.next().is_none() && snapshot.get(&key(7)).unwrap() == Some(random_bytes(7, 4000)));
+    drop(snapshot);
+    model.wait_until("the space is freed", |model| model.table_bytes() < 5 << 20);
 }
 
 #[test]
-fn a_frozen_range_does_not_retain_later_memtables() {
-    let place = tempfile::tempdir().unwrap();
-    let mut model = Model::new(place.path(), true);
-    model.write(0..100, |number| Some(noise(number, 4000)));
-    let frozen = model.engine.freeze(Space::Data, &ScanRange::everything()).unwrap();
-    model.write(0..5000, |number| Some(noise(number + 1, 4000)));
-    model.until("the flushed memtables are freed", |model| {
+fn a_snapshot_does_not_retain_later_memtables() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut model = Model::new(temp_dir.path(), true);
+    model.write(0..100, |number| Some(random_bytes(number, 4000)));
+    let snapshot = model.engine.snapshot(Keyspace::Data, &ScanRange::everything()).unwrap();
+    model.write(0..5000, |number| Some(random_bytes(number + 1, 4000)));
+    model.wait_until("the flushed memtables are freed", |model| {
         let store = model.engine.store();
-        store.release().unwrap();
+        store.release_obsolete().unwrap();
         let bytes = |tree: &crate::tree::Tree| tree.keyspace.tree.get_version_history_lock().memtable_size_sum();
         store.trees().map(bytes).sum::<u64>() < 8 << 20
     });
-    assert_eq!((frozen.get(&key(7)).unwrap(), frozen.get(&key(100)).unwrap()), (Some(noise(7, 4000)), None));
+    assert_eq!(
+        (snapshot.get(&key(7)).unwrap(), snapshot.get(&key(100)).unwrap()),
+        (Some(random_bytes(7, 4000)), None)
+    );
 }
 
 #[test]
 fn the_split_preserves_concurrent_writes_and_resumes_after_restarts() {
     const KEYS: u64 = 4000;
-    let place = tempfile::tempdir().unwrap();
-    let mut model = Model::new(place.path(), false);
-    model.write(0..KEYS, |number| Some(noise(number, 10_000)));
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut model = Model::new(temp_dir.path(), false);
+    model.write(0..KEYS, |number| Some(random_bytes(number, 10_000)));
     model.may_split = true;
-    let (mut round, mut restarts) = (0, 0);
+    let (mut pass, mut restarts) = (0, 0);
     while !model.is_split() {
-        model.advise();
-        round += 1;
+        model.report_live_data();
+        pass += 1;
         // Write small values to only half of the keys. The others keep their large values, so that the split still takes many
         // steps.
-        let numbers: Vec<u64> = (0..50).map(|index| mix(round * 50 + index) % (KEYS / 2)).collect();
-        model
-            .write(numbers, |number| (!mix(number + round).is_multiple_of(3)).then(|| noise(number + round, 100)));
+        let numbers: Vec<u64> = (0..50).map(|index| hash(pass * 50 + index) % (KEYS / 2)).collect();
+        model.write(numbers, |number| {
+            (!hash(number + pass).is_multiple_of(3)).then(|| random_bytes(number + pass, 100))
+        });
         if model.engine.store().view().boundary.complete_shards() > 4 * restarts + 1 {
             (model, restarts) = (model.reopen(), restarts + 1);
             model.verify(0..KEYS);
@@ -243,18 +256,18 @@ fn the_split_preserves_concurrent_writes_and_resumes_after_restarts() {
     assert!(restarts > 0);
     model.verify(0..KEYS);
     let is_empty = |model: &Model| directory_bytes(&model.directory.join("keyspaces/1/tables")) == 0;
-    model.advise();
-    model.until("the single tree is empty", is_empty);
+    model.report_live_data();
+    model.wait_until("the unsharded tree is empty", is_empty);
     model.reopen().verify(0..KEYS);
 }
 
 #[test]
 fn reads_never_miss_a_key_that_the_split_is_moving() {
-    let place = tempfile::tempdir().unwrap();
-    let mut model = Model::new(place.path(), false);
-    model.write(0..2000, |number| Some(noise(number, 10_000)));
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut model = Model::new(temp_dir.path(), false);
+    model.write(0..2000, |number| Some(random_bytes(number, 10_000)));
     model.may_split = true;
-    model.advise();
+    model.report_live_data();
     while !model.is_split() {
         model.verify(0..2000);
     }
@@ -262,41 +275,44 @@ fn reads_never_miss_a_key_that_the_split_is_moving() {
 
 #[test]
 fn split_does_not_start_if_its_callback_fails() {
-    let place = tempfile::tempdir().unwrap();
-    let mut model = Model::new(place.path(), false);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut model = Model::new(temp_dir.path(), false);
     model.engine = model.engine.before_split(Box::new(|| Err(std::io::Error::other("refused"))));
     model.may_split = true;
-    model.until("the failure is reported", |model| model.engine.health().is_err());
+    model.wait_until("the failure is reported", |model| model.engine.health().is_err());
     assert!(model.engine.store().shards.get().is_none());
 }
 
 #[test]
 fn a_missing_shard_is_reported_as_corruption() {
-    let place = tempfile::tempdir().unwrap();
-    let mut model = Model::new(place.path(), true);
-    model.write(0..100, |number| Some(noise(number, 100)));
-    let (shard, aside) = (model.directory.join("keyspaces/9"), place.path().join("aside"));
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut model = Model::new(temp_dir.path(), true);
+    model.write(0..100, |number| Some(random_bytes(number, 100)));
+    let (shard, moved) = (model.directory.join("keyspaces/9"), temp_dir.path().join("aside"));
     drop(model.engine);
-    fs::rename(&shard, &aside).unwrap();
-    assert!(matches!(open(&model.directory), Err(EngineError::Damaged(_))));
-    fs::rename(&aside, &shard).unwrap();
+    fs::rename(&shard, &moved).unwrap();
+    assert!(matches!(open(&model.directory), Err(EngineError::Corrupt(_))));
+    fs::rename(&moved, &shard).unwrap();
     model.engine = open(&model.directory).unwrap();
     model.verify(0..100);
     drop(model.engine);
     fs::remove_dir_all(&shard).unwrap();
     fs::remove_file(model.directory.join("shards")).unwrap();
-    assert!(matches!(open(&model.directory), Err(EngineError::Damaged(_))), "also without the list of shards");
+    assert!(
+        matches!(open(&model.directory), Err(EngineError::Corrupt(_))),
+        "not detected without the list of shards"
+    );
 }
 
 #[test]
 fn scans_never_see_part_of_a_commit_while_tables_are_installed() {
-    let place = tempfile::tempdir().unwrap();
-    let (model, is_done) = (Model::new(place.path(), true), AtomicBool::new(false));
+    let temp_dir = tempfile::tempdir().unwrap();
+    let (model, is_done) = (Model::new(temp_dir.path(), true), AtomicBool::new(false));
     let (engine, store) = (&model.engine, model.engine.store());
     std::thread::scope(|threads| {
         threads.spawn(|| {
-            for round in 0..300_u64 {
-                let put = |number| Change::Put { space: Space::Data, key: key(number), value: key(round) };
+            for pass in 0..300_u64 {
+                let put = |number| Change::Put { space: Keyspace::Data, key: key(number), value: key(pass) };
                 engine.commit(&(0..64).map(put).collect::<Vec<_>>()).unwrap();
             }
             is_done.store(true, Relaxed);
@@ -306,8 +322,8 @@ fn scans_never_see_part_of_a_commit_while_tables_are_installed() {
             trees.take_while(|_| !is_done.load(Relaxed)).for_each(|tree| _ = store.flush(tree).unwrap());
         });
         while !is_done.load(Relaxed) {
-            let frozen = engine.freeze(Space::Data, &ScanRange::everything()).unwrap();
-            let values: Vec<_> = (0..64).chain([0]).map(|number| frozen.get(&key(number)).unwrap()).collect();
+            let snapshot = engine.snapshot(Keyspace::Data, &ScanRange::everything()).unwrap();
+            let values: Vec<_> = (0..64).chain([0]).map(|number| snapshot.get(&key(number)).unwrap()).collect();
             assert!(values.iter().all(|value| *value == values[0]), "part of a commit is visible");
         }
     });
@@ -316,21 +332,21 @@ fn scans_never_see_part_of_a_commit_while_tables_are_installed() {
 #[test]
 fn journals_are_deleted_even_if_idle_trees_last_received_deletions() {
     for may_split in [false, true] {
-        let place = tempfile::tempdir().unwrap();
-        let mut model = Model::new(place.path(), may_split);
-        model.write(0..2000, |number| Some(noise(number, 4000)));
+        let temp_dir = tempfile::tempdir().unwrap();
+        let mut model = Model::new(temp_dir.path(), may_split);
+        model.write(0..2000, |number| Some(random_bytes(number, 4000)));
         model.write(0..2000, |_| None);
-        model.until("the trees are compacted", |model| model.table_bytes() < 1 << 20);
-        let hint = |number| Change::Put { space: Space::Hints, key: key(number), value: key(number) };
-        model.engine.commit(&[hint(1), Change::Remove { space: Space::Hints, key: key(1) }]).unwrap();
+        model.wait_until("the trees are compacted", |model| model.table_bytes() < 1 << 20);
+        let hint = |number| Change::Put { space: Keyspace::Hints, key: key(number), value: key(number) };
+        model.engine.commit(&[hint(1), Change::Remove { space: Keyspace::Hints, key: key(1) }]).unwrap();
         drop(model.engine);
         let options = FjallOptions { journal_bytes_max: 0, ..FjallOptions::default() };
         model.engine = FjallEngine::open(&model.directory, &options).unwrap();
         let value = Bytes::from(vec![1; 8 << 20]);
         (0..20).for_each(|_| model.write([1], |_| Some(value.clone())));
-        model.until(
+        model.wait_until(
             "one journal is left",
-            |model| matches!(journals(&model.directory).unwrap()[..], [newest] if newest > 0),
+            |model| matches!(list_journals(&model.directory).unwrap()[..], [newest] if newest > 0),
         );
         // A journal that the engine deleted itself must not be reported as missing.
         model.reopen().verify(0..2000);

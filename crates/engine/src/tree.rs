@@ -1,13 +1,11 @@
 //! One LSM tree of a store: how it is created, compacted and measured.
 
-use crate::engine::{Live, Space};
-use crate::layout::{SHARDS, foreign_key};
-use crate::room::leveled_bytes;
+use crate::engine::{Keyspace, LiveData};
+use crate::headroom::leveled_output_bytes;
+use crate::layout::{SHARDS, out_of_range_key};
 use fjall::compaction::Leveled;
 use fjall::config::{CompressionPolicy, PartitioningPolicy};
-use fjall::{
-    AbstractTree, CompressionType, Database, Keyspace, KeyspaceCreateOptions, LsmError, OwnedWriteBatch, SeqNo,
-};
+use fjall::{AbstractTree, CompressionType, Database, KeyspaceCreateOptions, LsmError, OwnedWriteBatch, SeqNo};
 use lsm_tree::Table;
 use lsm_tree::table::{Block, DataBlock};
 use parking_lot::Mutex;
@@ -27,11 +25,11 @@ const SHARD_LEVEL_0_TABLES: (u8, u8) = (8, 16);
 /// Number of runs in level 0 at which a tree's compaction counts as behind: the first value for a shard, the second for any other
 /// tree.
 const LEVEL_0_RUNS_BEHIND: (usize, usize) = (20, 12);
-/// Memtable size at which fjall flushes a keyspace by itself. In stores created by the first two releases, it is 16 MiB for all
+/// Memtable size at which fjall flushes a keyspace by itself. In stores created by versions 0.1.0 and 0.2.0, it is 16 MiB for all
 /// keyspaces except the data.
 const FJALL_MEMTABLE_BYTES: u64 = 64 << 20;
-/// Memtable sizes at which the store flushes, before fjall would: for the single data tree, for a shard, and for any other tree.
-const FLUSH_BYTES_SINGLE: u64 = 32 << 20;
+/// Memtable sizes at which the store flushes, before fjall would: for the unsharded tree, for a shard, and for any other tree.
+const FLUSH_BYTES_UNSHARDED: u64 = 32 << 20;
 const FLUSH_BYTES_SHARD: u64 = TABLE_BYTES.0;
 const FLUSH_BYTES_OTHER: u64 = 8 << 20;
 /// A key that no keyspace contains.
@@ -44,8 +42,8 @@ const ENTRY_BYTES_MIN: u64 = 16;
 
 /// A fjall keyspace, with the state that the maintenance thread needs for it.
 pub(super) struct Tree {
-    pub(super) keyspace: Keyspace,
-    /// The shard number, or `None` for the tree of a [`Space`].
+    pub(super) keyspace: fjall::Keyspace,
+    /// The shard number, or `None` for the tree of a [`Keyspace`].
     shard: Option<usize>,
     /// Memtable size above which the tree is flushed.
     pub(super) flush_bytes: u64,
@@ -55,7 +53,7 @@ pub(super) struct Tree {
     pub(super) written_bytes: AtomicU64,
     pub(super) is_compacting_fully: AtomicBool,
     /// The live data that the node last reported. While it is unknown (`None`), the tree is never fully compacted.
-    pub(super) live: Mutex<Option<Live>>,
+    pub(super) live: Mutex<Option<LiveData>>,
     /// Requests a full compaction even if the tree has no garbage.
     pub(super) needs_rewrite: AtomicBool,
     /// Uncompressed size of each table, by ID.
@@ -64,40 +62,40 @@ pub(super) struct Tree {
 
 /// The parameters of a shard's leveled compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Shape {
+pub(super) struct LeveledParams {
     pub(super) level_0_tables: u8,
     table_bytes: u64,
 }
 
-impl Shape {
+impl LeveledParams {
     /// Uses the higher level 0 threshold if the disk has space for that many tables in every shard.
     fn new(shard_bytes: u64, available_bytes: u64) -> Self {
-        let (table_bytes, (few, many)) = (table_bytes(shard_bytes), SHARD_LEVEL_0_TABLES);
-        let has_room = available_bytes / SHARDS as u64 >= u64::from(many) * table_bytes;
-        Self { level_0_tables: if has_room { many } else { few }, table_bytes }
+        let (table_bytes, (low, high)) = (table_bytes(shard_bytes), SHARD_LEVEL_0_TABLES);
+        let has_space = available_bytes / SHARDS as u64 >= u64::from(high) * table_bytes;
+        Self { level_0_tables: if has_space { high } else { low }, table_bytes }
     }
 }
 
 impl Tree {
     /// Opens or creates the tree of a keyspace.
-    pub(super) fn of_space(database: &Database, space: Space) -> Result<Self, fjall::Error> {
+    pub(super) fn open_keyspace(database: &Database, space: Keyspace) -> Result<Self, fjall::Error> {
         let options = || {
             KeyspaceCreateOptions::default()
                 .compaction_strategy(Arc::new(Leveled::default().with_table_target_size(TABLE_BYTES.0)))
                 .max_memtable_size(FJALL_MEMTABLE_BYTES)
         };
-        let flush_bytes = if space == Space::Data { FLUSH_BYTES_SINGLE } else { FLUSH_BYTES_OTHER };
+        let flush_bytes = if space == Keyspace::Data { FLUSH_BYTES_UNSHARDED } else { FLUSH_BYTES_OTHER };
         Ok(Self::new(database.keyspace(space.name(), options)?, None, flush_bytes))
     }
 
     /// Opens or creates a shard.
-    pub(super) fn of_shard(database: &Database, shard: usize) -> Result<Self, fjall::Error> {
-        // A keyspace keeps the options that it was created with. These thresholds are never reached, so fjall leaves all
-        // decisions to the store, and later releases can change the policy.
-        let never = Leveled::default().with_l0_threshold(u8::MAX).with_table_target_size(1 << 40);
+    pub(super) fn open_shard(database: &Database, shard: usize) -> Result<Self, fjall::Error> {
+        // A keyspace's options cannot be changed after it is created. These thresholds are never reached, so fjall never flushes
+        // or compacts a shard by itself, and later versions can change the policy.
+        let disabled_strategy = Leveled::default().with_l0_threshold(u8::MAX).with_table_target_size(1 << 40);
         let options = || {
             KeyspaceCreateOptions::default()
-                .compaction_strategy(Arc::new(never))
+                .compaction_strategy(Arc::new(disabled_strategy))
                 .max_memtable_size(u64::MAX)
                 // Compress all levels, so that no compaction of a shard writes more than it reads.
                 .data_block_compression_policy(CompressionPolicy::all(CompressionType::Lz4))
@@ -109,7 +107,7 @@ impl Tree {
         Ok(Self::new(database.keyspace(&shard_name(shard), options)?, Some(shard), FLUSH_BYTES_SHARD))
     }
 
-    fn new(keyspace: Keyspace, shard: Option<usize>, flush_bytes: u64) -> Self {
+    fn new(keyspace: fjall::Keyspace, shard: Option<usize>, flush_bytes: u64) -> Self {
         Self {
             memtable_bytes: AtomicU64::new(keyspace.tree.active_memtable().size()),
             keyspace,
@@ -149,14 +147,14 @@ impl Tree {
         (!memtable.is_empty()).then(|| memtable.id())
     }
 
-    /// Adds a marker, an entry that no read returns, to raise the tree's highest sequence number.
+    /// Adds a *marker* to a batch: a dummy entry that no read returns, and that raises the tree's highest sequence number.
     ///
     /// fjall deletes a journal only when the tables of each tree contain an entry at least as new as that tree's entries in the
-    /// journal. Compaction can drop all such entries, which would retain the journal. A shard's marker is a value, so it survives
-    /// compaction. Other trees get a tombstone, because earlier releases would read a value as data.
-    pub(super) fn mark(&self, batch: &mut OwnedWriteBatch) {
+    /// journal. If compaction drops all such entries, the journal is never deleted. A shard's marker is a value, so it survives
+    /// compaction. Other trees get a tombstone, because versions before 0.6.0 would read a value as data.
+    pub(super) fn add_marker(&self, batch: &mut OwnedWriteBatch) {
         match self.shard {
-            Some(shard) => batch.insert(&self.keyspace, foreign_key(shard), []),
+            Some(shard) => batch.insert(&self.keyspace, out_of_range_key(shard), []),
             None => batch.remove(&self.keyspace, UNUSED_KEY),
         }
     }
@@ -168,17 +166,17 @@ impl Tree {
     }
 
     /// Returns a shard's compaction parameters, given the free disk space.
-    pub(super) fn shape(&self, available_bytes: u64) -> Shape {
-        Shape::new(self.keyspace.disk_space(), available_bytes)
+    pub(super) fn leveled_params(&self, available_bytes: u64) -> LeveledParams {
+        LeveledParams::new(self.keyspace.disk_space(), available_bytes)
     }
 
-    /// Runs the next leveled compaction, if one is due. `shape` applies only to shards.
-    pub(super) fn compact_levels(&self, shape: Shape, watermark: SeqNo) -> Result<(), LsmError> {
+    /// Runs the next leveled compaction, if one is due. `params` applies only to shards.
+    pub(super) fn compact_leveled(&self, params: LeveledParams, watermark: SeqNo) -> Result<(), LsmError> {
         if !self.is_shard() {
             return self.keyspace.tree.compact(self.keyspace.config.compaction_strategy.clone(), watermark);
         }
-        let strategy = Leveled::default().with_l0_threshold(shape.level_0_tables);
-        self.keyspace.tree.compact(Arc::new(strategy.with_table_target_size(shape.table_bytes)), watermark)
+        let strategy = Leveled::default().with_l0_threshold(params.level_0_tables);
+        self.keyspace.tree.compact(Arc::new(strategy.with_table_target_size(params.table_bytes)), watermark)
     }
 
     /// Rewrites all tables into the last level, dropping tombstones and overwritten values.
@@ -194,7 +192,9 @@ impl Tree {
         let version = self.keyspace.tree.current_version();
         let levels = (0..).zip(version.iter_levels());
         let runs = levels.flat_map(|(number, level)| level.iter().map(move |run| (number, run)));
-        leveled_bytes(runs.flat_map(|(level, run)| run.iter().map(move |table| (level, table.metadata.file_size))))
+        leveled_output_bytes(
+            runs.flat_map(|(level, run)| run.iter().map(move |table| (level, table.metadata.file_size))),
+        )
     }
 
     /// Returns an upper estimate of the bytes that a full compaction writes.
@@ -210,11 +210,11 @@ impl Tree {
     /// Live data is compared with the uncompressed size of the tables, so that compression does not hide garbage.
     pub(super) fn garbage_bytes(&self) -> u64 {
         let Some(live) = *self.live.lock() else { return 0 };
-        let (version, mut known) = (self.keyspace.tree.current_version(), self.uncompressed_bytes.lock());
+        let (version, mut cached) = (self.keyspace.tree.current_version(), self.uncompressed_bytes.lock());
         let mut current = HashMap::with_capacity(version.table_count());
         let (mut disk_bytes, mut entries, mut overhead_bytes) = (0, 0, 0);
         for table in version.iter_tables() {
-            let bytes = known.get(&table.id()).copied().or_else(|| uncompressed_bytes(table));
+            let bytes = cached.get(&table.id()).copied().or_else(|| uncompressed_bytes(table));
             let bytes = bytes.unwrap_or(table.metadata.file_size);
             current.insert(table.id(), bytes);
             disk_bytes += table.metadata.file_size;
@@ -223,7 +223,7 @@ impl Tree {
                 + table.metadata.data_block_count * BLOCK_OVERHEAD_BYTES;
         }
         let stored_bytes: u64 = current.values().sum();
-        *known = current;
+        *cached = current;
         let by_bytes = stored_bytes.saturating_sub(overhead_bytes + live.bytes);
         let by_entries = entries.saturating_sub(live.items) * ENTRY_BYTES_MIN;
         let garbage = u128::from(by_bytes.max(by_entries).min(stored_bytes));

@@ -1,7 +1,7 @@
 //! A cluster's certificate authority (CA), which issues certificates for the members and the operator.
 
 use crate::PkiError;
-use crate::verifier::{Role, role_name};
+use crate::verifier::{Role, role_uri};
 use rcgen::string::Ia5String;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
@@ -14,7 +14,7 @@ use std::time::Duration;
 /// Validity period of the CA certificate. The CA's key never leaves the operator's Secret.
 const AUTHORITY_VALIDITY: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// Certificates are backdated by this much, to tolerate clock skew.
-const CLOCK_TOLERANCE: Duration = Duration::from_secs(3600);
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(3600);
 
 /// A certificate authority and its private key (ECDSA P-256).
 pub struct Authority {
@@ -36,7 +36,7 @@ pub struct Subject {
 
 /// A certificate and its private key, both in PEM format.
 #[derive(Clone)]
-pub struct Issued {
+pub struct IssuedCertificate {
     /// The certificate.
     pub certificate: String,
     /// The private key.
@@ -50,7 +50,7 @@ impl Authority {
     /// Fails with [`PkiError::Issue`] if the random number generator fails.
     pub fn create(cluster: &str, now: UnixTime) -> Result<Self, PkiError> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-        let mut parameters = parameters(cluster);
+        let mut parameters = authority_parameters(cluster);
         set_validity(&mut parameters, now, AUTHORITY_VALIDITY);
         let certificate = parameters.self_signed(&key)?.pem();
         Ok(Self { certificate, cluster: cluster.to_owned(), issuer: Issuer::new(parameters, key) })
@@ -61,7 +61,7 @@ impl Authority {
     /// # Errors
     /// Fails with [`PkiError::Issue`] if the key cannot be parsed.
     pub fn load(cluster: &str, certificate: &str, key: &str) -> Result<Self, PkiError> {
-        let issuer = Issuer::new(parameters(cluster), KeyPair::from_pem(key)?);
+        let issuer = Issuer::new(authority_parameters(cluster), KeyPair::from_pem(key)?);
         Ok(Self { certificate: certificate.to_owned(), cluster: cluster.to_owned(), issuer })
     }
 
@@ -81,12 +81,17 @@ impl Authority {
     ///
     /// # Errors
     /// Fails with [`PkiError::Issue`] if a name is not valid in a certificate.
-    pub fn issue(&self, subject: &Subject, now: UnixTime, validity: Duration) -> Result<Issued, PkiError> {
+    pub fn issue(
+        &self,
+        subject: &Subject,
+        now: UnixTime,
+        validity: Duration,
+    ) -> Result<IssuedCertificate, PkiError> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let mut parameters = CertificateParams::default();
         parameters.distinguished_name = DistinguishedName::new();
         parameters.distinguished_name.push(DnType::CommonName, format!("annulus {}", subject.role));
-        let uri = SanType::URI(Ia5String::try_from(role_name(&self.cluster, subject.role))?);
+        let uri = SanType::URI(Ia5String::try_from(role_uri(&self.cluster, subject.role))?);
         parameters.subject_alt_names.push(uri);
         for name in &subject.dns_names {
             parameters.subject_alt_names.push(SanType::DnsName(Ia5String::try_from(name.as_str())?));
@@ -98,12 +103,12 @@ impl Authority {
         parameters.use_authority_key_identifier_extension = true;
         set_validity(&mut parameters, now, validity);
         let certificate = parameters.signed_by(&key, &self.issuer)?.pem();
-        Ok(Issued { certificate, key: key.serialize_pem() })
+        Ok(IssuedCertificate { certificate, key: key.serialize_pem() })
     }
 }
 
 /// Returns the parameters of a cluster's CA certificate, except its validity. They are identical each time the CA is loaded.
-fn parameters(cluster: &str) -> CertificateParams {
+fn authority_parameters(cluster: &str) -> CertificateParams {
     let mut parameters = CertificateParams::default();
     parameters.distinguished_name = DistinguishedName::new();
     parameters.distinguished_name.push(DnType::CommonName, format!("annulus cluster {cluster}"));
@@ -115,6 +120,6 @@ fn parameters(cluster: &str) -> CertificateParams {
 
 fn set_validity(parameters: &mut CertificateParams, now: UnixTime, validity: Duration) {
     let now = date_time_ymd(1970, 1, 1) + Duration::from_secs(now.as_secs());
-    parameters.not_before = now - CLOCK_TOLERANCE;
+    parameters.not_before = now - CLOCK_SKEW_MAX;
     parameters.not_after = now + validity;
 }

@@ -1,7 +1,7 @@
 //! A member's credentials: four files, whose names are also the keys of a Secret.
 
-use crate::pem::read_from;
-use crate::{Authority, Issued, PkiError, RingSigner, Subject};
+use crate::pem::file_reader;
+use crate::{Authority, IssuedCertificate, PkiError, RingSigner, Subject};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use rustls::pki_types::UnixTime;
@@ -11,7 +11,7 @@ use std::path::Path;
 use std::time::Duration;
 
 /// Names of the files, in the order of [`Bundle`]'s fields.
-const NAMES: [&str; 4] = ["ca.crt", "tls.crt", "tls.key", "ring.pub"];
+const FILE_NAMES: [&str; 4] = ["ca.crt", "tls.crt", "tls.key", "ring.pub"];
 
 /// The contents of a member's credential files.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -30,9 +30,9 @@ pub struct Bundle {
 impl fmt::Debug for Bundle {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { authorities, certificate, key: _, ring_keys } = self;
-        let mut shown = formatter.debug_struct("Bundle");
-        shown.field("authorities", authorities).field("certificate", certificate).field("ring_keys", ring_keys);
-        shown.finish_non_exhaustive()
+        let mut debug = formatter.debug_struct("Bundle");
+        debug.field("authorities", authorities).field("certificate", certificate).field("ring_keys", ring_keys);
+        debug.finish_non_exhaustive()
     }
 }
 
@@ -48,7 +48,7 @@ impl Bundle {
         now: UnixTime,
         validity: Duration,
     ) -> Result<Self, PkiError> {
-        let Issued { certificate, key } = authority.issue(subject, now, validity)?;
+        let IssuedCertificate { certificate, key } = authority.issue(subject, now, validity)?;
         let (authorities, ring_keys) = (authority.certificate().to_owned(), format!("{}\n", signer.public_key()));
         Ok(Self { authorities, certificate, key, ring_keys })
     }
@@ -69,8 +69,8 @@ impl Bundle {
     #[must_use]
     pub fn files(&self) -> [(&'static str, &str); 4] {
         let Self { authorities, certificate, key, ring_keys } = self;
-        let [first, second, third, fourth] = NAMES;
-        [(first, authorities), (second, certificate), (third, key), (fourth, ring_keys)]
+        let [ca_crt, tls_crt, tls_key, ring_pub] = FILE_NAMES;
+        [(ca_crt, authorities), (tls_crt, certificate), (tls_key, key), (ring_pub, ring_keys)]
     }
 
     /// Builds a bundle by calling `file` with each file name to get its contents.
@@ -78,12 +78,12 @@ impl Bundle {
     /// # Errors
     /// Returns the first error from `file`.
     pub fn from_files<E>(mut file: impl FnMut(&'static str) -> Result<String, E>) -> Result<Self, E> {
-        let [first, second, third, fourth] = NAMES;
+        let [ca_crt, tls_crt, tls_key, ring_pub] = FILE_NAMES;
         Ok(Self {
-            authorities: file(first)?,
-            certificate: file(second)?,
-            key: file(third)?,
-            ring_keys: file(fourth)?,
+            authorities: file(ca_crt)?,
+            certificate: file(tls_crt)?,
+            key: file(tls_key)?,
+            ring_keys: file(ring_pub)?,
         })
     }
 
@@ -91,27 +91,27 @@ impl Bundle {
     ///
     /// # Errors
     /// Fails with [`PkiError::File`] if a file cannot be read.
-    pub fn read(folder: &Path) -> Result<Self, PkiError> {
-        Self::from_files(read_from(folder))
+    pub fn read(directory: &Path) -> Result<Self, PkiError> {
+        Self::from_files(file_reader(directory))
     }
 
     /// Writes the files to a directory, creating it if necessary. Only the owner can read them.
     ///
     /// # Errors
     /// Fails with [`PkiError::File`] if a file cannot be written. The preceding files have already been written in that case.
-    pub fn write(&self, folder: &Path) -> Result<(), PkiError> {
+    pub fn write(&self, directory: &Path) -> Result<(), PkiError> {
         use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-        let failed = |path: &Path| {
+        let file_error = |path: &Path| {
             let path = path.to_owned();
             move |source| PkiError::File { path, source }
         };
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(failed(folder))?;
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(file_error(directory))?;
         for (name, text) in self.files() {
-            let path = folder.join(name);
+            let path = directory.join(name);
             let options = &mut fs::OpenOptions::new();
             let file = options.write(true).create(true).truncate(true).mode(0o600).open(&path);
             let written = file.and_then(|mut file| std::io::Write::write_all(&mut file, text.as_bytes()));
-            written.map_err(failed(&path))?;
+            written.map_err(file_error(&path))?;
         }
         Ok(())
     }

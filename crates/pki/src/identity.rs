@@ -1,9 +1,9 @@
 //! A member's TLS identity: builds rustls configurations from its certificate and the CAs that it trusts.
 
 use crate::bundle::Bundle;
-use crate::pem::{certificates, private_key};
-use crate::server_certificate::configuration;
-use crate::verifier::{MemberVerifier, role};
+use crate::pem::{parse_certificates, parse_private_key};
+use crate::server_certificate::server_configuration;
+use crate::verifier::{MemberVerifier, certificate_role};
 use crate::{PkiError, Role};
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
@@ -30,12 +30,12 @@ impl Identity {
     pub fn new(cluster: &str, bundle: &Bundle, now: UnixTime) -> Result<Self, PkiError> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots = RootCertStore::empty();
-        for authority in certificates("ca.crt", &bundle.authorities)? {
+        for authority in parse_certificates("ca.crt", &bundle.authorities)? {
             roots.add(authority)?;
         }
-        let chain = certificates("tls.crt", &bundle.certificate)?;
+        let chain = parse_certificates("tls.crt", &bundle.certificate)?;
         // Fails if the key does not match the certificate.
-        let certificate = Arc::new(CertifiedKey::from_der(chain, private_key(&bundle.key)?, &provider)?);
+        let certificate = Arc::new(CertifiedKey::from_der(chain, parse_private_key(&bundle.key)?, &provider)?);
         let verifier = Arc::new(MemberVerifier::new(cluster, roots, provider.clone())?);
         let identity = Self { cluster: cluster.to_owned(), provider, verifier, certificate };
         identity.check(now)?;
@@ -48,31 +48,32 @@ impl Identity {
     /// Fails with `PkiError::NoRole` or [`PkiError::Certificate`] if they would reject it.
     pub fn check(&self, time: UnixTime) -> Result<(), PkiError> {
         use rustls::server::danger::ClientCertVerifier;
-        let (first, rest) = self.certificate.cert.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
-        if role(&self.cluster, first).is_none() {
+        let (leaf, intermediates) =
+            self.certificate.cert.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
+        if certificate_role(&self.cluster, leaf).is_none() {
             return Err(PkiError::NoRole(self.cluster.clone()));
         }
-        Ok(self.verifier.verify_client_cert(first, rest, time).map(|_| ())?)
+        Ok(self.verifier.verify_client_cert(leaf, intermediates, time).map(|_| ())?)
     }
 
     /// Returns the DNS names in the certificate.
     #[must_use]
     pub fn dns_names(&self) -> Vec<String> {
-        let first = self.certificate.cert.first().and_then(|first| webpki::EndEntityCert::try_from(first).ok());
-        first.map(|first| first.valid_dns_names().map(str::to_owned).collect()).unwrap_or_default()
+        let leaf = self.certificate.cert.first().and_then(|leaf| webpki::EndEntityCert::try_from(leaf).ok());
+        leaf.map(|leaf| leaf.valid_dns_names().map(str::to_owned).collect()).unwrap_or_default()
     }
 
     /// Returns a peer's role, given the certificates that it presented in a handshake with this identity.
     #[must_use]
     pub fn role_of(&self, certificates: Option<&[CertificateDer<'_>]>) -> Option<Role> {
-        role(&self.cluster, certificates?.first()?)
+        certificate_role(&self.cluster, certificates?.first()?)
     }
 
     /// Returns the client configuration for connections from a member to a node.
     ///
     /// # Errors
     /// Fails with [`PkiError::Certificate`] if the crypto provider does not support the TLS version. No input can cause this.
-    pub fn member_client(&self) -> Result<ClientConfig, PkiError> {
+    pub fn mtls_client_config(&self) -> Result<ClientConfig, PkiError> {
         let builder =
             ClientConfig::builder_with_provider(self.provider.clone()).with_protocol_versions(&[&TLS13])?;
         let certificate = Arc::new(SingleCertAndKey::from(self.certificate.clone()));
@@ -88,8 +89,8 @@ impl Identity {
     /// Returns the server configuration for connections from members to this node.
     ///
     /// # Errors
-    /// See [`Identity::member_client`].
-    pub fn member_server(&self) -> Result<ServerConfig, PkiError> {
+    /// See [`Identity::mtls_client_config`].
+    pub fn mtls_server_config(&self) -> Result<ServerConfig, PkiError> {
         let builder =
             ServerConfig::builder_with_provider(self.provider.clone()).with_protocol_versions(&[&TLS13])?;
         let certificate = Arc::new(SingleCertAndKey::from(self.certificate.clone()));
@@ -102,8 +103,8 @@ impl Identity {
     /// Returns the server configuration for connections from clients, which present no certificate.
     ///
     /// # Errors
-    /// See [`Identity::member_client`].
-    pub fn client_server(&self) -> Result<ServerConfig, PkiError> {
-        configuration(self.certificate.clone(), self.provider.clone())
+    /// See [`Identity::mtls_client_config`].
+    pub fn tls_server_config(&self) -> Result<ServerConfig, PkiError> {
+        server_configuration(self.certificate.clone(), self.provider.clone())
     }
 }

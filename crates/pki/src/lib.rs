@@ -3,7 +3,7 @@
 //! Each cluster has its own [`Authority`], whose private key only the operator has. It issues certificates that name the cluster
 //! and a [`Role`] in it. [`Identity`] turns such a certificate into rustls configurations that accept only peers of the same
 //! cluster. The operator signs ring documents with its [`RingSigner`], and members verify them with [`RingKeys`]. A member
-//! receives its credentials as one [`Bundle`] of files, which [`Reloading`] reloads at run time. A node can present a different
+//! receives its credentials as one [`Bundle`] of files, which [`ReloadableCredentials`] reloads at run time. A node can present a different
 //! certificate to clients, a [`ServerCertificate`] from a CA that they already trust.
 //!
 //! This crate opens no connections and reads no clock: time is an argument, and its only I/O is on files.
@@ -18,10 +18,10 @@ mod ring_signature;
 mod server_certificate;
 mod verifier;
 
-pub use authority::{Authority, Issued, Subject};
+pub use authority::{Authority, IssuedCertificate, Subject};
 pub use bundle::Bundle;
 pub use identity::Identity;
-pub use reloading::{Credentials, Reloading};
+pub use reloading::{Credentials, ReloadableCredentials};
 pub use ring_signature::{RingKeys, RingSigner};
 pub use rustls::pki_types::UnixTime;
 pub use server_certificate::{SIDECAR_PROTOCOL, ServerCertificate, client_configuration};
@@ -41,10 +41,10 @@ pub enum PkiError {
         source: std::io::Error,
     },
     /// A certificate or a key cannot be parsed.
-    #[error("{what} cannot be read: {why}")]
+    #[error("{file} cannot be read: {why}")]
     Unreadable {
         /// The name of the file.
-        what: &'static str,
+        file: &'static str,
         /// The parse error.
         why: String,
     },

@@ -14,11 +14,11 @@ pub struct Credentials {
     /// This node's certificate and the CAs that it trusts.
     pub identity: Identity,
     /// For outgoing connections to other nodes.
-    pub member_client: Arc<ClientConfig>,
+    pub mtls_client_config: Arc<ClientConfig>,
     /// For incoming connections from other nodes and the operator.
-    pub member_server: Arc<ServerConfig>,
+    pub mtls_server_config: Arc<ServerConfig>,
     /// For incoming connections from clients.
-    pub client_server: Arc<ServerConfig>,
+    pub tls_server_config: Arc<ServerConfig>,
     /// The public keys that verify ring signatures.
     pub ring_keys: RingKeys,
 }
@@ -37,9 +37,9 @@ impl Credentials {
     pub fn new(cluster: &str, bundle: Bundle, now: UnixTime) -> Result<Self, PkiError> {
         let identity = Identity::new(cluster, &bundle, now)?;
         Ok(Self {
-            member_client: Arc::new(identity.member_client()?),
-            member_server: Arc::new(identity.member_server()?),
-            client_server: Arc::new(identity.client_server()?),
+            mtls_client_config: Arc::new(identity.mtls_client_config()?),
+            mtls_server_config: Arc::new(identity.mtls_server_config()?),
+            tls_server_config: Arc::new(identity.tls_server_config()?),
             ring_keys: RingKeys::parse(&bundle.ring_keys)?,
             identity,
             bundle,
@@ -48,20 +48,20 @@ impl Credentials {
 }
 
 /// The last valid credentials that were read from a directory.
-pub struct Reloading {
-    folder: PathBuf,
+pub struct ReloadableCredentials {
+    directory: PathBuf,
     cluster: String,
     current: ArcSwap<Credentials>,
 }
 
-impl Reloading {
+impl ReloadableCredentials {
     /// Loads the initial credentials of a member of this cluster from a directory.
     ///
     /// # Errors
     /// Fails with a [`PkiError`] if the files are unreadable or invalid.
-    pub fn open(folder: PathBuf, cluster: &str, now: UnixTime) -> Result<Self, PkiError> {
-        let credentials = Credentials::new(cluster, Bundle::read(&folder)?, now)?;
-        Ok(Self { folder, cluster: cluster.to_owned(), current: ArcSwap::from_pointee(credentials) })
+    pub fn open(directory: PathBuf, cluster: &str, now: UnixTime) -> Result<Self, PkiError> {
+        let credentials = Credentials::new(cluster, Bundle::read(&directory)?, now)?;
+        Ok(Self { directory, cluster: cluster.to_owned(), current: ArcSwap::from_pointee(credentials) })
     }
 
     /// Returns the current credentials.
@@ -75,7 +75,7 @@ impl Reloading {
     /// # Errors
     /// Fails with a [`PkiError`] if the files are unreadable or invalid. The previous credentials then stay in use.
     pub fn reload(&self, now: UnixTime) -> Result<bool, PkiError> {
-        let bundle = Bundle::read(&self.folder)?;
+        let bundle = Bundle::read(&self.directory)?;
         let current = self.current.load();
         if bundle == current.bundle {
             // The certificate may have expired without being renewed.

@@ -60,7 +60,7 @@ impl RingKeys {
     /// # Errors
     /// Fails with [`PkiError::Unreadable`] if there are no keys, or a line is not a valid key.
     pub fn parse(text: &str) -> Result<Self, PkiError> {
-        let unreadable = |why: &str| PkiError::Unreadable { what: "ring.pub", why: why.to_owned() };
+        let unreadable = |why: &str| PkiError::Unreadable { file: "ring.pub", why: why.to_owned() };
         let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
         let keys = lines.map(|line| {
             let key = BASE64_STANDARD.decode(line).map_err(|error| unreadable(&error.to_string()))?;

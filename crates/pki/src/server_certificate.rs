@@ -2,7 +2,7 @@
 //! own.
 
 use crate::PkiError;
-use crate::pem::{certificates, private_key, read_from};
+use crate::pem::{file_reader, parse_certificates, parse_private_key};
 use arc_swap::ArcSwapOption;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::UnixTime;
@@ -24,7 +24,7 @@ const FILES: [&str; 2] = ["tls.crt", "tls.key"];
 ///
 /// # Errors
 /// Fails with [`PkiError::Certificate`] if the crypto provider does not support the TLS versions. No input can cause this.
-pub(crate) fn configuration(
+pub(crate) fn server_configuration(
     certificate: Arc<CertifiedKey>,
     provider: Arc<CryptoProvider>,
 ) -> Result<ServerConfig, PkiError> {
@@ -45,7 +45,7 @@ pub const SIDECAR_PROTOCOL: &[u8] = b"annulus";
 /// Fails with a [`PkiError`] if the text contains no certificate, or an invalid one.
 pub fn client_configuration(authorities: &str) -> Result<ClientConfig, PkiError> {
     let mut roots = RootCertStore::empty();
-    for authority in certificates("ca.crt", authorities)? {
+    for authority in parse_certificates("ca.crt", authorities)? {
         roots.add(authority)?;
     }
     let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
@@ -58,11 +58,11 @@ pub fn client_configuration(authorities: &str) -> Result<ClientConfig, PkiError>
 
 /// The last valid server certificate that was read from a directory.
 pub struct ServerCertificate {
-    folder: PathBuf,
-    current: ArcSwapOption<Current>,
+    directory: PathBuf,
+    current: ArcSwapOption<LoadedCertificate>,
 }
 
-struct Current {
+struct LoadedCertificate {
     files: [String; 2],
     certificate: Arc<CertifiedKey>,
     configuration: Arc<ServerConfig>,
@@ -71,8 +71,8 @@ struct Current {
 impl ServerCertificate {
     /// Creates an instance without a certificate. Call `reload` to read it.
     #[must_use]
-    pub fn new(folder: PathBuf) -> Self {
-        Self { folder, current: ArcSwapOption::empty() }
+    pub fn new(directory: PathBuf) -> Self {
+        Self { directory, current: ArcSwapOption::empty() }
     }
 
     /// Returns the TLS configuration with the current certificate, or `None` if no valid certificate has been loaded yet.
@@ -86,22 +86,22 @@ impl ServerCertificate {
     /// # Errors
     /// Fails with a [`PkiError`] if the files are unreadable or invalid. The previous certificate then stays in use.
     pub fn reload(&self, now: UnixTime) -> Result<bool, PkiError> {
-        let read = read_from(&self.folder);
+        let read = file_reader(&self.directory);
         let files = [read(FILES[0])?, read(FILES[1])?];
         if let Some(current) = self.current.load().as_ref()
             && current.files == files
         {
-            check(&current.certificate, now)?;
+            check_validity(&current.certificate, now)?;
             return Ok(false);
         }
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let [certificate, key] = &files;
-        let chain = certificates(FILES[0], certificate)?;
+        let chain = parse_certificates(FILES[0], certificate)?;
         // Fails if the key does not match the certificate.
-        let certificate = Arc::new(CertifiedKey::from_der(chain, private_key(key)?, &provider)?);
-        check(&certificate, now)?;
-        let configuration = Arc::new(configuration(certificate.clone(), provider)?);
-        self.current.store(Some(Arc::new(Current { files, certificate, configuration })));
+        let certificate = Arc::new(CertifiedKey::from_der(chain, parse_private_key(key)?, &provider)?);
+        check_validity(&certificate, now)?;
+        let configuration = Arc::new(server_configuration(certificate.clone(), provider)?);
+        self.current.store(Some(Arc::new(LoadedCertificate { files, certificate, configuration })));
         Ok(true)
     }
 
@@ -110,14 +110,14 @@ impl ServerCertificate {
     /// # Errors
     /// Fails with [`PkiError::Certificate`] if the certificate is expired or not yet valid.
     pub fn check(&self, time: UnixTime) -> Result<(), PkiError> {
-        self.current.load().as_ref().map_or(Ok(()), |current| check(&current.certificate, time))
+        self.current.load().as_ref().map_or(Ok(()), |current| check_validity(&current.certificate, time))
     }
 }
 
 /// Checks only a certificate's validity period. Whether to trust its issuer is up to the clients.
-fn check(certificate: &CertifiedKey, time: UnixTime) -> Result<(), PkiError> {
-    let first = certificate.cert.first().ok_or(rustls::Error::NoCertificatesPresented)?;
-    let parsed = EndEntityCert::try_from(first).map_err(|_| rustls::Error::from(CertificateError::BadEncoding))?;
+fn check_validity(certificate: &CertifiedKey, time: UnixTime) -> Result<(), PkiError> {
+    let leaf = certificate.cert.first().ok_or(rustls::Error::NoCertificatesPresented)?;
+    let parsed = EndEntityCert::try_from(leaf).map_err(|_| rustls::Error::from(CertificateError::BadEncoding))?;
     let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
     // Without trust anchors, verification always fails. But it checks the validity period first, so the error shows whether that
     // is the problem.

@@ -30,7 +30,7 @@ impl fmt::Display for Role {
 }
 
 /// Returns the subject alternative name (a URI) that identifies a role in a cluster.
-pub(crate) fn role_name(cluster: &str, role: Role) -> String {
+pub(crate) fn role_uri(cluster: &str, role: Role) -> String {
     format!("annulus://{cluster}/{role}")
 }
 
@@ -40,11 +40,11 @@ pub(crate) fn role_name(cluster: &str, role: Role) -> String {
 struct NoRole(String);
 
 /// Returns the role that a certificate names in this cluster. Does not verify the certificate.
-pub(crate) fn role(cluster: &str, certificate: &CertificateDer<'_>) -> Option<Role> {
+pub(crate) fn certificate_role(cluster: &str, certificate: &CertificateDer<'_>) -> Option<Role> {
     let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
     let names: Vec<&str> = certificate.valid_uri_names().collect();
     // The operator never issues a certificate with both roles.
-    match [Role::Node, Role::Operator].map(|role| names.contains(&role_name(cluster, role).as_str())) {
+    match [Role::Node, Role::Operator].map(|role| names.contains(&role_uri(cluster, role).as_str())) {
         [true, false] => Some(Role::Node),
         [false, true] => Some(Role::Operator),
         [false, false] | [true, true] => None,
@@ -56,14 +56,14 @@ pub(crate) fn role(cluster: &str, certificate: &CertificateDer<'_>) -> Option<Ro
 #[derive(Debug)]
 pub(crate) struct MemberVerifier {
     cluster: String,
-    clients: Arc<dyn ClientCertVerifier>,
+    chain_verifier: Arc<dyn ClientCertVerifier>,
 }
 
 impl MemberVerifier {
     pub(crate) fn new(cluster: &str, roots: RootCertStore, provider: Arc<CryptoProvider>) -> Result<Self, Error> {
-        let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
-        let clients = clients.map_err(|error| Error::General(error.to_string()))?;
-        Ok(Self { cluster: cluster.to_owned(), clients })
+        let chain_verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
+        let chain_verifier = chain_verifier.map_err(|error| Error::General(error.to_string()))?;
+        Ok(Self { cluster: cluster.to_owned(), chain_verifier })
     }
 
     /// Checks that the certificate is trusted, is valid at `now`, and names one of the `accepted` roles in this cluster.
@@ -74,8 +74,8 @@ impl MemberVerifier {
         now: UnixTime,
         accepted: &[Role],
     ) -> Result<(), Error> {
-        self.clients.verify_client_cert(certificate, intermediates, now)?;
-        match role(&self.cluster, certificate) {
+        self.chain_verifier.verify_client_cert(certificate, intermediates, now)?;
+        match certificate_role(&self.cluster, certificate) {
             Some(role) if accepted.contains(&role) => Ok(()),
             _ => {
                 let error = OtherError(Arc::new(NoRole(self.cluster.clone())));
@@ -86,7 +86,7 @@ impl MemberVerifier {
 }
 
 /// Implements the verification of handshake signatures, which is identical for clients and servers.
-macro_rules! signatures_of_handshakes {
+macro_rules! handshake_signature_methods {
     () => {
         fn verify_tls12_signature(
             &self,
@@ -94,7 +94,7 @@ macro_rules! signatures_of_handshakes {
             certificate: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            self.clients.verify_tls12_signature(message, certificate, signature)
+            self.chain_verifier.verify_tls12_signature(message, certificate, signature)
         }
 
         fn verify_tls13_signature(
@@ -103,11 +103,11 @@ macro_rules! signatures_of_handshakes {
             certificate: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            self.clients.verify_tls13_signature(message, certificate, signature)
+            self.chain_verifier.verify_tls13_signature(message, certificate, signature)
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            self.clients.supported_verify_schemes()
+            self.chain_verifier.supported_verify_schemes()
         }
     };
 }
@@ -124,12 +124,12 @@ impl ServerCertVerifier for MemberVerifier {
         self.verify(certificate, intermediates, now, &[Role::Node]).map(|()| ServerCertVerified::assertion())
     }
 
-    signatures_of_handshakes!();
+    handshake_signature_methods!();
 }
 
 impl ClientCertVerifier for MemberVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.clients.root_hint_subjects()
+        self.chain_verifier.root_hint_subjects()
     }
 
     fn verify_client_cert(
@@ -142,5 +142,5 @@ impl ClientCertVerifier for MemberVerifier {
         self.verify(certificate, intermediates, now, accepted).map(|()| ClientCertVerified::assertion())
     }
 
-    signatures_of_handshakes!();
+    handshake_signature_methods!();
 }

@@ -2,14 +2,15 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests may panic")]
 
 use annulus_pki::{
-    Authority, Bundle, Identity, Reloading, RingKeys, RingSigner, Role, ServerCertificate, Subject, UnixTime,
+    Authority, Bundle, Identity, ReloadableCredentials, RingKeys, RingSigner, Role, ServerCertificate, Subject,
+    UnixTime,
 };
 use std::time::Duration;
 
 const CLUSTER: &str = "0b7b2b4e-6d3f-4f0a-9f57-0d8a5b0c1d2e";
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-fn after(days: u32) -> UnixTime {
+fn day(days: u32) -> UnixTime {
     UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000) + DAY * days)
 }
 
@@ -19,34 +20,34 @@ fn subject() -> Subject {
 }
 
 fn issue(authority: &Authority) -> Bundle {
-    Bundle::issue(authority, &RingSigner::create().unwrap(), &subject(), after(0), DAY * 30).unwrap()
+    Bundle::issue(authority, &RingSigner::create().unwrap(), &subject(), day(0), DAY * 30).unwrap()
 }
 
 #[test]
 fn certificate_is_valid_only_in_its_cluster_and_until_it_expires() {
-    let authority = Authority::create(CLUSTER, after(0)).unwrap();
+    let authority = Authority::create(CLUSTER, day(0)).unwrap();
     let bundle = issue(&authority);
-    let identity = Identity::new(CLUSTER, &bundle, after(0)).unwrap();
+    let identity = Identity::new(CLUSTER, &bundle, day(0)).unwrap();
     assert_eq!(identity.dns_names(), subject().dns_names);
-    assert!(identity.check(after(29)).is_ok());
-    assert!(identity.check(after(31)).is_err());
+    assert!(identity.check(day(29)).is_ok());
+    assert!(identity.check(day(31)).is_err());
 
-    let error = |bundle: &Bundle, cluster| Identity::new(cluster, bundle, after(0)).err().unwrap().to_string();
+    let error = |bundle: &Bundle, cluster| Identity::new(cluster, bundle, day(0)).err().unwrap().to_string();
     assert!(error(&bundle, "another").contains("names no role in cluster another"));
-    let other = issue(&Authority::create(CLUSTER, after(0)).unwrap());
+    let other = issue(&Authority::create(CLUSTER, day(0)).unwrap());
     assert!(error(&Bundle { authorities: other.authorities.clone(), ..bundle.clone() }, CLUSTER).contains("cert"));
     error(&Bundle { key: other.key.clone(), ..bundle.clone() }, CLUSTER);
     assert!(error(&Bundle::default(), CLUSTER).contains("ca.crt cannot be read"));
     let both = format!("{}{}", other.authorities, bundle.authorities);
-    assert!(Identity::new(CLUSTER, &Bundle { authorities: both, ..bundle }, after(0)).is_ok());
+    assert!(Identity::new(CLUSTER, &Bundle { authorities: both, ..bundle }, day(0)).is_ok());
 }
 
 #[test]
 fn reloaded_authority_issues_certificates_that_the_original_verifies() {
-    let authority = Authority::create(CLUSTER, after(0)).unwrap();
-    let again = Authority::load(CLUSTER, authority.certificate(), &authority.key()).unwrap();
-    let bundle = Bundle { authorities: authority.certificate().to_owned(), ..issue(&again) };
-    assert!(Identity::new(CLUSTER, &bundle, after(0)).is_ok());
+    let authority = Authority::create(CLUSTER, day(0)).unwrap();
+    let reloaded = Authority::load(CLUSTER, authority.certificate(), &authority.key()).unwrap();
+    let bundle = Bundle { authorities: authority.certificate().to_owned(), ..issue(&reloaded) };
+    assert!(Identity::new(CLUSTER, &bundle, day(0)).is_ok());
 }
 
 #[test]
@@ -65,51 +66,54 @@ fn ring_signature_verifies_only_for_exact_bytes_and_trusted_key() {
 
 #[test]
 fn invalid_files_leave_current_credentials_in_use() {
-    let folder = tempfile::tempdir().unwrap();
-    let authority = Authority::create(CLUSTER, after(0)).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let authority = Authority::create(CLUSTER, day(0)).unwrap();
     let (first, second) = (issue(&authority), issue(&authority));
-    first.write(folder.path()).unwrap();
-    let reloading = Reloading::open(folder.path().to_owned(), CLUSTER, after(0)).unwrap();
+    first.write(directory.path()).unwrap();
+    let reloading = ReloadableCredentials::open(directory.path().to_owned(), CLUSTER, day(0)).unwrap();
     let before = reloading.current();
-    assert!(!reloading.reload(after(1)).unwrap());
+    assert!(!reloading.reload(day(1)).unwrap());
 
-    Bundle { key: second.key.clone(), ..first }.write(folder.path()).unwrap();
-    assert!(reloading.reload(after(1)).is_err());
+    Bundle { key: second.key.clone(), ..first }.write(directory.path()).unwrap();
+    assert!(reloading.reload(day(1)).is_err());
     assert!(std::sync::Arc::ptr_eq(&before, &reloading.current()));
-    second.write(folder.path()).unwrap();
-    assert!(reloading.reload(after(1)).unwrap());
+    second.write(directory.path()).unwrap();
+    assert!(reloading.reload(day(1)).unwrap());
     assert!(!std::sync::Arc::ptr_eq(&before, &reloading.current()));
-    assert!(reloading.reload(after(31)).is_err(), "nobody has renewed it");
+    assert!(reloading.reload(day(31)).is_err(), "the certificate has expired");
 }
 
 #[test]
 fn server_certificate_is_replaced_only_by_a_valid_one() {
-    let folder = tempfile::tempdir().unwrap();
-    let certificate = ServerCertificate::new(folder.path().to_owned());
-    assert!(certificate.reload(after(0)).is_err() && certificate.configuration().is_none(), "there is none yet");
+    let directory = tempfile::tempdir().unwrap();
+    let certificate = ServerCertificate::new(directory.path().to_owned());
+    assert!(
+        certificate.reload(day(0)).is_err() && certificate.configuration().is_none(),
+        "no certificate was written yet"
+    );
     // These certificates come from an unknown CA, and have no role in the cluster.
     let issue = |days| {
-        let authority = Authority::create("elsewhere", after(days)).unwrap();
-        Bundle::issue(&authority, &RingSigner::create().unwrap(), &subject(), after(days), DAY * 30).unwrap()
+        let authority = Authority::create("elsewhere", day(days)).unwrap();
+        Bundle::issue(&authority, &RingSigner::create().unwrap(), &subject(), day(days), DAY * 30).unwrap()
     };
     let (first, second) = (issue(0), issue(20));
-    first.write(folder.path()).unwrap();
-    assert!(certificate.reload(after(1)).unwrap() && !certificate.reload(after(1)).unwrap());
+    first.write(directory.path()).unwrap();
+    assert!(certificate.reload(day(1)).unwrap() && !certificate.reload(day(1)).unwrap());
     let before = certificate.configuration().unwrap();
-    assert!(certificate.check(after(29)).is_ok() && certificate.check(after(31)).is_err());
+    assert!(certificate.check(day(29)).is_ok() && certificate.check(day(31)).is_err());
 
-    let kept = || std::sync::Arc::ptr_eq(&before, &certificate.configuration().unwrap());
+    let is_unchanged = || std::sync::Arc::ptr_eq(&before, &certificate.configuration().unwrap());
     for (bad, why) in [
         (Bundle { key: second.key.clone(), ..first.clone() }, "KeyMismatch"),
         (Bundle { certificate: String::new(), ..first.clone() }, "tls.crt cannot be read"),
         (second.clone(), "not valid yet"),
         (issue(0), ""),
     ] {
-        bad.write(folder.path()).unwrap();
-        let outcome = certificate.reload(after(if why.is_empty() { 31 } else { 2 }));
+        bad.write(directory.path()).unwrap();
+        let outcome = certificate.reload(day(if why.is_empty() { 31 } else { 2 }));
         assert!(outcome.is_err_and(|error| error.to_string().contains(why)), "{why}");
-        assert!(kept());
+        assert!(is_unchanged());
     }
-    second.write(folder.path()).unwrap();
-    assert!(certificate.reload(after(21)).unwrap() && !kept());
+    second.write(directory.path()).unwrap();
+    assert!(certificate.reload(day(21)).unwrap() && !is_unchanged());
 }

@@ -14,14 +14,14 @@ pub enum Action {
         /// Replica count of the `StatefulSet`: the current count, or the required count if there is no `StatefulSet`.
         replicas: u32,
         /// Incarnations that were already removed with a proof. They must stay recorded on the `StatefulSet`.
-        proven: BTreeSet<Uuid>,
+        decommissioned: BTreeSet<Uuid>,
     },
     /// Change the replica count of the `StatefulSet`.
     ScaleWorkload {
         /// The new replica count.
         replicas: u32,
         /// Incarnations that were removed with a proof, including those that this action removes.
-        proven: BTreeSet<Uuid>,
+        decommissioned: BTreeSet<Uuid>,
         /// Why the count changes.
         why: Scaling,
     },
@@ -126,7 +126,7 @@ pub enum Scaling {
 impl Action {
     /// Whether the action cleans up the `StatefulSet` of an earlier cluster of the same name.
     #[must_use]
-    pub fn is_about_predecessor(&self) -> bool {
+    pub fn cleans_up_predecessor(&self) -> bool {
         matches!(self, Self::KeepClaims { .. } | Self::DeleteWorkload { .. })
     }
 

@@ -2,6 +2,9 @@
 //! It is a pure function, without an API client, a clock or state. Everything that it must remember is stored in the objects that
 //! it observes, so an operator that crashes after any write, or is replaced, resumes from there.
 //!
+//! Terms used throughout: an *incarnation* is the identity of a node's data directory, and a member is *gone* once that directory
+//! no longer exists. The *workload* is the `StatefulSet`. A member is removed only with a [`Proof`] that it holds no data.
+//!
 //! `operator/tests/operator/decisions.md` lists its decisions, and a test checks that table against the code. The operator,
 //! `annulus-node dev`, the simulation and the fault injection tests all use this planner.
 #![forbid(unsafe_code)]
@@ -9,8 +12,9 @@
 mod action;
 mod adopt;
 mod capacity;
-mod claims;
-mod facts;
+mod deleted_claims;
+mod desired_ring;
+mod inputs;
 mod loss;
 mod processes;
 mod proof;
@@ -19,18 +23,17 @@ mod recover;
 mod replace;
 mod rollout;
 mod volumes;
-mod wish;
 mod workload;
 
 pub use action::{Action, Scaling};
-pub use facts::{
-    Answer, Desired, DiskUse, LeftWorkload, Objects, Observation, Observed, Pod, Served, Standby, StoredRing,
-    Volume, Workload,
+pub use inputs::{
+    Desired, DiskUse, ObjectsState, Observation, Observed, OrphanedWorkload, Pod, ServedTotals, ServingNode,
+    Standby, StoredRing, Volume, Workload,
 };
 pub use loss::{LastBackup, Loss};
 pub use processes::{Process, Processes};
 pub use proof::{Proof, prove};
-pub use reason::{GIVE_UP, Reason, TRUST_RINGS, put_back};
+pub use reason::{GIVE_UP_ANNOTATION, Reason, TRUST_RINGS_ANNOTATION, rebind_command};
 
 use action::Recovery;
 use dynamo::moves::{self, MoveError, Step};
@@ -51,42 +54,48 @@ pub struct Plan {
     pub lagging: Vec<String>,
 }
 
-/// Returns at most one next action, and the reasons why other work is waiting. `fresh` becomes the hash key if the plan creates
-/// the cluster's first ring, and must come from a good source of randomness.
+/// Returns at most one next action, and the reasons why other work is waiting. `new_hash_key` becomes the hash key if the plan
+/// creates the cluster's first ring, and must come from a good source of randomness.
 #[must_use]
-pub fn plan(desired: &Desired, observed: &Observed, fresh: HashKey) -> Plan {
-    let desired = &*claims::with_room(desired, observed);
+pub fn plan(desired: &Desired, observed: &Observed, new_hash_key: HashKey) -> Plan {
+    let desired = &*deleted_claims::with_temporary_node(desired, observed);
     let mut waiting = Vec::new();
     let action = match desired.paused {
         true => {
             waiting.push(Reason::Paused);
             None
         }
-        false => decide(desired, observed, fresh, &mut waiting),
+        false => decide(desired, observed, new_hash_key, &mut waiting),
     };
     if !waiting.iter().any(|reason| matches!(reason, Reason::DataLost { .. })) {
-        let known = loss::known(observed).cloned();
+        let recorded = loss::recorded(observed).cloned();
         waiting.extend(
-            known.map(|loss| loss.reason(&desired.name, &desired.namespace, observed.last_backup.as_ref())),
+            recorded.map(|loss| loss.reason(&desired.name, &desired.namespace, observed.last_backup.as_ref())),
         );
     }
-    let explained: BTreeSet<String> = waiting.iter().filter_map(Reason::explains_silence_of).cloned().collect();
-    let refused = waiting.iter().any(|reason| matches!(reason, Reason::PodsRefused { .. }));
-    let missing = |pod: &String| refused && !observed.pods.iter().any(|there| there.name == *pod);
+    // Omit "not responding" for a pod if another reason already explains it.
+    let explained: BTreeSet<String> = waiting.iter().filter_map(Reason::explained_pod).cloned().collect();
+    let is_refused = waiting.iter().any(|reason| matches!(reason, Reason::PodsRefused { .. }));
+    let is_missing = |pod: &String| is_refused && !observed.pods.iter().any(|other| other.name == *pod);
     waiting.retain(|reason| match reason {
-        Reason::NoAnswer { pod, .. } => !explained.contains(pod) && !missing(pod),
-        Reason::JoinerSilent { pod } => !missing(pod),
+        Reason::NoAnswer { pod, .. } => !explained.contains(pod) && !is_missing(pod),
+        Reason::JoinerSilent { pod } => !is_missing(pod),
         _ => true,
     });
     waiting.sort();
     waiting.dedup();
-    let lagging = if desired.paused { Vec::new() } else { lagging(desired, observed) };
+    let lagging = if desired.paused { Vec::new() } else { lagging_pods(desired, observed) };
     Plan { action, waiting, lagging }
 }
 
-fn decide(desired: &Desired, observed: &Observed, fresh: HashKey, waiting: &mut Vec<Reason>) -> Option<Action> {
-    if let Some(left) = observed.left_workload.as_ref().filter(|_| observed.ring().is_none()) {
-        return adopt::retire(left, waiting);
+fn decide(
+    desired: &Desired,
+    observed: &Observed,
+    new_hash_key: HashKey,
+    waiting: &mut Vec<Reason>,
+) -> Option<Action> {
+    if let Some(orphaned) = observed.orphaned_workload.as_ref().filter(|_| observed.ring().is_none()) {
+        return adopt::delete_orphaned_workload(orphaned, waiting);
     }
     // The earlier cluster's pods may still write to volumes that this cluster will adopt.
     if !observed.predecessors.is_empty() && observed.ring().is_none() {
@@ -94,57 +103,57 @@ fn decide(desired: &Desired, observed: &Observed, fresh: HashKey, waiting: &mut 
         return None;
     }
     // Raising the replica count is always safe, so this write also reverts an external decrease.
-    let write_again = |workload: &Workload| Action::ApplyObjects {
+    let reapply = |workload: &Workload| Action::ApplyObjects {
         replicas: workload.replicas_written.map_or(workload.replicas, |written| written.max(workload.replicas)),
-        proven: workload.proven.clone(),
+        decommissioned: workload.decommissioned.clone(),
     };
     if let Some((name, uid)) = observed.unlabelled.first().cloned() {
         return Some(Action::LabelPod { name, uid });
     }
     let workload = match (&observed.workload, observed.objects) {
-        (Some(workload), Objects::Current | Objects::Due) => workload,
-        (Some(workload), Objects::Differ) => return Some(write_again(workload)),
+        (Some(workload), ObjectsState::Current | ObjectsState::ReapplyDue) => workload,
+        (Some(workload), ObjectsState::Outdated) => return Some(reapply(workload)),
         (None, _) => {
-            let replicas = workload::needed(desired, observed.ring(), &BTreeSet::new());
-            return Some(Action::ApplyObjects { replicas, proven: BTreeSet::new() });
+            let replicas = workload::required_replicas(desired, observed.ring(), &BTreeSet::new());
+            return Some(Action::ApplyObjects { replicas, decommissioned: BTreeSet::new() });
         }
     };
-    let action = match recover::ring(desired, observed, fresh, waiting) {
-        Recovery::Known(ring) => with_ring(desired, observed, workload, ring, waiting),
+    let action = match recover::current_ring(desired, observed, new_hash_key, waiting) {
+        Recovery::Known(ring) => decide_with_ring(desired, observed, workload, ring, waiting),
         Recovery::Act(action) => Some(action),
-        Recovery::Wait(best) => workload::grow(desired, workload, best, &BTreeSet::new())
-            .or_else(|| replace::given_up(observed))
-            .or_else(|| rollout::broken(observed, workload)),
+        Recovery::Wait(newest) => workload::scale_out(desired, workload, newest, &BTreeSet::new())
+            .or_else(|| replace::replace_abandoned(observed))
+            .or_else(|| rollout::restart_broken(observed, workload)),
     };
-    let retry = workload::refused(observed, workload, waiting);
+    let retry = workload::retry_refused_pods(observed, workload, waiting);
     // The periodic reapply comes last, so that it does not delay a requested change.
-    action.or(retry).or_else(|| (observed.objects == Objects::Due).then(|| write_again(workload)))
+    action.or(retry).or_else(|| (observed.objects == ObjectsState::ReapplyDue).then(|| reapply(workload)))
 }
 
 /// Decides when the ring is known: membership changes first, then the resulting changes to pods and volumes.
-fn with_ring(
+fn decide_with_ring(
     desired: &Desired,
     observed: &Observed,
     workload: &Workload,
     ring: &Ring,
     waiting: &mut Vec<Reason>,
 ) -> Option<Action> {
-    let mut gone = wish::gone(desired, observed, workload, ring);
-    let awaited = loss::awaited(desired, observed, ring, &gone, waiting);
+    let mut gone = desired_ring::gone_members(desired, observed, workload, ring);
+    let awaited = loss::members_to_await(desired, observed, ring, &gone, waiting);
     gone.retain(|incarnation| !awaited.contains(incarnation));
-    let renewal = claims::renew(desired, observed, ring, &gone, waiting);
-    if let Some(action) = workload::grow(desired, workload, Some(ring), &gone) {
+    let claim_replacement = deleted_claims::replace_next(desired, observed, ring, &gone, waiting);
+    if let Some(action) = workload::scale_out(desired, workload, Some(ring), &gone) {
         return Some(action);
     }
-    if let Some(action) = replace::replace(desired, observed, ring, &gone, waiting) {
+    if let Some(action) = replace::replace_next(desired, observed, ring, &gone, waiting) {
         return Some(action);
     }
-    if let Some(loss) = loss::unnoted(desired, observed, ring, &gone) {
+    if let Some(loss) = loss::unrecorded(desired, observed, ring, &gone) {
         waiting.push(loss.reason(&desired.name, &desired.namespace, observed.last_backup.as_ref()));
         return None;
     }
-    let settled = match advance(desired, observed, ring, &gone, &awaited, waiting) {
-        Ok(Step::Publish(..)) if observed.published_just_now => {
+    let settled = match next_ring_step(desired, observed, ring, &gone, &awaited, waiting) {
+        Ok(Step::Publish(..)) if observed.published_recently => {
             waiting.push(Reason::Pacing);
             return None;
         }
@@ -159,16 +168,16 @@ fn with_ring(
             false
         }
     };
-    volumes::discard(desired, observed, workload, ring, waiting)
-        .or_else(|| workload::shrink(desired, observed, workload, ring, &gone, waiting))
-        .or(renewal)
-        .or_else(|| rollout::broken(observed, workload))
-        .or_else(|| rollout::next(desired, observed, workload, ring, settled, waiting))
-        .or_else(|| volumes::grow(desired, observed))
+    volumes::delete_unused(desired, observed, workload, ring, waiting)
+        .or_else(|| workload::scale_in(desired, observed, workload, ring, &gone, waiting))
+        .or(claim_replacement)
+        .or_else(|| rollout::restart_broken(observed, workload))
+        .or_else(|| rollout::restart_next(desired, observed, workload, ring, settled, waiting))
+        .or_else(|| volumes::expand(desired, observed))
 }
 
 /// Returns the next step towards the desired ring, omitting changes whose data would not fit on the disks.
-fn advance(
+fn next_ring_step(
     desired: &Desired,
     observed: &Observed,
     ring: &Ring,
@@ -176,30 +185,30 @@ fn advance(
     awaited: &BTreeSet<Uuid>,
     waiting: &mut Vec<Reason>,
 ) -> Result<Step, MoveError> {
-    let reports = wish::reports(observed, ring);
-    let wish = wish::wish(desired, observed, ring, gone, awaited, waiting);
-    let step = moves::advance(ring, &wish, &reports)?;
+    let reports = desired_ring::reports(observed, ring);
+    let wanted_ring = desired_ring::compute(desired, observed, ring, gone, awaited, waiting);
+    let step = moves::advance(ring, &wanted_ring, &reports)?;
     let Step::Publish(next, change) = &step else { return Ok(step) };
-    if !change.retargeted || (change.leaving == 0 && wish.quorums.n <= ring.quorums.n) {
+    if !change.retargeted || (change.leaving == 0 && wanted_ring.quorums.n <= ring.quorums.n) {
         return Ok(step);
     }
-    let too_small = capacity::too_small(desired, observed, next);
+    let too_small = capacity::check(desired, observed, next);
     if too_small.is_empty() {
         return Ok(step);
     }
     waiting.extend(too_small);
-    moves::advance(ring, &wish::without_shrinking(wish, desired, ring), &reports)
+    moves::advance(ring, &desired_ring::without_shrinking(wanted_ring, desired, ring), &reports)
 }
 
 /// Returns the pods whose nodes report an older epoch than the published one, or have yet to adopt their volumes.
-fn lagging(desired: &Desired, observed: &Observed) -> Vec<String> {
+fn lagging_pods(desired: &Desired, observed: &Observed) -> Vec<String> {
     let Some(ring) = observed.ring() else {
         return Vec::new();
     };
-    let lags = |answer: &Answer| {
-        answer.status.epoch < ring.epoch && answer.cluster.is_none_or(|cluster| cluster == desired.cluster)
+    let is_behind = |node: &ServingNode| {
+        node.status.epoch < ring.epoch && node.cluster.is_none_or(|cluster| cluster == desired.cluster)
     };
-    let waits = |pod: &Pod| pod.standby().is_some_and(|standby| wish::takes_over(ring, standby));
-    let behind = observed.pods.iter().filter(|pod| pod.answer().is_some_and(lags) || waits(pod));
+    let is_waiting = |pod: &Pod| pod.standby().is_some_and(|standby| desired_ring::is_adopting(ring, standby));
+    let behind = observed.pods.iter().filter(|pod| pod.serving().is_some_and(is_behind) || is_waiting(pod));
     behind.map(|pod| pod.name.clone()).collect()
 }

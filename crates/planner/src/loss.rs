@@ -1,10 +1,10 @@
-//! Detects data of which no copy is left, and data whose only copy may be on a released volume.
+//! Detects data loss: partitions without any remaining copy, and partitions whose only copy may be on a released volume.
 //!
 //! Members whose volumes are gone are soon dropped from the ring. The loss is therefore recorded in the status before the ring
-//! changes, and is reported until an administrator confirms it. While the released volume of a deleted claim may have the last
-//! copy of some data, its member is not replaced, because the volume's data would be rejected from then on.
+//! changes, and is reported until an administrator confirms it. A *released* volume is a `PersistentVolume` whose claim was
+//! deleted. If it may have the last copy of some data, its member is not replaced: afterwards, the ring would reject the volume.
 
-use super::{Desired, Observed, Plan, Reason, wish};
+use super::{Desired, Observed, Plan, Reason, desired_ring};
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{Member, Placement, Ring};
 use std::collections::BTreeSet;
@@ -41,20 +41,20 @@ impl Loss {
     }
 
     /// Merges two losses. If they share a member, they may concern the same partitions, so the counts are not added.
-    fn and(&self, other: &Self, partitions_max: usize) -> Self {
+    fn merge(&self, other: &Self, partitions_max: usize) -> Self {
         let is_known = |incarnation: &Uuid| self.incarnations.contains(incarnation);
-        let mut both = self.clone();
-        both.partitions = match other.incarnations.iter().any(is_known) {
+        let mut merged = self.clone();
+        merged.partitions = match other.incarnations.iter().any(is_known) {
             true => self.partitions.max(other.partitions),
             false => (self.partitions + other.partitions).min(partitions_max),
         };
         for (member, incarnation) in other.members.iter().zip(&other.incarnations) {
             if !is_known(incarnation) {
-                both.members.push(member.clone());
-                both.incarnations.push(*incarnation);
+                merged.members.push(member.clone());
+                merged.incarnations.push(*incarnation);
             }
         }
-        both
+        merged
     }
 }
 
@@ -66,39 +66,46 @@ impl Plan {
             Reason::DataLost { loss, .. } => Some(loss),
             _ => None,
         });
-        found.or_else(|| known(observed))
+        found.or_else(|| recorded(observed))
     }
 }
 
 /// Returns the recorded loss, unless all its members are back.
-pub(super) fn known(observed: &Observed) -> Option<&Loss> {
-    let is_back = |incarnation: &Uuid| {
+pub(super) fn recorded(observed: &Observed) -> Option<&Loss> {
+    let has_returned = |incarnation: &Uuid| {
         let member = observed.ring().and_then(|ring| ring.member_by_incarnation(*incarnation));
-        member.is_some_and(|member| !member.gone) && observed.answer_of(*incarnation).is_some()
+        member.is_some_and(|member| !member.gone) && observed.serving_node(*incarnation).is_some()
     };
-    observed.loss.as_ref().filter(|loss| !loss.incarnations.iter().all(is_back))
+    observed.loss.as_ref().filter(|loss| !loss.incarnations.iter().all(has_returned))
 }
 
 /// If there is a loss that the status does not record yet, returns it merged with the recorded loss.
-pub(super) fn unnoted(desired: &Desired, observed: &Observed, ring: &Ring, gone: &BTreeSet<Uuid>) -> Option<Loss> {
-    let is_new = |member: &Member| !member.gone && gone.contains(&member.incarnation);
-    if !desired.notes_losses || !ring.members.iter().any(is_new) {
+pub(super) fn unrecorded(
+    desired: &Desired,
+    observed: &Observed,
+    ring: &Ring,
+    gone: &BTreeSet<Uuid>,
+) -> Option<Loss> {
+    let is_newly_gone = |member: &Member| !member.gone && gone.contains(&member.incarnation);
+    if !desired.records_losses || !ring.members.iter().any(is_newly_gone) {
         return None;
     }
-    let is_given_up = |member: &Member| observed.given_up.contains(&member.incarnation);
-    let reports = wish::reports(observed, ring);
+    let is_abandoned = |member: &Member| observed.abandoned.contains(&member.incarnation);
+    let reports = desired_ring::reports(observed, ring);
     let mut loss = Loss::default();
     for (partition, placement) in (0..).zip(&ring.partitions) {
-        let holders = placement.holders().into_iter().filter_map(|index| ring.member(index));
-        let (lost, left): (Vec<&Member>, Vec<&Member>) =
-            holders.partition(|member| member.gone || gone.contains(&member.incarnation));
+        let stored_on = placement.replicas().into_iter().filter_map(|index| ring.member(index));
+        let (lost, remaining): (Vec<&Member>, Vec<&Member>) =
+            stored_on.partition(|member| member.gone || gone.contains(&member.incarnation));
         // A replica that is being filled has the whole partition once it reports the partition as synced.
         let is_filled = |member: &Member| {
             let report = reports.get(&member.incarnation);
             report.is_some_and(|report| report.synced.contains(&(partition, placement.epoch)))
         };
-        let has_all = |member: &&Member| placement.serves(member.index) || is_filled(member);
-        if left.iter().any(has_all) || !lost.iter().any(|member| is_new(member) && !is_given_up(member)) {
+        let has_full_copy = |member: &&Member| placement.serves(member.index) || is_filled(member);
+        if remaining.iter().any(has_full_copy)
+            || !lost.iter().any(|member| is_newly_gone(member) && !is_abandoned(member))
+        {
             continue;
         }
         loss.partitions += 1;
@@ -109,38 +116,39 @@ pub(super) fn unnoted(desired: &Desired, observed: &Observed, ring: &Ring, gone:
             }
         }
     }
-    let noted = known(observed).cloned().unwrap_or_default();
-    let is_noted = |incarnation: &Uuid| noted.incarnations.contains(incarnation);
-    (!loss.incarnations.iter().all(is_noted)).then(|| noted.and(&loss, ring.partitions.len()))
+    let previous = recorded(observed).cloned().unwrap_or_default();
+    let is_recorded = |incarnation: &Uuid| previous.incarnations.contains(incarnation);
+    (!loss.incarnations.iter().all(is_recorded)).then(|| previous.merge(&loss, ring.partitions.len()))
 }
 
 /// Returns the members that must not be replaced yet: they are gone, their released volumes still exist, and so few other
 /// replicas respond that some writes may exist only on those volumes.
-pub(super) fn awaited(
+pub(super) fn members_to_await(
     desired: &Desired,
     observed: &Observed,
     ring: &Ring,
     gone: &BTreeSet<Uuid>,
     waiting: &mut Vec<Reason>,
 ) -> BTreeSet<Uuid> {
-    let left = |member: &Member| {
+    let released_volume = |member: &Member| {
         let deleted = !member.gone && gone.contains(&member.incarnation);
-        let by_hand = observed.given_up.contains(&member.incarnation);
-        observed.released.get(&desired.ordinal(&member.name)?).filter(|_| deleted && !by_hand)
+        let is_abandoned = observed.abandoned.contains(&member.incarnation);
+        observed.released.get(&desired.ordinal(&member.name)?).filter(|_| deleted && !is_abandoned)
     };
-    let left: Vec<(&Member, &String)> = ring.members.iter().filter_map(|m| Some((m, left(m)?))).collect();
-    if left.is_empty() {
+    let released: Vec<(&Member, &String)> =
+        ring.members.iter().filter_map(|m| Some((m, released_volume(m)?))).collect();
+    if released.is_empty() {
         return BTreeSet::new();
     }
-    let short = short(ring, |member| keeps_data(observed, member));
-    let needed = |(member, _): &(&Member, &String)| short.iter().any(|placement| placement.serves(member.index));
-    let needed: Vec<(&Member, &String)> = left.into_iter().filter(needed).collect();
+    let at_risk = partitions_at_risk(ring, |member| has_safe_copy(observed, member));
+    let needed = |(member, _): &(&Member, &String)| at_risk.iter().any(|placement| placement.serves(member.index));
+    let needed: Vec<(&Member, &String)> = released.into_iter().filter(needed).collect();
     if !needed.is_empty() {
         waiting.push(Reason::VolumesReleased {
             namespace: desired.namespace.clone(),
             pods: needed.iter().map(|(member, _)| member.name.clone()).collect(),
             volumes: needed.iter().map(|(_, volume)| (*volume).clone()).collect(),
-            partitions: short.len(),
+            partitions: at_risk.len(),
             incarnations: needed.iter().map(|(member, _)| member.incarnation).collect(),
         });
     }
@@ -148,21 +156,21 @@ pub(super) fn awaited(
 }
 
 /// Returns the partitions that may lack acknowledged writes, because their missing replicas could form a write quorum.
-pub(super) fn short(ring: &Ring, is_there: impl Fn(&Member) -> bool) -> Vec<&Placement> {
-    let there: BTreeSet<MemberIndex> =
-        ring.members.iter().filter(|member| is_there(member)).map(|member| member.index).collect();
-    let is_short = |placement: &&Placement| {
-        let (_, copies) = ring.quorums.least_of_list(placement.preference.len());
-        placement.preference.iter().filter(|index| !there.contains(index)).count() >= copies
+pub(super) fn partitions_at_risk(ring: &Ring, is_present: impl Fn(&Member) -> bool) -> Vec<&Placement> {
+    let present: BTreeSet<MemberIndex> =
+        ring.members.iter().filter(|member| is_present(member)).map(|member| member.index).collect();
+    let is_at_risk = |placement: &&Placement| {
+        let (_, copies) = ring.quorums.min_for_list(placement.preference.len());
+        placement.preference.iter().filter(|index| !present.contains(index)).count() >= copies
     };
-    ring.partitions.iter().filter(is_short).collect()
+    ring.partitions.iter().filter(is_at_risk).collect()
 }
 
 /// Whether a member responds and is not about to lose its volume.
-fn keeps_data(observed: &Observed, member: &Member) -> bool {
+fn has_safe_copy(observed: &Observed, member: &Member) -> bool {
     observed.pods.iter().any(|pod| {
-        pod.answer().is_some_and(|answer| answer.incarnation == member.incarnation)
+        pod.serving().is_some_and(|node| node.incarnation == member.incarnation)
             && !pod.terminating
-            && !observed.loses_volume(pod)
+            && !observed.will_lose_volume(pod)
     })
 }

@@ -1,7 +1,7 @@
 //! Adapts the planner to rings without Kubernetes: on one machine, in the simulation and in the fault injection tests. Processes
 //! stand in for pods, and directories for volumes.
 
-use super::{Action, Desired, Objects, Observation, Observed, Pod, StoredRing, Volume, Workload};
+use super::{Action, Desired, ObjectsState, Observation, Observed, Pod, StoredRing, Volume, Workload};
 use annulus_proto::v1::NodeStatus;
 use dynamo::ring::{Policy, Quorums, Ring};
 use dynamo::token::PartitionCount;
@@ -14,10 +14,10 @@ const VOLUME_BYTES: u128 = u128::MAX;
 /// The state that a ring without Kubernetes retains between reconciles.
 #[derive(Clone, Debug, Default)]
 pub struct Processes {
-    /// Number of nodes: those with lower ordinals run.
+    /// Number of nodes. The nodes with ordinals below this number should be running.
     pub count: u32,
     /// Incarnations that were removed with a proof.
-    pub proven: BTreeSet<Uuid>,
+    pub decommissioned: BTreeSet<Uuid>,
     /// The most recently published ring.
     pub ring: Option<Box<Ring>>,
 }
@@ -39,7 +39,7 @@ impl Desired {
     /// Returns the desired state for `replicas` nodes named `NAME-ORDINAL`, without zones. The directories of removed nodes are
     /// retained.
     #[must_use]
-    pub fn processes(
+    pub fn for_processes(
         cluster: Uuid,
         name: &str,
         replicas: u32,
@@ -63,7 +63,7 @@ impl Desired {
             delete_on_scale_in: false,
             volume_bytes: VOLUME_BYTES,
             volume_bytes_max: 0,
-            notes_losses: false,
+            records_losses: false,
             paused: false,
         }
     }
@@ -85,24 +85,24 @@ impl Processes {
             terminating: false,
             cluster: Some(desired.cluster),
             bytes: VOLUME_BYTES,
-            has_bytes: VOLUME_BYTES,
+            actual_bytes: VOLUME_BYTES,
             stranded: None,
         };
         let stored =
-            |ring: &Ring| StoredRing::Held { ring: Box::new(ring.clone()), resource_version: String::new() };
+            |ring: &Ring| StoredRing::Valid { ring: Box::new(ring.clone()), resource_version: String::new() };
         Observed {
-            objects: Objects::Current,
+            objects: ObjectsState::Current,
             workload: Some(Workload {
                 replicas: self.count,
                 replicas_written: Some(self.count),
-                proven: self.proven.clone(),
+                decommissioned: self.decommissioned.clone(),
                 ..Workload::default()
             }),
-            pods: nodes.into_iter().map(|node| node.pod(desired)).collect(),
+            pods: nodes.into_iter().map(|node| node.into_pod(desired)).collect(),
             volumes: directories.into_iter().map(volume).collect(),
             stored: self.ring.as_deref().map_or(StoredRing::Missing, stored),
             known_epoch: self.ring.as_ref().map_or(0, |ring| ring.epoch),
-            published_just_now: false,
+            published_recently: false,
             ..Observed::default()
         }
     }
@@ -111,9 +111,10 @@ impl Processes {
     /// that [`Action::DeleteVolume`] or [`Action::ReplaceVolume`] names, and distribute the ring.
     pub fn apply(&mut self, action: &Action) {
         match action {
-            Action::ApplyObjects { replicas, proven } | Action::ScaleWorkload { replicas, proven, .. } => {
+            Action::ApplyObjects { replicas, decommissioned }
+            | Action::ScaleWorkload { replicas, decommissioned, .. } => {
                 self.count = *replicas;
-                self.proven.clone_from(proven);
+                self.decommissioned.clone_from(decommissioned);
             }
             Action::CreateRing(ring)
             | Action::RestoreRing { ring, .. }
@@ -134,9 +135,9 @@ impl Processes {
 }
 
 impl Process {
-    fn pod(self, desired: &Desired) -> Pod {
-        let silent = || Observation::NoAnswer("it has not responded yet".to_owned());
-        let node = self.status.map_or_else(silent, Observation::read);
+    fn into_pod(self, desired: &Desired) -> Pod {
+        let no_response = || Observation::Unreachable("it has not responded yet".to_owned());
+        let node = self.status.map_or_else(no_response, Observation::from_status);
         Pod {
             name: desired.pod(self.ordinal),
             ordinal: self.ordinal,
@@ -144,11 +145,11 @@ impl Process {
             ip: None,
             peer_address: self.peer_address,
             client_address: self.client_address,
-            ready: matches!(node, Observation::Answer(_)),
+            ready: matches!(node, Observation::Serving(_)),
             running: true,
             terminating: false,
             starting: false,
-            silent_host: None,
+            unreachable_host: None,
             unscheduled_seconds: None,
             revision: String::new(),
             zone: None,

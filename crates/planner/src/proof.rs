@@ -1,7 +1,7 @@
 //! The proof that a leaving member can be removed safely. An unreachable node or a failed request never counts as proof.
 
-use super::Answer;
-use dynamo::moves::{self, NotYet};
+use super::ServingNode;
+use dynamo::moves::{self, RemovalBlocker};
 use dynamo::ring::{Member, MemberState, Ring};
 use uuid::Uuid;
 
@@ -30,15 +30,15 @@ impl Proof {
 /// Proves, from the node's own status, that the leaving `member` of `ring` can be removed.
 ///
 /// # Errors
-/// Fails with [`NotYet`], which names the unmet condition.
-pub fn prove(ring: &Ring, member: &Member, answer: Option<&Answer>) -> Result<Proof, NotYet> {
-    let answer = answer.ok_or(NotYet::NoAnswer)?;
-    let status = &answer.status;
+/// Fails with [`RemovalBlocker`], which names the unmet condition.
+pub fn prove(ring: &Ring, member: &Member, node: Option<&ServingNode>) -> Result<Proof, RemovalBlocker> {
+    let node = node.ok_or(RemovalBlocker::NoAnswer)?;
+    let status = &node.status;
     // A status without a valid incarnation and cluster UID proves nothing.
-    let certificate = annulus_proto::certificate(status).map_err(|_| NotYet::OtherCluster)?;
-    moves::may_go(ring, member.incarnation, &certificate)?;
+    let certificate = annulus_proto::removal_report(status).map_err(|_| RemovalBlocker::OtherCluster)?;
+    moves::check_removable(ring, member.incarnation, &certificate)?;
     if member.state != MemberState::Leaving {
-        return Err(NotYet::Listed { partitions: 0 });
+        return Err(RemovalBlocker::Listed { partitions: 0 });
     }
     Ok(Proof { pod: member.name.clone(), incarnation: member.incarnation })
 }

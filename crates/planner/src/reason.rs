@@ -2,18 +2,18 @@
 
 mod text;
 
-pub use text::put_back;
+pub use text::rebind_command;
 
 use super::{LastBackup, Loss};
-use dynamo::moves::{self, NotYet};
+use dynamo::moves::{self, RemovalBlocker};
 use uuid::Uuid;
 
 /// The annotation with which an administrator lets the operator accept a ring that no known key has signed.
-pub const TRUST_RINGS: &str = "annulus.dev/trust-rings";
+pub const TRUST_RINGS_ANNOTATION: &str = "annulus.dev/trust-rings";
 
 /// The annotation with which an administrator abandons the data on lost or corrupt volumes, or confirms its loss. Its value is a
 /// comma-separated list of incarnations.
-pub const GIVE_UP: &str = "annulus.dev/give-up";
+pub const GIVE_UP_ANNOTATION: &str = "annulus.dev/give-up";
 
 /// A reason why work is waiting.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,7 +58,7 @@ pub enum Reason {
         /// Description of the corruption.
         why: String,
         /// The precondition for rebuilding the node, as a clause. `None` if it will not be rebuilt automatically.
-        needs: Option<String>,
+        precondition: Option<String>,
         /// The member that the data belongs to, if any.
         incarnation: Option<Uuid>,
     },
@@ -104,7 +104,7 @@ pub enum Reason {
         /// The latest backup from before the loss.
         backup: Option<Box<LastBackup>>,
     },
-    /// The initial restore of a cluster, or a later one, has failed. The planner itself reports neither this reason nor the next.
+    /// A restore has failed. The operator reports this reason and `NotFollowing`; the planner does not.
     RestoreFailed {
         /// The source of the restore.
         from: String,
@@ -158,7 +158,7 @@ pub enum Reason {
         /// The pod.
         pod: String,
         /// The precondition for moving the node to a new volume, as a clause.
-        needs: String,
+        precondition: String,
         /// The member that the data belongs to, if its node does not respond.
         incarnation: Option<Uuid>,
     },
@@ -233,7 +233,7 @@ pub enum Reason {
         /// The pod.
         pod: String,
         /// The unmet condition.
-        why: NotYet,
+        why: RemovalBlocker,
     },
     /// A member has not reported the current epoch, so it might still send hints to the leaving members.
     ScaleInNeeds {
@@ -255,9 +255,9 @@ pub enum Reason {
         /// The pod.
         pod: String,
         /// Bytes that it would receive.
-        needed: u64,
+        needed_bytes: u64,
         /// Bytes available on its disk.
-        room: u64,
+        available_bytes: u64,
     },
     /// A volume is permanently unreachable from every host, and will be replaced after a delay.
     VolumeStranded {
@@ -284,8 +284,8 @@ pub enum Reason {
         /// The unmet precondition.
         why: String,
     },
-    /// A node was recently killed for running out of memory. This reason and the next two only inform the administrator; the
-    /// planner takes no action for them.
+    /// A node was recently killed for running out of memory. Like `DiskFull` and `VolumeGrowing`, this reason only informs the
+    /// administrator; the planner takes no action.
     OutOfMemory {
         /// The pod.
         pod: String,
@@ -302,9 +302,9 @@ pub enum Reason {
         /// The volume claim.
         volume: String,
         /// Its current size.
-        has: String,
+        size: String,
         /// The desired size.
-        wanted: String,
+        desired_size: String,
         /// The message from Kubernetes.
         why: String,
     },
@@ -363,8 +363,8 @@ impl Reason {
         }
     }
 
-    /// Returns the pod whose failure to respond this reason explains, if any.
-    pub(super) fn explains_silence_of(&self) -> Option<&String> {
+    /// If this reason explains why a pod is not responding, returns that pod.
+    pub(super) fn explained_pod(&self) -> Option<&String> {
         match self {
             Self::VolumeStranded { pod, .. } | Self::LastCopy { pod, .. } | Self::VolumeDamaged { pod, .. } => {
                 Some(pod)
@@ -375,7 +375,7 @@ impl Reason {
 
     /// Whether the reason persists until an administrator makes a change that triggers a reconcile.
     #[must_use]
-    pub fn stays(&self) -> bool {
+    pub fn is_persistent(&self) -> bool {
         matches!(self, Self::Paused | Self::DataLost { .. } | Self::VolumesReleased { .. })
     }
 

@@ -1,26 +1,28 @@
-//! Determines the current ring. A ring is created only for a cluster that has none, which every node that might hold one must
-//! confirm. A lost `ConfigMap` is restored from the ring with the highest epoch that the nodes hold.
+//! Determines the current ring. A new ring is created only after every node that might hold a ring has confirmed that it has
+//! none. A lost `ConfigMap` is restored from the ring with the highest epoch that the nodes hold.
 
 use super::action::Recovery;
-use super::{Action, Answer, Desired, Observation, Observed, Pod, Reason, Standby, StoredRing, adopt, wish};
+use super::{
+    Action, Desired, Observation, Observed, Pod, Reason, ServingNode, Standby, StoredRing, adopt, desired_ring,
+};
 use annulus_proto::v1::standby;
 use dynamo::moves;
-use dynamo::ring::{LEVEL_FIRST, Ring};
+use dynamo::ring::{DATA_LEVEL_1, Ring};
 use dynamo::token::HashKey;
 use std::collections::BTreeSet;
 
 /// Returns the current ring, or the next step towards one.
-pub(super) fn ring<'a>(
+pub(super) fn current_ring<'a>(
     desired: &Desired,
     observed: &'a Observed,
-    fresh: HashKey,
+    new_hash_key: HashKey,
     waiting: &mut Vec<Reason>,
 ) -> Recovery<'a> {
-    let newest = newest_held(desired, observed);
-    if let StoredRing::Held { ring, .. } = &observed.stored {
+    let newest = newest_node_ring(desired, observed);
+    if let StoredRing::Valid { ring, .. } = &observed.stored {
         return match newest {
-            Some((from, held)) if held.epoch > ring.epoch => {
-                Recovery::Act(Action::RestoreRing { ring: Box::new(held.clone()), from: from.to_owned() })
+            Some((from, node_ring)) if node_ring.epoch > ring.epoch => {
+                Recovery::Act(Action::RestoreRing { ring: Box::new(node_ring.clone()), from: from.to_owned() })
             }
             // The `ConfigMap` was overwritten with an older ring, for example from a backup.
             _ if ring.epoch < observed.known_epoch => restore(desired, observed, "its ConfigMap", ring, waiting),
@@ -28,21 +30,20 @@ pub(super) fn ring<'a>(
         };
     }
     match newest {
-        Some((from, held)) => restore(desired, observed, from, held, waiting),
-        None => {
-            adopt::adopt(desired, observed, waiting).unwrap_or_else(|| first(desired, observed, fresh, waiting))
-        }
+        Some((from, node_ring)) => restore(desired, observed, from, node_ring, waiting),
+        None => adopt::adopt(desired, observed, waiting)
+            .unwrap_or_else(|| create_first_ring(desired, observed, new_hash_key, waiting)),
     }
 }
 
 /// Returns the newest ring of this cluster that was fetched from a node, with the name of its pod.
-fn newest_held<'a>(desired: &Desired, observed: &'a Observed) -> Option<(&'a str, &'a Ring)> {
+fn newest_node_ring<'a>(desired: &Desired, observed: &'a Observed) -> Option<(&'a str, &'a Ring)> {
     observed
         .pods
         .iter()
-        .filter_map(|pod| Some((pod.name.as_str(), pod.answer()?.held.as_deref()?)))
-        .filter(|(_, held)| held.cluster == desired.cluster)
-        .max_by_key(|(_, held)| held.epoch)
+        .filter_map(|pod| Some((pod.name.as_str(), pod.serving()?.ring.as_deref()?)))
+        .filter(|(_, node_ring)| node_ring.cluster == desired.cluster)
+        .max_by_key(|(_, node_ring)| node_ring.epoch)
 }
 
 /// Restores the newest ring, once every node that could hold a newer one has responded.
@@ -50,30 +51,31 @@ fn restore<'a>(
     desired: &Desired,
     observed: &Observed,
     from: &str,
-    held: &'a Ring,
+    node_ring: &'a Ring,
     waiting: &mut Vec<Reason>,
 ) -> Recovery<'a> {
-    let mut unheard: BTreeSet<&str> =
-        observed.pods.iter().filter(|pod| !has_spoken(pod)).map(|pod| pod.name.as_str()).collect();
+    let mut unreported: BTreeSet<&str> =
+        observed.pods.iter().filter(|pod| !has_reported_ring(pod)).map(|pod| pod.name.as_str()).collect();
     // A pod that reports a different incarnation than its member's proves that the member's volume is gone.
-    let answers = |name: &str| {
-        let speaks = |pod: &Pod| pod.answer().is_some() || pod.standby().is_some_and(holds_no_ring);
-        observed.pods.iter().any(|pod| pod.name == name && speaks(pod))
+    let has_responded = |name: &str| {
+        let is_conclusive = |pod: &Pod| pod.serving().is_some() || pod.standby().is_some_and(holds_no_ring);
+        observed.pods.iter().any(|pod| pod.name == name && is_conclusive(pod))
     };
-    // A member that was removed with a proof cannot hold a newer ring than the remaining members, which all had its ring at that
-    // time.
-    let let_go = |incarnation| observed.workload.as_ref().is_some_and(|w| w.proven.contains(incarnation));
-    let members = held.members.iter().filter(|member| !let_go(&member.incarnation));
-    unheard.extend(members.map(|member| member.name.as_str()).filter(|name| !answers(name)));
-    // A permanently unreachable node will never respond, and no node acts on a ring that only it holds.
-    unheard.retain(|name| {
+    // Skip members that were removed with a proof. All remaining members had installed the same ring at that time, so a removed
+    // member cannot hold a newer one.
+    let is_removed =
+        |incarnation| observed.workload.as_ref().is_some_and(|w| w.decommissioned.contains(incarnation));
+    let members = node_ring.members.iter().filter(|member| !is_removed(&member.incarnation));
+    unreported.extend(members.map(|member| member.name.as_str()).filter(|name| !has_responded(name)));
+    // A permanently unreachable node will never respond. If only that node holds a newer ring, no other node has acted on it.
+    unreported.retain(|name| {
         !observed.pods.iter().any(|pod| pod.name == *name && observed.is_volume_lost(desired, pod))
     });
-    if !unheard.is_empty() {
-        waiting.extend(unheard.into_iter().map(|member| Reason::RestoreNeeds { member: member.to_owned() }));
-        return Recovery::Wait(Some(held));
+    if !unreported.is_empty() {
+        waiting.extend(unreported.into_iter().map(|member| Reason::RestoreNeeds { member: member.to_owned() }));
+        return Recovery::Wait(Some(node_ring));
     }
-    let mut ring = held.clone();
+    let mut ring = node_ring.clone();
     if observed.known_epoch > ring.epoch {
         // The newer ring reached no node, so no node acts on it. Skip its epoch, so that no epoch identifies two rings.
         ring.epoch = observed.known_epoch + 1;
@@ -82,50 +84,61 @@ fn restore<'a>(
 }
 
 /// Whether a pod's node responded and, if it holds a ring, returned that ring.
-fn has_spoken(pod: &Pod) -> bool {
+fn has_reported_ring(pod: &Pod) -> bool {
     match &pod.node {
-        Observation::Answer(answer) => answer.status.epoch == 0 || answer.held.is_some(),
+        Observation::Serving(node) => node.status.epoch == 0 || node.ring.is_some(),
         Observation::Standby(standby) => holds_no_ring(standby),
-        Observation::NoAnswer(_) => false,
+        Observation::Unreachable(_) => false,
     }
 }
 
-/// Whether a non-serving node need not be queried for this cluster's ring. Either it has not received one yet, or its data is
-/// corrupt, and no node acts on a ring that only it holds.
+/// Whether a non-serving node can be ignored when searching for this cluster's newest ring. Either it has not received a ring of
+/// this cluster yet, or its data is corrupt. If only a corrupt node holds a newer ring, no other node has acted on it.
 fn holds_no_ring(standby: &Standby) -> bool {
     matches!(standby.reason, standby::Reason::OtherCluster | standby::Reason::Damaged)
 }
 
 /// Creates the first ring, if it is certain that the cluster has never had one.
-fn first<'a>(desired: &Desired, observed: &Observed, fresh: HashKey, waiting: &mut Vec<Reason>) -> Recovery<'a> {
-    let before = waiting.len();
+fn create_first_ring<'a>(
+    desired: &Desired,
+    observed: &Observed,
+    new_hash_key: HashKey,
+    waiting: &mut Vec<Reason>,
+) -> Recovery<'a> {
+    let reasons_before = waiting.len();
     let mut members = Vec::new();
     for ordinal in 0..desired.replicas {
-        match newcomer(desired, observed, ordinal) {
-            Ok((pod, answer)) => members.push(wish::wanted(desired, pod, answer, None)),
+        match founding_member(desired, observed, ordinal) {
+            Ok((pod, node)) => members.push(desired_ring::desired_member(desired, pod, node, None)),
             Err(reason) => waiting.push(reason),
         }
     }
-    if waiting.len() == before {
+    if waiting.len() == reasons_before {
         // Check the remaining volumes only now, because a pod that has not responded may yet reveal which cluster they belong to.
-        waiting.extend(others_that_may_know(desired, observed));
+        waiting.extend(unchecked_volumes(desired, observed));
     }
-    if waiting.len() > before {
+    if waiting.len() > reasons_before {
         return Recovery::Wait(None);
     }
     if observed.known_epoch > 0 {
         waiting.push(Reason::RingLost { epoch: observed.known_epoch });
         return Recovery::Wait(None);
     }
-    if let StoredRing::Damaged { why, .. } = &observed.stored {
+    if let StoredRing::Corrupt { why, .. } = &observed.stored {
         waiting.push(Reason::RingDamaged { why: why.clone() });
         return Recovery::Wait(None);
     }
-    let readable = observed.pods.iter().filter_map(Pod::answer).map(wish::readable).min().unwrap_or(LEVEL_FIRST);
+    let supported = observed
+        .pods
+        .iter()
+        .filter_map(Pod::serving)
+        .map(desired_ring::supported_level)
+        .min()
+        .unwrap_or(DATA_LEVEL_1);
     // A higher desired level is set later, when all members can read it.
-    let level = desired.level.map_or(readable, |level| level.min(readable));
-    let wish = wish::of(desired, members, level);
-    match moves::create(desired.cluster, fresh, &wish) {
+    let level = desired.level.map_or(supported, |level| level.min(supported));
+    let wanted_ring = desired_ring::with_members(desired, members, level);
+    match moves::create(desired.cluster, new_hash_key, &wanted_ring) {
         Ok(ring) => Recovery::Act(Action::CreateRing(Box::new(ring))),
         Err(error) => {
             waiting.push(Reason::Unplannable { why: error.to_string() });
@@ -135,42 +148,47 @@ fn first<'a>(desired: &Desired, observed: &Observed, fresh: HashKey, waiting: &m
 }
 
 /// Returns the pod for a member of the first ring, and its status, which must show that it has no ring.
-fn newcomer<'a>(desired: &Desired, observed: &'a Observed, ordinal: u32) -> Result<(&'a Pod, &'a Answer), Reason> {
+fn founding_member<'a>(
+    desired: &Desired,
+    observed: &'a Observed,
+    ordinal: u32,
+) -> Result<(&'a Pod, &'a ServingNode), Reason> {
     let name = desired.pod(ordinal);
     let Some(pod) = observed.pod(ordinal) else {
         return Err(Reason::NoAnswer { pod: name, why: "there is no such pod yet".to_owned() });
     };
-    let answer = match &pod.node {
-        Observation::Answer(answer) => answer,
-        Observation::Standby(standby) => return Err(wish::cannot_serve(pod, standby)),
-        Observation::NoAnswer(why) => {
+    let node = match &pod.node {
+        Observation::Serving(node) => node,
+        Observation::Standby(standby) => return Err(desired_ring::standby_reason(pod, standby)),
+        Observation::Unreachable(why) => {
             return Err(Reason::NoAnswer { pod: name, why: why.clone() });
         }
     };
-    if let Some(cluster) = answer.cluster.filter(|cluster| *cluster != desired.cluster) {
+    if let Some(cluster) = node.cluster.filter(|cluster| *cluster != desired.cluster) {
         return Err(Reason::ForeignData { pod: name, cluster });
     }
-    if answer.unverified {
+    if node.has_unverified_ring {
         return Err(Reason::RingUnverified { member: name });
     }
-    if answer.status.epoch > 0 {
+    if node.status.epoch > 0 {
         return Err(Reason::RestoreNeeds { member: name });
     }
     if desired.zones && pod.zone.is_none() {
         return Err(Reason::ZoneUnknown { pod: name });
     }
-    Ok((pod, answer))
+    Ok((pod, node))
 }
 
 /// Returns a reason for each volume beyond the desired replica count that may contain a ring of this cluster, or of an earlier
 /// cluster of the same name.
-fn others_that_may_know(desired: &Desired, observed: &Observed) -> Vec<Reason> {
-    let empty = |ordinal| observed.pod(ordinal).and_then(Pod::answer).is_some_and(|a| a.status.epoch == 0);
+fn unchecked_volumes(desired: &Desired, observed: &Observed) -> Vec<Reason> {
+    let is_empty =
+        |ordinal| observed.pod(ordinal).and_then(Pod::serving).is_some_and(|node| node.status.epoch == 0);
     observed
         .volumes
         .iter()
         .filter(|volume| volume.ordinal >= desired.replicas && volume.bound)
-        .filter(|volume| !empty(volume.ordinal))
+        .filter(|volume| !is_empty(volume.ordinal))
         .map(|volume| Reason::VolumeMayHoldRing { volume: volume.name.clone(), replicas: volume.ordinal + 1 })
         .collect()
 }

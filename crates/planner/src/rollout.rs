@@ -5,18 +5,20 @@ use dynamo::ring::Ring;
 
 /// Restarts an outdated pod whose node is not running or cannot use its volume. Otherwise a template that fails to start could
 /// never be fixed.
-pub(super) fn broken(observed: &Observed, workload: &Workload) -> Option<Action> {
+pub(super) fn restart_broken(observed: &Observed, workload: &Workload) -> Option<Action> {
     observed
         .pods
         .iter()
         .rev()
-        .find(|pod| outdated(observed, pod, workload) && !pod.ready && (is_dead(pod) || pod.standby().is_some()))
+        .find(|pod| {
+            is_outdated(observed, pod, workload) && !pod.ready && (is_down(pod) || pod.standby().is_some())
+        })
         .map(restart)
 }
 
 /// Restarts the outdated pod with the highest ordinal, if all other pods are serving, no partition is moving, all nodes reach
 /// each other, and no hints are pending. A pod that is not ready goes first, because the new template may fix it.
-pub(super) fn next(
+pub(super) fn restart_next(
     desired: &Desired,
     observed: &Observed,
     workload: &Workload,
@@ -24,9 +26,9 @@ pub(super) fn next(
     settled: bool,
     waiting: &mut Vec<Reason>,
 ) -> Option<Action> {
-    let outdated = || observed.pods.iter().rev().filter(|pod| outdated(observed, pod, workload));
+    let outdated = || observed.pods.iter().rev().filter(|pod| is_outdated(observed, pod, workload));
     let pod = outdated().find(|pod| !pod.ready).or_else(|| outdated().next())?;
-    match obstacle(desired, observed, workload, ring, settled, pod) {
+    match blocker(desired, observed, workload, ring, settled, pod) {
         None => Some(restart(pod)),
         Some(why) => {
             waiting.push(Reason::RolloutNeeds { why });
@@ -35,21 +37,23 @@ pub(super) fn next(
     }
 }
 
-fn is_dead(pod: &Pod) -> bool {
-    !pod.running && pod.answer().is_none()
+fn is_down(pod: &Pod) -> bool {
+    !pod.running && pod.serving().is_none()
 }
 
-/// Whether a pod must be restarted with the current template. Pods that would lose their volume are handled by [`super::claims`].
-fn outdated(observed: &Observed, pod: &Pod, workload: &Workload) -> bool {
-    let restarts = !pod.terminating && !observed.loses_volume(pod);
-    restarts && !workload.revision.is_empty() && pod.revision != workload.revision
+/// Whether a pod must be restarted with the current template. Pods that would lose their volume are handled by
+/// [`super::deleted_claims`].
+fn is_outdated(observed: &Observed, pod: &Pod, workload: &Workload) -> bool {
+    let may_restart = !pod.terminating && !observed.will_lose_volume(pod);
+    may_restart && !workload.revision.is_empty() && pod.revision != workload.revision
 }
 
 fn restart(pod: &Pod) -> Action {
     Action::RestartPod { name: pod.name.clone(), uid: pod.uid.clone() }
 }
 
-fn obstacle(
+/// Returns why the pod `next` cannot be restarted yet, if anything prevents it.
+fn blocker(
     desired: &Desired,
     observed: &Observed,
     workload: &Workload,
@@ -63,28 +67,29 @@ fn obstacle(
     if workload.replicas != desired.replicas {
         return Some("the number of pods is changing".to_owned());
     }
-    // The pod's old template may be what cuts it off. The other nodes then report it as unreachable and hold hints for it.
-    let is_cut_off = !next.ready && next.answer().is_none();
+    // The pod may be unreachable because of its old template. The other nodes then report it as unreachable and hold hints for
+    // it, which must not block its restart.
+    let is_unreachable = !next.ready && next.serving().is_none();
     for ordinal in 0..workload.replicas {
         let name = desired.pod(ordinal);
         let Some(pod) = observed.pod(ordinal).filter(|pod| (pod.ready || pod.uid == next.uid) && !pod.terminating)
         else {
             return Some(format!("{name} is not ready"));
         };
-        if is_cut_off && pod.uid == next.uid {
+        if is_unreachable && pod.uid == next.uid {
             continue;
         }
-        let Some(answer) = pod.answer() else {
+        let Some(node) = pod.serving() else {
             return Some(format!("{name} is not responding"));
         };
-        let status = &answer.status;
+        let status = &node.status;
         if status.epoch != ring.epoch {
             return Some(format!("{name} is at ring epoch {}, not {}", status.epoch, ring.epoch));
         }
-        if status.unreachable.len() > usize::from(is_cut_off) {
+        if status.unreachable.len() > usize::from(is_unreachable) {
             return Some(format!("{name} cannot reach {} members", status.unreachable.len()));
         }
-        if status.hints > 0 && !is_cut_off {
+        if status.hints > 0 && !is_unreachable {
             return Some(format!("{name} still has {} hints to deliver", status.hints));
         }
     }

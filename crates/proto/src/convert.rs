@@ -2,7 +2,7 @@
 
 use crate::v1;
 use bytes::Bytes;
-use dynamo::moves::{Certificate, Report};
+use dynamo::moves::{RemovalReport, Report};
 use tonic::Status;
 use uuid::Uuid;
 
@@ -48,7 +48,7 @@ pub fn report(status: &v1::NodeStatus) -> Report {
         epoch: status.epoch,
         synced: status.synced.iter().map(|synced| (synced.partition, synced.placement_epoch)).collect(),
         unreachable: status.unreachable.iter().filter_map(|id| uuid_from("unreachable", id).ok()).collect(),
-        held_up: Some(status.copying_error.clone()).filter(|error| !error.is_empty()),
+        copy_error: Some(status.copying_error.clone()).filter(|error| !error.is_empty()),
     }
 }
 
@@ -56,8 +56,8 @@ pub fn report(status: &v1::NodeStatus) -> Report {
 ///
 /// # Errors
 /// Fails with [`FieldError`] if the status has no valid cluster or incarnation. Such a status proves nothing.
-pub fn certificate(status: &v1::NodeStatus) -> Result<Certificate, FieldError> {
-    Ok(Certificate {
+pub fn removal_report(status: &v1::NodeStatus) -> Result<RemovalReport, FieldError> {
+    Ok(RemovalReport {
         cluster: uuid_from("cluster", &status.cluster)?,
         incarnation: uuid_from("incarnation", &status.incarnation)?,
         epoch: status.epoch,

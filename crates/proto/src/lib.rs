@@ -4,7 +4,7 @@
 
 mod convert;
 
-pub use convert::{FieldError, certificate, report, uuid_bytes, uuid_from};
+pub use convert::{FieldError, removal_report, report, uuid_bytes, uuid_from};
 /// The Protocol Buffers library that encodes the messages.
 pub use prost;
 

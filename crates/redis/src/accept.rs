@@ -1,19 +1,20 @@
 //! Accepts connections, and drains them at shutdown.
 
-use crate::clients::metrics::FrontMetrics;
-use crate::clients::{ClientIo, Ends};
-use crate::connection::{self, client_timeout::Stall};
-use crate::local_commands::client::Lister;
-use crate::relay::KILLED;
+use crate::clients::metrics::FrontEndMetrics;
+use crate::clients::{ClientIo, Endpoints};
+use crate::connection;
+use crate::connection::client_timeout::Stall;
+use crate::execution::legacy::across_slots::CrossSlotExecutor;
+use crate::execution::runner::Runner;
+use crate::local_commands::client::ServerClientLister;
+use crate::protocol::KILLED;
+use crate::scripting::scripts::Scripts;
 use crate::state::error_counts::ErrorCounts;
 use crate::state::monitors::Monitors;
 use crate::state::server::Server;
 use crate::state::slots::SlotsCache;
 use crate::state::slow_log::SlowLog;
 use crate::store::KeyValue;
-use crate::transaction::legacy::across_slots::AcrossSlots;
-use crate::transaction::program::Runner;
-use crate::transaction::scripts::Scripts;
 use crate::users::acl::Acl;
 use futures::future::Abortable;
 use futures::{FutureExt, Stream, StreamExt};
@@ -36,9 +37,9 @@ const NEXT_REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long a client may take to read its last replies at shutdown.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which connections of revoked users are closed and traffic rates are sampled.
-const LOOK_PAUSE: Duration = Duration::from_secs(1);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of concurrent keyspace scans. Each connection runs at most one, and any beyond this limit wait.
-const WALKS_MAX: usize = 16;
+const SCANS_MAX: usize = 16;
 
 /// Serves RESP on each connection from `incoming`, until `shutdown` is cancelled or `incoming` ends.
 ///
@@ -52,10 +53,10 @@ pub async fn serve<I, IO>(
     incoming: I,
     store: Arc<dyn KeyValue>,
     acl: Arc<Acl>,
-    metrics: Arc<FrontMetrics>,
+    metrics: Arc<FrontEndMetrics>,
     shutdown: CancellationToken,
 ) where
-    I: Stream<Item = io::Result<(IO, Ends)>>,
+    I: Stream<Item = io::Result<(IO, Endpoints)>>,
     IO: ClientIo,
 {
     let server = Arc::new(Server {
@@ -66,9 +67,9 @@ pub async fn serve<I, IO>(
         slow_log: SlowLog::default(),
         monitors: Monitors::default(),
         errors: ErrorCounts::default(),
-        walks: Semaphore::new(WALKS_MAX),
+        scan_permits: Semaphore::new(SCANS_MAX),
         home_slots: Default::default(),
-        across_slots: AcrossSlots::new(store.clone()),
+        across_slots: CrossSlotExecutor::new(store.clone()),
         memory: metrics.memory.clone(),
         broker: store.broker(),
         store,
@@ -76,11 +77,11 @@ pub async fn serve<I, IO>(
         metrics,
         slots: SlotsCache::default(),
     });
-    server.broker.client_lister.get_or_init(|| Box::new(Lister(Arc::downgrade(&server))));
+    server.broker.client_lister.get_or_init(|| Box::new(ServerClientLister(Arc::downgrade(&server))));
     // A received request gets the full request timeout, and the client then needs time to read the reply.
     let drain_timeout = server.store.limits().request_timeout + REPLY_TIMEOUT;
-    let mut looks = tokio::time::interval(LOOK_PAUSE);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    let mut maintenance = tokio::time::interval(MAINTENANCE_INTERVAL);
+    maintenance.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut connections = JoinSet::new();
     let mut incoming = pin!(incoming);
     loop {
@@ -88,11 +89,11 @@ pub async fn serve<I, IO>(
             biased;
             () = shutdown.cancelled() => break,
             Some(_) = connections.join_next(), if !connections.is_empty() => continue,
-            _ = looks.tick() => {
-                server.metrics.measure();
-                server.broker.forget_cluster_clients(|| server.clients.addresses());
+            _ = maintenance.tick() => {
+                server.metrics.update_rates();
+                server.broker.expire_cluster_clients(|| server.clients.addresses());
                 if server.acl.is_configured() {
-                    server.end_revoked();
+                    server.disconnect_revoked();
                 }
                 continue;
             }
@@ -101,23 +102,23 @@ pub async fn serve<I, IO>(
         match accepted {
             None => break,
             Some(Err(error)) => tracing::warn!(%error, "cannot accept a RESP connection"),
-            Some(Ok((io, ends))) => accept(&server, &mut connections, io, ends),
+            Some(Ok((io, endpoints))) => accept(&server, &mut connections, io, endpoints),
         }
     }
-    server.clients.close_all();
+    server.clients.close_all_after_reply();
     let _ = tokio::time::timeout(NEXT_REQUEST_TIMEOUT, async { while connections.join_next().await.is_some() {} })
         .await;
     server.clients.stop_all();
-    let ended = tokio::time::timeout(drain_timeout, async { while connections.join_next().await.is_some() {} });
-    if ended.await.is_err() {
+    let drained = tokio::time::timeout(drain_timeout, async { while connections.join_next().await.is_some() {} });
+    if drained.await.is_err() {
         tracing::warn!(connections = connections.len(), "closing RESP connections that did not finish in time");
         connections.shutdown().await;
     }
 }
 
-fn accept<IO: ClientIo>(server: &Arc<Server>, connections: &mut JoinSet<()>, mut io: IO, ends: Ends) {
-    let Some((permit, gives_way)) = server.metrics.limiter.take() else {
-        server.metrics.turned_away.fetch_add(1, Relaxed);
+fn accept<IO: ClientIo>(server: &Arc<Server>, connections: &mut JoinSet<()>, mut io: IO, endpoints: Endpoints) {
+    let Some((permit, abort_registration)) = server.metrics.limiter.try_acquire() else {
+        server.metrics.rejected_connections.fetch_add(1, Relaxed);
         // The number of connections that are being rejected is bounded too. Beyond that, they are closed without a reply.
         if connections.len() < server.store.limits().connections_max.saturating_mul(2) {
             connections.spawn(close(io, b"-ERR max number of clients reached\r\n"));
@@ -125,9 +126,9 @@ fn accept<IO: ClientIo>(server: &Arc<Server>, connections: &mut JoinSet<()>, mut
         return;
     };
     server.metrics.accepted.fetch_add(1, Relaxed);
-    let entry = server.clients.enter(ends, permit, server.store.now_ms());
+    let entry = server.clients.register(endpoints, permit, server.store.now_ms());
     let server = server.clone();
-    let served = async move {
+    let serving = async move {
         server.metrics.connections.fetch_add(1, Relaxed);
         let open = OpenConnection(server.metrics.clone());
         match connection::serve(&mut io, &server, &entry.client).await {
@@ -138,14 +139,14 @@ fn accept<IO: ClientIo>(server: &Arc<Server>, connections: &mut JoinSet<()>, mut
             Ok(()) => close(io, b"").await,
             Err(error) => match error.get_ref().and_then(|reason| reason.downcast_ref::<Stall>()) {
                 Some(stall) if *stall != Stall::Unauthenticated => {
-                    server.metrics.audit.stalled(entry.client.ends.remote, stall);
+                    server.metrics.audit.stalled(entry.client.endpoints.remote, stall);
                 }
                 _ => tracing::debug!(client = entry.client.id, %error, "RESP connection failed"),
             },
         }
         drop((open, entry));
     };
-    connections.spawn(Abortable::new(served, gives_way).map(drop));
+    connections.spawn(Abortable::new(serving, abort_registration).map(drop));
 }
 
 /// Sends the last reply, and discards input until the client closes the connection too. Closing a socket with unread input resets
@@ -154,8 +155,8 @@ async fn close<IO: ClientIo>(mut io: IO, last_reply: &[u8]) {
     let closing = async {
         io.write_all(last_reply).await?;
         io.shutdown().await?;
-        let mut dropped = [0; 1024];
-        while io.read(&mut dropped).await? > 0 {}
+        let mut discarded = [0; 1024];
+        while io.read(&mut discarded).await? > 0 {}
         io::Result::Ok(())
     };
     // The client may have disconnected already, which is not an error.
@@ -163,7 +164,7 @@ async fn close<IO: ClientIo>(mut io: IO, last_reply: &[u8]) {
 }
 
 /// Counts a connection as open until this guard is dropped, however the connection ends.
-struct OpenConnection(Arc<FrontMetrics>);
+struct OpenConnection(Arc<FrontEndMetrics>);
 
 impl Drop for OpenConnection {
     fn drop(&mut self) {

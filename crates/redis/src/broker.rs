@@ -8,7 +8,7 @@ pub mod events;
 
 use crate::glob;
 use bytes::Bytes;
-use events::{Listening, OwnListeners, Wanted, hears_commands};
+use events::{EventRegistry, EventSubscriptions, LocalSubscriptions, matches_command_events};
 use futures::task::AtomicWaker;
 use parking_lot::{Mutex, RwLock};
 use std::collections::{HashMap, VecDeque};
@@ -21,10 +21,10 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// The channel for redirected client-side caching invalidations. The payload is one key, or empty to invalidate all keys.
-pub(crate) const FORGET: &[u8] = b"__redis__:invalidate";
+pub(crate) const INVALIDATION_CHANNEL: &[u8] = b"__redis__:invalidate";
 
 /// Memory overhead of a message in a mailbox, in bytes.
-const MESSAGE_BYTES: usize = 64;
+const MESSAGE_OVERHEAD_BYTES: usize = 64;
 /// An empty mailbox retains capacity for at most this many messages.
 const RETAINED_MESSAGES_MAX: usize = 64;
 
@@ -52,9 +52,9 @@ pub enum Subscription {
 
 /// Selects channels or patterns in a query for subscribers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Names {
+pub enum NameFilter {
     /// Exactly these names.
-    These(Vec<Bytes>),
+    Exact(Vec<Bytes>),
     /// All names that match a pattern.
     Matching(Bytes),
 }
@@ -103,18 +103,18 @@ impl Mailbox {
         if messages.is_empty() {
             messages.shrink_to(RETAINED_MESSAGES_MAX);
         }
-        self.bytes.fetch_sub(size(&delivery), SeqCst);
+        self.bytes.fetch_sub(delivery_bytes(&delivery), SeqCst);
         Some(delivery)
     }
 
     /// Drops the messages for which `is_wanted` returns `false`.
     pub(crate) fn retain(&self, is_wanted: impl Fn(&Delivery) -> bool) {
         self.messages.lock().retain(|delivery| {
-            let stays = is_wanted(delivery);
-            if !stays {
-                self.bytes.fetch_sub(size(delivery), SeqCst);
+            let is_retained = is_wanted(delivery);
+            if !is_retained {
+                self.bytes.fetch_sub(delivery_bytes(delivery), SeqCst);
             }
-            stays
+            is_retained
         });
     }
 
@@ -132,7 +132,7 @@ impl Mailbox {
 
     /// Queues a message. If it does not fit, marks the mailbox as overflowed and drops this and all later messages.
     pub(crate) fn put(&self, delivery: Delivery) {
-        let bytes = size(&delivery);
+        let bytes = delivery_bytes(&delivery);
         let mut messages = self.messages.lock();
         if self.bytes.load(SeqCst) + bytes > self.bytes_max {
             self.full.store(true, SeqCst);
@@ -145,9 +145,9 @@ impl Mailbox {
     }
 }
 
-fn size(delivery: &Delivery) -> usize {
+fn delivery_bytes(delivery: &Delivery) -> usize {
     let Delivery { message, pattern } = delivery;
-    message.channel.len() + message.payload.len() + pattern.as_ref().map_or(0, Bytes::len) + MESSAGE_BYTES
+    message.channel.len() + message.payload.len() + pattern.as_ref().map_or(0, Bytes::len) + MESSAGE_OVERHEAD_BYTES
 }
 
 type Listeners = HashMap<Bytes, Vec<Arc<Mailbox>>>;
@@ -155,7 +155,7 @@ type Listeners = HashMap<Bytes, Vec<Arc<Mailbox>>>;
 /// A client with broadcast tracking (`CLIENT TRACKING ON BCAST`), which is notified of changed keys whether or not it has read
 /// them.
 #[derive(Debug)]
-struct Keeper {
+struct TrackingClient {
     /// Prefixes of the tracked keys. If empty, all keys are tracked.
     prefixes: Vec<Bytes>,
     /// Dropped when the connection closes.
@@ -163,11 +163,11 @@ struct Keeper {
 }
 
 /// How long an address is remembered as a cluster client after its last connection has closed.
-const KNOWN_FOR: Duration = Duration::from_secs(600);
+const CLUSTER_CLIENT_TTL: Duration = Duration::from_secs(600);
 /// Maximum number of remembered cluster client addresses.
-const KNOWN_MAX: usize = 10_000;
+const CLUSTER_CLIENTS_MAX: usize = 10_000;
 
-/// The open connections of a node.
+/// Lists the open connections of a node.
 pub(crate) trait ClientLister: std::fmt::Debug + Send + Sync {
     /// See [`Broker::list_clients`].
     fn list(&self, filter: &[Bytes], member: u16) -> String;
@@ -178,16 +178,16 @@ pub(crate) trait ClientLister: std::fmt::Debug + Send + Sync {
 pub struct Broker {
     /// Addresses of clients that have requested the cluster topology from this node, and when each last had a connection.
     cluster_clients: Mutex<HashMap<IpAddr, Instant>>,
-    keepers: RwLock<Vec<Keeper>>,
-    more_keepers: Notify,
+    tracking_clients: RwLock<Vec<TrackingClient>>,
+    tracking_client_added: Notify,
     /// Set once the node serves clients.
     pub(crate) client_lister: OnceLock<Box<dyn ClientLister>>,
     channels: RwLock<Listeners>,
     patterns: RwLock<Listeners>,
     shard_channels: RwLock<Listeners>,
-    own_listeners: Mutex<OwnListeners>,
+    local_subscriptions: Mutex<LocalSubscriptions>,
     /// The keyspace event subscriptions of all nodes.
-    pub events: Listening,
+    pub events: EventRegistry,
 }
 
 impl Broker {
@@ -201,16 +201,16 @@ impl Broker {
 
     /// Subscribes the mailbox to a channel or pattern. Call it only once for each mailbox and name.
     pub fn subscribe(&self, subscription: Subscription, name: Bytes, mailbox: &Arc<Mailbox>) {
-        if hears_commands(subscription, &name) {
-            self.own_listeners.lock().add(subscription == Subscription::Pattern, name.clone());
+        if matches_command_events(subscription, &name) {
+            self.local_subscriptions.lock().add(subscription == Subscription::Pattern, name.clone());
         }
         self.listeners(subscription).write().entry(name).or_default().push(mailbox.clone());
     }
 
     /// Unsubscribes the mailbox from a channel or pattern.
     pub fn unsubscribe(&self, subscription: Subscription, name: &Bytes, mailbox: &Arc<Mailbox>) {
-        if hears_commands(subscription, name) {
-            self.own_listeners.lock().remove(subscription == Subscription::Pattern, name);
+        if matches_command_events(subscription, name) {
+            self.local_subscriptions.lock().remove(subscription == Subscription::Pattern, name);
         }
         let mut listeners = self.listeners(subscription).write();
         if let Some(mailboxes) = listeners.get_mut(name) {
@@ -223,17 +223,17 @@ impl Broker {
 
     /// Returns this node's subscriptions to keyspace events that are caused by commands.
     #[must_use]
-    pub fn wanted_events(&self) -> Wanted {
-        self.own_listeners.lock().wanted()
+    pub fn event_subscriptions(&self) -> EventSubscriptions {
+        self.local_subscriptions.lock().subscriptions()
     }
 
     /// Delivers a message to the subscribers on this node, and returns the number of deliveries.
     pub fn deliver(&self, message: &Message) -> u64 {
-        let (mut delivered, mut kept) = (0, None);
+        let (mut delivered, mut copied) = (0, None);
         let mut put = |mailboxes: &[Arc<Mailbox>], pattern: Option<&Bytes>| {
             for mailbox in mailboxes {
                 // A slice would retain the whole read buffer until the slowest subscriber has read the message.
-                let message = kept.get_or_insert_with(|| Message {
+                let message = copied.get_or_insert_with(|| Message {
                     channel: Bytes::copy_from_slice(&message.channel),
                     payload: Bytes::copy_from_slice(&message.payload),
                     sharded: message.sharded,
@@ -266,60 +266,61 @@ impl Broker {
 
     /// Enables broadcast tracking: the mailbox gets a message for each changed key that has one of the prefixes, or for every
     /// changed key if there are no prefixes.
-    pub fn tell_of_changes(&self, prefixes: &[Bytes], mailbox: &Arc<Mailbox>) {
-        let keeper = Keeper { prefixes: prefixes.to_vec(), mailbox: Arc::downgrade(mailbox) };
-        let mut keepers = self.keepers.write();
-        keepers.retain(|other| other.mailbox.strong_count() > 0 && !other.mailbox.ptr_eq(&keeper.mailbox));
-        keepers.push(keeper);
-        drop(keepers);
-        self.more_keepers.notify_one();
+    pub fn enable_broadcast_tracking(&self, prefixes: &[Bytes], mailbox: &Arc<Mailbox>) {
+        let client = TrackingClient { prefixes: prefixes.to_vec(), mailbox: Arc::downgrade(mailbox) };
+        let mut tracking_clients = self.tracking_clients.write();
+        tracking_clients
+            .retain(|other| other.mailbox.strong_count() > 0 && !other.mailbox.ptr_eq(&client.mailbox));
+        tracking_clients.push(client);
+        drop(tracking_clients);
+        self.tracking_client_added.notify_one();
     }
 
     /// Whether any client of this node uses broadcast tracking.
     #[must_use]
-    pub fn has_keepers(&self) -> bool {
-        self.keepers.read().iter().any(|keeper| keeper.mailbox.strong_count() > 0)
+    pub fn has_tracking_clients(&self) -> bool {
+        self.tracking_clients.read().iter().any(|client| client.mailbox.strong_count() > 0)
     }
 
     /// Waits until another client enables broadcast tracking.
-    pub async fn next_keeper(&self) {
-        self.more_keepers.notified().await;
+    pub async fn next_tracking_client(&self) {
+        self.tracking_client_added.notified().await;
     }
 
     /// Sends an invalidation for a changed key to the clients with broadcast tracking. `None` invalidates all keys.
-    pub fn changed(&self, key: Option<&Bytes>) {
-        let is_kept = |prefixes: &[Bytes]| match key {
+    pub fn invalidate(&self, key: Option<&Bytes>) {
+        let is_tracked = |prefixes: &[Bytes]| match key {
             Some(key) => prefixes.is_empty() || prefixes.iter().any(|prefix| key.starts_with(prefix)),
             None => true,
         };
-        for keeper in self.keepers.read().iter().filter(|keeper| is_kept(&keeper.prefixes)) {
-            let Some(mailbox) = keeper.mailbox.upgrade() else { continue };
+        for client in self.tracking_clients.read().iter().filter(|client| is_tracked(&client.prefixes)) {
+            let Some(mailbox) = client.mailbox.upgrade() else { continue };
             let payload = key.cloned().unwrap_or_default();
-            let message = Message { channel: Bytes::from_static(FORGET), payload, sharded: false };
+            let message = Message { channel: Bytes::from_static(INVALIDATION_CHANNEL), payload, sharded: false };
             mailbox.put(Delivery { message, pattern: None });
         }
     }
 
-    /// Records that a client has requested the cluster topology. Such a client gets cluster-wide figures by querying every node
+    /// Records that a client has requested the cluster topology. Such a client gets cluster-wide totals by querying every node
     /// and adding up the results.
-    pub(crate) fn note_cluster_client(&self, address: IpAddr) {
-        let mut known = self.cluster_clients.lock();
-        if known.len() < KNOWN_MAX {
-            known.insert(address, Instant::now());
+    pub(crate) fn record_cluster_client(&self, address: IpAddr) {
+        let mut clients = self.cluster_clients.lock();
+        if clients.len() < CLUSTER_CLIENTS_MAX {
+            clients.insert(address, Instant::now());
         }
     }
 
     /// Forgets cluster clients that have had no connection for a long time. `addresses` returns the addresses of all open
     /// connections.
-    pub(crate) fn forget_cluster_clients(&self, addresses: impl Fn() -> Vec<IpAddr>) {
-        let mut known = self.cluster_clients.lock();
-        if !known.is_empty() {
+    pub(crate) fn expire_cluster_clients(&self, addresses: impl Fn() -> Vec<IpAddr>) {
+        let mut clients = self.cluster_clients.lock();
+        if !clients.is_empty() {
             for address in addresses() {
-                if let Some(seen) = known.get_mut(&address) {
-                    *seen = Instant::now();
+                if let Some(last_seen) = clients.get_mut(&address) {
+                    *last_seen = Instant::now();
                 }
             }
-            known.retain(|_, seen| seen.elapsed() < KNOWN_FOR);
+            clients.retain(|_, last_seen| last_seen.elapsed() < CLUSTER_CLIENT_TTL);
         }
     }
 
@@ -337,15 +338,15 @@ impl Broker {
 
     /// Returns the channels or patterns that have subscribers on this node, each with its number of subscribers.
     #[must_use]
-    pub fn subscribers(&self, subscription: Subscription, names: &Names) -> Vec<(Bytes, u64)> {
+    pub fn subscribers(&self, subscription: Subscription, names: &NameFilter) -> Vec<(Bytes, u64)> {
         let listeners = self.listeners(subscription).read();
         let count = |mailboxes: &Vec<Arc<Mailbox>>| mailboxes.len() as u64;
         match names {
-            Names::These(names) => {
-                let known = names.iter().filter_map(|name| Some((name.clone(), count(listeners.get(name)?))));
-                known.collect()
+            NameFilter::Exact(names) => {
+                let subscribed = names.iter().filter_map(|name| Some((name.clone(), count(listeners.get(name)?))));
+                subscribed.collect()
             }
-            Names::Matching(pattern) => {
+            NameFilter::Matching(pattern) => {
                 let matching = listeners.iter().filter(|(name, _)| glob::matches(pattern, name));
                 matching.map(|(name, mailboxes)| (name.clone(), count(mailboxes))).collect()
             }
@@ -369,14 +370,14 @@ mod tests {
         broker.subscribe(Subscription::Channel, Bytes::from("news"), &mailbox);
         broker.subscribe(Subscription::Pattern, Bytes::from("ne*"), &mailbox);
         assert_eq!(deliver(message("news", "1", false)), 2);
-        assert_eq!(deliver(message("news", "2", true)), 0, "the channel of a shard is another");
+        assert_eq!(deliver(message("news", "2", true)), 0, "shard channels have separate subscribers");
         assert_eq!(mailbox.take().unwrap(), Delivery { message: message("news", "1", false), pattern: None });
         assert_eq!(mailbox.take().unwrap().pattern.unwrap(), "ne*");
         assert!(mailbox.take().is_none() && mailbox.bytes() == 0);
         broker.unsubscribe(Subscription::Channel, &Bytes::from("news"), &mailbox);
-        assert!(broker.subscribers(Subscription::Channel, &Names::Matching(Bytes::from("*"))).is_empty());
+        assert!(broker.subscribers(Subscription::Channel, &NameFilter::Matching(Bytes::from("*"))).is_empty());
         assert_eq!(
-            broker.subscribers(Subscription::Pattern, &Names::These(vec![Bytes::from("ne*")])),
+            broker.subscribers(Subscription::Pattern, &NameFilter::Exact(vec![Bytes::from("ne*")])),
             [(Bytes::from("ne*"), 1)]
         );
     }

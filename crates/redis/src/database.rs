@@ -1,15 +1,15 @@
 //! The databases that `SELECT` chooses from, encoded in the stored keys.
 //!
 //! Keys of database 0 are stored unchanged, so clients that use no other database are unaffected. Keys of other databases are
-//! prefixed with [`MARK`] and the database number. They stay in the hash slot that a client expects, so that keys with the same
+//! prefixed with [`PREFIX`] and the database number. They stay in the hash slot that a client expects, so that keys with the same
 //! hash tag can be changed together in any database.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use dynamo::token::hash_tag;
 
 /// The prefix of stored keys in databases other than 0. It also escapes keys of database 0 that happen to start with it.
-const MARK: [u8; 4] = [0xff, 0xdb, 0x00, 0xdb];
-/// The byte after the mark is the database number. This bit in it means that the key is wrapped in braces.
+const PREFIX: [u8; 4] = [0xff, 0xdb, 0x00, 0xdb];
+/// The byte after the prefix is the database number. This bit in it means that the key is wrapped in braces.
 const IN_BRACES: u8 = 0x80;
 
 /// A database.
@@ -20,33 +20,33 @@ impl Database {
     /// Number of databases that clients can select, as in Redis.
     pub const COUNT: u8 = 16;
     /// The internal database for scripts, invisible to clients.
-    pub const OF_SCRIPTS: Self = Self(Self::COUNT);
+    pub const SCRIPTS: Self = Self(Self::COUNT);
     /// The internal database for the pages of large collections, invisible to clients.
-    pub const OF_PAGES: Self = Self(Self::COUNT + 1);
+    pub const PAGES: Self = Self(Self::COUNT + 1);
     /// The internal database for data in transit between hash slots, invisible to clients.
-    pub const OF_TRANSFERS: Self = Self(Self::COUNT + 2);
+    pub const TRANSFERS: Self = Self(Self::COUNT + 2);
 
     /// Returns all databases, including the internal ones, in numeric order.
     pub fn all() -> impl Iterator<Item = Self> {
-        (0..=Self::OF_TRANSFERS.0).map(Self)
+        (0..=Self::TRANSFERS.0).map(Self)
     }
 
     /// Returns the client database with this number, or `None` if the number is out of range.
     #[must_use]
-    pub fn numbered(number: impl TryInto<u8>) -> Option<Self> {
+    pub fn from_number(number: impl TryInto<u8>) -> Option<Self> {
         number.try_into().ok().filter(|&number| number < Self::COUNT).map(Self)
     }
 
     /// Whether clients can select this database.
     #[must_use]
-    pub fn is_of_clients(self) -> bool {
+    pub fn is_selectable(self) -> bool {
         self.0 < Self::COUNT
     }
 
     /// Returns the database of a stored key.
     #[must_use]
-    pub fn of(stored: &[u8]) -> Self {
-        stored.strip_prefix(&MARK).and_then(<[u8]>::first).map_or(Self(0), |byte| Self(byte & !IN_BRACES))
+    pub fn of_key(stored: &[u8]) -> Self {
+        stored.strip_prefix(&PREFIX).and_then(<[u8]>::first).map_or(Self(0), |byte| Self(byte & !IN_BRACES))
     }
 
     /// Returns the database number.
@@ -58,14 +58,14 @@ impl Database {
     /// Returns the stored form of a key in this database.
     #[must_use]
     pub fn stored(self, key: &Bytes) -> Bytes {
-        if self.0 == 0 && !key.starts_with(&MARK) {
+        if self.0 == 0 && !key.starts_with(&PREFIX) {
             return key.clone();
         }
         // A key without a hash tag is wrapped in braces, which keeps it in its slot. That is impossible if it contains a closing
         // brace, so such a key gets an unrelated slot.
         let braces = hash_tag(key).is_none() && !key.is_empty() && !key.contains(&b'}');
-        let mut stored = BytesMut::with_capacity(key.len() + MARK.len() + 3);
-        stored.put_slice(&MARK);
+        let mut stored = BytesMut::with_capacity(key.len() + PREFIX.len() + 3);
+        stored.put_slice(&PREFIX);
         stored.put_u8(self.0 | if braces { IN_BRACES } else { 0 });
         if braces {
             stored.put_u8(b'{');
@@ -79,13 +79,16 @@ impl Database {
 
     /// Decodes a stored key into its database and the client's key.
     #[must_use]
-    pub fn of_stored(stored: &Bytes) -> (Self, Bytes) {
-        match stored.strip_prefix(&MARK).and_then(<[u8]>::first) {
+    pub fn decode_key(stored: &Bytes) -> (Self, Bytes) {
+        match stored.strip_prefix(&PREFIX).and_then(<[u8]>::first) {
             None => (Self(0), stored.clone()),
-            Some(&byte) if byte & IN_BRACES == 0 => (Self(byte), stored.slice(MARK.len() + 1..)),
+            Some(&byte) if byte & IN_BRACES == 0 => (Self(byte), stored.slice(PREFIX.len() + 1..)),
             Some(&byte) => {
-                let last = stored.len().saturating_sub(1).max(MARK.len() + 2);
-                (Self(byte & !IN_BRACES), stored.slice((MARK.len() + 2).min(stored.len())..last.min(stored.len())))
+                let last = stored.len().saturating_sub(1).max(PREFIX.len() + 2);
+                (
+                    Self(byte & !IN_BRACES),
+                    stored.slice((PREFIX.len() + 2).min(stored.len())..last.min(stored.len())),
+                )
             }
         }
     }
@@ -93,8 +96,8 @@ impl Database {
 
 /// Whether a stored key belongs to a database other than 0.
 #[must_use]
-pub fn is_of_another(stored: &[u8]) -> bool {
-    stored.starts_with(&MARK)
+pub fn is_in_other_database(stored: &[u8]) -> bool {
+    stored.starts_with(&PREFIX)
 }
 
 #[cfg(test)]
@@ -104,29 +107,29 @@ mod tests {
 
     #[test]
     fn stored_key_round_trips_and_keeps_its_slot() {
-        let marked = [&MARK[..], b"x"].concat();
-        for key in [&b"foo"[..], b"", b"{foo}bar", b"a{b", b"{}x", b"}", b"a}b{c}", &marked, &MARK] {
+        let prefixed = [&PREFIX[..], b"x"].concat();
+        for key in [&b"foo"[..], b"", b"{foo}bar", b"a{b", b"{}x", b"}", b"a}b{c}", &prefixed, &PREFIX] {
             let key = Bytes::copy_from_slice(key);
             let mut all = std::collections::HashSet::new();
             for number in 0..Database::COUNT {
-                let database = Database::numbered(number).unwrap();
+                let database = Database::from_number(number).unwrap();
                 let stored = database.stored(&key);
-                assert_eq!(Database::of_stored(&stored), (database, key.clone()));
+                assert_eq!(Database::decode_key(&stored), (database, key.clone()));
                 assert!(all.insert(stored.clone()), "{key:?} is the same in two databases");
-                let alone = key.is_empty() || (hash_tag(&key).is_none() && key.contains(&b'}'));
-                assert!(alone || slot(&stored) == slot(&key), "{key:?} in {number}");
+                let changes_slot = key.is_empty() || (hash_tag(&key).is_none() && key.contains(&b'}'));
+                assert!(changes_slot || slot(&stored) == slot(&key), "{key:?} in {number}");
             }
         }
         assert_eq!(Database::default().stored(&Bytes::from_static(b"foo")), "foo");
-        assert!(Database::numbered(16).is_none() && Database::numbered(-1).is_none());
+        assert!(Database::from_number(16).is_none() && Database::from_number(-1).is_none());
     }
 
     #[test]
     fn decoding_a_truncated_key_does_not_panic() {
         for end in 0..4 {
-            let mut stored = [&MARK[..], &[IN_BRACES, b'{', b'}']].concat();
-            stored.truncate(MARK.len() + end);
-            let _ = Database::of_stored(&Bytes::from(stored));
+            let mut stored = [&PREFIX[..], &[IN_BRACES, b'{', b'}']].concat();
+            stored.truncate(PREFIX.len() + end);
+            let _ = Database::decode_key(&Bytes::from(stored));
         }
     }
 }

@@ -3,8 +3,8 @@
 use crate::broker::events::KeyEvent;
 use crate::database::Database;
 use crate::store::{Consistency, KeyValue};
-use crate::transaction::messages::{Answer, Command, Program, Watched};
-use crate::transaction::program::state_hash;
+use crate::transaction::messages::{Command, Program, ProgramResult, WatchedKey};
+use crate::transaction::watch::state_hash;
 use bytes::Bytes;
 use dynamo::object::Object;
 use prost::Message;
@@ -33,17 +33,18 @@ impl Version {
 pub async fn evict(store: &dyn KeyValue, versions: &[&Version]) -> Result<bool, String> {
     let mut program = Program { protocol: 2, ..Program::default() };
     for Version { key, state } in versions {
-        let (database, name) = Database::of_stored(key);
-        program.watched.push(Watched { key: key.clone(), state: *state, by_content: false });
+        let (database, name) = Database::decode_key(key);
+        program.watched.push(WatchedKey { key: key.clone(), state: *state, by_content: false });
         let arguments = vec![Bytes::from_static(b"del"), name];
         program.commands.push(Command { arguments, database: database.number().into() });
     }
     let keys = versions.iter().map(|version| version.key.clone());
     let reply =
         store.transact(keys.clone().collect(), program.encode_to_vec().into(), Consistency::default()).await;
-    let answer = Answer::read(reply.map_err(|error| error.to_string())?).map_err(|error| error.to_string())?;
-    if !answer.changed && store.broker().events.is_any() {
-        store.tell(&keys.map(|key| KeyEvent::new(key, "evicted")).collect::<Vec<_>>());
+    let answer =
+        ProgramResult::parse(reply.map_err(|error| error.to_string())?).map_err(|error| error.to_string())?;
+    if !answer.watched_changed && store.broker().events.has_subscribers() {
+        store.publish_keyspace_events(&keys.map(|key| KeyEvent::new(key, "evicted")).collect::<Vec<_>>());
     }
-    Ok(!answer.changed)
+    Ok(!answer.watched_changed)
 }

@@ -1,12 +1,13 @@
 //! Fuzz tests for the parsers of untrusted input: client requests, RDB files from other servers, and the ACL file.
 
-use crate::commands::sets::PartScan;
+use crate::commands::sets::CollectionScan;
 use crate::config::Limits;
 use crate::glob;
 use crate::protocol::parse::{ProtocolError, Request, RequestParser, integer};
-use crate::rdb::{Field, File, Piece, Value, dump};
+use crate::rdb::{File, Piece, dump};
+use crate::types::value::{Field, Value};
 use crate::users::acl_file;
-use annulus_fuzz::{Noise, damaged, damaged_text, fuzz, within};
+use annulus_fuzz::{FuzzRng, fuzz, mutate, mutate_text, with_memory_limit};
 use bytes::{Bytes, BytesMut};
 
 fn limits() -> Limits {
@@ -32,39 +33,38 @@ fn parse(reads: &[&[u8]], authenticated: bool) -> (Vec<Request>, Option<Protocol
         input.extend_from_slice(read);
         loop {
             // Allows for the argument ranges, and for the words of one inline command.
-            let room = 64 * input.len() + 4096;
-            match within(room, || parser.next(&mut input)) {
+            let memory_limit = 64 * input.len() + 4096;
+            match with_memory_limit(memory_limit, || parser.next(&mut input)) {
                 Ok(Some(request)) => requests.push(request),
                 Ok(None) => break,
                 Err(error) => return (requests, Some(error)),
             }
         }
-        let held_max = limits().connection_request_bytes_max + limits().value_bytes_max + LINE_BYTES_MAX + 64;
-        assert!(input.len() <= held_max, "{} bytes held of a request that has not ended", input.len());
-        let wanted = parser.bytes_wanted(&input);
-        assert!(wanted <= limits().value_bytes_max + 2, "{wanted} bytes asked for at once");
+        let buffered_max = limits().connection_request_bytes_max + limits().value_bytes_max + LINE_BYTES_MAX + 64;
+        assert!(input.len() <= buffered_max, "{} bytes buffered for an incomplete request", input.len());
+        let needed = parser.bytes_needed(&input);
+        assert!(needed <= limits().value_bytes_max + 2, "{needed} bytes requested in one read");
     }
     (requests, None)
 }
 
-fn command(noise: &mut Noise) -> Vec<u8> {
-    let words = 1 + noise.below(6);
-    if noise.one_in(5) {
+fn command(rng: &mut FuzzRng) -> Vec<u8> {
+    let words = 1 + rng.below(6);
+    if rng.one_in(5) {
         let mut line = Vec::new();
         for _ in 0..words {
-            let word: &[u8] =
-                noise.pick::<&[u8]>(&[b"SET", b"\"a b\"", b"'it\\'s'", b"\"\\x41\\n\"", b"k", b"  "]);
+            let word: &[u8] = rng.pick::<&[u8]>(&[b"SET", b"\"a b\"", b"'it\\'s'", b"\"\\x41\\n\"", b"k", b"  "]);
             line.extend_from_slice(word);
             line.push(b' ');
         }
-        line.extend_from_slice(noise.pick::<&[u8]>(&[b"\r\n", b"\n"]));
+        line.extend_from_slice(rng.pick::<&[u8]>(&[b"\r\n", b"\n"]));
         return line;
     }
     let mut bytes = format!("*{words}\r\n").into_bytes();
     for _ in 0..words {
-        let length = *noise.pick(&[0, 1, 3, 30, 1999, 2000, 2001, 5000]);
+        let length = *rng.pick(&[0, 1, 3, 30, 1999, 2000, 2001, 5000]);
         bytes.extend_from_slice(format!("${length}\r\n").as_bytes());
-        bytes.extend(noise.bytes(length));
+        bytes.extend(rng.bytes(length));
         bytes.extend_from_slice(b"\r\n");
     }
     bytes
@@ -88,30 +88,30 @@ const BOMBS: [&[u8]; 12] = [
 
 #[test]
 fn any_split_of_any_stream_parses_identically_in_bounded_memory() {
-    fuzz("requests", |noise| {
-        let good: Vec<u8> = (0..1 + noise.below(5)).flat_map(|_| command(noise)).collect();
-        let mut bytes = match noise.below(4) {
-            0 => good,
+    fuzz("requests", |rng| {
+        let valid: Vec<u8> = (0..1 + rng.below(5)).flat_map(|_| command(rng)).collect();
+        let mut bytes = match rng.below(4) {
+            0 => valid,
             _ => {
-                let bomb = *noise.pick(&BOMBS);
-                damaged(noise, &good, bomb)
+                let bomb = *rng.pick(&BOMBS);
+                mutate(rng, &valid, bomb)
             }
         };
-        if noise.one_in(6) {
-            let at = noise.below(bytes.len());
-            let bomb = noise.pick(&BOMBS).repeat(1 + noise.below(3));
+        if rng.one_in(6) {
+            let at = rng.below(bytes.len());
+            let bomb = rng.pick(&BOMBS).repeat(1 + rng.below(3));
             drop(bytes.splice(at..at, bomb));
         }
-        if noise.one_in(200) {
-            bytes.extend(std::iter::repeat_n(*noise.pick(b"*$1a\" "), LINE_BYTES_MAX + noise.below(9)));
+        if rng.one_in(200) {
+            bytes.extend(std::iter::repeat_n(*rng.pick(b"*$1a\" "), LINE_BYTES_MAX + rng.below(9)));
         }
-        let authenticated = !noise.one_in(4);
+        let authenticated = !rng.one_in(4);
         let whole = parse(&[&bytes], authenticated);
         let mut reads = Vec::new();
         let mut rest = &bytes[..];
-        let longest = *noise.pick(&[1, 3, 40, 3000]);
+        let longest = *rng.pick(&[1, 3, 40, 3000]);
         while !rest.is_empty() {
-            let (read, after) = rest.split_at((1 + noise.below(longest)).min(rest.len()));
+            let (read, after) = rest.split_at((1 + rng.below(longest)).min(rest.len()));
             reads.push(read);
             rest = after;
         }
@@ -120,54 +120,53 @@ fn any_split_of_any_stream_parses_identically_in_bounded_memory() {
 }
 
 /// A brute-force reference for glob matching. It takes exponential time, so use it only for short patterns.
-fn naive(pattern: &[u8], text: &[u8]) -> bool {
+fn naive_glob(pattern: &[u8], text: &[u8]) -> bool {
     match (pattern, text) {
         ([], []) => true,
-        ([b'*', rest @ ..], _) => naive(rest, text) || (!text.is_empty() && naive(pattern, &text[1..])),
-        ([b'?', pattern @ ..], [_, text @ ..]) => naive(pattern, text),
-        ([literal, pattern @ ..], [byte, text @ ..]) => literal == byte && naive(pattern, text),
+        ([b'*', rest @ ..], _) => naive_glob(rest, text) || (!text.is_empty() && naive_glob(pattern, &text[1..])),
+        ([b'?', pattern @ ..], [_, text @ ..]) => naive_glob(pattern, text),
+        ([literal, pattern @ ..], [byte, text @ ..]) => literal == byte && naive_glob(pattern, text),
         _ => false,
     }
 }
 
 #[test]
 fn argument_parsers_survive_any_input() {
-    fuzz("patterns, numbers, cursors", |noise| {
-        let some = |noise: &mut Noise, from: &[u8]| -> Vec<u8> {
-            (0..noise.below(12)).map(|_| *noise.pick(from)).collect()
-        };
-        let (pattern, text) = (some(noise, b"ab*?"), some(noise, b"ab"));
-        assert_eq!(glob::matches(&pattern, &text), naive(&pattern, &text), "{pattern:?} {text:?}");
-        let pattern = some(noise, b"a*?[]^-\\b\xff");
-        let _ = within(0, || glob::matches(&pattern, &text));
+    fuzz("patterns, numbers, cursors", |rng| {
+        let random_bytes =
+            |rng: &mut FuzzRng, from: &[u8]| -> Vec<u8> { (0..rng.below(12)).map(|_| *rng.pick(from)).collect() };
+        let (pattern, text) = (random_bytes(rng, b"ab*?"), random_bytes(rng, b"ab"));
+        assert_eq!(glob::matches(&pattern, &text), naive_glob(&pattern, &text), "{pattern:?} {text:?}");
+        let pattern = random_bytes(rng, b"a*?[]^-\\b\xff");
+        let _ = with_memory_limit(0, || glob::matches(&pattern, &text));
 
-        let number = noise.number().cast_signed().to_string();
-        let number = damaged(noise, number.as_bytes(), b"-0");
-        if let Some(value) = within(0, || integer(&number)) {
+        let number = rng.number().cast_signed().to_string();
+        let number = mutate(rng, number.as_bytes(), b"-0");
+        if let Some(value) = with_memory_limit(0, || integer(&number)) {
             assert_eq!(value.to_string().as_bytes(), number);
         }
         let words: [&[u8]; 7] = [b"MATCH", b"count", b"NOVALUES", b"*", b"10", b"0", b""];
         let mut words: Vec<Bytes> =
-            (0..1 + noise.below(5)).map(|_| Bytes::from_static(noise.pick::<&[u8]>(&words))).collect();
+            (0..1 + rng.below(5)).map(|_| Bytes::from_static(rng.pick::<&[u8]>(&words))).collect();
         words[0] = Bytes::from(number);
-        if let Ok(scan) = PartScan::parse(&words, noise.one_in(2)) {
-            let _ = scan.wants(&text);
+        if let Ok(scan) = CollectionScan::parse(&words, rng.one_in(2)) {
+            let _ = scan.matches(&text);
         }
     });
 }
 
 #[test]
 fn acl_file_parser_survives_any_input() {
-    let good = "user default off\nuser app on >secret ~app:* +@all -@dangerous\n# about\n\
+    let valid = "user default off\nuser app on >secret ~app:* +@all -@dangerous\n# about\n\
                 user reader on #9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08 allkeys +@read +get\n";
     // The first call builds the table of categories, which must not count towards the memory bound of an input.
-    acl_file::parse(good).unwrap();
-    fuzz("files of users", |noise| {
-        let text = damaged_text(noise, good, "user x on nopass ~* &* -@ é +é");
-        let room = 256 * text.len() + 16_384;
-        let Ok(users) = within(room, || acl_file::parse(&text)) else { return };
-        let lines: Vec<String> = users.values().map(|user| user.line()).collect();
-        assert_eq!(acl_file::parse(&lines.join("\n")).unwrap(), users, "what is listed can be read");
+    acl_file::parse(valid).unwrap();
+    fuzz("files of users", |rng| {
+        let text = mutate_text(rng, valid, "user x on nopass ~* &* -@ é +é");
+        let memory_limit = 256 * text.len() + 16_384;
+        let Ok(users) = with_memory_limit(memory_limit, || acl_file::parse(&text)) else { return };
+        let lines: Vec<String> = users.values().map(|user| user.to_acl_line()).collect();
+        assert_eq!(acl_file::parse(&lines.join("\n")).unwrap(), users, "listed users can be parsed again");
     });
 }
 
@@ -190,28 +189,28 @@ fn rdb_parser_survives_any_input() {
         Value::Hash(expiring),
         Value::SortedSet(scored),
     ];
-    fuzz("files of other servers", |noise| {
-        let mut bytes = noise.pick(&["REDIS0009", "REDIS0014", "VALKEY080"]).as_bytes().to_vec();
-        for _ in 0..1 + noise.below(4) {
-            let value = noise.pick(&values);
+    fuzz("files of other servers", |rng| {
+        let mut bytes = rng.pick(&["REDIS0009", "REDIS0014", "VALKEY080"]).as_bytes().to_vec();
+        for _ in 0..1 + rng.below(4) {
+            let value = rng.pick(&values);
             let mut piece = Piece::default();
-            piece.push(0, b"key", value, (noise.one_in(3)).then_some(5));
+            piece.push(0, b"key", value, (rng.one_in(3)).then_some(5));
             let at = bytes.len();
             bytes.extend(piece.into_bytes());
             // Label the value's bytes with a random type.
-            if noise.one_in(2) {
+            if rng.one_in(2) {
                 bytes.truncate(at);
                 let dumped = dump(value);
-                bytes.push(u8::try_from(noise.below(256)).unwrap_or_default());
+                bytes.push(u8::try_from(rng.below(256)).unwrap_or_default());
                 bytes.extend_from_slice(b"\x03key");
                 bytes.extend_from_slice(&dumped[1..dumped.len() - 10]);
             }
         }
         bytes.extend([0xff, 0, 0, 0, 0, 0, 0, 0, 0]);
-        let bytes = damaged(noise, &bytes, b"\x81\xff\xff\xff\xff\xff\xff\xff\xff\xc3\x02\xfa\x16\x13\x1b");
+        let bytes = mutate(rng, &bytes, b"\x81\xff\xff\xff\xff\xff\xff\xff\xff\xc3\x02\xfa\x16\x13\x1b");
         // The registers of a `HyperLogLog` use more memory than their run-length encoding.
-        let room = 1024 * bytes.len() + (256 << 10);
-        within(room, || {
+        let memory_limit = 1024 * bytes.len() + (256 << 10);
+        with_memory_limit(memory_limit, || {
             let Ok(mut file) = File::open(&bytes[..]) else { return };
             while let Ok(Some(item)) = file.next_item() {
                 drop(item);

@@ -5,34 +5,34 @@
 /// The worst-case time is proportional to the product of both lengths, because only the last `*` is ever backtracked to.
 #[must_use]
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
-    let (mut at, mut from) = (0, 0);
+    let (mut pattern_index, mut text_index) = (0, 0);
     // Where to resume after a mismatch: in the pattern after the last star, and one byte further in the text.
     let mut star: Option<(usize, usize)> = None;
-    while from < text.len() {
-        if pattern.get(at) == Some(&b'*') {
-            star = Some((at + 1, from));
-            at += 1;
+    while text_index < text.len() {
+        if pattern.get(pattern_index) == Some(&b'*') {
+            star = Some((pattern_index + 1, text_index));
+            pattern_index += 1;
             continue;
         }
-        if let Some(width) = one(&pattern[at..], text[from]) {
-            at += width;
-            from += 1;
+        if let Some(width) = match_element(&pattern[pattern_index..], text[text_index]) {
+            pattern_index += width;
+            text_index += 1;
             continue;
         }
-        let Some((behind, tried)) = star else { return false };
-        star = Some((behind, tried + 1));
-        (at, from) = (behind, tried + 1);
+        let Some((after_star, star_end)) = star else { return false };
+        star = Some((after_star, star_end + 1));
+        (pattern_index, text_index) = (after_star, star_end + 1);
     }
-    pattern[at..].iter().all(|&byte| byte == b'*')
+    pattern[pattern_index..].iter().all(|&byte| byte == b'*')
 }
 
 /// Returns the length of the pattern's first element if it matches `byte`, or else `None`.
-fn one(pattern: &[u8], byte: u8) -> Option<usize> {
+fn match_element(pattern: &[u8], byte: u8) -> Option<usize> {
     match pattern {
         [] => None,
         [b'?', ..] => Some(1),
         [b'[', class @ ..] => {
-            let (matched, width) = in_class(class, byte);
+            let (matched, width) = match_class(class, byte);
             matched.then_some(width + 1)
         }
         [b'\\', escaped, ..] => (*escaped == byte).then_some(2),
@@ -42,25 +42,25 @@ fn one(pattern: &[u8], byte: u8) -> Option<usize> {
 
 /// Returns whether a byte is in a character class, and the length of the class including its closing bracket. An unclosed class
 /// extends to the end of the pattern, as in Redis.
-fn in_class(class: &[u8], byte: u8) -> (bool, usize) {
+fn match_class(class: &[u8], byte: u8) -> (bool, usize) {
     let negated = class.first() == Some(&b'^');
-    let mut at = usize::from(negated);
+    let mut index = usize::from(negated);
     let mut found = false;
     loop {
-        match &class[at..] {
-            [] => return (found != negated, at),
-            [b']', ..] => return (found != negated, at + 1),
+        match &class[index..] {
+            [] => return (found != negated, index),
+            [b']', ..] => return (found != negated, index + 1),
             [b'\\', escaped, ..] => {
                 found |= *escaped == byte;
-                at += 2;
+                index += 2;
             }
             [low, b'-', high, ..] => {
                 found |= (*low.min(high)..=*low.max(high)).contains(&byte);
-                at += 3;
+                index += 3;
             }
             [literal, ..] => {
                 found |= *literal == byte;
-                at += 1;
+                index += 1;
             }
         }
     }

@@ -2,15 +2,15 @@
 //! runs in transactions.
 
 use crate::broker::events::KeyEvent;
-use crate::broker::{Broker, Message, Names, Subscription};
-use crate::collections::{PageKey, in_slot};
+use crate::broker::{Broker, Message, NameFilter, Subscription};
+use crate::collections::{PageKey, key_in_slot};
 use crate::config::Limits;
 use crate::database::Database;
 use async_trait::async_trait;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::object::{Actor, By, Change, Context, Object, Outcome, Payload, Refusal};
-use dynamo::ring::{LEVEL_FIRST, Policy, Quorums, RingView};
+use dynamo::object::{Actor, Change, Context, Object, Outcome, Payload, Refusal, WriteContext};
+use dynamo::ring::{DATA_LEVEL_1, Policy, Quorums, RingView};
 use dynamo::token::slot;
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
@@ -19,7 +19,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use uuid::Uuid;
 
-/// The store as a front end sees it. Any node serves any key. A node implements it with its `Coordinator`. Inside a program,
+/// The store as a front end sees it. Any node serves any key. A node implements it with its `Dispatcher`. Inside a program,
 /// `SnapshotStore` implements it on the objects that were read for the program.
 #[async_trait]
 pub trait KeyValue: Send + Sync + 'static {
@@ -83,19 +83,23 @@ pub trait KeyValue: Send + Sync + 'static {
 
     /// Adds a blocked client to the wait queues for [items](crate::available_items) in some keys. Returns a future that completes
     /// when the client is woken, or `None` if no node maintains a queue and the client has to poll.
-    fn join_wait_queues(&self, _awaited: &[Awaited], _place: PlaceInLine) -> Option<BoxFuture<'static, ()>> {
+    fn join_wait_queues(
+        &self,
+        _awaited: &[AwaitedKey],
+        _position: WaitPosition,
+    ) -> Option<BoxFuture<'static, ()>> {
         None
     }
 
     /// Removes a client from the wait queues.
-    fn leave_wait_queues(&self, _awaited: &[Awaited], _place: PlaceInLine) {}
+    fn leave_wait_queues(&self, _awaited: &[AwaitedKey], _position: WaitPosition) {}
 
     /// Sends a message to its subscribers on all reachable nodes. Returns the number of deliveries.
     async fn publish(&self, message: Message) -> u64;
 
-    /// Publishes keyspace events to the [subscribed](crate::broker::events::Listening) clients of all nodes, at most once. It
+    /// Publishes keyspace events to the [subscribed](crate::broker::events::EventRegistry) clients of all nodes, at most once. It
     /// does not wait for delivery.
-    fn tell(&self, _events: &[KeyEvent]) {}
+    fn publish_keyspace_events(&self, _events: &[KeyEvent]) {}
 
     /// Announces this node's keyspace event subscriptions, its use of broadcast tracking, and the enabled event classes to all
     /// reachable nodes. Returns once they have received them.
@@ -106,7 +110,7 @@ pub trait KeyValue: Send + Sync + 'static {
     async fn subscribers(
         &self,
         subscription: Subscription,
-        names: Names,
+        names: NameFilter,
         client: Option<IpAddr>,
     ) -> BTreeMap<Bytes, u64>;
 
@@ -119,8 +123,8 @@ pub trait KeyValue: Send + Sync + 'static {
     /// Returns the broker with the subscriptions of this node's clients.
     fn broker(&self) -> Arc<Broker>;
 
-    /// Whether [tracking clients](Broker::has_keepers) are notified of all changed keys, whichever node changed them.
-    fn tells_of_changes(&self) -> bool {
+    /// Whether [tracking clients](Broker::has_tracking_clients) are notified of all changed keys, whichever node changed them.
+    fn tracks_all_changes(&self) -> bool {
         false
     }
 
@@ -144,7 +148,7 @@ pub trait KeyValue: Send + Sync + 'static {
 
     /// Returns the ring's data level, which limits writes to formats that every member can read.
     fn level(&self) -> u32 {
-        self.ring().map_or(LEVEL_FIRST, |view| view.ring().level)
+        self.ring().map_or(DATA_LEVEL_1, |view| view.ring().level)
     }
 
     /// Returns the ring's policy for client writes. Front ends enforce it.
@@ -152,7 +156,7 @@ pub trait KeyValue: Send + Sync + 'static {
         self.ring().map(|view| view.ring().policy).unwrap_or_default()
     }
 
-    /// The backpressure that a client's write must wait for while eviction is behind. The wait is bounded.
+    /// Returns the backpressure delay for a client's write, if eviction is falling behind. The wait is bounded.
     fn write_delay(&self) -> Option<BoxFuture<'static, ()>> {
         None
     }
@@ -179,34 +183,34 @@ pub trait KeyValue: Send + Sync + 'static {
 
 /// The key and condition that a blocked client waits for.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Awaited {
+pub struct AwaitedKey {
     /// The key in its stored form.
     pub key: Bytes,
     /// Empty for elements of a list or members of a sorted set. Otherwise it describes new stream entries (see
-    /// [`available_items`](crate::available_items)) or a [slot lock](Awaited::is_turn).
-    pub what: Bytes,
+    /// [`available_items`](crate::available_items)) or a [slot lock](AwaitedKey::is_slot_lock).
+    pub condition: Bytes,
 }
 
-/// The value of `Awaited::what` for a slot lock. The values for stream entries start with other bytes.
-const TURN: &[u8] = &[3];
+/// The value of `AwaitedKey::condition` for a slot lock. The values for stream entries start with other bytes.
+const SLOT_LOCK: &[u8] = &[3];
 
-impl Awaited {
+impl AwaitedKey {
     /// Returns the wait for the lock of a hash slot.
-    pub(crate) fn turn_in(slot: u16) -> Self {
-        Self { key: PageKey { slot, tree: 0, number: 0 }.stored(), what: Bytes::from_static(TURN) }
+    pub(crate) fn slot_lock(slot: u16) -> Self {
+        Self { key: PageKey { slot, tree: 0, number: 0 }.stored(), condition: Bytes::from_static(SLOT_LOCK) }
     }
 
     /// Whether this is a wait for a slot lock: temporary exclusive use of a hash slot. The lock is advisory, and excludes only
     /// others that wait for it too.
     #[must_use]
-    pub fn is_turn(&self) -> bool {
-        self.what == TURN
+    pub fn is_slot_lock(&self) -> bool {
+        self.condition == SLOT_LOCK
     }
 }
 
 /// A client's position in a wait queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PlaceInLine {
+pub struct WaitPosition {
     /// When the client started waiting, in milliseconds since 1970.
     pub since_ms: u64,
     /// Identifies the client among those of this node.
@@ -225,7 +229,7 @@ pub struct Consistency {
     pub strict: bool,
     /// The queue position, in a transaction for a client that was [woken](KeyValue::join_wait_queues). Woken clients that are
     /// ahead of it in the queue pop first.
-    pub place: Option<PlaceInLine>,
+    pub wait_position: Option<WaitPosition>,
 }
 
 impl Consistency {
@@ -288,7 +292,7 @@ pub struct ScanPage {
     pub next: Option<Bytes>,
 }
 
-/// The status that a node reports to its clients. Figures that are only metrics do not belong here.
+/// The status that a node reports to its clients. Values that are only exported as metrics do not belong here.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Overview {
     /// Identity of the data directory.
@@ -390,14 +394,14 @@ pub enum RequestError {
 pub const WRITTEN_BYTES_MAX: usize = 16 << 20;
 
 /// Maximum total size of a transaction's keys before it runs, in bytes.
-pub const HELD_BYTES_MAX: usize = 32 << 20;
+pub const READ_SET_BYTES_MAX: usize = 32 << 20;
 
 const COMMIT_RECORD: &[u8] = b"commit";
 
 /// The hidden key that a home slot writes to commit a transaction over several slots. It is never deleted or flushed.
 #[must_use]
 pub fn commit_record(slot: u16) -> Bytes {
-    Database::OF_SCRIPTS.stored(&in_slot(slot, COMMIT_RECORD))
+    Database::SCRIPTS.stored(&key_in_slot(slot, COMMIT_RECORD))
 }
 
 /// Whether a stored key is a [`commit_record`].
@@ -449,7 +453,7 @@ pub struct Snapshot {
     pub slot: Option<u16>,
     /// The write context: the actor for the program's writes, a timestamp later than that of any object, and the time that
     /// decides which values have expired.
-    pub by: By,
+    pub write_context: WriteContext,
 }
 
 impl Snapshot {
@@ -458,7 +462,7 @@ impl Snapshot {
         for (key, object) in &mut writes {
             if let Some(earliest) = self.objects.earliest_timestamp(key) {
                 let before = self.objects.get(key).unwrap_or_default();
-                let actor = self.objects.actor_of(key).unwrap_or(self.by.actor);
+                let actor = self.objects.actor_of(key).unwrap_or(self.write_context.actor);
                 *object = std::mem::take(object).backdated(actor, &before, earliest);
             }
         }
@@ -489,7 +493,7 @@ pub fn placeholder_actor() -> Actor {
 
 /// The outcome of running a program.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Ran {
+pub enum ProgramOutcome {
     /// The program finished.
     Done {
         /// The reply for the client, as encoded by the front end.
@@ -498,24 +502,24 @@ pub enum Ran {
         writes: Vec<(Bytes, Object)>,
     },
     /// The program needs keys that are not in the snapshot. It has to be rerun from the start with at least the first of them.
-    /// The others are a guess.
+    /// The others are speculative.
     NeedsKeys(Vec<Bytes>),
 }
 
-/// Returns the error for a transaction whose keys hold more than [`HELD_BYTES_MAX`].
+/// Returns the error for a transaction whose keys hold more than [`READ_SET_BYTES_MAX`].
 #[must_use]
-pub fn held_too_much() -> RequestError {
-    RequestError::Invalid(format!("the keys of the transaction hold more than {HELD_BYTES_MAX} bytes"))
+pub fn read_set_too_large() -> RequestError {
+    RequestError::Invalid(format!("the keys of the transaction hold more than {READ_SET_BYTES_MAX} bytes"))
 }
 
 /// Runs programs.
-pub trait Programs: Send + Sync + 'static {
+pub trait ProgramRunner: Send + Sync + 'static {
     /// Runs a program on a snapshot. It has no side effects, so it can be rerun or abandoned.
-    fn run(&self, program: &Bytes, snapshot: &Snapshot) -> Ran;
+    fn run(&self, program: &Bytes, snapshot: &Snapshot) -> ProgramOutcome;
 }
 
 /// Maximum overhead of a string's object beyond the string itself, in bytes.
-const OBJECT_BYTES_EXTRA: usize = 64 << 10;
+const OBJECT_OVERHEAD_BYTES: usize = 64 << 10;
 
 /// The maximum sizes to which a change may grow an object.
 #[derive(Clone, Copy, Debug)]
@@ -530,7 +534,7 @@ impl ObjectBounds {
     #[must_use]
     pub fn of(limits: &Limits) -> Self {
         Self {
-            string_bytes_max: limits.value_bytes_max + OBJECT_BYTES_EXTRA,
+            string_bytes_max: limits.value_bytes_max + OBJECT_OVERHEAD_BYTES,
             collection_bytes_max: limits.collection_bytes_max,
         }
     }
@@ -540,9 +544,9 @@ impl ObjectBounds {
     /// # Errors
     /// Fails with [`Refusal::TooLarge`] if the object exceeds its limit.
     pub fn check(&self, object: &Object) -> Result<(), Refusal> {
-        let string = object.sibling_count() > 0;
+        let is_string = object.sibling_count() > 0;
         let bytes = object.encoded_len();
-        let bytes_max = if string { self.string_bytes_max } else { self.collection_bytes_max };
+        let bytes_max = if is_string { self.string_bytes_max } else { self.collection_bytes_max };
         if bytes > bytes_max {
             return Err(Refusal::TooLarge { bytes: bytes as u64, bytes_max: bytes_max as u64 });
         }

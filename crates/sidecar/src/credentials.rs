@@ -1,7 +1,7 @@
 //! The sidecar's configuration: the store's address, the credentials, and the trusted CAs. The files are read for each
 //! connection, so that changes need no restart.
 
-use annulus_redis::account_of;
+use annulus_redis::service_account_name;
 use anyhow::Context;
 use parking_lot::Mutex;
 use rustls::ClientConfig;
@@ -11,23 +11,23 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 /// Port of the store if none is configured.
-const PORT: &str = "6379";
+const DEFAULT_PORT: &str = "6379";
 
 /// Reads the sidecar's configuration from a directory.
 pub struct Credentials {
-    folder: PathBuf,
+    directory: PathBuf,
     addresses: Vec<String>,
     /// The cached TLS configuration, with the contents of `ca.crt` that it was built from. It holds the sessions that can be
     /// resumed.
-    trust: Mutex<Option<(String, Arc<ClientConfig>)>>,
+    tls_cache: Mutex<Option<(String, Arc<ClientConfig>)>>,
     /// The last configuration that worked, with at most one login. It is a fallback, because the files may be missing briefly, or
     /// be updated at a different time than the nodes.
-    worked: Mutex<Option<Access>>,
+    last_good: Mutex<Option<ConnectSettings>>,
 }
 
 /// The settings for connecting to the store.
 #[derive(Clone)]
-pub struct Access {
+pub struct ConnectSettings {
     /// Addresses, as `host:port`.
     pub addresses: Vec<String>,
     /// The logins to try, in order.
@@ -43,73 +43,75 @@ pub struct Login {
 }
 
 impl Credentials {
-    /// Uses the files in `folder`. If `addresses` is not empty, it overrides the address in those files.
-    pub fn new(folder: PathBuf, addresses: Vec<String>) -> Self {
-        Self { folder, addresses, trust: Mutex::default(), worked: Mutex::default() }
+    /// Uses the files in `directory`. If `addresses` is not empty, it overrides the address in those files.
+    pub fn new(directory: PathBuf, addresses: Vec<String>) -> Self {
+        Self { directory, addresses, tls_cache: Mutex::default(), last_good: Mutex::default() }
     }
 
     /// Returns the configuration in the files, with the last one that worked as a fallback.
     ///
     /// # Errors
     /// Fails if a file is missing or unreadable, and no configuration has worked yet.
-    pub fn access(&self) -> anyhow::Result<Access> {
-        let (read, worked) = (self.read(), self.worked.lock().clone());
-        let Some(worked) = worked else { return read };
-        let Ok(mut access) = read else { return Ok(worked) };
-        if let Some(login) = worked.logins.first() {
+    pub fn settings(&self) -> anyhow::Result<ConnectSettings> {
+        let (current, last_good) = (self.read(), self.last_good.lock().clone());
+        let Some(last_good) = last_good else { return current };
+        let Ok(mut settings) = current else { return Ok(last_good) };
+        if let Some(login) = last_good.logins.first() {
             // Try the last successful user first, so that other logins are not rejected again on each connection.
-            access.logins.sort_by_key(|other| other.user != login.user);
-            if !access.logins.contains(login) {
-                access.logins.push(login.clone());
+            settings.logins.sort_by_key(|other| other.user != login.user);
+            if !settings.logins.contains(login) {
+                settings.logins.push(login.clone());
             }
         }
-        Ok(access)
+        Ok(settings)
     }
 
     /// Records that a node has accepted `login`. `None` means that it requires no authentication.
-    pub fn worked(&self, access: &Access, login: Option<&Login>) {
-        *self.worked.lock() = Some(Access { logins: login.cloned().into_iter().collect(), ..access.clone() });
+    pub fn record_success(&self, settings: &ConnectSettings, login: Option<&Login>) {
+        *self.last_good.lock() =
+            Some(ConnectSettings { logins: login.cloned().into_iter().collect(), ..settings.clone() });
     }
 
-    fn read(&self) -> anyhow::Result<Access> {
+    fn read(&self) -> anyhow::Result<ConnectSettings> {
         // Kubernetes updates a volume atomically by changing the target of this symlink. Resolve it once, so that all files are
         // from the same version.
-        let folder = fs::canonicalize(self.folder.join("..data")).unwrap_or_else(|_| self.folder.clone());
-        let read = |name: &str| match fs::read_to_string(folder.join(name)) {
+        let directory = fs::canonicalize(self.directory.join("..data")).unwrap_or_else(|_| self.directory.clone());
+        let read = |name: &str| match fs::read_to_string(directory.join(name)) {
             Ok(text) => Ok(Some(text.trim_end_matches(['\r', '\n']).to_owned())),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error).with_context(|| self.folder.join(name).display().to_string()),
+            Err(error) => Err(error).with_context(|| self.directory.join(name).display().to_string()),
         };
         let mut addresses = self.addresses.clone();
         if addresses.is_empty() {
             let host = read("host")?
-                .with_context(|| format!("the file 'host' is missing in {}", self.folder.display()))?;
-            addresses.push(format!("{host}:{}", read("port")?.unwrap_or_else(|| PORT.to_owned())));
+                .with_context(|| format!("the file 'host' is missing in {}", self.directory.display()))?;
+            addresses.push(format!("{host}:{}", read("port")?.unwrap_or_else(|| DEFAULT_PORT.to_owned())));
         }
         let mut logins = Vec::new();
         if let Some(password) = read("password")? {
             logins.push(Login { user: read("user")?.unwrap_or_else(|| String::from("default")), password });
         }
         if let Some(token) = read("token")? {
-            let user = account_of(token.as_bytes()).context("the token is not a service account token")?;
+            let user =
+                service_account_name(token.as_bytes()).context("the token is not a service account token")?;
             logins.push(Login { user, password: token });
         }
         let authorities = read("ca.crt")?;
-        let authorities =
-            authorities.with_context(|| format!("the file 'ca.crt' is missing in {}", self.folder.display()))?;
-        Ok(Access { addresses, logins, tls: self.trust(authorities)? })
+        let authorities = authorities
+            .with_context(|| format!("the file 'ca.crt' is missing in {}", self.directory.display()))?;
+        Ok(ConnectSettings { addresses, logins, tls: self.tls_config(authorities)? })
     }
 
     /// Returns a TLS configuration that trusts these CA certificates.
-    fn trust(&self, authorities: String) -> anyhow::Result<Arc<ClientConfig>> {
-        let mut trust = self.trust.lock();
-        if let Some((before, tls)) = &*trust
-            && *before == authorities
+    fn tls_config(&self, authorities: String) -> anyhow::Result<Arc<ClientConfig>> {
+        let mut tls_cache = self.tls_cache.lock();
+        if let Some((cached_authorities, tls)) = &*tls_cache
+            && *cached_authorities == authorities
         {
             return Ok(tls.clone());
         }
         let tls = Arc::new(annulus_pki::client_configuration(&authorities)?);
-        *trust = Some((authorities, tls.clone()));
+        *tls_cache = Some((authorities, tls.clone()));
         Ok(tls)
     }
 }

@@ -4,13 +4,15 @@
 //! relayed unchanged, so all commands work, and the nodes enforce the user's permissions.
 
 mod credentials;
+mod pool;
 mod relay;
-mod store;
+mod session;
 
 use anyhow::{Context, bail};
 use credentials::Credentials;
 use futures::StreamExt;
 use futures::stream::{SelectAll, select_all};
+use pool::ConnectionPool;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -18,7 +20,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use store::Store;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::TcpListenerStream;
@@ -27,9 +28,9 @@ use tokio_util::sync::CancellationToken;
 /// How long in-flight commands may take to finish during shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after a failed `accept`, which most likely means that the process is out of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Interval at which idle connections to nodes are closed.
-const CLEAN_UP_PAUSE: Duration = Duration::from_secs(10);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Flags of `sidecar`. Each can also be set with an environment variable.
 #[derive(clap::Args)]
@@ -70,7 +71,7 @@ struct Metrics {
 /// A sidecar that listens for applications.
 pub struct Sidecar {
     incoming: SelectAll<TcpListenerStream>,
-    store: Arc<Store>,
+    pool: Arc<ConnectionPool>,
     metrics: Metrics,
     connections_max: usize,
 }
@@ -89,7 +90,7 @@ impl Sidecar {
         }
         Ok(Self {
             incoming: listen(arguments.port).await?,
-            store: Arc::new(Store::new(Credentials::new(arguments.credentials, arguments.store))),
+            pool: Arc::new(ConnectionPool::new(Credentials::new(arguments.credentials, arguments.store))),
             metrics: Metrics::default(),
             connections_max: arguments.connections_max,
         })
@@ -111,7 +112,7 @@ impl Sidecar {
     /// Serves applications until `stop` is cancelled, and then finishes in-flight commands.
     pub async fn serve(mut self, stop: CancellationToken) {
         let mut connections = JoinSet::new();
-        let mut clean_up = tokio::time::interval(CLEAN_UP_PAUSE);
+        let mut cleanup = tokio::time::interval(CLEANUP_INTERVAL);
         loop {
             self.metrics.open.set(i64::try_from(connections.len()).unwrap_or(i64::MAX));
             let accepted = tokio::select! {
@@ -120,8 +121,8 @@ impl Sidecar {
                     self.metrics.failed.inc_by(u64::from(!ended.unwrap_or(false)));
                     continue;
                 }
-                _ = clean_up.tick() => {
-                    self.store.drop_unused();
+                _ = cleanup.tick() => {
+                    self.pool.close_idle();
                     continue;
                 }
                 Some(accepted) = self.incoming.next() => accepted,
@@ -129,8 +130,8 @@ impl Sidecar {
             match accepted {
                 Ok(application) if connections.len() < self.connections_max => {
                     self.metrics.accepted.inc();
-                    let store = self.store.clone();
-                    connections.spawn(async move { relay::serve(application, &store).await });
+                    let pool = self.pool.clone();
+                    connections.spawn(async move { relay::serve(application, &pool).await });
                 }
                 Ok(application) => {
                     self.metrics.failed.inc();
@@ -139,7 +140,7 @@ impl Sidecar {
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
@@ -153,11 +154,11 @@ impl Sidecar {
 /// Listens on both the IPv4 and the IPv6 loopback address, because some client libraries resolve `localhost` only to `::1`.
 async fn listen(port: u16) -> anyhow::Result<SelectAll<TcpListenerStream>> {
     let bind = async |address: IpAddr| TcpListener::bind((address, port)).await;
-    let first = bind(Ipv4Addr::LOCALHOST.into()).await;
-    let first = first.with_context(|| format!("listening on 127.0.0.1:{port} for applications"))?;
-    let second = bind(Ipv6Addr::LOCALHOST.into()).await;
-    if let Err(error) = &second {
+    let ipv4 = bind(Ipv4Addr::LOCALHOST.into()).await;
+    let ipv4 = ipv4.with_context(|| format!("listening on 127.0.0.1:{port} for applications"))?;
+    let ipv6 = bind(Ipv6Addr::LOCALHOST.into()).await;
+    if let Err(error) = &ipv6 {
         tracing::info!(%error, port, "not listening on ::1, only on 127.0.0.1");
     }
-    Ok(select_all([Some(first), second.ok()].into_iter().flatten().map(TcpListenerStream::new)))
+    Ok(select_all([Some(ipv4), ipv6.ok()].into_iter().flatten().map(TcpListenerStream::new)))
 }

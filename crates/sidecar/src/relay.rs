@@ -1,7 +1,7 @@
 //! Relays one application connection to a node, and fails over to another node when that connection closes.
 
-use super::store::{Node, Store};
-use annulus_redis::relay::{End, Next, Room, Session};
+use super::pool::{ConnectionPool, NodeConnection};
+use super::session::{Disconnect, Recovery, ReplayBudget, Session};
 use anyhow::ensure;
 use parking_lot::Mutex;
 use std::io;
@@ -11,13 +11,13 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy, sink, 
 use tokio::net::{TcpStream, tcp};
 
 /// How long a request waits for a usable node. Nodes also respond within this time.
-const WAIT_MAX: Duration = Duration::from_secs(5);
+const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a request waits for a usable node if the previous request has timed out waiting.
-const WAIT_AGAIN_MAX: Duration = Duration::from_secs(2);
+const REPEATED_NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of request bytes that are read and rejected in one batch.
-const REFUSED_BYTES_MAX: usize = 1 << 20;
+const REJECTED_BYTES_MAX: usize = 1 << 20;
 /// Delay before failing over, because a node that is shutting down may still be listening.
-const PAUSE: Duration = Duration::from_millis(50);
+const FAILOVER_DELAY: Duration = Duration::from_millis(50);
 /// How long the application may take to close its end after the sidecar has closed the connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Size of the read buffers, in bytes.
@@ -25,43 +25,45 @@ const READ_BYTES: usize = 8 << 10;
 
 /// Serves a connection until the application closes it, or until its node closes it and failover is not possible. Returns whether
 /// a node was available for all of its requests.
-pub async fn serve(mut application: TcpStream, store: &Store) -> bool {
+pub async fn serve(mut application: TcpStream, pool: &ConnectionPool) -> bool {
     let _ = application.set_nodelay(true);
-    let session = Mutex::new(Session::new(&store.room, Instant::now()));
-    let (mut served, mut wait) = (true, WAIT_MAX);
+    let session = Mutex::new(Session::new(&pool.budget, Instant::now()));
+    let (mut all_served, mut timeout) = (true, NODE_TIMEOUT);
     // Connect to a node only when the application has sent a request.
     while session.lock().is_waiting() || matches!(application.peek(&mut [0]).await, Ok(1..)) {
         let mut reason = None;
-        let Ok(mut node) = tokio::time::timeout(wait, connect(store, &session, &mut reason)).await else {
-            (served, wait) = (false, WAIT_AGAIN_MAX);
-            if refuse(&mut application, &session, &reason.unwrap_or_else(|| store.reason())).await {
+        let Ok(mut node) = tokio::time::timeout(timeout, connect(pool, &session, &mut reason)).await else {
+            (all_served, timeout) = (false, REPEATED_NODE_TIMEOUT);
+            if reject_requests(&mut application, &session, &reason.unwrap_or_else(|| pool.last_error())).await {
                 continue;
             }
             break;
         };
-        wait = WAIT_MAX;
-        let next = match relay(&mut application, &mut node.stream, node.old_at, &session).await {
-            Ended::Settled => {
+        timeout = NODE_TIMEOUT;
+        let recovery = match relay(&mut application, &mut node.stream, node.expires_at, &session).await {
+            StopReason::Reusable => {
                 drop(application);
-                store.keep(node).await;
-                return served;
+                pool.release(node).await;
+                return all_served;
             }
-            Ended::Application => Next::End,
-            Ended::Node(end) => {
-                if end == End::Broken {
-                    store.avoid(&node);
+            StopReason::ApplicationClosed => Recovery::Close,
+            StopReason::NodeClosed(end) => {
+                if end == Disconnect::Abrupt {
+                    pool.avoid(&node);
                 }
-                tokio::time::sleep(PAUSE).await;
-                session.lock().after(end)
+                tokio::time::sleep(FAILOVER_DELAY).await;
+                session.lock().on_disconnect(end)
             }
-            Ended::Old => Next::GoOn,
+            StopReason::Expired => Recovery::Replay,
         };
-        let goes_on = match next {
-            Next::GoOn => true,
-            Next::Refuse => refuse(&mut application, &session, "a node stopped before it replied").await,
-            Next::End => false,
+        let is_usable = match recovery {
+            Recovery::Replay => true,
+            Recovery::Reject => {
+                reject_requests(&mut application, &session, "a node stopped before it replied").await
+            }
+            Recovery::Close => false,
         };
-        if !goes_on {
+        if !is_usable {
             break;
         }
     }
@@ -69,115 +71,119 @@ pub async fn serve(mut application: TcpStream, store: &Store) -> bool {
     if application.shutdown().await.is_ok() {
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, copy(&mut application, &mut sink())).await;
     }
-    served
+    all_served
 }
 
 /// Replies to every pending request with an error, so that a client library that ignores an error for its first request also gets
 /// one for the next. Returns whether the connection is still usable.
-async fn refuse(application: &mut TcpStream, session: &Mutex<Session>, reason: &str) -> bool {
+async fn reject_requests(application: &mut TcpStream, session: &Mutex<Session>, reason: &str) -> bool {
     let mut buffer = vec![0; READ_BYTES];
-    for _ in 0..REFUSED_BYTES_MAX / READ_BYTES {
+    for _ in 0..REJECTED_BYTES_MAX / READ_BYTES {
         let Ok(bytes @ 1..) = application.try_read(&mut buffer) else { break };
-        session.lock().note_requests(&buffer[..bytes], Instant::now());
+        session.lock().record_requests(&buffer[..bytes], Instant::now());
     }
-    let refused = session.lock().refuse();
+    let rejected = session.lock().reject_unanswered();
     let reason = reason.replace(['\r', '\n'], " ");
-    let refusal = format!("-CLUSTERDOWN the store is unavailable; nothing was written: {reason}\r\n");
-    let told = async {
-        for _ in 0..refused.unwrap_or(1) {
-            application.write_all(refusal.as_bytes()).await?;
+    let error_reply = format!("-CLUSTERDOWN the store is unavailable; nothing was written: {reason}\r\n");
+    let written = async {
+        for _ in 0..rejected.unwrap_or(1) {
+            application.write_all(error_reply.as_bytes()).await?;
         }
         io::Result::Ok(())
     };
-    let told = tokio::time::timeout(WAIT_MAX, told).await;
-    matches!(told, Ok(Ok(()))) && refused.is_some()
+    let written = tokio::time::timeout(NODE_TIMEOUT, written).await;
+    matches!(written, Ok(Ok(()))) && rejected.is_some()
 }
 
 /// Connects to a node, and restores the connection state that the application had set up on the previous one. Retries until it
 /// succeeds, and stores the last rejection in `reason`.
-async fn connect(store: &Store, session: &Mutex<Session>, reason: &mut Option<String>) -> Node {
+async fn connect(pool: &ConnectionPool, session: &Mutex<Session>, reason: &mut Option<String>) -> NodeConnection {
     loop {
-        let mut node = store.connect().await;
-        match agree(&mut node, session).await {
+        let mut node = pool.connect().await;
+        match replay_setup(&mut node, session).await {
             Ok(()) => return node,
             Err(error) => *reason = Some(format!("{error:#}")),
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(FAILOVER_DELAY).await;
     }
 }
 
 /// Replays on `node` the commands that set up the application's connection state on the previous node.
-async fn agree(node: &mut Node, session: &Mutex<Session>) -> anyhow::Result<()> {
-    let agreements = session.lock().agreements();
-    if agreements.is_empty() {
+async fn replay_setup(node: &mut NodeConnection, session: &Mutex<Session>) -> anyhow::Result<()> {
+    let setup_requests = session.lock().setup_requests();
+    if setup_requests.is_empty() {
         return Ok(());
     }
-    let agreed = async {
-        node.stream.write_all(&agreements).await?;
+    let replay = async {
+        node.stream.write_all(&setup_requests).await?;
         node.stream.flush().await?;
-        let (mut anew, mut buffer) = (Session::new(&Room::new(usize::MAX), Instant::now()), [0; 1024]);
-        anew.note_requests(&agreements, Instant::now());
-        while anew.is_waiting() {
+        let (mut replayed, mut buffer) = (Session::new(&ReplayBudget::new(usize::MAX), Instant::now()), [0; 1024]);
+        replayed.record_requests(&setup_requests, Instant::now());
+        while replayed.is_waiting() {
             let bytes = node.stream.read(&mut buffer).await?;
             ensure!(bytes > 0, "the node closed the connection");
-            anew.note_replies(&buffer[..bytes], Instant::now());
+            replayed.record_replies(&buffer[..bytes], Instant::now());
         }
-        ensure!(anew.agreements() == agreements, "the node rejects what another accepted, such as a login");
+        ensure!(
+            replayed.setup_requests() == setup_requests,
+            "the new node rejected a connection setup command, such as AUTH, that the previous node had accepted"
+        );
         Ok(())
     };
-    tokio::time::timeout(WAIT_MAX, agreed).await?
+    tokio::time::timeout(NODE_TIMEOUT, replay).await?
 }
 
 /// Why relaying between an application connection and a node connection has stopped.
-enum Ended {
+enum StopReason {
     /// The application has closed its connection, and the node connection can be reused.
-    Settled,
+    Reusable,
     /// The application has disconnected, or has half-closed its connection and received all replies.
-    Application,
-    Node(End),
+    ApplicationClosed,
+    /// The node connection has ended.
+    NodeClosed(Disconnect),
     /// The node connection has reached its maximum age, so the next request should use a new one.
-    Old,
+    Expired,
 }
 
-/// Relays bytes in both directions. `old_at` is the time at which the node connection should be replaced.
+/// Relays bytes in both directions. `expires_at` is the time at which the node connection should be replaced.
 async fn relay(
     application: &mut TcpStream,
     node: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    old_at: Instant,
+    expires_at: Instant,
     session: &Mutex<Session>,
-) -> Ended {
+) -> StopReason {
     let (requests, replies) = application.split();
     let (from_node, to_node) = split(node);
-    let is_complete = AtomicBool::new(false);
+    let is_input_closed = AtomicBool::new(false);
     let forward = async {
-        match pass_requests(requests, to_node, session, &is_complete, old_at).await {
-            Ok(Some(ended)) => ended,
+        match forward_requests(requests, to_node, session, &is_input_closed, expires_at).await {
+            Ok(Some(stop_reason)) => stop_reason,
             // Replies to the requests already sent may still arrive.
             Ok(None) | Err(_) => std::future::pending().await,
         }
     };
-    let ended = tokio::select! {
+    let stop_reason = tokio::select! {
         biased;
-        ended = pass_replies(from_node, replies, session) => ended,
-        ended = forward => ended,
+        stop_reason = forward_replies(from_node, replies, session) => stop_reason,
+        stop_reason = forward => stop_reason,
     };
     // When its client half-closes, a node may close the connection without a reply, for example during a blocking pop. That is
     // not a node failure.
-    if is_complete.load(Relaxed) { Ended::Application } else { ended }
+    if is_input_closed.load(Relaxed) { StopReason::ApplicationClosed } else { stop_reason }
 }
 
-/// Sends the node the requests that the previous node did not answer, and then the application's new requests. Sets `is_complete`
-/// when the application has stopped sending.
-async fn pass_requests(
+/// Sends the node the requests that the previous node did not answer, and then the application's new requests. Sets
+/// `is_input_closed` when the application has stopped sending.
+async fn forward_requests(
     mut application: tcp::ReadHalf<'_>,
     mut node: impl AsyncWrite + Unpin,
     session: &Mutex<Session>,
-    is_complete: &AtomicBool,
-    old_at: Instant,
-) -> io::Result<Option<Ended>> {
-    let mut buffer = session.lock().unanswered(Instant::now());
+    is_input_closed: &AtomicBool,
+    expires_at: Instant,
+) -> io::Result<Option<StopReason>> {
+    let mut buffer = session.lock().unanswered_requests(Instant::now());
     loop {
-        let passing = async {
+        let transfer = async {
             node.write_all(&buffer).await?;
             node.flush().await?;
             buffer.clear();
@@ -186,34 +192,34 @@ async fn pass_requests(
             io::Result::Ok(application.read_buf(&mut buffer).await.unwrap_or(0))
         };
         let bytes = tokio::select! {
-            bytes = passing => bytes?,
-            () = silence(session) => return Ok(Some(Ended::Node(End::Broken))),
+            bytes = transfer => bytes?,
+            () = wait_until_unresponsive(session) => return Ok(Some(StopReason::NodeClosed(Disconnect::Abrupt))),
         };
         if bytes == 0 {
             break;
         }
         let (mut session, now) = (session.lock(), Instant::now());
-        let may_move = old_at <= now && session.is_settled();
-        session.note_requests(&buffer, now);
-        if may_move && session.after(End::InOrder) == Next::GoOn {
-            return Ok(Some(Ended::Old));
+        let may_switch_node = expires_at <= now && session.is_idle();
+        session.record_requests(&buffer, now);
+        if may_switch_node && session.on_disconnect(Disconnect::Graceful) == Recovery::Replay {
+            return Ok(Some(StopReason::Expired));
         }
     }
-    if session.lock().is_settled() {
-        return Ok(Some(Ended::Settled));
+    if session.lock().is_idle() {
+        return Ok(Some(StopReason::Reusable));
     }
-    is_complete.store(true, Relaxed);
+    is_input_closed.store(true, Relaxed);
     // The node answers the requests that it has received, and then closes the connection.
     node.shutdown().await?;
     Ok(None)
 }
 
 /// Returns when a reply is pending and the node has sent nothing for too long.
-async fn silence(session: &Mutex<Session>) {
+async fn wait_until_unresponsive(session: &Mutex<Session>) {
     loop {
         let now = Instant::now();
-        let silent_at = session.lock().silent_at(now);
-        match silent_at {
+        let unresponsive_at = session.lock().unresponsive_at(now);
+        match unresponsive_at {
             None => return std::future::pending().await,
             Some(at) if at <= now => return,
             Some(at) => tokio::time::sleep_until(at.into()).await,
@@ -222,24 +228,24 @@ async fn silence(session: &Mutex<Session>) {
 }
 
 /// Relays replies until the node closes the connection.
-async fn pass_replies(
+async fn forward_replies(
     mut node: impl AsyncRead + Unpin,
     mut application: tcp::WriteHalf<'_>,
     session: &Mutex<Session>,
-) -> Ended {
+) -> StopReason {
     let mut buffer = vec![0; READ_BYTES];
     loop {
         let bytes = match node.read(&mut buffer).await {
-            Ok(0) => return Ended::Node(End::InOrder),
+            Ok(0) => return StopReason::NodeClosed(Disconnect::Graceful),
             Ok(bytes) => bytes,
             // This includes a connection that was closed without a TLS `close_notify`.
-            Err(_) => return Ended::Node(End::Broken),
+            Err(_) => return StopReason::NodeClosed(Disconnect::Abrupt),
         };
-        let bytes = session.lock().note_replies(&buffer[..bytes], Instant::now());
+        let bytes = session.lock().record_replies(&buffer[..bytes], Instant::now());
         if application.write_all(&buffer[..bytes]).await.is_err() {
-            return Ended::Application;
+            return StopReason::ApplicationClosed;
         }
-        session.lock().note_passed_on(Instant::now());
+        session.lock().record_forwarded(Instant::now());
     }
 }
 
@@ -258,29 +264,29 @@ mod tests {
         {
             let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
             let mut application = listener.accept().await.unwrap().0;
-            let (mut node, mut far) = tokio::io::duplex(1000);
+            let (mut node, mut node_side) = tokio::io::duplex(1000);
             let now = Instant::now();
-            let session = Mutex::new(Session::new(&Room::new(1000), now));
-            session.lock().note_requests(first.as_bytes(), now);
-            let old_at = now + Duration::from_millis(50);
-            let relayed = relay(&mut application, &mut node, old_at, &session);
+            let session = Mutex::new(Session::new(&ReplayBudget::new(1000), now));
+            session.lock().record_requests(first.as_bytes(), now);
+            let expires_at = now + Duration::from_millis(50);
+            let relayed = relay(&mut application, &mut node, expires_at, &session);
             let second = "*2\r\n$3\r\nGET\r\n$1\r\na\r\n";
-            let talk = async {
+            let exchange = async {
                 let mut bytes = vec![0; first.len()];
-                far.read_exact(&mut bytes).await.unwrap();
-                far.write_all(reply.as_bytes()).await.unwrap();
+                node_side.read_exact(&mut bytes).await.unwrap();
+                node_side.write_all(reply.as_bytes()).await.unwrap();
                 client.read_exact(&mut vec![0; reply.len()]).await.unwrap();
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 client.write_all(second.as_bytes()).await.unwrap();
                 let mut bytes = vec![0; second.len()];
-                far.read_exact(&mut bytes).await.unwrap();
+                node_side.read_exact(&mut bytes).await.unwrap();
             };
             let has_moved = tokio::select! {
-                ended = relayed => matches!(ended, Ended::Old),
-                () = talk => false,
+                stop_reason = relayed => matches!(stop_reason, StopReason::Expired),
+                () = exchange => false,
             };
             assert_eq!(has_moved, moves, "{first}");
-            let unanswered = session.lock().unanswered(now);
+            let unanswered = session.lock().unanswered_requests(now);
             assert_eq!(unanswered, second.as_bytes());
         }
     }

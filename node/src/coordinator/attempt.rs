@@ -4,7 +4,6 @@
 use super::{Coordinator, RequestError};
 use crate::config::Limits;
 use crate::replica::ReplicaError;
-use annulus_proto::v1::{Failure, failure, reply};
 use dynamo::hlc::Hlc;
 use dynamo::transaction::Condition;
 use std::collections::BTreeSet;
@@ -13,7 +12,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 /// Delay between two attempts.
-pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(5);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// The reason why an attempt to execute a request failed.
 #[derive(Clone, Debug)]
@@ -23,7 +22,7 @@ pub(super) enum AttemptError {
     /// The preference lists of the keys differ in the ring with this epoch. Retry once that ring is installed.
     RingChanged(u64),
     /// The write's timestamp was rejected. A timestamp just after this one would be accepted.
-    Overdue(Hlc),
+    TimestampRejected(Hlc),
     /// The request failed.
     Request(RequestError),
 }
@@ -31,12 +30,12 @@ pub(super) enum AttemptError {
 /// The reason why a ballot ended.
 pub(super) enum BallotError {
     /// The leader must prepare a higher ballot, because another leader has taken over or a local commit has failed.
-    Overtaken,
+    Preempted,
     /// The keys must first be read from a quorum, because other replicas have different copies or the keys' database was flushed.
-    Differs,
-    /// Too many disks are full. `why` is the error from one of the replicas. `is_accepted` is true if another replica has
+    CopiesDiffer,
+    /// Too many disks are full. `reason` is the error from one of the replicas. `is_accepted` is true if another replica has
     /// accepted the batch.
-    DiskFull { why: String, is_accepted: bool },
+    DiskFull { reason: String, is_accepted: bool },
     /// The slot has an intent whose outcome this node has to learn first.
     InDoubt(Condition),
     /// Other slots that the batch needs are unavailable. Nothing was written.
@@ -48,18 +47,18 @@ pub(super) enum BallotError {
 /// Why a batch could not read or prepare other slots.
 pub(super) enum Blocked {
     /// These slots refused or did not respond. If `error` is set, the transactions that need them fail. Otherwise they retry.
-    By { slots: BTreeSet<u16>, error: Option<RequestError> },
+    Slots { slots: BTreeSet<u16>, error: Option<RequestError> },
     /// The values of the keys exceed the amount that a batch may read.
     TooLarge,
 }
 
 impl Blocked {
     pub(super) fn retry(slots: impl IntoIterator<Item = u16>) -> Self {
-        Self::By { slots: slots.into_iter().collect(), error: None }
+        Self::Slots { slots: slots.into_iter().collect(), error: None }
     }
 
     pub(super) fn failed(slots: impl IntoIterator<Item = u16>, error: RequestError) -> Self {
-        Self::By { slots: slots.into_iter().collect(), error: Some(error) }
+        Self::Slots { slots: slots.into_iter().collect(), error: Some(error) }
     }
 }
 
@@ -72,11 +71,11 @@ impl<E: Into<AttemptError>> From<E> for BallotError {
 impl AttemptError {
     /// Adjusts this error for a request that an earlier attempt may have executed. A rejection implies that nothing was executed,
     /// so it becomes `Unavailable`.
-    pub(super) fn after_unknown(self) -> Self {
+    pub(super) fn after_unknown_outcome(self) -> Self {
         match self {
             Self::Retry
             | Self::RingChanged(_)
-            | Self::Overdue(_)
+            | Self::TimestampRejected(_)
             | Self::Request(RequestError::Unavailable { .. } | RequestError::TimedOut(_)) => self,
             Self::Request(error) => {
                 let missing = format!("{error}; it may have been applied");
@@ -100,8 +99,8 @@ impl From<RequestError> for AttemptError {
 impl From<ReplicaError> for AttemptError {
     fn from(error: ReplicaError) -> Self {
         match error {
-            ReplicaError::RingChanged | ReplicaError::Behind => Self::Retry,
-            ReplicaError::Overdue(given) => Self::Overdue(given),
+            ReplicaError::RingChanged | ReplicaError::RingBehind => Self::Retry,
+            ReplicaError::TimestampRejected(latest) => Self::TimestampRejected(latest),
             error => Self::Request(error.into()),
         }
     }
@@ -113,32 +112,22 @@ impl Coordinator {
     where
         F: Future<Output = Result<T, AttemptError>>,
     {
-        let limit = self.parts.limits.request_timeout;
-        let until = Instant::now() + limit;
+        let time_limit = self.parts.limits.request_timeout;
+        let deadline = Instant::now() + time_limit;
         loop {
             match attempt().await {
-                Ok(done) => return Ok(done),
+                Ok(result) => return Ok(result),
                 Err(AttemptError::Request(error)) => return Err(error),
-                Err(AttemptError::Overdue(_)) => {}
-                Err(AttemptError::Retry) => tokio::time::sleep(RETRY_PAUSE).await,
+                Err(AttemptError::TimestampRejected(_)) => {}
+                Err(AttemptError::Retry) => tokio::time::sleep(RETRY_DELAY).await,
                 Err(AttemptError::RingChanged(epoch)) => {
-                    let _ = timeout_at(until, self.parts.ring.reached(epoch)).await;
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                    let _ = timeout_at(deadline, self.parts.ring.wait_for_epoch(epoch)).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
-            if Instant::now() >= until {
-                return Err(RequestError::TimedOut(limit));
+            if Instant::now() >= deadline {
+                return Err(RequestError::TimedOut(time_limit));
             }
         }
     }
-}
-
-/// Returns the reply to an invalid request from a peer.
-pub(super) fn invalid(error: impl std::fmt::Display) -> reply::Result {
-    failed(failure::Code::Invalid, &error.to_string())
-}
-
-/// Returns the reply to a failed request from a peer.
-pub(super) fn failed(code: failure::Code, message: &str) -> reply::Result {
-    reply::Result::Failure(Failure { code: code as i32, message: message.to_owned(), ..Failure::default() })
 }

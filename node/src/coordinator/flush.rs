@@ -8,18 +8,18 @@
 //! before the first message, the node returned a later time, so the transaction's writes are hidden. Otherwise the transaction
 //! waited for the second message, and restarts.
 
-use super::attempt::{failed, forward_timeout};
+use super::attempt::forward_timeout;
 use super::{Coordinator, RequestError};
-use crate::peers::{Peer, PeerError};
+use crate::peers::{Peer, PeerError, failure_reply};
 use crate::replica::READ_LEASE_TERM;
-use crate::ring_state::Installed;
+use crate::ring_state::InstalledRing;
 use annulus_proto::v1::{AnnounceFlush, Flush, Read, failure, reply, request::Operation};
 use annulus_redis::database::Database;
 use bytes::Bytes;
 use dynamo::hlc::{Clock, Hlc};
 use dynamo::preference::MemberIndex;
-use dynamo::ring::{LEVEL_NOTES, Member};
-use dynamo::transaction::{Accepting, Lists};
+use dynamo::ring::{DATA_LEVEL_4, Member};
+use dynamo::transaction::{AcceptQuorum, ReplicaLists};
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeMap;
@@ -30,20 +30,20 @@ use tokio::time::{Instant, timeout};
 
 /// Margin between the latest reported clock and the cutoff, in milliseconds. It is needed because a transaction may issue many
 /// timestamps from one clock reading.
-const LATER_MS: u64 = 1;
+const CUTOFF_MARGIN_MS: u64 = 1;
 
 /// The cutoff of a flush, computed from the clocks that the nodes reported.
-struct Times {
+struct Cutoff {
     /// Later than every reported clock, except those that are far ahead of the median.
-    latest: Hlc,
-    /// Whether `latest` is later than all reported clocks, without exception.
-    is_of_all: bool,
+    timestamp: Hlc,
+    /// Whether `timestamp` is later than all reported clocks, without exception.
+    covers_all_clocks: bool,
 }
 
 /// The members' responses to one message.
 #[derive(Default)]
-struct Answers {
-    times: BTreeMap<MemberIndex, Hlc>,
+struct Responses {
+    clocks: BTreeMap<MemberIndex, Hlc>,
     /// The members that failed to respond, each with its name and the reason.
     missing: BTreeMap<MemberIndex, String>,
 }
@@ -51,39 +51,39 @@ struct Answers {
 impl Coordinator {
     /// Hides the contents of one database, or of all databases. Returns `false` if keys may remain, because the ring's data level
     /// is too old for such a flush or a clock is far ahead.
-    pub(super) async fn flush_everywhere(&self, database: Option<Database>) -> Result<bool, RequestError> {
-        if self.installed()?.view.ring().level < LEVEL_NOTES {
+    pub(crate) async fn flush_cluster(&self, database: Option<Database>) -> Result<bool, RequestError> {
+        if self.installed()?.view.ring().level < DATA_LEVEL_4 {
             return Ok(false);
         }
         let is_flushed = |other: Database| match database {
             Some(database) => other == database,
-            None => other.is_of_clients() || other == Database::OF_TRANSFERS,
+            None => other.is_selectable() || other == Database::TRANSFERS,
         };
         let (id, limits) = (rand::random(), &self.parts.limits);
         let announced = AnnounceFlush { id, database: database.map(|database| database.number().into()) };
         // Transactions are blocked during this phase, so use the short timeout in case a node hangs.
-        let announced = self.tell_all(&Operation::AnnounceFlush(announced), limits.replica_timeout).await?;
+        let announced = self.broadcast(&Operation::AnnounceFlush(announced), limits.replica_timeout).await?;
         if let Err(error) = self.check_majorities(&announced) {
             // Cancel the flush: hide nothing, and unblock transactions.
-            self.tell_all(&Operation::Flush(Flush { id, until: Vec::new() }), limits.replica_timeout).await?;
+            self.broadcast(&Operation::Flush(Flush { id, until: Vec::new() }), limits.replica_timeout).await?;
             return Err(error);
         }
-        let times = Times::of(announced.times.values().copied().collect());
-        let until = Database::all().map(|database| if is_flushed(database) { times.latest.0 } else { 0 });
+        let cutoff = Cutoff::from_clocks(announced.clocks.values().copied().collect());
+        let until = Database::all().map(|database| if is_flushed(database) { cutoff.timestamp.0 } else { 0 });
         let flush = Flush { id, until: until.collect() };
         if self.installed()?.me.is_none() {
             self.parts.replica.flush(&flush.until).await?;
         }
-        let mut flushed = self.tell_all(&Operation::Flush(flush), forward_timeout(limits)).await?;
+        let mut flushed = self.broadcast(&Operation::Flush(flush), forward_timeout(limits)).await?;
         // Do not count nodes that missed the first phase. A transaction that read from one of them may be later than the cutoff.
-        flushed.times.retain(|member, _| announced.times.contains_key(member));
+        flushed.clocks.retain(|member, _| announced.clocks.contains_key(member));
         flushed.missing.extend(announced.missing);
         self.check_majorities(&flushed)?;
         if !flushed.missing.is_empty() {
             // A node with a read lease learns of the flush when it renews the lease.
             tokio::time::sleep(READ_LEASE_TERM).await;
         }
-        Ok(times.is_of_all)
+        Ok(cutoff.covers_all_clocks)
     }
 
     /// Learns of all acknowledged flushes, which this node may have missed while it was paused or partitioned. Reads and
@@ -92,7 +92,7 @@ impl Coordinator {
     /// A flush has reached a majority of every preference list, and replies carry the flush times of their sender. Replies from
     /// half of any one list are therefore enough, and a peer that hangs causes no delay. If too few respond, the caller continues
     /// with the flushes that this node knows.
-    pub(super) async fn catch_up_on_flushes(&self, installed: &Installed) {
+    pub(crate) async fn catch_up_on_flushes(&self, installed: &InstalledRing) {
         let (peers, is_me) = (&self.parts.peers, |member: &&MemberIndex| installed.me == Some(**member));
         let is_up =
             |member: &&MemberIndex| is_me(member) || peers.by_index(**member).is_some_and(|peer| peer.is_up());
@@ -101,37 +101,40 @@ impl Coordinator {
         let reachable = lists.clone().find(|list| list.iter().filter(is_up).count() >= half(list));
         let Some(list) = reachable.or_else(|| lists.next()) else { return };
         let needed = half(list) - list.iter().filter(is_me).count();
-        let asked = list.iter().filter(|member| !is_me(member)).filter_map(|member| peers.by_index(*member));
-        let answers = asked.map(ping).collect::<FuturesUnordered<_>>().filter(|has_answered| ready(*has_answered));
-        let _ = timeout(self.parts.limits.replica_timeout, answers.take(needed).count()).await;
+        let others = list.iter().filter(|member| !is_me(member)).filter_map(|member| peers.by_index(*member));
+        let responses =
+            others.map(ping).collect::<FuturesUnordered<_>>().filter(|has_responded| ready(*has_responded));
+        let _ = timeout(self.parts.limits.replica_timeout, responses.take(needed).count()).await;
     }
 
     /// Sends a message to all reachable members, and collects their responses.
-    async fn tell_all(&self, message: &Operation, wait_max: Duration) -> Result<Answers, RequestError> {
+    async fn broadcast(&self, message: &Operation, wait_max: Duration) -> Result<Responses, RequestError> {
         let installed = self.installed()?;
-        let tell = async |member: &Member| {
-            let time = timeout(wait_max, self.tell_member(&installed, member, message.clone())).await;
-            (member.index, time.unwrap_or_else(|late| Err(late.to_string())))
+        let send = async |member: &Member| {
+            let clock = timeout(wait_max, self.send_to_member(&installed, member, message.clone())).await;
+            (member.index, clock.unwrap_or_else(|elapsed| Err(elapsed.to_string())))
         };
-        let mut answers = Answers::default();
-        for (member, time) in join_all(installed.view.ring().members.iter().map(tell)).await {
-            match time {
-                Ok(time) => _ = answers.times.insert(member, time),
-                Err(why) => _ = answers.missing.insert(member, format!("{} ({why})", installed.name(member))),
+        let mut responses = Responses::default();
+        for (member, clock) in join_all(installed.view.ring().members.iter().map(send)).await {
+            match clock {
+                Ok(clock) => _ = responses.clocks.insert(member, clock),
+                Err(reason) => {
+                    _ = responses.missing.insert(member, format!("{} ({reason})", installed.name(member)))
+                }
             }
         }
-        Ok(answers)
+        Ok(responses)
     }
 
     /// Checks that, in every partition, enough replicas have responded to accept a transaction, so that every read and write
     /// quorum includes one of them. The other nodes learn of the flush from their first reply from a node that knows of it.
-    fn check_majorities(&self, Answers { times, missing }: &Answers) -> Result<(), RequestError> {
+    fn check_majorities(&self, Responses { clocks, missing }: &Responses) -> Result<(), RequestError> {
         let installed = self.installed()?;
         let ring = installed.view.ring();
-        for Accepting { list, least: need, .. } in
-            ring.partitions.iter().flat_map(|placement| Lists::of(ring, placement).accepting)
+        for AcceptQuorum { list, required: need, .. } in
+            ring.partitions.iter().flat_map(|placement| ReplicaLists::of(ring, placement).accepting)
         {
-            let got = list.iter().filter(|member| times.contains_key(member)).count();
+            let got = list.iter().filter(|member| clocks.contains_key(member)).count();
             if got < need {
                 let missing = missing.values().cloned().collect::<Vec<_>>().join(", ");
                 return Err(RequestError::Unavailable { got, need, missing });
@@ -140,16 +143,17 @@ impl Coordinator {
         Ok(())
     }
 
-    async fn tell_member(
+    /// Sends a message to a member, which may be this node. Returns the member's clock, or the reason for the failure.
+    async fn send_to_member(
         &self,
-        installed: &Installed,
+        installed: &InstalledRing,
         member: &Member,
         message: Operation,
     ) -> Result<Hlc, String> {
-        let is_here = installed.me == Some(member.index);
-        let answer = match message {
-            Operation::AnnounceFlush(announced) if is_here => self.announce_flush_here(announced),
-            Operation::Flush(flush) if is_here => self.flush_here(&flush).await,
+        let is_local = installed.me == Some(member.index);
+        let response = match message {
+            Operation::AnnounceFlush(announced) if is_local => self.handle_announce_flush(announced),
+            Operation::Flush(flush) if is_local => self.handle_flush(&flush).await,
             message => {
                 let peer = self.parts.peers.by_incarnation(member.incarnation);
                 let peer = peer.ok_or_else(|| PeerError::Down.to_string())?;
@@ -163,29 +167,31 @@ impl Coordinator {
                 peer.request(Bytes::new(), 0, message).await.map_err(|error| error.to_string())?
             }
         };
-        match answer {
-            reply::Result::Now(time) => Ok(Hlc(time)),
+        match response {
+            reply::Result::Now(clock) => Ok(Hlc(clock)),
             reply::Result::Failure(failure) => Err(failure.message),
             _ => Err(PeerError::Protocol.to_string()),
         }
     }
 
     /// Handles the first phase: blocks transactions, and returns this node's clock.
-    pub(super) fn announce_flush_here(&self, AnnounceFlush { id, database }: AnnounceFlush) -> reply::Result {
+    pub(crate) fn handle_announce_flush(&self, AnnounceFlush { id, database }: AnnounceFlush) -> reply::Result {
         let (replica, until) = (&self.parts.replica, Instant::now() + forward_timeout(&self.parts.limits));
-        replica.announced_flushes().announce(id, database.and_then(Database::numbered), until);
+        replica.announced_flushes().announce(id, database.and_then(Database::from_number), until);
         reply::Result::Now(replica.now().0)
     }
 
     /// Handles the second phase: hides the values up to the cutoff, and unblocks transactions.
-    pub(super) async fn flush_here(&self, flush: &Flush) -> reply::Result {
+    pub(crate) async fn handle_flush(&self, flush: &Flush) -> reply::Result {
         let replica = &self.parts.replica;
         let stored = replica.flush(&flush.until).await;
-        let have_waited = replica.announced_flushes().end(flush.id);
+        let was_still_blocking = replica.announced_flushes().end(flush.id);
         match stored {
-            Ok(()) if have_waited => reply::Result::Now(replica.now().0),
-            Ok(()) => failed(failure::Code::Unavailable, "the flush arrived too late: modified keys may remain"),
-            Err(error) => self.refusal(error),
+            Ok(()) if was_still_blocking => reply::Result::Now(replica.now().0),
+            Ok(()) => {
+                failure_reply(failure::Code::Unavailable, "the flush arrived too late: modified keys may remain")
+            }
+            Err(error) => self.error_reply(error),
         }
     }
 }
@@ -196,18 +202,18 @@ async fn ping(peer: Arc<Peer>) -> bool {
     let request = || peer.request(Bytes::new(), 0, Operation::Read(Read::default()));
     match request().await {
         Err(PeerError::Lost) => request().await.is_ok(),
-        answer => answer.is_ok(),
+        response => response.is_ok(),
     }
 }
 
-impl Times {
+impl Cutoff {
     /// Computes the cutoff, ignoring clocks that are far ahead of the median.
-    fn of(mut told: Vec<Hlc>) -> Self {
-        told.sort_unstable();
-        let middle = told.get(told.len().saturating_sub(1) / 2).copied().unwrap_or_default();
-        let right = told.partition_point(|&time| time <= middle.plus_ms(Clock::DRIFT_MAX_MS));
-        let latest = told[..right].last().copied().unwrap_or_default();
-        Self { latest: latest.plus_ms(LATER_MS), is_of_all: right == told.len() }
+    fn from_clocks(mut clocks: Vec<Hlc>) -> Self {
+        clocks.sort_unstable();
+        let median = clocks.get(clocks.len().saturating_sub(1) / 2).copied().unwrap_or_default();
+        let plausible_count = clocks.partition_point(|&clock| clock <= median.plus_ms(Clock::DRIFT_MAX_MS));
+        let timestamp = clocks[..plausible_count].last().copied().unwrap_or_default();
+        Self { timestamp: timestamp.plus_ms(CUTOFF_MARGIN_MS), covers_all_clocks: plausible_count == clocks.len() }
     }
 }
 
@@ -218,13 +224,14 @@ mod tests {
     #[test]
     fn flush_cutoff_ignores_clocks_that_are_far_ahead() {
         let at = |ms| Hlc::from_wall(1_000_000_000 + ms);
-        let of = |told: &[u64]| {
-            let Times { latest, is_of_all } = Times::of(told.iter().map(|&ms| at(ms)).collect());
-            (latest, is_of_all)
+        let cutoff = |clocks: &[u64]| {
+            let Cutoff { timestamp, covers_all_clocks } =
+                Cutoff::from_clocks(clocks.iter().map(|&ms| at(ms)).collect());
+            (timestamp, covers_all_clocks)
         };
-        assert_eq!(of(&[7, 3, 5]), (at(8), true));
-        assert_eq!(of(&[7, 90_000_000, 5]), (at(8), false));
-        assert_eq!(of(&[90_000_000, 5]), (at(6), false));
-        assert_eq!(Times::of(Vec::new()).latest, Hlc::default().plus_ms(1));
+        assert_eq!(cutoff(&[7, 3, 5]), (at(8), true));
+        assert_eq!(cutoff(&[7, 90_000_000, 5]), (at(8), false));
+        assert_eq!(cutoff(&[90_000_000, 5]), (at(6), false));
+        assert_eq!(Cutoff::from_clocks(Vec::new()).timestamp, Hlc::default().plus_ms(1));
     }
 }

@@ -1,15 +1,15 @@
 //! Forwards a write to a replica of its key, or a transaction to the leader of its hash slot.
 
 use super::attempt::{AttemptError, forward_timeout};
-use super::timestamps::{DatingFields, Timestamps};
+use super::timestamps::{TimestampFields, Timestamps};
 use super::{Coordinator, RequestError};
-use crate::peers::{Answer, PeerError};
-use crate::ring_state::Installed;
+use crate::peers::{PeerError, PeerResult};
+use crate::ring_state::InstalledRing;
 use annulus_proto::v1::{Coordinate, Coordinated, Failure, Transact, failure, reply, request::Operation};
 use bytes::Bytes;
-use dynamo::dating::Dating;
 use dynamo::hlc::Hlc;
 use dynamo::preference::MemberIndex;
+use dynamo::timestamping::TimestampMode;
 use std::time::Duration;
 
 impl Coordinator {
@@ -21,7 +21,7 @@ impl Coordinator {
     /// applies to requests that are not repeatable. The result is boxed to keep the futures of local requests small.
     pub(super) async fn forward(
         &self,
-        installed: &Installed,
+        installed: &InstalledRing,
         members: &[MemberIndex],
         key: &Bytes,
         request: &Operation,
@@ -30,57 +30,59 @@ impl Coordinator {
     ) -> Result<Option<Box<Coordinated>>, AttemptError> {
         let (limits, placement_epoch) =
             (&self.parts.limits, installed.view.placement_epoch(installed.view.token(key)));
-        let limit = if repeatable.is_some() { forward_timeout(limits) } else { timeout };
-        let (mut last, mut may_be_done) = (None, false);
+        let time_limit = if repeatable.is_some() { forward_timeout(limits) } else { timeout };
+        let (mut last_error, mut may_have_executed) = (None, false);
         let peers = members.iter().filter_map(|&member| self.parts.peers.by_index(member));
-        let (mut peers, lost): (Vec<_>, Vec<_>) = peers.partition(|peer| peer.is_up());
-        peers.extend(lost.into_iter().filter(|peer| peer.is_expected()));
+        let (mut peers, disconnected): (Vec<_>, Vec<_>) = peers.partition(|peer| peer.is_up());
+        peers.extend(disconnected.into_iter().filter(|peer| peer.is_connecting()));
         for peer in peers {
             let mut request = request.clone();
             if let Some(timestamps) = repeatable {
-                set_dating(&mut request, timestamps.send(&self.parts.replica, limits));
+                set_timestamp_mode(&mut request, timestamps.start_attempt(&self.parts.replica, limits));
             }
-            let answer = tokio::time::timeout(limit, peer.request(key.clone(), placement_epoch, request)).await;
-            let answer = answer.unwrap_or(Err(PeerError::Lost));
-            let is_open = leaves_open(&answer);
-            may_be_done |= is_open;
+            let response =
+                tokio::time::timeout(time_limit, peer.request(key.clone(), placement_epoch, request)).await;
+            let response = response.unwrap_or(Err(PeerError::Lost));
+            let is_uncertain = is_outcome_unknown(&response);
+            may_have_executed |= is_uncertain;
             match repeatable {
-                Some(timestamps) if !is_open => timestamps.not_applied(),
-                None if is_open => {
-                    let why = match answer {
+                Some(timestamps) if !is_uncertain => timestamps.record_not_applied(),
+                None if is_uncertain => {
+                    let reason = match response {
                         Ok(reply::Result::Failure(failure)) => failure.message,
                         _ => format!("{} (no response; it may have executed the request)", peer.name()),
                     };
-                    return Err(RequestError::Uncertain(why).into());
+                    return Err(RequestError::Uncertain(reason).into());
                 }
                 _ => {}
             }
-            match answer {
-                Ok(reply::Result::Coordinated(done)) => {
-                    repeatable
-                        .map_or(Ok(()), |timestamps| timestamps.check_skew(&self.parts.replica, Hlc(done.now)))?;
-                    return Ok(Some(done.into()));
+            match response {
+                Ok(reply::Result::Coordinated(coordinated)) => {
+                    repeatable.map_or(Ok(()), |timestamps| {
+                        timestamps.check_skew(&self.parts.replica, Hlc(coordinated.now))
+                    })?;
+                    return Ok(Some(coordinated.into()));
                 }
                 Ok(reply::Result::StaleEpoch(stale)) => return Err(AttemptError::RingChanged(stale.epoch)),
-                Ok(reply::Result::Overdue(given)) => return Err(AttemptError::Overdue(Hlc(given))),
+                Ok(reply::Result::Overdue(latest)) => return Err(AttemptError::TimestampRejected(Hlc(latest))),
                 Ok(reply::Result::Failure(failure)) if failure.code == failure::Code::NotAReplica as i32 => {
                     return Err(AttemptError::Retry);
                 }
-                Ok(reply::Result::Failure(failure)) => last = Some(from_failure(failure)),
+                Ok(reply::Result::Failure(failure)) => last_error = Some(error_from_failure(failure)),
                 Err(PeerError::Overloaded) => {
-                    last = Some(RequestError::Overloaded("a queue to another node is full"))
+                    last_error = Some(RequestError::Overloaded("a queue to another node is full"))
                 }
                 Ok(_) | Err(_) => {}
             }
         }
-        let Some(last) = last.map(AttemptError::from) else { return Ok(None) };
-        Err(if may_be_done { last.after_unknown() } else { last })
+        let Some(last_error) = last_error.map(AttemptError::from) else { return Ok(None) };
+        Err(if may_have_executed { last_error.after_unknown_outcome() } else { last_error })
     }
 }
 
 /// Returns whether, given this response, the request may have been executed or may still be executed.
-fn leaves_open(answer: &Answer) -> bool {
-    match answer {
+fn is_outcome_unknown(response: &PeerResult) -> bool {
+    match response {
         Ok(reply::Result::Failure(failure)) => {
             failure.code == failure::Code::Unavailable as i32 && !failure.undone
         }
@@ -90,21 +92,22 @@ fn leaves_open(answer: &Answer) -> bool {
     }
 }
 
-fn set_dating(request: &mut Operation, dating: Dating) {
+fn set_timestamp_mode(request: &mut Operation, timestamp_mode: TimestampMode) {
     if let Operation::Coordinate(Coordinate { after, until, timestamp, is_final, .. })
     | Operation::Transact(Transact { after, until, timestamp, is_final, .. }) = request
     {
-        DatingFields { after: *after, until: *until, timestamp: *timestamp, is_final: *is_final } = dating.into();
+        TimestampFields { after: *after, until: *until, timestamp: *timestamp, is_final: *is_final } =
+            timestamp_mode.into();
     }
 }
 
 /// Returns the error for a request that could not be sent to any of these members.
-pub(super) fn unreachable(installed: &Installed, members: &[MemberIndex]) -> RequestError {
+pub(super) fn unreachable_error(installed: &InstalledRing, members: &[MemberIndex]) -> RequestError {
     let names: Vec<&str> = members.iter().map(|&member| installed.name(member)).collect();
     RequestError::Unavailable { got: 0, need: 1, missing: format!("{} (unreachable)", names.join(", ")) }
 }
 
-pub(super) fn from_failure(failure: Failure) -> RequestError {
+pub(super) fn error_from_failure(failure: Failure) -> RequestError {
     match failure::Code::try_from(failure.code) {
         Ok(failure::Code::Overloaded) => {
             RequestError::Overloaded("another node's queue is full, or it could not lock hash slots in time")
@@ -113,5 +116,21 @@ pub(super) fn from_failure(failure: Failure) -> RequestError {
         Ok(failure::Code::Unavailable) => RequestError::Unavailable { got: 0, need: 1, missing: failure.message },
         Ok(failure::Code::DiskFull) => RequestError::DiskFull(failure.message),
         _ => RequestError::Storage(failure.message),
+    }
+}
+
+pub(super) fn failure_code(error: &RequestError) -> failure::Code {
+    match error {
+        RequestError::Unavailable { .. } | RequestError::Uncertain(_) | RequestError::TimedOut(_) => {
+            failure::Code::Unavailable
+        }
+        RequestError::Overloaded(_) => failure::Code::Overloaded,
+        RequestError::DiskFull(_) => failure::Code::DiskFull,
+        RequestError::Storage(_) => failure::Code::Storage,
+        RequestError::TooManySiblings { .. } => failure::Code::Siblings,
+        RequestError::NoRing => failure::Code::NotAReplica,
+        RequestError::KeyTooLong { .. } | RequestError::ValueTooLong { .. } | RequestError::Invalid(_) => {
+            failure::Code::Invalid
+        }
     }
 }

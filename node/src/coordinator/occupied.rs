@@ -13,30 +13,31 @@ use uuid::Uuid;
 impl Coordinator {
     /// Returns, for each hash slot, whether it may contain keys. A slot counts as empty only if at least a read quorum of its
     /// replicas responds, and all report it as empty.
-    pub(super) async fn find_occupied_slots(&self) -> Option<Vec<bool>> {
+    pub(crate) async fn find_occupied_slots(&self) -> Option<Vec<bool>> {
         let installed = self.parts.ring.load()?;
         let peers = self.parts.peers.all();
-        let asked = peers.iter().filter(|peer| peer.is_up() && peer.hello().tells_occupied_slots);
-        let mut told: HashMap<Uuid, Bytes> =
-            join_all(asked.map(|peer| self.ask_for_slots(peer))).await.into_iter().flatten().collect();
-        told.insert(self.parts.ring.incarnation(), self.parts.replica.occupied_slots());
+        // Version 0.4.0 and earlier do not report their occupied slots.
+        let queried = peers.iter().filter(|peer| peer.is_up() && peer.hello().tells_occupied_slots);
+        let mut bitmaps: HashMap<Uuid, Bytes> =
+            join_all(queried.map(|peer| self.request_occupied_slots(peer))).await.into_iter().flatten().collect();
+        bitmaps.insert(self.parts.ring.incarnation(), self.parts.replica.occupied_slots());
         let (view, ring) = (&installed.view, installed.view.ring());
         let mut occupied = vec![true; usize::from(SLOTS)];
         for (partition, placement) in (0..).zip(&ring.partitions) {
-            let holders = placement.preference.iter().filter_map(|&holder| view.member(holder));
-            let told: Vec<&Bytes> = holders.filter_map(|holder| told.get(&holder.incarnation)).collect();
-            if told.len() >= ring.quorums.of_list(placement.preference.len()).0.max(1) {
+            let replicas = placement.preference.iter().filter_map(|&replica| view.member(replica));
+            let bitmaps: Vec<&Bytes> = replicas.filter_map(|replica| bitmaps.get(&replica.incarnation)).collect();
+            if bitmaps.len() >= ring.quorums.for_list(placement.preference.len()).0.max(1) {
                 for slot in slots(partition, view.count()) {
                     let has_keys =
                         |bits: &&Bytes| bits.get(slot / 8).is_none_or(|byte| byte >> (slot % 8) & 1 > 0);
-                    occupied[slot] = told.iter().any(has_keys);
+                    occupied[slot] = bitmaps.iter().any(has_keys);
                 }
             }
         }
         Some(occupied)
     }
 
-    async fn ask_for_slots(&self, peer: &Arc<Peer>) -> Option<(Uuid, Bytes)> {
+    async fn request_occupied_slots(&self, peer: &Arc<Peer>) -> Option<(Uuid, Bytes)> {
         let request = peer.request(Bytes::new(), 0, Operation::OccupiedSlots(OccupiedSlots {}));
         match tokio::time::timeout(self.parts.limits.replica_timeout, request).await {
             Ok(Ok(reply::Result::OccupiedSlots(bits))) => Some((peer.incarnation(), bits)),

@@ -5,29 +5,29 @@
 //! (`timestamps`). A value that a transaction has written is overwritten in a transaction.
 
 use super::attempt::{AttemptError, forward_timeout};
-use super::forward::unreachable;
-use super::get::undecodable;
+use super::forward::unreachable_error;
+use super::get::decode_error;
 use super::replicate::Replication;
 use super::slot::Transaction;
 use super::timestamps::{SharedTimestamp, Timestamps};
 use super::{Causality, Consistency, Coordinator, RequestError, Write, Written};
 use crate::fault_injection;
-use crate::replica::{Coordinated, ReplicaError, Transactions};
-use crate::ring_state::Installed;
+use crate::replica::{CoordinatedWrite, OnTransactionalKey, ReplicaError};
+use crate::ring_state::InstalledRing;
 use annulus_proto::v1::{Coordinate, coordinate, request::Operation};
 use bytes::Bytes;
-use dynamo::dating::Dating;
 use dynamo::hlc::Hlc;
-use dynamo::object::{Change, Condition, Context, Expiry, Outcome, Payload, original_string};
+use dynamo::object::{Change, Condition, Context, Expiry, Outcome, Payload, strip_marker};
+use dynamo::timestamping::TimestampMode;
 use std::sync::Arc;
 use tokio::time::timeout;
 
 /// A write that this node has coordinated.
-struct WrittenHere {
+struct LocalWrite {
     written: Written,
     /// The timestamp of a later value on another replica, if it came from a clock that is ahead. That value may have been
     /// acknowledged before this write started.
-    dated_ahead: Option<Hlc>,
+    future_timestamp: Option<Hlc>,
 }
 
 impl Coordinator {
@@ -36,7 +36,7 @@ impl Coordinator {
     /// values the write replaces.
     ///
     /// `shared` is the command's timestamp, if the write must share it with the command's other writes.
-    pub(super) async fn write(
+    pub(crate) async fn write(
         &self,
         key: &Bytes,
         write: &Write,
@@ -51,10 +51,11 @@ impl Coordinator {
         let timestamps = Timestamps::new(replica, &write.payload, shared);
         let attempt = || async {
             let written = self.try_write(key, write, options, &timestamps).await;
-            if let Err(AttemptError::Overdue(latest)) = written {
-                timestamps.refused(replica, latest)?;
+            if let Err(AttemptError::TimestampRejected(latest)) = written {
+                timestamps.record_rejection(replica, latest)?;
             }
-            written.map_err(|error| if timestamps.may_be_applied() { error.after_unknown() } else { error })
+            written
+                .map_err(|error| if timestamps.may_be_applied() { error.after_unknown_outcome() } else { error })
         };
         let written = self.retry_on_new_ring(attempt).await?;
         // The write is too old, for example after a long pause of this node. Transactions that did not see it may have later
@@ -75,32 +76,35 @@ impl Coordinator {
         let installed = self.installed()?;
         let placement = installed.placement(installed.view.token(key));
         let serves = installed.me.is_some_and(|me| placement.serves(me));
-        if !serves || !self.parts.replica.committer().has_room() {
-            let (holders, message) = (placement.holders(), to_message(write, options));
+        if !serves || !self.parts.replica.committer().has_disk_space() {
+            let (replicas, message) = (placement.replicas(), to_message(write, options));
             // A write with a causal context is never sent twice, because the second value would become a sibling of the first.
             let is_repeatable =
-                write.causality == Causality::Overwrite || fault_injection::is("context-write-sent-again");
+                write.causality == Causality::Overwrite || fault_injection::is_enabled("context-write-sent-again");
             let repeatable = is_repeatable.then_some(timestamps);
             // Forwarding is boxed to keep the future small for locally coordinated writes.
             let timeout = self.parts.limits.request_timeout;
-            match Box::pin(self.in_time(self.forward(&installed, &holders, key, &message, repeatable, timeout)))
-                .await?
+            match Box::pin(
+                self.with_timeout(self.forward(&installed, &replicas, key, &message, repeatable, timeout)),
+            )
+            .await?
             {
-                Some(done) => {
-                    let (timestamp, context) = (Hlc(done.timestamp), Context::decode_of_node(&done.context));
+                Some(coordinated) => {
+                    let (timestamp, context) =
+                        (Hlc(coordinated.timestamp), Context::decode_from_peer(&coordinated.context));
                     // Otherwise, if the local clock is behind, the replicas would reject the next write.
                     self.parts.replica.observe(timestamp);
-                    let context = context.map_err(undecodable)?;
-                    return Ok(Written { timestamp, context, existed: done.existed });
+                    let context = context.map_err(decode_error)?;
+                    return Ok(Written { timestamp, context, existed: coordinated.existed });
                 }
                 // No replica has responded. A guest fails the write: tombstone collection waits only for members, so a guest's
                 // hints could resurrect deleted keys. A replica coordinates the write itself after all, and any other member
                 // stores it on fallbacks.
-                None if installed.me.is_none() => return Err(unreachable(&installed, &holders).into()),
-                None if installed.me.is_some_and(|me| placement.names(me)) => {}
+                None if installed.me.is_none() => return Err(unreachable_error(&installed, &replicas).into()),
+                None if installed.me.is_some_and(|me| placement.contains(me)) => {}
                 None => {
-                    let kept = self.keep_at_fallbacks(&installed, key, write, options, timestamps.here());
-                    return Box::pin(kept).await;
+                    let stored = self.store_on_fallbacks(&installed, key, write, options, timestamps.local_mode());
+                    return Box::pin(stored).await;
                 }
             }
         }
@@ -110,13 +114,13 @@ impl Coordinator {
     /// Coordinates a write as a replica of its key.
     pub(super) async fn coordinate(
         &self,
-        installed: &Arc<Installed>,
+        installed: &Arc<InstalledRing>,
         key: &Bytes,
         write: &Write,
         options: Consistency,
         timestamps: &Timestamps,
     ) -> Result<Written, AttemptError> {
-        match self.coordinate_here(installed, key, write, options, timestamps.here(), false).await? {
+        match self.coordinate_locally(installed, key, write, options, timestamps.local_mode(), false).await? {
             Some(written) => Ok(written),
             // Boxed to keep the future small for keys that no transaction has written.
             None => Box::pin(self.overwrite_in_transaction(installed, key, write, options, timestamps)).await,
@@ -124,66 +128,69 @@ impl Coordinator {
     }
 
     /// Stores a write locally and sends it to the other replicas. Returns `None`, without writing, if a transaction has written
-    /// the key. `despite_transactions` skips that check.
-    async fn coordinate_here(
+    /// the key. `ignore_transactions` skips that check.
+    async fn coordinate_locally(
         &self,
-        installed: &Arc<Installed>,
+        installed: &Arc<InstalledRing>,
         key: &Bytes,
         write: &Write,
         options: Consistency,
-        dating: Dating,
-        despite_transactions: bool,
+        timestamp_mode: TimestampMode,
+        ignore_transactions: bool,
     ) -> Result<Option<Written>, AttemptError> {
-        let once = || self.coordinate_once(installed, key, write, options, dating, despite_transactions);
-        let Some(WrittenHere { written, dated_ahead }) = once().await? else { return Ok(None) };
-        match (dated_ahead, dating) {
+        let attempt = || self.coordinate_once(installed, key, write, options, timestamp_mode, ignore_transactions);
+        let Some(LocalWrite { written, future_timestamp }) = attempt().await? else { return Ok(None) };
+        match (future_timestamp, timestamp_mode) {
             (None, _) => Ok(Some(written)),
-            (Some(ahead), Dating::Proposed(_) | Dating::Final(_)) => Err(AttemptError::Overdue(ahead)),
-            (Some(_), Dating::Within(_)) => {
+            (Some(future), TimestampMode::Proposed(_) | TimestampMode::Final(_)) => {
+                Err(AttemptError::TimestampRejected(future))
+            }
+            (Some(_), TimestampMode::Within(_)) => {
                 // One retry is enough: the local clock is now past every write that was acknowledged before this one started.
-                let again = Box::pin(once()).await.map_err(AttemptError::after_unknown)?;
-                Ok(again.map(|again| Written { existed: written.existed, ..again.written }))
+                let retried = Box::pin(attempt()).await.map_err(AttemptError::after_unknown_outcome)?;
+                Ok(retried.map(|retried| Written { existed: written.existed, ..retried.written }))
             }
         }
     }
 
+    /// Makes one attempt at [`Self::coordinate_locally`].
     async fn coordinate_once(
         &self,
-        installed: &Arc<Installed>,
+        installed: &Arc<InstalledRing>,
         key: &Bytes,
         write: &Write,
         options: Consistency,
-        dating: Dating,
-        despite_transactions: bool,
-    ) -> Result<Option<WrittenHere>, AttemptError> {
+        timestamp_mode: TimestampMode,
+        ignore_transactions: bool,
+    ) -> Result<Option<LocalWrite>, AttemptError> {
         let token = installed.view.token(key);
         let placement_epoch = installed.view.placement_epoch(token);
         let replica = &self.parts.replica;
         replica.prefetch([key]).await;
         let transactions = match write.causality {
-            Causality::Overwrite if despite_transactions => Transactions::Ignored,
+            Causality::Overwrite if ignore_transactions => OnTransactionalKey::Overwrite,
             // A value that a transaction has written, or may have written, must be overwritten in a transaction.
             Causality::Overwrite => {
-                let failed_commits = replica.after_failures().await;
+                let failed_commits = replica.wait_for_rollbacks().await;
                 if replica.is_written_by_undecided(token, key) {
                     return Ok(None);
                 }
-                Transactions::Refuse { failed_commits }
+                OnTransactionalKey::Reject { failed_commits }
             }
             // Wait only a limited time for an undecided batch, because too few replicas may be up to decide it. After that, the
             // write becomes a sibling.
             Causality::Context(_) => {
                 let _ = replica.wait_until_readable(key).await;
-                Transactions::Ignored
+                OnTransactionalKey::Overwrite
             }
         };
         // No tombstone is collected until this operation ends. Otherwise an in-flight copy could resurrect the key.
         let (operation, failed_commits) = (replica.begin_operation(), replica.failed_commits());
         let unreplicated = replica.begin_unreplicated(token);
         // This waits only if the commit queue is full.
-        let coordinated = self.in_time(async {
-            match replica.coordinate(token, key, write, placement_epoch, transactions, dating).await {
-                Err(ReplicaError::OfTransactions) => Ok(None),
+        let coordinated = self.with_timeout(async {
+            match replica.coordinate(token, key, write, placement_epoch, transactions, timestamp_mode).await {
+                Err(ReplicaError::TransactionalKey) => Ok(None),
                 Err(ReplicaError::Undecided) => Err(AttemptError::Retry),
                 coordinated => Ok::<_, AttemptError>(Some(coordinated?)),
             }
@@ -195,45 +202,47 @@ impl Coordinator {
                 return not_stored.map(|_| None);
             }
         };
-        let Coordinated { encoded, object, timestamp, existed } = coordinated;
+        let CoordinatedWrite { encoded, object, timestamp, existed } = coordinated;
         let written = Written { timestamp, context: object.context(), existed };
         let (installed, durable) = (installed.clone(), Some(durable));
-        let replication = Replication::begin(self, installed, key.clone(), encoded, options, durable, operation);
+        let replication = Replication::start(self, installed, key.clone(), encoded, options, durable, operation);
         replication.wait_for_quorum().await?;
         unreplicated.end();
-        if replica.failed_commits() != failed_commits && !fault_injection::is("own-failure-forgotten") {
+        if replica.failed_commits() != failed_commits && !fault_injection::is_enabled("own-failure-forgotten") {
             // The write may exist only on other replicas, so this node must stop serving reads under its leases.
-            replica.read_leases.drop_all();
+            replica.read_leases.drop_all_slots();
         }
         // The other replicas may have reported a FLUSHDB with a later timestamp, which would hide the write.
         if replica.is_flushed(key, timestamp) {
-            return Err(match dating {
-                Dating::Within(_) => AttemptError::Retry,
-                Dating::Proposed(_) | Dating::Final(_) => AttemptError::Overdue(replica.now()),
+            return Err(match timestamp_mode {
+                TimestampMode::Within(_) => AttemptError::Retry,
+                TimestampMode::Proposed(_) | TimestampMode::Final(_) => {
+                    AttemptError::TimestampRejected(replica.now())
+                }
             });
         }
-        let is_later = |ahead: &Hlc| {
-            Some(*ahead) > object.max_timestamp()
+        let is_later = |future: &Hlc| {
+            Some(*future) > object.max_timestamp()
                 && write.causality == Causality::Overwrite
-                && !fault_injection::is("dated-ahead-ignored")
+                && !fault_injection::is_enabled("dated-ahead-ignored")
         };
-        let dated_ahead =
-            Some(replication.dated_ahead()).filter(is_later).inspect(|ahead| replica.observe(*ahead));
-        Ok(Some(WrittenHere { written, dated_ahead }))
+        let future_timestamp =
+            Some(replication.future_timestamp()).filter(is_later).inspect(|future| replica.observe(*future));
+        Ok(Some(LocalWrite { written, future_timestamp }))
     }
 
     /// Overwrites, in a transaction, a value that transactions have written, so that the write is ordered with respect to each of
     /// them. If no majority is available and sloppy quorums are allowed, it falls back to a plain write.
     async fn overwrite_in_transaction(
         &self,
-        installed: &Arc<Installed>,
+        installed: &Arc<InstalledRing>,
         key: &Bytes,
         write: &Write,
         options: Consistency,
         timestamps: &Timestamps,
     ) -> Result<Written, AttemptError> {
         let bytes = match &write.payload {
-            Payload::Bytes(value) => Some(original_string(value)),
+            Payload::Bytes(value) => Some(strip_marker(value)),
             Payload::Tombstone => None,
         };
         let expiry = Expiry::At(write.expires_at_ms);
@@ -242,29 +251,30 @@ impl Coordinator {
         let limits = &self.parts.limits;
         let is_sloppy = installed.view.ring().quorums.sloppy && !options.strict;
         // Shorter than the forwarding node's timeout, so that it does not retry the write on another replica.
-        let limit = if is_sloppy { forward_timeout(limits) * 3 / 4 } else { limits.request_timeout };
+        let time_limit = if is_sloppy { forward_timeout(limits) * 3 / 4 } else { limits.request_timeout };
         let transaction = self.retry_on_new_ring(|| async {
             match self.try_transaction(&keys, &transaction, Some(timestamps)).await {
                 // Leave this retry loop, so that the whole write restarts.
-                Err(AttemptError::Overdue(given)) => Ok(Err(given)),
+                Err(AttemptError::TimestampRejected(latest)) => Ok(Err(latest)),
                 outcome => outcome.map(Ok),
             }
         });
-        match timeout(limit, transaction).await.unwrap_or(Err(RequestError::TimedOut(limit))) {
+        match timeout(time_limit, transaction).await.unwrap_or(Err(RequestError::TimedOut(time_limit))) {
             Ok(Ok(outcome)) => {
-                let outcome = Outcome::decode(outcome).map_err(undecodable)?;
+                let outcome = Outcome::decode(outcome).map_err(decode_error)?;
                 if let Outcome::Refused(refusal) = outcome {
                     return Err(RequestError::Invalid(refusal.to_string()).into());
                 }
                 let existed = matches!(outcome, Outcome::Replaced { existed: true, .. });
                 Ok(Written { timestamp: Hlc::default(), context: Context::default(), existed })
             }
-            Ok(Err(given)) => Err(AttemptError::Overdue(given)),
+            Ok(Err(latest)) => Err(AttemptError::TimestampRejected(latest)),
             Err(RequestError::Unavailable { .. } | RequestError::Uncertain(_) | RequestError::TimedOut(_))
                 if is_sloppy =>
             {
-                let written = self.coordinate_here(installed, key, write, options, timestamps.here(), true).await;
-                written.map_err(AttemptError::after_unknown)?.ok_or(AttemptError::Retry)
+                let written =
+                    self.coordinate_locally(installed, key, write, options, timestamps.local_mode(), true).await;
+                written.map_err(AttemptError::after_unknown_outcome)?.ok_or(AttemptError::Retry)
             }
             // An overwrite is safe to retry.
             Err(RequestError::Uncertain(missing)) => {
@@ -276,19 +286,19 @@ impl Coordinator {
 
     /// Stores a write on fallbacks when no replica is reachable. The value becomes a sibling of any values that the replicas
     /// have.
-    async fn keep_at_fallbacks(
+    async fn store_on_fallbacks(
         &self,
-        installed: &Arc<Installed>,
+        installed: &Arc<InstalledRing>,
         key: &Bytes,
         write: &Write,
         options: Consistency,
-        dating: Dating,
+        timestamp_mode: TimestampMode,
     ) -> Result<Written, AttemptError> {
         let operation = self.parts.replica.begin_operation();
-        let Coordinated { encoded, object, timestamp, .. } =
-            self.parts.replica.coordinate_blind(key, write, dating)?;
+        let CoordinatedWrite { encoded, object, timestamp, .. } =
+            self.parts.replica.coordinate_blind(key, write, timestamp_mode)?;
         let (installed, key) = (installed.clone(), key.clone());
-        Replication::begin(self, installed, key, encoded, options, None, operation).wait_for_quorum().await?;
+        Replication::start(self, installed, key, encoded, options, None, operation).wait_for_quorum().await?;
         Ok(Written { timestamp, context: object.context(), existed: false })
     }
 }

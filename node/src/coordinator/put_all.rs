@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 
 impl Coordinator {
     /// Writes distinct keys, and returns the results in the same order.
-    pub(super) async fn write_all(
+    pub(crate) async fn write_all(
         &self,
         writes: &[(Bytes, Write)],
         options: Consistency,
@@ -23,37 +23,37 @@ impl Coordinator {
         let slots: Vec<u16> = writes.iter().map(|(key, _)| slot(key)).collect();
         let mut sorted = slots.clone();
         sorted.sort_unstable();
-        let is_shared = |at: &usize| {
-            let first = sorted.partition_point(|slot| *slot < slots[*at]);
-            sorted.get(first + 1) == Some(&slots[*at]) && self.parts.replica.dates_writes_once()
+        let is_shared = |index: &usize| {
+            let first = sorted.partition_point(|slot| *slot < slots[*index]);
+            sorted.get(first + 1) == Some(&slots[*index]) && self.parts.replica.uses_single_timestamp()
         };
         let (timestamp, is_shared) = (&OnceCell::new(), &is_shared);
-        let write = |at: usize| async move {
-            let keys = || (0..writes.len()).filter(is_shared).map(|at| writes[at].0.clone()).collect();
-            let shared = match is_shared(&at) {
+        let write = |index: usize| async move {
+            let keys = || (0..writes.len()).filter(is_shared).map(|index| writes[index].0.clone()).collect();
+            let shared = match is_shared(&index) {
                 // Boxed to keep the future small for the other writes.
                 true => Some(*Box::pin(timestamp.get_or_init(|| self.timestamp_after(keys()))).await),
                 false => None,
             };
-            (at, self.write(&writes[at].0, &writes[at].1, options, shared).await)
+            (index, self.write(&writes[index].0, &writes[index].1, options, shared).await)
         };
         let mut written: Vec<_> =
             stream::iter(0..writes.len()).map(write).buffer_unordered(OPERATIONS_MAX).collect().await;
-        written.sort_unstable_by_key(|(at, _)| *at);
+        written.sort_unstable_by_key(|(index, _)| *index);
         written.into_iter().map(|(_, written)| written).collect()
     }
 
     /// Returns a timestamp that is later than the keys' values on a majority. Keys that cannot be read in time are ignored, so
     /// that writes stay available; for them, only the clock determines the order.
     async fn timestamp_after(&self, keys: Vec<Bytes>) -> SharedTimestamp {
-        let majority = self.parts.ring.look(|installed| installed.view.ring().quorums.n / 2 + 1);
+        let majority = self.parts.ring.with_current(|installed| installed.view.ring().quorums.n / 2 + 1);
         let (options, mut newest) = (Consistency { read: majority, ..Consistency::default() }, None);
         for keys in keys.chunks(OPERATIONS_MAX) {
             let read = timeout(self.parts.limits.replica_timeout, self.read_all(keys.to_vec(), options));
             let Ok(objects) = read.await else { break };
             newest = objects.iter().flatten().map(|object| object.max_timestamp()).fold(newest, Ord::max);
         }
-        let dated_at = Instant::now();
-        SharedTimestamp { timestamp: self.parts.replica.write_timestamp(newest.unwrap_or_default()), dated_at }
+        let chosen_at = Instant::now();
+        SharedTimestamp { timestamp: self.parts.replica.write_timestamp(newest.unwrap_or_default()), chosen_at }
     }
 }

@@ -6,10 +6,10 @@
 
 use super::{Consistency, Coordinator, RequestError};
 use crate::fault_injection;
-use crate::peers::{Answer, Outage, PeerError};
+use crate::peers::{Outage, PeerError, PeerResult};
 use crate::replica::{NodeId, OperationGuard, ReplicaError};
-use crate::ring_state::Installed;
-use crate::storage::{OnDurable, StorageError, Submitted};
+use crate::ring_state::InstalledRing;
+use crate::storage::{CommitListener, StorageError, Submitted};
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{Hint, RevokeLeases, Stored, failure, reply, request::Operation};
 use bytes::Bytes;
@@ -27,9 +27,9 @@ use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
 /// How long a write that is otherwise complete waits for nodes with a read lease on its key, before it has the leases revoked.
-const READER_PATIENCE: Duration = Duration::from_millis(5);
+const LEASE_READER_TIMEOUT: Duration = Duration::from_millis(5);
 /// Delay before an object is sent again to a replica that has missed it and is not confirmed to be down.
-const RESEND_PAUSE: Duration = Duration::from_millis(20);
+const RESEND_DELAY: Duration = Duration::from_millis(20);
 
 /// The replication of one object. It lives until its last message has completed.
 pub(super) struct Replication {
@@ -41,33 +41,35 @@ pub(super) struct Replication {
     options: Consistency,
     /// This node's index in the ring that the write started with, if it stored the object before sending it.
     me: Option<MemberIndex>,
-    began: Instant,
+    started: Instant,
     state: Mutex<State>,
     _operation: OperationGuard,
 }
 
 struct State {
-    installed: Arc<Installed>,
+    installed: Arc<InstalledRing>,
     quorum: WriteQuorum,
+    /// Members that have been sent the object.
     sent: Vec<MemberIndex>,
     /// Members for which a hint has been requested.
-    covered: Vec<MemberIndex>,
+    hinted: Vec<MemberIndex>,
     /// Number of fallbacks used so far.
-    fallbacks: usize,
+    fallbacks_used: usize,
     failures: Vec<(MemberIndex, String)>,
     /// Members that cannot store the object, for example because their disk is full.
     refused: Vec<MemberIndex>,
-    dated_ahead: Hlc,
+    /// The latest timestamp that a replica has reported as coming from a clock that is ahead.
+    future_timestamp: Hlc,
     /// Number of outstanding responses and background tasks.
-    awaited: usize,
-    /// The client's task, while it waits.
-    client: Option<Waker>,
+    outstanding: usize,
+    /// Wakes the client's task, if it is waiting.
+    waker: Option<Waker>,
 }
 
 /// The result of one message or background task.
-enum Arrival {
+enum Event {
     /// The member has stored the object durably. It has granted read leases to `readers`.
-    Stored { member: MemberIndex, readers: Vec<NodeId>, dated_ahead: Hlc },
+    Stored { member: MemberIndex, readers: Vec<NodeId>, future_timestamp: Hlc },
     /// The member has revoked its read leases.
     LeasesRevoked(MemberIndex),
     /// The fallback has durably stored a hint for the target.
@@ -79,11 +81,11 @@ enum Arrival {
     /// The member has a ring with this epoch, in which the preference lists have changed.
     RingChanged { member: MemberIndex, epoch: u64 },
     /// The newer ring is installed, or the wait for it has timed out.
-    RingReached,
+    RingInstalled,
     /// The request failed. The member may or may not have stored the object.
-    Failed { member: MemberIndex, why: String },
+    Failed { member: MemberIndex, reason: String },
     /// The member's storage has rejected the object, or has failed.
-    Refused { member: MemberIndex, why: String },
+    Refused { member: MemberIndex, reason: String },
     /// The stream to the member has closed.
     Lost(MemberIndex),
 }
@@ -91,9 +93,9 @@ enum Arrival {
 impl Replication {
     /// Starts to replicate an object, which must have been created after `operation` started. `durable` tracks the commit of the
     /// local copy, if there is one.
-    pub(super) fn begin(
+    pub(super) fn start(
         coordinator: &Coordinator,
-        installed: Arc<Installed>,
+        installed: Arc<InstalledRing>,
         key: Bytes,
         object: Bytes,
         options: Consistency,
@@ -103,16 +105,16 @@ impl Replication {
         let token = installed.view.token(&key);
         let me = installed.me.filter(|_| durable.is_some());
         let state = State {
-            quorum: quorum(&installed, token, options),
+            quorum: write_quorum(&installed, token, options),
             installed,
             sent: Vec::with_capacity(4),
-            covered: Vec::new(),
-            fallbacks: 0,
+            hinted: Vec::new(),
+            fallbacks_used: 0,
             failures: Vec::new(),
             refused: Vec::new(),
-            dated_ahead: Hlc::default(),
-            awaited: 0,
-            client: None,
+            future_timestamp: Hlc::default(),
+            outstanding: 0,
+            waker: None,
         };
         let replication = Arc::new(Self {
             coordinator: coordinator.clone(),
@@ -121,7 +123,7 @@ impl Replication {
             object,
             options,
             me,
-            began: Instant::now(),
+            started: Instant::now(),
             state: Mutex::new(state),
             _operation: operation,
         });
@@ -129,13 +131,13 @@ impl Replication {
             let mut state = replication.state.lock();
             if let Some(me) = me {
                 state.sent.push(me);
-                state.awaited += 1;
+                state.outstanding += 1;
             }
-            replication.send_to_holders(&mut state);
+            replication.send_to_replicas(&mut state);
         }
         if let Some(durable) = durable {
-            // The result for the local copy arrives through `impl OnDurable`, below.
-            durable.tell(replication.clone());
+            // The result for the local copy arrives through `impl CommitListener`, below.
+            durable.add_listener(replication.clone());
         }
         replication
     }
@@ -144,7 +146,7 @@ impl Replication {
     /// called while the operation that read it is still running.
     pub(super) fn write_back(
         coordinator: &Coordinator,
-        installed: &Arc<Installed>,
+        installed: &Arc<InstalledRing>,
         key: &Bytes,
         object: Bytes,
     ) -> Arc<Self> {
@@ -152,7 +154,7 @@ impl Replication {
         let options =
             Consistency { write: u8::try_from(replicas / 2 + 1).ok(), strict: true, ..Consistency::default() };
         let operation = coordinator.parts.replica.begin_operation();
-        Self::begin(coordinator, installed.clone(), key.clone(), object, options, None, operation)
+        Self::start(coordinator, installed.clone(), key.clone(), object, options, None, operation)
     }
 
     /// Waits until a majority has the object. If a replica's storage rejects it, the failure is ignored, so that the value stays
@@ -165,20 +167,20 @@ impl Replication {
     /// Waits until a quorum has stored the object durably, or until that is no longer possible.
     pub(super) async fn wait_for_quorum(self: &Arc<Self>) -> Result<(), RequestError> {
         let limits = &self.coordinator.parts.limits;
-        let (until, timed_out) =
-            (self.began + limits.request_timeout, RequestError::TimedOut(limits.request_timeout));
-        match timeout_at(self.began + limits.replica_timeout, self.outcome()).await {
+        let (deadline, timed_out) =
+            (self.started + limits.request_timeout, RequestError::TimedOut(limits.request_timeout));
+        match timeout_at(self.started + limits.replica_timeout, self.outcome()).await {
             Ok(decided) => decided?,
             Err(_) => {
-                self.cover_silent();
-                timeout_at(until, self.outcome()).await.map_err(|_| timed_out.clone())??;
+                self.request_hints_for_missing();
+                timeout_at(deadline, self.outcome()).await.map_err(|_| timed_out.clone())??;
             }
         }
         if self.state.lock().quorum.may_rely_on_hints(&[]) {
             return Ok(());
         }
         // Boxed to keep the future small for writes without hints.
-        timeout_at(until, Box::pin(self.confirm_outage())).await.map_err(|_| timed_out)
+        timeout_at(deadline, Box::pin(self.confirm_outage())).await.map_err(|_| timed_out)
     }
 
     /// Waits until the replicas that hints substitute for are confirmed to be down, or until enough of them have the object after
@@ -186,9 +188,9 @@ impl Replication {
     async fn confirm_outage(self: &Arc<Self>) {
         let peers = &self.coordinator.parts.peers;
         loop {
-            let missing = self.state.lock().quorum.without_copy();
+            let missing = self.state.lock().quorum.members_without_copy();
             let is_down = |member: MemberIndex| async move {
-                (peers.outage(&peers.by_index(member)?).await == Outage::Confirmed).then_some(member)
+                (peers.check_outage(&peers.by_index(member)?).await == Outage::Confirmed).then_some(member)
             };
             let mut down: Vec<_> =
                 join_all(missing.iter().copied().map(is_down)).await.into_iter().flatten().collect();
@@ -199,35 +201,36 @@ impl Replication {
                     return;
                 }
                 for member in missing.into_iter().filter(|member| !down.contains(member)) {
-                    self.send_again(&mut state, member);
+                    self.resend(&mut state, member);
                 }
             }
-            tokio::time::sleep(RESEND_PAUSE).await;
+            tokio::time::sleep(RESEND_DELAY).await;
         }
     }
 
     /// Sends the object to a member again, if the last attempt has failed.
-    fn send_again(self: &Arc<Self>, state: &mut State, member: MemberIndex) {
+    fn resend(self: &Arc<Self>, state: &mut State, member: MemberIndex) {
         if state.failures.extract_if(.., |(failed, _)| *failed == member).count() > 0 {
             let placement_epoch = state.installed.view.placement_epoch(self.token);
             self.send(state, member, placement_epoch);
         }
     }
 
-    /// Returns the key's latest timestamp that a responding replica has reported as
-    /// [ahead](crate::replica::Replica::dated_ahead).
-    pub(super) fn dated_ahead(&self) -> Hlc {
-        self.state.lock().dated_ahead
+    /// Returns the key's latest timestamp that, according to a replica, came from a clock that is
+    /// [ahead](crate::replica::Replica::future_timestamp).
+    pub(super) fn future_timestamp(&self) -> Hlc {
+        self.state.lock().future_timestamp
     }
 
+    /// Waits until the quorum is complete or can no longer be reached.
     async fn outcome(&self) -> Result<(), RequestError> {
         poll_fn(|cx| {
             let mut state = self.state.lock();
             match state.quorum.progress() {
                 Progress::Done => Poll::Ready(Ok(())),
-                _ if state.awaited == 0 => Poll::Ready(Err(state.unavailable())),
+                _ if state.outstanding == 0 => Poll::Ready(Err(state.unavailable())),
                 _ => {
-                    state.client = Some(cx.waker().clone());
+                    state.waker = Some(cx.waker().clone());
                     Poll::Pending
                 }
             }
@@ -236,58 +239,59 @@ impl Replication {
     }
 
     /// Records a result, and sends any follow-up messages.
-    fn take(self: &Arc<Self>, arrival: Arrival) {
+    fn on_event(self: &Arc<Self>, event: Event) {
         let mut state = self.state.lock();
-        state.awaited -= 1;
-        match arrival {
-            Arrival::Stored { member, readers, dated_ahead } => {
-                state.dated_ahead = state.dated_ahead.max(dated_ahead);
-                if fault_injection::is("quorum-counts-a-node-twice")
+        state.outstanding -= 1;
+        match event {
+            Event::Stored { member, readers, future_timestamp } => {
+                state.future_timestamp = state.future_timestamp.max(future_timestamp);
+                if fault_injection::is_enabled("quorum-counts-a-node-twice")
                     && let Some(&other) = state.quorum.missing().iter().find(|other| **other != member)
                 {
                     state.quorum.add_result(other, Outcome::Stored);
                 }
-                if !fault_injection::is("readers-ignored") {
+                if !fault_injection::is_enabled("readers-ignored") {
                     self.require_readers(&mut state, member, &readers);
                 }
                 state.quorum.add_result(member, Outcome::Stored);
-                if state.quorum.awaits_reader(member) {
+                if state.quorum.is_awaiting_lease_holder(member) {
                     self.revoke_leases_if_slow(&mut state, member);
                 }
             }
-            Arrival::LeasesRevoked(member) => state.quorum.forget_readers(member),
-            Arrival::HintStored { target, fallback } => {
+            Event::LeasesRevoked(member) => state.quorum.ignore_lease_holders(member),
+            Event::HintStored { target, fallback } => {
                 state.quorum.add_result(target, Outcome::StoredByFallback(fallback));
             }
-            Arrival::HintFailed { target } => {
-                state.covered.retain(|member| *member != target);
-                self.cover(&mut state, target);
+            Event::HintFailed { target } => {
+                state.hinted.retain(|member| *member != target);
+                self.request_hint(&mut state, target);
             }
-            Arrival::NothingToCount => {}
-            Arrival::Failed { member, why } => self.failed(&mut state, member, why),
-            Arrival::Refused { member, why } => {
+            Event::NothingToCount => {}
+            Event::Failed { member, reason } => self.record_failure(&mut state, member, reason),
+            Event::Refused { member, reason } => {
                 state.refused.push(member);
-                self.failed(&mut state, member, why);
+                self.record_failure(&mut state, member, reason);
             }
-            Arrival::Lost(member) => {
-                let first = state.failures.iter().all(|(failed, _)| *failed != member);
-                self.failed(&mut state, member, PeerError::Lost.to_string());
-                if first {
+            Event::Lost(member) => {
+                let is_first_failure = state.failures.iter().all(|(failed, _)| *failed != member);
+                self.record_failure(&mut state, member, PeerError::Lost.to_string());
+                if is_first_failure {
                     // Storing an object is idempotent, so resending is safe.
                     let placement_epoch = state.installed.view.placement_epoch(self.token);
                     self.send(&mut state, member, placement_epoch);
                 }
             }
-            Arrival::RingChanged { member, epoch } => {
+            Event::RingChanged { member, epoch } => {
                 state.sent.retain(|sent| *sent != member);
                 self.wait_for_ring(&mut state, epoch);
             }
-            Arrival::RingReached => self.follow_ring(&mut state),
+            Event::RingInstalled => self.follow_ring(&mut state),
         }
-        let decided = state.client.is_some() && (state.awaited == 0 || state.quorum.progress() == Progress::Done);
-        if let Some(client) = state.client.take_if(|_| decided) {
+        let decided =
+            state.waker.is_some() && (state.outstanding == 0 || state.quorum.progress() == Progress::Done);
+        if let Some(waker) = state.waker.take_if(|_| decided) {
             drop(state);
-            client.wake();
+            waker.wake();
         }
     }
 
@@ -295,68 +299,71 @@ impl Replication {
     /// sending it, it need not wait for itself.
     fn require_readers(&self, state: &mut State, member: MemberIndex, readers: &[NodeId]) {
         let State { installed, quorum, .. } = state;
-        let own = self.me.map(|_| self.coordinator.parts.ring.node_id());
-        for &reader in readers.iter().filter(|&&reader| Some(reader) != own) {
+        let own_id = self.me.map(|_| self.coordinator.parts.ring.node_id());
+        for &reader in readers.iter().filter(|&&reader| Some(reader) != own_id) {
             let is_reader = |index: &MemberIndex| {
                 installed.view.member(*index).is_some_and(|member| member.incarnation.as_u64_pair().1 == reader)
             };
-            quorum.require_reader(member, installed.placement(self.token).holders().into_iter().find(is_reader));
+            quorum.require_lease_holder(
+                member,
+                installed.placement(self.token).replicas().into_iter().find(is_reader),
+            );
         }
     }
 
     /// Asks a member to revoke its read leases if their readers delay the write.
     fn revoke_leases_if_slow(self: &Arc<Self>, state: &mut State, member: MemberIndex) {
         let (replication, parts) = (self.clone(), self.coordinator.parts.clone());
-        let (is_here, peer) = (state.installed.me == Some(member), parts.peers.by_index(member));
+        let (is_local, peer) = (state.installed.me == Some(member), parts.peers.by_index(member));
         self.spawn(state, async move {
             let mut has_waited = false;
-            while replication.began.elapsed() < parts.limits.request_timeout {
-                tokio::time::sleep(READER_PATIENCE).await;
-                let waits = {
+            while replication.started.elapsed() < parts.limits.request_timeout {
+                tokio::time::sleep(LEASE_READER_TIMEOUT).await;
+                let is_blocked = {
                     let quorum = &replication.state.lock().quorum;
-                    if !quorum.awaits_reader(member) {
-                        return Arrival::NothingToCount;
+                    if !quorum.is_awaiting_lease_holder(member) {
+                        return Event::NothingToCount;
                     }
                     // The quorum may have been completed by hints, in which case the reader is down.
-                    quorum.waits_for_readers() || quorum.progress() == Progress::Done
+                    quorum.is_blocked_by_leases() || quorum.progress() == Progress::Done
                 };
                 // While the write still waits for another copy, the reader causes no delay. After that, it gets one more
                 // interval.
-                if !waits || !std::mem::replace(&mut has_waited, true) {
+                if !is_blocked || !std::mem::replace(&mut has_waited, true) {
                     continue;
                 }
-                if is_here {
+                if is_local {
                     replication.coordinator.revoke_leases(replication.token.slot(), None).await;
-                    return Arrival::LeasesRevoked(member);
+                    return Event::LeasesRevoked(member);
                 }
-                let Some(peer) = &peer else { return Arrival::NothingToCount };
+                let Some(peer) = &peer else { return Event::NothingToCount };
                 let revoked =
                     peer.request(replication.key.clone(), 0, Operation::RevokeLeases(RevokeLeases {})).await;
                 if matches!(revoked, Ok(reply::Result::Stored(_))) {
-                    return Arrival::LeasesRevoked(member);
+                    return Event::LeasesRevoked(member);
                 }
             }
-            Arrival::NothingToCount
+            Event::NothingToCount
         });
     }
 
-    fn failed(self: &Arc<Self>, state: &mut State, member: MemberIndex, why: String) {
-        state.failures.push((member, why));
-        self.cover(state, member);
+    fn record_failure(self: &Arc<Self>, state: &mut State, member: MemberIndex, reason: String) {
+        state.failures.push((member, reason));
+        self.request_hint(state, member);
     }
 
     /// Runs local work in a background task, and records its result.
-    fn spawn(self: &Arc<Self>, state: &mut State, work: impl Future<Output = Arrival> + Send + 'static) {
-        state.awaited += 1;
+    fn spawn(self: &Arc<Self>, state: &mut State, work: impl Future<Output = Event> + Send + 'static) {
+        state.outstanding += 1;
         let replication = self.clone();
-        tokio::spawn(async move { replication.take(work.await) });
+        tokio::spawn(async move { replication.on_event(work.await) });
     }
 
     fn wait_for_ring(self: &Arc<Self>, state: &mut State, epoch: u64) {
         let ring = self.coordinator.parts.ring.clone();
         self.spawn(state, async move {
-            ring.reached(epoch).await;
-            Arrival::RingReached
+            ring.wait_for_epoch(epoch).await;
+            Event::RingInstalled
         });
     }
 
@@ -365,17 +372,17 @@ impl Replication {
     fn follow_ring(self: &Arc<Self>, state: &mut State) {
         let Some(installed) = self.coordinator.parts.ring.load() else { return };
         if installed.view.epoch() > state.installed.view.epoch() {
-            state.quorum = state.quorum.replace_lists(&lists(&installed, self.token, self.options));
-            state.fallbacks = 0;
+            state.quorum = state.quorum.replace_lists(&write_lists(&installed, self.token, self.options));
+            state.fallbacks_used = 0;
             state.installed = installed;
         }
-        self.send_to_holders(state);
+        self.send_to_replicas(state);
     }
 
-    fn send_to_holders(self: &Arc<Self>, state: &mut State) {
+    fn send_to_replicas(self: &Arc<Self>, state: &mut State) {
         let installed = state.installed.clone();
         let placement = installed.placement(self.token);
-        let pending = placement.pending.iter().filter(|_| !fault_injection::is("second-list-ignored"));
+        let pending = placement.pending.iter().filter(|_| !fault_injection::is_enabled("second-list-ignored"));
         for &member in placement.preference.iter().chain(pending.flat_map(|pending| &pending.list)) {
             if !state.sent.contains(&member) {
                 state.sent.push(member);
@@ -387,109 +394,110 @@ impl Replication {
     fn send(self: &Arc<Self>, state: &mut State, member: MemberIndex, placement_epoch: u64) {
         if state.installed.me == Some(member) {
             // This node became a replica while the write was in flight.
-            return self.store_here(state, member, placement_epoch);
+            return self.store_locally(state, member, placement_epoch);
         }
         let Some(peer) = self.coordinator.parts.peers.by_index(member) else {
-            return self.failed(state, member, PeerError::Down.to_string());
+            return self.record_failure(state, member, PeerError::Down.to_string());
         };
         let (store, replication) = (Operation::Store(self.object.clone()), self.clone());
-        let on_reply = move |answer| replication.take(Arrival::of_store(member, answer));
+        let on_reply = move |response| replication.on_event(Event::from_store_response(member, response));
         if let Err(error) = peer.send(self.key.clone(), placement_epoch, store, on_reply) {
-            return self.failed(state, member, error.to_string());
+            return self.record_failure(state, member, error.to_string());
         }
-        state.awaited += 1;
+        state.outstanding += 1;
         // The peer appears to be down. It was sent the object in case it is up after all, but the write does not wait for it.
         if !peer.is_up() {
-            self.cover(state, member);
+            self.request_hint(state, member);
         }
     }
 
-    fn store_here(self: &Arc<Self>, state: &mut State, member: MemberIndex, placement_epoch: u64) {
+    fn store_locally(self: &Arc<Self>, state: &mut State, member: MemberIndex, placement_epoch: u64) {
         let (replication, replica) = (self.clone(), self.coordinator.parts.replica.clone());
         let (token, key, object) = (self.token, self.key.clone(), self.object.clone());
         self.spawn(state, async move {
             match replica.store(token, &key, object, placement_epoch).await {
-                Ok(()) => replication.stored_here(member),
+                Ok(()) => replication.local_stored_event(member),
                 Err(ReplicaError::RingChanged) => {
-                    Arrival::RingChanged { member, epoch: replication.coordinator.parts.ring.epoch() }
+                    Event::RingChanged { member, epoch: replication.coordinator.parts.ring.epoch() }
                 }
-                Err(error) => Arrival::Refused { member, why: error.to_string() },
+                Err(error) => Event::Refused { member, reason: error.to_string() },
             }
         });
     }
 
-    fn stored_here(&self, member: MemberIndex) -> Arrival {
+    fn local_stored_event(&self, member: MemberIndex) -> Event {
         let readers = self.coordinator.parts.replica.read_leases.readers(self.token.slot(), Instant::now());
-        Arrival::Stored { member, readers, dated_ahead: Hlc::default() }
+        Event::Stored { member, readers, future_timestamp: Hlc::default() }
     }
 
     /// Finds fallbacks for members that have not responded within the replica timeout.
-    fn cover_silent(self: &Arc<Self>) {
+    fn request_hints_for_missing(self: &Arc<Self>) {
         let mut state = self.state.lock();
         for member in state.quorum.missing() {
-            self.cover(&mut state, member);
+            self.request_hint(&mut state, member);
         }
     }
 
     /// Asks the next fallback to store a hint for a member. If no fallback is left, this node stores the hint. That hint updates
     /// the member later, but counts toward the quorum only if this node is not a replica itself.
-    fn cover(self: &Arc<Self>, state: &mut State, target: MemberIndex) {
-        if state.covered.contains(&target) || state.quorum.has(target) {
+    fn request_hint(self: &Arc<Self>, state: &mut State, target: MemberIndex) {
+        if state.hinted.contains(&target) || state.quorum.has(target) {
             return;
         }
-        state.covered.push(target);
+        state.hinted.push(target);
         // From now on, fallbacks may substitute for the member, even if the first one does not respond.
         state.quorum.add_result(target, Outcome::Failed);
         let installed = state.installed.clone();
         let Some(member) = installed.view.member(target) else { return };
         let incarnation = member.incarnation;
         let partition = installed.view.partition(self.token);
-        while let Some(fallback) = installed.view.fallbacks(partition).nth(state.fallbacks) {
-            state.fallbacks += 1;
+        while let Some(fallback) = installed.view.fallbacks(partition).nth(state.fallbacks_used) {
+            state.fallbacks_used += 1;
             if installed.me == Some(fallback) {
-                return self.hint_here(state, target, Some(fallback), incarnation);
+                return self.store_hint_locally(state, target, Some(fallback), incarnation);
             }
             let peer = self.coordinator.parts.peers.by_index(fallback).filter(|peer| peer.is_up());
             let hint = Hint { incarnation: uuid_bytes(incarnation), object: self.object.clone() };
-            let asked = peer.is_some_and(|peer| {
+            let is_sent = peer.is_some_and(|peer| {
                 let replication = self.clone();
-                let on_reply = move |answer: Answer| {
-                    replication.take(match answer {
-                        Ok(reply::Result::Stored(_)) => Arrival::HintStored { target, fallback },
-                        _ => Arrival::HintFailed { target },
+                let on_reply = move |response: PeerResult| {
+                    replication.on_event(match response {
+                        Ok(reply::Result::Stored(_)) => Event::HintStored { target, fallback },
+                        _ => Event::HintFailed { target },
                     });
                 };
                 let placement_epoch = installed.view.placement_epoch(self.token);
                 peer.send(self.key.clone(), placement_epoch, Operation::Hint(hint), on_reply).is_ok()
             });
-            if asked {
-                state.awaited += 1;
+            if is_sent {
+                state.outstanding += 1;
                 return;
             }
         }
-        self.hint_here(state, target, None, incarnation);
+        self.store_hint_locally(state, target, None, incarnation);
     }
 
-    fn hint_here(
+    /// Stores a hint on this node. It counts toward the quorum only if `as_fallback`, the index of this node, is set.
+    fn store_hint_locally(
         self: &Arc<Self>,
         state: &mut State,
         target: MemberIndex,
-        stands_in: Option<MemberIndex>,
+        as_fallback: Option<MemberIndex>,
         incarnation: Uuid,
     ) {
         let replica = self.coordinator.parts.replica.clone();
         let (token, key, object) = (self.token, self.key.clone(), self.object.clone());
         self.spawn(state, async move {
-            let held = match replica.hints.hold(incarnation, token, &key, object).await {
+            let is_stored = match replica.hints.store(incarnation, token, &key, object).await {
                 Ok(Some(durable)) => durable.await.is_ok(),
                 Ok(None) => true,
                 Err(_) => false,
             };
-            match (held, stands_in) {
-                (true, Some(fallback)) => Arrival::HintStored { target, fallback },
-                (false, Some(_)) => Arrival::HintFailed { target },
+            match (is_stored, as_fallback) {
+                (true, Some(fallback)) => Event::HintStored { target, fallback },
+                (false, Some(_)) => Event::HintFailed { target },
                 // The member already counts as failed. The hint only serves for later delivery.
-                (_, None) => Arrival::NothingToCount,
+                (_, None) => Event::NothingToCount,
             }
         });
     }
@@ -503,55 +511,57 @@ impl State {
             .into_iter()
             .map(|index| {
                 let name = self.installed.name(index);
-                let why = self.failures.iter().find(|(member, _)| *member == index);
-                format!("{name} ({})", why.map_or("no response", |(_, why)| why.as_str()))
+                let reason = self.failures.iter().find(|(member, _)| *member == index);
+                format!("{name} ({})", reason.map_or("no response", |(_, reason)| reason.as_str()))
             })
             .collect();
-        let (got, need) = self.quorum.furthest_behind();
+        let (got, need) = self.quorum.worst_progress();
         RequestError::Unavailable { got, need, missing: missing.join(", ") }
     }
 }
 
-impl Arrival {
+impl Event {
     /// Converts a member's response to a `Store` request.
-    fn of_store(member: MemberIndex, answer: Answer) -> Self {
-        match answer {
+    fn from_store_response(member: MemberIndex, response: PeerResult) -> Self {
+        match response {
             Ok(reply::Result::Stored(Stored { readers, dated_ahead })) => {
-                Self::Stored { member, readers, dated_ahead: Hlc(dated_ahead) }
+                Self::Stored { member, readers, future_timestamp: Hlc(dated_ahead) }
             }
             Ok(reply::Result::StaleEpoch(stale)) => Self::RingChanged { member, epoch: stale.epoch },
             Ok(reply::Result::Failure(failure)) => match failure.code() {
-                failure::Code::DiskFull | failure::Code::Storage => Self::Refused { member, why: failure.message },
-                _ => Self::Failed { member, why: failure.message },
+                failure::Code::DiskFull | failure::Code::Storage => {
+                    Self::Refused { member, reason: failure.message }
+                }
+                _ => Self::Failed { member, reason: failure.message },
             },
-            Ok(_) => Self::Failed { member, why: PeerError::Protocol.to_string() },
+            Ok(_) => Self::Failed { member, reason: PeerError::Protocol.to_string() },
             Err(PeerError::Lost) => Self::Lost(member),
-            Err(error) => Self::Failed { member, why: error.to_string() },
+            Err(error) => Self::Failed { member, reason: error.to_string() },
         }
     }
 }
 
-impl OnDurable for Replication {
-    fn durable(self: Arc<Self>, outcome: Result<(), StorageError>) {
+impl CommitListener for Replication {
+    fn on_outcome(self: Arc<Self>, outcome: Result<(), StorageError>) {
         let Some(member) = self.me else { return };
-        self.take(match outcome {
-            Ok(()) => self.stored_here(member),
-            Err(error) => Arrival::Refused { member, why: error.to_string() },
+        self.on_event(match outcome {
+            Ok(()) => self.local_stored_event(member),
+            Err(error) => Event::Refused { member, reason: error.to_string() },
         });
     }
 }
 
 /// Returns the current and any pending preference list of a token's partition, each with its write quorum.
-fn lists(installed: &Installed, token: Token, options: Consistency) -> Vec<(&[MemberIndex], usize)> {
+fn write_lists(installed: &InstalledRing, token: Token, options: Consistency) -> Vec<(&[MemberIndex], usize)> {
     let (placement, quorums) = (installed.placement(token), &installed.view.ring().quorums);
-    let w = |list: &[MemberIndex]| options.write.map_or_else(|| quorums.of_list(list.len()).1, usize::from);
-    let pending = placement.pending.iter().filter(|_| !fault_injection::is("second-list-ignored"));
+    let w = |list: &[MemberIndex]| options.write.map_or_else(|| quorums.for_list(list.len()).1, usize::from);
+    let pending = placement.pending.iter().filter(|_| !fault_injection::is_enabled("second-list-ignored"));
     let pending = pending.map(|pending| pending.list.as_slice());
     std::iter::once(placement.preference.as_slice()).chain(pending).map(|list| (list, w(list))).collect()
 }
 
-fn quorum(installed: &Installed, token: Token, options: Consistency) -> WriteQuorum {
-    let strict = options.strict && !fault_injection::is("strict-ignored-by-writes");
+fn write_quorum(installed: &InstalledRing, token: Token, options: Consistency) -> WriteQuorum {
+    let strict = options.strict && !fault_injection::is_enabled("strict-ignored-by-writes");
     let sloppy = installed.view.ring().quorums.sloppy && !strict;
-    WriteQuorum::new(&lists(installed, token, options), sloppy)
+    WriteQuorum::new(&write_lists(installed, token, options), sloppy)
 }

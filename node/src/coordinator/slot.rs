@@ -2,19 +2,18 @@
 //!
 //! Each hash slot has a leader, the first reachable replica in its preference list. Other nodes forward their transactions to it,
 //! and the next replica takes over when it is down. Transactions wait in a [queue] and execute as a [batch]: sequentially in
-//! memory, with all their writes decided together. The [leader] proposes the writes to the other replicas ([holders]), which
+//! memory, with all their writes decided together. The [leader] proposes the writes to the other [replicas], which
 //! recover any batch that it leaves [undecided]. The protocol is `CASPaxos`: see `dynamo::transaction`.
 //!
 //! A batch that needs keys in other slots [locks](lock) those slots, and uses two-phase commit: its own slot is the [home] slot,
-//! and the leader of each other slot is a [participant]. A leader that takes over during the commit asks the home slot for the
-//! [outcome].
+//! and the leader of each other slot is a [participant]. A participant prepares its writes as an *intent*, which takes effect
+//! only if the home slot commits. A leader that takes over during the commit asks the home slot for the [outcome].
 //!
 //! Clients get their replies once a quorum has accepted the batch. They need not wait until the merged objects are durable,
 //! because a replica syncs a batch to the slot's record before it accepts it (`replica/transaction.rs`).
 
 mod batch;
 mod copies;
-mod holders;
 mod home;
 mod leader;
 mod lock;
@@ -22,26 +21,29 @@ mod outcome;
 mod participant;
 mod queue;
 mod read_only;
+mod replicas;
+mod request;
 mod undecided;
 
-pub(super) use undecided::CONCLUDED_AT_ONCE;
-pub use undecided::recover_pending_transactions;
+pub(super) use undecided::CONCLUDE_CONCURRENCY;
+pub(crate) use undecided::recover_pending_transactions;
 
 use super::attempt::AttemptError;
-use super::forward::unreachable;
-use super::timestamps::{DatingFields, Timestamps};
-use super::{Consistency, Coordinator, NodeParts, RequestError};
+use super::forward::unreachable_error;
+use super::get::decode_error;
+use super::timestamps::{TimestampFields, Timestamps};
+use super::{Consistency, Coordinator, CoordinatorParts, RequestError};
 use crate::fault_injection;
-use crate::replica::{ReplicaError, Standing, slot_token};
-use crate::ring_state::Installed;
+use crate::replica::{QueuePosition, ReplicaError, slot_token};
+use crate::ring_state::InstalledRing;
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{Transact, Wait, request::Operation};
-use annulus_redis::store::{HELD_BYTES_MAX, held_too_much};
+use annulus_redis::store::{READ_SET_BYTES_MAX, WaitPosition, read_set_too_large};
 use bytes::Bytes;
-use dynamo::dating::Dating;
-use dynamo::object::Change;
+use dynamo::object::{Change, Outcome};
 use dynamo::preference::MemberIndex;
-use dynamo::ring::LEVEL_ATOMIC;
+use dynamo::ring::DATA_LEVEL_ATOMIC;
+use dynamo::timestamping::TimestampMode;
 use dynamo::token::{SLOTS, slot};
 use outcome::Outcomes;
 use participant::Participants;
@@ -66,9 +68,9 @@ pub(super) struct Transaction {
     /// Number of replicas that must store its writes. `None` means the default quorum for transactions.
     pub(super) replicas: Option<u8>,
     /// The constraints on its timestamp, if it executes a plain write.
-    pub(super) dating: Dating,
+    pub(super) timestamp_mode: TimestampMode,
     /// The client's position in the wait queue, if it was blocked (for example in `BLPOP`) and has been woken.
-    pub(super) standing: Option<Standing>,
+    pub(super) queue_position: Option<QueuePosition>,
 }
 
 /// The operation that a transaction executes.
@@ -81,22 +83,22 @@ pub(super) enum Body {
 }
 
 /// This node's leader state for all hash slots.
-pub struct Slots {
+pub(crate) struct Slots {
     all: Vec<Slot>,
     participants: Participants,
     outcomes: Outcomes,
-    pub(super) statistics: Statistics,
+    statistics: Statistics,
 }
 
 /// Counters for cross-slot batches.
 #[derive(Default)]
-pub(super) struct Statistics {
+pub(crate) struct Statistics {
     /// Batches that this node has committed as the leader of their home slot.
-    pub(super) commits: Counter,
+    pub(crate) commits: Counter,
     /// Attempts that were blocked by another slot.
-    pub(super) retries: Counter,
+    pub(crate) retries: Counter,
     /// Intents that this node has resolved while taking over a slot.
-    pub(super) resolved_intents: Counter,
+    pub(crate) resolved_intents: Counter,
 }
 
 impl Default for Slots {
@@ -111,12 +113,46 @@ impl Default for Slots {
 }
 
 impl Coordinator {
+    /// Applies a change to one key atomically.
+    pub(crate) async fn change(
+        &self,
+        key: Bytes,
+        change: Change,
+        options: Consistency,
+    ) -> Result<Outcome, RequestError> {
+        self.check_key(&key)?;
+        self.check_value(change.bytes())?;
+        let outcome = self.run_transaction(vec![key], Transaction::change(change, options)).await?;
+        Outcome::decode(outcome).map_err(decode_error)
+    }
+
+    /// Runs a program as a transaction, and returns its reply.
+    pub(crate) async fn transact(
+        &self,
+        keys: Vec<Bytes>,
+        program: Bytes,
+        options: Consistency,
+    ) -> Result<Bytes, RequestError> {
+        let to_queue_position =
+            |WaitPosition { since_ms, number }| (since_ms, (self.parts.ring.incarnation(), number));
+        let transaction = Transaction {
+            queue_position: options.wait_position.map(to_queue_position),
+            ..Transaction::program(program, options)
+        };
+        self.run_transaction(keys, transaction).await
+    }
+
+    /// Returns the counters for cross-slot batches.
+    pub(crate) fn slot_statistics(&self) -> &Statistics {
+        &self.parts.slots.statistics
+    }
+
     fn slot(&self, slot: u16) -> &Slot {
         &self.parts.slots.all[usize::from(slot)]
     }
 
     fn is_me(&self, member: MemberIndex) -> bool {
-        self.parts.ring.look(|installed| installed.me == Some(member)).unwrap_or(false)
+        self.parts.ring.with_current(|installed| installed.me == Some(member)).unwrap_or(false)
     }
 
     /// Returns the first replica of a slot that is up, or otherwise one that is about to reconnect.
@@ -126,10 +162,10 @@ impl Coordinator {
         let is_up = |member: &&MemberIndex| {
             installed.me == Some(**member) || peer(member).is_some_and(|peer| peer.is_up())
         };
-        let is_expected = |member: &&MemberIndex| peer(member).is_some_and(|peer| peer.is_expected());
-        let holders = preference_list(&installed, slot);
-        let leader = holders.iter().find(is_up).or_else(|| holders.iter().find(is_expected));
-        leader.copied().ok_or_else(|| unreachable(&installed, holders))
+        let is_connecting = |member: &&MemberIndex| peer(member).is_some_and(|peer| peer.is_connecting());
+        let replicas = preference_list(&installed, slot);
+        let leader = replicas.iter().find(is_up).or_else(|| replicas.iter().find(is_connecting));
+        leader.copied().ok_or_else(|| unreachable_error(&installed, replicas))
     }
 
     /// Executes a transaction on the leader of its home slot, which is the slot of the first key.
@@ -139,9 +175,9 @@ impl Coordinator {
         transaction: Transaction,
     ) -> Result<Bytes, RequestError> {
         self.check_transaction(&keys)?;
-        let limit = transaction.timeout_max(&self.parts);
+        let time_limit = transaction.timeout_max(&self.parts);
         let attempts = self.retry_on_new_ring(|| self.try_transaction(&keys, &transaction, None));
-        timeout(limit, attempts).await.unwrap_or_else(|_| Err(uncertain(RequestError::TimedOut(limit))))
+        timeout(time_limit, attempts).await.unwrap_or_else(|_| Err(uncertain(RequestError::TimedOut(time_limit))))
     }
 
     /// Makes one attempt on the first reachable replica. `repeatable` is set if the transaction is a plain write, which is safe
@@ -157,31 +193,32 @@ impl Coordinator {
         if installed.me == Some(leader) {
             let mut transaction = transaction.clone();
             if let Some(timestamps) = repeatable {
-                transaction.dating = timestamps.send(&self.parts.replica, &self.parts.limits);
+                transaction.timestamp_mode = timestamps.start_attempt(&self.parts.replica, &self.parts.limits);
             }
             let outcome = self.transact_as_leader(&installed, keys.to_vec(), transaction).await;
             if !matches!(outcome, Err(AttemptError::Request(RequestError::Uncertain(_)))) {
-                repeatable.inspect(|timestamps| timestamps.not_applied());
+                repeatable.inspect(|timestamps| timestamps.record_not_applied());
             }
             return outcome;
         }
-        let again = Timestamps::received(Dating::default());
-        let repeatable = repeatable.or(fault_injection::is("increment-sent-again").then_some(&again));
+        let unconstrained = Timestamps::received(TimestampMode::default());
+        let repeatable =
+            repeatable.or(fault_injection::is_enabled("increment-sent-again").then_some(&unconstrained));
         self.forward_transaction(&installed, leader, keys, transaction, repeatable).await
     }
 
     async fn forward_transaction(
         &self,
-        installed: &Installed,
+        installed: &InstalledRing,
         leader: MemberIndex,
         keys: &[Bytes],
         transaction: &Transaction,
         repeatable: Option<&Timestamps>,
     ) -> Result<Bytes, AttemptError> {
-        let (request, limit) = (transaction.to_message(keys), transaction.timeout_max(&self.parts));
-        let done = self.forward(installed, &[leader], &keys[0], &request, repeatable, limit).await?;
+        let (request, time_limit) = (transaction.to_message(keys), transaction.timeout_max(&self.parts));
+        let coordinated = self.forward(installed, &[leader], &keys[0], &request, repeatable, time_limit).await?;
         // If the leader disconnected before the request was sent, retry with the next leader.
-        done.map(|done| done.outcome).ok_or(AttemptError::Retry)
+        coordinated.map(|coordinated| coordinated.outcome).ok_or(AttemptError::Retry)
     }
 
     fn check_transaction(&self, keys: &[Bytes]) -> Result<(), RequestError> {
@@ -192,53 +229,53 @@ impl Coordinator {
     }
 
     /// Checks the keys of a transaction, and returns the size of those in its home slot.
-    fn check_held(&self, home: u16, keys: &[Bytes]) -> Result<usize, RequestError> {
+    fn check_home_size(&self, home: u16, keys: &[Bytes]) -> Result<usize, RequestError> {
         self.check_transaction(keys)?;
         let bytes = self.stored_bytes(keys.iter().filter(|key| slot(key) == home))?;
-        if bytes > HELD_BYTES_MAX { Err(held_too_much()) } else { Ok(bytes) }
+        if bytes > READ_SET_BYTES_MAX { Err(read_set_too_large()) } else { Ok(bytes) }
     }
 
-    /// Returns the total size of the local copies of some keys. It stops counting above [`HELD_BYTES_MAX`].
+    /// Returns the total size of the local copies of some keys. It stops counting above [`READ_SET_BYTES_MAX`].
     fn stored_bytes<'k>(&self, keys: impl Iterator<Item = &'k Bytes>) -> Result<usize, ReplicaError> {
         let mut bytes = 0;
         for key in keys {
-            bytes += self.parts.replica.own_copy(key)?.item.object.len();
-            if bytes > HELD_BYTES_MAX {
+            bytes += self.parts.replica.local_copy(key)?.item.object.len();
+            if bytes > READ_SET_BYTES_MAX {
                 break;
             }
         }
         Ok(bytes)
     }
 
-    /// Returns the replica that leads a slot while the local disk is full, or `None` if this node leads. It is the next reachable
-    /// replica, which has the batches that this node cannot accept.
-    pub(super) fn stand_in(&self, installed: &Installed, slot: u16) -> Option<MemberIndex> {
-        if self.parts.replica.committer().has_room() {
+    /// Returns the replica that leads a slot in place of this node while the local disk is full, and otherwise `None`. The
+    /// substitute is the next reachable replica, which has the batches that this node cannot accept.
+    pub(crate) fn substitute_leader(&self, installed: &InstalledRing, slot: u16) -> Option<MemberIndex> {
+        if self.parts.replica.committer().has_disk_space() {
             return None;
         }
         // Consider only replicas after this one, so that forwarding cannot loop.
-        let mut holders = preference_list(installed, slot).iter().copied();
-        holders.find(|&member| installed.me == Some(member));
-        holders.find(|&member| self.parts.peers.by_index(member).is_some_and(|peer| peer.is_up()))
+        let mut replicas = preference_list(installed, slot).iter().copied();
+        replicas.find(|&member| installed.me == Some(member));
+        replicas.find(|&member| self.parts.peers.by_index(member).is_some_and(|peer| peer.is_up()))
     }
 
-    /// Executes a transaction as the leader of its home slot, or has another replica [stand in](Coordinator::stand_in).
+    /// Executes a transaction as the leader of its home slot, or forwards it to a [substitute](Coordinator::substitute_leader).
     pub(super) async fn transact_as_leader(
         &self,
-        installed: &Installed,
+        installed: &InstalledRing,
         keys: Vec<Bytes>,
         transaction: Transaction,
     ) -> Result<Bytes, AttemptError> {
-        if let Some(next) = self.stand_in(installed, slot(&keys[0])) {
+        if let Some(next) = self.substitute_leader(installed, slot(&keys[0])) {
             return self.forward_transaction(installed, next, &keys, &transaction, None).await;
         }
-        self.transact_here(keys, transaction).await
+        self.transact_locally(keys, transaction).await
     }
 }
 
 impl Transaction {
     pub(super) fn new(body: Body, replicas: Option<u8>) -> Self {
-        Self { body, replicas, dating: Dating::default(), standing: None }
+        Self { body, replicas, timestamp_mode: TimestampMode::default(), queue_position: None }
     }
 
     pub(super) fn program(program: Bytes, options: Consistency) -> Self {
@@ -251,10 +288,11 @@ impl Transaction {
 
     /// Returns the maximum time that any node waits for the result. The leader times out sooner, unless the transaction needs
     /// many slots.
-    pub(super) fn timeout_max(&self, parts: &NodeParts) -> Duration {
-        let is_atomic = parts.ring.look(|installed| installed.view.ring().level >= LEVEL_ATOMIC) == Some(true);
+    pub(super) fn timeout_max(&self, parts: &CoordinatorParts) -> Duration {
+        let is_atomic =
+            parts.ring.with_current(|installed| installed.view.ring().level >= DATA_LEVEL_ATOMIC) == Some(true);
         let slots = if is_atomic && matches!(self.body, Body::Program(_)) { SLOTS.into() } else { 0 };
-        parts.limits.request_timeout + time_for(slots)
+        parts.limits.request_timeout + extra_timeout(slots)
     }
 
     fn to_message(&self, keys: &[Bytes]) -> Operation {
@@ -263,13 +301,13 @@ impl Transaction {
             Body::Change(change) => (Bytes::new(), Some(change.encode())),
         };
         let replicas = self.replicas.unwrap_or(0).into();
-        let wait = self.standing.map(|(since_ms, (node, number))| Wait {
+        let wait = self.queue_position.map(|(since_ms, (node, number))| Wait {
             since_ms,
             node: uuid_bytes(node),
             number,
             ..Wait::default()
         });
-        let DatingFields { after, until, timestamp, is_final } = self.dating.into();
+        let TimestampFields { after, until, timestamp, is_final } = self.timestamp_mode.into();
         Operation::Transact(Transact {
             keys: keys.to_vec(),
             program,
@@ -285,27 +323,27 @@ impl Transaction {
 }
 
 /// Returns the time added to the request timeout of a transaction that needs this many other slots.
-fn time_for(slots: usize) -> Duration {
+fn extra_timeout(slots: usize) -> Duration {
     TIME_PER_SLOT * u32::try_from(slots).unwrap_or(SLOTS.into())
 }
 
 /// Backs off after another leader has preempted this one. The delay grows with the number of preemptions.
-async fn pause_after(overtaken: u32) {
-    let longest = BACKOFF * 2_u32.pow(overtaken.min(BACKOFF_DOUBLINGS_MAX));
-    tokio::time::sleep(longest.mul_f64(rand::random())).await;
+async fn back_off(preemptions: u32) {
+    let delay_max = BACKOFF * 2_u32.pow(preemptions.min(BACKOFF_DOUBLINGS_MAX));
+    tokio::time::sleep(delay_max.mul_f64(rand::random())).await;
 }
 
 /// Returns the error for a transaction that may have committed.
-fn uncertain(why: impl Display) -> RequestError {
-    RequestError::Uncertain(format!("{why}; the transaction may have been committed"))
+fn uncertain(reason: impl Display) -> RequestError {
+    RequestError::Uncertain(format!("{reason}; the transaction may have been committed"))
 }
 
 /// Returns the error for a transaction that has not committed.
-fn unavailable(why: &str) -> RequestError {
-    RequestError::Unavailable { got: 0, need: 1, missing: why.to_owned() }
+fn unavailable(reason: &str) -> RequestError {
+    RequestError::Unavailable { got: 0, need: 1, missing: reason.to_owned() }
 }
 
 /// Returns the preference list that currently serves a slot.
-pub(super) fn preference_list(installed: &Installed, slot: u16) -> &[MemberIndex] {
+pub(crate) fn preference_list(installed: &InstalledRing, slot: u16) -> &[MemberIndex] {
     &installed.placement(slot_token(slot)).preference
 }

@@ -1,13 +1,15 @@
-//! Tracks the timestamp of one plain write across its attempts. The rules are in `dynamo::dating`.
+//! Tracks the timestamp of one plain write across its attempts. The rules are in `dynamo::timestamping`.
+
+mod legacy;
 
 use super::RequestError;
-use super::attempt::forward_timeout;
 use crate::config::Limits;
 use crate::fault_injection;
-use crate::replica::{PROPOSAL_AGE_MAX_MS, Replica, SKEW_TOLERATED_MS};
-use dynamo::dating::Dating;
+use crate::replica::{PROPOSAL_AGE_MAX_MS, Replica, SKEW_TOLERANCE_MS};
 use dynamo::hlc::{Hlc, Span};
 use dynamo::object::Payload;
+use dynamo::timestamping::TimestampMode;
+use legacy::Spans;
 use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -22,29 +24,24 @@ pub(super) struct Timestamps(Mutex<State>);
 
 /// The final timestamp that several writes of one command share.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct SharedTimestamp {
+pub(crate) struct SharedTimestamp {
     pub(super) timestamp: Hlc,
-    pub(super) dated_at: Instant,
+    pub(super) chosen_at: Instant,
 }
 
 #[derive(Debug)]
 enum State {
     Single(Single),
-    /// Below data level 5, and for nodes that run older releases, each attempt uses a later time span than the previous one.
-    Spans {
-        span: Span,
-        /// The end of the span of an attempt that is still in flight.
-        in_flight: Option<Hlc>,
-    },
+    Spans(Spans),
 }
 
 /// A write that has a single timestamp.
 #[derive(Debug)]
 struct Single {
     /// `Within` until the write leaves this node or enters a transaction.
-    dating: Dating,
+    mode: TimestampMode,
     /// The time at which the timestamp was chosen, or earlier.
-    dated_at: Instant,
+    chosen_at: Instant,
     /// Number of proposals that may still be rejected before the timestamp becomes final.
     proposals_left: u8,
     is_in_flight: bool,
@@ -55,62 +52,55 @@ struct Single {
 impl Timestamps {
     /// Creates the state for a client's write. `shared` is the final timestamp of the command that the write belongs to.
     pub(super) fn new(replica: &Replica, payload: &Payload, shared: Option<SharedTimestamp>) -> Self {
-        if !replica.dates_writes_once() {
-            return Self::received(Dating::default());
+        if !replica.uses_single_timestamp() {
+            return Self::received(TimestampMode::default());
         }
         let proposals_left = if *payload == Payload::Tombstone { DELETION_PROPOSALS_MAX } else { 1 };
         Self(Mutex::new(State::Single(match shared {
             Some(shared) => {
-                Single { dated_at: shared.dated_at, ..Single::new(Dating::Final(shared.timestamp), 0) }
+                Single { chosen_at: shared.chosen_at, ..Single::new(TimestampMode::Final(shared.timestamp), 0) }
             }
-            None => Single::new(Dating::default(), proposals_left),
+            None => Single::new(TimestampMode::default(), proposals_left),
         })))
     }
 
     /// Creates the state for a write that another node has forwarded. Only that node may change its timestamp.
-    pub(super) fn received(dating: Dating) -> Self {
-        Self(Mutex::new(match dating {
-            Dating::Within(span) => State::Spans { span, in_flight: None },
-            dating => State::Single(Single::new(dating, 0)),
+    pub(super) fn received(mode: TimestampMode) -> Self {
+        Self(Mutex::new(match mode {
+            TimestampMode::Within(span) => State::Spans(Spans::new(span)),
+            mode => State::Single(Single::new(mode, 0)),
         }))
     }
 
     /// Returns the timestamp constraints for a local attempt.
-    pub(super) fn here(&self) -> Dating {
+    pub(super) fn local_mode(&self) -> TimestampMode {
         match &*self.0.lock() {
-            State::Single(single) => single.dating(),
-            State::Spans { span, in_flight } => Dating::Within(remaining(*span, *in_flight)),
+            State::Single(single) => single.mode(),
+            State::Spans(spans) => TimestampMode::Within(spans.remaining()),
         }
     }
 
     /// Returns the timestamp constraints for an attempt whose outcome may remain unknown. The attempt counts as in flight until
-    /// [`Timestamps::not_applied`] is called.
-    pub(super) fn send(&self, replica: &Replica, limits: &Limits) -> Dating {
+    /// [`Timestamps::record_not_applied`] is called.
+    pub(super) fn start_attempt(&self, replica: &Replica, limits: &Limits) -> TimestampMode {
         match &mut *self.0.lock() {
             State::Single(single) => {
-                if single.dating.timestamp().is_none() {
-                    single.dating = Dating::Proposed(replica.write_timestamp(Hlc::default()));
+                if single.mode.timestamp().is_none() {
+                    single.mode = TimestampMode::Proposed(replica.write_timestamp(Hlc::default()));
                 }
-                let dating = single.dating();
+                let mode = single.mode();
                 single.may_be_applied |= std::mem::replace(&mut single.is_in_flight, true);
-                dating
+                mode
             }
-            State::Spans { span, in_flight } => {
-                let timeout_ms = u64::try_from(forward_timeout(limits).as_millis()).unwrap_or(u64::MAX);
-                *span = remaining(*span, *in_flight);
-                // If this is part of a forwarded request, leave the rest of its span for the next attempt.
-                let first = span.first(replica.now(), timeout_ms, timeout_ms / 4);
-                *in_flight = first.until;
-                Dating::Within(first)
-            }
+            State::Spans(spans) => TimestampMode::Within(spans.start_attempt(replica, limits)),
         }
     }
 
     /// Records that the in-flight attempt has ended, and will not be executed later.
-    pub(super) fn not_applied(&self) {
+    pub(super) fn record_not_applied(&self) {
         match &mut *self.0.lock() {
             State::Single(single) => single.is_in_flight = false,
-            State::Spans { in_flight, .. } => *in_flight = None,
+            State::Spans(spans) => spans.record_not_applied(),
         }
     }
 
@@ -121,7 +111,7 @@ impl Timestamps {
 
     /// Returns the age of the write's single timestamp.
     pub(super) fn age(&self) -> Duration {
-        if let State::Single(single) = &*self.0.lock() { single.dated_at.elapsed() } else { Duration::ZERO }
+        if let State::Single(single) = &*self.0.lock() { single.chosen_at.elapsed() } else { Duration::ZERO }
     }
 
     /// Checks a successful attempt against the clock of the node that responded.
@@ -129,13 +119,13 @@ impl Timestamps {
     /// # Errors
     /// Fails if the write was retried with a timestamp that no replica had accepted, and this node's clock is behind. In that
     /// case, a write that was acknowledged before this one started may have superseded it.
-    pub(super) fn check_skew(&self, replica: &Replica, theirs: Hlc) -> Result<(), RequestError> {
+    pub(super) fn check_skew(&self, replica: &Replica, peer_clock: Hlc) -> Result<(), RequestError> {
         let is_unchecked = matches!(
             &*self.0.lock(),
-            State::Single(Single { dating: Dating::Proposed(_), may_be_applied: true, .. })
+            State::Single(Single { mode: TimestampMode::Proposed(_), may_be_applied: true, .. })
         );
-        if is_unchecked && replica.now().plus_ms(SKEW_TOLERATED_MS) < theirs {
-            replica.observe(theirs);
+        if is_unchecked && replica.now().plus_ms(SKEW_TOLERANCE_MS) < peer_clock {
+            replica.observe(peer_clock);
             return Err(outcome_unknown());
         }
         Ok(())
@@ -145,7 +135,7 @@ impl Timestamps {
     ///
     /// # Errors
     /// Fails if the write may already have taken effect, because it must not take effect twice.
-    pub(super) fn refused(&self, replica: &Replica, latest: Hlc) -> Result<(), RequestError> {
+    pub(super) fn record_rejection(&self, replica: &Replica, latest: Hlc) -> Result<(), RequestError> {
         if self.may_be_applied() {
             return Err(outcome_unknown());
         }
@@ -154,27 +144,30 @@ impl Timestamps {
                 let timestamp = replica.write_timestamp_near(latest);
                 // A delay or a slow clock would make the next proposal too old as well.
                 let was_too_old =
-                    single.dating.timestamp().is_some_and(|old| old.plus_ms(PROPOSAL_AGE_MAX_MS) < latest);
-                (single.proposals_left, single.dated_at) =
+                    single.mode.timestamp().is_some_and(|old| old.plus_ms(PROPOSAL_AGE_MAX_MS) < latest);
+                (single.proposals_left, single.chosen_at) =
                     (single.proposals_left.saturating_sub(1), Instant::now());
                 let is_final = single.proposals_left == 0 || was_too_old;
-                single.dating = if is_final { Dating::Final(timestamp) } else { Dating::Proposed(timestamp) };
+                single.mode =
+                    if is_final { TimestampMode::Final(timestamp) } else { TimestampMode::Proposed(timestamp) };
             }
-            State::Spans { span, in_flight } => *span = remaining(*span, in_flight.take()).refused(latest),
+            State::Spans(spans) => spans.record_rejection(latest),
         }
         Ok(())
     }
 }
 
 impl Single {
-    fn new(dating: Dating, proposals_left: u8) -> Self {
-        Self { dating, dated_at: Instant::now(), proposals_left, is_in_flight: false, may_be_applied: false }
+    fn new(mode: TimestampMode, proposals_left: u8) -> Self {
+        Self { mode, chosen_at: Instant::now(), proposals_left, is_in_flight: false, may_be_applied: false }
     }
 
-    fn dating(&self) -> Dating {
-        match self.dating {
-            Dating::Proposed(timestamp) if self.may_be_applied || self.is_in_flight => Dating::Final(timestamp),
-            dating => dating,
+    fn mode(&self) -> TimestampMode {
+        match self.mode {
+            TimestampMode::Proposed(timestamp) if self.may_be_applied || self.is_in_flight => {
+                TimestampMode::Final(timestamp)
+            }
+            mode => mode,
         }
     }
 }
@@ -185,36 +178,31 @@ pub(super) fn outcome_unknown() -> RequestError {
     RequestError::Unavailable { got: 0, need: 1, missing }
 }
 
-/// Returns the part of a span that an in-flight attempt cannot use.
-fn remaining(span: Span, in_flight: Option<Hlc>) -> Span {
-    Span { after: span.after.max(in_flight.unwrap_or_default()), ..span }
-}
-
-/// The fields of `Coordinate` and `Transact` that carry a [`Dating`].
+/// The fields of `Coordinate` and `Transact` that carry a [`TimestampMode`].
 #[derive(Clone, Copy, Default)]
-pub(super) struct DatingFields {
+pub(super) struct TimestampFields {
     pub(super) after: u64,
     pub(super) until: u64,
     pub(super) timestamp: u64,
     pub(super) is_final: bool,
 }
 
-impl From<Dating> for DatingFields {
-    fn from(dating: Dating) -> Self {
-        match dating {
-            Dating::Within(Span { after, until }) => {
+impl From<TimestampMode> for TimestampFields {
+    fn from(mode: TimestampMode) -> Self {
+        match mode {
+            TimestampMode::Within(Span { after, until }) => {
                 Self { after: after.0, until: until.unwrap_or_default().0, ..Self::default() }
             }
-            Dating::Proposed(Hlc(timestamp)) => Self { timestamp, ..Self::default() },
-            Dating::Final(Hlc(timestamp)) => Self { timestamp, is_final: true, ..Self::default() },
+            TimestampMode::Proposed(Hlc(timestamp)) => Self { timestamp, ..Self::default() },
+            TimestampMode::Final(Hlc(timestamp)) => Self { timestamp, is_final: true, ..Self::default() },
         }
     }
 }
 
-impl From<DatingFields> for Dating {
-    fn from(DatingFields { after, until, timestamp, is_final }: DatingFields) -> Self {
+impl From<TimestampFields> for TimestampMode {
+    fn from(TimestampFields { after, until, timestamp, is_final }: TimestampFields) -> Self {
         match (timestamp, is_final) {
-            _ if fault_injection::is("until-ignored") => Self::default(),
+            _ if fault_injection::is_enabled("until-ignored") => Self::default(),
             (0, _) => Self::Within(Span { after: Hlc(after), until: (until > 0).then_some(Hlc(until)) }),
             (_, false) => Self::Proposed(Hlc(timestamp)),
             (_, true) => Self::Final(Hlc(timestamp)),

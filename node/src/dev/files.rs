@@ -49,30 +49,37 @@ pub struct RequestedSize {
 pub struct Status {
     pub pid: u32,
     pub settled: bool,
-    pub wish: Option<RequestedSize>,
+    #[serde(rename = "wish")]
+    pub requested: Option<RequestedSize>,
     pub epoch: u64,
     pub partitions_left: usize,
+    /// Number of moving partitions whose new replicas are still copying the data.
     pub filling: usize,
+    /// Number of moving partitions that are read from their new replicas, while writes still go to the old ones too.
     pub retiring: usize,
     pub bytes_moved: u64,
+    /// Estimate of the minimum number of bytes that the current rebalancing must move, for comparison with `bytes_moved`.
     pub bytes_minimum: u64,
+    /// The reasons why the planner is waiting, as messages for the user.
     pub waiting: Vec<String>,
-    pub nodes: Vec<NodeLine>,
+    pub nodes: Vec<NodeSummary>,
 }
 
 /// One node, as its supervisor sees it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct NodeLine {
+pub struct NodeSummary {
     pub name: String,
     pub pid: Option<u32>,
     pub resp: String,
     pub grpc: String,
     pub http: String,
-    pub answers: bool,
+    #[serde(rename = "answers")]
+    pub is_responding: bool,
     pub epoch: u64,
     pub keys: u64,
     pub bytes: u64,
     pub hints: u64,
+    /// Number of partitions that have this node in their current or pending preference list.
     pub listed_partitions: u32,
 }
 
@@ -88,12 +95,12 @@ pub struct Ports {
 impl Settings {
     /// Returns the addresses on which node `ordinal` listens.
     pub fn ports(&self, ordinal: u32) -> anyhow::Result<Ports> {
-        let at = |offset: u32| {
+        let address = |offset: u32| {
             let port = u32::from(self.resp_port) + offset + ordinal;
             let port = u16::try_from(port).context("the nodes' ports would exceed 65535")?;
             anyhow::Ok(SocketAddr::from(([127, 0, 0, 1], port)))
         };
-        Ok(Ports { resp: at(0)?, grpc: at(1000)?, peer: at(2000)?, http: at(3000)? })
+        Ok(Ports { resp: address(0)?, grpc: address(1000)?, peer: address(2000)?, http: address(3000)? })
     }
 }
 
@@ -103,7 +110,7 @@ pub struct Directory {
 }
 
 impl Directory {
-    pub fn at(root: PathBuf) -> Self {
+    pub fn new(root: PathBuf) -> Self {
         Self { root }
     }
 
@@ -154,25 +161,26 @@ impl Directory {
         self.root.join("ring.json")
     }
 
-    /// Returns `new`, with the cluster UID, partition count and n of the stored settings. If none are stored, stores `new`.
-    pub fn settings_or(&self, new: Settings) -> anyhow::Result<Settings> {
+    /// Returns the settings to run with. The first run stores the `requested` settings and uses them unchanged. Later runs take
+    /// the cluster UID, the partition count and n from the stored settings, and cap r and w at that n.
+    pub fn load_or_store_settings(&self, requested: Settings) -> anyhow::Result<Settings> {
         let path = self.root.join("settings.json");
         if !path.exists() {
-            self.replace("settings.json", &serde_json::to_vec_pretty(&new)?)?;
-            return Ok(new);
+            self.replace("settings.json", &serde_json::to_vec_pretty(&requested)?)?;
+            return Ok(requested);
         }
-        let kept: Settings = serde_json::from_slice(&fs::read(&path)?)
+        let stored: Settings = serde_json::from_slice(&fs::read(&path)?)
             .with_context(|| format!("{} is not readable", path.display()))?;
-        let (r, w) = (new.r.min(kept.n), new.w.min(kept.n));
-        Ok(Settings { cluster: kept.cluster, partitions: kept.partitions, n: kept.n, r, w, ..new })
+        let (r, w) = (requested.r.min(stored.n), requested.w.min(stored.n));
+        Ok(Settings { cluster: stored.cluster, partitions: stored.partitions, n: stored.n, r, w, ..requested })
     }
 
-    pub fn wish(&self) -> Option<RequestedSize> {
+    pub fn requested_size(&self) -> Option<RequestedSize> {
         serde_json::from_slice(&fs::read(self.root.join("wish.json")).ok()?).ok()
     }
 
-    pub fn set_wish(&self, wish: RequestedSize) -> anyhow::Result<()> {
-        self.replace("wish.json", &serde_json::to_vec(&wish)?)
+    pub fn set_requested_size(&self, requested: RequestedSize) -> anyhow::Result<()> {
+        self.replace("wish.json", &serde_json::to_vec(&requested)?)
     }
 
     pub fn ring(&self) -> anyhow::Result<Option<Vec<u8>>> {
@@ -200,10 +208,10 @@ impl Directory {
 
     /// Replaces a file atomically: writes a temporary file, syncs it, and renames it.
     fn replace(&self, name: &str, content: &[u8]) -> anyhow::Result<()> {
-        let aside = self.root.join(format!("{name}.new"));
-        fs::write(&aside, content)?;
-        fs::File::open(&aside)?.sync_all()?;
-        fs::rename(&aside, self.root.join(name))?;
+        let temporary = self.root.join(format!("{name}.new"));
+        fs::write(&temporary, content)?;
+        fs::File::open(&temporary)?.sync_all()?;
+        fs::rename(&temporary, self.root.join(name))?;
         fs::File::open(&self.root)?.sync_all()?;
         Ok(())
     }

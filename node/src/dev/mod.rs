@@ -4,7 +4,7 @@
 //! and stops processes. The desired size and the latest status are files in the ring's directory, so that `dev scale` and `dev
 //! status` can run as separate processes.
 
-mod authority;
+mod certificate_authority;
 mod files;
 mod process;
 mod report;
@@ -13,7 +13,7 @@ mod supervisor;
 
 use anyhow::{Context, bail};
 use clap::Subcommand;
-use dynamo::ring::{COPY_BYTES_PER_SECOND, LEVEL_FIRST, LEVEL_NEWEST};
+use dynamo::ring::{COPY_BYTES_PER_SECOND, DATA_LEVEL_1, DATA_LEVEL_MAX};
 use files::{Directory, RequestedSize, Settings};
 use std::path::PathBuf;
 
@@ -79,12 +79,13 @@ struct Run {
     #[arg(long, default_value_t = 1024)]
     partitions: u32,
     /// Data level to create the ring with or raise it to. It is never lowered. Default: the newest for a new ring.
-    #[arg(long, value_parser = clap::value_parser!(u32).range(i64::from(LEVEL_FIRST)..=i64::from(LEVEL_NEWEST)))]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(i64::from(DATA_LEVEL_1)..=i64::from(DATA_LEVEL_MAX)))]
     data_level: Option<u32>,
     /// Rate limit for copying data between nodes, in bytes per second. It applies to each node, in each direction.
     #[arg(long, default_value_t = COPY_BYTES_PER_SECOND)]
     max_bytes_per_second: u64,
-    /// Evict keys before the disks fill: those with an expiry, soonest first, or any, the least recently modified first. Default: none.
+    /// Evict keys before the disks fill. `volatile-ttl` evicts only keys with an expiry, those that expire soonest first.
+    /// `allkeys-lrm` evicts any key, the least recently modified first. Default: no eviction.
     #[arg(long, value_name = "POLICY", value_parser = ["volatile-ttl", "allkeys-lrm"])]
     eviction: Option<String>,
     /// Redis ACL file that defines the users. Without it, clients do not have to authenticate.
@@ -106,18 +107,18 @@ struct Run {
 
 /// Runs a ring, or executes a subcommand on a running one.
 pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
-    let reported = match arguments.command {
+    let result = match arguments.command {
         Some(Command::Scale { nodes, replication_factor, dir, no_wait }) => {
-            report::scale(&Directory::at(dir), nodes, replication_factor, no_wait).await
+            report::scale(&Directory::new(dir), nodes, replication_factor, no_wait).await
         }
-        Some(Command::Status { dir, json }) => report::status(&Directory::at(dir), json),
+        Some(Command::Status { dir, json }) => report::status(&Directory::new(dir), json),
         None => return supervise(arguments.run).await,
     };
-    let has_no_reader = |error: &std::io::Error| error.kind() == std::io::ErrorKind::BrokenPipe;
-    match reported {
+    let is_broken_pipe = |error: &std::io::Error| error.kind() == std::io::ErrorKind::BrokenPipe;
+    match result {
         // The reader has closed the pipe, as `head` does. That is not an error.
-        Err(error) if error.downcast_ref().is_some_and(has_no_reader) => Ok(()),
-        reported => reported,
+        Err(error) if error.downcast_ref().is_some_and(is_broken_pipe) => Ok(()),
+        result => result,
     }
 }
 
@@ -149,14 +150,14 @@ async fn supervise(run: Run) -> anyhow::Result<()> {
         data_level: run.data_level,
         eviction: run.eviction.map(|name| serde_json::from_value(name.into())).transpose()?,
     };
-    let settings = directory.settings_or(settings)?;
-    let kept = directory.wish();
-    let n = kept.map_or(settings.n, |wish| wish.n);
-    let nodes = run.nodes.or(kept.map(|wish| wish.nodes)).unwrap_or(usize::from(n));
+    let settings = directory.load_or_store_settings(settings)?;
+    let stored = directory.requested_size();
+    let n = stored.map_or(settings.n, |requested| requested.n);
+    let nodes = run.nodes.or(stored.map(|requested| requested.nodes)).unwrap_or(usize::from(n));
     if nodes < usize::from(n) {
         bail!("{nodes} nodes cannot hold {n} replicas of each key; run at least {n} nodes");
     }
-    directory.set_wish(RequestedSize { nodes, n })?;
+    directory.set_requested_size(RequestedSize { nodes, n })?;
     if run.sample_load {
         tokio::spawn(sample::run(directory.root().to_owned(), settings.clone()));
     }

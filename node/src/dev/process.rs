@@ -19,7 +19,7 @@ use tonic::transport::Channel;
 /// all nodes have responded, so the timeout must grow with their number.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const CALL_TIMEOUT_PER_NODE: Duration = Duration::from_millis(200);
-const STOP_MAX: Duration = Duration::from_secs(25);
+const STOP_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// A node of the ring.
 pub struct Node {
@@ -39,7 +39,7 @@ impl Node {
         ordinal: u32,
     ) -> anyhow::Result<Self> {
         let ports = settings.ports(ordinal)?;
-        let call_timeout = CALL_TIMEOUT + CALL_TIMEOUT_PER_NODE * wanted_nodes(directory);
+        let call_timeout = CALL_TIMEOUT + CALL_TIMEOUT_PER_NODE * requested_node_count(directory);
         let channel = net::lazy_channel(connector, &ports.peer.to_string(), call_timeout)?;
         let child = spawn(directory, settings, ordinal, ports)?;
         Ok(Self { ordinal, ports, child, client: ControlClient::new(channel), call_timeout })
@@ -54,7 +54,7 @@ impl Node {
     }
 
     /// Restarts the process if it has exited, as a kubelet would. Returns whether it was restarted.
-    pub fn keep_running(&mut self, directory: &Directory, settings: &Settings) -> anyhow::Result<bool> {
+    pub fn restart_if_exited(&mut self, directory: &Directory, settings: &Settings) -> anyhow::Result<bool> {
         if self.child.try_wait()?.is_none() {
             return Ok(false);
         }
@@ -73,12 +73,12 @@ impl Node {
         let _ = call(self.call_timeout, self.client.clone().install_ring(request)).await;
     }
 
-    /// Sends SIGTERM to the process and waits for it to exit. Kills it after `STOP_MAX`.
+    /// Sends SIGTERM to the process and waits for it to exit. Kills it after `STOP_TIMEOUT`.
     pub async fn stop(mut self) -> anyhow::Result<()> {
         if let Some(pid) = self.child.id().and_then(|pid| i32::try_from(pid).ok()) {
             kill(Pid::from_raw(pid), Signal::SIGTERM).context("stopping a node")?;
         }
-        if tokio::time::timeout(STOP_MAX, self.child.wait()).await.is_err() {
+        if tokio::time::timeout(STOP_TIMEOUT, self.child.wait()).await.is_err() {
             self.child.kill().await?;
         }
         Ok(())
@@ -114,20 +114,20 @@ fn spawn(directory: &Directory, settings: &Settings, ordinal: u32, ports: Ports)
         .with_context(|| format!("starting {}", name(ordinal)))
 }
 
-fn wanted_nodes(directory: &Directory) -> u32 {
-    directory.wish().map_or(1, |wish| u32::try_from(wish.nodes.max(1)).unwrap_or(u32::MAX))
+fn requested_node_count(directory: &Directory) -> u32 {
+    directory.requested_size().map_or(1, |requested| u32::try_from(requested.nodes.max(1)).unwrap_or(u32::MAX))
 }
 
 /// Returns a node's share of the CPUs, at least one: more threads would only add context switches. `TOKIO_WORKER_THREADS` takes
 /// precedence.
 fn worker_threads(directory: &Directory) -> usize {
-    let told = std::env::var("TOKIO_WORKER_THREADS").ok().and_then(|told| told.parse().ok());
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    told.unwrap_or(processors / wanted_nodes(directory) as usize).max(1)
+    let configured = std::env::var("TOKIO_WORKER_THREADS").ok().and_then(|text| text.parse().ok());
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    configured.unwrap_or(cpus / requested_node_count(directory) as usize).max(1)
 }
 
 /// Returns a node's share of the memory, in bytes. `ANNULUS_MEMORY_BYTES` takes precedence.
 fn memory_bytes(directory: &Directory) -> String {
-    let share = available_bytes() / u64::from(wanted_nodes(directory));
+    let share = available_bytes() / u64::from(requested_node_count(directory));
     std::env::var("ANNULUS_MEMORY_BYTES").unwrap_or_else(|_| share.to_string())
 }

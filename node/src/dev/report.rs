@@ -6,45 +6,45 @@ use std::io::{Write, stdout};
 use std::time::Duration;
 
 /// Interval between polls of a ring that is being scaled.
-const LOOK_PAUSE: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Number of polls without progress after which the reasons for waiting are printed.
-const HELD_UP_LOOKS: u32 = 10;
+const STALLED_POLLS: u32 = 10;
 
 /// Writes the desired size and, unless `no_wait` is set, waits until the ring has reached it.
 pub async fn scale(directory: &Directory, nodes: usize, n: Option<u8>, no_wait: bool) -> anyhow::Result<()> {
-    let Some(before) = directory.status()?.wish else { bail!("the ring has not started yet") };
-    let wish = RequestedSize { nodes, n: n.unwrap_or(before.n) };
-    if wish.n == 0 || nodes < usize::from(wish.n) {
-        bail!("{nodes} nodes cannot hold {} replicas of each key", wish.n);
+    let Some(before) = directory.status()?.requested else { bail!("the ring has not started yet") };
+    let requested = RequestedSize { nodes, n: n.unwrap_or(before.n) };
+    if requested.n == 0 || nodes < usize::from(requested.n) {
+        bail!("{nodes} nodes cannot hold {} replicas of each key", requested.n);
     }
-    directory.set_wish(wish)?;
-    writeln!(stdout(), "{} -> {nodes} nodes, n = {}", before.nodes, wish.n)?;
+    directory.set_requested_size(requested)?;
+    writeln!(stdout(), "{} -> {nodes} nodes, n = {}", before.nodes, requested.n)?;
     if no_wait {
         return Ok(());
     }
-    let (mut last, mut waited, mut unchanged) = (String::new(), 0, 0);
+    let (mut last_line, mut unacknowledged_polls, mut unchanged_polls) = (String::new(), 0, 0);
     loop {
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let status = directory.status()?;
-        if status.wish != Some(wish) {
-            waited += 1;
-            if waited > 100 {
+        if status.requested != Some(requested) {
+            unacknowledged_polls += 1;
+            if unacknowledged_polls > 100 {
+                let RequestedSize { nodes, n } = status.requested.unwrap_or(before);
                 bail!(
-                    "the ring was not scaled: it is still set to {:?}; is `annulus-node dev` running?",
-                    status.wish
+                    "the ring was not scaled: it is still set to {nodes} nodes, n = {n}; is `annulus-node dev` running?"
                 );
             }
             continue;
         }
-        let now = progress(&status);
-        unchanged = if now == last { unchanged + 1 } else { 0 };
-        match unchanged {
-            0 => writeln!(stdout(), "{now}")?,
+        let line = format_progress(&status);
+        unchanged_polls = if line == last_line { unchanged_polls + 1 } else { 0 };
+        match unchanged_polls {
+            0 => writeln!(stdout(), "{line}")?,
             // Short waits are normal, and are not reported.
-            HELD_UP_LOOKS => print_waits(&status)?,
+            STALLED_POLLS => print_wait_reasons(&status)?,
             _ => {}
         }
-        last = now;
+        last_line = line;
         if status.settled {
             return Ok(());
         }
@@ -57,15 +57,15 @@ pub fn status(directory: &Directory, json: bool) -> anyhow::Result<()> {
     if json {
         return Ok(writeln!(stdout(), "{}", serde_json::to_string_pretty(&status)?)?);
     }
-    writeln!(stdout(), "{}", progress(&status))?;
-    print_waits(&status)?;
+    writeln!(stdout(), "{}", format_progress(&status))?;
+    print_wait_reasons(&status)?;
     writeln!(
         stdout(),
         "node            pid resp               epoch       keys          bytes   hints partitions"
     )?;
     for node in &status.nodes {
         let pid = node.pid.map_or_else(|| String::from("-"), |pid| pid.to_string());
-        let epoch = if node.answers { node.epoch.to_string() } else { String::from("silent") };
+        let epoch = if node.is_responding { node.epoch.to_string() } else { String::from("silent") };
         writeln!(
             stdout(),
             "{:<10} {pid:>8} {:<16} {epoch:>7} {:>10} {:>14} {:>7} {:>10}",
@@ -80,7 +80,7 @@ pub fn status(directory: &Directory, json: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn progress(status: &Status) -> String {
+fn format_progress(status: &Status) -> String {
     let Status { epoch, partitions_left, bytes_moved, bytes_minimum, .. } = status;
     let megabytes = |bytes: &u64| *bytes as f64 / 1e6;
     if status.settled {
@@ -96,7 +96,7 @@ fn progress(status: &Status) -> String {
     )
 }
 
-fn print_waits(status: &Status) -> std::io::Result<()> {
+fn print_wait_reasons(status: &Status) -> std::io::Result<()> {
     match status.waiting.as_slice() {
         [] => Ok(()),
         waiting => writeln!(stdout(), "waiting for: {}", waiting.join(", ")),

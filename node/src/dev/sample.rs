@@ -10,22 +10,22 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
-const ITEMS: usize = 20_000;
+const KEY_COUNT: usize = 20_000;
 /// Number of pipelined writes in each batch.
-const BATCH: usize = 500;
+const BATCH_SIZE: usize = 500;
 const VALUE_BYTES: usize = 500;
 /// Delay after each pair of a write and a read.
-const PAUSE: Duration = Duration::from_millis(5);
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+const REQUEST_DELAY: Duration = Duration::from_millis(5);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Waits for the ring, loads the sample keys, prints commands to try, and then reads and writes until the process exits.
 pub async fn run(dir: PathBuf, settings: Settings) {
-    if let Err(error) = fill_and_use(&dir, &settings).await {
+    if let Err(error) = generate_load(&dir, &settings).await {
         eprintln!("the sample load stopped: {error:#}");
     }
 }
 
-async fn fill_and_use(dir: &Path, settings: &Settings) -> anyhow::Result<()> {
+async fn generate_load(dir: &Path, settings: &Settings) -> anyhow::Result<()> {
     let mut client = loop {
         // Until there is a ring, a node accepts no writes.
         if let Ok(mut client) = Client::connect(settings.ports(0)?.resp).await
@@ -33,32 +33,32 @@ async fn fill_and_use(dir: &Path, settings: &Settings) -> anyhow::Result<()> {
         {
             break client;
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     };
-    for first in (0..ITEMS).step_by(BATCH) {
-        client.write(first..first + BATCH).await?;
+    for first in (0..KEY_COUNT).step_by(BATCH_SIZE) {
+        client.write(first..first + BATCH_SIZE).await?;
     }
-    introduce(dir, settings)?;
+    print_introduction(dir, settings)?;
     let mut number = 0;
     // If its node is stopped or removed, the client fails over to the next one.
     for node in (0..u32::from(settings.n)).cycle() {
         if let Ok(mut client) = Client::connect(settings.ports(node)?.resp).await {
             while client.write(number..number + 1).await.is_ok() && client.read(number / 2).await.is_ok() {
-                number = (number + 1) % ITEMS;
-                tokio::time::sleep(PAUSE).await;
+                number = (number + 1) % KEY_COUNT;
+                tokio::time::sleep(REQUEST_DELAY).await;
             }
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
     Ok(())
 }
 
-fn introduce(dir: &Path, settings: &Settings) -> anyhow::Result<()> {
+fn print_introduction(dir: &Path, settings: &Settings) -> anyhow::Result<()> {
     let (first, last) = (settings.ports(0)?, settings.ports(u32::from(settings.n) - 1)?);
     // The ring keeps running if standard output is closed.
     let _ = writeln!(
         std::io::stdout(),
-        "\n{ITEMS} keys were written, and a client keeps reading and writing. Ring status: http://{}/ui\n\n\
+        "\n{KEY_COUNT} keys were written, and a client keeps reading and writing. Ring status: http://{}/ui\n\n\
          Try in another terminal:\n  \
          redis-cli -p {} set greeting hello\n  \
          redis-cli -p {} get greeting\n  \
@@ -89,7 +89,7 @@ impl Client {
         let commands: String = numbers.clone().map(|number| format!("SET sample:{number} {value}\r\n")).collect();
         self.stream.write_all(commands.as_bytes()).await?;
         for _ in numbers {
-            let reply = self.line().await?;
+            let reply = self.next_line().await?;
             ensure!(reply == "+OK", "a write of the sample load failed: {reply}");
         }
         Ok(())
@@ -97,15 +97,15 @@ impl Client {
 
     async fn read(&mut self, number: usize) -> anyhow::Result<()> {
         self.stream.write_all(format!("GET sample:{number}\r\n").as_bytes()).await?;
-        let reply = self.line().await?;
+        let reply = self.next_line().await?;
         ensure!(reply.starts_with('$'), "a read of the sample load failed: {reply}");
         if reply != "$-1" {
-            self.line().await?;
+            self.next_line().await?;
         }
         Ok(())
     }
 
-    async fn line(&mut self) -> anyhow::Result<String> {
+    async fn next_line(&mut self) -> anyhow::Result<String> {
         let mut line = String::new();
         ensure!(self.stream.read_line(&mut line).await? > 0, "the node closed the connection");
         Ok(line.trim_end().to_owned())

@@ -1,10 +1,10 @@
 //! The supervisor's reconcile loop: query the nodes, let the planner choose the next action, and execute it.
 
-use super::authority::Authority;
-use super::files::{Directory, NodeLine, RequestedSize, Settings, Status};
+use super::certificate_authority::Authority;
+use super::files::{Directory, NodeSummary, RequestedSize, Settings, Status};
 use super::process::Node;
 use crate::serve::stop_signal;
-use annulus_planner::{Action, Desired, Observed, Plan, Process, Processes, Served};
+use annulus_planner::{Action, Desired, Observed, Plan, Process, Processes, ServedTotals};
 use annulus_proto::v1::NodeStatus;
 use anyhow::{Context, bail};
 use dynamo::moves;
@@ -15,15 +15,15 @@ use std::io::{Write, stdout};
 use std::time::{Duration, Instant};
 
 /// Maximum number of node restarts before the first ring exists. More indicate that a node cannot start at all.
-const EARLY_ENDS_MAX: u32 = 3;
-const TICK: Duration = Duration::from_millis(300);
+const STARTUP_RESTARTS_MAX: u32 = 3;
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(300);
 /// Minimum interval between two rings, because each node must sync a ring to disk before it serves with it.
-const RING_PAUSE: Duration = Duration::from_secs(1);
+const PUBLISH_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Polling interval of a stable ring, per pair of nodes. It grows with the number of pairs because each poll makes every node
 /// probe every other.
-const REST_PER_PAIR: Duration = Duration::from_millis(20);
-const REST_MAX: Duration = Duration::from_secs(30);
-const NODE: &str = "node";
+const IDLE_INTERVAL_PER_PAIR: Duration = Duration::from_millis(20);
+const IDLE_INTERVAL_MAX: Duration = Duration::from_secs(30);
+const NODE_NAME_PREFIX: &str = "node";
 
 /// A running dev ring.
 struct Supervisor {
@@ -33,19 +33,19 @@ struct Supervisor {
     nodes: BTreeMap<u32, Node>,
     processes: Processes,
     /// When a ring was last published.
-    published: Option<Instant>,
+    published_at: Option<Instant>,
     /// Number of node restarts before the first ring was created.
-    early_ends: u32,
-    at_target: AtTarget,
+    startup_restarts: u32,
+    baseline: RebalanceBaseline,
     /// Reconciling is skipped until this time, provided that the desired size is still this one and all processes are running.
-    rests: Option<(RequestedSize, Instant)>,
+    idle_until: Option<(RequestedSize, Instant)>,
 }
 
 /// The state when the current target was set, from which the minimum amount of data to move is computed.
 #[derive(Clone, Copy, Default)]
-struct AtTarget {
+struct RebalanceBaseline {
     target_epoch: u64,
-    served: Served,
+    served: ServedTotals,
 }
 
 /// Runs until SIGTERM or SIGINT.
@@ -54,24 +54,24 @@ pub async fn run(directory: Directory, settings: Settings) -> anyhow::Result<()>
     tokio::pin!(stop);
     let ring = directory.ring()?.map(|json| from_json(&json).map(Box::new));
     let ring = ring.transpose().context("reading the ring stored in the directory")?;
-    let authority = Authority::found(&directory, &settings)?;
+    let authority = Authority::create(&directory, &settings)?;
     let mut supervisor = Supervisor {
         processes: Processes { ring, ..Processes::default() },
         directory,
         settings,
         authority,
         nodes: BTreeMap::new(),
-        published: None,
-        early_ends: 0,
-        at_target: AtTarget::default(),
-        rests: None,
+        published_at: None,
+        startup_restarts: 0,
+        baseline: RebalanceBaseline::default(),
+        idle_until: None,
     };
-    let mut said_ready = false;
+    let mut has_printed_ready = false;
     let result = loop {
-        let began = Instant::now();
-        match supervisor.tick().await {
-            Ok(ready) if ready && !said_ready => {
-                said_ready = true;
+        let started = Instant::now();
+        match supervisor.reconcile().await {
+            Ok(ready) if ready && !has_printed_ready => {
+                has_printed_ready = true;
                 // The ring keeps running if standard output is closed.
                 let _ = supervisor.print_ready();
             }
@@ -80,7 +80,7 @@ pub async fn run(directory: Directory, settings: Settings) -> anyhow::Result<()>
         }
         tokio::select! {
             () = &mut stop => break Ok(()),
-            () = tokio::time::sleep(supervisor.pause_after(began.elapsed())) => {}
+            () = tokio::time::sleep(supervisor.delay_after(started.elapsed())) => {}
         }
     };
     let stops = std::mem::take(&mut supervisor.nodes).into_values().map(Node::stop);
@@ -91,53 +91,55 @@ pub async fn run(directory: Directory, settings: Settings) -> anyhow::Result<()>
 }
 
 impl Supervisor {
-    /// Returns the delay after a poll that took `look`. In a large ring a poll loads all nodes, so they get as much time again
-    /// for other work.
-    fn pause_after(&self, look: Duration) -> Duration {
-        look.min(self.rest()).max(TICK)
+    /// Returns the delay before the next poll. In a large ring a poll loads all nodes, so they get as much time again for other
+    /// work.
+    fn delay_after(&self, poll_duration: Duration) -> Duration {
+        poll_duration.min(self.idle_interval()).max(RECONCILE_INTERVAL)
     }
 
     /// Returns the polling interval of a stable ring.
-    fn rest(&self) -> Duration {
+    fn idle_interval(&self) -> Duration {
         let pairs = self.nodes.len() * self.nodes.len() / 2;
-        (REST_PER_PAIR * u32::try_from(pairs).unwrap_or(u32::MAX)).min(REST_MAX)
+        (IDLE_INTERVAL_PER_PAIR * u32::try_from(pairs).unwrap_or(u32::MAX)).min(IDLE_INTERVAL_MAX)
     }
 
     /// Observes the nodes and executes at most one action. Returns whether all desired nodes are serving.
-    async fn tick(&mut self) -> anyhow::Result<bool> {
+    async fn reconcile(&mut self) -> anyhow::Result<bool> {
         let n = self.settings.n;
-        let wish = self.directory.wish().unwrap_or(RequestedSize { nodes: usize::from(n), n });
-        let desired = self.desired(wish)?;
-        let all_ran = self.run_nodes(&desired).await?;
-        if all_ran && self.rests.is_some_and(|(before, until)| before == wish && Instant::now() < until) {
+        let requested = self.directory.requested_size().unwrap_or(RequestedSize { nodes: usize::from(n), n });
+        let desired = self.desired(requested)?;
+        let all_running = self.reconcile_processes(&desired).await?;
+        if all_running && self.idle_until.is_some_and(|(size, until)| size == requested && Instant::now() < until)
+        {
             return Ok(true);
         }
-        let statuses = self.ask().await;
+        let statuses = self.query_statuses().await;
         let observed = self.observed(&desired, &statuses)?;
         let plan = annulus_planner::plan(&desired, &observed, HashKey(rand::random()));
         if let Some(action) = &plan.action {
-            self.perform(&desired, action, &observed).await?;
+            self.execute(&desired, action, &observed).await?;
         }
-        self.hand_over(&statuses).await?;
-        let is_quiet = |status: &NodeStatus| status.epoch == self.epoch() && status.hints == 0;
-        let rests = plan.action.is_none()
+        self.distribute_ring(&statuses).await?;
+        let is_idle = |status: &NodeStatus| status.epoch == self.epoch() && status.hints == 0;
+        let is_stable = plan.action.is_none()
             && plan.waiting.is_empty()
             && statuses.len() == self.nodes.len()
-            && statuses.values().all(is_quiet);
-        self.rests = rests.then(|| (wish, Instant::now() + self.rest()));
-        let status = self.status(wish, &statuses, &plan);
+            && statuses.values().all(is_idle);
+        self.idle_until = is_stable.then(|| (requested, Instant::now() + self.idle_interval()));
+        let status = self.status(requested, &statuses, &plan);
         let ready = self.processes.ring.is_some()
-            && status.nodes.iter().take(wish.nodes).all(|node| node.answers && node.epoch > 0);
+            && status.nodes.iter().take(requested.nodes).all(|node| node.is_responding && node.epoch > 0);
         self.directory.set_status(&status)?;
         Ok(ready)
     }
 
-    fn desired(&self, wish: RequestedSize) -> anyhow::Result<Desired> {
+    fn desired(&self, requested: RequestedSize) -> anyhow::Result<Desired> {
         let Settings { cluster, n, r, w, copy_bytes_per_second, partitions, .. } = self.settings;
-        let (r, w) = Quorums { n, r, w, sloppy: true }.of_list(usize::from(wish.n));
-        let quorums = Quorums { n: wish.n, r: u8::try_from(r)?, w: u8::try_from(w)?, sloppy: true };
-        let (nodes, partitions) = (u32::try_from(wish.nodes)?, PartitionCount::new(partitions)?);
-        let desired = Desired::processes(cluster, NODE, nodes, partitions, quorums, copy_bytes_per_second);
+        let (r, w) = Quorums { n, r, w, sloppy: true }.for_list(usize::from(requested.n));
+        let quorums = Quorums { n: requested.n, r: u8::try_from(r)?, w: u8::try_from(w)?, sloppy: true };
+        let (nodes, partitions) = (u32::try_from(requested.nodes)?, PartitionCount::new(partitions)?);
+        let desired =
+            Desired::for_processes(cluster, NODE_NAME_PREFIX, nodes, partitions, quorums, copy_bytes_per_second);
         let threshold_percent = Eviction::THRESHOLD_PERCENT;
         let eviction =
             self.settings.eviction.map(|order| Eviction { order, threshold_percent, volume_bytes: None });
@@ -146,13 +148,13 @@ impl Supervisor {
     }
 
     /// Starts and stops processes to match the count that the planner has chosen. Returns whether they already matched it.
-    async fn run_nodes(&mut self, desired: &Desired) -> anyhow::Result<bool> {
-        let mut all_ran = self.nodes.len() == self.processes.count as usize;
+    async fn reconcile_processes(&mut self, desired: &Desired) -> anyhow::Result<bool> {
+        let mut all_running = self.nodes.len() == self.processes.count as usize;
         if self.processes.count == 0 {
             // The supervisor has just started. Run all members of the ring, because a node that was leaving is still needed.
             let members = self.processes.ring.iter().flat_map(|ring| &ring.members);
-            let named = members.filter_map(|member| desired.ordinal(&member.name)).map(|ordinal| ordinal + 1);
-            self.processes.count = named.fold(desired.replicas, u32::max);
+            let counts = members.filter_map(|member| desired.ordinal(&member.name)).map(|ordinal| ordinal + 1);
+            self.processes.count = counts.fold(desired.replicas, u32::max);
         }
         for ordinal in 0..self.processes.count {
             let Some(node) = self.nodes.get_mut(&ordinal) else {
@@ -160,11 +162,11 @@ impl Supervisor {
                 self.nodes.insert(ordinal, node);
                 continue;
             };
-            if node.keep_running(&self.directory, &self.settings)? {
+            if node.restart_if_exited(&self.directory, &self.settings)? {
                 eprintln!("{} exited and was restarted", node.name());
-                all_ran = false;
-                self.early_ends += u32::from(self.processes.ring.is_none());
-                if self.early_ends > EARLY_ENDS_MAX {
+                all_running = false;
+                self.startup_restarts += u32::from(self.processes.ring.is_none());
+                if self.startup_restarts > STARTUP_RESTARTS_MAX {
                     let (name, log) = (node.name(), self.directory.node_log(ordinal));
                     bail!("{name} failed to start; are its ports in use? See {}", log.display());
                 }
@@ -173,13 +175,13 @@ impl Supervisor {
         for node in self.nodes.split_off(&self.processes.count).into_values() {
             node.stop().await?;
         }
-        Ok(all_ran)
+        Ok(all_running)
     }
 
-    async fn ask(&self) -> BTreeMap<u32, NodeStatus> {
-        let asked = self.nodes.values().map(|node| async { (node.ordinal, node.status().await) });
-        let answers = futures::future::join_all(asked).await;
-        answers.into_iter().filter_map(|(ordinal, status)| Some((ordinal, status?))).collect()
+    async fn query_statuses(&self) -> BTreeMap<u32, NodeStatus> {
+        let queries = self.nodes.values().map(|node| async { (node.ordinal, node.status().await) });
+        let responses = futures::future::join_all(queries).await;
+        responses.into_iter().filter_map(|(ordinal, status)| Some((ordinal, status?))).collect()
     }
 
     fn observed(&self, desired: &Desired, statuses: &BTreeMap<u32, NodeStatus>) -> anyhow::Result<Observed> {
@@ -188,19 +190,19 @@ impl Supervisor {
             peer_address: node.ports.peer.to_string(),
             client_address: node.ports.resp.to_string(),
             // All nodes share one disk, so its size must not block a scale-in.
-            status: statuses.get(&node.ordinal).map(|said| NodeStatus { disk_bytes_total: 0, ..said.clone() }),
+            status: statuses.get(&node.ordinal).map(|status| NodeStatus { disk_bytes_total: 0, ..status.clone() }),
         });
         let mut observed = self.processes.observed(desired, nodes, self.directory.nodes()?);
-        observed.published_just_now = self.published.is_some_and(|at| at.elapsed() < RING_PAUSE);
+        observed.published_recently = self.published_at.is_some_and(|at| at.elapsed() < PUBLISH_INTERVAL_MIN);
         Ok(observed)
     }
 
-    /// Executes the planner's action. Processes are started and stopped in the next tick, by `run_nodes`.
-    async fn perform(&mut self, desired: &Desired, action: &Action, observed: &Observed) -> anyhow::Result<()> {
+    /// Executes the planner's action. Processes are started and stopped by the next `reconcile_processes`.
+    async fn execute(&mut self, desired: &Desired, action: &Action, observed: &Observed) -> anyhow::Result<()> {
         match action {
             Action::PublishRing { ring, change } if change.retargeted => {
                 let served = observed.served(observed.ring().unwrap_or(ring));
-                self.at_target = AtTarget { target_epoch: ring.epoch, served };
+                self.baseline = RebalanceBaseline { target_epoch: ring.epoch, served };
             }
             Action::DeleteVolume { name, .. } => {
                 let ordinal = desired.ordinal(name).context("a directory without an ordinal")?;
@@ -209,7 +211,7 @@ impl Supervisor {
             Action::ReplaceVolume { pod, why, .. } => {
                 let ordinal = desired.ordinal(pod).context("a node without an ordinal")?;
                 eprintln!("{pod} is being rebuilt from the other nodes: {why}");
-                // The next tick restarts the node with an empty directory.
+                // The next reconcile restarts the node with an empty directory.
                 if let Some(node) = self.nodes.remove(&ordinal) {
                     node.stop().await?;
                 }
@@ -221,13 +223,13 @@ impl Supervisor {
         self.processes.apply(action);
         if let Some(ring) = self.processes.ring.as_ref().filter(|ring| ring.epoch != before) {
             self.directory.set_ring(&self.authority.sign(ring)?)?;
-            self.published = Some(Instant::now());
+            self.published_at = Some(Instant::now());
         }
         Ok(())
     }
 
     /// Sends the ring to every node that has an older one. Failures are ignored.
-    async fn hand_over(&self, statuses: &BTreeMap<u32, NodeStatus>) -> anyhow::Result<()> {
+    async fn distribute_ring(&self, statuses: &BTreeMap<u32, NodeStatus>) -> anyhow::Result<()> {
         let Some(ring) = &self.processes.ring else { return Ok(()) };
         let is_behind = |node: &&Node| statuses.get(&node.ordinal).is_some_and(|status| status.epoch < ring.epoch);
         let behind: Vec<&Node> = self.nodes.values().filter(is_behind).collect();
@@ -242,26 +244,27 @@ impl Supervisor {
         self.processes.ring.as_ref().map_or(0, |ring| ring.epoch)
     }
 
-    fn status(&self, wish: RequestedSize, statuses: &BTreeMap<u32, NodeStatus>, plan: &Plan) -> Status {
+    fn status(&self, requested: RequestedSize, statuses: &BTreeMap<u32, NodeStatus>, plan: &Plan) -> Status {
         let ring = self.processes.ring.as_deref();
         let progress = ring.map(moves::progress).unwrap_or_default();
         let target = ring.and_then(|ring| ring.target.as_ref());
-        let target_epoch = target.map_or(self.at_target.target_epoch, |target| target.epoch);
+        let target_epoch = target.map_or(self.baseline.target_epoch, |target| target.epoch);
         let moved = statuses.values().filter_map(|status| status.moved.as_ref());
         let bytes_moved = moved.filter(|moved| moved.target_epoch == target_epoch).map(|moved| moved.bytes).sum();
         let minimum = target.map_or(0, |target| u64::from(target.replica_moves_min));
         Status {
             pid: std::process::id(),
-            settled: self.nodes.len() == wish.nodes && ring.is_some_and(|ring| is_as_wished(ring, wish)),
-            wish: Some(wish),
+            settled: self.nodes.len() == requested.nodes
+                && ring.is_some_and(|ring| has_requested_size(ring, requested)),
+            requested: Some(requested),
             epoch: self.epoch(),
             partitions_left: progress.left,
             filling: progress.filling,
             retiring: progress.retiring,
             bytes_moved,
-            bytes_minimum: self.at_target.served.bytes_of(minimum),
+            bytes_minimum: self.baseline.served.estimate_bytes(minimum),
             waiting: plan.waiting.iter().map(ToString::to_string).collect(),
-            nodes: self.nodes.values().map(|node| line(node, statuses.get(&node.ordinal))).collect(),
+            nodes: self.nodes.values().map(|node| summarize(node, statuses.get(&node.ordinal))).collect(),
         }
     }
 
@@ -275,22 +278,22 @@ impl Supervisor {
     }
 }
 
-fn is_as_wished(ring: &Ring, wish: RequestedSize) -> bool {
-    ring.target.is_none() && ring.members.len() == wish.nodes && ring.quorums.n == wish.n
+fn has_requested_size(ring: &Ring, requested: RequestedSize) -> bool {
+    ring.target.is_none() && ring.members.len() == requested.nodes && ring.quorums.n == requested.n
 }
 
-fn line(node: &Node, status: Option<&NodeStatus>) -> NodeLine {
-    let base = NodeLine {
+fn summarize(node: &Node, status: Option<&NodeStatus>) -> NodeSummary {
+    let base = NodeSummary {
         name: node.name(),
         pid: node.pid(),
         resp: node.ports.resp.to_string(),
         grpc: node.ports.grpc.to_string(),
         http: node.ports.http.to_string(),
-        ..NodeLine::default()
+        ..NodeSummary::default()
     };
     let Some(status) = status else { return base };
-    NodeLine {
-        answers: true,
+    NodeSummary {
+        is_responding: true,
         epoch: status.epoch,
         keys: status.keys,
         bytes: status.bytes,

@@ -2,10 +2,10 @@
 //! timeouts.
 
 use super::Peers;
-use super::frames::{FrameError, FrameReader, FrameWriter, greeting, with_ring};
-use super::health::{HEARTBEAT, Idle, IdleTimeout, PeerHealth, SUSPECTED_AFTER};
-use super::outage::Probe;
-use super::pending::{Answer, Pending, PendingRequests, UnansweredBytes, is_prompt};
+use super::frames::{FrameError, FrameReader, FrameWriter, handshake_frame, ring_frame};
+use super::health::{HEARTBEAT_INTERVAL, IdleMode, IdleTimeout, PeerHealth, SUSPECTED_AFTER};
+use super::pending::{OutstandingBytes, PeerResult, Pending, PendingRequests, has_prompt_reply};
+use super::probe::Probe;
 use crate::config::Limits;
 use crate::net::{self, BoxedIo};
 use crate::replica::NodeId;
@@ -24,16 +24,16 @@ use tonic::transport::Channel;
 use uuid::Uuid;
 
 /// How long a peer may take to send its handshake after accepting a connection. It may be opening many connections concurrently.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for opening a connection for bulk calls.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long requests wait for the first connection to a peer, when that peer or this node has only just started or joined.
-const FIRST_CONTACT_MAX: Duration = Duration::from_secs(2);
+const FIRST_CONNECT_WAIT_MAX: Duration = Duration::from_secs(2);
 /// How long requests wait for a peer to reconnect. This node may have been paused, so that all its peers closed their streams. In
 /// that case it reconnects quickly.
-const LOST_CONTACT_MAX: Duration = Duration::from_secs(1);
-const RETRY_MIN: Duration = Duration::from_millis(50);
-const RETRY_MAX: Duration = Duration::from_millis(500);
+const RECONNECT_WAIT_MAX: Duration = Duration::from_secs(1);
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// Maximum number of keyspace events that the peer has not acknowledged yet. Further events are dropped.
 const EVENTS_MAX: u32 = 10_000;
 /// Maximum total size of the large replies in flight from one peer. Its other replies queue behind at most this many bytes, or
@@ -67,7 +67,7 @@ pub struct Peer {
     name: String,
     address: String,
     queue: mpsc::Sender<Request>,
-    unanswered_bytes: Arc<UnansweredBytes>,
+    outstanding_bytes: Arc<OutstandingBytes>,
     requests_max: usize,
     /// One permit for each unacknowledged keyspace event.
     event_permits: Arc<Semaphore>,
@@ -83,26 +83,26 @@ pub struct Peer {
     leaving: AtomicBool,
     pub(super) health: PeerHealth,
     /// The time until which requests wait for a stream, if there is none.
-    expected_until: parking_lot::Mutex<Instant>,
+    connect_deadline: parking_lot::Mutex<Instant>,
     pub(super) probe: Probe,
     closed: CancellationToken,
 }
 
 impl Peer {
-    /// Creates a peer, and the receiver of its send queue. `unanswered_bytes` is the counter that all peers share.
+    /// Creates a peer, and the receiver of its send queue. `outstanding_bytes` is the counter that all peers share.
     pub(super) fn new(
         member: &Member,
         limits: &Limits,
-        unanswered_bytes: Arc<AtomicUsize>,
+        outstanding_bytes: Arc<AtomicUsize>,
         closed: CancellationToken,
     ) -> (Arc<Self>, mpsc::Receiver<Request>) {
-        let (queue, source) = mpsc::channel(limits.peer_requests_max);
+        let (queue, queue_rx) = mpsc::channel(limits.peer_requests_max);
         let peer = Arc::new(Self {
             incarnation: member.incarnation,
             name: member.name.clone(),
             address: member.peer_address.clone(),
             queue,
-            unanswered_bytes: UnansweredBytes::new(unanswered_bytes, limits.peer_queue_bytes_max),
+            outstanding_bytes: OutstandingBytes::new(outstanding_bytes, limits.peer_queue_bytes_max),
             requests_max: limits.peer_requests_max,
             event_permits: Arc::new(Semaphore::new(EVENTS_MAX as usize)),
             large_reply_permits: Arc::new(Semaphore::new(LARGE_REPLY_BYTES_MAX as usize)),
@@ -112,17 +112,17 @@ impl Peer {
             hello: parking_lot::Mutex::default(),
             leaving: AtomicBool::new(false),
             health: PeerHealth::new(),
-            expected_until: parking_lot::Mutex::new(Instant::now() + FIRST_CONTACT_MAX),
+            connect_deadline: parking_lot::Mutex::new(Instant::now() + FIRST_CONNECT_WAIT_MAX),
             probe: Probe::default(),
             closed,
         });
-        (peer, source)
+        (peer, queue_rx)
     }
 
     /// Reserves capacity for this many keyspace events. Hold the permit until all of them are acknowledged. Returns `None` if the
     /// peer is not keeping up.
     #[must_use]
-    pub fn permit_events(&self, messages: usize) -> Option<Arc<OwnedSemaphorePermit>> {
+    pub fn reserve_events(&self, messages: usize) -> Option<Arc<OwnedSemaphorePermit>> {
         // Cap the count, so that the events of one large command can still be sent together.
         let permits = u32::try_from(messages).map_or(EVENTS_MAX, |messages| messages.min(EVENTS_MAX));
         self.event_permits.clone().try_acquire_many_owned(permits).ok().map(Arc::new)
@@ -185,7 +185,7 @@ impl Peer {
     }
 
     /// Returns whether the peer is reachable now. An idle peer that has not been heard from recently is pinged.
-    pub(crate) async fn answers(self: &Arc<Self>) -> bool {
+    pub(crate) async fn check_reachable(self: &Arc<Self>) -> bool {
         if !self.is_up() || self.health.was_heard_within(SUSPECTED_AFTER) {
             return self.is_up();
         }
@@ -193,14 +193,14 @@ impl Peer {
     }
 
     /// Sends a no-op request, and waits for the reply.
-    pub(super) async fn ping(self: &Arc<Self>) -> Answer {
+    pub(super) async fn ping(self: &Arc<Self>) -> PeerResult {
         self.request(Bytes::new(), 0, Operation::Read(Read::default())).await
     }
 
     /// Whether there is no stream to the peer, but one is expected shortly. Requests then wait for it.
     #[must_use]
-    pub fn is_expected(&self) -> bool {
-        !self.up.load(Ordering::Acquire) && Instant::now() < *self.expected_until.lock()
+    pub fn is_connecting(&self) -> bool {
+        !self.up.load(Ordering::Acquire) && Instant::now() < *self.connect_deadline.lock()
     }
 
     /// Sends a request and waits for its reply. `placement_epoch` identifies the preference lists that the request is based on.
@@ -208,10 +208,10 @@ impl Peer {
     ///
     /// # Errors
     /// Fails with a [`PeerError`], whose variant says whether the request may have been executed.
-    pub async fn request(self: &Arc<Self>, key: Bytes, placement_epoch: u64, operation: Operation) -> Answer {
+    pub async fn request(self: &Arc<Self>, key: Bytes, placement_epoch: u64, operation: Operation) -> PeerResult {
         let (reply_tx, reply) = oneshot::channel();
         // The caller may have stopped waiting.
-        self.send(key, placement_epoch, operation, move |answer| drop(reply_tx.send(answer)))?;
+        self.send(key, placement_epoch, operation, move |response| drop(reply_tx.send(response)))?;
         reply.await.unwrap_or(Err(PeerError::Lost))
     }
 
@@ -225,23 +225,23 @@ impl Peer {
         key: Bytes,
         placement_epoch: u64,
         operation: Operation,
-        on_reply: impl FnOnce(Answer) + Send + 'static,
+        on_reply: impl FnOnce(PeerResult) + Send + 'static,
     ) -> Result<(), PeerError> {
-        if !self.is_connected() && !self.is_expected() {
+        if !self.is_connected() && !self.is_connecting() {
             return Err(PeerError::Down);
         }
-        let prompt = is_prompt(&operation);
+        let is_prompt = has_prompt_reply(&operation);
         let request = Request { id: 0, key, placement_epoch, knows_readers: true, operation: Some(operation) };
-        let held = self.unanswered_bytes.hold(request_bytes(&request)).ok_or(PeerError::Overloaded)?;
+        let reservation = self.outstanding_bytes.reserve(request_bytes(&request)).ok_or(PeerError::Overloaded)?;
         // Count the request before anything can complete it. Otherwise the failure detector could wait for a request that has
         // already completed.
-        self.health.asked(prompt);
-        let pending = Pending { prompt, on_reply: Box::new(on_reply), _held: held };
-        let id = self.pending.enter(pending, self.requests_max);
+        self.health.record_request(is_prompt);
+        let pending = Pending { is_prompt, on_reply: Box::new(on_reply), _reservation: reservation };
+        let id = self.pending.register(pending, self.requests_max);
         if id.is_some_and(|id| self.queue.try_send(Request { id, ..request }).is_ok()) {
             return Ok(());
         }
-        self.health.given_up(prompt);
+        self.health.record_abandoned(is_prompt);
         // If the request is no longer pending, the stream has closed and `on_reply` was already called.
         match id {
             Some(id) if self.pending.take(id).is_none() => Ok(()),
@@ -250,10 +250,10 @@ impl Peer {
     }
 
     /// Passes a reply to the callback of its request.
-    fn answered(&self, reply: Reply) {
-        let Some(Pending { prompt, on_reply, _held }) = self.pending.take(reply.id) else { return };
-        self.health.answered(prompt);
-        self.probe.has_answered();
+    fn dispatch_reply(&self, reply: Reply) {
+        let Some(Pending { is_prompt, on_reply, _reservation }) = self.pending.take(reply.id) else { return };
+        self.health.record_response(is_prompt);
+        self.probe.record_response();
         on_reply(reply.result.ok_or(PeerError::Protocol));
     }
 
@@ -272,11 +272,11 @@ impl Peer {
     }
 
     /// Fails all outstanding requests, including those that are still queued.
-    fn fail_all(&self, source: &mut mpsc::Receiver<Request>, error: &PeerError) {
-        while source.try_recv().is_ok() {}
+    fn fail_all(&self, queue_rx: &mut mpsc::Receiver<Request>, error: &PeerError) {
+        while queue_rx.try_recv().is_ok() {}
         let ended = self.pending.take_all();
         // Reset the failure detector first, because the callbacks may resend their requests.
-        self.health.forget();
+        self.health.reset();
         for Pending { on_reply, .. } in ended {
             on_reply(Err(error.clone()));
         }
@@ -298,38 +298,40 @@ fn request_bytes(request: &Request) -> usize {
         Some(Operation::Attempt(attempt)) => prost::Message::encoded_len(attempt),
         Some(Operation::Ballot(ballot)) => ballot.message.len(),
         Some(Operation::Read(read)) => read.items.iter().map(|item| item.key.len() + 32).sum(),
-        Some(Operation::GrantLease(asked)) => asked.slots.len() * 12,
+        Some(Operation::GrantLease(grant)) => grant.slots.len() * 12,
         _ => 16,
     };
     32 + request.key.len() + operation
 }
 
 /// Maintains a stream to the peer, reconnecting as needed, until the peer is closed.
-pub(super) async fn run(peer: Arc<Peer>, peers: Arc<Peers>, mut source: mpsc::Receiver<Request>) {
-    peer.closed.run_until_cancelled(keep_stream(&peer, &peers, &mut source)).await;
-    peer.fail_all(&mut source, &PeerError::Lost);
+pub(super) async fn run(peer: Arc<Peer>, peers: Arc<Peers>, mut queue_rx: mpsc::Receiver<Request>) {
+    peer.closed.run_until_cancelled(maintain_stream(&peer, &peers, &mut queue_rx)).await;
+    peer.fail_all(&mut queue_rx, &PeerError::Lost);
 }
 
-async fn keep_stream(peer: &Arc<Peer>, peers: &Arc<Peers>, source: &mut mpsc::Receiver<Request>) {
-    let mut pause = RETRY_MIN;
+async fn maintain_stream(peer: &Arc<Peer>, peers: &Arc<Peers>, queue_rx: &mut mpsc::Receiver<Request>) {
+    let mut backoff = BACKOFF_MIN;
     loop {
-        let session = session(peer, peers, source).await;
+        let result = run_session(peer, peers, queue_rx).await;
         if peer.up.load(Ordering::Acquire) {
             tracing::info!(peer = peer.name, "peer is unreachable");
-            *peer.expected_until.lock() = Instant::now() + LOST_CONTACT_MAX;
+            *peer.connect_deadline.lock() = Instant::now() + RECONNECT_WAIT_MAX;
             peer.up.store(false, Ordering::Release);
             peer.leaving.store(false, Ordering::Release);
             // After a graceful shutdown, any remaining requests were never sent.
-            let has_left = matches!(session, Err(SessionError::Left));
-            peer.fail_all(source, if has_left { &PeerError::Down } else { &PeerError::Lost });
-            pause = RETRY_MIN;
+            let has_shut_down = matches!(result, Err(SessionError::ShutDown));
+            peer.fail_all(queue_rx, if has_shut_down { &PeerError::Down } else { &PeerError::Lost });
+            backoff = BACKOFF_MIN;
         }
-        if let Err(error) = session {
+        if let Err(error) = result {
             tracing::debug!(peer = peer.name, address = peer.address, %error, "cannot connect to peer");
         }
         // Add jitter, so that nodes that disconnected together do not all reconnect at the same moment.
-        let _ = tokio::time::timeout(pause.mul_f64(rand::random_range(0.5..1.0)), peer.probe.wanted()).await;
-        pause = (pause * 2).min(RETRY_MAX);
+        let _ =
+            tokio::time::timeout(backoff.mul_f64(rand::random_range(0.5..1.0)), peer.probe.reconnect_requested())
+                .await;
+        backoff = (backoff * 2).min(BACKOFF_MAX);
     }
 }
 
@@ -349,7 +351,7 @@ enum SessionError {
     #[error("the stream ended")]
     Ended,
     #[error("the peer is stopping, and has responded to all requests")]
-    Left,
+    ShutDown,
 }
 
 /// An open stream.
@@ -363,36 +365,40 @@ struct Stream {
 }
 
 /// Runs one stream, from connecting until it closes.
-async fn session(
+async fn run_session(
     peer: &Arc<Peer>,
     peers: &Arc<Peers>,
-    source: &mut mpsc::Receiver<Request>,
+    queue_rx: &mut mpsc::Receiver<Request>,
 ) -> Result<(), SessionError> {
-    let Stream { mut incoming, frames, hello, epochs } = opened(peer, peers, source).await?;
-    let idle = Idle::with(hello.quiet);
+    let Stream { mut incoming, frames, hello, epochs } = open_or_fail_queued(peer, peers, queue_rx).await?;
+    let idle = IdleMode::for_peer(hello.quiet);
     *peer.hello.lock() = hello;
-    peer.health.begin(idle);
-    peer.probe.has_answered();
+    peer.health.record_connect(idle);
+    peer.probe.record_response();
     peer.up.store(true, Ordering::Release);
     tracing::info!(peer = peer.name, "peer is reachable");
-    let (ring_wanted, wanted) = mpsc::channel(1);
+    let (ring_wanted_tx, ring_wanted) = mpsc::channel(1);
     // Run both directions in one task. A queued request wakes the task, so the receiving side also learns that a reply is
     // outstanding.
     tokio::select! {
-        ended = send(peer, peers, source, frames, idle, epochs, wanted) => ended,
-        ended = receive(peer, peers, &mut incoming, idle, &ring_wanted) => ended,
+        ended = send(peer, peers, queue_rx, frames, idle, epochs, ring_wanted) => ended,
+        ended = receive(peer, peers, &mut incoming, idle, &ring_wanted_tx) => ended,
     }
 }
 
 /// Opens a stream. Requests wait for it only as long as the peer is expected.
-async fn opened(peer: &Peer, peers: &Peers, source: &mut mpsc::Receiver<Request>) -> Result<Stream, SessionError> {
-    let opening = peer.probe.watch(|| open(peer, peers));
+async fn open_or_fail_queued(
+    peer: &Peer,
+    peers: &Peers,
+    queue_rx: &mut mpsc::Receiver<Request>,
+) -> Result<Stream, SessionError> {
+    let opening = peer.probe.connect_with_restarts(|| open(peer, peers));
     tokio::pin!(opening);
-    let expected_until = *peer.expected_until.lock();
+    let connect_deadline = *peer.connect_deadline.lock();
     tokio::select! {
         opened = &mut opening => opened,
-        () = tokio::time::sleep_until(expected_until) => {
-            peer.fail_all(source, &PeerError::Down);
+        () = tokio::time::sleep_until(connect_deadline) => {
+            peer.fail_all(queue_rx, &PeerError::Down);
             opening.await
         }
     }
@@ -400,16 +406,16 @@ async fn opened(peer: &Peer, peers: &Peers, source: &mut mpsc::Receiver<Request>
 
 async fn open(peer: &Peer, peers: &Peers) -> Result<Stream, SessionError> {
     let io = (peers.connector)(peer.address.clone()).await.map_err(SessionError::Connect)?;
-    let greeted = tokio::time::timeout(GREETING_TIMEOUT, greet(peer, peers, io)).await;
-    greeted.map_err(|_| SessionError::Silent)?
+    let result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake(peer, peers, io)).await;
+    result.map_err(|_| SessionError::Silent)?
 }
 
-async fn greet(peer: &Peer, peers: &Peers, io: BoxedIo) -> Result<Stream, SessionError> {
+async fn handshake(peer: &Peer, peers: &Peers, io: BoxedIo) -> Result<Stream, SessionError> {
     let (reader, writer) = tokio::io::split(io);
     let (mut incoming, mut frames) = (FrameReader::new(reader), FrameWriter::new(writer));
     let epochs = peers.ring.watch();
-    frames.begin();
-    frames.add(&greeting(&peers.ring, peer.incarnation))?;
+    frames.write_preface();
+    frames.add(&handshake_frame(&peers.ring, peer.incarnation))?;
     frames.flush().await?;
     // Check the peer's incarnation against the ring. A node with a different data directory does not have the member's data.
     let first = incoming.next().await?.ok_or(SessionError::Ended)?;
@@ -418,44 +424,44 @@ async fn greet(peer: &Peer, peers: &Peers, io: BoxedIo) -> Result<Stream, Sessio
     if incarnation != peer.incarnation {
         return Err(SessionError::OtherIncarnation(incarnation));
     }
-    peers.learn_of_flushes(&first.flushed).await;
+    peers.record_flushes(&first.flushed).await;
     Ok(Stream { incoming, frames, hello, epochs })
 }
 
 async fn send<W: AsyncWrite + Unpin>(
     peer: &Peer,
     peers: &Peers,
-    source: &mut mpsc::Receiver<Request>,
+    queue_rx: &mut mpsc::Receiver<Request>,
     mut frames: FrameWriter<W>,
-    idle: Idle,
+    idle: IdleMode,
     mut epochs: watch::Receiver<u64>,
     mut ring_wanted: mpsc::Receiver<()>,
 ) -> Result<(), SessionError> {
-    let mut beats = peers.ticker.beats(HEARTBEAT, idle.heartbeat());
-    let mut taken: Vec<Request> = Vec::new();
+    let mut heartbeats = peers.ticker.ticks(HEARTBEAT_INTERVAL, idle.heartbeat_interval());
+    let mut batch: Vec<Request> = Vec::new();
     loop {
         let mut frame = Frame::default();
         tokio::select! {
             biased;
-            Some(()) = ring_wanted.recv() => frame = with_ring(&peers.ring),
-            request = source.recv() => {
+            Some(()) = ring_wanted.recv() => frame = ring_frame(&peers.ring),
+            request = queue_rx.recv() => {
                 let Some(request) = request else { return Err(SessionError::Ended) };
-                taken.push(request);
+                batch.push(request);
                 // Yield, so that other tasks on this thread can add requests. A larger batch costs less per request.
                 tokio::task::yield_now().await;
                 let mut bytes = 0;
-                while taken.len() < BATCH_REQUESTS_MAX && bytes < BATCH_BYTES_MAX {
-                    bytes += taken.last().map_or(0, request_bytes);
-                    let Ok(request) = source.try_recv() else { break };
-                    taken.push(request);
+                while batch.len() < BATCH_REQUESTS_MAX && bytes < BATCH_BYTES_MAX {
+                    bytes += batch.last().map_or(0, request_bytes);
+                    let Ok(request) = queue_rx.try_recv() else { break };
+                    batch.push(request);
                 }
                 // A request that was queued while the previous stream was closing may already have been failed.
-                peer.pending.retain_waiting(&mut taken);
-                frame.requests = std::mem::take(&mut taken);
+                peer.pending.retain_waiting(&mut batch);
+                frame.requests = std::mem::take(&mut batch);
             }
             // Announce a new epoch immediately, so that a peer with an older ring requests the new one.
             Ok(()) = epochs.changed() => {}
-            () = beats.next(|| peer.health.owes_since().is_some()) => {}
+            () = heartbeats.next(|| peer.health.outstanding_since().is_some()) => {}
         }
         frame.epoch = frame.epoch.max(peers.ring.epoch());
         frames.add(&frame)?;
@@ -468,7 +474,7 @@ async fn receive<R: AsyncRead + Unpin>(
     peer: &Peer,
     peers: &Arc<Peers>,
     incoming: &mut FrameReader<R>,
-    idle: Idle,
+    idle: IdleMode,
     ring_wanted: &mpsc::Sender<()>,
 ) -> Result<(), SessionError> {
     let mut idle = IdleTimeout::new(idle);
@@ -476,24 +482,24 @@ async fn receive<R: AsyncRead + Unpin>(
         let frame = tokio::select! {
             biased;
             frame = incoming.next() => frame?.ok_or(SessionError::Ended)?,
-            () = idle.too_long(|| peer.health.owes_since()) => return Err(SessionError::Silent),
+            () = idle.expired(|| peer.health.outstanding_since()) => return Err(SessionError::Silent),
         };
-        idle.heard();
-        peer.health.heard();
+        idle.record_message();
+        peer.health.record_message();
         // A full channel means that the ring is already about to be sent.
         if frame.ring_wanted {
             let _ = ring_wanted.try_send(());
         }
         if let Some(ring) = frame.ring {
-            peers.take_ring(frame.epoch, ring).await;
+            peers.install_ring_if_newer(frame.epoch, ring).await;
         }
         if frame.leaving {
             peer.leaving.store(true, Ordering::Release);
         }
-        peers.learn_of_flushes(&frame.flushed).await;
-        frame.replies.into_iter().for_each(|reply| peer.answered(reply));
+        peers.record_flushes(&frame.flushed).await;
+        frame.replies.into_iter().for_each(|reply| peer.dispatch_reply(reply));
         if frame.leaving && peer.pending.len() == 0 {
-            return Err(SessionError::Left);
+            return Err(SessionError::ShutDown);
         }
     }
 }

@@ -3,7 +3,7 @@
 //! A peer stream shares its port with gRPC, and is recognized by its first bytes. It does not use HTTP/2, whose flow control,
 //! streams and framing it does not need, and which would cost more than all other processing of a small message.
 
-use crate::ring_state::{Installed, RingState};
+use crate::ring_state::{InstalledRing, RingState};
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{Failure, Frame, Hello, failure, reply};
 use bytes::{Buf, BufMut, BytesMut};
@@ -25,14 +25,14 @@ const LENGTH_BYTES: usize = 4;
 const READ_BYTES: usize = 64 << 10;
 /// Maximum number of bytes that are allocated ahead. The buffer for a longer frame grows as its data arrives, so that a length
 /// prefix alone cannot cause a large allocation.
-const ROOM_BYTES_MAX: usize = 1 << 20;
+const RESERVE_BYTES_MAX: usize = 1 << 20;
 /// Frames are combined into one write up to this many bytes.
 const WRITE_BYTES_MAX: usize = 1 << 20;
 /// A buffer that has grown beyond this many bytes is freed.
-const KEEP_BYTES_MAX: usize = 4 << 20;
+const RETAINED_BYTES_MAX: usize = 4 << 20;
 /// Timeout for writing replies to a peer that does not read them. TCP takes many minutes to detect a vanished host, and the
 /// host's requests would stay in flight for that long.
-const FLUSH_MAX: Duration = Duration::from_secs(30);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The reason why a frame could not be read or written. The stream is unusable afterwards.
 #[derive(Debug, thiserror::Error)]
@@ -52,11 +52,11 @@ pub(super) enum FrameError {
 }
 
 /// Returns the handshake, the first message in each direction. It identifies the sender and the intended recipient.
-pub(super) fn greeting(ring: &RingState, meant: Uuid) -> Frame {
+pub(super) fn handshake_frame(ring: &RingState, recipient: Uuid) -> Frame {
     let hello = Hello {
         cluster: uuid_bytes(ring.cluster()),
         incarnation: uuid_bytes(ring.incarnation()),
-        meant: uuid_bytes(meant),
+        meant: uuid_bytes(recipient),
         leads_collections: true,
         quiet: true,
         keeps_lines: true,
@@ -73,9 +73,9 @@ pub(super) fn greeting(ring: &RingState, meant: Uuid) -> Frame {
 }
 
 /// Returns a frame with the current ring, if there is one.
-pub(super) fn with_ring(ring: &RingState) -> Frame {
+pub(super) fn ring_frame(ring: &RingState) -> Frame {
     // Use the epoch of this exact document, because the receiver ignores a ring unless its frame has a newer epoch.
-    let frame = |installed: Arc<Installed>| Frame {
+    let frame = |installed: Arc<InstalledRing>| Frame {
         epoch: installed.view.epoch(),
         ring: Some(installed.document.clone()),
         ..Frame::default()
@@ -86,13 +86,13 @@ pub(super) fn with_ring(ring: &RingState) -> Frame {
 /// Reads frames. Their byte fields are slices of the read buffer.
 pub(super) struct FrameReader<R> {
     io: R,
-    read: BytesMut,
+    buffer: BytesMut,
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// Creates a reader for a stream whose preface has been consumed.
     pub(super) fn new(io: R) -> Self {
-        Self { io, read: BytesMut::new() }
+        Self { io, buffer: BytesMut::new() }
     }
 
     /// Returns the next frame, or `None` if the peer has closed the stream. Cancel-safe: no data is lost if the future is
@@ -102,26 +102,27 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// Fails with a [`FrameError`] if the socket fails or the frame is invalid.
     pub(super) async fn next(&mut self) -> Result<Option<Frame>, FrameError> {
         loop {
-            let wanted = match self.read.first_chunk::<LENGTH_BYTES>() {
+            let read_size = match self.buffer.first_chunk::<LENGTH_BYTES>() {
                 None => READ_BYTES,
                 Some(length) => {
                     let bytes = u32::from_be_bytes(*length) as usize;
                     if bytes > FRAME_BYTES_MAX {
                         return Err(FrameError::Length { bytes });
                     }
-                    if let Some(missing) = (LENGTH_BYTES + bytes).checked_sub(self.read.len()).filter(|n| *n > 0) {
-                        missing.clamp(READ_BYTES, ROOM_BYTES_MAX)
+                    if let Some(missing) = (LENGTH_BYTES + bytes).checked_sub(self.buffer.len()).filter(|n| *n > 0)
+                    {
+                        missing.clamp(READ_BYTES, RESERVE_BYTES_MAX)
                     } else {
-                        self.read.advance(LENGTH_BYTES);
-                        return Ok(Some(Frame::decode(self.read.split_to(bytes).freeze())?));
+                        self.buffer.advance(LENGTH_BYTES);
+                        return Ok(Some(Frame::decode(self.buffer.split_to(bytes).freeze())?));
                     }
                 }
             };
-            if self.read.capacity() - self.read.len() < wanted / 4 {
-                self.read.reserve(wanted);
+            if self.buffer.capacity() - self.buffer.len() < read_size / 4 {
+                self.buffer.reserve(read_size);
             }
-            if self.io.read_buf(&mut self.read).await? == 0 {
-                return if self.read.is_empty() {
+            if self.io.read_buf(&mut self.buffer).await? == 0 {
+                return if self.buffer.is_empty() {
                     Ok(None)
                 } else {
                     Err(io::Error::from(io::ErrorKind::UnexpectedEof).into())
@@ -138,13 +139,13 @@ pub(super) struct FrameWriter<W> {
 }
 
 impl<W: AsyncWrite + Unpin> FrameWriter<W> {
-    /// Creates a writer. The preface has either been received, or must be sent with `begin`.
+    /// Creates a writer. The preface has either been received, or must be sent with `write_preface`.
     pub(super) fn new(io: W) -> Self {
         Self { io, buffer: BytesMut::new() }
     }
 
     /// Writes the preface before the first frame.
-    pub(super) fn begin(&mut self) {
+    pub(super) fn write_preface(&mut self) {
         self.buffer.extend_from_slice(&PREFACE);
     }
 
@@ -168,7 +169,7 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
     pub(super) async fn flush(&mut self) -> Result<(), FrameError> {
         self.io.write_all_buf(&mut self.buffer).await?;
         self.io.flush().await?;
-        if self.buffer.capacity() > KEEP_BYTES_MAX {
+        if self.buffer.capacity() > RETAINED_BYTES_MAX {
             self.buffer = BytesMut::new();
         }
         Ok(())
@@ -208,7 +209,7 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
                 let Ok(frame) = frames.try_recv() else { break };
                 self.add_replies(Frame { flushed: flushed(), ..frame })?;
             }
-            let written = tokio::time::timeout(FLUSH_MAX, self.flush()).await;
+            let written = tokio::time::timeout(WRITE_TIMEOUT, self.flush()).await;
             written.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
         }
         Ok(())
@@ -228,7 +229,7 @@ mod tests {
 
     #[tokio::test]
     async fn frames_and_eof_arrive_in_order_through_a_small_pipe() {
-        let sizes = [0, 1, 100, READ_BYTES, 3 * READ_BYTES + 1, 5, ROOM_BYTES_MAX * 2, 0];
+        let sizes = [0, 1, 100, READ_BYTES, 3 * READ_BYTES + 1, 5, RESERVE_BYTES_MAX * 2, 0];
         let (near, far) = tokio::io::duplex(1000);
         let (sender, frames) = mpsc::channel(2);
         let writing = tokio::spawn(FrameWriter::new(near).write_all(frames, Vec::new));

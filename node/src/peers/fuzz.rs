@@ -1,7 +1,7 @@
 //! Fuzz tests for untrusted bytes on a peer stream.
 
 use super::frames::{FrameError, FrameReader, FrameWriter};
-use annulus_fuzz::{Noise, damaged, fuzz, within};
+use annulus_fuzz::{FuzzRng, fuzz, mutate, with_memory_limit};
 use annulus_proto::v1::{
     Ballot, Coordinate, Coordinated, Failure, Found, Frame, Hello, Hint, Read, ReadHint, Reply, Request,
     SignedRing, StaleEpoch, Stored, Transact, Wait, coordinate, found, read, reply, request::Operation,
@@ -13,147 +13,147 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, ReadBuf};
 
 /// A stream whose reads return these lengths, and then all remaining bytes.
-struct Pieces<'a> {
+struct ChunkedReader<'a> {
     bytes: &'a [u8],
     lengths: Vec<usize>,
 }
 
-impl AsyncRead for Pieces<'_> {
+impl AsyncRead for ChunkedReader<'_> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<std::io::Result<()>> {
         let length = self.lengths.pop().unwrap_or(usize::MAX).min(self.bytes.len()).min(buf.remaining());
-        let (piece, rest) = self.bytes.split_at(length);
-        buf.put_slice(piece);
+        let (chunk, rest) = self.bytes.split_at(length);
+        buf.put_slice(chunk);
         self.bytes = rest;
         Poll::Ready(Ok(()))
     }
 }
 
-fn bytes(noise: &mut Noise) -> Bytes {
-    let length = *noise.pick(&[0, 1, 16, 100, 3000]);
-    noise.bytes(length).into()
+fn bytes(rng: &mut FuzzRng) -> Bytes {
+    let length = *rng.pick(&[0, 1, 16, 100, 3000]);
+    rng.bytes(length).into()
 }
 
-fn request(noise: &mut Noise) -> Request {
-    let causality = match noise.below(3) {
+fn request(rng: &mut FuzzRng) -> Request {
+    let causality = match rng.below(3) {
         0 => None,
         1 => Some(coordinate::Causality::Overwrite(true)),
-        _ => Some(coordinate::Causality::Context(bytes(noise))),
+        _ => Some(coordinate::Causality::Context(bytes(rng))),
     };
-    let operation = match noise.below(8) {
+    let operation = match rng.below(8) {
         0 => None,
-        1 => Some(Operation::Store(bytes(noise))),
+        1 => Some(Operation::Store(bytes(rng))),
         2 => Some(Operation::Read(Read {
             bytes_max: 0,
-            items: (0..noise.below(3))
+            items: (0..rng.below(3))
                 .map(|_| read::Item {
-                    key: bytes(noise),
-                    placement_epoch: noise.number(),
-                    known: noise.one_in(2).then(|| noise.any()),
+                    key: bytes(rng),
+                    placement_epoch: rng.number(),
+                    known: rng.one_in(2).then(|| rng.any()),
                 })
                 .collect(),
         })),
-        3 => Some(Operation::Hint(Hint { incarnation: bytes(noise), object: bytes(noise) })),
-        4 => Some(Operation::ReadHint(ReadHint { incarnation: bytes(noise) })),
+        3 => Some(Operation::Hint(Hint { incarnation: bytes(rng), object: bytes(rng) })),
+        4 => Some(Operation::ReadHint(ReadHint { incarnation: bytes(rng) })),
         5 => Some(Operation::Transact(Transact {
-            keys: vec![bytes(noise); 2],
-            program: bytes(noise),
-            change: noise.one_in(2).then(|| bytes(noise)),
-            replicas: noise.below(9) as u32,
-            after: noise.number(),
-            until: noise.number(),
-            timestamp: noise.number(),
-            is_final: noise.one_in(2),
-            place: noise.one_in(2).then(|| Wait { number: noise.number(), node: bytes(noise), ..Wait::default() }),
+            keys: vec![bytes(rng); 2],
+            program: bytes(rng),
+            change: rng.one_in(2).then(|| bytes(rng)),
+            replicas: rng.below(9) as u32,
+            after: rng.number(),
+            until: rng.number(),
+            timestamp: rng.number(),
+            is_final: rng.one_in(2),
+            place: rng.one_in(2).then(|| Wait { number: rng.number(), node: bytes(rng), ..Wait::default() }),
         })),
         6 => {
-            let (slot, message) = (noise.below(20_000) as u32, bytes(noise));
-            Some(Operation::Ballot(Ballot { slot, message, now: noise.number() }))
+            let (slot, message) = (rng.below(20_000) as u32, bytes(rng));
+            Some(Operation::Ballot(Ballot { slot, message, now: rng.number() }))
         }
         _ => Some(Operation::Coordinate(Coordinate {
-            value: noise.one_in(2).then(|| bytes(noise)),
-            expires_at_ms: noise.one_in(2).then(|| noise.number()),
+            value: rng.one_in(2).then(|| bytes(rng)),
+            expires_at_ms: rng.one_in(2).then(|| rng.number()),
             causality,
-            replicas: noise.below(9) as u32,
-            strict: noise.one_in(2),
-            change: noise.one_in(2).then(|| bytes(noise)),
-            after: noise.number(),
-            until: noise.number(),
-            timestamp: noise.number(),
-            is_final: noise.one_in(2),
+            replicas: rng.below(9) as u32,
+            strict: rng.one_in(2),
+            change: rng.one_in(2).then(|| bytes(rng)),
+            after: rng.number(),
+            until: rng.number(),
+            timestamp: rng.number(),
+            is_final: rng.one_in(2),
         })),
     };
     Request {
-        id: noise.number(),
-        key: bytes(noise),
-        placement_epoch: noise.number(),
-        knows_readers: noise.one_in(2),
+        id: rng.number(),
+        key: bytes(rng),
+        placement_epoch: rng.number(),
+        knows_readers: rng.one_in(2),
         operation,
     }
 }
 
-fn reply(noise: &mut Noise) -> Reply {
-    let result = match noise.below(6) {
+fn reply(rng: &mut FuzzRng) -> Reply {
+    let result = match rng.below(6) {
         0 => reply::Result::Stored(Stored {
-            readers: (0..noise.below(3)).map(|_| noise.any()).collect(),
-            dated_ahead: noise.number(),
+            readers: (0..rng.below(3)).map(|_| rng.any()).collect(),
+            dated_ahead: rng.number(),
         }),
         1 => reply::Result::Found(Found {
-            objects: (0..noise.below(3))
-                .map(|_| found::Object { at: noise.below(9) as u32, object: bytes(noise) })
+            objects: (0..rng.below(3))
+                .map(|_| found::Object { at: rng.below(9) as u32, object: bytes(rng) })
                 .collect(),
-            readers: (0..noise.below(3)).map(|_| noise.any()).collect(),
+            readers: (0..rng.below(3)).map(|_| rng.any()).collect(),
         }),
         2 => reply::Result::Coordinated(Coordinated {
-            now: noise.number(),
-            timestamp: noise.number(),
-            context: bytes(noise),
-            existed: noise.one_in(2),
-            outcome: bytes(noise),
+            now: rng.number(),
+            timestamp: rng.number(),
+            context: bytes(rng),
+            existed: rng.one_in(2),
+            outcome: bytes(rng),
         }),
-        3 => reply::Result::StaleEpoch(StaleEpoch { epoch: noise.number() }),
+        3 => reply::Result::StaleEpoch(StaleEpoch { epoch: rng.number() }),
         4 => reply::Result::Failure(Failure {
-            code: noise.below(9) as i32,
-            message: "é".repeat(noise.below(9)),
-            undone: noise.below(2) == 0,
+            code: rng.below(9) as i32,
+            message: "é".repeat(rng.below(9)),
+            undone: rng.below(2) == 0,
         }),
-        _ => return Reply { id: noise.number(), result: None },
+        _ => return Reply { id: rng.number(), result: None },
     };
-    Reply { id: noise.number(), result: Some(result) }
+    Reply { id: rng.number(), result: Some(result) }
 }
 
-fn frame(noise: &mut Noise) -> Frame {
+fn frame(rng: &mut FuzzRng) -> Frame {
     Frame {
-        epoch: noise.number(),
-        hello: noise.one_in(3).then(|| Hello {
-            cluster: bytes(noise),
-            incarnation: bytes(noise),
-            meant: bytes(noise),
-            leads_collections: noise.one_in(2),
-            keeps_lines: noise.one_in(2),
-            tells_of_changes: noise.one_in(2),
-            tells_occupied_slots: noise.one_in(2),
-            ends_transfers: noise.one_in(2),
-            tells_events: noise.one_in(2),
-            gives_turns: noise.one_in(2),
-            grants_read_leases: noise.one_in(2),
-            accepts_expired: noise.one_in(2),
-            lists_clients: noise.one_in(2),
-            quiet: noise.one_in(2),
+        epoch: rng.number(),
+        hello: rng.one_in(3).then(|| Hello {
+            cluster: bytes(rng),
+            incarnation: bytes(rng),
+            meant: bytes(rng),
+            leads_collections: rng.one_in(2),
+            keeps_lines: rng.one_in(2),
+            tells_of_changes: rng.one_in(2),
+            tells_occupied_slots: rng.one_in(2),
+            ends_transfers: rng.one_in(2),
+            tells_events: rng.one_in(2),
+            gives_turns: rng.one_in(2),
+            grants_read_leases: rng.one_in(2),
+            accepts_expired: rng.one_in(2),
+            lists_clients: rng.one_in(2),
+            quiet: rng.one_in(2),
         }),
-        requests: (0..noise.below(4)).map(|_| request(noise)).collect(),
-        replies: (0..noise.below(4)).map(|_| reply(noise)).collect(),
-        ring: Some(SignedRing { document: bytes(noise), signature: bytes(noise) }),
-        ring_wanted: noise.one_in(2),
-        leaving: noise.one_in(2),
-        flushed: (0..noise.below(3)).map(|_| noise.number()).collect(),
+        requests: (0..rng.below(4)).map(|_| request(rng)).collect(),
+        replies: (0..rng.below(4)).map(|_| reply(rng)).collect(),
+        ring: Some(SignedRing { document: bytes(rng), signature: bytes(rng) }),
+        ring_wanted: rng.one_in(2),
+        leaving: rng.one_in(2),
+        flushed: (0..rng.below(3)).map(|_| rng.number()).collect(),
     }
 }
 
-fn written(frames: &[Frame]) -> Vec<u8> {
+fn encode(frames: &[Frame]) -> Vec<u8> {
     let mut io = Vec::new();
     let mut writer = FrameWriter::new(&mut io);
     frames.iter().for_each(|frame| writer.add(frame).unwrap());
@@ -164,21 +164,21 @@ fn written(frames: &[Frame]) -> Vec<u8> {
 /// Reads all frames of a stream within a memory limit, and returns them with the way in which the stream ended.
 fn read(bytes: &[u8], lengths: Vec<usize>) -> (Vec<Frame>, Result<(), String>) {
     // The read buffer grows by at most 1 MiB at a time. An empty message takes two bytes, but decodes to a whole struct.
-    let room = (3 << 20) + 300 * bytes.len();
-    within(room, || {
-        let mut reader = FrameReader::new(Pieces { bytes, lengths });
+    let bytes_max = (3 << 20) + 300 * bytes.len();
+    with_memory_limit(bytes_max, || {
+        let mut reader = FrameReader::new(ChunkedReader { bytes, lengths });
         let mut frames = Vec::new();
         loop {
-            match reader.next().now_or_never().expect("the bytes are all there") {
+            match reader.next().now_or_never().expect("the stream never blocks") {
                 Ok(Some(frame)) => frames.push(frame),
                 Ok(None) => return (frames, Ok(())),
-                Err(error) => return (frames, Err(name(&error).to_owned())),
+                Err(error) => return (frames, Err(error_kind(&error).to_owned())),
             }
         }
     })
 }
 
-fn name(error: &FrameError) -> &'static str {
+fn error_kind(error: &FrameError) -> &'static str {
     match error {
         FrameError::Io(_) => "ended",
         FrameError::Length { .. } => "length",
@@ -188,22 +188,22 @@ fn name(error: &FrameError) -> &'static str {
 
 #[test]
 fn any_stream_decodes_identically_for_all_read_sizes_in_bounded_memory() {
-    fuzz("frames", |noise| {
-        let frames: Vec<Frame> = (0..1 + noise.below(3)).map(|_| frame(noise)).collect();
-        let good = written(&frames);
-        assert_eq!(read(&good, Vec::new()), (frames, Ok(())));
-        let other = written(&[frame(noise)]);
-        let mut bytes = damaged(noise, &good, &other);
-        if noise.one_in(4) {
+    fuzz("frames", |rng| {
+        let frames: Vec<Frame> = (0..1 + rng.below(3)).map(|_| frame(rng)).collect();
+        let valid = encode(&frames);
+        assert_eq!(read(&valid, Vec::new()), (frames, Ok(())));
+        let other = encode(&[frame(rng)]);
+        let mut bytes = mutate(rng, &valid, &other);
+        if rng.one_in(4) {
             // Corrupt the length prefix, which may then be very large.
-            let length = (noise.number() as u32).to_be_bytes();
+            let length = (rng.number() as u32).to_be_bytes();
             drop(bytes.splice(..4.min(bytes.len()), length));
         }
-        let longest = *noise.pick(&[2, 50, 5000]);
-        let lengths = (0..noise.below(2000)).map(|_| 1 + noise.below(longest)).collect();
+        let longest = *rng.pick(&[2, 50, 5000]);
+        let lengths = (0..rng.below(2000)).map(|_| 1 + rng.below(longest)).collect();
         let whole = read(&bytes, Vec::new());
         assert_eq!(read(&bytes, lengths), whole);
-        let again = written(&whole.0);
-        assert_eq!(read(&again, Vec::new()), (whole.0, Ok(())), "what was read is written the same way");
+        let encoded_again = encode(&whole.0);
+        assert_eq!(read(&encoded_again, Vec::new()), (whole.0, Ok(())), "decoded frames survive a round trip");
     });
 }

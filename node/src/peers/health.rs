@@ -1,10 +1,10 @@
 //! Peer health: drives the failure detector with the clock, and times out silent streams.
 //!
 //! While a reply is outstanding on a stream, both ends send frequent heartbeats, so that a failure is detected quickly. On an
-//! idle stream heartbeats are rare, because every node pays that cost for every other node. Older releases always send frequent
-//! heartbeats.
+//! idle stream heartbeats are rare, because every node pays that cost for every other node. Version 0.3.0 and earlier always
+//! send frequent heartbeats.
 
-use dynamo::detector::{Detector, Silence};
+use dynamo::detector::{Detector, SilenceTimer};
 use parking_lot::Mutex;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -13,9 +13,9 @@ use std::time::Duration;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 /// Heartbeat interval while a reply is outstanding.
-pub(super) const HEARTBEAT: Duration = Duration::from_millis(250);
+pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 /// Heartbeat interval on an idle stream.
-const IDLE_HEARTBEAT: Duration = Duration::from_secs(4);
+const IDLE_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(4);
 /// A peer that is silent for three heartbeats is suspected, and requests are routed around it.
 pub(super) const SUSPECTED_AFTER: Duration = Duration::from_millis(750);
 /// A stream with no message for this long (four heartbeats) is closed.
@@ -26,22 +26,22 @@ const STALL_MAX: Duration = Duration::from_millis(2000);
 
 /// The heartbeat mode of both ends of a stream while no reply is outstanding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Idle {
+pub(super) enum IdleMode {
     /// Heartbeats continue at the normal rate.
-    Beating,
+    Normal,
     /// Heartbeats are rare.
     Quiet,
 }
 
-impl Idle {
+impl IdleMode {
     /// Returns the mode to use with a peer. `quiet` is true if its handshake says that it supports quiet streams.
-    pub(super) fn with(quiet: bool) -> Self {
-        if quiet { Self::Quiet } else { Self::Beating }
+    pub(super) fn for_peer(quiet: bool) -> Self {
+        if quiet { Self::Quiet } else { Self::Normal }
     }
 
     /// Returns the heartbeat interval for an idle stream.
-    pub(super) fn heartbeat(self) -> Duration {
-        if self == Self::Quiet { IDLE_HEARTBEAT } else { HEARTBEAT }
+    pub(super) fn heartbeat_interval(self) -> Duration {
+        if self == Self::Quiet { IDLE_HEARTBEAT_INTERVAL } else { HEARTBEAT_INTERVAL }
     }
 
     fn silence_max(self) -> Duration {
@@ -52,63 +52,63 @@ impl Idle {
 /// This node's view of one peer's health.
 #[derive(Debug)]
 pub struct PeerHealth {
-    began: Instant,
-    state: Mutex<(Detector, Idle)>,
+    started: Instant,
+    state: Mutex<(Detector, IdleMode)>,
 }
 
 impl PeerHealth {
     pub(super) fn new() -> Self {
-        Self { began: Instant::now(), state: Mutex::new((Detector::new(Duration::ZERO), Idle::Beating)) }
+        Self { started: Instant::now(), state: Mutex::new((Detector::new(Duration::ZERO), IdleMode::Normal)) }
     }
 
     /// Resets the detector after a stream has closed, because its state says nothing about the next stream.
-    pub(super) fn forget(&self) {
-        self.state.lock().0 = Detector::new(self.began.elapsed());
+    pub(super) fn reset(&self) {
+        self.state.lock().0 = Detector::new(self.started.elapsed());
     }
 
     /// Records that a stream has opened. Requests may already be waiting for it.
-    pub(super) fn begin(&self, idle: Idle) {
+    pub(super) fn record_connect(&self, idle: IdleMode) {
         self.state.lock().1 = idle;
-        self.heard();
+        self.record_message();
     }
 
     /// Records that a message has arrived from the peer.
-    pub(super) fn heard(&self) {
-        self.state.lock().0.heard(self.began.elapsed());
+    pub(super) fn record_message(&self) {
+        self.state.lock().0.record_message(self.started.elapsed());
     }
 
-    /// Records that a request is being sent. `prompt` is true if the peer should reply quickly. It must be followed by
-    /// [`PeerHealth::answered`] or [`PeerHealth::given_up`], unless the stream closes.
-    pub(super) fn asked(&self, prompt: bool) {
-        self.state.lock().0.asked(prompt, self.began.elapsed());
+    /// Records that a request is being sent. `is_prompt` is true if the peer should reply quickly. It must be followed by
+    /// [`PeerHealth::record_response`] or [`PeerHealth::record_abandoned`], unless the stream closes.
+    pub(super) fn record_request(&self, is_prompt: bool) {
+        self.state.lock().0.record_request(is_prompt, self.started.elapsed());
     }
 
     /// Records a reply.
-    pub(super) fn answered(&self, prompt: bool) {
-        self.state.lock().0.answered(prompt, self.began.elapsed());
+    pub(super) fn record_response(&self, is_prompt: bool) {
+        self.state.lock().0.record_response(is_prompt, self.started.elapsed());
     }
 
     /// Records that a request could not be sent.
-    pub(super) fn given_up(&self, prompt: bool) {
-        self.state.lock().0.given_up(prompt);
+    pub(super) fn record_abandoned(&self, is_prompt: bool) {
+        self.state.lock().0.record_abandoned(is_prompt);
     }
 
     /// Returns the time since which replies have been outstanding, or `None` if none is.
-    pub(super) fn owes_since(&self) -> Option<Instant> {
-        self.state.lock().0.owes_since().map(|since| self.began + since)
+    pub(super) fn outstanding_since(&self) -> Option<Instant> {
+        self.state.lock().0.outstanding_since().map(|since| self.started + since)
     }
 
     /// Whether a message has arrived from the peer within this time.
     pub(crate) fn was_heard_within(&self, time: Duration) -> bool {
-        self.state.lock().0.silent_for(self.began.elapsed()) < time
+        self.state.lock().0.silent_for(self.started.elapsed()) < time
     }
 
     /// Whether the peer is currently not suspected.
     pub(super) fn is_alive(&self) -> bool {
-        let (now, (detector, idle)) = (self.began.elapsed(), *self.state.lock());
+        let (now, (detector, idle)) = (self.started.elapsed(), *self.state.lock());
         let silent = match idle {
-            Idle::Beating => detector.silent_for(now),
-            Idle::Quiet => detector.silent_while_owing(now),
+            IdleMode::Normal => detector.silent_for(now),
+            IdleMode::Quiet => detector.silent_while_outstanding(now),
         };
         silent < SUSPECTED_AFTER && detector.stalled_for(now) < STALL_MAX
     }
@@ -116,47 +116,48 @@ impl PeerHealth {
     /// Returns how long the peer has gone without replying while requests are waiting.
     #[must_use]
     pub fn stalled_for(&self) -> Duration {
-        self.state.lock().0.stalled_for(self.began.elapsed())
+        self.state.lock().0.stalled_for(self.started.elapsed())
     }
 }
 
 /// Detects that a stream has been silent for too long.
 pub(super) struct IdleTimeout {
-    began: Instant,
-    silence: Silence,
+    started: Instant,
+    silence: SilenceTimer,
     /// A single timer for all messages. Messages do not reset it; it is rearmed when it fires.
     timer: Pin<Box<Sleep>>,
 }
 
 impl IdleTimeout {
-    pub(super) fn new(idle: Idle) -> Self {
-        let began = Instant::now();
-        let silence = Silence::new(SILENCE_MAX, idle.silence_max(), HEARTBEAT, Duration::ZERO);
-        Self { began, silence, timer: Box::pin(sleep_until(began + idle.silence_max())) }
+    pub(super) fn new(idle: IdleMode) -> Self {
+        let started = Instant::now();
+        let silence = SilenceTimer::new(SILENCE_MAX, idle.silence_max(), HEARTBEAT_INTERVAL, Duration::ZERO);
+        Self { started, silence, timer: Box::pin(sleep_until(started + idle.silence_max())) }
     }
 
     /// Records that a message has arrived.
-    pub(super) fn heard(&mut self) {
-        self.silence.heard(self.began.elapsed());
+    pub(super) fn record_message(&mut self) {
+        self.silence.record_message(self.started.elapsed());
     }
 
     /// Completes when the stream has been silent for too long. Cancel-safe.
     ///
-    /// `owes_since` returns the time since which a reply has been outstanding. It is called whenever the task wakes, so any code
-    /// that changes its result must wake the task.
-    pub(super) async fn too_long(&mut self, owes_since: impl Fn() -> Option<Instant>) {
+    /// `outstanding_since` returns the time since which a reply has been outstanding. It is called whenever the task wakes, so
+    /// any code that changes its result must wake the task.
+    pub(super) async fn expired(&mut self, outstanding_since: impl Fn() -> Option<Instant>) {
         poll_fn(|cx| {
             loop {
-                let owes_since = owes_since().map(|since| since.saturating_duration_since(self.began));
-                let due = self.began + self.silence.due(owes_since);
+                let outstanding_since =
+                    outstanding_since().map(|since| since.saturating_duration_since(self.started));
+                let due = self.started + self.silence.deadline(outstanding_since);
                 if due < self.timer.deadline() {
                     self.timer.as_mut().reset(due);
                 }
                 ready!(self.timer.as_mut().poll(cx));
-                if self.silence.is_too_long(owes_since, self.began.elapsed()) {
+                if self.silence.has_expired(outstanding_since, self.started.elapsed()) {
                     return Poll::Ready(());
                 }
-                self.timer.as_mut().reset(self.began + self.silence.due(owes_since));
+                self.timer.as_mut().reset(self.started + self.silence.deadline(outstanding_since));
             }
         })
         .await;
@@ -171,35 +172,35 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn quiet_peer_is_suspected_only_while_a_reply_is_outstanding() {
-        let (quiet, beating) = (PeerHealth::new(), PeerHealth::new());
-        quiet.begin(Idle::Quiet);
-        beating.begin(Idle::Beating);
+        let (quiet, normal) = (PeerHealth::new(), PeerHealth::new());
+        quiet.record_connect(IdleMode::Quiet);
+        normal.record_connect(IdleMode::Normal);
         sleep(Duration::from_secs(3)).await;
         assert!(quiet.is_alive() && !quiet.was_heard_within(SUSPECTED_AFTER));
-        assert!(!beating.is_alive(), "one that always beats");
-        quiet.asked(false);
+        assert!(!normal.is_alive(), "a peer that should send frequent heartbeats is suspected");
+        quiet.record_request(false);
         sleep(SUSPECTED_AFTER - Duration::from_millis(1)).await;
         assert!(quiet.is_alive());
         sleep(Duration::from_millis(1)).await;
         assert!(!quiet.is_alive());
-        quiet.answered(false);
+        quiet.record_response(false);
         assert!(quiet.is_alive());
     }
 
     #[tokio::test(start_paused = true)]
     async fn idle_stream_has_a_longer_timeout() {
-        let (began, owes) = (Instant::now(), Cell::new(None));
-        let mut idle = IdleTimeout::new(Idle::Quiet);
-        assert!(timeout(Duration::from_secs(9), idle.too_long(|| owes.get())).await.is_err());
-        owes.set(Some(Instant::now()));
-        idle.too_long(|| owes.get()).await;
-        assert_eq!(began.elapsed(), Duration::from_secs(9) + SILENCE_MAX);
-        owes.set(None);
-        idle.heard();
-        idle.too_long(|| owes.get()).await;
-        assert_eq!(began.elapsed(), Duration::from_secs(9) + SILENCE_MAX + IDLE_SILENCE_MAX);
-        let began = Instant::now();
-        IdleTimeout::new(Idle::Beating).too_long(|| None).await;
-        assert_eq!(began.elapsed(), SILENCE_MAX);
+        let (started, outstanding) = (Instant::now(), Cell::new(None));
+        let mut idle = IdleTimeout::new(IdleMode::Quiet);
+        assert!(timeout(Duration::from_secs(9), idle.expired(|| outstanding.get())).await.is_err());
+        outstanding.set(Some(Instant::now()));
+        idle.expired(|| outstanding.get()).await;
+        assert_eq!(started.elapsed(), Duration::from_secs(9) + SILENCE_MAX);
+        outstanding.set(None);
+        idle.record_message();
+        idle.expired(|| outstanding.get()).await;
+        assert_eq!(started.elapsed(), Duration::from_secs(9) + SILENCE_MAX + IDLE_SILENCE_MAX);
+        let started = Instant::now();
+        IdleTimeout::new(IdleMode::Normal).expired(|| None).await;
+        assert_eq!(started.elapsed(), SILENCE_MAX);
     }
 }

@@ -22,7 +22,7 @@ const CONNECTIONS_MAX: usize = 4096;
 /// Serves the peer streams among the incoming connections until `stop` is cancelled, and returns the other connections for gRPC.
 #[must_use]
 pub fn split_protocols(mut incoming: Incoming, service: Arc<PeerService>, stop: CancellationToken) -> Incoming {
-    let (grpc, handed_out) = mpsc::channel(1);
+    let (grpc, grpc_rx) = mpsc::channel(1);
     tokio::spawn(async move {
         let mut connections = JoinSet::new();
         loop {
@@ -34,24 +34,24 @@ pub fn split_protocols(mut incoming: Incoming, service: Arc<PeerService>, stop: 
             match accepted {
                 None => return,
                 Some(Err(error)) => tracing::warn!(%error, "cannot accept a peer connection"),
-                Some(Ok(io)) => drop(connections.spawn(begin(io, service.clone(), grpc.clone()))),
+                Some(Ok(io)) => drop(connections.spawn(route_connection(io, service.clone(), grpc.clone()))),
             }
         }
     });
-    Box::pin(ReceiverStream::new(handed_out))
+    Box::pin(ReceiverStream::new(grpc_rx))
 }
 
-async fn begin(mut io: BoxedIo, service: Arc<PeerService>, grpc: mpsc::Sender<io::Result<BoxedIo>>) {
+async fn route_connection(mut io: BoxedIo, service: Arc<PeerService>, grpc: mpsc::Sender<io::Result<BoxedIo>>) {
     let mut first = [0; PREFACE.len()];
     match tokio::time::timeout(PREFACE_TIMEOUT, io.read_exact(&mut first)).await {
-        Ok(Ok(_)) if first == PREFACE => match io.caller().is(Role::Node) {
-            true => service.exchange(io).await,
+        Ok(Ok(_)) if first == PREFACE => match io.caller().has_role(Role::Node) {
+            true => service.serve_stream(io).await,
             false => {
-                tracing::warn!(remote = ?io.ends().remote, "peer stream rejected: the certificate lacks the node role")
+                tracing::warn!(remote = ?io.addresses().remote, "peer stream rejected: the certificate lacks the node role")
             }
         },
         Ok(Ok(_)) => {
-            io.unread(&first);
+            io.push_back(&first);
             drop(grpc.send(Ok(io)).await);
         }
         Ok(Err(_)) | Err(_) => {}

@@ -9,14 +9,15 @@ mod health;
 mod incoming;
 mod outage;
 mod pending;
+mod probe;
 
 pub use client::{Peer, PeerError};
 pub use exchange::{Handled, PeerService, RequestHandler};
 pub use frames::FRAME_BYTES_MAX;
 pub use health::PeerHealth;
 pub use incoming::split_protocols;
-pub use outage::Outage;
-pub use pending::Answer;
+pub use pending::PeerResult;
+pub use probe::Outage;
 
 use crate::config::Limits;
 use crate::net::{ChannelError, Connector};
@@ -24,9 +25,11 @@ use crate::replica::{NodeId, Replica, ReplicaError};
 use crate::ring_state::RingState;
 use crate::storage::{EngineError, StorageError};
 use crate::ticker::Ticker;
-use annulus_proto::v1::SignedRing;
 use annulus_proto::v1::peer_client::PeerClient;
+use annulus_proto::v1::{Failure, SignedRing, failure, reply, request::Operation};
+use bytes::Bytes;
 use dynamo::preference::MemberIndex;
+use futures::future::join_all;
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -40,7 +43,7 @@ use tonic::{Response, Status};
 use uuid::Uuid;
 
 /// How long a node with an old ring waits for one peer to send the new ring, before it asks another.
-const RING_ANSWER_MAX: Duration = Duration::from_millis(500);
+const RING_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The peers of this node, by incarnation.
 pub struct Peers {
@@ -51,9 +54,9 @@ pub struct Peers {
     limits: Arc<Limits>,
     ticker: Ticker,
     /// Total size of the outstanding requests to all peers.
-    unanswered_bytes: Arc<AtomicUsize>,
+    outstanding_bytes: Arc<AtomicUsize>,
     /// When a peer was last asked for its ring, and this node's epoch at that time.
-    ring_asked: Mutex<Option<(Instant, u64)>>,
+    last_ring_request: Mutex<Option<(Instant, u64)>>,
     /// Cancelled when this node starts to shut down.
     leaving: CancellationToken,
     shutdown: CancellationToken,
@@ -89,7 +92,7 @@ impl From<ReplicaError> for Status {
 }
 
 /// Returns the status to send to a peer when stored data could not be read.
-pub fn unreadable(error: EngineError) -> Status {
+pub fn read_error_status(error: EngineError) -> Status {
     Status::internal(error.to_string())
 }
 
@@ -99,10 +102,10 @@ pub fn unreadable(error: EngineError) -> Status {
 /// Fails with a [`CallError`] if the call fails or times out.
 pub async fn call<T>(
     timeout: Duration,
-    answer: impl Future<Output = Result<Response<T>, Status>>,
+    response: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, CallError> {
-    let answer = tokio::time::timeout(timeout, answer).await;
-    Ok(answer.map_err(|_| CallError::TimedOut(timeout))??.into_inner())
+    let response = tokio::time::timeout(timeout, response).await;
+    Ok(response.map_err(|_| CallError::TimedOut(timeout))??.into_inner())
 }
 
 impl Peers {
@@ -123,8 +126,8 @@ impl Peers {
             connector,
             limits,
             ticker,
-            unanswered_bytes: Arc::default(),
-            ring_asked: Mutex::default(),
+            outstanding_bytes: Arc::default(),
+            last_ring_request: Mutex::default(),
             leaving: CancellationToken::new(),
             shutdown,
         })
@@ -143,7 +146,7 @@ impl Peers {
     }
 
     /// Tells the other nodes to stop sending requests to this one. In-flight requests still get their replies.
-    pub fn leave(&self) {
+    pub fn announce_shutdown(&self) {
         self.leaving.cancel();
     }
 
@@ -155,7 +158,8 @@ impl Peers {
     /// Returns the peer with this index in the current ring.
     #[must_use]
     pub fn by_index(&self, index: MemberIndex) -> Option<Arc<Peer>> {
-        let incarnation = self.ring.look(|installed| Some(installed.view.member(index)?.incarnation))??;
+        let incarnation =
+            self.ring.with_current(|installed| Some(installed.view.member(index)?.incarnation))??;
         self.by_incarnation(incarnation)
     }
 
@@ -201,8 +205,8 @@ impl Peers {
 
     /// Returns the peers that are unreachable now. Idle peers that have not been heard from recently are pinged.
     pub async fn unreachable(&self) -> Vec<Arc<Peer>> {
-        let asked = self.all().into_iter().map(|peer| async { (!peer.answers().await).then_some(peer) });
-        futures::future::join_all(asked).await.into_iter().flatten().collect()
+        let asked = self.all().into_iter().map(|peer| async { (!peer.check_reachable().await).then_some(peer) });
+        join_all(asked).await.into_iter().flatten().collect()
     }
 
     /// Installs a ring document if it is newer than the current one.
@@ -213,7 +217,7 @@ impl Peers {
     }
 
     /// Records the database flush times that a peer has reported.
-    async fn learn_of_flushes(&self, until: &[u64]) {
+    async fn record_flushes(&self, until: &[u64]) {
         if until.is_empty() {
             return;
         }
@@ -227,25 +231,26 @@ impl Peers {
     }
 
     /// Installs the ring from a frame with this epoch. It is ignored unless the epoch is newer.
-    async fn take_ring(&self, epoch: u64, ring: SignedRing) {
+    async fn install_ring_if_newer(&self, epoch: u64, ring: SignedRing) {
         if epoch > self.ring.epoch() {
             self.offer_ring(ring).await;
         }
     }
 
-    /// Whether to request the ring now from a peer that has this epoch. A node with an old ring hears of the new epoch from all
+    /// Returns whether to request the ring from a peer now, and if so records the request. A node learns of a new epoch from all
     /// peers at about the same time, and asks only one of them at a time.
-    fn begin_to_ask_for_ring(&self, theirs: u64) -> bool {
-        let ours = self.ring.epoch();
-        if theirs <= ours {
+    fn try_start_ring_request(&self, peer_epoch: u64) -> bool {
+        let own_epoch = self.ring.epoch();
+        if peer_epoch <= own_epoch {
             return false;
         }
-        let mut asked = self.ring_asked.lock();
-        let waits = asked.is_some_and(|(at, epoch)| epoch == ours && at.elapsed() < RING_ANSWER_MAX);
-        if !waits {
-            *asked = Some((Instant::now(), ours));
+        let mut asked = self.last_ring_request.lock();
+        let is_pending =
+            asked.is_some_and(|(at, epoch)| epoch == own_epoch && at.elapsed() < RING_REQUEST_TIMEOUT);
+        if !is_pending {
+            *asked = Some((Instant::now(), own_epoch));
         }
-        !waits
+        !is_pending
     }
 
     fn refresh(self: &Arc<Self>) {
@@ -254,22 +259,43 @@ impl Peers {
         let mut peers = self.peers.write();
         peers.retain(|incarnation, peer| {
             let member = members.iter().find(|member| member.incarnation == *incarnation);
-            let stays = member.is_some_and(|member| member.peer_address == peer.address());
-            if !stays {
+            let is_current = member.is_some_and(|member| member.peer_address == peer.address());
+            if !is_current {
                 peer.close();
             }
-            stays
+            is_current
         });
         // Start with the member after this node, so that not all nodes connect to the same member first.
-        let own = members.iter().position(|member| member.incarnation == self.ring.incarnation()).unwrap_or(0);
-        let others = members.iter().cycle().skip(own).take(members.len());
+        let own_index =
+            members.iter().position(|member| member.incarnation == self.ring.incarnation()).unwrap_or(0);
+        let others = members.iter().cycle().skip(own_index).take(members.len());
         for member in others.filter(|member| member.incarnation != self.ring.incarnation()) {
             peers.entry(member.incarnation).or_insert_with(|| {
-                let (unanswered_bytes, closed) = (self.unanswered_bytes.clone(), self.shutdown.child_token());
-                let (peer, source) = Peer::new(member, &self.limits, unanswered_bytes, closed);
-                tokio::spawn(client::run(peer.clone(), self.clone(), source));
+                let (outstanding_bytes, closed) = (self.outstanding_bytes.clone(), self.shutdown.child_token());
+                let (peer, queue_rx) = Peer::new(member, &self.limits, outstanding_bytes, closed);
+                tokio::spawn(client::run(peer.clone(), self.clone(), queue_rx));
                 peer
             });
         }
     }
+
+    /// Sends a request to every reachable peer, and returns the replies that arrive in time.
+    pub(crate) async fn broadcast(&self, operation: &Operation) -> Vec<reply::Result> {
+        let peers = self.all();
+        let asked = peers.iter().filter(|peer| peer.is_up()).map(|peer| {
+            let request = peer.request(Bytes::new(), 0, operation.clone());
+            async { tokio::time::timeout(self.limits.replica_timeout, request).await.ok()?.ok() }
+        });
+        join_all(asked).await.into_iter().flatten().collect()
+    }
+}
+
+/// Returns the reply to an invalid request from a peer.
+pub(crate) fn invalid_request(error: impl std::fmt::Display) -> reply::Result {
+    failure_reply(failure::Code::Invalid, &error.to_string())
+}
+
+/// Returns the reply to a failed request from a peer.
+pub(crate) fn failure_reply(code: failure::Code, message: &str) -> reply::Result {
+    reply::Result::Failure(Failure { code: code as i32, message: message.to_owned(), ..Failure::default() })
 }

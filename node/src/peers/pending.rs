@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 /// A peer's reply, or the reason why there is none.
-pub type Answer = Result<reply::Result, PeerError>;
+pub type PeerResult = Result<reply::Result, PeerError>;
 
 /// Whether a healthy peer replies quickly to this operation. The other operations wait for further nodes.
-pub(super) fn is_prompt(operation: &Operation) -> bool {
+pub(super) fn has_prompt_reply(operation: &Operation) -> bool {
     !matches!(
         operation,
         Operation::Coordinate(_)
@@ -26,51 +26,52 @@ pub(super) fn is_prompt(operation: &Operation) -> bool {
 
 /// A request that waits for its reply.
 pub(super) struct Pending {
-    pub(super) prompt: bool,
+    /// Whether a healthy peer replies quickly: see [`has_prompt_reply`].
+    pub(super) is_prompt: bool,
     /// Called once, with the reply or with an error when the stream closes.
-    pub(super) on_reply: Box<dyn FnOnce(Answer) + Send>,
-    pub(super) _held: HeldBytes,
+    pub(super) on_reply: Box<dyn FnOnce(PeerResult) + Send>,
+    pub(super) _reservation: Reservation,
 }
 
 /// Tracks the size of the outstanding requests to one peer. The sender keeps each request in memory until its reply arrives, and
 /// the peer may too.
-pub(super) struct UnansweredBytes {
+pub(super) struct OutstandingBytes {
     own: AtomicUsize,
     /// The total for all peers.
-    all: Arc<AtomicUsize>,
+    total: Arc<AtomicUsize>,
     bytes_max: usize,
 }
 
 /// The reserved bytes of one request, which are released on drop.
-pub(super) struct HeldBytes {
-    of: Arc<UnansweredBytes>,
+pub(super) struct Reservation {
+    counter: Arc<OutstandingBytes>,
     bytes: usize,
 }
 
-impl UnansweredBytes {
+impl OutstandingBytes {
     /// Creates the counter for a peer with no outstanding requests. `bytes_max` is the limit for all peers together.
-    pub(super) fn new(all: Arc<AtomicUsize>, bytes_max: usize) -> Arc<Self> {
-        Arc::new(Self { own: AtomicUsize::new(0), all, bytes_max })
+    pub(super) fn new(total: Arc<AtomicUsize>, bytes_max: usize) -> Arc<Self> {
+        Arc::new(Self { own: AtomicUsize::new(0), total, bytes_max })
     }
 
     /// Reserves the bytes of a request, or returns `None` if they exceed the limit. A peer may use only as many bytes as remain
     /// free, so that a slow peer cannot starve the others. A peer with no outstanding requests may be sent a request of any size.
-    pub(super) fn hold(self: &Arc<Self>, bytes: usize) -> Option<HeldBytes> {
+    pub(super) fn reserve(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
         let own = self.own.load(Relaxed);
-        let free = self.bytes_max.saturating_sub(self.all.load(Relaxed));
+        let free = self.bytes_max.saturating_sub(self.total.load(Relaxed));
         if own > 0 && own + bytes > free {
             return None;
         }
         self.own.fetch_add(bytes, Relaxed);
-        self.all.fetch_add(bytes, Relaxed);
-        Some(HeldBytes { of: self.clone(), bytes })
+        self.total.fetch_add(bytes, Relaxed);
+        Some(Reservation { counter: self.clone(), bytes })
     }
 }
 
-impl Drop for HeldBytes {
+impl Drop for Reservation {
     fn drop(&mut self) {
-        self.of.own.fetch_sub(self.bytes, Relaxed);
-        self.of.all.fetch_sub(self.bytes, Relaxed);
+        self.counter.own.fetch_sub(self.bytes, Relaxed);
+        self.counter.total.fetch_sub(self.bytes, Relaxed);
     }
 }
 
@@ -88,7 +89,7 @@ struct Inner {
 
 impl PendingRequests {
     /// Registers a request and returns its ID, or `None` if `requests_max` requests are already outstanding.
-    pub(super) fn enter(&self, pending: Pending, requests_max: usize) -> Option<u64> {
+    pub(super) fn register(&self, pending: Pending, requests_max: usize) -> Option<u64> {
         let mut inner = self.inner.lock();
         if inner.waiting.len() >= requests_max {
             return None;
@@ -127,14 +128,14 @@ mod tests {
 
     #[test]
     fn slow_peer_leaves_queue_capacity_for_other_peers() {
-        let all = Arc::default();
-        let [slow, quick, idle] = [(); 3].map(|()| UnansweredBytes::new(Arc::clone(&all), 1000));
-        let held: Vec<_> = std::iter::from_fn(|| slow.hold(100)).collect();
-        assert_eq!(held.len(), 5);
-        let more: Vec<_> = std::iter::from_fn(|| quick.hold(100)).collect();
+        let total = Arc::default();
+        let [slow, quick, idle] = [(); 3].map(|()| OutstandingBytes::new(Arc::clone(&total), 1000));
+        let reserved: Vec<_> = std::iter::from_fn(|| slow.reserve(100)).collect();
+        assert_eq!(reserved.len(), 5);
+        let more: Vec<_> = std::iter::from_fn(|| quick.reserve(100)).collect();
         assert_eq!(more.len(), 3);
-        assert!(idle.hold(5000).is_some(), "larger than everything, and alone");
-        drop((held, more));
-        assert_eq!(all.load(Relaxed), 0);
+        assert!(idle.reserve(5000).is_some(), "an idle peer accepts a request above the limit");
+        drop((reserved, more));
+        assert_eq!(total.load(Relaxed), 0);
     }
 }

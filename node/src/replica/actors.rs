@@ -1,4 +1,5 @@
-//! Chooses the actor for each new dot, so that no dot is ever issued twice (Riak's kv679).
+//! Chooses the actor for each write, so that no *dot* is ever issued twice (Riak's bug kv679). A dot identifies a write in a
+//! version vector: it is an actor ID and a counter.
 //!
 //! An actor ID consists of the node's incarnation and a unique number, its *birth*. A node starts a new actor for any key whose
 //! local state it cannot trust: the key is missing, was last written before the process started, or has been dropped since.
@@ -16,7 +17,7 @@ pub(super) struct Actors {
     actor_ids: ActorIds,
     /// For each hash slot, the lowest birth that may be reused. The local state of older actors may have been dropped at some
     /// point.
-    floors: Vec<AtomicU64>,
+    slot_floors: Vec<AtomicU64>,
     /// The lowest birth that may be reused in any slot. It is raised after a failed commit, which may roll back dots that peers
     /// have already received. It is also raised when births become monotonic.
     floor: AtomicU64,
@@ -31,7 +32,7 @@ impl Actors {
         Self {
             incarnation,
             actor_ids,
-            floors: (0..SLOTS).map(|_| AtomicU64::new(floor)).collect(),
+            slot_floors: (0..SLOTS).map(|_| AtomicU64::new(floor)).collect(),
             floor: AtomicU64::new(0),
             failed_commits: AtomicU64::new(0),
             committer,
@@ -43,8 +44,8 @@ impl Actors {
     ///
     /// # Errors
     /// Fails if the engine fails.
-    pub(super) fn grow(&self, now_ms: u64) -> Result<bool, EngineError> {
-        let is_new = self.actor_ids.grow(now_ms)?;
+    pub(super) fn enable_monotonic(&self, now_ms: u64) -> Result<bool, EngineError> {
+        let is_new = self.actor_ids.enable_monotonic(now_ms)?;
         if is_new {
             self.floor.fetch_max(self.actor_ids.next(), Ordering::AcqRel);
         }
@@ -53,10 +54,10 @@ impl Actors {
 
     /// Returns the actor for a write: this node's existing actor for the key if the local state can be trusted, and otherwise a
     /// new one.
-    pub(super) fn of(&self, token: Token, mine: Option<&Object>) -> Actor {
-        match mine.and_then(|object| self.own(token, object)) {
-            Some(actor) if !fault_injection::is("actor-for-each-write") => actor,
-            _ if fault_injection::is("dot-reuse-after-volume-loss") => {
+    pub(super) fn actor_for_write(&self, token: Token, local: Option<&Object>) -> Actor {
+        match local.and_then(|object| self.trusted_actor(token, object)) {
+            Some(actor) if !fault_injection::is_enabled("actor-for-each-write") => actor,
+            _ if fault_injection::is_enabled("dot-reuse-after-volume-loss") => {
                 Actor { incarnation: self.incarnation, birth: 1 }
             }
             _ => Actor { incarnation: self.incarnation, birth: self.actor_ids.next() },
@@ -64,22 +65,23 @@ impl Actors {
     }
 
     /// Returns this node's trusted actor in an object, if there is one.
-    fn own(&self, token: Token, object: &Object) -> Option<Actor> {
-        let is_trusted = |actor| self.is_trusted(token, actor) || fault_injection::is("dot-reuse-after-crash");
+    fn trusted_actor(&self, token: Token, object: &Object) -> Option<Actor> {
+        let is_trusted =
+            |actor| self.is_trusted(token, actor) || fault_injection::is_enabled("dot-reuse-after-crash");
         object.own_actor(self.incarnation, is_trusted)
     }
 
     /// Returns a new actor for the transactions of one ballot.
-    pub(super) fn of_transactions(&self) -> Actor {
-        Actor::of_transactions(self.incarnation, self.actor_ids.next())
+    pub(super) fn new_transaction_actor(&self) -> Actor {
+        Actor::for_transactions(self.incarnation, self.actor_ids.next())
     }
 
     /// Returns whether an actor of this node may be reused: a local object that contains the actor also has the actor's latest
     /// dot.
     fn is_trusted(&self, token: Token, actor: Actor) -> bool {
-        let floor = self.floors.get(usize::from(token.slot()));
+        let floor = self.slot_floors.get(usize::from(token.slot()));
         let floor = floor.map_or(0, |floor| floor.load(Ordering::Acquire)).max(self.floor());
-        actor.birth >= floor && self.actor_ids.is_of_this_start(actor.birth)
+        actor.birth >= floor && self.actor_ids.is_from_this_process(actor.birth)
     }
 
     /// Retires an actor of this node if an incoming object has dots from it that the local copy lacks.
@@ -87,13 +89,14 @@ impl Actors {
     /// When a key is dropped after a partition move, or its tombstone is collected, the node forgets its actor's counter. A
     /// replica that missed the removal, or a client with an old context, may bring the actor back with an outdated counter, so
     /// reusing it could repeat a dot. All other existing actors of the hash slot are retired too, which is harmless.
-    pub(super) fn invalidate_actor(&self, token: Token, mine: Option<&Object>, incoming: &Object) {
-        let Some(theirs) = self.own(token, incoming) else { return };
-        let ours = mine.and_then(|mine| self.own(token, mine));
-        let behind =
-            ours == Some(theirs) && mine.map(|mine| mine.seen_of(theirs)) < Some(incoming.seen_of(theirs));
-        let returning = (ours < Some(theirs) || behind) && !fault_injection::is("dot-reuse-after-collection");
-        if let Some(floor) = self.floors.get(usize::from(token.slot())).filter(|_| returning) {
+    pub(super) fn invalidate_actor(&self, token: Token, local: Option<&Object>, incoming: &Object) {
+        let Some(incoming_actor) = self.trusted_actor(token, incoming) else { return };
+        let local_actor = local.and_then(|local| self.trusted_actor(token, local));
+        let is_behind = local_actor == Some(incoming_actor)
+            && local.map(|local| local.counter_of(incoming_actor)) < Some(incoming.counter_of(incoming_actor));
+        let has_returned = (local_actor < Some(incoming_actor) || is_behind)
+            && !fault_injection::is_enabled("dot-reuse-after-collection");
+        if let Some(floor) = self.slot_floors.get(usize::from(token.slot())).filter(|_| has_returned) {
             floor.fetch_max(self.actor_ids.next(), Ordering::AcqRel);
         }
     }

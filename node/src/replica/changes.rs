@@ -9,25 +9,25 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use uuid::Uuid;
 
 /// How long a node's subscription lasts unless it is renewed.
-const LASTS_MS: u64 = 5_000;
+const SUBSCRIPTION_TTL_MS: u64 = 5_000;
 /// Maximum size of the keys that are buffered in one interval.
 const BYTES_MAX: usize = 8 << 20;
 /// Memory overhead of each buffered key.
-const NAME_BYTES: usize = 64;
+const KEY_OVERHEAD_BYTES: usize = 64;
 
 /// The keys that have changed recently. They are collected only while a node is subscribed.
 #[derive(Default)]
-pub struct Changes {
+pub struct ChangeTracker {
     /// The nodes that receive reports, by incarnation.
-    listeners: Mutex<BTreeMap<Uuid, Listener>>,
+    subscribers: Mutex<BTreeMap<Uuid, Subscriber>>,
     /// Whether there are any subscribers. Lets writes skip the locks, since writes are frequent and subscribers are rare.
-    is_any: AtomicBool,
+    has_subscribers: AtomicBool,
     /// The keys that changed in the current interval and in the previous one.
-    names: Mutex<[Names; 2]>,
+    changed: Mutex<[ChangedKeys; 2]>,
 }
 
 #[derive(Default)]
-struct Listener {
+struct Subscriber {
     /// When the subscription expires, in Unix milliseconds.
     until_ms: u64,
     /// Whether a report to this node may have been lost, and no full invalidation has been sent since.
@@ -36,7 +36,7 @@ struct Listener {
 
 /// A set of changed keys, named as clients see them.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Names {
+pub struct ChangedKeys {
     /// The keys that have changed.
     pub keys: HashSet<Bytes>,
     bytes: usize,
@@ -44,60 +44,60 @@ pub struct Names {
     pub any: bool,
 }
 
-impl Changes {
-    /// Starts or renews the subscription of a node. Returns `false` if reports to it were [lost](Self::note_gap).
-    pub fn listen(&self, node: Uuid, now_ms: u64) -> bool {
-        let mut listeners = self.listeners.lock();
-        let listener = listeners.entry(node).or_default();
-        listener.until_ms = now_ms + LASTS_MS;
-        self.is_any.store(true, Ordering::SeqCst);
-        !listener.has_gap
+impl ChangeTracker {
+    /// Starts or renews the subscription of a node. Returns `false` if reports to it were [lost](Self::mark_gap).
+    pub fn subscribe(&self, node: Uuid, now_ms: u64) -> bool {
+        let mut subscribers = self.subscribers.lock();
+        let subscriber = subscribers.entry(node).or_default();
+        subscriber.until_ms = now_ms + SUBSCRIPTION_TTL_MS;
+        self.has_subscribers.store(true, Ordering::SeqCst);
+        !subscriber.has_gap
     }
 
     /// Records that a report to a node may have been lost.
-    pub fn note_gap(&self, node: Uuid) {
-        self.listeners.lock().entry(node).and_modify(|listener| listener.has_gap = true);
+    pub fn mark_gap(&self, node: Uuid) {
+        self.subscribers.lock().entry(node).and_modify(|subscriber| subscriber.has_gap = true);
     }
 
     /// Returns and clears a node's gap flag. If it was set, the caller must report that any key may have changed.
     pub fn take_gap(&self, node: Uuid) -> bool {
-        self.listeners.lock().get_mut(&node).is_some_and(|listener| take(&mut listener.has_gap))
+        self.subscribers.lock().get_mut(&node).is_some_and(|subscriber| take(&mut subscriber.has_gap))
     }
 
     /// Records that a key has changed.
-    pub fn note(&self, stored: &[u8]) {
-        if !self.is_any.load(Ordering::SeqCst) || !Database::of(stored).is_of_clients() {
+    pub fn record(&self, stored_key: &[u8]) {
+        if !self.has_subscribers.load(Ordering::SeqCst) || !Database::of_key(stored_key).is_selectable() {
             return;
         }
-        let (_, key) = Database::of_stored(&Bytes::copy_from_slice(stored));
-        let mut names = self.names.lock();
-        let [now, _] = &mut *names;
-        if now.bytes > BYTES_MAX {
-            *now = Names { any: true, ..Names::default() };
+        let (_, key) = Database::decode_key(&Bytes::copy_from_slice(stored_key));
+        let mut changed = self.changed.lock();
+        let [current, _] = &mut *changed;
+        if current.bytes > BYTES_MAX {
+            *current = ChangedKeys { any: true, ..ChangedKeys::default() };
         }
-        let bytes = key.len() + NAME_BYTES;
-        if !now.any && now.keys.insert(key) {
-            now.bytes += bytes;
+        let bytes = key.len() + KEY_OVERHEAD_BYTES;
+        if !current.any && current.keys.insert(key) {
+            current.bytes += bytes;
         }
     }
 
     /// Records that any key may have changed.
-    pub fn note_any(&self) {
-        if self.is_any.load(Ordering::SeqCst) {
-            self.names.lock()[0] = Names { any: true, ..Names::default() };
+    pub fn record_any(&self) {
+        if self.has_subscribers.load(Ordering::SeqCst) {
+            self.changed.lock()[0] = ChangedKeys { any: true, ..ChangedKeys::default() };
         }
     }
 
     /// Starts a new interval. Returns the subscribers, and the keys that changed in the interval before the one that just ended.
     /// The delay ensures that reads which preceded a change are answered before the invalidation is sent.
-    pub fn turn(&self, now_ms: u64) -> (Vec<Uuid>, Names) {
-        let mut listeners = self.listeners.lock();
-        listeners.retain(|_, listener| listener.until_ms > now_ms);
-        self.is_any.store(!listeners.is_empty(), Ordering::SeqCst);
-        let mut names = self.names.lock();
-        let [now, before] = &mut *names;
-        let due = std::mem::replace(before, take(now));
-        (listeners.keys().copied().collect(), due)
+    pub fn rotate(&self, now_ms: u64) -> (Vec<Uuid>, ChangedKeys) {
+        let mut subscribers = self.subscribers.lock();
+        subscribers.retain(|_, subscriber| subscriber.until_ms > now_ms);
+        self.has_subscribers.store(!subscribers.is_empty(), Ordering::SeqCst);
+        let mut changed = self.changed.lock();
+        let [current, previous] = &mut *changed;
+        let due = std::mem::replace(previous, take(current));
+        (subscribers.keys().copied().collect(), due)
     }
 }
 
@@ -107,29 +107,31 @@ mod tests {
 
     #[test]
     fn changed_keys_are_reported_once_and_only_while_subscribed() {
-        let (changes, node) = (Changes::default(), Uuid::from_u128(1));
-        changes.note(b"before");
-        changes.listen(node, 1000);
-        let other = Database::numbered(3).unwrap().stored(&Bytes::from_static(b"b"));
-        let scripts = Database::OF_SCRIPTS.stored(&Bytes::from_static(b"s"));
-        [&b"a"[..], b"a", &other, &scripts].into_iter().for_each(|key| changes.note(key));
-        assert_eq!(changes.turn(1500), (vec![node], Names::default()));
-        changes.note(b"c");
-        let told = |turn: (Vec<Uuid>, Names)| turn.1.keys.into_iter().collect::<std::collections::BTreeSet<_>>();
-        assert!(told(changes.turn(2000)).into_iter().eq(["a", "b"]));
-        assert!(told(changes.turn(2500)).into_iter().eq(["c"]));
-        assert_eq!(changes.turn(1000 + LASTS_MS), (Vec::new(), Names::default()));
-        changes.note(b"d");
-        assert!(told(changes.turn(9000)).is_empty() && told(changes.turn(9000)).is_empty());
+        let (changes, node) = (ChangeTracker::default(), Uuid::from_u128(1));
+        changes.record(b"before");
+        changes.subscribe(node, 1000);
+        let other = Database::from_number(3).unwrap().stored(&Bytes::from_static(b"b"));
+        let scripts = Database::SCRIPTS.stored(&Bytes::from_static(b"s"));
+        [&b"a"[..], b"a", &other, &scripts].into_iter().for_each(|key| changes.record(key));
+        assert_eq!(changes.rotate(1500), (vec![node], ChangedKeys::default()));
+        changes.record(b"c");
+        let reported = |report: (Vec<Uuid>, ChangedKeys)| {
+            report.1.keys.into_iter().collect::<std::collections::BTreeSet<_>>()
+        };
+        assert!(reported(changes.rotate(2000)).into_iter().eq(["a", "b"]));
+        assert!(reported(changes.rotate(2500)).into_iter().eq(["c"]));
+        assert_eq!(changes.rotate(1000 + SUBSCRIPTION_TTL_MS), (Vec::new(), ChangedKeys::default()));
+        changes.record(b"d");
+        assert!(reported(changes.rotate(9000)).is_empty() && reported(changes.rotate(9000)).is_empty());
     }
 
     #[test]
     fn too_many_changed_keys_are_reported_as_any_key() {
-        let changes = Changes::default();
-        changes.listen(Uuid::nil(), 0);
-        (0..=BYTES_MAX / NAME_BYTES).for_each(|number: usize| changes.note(&number.to_be_bytes()));
-        changes.turn(0);
-        let (_, names) = changes.turn(0);
-        assert!(names.any && names.keys.is_empty());
+        let changes = ChangeTracker::default();
+        changes.subscribe(Uuid::nil(), 0);
+        (0..=BYTES_MAX / KEY_OVERHEAD_BYTES).for_each(|number: usize| changes.record(&number.to_be_bytes()));
+        changes.rotate(0);
+        let (_, changed) = changes.rotate(0);
+        assert!(changed.any && changed.keys.is_empty());
     }
 }

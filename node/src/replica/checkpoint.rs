@@ -1,20 +1,19 @@
 //! Restores the counters and the anti-entropy checksums at startup, without scanning the objects.
+//! A *checkpoint* contains their values as of one record of the change log. For each later commit, the [`ledger`] logs a record
+//! of how it changes them, and startup replays those records. A background task periodically *folds* the log: it applies the
+//! records to the checkpoint and deletes them. A clean shutdown does the same.
 //!
-//! A *checkpoint* contains their values as of one record of the change log, and the [`ledger`] logs how each later commit changes
-//! them. Startup replays those records. A background task folds the records into a new checkpoint and deletes them, as does a
-//! clean shutdown.
-//!
-//! The checkpoint is valid only together with its *header*, under the key `sums`. Earlier releases store their own counters under
-//! that key, and delete it at every start. So after a rollback to such a release, which does not log its writes, the objects are
-//! recounted.
+//! The checkpoint is valid only together with its *header*, under the key `sums`. Version 0.5.0 and earlier store their own
+//! counters under that key, and delete it at every start. So after a rollback to such a version, which does not log its writes,
+//! the objects are recounted.
 //!
 //! ```text
 //! header = version:u8 (4)  first_record:u64  cleared_until:u64*  crc32:u32      little endian
 //! ```
 
-use super::flushed::Flushed;
-use super::{Counters, Leaves, Replica, ReplicaError, kept, ledger, recount};
-use crate::storage::{Change, ChangeLog, DiskSpace, Engine, EngineError, Space, Work};
+use super::flushed::FlushTimes;
+use super::{Counters, Leaves, Replica, ReplicaError, counters_codec, ledger, recount};
+use crate::storage::{Change, ChangeLog, DiskSpace, Engine, EngineError, Keyspace, Work};
 use bytes::{Buf, BufMut, Bytes};
 use dynamo::hlc::Hlc;
 use std::ops::ControlFlow;
@@ -37,7 +36,7 @@ struct Checkpoint {
     leaves: Leaves,
     /// The first record that the checkpoint does not include.
     first_record: u64,
-    /// For each database, the time of a flush whose hidden keys have all been removed. Empty if unknown.
+    /// For each database, the time of the last `FLUSHDB` whose keys have all been removed from the disk. Empty if unknown.
     cleared_until: Vec<u64>,
     /// Keys of the records before `first_record` that are still stored.
     folded: Vec<Bytes>,
@@ -47,13 +46,13 @@ struct Checkpoint {
 pub(super) fn restore(
     engine: &dyn Engine,
     log: &ChangeLog,
-    flushed: &Flushed,
+    flushed: &FlushTimes,
     now: Hlc,
 ) -> Result<(Counters, Leaves), EngineError> {
     let checkpoint = match Checkpoint::load(engine, u64::MAX)? {
         Some(checkpoint) => {
             log.start(checkpoint.first_record);
-            checkpoint.expect_hidden_keys(flushed, now);
+            checkpoint.schedule_hidden_key_scans(flushed, now);
             checkpoint
         }
         None => first_checkpoint(engine, log, flushed, now)?,
@@ -61,24 +60,24 @@ pub(super) fn restore(
     Ok((checkpoint.counters, checkpoint.leaves))
 }
 
-/// Creates a checkpoint for a store that is new, was last opened by an earlier release, or has a corrupt checkpoint.
+/// Creates a checkpoint for a store that is new, was last opened by version 0.5.0 or earlier, or has a corrupt checkpoint.
 fn first_checkpoint(
     engine: &dyn Engine,
     log: &ChangeLog,
-    flushed: &Flushed,
+    flushed: &FlushTimes,
     now: Hlc,
 ) -> Result<Checkpoint, EngineError> {
-    let header = engine.get(Space::Meta, HEADER_KEY)?;
-    let kept = header.clone().and_then(kept::decode);
-    let (is_kept, folded) = (kept.is_some(), record_keys(engine, 0)?);
-    let (counters, leaves) = kept.map_or_else(|| recount::count(engine, flushed.of_first()), Ok)?;
-    // Earlier releases save their counters only if all flushed keys have been removed.
-    let cleared_until = if is_kept { flushed.times() } else { Vec::new() };
+    let header = engine.get(Keyspace::Meta, HEADER_KEY)?;
+    let saved = header.clone().and_then(counters_codec::decode);
+    let (is_saved, folded) = (saved.is_some(), record_keys(engine, 0)?);
+    let (counters, leaves) = saved.map_or_else(|| recount::count_all(engine, flushed.time_of_db0()), Ok)?;
+    // Version 0.5.0 and earlier save their counters only if all flushed keys have been removed.
+    let cleared_until = if is_saved { flushed.times() } else { Vec::new() };
     let first_record = folded.last().and_then(|key| ChangeLog::number(key)).unwrap_or(0) + 1;
     let checkpoint = Checkpoint { counters, leaves, first_record, cleared_until, folded };
-    match is_kept {
-        true => checkpoint.expect_hidden_keys(flushed, now),
-        false => flushed.look_for_what_is_left(&checkpoint.counters, &[]),
+    match is_saved {
+        true => checkpoint.schedule_hidden_key_scans(flushed, now),
+        false => flushed.mark_slots_with_hidden_keys(&checkpoint.counters, &[]),
     }
     if engine.disk().is_ok_and(|disk| disk.bytes_free >= FREE_BYTES_MIN) {
         engine.commit(&checkpoint.changes())?;
@@ -92,14 +91,14 @@ fn first_checkpoint(
 impl Replica {
     /// Runs until the node stops, and folds the change log into the checkpoint whenever the log is large or the keys of a flush
     /// have all been removed.
-    pub async fn keep_checkpoint(self: Arc<Self>, reserve_bytes: u64) {
+    pub async fn run_checkpointer(self: Arc<Self>, reserve_bytes: u64) {
         let log = self.committer().change_log();
         let header = self.reader().run(Work::Scan, |engine| Header::load(engine).ok().flatten()).await;
-        let (Some(mut folded), mut folded_bytes) = (header, 0) else { return };
+        let (Some(mut folded), mut bytes_at_last_fold) = (header, 0) else { return };
         // Fold the log even on a full disk: deletions keep growing it, and folding frees more space than it uses.
-        let has_room = || {
+        let has_space = || {
             let is_enough = |disk: DiskSpace| disk.bytes_free >= reserve_bytes / 4 + FREE_BYTES_MIN;
-            self.committer().has_room() || self.engine().disk_for_deletions().is_ok_and(is_enough)
+            self.committer().has_disk_space() || self.engine().disk_for_deletions().is_ok_and(is_enough)
         };
         loop {
             tokio::time::sleep(FOLD_INTERVAL).await;
@@ -107,17 +106,17 @@ impl Replica {
             let time = |times: &[u64], database: usize| times.get(database).copied().unwrap_or(0);
             let is_newer =
                 |cleared: &Vec<u64>| (0..cleared.len()).any(|at| cleared[at] > time(&folded.cleared_until, at));
-            let cleared_until = (self.flushes() > 0).then(|| self.flushed.cleared_until()).flatten();
+            let cleared_until = (self.flush_version() > 0).then(|| self.flushed.cleared_until()).flatten();
             let is_due = end.saturating_sub(folded.first_record) >= RECORDS_MAX
-                || bytes - folded_bytes >= LOG_BYTES_MAX
+                || bytes - bytes_at_last_fold >= LOG_BYTES_MAX
                 || cleared_until.as_ref().is_some_and(is_newer);
-            if is_due && has_room() {
+            if is_due && has_space() {
                 if let Err(error) = self.fold_log(end).await {
                     tracing::warn!(%error, "cannot save a checkpoint of the counters");
                 }
                 folded =
                     Header { first_record: end, cleared_until: cleared_until.unwrap_or(folded.cleared_until) };
-                folded_bytes = bytes;
+                bytes_at_last_fold = bytes;
             }
         }
     }
@@ -135,7 +134,7 @@ impl Replica {
         let changes = self.reader().run(Work::Scan, fold).await?;
         let is_corrupt = changes.is_none();
         let changes = changes.unwrap_or_else(|| vec![remove(Bytes::from_static(HEADER_KEY))]);
-        let reservation = self.committer().reserve_control().await;
+        let reservation = self.committer().reserve_maintenance().await;
         self.committer().submit(changes, reservation).await?;
         // Disable the log only after the header is removed, because the log must be complete while the header exists.
         if is_corrupt {
@@ -149,8 +148,8 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if the engine fails. Nothing is saved in that case.
-    pub fn keep_counts(&self) -> Result<bool, EngineError> {
-        let (engine, counts) = (self.engine().as_ref(), kept::encode(&self.counters, &self.leaves));
+    pub fn save_counters(&self) -> Result<bool, EngineError> {
+        let (engine, counts) = (self.engine().as_ref(), counters_codec::encode(&self.counters, &self.leaves));
         // A write is counted and becomes pending under the same lock. So if no write is pending, the counters match the engine's
         // contents.
         if self.failed_commits() > 0 || self.objects.overlay.has_pending() {
@@ -173,7 +172,7 @@ impl Checkpoint {
     /// Loads the stored checkpoint and replays the records before `end`. Returns `None` if it is missing or cannot be decoded.
     fn load(engine: &dyn Engine, end: u64) -> Result<Option<Self>, EngineError> {
         let Some(Header { first_record, cleared_until }) = Header::load(engine)? else { return Ok(None) };
-        let counts = engine.get(Space::Meta, CHECKPOINT_KEY)?.and_then(kept::decode);
+        let counts = engine.get(Keyspace::Meta, CHECKPOINT_KEY)?.and_then(counters_codec::decode);
         let mut loaded = counts.map(|(counters, leaves)| Self {
             counters,
             leaves,
@@ -181,7 +180,7 @@ impl Checkpoint {
             cleared_until,
             folded: Vec::new(),
         });
-        engine.visit(Space::Meta, &ChangeLog::range(first_record), &mut |key, record| {
+        engine.visit(Keyspace::Meta, &ChangeLog::range(first_record), &mut |key, record| {
             let Some(number) = ChangeLog::number(key).filter(|&number| number < end) else {
                 return ControlFlow::Break(());
             };
@@ -204,16 +203,16 @@ impl Checkpoint {
     }
 
     /// Schedules a scan of the slots that may still contain flushed keys.
-    fn expect_hidden_keys(&self, flushed: &Flushed, now: Hlc) {
-        flushed.look_for_what_is_left(&self.counters, &self.cleared_until);
-        if !flushed.is_any_left() {
-            self.counters.all_are_since(flushed.of_first(), now);
+    fn schedule_hidden_key_scans(&self, flushed: &FlushTimes, now: Hlc) {
+        flushed.mark_slots_with_hidden_keys(&self.counters, &self.cleared_until);
+        if !flushed.has_marked_slots() {
+            self.counters.assume_all_since_flush(flushed.time_of_db0(), now);
         }
     }
 
     fn changes(&self) -> Vec<Change> {
         let header = Header { first_record: self.first_record, cleared_until: self.cleared_until.clone() };
-        changes(&header, kept::encode(&self.counters, &self.leaves), &self.folded)
+        changes(&header, counters_codec::encode(&self.counters, &self.leaves), &self.folded)
     }
 }
 
@@ -224,7 +223,7 @@ struct Header {
 
 impl Header {
     fn load(engine: &dyn Engine) -> Result<Option<Self>, EngineError> {
-        Ok(engine.get(Space::Meta, HEADER_KEY)?.and_then(|bytes| Self::decode(&bytes)))
+        Ok(engine.get(Keyspace::Meta, HEADER_KEY)?.and_then(|bytes| Self::decode(&bytes)))
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
@@ -247,18 +246,18 @@ impl Header {
 
 /// Returns the changes that store a checkpoint and delete the records that it includes.
 fn changes(header: &Header, counts: Bytes, folded: &[Bytes]) -> Vec<Change> {
-    let put = |key, value| Change::Put { space: Space::Meta, key: Bytes::from_static(key), value };
+    let put = |key, value| Change::Put { space: Keyspace::Meta, key: Bytes::from_static(key), value };
     let stored = [put(HEADER_KEY, header.encode()), put(CHECKPOINT_KEY, counts)];
     stored.into_iter().chain(folded.iter().cloned().map(remove)).collect()
 }
 
 fn remove(key: Bytes) -> Change {
-    Change::Remove { space: Space::Meta, key }
+    Change::Remove { space: Keyspace::Meta, key }
 }
 
 fn record_keys(engine: &dyn Engine, first: u64) -> Result<Vec<Bytes>, EngineError> {
     let mut keys = Vec::new();
-    engine.visit(Space::Meta, &ChangeLog::range(first), &mut |key, _| {
+    engine.visit(Keyspace::Meta, &ChangeLog::range(first), &mut |key, _| {
         keys.push(Bytes::copy_from_slice(key));
         ControlFlow::Continue(())
     })?;

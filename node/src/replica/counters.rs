@@ -2,9 +2,9 @@
 //!
 //! They are maintained per hash slot. A slot never spans partitions, so the counters remain correct when partitions are split.
 
-use annulus_redis::collections::named_by;
+use annulus_redis::collections::referenced_collections;
 use annulus_redis::database::{self, Database};
-use annulus_redis::transfer_is_due_from_ms;
+use annulus_redis::transfer_due_at_ms;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use dynamo::hlc::Hlc;
 use dynamo::object::Object;
@@ -13,20 +13,22 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering, Ordering::SeqCst};
 
 /// Exclusive upper bound for the keys or bytes of one slot. It is low enough that the sum over all slots cannot overflow.
-const COUNT_END: i64 = 1 << 48;
+const COUNT_LIMIT: i64 = 1 << 48;
 
 /// Number of databases that clients can select.
 const DATABASES: usize = Database::COUNT as usize;
 
 /// Interval between attempts to prune an oversized version vector, in milliseconds.
-pub const NOTES_PAUSE_MS: u64 = 10_000;
+pub const PRUNE_INTERVAL_MS: u64 = 10_000;
 
 /// The counters of one hash slot.
 #[derive(Debug)]
-struct Count {
+struct SlotCounters {
+    /// Number of live keys.
     live: AtomicI64,
     /// Number of live keys in databases other than 0.
-    elsewhere: AtomicI64,
+    live_other_dbs: AtomicI64,
+    /// Number of keys, including tombstones.
     items: AtomicI64,
     bytes: AtomicI64,
     /// Number of objects that have no live value regardless of the time, such as tombstones.
@@ -37,8 +39,8 @@ struct Count {
     since_flush: SinceFlush,
 }
 
-/// Counts the keys written since the last flush. Database 0 has one such counter per hash slot, and each other database has one
-/// in total.
+/// Counts the keys written since the last `FLUSHDB`. Database 0 has one such counter per hash slot, and each other database has
+/// one in total.
 #[derive(Debug, Default)]
 struct SinceFlush {
     /// The flush's sequence number in the high bits, and the count in the low bits. Zero if the count is unknown.
@@ -66,13 +68,13 @@ impl SinceFlush {
         }
     }
 
-    fn replace(&self, database: u8, flushed_until: &AtomicU64, before: Weight, after: Weight) {
+    fn replace(&self, database: u8, flush_time: &AtomicU64, before: ObjectStats, after: ObjectStats) {
         // Update this first, so that a concurrent flush either sees this write or is seen below.
         self.newest.fetch_max(after.written.0, SeqCst);
         let _ = self.keys.fetch_update(SeqCst, SeqCst, |keys| {
-            let until = Hlc(flushed_until.load(SeqCst));
-            let counts = |weight: Weight| {
-                u64::from(weight.live > 0 && weight.database == database && weight.written > until)
+            let until = Hlc(flush_time.load(SeqCst));
+            let counts = |stats: ObjectStats| {
+                u64::from(stats.live > 0 && stats.database == database && stats.written > until)
             };
             let (before, after) = (counts(before), counts(after));
             (keys > 0 && before != after).then(|| {
@@ -88,25 +90,25 @@ impl SinceFlush {
 /// The counters of all objects on this node.
 #[derive(Debug)]
 pub struct Counters {
-    slots: Vec<Count>,
+    slots: Vec<SlotCounters>,
     /// Number of live keys in each database. The entry for database 0 is unused, because its count is derived from the total.
     databases: [AtomicI64; DATABASES],
-    /// Objects with more [version vector entries](Object::notes) than this are scheduled for pruning.
-    notes_max: AtomicUsize,
+    /// Objects with more [version vector entries](Object::obsolete_entries) than this are scheduled for pruning.
+    obsolete_entries_max: AtomicUsize,
     /// The keys written since the last flush, for each database except 0, which is counted per hash slot.
     databases_since_flush: [SinceFlush; DATABASES],
     /// The time of each database's last flush, and the number of flushes since the node started.
-    flushed_until: [AtomicU64; DATABASES],
+    flush_times: [AtomicU64; DATABASES],
     flushes: AtomicU64,
 }
 
 /// The sum of the counters of several hash slots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Sum {
+pub struct Totals {
     /// Number of live keys. Expired keys count until they are garbage-collected.
     pub live: u64,
     /// Number of live keys in databases other than 0.
-    pub elsewhere: u64,
+    pub live_other_dbs: u64,
     /// Number of keys, including tombstones.
     pub items: u64,
     /// Total size of the keys and encoded objects.
@@ -115,18 +117,19 @@ pub struct Sum {
 
 /// The contribution of one stored object to the counters of its hash slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Weight {
+pub struct ObjectStats {
     live: i64,
-    elsewhere: i64,
+    live_other_dbs: i64,
     /// Number of the database.
     database: u8,
     items: i64,
     bytes: i64,
-    /// The result of `Object::dead_from_ms`. Also `None` if there is no object.
+    /// When the object expires, or zero for a tombstone. `None` if it never expires, or there is no object.
     dead_from_ms: Option<u64>,
     /// When other work is due for the object: its first hash field expires, or a cross-slot transfer must be finished.
     due_from_ms: Option<u64>,
-    notes: usize,
+    /// Number of obsolete version vector entries.
+    obsolete_entries: usize,
     /// The timestamp of the object's last write.
     written: Hlc,
     /// A fingerprint of the collections whose pages the object refers to. Zero if there are none.
@@ -137,7 +140,7 @@ pub struct Weight {
 #[derive(Clone, Copy, Debug)]
 pub struct Delta {
     pub(super) live: i64,
-    pub(super) elsewhere: i64,
+    pub(super) live_other_dbs: i64,
     pub(super) database: u8,
     pub(super) items: i64,
     pub(super) bytes: i64,
@@ -146,8 +149,8 @@ pub struct Delta {
     pub(super) due_ms: Option<u64>,
 }
 
-impl Weight {
-    /// Returns the weight of an encoded object, or zero if the object is missing or cannot be decoded.
+impl ObjectStats {
+    /// Returns the stats of an encoded object, or zero if the object is missing or cannot be decoded.
     pub(super) fn of_stored(key: &[u8], encoded: Option<&Bytes>) -> Self {
         let object = encoded.and_then(|encoded| Some((Object::decode(encoded.clone()).ok()?, encoded.len())));
         object.map(|(object, bytes)| Self::of(key, &object, bytes)).unwrap_or_default()
@@ -157,18 +160,29 @@ impl Weight {
         self.written
     }
 
-    /// Returns the weight of a key and its object, whose encoded size is `encoded_bytes`.
+    /// Returns the stats of a key and its object, whose encoded size is `encoded_bytes`.
     #[must_use]
     pub fn of(key: &[u8], object: &Object, encoded_bytes: usize) -> Self {
         let live = i64::from(object.visible(0).is_some());
         let bytes = i64::try_from(key.len() + encoded_bytes).unwrap_or(i64::MAX);
-        let elsewhere = if database::is_of_another(key) { live } else { 0 };
-        let database = Database::of(key).number();
-        let collections = named_by(object).fold(0, |all, collection| all ^ collection);
-        let due_from_ms = object.fields_expire_from_ms().or_else(|| transfer_is_due_from_ms(key, object));
+        let live_other_dbs = if database::is_in_other_database(key) { live } else { 0 };
+        let database = Database::of_key(key).number();
+        let collections = referenced_collections(object).fold(0, |all, collection| all ^ collection);
+        let due_from_ms = object.first_field_expiry_ms().or_else(|| transfer_due_at_ms(key, object));
         let dead_from_ms = object.dead_from_ms();
-        let (notes, written) = (object.notes(), object.max_timestamp().unwrap_or_default());
-        Self { live, elsewhere, database, items: 1, bytes, dead_from_ms, due_from_ms, notes, written, collections }
+        let (obsolete_entries, written) = (object.obsolete_entries(), object.max_timestamp().unwrap_or_default());
+        Self {
+            live,
+            live_other_dbs,
+            database,
+            items: 1,
+            bytes,
+            dead_from_ms,
+            due_from_ms,
+            obsolete_entries,
+            written,
+            collections,
+        }
     }
 
     fn dead(self) -> i64 {
@@ -179,9 +193,9 @@ impl Weight {
 impl Default for Counters {
     /// Returns counters that are all zero.
     fn default() -> Self {
-        let nothing = |_| Count {
+        let empty = |_| SlotCounters {
             live: AtomicI64::new(0),
-            elsewhere: AtomicI64::new(0),
+            live_other_dbs: AtomicI64::new(0),
             items: AtomicI64::new(0),
             bytes: AtomicI64::new(0),
             dead: AtomicI64::new(0),
@@ -189,11 +203,11 @@ impl Default for Counters {
             since_flush: SinceFlush::default(),
         };
         Self {
-            slots: (0..SLOTS).map(nothing).collect(),
+            slots: (0..SLOTS).map(empty).collect(),
             databases: Default::default(),
-            notes_max: AtomicUsize::new(usize::MAX),
+            obsolete_entries_max: AtomicUsize::new(usize::MAX),
             databases_since_flush: Default::default(),
-            flushed_until: Default::default(),
+            flush_times: Default::default(),
             flushes: AtomicU64::new(0),
         }
     }
@@ -201,30 +215,30 @@ impl Default for Counters {
 
 impl Counters {
     /// Updates the counters of the token's hash slot for an object that changes from `before` to `after`. Returns the difference.
-    pub fn replace(&self, token: Token, before: Weight, after: Weight) -> Delta {
+    pub fn replace(&self, token: Token, before: ObjectStats, after: ObjectStats) -> Delta {
         let dead_from_ms = after.dead_from_ms.filter(|&due_ms| due_ms > 0);
-        let notes_much = after.notes > self.notes_max.load(Ordering::Relaxed);
-        let notes_from_ms = notes_much.then_some(after.written.millis().saturating_add(NOTES_PAUSE_MS));
-        let leaves_pages = before.collections > 0 && before.collections != after.collections;
+        let needs_pruning = after.obsolete_entries > self.obsolete_entries_max.load(Ordering::Relaxed);
+        let prune_at_ms = needs_pruning.then_some(after.written.millis().saturating_add(PRUNE_INTERVAL_MS));
+        let orphans_pages = before.collections > 0 && before.collections != after.collections;
         let delta = Delta {
             live: after.live - before.live,
-            elsewhere: after.elsewhere - before.elsewhere,
-            // Both weights belong to the same key, and the weight of a missing object has database 0.
+            live_other_dbs: after.live_other_dbs - before.live_other_dbs,
+            // Both belong to the same key, and a missing object has database 0.
             database: after.database.max(before.database),
             items: after.items - before.items,
             bytes: after.bytes - before.bytes,
             dead: after.dead() - before.dead(),
-            due_ms: [dead_from_ms, after.due_from_ms, notes_from_ms, leaves_pages.then_some(0)]
+            due_ms: [dead_from_ms, after.due_from_ms, prune_at_ms, orphans_pages.then_some(0)]
                 .into_iter()
                 .flatten()
                 .min(),
         };
         self.apply(token.slot(), &delta);
         let count = &self.slots[usize::from(token.slot())];
-        count.since_flush.replace(0, &self.flushed_until[0], before, after);
+        count.since_flush.replace(0, &self.flush_times[0], before, after);
         let database = after.database.max(before.database);
         if let Some(count) = self.databases_since_flush.get(usize::from(database)).filter(|_| database > 0) {
-            count.replace(database, &self.flushed_until[usize::from(database)], before, after);
+            count.replace(database, &self.flush_times[usize::from(database)], before, after);
         }
         delta
     }
@@ -233,10 +247,10 @@ impl Counters {
     pub(super) fn apply(&self, slot: u16, delta: &Delta) {
         let Some(count) = self.slots.get(usize::from(slot)) else { return };
         count.live.fetch_add(delta.live, Ordering::Relaxed);
-        if delta.elsewhere != 0 {
-            count.elsewhere.fetch_add(delta.elsewhere, Ordering::Relaxed);
+        if delta.live_other_dbs != 0 {
+            count.live_other_dbs.fetch_add(delta.live_other_dbs, Ordering::Relaxed);
             if let Some(count) = self.databases.get(usize::from(delta.database)) {
-                count.fetch_add(delta.elsewhere, Ordering::Relaxed);
+                count.fetch_add(delta.live_other_dbs, Ordering::Relaxed);
             }
         }
         count.items.fetch_add(delta.items, Ordering::Relaxed);
@@ -249,9 +263,9 @@ impl Counters {
 
     /// Records that a database was flushed at `until`, and starts counting the keys written after that. The count stays unknown
     /// where such keys already exist.
-    pub(super) fn database_flushed(&self, database: usize, until: Hlc) {
-        let Some(flushed_until) = self.flushed_until.get(database) else { return };
-        flushed_until.fetch_max(until.0, SeqCst);
+    pub(super) fn record_flush(&self, database: usize, until: Hlc) {
+        let Some(flush_time) = self.flush_times.get(database) else { return };
+        flush_time.fetch_max(until.0, SeqCst);
         let number = self.flushes.fetch_add(1, SeqCst) % u64::from(u16::MAX) + 1;
         match database {
             0 => self.slots.iter().for_each(|count| count.since_flush.restart(number, until)),
@@ -260,15 +274,15 @@ impl Counters {
     }
 
     /// Returns empty counters for a store whose database 0 was flushed at `until`.
-    pub(super) fn since(until: Hlc) -> Self {
+    pub(super) fn flushed_at(until: Hlc) -> Self {
         let counters = Self::default();
-        counters.database_flushed(0, until);
+        counters.record_flush(0, until);
         counters
     }
 
     /// Declares that all counted keys of database 0 were written after its flush at `until`, and before `now`.
-    pub(super) fn all_are_since(&self, until: Hlc, now: Hlc) {
-        self.database_flushed(0, until);
+    pub(super) fn assume_all_since_flush(&self, until: Hlc, now: Hlc) {
+        self.record_flush(0, until);
         for (slot, count) in self.slots.iter().enumerate() {
             count.since_flush.newest.store(now.0, SeqCst);
             count.since_flush.keys.fetch_add(self.keys(slot), SeqCst);
@@ -290,8 +304,8 @@ impl Counters {
     /// Returns the number of live keys of database 0 in a hash slot, including flushed keys that have not been removed yet.
     #[must_use]
     pub fn keys(&self, slot: usize) -> u64 {
-        let Sum { live, elsewhere, .. } = Sum::over(self.slots.get(slot));
-        live.saturating_sub(elsewhere)
+        let Totals { live, live_other_dbs, .. } = Totals::over(self.slots.get(slot));
+        live.saturating_sub(live_other_dbs)
     }
 
     /// Returns the number of objects without a live value in these hash slots, not counting expired ones.
@@ -325,7 +339,7 @@ impl Counters {
         self.select(ranges, |count| count.due_ms.load(Ordering::Relaxed) <= now_ms)
     }
 
-    fn select(&self, ranges: &[Range<usize>], is_selected: impl Fn(&Count) -> bool) -> Vec<u16> {
+    fn select(&self, ranges: &[Range<usize>], is_selected: impl Fn(&SlotCounters) -> bool) -> Vec<u16> {
         let mut selected = Vec::new();
         for range in ranges {
             for (offset, count) in self.slots.get(range.clone()).unwrap_or_default().iter().enumerate() {
@@ -337,38 +351,40 @@ impl Counters {
         selected
     }
 
-    /// Returns whether a hash slot may have expired objects, or other garbage collection work that is [due](Counters::due).
+    /// Returns whether a hash slot may have expired objects, or other garbage collection work that is
+    /// [due](Counters::schedule_scan).
     #[must_use]
     pub fn is_due(&self, slot: usize, now_ms: u64) -> bool {
         self.slots.get(slot).is_some_and(|count| count.due_ms.load(Ordering::Relaxed) <= now_ms)
     }
 
     /// Sets the number of version vector entries above which an object is scheduled for pruning.
-    pub(super) fn limit_notes(&self, notes_max: usize) {
-        self.notes_max.store(notes_max, Ordering::Relaxed);
+    pub(super) fn set_obsolete_entries_max(&self, obsolete_entries_max: usize) {
+        self.obsolete_entries_max.store(obsolete_entries_max, Ordering::Relaxed);
     }
 
     /// Schedules a garbage collection scan of every hash slot that has objects.
-    pub(super) fn look_everywhere(&self) {
+    pub(super) fn schedule_full_scan(&self) {
         for count in self.slots.iter().filter(|count| count.items.load(Ordering::Relaxed) > 0) {
             count.due_ms.store(0, Ordering::Relaxed);
         }
     }
 
-    /// Returns the hash slots that have live keys in database 0 (if `of_first`) or in another database (if `of_others`).
-    pub(super) fn slots_with_keys(&self, of_first: bool, of_others: bool) -> impl Iterator<Item = u16> {
-        let has_keys = move |count: &Count| {
-            let (live, elsewhere) = (count.live.load(Ordering::Relaxed), count.elsewhere.load(Ordering::Relaxed));
-            (of_first && live > elsewhere) || (of_others && elsewhere > 0)
+    /// Returns the hash slots that have live keys in database 0 (if `in_db0`) or in another database (if `in_other_dbs`).
+    pub(super) fn slots_with_keys(&self, in_db0: bool, in_other_dbs: bool) -> impl Iterator<Item = u16> {
+        let has_keys = move |count: &SlotCounters| {
+            let (live, live_other_dbs) =
+                (count.live.load(Ordering::Relaxed), count.live_other_dbs.load(Ordering::Relaxed));
+            (in_db0 && live > live_other_dbs) || (in_other_dbs && live_other_dbs > 0)
         };
         (0..).zip(&self.slots).filter(move |(_, count)| has_keys(count)).map(|(slot, _)| slot)
     }
 
     /// Starts a garbage collection scan of a hash slot, and clears the slot's due time. The caller must visit every object, and
-    /// call [`due`](Counters::due) for each one that will expire. If the scan is dropped before it [ends](SlotScan::end), the
-    /// slot is due again immediately.
+    /// call [`schedule_scan`](Counters::schedule_scan) for each one that will expire. If the scan is dropped before it
+    /// [ends](SlotScan::end), the slot is due again immediately.
     #[must_use]
-    pub fn look(&self, slot: usize) -> SlotScan<'_> {
+    pub fn start_scan(&self, slot: usize) -> SlotScan<'_> {
         if let Some(count) = self.slots.get(slot) {
             count.due_ms.store(u64::MAX, Ordering::Relaxed);
         }
@@ -376,7 +392,7 @@ impl Counters {
     }
 
     /// Schedules a garbage collection scan of a hash slot for `at_ms`, unless one is due earlier.
-    pub fn due(&self, slot: usize, at_ms: u64) {
+    pub fn schedule_scan(&self, slot: usize, at_ms: u64) {
         if let Some(count) = self.slots.get(slot) {
             count.due_ms.fetch_min(at_ms, Ordering::Relaxed);
         }
@@ -384,8 +400,9 @@ impl Counters {
 
     /// Encodes the counters.
     pub(super) fn encode(&self, bytes: &mut BytesMut) {
-        for Count { live, elsewhere, items, bytes: size, dead, due_ms, since_flush: _ } in &self.slots {
-            [live, elsewhere, items, size, dead]
+        for SlotCounters { live, live_other_dbs, items, bytes: size, dead, due_ms, since_flush: _ } in &self.slots
+        {
+            [live, live_other_dbs, items, size, dead]
                 .iter()
                 .for_each(|count| bytes.put_i64_le(count.load(Ordering::Relaxed)));
             bytes.put_u64_le(due_ms.load(Ordering::Relaxed));
@@ -393,17 +410,25 @@ impl Counters {
         self.databases.iter().for_each(|count| bytes.put_i64_le(count.load(Ordering::Relaxed)));
     }
 
-    /// Decodes the output of [`encode`](Counters::encode). `by_database` is `false` for the older format, which has no
-    /// per-database counters. Returns `None` if the input is truncated or invalid, or lacks per-database counters that are
-    /// needed.
+    /// Decodes the output of [`encode`](Counters::encode). `by_database` is `false` for the format of versions 0.2.0 to
+    /// 0.4.0, which has no per-database counters. Returns `None` if the input is truncated or invalid, or lacks per-database
+    /// counters that are needed.
     pub(super) fn decode(bytes: &mut Bytes, by_database: bool) -> Option<Self> {
-        let possible = |count: &i64| (0..COUNT_END).contains(count);
-        let count = |bytes: &mut Bytes| bytes.try_get_i64_le().ok().filter(possible).map(AtomicI64::new);
+        let is_valid = |count: &i64| (0..COUNT_LIMIT).contains(count);
+        let count = |bytes: &mut Bytes| bytes.try_get_i64_le().ok().filter(is_valid).map(AtomicI64::new);
         let mut slot = || {
-            let (live, elsewhere) = (count(bytes)?, count(bytes)?);
+            let (live, live_other_dbs) = (count(bytes)?, count(bytes)?);
             let (items, size, dead) = (count(bytes)?, count(bytes)?, count(bytes)?);
             let due_ms = AtomicU64::new(bytes.try_get_u64_le().ok()?);
-            Some(Count { live, elsewhere, items, bytes: size, dead, due_ms, since_flush: SinceFlush::default() })
+            Some(SlotCounters {
+                live,
+                live_other_dbs,
+                items,
+                bytes: size,
+                dead,
+                due_ms,
+                since_flush: SinceFlush::default(),
+            })
         };
         let slots = (0..SLOTS).map(|_| slot()).collect::<Option<_>>()?;
         let mut counters = Self { slots, ..Self::default() };
@@ -412,41 +437,41 @@ impl Counters {
                 *database = count(bytes)?;
             }
         }
-        (by_database || counters.total().elsewhere == 0).then_some(counters)
+        (by_database || counters.total().live_other_dbs == 0).then_some(counters)
     }
 
     /// Returns the number of live keys in each database. `total` is the result of [`total`](Counters::total).
     #[must_use]
-    pub fn by_database(&self, total: &Sum) -> [u64; DATABASES] {
+    pub fn by_database(&self, total: &Totals) -> [u64; DATABASES] {
         let mut counts =
             self.databases.each_ref().map(|count| count.load(Ordering::Relaxed).try_into().unwrap_or(0));
-        counts[0] = total.live.saturating_sub(total.elsewhere);
+        counts[0] = total.live.saturating_sub(total.live_other_dbs);
         counts
     }
 
     /// Returns the sum for one partition, in a ring of `count` partitions.
     #[must_use]
-    pub fn of(&self, partition: u32, count: PartitionCount) -> Sum {
+    pub fn of_partition(&self, partition: u32, count: PartitionCount) -> Totals {
         self.of_slots(slots(partition, count))
     }
 
     /// Returns the sum for a range of hash slots.
     #[must_use]
-    pub fn of_slots(&self, slots: Range<usize>) -> Sum {
-        Sum::over(self.slots.get(slots).unwrap_or_default())
+    pub fn of_slots(&self, slots: Range<usize>) -> Totals {
+        Totals::over(self.slots.get(slots).unwrap_or_default())
     }
 
     /// Returns the sum for all hash slots.
     #[must_use]
-    pub fn total(&self) -> Sum {
-        Sum::over(&self.slots)
+    pub fn total(&self) -> Totals {
+        Totals::over(&self.slots)
     }
 
     /// Returns the sum for the partitions that `select` accepts, in a ring of `count` partitions.
     #[must_use]
-    pub fn sum(&self, count: PartitionCount, select: impl Fn(u32) -> bool) -> Sum {
+    pub fn sum(&self, count: PartitionCount, select: impl Fn(u32) -> bool) -> Totals {
         let selected = (0..count.get()).filter(|partition| select(*partition));
-        Sum::over(selected.flat_map(|partition| self.slots.get(slots(partition, count)).unwrap_or_default()))
+        Totals::over(selected.flat_map(|partition| self.slots.get(slots(partition, count)).unwrap_or_default()))
     }
 }
 
@@ -467,22 +492,24 @@ impl SlotScan<'_> {
 impl Drop for SlotScan<'_> {
     fn drop(&mut self) {
         if let Some(slot) = self.slot {
-            self.counters.due(slot, 0);
+            self.counters.schedule_scan(slot, 0);
         }
     }
 }
 
-impl Sum {
-    fn over<'a>(counts: impl IntoIterator<Item = &'a Count>) -> Self {
+impl Totals {
+    fn over<'a>(counts: impl IntoIterator<Item = &'a SlotCounters>) -> Self {
         let mut sums = [0_i64; 4];
         // Most slots of a small ring are empty.
         for count in counts.into_iter().filter(|count| count.items.load(Ordering::Relaxed) != 0) {
-            for (sum, count) in sums.iter_mut().zip([&count.live, &count.elsewhere, &count.items, &count.bytes]) {
+            for (sum, count) in
+                sums.iter_mut().zip([&count.live, &count.live_other_dbs, &count.items, &count.bytes])
+            {
                 *sum += count.load(Ordering::Relaxed);
             }
         }
-        let [live, elsewhere, items, bytes] = sums.map(|sum| u64::try_from(sum).unwrap_or(0));
-        Self { live, elsewhere, items, bytes }
+        let [live, live_other_dbs, items, bytes] = sums.map(|sum| u64::try_from(sum).unwrap_or(0));
+        Self { live, live_other_dbs, items, bytes }
     }
 }
 
@@ -491,29 +518,29 @@ mod tests {
     use super::*;
     use dynamo::object::{Actor, Payload, Value};
 
-    fn weight(key: &'static str, written_ms: u64) -> Weight {
+    fn stats(key: &'static str, written_ms: u64) -> ObjectStats {
         let payload = Payload::Bytes(Bytes::from_static(b"value"));
         let value = Value { timestamp: Hlc::from_wall(written_ms), expires_at_ms: None, payload };
         let object = Object::default().overwrite(Actor { incarnation: 1, birth: 1 }, value);
-        Weight::of(key.as_bytes(), &object, 10)
+        ObjectStats::of(key.as_bytes(), &object, 10)
     }
 
     #[test]
     fn keys_written_since_a_flush_are_counted() {
-        let (counters, nothing, token) = (Counters::default(), Weight::default(), Token(0));
+        let (counters, empty, token) = (Counters::default(), ObjectStats::default(), Token(0));
         let keys = || counters.keys_since_flush(token.slot().into());
-        counters.replace(token, nothing, weight("a", 10));
-        counters.replace(token, nothing, weight("b", 10));
-        assert_eq!(keys(), None, "there was none");
-        counters.database_flushed(0, Hlc::from_wall(20));
+        counters.replace(token, empty, stats("a", 10));
+        counters.replace(token, empty, stats("b", 10));
+        assert_eq!(keys(), None, "no flush has happened");
+        counters.record_flush(0, Hlc::from_wall(20));
         assert_eq!(keys(), Some(0));
-        counters.replace(token, weight("a", 10), weight("a", 30));
-        counters.replace(token, nothing, weight("late", 15));
-        counters.replace(token, weight("b", 10), nothing);
+        counters.replace(token, stats("a", 10), stats("a", 30));
+        counters.replace(token, empty, stats("late", 15));
+        counters.replace(token, stats("b", 10), empty);
         assert_eq!((keys(), counters.keys(token.slot().into())), (Some(1), 2));
-        counters.database_flushed(0, Hlc::from_wall(25));
-        assert_eq!(keys(), None, "a was written after that, when only the flush before was known");
-        counters.database_flushed(0, Hlc::from_wall(40));
+        counters.record_flush(0, Hlc::from_wall(25));
+        assert_eq!(keys(), None, "key a is newer than this flush, so the count is unknown");
+        counters.record_flush(0, Hlc::from_wall(40));
         assert_eq!(keys(), Some(0));
     }
 }

@@ -1,44 +1,53 @@
-//! Disk space: reports live data to the engine so that it can reclaim the rest, and classifies writes to decide which a full disk
-//! still accepts.
+//! Manages disk space. Reports the amount of live data to the engine, so that it can reclaim the rest, and classifies writes,
+//! because a full disk accepts only some kinds.
 
 use super::{Replica, ReplicaError};
-use crate::storage::{Advice, Live, Purpose};
+use crate::storage::{LiveData, LiveDataReport, Purpose};
 use annulus_redis::store::is_commit_record;
 use dynamo::object::Object;
-use dynamo::ring::LEVEL_SHARDS;
+use dynamo::ring::DATA_LEVEL_5;
 use dynamo::token::Token;
 use dynamo::transaction::{Item, Proposal};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-const ADVICE_INTERVAL: Duration = Duration::from_secs(1);
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Replica {
     /// Reports live data and the data level to the engine for as long as the node runs.
-    pub async fn advise_engine(self: Arc<Self>, reserve_bytes: u64) {
+    pub async fn run_live_data_reporter(self: Arc<Self>, reserve_bytes: u64) {
         let data = |tokens: RangeInclusive<u64>| {
             let [first, last] = [tokens.start(), tokens.end()].map(|&token| usize::from(Token(token).slot()));
             let sum = self.counters.of_slots(first..last + 1);
-            Live { items: sum.items, bytes: sum.bytes + sum.items * size_of::<Token>() as u64 }
+            LiveData { items: sum.items, bytes: sum.bytes + sum.items * size_of::<Token>() as u64 }
         };
         loop {
-            let (items, bytes) = self.hints.held();
-            let may_split = self.level() >= LEVEL_SHARDS;
-            self.engine().advise(&Advice { data: &data, hints: Live { items, bytes }, reserve_bytes, may_split });
-            tokio::time::sleep(ADVICE_INTERVAL).await;
+            let (items, bytes) = self.hints.usage();
+            let may_split = self.data_level() >= DATA_LEVEL_5;
+            self.engine().report_live_data(&LiveDataReport {
+                data: &data,
+                hints: LiveData { items, bytes },
+                reserve_bytes,
+                may_split,
+            });
+            tokio::time::sleep(REPORT_INTERVAL).await;
         }
     }
 
     /// Classifies the write of an object. A deleted, expired or flushed object counts as a deletion, because the garbage
     /// collector removes a key only when all replicas have the same object.
     pub(super) fn purpose_of_object(&self, key: &[u8], object: &Object, otherwise: Purpose) -> Purpose {
-        if !self.committer().has_room() && self.is_gone(key, object) { Purpose::Deletion } else { otherwise }
+        if !self.committer().has_disk_space() && self.is_dead_or_flushed(key, object) {
+            Purpose::Deletion
+        } else {
+            otherwise
+        }
     }
 
     /// Classifies the write that accepts a proposal.
     pub(super) fn purpose_of_proposal(&self, proposal: &Proposal) -> Result<Purpose, ReplicaError> {
-        if self.committer().has_room() {
+        if self.committer().has_disk_space() {
             return Ok(Purpose::Data);
         }
         let is_recovery = proposal.id.ballot != proposal.ballot;
@@ -53,7 +62,11 @@ impl Replica {
 
     /// Classifies the write that applies the items of a decided batch.
     pub(super) fn purpose_of_items(&self, items: &[Item]) -> Result<Purpose, ReplicaError> {
-        Ok(if self.committer().has_room() || self.adds_data(items)? { Purpose::Data } else { Purpose::Deletion })
+        Ok(if self.committer().has_disk_space() || self.adds_data(items)? {
+            Purpose::Data
+        } else {
+            Purpose::Deletion
+        })
     }
 
     /// Returns whether the items contain new live objects whose total size is at least that of the objects that they replace.
@@ -63,16 +76,17 @@ impl Replica {
         for Item { key, object } in
             items.iter().filter(|item| !item.object.is_empty() && !is_commit_record(&item.key))
         {
-            let current = self.own_copy(key)?.item.object;
+            let current = self.local_copy(key)?.item.object;
             if current != *object {
                 replaced_bytes += current.len();
-                added_bytes += if self.is_gone(key, &Object::decode(object.clone())?) { 0 } else { object.len() };
+                added_bytes +=
+                    if self.is_dead_or_flushed(key, &Object::decode(object.clone())?) { 0 } else { object.len() };
             }
         }
         Ok(added_bytes > 0 && added_bytes >= replaced_bytes)
     }
 
-    fn is_gone(&self, key: &[u8], object: &Object) -> bool {
-        !object.live_at(self.now_ms()) || self.hides(key, object)
+    fn is_dead_or_flushed(&self, key: &[u8], object: &Object) -> bool {
+        !object.is_live_at(self.now_ms()) || self.hides(key, object)
     }
 }

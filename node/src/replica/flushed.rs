@@ -6,12 +6,12 @@
 
 mod announced;
 
-use super::counters::Sum;
+use super::counters::Totals;
 use super::{Counters, Replica, ReplicaError, token_and_key};
 use crate::fault_injection;
-use crate::storage::{Change, Engine, EngineError, ScanRange, Space, Submitted, Work};
+use crate::storage::{Change, Engine, EngineError, Keyspace, ScanRange, Submitted, Work};
 use announced::AnnouncedFlushes;
-use annulus_redis::database::{Database, is_of_another};
+use annulus_redis::database::{Database, is_in_other_database};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::Object;
@@ -22,12 +22,12 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 const KEY: &[u8] = b"flushed";
 /// Number of hash slots to scan before yielding to requests.
-const SLOTS_AT_ONCE: usize = 64;
-/// Maximum number of hash slots that one call of `look_for_hidden` scans.
-const SLOTS_MAX: usize = 1024;
+const SLOTS_PER_YIELD: usize = 64;
+/// Maximum number of hash slots that one call of `scan_marked_slots` scans.
+const SLOTS_PER_CALL_MAX: usize = 1024;
 
 /// The flush times of all databases.
-pub(super) struct Flushed {
+pub(super) struct FlushTimes {
     /// The flush time of each database, or zero if it was never flushed.
     until: Vec<AtomicU64>,
     /// Incremented before and after each change, so that a reader that saw a partial change also sees a different version later.
@@ -36,24 +36,24 @@ pub(super) struct Flushed {
     /// For each database, the version at which it was last flushed.
     versions: Vec<AtomicU64>,
     /// For each hash slot, how often it was marked as possibly containing hidden keys. Zero if it contains none.
-    left: Vec<AtomicU64>,
-    /// Held from changing the flush times until their write is queued, so that the last write has the newest times.
-    queuing: Mutex<()>,
+    marks: Vec<AtomicU64>,
+    /// Held while the flush times are changed and their write is queued, so that the last write has the newest times.
+    submit_lock: Mutex<()>,
     announced: AnnouncedFlushes,
 }
 
-impl Flushed {
+impl FlushTimes {
     pub(super) fn open(engine: &dyn Engine) -> Result<Self, EngineError> {
-        let known = engine.get(Space::Meta, KEY)?.unwrap_or_default();
-        let mut known = known.as_chunks::<8>().0.iter().map(|time| u64::from_be_bytes(*time));
-        let version = AtomicU64::new(u64::from(known.len() > 0));
-        let until = Database::all().map(|_| AtomicU64::new(known.next().unwrap_or(0))).collect();
-        let left = (0..SLOTS).map(|_| AtomicU64::new(0)).collect();
+        let stored = engine.get(Keyspace::Meta, KEY)?.unwrap_or_default();
+        let mut stored = stored.as_chunks::<8>().0.iter().map(|time| u64::from_be_bytes(*time));
+        let version = AtomicU64::new(u64::from(stored.len() > 0));
+        let until = Database::all().map(|_| AtomicU64::new(stored.next().unwrap_or(0))).collect();
+        let marks = (0..SLOTS).map(|_| AtomicU64::new(0)).collect();
         let (versions, announced) = (Database::all().map(|_| AtomicU64::new(0)).collect(), Default::default());
-        Ok(Self { until, version, versions, left, queuing: Mutex::new(()), announced })
+        Ok(Self { until, version, versions, marks, submit_lock: Mutex::new(()), announced })
     }
 
-    fn raise_version(&self, databases: &[usize]) {
+    fn bump_version(&self, databases: &[usize]) {
         let version = self.version.fetch_add(1, SeqCst) + 1;
         databases.iter().for_each(|&database| self.versions[database].store(version, SeqCst));
     }
@@ -65,8 +65,8 @@ impl Flushed {
 
     /// Returns the flush times if all keys that they hide have been removed, and `None` otherwise.
     pub(super) fn cleared_until(&self) -> Option<Vec<u64>> {
-        let _queuing = self.queuing.lock();
-        (!self.is_any_left()).then(|| self.times())
+        let _guard = self.submit_lock.lock();
+        (!self.has_marked_slots()).then(|| self.times())
     }
 
     pub(super) fn newest(&self) -> Hlc {
@@ -74,40 +74,40 @@ impl Flushed {
     }
 
     /// Returns the flush time of database 0.
-    pub(super) fn of_first(&self) -> Hlc {
+    pub(super) fn time_of_db0(&self) -> Hlc {
         Hlc(self.until[0].load(SeqCst))
     }
 
     /// Returns the flush time of a key's database.
-    pub(super) fn of(&self, key: &[u8]) -> Hlc {
-        let until = self.until.get(usize::from(Database::of(key).number()));
+    pub(super) fn time_of(&self, key: &[u8]) -> Hlc {
+        let until = self.until.get(usize::from(Database::of_key(key).number()));
         Hlc(until.map_or(0, |until| until.load(SeqCst)))
     }
 
     fn hides(&self, key: &[u8], object: &Object) -> bool {
-        object.max_timestamp().is_some_and(|newest| newest <= self.of(key))
+        object.max_timestamp().is_some_and(|newest| newest <= self.time_of(key))
     }
 
     /// Returns whether any hash slot may still contain hidden keys.
-    pub(super) fn is_any_left(&self) -> bool {
-        self.left.iter().any(|left| left.load(SeqCst) > 0)
+    pub(super) fn has_marked_slots(&self) -> bool {
+        self.marks.iter().any(|marks| marks.load(SeqCst) > 0)
     }
 
     /// Schedules a scan of the hash slots that may contain hidden keys of any database whose flush time is later than in
     /// `before`.
-    pub(super) fn look_for_what_is_left(&self, counters: &Counters, before: &[u64]) {
+    pub(super) fn mark_slots_with_hidden_keys(&self, counters: &Counters, before: &[u64]) {
         let is_newer =
             |(at, until): (usize, &AtomicU64)| until.load(SeqCst) > before.get(at).copied().unwrap_or(0);
-        let [is_first, is_other] = [0..1, 1..self.until.len()]
+        let [in_db0, in_other_dbs] = [0..1, 1..self.until.len()]
             .map(|databases| self.until.iter().enumerate().filter(|(at, _)| databases.contains(at)).any(is_newer));
-        for slot in counters.slots_with_keys(is_first, is_other) {
-            self.look_at(slot);
-            counters.due(slot.into(), 0);
+        for slot in counters.slots_with_keys(in_db0, in_other_dbs) {
+            self.mark_slot(slot);
+            counters.schedule_scan(slot.into(), 0);
         }
     }
 
-    fn look_at(&self, slot: u16) {
-        self.left[usize::from(slot)].fetch_add(1, SeqCst);
+    fn mark_slot(&self, slot: u16) {
+        self.marks[usize::from(slot)].fetch_add(1, SeqCst);
     }
 }
 
@@ -120,32 +120,32 @@ impl Replica {
 
     /// Returns the flush times, in the form that nodes exchange.
     #[must_use]
-    pub fn flushed_until(&self) -> Vec<u64> {
+    pub fn flush_times(&self) -> Vec<u64> {
         self.flushed.times()
     }
 
-    /// Returns the flush times if they have changed since version `told`, and updates `told`, which starts at zero. Otherwise
-    /// returns an empty list.
-    pub fn flushed_since(&self, told: &mut u64) -> Vec<u64> {
-        if self.flushes() == *told || fault_injection::is("flush-not-passed-on") {
+    /// Returns the flush times if they have changed since version `sent_version`, and updates `sent_version`, which starts at
+    /// zero. Otherwise returns an empty list.
+    pub fn flush_times_if_changed(&self, sent_version: &mut u64) -> Vec<u64> {
+        if self.flush_version() == *sent_version || fault_injection::is_enabled("flush-not-passed-on") {
             return Vec::new();
         }
         // Take the lock, so that the result includes all databases that were flushed together.
-        let _queuing = self.flushed.queuing.lock();
-        *told = self.flushes();
-        self.flushed_until()
+        let _guard = self.flushed.submit_lock.lock();
+        *sent_version = self.flush_version();
+        self.flush_times()
     }
 
     /// Returns a version number that increases with each flush of any database.
     #[must_use]
-    pub fn flushes(&self) -> u64 {
+    pub fn flush_version(&self) -> u64 {
         self.flushed.version.load(SeqCst)
     }
 
-    /// Returns the value of [`flushes`](Self::flushes) at a database's last flush. A transaction must reread a key if this is
-    /// higher than `flushes` was before the read.
+    /// Returns the value of [`flush_version`](Self::flush_version) at a database's last flush. A transaction must reread a key
+    /// if this is higher than `flush_version` was before the read.
     #[must_use]
-    pub fn last_flush(&self, database: Database) -> u64 {
+    pub fn last_flush_version(&self, database: Database) -> u64 {
         self.flushed.versions.get(usize::from(database.number())).map_or(0, |version| version.load(SeqCst))
     }
 
@@ -163,30 +163,30 @@ impl Replica {
 
     /// Like [`flush`](Self::flush), but returns as soon as the data is hidden and the times are queued for commit.
     pub async fn begin_flush(&self, until: &[u64]) -> Submitted {
-        let reservation = self.committer().reserve_control().await;
-        let _queuing = self.flushed.queuing.lock();
-        let before = self.flushed_until();
+        let reservation = self.committer().reserve_maintenance().await;
+        let _guard = self.flushed.submit_lock.lock();
+        let before = self.flush_times();
         let newer: Vec<usize> = (0..before.len().min(until.len())).filter(|&at| before[at] < until[at]).collect();
         if !newer.is_empty() {
-            self.flushed.raise_version(&newer);
+            self.flushed.bump_version(&newer);
             // Advance the clock first, so that no new write is hidden.
-            self.clock.lock().pass(Hlc(until.iter().copied().max().unwrap_or(0)));
+            self.clock.lock().advance_to(Hlc(until.iter().copied().max().unwrap_or(0)));
             newer.iter().for_each(|&database| self.flushed.until[database].store(until[database], SeqCst));
-            self.flushed.raise_version(&newer);
-            newer.iter().for_each(|&database| self.counters.database_flushed(database, Hlc(until[database])));
-            self.flushed.look_for_what_is_left(&self.counters, &before);
-            self.changes.note_any();
+            self.flushed.bump_version(&newer);
+            newer.iter().for_each(|&database| self.counters.record_flush(database, Hlc(until[database])));
+            self.flushed.mark_slots_with_hidden_keys(&self.counters, &before);
+            self.change_tracker.record_any();
         }
         // Store the times even if they are unchanged, because an earlier commit may have failed.
-        let value = self.flushed_until().into_iter().flat_map(u64::to_be_bytes).collect();
-        let change = Change::Put { space: Space::Meta, key: Bytes::from_static(KEY), value };
+        let value = self.flush_times().into_iter().flat_map(u64::to_be_bytes).collect();
+        let change = Change::Put { space: Keyspace::Meta, key: Bytes::from_static(KEY), value };
         self.committer().submit([change], reservation)
     }
 
     /// Returns whether a flush hides a value that was written to the key at `written`.
     #[must_use]
     pub fn is_flushed(&self, key: &[u8], written: Hlc) -> bool {
-        written <= self.flushed.of(key)
+        written <= self.flushed.time_of(key)
     }
 
     /// Returns whether a flush hides all values of an object.
@@ -198,17 +198,17 @@ impl Replica {
     /// Returns the object without the values that a flush hides.
     #[must_use]
     pub fn without_flushed(&self, key: &[u8], object: Object) -> Object {
-        match self.flushed.of(key) {
+        match self.flushed.time_of(key) {
             until if until > Hlc::default() => object.flushed(until),
             _ => object,
         }
     }
 
     /// Schedules garbage collection of the slot if a flush hides a newly stored object.
-    pub(super) fn note_hidden(&self, slot: u16, key: &[u8], object: &Object) {
+    pub(super) fn mark_if_hidden(&self, slot: u16, key: &[u8], object: &Object) {
         if self.hides(key, object) {
-            self.flushed.look_at(slot);
-            self.counters.due(slot.into(), 0);
+            self.flushed.mark_slot(slot);
+            self.counters.schedule_scan(slot.into(), 0);
         }
     }
 
@@ -217,12 +217,12 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if the engine cannot be read.
-    pub async fn count_shown(&self, slots: impl IntoIterator<Item = usize>) -> Result<u64, ReplicaError> {
-        let (mut shown, mut unknown) = (0, Vec::new());
+    pub async fn count_visible_keys(&self, slots: impl IntoIterator<Item = usize>) -> Result<u64, ReplicaError> {
+        let (mut visible, mut unknown) = (0, Vec::new());
         for slot in slots {
             match self.counters.keys_since_flush(slot) {
-                _ if self.flushed.left[slot].load(SeqCst) == 0 => shown += self.counters.keys(slot),
-                Some(keys) => shown += keys,
+                _ if self.flushed.marks[slot].load(SeqCst) == 0 => visible += self.counters.keys(slot),
+                Some(keys) => visible += keys,
                 None => unknown.push(slot),
             }
         }
@@ -230,23 +230,23 @@ impl Replica {
             // Wait for pending writes, so that the scan finds them in the engine.
             self.committer().barrier().await?;
         }
-        for slots in unknown.chunks(SLOTS_AT_ONCE) {
+        for slots in unknown.chunks(SLOTS_PER_YIELD) {
             for &slot in slots {
-                shown += self.look_at_slot(slot, true).await?;
+                visible += self.scan_slot(slot, true).await?;
             }
             tokio::task::yield_now().await;
         }
-        Ok(shown)
+        Ok(visible)
     }
 
     /// Returns the number of keys in each database on this node. It uses only the counters, so it may include flushed keys if the
     /// database was written to during the flush, or after a restart. `total` is the result of [`Counters::total`].
     #[must_use]
-    pub fn keys_by_database(&self, total: &Sum) -> [u64; Database::COUNT as usize] {
+    pub fn keys_by_database(&self, total: &Totals) -> [u64; Database::COUNT as usize] {
         let mut keys = self.counters.by_database(total);
-        let is_left = |slot: &usize| self.flushed.left[*slot].load(SeqCst) > 0;
+        let has_hidden = |slot: &usize| self.flushed.marks[*slot].load(SeqCst) > 0;
         let hidden = |slot| Some(self.counters.keys(slot).saturating_sub(self.counters.keys_since_flush(slot)?));
-        keys[0] = keys[0].saturating_sub((0..usize::from(SLOTS)).filter(is_left).filter_map(hidden).sum());
+        keys[0] = keys[0].saturating_sub((0..usize::from(SLOTS)).filter(has_hidden).filter_map(hidden).sum());
         for (database, keys) in keys.iter_mut().enumerate().skip(1) {
             *keys = self.counters.database_keys_since_flush(database).map_or(*keys, |since| since.min(*keys));
         }
@@ -257,46 +257,46 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if the engine cannot be read.
-    pub async fn look_for_hidden(&self) -> Result<(), ReplicaError> {
-        if self.flushes() == 0 || !self.flushed.is_any_left() {
+    pub async fn scan_marked_slots(&self) -> Result<(), ReplicaError> {
+        if self.flush_version() == 0 || !self.flushed.has_marked_slots() {
             return Ok(());
         }
-        let left = (0..usize::from(SLOTS)).filter(|&slot| self.flushed.left[slot].load(SeqCst) > 0);
-        let left: Vec<usize> = left.take(SLOTS_MAX).collect();
+        let marked = (0..usize::from(SLOTS)).filter(|&slot| self.flushed.marks[slot].load(SeqCst) > 0);
+        let marked: Vec<usize> = marked.take(SLOTS_PER_CALL_MAX).collect();
         self.committer().barrier().await?;
-        for slot in left {
-            self.look_at_slot(slot, false).await?;
+        for slot in marked {
+            self.scan_slot(slot, false).await?;
             tokio::task::yield_now().await;
         }
         Ok(())
     }
 
-    /// Scans a hash slot, and returns its number of visible keys in database 0. Unless `all` is set, it stops at the first hidden
-    /// key.
-    async fn look_at_slot(&self, slot: usize, all: bool) -> Result<u64, EngineError> {
-        let left = &self.flushed.left[slot];
-        let noted = left.load(SeqCst);
+    /// Scans a hash slot, and returns its number of visible keys in database 0. Unless `count_all` is set, it stops at the first
+    /// hidden key.
+    async fn scan_slot(&self, slot: usize, count_all: bool) -> Result<u64, EngineError> {
+        let marks = &self.flushed.marks[slot];
+        let marks_before = marks.load(SeqCst);
         let (first, last) = slot_tokens(u16::try_from(slot).unwrap_or_default());
         let flushed = self.flushed.clone();
-        let look = move |engine: &dyn Engine| {
-            let (mut shown, mut is_left) = (0, false);
-            engine.visit(Space::Data, &ScanRange::tokens(first, last), &mut |storage_key, encoded| {
+        let scan = move |engine: &dyn Engine| {
+            let (mut visible, mut has_hidden) = (0, false);
+            engine.visit(Keyspace::Data, &ScanRange::tokens(first, last), &mut |storage_key, encoded| {
                 if let Some((_, key)) = token_and_key(storage_key)
                     && let Ok(object) = Object::decode(Bytes::copy_from_slice(encoded))
                 {
                     let is_hidden = flushed.hides(key, &object);
-                    is_left |= is_hidden;
-                    shown += u64::from(!is_hidden && !is_of_another(key) && object.visible(0).is_some());
+                    has_hidden |= is_hidden;
+                    visible += u64::from(!is_hidden && !is_in_other_database(key) && object.visible(0).is_some());
                 }
-                if is_left && !all { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                if has_hidden && !count_all { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
-            Ok::<_, EngineError>((shown, is_left))
+            Ok::<_, EngineError>((visible, has_hidden))
         };
-        let (shown, is_left) = self.reader().run(Work::Scan, look).await?;
-        if !is_left {
+        let (visible, has_hidden) = self.reader().run(Work::Scan, scan).await?;
+        if !has_hidden {
             // Unmark the slot, unless it was marked again during the scan.
-            let _ = left.compare_exchange(noted, 0, SeqCst, SeqCst);
+            let _ = marks.compare_exchange(marks_before, 0, SeqCst, SeqCst);
         }
-        Ok(shown)
+        Ok(visible)
     }
 }

@@ -1,11 +1,11 @@
 //! Fuzzes the decoders for data that this node reads from its own disk: hints, saved counters and storage keys.
 
 use super::hints::{Hints, split_hint_key, target_and_token};
-use super::{ReplicaError, kept, split_storage_key, storage_key};
+use super::{ReplicaError, counters_codec, split_storage_key, storage_key};
 use crate::config::Limits;
 use crate::replica::{Counters, Leaves, Objects, Overlay};
-use crate::storage::{Change, Committer, Engine, MemoryEngine, Reader, Space};
-use annulus_fuzz::{Noise, damaged, fuzz, within};
+use crate::storage::{Change, Committer, Engine, Keyspace, MemoryEngine, Reader};
+use annulus_fuzz::{FuzzRng, fuzz, mutate, with_memory_limit};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object, Payload, Value};
@@ -14,32 +14,32 @@ use std::sync::Arc;
 use std::time::Duration;
 use uuid::Uuid;
 
-fn object(noise: &mut Noise) -> Object {
+fn object(rng: &mut FuzzRng) -> Object {
     let value = Value {
-        timestamp: Hlc(noise.number()),
-        expires_at_ms: noise.one_in(2).then(|| noise.number()),
-        payload: if noise.one_in(2) { Payload::Tombstone } else { Payload::Bytes(noise.bytes(9).into()) },
+        timestamp: Hlc(rng.number()),
+        expires_at_ms: rng.one_in(2).then(|| rng.number()),
+        payload: if rng.one_in(2) { Payload::Tombstone } else { Payload::Bytes(rng.bytes(9).into()) },
     };
-    Object::default().overwrite(Actor { incarnation: noise.any(), birth: noise.number() }, value)
+    Object::default().overwrite(Actor { incarnation: rng.any(), birth: rng.number() }, value)
 }
 
-fn hint_key(noise: &mut Noise) -> Vec<u8> {
-    let mut key = noise.bytes(16);
-    let name = noise.bytes(5);
-    key.extend_from_slice(&storage_key(Token(noise.number()), &name));
+fn hint_key(rng: &mut FuzzRng) -> Vec<u8> {
+    let mut key = rng.bytes(16);
+    let name = rng.bytes(5);
+    key.extend_from_slice(&storage_key(Token(rng.number()), &name));
     key
 }
 
 #[test]
 fn key_decoders_survive_corrupt_input() {
     // The allocation limit allows for sharing the bytes, but not for copying them.
-    fuzz("storage keys and keys of hints", |noise| {
-        let good = hint_key(noise);
-        let bytes = Bytes::from(damaged(noise, &good, b"other"));
-        if let Some((token, key)) = within(64, || split_storage_key(&bytes)) {
+    fuzz("storage keys and keys of hints", |rng| {
+        let good = hint_key(rng);
+        let bytes = Bytes::from(mutate(rng, &good, b"other"));
+        if let Some((token, key)) = with_memory_limit(64, || split_storage_key(&bytes)) {
             assert_eq!(storage_key(token, &key), bytes);
         }
-        match within(64, || split_hint_key(bytes.clone(), Bytes::new())) {
+        match with_memory_limit(64, || split_hint_key(bytes.clone(), Bytes::new())) {
             Some(hint) => {
                 let (target, token) = target_and_token(&bytes).unwrap();
                 let again = [target.as_bytes(), &storage_key(hint.token, &hint.key)[..]].concat();
@@ -54,19 +54,21 @@ fn key_decoders_survive_corrupt_input() {
 #[test]
 fn saved_counters_decoder_survives_corrupt_input() {
     let (counters, leaves) = (Counters::default(), Leaves::default());
-    let good = kept::encode(&counters, &leaves);
-    fuzz("kept counts", |noise| {
-        let mut bytes = damaged(noise, &good, &good[..100]);
-        if noise.one_in(2) && bytes.len() > 4 {
+    let good = counters_codec::encode(&counters, &leaves);
+    fuzz("kept counts", |rng| {
+        let mut bytes = mutate(rng, &good, &good[..100]);
+        if rng.one_in(2) && bytes.len() > 4 {
             // Fix the checksum, so that the corrupt bytes reach the decoder.
             let end = bytes.len() - 4;
             let checksum = crc32fast::hash(&bytes[..end]).to_le_bytes();
             bytes[end..].copy_from_slice(&checksum);
         }
         let bytes = Bytes::from(bytes);
-        if let Some((counters, leaves)) = within(2 * good.len() + 65_536, || kept::decode(bytes.clone())) {
-            assert_eq!(kept::encode(&counters, &leaves), bytes);
-            let _ = (counters.total(), counters.dead(0..16384), leaves.sums(0..1).count());
+        if let Some((counters, leaves)) =
+            with_memory_limit(2 * good.len() + 65_536, || counters_codec::decode(bytes.clone()))
+        {
+            assert_eq!(counters_codec::encode(&counters, &leaves), bytes);
+            let _ = (counters.total(), counters.dead(0..16384), leaves.checksums(0..1).count());
         }
     });
 }
@@ -75,25 +77,25 @@ fn saved_counters_decoder_survives_corrupt_input() {
 #[test]
 fn hint_store_survives_corrupt_entries() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    fuzz("hints", |noise| runtime.block_on(hints_among_damaged_ones(noise)));
+    fuzz("hints", |rng| runtime.block_on(use_hints_among_corrupt_entries(rng)));
 }
 
-async fn hints_among_damaged_ones(noise: &mut Noise) {
+async fn use_hints_among_corrupt_entries(rng: &mut FuzzRng) {
     let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
-    let put = |noise: &mut Noise| {
-        let (key, value) = (hint_key(noise), object(noise).encode());
-        let key = Bytes::from(damaged(noise, &key, &value));
-        Change::Put { space: Space::Hints, key, value: damaged(noise, &value, b"").into() }
+    let put = |rng: &mut FuzzRng| {
+        let (key, value) = (hint_key(rng), object(rng).encode());
+        let key = Bytes::from(mutate(rng, &key, &value));
+        Change::Put { space: Keyspace::Hints, key, value: mutate(rng, &value, b"").into() }
     };
-    let changes: Vec<Change> = (0..8).map(|_| put(noise)).collect();
+    let changes: Vec<Change> = (0..8).map(|_| put(rng)).collect();
     let keys_fit = |change: &&Change| matches!(change, Change::Put { key, .. } if !key.is_empty());
     engine.commit(&changes.iter().filter(keys_fit).cloned().collect::<Vec<_>>()).unwrap();
-    let overlay = Overlay::new(Space::Hints, 0);
+    let overlay = Overlay::new(Keyspace::Hints, 0);
     let limits = Limits::default();
     let committer = {
         let overlay = overlay.clone();
-        Committer::inline(engine.clone(), &limits, Duration::ZERO, move |changes, stored| {
-            overlay.committed(changes, stored.is_ok());
+        Committer::inline(engine.clone(), &limits, Duration::ZERO, move |changes, outcome| {
+            overlay.committed(changes, outcome.is_ok());
         })
     };
     let hints = Hints::open(Objects::new(Reader::new(engine, 0).unwrap(), committer, overlay), &limits).unwrap();
@@ -103,26 +105,26 @@ async fn hints_among_damaged_ones(noise: &mut Noise) {
     let pages =
         pages.into_iter().flat_map(|(target, page)| page.hints.into_iter().map(move |hint| (target, hint)));
     let all: Vec<_> = pages.collect();
-    assert_eq!(all.len() as u64, hints.held().0, "what can be delivered is what is counted");
+    assert_eq!(all.len() as u64, hints.usage().0, "exactly the deliverable hints are counted");
     for (target, hint) in all {
         // A second hint for a key is merged with the stored one. If the stored hint is corrupt, the new one is rejected rather
         // than lost.
-        let sound = Object::decode(hint.object.clone());
-        let more = object(noise);
-        match (hints.hold(target, hint.token, &hint.key, more.encode()).await, sound) {
+        let decoded = Object::decode(hint.object.clone());
+        let more = object(rng);
+        match (hints.store(target, hint.token, &hint.key, more.encode()).await, decoded) {
             (Ok(durable), Ok(before)) => {
                 if let Some(durable) = durable {
                     durable.await.unwrap();
                 }
-                let held = hints.read(target, hint.token, &hint.key).unwrap().unwrap();
-                assert_eq!(Object::decode(held), Ok(before.merge(&more)));
+                let stored = hints.read(target, hint.token, &hint.key).unwrap().unwrap();
+                assert_eq!(Object::decode(stored), Ok(before.merge(&more)));
             }
             (Err(ReplicaError::Codec(_)), Err(_)) => {}
-            (held, sound) => panic!("{} of {sound:?}", if held.is_ok() { "held" } else { "refused" }),
+            (stored, decoded) => panic!("{} of {decoded:?}", if stored.is_ok() { "held" } else { "refused" }),
         }
-        hints.delivered(&[hint]).await.unwrap();
+        hints.remove_delivered(&[hint]).await.unwrap();
     }
-    let durable = hints.hold(Uuid::from_u128(1), Token(7), b"new", object(noise).encode()).await.unwrap().unwrap();
+    let durable = hints.store(Uuid::from_u128(1), Token(7), b"new", object(rng).encode()).await.unwrap().unwrap();
     durable.await.unwrap();
     assert!(hints.read(Uuid::from_u128(1), Token(7), b"new").unwrap().is_some());
 }

@@ -8,20 +8,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
-const LOOK_PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Tracks in-flight operations.
 #[derive(Debug, Default)]
 pub struct GracePeriod {
-    turn: AtomicU64,
-    open: [AtomicUsize; 2],
+    generation: AtomicU64,
+    in_flight: [AtomicUsize; 2],
 }
 
 /// Keeps an operation registered as in flight until it is dropped.
 #[derive(Debug)]
 pub struct OperationGuard {
     grace_period: Arc<GracePeriod>,
-    side: usize,
+    parity: usize,
 }
 
 impl GracePeriod {
@@ -30,33 +30,33 @@ impl GracePeriod {
     #[must_use]
     pub fn enter(self: &Arc<Self>) -> OperationGuard {
         loop {
-            let turn = self.turn.load(SeqCst);
-            let side = side(turn);
-            self.open[side].fetch_add(1, SeqCst);
+            let generation = self.generation.load(SeqCst);
+            let parity = parity(generation);
+            self.in_flight[parity].fetch_add(1, SeqCst);
             // Retry if the counters were switched in between, because a waiter may have missed this increment.
-            if self.turn.load(SeqCst) == turn {
-                return OperationGuard { grace_period: self.clone(), side };
+            if self.generation.load(SeqCst) == generation {
+                return OperationGuard { grace_period: self.clone(), parity };
             }
-            self.open[side].fetch_sub(1, SeqCst);
+            self.in_flight[parity].fetch_sub(1, SeqCst);
         }
     }
 
     /// Waits until all operations that are in flight at the time of the call have finished. Does not wait for operations that
     /// start later.
-    pub async fn passed(&self) {
+    pub async fn wait_for_in_flight(&self) {
         // Two switches are needed: the first waits for the inactive counter to drain, and the second for the counter that was
         // active at the call.
-        let until = self.turn.load(SeqCst) + 2;
+        let until = self.generation.load(SeqCst) + 2;
         loop {
-            let turn = self.turn.load(SeqCst);
-            if turn >= until {
+            let generation = self.generation.load(SeqCst);
+            if generation >= until {
                 return;
             }
-            if self.open[side(turn + 1)].load(SeqCst) == 0 {
+            if self.in_flight[parity(generation + 1)].load(SeqCst) == 0 {
                 // This has no effect if another waiter has already switched the counters.
-                let _ = self.turn.compare_exchange(turn, turn + 1, SeqCst, SeqCst);
+                let _ = self.generation.compare_exchange(generation, generation + 1, SeqCst, SeqCst);
             } else {
-                tokio::time::sleep(LOOK_PAUSE).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
     }
@@ -65,19 +65,19 @@ impl GracePeriod {
 impl Clone for OperationGuard {
     fn clone(&self) -> Self {
         // The counter cannot drain in between, because `self` is still counted in it.
-        self.grace_period.open[self.side].fetch_add(1, SeqCst);
-        Self { grace_period: self.grace_period.clone(), side: self.side }
+        self.grace_period.in_flight[self.parity].fetch_add(1, SeqCst);
+        Self { grace_period: self.grace_period.clone(), parity: self.parity }
     }
 }
 
 impl Drop for OperationGuard {
     fn drop(&mut self) {
-        self.grace_period.open[self.side].fetch_sub(1, SeqCst);
+        self.grace_period.in_flight[self.parity].fetch_sub(1, SeqCst);
     }
 }
 
-fn side(turn: u64) -> usize {
-    usize::from(turn % 2 == 1)
+fn parity(generation: u64) -> usize {
+    usize::from(generation % 2 == 1)
 }
 
 #[cfg(test)]
@@ -88,18 +88,18 @@ mod tests {
     #[tokio::test]
     async fn grace_period_waits_only_for_earlier_operations() {
         let grace_period: Arc<GracePeriod> = Arc::default();
-        grace_period.passed().await;
+        grace_period.wait_for_in_flight().await;
         for _ in 0..5 {
             let before = grace_period.enter();
             let copy = before.clone();
-            let mut passed = Box::pin(grace_period.passed());
+            let mut passed = Box::pin(grace_period.wait_for_in_flight());
             assert!(passed.as_mut().now_or_never().is_none());
             let after = grace_period.enter();
             drop(before);
-            tokio::time::sleep(LOOK_PAUSE * 3).await;
-            assert!(passed.as_mut().now_or_never().is_none(), "a copy is on its way");
+            tokio::time::sleep(POLL_INTERVAL * 3).await;
+            assert!(passed.as_mut().now_or_never().is_none(), "a clone of the guard is still alive");
             drop(copy);
-            tokio::time::timeout(LOOK_PAUSE * 10, passed).await.expect("what came later does not count");
+            tokio::time::timeout(POLL_INTERVAL * 10, passed).await.expect("later operations are not waited for");
             drop(after);
         }
     }
@@ -113,7 +113,7 @@ mod tests {
                 for _ in 0..200 {
                     let ended = Arc::new(AtomicU64::new(0));
                     let operation = grace_period.enter();
-                    let landing = {
+                    let finisher = {
                         let ended = ended.clone();
                         tokio::spawn(async move {
                             tokio::task::yield_now().await;
@@ -121,9 +121,9 @@ mod tests {
                             drop(operation);
                         })
                     };
-                    grace_period.passed().await;
+                    grace_period.wait_for_in_flight().await;
                     assert_eq!(ended.load(SeqCst), 1);
-                    landing.await.unwrap();
+                    finisher.await.unwrap();
                 }
             })
         });

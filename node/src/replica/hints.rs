@@ -5,7 +5,7 @@
 
 use super::{Objects, Prefetch, ReplicaError, split_storage_key, storage_key, token_and_key};
 use crate::config::Limits;
-use crate::storage::{Engine, EngineError, ScanRange, Space, Submitted};
+use crate::storage::{Engine, EngineError, Keyspace, ScanRange, Submitted};
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::token::{SLOTS, Token};
@@ -22,14 +22,14 @@ const PAGE_BYTES_MAX: usize = 256 << 10;
 /// The hints that this node stores.
 pub struct Hints {
     objects: Objects,
-    held: Arc<Held>,
+    counters: Arc<HintCounters>,
     bytes_max: u64,
     /// The time of the oldest hint, as of the last full scan. Zero if that scan found none.
     oldest_ms: AtomicU64,
 }
 
 /// Counters of the stored hints.
-struct Held {
+struct HintCounters {
     bytes: AtomicI64,
     /// Number of hints in each hash slot.
     slots: Vec<AtomicU32>,
@@ -41,14 +41,14 @@ struct Held {
 #[derive(Debug)]
 pub struct HintPage {
     /// The hints, in token order.
-    pub hints: Vec<HeldHint>,
+    pub hints: Vec<StoredHint>,
     /// The cursor for the next page, or `None` if this is the last page.
     pub next: Option<Bytes>,
 }
 
 /// A stored hint.
 #[derive(Clone, Debug)]
-pub struct HeldHint {
+pub struct StoredHint {
     /// The hint's key in the engine, which is needed to remove it.
     pub hint_key: Bytes,
     /// Token of the object's key.
@@ -65,23 +65,23 @@ impl Hints {
     /// # Errors
     /// Fails if the engine cannot be read.
     pub fn open(objects: Objects, limits: &Limits) -> Result<Self, EngineError> {
-        let held = Arc::new(Held::none());
-        objects.overlay.tell_of_taken_back({
-            let (held, engine) = (held.clone(), objects.reader.engine().clone());
-            Box::new(move |key, counted| held.correct(engine.as_ref(), key, counted))
+        let counters = Arc::new(HintCounters::new());
+        objects.overlay.on_rollback({
+            let (counters, engine) = (counters.clone(), objects.reader.engine().clone());
+            Box::new(move |key, counted| counters.correct(engine.as_ref(), key, counted))
         });
-        objects.reader.engine().visit(Space::Hints, &ScanRange::everything(), &mut |key, value| {
-            held.adjust(key, 1, signed(key.len() + value.len()));
+        objects.reader.engine().visit(Keyspace::Hints, &ScanRange::everything(), &mut |key, value| {
+            counters.adjust(key, 1, signed(key.len() + value.len()));
             ControlFlow::Continue(())
         })?;
-        Ok(Self { objects, held, bytes_max: limits.hint_bytes_max, oldest_ms: AtomicU64::new(0) })
+        Ok(Self { objects, counters, bytes_max: limits.hint_bytes_max, oldest_ms: AtomicU64::new(0) })
     }
 
     /// Returns the number of stored hints and their total size.
     #[must_use]
-    pub fn held(&self) -> (u64, u64) {
-        let count: i64 = self.held.targets.lock().values().sum();
-        let bytes = self.held.bytes.load(Ordering::Relaxed);
+    pub fn usage(&self) -> (u64, u64) {
+        let count: i64 = self.counters.targets.lock().values().sum();
+        let bytes = self.counters.bytes.load(Ordering::Relaxed);
         (u64::try_from(count).unwrap_or(0), u64::try_from(bytes).unwrap_or(0))
     }
 
@@ -90,32 +90,32 @@ impl Hints {
     #[must_use]
     pub fn oldest_ms(&self) -> Option<u64> {
         let oldest = Some(self.oldest_ms.load(Ordering::Relaxed));
-        oldest.filter(|&oldest_ms| oldest_ms > 0 && self.held().0 > 0)
+        oldest.filter(|&oldest_ms| oldest_ms > 0 && self.usage().0 > 0)
     }
 
     /// Records the time of the oldest write that a full scan of the hints found.
-    pub fn note_oldest(&self, oldest_ms: Option<u64>) {
+    pub fn set_oldest_ms(&self, oldest_ms: Option<u64>) {
         self.oldest_ms.store(oldest_ms.unwrap_or(0), Ordering::Relaxed);
     }
 
     /// Returns whether there is a hint for any key in the token's hash slot.
     #[must_use]
-    pub fn any_near(&self, token: Token) -> bool {
-        self.held.slots.get(usize::from(token.slot())).is_none_or(|held| held.load(Ordering::Acquire) > 0)
+    pub fn has_any_in_slot(&self, token: Token) -> bool {
+        self.counters.slots.get(usize::from(token.slot())).is_none_or(|count| count.load(Ordering::Acquire) > 0)
     }
 
     /// Stores a hint for a member. Returns `None` if an equal or newer hint is already stored.
     ///
     /// # Errors
     /// [`ReplicaError`]. Nothing is stored in that case.
-    pub async fn hold(
+    pub async fn store(
         &self,
         target: Uuid,
         token: Token,
         key: &[u8],
         incoming: Bytes,
     ) -> Result<Option<Submitted>, ReplicaError> {
-        let (_, bytes) = self.held();
+        let (_, bytes) = self.usage();
         if bytes + incoming.len() as u64 > self.bytes_max {
             return Err(ReplicaError::HintsFull { bytes, bytes_max: self.bytes_max });
         }
@@ -125,16 +125,16 @@ impl Hints {
         let counted = hint_key.clone();
         let ((), submitted) = self.objects.update(hint_key, reservation, |current| {
             let Some(current) = current else {
-                self.held.adjust(&counted, 1, signed(counted.len() + incoming.len()));
+                self.counters.adjust(&counted, 1, signed(counted.len() + incoming.len()));
                 return Ok((Some(incoming), ()));
             };
-            let mine = Object::decode(current.clone())?;
-            let merged = mine.merge(&Object::decode(incoming)?);
-            if merged == mine {
+            let local = Object::decode(current.clone())?;
+            let merged = local.merge(&Object::decode(incoming)?);
+            if merged == local {
                 return Ok((None, ()));
             }
             let encoded = merged.encode();
-            self.held.adjust(&counted, 0, signed(encoded.len()) - signed(current.len()));
+            self.counters.adjust(&counted, 0, signed(encoded.len()) - signed(current.len()));
             Ok::<_, ReplicaError>((Some(encoded), ()))
         })?;
         Ok(submitted)
@@ -150,7 +150,7 @@ impl Hints {
     /// # Errors
     /// Fails if the engine cannot be read.
     pub fn read(&self, target: Uuid, token: Token, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        Ok(self.objects.read(&hint_key(target, token, key))?.map(|known| known.value))
+        Ok(self.objects.read(&hint_key(target, token, key))?.map(|hashed| hashed.value))
     }
 
     /// Removes delivered hints, except those that have been updated since. All removals are queued before any is awaited, so that
@@ -158,14 +158,14 @@ impl Hints {
     ///
     /// # Errors
     /// Fails if storage fails. Some hints may then remain, and are delivered again.
-    pub async fn delivered(&self, hints: &[HeldHint]) -> Result<(), ReplicaError> {
+    pub async fn remove_delivered(&self, hints: &[StoredHint]) -> Result<(), ReplicaError> {
         let mut removals = Vec::with_capacity(hints.len());
         for hint in hints {
-            let reservation = self.objects.committer.reserve_control().await;
+            let reservation = self.objects.committer.reserve_maintenance().await;
             let removed = self.objects.remove_if(&hint.hint_key, reservation, |newest| {
                 let same = *newest == hint.object;
                 if same {
-                    self.held.adjust(&hint.hint_key, -1, -signed(hint.hint_key.len() + hint.object.len()));
+                    self.counters.adjust(&hint.hint_key, -1, -signed(hint.hint_key.len() + hint.object.len()));
                 }
                 same
             })?;
@@ -180,7 +180,7 @@ impl Hints {
     /// Returns the members for which hints are stored.
     #[must_use]
     pub fn targets(&self) -> BTreeSet<Uuid> {
-        self.held.targets.lock().keys().copied().collect()
+        self.counters.targets.lock().keys().copied().collect()
     }
 
     /// Returns one page of the hints for a member, starting after a [cursor](HintPage::next).
@@ -194,15 +194,15 @@ impl Hints {
         items_max: usize,
     ) -> Result<HintPage, EngineError> {
         let range = ScanRange { after, ..ScanRange::prefix(target.as_bytes()) };
-        let page = self.objects.reader.scan(Space::Hints, range, items_max, PAGE_BYTES_MAX).await?;
+        let page = self.objects.reader.scan(Keyspace::Hints, range, items_max, PAGE_BYTES_MAX).await?;
         let next = page.items.last().filter(|_| page.more).map(|(key, _)| key.clone());
         let hints = page.items.into_iter().filter_map(|(key, object)| split_hint_key(key, object)).collect();
         Ok(HintPage { hints, next })
     }
 }
 
-impl Held {
-    fn none() -> Self {
+impl HintCounters {
+    fn new() -> Self {
         Self {
             bytes: AtomicI64::new(0),
             slots: (0..SLOTS).map(|_| AtomicU32::new(0)).collect(),
@@ -213,16 +213,16 @@ impl Held {
     /// Adds `count` hints and `bytes` bytes to the counters for a hint key. Ignores corrupt keys.
     fn adjust(&self, hint_key: &[u8], count: i32, bytes: i64) {
         let Some((target, token)) = target_and_token(hint_key) else { return };
-        if let Some(held) = self.slots.get(usize::from(token.slot())) {
+        if let Some(slot_count) = self.slots.get(usize::from(token.slot())) {
             // A negative `count` wraps around, which subtracts it.
-            held.fetch_add(count.cast_unsigned(), Ordering::AcqRel);
+            slot_count.fetch_add(count.cast_unsigned(), Ordering::AcqRel);
         }
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         if count != 0 {
             let mut targets = self.targets.lock();
-            let held = targets.entry(target).or_default();
-            *held += i64::from(count);
-            if *held == 0 {
+            let target_count = targets.entry(target).or_default();
+            *target_count += i64::from(count);
+            if *target_count == 0 {
                 targets.remove(&target);
             }
         }
@@ -232,7 +232,7 @@ impl Held {
     /// node from ever proving that it has delivered all its hints.
     fn correct(&self, engine: &dyn Engine, key: &Bytes, counted: Option<&Bytes>) {
         // If the engine cannot be read, it will be reopened, and all hints are recounted then.
-        let Ok(actual) = engine.get(Space::Hints, key) else { return };
+        let Ok(actual) = engine.get(Keyspace::Hints, key) else { return };
         let number = |value: Option<&Bytes>| i32::from(value.is_some());
         let size = |value: Option<&Bytes>| value.map_or(0, |value| signed(key.len() + value.len()));
         let actual = actual.as_ref();
@@ -252,9 +252,9 @@ pub(super) fn target_and_token(hint_key: &[u8]) -> Option<(Uuid, Token)> {
     Some((Uuid::from_bytes(*target), token_and_key(storage_key)?.0))
 }
 
-pub(super) fn split_hint_key(hint_key: Bytes, object: Bytes) -> Option<HeldHint> {
+pub(super) fn split_hint_key(hint_key: Bytes, object: Bytes) -> Option<StoredHint> {
     let (token, key) = split_storage_key(&hint_key.slice(16.min(hint_key.len())..))?;
-    Some(HeldHint { hint_key, token, key, object })
+    Some(StoredHint { hint_key, token, key, object })
 }
 
 fn signed(length: usize) -> i64 {

@@ -2,7 +2,7 @@
 //! objects, updated incrementally with each write.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use dynamo::reconcile::{LEAVES, item_hash, leaf};
+use dynamo::anti_entropy::{LEAVES, item_hash, leaf};
 use dynamo::token::Token;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -35,7 +35,7 @@ impl Leaves {
 
     /// Encodes all checksums.
     pub(super) fn encode(&self, bytes: &mut BytesMut) {
-        self.sums(0..LEAVES).for_each(|sum| bytes.put_u64_le(sum));
+        self.checksums(0..LEAVES).for_each(|sum| bytes.put_u64_le(sum));
     }
 
     /// Decodes the output of [`encode`](Leaves::encode). Returns `None` if the input is truncated.
@@ -45,7 +45,7 @@ impl Leaves {
     }
 
     /// Returns the checksums of a range of leaves.
-    pub fn sums(&self, leaves: std::ops::Range<usize>) -> impl Iterator<Item = u64> {
+    pub fn checksums(&self, leaves: std::ops::Range<usize>) -> impl Iterator<Item = u64> {
         self.sums[leaves].iter().map(|sum| sum.load(Ordering::Relaxed))
     }
 }

@@ -2,16 +2,16 @@
 //! [`checkpoint`](super::checkpoint) restores both after a crash.
 //!
 //! ```text
-//! entry = leaf:u16  hash:u64  bytes:i32  live:i8  elsewhere:i8  items:i8  dead:i8  flags:u8  [due_ms:u64]      little endian
+//! entry = leaf:u16  hash:u64  bytes:i32  live:i8  live_other_dbs:i8  items:i8  dead:i8  flags:u8  [due_ms:u64]  little endian
 //!         flags bits 0 to 5: the database; bit 6: due_ms is present; bit 7: a flush hides the object
 //! ```
 
 use super::counters::Delta;
-use super::flushed::Flushed;
-use super::{Counters, Hashed, Leaves, Weight, token_and_key};
+use super::flushed::FlushTimes;
+use super::{Counters, Hashed, Leaves, ObjectStats, token_and_key};
 use annulus_redis::collections::is_page;
 use bytes::{Buf, BufMut};
-use dynamo::reconcile::{leaf, leaf_tokens};
+use dynamo::anti_entropy::{leaf, leaf_tokens};
 use dynamo::token::Token;
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ const IS_HIDDEN: u8 = 0x80;
 pub(super) struct Ledger {
     pub(super) counters: Arc<Counters>,
     pub(super) leaves: Arc<Leaves>,
-    pub(super) flushed: Arc<Flushed>,
+    pub(super) flushed: Arc<FlushTimes>,
 }
 
 impl Ledger {
@@ -37,7 +37,8 @@ impl Ledger {
         log: &mut Vec<u8>,
     ) {
         let Some((token, key)) = token_and_key(storage_key) else { return };
-        let [old, new] = [before, after].map(|object| Weight::of_stored(key, object.map(|object| &object.value)));
+        let [old, new] =
+            [before, after].map(|object| ObjectStats::of_stored(key, object.map(|object| &object.value)));
         let [old_hash, new_hash] = [before, after].map(|object| object.map_or(0, |object| object.hash));
         let hash = new_hash.wrapping_sub(old_hash);
         self.leaves.add(leaf(token), hash);
@@ -47,11 +48,12 @@ impl Ledger {
         if after.is_some() && is_page(key) {
             delta.due_ms = Some(0);
         }
-        let is_hidden = after.is_some() && new.written() <= self.flushed.of(key) && self.flushed.of(key).0 > 0;
+        let is_hidden =
+            after.is_some() && new.written() <= self.flushed.time_of(key) && self.flushed.time_of(key).0 > 0;
         log.put_u16_le(u16::try_from(leaf(token)).unwrap_or(u16::MAX));
         log.put_u64_le(hash);
         log.put_int_le(delta.bytes, 4);
-        [delta.live, delta.elsewhere, delta.items, delta.dead]
+        [delta.live, delta.live_other_dbs, delta.items, delta.dead]
             .into_iter()
             .for_each(|count| log.put_int_le(count, 1));
         log.put_u8(delta.database | delta.due_ms.map_or(0, |_| HAS_DUE) | if is_hidden { IS_HIDDEN } else { 0 });
@@ -71,11 +73,11 @@ pub(super) fn replay(
         let (leaf, hash) = (usize::from(record.try_get_u16_le().ok()?), record.try_get_u64_le().ok()?);
         let bytes = record.try_get_i32_le().ok()?.into();
         let mut count = || record.try_get_i8().ok().map(i64::from);
-        let (live, elsewhere, items, dead) = (count()?, count()?, count()?, count()?);
+        let (live, live_other_dbs, items, dead) = (count()?, count()?, count()?, count()?);
         let flags = record.try_get_u8().ok()?;
         let due_ms = if flags & HAS_DUE == 0 { None } else { Some(record.try_get_u64_le().ok()?) };
         leaves.add(leaf, hash);
-        let delta = Delta { live, elsewhere, database: flags & DATABASE, items, bytes, dead, due_ms };
+        let delta = Delta { live, live_other_dbs, database: flags & DATABASE, items, bytes, dead, due_ms };
         counters.apply(Token(leaf_tokens(leaf).0).slot(), &delta);
         if let Some(until) = cleared_until.get_mut(usize::from(delta.database)).filter(|_| flags & IS_HIDDEN != 0)
         {

@@ -1,74 +1,74 @@
 //! This node's local data: the objects of the partitions that it replicates, and hints for other members.
 //!
 //! Every write of an object goes through [`Replica::merge`] (another replica's state), [`Replica::coordinate`] (a client's write,
-//! which is assigned its dot here) or [`Replica::answer`] (transactions). Each checks under the key's lock that the request's
-//! epoch matches the partition's. Then `objects` queues the change for the committer, which syncs it.
+//! which is assigned its dot here) or [`Replica::handle_message`] (transactions). Each checks under the key's lock that the
+//! request's epoch matches the partition's. Then `objects` queues the change for the committer, which syncs it.
 //!
 //! A change is readable before it is durable, and is rolled back if its commit fails. Code that must not depend on such a change
 //! saves [`Replica::failed_commits`] before it reads, and retries if that number has increased afterwards.
 
 mod actors;
-mod ahead;
 mod changes;
 mod checkpoint;
 mod counters;
-mod dating;
+mod counters_codec;
 mod disk_space;
 mod flushed;
-mod forget;
+mod future_timestamps;
 #[cfg(test)]
 mod fuzz;
 mod grace_period;
 mod hints;
-mod kept;
 mod leaves;
 mod ledger;
-mod lines;
-mod notes;
 mod objects;
 mod pause;
 mod prefetch;
+mod pruning;
 mod read_leases;
 mod recount;
+mod removal;
 mod storage_key;
+mod timestamps;
 mod transaction;
 mod unreplicated;
 mod update;
+mod wait_queues;
 
-pub use ahead::SKEW_TOLERATED_MS;
-pub use changes::{Changes, Names};
-pub use counters::{Counters, Delta, NOTES_PAUSE_MS, SlotScan, Sum, Weight};
-pub use dating::PROPOSAL_AGE_MAX_MS;
+pub use changes::{ChangeTracker, ChangedKeys};
+pub use counters::{Counters, Delta, ObjectStats, PRUNE_INTERVAL_MS, SlotScan, Totals};
+pub use future_timestamps::SKEW_TOLERANCE_MS;
 pub use grace_period::{GracePeriod, OperationGuard};
-pub use hints::{HeldHint, HintPage, Hints};
+pub use hints::{HintPage, Hints, StoredHint};
 pub use leaves::Leaves;
-pub use lines::{Lines, Standing};
 pub use objects::{Hashed, Objects, Overlay, Prefetch, RecordChange};
 pub use pause::Pauses;
-pub use read_leases::{Alone, Here, NodeId, READ_LEASE_TERM, ReadLeases};
+pub use read_leases::{LeaseStatus, NodeId, READ_LEASE_TERM, ReadLeases, ReaderState};
 pub use storage_key::{split_storage_key, storage_key, token_and_key};
+pub use timestamps::PROPOSAL_AGE_MAX_MS;
 pub(crate) use transaction::slot_token;
 pub use unreplicated::UnreplicatedWrite;
-pub use update::{Coordinated, Transactions};
+pub use update::{CoordinatedWrite, OnTransactionalKey};
+pub use wait_queues::{QueuePosition, WaitQueueTable};
 
 use crate::config::Limits;
 use crate::fault_injection;
-use crate::ring_state::{Installed, RingState};
+use crate::ring_state::{InstalledRing, RingState};
 use crate::storage::{ActorIds, Change, Committer, Engine, EngineError, Reader, StorageError};
 use actors::Actors;
-use ahead::Ahead;
 use annulus_redis::store::ObjectBounds;
 use bytes::Bytes;
+use dynamo::anti_entropy::leaf;
 use dynamo::hlc::{Clock, Hlc};
 use dynamo::object::{CodecError, Object};
-use dynamo::reconcile::leaf;
-use dynamo::ring::{LEVEL_FIRST, LEVEL_NOTES};
+use dynamo::ring::{DATA_LEVEL_1, DATA_LEVEL_4};
 use dynamo::token::{SLOTS, Token, slot_tokens};
-use flushed::Flushed;
+use flushed::FlushTimes;
+use future_timestamps::FutureTimestamps;
 use ledger::Ledger;
-use notes::RemovedNotes;
 use parking_lot::Mutex;
 use prefetch::MessageQueues;
+use pruning::RecentlyPruned;
 use std::cmp::Ordering;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -84,7 +84,7 @@ pub type WallClock = Arc<dyn Fn() -> Duration + Send + Sync>;
 const WRITE_LIFETIME_MARGIN: Duration = Duration::from_secs(1);
 
 /// A placeholder token for writes without local state. Its value does not matter, because such a write always gets a new actor.
-const ANYWHERE: Token = Token(0);
+const PLACEHOLDER_TOKEN: Token = Token(0);
 
 /// The replica store of a node.
 pub struct Replica {
@@ -92,9 +92,9 @@ pub struct Replica {
     /// Hints for other members.
     pub hints: Hints,
     /// Wait queues of blocked clients.
-    pub lines: Lines,
+    pub wait_queues: WaitQueueTable,
     /// Recently changed keys, for the invalidation of client-side caches.
-    pub changes: Changes,
+    pub change_tracker: ChangeTracker,
     /// The read leases that this node holds or has granted. They allow reads without a quorum.
     pub read_leases: ReadLeases,
     /// Pauses of cross-slot transactions, for backups.
@@ -105,20 +105,20 @@ pub struct Replica {
     ring: Arc<RingState>,
     actors: Actors,
     counters: Arc<Counters>,
-    flushed: Arc<Flushed>,
+    flushed: Arc<FlushTimes>,
     leaves: Arc<Leaves>,
     grace_period: Arc<GracePeriod>,
     clock: Mutex<Clock>,
-    ahead: Ahead,
+    future_timestamps: FutureTimestamps,
     wall: WallClock,
     write_lifetime_ms: u64,
     siblings_max: usize,
     siblings_refused: AtomicU64,
     bounds: ObjectBounds,
     /// How long a read waits for a batch to be decided.
-    undecided_max: Duration,
-    notes_max: usize,
-    removed_notes: RemovedNotes,
+    undecided_timeout: Duration,
+    obsolete_entries_max: usize,
+    recently_pruned: RecentlyPruned,
 }
 
 /// An error from reading or writing a local object.
@@ -129,7 +129,7 @@ pub enum ReplicaError {
     RingChanged,
     /// The sender's ring is newer than this node's. Nothing was done.
     #[error("the sender's ring is newer than this node's")]
-    Behind,
+    RingBehind,
     /// The write would exceed the key's sibling limit. Nothing was stored.
     #[error("the key has {siblings} concurrent values, which is the limit")]
     TooManySiblings {
@@ -141,10 +141,10 @@ pub enum ReplicaError {
     Undecided,
     /// The write's timestamp was rejected. A timestamp just after the enclosed one would be accepted. Nothing was stored.
     #[error("the write's timestamp is too old")]
-    Overdue(Hlc),
+    TimestampRejected(Hlc),
     /// A transaction has written the key, so this write must be executed as a transaction too. Nothing was stored.
     #[error("the key is written by transactions")]
-    OfTransactions,
+    TransactionalKey,
     /// The node has reached its size limit for hints. Nothing was stored.
     #[error("{bytes} bytes of hints are held; the limit is {bytes_max}")]
     HintsFull {
@@ -192,12 +192,12 @@ pub struct Overlays {
 }
 
 impl Overlays {
-    /// The committer's callback. Clears the pending writes of a batch that was committed (`stored`) or has failed.
-    pub fn committed(&self, changes: &[Change], stored: bool) {
+    /// The committer's callback. Clears the pending writes of a batch that was committed or has failed.
+    pub fn committed(&self, changes: &[Change], is_committed: bool) {
         // Transaction records come first, so that a rollback marks a slot as undecided before the decided writes disappear from
         // the data.
         for overlay in [&self.slots, &self.data, &self.hints] {
-            overlay.committed(changes, stored);
+            overlay.committed(changes, is_committed);
         }
     }
 }
@@ -212,20 +212,20 @@ impl Replica {
         let reader = Reader::new(engine.clone(), limits.object_cache_bytes_max)?;
         let objects = |overlay| Objects::new(reader.clone(), committer.clone(), overlay);
         let hints = Hints::open(objects(overlays.hints), limits)?;
-        let (flushed, now) = (Arc::new(Flushed::open(engine.as_ref())?), Hlc::from_wall(millis(wall())));
+        let (flushed, now) = (Arc::new(FlushTimes::open(engine.as_ref())?), Hlc::from_wall(millis(wall())));
         let (counters, leaves) = checkpoint::restore(engine.as_ref(), committer.change_log(), &flushed, now)?;
         let mut clock = Clock::default();
-        clock.pass(flushed.newest());
+        clock.advance_to(flushed.newest());
         let (counters, leaves) = (Arc::new(counters), Arc::new(leaves));
-        recount::correct_after_failures(&overlays.data, &engine, &counters, &leaves);
+        recount::recount_on_rollback(&overlays.data, &engine, &counters, &leaves);
         let ledger = Ledger { counters: counters.clone(), leaves: leaves.clone(), flushed: flushed.clone() };
         let incarnation = ring.incarnation().as_u64_pair().1;
         let replica = Self {
             actors: Actors::new(incarnation, actor_ids, committer.clone()),
             objects: objects(overlays.data).with_ledger(ledger),
             hints,
-            lines: Lines::default(),
-            changes: Changes::default(),
+            wait_queues: WaitQueueTable::default(),
+            change_tracker: ChangeTracker::default(),
             read_leases: ReadLeases::default(),
             pauses: Pauses::default(),
             unreplicated: Unreplicated::default(),
@@ -237,28 +237,28 @@ impl Replica {
             leaves,
             grace_period: Arc::default(),
             clock: Mutex::new(clock),
-            ahead: Ahead::default(),
+            future_timestamps: FutureTimestamps::default(),
             wall,
             write_lifetime_ms: millis(limits.request_timeout + WRITE_LIFETIME_MARGIN),
             siblings_max: limits.siblings_max,
             siblings_refused: AtomicU64::new(0),
             bounds: ObjectBounds::of(limits),
-            undecided_max: limits.replica_timeout,
-            notes_max: limits.notes_max,
-            removed_notes: RemovedNotes::default(),
+            undecided_timeout: limits.replica_timeout,
+            obsolete_entries_max: limits.notes_max,
+            recently_pruned: RecentlyPruned::default(),
         };
-        replica.follow_level()?;
+        replica.apply_data_level()?;
         Ok(replica)
     }
 
     /// Enables version vector pruning and monotonic actor IDs once the ring's data level allows them. Returns whether this call
     /// enabled them.
-    fn follow_level(&self) -> Result<bool, EngineError> {
-        if self.level() < LEVEL_NOTES {
+    fn apply_data_level(&self) -> Result<bool, EngineError> {
+        if self.data_level() < DATA_LEVEL_4 {
             return Ok(false);
         }
-        self.counters.limit_notes(self.notes_max);
-        self.actors.grow(self.now_ms())
+        self.counters.set_obsolete_entries_max(self.obsolete_entries_max);
+        self.actors.enable_monotonic(self.now_ms())
     }
 
     /// Returns the engine. Its reads block: see [`Replica::reader`].
@@ -299,17 +299,18 @@ impl Replica {
 
     /// Returns the checksum of a hash slot: the sum of the hashes of its local objects.
     #[must_use]
-    pub fn slot_sum(&self, slot: u16) -> u64 {
+    pub fn slot_checksum(&self, slot: u16) -> u64 {
         let (first, last) = slot_tokens(slot);
-        self.leaves.sums(leaf(Token(first))..leaf(Token(last)) + 1).fold(0, u64::wrapping_add)
+        self.leaves.checksums(leaf(Token(first))..leaf(Token(last)) + 1).fold(0, u64::wrapping_add)
     }
 
     /// Returns whether a hash slot's checksum equals another node's `sum`, and the slot has no undecided batch here, which the
     /// other node might lack.
     #[must_use]
-    pub fn is_same(&self, slot: u16, sum: u64) -> bool {
-        let is_undecided = self.records.may_be_undecided(slot) && !fault_injection::is("undecided-ignored");
-        !is_undecided && self.slot_sum(slot) == sum
+    pub fn is_slot_in_sync(&self, slot: u16, sum: u64) -> bool {
+        let is_undecided =
+            self.records.may_be_undecided(slot) && !fault_injection::is_enabled("undecided-ignored");
+        !is_undecided && self.slot_checksum(slot) == sum
     }
 
     /// Returns the number of writes rejected for too many siblings since the node started.
@@ -326,8 +327,8 @@ impl Replica {
 
     /// Waits until all failed commits have been rolled back, and returns their number. If `failed_commits` is higher after a
     /// subsequent read, that read may have missed an acknowledged transaction.
-    pub async fn after_failures(&self) -> u64 {
-        self.committer().after_failures().await
+    pub async fn wait_for_rollbacks(&self) -> u64 {
+        self.committer().wait_for_rollbacks().await
     }
 
     /// Registers an in-flight operation that copies objects, until the guard is dropped.
@@ -353,9 +354,9 @@ impl Replica {
     /// transaction](Replica::wait_until_readable) on the key.
     ///
     /// # Errors
-    /// [`ReplicaError::RingChanged`], [`ReplicaError::Behind`], or an engine error.
+    /// [`ReplicaError::RingChanged`], [`ReplicaError::RingBehind`], or an engine error.
     pub fn read(&self, token: Token, key: &[u8], placement_epoch: u64) -> Result<Option<Bytes>, ReplicaError> {
-        Ok(self.read_hashed(token, key, placement_epoch)?.map(|known| known.value))
+        Ok(self.read_hashed(token, key, placement_epoch)?.map(|hashed| hashed.value))
     }
 
     /// Like `read`, but also returns the object's hash.
@@ -387,28 +388,30 @@ impl Replica {
     /// # Errors
     /// Fails if the engine cannot be read.
     pub fn stored(&self, storage_key: &Bytes) -> Result<Option<Bytes>, EngineError> {
-        Ok(self.objects.read(storage_key)?.map(|known| known.value))
+        Ok(self.objects.read(storage_key)?.map(|hashed| hashed.value))
     }
 
     /// Blocks until every change that was admitted under the previous ring is in the commit queue. See [`RingState::install`].
     pub fn fence_writers(&self) {
-        match self.follow_level() {
+        match self.apply_data_level() {
             // Objects that have not been written recently may have oversized version vectors too.
-            Ok(true) => self.counters.look_everywhere(),
+            Ok(true) => self.counters.schedule_full_scan(),
             Ok(false) => {}
             Err(error) => tracing::warn!(%error, "cannot reserve monotonic actor identifiers"),
         }
-        self.records.objects.overlay.pass_through();
-        self.objects.overlay.pass_through();
+        self.records.objects.overlay.fence();
+        self.objects.overlay.fence();
     }
 
     /// Returns the ring's data level, which determines the formats that may be written.
-    fn level(&self) -> u32 {
-        self.ring.look(|installed| installed.view.ring().level).unwrap_or(LEVEL_FIRST)
+    fn data_level(&self) -> u32 {
+        self.ring.with_current(|installed| installed.view.ring().level).unwrap_or(DATA_LEVEL_1)
     }
 
     fn admit(&self, token: Token, placement_epoch: u64) -> Result<(), ReplicaError> {
-        self.ring.look(|installed| admit(installed, token, placement_epoch)).unwrap_or(Err(ReplicaError::Behind))
+        self.ring
+            .with_current(|installed| admit(installed, token, placement_epoch))
+            .unwrap_or(Err(ReplicaError::RingBehind))
     }
 
     /// Returns a stopped copy of the clock, for timestamping a transaction's writes. It does not advance while the transaction
@@ -416,7 +419,7 @@ impl Replica {
     #[must_use]
     pub fn stopped_clock(&self) -> Clock {
         let mut clock = Clock::default();
-        clock.pass(self.now());
+        clock.advance_to(self.now());
         clock
     }
 
@@ -429,9 +432,10 @@ impl Replica {
 
     /// Advances the hybrid logical clock past another node's timestamp, so that later local timestamps are higher.
     pub fn observe(&self, timestamp: Hlc) {
-        let wall = if fault_injection::is("clock-jump-accepted") { timestamp.millis() } else { self.now_ms() };
+        let wall =
+            if fault_injection::is_enabled("clock-jump-accepted") { timestamp.millis() } else { self.now_ms() };
         self.clock.lock().observe(timestamp, wall);
-        self.ahead.note(timestamp, wall);
+        self.future_timestamps.record(timestamp, wall);
     }
 
     fn observe_object(&self, object: &Object) {
@@ -446,10 +450,10 @@ fn millis(time: Duration) -> u64 {
 }
 
 /// Checks that the sender's placement epoch for the token equals this node's. The rings themselves may have different epochs.
-fn admit(installed: &Installed, token: Token, placement_epoch: u64) -> Result<(), ReplicaError> {
+fn admit(installed: &InstalledRing, token: Token, placement_epoch: u64) -> Result<(), ReplicaError> {
     match placement_epoch.cmp(&installed.view.placement_epoch(token)) {
-        Ordering::Greater => Err(ReplicaError::Behind),
-        Ordering::Less if !fault_injection::is("stale-epoch-accepted") => Err(ReplicaError::RingChanged),
+        Ordering::Greater => Err(ReplicaError::RingBehind),
+        Ordering::Less if !fault_injection::is_enabled("stale-epoch-accepted") => Err(ReplicaError::RingChanged),
         Ordering::Less | Ordering::Equal => Ok(()),
     }
 }

@@ -13,9 +13,9 @@ mod record;
 pub use record::RecordChange;
 
 use super::ledger::Ledger;
-use crate::storage::{Change, Committer, EngineError, Reader, Reservation, Space, Submitted, Work};
+use crate::storage::{Change, Committer, EngineError, Keyspace, Reader, Reservation, Submitted, Work};
 use bytes::{BufMut, Bytes, BytesMut};
-use dynamo::reconcile::item_hash;
+use dynamo::anti_entropy::item_hash;
 use futures::future::{BoxFuture, FutureExt, OptionFuture, join_all};
 use parking_lot::{Mutex, MutexGuard};
 use quick_cache::Weighter;
@@ -37,22 +37,22 @@ pub type Prefetch = OptionFuture<BoxFuture<'static, ()>>;
 
 /// Pending and cached objects of one keyspace, shared with the committer's callback.
 pub struct Overlay {
-    space: Space,
+    space: Keyspace,
     shards: Vec<Mutex<Shard>>,
-    on_taken_back: OnceLock<OnTakenBack>,
+    rollback_callback: OnceLock<RollbackCallback>,
 }
 
 /// A callback for writes that a failed commit has rolled back. It runs under the shard's lock, and receives the key and the value
 /// that was rolled back. It must read the engine to find the key's current value, because the failed commit may have been written
 /// anyway.
-pub type OnTakenBack = Box<dyn Fn(&Bytes, Option<&Bytes>) + Send + Sync>;
+pub type RollbackCallback = Box<dyn Fn(&Bytes, Option<&Bytes>) + Send + Sync>;
 
 /// One lock shard of an overlay. A fast hash function is sufficient, because each key contains its token, which is already a
 /// keyed hash.
 struct Shard {
     pending: HashMap<Bytes, Option<Hashed>, FxBuildHasher>,
     /// Committed values. An entry is valid only while its key has no pending write.
-    cache: Cache<Bytes, Cached, Size, FxBuildHasher>,
+    cache: Cache<Bytes, Cached, ByteWeighter, FxBuildHasher>,
     /// Maximum size of a cached object, in bytes.
     cached_bytes_max: usize,
     /// Number of changes whose commit has finished, successfully or not.
@@ -94,28 +94,33 @@ fn in_one_allocation(key: &[u8], value: &[u8]) -> (Bytes, Bytes) {
 }
 
 /// Returns whether a key and its value are [`in_one_allocation`].
-fn are_together(key: &[u8], value: &[u8]) -> bool {
+fn are_contiguous(key: &[u8], value: &[u8]) -> bool {
     key.as_ptr_range().end == value.as_ptr()
 }
 
 /// Returns the size that an object is charged in the cache, in bytes.
-fn counted_bytes(key: &[u8], value: &[u8]) -> usize {
+fn charged_bytes(key: &[u8], value: &[u8]) -> usize {
     CACHED_OVERHEAD_BYTES + key.len() + value.len()
 }
 
 #[derive(Clone, Debug)]
-struct Size;
+struct ByteWeighter;
 
-impl Weighter<Bytes, Cached> for Size {
+impl Weighter<Bytes, Cached> for ByteWeighter {
     fn weight(&self, key: &Bytes, cached: &Cached) -> u64 {
-        counted_bytes(key, cached.value.as_deref().unwrap_or_default()) as u64
+        charged_bytes(key, cached.value.as_deref().unwrap_or_default()) as u64
     }
 }
 
 impl Shard {
     fn new(cache_bytes: usize) -> Self {
-        let cache =
-            Cache::with(cache_bytes / 1024, cache_bytes as u64, Size, FxBuildHasher, DefaultLifecycle::default());
+        let cache = Cache::with(
+            cache_bytes / 1024,
+            cache_bytes as u64,
+            ByteWeighter,
+            FxBuildHasher,
+            DefaultLifecycle::default(),
+        );
         Self { pending: HashMap::default(), cache, cached_bytes_max: cache_bytes / 4, committed: 0 }
     }
 
@@ -131,14 +136,14 @@ impl Shard {
     /// Returns the hash of a key's newest value, without reading the value. The outer `None` means that it must be read from the
     /// engine.
     fn hash(&self, key: &[u8]) -> Option<Option<u64>> {
-        let pending = self.pending.get(key).map(|known| known.as_ref().map(|known| known.hash));
+        let pending = self.pending.get(key).map(|hashed| hashed.as_ref().map(|hashed| hashed.hash));
         pending.or_else(|| self.cache.get(key).map(|cached| Some(cached.hash)))
     }
 
     /// Returns whether a change is the newest pending one of its key, by comparing pointers: each write has its own allocation
     /// for its value, and each removal for its key.
     fn is_newest(&self, key: &Bytes, value: Option<&Bytes>) -> bool {
-        let is_same = |one: &Bytes, other: &Bytes| one.as_ptr_range() == other.as_ptr_range();
+        let is_same = |left: &Bytes, right: &Bytes| left.as_ptr_range() == right.as_ptr_range();
         match (self.pending.get_key_value(key), value) {
             (Some((_, Some(pending))), Some(value)) => is_same(&pending.value, value),
             (Some((removed, None)), None) => is_same(removed, key),
@@ -150,9 +155,9 @@ impl Shard {
     /// value from the engine. Other values are cached without copying, and only if they are [`in_one_allocation`] with their key.
     /// A slice of a larger buffer, such as a page copied from another node, would retain that buffer.
     fn cache(&mut self, key: Bytes, Hashed { value, hash }: Hashed) {
-        if counted_bytes(&key, &value) > self.cached_bytes_max {
+        if charged_bytes(&key, &value) > self.cached_bytes_max {
             self.cache.insert(Bytes::copy_from_slice(&key), Cached { value: None, hash });
-        } else if are_together(&key, &value) {
+        } else if are_contiguous(&key, &value) {
             self.cache.insert(key, Cached { value: Some(value), hash });
         } else {
             self.cache.remove(&key);
@@ -163,19 +168,19 @@ impl Shard {
 impl Overlay {
     /// Creates an empty overlay for a keyspace, which caches up to `cache_bytes` bytes of keys and objects.
     #[must_use]
-    pub fn new(space: Space, cache_bytes: usize) -> Arc<Self> {
+    pub fn new(space: Keyspace, cache_bytes: usize) -> Arc<Self> {
         let shards = (0..SHARDS).map(|_| Mutex::new(Shard::new(cache_bytes / SHARDS))).collect();
-        Arc::new(Self { space, shards, on_taken_back: OnceLock::new() })
+        Arc::new(Self { space, shards, rollback_callback: OnceLock::new() })
     }
 
     /// Registers the callback for rolled-back writes, with which counters are corrected. Only the first call has an effect.
-    pub fn tell_of_taken_back(&self, told: OnTakenBack) {
-        let _ = self.on_taken_back.set(told);
+    pub fn on_rollback(&self, callback: RollbackCallback) {
+        let _ = self.rollback_callback.set(callback);
     }
 
     /// Called by the committer when a batch has been committed or has failed. Removes the batch's pending writes, except those
     /// that a later change has replaced, so that reads use the committed value again.
-    pub fn committed(&self, changes: &[Change], stored: bool) {
+    pub fn committed(&self, changes: &[Change], is_committed: bool) {
         for change in changes {
             let (space, key, value) = match change {
                 Change::Put { space, key, value } => (space, key, Some(value)),
@@ -190,12 +195,12 @@ impl Overlay {
             let pending = if newest { shard.pending.remove_entry(key) } else { None };
             match pending {
                 // Only the newest change of a key is worth caching, because a replaced one is never read again.
-                Some((key, Some(known))) if stored => shard.cache(key, known),
+                Some((key, Some(hashed))) if is_committed => shard.cache(key, hashed),
                 // The committed value is unknown until it is read from the engine.
                 _ => drop(shard.cache.remove(key)),
             }
-            if let Some(told) = self.on_taken_back.get().filter(|_| newest && !stored) {
-                told(key, value);
+            if let Some(callback) = self.rollback_callback.get().filter(|_| newest && !is_committed) {
+                callback(key, value);
             }
         }
     }
@@ -207,7 +212,7 @@ impl Overlay {
     }
 
     /// Blocks until every change that was being computed at the time of the call is in the commit queue.
-    pub fn pass_through(&self) {
+    pub fn fence(&self) {
         for shard in &self.shards {
             drop(shard.lock());
         }
@@ -222,9 +227,9 @@ impl Overlay {
         // Data keys start with an 8-byte token, and hint keys with a 16-byte UUID followed by the token. The token's last byte
         // selects the shard, because its low bits are uniformly distributed.
         let at = match self.space {
-            Space::Data | Space::Meta => 7,
-            Space::Hints => 23,
-            Space::Slots => 1,
+            Keyspace::Data | Keyspace::Meta => 7,
+            Keyspace::Hints => 23,
+            Keyspace::Slots => 1,
         };
         let byte = key.get(at).copied().unwrap_or(0);
         usize::from(byte) % SHARDS
@@ -266,8 +271,8 @@ impl Objects {
         let shard = self.overlay.shard(key);
         let (committed, hash, cached_bytes_max) = {
             let shard = shard.lock();
-            if let Some(known) = shard.get(key) {
-                return Ok(known);
+            if let Some(hashed) = shard.get(key) {
+                return Ok(hashed);
             }
             (shard.committed, shard.hash(key).flatten(), shard.cached_bytes_max)
         };
@@ -277,7 +282,7 @@ impl Objects {
         if let Some(hash) = hash.filter(|_| is_same(&shard.lock())) {
             return Ok(Some(Hashed { value, hash }));
         }
-        let (key, value) = match counted_bytes(key, &value) > cached_bytes_max {
+        let (key, value) = match charged_bytes(key, &value) > cached_bytes_max {
             true => (Bytes::copy_from_slice(key), value),
             false => in_one_allocation(key, &value),
         };
@@ -321,23 +326,23 @@ impl Objects {
     /// # Errors
     /// Fails if the engine cannot be read.
     pub fn hash(&self, key: &[u8]) -> Result<Option<u64>, EngineError> {
-        let known = self.overlay.shard(key).lock().hash(key);
-        match known {
+        let hashed = self.overlay.shard(key).lock().hash(key);
+        match hashed {
             Some(hash) => Ok(hash),
-            None => Ok(self.read(key)?.map(|known| known.hash)),
+            None => Ok(self.read(key)?.map(|hashed| hashed.hash)),
         }
     }
 
     /// Returns the newest value of a key whose shard is locked.
     fn current(&self, shard: &MutexGuard<'_, Shard>, key: &[u8]) -> Result<Option<Hashed>, EngineError> {
-        if let Some(known) = shard.get(key) {
-            return Ok(known);
+        if let Some(hashed) = shard.get(key) {
+            return Ok(hashed);
         }
-        let known = |value| match shard.hash(key).flatten() {
+        let hashed = |value| match shard.hash(key).flatten() {
             Some(hash) => Hashed { value, hash },
             None => Hashed::new(key, value),
         };
-        Ok(self.reader.get(self.overlay.space, key)?.map(known))
+        Ok(self.reader.get(self.overlay.space, key)?.map(hashed))
     }
 
     /// Atomically updates one key. `decide` receives the newest value, and returns the value to store, or `None` to leave it
@@ -402,11 +407,11 @@ mod tests {
     /// Returns objects on an in-memory engine, and the engine itself, so that a test can bypass the cache.
     fn objects(cache_bytes: usize) -> (Objects, Arc<dyn Engine>) {
         let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
-        let overlay = Overlay::new(Space::Data, cache_bytes);
-        let told = overlay.clone();
+        let overlay = Overlay::new(Keyspace::Data, cache_bytes);
+        let shared = overlay.clone();
         let committer =
-            Committer::inline(engine.clone(), &Limits::default(), COMMIT_TIME, move |changes, stored| {
-                told.committed(changes, stored.is_ok());
+            Committer::inline(engine.clone(), &Limits::default(), COMMIT_TIME, move |changes, outcome| {
+                shared.committed(changes, outcome.is_ok());
             });
         (Objects::new(Reader::new(engine.clone(), cache_bytes).unwrap(), committer, overlay), engine)
     }
@@ -414,25 +419,25 @@ mod tests {
     async fn put(objects: &Objects, number: u64, value: &'static [u8]) -> Submitted {
         let reservation = objects.committer.reserve(100).await.unwrap();
         let decide = |_| Ok::<_, EngineError>((Some(Bytes::from_static(value)), ()));
-        objects.update(key(number), reservation, decide).unwrap().1.expect("it decided to store")
+        objects.update(key(number), reservation, decide).unwrap().1.expect("the update stores a value")
     }
 
-    fn behind(engine: &Arc<dyn Engine>, number: u64, value: &'static [u8]) {
+    fn put_bypassing_cache(engine: &Arc<dyn Engine>, number: u64, value: &'static [u8]) {
         let value = Bytes::from_static(value);
-        engine.commit(&[Change::Put { space: Space::Data, key: key(number), value }]).unwrap();
+        engine.commit(&[Change::Put { space: Keyspace::Data, key: key(number), value }]).unwrap();
     }
 
     #[tokio::test]
     async fn recent_reads_and_commits_are_cached_and_removals_are_visible() {
         let (objects, engine) = objects(SHARDS << 20);
         put(&objects, 1, b"one").await.await.unwrap();
-        behind(&engine, 1, b"changed without the objects' knowledge");
+        put_bypassing_cache(&engine, 1, b"changed without the objects' knowledge");
         assert_eq!(objects.read(&key(1)).unwrap().unwrap().value, "one");
-        behind(&engine, 2, b"two");
+        put_bypassing_cache(&engine, 2, b"two");
         assert_eq!(objects.read(&key(2)).unwrap().unwrap().value, "two");
-        behind(&engine, 2, b"changed too");
+        put_bypassing_cache(&engine, 2, b"changed too");
         assert_eq!(objects.read(&key(2)).unwrap().unwrap().value, "two");
-        let reservation = objects.committer.reserve_control().await;
+        let reservation = objects.committer.reserve_maintenance().await;
         let removed = objects.remove_if(&key(1), reservation, |value| value == "one").unwrap().unwrap();
         assert!(objects.read(&key(1)).unwrap().is_none());
         removed.await.unwrap();
@@ -449,20 +454,20 @@ mod tests {
         assert_eq!(objects.read(&key(1)).unwrap().unwrap().value, "second");
         second.await.unwrap();
         assert_eq!(objects.read(&key(1)).unwrap().unwrap().value, "second");
-        assert_eq!(engine.get(Space::Data, &key(1)).unwrap().unwrap(), "second");
+        assert_eq!(engine.get(Keyspace::Data, &key(1)).unwrap().unwrap(), "second");
     }
 
     #[tokio::test(start_paused = true)]
     async fn removal_stays_pending_when_an_earlier_removal_commits() {
         let ((objects, engine), key) = (objects(SHARDS << 20), key(1));
         let remove = |reservation| objects.remove_if(&key, reservation, |_| true).unwrap().unwrap();
-        behind(&engine, 1, b"old");
-        let first = remove(objects.committer.reserve_control().await);
+        put_bypassing_cache(&engine, 1, b"old");
+        let first = remove(objects.committer.reserve_maintenance().await);
         drop(put(&objects, 1, b"between").await);
         tokio::time::sleep(COMMIT_TIME / 2).await;
-        let second = remove(objects.committer.reserve_control().await);
+        let second = remove(objects.committer.reserve_maintenance().await);
         first.await.unwrap();
-        assert_eq!(engine.get(Space::Data, &key).unwrap().unwrap(), "between");
+        assert_eq!(engine.get(Keyspace::Data, &key).unwrap().unwrap(), "between");
         assert!(objects.read(&key).unwrap().is_none());
         second.await.unwrap();
         assert!(!objects.overlay.has_pending());
@@ -473,9 +478,9 @@ mod tests {
         let (objects, engine) = objects(SHARDS * 1000);
         put(&objects, 1, &[1; 900]).await.await.unwrap();
         let hash = objects.hash(&key(1)).unwrap();
-        behind(&engine, 1, b"changed without the objects' knowledge");
+        put_bypassing_cache(&engine, 1, b"changed without the objects' knowledge");
         assert_eq!(objects.hash(&key(1)).unwrap(), hash);
-        assert_eq!(objects.read(&key(1)).unwrap().map(|known| known.hash), hash);
+        assert_eq!(objects.read(&key(1)).unwrap().map(|hashed| hashed.hash), hash);
         put(&objects, 1, &[2; 900]).await.await.unwrap();
         assert_ne!(objects.hash(&key(1)).unwrap(), hash);
     }
@@ -484,7 +489,7 @@ mod tests {
     async fn cache_respects_its_size_limit_and_zero_disables_it() {
         let (objects, engine) = objects(0);
         put(&objects, 1, b"one").await.await.unwrap();
-        behind(&engine, 1, b"changed");
+        put_bypassing_cache(&engine, 1, b"changed");
         assert_eq!(objects.read(&key(1)).unwrap().unwrap().value, "changed");
         let mut shard = Shard::new(10_000);
         let mut cache = |number, bytes| {
@@ -494,6 +499,6 @@ mod tests {
         (0..100).for_each(|number| cache(number, 1000));
         cache(99, 9000);
         assert!(shard.cache.weight() <= 10_000 && shard.cache.len() > 4, "{}", shard.cache.weight());
-        assert!(shard.get(&key(99)).is_none(), "too large to be cached, and the smaller one is not it");
+        assert!(shard.get(&key(99)).is_none(), "an oversized value evicts the key's older value");
     }
 }

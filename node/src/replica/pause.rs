@@ -8,7 +8,8 @@ use tokio::time::Instant;
 /// How long a pause lasts if the backup does not end it.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// The expiry time of each active pause, by snapshot ID. During a pause, this node rejects new locks and intents.
+/// The expiry time of each active pause, by snapshot ID. During a pause, this node rejects new slot locks and new
+/// intents (the prepared writes of cross-slot transactions).
 #[derive(Default)]
 pub struct Pauses(Mutex<BTreeMap<u64, Instant>>);
 
@@ -22,7 +23,7 @@ impl Pauses {
 
     /// Returns the expiry time of a pause, or `None` if it is no longer active.
     #[must_use]
-    pub fn until(&self, id: u64) -> Option<Instant> {
+    pub fn expiry(&self, id: u64) -> Option<Instant> {
         self.0.lock().get(&id).copied().filter(|until| *until > Instant::now())
     }
 
@@ -33,7 +34,7 @@ impl Pauses {
 
     /// Returns whether any pause is active.
     #[must_use]
-    pub fn any(&self) -> bool {
+    pub fn is_any_active(&self) -> bool {
         self.0.lock().values().any(|until| *until > Instant::now())
     }
 }

@@ -43,11 +43,11 @@ impl Replica {
     pub fn prefetch<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> Prefetch {
         let installed = self.reader().is_slow().then(|| self.ring.load()).flatten();
         let Some(installed) = installed else { return None.into() };
-        let own = keys.into_iter().filter_map(|key| {
+        let local_keys = keys.into_iter().filter_map(|key| {
             let token = installed.view.token(key.as_ref());
-            installed.placement(token).names(installed.me?).then(|| storage_key(token, key.as_ref()))
+            installed.placement(token).contains(installed.me?).then(|| storage_key(token, key.as_ref()))
         });
-        self.objects.prefetch(own)
+        self.objects.prefetch(local_keys)
     }
 
     /// Prefetches objects by their storage keys.
@@ -67,7 +67,7 @@ impl Replica {
         if !self.reader().is_slow() && queue.try_lock().is_ok() {
             return None;
         }
-        let turn = queue.lock().await;
+        let guard = queue.lock().await;
         self.prefetch_record(slot).await;
         let mut keys = Vec::new();
         if let Message::Read { keys: read, .. } | Message::AcceptIf(_, read) = message {
@@ -83,6 +83,6 @@ impl Replica {
         keys.sort_unstable();
         keys.dedup();
         self.prefetch(keys).await;
-        Some(turn)
+        Some(guard)
     }
 }

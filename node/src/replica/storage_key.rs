@@ -6,7 +6,7 @@ use dynamo::token::Token;
 /// Length of the token at the start of a storage key.
 const TOKEN_BYTES: usize = 8;
 /// Keys up to this length are looked up without a heap allocation.
-const USUAL_KEY_BYTES_MAX: usize = 120;
+const STACK_KEY_BYTES_MAX: usize = 120;
 
 /// Returns the storage key: the big-endian token followed by the key. A partition is thus one contiguous key range, for any
 /// number of partitions.
@@ -18,18 +18,18 @@ pub fn storage_key(token: Token, key: &[u8]) -> Bytes {
     Bytes::from(bytes)
 }
 
-/// Calls `look` with a temporary storage key, which is built on the stack unless the key is unusually long.
-pub(super) fn with_storage_key<T>(token: Token, key: &[u8], look: impl FnOnce(&[u8]) -> T) -> T {
-    let mut room = [0; TOKEN_BYTES + USUAL_KEY_BYTES_MAX];
+/// Calls `f` with a temporary storage key, which is built on the stack unless the key is unusually long.
+pub(super) fn with_storage_key<T>(token: Token, key: &[u8], f: impl FnOnce(&[u8]) -> T) -> T {
+    let mut buffer = [0; TOKEN_BYTES + STACK_KEY_BYTES_MAX];
     let bytes = TOKEN_BYTES + key.len();
-    match room.get_mut(..bytes) {
+    match buffer.get_mut(..bytes) {
         Some(short) => {
             let (first, rest) = short.split_at_mut(TOKEN_BYTES);
             first.copy_from_slice(&token.0.to_be_bytes());
             rest.copy_from_slice(key);
-            look(short)
+            f(short)
         }
-        None => look(&storage_key(token, key)),
+        None => f(&storage_key(token, key)),
     }
 }
 

@@ -6,13 +6,13 @@
 
 use super::{Objects, RecordChange, Replica, ReplicaError, storage_key, token_and_key};
 use crate::fault_injection;
-use crate::storage::{EngineError, Purpose, ScanRange, Space, Submitted};
+use crate::storage::{EngineError, Keyspace, Purpose, ScanRange, Submitted};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{CodecError, Object};
 use dynamo::token::{SLOTS, Token, slot, slot_tokens};
 use dynamo::transaction::{
-    Answer, BallotNumber, BatchId, Condition, Item, Message, OwnCopy, Proposal, Record, Rejection,
+    Answer, BallotNumber, BatchId, Condition, Item, LocalCopy, Message, Proposal, Record, Rejection,
 };
 use futures::future::try_join_all;
 use std::convert::Infallible;
@@ -23,7 +23,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 /// Number of notifiers for the tasks that wait for a decision. Several slots share each notifier.
-const WAKERS: usize = 256;
+const NOTIFIERS: usize = 256;
 /// Approximate size of a record, excluding the keys and objects of its batch.
 const RECORD_BYTES: usize = 256;
 
@@ -44,18 +44,18 @@ impl Records {
                 slot.store(true, Ordering::Release);
             }
         };
-        objects.reader.engine().visit(Space::Slots, &ScanRange::everything(), &mut |key, record| {
+        objects.reader.engine().visit(Keyspace::Slots, &ScanRange::everything(), &mut |key, record| {
             let record = Record::decode(Bytes::copy_from_slice(record));
             if record.is_ok_and(|record| record.undecided().is_some()) {
                 mark(&undecided, key);
             }
             ControlFlow::Continue(())
         })?;
-        objects.overlay.tell_of_taken_back({
+        objects.overlay.on_rollback({
             let undecided = undecided.clone();
             Box::new(move |key, _| mark(&undecided, key))
         });
-        let decided = (0..WAKERS).map(|_| Notify::new()).collect();
+        let decided = (0..NOTIFIERS).map(|_| Notify::new()).collect();
         Ok(Self { objects, undecided, decided })
     }
 
@@ -63,14 +63,14 @@ impl Records {
         self.undecided[usize::from(slot)].load(Ordering::Acquire)
     }
 
-    fn look<R>(&self, slot: u16, look: impl FnOnce(&Record) -> R) -> Result<R, ReplicaError> {
-        let looked = self.objects.look(&slot_key(slot), |record| Ok::<_, CodecError>(look(&decode(record)?)));
-        Ok(looked??)
+    fn inspect<R>(&self, slot: u16, f: impl FnOnce(&Record) -> R) -> Result<R, ReplicaError> {
+        let result = self.objects.inspect(&slot_key(slot), |record| Ok::<_, CodecError>(f(&decode(record)?)));
+        Ok(result??)
     }
 
     /// Clears the slot's flag unless its last batch is undecided, and wakes the tasks that wait for the slot.
     fn unmark_if_decided(&self, slot: u16) -> Result<(), ReplicaError> {
-        self.look(slot, |record| {
+        self.inspect(slot, |record| {
             if record.undecided().is_none() {
                 self.undecided[usize::from(slot)].store(false, Ordering::Release);
             }
@@ -80,20 +80,20 @@ impl Records {
     }
 
     /// Waits until `batch` is no longer the slot's undecided batch.
-    async fn wait_for(&self, slot: u16, batch: BatchId, until: Instant) -> Result<(), ReplicaError> {
+    async fn wait_for(&self, slot: u16, batch: BatchId, deadline: Instant) -> Result<(), ReplicaError> {
         loop {
-            let mut woken = std::pin::pin!(self.decided[usize::from(slot) % WAKERS].notified());
+            let mut woken = std::pin::pin!(self.decided[usize::from(slot) % NOTIFIERS].notified());
             woken.as_mut().enable();
-            if self.look(slot, Record::undecided)? != Some(batch) {
+            if self.inspect(slot, Record::undecided)? != Some(batch) {
                 return Ok(());
             }
-            timeout_at(until, woken).await.map_err(|_| ReplicaError::Undecided)?;
+            timeout_at(deadline, woken).await.map_err(|_| ReplicaError::Undecided)?;
         }
     }
 
     /// Wakes the tasks that wait for a batch on the slot.
     fn wake(&self, slot: u16) {
-        self.decided[usize::from(slot) % WAKERS].notify_waiters();
+        self.decided[usize::from(slot) % NOTIFIERS].notify_waiters();
     }
 }
 
@@ -103,23 +103,23 @@ impl Replica {
     ///
     /// # Errors
     /// [`ReplicaError`]. Nothing is changed in that case.
-    pub async fn answer(
+    pub async fn handle_message(
         &self,
         slot: u16,
         message: Message,
         placement_epoch: u64,
     ) -> Result<(Answer, Option<Submitted>), ReplicaError> {
-        let _turn = self.prefetch_for(slot, &message).await;
+        let _guard = self.prefetch_for(slot, &message).await;
         match message {
             Message::Prepare(ballot) => {
                 let promise = |record: &mut Record| match record.promise(ballot) {
                     Ok(()) => {
-                        let found = record.found(|key| Ok(self.own_copy(key)?.item.object));
+                        let found = record.last_accepted(|key| Ok(self.local_copy(key)?.item.object));
                         found.map(|found| (Vec::new(), Answer::Promised(found)))
                     }
                     Err(promised) => Ok((Vec::new(), Answer::Refused(promised))),
                 };
-                self.change_record(slot, Some(placement_epoch), (Purpose::Data, 0), promise).await
+                self.update_record(slot, Some(placement_epoch), (Purpose::Data, 0), promise).await
             }
             Message::Read { ballot, decided, keys } => {
                 self.announced_flushes().wait(keys.iter().map(key_of)).await;
@@ -127,14 +127,14 @@ impl Replica {
                     self.apply(slot, id, Vec::new()).await?;
                 }
                 // Read under the record's lock, so that the writes of a higher ballot are ordered after all of these reads.
-                let answer = self.records.look(slot, |record| -> Result<Answer, ReplicaError> {
+                let answer = self.records.inspect(slot, |record| -> Result<Answer, ReplicaError> {
                     self.admit(slot_token(slot), placement_epoch)?;
                     if let Err(promised) = record.check_promise(ballot) {
                         return Ok(Answer::Refused(promised));
                     }
                     let objects = keys.iter().map(|(key, hash)| {
-                        let known = self.own_copy(key)?;
-                        Ok((known.hash != *hash).then_some(known.item.object))
+                        let copy = self.local_copy(key)?;
+                        Ok((copy.hash != *hash).then_some(copy.item.object))
                     });
                     Ok(Answer::Objects(objects.collect::<Result<_, ReplicaError>>()?))
                 });
@@ -148,7 +148,7 @@ impl Replica {
                 let mut before: Vec<Item> = before.cloned().collect();
                 // Skip the previous batch's objects if that batch was accepted here. Even if a failed commit rolls it back,
                 // `Record::accept` still merges them.
-                if !before.is_empty() && self.records.look(slot, |record| record.has_previous(&proposal))? {
+                if !before.is_empty() && self.records.inspect(slot, |record| record.has_previous(&proposal))? {
                     before.clear();
                 }
                 if let Some(previous) = proposal.previous
@@ -179,33 +179,33 @@ impl Replica {
             // A pause blocks only new intents. An intent that a later ballot proposes again cannot lead to a commit, and is
             // needed to resolve other intents.
             let is_new_intent = proposal.condition.is_some() && proposal.id.ballot == proposal.ballot;
-            if is_new_intent && self.pauses.any() && !fault_injection::is("cut-unpaused") {
+            if is_new_intent && self.pauses.is_any_active() && !fault_injection::is_enabled("cut-unpaused") {
                 return Err(ReplicaError::Undecided);
             }
             for (key, hash) in keys {
-                if self.own_copy(key)?.hash != *hash {
+                if self.local_copy(key)?.hash != *hash {
                     return Ok((Vec::new(), Answer::Differs));
                 }
             }
             match record.accept(proposal) {
                 Ok(decided) => Ok((decided, Answer::Accepted)),
                 Err(Rejection::Promised(promised)) => Ok((Vec::new(), Answer::Refused(promised))),
-                // Another batch was accepted after the [check](Replica::lacks) for missing objects.
-                Err(Rejection::Lacks(_)) => Err(ReplicaError::Undecided),
+                // Another batch was accepted after the [check](Replica::missing_keys) for missing objects.
+                Err(Rejection::MissingKeys(_)) => Err(ReplicaError::Undecided),
             }
         };
-        self.change_record(slot, Some(placement_epoch), (purpose, bytes), accept).await
+        self.update_record(slot, Some(placement_epoch), (purpose, bytes), accept).await
     }
 
-    /// Returns the keys whose current objects must be sent with a proposal: see [`Record::lacks`].
+    /// Returns the keys whose current objects must be sent with a proposal: see [`Record::missing_keys`].
     ///
     /// # Errors
     /// Fails if the engine cannot be read.
-    pub fn lacks(&self, slot: u16, proposal: &Proposal) -> Result<Vec<Bytes>, ReplicaError> {
+    pub fn missing_keys(&self, slot: u16, proposal: &Proposal) -> Result<Vec<Bytes>, ReplicaError> {
         if !self.records.may_be_undecided(slot) {
             return Ok(Vec::new());
         }
-        self.records.look(slot, |record| record.lacks(proposal))
+        self.records.inspect(slot, |record| record.missing_keys(proposal))
     }
 
     /// Merges a decided batch into the local data. The epoch is not checked: if the preference list has changed, a quorum of both
@@ -216,22 +216,22 @@ impl Replica {
     /// [`ReplicaError`]. Nothing is changed in that case.
     pub async fn apply(&self, slot: u16, id: BatchId, mut items: Vec<Item>) -> Result<(), ReplicaError> {
         // A batch that was accepted here before the disk filled up is applied from its record, without reserving more space.
-        if !self.committer().has_room() && self.undecided_batch(slot)? == Some(id) {
+        if !self.committer().has_disk_space() && self.undecided_batch(slot)? == Some(id) {
             items.clear();
         }
         let (purpose, bytes) = (self.purpose_of_items(&items)?, items.iter().map(bytes_of).sum());
         let decide = |record: &mut Record| {
             // The batch that replaces an aborted intent is the first of its ballot.
             let has_same_id =
-                fault_injection::is("abort-keeps-id") && id.number == 1 && record.condition().is_some();
-            let own = record.decide(record.undecided().filter(|_| has_same_id).unwrap_or(id));
-            Ok((if own.is_empty() { items } else { own }, ()))
+                fault_injection::is_enabled("abort-keeps-id") && id.number == 1 && record.condition().is_some();
+            let accepted = record.decide(record.undecided().filter(|_| has_same_id).unwrap_or(id));
+            Ok((if accepted.is_empty() { items } else { accepted }, ()))
         };
-        self.change_record(slot, None, (purpose, bytes), decide).await.map(drop)
+        self.update_record(slot, None, (purpose, bytes), decide).await.map(drop)
     }
 
     /// Updates a slot's record with `change`, and merges the items that it returns into the objects, in one commit.
-    async fn change_record<R>(
+    async fn update_record<R>(
         &self,
         slot: u16,
         placement_epoch: Option<u64>,
@@ -240,8 +240,8 @@ impl Replica {
     ) -> Result<(R, Option<Submitted>), ReplicaError> {
         // Even on a full disk, new ballots are promised so that transactions can read, and batches that were already accepted are
         // applied.
-        let reservation = match bytes == 0 && !self.committer().has_room() {
-            true => self.committer().reserve_control().await,
+        let reservation = match bytes == 0 && !self.committer().has_disk_space() {
+            true => self.committer().reserve_maintenance().await,
             false => self.committer().reserve_for(purpose, bytes + RECORD_BYTES).await?,
         };
         // A decision is the only change without an epoch. Its commit can be deferred, because the batch is already durable in the
@@ -279,9 +279,9 @@ impl Replica {
         let changed =
             self.records.objects.update_with(slot_key(slot), &self.objects, reservation, decide, merge)?;
         newest.iter().for_each(|object| self.observe_object(object));
-        keys.iter().zip(&newest).for_each(|(key, object)| self.note_hidden(slot, key, object));
-        self.lines.changed(&keys);
-        keys.iter().for_each(|key| self.changes.note(key));
+        keys.iter().zip(&newest).for_each(|(key, object)| self.mark_if_hidden(slot, key, object));
+        self.wait_queues.mark_changed(&keys);
+        keys.iter().for_each(|key| self.change_tracker.record(key));
         if is_decided && self.records.may_be_undecided(slot) {
             self.records.unmark_if_decided(slot)?;
         } else if has_ended {
@@ -294,25 +294,26 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if the engine cannot be read.
-    pub fn own_copy(&self, key: &Bytes) -> Result<OwnCopy, ReplicaError> {
-        let known = self.objects.read(&storage_key(self.token_of(key), key))?.unwrap_or_default();
+    pub fn local_copy(&self, key: &Bytes) -> Result<LocalCopy, ReplicaError> {
+        let hashed = self.objects.read(&storage_key(self.token_of(key), key))?.unwrap_or_default();
         // Include the flush time in the hash, even for missing keys, so that a leader that has missed a flush differs from the
         // other replicas. Otherwise its writes could get timestamps before the flush.
-        let hash = known.hash.wrapping_add(self.flushed.of(key).0);
-        Ok(OwnCopy { item: Item { key: key.clone(), object: known.value }, hash })
+        let hash = hashed.hash.wrapping_add(self.flushed.time_of(key).0);
+        Ok(LocalCopy { item: Item { key: key.clone(), object: hashed.value }, hash })
     }
 
     /// Returns the keys of the last batch that was accepted on a slot, and of the batch before it. Returns none if the record
     /// cannot be read.
     pub(super) fn keys_of_last_batch(&self, slot: u16) -> Vec<Bytes> {
-        let found = self.records.look(slot, |record| record.found(|_| Ok::<_, Infallible>(Bytes::new())));
+        let found =
+            self.records.inspect(slot, |record| record.last_accepted(|_| Ok::<_, Infallible>(Bytes::new())));
         let Ok(Ok(Some(batch))) = found else { return Vec::new() };
         batch.items.into_iter().chain(batch.before).map(|item| item.key).collect()
     }
 
     /// Returns the token of a key in the current ring.
     pub(crate) fn token_of(&self, key: &[u8]) -> Token {
-        self.ring.look(|installed| installed.view.token(key)).unwrap_or_default()
+        self.ring.with_current(|installed| installed.view.token(key)).unwrap_or_default()
     }
 
     /// Returns the highest ballot that this node has promised for a slot.
@@ -320,7 +321,7 @@ impl Replica {
     /// # Errors
     /// Fails if the engine cannot be read.
     pub fn promised(&self, slot: u16) -> Result<BallotNumber, ReplicaError> {
-        self.records.look(slot, Record::promised)
+        self.records.inspect(slot, Record::promised)
     }
 
     /// Returns whether, by this node's record, the slot is ready for the next change of its preference lists: see
@@ -329,7 +330,7 @@ impl Replica {
     /// # Errors
     /// Fails if the engine cannot be read.
     pub fn is_decided_since(&self, slot: u16, placement_epoch: u64) -> Result<bool, ReplicaError> {
-        self.records.look(slot, |record| record.is_decided_since(placement_epoch))
+        self.records.inspect(slot, |record| record.is_decided_since(placement_epoch))
     }
 
     /// Returns the slot's undecided batch on this node, if any.
@@ -337,7 +338,7 @@ impl Replica {
     /// # Errors
     /// Fails if the engine cannot be read.
     pub fn undecided_batch(&self, slot: u16) -> Result<Option<BatchId>, ReplicaError> {
-        self.records.look(slot, Record::undecided)
+        self.records.inspect(slot, Record::undecided)
     }
 
     /// Returns the conditions of all undecided intents on this node.
@@ -346,7 +347,7 @@ impl Replica {
     /// Fails if the engine cannot be read.
     pub fn intents(&self) -> Result<Vec<Condition>, ReplicaError> {
         let marked = (0..SLOTS).filter(|&slot| self.records.may_be_undecided(slot));
-        marked.filter_map(|slot| self.records.look(slot, Record::condition).transpose()).collect()
+        marked.filter_map(|slot| self.records.inspect(slot, Record::condition).transpose()).collect()
     }
 
     /// Returns each slot that has a batch whose outcome this node does not know, with the ID of that batch.
@@ -369,11 +370,11 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if the engine cannot be read.
-    pub async fn forget_transactions(&self, slot: u16) -> Result<(), ReplicaError> {
-        let reservation = self.committer().reserve_control().await;
+    pub async fn remove_transaction_record(&self, slot: u16) -> Result<(), ReplicaError> {
+        let reservation = self.committer().reserve_maintenance().await;
         self.records.objects.remove_if(&slot_key(slot), reservation, |_| {
             let Some(installed) = self.ring.load() else { return false };
-            installed.me.is_some_and(|me| !installed.placement(slot_token(slot)).names(me))
+            installed.me.is_some_and(|me| !installed.placement(slot_token(slot)).contains(me))
         })?;
         self.records.unmark_if_decided(slot)
     }
@@ -406,19 +407,23 @@ impl Replica {
         if !self.records.may_be_undecided(slot) {
             return Ok(None);
         }
-        self.records.look(slot, |record| record.undecided_item(key).map(|(id, item)| (id, item.clone())))
+        self.records.inspect(slot, |record| record.undecided_item(key).map(|(id, item)| (id, item.clone())))
     }
 
     /// Waits until the engine contains all writes to `slots` that this node has acknowledged so far.
     ///
     /// # Errors
-    /// Fails with [`ReplicaError::Undecided`] if a batch is still undecided at `until`, or if the engine fails.
-    pub async fn wait_until_stored(&self, slots: RangeInclusive<u16>, until: Instant) -> Result<(), ReplicaError> {
+    /// Fails with [`ReplicaError::Undecided`] if a batch is still undecided at `deadline`, or if the engine fails.
+    pub async fn wait_until_stored(
+        &self,
+        slots: RangeInclusive<u16>,
+        deadline: Instant,
+    ) -> Result<(), ReplicaError> {
         loop {
-            let failed_commits = self.after_failures().await;
+            let failed_commits = self.wait_for_rollbacks().await;
             let undecided = slots.clone().filter(|&slot| self.records.may_be_undecided(slot));
-            let decided =
-                undecided.map(|slot| self.wait_while_undecided(slot, until, move || self.undecided_batch(slot)));
+            let decided = undecided
+                .map(|slot| self.wait_while_undecided(slot, deadline, move || self.undecided_batch(slot)));
             try_join_all(decided).await?;
             self.committer().barrier().await?;
             // Retry if a commit has failed, because the merged writes may have been rolled back.
@@ -436,26 +441,27 @@ impl Replica {
     /// # Errors
     /// Fails with [`ReplicaError::Undecided`] after a timeout, or if the engine fails. The caller must then query other replicas.
     pub async fn wait_until_readable(&self, key: &[u8]) -> Result<u64, ReplicaError> {
-        let (failed_commits, slot) = (self.after_failures().await, slot(key));
-        let passes = fault_injection::is("readers-pass") && self.records.look(slot, Record::condition)?.is_some();
-        if self.records.may_be_undecided(slot) && !passes {
+        let (failed_commits, slot) = (self.wait_for_rollbacks().await, slot(key));
+        let skips_wait = fault_injection::is_enabled("readers-pass")
+            && self.records.inspect(slot, Record::condition)?.is_some();
+        if self.records.may_be_undecided(slot) && !skips_wait {
             let undecided = || Ok(self.undecided_item(slot, key)?.map(|(id, _)| id));
-            self.wait_while_undecided(slot, Instant::now() + self.undecided_max, undecided).await?;
+            self.wait_while_undecided(slot, Instant::now() + self.undecided_timeout, undecided).await?;
         }
         Ok(failed_commits)
     }
 
-    /// Waits until `meet` finds no undecided batch, or the batch that it found has been resolved.
+    /// Waits until `find_batch` finds no undecided batch, or the batch that it found has been resolved.
     async fn wait_while_undecided(
         &self,
         slot: u16,
-        until: Instant,
-        meet: impl Fn() -> Result<Option<BatchId>, ReplicaError>,
+        deadline: Instant,
+        find_batch: impl Fn() -> Result<Option<BatchId>, ReplicaError>,
     ) -> Result<(), ReplicaError> {
         loop {
-            let failed_commits = self.after_failures().await;
-            let Some(met) = meet()? else { return Ok(()) };
-            self.records.wait_for(slot, met, until).await?;
+            let failed_commits = self.wait_for_rollbacks().await;
+            let Some(batch) = find_batch()? else { return Ok(()) };
+            self.records.wait_for(slot, batch, deadline).await?;
             // Retry if a commit has failed, because the merged writes may have been rolled back.
             if self.failed_commits() == failed_commits {
                 return Ok(());

@@ -27,7 +27,7 @@ impl Default for Unreplicated {
 }
 
 impl Unreplicated {
-    fn of(&self, token: Token) -> &AtomicU32 {
+    fn counter(&self, token: Token) -> &AtomicU32 {
         &self.0[(token.0 % COUNTERS as u64) as usize]
     }
 }
@@ -36,14 +36,14 @@ impl Replica {
     /// Registers a write as unreplicated. Call it before storing the write locally.
     #[must_use]
     pub fn begin_unreplicated(&self, token: Token) -> UnreplicatedWrite<'_> {
-        self.unreplicated.of(token).fetch_add(1, SeqCst);
+        self.unreplicated.counter(token).fetch_add(1, SeqCst);
         UnreplicatedWrite { replica: self, token, has_ended: false }
     }
 
     /// Returns whether the local copy of a key may contain an unreplicated write. Call it after reading the copy.
     #[must_use]
     pub fn may_be_unreplicated(&self, token: Token) -> bool {
-        self.unreplicated.of(token).load(SeqCst) > 0
+        self.unreplicated.counter(token).load(SeqCst) > 0
     }
 }
 
@@ -57,8 +57,8 @@ impl UnreplicatedWrite<'_> {
 impl Drop for UnreplicatedWrite<'_> {
     fn drop(&mut self) {
         if !self.has_ended {
-            self.replica.read_leases.drop(self.token.slot());
+            self.replica.read_leases.drop_slot(self.token.slot());
         }
-        self.replica.unreplicated.of(self.token).fetch_sub(1, SeqCst);
+        self.replica.unreplicated.counter(self.token).fetch_sub(1, SeqCst);
     }
 }

@@ -1,14 +1,14 @@
 //! Local writes: merges objects from other replicas, and coordinates client writes, which replace the values that they have seen.
 //! Also computes the results of transactions, which are stored only once they are decided.
 
-use super::{ANYWHERE, Replica, ReplicaError, storage_key};
+use super::{PLACEHOLDER_TOKEN, Replica, ReplicaError, storage_key};
 use crate::fault_injection;
 use crate::storage::{Purpose, Submitted};
 use annulus_redis::store::{Causality, Write};
 use bytes::Bytes;
-use dynamo::dating::Dating;
 use dynamo::hlc::{Clock, Hlc};
-use dynamo::object::{Actor, By, Change, CodecError, Object, Outcome, Payload, Value};
+use dynamo::object::{Actor, Change, CodecError, Object, Outcome, Payload, Value, WriteContext};
+use dynamo::timestamping::TimestampMode;
 use dynamo::token::Token;
 use std::sync::atomic::Ordering;
 
@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 const SIBLINGS_BYTES_MAX: usize = 32 << 20;
 
 /// The result of coordinating a write.
-pub struct Coordinated {
+pub struct CoordinatedWrite {
     /// The encoded object after the write, which is sent to the other replicas.
     pub encoded: Bytes,
     /// The decoded object.
@@ -30,11 +30,11 @@ pub struct Coordinated {
 
 /// How to handle a plain write to a key that a transaction has written.
 #[derive(Clone, Copy, Debug)]
-pub enum Transactions {
+pub enum OnTransactionalKey {
     /// Store the write anyway.
-    Ignored,
+    Overwrite,
     /// Reject the write.
-    Refuse {
+    Reject {
         /// The number of failed commits when the caller checked that no undecided batch writes the key. Another failure
         /// invalidates that check.
         failed_commits: u64,
@@ -78,12 +78,12 @@ impl Replica {
             let Some(encoded) = self.merged(token, key, current, incoming, &object)? else {
                 return Ok((None, ()));
             };
-            self.note_hidden(token.slot(), key, &object);
+            self.mark_if_hidden(token.slot(), key, &object);
             Ok::<_, ReplicaError>((Some(encoded), ()))
         })?;
         self.observe_object(&object);
         if submitted.is_some() {
-            self.changes.note(key);
+            self.change_tracker.record(key);
         }
         Ok(submitted)
     }
@@ -122,20 +122,23 @@ impl Replica {
         if current == incoming {
             return Ok(None);
         }
-        let mine = Object::decode(current)?;
-        self.actors.invalidate_actor(token, Some(&mine), object);
-        let mut merged = mine.merge(object);
-        if fault_injection::is("merge-drops-sibling") && mine.max_timestamp() < object.max_timestamp() {
+        let local = Object::decode(current)?;
+        self.actors.invalidate_actor(token, Some(&local), object);
+        let mut merged = local.merge(object);
+        if fault_injection::is_enabled("merge-drops-sibling") && local.max_timestamp() < object.max_timestamp() {
             merged = object.clone();
         }
-        if let Some(change) = fault_injection::after_merge(&mine, object) {
-            let by =
-                self.by_transaction(self.transaction_actor(), &mut self.stopped_clock(), merged.max_timestamp());
-            let changed = merged.change(&change, by);
+        if let Some(change) = fault_injection::after_merge(&local, object) {
+            let context = self.transaction_write_context(
+                self.transaction_actor(),
+                &mut self.stopped_clock(),
+                merged.max_timestamp(),
+            );
+            let changed = merged.change(&change, context);
             merged = changed.0.unwrap_or(merged);
         }
-        merged = self.removed_notes.remove(key, merged);
-        if merged == mine {
+        merged = self.recently_pruned.reapply(key, merged);
+        if merged == local {
             return Ok(None);
         }
         Ok(Some(if merged == *object { incoming } else { merged.encode() }))
@@ -155,33 +158,33 @@ impl Replica {
         key: &[u8],
         write: &Write,
         placement_epoch: u64,
-        transactions: Transactions,
-        dating: Dating,
-    ) -> Result<(Coordinated, Submitted), ReplicaError> {
+        on_transactional: OnTransactionalKey,
+        mode: TimestampMode,
+    ) -> Result<(CoordinatedWrite, Submitted), ReplicaError> {
         let purpose = if write.payload == Payload::Tombstone { Purpose::Deletion } else { Purpose::Data };
         let reservation = self.committer().reserve_for(purpose, write_bytes(key, write)).await?;
         // A write that ignores an undecided batch needs a later timestamp than the batch, so that it wins even if the batch is
         // decided afterwards.
-        let undecided = match transactions {
-            Transactions::Ignored => self.undecided_timestamp(token, key)?,
-            Transactions::Refuse { .. } => None,
+        let undecided = match on_transactional {
+            OnTransactionalKey::Overwrite => self.undecided_timestamp(token, key)?,
+            OnTransactionalKey::Reject { .. } => None,
         };
         let (written, durable) = self.objects.update(storage_key(token, key), reservation, |current| {
             self.admit(token, placement_epoch)?;
             let before = current.map(Object::decode).transpose()?;
-            if let Transactions::Refuse { failed_commits } = transactions {
-                if before.as_ref().is_some_and(Object::is_of_transactions) {
-                    return Err(ReplicaError::OfTransactions);
+            if let OnTransactionalKey::Reject { failed_commits } = on_transactional {
+                if before.as_ref().is_some_and(Object::is_transactional) {
+                    return Err(ReplicaError::TransactionalKey);
                 }
                 if failed_commits != self.failed_commits() {
                     return Err(ReplicaError::Undecided);
                 }
             }
-            let result = self.replace(token, key, before.as_ref(), undecided, write, dating)?;
-            self.note_hidden(token.slot(), key, &result.object);
+            let result = self.apply_write(token, key, before.as_ref(), undecided, write, mode)?;
+            self.mark_if_hidden(token.slot(), key, &result.object);
             Ok::<_, ReplicaError>((Some(result.encoded.clone()), result))
         })?;
-        self.changes.note(key);
+        self.change_tracker.record(key);
         // The closure always stores a value, so `durable` is never `None`.
         Ok((written, durable.ok_or(ReplicaError::RingChanged)?))
     }
@@ -195,49 +198,50 @@ impl Replica {
         &self,
         key: &[u8],
         write: &Write,
-        dating: Dating,
-    ) -> Result<Coordinated, ReplicaError> {
-        self.replace(ANYWHERE, key, None, None, write, dating)
+        mode: TimestampMode,
+    ) -> Result<CoordinatedWrite, ReplicaError> {
+        self.apply_write(PLACEHOLDER_TOKEN, key, None, None, write, mode)
     }
 
     /// Returns a new actor for the transactions of one ballot. Plain writes never reuse it.
     #[must_use]
     pub fn transaction_actor(&self) -> Actor {
-        self.actors.of_transactions()
+        self.actors.new_transaction_actor()
     }
 
     /// Returns the write context for a transaction's actor. Its timestamp comes from a [stopped clock](Replica::stopped_clock),
     /// and is later than `newest`, the newest timestamp among the transaction's keys.
     #[must_use]
-    pub fn by_transaction(&self, actor: Actor, clock: &mut Clock, newest: Option<Hlc>) -> By {
+    pub fn transaction_write_context(&self, actor: Actor, clock: &mut Clock, newest: Option<Hlc>) -> WriteContext {
         let timestamp = clock.next_after(0, newest.unwrap_or_default());
-        By { actor, timestamp, now_ms: self.now_ms(), level: self.level() }
+        WriteContext { actor, timestamp, now_ms: self.now_ms(), level: self.data_level() }
     }
 
     /// Computes the result of a change in a transaction, using a [stopped clock](Replica::stopped_clock), without storing it.
     /// Rejects the change if the object would become too large. The result is backdated, but not before `earliest`.
     ///
     /// # Errors
-    /// [`ReplicaError::Overdue`].
+    /// [`ReplicaError::TimestampRejected`].
     pub fn change_in_transaction(
         &self,
         (key, before): (&[u8], &Object),
         change: &Change,
         actor: Actor,
         clock: &mut Clock,
-        dating: Dating,
+        mode: TimestampMode,
         earliest: Option<Hlc>,
     ) -> Result<(Option<Object>, Outcome), ReplicaError> {
         let now_ms = self.now_ms();
-        let Some(dated) = self.date_change(key, before, clock, dating)? else {
+        let Some(assigned) = self.timestamp_for_change(key, before, clock, mode)? else {
             let existed = before.visible(now_ms).is_some();
             return Ok((None, Outcome::Replaced { done: true, existed, before: None }));
         };
         // An actor derives its first event counter from the change's timestamp, so that timestamp must never decrease.
-        let timestamp = if dating.timestamp().is_some() { clock.next_after(0, dated) } else { dated };
-        let (object, outcome) = before.change(change, By { actor, timestamp, now_ms, level: self.level() });
+        let timestamp = if mode.timestamp().is_some() { clock.next_after(0, assigned) } else { assigned };
+        let (object, outcome) =
+            before.change(change, WriteContext { actor, timestamp, now_ms, level: self.data_level() });
         // A plain write keeps its own timestamp.
-        let earliest = dating.timestamp().map(|_| dated).or(earliest);
+        let earliest = mode.timestamp().map(|_| assigned).or(earliest);
         let object = object.map(|object| match earliest {
             Some(earliest) => object.backdated(actor, before, earliest),
             None => object,
@@ -248,27 +252,27 @@ impl Replica {
         })
     }
 
-    fn replace(
+    fn apply_write(
         &self,
         token: Token,
         key: &[u8],
         stored: Option<&Object>,
         undecided: Option<Hlc>,
         write: &Write,
-        dating: Dating,
-    ) -> Result<Coordinated, ReplicaError> {
+        mode: TimestampMode,
+    ) -> Result<CoordinatedWrite, ReplicaError> {
         let empty = Object::default();
         let before = stored.unwrap_or(&empty);
         let existed = before.visible(self.now_ms()).is_some() && !self.hides(key, before);
-        let dated = self.date_write(key, before, undecided, dating)?;
-        let timestamp = dated.or(dating.timestamp()).unwrap_or_default();
+        let assigned = self.timestamp_for_write(key, before, undecided, mode)?;
+        let timestamp = assigned.or(mode.timestamp()).unwrap_or_default();
         // If a flush has superseded the write, there may be no object. In that case the value is stored, and the flush hides it.
-        if dated.is_none() && stored.is_some() {
-            return Ok(Coordinated { object: before.clone(), encoded: before.encode(), timestamp, existed });
+        if assigned.is_none() && stored.is_some() {
+            return Ok(CoordinatedWrite { object: before.clone(), encoded: before.encode(), timestamp, existed });
         }
         self.observe(timestamp);
         let value = Value { timestamp, expires_at_ms: write.expires_at_ms, payload: write.payload.clone() };
-        let actor = self.actors.of(token, stored);
+        let actor = self.actors.actor_for_write(token, stored);
         let object = match &write.causality {
             Causality::Overwrite => before.overwrite(actor, value),
             Causality::Context(context) => before.put(actor, context, value),
@@ -279,7 +283,7 @@ impl Replica {
             self.siblings_refused.fetch_add(1, Ordering::Relaxed);
             return Err(ReplicaError::TooManySiblings { siblings: siblings - 1 });
         }
-        Ok(Coordinated { object, encoded, timestamp, existed })
+        Ok(CoordinatedWrite { object, encoded, timestamp, existed })
     }
 }
 

@@ -5,10 +5,10 @@
 //! and the API definition.
 
 mod access;
-mod bounded;
 mod connection;
 mod convert;
 mod health;
+mod memory_limit;
 mod service;
 mod status;
 
@@ -20,9 +20,9 @@ use annulus_proto::v1::key_value_server::KeyValueServer;
 use annulus_redis::Acl;
 use annulus_redis::clients::connection_limiter::ConnectionPermit;
 use annulus_redis::store::KeyValue;
-use bounded::Bounded;
 use connection::Client;
 use futures::StreamExt;
+use memory_limit::MemoryLimited;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -34,9 +34,9 @@ use tonic_health::pb::health_server::HealthServer;
 use tonic_reflection::server::Error as ReflectionError;
 
 /// Allowance for the fields of a message other than its key and value, in bytes.
-const MESSAGE_SLACK_BYTES: usize = 64 << 10;
+const MESSAGE_OVERHEAD_BYTES: usize = 64 << 10;
 /// Maximum size of a request that needs no authentication. It contains only a name.
-const OPEN_MESSAGE_BYTES_MAX: usize = 4 << 10;
+const ANONYMOUS_MESSAGE_BYTES_MAX: usize = 4 << 10;
 /// Maximum number of concurrent requests on one connection.
 const STREAMS_MAX: u32 = 1024;
 /// Idle time after which a connection is sent a keepalive ping.
@@ -47,16 +47,18 @@ fn routes(store: Arc<dyn KeyValue>, acl: Arc<Acl>, metrics: &Metrics) -> Result<
     let limits = store.limits();
     let request_timeout = limits.request_timeout;
     // A batch, or the siblings of a key, may be as large as the request and reply buffers of a RESP connection.
-    let received_max = limits.connection_request_bytes_max.max(limits.value_bytes_max + MESSAGE_SLACK_BYTES);
-    let sent_max = limits.connection_reply_bytes_max.max(limits.value_bytes_max + MESSAGE_SLACK_BYTES);
+    let request_bytes_max =
+        limits.connection_request_bytes_max.max(limits.value_bytes_max + MESSAGE_OVERHEAD_BYTES);
+    let reply_bytes_max = limits.connection_reply_bytes_max.max(limits.value_bytes_max + MESSAGE_OVERHEAD_BYTES);
     let health = HealthServer::new(health::Health::new(store.clone()));
-    let health = health.max_decoding_message_size(OPEN_MESSAGE_BYTES_MAX);
-    let service = KeyValueServer::new(service::Service::new(store, metrics.front.clone()))
-        .max_decoding_message_size(received_max)
-        .max_encoding_message_size(sent_max);
-    let service = Bounded::new(service, metrics.front.memory.clone(), request_timeout);
+    let health = health.max_decoding_message_size(ANONYMOUS_MESSAGE_BYTES_MAX);
+    let service = KeyValueServer::new(service::Service::new(store, metrics.client_metrics.clone()))
+        .max_decoding_message_size(request_bytes_max)
+        .max_encoding_message_size(reply_bytes_max);
+    let service = MemoryLimited::new(service, metrics.client_metrics.memory.clone(), request_timeout);
     // Authentication is the outer layer, so that the body of an unauthenticated request is never read.
-    let service = InterceptedService::new(service, access::Authentication::new(acl, metrics.front.clone()));
+    let service =
+        InterceptedService::new(service, access::Authentication::new(acl, metrics.client_metrics.clone()));
     let descriptors = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(DESCRIPTORS)
@@ -66,8 +68,8 @@ fn routes(store: Arc<dyn KeyValue>, acl: Arc<Acl>, metrics: &Metrics) -> Result<
     };
     Ok(Routes::new(service)
         .add_service(health)
-        .add_service(descriptors().build_v1()?.max_decoding_message_size(OPEN_MESSAGE_BYTES_MAX))
-        .add_service(descriptors().build_v1alpha()?.max_decoding_message_size(OPEN_MESSAGE_BYTES_MAX)))
+        .add_service(descriptors().build_v1()?.max_decoding_message_size(ANONYMOUS_MESSAGE_BYTES_MAX))
+        .add_service(descriptors().build_v1alpha()?.max_decoding_message_size(ANONYMOUS_MESSAGE_BYTES_MAX)))
 }
 
 /// Serves the services on all incoming connections until `shutdown` is cancelled, and then finishes in-flight requests.
@@ -81,13 +83,14 @@ pub async fn serve(
     metrics: Metrics,
     shutdown: CancellationToken,
 ) -> Result<(), GrpcError> {
-    let (front, login_timeout) = (metrics.front.clone(), store.limits().stalled_client_timeout);
+    let (client_metrics, login_timeout) = (metrics.client_metrics.clone(), store.limits().stalled_client_timeout);
     let admit = |io| {
-        let client =
-            |io: &BoxedIo, permit: &Arc<ConnectionPermit>| Client::new(io.ends().remote, permit.clone(), &front);
-        let limited = LimitedConnection::new(io, &front.limiter, login_timeout, client);
+        let client = |io: &BoxedIo, permit: &Arc<ConnectionPermit>| {
+            Client::new(io.addresses().remote, permit.clone(), &client_metrics)
+        };
+        let limited = LimitedConnection::new(io, &client_metrics.limiter, login_timeout, client);
         if limited.is_none() {
-            front.turned_away.fetch_add(1, Relaxed);
+            client_metrics.rejected_connections.fetch_add(1, Relaxed);
         }
         limited
     };

@@ -3,11 +3,11 @@
 
 mod ring_page;
 
-use super::basic;
+use super::auth;
 use super::limited_connection::LimitedConnection;
 use super::metrics::Metrics;
-use crate::coordinator::Figures;
 use crate::net::Incoming;
+use crate::services::ClusterStatistics;
 use annulus_redis::Acl;
 use annulus_redis::clients::connection_limiter::ConnectionLimiter;
 use axum::Router;
@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const METRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// Content security policy of the page, which loads nothing from other origins.
 const PAGE_POLICY: &str =
     "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'";
@@ -33,32 +33,32 @@ const PAGE_POLICY: &str =
 /// Serves HTTP on all incoming connections until `shutdown` is cancelled, and then finishes in-flight requests.
 pub async fn serve(
     incoming: Incoming,
-    store: Arc<dyn Figures>,
+    store: Arc<dyn ClusterStatistics>,
     acl: Arc<Acl>,
     metrics: Metrics,
     shutdown: CancellationToken,
 ) {
     let connections_max = store.limits().http_connections_max;
-    serve_pages(incoming, router(store, acl, metrics), connections_max, shutdown).await;
+    serve_routes(incoming, router(store, acl, metrics), connections_max, shutdown).await;
 }
 
 /// Serves the routes in `pages` until `shutdown` is cancelled. At the connection limit, the oldest connection is closed, so that
 /// probes always get through.
-pub async fn serve_pages(incoming: Incoming, pages: Router, connections_max: usize, shutdown: CancellationToken) {
+pub async fn serve_routes(incoming: Incoming, pages: Router, connections_max: usize, shutdown: CancellationToken) {
     let limiter = ConnectionLimiter::new(connections_max);
-    let service = pages.into_make_service_with_connect_info::<Remote>();
+    let service = pages.into_make_service_with_connect_info::<RemoteAddress>();
     let served = axum::serve(Connections { incoming, limiter }, service);
     // Only `accept` could produce an error, and it never does.
     let _ = served.with_graceful_shutdown(shutdown.cancelled_owned()).await;
 }
 
 /// `/metrics`, `/healthz`, `/readyz`, `/ui` and `/ui/ring.json`.
-fn router(store: Arc<dyn Figures>, acl: Arc<Acl>, metrics: Metrics) -> Router {
+fn router(store: Arc<dyn ClusterStatistics>, acl: Arc<Acl>, metrics: Metrics) -> Router {
     let pages = Router::new()
         .route("/ui", get(async || ([(header::CONTENT_SECURITY_POLICY, PAGE_POLICY)], ring_page::html())))
         .route("/ui/ring.json", get(ring_json))
-        .route_layer(middleware::from_fn_with_state((acl, metrics.clone()), for_users));
-    let metrics = move || std::future::ready(metrics_page(metrics.encode()));
+        .route_layer(middleware::from_fn_with_state((acl, metrics.clone()), require_login));
+    let metrics = move || std::future::ready(metrics_response(metrics.encode()));
     Router::new()
         .merge(pages)
         .route("/", get(async || Redirect::temporary("/ui")))
@@ -69,10 +69,17 @@ fn router(store: Arc<dyn Figures>, acl: Arc<Acl>, metrics: Metrics) -> Router {
 }
 
 /// Requires a user name and password, for which browsers prompt.
-async fn for_users(State((acl, metrics)): State<(Arc<Acl>, Metrics)>, request: Request, next: Next) -> Response {
+async fn require_login(
+    State((acl, metrics)): State<(Arc<Acl>, Metrics)>,
+    request: Request,
+    next: Next,
+) -> Response {
     let authorization = request.headers().get(header::AUTHORIZATION).map(|value| value.as_bytes());
-    let from = request.extensions().get::<ConnectInfo<Remote>>().and_then(|ConnectInfo(Remote(from))| *from);
-    if basic::log_in(&acl, &metrics.front.audit, "http", from, authorization).is_some() {
+    let from = request
+        .extensions()
+        .get::<ConnectInfo<RemoteAddress>>()
+        .and_then(|ConnectInfo(RemoteAddress(from))| *from);
+    if auth::authenticate(&acl, &metrics.client_metrics.audit, "http", from, authorization).is_some() {
         return next.run(request).await;
     }
     let challenge = [(header::WWW_AUTHENTICATE, "Basic realm=\"Annulus\", charset=\"UTF-8\"")];
@@ -80,14 +87,14 @@ async fn for_users(State((acl, metrics)): State<(Arc<Acl>, Metrics)>, request: R
 }
 
 /// Converts encoded metrics to an HTTP response for Prometheus.
-pub fn metrics_page(encoded: Result<String, std::fmt::Error>) -> Response {
+pub fn metrics_response(encoded: Result<String, std::fmt::Error>) -> Response {
     match encoded {
-        Ok(body) => ([(header::CONTENT_TYPE, METRICS_TYPE)], body).into_response(),
+        Ok(body) => ([(header::CONTENT_TYPE, METRICS_CONTENT_TYPE)], body).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
     }
 }
 
-async fn readyz(State(store): State<Arc<dyn Figures>>) -> Response {
+async fn readyz(State(store): State<Arc<dyn ClusterStatistics>>) -> Response {
     let overview = store.overview();
     if overview.ready {
         return "ready\n".into_response();
@@ -102,14 +109,14 @@ async fn readyz(State(store): State<Arc<dyn Figures>>) -> Response {
     (StatusCode::SERVICE_UNAVAILABLE, reason).into_response()
 }
 
-async fn ring_json(State(store): State<Arc<dyn Figures>>) -> Response {
-    let figures = store.figures().await;
-    axum::Json(ring_page::describe(store.ring().as_deref(), &store.overview(), &figures)).into_response()
+async fn ring_json(State(store): State<Arc<dyn ClusterStatistics>>) -> Response {
+    let stats = store.node_statistics().await;
+    axum::Json(ring_page::describe(store.ring().as_deref(), &store.overview(), &stats)).into_response()
 }
 
 /// The remote address of a request.
 #[derive(Clone, Copy, Debug)]
-struct Remote(Option<SocketAddr>);
+struct RemoteAddress(Option<SocketAddr>);
 
 /// Adapts a stream of connections to axum's `Listener`.
 struct Connections {
@@ -117,7 +124,7 @@ struct Connections {
     limiter: Arc<ConnectionLimiter>,
 }
 
-impl Connected<IncomingStream<'_, Connections>> for Remote {
+impl Connected<IncomingStream<'_, Connections>> for RemoteAddress {
     fn connect_info(stream: IncomingStream<'_, Connections>) -> Self {
         *stream.remote_addr()
     }
@@ -125,13 +132,13 @@ impl Connected<IncomingStream<'_, Connections>> for Remote {
 
 impl Listener for Connections {
     type Io = LimitedConnection<()>;
-    type Addr = Remote;
+    type Addr = RemoteAddress;
 
-    async fn accept(&mut self) -> (LimitedConnection<()>, Remote) {
+    async fn accept(&mut self) -> (LimitedConnection<()>, RemoteAddress) {
         loop {
             match self.incoming.next().await {
                 Some(Ok(io)) => {
-                    let remote = Remote(io.ends().remote);
+                    let remote = RemoteAddress(io.addresses().remote);
                     // HTTP authenticates requests, not connections, so the limiter can always evict a connection to admit a new
                     // one.
                     if let Some(limited) = LimitedConnection::new(io, &self.limiter, Duration::MAX, |_, _| ()) {
@@ -145,7 +152,7 @@ impl Listener for Connections {
         }
     }
 
-    fn local_addr(&self) -> io::Result<Remote> {
-        Ok(Remote(None))
+    fn local_addr(&self) -> io::Result<RemoteAddress> {
+        Ok(RemoteAddress(None))
     }
 }

@@ -29,7 +29,7 @@ pub(super) struct LimitedConnection<T> {
     /// Connection state that is available to each request.
     pub(super) client: T,
     /// The authentication deadline, or `None` after authentication.
-    end: Option<Pin<Box<Abortable<Sleep>>>>,
+    login_deadline: Option<Pin<Box<Abortable<Sleep>>>>,
 }
 
 impl<T: ClientState> LimitedConnection<T> {
@@ -40,10 +40,10 @@ impl<T: ClientState> LimitedConnection<T> {
         login_timeout: Duration,
         client: impl FnOnce(&BoxedIo, &Arc<ConnectionPermit>) -> T,
     ) -> Option<Self> {
-        let (permit, registration) = limiter.take()?;
+        let (permit, registration) = limiter.try_acquire()?;
         let permit = Arc::new(permit);
-        let end = Some(Box::pin(Abortable::new(sleep(login_timeout), registration)));
-        Some(Self { client: client(&io, &permit), io, permit, end })
+        let login_deadline = Some(Box::pin(Abortable::new(sleep(login_timeout), registration)));
+        Some(Self { client: client(&io, &permit), io, permit, login_deadline })
     }
 
     fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
@@ -51,10 +51,10 @@ impl<T: ClientState> LimitedConnection<T> {
             return Err(io::Error::new(io::ErrorKind::OutOfMemory, "the client was evicted"));
         }
         if self.permit.is_logged_in() {
-            self.end = None;
+            self.login_deadline = None;
         }
-        let Some(end) = &mut self.end else { return Ok(()) };
-        match end.as_mut().poll(cx) {
+        let Some(login_deadline) = &mut self.login_deadline else { return Ok(()) };
+        match login_deadline.as_mut().poll(cx) {
             Poll::Pending => Ok(()),
             Poll::Ready(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "the client did not authenticate")),
         }

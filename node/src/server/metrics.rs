@@ -1,6 +1,6 @@
 //! The node's Prometheus metrics, including those of its front ends.
 
-use annulus_redis::clients::metrics::FrontMetrics;
+use annulus_redis::clients::metrics::FrontEndMetrics;
 use prometheus_client::registry::Registry;
 use std::fmt;
 use std::sync::Arc;
@@ -9,15 +9,15 @@ use std::sync::Arc;
 #[derive(Clone, Debug)]
 pub struct Metrics {
     registry: Arc<Registry>,
-    pub(super) front: Arc<FrontMetrics>,
+    pub(super) client_metrics: Arc<FrontEndMetrics>,
 }
 
 impl Metrics {
     /// Adds the front ends' metrics to those already in `registry`.
     #[must_use]
-    pub fn new(front: Arc<FrontMetrics>, mut registry: Registry) -> Self {
-        registry.register_collector(Box::new(front.clone()));
-        Self { registry: Arc::new(registry), front }
+    pub fn new(client_metrics: Arc<FrontEndMetrics>, mut registry: Registry) -> Self {
+        registry.register_collector(Box::new(client_metrics.clone()));
+        Self { registry: Arc::new(registry), client_metrics }
     }
 
     /// Encodes the metrics in the OpenMetrics text format.

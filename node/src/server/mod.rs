@@ -1,6 +1,6 @@
 //! The front ends other than RESP: gRPC and HTTP.
 
-mod basic;
+mod auth;
 pub mod grpc;
 pub mod http;
 mod limited_connection;

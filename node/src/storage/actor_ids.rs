@@ -1,7 +1,7 @@
 //! Allocates *births*: the numbers that distinguish the actors of one data directory. An actor ID consists of an incarnation and
 //! a birth.
 
-use annulus_engine::{Change, Engine, EngineError, Space};
+use annulus_engine::{Change, Engine, EngineError, Keyspace};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -12,9 +12,9 @@ const COUNTER_BITS: u32 = 31;
 
 const SERIES_KEY: &[u8] = b"births";
 
-/// The first monotonic series. The most recently reserved monotonic series is stored under `GROWING_KEY`.
-const GROWING: u64 = (1 << 32) + 1;
-const GROWING_KEY: &[u8] = b"growing-births";
+/// The first monotonic series. The most recently reserved monotonic series is stored under `MONOTONIC_SERIES_KEY`.
+const MONOTONIC_SERIES_MIN: u64 = (1 << 32) + 1;
+const MONOTONIC_SERIES_KEY: &[u8] = b"growing-births";
 /// Upper limit for the clock's seconds, reached in the year 2104. It leaves series for many more starts, even if a clock is far
 /// ahead.
 const SECONDS_MAX: u64 = (1 << 32) - (1 << 26);
@@ -26,14 +26,14 @@ const SECONDS_MAX: u64 = (1 << 32) - (1 << 26);
 /// restarts and crashes. If a volume is rolled back to an older copy, the reservations made since are lost, and a start reuses
 /// each of them with a probability of only 2⁻³². When a series is exhausted, the next free one is reserved.
 ///
-/// Once all nodes support it, births also [increase](ActorIds::grow) across restarts. Such a *monotonic* series is 2³² plus the
-/// Unix time in seconds, or the previous series plus one if that is higher.
+/// Once all nodes support it, births also [increase](ActorIds::enable_monotonic) across restarts. Such a *monotonic* series is
+/// 2³² plus the Unix time in seconds, or the previous series plus one if that is higher.
 pub struct ActorIds {
     engine: Arc<dyn Engine>,
     counter_bits: u32,
     next: AtomicU64,
     /// The current series, which is the last element of `series`.
-    series_now: AtomicU64,
+    current_series: AtomicU64,
     /// The series that this process has used, in order.
     series: Mutex<Vec<u64>>,
 }
@@ -49,12 +49,12 @@ impl ActorIds {
 
     fn open_with(engine: Arc<dyn Engine>, random: u32, counter_bits: u32) -> Result<Self, EngineError> {
         // Series start at 1, so that no birth is zero and zero can mean "none".
-        let series = take_series(engine.as_ref(), u64::from(random) + 1)?;
+        let series = reserve_series(engine.as_ref(), u64::from(random) + 1)?;
         Ok(Self {
             engine,
             counter_bits,
             next: AtomicU64::new(series << counter_bits),
-            series_now: AtomicU64::new(series),
+            current_series: AtomicU64::new(series),
             series: Mutex::new(vec![series]),
         })
     }
@@ -64,12 +64,12 @@ impl ActorIds {
     /// Blocks on a commit once every two billion calls.
     pub fn next(&self) -> u64 {
         loop {
-            let now = self.series_now.load(Ordering::Acquire);
+            let current = self.current_series.load(Ordering::Acquire);
             let birth = self.next.fetch_add(1, Ordering::Relaxed);
-            if birth >> self.counter_bits == now {
+            if birth >> self.counter_bits == current {
                 return birth;
             }
-            self.take_series_after(now);
+            self.reserve_series_after(current);
         }
     }
 
@@ -78,63 +78,67 @@ impl ActorIds {
     ///
     /// # Errors
     /// Fails if the engine fails. The current series then stays in use.
-    pub fn grow(&self, now_ms: u64) -> Result<bool, EngineError> {
+    pub fn enable_monotonic(&self, now_ms: u64) -> Result<bool, EngineError> {
         let mut series = self.series.lock();
-        if series.last().is_some_and(|&last| last >= GROWING) {
+        if series.last().is_some_and(|&last| last >= MONOTONIC_SERIES_MIN) {
             return Ok(false);
         }
-        let growing = take_series(self.engine.as_ref(), GROWING + (now_ms / 1000).min(SECONDS_MAX))?;
-        self.go_on_with(growing, &mut series);
+        let monotonic =
+            reserve_series(self.engine.as_ref(), MONOTONIC_SERIES_MIN + (now_ms / 1000).min(SECONDS_MAX))?;
+        self.switch_to(monotonic, &mut series);
         Ok(true)
     }
 
     /// Returns whether this process issued the birth.
     #[must_use]
-    pub fn is_of_this_start(&self, birth: u64) -> bool {
+    pub fn is_from_this_process(&self, birth: u64) -> bool {
         let series = birth >> self.counter_bits;
-        let handed_out = birth < self.next.load(Ordering::Acquire);
-        handed_out && (series == self.series_now.load(Ordering::Acquire) || self.series.lock().contains(&series))
+        let is_issued = birth < self.next.load(Ordering::Acquire);
+        is_issued
+            && (series == self.current_series.load(Ordering::Acquire) || self.series.lock().contains(&series))
     }
 
-    /// Reserves the next series after the exhausted series `now`, unless another caller already has.
-    fn take_series_after(&self, now: u64) {
+    /// Reserves the next series after the exhausted series `current`, unless another caller already has.
+    fn reserve_series_after(&self, current: u64) {
         let mut series = self.series.lock();
-        if series.last() != Some(&now) {
+        if series.last() != Some(&current) {
             return;
         }
-        let following = take_series(self.engine.as_ref(), now + 1).unwrap_or_else(|error| {
+        let next_series = reserve_series(self.engine.as_ref(), current + 1).unwrap_or_else(|error| {
             // Continuing is safe: the engine rejects commits, so no object with such a birth will be stored either.
             tracing::warn!(%error, "cannot reserve actor identifiers");
-            now + 1
+            current + 1
         });
-        self.go_on_with(following, &mut series);
+        self.switch_to(next_series, &mut series);
     }
 
-    fn go_on_with(&self, following: u64, series: &mut Vec<u64>) {
-        series.push(following);
+    fn switch_to(&self, next_series: u64, series: &mut Vec<u64>) {
+        series.push(next_series);
         // Use the maximum, so that numbers drawn concurrently are not issued again.
-        self.next.fetch_max(following << self.counter_bits, Ordering::AcqRel);
-        self.series_now.store(following, Ordering::Release);
+        self.next.fetch_max(next_series << self.counter_bits, Ordering::AcqRel);
+        self.current_series.store(next_series, Ordering::Release);
     }
 }
 
 /// Durably reserves the first unused series at or above `from`. A monotonic series is also higher than all earlier monotonic
 /// series.
-fn take_series(engine: &dyn Engine, from: u64) -> Result<u64, EngineError> {
-    if from >= GROWING {
-        let last =
-            engine.get(Space::Meta, GROWING_KEY)?.and_then(|last| Some(u64::from_be_bytes(*last.first_chunk()?)));
+fn reserve_series(engine: &dyn Engine, from: u64) -> Result<u64, EngineError> {
+    if from >= MONOTONIC_SERIES_MIN {
+        let last = engine
+            .get(Keyspace::Meta, MONOTONIC_SERIES_KEY)?
+            .and_then(|last| Some(u64::from_be_bytes(*last.first_chunk()?)));
         let series = last.map_or(from, |last| from.max(last.saturating_add(1)));
-        let (key, value) = (Bytes::from_static(GROWING_KEY), Bytes::copy_from_slice(&series.to_be_bytes()));
-        engine.commit(&[Change::Put { space: Space::Meta, key, value }])?;
+        let (key, value) =
+            (Bytes::from_static(MONOTONIC_SERIES_KEY), Bytes::copy_from_slice(&series.to_be_bytes()));
+        engine.commit(&[Change::Put { space: Keyspace::Meta, key, value }])?;
         return Ok(series);
     }
     let mut series = from;
-    while engine.get(Space::Meta, &series_key(series))?.is_some() {
+    while engine.get(Keyspace::Meta, &series_key(series))?.is_some() {
         series += 1;
     }
     let key = series_key(series);
-    engine.commit(&[Change::Put { space: Space::Meta, key, value: Bytes::new() }])?;
+    engine.commit(&[Change::Put { space: Keyspace::Meta, key, value: Bytes::new() }])?;
     Ok(series)
 }
 
@@ -158,10 +162,10 @@ mod tests {
         let second = ActorIds::open(engine, 7).unwrap();
         let new: Vec<u64> = (0..100).map(|_| second.next()).collect();
         assert!(new.iter().all(|birth| !old.contains(birth)));
-        assert!(old.iter().all(|&birth| first.is_of_this_start(birth) && !second.is_of_this_start(birth)));
-        assert!(new.iter().all(|&birth| second.is_of_this_start(birth) && !first.is_of_this_start(birth)));
-        assert!(!second.is_of_this_start(second.next() + 1), "not handed out yet");
-        assert!(!ActorIds::open(Arc::new(MemoryEngine::new()), 0).unwrap().is_of_this_start(0));
+        assert!(old.iter().all(|&birth| first.is_from_this_process(birth) && !second.is_from_this_process(birth)));
+        assert!(new.iter().all(|&birth| second.is_from_this_process(birth) && !first.is_from_this_process(birth)));
+        assert!(!second.is_from_this_process(second.next() + 1), "not issued yet");
+        assert!(!ActorIds::open(Arc::new(MemoryEngine::new()), 0).unwrap().is_from_this_process(0));
     }
 
     #[test]
@@ -173,11 +177,11 @@ mod tests {
         for _ in 0..100 {
             let birth = actor_ids.next();
             assert!(birth > last, "{birth} after {last}");
-            assert!(actor_ids.is_of_this_start(birth) && !other.is_of_this_start(birth));
-            assert_ne!(birth >> 4, 11, "series of the other start");
+            assert!(actor_ids.is_from_this_process(birth) && !other.is_from_this_process(birth));
+            assert_ne!(birth >> 4, 11, "the other process has reserved this series");
             last = birth;
         }
-        assert!(!actor_ids.is_of_this_start(11 << 4));
+        assert!(!actor_ids.is_from_this_process(11 << 4));
         let later = ActorIds::open_with(engine, 9, 4).unwrap();
         assert!(later.next() > last, "every series used is recorded");
     }
@@ -192,17 +196,17 @@ mod tests {
         {
             let actor_ids = ActorIds::open(engine.clone(), u32::MAX - start as u32).unwrap();
             let random = actor_ids.next();
-            assert!(actor_ids.grow(now_ms).unwrap() && !actor_ids.grow(now_ms).unwrap());
+            assert!(actor_ids.enable_monotonic(now_ms).unwrap() && !actor_ids.enable_monotonic(now_ms).unwrap());
             let birth = actor_ids.next();
             assert!(birth > last.max(random), "{birth} at start {start}");
-            assert!(actor_ids.is_of_this_start(birth) && actor_ids.is_of_this_start(random));
-            assert!(!actor_ids.is_of_this_start(last));
+            assert!(actor_ids.is_from_this_process(birth) && actor_ids.is_from_this_process(random));
+            assert!(!actor_ids.is_from_this_process(last));
             last = actor_ids.next();
         }
         // A volume that was rolled back has lost its reservations, but the clock has advanced.
         let restored = ActorIds::open(Arc::new(MemoryEngine::new()), 1).unwrap();
-        assert!(restored.grow(1_800_000_001_000).unwrap());
-        assert!(restored.next() >> COUNTER_BITS > GROWING + 1_800_000_000);
+        assert!(restored.enable_monotonic(1_800_000_001_000).unwrap());
+        assert!(restored.next() >> COUNTER_BITS > MONOTONIC_SERIES_MIN + 1_800_000_000);
     }
 
     #[test]
@@ -214,20 +218,20 @@ mod tests {
             threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
         });
         assert_eq!(drawn.iter().collect::<BTreeSet<_>>().len(), drawn.len());
-        assert!(drawn.iter().all(|&birth| actor_ids.is_of_this_start(birth)));
+        assert!(drawn.iter().all(|&birth| actor_ids.is_from_this_process(birth)));
     }
 
     #[test]
     fn births_survive_corrupt_series_records() {
-        annulus_fuzz::fuzz("births", |noise| {
+        annulus_fuzz::fuzz("births", |rng| {
             let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
-            let random = noise.number() as u32;
-            for _ in 0..noise.below(6) {
-                let near = series_key(u64::from(random) + noise.below(3) as u64);
-                let key = Bytes::from(annulus_fuzz::damaged(noise, &near, b"births"));
-                let value = noise.bytes(3).into();
+            let random = rng.number() as u32;
+            for _ in 0..rng.below(6) {
+                let near = series_key(u64::from(random) + rng.below(3) as u64);
+                let key = Bytes::from(annulus_fuzz::mutate(rng, &near, b"births"));
+                let value = rng.bytes(3).into();
                 if !key.is_empty() {
-                    engine.commit(&[Change::Put { space: Space::Meta, key, value }]).unwrap();
+                    engine.commit(&[Change::Put { space: Keyspace::Meta, key, value }]).unwrap();
                 }
             }
             let (first, second) =

@@ -2,7 +2,7 @@
 //! checksums. Each record is committed atomically with the changes that it describes. `replica/ledger.rs` encodes the records,
 //! and `replica/checkpoint.rs` replays them.
 
-use annulus_engine::{Change, ScanRange, Space};
+use annulus_engine::{Change, Keyspace, ScanRange};
 use bytes::Bytes;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
@@ -44,10 +44,10 @@ impl ChangeLog {
         let next = |number| (number > 0 && !entries.is_empty()).then_some(number + 1);
         let key = Self::key(self.next_number.fetch_update(SeqCst, SeqCst, next).ok()?);
         self.bytes.fetch_add(entries.len() as u64, SeqCst);
-        Some(Change::Put { space: Space::Meta, key, value: entries.into() })
+        Some(Change::Put { space: Keyspace::Meta, key, value: entries.into() })
     }
 
-    /// Returns the key range in [`Space::Meta`] of the records from number `first` on.
+    /// Returns the key range in [`Keyspace::Meta`] of the records from number `first` on.
     #[must_use]
     pub fn range(first: u64) -> ScanRange {
         ScanRange { first: Self::key(first), ..ScanRange::prefix(PREFIX) }

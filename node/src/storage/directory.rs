@@ -8,10 +8,10 @@ use uuid::Uuid;
 
 /// The format that every release can read.
 const FORMAT: &str = "annulus data 1";
-/// The format of a sharded store. Earlier releases reject it, because they would not find the data in the shards.
+/// The format of a sharded store. Version 0.5.0 and earlier reject it, because they would not find the data in the shards.
 const FORMAT_SHARDED: &str = "annulus data 2";
 /// Discarded data is moved to this directory before it is deleted.
-const GIVEN_UP: &str = "given-up";
+const TRASH_DIRECTORY: &str = "given-up";
 
 /// A data directory, which this process locks exclusively until the value is dropped.
 ///
@@ -54,7 +54,7 @@ pub enum DirectoryError {
     #[error(
         "{path} is missing or corrupt, but the directory contains data; restore the file, or start with an empty volume"
     )]
-    Damaged {
+    Corrupt {
         /// The path of the file.
         path: PathBuf,
     },
@@ -66,23 +66,23 @@ impl DataDirectory {
     /// # Errors
     /// [`DirectoryError`].
     pub fn open(directory: &Path) -> Result<Self, DirectoryError> {
-        fs::create_dir_all(directory).map_err(failed("creating", directory))?;
+        fs::create_dir_all(directory).map_err(io_error("creating", directory))?;
         let lock = lock(directory)?;
         let format = directory.join("format");
         match read(&format)? {
             Some(found) if found == FORMAT || found == FORMAT_SHARDED => {}
             Some(found) => return Err(DirectoryError::Format { path: format, found }),
-            None if directory.join("data").exists() => return Err(DirectoryError::Damaged { path: format }),
+            None if directory.join("data").exists() => return Err(DirectoryError::Corrupt { path: format }),
             None => write_durably(&format, FORMAT)?,
         }
         let path = directory.join("incarnation");
         let incarnation = match read(&path)? {
-            Some(text) => Uuid::parse_str(&text).map_err(|_| DirectoryError::Damaged { path })?,
+            Some(text) => Uuid::parse_str(&text).map_err(|_| DirectoryError::Corrupt { path })?,
             // Existing data must not get a new incarnation, because its dots would then belong to another actor.
-            None if directory.join("data").exists() => return Err(DirectoryError::Damaged { path }),
+            None if directory.join("data").exists() => return Err(DirectoryError::Corrupt { path }),
             None => new_incarnation(&path)?,
         };
-        remove(&directory.join(GIVEN_UP))?;
+        remove(&directory.join(TRASH_DIRECTORY))?;
         Ok(Self { directory: directory.to_owned(), incarnation, _lock: lock })
     }
 
@@ -92,21 +92,21 @@ impl DataDirectory {
     ///
     /// # Errors
     /// [`DirectoryError`]. The new incarnation may already have been stored.
-    pub fn renew(&mut self) -> Result<(), DirectoryError> {
+    pub fn reset(&mut self) -> Result<(), DirectoryError> {
         // Change the incarnation first. Old data under an incarnation that no other node knows is safe, but a known incarnation
         // must never continue with less data.
         self.incarnation = new_incarnation(&self.directory.join("incarnation"))?;
-        let (data, aside) = (self.data(), self.directory.join(GIVEN_UP));
-        remove(&aside)?;
-        match fs::rename(&data, &aside) {
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(failed("renaming", &data)(error)),
+        let (data, trash) = (self.data(), self.directory.join(TRASH_DIRECTORY));
+        remove(&trash)?;
+        match fs::rename(&data, &trash) {
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(io_error("renaming", &data)(error)),
             _ => sync_directory(&self.directory)?,
         }
-        remove(&aside)?;
+        remove(&trash)?;
         write_durably(&self.directory.join("format"), FORMAT)
     }
 
-    /// Returns a callback for the engine that updates the `format` file, so that earlier releases reject this directory.
+    /// Returns a callback for the engine that updates the `format` file, so that version 0.5.0 and earlier reject the directory.
     #[must_use]
     pub fn before_split(&self) -> BeforeSplit {
         let path = self.directory.join("format");
@@ -136,15 +136,15 @@ impl DataDirectory {
     pub fn cluster(&self) -> Result<Option<Uuid>, DirectoryError> {
         let path = self.directory.join("cluster");
         let Some(text) = read(&path)? else { return Ok(None) };
-        Uuid::parse_str(&text).map(Some).map_err(|_| DirectoryError::Damaged { path })
+        Uuid::parse_str(&text).map(Some).map_err(|_| DirectoryError::Corrupt { path })
     }
 
     /// Binds the directory to a cluster, replacing any previous binding.
     ///
     /// # Errors
     /// [`DirectoryError`]. The directory then has either the previous binding or the new one.
-    pub fn bind_cluster(&self, ours: Uuid) -> Result<(), DirectoryError> {
-        write_durably(&self.directory.join("cluster"), &ours.to_string())
+    pub fn bind_cluster(&self, cluster: Uuid) -> Result<(), DirectoryError> {
+        write_durably(&self.directory.join("cluster"), &cluster.to_string())
     }
 }
 
@@ -157,7 +157,7 @@ fn new_incarnation(path: &Path) -> Result<Uuid, DirectoryError> {
 /// Removes a directory recursively, if it exists.
 fn remove(path: &Path) -> Result<(), DirectoryError> {
     match fs::remove_dir_all(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(failed("removing", path)(error)),
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(io_error("removing", path)(error)),
         _ => Ok(()),
     }
 }
@@ -169,11 +169,11 @@ fn lock(directory: &Path) -> Result<File, DirectoryError> {
         .truncate(false)
         .write(true)
         .open(&path)
-        .map_err(failed("opening", &path))?;
+        .map_err(io_error("opening", &path))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(DirectoryError::InUse(directory.to_owned())),
-        Err(TryLockError::Error(source)) => Err(failed("locking", &path)(source)),
+        Err(TryLockError::Error(source)) => Err(io_error("locking", &path)(source)),
     }
 }
 
@@ -182,26 +182,26 @@ fn read(path: &Path) -> Result<Option<String>, DirectoryError> {
         Ok(text) => Ok(Some(text.trim().to_owned())),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) if error.kind() == ErrorKind::InvalidData => {
-            Err(DirectoryError::Damaged { path: path.to_owned() })
+            Err(DirectoryError::Corrupt { path: path.to_owned() })
         }
-        Err(error) => Err(failed("reading", path)(error)),
+        Err(error) => Err(io_error("reading", path)(error)),
     }
 }
 
 /// Writes a small file atomically and durably: a crash never leaves it partially written.
 fn write_durably(path: &Path, text: &str) -> Result<(), DirectoryError> {
     let temporary = path.with_extension("new");
-    let mut file = File::create(&temporary).map_err(failed("creating", &temporary))?;
-    writeln!(file, "{text}").and_then(|()| file.sync_all()).map_err(failed("writing", &temporary))?;
-    fs::rename(&temporary, path).map_err(failed("renaming", &temporary))?;
+    let mut file = File::create(&temporary).map_err(io_error("creating", &temporary))?;
+    writeln!(file, "{text}").and_then(|()| file.sync_all()).map_err(io_error("writing", &temporary))?;
+    fs::rename(&temporary, path).map_err(io_error("renaming", &temporary))?;
     sync_directory(path.parent().unwrap_or(Path::new(".")))
 }
 
 fn sync_directory(path: &Path) -> Result<(), DirectoryError> {
-    File::open(path).and_then(|directory| directory.sync_all()).map_err(failed("syncing", path))
+    File::open(path).and_then(|directory| directory.sync_all()).map_err(io_error("syncing", path))
 }
 
-fn failed(step: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> DirectoryError {
+fn io_error(step: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> DirectoryError {
     move |source| DirectoryError::Io { step, path: path.to_owned(), source }
 }
 
@@ -211,73 +211,73 @@ mod tests {
 
     #[test]
     fn incarnation_and_cluster_persist_across_reopening() {
-        let place = tempfile::tempdir().unwrap();
+        let temp = tempfile::tempdir().unwrap();
         let cluster = Uuid::new_v4();
         let incarnation = {
-            let directory = DataDirectory::open(place.path()).unwrap();
+            let directory = DataDirectory::open(temp.path()).unwrap();
             assert_eq!(directory.cluster().unwrap(), None);
             directory.bind_cluster(cluster).unwrap();
             directory.incarnation()
         };
-        let directory = DataDirectory::open(place.path()).unwrap();
+        let directory = DataDirectory::open(temp.path()).unwrap();
         assert_eq!((directory.incarnation(), directory.cluster().unwrap()), (incarnation, Some(cluster)));
     }
 
     #[test]
     fn renewed_directory_is_empty_and_has_a_new_incarnation() {
-        let place = tempfile::tempdir().unwrap();
+        let temp = tempfile::tempdir().unwrap();
         let cluster = Uuid::new_v4();
-        let mut directory = DataDirectory::open(place.path()).unwrap();
+        let mut directory = DataDirectory::open(temp.path()).unwrap();
         directory.bind_cluster(cluster).unwrap();
         let before = directory.incarnation();
         fs::create_dir(directory.data()).unwrap();
         fs::write(directory.data().join("values"), "old").unwrap();
         // Simulate the leftovers of an interrupted earlier attempt.
-        fs::create_dir(place.path().join(GIVEN_UP)).unwrap();
-        directory.renew().unwrap();
+        fs::create_dir(temp.path().join(TRASH_DIRECTORY)).unwrap();
+        directory.reset().unwrap();
         let after = directory.incarnation();
         assert_ne!(after, before);
-        assert!(!directory.data().exists() && !place.path().join(GIVEN_UP).exists());
+        assert!(!directory.data().exists() && !temp.path().join(TRASH_DIRECTORY).exists());
         drop(directory);
-        let directory = DataDirectory::open(place.path()).unwrap();
+        let directory = DataDirectory::open(temp.path()).unwrap();
         assert_eq!((directory.incarnation(), directory.cluster().unwrap()), (after, Some(cluster)));
     }
 
     #[test]
     fn open_directory_is_locked_exclusively() {
-        let place = tempfile::tempdir().unwrap();
-        let first = DataDirectory::open(place.path()).unwrap();
-        assert!(matches!(DataDirectory::open(place.path()), Err(DirectoryError::InUse(_))));
+        let temp = tempfile::tempdir().unwrap();
+        let first = DataDirectory::open(temp.path()).unwrap();
+        assert!(matches!(DataDirectory::open(temp.path()), Err(DirectoryError::InUse(_))));
         drop(first);
-        DataDirectory::open(place.path()).unwrap();
+        DataDirectory::open(temp.path()).unwrap();
     }
 
     #[test]
     fn data_without_incarnation_or_format_file_is_rejected() {
         for lost in ["incarnation", "format"] {
-            let place = tempfile::tempdir().unwrap();
-            fs::create_dir(DataDirectory::open(place.path()).unwrap().data()).unwrap();
-            fs::remove_file(place.path().join(lost)).unwrap();
-            let refused = DataDirectory::open(place.path()).unwrap_err();
-            assert!(matches!(refused, DirectoryError::Damaged { path } if path.ends_with(lost)));
+            let temp = tempfile::tempdir().unwrap();
+            fs::create_dir(DataDirectory::open(temp.path()).unwrap().data()).unwrap();
+            fs::remove_file(temp.path().join(lost)).unwrap();
+            let refused = DataDirectory::open(temp.path()).unwrap_err();
+            assert!(matches!(refused, DirectoryError::Corrupt { path } if path.ends_with(lost)));
         }
     }
 
     #[test]
     fn a_split_store_has_a_new_format_until_the_directory_is_renewed() {
-        let place = tempfile::tempdir().unwrap();
-        let format = || read(&place.path().join("format")).unwrap().unwrap();
-        DataDirectory::open(place.path()).unwrap().before_split()().unwrap();
+        let temp = tempfile::tempdir().unwrap();
+        let format = || read(&temp.path().join("format")).unwrap().unwrap();
+        DataDirectory::open(temp.path()).unwrap().before_split()().unwrap();
         assert_eq!(format(), FORMAT_SHARDED);
-        DataDirectory::open(place.path()).unwrap().renew().unwrap();
+        DataDirectory::open(temp.path()).unwrap().reset().unwrap();
         assert_eq!(format(), FORMAT);
     }
 
     #[test]
     fn newer_format_is_rejected() {
-        let place = tempfile::tempdir().unwrap();
-        drop(DataDirectory::open(place.path()).unwrap());
-        fs::write(place.path().join("format"), "annulus data 3\n").unwrap();
-        assert!(matches!(DataDirectory::open(place.path()), Err(DirectoryError::Format { .. })));
+        let temp = tempfile::tempdir().unwrap();
+        drop(DataDirectory::open(temp.path()).unwrap());
+        fs::write(temp.path().join("format"), "annulus data 3\n").unwrap();
+        assert!(matches!(DataDirectory::open(temp.path()), Err(DirectoryError::Format { .. })));
     }
 }

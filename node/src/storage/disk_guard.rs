@@ -18,14 +18,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// If this much is free above the reserve, the disk cannot fill up within `PLENTY_FOR`, so the file system is not queried during
-/// that time.
-const PLENTY_BYTES: u64 = 1 << 30;
-const PLENTY_FOR: Duration = Duration::from_millis(100);
+/// If this much is free above the reserve, the disk cannot fill up within `RECHECK_INTERVAL`, so the file system is not queried
+/// during that time.
+const AMPLE_BYTES: u64 = 1 << 30;
+const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A full disk admits data again when the write that filled it would fit. The size of that write is capped at the reserve divided
-/// by this.
-const WANTED_DIVISOR: u64 = 8;
+/// A full disk admits data again when it has *headroom*: space for the write that filled it. The headroom is at most the
+/// reserve divided by this.
+const HEADROOM_DIVISOR: u64 = 8;
 
 /// The purpose of a write. It matters only while the disk is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,29 +42,33 @@ pub(super) struct DiskGuard {
     engine: Arc<dyn Engine>,
     bytes_reserved: u64,
     /// Bytes that must be free above the reserve before new data is admitted again. Zero while the disk is not full.
-    bytes_wanted: AtomicU64,
+    headroom_bytes: AtomicU64,
     /// The time until which the disk is assumed to have space.
-    plenty_until: Mutex<Option<Instant>>,
+    skip_checks_until: Mutex<Option<Instant>>,
 }
 
 impl DiskGuard {
     pub(super) fn new(engine: Arc<dyn Engine>, bytes_reserved: u64) -> Self {
-        let guard =
-            Self { engine, bytes_reserved, bytes_wanted: AtomicU64::new(0), plenty_until: Mutex::default() };
+        let guard = Self {
+            engine,
+            bytes_reserved,
+            headroom_bytes: AtomicU64::new(0),
+            skip_checks_until: Mutex::default(),
+        };
         let _ = guard.update(0);
         guard
     }
 
     /// Admits a write to the queue. Costs one atomic load unless the disk is full.
     pub(super) fn admit(&self, purpose: Purpose) -> Result<(), StorageError> {
-        let full = match self.bytes_wanted.load(Ordering::Relaxed) {
+        let full = match self.headroom_bytes.load(Ordering::Relaxed) {
             0 => return Ok(()),
             bytes => self.update(bytes),
         };
         full.or_else(|error| match purpose {
             Purpose::Data => Err(error),
-            Purpose::Rebalancing => require(self.engine.disk(), 0, self.bytes_reserved / 2),
-            Purpose::Deletion => require(self.engine.disk_for_deletions(), 0, self.bytes_reserved / 8 * 3),
+            Purpose::Rebalancing => require_free(self.engine.disk(), 0, self.bytes_reserved / 2),
+            Purpose::Deletion => require_free(self.engine.disk_for_deletions(), 0, self.bytes_reserved / 8 * 3),
         })
     }
 
@@ -73,31 +77,32 @@ impl DiskGuard {
     /// The batch that fills the disk is still committed, because rejecting it would fail every write that is queued behind it.
     pub(super) fn check(&self, has_data: bool, bytes: u64) -> Result<(), StorageError> {
         self.update(bytes).or_else(|error| match has_data {
-            true => require(self.engine.disk(), bytes, self.bytes_reserved / 4 * 3).map_err(|_| error),
-            false => require(self.engine.disk_for_deletions(), bytes, self.bytes_reserved / 4),
+            true => require_free(self.engine.disk(), bytes, self.bytes_reserved / 4 * 3).map_err(|_| error),
+            false => require_free(self.engine.disk_for_deletions(), bytes, self.bytes_reserved / 4),
         })
     }
 
     /// Returns whether new data is rejected. Queries the disk, because no commit may have done so recently.
     pub(super) fn is_full(&self) -> bool {
-        self.update(self.bytes_wanted.load(Ordering::Relaxed)).is_err()
+        self.update(self.headroom_bytes.load(Ordering::Relaxed)).is_err()
     }
 
     /// Checks whether `bytes` fit above the reserve, and updates the disk-full state. Fails if they do not fit.
     fn update(&self, bytes: u64) -> Result<(), StorageError> {
-        if self.plenty_until.lock().is_some_and(|until| Instant::now() < until) {
+        if self.skip_checks_until.lock().is_some_and(|until| Instant::now() < until) {
             return Ok(());
         }
         let disk = self.engine.disk();
-        let is_plenty =
-            |disk: &DiskSpace| disk.bytes_free.saturating_sub(bytes) >= self.bytes_reserved + PLENTY_BYTES;
-        *self.plenty_until.lock() = disk.as_ref().is_ok_and(is_plenty).then(|| Instant::now() + PLENTY_FOR);
-        let fits = require(disk, bytes, self.bytes_reserved);
-        let wanted = bytes.clamp(1, self.bytes_reserved / WANTED_DIVISOR + 1);
+        let is_ample =
+            |disk: &DiskSpace| disk.bytes_free.saturating_sub(bytes) >= self.bytes_reserved + AMPLE_BYTES;
+        *self.skip_checks_until.lock() =
+            disk.as_ref().is_ok_and(is_ample).then(|| Instant::now() + RECHECK_INTERVAL);
+        let fits = require_free(disk, bytes, self.bytes_reserved);
+        let headroom = bytes.clamp(1, self.bytes_reserved / HEADROOM_DIVISOR + 1);
         if fits.is_err() {
-            self.bytes_wanted.fetch_max(wanted, Ordering::Relaxed);
-        } else if wanted >= self.bytes_wanted.load(Ordering::Relaxed) {
-            self.bytes_wanted.store(0, Ordering::Relaxed);
+            self.headroom_bytes.fetch_max(headroom, Ordering::Relaxed);
+        } else if headroom >= self.headroom_bytes.load(Ordering::Relaxed) {
+            self.headroom_bytes.store(0, Ordering::Relaxed);
         }
         fits
     }
@@ -105,7 +110,11 @@ impl DiskGuard {
 
 /// Fails if writing `bytes` would leave less than `bytes_reserved` free. Succeeds if the free space is unknown, which leaves any
 /// error to the commit.
-fn require(disk: Result<DiskSpace, EngineError>, bytes: u64, bytes_reserved: u64) -> Result<(), StorageError> {
+fn require_free(
+    disk: Result<DiskSpace, EngineError>,
+    bytes: u64,
+    bytes_reserved: u64,
+) -> Result<(), StorageError> {
     match disk {
         Ok(DiskSpace { bytes_free, .. }) if bytes_free.saturating_sub(bytes) < bytes_reserved => {
             Err(StorageError::DiskFull { bytes_free, bytes_reserved })
@@ -133,7 +142,7 @@ mod tests {
         let (guard, disk) = guard(4 << 30);
         disk(10);
         assert!(guard.check(true, 1).is_ok());
-        std::thread::sleep(PLENTY_FOR);
+        std::thread::sleep(RECHECK_INTERVAL);
         assert!(guard.check(true, 1).is_err(), "it is queried periodically");
         disk(1500);
         assert!(guard.check(true, 1).is_ok());

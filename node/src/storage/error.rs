@@ -22,10 +22,11 @@ pub enum StorageError {
         /// The length of the key.
         bytes: usize,
     },
-    /// The commit failed. The write was stored either completely or not at all.
+    /// One commit failed, but storage still accepts new writes. The write was stored either completely or not at all.
     #[error("the commit failed: {0}")]
     Failed(String),
-    /// The engine rejects writes until the process restarts. The write may have been stored.
+    /// A disk write failed or the engine panicked. Unlike after [`Self::Failed`], storage rejects all writes until the process
+    /// restarts. The write may have been stored.
     #[error("storage has failed: {0}")]
     Broken(String),
     /// The committer has stopped. Nothing was written.

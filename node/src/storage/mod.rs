@@ -14,11 +14,11 @@ mod stats;
 
 pub use actor_ids::ActorIds;
 pub use annulus_engine::{
-    Advice, Change, DiskSpace, Engine, EngineError, FjallEngine, FjallOptions, Frozen, KEY_BYTES_MAX, Live,
-    MemoryEngine, Page, ScanRange, Scanned, Space, Spaces, now_ms,
+    Change, DiskSpace, Engine, EngineError, FjallEngine, FjallOptions, KEY_BYTES_MAX, Keyspace, LiveData,
+    LiveDataReport, MemoryEngine, MemoryKeyspaces, Page, RangeSnapshot, ScanRange, ScanStats, now_ms,
 };
 pub use change_log::ChangeLog;
-pub use committer::{Committer, OnDurable, Reservation, Submitted};
+pub use committer::{CommitListener, Committer, Reservation, Submitted};
 pub use directory::{DataDirectory, DirectoryError};
 pub use disk_guard::Purpose;
 pub use error::StorageError;

@@ -4,7 +4,7 @@
 //! engine cannot tell in advance whether a read needs the disk. So reads are timed, and run inline while nearly all of them are
 //! fast. Otherwise requests *prefetch* their keys on other threads, which warms the caches for the inline read that follows.
 
-use annulus_engine::{Engine, EngineError, Page, ScanRange, Space};
+use annulus_engine::{Engine, EngineError, Keyspace, Page, ScanRange};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -90,10 +90,10 @@ impl Reader {
     ///
     /// # Errors
     /// Fails if the engine cannot be read.
-    pub fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let began = Instant::now();
+    pub fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        let started = Instant::now();
         let value = self.0.engine.get(space, key);
-        let (is_slow, score) = (began.elapsed() > SLOW_READ, self.0.score.load(Relaxed));
+        let (is_slow, score) = (started.elapsed() > SLOW_READ, self.0.score.load(Relaxed));
         let next = if is_slow { (score + SLOW_READ_SCORE).min(SCORE_MAX) } else { score.saturating_sub(1) };
         // Concurrent updates may be lost, which does not matter for an estimate.
         if next != score {
@@ -115,8 +115,8 @@ impl Reader {
             }
             return work(engine.as_ref());
         };
-        let ran = AbortOnDropHandle::new(pools[kind as usize].spawn_blocking(move || work(engine.as_ref())));
-        match ran.await.map_err(tokio::task::JoinError::try_into_panic) {
+        let task = AbortOnDropHandle::new(pools[kind as usize].spawn_blocking(move || work(engine.as_ref())));
+        match task.await.map_err(tokio::task::JoinError::try_into_panic) {
             Ok(result) => result,
             Err(Ok(panic)) => std::panic::resume_unwind(panic),
             // Unreachable in practice: a pool cancels work only at shutdown, which cannot happen while this reader exists.
@@ -130,7 +130,7 @@ impl Reader {
     /// Fails if the engine cannot be read.
     pub async fn scan(
         &self,
-        space: Space,
+        space: Keyspace,
         range: ScanRange,
         items_max: usize,
         bytes_max: usize,

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Number of histogram buckets. Each upper bound is twice the previous one.
-const BOUNDS: u32 = 24;
+const BUCKETS: u32 = 24;
 
 /// The metrics of a committer since it started.
 #[derive(Debug)]
@@ -27,7 +27,9 @@ pub struct StorageStats {
 
 impl Default for StorageStats {
     fn default() -> Self {
-        let doubling = |least: f64| Histogram::new((0..BOUNDS).map(move |times| f64::from(1u32 << times) * least));
+        let doubling = |first_bound: f64| {
+            Histogram::new((0..BUCKETS).map(move |times| f64::from(1u32 << times) * first_bound))
+        };
         Self {
             commits: Counter::default(),
             changes: Counter::default(),
@@ -41,11 +43,11 @@ impl Default for StorageStats {
 }
 
 impl StorageStats {
-    pub(super) fn committed(&self, changes: usize, bytes: usize, took: Duration) {
+    pub(super) fn committed(&self, changes: usize, bytes: usize, duration: Duration) {
         self.commits.inc();
         self.changes.inc_by(changes as u64);
         self.bytes.inc_by(bytes as u64);
-        self.commit_seconds.observe(took.as_secs_f64());
+        self.commit_seconds.observe(duration.as_secs_f64());
         self.batch_changes.observe(changes as f64);
     }
 }

@@ -1,13 +1,13 @@
 //! Point-in-time exports of a node's hash slots for backups: both the serving side and the reading side.
 
-use super::for_peers::addressed;
+use super::handlers::ring_for_request;
 use super::packed::{Packer, unpack};
 use super::page::PageError;
 use super::pull::Puller;
 use super::snapshot::{Snapshot, Snapshots};
-use crate::peers::{CallError, Peers, call, unreadable};
+use crate::peers::{CallError, Peers, call, read_error_status};
 use crate::replica::{storage_key, token_and_key};
-use crate::ring_state::Installed;
+use crate::ring_state::InstalledRing;
 use crate::storage::{Engine, EngineError, Work};
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{ExportRequest, PageReply, SlotRange};
@@ -28,15 +28,15 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 /// The page size that readers request, in bytes of keys and objects.
-const ASKED_BYTES: u32 = 1 << 20;
+const PAGE_BYTES: u32 = 1 << 20;
 /// Maximum number of keys in one request.
 const KEYS_MAX: usize = 4096;
 /// How long to wait for in-flight transactions to be decided.
-const CONCLUDE_MAX: Duration = Duration::from_secs(10);
+const DECIDE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an export is retained for an idle reader.
-const IDLE_MAX: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum lifetime of an export. While it exists, the engine retains overwritten data on disk.
-const EXPORT_MAX: Duration = Duration::from_secs(3600);
+const EXPORT_LIFETIME_MAX: Duration = Duration::from_secs(3600);
 /// Timeout for fetching one page.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -55,28 +55,28 @@ struct Export {
 /// Fails with `FAILED_PRECONDITION` if this is not the intended node or its preference lists differ, `UNAVAILABLE` while it has
 /// an older ring or a transaction is undecided, `RESOURCE_EXHAUSTED` if there are too many exports, and `NOT_FOUND` if the
 /// snapshot is not retained.
-pub async fn export(
+pub async fn serve_export(
     puller: &Puller,
     snapshots: &Snapshots,
     mut requests: impl Stream<Item = Result<ExportRequest, Status>> + Send + Unpin + 'static,
 ) -> Result<ReceiverStream<Result<PageReply, Status>>, Status> {
-    let next = timeout(IDLE_MAX, requests.next()).await.ok().flatten();
+    let next = timeout(IDLE_TIMEOUT, requests.next()).await.ok().flatten();
     let first = next.unwrap_or_else(|| Err(Status::invalid_argument("the request is empty")))?;
     let slots = first.slots.clone().ok_or_else(|| Status::invalid_argument("no hash slots were specified"))?;
-    let until = Instant::now() + EXPORT_MAX;
-    let mut export = Export::begin(puller, snapshots, &slots).await?;
+    let deadline = Instant::now() + EXPORT_LIFETIME_MAX;
+    let mut export = Export::start(puller, snapshots, &slots).await?;
     let ((pages, replies), reader) = (mpsc::channel(1), puller.replica.reader().clone());
     tokio::spawn(async move {
         let mut request = first;
         loop {
-            let answer = move |_: &dyn Engine| (export.answer(&request), export);
+            let read_page = move |_: &dyn Engine| (export.read_page(&request), export);
             let page;
-            (page, export) = reader.run(Work::Scan, answer).await;
+            (page, export) = reader.run(Work::Scan, read_page).await;
             let is_last = page.is_err();
-            if !matches!(timeout(IDLE_MAX, pages.send(page)).await, Ok(Ok(()))) || is_last {
+            if !matches!(timeout(IDLE_TIMEOUT, pages.send(page)).await, Ok(Ok(()))) || is_last {
                 return;
             }
-            let idle_until = until.min(Instant::now() + IDLE_MAX);
+            let idle_until = deadline.min(Instant::now() + IDLE_TIMEOUT);
             request = match tokio::time::timeout_at(idle_until, requests.next()).await {
                 Ok(Some(Ok(request))) => request,
                 Ok(_) => return,
@@ -92,12 +92,12 @@ pub async fn export(
 
 impl Export {
     /// Opens the snapshot that the request names, or otherwise takes a new snapshot of the requested slots.
-    async fn begin(puller: &Puller, snapshots: &Snapshots, slots: &SlotRange) -> Result<Self, Status> {
+    async fn start(puller: &Puller, snapshots: &Snapshots, slots: &SlotRange) -> Result<Self, Status> {
         let Puller { ring, replica, limits, .. } = puller;
         let permit = limits.exports.clone().try_acquire_owned();
         let permit =
             permit.map_err(|_| Status::resource_exhausted("this node is already serving too many backups"))?;
-        let installed = addressed(ring, &slots.cluster, &slots.incarnation, slots.placement_epoch).await?;
+        let installed = ring_for_request(ring, &slots.cluster, &slots.incarnation, slots.placement_epoch).await?;
         let slot = |slot: u32| u16::try_from(slot).ok().filter(|slot| *slot < dynamo::token::SLOTS);
         let (Some(first), Some(last)) = (slot(slots.first), slot(slots.last)) else {
             return Err(Status::invalid_argument("there is no such hash slot"));
@@ -105,29 +105,29 @@ impl Export {
         let snapshot = match slots.snapshot {
             Some(id) => snapshots.get(id)?,
             None => {
-                check(&installed, first, last, slots.placement_epoch)?;
-                Arc::new(Snapshot::take(ring, replica, (first, last), Instant::now() + CONCLUDE_MAX).await?)
+                check_replica(&installed, first, last, slots.placement_epoch)?;
+                Arc::new(Snapshot::take(ring, replica, (first, last), Instant::now() + DECIDE_TIMEOUT).await?)
             }
         };
         // If the lists changed before the snapshot was taken, some of the data may already have been dropped.
-        check(&snapshot.installed, first, last, slots.placement_epoch)?;
+        check_replica(&snapshot.installed, first, last, slots.placement_epoch)?;
         let tokens = slot_tokens(first).0..=slot_tokens(last).1;
         let after = tokens.start().checked_sub(1).map(|before| storage_key(Token(before), &[]));
         Ok(Self { snapshot, tokens, after, _permit: permit })
     }
 
-    fn answer(&mut self, request: &ExportRequest) -> Result<PageReply, Status> {
+    fn read_page(&mut self, request: &ExportRequest) -> Result<PageReply, Status> {
         if request.keys.len() > KEYS_MAX {
             return Err(Status::invalid_argument(format!("a request may name at most {KEYS_MAX} keys")));
         }
         let mut packer = Packer::new(request.bytes_max.into());
         let more = if request.keys.is_empty() {
-            self.add_next(&mut packer).map_err(unreadable)?
+            self.fill_page(&mut packer).map_err(read_error_status)?
         } else {
             for key in &request.keys {
                 let token = self.snapshot.installed.view.token(key);
-                let object = self.snapshot.frozen.get(&storage_key(token, key)).map_err(unreadable)?;
-                if let Some(object) = object.filter(|object| self.is_shown(key, object)) {
+                let object = self.snapshot.data.get(&storage_key(token, key)).map_err(read_error_status)?;
+                if let Some(object) = object.filter(|object| self.is_visible(key, object)) {
                     packer.push(key, &object);
                 }
             }
@@ -138,17 +138,21 @@ impl Export {
     }
 
     /// Whether an object is visible to clients. Flushed objects are also excluded from backups.
-    fn is_shown(&self, key: &[u8], object: &[u8]) -> bool {
-        let until =
-            Hlc(self.snapshot.flushed_until.get(usize::from(Database::of(key).number())).copied().unwrap_or(0));
+    fn is_visible(&self, key: &[u8], object: &[u8]) -> bool {
+        let cutoff = Hlc(self
+            .snapshot
+            .flushed_until
+            .get(usize::from(Database::of_key(key).number()))
+            .copied()
+            .unwrap_or(0));
         let newest = || Object::decode(Bytes::copy_from_slice(object)).ok()?.max_timestamp();
-        until == Hlc::default() || newest().is_none_or(|newest| newest > until)
+        cutoff == Hlc::default() || newest().is_none_or(|newest| newest > cutoff)
     }
 
     /// Adds the next items. Returns whether there are more.
-    fn add_next(&mut self, packer: &mut Packer) -> Result<bool, EngineError> {
+    fn fill_page(&mut self, packer: &mut Packer) -> Result<bool, EngineError> {
         let (mut last, mut more) = (Vec::new(), false);
-        self.snapshot.frozen.visit(self.after.as_ref(), &mut |storage_key, object| {
+        self.snapshot.data.visit(self.after.as_ref(), &mut |storage_key, object| {
             let Some((token, key)) = token_and_key(storage_key) else { return ControlFlow::Continue(()) };
             if token.0 > *self.tokens.end() {
                 return ControlFlow::Break(());
@@ -157,7 +161,7 @@ impl Export {
                 more = true;
                 return ControlFlow::Break(());
             }
-            if self.tokens.contains(&token.0) && self.is_shown(key, object) {
+            if self.tokens.contains(&token.0) && self.is_visible(key, object) {
                 packer.push(key, object);
             }
             last.clear();
@@ -172,32 +176,32 @@ impl Export {
 }
 
 /// Checks that this node is a replica of these slots, under the same preference lists as the reader expects.
-fn check(installed: &Installed, first: u16, last: u16, placement_epoch: u64) -> Result<(), Status> {
+fn check_replica(installed: &InstalledRing, first: u16, last: u16, placement_epoch: u64) -> Result<(), Status> {
     let view = &installed.view;
     let partition = |slot| view.partition(Token(slot_tokens(slot).0));
     let placement = view.placement(partition(first)).filter(|placement| placement.epoch == placement_epoch);
-    let is_holder =
+    let is_replica =
         placement.is_some_and(|placement| installed.me.is_some_and(|me| placement.preference.contains(&me)));
-    if first > last || partition(first) != partition(last) || !is_holder {
+    if first > last || partition(first) != partition(last) || !is_replica {
         return Err(Status::failed_precondition("the partition has different replicas in this node's ring"));
     }
     Ok(())
 }
 
 /// The reading side of an export from another node.
-pub struct Exporting {
+pub struct ExportReader {
     requests: mpsc::Sender<ExportRequest>,
     pages: Streaming<PageReply>,
     more: bool,
 }
 
-impl Exporting {
+impl ExportReader {
     /// Starts an export of some slots of one partition from a member, and requests the first page. It reads the given snapshot,
     /// or otherwise the current data.
     ///
     /// # Errors
-    /// Fails with a [`CallError`]: see [`export`].
-    pub async fn begin(
+    /// Fails with a [`CallError`]: see [`serve_export`].
+    pub async fn start(
         peers: &Peers,
         view: &RingView,
         member: MemberIndex,
@@ -213,9 +217,9 @@ impl Exporting {
             placement_epoch: view.placement_epoch(Token(slot_tokens(*slots.start()).0)),
             snapshot,
         };
-        let (requests, asked) = mpsc::channel(2);
-        let _ = requests.try_send(ExportRequest { slots: Some(range), bytes_max: ASKED_BYTES, keys: Vec::new() });
-        let pages = call(PAGE_TIMEOUT, client.export(ReceiverStream::new(asked))).await?;
+        let (requests, outgoing) = mpsc::channel(2);
+        let _ = requests.try_send(ExportRequest { slots: Some(range), bytes_max: PAGE_BYTES, keys: Vec::new() });
+        let pages = call(PAGE_TIMEOUT, client.export(ReceiverStream::new(outgoing))).await?;
         Ok(Self { requests, pages, more: true })
     }
 
@@ -230,7 +234,7 @@ impl Exporting {
         let page = self.receive().await?;
         self.more = page.more;
         if page.more {
-            let _ = self.requests.try_send(ExportRequest { bytes_max: ASKED_BYTES, ..ExportRequest::default() });
+            let _ = self.requests.try_send(ExportRequest { bytes_max: PAGE_BYTES, ..ExportRequest::default() });
         }
         unpack(page.packed, page.checksum).map(Some).ok_or(PageError::Checksum)
     }
@@ -240,7 +244,7 @@ impl Exporting {
     /// # Errors
     /// Fails with a [`PageError`], which ends the export.
     pub async fn fetch_keys(&mut self, keys: Vec<Bytes>) -> Result<Vec<(Bytes, Bytes)>, PageError> {
-        let _ = self.requests.try_send(ExportRequest { bytes_max: ASKED_BYTES, keys, slots: None });
+        let _ = self.requests.try_send(ExportRequest { bytes_max: PAGE_BYTES, keys, slots: None });
         let page = self.receive().await?;
         unpack(page.packed, page.checksum).ok_or(PageError::Checksum)
     }

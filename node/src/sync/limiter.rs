@@ -65,7 +65,7 @@ impl Limiter {
     }
 
     /// Counts bytes that were copied.
-    pub(super) fn take(&self, bytes: u64) {
+    pub(super) fn consume(&self, bytes: u64) {
         self.bytes.fetch_add(bytes, Relaxed);
         self.bucket.lock().take(bytes);
     }

@@ -3,12 +3,13 @@
 //! Apart from client requests and hints, data moves between nodes in only one way: a node [pulls](Puller) the data that it lacks
 //! in some partitions from a peer. New replicas pull from the old ones ([`Filling`]), and replicas pull from each other
 //! ([`AntiEntropy`]). A node with leftover data of a partition that it does not replicate asks the replicas to pull it
-//! ([`Unlisted`]). Backups read the data that a node [exports](export()).
+//! ([`Handover`]). Backups read the data that a node [exports](serve_export).
 
-mod entropy;
+mod anti_entropy;
 mod export;
 mod fill;
-mod for_peers;
+mod handlers;
+mod handover;
 mod hinted;
 mod limiter;
 mod packed;
@@ -16,17 +17,16 @@ mod page;
 mod pull;
 mod snapshot;
 mod span;
-mod unlisted;
 
-pub use entropy::{AntiEntropy, AntiEntropyView};
-pub use export::{Exporting, export};
-pub use fill::{Filling, FillingView, Move};
-pub(crate) use for_peers::addressed;
-pub use for_peers::{compare, pull, take};
-pub use hinted::Delivery;
+pub use anti_entropy::{AntiEntropy, AntiEntropyStats};
+pub use export::{ExportReader, serve_export};
+pub use fill::{Filling, FillingProgress, Move};
+pub(crate) use handlers::ring_for_request;
+pub use handlers::{serve_compare, serve_pull, serve_take};
+pub use handover::Handover;
+pub(crate) use handover::handover_backlog;
+pub use hinted::HintedHandoff;
 pub(crate) use page::wait_until_stored;
-pub use page::{fetch_page, page};
+pub use page::{fetch_page, serve_page};
 pub use pull::{PullError, Pulled, Puller};
 pub use snapshot::Snapshots;
-pub use unlisted::Unlisted;
-pub(crate) use unlisted::left;

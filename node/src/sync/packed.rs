@@ -4,7 +4,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// Size of an item's header, which holds the lengths of its key and object.
-const LENGTHS_BYTES: usize = 8;
+const HEADER_BYTES: usize = 8;
 /// Maximum page size, in bytes of keys and objects. The last item may exceed it.
 const PAGE_BYTES_MAX: u64 = 4 << 20;
 
@@ -16,9 +16,9 @@ pub(super) struct Packer {
 }
 
 impl Packer {
-    /// `bytes_asked` is the requested total size of keys and objects. It is capped at the maximum page size.
-    pub(super) fn new(bytes_asked: u64) -> Self {
-        let bytes_max = bytes_asked.clamp(1, PAGE_BYTES_MAX) as usize;
+    /// `requested_bytes` is the requested total size of keys and objects. It is capped at the maximum page size.
+    pub(super) fn new(requested_bytes: u64) -> Self {
+        let bytes_max = requested_bytes.clamp(1, PAGE_BYTES_MAX) as usize;
         Self { packed: BytesMut::with_capacity(bytes_max + bytes_max / 64), items: 0, bytes_max }
     }
 
@@ -43,7 +43,7 @@ impl Packer {
 
     /// Bytes of all keys and objects.
     pub(super) fn bytes(&self) -> usize {
-        self.packed.len() - self.items * LENGTHS_BYTES
+        self.packed.len() - self.items * HEADER_BYTES
     }
 
     /// Returns the buffer and its CRC-32.
@@ -72,7 +72,7 @@ pub(super) fn unpack(mut packed: Bytes, checksum: u32) -> Option<Vec<(Bytes, Byt
 #[cfg(test)]
 mod tests {
     use super::*;
-    use annulus_fuzz::{damaged, fuzz, within};
+    use annulus_fuzz::{fuzz, mutate, with_memory_limit};
     use proptest::prelude::*;
 
     fn pack(items: &[(Vec<u8>, Vec<u8>)]) -> (Bytes, u32) {
@@ -99,21 +99,21 @@ mod tests {
             let mut changed = packed.to_vec();
             changed[at] ^= 1u8 << bit;
             prop_assert!(unpack(changed.into(), checksum).is_none());
-            let cut = packed.slice(..at);
-            let checksum = crc32fast::hash(&cut);
-            prop_assert!(at == 0 || unpack(cut, checksum).is_none(), "even if it has a checksum of its own");
+            let truncated = packed.slice(..at);
+            let checksum = crc32fast::hash(&truncated);
+            prop_assert!(at == 0 || unpack(truncated, checksum).is_none(), "a truncated page with a valid checksum was accepted");
         }
     }
 
     #[test]
     fn pages_survive_anything() {
-        fuzz("pages of a partition", |noise| {
-            let item = |noise: &mut annulus_fuzz::Noise| (noise.bytes(9), noise.bytes(100));
-            let (good, _) = pack(&[item(noise), item(noise), item(noise)]);
-            let bytes = Bytes::from(damaged(noise, &good, &good[..20]));
+        fuzz("pages of a partition", |rng| {
+            let item = |rng: &mut annulus_fuzz::FuzzRng| (rng.bytes(9), rng.bytes(100));
+            let (good, _) = pack(&[item(rng), item(rng), item(rng)]);
+            let bytes = Bytes::from(mutate(rng, &good, &good[..20]));
             let checksum = crc32fast::hash(&bytes);
             // An empty item takes 8 bytes in the page, but unpacks to two `Bytes` handles.
-            if let Some(items) = within(1024 + 32 * bytes.len(), || unpack(bytes.clone(), checksum)) {
+            if let Some(items) = with_memory_limit(1024 + 32 * bytes.len(), || unpack(bytes.clone(), checksum)) {
                 let items: Vec<_> =
                     items.into_iter().map(|(key, object)| (key.to_vec(), object.to_vec())).collect();
                 assert_eq!(pack(&items).0, bytes);

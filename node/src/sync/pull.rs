@@ -1,7 +1,7 @@
-//! `pull` copies to this node all data that a peer has in some partitions. Apart from client requests and hints, it is the only
+//! A pull copies to this node all data that a peer has in some partitions. Apart from client requests and hints, it is the only
 //! way in which data moves between nodes.
 //!
-//! It first compares checksums (*sums*, see [`dynamo::reconcile`]), from whole partitions down to single leaves. This is a Merkle
+//! It first compares checksums (see [`dynamo::anti_entropy`]), from whole partitions down to single leaves. This is a Merkle
 //! tree (Dynamo §4.7) whose upper levels are computed on demand. For each leaf that differs, this node sends the hashes of its
 //! items. The peer returns the items that are missing or different, and they are merged as they arrive.
 //!
@@ -15,13 +15,13 @@ use crate::fault_injection;
 use crate::peers::{CallError, Peers, call};
 use crate::replica::{Replica, ReplicaError, token_and_key};
 use crate::ring_state::RingState;
-use crate::storage::{Engine, EngineError, Purpose, ScanRange, Space, StorageError, Work};
+use crate::storage::{Engine, EngineError, Keyspace, Purpose, ScanRange, StorageError, Work};
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::peer_client::PeerClient;
 use annulus_proto::v1::{CompareRequest, ItemRange, PullRequest};
 use bytes::{BufMut, Bytes, BytesMut};
+use dynamo::anti_entropy::{item_hash, leaf_tokens};
 use dynamo::preference::MemberIndex;
-use dynamo::reconcile::{item_hash, leaf_tokens};
 use dynamo::ring::RingView;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,7 +37,7 @@ use uuid::Uuid;
 /// Timeout for a call to a peer, which may have to wait for a ring, its disk and its rate limit.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Upper bound on the time between two pages of one pull.
-const FETCHED_LATELY: Duration = Duration::from_secs(1);
+const FETCH_GAP_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of pages, across all pulls, that are requested but not yet durable. This is a few MiB, so that a slow disk
 /// applies backpressure.
 const PAGES_IN_FLIGHT_MAX: usize = 16;
@@ -54,7 +54,7 @@ const HASHES_BYTES_MAX: usize = 1 << 20;
 const READ_BYTES_MAX: usize = 1 << 20;
 const ITEM_OVERHEAD_BYTES: usize = 128;
 /// Number of objects that are merged before yielding to client requests.
-const ITEMS_AT_ONCE: usize = 16;
+const ITEMS_PER_YIELD: usize = 16;
 
 /// The reason why a pull failed. Data that has already arrived stays merged, and the next pull resumes from there.
 #[derive(Debug, thiserror::Error)]
@@ -117,7 +117,7 @@ pub struct Puller {
     pub(crate) limits: CopyLimits,
     in_flight: Arc<Semaphore>,
     /// For each peer that is pulling many pages from this node, the time of its last request.
-    fetched: Mutex<BTreeMap<Uuid, Instant>>,
+    last_fetches: Mutex<BTreeMap<Uuid, Instant>>,
     /// Members that have found that their data differs from this node's.
     differing: Mutex<BTreeSet<Uuid>>,
 }
@@ -127,13 +127,13 @@ impl Puller {
     #[must_use]
     pub fn new(ring: Arc<RingState>, replica: Arc<Replica>, peers: Arc<Peers>) -> Arc<Self> {
         let (limits, in_flight) = (CopyLimits::new(&ring), Arc::new(Semaphore::new(PAGES_IN_FLIGHT_MAX)));
-        let (fetched, differing) = (Mutex::default(), Mutex::default());
-        Arc::new(Self { ring, replica, peers, limits, in_flight, fetched, differing })
+        let (last_fetches, differing) = (Mutex::default(), Mutex::default());
+        Arc::new(Self { ring, replica, peers, limits, in_flight, last_fetches, differing })
     }
 
     /// Records that a member has found a difference. It may have data that this node lacks.
-    pub(super) fn note_difference(&self, member: Uuid) {
-        if !fault_injection::is("difference-not-noted") {
+    pub(super) fn record_difference(&self, member: Uuid) {
+        if !fault_injection::is_enabled("difference-not-noted") {
             self.differing.lock().insert(member);
         }
     }
@@ -144,15 +144,15 @@ impl Puller {
     }
 
     /// Records that a peer has pulled a page, and that more pages remain.
-    pub(super) fn note_fetch(&self, peer: Uuid) {
-        let mut fetched = self.fetched.lock();
-        fetched.retain(|_, at| at.elapsed() < FETCHED_LATELY);
-        fetched.insert(peer, Instant::now());
+    pub(super) fn record_fetch(&self, peer: Uuid) {
+        let mut last_fetches = self.last_fetches.lock();
+        last_fetches.retain(|_, at| at.elapsed() < FETCH_GAP_MAX);
+        last_fetches.insert(peer, Instant::now());
     }
 
     /// Whether a peer is pulling many pages from this node. It is then catching up, so its data is older.
-    pub(super) fn is_fetching(&self, peer: Uuid) -> bool {
-        self.fetched.lock().get(&peer).is_some_and(|at| at.elapsed() < FETCHED_LATELY)
+    pub(super) fn is_catching_up(&self, peer: Uuid) -> bool {
+        self.last_fetches.lock().get(&peer).is_some_and(|at| at.elapsed() < FETCH_GAP_MAX)
     }
 
     /// Whether a peer has this checksum over all partitions that both nodes replicate.
@@ -162,10 +162,10 @@ impl Puller {
     pub(super) async fn is_equal(&self, view: &RingView, sum: u64, peer: MemberIndex) -> Result<bool, PullError> {
         let all = Some(sum);
         let mut session = Session::new(self, view, peer, Purpose::Data).await?;
-        Ok(session.ask_which_differ(CompareRequest { all, ..CompareRequest::default() }).await?.is_empty())
+        Ok(session.request_comparison(CompareRequest { all, ..CompareRequest::default() }).await?.is_empty())
     }
 
-    /// Durably copies to this node all data that a peer has in these spans. `arrived` is called for each page.
+    /// Durably copies to this node all data that a peer has in these spans. `on_page` is called for each page.
     ///
     /// On a full disk, a pull of [`Purpose::Data`] still stores the deleted and expired objects before it fails, so that they can
     /// be collected.
@@ -179,42 +179,43 @@ impl Puller {
         spans: Vec<Span>,
         peer: MemberIndex,
         purpose: Purpose,
-        arrived: impl Fn(Pulled) + Sync,
+        on_page: impl Fn(Pulled) + Sync,
     ) -> Result<(), PullError> {
         // Read this before comparing, because a later commit failure may roll back data that compared as equal.
-        let failed_commits = self.replica.after_failures().await;
+        let failed_commits = self.replica.wait_for_rollbacks().await;
         let mut session = Session::new(self, view, peer, purpose).await?;
         for leaf in session.differing_leaves(spans).await? {
             let (first, last) = leaf_tokens(leaf.leaves.start);
             let mut from = Some(first);
-            if leaf.sum(&self.replica) == 0 {
-                let nothing = ItemRange {
+            if leaf.checksum(&self.replica) == 0 {
+                let empty_range = ItemRange {
                     first_token: first,
                     last_token: last,
                     placement_epoch: leaf.placement_epoch,
                     hashes: Bytes::new(),
                 };
-                session.ask_about(nothing, &arrived).await?;
+                session.request_range(empty_range, &on_page).await?;
                 from = None;
             }
             while let Some(first) = from {
                 let placement_epoch = leaf.placement_epoch;
-                let known = move |engine: &dyn Engine| Self::known(engine, first, last, placement_epoch);
-                let (range, next) = self.replica.reader().run(Work::Scan, known).await?;
+                let read_hashes =
+                    move |engine: &dyn Engine| Self::local_hashes(engine, first, last, placement_epoch);
+                let (range, next) = self.replica.reader().run(Work::Scan, read_hashes).await?;
                 tokio::task::yield_now().await;
-                session.ask_about(range, &arrived).await?;
+                session.request_range(range, &on_page).await?;
                 from = next;
             }
         }
-        session.fetch(&arrived).await?;
-        if fault_injection::is("synced-before-sync") {
+        session.fetch(&on_page).await?;
+        if fault_injection::is_enabled("synced-before-sync") {
             return Ok(());
         }
-        while let Some(durable) = session.behind.join_next().await {
+        while let Some(durable) = session.pending_commits.join_next().await {
             durable.unwrap_or(Err(StorageError::Closed))?;
         }
-        if let Some(refused) = session.refused {
-            return Err(refused.into());
+        if let Some(disk_full_error) = session.disk_full_error {
+            return Err(disk_full_error.into());
         }
         // Data that compared as equal may have arrived by another path, and may not be durable yet.
         self.replica.committer().barrier().await?;
@@ -223,22 +224,22 @@ impl Puller {
 
     /// Returns the hashes of the local items in a token range, up to the limit for one read, and the token at which the rest
     /// starts.
-    fn known(
+    fn local_hashes(
         engine: &dyn Engine,
         first_token: u64,
         last_token: u64,
         placement_epoch: u64,
     ) -> Result<(ItemRange, Option<u64>), EngineError> {
         let mut hashes = BytesMut::new();
-        let (mut read_bytes, mut before, mut next) = (0, first_token, None);
+        let (mut read_bytes, mut previous_token, mut next) = (0, first_token, None);
         let range = ScanRange::tokens(first_token, last_token);
-        engine.visit(Space::Data, &range, &mut |storage_key, object| {
-            let token = token_and_key(storage_key).map_or(before, |(token, _)| token.0);
-            if read_bytes >= READ_BYTES_MAX && token > before {
+        engine.visit(Keyspace::Data, &range, &mut |storage_key, object| {
+            let token = token_and_key(storage_key).map_or(previous_token, |(token, _)| token.0);
+            if read_bytes >= READ_BYTES_MAX && token > previous_token {
                 next = Some(token);
                 return ControlFlow::Break(());
             }
-            before = token;
+            previous_token = token;
             read_bytes += storage_key.len() + object.len() + ITEM_OVERHEAD_BYTES;
             hashes.put_u64_le(item_hash(storage_key, object));
             ControlFlow::Continue(())
@@ -255,15 +256,15 @@ struct Session<'a> {
     view: &'a RingView,
     client: PeerClient<Channel>,
     /// The cluster ID, the peer's incarnation, and this node's incarnation.
-    names: [Bytes; 3],
+    ids: [Bytes; 3],
     /// The ranges for the next request, and the total size of their hashes.
-    asked: Vec<ItemRange>,
+    queued_ranges: Vec<ItemRange>,
     hashes_bytes: usize,
     /// Pages that have been merged but are not durable yet.
-    behind: JoinSet<Result<(), StorageError>>,
+    pending_commits: JoinSet<Result<(), StorageError>>,
     purpose: Purpose,
     /// Set once the full disk has refused an object.
-    refused: Option<StorageError>,
+    disk_full_error: Option<StorageError>,
 }
 
 impl<'a> Session<'a> {
@@ -274,17 +275,17 @@ impl<'a> Session<'a> {
         purpose: Purpose,
     ) -> Result<Self, PullError> {
         let (client, incarnation) = puller.peers.client(peer).await?;
-        let names = [puller.ring.cluster(), incarnation, puller.ring.incarnation()].map(uuid_bytes);
+        let ids = [puller.ring.cluster(), incarnation, puller.ring.incarnation()].map(uuid_bytes);
         Ok(Self {
             puller,
             view,
             client,
-            names,
-            asked: Vec::new(),
+            ids,
+            queued_ranges: Vec::new(),
             hashes_bytes: 0,
-            behind: JoinSet::new(),
+            pending_commits: JoinSet::new(),
             purpose,
-            refused: None,
+            disk_full_error: None,
         })
     }
 
@@ -304,53 +305,57 @@ impl<'a> Session<'a> {
     async fn differing_parts(&mut self, spans: &[Span], parts: usize) -> Result<Vec<Span>, PullError> {
         let mut differing = Vec::new();
         for spans in spans.chunks(SPANS_MAX) {
-            let messages = spans.iter().map(|span| span.message(&self.puller.replica, parts)).collect();
+            let messages = spans.iter().map(|span| span.to_message(&self.puller.replica, parts)).collect();
             let request = CompareRequest { spans: messages, ..CompareRequest::default() };
-            let places = self.ask_which_differ(request).await?;
-            let cut: Vec<Span> = spans.iter().flat_map(|span| span.parts(parts)).collect();
-            let named = places.into_iter().map(|place| cut.get(place as usize).cloned());
-            differing.extend(named.collect::<Option<Vec<_>>>().ok_or(PullError::Malformed)?);
+            let indexes = self.request_comparison(request).await?;
+            let subspans: Vec<Span> = spans.iter().flat_map(|span| span.split(parts)).collect();
+            let selected = indexes.into_iter().map(|index| subspans.get(index as usize).cloned());
+            differing.extend(selected.collect::<Option<Vec<_>>>().ok_or(PullError::Malformed)?);
         }
         Ok(differing)
     }
 
-    async fn ask_which_differ(&mut self, request: CompareRequest) -> Result<Vec<u32>, PullError> {
-        let [cluster, incarnation, sender] = self.names.clone();
+    async fn request_comparison(&mut self, request: CompareRequest) -> Result<Vec<u32>, PullError> {
+        let [cluster, incarnation, sender] = self.ids.clone();
         let request = CompareRequest { cluster, incarnation, sender, ..request };
         Ok(call(CALL_TIMEOUT, self.client.compare(request)).await?.differing)
     }
 
     /// Adds a range to the next request, and sends the request if it is full.
-    async fn ask_about(&mut self, range: ItemRange, arrived: &(impl Fn(Pulled) + Sync)) -> Result<(), PullError> {
+    async fn request_range(
+        &mut self,
+        range: ItemRange,
+        on_page: &(impl Fn(Pulled) + Sync),
+    ) -> Result<(), PullError> {
         self.hashes_bytes += range.hashes.len();
-        match self.asked.last_mut() {
+        match self.queued_ranges.last_mut() {
             // Coalesce adjacent leaves that are empty locally into one range.
-            Some(before)
-                if before.hashes.is_empty()
+            Some(previous)
+                if previous.hashes.is_empty()
                     && range.hashes.is_empty()
-                    && before.placement_epoch == range.placement_epoch
-                    && before.last_token.checked_add(1) == Some(range.first_token) =>
+                    && previous.placement_epoch == range.placement_epoch
+                    && previous.last_token.checked_add(1) == Some(range.first_token) =>
             {
-                before.last_token = range.last_token;
+                previous.last_token = range.last_token;
             }
-            _ => self.asked.push(range),
+            _ => self.queued_ranges.push(range),
         }
-        if self.asked.len() >= RANGES_MAX || self.hashes_bytes >= HASHES_BYTES_MAX {
-            self.fetch(arrived).await?;
+        if self.queued_ranges.len() >= RANGES_MAX || self.hashes_bytes >= HASHES_BYTES_MAX {
+            self.fetch(on_page).await?;
         }
         Ok(())
     }
 
     /// Fetches and merges the items that this node lacks in the collected ranges.
-    async fn fetch(&mut self, arrived: &(impl Fn(Pulled) + Sync)) -> Result<(), PullError> {
-        let (mut ranges, mut after) = (std::mem::take(&mut self.asked), Bytes::new());
+    async fn fetch(&mut self, on_page: &(impl Fn(Pulled) + Sync)) -> Result<(), PullError> {
+        let (mut ranges, mut after) = (std::mem::take(&mut self.queued_ranges), Bytes::new());
         self.hashes_bytes = 0;
         let limiter = &self.puller.limits.receiving;
         while !ranges.is_empty() {
             // The semaphore is never closed.
-            let room = self.puller.in_flight.clone().acquire_owned().await.ok();
+            let permit = self.puller.in_flight.clone().acquire_owned().await.ok();
             limiter.ready().await;
-            let [cluster, incarnation, sender] = self.names.clone();
+            let [cluster, incarnation, sender] = self.ids.clone();
             let bytes_max = (limiter.bytes_per_second() / 64).clamp(PAGE_BYTES.0, PAGE_BYTES.1);
             let request = PullRequest {
                 cluster,
@@ -363,11 +368,11 @@ impl<'a> Session<'a> {
             // Tombstone collection waits until the whole page is merged.
             let _operation = self.puller.replica.begin_operation();
             let reply = call(CALL_TIMEOUT, self.client.pull(request)).await?;
-            let pulled = self.merge(reply.packed, reply.checksum, room).await?;
-            limiter.take(pulled.bytes);
-            arrived(pulled);
+            let pulled = self.merge(reply.packed, reply.checksum, permit).await?;
+            limiter.consume(pulled.bytes);
+            on_page(pulled);
             let Some((token, _)) = token_and_key(&reply.after) else { break };
-            if fault_injection::is("pull-skips-last-page") {
+            if fault_injection::is_enabled("pull-skips-last-page") {
                 break;
             }
             if reply.after <= after {
@@ -379,20 +384,20 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Merges a page. It holds its permit (`room`) until it is durable.
+    /// Merges a page. `permit` is held until the page is durable.
     async fn merge(
         &mut self,
         packed: Bytes,
         checksum: u32,
-        room: Option<OwnedSemaphorePermit>,
+        permit: Option<OwnedSemaphorePermit>,
     ) -> Result<Pulled, PullError> {
         let items = unpack(packed, checksum).ok_or(PullError::Malformed)?;
         let bytes = items.iter().map(|(key, object)| (key.len() + object.len()) as u64).sum();
         let mut pulled = Pulled { bytes, items: items.len() as u64, new_items: 0 };
         let (replica, mut durable) = (&self.puller.replica, Vec::new());
         replica.prefetch(items.iter().map(|(key, _)| key)).await;
-        for (at, (key, object)) in items.into_iter().enumerate() {
-            if at % ITEMS_AT_ONCE == ITEMS_AT_ONCE - 1 {
+        for (index, (key, object)) in items.into_iter().enumerate() {
+            if index % ITEMS_PER_YIELD == ITEMS_PER_YIELD - 1 {
                 tokio::task::yield_now().await;
             }
             let token = self.view.token(&key);
@@ -402,7 +407,7 @@ impl<'a> Session<'a> {
                     Err(ReplicaError::Storage(full @ StorageError::DiskFull { .. }))
                         if self.purpose == Purpose::Data =>
                     {
-                        self.refused = Some(full);
+                        self.disk_full_error = Some(full);
                         continue;
                     }
                     merged => merged?,
@@ -411,8 +416,8 @@ impl<'a> Session<'a> {
             durable.extend(merged);
         }
         if !durable.is_empty() {
-            self.behind.spawn(async move {
-                let _room = room;
+            self.pending_commits.spawn(async move {
+                let _permit = permit;
                 for submitted in durable {
                     submitted.await?;
                 }

@@ -1,11 +1,12 @@
-//! Snapshots of all of this node's data, from which a backup reads one consistent cut. `annulus_backup` explains the protocol.
+//! Snapshots of all of this node's data, from which a backup reads a consistent state. `annulus_backup` explains the protocol,
+//! in which each node briefly *pauses* cross-slot transactions.
 
-use super::for_peers::addressed;
+use super::handlers::ring_for_request;
 use crate::fault_injection;
-use crate::peers::unreadable;
+use crate::peers::read_error_status;
 use crate::replica::Replica;
-use crate::ring_state::{Installed, RingState};
-use crate::storage::{Frozen, ScanRange, Space};
+use crate::ring_state::{InstalledRing, RingState};
+use crate::storage::{Keyspace, RangeSnapshot, ScanRange};
 use annulus_proto::v1::snapshot_request::Step;
 use annulus_proto::v1::{SnapshotReply, SnapshotRequest};
 use dynamo::token::{SLOTS, slot_tokens};
@@ -19,20 +20,20 @@ use tonic::Status;
 /// Maximum number of snapshots. A new one evicts the least recently used.
 const SNAPSHOTS_MAX: usize = 3;
 /// How long an unused snapshot is retained, so that a backup can resume.
-const IDLE_MAX: Duration = Duration::from_secs(30 * 60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A snapshot retains overwritten data on disk. It is dropped once the free space above the reserve is below both
-/// 1/`FREE_PART_MIN` of the disk and `FREE_BYTES_MIN`.
-const FREE_PART_MIN: u64 = 10;
+/// 1/`FREE_SPACE_DIVISOR` of the disk and `FREE_BYTES_MIN`.
+const FREE_SPACE_DIVISOR: u64 = 10;
 const FREE_BYTES_MIN: u64 = 2 << 30;
 
 /// A point-in-time view of this node's data.
 pub(super) struct Snapshot {
-    pub(super) frozen: Box<dyn Frozen>,
+    pub(super) data: Box<dyn RangeSnapshot>,
     /// The flush cutoff of each database at that time.
     pub(super) flushed_until: Vec<u64>,
     /// The ring at that time, or a later one.
-    pub(super) installed: Arc<Installed>,
+    pub(super) installed: Arc<InstalledRing>,
 }
 
 /// The snapshots that this node retains for backups.
@@ -57,13 +58,13 @@ impl Snapshot {
         ring: &RingState,
         replica: &Replica,
         (first, last): (u16, u16),
-        until: Instant,
+        deadline: Instant,
     ) -> Result<Self, Status> {
-        replica.wait_until_stored(first..=last, until).await?;
+        replica.wait_until_stored(first..=last, deadline).await?;
         let range = ScanRange::tokens(slot_tokens(first).0, slot_tokens(last).1);
-        let frozen = replica.engine().freeze(Space::Data, &range).map_err(unreadable)?;
+        let data = replica.engine().snapshot(Keyspace::Data, &range).map_err(read_error_status)?;
         let installed = ring.load().ok_or_else(|| Status::unavailable("this node has no ring"))?;
-        Ok(Self { frozen, flushed_until: replica.flushed_until(), installed })
+        Ok(Self { data, flushed_until: replica.flush_times(), installed })
     }
 }
 
@@ -79,8 +80,9 @@ impl Snapshots {
     /// # Errors
     /// Fails with `ABORTED` if the pause has ended or the ring has changed, `UNAVAILABLE` if a transaction is not decided within
     /// the pause, `RESOURCE_EXHAUSTED` if the disk is nearly full, and `NOT_FOUND` if the snapshot is not retained.
-    pub async fn answer(self: &Arc<Self>, request: &SnapshotRequest) -> Result<SnapshotReply, Status> {
-        let installed = addressed(&self.ring, &request.cluster, &request.incarnation, request.epoch).await?;
+    pub async fn handle(self: &Arc<Self>, request: &SnapshotRequest) -> Result<SnapshotReply, Status> {
+        let installed =
+            ring_for_request(&self.ring, &request.cluster, &request.incarnation, request.epoch).await?;
         let (id, pauses) = (request.id, &self.replica.pauses);
         match request.step() {
             Step::Pause | Step::Take | Step::Confirm if installed.view.epoch() != request.epoch => {
@@ -91,9 +93,9 @@ impl Snapshots {
             Step::Take => self.take(id).await?,
             Step::Confirm => {
                 let mut retained = self.retained.lock();
-                let is_unbroken = pauses.end(id) || fault_injection::is("cut-unchecked");
-                let unbroken = retained.get_mut(&id).filter(|_| is_unbroken);
-                unbroken.ok_or_else(pause_is_over)?.is_confirmed = true;
+                let is_uninterrupted = pauses.end(id) || fault_injection::is_enabled("cut-unchecked");
+                let confirmed = retained.get_mut(&id).filter(|_| is_uninterrupted);
+                confirmed.ok_or_else(pause_expired_error)?.is_confirmed = true;
             }
             Step::Renew => drop(self.get(id)?),
             Step::Release => {
@@ -116,21 +118,21 @@ impl Snapshots {
 
     /// Makes this node reject new intents, and waits until the outcomes of those that it has accepted are decided.
     async fn pause(&self, id: u64) -> Result<(), Status> {
-        if self.is_disk_short() {
+        if self.is_disk_nearly_full() {
             return Err(Status::resource_exhausted("the disk is too full to retain a snapshot"));
         }
-        let until = self.replica.pauses.start(id);
+        let deadline = self.replica.pauses.start(id);
         // Also wait for any intent that is being accepted right now.
         self.replica.fence_writers();
-        if fault_injection::is("cut-undrained") {
+        if fault_injection::is_enabled("cut-undrained") {
             return Ok(());
         }
-        Ok(self.replica.wait_until_stored(0..=SLOTS - 1, until).await?)
+        Ok(self.replica.wait_until_stored(0..=SLOTS - 1, deadline).await?)
     }
 
     async fn take(self: &Arc<Self>, id: u64) -> Result<(), Status> {
-        let until = self.replica.pauses.until(id).ok_or_else(pause_is_over)?;
-        let snapshot = Arc::new(Snapshot::take(&self.ring, &self.replica, (0, SLOTS - 1), until).await?);
+        let deadline = self.replica.pauses.expiry(id).ok_or_else(pause_expired_error)?;
+        let snapshot = Arc::new(Snapshot::take(&self.ring, &self.replica, (0, SLOTS - 1), deadline).await?);
         let mut all = self.retained.lock();
         let oldest = all.iter().min_by_key(|(_, retained)| retained.used_at).map(|(id, _)| *id);
         if let Some(oldest) = oldest.filter(|_| all.len() >= SNAPSHOTS_MAX) {
@@ -141,22 +143,22 @@ impl Snapshots {
         Ok(())
     }
 
-    fn is_disk_short(&self) -> bool {
+    fn is_disk_nearly_full(&self) -> bool {
         self.replica.engine().disk().is_ok_and(|disk| {
             disk.bytes_free.saturating_sub(self.disk_reserve_bytes)
-                < FREE_BYTES_MIN.min(disk.bytes_total / FREE_PART_MIN)
+                < FREE_BYTES_MIN.min(disk.bytes_total / FREE_SPACE_DIVISOR)
         })
     }
 
     /// Drops a snapshot if it has expired. Returns whether it is still retained.
-    fn retain(&self, id: u64) -> bool {
-        let is_disk_short = self.is_disk_short();
+    fn check_retention(&self, id: u64) -> bool {
+        let is_disk_nearly_full = self.is_disk_nearly_full();
         let mut all = self.retained.lock();
         let Some(retained) = all.get(&id) else { return false };
         let why = match retained.is_confirmed {
-            _ if is_disk_short => "the disk is nearly full",
-            true if retained.used_at.elapsed() > IDLE_MAX => "it is no longer used",
-            false if self.replica.pauses.until(id).is_none() => "it was not confirmed",
+            _ if is_disk_nearly_full => "the disk is nearly full",
+            true if retained.used_at.elapsed() > IDLE_TIMEOUT => "it is no longer used",
+            false if self.replica.pauses.expiry(id).is_none() => "it was not confirmed",
             _ => return true,
         };
         tracing::info!(why, "dropping the snapshot of a backup");
@@ -166,11 +168,11 @@ impl Snapshots {
 }
 
 async fn expire(snapshots: Weak<Snapshots>, id: u64) {
-    while snapshots.upgrade().is_some_and(|snapshots| snapshots.retain(id)) {
+    while snapshots.upgrade().is_some_and(|snapshots| snapshots.check_retention(id)) {
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
-fn pause_is_over() -> Status {
+fn pause_expired_error() -> Status {
     Status::aborted("the write pause for the snapshot has expired")
 }

@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::server::TlsStream;
 
 /// First byte of a TLS connection: the record type of a handshake. No Redis command or HTTP/2 connection starts with it.
-const TLS_BYTE: u8 = 0x16;
+const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 
 /// A handshake in progress.
 pub(super) type Handshake = BoxFuture<'static, io::Result<TlsStream<BoxedIo>>>;
@@ -26,7 +26,7 @@ pub(super) struct ClientStream {
 
 enum State {
     /// The client has sent nothing yet.
-    Silent(BoxedIo),
+    AwaitingFirstByte(BoxedIo),
     Handshake(Handshake),
     Open(Box<dyn Io>),
     Failed,
@@ -34,7 +34,7 @@ enum State {
 
 impl ClientStream {
     pub(super) fn new(io: BoxedIo, tls: Arc<Tls>, refusal: Option<&'static [u8]>) -> Self {
-        Self { state: State::Silent(io), tls, refusal }
+        Self { state: State::AwaitingFirstByte(io), tls, refusal }
     }
 
     /// Returns the underlying stream once its protocol is known. Writes wait for this too, which is safe because the client sends
@@ -45,16 +45,16 @@ impl ClientStream {
                 State::Open(_) => break,
                 State::Failed => return Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
                 State::Handshake(handshake) => {
-                    let ended = ready!(handshake.as_mut().poll(cx));
+                    let result = ready!(handshake.as_mut().poll(cx));
                     self.state = State::Failed;
-                    self.state = State::Open(Box::new(ended?));
+                    self.state = State::Open(Box::new(result?));
                 }
-                State::Silent(io) => {
+                State::AwaitingFirstByte(io) => {
                     let mut first = [0];
                     let mut read = ReadBuf::new(&mut first);
                     ready!(Pin::new(io).poll_read(cx, &mut read))?;
                     let first = read.filled().first().copied();
-                    self.decide(first, cx)?;
+                    self.choose_protocol(first, cx)?;
                 }
             }
         }
@@ -65,11 +65,13 @@ impl ClientStream {
     }
 
     /// Chooses the protocol from the connection's first byte. `first` is `None` if the connection was closed without any data.
-    fn decide(&mut self, first: Option<u8>, cx: &mut Context<'_>) -> io::Result<()> {
-        let State::Silent(mut io) = std::mem::replace(&mut self.state, State::Failed) else { return Ok(()) };
-        io.unread(first.as_slice());
+    fn choose_protocol(&mut self, first: Option<u8>, cx: &mut Context<'_>) -> io::Result<()> {
+        let State::AwaitingFirstByte(mut io) = std::mem::replace(&mut self.state, State::Failed) else {
+            return Ok(());
+        };
+        io.push_back(first.as_slice());
         self.state = match (first, self.refusal) {
-            (Some(TLS_BYTE), _) => State::Handshake(self.tls.accept_client(io)),
+            (Some(TLS_HANDSHAKE_BYTE), _) => State::Handshake(self.tls.accept_client(io)),
             (Some(_), Some(refusal)) => {
                 // The write cannot block, because the socket's send buffer is still empty.
                 let _ = Pin::new(&mut io).poll_write(cx, refusal);
@@ -113,7 +115,7 @@ impl AsyncWrite for ClientStream {
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.state {
             State::Open(io) => Pin::new(io).poll_shutdown(cx),
-            State::Silent(io) => Pin::new(io).poll_shutdown(cx),
+            State::AwaitingFirstByte(io) => Pin::new(io).poll_shutdown(cx),
             State::Handshake(_) | State::Failed => Poll::Ready(Ok(())),
         }
     }

@@ -10,7 +10,7 @@ use std::fmt;
 use std::time::Duration;
 
 /// Certificates are renewed ten days before they expire, so less remaining time than this means that renewal has failed.
-const RENEWAL_LATE: Duration = Duration::from_secs(7 * 24 * 3600);
+const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Omits all keys.
 impl fmt::Debug for Tls {
@@ -22,10 +22,11 @@ impl fmt::Debug for Tls {
 /// Exports the state of the node's credentials.
 impl Collector for Tls {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
-        let in_a_week = UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs()) + RENEWAL_LATE);
+        let in_a_week =
+            UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs()) + EXPIRY_WARNING_PERIOD);
         let clients = self.clients.as_ref().is_some_and(|certificate| certificate.check(in_a_week).is_err());
         let expiring = [self.credentials().identity.check(in_a_week).is_err(), clients];
-        let stale = self.renewals.each_ref().map(|renewal| renewal.error.lock().is_some());
+        let stale = self.reload_statuses.each_ref().map(|status| status.error.lock().is_some());
         let gauges = [
             ("annulus_certificate_expiring", "1 if the certificate in use expires within a week", expiring),
             (
@@ -36,13 +37,13 @@ impl Collector for Tls {
         ];
         for (name, help, values) in gauges {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
-            for (renewal, value) in self.renewals.iter().zip(values) {
-                let labels = [("shown_to", renewal.shown_to)];
+            for (status, value) in self.reload_statuses.iter().zip(values) {
+                let labels = [("shown_to", status.audience)];
                 ConstGauge::new(i64::from(value)).encode(family.encode_family(&labels)?)?;
             }
         }
         let help = "Connections to the peer port without a certificate of this cluster";
         let name = "annulus_peer_connections_refused";
-        self.refused.encode(encoder.encode_descriptor(name, help, None, MetricType::Counter)?)
+        self.refused_connections.encode(encoder.encode_descriptor(name, help, None, MetricType::Counter)?)
     }
 }

@@ -7,7 +7,9 @@ mod metrics;
 
 use crate::config::ClientTls;
 use crate::net::{BoxedIo, Connector, Incoming};
-use annulus_pki::{Credentials, PkiError, Reloading, RingKeys, SIDECAR_PROTOCOL, ServerCertificate, UnixTime};
+use annulus_pki::{
+    Credentials, PkiError, ReloadableCredentials, RingKeys, SIDECAR_PROTOCOL, ServerCertificate, UnixTime,
+};
 use client_stream::ClientStream;
 use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
@@ -30,18 +32,18 @@ use tokio_stream::wrappers::ReceiverStream;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent handshakes on the peer port. Beyond that, the oldest is aborted, because legitimate handshakes
 /// take only milliseconds.
-const HANDSHAKES_MAX: usize = 256;
+const INCOMING_HANDSHAKES_MAX: usize = 256;
 /// Maximum number of concurrent outgoing handshakes. Each uses CPU time at both ends, so without a limit, all of them could time
 /// out when many members start together.
-const OWN_HANDSHAKES_MAX: usize = 4;
+const OUTGOING_HANDSHAKES_MAX: usize = 4;
 /// Interval between checks of the credentials directory for changes.
-const RELOAD_PAUSE: Duration = Duration::from_secs(5);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A certificate to present to clients instead of this node's own.
 #[derive(Clone, Debug, Default)]
-pub struct ForClients {
-    /// Directory that contains it.
-    pub folder: PathBuf,
+pub struct CustomCertificate {
+    /// Directory that contains the certificate.
+    pub directory: PathBuf,
     /// The server names for which it is presented, such as `*.example.com`. Clients that request another name get the node's own
     /// certificate. If this is empty, it is presented for all names.
     pub names: Vec<String>,
@@ -49,76 +51,84 @@ pub struct ForClients {
 
 /// This node's credentials and their reload status.
 pub struct Tls {
-    credentials: Reloading,
+    credentials: ReloadableCredentials,
     /// The certificate that clients get instead of this node's own, once a valid one has been loaded.
     clients: Option<ServerCertificate>,
-    /// See [`ForClients`].
+    /// See [`CustomCertificate`].
     names: Arc<[String]>,
-    renewals: [Renewal; 2],
+    reload_statuses: [ReloadStatus; 2],
     /// Number of connections to the peer port whose handshake failed.
-    refused: Counter,
+    refused_connections: Counter,
 }
 
 /// The result of the last reload of a certificate.
-struct Renewal {
+struct ReloadStatus {
     /// To whom the certificate is presented: nodes or clients.
-    shown_to: &'static str,
+    audience: &'static str,
     /// Why the files on disk are unusable. The previous certificate then stays in use.
     error: Mutex<Option<String>>,
 }
 
-impl Renewal {
-    const fn of(shown_to: &'static str) -> Self {
-        Self { shown_to, error: Mutex::new(None) }
+impl ReloadStatus {
+    const fn new(audience: &'static str) -> Self {
+        Self { audience, error: Mutex::new(None) }
     }
 
-    fn note(&self, reloaded: Result<bool, PkiError>) {
-        let Self { shown_to, error: before } = self;
+    fn record(&self, reloaded: Result<bool, PkiError>) {
+        let Self { audience, error: previous } = self;
         let error = reloaded.as_ref().err().map(ToString::to_string);
         if reloaded.is_ok_and(|changed| changed) {
-            tracing::info!(shown_to, "new certificate in use");
+            tracing::info!(shown_to = audience, "new certificate in use");
         }
-        let mut before = before.lock();
-        if let Some(error) = error.as_ref().filter(|_| before.is_none()) {
-            tracing::warn!(shown_to, error, "the new certificate cannot be used; keeping the previous one");
+        let mut previous = previous.lock();
+        if let Some(error) = error.as_ref().filter(|_| previous.is_none()) {
+            tracing::warn!(
+                shown_to = audience,
+                error,
+                "the new certificate cannot be used; keeping the previous one"
+            );
         }
-        *before = error;
+        *previous = error;
     }
 }
 
 impl Tls {
-    /// Reads this member's credentials from `folder`, and the certificate for clients if one is configured.
+    /// Reads this member's credentials from `directory`, and the certificate for clients if one is configured.
     ///
     /// # Errors
     /// Fails with [`PkiError`] if the member's credentials are unusable. An unusable certificate for clients is not an error:
     /// clients get the member's own instead.
-    pub fn open(folder: PathBuf, clients: Option<ForClients>, cluster: &str) -> Result<Arc<Self>, PkiError> {
-        let credentials = Reloading::open(folder, cluster, UnixTime::now())?;
-        let (folder, names) = clients.map(|clients| (clients.folder, clients.names)).unzip();
+    pub fn open(
+        directory: PathBuf,
+        clients: Option<CustomCertificate>,
+        cluster: &str,
+    ) -> Result<Arc<Self>, PkiError> {
+        let credentials = ReloadableCredentials::open(directory, cluster, UnixTime::now())?;
+        let (client_directory, names) = clients.map(|clients| (clients.directory, clients.names)).unzip();
         let tls = Self {
             credentials,
-            clients: folder.map(ServerCertificate::new),
+            clients: client_directory.map(ServerCertificate::new),
             names: names.unwrap_or_default().into(),
-            renewals: ["nodes", "clients"].map(Renewal::of),
-            refused: Counter::default(),
+            reload_statuses: ["nodes", "clients"].map(ReloadStatus::new),
+            refused_connections: Counter::default(),
         };
         tls.reload();
         Ok(Arc::new(tls))
     }
 
     fn reload(&self) {
-        let (now, [nodes, clients]) = (UnixTime::now(), &self.renewals);
-        nodes.note(self.credentials.reload(now));
+        let (now, [nodes, clients]) = (UnixTime::now(), &self.reload_statuses);
+        nodes.record(self.credentials.reload(now));
         if let Some(certificate) = &self.clients {
-            clients.note(certificate.reload(now));
+            clients.record(certificate.reload(now));
         }
     }
 
     /// Returns why a configured certificate is not in use, if that is the case.
     #[must_use]
     pub fn error(&self) -> Option<String> {
-        let errors = self.renewals.iter().filter_map(|Renewal { shown_to, error }| {
-            Some(format!("the certificate for {shown_to} cannot be used: {}", error.lock().as_ref()?))
+        let errors = self.reload_statuses.iter().filter_map(|ReloadStatus { audience, error }| {
+            Some(format!("the certificate for {audience} cannot be used: {}", error.lock().as_ref()?))
         });
         errors.reduce(|all, error| format!("{all}; {error}"))
     }
@@ -136,9 +146,9 @@ impl Tls {
     }
 
     /// Periodically reloads changed credentials. Open connections are not affected.
-    pub async fn follow(self: Arc<Self>) {
+    pub async fn reload_periodically(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(RELOAD_PAUSE).await;
+            tokio::time::sleep(RELOAD_INTERVAL).await;
             self.reload();
         }
     }
@@ -147,14 +157,14 @@ impl Tls {
     #[must_use]
     pub fn connector(self: &Arc<Self>, connect: Connector) -> Connector {
         let tls = self.clone();
-        connector(move || tls.credentials.current().member_client.clone(), connect)
+        connector(move || tls.credentials.current().mtls_client_config.clone(), connect)
     }
 
     /// Yields the authenticated connections of other members, each with its role, until the returned stream is dropped.
     #[must_use]
     pub fn accept_members(self: &Arc<Self>, mut incoming: Incoming) -> Incoming {
         let tls = self.clone();
-        let (accepted, handed_out) = mpsc::channel(1);
+        let (accepted, receiver) = mpsc::channel(1);
         tokio::spawn(async move {
             let mut handshakes = JoinSet::new();
             let mut oldest_first: VecDeque<AbortHandle> = VecDeque::new();
@@ -165,9 +175,9 @@ impl Tls {
                     next = incoming.next() => next,
                 };
                 let Some(next) = next else { return };
-                if oldest_first.len() >= HANDSHAKES_MAX {
+                if oldest_first.len() >= INCOMING_HANDSHAKES_MAX {
                     oldest_first.retain(|handshake| !handshake.is_finished());
-                    if oldest_first.len() >= HANDSHAKES_MAX
+                    if oldest_first.len() >= INCOMING_HANDSHAKES_MAX
                         && let Some(oldest) = oldest_first.pop_front()
                     {
                         oldest.abort();
@@ -185,24 +195,24 @@ impl Tls {
                 }));
             }
         });
-        Box::pin(ReceiverStream::new(handed_out))
+        Box::pin(ReceiverStream::new(receiver))
     }
 
     /// Accepts peers with a certificate of this cluster.
     async fn accept_member(&self, io: BoxedIo) -> Option<io::Result<BoxedIo>> {
-        let (credentials, ends) = (self.credentials.current(), io.ends());
-        let acceptor = TlsAcceptor::from(credentials.member_server.clone());
+        let (credentials, addresses) = (self.credentials.current(), io.addresses());
+        let acceptor = TlsAcceptor::from(credentials.mtls_server_config.clone());
         let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(io)).await;
         let refusal = match handshake {
             Ok(Ok(stream)) => match credentials.identity.role_of(stream.get_ref().1.peer_certificates()) {
-                Some(role) => return Some(Ok(BoxedIo::authenticated(stream, ends, role))),
+                Some(role) => return Some(Ok(BoxedIo::authenticated(stream, addresses, role))),
                 None => String::from("its certificate specifies no role"),
             },
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("no handshake within {HANDSHAKE_TIMEOUT:?}"),
         };
-        self.refused.inc();
-        tracing::debug!(remote = ?ends.remote, refusal, "connection to the peer port refused");
+        self.refused_connections.inc();
+        tracing::debug!(remote = ?addresses.remote, refusal, "connection to the peer port refused");
         None
     }
 
@@ -211,35 +221,35 @@ impl Tls {
     pub fn accept_clients(
         self: &Arc<Self>,
         incoming: Incoming,
-        wanted: ClientTls,
+        mode: ClientTls,
         refusal: &'static [u8],
     ) -> Incoming {
         let tls = self.clone();
-        let refusal = match wanted {
+        let refusal = match mode {
             ClientTls::None => return incoming,
             ClientTls::Optional => None,
             ClientTls::Required => Some(refusal),
         };
         let detect = move |io: BoxedIo| {
-            let ends = io.ends();
-            BoxedIo::between(ClientStream::new(io, tls.clone(), refusal), ends)
+            let addresses = io.addresses();
+            BoxedIo::with_addresses(ClientStream::new(io, tls.clone(), refusal), addresses)
         };
         Box::pin(incoming.map(move |accepted| accepted.map(&detect)))
     }
 
     /// Starts the handshake with a client.
     fn accept_client(&self, io: BoxedIo) -> client_stream::Handshake {
-        let other = self.clients.as_ref().and_then(ServerCertificate::configuration);
-        let (own, names) = (self.credentials().client_server.clone(), self.names.clone());
+        let custom = self.clients.as_ref().and_then(ServerCertificate::configuration);
+        let (own, names) = (self.credentials().tls_server_config.clone(), self.names.clone());
         let accepting = async move {
-            let begun = LazyConfigAcceptor::new(Acceptor::default(), io).await?;
-            let hello = begun.client_hello();
-            let asks_for_own =
+            let handshake = LazyConfigAcceptor::new(Acceptor::default(), io).await?;
+            let hello = handshake.client_hello();
+            let needs_own =
                 hello.alpn().is_some_and(|mut protocols| protocols.any(|name| name == SIDECAR_PROTOCOL))
-                    || hello
-                        .server_name()
-                        .is_some_and(|name| !names.is_empty() && !names.iter().any(|of| covers(of, name)));
-            begun.into_stream(other.filter(|_| !asks_for_own).unwrap_or(own)).await
+                    || hello.server_name().is_some_and(|name| {
+                        !names.is_empty() && !names.iter().any(|pattern| matches_host(pattern, name))
+                    });
+            handshake.into_stream(custom.filter(|_| !needs_own).unwrap_or(own)).await
         };
         async move { tokio::time::timeout(HANDSHAKE_TIMEOUT, accepting).await? }.boxed()
     }
@@ -250,50 +260,52 @@ impl Tls {
 }
 
 /// Returns whether a name in a certificate, such as `*.example.com`, matches `host`.
-fn covers(name: &str, host: &str) -> bool {
-    let host = if name.starts_with("*.") { host.find('.').map_or("", |at| &host[at..]) } else { host };
-    name.trim_start_matches('*').eq_ignore_ascii_case(host)
+fn matches_host(pattern: &str, host: &str) -> bool {
+    let host = if pattern.starts_with("*.") { host.find('.').map_or("", |at| &host[at..]) } else { host };
+    pattern.trim_start_matches('*').eq_ignore_ascii_case(host)
 }
 
 /// Returns a connector that opens TLS connections to nodes, with the configuration that `client` returns.
 #[must_use]
 pub fn connector(client: impl Fn() -> Arc<ClientConfig> + Send + Sync + 'static, connect: Connector) -> Connector {
-    let turns = Arc::new(Semaphore::new(OWN_HANDSHAKES_MAX));
+    let permits = Arc::new(Semaphore::new(OUTGOING_HANDSHAKES_MAX));
     Arc::new(move |address: String| {
-        let (connect, client, turns) = (connect.clone(), client(), turns.clone());
+        let (connect, client, permits) = (connect.clone(), client(), permits.clone());
         Box::pin(async move {
             let mut io = connect(address.clone()).await?;
-            let turn = match turns.try_acquire() {
-                Ok(turn) => turn,
+            let permit = match permits.try_acquire() {
+                Ok(permit) => permit,
                 Err(_) => {
                     // Connecting first keeps an unreachable host from occupying a permit. Close the connection while waiting, so
                     // that a reachable host is not left with an idle one.
                     drop(io);
-                    let turn = turns.acquire().await.map_err(io::Error::other)?;
+                    let permit = permits.acquire().await.map_err(io::Error::other)?;
                     io = connect(address).await?;
-                    turn
+                    permit
                 }
             };
-            let ends = io.ends();
+            let addresses = io.addresses();
             // Nodes are identified by their role, not by a host name.
             let name = ServerName::from(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
             let handshake = TlsConnector::from(client).connect(name, io);
             let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await??;
-            drop(turn);
-            Ok(BoxedIo::between(stream, ends))
+            drop(permit);
+            Ok(BoxedIo::with_addresses(stream, addresses))
         })
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::covers;
+    use super::matches_host;
 
     #[test]
     fn wildcard_matches_exactly_one_label() {
-        assert!(covers("store.example.com", "Store.example.com"));
-        assert!(covers("*.example.com", "store.example.com"));
-        assert!(!covers("*.example.com", "example.com") && !covers("*.example.com", "a.b.example.com"));
-        assert!(!covers("store.example.com", "demo.shop.svc"));
+        assert!(matches_host("store.example.com", "Store.example.com"));
+        assert!(matches_host("*.example.com", "store.example.com"));
+        assert!(
+            !matches_host("*.example.com", "example.com") && !matches_host("*.example.com", "a.b.example.com")
+        );
+        assert!(!matches_host("store.example.com", "demo.shop.svc"));
     }
 }

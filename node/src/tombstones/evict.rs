@@ -1,20 +1,21 @@
 //! Cache mode: evicts keys while this node's live data is above the threshold of the ring's eviction policy.
 //!
-//! A node reads its data in token order, one sample after the other, and evicts the first eighth of each sample in the order of the policy.
-//! Tokens are hashes, so samples are alike, and all nodes arrive at about the same cut-off time without exchanging it. Neither reads nor
-//! writes maintain an index. An eviction is a conditional delete on all replicas, so it also relieves the other nodes.
+//! A node reads its data in token order, one sample after the other, and evicts the first eighth of each sample in the order of
+//! the policy. Tokens are hashes, so samples are alike, and all nodes arrive at about the same cut-off time without exchanging
+//! it. Neither reads nor writes maintain an index. An eviction is a conditional delete on all replicas, so it also relieves the
+//! other nodes.
 //!
 //! If writers outrun eviction or compaction, their commands are delayed (`backpressure`), so that the disk does not fill.
 
 use super::backpressure::Backpressure;
-use super::scan::Scanned;
+use super::scan::ScannedObject;
 use crate::config::Limits;
 use crate::replica::Replica;
-use crate::storage::{EngineError, ScanRange, Space};
-use annulus_redis::collections::{PageKey, named_by};
+use crate::storage::{EngineError, Keyspace, ScanRange};
+use annulus_redis::collections::{PageKey, referenced_collections};
 use annulus_redis::database::Database;
 use annulus_redis::eviction::{Version, evict};
-use annulus_redis::store::{HELD_BYTES_MAX, KeyValue};
+use annulus_redis::store::{KeyValue, READ_SET_BYTES_MAX};
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::ring::{Eviction, EvictionOrder};
@@ -39,7 +40,7 @@ const SWEEP_TIMEOUT: Duration = Duration::from_secs(60);
 const PAGE_ITEMS: usize = 256;
 const PAGE_BYTES: usize = 2 << 20;
 /// Maximum bytes read by concurrent evictions, and the minimum charged to each.
-const IN_FLIGHT_BYTES_MAX: usize = HELD_BYTES_MAX / 2;
+const IN_FLIGHT_BYTES_MAX: usize = READ_SET_BYTES_MAX / 2;
 const TRANSACTION_BYTES_MIN: usize = IN_FLIGHT_BYTES_MAX / 128;
 /// Intervals between checks of the disk, with and without an eviction policy.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -129,13 +130,14 @@ impl Evictor {
         // Nodes that hold the same keys start at different tokens, so that they rarely choose the same ones.
         let (mut cursor, mut unswept) = (None::<Bytes>, Vec::<Unswept>::new());
         while !shutdown.is_cancelled() {
+            self.replica.prefetch(unswept.iter().map(|evicted| evicted.first_page.stored())).await;
             unswept
                 .retain(|evicted| evicted.since.elapsed() < SWEEP_TIMEOUT && self.is_stored(evicted.first_page));
             let excess_bytes = |policy| {
                 let unswept_bytes: u64 = unswept.iter().map(|evicted| evicted.bytes).sum();
                 self.space(policy).map_or(0, |space| space.excess_bytes().saturating_sub(unswept_bytes))
             };
-            let pause = match policy(store).map(|policy| (policy, excess_bytes(policy))) {
+            let delay = match policy(store).map(|policy| (policy, excess_bytes(policy))) {
                 None => IDLE_INTERVAL,
                 Some((_, 0)) => {
                     self.is_exhausted.store(false, Relaxed);
@@ -154,17 +156,17 @@ impl Evictor {
                         .unwrap_or_default();
                     self.is_exhausted.store(sample.candidates.is_empty(), Relaxed);
                     // Back off after a full scan that found no candidates.
-                    let rest = if sample.candidates.is_empty() {
+                    let backoff = if sample.candidates.is_empty() {
                         IDLE_INTERVAL.max(started.elapsed() * 10)
                     } else {
                         Duration::ZERO
                     };
                     let has_evicted = self.evict_first(store, sample, excess_bytes, &mut unswept).await;
-                    if has_evicted { rest } else { rest.max(CHECK_INTERVAL) }
+                    if has_evicted { backoff } else { backoff.max(CHECK_INTERVAL) }
                 }
             };
-            if !pause.is_zero() {
-                shutdown.run_until_cancelled(sleep(pause)).await;
+            if !delay.is_zero() {
+                shutdown.run_until_cancelled(sleep(delay)).await;
             }
         }
     }
@@ -176,9 +178,9 @@ impl Evictor {
         loop {
             let range =
                 ScanRange { after: Some(cursor.clone()).filter(|key| !key.is_empty()), ..ScanRange::everything() };
-            let page = self.replica.reader().scan(Space::Data, range, PAGE_ITEMS, PAGE_BYTES).await?;
+            let page = self.replica.reader().scan(Keyspace::Data, range, PAGE_ITEMS, PAGE_BYTES).await?;
             for (key, encoded) in page.items {
-                let Some(item) = Scanned::decode(key.clone(), encoded) else {
+                let Some(item) = ScannedObject::decode(key.clone(), encoded) else {
                     *cursor = key;
                     continue;
                 };
@@ -232,7 +234,8 @@ impl Evictor {
         let is_small = |candidate: &Candidate| {
             candidate.bytes <= IN_FLIGHT_BYTES_MAX / (2 * SAMPLE_KEYS.end / EVICTED_DIVISOR)
         };
-        let batches = candidates.chunk_by(|one, next| one.slot == next.slot && is_small(one) && is_small(next));
+        let batches = candidates
+            .chunk_by(|previous, next| previous.slot == next.slot && is_small(previous) && is_small(next));
         let evicted = join_all(batches.map(|batch| self.evict_batch(store, batch, &in_flight))).await.concat();
         self.evicted.fetch_add(evicted.len() as u64, Relaxed);
         for candidate in &evicted {
@@ -271,18 +274,18 @@ impl Evictor {
 
     fn is_stored(&self, page: PageKey) -> bool {
         let object =
-            self.replica.own_copy(&page.stored()).ok().and_then(|copy| Object::decode(copy.item.object).ok());
+            self.replica.local_copy(&page.stored()).ok().and_then(|copy| Object::decode(copy.item.object).ok());
         object.is_some_and(|object| object.visible(0).is_some())
     }
 
     fn space(&self, policy: Eviction) -> Option<CacheSpace> {
         let engine = self.replica.engine();
         let writable_bytes = engine.disk().ok()?.bytes_free.saturating_sub(self.reserve_bytes);
-        let of_volume = policy.volume_bytes.unwrap_or(u64::MAX).saturating_sub(self.reserve_bytes);
-        let live_bytes = self.replica.counters().total().bytes + self.replica.hints.held().1;
+        let volume_limit = policy.volume_bytes.unwrap_or(u64::MAX).saturating_sub(self.reserve_bytes);
+        let live_bytes = self.replica.counters().total().bytes + self.replica.hints.usage().1;
         Some(CacheSpace {
             live_bytes,
-            usable_bytes: (engine.usage().table_bytes + writable_bytes).min(of_volume),
+            usable_bytes: (engine.usage().table_bytes + writable_bytes).min(volume_limit),
             writable_bytes,
             threshold_percent: policy.threshold_percent.min(Eviction::THRESHOLD_PERCENT_MAX).into(),
         })
@@ -296,10 +299,10 @@ fn policy(store: &dyn KeyValue) -> Option<Eviction> {
 }
 
 impl Sample {
-    fn add(&mut self, order: EvictionOrder, item: &Scanned, now_ms: u64) {
+    fn add(&mut self, order: EvictionOrder, item: &ScannedObject, now_ms: u64) {
         let Some(visible) = item.object.visible(now_ms) else { return };
         let slot = item.token.slot();
-        if let Some(page) = PageKey::of_stored(&item.key) {
+        if let Some(page) = PageKey::from_stored(&item.key) {
             let first = PageKey { number: 0, ..page };
             if self.page_bytes.len() < COLLECTIONS_MAX || self.page_bytes.contains_key(&first) {
                 *self.page_bytes.entry(first).or_default() += item.bytes() as u64;
@@ -310,9 +313,9 @@ impl Sample {
             EvictionOrder::VolatileTtl => visible.expires_at_ms,
             EvictionOrder::AllkeysLrm => item.object.max_timestamp().map(|written| written.0),
         };
-        let Some(rank) = rank.filter(|_| Database::of(&item.key).is_of_clients()) else { return };
+        let Some(rank) = rank.filter(|_| Database::of_key(&item.key).is_selectable()) else { return };
         let version = Version::of(item.owned_key(), &item.object, now_ms);
-        let first_page = named_by(&item.object).next().map(|tree| PageKey { slot, tree, number: 0 });
+        let first_page = referenced_collections(&item.object).next().map(|tree| PageKey { slot, tree, number: 0 });
         self.candidates.push(Candidate { rank, version, slot, bytes: item.bytes(), first_page });
     }
 }

@@ -15,7 +15,7 @@ const HORIZON_MS: u64 = 600_000;
 pub(super) const EVENT_AGE_MAX_MS: u64 = 60_000;
 /// Maximum memory for the expiries that one scan sorts, and for events that wait to be published.
 const UPCOMING_BYTES_MAX: usize = 8 << 20;
-const GONE_BYTES_MAX: usize = 8 << 20;
+const DEAD_KEYS_BYTES_MAX: usize = 8 << 20;
 /// Memory overhead of each key in those two buffers.
 const KEY_OVERHEAD_BYTES: usize = 64;
 /// Size of the header (expiry time and key length) before each key in the schedule.
@@ -34,16 +34,16 @@ pub(super) struct Upcoming {
     keys: BinaryHeap<(Expiry, Bytes)>,
     bytes: usize,
     /// The earliest expiry that was left out. All of `keys` are earlier.
-    left_out: Option<Expiry>,
+    first_omitted: Option<Expiry>,
 }
 
 impl Upcoming {
     pub fn add(&mut self, expiry: Expiry, key: &[u8], now_ms: u64) {
-        if self.left_out.is_some_and(|left_out| expiry >= left_out) {
+        if self.first_omitted.is_some_and(|first_omitted| expiry >= first_omitted) {
             return;
         }
         if expiry.at_ms > now_ms.saturating_add(HORIZON_MS) {
-            self.left_out = Some(expiry);
+            self.first_omitted = Some(expiry);
             return;
         }
         self.bytes += key.len() + KEY_OVERHEAD_BYTES;
@@ -52,18 +52,18 @@ impl Upcoming {
             && let Some((latest, key)) = self.keys.pop()
         {
             self.bytes -= key.len() + KEY_OVERHEAD_BYTES;
-            self.left_out = Some(latest);
+            self.first_omitted = Some(latest);
         }
     }
 }
 
 /// Keys with their expiry times, in ascending order of time.
-pub(super) type Expiring = Vec<(u64, Bytes)>;
+pub(super) type ExpiringKeys = Vec<(u64, Bytes)>;
 
 /// The outcome of scheduling a slot.
 pub(super) struct Scheduled {
     /// Keys that have expired already. They are not in the schedule.
-    pub expired: Expiring,
+    pub expired: ExpiringKeys,
     /// The number of keys in the schedule, or zero if the slot's previous schedule was not exhausted.
     pub new_keys: usize,
     /// The expiry time of the first key that is neither expired nor scheduled.
@@ -86,10 +86,10 @@ impl Schedule {
     /// Replaces the schedule of a slot. `share` is the fraction of the memory that the slot may use.
     pub fn replace(&mut self, slot: u16, upcoming: Upcoming, now_ms: u64, share: f64) -> Scheduled {
         self.take_expired(slot, now_ms);
-        let had_run_out = !self.slots.contains_key(&slot);
+        let was_exhausted = !self.slots.contains_key(&slot);
         self.remove(slot);
         let allowed = ((self.bytes_max as f64 * share) as usize).min(self.bytes_max - self.bytes);
-        let rescan_at_ms = upcoming.left_out.map(|expiry| expiry.at_ms);
+        let rescan_at_ms = upcoming.first_omitted.map(|expiry| expiry.at_ms);
         let (mut scheduled, mut packed) =
             (Scheduled { expired: Vec::new(), new_keys: 0, rescan_at_ms }, Vec::new());
         for (Expiry { at_ms, .. }, key) in upcoming.keys.into_sorted_vec() {
@@ -99,7 +99,7 @@ impl Schedule {
                 packed.put_u64(at_ms);
                 packed.put_u32(key.len() as u32);
                 packed.put_slice(&key);
-                scheduled.new_keys += usize::from(had_run_out);
+                scheduled.new_keys += usize::from(was_exhausted);
             } else {
                 scheduled.rescan_at_ms = Some(at_ms);
                 break;
@@ -114,14 +114,18 @@ impl Schedule {
 
     /// Returns the slots in which a scheduled key has expired.
     pub fn due_slots(&self, now_ms: u64) -> Vec<u16> {
-        self.slots.iter().filter(|(_, (packed, _))| starts_by(packed, now_ms)).map(|(&slot, _)| slot).collect()
+        self.slots
+            .iter()
+            .filter(|(_, (packed, _))| is_first_expired(packed, now_ms))
+            .map(|(&slot, _)| slot)
+            .collect()
     }
 
     /// Removes and returns the expired keys of a slot.
-    pub fn take_expired(&mut self, slot: u16, now_ms: u64) -> Expiring {
+    pub fn take_expired(&mut self, slot: u16, now_ms: u64) -> ExpiringKeys {
         let mut expired = Vec::new();
         let Some((packed, _)) = self.slots.get_mut(&slot) else { return expired };
-        while starts_by(packed, now_ms) {
+        while is_first_expired(packed, now_ms) {
             let (at_ms, length) = (packed.get_u64(), packed.get_u32());
             expired.push((at_ms, packed.split_to(length as usize)));
         }
@@ -136,7 +140,7 @@ impl Schedule {
     }
 }
 
-fn starts_by(packed: &[u8], now_ms: u64) -> bool {
+fn is_first_expired(packed: &[u8], now_ms: u64) -> bool {
     packed.first_chunk().is_some_and(|at_ms| u64::from_be_bytes(*at_ms) <= now_ms)
 }
 
@@ -180,7 +184,7 @@ impl Watermarks {
 
 /// A key that has expired or was deleted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Gone {
+pub struct DeadKey {
     /// The key in its stored form.
     pub key: Bytes,
     /// When the key expired, in milliseconds since 1970, or `None` if it was deleted.
@@ -189,30 +193,30 @@ pub struct Gone {
 
 /// A queue of keys whose events wait to be published. Events are dropped while it is full.
 #[derive(Default)]
-pub(super) struct GoneKeys {
+pub(super) struct DeadKeyQueue {
     /// The keys, and their memory usage.
-    queue: Mutex<(Vec<Gone>, usize)>,
-    filled: Notify,
+    queue: Mutex<(Vec<DeadKey>, usize)>,
+    has_work: Notify,
 }
 
-impl GoneKeys {
-    pub fn push(&self, gone: Gone) {
+impl DeadKeyQueue {
+    pub fn push(&self, dead_key: DeadKey) {
         let (keys, bytes) = &mut *self.queue.lock();
-        if *bytes < GONE_BYTES_MAX {
-            *bytes += gone.key.len() + KEY_OVERHEAD_BYTES;
-            keys.push(gone);
-            self.filled.notify_one();
+        if *bytes < DEAD_KEYS_BYTES_MAX {
+            *bytes += dead_key.key.len() + KEY_OVERHEAD_BYTES;
+            keys.push(dead_key);
+            self.has_work.notify_one();
         }
     }
 
     /// Waits until the queue is not empty, and takes all keys.
-    pub async fn take(&self) -> Vec<Gone> {
+    pub async fn take(&self) -> Vec<DeadKey> {
         loop {
             let (keys, _) = std::mem::take(&mut *self.queue.lock());
             if !keys.is_empty() {
                 return keys;
             }
-            self.filled.notified().await;
+            self.has_work.notified().await;
         }
     }
 }
@@ -231,7 +235,7 @@ mod tests {
         upcoming
     }
 
-    fn times(keys: &Expiring) -> Vec<u64> {
+    fn times(keys: &ExpiringKeys) -> Vec<u64> {
         keys.iter().map(|(at_ms, _)| *at_ms).collect()
     }
 
@@ -241,7 +245,7 @@ mod tests {
         let first = schedule.replace(1, upcoming([400, 90, 300, 200, 100], b"key"), 100, 0.5);
         assert_eq!((times(&first.expired), first.new_keys, first.rescan_at_ms), (vec![90, 100], 2, Some(400)));
         let second = schedule.replace(2, upcoming([250, 350, 450], b"key"), 100, 1.0);
-        assert_eq!((second.new_keys, second.rescan_at_ms), (2, Some(450)), "the memory is used up");
+        assert_eq!((second.new_keys, second.rescan_at_ms), (2, Some(450)), "the schedule is full");
         assert_eq!(schedule.due_slots(200), [1]);
         assert_eq!(schedule.take_expired(1, 299), [(200, Bytes::from_static(b"key"))]);
         assert_eq!(times(&schedule.take_expired(1, 1000)), [300]);

@@ -1,38 +1,44 @@
-//! Handles requests from the member that leads a garbage collection. See `dynamo::collect`.
+//! Handles requests from the member that leads a *GC attempt*, one run of the protocol that removes objects from all
+//! replicas. See `dynamo::collect`.
 
-use super::lead::Leader;
 use crate::fault_injection;
-use crate::peers::{Peers, unreadable};
+use crate::peers::{Peers, read_error_status};
 use crate::replica::{Replica, storage_key};
-use crate::ring_state::Installed;
+use crate::ring_state::{InstalledRing, RingState};
 use crate::storage::EngineError;
-use crate::sync::addressed;
+use crate::sync::ring_for_request;
 use annulus_proto::v1::collect_request::Stage;
 use annulus_proto::v1::{CollectReply, CollectRequest, DeadObject, Read, request::Operation};
 use annulus_redis::store::is_commit_record;
 use bytes::Bytes;
+use dynamo::anti_entropy::item_hash;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Context, Object};
-use dynamo::reconcile::item_hash;
 use std::time::Duration;
 use tonic::Status;
 
-/// Maximum number of objects in one collection.
+/// Maximum number of objects in one GC attempt.
 pub(super) const OBJECTS_MAX: usize = 1024;
 /// Number of lookups between yields to other tasks.
 const LOOKUPS_PER_YIELD: u32 = 128;
 /// How long a peer may take to start the requests that it was sent.
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Executes one stage of a collection on this node.
+/// Executes one stage of a GC attempt on this node. `accept_delegated` is awaited only for the stage `Lead`, in which another
+/// member delegates the removal of its objects.
 ///
 /// # Errors
 /// Fails with `FAILED_PRECONDITION` for another cluster, incarnation or epoch, `INVALID_ARGUMENT` for a malformed request, and
 /// `UNAVAILABLE` if work that it must wait for does not finish. Nothing is removed after a failure, except possibly some objects
 /// in the last stage.
-pub(super) async fn collect(leader: &Leader, request: &CollectRequest) -> Result<CollectReply, Status> {
-    let Leader { ring, replica, peers, .. } = leader;
-    let installed = addressed(ring, &request.cluster, &request.incarnation, request.epoch).await?;
+pub(super) async fn handle_stage(
+    ring: &RingState,
+    replica: &Replica,
+    peers: &Peers,
+    request: &CollectRequest,
+    accept_delegated: impl Future<Output = Result<Vec<u32>, Status>>,
+) -> Result<CollectReply, Status> {
+    let installed = ring_for_request(ring, &request.cluster, &request.incarnation, request.epoch).await?;
     if installed.view.epoch() != request.epoch {
         return Err(Status::failed_precondition(format!("this node's ring is not at epoch {}", request.epoch)));
     }
@@ -44,13 +50,13 @@ pub(super) async fn collect(leader: &Leader, request: &CollectRequest) -> Result
         replica.prefetch_stored(request.objects.iter().map(stored)).await;
     }
     let refused = match request.stage() {
-        Stage::Confirm | Stage::Check => refused(&installed, replica, request).await?,
+        Stage::Confirm | Stage::Check => refused_positions(&installed, replica, request).await?,
         Stage::Settle => {
             settle(&installed, replica, peers).await?;
             Vec::new()
         }
         Stage::Remove => remove(&installed, replica, &request.objects).await?,
-        Stage::Lead => leader.take_over(request.objects.clone()).await?,
+        Stage::Lead => accept_delegated.await?,
         Stage::Unknown => return Err(Status::invalid_argument("no such stage")),
     };
     Ok(CollectReply { refused })
@@ -58,14 +64,18 @@ pub(super) async fn collect(leader: &Leader, request: &CollectRequest) -> Result
 
 /// Returns the positions of the objects that this node cannot confirm as removable. The local state of the confirmed ones is
 /// durable.
-async fn refused(installed: &Installed, replica: &Replica, request: &CollectRequest) -> Result<Vec<u32>, Status> {
-    let hints_count = request.stage() == Stage::Check && !fault_injection::is("collected-despite-hints");
-    let failed_commits = replica.after_failures().await;
+async fn refused_positions(
+    installed: &InstalledRing,
+    replica: &Replica,
+    request: &CollectRequest,
+) -> Result<Vec<u32>, Status> {
+    let checks_hints = request.stage() == Stage::Check && !fault_injection::is_enabled("collected-despite-hints");
+    let failed_commits = replica.wait_for_rollbacks().await;
     let mut refused = Vec::new();
     for (position, object) in (0u32..).zip(&request.objects) {
-        yield_now_and_then(position).await;
-        let near = hints_count && replica.hints.any_near(installed.view.token(&object.key));
-        if near || !is_so(installed, replica, object).map_err(unreadable)? {
+        yield_periodically(position).await;
+        let may_have_hint = checks_hints && replica.hints.has_any_in_slot(installed.view.token(&object.key));
+        if may_have_hint || !can_confirm(installed, replica, object).map_err(read_error_status)? {
             refused.push(position);
         }
     }
@@ -74,13 +84,13 @@ async fn refused(installed: &Installed, replica: &Replica, request: &CollectRequ
     if replica.failed_commits() != failed_commits {
         return Err(Status::unavailable("a commit failed while the objects were checked"));
     }
-    if fault_injection::is("collected-unconfirmed") {
+    if fault_injection::is_enabled("collected-unconfirmed") {
         refused.clear();
     }
     Ok(refused)
 }
 
-async fn yield_now_and_then(position: u32) {
+async fn yield_periodically(position: u32) {
     if position % LOOKUPS_PER_YIELD == LOOKUPS_PER_YIELD - 1 {
         tokio::task::yield_now().await;
     }
@@ -88,7 +98,7 @@ async fn yield_now_and_then(position: u32) {
 
 /// Whether this node confirms an object as removable. A replica must have exactly this object, and consider it dead by its own
 /// clock. Any other member must have no copy. The partition must not be moving.
-fn is_so(installed: &Installed, replica: &Replica, object: &DeadObject) -> Result<bool, EngineError> {
+fn can_confirm(installed: &InstalledRing, replica: &Replica, object: &DeadObject) -> Result<bool, EngineError> {
     let token = installed.view.token(&object.key);
     let placement = installed.placement(token);
     if placement.pending.is_some() {
@@ -97,42 +107,45 @@ fn is_so(installed: &Installed, replica: &Replica, object: &DeadObject) -> Resul
     let storage_key = storage_key(token, &object.key);
     // An undecided batch from before the key was deleted or expired would resurrect it. Likewise, a batch could restore a value
     // that the version-vector entries supersede.
-    let may_come_back = match (replica.undecided_object(token, &object.key), &object.notes) {
+    let may_resurrect = match (replica.undecided_object(token, &object.key), &object.notes) {
         (Ok(None), _) => false,
-        (Ok(Some(written)), Some(notes)) => !has_replaced(&written, notes),
+        (Ok(Some(written)), Some(entries)) => !has_replaced(&written, entries),
         _ => true,
     };
-    if may_come_back || is_named_by_intent(replica, object) {
+    if may_resurrect || is_needed_by_intent(replica, object) {
         return Ok(false);
     }
-    let here = replica.stored(&storage_key)?;
-    let holder = installed.me.is_some_and(|me| placement.names(me));
-    Ok(match (here, &object.notes) {
-        (Some(here), None) => {
-            holder && is_same(object, &storage_key, &here) && is_stored_dead(replica, &object.key, &here)
+    let local = replica.stored(&storage_key)?;
+    let is_replica = installed.me.is_some_and(|me| placement.contains(me));
+    Ok(match (local, &object.notes) {
+        (Some(local), None) => {
+            is_replica
+                && has_same_hash(object, &storage_key, &local)
+                && is_stored_dead(replica, &object.key, &local)
         }
-        (Some(here), Some(notes)) => holder && has_replaced(&here, notes),
-        (None, _) => !holder,
+        (Some(local), Some(entries)) => is_replica && has_replaced(&local, entries),
+        (None, _) => !is_replica,
     })
 }
 
-/// Whether these are version-vector entries of a commit record that a local intent may still need. Without them, its transaction
-/// would appear aborted.
-fn is_named_by_intent(replica: &Replica, object: &DeadObject) -> bool {
-    let Some(notes) = object.notes.as_ref().filter(|_| is_commit_record(&object.key)) else { return false };
-    let (Ok(notes), Ok(intents)) = (Context::decode(notes), replica.intents()) else { return true };
-    intents.iter().any(|intent| notes.get(intent.ballot.actor) > 0) && !fault_injection::is("forgotten-early")
+/// Whether the request prunes version-vector entries of a commit record that a local intent (the prepared writes of a
+/// cross-slot transaction) still needs. Without them, the transaction would appear aborted.
+fn is_needed_by_intent(replica: &Replica, object: &DeadObject) -> bool {
+    let Some(entries) = object.notes.as_ref().filter(|_| is_commit_record(&object.key)) else { return false };
+    let (Ok(entries), Ok(intents)) = (Context::decode(entries), replica.intents()) else { return true };
+    intents.iter().any(|intent| entries.get(intent.ballot.actor) > 0)
+        && !fault_injection::is_enabled("forgotten-early")
 }
 
-/// Whether the local object has superseded all events in the context `notes`. They cannot return, because a replica that has seen
-/// an event ignores later copies of it.
-fn has_replaced(here: &Bytes, notes: &Bytes) -> bool {
-    let notes = Context::decode(notes);
-    notes.is_ok_and(|notes| Object::decode(here.clone()).is_ok_and(|here| here.has_replaced(&notes)))
+/// Whether the local object has superseded all events in the context `entries`. They cannot return, because a replica that has
+/// seen an event ignores later copies of it.
+fn has_replaced(local: &Bytes, entries: &Bytes) -> bool {
+    let entries = Context::decode(entries);
+    entries.is_ok_and(|entries| Object::decode(local.clone()).is_ok_and(|local| local.has_replaced(&entries)))
 }
 
-fn is_same(object: &DeadObject, storage_key: &[u8], here: &[u8]) -> bool {
-    item_hash(storage_key, here) == object.hash
+fn has_same_hash(object: &DeadObject, storage_key: &[u8], local: &[u8]) -> bool {
+    item_hash(storage_key, local) == object.hash
 }
 
 /// Whether an object is deleted or expired, and will stay so. An object with a future timestamp is retained until that time.
@@ -140,11 +153,11 @@ fn is_same(object: &DeadObject, storage_key: &[u8], here: &[u8]) -> bool {
 /// other replicas.
 pub(super) fn is_dead(object: &Object, now_ms: u64) -> bool {
     let is_past = object.max_timestamp().is_none_or(|newest| newest < Hlc::from_wall(now_ms));
-    is_past && !object.is_empty() && !object.live_at(now_ms)
+    is_past && !object.is_empty() && !object.is_live_at(now_ms)
 }
 
 /// Whether an object is dead, and older than the lifetime of a write. Until then, a retried write or a backdated transaction
-/// could get an earlier timestamp: see `dynamo::dating`.
+/// could get an earlier timestamp: see `dynamo::timestamping`.
 pub(super) fn is_removable(replica: &Replica, object: &Object, now_ms: u64) -> bool {
     is_dead(object, now_ms) && age(object, now_ms) > replica.write_lifetime()
 }
@@ -162,48 +175,50 @@ fn is_stored_dead(replica: &Replica, key: &[u8], encoded: &Bytes) -> bool {
 
 /// Waits until all operations that were in flight at the call have finished, and peers have started all requests that were sent
 /// to them until then.
-async fn settle(installed: &Installed, replica: &Replica, peers: &Peers) -> Result<(), Status> {
-    if fault_injection::is("collected-unsettled") {
+async fn settle(installed: &InstalledRing, replica: &Replica, peers: &Peers) -> Result<(), Status> {
+    if fault_injection::is_enabled("collected-unsettled") {
         return Ok(());
     }
-    replica.grace_period().passed().await;
+    replica.grace_period().wait_for_in_flight().await;
     // Peers start requests in the order in which they were sent, so a reply to a ping proves that all earlier requests have
     // started.
     let members = installed.view.ring().members.iter().filter(|member| installed.me != Some(member.index));
     let pings = members.map(|member| async move {
-        let unavailable = |why: String| Status::unavailable(format!("{}: {why}", member.name));
+        let unavailable = |reason: String| Status::unavailable(format!("{}: {reason}", member.name));
         let peer = peers.by_incarnation(member.incarnation).filter(|peer| peer.is_up());
         let peer = peer.ok_or_else(|| unavailable(String::from("not connected")))?;
         // The ping is an empty read with the newest epoch, so that requests that wait for a ring on the peer have started too.
         let ping = peer.request(Bytes::new(), installed.view.epoch(), Operation::Read(Read::default()));
-        let answer = tokio::time::timeout(PING_TIMEOUT, ping).await;
-        let answer = answer.map_err(|elapsed| unavailable(elapsed.to_string()))?;
-        answer.map(drop).map_err(|error| unavailable(error.to_string()))
+        let reply = tokio::time::timeout(PING_TIMEOUT, ping).await;
+        let reply = reply.map_err(|elapsed| unavailable(elapsed.to_string()))?;
+        reply.map(drop).map_err(|error| unavailable(error.to_string()))
     });
     futures::future::try_join_all(pings).await.map(drop)
 }
 
-async fn remove(installed: &Installed, replica: &Replica, objects: &[DeadObject]) -> Result<Vec<u32>, Status> {
+async fn remove(installed: &InstalledRing, replica: &Replica, objects: &[DeadObject]) -> Result<Vec<u32>, Status> {
     let (mut refused, mut removals) = (Vec::new(), Vec::new());
     for (position, object) in (0u32..).zip(objects) {
-        yield_now_and_then(position).await;
+        yield_periodically(position).await;
         let token = installed.view.token(&object.key);
         let placement = installed.placement(token);
-        if !installed.me.is_some_and(|me| placement.names(me)) {
+        if !installed.me.is_some_and(|me| placement.contains(me)) {
             continue;
         }
         let storage_key = storage_key(token, &object.key);
-        if let Some(notes) = &object.notes {
-            let notes = Context::decode(notes).map_err(|error| Status::invalid_argument(error.to_string()))?;
-            let holders = installed.holders(token);
-            removals.extend(replica.remove_notes(&storage_key, installed.view.epoch(), notes, holders).await?);
+        if let Some(entries) = &object.notes {
+            let entries = Context::decode(entries).map_err(|error| Status::invalid_argument(error.to_string()))?;
+            let incarnations = installed.replica_node_ids(token);
+            removals.extend(
+                replica.prune_version_vector(&storage_key, installed.view.epoch(), entries, incarnations).await?,
+            );
             continue;
         }
-        let same = |current: &Bytes| {
-            let so = placement.pending.is_none() && is_same(object, &storage_key, current);
-            so && is_stored_dead(replica, &object.key, current)
+        let may_remove = |current: &Bytes| {
+            let is_unchanged = placement.pending.is_none() && has_same_hash(object, &storage_key, current);
+            is_unchanged && is_stored_dead(replica, &object.key, current)
         };
-        match replica.collect(&storage_key, installed.view.epoch(), same).await? {
+        match replica.remove_garbage(&storage_key, installed.view.epoch(), may_remove).await? {
             Some(removal) => removals.push(removal),
             None => refused.push(position),
         }

@@ -1,15 +1,16 @@
-//! The sweep work that a scan finds in a hash slot: pages of deleted collections, expired hash fields, and moved data that was
-//! retained for backups.
+//! Collects the [sweeps](super::sweep) that a scan finds in a hash slot: pages of deleted collections, expired hash fields, and
+//! data that was moved to another slot but retained for backups. A large collection is stored as a tree of *pages*, each of
+//! which is a separate object.
 
-use super::collect::{Collector, is_moving};
-use super::scan::{Budget, Scanned, units};
-use super::sweep::{Orphans, STEP_BYTES_MAX, Sweep};
+use super::collector::{Collector, is_moving};
+use super::scan::{Budget, ScannedObject, scan_cost};
+use super::sweep_queue::{Orphans, STEP_BYTES_MAX, Sweep};
 use crate::replica::{Replica, storage_key};
-use crate::ring_state::Installed;
+use crate::ring_state::InstalledRing;
 use crate::storage::EngineError;
 use annulus_engine::DiskSpace;
-use annulus_redis::collections::{PageKey, is_page, named_by};
-use annulus_redis::rdb::Taken;
+use annulus_redis::collections::{PageKey, is_page, referenced_collections};
+use annulus_redis::dataset::MovedValues;
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::ring::RingView;
@@ -17,57 +18,60 @@ use std::collections::BTreeMap;
 
 /// Maximum memory for the sweeps that one scan finds, and the overhead of each sweep beyond its key and page numbers.
 const FOUND_BYTES_MAX: usize = 4 << 20;
-const SWEEP_BYTES: usize = 256;
+const SWEEP_OVERHEAD_BYTES: usize = 256;
 /// Maximum number of live collections that a scan caches. The cache saves two lookups for each of their pages.
 const LIVE_MAX: usize = 65_536;
 /// Maximum number of a slot's retained moves that one sweep deletes.
-const KEPT_MAX: usize = 16_384;
+const RETAINED_MOVES_MAX: usize = 16_384;
 /// Maximum number of bytes that a slot retains for backups, which load them into memory, and the overhead of each move.
-const KEPT_BYTES_MAX: usize = 64 << 20;
-const KEPT_NOTE_BYTES: usize = 256;
-/// Nothing is retained once the free space above the reserve is below both 1/`FREE_PART_MIN` of the disk and `FREE_BYTES_MIN`.
-const FREE_PART_MIN: u64 = 10;
+const RETAINED_BYTES_MAX: usize = 64 << 20;
+const MOVE_OVERHEAD_BYTES: usize = 256;
+/// Nothing is retained once the free space above the reserve is below both 1/`FREE_SPACE_DIVISOR` of the disk and
+/// `FREE_BYTES_MIN`.
+const FREE_SPACE_DIVISOR: u64 = 10;
 const FREE_BYTES_MIN: u64 = 2 << 30;
 
 /// The finished moves that a slot retains for backups.
 #[derive(Default)]
-pub(super) struct Kept {
-    needless: Vec<Bytes>,
-    are_needed: bool,
+pub(super) struct RetainedMoves {
+    obsolete: Vec<Bytes>,
+    is_any_needed: bool,
     bytes: usize,
 }
 
-impl Kept {
+impl RetainedMoves {
     /// Adds the record of a move.
-    pub fn add(&mut self, note: Bytes, is_needed: bool) {
-        self.are_needed |= is_needed;
-        self.bytes += KEPT_NOTE_BYTES;
-        if !is_needed && self.needless.len() < KEPT_MAX {
-            self.needless.push(note);
+    pub fn add(&mut self, record: Bytes, is_needed: bool) {
+        self.is_any_needed |= is_needed;
+        self.bytes += MOVE_OVERHEAD_BYTES;
+        if !is_needed && self.obsolete.len() < RETAINED_MOVES_MAX {
+            self.obsolete.push(record);
         }
     }
 
     /// Counts an object if it holds moved data.
-    pub fn count(&mut self, item: &Scanned) {
-        if Taken::is_content(&item.key) {
+    pub fn count(&mut self, item: &ScannedObject) {
+        if MovedValues::is_moved_value(&item.key) {
             self.bytes += item.bytes();
         }
     }
 
-    /// Returns the sweeps for these moves. `page_bytes` is the size of the pages of moved collections. `spare` returns the disk
-    /// space without the reserve: if that were used up, retained data could not even be deleted.
+    /// Returns the sweeps for these moves. `page_bytes` is the size of the pages of moved collections. `available_disk` returns
+    /// the disk space without the reserve: if that were used up, retained data could not even be deleted.
     pub fn sweeps<F: FnOnce() -> Option<DiskSpace>>(
         self,
         page_bytes: usize,
-        spare: F,
+        available_disk: F,
     ) -> impl Iterator<Item = Sweep> + use<F> {
-        let is_free = |disk: DiskSpace| disk.bytes_free >= FREE_BYTES_MIN.min(disk.bytes_total / FREE_PART_MIN);
+        let has_free_space =
+            |disk: DiskSpace| disk.bytes_free >= FREE_BYTES_MIN.min(disk.bytes_total / FREE_SPACE_DIVISOR);
         // Ignore the limit if the data of earlier backups is about to be deleted.
-        let is_little = self.bytes + page_bytes <= KEPT_BYTES_MAX || !self.needless.is_empty();
-        let backups =
-            self.are_needed.then(|| Sweep::Backups { has_room: is_little && spare().is_none_or(is_free) });
-        let needless = (!self.needless.is_empty()).then_some(Sweep::Kept(self.needless));
-        needless.into_iter().chain(backups)
+        let is_within_limit = self.bytes + page_bytes <= RETAINED_BYTES_MAX || !self.obsolete.is_empty();
+        let backups = self
+            .is_any_needed
+            .then(|| Sweep::Backups { has_space: is_within_limit && available_disk().is_none_or(has_free_space) });
+        let obsolete = (!self.obsolete.is_empty()).then_some(Sweep::RetainedMoves(self.obsolete));
+        obsolete.into_iter().chain(backups)
     }
 }
 
@@ -92,9 +96,9 @@ pub(super) struct Pages {
 
 impl Pages {
     /// Inspects an object, which may be a page.
-    pub fn add(&mut self, replica: &Replica, view: &RingView, item: &Scanned) -> Result<(), EngineError> {
+    pub fn add(&mut self, replica: &Replica, view: &RingView, item: &ScannedObject) -> Result<(), EngineError> {
         let is_live_page = is_page(&item.key) && item.object.visible(0).is_some();
-        let Some(page) = is_live_page.then(|| PageKey::of_stored(&item.key)).flatten() else { return Ok(()) };
+        let Some(page) = is_live_page.then(|| PageKey::from_stored(&item.key)).flatten() else { return Ok(()) };
         self.bytes += item.bytes();
         if !self.live.contains_key(&page.tree) && !self.orphans.contains_key(&page.tree) {
             self.classify(replica, view, page)?;
@@ -102,16 +106,16 @@ impl Pages {
         if self.live.get(&page.tree) == Some(&true) {
             self.moved_bytes += item.bytes();
         }
-        let has_room = self.found_bytes < FOUND_BYTES_MAX;
-        if page.is_of_unused() {
-            self.is_partial |= !has_room;
-            if has_room {
-                self.found_bytes += SWEEP_BYTES;
+        let has_space = self.found_bytes < FOUND_BYTES_MAX;
+        if page.is_free_list() {
+            self.is_partial |= !has_space;
+            if has_space {
+                self.found_bytes += SWEEP_OVERHEAD_BYTES;
                 self.unused.push((item.owned_key(), item.bytes() / size_of::<u64>()));
             }
         } else if let Some(orphans) = self.orphans.get_mut(&page.tree) {
             // Include at least one page of each collection, so that every scan makes progress.
-            if has_room || orphans.pages.is_empty() {
+            if has_space || orphans.pages.is_empty() {
                 self.found_bytes += size_of::<(u64, usize)>();
                 orphans.pages.push((page.number, item.bytes()));
             } else {
@@ -122,10 +126,14 @@ impl Pages {
     }
 
     /// Adds a hash with expired fields. If the memory limit is reached, it is skipped and its slot stays due.
-    pub fn add_expired_fields(&mut self, hash: &Scanned) {
+    pub fn add_expired_fields(&mut self, hash: &ScannedObject) {
         if self.found_bytes < FOUND_BYTES_MAX {
-            self.found_bytes += SWEEP_BYTES + hash.key.len();
-            self.fields.push((hash.owned_key(), hash.bytes(), named_by(&hash.object).next().is_some()));
+            self.found_bytes += SWEEP_OVERHEAD_BYTES + hash.key.len();
+            self.fields.push((
+                hash.owned_key(),
+                hash.bytes(),
+                referenced_collections(&hash.object).next().is_some(),
+            ));
         }
     }
 
@@ -140,13 +148,13 @@ impl Pages {
         let object = key.as_ref().map(read).transpose()?.unwrap_or_default();
         // An expired collection still counts as live. Its key is first removed like any other, by the clocks of all replicas, and
         // only then are its pages swept.
-        if object.visible(0).is_some() && named_by(&object).any(|named| named == page.tree) {
+        if object.visible(0).is_some() && referenced_collections(&object).any(|named| named == page.tree) {
             if self.live.len() >= LIVE_MAX {
                 self.live.clear();
             }
-            self.live.insert(page.tree, key.is_some_and(|key| Taken::is_content(&key)));
+            self.live.insert(page.tree, key.is_some_and(|key| MovedValues::is_moved_value(&key)));
         } else if self.found_bytes < FOUND_BYTES_MAX {
-            self.found_bytes += SWEEP_BYTES + key.as_ref().map_or(0, Bytes::len);
+            self.found_bytes += SWEEP_OVERHEAD_BYTES + key.as_ref().map_or(0, Bytes::len);
             let key_bytes = object.encoded_len();
             self.orphans
                 .insert(page.tree, Orphans { first, key, key_bytes, pages: Vec::new(), is_partial: false });
@@ -157,7 +165,7 @@ impl Pages {
     }
 
     /// Queues the sweeps, and credits the budget for those that are new.
-    pub fn queue_sweeps(self, collector: &Collector, installed: &Installed, slot: u16, budget: &mut Budget) {
+    pub fn queue_sweeps(self, collector: &Collector, installed: &InstalledRing, slot: u16, budget: &mut Budget) {
         let is_moving = is_moving(installed, slot);
         if self.is_partial || (is_moving && !(self.orphans.is_empty() && self.unused.is_empty())) {
             collector.mark_unswept(slot);
@@ -167,20 +175,19 @@ impl Pages {
         }
         // An estimate, because only the transaction itself knows which pages it must read.
         let page_bytes = self.bytes.min(STEP_BYTES_MAX / 8);
-        let orphans =
-            self.orphans.into_values().filter(|orphans| !orphans.pages.is_empty()).map(|orphans| {
-                (orphans.pages.iter().map(|(_, bytes)| units(*bytes)).sum(), Sweep::Pages(orphans))
-            });
+        let orphans = self.orphans.into_values().filter(|orphans| !orphans.pages.is_empty()).map(|orphans| {
+            (orphans.pages.iter().map(|(_, bytes)| scan_cost(*bytes)).sum(), Sweep::Pages(orphans))
+        });
         let unused = self
             .unused
             .into_iter()
-            .map(|(list, pages)| (pages as i64, Sweep::Unused { list, pages, held_bytes: page_bytes }));
+            .map(|(list, pages)| (pages as i64, Sweep::Unused { list, pages, read_bytes: page_bytes }));
         let fields = self.fields.into_iter().map(|(key, bytes, has_pages)| {
-            (units(bytes), Sweep::Fields { key, held_bytes: bytes + if has_pages { page_bytes } else { 0 } })
+            (scan_cost(bytes), Sweep::Fields { key, read_bytes: bytes + if has_pages { page_bytes } else { 0 } })
         });
         for (units, sweep) in orphans.chain(unused).chain(fields) {
             if collector.queue_sweep(slot, sweep) {
-                budget.reward(units);
+                budget.credit(units);
             }
         }
     }
@@ -192,13 +199,14 @@ mod tests {
 
     #[test]
     fn data_retained_for_backups_is_bounded_and_does_not_fill_the_disk() {
-        let has_room = |moves, bytes_free| {
-            let mut kept = Kept::default();
-            (0..moves).for_each(|_| kept.add(Bytes::new(), true));
-            let sweeps: Vec<_> = kept.sweeps(0, || Some(DiskSpace { bytes_free, bytes_total: 1 << 30 })).collect();
-            sweeps == [Sweep::Backups { has_room: true }]
+        let has_space = |moves, bytes_free| {
+            let mut retained = RetainedMoves::default();
+            (0..moves).for_each(|_| retained.add(Bytes::new(), true));
+            let sweeps: Vec<_> =
+                retained.sweeps(0, || Some(DiskSpace { bytes_free, bytes_total: 1 << 30 })).collect();
+            sweeps == [Sweep::Backups { has_space: true }]
         };
-        assert!(has_room(100_000, 200 << 20));
-        assert!(!has_room(300_000, 200 << 20) && !has_room(1, 100 << 20));
+        assert!(has_space(100_000, 200 << 20));
+        assert!(!has_space(300_000, 200 << 20) && !has_space(1, 100 << 20));
     }
 }

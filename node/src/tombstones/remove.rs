@@ -3,27 +3,26 @@
 //! Removal requires that every member of the ring is reachable, and that the partition is not moving. Until then, this loop only
 //! counts the expired keys, so that `DBSIZE` can exclude them.
 
-use super::collect::{Collector, is_moving};
-use super::expiry::{EVENT_AGE_MAX_MS, Expiry, Gone};
-use super::for_peers::{self, OBJECTS_MAX, is_dead};
-use super::lead::{CollectError, object_bytes};
+use super::collector::{Collector, is_moving};
+use super::expiry::Expiry;
+use super::for_peers::{self, OBJECTS_MAX};
+use super::leader::{CollectError, object_bytes};
+use super::legacy::DeletionEvents;
 use super::pages::Pages;
-use super::scan::{Budget, Scanned, SlotReader, SlotSet, units};
-use crate::ring_state::Installed;
+use super::remove_queue::Blocked;
+use super::scan::{Budget, SlotReader, scan_cost};
+use crate::ring_state::InstalledRing;
 use crate::storage::EngineError;
 use annulus_proto::v1::DeadObject;
-use annulus_redis::database::{Database, is_of_another};
+use annulus_redis::database::{Database, is_in_other_database};
 use bytes::Bytes;
-use dynamo::hlc::Hlc;
 use dynamo::token::slot;
-use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::mem::take;
 use std::time::Duration;
-use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Maximum number of objects in a wave, and maximum size of their keys. A wave runs concurrent collections, because a collection
+/// Maximum number of objects in a wave, and maximum size of their keys. A wave runs concurrent GC attempts, because an attempt
 /// spends most of its time in grace periods, which they can share.
 const WAVE_OBJECTS_MAX: usize = 16 * OBJECTS_MAX;
 const WAVE_KEY_BYTES_MAX: usize = 2 << 20;
@@ -33,72 +32,16 @@ const WAVE_UNITS_MAX: i64 = 65_536;
 /// cannot keep up with busy clients, because each stage queues at every replica. But every replica reads each object three times,
 /// so on a slow disk or CPU the largest wave would stall the replicas and time out, and all its work would be repeated.
 const WAVE_DURATION: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(22));
-/// Maximum memory for objects that are queued for removal, and the overhead of each beyond its key.
-const QUEUE_BYTES_MAX: usize = 8 << 20;
-const QUEUED_OVERHEAD_BYTES: usize = 160;
-
-/// The work that waits for the [`Remover`].
-#[derive(Default)]
-pub(super) struct Removals {
-    /// Objects that can be removed without a scan, by key, and their memory usage.
-    queue: Mutex<(BTreeMap<Bytes, DeadObject>, usize)>,
-    /// Slots with expired or flushed keys that are not queued. Tombstones need no mark, because the replica counts them.
-    pub marked: SlotSet,
-    blocked: Mutex<BTreeMap<u16, Blocked>>,
-    next_round: Notify,
-}
-
-/// The state of a slot whose garbage cannot be removed yet, as of its last scan.
-struct Blocked {
-    /// The slot's checksum. The slot is scanned again when it changes.
-    sum: u64,
-    flushes: u64,
-    /// Number of expired keys of database 0.
-    expired: u64,
-}
-
-impl Removals {
-    /// Queues an object, or marks its slot if the queue is full.
-    pub fn push(&self, object: DeadObject) {
-        let (objects, bytes) = &mut *self.queue.lock();
-        if *bytes >= QUEUE_BYTES_MAX {
-            return self.retry_later(&object);
-        }
-        *bytes += object_bytes(&object) + QUEUED_OVERHEAD_BYTES;
-        objects.insert(object.key.clone(), object);
-    }
-
-    /// Starts a round of removal, as soon as the previous one has ended.
-    pub fn start_round(&self) {
-        self.next_round.notify_one();
-    }
-
-    /// Returns the number of expired keys in the selected blocked slots. Counts from before the latest flush are excluded.
-    pub fn expired_keys(&self, flushes: u64, is_selected: impl Fn(u16) -> bool) -> u64 {
-        let blocked = self.blocked.lock();
-        let selected = blocked.iter().filter(|(slot, blocked)| blocked.flushes == flushes && is_selected(**slot));
-        selected.map(|(_, blocked)| blocked.expired).sum()
-    }
-
-    fn retry_later(&self, object: &DeadObject) {
-        // A slot with obsolete version-vector entries needs no mark, because it becomes due again anyway.
-        if object.notes.is_none() {
-            self.marked.insert(slot(&object.key));
-        }
-    }
-}
 
 pub(super) struct Remover<'a> {
     collector: &'a Collector,
     budget: Budget,
-    /// The objects that this round has taken from the queue.
+    /// The objects that this pass has taken from the queue.
     queued: BTreeMap<Bytes, DeadObject>,
     wave: Wave,
     /// The number of objects at which a wave is full.
     wave_objects: usize,
-    started_ms: u64,
-    /// For each slot, the time up to which deletion events have been published.
-    deletions_announced_ms: BTreeMap<u16, u64>,
+    deletion_events: DeletionEvents<'a>,
     /// Slots with dead objects that were too recent to be removed, and when to scan them again.
     postponed: BTreeMap<u16, Instant>,
 }
@@ -121,11 +64,12 @@ impl Wave {
     }
 }
 
-/// Returns the size of the next wave. The previous one had `objects` objects, and `took` is its duration, or `None` if it failed.
-fn next_wave_objects(current: usize, objects: usize, took: Option<Duration>) -> usize {
-    let next = match took {
-        Some(took) if took < WAVE_DURATION.0 => current.max(2 * objects),
-        Some(took) if took < WAVE_DURATION.1 => current,
+/// Returns the size of the next wave. The previous one had `objects` objects, and `duration` is its duration, or `None` if it
+/// failed.
+fn next_wave_objects(current: usize, objects: usize, duration: Option<Duration>) -> usize {
+    let next = match duration {
+        Some(duration) if duration < WAVE_DURATION.0 => current.max(2 * objects),
+        Some(duration) if duration < WAVE_DURATION.1 => current,
         // A small wave may be slow only because it waits for those of other nodes.
         Some(_) if objects < OBJECTS_MAX => current,
         _ => current / 2,
@@ -133,9 +77,9 @@ fn next_wave_objects(current: usize, objects: usize, took: Option<Duration>) -> 
     next.clamp(OBJECTS_MAX, WAVE_OBJECTS_MAX)
 }
 
-/// The reason why a round failed.
+/// The reason why a pass failed.
 #[derive(Debug, thiserror::Error)]
-enum RoundError {
+enum PassError {
     #[error(transparent)]
     Engine(#[from] EngineError),
     #[error(transparent)]
@@ -144,45 +88,44 @@ enum RoundError {
 
 impl<'a> Remover<'a> {
     pub fn new(collector: &'a Collector) -> Self {
-        let (budget, wave, started_ms) = (Budget::default(), Wave::default(), collector.replica.now_ms());
+        let (budget, wave) = (Budget::default(), Wave::default());
         Self {
             collector,
             budget,
             queued: BTreeMap::new(),
             wave,
             wave_objects: 4 * OBJECTS_MAX,
-            started_ms,
-            deletions_announced_ms: BTreeMap::new(),
+            deletion_events: DeletionEvents::new(collector),
             postponed: BTreeMap::new(),
         }
     }
 
     pub async fn run(mut self) {
-        let Collector { ring, removals, view, .. } = self.collector;
+        let Collector { ring, removals, stats, .. } = self.collector;
         loop {
-            removals.next_round.notified().await;
+            removals.next_pass.notified().await;
             let Some(installed) = ring.load() else { continue };
             (self.queued, _) = take(&mut *removals.queue.lock());
-            let outcome = self.round(&installed).await;
+            let outcome = self.pass(&installed).await;
             let (queued, wave) = (take(&mut self.queued), take(&mut self.wave));
             let Err(error) = outcome else { continue };
             match error {
-                RoundError::Engine(_) => tracing::warn!(%error, "tombstone scan failed"),
-                RoundError::Collect(_) => tracing::debug!(%error, "tombstone collection failed"),
+                PassError::Engine(_) => tracing::warn!(%error, "tombstone scan failed"),
+                PassError::Collect(_) => tracing::debug!(%error, "tombstone collection failed"),
             }
-            self.budget.reward(-wave.total_units);
+            self.budget.credit(-wave.total_units);
             queued.values().chain(&wave.objects).for_each(|object| removals.retry_later(object));
-            let mut view = view.lock();
-            view.failed += 1;
-            view.blocked_by = Some(error.to_string());
+            let mut stats = stats.lock();
+            stats.failed += 1;
+            stats.blocked_by = Some(error.to_string());
         }
     }
 
-    async fn round(&mut self, installed: &Installed) -> Result<(), RoundError> {
+    async fn pass(&mut self, installed: &InstalledRing) -> Result<(), PassError> {
         let Collector { replica, removals, leader, .. } = self.collector;
-        let reach = leader.check_reach(installed);
-        let is_reached = reach.is_ok();
-        let is_removable = |slot: u16| is_reached && !is_moving(installed, slot);
+        let reachability = leader.check_all_reachable(installed);
+        let are_all_reachable = reachability.is_ok();
+        let is_removable = |slot: u16| are_all_reachable && !is_moving(installed, slot);
         for object in self.queued.values().filter(|object| !is_removable(slot(&object.key))) {
             removals.retry_later(object);
         }
@@ -193,27 +136,27 @@ impl<'a> Remover<'a> {
         for object in self.queued.values().cloned().collect::<Vec<_>>() {
             self.add(installed, object, 0).await?;
         }
-        self.budget.start_round(&mut slots);
-        let sums: Vec<u64> = slots.iter().map(|&slot| replica.slot_sum(slot)).collect();
+        self.budget.start_pass(&mut slots);
+        let checksums: Vec<u64> = slots.iter().map(|&slot| replica.slot_checksum(slot)).collect();
         // The scans must see the writes that these checksums include.
         if !slots.is_empty() && replica.committer().barrier().await.is_err() {
             slots.clear();
         }
-        for (slot, sum) in slots.into_iter().zip(sums) {
+        for (slot, checksum) in slots.into_iter().zip(checksums) {
             if self.budget.is_spent() {
                 break;
             }
             removals.marked.remove(slot);
-            let scanned = self.scan(installed, slot, (!is_removable(slot)).then_some(sum)).await;
+            let scanned = self.scan(installed, slot, (!is_removable(slot)).then_some(checksum)).await;
             scanned.inspect_err(|_| removals.marked.insert(slot))?;
         }
         self.remove_wave(installed).await?;
         let has_garbage = !removals.blocked.lock().is_empty();
-        if has_garbage { Ok(reach?) } else { Ok(()) }
+        if has_garbage { Ok(reachability?) } else { Ok(()) }
     }
 
     /// Returns this node's slots with garbage, except blocked slots that have not changed since their last scan.
-    fn slots_to_scan(&self, installed: &Installed, is_removable: impl Fn(u16) -> bool) -> Vec<u16> {
+    fn slots_to_scan(&self, installed: &InstalledRing, is_removable: impl Fn(u16) -> bool) -> Vec<u16> {
         let Collector { replica, removals, .. } = self.collector;
         let owned = self.collector.owned_slots(installed);
         let mut blocked = removals.blocked.lock();
@@ -226,24 +169,24 @@ impl<'a> Remover<'a> {
         });
         let mut slots = removals.marked.snapshot();
         slots.retain(|&slot| owned.contains(slot));
-        let changed = blocked.iter().filter(|&(&slot, blocked)| blocked.sum != replica.slot_sum(slot));
+        let changed = blocked.iter().filter(|&(&slot, blocked)| blocked.checksum != replica.slot_checksum(slot));
         slots.extend(changed.map(|(&slot, _)| slot));
         let dead = replica.counters().dead_slots(&owned.0).into_iter();
         slots.extend(dead.filter(|&slot| !blocked.contains_key(&slot) && !is_moving(installed, slot)));
         slots.into_iter().collect()
     }
 
-    /// Adds the garbage of a slot to the wave. If `blocked_sum` is set, the slot is blocked and has this checksum, and its
+    /// Adds the garbage of a slot to the wave. If `blocked_checksum` is set, the slot is blocked and has this checksum, and its
     /// garbage is only counted.
     async fn scan(
         &mut self,
-        installed: &Installed,
+        installed: &InstalledRing,
         slot: u16,
-        blocked_sum: Option<u64>,
-    ) -> Result<(), RoundError> {
-        let Collector { replica, removals, announced, .. } = self.collector;
-        let (now_ms, flushes) = (replica.now_ms(), replica.last_flush(Database::default()));
-        let deleted_after_ms = self.deletions_to_announce(slot, now_ms);
+        blocked_checksum: Option<u64>,
+    ) -> Result<(), PassError> {
+        let Collector { replica, removals, announced_expiries, .. } = self.collector;
+        let (now_ms, flushes) = (replica.now_ms(), replica.last_flush_version(Database::default()));
+        let deleted_after_ms = self.deletion_events.deletions_to_announce(slot, now_ms);
         let (mut reader, mut pages, mut expired) =
             (SlotReader::new(replica, slot, &mut self.budget), Pages::default(), 0);
         while let Some(page) = reader.next_page(&mut self.budget).await? {
@@ -255,57 +198,48 @@ impl<'a> Remover<'a> {
                         pages.add(replica, &installed.view, item)?;
                         continue;
                     }
-                    Some(0) => self.announce_deletion(item, deleted_after_ms, now_ms),
+                    Some(0) => self.deletion_events.announce_deletion(item, deleted_after_ms, now_ms),
                     Some(at_ms) => {
-                        expired += u64::from(!is_of_another(&item.key) && item.object.visible(0).is_some());
+                        expired += u64::from(!is_in_other_database(&item.key) && item.object.visible(0).is_some());
                         // Skip the key until its `expired` event is published, which also queues it.
-                        if announced.is_new(Expiry { at_ms, token: item.token }, now_ms) {
+                        if announced_expiries.is_new(Expiry { at_ms, token: item.token }, now_ms) {
                             continue;
                         }
                     }
                 }
-                match blocked_sum {
+                match blocked_checksum {
                     Some(_) => {}
                     // A duplicate would be refused, which would cause another scan.
-                    None if self.queued.get(&item.key).is_some_and(|queued| *queued == item.for_removal()) => {}
+                    None if self.queued.get(&item.key).is_some_and(|queued| *queued == item.removal_request()) => {
+                    }
                     None if is_flushed || for_peers::is_removable(replica, &item.object, now_ms) => {
-                        self.add(installed, item.for_removal(), units(item.bytes())).await?;
+                        self.add(installed, item.removal_request(), scan_cost(item.bytes())).await?;
                     }
                     None => {
                         removals.marked.insert(slot);
-                        let left = replica.write_lifetime().saturating_sub(for_peers::age(&item.object, now_ms));
-                        let until = Instant::now() + left;
+                        let remaining =
+                            replica.write_lifetime().saturating_sub(for_peers::age(&item.object, now_ms));
+                        let until = Instant::now() + remaining;
                         self.postponed.entry(slot).and_modify(|first| *first = until.min(*first)).or_insert(until);
                     }
                 }
             }
         }
-        if let Some(sum) = blocked_sum {
-            removals.blocked.lock().insert(slot, Blocked { sum, flushes, expired });
+        if let Some(checksum) = blocked_checksum {
+            removals.blocked.lock().insert(slot, Blocked { checksum, flushes, expired });
         }
         pages.queue_sweeps(self.collector, installed, slot, &mut self.budget);
         Ok(())
     }
 
-    /// Returns the time after which deletions in a slot need an event from the collector. Returns `None` if no reachable node
-    /// runs an older release, because commands then publish their own events.
-    fn deletions_to_announce(&mut self, slot: u16, now_ms: u64) -> Option<u64> {
-        let announced_ms = self.deletions_announced_ms.insert(slot, now_ms).unwrap_or(self.started_ms);
-        let is_needed =
-            !self.collector.leader.peers.all().iter().all(|peer| !peer.is_up() || peer.hello().tells_events);
-        is_needed.then(|| announced_ms.max(now_ms.saturating_sub(EVENT_AGE_MAX_MS)))
-    }
-
-    fn announce_deletion(&self, item: &Scanned, after_ms: Option<u64>, now_ms: u64) {
-        let deleted_ms = item.object.max_timestamp().map_or(0, Hlc::millis);
-        if after_ms.is_some_and(|after_ms| deleted_ms > after_ms) && is_dead(&item.object, now_ms) {
-            self.collector.gone.push(Gone { key: item.owned_key(), expired_at_ms: None });
-        }
-    }
-
     /// Adds an object to the wave, and removes the wave's objects if it is full. `units` is the scan cost of the object.
-    async fn add(&mut self, installed: &Installed, object: DeadObject, units: i64) -> Result<(), CollectError> {
-        self.budget.reward(units);
+    async fn add(
+        &mut self,
+        installed: &InstalledRing,
+        object: DeadObject,
+        units: i64,
+    ) -> Result<(), CollectError> {
+        self.budget.credit(units);
         self.wave.key_bytes += object_bytes(&object);
         self.wave.total_units += units;
         self.wave.objects.push(object);
@@ -314,16 +248,16 @@ impl<'a> Remover<'a> {
     }
 
     /// Removes the objects of the wave from all replicas. After an error they are still in the wave.
-    async fn remove_wave(&mut self, installed: &Installed) -> Result<(), CollectError> {
-        let Collector { leader, removals, view, .. } = self.collector;
+    async fn remove_wave(&mut self, installed: &InstalledRing) -> Result<(), CollectError> {
+        let Collector { leader, removals, stats, .. } = self.collector;
         if self.wave.objects.is_empty() {
             return Ok(());
         }
-        // Handing objects over saves messages but takes seconds, so a full wave, which has more garbage behind it, does not wait.
+        // Delegating saves messages but takes seconds, so a full wave, which has more garbage behind it, does not wait.
         let (may_wait, started) = (!self.wave.is_full(self.wave_objects), Instant::now());
         let removed = leader.remove(installed, &self.wave.objects, may_wait).await;
-        let took = removed.is_ok().then(|| started.elapsed());
-        self.wave_objects = next_wave_objects(self.wave_objects, self.wave.objects.len(), took);
+        let duration = removed.is_ok().then(|| started.elapsed());
+        self.wave_objects = next_wave_objects(self.wave_objects, self.wave.objects.len(), duration);
         let removed = removed?;
         let Wave { objects, units, .. } = take(&mut self.wave);
         let mut collected = 0;
@@ -332,13 +266,13 @@ impl<'a> Remover<'a> {
                 collected += u64::from(object.notes.is_none());
             } else {
                 // Garbage that was not removed earns no scan budget.
-                self.budget.reward(-units);
+                self.budget.credit(-units);
                 removals.retry_later(object);
             }
         }
-        let mut view = view.lock();
-        view.collected += collected;
-        view.blocked_by = None;
+        let mut stats = stats.lock();
+        stats.collected += collected;
+        stats.blocked_by = None;
         Ok(())
     }
 }
@@ -353,7 +287,11 @@ mod tests {
             next_wave_objects(current, objects, seconds.map(Duration::from_secs))
         };
         assert_eq!([1, 15, 25].map(|seconds| next(4096, 4096, Some(seconds))), [8192, 4096, 2048]);
-        assert_eq!([1, 25].map(|seconds| next(4096, 10, Some(seconds))), [4096; 2], "a small wave shows nothing");
+        assert_eq!(
+            [1, 25].map(|seconds| next(4096, 10, Some(seconds))),
+            [4096; 2],
+            "a small wave does not change the size"
+        );
         assert_eq!([next(4096, 4096, None), next(OBJECTS_MAX, 10, None)], [2048, OBJECTS_MAX]);
         assert_eq!(next(WAVE_OBJECTS_MAX, WAVE_OBJECTS_MAX, Some(0)), WAVE_OBJECTS_MAX);
     }

@@ -1,12 +1,13 @@
-//! Scans hash slots for garbage, at a cost that is proportional to the garbage found.
+//! Scans hash slots for garbage, at a cost that is proportional to the garbage found. Costs are measured in *units*.
+//! Each pass of a loop has a budget of units, and earns more by finding garbage.
 
 use crate::replica::{Replica, split_storage_key};
-use crate::storage::{EngineError, ScanRange, Space};
+use crate::storage::{EngineError, Keyspace, ScanRange};
 use annulus_proto::v1::DeadObject;
 use annulus_redis::collections::PageKey;
 use bytes::Bytes;
+use dynamo::anti_entropy::item_hash;
 use dynamo::object::Object;
-use dynamo::reconcile::item_hash;
 use dynamo::token::{Token, slot_tokens};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -15,10 +16,10 @@ const PAGE_ITEMS: usize = 1024;
 const PAGE_BYTES: usize = 2 << 20;
 /// Scanning an object costs one unit, plus its size divided by this.
 const UNIT_BYTES: usize = 2048;
-/// Number of units that a round may scan without finding any work.
-const ROUND_UNITS: i64 = 32_768;
-/// A large slot overdraws the budget. At most this many rounds are skipped to compensate.
-const SKIPPED_ROUNDS_MAX: i64 = 4;
+/// Number of units that a pass may scan without finding any work.
+const PASS_UNITS: i64 = 32_768;
+/// A large slot overdraws the budget. At most this many passes are skipped to compensate.
+const SKIPPED_PASSES_MAX: i64 = 4;
 /// Each unit of garbage earns this many units of scanning. At any write rate, garbage therefore cannot grow much beyond
 /// 1/`UNITS_PER_GARBAGE` of the data.
 const UNITS_PER_GARBAGE: i64 = 16;
@@ -27,7 +28,7 @@ const YIELD_UNITS: i64 = 1024;
 /// Units of work for a lookup, or for the start of a scan.
 const SEEK_UNITS: i64 = 8;
 
-/// Limits how much one loop scans in a round, and remembers where it stopped.
+/// Limits how much one loop scans in a pass, and remembers where it stopped.
 #[derive(Default)]
 pub(super) struct Budget {
     units: i64,
@@ -36,9 +37,9 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    /// Starts a round. Reorders ascending `slots` so that they continue where the last round stopped.
-    pub fn start_round(&mut self, slots: &mut [u16]) {
-        self.units = self.units.clamp(-SKIPPED_ROUNDS_MAX * ROUND_UNITS, 0) + ROUND_UNITS;
+    /// Starts a pass. Reorders ascending `slots` so that they continue where the last pass stopped.
+    pub fn start_pass(&mut self, slots: &mut [u16]) {
+        self.units = self.units.clamp(-SKIPPED_PASSES_MAX * PASS_UNITS, 0) + PASS_UNITS;
         slots.rotate_left(slots.partition_point(|&slot| slot < self.next_slot));
     }
 
@@ -46,8 +47,8 @@ impl Budget {
         self.units <= 0
     }
 
-    /// Adds budget to the round for garbage that cost this many units to scan.
-    pub fn reward(&mut self, units: i64) {
+    /// Adds budget to the pass for garbage that cost this many units to scan.
+    pub fn credit(&mut self, units: i64) {
         self.units += units * UNITS_PER_GARBAGE;
     }
 
@@ -67,12 +68,12 @@ impl Budget {
 }
 
 /// The cost of scanning an object of this size.
-pub(super) fn units(bytes: usize) -> i64 {
+pub(super) fn scan_cost(bytes: usize) -> i64 {
     1 + (bytes / UNIT_BYTES) as i64
 }
 
 /// A stored object that a scan has found.
-pub(super) struct Scanned {
+pub(super) struct ScannedObject {
     pub token: Token,
     pub key: Bytes,
     pub object: Object,
@@ -80,7 +81,7 @@ pub(super) struct Scanned {
     encoded: Bytes,
 }
 
-impl Scanned {
+impl ScannedObject {
     /// Decodes a stored item, or returns `None` if it is malformed.
     pub fn decode(storage_key: Bytes, encoded: Bytes) -> Option<Self> {
         let (token, key) = split_storage_key(&storage_key)?;
@@ -97,7 +98,7 @@ impl Scanned {
     }
 
     /// Returns a removal request for exactly this version of the object.
-    pub fn for_removal(&self) -> DeadObject {
+    pub fn removal_request(&self) -> DeadObject {
         DeadObject { key: self.owned_key(), hash: item_hash(&self.storage_key, &self.encoded), notes: None }
     }
 }
@@ -117,17 +118,17 @@ impl<'a> SlotReader<'a> {
     }
 
     /// Returns the next objects and charges them to the budget, or returns `None` at the end of the slot.
-    pub async fn next_page(&mut self, budget: &mut Budget) -> Result<Option<Vec<Scanned>>, EngineError> {
+    pub async fn next_page(&mut self, budget: &mut Budget) -> Result<Option<Vec<ScannedObject>>, EngineError> {
         let Some(range) = self.range.take() else { return Ok(None) };
         budget.after_lookup().await;
-        let page = self.replica.reader().scan(Space::Data, range.clone(), PAGE_ITEMS, PAGE_BYTES).await?;
+        let page = self.replica.reader().scan(Keyspace::Data, range.clone(), PAGE_ITEMS, PAGE_BYTES).await?;
         let last = page.items.last().filter(|_| page.more);
         self.range = last.map(|(key, _)| ScanRange { after: Some(key.clone()), ..range });
-        let cost: i64 = page.items.iter().map(|(_, encoded)| units(encoded.len())).sum();
+        let cost: i64 = page.items.iter().map(|(_, encoded)| scan_cost(encoded.len())).sum();
         budget.units -= cost;
         budget.units_since_yield += cost;
         let items: Vec<_> =
-            page.items.into_iter().filter_map(|(key, encoded)| Scanned::decode(key, encoded)).collect();
+            page.items.into_iter().filter_map(|(key, encoded)| ScannedObject::decode(key, encoded)).collect();
         if self.replica.reader().is_slow() {
             self.prefetch_owners(&items).await;
         }
@@ -135,12 +136,12 @@ impl<'a> SlotReader<'a> {
     }
 
     /// Prefetches the keys that own these pages. The first page of a collection contains its key.
-    async fn prefetch_owners(&self, items: &[Scanned]) {
-        let pages = items.iter().filter_map(|item| PageKey::of_stored(&item.key));
+    async fn prefetch_owners(&self, items: &[ScannedObject]) {
+        let pages = items.iter().filter_map(|item| PageKey::from_stored(&item.key));
         let first_pages: BTreeSet<Bytes> = pages.map(|page| PageKey { number: 0, ..page }.stored()).collect();
         self.replica.prefetch(&first_pages).await;
         let owner = |page: &Bytes| {
-            let page = Object::decode(self.replica.own_copy(page).ok()?.item.object).ok()?;
+            let page = Object::decode(self.replica.local_copy(page).ok()?.item.object).ok()?;
             Some(page.visible(0)?.string())
         };
         let owners: Vec<Bytes> = first_pages.iter().filter_map(owner).collect();
@@ -174,17 +175,17 @@ mod tests {
     fn garbage_extends_a_round_and_a_large_slot_skips_only_a_few_rounds() {
         let mut budget = Budget { next_slot: 5, ..Budget::default() };
         let mut slots = [1, 4, 5, 9];
-        budget.start_round(&mut slots);
+        budget.start_pass(&mut slots);
         assert_eq!(slots, [5, 9, 1, 4]);
-        budget.units -= 100 * ROUND_UNITS;
+        budget.units -= 100 * PASS_UNITS;
         assert!(budget.is_spent());
-        budget.reward(10 * ROUND_UNITS);
+        budget.credit(10 * PASS_UNITS);
         assert!(!budget.is_spent());
-        budget.units -= 1000 * ROUND_UNITS;
+        budget.units -= 1000 * PASS_UNITS;
         let skipped = (0..).take_while(|_| {
-            budget.start_round(&mut []);
+            budget.start_pass(&mut []);
             budget.is_spent()
         });
-        assert_eq!(skipped.count() as i64, SKIPPED_ROUNDS_MAX);
+        assert_eq!(skipped.count() as i64, SKIPPED_PASSES_MAX);
     }
 }

@@ -1,9 +1,9 @@
 //! Creates and deletes backup and restore Jobs.
 
-use super::{ActionExecutor, ApplyError, store, unless_refused};
+use super::{ActionExecutor, ApplyError, create_or_replace, record_rejection};
 use crate::build;
 use crate::jobs::JobPlan;
-use crate::refusal::Refusal;
+use crate::rejection::Rejection;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::ResourceExt;
@@ -12,9 +12,9 @@ use kube::ResourceExt;
 #[derive(Debug, Default)]
 pub struct AppliedJobs {
     /// Names of the created Jobs.
-    pub made: Vec<String>,
+    pub created: Vec<String>,
     /// Objects that the API server rejected. The other objects were written.
-    pub refused: Vec<Refusal>,
+    pub rejections: Vec<Rejection>,
 }
 
 impl ActionExecutor<'_> {
@@ -26,12 +26,16 @@ impl ActionExecutor<'_> {
         let JobPlan { cron_job, remove_cron_job, network_policy, create, delete } = plan;
         let mut applied = AppliedJobs::default();
         match network_policy {
-            Some(Some(policy)) => drop(unless_refused(self.apply_one(policy).await, &mut applied.refused)?),
-            Some(None) => self.remove::<NetworkPolicy>(&build::jobs_policy_name(&self.cluster.name_any())).await?,
+            Some(Some(policy)) => {
+                drop(record_rejection(self.apply_object(policy).await, &mut applied.rejections)?)
+            }
+            Some(None) => {
+                self.remove::<NetworkPolicy>(&build::jobs_network_policy_name(&self.cluster.name_any())).await?
+            }
             None => {}
         }
         if let Some(cron_job) = cron_job {
-            unless_refused(self.apply_one(cron_job).await, &mut applied.refused)?;
+            record_rejection(self.apply_object(cron_job).await, &mut applied.rejections)?;
         }
         if *remove_cron_job {
             self.remove::<CronJob>(&build::cron_job_name(&self.cluster.name_any())).await?;
@@ -41,10 +45,10 @@ impl ActionExecutor<'_> {
         }
         for job in create {
             let name = job.name_any();
-            let written = store(&self.api(), job).await;
-            let written = written.map_err(|source| ApplyError::Write { what: format!("Job {name}"), source });
-            let made = unless_refused(written, &mut applied.refused)?;
-            applied.made.extend(made.map(|()| name));
+            let result = create_or_replace(&self.api(), job).await;
+            let result = result.map_err(|source| ApplyError::Write { target: format!("Job {name}"), source });
+            let created = record_rejection(result, &mut applied.rejections)?;
+            applied.created.extend(created.map(|()| name));
         }
         Ok(applied)
     }

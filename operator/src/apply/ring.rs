@@ -1,12 +1,12 @@
 //! Publishes the ring, sends it to nodes, and performs the final check before nodes are removed.
 
-use super::{ActionExecutor, ApplyError, store};
+use super::{ActionExecutor, ApplyError, create_or_replace};
 use crate::build;
 use crate::crd::KeyValueCluster;
-use crate::observe::ask;
+use crate::observe::query_node;
 use crate::ownership;
 use annulus_planner::{Observation, Proof, StoredRing, prove};
-use dynamo::moves::NotYet;
+use dynamo::moves::RemovalBlocker;
 use dynamo::ring::Ring;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -16,14 +16,14 @@ impl ActionExecutor<'_> {
     /// Verifies that the name of the ring's `ConfigMap` is not taken by an unrelated object. A `ConfigMap` with this cluster's
     /// ring is accepted whoever created it, because it may come from a backup. If an earlier cluster left one behind, returns its
     /// resource version, so that it can be replaced.
-    pub(super) async fn check_ring_name(&self) -> Result<Option<String>, ApplyError> {
-        if self.seen.observed.ring().is_some() {
+    pub(super) async fn check_ring_name_conflict(&self) -> Result<Option<String>, ApplyError> {
+        if self.snapshot.observed.ring().is_some() {
             return Ok(None);
         }
         match self.metadata::<ConfigMap>(&build::ring_config_map_name(&self.cluster.name_any())).await? {
-            Some(found) if ownership::stayed_behind(self.cluster, &found) => Ok(found.resource_version),
+            Some(found) if ownership::is_leftover(self.cluster, &found) => Ok(found.resource_version),
             Some(found) if !ownership::controls(self.cluster, &found) => {
-                Err(ownership::foreign(self.cluster, "ConfigMap", &found).into())
+                Err(ownership::describe_foreign(self.cluster, "ConfigMap", &found).into())
             }
             _ => Ok(None),
         }
@@ -31,20 +31,22 @@ impl ActionExecutor<'_> {
 
     /// Creates the ring's `ConfigMap`, or replaces it if it has not changed since it was observed.
     pub(super) async fn publish(&self, ring: &Ring) -> Result<(), ApplyError> {
-        let left = self.check_ring_name().await?;
-        let version = match &self.seen.observed.stored {
-            StoredRing::Missing => left.as_deref(),
-            StoredRing::Damaged { resource_version, .. } | StoredRing::Held { resource_version, .. } => {
+        let leftover_version = self.check_ring_name_conflict().await?;
+        let version = match &self.snapshot.observed.stored {
+            StoredRing::Missing => leftover_version.as_deref(),
+            StoredRing::Corrupt { resource_version, .. } | StoredRing::Valid { resource_version, .. } => {
                 Some(resource_version.as_str())
             }
         };
         let config_map = build::ring_config_map(self.cluster, ring.epoch, &self.nodes.sign(ring)?, version);
-        let what = || format!("ring epoch {}", ring.epoch);
-        store(&self.api(), &config_map).await.map_err(|source| ApplyError::Write { what: what(), source })
+        let target = || format!("ring epoch {}", ring.epoch);
+        create_or_replace(&self.api(), &config_map)
+            .await
+            .map_err(|source| ApplyError::Write { target: target(), source })
     }
 
-    pub(super) async fn hand_over(&self, ring: &Ring, to: &(dyn Fn(&str) -> bool + Sync)) {
-        let pods = self.seen.observed.pods.iter().filter(|pod| to(&pod.name));
+    pub(super) async fn send_ring(&self, ring: &Ring, is_recipient: &(dyn Fn(&str) -> bool + Sync)) {
+        let pods = self.snapshot.observed.pods.iter().filter(|pod| is_recipient(&pod.name));
         let pods: Vec<_> = pods.filter_map(|pod| Some((pod, pod.ip?))).collect();
         if pods.is_empty() {
             return;
@@ -64,37 +66,37 @@ impl ActionExecutor<'_> {
         join_all(installs).await;
     }
 
-    /// Verifies that neither the spec nor the ring has changed since planning, and queries the leaving nodes again for their
-    /// proofs.
-    pub(super) async fn check_again(&self, proofs: &[Proof]) -> Result<(), ApplyError> {
-        let read = |what: &'static str| move |source| ApplyError::Read { what: what.to_owned(), source };
+    /// Verifies that neither the spec nor the ring has changed since planning, and that each leaving node still reports that it
+    /// has handed off all its data.
+    pub(super) async fn recheck_proofs(&self, proofs: &[Proof]) -> Result<(), ApplyError> {
+        let read = |target: &'static str| move |source| ApplyError::Read { target: target.to_owned(), source };
         let name = self.cluster.name_any();
         let cluster = self.api::<KeyValueCluster>().get(&name).await.map_err(read("the KeyValueCluster"))?;
         if cluster.uid() != self.cluster.uid() || cluster.metadata.generation != self.cluster.metadata.generation {
-            return Err(ApplyError::Changed("the KeyValueCluster"));
+            return Err(ApplyError::ConcurrentChange("the KeyValueCluster"));
         }
         let ring_name = build::ring_config_map_name(&name);
         let config_map = self.api::<ConfigMap>().get(&ring_name).await.map_err(read("the ring"))?;
-        let StoredRing::Held { ring, resource_version } = &self.seen.observed.stored else {
-            return Err(ApplyError::Changed("the ring"));
+        let StoredRing::Valid { ring, resource_version } = &self.snapshot.observed.stored else {
+            return Err(ApplyError::ConcurrentChange("the ring"));
         };
         if config_map.resource_version().as_ref() != Some(resource_version) {
-            return Err(ApplyError::Changed("the ring"));
+            return Err(ApplyError::ConcurrentChange("the ring"));
         }
-        let asked = proofs.iter().map(|proof| async move { (proof, self.prove_again(ring, proof).await) });
-        for (proof, result) in join_all(asked).await {
-            result.map_err(|why| ApplyError::Proof { pod: proof.pod().to_owned(), why })?;
+        let checks = proofs.iter().map(|proof| async move { (proof, self.recheck_proof(ring, proof).await) });
+        for (proof, result) in join_all(checks).await {
+            result.map_err(|reason| ApplyError::Proof { pod: proof.pod().to_owned(), reason })?;
         }
         Ok(())
     }
 
-    async fn prove_again(&self, ring: &Ring, proof: &Proof) -> Result<(), NotYet> {
-        let pod = self.seen.observed.pods.iter().find(|pod| pod.name == proof.pod());
-        let ip = pod.and_then(|pod| pod.ip).ok_or(NotYet::NoAnswer)?;
-        let Observation::Answer(answer) = ask(self.nodes, ip).await else {
-            return Err(NotYet::NoAnswer);
+    async fn recheck_proof(&self, ring: &Ring, proof: &Proof) -> Result<(), RemovalBlocker> {
+        let pod = self.snapshot.observed.pods.iter().find(|pod| pod.name == proof.pod());
+        let ip = pod.and_then(|pod| pod.ip).ok_or(RemovalBlocker::NoAnswer)?;
+        let Observation::Serving(answer) = query_node(self.nodes, ip).await else {
+            return Err(RemovalBlocker::NoAnswer);
         };
-        let member = ring.member_by_incarnation(proof.incarnation()).ok_or(NotYet::OtherIncarnation)?;
+        let member = ring.member_by_incarnation(proof.incarnation()).ok_or(RemovalBlocker::OtherIncarnation)?;
         prove(ring, member, Some(&answer)).map(|_| ())
     }
 }

@@ -1,5 +1,5 @@
-//! The server certificate for client connections, if the spec replaces the cluster's own with one from cert-manager or from a
-//! user-managed Secret.
+//! Configures the server certificate that clients see. The spec can replace the cluster's own certificate with one from
+//! cert-manager or from a user-managed Secret.
 
 use super::{credentials, metadata};
 use crate::crd::{ClientTls, IssuerRef, KeyValueCluster};
@@ -43,13 +43,13 @@ pub struct PrivateKey {
     pub rotation_policy: String,
 }
 
-/// Returns whether clients must use TLS. Unless the spec says otherwise, they must if users are declared manually, so that those
-/// passwords are not sent in plaintext.
+/// Returns whether clients must use TLS. If the spec defines its own users, the default is `Required`, so that their passwords
+/// are not sent in plaintext.
 #[must_use]
 pub fn client_tls(cluster: &KeyValueCluster) -> ClientTls {
-    let wanted = cluster.spec.tls.as_ref().and_then(|tls| tls.clients);
-    let declared = cluster.spec.auth.as_ref().is_some_and(|auth| auth.secret_name.is_some());
-    wanted.unwrap_or(if declared { ClientTls::Required } else { ClientTls::Optional })
+    let desired = cluster.spec.tls.as_ref().and_then(|tls| tls.clients);
+    let has_own_users = cluster.spec.auth.as_ref().is_some_and(|auth| auth.secret_name.is_some());
+    desired.unwrap_or(if has_own_users { ClientTls::Required } else { ClientTls::Optional })
 }
 
 /// Returns the name of the Secret with the server certificate for clients, or `None` if nodes use the cluster's own certificate.
@@ -64,12 +64,12 @@ pub fn client_certificate_secret(cluster: &KeyValueCluster) -> Option<String> {
 pub fn certificate(cluster: &KeyValueCluster) -> Option<Certificate> {
     let tls = cluster.spec.tls.as_ref()?;
     let issuer_ref = tls.issuer_ref.clone()?;
-    let text = str::to_owned;
+    let owned = str::to_owned;
     let spec = CertificateSpec {
         secret_name: name(cluster),
         dns_names: if tls.dns_names.is_empty() { credentials::dns_names(cluster) } else { tls.dns_names.clone() },
-        usages: ["digital signature", "server auth"].map(text).to_vec(),
-        private_key: PrivateKey { algorithm: text("ECDSA"), size: 256, rotation_policy: text("Always") },
+        usages: ["digital signature", "server auth"].map(owned).to_vec(),
+        private_key: PrivateKey { algorithm: owned("ECDSA"), size: 256, rotation_policy: owned("Always") },
         issuer_ref,
     };
     Some(Certificate { metadata: metadata(cluster, name(cluster)), spec })
@@ -78,8 +78,8 @@ pub fn certificate(cluster: &KeyValueCluster) -> Option<Certificate> {
 /// Returns the name of a `Certificate` that the spec no longer requires. It is detected by the existing pod template still
 /// mounting its Secret.
 #[must_use]
-pub fn needless_certificate(cluster: &KeyValueCluster, before: Option<&StatefulSet>) -> Option<String> {
-    let pod = before?.spec.as_ref()?.template.spec.as_ref()?;
+pub fn obsolete_certificate(cluster: &KeyValueCluster, existing: Option<&StatefulSet>) -> Option<String> {
+    let pod = existing?.spec.as_ref()?.template.spec.as_ref()?;
     let name = name(cluster);
     let secrets = pod.volumes.iter().flatten().filter_map(|volume| volume.secret.as_ref());
     let mounted = secrets.filter_map(|secret| secret.secret_name.as_ref()).any(|secret| *secret == name);

@@ -13,15 +13,15 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 /// Entries of the CA's Secret: the CA certificate, its private key, and the ring signing key.
-pub const AUTHORITY_KEYS: [&str; 3] = ["ca.crt", "ca.key", "ring.key"];
+pub const CA_SECRET_KEYS: [&str; 3] = ["ca.crt", "ca.key", "ring.key"];
 /// Entry with the CA certificates in the `ConfigMap` for clients.
-pub const CLIENTS_KEY: &str = "ca.crt";
+pub const CA_CERTIFICATE_KEY: &str = "ca.crt";
 /// Entry with the public keys that nodes use to verify `ServiceAccount` tokens.
-pub const TOKEN_KEYS: &str = "service-accounts.json";
+pub const TOKEN_KEYS_FILE: &str = "service-accounts.json";
 /// Entry with the ACL file of the cluster's `KeyValueUser`s.
 pub const USERS_KEY: &str = "users.acl";
 /// The annotation that records when the current set of trusted CAs was published to the nodes.
-pub const TRUSTED_SINCE: &str = "annulus.dev/trusted-since";
+pub const TRUSTED_SINCE_ANNOTATION: &str = "annulus.dev/trusted-since";
 
 /// Returns the name of the Secret with the CA's keys. Only the operator reads it; no pod mounts it.
 #[must_use]
@@ -35,7 +35,7 @@ pub fn peers_secret_name(cluster: &str) -> String {
     format!("{cluster}-peers")
 }
 
-/// Returns the name of the Secret with the guest credentials, which backup and restore pods mount.
+/// Returns the name of the Secret with the credentials of guests, which are backup and restore pods.
 #[must_use]
 pub fn guest_secret_name(cluster: &str) -> String {
     format!("{cluster}-guest")
@@ -67,18 +67,23 @@ pub fn dns_names(cluster: &KeyValueCluster) -> Vec<String> {
 pub fn authority_secret(cluster: &KeyValueCluster, authority: &Authority, signer: &RingSigner) -> Secret {
     let (key, ring_key) = (authority.key(), signer.key());
     let values = [authority.certificate(), &key, &ring_key];
-    secret(cluster, authority_secret_name(&cluster.name_any()), AUTHORITY_KEYS.into_iter().zip(values))
+    secret(cluster, authority_secret_name(&cluster.name_any()), CA_SECRET_KEYS.into_iter().zip(values))
 }
 
 /// Builds the file that nodes use to verify `ServiceAccount` tokens: the issuer, its public keys, and the audience. The audience
-/// is the cluster's address, so that a cluster cannot replay a token elsewhere. `before` is the previous issuer, if it changed
-/// recently.
+/// is the cluster's address, so that a token for one cluster is not valid for another. `previous_issuer` is set if the issuer
+/// changed recently.
 #[must_use]
-pub fn token_keys(cluster: &KeyValueCluster, issuer: &str, keys: &Value, before: Option<Value>) -> ByteString {
+pub fn token_keys(
+    cluster: &KeyValueCluster,
+    issuer: &str,
+    keys: &Value,
+    previous_issuer: Option<Value>,
+) -> ByteString {
     let audience = format!("{}.{}.svc", cluster.name_any(), cluster.namespace().unwrap_or_default());
     let mut file = json!({"issuer": issuer, "audience": audience, "keys": keys["keys"]});
-    if let Some(before) = before {
-        file["before"] = before;
+    if let Some(previous_issuer) = previous_issuer {
+        file["before"] = previous_issuer;
     }
     ByteString(file.to_string().into_bytes())
 }
@@ -93,10 +98,11 @@ pub fn peers_secret(
     users: Option<ByteString>,
 ) -> Secret {
     let mut peers = secret(cluster, peers_secret_name(&cluster.name_any()), bundle.files());
-    let files = [(TOKEN_KEYS, token_keys), (USERS_KEY, users)];
+    let files = [(TOKEN_KEYS_FILE, token_keys), (USERS_KEY, users)];
     let files = files.into_iter().filter_map(|(name, file)| Some((name.to_owned(), file?)));
     peers.data.get_or_insert_default().extend(files);
-    peers.metadata.annotations = Some(BTreeMap::from([(TRUSTED_SINCE.to_owned(), trusted_since.to_string())]));
+    peers.metadata.annotations =
+        Some(BTreeMap::from([(TRUSTED_SINCE_ANNOTATION.to_owned(), trusted_since.to_string())]));
     peers
 }
 
@@ -111,7 +117,7 @@ pub fn guest_secret(cluster: &KeyValueCluster, bundle: &Bundle) -> Secret {
 pub fn ca_config_map(cluster: &KeyValueCluster, bundle: &Bundle) -> ConfigMap {
     ConfigMap {
         metadata: metadata(cluster, ca_config_map_name(&cluster.name_any())),
-        data: Some(BTreeMap::from([(CLIENTS_KEY.to_owned(), bundle.authorities.clone())])),
+        data: Some(BTreeMap::from([(CA_CERTIFICATE_KEY.to_owned(), bundle.authorities.clone())])),
         ..ConfigMap::default()
     }
 }
@@ -120,11 +126,11 @@ pub fn ca_config_map(cluster: &KeyValueCluster, bundle: &Bundle) -> ConfigMap {
 /// copy remains when the cluster is deleted.
 #[must_use]
 pub fn ca_copy(cluster: &KeyValueCluster, original: &ConfigMap, namespace: &str) -> ConfigMap {
-    let store = format!("{}.{}", cluster.name_any(), cluster.namespace().unwrap_or_default());
+    let cluster_address = format!("{}.{}", cluster.name_any(), cluster.namespace().unwrap_or_default());
     let managed_by = ("app.kubernetes.io/managed-by".to_owned(), "annulus-operator".to_owned());
     ConfigMap {
         metadata: ObjectMeta {
-            name: Some(ca_config_map_name(&store)),
+            name: Some(ca_config_map_name(&cluster_address)),
             namespace: Some(namespace.to_owned()),
             labels: Some(BTreeMap::from([managed_by])),
             ..ObjectMeta::default()

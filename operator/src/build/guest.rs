@@ -1,10 +1,13 @@
-//! Backup and restore pods. They are called guests, because they use the peer protocol without being ring members.
+//! Builds the pods of backups and restores. They are called guests, because they use the peer protocol without being ring
+//! members.
 
 use super::stateful_set::{
-    CREDENTIALS_DIRECTORY, container_port, credentials_volume, from_field, mount, pod_spec, program,
-    requests_of_default,
+    CREDENTIALS_DIRECTORY, base_container, container_port, credentials_volume, default_resources, env_from_field,
+    mount, pod_spec,
 };
-use super::{CLUSTER_UID, Defaults, PEER_PORT, clients_wait, guest_secret_name, node_address, selector};
+use super::{
+    CLUSTER_UID_LABEL, Defaults, PEER_PORT, guest_secret_name, is_awaiting_restore, node_address, selector,
+};
 use crate::crd::{KeyValueCluster, PodTemplate};
 use crate::location::{CLAIM_DIRECTORY, Location};
 use crate::quantity;
@@ -21,32 +24,32 @@ use std::collections::BTreeMap;
 /// The label that identifies a guest pod's cluster, and admits the pod through the cluster's NetworkPolicy. Nodes do not have it.
 /// Guests lack the labels that select nodes, so that neither the operator nor the user's scheduling constraints mistake them for
 /// nodes.
-pub const GUEST_OF: &str = "annulus.dev/guest-of";
+pub const GUEST_OF_LABEL: &str = "annulus.dev/guest-of";
 /// The label of Jobs and their pods that names their task: `backup`, `restore` or `backups`.
-pub const TASK: &str = "annulus.dev/task";
+pub const TASK_LABEL: &str = "annulus.dev/task";
 /// Port on which a guest reports its progress.
 pub const PROGRESS_PORT: u16 = 9090;
 
 /// Maximum number of seed nodes passed to a guest. It discovers the other nodes from them.
-const NODES_MAX: i32 = 5;
+const SEED_NODES_MAX: i32 = 5;
 /// Name of the volume for a `pvc://` backup location.
 const CLAIM_VOLUME: &str = "annulus-backup";
 
 /// Environment variable with the name of the pod's Job.
-const JOB_NAME: &str = "ANNULUS_JOB_NAME";
+const JOB_NAME_ENV: &str = "ANNULUS_JOB_NAME";
 /// Environment variable with the Job's UID. It distinguishes a backup that this Job has completed from another with the same
 /// name.
-const JOB_UID: &str = "ANNULUS_JOB_UID";
+const JOB_UID_ENV: &str = "ANNULUS_JOB_UID";
 /// Environment variable that allows a restore to delete the data of an unfinished earlier restore. It is not a flag, because
 /// older images would reject an unknown flag.
-const ANEW: &str = "ANNULUS_RESTORE_ANEW";
+const RESTART_RESTORE_ENV: &str = "ANNULUS_RESTORE_ANEW";
 /// Environment variable that marks a backup as taken after data loss, so that a restore of `latest` skips it.
-const AFTER_LOSS: &str = "ANNULUS_AFTER_LOSS";
+const AFTER_LOSS_ENV: &str = "ANNULUS_AFTER_LOSS";
 /// Environment variable with the time of the data loss. It is needed because older releases do not mark the backups that they
 /// take after a loss.
-const LOST_AT: &str = "ANNULUS_LOST_AT";
+const LOST_AT_ENV: &str = "ANNULUS_LOST_AT";
 /// Environment variable with the name of the last backup from before the latest data loss, which retention must not delete.
-const BEFORE_LOSS: &str = "ANNULUS_BEFORE_LOSS";
+const BEFORE_LOSS_ENV: &str = "ANNULUS_BEFORE_LOSS";
 
 /// The task of a guest.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -92,14 +95,14 @@ pub fn guest_labels(cluster: &KeyValueCluster, task: &Task) -> BTreeMap<String, 
     let template = cluster.spec.pod_template.as_ref();
     let mut labels = template.map(|template| template.labels.clone()).unwrap_or_default();
     labels.retain(|label, _| !selector(&name).contains_key(label));
-    let own = [
+    let own_labels = [
         ("app.kubernetes.io/name", "annulus-guest".to_owned()),
         ("app.kubernetes.io/managed-by", "annulus-operator".to_owned()),
-        (GUEST_OF, name),
-        (TASK, task.name().to_owned()),
-        (CLUSTER_UID, cluster.uid().unwrap_or_default()),
+        (GUEST_OF_LABEL, name),
+        (TASK_LABEL, task.name().to_owned()),
+        (CLUSTER_UID_LABEL, cluster.uid().unwrap_or_default()),
     ];
-    labels.extend(own.map(|(label, value)| (label.to_owned(), value)));
+    labels.extend(own_labels.map(|(label, value)| (label.to_owned(), value)));
     labels
 }
 
@@ -109,7 +112,7 @@ pub(super) fn guest_pod(
     cluster: &KeyValueCluster,
     defaults: &Defaults,
     task: &Task,
-    place: &Location,
+    location: &Location,
     secret_name: Option<&String>,
 ) -> PodTemplateSpec {
     let template = cluster.spec.pod_template.clone().unwrap_or_default();
@@ -119,7 +122,7 @@ pub(super) fn guest_pod(
     mounts.push(mount("tls", CREDENTIALS_DIRECTORY, true));
     let mut volumes = template.volumes.clone();
     volumes.push(credentials_volume(guest_secret_name(&cluster.name_any())));
-    if let Some(claim) = &place.claim {
+    if let Some(claim) = &location.claim {
         mounts.push(mount(CLAIM_VOLUME, CLAIM_DIRECTORY, false));
         volumes.push(Volume {
             name: CLAIM_VOLUME.to_owned(),
@@ -130,21 +133,21 @@ pub(super) fn guest_pod(
             ..Volume::default()
         });
     }
-    let arguments = arguments(cluster, task, place);
+    let arguments = arguments(cluster, task, location);
     let mut container = container(cluster, defaults, &template, arguments, secret_name, mounts);
     let variable =
         |name: &str, value: String| EnvVar { name: name.to_owned(), value: Some(value), value_from: None };
-    let holds = |name| variable(name, "true".to_owned());
+    let flag = |name| variable(name, "true".to_owned());
     let env = container.env.get_or_insert_default();
     match task {
         Task::Restore { keys: None, only_missing: false, .. } => {
-            env.extend(clients_wait(cluster).then(|| holds(ANEW)))
+            env.extend(is_awaiting_restore(cluster).then(|| flag(RESTART_RESTORE_ENV)))
         }
         Task::Backup { .. } => {
-            env.extend(cluster.lost_data().map(|_| holds(AFTER_LOSS)));
-            env.extend(cluster.lost_at().map(|at| variable(LOST_AT, at.0.to_string())));
+            env.extend(cluster.lost_data().map(|_| flag(AFTER_LOSS_ENV)));
+            env.extend(cluster.lost_at().map(|at| variable(LOST_AT_ENV, at.0.to_string())));
             let before_loss = cluster.status.as_ref().and_then(|status| status.backup_before_loss.clone());
-            env.extend(before_loss.map(|name| variable(BEFORE_LOSS, name)));
+            env.extend(before_loss.map(|name| variable(BEFORE_LOSS_ENV, name)));
         }
         _ => {}
     }
@@ -176,8 +179,11 @@ fn container(
     mounts: Vec<VolumeMount>,
 ) -> Container {
     let mut env = template.env.clone();
-    let of_job = |label: &str| format!("metadata.labels['batch.kubernetes.io/{label}']");
-    env.extend([from_field(JOB_NAME, &of_job("job-name")), from_field(JOB_UID, &of_job("controller-uid"))]);
+    let job_label = |label: &str| format!("metadata.labels['batch.kubernetes.io/{label}']");
+    env.extend([
+        env_from_field(JOB_NAME_ENV, &job_label("job-name")),
+        env_from_field(JOB_UID_ENV, &job_label("controller-uid")),
+    ]);
     let credentials = secret_name.map(|name| EnvFromSource {
         secret_ref: Some(SecretEnvSource { name: name.clone(), optional: None }),
         ..EnvFromSource::default()
@@ -189,37 +195,37 @@ fn container(
         ports: Some(vec![container_port(("http", PROGRESS_PORT.into()))]),
         resources: Some(resources(cluster)),
         volume_mounts: Some(mounts),
-        ..program(cluster, defaults, template)
+        ..base_container(cluster, defaults, template)
     }
 }
 
 /// Returns whether a Job is configured to mark its backup as taken after data loss.
 #[must_use]
-pub fn knows_loss(job: &Job) -> bool {
+pub fn marks_data_loss(job: &Job) -> bool {
     let pod = job.spec.as_ref().and_then(|spec| spec.template.spec.as_ref());
     let mut env =
         pod.into_iter().flat_map(|pod| &pod.containers).flat_map(|container| container.env.iter().flatten());
-    env.any(|variable| variable.name == AFTER_LOSS)
+    env.any(|variable| variable.name == AFTER_LOSS_ENV)
 }
 
 /// Returns the default requests of a node, capped at the nodes' limits. The limits are included because some namespaces require
 /// them.
 fn resources(cluster: &KeyValueCluster) -> ResourceRequirements {
     let limits = cluster.spec.resources.as_ref().and_then(|resources| resources.limits.clone());
-    let mut wanted = requests_of_default();
-    for (what, request) in wanted.requests.iter_mut().flatten() {
-        let limit = limits.as_ref().and_then(|limits| limits.get(what));
+    let mut desired = default_resources();
+    for (resource, request) in desired.requests.iter_mut().flatten() {
+        let limit = limits.as_ref().and_then(|limits| limits.get(resource));
         let thousandths = |amount: &Quantity| quantity::thousandths(&amount.0).unwrap_or(u128::MAX);
         if let Some(limit) = limit.filter(|limit| thousandths(limit) < thousandths(request)) {
             *request = limit.clone();
         }
     }
-    ResourceRequirements { limits, ..wanted }
+    ResourceRequirements { limits, ..desired }
 }
 
-fn arguments(cluster: &KeyValueCluster, task: &Task, place: &Location) -> Vec<String> {
-    let url = &place.url;
-    let command = if place.is_server() { "copy" } else { task.name() };
+fn arguments(cluster: &KeyValueCluster, task: &Task, location: &Location) -> Vec<String> {
+    let url = &location.url;
+    let command = if location.is_redis_server() { "copy" } else { task.name() };
     let mut arguments = vec![command.to_owned()];
     match task {
         Task::Backup { name, keep, keep_days } => {
@@ -242,12 +248,12 @@ fn arguments(cluster: &KeyValueCluster, task: &Task, place: &Location) -> Vec<St
         Task::List => return arguments,
         Task::Restore { .. } => {}
         Task::Backup { name, .. } => {
-            arguments.extend(name.is_none().then(|| format!("--name=$({JOB_NAME})")));
-            arguments.push(format!("--run=$({JOB_UID})"));
+            arguments.extend(name.is_none().then(|| format!("--name=$({JOB_NAME_ENV})")));
+            arguments.push(format!("--run=$({JOB_UID_ENV})"));
         }
     }
     let (name, namespace) = (cluster.name_any(), cluster.namespace().unwrap_or_default());
-    let nodes = (0..cluster.spec.replicas.min(NODES_MAX)).map(|ordinal| {
+    let nodes = (0..cluster.spec.replicas.min(SEED_NODES_MAX)).map(|ordinal| {
         let address = node_address(&name, &namespace, &format!("{name}-{ordinal}"), PEER_PORT);
         format!("--node={address}")
     });

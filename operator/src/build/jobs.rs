@@ -1,9 +1,12 @@
-//! Backup and restore Jobs: a `CronJob` for the schedule, and a Job for each one-off operation.
+//! Builds the backup and restore Jobs: a `CronJob` for the schedule, and a Job for each one-off operation.
 
-use super::guest::{TASK, Task, guest_pod};
-use super::{CLUSTER_UID, Defaults, clients_wait, copies_too_late, hex, labels, metadata, sign};
+use super::guest::{TASK_LABEL, Task, guest_pod};
+use super::{
+    CLUSTER_UID_LABEL, Defaults, hex, is_awaiting_restore, labels, metadata, restore_would_delete_writes,
+    set_fingerprint,
+};
 use crate::crd::{Backup, KeyValueCluster};
-use crate::location::{Location, LocationError, is_name};
+use crate::location::{Location, LocationError, is_backup_name};
 use k8s_openapi::api::batch::v1::{
     CronJob, CronJobSpec, Job, JobSpec, JobTemplateSpec, PodFailurePolicy, PodFailurePolicyOnExitCodesRequirement,
     PodFailurePolicyOnPodConditionsPattern, PodFailurePolicyRule,
@@ -15,10 +18,10 @@ use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 
 /// The cluster annotation with which `kubectl annulus` requests a Job.
-pub const REQUEST: &str = "annulus.dev/request";
+pub const REQUEST_ANNOTATION: &str = "annulus.dev/request";
 
 /// Exit code for a permanent error, which is not retried.
-const FAILS_FOR_GOOD: i32 = 2;
+const PERMANENT_ERROR_EXIT_CODE: i32 = 2;
 const HOUR: i64 = 3600;
 /// Deadline of a backup or a `kubectl annulus` request, so that a stuck Job does not block later ones.
 const BACKUP_SECONDS_MAX: i64 = 24 * HOUR;
@@ -37,11 +40,11 @@ const FOLLOW_RETRIES: i32 = 10_000;
 /// Number of retries for a `kubectl annulus` request, which a user is waiting for.
 const REQUEST_RETRIES: i32 = 1;
 /// Maximum delay with which a scheduled backup may still start.
-const STARTED_LATE_SECONDS_MAX: i64 = HOUR;
+const STARTING_DEADLINE_SECONDS: i64 = HOUR;
 /// Number of successful scheduled Jobs to retain, and likewise of failed ones.
-const HISTORY: i32 = 3;
+const JOB_HISTORY_LIMIT: i32 = 3;
 /// Time after which the finished Job of a request is deleted.
-const REQUEST_KEPT_SECONDS: i32 = 24 * 3600;
+const REQUEST_TTL_SECONDS: i32 = 24 * 3600;
 
 /// A request from `kubectl annulus`.
 #[derive(Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -88,10 +91,10 @@ pub enum Command {
 pub enum RequestError {
     /// The annotation is not a valid request.
     #[error("{0}")]
-    Unreadable(String),
+    Malformed(String),
     /// Neither the request nor the spec names a location.
     #[error("the cluster has no spec.backup; set it, or specify a backup location")]
-    NoPlace,
+    NoLocation,
     /// The location is invalid.
     #[error(transparent)]
     Location(#[from] LocationError),
@@ -104,9 +107,9 @@ pub enum RequestError {
 
 /// The reason for a one-off Job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Purpose {
+pub enum JobPurpose {
     /// `spec.backup.now`.
-    Now,
+    BackupNow,
     /// `spec.restore`.
     Restore,
     /// A request from `kubectl annulus`.
@@ -116,40 +119,40 @@ pub enum Purpose {
 /// Returns the request in the cluster's annotation, if there is one.
 ///
 /// # Errors
-/// Fails with [`RequestError::Unreadable`] if the annotation cannot be parsed.
+/// Fails with [`RequestError::Malformed`] if the annotation cannot be parsed.
 pub fn request(cluster: &KeyValueCluster) -> Result<Option<Request>, RequestError> {
-    let Some(text) = cluster.annotations().get(REQUEST) else { return Ok(None) };
-    serde_json::from_str(text).map(Some).map_err(|error| RequestError::Unreadable(error.to_string()))
+    let Some(text) = cluster.annotations().get(REQUEST_ANNOTATION) else { return Ok(None) };
+    serde_json::from_str(text).map(Some).map_err(|error| RequestError::Malformed(error.to_string()))
 }
 
 /// Builds the backup `CronJob`, if the spec has a schedule.
 #[must_use]
 pub fn cron_job(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<CronJob> {
     let backup = cluster.spec.backup.as_ref()?;
-    let (schedule, place) = (backup.schedule.clone()?, Location::parse(&backup.to).ok()?);
-    let errand = of_backup(backup, &place, None);
+    let (schedule, location) = (backup.schedule.clone()?, Location::parse(&backup.to).ok()?);
+    let parameters = backup_parameters(backup, &location, None);
     let mut cron_job = CronJob {
         metadata: metadata(cluster, cron_job_name(&cluster.name_any())),
         spec: Some(CronJobSpec {
             schedule,
             // Suspended during the initial restore. Otherwise a backup of partly restored data would become the latest one.
-            suspend: clients_wait(cluster).then_some(true),
+            suspend: is_awaiting_restore(cluster).then_some(true),
             time_zone: Some("Etc/UTC".to_owned()),
             concurrency_policy: Some("Forbid".to_owned()),
-            starting_deadline_seconds: Some(STARTED_LATE_SECONDS_MAX),
-            successful_jobs_history_limit: Some(HISTORY),
-            failed_jobs_history_limit: Some(HISTORY),
+            starting_deadline_seconds: Some(STARTING_DEADLINE_SECONDS),
+            successful_jobs_history_limit: Some(JOB_HISTORY_LIMIT),
+            failed_jobs_history_limit: Some(JOB_HISTORY_LIMIT),
             job_template: JobTemplateSpec {
                 metadata: Some(ObjectMeta {
-                    labels: Some(job_labels(cluster, &errand.task)),
+                    labels: Some(job_labels(cluster, &parameters.task)),
                     ..ObjectMeta::default()
                 }),
-                spec: Some(job_spec(cluster, defaults, &errand)),
+                spec: Some(job_spec(cluster, defaults, &parameters)),
             },
         }),
         ..CronJob::default()
     };
-    sign(&mut cron_job);
+    set_fingerprint(&mut cron_job);
     Some(cron_job)
 }
 
@@ -159,62 +162,62 @@ pub fn cron_job_name(cluster: &str) -> String {
     format!("{cluster}-backup")
 }
 
-/// Builds the requested one-off Jobs, including those that have already run. Also returns the ID and error of a request that
-/// cannot be executed. Invalid parts of the spec produce no Job; [`crate::validate`] reports them.
+/// Builds the one-off Jobs that the spec and the request annotation ask for, even if they have already run. Also returns the ID
+/// and error of a request that cannot be executed. Invalid parts of the spec produce no Job; [`crate::validate`] reports them.
 #[must_use]
 pub fn jobs(
     cluster: &KeyValueCluster,
     defaults: &Defaults,
-) -> (BTreeMap<Purpose, Job>, Option<(String, RequestError)>) {
+) -> (BTreeMap<JobPurpose, Job>, Option<(String, RequestError)>) {
     let mut jobs = BTreeMap::new();
     if let Some(backup) = &cluster.spec.backup
-        && !clients_wait(cluster)
-        && let (Some(name), Ok(place)) = (&backup.now, Location::parse(&backup.to))
+        && !is_awaiting_restore(cluster)
+        && let (Some(name), Ok(location)) = (&backup.now, Location::parse(&backup.to))
     {
-        let errand = of_backup(backup, &place, Some(name.clone()));
-        jobs.insert(Purpose::Now, job(cluster, defaults, &errand, name));
+        let parameters = backup_parameters(backup, &location, Some(name.clone()));
+        jobs.insert(JobPurpose::BackupNow, job(cluster, defaults, &parameters, name));
     }
     if let Some(restore) = &cluster.spec.restore
-        && let Ok(place) = Location::of_data(&restore.from)
-        && !copies_too_late(cluster)
+        && let Ok(location) = Location::parse_restore_source(&restore.from)
+        && !restore_would_delete_writes(cluster)
     {
-        let errand = Errand {
+        let parameters = JobParameters {
             task: Task::Restore { keys: None, only_missing: restore.only_missing, follow: restore.follow },
-            place: &place,
+            location: &location,
             secret_name: restore.secret_name.as_ref(),
             retries: if restore.follow { FOLLOW_RETRIES } else { RESTORE_RETRIES },
-            seconds_max: match place.is_server() {
+            deadline_seconds: match location.is_redis_server() {
                 _ if restore.follow => FOLLOW_SECONDS_MAX,
                 true => COPY_SECONDS_MAX,
                 false => RESTORE_SECONDS_MAX,
             },
-            kept_seconds: None,
+            ttl_seconds: None,
         };
         let secret_name = restore.secret_name.as_deref().unwrap_or_default();
         let only_missing = if restore.only_missing { " onlyMissing" } else { "" };
         let key = match restore.follow {
             // This Job runs for years, so its name depends on its whole spec. An upgrade or a spec change then replaces it.
-            true => serde_json::to_string(&job_spec(cluster, defaults, &errand)).unwrap_or_default(),
+            true => serde_json::to_string(&job_spec(cluster, defaults, &parameters)).unwrap_or_default(),
             false => format!("{} {secret_name}{only_missing}", restore.from),
         };
-        jobs.insert(Purpose::Restore, job(cluster, defaults, &errand, &key));
+        jobs.insert(JobPurpose::Restore, job(cluster, defaults, &parameters, &key));
     }
-    let failed = match request(cluster) {
+    let request_error = match request(cluster) {
         Ok(None) => None,
-        Ok(Some(Request { command: Command::Backup { .. }, .. })) if clients_wait(cluster) => None,
-        Ok(Some(Request { id, command })) => match on_request(cluster, defaults, command, &id) {
+        Ok(Some(Request { command: Command::Backup { .. }, .. })) if is_awaiting_restore(cluster) => None,
+        Ok(Some(Request { id, command })) => match job_for_request(cluster, defaults, command, &id) {
             Ok(job) => {
-                jobs.insert(Purpose::Request, job);
+                jobs.insert(JobPurpose::Request, job);
                 None
             }
             Err(error) => Some((id, error)),
         },
         Err(error) => Some((String::new(), error)),
     };
-    (jobs, failed)
+    (jobs, request_error)
 }
 
-fn on_request(
+fn job_for_request(
     cluster: &KeyValueCluster,
     defaults: &Defaults,
     command: Command,
@@ -222,84 +225,85 @@ fn on_request(
 ) -> Result<Job, RequestError> {
     let backup = cluster.spec.backup.as_ref();
     // Returns the location of `spec.backup`. A Secret in the request overrides that of the spec.
-    let usual = |secret_name: Option<String>| {
-        let place = backup.map(|backup| (backup.to.clone(), secret_name.or_else(|| backup.secret_name.clone())));
-        place.ok_or(RequestError::NoPlace)
+    let default_location = |secret_name: Option<String>| {
+        let location =
+            backup.map(|backup| (backup.to.clone(), secret_name.or_else(|| backup.secret_name.clone())));
+        location.ok_or(RequestError::NoLocation)
     };
-    let (task, (place, secret_name)) = match command {
-        Command::Backup { name: Some(name) } if !is_name(&name) => return Err(RequestError::Name(name)),
+    let (task, (location, secret_name)) = match command {
+        Command::Backup { name: Some(name) } if !is_backup_name(&name) => return Err(RequestError::Name(name)),
         Command::Backup { name } => {
             let (keep, keep_days) = backup.map_or((None, None), |backup| (backup.keep, backup.keep_days));
-            (Task::Backup { name, keep, keep_days }, usual(None)?)
+            (Task::Backup { name, keep, keep_days }, default_location(None)?)
         }
         Command::Backups { at: Some(at), secret_name } => (Task::List, (at, secret_name)),
-        Command::Backups { at: None, secret_name } => (Task::List, usual(secret_name)?),
+        Command::Backups { at: None, secret_name } => (Task::List, default_location(secret_name)?),
         Command::Restore { from, secret_name, keys, only_missing } => {
-            let place = match from.contains("://") {
+            let location = match from.contains("://") {
                 true => (from, secret_name),
                 // `from` names one of the cluster's own backups.
                 false => {
-                    let (to, secret_name) = usual(secret_name)?;
+                    let (to, secret_name) = default_location(secret_name)?;
                     (format!("{}/{from}", to.trim_end_matches('/')), secret_name)
                 }
             };
-            (Task::Restore { keys: Some(keys), only_missing, follow: false }, place)
+            (Task::Restore { keys: Some(keys), only_missing, follow: false }, location)
         }
     };
-    let errand = Errand {
+    let parameters = JobParameters {
         task,
-        place: &Location::parse(&place)?,
+        location: &Location::parse(&location)?,
         secret_name: secret_name.as_ref(),
         retries: REQUEST_RETRIES,
-        seconds_max: BACKUP_SECONDS_MAX,
-        kept_seconds: Some(REQUEST_KEPT_SECONDS),
+        deadline_seconds: BACKUP_SECONDS_MAX,
+        ttl_seconds: Some(REQUEST_TTL_SECONDS),
     };
-    Ok(job(cluster, defaults, &errand, id))
+    Ok(job(cluster, defaults, &parameters, id))
 }
 
 /// The parameters of a Job: its task, location and limits.
-struct Errand<'a> {
+struct JobParameters<'a> {
     task: Task,
-    place: &'a Location,
+    location: &'a Location,
     secret_name: Option<&'a String>,
     retries: i32,
-    seconds_max: i64,
-    kept_seconds: Option<i32>,
+    deadline_seconds: i64,
+    ttl_seconds: Option<i32>,
 }
 
 /// Returns the parameters of a backup that the spec requests.
-fn of_backup<'a>(backup: &'a Backup, place: &'a Location, name: Option<String>) -> Errand<'a> {
-    Errand {
+fn backup_parameters<'a>(backup: &'a Backup, location: &'a Location, name: Option<String>) -> JobParameters<'a> {
+    JobParameters {
         task: Task::Backup { name, keep: backup.keep, keep_days: backup.keep_days },
-        place,
+        location,
         secret_name: backup.secret_name.as_ref(),
         retries: BACKUP_RETRIES,
-        seconds_max: BACKUP_SECONDS_MAX,
-        kept_seconds: None,
+        deadline_seconds: BACKUP_SECONDS_MAX,
+        ttl_seconds: None,
     }
 }
 
 /// Builds a Job whose name is derived from `key`, so that it cannot be created twice.
-fn job(cluster: &KeyValueCluster, defaults: &Defaults, errand: &Errand<'_>, key: &str) -> Job {
-    let name = format!("{}-{}-{}", cluster.name_any(), errand.task.name(), hex(&Sha256::digest(key)[..4]));
-    let metadata = ObjectMeta { labels: Some(job_labels(cluster, &errand.task)), ..metadata(cluster, name) };
-    Job { metadata, spec: Some(job_spec(cluster, defaults, errand)), ..Job::default() }
+fn job(cluster: &KeyValueCluster, defaults: &Defaults, parameters: &JobParameters<'_>, key: &str) -> Job {
+    let name = format!("{}-{}-{}", cluster.name_any(), parameters.task.name(), hex(&Sha256::digest(key)[..4]));
+    let metadata = ObjectMeta { labels: Some(job_labels(cluster, &parameters.task)), ..metadata(cluster, name) };
+    Job { metadata, spec: Some(job_spec(cluster, defaults, parameters)), ..Job::default() }
 }
 
 fn job_labels(cluster: &KeyValueCluster, task: &Task) -> BTreeMap<String, String> {
     let mut labels = labels(&cluster.name_any());
-    labels.insert(TASK.to_owned(), task.name().to_owned());
-    labels.insert(CLUSTER_UID.to_owned(), cluster.uid().unwrap_or_default());
+    labels.insert(TASK_LABEL.to_owned(), task.name().to_owned());
+    labels.insert(CLUSTER_UID_LABEL.to_owned(), cluster.uid().unwrap_or_default());
     labels
 }
 
-fn job_spec(cluster: &KeyValueCluster, defaults: &Defaults, errand: &Errand<'_>) -> JobSpec {
-    let Errand { task, place, secret_name, retries, seconds_max, kept_seconds } = errand;
-    let for_good = PodFailurePolicyRule {
+fn job_spec(cluster: &KeyValueCluster, defaults: &Defaults, parameters: &JobParameters<'_>) -> JobSpec {
+    let JobParameters { task, location, secret_name, retries, deadline_seconds, ttl_seconds } = parameters;
+    let permanent_error = PodFailurePolicyRule {
         action: "FailJob".to_owned(),
         on_exit_codes: Some(PodFailurePolicyOnExitCodesRequirement {
             operator: "In".to_owned(),
-            values: vec![FAILS_FOR_GOOD],
+            values: vec![PERMANENT_ERROR_EXIT_CODE],
             container_name: None,
         }),
         on_pod_conditions: None,
@@ -315,10 +319,10 @@ fn job_spec(cluster: &KeyValueCluster, defaults: &Defaults, errand: &Errand<'_>)
     };
     JobSpec {
         backoff_limit: Some(*retries),
-        active_deadline_seconds: Some(*seconds_max),
-        ttl_seconds_after_finished: *kept_seconds,
-        pod_failure_policy: Some(PodFailurePolicy { rules: vec![for_good, disrupted] }),
-        template: guest_pod(cluster, defaults, task, place, *secret_name),
+        active_deadline_seconds: Some(*deadline_seconds),
+        ttl_seconds_after_finished: *ttl_seconds,
+        pod_failure_policy: Some(PodFailurePolicy { rules: vec![permanent_error, disrupted] }),
+        template: guest_pod(cluster, defaults, task, location, *secret_name),
         ..JobSpec::default()
     }
 }

@@ -14,27 +14,29 @@ mod user_secret;
 
 pub use client_certificate::{
     Certificate, CertificateSpec, PrivateKey, certificate, client_certificate_secret, client_tls,
-    needless_certificate,
+    obsolete_certificate,
 };
 pub use credentials::{
-    AUTHORITY_KEYS, CLIENTS_KEY, TOKEN_KEYS, TRUSTED_SINCE, USERS_KEY, authority_secret, authority_secret_name,
-    ca_config_map, ca_config_map_name, ca_copy, dns_names, guest_secret, guest_secret_name, peers_secret,
-    peers_secret_name, token_keys,
+    CA_CERTIFICATE_KEY, CA_SECRET_KEYS, TOKEN_KEYS_FILE, TRUSTED_SINCE_ANNOTATION, USERS_KEY, authority_secret,
+    authority_secret_name, ca_config_map, ca_config_map_name, ca_copy, dns_names, guest_secret, guest_secret_name,
+    peers_secret, peers_secret_name, token_keys,
 };
-pub use guest::{GUEST_OF, PROGRESS_PORT, TASK, Task, knows_loss};
-pub use jobs::{Command, Purpose, REQUEST, Request, RequestError, cron_job, cron_job_name, jobs, request};
-pub use network_policy::{jobs_policy, jobs_policy_name, network_policy};
+pub use guest::{GUEST_OF_LABEL, PROGRESS_PORT, TASK_LABEL, Task, marks_data_loss};
+pub use jobs::{
+    Command, JobPurpose, REQUEST_ANNOTATION, Request, RequestError, cron_job, cron_job_name, jobs, request,
+};
+pub use network_policy::{jobs_network_policy, jobs_network_policy_name, network_policy};
 pub use pdb::pod_disruption_budget;
 pub use ring_config_map::{RING_KEY, SIGNATURE_KEY, ring_config_map, ring_config_map_name, signed_ring};
 pub use secret_template::apply_template;
 pub use services::{
-    PEER_PORT, RESP_PORT, client_service, clients_wait, copies_too_late, follows, is_closed, node_address,
-    nodes_service, taken_over,
+    PEER_PORT, RESP_PORT, client_service, is_awaiting_restore, is_closed_to_clients, is_following, node_address,
+    nodes_service, promoted_standby, restore_would_delete_writes,
 };
-pub use stateful_set::{PROVEN, REPLICAS, scaled, stateful_set, template_patch};
+pub use stateful_set::{PROVEN_ANNOTATION, REPLICAS_ANNOTATION, stateful_set, template_patch, with_replicas};
 pub use user_secret::{
-    PASSWORD_SINCE, key_value_user_secret, key_value_user_secret_name, login, sha256, user_owners, user_secret,
-    user_secret_name, users,
+    PASSWORD_SINCE_ANNOTATION, key_value_user_secret, key_value_user_secret_name, login_name, sha256, user_secret,
+    user_secret_name, user_secret_owners, users,
 };
 
 use crate::crd::KeyValueCluster;
@@ -52,14 +54,14 @@ use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 
 /// The label with the cluster's name, which all its objects have.
-pub const CLUSTER: &str = "annulus.dev/cluster";
+pub const CLUSTER_LABEL: &str = "annulus.dev/cluster";
 /// The PVC label with the UID of the cluster for which the PVC was created.
-pub const CLUSTER_UID: &str = "annulus.dev/cluster-uid";
+pub const CLUSTER_UID_LABEL: &str = "annulus.dev/cluster-uid";
 /// The annotation with a fingerprint of the desired object, which is used to detect changes.
-pub const BUILT_FROM: &str = "annulus.dev/built-from";
+pub const FINGERPRINT_ANNOTATION: &str = "annulus.dev/built-from";
 
 /// The `StatefulSet` annotation with the last time that the operator made Kubernetes retry creating its pods.
-pub const RETRIED: &str = "annulus.dev/retried";
+pub const RETRIED_ANNOTATION: &str = "annulus.dev/retried";
 
 /// Default user and group ID of nodes.
 pub const NODE_USER: i64 = 65532;
@@ -81,13 +83,13 @@ pub fn selector(name: &str) -> BTreeMap<String, String> {
     BTreeMap::from([
         ("app.kubernetes.io/name".to_owned(), "annulus".to_owned()),
         ("app.kubernetes.io/instance".to_owned(), name.to_owned()),
-        (CLUSTER.to_owned(), name.to_owned()),
+        (CLUSTER_LABEL.to_owned(), name.to_owned()),
     ])
 }
 
 /// Returns the pod selector as a string.
 #[must_use]
-pub fn selector_text(name: &str) -> String {
+pub fn selector_string(name: &str) -> String {
     let pairs: Vec<String> = selector(name).into_iter().map(|(key, value)| format!("{key}={value}")).collect();
     pairs.join(",")
 }
@@ -116,7 +118,7 @@ fn metadata(cluster: &KeyValueCluster, name: String) -> ObjectMeta {
 
 /// The desired objects that depend only on the spec.
 #[derive(Clone, Debug)]
-pub struct Built {
+pub struct DesiredObjects {
     /// The headless Service that gives each node a DNS name.
     pub nodes_service: Service,
     /// The Service for clients.
@@ -134,25 +136,25 @@ pub struct Built {
     pub user_secret: Option<String>,
 }
 
-impl Built {
+impl DesiredObjects {
     /// Blocks all evictions. This is needed while a node that lost its data is being rebuilt, because its pod is ready before
     /// that finishes.
-    pub fn forbid_drains(&mut self) {
+    pub fn block_evictions(&mut self) {
         if let Some(spec) = &mut self.pod_disruption_budget.spec {
             spec.max_unavailable = Some(IntOrString::Int(0));
         }
-        sign(&mut self.pod_disruption_budget);
+        set_fingerprint(&mut self.pod_disruption_budget);
     }
 
-    /// Keeps the existing pod template, for when the one from the spec is invalid or was rejected.
-    pub fn keep_pods(&mut self, there: &StatefulSet) {
-        let (Some(spec), Some(kept)) = (&mut self.stateful_set.spec, &there.spec) else { return };
+    /// Keeps the existing pod template. This is used if the template from the spec is invalid or was rejected.
+    pub fn keep_pod_template(&mut self, existing: &StatefulSet) {
+        let (Some(spec), Some(kept)) = (&mut self.stateful_set.spec, &existing.spec) else { return };
         spec.template = kept.template.clone();
-        let fingerprint = there.annotations().get(BUILT_FROM).cloned().unwrap_or_default();
-        self.stateful_set.annotations_mut().insert(BUILT_FROM.to_owned(), fingerprint);
+        let fingerprint = existing.annotations().get(FINGERPRINT_ANNOTATION).cloned().unwrap_or_default();
+        self.stateful_set.annotations_mut().insert(FINGERPRINT_ANNOTATION.to_owned(), fingerprint);
     }
 
-    /// Returns the desired spec of the object with this kind and name, if it is one that is checked for manual edits.
+    /// Returns the desired spec of an object, or `None` for kinds that are not checked for manual edits.
     #[must_use]
     pub fn spec_of(&self, kind: &str, name: &str) -> Option<Value> {
         let service =
@@ -178,7 +180,7 @@ impl Built {
             user_secret,
         } = self;
         let entry = |kind, name: String, annotations: &BTreeMap<String, String>| {
-            ((kind, name), annotations.get(BUILT_FROM).cloned())
+            ((kind, name), annotations.get(FINGERPRINT_ANNOTATION).cloned())
         };
         [
             entry("Service", nodes_service.name_any(), nodes_service.annotations()),
@@ -196,8 +198,8 @@ impl Built {
 
 /// Builds all objects of a cluster except the ring's `ConfigMap`.
 #[must_use]
-pub fn build(cluster: &KeyValueCluster, defaults: &Defaults, claim_size: Option<&Quantity>) -> Built {
-    let mut built = Built {
+pub fn build(cluster: &KeyValueCluster, defaults: &Defaults, claim_size: Option<&Quantity>) -> DesiredObjects {
+    let mut objects = DesiredObjects {
         nodes_service: nodes_service(cluster),
         client_service: client_service(cluster),
         pod_disruption_budget: pod_disruption_budget(cluster),
@@ -206,12 +208,12 @@ pub fn build(cluster: &KeyValueCluster, defaults: &Defaults, claim_size: Option<
         certificate: certificate(cluster),
         user_secret: user_secret_name(cluster),
     };
-    sign(&mut built.nodes_service);
-    sign(&mut built.client_service);
-    sign(&mut built.pod_disruption_budget);
-    built.network_policy.iter_mut().for_each(sign);
-    sign(&mut built.stateful_set);
-    built
+    set_fingerprint(&mut objects.nodes_service);
+    set_fingerprint(&mut objects.client_service);
+    set_fingerprint(&mut objects.pod_disruption_budget);
+    objects.network_policy.iter_mut().for_each(set_fingerprint);
+    set_fingerprint(&mut objects.stateful_set);
+    objects
 }
 
 /// Encodes bytes as hexadecimal.
@@ -221,15 +223,15 @@ fn hex(bytes: &[u8]) -> String {
 
 /// Returns a short hash of a desired object. It is stable across runs of one operator version. If another version computes a
 /// different hash, it merely rewrites the objects once.
-fn fingerprint<T: Serialize>(built: &T) -> String {
-    let text = serde_json::to_string(built).unwrap_or_default();
+fn fingerprint<T: Serialize>(object: &T) -> String {
+    let text = serde_json::to_string(object).unwrap_or_default();
     let mut hasher = std::collections::hash_map::DefaultHasher::new();
     text.hash(&mut hasher);
     format!("{:016x}", hasher.finish())
 }
 
-/// Stores an object's fingerprint in its `BUILT_FROM` annotation. This is not a cryptographic signature.
-fn sign<T: Serialize + ResourceExt>(built: &mut T) {
-    let fingerprint = fingerprint(built);
-    built.annotations_mut().insert(BUILT_FROM.to_owned(), fingerprint);
+/// Stores an object's fingerprint in its annotations.
+fn set_fingerprint<T: Serialize + ResourceExt>(object: &mut T) {
+    let fingerprint = fingerprint(object);
+    object.annotations_mut().insert(FINGERPRINT_ANNOTATION.to_owned(), fingerprint);
 }

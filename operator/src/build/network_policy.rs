@@ -1,6 +1,6 @@
 //! The `NetworkPolicy` that restricts access to the nodes' ports.
 
-use super::{CLUSTER, Defaults, GUEST_OF, is_closed, label_selector, metadata};
+use super::{CLUSTER_LABEL, Defaults, GUEST_OF_LABEL, is_closed_to_clients, label_selector, metadata};
 use crate::crd::{KeyValueCluster, ServiceType};
 use k8s_openapi::api::networking::v1::{
     NetworkPolicy, NetworkPolicyIngressRule, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec,
@@ -11,7 +11,7 @@ use kube::ResourceExt;
 use std::collections::BTreeMap;
 
 /// Label of the operator's pods, as the chart sets it.
-const OPERATOR: (&str, &str) = ("app.kubernetes.io/name", "annulus-operator");
+const OPERATOR_LABEL: (&str, &str) = ("app.kubernetes.io/name", "annulus-operator");
 
 /// Builds the `NetworkPolicy`, unless the spec disables it.
 ///
@@ -26,15 +26,21 @@ pub fn network_policy(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<
         return None;
     }
     let name = cluster.name_any();
-    let peers = NetworkPolicyPeer { pod_selector: Some(select(CLUSTER, &name)), ..NetworkPolicyPeer::default() };
-    let guests = NetworkPolicyPeer { pod_selector: Some(select(GUEST_OF, &name)), ..NetworkPolicyPeer::default() };
-    let operator = operator(defaults);
+    let peers = NetworkPolicyPeer {
+        pod_selector: Some(match_label(CLUSTER_LABEL, &name)),
+        ..NetworkPolicyPeer::default()
+    };
+    let guests = NetworkPolicyPeer {
+        pod_selector: Some(match_label(GUEST_OF_LABEL, &name)),
+        ..NetworkPolicyPeer::default()
+    };
+    let operator = operator_peer(defaults);
     let any_pod =
         NetworkPolicyPeer { namespace_selector: Some(LabelSelector::default()), ..NetworkPolicyPeer::default() };
-    let outside = cluster.spec.service.as_ref().is_some_and(|service| service.type_ != ServiceType::ClusterIP);
+    let is_exposed = cluster.spec.service.as_ref().is_some_and(|service| service.type_ != ServiceType::ClusterIP);
     let clients = match &cluster.spec.network_policy_peers {
         Some(peers) => Some(peers.clone()),
-        None if outside => None,
+        None if is_exposed => None,
         None => Some(vec![any_pod.clone()]),
     };
     let clients = NetworkPolicyIngressRule { ports: Some(ports(&["resp", "grpc"])), from: clients };
@@ -42,8 +48,9 @@ pub fn network_policy(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<
         NetworkPolicyIngressRule { ports: Some(ports(&["http"])), from: Some(vec![any_pod]) },
         NetworkPolicyIngressRule { ports: Some(ports(&["peer"])), from: Some(vec![peers, guests, operator]) },
     ];
-    // A closed cluster needs its client ports blocked too, because some clients bypass the Service and connect to nodes by name.
-    let rules = (!is_closed(cluster)).then_some(clients).into_iter().chain(others).collect();
+    // A standby or a fenced primary needs its client ports blocked too, because some clients bypass the Service and connect to
+    // nodes by name.
+    let rules = (!is_closed_to_clients(cluster)).then_some(clients).into_iter().chain(others).collect();
     Some(NetworkPolicy {
         metadata: metadata(cluster, name.clone()),
         spec: Some(NetworkPolicySpec {
@@ -57,19 +64,20 @@ pub fn network_policy(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<
 
 /// Name of the policy for the pods of backups and restores. No cluster can have this name.
 #[must_use]
-pub fn jobs_policy_name(cluster: &str) -> String {
+pub fn jobs_network_policy_name(cluster: &str) -> String {
     format!("{cluster}.jobs")
 }
 
 /// The policy that lets the operator read the progress of backups and restores, also in a namespace that denies traffic by default.
 #[must_use]
-pub fn jobs_policy(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<NetworkPolicy> {
+pub fn jobs_network_policy(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<NetworkPolicy> {
     let name = cluster.name_any();
-    let rule = NetworkPolicyIngressRule { ports: Some(ports(&["http"])), from: Some(vec![operator(defaults)]) };
+    let rule =
+        NetworkPolicyIngressRule { ports: Some(ports(&["http"])), from: Some(vec![operator_peer(defaults)]) };
     cluster.spec.network_policy.then(|| NetworkPolicy {
-        metadata: metadata(cluster, jobs_policy_name(&name)),
+        metadata: metadata(cluster, jobs_network_policy_name(&name)),
         spec: Some(NetworkPolicySpec {
-            pod_selector: Some(select(GUEST_OF, &name)),
+            pod_selector: Some(match_label(GUEST_OF_LABEL, &name)),
             policy_types: Some(vec!["Ingress".to_owned()]),
             ingress: Some(vec![rule]),
             ..NetworkPolicySpec::default()
@@ -77,15 +85,15 @@ pub fn jobs_policy(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<Net
     })
 }
 
-fn operator(defaults: &Defaults) -> NetworkPolicyPeer {
+fn operator_peer(defaults: &Defaults) -> NetworkPolicyPeer {
     NetworkPolicyPeer {
-        namespace_selector: Some(select("kubernetes.io/metadata.name", &defaults.operator_namespace)),
-        pod_selector: Some(select(OPERATOR.0, OPERATOR.1)),
+        namespace_selector: Some(match_label("kubernetes.io/metadata.name", &defaults.operator_namespace)),
+        pod_selector: Some(match_label(OPERATOR_LABEL.0, OPERATOR_LABEL.1)),
         ..NetworkPolicyPeer::default()
     }
 }
 
-fn select(key: &str, value: &str) -> LabelSelector {
+fn match_label(key: &str, value: &str) -> LabelSelector {
     let match_labels = Some(BTreeMap::from([(key.to_owned(), value.to_owned())]));
     LabelSelector { match_labels, ..LabelSelector::default() }
 }

@@ -13,7 +13,7 @@ pub const RING_KEY: &str = "ring.json";
 /// Key of the operator's signature of the document.
 pub const SIGNATURE_KEY: &str = "ring.sig";
 /// The annotation with the epoch. It is only informational.
-const EPOCH: &str = "annulus.dev/epoch";
+const EPOCH_ANNOTATION: &str = "annulus.dev/epoch";
 
 /// Returns the name of the ring's `ConfigMap`.
 #[must_use]
@@ -31,7 +31,7 @@ pub fn ring_config_map(
 ) -> ConfigMap {
     let mut metadata = metadata(cluster, ring_config_map_name(&cluster.name_any()));
     metadata.resource_version = resource_version.map(str::to_owned);
-    metadata.annotations = Some(BTreeMap::from([(EPOCH.to_owned(), epoch.to_string())]));
+    metadata.annotations = Some(BTreeMap::from([(EPOCH_ANNOTATION.to_owned(), epoch.to_string())]));
     ConfigMap {
         metadata,
         data: Some(BTreeMap::from([(RING_KEY.to_owned(), String::from_utf8_lossy(&ring.document).into_owned())])),

@@ -1,6 +1,6 @@
 //! Adds the keys, labels and annotations of a `secretTemplate` to a Secret, and removes those that it no longer has.
 
-use super::user_secret::url_escaped;
+use super::user_secret::percent_encode;
 use crate::crd::SecretTemplate;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The annotation that lists the entries that a template has added.
-const TEMPLATED: &str = "annulus.dev/templated";
+const TEMPLATED_ANNOTATION: &str = "annulus.dev/templated";
 /// The keys that `$(KEY)` may refer to.
 const VARIABLES: [&str; 5] = ["host", "port", "user", "password", "REDIS_URL"];
 
@@ -27,17 +27,18 @@ pub fn apply_template(secret: &mut Secret, template: Option<&SecretTemplate>) {
     for added in [&mut labels, &mut annotations] {
         added.retain(|name, _| !name.starts_with("annulus.dev/") && name != "app.kubernetes.io/managed-by");
     }
-    let before = secret.metadata.annotations.as_mut().and_then(|annotations| annotations.remove(TEMPLATED));
-    let before: Added = before.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
+    let previous =
+        secret.metadata.annotations.as_mut().and_then(|annotations| annotations.remove(TEMPLATED_ANNOTATION));
+    let previous: Added = previous.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
     let names = |map: &BTreeMap<String, String>| map.keys().cloned().collect();
     let added = Added { data: names(&data), labels: names(&labels), annotations: names(&annotations) };
     if added != Added::default() {
-        annotations.insert(TEMPLATED.to_owned(), serde_json::to_string(&added).unwrap_or_default());
+        annotations.insert(TEMPLATED_ANNOTATION.to_owned(), serde_json::to_string(&added).unwrap_or_default());
     }
     let data = data.into_iter().map(|(key, text)| (key, ByteString(expand(&text, secret).into_bytes()))).collect();
-    replace(&mut secret.data, &before.data, data);
-    replace(&mut secret.metadata.labels, &before.labels, labels);
-    replace(&mut secret.metadata.annotations, &before.annotations, annotations);
+    replace(&mut secret.data, &previous.data, data);
+    replace(&mut secret.metadata.labels, &previous.labels, labels);
+    replace(&mut secret.metadata.annotations, &previous.annotations, annotations);
 }
 
 /// Removes and adds entries. An empty map becomes `None`, which is how the API server returns it.
@@ -52,7 +53,7 @@ fn replace<T>(map: &mut Option<BTreeMap<String, T>>, removed: &[String], added: 
 fn expand(template: &str, secret: &Secret) -> String {
     let read = |key: &str| Some(String::from_utf8_lossy(&secret.data.as_ref()?.get(key)?.0).into_owned());
     let value = |name: &str| match name {
-        "urlPassword" => read("password").map(|password| url_escaped(&password)),
+        "urlPassword" => read("password").map(|password| percent_encode(&password)),
         _ => read(name).filter(|_| VARIABLES.contains(&name)),
     };
     let mut parts = template.split("$(");

@@ -34,12 +34,12 @@ pub fn nodes_service(cluster: &KeyValueCluster) -> Service {
 }
 
 /// A label that no pod has. Adding it to the Service's selector blocks clients.
-const NOBODY: &str = "annulus.dev/opens-after-restore";
+const BLOCK_CLIENTS_LABEL: &str = "annulus.dev/opens-after-restore";
 
 /// Returns whether clients are blocked because the cluster's initial restore is incomplete. A cluster that has already served
 /// clients is not blocked for a restore.
 #[must_use]
-pub fn clients_wait(cluster: &KeyValueCluster) -> bool {
+pub fn is_awaiting_restore(cluster: &KeyValueCluster) -> bool {
     let status = cluster.status.as_ref();
     match status.and_then(|status| status.restore.as_ref()) {
         Some(restore) => restore.clients_wait && restore.job.phase != JobPhase::Succeeded,
@@ -50,39 +50,41 @@ pub fn clients_wait(cluster: &KeyValueCluster) -> bool {
 /// Returns whether direct connections to nodes must be blocked too. Writes to a standby would be deleted, and writes to a fenced
 /// primary would never reach the new primary.
 #[must_use]
-pub fn is_closed(cluster: &KeyValueCluster) -> bool {
-    let follows = cluster.spec.restore.as_ref().is_some_and(|restore| restore.follow);
+pub fn is_closed_to_clients(cluster: &KeyValueCluster) -> bool {
+    let wants_follow = cluster.spec.restore.as_ref().is_some_and(|restore| restore.follow);
     // After `follow` is removed, the standby stays closed until it has finished restoring the last backup.
     let status = cluster.status.as_ref().and_then(|status| status.restore.as_ref());
     let has_followed = status.is_some_and(RestoreStatus::may_have_followed);
-    taken_over(cluster).is_some() || (follows || has_followed) && clients_wait(cluster)
+    promoted_standby(cluster).is_some() || (wants_follow || has_followed) && is_awaiting_restore(cluster)
 }
 
 /// Returns whether the cluster is a standby that has restored at least one backup.
 #[must_use]
-pub fn follows(cluster: &KeyValueCluster) -> bool {
+pub fn is_following(cluster: &KeyValueCluster) -> bool {
     let status = cluster.status.as_ref().and_then(|status| status.restore.as_ref());
-    let is_asked = cluster.spec.restore.as_ref().is_some_and(|restore| restore.follow);
-    is_asked && clients_wait(cluster) && status.is_some_and(|restore| restore.up_to.is_some())
+    let wants_follow = cluster.spec.restore.as_ref().is_some_and(|restore| restore.follow);
+    wants_follow && is_awaiting_restore(cluster) && status.is_some_and(|restore| restore.up_to.is_some())
 }
 
 /// Returns the promoted standby that has replaced this cluster, if any. This cluster is then fenced, and blocks clients.
 #[must_use]
-pub fn taken_over(cluster: &KeyValueCluster) -> Option<&String> {
+pub fn promoted_standby(cluster: &KeyValueCluster) -> Option<&String> {
     cluster.status.as_ref()?.backup.as_ref()?.last_success.as_ref()?.taken_over.as_ref()
 }
 
 /// Returns whether the spec requests a live migration or standby mode for a cluster that already accepts clients. Either would
 /// delete the clients' writes.
 #[must_use]
-pub fn copies_too_late(cluster: &KeyValueCluster) -> bool {
+pub fn restore_would_delete_writes(cluster: &KeyValueCluster) -> bool {
     if cluster.spec.restore.as_ref().is_some_and(|restore| restore.follow) {
-        return !clients_wait(cluster);
+        return !is_awaiting_restore(cluster);
     }
-    let is_server = |restore: &Restore| Location::of_data(&restore.from).is_ok_and(|place| place.is_server());
+    let is_redis_server = |restore: &Restore| {
+        Location::parse_restore_source(&restore.from).is_ok_and(|location| location.is_redis_server())
+    };
     let status = cluster.status.as_ref().and_then(|status| status.restore.as_ref());
     let is_done = status.is_some_and(|restore| restore.job.phase == JobPhase::Succeeded);
-    cluster.spec.restore.as_ref().is_some_and(is_server) && !clients_wait(cluster) && !is_done
+    cluster.spec.restore.as_ref().is_some_and(is_redis_server) && !is_awaiting_restore(cluster) && !is_done
 }
 
 /// Builds the Service for clients. Any ready node can serve any key.
@@ -90,8 +92,8 @@ pub fn copies_too_late(cluster: &KeyValueCluster) -> bool {
 pub fn client_service(cluster: &KeyValueCluster) -> Service {
     let name = cluster.name_any();
     let mut selector = selector(&name);
-    if clients_wait(cluster) || taken_over(cluster).is_some() {
-        selector.insert(NOBODY.to_owned(), "true".to_owned());
+    if is_awaiting_restore(cluster) || promoted_standby(cluster).is_some() {
+        selector.insert(BLOCK_CLIENTS_LABEL.to_owned(), "true".to_owned());
     }
     let mut service = Service {
         metadata: metadata(cluster, name),
@@ -102,7 +104,7 @@ pub fn client_service(cluster: &KeyValueCluster) -> Service {
         }),
         ..Service::default()
     };
-    if let (Some(wanted), Some(spec)) = (&cluster.spec.service, &mut service.spec) {
+    if let (Some(desired), Some(spec)) = (&cluster.spec.service, &mut service.spec) {
         let ClientService {
             type_,
             annotations,
@@ -110,7 +112,7 @@ pub fn client_service(cluster: &KeyValueCluster) -> Service {
             load_balancer_class,
             load_balancer_source_ranges,
             external_traffic_policy,
-        } = wanted;
+        } = desired;
         spec.type_ = Some(format!("{type_:?}"));
         spec.load_balancer_class = load_balancer_class.clone();
         let ranges = load_balancer_source_ranges;

@@ -4,8 +4,8 @@
 //! restart.
 
 use super::{
-    CLUSTER_UID, Defaults, client_certificate_secret, client_tls, label_selector, labels, metadata,
-    peers_secret_name, ring_config_map_name, selector, taken_over,
+    CLUSTER_UID_LABEL, Defaults, client_certificate_secret, client_tls, label_selector, labels, metadata,
+    peers_secret_name, promoted_standby, ring_config_map_name, selector,
 };
 use crate::crd::{AuthMode, ClientTls, CrossSlotTransactions, KeyValueCluster, PodTemplate};
 use crate::validate::NODE_CONTAINER;
@@ -28,11 +28,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
 /// The annotation with the replica count that the operator last wrote.
-pub const REPLICAS: &str = "annulus.dev/replicas";
-/// The annotation with the incarnations whose pods were removed after they proved that they had handed off their data.
-pub const PROVEN: &str = "annulus.dev/proven";
+pub const REPLICAS_ANNOTATION: &str = "annulus.dev/replicas";
+/// The annotation that lists the nodes, by incarnation (data directory ID), whose pods were removed after handing off their data.
+pub const PROVEN_ANNOTATION: &str = "annulus.dev/proven";
 /// The pod annotation that is set while the cluster is fenced because a standby has replaced it.
-const CLOSED: &str = "annulus.dev/closed";
+const FENCED_ANNOTATION: &str = "annulus.dev/closed";
 
 /// Maximum time for which a terminating node keeps serving. Services still route clients to its pod until all hosts have updated
 /// their endpoints.
@@ -43,14 +43,14 @@ const CLIENT_CERTIFICATE_DIRECTORY: &str = "/etc/annulus/client-tls";
 const USERS_DIRECTORY: &str = "/etc/annulus/users";
 const USERS_FILE: &str = "users.acl";
 
-/// Builds the `StatefulSet`, except for the fields that the planner decides: see [`scaled`]. `claim_size` is the size in the
+/// Builds the `StatefulSet`, except for the fields that the planner decides: see [`with_replicas`]. `claim_size` is the size in the
 /// existing `StatefulSet`'s claim template. Kubernetes does not allow changing it, so PVCs are expanded individually.
 #[must_use]
 pub fn stateful_set(cluster: &KeyValueCluster, defaults: &Defaults, claim_size: Option<&Quantity>) -> StatefulSet {
     let name = cluster.name_any();
     let template = cluster.spec.pod_template.clone().unwrap_or_default();
     let retention = StatefulSetPersistentVolumeClaimRetentionPolicy {
-        // `onDelete: Delete` ties the PVCs to the cluster instead of its `StatefulSet`: see `ownership::claim_patch`.
+        // `onDelete: Delete` ties the PVCs to the cluster instead of its `StatefulSet`: see `ownership::claim_owner_patch`.
         when_deleted: Some("Retain".to_owned()),
         // After scaling in, the planner deletes volumes itself, once their data is proven to be handed off.
         when_scaled: Some("Retain".to_owned()),
@@ -67,7 +67,7 @@ pub fn stateful_set(cluster: &KeyValueCluster, defaults: &Defaults, claim_size: 
             }),
             persistent_volume_claim_retention_policy: Some(retention),
             template: pod_template(cluster, defaults, &template),
-            volume_claim_templates: Some(vec![claim(cluster, claim_size)]),
+            volume_claim_templates: Some(vec![claim_template(cluster, claim_size)]),
             ..StatefulSetSpec::default()
         }),
         ..StatefulSet::default()
@@ -76,15 +76,19 @@ pub fn stateful_set(cluster: &KeyValueCluster, defaults: &Defaults, claim_size: 
 
 /// Sets the fields that the planner decides: the replica count, and the incarnations that were proven safe to remove.
 #[must_use]
-pub fn scaled(mut stateful_set: StatefulSet, replicas: u32, proven: &BTreeSet<Uuid>) -> StatefulSet {
+pub fn with_replicas(
+    mut stateful_set: StatefulSet,
+    replicas: u32,
+    decommissioned: &BTreeSet<Uuid>,
+) -> StatefulSet {
     if let Some(spec) = &mut stateful_set.spec {
         spec.replicas = i32::try_from(replicas).ok();
     }
-    let proven: Vec<String> = proven.iter().map(Uuid::to_string).collect();
+    let decommissioned: Vec<String> = decommissioned.iter().map(Uuid::to_string).collect();
     let annotations = stateful_set.annotations_mut();
-    annotations.insert(REPLICAS.to_owned(), replicas.to_string());
-    if !proven.is_empty() {
-        annotations.insert(PROVEN.to_owned(), proven.join(","));
+    annotations.insert(REPLICAS_ANNOTATION.to_owned(), replicas.to_string());
+    if !decommissioned.is_empty() {
+        annotations.insert(PROVEN_ANNOTATION.to_owned(), decommissioned.join(","));
     }
     stateful_set
 }
@@ -92,23 +96,23 @@ pub fn scaled(mut stateful_set: StatefulSet, replicas: u32, proven: &BTreeSet<Uu
 /// Returns a merge patch that resets the pod template of the existing `StatefulSet` to the desired one, regardless of who changed
 /// it. Annotations that others have added are preserved.
 #[must_use]
-pub fn template_patch(there: &StatefulSet, built: &StatefulSet) -> Value {
+pub fn template_patch(existing: &StatefulSet, desired: &StatefulSet) -> Value {
     let template = |set: &StatefulSet| json!(set.spec.as_ref().map(|spec| &spec.template));
-    let template = replacing(&template(there), &template(built));
-    json!({"metadata": {"resourceVersion": there.resource_version()}, "spec": {"template": template}})
+    let template = merge_patch(&template(existing), &template(desired));
+    json!({"metadata": {"resourceVersion": existing.resource_version()}, "spec": {"template": template}})
 }
 
-/// Returns a JSON merge patch that turns `there` into `wanted`, but removes no annotations. Lists are replaced whole, and null
+/// Returns a JSON merge patch that turns `existing` into `desired`, but removes no annotations. Lists are replaced whole, and null
 /// removes a field.
-fn replacing(there: &Value, wanted: &Value) -> Value {
-    let (Value::Object(there), Value::Object(wanted)) = (there, wanted) else { return wanted.clone() };
-    let stays = |name: &String| wanted.contains_key(name) || name == "annotations";
-    let gone = there.keys().filter(|name| !stays(name)).map(|name| (name.clone(), Value::Null));
-    let kept = wanted.iter().map(|(name, value)| {
-        let before = there.get(name).filter(|_| name != "annotations");
-        (name.clone(), before.map_or_else(|| value.clone(), |before| replacing(before, value)))
+fn merge_patch(existing: &Value, desired: &Value) -> Value {
+    let (Value::Object(existing), Value::Object(desired)) = (existing, desired) else { return desired.clone() };
+    let is_kept = |name: &String| desired.contains_key(name) || name == "annotations";
+    let removed = existing.keys().filter(|name| !is_kept(name)).map(|name| (name.clone(), Value::Null));
+    let kept = desired.iter().map(|(name, value)| {
+        let before = existing.get(name).filter(|_| name != "annotations");
+        (name.clone(), before.map_or_else(|| value.clone(), |before| merge_patch(before, value)))
     });
-    gone.chain(kept).collect()
+    removed.chain(kept).collect()
 }
 
 fn pod_template(cluster: &KeyValueCluster, defaults: &Defaults, template: &PodTemplate) -> PodTemplateSpec {
@@ -116,11 +120,11 @@ fn pod_template(cluster: &KeyValueCluster, defaults: &Defaults, template: &PodTe
     let mut pod_labels = template.labels.clone();
     pod_labels.extend(labels(&name));
     let mut annotations = template.annotations.clone();
-    if taken_over(cluster).is_some() {
+    if promoted_standby(cluster).is_some() {
         // Changing the template restarts the pods, which closes existing client connections.
-        annotations.insert(CLOSED.to_owned(), "true".to_owned());
+        annotations.insert(FENCED_ANNOTATION.to_owned(), "true".to_owned());
     }
-    let mut containers = vec![node(cluster, defaults, template)];
+    let mut containers = vec![node_container(cluster, defaults, template)];
     containers.extend(template.sidecars.iter().cloned());
     PodTemplateSpec {
         metadata: Some(ObjectMeta {
@@ -132,7 +136,7 @@ fn pod_template(cluster: &KeyValueCluster, defaults: &Defaults, template: &PodTe
             containers,
             affinity: template.affinity.clone(),
             init_containers: (!template.init_containers.is_empty()).then(|| template.init_containers.clone()),
-            topology_spread_constraints: Some(spread(cluster, template)),
+            topology_spread_constraints: Some(spread_constraints(cluster, template)),
             termination_grace_period_seconds: Some(grace_period(template)),
             volumes: Some(template.volumes.iter().cloned().chain(volumes(cluster)).collect()),
             ..pod_spec(defaults, template)
@@ -140,7 +144,7 @@ fn pod_template(cluster: &KeyValueCluster, defaults: &Defaults, template: &PodTe
     }
 }
 
-/// Returns the pod settings that nodes and guests share.
+/// Returns the pod settings that nodes share with backup and restore pods.
 pub(super) fn pod_spec(defaults: &Defaults, template: &PodTemplate) -> PodSpec {
     PodSpec {
         tolerations: (!template.tolerations.is_empty()).then(|| template.tolerations.clone()),
@@ -175,8 +179,8 @@ fn pod_security_context(defaults: &Defaults, template: &PodTemplate) -> PodSecur
     security_context
 }
 
-/// Returns the container settings that nodes and guests share, including the image and the command.
-pub(super) fn program(cluster: &KeyValueCluster, defaults: &Defaults, template: &PodTemplate) -> Container {
+/// Returns the container settings that nodes share with backup and restore pods, including the image and the command.
+pub(super) fn base_container(cluster: &KeyValueCluster, defaults: &Defaults, template: &PodTemplate) -> Container {
     // The restricted Pod Security Standard, with the spec's overrides.
     let mut security_context = SecurityContext {
         allow_privilege_escalation: Some(false),
@@ -232,7 +236,7 @@ fn volumes(cluster: &KeyValueCluster) -> Vec<Volume> {
         name: "client-tls".to_owned(),
         secret: Some(SecretVolumeSource {
             secret_name: Some(secret_name),
-            items: Some(["tls.crt", "tls.key"].map(same_name).to_vec()),
+            items: Some(["tls.crt", "tls.key"].map(key_as_file).to_vec()),
             default_mode: Some(0o440),
             optional: Some(true),
         }),
@@ -255,13 +259,13 @@ pub(super) fn credentials_volume(secret_name: String) -> Volume {
 }
 
 /// Maps a key of a Secret to a file with the same name.
-fn same_name(key: &str) -> KeyToPath {
+fn key_as_file(key: &str) -> KeyToPath {
     KeyToPath { key: key.to_owned(), path: key.to_owned(), ..KeyToPath::default() }
 }
 
 /// Returns the topology spread constraints. The defaults spread pods across hosts, and across zones if configured. They are soft,
 /// so that the pods can still be scheduled on few hosts.
-fn spread(cluster: &KeyValueCluster, template: &PodTemplate) -> Vec<TopologySpreadConstraint> {
+fn spread_constraints(cluster: &KeyValueCluster, template: &PodTemplate) -> Vec<TopologySpreadConstraint> {
     if let Some(constraints) = &template.topology_spread_constraints {
         return constraints.clone();
     }
@@ -283,8 +287,8 @@ fn runtime_default() -> SeccompProfile {
     SeccompProfile { type_: "RuntimeDefault".to_owned(), localhost_profile: None }
 }
 
-fn node(cluster: &KeyValueCluster, defaults: &Defaults, template: &PodTemplate) -> Container {
-    let mut env = vec![from_field("POD_NAME", "metadata.name")];
+fn node_container(cluster: &KeyValueCluster, defaults: &Defaults, template: &PodTemplate) -> Container {
+    let mut env = vec![env_from_field("POD_NAME", "metadata.name")];
     env.extend(template.env.iter().cloned());
     // An environment variable instead of a flag, because older images would reject an unknown flag.
     env.push(EnvVar {
@@ -306,19 +310,19 @@ fn node(cluster: &KeyValueCluster, defaults: &Defaults, template: &PodTemplate) 
         args: Some(arguments(cluster)),
         env: Some(env),
         ports: Some([("resp", 6379), ("grpc", 7379), ("peer", 7400), ("http", 9090)].map(container_port).to_vec()),
-        resources: Some(cluster.spec.resources.clone().unwrap_or_else(requests_of_default)),
+        resources: Some(cluster.spec.resources.clone().unwrap_or_else(default_resources)),
         // After a crash, a node scans all its data before it responds, which may take hours.
         startup_probe: Some(probe("/healthz", 3, 1, 7 * 24 * 3600)),
         readiness_probe: Some(probe("/readyz", 5, 3, 3)),
         // The thresholds are generous, so that a node is not killed while it is busy recovering.
         liveness_probe: Some(probe("/healthz", 10, 10, 12)),
         volume_mounts: Some(mounts),
-        ..program(cluster, defaults, template)
+        ..base_container(cluster, defaults, template)
     }
 }
 
 /// Returns an environment variable that takes its value from a field of the pod.
-pub(super) fn from_field(name: &str, path: &str) -> EnvVar {
+pub(super) fn env_from_field(name: &str, path: &str) -> EnvVar {
     let field = ObjectFieldSelector { api_version: Some("v1".to_owned()), field_path: path.to_owned() };
     let value_from = Some(EnvVarSource { field_ref: Some(field), ..EnvVarSource::default() });
     EnvVar { name: name.to_owned(), value_from, ..EnvVar::default() }
@@ -344,9 +348,9 @@ pub(super) fn mount(name: &str, path: &str, read_only: bool) -> VolumeMount {
 
 /// Returns the default resource requests of a node. Without requests, it would get CPU time only when the host's other pods are
 /// idle, and would be killed first under memory pressure.
-pub(super) fn requests_of_default() -> ResourceRequirements {
+pub(super) fn default_resources() -> ResourceRequirements {
     let requests = [("cpu", "100m"), ("memory", "256Mi")];
-    let requests = requests.map(|(what, much)| (what.to_owned(), Quantity(much.to_owned())));
+    let requests = requests.map(|(resource, amount)| (resource.to_owned(), Quantity(amount.to_owned())));
     ResourceRequirements { requests: Some(BTreeMap::from(requests)), ..ResourceRequirements::default() }
 }
 
@@ -419,11 +423,11 @@ fn probe(path: &str, timeout: i32, period: i32, failures: i32) -> Probe {
     }
 }
 
-fn claim(cluster: &KeyValueCluster, claim_size: Option<&Quantity>) -> PersistentVolumeClaim {
+fn claim_template(cluster: &KeyValueCluster, claim_size: Option<&Quantity>) -> PersistentVolumeClaim {
     let storage = &cluster.spec.storage;
     let size = claim_size.cloned().unwrap_or_else(|| Quantity(storage.size.clone()));
     let mut labels = selector(&cluster.name_any());
-    labels.insert(CLUSTER_UID.to_owned(), cluster.uid().unwrap_or_default());
+    labels.insert(CLUSTER_UID_LABEL.to_owned(), cluster.uid().unwrap_or_default());
     PersistentVolumeClaim {
         metadata: ObjectMeta { name: Some("data".to_owned()), labels: Some(labels), ..ObjectMeta::default() },
         spec: Some(PersistentVolumeClaimSpec {

@@ -1,6 +1,6 @@
 //! The Secrets with connection details for applications: one for the cluster's default user, and one for each `KeyValueUser`.
 
-use super::credentials::CLIENTS_KEY;
+use super::credentials::CA_CERTIFICATE_KEY;
 use super::{client_tls, hex, metadata, services};
 use crate::crd::{ClientTls, KeyValueCluster, KeyValueUser};
 use annulus_planner::Volume;
@@ -12,12 +12,12 @@ use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 
 /// The user that Redis clients log in as when they send only a password.
-const USER: &str = "default";
-/// The Secret's entry with the user as a Redis ACL file. It is the only entry that nodes mount, and contains only the password's
-/// hash. Its `# overlap` line makes nodes accept the previous password for a few more minutes.
+const DEFAULT_USER: &str = "default";
+/// Key of the Secret entry that defines the user, in Redis ACL file format. It is the only entry that nodes mount, and contains
+/// only the password's hash. Its `# overlap` line makes nodes accept the previous password for a few more minutes.
 const ACL_KEY: &str = "acl";
 /// The annotation that records when a deleted Secret was recreated with a new password.
-pub const PASSWORD_SINCE: &str = "annulus.dev/password-since";
+pub const PASSWORD_SINCE_ANNOTATION: &str = "annulus.dev/password-since";
 
 /// Returns the name of the Secret from which nodes read their users, and the key in it.
 #[must_use]
@@ -39,7 +39,7 @@ pub fn user_secret_name(cluster: &KeyValueCluster) -> Option<String> {
 /// Returns the owners of the default user's Secret: the cluster and its PVCs. Kubernetes deletes the Secret with its last owner,
 /// so the password is retained as long as any data is.
 #[must_use]
-pub fn user_owners(cluster: &KeyValueCluster, volumes: &[Volume]) -> Vec<OwnerReference> {
+pub fn user_secret_owners(cluster: &KeyValueCluster, volumes: &[Volume]) -> Vec<OwnerReference> {
     let owner = |volume: &Volume| OwnerReference {
         api_version: "v1".to_owned(),
         kind: "PersistentVolumeClaim".to_owned(),
@@ -54,16 +54,19 @@ pub fn user_owners(cluster: &KeyValueCluster, volumes: &[Volume]) -> Vec<OwnerRe
 /// Builds the default user's Secret, without the additions of a template.
 #[must_use]
 pub fn user_secret(cluster: &KeyValueCluster, password: &str) -> Secret {
-    let mut data = connection(cluster, USER, password, 0);
+    let mut data = connection_entries(cluster, DEFAULT_USER, password, 0);
     let hash = sha256(password);
-    data.insert(ACL_KEY.to_owned(), format!("# overlap\nuser {USER} on #{hash} allkeys allchannels +@all\n"));
+    data.insert(
+        ACL_KEY.to_owned(),
+        format!("# overlap\nuser {DEFAULT_USER} on #{hash} allkeys allchannels +@all\n"),
+    );
     Secret { metadata: metadata(cluster, users(cluster).0), string_data: Some(data), ..Secret::default() }
 }
 
 /// Returns the login name of a `KeyValueUser`: `NAMESPACE.NAME`. It is unique because namespaces cannot contain dots, and it
 /// cannot collide with `default` or a `ServiceAccount`.
 #[must_use]
-pub fn login(user: &KeyValueUser) -> String {
+pub fn login_name(user: &KeyValueUser) -> String {
     format!("{}.{}", user.namespace().unwrap_or_default(), user.name_any())
 }
 
@@ -84,8 +87,8 @@ pub fn key_value_user_secret(
     authorities: &str,
     database: i32,
 ) -> Secret {
-    let mut data = connection(cluster, &login(user), password, database);
-    data.insert(CLIENTS_KEY.to_owned(), authorities.to_owned());
+    let mut data = connection_entries(cluster, &login_name(user), password, database);
+    data.insert(CA_CERTIFICATE_KEY.to_owned(), authorities.to_owned());
     Secret {
         metadata: ObjectMeta {
             name: Some(key_value_user_secret_name(user)),
@@ -106,12 +109,17 @@ pub fn sha256(text: &str) -> String {
 }
 
 /// Returns the Secret entries with the cluster's address and a user's credentials.
-fn connection(cluster: &KeyValueCluster, user: &str, password: &str, database: i32) -> BTreeMap<String, String> {
+fn connection_entries(
+    cluster: &KeyValueCluster,
+    user: &str,
+    password: &str,
+    database: i32,
+) -> BTreeMap<String, String> {
     let host = format!("{}.{}.svc", cluster.name_any(), cluster.namespace().unwrap_or_default());
     let port = services::RESP_PORT;
     let scheme = if client_tls(cluster) == ClientTls::Required { "rediss" } else { "redis" };
     let path = if database == 0 { String::new() } else { format!("/{database}") };
-    let url = format!("{scheme}://{user}:{}@{host}:{port}{path}", url_escaped(password));
+    let url = format!("{scheme}://{user}:{}@{host}:{port}{path}", percent_encode(password));
     let data = [
         ("user", user.to_owned()),
         ("password", password.to_owned()),
@@ -123,7 +131,7 @@ fn connection(cluster: &KeyValueCluster, user: &str, password: &str, database: i
 }
 
 /// Percent-encodes all but the unreserved characters of a URL.
-pub(super) fn url_escaped(text: &str) -> String {
+pub(super) fn percent_encode(text: &str) -> String {
     let escape = |byte: u8| match byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
         true => char::from(byte).to_string(),
         false => format!("%{byte:02X}"),

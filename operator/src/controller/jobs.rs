@@ -3,81 +3,90 @@
 use super::Operator;
 use crate::apply::{ActionExecutor, ApplyError};
 use crate::crd::{JobPhase, KeyValueCluster};
-use crate::jobs::{self, Asked, JobReport};
-use crate::observe::{self, SeenJob};
-use crate::validate::{Invalid, check_backups};
+use crate::jobs::{self, DesiredJobs, JobReport};
+use crate::observe::{self, ObservedJob};
+use crate::validate::{SpecError, check_backups};
 use crate::{build, credentials, events};
 use k8s_openapi::jiff::Timestamp;
 use std::time::{Duration, Instant};
 
-/// Interval at which a running Job's progress is polled, in beats.
-const BEATS_OF_PROGRESS: u32 = 3;
+/// Interval at which a running Job's progress is polled, in requeue intervals.
+const PROGRESS_POLL_INTERVALS: u32 = 3;
 
 /// The result of reconciling the Jobs.
 #[derive(Debug, Default)]
-pub(super) struct JobRound {
+pub(super) struct JobsOutcome {
     /// The Jobs' part of the status.
     pub report: JobReport,
     /// The validation error of the backup or restore settings, if any.
-    pub invalid: Option<Invalid>,
+    pub invalid: Option<SpecError>,
     /// A failed read or write, which the next reconciliation retries.
-    pub failed: Option<ApplyError>,
+    pub error: Option<ApplyError>,
 }
 
-/// Reconciles a cluster's backup and restore Jobs. Changes nothing unless `acts` is true.
-pub(super) async fn look_after(operator: &Operator, executor: &ActionExecutor<'_>, acts: bool) -> JobRound {
+/// Reconciles a cluster's backup and restore Jobs. Changes nothing unless `may_write` is true.
+pub(super) async fn reconcile_jobs(
+    operator: &Operator,
+    executor: &ActionExecutor<'_>,
+    may_write: bool,
+) -> JobsOutcome {
     let cluster = executor.cluster;
-    let before = JobReport::before(cluster);
+    let previous = JobReport::previous(cluster);
     if !jobs::may_have_jobs(cluster) {
-        return JobRound { report: before, ..JobRound::default() };
+        return JobsOutcome { report: previous, ..JobsOutcome::default() };
     }
     let invalid = check_backups(cluster).err();
-    let mut round = JobRound { report: before, invalid, failed: None };
+    let mut outcome = JobsOutcome { report: previous, invalid, error: None };
     // If the settings are invalid, create nothing and leave existing Jobs unchanged.
-    if let Err(error) = try_round(operator, executor, acts && round.invalid.is_none(), &mut round).await {
-        round.failed = Some(error);
+    if let Err(error) =
+        try_reconcile_jobs(operator, executor, may_write && outcome.invalid.is_none(), &mut outcome).await
+    {
+        outcome.error = Some(error);
     }
-    for event in events::of_jobs(&JobReport::before(cluster), &round.report) {
-        operator.tell(cluster, &event).await;
+    for event in events::for_jobs(&JobReport::previous(cluster), &outcome.report) {
+        operator.publish_separate_event(cluster, &event).await;
     }
-    round
+    outcome
 }
 
 /// Returns the maximum requeue delay that the Jobs allow.
-pub(super) fn pause(operator: &Operator, cluster: &KeyValueCluster, report: &JobReport) -> Duration {
-    let restored = report.restore.as_ref().is_some_and(|restore| restore.job.phase == JobPhase::Succeeded);
+pub(super) fn requeue_delay_max(operator: &Operator, cluster: &KeyValueCluster, report: &JobReport) -> Duration {
+    let is_restored = report.restore.as_ref().is_some_and(|restore| restore.job.phase == JobPhase::Succeeded);
     match report.is_busy() {
         // The next reconciliation opens the Service to clients.
-        _ if restored && build::clients_wait(cluster) => operator.beat,
-        true if !build::follows(cluster) => operator.beat * BEATS_OF_PROGRESS,
-        _ => operator.resync,
+        _ if is_restored && build::is_awaiting_restore(cluster) => operator.requeue_interval,
+        true if !build::is_following(cluster) => operator.requeue_interval * PROGRESS_POLL_INTERVALS,
+        _ => operator.resync_interval,
     }
 }
 
-async fn try_round(
+async fn try_reconcile_jobs(
     operator: &Operator,
     executor: &ActionExecutor<'_>,
-    acts: bool,
-    round: &mut JobRound,
+    may_write: bool,
+    outcome: &mut JobsOutcome,
 ) -> Result<(), ApplyError> {
     let cluster = executor.cluster;
-    let seen = observe::jobs(executor.client, cluster, operator.node_timeout).await;
-    let mut seen = seen.map_err(|error| ApplyError::Read { what: error.what.to_owned(), source: error.source })?;
-    let asked = Asked::of(cluster, &operator.defaults);
-    if acts {
-        let given = operator.remember(cluster, |memory| memory.guests_given);
-        let again = asked.has_guests() && given.is_none_or(|at| at.elapsed() >= operator.resync);
-        if again {
-            credentials::ensure_guests(executor.client, cluster).await?;
-            operator.remember(cluster, |memory| memory.guests_given = Some(Instant::now()));
+    let observed = observe::jobs(executor.client, cluster, operator.node_timeout).await;
+    let mut observed =
+        observed.map_err(|error| ApplyError::Read { target: error.target.to_owned(), source: error.source })?;
+    let desired = DesiredJobs::of(cluster, &operator.defaults);
+    if may_write {
+        let checked_at = operator.with_cache(cluster, |cache| cache.guests_checked_at);
+        let is_resync_due = desired.needs_guest_credentials()
+            && checked_at.is_none_or(|at| at.elapsed() >= operator.resync_interval);
+        if is_resync_due {
+            credentials::ensure_guest_credentials(executor.client, cluster).await?;
+            operator.with_cache(cluster, |cache| cache.guests_checked_at = Some(Instant::now()));
         }
-        let plan = jobs::plan(cluster, &asked, &seen, executor.seen.observed.ring().is_some(), again);
+        let plan =
+            jobs::plan(cluster, &desired, &observed, executor.snapshot.observed.ring().is_some(), is_resync_due);
         let applied = executor.apply_jobs(&plan).await?;
-        let made = applied.made.into_iter().map(SeenJob::made);
-        seen.jobs.extend(made);
-        let refused: Vec<String> = applied.refused.into_iter().map(|refusal| refusal.why).collect();
-        round.invalid = (!refused.is_empty()).then(|| Invalid::Refused(refused.join("; ")));
+        let created = applied.created.into_iter().map(ObservedJob::just_created);
+        observed.jobs.extend(created);
+        let rejections: Vec<String> = applied.rejections.into_iter().map(|rejection| rejection.message).collect();
+        outcome.invalid = (!rejections.is_empty()).then(|| SpecError::Rejected(rejections.join("; ")));
     }
-    round.report = jobs::report(cluster, &asked, &seen, Timestamp::now());
+    outcome.report = jobs::report(cluster, &desired, &observed, Timestamp::now());
     Ok(())
 }

@@ -1,12 +1,12 @@
 //! The loop that reconciles all [users](crate::users), independently of the cluster controller.
 
 use super::Operator;
-use crate::api_server::explain;
-use crate::apply::store_status;
+use crate::api_server::describe_error;
+use crate::apply::apply_status;
 use crate::crd::{KeyValueCluster, KeyValueUser};
 use crate::events;
-use crate::users::round::{Found, Round};
-use crate::users::{NotReady, status};
+use crate::users::reconcile::{UserReconciler, UsersOutcome};
+use crate::users::{UserNotReady, status};
 use futures::stream::{self, StreamExt, select_all};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
@@ -16,50 +16,53 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 
 /// Maximum number of clusters whose users are reconciled concurrently.
-const CLUSTERS_AT_ONCE_MAX: usize = 16;
+const CLUSTER_CONCURRENCY: usize = 16;
 /// Maximum number of watch events that are handled as one batch.
-const CHANGES_AT_ONCE_MAX: usize = 1000;
-/// Interval between checks of whether nodes have loaded a new users file, in beats.
-const BEATS_OF_NODES: u32 = 10;
+const EVENTS_PER_BATCH_MAX: usize = 1000;
+/// Interval between checks of whether nodes have loaded a new users file, in requeue intervals.
+const NODE_POLL_INTERVALS: u32 = 10;
 
 /// Reconciles all users until `stop` completes.
 pub(super) async fn run(operator: &Operator, stop: impl Future<Output = ()>) {
     let watch = |scope| watcher(operator.api::<KeyValueUser>(scope), watcher::Config::default());
     let changes =
         operator.scopes().into_iter().map(|scope| watch(scope).default_backoff().touched_objects().boxed());
-    let mut changes = select_all(changes).ready_chunks(CHANGES_AT_ONCE_MAX);
+    let mut changes = select_all(changes).ready_chunks(EVENTS_PER_BATCH_MAX);
     let mut stop = pin!(stop);
     loop {
-        let pause =
-            if look_after_users(operator).await { operator.beat * BEATS_OF_NODES } else { operator.resync };
+        let delay = if reconcile_users(operator).await {
+            operator.requeue_interval * NODE_POLL_INTERVALS
+        } else {
+            operator.resync_interval
+        };
         tokio::select! {
             () = &mut stop => return,
-            () = tokio::time::sleep(pause) => {}
+            () = tokio::time::sleep(delay) => {}
             // Debounce, because more changes may follow. The operator's own status updates also arrive here.
-            _ = changes.next() => tokio::time::sleep(operator.beat).await,
+            _ = changes.next() => tokio::time::sleep(operator.requeue_interval).await,
         }
     }
 }
 
 /// Reconciles every user once. Returns whether another pass is needed soon.
-pub async fn look_after_users(operator: &Operator) -> bool {
-    let (mut users, mut clusters, mut unread) = (Vec::new(), Vec::new(), BTreeSet::new());
+pub async fn reconcile_users(operator: &Operator) -> bool {
+    let (mut users, mut clusters, mut unlisted_namespaces) = (Vec::new(), Vec::new(), BTreeSet::new());
     for scope in operator.scopes() {
-        let (of_users, of_clusters) =
+        let (users_api, clusters_api) =
             (operator.api::<KeyValueUser>(scope), operator.api::<KeyValueCluster>(scope));
         let all = ListParams::default();
-        match tokio::try_join!(of_users.list(&all), of_clusters.list(&all)) {
-            Ok((some_users, some_clusters)) => {
-                users.extend(some_users);
-                clusters.extend(some_clusters);
+        match tokio::try_join!(users_api.list(&all), clusters_api.list(&all)) {
+            Ok((listed_users, listed_clusters)) => {
+                users.extend(listed_users);
+                clusters.extend(listed_clusters);
             }
             Err(error) => {
                 tracing::warn!(
-                    error = explain(&error),
+                    error = describe_error(&error),
                     scope,
                     "cannot list KeyValueUsers; their permissions remain unchanged"
                 );
-                unread.insert(scope.unwrap_or_default());
+                unlisted_namespaces.insert(scope.unwrap_or_default());
             }
         }
     }
@@ -71,50 +74,60 @@ pub async fn look_after_users(operator: &Operator) -> bool {
         let namespace = cluster.namespace.clone().or_else(|| user.namespace()).unwrap_or_default();
         by_cluster.entry((namespace, cluster.name.clone())).or_default().push(user);
     }
-    let mut rounds = Vec::new();
+    let mut reconciles = Vec::new();
     for cluster in &clusters {
         let users = by_cluster.remove(&(cluster.namespace().unwrap_or_default(), cluster.name_any()));
-        let in_force = operator.users_in_force(cluster);
-        let round = Round { client: &operator.client, cluster, in_force, unread: &unread, now: Timestamp::now() };
-        rounds.push(async move {
-            round.look_after(users.unwrap_or_default()).await.unwrap_or_else(|error| {
+        let loaded = operator.loaded_users(cluster);
+        let reconciler = UserReconciler {
+            client: &operator.client,
+            cluster,
+            loaded,
+            unlisted_namespaces: &unlisted_namespaces,
+            now: Timestamp::now(),
+        };
+        reconciles.push(async move {
+            reconciler.reconcile(users.unwrap_or_default()).await.unwrap_or_else(|error| {
                 let cluster = cluster.name_any();
-                tracing::warn!(error = explain(&error), cluster, "cannot send the users to the nodes; will retry");
-                Found { waits: true, ..Found::default() }
+                tracing::warn!(
+                    error = describe_error(&error),
+                    cluster,
+                    "cannot send the users to the nodes; will retry"
+                );
+                UsersOutcome { is_pending: true, ..UsersOutcome::default() }
             })
         });
     }
-    let mut found = stream::iter(rounds).buffer_unordered(CLUSTERS_AT_ONCE_MAX);
-    let mut waits = false;
-    while let Some(found) = found.next().await {
-        waits |= found.waits;
-        for (user, verdict) in found.verdicts {
-            report(operator, &user, verdict.err().as_ref()).await;
+    let mut outcome = stream::iter(reconciles).buffer_unordered(CLUSTER_CONCURRENCY);
+    let mut is_pending = false;
+    while let Some(outcome) = outcome.next().await {
+        is_pending |= outcome.is_pending;
+        for (user, readiness) in outcome.readiness {
+            report_status(operator, &user, readiness.err().as_ref()).await;
         }
     }
-    by_cluster.retain(|(namespace, _), _| !unread.contains(namespace.as_str()));
+    by_cluster.retain(|(namespace, _), _| !unlisted_namespaces.contains(namespace.as_str()));
     for user in by_cluster.into_values().flatten() {
-        report(operator, &user, Some(&NotReady::missing(&user))).await;
+        report_status(operator, &user, Some(&UserNotReady::missing(&user))).await;
     }
-    waits
+    is_pending
 }
 
 /// Writes a user's status if it has changed, and publishes a warning for a problem that needs manual action.
-async fn report(operator: &Operator, user: &KeyValueUser, why: Option<&NotReady>) {
-    let now = status(user, why, Timestamp::now());
-    if user.status.as_ref() == Some(&now) {
+async fn report_status(operator: &Operator, user: &KeyValueUser, not_ready: Option<&UserNotReady>) {
+    let new_status = status(user, not_ready, Timestamp::now());
+    if user.status.as_ref() == Some(&new_status) {
         return;
     }
-    let before = user.status.iter().flat_map(|status| &status.conditions).map(|condition| &condition.message);
-    if let Some(why) =
-        why.filter(|why| !matches!(why, NotReady::Pending | NotReady::Paused | NotReady::Terminating))
-        && before.into_iter().all(|before| *before != why.to_string())
+    let previous = user.status.iter().flat_map(|status| &status.conditions).map(|condition| &condition.message);
+    if let Some(not_ready) = not_ready.filter(|not_ready| {
+        !matches!(not_ready, UserNotReady::Pending | UserNotReady::Paused | UserNotReady::Terminating)
+    }) && previous.into_iter().all(|previous| *previous != not_ready.to_string())
     {
-        operator.tell(user, &events::warning(why.code(), why.to_string())).await;
+        operator.publish_separate_event(user, &events::warning(not_ready.code(), not_ready.to_string())).await;
     }
-    if let Err(error) = store_status(&operator.client, user, &now).await {
+    if let Err(error) = apply_status(&operator.client, user, &new_status).await {
         tracing::warn!(
-            error = explain(&error),
+            error = describe_error(&error),
             user = user.name_any(),
             "cannot write the status of a KeyValueUser"
         );

@@ -57,11 +57,11 @@ use std::collections::BTreeMap;
 )]
 pub struct KeyValueClusterSpec {
     /// Number of nodes. You can change it with `kubectl scale kvc/NAME --replicas=5`. Scaling moves only the keys that must move.
-    #[serde(default = "three")]
+    #[serde(default = "default_three")]
     #[schemars(range(min = 1, max = 500))]
     pub replicas: i32,
     /// Replication factor (n): the number of distinct nodes that store each key. Can be changed online.
-    #[serde(default = "three")]
+    #[serde(default = "default_three")]
     #[schemars(range(min = 1, max = 15))]
     pub replication_factor: i32,
     /// Number of ring partitions (Q), a power of two. Can be increased online, which moves no data. Cannot be decreased.
@@ -144,7 +144,7 @@ pub struct KeyValueClusterSpec {
     pub redis: Option<Redis>,
     /// Whether to create a NetworkPolicy for the nodes. It opens the peer port to the cluster's own pods and the operator, the
     /// HTTP port to all pods, and the client ports to the sources in `networkPolicyPeers`.
-    #[serde(default = "yes")]
+    #[serde(default = "default_true")]
     pub network_policy: bool,
     /// Sources that may connect to the Redis and gRPC ports, in the format of a NetworkPolicy's `from`. If you set it, clients
     /// outside Kubernetes need an `ipBlock` entry. If unset, all pods in all namespaces may connect; and if `spec.service.type`
@@ -197,7 +197,7 @@ pub struct Consistency {
 pub struct Storage {
     /// Size of each volume, such as `10Gi`. The minimum is 512Mi. Can be increased if the storage class allows volume expansion.
     /// Cannot be decreased.
-    #[serde(default = "default_size", deserialize_with = "amount")]
+    #[serde(default = "default_size", deserialize_with = "deserialize_quantity")]
     #[schemars(with = "Quantity")]
     #[x_kube(
         validation = Rule::new("isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('512Mi')) >= 0")
@@ -277,7 +277,7 @@ pub struct Auth {
     #[schemars(length(min = 1, max = 253))]
     pub secret_name: Option<String>,
     /// Key of the Secret that holds the users, in Redis ACL file format, such as `user app on >secret ~app:* +@all`.
-    #[serde(default = "users_key")]
+    #[serde(default = "default_users_key")]
     #[schemars(length(min = 1, max = 253))]
     pub key: String,
     /// Additions to the Secret `NAME-user`, which exists unless `secretName` is set.
@@ -364,11 +364,11 @@ pub struct IssuerRef {
     #[schemars(length(min = 1, max = 253))]
     pub name: String,
     /// Kind of the issuer: `Issuer` (in the cluster's namespace), `ClusterIssuer`, or the kind of an external issuer.
-    #[serde(default = "issuer")]
+    #[serde(default = "default_issuer_kind")]
     #[schemars(length(min = 1, max = 63))]
     pub kind: String,
     /// API group of the issuer.
-    #[serde(default = "cert_manager")]
+    #[serde(default = "default_issuer_group")]
     #[schemars(length(min = 1, max = 253))]
     pub group: String,
 }
@@ -443,7 +443,7 @@ impl Default for Auth {
         Self {
             mode: AuthMode::Required,
             secret_name: None,
-            key: users_key(),
+            key: default_users_key(),
             secret_template: None,
             namespaces: Vec::new(),
         }
@@ -463,15 +463,15 @@ impl Default for Storage {
 }
 
 /// Deserializes a quantity from a string or a plain number, as Kubernetes does.
-fn amount<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+fn deserialize_quantity<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     Quantity::deserialize(deserializer).map(|quantity| quantity.0)
 }
 
-fn yes() -> bool {
+fn default_true() -> bool {
     true
 }
 
-fn three() -> i32 {
+fn default_three() -> i32 {
     3
 }
 
@@ -479,15 +479,15 @@ fn default_partitions() -> i32 {
     1024
 }
 
-fn issuer() -> String {
+fn default_issuer_kind() -> String {
     "Issuer".to_owned()
 }
 
-fn cert_manager() -> String {
+fn default_issuer_group() -> String {
     "cert-manager.io".to_owned()
 }
 
-fn users_key() -> String {
+fn default_users_key() -> String {
     "users.acl".to_owned()
 }
 

@@ -1,7 +1,7 @@
 //! The status of a `KeyValueCluster`.
 
 use super::{BackupStatus, JobStatus, KeyValueCluster, RequestStatus, RestoreStatus};
-use annulus_planner::GIVE_UP;
+use annulus_planner::GIVE_UP_ANNOTATION;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::ResourceExt;
 use schemars::JsonSchema;
@@ -218,17 +218,17 @@ impl KeyValueCluster {
     /// Returns the incarnations whose data an administrator has abandoned with the `annulus.dev/give-up` annotation.
     #[must_use]
     pub fn given_up(&self) -> BTreeSet<Uuid> {
-        let named = self.annotations().get(GIVE_UP).map(String::as_str).unwrap_or_default();
-        named.split(',').filter_map(|incarnation| Uuid::parse_str(incarnation.trim()).ok()).collect()
+        let listed = self.annotations().get(GIVE_UP_ANNOTATION).map(String::as_str).unwrap_or_default();
+        listed.split(',').filter_map(|incarnation| Uuid::parse_str(incarnation.trim()).ok()).collect()
     }
 
     /// Returns the data loss that the status reports, unless an administrator has since confirmed it.
     #[must_use]
     pub fn lost_data(&self) -> Option<&LostData> {
         let (lost, given_up) = (self.status.as_ref()?.lost_data.as_ref()?, self.given_up());
-        let is_given_up = |incarnation: Uuid| given_up.contains(&incarnation);
-        let mut named = lost.incarnations.iter().filter_map(|text| Uuid::parse_str(text).ok());
-        (!named.all(is_given_up)).then_some(lost)
+        let is_abandoned = |incarnation: Uuid| given_up.contains(&incarnation);
+        let mut listed = lost.incarnations.iter().filter_map(|text| Uuid::parse_str(text).ok());
+        (!listed.all(is_abandoned)).then_some(lost)
     }
 
     /// Returns when the unconfirmed data loss was detected.
@@ -251,20 +251,5 @@ impl KeyValueCluster {
             times.is_some_and(|(finished, lost)| finished.0 <= lost.0)
         };
         lost.last_backup.clone().or_else(|| last.filter(is_from_before))
-    }
-}
-
-impl KeyValueClusterStatus {
-    /// Fills in each renamed field under both its old and its new name, because the release that wrote the status may have set
-    /// only one.
-    #[must_use]
-    pub fn of_any_release(mut self) -> Self {
-        let running = self.rebalance.as_mut().map(|running| (&mut running.target_epoch, &mut running.since));
-        let last = self.last_rebalance.as_mut().map(|last| (&mut last.target_epoch, &mut last.since));
-        for (target_epoch, since) in running.into_iter().chain(last) {
-            let known = (*target_epoch).max(*since);
-            (*target_epoch, *since) = (known, known);
-        }
-        self
     }
 }

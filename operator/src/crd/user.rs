@@ -65,12 +65,12 @@ pub struct PasswordSource {
     #[schemars(length(min = 1, max = 253))]
     pub secret_name: String,
     /// The key that holds the password.
-    #[serde(default = "password")]
+    #[serde(default = "default_password_key")]
     #[schemars(length(min = 1, max = 253))]
     pub key: String,
 }
 
-fn password() -> String {
+fn default_password_key() -> String {
     "password".to_owned()
 }
 

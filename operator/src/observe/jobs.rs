@@ -2,8 +2,10 @@
 
 mod state;
 
-use super::{ObserveError, failed};
-use crate::build::{self, BUILT_FROM, CLUSTER, CLUSTER_UID, GUEST_OF, PROGRESS_PORT, TASK};
+use super::{ObserveError, read_error};
+use crate::build::{
+    self, CLUSTER_LABEL, CLUSTER_UID_LABEL, FINGERPRINT_ANNOTATION, GUEST_OF_LABEL, PROGRESS_PORT, TASK_LABEL,
+};
 use crate::crd::{JobStatus, KeyValueCluster};
 use crate::ownership;
 use bytes::Bytes;
@@ -24,13 +26,13 @@ use tokio::net::TcpStream;
 /// Maximum size of a pod's progress report, in bytes.
 const PROGRESS_BYTES_MAX: usize = 16 << 10;
 /// The pod label with the name of its Job.
-const JOB_NAME: &str = "batch.kubernetes.io/job-name";
+const JOB_NAME_LABEL: &str = "batch.kubernetes.io/job-name";
 /// The pod label with the UID of its Job.
-const JOB_UID: &str = "batch.kubernetes.io/controller-uid";
+const JOB_UID_LABEL: &str = "batch.kubernetes.io/controller-uid";
 
 /// The observed state of a Job.
 #[derive(Clone, Debug, Default)]
-pub struct SeenJob {
+pub struct ObservedJob {
     /// Name of the Job.
     pub name: String,
     /// UID of the Job.
@@ -38,38 +40,38 @@ pub struct SeenJob {
     /// The task: `backup`, `restore` or `backups`.
     pub task: String,
     /// Whether this is a one-off Job from the spec, as opposed to a scheduled backup or a request.
-    pub once: bool,
+    pub is_one_off: bool,
     /// Progress of the Job.
     pub status: JobStatus,
     /// Whether the Job marks its backup as taken after data loss.
-    pub knows_loss: bool,
+    pub marks_data_loss: bool,
     /// Whether the host of its pod is lost. The Job then never finishes, and blocks later backups.
     pub is_lost: bool,
     /// Whether its pod reported its progress in this reconcile. `None` if no pod is running.
     pub is_reachable: Option<bool>,
 }
 
-impl SeenJob {
+impl ObservedJob {
     /// Returns the state of a Job that was just created.
     #[must_use]
-    pub fn made(name: String) -> Self {
+    pub fn just_created(name: String) -> Self {
         let status =
             JobStatus { job: name.clone(), message: Some("it has no pod yet".to_owned()), ..JobStatus::default() };
-        Self { name, status, knows_loss: true, ..Self::default() }
+        Self { name, status, marks_data_loss: true, ..Self::default() }
     }
 }
 
 /// The observed backup and restore objects of a cluster.
 #[derive(Clone, Debug, Default)]
-pub struct SeenJobs {
+pub struct ObservedJobs {
     /// The Jobs.
-    pub jobs: Vec<SeenJob>,
+    pub jobs: Vec<ObservedJob>,
     /// Names of the Jobs, including deleted ones, with a pod that may still write to the cluster.
     pub restoring: Vec<String>,
     /// `Some` if the `CronJob` exists, with its fingerprint if it has one.
     pub cron_job: Option<Option<String>>,
     /// Jobs that an earlier cluster with the same name left behind, by name and UID.
-    pub left: Vec<(String, String)>,
+    pub leftover: Vec<(String, String)>,
 }
 
 /// Reads a cluster's Jobs, and queries the progress of each running pod with `timeout`.
@@ -80,75 +82,77 @@ pub async fn jobs(
     client: &Client,
     cluster: &KeyValueCluster,
     timeout: Duration,
-) -> Result<SeenJobs, ObserveError> {
+) -> Result<ObservedJobs, ObserveError> {
     let (name, namespace) = (cluster.name_any(), cluster.namespace().unwrap_or_default());
     let uid = cluster.uid().unwrap_or_default();
     let jobs: Api<Job> = Api::namespaced(client.clone(), &namespace);
     let cron_jobs: Api<CronJob> = Api::namespaced(client.clone(), &namespace);
     let pods: Api<Pod> = Api::namespaced(client.clone(), &namespace);
-    let of_cluster = ListParams::default().labels(&format!("{CLUSTER}={name},{TASK}"));
-    let guests = ListParams::default().labels(&format!("{CLUSTER_UID}={uid},{GUEST_OF}={name}"));
+    let cluster_selector = ListParams::default().labels(&format!("{CLUSTER_LABEL}={name},{TASK_LABEL}"));
+    let guests = ListParams::default().labels(&format!("{CLUSTER_UID_LABEL}={uid},{GUEST_OF_LABEL}={name}"));
     let cron_job_name = build::cron_job_name(&name);
-    let (jobs, pods, cron_job) =
-        tokio::try_join!(jobs.list(&of_cluster), pods.list(&guests), cron_jobs.get_metadata_opt(&cron_job_name),)
-            .map_err(failed("Jobs and CronJobs"))?;
+    let (jobs, pods, cron_job) = tokio::try_join!(
+        jobs.list(&cluster_selector),
+        pods.list(&guests),
+        cron_jobs.get_metadata_opt(&cron_job_name),
+    )
+    .map_err(read_error("Jobs and CronJobs"))?;
     let cron_job = cron_job.filter(|found| ownership::may_write(cluster, "CronJob", &found.metadata));
-    let is_own = |job: &Job| job.labels().get(CLUSTER_UID) == Some(&uid);
+    let is_own = |job: &Job| job.labels().get(CLUSTER_UID_LABEL) == Some(&uid);
     let (jobs, others): (Vec<Job>, Vec<Job>) = jobs.items.into_iter().partition(is_own);
-    let left = others.iter().filter(|job| ownership::stayed_behind(cluster, &job.metadata));
-    let left = left.map(|job| (job.name_any(), job.uid().unwrap_or_default())).collect();
-    let seen = jobs.iter().filter(|job| job.metadata.deletion_timestamp.is_none()).map(|job| {
+    let leftover = others.iter().filter(|job| ownership::is_leftover(cluster, &job.metadata));
+    let leftover = leftover.map(|job| (job.name_any(), job.uid().unwrap_or_default())).collect();
+    let observed = jobs.iter().filter(|job| job.metadata.deletion_timestamp.is_none()).map(|job| {
         let pod = newest_pod(job, &pods.items);
         let now = Timestamp::now();
         async move {
-            let told = match pod.and_then(address) {
-                Some(ip) => tokio::time::timeout(timeout, progress(ip)).await.ok().flatten(),
+            let reported = match pod.and_then(running_ip) {
+                Some(ip) => tokio::time::timeout(timeout, fetch_progress(ip)).await.ok().flatten(),
                 None => None,
             };
-            let once = ownership::controls(cluster, &job.metadata)
+            let is_one_off = ownership::controls(cluster, &job.metadata)
                 && job.spec.as_ref().is_some_and(|spec| spec.ttl_seconds_after_finished.is_none());
-            SeenJob {
+            ObservedJob {
                 name: job.name_any(),
                 uid: job.uid().unwrap_or_default(),
-                task: job.labels().get(TASK).cloned().unwrap_or_default(),
-                once,
-                knows_loss: build::knows_loss(job),
-                is_reachable: pod.and_then(address).map(|_| told.is_some()),
-                status: state::status(job, pod, told, now),
+                task: job.labels().get(TASK_LABEL).cloned().unwrap_or_default(),
+                is_one_off,
+                marks_data_loss: build::marks_data_loss(job),
+                is_reachable: pod.and_then(running_ip).map(|_| reported.is_some()),
+                status: state::status(job, pod, reported, now),
                 is_lost: pod.is_some_and(|pod| state::is_lost(pod, now)),
             }
         }
     });
-    let restoring = pods
-        .items
-        .iter()
-        .filter(|pod| pod.labels().get(TASK).is_some_and(|task| task == "restore") && !state::has_ended(pod));
+    let restoring = pods.items.iter().filter(|pod| {
+        pod.labels().get(TASK_LABEL).is_some_and(|task| task == "restore") && !state::has_ended(pod)
+    });
     let restoring = restoring.filter_map(|pod| {
-        let (name, uid) = (pod.labels().get(JOB_NAME)?, pod.labels().get(JOB_UID));
+        let (name, uid) = (pod.labels().get(JOB_NAME_LABEL)?, pod.labels().get(JOB_UID_LABEL));
         // The pod's Job may have been deleted and recreated. The suffix keeps the name distinct from that of any existing Job.
-        let is_there = jobs.iter().any(|job| job.metadata.uid.as_ref() == uid);
-        Some(if is_there { name.clone() } else { format!("{name} (deleted)") })
+        let job_exists = jobs.iter().any(|job| job.metadata.uid.as_ref() == uid);
+        Some(if job_exists { name.clone() } else { format!("{name} (deleted)") })
     });
     let restoring = restoring.collect();
-    let built_from = |found: &ObjectMeta| found.annotations.as_ref()?.get(BUILT_FROM).cloned();
-    let cron_job = cron_job.map(|found| built_from(&found.metadata));
-    Ok(SeenJobs { jobs: join_all(seen).await, restoring, cron_job, left })
+    let fingerprint = |found: &ObjectMeta| found.annotations.as_ref()?.get(FINGERPRINT_ANNOTATION).cloned();
+    let cron_job = cron_job.map(|found| fingerprint(&found.metadata));
+    Ok(ObservedJobs { jobs: join_all(observed).await, restoring, cron_job, leftover })
 }
 
 fn newest_pod<'a>(job: &Job, pods: &'a [Pod]) -> Option<&'a Pod> {
     // Match by UID, because a deleted Job with the same name may have left a pod behind.
-    let own = pods.iter().filter(|pod| pod.labels().get(JOB_UID) == job.metadata.uid.as_ref());
+    let own = pods.iter().filter(|pod| pod.labels().get(JOB_UID_LABEL) == job.metadata.uid.as_ref());
     own.max_by_key(|pod| pod.metadata.creation_timestamp.as_ref().map(|time| time.0))
 }
 
 /// Returns the IP address of a pod, if it is running.
-fn address(pod: &Pod) -> Option<IpAddr> {
+fn running_ip(pod: &Pod) -> Option<IpAddr> {
     let status = pod.status.as_ref().filter(|status| status.phase.as_deref() == Some("Running"))?;
     status.pod_ip.as_ref()?.parse().ok()
 }
 
 /// Fetches a pod's progress report.
-async fn progress(ip: IpAddr) -> Option<JobStatus> {
+async fn fetch_progress(ip: IpAddr) -> Option<JobStatus> {
     let stream = TcpStream::connect(SocketAddr::new(ip, PROGRESS_PORT)).await.ok()?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.ok()?;
     let request = http::Request::get("/progress").header(http::header::HOST, ip.to_string());

@@ -1,28 +1,28 @@
 //! Observes a cluster: its objects, its pods, and the status of each node. Decisions are based on live reads, not on watch
 //! caches.
 
-mod answers;
 mod jobs;
+mod node_status;
 mod objects;
 mod released;
 mod stable;
 mod stranded;
-mod strays;
-mod troubles;
+mod unlabelled;
+mod warnings;
 
-pub use answers::ask;
-pub use jobs::{SeenJob, SeenJobs, jobs};
-pub use released::{LeftVolumes, unclaimed};
+pub use jobs::{ObservedJob, ObservedJobs, jobs};
+pub use node_status::query_node;
+pub use released::{LeftoverVolumes, unclaimed};
 pub use stable::StableObjects;
 pub use stranded::StrandedSince;
 
-use crate::api_server::explain;
-use crate::build::{self, BUILT_FROM, Built};
+use crate::api_server::describe_error;
+use crate::build::{self, DesiredObjects, FINGERPRINT_ANNOTATION};
 use crate::crd::{JobStatus, KeyValueCluster, LostData};
-use crate::nodes::GrpcNodes;
+use crate::nodes::NodeClient;
 use crate::ownership;
-use crate::refusal::Refusals;
-use annulus_planner::{LastBackup, Loss, Objects, Observed, Reason, StoredRing, Volume, Workload};
+use crate::rejection::Rejections;
+use annulus_planner::{LastBackup, Loss, ObjectsState, Observed, Reason, StoredRing, Volume, Workload};
 use annulus_proto::v1::SignedRing;
 use dynamo::ring;
 use k8s_openapi::api::apps::v1::StatefulSet;
@@ -36,10 +36,10 @@ use uuid::Uuid;
 
 /// A read failed. Nothing was changed, and the failure implies nothing about the cluster's state.
 #[derive(Debug, thiserror::Error)]
-#[error("reading {what} failed: {}", explain(source))]
+#[error("reading {target} failed: {}", describe_error(source))]
 pub struct ObserveError {
     /// The objects that were being read.
-    pub what: &'static str,
+    pub target: &'static str,
     /// The underlying error.
     #[source]
     pub source: kube::Error,
@@ -55,7 +55,7 @@ impl ObserveError {
 
 /// The observed state of a cluster, for the planner and the later steps of a reconciliation.
 #[derive(Debug)]
-pub struct Seen {
+pub struct Snapshot {
     /// The planner's input.
     pub observed: Observed,
     /// The existing `StatefulSet`.
@@ -63,7 +63,7 @@ pub struct Seen {
     /// The existing PVCs.
     pub claims: Vec<PersistentVolumeClaim>,
     /// Problems of nodes that may still be responding, to report in the status.
-    pub troubles: Vec<Reason>,
+    pub problems: Vec<Reason>,
     /// Size of the largest volume.
     pub volume_size: Option<Quantity>,
     /// Whether the check for permanently unreachable volumes succeeded.
@@ -71,23 +71,23 @@ pub struct Seen {
     /// The `PersistentVolume` of each responding node, by incarnation.
     pub volumes_in_use: BTreeMap<Uuid, String>,
     /// Volumes that an earlier cluster with this name left behind.
-    pub left: LeftVolumes,
+    pub leftover: LeftoverVolumes,
     /// Whether a CA rotation is in progress.
-    pub authority_is_new: bool,
+    pub is_rotating_ca: bool,
     /// The observations that later reconciliations may reuse.
     pub stable: StableObjects,
     /// Objects in which the operator's fields were edited, each with the editor's field manager.
     pub edited: Vec<(String, String)>,
     /// Whether the default user's Secret has the right owners, so that it lasts as long as the volumes.
-    user_kept: bool,
+    has_user_secret_owners: bool,
 }
 
-impl Seen {
+impl Snapshot {
     /// Returns the size in the `StatefulSet`'s claim template, which is immutable. If there is no `StatefulSet` yet, returns a
     /// size only if the template must request less than the spec, to match reserved volumes. Those are expanded later.
     #[must_use]
     pub fn claim_size(&self) -> Option<Quantity> {
-        let Some(stateful_set) = &self.stateful_set else { return self.left.reserved_size.clone() };
+        let Some(stateful_set) = &self.stateful_set else { return self.leftover.reserved_size.clone() };
         let templates = stateful_set.spec.as_ref()?.volume_claim_templates.as_ref()?;
         let requests = templates.first()?.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
         requests.get("storage").cloned()
@@ -95,114 +95,120 @@ impl Seen {
 
     /// Compares the observed objects with the desired ones, ignoring those that the API server rejects. A `NetworkPolicy` that is
     /// no longer desired also counts as a difference.
-    pub fn compare(&mut self, built: &Built, refusals: &Refusals) {
-        let (mut wanted, mut found) = (built.fingerprints(), self.stable.fingerprints());
-        let fingerprint =
-            |set: &StatefulSet| (("StatefulSet", set.name_any()), set.annotations().get(BUILT_FROM).cloned());
+    pub fn compare(&mut self, desired_objects: &DesiredObjects, rejections: &Rejections) {
+        let (mut desired, mut found) = (desired_objects.fingerprints(), self.stable.fingerprints());
+        let fingerprint = |set: &StatefulSet| {
+            (("StatefulSet", set.name_any()), set.annotations().get(FINGERPRINT_ANNOTATION).cloned())
+        };
         found.extend(self.stateful_set.as_ref().map(fingerprint));
-        for fingerprints in [&mut wanted, &mut found] {
-            fingerprints.retain(|(kind, name), _| !refusals.has(kind, name));
+        for fingerprints in [&mut desired, &mut found] {
+            fingerprints.retain(|(kind, name), _| !rejections.contains(kind, name));
         }
-        self.edited = self.stable.edited(built);
-        self.edited
-            .retain(|(object, _)| !object.split_once(' ').is_some_and(|(kind, name)| refusals.has(kind, name)));
-        let same = (self.user_kept || built.user_secret.is_none()) && wanted == found && self.edited.is_empty();
-        self.observed.objects = if same { Objects::Current } else { Objects::Differ };
+        self.edited = self.stable.edited(desired_objects);
+        self.edited.retain(|(object, _)| {
+            !object.split_once(' ').is_some_and(|(kind, name)| rejections.contains(kind, name))
+        });
+        let is_current = (self.has_user_secret_owners || desired_objects.user_secret.is_none())
+            && desired == found
+            && self.edited.is_empty();
+        self.observed.objects = if is_current { ObjectsState::Current } else { ObjectsState::Outdated };
     }
 }
 
-/// Reads all inputs of the planner. Stable objects are taken from `earlier`, if it is given.
+/// Reads all inputs of the planner. Stable objects are taken from `cached`, if it is given.
 ///
 /// # Errors
 /// Fails with [`ObserveError`] if an API server request fails. An unresponsive node is an observation, not an error.
 pub async fn observe(
     client: &Client,
-    nodes: &GrpcNodes,
+    nodes: &NodeClient,
     cluster: &KeyValueCluster,
-    earlier: Option<&StableObjects>,
-) -> Result<Seen, ObserveError> {
+    cached: Option<&StableObjects>,
+) -> Result<Snapshot, ObserveError> {
     let (name, namespace) = (cluster.name_any(), cluster.namespace().unwrap_or_default());
     let known_epoch = known_epoch(cluster);
     let ((stateful_set, config_map, mut pods, claims), mut stable) =
-        tokio::try_join!(read(client, cluster), StableObjects::read(client, cluster, earlier))?;
+        tokio::try_join!(read_objects(client, cluster), StableObjects::read(client, cluster, cached))?;
     let uid = cluster.uid().unwrap_or_default();
-    let runs_for_another = |pod: &mut Pod| ownership::runs_for(pod).is_some_and(|other| *other != uid);
-    let predecessors = pods.extract_if(.., runs_for_another).map(|pod| pod.name_any()).collect();
+    let belongs_to_other_cluster =
+        |pod: &mut Pod| ownership::pod_cluster_uid(pod).is_some_and(|other| *other != uid);
+    let predecessors = pods.extract_if(.., belongs_to_other_cluster).map(|pod| pod.name_any()).collect();
     stable.add_zones(client, cluster, &pods).await?;
-    let left_workload = stateful_set.as_ref().filter(|found| ownership::stayed_behind(cluster, &found.metadata));
-    let left_workload = left_workload.map(|found| objects::left_workload(found, &claims));
+    let orphaned_workload = stateful_set.as_ref().filter(|found| ownership::is_leftover(cluster, &found.metadata));
+    let orphaned_workload = orphaned_workload.map(|found| objects::orphaned_workload(found, &claims));
     let stateful_set = stateful_set.filter(|found| ownership::controls(cluster, &found.metadata));
 
-    let unlabelled = strays::unlabelled(client, cluster, stateful_set.as_ref(), &pods).await?;
-    let stored = stored(nodes, cluster, config_map.as_ref());
+    let unlabelled = unlabelled::unlabelled(client, cluster, stateful_set.as_ref(), &pods).await?;
+    let stored = stored_ring(nodes, cluster, config_map.as_ref());
     let now = Timestamp::now();
-    let mut seen_pods: Vec<_> = pods.iter().filter_map(|pod| objects::pod(&name, pod, &stable, now)).collect();
-    seen_pods.sort_by_key(|pod| pod.ordinal);
-    answers::ask_all(nodes, &mut seen_pods, &stored, known_epoch).await;
-    if let Err(error) = troubles::add(client, &namespace, &mut seen_pods, &claims).await {
+    let mut observed_pods: Vec<_> = pods.iter().filter_map(|pod| objects::pod(&name, pod, &stable, now)).collect();
+    observed_pods.sort_by_key(|pod| pod.ordinal);
+    node_status::query_nodes(nodes, &mut observed_pods, &stored, known_epoch).await;
+    if let Err(error) = warnings::append_warnings(client, &namespace, &mut observed_pods, &claims).await {
         tracing::warn!(%error, "cannot read all reasons why pods do not start");
     }
     let workload = match &stateful_set {
-        Some(found) => Some(workload(client, found, seen_pods.len(), now).await),
+        Some(found) => Some(workload(client, found, observed_pods.len(), now).await),
         None => None,
     };
-    let mut troubles = objects::troubles(&pods, &seen_pods, now);
+    let mut problems = objects::pod_problems(&pods, &observed_pods, now);
     let largest = cluster.spec.storage.max_size.as_ref().map_or(&cluster.spec.storage.size, |size| &size.0);
-    troubles.extend(claims.iter().filter_map(|claim| objects::growing(claim, largest)));
-    let (volumes, volumes_checked) = volumes(client, &name, &claims, &seen_pods).await;
-    let released = released::released(client, cluster, &stored, &seen_pods, &claims).await?;
-    let begins = begins(&stored, known_epoch, stateful_set.is_some(), &seen_pods);
-    let left = released::left(client, cluster, begins, earlier.is_none()).await?;
-    let volumes_in_use = released::in_use(&pods, &seen_pods, &claims);
+    problems.extend(claims.iter().filter_map(|claim| objects::expansion_reason(claim, largest)));
+    let (volumes, volumes_checked) = volumes(client, &name, &claims, &observed_pods).await;
+    let released = released::released(client, cluster, &stored, &observed_pods, &claims).await?;
+    let is_being_created = is_being_created(&stored, known_epoch, stateful_set.is_some(), &observed_pods);
+    let leftover = released::leftover(client, cluster, is_being_created, cached.is_none()).await?;
+    let volumes_in_use = released::in_use(&pods, &observed_pods, &claims);
     let observed = Observed {
-        objects: Objects::Differ,
+        objects: ObjectsState::Outdated,
         workload,
-        pods: seen_pods,
+        pods: observed_pods,
         volumes,
         stored,
         known_epoch,
-        published_just_now: false,
+        published_recently: false,
         unlabelled,
         predecessors,
-        left_workload,
+        orphaned_workload,
         loss: loss(cluster),
         last_backup: last_backup(cluster),
-        given_up: cluster.given_up(),
+        abandoned: cluster.given_up(),
         released,
     };
-    let user_kept = stable.user_owners() == Some(&build::user_owners(cluster, &observed.volumes));
-    Ok(Seen {
-        authority_is_new: nodes.credentials.as_ref().is_some_and(|credentials| credentials.authority_is_new),
+    let has_user_secret_owners =
+        stable.user_secret_owners() == Some(&build::user_secret_owners(cluster, &observed.volumes));
+    Ok(Snapshot {
+        is_rotating_ca: nodes.credentials.as_ref().is_some_and(|credentials| credentials.is_rotating_ca),
         observed,
         stateful_set,
         volume_size: objects::volume_size(&claims),
         claims,
-        troubles,
+        problems,
         volumes_checked,
         volumes_in_use,
-        left,
+        leftover,
         stable,
         edited: Vec::new(),
-        user_kept,
+        has_user_secret_owners,
     })
 }
 
 type FoundObjects = (Option<StatefulSet>, Option<ConfigMap>, Vec<Pod>, Vec<PersistentVolumeClaim>);
 
 /// Reads a cluster's `StatefulSet`, ring `ConfigMap`, pods and PVCs.
-async fn read(client: &Client, cluster: &KeyValueCluster) -> Result<FoundObjects, ObserveError> {
+async fn read_objects(client: &Client, cluster: &KeyValueCluster) -> Result<FoundObjects, ObserveError> {
     let (name, namespace) = (cluster.name_any(), cluster.namespace().unwrap_or_default());
-    let of_cluster = ListParams::default().labels(&build::selector_text(&name));
+    let cluster_selector = ListParams::default().labels(&build::selector_string(&name));
     let stateful_sets: Api<StatefulSet> = Api::namespaced(client.clone(), &namespace);
     let config_maps: Api<ConfigMap> = Api::namespaced(client.clone(), &namespace);
     let pods: Api<Pod> = Api::namespaced(client.clone(), &namespace);
     let claims: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), &namespace);
     let ring_name = build::ring_config_map_name(&name);
     let (stateful_set, config_map, pods, claims) = tokio::try_join!(
-        async { stateful_sets.get_opt(&name).await.map_err(failed("the StatefulSet")) },
-        async { config_maps.get_opt(&ring_name).await.map_err(failed("the ring's ConfigMap")) },
-        async { pods.list(&of_cluster).await.map_err(failed("pods")) },
-        async { claims.list(&of_cluster).await.map_err(failed("PVCs")) },
+        async { stateful_sets.get_opt(&name).await.map_err(read_error("the StatefulSet")) },
+        async { config_maps.get_opt(&ring_name).await.map_err(read_error("the ring's ConfigMap")) },
+        async { pods.list(&cluster_selector).await.map_err(read_error("pods")) },
+        async { claims.list(&cluster_selector).await.map_err(read_error("PVCs")) },
     )?;
     Ok((stateful_set, config_map, pods.items, claims.items))
 }
@@ -211,7 +217,7 @@ async fn read(client: &Client, cluster: &KeyValueCluster) -> Result<FoundObjects
 async fn workload(client: &Client, found: &StatefulSet, pods: usize, now: Timestamp) -> Workload {
     let mut workload = objects::workload(found, now);
     if pods < workload.replicas as usize {
-        match troubles::refused(client, found).await {
+        match warnings::pod_creation_error(client, found).await {
             Ok(refused) => workload.refused = refused,
             Err(error) => tracing::warn!(%error, "cannot read why pods are missing"),
         }
@@ -242,14 +248,19 @@ async fn volumes(
 }
 
 /// Returns whether the cluster is being created, with no evidence of an earlier ring.
-fn begins(stored: &StoredRing, known_epoch: u64, has_workload: bool, pods: &[annulus_planner::Pod]) -> bool {
-    let is_empty = |pod: &annulus_planner::Pod| pod.answer().is_some_and(|answer| answer.status.epoch == 0);
+fn is_being_created(
+    stored: &StoredRing,
+    known_epoch: u64,
+    has_workload: bool,
+    pods: &[annulus_planner::Pod],
+) -> bool {
+    let is_empty = |pod: &annulus_planner::Pod| pod.serving().is_some_and(|answer| answer.status.epoch == 0);
     match stored {
         _ if known_epoch > 0 => false,
         StoredRing::Missing => !has_workload || pods.iter().all(is_empty),
         // The operator crashed between creating the first ring and writing the status.
-        StoredRing::Held { ring, .. } => ring.epoch == 1,
-        StoredRing::Damaged { .. } => false,
+        StoredRing::Valid { ring, .. } => ring.epoch == 1,
+        StoredRing::Corrupt { .. } => false,
     }
 }
 
@@ -275,7 +286,7 @@ fn known_epoch(cluster: &KeyValueCluster) -> u64 {
 
 /// Returns the ring in the `ConfigMap`, but only if the operator signed it. Otherwise anyone who can write ConfigMaps could make
 /// the operator sign an arbitrary ring.
-fn stored(nodes: &GrpcNodes, cluster: &KeyValueCluster, config_map: Option<&ConfigMap>) -> StoredRing {
+fn stored_ring(nodes: &NodeClient, cluster: &KeyValueCluster, config_map: Option<&ConfigMap>) -> StoredRing {
     let Some(config_map) = config_map else {
         return StoredRing::Missing;
     };
@@ -286,7 +297,7 @@ fn stored(nodes: &GrpcNodes, cluster: &KeyValueCluster, config_map: Option<&Conf
         Some(signed) if !nodes.verify(&signed) => "its ring is not signed by the operator".to_owned(),
         Some(SignedRing { document, .. }) => match ring::from_json(&document) {
             Ok(ring) if Some(ring.cluster) == uid => {
-                return StoredRing::Held { ring: Box::new(ring), resource_version };
+                return StoredRing::Valid { ring: Box::new(ring), resource_version };
             }
             Ok(ring) => format!("it contains the ring of cluster {}", ring.cluster),
             Err(error) => error.to_string(),
@@ -295,9 +306,9 @@ fn stored(nodes: &GrpcNodes, cluster: &KeyValueCluster, config_map: Option<&Conf
     if !ownership::controls(cluster, &config_map.metadata) {
         return StoredRing::Missing;
     }
-    StoredRing::Damaged { resource_version, why }
+    StoredRing::Corrupt { resource_version, why }
 }
 
-fn failed(what: &'static str) -> impl Fn(kube::Error) -> ObserveError {
-    move |source| ObserveError { what, source }
+fn read_error(target: &'static str) -> impl Fn(kube::Error) -> ObserveError {
+    move |source| ObserveError { target, source }
 }

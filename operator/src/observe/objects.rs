@@ -1,10 +1,13 @@
-//! Converts Kubernetes objects to the planner's types.
+//! Converts Kubernetes objects to the planner's types, in which a `StatefulSet` is called a workload.
 
 use super::stable::StableObjects;
-use crate::build::{CLUSTER_UID, PEER_PORT, PROVEN, REPLICAS, RESP_PORT, RETRIED, node_address};
+use crate::build::{
+    CLUSTER_UID_LABEL, PEER_PORT, PROVEN_ANNOTATION, REPLICAS_ANNOTATION, RESP_PORT, RETRIED_ANNOTATION,
+    node_address,
+};
 use crate::quantity;
 use crate::validate::NODE_CONTAINER;
-use annulus_planner::{LeftWorkload, Observation, Pod, Reason, Volume, Workload};
+use annulus_planner::{Observation, OrphanedWorkload, Pod, Reason, Volume, Workload};
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{self, ContainerStatus, PersistentVolumeClaim, PodStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -14,38 +17,38 @@ use kube::ResourceExt;
 use uuid::Uuid;
 
 /// Maximum length of the excerpt from a container's termination message, in bytes.
-const LAST_WORDS_BYTES_MAX: usize = 300;
+const EXIT_MESSAGE_BYTES_MAX: usize = 300;
 /// If a pod still exists this long after its deletion deadline, its host is considered down.
 const OVERDUE_SECONDS: u64 = 30;
 /// Time within which a cleanly stopped node is expected to be up again, including an image pull.
 const STARTING_SECONDS_MAX: u64 = 120;
 /// How long an OOM kill of a node is reported.
-const KILL_TOLD_SECONDS: i64 = 600;
+const OOM_KILL_REPORT_SECONDS: i64 = 600;
 
 pub(super) fn workload(stateful_set: &StatefulSet, now: Timestamp) -> Workload {
     let annotations = stateful_set.annotations();
     let replicas = stateful_set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1);
     let status = stateful_set.status.as_ref();
     // Until the controller has observed this generation, its reported revision may be that of an older template.
-    let seen = status.and_then(|status| status.observed_generation) == stateful_set.metadata.generation;
-    let revision = status.and_then(|status| status.update_revision.clone()).filter(|_| seen);
-    let proven = annotations.get(PROVEN).map(String::as_str).unwrap_or_default();
+    let is_observed = status.and_then(|status| status.observed_generation) == stateful_set.metadata.generation;
+    let revision = status.and_then(|status| status.update_revision.clone()).filter(|_| is_observed);
+    let decommissioned = annotations.get(PROVEN_ANNOTATION).map(String::as_str).unwrap_or_default();
     Workload {
         replicas: u32::try_from(replicas).unwrap_or(0),
-        replicas_written: annotations.get(REPLICAS).and_then(|text| text.parse().ok()),
+        replicas_written: annotations.get(REPLICAS_ANNOTATION).and_then(|text| text.parse().ok()),
         revision: revision.unwrap_or_default(),
-        proven: proven.split(',').filter_map(|text| Uuid::parse_str(text).ok()).collect(),
+        decommissioned: decommissioned.split(',').filter_map(|text| Uuid::parse_str(text).ok()).collect(),
         resource_version: stateful_set.resource_version().unwrap_or_default(),
         refused: None,
         retried_seconds: annotations
-            .get(RETRIED)
+            .get(RETRIED_ANNOTATION)
             .and_then(|at| at.parse().ok())
             .map(|at: Timestamp| u64::try_from(now.as_second() - at.as_second()).unwrap_or(0)),
     }
 }
 
 /// Describes a `StatefulSet` that an earlier cluster left behind, and the PVCs that would be deleted with it.
-pub(super) fn left_workload(stateful_set: &StatefulSet, claims: &[PersistentVolumeClaim]) -> LeftWorkload {
+pub(super) fn orphaned_workload(stateful_set: &StatefulSet, claims: &[PersistentVolumeClaim]) -> OrphanedWorkload {
     let uid = stateful_set.uid().unwrap_or_default();
     let policy = stateful_set
         .spec
@@ -53,7 +56,7 @@ pub(super) fn left_workload(stateful_set: &StatefulSet, claims: &[PersistentVolu
         .and_then(|spec| spec.persistent_volume_claim_retention_policy.as_ref()?.when_deleted.clone());
     let is_owned = |claim: &PersistentVolumeClaim| claim.owner_references().iter().any(|owner| owner.uid == uid);
     let owned = claims.iter().filter(|claim| is_owned(claim) || claim.metadata.deletion_timestamp.is_some());
-    LeftWorkload {
+    OrphanedWorkload {
         deletes_claims: policy.is_some_and(|policy| policy == "Delete"),
         owned_claims: owned.map(ResourceExt::name_any).collect(),
         uid,
@@ -68,7 +71,7 @@ pub(super) fn pod(cluster: &str, pod: &v1::Pod, stable: &StableObjects, now: Tim
     let is_true = |kind| conditions.iter().any(|condition| condition.type_ == kind && condition.status == "True");
     let ready = is_true("Ready");
     // When a host stops reporting, Kubernetes clears `Ready` on its pods, but `ContainersReady` keeps its last value.
-    let is_cut_off = !ready && is_true("ContainersReady");
+    let is_host_unreachable = !ready && is_true("ContainersReady");
     let unscheduled = conditions.iter().find(|c| c.type_ == "PodScheduled" && c.status == "False");
     let unscheduled_since = unscheduled.and_then(|condition| condition.last_transition_time.as_ref());
     let seconds_since = |since: &Time| u64::try_from(now.as_second() - since.0.as_second()).unwrap_or(0);
@@ -78,8 +81,8 @@ pub(super) fn pod(cluster: &str, pod: &v1::Pod, stable: &StableObjects, now: Tim
     let address = |port| node_address(cluster, &namespace, &name, port);
     let host = pod.spec.as_ref().and_then(|spec| spec.node_name.as_ref());
     // The deadline by which the pod should have terminated.
-    let ends = pod.metadata.deletion_timestamp.as_ref();
-    let is_overdue = ends.is_some_and(|ends| seconds_since(ends) > OVERDUE_SECONDS);
+    let deadline = pod.metadata.deletion_timestamp.as_ref();
+    let is_overdue = deadline.is_some_and(|deadline| seconds_since(deadline) > OVERDUE_SECONDS);
     Some(Pod {
         ordinal,
         uid: pod.uid().unwrap_or_default(),
@@ -94,12 +97,12 @@ pub(super) fn pod(cluster: &str, pod: &v1::Pod, stable: &StableObjects, now: Tim
                 .metadata
                 .creation_timestamp
                 .as_ref()
-                .is_some_and(|made| seconds_since(made) < STARTING_SECONDS_MAX),
-        silent_host: host.filter(|_| is_overdue || is_cut_off).cloned(),
+                .is_some_and(|created| seconds_since(created) < STARTING_SECONDS_MAX),
+        unreachable_host: host.filter(|_| is_overdue || is_host_unreachable).cloned(),
         unscheduled_seconds: unscheduled_since.map(seconds_since),
         revision: pod.labels().get("controller-revision-hash").cloned().unwrap_or_default(),
         zone: host.and_then(|host| stable.zone(host)),
-        node: Observation::NoAnswer(why_silent(&status)),
+        node: Observation::Unreachable(unresponsive_message(&status)),
         name,
     })
 }
@@ -110,18 +113,18 @@ fn node_container(status: &PodStatus) -> Option<&ContainerStatus> {
 
 /// Explains from the pod's status why it does not respond: the kubelet's reason for a container that does not start, and the last
 /// termination message, if any.
-fn why_silent(status: &PodStatus) -> String {
+fn unresponsive_message(status: &PodStatus) -> String {
     let containers = status.init_container_statuses.iter().flatten().chain(node_container(status));
     let waiting = |container: &ContainerStatus| container.state.as_ref()?.waiting.clone();
     // Report only the first waiting container, because the later ones are merely waiting for it.
     if let Some(waiting) = containers.clone().find_map(waiting) {
         let reason = waiting.reason.as_deref().unwrap_or("waiting");
         let message = waiting.message.as_deref().unwrap_or_default();
-        let told = format!("{reason} {message}").trim().to_owned();
-        let last_words =
+        let summary = format!("{reason} {message}").trim().to_owned();
+        let exit_message =
             containers.filter_map(|container| container.last_state.as_ref()?.terminated.as_ref()).next_back();
-        let last_words = last_words.and_then(|ended| ended.message.as_deref()).map(last_words_of);
-        return last_words.map_or(told.clone(), |words| format!("{told}; it exited with: {words}"));
+        let exit_message = exit_message.and_then(|ended| ended.message.as_deref()).map(message_tail);
+        return exit_message.map_or(summary.clone(), |words| format!("{summary}; it exited with: {words}"));
     }
     let unmet = status.conditions.iter().flatten().find(|condition| condition.status == "False");
     match unmet.and_then(|condition| condition.message.as_ref()) {
@@ -131,35 +134,35 @@ fn why_silent(status: &PodStatus) -> String {
 }
 
 /// Returns the end of a termination message, on one line.
-fn last_words_of(message: &str) -> String {
+fn message_tail(message: &str) -> String {
     let words: Vec<&str> = message.split_whitespace().collect();
     let mut bytes = 0;
     let kept = words.iter().rev().take_while(|word| {
         bytes += word.len() + 1;
-        bytes <= LAST_WORDS_BYTES_MAX
+        bytes <= EXIT_MESSAGE_BYTES_MAX
     });
     words[words.len() - kept.count()..].join(" ")
 }
 
 /// Returns the problems of pods that may still be responding: a recent OOM kill, or a full disk.
-pub(super) fn troubles(pods: &[v1::Pod], seen: &[Pod], now: Timestamp) -> Vec<Reason> {
-    let killed = pods.iter().filter(|pod| is_killed_for_memory(pod, now)).map(|pod| {
+pub(super) fn pod_problems(pods: &[v1::Pod], observed: &[Pod], now: Timestamp) -> Vec<Reason> {
+    let killed = pods.iter().filter(|pod| was_oom_killed(pod, now)).map(|pod| {
         let mut containers = pod.spec.iter().flat_map(|spec| &spec.containers);
         let node = containers.find(|container| container.name == NODE_CONTAINER);
         let limits = node.and_then(|node| node.resources.as_ref()?.limits.as_ref());
         let limit = limits.and_then(|limits| limits.get("memory")).map(|limit| limit.0.clone());
         Reason::OutOfMemory { pod: pod.name_any(), limit }
     });
-    let full = seen.iter().filter(|pod| pod.answer().is_some_and(|answer| answer.status.disk_full));
+    let full = observed.iter().filter(|pod| pod.serving().is_some_and(|answer| answer.status.disk_full));
     killed.chain(full.map(|pod| Reason::DiskFull { pod: pod.name.clone() })).collect()
 }
 
-fn is_killed_for_memory(pod: &v1::Pod, now: Timestamp) -> bool {
+fn was_oom_killed(pod: &v1::Pod, now: Timestamp) -> bool {
     let node = pod.status.as_ref().and_then(node_container);
     let states = node.into_iter().flat_map(|node| [&node.state, &node.last_state]).flatten();
     states.filter_map(|state| state.terminated.as_ref()).any(|ended| {
         let seconds = ended.finished_at.as_ref().map_or(0, |at| now.as_second() - at.0.as_second());
-        ended.reason.as_deref() == Some("OOMKilled") && seconds < KILL_TOLD_SECONDS
+        ended.reason.as_deref() == Some("OOMKilled") && seconds < OOM_KILL_REPORT_SECONDS
     })
 }
 
@@ -175,18 +178,26 @@ fn capacity(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
 
 /// Returns a wait reason if a volume has not yet been expanded to the size that its PVC requests. The target is capped at the
 /// spec's `size`: Kubernetes does not allow lowering a request back to the volume's capacity, so a PVC may keep requesting more.
-pub(super) fn growing(claim: &PersistentVolumeClaim, size: &str) -> Option<Reason> {
+pub(super) fn expansion_reason(claim: &PersistentVolumeClaim, size: &str) -> Option<Reason> {
     let requests = claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
     let (has, wanted) = (capacity(claim)?, requests.get("storage")?);
-    let enough = quantity::bytes(&wanted.0)?.min(quantity::bytes(size).unwrap_or(u128::MAX));
-    if quantity::bytes(&has.0)? >= enough {
+    let target_bytes = quantity::bytes(&wanted.0)?.min(quantity::bytes(size).unwrap_or(u128::MAX));
+    if quantity::bytes(&has.0)? >= target_bytes {
         return None;
     }
     let conditions = claim.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let told: Vec<_> = conditions.filter_map(|condition| condition.message.clone()).collect();
-    let why =
-        if told.is_empty() { "its storage class has not expanded it yet".to_owned() } else { told.join("; ") };
-    Some(Reason::VolumeGrowing { volume: claim.name_any(), has: has.0.clone(), wanted: wanted.0.clone(), why })
+    let messages: Vec<_> = conditions.filter_map(|condition| condition.message.clone()).collect();
+    let why = if messages.is_empty() {
+        "its storage class has not expanded it yet".to_owned()
+    } else {
+        messages.join("; ")
+    };
+    Some(Reason::VolumeGrowing {
+        volume: claim.name_any(),
+        size: has.0.clone(),
+        desired_size: wanted.0.clone(),
+        why,
+    })
 }
 
 pub(super) fn volume(cluster: &str, claim: &PersistentVolumeClaim) -> Option<Volume> {
@@ -201,10 +212,10 @@ pub(super) fn volume(cluster: &str, claim: &PersistentVolumeClaim) -> Option<Vol
         // A PVC in phase `Lost` also counts, because it was bound before.
         bound: phase != Some("Pending"),
         terminating: claim.metadata.deletion_timestamp.is_some(),
-        cluster: claim.labels().get(CLUSTER_UID).and_then(|uid| Uuid::parse_str(uid).ok()),
+        cluster: claim.labels().get(CLUSTER_UID_LABEL).and_then(|uid| Uuid::parse_str(uid).ok()),
         stranded: None,
         bytes: size.and_then(|size| quantity::bytes(&size.0)).unwrap_or(0),
-        has_bytes: capacity(claim).and_then(|size| quantity::bytes(&size.0)).unwrap_or(0),
+        actual_bytes: capacity(claim).and_then(|size| quantity::bytes(&size.0)).unwrap_or(0),
         name,
     })
 }
@@ -218,7 +229,7 @@ mod tests {
 
     #[test]
     fn host_is_unresponsive_if_pod_is_unready_but_its_containers_are_ready() {
-        let silent_host = |ready: &str, containers: &str| {
+        let unreachable_host = |ready: &str, containers: &str| {
             let conditions =
                 json!([{"type": "Ready", "status": ready}, {"type": "ContainersReady", "status": containers}]);
             let found = json!({
@@ -226,10 +237,10 @@ mod tests {
                 "status": {"conditions": conditions},
             });
             let found = from_value(found).unwrap();
-            pod("demo", &found, &StableObjects::default(), Timestamp::UNIX_EPOCH).unwrap().silent_host
+            pod("demo", &found, &StableObjects::default(), Timestamp::UNIX_EPOCH).unwrap().unreachable_host
         };
-        assert_eq!(silent_host("False", "True").as_deref(), Some("host"));
-        assert_eq!(silent_host("False", "False"), None, "the host says so itself");
-        assert_eq!(silent_host("True", "True"), None);
+        assert_eq!(unreachable_host("False", "True").as_deref(), Some("host"));
+        assert_eq!(unreachable_host("False", "False"), None, "the host is reporting, so it is up");
+        assert_eq!(unreachable_host("True", "True"), None);
     }
 }

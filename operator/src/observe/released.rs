@@ -1,6 +1,6 @@
 //! Finds `PersistentVolumes` without a PVC: those retained after their PVC was deleted, and those reserved for a future PVC.
 
-use super::{ObserveError, failed};
+use super::{ObserveError, read_error};
 use crate::crd::KeyValueCluster;
 use crate::quantity;
 use annulus_planner::{Pod, StoredRing};
@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 /// Volumes without a PVC that belonged to a cluster or are reserved for it, with their pod ordinals, oldest first.
 #[derive(Clone, Debug, Default)]
-pub struct Unclaimed(Vec<(u32, PersistentVolume)>);
+pub struct UnclaimedVolumes(Vec<(u32, PersistentVolume)>);
 
 /// Returns the released volumes that pods used before, by ordinal. The search runs only if a pod reports a different incarnation
 /// than the ring has. It finds nothing if the operator may not list volumes.
@@ -24,10 +24,10 @@ pub(super) async fn released(
     pods: &[Pod],
     claims: &[PersistentVolumeClaim],
 ) -> Result<BTreeMap<u32, String>, ObserveError> {
-    let StoredRing::Held { ring, .. } = stored else { return Ok(BTreeMap::new()) };
+    let StoredRing::Valid { ring, .. } = stored else { return Ok(BTreeMap::new()) };
     let lost = |pod: &Pod| {
         let mut members = ring.members.iter().filter(|member| member.name == pod.name && !member.gone);
-        let answer = pod.answer()?;
+        let answer = pod.serving()?;
         members
             .find(|member| member.incarnation != answer.incarnation)
             .map(|member| (pod.ordinal, member.incarnation))
@@ -38,8 +38,9 @@ pub(super) async fn released(
     }
     // Propagate a failure. Otherwise the planner would replace nodes whose volumes could still be rebound.
     let unclaimed = unclaimed(client, cluster).await?;
-    let found =
-        lost.into_iter().filter_map(|(ordinal, member)| Some((ordinal, unclaimed.of(cluster, ordinal, member)?)));
+    let found = lost
+        .into_iter()
+        .filter_map(|(ordinal, member)| Some((ordinal, unclaimed.volume_of_member(cluster, ordinal, member)?)));
     let volume = |claim: &PersistentVolumeClaim| claim.spec.as_ref().and_then(|spec| spec.volume_name.clone());
     let in_use: Vec<String> = claims.iter().filter_map(volume).collect();
     Ok(found.filter(|(_, volume)| !in_use.contains(volume)).collect())
@@ -47,56 +48,58 @@ pub(super) async fn released(
 
 /// Volumes that an earlier cluster with the same name left behind.
 #[derive(Clone, Debug, Default)]
-pub struct LeftVolumes {
+pub struct LeftoverVolumes {
     /// Volumes with that cluster's data, which this cluster did not adopt.
     pub names: Vec<String>,
     /// The maximum size that the initial PVCs may request, if volumes are reserved for them.
     pub reserved_size: Option<Quantity>,
 }
 
-/// Searches for an earlier cluster's volumes while this cluster is being created (`begins`). Afterwards, it only rechecks the
-/// volumes in the status, and only if `looks_around` is true.
-pub(super) async fn left(
+/// Returns the volumes that an earlier cluster left behind. It searches for them only while this cluster is being created. Later,
+/// it returns those in the status, and verifies them if `recheck` is true.
+pub(super) async fn leftover(
     client: &Client,
     cluster: &KeyValueCluster,
-    begins: bool,
-    looks_around: bool,
-) -> Result<LeftVolumes, ObserveError> {
+    is_being_created: bool,
+    recheck: bool,
+) -> Result<LeftoverVolumes, ObserveError> {
     let known: Vec<String> = cluster.status.iter().flat_map(|status| &status.left_volumes).cloned().collect();
-    if !begins && (known.is_empty() || !looks_around) {
-        return Ok(LeftVolumes { names: known, reserved_size: None });
+    if !is_being_created && (known.is_empty() || !recheck) {
+        return Ok(LeftoverVolumes { names: known, reserved_size: None });
     }
     let unclaimed = unclaimed(client, cluster).await?;
-    let names = match begins {
+    let names = match is_being_created {
         // A cluster that is restored from a backup ignores old volumes on purpose.
         true if cluster.spec.restore.is_some() => Vec::new(),
         true => unclaimed.newest(cluster.spec.replicas.unsigned_abs()).into_values().collect(),
         // Do not add other released volumes, because they may come from deleted PVCs of the current cluster.
-        false => unclaimed.among_left(known),
+        false => unclaimed.retain_unbound(known),
     };
-    Ok(LeftVolumes { names, reserved_size: unclaimed.reserved_size(&cluster.spec.storage.size) })
+    Ok(LeftoverVolumes { names, reserved_size: unclaimed.reserved_size(&cluster.spec.storage.size) })
 }
 
 /// Lists the cluster's volumes that have no PVC. Returns none if the operator may not list volumes.
 ///
 /// # Errors
 /// Fails with [`ObserveError`] if the API server request fails for another reason.
-pub async fn unclaimed(client: &Client, cluster: &KeyValueCluster) -> Result<Unclaimed, ObserveError> {
+pub async fn unclaimed(client: &Client, cluster: &KeyValueCluster) -> Result<UnclaimedVolumes, ObserveError> {
     let volumes: Api<PersistentVolume> = Api::all(client.clone());
-    match volumes.list(&ListParams::default()).await.map_err(failed("PersistentVolumes")) {
-        Ok(found) => {
-            Ok(Unclaimed::among(&cluster.namespace().unwrap_or_default(), &cluster.name_any(), found.items))
-        }
+    match volumes.list(&ListParams::default()).await.map_err(read_error("PersistentVolumes")) {
+        Ok(found) => Ok(UnclaimedVolumes::from_volumes(
+            &cluster.namespace().unwrap_or_default(),
+            &cluster.name_any(),
+            found.items,
+        )),
         Err(error) if error.is_forbidden() => {
             tracing::warn!(%error, "cannot check for PersistentVolumes released by deleted PVCs");
-            Ok(Unclaimed::default())
+            Ok(UnclaimedVolumes::default())
         }
         Err(error) => Err(error),
     }
 }
 
-impl Unclaimed {
-    fn among(namespace: &str, cluster: &str, volumes: Vec<PersistentVolume>) -> Self {
+impl UnclaimedVolumes {
+    fn from_volumes(namespace: &str, cluster: &str, volumes: Vec<PersistentVolume>) -> Self {
         let found = volumes.into_iter().filter_map(|volume| Some((ordinal(namespace, cluster, &volume)?, volume)));
         let mut found: Vec<_> = found.collect();
         found.sort_by_key(|(_, volume)| {
@@ -106,24 +109,29 @@ impl Unclaimed {
         Self(found)
     }
 
-    /// Returns the volume that a member used. This is the one recorded in the status, regardless of which volumes its pod has
-    /// used since. If an earlier release recorded none, it is the newest one for the pod.
-    fn of(&self, cluster: &KeyValueCluster, ordinal: u32, member: Uuid) -> Option<String> {
+    /// Returns the volume that the status records for a member, even if its pod has used other volumes since. Earlier releases
+    /// did not record volumes, so the fallback is the pod's newest volume.
+    fn volume_of_member(&self, cluster: &KeyValueCluster, ordinal: u32, member: Uuid) -> Option<String> {
         let member = member.to_string();
-        let noted =
-            cluster.status.iter().flat_map(|status| &status.volumes).find(|noted| noted.incarnation == member);
-        match noted {
-            Some(noted) => {
-                self.0.iter().any(|(_, volume)| volume.name_any() == noted.volume).then(|| noted.volume.clone())
-            }
+        let recorded = cluster
+            .status
+            .iter()
+            .flat_map(|status| &status.volumes)
+            .find(|recorded| recorded.incarnation == member);
+        match recorded {
+            Some(recorded) => self
+                .0
+                .iter()
+                .any(|(_, volume)| volume.name_any() == recorded.volume)
+                .then(|| recorded.volume.clone()),
             None => self.newest(ordinal + 1).remove(&ordinal),
         }
     }
 
     /// Filters `names` down to the volumes that still exist and have not been bound again.
-    fn among_left(&self, mut names: Vec<String>) -> Vec<String> {
-        let is_left = |volume: &PersistentVolume| is_in(volume, RELEASED) || is_in(volume, RESERVED);
-        names.retain(|name| self.0.iter().any(|(_, volume)| is_left(volume) && volume.name_any() == *name));
+    fn retain_unbound(&self, mut names: Vec<String>) -> Vec<String> {
+        let is_unbound = |volume: &PersistentVolume| has_phase(volume, RELEASED) || has_phase(volume, RESERVED);
+        names.retain(|name| self.0.iter().any(|(_, volume)| is_unbound(volume) && volume.name_any() == *name));
         names
     }
 
@@ -131,21 +139,21 @@ impl Unclaimed {
     /// they may never have held data.
     #[must_use]
     pub fn newest(&self, replicas: u32) -> BTreeMap<u32, String> {
-        let counts = |(ordinal, volume): &&(u32, PersistentVolume)| {
-            is_in(volume, RELEASED) || (is_in(volume, RESERVED) && *ordinal < replicas)
+        let is_relevant = |(ordinal, volume): &&(u32, PersistentVolume)| {
+            has_phase(volume, RELEASED) || (has_phase(volume, RESERVED) && *ordinal < replicas)
         };
-        self.0.iter().filter(counts).map(|(ordinal, volume)| (*ordinal, volume.name_any())).collect()
+        self.0.iter().filter(is_relevant).map(|(ordinal, volume)| (*ordinal, volume.name_any())).collect()
     }
 
-    /// Returns the size of the smallest reserved volume, if it is below `wanted`. Kubernetes would not bind it to a PVC that
+    /// Returns the size of the smallest reserved volume, if it is below `requested`. Kubernetes would not bind it to a PVC that
     /// requests more.
     #[must_use]
-    pub fn reserved_size(&self, wanted: &str) -> Option<Quantity> {
+    pub fn reserved_size(&self, requested: &str) -> Option<Quantity> {
         let size = |volume: &PersistentVolume| volume.spec.as_ref()?.capacity.as_ref()?.get("storage").cloned();
         let reserved =
-            self.0.iter().filter(|(_, volume)| is_in(volume, RESERVED)).filter_map(|(_, volume)| size(volume));
-        let least = reserved.min_by_key(|size| quantity::bytes(&size.0))?;
-        (quantity::bytes(&least.0)? < quantity::bytes(wanted)?).then_some(least)
+            self.0.iter().filter(|(_, volume)| has_phase(volume, RESERVED)).filter_map(|(_, volume)| size(volume));
+        let smallest = reserved.min_by_key(|size| quantity::bytes(&size.0))?;
+        (quantity::bytes(&smallest.0)? < quantity::bytes(requested)?).then_some(smallest)
     }
 }
 
@@ -154,7 +162,7 @@ const RELEASED: &str = "Released";
 const BOUND: &str = "Bound";
 const RESERVED: &str = "Available";
 
-fn is_in(volume: &PersistentVolume, phase: &str) -> bool {
+fn has_phase(volume: &PersistentVolume, phase: &str) -> bool {
     volume.status.as_ref().and_then(|status| status.phase.as_deref()) == Some(phase)
 }
 
@@ -163,34 +171,35 @@ fn is_in(volume: &PersistentVolume, phase: &str) -> bool {
 fn ordinal(namespace: &str, cluster: &str, volume: &PersistentVolume) -> Option<u32> {
     let spec = volume.spec.as_ref()?;
     let claim = spec.claim_ref.as_ref().filter(|claim| claim.namespace.as_deref() == Some(namespace))?;
-    let stays = spec.persistent_volume_reclaim_policy.as_deref() == Some("Retain")
-        && (is_in(volume, RELEASED) || is_in(volume, BOUND));
+    let is_retained = spec.persistent_volume_reclaim_policy.as_deref() == Some("Retain")
+        && (has_phase(volume, RELEASED) || has_phase(volume, BOUND));
     let ordinal =
         claim.name.as_ref()?.strip_prefix("data-")?.strip_prefix(cluster)?.strip_prefix('-')?.parse().ok();
-    ordinal.filter(|_| (stays || is_in(volume, RESERVED)) && volume.metadata.deletion_timestamp.is_none())
+    ordinal
+        .filter(|_| (is_retained || has_phase(volume, RESERVED)) && volume.metadata.deletion_timestamp.is_none())
 }
 
 /// Returns the `PersistentVolume` of each responding node, by incarnation.
 pub(super) fn in_use(
     pods: &[k8s_openapi::api::core::v1::Pod],
-    seen: &[Pod],
+    observed: &[Pod],
     claims: &[PersistentVolumeClaim],
 ) -> BTreeMap<Uuid, String> {
     let volume = |pod: &Pod| {
-        let made = pods.iter().find(|made| made.name_any() == pod.name)?.creation_timestamp()?;
+        let created = pods.iter().find(|created| created.name_any() == pod.name)?.creation_timestamp()?;
         let claim = claims.iter().find(|claim| claim.name_any() == format!("data-{}", pod.name))?;
         // A force-deleted node may still respond briefly after its PVC was recreated, so ignore a PVC that is newer than the pod.
-        let is_its_own = claim.creation_timestamp().is_some_and(|claimed| claimed <= made);
-        Some((pod.answer()?.incarnation, claim.spec.as_ref()?.volume_name.clone().filter(|_| is_its_own)?))
+        let is_older_than_pod = claim.creation_timestamp().is_some_and(|claimed| claimed <= created);
+        Some((pod.serving()?.incarnation, claim.spec.as_ref()?.volume_name.clone().filter(|_| is_older_than_pod)?))
     };
-    seen.iter().filter_map(volume).collect()
+    observed.iter().filter_map(volume).collect()
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use super::Unclaimed;
+    use super::UnclaimedVolumes;
     use crate::crd::KeyValueCluster;
     use k8s_openapi::api::core::v1::PersistentVolume;
     use serde_json::{from_value, json};
@@ -208,7 +217,7 @@ mod tests {
         .unwrap()
     }
 
-    fn unclaimed(namespace: &str) -> Unclaimed {
+    fn unclaimed(namespace: &str) -> UnclaimedVolumes {
         let volumes = vec![
             volume("newest", "data-demo-0", "Released", "Retain", 3),
             volume("older", "data-demo-0", "Released", "Retain", 2),
@@ -217,7 +226,7 @@ mod tests {
             volume("of-another", "data-demo-two-3", "Released", "Retain", 2),
             volume("reserved", "data-demo-3", "Available", "Retain", 4),
         ];
-        Unclaimed::among(namespace, "demo", volumes)
+        UnclaimedVolumes::from_volumes(namespace, "demo", volumes)
     }
 
     #[test]
@@ -232,15 +241,15 @@ mod tests {
     fn leftover_volumes_stay_listed_until_bound_or_deleted() {
         let known = ["older", "in-use", "goes", "reserved", "removed"].map(str::to_owned).to_vec();
         assert_eq!(
-            unclaimed("shop").among_left(known),
+            unclaimed("shop").retain_unbound(known),
             ["older", "reserved"],
-            "a newer one of the claim hides none"
+            "a newer volume of the same PVC does not hide an older one"
         );
     }
 
     #[test]
     fn claim_size_is_capped_at_the_size_of_reserved_volumes() {
-        let size = |wanted| unclaimed("shop").reserved_size(wanted).map(|size| size.0);
+        let size = |requested| unclaimed("shop").reserved_size(requested).map(|size| size.0);
         assert_eq!(size("10Gi").as_deref(), Some("4Gi"));
         assert_eq!(size("4Gi"), None);
         assert_eq!(unclaimed("other").reserved_size("10Gi"), None);
@@ -249,23 +258,27 @@ mod tests {
     #[test]
     fn volume_to_rebind_is_the_one_in_the_status() {
         let member = Uuid::from_u128(7);
-        let of = |noted: serde_json::Value| {
+        let volume_for = |recorded: serde_json::Value| {
             let cluster: KeyValueCluster = from_value(json!({
                 "apiVersion": "annulus.dev/v1alpha1", "kind": "KeyValueCluster", "metadata": {"name": "demo"},
-                "spec": {}, "status": {"volumes": noted},
+                "spec": {}, "status": {"volumes": recorded},
             }))
             .unwrap();
-            unclaimed("shop").of(&cluster, 0, member)
+            unclaimed("shop").volume_of_member(&cluster, 0, member)
         };
-        let noted =
+        let recorded =
             |volume: &str| json!([{"node": "demo-0", "incarnation": member.to_string(), "volume": volume}]);
-        assert_eq!(of(noted("older")).as_deref(), Some("older"), "the newest is from in between");
         assert_eq!(
-            of(noted("in-use")).as_deref(),
+            volume_for(recorded("older")).as_deref(),
+            Some("older"),
+            "the newest volume was used only temporarily"
+        );
+        assert_eq!(
+            volume_for(recorded("in-use")).as_deref(),
             Some("in-use"),
             "Kubernetes has yet to see that the claim is gone"
         );
-        assert_eq!(of(noted("goes")), None, "what is left has nothing of it");
-        assert_eq!(of(json!([])).as_deref(), Some("newest"));
+        assert_eq!(volume_for(recorded("goes")), None, "no remaining volume has the member's data");
+        assert_eq!(volume_for(json!([])).as_deref(), Some("newest"));
     }
 }

@@ -1,10 +1,11 @@
-//! Observations that rarely change: the objects built from the spec, except the `StatefulSet`, and the zones of hosts.
+//! Reads and caches the stable objects, which rarely change: the objects built from the spec, except the `StatefulSet`, and the
+//! zones of hosts.
 //!
 //! During an operation, the cluster is reconciled every second, and these would be half of its reads. They are therefore cached
 //! for a few seconds. At worst, this delays reverting a manual edit, for example of a Service, by the same time.
 
-use super::{ObserveError, failed};
-use crate::build::{self, BUILT_FROM, Built};
+use super::{ObserveError, read_error};
+use crate::build::{self, DesiredObjects, FINGERPRINT_ANNOTATION};
 use crate::crd::KeyValueCluster;
 use crate::ownership;
 use k8s_openapi::api::core::v1::{Node, Pod, Secret, Service};
@@ -27,48 +28,48 @@ pub struct StableObjects {
 }
 
 impl StableObjects {
-    /// Reads the objects, or returns a copy of `earlier` if it is given.
+    /// Reads the objects, or returns a copy of `cached` if it is given.
     pub(super) async fn read(
         client: &Client,
         cluster: &KeyValueCluster,
-        earlier: Option<&Self>,
+        cached: Option<&Self>,
     ) -> Result<Self, ObserveError> {
-        if let Some(earlier) = earlier {
-            return Ok(earlier.clone());
+        if let Some(cached) = cached {
+            return Ok(cached.clone());
         }
         Ok(Self { objects: own_objects(client, cluster).await?, ..Self::default() })
     }
 
     /// Returns the fingerprint of each object, by kind and name.
     pub(super) fn fingerprints(&self) -> BTreeMap<(&'static str, String), Option<String>> {
-        let fingerprint = |object: &ObjectMeta| object.annotations.as_ref()?.get(BUILT_FROM).cloned();
+        let fingerprint = |object: &ObjectMeta| object.annotations.as_ref()?.get(FINGERPRINT_ANNOTATION).cloned();
         let name = |object: &ObjectMeta| object.name.clone().unwrap_or_default();
         self.objects.iter().map(|(kind, object)| ((*kind, name(object)), fingerprint(object))).collect()
     }
 
     /// Returns the objects in which the operator's fields were edited, each with the editor's field manager.
-    pub(super) fn edited(&self, built: &Built) -> Vec<(String, String)> {
+    pub(super) fn edited(&self, desired_objects: &DesiredObjects) -> Vec<(String, String)> {
         let edited = self.objects.iter().filter_map(|(kind, object)| {
             let name = object.name.clone()?;
-            let editor = ownership::editor(object, &built.spec_of(kind, &name)?)?;
+            let editor = ownership::editor(object, &desired_objects.spec_of(kind, &name)?)?;
             Some((format!("{kind} {name}"), editor))
         });
         edited.collect()
     }
 
     /// Returns the metadata of the default user's Secret.
-    fn user(&self) -> Option<&ObjectMeta> {
+    fn user_secret(&self) -> Option<&ObjectMeta> {
         self.objects.iter().find(|(kind, _)| *kind == "Secret").map(|(_, object)| object)
     }
 
     /// Returns the owners of the default user's Secret.
-    pub(super) fn user_owners(&self) -> Option<&Vec<OwnerReference>> {
-        self.user()?.owner_references.as_ref()
+    pub(super) fn user_secret_owners(&self) -> Option<&Vec<OwnerReference>> {
+        self.user_secret()?.owner_references.as_ref()
     }
 
     /// Returns when the default user's password was regenerated, if it was.
     pub fn password_since(&self) -> Option<&str> {
-        self.user()?.annotations.as_ref()?.get(build::PASSWORD_SINCE).map(String::as_str)
+        self.user_secret()?.annotations.as_ref()?.get(build::PASSWORD_SINCE_ANNOTATION).map(String::as_str)
     }
 
     /// Reads the zones of hosts that are not cached yet.
@@ -93,7 +94,7 @@ impl StableObjects {
             let api = &api;
             async move { api.get_metadata_opt(&host).await.map(|node| (host, node)) }
         });
-        let read = futures::future::try_join_all(read).await.map_err(failed("Nodes"))?;
+        let read = futures::future::try_join_all(read).await.map_err(read_error("Nodes"))?;
         let zone = |node: Option<PartialObjectMeta<Node>>| node?.labels().get(topology_key).cloned();
         self.zones.extend(read.into_iter().map(|(host, node)| (host, zone(node))));
         Ok(())
@@ -129,7 +130,7 @@ async fn own_objects(
             }
         },
     )
-    .map_err(failed("Services, PodDisruptionBudget, NetworkPolicy and Secret"))?;
+    .map_err(read_error("Services, PodDisruptionBudget, NetworkPolicy and Secret"))?;
     let found = [
         ("Service", nodes.map(|object| object.metadata)),
         ("Service", clients.map(|object| object.metadata)),

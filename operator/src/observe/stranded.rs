@@ -3,7 +3,7 @@
 //! A volume that other hosts could mount is never stranded, however long no such host exists, because a zonal or regional disk
 //! outlives its Nodes.
 
-use super::{ObserveError, failed};
+use super::{ObserveError, read_error};
 use annulus_planner::{Observed, Pod};
 use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::{
@@ -21,23 +21,26 @@ pub(super) async fn volumes(
     claims: &[PersistentVolumeClaim],
     pods: &[Pod],
 ) -> Result<BTreeMap<String, String>, ObserveError> {
-    let waits = |claim: &&PersistentVolumeClaim| {
+    let has_unschedulable_pod = |claim: &&PersistentVolumeClaim| {
         let name = claim.name_any();
         pods.iter().any(|pod| pod.unscheduled_seconds.is_some() && name == format!("data-{}", pod.name))
     };
-    let waiting: Vec<&PersistentVolumeClaim> = claims.iter().filter(waits).collect();
+    let waiting: Vec<&PersistentVolumeClaim> = claims.iter().filter(has_unschedulable_pod).collect();
     if waiting.is_empty() {
         return Ok(BTreeMap::new());
     }
     let nodes: Api<Node> = Api::all(client.clone());
-    let nodes = nodes.list_metadata(&ListParams::default()).await.map_err(failed("Nodes"))?;
+    let nodes = nodes.list_metadata(&ListParams::default()).await.map_err(read_error("Nodes"))?;
     let volumes: Api<PersistentVolume> = Api::all(client.clone());
     let read = waiting.iter().map(|claim| async {
         let volume = match claim.spec.as_ref().and_then(|spec| spec.volume_name.clone()) {
-            Some(name) => volumes.get_opt(&name).await.map_err(failed("PersistentVolumes"))?,
+            Some(name) => volumes.get_opt(&name).await.map_err(read_error("PersistentVolumes"))?,
             None => None,
         };
-        Ok::<_, ObserveError>(why(claim, volume.as_ref(), &nodes.items).map(|why| (claim.name_any(), why)))
+        Ok::<_, ObserveError>(
+            stranded_reason(claim, volume.as_ref(), &nodes.items)
+                .map(|stranded_reason| (claim.name_any(), stranded_reason)),
+        )
     });
     Ok(try_join_all(read).await?.into_iter().flatten().collect())
 }
@@ -50,10 +53,10 @@ impl StrandedSince {
     /// Caps each pod's unscheduled time at the time since its volume was first seen to be stranded. Before that, the pod may have
     /// waited for something else, such as a host under repair. The timer is reset while no node responds, because all hosts may
     /// have been shut down and may return one by one. It also restarts with the operator.
-    pub fn note(&mut self, observed: &mut Observed, now: Instant) {
+    pub fn record(&mut self, observed: &mut Observed, now: Instant) {
         let Observed { pods, volumes, .. } = observed;
         let mut before = std::mem::take(&mut self.0);
-        if !pods.iter().any(|pod| pod.answer().is_some() || pod.standby().is_some()) {
+        if !pods.iter().any(|pod| pod.serving().is_some() || pod.standby().is_some()) {
             before.clear();
         }
         for pod in pods {
@@ -74,7 +77,7 @@ const HOST_LABELS: [&str; 4] = ["hostname", "node", "nodename", "nodeid"];
 
 /// Returns why the PVC's volume is permanently unreachable, if it is. A PVC that was never bound is not stranded, because it can
 /// still be bound anywhere.
-fn why(
+fn stranded_reason(
     claim: &PersistentVolumeClaim,
     volume: Option<&PersistentVolume>,
     nodes: &[PartialObjectMeta<Node>],
@@ -86,8 +89,8 @@ fn why(
     let affinity = volume.spec.as_ref()?.node_affinity.as_ref()?.required.as_ref()?;
     let terms = &affinity.node_selector_terms;
     let host = only_host(terms)?;
-    let reached = |node: &PartialObjectMeta<Node>| terms.iter().any(|term| fits(term, node));
-    (!nodes.iter().any(reached))
+    let can_mount = |node: &PartialObjectMeta<Node>| terms.iter().any(|term| matches_term(term, node));
+    (!nodes.iter().any(can_mount))
         .then(|| format!("PersistentVolume {name} can only be used on {host}, which no longer exists"))
 }
 
@@ -100,11 +103,11 @@ fn only_host(terms: &[NodeSelectorTerm]) -> Option<&str> {
 
 /// Returns the single host that a selector term requires, if there is one.
 fn host(term: &NodeSelectorTerm) -> Option<&str> {
-    let by_label = term.match_expressions.iter().flatten().filter(|e| {
-        let name = e.key.rsplit('/').next().unwrap_or_default();
+    let by_label = term.match_expressions.iter().flatten().filter(|expression| {
+        let name = expression.key.rsplit('/').next().unwrap_or_default();
         HOST_LABELS.contains(&name)
     });
-    let by_name = term.match_fields.iter().flatten().filter(|e| e.key == "metadata.name");
+    let by_name = term.match_fields.iter().flatten().filter(|expression| expression.key == "metadata.name");
     by_label.chain(by_name).find_map(|requirement| match requirement.values.as_deref() {
         Some([host]) if requirement.operator == "In" => Some(host.as_str()),
         _ => None,
@@ -113,17 +116,26 @@ fn host(term: &NodeSelectorTerm) -> Option<&str> {
 
 /// Returns whether a Node matches a selector term. Unknown operators and fields count as matching, so that they never cause a
 /// volume to be abandoned.
-fn fits(term: &NodeSelectorTerm, node: &PartialObjectMeta<Node>) -> bool {
-    let labels = term.match_expressions.iter().flatten().all(|e| satisfied(e, node.labels().get(&e.key)));
+fn matches_term(term: &NodeSelectorTerm, node: &PartialObjectMeta<Node>) -> bool {
+    let labels = term
+        .match_expressions
+        .iter()
+        .flatten()
+        .all(|expression| is_satisfied(expression, node.labels().get(&expression.key)));
     let name = node.name_any();
-    labels && term.match_fields.iter().flatten().all(|e| e.key != "metadata.name" || satisfied(e, Some(&name)))
+    labels
+        && term
+            .match_fields
+            .iter()
+            .flatten()
+            .all(|expression| expression.key != "metadata.name" || is_satisfied(expression, Some(&name)))
 }
 
-fn satisfied(requirement: &NodeSelectorRequirement, value: Option<&String>) -> bool {
-    let named = || value.is_some_and(|value| requirement.values.iter().flatten().any(|v| v == value));
+fn is_satisfied(requirement: &NodeSelectorRequirement, value: Option<&String>) -> bool {
+    let is_listed = || value.is_some_and(|value| requirement.values.iter().flatten().any(|v| v == value));
     match requirement.operator.as_str() {
-        "In" => named(),
-        "NotIn" => !named(),
+        "In" => is_listed(),
+        "NotIn" => !is_listed(),
         "Exists" => value.is_some(),
         "DoesNotExist" => value.is_none(),
         _ => true,
@@ -135,8 +147,8 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::super::{objects, stable::StableObjects};
-    use super::{StrandedSince, why};
-    use annulus_planner::{Answer, Observation, Observed, Pod};
+    use super::{StrandedSince, stranded_reason};
+    use annulus_planner::{Observation, Observed, Pod, ServingNode};
     use annulus_proto::v1::NodeStatus;
     use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
     use kube::core::PartialObjectMeta;
@@ -173,10 +185,10 @@ mod tests {
         let claim = from_value(json!({"metadata": {"name": "data-demo-0", "uid": "u"}})).unwrap();
         let status = NodeStatus { incarnation: vec![1; 16].into(), ..NodeStatus::default() };
         let mut since = StrandedSince::default();
-        let mut waited = |stranded: bool, others_answer: bool, now: Instant| {
-            let node = match others_answer {
-                true => Observation::Answer(Box::new(Answer::read(status.clone()).unwrap())),
-                false => Observation::NoAnswer("its host is gone, too".to_owned()),
+        let mut waited = |stranded: bool, others_respond: bool, now: Instant| {
+            let node = match others_respond {
+                true => Observation::Serving(Box::new(ServingNode::from_status(status.clone()).unwrap())),
+                false => Observation::Unreachable("its host is gone, too".to_owned()),
             };
             let pod = objects::pod("demo", &pod, &StableObjects::default(), an_hour_later).unwrap();
             let mut volume = objects::volume("demo", &claim).unwrap();
@@ -184,7 +196,7 @@ mod tests {
             let other =
                 Pod { name: "demo-1".to_owned(), ordinal: 1, node, unscheduled_seconds: None, ..pod.clone() };
             let mut observed = Observed { pods: vec![pod, other], volumes: vec![volume], ..Observed::default() };
-            since.note(&mut observed, now);
+            since.record(&mut observed, now);
             observed.pods[0].unscheduled_seconds
         };
         let (now, later) = (Instant::now(), |seconds| Instant::now() + Duration::from_secs(seconds));
@@ -205,27 +217,34 @@ mod tests {
     fn volume_is_stranded_when_it_or_its_host_is_gone() {
         let claim = claim(Some("v"));
         let local = volume("In", &["node-2"]);
-        assert_eq!(why(&claim, Some(&local), &nodes(&["node-1", "node-2"])), None);
-        let told = why(&claim, Some(&local), &nodes(&["node-1"])).unwrap();
-        assert_eq!(told, "PersistentVolume v can only be used on node-2, which no longer exists");
-        assert_eq!(why(&claim, None, &nodes(&["node-1"])).unwrap(), "PersistentVolume v no longer exists");
+        assert_eq!(stranded_reason(&claim, Some(&local), &nodes(&["node-1", "node-2"])), None);
+        let message = stranded_reason(&claim, Some(&local), &nodes(&["node-1"])).unwrap();
+        assert_eq!(message, "PersistentVolume v can only be used on node-2, which no longer exists");
+        assert_eq!(
+            stranded_reason(&claim, None, &nodes(&["node-1"])).unwrap(),
+            "PersistentVolume v no longer exists"
+        );
     }
 
     #[test]
     fn volume_that_a_host_may_reach_is_not_stranded() {
         let none = nodes(&["node-1"]);
-        assert_eq!(why(&claim(None), None, &none), None, "never bound");
+        assert_eq!(stranded_reason(&claim(None), None, &none), None, "never bound");
         let anywhere: PersistentVolume = from_value(json!({"spec": {}})).unwrap();
-        assert_eq!(why(&claim(Some("v")), Some(&anywhere), &none), None, "usable anywhere");
-        assert_eq!(why(&claim(Some("v")), Some(&volume("Gt", &["3"])), &none), None, "not understood");
-        assert_eq!(why(&claim(Some("v")), Some(&volume("Exists", &[])), &none), None);
+        assert_eq!(stranded_reason(&claim(Some("v")), Some(&anywhere), &none), None, "usable anywhere");
+        assert_eq!(
+            stranded_reason(&claim(Some("v")), Some(&volume("Gt", &["3"])), &none),
+            None,
+            "unknown operator"
+        );
+        assert_eq!(stranded_reason(&claim(Some("v")), Some(&volume("Exists", &[])), &none), None);
     }
     #[test]
     fn only_local_volumes_are_lost_with_their_host() {
         let is_lost = |terms: Value| {
             let affinity = json!({"required": {"nodeSelectorTerms": terms}});
             let volume = from_value(json!({"spec": {"nodeAffinity": affinity}})).unwrap();
-            why(&claim(Some("v")), Some(&volume), &nodes(&["node-1"])).is_some()
+            stranded_reason(&claim(Some("v")), Some(&volume), &nodes(&["node-1"])).is_some()
         };
         let is_in = |key: &str, values: &[&str]| json!({"key": key, "operator": "In", "values": values});
         let labels = |expressions: Value| json!({"matchExpressions": expressions});

@@ -7,19 +7,19 @@ use annulus_planner::{DiskUse, Observed, Pod};
 const CHANGE_BYTES_MIN: i64 = 1 << 20;
 
 /// Returns the values to report. An unreachable node keeps its previous ones.
-pub(super) fn disks(observed: &Observed, before: Vec<NodeDisk>) -> Vec<NodeDisk> {
+pub(super) fn disks(observed: &Observed, previous: Vec<NodeDisk>) -> Vec<NodeDisk> {
     let disk = |pod: &Pod| {
         let Some(DiskUse { live_bytes, used_bytes, capacity_bytes }) = observed.disk_use(pod) else {
-            return before.iter().find(|known| known.node == pod.name).cloned();
+            return previous.iter().find(|known| known.node == pod.name).cloned();
         };
         let [live_bytes, used_bytes, capacity_bytes] =
             [live_bytes, used_bytes, capacity_bytes].map(|bytes| i64::try_from(bytes).unwrap_or(i64::MAX));
         Some(NodeDisk { node: pod.name.clone(), live_bytes, used_bytes, capacity_bytes })
     };
-    let now: Vec<NodeDisk> = observed.pods.iter().filter_map(disk).collect();
-    let is_similar =
-        now.len() == before.len() && now.iter().zip(&before).all(|(now, before)| is_similar(now, before));
-    if is_similar { before } else { now }
+    let current: Vec<NodeDisk> = observed.pods.iter().filter_map(disk).collect();
+    let is_similar = current.len() == previous.len()
+        && current.iter().zip(&previous).all(|(current, previous)| is_similar(current, previous));
+    if is_similar { previous } else { current }
 }
 
 /// Returns the disk use of the fullest volume.
@@ -28,10 +28,11 @@ pub(super) fn fullest(disks: &[NodeDisk]) -> Option<String> {
     disks.iter().map(percent).max().map(|percent| format!("{percent}%"))
 }
 
-fn is_similar(now: &NodeDisk, before: &NodeDisk) -> bool {
-    let figures = |disk: &NodeDisk| [disk.live_bytes, disk.used_bytes, disk.capacity_bytes];
+fn is_similar(current: &NodeDisk, previous: &NodeDisk) -> bool {
+    let values = |disk: &NodeDisk| [disk.live_bytes, disk.used_bytes, disk.capacity_bytes];
     let is_close = |(new, old): (i64, i64)| {
-        new.saturating_sub(old).saturating_abs() < (before.capacity_bytes / 100).min(old / 4).max(CHANGE_BYTES_MIN)
+        new.saturating_sub(old).saturating_abs()
+            < (previous.capacity_bytes / 100).min(old / 4).max(CHANGE_BYTES_MIN)
     };
-    now.node == before.node && figures(now).into_iter().zip(figures(before)).all(is_close)
+    current.node == previous.node && values(current).into_iter().zip(values(previous)).all(is_close)
 }

@@ -3,7 +3,7 @@
 //! The receiving nodes count the bytes moved. The minimum is an estimate: the number of replica moves that any plan needs, times
 //! the mean size of a partition's replica when the rebalance started.
 
-use super::{Round, count};
+use super::{StatusInput, to_i32};
 use crate::crd::{KeyValueClusterStatus, LastRebalance, RebalanceStatus};
 use annulus_planner::{Observed, Pod};
 use dynamo::moves;
@@ -12,28 +12,27 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 /// Returns the rebalance in progress and the last finished one.
 pub(super) fn rebalance(
-    round: &Round<'_>,
-    before: &KeyValueClusterStatus,
+    input: &StatusInput<'_>,
+    previous: &KeyValueClusterStatus,
 ) -> (Option<RebalanceStatus>, Option<LastRebalance>) {
-    let Some(ring) = round.ring else {
-        return (before.rebalance.clone(), before.last_rebalance.clone());
+    let Some(ring) = input.ring else {
+        return (previous.rebalance.clone(), previous.last_rebalance.clone());
     };
-    match (&ring.target, &before.rebalance) {
+    match (&ring.target, &previous.rebalance) {
         (Some(target), running) => {
-            let begun = running.as_ref().filter(|running| running.target_epoch == signed(target.epoch));
-            let last = match (begun, running) {
+            let current = running.as_ref().filter(|running| running.target_epoch == to_i64(target.epoch));
+            let last = match (current, running) {
                 // A new target has superseded the running rebalance, so record that one as finished.
-                (None, Some(earlier)) => Some(ended(round, earlier)),
-                _ => before.last_rebalance.clone(),
+                (None, Some(earlier)) => Some(finished_status(input, earlier)),
+                _ => previous.last_rebalance.clone(),
             };
-            (Some(under_way(round, ring, target, begun)), last)
+            (Some(progress_status(input, ring, target, current)), last)
         }
-        (None, Some(finished)) => (None, Some(ended(round, finished))),
+        (None, Some(finished)) => (None, Some(finished_status(input, finished))),
         (None, None) => {
-            let last = before.last_rebalance.clone().map(|mut last| {
+            let last = previous.last_rebalance.clone().map(|mut last| {
                 // A node that responds late can still add the bytes that it has copied.
-                last.bytes_moved =
-                    last.bytes_moved.max(signed(moved(round.observed, unsigned(last.target_epoch))));
+                last.bytes_moved = last.bytes_moved.max(to_i64(moved(input.observed, to_u64(last.target_epoch))));
                 last
             });
             (None, last)
@@ -41,45 +40,50 @@ pub(super) fn rebalance(
     }
 }
 
-fn under_way(round: &Round<'_>, ring: &Ring, target: &Target, begun: Option<&RebalanceStatus>) -> RebalanceStatus {
+fn progress_status(
+    input: &StatusInput<'_>,
+    ring: &Ring,
+    target: &Target,
+    current: Option<&RebalanceStatus>,
+) -> RebalanceStatus {
     let progress = moves::progress(ring);
-    let bytes_moved = moved(round.observed, target.epoch);
-    let started_at = begun.and_then(|begun| begun.started_at.clone()).unwrap_or(Time(round.now));
-    let from = begun.map_or_else(|| members_before(round, ring), |begun| begun.from);
+    let bytes_moved = moved(input.observed, target.epoch);
+    let started_at = current.and_then(|current| current.started_at.clone()).unwrap_or(Time(input.now));
+    let from = current.map_or_else(|| members_before(input, ring), |current| current.from);
     // Estimate only once. While n changes, the preference lists no longer match the replicas in which the bytes were counted.
-    let (bytes_before, bytes_total, bytes_minimum) = begun.map_or_else(
+    let (bytes_before, bytes_total, bytes_minimum) = current.map_or_else(
         || {
             let lists = ring.partitions.iter().map(|placement| placement.preference.len() as u64);
             // Extrapolate from the responding nodes, because some may be down.
-            let served = round.observed.served(ring);
-            let estimate = |replicas| signed(served.bytes_of(replicas));
+            let served = input.observed.served(ring);
+            let estimate = |replicas| to_i64(served.estimate_bytes(replicas));
             (
                 estimate(lists.sum()),
                 estimate(target.replica_moves.into()),
                 estimate(target.replica_moves_min.into()),
             )
         },
-        |begun| (begun.bytes_before, begun.bytes_total, begun.bytes_minimum),
+        |current| (current.bytes_before, current.bytes_total, current.bytes_minimum),
     );
     let done = target.replica_moves.saturating_sub(u32::try_from(progress.replica_moves_left).unwrap_or(u32::MAX));
     RebalanceStatus {
-        target_epoch: signed(target.epoch),
-        since: signed(target.epoch),
+        target_epoch: to_i64(target.epoch),
+        since: to_i64(target.epoch),
         from,
-        to: count(ring.members.iter().filter(|member| member.state != MemberState::Leaving).count()),
-        partitions_left: count(progress.left),
-        bytes_moved: signed(bytes_moved),
+        to: to_i32(ring.members.iter().filter(|member| member.state != MemberState::Leaving).count()),
+        partitions_left: to_i32(progress.left),
+        bytes_moved: to_i64(bytes_moved),
         bytes_total,
         bytes_minimum,
-        eta: eta(round.now.as_second() - started_at.0.as_second(), done, progress.replica_moves_left),
-        blocked_by: round.plan.waiting.iter().map(ToString::to_string).collect(),
+        eta: eta(input.now.as_second() - started_at.0.as_second(), done, progress.replica_moves_left),
+        blocked_by: input.plan.waiting.iter().map(ToString::to_string).collect(),
         bytes_before,
         started_at: Some(started_at),
     }
 }
 
-fn ended(round: &Round<'_>, rebalance: &RebalanceStatus) -> LastRebalance {
-    let moved = signed(moved(round.observed, unsigned(rebalance.target_epoch)));
+fn finished_status(input: &StatusInput<'_>, rebalance: &RebalanceStatus) -> LastRebalance {
+    let moved = to_i64(moved(input.observed, to_u64(rebalance.target_epoch)));
     LastRebalance {
         target_epoch: rebalance.target_epoch,
         since: rebalance.target_epoch,
@@ -88,22 +92,22 @@ fn ended(round: &Round<'_>, rebalance: &RebalanceStatus) -> LastRebalance {
         bytes_moved: rebalance.bytes_moved.max(moved),
         bytes_minimum: rebalance.bytes_minimum,
         started_at: rebalance.started_at.clone(),
-        finished_at: Some(Time(round.now)),
+        finished_at: Some(Time(input.now)),
     }
 }
 
 /// Returns the number of members that held data before the target was set. It counts the non-leaving members of the previous ring
 /// or, if that ring was not observed, the non-joining members of this one.
-fn members_before(round: &Round<'_>, ring: &Ring) -> i32 {
-    let meant = |ring: &Ring| ring.members.iter().filter(|m| m.state != MemberState::Leaving).count();
-    let held = |ring: &Ring| ring.members.iter().filter(|m| m.state != MemberState::Joining).count();
-    let observed = round.observed.ring().filter(|observed| observed.epoch < ring.epoch);
-    count(observed.map_or_else(|| held(ring), meant))
+fn members_before(input: &StatusInput<'_>, ring: &Ring) -> i32 {
+    let staying_members = |ring: &Ring| ring.members.iter().filter(|m| m.state != MemberState::Leaving).count();
+    let data_members = |ring: &Ring| ring.members.iter().filter(|m| m.state != MemberState::Joining).count();
+    let observed = input.observed.ring().filter(|observed| observed.epoch < ring.epoch);
+    to_i32(observed.map_or_else(|| data_members(ring), staying_members))
 }
 
 /// Returns the bytes that nodes have copied for the target that was set in `target_epoch`.
 fn moved(observed: &Observed, target_epoch: u64) -> u64 {
-    let moved = |pod: &Pod| pod.answer().and_then(|answer| answer.status.moved);
+    let moved = |pod: &Pod| pod.serving().and_then(|answer| answer.status.moved);
     observed
         .pods
         .iter()
@@ -127,10 +131,10 @@ fn eta(elapsed_seconds: i64, done: u32, left: usize) -> Option<String> {
     })
 }
 
-fn signed(number: u64) -> i64 {
+fn to_i64(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-fn unsigned(number: i64) -> u64 {
+fn to_u64(number: i64) -> u64 {
     u64::try_from(number).unwrap_or(0)
 }

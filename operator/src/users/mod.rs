@@ -4,9 +4,9 @@
 //! The file is rebuilt from all existing users each time. Deleting a user therefore needs no finalizer that could block it, and
 //! leaves nothing behind in the cluster.
 
-pub mod line;
+pub mod acl;
 mod quota;
-pub(crate) mod round;
+pub(crate) mod reconcile;
 mod status;
 
-pub use status::{InForce, NotReady, status};
+pub use status::{LoadedUsers, UserNotReady, status};

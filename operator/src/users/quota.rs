@@ -3,10 +3,10 @@
 //! Half of the file is reserved, in equal shares, for the namespaces that the cluster admits. The other half is a common pool for
 //! namespaces that exceed their share. Only growth is rejected, so an active user is never displaced by another.
 //!
-//! A restriction such as `-del` lengthens the rules, and rejecting it would leave the user with permissions that its owner has
-//! revoked. Small changes to active users may therefore use a reserve beyond the pool.
+//! Adding a restriction such as `-del` makes a line longer. If the quota rejected that change, the user would keep revoked
+//! permissions. Small changes to active users may therefore use a reserve beyond the pool.
 
-use super::line::namespace_of;
+use super::acl::namespace_of;
 use crate::crd::KeyValueCluster;
 use kube::ResourceExt;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +31,7 @@ pub(super) struct UserFile {
 
 /// Returns the size that a line counts toward the quota. The previous password is excluded, so that a password can always be
 /// rotated.
-pub(super) fn size(line: &str) -> usize {
+pub(super) fn quota_bytes(line: &str) -> usize {
     line.match_indices(" #").nth(1).map_or(line.len(), |(end, _)| end) + 1
 }
 
@@ -46,13 +46,14 @@ impl UserFile {
     /// Sets a user's line regardless of the quota.
     pub(super) fn set(&mut self, login: &str, line: String) {
         let used = self.used_bytes.entry(namespace_of(&line).to_owned()).or_default();
-        *used += size(&line);
-        *used -= self.lines.insert(login.to_owned(), line).map_or(0, |before| size(&before));
+        *used += quota_bytes(&line);
+        *used -= self.lines.insert(login.to_owned(), line).map_or(0, |previous| quota_bytes(&previous));
     }
 
     /// Sets a user's line if it fits in the namespace's quota, and returns whether it did.
-    pub(super) fn grow(&mut self, login: &str, line: String) -> bool {
-        let growth = size(&line).saturating_sub(self.lines.get(login).map_or(0, |before| size(before)));
+    pub(super) fn try_set(&mut self, login: &str, line: String) -> bool {
+        let growth =
+            quota_bytes(&line).saturating_sub(self.lines.get(login).map_or(0, |previous| quota_bytes(previous)));
         let used = self.used_bytes.get(namespace_of(&line)).copied().unwrap_or(0);
         let excess = |used: usize| used.saturating_sub(self.share_bytes);
         let pool_used: usize = self.used_bytes.values().copied().map(excess).sum();

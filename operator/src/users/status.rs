@@ -1,6 +1,6 @@
 //! Computes the status of a `KeyValueUser`. Performs no I/O.
 
-use crate::build::{key_value_user_secret_name, login};
+use crate::build::{key_value_user_secret_name, login_name};
 use crate::crd::{KeyValueUser, KeyValueUserStatus};
 use annulus_planner::{Observed, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 /// Why a user is not ready. The message says how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NotReady {
+pub enum UserNotReady {
     /// The cluster does not exist in the user's own namespace.
     #[error("there is no KeyValueCluster {0} in this namespace; create it, or correct spec.cluster")]
     NoCluster(String),
@@ -29,7 +29,7 @@ pub enum NotReady {
     #[error(
         "spec.rules must contain only rules for keys, channels, databases from 0 to 15, and commands; remove other rules, because the operator sets the password"
     )]
-    NoRule,
+    UnsupportedRule,
     /// A rule grants access outside the namespace's key prefix.
     #[error(
         "users of this namespace may only use keys and channels that begin with {prefix}, and spec.rules has {rule}; correct it, or have spec.auth.namespaces of the cluster changed"
@@ -62,30 +62,30 @@ pub enum NotReady {
     },
     /// Nodes do not recognize one of the rules, or already have another user with this name.
     #[error("nodes reject the user: {0}; until that is corrected, it has reduced permissions or none")]
-    ByNodes(String),
+    RejectedByNodes(String),
     /// The name of the user's Secret is taken by an unrelated Secret.
     #[error(
-        "the user needs the name of Secret {secret}, which {whose}; it was left unchanged. Delete it if it is unused, or choose another name for the user"
+        "cannot create the user's Secret {secret}: a Secret with that name already exists and {owner_description}; it was left unchanged. Delete it if it is unused, or choose another name for the user"
     )]
-    Foreign {
+    ForeignObject {
         /// Name of the Secret.
         secret: String,
         /// Describes its owner, as a clause.
-        whose: String,
+        owner_description: String,
     },
     /// Reading or writing the user's Secret failed.
-    #[error("Secret {secret} cannot be read or written (will retry): {why}")]
+    #[error("Secret {secret} cannot be read or written (will retry): {message}")]
     Failed {
         /// Name of the Secret.
         secret: String,
         /// The API server's error message.
-        why: String,
+        message: String,
     },
     /// The rules exceed the namespace's quota.
     #[error(
         "the rules of this namespace's users exceed its quota in the cluster; delete users or shorten their rules. Until then, the user keeps its previous rules, if any"
     )]
-    TooMany,
+    QuotaExceeded,
     /// Its cluster is paused.
     #[error("the cluster is paused; the user will be created or updated once spec.paused is removed")]
     Paused,
@@ -99,7 +99,7 @@ pub enum NotReady {
     Pending,
 }
 
-impl NotReady {
+impl UserNotReady {
     /// Returns the error for a user whose cluster does not exist, or whose namespace the cluster does not admit.
     #[must_use]
     pub fn missing(user: &KeyValueUser) -> Self {
@@ -118,12 +118,12 @@ impl NotReady {
         match self {
             Self::NoCluster(_) => "NoCluster",
             Self::NotAllowed { .. } => "NotAllowed",
-            Self::NoRule | Self::Prefix { .. } | Self::Databases { .. } => "RulesRefused",
+            Self::UnsupportedRule | Self::Prefix { .. } | Self::Databases { .. } => "RulesRefused",
             Self::NoPassword { .. } => "NoPassword",
-            Self::ByNodes(_) => "RefusedByNodes",
-            Self::Foreign { .. } => "ObjectNotOwned",
+            Self::RejectedByNodes(_) => "RefusedByNodes",
+            Self::ForeignObject { .. } => "ObjectNotOwned",
             Self::Failed { .. } => "ActionFailed",
-            Self::TooMany => "TooManyUsers",
+            Self::QuotaExceeded => "TooManyUsers",
             Self::Paused => "Paused",
             Self::Terminating => "Terminating",
             Self::Pending => "Pending",
@@ -133,48 +133,54 @@ impl NotReady {
 
 /// The nodes' report of which users they have loaded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct InForce {
-    /// SHA-256 of the file that all responding nodes use, or `None` if they differ or none responds.
-    pub file: Option<String>,
-    /// The error for each user that nodes reject, by login.
-    pub refused: BTreeMap<String, String>,
+pub struct LoadedUsers {
+    /// SHA-256 of the users file that all responding nodes have loaded, or `None` if their files differ or no node responds.
+    pub file_hash: Option<String>,
+    /// The error for each user that nodes reject, by login name (`NAMESPACE.NAME`).
+    pub rejected: BTreeMap<String, String>,
 }
 
-impl InForce {
+impl LoadedUsers {
     /// Collects the report from the nodes' statuses.
     #[must_use]
-    pub fn of(observed: &Observed) -> Self {
-        let statuses = || observed.pods.iter().filter_map(Pod::answer).map(|answer| &answer.status);
+    pub fn from_observed(observed: &Observed) -> Self {
+        let statuses = || observed.pods.iter().filter_map(Pod::serving).map(|answer| &answer.status);
         let first = statuses().next().map(|status| status.given_users.clone());
         Self {
-            file: first.filter(|first| statuses().all(|status| status.given_users == *first)),
-            refused: statuses().flat_map(|status| status.refused_users.clone()).collect(),
+            file_hash: first.filter(|first| statuses().all(|status| status.given_users == *first)),
+            rejected: statuses().flat_map(|status| status.refused_users.clone()).collect(),
         }
     }
 
-    /// Returns whether nodes accept a user that is in their current file.
-    pub(super) fn verdict(&self, user: &KeyValueUser) -> Result<(), NotReady> {
-        self.refused.get(&login(user)).map_or(Ok(()), |why| Err(NotReady::ByNodes(why.clone())))
+    /// Returns an error if nodes have rejected the user. Meaningful only once they have loaded the current users file, which the
+    /// caller checks with `file_hash`.
+    pub(super) fn readiness(&self, user: &KeyValueUser) -> Result<(), UserNotReady> {
+        self.rejected
+            .get(&login_name(user))
+            .map_or(Ok(()), |message| Err(UserNotReady::RejectedByNodes(message.clone())))
     }
 }
 
 /// Builds the status of a user.
 #[must_use]
-pub fn status(user: &KeyValueUser, why: Option<&NotReady>, now: Timestamp) -> KeyValueUserStatus {
-    let status = if why.is_none() { "True" } else { "False" };
-    let mut before = user.status.iter().flat_map(|status| &status.conditions);
-    let since = before
+pub fn status(user: &KeyValueUser, not_ready: Option<&UserNotReady>, now: Timestamp) -> KeyValueUserStatus {
+    let status = if not_ready.is_none() { "True" } else { "False" };
+    let mut previous = user.status.iter().flat_map(|status| &status.conditions);
+    let since = previous
         .find(|condition| condition.status == status)
         .map(|condition| condition.last_transition_time.clone());
-    let has_secret = matches!(why, None | Some(NotReady::Pending | NotReady::ByNodes(_) | NotReady::TooMany));
-    let has_secret =
-        has_secret || (had_secret(user) && matches!(why, Some(NotReady::Paused | NotReady::NoPassword { .. })));
+    let has_secret = matches!(
+        not_ready,
+        None | Some(UserNotReady::Pending | UserNotReady::RejectedByNodes(_) | UserNotReady::QuotaExceeded)
+    );
+    let has_secret = has_secret
+        || (had_secret(user) && matches!(not_ready, Some(UserNotReady::Paused | UserNotReady::NoPassword { .. })));
     KeyValueUserStatus {
         conditions: vec![Condition {
             type_: "Ready".to_owned(),
             status: status.to_owned(),
-            reason: why.map_or("InForce", NotReady::code).to_owned(),
-            message: why.map_or_else(|| "all nodes accept the user".to_owned(), ToString::to_string),
+            reason: not_ready.map_or("InForce", UserNotReady::code).to_owned(),
+            message: not_ready.map_or_else(|| "all nodes accept the user".to_owned(), ToString::to_string),
             observed_generation: user.metadata.generation,
             last_transition_time: since.unwrap_or(Time(now)),
         }],

@@ -1,12 +1,14 @@
 //! Tests backups and restores across reconciliations: each runs once, and the status reports it.
 
-use annulus_operator::build::{Defaults, Purpose, REQUEST, build, clients_wait, knows_loss};
+use annulus_operator::build::{
+    Defaults, JobPurpose, REQUEST_ANNOTATION, build, is_awaiting_restore, marks_data_loss,
+};
 use annulus_operator::crd::{
     BackupStatus, JobPhase, JobStatus, KeyValueCluster, KeyValueClusterStatus, LostData, RingStatus,
 };
 use annulus_operator::events;
-use annulus_operator::jobs::{Asked, JobPlan, JobReport, may_have_jobs, plan, report};
-use annulus_operator::observe::{SeenJob, SeenJobs};
+use annulus_operator::jobs::{DesiredJobs, JobPlan, JobReport, may_have_jobs, plan, report};
+use annulus_operator::observe::{ObservedJob, ObservedJobs};
 use annulus_operator::validate::check_backups;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
@@ -37,20 +39,20 @@ pub fn arguments(template: &PodTemplateSpec) -> Vec<String> {
     template.spec.as_ref().unwrap().containers[0].args.clone().unwrap()
 }
 
-pub fn job(cluster: &KeyValueCluster, purpose: Purpose) -> Job {
-    Asked::of(cluster, &defaults()).jobs[&purpose].clone()
+pub fn job(cluster: &KeyValueCluster, purpose: JobPurpose) -> Job {
+    DesiredJobs::of(cluster, &defaults()).jobs[&purpose].clone()
 }
 
 /// A simulation of Jobs: plans are applied in memory, and the test decides how each Job finishes.
-pub struct World {
+pub struct JobsWorld {
     pub cluster: KeyValueCluster,
-    pub seen: SeenJobs,
+    pub observed: ObservedJobs,
     second: i64,
 }
 
-impl World {
+impl JobsWorld {
     pub fn new(spec: &Value) -> Self {
-        Self { cluster: cluster(spec), seen: SeenJobs::default(), second: 0 }
+        Self { cluster: cluster(spec), observed: ObservedJobs::default(), second: 0 }
     }
 
     pub fn with_ring(spec: &Value) -> Self {
@@ -64,40 +66,46 @@ impl World {
     }
 
     /// Runs one reconciliation, without any state other than the objects.
-    pub fn round(&mut self) -> JobPlan {
+    pub fn reconcile(&mut self) -> JobPlan {
         self.second += 1;
         if !may_have_jobs(&self.cluster) {
             return JobPlan::default();
         }
-        let asked = Asked::of(&self.cluster, &defaults());
+        let asked = DesiredJobs::of(&self.cluster, &defaults());
         let has_ring = self.status().ring.is_some();
-        let plan = plan(&self.cluster, &asked, &self.seen, has_ring, false);
+        let plan = plan(&self.cluster, &asked, &self.observed, has_ring, false);
         let controlled = |job: &Job| job.spec.as_ref().unwrap().ttl_seconds_after_finished.is_none();
         for job in &plan.create {
             let task = job.labels()["annulus.dev/task"].clone();
-            let made = SeenJob::made(job.name_any());
-            let knows_loss = knows_loss(job);
-            self.seen.jobs.push(SeenJob { task, once: controlled(job), uid: job.name_any(), knows_loss, ..made });
+            let created = ObservedJob::just_created(job.name_any());
+            let marks_data_loss = marks_data_loss(job);
+            self.observed.jobs.push(ObservedJob {
+                task,
+                is_one_off: controlled(job),
+                uid: job.name_any(),
+                marks_data_loss,
+                ..created
+            });
         }
         if let Some(cron_job) = &plan.cron_job {
-            self.seen.cron_job = Some(cron_job.annotations().get("annulus.dev/built-from").cloned());
+            self.observed.cron_job = Some(cron_job.annotations().get("annulus.dev/built-from").cloned());
         }
-        let said = report(&self.cluster, &asked, &self.seen, at(self.second));
-        self.seen.jobs.retain(|job| !plan.delete.iter().any(|(name, _)| *name == job.name));
+        let message = report(&self.cluster, &asked, &self.observed, at(self.second));
+        self.observed.jobs.retain(|job| !plan.delete.iter().any(|(name, _)| *name == job.name));
         if plan.remove_cron_job {
-            self.seen.cron_job = None;
+            self.observed.cron_job = None;
         }
-        let JobReport { backup, restore, request } = said;
+        let JobReport { backup, restore, request } = message;
         let status = self.status();
         (status.backup, status.restore, status.request) = (backup, restore, request);
         plan
     }
 
     /// Finishes all running Jobs with this phase and message.
-    pub fn end(&mut self, phase: JobPhase, message: &str) {
+    pub fn finish_jobs(&mut self, phase: JobPhase, message: &str) {
         self.second += 1;
         let now = Some(Time(at(self.second)));
-        for job in self.seen.jobs.iter_mut().filter(|job| !job.status.phase.is_final()) {
+        for job in self.observed.jobs.iter_mut().filter(|job| !job.status.phase.is_final()) {
             let message = Some(message.to_owned());
             job.status =
                 JobStatus { phase, message, keys: Some(7), finished_at: now.clone(), ..job.status.clone() };
@@ -105,247 +113,253 @@ impl World {
     }
 
     pub fn names(&self) -> Vec<String> {
-        self.seen.jobs.iter().map(|job| job.name.clone()).collect()
+        self.observed.jobs.iter().map(|job| job.name.clone()).collect()
     }
 
-    fn ask(&mut self, request: &Value) {
-        self.cluster.annotations_mut().insert(REQUEST.to_owned(), request.to_string());
+    fn set_request(&mut self, request: &Value) {
+        self.cluster.annotations_mut().insert(REQUEST_ANNOTATION.to_owned(), request.to_string());
     }
 }
 
 #[test]
 fn new_backup_name_triggers_one_backup_even_if_its_job_is_deleted() {
-    let mut world = World::with_ring(&json!({"backup": {"to": "s3://backups/demo", "now": "one"}}));
-    assert_eq!(world.round().create.len(), 1);
-    assert_eq!(world.round().create.len(), 0, "it runs");
+    let mut world = JobsWorld::with_ring(&json!({"backup": {"to": "s3://backups/demo", "now": "one"}}));
+    assert_eq!(world.reconcile().create.len(), 1);
+    assert_eq!(world.reconcile().create.len(), 0, "the Job is already running");
     assert!(world.status().backup.as_ref().unwrap().running.is_some());
-    world.end(JobPhase::Succeeded, "");
-    world.round();
+    world.finish_jobs(JobPhase::Succeeded, "");
+    world.reconcile();
     let backup = world.status().backup.clone().unwrap();
     assert_eq!((backup.last_success.unwrap().keys, backup.running), (Some(7), None));
-    world.seen.jobs.clear();
-    assert_eq!(world.round().create.len(), 0, "it was done");
-    assert!(world.status().backup.as_ref().unwrap().last_success.is_some(), "what came of it is not forgotten");
+    world.observed.jobs.clear();
+    assert_eq!(world.reconcile().create.len(), 0, "the backup has already run");
+    assert!(world.status().backup.as_ref().unwrap().last_success.is_some(), "the result stays in the status");
 
-    let names = |world: &mut World, name: &str| {
+    let names = |world: &mut JobsWorld, name: &str| {
         world.cluster.spec.backup.as_mut().unwrap().now = Some(name.to_owned());
-        world.round();
+        world.reconcile();
         world.names()
     };
     let two = names(&mut world, "two");
-    world.end(JobPhase::Failed, "no space");
-    world.round();
+    world.finish_jobs(JobPhase::Failed, "no space");
+    world.reconcile();
     assert_eq!(
         world.status().backup.as_ref().unwrap().last_failure.as_ref().unwrap().message.as_deref(),
         Some("no space")
     );
     let one = names(&mut world, "one");
-    assert!(two.len() == 1 && one.len() == 1 && one != two, "another name makes another, also one from before");
+    assert!(
+        two.len() == 1 && one.len() == 1 && one != two,
+        "each name change starts a backup, even with a reused name"
+    );
 }
 
 #[test]
 fn due_time_advances_only_after_a_successful_backup() {
     let spec = json!({"backup": {"to": "s3://backups/demo", "schedule": "0 * * * *"}});
-    let mut world = World::with_ring(&spec);
-    assert!(world.round().cron_job.is_some());
-    assert!(world.round().cron_job.is_none(), "it is there");
+    let mut world = JobsWorld::with_ring(&spec);
+    assert!(world.reconcile().cron_job.is_some());
+    assert!(world.reconcile().cron_job.is_none(), "the CronJob already exists");
     let hour =
-        |world: &mut World| world.status().backup.as_ref().unwrap().due.as_ref().unwrap().0.as_second() / 3600;
+        |world: &mut JobsWorld| world.status().backup.as_ref().unwrap().due.as_ref().unwrap().0.as_second() / 3600;
     let first = hour(&mut world);
-    let began = Time(at(3600));
-    let status = JobStatus { started_at: Some(began), ..JobStatus::default() };
-    world.seen.jobs.push(SeenJob {
+    let started = Time(at(3600));
+    let status = JobStatus { started_at: Some(started), ..JobStatus::default() };
+    world.observed.jobs.push(ObservedJob {
         task: "backup".to_owned(),
         name: "demo-backup-1".to_owned(),
         status,
-        ..SeenJob::default()
+        ..ObservedJob::default()
     });
-    world.end(JobPhase::Failed, "");
-    world.round();
-    assert_eq!(hour(&mut world), first, "one that failed is none");
-    world.seen.jobs[0].status.phase = JobPhase::Succeeded;
-    world.round();
+    world.finish_jobs(JobPhase::Failed, "");
+    world.reconcile();
+    assert_eq!(hour(&mut world), first, "a failed backup does not count");
+    world.observed.jobs[0].status.phase = JobPhase::Succeeded;
+    world.reconcile();
     assert_eq!(hour(&mut world), first + 1);
 
     world.cluster.spec.backup.as_mut().unwrap().keep = Some(3);
-    assert!(world.round().cron_job.is_some(), "it is changed with the spec");
+    assert!(world.reconcile().cron_job.is_some(), "the CronJob is updated with the spec");
     world.cluster.spec.backup = None;
-    assert!(world.round().remove_cron_job);
-    world.round();
+    assert!(world.reconcile().remove_cron_job);
+    world.reconcile();
     assert!(world.status().backup.is_none() && !may_have_jobs(&world.cluster));
 }
 
 #[test]
 fn no_backup_is_due_during_the_initial_restore() {
-    let mut world = World::new(&json!({
+    let mut world = JobsWorld::new(&json!({
         "backup": {"to": "s3://backups/demo", "schedule": "0 * * * *"}, "restore": {"from": "redis://old"},
     }));
-    world.round();
+    world.reconcile();
     world.status().ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
-    let due = |world: &mut World| {
-        world.round();
+    let due = |world: &mut JobsWorld| {
+        world.reconcile();
         world.status().backup.as_ref().unwrap().due.as_ref().map(|due| due.0)
     };
     assert_eq!(due(&mut world), None);
     // The restore takes a day.
     world.second += 24 * 3600;
     assert_eq!(due(&mut world), None);
-    world.end(JobPhase::Succeeded, "");
-    world.round();
-    assert!(due(&mut world).unwrap() > at(24 * 3600), "not one of the day before");
+    world.finish_jobs(JobPhase::Succeeded, "");
+    world.reconcile();
+    assert!(due(&mut world).unwrap() > at(24 * 3600), "no backup is due for the time during the restore");
 }
 
 #[test]
 fn clients_are_blocked_until_the_initial_restore_completes() {
-    let mut world = World::new(&json!({"restore": {"from": "s3://backups/demo/latest"}}));
-    assert!(clients_wait(&world.cluster));
-    assert_eq!(world.round().create.len(), 0, "there is nothing to restore into");
+    let mut world = JobsWorld::new(&json!({"restore": {"from": "s3://backups/demo/latest"}}));
+    assert!(is_awaiting_restore(&world.cluster));
+    assert_eq!(world.reconcile().create.len(), 0, "there is nothing to restore into");
     world.status().ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
-    assert_eq!(world.round().create.len(), 1);
-    assert!(clients_wait(&world.cluster));
+    assert_eq!(world.reconcile().create.len(), 1);
+    assert!(is_awaiting_restore(&world.cluster));
     let selector = build(&world.cluster, &defaults(), None).client_service.spec.unwrap().selector.unwrap();
     assert!(selector.len() > 3, "it selects no pod");
-    world.end(JobPhase::Succeeded, "");
-    world.round();
-    assert!(!clients_wait(&world.cluster) && !may_have_jobs(&world.cluster));
+    world.finish_jobs(JobPhase::Succeeded, "");
+    world.reconcile();
+    assert!(!is_awaiting_restore(&world.cluster) && !may_have_jobs(&world.cluster));
 
     // The restore does not run again if `spec.restore` stays in the manifest and its Job is deleted.
-    world.seen.jobs.clear();
+    world.observed.jobs.clear();
     world.cluster.spec.restore.as_mut().unwrap().from = "s3://backups/demo/other".to_owned();
-    assert_eq!(world.round().create.len(), 0);
-    assert!(!clients_wait(&world.cluster));
+    assert_eq!(world.reconcile().create.len(), 0);
+    assert!(!is_awaiting_restore(&world.cluster));
 }
 
 /// For example, because the operator lacks permission to read Jobs.
 #[test]
 fn clients_are_blocked_even_if_the_restore_cannot_start() {
-    let mut world = World::new(&json!({"restore": {"from": "s3://backups/demo/latest"}}));
-    let status = JobReport::before(&world.cluster).added_to(KeyValueClusterStatus::default());
+    let mut world = JobsWorld::new(&json!({"restore": {"from": "s3://backups/demo/latest"}}));
+    let status = JobReport::previous(&world.cluster).merged_into(KeyValueClusterStatus::default());
     let ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
     world.cluster.status = Some(KeyValueClusterStatus { ring, ..status });
-    assert!(clients_wait(&world.cluster));
+    assert!(is_awaiting_restore(&world.cluster));
 }
 
 /// Adding `spec.restore` must neither cause an outage nor reinitialize the cluster.
 #[test]
 fn restore_does_not_block_clients_of_a_serving_cluster() {
-    let mut world = World::with_ring(&json!({"restore": {"from": "s3://backups/demo/latest"}}));
-    assert!(!clients_wait(&world.cluster));
-    assert_eq!(world.round().create.len(), 1, "the program knows whether the cluster is empty");
-    world.end(JobPhase::Failed, "the cluster holds 7 keys");
-    world.round();
+    let mut world = JobsWorld::with_ring(&json!({"restore": {"from": "s3://backups/demo/latest"}}));
+    assert!(!is_awaiting_restore(&world.cluster));
+    assert_eq!(world.reconcile().create.len(), 1, "the Job itself checks that the cluster is empty");
+    world.finish_jobs(JobPhase::Failed, "the cluster holds 7 keys");
+    world.reconcile();
     let restore = world.status().restore.clone().unwrap();
     assert_eq!(restore.job.message.as_deref(), Some("the cluster holds 7 keys"));
-    assert!(!clients_wait(&world.cluster));
-    assert_eq!(world.round().create.len(), 0);
+    assert!(!is_awaiting_restore(&world.cluster));
+    assert_eq!(world.reconcile().create.len(), 0);
 }
 
 #[test]
 fn failed_restore_is_retried_after_spec_fix_or_job_deletion() {
-    let mut world = World::new(&json!({"restore": {"from": "s3://backups/dmeo/latest"}}));
+    let mut world = JobsWorld::new(&json!({"restore": {"from": "s3://backups/dmeo/latest"}}));
     world.status().ring = None;
-    world.round();
+    world.reconcile();
     world.status().ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
-    world.round();
-    world.end(JobPhase::Failed, "no such backup");
-    world.round();
-    assert!(clients_wait(&world.cluster), "what it holds is not what was asked for");
-    world.seen.jobs.clear();
-    assert_eq!(world.round().create.len(), 1, "a person has deleted it");
+    world.reconcile();
+    world.finish_jobs(JobPhase::Failed, "no such backup");
+    world.reconcile();
+    assert!(is_awaiting_restore(&world.cluster), "the restored data is incomplete");
+    world.observed.jobs.clear();
+    assert_eq!(world.reconcile().create.len(), 1, "deleting the Job retries the restore");
     world.cluster.spec.restore.as_mut().unwrap().from = "s3://backups/demo/latest".to_owned();
-    let plan = world.round();
-    assert_eq!((plan.create.len(), plan.delete.len()), (0, 1), "the earlier one is not to go on");
-    assert_eq!(world.round().create.len(), 1);
+    let plan = world.reconcile();
+    assert_eq!((plan.create.len(), plan.delete.len()), (0, 1), "the earlier restore must stop");
+    assert_eq!(world.reconcile().create.len(), 1);
     world.cluster.spec.restore = None;
-    assert_eq!(world.round().delete.len(), 1);
-    assert!(clients_wait(&world.cluster), "its pod may still write");
-    world.round();
-    assert!(!clients_wait(&world.cluster) && world.status().restore.is_none());
+    assert_eq!(world.reconcile().delete.len(), 1);
+    assert!(is_awaiting_restore(&world.cluster), "its pod may still write");
+    world.reconcile();
+    assert!(!is_awaiting_restore(&world.cluster) && world.status().restore.is_none());
 }
 
 /// Otherwise both would write to the cluster concurrently.
 #[test]
 fn restore_waits_for_the_pod_of_the_previous_restore() {
-    let mut world = World::new(&json!({"restore": {"from": "s3://backups/demo/damaged"}}));
-    world.round();
+    let mut world = JobsWorld::new(&json!({"restore": {"from": "s3://backups/demo/damaged"}}));
+    world.reconcile();
     world.status().ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
-    world.round();
-    world.seen.restoring = world.names();
-    assert_eq!(world.round().delete.len(), 0, "its own pod is in no way");
+    world.reconcile();
+    world.observed.restoring = world.names();
+    assert_eq!(world.reconcile().delete.len(), 0, "a restore is not blocked by its own pod");
     world.cluster.spec.restore.as_mut().unwrap().from = "s3://backups/demo/good".to_owned();
-    let plan = world.round();
+    let plan = world.reconcile();
     assert_eq!((plan.create.len(), plan.delete.len()), (0, 1));
-    assert_eq!(world.round().create.len(), 0);
-    let said = world.status().restore.clone().unwrap().job.message.unwrap();
-    assert!(said.contains("earlier restore"), "{said}");
-    world.seen.restoring.clear();
-    assert_eq!(world.round().create.len(), 1);
+    assert_eq!(world.reconcile().create.len(), 0);
+    let message = world.status().restore.clone().unwrap().job.message.unwrap();
+    assert!(message.contains("earlier restore"), "{message}");
+    world.observed.restoring.clear();
+    assert_eq!(world.reconcile().create.len(), 1);
 }
 
 #[test]
 fn restore_may_delete_existing_keys_only_while_clients_are_blocked() {
-    let anew = |cluster: &KeyValueCluster, purpose| {
+    let may_delete_keys = |cluster: &KeyValueCluster, purpose| {
         let template = job(cluster, purpose).spec.unwrap().template.spec.unwrap();
         let mut env = template.containers[0].env.clone().unwrap().into_iter();
         env.any(|variable| variable.name == "ANNULUS_RESTORE_ANEW" && variable.value.as_deref() == Some("true"))
     };
-    let mut world = World::new(&json!({"restore": {"from": "s3://backups/demo/latest"}}));
+    let mut world = JobsWorld::new(&json!({"restore": {"from": "s3://backups/demo/latest"}}));
     let restore = json!({"from": "s3://backups/demo/latest", "keys": "*"});
-    world.ask(&json!({"id": "a", "command": {"restore": restore}}));
-    assert!(anew(&world.cluster, Purpose::Restore) && !anew(&world.cluster, Purpose::Request));
+    world.set_request(&json!({"id": "a", "command": {"restore": restore}}));
+    assert!(
+        may_delete_keys(&world.cluster, JobPurpose::Restore)
+            && !may_delete_keys(&world.cluster, JobPurpose::Request)
+    );
     world.status().ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
-    assert!(!anew(&world.cluster, Purpose::Restore), "it has served before");
+    assert!(!may_delete_keys(&world.cluster, JobPurpose::Restore), "the cluster has already served clients");
 }
 
 /// Otherwise Kubernetes would wait forever for the pod, which would block its Job and all later scheduled backups.
 #[test]
 fn backup_on_a_lost_host_is_aborted() {
-    let mut world = World::with_ring(&json!({"backup": {"to": "s3://backups/demo", "now": "one"}}));
-    world.round();
-    world.seen.jobs.push(SeenJob {
+    let mut world = JobsWorld::with_ring(&json!({"backup": {"to": "s3://backups/demo", "now": "one"}}));
+    world.reconcile();
+    world.observed.jobs.push(ObservedJob {
         task: "backup".to_owned(),
         name: "demo-backup-1".to_owned(),
         status: JobStatus { job: "demo-backup-1".to_owned(), ..JobStatus::default() },
-        ..SeenJob::default()
+        ..ObservedJob::default()
     });
-    world.seen.jobs.iter_mut().for_each(|job| job.is_lost = true);
-    assert_eq!(world.round().delete.len(), 2);
-    assert_eq!(world.round().create.len(), 0, "its pod may still write into the folder of that name");
+    world.observed.jobs.iter_mut().for_each(|job| job.is_lost = true);
+    assert_eq!(world.reconcile().delete.len(), 2);
+    assert_eq!(world.reconcile().create.len(), 0, "its pod may still write to that backup's directory");
     let backup = world.status().backup.clone().unwrap();
     assert!(backup.running.is_none());
     assert!(backup.last_failure.unwrap().message.unwrap().contains("the host of its pod"));
 
     // A restore is not aborted, because its pod and its replacement could write to the cluster concurrently.
-    let mut world = World::new(&json!({"restore": {"from": "s3://backups/demo/latest"}}));
-    world.round();
+    let mut world = JobsWorld::new(&json!({"restore": {"from": "s3://backups/demo/latest"}}));
+    world.reconcile();
     world.status().ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
-    world.round();
-    world.seen.jobs[0].is_lost = true;
-    assert_eq!(world.round().delete.len(), 0);
+    world.reconcile();
+    world.observed.jobs[0].is_lost = true;
+    assert_eq!(world.reconcile().delete.len(), 0);
 }
 
 /// Otherwise a backup of the remaining data would look complete.
 #[test]
 fn backups_after_data_loss_are_marked_and_last_good_one_is_remembered() {
-    let mut world = World::with_ring(&json!({
+    let mut world = JobsWorld::with_ring(&json!({
         "backup": {"to": "s3://backups/demo", "schedule": "0 3 * * *", "now": "whole", "keep": 2, "keepDays": 30},
     }));
-    world.round();
-    world.end(JobPhase::Succeeded, "");
-    world.seen.jobs[0].status.name = Some("whole".to_owned());
-    world.round();
-    let now = |world: &mut World, name: &str| {
+    world.reconcile();
+    world.finish_jobs(JobPhase::Succeeded, "");
+    world.observed.jobs[0].status.name = Some("whole".to_owned());
+    world.reconcile();
+    let now = |world: &mut JobsWorld, name: &str| {
         world.cluster.spec.backup.as_mut().unwrap().now = Some(name.to_owned());
-        world.round()
+        world.reconcile()
     };
     now(&mut world, "under-way");
-    let lost = |world: &mut World| {
+    let lost = |world: &mut JobsWorld| {
         let last_backup = world.cluster.last_backup();
-        lose(world, LostData { last_backup, ..LostData::default() });
+        report_data_loss(world, LostData { last_backup, ..LostData::default() });
     };
     lost(&mut world);
-    let plan = world.round();
-    assert_eq!(plan.delete.len(), 1, "it holds some data from before, and none of the rest");
+    let plan = world.reconcile();
+    assert_eq!(plan.delete.len(), 1, "a backup that ran during the loss is incomplete");
     let template = plan.cron_job.unwrap().spec.unwrap().job_template.spec.unwrap().template;
     assert_eq!(arguments(&template)[2..4], ["--keep=2", "--keep-days=30"]);
     let env = serde_json::to_value(&template.spec.unwrap().containers[0].env).unwrap();
@@ -355,14 +369,14 @@ fn backups_after_data_loss_are_marked_and_last_good_one_is_remembered() {
     let failure = world.status().backup.clone().unwrap().last_failure.unwrap();
     assert!(failure.message.unwrap().contains("data was lost while it ran"));
 
-    assert!(knows_loss(&now(&mut world, "rest").create[0]));
-    assert_eq!(world.round().delete.len(), 0);
-    world.end(JobPhase::Succeeded, "");
-    let rest = world.seen.jobs.last_mut().unwrap();
+    assert!(marks_data_loss(&now(&mut world, "rest").create[0]));
+    assert_eq!(world.reconcile().delete.len(), 0);
+    world.finish_jobs(JobPhase::Succeeded, "");
+    let rest = world.observed.jobs.last_mut().unwrap();
     (rest.status.name, rest.status.after_loss) = (Some("rest".to_owned()), true);
     // Each reconciliation rewrites the status, which must keep the last backup from before the loss.
     for _ in 0..2 {
-        world.round();
+        world.reconcile();
         lost(&mut world);
         assert_eq!(world.cluster.last_backup().unwrap().name.as_deref(), Some("whole"));
     }
@@ -371,7 +385,7 @@ fn backups_after_data_loss_are_marked_and_last_good_one_is_remembered() {
     world.cluster.annotations_mut().insert("annulus.dev/give-up".to_owned(), UID.to_owned());
     world.status().backup_before_loss = Some("whole".to_owned());
     let job = now(&mut world, "whole-again").create.remove(0);
-    assert!(!knows_loss(&job));
+    assert!(!marks_data_loss(&job));
     let env = serde_json::to_value(&job.spec.unwrap().template.spec.unwrap().containers[0].env).unwrap();
     assert!(env.as_array().unwrap().contains(&json!({"name": "ANNULUS_BEFORE_LOSS", "value": "whole"})), "{env}");
 }
@@ -380,17 +394,17 @@ fn backups_after_data_loss_are_marked_and_last_good_one_is_remembered() {
 #[test]
 fn unmarked_backup_after_data_loss_is_not_taken_for_the_last_good_one() {
     for (second, expected) in [(99, Some("unmarked")), (101, None)] {
-        let mut world = World::with_ring(&json!({"backup": {"to": "s3://backups/demo"}}));
+        let mut world = JobsWorld::with_ring(&json!({"backup": {"to": "s3://backups/demo"}}));
         let (name, finished_at) = (Some("unmarked".to_owned()), Some(Time(at(second))));
         let last_success = Some(JobStatus { name, finished_at, ..JobStatus::default() });
         world.status().backup = Some(BackupStatus { last_success, ..BackupStatus::default() });
-        lose(&mut world, LostData::default());
+        report_data_loss(&mut world, LostData::default());
         assert_eq!(world.cluster.last_backup().and_then(|backup| backup.name).as_deref(), expected);
     }
 }
 
 /// Makes the status report data loss since second 100.
-fn lose(world: &mut World, lost: LostData) {
+fn report_data_loss(world: &mut JobsWorld, lost: LostData) {
     let condition = json!({
         "type": "DataLost", "status": "True", "reason": "", "message": "", "lastTransitionTime": at(100).to_string(),
     });
@@ -400,71 +414,74 @@ fn lose(world: &mut World, lost: LostData) {
 
 #[test]
 fn failed_restore_requires_manual_action() {
-    let mut world = World::new(&json!({"restore": {"from": "redis://old"}}));
-    world.round();
+    let mut world = JobsWorld::new(&json!({"restore": {"from": "redis://old"}}));
+    world.reconcile();
     world.status().ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
-    let waiting = |world: &mut World| {
-        world.round();
-        JobReport::before(&world.cluster).waiting(&world.cluster).pop().unwrap()
+    let waiting = |world: &mut JobsWorld| {
+        world.reconcile();
+        JobReport::previous(&world.cluster).waiting(&world.cluster).pop().unwrap()
     };
     let reason = waiting(&mut world);
     assert_eq!((reason.code(), reason.needs_help()), ("Restoring", false));
-    world.end(JobPhase::Failed, "WRONGPASS.");
+    world.finish_jobs(JobPhase::Failed, "WRONGPASS.");
     let reason = waiting(&mut world);
     assert_eq!((reason.code(), reason.needs_help()), ("RestoreFailed", true));
     assert!(
         reason.to_string().starts_with("redis://old was not restored: WRONGPASS. Clients are blocked"),
         "{reason}"
     );
-    world.end(JobPhase::Succeeded, "");
-    world.seen.jobs[0].status.phase = JobPhase::Succeeded;
-    world.round();
-    assert_eq!(JobReport::before(&world.cluster).waiting(&world.cluster), []);
+    world.finish_jobs(JobPhase::Succeeded, "");
+    world.observed.jobs[0].status.phase = JobPhase::Succeeded;
+    world.reconcile();
+    assert_eq!(JobReport::previous(&world.cluster).waiting(&world.cluster), []);
 }
 
 #[test]
 fn only_missing_restore_keeps_existing_keys() {
-    let mut world = World::new(&json!({"restore": {"from": "s3://backups/demo/latest"}}));
-    let whole = job(&world.cluster, Purpose::Restore);
+    let mut world = JobsWorld::new(&json!({"restore": {"from": "s3://backups/demo/latest"}}));
+    let whole = job(&world.cluster, JobPurpose::Restore);
     world.cluster.spec.restore.as_mut().unwrap().only_missing = true;
     let restore = json!({"from": "s3://backups/demo/latest", "keys": "*", "onlyMissing": true});
-    world.ask(&json!({"id": "a", "command": {"restore": restore}}));
+    world.set_request(&json!({"id": "a", "command": {"restore": restore}}));
     let words =
-        [(Purpose::Restore, vec!["--only-missing"]), (Purpose::Request, vec!["--keys=*", "--only-missing"])];
+        [(JobPurpose::Restore, vec!["--only-missing"]), (JobPurpose::Request, vec!["--keys=*", "--only-missing"])];
     for (purpose, words) in words {
         let job = job(&world.cluster, purpose);
-        assert_ne!(job.name_any(), whole.name_any(), "it is another one");
+        assert_ne!(job.name_any(), whole.name_any(), "the Job must have a different name");
         let template = job.spec.unwrap().template;
         assert_eq!(arguments(&template)[2..2 + words.len()], words[..]);
         let env = template.spec.unwrap().containers[0].env.clone().unwrap();
-        assert!(env.iter().all(|variable| variable.name != "ANNULUS_RESTORE_ANEW"), "that removes all keys");
+        assert!(
+            env.iter().all(|variable| variable.name != "ANNULUS_RESTORE_ANEW"),
+            "this variable would delete existing keys"
+        );
     }
 }
 
 #[test]
 fn request_is_executed_once() {
-    let mut world = World::with_ring(&json!({"backup": {"to": "s3://backups/demo", "secretName": "keys"}}));
+    let mut world = JobsWorld::with_ring(&json!({"backup": {"to": "s3://backups/demo", "secretName": "keys"}}));
     let restore = json!({"from": "before-2.0", "keys": "cart:*"});
-    world.ask(&json!({"id": "a", "command": {"restore": restore}}));
-    let plan = world.round();
+    world.set_request(&json!({"id": "a", "command": {"restore": restore}}));
+    let plan = world.reconcile();
     let template = plan.create[0].spec.clone().unwrap().template;
     assert_eq!(arguments(&template)[..3], ["restore", "--from=s3://backups/demo/before-2.0", "--keys=cart:*"]);
     let container = &template.spec.unwrap().containers[0];
     assert_eq!(container.env_from.as_ref().unwrap()[0].secret_ref.as_ref().unwrap().name, "keys");
-    assert!(!clients_wait(&world.cluster));
-    world.end(JobPhase::Succeeded, "");
-    world.round();
-    world.seen.jobs.clear();
-    assert_eq!(world.round().create.len(), 0, "it would overwrite what was written since");
+    assert!(!is_awaiting_restore(&world.cluster));
+    world.finish_jobs(JobPhase::Succeeded, "");
+    world.reconcile();
+    world.observed.jobs.clear();
+    assert_eq!(world.reconcile().create.len(), 0, "it would overwrite what was written since");
     let request = world.status().request.clone().unwrap();
     assert_eq!((request.id.as_str(), request.job.phase), ("a", JobPhase::Succeeded));
 
-    world.ask(&json!({"id": "b", "command": {"backup": {}}}));
-    world.round();
-    world.seen.jobs.clear();
-    world.round();
+    world.set_request(&json!({"id": "b", "command": {"backup": {}}}));
+    world.reconcile();
+    world.observed.jobs.clear();
+    world.reconcile();
     let request = world.status().request.clone().unwrap();
-    assert_eq!((request.id.as_str(), request.job.phase), ("b", JobPhase::Failed), "somebody has deleted its Job");
+    assert_eq!((request.id.as_str(), request.job.phase), ("b", JobPhase::Failed), "its Job was deleted");
 }
 
 #[test]
@@ -473,24 +490,25 @@ fn secret_of_a_request_overrides_that_of_the_spec() {
         json!({"restore": {"from": "latest", "keys": "*", "secretName": "other"}}),
         json!({"backups": {"secretName": "other"}}),
     ] {
-        let mut world = World::with_ring(&json!({"backup": {"to": "s3://backups/demo", "secretName": "keys"}}));
-        world.ask(&json!({"id": "a", "command": command}));
-        let pod = json!(job(&world.cluster, Purpose::Request).spec.unwrap().template.spec);
+        let mut world =
+            JobsWorld::with_ring(&json!({"backup": {"to": "s3://backups/demo", "secretName": "keys"}}));
+        world.set_request(&json!({"id": "a", "command": command}));
+        let pod = json!(job(&world.cluster, JobPurpose::Request).spec.unwrap().template.spec);
         assert_eq!(pod["containers"][0]["envFrom"], json!([{"secretRef": {"name": "other"}}]), "{command}");
     }
 }
 
 #[test]
 fn invalid_request_fails_with_a_reason() {
-    let mut world = World::with_ring(&json!({}));
+    let mut world = JobsWorld::with_ring(&json!({}));
     for (command, expected) in [
         (json!({"backup": {}}), "no spec.backup"),
         (json!({"backups": {"at": "ftp://x/y"}}), "is not s3://"),
         (json!({"restore": {"from": "latest", "keys": "*"}}), "no spec.backup"),
         (json!({"destroy": {}}), "unknown variant"),
     ] {
-        world.ask(&json!({"id": expected, "command": command}));
-        assert_eq!(world.round().create.len(), 0);
+        world.set_request(&json!({"id": expected, "command": command}));
+        assert_eq!(world.reconcile().create.len(), 0);
         let job = world.status().request.clone().unwrap().job;
         assert!(job.phase == JobPhase::Failed && job.message.unwrap().contains(expected), "{command}");
         assert!(!may_have_jobs(&world.cluster));
@@ -499,16 +517,16 @@ fn invalid_request_fails_with_a_reason() {
 
 #[test]
 fn finished_job_produces_one_event() {
-    let mut world = World::with_ring(&json!({"backup": {"to": "s3://backups/demo", "now": "one"}}));
-    world.round();
-    let before = JobReport::before(&world.cluster);
-    world.end(JobPhase::Failed, "the bucket does not exist");
-    world.round();
-    let after = JobReport::before(&world.cluster);
-    let told = events::of_jobs(&before, &after);
-    assert_eq!(told.len(), 1);
-    assert!(told[0].note.as_ref().unwrap().contains("the bucket does not exist"));
-    assert!(events::of_jobs(&after, &after).is_empty());
+    let mut world = JobsWorld::with_ring(&json!({"backup": {"to": "s3://backups/demo", "now": "one"}}));
+    world.reconcile();
+    let before = JobReport::previous(&world.cluster);
+    world.finish_jobs(JobPhase::Failed, "the bucket does not exist");
+    world.reconcile();
+    let after = JobReport::previous(&world.cluster);
+    let new_events = events::for_jobs(&before, &after);
+    assert_eq!(new_events.len(), 1);
+    assert!(new_events[0].note.as_ref().unwrap().contains("the bucket does not exist"));
+    assert!(events::for_jobs(&after, &after).is_empty());
 }
 
 #[test]

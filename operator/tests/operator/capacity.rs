@@ -1,27 +1,27 @@
-//! Disk use in the status, volumes that grow automatically, and the eviction policy.
+//! Tests disk use in the status, volumes that grow automatically, and the eviction policy.
 
 use crate::backups::cluster;
-use crate::status::of_round;
+use crate::status::compute_status;
 use crate::world::World;
-use annulus_operator::validate::{Invalid, check_eviction, validate};
+use annulus_operator::validate::{SpecError, check_eviction, validate};
 use annulus_planner::{Action, Desired, Observation, Observed, Plan, plan};
-use dynamo::ring::{EvictionOrder, LEVEL_POLICY, Ring, from_json, to_json};
+use dynamo::ring::{DATA_LEVEL_POLICY, EvictionOrder, Ring, from_json, to_json};
 use dynamo::token::HashKey;
 use serde_json::json;
 
 const GIB: u64 = 1 << 30;
 
 /// Three nodes with volumes of 10 GiB, where the first uses the given space and the others half of it.
-fn using(used_bytes: u64) -> (Desired, Observed) {
+fn cluster_using(used_bytes: u64) -> (Desired, Observed) {
     let mut world = World::new(3, 1);
     world.desired.volume_bytes = (10 * GIB).into();
-    world.settle();
+    world.converge();
     let mut observed = world.observe();
     for volume in &mut observed.volumes {
-        (volume.bytes, volume.has_bytes) = ((10 * GIB).into(), (10 * GIB).into());
+        (volume.bytes, volume.actual_bytes) = ((10 * GIB).into(), (10 * GIB).into());
     }
     for pod in &mut observed.pods {
-        let Observation::Answer(answer) = &mut pod.node else { panic!("{pod:?}") };
+        let Observation::Serving(answer) = &mut pod.node else { panic!("{pod:?}") };
         let used_bytes = if pod.ordinal == 0 { used_bytes } else { used_bytes / 2 };
         (answer.status.disk_bytes_used, answer.status.bytes) = (used_bytes, used_bytes / 2);
         answer.status.disk_bytes_total = 500 * GIB;
@@ -30,7 +30,7 @@ fn using(used_bytes: u64) -> (Desired, Observed) {
 }
 
 /// The volume that is enlarged next, and its size in GiB.
-fn grown(desired: &Desired, observed: &Observed) -> Option<(String, u128)> {
+fn next_expansion(desired: &Desired, observed: &Observed) -> Option<(String, u128)> {
     match plan(desired, observed, HashKey([0; 16])).action? {
         Action::GrowVolume { name, bytes } => Some((name, bytes >> 30)),
         other => panic!("{other:?}"),
@@ -40,15 +40,16 @@ fn grown(desired: &Desired, observed: &Observed) -> Option<(String, u128)> {
 #[test]
 fn status_reports_significant_changes_in_disk_use() {
     let mut resource = cluster(&json!({}));
-    let mut look = |observed: &Observed| of_round(observed, &Plan::default(), None, &mut resource, 100);
-    let first = look(&using(4 * GIB).1);
+    let mut status_for =
+        |observed: &Observed| compute_status(observed, &Plan::default(), None, &mut resource, 100);
+    let first = status_for(&cluster_using(4 * GIB).1);
     let disk = json!({"node": "demo-0", "liveBytes": 2 * GIB, "usedBytes": 4 * GIB, "capacityBytes": 10 * GIB});
     assert_eq!((first.disk_use.as_deref(), json!(first.disks[0]), first.disks.len()), (Some("40%"), disk, 3));
-    assert_eq!(look(&using(4 * GIB + GIB / 20).1).disks, first.disks);
-    let (_, mut observed) = using(5 * GIB);
-    assert_eq!(look(&observed).disk_use.as_deref(), Some("50%"));
-    observed.pods[0].node = Observation::NoAnswer("it is down".to_owned());
-    assert_eq!(look(&observed).disk_use.as_deref(), Some("50%"));
+    assert_eq!(status_for(&cluster_using(4 * GIB + GIB / 20).1).disks, first.disks);
+    let (_, mut observed) = cluster_using(5 * GIB);
+    assert_eq!(status_for(&observed).disk_use.as_deref(), Some("50%"));
+    observed.pods[0].node = Observation::Unreachable("it is down".to_owned());
+    assert_eq!(status_for(&observed).disk_use.as_deref(), Some("50%"));
 }
 
 #[test]
@@ -56,37 +57,38 @@ fn all_volumes_grow_once_before_the_first_is_full() {
     let up_to = |gibibytes: u128, (desired, observed): (Desired, Observed)| {
         (Desired { volume_bytes_max: gibibytes << 30, ..desired }, observed)
     };
-    let size = |(desired, observed): (Desired, Observed)| grown(&desired, &observed).map(|(_, size)| size);
-    assert_eq!(size(using(9 * GIB)), None, "there is no maximum");
-    assert_eq!(size(up_to(100, using(7 * GIB))), None);
-    assert_eq!(size(up_to(12, using(8 * GIB))), Some(12));
-    assert_eq!(size(up_to(10, using(9 * GIB))), None);
+    let size =
+        |(desired, observed): (Desired, Observed)| next_expansion(&desired, &observed).map(|(_, size)| size);
+    assert_eq!(size(cluster_using(9 * GIB)), None, "there is no maximum");
+    assert_eq!(size(up_to(100, cluster_using(7 * GIB))), None);
+    assert_eq!(size(up_to(12, cluster_using(8 * GIB))), Some(12));
+    assert_eq!(size(up_to(10, cluster_using(9 * GIB))), None);
 
-    let (desired, mut observed) = up_to(100, using(8 * GIB));
+    let (desired, mut observed) = up_to(100, cluster_using(8 * GIB));
     for ordinal in 0..3 {
-        assert_eq!(grown(&desired, &observed), Some((observed.volumes[ordinal].name.clone(), 15)));
+        assert_eq!(next_expansion(&desired, &observed), Some((observed.volumes[ordinal].name.clone(), 15)));
         observed.volumes[ordinal].bytes = (15 * GIB).into();
     }
-    assert_eq!(grown(&desired, &observed), None, "the expansion is under way");
-    observed.volumes.iter_mut().for_each(|volume| volume.has_bytes = volume.bytes);
-    assert_eq!(grown(&desired, &observed), None);
-    if let Observation::Answer(answer) = &mut observed.pods[0].node {
+    assert_eq!(next_expansion(&desired, &observed), None, "the expansion is in progress");
+    observed.volumes.iter_mut().for_each(|volume| volume.actual_bytes = volume.bytes);
+    assert_eq!(next_expansion(&desired, &observed), None);
+    if let Observation::Serving(answer) = &mut observed.pods[0].node {
         answer.status.disk_bytes_total = 10 * GIB;
     }
-    assert_eq!(grown(&desired, &observed), None, "the file system has yet to be resized");
+    assert_eq!(next_expansion(&desired, &observed), None, "the file system has yet to be resized");
 }
 
 #[test]
 fn the_eviction_policy_reaches_the_ring_from_data_level_5() {
     let spec = json!({"storage": {"size": "1Gi", "maxSize": "8Gi"}, "eviction": {"policy": "allkeys-lrm"}});
-    let (mut resource, mut world) = (cluster(&spec), World::at_level(LEVEL_POLICY));
+    let (mut resource, mut world) = (cluster(&spec), World::at_level(DATA_LEVEL_POLICY));
     resource.status.get_or_insert_default().volume_size = Some("2Gi".to_owned());
     world.desired.policy = validate(&resource, Some("node:1")).unwrap().policy;
-    world.settle();
+    world.converge();
     let ring = from_json(to_json(world.ring().unwrap()).as_bytes()).unwrap();
     let eviction = ring.policy.eviction.unwrap();
     let found = (eviction.order, eviction.threshold_percent, eviction.volume_bytes);
     assert_eq!(found, (EvictionOrder::AllkeysLrm, 70, Some(2 * GIB)));
     assert_eq!(check_eviction(&resource, Some(&ring)), Ok(()));
-    assert_eq!(check_eviction(&resource, Some(&Ring { level: 4, ..ring })), Err(Invalid::EvictionLevel));
+    assert_eq!(check_eviction(&resource, Some(&Ring { level: 4, ..ring })), Err(SpecError::EvictionLevel));
 }

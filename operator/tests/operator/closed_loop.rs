@@ -3,14 +3,14 @@
 
 use crate::world::World;
 use annulus_planner::Reason;
-use dynamo::ring::{LEVEL_NEWEST, Quorums};
+use dynamo::ring::{DATA_LEVEL_MAX, Quorums};
 use dynamo::token::PartitionCount;
 use proptest::prelude::*;
 
 #[test]
 fn new_cluster_applies_objects_and_creates_a_ring() {
     let mut world = World::new(3, 1);
-    world.settle();
+    world.converge();
     assert_eq!(world.actions, ["ApplyObjects", "CreateRing"]);
     assert_eq!(world.ring().unwrap().epoch, 1);
 }
@@ -18,26 +18,26 @@ fn new_cluster_applies_objects_and_creates_a_ring() {
 #[test]
 fn scales_from_three_to_five_nodes_and_back() {
     let mut world = World::new(3, 2);
-    world.settle();
+    world.converge();
     world.desired.replicas = 5;
-    world.settle();
+    world.converge();
     assert_eq!(world.ring().unwrap().members.len(), 5);
     world.desired.replicas = 3;
-    world.settle();
+    world.converge();
     assert_eq!(world.pods.len(), 3);
     assert_eq!(world.volumes.len(), 5, "volumes are retained");
     // The retained volumes return with their old incarnations.
     world.desired.replicas = 5;
-    world.settle();
+    world.converge();
 }
 
 #[test]
 fn volumes_are_deleted_after_scale_in_if_configured() {
     let mut world = World::new(5, 3);
     world.desired.delete_on_scale_in = true;
-    world.settle();
+    world.converge();
     world.desired.replicas = 3;
-    world.settle();
+    world.converge();
     assert_eq!(world.volumes.len(), 3);
     assert_eq!(world.actions.iter().filter(|action| **action == "DeleteVolume").count(), 2);
 }
@@ -45,7 +45,7 @@ fn volumes_are_deleted_after_scale_in_if_configured() {
 #[test]
 fn scale_out_can_be_reverted_while_data_is_moving() {
     let mut world = World::new(3, 4);
-    world.settle();
+    world.converge();
     world.desired.replicas = 5;
     while world.ring().unwrap().target.is_none() {
         world.tick();
@@ -55,13 +55,13 @@ fn scale_out_can_be_reverted_while_data_is_moving() {
     }
     assert!(world.ring().unwrap().target.is_some());
     world.desired.replicas = 3;
-    world.settle();
+    world.converge();
 }
 
 #[test]
 fn reverted_scale_in_reinstates_leaving_members() {
     let mut world = World::new(5, 5);
-    world.settle();
+    world.converge();
     world.desired.replicas = 3;
     for _ in 0..4 {
         world.tick();
@@ -69,14 +69,14 @@ fn reverted_scale_in_reinstates_leaving_members() {
     assert!(world.ring().unwrap().target.is_some());
     let before = world.actions.len();
     world.desired.replicas = 5;
-    world.settle();
+    world.converge();
     assert!(!world.actions[before..].contains(&"ScaleWorkload/Shrink"));
 }
 
 #[test]
 fn data_level_is_raised_once_every_member_supports_it() {
     let mut world = World::new(3, 61);
-    world.settle();
+    world.converge();
     assert_eq!(world.ring().unwrap().level, 1);
     world.desired.level = Some(2);
     for ordinal in 0..3 {
@@ -85,11 +85,11 @@ fn data_level_is_raised_once_every_member_supports_it() {
         assert_eq!(world.ring().unwrap().level, 1);
         world.volumes.get_mut(&ordinal).unwrap().node.level = 2;
     }
-    world.settle();
+    world.converge();
     assert_eq!(world.ring().unwrap().level, 2);
     world.desired.level = Some(1);
-    world.settle();
-    assert_eq!(world.ring().unwrap().level, 2, "there may be data that the first level cannot hold");
+    world.converge();
+    assert_eq!(world.ring().unwrap().level, 2, "the data level is never lowered");
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn new_cluster_starts_at_a_data_level_that_its_nodes_support() {
     assert_eq!(world.tick().waiting[0].code(), "LevelUnread");
     assert_eq!(world.ring().unwrap().level, 1);
     world.volumes.values_mut().for_each(|volume| volume.node.level = 2);
-    world.settle();
+    world.converge();
     assert_eq!(world.ring().unwrap().level, 2);
 }
 
@@ -108,25 +108,25 @@ fn new_cluster_starts_at_a_data_level_that_its_nodes_support() {
 fn data_level_is_capped_at_the_newest_that_the_operator_supports() {
     let mut world = World::new(3, 63);
     world.tick();
-    world.volumes.values_mut().for_each(|volume| volume.node.level = LEVEL_NEWEST + 1);
-    world.settle();
-    assert_eq!(world.ring().unwrap().level, LEVEL_NEWEST);
+    world.volumes.values_mut().for_each(|volume| volume.node.level = DATA_LEVEL_MAX + 1);
+    world.converge();
+    assert_eq!(world.ring().unwrap().level, DATA_LEVEL_MAX);
 }
 
 #[test]
 fn a_deleted_ring_is_restored_from_the_nodes() {
     let mut world = World::new(3, 6);
-    world.settle();
+    world.converge();
     let ring = world.ring().unwrap().clone();
     world.config_map = None;
-    world.settle();
+    world.converge();
     assert_eq!(world.ring().unwrap(), &ring);
 }
 
 #[test]
 fn ring_deleted_during_a_rebalance_is_restored() {
     let mut world = World::new(3, 7);
-    world.settle();
+    world.converge();
     world.desired.replicas = 5;
     while world.ring().unwrap().target.is_none() {
         world.tick();
@@ -137,13 +137,13 @@ fn ring_deleted_during_a_rebalance_is_restored() {
             world.tick();
         }
     }
-    world.settle();
+    world.converge();
 }
 
 #[test]
 fn unresponsive_member_blocks_restoring_the_ring() {
     let mut world = World::new(3, 8);
-    world.settle();
+    world.converge();
     world.config_map = None;
     world.pods.get_mut(&1).unwrap().silent = true;
     for _ in 0..20 {
@@ -152,13 +152,13 @@ fn unresponsive_member_blocks_restoring_the_ring() {
         assert_eq!(plan.waiting[0].code(), "RestoreNeedsMember");
     }
     world.pods.get_mut(&1).unwrap().silent = false;
-    world.settle();
+    world.converge();
 }
 
 #[test]
 fn unresponsive_leaving_member_is_not_removed() {
     let mut world = World::new(5, 9);
-    world.settle();
+    world.converge();
     world.desired.replicas = 3;
     world.pods.get_mut(&4).unwrap().silent = true;
     for _ in 0..100 {
@@ -166,46 +166,46 @@ fn unresponsive_leaving_member_is_not_removed() {
     }
     assert_eq!(world.pods.len(), 5);
     world.pods.get_mut(&4).unwrap().silent = false;
-    world.settle();
+    world.converge();
 }
 
 #[test]
 fn leaving_member_with_undelivered_hints_is_not_removed() {
     let mut world = World::new(4, 10);
-    world.settle();
+    world.converge();
     world.desired.replicas = 3;
     for _ in 0..100 {
         world.volumes.get_mut(&3).unwrap().node.hints = 5;
         world.tick();
     }
     assert_eq!(world.pods.len(), 4);
-    world.settle();
+    world.converge();
 }
 
 #[test]
 fn manual_scaling_of_the_stateful_set_is_reverted() {
     let mut world = World::new(3, 11);
-    world.settle();
+    world.converge();
     world.workload.as_mut().unwrap().replicas = 2;
     let plan = world.tick();
     assert_eq!(plan.action.unwrap().code(), "ScaleWorkload/PutBack");
-    world.settle();
+    world.converge();
     world.workload.as_mut().unwrap().replicas = 6;
-    world.settle();
+    world.converge();
     assert_eq!(world.actions.iter().filter(|action| **action == "ScaleWorkload/PutBack").count(), 2);
 }
 
 #[test]
 fn recreated_cluster_adopts_its_volumes() {
     let mut world = World::new(5, 22);
-    world.settle();
+    world.converge();
     let before = world.ring().unwrap().clone();
     world.recreate();
     // The manifest may still have the original number of nodes.
     world.desired.replicas = 3;
-    let begun = world.actions.len();
-    world.settle();
-    assert_eq!(world.actions[begun..][..3], ["ApplyObjects", "ScaleWorkload/Grow", "AdoptRing"]);
+    let actions_before = world.actions.len();
+    world.converge();
+    assert_eq!(world.actions[actions_before..][..3], ["ApplyObjects", "ScaleWorkload/Grow", "AdoptRing"]);
     let after = world.ring().unwrap();
     assert_eq!((after.hash_key, after.cluster), (before.hash_key, world.desired.cluster));
     for member in &after.members {
@@ -217,7 +217,7 @@ fn recreated_cluster_adopts_its_volumes() {
 #[test]
 fn surplus_volume_needs_no_manual_action_while_nodes_start() {
     let mut world = World::new(4, 39);
-    world.settle();
+    world.converge();
     world.recreate();
     world.desired.replicas = 3;
     world.tick();
@@ -226,14 +226,14 @@ fn surplus_volume_needs_no_manual_action_while_nodes_start() {
         let waiting = world.tick().waiting;
         assert!(!waiting.is_empty() && !waiting.iter().any(Reason::needs_help), "{waiting:?}");
     }
-    world.speak();
-    world.settle();
+    world.restore_responses();
+    world.converge();
 }
 
 #[test]
 fn cluster_recreated_during_a_rebalance_completes_it() {
     let mut world = World::new(3, 23);
-    world.settle();
+    world.converge();
     world.desired.replicas = 5;
     while world.ring().unwrap().partitions.iter().all(|placement| placement.pending.is_none()) {
         world.tick();
@@ -242,24 +242,24 @@ fn cluster_recreated_during_a_rebalance_completes_it() {
         world.recreate();
         (0..7).for_each(|_| drop(world.tick()));
     }
-    world.settle();
+    world.converge();
     assert_eq!(world.actions.iter().filter(|action| **action == "CreateRing").count(), 1);
 }
 
 #[test]
 fn recreated_cluster_tolerates_one_missing_volume() {
     let mut world = World::new(3, 24);
-    world.settle();
+    world.converge();
     world.recreate();
     world.lose_volume(1);
-    world.settle();
+    world.converge();
     assert!(world.actions.contains(&"AdoptRing"));
 }
 
 #[test]
 fn recreated_cluster_that_may_lack_writes_requires_confirmation() {
     let mut world = World::new(3, 25);
-    world.settle();
+    world.converge();
     let lost = [0, 1].map(|ordinal| world.volumes[&ordinal].node.incarnation);
     world.recreate();
     [0, 1].into_iter().for_each(|ordinal| world.lose_volume(ordinal));
@@ -271,15 +271,15 @@ fn recreated_cluster_that_may_lack_writes_requires_confirmation() {
     let advice = format!("annotate this resource with annulus.dev/give-up={},{}", lost[0], lost[1]);
     assert!(plan.action.is_none() && missing.to_string().ends_with(&advice), "{missing}");
     world.given_up.insert(lost[0]);
-    assert!(world.tick().action.is_none(), "both have to be named");
+    assert!(world.tick().action.is_none(), "both incarnations must be listed");
     world.given_up.insert(lost[1]);
-    world.settle();
+    world.converge();
 }
 
 #[test]
 fn adoption_handles_volumes_bound_to_different_pods() {
     let mut world = World::new(4, 26);
-    world.settle();
+    world.converge();
     world.recreate();
     let mut volumes: Vec<_> = std::mem::take(&mut world.volumes).into_values().collect();
     volumes.rotate_left(1);
@@ -287,7 +287,7 @@ fn adoption_handles_volumes_bound_to_different_pods() {
     let lost = volumes.remove(2).node.incarnation;
     world.destroyed.insert(lost);
     world.volumes = [0, 1, 3].into_iter().zip(volumes).collect();
-    world.settle();
+    world.converge();
     let ring = world.ring().unwrap();
     assert!(ring.member_by_incarnation(lost).is_none());
     for (ordinal, volume) in &world.volumes {
@@ -298,8 +298,8 @@ fn adoption_handles_volumes_bound_to_different_pods() {
 #[test]
 fn volumes_of_two_different_clusters_are_not_adopted() {
     let (mut world, mut other) = (World::new(3, 27), World::new(3, 28));
-    world.settle();
-    other.settle();
+    world.converge();
+    other.converge();
     world.recreate();
     world.volumes.insert(2, other.volumes.remove(&2).unwrap());
     for _ in 0..20 {
@@ -312,10 +312,10 @@ fn volumes_of_two_different_clusters_are_not_adopted() {
 #[test]
 fn partition_split_and_scale_out_can_be_requested_together() {
     let mut world = World::new(3, 19);
-    world.settle();
+    world.converge();
     world.desired.replicas = 5;
     world.desired.partitions = PartitionCount::new(128).unwrap();
-    world.settle();
+    world.converge();
     let ring = world.ring().unwrap();
     assert_eq!((ring.partitions.len(), ring.members.len()), (128, 5));
 }
@@ -323,10 +323,10 @@ fn partition_split_and_scale_out_can_be_requested_together() {
 #[test]
 fn replication_factor_can_be_raised_and_lowered() {
     let mut world = World::new(5, 20);
-    world.settle();
+    world.converge();
     for n in [5, 3, 1, 3] {
         world.desired.quorums = Quorums { n, r: n / 2 + 1, w: n / 2 + 1, sloppy: true };
-        world.settle();
+        world.converge();
         let ring = world.ring().unwrap();
         assert!(ring.partitions.iter().all(|placement| placement.preference.len() == usize::from(n)));
     }
@@ -335,7 +335,7 @@ fn replication_factor_can_be_raised_and_lowered() {
 #[test]
 fn scale_in_waits_for_enough_disk_space() {
     let mut world = World::new(5, 21);
-    world.settle();
+    world.converge();
     world.disk_bytes = 30_000;
     world.desired.replicas = 3;
     for _ in 0..20 {
@@ -346,7 +346,7 @@ fn scale_in_waits_for_enough_disk_space() {
         assert!(world.ring().unwrap().target.is_none(), "nothing is moved that does not fit");
     }
     world.disk_bytes = 100_000;
-    world.settle();
+    world.converge();
     assert_eq!(world.pods.len(), 3);
 }
 
@@ -354,31 +354,31 @@ fn scale_in_waits_for_enough_disk_space() {
 #[test]
 fn drains_are_blocked_while_a_pod_uses_a_deleted_pvc() {
     let mut world = World::new(3, 1);
-    world.settle();
-    assert!(!world.observe().forbids_drains());
+    world.converge();
+    assert!(!world.observe().must_block_evictions());
     world.volumes.get_mut(&0).unwrap().deleted = true;
-    assert!(world.observe().forbids_drains());
+    assert!(world.observe().must_block_evictions());
 }
 
 /// The volumes keep their current size, which is sufficient.
 #[test]
 fn volumes_that_cannot_expand_do_not_block_scale_in() {
     let mut world = World::new(5, 21);
-    world.settle();
+    world.converge();
     world.disk_bytes = 100_000;
     world.desired.volume_bytes = 0;
     world.desired.replicas = 3;
-    world.settle();
+    world.converge();
     assert_eq!(world.pods.len(), 3);
 }
 
 #[test]
 fn a_new_template_restarts_every_pod_once() {
     let mut world = World::new(3, 13);
-    world.settle();
+    world.converge();
     world.revision = 2;
     world.objects_current = false;
-    world.settle();
+    world.converge();
     assert!(world.pods.values().all(|pod| pod.revision == "r2"));
     assert_eq!(world.actions.iter().filter(|action| **action == "RestartPod").count(), 3);
 }
@@ -386,35 +386,35 @@ fn a_new_template_restarts_every_pod_once() {
 #[test]
 fn rollout_of_a_broken_template_stops_and_can_be_fixed() {
     let mut world = World::new(3, 13);
-    world.settle();
+    world.converge();
     world.unready_revision = Some("r2".to_owned());
     (world.revision, world.objects_current) = (2, false);
     for _ in 0..20 {
         world.tick();
     }
     let restarted = world.pods.values().filter(|pod| pod.revision == "r2").count();
-    assert_eq!(restarted, 1, "the others are left alone while one is not ready");
+    assert_eq!(restarted, 1, "no other pod restarts while one is not ready");
     (world.revision, world.objects_current) = (3, false);
-    world.settle();
+    world.converge();
     assert!(world.pods.values().all(|pod| pod.revision == "r3"));
 }
 
 #[test]
 fn replication_factor_and_node_count_can_grow_together() {
     let mut world = World::new(3, 14);
-    world.settle();
+    world.converge();
     world.desired.replicas = 5;
     world.desired.quorums.n = 5;
     world.desired.quorums.r = 3;
     world.desired.quorums.w = 3;
-    world.settle();
+    world.converge();
     assert!(world.ring().unwrap().partitions.iter().all(|placement| placement.preference.len() == 5));
 }
 
 #[test]
 fn paused_cluster_plans_no_action() {
     let mut world = World::new(3, 15);
-    world.settle();
+    world.converge();
     world.desired.paused = true;
     world.desired.replicas = 5;
     world.config_map = None;
@@ -424,19 +424,19 @@ fn paused_cluster_plans_no_action() {
 
 /// One event in a random scenario.
 #[derive(Clone, Debug)]
-enum Happening {
+enum Event {
     Scale(u32),
     Ticks(u8),
-    Silence(u32),
-    Speak,
+    StopResponding(u32),
+    RestoreResponses,
     DeleteRing,
-    DamageRing,
+    CorruptRing,
     DeleteStatefulSet,
     ScaleStatefulSet(u32),
     NewTemplate,
     LoseVolume(u32),
     LoseHost(u32),
-    Factor(u8),
+    ReplicationFactor(u8),
     Split,
     Hints(u32),
     OnScaleIn(bool),
@@ -444,97 +444,92 @@ enum Happening {
 }
 
 /// Excludes `Recreate`, which can require an administrator's decision and has its own tests.
-fn happening() -> impl Strategy<Value = Happening> {
+fn event() -> impl Strategy<Value = Event> {
     prop_oneof![
-        4 => (3u32..8).prop_map(Happening::Scale),
-        8 => (1u8..30).prop_map(Happening::Ticks),
-        2 => (0u32..8).prop_map(Happening::Silence),
-        2 => Just(Happening::Speak),
-        1 => Just(Happening::DeleteRing),
-        1 => Just(Happening::DamageRing),
-        1 => Just(Happening::DeleteStatefulSet),
-        1 => (0u32..9).prop_map(Happening::ScaleStatefulSet),
-        1 => Just(Happening::NewTemplate),
-        1 => (0u32..8).prop_map(Happening::LoseVolume),
-        1 => (0u32..8).prop_map(Happening::LoseHost),
-        2 => prop_oneof![Just(3u8), Just(5)].prop_map(Happening::Factor),
-        1 => Just(Happening::Split),
-        1 => (0u32..8).prop_map(Happening::Hints),
-        1 => any::<bool>().prop_map(Happening::OnScaleIn),
+        4 => (3u32..8).prop_map(Event::Scale),
+        8 => (1u8..30).prop_map(Event::Ticks),
+        2 => (0u32..8).prop_map(Event::StopResponding),
+        2 => Just(Event::RestoreResponses),
+        1 => Just(Event::DeleteRing),
+        1 => Just(Event::CorruptRing),
+        1 => Just(Event::DeleteStatefulSet),
+        1 => (0u32..9).prop_map(Event::ScaleStatefulSet),
+        1 => Just(Event::NewTemplate),
+        1 => (0u32..8).prop_map(Event::LoseVolume),
+        1 => (0u32..8).prop_map(Event::LoseHost),
+        2 => prop_oneof![Just(3u8), Just(5)].prop_map(Event::ReplicationFactor),
+        1 => Just(Event::Split),
+        1 => (0u32..8).prop_map(Event::Hints),
+        1 => any::<bool>().prop_map(Event::OnScaleIn),
     ]
 }
 
-fn happen(world: &mut World, happening: &Happening, lost: &mut u32) {
-    match happening {
-        Happening::Scale(replicas) => {
+fn apply_event(world: &mut World, event: &Event, lost: &mut u32) {
+    match event {
+        Event::Scale(replicas) => {
             world.desired.replicas = (*replicas).max(world.desired.quorums.n.into());
         }
-        Happening::Ticks(count) => (0..*count).for_each(|_| drop(world.tick())),
-        Happening::Silence(ordinal) => {
+        Event::Ticks(count) => (0..*count).for_each(|_| drop(world.tick())),
+        Event::StopResponding(ordinal) => {
             world.pods.entry(*ordinal).and_modify(|pod| pod.silent = true);
         }
-        Happening::Speak => world.speak(),
-        Happening::DeleteRing => world.config_map = None,
-        Happening::DamageRing => world.config_map = Some(Err(())),
-        Happening::DeleteStatefulSet => {
+        Event::RestoreResponses => world.restore_responses(),
+        Event::DeleteRing => world.config_map = None,
+        Event::CorruptRing => world.config_map = Some(Err(())),
+        Event::DeleteStatefulSet => {
             world.workload = None;
             world.pods.clear();
         }
-        Happening::ScaleStatefulSet(replicas) => {
+        Event::ScaleStatefulSet(replicas) => {
             if let Some(workload) = &mut world.workload {
                 workload.replicas = *replicas;
             }
         }
-        Happening::NewTemplate => {
+        Event::NewTemplate => {
             world.revision += 1;
             world.objects_current = false;
         }
         // At most one loss: with n = 3 and r = w = 2, a second one may legitimately lose data.
-        Happening::LoseVolume(ordinal) if *lost == 0 && world.volumes.contains_key(ordinal) => {
+        Event::LoseVolume(ordinal) if *lost == 0 && world.volumes.contains_key(ordinal) => {
             world.lose_volume(*ordinal);
             *lost += 1;
         }
-        Happening::LoseHost(ordinal) if *lost == 0 && world.volumes.contains_key(ordinal) => {
+        Event::LoseHost(ordinal) if *lost == 0 && world.volumes.contains_key(ordinal) => {
             world.lose_host(*ordinal);
             *lost += 1;
         }
-        Happening::LoseVolume(_) | Happening::LoseHost(_) => {}
-        Happening::Factor(n) if u32::from(*n) <= world.desired.replicas => {
+        Event::LoseVolume(_) | Event::LoseHost(_) => {}
+        Event::ReplicationFactor(n) if u32::from(*n) <= world.desired.replicas => {
             let majority = n / 2 + 1;
             world.desired.quorums = Quorums { n: *n, r: majority, w: majority, sloppy: true };
         }
-        Happening::Factor(_) => {}
-        Happening::Split => {
+        Event::ReplicationFactor(_) => {}
+        Event::Split => {
             let doubled = (world.desired.partitions.get() * 2).min(256);
             world.desired.partitions = PartitionCount::new(doubled).unwrap();
         }
-        Happening::Hints(ordinal) => {
+        Event::Hints(ordinal) => {
             if let Some(volume) = world.volumes.get_mut(ordinal)
                 && world.config_map.is_some()
             {
                 volume.node.hints = 3;
             }
         }
-        Happening::OnScaleIn(delete) => world.desired.delete_on_scale_in = *delete,
-        Happening::Recreate => world.recreate(),
+        Event::OnScaleIn(delete) => world.desired.delete_on_scale_in = *delete,
+        Event::Recreate => world.recreate(),
     }
 }
 
 #[test]
 fn leftover_pvc_on_a_lost_host_must_be_deleted_manually() {
     let mut world = World::new(3, 0);
-    world.settle();
-    let story = [
-        Happening::ScaleStatefulSet(5),
-        Happening::Ticks(1),
-        Happening::LoseHost(3),
-        Happening::Recreate,
-        Happening::Scale(4),
-    ];
-    for happening in &story {
-        happen(&mut world, happening, &mut 0);
+    world.converge();
+    let scenario =
+        [Event::ScaleStatefulSet(5), Event::Ticks(1), Event::LoseHost(3), Event::Recreate, Event::Scale(4)];
+    for event in &scenario {
+        apply_event(&mut world, event, &mut 0);
     }
-    world.settle();
+    world.converge();
 }
 
 proptest! {
@@ -542,14 +537,14 @@ proptest! {
 
     /// For any sequence of events, no data is lost, and the cluster converges to its spec afterwards.
     #[test]
-    fn any_story_ends_well(seed in any::<u64>(), story in prop::collection::vec(happening(), 1..25)) {
+    fn any_scenario_converges(seed in any::<u64>(), scenario in prop::collection::vec(event(), 1..25)) {
         let mut world = World::new(3, seed);
         let mut lost = 0;
-        world.settle();
-        for happening in &story {
-            happen(&mut world, happening, &mut lost);
+        world.converge();
+        for event in &scenario {
+            apply_event(&mut world, event, &mut lost);
         }
-        world.speak();
-        world.settle();
+        world.restore_responses();
+        world.converge();
     }
 }

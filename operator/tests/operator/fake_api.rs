@@ -40,8 +40,8 @@ struct State {
     objects: BTreeMap<String, Value>,
     writes: Vec<(Method, String, Value)>,
     /// Writes to this path are rejected.
-    refuses: Option<String>,
-    asked: BTreeSet<(String, &'static str)>,
+    rejected_path: Option<String>,
+    permissions: BTreeSet<(String, &'static str)>,
 }
 
 impl ApiServer {
@@ -52,31 +52,31 @@ impl ApiServer {
             async move {
                 let (head, body) = request.into_parts();
                 let body = body.collect().await.unwrap().to_bytes();
-                if server.note(&head) == "watch" {
+                if server.record_permission(&head) == "watch" {
                     // Watches never deliver any event.
                     std::future::pending::<()>().await;
                 }
-                let answer = || server.answer(&head.method, head.uri.path(), &body);
-                Ok::<_, std::convert::Infallible>(server.admit(&head, &body).unwrap_or_else(answer))
+                let respond = || server.respond(&head.method, head.uri.path(), &body);
+                Ok::<_, std::convert::Infallible>(server.admit(&head, &body).unwrap_or_else(respond))
             }
         });
         Client::new(service, "default")
     }
 
     /// Records the permission that a request needs, and returns its verb.
-    fn note(&self, request: &http::request::Parts) -> &'static str {
+    fn record_permission(&self, request: &http::request::Parts) -> &'static str {
         if !request.uri.path().starts_with("/api") {
             // Every account may read the token issuer's discovery endpoints.
             return "get";
         }
         let mut state = self.0.lock().unwrap();
-        let (resource, verb) = right(&request.method, &request.uri);
+        let (resource, verb) = required_permission(&request.method, &request.uri);
         let applies = request.headers.get("content-type").is_some_and(|is| is == "application/apply-patch+yaml");
         // Applying a missing object also needs `create`, except for a subresource.
         if applies && !state.objects.contains_key(request.uri.path()) && !request.uri.path().ends_with("/status") {
-            state.asked.insert((resource.clone(), "create"));
+            state.permissions.insert((resource.clone(), "create"));
         }
-        state.asked.insert((resource, verb));
+        state.permissions.insert((resource, verb));
         verb
     }
 
@@ -92,7 +92,7 @@ impl ApiServer {
         let after = owners(&object).or_else(|| (request.method == Method::PUT).then(Vec::new))?;
         let mut needed = BTreeSet::new();
         if before.as_ref().is_some_and(|before| *before != after) {
-            needed.insert((right(&request.method, &request.uri).0, "delete"));
+            needed.insert((required_permission(&request.method, &request.uri).0, "delete"));
         }
         let is_new = |owner: &&Value| before.iter().flatten().all(|known| known != *owner);
         for owner in after.iter().filter(is_new).filter(|owner| owner["blockOwnerDeletion"] == true) {
@@ -100,20 +100,20 @@ impl ApiServer {
             let group = api.rfind('/').map_or("", |slash| &api[..=slash]);
             needed.insert((format!("{group}{}s/finalizers", kind.to_lowercase()), "update"));
         }
-        state.asked.extend(needed.clone());
+        state.permissions.extend(needed.clone());
         let message = format!("cannot set an ownerRef without {:?}", needed.difference(&granted()).next()?);
-        let refusal =
+        let rejection =
             json!({"kind": "Status", "status": "Failure", "code": 403, "reason": "Forbidden", "message": message});
-        let body = Body::from(refusal.to_string().into_bytes());
+        let body = Body::from(rejection.to_string().into_bytes());
         Some(Response::builder().status(StatusCode::FORBIDDEN).body(body).unwrap())
     }
 
-    fn answer(&self, method: &Method, path: &str, body: &[u8]) -> Response<Body> {
+    fn respond(&self, method: &Method, path: &str, body: &[u8]) -> Response<Body> {
         let mut state = self.0.lock().unwrap();
-        if *method != Method::GET && state.refuses.as_deref() == Some(path) {
-            let refusal =
+        if *method != Method::GET && state.rejected_path.as_deref() == Some(path) {
+            let rejection =
                 json!({"kind": "Status", "status": "Failure", "code": 422, "reason": "Invalid", "message": path});
-            let body = Body::from(refusal.to_string().into_bytes());
+            let body = Body::from(rejection.to_string().into_bytes());
             return Response::builder().status(StatusCode::UNPROCESSABLE_ENTITY).body(body).unwrap();
         }
         let found = if *method == Method::GET {
@@ -154,8 +154,8 @@ impl ApiServer {
     }
 
     /// Rejects all further writes to this path.
-    pub fn refuse(&self, path: &str) {
-        self.0.lock().unwrap().refuses = Some(path.to_owned());
+    pub fn reject_writes(&self, path: &str) {
+        self.0.lock().unwrap().rejected_path = Some(path.to_owned());
     }
 
     pub fn get(&self, path: &str) -> Value {
@@ -171,17 +171,17 @@ impl ApiServer {
     }
 
     /// Returns the permissions that the requests so far have needed, as resource and verb.
-    pub fn rights_used(&self) -> BTreeSet<(String, &'static str)> {
-        self.0.lock().unwrap().asked.clone()
+    pub fn permissions_used(&self) -> BTreeSet<(String, &'static str)> {
+        self.0.lock().unwrap().permissions.clone()
     }
 }
 
 /// Returns the permissions that the chart grants, as resource and verb, excluding the role for leader election.
 pub fn granted() -> BTreeSet<(String, &'static str)> {
-    let (of_clusters, _) = CHART.split_once("}}-lease").unwrap();
+    let (cluster_role, _) = CHART.split_once("}}-lease").unwrap();
     let mut granted = BTreeSet::new();
     let (mut group, mut resources) = ("", Vec::new());
-    for line in of_clusters.lines() {
+    for line in cluster_role.lines() {
         let Some((key, list)) = line.trim().trim_start_matches("- ").split_once(": [") else { continue };
         let list = list.trim_end_matches(']').split(", ").map(|word| word.trim_matches('"'));
         match key {
@@ -200,7 +200,7 @@ pub fn granted() -> BTreeSet<(String, &'static str)> {
 }
 
 /// Returns the permission that a request needs: `group/resource` or `resource`, and the verb.
-fn right(method: &Method, uri: &http::Uri) -> (String, &'static str) {
+fn required_permission(method: &Method, uri: &http::Uri) -> (String, &'static str) {
     let mut path = uri.path().trim_start_matches('/').split('/');
     // `api/v1/…` or `apis/GROUP/VERSION/…`
     let group = if path.next() == Some("apis") { path.next().unwrap_or_default() } else { "" };

@@ -1,9 +1,9 @@
 //! Tests the backup and restore Jobs that are built from a spec.
 
 use crate::backups::{UID, arguments, cluster, defaults, job};
-use annulus_operator::build::{Purpose, build, cron_job};
+use annulus_operator::build::{JobPurpose, build, cron_job};
 use annulus_operator::crd::{KeyValueCluster, KeyValueClusterStatus, RingStatus};
-use annulus_operator::jobs::Asked;
+use annulus_operator::jobs::DesiredJobs;
 use annulus_operator::validate::check_backups;
 use k8s_openapi::api::batch::v1::CronJobSpec;
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ fn schedule(spec: &Value) -> CronJobSpec {
     cron_job(&cluster(spec), &defaults()).unwrap().spec.unwrap()
 }
 
-fn has_ring() -> KeyValueClusterStatus {
+fn status_with_ring() -> KeyValueClusterStatus {
     let ring = RingStatus { epoch: 1, partitions: 64, members: 3 };
     KeyValueClusterStatus { ring: Some(ring), ..KeyValueClusterStatus::default() }
 }
@@ -88,7 +88,11 @@ fn guest_pod_inherits_the_pod_template() {
     assert!(affinity.node_affinity.is_some() && affinity.pod_anti_affinity.is_none(), "it may run beside a node");
     let security = pod.security_context.unwrap();
     assert_eq!((security.run_as_user, security.run_as_non_root), (Some(1000), Some(true)));
-    assert_eq!((pod.containers.len(), pod.init_containers), (1, None), "a sidecar would not let it end");
+    assert_eq!(
+        (pod.containers.len(), pod.init_containers),
+        (1, None),
+        "a sidecar would keep the Job from completing"
+    );
     let guest = &pod.containers[0];
     assert_eq!((guest.image.as_deref(), guest.image_pull_policy.as_deref()), (Some("mine:2"), Some("Always")));
     assert_eq!(guest.env.as_ref().unwrap()[0].name, "HTTPS_PROXY");
@@ -99,7 +103,7 @@ fn guest_pod_inherits_the_pod_template() {
     let mounts = guest.volume_mounts.iter().flatten().map(|mount| mount.mount_path.as_str());
     assert_eq!(mounts.collect::<Vec<_>>(), ["/trust", "/etc/annulus/tls", "/backup"]);
     let volumes = serde_json::to_value(pod.volumes).unwrap();
-    assert_eq!(volumes[1]["secret"]["secretName"], "demo-guest", "no key of a node");
+    assert_eq!(volumes[1]["secret"]["secretName"], "demo-guest", "guests must not get a node's key");
     assert_eq!(volumes[2]["persistentVolumeClaim"]["claimName"], "archive");
 }
 
@@ -111,32 +115,35 @@ fn job_arguments_include_the_location_and_seed_nodes() {
     }));
     let is_suspended = |cluster: &KeyValueCluster| cron_job(cluster, &defaults()).unwrap().spec.unwrap().suspend;
     assert_eq!(is_suspended(&cluster), Some(true));
-    assert!(!Asked::of(&cluster, &defaults()).jobs.contains_key(&Purpose::Now), "a part would pass for the whole");
-    cluster.status = Some(has_ring());
+    assert!(
+        !DesiredJobs::of(&cluster, &defaults()).jobs.contains_key(&JobPurpose::BackupNow),
+        "a backup of partly restored data would look complete"
+    );
+    cluster.status = Some(status_with_ring());
     assert_eq!(is_suspended(&cluster), None);
-    let backup = job(&cluster, Purpose::Now);
+    let backup = job(&cluster, JobPurpose::BackupNow);
     let owner = &backup.metadata.owner_references.as_ref().unwrap()[0];
     assert_eq!((owner.uid.as_str(), owner.controller), (UID, Some(true)));
     let template = backup.spec.unwrap().template;
-    let rest = |arguments: &[String]| {
+    let check_common_arguments = |arguments: &[String]| {
         let nodes = arguments.iter().filter(|argument| argument.starts_with("--node=")).count();
         assert_eq!(nodes, 5);
         assert!(arguments.contains(&"--node=demo-4.demo-nodes.shop.svc:7400".to_owned()));
         assert!(arguments.contains(&format!("--cluster={UID}")));
         assert!(arguments.contains(&"--peer-tls=/etc/annulus/tls".to_owned()));
     };
-    let told = arguments(&template);
-    assert_eq!(told[..4], ["backup", "--to=file:///backup/demo", "--name=before-2.0", "--keep=3"]);
-    rest(&told);
-    let told = arguments(&job(&cluster, Purpose::Restore).spec.unwrap().template);
-    assert_eq!(told[..2], ["restore", "--from=s3://backups/$$(HOME)/latest"], "Kubernetes makes one $ of two");
-    rest(&told);
+    let args = arguments(&template);
+    assert_eq!(args[..4], ["backup", "--to=file:///backup/demo", "--name=before-2.0", "--keep=3"]);
+    check_common_arguments(&args);
+    let args = arguments(&job(&cluster, JobPurpose::Restore).spec.unwrap().template);
+    assert_eq!(args[..2], ["restore", "--from=s3://backups/$$(HOME)/latest"], "Kubernetes unescapes $$ to $");
+    check_common_arguments(&args);
 }
 
 #[test]
 fn restore_from_a_redis_url_runs_a_live_migration() {
     let cluster = cluster(&json!({"restore": {"from": "redis://me@old", "secretName": "old"}}));
-    let job = job(&cluster, Purpose::Restore);
+    let job = job(&cluster, JobPurpose::Restore);
     assert!(job.metadata.name.as_ref().unwrap().starts_with("demo-restore-"));
     let template = job.spec.unwrap().template;
     assert_eq!(arguments(&template)[..2], ["copy", "--from=redis://me@old"]);
@@ -144,7 +151,7 @@ fn restore_from_a_redis_url_runs_a_live_migration() {
     assert_eq!(environment[0].secret_ref.as_ref().unwrap().name, "old", "it has the password");
     // Rejected for a cluster that already serves clients, because their writes would be deleted.
     let mut open = cluster;
-    open.status = Some(has_ring());
-    assert!(Asked::of(&open, &defaults()).jobs.is_empty());
+    open.status = Some(status_with_ring());
+    assert!(DesiredJobs::of(&open, &defaults()).jobs.is_empty());
     assert!(check_backups(&open).unwrap_err().to_string().contains("into a new cluster"));
 }

@@ -2,28 +2,28 @@
 
 use crate::world::node::PARTS;
 use crate::world::{PARTITIONS, World};
-use annulus_planner::{GIVE_UP, LastBackup, Reason};
+use annulus_planner::{GIVE_UP_ANNOTATION, LastBackup, Reason};
 use dynamo::ring::{Member, Phase, Placement, Quorums};
 use uuid::Uuid;
 
 #[test]
 fn a_lost_volume_is_replaced() {
     let mut world = World::new(3, 12);
-    world.settle();
+    world.converge();
     world.lose_volume(1);
-    world.settle();
+    world.converge();
     let ring = world.ring().unwrap();
     let member = ring.members.iter().find(|member| member.name == "demo-1").unwrap();
     assert_eq!(member.incarnation, world.volumes[&1].node.incarnation);
 }
 
 /// Ticks until all nodes match the spec, and returns the remaining wait reasons.
-fn served_again(world: &mut World) -> Vec<Reason> {
+fn tick_until_serving(world: &mut World) -> Vec<Reason> {
     for _ in 0..200 {
         let plan = world.tick();
         let serves =
             |member: &Member| world.volumes.values().any(|volume| volume.node.incarnation == member.incarnation);
-        if plan.action.is_none() && world.is_settled() && world.ring().unwrap().members.iter().all(serves) {
+        if plan.action.is_none() && world.is_converged() && world.ring().unwrap().members.iter().all(serves) {
             return plan.waiting;
         }
     }
@@ -33,39 +33,39 @@ fn served_again(world: &mut World) -> Vec<Reason> {
 #[test]
 fn total_data_loss_is_reported_until_confirmed() {
     let mut world = World::new(3, 31);
-    world.settle();
+    world.converge();
     (0..3).for_each(|ordinal| world.lose_volume(ordinal));
     let (name, at) = ("monday".to_owned(), "2026-01-05T03:00:00Z".to_owned());
     world.last_backup = Some(LastBackup { name, at, keys: 907 });
     for _ in 0..3 {
-        let waiting = served_again(&mut world);
+        let waiting = tick_until_serving(&mut world);
         let [lost] = waiting.as_slice() else { panic!("{waiting:?}") };
         assert_eq!((lost.code(), lost.needs_help()), ("DataLost", true));
-        let said = lost.to_string();
+        let message = lost.to_string();
         assert!(
-            said.starts_with(&format!("all complete replicas of {PARTITIONS} partitions were lost")),
-            "{said}"
+            message.starts_with(&format!("all complete replicas of {PARTITIONS} partitions were lost")),
+            "{message}"
         );
         assert!(
-            said.contains("kubectl annulus restore demo --from monday --only-missing --namespace shop,"),
-            "{said}"
+            message.contains("kubectl annulus restore demo --from monday --only-missing --namespace shop,"),
+            "{message}"
         );
-        assert!(said.contains("monday of 2026-01-05T03:00:00Z with 907 keys"), "{said}");
-        let (_, named) = said.split_once(&format!("{GIVE_UP}=")).unwrap();
-        assert_eq!(named.split(',').count(), 3, "{said}");
+        assert!(message.contains("monday of 2026-01-05T03:00:00Z with 907 keys"), "{message}");
+        let (_, named) = message.split_once(&format!("{GIVE_UP_ANNOTATION}=")).unwrap();
+        assert_eq!(named.split(',').count(), 3, "{message}");
     }
     world.desired.paused = true;
     assert!(world.tick().waiting.iter().any(|reason| reason.code() == "DataLost"));
     world.desired.paused = false;
     world.given_up = world.destroyed.clone();
-    world.settle();
+    world.converge();
     assert_eq!(world.loss, None);
 }
 
 #[test]
 fn partitions_that_lost_all_replicas_are_counted() {
     let mut world = World::new(6, 32);
-    world.settle();
+    world.converge();
     let ring = world.ring().unwrap().clone();
     let lost = |ordinals: &[u32]| {
         let names: Vec<String> = ordinals.iter().map(|ordinal| format!("demo-{ordinal}")).collect();
@@ -75,42 +75,42 @@ fn partitions_that_lost_all_replicas_are_counted() {
     let all = (0..6).flat_map(|a| (0..a).flat_map(move |b| (0..b).map(move |c| [a, b, c])));
     let three = all.max_by_key(|three| lost(three)).unwrap();
     three.into_iter().for_each(|ordinal| world.lose_volume(ordinal));
-    served_again(&mut world);
+    tick_until_serving(&mut world);
     assert_eq!(world.loss.as_ref().map(|loss| loss.partitions), Some(lost(&three)));
     // Losing two of three replicas is not reported as data loss.
     let mut other = World::new(3, 33);
-    other.settle();
+    other.converge();
     [0, 1].into_iter().for_each(|ordinal| other.lose_volume(ordinal));
-    other.settle();
+    other.converge();
 }
 
 #[test]
 fn copied_data_is_not_lost_when_its_sources_are() {
     let mut world = World::new(3, 44);
-    world.settle();
+    world.converge();
     world.lose_volume(0);
     // Wait until the new node has copied all partitions, but does not serve some of them yet.
-    while world.volumes.get(&0).is_none_or(|volume| volume.node.holds.len() < PARTS as usize) {
+    while world.volumes.get(&0).is_none_or(|volume| volume.node.stored_parts.len() < PARTS as usize) {
         world.tick();
     }
     let fills =
         |placement: &Placement| placement.pending.as_ref().is_some_and(|other| other.phase == Phase::Filling);
     assert!(world.ring().unwrap().partitions.iter().any(fills));
     [1, 2].into_iter().for_each(|ordinal| world.lose_volume(ordinal));
-    world.settle();
+    world.converge();
     assert_eq!(world.loss, None);
 }
 
 #[test]
 fn operator_waits_for_released_volumes_to_be_rebound() {
     // Whatever w is, a transaction's writes may be on only two of the three replicas.
-    [2, 3].into_iter().for_each(volumes_are_waited_for);
+    [2, 3].into_iter().for_each(check_waits_for_volumes);
 }
 
-fn volumes_are_waited_for(w: u8) {
+fn check_waits_for_volumes(w: u8) {
     let mut world = World::new(3, 34);
     world.desired.quorums.w = w;
-    world.settle();
+    world.converge();
     world.release_volumes();
     let epoch = world.ring().unwrap().epoch;
     for _ in 0..30 {
@@ -119,16 +119,20 @@ fn volumes_are_waited_for(w: u8) {
     let waiting = world.tick().waiting;
     let codes: Vec<&str> = waiting.iter().map(Reason::code).collect();
     assert_eq!(codes, ["VolumesReleased"]);
-    let said = waiting[0].to_string();
-    assert!(said.contains("patch pv volume-0 volume-1 volume-2 "), "{said}");
-    assert!(said.contains("kubectl delete --namespace shop pvc/data-demo-0 pod/demo-0 "), "{said}");
+    let message = waiting[0].to_string();
+    assert!(message.contains("patch pv volume-0 volume-1 volume-2 "), "{message}");
+    assert!(message.contains("kubectl delete --namespace shop pvc/data-demo-0 pod/demo-0 "), "{message}");
     assert_eq!(world.ring().unwrap().epoch, epoch);
-    world.put_back(0);
+    world.rebind_volume(0);
     (0..10).for_each(|_| drop(world.tick()));
     assert_eq!(world.ring().unwrap().epoch, epoch, "the other two may have a write that this one lacks");
-    [1, 2].into_iter().for_each(|ordinal| world.put_back(ordinal));
-    world.settle();
-    assert_eq!((world.loss.clone(), world.ring().unwrap().epoch), (None, epoch), "it is as it was");
+    [1, 2].into_iter().for_each(|ordinal| world.rebind_volume(ordinal));
+    world.converge();
+    assert_eq!(
+        (world.loss.clone(), world.ring().unwrap().epoch),
+        (None, epoch),
+        "no data is lost and the ring is unchanged"
+    );
 }
 
 #[test]
@@ -136,7 +140,7 @@ fn recreated_cluster_missing_two_of_three_volumes_requires_confirmation() {
     for w in [2, 3] {
         let mut world = World::new(3, 43);
         world.desired.quorums.w = w;
-        world.settle();
+        world.converge();
         world.recreate();
         [0, 1].into_iter().for_each(|ordinal| world.lose_volume(ordinal));
         world.tick();
@@ -149,12 +153,12 @@ fn recreated_cluster_missing_two_of_three_volumes_requires_confirmation() {
 #[test]
 fn released_volumes_can_be_abandoned() {
     let mut world = World::new(3, 35);
-    world.settle();
+    world.converge();
     world.release_volumes();
     (0..10).for_each(|_| drop(world.tick()));
     world.given_up = world.released.values().map(|volume| volume.node.incarnation).collect();
     world.destroyed = world.given_up.clone();
-    world.settle();
+    world.converge();
 }
 
 /// Deletes all PVCs while their pods are running, and returns the incarnations on them.
@@ -166,11 +170,11 @@ fn delete_claims(world: &mut World) -> Vec<Uuid> {
 #[test]
 fn nodes_with_deleted_pvcs_move_to_new_volumes_one_at_a_time() {
     let mut world = World::new(4, 36);
-    world.settle();
+    world.converge();
     let before = delete_claims(&mut world);
     let waiting = world.tick().waiting;
     assert!(waiting.iter().filter(|reason| reason.code() == "ClaimDeleted").count() >= 3, "{waiting:?}");
-    world.settle();
+    world.converge();
     assert_eq!(world.loss, None);
     assert!(world.volumes.values().all(|volume| !before.contains(&volume.node.incarnation)));
 }
@@ -178,7 +182,7 @@ fn nodes_with_deleted_pvcs_move_to_new_volumes_one_at_a_time() {
 #[test]
 fn no_deleted_pvc_is_replaced_while_a_node_is_unresponsive() {
     let mut world = World::new(3, 37);
-    world.settle();
+    world.converge();
     delete_claims(&mut world);
     world.pods.get_mut(&1).unwrap().silent = true;
     (world.revision, world.objects_current) = (2, false);
@@ -186,8 +190,8 @@ fn no_deleted_pvc_is_replaced_while_a_node_is_unresponsive() {
         world.tick();
     }
     assert_eq!(world.destroyed.len(), 0, "not even for a new template");
-    world.speak();
-    world.settle();
+    world.restore_responses();
+    world.converge();
 }
 
 #[test]
@@ -195,9 +199,9 @@ fn only_replica_is_handed_off_before_its_deleted_pvc_is_replaced() {
     for replicas in [3, 1] {
         let mut world = World::new(replicas, 38);
         world.desired.quorums = Quorums { n: 1, r: 1, w: 1, sloppy: true };
-        world.settle();
+        world.converge();
         delete_claims(&mut world);
-        world.settle();
+        world.converge();
         assert!(world.loss.is_none() && world.volumes.values().filter(|volume| volume.deleted).count() == 0);
         assert_eq!(world.pods.len(), replicas as usize);
     }
@@ -206,16 +210,16 @@ fn only_replica_is_handed_off_before_its_deleted_pvc_is_replaced() {
 #[test]
 fn node_on_a_lost_host_is_replaced_after_the_timeout() {
     let mut world = World::new(4, 16);
-    world.settle();
+    world.converge();
     let lost = world.volumes[&1].node.incarnation;
     world.lose_host(1);
     world.tick();
     for _ in 0..10 {
         let plan = world.tick();
         let codes: Vec<&str> = plan.waiting.iter().map(Reason::code).collect();
-        assert_eq!(codes, ["VolumeStranded"], "one sentence says when it is replaced");
+        assert_eq!(codes, ["VolumeStranded"], "only one wait reason is reported");
     }
-    world.settle();
+    world.converge();
     assert_eq!(world.actions.iter().filter(|action| **action == "ReplaceVolume").count(), 1);
     assert!(world.ring().unwrap().member_by_incarnation(lost).is_none());
 }
@@ -223,18 +227,18 @@ fn node_on_a_lost_host_is_replaced_after_the_timeout() {
 #[test]
 fn leaving_member_on_a_lost_host_does_not_block_scale_in() {
     let mut world = World::new(5, 17);
-    world.settle();
+    world.converge();
     world.desired.replicas = 3;
     world.tick();
     world.lose_host(4);
-    world.settle();
+    world.converge();
     assert_eq!(world.pods.len(), 3);
 }
 
 #[test]
 fn possible_last_copy_is_never_abandoned_automatically() {
     let mut world = World::new(3, 18);
-    world.settle();
+    world.converge();
     world.lose_host(1);
     (0..3).filter(|o| *o != 1).for_each(|ordinal| world.pods.get_mut(&ordinal).unwrap().silent = true);
     for _ in 0..60 {
@@ -242,28 +246,28 @@ fn possible_last_copy_is_never_abandoned_automatically() {
     }
     let plan = world.tick();
     assert!(plan.waiting.iter().any(|reason| reason.code() == "LastCopy"), "{:?}", plan.waiting);
-    world.speak();
-    world.settle();
+    world.restore_responses();
+    world.converge();
 }
 
 #[test]
 fn corrupt_node_is_rebuilt_once_the_other_replicas_are_complete() {
     let mut world = World::new(4, 29);
-    world.settle();
+    world.converge();
     let damaged = world.volumes[&1].node.incarnation;
     world.volumes.get_mut(&1).unwrap().node.damaged = true;
     world.pods.get_mut(&3).unwrap().silent = true;
-    let waits_for = |world: &mut World, what: &str| {
+    let waits_for = |world: &mut World, description: &str| {
         let plan = world.tick();
         assert!(plan.action.is_none());
         let reason = plan.waiting.iter().find(|reason| reason.code() == "VolumeDamaged").unwrap().to_string();
-        assert!(reason.contains(what), "{reason}");
+        assert!(reason.contains(description), "{reason}");
     };
     (0..30).for_each(|_| waits_for(&mut world, "once demo-3 responds"));
-    world.speak();
+    world.restore_responses();
     world.volumes.get_mut(&3).unwrap().node.hints = 2;
     waits_for(&mut world, "once demo-3 has delivered its hints");
-    world.settle();
+    world.converge();
     assert!(world.ring().unwrap().member_by_incarnation(damaged).is_none());
     assert_eq!(world.actions.iter().filter(|action| **action == "ReplaceVolume").count(), 1);
 }
@@ -271,7 +275,7 @@ fn corrupt_node_is_rebuilt_once_the_other_replicas_are_complete() {
 #[test]
 fn two_corrupt_nodes_require_manual_action() {
     let mut world = World::new(3, 30);
-    world.settle();
+    world.converge();
     for ordinal in [0, 1] {
         world.volumes.get_mut(&ordinal).unwrap().node.damaged = true;
     }
@@ -279,14 +283,14 @@ fn two_corrupt_nodes_require_manual_action() {
         assert!(world.tick().action.is_none());
     }
     world.given_up.insert(world.volumes[&0].node.incarnation);
-    world.settle();
+    world.converge();
     assert!(world.volumes.values().all(|volume| !volume.node.damaged));
 }
 
 #[test]
 fn data_loss_is_reported_even_if_one_replica_was_abandoned_earlier() {
     let mut world = World::new(3, 41);
-    world.settle();
+    world.converge();
     world.lose_volume(0);
     world.given_up = world.destroyed.clone();
     // The other replicas are lost after the first is replaced, but before its replacement has copied the data.
@@ -294,14 +298,14 @@ fn data_loss_is_reported_even_if_one_replica_was_abandoned_earlier() {
         world.tick();
     }
     [1, 2].into_iter().for_each(|ordinal| world.lose_volume(ordinal));
-    served_again(&mut world);
+    tick_until_serving(&mut world);
     assert!(world.loss.is_some());
 }
 
 #[test]
 fn ready_node_is_not_abandoned_after_one_missed_response() {
     let mut world = World::new(3, 42);
-    world.settle();
+    world.converge();
     world.given_up = world.volumes.values().map(|volume| volume.node.incarnation).collect();
     world.pods.get_mut(&1).unwrap().silent = true;
     let mut observed = world.observe();

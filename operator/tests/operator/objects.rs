@@ -1,8 +1,8 @@
 //! Tests the objects that are built from the example manifests.
 
-use annulus_operator::build::{Built, Defaults, build, client_tls, scaled, user_secret};
+use annulus_operator::build::{Defaults, DesiredObjects, build, client_tls, user_secret, with_replicas};
 use annulus_operator::crd::{ClientTls, KeyValueCluster, KeyValueClusterStatus, RingStatus};
-use annulus_operator::validate::{Invalid, check_pods, validate};
+use annulus_operator::validate::{SpecError, check_pods, validate};
 use k8s_openapi::api::core::v1::{Container, PodSpec};
 use k8s_openapi::api::networking::v1::{NetworkPolicyIngressRule, NetworkPolicyPort};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -27,15 +27,15 @@ fn defaults() -> Defaults {
     }
 }
 
-fn built(yaml: &str) -> Built {
+fn built(yaml: &str) -> DesiredObjects {
     build(&cluster(yaml), &defaults(), None)
 }
 
-fn pod(built: &Built) -> PodSpec {
+fn pod(built: &DesiredObjects) -> PodSpec {
     built.stateful_set.spec.as_ref().unwrap().template.spec.clone().unwrap()
 }
 
-fn node(built: &Built) -> Container {
+fn node(built: &DesiredObjects) -> Container {
     pod(built).containers.remove(0)
 }
 
@@ -47,7 +47,7 @@ const FIVE: &str = include_str!("../../../examples/five.yaml");
 #[test]
 fn example_stateful_set_matches_the_golden_file() {
     let path = "tests/operator/objects/stateful_set.yaml";
-    let stateful_set = scaled(built(PLAIN).stateful_set, 3, &BTreeSet::new());
+    let stateful_set = with_replicas(built(PLAIN).stateful_set, 3, &BTreeSet::new());
     // The fingerprint is only a hash of the other fields, so omit it.
     let mut value = serde_json::to_value(&stateful_set).unwrap();
     value["metadata"]["annotations"].as_object_mut().unwrap().remove("annulus.dev/built-from").unwrap();
@@ -91,7 +91,7 @@ fn fields_of_the_spec_reach_the_pods() {
 }
 
 /// Returns the ingress rules of the NetworkPolicy, as ports and sources.
-fn let_in(yaml: &str) -> Vec<(String, serde_json::Value)> {
+fn ingress_rules(yaml: &str) -> Vec<(String, serde_json::Value)> {
     let rules = built(yaml).network_policy.unwrap().spec.unwrap().ingress.unwrap();
     let ports = |rule: &NetworkPolicyIngressRule| -> Vec<String> {
         let name = |port: &NetworkPolicyPort| match port.port.as_ref().unwrap() {
@@ -114,12 +114,12 @@ fn network_policy_restricts_each_port_by_default() {
             "podSelector": {"matchLabels": {"app.kubernetes.io/name": "annulus-operator"}},
         },
     ]);
-    let plain = let_in(PLAIN);
+    let plain = ingress_rules(PLAIN);
     let expected = [("resp grpc", &any_pod), ("http", &any_pod), ("peer", &peers)];
     assert_eq!(plain, expected.map(|(ports, from)| (ports.to_owned(), from.clone())));
 
     let shop = "  networkPolicyPeers: [{namespaceSelector: {matchLabels: {team: shop}}}]\n";
-    let narrow = let_in(&PLAIN.replace("spec:\n", &format!("spec:\n{shop}")));
+    let narrow = ingress_rules(&PLAIN.replace("spec:\n", &format!("spec:\n{shop}")));
     assert_eq!(narrow[0].1, json!([{"namespaceSelector": {"matchLabels": {"team": "shop"}}}]));
     assert_eq!(narrow[1..], plain[1..]);
     assert!(built(&PLAIN.replace("spec:\n", "spec:\n  networkPolicy: false\n")).network_policy.is_none());
@@ -145,26 +145,26 @@ fn fingerprint_changes_only_for_the_changed_object() {
 
 #[test]
 fn validation_rejects_invalid_specs_without_cel() {
-    let refused = |from: &str, to: &str| validate(&cluster(&PLAIN.replace(from, to)), Some("node")).unwrap_err();
+    let rejection = |from: &str, to: &str| validate(&cluster(&PLAIN.replace(from, to)), Some("node")).unwrap_err();
     let storage = "  storage:";
     assert!(matches!(
-        refused(storage, "  podTemplate: {env: [{name: ANNULUS_DATA_DIR, value: x}]}\n  storage:"),
-        Invalid::Env(_)
+        rejection(storage, "  podTemplate: {env: [{name: ANNULUS_DATA_DIR, value: x}]}\n  storage:"),
+        SpecError::Env(_)
     ));
     assert!(matches!(
-        refused(storage, "  podTemplate: {sidecars: [{name: node, image: x}]}\n  storage:"),
-        Invalid::SidecarName(_)
+        rejection(storage, "  podTemplate: {sidecars: [{name: node, image: x}]}\n  storage:"),
+        SpecError::SidecarName(_)
     ));
-    assert!(matches!(refused("replicas: 3", "replicas: 2"), Invalid::TooFewReplicas { .. }));
-    assert!(matches!(refused("1Gi", "0"), Invalid::Size(_)));
-    assert!(matches!(refused(storage, "  partitions: 100\n  storage:"), Invalid::Partitions(100)));
-    assert!(matches!(refused("name: demo", "name: 0demo"), Invalid::Name(_)));
-    assert_eq!(validate(&cluster(PLAIN), None), Err(Invalid::NoImage));
+    assert!(matches!(rejection("replicas: 3", "replicas: 2"), SpecError::TooFewReplicas { .. }));
+    assert!(matches!(rejection("1Gi", "0"), SpecError::Size(_)));
+    assert!(matches!(rejection(storage, "  partitions: 100\n  storage:"), SpecError::Partitions(100)));
+    assert!(matches!(rejection("name: demo", "name: 0demo"), SpecError::Name(_)));
+    assert_eq!(validate(&cluster(PLAIN), None), Err(SpecError::NoImage));
     let resources = "  resources: {limits: {memory: 4GB}}\n  storage:";
-    let quantity = refused(storage, resources).to_string();
+    let quantity = rejection(storage, resources).to_string();
     assert!(quantity.starts_with("spec.resources.limits.memory must be a quantity"), "{quantity}");
     let sidecar = "  podTemplate: {sidecars: [{name: x, resources: {requests: {cpu: one}}}]}\n  storage:";
-    let quantity = refused(storage, sidecar).to_string();
+    let quantity = rejection(storage, sidecar).to_string();
     assert!(quantity.starts_with("spec.podTemplate.sidecars[0].resources.requests.cpu must"), "{quantity}");
 }
 
@@ -173,8 +173,8 @@ fn validation_rejects_invalid_specs_without_cel() {
 fn minimum_sizes_apply_only_to_new_clusters() {
     for (from, to) in [("1Gi", "511Mi"), ("  storage:", "  resources: {limits: {memory: 255Mi}}\n  storage:")] {
         let mut cluster = cluster(&PLAIN.replace(from, to));
-        let refused = validate(&cluster, Some("node")).unwrap_err();
-        assert!(matches!(refused, Invalid::SizeTooSmall(_) | Invalid::MemoryTooSmall(_)), "{refused}");
+        let rejection = validate(&cluster, Some("node")).unwrap_err();
+        assert!(matches!(rejection, SpecError::SizeTooSmall(_) | SpecError::MemoryTooSmall(_)), "{rejection}");
         let ring = RingStatus { epoch: 3, partitions: 1024, members: 3 };
         cluster.status = Some(KeyValueClusterStatus { ring: Some(ring), ..KeyValueClusterStatus::default() });
         assert_eq!((validate(&cluster, Some("node")).is_ok(), check_pods(&cluster, Some("node"))), (true, Ok(())));
@@ -191,7 +191,7 @@ fn cross_slot_setting_is_passed_only_if_set_and_atomic_needs_level_5() {
     assert_eq!(flag("  redis: {}"), None);
     assert_eq!(flag("  redis: {crossSlotTransactions: Batch}").as_deref(), Some("batch"));
     assert_eq!(flag("  redis: {crossSlotTransactions: Atomic}").as_deref(), Some("atomic"));
-    for (in_spec, in_force, refused) in [
+    for (in_spec, in_status, rejection) in [
         (None, None, None),
         (None, Some(5), None),
         (Some(5), Some(4), None),
@@ -200,8 +200,8 @@ fn cross_slot_setting_is_passed_only_if_set_and_atomic_needs_level_5() {
     ] {
         let mut cluster = cluster(&with("  redis: {crossSlotTransactions: Atomic}"));
         cluster.spec.data_level = in_spec;
-        cluster.status = Some(KeyValueClusterStatus { data_level: in_force, ..KeyValueClusterStatus::default() });
-        assert_eq!(validate(&cluster, Some("node")).err(), refused.map(Invalid::AtomicBelowLevel));
+        cluster.status = Some(KeyValueClusterStatus { data_level: in_status, ..KeyValueClusterStatus::default() });
+        assert_eq!(validate(&cluster, Some("node")).err(), rejection.map(SpecError::AtomicBelowLevel));
     }
 }
 
@@ -231,7 +231,7 @@ fn pod_template_and_service_settings_are_applied() {
     assert_eq!(
         (security.run_as_non_root, security.run_as_group),
         (Some(true), Some(65532)),
-        "what is not said stays"
+        "unset fields keep their defaults"
     );
     assert!(pod.volumes.unwrap().iter().any(|volume| volume.name == "extra"));
     assert!(node(&built).volume_mounts.unwrap().iter().any(|mount| mount.mount_path == "/extra"));
@@ -240,7 +240,7 @@ fn pod_template_and_service_settings_are_applied() {
     assert_eq!(service.metadata.annotations.as_ref().unwrap()["internal"], "true");
     assert_eq!(service.spec.as_ref().unwrap().type_.as_deref(), Some("LoadBalancer"));
     let policy = built.network_policy.unwrap().spec.unwrap().ingress.unwrap();
-    assert_eq!(policy[0].from, None, "from outside, too");
+    assert_eq!(policy[0].from, None, "external sources are allowed too");
 }
 
 #[test]
@@ -253,19 +253,19 @@ fn numeric_size_and_empty_storage_class_are_accepted() {
 /// The Secret's volume is required, so that no client is admitted before the users are loaded.
 #[test]
 fn users_come_from_a_secret() {
-    for (auth, name, key, made, open) in [
+    for (auth, name, key, is_generated, open) in [
         ("", "demo-user", "acl", true, false),
         ("  auth: {mode: None}\n", "demo-user", "acl", true, true),
         ("  auth: {secretName: people}\n", "people", "users.acl", false, false),
         ("  auth: {secretName: people, key: who}\n", "people", "who", false, false),
     ] {
         let built = built(&PLAIN.replace("spec:\n", &format!("spec:\n{auth}")));
-        assert_eq!(built.user_secret.as_deref(), made.then_some(name), "{auth}");
+        assert_eq!(built.user_secret.as_deref(), is_generated.then_some(name), "{auth}");
         let volumes = pod(&built).volumes.unwrap();
         let users = volumes.iter().find(|volume| volume.name == "users").unwrap().secret.as_ref().unwrap();
         assert_eq!((users.secret_name.as_deref(), users.optional), (Some(name), None));
         let items = users.items.as_ref().unwrap();
-        assert_eq!((items.len(), items[0].key.as_str()), (1, key), "nodes are given nothing else of it");
+        assert_eq!((items.len(), items[0].key.as_str()), (1, key), "only this key of the Secret is mounted");
         let node = node(&built);
         let arguments = node.args.unwrap().join(" ");
         assert!(arguments.contains("--acl-file /etc/annulus/users/users.acl"), "{arguments}");
@@ -290,7 +290,7 @@ fn disabling_read_leases_adds_a_flag_and_the_default_changes_no_pod() {
 /// The passwords of manually declared users are not sent in plaintext, unless the spec allows it.
 #[test]
 fn client_tls_is_required_for_declared_users_or_by_the_spec() {
-    for (spec, wanted) in [
+    for (spec, expected) in [
         ("", ClientTls::Optional),
         ("  auth: {secretName: people}\n", ClientTls::Required),
         ("  auth: {secretName: people}\n  tls: {secretName: mine}\n", ClientTls::Required),
@@ -298,11 +298,11 @@ fn client_tls_is_required_for_declared_users_or_by_the_spec() {
         ("  tls: {clients: Required}\n", ClientTls::Required),
     ] {
         let yaml = PLAIN.replace("spec:\n", &format!("spec:\n{spec}"));
-        assert_eq!(client_tls(&cluster(&yaml)), wanted, "{spec}");
+        assert_eq!(client_tls(&cluster(&yaml)), expected, "{spec}");
         let arguments = node(&built(&yaml)).args.unwrap().join(" ");
-        assert_eq!(arguments.contains("--require-client-tls"), wanted == ClientTls::Required, "{spec}");
+        assert_eq!(arguments.contains("--require-client-tls"), expected == ClientTls::Required, "{spec}");
         let url = user_secret(&cluster(&yaml), "swordfish").string_data.unwrap().remove("REDIS_URL").unwrap();
-        assert_eq!(url.starts_with("rediss://"), wanted == ClientTls::Required, "{url}");
+        assert_eq!(url.starts_with("rediss://"), expected == ClientTls::Required, "{url}");
     }
 }
 
@@ -318,17 +318,20 @@ fn custom_client_facing_certificate_is_mounted_if_configured() {
         assert!(node.args.unwrap().join(" ").contains("--client-tls /etc/annulus/client-tls"));
         let mounts = node.volume_mounts.unwrap();
         assert!(mounts.iter().any(|mount| mount.mount_path == "/etc/annulus/client-tls"));
-        let Some(order) = built.certificate else {
+        let Some(certificate) = built.certificate else {
             assert_eq!(secret, "mine");
             continue;
         };
-        let order = serde_json::to_value(&order).unwrap();
-        assert_eq!((&order["apiVersion"], &order["kind"]), (&json!("cert-manager.io/v1"), &json!("Certificate")));
-        assert_eq!(order["metadata"]["ownerReferences"][0]["uid"], UID);
-        assert_eq!(order["spec"]["secretName"], "demo-clients");
+        let certificate = serde_json::to_value(&certificate).unwrap();
+        assert_eq!(
+            (&certificate["apiVersion"], &certificate["kind"]),
+            (&json!("cert-manager.io/v1"), &json!("Certificate"))
+        );
+        assert_eq!(certificate["metadata"]["ownerReferences"][0]["uid"], UID);
+        assert_eq!(certificate["spec"]["secretName"], "demo-clients");
         let issuer = json!({"name": "company", "kind": "Issuer", "group": "cert-manager.io"});
-        assert_eq!(order["spec"]["issuerRef"], issuer);
-        let names = order["spec"]["dnsNames"].as_array().unwrap();
+        assert_eq!(certificate["spec"]["issuerRef"], issuer);
+        let names = certificate["spec"]["dnsNames"].as_array().unwrap();
         assert!(names.contains(&json!("demo.default.svc")) && names.contains(&json!("*.demo-nodes.default.svc")));
     }
 }

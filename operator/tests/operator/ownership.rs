@@ -5,10 +5,10 @@ use annulus_operator::apply::{ActionExecutor, ApplyError};
 use annulus_operator::build::{Defaults, build};
 use annulus_operator::crd::KeyValueCluster;
 use annulus_operator::credentials::ensure;
-use annulus_operator::jobs::{self, Asked, may_have_jobs};
-use annulus_operator::nodes::GrpcNodes;
+use annulus_operator::jobs::{self, DesiredJobs, may_have_jobs};
+use annulus_operator::nodes::NodeClient;
 use annulus_operator::observe::{self, observe};
-use annulus_operator::refusal::Refusals;
+use annulus_operator::rejection::Rejections;
 use annulus_operator::validate::validate;
 use annulus_planner::plan;
 use dynamo::token::HashKey;
@@ -35,18 +35,23 @@ fn defaults() -> Defaults {
 }
 
 /// Observes, plans and applies once for the cluster `demo`.
-async fn round(server: &ApiServer) -> Result<(), ApplyError> {
+async fn reconcile(server: &ApiServer) -> Result<(), ApplyError> {
     let cluster = cluster();
-    let (client, nodes) = (server.client(), GrpcNodes { timeout: Duration::from_secs(1), credentials: None });
+    let (client, nodes) = (server.client(), NodeClient { timeout: Duration::from_secs(1), credentials: None });
     let defaults = defaults();
-    let mut seen = observe(&client, &nodes, &cluster, None).await.unwrap();
+    let mut snapshot = observe(&client, &nodes, &cluster, None).await.unwrap();
     let built = build(&cluster, &defaults, None);
-    seen.compare(&built, &Refusals::default());
+    snapshot.compare(&built, &Rejections::default());
     let desired = validate(&cluster, defaults.node_image.as_deref()).unwrap();
-    let plan = plan(&desired, &seen.observed, HashKey([1; 16]));
+    let plan = plan(&desired, &snapshot.observed, HashKey([1; 16]));
     assert_eq!(plan.action.as_ref().map(|action| action.code()), Some("ApplyObjects"));
-    let executor =
-        ActionExecutor { client: &client, nodes: &nodes, cluster: &cluster, seen: &seen, built: &built };
+    let executor = ActionExecutor {
+        client: &client,
+        nodes: &nodes,
+        cluster: &cluster,
+        snapshot: &snapshot,
+        desired_objects: &built,
+    };
     executor.apply(&plan).await.map(|_| ())
 }
 
@@ -61,16 +66,16 @@ async fn foreign_objects_are_reported_and_left_unchanged() {
         ("/apis/policy/v1/namespaces/default/poddisruptionbudgets/demo", "PodDisruptionBudget", "demo"),
         ("/apis/networking.k8s.io/v1/namespaces/default/networkpolicies/demo", "NetworkPolicy", "demo"),
     ] {
-        for (owner, whose, advice) in [
+        for (owner, owner_name, advice) in [
             (owner("Deployment", FOREIGN), "Deployment demo", "or choose another name for the cluster"),
             (owner("KeyValueCluster", FOREIGN), "KeyValueCluster demo", "this cluster will then be created"),
         ] {
             let server = ApiServer::default();
             server.put(path, name, &owner);
-            let error = round(&server).await.expect_err(path);
-            let said = error.to_string();
-            assert!(said.contains(&format!("{kind} {name}, which belongs to {whose}")), "{said}");
-            assert!(said.ends_with(advice), "{said}");
+            let error = reconcile(&server).await.expect_err(path);
+            let message = error.to_string();
+            assert!(message.contains(&format!("{kind} {name}, which belongs to {owner_name}")), "{message}");
+            assert!(message.ends_with(advice), "{message}");
             assert_eq!(error.code(), "ObjectNotOwned");
             assert_eq!(server.writes(), [], "{path}");
         }
@@ -78,7 +83,7 @@ async fn foreign_objects_are_reported_and_left_unchanged() {
 }
 
 /// Returns an object that was left behind by a cluster deleted with `--cascade=orphan`.
-fn left(name: &str, spec: &Value) -> Value {
+fn leftover_object(name: &str, spec: &Value) -> Value {
     let labels = json!({"annulus.dev/cluster": "demo", "app.kubernetes.io/managed-by": "annulus-operator"});
     json!({"metadata": {"name": name, "uid": "left", "resourceVersion": "7", "labels": labels}, "spec": spec})
 }
@@ -87,11 +92,11 @@ fn left(name: &str, spec: &Value) -> Value {
 async fn objects_of_an_earlier_cluster_are_adopted() {
     let server = ApiServer::default();
     let service = "/api/v1/namespaces/default/services/demo";
-    server.insert(service, left("demo", &json!({})));
-    round(&server).await.unwrap();
-    let (_, _, taken) = server.writes().into_iter().find(|(_, path, _)| path == service).unwrap();
+    server.insert(service, leftover_object("demo", &json!({})));
+    reconcile(&server).await.unwrap();
+    let (_, _, adopted) = server.writes().into_iter().find(|(_, path, _)| path == service).unwrap();
     assert_eq!(
-        (&taken["metadata"]["uid"], &taken["metadata"]["ownerReferences"][0]["uid"]),
+        (&adopted["metadata"]["uid"], &adopted["metadata"]["ownerReferences"][0]["uid"]),
         (&json!("left"), &json!(UID))
     );
 }
@@ -104,9 +109,9 @@ async fn backup_jobs_of_an_earlier_cluster_are_adopted_or_deleted() {
         let server = ApiServer::default();
         server.insert(
             &format!("/apis/batch/v1/namespaces/default/cronjobs/{cron_job}"),
-            left(cron_job, &Value::Null),
+            leftover_object(cron_job, &Value::Null),
         );
-        let mut job = left("demo-restore-1", &Value::Null);
+        let mut job = leftover_object("demo-restore-1", &Value::Null);
         job["metadata"]["labels"]["annulus.dev/task"] = json!("restore");
         server.insert(&format!("{jobs_path}/demo-restore-1"), job.clone());
         server.insert(jobs_path, json!({"kind": "List", "apiVersion": "v1", "metadata": {}, "items": [job]}));
@@ -114,13 +119,18 @@ async fn backup_jobs_of_an_earlier_cluster_are_adopted_or_deleted() {
         let mut cluster = cluster();
         cluster.spec.backup = serde_json::from_value(backup.clone()).unwrap();
         assert!(may_have_jobs(&cluster));
-        let (client, nodes) = (server.client(), GrpcNodes { timeout: Duration::from_secs(1), credentials: None });
-        let seen = observe(&client, &nodes, &cluster, None).await.unwrap();
+        let (client, nodes) = (server.client(), NodeClient { timeout: Duration::from_secs(1), credentials: None });
+        let snapshot = observe(&client, &nodes, &cluster, None).await.unwrap();
         let built = build(&cluster, &defaults(), None);
-        let executor =
-            ActionExecutor { client: &client, nodes: &nodes, cluster: &cluster, seen: &seen, built: &built };
+        let executor = ActionExecutor {
+            client: &client,
+            nodes: &nodes,
+            cluster: &cluster,
+            snapshot: &snapshot,
+            desired_objects: &built,
+        };
         let found = observe::jobs(&client, &cluster, Duration::from_secs(1)).await.unwrap();
-        let plan = jobs::plan(&cluster, &Asked::of(&cluster, &defaults()), &found, false, false);
+        let plan = jobs::plan(&cluster, &DesiredJobs::of(&cluster, &defaults()), &found, false, false);
         executor.apply_jobs(&plan).await.unwrap();
 
         let left_jobs: Api<Job> = Api::default_namespaced(client.clone());
@@ -128,9 +138,9 @@ async fn backup_jobs_of_an_earlier_cluster_are_adopted_or_deleted() {
         let cron_jobs: Api<CronJob> = Api::default_namespaced(client.clone());
         let left = cron_jobs.get_opt(cron_job).await.unwrap();
         assert_eq!(left.is_some(), !backup.is_null());
-        for (_, _, taken) in server.writes() {
-            let owner = &taken["metadata"]["ownerReferences"][0]["uid"];
-            assert_eq!((&taken["metadata"]["uid"], owner), (&json!("left"), &json!(UID)));
+        for (_, _, adopted) in server.writes() {
+            let owner = &adopted["metadata"]["ownerReferences"][0]["uid"];
+            assert_eq!((&adopted["metadata"]["uid"], owner), (&json!("left"), &json!(UID)));
         }
     }
 }
@@ -142,24 +152,24 @@ async fn pods_of_an_earlier_cluster_stop_before_its_keys_are_replaced() {
         "/api/v1/namespaces/default/secrets/demo-authority",
         "/apis/apps/v1/namespaces/default/statefulsets/demo",
     );
-    server.insert(authority, left("demo-authority", &Value::Null));
+    server.insert(authority, leftover_object("demo-authority", &Value::Null));
     let policy = json!({"whenDeleted": "Delete", "whenScaled": "Retain"});
     let selector = json!({"matchLabels": {}});
     let spec = json!({
         "persistentVolumeClaimRetentionPolicy": policy, "selector": selector, "template": {}, "serviceName": "",
     });
-    server.insert(workload, left("demo", &spec));
-    let look = async || ensure(&server.client(), &cluster, None, None).await;
-    assert!(matches!(look().await, Err(ApplyError::Predecessor)));
+    server.insert(workload, leftover_object("demo", &spec));
+    let ensure_keys = async || ensure(&server.client(), &cluster, None, None).await;
+    assert!(matches!(ensure_keys().await, Err(ApplyError::PredecessorRunning)));
     assert_eq!(server.writes(), []);
-    let nodes = GrpcNodes { timeout: Duration::from_secs(1), credentials: None };
+    let nodes = NodeClient { timeout: Duration::from_secs(1), credentials: None };
     let observed = observe(&server.client(), &nodes, &cluster, None).await.unwrap().observed;
     let desired = validate(&cluster, Some("node:1")).unwrap();
     let action = plan(&desired, &observed, HashKey([1; 16])).action.unwrap();
-    assert_eq!(action.code(), "KeepClaims", "volumes would go with the StatefulSet");
+    assert_eq!(action.code(), "KeepClaims", "the PVCs would be deleted with the StatefulSet");
     server.remove(workload);
-    look().await.unwrap();
-    assert_eq!(server.writes()[0].0, Method::PUT, "the keys are made anew in the same Secret");
+    ensure_keys().await.unwrap();
+    assert_eq!(server.writes()[0].0, Method::PUT, "new keys replace those in the existing Secret");
 }
 
 const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclaims";
@@ -168,15 +178,15 @@ const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclaims";
 async fn all_foreign_pvcs_are_reported_together() {
     let server = ApiServer::default();
     server.put(&format!("{CLAIMS}/data-demo-0"), "data-demo-0", &owner("Deployment", FOREIGN));
-    let of_another = json!({"annulus.dev/cluster": "other", "annulus.dev/cluster-uid": FOREIGN});
-    let claim = json!({"metadata": {"name": "data-demo-2", "uid": "2", "labels": of_another}});
+    let other_labels = json!({"annulus.dev/cluster": "other", "annulus.dev/cluster-uid": FOREIGN});
+    let claim = json!({"metadata": {"name": "data-demo-2", "uid": "2", "labels": other_labels}});
     server.insert(&format!("{CLAIMS}/data-demo-2"), claim);
-    let error = round(&server).await.expect_err("they are not the cluster's");
-    let said = error.to_string();
+    let error = reconcile(&server).await.expect_err("they are not the cluster's");
+    let message = error.to_string();
     let claims = format!(
         "data-demo-0, which belongs to Deployment demo (UID {FOREIGN}); data-demo-2, which contains data of KeyValueCluster other (UID {FOREIGN})"
     );
-    assert!(said.contains(&claims) && !said.to_lowercase().contains("delete"), "{said}");
+    assert!(message.contains(&claims) && !message.to_lowercase().contains("delete"), "{message}");
     assert_eq!(error.code(), "ObjectNotOwned");
     assert_eq!(server.writes(), []);
 }
@@ -189,7 +199,7 @@ async fn pvcs_of_an_earlier_cluster_are_adopted_and_labelled() {
         let claim = json!({"metadata": {"name": name, "uid": name, "labels": labels}});
         server.insert(&format!("{CLAIMS}/{name}"), claim);
     }
-    round(&server).await.unwrap();
+    reconcile(&server).await.unwrap();
     let labelled = server.writes().into_iter().filter(|(_, path, _)| path.starts_with(CLAIMS));
     let labelled: Vec<_> = labelled.map(|(_, _, patch)| patch["metadata"]["labels"].clone()).collect();
     assert_eq!(labelled.len(), 2);
@@ -205,24 +215,24 @@ async fn pvcs_are_owned_by_the_cluster_instead_of_its_stateful_set() {
         "spec": {"replicas": 0, "selector": {"matchLabels": {}}, "template": {}, "serviceName": ""},
     });
     let owner = |kind: &str, version: &str, uid: &str| json!({"apiVersion": version, "kind": kind, "name": "demo", "uid": uid});
-    let (of_cluster, of_workload) =
+    let (cluster_owner, workload_owner) =
         (owner("KeyValueCluster", "annulus.dev/v1alpha1", UID), owner("StatefulSet", "apps/v1", "workload"));
-    let of_left = owner("StatefulSet", "apps/v1", "left");
+    let leftover_owner = owner("StatefulSet", "apps/v1", "left");
     let without = |uid: &str| json!({"$patch": "delete", "uid": uid});
-    for (on_delete, made_for, owners, expected) in [
-        ("Delete", UID, json!([]), Some(json!([of_cluster]))),
-        ("Delete", UID, json!([of_cluster]), None),
-        ("Delete", UID, json!([of_workload]), Some(json!([without("workload"), of_cluster]))),
+    for (on_delete, created_for, owners, expected) in [
+        ("Delete", UID, json!([]), Some(json!([cluster_owner]))),
+        ("Delete", UID, json!([cluster_owner]), None),
+        ("Delete", UID, json!([workload_owner]), Some(json!([without("workload"), cluster_owner]))),
         ("Delete", FOREIGN, json!([]), None),
-        ("Delete", FOREIGN, json!([of_cluster]), None),
-        ("Delete", FOREIGN, json!([of_workload]), Some(json!([without("workload"), of_cluster]))),
-        ("Delete", FOREIGN, json!([of_left]), Some(json!([without("left")]))),
+        ("Delete", FOREIGN, json!([cluster_owner]), None),
+        ("Delete", FOREIGN, json!([workload_owner]), Some(json!([without("workload"), cluster_owner]))),
+        ("Delete", FOREIGN, json!([leftover_owner]), Some(json!([without("left")]))),
         ("Retain", UID, json!([]), None),
-        ("Retain", UID, json!([of_cluster]), Some(json!([without(UID)]))),
-        ("Retain", UID, json!([of_workload]), Some(json!([without("workload")]))),
+        ("Retain", UID, json!([cluster_owner]), Some(json!([without(UID)]))),
+        ("Retain", UID, json!([workload_owner]), Some(json!([without("workload")]))),
     ] {
         let server = ApiServer::default();
-        let labels = json!({"annulus.dev/cluster": "demo", "annulus.dev/cluster-uid": made_for});
+        let labels = json!({"annulus.dev/cluster": "demo", "annulus.dev/cluster-uid": created_for});
         let claim = json!({
             "metadata": {"name": "data-demo-0", "uid": "volume", "labels": labels, "ownerReferences": owners},
             "status": {"phase": "Bound"},
@@ -231,15 +241,20 @@ async fn pvcs_are_owned_by_the_cluster_instead_of_its_stateful_set() {
         server.insert("/apis/apps/v1/namespaces/default/statefulsets/demo", workload.clone());
         let mut cluster = cluster();
         cluster.spec.storage.on_delete = serde_json::from_value(json!(on_delete)).unwrap();
-        let (client, nodes) = (server.client(), GrpcNodes { timeout: Duration::from_secs(1), credentials: None });
-        let seen = observe(&client, &nodes, &cluster, None).await.unwrap();
+        let (client, nodes) = (server.client(), NodeClient { timeout: Duration::from_secs(1), credentials: None });
+        let snapshot = observe(&client, &nodes, &cluster, None).await.unwrap();
         let built = build(&cluster, &defaults(), None);
         let policy = built.stateful_set.spec.as_ref().unwrap().persistent_volume_claim_retention_policy.clone();
         assert_eq!(policy.unwrap().when_deleted.as_deref(), Some("Retain"));
         let desired = validate(&cluster, Some("node:1")).unwrap();
-        let executor =
-            ActionExecutor { client: &client, nodes: &nodes, cluster: &cluster, seen: &seen, built: &built };
-        executor.own_claims(Some(&desired)).await.unwrap();
+        let executor = ActionExecutor {
+            client: &client,
+            nodes: &nodes,
+            cluster: &cluster,
+            snapshot: &snapshot,
+            desired_objects: &built,
+        };
+        executor.update_claim_owners(Some(&desired)).await.unwrap();
         let written =
             server.writes().into_iter().map(|(_, _, patch)| patch["metadata"]["ownerReferences"].clone());
         assert_eq!(written.collect::<Vec<_>>(), Vec::from_iter(expected), "{on_delete}, {owners}");
@@ -250,9 +265,9 @@ async fn pvcs_are_owned_by_the_cluster_instead_of_its_stateful_set() {
 async fn failed_read_prevents_all_writes() {
     let (server, claim) = (ApiServer::default(), "/api/v1/namespaces/default/persistentvolumeclaims/data-demo-2");
     server.insert(claim, json!("no object"));
-    let said = round(&server).await.expect_err("it cannot be read").to_string();
+    let message = reconcile(&server).await.expect_err("it cannot be read").to_string();
     let expected = "reading PersistentVolumeClaim data-demo-2 failed; nothing was changed: ";
-    assert!(said.starts_with(expected), "{said}");
+    assert!(message.starts_with(expected), "{message}");
     assert_eq!(server.writes(), []);
 }
 
@@ -261,7 +276,7 @@ async fn existing_objects_are_applied_with_their_observed_uid() {
     let server = ApiServer::default();
     let service = "/api/v1/namespaces/default/services/demo";
     server.put(service, "demo", &owner("KeyValueCluster", UID));
-    round(&server).await.unwrap();
+    reconcile(&server).await.unwrap();
     let writes = server.writes();
     assert_eq!(writes.len(), 6);
     for (_, path, object) in writes {
@@ -284,8 +299,8 @@ async fn rejected_pod_template_does_not_block_other_objects() {
             "spec": {"selector": {"matchLabels": {}}, "template": {}, "serviceName": ""},
         }),
     );
-    server.refuse(workload);
-    round(&server).await.unwrap();
+    server.reject_writes(workload);
+    reconcile(&server).await.unwrap();
     assert!(server.writes().iter().any(|(_, path, _)| path.ends_with("/services/demo")));
 }
 
@@ -294,20 +309,23 @@ async fn rejected_pod_template_does_not_block_other_objects() {
 async fn user_secret_is_created_once_and_recreated_if_deleted() {
     let server = ApiServer::default();
     let password = || server.get(USER)["stringData"]["password"].as_str().unwrap().to_owned();
-    round(&server).await.unwrap();
+    reconcile(&server).await.unwrap();
     let first = password();
     assert!(first.len() >= 32 && first.bytes().all(|byte| byte.is_ascii_alphanumeric()), "{first}");
     let kinds: Vec<String> =
         server.writes().iter().map(|(_, path, _)| path.split('/').nth_back(1).unwrap().to_owned()).collect();
-    assert!(kinds.last().is_some_and(|kind| kind == "statefulsets"), "no pod is made before: {kinds:?}");
+    assert!(
+        kinds.last().is_some_and(|kind| kind == "statefulsets"),
+        "the StatefulSet must be written last: {kinds:?}"
+    );
 
     // Simulates an operator crash before the StatefulSet was created.
     server.remove("/apis/apps/v1/namespaces/default/statefulsets/demo");
-    round(&server).await.unwrap();
+    reconcile(&server).await.unwrap();
     assert_eq!(password(), first);
 
     server.remove(USER);
-    round(&server).await.unwrap();
+    reconcile(&server).await.unwrap();
     assert_ne!(password(), first);
 }
 
@@ -315,12 +333,12 @@ async fn user_secret_is_created_once_and_recreated_if_deleted() {
 #[tokio::test]
 async fn volumes_become_owners_of_the_existing_user_secret() {
     let server = ApiServer::default();
-    round(&server).await.unwrap();
+    reconcile(&server).await.unwrap();
     let labels = json!({"annulus.dev/cluster": "demo", "annulus.dev/cluster-uid": UID});
     let claim = json!({"metadata": {"name": "data-demo-0", "uid": "volume", "labels": labels}, "status": {"phase": "Bound"}});
     server.insert(CLAIMS, json!({"kind": "List", "apiVersion": "v1", "metadata": {}, "items": [claim]}));
     server.remove("/apis/apps/v1/namespaces/default/statefulsets/demo");
-    round(&server).await.unwrap();
+    reconcile(&server).await.unwrap();
     assert_eq!(server.get(USER)["metadata"]["ownerReferences"][1]["uid"], "volume");
 }
 
@@ -331,9 +349,9 @@ async fn user_secret_lasts_as_long_as_the_volumes() {
     let claim = json!({"metadata": {"name": "data-demo-0", "uid": "volume", "labels": labels}, "status": {"phase": "Bound"}});
     server.insert(&format!("{CLAIMS}/data-demo-0"), claim.clone());
     server.insert(CLAIMS, json!({"kind": "List", "apiVersion": "v1", "metadata": {}, "items": [claim]}));
-    round(&server).await.unwrap();
-    let made = server.get(USER);
-    let owners = made["metadata"]["ownerReferences"].as_array().unwrap();
+    reconcile(&server).await.unwrap();
+    let created = server.get(USER);
+    let owners = created["metadata"]["ownerReferences"].as_array().unwrap();
     let owners: Vec<_> = owners.iter().map(|owner| (owner["kind"].clone(), owner["uid"].clone())).collect();
     assert_eq!(
         owners,
@@ -341,12 +359,12 @@ async fn user_secret_lasts_as_long_as_the_volumes() {
     );
 
     // After the cluster is deleted, the PVC is the Secret's only remaining owner.
-    let mut left = made.clone();
+    let mut left = created.clone();
     left["metadata"]["ownerReferences"].as_array_mut().unwrap().remove(0);
     server.insert(USER, left);
     server.remove("/apis/apps/v1/namespaces/default/statefulsets/demo");
-    round(&server).await.unwrap();
-    let taken = server.get(USER);
-    assert_eq!(taken["stringData"], made["stringData"]);
-    assert_eq!(taken["metadata"]["ownerReferences"], made["metadata"]["ownerReferences"]);
+    reconcile(&server).await.unwrap();
+    let adopted = server.get(USER);
+    assert_eq!(adopted["stringData"], created["stringData"]);
+    assert_eq!(adopted["metadata"]["ownerReferences"], created["metadata"]["ownerReferences"]);
 }

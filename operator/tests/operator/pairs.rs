@@ -11,16 +11,16 @@ use std::collections::BTreeMap;
 
 const REPLICAS: u32 = 6;
 /// Numbers of reconciliations after which the first change is interrupted.
-const POINTS: [u32; 7] = [1, 2, 4, 7, 12, 20, 35];
+const INTERRUPTION_POINTS: [u32; 7] = [1, 2, 4, 7, 12, 20, 35];
 
 /// A spec change or failure that is applied to a converged cluster of six nodes with n = 3.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Change {
-    Back,
-    OutBy1,
-    OutBy3,
-    InBy1,
-    InBy3,
+    Revert,
+    ScaleOutBy1,
+    ScaleOutBy3,
+    ScaleInBy1,
+    ScaleInBy3,
     FactorUp,
     FactorDown,
     Split,
@@ -35,11 +35,11 @@ enum Change {
 use Change::*;
 
 const CHANGES: [Change; 14] = [
-    Back,
-    OutBy1,
-    OutBy3,
-    InBy1,
-    InBy3,
+    Revert,
+    ScaleOutBy1,
+    ScaleOutBy3,
+    ScaleInBy1,
+    ScaleInBy3,
     FactorUp,
     FactorDown,
     Split,
@@ -54,17 +54,17 @@ const CHANGES: [Change; 14] = [
 impl Change {
     /// Makes this change the only difference from the initial spec. Irreversible changes, which are more partitions and larger
     /// volumes, are kept.
-    fn wish(self, world: &mut World) {
+    fn apply(self, world: &mut World) {
         let (partitions, volume_bytes) = (world.desired.partitions, world.desired.volume_bytes);
         world.desired = world::desired(REPLICAS, quorums(3));
         world.desired.partitions = partitions;
         world.desired.volume_bytes = volume_bytes;
         match self {
-            Back => {}
-            OutBy1 => world.desired.replicas += 1,
-            OutBy3 => world.desired.replicas += 3,
-            InBy1 => world.desired.replicas -= 1,
-            InBy3 => world.desired.replicas -= 3,
+            Revert => {}
+            ScaleOutBy1 => world.desired.replicas += 1,
+            ScaleOutBy3 => world.desired.replicas += 3,
+            ScaleInBy1 => world.desired.replicas -= 1,
+            ScaleInBy3 => world.desired.replicas -= 3,
             FactorUp => world.desired.quorums = quorums(5),
             FactorDown => world.desired.quorums = quorums(2),
             Split => world.desired.partitions = PartitionCount::new((partitions.get() * 2).min(256)).unwrap(),
@@ -85,7 +85,7 @@ impl Change {
 
     /// Returns whether reverting this change needs no more copying than the change itself did. Lowering n does not qualify,
     /// because it drops replicas without copying any.
-    fn is_undone_by_its_copies(self) -> bool {
+    fn is_cheap_to_revert(self) -> bool {
         !matches!(self, FactorDown | Split | LoseVolume | LoseHost)
     }
 }
@@ -96,25 +96,25 @@ fn quorums(n: u8) -> Quorums {
 }
 
 /// Runs one pair of changes. Returns the amount of data copied before and after the second change, in parts of the ring.
-fn run(running: Change, wish: Change, rounds: u32, seed: u64) -> (u64, u64) {
+fn run(first: Change, second: Change, reconciles: u32, seed: u64) -> (u64, u64) {
     let mut world = World::new(REPLICAS, seed);
-    world.settle();
-    running.wish(&mut world);
-    for _ in 0..rounds {
+    world.converge();
+    first.apply(&mut world);
+    for _ in 0..reconciles {
         world.tick();
     }
     let before = world.copied();
     // Skip a second loss, because only one of a key's three replicas may be lost at a time.
-    if !(matches!(running, LoseVolume | LoseHost) && matches!(wish, LoseVolume | LoseHost)) {
-        wish.wish(&mut world);
+    if !(matches!(first, LoseVolume | LoseHost) && matches!(second, LoseVolume | LoseHost)) {
+        second.apply(&mut world);
     }
-    world.settle();
-    check(&world, wish);
+    world.converge();
+    check(&world, second);
     (before, world.copied() - before)
 }
 
 /// Checks that the cluster matches the last spec.
-fn check(world: &World, wish: Change) {
+fn check(world: &World, second: Change) {
     let (desired, ring) = (&world.desired, world.ring().unwrap());
     assert_eq!(ring.quorums, desired.quorums);
     assert_eq!(ring.partitions.len(), desired.partitions.get() as usize);
@@ -124,7 +124,7 @@ fn check(world: &World, wish: Change) {
     assert!(world.pods.values().all(|pod| pod.revision == *revision), "a pod of an older template is left");
     let volumes = world.volumes.iter().filter(|(ordinal, _)| **ordinal < desired.replicas);
     assert!(volumes.clone().all(|(_, volume)| volume.bytes == desired.volume_bytes && !volume.stranded));
-    if wish == Zones {
+    if second == Zones {
         for placement in &ring.partitions {
             let mut zones: Vec<_> = placement.preference.iter().map(|m| &ring.member(*m).unwrap().zone).collect();
             zones.sort();
@@ -135,24 +135,24 @@ fn check(world: &World, wish: Change) {
 }
 
 #[test]
-fn every_wish_while_every_change_runs() {
-    println!("| running | new wishes × moments | copies of parts before | and after |");
-    for (at, running) in CHANGES.into_iter().enumerate().skip(1) {
+fn every_pair_of_changes_converges() {
+    println!("| first change | runs | parts copied before the second change | parts copied after it |");
+    for (at, first) in CHANGES.into_iter().enumerate().skip(1) {
         let (mut pairs, mut before, mut after) = (0, 0, 0);
-        for wish in CHANGES.into_iter().filter(|wish| *wish != running) {
-            for rounds in POINTS {
-                let seed = u64::from(rounds) * 1000 + at as u64;
-                let (moved, then) = run(running, wish, rounds, seed);
-                if wish == Back && running.is_undone_by_its_copies() {
+        for second in CHANGES.into_iter().filter(|second| *second != first) {
+            for reconciles in INTERRUPTION_POINTS {
+                let seed = u64::from(reconciles) * 1000 + at as u64;
+                let (moved, moved_after) = run(first, second, reconciles, seed);
+                if second == Revert && first.is_cheap_to_revert() {
                     assert!(
-                        then <= moved,
-                        "{running:?} taken back after {rounds} rounds: {moved} copied, then {then}"
+                        moved_after <= moved,
+                        "{first:?} reverted after {reconciles} reconciles: {moved} copied, then {moved_after}"
                     );
                 }
-                (pairs, before, after) = (pairs + 1, before + moved, after + then);
+                (pairs, before, after) = (pairs + 1, before + moved, after + moved_after);
             }
         }
-        println!("| {running:?} | {pairs} | {before} | {after} |");
+        println!("| {first:?} | {pairs} | {before} | {after} |");
     }
-    assert_eq!(PARTITIONS, 32, "the moments are chosen for so many partitions, eight of which move at a time");
+    assert_eq!(PARTITIONS, 32, "INTERRUPTION_POINTS assumes 32 partitions, of which eight move at a time");
 }

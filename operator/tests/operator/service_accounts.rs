@@ -29,29 +29,29 @@ fn file(server: &ApiServer) -> Value {
 #[tokio::test]
 async fn token_keys_are_updated_and_kept_if_discovery_fails() {
     let (server, cluster) = (ApiServer::default(), cluster(json!({"storage": {"size": "1Gi"}})));
-    let look = async || ensure(&server.client(), &cluster, None, None).await.map(drop).unwrap();
-    look().await;
-    assert_eq!(file(&server), Value::Null, "the API server tells none");
+    let reconcile = async || ensure(&server.client(), &cluster, None, None).await.map(drop).unwrap();
+    reconcile().await;
+    assert_eq!(file(&server), Value::Null, "the API server returns no keys");
     server.insert(DISCOVERY, json!({"issuer": "https://kubernetes", "jwks_uri": "https://elsewhere/keys"}));
     for id in ["first", "second"] {
         server.insert(KEYS, json!({"keys": [{"kid": id}]}));
-        look().await;
+        reconcile().await;
         let expected =
             json!({"issuer": "https://kubernetes", "audience": "demo.default.svc", "keys": [{"kid": id}]});
         assert_eq!(file(&server), expected);
     }
     server.insert(DISCOVERY, json!({"issuer": "https://another"}));
-    look().await;
+    reconcile().await;
     let before = file(&server)["before"].clone();
     assert_eq!(
         (file(&server)["issuer"].as_str(), before["issuer"].as_str()),
         (Some("https://another"), Some("https://kubernetes"))
     );
-    look().await;
-    assert_eq!(file(&server)["before"], before, "pods show its tokens for a while more");
+    reconcile().await;
+    assert_eq!(file(&server)["before"], before, "tokens of the previous issuer stay valid");
     server.remove(KEYS);
     let writes = server.writes().len();
-    look().await;
+    reconcile().await;
     assert_eq!((file(&server)["keys"][0]["kid"].as_str(), server.writes().len()), (Some("second"), writes));
 }
 
@@ -73,5 +73,5 @@ async fn namespaces_of_service_account_users_get_the_ca_certificate() {
     foreign["data"]["ca.crt"] = json!("somebody's");
     server.insert(COPY, foreign);
     ensure(&server.client(), &cluster, None, None).await.unwrap();
-    assert_eq!(certificate(COPY), "somebody's", "what others have made under this name is left alone");
+    assert_eq!(certificate(COPY), "somebody's", "an unrelated ConfigMap is not overwritten");
 }

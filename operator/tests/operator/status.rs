@@ -7,57 +7,57 @@ use annulus_operator::crd::{
 };
 use annulus_operator::events;
 use annulus_operator::jobs::JobReport;
-use annulus_operator::status::{Round, status};
-use annulus_operator::validate::Invalid;
-use annulus_planner::{Action, Loss, Objects, Observation, Observed, Plan, Pod, StoredRing, plan};
-use dynamo::ring::{LEVEL_POLICY, Quorums};
+use annulus_operator::status::{StatusInput, status};
+use annulus_operator::validate::SpecError;
+use annulus_planner::{Action, Loss, ObjectsState, Observation, Observed, Plan, Pod, StoredRing, plan};
+use dynamo::ring::{DATA_LEVEL_POLICY, Quorums};
 use dynamo::token::HashKey;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 
 /// Computes the status that a reconciliation would write, based on the previous one, and stores it in `cluster`.
-fn look(world: &World, cluster: &mut KeyValueCluster, second: i64) -> KeyValueClusterStatus {
+fn update_status(world: &World, cluster: &mut KeyValueCluster, second: i64) -> KeyValueClusterStatus {
     let observed = world.observe();
     let plan = plan(&world.desired, &observed, HashKey([0; 16]));
-    look_with(world, cluster, second, &plan, None)
+    update_status_with_plan(world, cluster, second, &plan, None)
 }
 
-fn look_with(
+fn update_status_with_plan(
     world: &World,
     cluster: &mut KeyValueCluster,
     second: i64,
     plan: &Plan,
-    invalid: Option<&Invalid>,
+    invalid: Option<&SpecError>,
 ) -> KeyValueClusterStatus {
-    of_round(&world.observe(), plan, invalid, cluster, second)
+    compute_status(&world.observe(), plan, invalid, cluster, second)
 }
 
-pub fn of_round(
+pub fn compute_status(
     observed: &Observed,
     plan: &Plan,
-    invalid: Option<&Invalid>,
+    invalid: Option<&SpecError>,
     cluster: &mut KeyValueCluster,
     second: i64,
 ) -> KeyValueClusterStatus {
-    of_volumes(observed, plan, invalid, cluster, second, &[])
+    compute_status_with_leftovers(observed, plan, invalid, cluster, second, &[])
 }
 
-fn of_volumes(
+fn compute_status_with_leftovers(
     observed: &Observed,
     plan: &Plan,
-    invalid: Option<&Invalid>,
+    invalid: Option<&SpecError>,
     cluster: &mut KeyValueCluster,
     second: i64,
     left_volumes: &[String],
 ) -> KeyValueClusterStatus {
-    let answers = observed.pods.iter().filter_map(|pod| Some((pod.answer()?.incarnation, &pod.uid)));
+    let answers = observed.pods.iter().filter_map(|pod| Some((pod.serving()?.incarnation, &pod.uid)));
     let volumes_in_use = answers.map(|(incarnation, pod)| (incarnation, format!("pv-of-{pod}"))).collect();
     let ring = match &observed.stored {
-        StoredRing::Held { ring, .. } => Some(&**ring),
-        StoredRing::Missing | StoredRing::Damaged { .. } => None,
+        StoredRing::Valid { ring, .. } => Some(&**ring),
+        StoredRing::Missing | StoredRing::Corrupt { .. } => None,
     };
     let now = Timestamp::from_second(second).unwrap();
-    let round = Round {
+    let input = StatusInput {
         cluster,
         observed,
         invalid,
@@ -67,11 +67,11 @@ fn of_volumes(
         volume_size: None,
         volumes_in_use: &volumes_in_use,
         left_volumes,
-        authority_is_new: false,
+        is_rotating_ca: false,
         password_since: None,
         now,
     };
-    let found = status(&round);
+    let found = status(&input);
     cluster.status = Some(found.clone());
     found
 }
@@ -91,47 +91,47 @@ fn condition<'a>(status: &'a KeyValueClusterStatus, type_: &str) -> (&'a str, &'
 #[test]
 fn status_tracks_the_progress_of_a_scale_out() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
-    world.settle();
-    let before = look(&world, &mut cluster, 100);
+    world.converge();
+    let before = update_status(&world, &mut cluster, 100);
     assert_eq!(before.phase.as_deref(), Some("Running"));
     assert_eq!(condition(&before, "Available"), ("True", "QuorumsUp", 100));
     assert_eq!(condition(&before, "Ready"), ("True", "Running", 100));
     assert!(before.rebalance.is_none() && before.waiting.is_empty());
 
     world.desired.replicas = 5;
-    let wished = look(&world, &mut cluster, 105);
+    let requested = update_status(&world, &mut cluster, 105);
     assert_eq!(
-        wished.phase.as_deref(),
+        requested.phase.as_deref(),
         Some("Updating"),
-        "whoever waits for Running must not be told so too early"
+        "the phase must not be Running before the spec is applied"
     );
-    assert_eq!(condition(&wished, "Ready"), ("False", "Updating", 105));
+    assert_eq!(condition(&requested, "Ready"), ("False", "Updating", 105));
     while world.ring().unwrap().target.is_none() {
         world.tick();
     }
     let moves = world.ring().unwrap().target.as_ref().unwrap().replica_moves;
-    let begun = look(&world, &mut cluster, 110).rebalance.unwrap();
-    assert_eq!((begun.from, begun.to), (3, 5));
-    assert_eq!(begun.bytes_before, 3 * 1000 * i64::from(PARTITIONS));
-    assert_eq!(begun.bytes_total, 1000 * i64::from(moves));
+    let started = update_status(&world, &mut cluster, 110).rebalance.unwrap();
+    assert_eq!((started.from, started.to), (3, 5));
+    assert_eq!(started.bytes_before, 3 * 1000 * i64::from(PARTITIONS));
+    assert_eq!(started.bytes_total, 1000 * i64::from(moves));
 
-    // Later reconciliations have only the objects to go by, and must report the same initial values.
+    // Later reconciliations can rely only on the stored objects, and must report the same initial values.
     for second in 111..1000 {
         world.tick();
-        let now = look(&world, &mut cluster, second);
+        let now = update_status(&world, &mut cluster, second);
         assert_eq!(condition(&now, "Available").0, "True");
         let Some(rebalance) = &now.rebalance else {
             break;
         };
         assert_eq!(now.phase.as_deref(), Some("Rebalancing"));
-        assert_eq!((rebalance.bytes_before, &rebalance.started_at), (begun.bytes_before, &begun.started_at));
+        assert_eq!((rebalance.bytes_before, &rebalance.started_at), (started.bytes_before, &started.started_at));
         assert!(rebalance.bytes_moved <= rebalance.bytes_total);
     }
-    let after = look(&world, &mut cluster, 1001);
+    let after = update_status(&world, &mut cluster, 1001);
     let last = after.last_rebalance.clone().unwrap();
     assert_eq!(condition(&after, "Ready").0, "True");
     assert_eq!(last.bytes_moved, 1000 * i64::from(moves));
-    assert_eq!((last.from, last.to, last.target_epoch), (3, 5, begun.target_epoch));
+    assert_eq!((last.from, last.to, last.target_epoch), (3, 5, started.target_epoch));
     assert!(last.finished_at > last.started_at);
     assert_eq!(after.ring.unwrap().members, 5);
 }
@@ -140,94 +140,97 @@ fn status_tracks_the_progress_of_a_scale_out() {
 #[test]
 fn bytes_to_move_are_estimated_once_when_replication_factor_grows() {
     let (mut world, mut cluster) = (World::new(5, 3), cluster());
-    world.settle();
-    look(&world, &mut cluster, 100);
+    world.converge();
+    update_status(&world, &mut cluster, 100);
     world.desired.quorums = Quorums { n: 5, r: 3, w: 3, sloppy: true };
     while world.ring().unwrap().target.is_none() {
         world.tick();
     }
-    let begun = look(&world, &mut cluster, 110).rebalance.unwrap();
+    let started = update_status(&world, &mut cluster, 110).rebalance.unwrap();
     let partitions = i64::from(PARTITIONS);
-    assert_eq!(begun.bytes_before, 3 * 1000 * partitions);
-    assert_eq!((begun.bytes_total, begun.bytes_minimum), (2 * 1000 * partitions, 2 * 1000 * partitions));
+    assert_eq!(started.bytes_before, 3 * 1000 * partitions);
+    assert_eq!((started.bytes_total, started.bytes_minimum), (2 * 1000 * partitions, 2 * 1000 * partitions));
     for second in 111..1000 {
         world.tick();
-        let Some(now) = look(&world, &mut cluster, second).rebalance else {
+        let Some(now) = update_status(&world, &mut cluster, second).rebalance else {
             break;
         };
-        assert_eq!((now.bytes_total, now.bytes_minimum), (begun.bytes_total, begun.bytes_minimum));
+        assert_eq!((now.bytes_total, now.bytes_minimum), (started.bytes_total, started.bytes_minimum));
     }
-    let last = look(&world, &mut cluster, 1001).last_rebalance.unwrap();
-    assert_eq!((last.bytes_moved, last.bytes_minimum), (begun.bytes_total, begun.bytes_minimum));
+    let last = update_status(&world, &mut cluster, 1001).last_rebalance.unwrap();
+    assert_eq!((last.bytes_moved, last.bytes_minimum), (started.bytes_total, started.bytes_minimum));
 }
 
 /// The resource has a deprecated spec field, and a status field under its old name.
 #[test]
 fn resource_from_an_earlier_release_is_supported() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
-    world.settle();
+    world.converge();
     world.desired.replicas = 5;
     while world.ring().unwrap().target.is_none() {
         world.tick();
     }
-    let begun = look(&world, &mut cluster, 110).rebalance.unwrap();
+    let started = update_status(&world, &mut cluster, 110).rebalance.unwrap();
     let mut earlier = serde_json::to_value(&cluster.status).unwrap();
     earlier["rebalance"].as_object_mut().unwrap().remove("targetEpoch").unwrap();
     cluster.status = serde_json::from_value(earlier).unwrap();
     cluster.spec.rebalance = serde_json::from_value(serde_json::json!({"parallelMoves": 8})).unwrap();
-    let found = look(&world, &mut cluster, 120);
+    let found = update_status(&world, &mut cluster, 120);
     assert_eq!(condition(&found, "Valid"), ("True", "FieldDeprecated", 110));
-    let goes_on = found.rebalance.unwrap();
-    assert_eq!(goes_on.started_at, begun.started_at, "it is the same rebalance");
-    assert_eq!((goes_on.target_epoch, goes_on.since), (begun.target_epoch, begun.target_epoch));
+    let continued = found.rebalance.unwrap();
+    assert_eq!(continued.started_at, started.started_at, "it is the same rebalance");
+    assert_eq!((continued.target_epoch, continued.since), (started.target_epoch, started.target_epoch));
 }
 
 /// The estimate must include the data of nodes that are unresponsive when the rebalance starts.
 #[test]
 fn bytes_to_move_are_extrapolated_from_responding_nodes() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
-    world.settle();
+    world.converge();
     world.desired.replicas = 5;
     while world.ring().unwrap().target.is_none() {
         world.tick();
     }
     world.pods.get_mut(&2).unwrap().silent = true;
-    let begun = look(&world, &mut cluster, 110).rebalance.unwrap();
+    let started = update_status(&world, &mut cluster, 110).rebalance.unwrap();
     let moves = world.ring().unwrap().target.as_ref().unwrap().replica_moves;
-    assert_eq!(begun.bytes_before, 3 * 1000 * i64::from(PARTITIONS));
-    assert_eq!(begun.bytes_total, 1000 * i64::from(moves));
+    assert_eq!(started.bytes_before, 3 * 1000 * i64::from(PARTITIONS));
+    assert_eq!(started.bytes_total, 1000 * i64::from(moves));
 }
 
 /// The periodic reapply must not show up as a status change.
 #[test]
 fn reapplying_unchanged_objects_is_not_reported_as_progress() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
-    world.settle();
+    world.converge();
     let mut observed = world.observe();
-    observed.objects = Objects::Due;
-    let rest = plan(&world.desired, &observed, HashKey([0; 16]));
-    assert!(matches!(rest.action, Some(Action::ApplyObjects { .. })), "{rest:?}");
-    let found = of_round(&observed, &rest, None, &mut cluster, 100);
+    observed.objects = ObjectsState::ReapplyDue;
+    let idle_plan = plan(&world.desired, &observed, HashKey([0; 16]));
+    assert!(matches!(idle_plan.action, Some(Action::ApplyObjects { .. })), "{idle_plan:?}");
+    let found = compute_status(&observed, &idle_plan, None, &mut cluster, 100);
     assert_eq!(found.phase.as_deref(), Some("Running"));
     assert_eq!(condition(&found, "Progressing"), ("False", "Settled", 100));
 
     world.desired.replicas = 5;
-    let wish = plan(&world.desired, &observed, HashKey([0; 16]));
-    assert!(matches!(wish.action, Some(Action::ScaleWorkload { .. })), "a wish waits for it: {wish:?}");
+    let scale_plan = plan(&world.desired, &observed, HashKey([0; 16]));
+    assert!(
+        matches!(scale_plan.action, Some(Action::ScaleWorkload { .. })),
+        "reapplying must not delay scaling: {scale_plan:?}"
+    );
 }
 
 #[test]
 fn one_unresponsive_node_is_degraded_and_two_are_unavailable() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
-    world.settle();
-    look(&world, &mut cluster, 100);
+    world.converge();
+    update_status(&world, &mut cluster, 100);
     world.pods.get_mut(&1).unwrap().silent = true;
-    let one = look(&world, &mut cluster, 101);
+    let one = update_status(&world, &mut cluster, 101);
     assert_eq!(one.phase.as_deref(), Some("Degraded"));
     assert_eq!(condition(&one, "Degraded"), ("True", "NodesSilent", 101));
     assert_eq!(condition(&one, "Available"), ("True", "QuorumsUp", 100));
     world.pods.get_mut(&2).unwrap().silent = true;
-    let two = look(&world, &mut cluster, 102);
+    let two = update_status(&world, &mut cluster, 102);
     assert_eq!(condition(&two, "Available"), ("False", "PartitionsWithoutQuorum", 102));
     assert_eq!(two.ready_replicas, 1);
     assert!(two.waiting.iter().any(|waits| waits.starts_with("demo-1 is not responding")), "{:?}", two.waiting);
@@ -235,19 +238,19 @@ fn one_unresponsive_node_is_degraded_and_two_are_unavailable() {
 
 #[test]
 fn an_event_names_the_pods_that_are_removed() {
-    for (replicas, said) in [
+    for (replicas, message) in [
         (4, "demo-3 has handed over all its data and is being removed"),
         (5, "demo-4, demo-3 have handed over all their data and are being removed"),
     ] {
         let mut world = World::new(replicas, 1);
-        world.settle();
+        world.converge();
         world.desired.replicas = 3;
         let note = (0..1000).find_map(|_| {
             let (observed, plan) = (world.observe(), world.tick());
             let action = plan.action.filter(|action| action.code() == "ScaleWorkload/Shrink")?;
-            events::of_action(&action, &observed, "demo").remove(0).note
+            events::for_action(&action, &observed, "demo").remove(0).note
         });
-        assert_eq!(note.as_deref(), Some(said));
+        assert_eq!(note.as_deref(), Some(message));
     }
 }
 
@@ -255,70 +258,78 @@ fn an_event_names_the_pods_that_are_removed() {
 #[test]
 fn a_lost_ring_stays_in_the_status() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
-    world.settle();
-    let before = look(&world, &mut cluster, 100).ring;
+    world.converge();
+    let before = update_status(&world, &mut cluster, 100).ring;
     world.config_map = None;
-    let after = look(&world, &mut cluster, 101);
+    let after = update_status(&world, &mut cluster, 101);
     assert_eq!(after.ring, before);
-    assert_eq!(condition(&after, "Available"), ("True", "NodesServe", 100), "clients meet nothing of it");
+    assert_eq!(condition(&after, "Available"), ("True", "NodesServe", 100), "clients are unaffected");
     assert_eq!(after.phase.as_deref(), Some("Degraded"));
     [0, 1].into_iter().for_each(|ordinal| world.pods.get_mut(&ordinal).unwrap().silent = true);
-    assert_eq!(condition(&look(&world, &mut cluster, 102), "Available"), ("False", "NoRing", 102));
+    assert_eq!(condition(&update_status(&world, &mut cluster, 102), "Available"), ("False", "NoRing", 102));
 }
 
 /// Otherwise Argo CD would show the cluster as degraded during each upgrade.
 #[test]
 fn a_node_that_restarts_does_not_degrade_the_cluster() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
-    world.settle();
-    let mut of_pods = |change: &dyn Fn(&mut Vec<Pod>)| {
+    world.converge();
+    let mut status_with_pods = |change: &dyn Fn(&mut Vec<Pod>)| {
         let mut observed = world.observe();
         change(&mut observed.pods);
         let plan = plan(&world.desired, &observed, HashKey([0; 16]));
-        let found = of_round(&observed, &plan, None, &mut cluster, 100);
+        let found = compute_status(&observed, &plan, None, &mut cluster, 100);
         let (status, reason, _) = condition(&found, "Degraded");
         (found.phase.clone().unwrap(), status.to_owned(), reason.to_owned())
     };
-    let silent = |pod: &mut Pod| (pod.node, pod.ready) = (Observation::NoAnswer("it is away".to_owned()), false);
+    let silent =
+        |pod: &mut Pod| (pod.node, pod.ready) = (Observation::Unreachable("it is down".to_owned()), false);
     let restarts = ("Updating".to_owned(), "False".to_owned(), "NodeRestarts".to_owned());
     let degraded = ("Degraded".to_owned(), "True".to_owned(), "NodesSilent".to_owned());
     let ends = |pod: &mut Pod| {
         silent(pod);
         pod.terminating = true;
     };
-    assert_eq!(of_pods(&|pods| ends(&mut pods[1])), restarts);
-    assert_eq!(of_pods(&|pods| drop(pods.remove(1))), restarts, "the next one is made in a moment");
+    assert_eq!(status_with_pods(&|pods| ends(&mut pods[1])), restarts);
+    assert_eq!(status_with_pods(&|pods| drop(pods.remove(1))), restarts, "its replacement is about to be created");
     let starts = |pod: &mut Pod| {
         silent(pod);
         pod.starting = true;
     };
-    assert_eq!(of_pods(&|pods| starts(&mut pods[1])), restarts);
-    assert_eq!(of_pods(&|pods| silent(&mut pods[1])), degraded);
-    assert_eq!(of_pods(&|pods| pods[1..].iter_mut().for_each(starts)), degraded, "no plan does that");
+    assert_eq!(status_with_pods(&|pods| starts(&mut pods[1])), restarts);
+    assert_eq!(status_with_pods(&|pods| silent(&mut pods[1])), degraded);
+    assert_eq!(
+        status_with_pods(&|pods| pods[1..].iter_mut().for_each(starts)),
+        degraded,
+        "the planner never restarts two pods at once"
+    );
     let lost = |pod: &mut Pod| {
         ends(pod);
-        pod.silent_host = Some("host".to_owned());
+        pod.unreachable_host = Some("host".to_owned());
     };
-    assert_eq!(of_pods(&|pods| lost(&mut pods[1])), degraded);
+    assert_eq!(status_with_pods(&|pods| lost(&mut pods[1])), degraded);
 }
 
-/// A volume that its pod uses in the meantime is not the member's volume.
+/// A pod may temporarily run on another volume, which must not replace the member's entry.
 #[test]
 fn member_volume_stays_in_the_status_until_the_member_is_replaced() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
-    world.settle();
-    let before = look(&world, &mut cluster, 100).volumes;
-    assert_eq!(before.iter().map(|noted| noted.node.as_str()).collect::<Vec<_>>(), ["demo-0", "demo-1", "demo-2"]);
+    world.converge();
+    let before = update_status(&world, &mut cluster, 100).volumes;
+    assert_eq!(
+        before.iter().map(|volume| volume.node.as_str()).collect::<Vec<_>>(),
+        ["demo-0", "demo-1", "demo-2"]
+    );
     world.release_volumes();
     for second in 101..120 {
         world.tick();
-        assert_eq!(look(&world, &mut cluster, second).volumes, before);
+        assert_eq!(update_status(&world, &mut cluster, second).volumes, before);
     }
     world.given_up = world.released.values().map(|volume| volume.node.incarnation).collect();
     world.destroyed = world.given_up.clone();
-    world.settle();
-    let after = look(&world, &mut cluster, 200).volumes;
-    assert!(after.len() == 3 && after.iter().all(|noted| !before.contains(noted)), "{after:?}");
+    world.converge();
+    let after = update_status(&world, &mut cluster, 200).volumes;
+    assert!(after.len() == 3 && after.iter().all(|volume| !before.contains(volume)), "{after:?}");
 }
 
 #[test]
@@ -326,30 +337,30 @@ fn volumes_that_a_new_cluster_did_not_adopt_are_reported() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
     cluster.metadata.namespace = Some("shop".to_owned());
     let left = ["old-0".to_owned(), "old-1".to_owned()];
-    let mut look = |world: &World, left: &[String]| {
+    let mut update_status = |world: &World, left: &[String]| {
         let (observed, nothing) = (world.observe(), Plan::default());
-        of_volumes(&observed, &nothing, None, &mut cluster, 100, left)
+        compute_status_with_leftovers(&observed, &nothing, None, &mut cluster, 100, left)
     };
-    assert_eq!(look(&world, &left).left_volumes.len(), 0, "it may take them yet");
-    world.settle();
-    let found = look(&world, &left);
+    assert_eq!(update_status(&world, &left).left_volumes.len(), 0, "the cluster may still adopt them");
+    world.converge();
+    let found = update_status(&world, &left);
     assert_eq!((found.phase.as_deref(), found.left_volumes.as_slice()), (Some("Running"), left.as_slice()));
     assert_eq!(condition(&found, "VolumesLeft"), ("True", "BeganEmpty", 100));
-    let said = &found.conditions.iter().find(|condition| condition.type_ == "VolumesLeft").unwrap().message;
-    assert!(said.contains("kubectl patch pv old-0 old-1 --type=merge"), "{said}");
-    assert!(said.contains("kubectl delete --namespace shop kvc/demo"), "{said}");
-    assert_eq!(condition(&look(&world, &[]), "VolumesLeft"), ("False", "NoneLeft", 100));
+    let message = &found.conditions.iter().find(|condition| condition.type_ == "VolumesLeft").unwrap().message;
+    assert!(message.contains("kubectl patch pv old-0 old-1 --type=merge"), "{message}");
+    assert!(message.contains("kubectl delete --namespace shop kvc/demo"), "{message}");
+    assert_eq!(condition(&update_status(&world, &[]), "VolumesLeft"), ("False", "NoneLeft", 100));
 }
 
 #[test]
 fn disabled_authentication_is_reported() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
-    world.settle();
-    let found = look(&world, &mut cluster, 100);
+    world.converge();
+    let found = update_status(&world, &mut cluster, 100);
     assert_eq!(condition(&found, "AuthRequired"), ("True", "UserCreated", 100));
     let open = Auth { mode: AuthMode::None, ..Auth::default() };
     cluster.spec.auth = Some(open);
-    let found = look(&world, &mut cluster, 101);
+    let found = update_status(&world, &mut cluster, 101);
     assert_eq!(condition(&found, "AuthRequired"), ("False", "Open", 101));
     assert_eq!(found.phase.as_deref(), Some("Running"));
 }
@@ -357,33 +368,37 @@ fn disabled_authentication_is_reported() {
 #[test]
 fn invalid_certificate_is_reported() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
-    world.settle();
-    let found = look(&world, &mut cluster, 100);
+    world.converge();
+    let found = update_status(&world, &mut cluster, 100);
     assert_eq!(condition(&found, "CertificatesValid"), ("True", "CertificatesInUse", 100));
     let tls = Tls { secret_name: Some("mine".to_owned()), ..Tls::default() };
     cluster.spec.tls = Some(tls);
     world.volumes.get_mut(&1).unwrap().node.certificate_error = "tls.key cannot be read".to_owned();
-    let found = look(&world, &mut cluster, 101);
+    let found = update_status(&world, &mut cluster, 101);
     assert_eq!(condition(&found, "CertificatesValid"), ("False", "CertificateUnusable", 101));
-    let said = &found.conditions.iter().find(|condition| condition.type_ == "CertificatesValid").unwrap().message;
-    assert!(said.starts_with("demo-1: tls.key cannot be read; ") && said.contains("Secret mine"), "{said}");
+    let message =
+        &found.conditions.iter().find(|condition| condition.type_ == "CertificatesValid").unwrap().message;
+    assert!(
+        message.starts_with("demo-1: tls.key cannot be read; ") && message.contains("Secret mine"),
+        "{message}"
+    );
     assert_eq!(found.phase.as_deref(), Some("Running"), "clients are served");
 }
 
 #[test]
 fn invalid_users_file_is_reported() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
-    world.settle();
-    assert_eq!(condition(&look(&world, &mut cluster, 100), "UsersValid"), ("True", "UsersInUse", 100));
+    world.converge();
+    assert_eq!(condition(&update_status(&world, &mut cluster, 100), "UsersValid"), ("True", "UsersInUse", 100));
     cluster.spec.auth = Some(Auth { secret_name: Some("mine".to_owned()), ..Auth::default() });
     for pod in [0, 2] {
         world.volumes.get_mut(&pod).unwrap().node.users_error = "line 2: unknown rule onn".to_owned();
     }
-    let found = look(&world, &mut cluster, 101);
+    let found = update_status(&world, &mut cluster, 101);
     assert_eq!(condition(&found, "UsersValid"), ("False", "UsersUnusable", 101));
-    let said = &found.conditions.iter().find(|condition| condition.type_ == "UsersValid").unwrap().message;
-    assert!(said.starts_with("demo-0: line 2: unknown rule onn, and 1 more nodes; "), "{said}");
-    assert!(said.ends_with("until users.acl in Secret mine is corrected"), "{said}");
+    let message = &found.conditions.iter().find(|condition| condition.type_ == "UsersValid").unwrap().message;
+    assert!(message.starts_with("demo-0: line 2: unknown rule onn, and 1 more nodes; "), "{message}");
+    assert!(message.ends_with("until users.acl in Secret mine is corrected"), "{message}");
 }
 
 /// During the restore, the Service selects no pods, so all connections are refused.
@@ -391,7 +406,7 @@ fn invalid_users_file_is_reported() {
 fn conditions_explain_why_a_restore_blocks_clients() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
     cluster.spec.restore = Some(Restore { from: "redis://old".to_owned(), ..Restore::default() });
-    world.settle();
+    world.converge();
     for (phase, progressing, code) in
         [(JobPhase::Running, "True", "Restoring"), (JobPhase::Failed, "False", "RestoreFailed")]
     {
@@ -400,8 +415,8 @@ fn conditions_explain_why_a_restore_blocks_clients() {
             RestoreStatus { from: "redis://old".to_owned(), clients_wait: true, job, ..RestoreStatus::default() };
         cluster.status.get_or_insert_default().restore = Some(restore);
         let mut plan = plan(&world.desired, &world.observe(), HashKey([0; 16]));
-        plan.waiting.extend(JobReport::before(&cluster).waiting(&cluster));
-        let found = look_with(&world, &mut cluster, 100, &plan, None);
+        plan.waiting.extend(JobReport::previous(&cluster).waiting(&cluster));
+        let found = update_status_with_plan(&world, &mut cluster, 100, &plan, None);
         assert_eq!(condition(&found, "Progressing"), (progressing, code, 100));
         assert_eq!(condition(&found, "Ready"), ("False", code, 100));
         assert_eq!(condition(&found, "Available"), ("False", code, 100));
@@ -413,7 +428,7 @@ fn conditions_explain_why_a_restore_blocks_clients() {
 #[test]
 fn standby_is_ready_but_not_available() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
-    world.settle();
+    world.converge();
     cluster.spec.restore =
         Some(Restore { from: "s3://backups/demo".to_owned(), follow: true, ..Restore::default() });
     let job = JobStatus { phase: JobPhase::Running, ..JobStatus::default() };
@@ -422,7 +437,7 @@ fn standby_is_ready_but_not_available() {
         RestoreStatus { from: "s3://backups/demo".to_owned(), clients_wait: true, up_to, job, unobserved: false };
     cluster.status.get_or_insert_default().restore = Some(restore);
     let plan = plan(&world.desired, &world.observe(), HashKey([0; 16]));
-    let found = look_with(&world, &mut cluster, 100, &plan, None);
+    let found = update_status_with_plan(&world, &mut cluster, 100, &plan, None);
     assert_eq!(found.phase.as_deref(), Some("Following"));
     assert_eq!(condition(&found, "Ready"), ("True", "Following", 100));
     assert_eq!(condition(&found, "Available"), ("False", "Following", 100));
@@ -431,8 +446,8 @@ fn standby_is_ready_but_not_available() {
 #[test]
 fn the_last_backup_before_a_loss_stays_in_the_status() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
-    world.settle();
-    look(&world, &mut cluster, 100);
+    world.converge();
+    update_status(&world, &mut cluster, 100);
     let backed_up = |cluster: &mut KeyValueCluster, name: &str, second, after_loss| {
         let (name, finished_at) = (Some(name.to_owned()), Some(Time(Timestamp::from_second(second).unwrap())));
         let done = JobStatus { name, finished_at, after_loss, ..JobStatus::default() };
@@ -445,21 +460,21 @@ fn the_last_backup_before_a_loss_stays_in_the_status() {
         while world.loss.is_none() {
             world.tick();
         }
-        let found = look(&world, &mut cluster, second);
+        let found = update_status(&world, &mut cluster, second);
         assert_eq!(found.lost_data.unwrap().last_backup.unwrap().name.as_deref(), Some("monday"));
         backed_up(&mut cluster, "tuesday", second, true);
     }
     let mut repaired = World::new(3, 1);
-    repaired.settle();
-    let found = look(&repaired, &mut cluster, 110);
+    repaired.converge();
+    let found = update_status(&repaired, &mut cluster, 110);
     assert_eq!((found.lost_data, found.backup_before_loss.as_deref()), (None, Some("monday")));
 }
 
 #[test]
 fn invalid_spec_is_reported() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
-    world.settle();
-    let now = look_with(&world, &mut cluster, 100, &Plan::default(), Some(&Invalid::NoImage));
+    world.converge();
+    let now = update_status_with_plan(&world, &mut cluster, 100, &Plan::default(), Some(&SpecError::NoImage));
     assert_eq!(condition(&now, "Valid"), ("False", "SpecRefused", 100));
     assert_eq!(condition(&now, "Ready"), ("False", "SpecRefused", 100));
     assert_eq!(condition(&now, "Progressing"), ("False", "SpecRefused", 100));
@@ -470,30 +485,30 @@ fn invalid_spec_is_reported() {
 #[test]
 fn the_degraded_condition_agrees_with_the_phase() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
-    world.settle();
+    world.converge();
     let loss = Loss { partitions: 1, members: vec!["demo-0".to_owned()], incarnations: Vec::new() };
     let plan = Plan { waiting: vec![loss.reason("demo", "shop", None)], ..Plan::default() };
-    let now = look_with(&world, &mut cluster, 100, &plan, None);
+    let now = update_status_with_plan(&world, &mut cluster, 100, &plan, None);
     assert_eq!((now.phase.as_deref(), condition(&now, "Degraded")), (Some("Degraded"), ("True", "DataLost", 100)));
 }
 
 #[test]
 fn a_promoted_standby_is_available_only_once_its_nodes_accept_writes() {
-    let (mut world, mut cluster) = (World::at_level(LEVEL_POLICY), cluster());
+    let (mut world, mut cluster) = (World::at_level(DATA_LEVEL_POLICY), cluster());
     world.desired.policy.read_only = true;
-    world.settle();
+    world.converge();
     world.desired.policy.read_only = false;
-    assert_eq!(condition(&look(&world, &mut cluster, 100), "Available"), ("False", "ReadOnly", 100));
-    world.settle();
-    assert_eq!(condition(&look(&world, &mut cluster, 101), "Available"), ("True", "QuorumsUp", 101));
+    assert_eq!(condition(&update_status(&world, &mut cluster, 100), "Available"), ("False", "ReadOnly", 100));
+    world.converge();
+    assert_eq!(condition(&update_status(&world, &mut cluster, 101), "Available"), ("True", "QuorumsUp", 101));
 }
 
 /// Nodes of earlier releases would refuse the ring.
 #[test]
 fn a_ring_of_an_earlier_data_level_has_no_policy() {
-    let mut world = World::at_level(LEVEL_POLICY - 1);
+    let mut world = World::at_level(DATA_LEVEL_POLICY - 1);
     world.desired.policy.read_only = true;
-    world.settle();
+    world.converge();
     assert!(!dynamo::ring::to_json(world.ring().unwrap()).contains("policy"));
 }
 
@@ -505,43 +520,43 @@ const REASONS: &str = include_str!("../../../crates/planner/src/reason.rs");
 #[test]
 fn reasons_that_need_manual_action_are_documented_and_have_alerts() {
     let part = |start: &str| REASONS.split_once(start).unwrap().1.split_once("\n    }\n").unwrap().0;
-    let (codes, helpless) = (part("pub fn code("), part("pub fn needs_help("));
+    let (codes, manual) = (part("pub fn code("), part("pub fn needs_help("));
     let codes = codes.lines().filter_map(|line| line.trim().strip_prefix("Self::")?.split_once(" => \""));
     let marked = PAGE.lines().find(|line| line.starts_with("| you have to act |")).unwrap();
     let mut checked = 0;
     for (variant, code) in codes {
         let (name, code) = (variant.split([' ', '(']).next().unwrap(), code.trim_end_matches("\","));
-        let has_help = helpless.contains(&format!("Self::{name} "));
-        assert_eq!(marked.contains(&format!("[`{code}`]")), has_help, "{code}");
-        checked += usize::from(has_help);
+        let needs_help = manual.contains(&format!("Self::{name} "));
+        assert_eq!(marked.contains(&format!("[`{code}`]")), needs_help, "{code}");
+        checked += usize::from(needs_help);
     }
     assert!(checked > 10);
     // One alert covers all these reasons, except those that have their own.
     let others = ALERTS.split_once(r#"{needs_help="true",reason!~""#).unwrap().1.split_once('"').unwrap().0;
     for code in others.split('|') {
-        assert!(ALERTS.contains(&format!("- alert: Annulus{code}\n")), "no alert tells of {code}");
+        assert!(ALERTS.contains(&format!("- alert: Annulus{code}\n")), "there is no alert for {code}");
     }
 }
 
 #[test]
 fn status_reports_the_versions_of_the_operator_and_the_nodes() {
     let mut world = World::new(3, 1);
-    world.settle();
+    world.converge();
     let mut observed = world.observe();
     for pod in &mut observed.pods {
-        let Observation::Answer(answer) = &mut pod.node else { panic!("{pod:?}") };
+        let Observation::Serving(answer) = &mut pod.node else { panic!("{pod:?}") };
         let (version, commit) = if pod.ordinal == 2 { ("0.6.0", "0123456789ab") } else { ("0.1.0", "") };
         (answer.status.version, answer.status.commit) = (version.to_owned(), commit.to_owned());
     }
     let mut resource = crate::backups::cluster(&serde_json::json!({}));
-    let first = of_round(&observed, &Plan::default(), None, &mut resource, 100);
+    let first = compute_status(&observed, &Plan::default(), None, &mut resource, 100);
     assert_eq!(first.operator_version, Some(format!("{} (unknown)", env!("CARGO_PKG_VERSION"))));
     let nodes: Vec<_> = first.node_versions.iter().map(|one| (one.node.as_str(), one.version.as_str())).collect();
     assert_eq!(nodes, [("demo-0", "0.1.0"), ("demo-1", "0.1.0"), ("demo-2", "0.6.0 (0123456789ab)")]);
 
-    observed.pods[2].node = Observation::NoAnswer("it is down".to_owned());
-    let second = of_round(&observed, &Plan::default(), None, &mut resource, 101);
+    observed.pods[2].node = Observation::Unreachable("it is down".to_owned());
+    let second = compute_status(&observed, &Plan::default(), None, &mut resource, 101);
     assert_eq!(second.node_versions, first.node_versions);
     observed.pods.pop();
-    assert_eq!(of_round(&observed, &Plan::default(), None, &mut resource, 102).node_versions.len(), 2);
+    assert_eq!(compute_status(&observed, &Plan::default(), None, &mut resource, 102).node_versions.len(), 2);
 }

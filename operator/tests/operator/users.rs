@@ -3,11 +3,11 @@
 use crate::fake_api::{ApiServer, UID, owner};
 use annulus_operator::build::{Defaults, sha256};
 use annulus_operator::controller::Operator;
-use annulus_operator::controller::look_after_users;
+use annulus_operator::controller::reconcile_users;
 use annulus_operator::crd::{KeyValueCluster, KeyValueUser};
 use annulus_operator::metrics::Metrics;
-use annulus_operator::users::line::{is_let_in, is_same, line, rules, with_rules};
-use annulus_operator::users::{InForce, NotReady};
+use annulus_operator::users::acl::{acl_line, has_same_access, is_permitted, rules, with_rules};
+use annulus_operator::users::{LoadedUsers, UserNotReady};
 use k8s_openapi::ByteString;
 use k8s_openapi::jiff::Timestamp;
 use serde_json::{Value, json};
@@ -18,14 +18,14 @@ use std::time::Duration;
 const API: &str = "/apis/annulus.dev/v1alpha1";
 const PEERS: &str = "/api/v1/namespaces/stores/secrets/demo-peers";
 
-struct Stage {
+struct Fixture {
     server: ApiServer,
     operator: Operator,
     cluster: Value,
     users: Vec<Value>,
 }
 
-impl Stage {
+impl Fixture {
     /// Creates the cluster `demo` in the namespace `stores`, which admits users from `team-a`.
     fn new() -> Self {
         let server = ApiServer::default();
@@ -51,11 +51,11 @@ impl Stage {
     }
 
     /// Reconciles all users, and returns the reason of each one's condition.
-    async fn look(&mut self) -> Vec<String> {
+    async fn reconcile(&mut self) -> Vec<String> {
         let list = |items: Value| json!({"kind": "List", "apiVersion": "v1", "metadata": {}, "items": items});
         self.server.insert(&format!("{API}/keyvalueclusters"), list(json!([self.cluster])));
         self.server.insert(&format!("{API}/keyvalueusers"), list(json!(self.users)));
-        look_after_users(&self.operator).await;
+        reconcile_users(&self.operator).await;
         for (_, path, written) in self.server.writes() {
             let user = self.users.iter_mut().find(|user| {
                 let metadata = &user["metadata"];
@@ -92,31 +92,32 @@ impl Stage {
     }
 
     /// Simulates nodes loading the users file, and returns the file. They reject the rule `+nonsense`.
-    fn nodes_read(&self) -> String {
+    fn load_on_nodes(&self) -> String {
         let file = self.read(PEERS, "users.acl");
-        let refused = file.lines().filter(|line| line.contains("+nonsense"));
-        let refused = refused.map(|line| (line.split(' ').nth(1).unwrap().to_owned(), "+nonsense".to_owned()));
-        let in_force = InForce { file: Some(sha256(&file)), refused: refused.collect::<BTreeMap<_, _>>() };
+        let rejected = file.lines().filter(|line| line.contains("+nonsense"));
+        let rejected = rejected.map(|line| (line.split(' ').nth(1).unwrap().to_owned(), "+nonsense".to_owned()));
+        let loaded =
+            LoadedUsers { file_hash: Some(sha256(&file)), rejected: rejected.collect::<BTreeMap<_, _>>() };
         let cluster: KeyValueCluster = serde_json::from_value(self.cluster.clone()).unwrap();
-        self.operator.note_users(&cluster, in_force);
+        self.operator.record_loaded_users(&cluster, loaded);
         file
     }
 }
 
 #[tokio::test]
 async fn only_users_that_the_cluster_admits_get_permissions() {
-    let mut stage = Stage::new();
-    stage.add("stores", "admin", "~* &* +@all");
-    stage.add("team-a", "shop", "~shop:* +@all");
-    stage.add("team-a", "greedy", "~* +@all");
-    stage.add("team-b", "shop", "~shop:* +@all");
-    stage.add("stores", "lost", "~* +@all");
-    stage.users[4]["spec"]["cluster"]["name"] = json!("gone");
-    let refused = ["RulesRefused", "NotAllowed", "NoCluster"];
-    assert_eq!(stage.look().await, [&["Pending", "Pending"], &refused[..]].concat());
-    let file = stage.nodes_read();
-    assert_eq!(stage.look().await, [&["InForce", "InForce"], &refused[..]].concat());
-    let (admin, shop) = (stage.password("stores", "admin"), stage.password("team-a", "shop"));
+    let mut fixture = Fixture::new();
+    fixture.add("stores", "admin", "~* &* +@all");
+    fixture.add("team-a", "shop", "~shop:* +@all");
+    fixture.add("team-a", "greedy", "~* +@all");
+    fixture.add("team-b", "shop", "~shop:* +@all");
+    fixture.add("stores", "lost", "~* +@all");
+    fixture.users[4]["spec"]["cluster"]["name"] = json!("gone");
+    let rejected = ["RulesRefused", "NotAllowed", "NoCluster"];
+    assert_eq!(fixture.reconcile().await, [&["Pending", "Pending"], &rejected[..]].concat());
+    let file = fixture.load_on_nodes();
+    assert_eq!(fixture.reconcile().await, [&["InForce", "InForce"], &rejected[..]].concat());
+    let (admin, shop) = (fixture.password("stores", "admin"), fixture.password("team-a", "shop"));
     assert_eq!(
         file,
         format!(
@@ -125,193 +126,200 @@ async fn only_users_that_the_cluster_admits_get_permissions() {
             sha256(&shop)
         )
     );
-    assert!(!file.contains(&shop), "nodes get hashes alone");
+    assert!(!file.contains(&shop), "nodes get only password hashes");
     for (namespace, name) in [("team-a", "greedy"), ("team-b", "shop"), ("stores", "lost")] {
-        assert!(!stage.has_secret(namespace, name), "{namespace}/{name}");
+        assert!(!fixture.has_secret(namespace, name), "{namespace}/{name}");
     }
     let secret = "/api/v1/namespaces/team-a/secrets/shop-kvuser";
     let url = format!("redis://team-a.shop:{shop}@demo.stores.svc:6379");
-    assert_eq!([stage.read(secret, "REDIS_URL"), stage.read(secret, "ca.crt")], [url, "authorities".to_owned()]);
+    assert_eq!(
+        [fixture.read(secret, "REDIS_URL"), fixture.read(secret, "ca.crt")],
+        [url, "authorities".to_owned()]
+    );
 
-    let writes = stage.server.writes().len();
-    stage.look().await;
-    assert_eq!(stage.server.writes().len(), writes, "nothing has changed");
-    stage.cluster["spec"]["auth"]["namespaces"] = json!([]);
-    assert_eq!(stage.look().await[1], "NotAllowed");
-    assert!(!stage.nodes_read().contains("team-a"));
+    let writes = fixture.server.writes().len();
+    fixture.reconcile().await;
+    assert_eq!(fixture.server.writes().len(), writes, "nothing has changed");
+    fixture.cluster["spec"]["auth"]["namespaces"] = json!([]);
+    assert_eq!(fixture.reconcile().await[1], "NotAllowed");
+    assert!(!fixture.load_on_nodes().contains("team-a"));
 }
 
 #[tokio::test]
 async fn users_of_a_paused_cluster_are_not_changed() {
-    let mut stage = Stage::new();
-    stage.add("stores", "old", "~* +@all");
-    stage.look().await;
-    let file = stage.nodes_read();
-    stage.look().await;
-    stage.cluster["spec"]["paused"] = json!(true);
-    stage.add("stores", "new", "~* +@all");
-    assert_eq!(stage.look().await, ["InForce", "Paused"]);
-    assert!(stage.nodes_read() == file && !stage.has_secret("stores", "new"));
-    stage.cluster["spec"]["paused"] = json!(false);
-    assert_eq!(stage.look().await, ["InForce", "Pending"]);
-    assert!(stage.nodes_read().contains("stores.new"));
+    let mut fixture = Fixture::new();
+    fixture.add("stores", "old", "~* +@all");
+    fixture.reconcile().await;
+    let file = fixture.load_on_nodes();
+    fixture.reconcile().await;
+    fixture.cluster["spec"]["paused"] = json!(true);
+    fixture.add("stores", "new", "~* +@all");
+    assert_eq!(fixture.reconcile().await, ["InForce", "Paused"]);
+    assert!(fixture.load_on_nodes() == file && !fixture.has_secret("stores", "new"));
+    fixture.cluster["spec"]["paused"] = json!(false);
+    assert_eq!(fixture.reconcile().await, ["InForce", "Pending"]);
+    assert!(fixture.load_on_nodes().contains("stores.new"));
 }
 
 #[tokio::test]
 async fn a_namespace_is_limited_to_its_databases() {
-    let mut stage = Stage::new();
-    stage.cluster["spec"]["auth"]["namespaces"] = json!([{"name": "team-a", "databases": [3, 4]}]);
+    let mut fixture = Fixture::new();
+    fixture.cluster["spec"]["auth"]["namespaces"] = json!([{"name": "team-a", "databases": [3, 4]}]);
     for (name, rules) in
         [("all", "~* +@all"), ("one", "~* +@all db=4"), ("more", "~* db=4,5"), ("any", "db=3 alldbs")]
     {
-        stage.add("team-a", name, rules);
+        fixture.add("team-a", name, rules);
     }
-    assert_eq!(stage.look().await, ["Pending", "Pending", "RulesRefused", "RulesRefused"]);
-    let file = stage.nodes_read();
+    assert_eq!(fixture.reconcile().await, ["Pending", "Pending", "RulesRefused", "RulesRefused"]);
+    let file = fixture.load_on_nodes();
     let lines: Vec<&str> = file.lines().collect();
     assert!(
         lines[0].starts_with("user team-a.all on ~* +@all db=3,4 -@admin -flushall -function -script|flush #"),
         "{file}"
     );
     assert!(lines[1].starts_with("user team-a.one on ~* +@all db=4 -@admin "), "{file}");
-    assert!(stage.read("/api/v1/namespaces/team-a/secrets/one-kvuser", "REDIS_URL").ends_with(":6379/4"));
+    assert!(fixture.read("/api/v1/namespaces/team-a/secrets/one-kvuser", "REDIS_URL").ends_with(":6379/4"));
 
-    stage.cluster["spec"]["auth"]["namespaces"][0]["databases"] = json!([4]);
-    let cluster: KeyValueCluster = serde_json::from_value(stage.cluster.clone()).unwrap();
-    assert!(!is_let_in(&cluster, lines[0]) && is_let_in(&cluster, lines[1]));
-    assert!(!is_let_in(&cluster, &lines[1].replace(" db=4", "")), "it has all databases");
+    fixture.cluster["spec"]["auth"]["namespaces"][0]["databases"] = json!([4]);
+    let cluster: KeyValueCluster = serde_json::from_value(fixture.cluster.clone()).unwrap();
+    assert!(!is_permitted(&cluster, lines[0]) && is_permitted(&cluster, lines[1]));
+    assert!(!is_permitted(&cluster, &lines[1].replace(" db=4", "")), "it has all databases");
 }
 
 #[tokio::test]
 async fn a_password_comes_from_the_users_own_secret() {
-    let (mut stage, own) = (Stage::new(), "/api/v1/namespaces/stores/secrets/own");
-    stage.add("stores", "app", "~* +@all");
-    stage.users[0]["spec"]["passwordFrom"] = json!({"secretName": "own"});
-    assert_eq!(stage.look().await, ["NoPassword"]);
-    let set = |stage: &Stage, password: &str| {
-        stage
+    let (mut fixture, own) = (Fixture::new(), "/api/v1/namespaces/stores/secrets/own");
+    fixture.add("stores", "app", "~* +@all");
+    fixture.users[0]["spec"]["passwordFrom"] = json!({"secretName": "own"});
+    assert_eq!(fixture.reconcile().await, ["NoPassword"]);
+    let set = |fixture: &Fixture, password: &str| {
+        fixture
             .server
             .insert(own, json!({"metadata": {"name": "own"}, "data": {"password": ByteString(password.into())}}));
     };
-    set(&stage, "p@ss word");
-    stage.look().await;
-    assert!(stage.nodes_read().ends_with(&format!(" #{}\n", sha256("p@ss word"))));
-    let url = stage.read("/api/v1/namespaces/stores/secrets/app-kvuser", "REDIS_URL");
+    set(&fixture, "p@ss word");
+    fixture.reconcile().await;
+    assert!(fixture.load_on_nodes().ends_with(&format!(" #{}\n", sha256("p@ss word"))));
+    let url = fixture.read("/api/v1/namespaces/stores/secrets/app-kvuser", "REDIS_URL");
     assert_eq!(url, "redis://stores.app:p%40ss%20word@demo.stores.svc:6379");
 
-    set(&stage, "next");
-    stage.look().await;
-    let file = stage.nodes_read();
+    set(&fixture, "next");
+    fixture.reconcile().await;
+    let file = fixture.load_on_nodes();
     assert!(
         file.ends_with(&format!(" #{} #{}\n", sha256("next"), sha256("p@ss word"))),
         "both work for a while: {file}"
     );
-    stage.server.remove(own);
-    assert_eq!(stage.look().await, ["NoPassword"]);
+    fixture.server.remove(own);
+    assert_eq!(fixture.reconcile().await, ["NoPassword"]);
     let only_current = file.replace(&format!(" #{}", sha256("p@ss word")), "");
-    assert_eq!((stage.nodes_read(), stage.password("stores", "app")), (only_current, "next".to_owned()));
+    assert_eq!((fixture.load_on_nodes(), fixture.password("stores", "app")), (only_current, "next".to_owned()));
 
     // A new user with the same name does not inherit the password.
-    stage.users[0].as_object_mut().unwrap().remove("status");
-    assert_eq!(stage.look().await, ["NoPassword"]);
-    assert_eq!(stage.nodes_read(), "");
+    fixture.users[0].as_object_mut().unwrap().remove("status");
+    assert_eq!(fixture.reconcile().await, ["NoPassword"]);
+    assert_eq!(fixture.load_on_nodes(), "");
 }
 
 #[tokio::test]
 async fn secret_template_adds_entries_and_removes_only_its_own() {
-    let (mut stage, secret) = (Stage::new(), "/api/v1/namespaces/stores/secrets/app-kvuser");
-    stage.add("stores", "app", "~* +@all");
-    stage.users[0]["spec"]["secretTemplate"] = json!({
+    let (mut fixture, secret) = (Fixture::new(), "/api/v1/namespaces/stores/secrets/app-kvuser");
+    fixture.add("stores", "app", "~* +@all");
+    fixture.users[0]["spec"]["secretTemplate"] = json!({
         "data": {"redis-password": "$(password)", "connection": "redis://$(user):$(urlPassword)@$(host):$(port)/1 $(other)", "user": "x"},
         "labels": {"team": "shop"}, "annotations": {"reload": "true"},
     });
-    stage.look().await;
-    let password = stage.password("stores", "app");
-    assert_eq!(stage.read(secret, "redis-password"), password);
+    fixture.reconcile().await;
+    let password = fixture.password("stores", "app");
+    assert_eq!(fixture.read(secret, "redis-password"), password);
     assert_eq!(
-        stage.read(secret, "connection"),
+        fixture.read(secret, "connection"),
         format!("redis://stores.app:{password}@demo.stores.svc:6379/1 $(other)")
     );
-    let mut found = stage.server.get(secret);
+    let mut found = fixture.server.get(secret);
     assert_eq!(
         [&found["metadata"]["labels"]["team"], &found["metadata"]["annotations"]["reload"]],
         ["shop", "true"]
     );
-    let writes = stage.server.writes().len();
-    stage.look().await;
-    assert_eq!(stage.server.writes().len(), writes, "nothing has changed");
+    let writes = fixture.server.writes().len();
+    fixture.reconcile().await;
+    assert_eq!(fixture.server.writes().len(), writes, "nothing has changed");
 
     found["metadata"]["labels"]["of-another-tool"] = json!("stays");
-    stage.server.insert(secret, found);
-    stage.users[0]["spec"]["secretTemplate"] = json!(null);
-    stage.look().await;
-    let found = stage.server.get(secret);
+    fixture.server.insert(secret, found);
+    fixture.users[0]["spec"]["secretTemplate"] = json!(null);
+    fixture.reconcile().await;
+    let found = fixture.server.get(secret);
     assert_eq!(
         found["metadata"]["labels"],
         json!({"app.kubernetes.io/managed-by": "annulus-operator", "of-another-tool": "stays"})
     );
     assert!(found["metadata"]["annotations"].is_null() && found["data"]["connection"].is_null(), "{found}");
-    assert_eq!(stage.password("stores", "app"), password);
+    assert_eq!(fixture.password("stores", "app"), password);
 }
 
 #[tokio::test]
 async fn users_are_updated_and_deleted_independently() {
-    let mut stage = Stage::new();
-    stage.add("stores", "one", "~one:* +@all");
-    stage.add("stores", "two", "~two:* +@all");
-    stage.look().await;
-    stage.nodes_read();
-    assert_eq!(stage.look().await, ["InForce", "InForce"]);
+    let mut fixture = Fixture::new();
+    fixture.add("stores", "one", "~one:* +@all");
+    fixture.add("stores", "two", "~two:* +@all");
+    fixture.reconcile().await;
+    fixture.load_on_nodes();
+    assert_eq!(fixture.reconcile().await, ["InForce", "InForce"]);
 
     // Rotate a password: both are valid while applications restart.
-    let (secret, first) = ("/api/v1/namespaces/stores/secrets/two-kvuser", stage.password("stores", "two"));
-    stage.server.remove(secret);
-    assert_eq!(stage.look().await, ["InForce", "Pending"], "the other one is as it was");
-    let second = stage.password("stores", "two");
+    let (secret, first) = ("/api/v1/namespaces/stores/secrets/two-kvuser", fixture.password("stores", "two"));
+    fixture.server.remove(secret);
+    assert_eq!(fixture.reconcile().await, ["InForce", "Pending"], "the other user is unaffected");
+    let second = fixture.password("stores", "two");
     assert_ne!(first, second);
-    assert!(stage.nodes_read().contains(&format!("#{} #{}\n", sha256(&second), sha256(&first))));
-    assert_eq!(stage.look().await, ["InForce", "InForce"]);
-    let mut aged = stage.server.get(secret);
+    assert!(fixture.load_on_nodes().contains(&format!("#{} #{}\n", sha256(&second), sha256(&first))));
+    assert_eq!(fixture.reconcile().await, ["InForce", "InForce"]);
+    let mut aged = fixture.server.get(secret);
     aged["metadata"]["creationTimestamp"] = json!("2026-01-01T00:00:00Z");
-    stage.server.insert(secret, aged);
-    assert_eq!(stage.look().await, ["InForce", "InForce"], "what is taken away is of no use any more");
-    assert!(!stage.nodes_read().contains(&sha256(&first)));
+    fixture.server.insert(secret, aged);
+    assert_eq!(
+        fixture.reconcile().await,
+        ["InForce", "InForce"],
+        "dropping the old password does not affect readiness"
+    );
+    assert!(!fixture.load_on_nodes().contains(&sha256(&first)));
 
-    stage.users[1]["spec"]["rules"] = json!("~two:* +nonsense");
-    stage.users[1]["metadata"]["generation"] = json!(2);
-    assert_eq!(stage.look().await, ["InForce", "Pending"]);
-    stage.nodes_read();
-    assert_eq!(stage.look().await, ["InForce", "RefusedByNodes"]);
+    fixture.users[1]["spec"]["rules"] = json!("~two:* +nonsense");
+    fixture.users[1]["metadata"]["generation"] = json!(2);
+    assert_eq!(fixture.reconcile().await, ["InForce", "Pending"]);
+    fixture.load_on_nodes();
+    assert_eq!(fixture.reconcile().await, ["InForce", "RefusedByNodes"]);
 
-    stage.users.clear();
-    stage.look().await;
-    assert_eq!(stage.nodes_read(), "");
+    fixture.users.clear();
+    fixture.reconcile().await;
+    assert_eq!(fixture.load_on_nodes(), "");
 }
 
 #[tokio::test]
 async fn foreign_secrets_and_users_of_unreadable_namespaces_are_left_unchanged() {
-    let mut stage = Stage::new();
-    stage.add("team-a", "shop", "~shop:* +@all");
+    let mut fixture = Fixture::new();
+    fixture.add("team-a", "shop", "~shop:* +@all");
     let foreign = json!({"metadata": {"name": "shop-kvuser", "resourceVersion": "1"}, "data": {}});
     let secret = "/api/v1/namespaces/team-a/secrets/shop-kvuser";
-    stage.server.insert(secret, foreign.clone());
-    assert_eq!(stage.look().await, ["ObjectNotOwned"]);
-    assert_eq!(stage.server.get(secret), foreign);
-    stage.server.remove(secret);
-    stage.look().await;
-    let file = stage.nodes_read();
+    fixture.server.insert(secret, foreign.clone());
+    assert_eq!(fixture.reconcile().await, ["ObjectNotOwned"]);
+    assert_eq!(fixture.server.get(secret), foreign);
+    fixture.server.remove(secret);
+    fixture.reconcile().await;
+    let file = fixture.load_on_nodes();
     assert!(file.starts_with("user team-a.shop "));
 
     // One of two namespaces cannot be read.
-    stage.operator.namespaces = ["stores".to_owned(), "team-a".to_owned()].into();
-    let list = json!({"kind": "List", "apiVersion": "v1", "metadata": {}, "items": [stage.cluster]});
-    stage.server.insert(&format!("{API}/namespaces/stores/keyvalueclusters"), list);
-    stage.server.insert(&format!("{API}/namespaces/team-a/keyvalueusers"), json!("no list"));
-    look_after_users(&stage.operator).await;
-    assert_eq!(stage.nodes_read(), file);
-    stage.server.remove(&format!("{API}/namespaces/team-a/keyvalueusers"));
-    look_after_users(&stage.operator).await;
-    assert_eq!(stage.nodes_read(), "", "there are no users any more");
+    fixture.operator.namespaces = ["stores".to_owned(), "team-a".to_owned()].into();
+    let list = json!({"kind": "List", "apiVersion": "v1", "metadata": {}, "items": [fixture.cluster]});
+    fixture.server.insert(&format!("{API}/namespaces/stores/keyvalueclusters"), list);
+    fixture.server.insert(&format!("{API}/namespaces/team-a/keyvalueusers"), json!("no list"));
+    reconcile_users(&fixture.operator).await;
+    assert_eq!(fixture.load_on_nodes(), file);
+    fixture.server.remove(&format!("{API}/namespaces/team-a/keyvalueusers"));
+    reconcile_users(&fixture.operator).await;
+    assert_eq!(fixture.load_on_nodes(), "", "there are no users any more");
 }
 
 /// Rules of about 4,000 characters.
@@ -321,91 +329,91 @@ fn long_rules() -> String {
 
 #[tokio::test]
 async fn one_namespace_cannot_displace_the_users_of_another() {
-    let mut stage = Stage::new();
-    stage.cluster["spec"]["auth"]["namespaces"].as_array_mut().unwrap().push(json!({"name": "team-b"}));
+    let mut fixture = Fixture::new();
+    fixture.cluster["spec"]["auth"]["namespaces"].as_array_mut().unwrap().push(json!({"name": "team-b"}));
     for number in 0..66 {
-        stage.add("team-a", &format!("user-{number}"), "~shop:* +@all");
+        fixture.add("team-a", &format!("user-{number}"), "~shop:* +@all");
     }
-    stage.add("team-b", "web", &long_rules());
-    stage.look().await;
-    let before = stage.nodes_read();
-    for user in &mut stage.users[..66] {
+    fixture.add("team-b", "web", &long_rules());
+    fixture.reconcile().await;
+    let before = fixture.load_on_nodes();
+    for user in &mut fixture.users[..66] {
         user["spec"]["rules"] = json!(long_rules());
         user["metadata"]["generation"] = json!(2);
     }
-    stage.look().await;
-    let (after, reasons) = (stage.nodes_read(), stage.look().await);
+    fixture.reconcile().await;
+    let (after, reasons) = (fixture.load_on_nodes(), fixture.reconcile().await);
     assert_eq!([&reasons[0], &reasons[65], &reasons[66]], ["InForce", "TooManyUsers", "InForce"]);
     assert!(after.len() <= 256 << 10, "{} bytes", after.len());
-    assert_eq!(after.lines().count(), 67, "no user in force is dropped");
+    assert_eq!(after.lines().count(), 67, "no active user is dropped");
     let line_of = |file: &str, login: &str| file.lines().find(|line| line.contains(login)).unwrap().to_owned();
     for login in ["team-a.user-65 ", "team-b.web "] {
         assert_eq!(line_of(&after, login), line_of(&before, login));
     }
 
     // The other namespace still has its share, and a rejected user can still rotate its password.
-    stage.add("team-b", "new", &long_rules());
-    stage.add("team-a", "new", &long_rules());
-    stage.server.remove("/api/v1/namespaces/team-a/secrets/user-65-kvuser");
-    stage.look().await;
-    let (file, reasons) = (stage.nodes_read(), stage.look().await);
+    fixture.add("team-b", "new", &long_rules());
+    fixture.add("team-a", "new", &long_rules());
+    fixture.server.remove("/api/v1/namespaces/team-a/secrets/user-65-kvuser");
+    fixture.reconcile().await;
+    let (file, reasons) = (fixture.load_on_nodes(), fixture.reconcile().await);
     assert_eq!(reasons[67..], ["InForce", "TooManyUsers"]);
-    assert!(line_of(&file, "team-a.user-65 ").contains(&sha256(&stage.password("team-a", "user-65"))));
+    assert!(line_of(&file, "team-a.user-65 ").contains(&sha256(&fixture.password("team-a", "user-65"))));
 }
 
 /// A restriction usually makes the rules longer.
 #[tokio::test]
 async fn a_namespace_that_has_used_its_quota_can_still_restrict_a_user() {
-    let mut stage = Stage::new();
-    stage.add("team-a", "shop", "~shop:* +@all");
-    (0..50).for_each(|number| stage.add("team-a", &format!("long-{number}"), &long_rules()));
-    (0..50).for_each(|number| stage.add("team-a", &format!("short-{number}"), "~shop:* +@all"));
-    assert_eq!(stage.look().await.last().unwrap(), "TooManyUsers");
+    let mut fixture = Fixture::new();
+    fixture.add("team-a", "shop", "~shop:* +@all");
+    (0..50).for_each(|number| fixture.add("team-a", &format!("long-{number}"), &long_rules()));
+    (0..50).for_each(|number| fixture.add("team-a", &format!("short-{number}"), "~shop:* +@all"));
+    assert_eq!(fixture.reconcile().await.last().unwrap(), "TooManyUsers");
     let restricted = format!("~shop:orders:* +@all{}", " -@dangerous -@scripting -@pubsub -del -unlink".repeat(4));
-    stage.users[0]["spec"]["rules"] = json!(restricted);
-    stage.users[0]["metadata"]["generation"] = json!(2);
-    stage.look().await;
-    assert!(stage.nodes_read().contains(&format!("team-a.shop on {restricted} ")));
-    let reasons = stage.look().await;
+    fixture.users[0]["spec"]["rules"] = json!(restricted);
+    fixture.users[0]["metadata"]["generation"] = json!(2);
+    fixture.reconcile().await;
+    assert!(fixture.load_on_nodes().contains(&format!("team-a.shop on {restricted} ")));
+    let reasons = fixture.reconcile().await;
     assert_eq!([&reasons[0], &reasons[100]], ["InForce", "TooManyUsers"]);
 }
 
 #[tokio::test]
 async fn a_user_is_revoked_when_its_deletion_starts() {
-    let mut stage = Stage::new();
-    stage.add("team-a", "shop", "~shop:* +@all");
-    stage.look().await;
-    assert!(stage.nodes_read().contains("team-a.shop"));
-    stage.users[0]["metadata"]["finalizers"] = json!(["example.com/hold"]);
-    stage.users[0]["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
-    assert_eq!(stage.look().await, ["Terminating"]);
-    assert_eq!(stage.nodes_read(), "");
+    let mut fixture = Fixture::new();
+    fixture.add("team-a", "shop", "~shop:* +@all");
+    fixture.reconcile().await;
+    assert!(fixture.load_on_nodes().contains("team-a.shop"));
+    fixture.users[0]["metadata"]["finalizers"] = json!(["example.com/hold"]);
+    fixture.users[0]["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+    assert_eq!(fixture.reconcile().await, ["Terminating"]);
+    assert_eq!(fixture.load_on_nodes(), "");
 }
 
 /// Simulates a restore by Velero, which removes owner references and gives the user a new UID.
 #[tokio::test]
 async fn a_secret_without_an_owner_is_adopted_with_its_password() {
-    let mut stage = Stage::new();
-    stage.add("team-a", "shop", "~shop:* +@all");
-    stage.look().await;
-    let (file, password) = (stage.nodes_read(), stage.password("team-a", "shop"));
+    let mut fixture = Fixture::new();
+    fixture.add("team-a", "shop", "~shop:* +@all");
+    fixture.reconcile().await;
+    let (file, password) = (fixture.load_on_nodes(), fixture.password("team-a", "shop"));
     let path = "/api/v1/namespaces/team-a/secrets/shop-kvuser";
-    let mut restored = stage.server.get(path);
+    let mut restored = fixture.server.get(path);
     restored["metadata"]["ownerReferences"].take();
     restored["metadata"]["labels"]["velero.io/restore-name"] = json!("one");
-    stage.server.insert(path, restored.clone());
-    stage.users[0]["metadata"]["uid"] = json!("restored");
-    assert_eq!(stage.look().await, ["InForce"]);
-    assert_eq!((stage.nodes_read(), stage.password("team-a", "shop")), (file, password));
-    let adopted = stage.server.get(path);
+    fixture.server.insert(path, restored.clone());
+    fixture.users[0]["metadata"]["uid"] = json!("restored");
+    assert_eq!(fixture.reconcile().await, ["InForce"]);
+    assert_eq!((fixture.load_on_nodes(), fixture.password("team-a", "shop")), (file, password));
+    let adopted = fixture.server.get(path);
     assert_eq!(adopted["metadata"]["ownerReferences"][0]["uid"], "restored");
     assert_eq!(adopted["metadata"]["labels"], restored["metadata"]["labels"]);
 
     // The Secret of another login is not adopted, even with the operator's label.
     restored["data"]["user"] = json!(ByteString(b"team-b.shop".to_vec()));
-    stage.server.insert(path, restored.clone());
-    assert_eq!(stage.look().await, ["ObjectNotOwned"]);
-    assert_eq!(stage.server.get(path), restored);
+    fixture.server.insert(path, restored.clone());
+    assert_eq!(fixture.reconcile().await, ["ObjectNotOwned"]);
+    assert_eq!(fixture.server.get(path), restored);
 }
 
 fn user(namespace: &str, rules: &str) -> KeyValueUser {
@@ -426,7 +434,7 @@ fn cluster() -> KeyValueCluster {
     serde_json::from_value(cluster).unwrap()
 }
 
-fn rules_of(namespace: &str, text: &str) -> Result<String, NotReady> {
+fn rules_of(namespace: &str, text: &str) -> Result<String, UserNotReady> {
     rules(&cluster(), &user(namespace, text))
 }
 
@@ -436,10 +444,10 @@ fn no_user_keeps_permissions_that_the_cluster_has_revoked() {
     let line_of = |namespace: &str, text: &str| format!("user {namespace}.shop on {text} #1 #2");
     let kept = rules_of("kept", "~shop:* +@all").unwrap();
     for (namespace, text) in [("stores", "~* +@all"), ("free", "~* +@all"), ("kept", &kept)] {
-        assert!(is_let_in(&cluster(), &line_of(namespace, text)), "{namespace}");
+        assert!(is_permitted(&cluster(), &line_of(namespace, text)), "{namespace}");
     }
     for (namespace, text) in [("other", "~* +@all"), ("kept", "~* +@all"), ("kept", "~shop:* +@all")] {
-        assert!(!is_let_in(&cluster(), &line_of(namespace, text)), "{namespace} {text}");
+        assert!(!is_permitted(&cluster(), &line_of(namespace, text)), "{namespace} {text}");
     }
     assert_eq!(with_rules(&line_of("free", "~* +@all"), "~a"), line_of("free", "~a"));
 }
@@ -449,7 +457,7 @@ fn only_listed_namespaces_get_permissions() {
     for namespace in ["stores", "free"] {
         assert_eq!(rules_of(namespace, "allkeys\n +@all ").unwrap(), "allkeys +@all");
     }
-    assert!(matches!(rules_of("other", "~* +@all"), Err(NotReady::NotAllowed { .. })));
+    assert!(matches!(rules_of("other", "~* +@all"), Err(UserNotReady::NotAllowed { .. })));
 }
 
 #[test]
@@ -459,7 +467,7 @@ fn users_are_restricted_to_the_key_prefix_of_their_namespace() {
         "~shop:* %R~shop:a %rw~shop: &shop:* resetkeys +@all -@admin -flushall -flushdb -function -script|flush";
     assert_eq!(kept, expected);
     for rule in ["~*", "~", "~sho*", "~[s]hop:", "%R~*", "%W~x", "&*", "allkeys", "AllChannels"] {
-        assert!(matches!(rules_of("kept", rule), Err(NotReady::Prefix { .. })), "{rule}");
+        assert!(matches!(rules_of("kept", rule), Err(UserNotReady::Prefix { .. })), "{rule}");
     }
 }
 
@@ -468,25 +476,25 @@ fn rules_may_cover_only_keys_channels_and_commands() {
     for rule in
         ["on", "off", "nopass", ">secret", "#12", "resetpass", "reset", "(~x)", "%R", "~x\nuser default nopass"]
     {
-        assert_eq!(rules_of("stores", rule), Err(NotReady::NoRule), "{rule}");
+        assert_eq!(rules_of("stores", rule), Err(UserNotReady::UnsupportedRule), "{rule}");
     }
 }
 
 #[test]
 fn previous_password_stays_valid_during_the_overlap() {
     let (user, at) = (user("a", ""), |second| Timestamp::from_second(second).unwrap());
-    let told = |password: &str, set_at, before: Option<&str>, now| {
-        line(&user, "~* +@all", password, at(set_at), before, at(now))
+    let line_for = |password: &str, set_at, before: Option<&str>, now| {
+        acl_line(&user, "~* +@all", password, at(set_at), before, at(now))
     };
-    let first = told("first", 0, None, 0);
+    let first = line_for("first", 0, None, 0);
     assert_eq!(first, format!("user a.shop on ~* +@all #{}", sha256("first")));
-    assert_eq!(told("first", 0, Some(&first), 1), first);
-    let second = told("second", 1000, Some(&first), 1000);
+    assert_eq!(line_for("first", 0, Some(&first), 1), first);
+    let second = line_for("second", 1000, Some(&first), 1000);
     assert_eq!(second, format!("user a.shop on ~* +@all #{} #{}", sha256("second"), sha256("first")));
-    assert_eq!(told("second", 1000, Some(&second), 1299), second);
-    let alone = told("second", 1000, Some(&second), 1300);
+    assert_eq!(line_for("second", 1000, Some(&second), 1299), second);
+    let alone = line_for("second", 1000, Some(&second), 1300);
     assert_eq!(alone, format!("user a.shop on ~* +@all #{}", sha256("second")));
-    assert!(is_same(&second, &alone) && !is_same(&first, &second));
-    let third = told("third", 1100, Some(&second), 1100);
+    assert!(has_same_access(&second, &alone) && !has_same_access(&first, &second));
+    let third = line_for("third", 1100, Some(&second), 1100);
     assert!(third.ends_with(&format!("#{} #{}", sha256("third"), sha256("second"))), "{third}");
 }

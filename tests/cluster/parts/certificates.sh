@@ -1,7 +1,6 @@
 # shellcheck shell=bash
-# The cluster's authority, one certificate for each component, and the
-# kubeconfig files that hold them. Components have the identities that a real
-# cluster gives them, so what is forbidden there is forbidden here.
+# Creates the cluster's CA, a certificate for each component, and their kubeconfig files. Components have the same identities as
+# in a real cluster, so the same authorization rules apply.
 
 # issue NAME SUBJECT [SUBJECT_ALTERNATIVE_NAMES]: pki/NAME.crt and .key
 issue() {
@@ -14,7 +13,7 @@ subjectAltName=$3}") 2>/dev/null
   rm "$path.csr"
 }
 
-# kubeconfig NAME FILE: for the holder of pki/NAME, complete in itself.
+# kubeconfig NAME FILE: writes a self-contained kubeconfig with the credentials pki/NAME.
 kubeconfig() {
   cat >"$2" <<EOF
 apiVersion: v1
@@ -52,7 +51,7 @@ make_certificates() {
   done
 }
 
-# Node K's kubelet may change its own Node and the pods bound to it, no others.
+# Node K's kubelet may modify only its own Node and the pods bound to it.
 make_node_certificate() {
   issue "node-$1" "/O=system:nodes/CN=system:node:node-$1"
   kubeconfig "node-$1" "$run/node-$1/kubelet.conf"

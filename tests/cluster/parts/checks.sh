@@ -1,10 +1,10 @@
 # shellcheck shell=bash disable=SC2016,SC2317
-# What selftest.sh asks of a cluster, each as a function that fails if it is not so.
+# The checks of selftest.sh. Each is a function that fails if the cluster lacks a feature.
 
 k() { "$folder/in-cluster.sh" kubectl --namespace=selftest "$@"; }
 sh_in() { k exec "$1" -- sh -ec "$2"; }
 
-# fails COMMAND...: it must not succeed.
+# fails COMMAND...: succeeds only if the command fails.
 fails() {
   ! "$@" || {
     echo "should have failed: $*"
@@ -12,7 +12,7 @@ fails() {
   }
 }
 
-# eventually COMMAND...: it may fail for half a minute.
+# eventually COMMAND...: retries the command for up to 30 seconds.
 eventually() {
   local deadline=$((SECONDS + 30))
   until "$@"; do
@@ -21,7 +21,7 @@ eventually() {
   done
 }
 
-# What the tests replace and delete must never be in the cluster that a user's shell happens to work with.
+# The tests replace and delete resources, so they must never pick up the cluster of the user's current context.
 needs_context_for_existing() {
   [[ $(env -u ANNULUS_TARGET -u CONTEXT KUBECONFIG=/somewhere/config "$folder/target.sh") != *TARGET=context* ]]
   fails env -u CONTEXT ANNULUS_TARGET=context KUBECONFIG=/somewhere/config "$folder/target.sh"
@@ -29,8 +29,7 @@ needs_context_for_existing() {
 
 three_ready() { k rollout status statefulset/peers --timeout=120s; }
 
-# page_of HOST PORT, as peers-0 gets it. By nc, since the wget of Debian's static
-# BusyBox crashes whatever it is asked.
+# page_of HOST PORT: fetches a page from inside the pod peers-0. Uses nc, because wget in Debian's static BusyBox always crashes.
 page_of() { sh_in peers-0 "printf 'GET / HTTP/1.0\r\n\r\n' | nc -w 5 $1 $2 | tail -n 1"; }
 
 peers_resolve() {
@@ -42,7 +41,7 @@ peers_resolve() {
   fails "$folder/in-cluster.sh" getent hosts nowhere.example
 }
 
-# Also when the Service picks a pod on the asker's own node, or the asker.
+# This must also work when the Service picks a pod on the client's node, or the client itself.
 service_reaches_all() {
   local round answered=
   for round in {1..24}; do
@@ -59,7 +58,7 @@ logs_tell() { k logs peers-1 | grep -q '^serving as peers-1$'; }
 
 volume_is_theirs() { sh_in peers-0 'id -u | grep -qx 65532 && touch /data/mine && stat -c %g /data | grep -qx 65532'; }
 
-# A pod that was deleted ends as it wishes, and finds its volume again.
+# A deleted pod shuts down gracefully, and its replacement gets the same volume.
 graceful_end() {
   sh_in peers-2 'test "$(cat /data/life)" = begun'
   k delete pod peers-2 --wait
@@ -124,7 +123,7 @@ scale_down() {
   k wait pod/peers-1 pod/peers-2 --for=delete --timeout=60s
 }
 
-# Its folder on the node goes with the claim.
+# Deleting the claim deletes the volume's directory on the node.
 claim_is_reclaimed() {
   local volume
   volume=$(k get pvc data-peers-2 -o 'jsonpath={.spec.volumeName}')
@@ -155,8 +154,8 @@ port_forwards() {
     printf "GET / HTTP/1.0\r\n\r\n" >&3 && grep -q peers-0 <&3'
 }
 
-# The host's own addresses and those of the outside: none may be reached, from
-# the cluster's network or from a pod. Nothing links the network to the host's.
+# Neither the host's addresses nor external ones may be reachable from the cluster's network or from a pod, because that network
+# has no link to the host's.
 no_way_out() {
   local address
   for address in $(hostname -I) 192.0.2.1; do

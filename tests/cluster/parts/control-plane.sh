@@ -13,7 +13,7 @@ control_plane_alive() {
   [[ -e $netns ]] && api_ready >/dev/null 2>&1
 }
 
-# A cluster of tests starts empty each time, so etcd need not wait for the disk.
+# A test cluster always starts empty, so etcd does not need to fsync.
 start_etcd() {
   spawn etcd control-plane etcd --data-dir "$run/etcd" --unsafe-no-fsync \
     --listen-client-urls http://127.0.0.1:2379 --advertise-client-urls http://127.0.0.1:2379 \
@@ -23,8 +23,8 @@ start_etcd() {
 
 etcd_answers() { in_netns bash -c 'exec 3<>/dev/tcp/127.0.0.1/2379'; }
 
-# --kubelet-preferred-address-types: node names are in no DNS, so logs and exec
-# must go by address. MutatingAdmissionPolicy is on by default only from 1.36 on.
+# --kubelet-preferred-address-types: node names are not in DNS, so logs and exec must use IP addresses.
+# MutatingAdmissionPolicy is enabled by default only since 1.36.
 # OpenShift enables OwnerReferencesPermissionEnforcement by default.
 start_api_server() {
   spawn kube-apiserver control-plane "$bin/kube-apiserver" \

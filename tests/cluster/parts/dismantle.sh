@@ -1,8 +1,8 @@
 # shellcheck shell=bash
-# Takes a cluster down, in whatever state it is, and leaves nothing of it.
+# Tears down a cluster in any state, and leaves nothing behind.
 
-# First those that start others, so that nothing is started meanwhile; then all
-# the rest at once, for nothing in this cluster is to be kept.
+# First kill the processes that start others, so that no new ones appear. Then kill all the rest at once, because no state needs
+# to be preserved.
 end_processes() {
   local number kubelets=()
   for number in $(made_nodes); do kubelets+=("kubelet-node-$number"); done
@@ -19,7 +19,7 @@ unmount_all() {
     while read -r point; do umount --lazy "$point"; done
 }
 
-# The kubelet links logs of all pods here, whatever its own folder for them.
+# The kubelet creates symlinks to all pods' logs here, regardless of its configured log directory.
 remove_log_links() {
   local link
   for link in /var/log/containers/*; do
@@ -28,8 +28,8 @@ remove_log_links() {
   return 0
 }
 
-# Where a kubelet listens for device plugins cannot be set. Unless one of the
-# host's own listens there, what is there is a remainder of ours.
+# The kubelet's device plugin socket has a fixed path. Unless a kubelet of the host listens there, the files are left over from
+# this cluster.
 remove_device_socket() {
   local folder=/var/lib/kubelet/device-plugins
   [[ -d $folder ]] && ! grep -q "$folder/kubelet.sock" /proc/net/unix || return 0
@@ -43,7 +43,7 @@ dismantle() {
   remove_pod_networks
   remove_network
   unmount_all
-  # Removing folders must never reach through a mount into something else.
+  # Removing directories must never cross a mount point and delete other data.
   ! awk '{print $2}' /proc/self/mounts | grep -q "^$run/" || die "mounts remain below $run"
   remove_log_links
   remove_device_socket

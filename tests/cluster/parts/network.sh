@@ -1,10 +1,8 @@
 # shellcheck shell=bash
-# The network namespace: every address of the cluster exists in here, and
-# nothing in here has a way out.
+# The network namespace, which contains all of the cluster's addresses and has no route to the outside.
 
-# The one interface besides lo is a bridge without ports, since not every
-# kernel has dummy devices. The default route ends at the node itself:
-# kubelet and kube-proxy want to see one, and packets for elsewhere die there.
+# The only interface besides lo is a bridge without ports, because some kernels lack dummy devices. kubelet and kube-proxy need a
+# default route, so one points at the node itself, where packets for other destinations are dropped.
 make_network() {
   ip netns add "$cluster"
   in_netns ip link set lo up
@@ -13,7 +11,7 @@ make_network() {
   in_netns ip link set eth0 up
   in_netns ip route add default via "$node_network.1" dev eth0
   in_netns sysctl -qw net.ipv4.ip_forward=1
-  # Names for commands of in-cluster.sh; pods get theirs from the kubelet.
+  # DNS settings for commands run by in-cluster.sh. Pods get theirs from the kubelet.
   cat >"$run/resolv.conf" <<EOF
 nameserver $node_network.1
 search default.svc.cluster.local svc.cluster.local cluster.local
@@ -23,9 +21,8 @@ EOF
 
 add_node_address() { in_netns ip addr replace "$node_network.$1/24" dev eth0; }
 
-# CNI keeps what it did in /var/lib/cni until a pod is taken down in order. A
-# record is NETWORK-POD-DEVICE, and the network is named after the cluster, so
-# what an abrupt end leaves is found.
+# CNI keeps a record in /var/lib/cni until a pod is removed cleanly. Records are named NETWORK-POD-DEVICE, and the network is
+# named after the cluster, so those left by a crash can be found.
 remove_pod_networks() {
   local record pod pod_netns
   for record in /var/lib/cni/results/"$cgroup"-*; do

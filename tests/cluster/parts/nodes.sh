@@ -1,8 +1,7 @@
 # shellcheck shell=bash
-# A node: its own containerd and kubelet, its own address, pod subnet, volumes
-# and logs, and its own cgroup root (two kubelets under one would each remove
-# the other's pods, as two log folders in one would each collect the other's
-# logs). Nodes share only the kernel and the network namespace.
+# Each node has its own containerd, kubelet, address, pod subnet, volumes, log directory and cgroup root. (Kubelets that shared a
+# cgroup root would remove each other's pods, and with a shared log directory, each other's logs.) Nodes share only the kernel and
+# the network namespace.
 
 zone_of() {
   local zones=abcdefghi
@@ -16,8 +15,8 @@ cni_programs() {
   done
 }
 
-# restrict_oom_score_adj: a container may not ask for less than what this shell
-# was given, and where that is nothing runc fails with an unhelpful message.
+# restrict_oom_score_adj: a container may not get a lower OOM score than this shell has. Without this setting, runc fails with an
+# unhelpful message.
 write_containerd_config() {
   cat >"$1/containerd.toml" <<EOF
 version = 2
@@ -38,10 +37,9 @@ state = "$1/containerd/state"
 EOF
 }
 
-# Each pod is joined to its node by a pair of devices of its own (ptp), not by a
-# bridge: all its packets are then routed, so Services work between pods of
-# one node without br_netfilter, a pod keeps its address wherever it
-# speaks, and a test can part any two pods by one iptables rule in FORWARD.
+# Each pod is connected to its node by its own veth pair (ptp), not by a bridge. All its packets are therefore routed: Services
+# work between pods on one node without br_netfilter, a pod's source address is preserved, and a test can partition any two pods
+# with one iptables rule in FORWARD.
 write_pod_network() {
   cat >"$1/cni/10-pods.conflist" <<EOF
 {
@@ -61,9 +59,8 @@ write_pod_network() {
 EOF
 }
 
-# Images are never pulled, so none may be collected; a full disk of the host is
-# no reason to evict; and a test that crashes a container again and again
-# should not wait five minutes for the next time.
+# Images are never pulled, so they must not be garbage-collected. A full host disk must not cause evictions. The restart backoff
+# is short, so that a test that crashes a container repeatedly does not wait five minutes.
 write_kubelet_config() {
   cat >"$1/kubelet.yaml" <<EOF
 apiVersion: kubelet.config.k8s.io/v1beta1
@@ -109,7 +106,7 @@ load_image() {
     die "node-$1 cannot load $2: $loaded"
 }
 
-# start_containerd K, then start_kubelet K: also bring a crashed node back.
+# Call start_containerd K, and then start_kubelet K. They also restart a crashed node.
 start_containerd() {
   [[ -e $run/node-$1/kubelet.conf ]] || make_node "$1"
   add_node_address "$1"
@@ -128,8 +125,8 @@ start_kubelet() {
     --node-labels="topology.kubernetes.io/region=local,topology.kubernetes.io/zone=$(zone_of "$1")"
 }
 
-# Ready, and by the word of the kubelet that runs now: of one that was lost, the
-# API server keeps the last word for a while.
+# The node must be reported ready by the current kubelet, because the API server retains a crashed kubelet's last status for a
+# while.
 node_ready() {
   local status heard
   read -r status heard < <(kubectl get node "node-$1" -o \
@@ -137,9 +134,8 @@ node_ready() {
   [[ $status == True && $(date -d "$heard" +%s) -ge $(stat -c %Y "$run/pids/kubelet-node-$1") ]]
 }
 
-# The shims of containers listen outside of containerd's own folder. Beside each
-# container is the address of its shim, until containerd starts again and finds
-# the container gone.
+# Container shims have their sockets outside containerd's directory. The address of each shim is stored next to its container,
+# until containerd restarts and finds the container gone.
 remove_shim_sockets() {
   local note socket
   for note in "$run/node-$1"/containerd/state/io.containerd.runtime.v2.task/k8s.io/*/address; do
@@ -149,14 +145,14 @@ remove_shim_sockets() {
   done
 }
 
-# Power loss: everything of the node ends at once, its volumes stay.
+# Simulates a power loss: kills all of the node's processes at once, and keeps its volumes.
 crash_node() {
   kill_cgroup "daemons-node-$1"
   kill_cgroup "node-$1"
   remove_shim_sockets "$1"
 }
 
-# The numbers of the nodes that were made, one a line.
+# Prints the numbers of the existing nodes, one per line.
 made_nodes() {
   local dir
   for dir in "$run"/node-*/; do

@@ -1,11 +1,11 @@
 # shellcheck shell=bash
-# Processes of the cluster: started in its network namespace and in its own
-# cgroup, recorded by id and start time, and ended by nothing else.
+# Manages the cluster's processes. Each runs in the cluster's network namespace and cgroup, and is identified by its PID and start
+# time.
 #
-# The cgroup knows what the record cannot: containers, and what a crashed
-# up.sh left. Both are this cluster's alone, so no search by name is needed.
+# The cgroup also covers unrecorded processes: containers, and leftovers of a crashed up.sh. The records and the cgroup belong
+# only to this cluster, so processes are never killed by name.
 
-# Every hierarchy of a version 1 host, or the only one of version 2.
+# All hierarchies with cgroup v1, or the single hierarchy with cgroup v2.
 cgroup_hierarchies() {
   if [[ -e /sys/fs/cgroup/cgroup.controllers ]]; then
     echo /sys/fs/cgroup
@@ -14,7 +14,7 @@ cgroup_hierarchies() {
   fi
 }
 
-# The hierarchy by which processes are found again; any single one would do.
+# The hierarchy that is used to list processes. Any of them would work.
 cgroup_of_record() {
   local hierarchy
   for hierarchy in /sys/fs/cgroup/pids /sys/fs/cgroup/freezer /sys/fs/cgroup/systemd; do
@@ -25,8 +25,8 @@ cgroup_of_record() {
   echo /sys/fs/cgroup
 }
 
-# make_cgroup PATH: in every hierarchy; a version 1 cpuset starts empty and
-# would take no process, so it inherits level by level.
+# make_cgroup PATH: creates the cgroup in every hierarchy. A v1 cpuset starts empty and would accept no process, so each level
+# copies its parent's settings.
 make_cgroup() {
   local hierarchy level part file
   while read -r hierarchy; do
@@ -45,9 +45,8 @@ make_cgroup() {
   done < <(cgroup_hierarchies)
 }
 
-# weigh PATH SHARES: its part of the processors where others want them too; 1024
-# is that of a group of which nothing is said. Version 2 has another scale, by
-# the kubelet's own rule.
+# weigh PATH SHARES: sets the cgroup's share of the CPU under contention (the default is 1024). For cgroup v2, the value is
+# converted with the kubelet's formula.
 weigh() {
   if [[ -e /sys/fs/cgroup/cpu/$1/cpu.shares ]]; then
     echo "$2" >"/sys/fs/cgroup/cpu/$1/cpu.shares"
@@ -56,7 +55,7 @@ weigh() {
   fi
 }
 
-# cgroup_processes [PATH]: the ids of all processes in and below it.
+# cgroup_processes [PATH]: prints the PIDs of all processes in the cgroup and its descendants.
 cgroup_processes() {
   local top
   top=$(cgroup_of_record)/$cgroup${1:+/$1}
@@ -64,16 +63,16 @@ cgroup_processes() {
   find "$top" -name cgroup.procs -exec cat {} + 2>/dev/null | sort -un
 }
 
-# The start of a process, which tells it from a later one with its id; fails for
-# one that has ended, waited for or not.
+# Prints the start time of a process, which distinguishes it from a later one with the same PID. Fails if the process has exited,
+# even if it is still a zombie.
 start_time() {
   local stat
   stat=$(cat "/proc/$1/stat" 2>/dev/null) || return 1
-  # The name in parentheses may hold anything, so fields are counted after it.
+  # The command name in parentheses may contain any character, so count the fields after it.
   awk '$1 == "Z" {exit 1} {print $20}' <<<"${stat##*) }"
 }
 
-# alive NAME: the recorded process still runs and is not another with its id.
+# alive NAME: whether the recorded process is still running, and its PID has not been reused.
 alive() {
   local pid started
   [[ -f $run/pids/$1 ]] || return 1
@@ -81,9 +80,8 @@ alive() {
   [[ -n $started && $(start_time "$pid") == "$started" ]]
 }
 
-# spawn NAME CGROUP COMMAND...: unless it is already running. Its output goes
-# to log/NAME.log. It inherits no other open file: neither our lock, nor a pipe
-# whose reader waits for its end.
+# spawn NAME CGROUP COMMAND...: starts the command unless it is already running, with its output in log/NAME.log. It inherits no
+# other file descriptors, so it holds neither our lock nor a pipe whose reader waits for EOF.
 spawn() {
   local name=$1 group=$cgroup/$2 procs fd
   shift 2
@@ -97,15 +95,15 @@ spawn() {
     done
     cd /
     echo "$BASHPID" >"$procs"
-    # Linux may divide the processors among sessions, and a compiler that runs beside the cluster has many. Without this, an API
-    # server was not ready after three minutes.
+    # Linux may divide CPU time among sessions (autogroup), and a concurrent build has many of them. Without this, the API server
+    # can take more than three minutes to become ready.
     # shellcheck disable=SC2016 # expanded in the new session
     exec setsid sh -c '{ echo -8 >/proc/self/autogroup; } 2>/dev/null; exec "$@"' sh nsenter --net="$netns" -- "$@"
   ) </dev/null >>"$run/log/$name.log" 2>&1 &
   printf '%s %s\n' $! "$(start_time $!)" >"$run/pids/$name"
 }
 
-# stop SIGNAL NAME...: signals those of them that run.
+# stop SIGNAL NAME...: sends the signal to those processes that are running.
 stop() {
   local signal=$1 name pid
   shift
@@ -116,8 +114,8 @@ stop() {
   done
 }
 
-# await NAME SECONDS WHAT PROBE...: until the probe succeeds. When NAME ends or
-# the time is over, says so with the end of its log, and gives up.
+# await NAME SECONDS WHAT PROBE...: waits until the probe succeeds. If the process NAME exits or the timeout passes, prints the
+# tail of its log and fails.
 await() {
   local name=$1 seconds=$2 what=$3
   local deadline=$((SECONDS + seconds))
@@ -140,7 +138,7 @@ explain() {
   exit 1
 }
 
-# kill_cgroup [PATH]: all that is in it, until nothing is.
+# kill_cgroup [PATH]: kills the cgroup's processes until it is empty.
 kill_cgroup() {
   local pids deadline=$((SECONDS + 20))
   while pids=$(cgroup_processes "${1:-}") && [[ -n $pids ]]; do

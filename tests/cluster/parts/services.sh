@@ -1,6 +1,5 @@
 # shellcheck shell=bash
-# What nodes need beside them: Service addresses (kube-proxy), names (CoreDNS)
-# and volumes. All three run as plain processes.
+# The cluster's add-ons: kube-proxy, CoreDNS and the volume provisioner. All three run as plain processes.
 
 here=$checkout/tests/cluster
 
@@ -11,8 +10,7 @@ start_proxy() {
     --conntrack-max-per-core=0
 }
 
-# CoreDNS answers from its watch of the API, without a cache: a pod's new
-# address is known at once.
+# CoreDNS answers from its watch of the API without caching, so a pod's new address resolves immediately.
 start_dns() {
   cat >"$run/Corefile" <<EOF
 .:53 {
@@ -31,19 +29,18 @@ EOF
   spawn coredns daemons "$bin/coredns" -conf "$run/Corefile"
 }
 
-# CoreDNS has read all Services and pods once it says OK here.
+# CoreDNS reports OK here once it has read all Services and pods.
 dns_ready() {
   # shellcheck disable=SC2016 # the inner shell reads the file descriptor
   in_netns timeout 1 bash -c 'exec 3<>/dev/tcp/127.0.0.1/8181; printf "GET /ready HTTP/1.0\r\n\r\n" >&3; grep -q "200 OK" <&3'
 }
 
-# Volumes of node K are folders in node-K/volumes, so losing a disk is removing
-# a folder.
+# The volumes of node K are directories in node-K/volumes, so removing a directory simulates the loss of a disk.
 start_storage() {
   spawn volumes daemons "$bin/volumes" -root "$run" -kubeconfig "$run/admin.conf"
 }
 
-# A pod cannot be made before its namespace's ServiceAccount is there.
+# A pod cannot be created until its namespace's ServiceAccount exists.
 accounts_ready() { kubectl get serviceaccount default --namespace=default; }
 
 start_services() {

@@ -1,12 +1,11 @@
 # shellcheck shell=bash disable=SC2034
-# Where the local cluster keeps its things, and its addresses. Sourced by all
-# scripts of this folder; sets variables and the few functions every one needs.
+# The local cluster's paths and addresses, and a few shared functions. Sourced by all cluster scripts.
 #
-# What a user may set:
-#   ANNULUS_CLUSTER_NAME  default annulus; another name is another cluster beside it
+# Settings from the environment:
+#   ANNULUS_CLUSTER_NAME  default annulus; clusters with different names can run side by side
 #   ANNULUS_RUN_DIR       default /var/lib/annulus-cluster/NAME; must be on a real file
-#                         system (containers are overlays of it) and is removed by down.sh
-#   XDG_CACHE_HOME        default ~/.cache; programs and images are kept in its annulus/
+#                         system (it backs the containers' overlays) and is removed by down.sh
+#   XDG_CACHE_HOME        default ~/.cache; binaries and images are cached in its annulus/ directory
 
 kubernetes_version=1.34.4
 
@@ -21,8 +20,8 @@ netns=/var/run/netns/$cluster
 cgroup=annulus-cluster-$cluster
 lock=/run/lock/annulus-cluster-$cluster
 
-# Addresses exist inside the network namespace alone, so they cannot clash.
-# Node K has node_network.K and hands out pod_network.K.0/24.
+# These addresses exist only inside the network namespace, so they cannot conflict with the host's.
+# Node K has the address node_network.K and the pod subnet pod_network.K.0/24.
 node_network=192.168.77
 pod_network=10.244
 service_network=10.96.0.0/16
@@ -31,9 +30,8 @@ dns_service_ip=10.96.0.10
 api_url=https://$node_network.1:6443
 nodes_max=9
 
-# Parts of the processors, see weigh. The pods of a node have what a kubelet gives
-# them beside the other services of a host with two processors. The control plane
-# has hosts of its own elsewhere, so here it goes behind them.
+# CPU shares; see weigh in processes.sh. A node's pods get the share that a kubelet gives them on a host with two CPUs. The
+# control plane, which normally has its own hosts, gets a lower priority.
 pods_shares=2048
 control_plane_shares=256
 
@@ -44,7 +42,7 @@ control_plane_shares=256
 
 SECONDS_AT_START=$EPOCHREALTIME
 
-# A line of progress, with the seconds since the script began.
+# Prints a progress line, with the seconds since the script started.
 say() {
   local now=$EPOCHREALTIME
   local tenths=$(((${now/[.,]/} - ${SECONDS_AT_START/[.,]/}) / 100000))
@@ -60,7 +58,7 @@ need_root() {
   ((EUID == 0)) || die "needs root: it creates a network namespace, mounts and cgroups (try sudo)"
 }
 
-# One up or down of a cluster at a time; the lock goes with the process.
+# Allows only one up.sh or down.sh per cluster at a time. The lock is released when the process exits.
 take_lock() {
   mkdir -p "${lock%/*}"
   exec 9>"$lock"

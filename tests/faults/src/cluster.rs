@@ -22,12 +22,12 @@ const CLUSTER: Uuid = Uuid::from_u128(7);
 const PARTITIONS: u32 = 64;
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time for a ring to recover after the last fault.
-const SETTLE_MAX: Duration = Duration::from_secs(90);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// A small reserve, because the disks are small.
 const DISK_RESERVE_BYTES: &str = "33554432";
 
 /// The environment that all scenarios share.
-pub struct Site {
+pub struct Environment {
     /// The node binary.
     pub program: PathBuf,
     /// The node binary of an earlier release.
@@ -37,14 +37,14 @@ pub struct Site {
     /// The IPv4 networks, by ordinal. They are reused, because the network of a killed node takes some time to disappear.
     nets: Vec<Rc<Net>>,
     /// The IPv6 networks, by ordinal.
-    nets_of_ipv6: Vec<Rc<Net>>,
+    ipv6_nets: Vec<Rc<Net>>,
 }
 
-impl Site {
+impl Environment {
     /// Creates an environment for rings of this binary.
     #[must_use]
     pub fn new(program: PathBuf, released: Option<PathBuf>, planted: Option<String>) -> Self {
-        Self { program, released, planted, nets: Vec::new(), nets_of_ipv6: Vec::new() }
+        Self { program, released, planted, nets: Vec::new(), ipv6_nets: Vec::new() }
     }
 
     /// Returns a network without faults for each of `nodes` nodes.
@@ -54,7 +54,7 @@ impl Site {
     pub fn networks(&mut self, nodes: usize, family: Family) -> anyhow::Result<Vec<Rc<Net>>> {
         let nets = match family {
             Family::V4 => &mut self.nets,
-            Family::V6 => &mut self.nets_of_ipv6,
+            Family::V6 => &mut self.ipv6_nets,
         };
         while nets.len() < nodes {
             nets.push(Rc::new(Net::new(nets.len(), family)?));
@@ -66,14 +66,14 @@ impl Site {
 
 /// The wrapper under which a node runs.
 #[derive(Clone, Debug, Default)]
-pub enum Under {
+pub enum Wrapper {
     /// No wrapper.
     #[default]
-    Nothing,
+    None,
     /// `strace`, which injects faults into the node's system calls. Contains the expression for `--inject`.
     Strace(String),
     /// A fake wall clock, which [`Cluster::set_clock`] sets.
-    Clock,
+    FakeClock,
 }
 
 /// One node.
@@ -87,9 +87,9 @@ pub struct Node {
 }
 
 impl Node {
-    /// Returns the file to which the [control program](crate::plain) appends.
+    /// Returns the file to which the [appender](crate::appender) appends.
     #[must_use]
-    pub fn plain_file(&self) -> PathBuf {
+    pub fn appender_file(&self) -> PathBuf {
         self.disk.mount.join("plain")
     }
 }
@@ -99,9 +99,9 @@ pub struct Cluster {
     /// The binary with which nodes are started from now on.
     pub program: PathBuf,
     /// The binary of the current version.
-    pub today: PathBuf,
+    pub current_program: PathBuf,
     planted: Option<String>,
-    place: PathBuf,
+    directory: PathBuf,
     /// The nodes, by ordinal.
     pub nodes: Vec<Node>,
     /// The requested data level. `None`: the newest for a new ring.
@@ -115,18 +115,23 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the nodes do not start.
-    pub async fn start(site: &Site, program: &Path, place: &Path, nets: Vec<Rc<Net>>) -> anyhow::Result<Self> {
+    pub async fn start(
+        environment: &Environment,
+        program: &Path,
+        directory: &Path,
+        nets: Vec<Rc<Net>>,
+    ) -> anyhow::Result<Self> {
         let node = |(ordinal, net)| {
-            let disk = Disk::new(place, ordinal)?;
+            let disk = Disk::new(directory, ordinal)?;
             anyhow::Ok(Node { name: format!("node-{ordinal}"), net, disk, child: None })
         };
         let nodes: Vec<Node> = nets.into_iter().enumerate().map(node).collect::<anyhow::Result<_>>()?;
-        let (program, today) = (program.to_owned(), site.program.clone());
-        let (planted, place) = (site.planted.clone(), place.to_owned());
+        let (program, current_program) = (program.to_owned(), environment.program.clone());
+        let (planted, directory) = (environment.planted.clone(), directory.to_owned());
         let processes = Processes { count: u32::try_from(nodes.len())?, ..Processes::default() };
-        let mut cluster = Self { program, today, planted, place, nodes, level: None, processes };
+        let mut cluster = Self { program, current_program, planted, directory, nodes, level: None, processes };
         for ordinal in 0..cluster.nodes.len() {
-            cluster.spawn(ordinal, &Under::Nothing)?;
+            cluster.spawn(ordinal, &Wrapper::None)?;
         }
         cluster.settle().await?;
         Ok(cluster)
@@ -138,12 +143,12 @@ impl Cluster {
     /// Fails if the new ring does not start.
     pub async fn recreate_at_level(&mut self, level: u32) -> anyhow::Result<()> {
         (0..self.nodes.len()).try_for_each(|ordinal| self.kill(ordinal))?;
-        std::fs::remove_file(self.place.join("ring.json"))?;
+        std::fs::remove_file(self.directory.join("ring.json"))?;
         (self.level, self.processes) =
             (Some(level), Processes { count: self.processes.count, ..Processes::default() });
         for ordinal in 0..self.nodes.len() {
             self.nodes[ordinal].disk.replace()?;
-            self.spawn(ordinal, &Under::Nothing)?;
+            self.spawn(ordinal, &Wrapper::None)?;
         }
         self.settle().await
     }
@@ -151,61 +156,61 @@ impl Cluster {
     /// Returns the Redis `host:port` of each of these nodes.
     #[must_use]
     pub fn addresses(&self, ordinals: &[usize]) -> Vec<String> {
-        ordinals.iter().map(|&ordinal| self.nodes[ordinal].net.at(6379)).collect()
+        ordinals.iter().map(|&ordinal| self.nodes[ordinal].net.endpoint(6379)).collect()
     }
 
     /// Starts a node's process.
     ///
     /// # Errors
     /// Fails if it is already running, or cannot be started.
-    pub fn spawn(&mut self, ordinal: usize, under: &Under) -> anyhow::Result<()> {
+    pub fn spawn(&mut self, ordinal: usize, wrapper: &Wrapper) -> anyhow::Result<()> {
         let node = &mut self.nodes[ordinal];
-        ensure!(node.child.is_none(), "{} runs already", node.name);
-        let mut command = match under {
-            Under::Strace(inject) => {
+        ensure!(node.child.is_none(), "{} is already running", node.name);
+        let mut command = match wrapper {
+            Wrapper::Strace(inject) => {
                 let mut command = node.net.command("strace");
                 // With -D, the node is a child of this program instead of strace.
                 command.args(["-D", "-f", "-qq", "-o", "/dev/null", "-e", "trace=fdatasync,fsync"]);
                 command.arg(format!("--inject={inject}")).arg(&self.program);
                 command
             }
-            Under::Clock => {
+            Wrapper::FakeClock => {
                 let mut command = node.net.command(&self.program.to_string_lossy());
                 command.env("LD_PRELOAD", sandbox::clock_library()?).env("FAKETIME_NO_CACHE", "1");
-                command.env("FAKETIME_TIMESTAMP_FILE", clock_of(&self.place, &node.name));
+                command.env("FAKETIME_TIMESTAMP_FILE", clock_path(&self.directory, &node.name));
                 // Leave the monotonic clock alone, so that timers and timeouts are unaffected. libfaketime uses either variable
                 // name.
                 command.env("DONT_FAKE_MONOTONIC", "1").env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
                 command
             }
-            Under::Nothing => node.net.command(&self.program.to_string_lossy()),
+            Wrapper::None => node.net.command(&self.program.to_string_lossy()),
         };
         if let Some(bug) = &self.planted {
             command.env("ANNULUS_PLANTED", bug);
         }
-        node.child = Some(serve(&mut command, node, &self.place)?);
+        node.child = Some(serve(&mut command, node, &self.directory)?);
         Ok(())
     }
 
-    /// Starts the [control program](crate::plain) instead of a node, to append to a file on the node's disk. Returns its output.
+    /// Starts the [appender](crate::appender) instead of a node, to append to a file on the node's disk. Returns its output.
     ///
     /// # Errors
     /// Fails if a process is already running for the node, or the program cannot be started.
-    pub fn spawn_plain(&mut self, ordinal: usize) -> anyhow::Result<ChildStdout> {
+    pub fn spawn_appender(&mut self, ordinal: usize) -> anyhow::Result<ChildStdout> {
         let node = &mut self.nodes[ordinal];
-        ensure!(node.child.is_none(), "{} runs already", node.name);
+        ensure!(node.child.is_none(), "{} is already running", node.name);
         let mut command = Command::new(std::env::current_exe()?);
-        command.arg("--append").arg(node.plain_file()).stdin(Stdio::null()).stdout(Stdio::piped());
+        command.arg("--append").arg(node.appender_file()).stdin(Stdio::null()).stdout(Stdio::piped());
         let child = node.child.insert(command.stderr(Stdio::null()).spawn()?);
-        child.stdout.take().context("its output is not at hand")
+        child.stdout.take().context("the appender has no output pipe")
     }
 
-    /// Sets the offset, in seconds, of the wall clock of a node that was started with a [fake clock](Under::Clock).
+    /// Sets the offset, in seconds, of the wall clock of a node that was started with a [fake clock](Wrapper::FakeClock).
     ///
     /// # Errors
     /// Fails if the offset file cannot be written.
     pub fn set_clock(&self, ordinal: usize, seconds: i64) -> anyhow::Result<()> {
-        Ok(std::fs::write(clock_of(&self.place, &self.nodes[ordinal].name), format!("{seconds:+}\n"))?)
+        Ok(std::fs::write(clock_path(&self.directory, &self.nodes[ordinal].name), format!("{seconds:+}\n"))?)
     }
 
     /// Sends a signal to a node's process.
@@ -217,7 +222,7 @@ impl Cluster {
     }
 
     fn pid(&self, ordinal: usize) -> anyhow::Result<Pid> {
-        let child = self.nodes[ordinal].child.as_ref().context("the node does not run")?;
+        let child = self.nodes[ordinal].child.as_ref().context("the node is not running")?;
         Ok(Pid::from_raw(i32::try_from(child.id())?))
     }
 
@@ -226,7 +231,7 @@ impl Cluster {
     /// # Errors
     /// Fails if the node is not running.
     pub fn kill(&mut self, ordinal: usize) -> anyhow::Result<()> {
-        let mut child = self.nodes[ordinal].child.take().context("the node does not run")?;
+        let mut child = self.nodes[ordinal].child.take().context("the node is not running")?;
         // It may have exited already.
         let _ = child.kill();
         child.wait()?;
@@ -244,7 +249,7 @@ impl Cluster {
             self.signal(ordinal, Signal::SIGSTOP)?;
         }
         for &ordinal in ordinals {
-            process::until_it_stands_still(self.pid(ordinal)?)?;
+            process::wait_until_stopped(self.pid(ordinal)?)?;
             self.nodes[ordinal].disk.lose_power()?;
         }
         for &ordinal in ordinals {
@@ -258,17 +263,17 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if it is still running after 30 seconds.
-    pub async fn ended(&mut self, ordinal: usize) -> anyhow::Result<()> {
-        let began = Instant::now();
-        while began.elapsed() < Duration::from_secs(30) {
-            let child = self.nodes[ordinal].child.as_mut().context("the node does not run")?;
+    pub async fn wait_for_exit(&mut self, ordinal: usize) -> anyhow::Result<()> {
+        let started = Instant::now();
+        while started.elapsed() < Duration::from_secs(30) {
+            let child = self.nodes[ordinal].child.as_mut().context("the node is not running")?;
             if child.try_wait()?.is_some() {
                 self.nodes[ordinal].child = None;
                 return Ok(());
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        bail!("{} goes on", self.nodes[ordinal].name)
+        bail!("{} has not exited", self.nodes[ordinal].name)
     }
 
     /// Queries a node's status.
@@ -280,7 +285,7 @@ impl Cluster {
     }
 
     async fn control(&self, ordinal: usize) -> anyhow::Result<ControlClient<tonic::transport::Channel>> {
-        let url = format!("http://{}", self.nodes[ordinal].net.at(7400));
+        let url = format!("http://{}", self.nodes[ordinal].net.endpoint(7400));
         let endpoint = Endpoint::from_shared(url)?.connect_timeout(CALL_TIMEOUT).timeout(CALL_TIMEOUT);
         Ok(ControlClient::new(endpoint.connect().await?).max_decoding_message_size(64 << 20))
     }
@@ -291,18 +296,18 @@ impl Cluster {
     /// # Errors
     /// Fails with the unmet condition if that takes too long.
     pub async fn settle(&mut self) -> anyhow::Result<()> {
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
-            let Err(missing) = self.step().await else { return Ok(()) };
-            if began.elapsed() > SETTLE_MAX {
-                return Err(missing.context("the ring has not become whole again"));
+            let Err(unmet) = self.reconcile().await else { return Ok(()) };
+            if started.elapsed() > SETTLE_TIMEOUT {
+                return Err(unmet.context("the ring has not recovered"));
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
     /// Reconciles once, and publishes the next ring if one is due. The error names the condition that is still unmet.
-    async fn step(&mut self) -> anyhow::Result<()> {
+    async fn reconcile(&mut self) -> anyhow::Result<()> {
         let mut statuses = Vec::new();
         for ordinal in 0..self.nodes.len() {
             statuses.push(self.status(ordinal).await.with_context(|| format!("node-{ordinal}"))?);
@@ -311,12 +316,12 @@ impl Cluster {
         let (n, majority) = if self.nodes.len() == 1 { (1, 1) } else { (3, 2) };
         let quorums = Quorums { n, r: majority, w: majority, sloppy: true };
         let (count, partitions) = (self.processes.count, PartitionCount::new(PARTITIONS)?);
-        let desired = Desired::processes(CLUSTER, "node", count, partitions, quorums, COPY_BYTES_PER_SECOND);
+        let desired = Desired::for_processes(CLUSTER, "node", count, partitions, quorums, COPY_BYTES_PER_SECOND);
         let desired = Desired { level: self.level, ..desired };
         let nodes = (0..).zip(self.nodes.iter().zip(&statuses)).map(|(ordinal, (node, status))| Process {
             ordinal,
-            peer_address: node.net.at(7400),
-            client_address: node.net.at(6379),
+            peer_address: node.net.endpoint(7400),
+            client_address: node.net.endpoint(6379),
             status: Some(status.clone()),
         });
         let observed = self.processes.observed(&desired, nodes, 0..count);
@@ -328,12 +333,12 @@ impl Cluster {
             let ordinal = desired.ordinal(pod).context("a node without an ordinal")? as usize;
             self.kill(ordinal)?;
             self.nodes[ordinal].disk.replace()?;
-            self.spawn(ordinal, &Under::Nothing)?;
-            bail!("{pod} gets another disk");
+            self.spawn(ordinal, &Wrapper::None)?;
+            bail!("{pod} gets a new disk");
         }
         let ring = self.processes.ring.as_deref().context("no ring")?;
         if plan.action.is_some() {
-            std::fs::write(self.place.join("ring.json"), to_json(ring))?;
+            std::fs::write(self.directory.join("ring.json"), to_json(ring))?;
         }
         for ordinal in (0..self.nodes.len()).filter(|&ordinal| statuses[ordinal].epoch < ring.epoch) {
             let request = InstallRingRequest { ring: Some(SignedRing::unsigned(to_json(ring))) };
@@ -343,7 +348,7 @@ impl Cluster {
         if let Some(reason) = plan.waiting.first() {
             bail!("{reason}");
         }
-        ensure!(ring.target.is_none(), "data moves");
+        ensure!(ring.target.is_none(), "a rebalance is in progress");
         for (ordinal, status) in statuses.iter().enumerate() {
             ensure!(status.epoch == ring.epoch, "node-{ordinal} has an old ring");
             ensure!(status.unreachable.is_empty(), "node-{ordinal} does not reach all others");
@@ -356,14 +361,15 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if there is none.
-    pub fn published(&self) -> anyhow::Result<&Ring> {
+    pub fn published_ring(&self) -> anyhow::Result<&Ring> {
         self.processes.ring.as_deref().context("no ring was published")
     }
 
     /// Returns the last lines of a node's log.
     #[must_use]
-    pub fn log(&self, ordinal: usize) -> String {
-        let text = std::fs::read_to_string(log_of(&self.place, &self.nodes[ordinal].name)).unwrap_or_default();
+    pub fn log_tail(&self, ordinal: usize) -> String {
+        let text =
+            std::fs::read_to_string(log_path(&self.directory, &self.nodes[ordinal].name)).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
         lines[lines.len().saturating_sub(8)..].join("\n")
     }
@@ -378,22 +384,22 @@ impl Drop for Cluster {
     }
 }
 
-fn clock_of(place: &Path, name: &str) -> PathBuf {
-    place.join(format!("{name}.clock"))
+fn clock_path(directory: &Path, name: &str) -> PathBuf {
+    directory.join(format!("{name}.clock"))
 }
 
-fn log_of(place: &Path, name: &str) -> PathBuf {
-    place.join(format!("{name}.log"))
+fn log_path(directory: &Path, name: &str) -> PathBuf {
+    directory.join(format!("{name}.log"))
 }
 
-fn serve(command: &mut Command, node: &Node, place: &Path) -> anyhow::Result<Child> {
-    let log = OpenOptions::new().create(true).append(true).open(log_of(place, &node.name))?;
+fn serve(command: &mut Command, node: &Node, directory: &Path) -> anyhow::Result<Child> {
+    let log = OpenOptions::new().create(true).append(true).open(log_path(directory, &node.name))?;
     command.arg("serve").arg("--data-dir").arg(node.disk.mount.join("data"));
     command.args(["--cluster", &CLUSTER.to_string(), "--name", &node.name]);
     // Safe, because nothing else uses these networks.
-    command.arg("--insecure").arg("--ring-file").arg(place.join("ring.json"));
+    command.arg("--insecure").arg("--ring-file").arg(directory.join("ring.json"));
     for (name, port) in [("resp", 6379), ("grpc", 7379), ("peer", 7400), ("http", 9090)] {
-        command.arg(format!("--{name}")).arg(node.net.at(port));
+        command.arg(format!("--{name}")).arg(node.net.endpoint(port));
     }
     command.args(["--disk-reserve-bytes", DISK_RESERVE_BYTES]).env("TOKIO_WORKER_THREADS", "1");
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);

@@ -10,10 +10,10 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 const SHAPE: Shape = Shape { writers: 8, keys: 800, value_bytes: 600 };
-const PAUSE: Duration = Duration::from_millis(3);
+const THINK_TIME: Duration = Duration::from_millis(3);
 /// Maximum time for replicas to converge after the last fault.
-const EQUAL_MAX: Duration = Duration::from_secs(60);
-const REPLY_MAX: Duration = Duration::from_secs(10);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The running clients.
 pub struct Load {
@@ -28,7 +28,7 @@ pub struct Outcome {
     /// Requests that failed in every attempt. Most come from clients of the faulty nodes.
     pub failed: u64,
     /// Maximum latency of a request, including retries and backoff, in milliseconds.
-    pub longest_ms: f64,
+    pub latency_max_ms: f64,
     /// Keys with an acknowledged write.
     pub acknowledged: u64,
     /// Keys whose last acknowledged write is missing on any node.
@@ -45,10 +45,10 @@ impl Load {
     ///
     /// # Errors
     /// Fails if the ring does not respond.
-    pub async fn start(cluster: &Cluster, clients_of: &[usize]) -> anyhow::Result<Self> {
-        let addresses = cluster.addresses(clients_of);
+    pub async fn start(cluster: &Cluster, target_nodes: &[usize]) -> anyhow::Result<Self> {
+        let addresses = cluster.addresses(target_nodes);
         let ledgers = workload::load(&addresses, SHAPE).await?;
-        Ok(Self { workload: Workload::start(&addresses, SHAPE, ledgers, PAUSE).await? })
+        Ok(Self { workload: Workload::start(&addresses, SHAPE, ledgers, THINK_TIME).await? })
     }
 
     /// Returns the number of successful requests so far.
@@ -59,7 +59,7 @@ impl Load {
 
     /// Returns the maximum request latency since the last call, in milliseconds.
     #[must_use]
-    pub fn longest_ms(&self) -> f64 {
+    pub fn take_latency_max_ms(&self) -> f64 {
         self.workload.counters.take_latencies().quantile_ms(1.0)
     }
 
@@ -68,7 +68,7 @@ impl Load {
     ///
     /// # Errors
     /// Fails if the ring does not recover, or the keys cannot be read.
-    pub async fn judge(self, cluster: &mut Cluster) -> anyhow::Result<Outcome> {
+    pub async fn stop_and_verify(self, cluster: &mut Cluster) -> anyhow::Result<Outcome> {
         let counters = self.workload.counters.clone();
         let ledger = self.workload.stop().await?;
         cluster.settle().await?;
@@ -77,14 +77,14 @@ impl Load {
         let mut outcome = Outcome {
             requests: counters.requests.load(Ordering::Relaxed),
             failed: counters.failed.load(Ordering::Relaxed),
-            longest_ms: counters.take_latencies().quantile_ms(1.0),
+            latency_max_ms: counters.take_latencies().quantile_ms(1.0),
             acknowledged: tally.acknowledged,
             lost: tally.lost,
             invented: tally.wrong,
             stale: counters.bad_reads.load(Ordering::Relaxed),
         };
         if cluster.nodes.len() == 3 {
-            let (lost, invented) = until_equal(cluster, &ledger).await?;
+            let (lost, invented) = wait_until_converged(cluster, &ledger).await?;
             outcome.lost = outcome.lost.max(lost);
             outcome.invented = outcome.invented.max(invented);
         }
@@ -98,22 +98,23 @@ impl Load {
 /// # Errors
 /// Fails if nothing responds at the address.
 pub async fn connect(address: &str) -> RedisResult<MultiplexedConnection> {
-    let config =
-        AsyncConnectionConfig::new().set_connection_timeout(Some(REPLY_MAX)).set_response_timeout(Some(REPLY_MAX));
+    let config = AsyncConnectionConfig::new()
+        .set_connection_timeout(Some(REPLY_TIMEOUT))
+        .set_response_timeout(Some(REPLY_TIMEOUT));
     redis::Client::open(format!("redis://{address}/"))?.get_multiplexed_async_connection_with_config(&config).await
 }
 
 /// Waits until each of three nodes has all acknowledged writes locally. Returns the final numbers of lost and invented keys.
-async fn until_equal(cluster: &Cluster, ledger: &Ledger) -> anyhow::Result<(u64, u64)> {
-    let began = Instant::now();
+async fn wait_until_converged(cluster: &Cluster, ledger: &Ledger) -> anyhow::Result<(u64, u64)> {
+    let started = Instant::now();
     loop {
         let (mut lost, mut invented) = (0, 0);
         for address in cluster.addresses(&[0, 1, 2]) {
-            let read = alone(&address, ledger).await?;
+            let read = verify_locally(&address, ledger).await?;
             lost += read.0;
             invented += read.1;
         }
-        if (lost, invented) == (0, 0) || began.elapsed() > EQUAL_MAX {
+        if (lost, invented) == (0, 0) || started.elapsed() > CONVERGENCE_TIMEOUT {
             return Ok((lost, invented));
         }
         tokio::time::sleep(Duration::from_millis(300)).await;
@@ -121,11 +122,11 @@ async fn until_equal(cluster: &Cluster, ledger: &Ledger) -> anyhow::Result<(u64,
 }
 
 /// Reads all keys from one node with r = 1. Returns the numbers of lost and invented keys.
-async fn alone(address: &str, ledger: &Ledger) -> anyhow::Result<(u64, u64)> {
+async fn verify_locally(address: &str, ledger: &Ledger) -> anyhow::Result<(u64, u64)> {
     let mut connection = connect(address).await?;
     let mut consistency = redis::cmd("ANNULUS");
     consistency.arg("CONSISTENCY").arg(1).arg(2).arg("SLOPPY");
-    consistency.query_async::<()>(&mut connection).await.context("reading at one node alone")?;
+    consistency.query_async::<()>(&mut connection).await.context("setting r = 1")?;
     let (mut lost, mut invented) = (0, 0);
     let keys: Vec<&str> = ledger.keys().collect();
     for keys in keys.chunks(100) {

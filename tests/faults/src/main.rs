@@ -1,19 +1,19 @@
 //! Injects faults into real nodes, each with its own network and disk, while clients write and read. No acknowledged write may be
 //! lost, and no value may appear that was never written.
 
+mod appender;
 mod cluster;
 mod load;
 mod mixed;
-mod plain;
 mod process;
 mod sandbox;
 mod scenarios;
 
 use anyhow::{Context, bail, ensure};
 use clap::Parser;
-use cluster::{Cluster, Site};
+use cluster::{Cluster, Environment};
 use sandbox::Family;
-use scenarios::{Found, Scenario};
+use scenarios::{Report, Scenario};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Instant;
@@ -40,7 +40,7 @@ struct Arguments {
     /// `planted`.
     #[arg(long, value_name = "BUG")]
     planted: Option<String>,
-    /// Append to this file until killed. This is the control program of `power-loss-plain`.
+    /// Append to this file until killed. Used by the control experiment, `power-loss-plain`.
     #[arg(long, hide = true)]
     append: Option<PathBuf>,
 }
@@ -58,53 +58,53 @@ fn main() -> ExitCode {
 
 fn start(arguments: Arguments) -> anyhow::Result<()> {
     if let Some(file) = &arguments.append {
-        return plain::append(file);
+        return appender::append(file);
     }
-    let chosen = chosen(&arguments)?;
+    let chosen = choose_scenarios(&arguments)?;
     if arguments.list {
-        chosen.iter().for_each(|scenario| println!("{:<18} {}", scenario.name, scenario.about));
+        chosen.iter().for_each(|scenario| println!("{:<18} {}", scenario.name, scenario.description));
         return Ok(());
     }
     sandbox::enter()?;
-    let beside = || Ok::<_, std::io::Error>(std::env::current_exe()?.with_file_name("annulus-node"));
-    let program = arguments.node.clone().map_or_else(beside, Ok)?;
+    let default_program = || Ok::<_, std::io::Error>(std::env::current_exe()?.with_file_name("annulus-node"));
+    let program = arguments.node.clone().map_or_else(default_program, Ok)?;
     ensure!(program.exists(), "{} is missing; build it: cargo build -p annulus-node", program.display());
     println!(
         "| scenario | seconds | requests | acknowledged keys | lost | invented | stale reads | failed | longest ms | |"
     );
     println!("|---|---:|---:|---:|---:|---:|---:|---:|---:|---|");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let mut wrong = Vec::new();
-    let mut site = Site::new(program, arguments.released, arguments.planted);
+    let mut failed = Vec::new();
+    let mut environment = Environment::new(program, arguments.released, arguments.planted);
     for scenario in &chosen {
-        let begun = Instant::now();
-        match runtime.block_on(run(scenario, &mut site)) {
-            Ok(found) => {
-                print(scenario, &found, begun.elapsed().as_secs_f64());
-                let outcome = found.outcome;
-                let stale = outcome.stale > 0 && !scenario.stale_reads;
+        let started = Instant::now();
+        match runtime.block_on(run(scenario, &mut environment)) {
+            Ok(report) => {
+                print(scenario, &report, started.elapsed().as_secs_f64());
+                let outcome = report.outcome;
+                let stale = outcome.stale > 0 && !scenario.allows_stale_reads;
                 if outcome.lost > 0 || outcome.invented > 0 || stale || outcome.acknowledged == 0 {
-                    wrong.push(scenario.name);
+                    failed.push(scenario.name);
                 }
             }
             Err(error) => {
                 println!(
                     "| {} | {:.0} | | | | | | | | **{error:#}** |",
                     scenario.name,
-                    begun.elapsed().as_secs_f64()
+                    started.elapsed().as_secs_f64()
                 );
-                wrong.push(scenario.name);
+                failed.push(scenario.name);
             }
         }
     }
-    match &site.planted {
-        Some(bug) => ensure!(wrong.len() == chosen.len(), "the bug {bug} was not found"),
-        None => ensure!(wrong.is_empty(), "failed; to rerun: make faults ONLY=\"{}\"", wrong.join(" ")),
+    match &environment.planted {
+        Some(bug) => ensure!(failed.len() == chosen.len(), "the bug {bug} was not found"),
+        None => ensure!(failed.is_empty(), "failed; to rerun: make faults ONLY=\"{}\"", failed.join(" ")),
     }
     Ok(())
 }
 
-fn chosen(arguments: &Arguments) -> anyhow::Result<Vec<Scenario>> {
+fn choose_scenarios(arguments: &Arguments) -> anyhow::Result<Vec<Scenario>> {
     let mut all = scenarios::all();
     let unknown = arguments.names.iter().find(|name| all.iter().all(|scenario| scenario.name != **name));
     if let Some(unknown) = unknown {
@@ -116,23 +116,24 @@ fn chosen(arguments: &Arguments) -> anyhow::Result<Vec<Scenario>> {
     Ok(all)
 }
 
-async fn run(scenario: &Scenario, site: &mut Site) -> anyhow::Result<Found> {
-    let place = tempfile::tempdir().context("creating a directory for disks")?;
+async fn run(scenario: &Scenario, environment: &mut Environment) -> anyhow::Result<Report> {
+    let directory = tempfile::tempdir().context("creating a directory for disks")?;
     let family = if scenario.name == scenarios::IPV6 { Family::V6 } else { Family::V4 };
-    let nets = site.networks(scenario.nodes, family)?;
-    let released = site.released.as_ref().filter(|_| scenario.name == scenarios::UPGRADE);
-    let mut cluster = Cluster::start(site, released.unwrap_or(&site.program), place.path(), nets).await?;
-    let found = (scenario.run)(&mut cluster).await;
-    if found.is_err() {
+    let nets = environment.networks(scenario.nodes, family)?;
+    let released = environment.released.as_ref().filter(|_| scenario.name == scenarios::UPGRADE);
+    let mut cluster =
+        Cluster::start(environment, released.unwrap_or(&environment.program), directory.path(), nets).await?;
+    let report = (scenario.run)(&mut cluster).await;
+    if report.is_err() {
         for ordinal in 0..scenario.nodes {
-            eprintln!("node-{ordinal}'s log ends with\n{}", cluster.log(ordinal));
+            eprintln!("node-{ordinal}'s log ends with\n{}", cluster.log_tail(ordinal));
         }
     }
-    found
+    report
 }
 
-fn print(scenario: &Scenario, found: &Found, seconds: f64) {
-    let outcome = found.outcome;
+fn print(scenario: &Scenario, report: &Report, seconds: f64) {
+    let outcome = report.outcome;
     println!(
         "| {} | {seconds:.0} | {} | {} | {} | {} | {} | {} | {:.0} | {} |",
         scenario.name,
@@ -142,7 +143,7 @@ fn print(scenario: &Scenario, found: &Found, seconds: f64) {
         outcome.invented,
         outcome.stale,
         outcome.failed,
-        outcome.longest_ms,
-        found.note
+        outcome.latency_max_ms,
+        report.details
     );
 }

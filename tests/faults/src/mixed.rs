@@ -13,18 +13,18 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 const CLIENTS: u64 = 9;
-const PAUSE: Duration = Duration::from_millis(3);
+const THINK_TIME: Duration = Duration::from_millis(3);
 /// Attempts before a request counts as failed, and the increase of the backoff after each. Both are as in standard clients.
-const TRIES_MAX: u32 = 4;
-const TRY_PAUSE: Duration = Duration::from_millis(100);
+const ATTEMPTS_MAX: u32 = 4;
+const BACKOFF_STEP: Duration = Duration::from_millis(100);
 /// Maximum time for replicas to converge after the last fault.
-const EQUAL_MAX: Duration = Duration::from_secs(60);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Releases a lock if the client still holds it.
-const GIVE_BACK: &str =
+const UNLOCK_SCRIPT: &str =
     "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end return 0";
 
 /// The running clients.
-pub struct Mixed {
+pub struct MixedLoad {
     stop: Arc<AtomicBool>,
     clients: JoinSet<anyhow::Result<Client>>,
 }
@@ -42,14 +42,14 @@ struct Expected {
 struct Client {
     number: u64,
     addresses: Vec<String>,
-    at: usize,
+    node_index: usize,
     connection: Option<MultiplexedConnection>,
     expected: Expected,
     outcome: Outcome,
     last_error: Option<String>,
 }
 
-impl Mixed {
+impl MixedLoad {
     /// Starts the clients.
     #[must_use]
     pub fn start(cluster: &Cluster) -> Self {
@@ -65,7 +65,7 @@ impl Mixed {
                         break;
                     }
                     client.step(step).await?;
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(THINK_TIME).await;
                 }
                 Ok(client)
             });
@@ -77,7 +77,7 @@ impl Mixed {
     ///
     /// # Errors
     /// Fails if the ring does not recover, or a lock had two holders.
-    pub async fn judge(mut self, cluster: &mut Cluster) -> anyhow::Result<Outcome> {
+    pub async fn stop_and_verify(mut self, cluster: &mut Cluster) -> anyhow::Result<Outcome> {
         self.stop.store(true, Ordering::Relaxed);
         let (mut expected, mut outcome) = (Expected::default(), Outcome::default());
         while let Some(client) = self.clients.join_next().await {
@@ -88,21 +88,21 @@ impl Mixed {
             outcome.requests += client.outcome.requests;
             outcome.failed += client.outcome.failed;
             outcome.stale += client.outcome.stale;
-            outcome.longest_ms = outcome.longest_ms.max(client.outcome.longest_ms);
-            expected.absorb(client.expected);
+            outcome.latency_max_ms = outcome.latency_max_ms.max(client.outcome.latency_max_ms);
+            expected.merge(client.expected);
         }
         cluster.settle().await?;
         outcome.acknowledged =
             expected.numbers.len() as u64 + expected.members.values().map(|m| m.len() as u64).sum::<u64>();
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
             (outcome.lost, outcome.invented) = (0, 0);
             for address in cluster.addresses(&[0, 1, 2]) {
-                let (lost, invented) = expected.missed_at(&address).await?;
+                let (lost, invented) = expected.verify_locally(&address).await?;
                 outcome.lost = outcome.lost.max(lost);
                 outcome.invented = outcome.invented.max(invented);
             }
-            if (outcome.lost, outcome.invented) == (0, 0) || began.elapsed() > EQUAL_MAX {
+            if (outcome.lost, outcome.invented) == (0, 0) || started.elapsed() > CONVERGENCE_TIMEOUT {
                 return Ok(outcome);
             }
             tokio::time::sleep(Duration::from_millis(300)).await;
@@ -111,22 +111,22 @@ impl Mixed {
 }
 
 impl Expected {
-    /// Records an increment that was sent `sent` times, and whether it was acknowledged.
-    fn add(&mut self, key: &str, field: &str, answered: bool, sent: u32) {
+    /// Records an increment that was sent `attempts` times, and whether it was acknowledged.
+    fn add(&mut self, key: &str, field: &str, is_acknowledged: bool, attempts: u32) {
         let sum = self.numbers.entry((key.to_owned(), field.to_owned())).or_default();
-        *sum = (sum.0 + u64::from(answered), sum.1 + u64::from(sent));
+        *sum = (sum.0 + u64::from(is_acknowledged), sum.1 + u64::from(attempts));
     }
 
     /// Records an overwrite, and whether it was acknowledged.
-    fn set(&mut self, key: &str, field: &str, number: u64, answered: bool) {
-        let kept = self.numbers.entry((key.to_owned(), field.to_owned())).or_default();
-        *kept = (if answered { number } else { kept.0 }, number);
+    fn set(&mut self, key: &str, field: &str, number: u64, is_acknowledged: bool) {
+        let range = self.numbers.entry((key.to_owned(), field.to_owned())).or_default();
+        *range = (if is_acknowledged { number } else { range.0 }, number);
     }
 
-    fn absorb(&mut self, other: Self) {
-        for (key, (answered, sent)) in other.numbers {
+    fn merge(&mut self, other: Self) {
+        for (key, (acknowledged, attempts)) in other.numbers {
             let sum = self.numbers.entry(key).or_default();
-            *sum = (sum.0 + answered, sum.1 + sent);
+            *sum = (sum.0 + acknowledged, sum.1 + attempts);
         }
         for (key, members) in other.members {
             self.members.entry(key).or_default().extend(members);
@@ -134,19 +134,19 @@ impl Expected {
     }
 
     /// Counts the values that a node lacks locally, and those that it has although they were never written or were removed.
-    async fn missed_at(&self, address: &str) -> anyhow::Result<(u64, u64)> {
+    async fn verify_locally(&self, address: &str) -> anyhow::Result<(u64, u64)> {
         let mut node = connect(address).await?;
-        let alone = redis::cmd("ANNULUS").arg("CONSISTENCY").arg(1).arg(2).arg("SLOPPY").clone();
-        alone.query_async::<()>(&mut node).await.context("reading at one node alone")?;
+        let consistency = redis::cmd("ANNULUS").arg("CONSISTENCY").arg(1).arg(2).arg("SLOPPY").clone();
+        consistency.query_async::<()>(&mut node).await.context("setting r = 1")?;
         let (mut lost, mut invented) = (0, 0);
-        for ((key, field), (least, most)) in &self.numbers {
+        for ((key, field), (low, high)) in &self.numbers {
             let read = if field.is_empty() { command("GET", key, &[]) } else { command("HGET", key, &[field]) };
             let number: u64 = read.query_async::<Option<u64>>(&mut node).await?.unwrap_or_default();
-            if number < *least || number > *most {
-                eprintln!("{address} has {number} for {key} {field}, which is {least} to {most}");
+            if number < *low || number > *high {
+                eprintln!("{address} has {number} for {key} {field}, which is {low} to {high}");
             }
-            lost += u64::from(number < *least);
-            invented += u64::from(number > *most);
+            lost += u64::from(number < *low);
+            invented += u64::from(number > *high);
         }
         for (key, members) in &self.members {
             let read = if key.starts_with("list") {
@@ -155,7 +155,8 @@ impl Expected {
                 command("SMEMBERS", key, &[])
             };
             let found: BTreeSet<String> = read.query_async(&mut node).await?;
-            lost += members.iter().filter(|(member, there)| **there && !found.contains(*member)).count() as u64;
+            lost += members.iter().filter(|(member, is_present)| **is_present && !found.contains(*member)).count()
+                as u64;
             invented += found.iter().filter(|member| members.get(*member) != Some(&true)).count() as u64;
         }
         Ok((lost, invented))
@@ -167,7 +168,7 @@ impl Client {
         Self {
             number,
             addresses: addresses.to_vec(),
-            at: usize::try_from(number).unwrap_or_default() % addresses.len(),
+            node_index: usize::try_from(number).unwrap_or_default() % addresses.len(),
             connection: None,
             expected: Expected::default(),
             outcome: Outcome::default(),
@@ -179,127 +180,130 @@ impl Client {
     async fn step(&mut self, step: u64) -> anyhow::Result<()> {
         let number = self.number;
         match step % 8 {
-            0 => self.count("count:all").await,
+            0 => self.increment("count:all").await,
             1 => {
                 let (key, field) = (format!("hash:{number}"), format!("field-{}", step % 10));
-                let (answer, _) = self.ask::<Value>(&[command("HSET", &key, &[&field, &step.to_string()])]).await;
-                self.expected.set(&key, &field, step, answer.is_some());
-                let (answer, sent) = self.ask::<Value>(&[command("HINCRBY", "hash:all", &["sum", "1"])]).await;
-                self.expected.add("hash:all", "sum", answer.is_some(), sent);
+                let (reply, _) = self.query::<Value>(&[command("HSET", &key, &[&field, &step.to_string()])]).await;
+                self.expected.set(&key, &field, step, reply.is_some());
+                let (reply, attempts) =
+                    self.query::<Value>(&[command("HINCRBY", "hash:all", &["sum", "1"])]).await;
+                self.expected.add("hash:all", "sum", reply.is_some(), attempts);
             }
             2 => {
                 let (key, member) = (format!("set:{number}"), step.to_string());
-                self.member("SADD", &key, member, true).await;
+                self.update_member("SADD", &key, member, true).await;
                 if step.is_multiple_of(3) {
-                    self.member("SREM", &key, step.saturating_sub(16).to_string(), false).await;
+                    self.update_member("SREM", &key, step.saturating_sub(16).to_string(), false).await;
                 }
             }
-            3 => self.member("RPUSH", &format!("list:{number}"), step.to_string(), true).await,
+            3 => self.update_member("RPUSH", &format!("list:{number}"), step.to_string(), true).await,
             4 => self.transaction().await?,
-            5 => self.locked().await?,
+            5 => self.increment_under_lock().await?,
             6 => {
                 let key = format!("count:{number}");
-                self.count(&key).await;
+                self.increment(&key).await;
                 // Modifies the same object without changing the number.
-                self.ask::<Value>(&[command("EXPIRE", &key, &["100000"])]).await;
+                self.query::<Value>(&[command("EXPIRE", &key, &["100000"])]).await;
             }
-            _ => self.value(step).await,
+            _ => self.write_and_read(step).await,
         }
         Ok(())
     }
 
-    async fn count(&mut self, key: &str) {
-        let (answer, sent) = self.ask::<Value>(&[command("INCR", key, &[])]).await;
-        self.expected.add(key, "", answer.is_some(), sent);
+    async fn increment(&mut self, key: &str) {
+        let (reply, attempts) = self.query::<Value>(&[command("INCR", key, &[])]).await;
+        self.expected.add(key, "", reply.is_some(), attempts);
     }
 
-    async fn member(&mut self, name: &str, key: &str, member: String, there: bool) {
-        let (answer, _) = self.ask::<Value>(&[command(name, key, &[&member])]).await;
-        if answer.is_some() {
-            self.expected.members.entry(key.to_owned()).or_default().insert(member, there);
+    async fn update_member(&mut self, name: &str, key: &str, member: String, is_present: bool) {
+        let (reply, _) = self.query::<Value>(&[command(name, key, &[&member])]).await;
+        if reply.is_some() {
+            self.expected.members.entry(key.to_owned()).or_default().insert(member, is_present);
         }
     }
 
     /// Writes one of the client's values, and reads another.
-    async fn value(&mut self, step: u64) {
+    async fn write_and_read(&mut self, step: u64) {
         let key = |step: u64| format!("value:{}:{}", self.number, step / 8 % 20);
         let (written, read) = (key(step), key(step + 8 * 7));
-        let (answer, _) = self.ask::<Value>(&[command("SET", &written, &[&step.to_string()])]).await;
-        self.expected.set(&written, "", step, answer.is_some());
-        let (least, most) = self.expected.numbers.get(&(read.clone(), String::new())).copied().unwrap_or_default();
-        if let (Some(found), _) = self.ask::<Option<u64>>(&[command("GET", &read, &[])]).await {
-            self.outcome.stale += u64::from(!(least..=most).contains(&found.unwrap_or_default()));
+        let (reply, _) = self.query::<Value>(&[command("SET", &written, &[&step.to_string()])]).await;
+        self.expected.set(&written, "", step, reply.is_some());
+        let (low, high) = self.expected.numbers.get(&(read.clone(), String::new())).copied().unwrap_or_default();
+        if let (Some(found), _) = self.query::<Option<u64>>(&[command("GET", &read, &[])]).await {
+            self.outcome.stale += u64::from(!(low..=high).contains(&found.unwrap_or_default()));
         }
     }
 
     /// Increments two counters in one transaction, and checks that they are equal.
     async fn transaction(&mut self) -> anyhow::Result<()> {
-        let keys = ["a", "b"].map(|which| format!("{{pair:{}}}:{which}", self.number / 2));
+        let keys = ["a", "b"].map(|name| format!("{{pair:{}}}:{name}", self.number / 2));
         let [one, other] = &keys;
         let both =
             [redis::cmd("MULTI"), command("INCR", one, &[]), command("INCR", other, &[]), redis::cmd("EXEC")];
-        let (answer, sent) = self.ask::<(u64, u64)>(&both).await;
-        keys.iter().for_each(|key| self.expected.add(key, "", answer.is_some(), sent));
-        ensure!(answer.is_none_or(|(one, other)| one == other), "half of a transaction took place: {answer:?}");
+        let (reply, attempts) = self.query::<(u64, u64)>(&both).await;
+        keys.iter().for_each(|key| self.expected.add(key, "", reply.is_some(), attempts));
+        ensure!(reply.is_none_or(|(one, other)| one == other), "a transaction was partially applied: {reply:?}");
         Ok(())
     }
 
     /// Reads a number and writes the next one while holding a lock, so that no increment is lost.
-    async fn locked(&mut self) -> anyhow::Result<()> {
+    async fn increment_under_lock(&mut self) -> anyhow::Result<()> {
         let number = self.number / 3;
         let (lock, key, owner) = (format!("lock:{number}"), format!("locked:{number}"), self.number.to_string());
-        let taken = self.ask::<Option<Value>>(&[command("SET", &lock, &[&owner, "NX", "PX", "600000"])]).await;
-        let is_mine = match taken {
+        let acquired =
+            self.query::<Option<Value>>(&[command("SET", &lock, &[&owner, "NX", "PX", "600000"])]).await;
+        let holds_lock = match acquired {
             (Some(Some(_)), _) => true,
             (Some(None), 1) => false,
             // An earlier attempt may have acquired the lock.
-            _ => self.ask::<Option<String>>(&[command("GET", &lock, &[])]).await.0 == Some(Some(owner.clone())),
+            _ => self.query::<Option<String>>(&[command("GET", &lock, &[])]).await.0 == Some(Some(owner.clone())),
         };
-        if !is_mine {
+        if !holds_lock {
             return Ok(());
         }
-        if let (Some(before), _) = self.ask::<Option<u64>>(&[command("GET", &key, &[])]).await {
+        if let (Some(before), _) = self.query::<Option<u64>>(&[command("GET", &key, &[])]).await {
             let next = before.unwrap_or_default() + 1;
-            let (answer, _) = self.ask::<Value>(&[command("SET", &key, &[&next.to_string()])]).await;
-            self.expected.add(&key, "", answer.is_some(), 1);
+            let (reply, _) = self.query::<Value>(&[command("SET", &key, &[&next.to_string()])]).await;
+            self.expected.add(&key, "", reply.is_some(), 1);
         }
-        let give_back = redis::cmd("EVAL").arg(GIVE_BACK).arg(1).arg(&lock).arg(&owner).clone();
-        let (given, sent) = self.ask::<u64>(&[give_back]).await;
-        ensure!(given != Some(0) || sent > 1, "{lock} was taken from its holder");
+        let unlock = redis::cmd("EVAL").arg(UNLOCK_SCRIPT).arg(1).arg(&lock).arg(&owner).clone();
+        let (released, attempts) = self.query::<u64>(&[unlock]).await;
+        ensure!(released != Some(0) || attempts > 1, "{lock} was released by another client");
         Ok(())
     }
 
     /// Sends the commands as a pipeline, and retries on the next node after an error. Returns the reply to the last command, and
     /// the number of attempts.
-    async fn ask<T: FromRedisValue>(&mut self, commands: &[Cmd]) -> (Option<T>, u32) {
-        let begun = Instant::now();
-        for sent in 1..=TRIES_MAX {
+    async fn query<T: FromRedisValue>(&mut self, commands: &[Cmd]) -> (Option<T>, u32) {
+        let started = Instant::now();
+        for attempts in 1..=ATTEMPTS_MAX {
             match self.attempt(commands).await {
-                Ok(answer) => {
+                Ok(reply) => {
                     self.outcome.requests += 1;
-                    self.outcome.longest_ms = self.outcome.longest_ms.max(begun.elapsed().as_secs_f64() * 1e3);
-                    return (Some(answer), sent);
+                    self.outcome.latency_max_ms =
+                        self.outcome.latency_max_ms.max(started.elapsed().as_secs_f64() * 1e3);
+                    return (Some(reply), attempts);
                 }
                 Err(error) => {
                     self.last_error = Some(format!("{error:#}"));
                     self.connection = None;
-                    self.at = (self.at + 1) % self.addresses.len();
-                    tokio::time::sleep(TRY_PAUSE * sent).await;
+                    self.node_index = (self.node_index + 1) % self.addresses.len();
+                    tokio::time::sleep(BACKOFF_STEP * attempts).await;
                 }
             }
         }
         self.outcome.failed += 1;
-        (None, TRIES_MAX)
+        (None, ATTEMPTS_MAX)
     }
 
     async fn attempt<T: FromRedisValue>(&mut self, commands: &[Cmd]) -> anyhow::Result<T> {
         if self.connection.is_none() {
-            self.connection = Some(connect(&self.addresses[self.at]).await?);
+            self.connection = Some(connect(&self.addresses[self.node_index]).await?);
         }
         let connection = self.connection.as_mut().context("there is no connection")?;
-        let mut together = redis::pipe();
-        commands.iter().for_each(|command| _ = together.add_command(command.clone()));
-        let replies: Vec<Value> = together.query_async(connection).await?;
+        let mut pipeline = redis::pipe();
+        commands.iter().for_each(|command| _ = pipeline.add_command(command.clone()));
+        let replies: Vec<Value> = pipeline.query_async(connection).await?;
         Ok(from_redis_value(replies.into_iter().next_back().context("no reply")?)?)
     }
 }

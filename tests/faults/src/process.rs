@@ -4,28 +4,28 @@ use anyhow::bail;
 use nix::unistd::Pid;
 use std::time::{Duration, Instant};
 
-const STILL_MAX: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of consecutive checks that must find it stopped, because under `strace` a thread stops briefly at each system call.
-const LOOKS: u32 = 3;
+const CHECKS: u32 = 3;
 
 /// Waits until no thread of a process that was sent SIGSTOP executes user code any more.
 ///
 /// # Errors
 /// Fails if the process keeps running, or no longer exists.
-pub fn until_it_stands_still(process: Pid) -> anyhow::Result<()> {
-    let (began, mut looks) = (Instant::now(), 0);
-    while looks < LOOKS {
-        if began.elapsed() > STILL_MAX {
-            bail!("process {process} goes on, though it was stopped");
+pub fn wait_until_stopped(process: Pid) -> anyhow::Result<()> {
+    let (started, mut checks) = (Instant::now(), 0);
+    while checks < CHECKS {
+        if started.elapsed() > STOP_TIMEOUT {
+            bail!("process {process} is still running after SIGSTOP");
         }
         std::thread::sleep(Duration::from_millis(1));
-        looks = if stands_still(process)? { looks + 1 } else { 0 };
+        checks = if is_stopped(process)? { checks + 1 } else { 0 };
     }
     Ok(())
 }
 
 /// Whether all threads are stopped, dead, or in an uninterruptible system call, from which they stop as soon as they return.
-fn stands_still(process: Pid) -> std::io::Result<bool> {
+fn is_stopped(process: Pid) -> std::io::Result<bool> {
     for task in std::fs::read_dir(format!("/proc/{process}/task"))? {
         // A thread may exit concurrently.
         let Ok(status) = std::fs::read_to_string(task?.path().join("stat")) else { continue };
@@ -48,15 +48,15 @@ mod tests {
     fn process_is_detected_as_stopped_after_sigstop() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let process = Pid::from_raw(i32::try_from(child.id()).unwrap());
-        let began = Instant::now();
+        let started = Instant::now();
         // At startup, the process may be blocked on the disk, which counts as stopped.
-        while stands_still(process).unwrap() {
-            assert!(began.elapsed() < STILL_MAX);
+        while is_stopped(process).unwrap() {
+            assert!(started.elapsed() < STOP_TIMEOUT);
         }
         kill(process, Signal::SIGSTOP).unwrap();
-        until_it_stands_still(process).unwrap();
+        wait_until_stopped(process).unwrap();
         child.kill().unwrap();
         child.wait().unwrap();
-        assert!(until_it_stands_still(process).is_err(), "it is gone");
+        assert!(wait_until_stopped(process).is_err(), "the process no longer exists");
     }
 }

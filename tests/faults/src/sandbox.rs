@@ -10,7 +10,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-const INSIDE: &str = "ANNULUS_FAULTS_INSIDE";
+const IN_SANDBOX_VARIABLE: &str = "ANNULUS_FAULTS_INSIDE";
 /// About the minimum size of an XFS file system. Only the disk-full scenarios fill it.
 const DISK_BYTES: &str = "400M";
 
@@ -19,7 +19,7 @@ const DISK_BYTES: &str = "400M";
 /// # Errors
 /// Fails without root privileges.
 pub fn enter() -> anyhow::Result<()> {
-    if std::env::var_os(INSIDE).is_some() {
+    if std::env::var_os(IN_SANDBOX_VARIABLE).is_some() {
         std::fs::create_dir_all("/run/netns")?;
         run("mount", &["-t", "tmpfs", "tmpfs", "/run/netns"])?;
         run("ip", &["link", "set", "lo", "up"])?;
@@ -30,13 +30,13 @@ pub fn enter() -> anyhow::Result<()> {
         return run("ip", &["link", "set", "ring", "up"]);
     }
     let user = std::fs::metadata("/proc/self")?.uid();
-    ensure!(user == 0, "namespaces, mounts and packet filters take root");
+    ensure!(user == 0, "namespaces, mounts and packet filters require root");
     let program = std::env::current_exe()?;
     let error = Command::new("unshare")
         .args(["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "--"])
         .arg(program)
         .args(std::env::args_os().skip(1))
-        .env(INSIDE, "1")
+        .env(IN_SANDBOX_VARIABLE, "1")
         .exec();
     Err(error).context("unshare")
 }
@@ -59,9 +59,10 @@ pub fn run(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
 /// # Errors
 /// Fails if it is not installed.
 pub fn clock_library() -> anyhow::Result<PathBuf> {
-    let folders = std::fs::read_dir("/usr/lib")?.filter_map(Result::ok);
-    let mut found =
-        folders.map(|folder| folder.path().join("faketime/libfaketimeMT.so.1")).filter(|path| path.exists());
+    let directories = std::fs::read_dir("/usr/lib")?.filter_map(Result::ok);
+    let mut found = directories
+        .map(|directory| directory.path().join("faketime/libfaketimeMT.so.1"))
+        .filter(|path| path.exists());
     found.next().context("libfaketime is missing; `make faults` installs it")
 }
 
@@ -88,11 +89,11 @@ impl Net {
     /// # Errors
     /// Fails if `ip` fails.
     pub fn new(ordinal: usize, family: Family) -> anyhow::Result<Self> {
-        let (address, prefix, mark) = match family {
+        let (address, prefix, family_letter) = match family {
             Family::V4 => (format!("10.199.0.{}", 10 + ordinal), 24, 'a'),
             Family::V6 => (format!("fd00:199::{}", 10 + ordinal), 64, 'b'),
         };
-        let [name, outer, inner] = ["node", "o", "i"].map(|what| format!("{what}-{mark}{ordinal}"));
+        let [name, outer, inner] = ["node", "o", "i"].map(|role| format!("{role}-{family_letter}{ordinal}"));
         run("ip", &["netns", "add", &name])?;
         run("ip", &["link", "add", &outer, "type", "veth", "peer", "name", &inner, "netns", &name])?;
         run("ip", &["link", "set", &outer, "master", "ring", "up"])?;
@@ -107,7 +108,7 @@ impl Net {
 
     /// Returns the `host:port` of one of this node's ports.
     #[must_use]
-    pub fn at(&self, port: u16) -> String {
+    pub fn endpoint(&self, port: u16) -> String {
         if self.address.contains(':') {
             format!("[{}]:{port}", self.address)
         } else {
@@ -133,7 +134,7 @@ impl Net {
     ///
     /// # Errors
     /// Fails if `iptables` fails.
-    pub fn refuse(&self, address: &str) -> anyhow::Result<()> {
+    pub fn drop_packets_from(&self, address: &str) -> anyhow::Result<()> {
         self.run("iptables", &["-w", "-A", "INPUT", "-s", address, "-j", "DROP"])
     }
 
@@ -159,15 +160,17 @@ impl Disk {
     ///
     /// # Errors
     /// Fails if `mkfs.xfs` or `mount` fails.
-    pub fn new(place: &Path, ordinal: usize) -> anyhow::Result<Self> {
-        let disk =
-            Self { image: place.join(format!("disk-{ordinal}")), mount: place.join(format!("node-{ordinal}")) };
+    pub fn new(directory: &Path, ordinal: usize) -> anyhow::Result<Self> {
+        let disk = Self {
+            image: directory.join(format!("disk-{ordinal}")),
+            mount: directory.join(format!("node-{ordinal}")),
+        };
         std::fs::create_dir_all(&disk.mount)?;
-        disk.make()?;
+        disk.format_and_mount()?;
         Ok(disk)
     }
 
-    fn make(&self) -> anyhow::Result<()> {
+    fn format_and_mount(&self) -> anyhow::Result<()> {
         let _ = std::fs::remove_file(&self.image);
         run("truncate", &["-s", DISK_BYTES, &self.image.to_string_lossy()])?;
         run("mkfs.xfs", &["-q", "-f", &self.image.to_string_lossy()])?;
@@ -184,7 +187,7 @@ impl Disk {
 
     /// Emulates a power failure: all unsynced data is lost, including the file system's log buffers. Processes that use the disk
     /// get errors from now on, but a sync in flight may falsely report success. To prevent that, [stop
-    /// them](crate::process::until_it_stands_still) first.
+    /// them](crate::process::wait_until_stopped) first.
     ///
     /// # Errors
     /// Fails if `xfs_io` fails.
@@ -207,7 +210,7 @@ impl Disk {
     /// Fails if `umount`, `mkfs.xfs` or `mount` fails.
     pub fn replace(&self) -> anyhow::Result<()> {
         self.unmount()?;
-        self.make()
+        self.format_and_mount()
     }
 
     /// Takes a snapshot of the disk. The disk must not be in use.
@@ -216,7 +219,7 @@ impl Disk {
     /// Fails if `cp` fails.
     pub fn snapshot(&self) -> anyhow::Result<()> {
         self.unmount()?;
-        run("cp", &["--sparse=always", &self.image.to_string_lossy(), &self.kept().to_string_lossy()])?;
+        run("cp", &["--sparse=always", &self.image.to_string_lossy(), &self.snapshot_path().to_string_lossy()])?;
         self.mount()
     }
 
@@ -226,11 +229,11 @@ impl Disk {
     /// Fails if there is no snapshot.
     pub fn roll_back(&self) -> anyhow::Result<()> {
         self.unmount()?;
-        std::fs::rename(self.kept(), &self.image)?;
+        std::fs::rename(self.snapshot_path(), &self.image)?;
         self.mount()
     }
 
-    fn kept(&self) -> PathBuf {
+    fn snapshot_path(&self) -> PathBuf {
         self.image.with_extension("kept")
     }
 
@@ -238,18 +241,18 @@ impl Disk {
     ///
     /// # Errors
     /// Fails if the free space cannot be determined.
-    pub fn fill_but(&self, mib: u64) -> anyhow::Result<()> {
+    pub fn fill_leaving_mib(&self, mib: u64) -> anyhow::Result<()> {
         let stat = nix::sys::statvfs::statvfs(&self.mount)?;
         let free = stat.blocks_available() * stat.fragment_size();
         let bytes = free.saturating_sub(mib << 20).to_string();
         run("fallocate", &["-l", &bytes, &self.ballast().to_string_lossy()])
     }
 
-    /// Deletes the file that [`fill_but`](Self::fill_but) has created.
+    /// Deletes the file that [`fill_leaving_mib`](Self::fill_leaving_mib) has created.
     ///
     /// # Errors
     /// Fails if that file does not exist.
-    pub fn make_room(&self) -> anyhow::Result<()> {
+    pub fn free_space(&self) -> anyhow::Result<()> {
         Ok(std::fs::remove_file(self.ballast())?)
     }
 
@@ -262,6 +265,6 @@ impl Drop for Disk {
     fn drop(&mut self) {
         let _ = self.unmount();
         let _ = std::fs::remove_file(&self.image);
-        let _ = std::fs::remove_file(self.kept());
+        let _ = std::fs::remove_file(self.snapshot_path());
     }
 }

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 /// A small random number generator (xorshift64*), so that a seed fully determines a round.
 #[derive(Debug)]
-pub struct Noise(u64);
+pub struct FuzzRng(u64);
 
-impl Noise {
+impl FuzzRng {
     /// Creates a generator from a seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
@@ -56,7 +56,7 @@ impl Noise {
 }
 
 /// Runs `round` repeatedly, each time with a new seed, until the time is up.
-pub fn fuzz(name: &str, mut round: impl FnMut(&mut Noise)) {
+pub fn fuzz(name: &str, mut round: impl FnMut(&mut FuzzRng)) {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let clock = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let mut seed = number("FUZZ_SEED")
@@ -64,9 +64,9 @@ pub fn fuzz(name: &str, mut round: impl FnMut(&mut Noise)) {
     let end = Instant::now() + Duration::from_secs(number("FUZZ_SECONDS").unwrap_or(1));
     let mut rounds = 0u64;
     while rounds == 0 || Instant::now() < end {
-        let told = TellSeed(seed);
-        round(&mut Noise::new(seed));
-        std::mem::forget(told);
+        let printer = SeedPrinter(seed);
+        round(&mut FuzzRng::new(seed));
+        std::mem::forget(printer);
         seed = seed.wrapping_add(1);
         rounds += 1;
     }
@@ -74,9 +74,9 @@ pub fn fuzz(name: &str, mut round: impl FnMut(&mut Noise)) {
 }
 
 /// Prints the seed of the round when a test panics.
-struct TellSeed(u64);
+struct SeedPrinter(u64);
 
-impl Drop for TellSeed {
+impl Drop for SeedPrinter {
     fn drop(&mut self) {
         eprintln!("replay with FUZZ_SEED={}", self.0);
     }
@@ -84,36 +84,36 @@ impl Drop for TellSeed {
 
 /// Returns `good` with random corruption: bytes are changed, deleted, inserted or duplicated, or a suffix of `other` is appended.
 /// Sometimes nothing is changed.
-pub fn damaged(noise: &mut Noise, good: &[u8], other: &[u8]) -> Vec<u8> {
+pub fn mutate(rng: &mut FuzzRng, good: &[u8], other: &[u8]) -> Vec<u8> {
     let mut bytes = good.to_vec();
-    for _ in 0..noise.below(5) {
-        let at = noise.below(bytes.len());
-        let end = (at + 1 + noise.below(6)).min(bytes.len());
-        match noise.below(8) {
+    for _ in 0..rng.below(5) {
+        let at = rng.below(bytes.len());
+        let end = (at + 1 + rng.below(6)).min(bytes.len());
+        match rng.below(8) {
             0 => bytes.truncate(at),
-            1 if !bytes.is_empty() => bytes[at] = noise.any().to_le_bytes()[0],
-            2 if !bytes.is_empty() => bytes[at] ^= 1 << noise.below(8),
+            1 if !bytes.is_empty() => bytes[at] = rng.any().to_le_bytes()[0],
+            2 if !bytes.is_empty() => bytes[at] ^= 1 << rng.below(8),
             // Boundary values are the most likely to break counts and lengths.
-            3 if !bytes.is_empty() => bytes[at..end].fill(*noise.pick(&[0, 1, 0x7f, 0x80, 0xff])),
+            3 if !bytes.is_empty() => bytes[at..end].fill(*rng.pick(&[0, 1, 0x7f, 0x80, 0xff])),
             4 => {
-                let new = noise.number().to_le_bytes();
-                drop(bytes.splice(at..at, new[..1 + noise.below(8)].iter().copied()));
+                let new = rng.number().to_le_bytes();
+                drop(bytes.splice(at..at, new[..1 + rng.below(8)].iter().copied()));
             }
             5 => drop(bytes.drain(at..end)),
             6 => bytes.extend_from_within(at..end),
-            _ => bytes.extend_from_slice(&other[noise.below(other.len())..]),
+            _ => bytes.extend_from_slice(&other[rng.below(other.len())..]),
         }
     }
     bytes
 }
 
-/// Corrupts text as `damaged` does, and also replaces digits with other digits and number syntax. The result is valid UTF-8.
-pub fn damaged_text(noise: &mut Noise, good: &str, other: &str) -> String {
-    let mut bytes = damaged(noise, good.as_bytes(), other.as_bytes());
-    for _ in 0..noise.below(3) {
+/// Corrupts text as `mutate` does, and also replaces digits with other digits and number syntax. The result is valid UTF-8.
+pub fn mutate_text(rng: &mut FuzzRng, good: &str, other: &str) -> String {
+    let mut bytes = mutate(rng, good.as_bytes(), other.as_bytes());
+    for _ in 0..rng.below(3) {
         let digits: Vec<usize> = (0..bytes.len()).filter(|&at| bytes[at].is_ascii_digit()).collect();
         if !digits.is_empty() {
-            bytes[*noise.pick(&digits)] = *noise.pick(b"0123456789-+.eE \"");
+            bytes[*rng.pick(&digits)] = *rng.pick(b"0123456789-+.eE \"");
         }
     }
     String::from_utf8_lossy(&bytes).into_owned()
@@ -123,13 +123,13 @@ pub fn damaged_text(noise: &mut Noise, good: &str, other: &str) -> String {
 ///
 /// # Panics
 /// Panics if it allocates more.
-pub fn within<T>(bytes_max: usize, work: impl FnOnce() -> T) -> T {
-    let mut done = None;
-    let used = allocation_counter::measure(|| done = Some(work()));
+pub fn with_memory_limit<T>(bytes_max: usize, work: impl FnOnce() -> T) -> T {
+    let mut result = None;
+    let used = allocation_counter::measure(|| result = Some(work()));
     assert!(used.bytes_max <= bytes_max as u64, "{} bytes allocated, {bytes_max} allowed", used.bytes_max);
-    match done {
-        Some(done) => done,
-        None => unreachable!("measuring runs what is measured"),
+    match result {
+        Some(result) => result,
+        None => unreachable!("`measure` always calls its closure"),
     }
 }
 
@@ -138,16 +138,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn within_panics_when_allocation_exceeds_the_limit() {
-        assert_eq!(within(1100, || vec![7u8; 1000]).len(), 1000);
-        assert!(std::panic::catch_unwind(|| within(900, || vec![7u8; 1000])).is_err());
+    fn exceeding_the_memory_limit_panics() {
+        assert_eq!(with_memory_limit(1100, || vec![7u8; 1000]).len(), 1000);
+        assert!(std::panic::catch_unwind(|| with_memory_limit(900, || vec![7u8; 1000])).is_err());
     }
 
     #[test]
     fn same_seed_reproduces_the_same_corruption() {
         let round = |seed| {
-            let mut noise = Noise::new(seed);
-            damaged(&mut noise, b"something good", b"or other")
+            let mut rng = FuzzRng::new(seed);
+            mutate(&mut rng, b"something good", b"or other")
         };
         assert!((0..100).all(|seed| round(seed) == round(seed)));
         assert!((0..100).any(|seed| round(seed) != b"something good"));

@@ -4,12 +4,12 @@ use crate::check;
 use crate::history::{Kind, Op, OpId, Outcome};
 use crate::host::{GRPC_PORT, name};
 use crate::links::CLIENTS;
-use crate::oracle::{op_of_bytes, payload};
+use crate::oracle::{payload, writer_of_bytes};
 use crate::resp::{Connections, Reply};
-use crate::scenario::{pick, stream};
+use crate::scenario::{pick, rng_stream};
 use crate::shared::{Phase, Shared, Volume};
+use crate::sockets;
 use crate::trace;
-use crate::wire;
 use annulus_node::net::{self, Connector};
 use annulus_proto::v1::key_value_client::KeyValueClient;
 use annulus_proto::v1::{DeleteRequest, GetRequest, PutRequest, Quorum};
@@ -33,15 +33,15 @@ pub struct Client {
     grpc: BTreeMap<usize, KeyValueClient<Channel>>,
     resp: Connections,
     /// The context of the last read of each key, for the next put.
-    known: BTreeMap<Bytes, Context>,
+    last_context: BTreeMap<Bytes, Context>,
 }
 
 /// A request to send.
-struct Ask {
-    slot: usize,
+struct Request {
+    node: usize,
     kind: Kind,
     key: Bytes,
-    given: Option<Context>,
+    sent_context: Option<Context>,
     strict: bool,
     over_resp: bool,
 }
@@ -52,33 +52,40 @@ impl Client {
     pub fn new(shared: &Arc<Shared>, number: u64) -> Self {
         Self {
             resp: Connections::new(shared),
-            connector: wire::connector(shared, CLIENTS),
-            rng: stream(shared.scenario.seed, 100 + number),
+            connector: sockets::connector(shared, CLIENTS),
+            rng: rng_stream(shared.scenario.seed, 100 + number),
             shared: shared.clone(),
             grpc: BTreeMap::new(),
-            known: BTreeMap::new(),
+            last_context: BTreeMap::new(),
         }
     }
 
     /// Sends requests until the chaos phase ends.
-    pub async fn work(mut self) {
+    pub async fn run(mut self) {
         while self.shared.phase() == Phase::Chaos {
-            let ask = self.choose();
-            self.carry_out(ask).await;
-            let pause = self.shared.scenario.think_max.mul_f64(self.rng.random::<f64>());
-            tokio::time::sleep(pause).await;
+            let request = self.choose_request();
+            self.execute(request).await;
+            let think_time = self.shared.scenario.think_time_max.mul_f64(self.rng.random::<f64>());
+            tokio::time::sleep(think_time).await;
         }
     }
 
     /// Reads a key from all its replicas, with a limited number of retries.
-    pub async fn read_fully(&mut self, key: &Bytes, slots: &[usize]) -> Option<OpId> {
+    pub async fn read_from_all_replicas(&mut self, key: &Bytes, nodes: &[usize]) -> Option<OpId> {
         for _ in 0..20 {
-            let slot = *pick(&mut self.rng, slots);
-            let ask = Ask { slot, kind: Kind::Get, key: key.clone(), given: None, strict: true, over_resp: false };
-            let replicas = u32::from(self.shared.wanted.lock().quorums.n);
-            let id = self.begin(&ask);
-            let outcome = self.over_grpc(id, &ask, replicas).await;
-            self.end(id, outcome);
+            let node = *pick(&mut self.rng, nodes);
+            let request = Request {
+                node,
+                kind: Kind::Get,
+                key: key.clone(),
+                sent_context: None,
+                strict: true,
+                over_resp: false,
+            };
+            let replicas = u32::from(self.shared.desired.lock().quorums.n);
+            let id = self.record_start(&request);
+            let outcome = self.send_grpc(id, &request, replicas).await;
+            self.record_end(id, outcome);
             if matches!(self.shared.history.lock()[id.0 as usize].outcome, Outcome::Read { .. }) {
                 return Some(id);
             }
@@ -88,84 +95,89 @@ impl Client {
     }
 
     /// Sends one strict request to a node.
-    pub async fn request(&mut self, slot: usize, kind: Kind, key: &Bytes, given: Option<Context>) -> Outcome {
-        let ask = Ask { slot, kind, key: key.clone(), given, strict: true, over_resp: false };
-        let id = self.begin(&ask);
-        let outcome = self.over_grpc(id, &ask, 0).await;
-        self.end(id, outcome.clone());
+    pub async fn request(
+        &mut self,
+        node: usize,
+        kind: Kind,
+        key: &Bytes,
+        sent_context: Option<Context>,
+    ) -> Outcome {
+        let request = Request { node, kind, key: key.clone(), sent_context, strict: true, over_resp: false };
+        let id = self.record_start(&request);
+        let outcome = self.send_grpc(id, &request, 0).await;
+        self.record_end(id, outcome.clone());
         outcome
     }
 
-    /// Writes a new key through one node. Returns the slot that coordinated the write, and the write's timestamp.
-    pub async fn write_once(&mut self, key: &Bytes, slot: usize) -> Option<(usize, u64)> {
-        let mut client = self.grpc_client(slot).await?;
-        let request =
-            PutRequest { key: key.clone(), value: Bytes::from_static(b"probe"), ..PutRequest::default() };
-        let answer =
-            tokio::time::timeout(self.shared.scenario.client_timeout, client.put(request)).await.ok()?.ok()?;
-        let answer = answer.into_inner();
-        let (actor, _) = Context::decode(&answer.context).ok()?.iter().last()?;
-        let slots = self.shared.slots.lock();
+    /// Writes a new key through one node. Returns the node that coordinated the write, and the write's timestamp.
+    pub async fn write_probe(&mut self, key: &Bytes, node: usize) -> Option<(usize, u64)> {
+        let mut client = self.grpc_client(node).await?;
+        let put = PutRequest { key: key.clone(), value: Bytes::from_static(b"probe"), ..PutRequest::default() };
+        let response =
+            tokio::time::timeout(self.shared.scenario.client_timeout, client.put(put)).await.ok()?.ok()?;
+        let response = response.into_inner();
+        let (actor, _) = Context::decode(&response.context).ok()?.iter().last()?;
+        let pods = self.shared.pods.lock();
         let is_actor = |volume: &Volume| volume.incarnation.as_u64_pair().1 == actor.incarnation;
-        let coordinator = slots.iter().position(|slot| slot.volume.as_ref().is_some_and(is_actor))?;
-        Some((coordinator, answer.timestamp))
+        let coordinator = pods.iter().position(|pod| pod.volume.as_ref().is_some_and(is_actor))?;
+        Some((coordinator, response.timestamp))
     }
 
-    fn choose(&mut self) -> Ask {
-        let members = self.shared.wanted_slots();
-        let mut slot = *pick(&mut self.rng, &members);
+    fn choose_request(&mut self) -> Request {
+        let nodes = self.shared.desired_nodes();
+        let mut node = *pick(&mut self.rng, &nodes);
         let number = self.rng.random_range(0..self.shared.scenario.keys);
         let key = Bytes::from(format!("k{number}"));
-        let known = self.known.get(&key).cloned();
-        let (kind, given) = match self.rng.random_range(0..100) {
+        let last_context = self.last_context.get(&key).cloned();
+        let (kind, sent_context) = match self.rng.random_range(0..100) {
             0..35 => (Kind::Get, None),
             // A put without a context adds a sibling. Such puts are rare, so that siblings do not pile up.
             35..43 => (Kind::Put, Some(Context::default())),
-            43..70 => (Kind::Put, Some(known.unwrap_or_default())),
+            43..70 => (Kind::Put, Some(last_context.unwrap_or_default())),
             70..85 => (Kind::Overwrite, None),
-            85..95 => (Kind::Delete, known.filter(|context| !context.is_empty())),
+            85..95 => (Kind::Delete, last_context.filter(|context| !context.is_empty())),
             _ => (Kind::Delete, None),
         };
-        if kind == Kind::Get && self.shared.scenario.knows_ring && number.is_multiple_of(2) {
+        if kind == Kind::Get && self.shared.scenario.ring_aware_clients && number.is_multiple_of(2) {
             // The first replica can serve the read locally, while other nodes coordinate writes.
-            slot = self.shared.first_holder(&key).unwrap_or(slot);
+            node = self.shared.first_replica(&key).unwrap_or(node);
         }
-        let over_resp = given.is_none() && self.rng.random_bool(0.3);
+        let over_resp = sent_context.is_none() && self.rng.random_bool(0.3);
         let strict = !over_resp && self.rng.random_bool(0.5);
-        Ask { slot, kind, key, given, strict, over_resp }
+        Request { node, kind, key, sent_context, strict, over_resp }
     }
 
-    async fn carry_out(&mut self, ask: Ask) {
-        let id = self.begin(&ask);
-        let outcome = match ask.over_resp {
-            true => self.over_resp(id, &ask).await,
-            false => self.over_grpc(id, &ask, 0).await,
+    async fn execute(&mut self, request: Request) {
+        let id = self.record_start(&request);
+        let outcome = match request.over_resp {
+            true => self.send_resp(id, &request).await,
+            false => self.send_grpc(id, &request, 0).await,
         };
         if let Outcome::Read { context: Some(context), .. } = &outcome {
-            self.known.insert(ask.key.clone(), context.clone());
+            self.last_context.insert(request.key.clone(), context.clone());
         }
-        if ask.kind != Kind::Get {
-            self.known.remove(&ask.key);
+        if request.kind != Kind::Get {
+            self.last_context.remove(&request.key);
         }
-        self.end(id, outcome);
+        self.record_end(id, outcome);
     }
 
-    fn begin(&self, ask: &Ask) -> OpId {
+    fn record_start(&self, request: &Request) -> OpId {
         let disks_lost = self.shared.disks_lost.load(Ordering::Relaxed);
-        self.shared.begin(|id, began| Op {
+        self.shared.start_op(|id, started| Op {
             id,
-            kind: ask.kind,
-            key: ask.key.clone(),
-            given: ask.given.clone(),
-            strict: ask.strict || !self.shared.scenario.quorums.sloppy,
-            began,
+            kind: request.kind,
+            key: request.key.clone(),
+            sent_context: request.sent_context.clone(),
+            strict: request.strict || !self.shared.scenario.quorums.sloppy,
+            started,
             ended: None,
             outcome: Outcome::Unknown,
             disks_lost,
         })
     }
 
-    fn end(&self, id: OpId, outcome: Outcome) {
+    fn record_end(&self, id: OpId, outcome: Outcome) {
         let op = {
             let mut history = self.shared.history.lock();
             let op = &mut history[id.0 as usize];
@@ -173,74 +185,74 @@ impl Client {
             op.outcome = outcome;
             op.clone()
         };
-        self.shared.trace.note(b'o', u64::from(id.0), format!("{:?}", op.outcome).as_bytes());
-        check::answered(&self.shared, &op);
+        self.shared.trace.record_event(b'o', u64::from(id.0), format!("{:?}", op.outcome).as_bytes());
+        check::reply(&self.shared, &op);
     }
 
-    async fn over_grpc(&mut self, id: OpId, ask: &Ask, replicas: u32) -> Outcome {
-        let Some(mut client) = self.grpc_client(ask.slot).await else {
+    async fn send_grpc(&mut self, id: OpId, request: &Request, replicas: u32) -> Outcome {
+        let Some(mut client) = self.grpc_client(request.node).await else {
             return Outcome::Failed(String::from("no connection"));
         };
-        let quorum = Some(Quorum { replicas, strict: ask.strict });
-        let key = ask.key.clone();
-        let context = ask.given.as_ref().map(Context::encode).unwrap_or_default();
-        let filling = self.rng.random_range(0..64);
-        let answer = tokio::time::timeout(self.shared.scenario.client_timeout, async {
-            match ask.kind {
-                Kind::Get => client.get(GetRequest { key, quorum }).await.map(|got| {
-                    let got = got.into_inner();
-                    let values = got.siblings.iter().map(|sibling| op_of_bytes(&sibling.value)).collect();
-                    Outcome::Read { values, context: Context::decode(&got.context).ok() }
+        let quorum = Some(Quorum { replicas, strict: request.strict });
+        let key = request.key.clone();
+        let context = request.sent_context.as_ref().map(Context::encode).unwrap_or_default();
+        let padding = self.rng.random_range(0..64);
+        let response = tokio::time::timeout(self.shared.scenario.client_timeout, async {
+            match request.kind {
+                Kind::Get => client.get(GetRequest { key, quorum }).await.map(|response| {
+                    let response = response.into_inner();
+                    let values = response.siblings.iter().map(|sibling| writer_of_bytes(&sibling.value)).collect();
+                    Outcome::Read { values, context: Context::decode(&response.context).ok() }
                 }),
                 Kind::Put | Kind::Overwrite => {
-                    let value = payload(id, filling);
-                    let overwrite = ask.kind == Kind::Overwrite;
-                    let request = PutRequest { key, value, context, quorum, overwrite, ..PutRequest::default() };
-                    client.put(request).await.map(|_| Outcome::Written)
+                    let value = payload(id, padding);
+                    let overwrite = request.kind == Kind::Overwrite;
+                    let put = PutRequest { key, value, context, quorum, overwrite, ..PutRequest::default() };
+                    client.put(put).await.map(|_| Outcome::Written)
                 }
                 Kind::Delete => {
                     client.delete(DeleteRequest { key, context, quorum }).await.map(|_| Outcome::Written)
                 }
             }
         });
-        match answer.await {
+        match response.await {
             Ok(Ok(outcome)) => outcome,
             Ok(Err(status)) => {
                 if status.code() != tonic::Code::Unavailable || status.message().contains("transport") {
-                    self.grpc.remove(&ask.slot);
+                    self.grpc.remove(&request.node);
                 }
                 Outcome::Failed(status.message().to_owned())
             }
             Err(_) => {
-                self.grpc.remove(&ask.slot);
+                self.grpc.remove(&request.node);
                 Outcome::Unknown
             }
         }
     }
 
-    async fn grpc_client(&mut self, slot: usize) -> Option<KeyValueClient<Channel>> {
-        if let Some(client) = self.grpc.get(&slot) {
+    async fn grpc_client(&mut self, node: usize) -> Option<KeyValueClient<Channel>> {
+        if let Some(client) = self.grpc.get(&node) {
             return Some(client.clone());
         }
-        let address = format!("{}:{GRPC_PORT}", name(slot));
+        let address = format!("{}:{GRPC_PORT}", name(node));
         let channel = net::channel(&self.connector, &address, CONNECT_TIMEOUT).await.ok()?;
         let client = KeyValueClient::new(channel);
-        self.grpc.insert(slot, client.clone());
+        self.grpc.insert(node, client.clone());
         Some(client)
     }
 
-    async fn over_resp(&mut self, id: OpId, ask: &Ask) -> Outcome {
+    async fn send_resp(&mut self, id: OpId, request: &Request) -> Outcome {
         let value = payload(id, self.rng.random_range(0..64));
-        let words: &[&[u8]] = match ask.kind {
-            Kind::Get => &[b"GET", &ask.key],
-            Kind::Put | Kind::Overwrite => &[b"SET", &ask.key, &value],
-            Kind::Delete => &[b"DEL", &ask.key],
+        let arguments: &[&[u8]] = match request.kind {
+            Kind::Get => &[b"GET", &request.key],
+            Kind::Put | Kind::Overwrite => &[b"SET", &request.key, &value],
+            Kind::Delete => &[b"DEL", &request.key],
         };
-        match self.resp.call(ask.slot, words).await {
+        match self.resp.call(request.node, arguments).await {
             Some(Reply::Error(error)) => Outcome::Failed(error),
-            Some(reply) if ask.kind == Kind::Get => {
+            Some(reply) if request.kind == Kind::Get => {
                 let values = match reply {
-                    Reply::Bulk(Some(value)) => vec![op_of_bytes(&value)],
+                    Reply::Bulk(Some(value)) => vec![writer_of_bytes(&value)],
                     _ => Vec::new(),
                 };
                 Outcome::Read { values, context: None }

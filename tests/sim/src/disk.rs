@@ -4,7 +4,7 @@
 //! created, which is durable only after its directory is synced too. A process crash preserves all written data. A power loss
 //! discards the unsynced commits, except for a prefix of them.
 
-use annulus_node::storage::{Change, DiskSpace, Engine, EngineError, Page, ScanRange, Space, Spaces};
+use annulus_node::storage::{Change, DiskSpace, Engine, EngineError, Keyspace, MemoryKeyspaces, Page, ScanRange};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -28,31 +28,31 @@ pub struct Disk {
 
 struct State {
     /// The data that the engine reads.
-    written: Spaces,
+    written: MemoryKeyspaces,
     /// The data that survives a power loss.
-    synced: Spaces,
+    synced: MemoryKeyspaces,
     /// Commits that were written and not synced, oldest first.
     unsynced: Vec<Vec<Change>>,
     segment_commits: usize,
     /// Whether the directory entry of the current segment is durable.
-    segment_named: bool,
+    is_segment_linked: bool,
     space: DiskSpace,
     failures_left: u32,
     /// Whether failing commits are written despite the error.
-    failures_write: bool,
-    habits: Habits,
+    failed_commits_are_written: bool,
+    sync_policy: SyncPolicy,
 }
 
 /// Which syncs the engine performs. A correct engine performs all of them.
 #[derive(Clone, Copy, Debug)]
-pub struct Habits {
+pub struct SyncPolicy {
     /// Whether a commit is synced before it returns.
     pub syncs: bool,
     /// Whether the directory is synced after a file is created in it.
     pub syncs_directory: bool,
 }
 
-impl Default for Habits {
+impl Default for SyncPolicy {
     fn default() -> Self {
         Self { syncs: true, syncs_directory: true }
     }
@@ -61,32 +61,33 @@ impl Default for Habits {
 impl Disk {
     /// Creates an empty disk, on which a read that misses the node's caches takes up to `read_time_max`.
     #[must_use]
-    pub fn new(habits: Habits, read_time_max: Duration, on_commit: OnCommit) -> Arc<Self> {
+    pub fn new(sync_policy: SyncPolicy, read_time_max: Duration, on_commit: OnCommit) -> Arc<Self> {
         let space = DiskSpace { bytes_free: 1 << 40, bytes_total: 1 << 40 };
         let state = State {
-            written: Spaces::default(),
-            synced: Spaces::default(),
+            written: MemoryKeyspaces::default(),
+            synced: MemoryKeyspaces::default(),
             unsynced: Vec::new(),
             segment_commits: 0,
-            segment_named: true,
+            is_segment_linked: true,
             space,
             failures_left: 0,
-            failures_write: false,
-            habits,
+            failed_commits_are_written: false,
+            sync_policy,
         };
         Arc::new(Self { state: Mutex::new(state), on_commit, read_time_max, reads: AtomicU64::new(0) })
     }
 
-    /// Simulates a power loss, which at most the first `kept` unsynced commits survive.
-    pub fn lose_power(&self, kept: usize) {
+    /// Simulates a power loss, which at most the first `surviving_commits` unsynced commits survive.
+    pub fn lose_power(&self, surviving_commits: usize) {
         let mut state = self.state.lock();
-        let kept = if state.segment_named { kept.min(state.unsynced.len()) } else { 0 };
-        let survivors: Vec<Vec<Change>> = state.unsynced.drain(..).take(kept).collect();
-        for changes in &survivors {
+        let surviving_commits =
+            if state.is_segment_linked { surviving_commits.min(state.unsynced.len()) } else { 0 };
+        let surviving: Vec<Vec<Change>> = state.unsynced.drain(..).take(surviving_commits).collect();
+        for changes in &surviving {
             state.synced.apply(changes);
         }
         state.written = state.synced.clone();
-        state.segment_named = true;
+        state.is_segment_linked = true;
         state.segment_commits = 0;
     }
 
@@ -94,23 +95,23 @@ impl Disk {
     pub fn fail_commits(&self, commits: u32, written: bool) {
         let mut state = self.state.lock();
         state.failures_left = commits;
-        state.failures_write = written;
+        state.failed_commits_are_written = written;
     }
 
     /// Sets the free space that the disk reports.
-    pub fn set_free(&self, bytes_free: u64) {
+    pub fn set_free_bytes(&self, bytes_free: u64) {
         self.state.lock().space.bytes_free = bytes_free;
     }
 
     /// Returns the value that would survive a power loss.
     #[must_use]
-    pub fn synced(&self, space: Space, key: &[u8]) -> Option<Bytes> {
+    pub fn synced(&self, space: Keyspace, key: &[u8]) -> Option<Bytes> {
         self.state.lock().synced.of(space).get(key).cloned()
     }
 
     /// Returns the synced values of all keys that consist of any `prefix_bytes` bytes followed by `key`.
     #[must_use]
-    pub fn synced_under(&self, space: Space, prefix_bytes: usize, key: &[u8]) -> Vec<Bytes> {
+    pub fn synced_with_suffix(&self, space: Keyspace, prefix_bytes: usize, key: &[u8]) -> Vec<Bytes> {
         let state = self.state.lock();
         let all = state.synced.of(space).iter();
         all.filter(|(stored, _)| stored.get(prefix_bytes..) == Some(key)).map(|(_, value)| value.clone()).collect()
@@ -118,7 +119,7 @@ impl Disk {
 
     /// Returns the number of keys in a keyspace that would survive a power loss.
     #[must_use]
-    pub fn synced_len(&self, space: Space) -> usize {
+    pub fn synced_len(&self, space: Keyspace) -> usize {
         self.state.lock().synced.of(space).len()
     }
 }
@@ -127,12 +128,12 @@ impl State {
     fn append(&mut self, changes: &[Change]) {
         if self.segment_commits == SEGMENT_COMMITS {
             self.segment_commits = 0;
-            self.segment_named = self.habits.syncs_directory;
+            self.is_segment_linked = self.sync_policy.syncs_directory;
         }
         self.segment_commits += 1;
         self.written.apply(changes);
         self.unsynced.push(changes.to_vec());
-        if self.habits.syncs && self.segment_named {
+        if self.sync_policy.syncs && self.is_segment_linked {
             for changes in std::mem::take(&mut self.unsynced) {
                 self.synced.apply(&changes);
             }
@@ -147,7 +148,7 @@ impl Engine for Disk {
         Some(self.read_time_max * thirds as u32 / 3)
     }
 
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+    fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         Ok(self.state.lock().written.of(space).get(key).cloned())
     }
 
@@ -157,7 +158,7 @@ impl Engine for Disk {
         if fails {
             state.failures_left -= 1;
         }
-        if !fails || state.failures_write {
+        if !fails || state.failed_commits_are_written {
             state.append(changes);
             (self.on_commit)(changes);
         }
@@ -166,7 +167,7 @@ impl Engine for Disk {
 
     fn scan(
         &self,
-        space: Space,
+        space: Keyspace,
         range: &ScanRange,
         items_max: usize,
         bytes_max: usize,
@@ -185,35 +186,41 @@ mod tests {
 
     fn put(key: usize) -> [Change; 1] {
         let key = Bytes::from(key.to_string());
-        [Change::Put { space: Space::Data, value: key.clone(), key }]
+        [Change::Put { space: Keyspace::Data, value: key.clone(), key }]
     }
 
-    fn keys_after_power_loss(habits: Habits, commits: usize, kept: usize) -> usize {
-        let disk = Disk::new(habits, Duration::ZERO, Arc::new(|_: &[Change]| {}));
+    fn keys_after_power_loss(sync_policy: SyncPolicy, commits: usize, surviving_commits: usize) -> usize {
+        let disk = Disk::new(sync_policy, Duration::ZERO, Arc::new(|_: &[Change]| {}));
         for key in 0..commits {
             disk.commit(&put(key)).unwrap();
         }
-        assert_eq!(disk.scan(Space::Data, &ScanRange::everything(), 1000, 1 << 20).unwrap().items.len(), commits);
-        disk.lose_power(kept);
-        assert_eq!(disk.synced_len(Space::Data), disk.state.lock().written.of(Space::Data).len());
-        disk.synced_len(Space::Data)
+        assert_eq!(
+            disk.scan(Keyspace::Data, &ScanRange::everything(), 1000, 1 << 20).unwrap().items.len(),
+            commits
+        );
+        disk.lose_power(surviving_commits);
+        assert_eq!(disk.synced_len(Keyspace::Data), disk.state.lock().written.of(Keyspace::Data).len());
+        disk.synced_len(Keyspace::Data)
     }
 
     #[test]
     fn power_loss_discards_only_unsynced_commits() {
-        assert_eq!(keys_after_power_loss(Habits::default(), 100, 0), 100);
-        assert_eq!(keys_after_power_loss(Habits { syncs: false, ..Habits::default() }, 10, 3), 3);
-        assert_eq!(keys_after_power_loss(Habits { syncs_directory: false, ..Habits::default() }, 100, 50), 64);
+        assert_eq!(keys_after_power_loss(SyncPolicy::default(), 100, 0), 100);
+        assert_eq!(keys_after_power_loss(SyncPolicy { syncs: false, ..SyncPolicy::default() }, 10, 3), 3);
+        assert_eq!(
+            keys_after_power_loss(SyncPolicy { syncs_directory: false, ..SyncPolicy::default() }, 100, 50),
+            64
+        );
     }
 
     #[test]
     fn a_failed_commit_may_have_been_written() {
-        let disk = Disk::new(Habits::default(), Duration::ZERO, Arc::new(|_: &[Change]| {}));
+        let disk = Disk::new(SyncPolicy::default(), Duration::ZERO, Arc::new(|_: &[Change]| {}));
         disk.fail_commits(1, false);
         assert!(disk.commit(&put(1)).is_err());
         disk.fail_commits(1, true);
         assert!(disk.commit(&put(2)).is_err());
         assert!(disk.commit(&put(3)).is_ok());
-        assert_eq!([b"1", b"2", b"3"].map(|key| disk.synced(Space::Data, key).is_some()), [false, true, true]);
+        assert_eq!([b"1", b"2", b"3"].map(|key| disk.synced(Keyspace::Data, key).is_some()), [false, true, true]);
     }
 }

@@ -49,11 +49,11 @@ pub struct Op {
     /// The key.
     pub key: Bytes,
     /// The context sent with a write.
-    pub given: Option<Context>,
+    pub sent_context: Option<Context>,
     /// Whether fallbacks are excluded from the quorum.
     pub strict: bool,
     /// When it started.
-    pub began: Duration,
+    pub started: Duration,
     /// When it completed.
     pub ended: Option<Duration>,
     /// Its outcome.

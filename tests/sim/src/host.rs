@@ -2,7 +2,7 @@
 
 use crate::scenario::Scenario;
 use crate::shared::Shared;
-use crate::wire;
+use crate::sockets;
 use annulus_node::config::Limits;
 use annulus_node::node::{self, Identity, Listeners, Resources};
 use annulus_node::storage::{ActorIds, Committer, Engine};
@@ -18,23 +18,23 @@ pub const GRPC_PORT: u16 = 7379;
 pub const PEER_PORT: u16 = 7400;
 /// Number of version vector entries above which an object's entries are garbage-collected. It is low, because a run is too short
 /// to accumulate many.
-pub const NOTES_MAX: usize = 2;
+pub const VECTOR_ENTRIES_MAX: usize = 2;
 
-/// Host name of a slot.
+/// Host name of a node.
 #[must_use]
-pub fn name(slot: usize) -> String {
-    format!("n-{slot}")
+pub fn name(node: usize) -> String {
+    format!("n-{node}")
 }
 
-/// Runs the node of a slot until it is shut down or its host crashes. A node also exits if its storage fails, and is then
+/// Runs a node until it is shut down or its host crashes. A node also exits if its storage fails, and is then
 /// restarted.
-pub async fn run(shared: Arc<Shared>, slot: usize) {
-    let volume = shared.volume_at_start(slot);
+pub async fn run(shared: Arc<Shared>, node: usize) {
+    let volume = shared.volume_for_start(node);
     let shutdown = CancellationToken::new();
     {
-        let mut slots = shared.slots.lock();
-        slots[slot].shutdown = Some(shutdown.clone());
-        slots[slot].starts += 1;
+        let mut pods = shared.pods.lock();
+        pods[node].shutdown = Some(shutdown.clone());
+        pods[node].starts += 1;
     }
     let engine: Arc<dyn Engine> = volume.disk.clone();
     let limits = limits(&shared.scenario);
@@ -50,26 +50,26 @@ pub async fn run(shared: Arc<Shared>, slot: usize) {
         Ok(actor_ids) => actor_ids,
         Err(error) => {
             // Like the real process, exit and get restarted.
-            shared.trace.say(|| format!("{} cannot start: {error}", name(slot)));
+            shared.trace.log(|| format!("{} cannot start: {error}", name(node)));
             return;
         }
     };
     let wall = {
         let shared = shared.clone();
-        Arc::new(move || Duration::from_millis(shared.wall_ms(slot)))
+        Arc::new(move || Duration::from_millis(shared.wall_ms(node)))
     };
     let resources = Resources { engine, committer, overlays, actor_ids, wall, tls: None };
-    let identity = Identity { cluster: shared.cluster, incarnation: volume.incarnation, name: name(slot) };
+    let identity = Identity { cluster: shared.cluster, incarnation: volume.incarnation, name: name(node) };
     let listeners = Listeners {
-        resp: wire::incoming(&shared, slot, RESP_PORT),
-        grpc: wire::incoming(&shared, slot, GRPC_PORT),
-        peer: wire::incoming(&shared, slot, PEER_PORT),
+        resp: sockets::incoming(&shared, node, RESP_PORT),
+        grpc: sockets::incoming(&shared, node, GRPC_PORT),
+        peer: sockets::incoming(&shared, node, PEER_PORT),
         // The web UI and the metrics endpoint are tested elsewhere.
         http: Box::pin(futures::stream::pending()),
     };
-    let connector = wire::connector(&shared, slot);
-    let ended = node::run(identity, limits, listeners, connector, resources, None, shutdown).await;
-    shared.trace.say(|| format!("{} has ended: {ended:?}", name(slot)));
+    let connector = sockets::connector(&shared, node);
+    let exit = node::run(identity, limits, listeners, connector, resources, None, shutdown).await;
+    shared.trace.log(|| format!("{} has ended: {exit:?}", name(node)));
 }
 
 fn limits(scenario: &Scenario) -> Limits {
@@ -80,7 +80,7 @@ fn limits(scenario: &Scenario) -> Limits {
         disk_reserve_bytes: 1 << 20,
         hint_pause: scenario.hint_pause,
         collect_pause: scenario.collect_pause,
-        notes_max: NOTES_MAX,
+        notes_max: VECTOR_ENTRIES_MAX,
         ..Limits::default()
     }
 }

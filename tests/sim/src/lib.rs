@@ -4,18 +4,17 @@
 //! ring changes. The nodes run the production code in one thread, on simulated sockets and disks. The same seed reproduces a run
 //! bit for bit. See this crate's `README.md`.
 
-pub mod alone;
-pub mod answered;
-pub mod atomic;
-pub mod changes;
+pub mod anti_entropy;
 pub mod check;
 pub mod client;
+pub mod copies;
 pub mod disk;
 pub mod fault_injection;
+pub mod freshness;
 pub mod history;
-pub mod holdings;
 pub mod host;
 pub mod links;
+pub mod metadata_size;
 pub mod nemesis;
 pub mod network;
 pub mod operator;
@@ -23,9 +22,10 @@ pub mod oracle;
 pub mod resp;
 pub mod scenario;
 pub mod scheduler;
+pub mod scripted;
 pub mod shared;
-pub mod stories;
+pub mod sockets;
 pub mod trace;
-pub mod weight;
-pub mod wire;
+pub mod transactions;
+pub mod updates;
 pub mod world;

@@ -1,15 +1,15 @@
 //! The links between hosts, and the faults on each. Lifting one fault leaves the others in place.
 
-use crate::scenario::SLOTS;
+use crate::scenario::NODES_MAX;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Host number of the operator. A node's host number is its slot.
-pub const OPERATOR: usize = SLOTS;
+/// Host number of the operator. A node's host number is its ordinal.
+pub const OPERATOR: usize = NODES_MAX;
 /// Host number of the clients.
-pub const CLIENTS: usize = SLOTS + 1;
+pub const CLIENTS: usize = NODES_MAX + 1;
 /// Number of hosts.
-pub const HOSTS: usize = SLOTS + 2;
+pub const HOSTS: usize = NODES_MAX + 2;
 
 /// Identifies a fault.
 pub type FaultId = u32;
@@ -33,7 +33,7 @@ pub struct Links(BTreeMap<(usize, usize), Vec<(FaultId, Effect)>>);
 
 impl Links {
     /// Puts a fault on the links from each of the senders to each of the receivers.
-    pub fn one_way(&mut self, fault: FaultId, effect: Effect, senders: &[usize], receivers: &[usize]) {
+    pub fn add_one_way(&mut self, fault: FaultId, effect: Effect, senders: &[usize], receivers: &[usize]) {
         for &from in senders {
             for &to in receivers.iter().filter(|&&to| to != from) {
                 self.0.entry((from, to)).or_default().push((fault, effect));
@@ -42,13 +42,13 @@ impl Links {
     }
 
     /// Puts a fault on the links between two groups of hosts, in both directions.
-    pub fn between(&mut self, fault: FaultId, effect: Effect, left: &[usize], right: &[usize]) {
-        self.one_way(fault, effect, left, right);
-        self.one_way(fault, effect, right, left);
+    pub fn add_between(&mut self, fault: FaultId, effect: Effect, left: &[usize], right: &[usize]) {
+        self.add_one_way(fault, effect, left, right);
+        self.add_one_way(fault, effect, right, left);
     }
 
     /// Lifts a fault from all links.
-    pub fn lift(&mut self, fault: FaultId) {
+    pub fn remove_fault(&mut self, fault: FaultId) {
         self.0.values_mut().for_each(|faults| faults.retain(|(id, _)| *id != fault));
     }
 

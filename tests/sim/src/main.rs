@@ -1,7 +1,7 @@
 //! `annulus-sim` runs each seed in its own process, so that no state carries over between runs.
 
 use annulus_sim::scenario::Scenario;
-use annulus_sim::stories::Story;
+use annulus_sim::scripted::ScriptedScenario;
 use annulus_sim::world::{self, Outcome};
 use clap::{Parser, Subcommand};
 use rand::SeedableRng;
@@ -10,7 +10,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-mod fleet;
+mod runner;
 
 /// Deterministic simulation of whole Annulus rings.
 #[derive(Parser)]
@@ -27,11 +27,11 @@ enum Command {
         #[arg(long)]
         seed: u64,
         /// Run this scripted scenario instead of random requests and faults.
-        #[arg(long)]
-        story: Option<Story>,
+        #[arg(long = "story", value_name = "STORY")]
+        scripted: Option<ScriptedScenario>,
         /// Print events as they happen.
-        #[arg(long)]
-        talk: bool,
+        #[arg(long = "talk")]
+        verbose: bool,
     },
     /// Enable each deliberate bug in turn, and report the first seed that detects it.
     Planted {
@@ -73,10 +73,10 @@ enum Command {
 
 fn main() {
     let outcome = match Arguments::parse().command {
-        Command::One { seed, story, talk } => one(seed, story, talk),
-        Command::Planted { seeds, only, jobs } => fleet::planted(seeds, &only, jobs),
-        Command::Run { seeds, first, jobs } => fleet::run(first, Some(seeds), None, jobs),
-        Command::Soak { minutes, first, jobs } => fleet::run(first, None, Some(minutes * 60), jobs),
+        Command::One { seed, scripted, verbose } => run_one(seed, scripted, verbose),
+        Command::Planted { seeds, only, jobs } => runner::find_planted_bugs(seeds, &only, jobs),
+        Command::Run { seeds, first, jobs } => runner::run_seeds(first, Some(seeds), None, jobs),
+        Command::Soak { minutes, first, jobs } => runner::run_seeds(first, None, Some(minutes * 60), jobs),
     };
     // Print the error without a backtrace, which would show only this function.
     if let Err(error) = outcome {
@@ -86,7 +86,7 @@ fn main() {
 }
 
 /// Runs a seed, and prints a one-line summary followed by any findings.
-fn one(seed: u64, story: Option<Story>, talk: bool) -> anyhow::Result<()> {
+fn run_one(seed: u64, scripted: Option<ScriptedScenario>, verbose: bool) -> anyhow::Result<()> {
     if let Ok(filter) = std::env::var("RUST_LOG") {
         tracing_subscriber::fmt()
             .with_max_level(tracing_subscriber::filter::LevelFilter::TRACE)
@@ -101,7 +101,7 @@ fn one(seed: u64, story: Option<Story>, talk: bool) -> anyhow::Result<()> {
     // Use a new thread, so that the hash keys of its hash maps are drawn from the seeded generator.
     let outcome = std::thread::Builder::new().name("world".to_owned()).stack_size(16 << 20).spawn(move || {
         let _clock = mad_turmoil::time::SimClocksGuard::init();
-        world::run(story.map_or_else(|| Scenario::of(seed), |story| story.scenario(seed)), talk)
+        world::run(scripted.map_or_else(|| Scenario::from_seed(seed), |scripted| scripted.scenario(seed)), verbose)
     })?;
     let outcome = outcome.join().map_err(|_| anyhow::anyhow!("seed {seed}: the run panicked"))?;
     print(seed, &outcome);
@@ -127,6 +127,6 @@ fn print(seed: u64, outcome: &Outcome) {
         outcome.findings.len(),
     );
     for finding in &outcome.findings {
-        println!("finding {}: {}", finding.checker, finding.what);
+        println!("finding {}: {}", finding.checker, finding.message);
     }
 }

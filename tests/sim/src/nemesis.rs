@@ -3,7 +3,7 @@
 use crate::host;
 use crate::links::{Effect, FaultId, HOSTS, OPERATOR, hosts_below};
 use crate::operator;
-use crate::scenario::{Fault, SLOTS, pick, stream};
+use crate::scenario::{Fault, NODES_MAX, pick, rng_stream};
 use crate::scheduler::{ClockRate, Scheduler};
 use crate::shared::{Phase, Shared};
 use crate::trace;
@@ -19,7 +19,7 @@ use std::time::Duration;
 /// Maximum number of volumes destroyed in a run. A write on two disks is only guaranteed to survive the loss of one.
 const VOLUMES_LOST_MAX: u32 = 1;
 /// Interval between checks for processes that have exited.
-const WATCH_PAUSE: Duration = Duration::from_millis(300);
+const POD_CHECK_INTERVAL: Duration = Duration::from_millis(300);
 const HOUR_MS: i64 = 3_600_000;
 /// Possible offsets of a wall clock from the true time.
 const SKEWS_MS: [i64; 9] = [-HOUR_MS, -2000, -50, 0, 50, 2000, 30_000, HOUR_MS, 30 * 24 * HOUR_MS];
@@ -31,13 +31,13 @@ pub struct Nemesis {
     /// The processes of all hosts.
     pub scheduler: Scheduler,
     next_fault: Duration,
-    next_watch: Duration,
+    next_pod_check: Duration,
     last_id: FaultId,
     /// Active faults, by the time at which they end.
-    ends: BTreeMap<(Duration, FaultId), Cure>,
+    active_faults: BTreeMap<(Duration, FaultId), Recovery>,
     /// Hosts that are deliberately down.
     down: BTreeSet<usize>,
-    /// The hosts in `down` that a story has crashed.
+    /// The hosts in `down` that a scripted scenario has crashed.
     crashed: BTreeSet<usize>,
     /// The node that the next fault is aimed at.
     target: Option<usize>,
@@ -51,7 +51,7 @@ pub struct Nemesis {
 }
 
 /// How to end a fault.
-enum Cure {
+enum Recovery {
     /// Lift it from the links.
     Links,
     /// Lift it from the links and start the host.
@@ -72,7 +72,7 @@ impl Nemesis {
     #[must_use]
     pub fn new(shared: &Arc<Shared>, scheduler: Scheduler) -> Self {
         Self {
-            rng: stream(shared.scenario.seed, 3),
+            rng: rng_stream(shared.scenario.seed, 3),
             shared: shared.clone(),
             scheduler,
             crashed: BTreeSet::new(),
@@ -80,9 +80,9 @@ impl Nemesis {
             paused: BTreeSet::new(),
             last_end: Duration::ZERO,
             next_fault: Duration::ZERO,
-            next_watch: Duration::ZERO,
+            next_pod_check: Duration::ZERO,
             last_id: 0,
-            ends: BTreeMap::new(),
+            active_faults: BTreeMap::new(),
             down: BTreeSet::new(),
             healed: false,
             counts: BTreeMap::new(),
@@ -99,319 +99,324 @@ impl Nemesis {
         if phase >= Phase::Healing && !self.healed {
             self.heal()?;
         }
-        while let Some(first) = self.ends.first_entry().filter(|first| first.key().0 <= now) {
-            let ((_, id), cure) = first.remove_entry();
-            self.end(id, cure)?;
+        while let Some(first) = self.active_faults.first_entry().filter(|first| first.key().0 <= now) {
+            let ((_, id), recovery) = first.remove_entry();
+            self.end_fault(id, recovery)?;
         }
-        if now >= self.next_watch {
-            self.next_watch = now + WATCH_PAUSE;
-            self.run_pods();
-            self.start_missing()?;
+        if now >= self.next_pod_check {
+            self.next_pod_check = now + POD_CHECK_INTERVAL;
+            self.scale_pods();
+            self.start_missing_processes()?;
         }
-        self.strike();
-        self.follow_story()?;
+        self.inject_pending_power_losses();
+        self.apply_scripted_crashes()?;
         let intent = self.shared.new_intent.lock().take();
         if phase == Phase::Chaos && now >= self.next_fault {
-            if self.shared.scenario.aims_at_intents && self.target.is_none() {
-                intent.into_iter().for_each(|intent| self.aim_at(intent));
+            if self.shared.scenario.targets_intents && self.target.is_none() {
+                intent.into_iter().for_each(|intent| self.target_intent(intent));
                 return Ok(());
             }
-            let pause = self.shared.scenario.fault_pause.mul_f64(self.rng.random_range(0.2..1.8));
-            self.next_fault = now + pause;
-            self.begin();
+            let interval = self.shared.scenario.fault_interval.mul_f64(self.rng.random_range(0.2..1.8));
+            self.next_fault = now + interval;
+            self.start_random_fault();
             self.target = None;
         }
         Ok(())
     }
 
     /// Aims the next fault at the leader of an intent's slot or home slot, at some moment of the remaining steps of the commit.
-    fn aim_at(&mut self, [participant, home]: [u16; 2]) {
+    fn target_intent(&mut self, [participant, home]: [u16; 2]) {
         let Some(view) = self.shared.view() else { return };
         let replicas = self.shared.replicas_of(&view, *pick(&mut self.rng, &[participant, home, home]));
-        let up = self.up();
-        self.target = replicas.into_iter().flatten().find(|slot| up.contains(slot) && !self.paused.contains(slot));
+        let up = self.running_nodes();
+        self.target = replicas.into_iter().flatten().find(|node| up.contains(node) && !self.paused.contains(node));
         let scenario = &self.shared.scenario;
         let commit_time = scenario.commit_time + scenario.latency_max + scenario.tick * 3;
         self.next_fault = trace::now() + commit_time.mul_f64(self.rng.random());
     }
 
-    /// Crashes and starts nodes as a story says.
-    fn follow_story(&mut self) -> std::io::Result<()> {
+    /// Crashes and starts nodes as a scripted scenario requests.
+    fn apply_scripted_crashes(&mut self) -> std::io::Result<()> {
         let crashed = self.shared.crashed.lock().clone();
         let before = std::mem::replace(&mut self.crashed, crashed.clone());
-        crashed.difference(&before).for_each(|&slot| _ = self.stop(slot));
-        for &slot in before.difference(&crashed) {
-            self.down.remove(&slot);
-            self.start(slot)?;
+        crashed.difference(&before).for_each(|&node| _ = self.stop(node));
+        for &node in before.difference(&crashed) {
+            self.down.remove(&node);
+            self.start(node)?;
         }
         Ok(())
     }
 
-    /// Cuts the power of the nodes that the operator or a story has selected.
-    fn strike(&mut self) {
-        let struck = std::mem::take(&mut *self.shared.struck.lock());
-        let up = if self.shared.phase() == Phase::Chaos { self.up() } else { Vec::new() };
-        for slot in struck.into_iter().filter(|slot| up.contains(slot)) {
+    /// Cuts the power of the nodes that the operator or a scripted scenario has selected.
+    fn inject_pending_power_losses(&mut self) {
+        let pending_power_losses = std::mem::take(&mut *self.shared.pending_power_losses.lock());
+        let up = if self.shared.phase() == Phase::Chaos { self.running_nodes() } else { Vec::new() };
+        for node in pending_power_losses.into_iter().filter(|node| up.contains(node)) {
             self.last_id += 1;
             let id = self.last_id;
-            if self.take_down(Fault::PowerLoss, id, slot).is_some() {
-                let lasts = Duration::from_millis(self.rng.random_range(50..2000));
+            if self.take_down(Fault::PowerLoss, id, node).is_some() {
+                let duration = Duration::from_millis(self.rng.random_range(50..2000));
                 self.shared
                     .trace
-                    .say(|| format!("fault {id} PowerLoss strikes {} for {lasts:?}", host::name(slot)));
-                self.ends.insert((trace::now() + lasts, id), Cure::Start(slot));
+                    .log(|| format!("fault {id} PowerLoss strikes {} for {duration:?}", host::name(node)));
+                self.active_faults.insert((trace::now() + duration, id), Recovery::Start(node));
             }
         }
     }
 
     fn heal(&mut self) -> std::io::Result<()> {
         self.healed = true;
-        while let Some(((_, id), cure)) = self.ends.pop_first() {
-            let cure = match cure {
-                Cure::Flap { .. } => Cure::Links,
-                cure => cure,
+        while let Some(((_, id), recovery)) = self.active_faults.pop_first() {
+            let recovery = match recovery {
+                Recovery::Flap { .. } => Recovery::Links,
+                recovery => recovery,
             };
-            self.end(id, cure)?;
+            self.end_fault(id, recovery)?;
         }
-        for slot in 0..SLOTS {
-            if let Some(volume) = &self.shared.slots.lock()[slot].volume {
+        for node in 0..NODES_MAX {
+            if let Some(volume) = &self.shared.pods.lock()[node].volume {
                 volume.disk.fail_commits(0, false);
             }
         }
         Ok(())
     }
 
-    fn begin(&mut self) {
+    fn start_random_fault(&mut self) {
         let faults = self.shared.scenario.faults.clone();
         let total: u32 = faults.iter().map(|(_, weight)| weight).sum();
         if total == 0 {
             return;
         }
-        let mut at = self.rng.random_range(0..total);
+        let mut remaining_weight = self.rng.random_range(0..total);
         let drawn = faults.iter().find(|(_, weight)| {
-            let here = at < *weight;
-            at = at.saturating_sub(*weight);
-            here
+            let is_drawn = remaining_weight < *weight;
+            remaining_weight = remaining_weight.saturating_sub(*weight);
+            is_drawn
         });
         let Some((fault, _)) = drawn else { return };
         self.last_id += 1;
         let id = self.last_id;
-        let lasts_max_ms = u64::try_from(self.shared.scenario.fault_lasts_max.as_millis()).unwrap_or(u64::MAX);
-        let lasts = Duration::from_millis(self.rng.random_range(100..lasts_max_ms));
-        let Some((cure, words)) = self.inflict(*fault, id) else { return };
+        let duration_max_ms =
+            u64::try_from(self.shared.scenario.fault_duration_max.as_millis()).unwrap_or(u64::MAX);
+        let duration = Duration::from_millis(self.rng.random_range(100..duration_max_ms));
+        let Some((recovery, description)) = self.inject(*fault, id) else { return };
         *self.counts.entry(*fault).or_default() += 1;
-        self.shared.trace.say(|| format!("fault {id} {fault:?} {words} for {lasts:?}"));
-        if let Some(cure) = cure {
-            let lasts = match (&cure, fault) {
-                (Cure::Flap { .. }, _) => Duration::from_millis(200),
+        self.shared.trace.log(|| format!("fault {id} {fault:?} {description} for {duration:?}"));
+        if let Some(recovery) = recovery {
+            let duration = match (&recovery, fault) {
+                (Recovery::Flap { .. }, _) => Duration::from_millis(200),
                 // Keep this below the peers' timeout. Otherwise the held packets would arrive on streams that were already
                 // closed.
-                (_, Fault::Held) => Duration::from_millis(self.rng.random_range(200..950)),
-                _ => lasts,
+                (_, Fault::HeldLink) => Duration::from_millis(self.rng.random_range(200..950)),
+                _ => duration,
             };
-            self.ends.insert((trace::now() + lasts, id), cure);
+            self.active_faults.insert((trace::now() + duration, id), recovery);
         }
     }
 
     /// Injects a fault, and returns how to end it and a description. Returns `None` if the fault is not possible now.
-    fn inflict(&mut self, fault: Fault, id: FaultId) -> Option<(Option<Cure>, String)> {
+    fn inject(&mut self, fault: Fault, id: FaultId) -> Option<(Option<Recovery>, String)> {
         match fault {
             Fault::ScaleOut => return self.scale_out().map(|nodes| (None, format!("to {nodes}"))),
             Fault::ScaleIn => return self.scale_in().map(|nodes| (None, format!("to {nodes}"))),
-            Fault::Factor => return Some((None, format!("n = {}", self.change_factor()?))),
+            Fault::ReplicationFactor => return Some((None, format!("n = {}", self.change_replication_factor()?))),
             Fault::OperatorCrash => {
                 self.stop(OPERATOR)?;
-                return Some((Some(Cure::Start(OPERATOR)), String::new()));
+                return Some((Some(Recovery::Start(OPERATOR)), String::new()));
             }
             _ => {}
         }
-        if self.shared.scenario.one_at_a_time && !self.has_recovered() {
+        if self.shared.scenario.one_fault_at_a_time && !self.has_recovered() {
             return None;
         }
-        let up = self.up();
+        let up = self.running_nodes();
         if up.is_empty() || self.shared.scenario.victim.is_some_and(|victim| !up.contains(&victim)) {
             return None;
         }
         let drawn = *pick(&mut self.rng, &up);
-        let slot = self.shared.scenario.victim.or(self.target).filter(|slot| up.contains(slot)).unwrap_or(drawn);
-        let other = *pick(&mut self.rng, &up);
+        let node = self.shared.scenario.victim.or(self.target).filter(|node| up.contains(node)).unwrap_or(drawn);
+        let peer = *pick(&mut self.rng, &up);
         match fault {
             Fault::Blackout => Some((None, self.blackout(&up))),
-            Fault::Halves | Fault::Bridge => Some((Some(Cure::Links), self.halves(id, fault, &up))),
-            Fault::Skew | Fault::FailedCommits | Fault::DiskFull => Some(self.upset(fault, slot)),
+            Fault::Partition | Fault::Bridge => {
+                Some((Some(Recovery::Links), self.partition_network(id, fault, &up)))
+            }
+            Fault::ClockSkew | Fault::FailedCommits | Fault::DiskFull => {
+                Some(self.inject_clock_or_disk_fault(fault, node))
+            }
             Fault::Crash | Fault::PowerLoss | Fault::VolumeLoss | Fault::Restart => {
-                self.take_down(fault, id, slot)?;
-                Some((Some(Cure::Start(slot)), host::name(slot)))
+                self.take_down(fault, id, node)?;
+                Some((Some(Recovery::Start(node)), host::name(node)))
             }
             _ => {
-                let cure = self.disturb(fault, id, slot, other)?;
-                Some((Some(cure), format!("{} ({})", host::name(slot), host::name(other))))
+                let recovery = self.inject_link_fault(fault, id, node, peer)?;
+                Some((Some(recovery), format!("{} ({})", host::name(node), host::name(peer))))
             }
         }
     }
 
     /// Whether all faults are over, and every node has reached all its peers since.
     fn has_recovered(&self) -> bool {
-        self.ends.is_empty() && *self.shared.connected_at.lock() > self.last_end
+        self.active_faults.is_empty() && *self.shared.connected_at.lock() > self.last_end
     }
 
     /// Stops a node in the way that `fault` specifies.
-    fn take_down(&mut self, fault: Fault, id: FaultId, slot: usize) -> Option<()> {
+    fn take_down(&mut self, fault: Fault, id: FaultId, node: usize) -> Option<()> {
         match fault {
             Fault::PowerLoss => {
-                self.between(id, Effect::Cut, &[slot], &hosts_below(HOSTS));
-                self.stop(slot)?;
-                let kept = self.rng.random_range(0..4);
-                self.shared.volume(slot).disk.lose_power(kept);
+                self.affect_between(id, Effect::Cut, &[node], &hosts_below(HOSTS));
+                self.stop(node)?;
+                let surviving_commits = self.rng.random_range(0..4);
+                self.shared.volume(node).disk.lose_power(surviving_commits);
                 Some(())
             }
-            Fault::VolumeLoss => self.destroy_volume(id, slot),
+            Fault::VolumeLoss => self.destroy_volume(id, node),
             Fault::Restart => {
-                let shutdown = self.shared.slots.lock()[slot].shutdown.clone();
+                let shutdown = self.shared.pods.lock()[node].shutdown.clone();
                 shutdown?.cancel();
-                self.down.insert(slot);
+                self.down.insert(node);
                 Some(())
             }
             _ => {
                 // The host either refuses connections, or does not respond at all, like the address of a deleted pod.
                 if self.rng.random_bool(0.5) {
-                    self.towards(id, Effect::Hold, &hosts_below(HOSTS), slot);
+                    self.affect_towards(id, Effect::Hold, &hosts_below(HOSTS), node);
                 }
-                self.stop(slot)
+                self.stop(node)
             }
         }
     }
 
     /// Cuts the power of all nodes. Each restarts after its own random delay.
     fn blackout(&mut self, up: &[usize]) -> String {
-        for &slot in up {
+        for &node in up {
             self.last_id += 1;
             let id = self.last_id;
-            if self.take_down(Fault::PowerLoss, id, slot).is_some() {
-                let lasts = Duration::from_millis(self.rng.random_range(50..3000));
-                self.ends.insert((trace::now() + lasts, id), Cure::Start(slot));
+            if self.take_down(Fault::PowerLoss, id, node).is_some() {
+                let duration = Duration::from_millis(self.rng.random_range(50..3000));
+                self.active_faults.insert((trace::now() + duration, id), Recovery::Start(node));
             }
         }
         format!("{up:?}")
     }
 
     /// Injects a clock fault or a disk fault.
-    fn upset(&mut self, fault: Fault, slot: usize) -> (Option<Cure>, String) {
-        let said = host::name(slot);
+    fn inject_clock_or_disk_fault(&mut self, fault: Fault, node: usize) -> (Option<Recovery>, String) {
+        let name = host::name(node);
         match fault {
-            Fault::Skew => {
+            Fault::ClockSkew => {
                 let skew = *pick(&mut self.rng, &SKEWS_MS);
-                self.shared.set_skew_ms(slot, skew);
-                (None, format!("{said} by {skew} ms"))
+                self.shared.set_skew_ms(node, skew);
+                (None, format!("{name} by {skew} ms"))
             }
             Fault::FailedCommits => {
                 let (commits, written) = (self.rng.random_range(1..4), self.rng.random_bool(0.5));
-                self.shared.volume(slot).disk.fail_commits(commits, written);
-                (None, format!("{said}: {commits}, written: {written}"))
+                self.shared.volume(node).disk.fail_commits(commits, written);
+                (None, format!("{name}: {commits}, written: {written}"))
             }
             _ => {
-                self.shared.volume(slot).disk.set_free(0);
-                (Some(Cure::DiskFull(slot)), said)
+                self.shared.volume(node).disk.set_free_bytes(0);
+                (Some(Recovery::DiskFull(node)), name)
             }
         }
     }
 
     /// Injects a fault into all links of a node, or into the link between two nodes.
-    fn disturb(&mut self, fault: Fault, id: FaultId, slot: usize, other: usize) -> Option<Cure> {
+    fn inject_link_fault(&mut self, fault: Fault, id: FaultId, node: usize, peer: usize) -> Option<Recovery> {
         match fault {
             Fault::Pause => {
-                self.paused.insert(slot).then_some(())?;
-                self.scheduler.set_frozen(slot, true);
-                self.towards(id, Effect::Hold, &hosts_below(HOSTS), slot);
-                return Some(Cure::Resume(slot));
+                self.paused.insert(node).then_some(())?;
+                self.scheduler.set_frozen(node, true);
+                self.affect_towards(id, Effect::Hold, &hosts_below(HOSTS), node);
+                return Some(Recovery::Resume(node));
             }
-            Fault::Isolated => self.between(id, Effect::Hold, &hosts_below(OPERATOR + 1), &[slot]),
-            Fault::Deaf => self.towards(id, Effect::Hold, &hosts_below(OPERATOR + 1), slot),
+            Fault::Isolated => self.affect_between(id, Effect::Hold, &hosts_below(OPERATOR + 1), &[node]),
+            Fault::Deaf => self.affect_towards(id, Effect::Hold, &hosts_below(OPERATOR + 1), node),
             Fault::Mute => {
-                self.shared.network.lock().links.one_way(id, Effect::Cut, &[slot], &hosts_below(OPERATOR))
+                self.shared.network.lock().links.add_one_way(id, Effect::Cut, &[node], &hosts_below(OPERATOR))
             }
-            Fault::OneWay => self.towards(id, Effect::Cut, &hosts_below(OPERATOR), slot),
-            _ if slot == other => return None,
-            Fault::Held => self.between(id, Effect::Hold, &[slot], &[other]),
+            Fault::OneWay => self.affect_towards(id, Effect::Cut, &hosts_below(OPERATOR), node),
+            _ if node == peer => return None,
+            Fault::HeldLink => self.affect_between(id, Effect::Hold, &[node], &[peer]),
             Fault::Flapping => {
-                self.between(id, Effect::Cut, &[slot], &[other]);
-                return Some(Cure::Flap { a: slot, b: other, left: self.rng.random_range(3..12) });
+                self.affect_between(id, Effect::Cut, &[node], &[peer]);
+                return Some(Recovery::Flap { a: node, b: peer, left: self.rng.random_range(3..12) });
             }
             Fault::Loss => {
                 let probability = self.rng.random_range(0.001..0.05);
-                self.between(id, Effect::Loss(probability), &[slot], &[other]);
+                self.affect_between(id, Effect::Loss(probability), &[node], &[peer]);
             }
             Fault::Delay => {
                 let latency = Duration::from_millis(self.rng.random_range(50..1500));
-                self.between(id, Effect::Delay(latency), &[slot], &[other]);
+                self.affect_between(id, Effect::Delay(latency), &[node], &[peer]);
             }
             _ => return None,
         }
-        Some(Cure::Links)
+        Some(Recovery::Links)
     }
 
-    fn between(&self, id: FaultId, effect: Effect, left: &[usize], right: &[usize]) {
-        self.shared.network.lock().links.between(id, effect, left, right);
+    fn affect_between(&self, id: FaultId, effect: Effect, left: &[usize], right: &[usize]) {
+        self.shared.network.lock().links.add_between(id, effect, left, right);
     }
 
-    fn towards(&self, id: FaultId, effect: Effect, senders: &[usize], receiver: usize) {
-        self.shared.network.lock().links.one_way(id, effect, senders, &[receiver]);
+    fn affect_towards(&self, id: FaultId, effect: Effect, senders: &[usize], receiver: usize) {
+        self.shared.network.lock().links.add_one_way(id, effect, senders, &[receiver]);
     }
 
-    fn end(&mut self, id: FaultId, cure: Cure) -> std::io::Result<()> {
-        match cure {
-            Cure::Links => {}
-            Cure::Start(host) => {
+    fn end_fault(&mut self, id: FaultId, recovery: Recovery) -> std::io::Result<()> {
+        match recovery {
+            Recovery::Links => {}
+            Recovery::Start(host) => {
                 self.down.remove(&host);
                 self.start(host)?;
             }
-            Cure::Resume(slot) => {
-                self.paused.remove(&slot);
-                self.scheduler.set_frozen(slot, false);
+            Recovery::Resume(node) => {
+                self.paused.remove(&node);
+                self.scheduler.set_frozen(node, false);
                 // Choose whether the node first handles its expired timers or its queued messages.
                 if self.rng.random_bool(0.5) {
-                    self.ends.insert((trace::now() + self.shared.scenario.tick, id), Cure::Links);
+                    self.active_faults.insert((trace::now() + self.shared.scenario.tick, id), Recovery::Links);
                     return Ok(());
                 }
             }
-            Cure::Flap { left: 0, .. } => {}
-            Cure::Flap { a, b, left } => {
+            Recovery::Flap { left: 0, .. } => {}
+            Recovery::Flap { a, b, left } => {
                 if left % 2 == 1 {
-                    self.shared.network.lock().lift(id);
+                    self.shared.network.lock().remove_fault(id);
                 } else {
-                    self.between(id, Effect::Cut, &[a], &[b]);
+                    self.affect_between(id, Effect::Cut, &[a], &[b]);
                 }
                 let next = trace::now() + Duration::from_millis(self.rng.random_range(50..700));
-                self.ends.insert((next, id), Cure::Flap { a, b, left: left - 1 });
+                self.active_faults.insert((next, id), Recovery::Flap { a, b, left: left - 1 });
                 return Ok(());
             }
-            Cure::DiskFull(slot) => {
-                if let Some(volume) = &self.shared.slots.lock()[slot].volume {
-                    volume.disk.set_free(1 << 40);
+            Recovery::DiskFull(node) => {
+                if let Some(volume) = &self.shared.pods.lock()[node].volume {
+                    volume.disk.set_free_bytes(1 << 40);
                 }
             }
         }
-        self.shared.network.lock().lift(id);
+        self.shared.network.lock().remove_fault(id);
         self.last_end = trace::now();
-        self.shared.trace.say(|| format!("fault {id} is over"));
+        self.shared.trace.log(|| format!("fault {id} is over"));
         Ok(())
     }
 
     /// Partitions the nodes and the operator into two groups. With a bridge, one node still reaches both.
-    fn halves(&mut self, id: FaultId, fault: Fault, up: &[usize]) -> String {
+    fn partition_network(&mut self, id: FaultId, fault: Fault, up: &[usize]) -> String {
         let mut sides = [Vec::new(), Vec::new()];
         let bridge = (fault == Fault::Bridge).then(|| *pick(&mut self.rng, up));
-        for host in (0..SLOTS).chain([OPERATOR]).filter(|host| Some(*host) != bridge) {
+        for host in (0..NODES_MAX).chain([OPERATOR]).filter(|host| Some(*host) != bridge) {
             sides[usize::from(self.rng.random_bool(0.5))].push(host);
         }
         let [left, right] = &sides;
-        self.between(id, Effect::Cut, left, right);
+        self.affect_between(id, Effect::Cut, left, right);
         format!("{left:?} and {right:?}")
     }
 
-    fn up(&self) -> Vec<usize> {
-        let slots = self.shared.slots.lock();
-        (0..SLOTS).filter(|slot| slots[*slot].on && !self.down.contains(slot)).collect()
+    fn running_nodes(&self) -> Vec<usize> {
+        let pods = self.shared.pods.lock();
+        (0..NODES_MAX).filter(|node| pods[*node].should_run && !self.down.contains(node)).collect()
     }
 
     fn stop(&mut self, host: usize) -> Option<()> {
@@ -423,75 +428,75 @@ impl Nemesis {
     }
 
     /// Destroys a volume, at most once in a run, because a write on two disks is only guaranteed to survive the loss of one.
-    fn destroy_volume(&mut self, id: FaultId, slot: usize) -> Option<()> {
+    fn destroy_volume(&mut self, id: FaultId, node: usize) -> Option<()> {
         if self.shared.disks_lost.load(Ordering::Relaxed) >= VOLUMES_LOST_MAX {
             return None;
         }
-        self.between(id, Effect::Cut, &[slot], &hosts_below(HOSTS));
-        self.stop(slot)?;
-        if let Some(volume) = self.shared.slots.lock()[slot].volume.take() {
-            self.shared.oracle.lock().destroyed(volume.incarnation.as_u64_pair().1);
+        self.affect_between(id, Effect::Cut, &[node], &hosts_below(HOSTS));
+        self.stop(node)?;
+        if let Some(volume) = self.shared.pods.lock()[node].volume.take() {
+            self.shared.oracle.lock().record_disk_loss(volume.incarnation.as_u64_pair().1);
         }
         self.shared.disks_lost.fetch_add(1, Ordering::Relaxed);
         Some(())
     }
 
     fn scale_out(&mut self) -> Option<u32> {
-        let mut wanted = self.shared.wanted.lock();
-        let more = wanted.replicas + 1;
-        wanted.replicas = Some(more).filter(|&more| more as usize <= SLOTS)?;
+        let mut desired = self.shared.desired.lock();
+        let more = desired.replicas + 1;
+        desired.replicas = Some(more).filter(|&more| more as usize <= NODES_MAX)?;
         Some(more)
     }
 
     fn scale_in(&mut self) -> Option<u32> {
-        let mut wanted = self.shared.wanted.lock();
-        let fewer = wanted.replicas - 1;
-        wanted.replicas = Some(fewer).filter(|&fewer| fewer >= u32::from(wanted.quorums.n))?;
+        let mut desired = self.shared.desired.lock();
+        let fewer = desired.replicas - 1;
+        desired.replicas = Some(fewer).filter(|&fewer| fewer >= u32::from(desired.quorums.n))?;
         Some(fewer)
     }
 
     /// Raises n by two and both quorums by one, or reverts that change.
-    fn change_factor(&mut self) -> Option<u8> {
-        let mut wanted = self.shared.wanted.lock();
-        let least = self.shared.scenario.quorums;
-        if wanted.quorums == least {
-            let raised = Quorums { n: least.n + 2, r: least.r + 1, w: least.w + 1, ..least };
-            if wanted.replicas < u32::from(raised.n) {
+    fn change_replication_factor(&mut self) -> Option<u8> {
+        let mut desired = self.shared.desired.lock();
+        let initial = self.shared.scenario.quorums;
+        if desired.quorums == initial {
+            let raised = Quorums { n: initial.n + 2, r: initial.r + 1, w: initial.w + 1, ..initial };
+            if desired.replicas < u32::from(raised.n) {
                 return None;
             }
-            wanted.quorums = raised;
+            desired.quorums = raised;
         } else {
-            wanted.quorums = least;
+            desired.quorums = initial;
         }
-        Some(wanted.quorums.n)
+        Some(desired.quorums.n)
     }
 
     /// Starts and stops nodes to match the count that the operator has set. Their volumes remain until the operator deletes them.
-    fn run_pods(&mut self) {
+    fn scale_pods(&mut self) {
         let count = self.shared.processes.lock().count as usize;
-        for slot in 0..SLOTS {
-            let was_on = self.shared.slots.lock()[slot].on;
-            if slot < count && !was_on {
-                self.shared.trace.say(|| format!("{} is added", host::name(slot)));
-                self.shared.slots.lock()[slot].on = true;
+        for node in 0..NODES_MAX {
+            let was_running = self.shared.pods.lock()[node].should_run;
+            if node < count && !was_running {
+                self.shared.trace.log(|| format!("{} is added", host::name(node)));
+                self.shared.pods.lock()[node].should_run = true;
             }
-            if slot >= count && was_on && !self.down.contains(&slot) {
-                self.shared.trace.say(|| format!("{} is removed", host::name(slot)));
-                self.scheduler.kill(slot);
-                let mut slots = self.shared.slots.lock();
-                let place = &mut slots[slot];
-                place.on = false;
-                place.kept = place.volume.take();
-                if let Some(volume) = &place.kept {
-                    self.shared.oracle.lock().given_up(volume.incarnation.as_u64_pair().1);
+            if node >= count && was_running && !self.down.contains(&node) {
+                self.shared.trace.log(|| format!("{} is removed", host::name(node)));
+                self.scheduler.kill(node);
+                let mut pods = self.shared.pods.lock();
+                let pod = &mut pods[node];
+                pod.should_run = false;
+                pod.retained_volume = pod.volume.take();
+                if let Some(volume) = &pod.retained_volume {
+                    self.shared.oracle.lock().record_disk_retirement(volume.incarnation.as_u64_pair().1);
                 }
             }
         }
     }
 
     /// Starts the processes that are new or have exited, as Kubernetes does.
-    fn start_missing(&mut self) -> std::io::Result<()> {
-        for host in self.up().into_iter().chain([OPERATOR]) {
+    fn start_missing_processes(&mut self) -> std::io::Result<()> {
+        for host in self.running_nodes().into_iter().chain([OPERATOR]) {
             if !self.down.contains(&host) && !self.scheduler.is_running(host) {
                 self.start(host)?;
             }

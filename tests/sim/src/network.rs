@@ -25,7 +25,7 @@ type Arrival = (Duration, u64);
 
 /// All sockets, and the packets between them.
 pub struct Network {
-    /// Faults on the links. [`Network::lift`] ends one.
+    /// Faults on the links. [`Network::remove_fault`] ends one.
     pub links: Links,
     rng: StdRng,
     latency_max: Duration,
@@ -93,8 +93,8 @@ impl Network {
     }
 
     /// Ends a fault. The packets that it has held arrive with the next delivery.
-    pub fn lift(&mut self, fault: FaultId) {
-        self.links.lift(fault);
+    pub fn remove_fault(&mut self, fault: FaultId) {
+        self.links.remove_fault(fault);
         self.in_flight.append(&mut self.held);
     }
 
@@ -111,10 +111,10 @@ impl Network {
         let now = trace::now();
         while let Some(first) = self.in_flight.first_entry().filter(|first| first.key().0 <= now) {
             let (arrival, packet) = first.remove_entry();
-            let is = |effect| self.links.effects(packet.from, packet.to).any(|there| there == effect);
-            if is(Effect::Hold) {
+            let has_effect = |effect| self.links.effects(packet.from, packet.to).any(|active| active == effect);
+            if has_effect(Effect::Hold) {
                 self.held.insert(arrival, packet);
-            } else if !is(Effect::Cut) {
+            } else if !has_effect(Effect::Cut) {
                 self.receive(packet);
             }
         }
@@ -216,8 +216,8 @@ impl Network {
 
     /// Puts a packet on its link, and returns when it is due.
     fn transmit(&mut self, packet: Packet, not_before: Duration) -> Duration {
-        let share = -(1.0 - self.rng.random::<f64>()).ln() / LATENCY_MAX_BY_MEAN;
-        let mut latency = self.latency_max.mul_f64(share.min(1.0));
+        let fraction = -(1.0 - self.rng.random::<f64>()).ln() / LATENCY_MAX_BY_MEAN;
+        let mut latency = self.latency_max.mul_f64(fraction.min(1.0));
         for effect in self.links.effects(packet.from, packet.to) {
             match effect {
                 Effect::Cut => return not_before,
@@ -263,7 +263,7 @@ impl Network {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::scenario::stream;
+    use crate::scenario::rng_stream;
 
     const SERVER: Address = (1, 80);
     const CX: Context<'static> = Context::from_waker(Waker::noop());
@@ -276,7 +276,7 @@ mod tests {
     }
 
     fn connected() -> (Network, SocketId, SocketId) {
-        let mut network = Network::new(stream(1, 1), Duration::from_millis(10));
+        let mut network = Network::new(rng_stream(1, 1), Duration::from_millis(10));
         network.listen(SERVER);
         let client = network.connect(0, SERVER);
         wait(&mut network);
@@ -296,19 +296,19 @@ mod tests {
     #[test]
     fn held_data_arrives_in_order_when_the_fault_ends() {
         let (mut network, client, server) = connected();
-        network.links.one_way(1, Effect::Hold, &[0], &[1]);
+        network.links.add_one_way(1, Effect::Hold, &[0], &[1]);
         (0..100).for_each(|byte| network.write(client, &[byte]).unwrap());
         assert_eq!(read(&mut network, server), b"");
-        network.lift(1);
+        network.remove_fault(1);
         assert_eq!(read(&mut network, server), (0..100).collect::<Vec<u8>>());
     }
 
     #[test]
     fn a_stream_is_silent_after_a_lost_packet() {
         let (mut network, client, server) = connected();
-        network.links.one_way(1, Effect::Cut, &[0], &[1]);
+        network.links.add_one_way(1, Effect::Cut, &[0], &[1]);
         network.write(client, b"lost").unwrap();
-        network.lift(1);
+        network.remove_fault(1);
         network.write(client, b"later").unwrap();
         network.write(server, b"reply").unwrap();
         assert_eq!(read(&mut network, server), b"");

@@ -6,10 +6,10 @@
 use crate::check;
 use crate::host::{PEER_PORT, RESP_PORT, name};
 use crate::links::OPERATOR;
-use crate::scenario::SLOTS;
+use crate::scenario::NODES_MAX;
 use crate::shared::{Phase, Shared};
+use crate::sockets;
 use crate::trace;
-use crate::wire;
 use annulus_node::control::RING_BYTES_MAX;
 use annulus_node::fault_injection;
 use annulus_node::net::{self, Connector};
@@ -30,17 +30,17 @@ use uuid::Uuid;
 /// Allows for a node that waits for peers from which it has not heard recently.
 const CALL_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Minimum interval between reconciles once the faults have ended and nothing is left to do.
-const IDLE_PAUSE: Duration = Duration::from_millis(500);
+const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The connection to each slot. It is dropped when a status call fails.
-type Connections = [Option<ControlClient<Channel>>; SLOTS];
+/// The connection to each node. It is dropped when a status call fails.
+type Connections = [Option<ControlClient<Channel>>; NODES_MAX];
 
 /// Reconciles until the operator's host crashes.
 ///
 /// # Errors
 /// Fails if the scenario has an invalid number of partitions.
 pub async fn run(shared: Arc<Shared>) -> anyhow::Result<()> {
-    let connector = wire::connector(&shared, OPERATOR);
+    let connector = sockets::connector(&shared, OPERATOR);
     let mut connections = Connections::default();
     loop {
         let desired = desired(&shared)?;
@@ -49,56 +49,56 @@ pub async fn run(shared: Arc<Shared>) -> anyhow::Result<()> {
         if nodes.iter().all(|node| node.status.as_ref().is_some_and(|status| status.unreachable.is_empty())) {
             *shared.connected_at.lock() = started;
         }
-        note_copied(&shared, &nodes);
-        let plan = decide(&shared, &desired, misread(&shared, nodes.clone()));
-        let left = match &plan.action {
+        cut_power_after_copy(&shared, &nodes);
+        let plan = decide(&shared, &desired, apply_planted_bugs(&shared, nodes.clone()));
+        let remaining = match &plan.action {
             Some(action) => vec![action.code().to_owned()],
-            None => plan.waiting.iter().map(ToString::to_string).chain(unfinished(&shared, &nodes)).collect(),
+            None => plan.waiting.iter().map(ToString::to_string).chain(remaining_work(&shared, &nodes)).collect(),
         };
-        *shared.settled.lock() = if left.is_empty() { Ok(()) } else { Err(left.join("; ")) };
-        hand_over(&shared, &connections, &nodes).await;
-        let pause = shared.scenario.operator_pause;
-        let is_idle = left.is_empty() && shared.phase() > Phase::Chaos;
-        tokio::time::sleep(if is_idle { pause.max(IDLE_PAUSE) } else { pause }).await;
+        *shared.settled.lock() = if remaining.is_empty() { Ok(()) } else { Err(remaining.join("; ")) };
+        distribute_ring(&shared, &connections, &nodes).await;
+        let interval = shared.scenario.reconcile_interval;
+        let is_idle = remaining.is_empty() && shared.phase() > Phase::Chaos;
+        tokio::time::sleep(if is_idle { interval.max(IDLE_INTERVAL) } else { interval }).await;
     }
 }
 
 fn desired(shared: &Shared) -> anyhow::Result<Desired> {
-    let wanted = shared.wanted.lock().clone();
-    let (replicas, partitions) = (wanted.replicas, PartitionCount::new(shared.scenario.partitions)?);
+    let state = shared.desired.lock().clone();
+    let (replicas, partitions) = (state.replicas, PartitionCount::new(shared.scenario.partitions)?);
     let copy_bytes_per_second = shared.scenario.copy_bytes_per_second;
     let desired =
-        Desired::processes(shared.cluster, "n", replicas, partitions, wanted.quorums, copy_bytes_per_second);
+        Desired::for_processes(shared.cluster, "n", replicas, partitions, state.quorums, copy_bytes_per_second);
     Ok(Desired { delete_on_scale_in: shared.scenario.deletes_volumes, level: shared.scenario.level, ..desired })
 }
 
 /// Queries the status of all nodes.
 async fn observe(shared: &Arc<Shared>, connector: &Connector, connections: &mut Connections) -> Vec<Process> {
-    let slots: Vec<usize> = {
-        let slots = shared.slots.lock();
-        (0..slots.len()).filter(|&slot| slots[slot].on).collect()
+    let ordinals: Vec<usize> = {
+        let pods = shared.pods.lock();
+        (0..pods.len()).filter(|&ordinal| pods[ordinal].should_run).collect()
     };
-    let asked = connections.iter_mut().enumerate().filter(|(slot, _)| slots.contains(slot));
-    let asked = asked.map(|(slot, connection)| async move {
+    let queries = connections.iter_mut().enumerate().filter(|(ordinal, _)| ordinals.contains(ordinal));
+    let queries = queries.map(|(ordinal, connection)| async move {
         let mut client = match connection.take() {
             Some(client) => client,
-            None => connect(connector, slot).await?,
+            None => connect(connector, ordinal).await?,
         };
         let status = call(CALL_TIMEOUT, client.status(StatusRequest {})).await.ok()?;
         *connection = Some(client);
         if let Some(incarnation) = incarnation(&status) {
-            check::ring_is_durable(shared, slot, incarnation, status.epoch);
+            check::ring_is_durable(shared, ordinal, incarnation, status.epoch);
         }
         Some(status)
     });
-    let answers = join_all(asked).await;
-    slots
+    let statuses = join_all(queries).await;
+    ordinals
         .into_iter()
-        .zip(answers)
-        .map(|(slot, status)| Process {
-            ordinal: u32::try_from(slot).unwrap_or(u32::MAX),
-            peer_address: format!("{}:{PEER_PORT}", name(slot)),
-            client_address: format!("{}:{RESP_PORT}", name(slot)),
+        .zip(statuses)
+        .map(|(ordinal, status)| Process {
+            ordinal: u32::try_from(ordinal).unwrap_or(u32::MAX),
+            peer_address: format!("{}:{PEER_PORT}", name(ordinal)),
+            client_address: format!("{}:{RESP_PORT}", name(ordinal)),
             status,
         })
         .collect()
@@ -107,9 +107,10 @@ async fn observe(shared: &Arc<Shared>, connector: &Connector, connections: &mut 
 /// Runs the planner and stores its decision.
 fn decide(shared: &Shared, desired: &Desired, nodes: Vec<Process>) -> Plan {
     let volumes: Vec<u32> = {
-        let slots = shared.slots.lock();
-        let has_one = |slot: &usize| slots[*slot].volume.is_some() || slots[*slot].kept.is_some();
-        (0..slots.len()).filter(has_one).filter_map(|slot| u32::try_from(slot).ok()).collect()
+        let pods = shared.pods.lock();
+        let has_volume =
+            |ordinal: &usize| pods[*ordinal].volume.is_some() || pods[*ordinal].retained_volume.is_some();
+        (0..pods.len()).filter(has_volume).filter_map(|ordinal| u32::try_from(ordinal).ok()).collect()
     };
     let mut processes = shared.processes.lock();
     // Only the first ring needs a hash key.
@@ -117,21 +118,21 @@ fn decide(shared: &Shared, desired: &Desired, nodes: Vec<Process>) -> Plan {
     let plan = annulus_planner::plan(desired, &processes.observed(desired, nodes, volumes), HashKey(key));
     let Some(action) = &plan.action else { return plan };
     processes.apply(action);
-    shared.trace.say(|| format!("the operator decides: {}", action.code()));
+    shared.trace.log(|| format!("the operator decides: {}", action.code()));
     match action {
         Action::CreateRing(ring) | Action::RestoreRing { ring, .. } | Action::PublishRing { ring, .. } => {
-            shared.trace.say(|| format!("epoch {}: {}", ring.epoch, describe(ring)));
+            shared.trace.log(|| format!("epoch {}: {}", ring.epoch, describe(ring)));
             drop(processes);
             if let Some(ring) = shared.view() {
-                shared.oracle.lock().ring(ring);
+                shared.oracle.lock().record_ring(ring);
             }
             check::lists_hold_writes(shared);
         }
         Action::DeleteVolume { name, .. } => {
-            let slot = desired.ordinal(name).and_then(|ordinal| usize::try_from(ordinal).ok());
-            let mut slots = shared.slots.lock();
-            if let Some(slot) = slot.and_then(|slot| slots.get_mut(slot)) {
-                slot.kept = None;
+            let ordinal = desired.ordinal(name).and_then(|ordinal| usize::try_from(ordinal).ok());
+            let mut pods = shared.pods.lock();
+            if let Some(pod) = ordinal.and_then(|ordinal| pods.get_mut(ordinal)) {
+                pod.retained_volume = None;
             }
         }
         _ => {}
@@ -140,26 +141,26 @@ fn decide(shared: &Shared, desired: &Desired, nodes: Vec<Process>) -> Plan {
 }
 
 /// Randomly cuts the power of a node that has just reported a partition as copied, to check that the copy is durable by then.
-fn note_copied(shared: &Shared, nodes: &[Process]) {
-    if !shared.scenario.strikes || shared.phase() != Phase::Chaos {
+fn cut_power_after_copy(shared: &Shared, nodes: &[Process]) {
+    if !shared.scenario.cuts_power_after_copy || shared.phase() != Phase::Chaos {
         return;
     }
     for (node, status) in nodes.iter().filter_map(|node| Some((node, node.status.as_ref()?))) {
         let Some(incarnation) = incarnation(status) else { continue };
         let mut copied = shared.copied.lock();
-        let new = |synced: &&Synced| copied.insert((incarnation, synced.partition, synced.placement_epoch));
-        let new = status.synced.iter().filter(new).count();
-        if new > 0 && shared.random().is_multiple_of(3) {
-            shared.struck.lock().insert(node.ordinal as usize);
+        let is_new = |synced: &&Synced| copied.insert((incarnation, synced.partition, synced.placement_epoch));
+        let newly_copied = status.synced.iter().filter(is_new).count();
+        if newly_copied > 0 && shared.random().is_multiple_of(3) {
+            shared.pending_power_losses.lock().insert(node.ordinal as usize);
         }
     }
 }
 
 /// Applies the deliberate bugs that misinterpret the nodes' reports.
-fn misread(shared: &Shared, mut nodes: Vec<Process>) -> Vec<Process> {
+fn apply_planted_bugs(shared: &Shared, mut nodes: Vec<Process>) -> Vec<Process> {
     let processes = shared.processes.lock();
     let Some(ring) = &processes.ring else { return nodes };
-    if fault_injection::is("old-list-dropped-early") {
+    if fault_injection::is_enabled("old-list-dropped-early") {
         for member in &ring.members {
             let Some(node) = nodes.iter_mut().find(|node| name(node.ordinal as usize) == member.name) else {
                 continue;
@@ -174,7 +175,7 @@ fn misread(shared: &Shared, mut nodes: Vec<Process>) -> Vec<Process> {
             node.status.get_or_insert_with(silent).epoch = ring.epoch;
         }
     }
-    if fault_injection::is("new-list-served-early") {
+    if fault_injection::is_enabled("new-list-served-early") {
         let moving = (0..).zip(&ring.partitions).filter(|(_, placement)| placement.pending.is_some());
         let synced: Vec<Synced> =
             moving.map(|(partition, placement)| Synced { partition, placement_epoch: placement.epoch }).collect();
@@ -186,53 +187,53 @@ fn misread(shared: &Shared, mut nodes: Vec<Process>) -> Vec<Process> {
 }
 
 /// Describes the work that the nodes still have to do after the ring has reached its desired state.
-fn unfinished(shared: &Shared, nodes: &[Process]) -> Vec<String> {
+fn remaining_work(shared: &Shared, nodes: &[Process]) -> Vec<String> {
     let epoch = shared.epoch();
-    let mut left = Vec::new();
+    let mut remaining = Vec::new();
     for node in nodes {
         let name = name(node.ordinal as usize);
         let Some(status) = &node.status else {
-            left.push(format!("{name} does not answer"));
+            remaining.push(format!("{name} does not answer"));
             continue;
         };
         if status.epoch != epoch {
-            left.push(format!("{name} is at epoch {}", status.epoch));
+            remaining.push(format!("{name} is at epoch {}", status.epoch));
         }
-        for (what, count) in [
+        for (kind, count) in [
             ("hints", status.hints),
             ("leftover partitions", status.leftover_partitions.into()),
             ("partitions to copy", status.copying_partitions.into()),
             ("unreachable peers", status.unreachable.len() as u64),
         ] {
             if count > 0 {
-                left.push(format!("{name} has {count} {what}"));
+                remaining.push(format!("{name} has {count} {kind}"));
             }
         }
     }
-    left
+    remaining
 }
 
 /// Sends the ring to every node that has an older one.
-async fn hand_over(shared: &Shared, connections: &Connections, nodes: &[Process]) {
+async fn distribute_ring(shared: &Shared, connections: &Connections, nodes: &[Process]) {
     let Some(ring) = shared.processes.lock().ring.clone() else { return };
     let document = SignedRing::unsigned(to_json(&ring));
     let epoch_of = |node: &Process| node.status.as_ref().map(|status| status.epoch);
     let behind = nodes.iter().filter(|node| epoch_of(node).is_some_and(|epoch| epoch < ring.epoch));
-    let handed = behind.map(|node| {
+    let installs = behind.map(|node| {
         let ring = Some(document.clone());
         async move {
             let mut client = connections[node.ordinal as usize].clone()?;
             call(CALL_TIMEOUT, client.install_ring(InstallRingRequest { ring })).await.ok()
         }
     });
-    join_all(handed).await;
+    join_all(installs).await;
     if shared.phase() == Phase::Start && nodes.iter().all(|node| epoch_of(node) == Some(ring.epoch)) {
-        shared.enter(Phase::Chaos);
+        shared.enter_phase(Phase::Chaos);
     }
 }
 
-async fn connect(connector: &Connector, slot: usize) -> Option<ControlClient<Channel>> {
-    let address = format!("{}:{PEER_PORT}", name(slot));
+async fn connect(connector: &Connector, ordinal: usize) -> Option<ControlClient<Channel>> {
+    let address = format!("{}:{PEER_PORT}", name(ordinal));
     let channel = net::channel(connector, &address, CALL_TIMEOUT).await.ok()?;
     Some(ControlClient::new(channel).max_decoding_message_size(RING_BYTES_MAX))
 }

@@ -5,8 +5,8 @@
 //! issued the dot. It does not use the production merge logic. A value should be present unless some event had seen it, and
 //! therefore replaced it.
 
+use crate::copies::{CopyTracker, is_deleted};
 use crate::history::{Kind, Op, OpId};
-use crate::holdings::{Holdings, is_deleted};
 use bytes::Bytes;
 use dynamo::object::{Actor, Context, Dot, Object, Payload, Value};
 use dynamo::ring::RingView;
@@ -21,7 +21,7 @@ pub struct Event {
     /// The client operation that wrote it. Unknown for a tombstone.
     pub op: Option<OpId>,
     /// The object's context and siblings when the coordinator committed the event.
-    pub at_birth: Option<(Context, Vec<Dot>)>,
+    pub first_commit: Option<(Context, Vec<Dot>)>,
 }
 
 /// All events of a run.
@@ -32,94 +32,94 @@ pub struct Oracle {
     by_key: BTreeMap<Bytes, Vec<Dot>>,
     /// The latest object for each key on the disk of each incarnation.
     last: BTreeMap<(u64, Bytes), Object>,
-    held: Holdings,
+    copies: CopyTracker,
     /// The events whose tombstones or version vector entries were garbage-collected from a disk, and when.
-    collected: Collected,
-    faults: Vec<String>,
+    collected: CollectedEvents,
+    invalid_objects: Vec<String>,
 }
 
 impl Oracle {
     /// Records the events in an object that the disk of an incarnation has committed.
-    pub fn committed(&mut self, incarnation: u64, key: &[u8], encoded: &Bytes) {
+    pub fn record_events(&mut self, incarnation: u64, key: &[u8], encoded: &Bytes) {
         let Ok(object) = Object::decode(encoded.clone()) else {
-            self.faults.push(format!("an object of key {} cannot be decoded", name(key)));
+            self.invalid_objects.push(format!("an object of key {} cannot be decoded", key_text(key)));
             return;
         };
         for (dot, value) in object.siblings() {
-            let place = (Bytes::copy_from_slice(key), dot);
-            match self.events.get(&place) {
+            let event_id = (Bytes::copy_from_slice(key), dot);
+            match self.events.get(&event_id) {
                 None => self.add(dot, key, value),
                 Some(known) if known.value == *value => {}
-                Some(known) => self.faults.push(format!(
+                Some(known) => self.invalid_objects.push(format!(
                     "dot {dot:?} of key {} stands for {:?} and for {value:?}",
-                    name(key),
+                    key_text(key),
                     known.value
                 )),
             }
             if dot.actor.incarnation == incarnation
-                && let Some(event) = self.events.get_mut(&place)
-                && event.at_birth.is_none()
+                && let Some(event) = self.events.get_mut(&event_id)
+                && event.first_commit.is_none()
             {
-                event.at_birth = Some((object.context(), object.siblings().map(|(dot, _)| dot).collect()));
+                event.first_commit = Some((object.context(), object.siblings().map(|(dot, _)| dot).collect()));
             }
         }
     }
 
     /// Records the latest object for a key on the disk of an incarnation.
-    pub fn stored(&mut self, incarnation: u64, key: &Bytes, encoded: &Bytes, at: Duration) {
+    pub fn record_object(&mut self, incarnation: u64, key: &Bytes, encoded: &Bytes, at: Duration) {
         let Ok(object) = Object::decode(encoded.clone()) else { return };
-        self.held.object(incarnation, key, &object);
+        self.copies.record_object(incarnation, key, &object);
         let Some(before) = self.last.insert((incarnation, key.clone()), object.clone()) else { return };
-        let is_gone = |&(actor, counter): &(Actor, u64)| {
-            object.seen_of(actor) == 0 && before.has_replaced(&Context::from_iter([(actor, counter)]))
+        let is_removed = |&(actor, counter): &(Actor, u64)| {
+            object.counter_of(actor) == 0 && before.has_replaced(&Context::from_iter([(actor, counter)]))
         };
-        let gone: Context = before.context().iter().filter(is_gone).collect();
-        if !gone.is_empty() {
-            self.collected.entry(key.clone()).or_default().push((at, gone));
+        let removed: Context = before.context().iter().filter(is_removed).collect();
+        if !removed.is_empty() {
+            self.collected.entry(key.clone()).or_default().push((at, removed));
         }
     }
 
     /// Records a hint stored on the disk of an incarnation.
-    pub fn hinted(&mut self, incarnation: u64, hint_key: &Bytes, key: &Bytes, encoded: &Bytes) {
+    pub fn record_hint(&mut self, incarnation: u64, hint_key: &Bytes, key: &Bytes, encoded: &Bytes) {
         if let Ok(object) = Object::decode(encoded.clone()) {
-            self.held.hint(incarnation, hint_key, key, &object);
+            self.copies.record_hint(incarnation, hint_key, key, &object);
         }
     }
 
     /// Records the removal of a hint from the disk of an incarnation.
-    pub fn hint_removed(&mut self, incarnation: u64, hint_key: &Bytes, key: &Bytes) {
-        self.held.hint_removed(incarnation, hint_key, key);
+    pub fn record_hint_removal(&mut self, incarnation: u64, hint_key: &Bytes, key: &Bytes) {
+        self.copies.record_hint_removal(incarnation, hint_key, key);
     }
 
     /// Records that a disk was destroyed.
-    pub fn destroyed(&mut self, incarnation: u64) {
-        self.held.forget(incarnation);
-        self.held.anything_destroyed = true;
+    pub fn record_disk_loss(&mut self, incarnation: u64) {
+        self.copies.forget_disk(incarnation);
+        self.copies.was_disk_destroyed = true;
     }
 
     /// Records that a disk was removed after its node proved that this was safe.
-    pub fn given_up(&mut self, incarnation: u64) {
-        self.held.given_up(incarnation, &self.collected);
+    pub fn record_disk_retirement(&mut self, incarnation: u64) {
+        self.copies.record_disk_retirement(incarnation, &self.collected);
     }
 
     /// Takes the violations in which a disk dropped the only copy of an object.
     pub fn take_dropped(&mut self) -> Vec<String> {
-        std::mem::take(&mut self.held.dropped)
+        std::mem::take(&mut self.copies.dropped)
     }
 
     /// Takes the violations in which a hint was removed before it was delivered.
     pub fn take_undelivered(&mut self) -> Vec<String> {
-        std::mem::take(&mut self.held.undelivered)
+        std::mem::take(&mut self.copies.undelivered)
     }
 
     /// Records a ring that the operator has published.
-    pub fn ring(&mut self, ring: RingView) {
-        self.held.rings.push(ring);
+    pub fn record_ring(&mut self, ring: RingView) {
+        self.copies.rings.push(ring);
     }
 
     /// Records the removal of a key from the disk of an incarnation.
-    pub fn removed(&mut self, incarnation: u64, key: &Bytes, at: Duration) {
-        self.held.object_removed(incarnation, key, &self.collected);
+    pub fn record_object_removal(&mut self, incarnation: u64, key: &Bytes, at: Duration) {
+        self.copies.record_object_removal(incarnation, key, &self.collected);
         let Some(last) = self.last.remove(&(incarnation, key.clone())).filter(is_deleted) else { return };
         self.collected.entry(key.clone()).or_default().push((at, last.context()));
     }
@@ -131,10 +131,10 @@ impl Oracle {
         self.is_collected_by(key, dot, Duration::MAX)
     }
 
-    /// Whether an event had been garbage-collected by the time `by`.
+    /// Whether an event had been garbage-collected by `deadline`.
     #[must_use]
-    pub fn is_collected_by(&self, key: &[u8], dot: Dot, by: Duration) -> bool {
-        is_collected(&self.collected, key, dot, by)
+    pub fn is_collected_by(&self, key: &[u8], dot: Dot, deadline: Duration) -> bool {
+        is_collected(&self.collected, key, dot, deadline)
     }
 
     /// Returns the part of a context that has not been garbage-collected, and that disks must therefore still record.
@@ -145,28 +145,28 @@ impl Oracle {
 
     /// Returns an object without the version vector entries that other disks may already have garbage-collected.
     #[must_use]
-    pub fn without_notes(&self, key: &[u8], object: &Object) -> Object {
+    pub fn without_collected_entries(&self, key: &[u8], object: &Object) -> Object {
         let seen = object.context();
         let collected = seen.iter().filter(|&(actor, counter)| self.is_collected(key, Dot { actor, counter }));
-        object.without_notes(&collected.collect(), |_| false)
+        object.pruned(&collected.collect(), |_| false)
     }
 
     fn add(&mut self, dot: Dot, key: &[u8], value: &Value) {
         let key = Bytes::copy_from_slice(key);
-        let op = op_of(&value.payload);
+        let op = writer_of(&value.payload);
         if let Some(op) = op {
             self.by_op.entry(op).or_default().push(dot);
         }
         self.by_key.entry(key.clone()).or_default().push(dot);
-        self.events.insert((key, dot), Event { value: value.clone(), op, at_birth: None });
+        self.events.insert((key, dot), Event { value: value.clone(), op, first_commit: None });
     }
 
     /// The events of a write's key that have a later timestamp than each event of the write.
     pub fn later_than<'a>(&'a self, op: &'a Op) -> impl Iterator<Item = Dot> + 'a {
         let timestamp = |dot: &Dot| self.events.get(&(op.key.clone(), *dot)).map(|event| event.value.timestamp);
-        let own = self.dots_of(op.id).iter().filter_map(timestamp).max();
+        let own_timestamp = self.dots_of(op.id).iter().filter_map(timestamp).max();
         let all = self.by_key.get(&op.key).into_iter().flatten().copied();
-        all.filter(move |dot| own.is_some() && timestamp(dot) > own)
+        all.filter(move |dot| own_timestamp.is_some() && timestamp(dot) > own_timestamp)
     }
 
     /// Records that a write was acknowledged because a later event had superseded it. From now on that event counts as a copy of it.
@@ -184,8 +184,10 @@ impl Oracle {
     /// Whether some event had seen this one, so that its value is legitimately gone.
     #[must_use]
     pub fn is_replaced(&self, dot: Dot, ops_of_key: &[&Op]) -> bool {
-        let stored = |op: &Op| !op.is_put() || !self.dots_of(op.id).is_empty();
-        let by_context = |op: &&Op| op.given.as_ref().is_some_and(|given| given.covers(dot)) && stored(op);
+        let was_stored = |op: &Op| !op.is_put() || !self.dots_of(op.id).is_empty();
+        let by_context = |op: &&Op| {
+            op.sent_context.as_ref().is_some_and(|sent_context| sent_context.covers(dot)) && was_stored(op)
+        };
         if ops_of_key.iter().any(by_context) {
             return true;
         }
@@ -193,12 +195,12 @@ impl Oracle {
         let others = self.by_key.get(key).into_iter().flatten().filter(|other| **other != dot);
         others.filter_map(|other| self.events.get(&(key.clone(), *other))).any(|other| {
             // A write with a context replaces only the events that the context covers.
-            let chosen = other.op.and_then(|op| ops_of_key.iter().find(|candidate| candidate.id == op));
-            chosen.is_none_or(|op| op.given.is_none())
-                && match &other.at_birth {
-                    Some((seen, left)) => seen.covers(dot) && !left.contains(&dot),
+            let writer = other.op.and_then(|op| ops_of_key.iter().find(|candidate| candidate.id == op));
+            writer.is_none_or(|op| op.sent_context.is_none())
+                && match &other.first_commit {
+                    Some((seen, siblings)) => seen.covers(dot) && !siblings.contains(&dot),
                     // Its coordinator never committed it, so the events that it had seen are unknown.
-                    None => chosen.is_none_or(|op| op.kind == Kind::Overwrite),
+                    None => writer.is_none_or(|op| op.kind == Kind::Overwrite),
                 }
         })
     }
@@ -206,8 +208,8 @@ impl Oracle {
     /// Returns an acknowledged write that has certainly seen this event, if any.
     #[must_use]
     pub fn is_replaced_by_acknowledged<'a>(&self, dot: Dot, ops_of_key: &[&'a Op]) -> Option<&'a Op> {
-        ops_of_key.iter().copied().filter(|op| op.acknowledged()).find(|op| match (&op.given, op.kind) {
-            (Some(given), _) => given.covers(dot),
+        ops_of_key.iter().copied().filter(|op| op.acknowledged()).find(|op| match (&op.sent_context, op.kind) {
+            (Some(sent_context), _) => sent_context.covers(dot),
             (None, Kind::Overwrite) => match self.dots_of(op.id) {
                 // With several dots, it is unknown which one was acknowledged.
                 [only] => *only != dot && self.had_seen(&op.key, *only, dot),
@@ -220,13 +222,13 @@ impl Oracle {
     fn had_seen(&self, key: &Bytes, later: Dot, earlier: Dot) -> bool {
         let event = self.events.get(&(key.clone(), later));
         event
-            .and_then(|event| event.at_birth.as_ref())
-            .is_some_and(|(seen, left)| seen.covers(earlier) && !left.contains(&earlier))
+            .and_then(|event| event.first_commit.as_ref())
+            .is_some_and(|(seen, siblings)| seen.covers(earlier) && !siblings.contains(&earlier))
     }
 
     /// Takes the violations in which a disk stored an undecodable object, or two values for one dot.
-    pub fn take_faults(&mut self) -> Vec<String> {
-        std::mem::take(&mut self.faults)
+    pub fn take_invalid_objects(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.invalid_objects)
     }
 
     /// Number of events.
@@ -243,35 +245,35 @@ impl Oracle {
 }
 
 /// For each key, the events that were garbage-collected, and when.
-pub type Collected = BTreeMap<Bytes, Vec<(Duration, Context)>>;
+pub type CollectedEvents = BTreeMap<Bytes, Vec<(Duration, Context)>>;
 
-/// Whether an event had been garbage-collected by the time `by`.
-pub fn is_collected(collected: &Collected, key: &[u8], dot: Dot, by: Duration) -> bool {
-    collected.get(key).into_iter().flatten().any(|(at, seen)| *at <= by && seen.covers(dot))
+/// Whether an event had been garbage-collected by `deadline`.
+pub fn is_collected(collected: &CollectedEvents, key: &[u8], dot: Dot, deadline: Duration) -> bool {
+    collected.get(key).into_iter().flatten().any(|(at, seen)| *at <= deadline && seen.covers(dot))
 }
 
 /// Returns a payload that identifies a write: its number, followed by padding.
 #[must_use]
-pub fn payload(op: OpId, filling: usize) -> Bytes {
+pub fn payload(op: OpId, padding: usize) -> Bytes {
     let mut bytes = format!("{:08x}", op.0).into_bytes();
-    bytes.resize(8 + filling, b'.');
+    bytes.resize(8 + padding, b'.');
     Bytes::from(bytes)
 }
 
 /// Returns the write that a payload comes from.
 #[must_use]
-pub fn op_of_bytes(bytes: &[u8]) -> Option<OpId> {
+pub fn writer_of_bytes(bytes: &[u8]) -> Option<OpId> {
     let digits = std::str::from_utf8(bytes.get(..8)?).ok()?;
     u32::from_str_radix(digits, 16).ok().map(OpId)
 }
 
-fn op_of(payload: &Payload) -> Option<OpId> {
+fn writer_of(payload: &Payload) -> Option<OpId> {
     match payload {
-        Payload::Bytes(bytes) => op_of_bytes(bytes),
+        Payload::Bytes(bytes) => writer_of_bytes(bytes),
         Payload::Tombstone => None,
     }
 }
 
-fn name(key: &[u8]) -> String {
+fn key_text(key: &[u8]) -> String {
     String::from_utf8_lossy(key).into_owned()
 }

@@ -1,15 +1,15 @@
 //! The parameters that a seed determines: the cluster, the clients, and the kinds and frequency of faults.
 
 use crate::scheduler::ClockRate;
-use crate::stories::Story;
+use crate::scripted::ScriptedScenario;
 use annulus_node::config::Limits;
-use dynamo::ring::{LEVEL_SINGLE_TIMESTAMP, Quorums};
+use dynamo::ring::{DATA_LEVEL_SINGLE_TIMESTAMP, Quorums};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::time::Duration;
 
 /// Maximum number of nodes in a run.
-pub const SLOTS: usize = 7;
+pub const NODES_MAX: usize = 7;
 /// The rates of the nodes' clocks. The fastest is 4.9 % faster than the slowest, and the documented limit is 5 %.
 const CLOCK_RATES: [ClockRate; 5] =
     [ClockRate(976), ClockRate(976), ClockRate::EXACT, ClockRate(1024), ClockRate(1024)];
@@ -36,25 +36,25 @@ pub struct Scenario {
     /// Maximum duration of a read that misses the caches.
     pub read_time_max: Duration,
     /// Duration of the chaos phase, in which clients send requests and faults occur.
-    pub chaos: Duration,
+    pub chaos_duration: Duration,
     /// Number of concurrent clients.
     pub clients: usize,
     /// Number of distinct keys.
     pub keys: u32,
     /// Maximum think time of a client between operations.
-    pub think_max: Duration,
+    pub think_time_max: Duration,
     /// Maximum duration of a fault.
-    pub fault_lasts_max: Duration,
+    pub fault_duration_max: Duration,
     /// Mean time between two faults.
-    pub fault_pause: Duration,
+    pub fault_interval: Duration,
     /// A node's timeout for a client request.
     pub request_timeout: Duration,
     /// How long a node waits for a replica.
     pub replica_timeout: Duration,
     /// How long a client waits for a reply.
     pub client_timeout: Duration,
-    /// The rate of each slot's monotonic clock.
-    pub clock_rates: [ClockRate; SLOTS],
+    /// The rate of each node's monotonic clock.
+    pub clock_rates: [ClockRate; NODES_MAX],
     /// Interval between a node's anti-entropy rounds.
     pub repair_pause: Duration,
     /// Interval between a node's hinted handoff rounds.
@@ -62,27 +62,27 @@ pub struct Scenario {
     /// Interval between a node's garbage collections of deleted and expired keys.
     pub collect_pause: Duration,
     /// Interval between the operator's reconciles.
-    pub operator_pause: Duration,
+    pub reconcile_interval: Duration,
     /// Rate limit, in bytes per second, at which a node sends copied data, and at which it receives it.
     pub copy_bytes_per_second: u64,
     /// Whether a node's volume is deleted after scaling in. Otherwise it is retained, and reused when scaling out.
     pub deletes_volumes: bool,
     /// Whether nodes lose power just when the operator learns that they have copied a partition.
-    pub strikes: bool,
+    pub cuts_power_after_copy: bool,
     /// Whether to run the clients that check that acknowledged writes are not undone. They need [fresh
     /// reads](Self::reads_are_fresh) and synchronized wall clocks.
-    pub looks_back: bool,
+    pub checks_freshness: bool,
     /// Whether clients read from a key's first replica, as ring-aware clients do. This applies to every other key, and to the
     /// reads before and after their writes.
-    pub knows_ring: bool,
+    pub ring_aware_clients: bool,
     /// The only node that has faults. `None`: any node may have them.
     pub victim: Option<usize>,
     /// Whether a fault of a node starts only when all nodes have recovered from the previous one. Ring changes overlap with faults.
-    pub one_at_a_time: bool,
+    pub one_fault_at_a_time: bool,
     /// Whether each fault waits for an intent of a transaction over several hash slots, and hits one of its leaders.
-    pub aims_at_intents: bool,
-    /// The script that replaces the random clients and faults.
-    pub story: Option<Story>,
+    pub targets_intents: bool,
+    /// The scripted scenario that replaces the random clients and faults.
+    pub scripted: Option<ScriptedScenario>,
     /// Faults that may happen, and their weights.
     pub faults: Vec<(Fault, u32)>,
 }
@@ -107,7 +107,7 @@ pub enum Fault {
     /// All messages from a node to other nodes are lost.
     Mute,
     /// A network partition into two groups.
-    Halves,
+    Partition,
     /// A node can send to the other nodes, but all their messages to it are lost.
     OneWay,
     /// Two groups cannot reach each other, but one node reaches both.
@@ -115,13 +115,13 @@ pub enum Fault {
     /// A link repeatedly goes down and comes back.
     Flapping,
     /// Messages between two nodes are held until the fault is over.
-    Held,
+    HeldLink,
     /// A link loses messages.
     Loss,
     /// A link is slow.
     Delay,
     /// A wall clock jumps.
-    Skew,
+    ClockSkew,
     /// A disk fails its next few commits.
     FailedCommits,
     /// A disk is full for a while.
@@ -133,60 +133,65 @@ pub enum Fault {
     /// A node is removed from the cluster.
     ScaleIn,
     /// The replication factor is raised, or lowered again.
-    Factor,
+    ReplicationFactor,
     /// The operator crashes and restarts.
     OperatorCrash,
 }
 
-const ALL: [(Fault, u32); 20] = [
+const ALL_FAULTS: [(Fault, u32); 20] = [
     (Fault::Crash, 4),
     (Fault::PowerLoss, 4),
     (Fault::Blackout, 1),
     (Fault::Restart, 2),
     (Fault::Pause, 3),
     (Fault::Isolated, 2),
-    (Fault::Halves, 2),
+    (Fault::Partition, 2),
     (Fault::OneWay, 2),
     (Fault::Bridge, 1),
     (Fault::Flapping, 1),
     (Fault::Loss, 2),
     (Fault::Delay, 2),
-    (Fault::Skew, 2),
+    (Fault::ClockSkew, 2),
     (Fault::FailedCommits, 2),
     (Fault::DiskFull, 1),
     (Fault::VolumeLoss, 1),
     (Fault::ScaleOut, 4),
     (Fault::ScaleIn, 3),
-    (Fault::Factor, 2),
+    (Fault::ReplicationFactor, 2),
     (Fault::OperatorCrash, 1),
 ];
 
 /// Long outages of links between nodes that are otherwise reachable. They produce hints for nodes that others consider up, and
 /// preference lists whose members no single node can all reach.
-const LONG_CUTS: [(Fault, u32); 7] = [
+const LONG_LINK_OUTAGES: [(Fault, u32); 7] = [
     (Fault::OneWay, 6),
-    (Fault::Held, 8),
+    (Fault::HeldLink, 8),
     (Fault::Bridge, 2),
     (Fault::Flapping, 2),
     (Fault::ScaleOut, 2),
     (Fault::ScaleIn, 2),
-    (Fault::Factor, 1),
+    (Fault::ReplicationFactor, 1),
 ];
 
 /// Mostly ring changes, for runs in which nodes lose power after copying a partition.
-const MOVES: [(Fault, u32); 4] =
-    [(Fault::ScaleOut, 4), (Fault::ScaleIn, 3), (Fault::Factor, 2), (Fault::PowerLoss, 1)];
+const RING_CHANGES: [(Fault, u32); 4] =
+    [(Fault::ScaleOut, 4), (Fault::ScaleIn, 3), (Fault::ReplicationFactor, 2), (Fault::PowerLoss, 1)];
 
 /// Long outages of nodes during ring changes. They produce hints for nodes that have left the preference list, and lists whose
 /// length has changed.
-const LONG_ABSENCES: [(Fault, u32); 5] =
-    [(Fault::Crash, 4), (Fault::Halves, 4), (Fault::ScaleOut, 2), (Fault::ScaleIn, 3), (Fault::Factor, 4)];
+const LONG_NODE_OUTAGES: [(Fault, u32); 5] = [
+    (Fault::Crash, 4),
+    (Fault::Partition, 4),
+    (Fault::ScaleOut, 2),
+    (Fault::ScaleIn, 3),
+    (Fault::ReplicationFactor, 4),
+];
 
 /// Nodes that hang, and later execute the requests that were sent to them earlier.
 const HANGS: [(Fault, u32); 7] = [
     (Fault::Pause, 6),
     (Fault::Isolated, 2),
-    (Fault::Held, 4),
+    (Fault::HeldLink, 4),
     (Fault::Crash, 1),
     (Fault::Restart, 1),
     (Fault::ScaleOut, 1),
@@ -194,10 +199,10 @@ const HANGS: [(Fault, u32); 7] = [
 ];
 
 /// Nodes that are briefly unreachable for peers but not for clients, and nodes that restart immediately.
-const SHORT_CUTS: [(Fault, u32); 8] = [
+const SHORT_OUTAGES: [(Fault, u32); 8] = [
     (Fault::OneWay, 6),
-    (Fault::Held, 6),
-    (Fault::Halves, 3),
+    (Fault::HeldLink, 6),
+    (Fault::Partition, 3),
     (Fault::Pause, 2),
     (Fault::Crash, 3),
     (Fault::PowerLoss, 1),
@@ -206,7 +211,7 @@ const SHORT_CUTS: [(Fault, u32); 8] = [
 ];
 
 /// Different ways for a single node to be down or unreachable.
-const ONE_AWAY: [(Fault, u32); 3] = [(Fault::Crash, 2), (Fault::Pause, 2), (Fault::OneWay, 2)];
+const ONE_NODE_DOWN: [(Fault, u32); 3] = [(Fault::Crash, 2), (Fault::Pause, 2), (Fault::OneWay, 2)];
 
 /// Faults of a single node. None drops packets between running nodes: a stream with a gap would stay broken after the fault is over.
 const SINGLE_NODE: [(Fault, u32); 7] = [
@@ -236,8 +241,8 @@ const INTERRUPTED_COMMITS: [(Fault, u32); 10] = [
 impl Scenario {
     /// The scenario of a seed.
     #[must_use]
-    pub fn of(seed: u64) -> Self {
-        let mut rng = stream(seed, 1);
+    pub fn from_seed(seed: u64) -> Self {
+        let mut rng = rng_stream(seed, 1);
         let n = if rng.random_bool(0.8) { 3 } else { rng.random_range(2..=5) };
         let majority = n / 2 + 1;
         // Always r + w > n. w = 1 is excluded, because such a write could be lost with a single disk.
@@ -247,7 +252,7 @@ impl Scenario {
             _ => (majority, majority),
         };
         let nodes = rng.random_range(usize::from(n)..=6);
-        let mut upkeep = stream(seed, 4);
+        let mut extra_rng = rng_stream(seed, 4);
         let mut scenario = Self {
             seed,
             nodes,
@@ -257,49 +262,49 @@ impl Scenario {
             tick: Duration::from_millis(*pick(&mut rng, &[2, 5])),
             latency_max: Duration::from_millis(*pick(&mut rng, &[3, 10, 40])),
             commit_time: Duration::from_millis(*pick(&mut rng, &[1, 3, 15, 60])),
-            read_time_max: Duration::from_millis(*pick(&mut stream(seed, 9), &[0, 0, 3, 12])),
-            chaos: Duration::from_secs(rng.random_range(8..=16)),
+            read_time_max: Duration::from_millis(*pick(&mut rng_stream(seed, 9), &[0, 0, 3, 12])),
+            chaos_duration: Duration::from_secs(rng.random_range(8..=16)),
             clients: rng.random_range(2..=5),
             keys: *pick(&mut rng, &[4, 16, 48]),
-            think_max: Duration::from_millis(*pick(&mut rng, &[20, 100, 300])),
-            fault_pause: Duration::from_millis(*pick(&mut rng, &[300, 600, 1200, 3000])),
-            hint_pause: Duration::from_millis(*pick(&mut upkeep, &[500, 500, 4000, 12_000])),
-            collect_pause: Duration::from_millis(*pick(&mut upkeep, &[50, 500])),
-            operator_pause: Duration::from_millis(*pick(&mut rng, &[50, 250, 1000])),
+            think_time_max: Duration::from_millis(*pick(&mut rng, &[20, 100, 300])),
+            fault_interval: Duration::from_millis(*pick(&mut rng, &[300, 600, 1200, 3000])),
+            hint_pause: Duration::from_millis(*pick(&mut extra_rng, &[500, 500, 4000, 12_000])),
+            collect_pause: Duration::from_millis(*pick(&mut extra_rng, &[50, 500])),
+            reconcile_interval: Duration::from_millis(*pick(&mut rng, &[50, 250, 1000])),
             copy_bytes_per_second: *pick(&mut rng, &[4 << 10, 64 << 10, 64 << 20]),
-            fault_lasts_max: Duration::from_secs(4),
+            fault_duration_max: Duration::from_secs(4),
             request_timeout: Duration::from_secs(2),
             replica_timeout: Duration::from_millis(500),
             // A node replies within its request timeout, but over a cut connection the reply never arrives.
             client_timeout: Duration::from_millis(2500),
-            clock_rates: std::array::from_fn(|_| *pick(&mut upkeep, &CLOCK_RATES)),
+            clock_rates: std::array::from_fn(|_| *pick(&mut extra_rng, &CLOCK_RATES)),
             repair_pause: Limits::default().repair_pause,
-            one_at_a_time: false,
-            aims_at_intents: false,
-            story: None,
+            one_fault_at_a_time: false,
+            targets_intents: false,
+            scripted: None,
             deletes_volumes: false,
-            strikes: false,
-            looks_back: false,
-            knows_ring: false,
+            cuts_power_after_copy: false,
+            checks_freshness: false,
+            ring_aware_clients: false,
             victim: None,
-            faults: faults(&mut rng),
+            faults: choose_faults(&mut rng),
         };
-        scenario.focus(&mut upkeep);
-        scenario.deletes_volumes = upkeep.random_bool(0.5);
+        scenario.apply_focus(&mut extra_rng);
+        scenario.deletes_volumes = extra_rng.random_bool(0.5);
         scenario
     }
 
     /// Whether every read has to see the writes that were acknowledged before it started.
     #[must_use]
     pub fn reads_are_fresh(&self) -> bool {
-        !self.quorums.sloppy || self.one_at_a_time
+        !self.quorums.sloppy || self.one_fault_at_a_time
     }
 
-    /// Returns the rate of a slot's wall clock. In runs that check the order of plain writes, which depends on it, the clock is
+    /// Returns the rate of a node's wall clock. In runs that check the order of plain writes, which depends on it, the clock is
     /// exact, as with NTP.
     #[must_use]
-    pub fn wall_clock_rate(&self, slot: usize) -> ClockRate {
-        if self.looks_back { ClockRate::EXACT } else { self.clock_rates[slot] }
+    pub fn wall_clock_rate(&self, node: usize) -> ClockRate {
+        if self.checks_freshness { ClockRate::EXACT } else { self.clock_rates[node] }
     }
 
     /// The case that the guarantees are written for: default quorums and timeouts, and one faulty node at a time.
@@ -309,85 +314,86 @@ impl Scenario {
         (self.hint_pause, self.collect_pause) = (hint_pause, collect_pause);
         self.quorums = Quorums::default();
         self.nodes = *pick(rng, &[3, 4, 5, 5, 5]);
-        (self.one_at_a_time, self.looks_back, self.knows_ring) = (true, true, rng.random_bool(0.5));
+        (self.one_fault_at_a_time, self.checks_freshness, self.ring_aware_clients) =
+            (true, true, rng.random_bool(0.5));
         self.faults = SINGLE_NODE.to_vec();
         if rng.random_bool(0.5) {
             self.faults.extend([(Fault::ScaleOut, 1), (Fault::ScaleIn, 1)]);
         }
-        self.fault_lasts_max = Duration::from_millis(*pick(rng, &[1500, 3000]));
-        self.fault_pause = Duration::from_millis(300);
-        self.operator_pause = Duration::from_millis(100);
+        self.fault_duration_max = Duration::from_millis(*pick(rng, &[1500, 3000]));
+        self.fault_interval = Duration::from_millis(300);
+        self.reconcile_interval = Duration::from_millis(100);
         // Clients get the replies of a node that was paused.
-        self.client_timeout = request_timeout + self.fault_lasts_max;
-        (self.clients, self.keys, self.think_max) = (2, 4, Duration::from_millis(*pick(rng, &[40, 100])));
+        self.client_timeout = request_timeout + self.fault_duration_max;
+        (self.clients, self.keys, self.think_time_max) = (2, 4, Duration::from_millis(*pick(rng, &[40, 100])));
     }
 
     /// Many transactions over several hash slots, whose leaders fail while they commit.
     fn focus_on_transactions(&mut self, rng: &mut StdRng) {
         self.faults = INTERRUPTED_COMMITS.to_vec();
-        self.aims_at_intents = true;
+        self.targets_intents = true;
         // Plain reads have to see every commit.
         self.quorums = Quorums { sloppy: false, ..Quorums::default() };
         self.nodes = rng.random_range(3..=5);
         self.latency_max = Duration::from_millis(*pick(rng, &[3, 10]));
         self.commit_time = Duration::from_millis(*pick(rng, &[1, 3, 15]));
-        self.fault_lasts_max = Duration::from_millis(1800);
-        self.fault_pause = Duration::from_millis(*pick(rng, &[600, 1200]));
-        self.chaos = Duration::from_secs(16);
-        (self.clients, self.think_max) = (1, Duration::from_millis(*pick(rng, &[40, 100])));
+        self.fault_duration_max = Duration::from_millis(1800);
+        self.fault_interval = Duration::from_millis(*pick(rng, &[600, 1200]));
+        self.chaos_duration = Duration::from_secs(16);
+        (self.clients, self.think_time_max) = (1, Duration::from_millis(*pick(rng, &[40, 100])));
     }
 
     /// Most seeds focus on something that is rare in the others.
-    fn focus(&mut self, rng: &mut StdRng) {
+    fn apply_focus(&mut self, rng: &mut StdRng) {
         match self.seed % 8 {
             0 => {
-                self.faults = LONG_CUTS.to_vec();
-                self.fault_lasts_max = Duration::from_secs(12);
+                self.faults = LONG_LINK_OUTAGES.to_vec();
+                self.fault_duration_max = Duration::from_secs(12);
             }
             2 => {
-                self.faults = MOVES.to_vec();
-                self.strikes = true;
+                self.faults = RING_CHANGES.to_vec();
+                self.cuts_power_after_copy = true;
                 // Slow commits widen the window in which data that is reported too early is not durable yet.
                 self.commit_time = Duration::from_millis(*pick(rng, &[60, 150, 300]));
-                self.operator_pause = Duration::from_millis(50);
+                self.reconcile_interval = Duration::from_millis(50);
             }
             3 => {
-                self.faults = SHORT_CUTS.to_vec();
-                self.fault_lasts_max = Duration::from_millis(1500);
-                self.fault_pause = Duration::from_millis(*pick(rng, &[400, 1000]));
-                (self.looks_back, self.knows_ring) = (true, true);
+                self.faults = SHORT_OUTAGES.to_vec();
+                self.fault_duration_max = Duration::from_millis(1500);
+                self.fault_interval = Duration::from_millis(*pick(rng, &[400, 1000]));
+                (self.checks_freshness, self.ring_aware_clients) = (true, true);
                 self.quorums = Quorums { n: 3, r: 2, w: 2, sloppy: false };
                 // Every node has a replica of every key.
                 self.nodes = 3;
-                (self.clients, self.keys, self.think_max) = (3, 4, Duration::from_millis(20));
+                (self.clients, self.keys, self.think_time_max) = (3, 4, Duration::from_millis(20));
                 if self.seed % 16 == 3 {
                     // No other fault may delay writes on the other nodes.
-                    self.faults = ONE_AWAY.to_vec();
+                    self.faults = ONE_NODE_DOWN.to_vec();
                     self.victim = Some(rng.random_range(0..self.nodes));
                 }
             }
             5 if self.seed % 16 == 13 => self.focus_on_transactions(rng),
             4 | 5 => self.focus_on_defaults(rng),
             6 => {
-                self.faults = LONG_ABSENCES.to_vec();
-                self.fault_lasts_max = Duration::from_secs(6);
-                self.fault_pause = Duration::from_millis(*pick(rng, &[400, 1000]));
+                self.faults = LONG_NODE_OUTAGES.to_vec();
+                self.fault_duration_max = Duration::from_secs(6);
+                self.fault_interval = Duration::from_millis(*pick(rng, &[400, 1000]));
                 (self.nodes, self.clients, self.keys) = (self.nodes.max(5), 5, 4);
-                self.think_max = Duration::from_millis(20);
+                self.think_time_max = Duration::from_millis(20);
                 self.hint_pause = Duration::from_secs(*pick(rng, &[2, 5]));
             }
             7 => {
                 self.faults = HANGS.to_vec();
                 // Rings whose data level was not raised after an upgrade retry writes differently.
-                self.level = (self.seed % 16 == 15).then_some(LEVEL_SINGLE_TIMESTAMP - 1);
-                self.looks_back = true;
+                self.level = (self.seed % 16 == 15).then_some(DATA_LEVEL_SINGLE_TIMESTAMP - 1);
+                self.checks_freshness = true;
                 let majority = self.quorums.n / 2 + 1;
                 self.quorums = Quorums { r: majority, w: majority, sloppy: false, ..self.quorums };
                 // With more nodes than replicas, some nodes forward their writes.
                 self.nodes = self.nodes.max(usize::from(self.quorums.n) + 1);
                 // Faults rarely overlap, so that writes are acknowledged during them.
-                self.fault_pause = Duration::from_millis(*pick(rng, &[1000, 2500]));
-                (self.clients, self.think_max) = (2, Duration::from_millis(20));
+                self.fault_interval = Duration::from_millis(*pick(rng, &[1000, 2500]));
+                (self.clients, self.think_time_max) = (2, Duration::from_millis(20));
             }
             _ => {}
         }
@@ -396,15 +402,15 @@ impl Scenario {
 
 /// Chooses the faults of a run: all kinds, a few kinds, or ring changes with one other kind. A situation that is rare among all
 /// faults is thereby also tested in isolation.
-fn faults(rng: &mut StdRng) -> Vec<(Fault, u32)> {
-    let mut faults = ALL.to_vec();
+fn choose_faults(rng: &mut StdRng) -> Vec<(Fault, u32)> {
+    let mut faults = ALL_FAULTS.to_vec();
     match rng.random_range(0..3) {
         0 => {}
         1 => faults.retain(|_| rng.random_bool(0.3)),
         _ => {
-            let other = pick(rng, &ALL).0;
+            let other = pick(rng, &ALL_FAULTS).0;
             faults.retain(|(fault, _)| {
-                matches!(fault, Fault::ScaleOut | Fault::ScaleIn | Fault::Factor) || *fault == other
+                matches!(fault, Fault::ScaleOut | Fault::ScaleIn | Fault::ReplicationFactor) || *fault == other
             });
             faults.iter_mut().for_each(|(fault, weight)| *weight = if *fault == other { 6 } else { 4 });
         }
@@ -414,7 +420,7 @@ fn faults(rng: &mut StdRng) -> Vec<(Fault, u32)> {
 
 /// Returns the random number stream with this number for a seed.
 #[must_use]
-pub fn stream(seed: u64, number: u64) -> StdRng {
+pub fn rng_stream(seed: u64, number: u64) -> StdRng {
     StdRng::seed_from_u64(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ number.wrapping_mul(0xd134_2543_de82_ef95))
 }
 
@@ -422,6 +428,6 @@ pub fn stream(seed: u64, number: u64) -> StdRng {
 ///
 /// # Panics
 /// Panics if the slice is empty.
-pub fn pick<'a, T>(rng: &mut StdRng, from: &'a [T]) -> &'a T {
-    &from[rng.random_range(0..from.len())]
+pub fn pick<'a, T>(rng: &mut StdRng, choices: &'a [T]) -> &'a T {
+    &choices[rng.random_range(0..choices.len())]
 }

@@ -133,7 +133,7 @@ impl Process {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::scenario::stream;
+    use crate::scenario::rng_stream;
     use std::cell::RefCell;
     use std::rc::Rc;
 
@@ -142,7 +142,7 @@ mod tests {
 
     /// Starts a process that repeatedly sleeps for a second.
     fn sleeper(rate: ClockRate) -> (Scheduler, Wakeups) {
-        let (mut scheduler, wakeups) = (Scheduler::new(stream(1, 1)), Wakeups::default());
+        let (mut scheduler, wakeups) = (Scheduler::new(rng_stream(1, 1)), Wakeups::default());
         let recorded = wakeups.clone();
         let main = async move {
             let origin = Instant::now();

@@ -1,17 +1,17 @@
 //! The state that all parts of a run share: disks, the history, the operator's decisions and the findings.
 
-use crate::answered;
-use crate::atomic::Transaction;
-use crate::changes::{Change as Changed, Held};
-use crate::disk::{Disk, Habits};
+use crate::disk::{Disk, SyncPolicy};
+use crate::freshness;
 use crate::history::{Op, OpId};
 use crate::network::Network;
 use crate::oracle::Oracle;
-use crate::scenario::{SLOTS, Scenario, stream};
+use crate::scenario::{NODES_MAX, Scenario, rng_stream};
 use crate::trace::{self, Trace};
+use crate::transactions::Transaction;
+use crate::updates::{Contents, Update};
 use annulus_node::fault_injection;
 use annulus_node::ring_state::is_retired;
-use annulus_node::storage::{Change, Space};
+use annulus_node::storage::{Change, Keyspace};
 use annulus_planner::Processes;
 use bytes::Bytes;
 use dynamo::object::{Context, Dot, Object};
@@ -37,7 +37,7 @@ pub struct Finding {
     /// The checker that found it.
     pub checker: &'static str,
     /// A description.
-    pub what: String,
+    pub message: String,
 }
 
 /// The phase of a run.
@@ -62,25 +62,25 @@ pub struct Volume {
     pub disk: Arc<Disk>,
 }
 
-/// The equivalent of a pod: a name, an address and a volume for a node. Unrelated to hash slots.
+/// The state of one node's pod, which outlives its process. Nodes and pods are identified by their ordinal, as in a StatefulSet.
 #[derive(Default)]
-pub struct Slot {
+pub struct Pod {
     /// The current volume, if any.
     pub volume: Option<Volume>,
-    /// The volume retained from a removed node, for the next node that starts in this slot.
-    pub kept: Option<Volume>,
+    /// The volume retained from a removed node, for the next node that starts in this pod.
+    pub retained_volume: Option<Volume>,
     /// Whether a process should be running.
-    pub on: bool,
+    pub should_run: bool,
     /// Shuts down the running process.
     pub shutdown: Option<CancellationToken>,
-    /// Number of times that a process was started in this slot.
+    /// Number of times that a process was started in this pod.
     pub starts: u32,
 }
 
 /// The desired state of the cluster.
 #[derive(Clone, Debug)]
-pub struct Wanted {
-    /// Desired number of nodes. They occupy the first slots.
+pub struct DesiredState {
+    /// Desired number of nodes. They have the lowest ordinals.
     pub replicas: u32,
     /// Replication factor and quorums.
     pub quorums: Quorums,
@@ -96,15 +96,15 @@ pub struct Shared {
     pub cluster: Uuid,
     /// All sockets and links.
     pub network: Mutex<Network>,
-    /// The slots in which nodes can run.
-    pub slots: Mutex<Vec<Slot>>,
-    /// Offset of each slot's wall clock from the simulated time, in milliseconds.
+    /// The pods, by ordinal.
+    pub pods: Mutex<Vec<Pod>>,
+    /// Offset of each node's wall clock from the simulated time, in milliseconds.
     skews_ms: Vec<AtomicI64>,
     highest_wall_ms: Vec<AtomicU64>,
     /// The operator's decisions, which Kubernetes would store: the ring and the number of nodes.
     pub processes: Mutex<Processes>,
     /// The operator's desired state.
-    pub wanted: Mutex<Wanted>,
+    pub desired: Mutex<DesiredState>,
     /// `Ok` if nothing was left to do in the operator's last reconcile, or else a description of the remaining work.
     pub settled: Mutex<Result<(), String>>,
     /// Start time of the last reconcile in which every node responded and reached all its peers.
@@ -114,80 +114,81 @@ pub struct Shared {
     /// All operations.
     pub history: Mutex<Vec<Op>>,
     /// The read-modify-write commands: updates of counters, sets and hashes, and conditional writes.
-    pub changes: Mutex<Vec<Changed>>,
+    pub updates: Mutex<Vec<Update>>,
     /// The history of the clients that check that acknowledged writes are not undone.
-    pub answered: Mutex<answered::History>,
-    /// The final contents of the keys in `changes`.
-    pub held: Mutex<BTreeMap<Bytes, Held>>,
+    pub freshness_history: Mutex<freshness::History>,
+    /// The final contents of the keys in `updates`.
+    pub final_contents: Mutex<BTreeMap<Bytes, Contents>>,
     /// Transactions over several hash slots.
     pub transactions: Mutex<Vec<Transaction>>,
     /// All events.
     pub oracle: Arc<Mutex<Oracle>>,
     /// The partitions reported to the operator as copied: incarnation, partition and placement epoch.
     pub copied: Mutex<BTreeSet<(Uuid, u32, u64)>>,
-    /// Slots that are to lose power in the next step.
-    pub struck: Mutex<BTreeSet<usize>>,
-    /// Slots whose nodes a story has crashed. They stay down until the story removes them from this set.
+    /// Nodes that are to lose power in the next step.
+    pub pending_power_losses: Mutex<BTreeSet<usize>>,
+    /// Nodes that a scripted scenario has crashed. They stay down until it removes them from this set.
     pub crashed: Mutex<BTreeSet<usize>>,
     /// An intent that a disk has stored since the last step: its hash slot and its home slot.
     pub new_intent: Arc<Mutex<Option<[u16; 2]>>>,
     /// Number of volumes destroyed so far.
     pub disks_lost: AtomicU32,
-    /// The last incarnation of each slot.
+    /// The last incarnation of each node.
     incarnations: Mutex<BTreeMap<usize, Uuid>>,
     /// Writes that a strict read has missed. Each is a violation unless it was being garbage-collected, which is decided at the
     /// end of the run.
-    pub unseen: Mutex<Vec<Unseen>>,
+    pub missed_writes: Mutex<Vec<MissedWrite>>,
     findings: Mutex<Vec<Finding>>,
     rng: Mutex<StdRng>,
 }
 
 /// A write that a read has missed.
-pub struct Unseen {
+pub struct MissedWrite {
     /// The key of the write and the read.
     pub key: Bytes,
     /// Dots of the write.
     pub dots: Vec<Dot>,
     /// When the read completed.
-    pub at: Duration,
+    pub read_at: Duration,
     /// A description of the write and the read.
-    pub what: String,
+    pub message: String,
 }
 
 impl Shared {
     /// Creates the initial state of a run.
     #[must_use]
-    pub fn new(scenario: Scenario, talks: bool) -> Arc<Self> {
-        let mut rng = stream(scenario.seed, 2);
-        let slots = (0..SLOTS).map(|slot| Slot { on: slot < scenario.nodes, ..Slot::default() }).collect();
+    pub fn new(scenario: Scenario, verbose: bool) -> Arc<Self> {
+        let mut rng = rng_stream(scenario.seed, 2);
+        let pods =
+            (0..NODES_MAX).map(|node| Pod { should_run: node < scenario.nodes, ..Pod::default() }).collect();
         let replicas = u32::try_from(scenario.nodes).unwrap_or(u32::MAX);
-        let wanted = Wanted { replicas, quorums: scenario.quorums };
+        let desired = DesiredState { replicas, quorums: scenario.quorums };
         let processes = Processes { count: replicas, ..Processes::default() };
         Arc::new(Self {
             cluster: Uuid::from_u128(rng.random()),
-            trace: Trace::new(talks),
-            network: Mutex::new(Network::new(stream(scenario.seed, 5), scenario.latency_max)),
+            trace: Trace::new(verbose),
+            network: Mutex::new(Network::new(rng_stream(scenario.seed, 5), scenario.latency_max)),
             connected_at: Mutex::default(),
-            slots: Mutex::new(slots),
-            skews_ms: (0..SLOTS).map(|_| AtomicI64::new(0)).collect(),
-            highest_wall_ms: (0..SLOTS).map(|_| AtomicU64::new(0)).collect(),
+            pods: Mutex::new(pods),
+            skews_ms: (0..NODES_MAX).map(|_| AtomicI64::new(0)).collect(),
+            highest_wall_ms: (0..NODES_MAX).map(|_| AtomicU64::new(0)).collect(),
             processes: Mutex::new(processes),
-            wanted: Mutex::new(wanted),
-            settled: Mutex::new(Err(String::from("not looked yet"))),
+            desired: Mutex::new(desired),
+            settled: Mutex::new(Err(String::from("no reconcile yet"))),
             phase: Mutex::new(Phase::Start),
             history: Mutex::new(Vec::new()),
-            changes: Mutex::default(),
-            answered: Mutex::default(),
-            held: Mutex::default(),
+            updates: Mutex::default(),
+            freshness_history: Mutex::default(),
+            final_contents: Mutex::default(),
             transactions: Mutex::default(),
             oracle: Arc::default(),
             copied: Mutex::default(),
-            struck: Mutex::default(),
+            pending_power_losses: Mutex::default(),
             crashed: Mutex::default(),
             new_intent: Arc::default(),
             disks_lost: AtomicU32::new(0),
             incarnations: Mutex::default(),
-            unseen: Mutex::default(),
+            missed_writes: Mutex::default(),
             findings: Mutex::new(Vec::new()),
             rng: Mutex::new(rng),
             scenario,
@@ -195,9 +196,9 @@ impl Shared {
     }
 
     /// Records a violation.
-    pub fn find(&self, checker: &'static str, what: String) {
-        self.trace.say(|| format!("FOUND by {checker}: {what}"));
-        self.findings.lock().push(Finding { checker, what });
+    pub fn report_violation(&self, checker: &'static str, message: String) {
+        self.trace.log(|| format!("FOUND by {checker}: {message}"));
+        self.findings.lock().push(Finding { checker, message });
     }
 
     /// Returns the violations, in the order in which they were found.
@@ -206,57 +207,58 @@ impl Shared {
         self.findings.lock().clone()
     }
 
-    /// Returns the volume of a slot, creating one if necessary.
-    pub fn volume(&self, slot: usize) -> Volume {
-        if let Some(volume) = &self.slots.lock()[slot].volume {
+    /// Returns the volume of a node, creating one if necessary.
+    pub fn volume(&self, node: usize) -> Volume {
+        if let Some(volume) = &self.pods.lock()[node].volume {
             return volume.clone();
         }
-        let incarnation = match self.incarnations.lock().get(&slot) {
-            Some(same) if fault_injection::is("dot-reuse-after-volume-loss") => *same,
+        let incarnation = match self.incarnations.lock().get(&node) {
+            Some(previous) if fault_injection::is_enabled("dot-reuse-after-volume-loss") => *previous,
             _ => Builder::from_random_bytes(self.random().to_be_bytes()).into_uuid(),
         };
-        self.incarnations.lock().insert(slot, incarnation);
+        self.incarnations.lock().insert(node, incarnation);
         let (oracle, new_intent) = (self.oracle.clone(), self.new_intent.clone());
-        let aims_at_intents = self.scenario.aims_at_intents;
-        let low = incarnation.as_u64_pair().1;
-        let hear = move |changes: &[Change]| {
-            hear(&oracle, low, changes);
-            if aims_at_intents && let Some(intent) = changes.iter().find_map(intent_in) {
+        let targets_intents = self.scenario.targets_intents;
+        let disk_id = incarnation.as_u64_pair().1;
+        let on_commit = move |changes: &[Change]| {
+            notify_oracle(&oracle, disk_id, changes);
+            if targets_intents && let Some(intent) = changes.iter().find_map(intent_in) {
                 *new_intent.lock() = Some(intent);
             }
         };
-        let habits = Habits {
-            syncs: !fault_injection::is("disk-without-sync"),
-            syncs_directory: !fault_injection::is("disk-without-directory-sync"),
+        let sync_policy = SyncPolicy {
+            syncs: !fault_injection::is_enabled("disk-without-sync"),
+            syncs_directory: !fault_injection::is_enabled("disk-without-directory-sync"),
         };
-        let volume = Volume { incarnation, disk: Disk::new(habits, self.scenario.read_time_max, Arc::new(hear)) };
-        self.slots.lock()[slot].volume = Some(volume.clone());
+        let volume =
+            Volume { incarnation, disk: Disk::new(sync_policy, self.scenario.read_time_max, Arc::new(on_commit)) };
+        self.pods.lock()[node].volume = Some(volume.clone());
         volume
     }
 
-    /// Returns the volume on which a node starts in this slot. A retired volume is replaced by an empty one with a new
+    /// Returns the volume on which a node starts in this pod. A retired volume is replaced by an empty one with a new
     /// incarnation.
-    pub fn volume_at_start(&self, slot: usize) -> Volume {
+    pub fn volume_for_start(&self, node: usize) -> Volume {
         {
-            let mut slots = self.slots.lock();
-            let place = &mut slots[slot];
-            let kept = place.kept.take();
-            place.volume = place.volume.take().or(kept);
-            let given_up = |volume: &mut Volume| is_retired(volume.disk.as_ref()).unwrap_or(false);
-            if !fault_injection::is("given-up-data-used")
-                && let Some(old) = place.volume.take_if(given_up)
+            let mut pods = self.pods.lock();
+            let pod = &mut pods[node];
+            let retained_volume = pod.retained_volume.take();
+            pod.volume = pod.volume.take().or(retained_volume);
+            let was_retired = |volume: &mut Volume| is_retired(volume.disk.as_ref()).unwrap_or(false);
+            if !fault_injection::is_enabled("given-up-data-used")
+                && let Some(old) = pod.volume.take_if(was_retired)
             {
-                self.oracle.lock().given_up(old.incarnation.as_u64_pair().1);
+                self.oracle.lock().record_disk_retirement(old.incarnation.as_u64_pair().1);
             }
         }
-        self.volume(slot)
+        self.volume(node)
     }
 
     /// Returns the disk of a host, if it belongs to this incarnation.
     #[must_use]
     pub fn disk_of(&self, host: usize, incarnation: Uuid) -> Option<Arc<Disk>> {
-        let slots = self.slots.lock();
-        let volume = slots.get(host)?.volume.as_ref()?;
+        let pods = self.pods.lock();
+        let volume = pods.get(host)?.volume.as_ref()?;
         (volume.incarnation == incarnation).then(|| volume.disk.clone())
     }
 
@@ -265,25 +267,25 @@ impl Shared {
         self.rng.lock().random()
     }
 
-    /// The wall clock of a slot, in milliseconds since 1970.
+    /// The wall clock of a node, in milliseconds since 1970.
     #[must_use]
-    pub fn wall_ms(&self, slot: usize) -> u64 {
-        let elapsed = self.scenario.wall_clock_rate(slot).millis_in(trace::now());
-        let skew = self.skews_ms.get(slot).map_or(0, |skew| skew.load(Ordering::Relaxed));
+    pub fn wall_ms(&self, node: usize) -> u64 {
+        let elapsed = self.scenario.wall_clock_rate(node).millis_in(trace::now());
+        let skew = self.skews_ms.get(node).map_or(0, |skew| skew.load(Ordering::Relaxed));
         (WALL_AT_START_MS + elapsed).saturating_add_signed(skew)
     }
 
-    /// Sets the offset of a slot's wall clock from the true time.
-    pub fn set_skew_ms(&self, slot: usize, skew_ms: i64) {
-        let before = self.wall_ms(slot);
-        self.highest_wall_ms[slot].fetch_max(before, Ordering::Relaxed);
-        self.skews_ms[slot].store(skew_ms, Ordering::Relaxed);
+    /// Sets the offset of a node's wall clock from the true time.
+    pub fn set_skew_ms(&self, node: usize, skew_ms: i64) {
+        let before = self.wall_ms(node);
+        self.highest_wall_ms[node].fetch_max(before, Ordering::Relaxed);
+        self.skews_ms[node].store(skew_ms, Ordering::Relaxed);
     }
 
-    /// Returns the highest time that a slot's wall clock showed before any of its jumps.
+    /// Returns the highest time that a node's wall clock showed before any of its jumps.
     #[must_use]
-    pub fn highest_wall_ms(&self, slot: usize) -> u64 {
-        self.highest_wall_ms[slot].load(Ordering::Relaxed)
+    pub fn highest_wall_ms(&self, node: usize) -> u64 {
+        self.highest_wall_ms[node].load(Ordering::Relaxed)
     }
 
     /// Returns the operator's ring, indexed for lookups.
@@ -293,24 +295,22 @@ impl Shared {
         ring.and_then(|ring| RingView::new(*ring))
     }
 
-    /// Returns the slot of a key's first replica, to which ring-aware clients send their requests.
+    /// Returns the node that is a key's first replica, to which ring-aware clients send their requests.
     #[must_use]
-    pub fn first_holder(&self, key: &[u8]) -> Option<usize> {
+    pub fn first_replica(&self, key: &[u8]) -> Option<usize> {
         self.replicas_of(&self.view()?, slot(key)).first().copied().flatten()
     }
 
-    /// The slots of the nodes in the preference list of a hash slot. `None`: the volume of that member is gone.
+    /// The nodes in the preference list of a hash slot. `None`: the volume of that member is gone.
     #[must_use]
     pub fn replicas_of(&self, view: &RingView, hash_slot: u16) -> Vec<Option<usize>> {
-        let slots = self.slots.lock();
-        let slot_of = |&member| {
+        let pods = self.pods.lock();
+        let node_of = |&member| {
             let incarnation = view.member(member)?.incarnation;
-            slots
-                .iter()
-                .position(|slot| slot.volume.as_ref().is_some_and(|volume| volume.incarnation == incarnation))
+            pods.iter().position(|pod| pod.volume.as_ref().is_some_and(|volume| volume.incarnation == incarnation))
         };
         let placement = view.placement(view.partition(Token(slot_tokens(hash_slot).0)));
-        placement.iter().flat_map(|placement| &placement.preference).map(slot_of).collect()
+        placement.iter().flat_map(|placement| &placement.preference).map(node_of).collect()
     }
 
     /// Returns the epoch of the operator's ring, or 0 before the first ring.
@@ -319,10 +319,10 @@ impl Shared {
         self.processes.lock().ring.as_ref().map_or(0, |ring| ring.epoch)
     }
 
-    /// Returns the slots that should have a node.
+    /// Returns the nodes that should be running.
     #[must_use]
-    pub fn wanted_slots(&self) -> Vec<usize> {
-        (0..self.wanted.lock().replicas as usize).collect()
+    pub fn desired_nodes(&self) -> Vec<usize> {
+        (0..self.desired.lock().replicas as usize).collect()
     }
 
     /// Returns the current phase.
@@ -332,29 +332,29 @@ impl Shared {
     }
 
     /// Enters the next phase.
-    pub fn enter(&self, phase: Phase) {
+    pub fn enter_phase(&self, phase: Phase) {
         *self.phase.lock() = phase;
-        self.trace.say(|| format!("{phase:?}"));
+        self.trace.log(|| format!("{phase:?}"));
     }
 
     /// Records the start of an operation.
-    pub fn begin(&self, make: impl FnOnce(OpId, Duration) -> Op) -> OpId {
+    pub fn start_op(&self, new_op: impl FnOnce(OpId, Duration) -> Op) -> OpId {
         let mut history = self.history.lock();
         let id = OpId(u32::try_from(history.len()).unwrap_or(u32::MAX));
-        let op = make(id, trace::now());
+        let op = new_op(id, trace::now());
         history.push(op);
         id
     }
 
     /// Returns, for each volume, the contexts of its durable object and hints for a key.
     #[must_use]
-    pub fn seen_by_disks(&self, key: &[u8]) -> Vec<Vec<Context>> {
-        let slots = self.slots.lock();
-        let volumes = slots.iter().filter_map(|slot| slot.volume.as_ref());
+    pub fn contexts_on_disks(&self, key: &[u8]) -> Vec<Vec<Context>> {
+        let pods = self.pods.lock();
+        let volumes = pods.iter().filter_map(|pod| pod.volume.as_ref());
         volumes
             .map(|volume| {
-                let mut objects = volume.disk.synced_under(Space::Data, 8, key);
-                objects.extend(volume.disk.synced_under(Space::Hints, 24, key));
+                let mut objects = volume.disk.synced_with_suffix(Keyspace::Data, 8, key);
+                objects.extend(volume.disk.synced_with_suffix(Keyspace::Hints, 24, key));
                 objects.into_iter().filter_map(|object| Some(Object::decode(object).ok()?.context())).collect()
             })
             .collect()
@@ -363,36 +363,36 @@ impl Shared {
 
 /// The hash slot and the home slot of the intent that a change stores.
 fn intent_in(change: &Change) -> Option<[u16; 2]> {
-    let Change::Put { space: Space::Slots, key, value } = change else { return None };
+    let Change::Put { space: Keyspace::Slots, key, value } = change else { return None };
     let condition = Record::decode(value.clone()).ok()?.condition()?;
     Some([u16::from_be_bytes(*key.first_chunk()?), condition.home])
 }
 
 /// Reports a disk's committed changes to the oracle.
-fn hear(oracle: &Mutex<Oracle>, incarnation: u64, changes: &[Change]) {
+fn notify_oracle(oracle: &Mutex<Oracle>, incarnation: u64, changes: &[Change]) {
     for change in changes {
         match change {
-            Change::Remove { space: Space::Data, key } => {
-                oracle.lock().removed(incarnation, &key.slice(8.min(key.len())..), trace::now());
+            Change::Remove { space: Keyspace::Data, key } => {
+                oracle.lock().record_object_removal(incarnation, &key.slice(8.min(key.len())..), trace::now());
             }
-            Change::Remove { space: Space::Hints, key } => {
-                oracle.lock().hint_removed(incarnation, key, &key.slice(24.min(key.len())..));
+            Change::Remove { space: Keyspace::Hints, key } => {
+                oracle.lock().record_hint_removal(incarnation, key, &key.slice(24.min(key.len())..));
             }
             _ => {}
         }
         let Change::Put { space, key, value } = change else { continue };
         let prefix = match space {
-            Space::Data => {
-                oracle.lock().stored(incarnation, &key.slice(8.min(key.len())..), value, trace::now());
+            Keyspace::Data => {
+                oracle.lock().record_object(incarnation, &key.slice(8.min(key.len())..), value, trace::now());
                 8
             }
-            Space::Hints => {
-                oracle.lock().hinted(incarnation, key, &key.slice(24.min(key.len())..), value);
+            Keyspace::Hints => {
+                oracle.lock().record_hint(incarnation, key, &key.slice(24.min(key.len())..), value);
                 24
             }
-            Space::Meta | Space::Slots => continue,
+            Keyspace::Meta | Keyspace::Slots => continue,
         };
         let key: Bytes = key.slice(prefix.min(key.len())..);
-        oracle.lock().committed(incarnation, &key, value);
+        oracle.lock().record_events(incarnation, &key, value);
     }
 }

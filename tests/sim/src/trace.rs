@@ -11,7 +11,7 @@ use tokio::time::Instant;
 /// in order.
 pub struct Trace {
     state: Mutex<State>,
-    talks: bool,
+    verbose: bool,
 }
 
 thread_local! {
@@ -28,28 +28,28 @@ struct State {
 }
 
 impl Trace {
-    /// Creates an empty trace. With `talks`, it also prints the messages passed to `say`.
+    /// Creates an empty trace. With `verbose`, it also prints the messages passed to `log`.
     #[must_use]
-    pub fn new(talks: bool) -> Self {
-        Self { state: Mutex::new(State { hasher: DefaultHasher::new(), events: 0 }), talks }
+    pub fn new(verbose: bool) -> Self {
+        Self { state: Mutex::new(State { hasher: DefaultHasher::new(), events: 0 }), verbose }
     }
 
-    /// Records an event at the current time.
-    pub fn note(&self, what: u8, who: u64, bytes: &[u8]) {
+    /// Records an event at the current time. `kind` is a letter for its type, and `source` identifies the socket or operation.
+    pub fn record_event(&self, kind: u8, source: u64, bytes: &[u8]) {
         let mut state = self.state.lock();
         state.events += 1;
-        state.hasher.write_u8(what);
-        state.hasher.write_u64(who);
+        state.hasher.write_u8(kind);
+        state.hasher.write_u64(source);
         state.hasher.write_u64(u64::try_from(now().as_nanos()).unwrap_or(u64::MAX));
         state.hasher.write(bytes);
     }
 
     /// Records a human-readable message, and prints it if the trace is verbose.
-    pub fn say(&self, words: impl FnOnce() -> String) {
-        let words = words();
-        self.note(b's', 0, words.as_bytes());
-        if self.talks {
-            eprintln!("{:>9.3} {words}", now().as_secs_f64());
+    pub fn log(&self, message: impl FnOnce() -> String) {
+        let message = message();
+        self.record_event(b's', 0, message.as_bytes());
+        if self.verbose {
+            eprintln!("{:>9.3} {message}", now().as_secs_f64());
         }
     }
 

@@ -1,20 +1,20 @@
 //! A run: assembles the hosts, and steps the simulation until all checks are done.
 
-use crate::alone;
-use crate::answered;
-use crate::atomic;
-use crate::changes;
+use crate::anti_entropy;
 use crate::check;
 use crate::client::Client;
+use crate::freshness;
 use crate::host;
 use crate::links::CLIENTS;
+use crate::metadata_size;
 use crate::nemesis::Nemesis;
-use crate::scenario::{Fault, Scenario, stream};
+use crate::scenario::{Fault, Scenario, rng_stream};
 use crate::scheduler::{ClockRate, Scheduler};
 use crate::shared::{Finding, Phase, Shared};
 use crate::trace;
-use crate::weight;
-use annulus_node::storage::Space;
+use crate::transactions;
+use crate::updates;
+use annulus_node::storage::Keyspace;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,24 +22,24 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 /// Maximum time for a cluster to settle after the last fault.
-const REST_WITHIN: Duration = Duration::from_secs(90);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long the cluster must stay settled. This is longer than it takes to detect that a peer is down.
-const REST_LASTS: Duration = Duration::from_millis(2500);
+const SETTLED_TIME_MIN: Duration = Duration::from_millis(2500);
 /// A run that has not ended by then is stuck.
-const RUN_MAX: Duration = Duration::from_secs(300);
+const RUN_TIMEOUT: Duration = Duration::from_secs(300);
 /// Interval between checks that all acknowledged writes are on the disks.
-const DURABILITY_PAUSE: Duration = Duration::from_secs(2);
+const DURABILITY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Time allowed for read repairs to finish.
 const REPAIR_TIME: Duration = Duration::from_secs(3);
 
 /// Number of clients that update counters, sets and hashes, and compete with conditional writes.
-const CHANGING_CLIENTS: u64 = 3;
+const UPDATE_CLIENTS: u64 = 3;
 /// Number of clients that check that acknowledged writes are not undone, in runs that have them.
-const CLIENTS_LOOKING_BACK: u64 = 6;
+const FRESHNESS_CLIENTS: u64 = 6;
 /// Number of clients that execute transactions over several hash slots, at the newest data level.
-const ATOMIC_CLIENTS: u64 = 3;
+const TRANSACTION_CLIENTS: u64 = 3;
 /// Number of transaction clients in runs whose faults target transactions.
-const ATOMIC_CLIENTS_IN_FOCUS: u64 = 10;
+const FOCUSED_TRANSACTION_CLIENTS: u64 = 10;
 /// ID of the client that reads and writes after the faults.
 const CHECKING_CLIENT: u64 = 200;
 
@@ -72,26 +72,26 @@ pub struct Outcome {
     pub faults: BTreeMap<Fault, u32>,
 }
 
-/// Runs a scenario. With `talks`, prints the events to standard error.
+/// Runs a scenario. With `verbose`, prints the events to standard error.
 #[must_use]
-pub fn run(scenario: Scenario, talks: bool) -> Outcome {
-    let shared = Shared::new(scenario, talks);
-    shared.trace.say(|| format!("{:?}", shared.scenario));
+pub fn run(scenario: Scenario, verbose: bool) -> Outcome {
+    let shared = Shared::new(scenario, verbose);
+    shared.trace.log(|| format!("{:?}", shared.scenario));
     count_panics();
-    let mut nemesis = Nemesis::new(&shared, Scheduler::new(stream(shared.scenario.seed, 6)));
-    if let Err(error) = step_to_the_end(&shared, &mut nemesis) {
-        shared.find("run-ends", format!("{error:#}"));
+    let mut nemesis = Nemesis::new(&shared, Scheduler::new(rng_stream(shared.scenario.seed, 6)));
+    if let Err(error) = step_until_done(&shared, &mut nemesis) {
+        shared.report_violation("run-ends", format!("{error:#}"));
     }
     if PANICS.load(Ordering::Relaxed) > 0 {
-        shared.find("no-panic", String::from("a task has panicked"));
+        shared.report_violation("no-panic", String::from("a task has panicked"));
     }
     outcome(&shared, trace::now(), std::mem::take(&mut nemesis.counts))
 }
 
-fn step_to_the_end(shared: &Arc<Shared>, nemesis: &mut Nemesis) -> anyhow::Result<()> {
+fn step_until_done(shared: &Arc<Shared>, nemesis: &mut Nemesis) -> anyhow::Result<()> {
     nemesis.scheduler.start(CLIENTS, ClockRate::EXACT, drive(shared.clone()))?;
     while nemesis.scheduler.is_running(CLIENTS) && shared.findings().is_empty() {
-        anyhow::ensure!(trace::now() < RUN_MAX, "the run has not ended after {RUN_MAX:?}");
+        anyhow::ensure!(trace::now() < RUN_TIMEOUT, "the run has not ended after {RUN_TIMEOUT:?}");
         nemesis.step()?;
         shared.network.lock().deliver();
         nemesis.scheduler.step(shared.scenario.tick)?;
@@ -104,119 +104,126 @@ async fn drive(shared: Arc<Shared>) -> anyhow::Result<()> {
     while shared.phase() == Phase::Start {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    match shared.scenario.story {
-        Some(story) => story.play(&shared).await?,
-        None => chaos(&shared).await?,
+    match shared.scenario.scripted {
+        Some(scripted) => scripted.run(&shared).await?,
+        None => run_chaos_phase(&shared).await?,
     }
-    if comes_to_rest(&shared).await {
-        check_everything(&shared).await;
+    if wait_until_settled(&shared).await {
+        run_final_checks(&shared).await;
     }
     Ok(())
 }
 
 /// Runs the clients during the chaos phase.
-async fn chaos(shared: &Arc<Shared>) -> anyhow::Result<()> {
+async fn run_chaos_phase(shared: &Arc<Shared>) -> anyhow::Result<()> {
     let mut clients: Vec<_> = (0..shared.scenario.clients as u64)
-        .map(|number| tokio::task::spawn_local(Client::new(shared, number).work()))
+        .map(|number| tokio::task::spawn_local(Client::new(shared, number).run()))
         .collect();
-    let changing = (1..=CHANGING_CLIENTS).map(|number| changes::Client::new(shared, number).work());
-    clients.extend(changing.map(tokio::task::spawn_local));
-    if shared.scenario.looks_back {
-        let looking_back = (1..=CLIENTS_LOOKING_BACK).map(|number| answered::Client::new(shared, number).work());
-        clients.extend(looking_back.map(tokio::task::spawn_local));
+    let update_clients = (1..=UPDATE_CLIENTS).map(|number| updates::Client::new(shared, number).run());
+    clients.extend(update_clients.map(tokio::task::spawn_local));
+    if shared.scenario.checks_freshness {
+        let freshness_clients = (1..=FRESHNESS_CLIENTS).map(|number| freshness::Client::new(shared, number).run());
+        clients.extend(freshness_clients.map(tokio::task::spawn_local));
     }
     if shared.scenario.level.is_none() {
-        let count = if shared.scenario.aims_at_intents { ATOMIC_CLIENTS_IN_FOCUS } else { ATOMIC_CLIENTS };
-        let atomic = (1..=count).map(|number| atomic::Client::new(shared, number).work());
-        clients.extend(atomic.map(tokio::task::spawn_local));
+        let count =
+            if shared.scenario.targets_intents { FOCUSED_TRANSACTION_CLIENTS } else { TRANSACTION_CLIENTS };
+        let transaction_clients = (1..=count).map(|number| transactions::Client::new(shared, number).run());
+        clients.extend(transaction_clients.map(tokio::task::spawn_local));
     }
-    let until = trace::now() + shared.scenario.chaos;
-    while trace::now() < until {
-        tokio::time::sleep(DURABILITY_PAUSE).await;
+    let deadline = trace::now() + shared.scenario.chaos_duration;
+    while trace::now() < deadline {
+        tokio::time::sleep(DURABILITY_CHECK_INTERVAL).await;
         check::still_durable(shared);
         check::lists_hold_writes(shared);
     }
-    shared.enter(Phase::Healing);
+    shared.enter_phase(Phase::Healing);
     for client in clients {
         client.await?;
     }
     Ok(())
 }
 
-async fn check_everything(shared: &Arc<Shared>) {
-    shared.enter(Phase::Checking);
+async fn run_final_checks(shared: &Arc<Shared>) {
+    shared.enter_phase(Phase::Checking);
     check::still_durable(shared);
     check::lists_hold_writes(shared);
-    write_by_everyone(shared).await;
-    read_everything(shared).await;
-    changes::read_everything(shared).await;
-    answered::read_everything(shared).await;
-    atomic::finish(shared).await;
+    write_through_every_node(shared).await;
+    read_all_keys(shared).await;
+    updates::read_all_keys(shared).await;
+    freshness::read_all_keys(shared).await;
+    transactions::finish(shared).await;
     tokio::time::sleep(REPAIR_TIME).await;
-    check::at_the_end(shared);
-    if shared.scenario.seed.is_multiple_of(4) && shared.scenario.story.is_none() {
-        alone::spreads(shared).await;
+    check::final_state(shared);
+    if shared.scenario.seed.is_multiple_of(4) && shared.scenario.scripted.is_none() {
+        anti_entropy::check_object_spreads(shared).await;
     }
-    if shared.scenario.looks_back && shared.scenario.seed % 16 == 7 {
-        weight::has_a_bound(shared, async || comes_to_rest(shared).await).await;
+    if shared.scenario.checks_freshness && shared.scenario.seed % 16 == 7 {
+        metadata_size::check_bounded(shared, async || wait_until_settled(shared).await).await;
     }
 }
 
-async fn comes_to_rest(shared: &Arc<Shared>) -> bool {
-    let until = trace::now() + REST_WITHIN;
+async fn wait_until_settled(shared: &Arc<Shared>) -> bool {
+    let deadline = trace::now() + SETTLE_TIMEOUT;
     // Discard the operator's observations from before the faults ended.
-    *shared.settled.lock() = Err(String::from("not looked since"));
-    let mut rests_since = None;
+    *shared.settled.lock() = Err(String::from("no reconcile since the faults ended"));
+    let mut settled_since = None;
     loop {
         let settled = shared.settled.lock().clone();
         match settled {
-            Ok(()) if *rests_since.get_or_insert(trace::now()) + REST_LASTS <= trace::now() => return true,
+            Ok(()) if *settled_since.get_or_insert(trace::now()) + SETTLED_TIME_MIN <= trace::now() => {
+                return true;
+            }
             Ok(()) => {}
-            Err(left) if trace::now() > until => {
-                let left = format!("after {REST_WITHIN:?}: {left}; on disk: {}", stored(shared));
-                shared.find("comes-to-rest", left);
+            Err(remaining) if trace::now() > deadline => {
+                let remaining =
+                    format!("after {SETTLE_TIMEOUT:?}: {remaining}; on disk: {}", describe_disks(shared));
+                shared.report_violation("comes-to-rest", remaining);
                 return false;
             }
-            Err(_) => rests_since = None,
+            Err(_) => settled_since = None,
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Describes how many objects and hints each slot's disk stores.
-fn stored(shared: &Shared) -> String {
-    let slots = shared.slots.lock();
-    let each = slots.iter().enumerate().filter_map(|(slot, place)| {
-        let disk = &place.volume.as_ref()?.disk;
-        let [objects, hints] = [Space::Data, Space::Hints].map(|space| disk.synced_len(space));
-        Some(format!("{} {objects} objects, {hints} hints", host::name(slot)))
+/// Describes how many objects and hints each node's disk stores.
+fn describe_disks(shared: &Shared) -> String {
+    let pods = shared.pods.lock();
+    let descriptions = pods.iter().enumerate().filter_map(|(node, pod)| {
+        let disk = &pod.volume.as_ref()?.disk;
+        let [objects, hints] = [Keyspace::Data, Keyspace::Hints].map(|space| disk.synced_len(space));
+        Some(format!("{} {objects} objects, {hints} hints", host::name(node)))
     });
-    each.collect::<Vec<_>>().join("; ")
+    descriptions.collect::<Vec<_>>().join("; ")
 }
 
 /// Writes new keys through every node, and checks their timestamps.
-async fn write_by_everyone(shared: &Arc<Shared>) {
-    let slots = shared.wanted_slots();
+async fn write_through_every_node(shared: &Arc<Shared>) {
+    let nodes = shared.desired_nodes();
     let mut client = Client::new(shared, CHECKING_CLIENT);
-    for slot in slots {
+    for node in nodes {
         for number in 0..4 {
-            let key = Bytes::from(format!("probe-{slot}-{number}"));
-            match client.write_once(&key, slot).await {
-                Some((coordinator, timestamp)) => check::timestamp_given(shared, coordinator, timestamp),
-                None => shared.find("serves-when-healed", format!("{} does not take a write", host::name(slot))),
+            let key = Bytes::from(format!("probe-{node}-{number}"));
+            match client.write_probe(&key, node).await {
+                Some((coordinator, timestamp)) => check::new_timestamp(shared, coordinator, timestamp),
+                None => shared.report_violation(
+                    "serves-when-healed",
+                    format!("{} does not accept a write", host::name(node)),
+                ),
             }
         }
     }
 }
 
 /// Reads every key from all its replicas, which triggers read repair.
-async fn read_everything(shared: &Arc<Shared>) {
+async fn read_all_keys(shared: &Arc<Shared>) {
     let keys: BTreeSet<Bytes> = shared.history.lock().iter().map(|op| op.key.clone()).collect();
-    let slots = shared.wanted_slots();
+    let nodes = shared.desired_nodes();
     let mut client = Client::new(shared, CHECKING_CLIENT);
     for key in keys {
-        if client.read_fully(&key, &slots).await.is_none() {
-            shared.find("serves-when-healed", format!("{key:?} cannot be read from all replicas"));
+        if client.read_from_all_replicas(&key, &nodes).await.is_none() {
+            shared.report_violation("serves-when-healed", format!("{key:?} cannot be read from all replicas"));
             return;
         }
     }
@@ -233,7 +240,7 @@ fn outcome(shared: &Shared, simulated: Duration, faults: BTreeMap<Fault, u32>) -
         operations: history.len(),
         acknowledged: history.iter().filter(|op| op.acknowledged()).count(),
         reads: history.iter().filter(|op| read(&op.outcome)).count(),
-        transactions: atomic::committed(shared),
+        transactions: transactions::committed_count(shared),
         written: shared.oracle.lock().len(),
         epochs: shared.epoch(),
         simulated,

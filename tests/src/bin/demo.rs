@@ -49,15 +49,15 @@ struct Scaling {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let arguments = Arguments::parse();
-    let begun = Instant::now();
+    let started = Instant::now();
     let kvc = Kvc::new(kube::Client::try_default().await?, &arguments.namespace, &arguments.name);
     let manifest = std::fs::read_to_string(&arguments.manifest)
         .with_context(|| format!("reading {}", arguments.manifest.display()))?;
-    let limit = Duration::from_secs(arguments.settle_seconds);
+    let timeout = Duration::from_secs(arguments.settle_seconds);
     println!("kubectl apply -f {}", arguments.manifest.display());
     kvc.apply(&manifest).await?;
-    kvc.settled(3, limit).await?;
-    println!("3 nodes are ready after {:.1} s", begun.elapsed().as_secs_f64());
+    kvc.wait_until_settled(3, timeout).await?;
+    println!("3 nodes are ready after {:.1} s", started.elapsed().as_secs_f64());
     println!("clients log in with the credentials in Secret {}-user", kvc.name);
     let addresses = vec![kvc.login(arguments.address.as_deref()).await?];
     let shape = Shape { writers: 16, keys: arguments.items, value_bytes: arguments.value_bytes };
@@ -67,13 +67,13 @@ async fn main() -> anyhow::Result<()> {
     let counters = running.counters.clone();
     let mut scalings = Vec::new();
     for (from, to) in [(3, 5), (5, 3)] {
-        scalings.push(scale(&kvc, from, to, limit, &counters).await?);
+        scalings.push(scale(&kvc, from, to, timeout, &counters).await?);
     }
     let ledger = running.stop().await?;
     println!("reading every acknowledged item back");
     let tally = workload::verify(&addresses, &ledger).await?;
-    report(&ledger, &counters, &scalings, tally, begun.elapsed());
-    verdict(&counters, &scalings, tally)
+    report(&ledger, &counters, &scalings, tally, started.elapsed());
+    check_results(&counters, &scalings, tally)
 }
 
 async fn fill(addresses: &[String], shape: Shape) -> anyhow::Result<Vec<Ledger>> {
@@ -86,14 +86,14 @@ async fn fill(addresses: &[String], shape: Shape) -> anyhow::Result<Vec<Ledger>>
     Ok(ledgers)
 }
 
-async fn scale(kvc: &Kvc, from: i32, to: i32, limit: Duration, counters: &Counters) -> anyhow::Result<Scaling> {
+async fn scale(kvc: &Kvc, from: i32, to: i32, timeout: Duration, counters: &Counters) -> anyhow::Result<Scaling> {
     println!("kubectl scale kvc/{} --replicas={to}   (reads and writes continue)", kvc.name);
     let start = Instant::now();
     kvc.scale(to).await?;
     let mut last = String::new();
-    let what = format!("settled with {to} nodes");
+    let description = format!("settled with {to} nodes");
     let cluster = kvc
-        .until(&what, limit, |cluster| {
+        .wait_until(&description, timeout, |cluster| {
             let line = progress(cluster, counters);
             if line != last {
                 println!("{:6.1} s  {line}", start.elapsed().as_secs_f64());
@@ -164,8 +164,8 @@ fn report(
     println!("{:<34} {:>12}", "  failed", count(&counters.failed));
     println!("{:<34} {:>12}", "  retried by the client", count(&counters.retries));
     for scaling in scalings {
-        let what = format!("{} -> {} nodes: bytes moved / minimum", scaling.from, scaling.to);
-        println!("{what:<34} {:>12.3}", ratio(scaling));
+        let description = format!("{} -> {} nodes: bytes moved / minimum", scaling.from, scaling.to);
+        println!("{description:<34} {:>12.3}", ratio(scaling));
         println!("{:<34} {:>12.1}", format!("{} -> {} nodes: seconds", scaling.from, scaling.to), scaling.seconds);
     }
     println!("{:<34} {:>12.1}", "total seconds", elapsed.as_secs_f64());
@@ -176,9 +176,13 @@ fn report(
     }
 }
 
-fn verdict(counters: &Counters, scalings: &[Scaling], tally: annulus_tests::ledger::Tally) -> anyhow::Result<()> {
+fn check_results(
+    counters: &Counters,
+    scalings: &[Scaling],
+    tally: annulus_tests::ledger::Tally,
+) -> anyhow::Result<()> {
     ensure!(tally.lost == 0, "{} acknowledged items are lost", tally.lost);
-    ensure!(tally.wrong == 0 && count(&counters.bad_reads) == 0, "items read wrong");
+    ensure!(tally.wrong == 0 && count(&counters.bad_reads) == 0, "some reads returned wrong values");
     ensure!(count(&counters.failed) == 0, "{} requests failed while scaling", count(&counters.failed));
     for scaling in scalings {
         ensure!(

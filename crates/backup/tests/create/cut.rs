@@ -1,14 +1,14 @@
 //! Backups from a consistent cut, including with nodes that lose their snapshots or cannot take any.
 
 use crate::memory::{KEYS, Shared, cluster};
-use crate::{check, folder, options};
+use crate::{check, directory, options};
 use annulus_backup::{Manifest, Progress, SnapshotStep, create};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Takes a complete backup, and calls `halfway` when half of the keys are written. Returns the manifest and the final message.
 async fn back_up(cluster: &Arc<Shared>, halfway: impl FnOnce()) -> (Manifest, String) {
-    let ((place, to), options, progress) = (folder(), options("one"), Progress::default());
+    let ((temp_dir, to), options, progress) = (directory(), options("one"), Progress::default());
     let (manifest, ()) = tokio::join!(create(cluster.clone(), &to, &options, &progress), async {
         while progress.report().keys < KEYS as u64 / 2 {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -16,8 +16,8 @@ async fn back_up(cluster: &Arc<Shared>, halfway: impl FnOnce()) -> (Manifest, St
         halfway();
     });
     let manifest = manifest.unwrap();
-    check(&place, &manifest);
-    let files = std::fs::read_dir(place.path().join("one")).unwrap().count();
+    check(&temp_dir, &manifest);
+    let files = std::fs::read_dir(temp_dir.path().join("one")).unwrap().count();
     assert_eq!(files, manifest.files.len() + 1, "files of an earlier cut are left");
     assert!(cluster.0.snapshots.lock().is_empty(), "snapshots are left");
     (manifest, progress.report().message)

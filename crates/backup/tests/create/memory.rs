@@ -6,7 +6,7 @@ use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object, Payload, Value as Written};
 use dynamo::preference::MemberIndex;
-use dynamo::ring::{LEVEL_NEWEST, Member, Placement, Ring, RingView};
+use dynamo::ring::{DATA_LEVEL_MAX, Member, Placement, Ring, RingView};
 use dynamo::token::{HashKey, Token, slot_tokens};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +22,7 @@ const PAGE_ITEMS: usize = 50;
 /// Three nodes, each with a fixed set of keys.
 pub(crate) struct Memory {
     view: Arc<RingView>,
-    holders: Vec<BTreeMap<(Token, Bytes), Bytes>>,
+    replicas: Vec<BTreeMap<(Token, Bytes), Bytes>>,
     /// Number of pages that are served before a replica fails once. Negative if no failure is pending.
     pages_left: AtomicI64,
     /// Time that each page takes.
@@ -67,7 +67,7 @@ impl Cluster for Shared {
         Some(self.0.view.clone())
     }
 
-    async fn look(&self, _: MemberIndex) -> Result<MemberStatus, String> {
+    async fn member_status(&self, _: MemberIndex) -> Result<MemberStatus, String> {
         Ok(MemberStatus { keys_owned: KEYS as u64 / 3, bytes: 1 << 30, ..MemberStatus::default() })
     }
 
@@ -83,7 +83,7 @@ impl Cluster for Shared {
         }
         self.0.read.lock().push(snapshot);
         let (first, last) = (slot_tokens(*slots.start()).0, slot_tokens(*slots.end()).1);
-        let all = &self.0.holders[usize::from(member.0)];
+        let all = &self.0.replicas[usize::from(member.0)];
         let of_slots = all.iter().filter(|((token, _), _)| (first..=last).contains(&token.0));
         let items = of_slots.map(|((_, key), object)| (key.clone(), object.clone())).collect();
         let export = Items(items, self.0.clone());
@@ -127,15 +127,15 @@ impl Cluster for Shared {
     }
 }
 
-fn object(holder: u64, value: &str) -> Object {
+fn object(replica: u64, value: &str) -> Object {
     let payload = Payload::Bytes(Bytes::from(value.to_owned()));
-    let written = Written { timestamp: Hlc::from_wall(1 + holder), expires_at_ms: None, payload };
-    Object::default().overwrite(Actor { incarnation: holder, birth: 1 }, written)
+    let written = Written { timestamp: Hlc::from_wall(1 + replica), expires_at_ms: None, payload };
+    Object::default().overwrite(Actor { incarnation: replica, birth: 1 }, written)
 }
 
 /// Creates a cluster in which each key is on two of the three nodes, as if the third had been down.
 pub(crate) fn cluster(pages_left: i64, page_time: Duration) -> Arc<Shared> {
-    cluster_at(LEVEL_NEWEST, pages_left, page_time)
+    cluster_at(DATA_LEVEL_MAX, pages_left, page_time)
 }
 
 /// Creates the same cluster as `cluster`, at the given data level.
@@ -161,12 +161,12 @@ pub(crate) fn cluster_at(level: u32, pages_left: i64, page_time: Duration) -> Ar
         ..Ring::default()
     };
     let view = Arc::new(RingView::new(ring).unwrap());
-    let mut holders = vec![BTreeMap::new(); 3];
+    let mut replicas = vec![BTreeMap::new(); 3];
     for number in 0..KEYS {
         let key = Bytes::from(format!("key-{number}"));
-        for holder in (0..3).filter(|holder| *holder != number % 3) {
-            let place = (view.token(&key), key.clone());
-            holders[holder].insert(place, object(1, &format!("value-{number}")).encode());
+        for replica in (0..3).filter(|replica| *replica != number % 3) {
+            let temp_dir = (view.token(&key), key.clone());
+            replicas[replica].insert(temp_dir, object(1, &format!("value-{number}")).encode());
         }
     }
     // File modification times come from the system clock.
@@ -176,7 +176,7 @@ pub(crate) fn cluster_at(level: u32, pages_left: i64, page_time: Duration) -> Ar
     let (snapshots, failing, read) = Default::default();
     Arc::new(Shared(Arc::new(Memory {
         view,
-        holders,
+        replicas,
         pages_left,
         page_time,
         exports,

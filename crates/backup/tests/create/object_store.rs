@@ -1,6 +1,6 @@
 //! An in-memory S3 server on loopback that can reject requests, or execute them and lose the response.
 
-use annulus_backup::{Error, Folder};
+use annulus_backup::{Error, Location};
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{DefaultBodyLimit, State};
@@ -29,12 +29,12 @@ pub(crate) enum Action {
 
 /// How the server handles a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum Handling {
     Served,
     /// Rejected with this HTTP status and error code.
     Refused(u16, &'static str),
     /// Executed, but the response is truncated.
-    AnswerLost,
+    ResponseLost,
     /// Executed, but a gateway between the store and the client times out. The client retries.
     GatewayTimeout,
     /// The store reports that the upload does not exist, but completes it together with the next one.
@@ -42,7 +42,7 @@ pub(crate) enum Fate {
 }
 
 /// Decides how to handle a request, given its kind, its 1-based number among requests of that kind, and its headers.
-type Rule = Box<dyn Fn(Action, usize, &HeaderMap) -> Fate + Send + Sync>;
+type Rule = Box<dyn Fn(Action, usize, &HeaderMap) -> Handling + Send + Sync>;
 
 #[derive(Default)]
 pub(crate) struct Stored {
@@ -50,7 +50,7 @@ pub(crate) struct Stored {
     uploads: BTreeMap<String, BTreeMap<u32, Bytes>>,
     late: Vec<(String, Bytes)>,
     begun: usize,
-    pub(crate) asked: Vec<Action>,
+    pub(crate) requests: Vec<Action>,
 }
 
 pub(crate) struct ObjectStore {
@@ -59,17 +59,19 @@ pub(crate) struct ObjectStore {
 }
 
 impl ObjectStore {
-    pub(crate) async fn start(rule: impl Fn(Action, usize, &HeaderMap) -> Fate + Send + Sync + 'static) -> Served {
+    pub(crate) async fn start(
+        rule: impl Fn(Action, usize, &HeaderMap) -> Handling + Send + Sync + 'static,
+    ) -> Served {
         let store = Arc::new(Self { rule: Box::new(rule), stored: Mutex::default() });
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
-        let routes = Router::new().fallback(answer).layer(DefaultBodyLimit::disable()).with_state(store.clone());
+        let routes = Router::new().fallback(handle).layer(DefaultBodyLimit::disable()).with_state(store.clone());
         tokio::spawn(axum::serve(listener, routes).into_future());
         Served { store, endpoint }
     }
 
     fn count(&self, action: Action) -> usize {
-        self.stored.lock().asked.iter().filter(|asked| **asked == action).count()
+        self.stored.lock().requests.iter().filter(|requests| **requests == action).count()
     }
 }
 
@@ -81,7 +83,7 @@ pub(crate) struct Served {
 
 impl Served {
     /// Opens the backup directory on this server.
-    pub(crate) fn folder(&self, settings: &[(&str, &str)]) -> Result<Folder, Error> {
+    pub(crate) fn directory(&self, settings: &[(&str, &str)]) -> Result<Location, Error> {
         let usual = [
             ("AWS_ENDPOINT", self.endpoint.as_str()),
             ("AWS_ALLOW_HTTP", "true"),
@@ -90,7 +92,7 @@ impl Served {
         ];
         let environment = usual.iter().chain(settings);
         let environment = environment.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        Folder::open("s3://backups/demo", &environment)
+        Location::open("s3://backups/demo", &environment)
     }
 
     /// Returns the names of all files below the backup directory.
@@ -123,7 +125,7 @@ fn action_of(method: &Method, query: &BTreeMap<&str, &str>) -> Action {
     }
 }
 
-async fn answer(
+async fn handle(
     State(store): State<Arc<ObjectStore>>,
     method: Method,
     uri: Uri,
@@ -133,19 +135,19 @@ async fn answer(
     let query = uri.query().unwrap_or_default().split('&');
     let query: BTreeMap<&str, &str> = query.map(|pair| pair.split_once('=').unwrap_or((pair, ""))).collect();
     let action = action_of(&method, &query);
-    store.stored.lock().asked.push(action);
-    let fate = (store.rule)(action, store.count(action), &headers);
-    if let Fate::Refused(status, code) = fate {
+    store.stored.lock().requests.push(action);
+    let handling = (store.rule)(action, store.count(action), &headers);
+    if let Handling::Refused(status, code) = handling {
         return refused(status, code);
     }
     let key = uri.path().trim_start_matches("/backups").trim_start_matches('/').to_owned();
-    let served = store.stored.lock().serve(action, &key, &query, &headers, &body, fate == Fate::Late);
-    match fate {
-        Fate::AnswerLost => {
+    let served = store.stored.lock().serve(action, &key, &query, &headers, &body, handling == Handling::Late);
+    match handling {
+        Handling::ResponseLost => {
             let cut = stream::iter([Ok(Bytes::from_static(b"<")), Err(std::io::Error::other("cut off"))]);
             ([("content-length", "100")], Body::from_stream(cut)).into_response()
         }
-        Fate::GatewayTimeout => StatusCode::GATEWAY_TIMEOUT.into_response(),
+        Handling::GatewayTimeout => StatusCode::GATEWAY_TIMEOUT.into_response(),
         _ => served,
     }
 }
@@ -215,13 +217,13 @@ impl Stored {
 
     fn list(&self, query: &BTreeMap<&str, &str>) -> Response {
         let prefix = query.get("prefix").copied().unwrap_or_default().replace("%2F", "/");
-        let (mut body, mut last_folder) = (String::from("<ListBucketResult>"), String::new());
+        let (mut body, mut last_directory) = (String::from("<ListBucketResult>"), String::new());
         for (key, object) in self.objects.range(prefix.clone()..).take_while(|(key, _)| key.starts_with(&prefix)) {
             match key[prefix.len()..].split_once('/') {
-                Some((folder, _)) if query.contains_key("delimiter") => {
-                    if folder != last_folder {
-                        write!(body, "<CommonPrefixes><Prefix>{prefix}{folder}/</Prefix></CommonPrefixes>").unwrap();
-                        last_folder = folder.to_owned();
+                Some((directory, _)) if query.contains_key("delimiter") => {
+                    if directory != last_directory {
+                        write!(body, "<CommonPrefixes><Prefix>{prefix}{directory}/</Prefix></CommonPrefixes>").unwrap();
+                        last_directory = directory.to_owned();
                     }
                 }
                 _ => write!(
@@ -239,11 +241,11 @@ impl Stored {
     fn delete(&mut self, key: &str, body: &Bytes) -> Response {
         self.objects.remove(key);
         let body = String::from_utf8_lossy(body);
-        let mut answer = String::from("<DeleteResult>");
+        let mut response = String::from("<DeleteResult>");
         for key in body.split("<Key>").skip(1).filter_map(|rest| rest.split('<').next()) {
             self.objects.remove(key);
-            write!(answer, "<Deleted><Key>{key}</Key></Deleted>").unwrap();
+            write!(response, "<Deleted><Key>{key}</Key></Deleted>").unwrap();
         }
-        (answer + "</DeleteResult>").into_response()
+        (response + "</DeleteResult>").into_response()
     }
 }

@@ -6,7 +6,7 @@
 //! partitions. A ring in a fixed order is the worst case, because the neighbours are always the same.
 
 use super::problem::Problem;
-use crate::preference::Id;
+use crate::preference::DenseId;
 
 /// Counts how often each pair of zones are neighbours, and by how much the counts exceed the limits that allow a member to leave.
 #[derive(Clone)]
@@ -28,7 +28,7 @@ impl Crowding {
         let (n, zones) = (problem.rule.n, fair.zones.len());
         let mut near_max = Vec::new();
         // More than 2n zones are never crowded. The limit of 64 comes from the bit set in `each_pair`.
-        if problem.rule.rounds == 0 && (n + 2..=2 * n).contains(&zones) && zones <= 64 {
+        if problem.rule.per_zone == 0 && (n + 2..=2 * n).contains(&zones) && zones <= 64 {
             let owned = |zone: usize| fair.zones[zone].iter().map(|&member| problem.quotas[member]).sum::<usize>();
             for a in 0..zones {
                 // If a member of a leaves, b takes over its partitions in proportion to b's share of the remaining ones. The
@@ -48,7 +48,7 @@ impl Crowding {
     }
 
     /// Adds partition `p` to the counts.
-    pub(super) fn enter(&mut self, owners: &[Id], p: usize) {
+    pub(super) fn add(&mut self, owners: &[DenseId], p: usize) {
         self.each_pair(owners, p, |near, max, excess| {
             *near += 1;
             *excess += usize::from(*near > max);
@@ -56,24 +56,24 @@ impl Crowding {
     }
 
     /// Subtracts partition `p` from the counts. The owners around it must not have changed since it was added.
-    pub(super) fn leave(&mut self, owners: &[Id], p: usize) {
+    pub(super) fn subtract(&mut self, owners: &[DenseId], p: usize) {
         self.each_pair(owners, p, |near, max, excess| {
             *excess -= usize::from(*near > max);
             *near -= 1;
         });
     }
 
-    fn each_pair(&mut self, owners: &[Id], p: usize, apply: impl Fn(&mut usize, usize, &mut usize)) {
+    fn each_pair(&mut self, owners: &[DenseId], p: usize, apply: impl Fn(&mut usize, usize, &mut usize)) {
         if self.near_max.is_empty() {
             return;
         }
         let q = owners.len();
         let zone = self.zone[owners[p] as usize];
-        let mut met = 1_u64 << zone;
+        let mut seen = 1_u64 << zone;
         for step in (1..self.n.min(q)).flat_map(|step| [step, q - step]) {
             let other = self.zone[owners[(p + step) % q] as usize];
-            if met & 1 << other == 0 {
-                met |= 1 << other;
+            if seen & 1 << other == 0 {
+                seen |= 1 << other;
                 let pair = zone * self.zones + other;
                 apply(&mut self.near[pair], self.near_max[pair], &mut self.excess);
             }

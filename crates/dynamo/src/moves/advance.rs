@@ -32,29 +32,29 @@ pub fn advance(ring: &Ring, desired: &DesiredRing, reports: &Reports) -> Result<
         membership::retarget(&mut next, ring.epoch + 1);
         change.retargeted = true;
     }
-    let mut waiting = Waiting::default();
+    let mut blockers = Blockers::default();
     if let Some(target) = next.target.clone() {
         let wanted = membership::lists(&next, &target.owners, usize::from(next.quorums.n));
         let mut moving = next.partitions.iter().filter(|placement| placement.pending.is_some()).count();
         for (partition, list) in wanted.into_iter().enumerate() {
             let placement = next.partitions[partition].clone();
-            let facts = Facts { ring: &next, reports, partition, target_epoch: target.epoch };
-            let decided = decide(&facts, &placement, &list, moving < MOVING_MAX, &mut waiting);
+            let context = PartitionContext { ring: &next, reports, partition, target_epoch: target.epoch };
+            let decision = decide(&context, &placement, &list, moving < MOVING_MAX, &mut blockers);
             moving -= usize::from(placement.pending.is_some());
-            next.partitions[partition] = apply(placement, decided, list, next.epoch, &mut change);
+            next.partitions[partition] = apply(placement, decision, list, next.epoch, &mut change);
             moving += usize::from(next.partitions[partition].pending.is_some());
         }
-        settle(&mut next, &target.owners);
+        clear_reached_target(&mut next, &target.owners);
     }
     membership::remove_gone(&mut next, desired);
     activate(&mut next);
-    if let Some(finer) = split(&next, desired.partitions) {
-        next = finer;
+    if let Some(split_ring) = split(&next, desired.partitions) {
+        next = split_ring;
         change.split = true;
     }
     next.epoch = ring.epoch;
     if next == *ring {
-        let reasons = waiting.reasons(ring, reports);
+        let reasons = blockers.reasons(ring, reports);
         return Ok(if next.target.is_none() { Step::Settled } else { Step::Wait(reasons) });
     }
     next.epoch = ring.epoch + 1;
@@ -67,19 +67,19 @@ enum Decision {
     Stay,
     /// The list has the same members in a different order, so no data moves.
     Reorder,
-    Begin,
+    Start,
     /// Cancels the move, because the serving list is already the desired one.
-    CallOff,
+    Cancel,
     /// Replaces the filling list with the desired one, which starts filling.
-    Turn,
+    Redirect,
     /// Swaps the serving and the retiring list. Nothing has to be copied, because both have received every write since the
     /// switch. Neither list is dropped while a node may still read from it.
-    Return,
-    Flip,
+    Reverse,
+    SwitchReads,
     Done,
 }
 
-struct Facts<'a> {
+struct PartitionContext<'a> {
     ring: &'a Ring,
     reports: &'a Reports,
     partition: usize,
@@ -88,44 +88,49 @@ struct Facts<'a> {
 }
 
 fn decide(
-    facts: &Facts<'_>,
+    context: &PartitionContext<'_>,
     placement: &Placement,
     wanted: &[MemberIndex],
-    may_begin: bool,
-    waiting: &mut Waiting,
+    may_start: bool,
+    blockers: &mut Blockers,
 ) -> Decision {
-    let here = same_set(&placement.preference, wanted);
+    let is_serving = same_set(&placement.preference, wanted);
     let Some(pending) = &placement.pending else {
-        return match (here, placement.preference == wanted) {
+        return match (is_serving, placement.preference == wanted) {
             (true, true) => Decision::Stay,
             (true, false) => Decision::Reorder,
-            (false, _) if connected(facts, placement, wanted, waiting) && may_begin => Decision::Begin,
+            (false, _) if is_connected(context, placement, wanted, blockers) && may_start => Decision::Start,
             (false, _) => Decision::Stay,
         };
     };
-    match (pending.phase, here, same_set(&pending.list, wanted)) {
-        (Phase::Filling, true, _) => Decision::CallOff,
-        (Phase::Filling, false, false) => Decision::Turn,
-        (Phase::Retiring, false, true) => Decision::Return,
-        (Phase::Filling, false, true) if filled(facts, placement, pending, waiting) => Decision::Flip,
-        (Phase::Retiring, _, _) if retired(facts, placement, pending, waiting) => Decision::Done,
+    match (pending.phase, is_serving, same_set(&pending.list, wanted)) {
+        (Phase::Filling, true, _) => Decision::Cancel,
+        (Phase::Filling, false, false) => Decision::Redirect,
+        (Phase::Retiring, false, true) => Decision::Reverse,
+        (Phase::Filling, false, true) if is_filled(context, placement, pending, blockers) => Decision::SwitchReads,
+        (Phase::Retiring, _, _) if is_retired(context, placement, pending, blockers) => Decision::Done,
         _ => Decision::Stay,
     }
 }
 
 /// Returns whether the move may start: every new replica responds, and every responding member has installed the target and can
 /// reach the new replicas. This ensures that no write waits for a member to which other nodes have not connected yet.
-fn connected(facts: &Facts<'_>, placement: &Placement, wanted: &[MemberIndex], waiting: &mut Waiting) -> bool {
+fn is_connected(
+    context: &PartitionContext<'_>,
+    placement: &Placement,
+    wanted: &[MemberIndex],
+    blockers: &mut Blockers,
+) -> bool {
     let mut complete = true;
     for &index in wanted.iter().filter(|index| !placement.preference.contains(index)) {
-        let met = facts.ring.member(index).is_some_and(|member| {
-            facts.reports.contains_key(&member.incarnation)
-                && facts.reports.values().all(|report| {
-                    report.epoch >= facts.target_epoch && !report.unreachable.contains(&member.incarnation)
+        let is_reachable = context.ring.member(index).is_some_and(|member| {
+            context.reports.contains_key(&member.incarnation)
+                && context.reports.values().all(|report| {
+                    report.epoch >= context.target_epoch && !report.unreachable.contains(&member.incarnation)
                 })
         });
-        if !met {
-            *waiting.connecting.entry(index).or_default() += 1;
+        if !is_reachable {
+            *blockers.connecting.entry(index).or_default() += 1;
             complete = false;
         }
     }
@@ -133,13 +138,18 @@ fn connected(facts: &Facts<'_>, placement: &Placement, wanted: &[MemberIndex], w
 }
 
 /// Returns whether every new replica has reported the partition as synced. If the list shrinks, the remaining replicas must
-/// report it too: see [`Placement::is_to_sync`](crate::ring::Placement::is_to_sync).
-fn filled(facts: &Facts<'_>, placement: &Placement, pending: &PendingReplicas, waiting: &mut Waiting) -> bool {
+/// report it too: see [`Placement::must_sync`](crate::ring::Placement::must_sync).
+fn is_filled(
+    context: &PartitionContext<'_>,
+    placement: &Placement,
+    pending: &PendingReplicas,
+    blockers: &mut Blockers,
+) -> bool {
     let mut complete = true;
-    for &index in pending.list.iter().filter(|index| placement.is_to_sync(**index)) {
-        let report = report_of(facts.ring, facts.reports, index);
-        if !report.is_some_and(|report| report.has_synced(facts.partition, placement.epoch)) {
-            *waiting.copying.entry(index).or_default() += 1;
+    for &index in pending.list.iter().filter(|index| placement.must_sync(**index)) {
+        let report = report_of(context.ring, context.reports, index);
+        if !report.is_some_and(|report| report.has_synced(context.partition, placement.epoch)) {
+            *blockers.copying.entry(index).or_default() += 1;
             complete = false;
         }
     }
@@ -148,22 +158,27 @@ fn filled(facts: &Facts<'_>, placement: &Placement, pending: &PendingReplicas, w
 
 /// Returns whether no read can succeed on the old list alone. The epoch in which reads switched to the new list must be installed
 /// on every responding member, and on enough members of the old list that every read quorum includes one of them.
-fn retired(facts: &Facts<'_>, placement: &Placement, pending: &PendingReplicas, waiting: &mut Waiting) -> bool {
-    let epoch_of = |index| report_of(facts.ring, facts.reports, index).map(|report| report.epoch);
+fn is_retired(
+    context: &PartitionContext<'_>,
+    placement: &Placement,
+    pending: &PendingReplicas,
+    blockers: &mut Blockers,
+) -> bool {
+    let epoch_of = |index| report_of(context.ring, context.reports, index).map(|report| report.epoch);
     let mut complete = true;
-    for member in &facts.ring.members {
+    for member in &context.ring.members {
         if epoch_of(member.index).is_some_and(|epoch| epoch < placement.epoch) {
-            waiting.acknowledging.insert(member.index, placement.epoch);
+            blockers.acknowledging.insert(member.index, placement.epoch);
             complete = false;
         }
     }
-    let knows = |index: MemberIndex| epoch_of(index).is_some_and(|epoch| epoch >= placement.epoch);
+    let has_installed = |index: MemberIndex| epoch_of(index).is_some_and(|epoch| epoch >= placement.epoch);
     // A destroyed member cannot serve stale reads, so it counts as informed. It may also shrink a transaction's read quorum.
-    let informed = pending.list.iter().filter(|&&index| knows(index) || facts.ring.is_gone(index));
-    let left = pending.list.iter().filter(|&&index| !facts.ring.is_gone(index)).count();
-    let asked = facts.ring.quorums.least_of_list(pending.list.len()).0.min(left).max(1);
-    if informed.count() < pending.list.len() - asked + 1 {
-        waiting.unreachable += usize::from(complete);
+    let informed = pending.list.iter().filter(|&&index| has_installed(index) || context.ring.is_gone(index));
+    let surviving = pending.list.iter().filter(|&&index| !context.ring.is_gone(index)).count();
+    let read_quorum = context.ring.quorums.min_for_list(pending.list.len()).0.min(surviving).max(1);
+    if informed.count() < pending.list.len() - read_quorum + 1 {
+        blockers.unreachable += usize::from(complete);
         complete = false;
     }
     complete
@@ -184,11 +199,11 @@ fn apply(
         // Reordering also gets a new placement epoch, because the new owner takes over the operations that need a single
         // coordinator.
         Decision::Reorder => (wanted, None, None),
-        Decision::CallOff => (wanted, None, Some(&mut change.turned)),
-        Decision::Begin => (preference, filling(wanted), Some(&mut change.begun)),
-        Decision::Turn => (preference, filling(wanted), Some(&mut change.turned)),
-        Decision::Return => (wanted, retiring(preference), Some(&mut change.turned)),
-        Decision::Flip => (wanted, retiring(preference), Some(&mut change.flipped)),
+        Decision::Cancel => (wanted, None, Some(&mut change.redirected)),
+        Decision::Start => (preference, filling(wanted), Some(&mut change.started)),
+        Decision::Redirect => (preference, filling(wanted), Some(&mut change.redirected)),
+        Decision::Reverse => (wanted, retiring(preference), Some(&mut change.redirected)),
+        Decision::SwitchReads => (wanted, retiring(preference), Some(&mut change.switched)),
         Decision::Done => (preference, None, Some(&mut change.done)),
     };
     if let Some(count) = count {
@@ -198,14 +213,14 @@ fn apply(
 }
 
 /// Clears the target once every list matches it and no move is in progress.
-fn settle(ring: &mut Ring, owners: &[MemberIndex]) {
+fn clear_reached_target(ring: &mut Ring, owners: &[MemberIndex]) {
     let wanted = membership::lists(ring, owners, usize::from(ring.quorums.n));
-    let there = ring
+    let is_at_target = ring
         .partitions
         .iter()
         .zip(&wanted)
         .all(|(placement, list)| placement.pending.is_none() && placement.preference == *list);
-    if there {
+    if is_at_target {
         ring.target = None;
     }
 }
@@ -228,32 +243,32 @@ fn activate(ring: &mut Ring) {
 /// The next claim redistributes the new partitions. (Dynamo never changes Q, see strategy 3 in its §6.2. The split follows linear
 /// hashing, Litwin 1980.)
 fn split(ring: &Ring, wanted: PartitionCount) -> Option<Ring> {
-    let now = ring.partitions.len();
+    let current = ring.partitions.len();
     let wanted = wanted.get() as usize;
     // There is a target whenever a move is in progress. Both counts are powers of two, so the larger is a multiple of the
     // smaller.
-    if ring.target.is_some() || now == 0 || wanted <= now {
+    if ring.target.is_some() || current == 0 || wanted <= current {
         return None;
     }
-    let halves = |placement: &Placement| std::iter::repeat_n(placement.clone(), wanted / now);
-    let partitions = ring.partitions.iter().flat_map(halves).collect();
+    let children = |placement: &Placement| std::iter::repeat_n(placement.clone(), wanted / current);
+    let partitions = ring.partitions.iter().flat_map(children).collect();
     Some(Ring { partitions, ..ring.clone() })
 }
 
 /// The members that block moves, collected while the transitions are decided.
 #[derive(Default)]
-struct Waiting {
+struct Blockers {
     connecting: BTreeMap<MemberIndex, usize>,
     copying: BTreeMap<MemberIndex, usize>,
     acknowledging: BTreeMap<MemberIndex, u64>,
     unreachable: usize,
 }
 
-impl Waiting {
+impl Blockers {
     fn reasons(self, ring: &Ring, reports: &Reports) -> Vec<Reason> {
         let name = |index: MemberIndex| ring.member(index).map_or_else(|| index.to_string(), |m| m.name.clone());
-        let answers = |index| report_of(ring, reports, index).is_some();
-        let held_up = |index| report_of(ring, reports, index)?.held_up.clone();
+        let is_responding = |index| report_of(ring, reports, index).is_some();
+        let copy_error = |index| report_of(ring, reports, index)?.copy_error.clone();
         let connecting = self
             .connecting
             .into_iter()
@@ -261,8 +276,8 @@ impl Waiting {
         let copying = self.copying.into_iter().map(|(index, partitions)| Reason::Copying {
             member: name(index),
             partitions,
-            answers: answers(index),
-            why: held_up(index),
+            is_responding: is_responding(index),
+            error: copy_error(index),
         });
         let acknowledging = self
             .acknowledging

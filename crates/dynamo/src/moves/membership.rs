@@ -1,9 +1,9 @@
 //! Ring membership: creates a ring, adds and removes members, and computes the resulting target.
 
-use super::{Change, DesiredRing, MoveError, Wanted};
+use super::{Change, DesiredMember, DesiredRing, MoveError};
 use crate::claim::{self, Candidate};
 use crate::preference::{MemberIndex, preference_lists};
-use crate::ring::{LEVEL_ATOMIC, Member, MemberState, Placement, Ring, Target};
+use crate::ring::{DATA_LEVEL_ATOMIC, Member, MemberState, Placement, Ring, Target};
 use crate::token::HashKey;
 use std::collections::BTreeSet;
 use uuid::Uuid;
@@ -17,15 +17,15 @@ use uuid::Uuid;
 pub fn create(cluster: Uuid, hash_key: HashKey, desired: &DesiredRing) -> Result<Ring, MoveError> {
     check(desired)?;
     let mut members = Vec::with_capacity(desired.members.len());
-    for (index, wanted) in desired.members.iter().enumerate() {
-        let index = MemberIndex(u16::try_from(index).map_err(|_| MoveError::NoIndex)?);
-        members.push(member(index, wanted, MemberState::Active));
+    for (index, desired_member) in desired.members.iter().enumerate() {
+        let index = MemberIndex(u16::try_from(index).map_err(|_| MoveError::NoFreeIndex)?);
+        members.push(member(index, desired_member, MemberState::Active));
     }
     let mut ring = Ring {
         cluster,
         epoch: 1,
         level: desired.level,
-        created_at_level: Some(desired.level).filter(|level| *level >= LEVEL_ATOMIC),
+        created_at_level: Some(desired.level).filter(|level| *level >= DATA_LEVEL_ATOMIC),
         quorums: desired.quorums,
         copy_bytes_per_second: desired.copy_bytes_per_second,
         policy: desired.policy.at_level(desired.level),
@@ -34,9 +34,9 @@ pub fn create(cluster: Uuid, hash_key: HashKey, desired: &DesiredRing) -> Result
         partitions: Vec::new(),
         target: None,
     };
-    let none = vec![Vec::new(); desired.partitions.get() as usize];
+    let unassigned = vec![Vec::new(); desired.partitions.get() as usize];
     let n = usize::from(desired.quorums.n);
-    let claim = claim::claim(&none, &candidates(&ring), n);
+    let claim = claim::claim(&unassigned, &candidates(&ring), n);
     ring.partitions = lists(&ring, &claim.owners, n)
         .into_iter()
         .map(|preference| Placement { preference, pending: None, epoch: ring.epoch })
@@ -54,8 +54,8 @@ pub(super) fn check(desired: &DesiredRing) -> Result<(), MoveError> {
         return Err(MoveError::TooFewMembers { members, n });
     }
     let mut seen = BTreeSet::new();
-    match desired.members.iter().find(|wanted| !seen.insert(wanted.incarnation)) {
-        Some(wanted) => Err(MoveError::Twice(wanted.incarnation)),
+    match desired.members.iter().find(|desired_member| !seen.insert(desired_member.incarnation)) {
+        Some(desired_member) => Err(MoveError::DuplicateIncarnation(desired_member.incarnation)),
         None => Ok(()),
     }
 }
@@ -64,18 +64,19 @@ pub(super) fn check(desired: &DesiredRing) -> Result<(), MoveError> {
 /// members, or a property that affects placement, has changed.
 pub(super) fn update(ring: &mut Ring, desired: &DesiredRing, change: &mut Change) -> Result<bool, MoveError> {
     let mut placement_differs = false;
-    for wanted in &desired.members {
-        match ring.members.iter_mut().find(|member| member.incarnation == wanted.incarnation) {
-            Some(member) => placement_differs |= refresh(member, wanted),
+    for desired_member in &desired.members {
+        match ring.members.iter_mut().find(|member| member.incarnation == desired_member.incarnation) {
+            Some(member) => placement_differs |= update_member(member, desired_member),
             None => {
                 let index = free_index(ring)?;
                 let at = ring.members.partition_point(|member| member.index < index);
-                ring.members.insert(at, member(index, wanted, MemberState::Joining));
+                ring.members.insert(at, member(index, desired_member, MemberState::Joining));
                 placement_differs = true;
             }
         }
     }
-    let incarnations: BTreeSet<Uuid> = desired.members.iter().map(|wanted| wanted.incarnation).collect();
+    let incarnations: BTreeSet<Uuid> =
+        desired.members.iter().map(|desired_member| desired_member.incarnation).collect();
     for member in &mut ring.members {
         if !incarnations.contains(&member.incarnation) && member.state != MemberState::Leaving {
             member.state = MemberState::Leaving;
@@ -90,12 +91,12 @@ pub(super) fn update(ring: &mut Ring, desired: &DesiredRing, change: &mut Change
 
 /// Removes the members that no longer exist and appear in neither a list nor the target.
 pub(super) fn remove_gone(ring: &mut Ring, desired: &DesiredRing) {
-    let mut named: BTreeSet<MemberIndex> =
-        ring.partitions.iter().flat_map(|placement| placement.holders()).collect();
-    named.extend(ring.target.iter().flat_map(|target| target.owners.iter().copied()));
+    let mut in_use: BTreeSet<MemberIndex> =
+        ring.partitions.iter().flat_map(|placement| placement.replicas()).collect();
+    in_use.extend(ring.target.iter().flat_map(|target| target.owners.iter().copied()));
     ring.members.retain(|member| {
         member.state != MemberState::Leaving
-            || named.contains(&member.index)
+            || in_use.contains(&member.index)
             || !desired.gone.contains(&member.incarnation)
     });
 }
@@ -108,8 +109,8 @@ pub(super) fn retarget(ring: &mut Ring, epoch: u64) {
     ring.target = Some(Target {
         owners: claim.owners,
         epoch,
-        replica_moves: clamp(claim.replica_moves),
-        replica_moves_min: clamp(claim.replica_moves_min),
+        replica_moves: saturate_u32(claim.replica_moves),
+        replica_moves_min: saturate_u32(claim.replica_moves_min),
     });
 }
 
@@ -131,33 +132,34 @@ fn candidates(ring: &Ring) -> Vec<Candidate> {
         .collect()
 }
 
-fn clamp(count: usize) -> u32 {
+fn saturate_u32(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
 /// Updates an existing member, and returns whether the change affects placement.
-fn refresh(before: &mut Member, wanted: &Wanted) -> bool {
-    let returns = before.state == MemberState::Leaving;
-    let differs = returns || before.zone != wanted.zone || before.weight != wanted.weight;
-    let state = if returns { MemberState::Joining } else { before.state };
-    *before = member(before.index, wanted, state);
+fn update_member(existing: &mut Member, desired_member: &DesiredMember) -> bool {
+    let is_reinstated = existing.state == MemberState::Leaving;
+    let differs =
+        is_reinstated || existing.zone != desired_member.zone || existing.weight != desired_member.weight;
+    let state = if is_reinstated { MemberState::Joining } else { existing.state };
+    *existing = member(existing.index, desired_member, state);
     differs
 }
 
-fn member(index: MemberIndex, wanted: &Wanted, state: MemberState) -> Member {
+fn member(index: MemberIndex, desired_member: &DesiredMember, state: MemberState) -> Member {
     Member {
         index,
-        incarnation: wanted.incarnation,
-        name: wanted.name.clone(),
-        peer_address: wanted.peer_address.clone(),
-        client_address: wanted.client_address.clone(),
-        zone: wanted.zone.clone(),
-        weight: wanted.weight,
+        incarnation: desired_member.incarnation,
+        name: desired_member.name.clone(),
+        peer_address: desired_member.peer_address.clone(),
+        client_address: desired_member.client_address.clone(),
+        zone: desired_member.zone.clone(),
+        weight: desired_member.weight,
         state,
         gone: false,
     }
 }
 
 fn free_index(ring: &Ring) -> Result<MemberIndex, MoveError> {
-    (0..=u16::MAX).map(MemberIndex).find(|&index| ring.member(index).is_none()).ok_or(MoveError::NoIndex)
+    (0..=u16::MAX).map(MemberIndex).find(|&index| ring.member(index).is_none()).ok_or(MoveError::NoFreeIndex)
 }

@@ -23,20 +23,20 @@ pub struct Progress {
 /// Computes the progress of the ring's rebalance.
 #[must_use]
 pub fn progress(ring: &Ring) -> Progress {
-    let wanted =
+    let target_lists =
         ring.target.as_ref().map(|target| membership::lists(ring, &target.owners, usize::from(ring.quorums.n)));
     let mut progress = Progress {
         partitions: ring.partitions.len(),
-        replica_moves_left: landing(ring).values().sum(),
+        replica_moves_left: incoming_replicas(ring).values().sum(),
         ..Progress::default()
     };
     for (partition, placement) in ring.partitions.iter().enumerate() {
         let phase = placement.pending.as_ref().map(|pending| pending.phase);
         progress.filling += usize::from(phase == Some(Phase::Filling));
         progress.retiring += usize::from(phase == Some(Phase::Retiring));
-        let list = wanted.as_ref().and_then(|lists| lists.get(partition));
-        let arrived = list.is_none_or(|list| same_set(list, &placement.preference));
-        progress.left += usize::from(!arrived || phase.is_some());
+        let list = target_lists.as_ref().and_then(|lists| lists.get(partition));
+        let is_at_target = list.is_none_or(|list| same_set(list, &placement.preference));
+        progress.left += usize::from(!is_at_target || phase.is_some());
     }
     progress
 }
@@ -44,14 +44,14 @@ pub fn progress(ring: &Ring) -> Progress {
 /// Returns the number of partition replicas that each member must still receive to reach the target. Members that receive none
 /// are omitted.
 #[must_use]
-pub fn landing(ring: &Ring) -> BTreeMap<MemberIndex, usize> {
-    let mut landing = BTreeMap::new();
-    let Some(target) = &ring.target else { return landing };
-    let wanted = membership::lists(ring, &target.owners, usize::from(ring.quorums.n));
-    for (placement, list) in ring.partitions.iter().zip(&wanted) {
+pub fn incoming_replicas(ring: &Ring) -> BTreeMap<MemberIndex, usize> {
+    let mut incoming_replicas = BTreeMap::new();
+    let Some(target) = &ring.target else { return incoming_replicas };
+    let target_lists = membership::lists(ring, &target.owners, usize::from(ring.quorums.n));
+    for (placement, list) in ring.partitions.iter().zip(&target_lists) {
         for index in list.iter().filter(|index| !placement.preference.contains(index)) {
-            *landing.entry(*index).or_default() += 1;
+            *incoming_replicas.entry(*index).or_default() += 1;
         }
     }
-    landing
+    incoming_replicas
 }

@@ -6,7 +6,7 @@ use uuid::Uuid;
 /// The report of a node that is to be removed. It exists only if the node has responded: an error, a timeout or an unreachable
 /// node proves nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Certificate {
+pub struct RemovalReport {
     /// The cluster that the node belongs to.
     pub cluster: Uuid,
     /// Identity of its data directory.
@@ -23,7 +23,7 @@ pub struct Certificate {
 
 /// Why a node cannot be removed yet.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-pub enum NotYet {
+pub enum RemovalBlocker {
     /// There is no report.
     #[error("its node is not responding")]
     NoAnswer,
@@ -61,30 +61,30 @@ pub enum NotYet {
     },
 }
 
-/// Checks whether the report `says` proves that the member of `ring` with this incarnation can be removed.
+/// Checks whether `report` proves that the member of `ring` with this incarnation can be removed.
 ///
 /// # Errors
 /// Fails with the first reason why it cannot be removed.
-pub fn may_go(ring: &Ring, incarnation: Uuid, says: &Certificate) -> Result<(), NotYet> {
-    if says.cluster != ring.cluster {
-        return Err(NotYet::OtherCluster);
+pub fn check_removable(ring: &Ring, incarnation: Uuid, report: &RemovalReport) -> Result<(), RemovalBlocker> {
+    if report.cluster != ring.cluster {
+        return Err(RemovalBlocker::OtherCluster);
     }
-    if says.incarnation != incarnation {
-        return Err(NotYet::OtherIncarnation);
+    if report.incarnation != incarnation {
+        return Err(RemovalBlocker::OtherIncarnation);
     }
-    if says.epoch != ring.epoch {
-        return Err(NotYet::Behind { installed: says.epoch, current: ring.epoch });
+    if report.epoch != ring.epoch {
+        return Err(RemovalBlocker::Behind { installed: report.epoch, current: ring.epoch });
     }
-    let named = ring.member_by_incarnation(incarnation).map_or(0, |member| ring.listed(member.index));
-    let partitions = named.max(says.listed_partitions as usize);
+    let listed = ring.member_by_incarnation(incarnation).map_or(0, |member| ring.listed_partitions(member.index));
+    let partitions = listed.max(report.listed_partitions as usize);
     if partitions > 0 {
-        return Err(NotYet::Listed { partitions });
+        return Err(RemovalBlocker::Listed { partitions });
     }
-    if says.hints > 0 {
-        return Err(NotYet::Hints { hints: says.hints });
+    if report.hints > 0 {
+        return Err(RemovalBlocker::Hints { hints: report.hints });
     }
-    if says.leftover_partitions > 0 {
-        return Err(NotYet::Leftover { partitions: says.leftover_partitions });
+    if report.leftover_partitions > 0 {
+        return Err(RemovalBlocker::Leftover { partitions: report.leftover_partitions });
     }
     Ok(())
 }

@@ -4,13 +4,12 @@
 //! replica, and their updates must not be lost in a merge with a concurrent transaction. A transaction therefore updates the
 //! object in the same mergeable way, instead of overwriting it.
 
-use super::cells::{CellKind, CellValue};
-use super::siblings::{Deadline, Object};
-use super::visible::stored_string;
-use super::visible::{Kind, Visible, decimal};
-use super::{Actor, Dot, Payload, Value};
+use super::legacy::cells::CellKind;
+use super::siblings::{CollectionExpiry, Object};
+use super::visible::{Kind, Visible, escape_string, parse_decimal};
+use super::{Actor, Payload, Value};
 use crate::hlc::Hlc;
-use crate::ring::LEVEL_NOTES;
+use crate::ring::DATA_LEVEL_4;
 use bytes::{Bytes, BytesMut};
 
 /// A read-modify-write operation on one key.
@@ -170,7 +169,7 @@ pub enum Refusal {
 
 /// The context of a write: its actor, its time and the data level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct By {
+pub struct WriteContext {
     /// See [`Object::put`].
     pub actor: Actor,
     /// Later than [`Object::max_timestamp`], and not before `now_ms`.
@@ -217,49 +216,49 @@ impl Object {
     ///
     /// As with [`put`](Object::put), only the actor's own node may call this, and only on the newest state.
     #[must_use]
-    pub fn change(&self, change: &Change, by: By) -> (Option<Self>, Outcome) {
+    pub fn change(&self, change: &Change, by: WriteContext) -> (Option<Self>, Outcome) {
         match self.try_change(change, by) {
             Ok(changed) => changed,
             Err(refusal) => (None, Outcome::Refused(refusal)),
         }
     }
 
-    fn try_change(&self, change: &Change, by: By) -> Result<(Option<Self>, Outcome), Refusal> {
+    fn try_change(&self, change: &Change, by: WriteContext) -> Result<(Option<Self>, Outcome), Refusal> {
         match change {
-            Change::Increment { by: step } => self.increment(*step, by),
+            Change::Increment { by: delta } => self.increment(*delta, by),
             Change::AddMembers(members) => {
                 let cells = members.iter().map(|member| (member, Bytes::new()));
-                self.fill(Kind::Set, cells.collect(), by)
+                self.put_cells(Kind::Set, cells.collect(), by)
             }
             Change::SetFields(fields) => {
                 let cells = fields.iter().map(|(field, value)| (field, value.clone()));
-                self.fill(Kind::Hash, cells.collect(), by)
+                self.put_cells(Kind::Hash, cells.collect(), by)
             }
-            Change::RemoveMembers(members) => self.take_out(Kind::Set, members, by),
+            Change::RemoveMembers(members) => self.remove_cells(Kind::Set, members, by),
             Change::TakeMembers(members) => {
-                let set = self.of_kind(Kind::Set, by.now_ms)?;
+                let set = self.visible_as(Kind::Set, by.now_ms)?;
                 if !set.is_some_and(|set| members.iter().all(|member| set.has_member(member))) {
                     return Ok((None, Outcome::Number(0)));
                 }
-                self.take_out(Kind::Set, members, by)
+                self.remove_cells(Kind::Set, members, by)
             }
             Change::TakeFields(fields) => {
-                let hash = self.of_kind(Kind::Hash, by.now_ms)?;
+                let hash = self.visible_as(Kind::Hash, by.now_ms)?;
                 if fields.iter().any(|(field, value)| hash.and_then(|hash| hash.field(field)) != *value) {
                     return Ok((None, Outcome::Number(0)));
                 }
                 let names: Vec<Bytes> = fields.iter().map(|(field, _)| field.clone()).collect();
-                let (changed, _) = self.take_out(Kind::Hash, &names, by)?;
+                let (changed, _) = self.remove_cells(Kind::Hash, &names, by)?;
                 Ok((changed, Outcome::Number(1)))
             }
-            Change::RemoveFields(fields) => self.take_out(Kind::Hash, fields, by),
-            Change::IncrementField { field, by: step } => self.increment_field(field, *step, by),
+            Change::RemoveFields(fields) => self.remove_cells(Kind::Hash, fields, by),
+            Change::IncrementField { field, by: delta } => self.increment_field(field, *delta, by),
             Change::ReplaceField { field, expected, value } => {
-                let hash = self.of_kind(Kind::Hash, by.now_ms)?;
+                let hash = self.visible_as(Kind::Hash, by.now_ms)?;
                 if hash.and_then(|hash| hash.field(field)) != *expected {
                     return Ok((None, Outcome::Number(0)));
                 }
-                let (changed, _) = self.fill(Kind::Hash, vec![(field, value.clone())], by)?;
+                let (changed, _) = self.put_cells(Kind::Hash, vec![(field, value.clone())], by)?;
                 Ok((changed, Outcome::Number(1)))
             }
             Change::Expire { at_ms, only, read } => self.expire(*at_ms, *only, *read, by),
@@ -267,14 +266,14 @@ impl Object {
                 self.replace(bytes.as_ref(), *expiry, only, *read, by)
             }
             Change::Append(bytes) => {
-                let before = self.string_before(by.now_ms)?;
+                let before = self.current_string(by.now_ms)?;
                 if bytes.is_empty() {
                     return Ok((None, Outcome::Number(length(&before))));
                 }
-                self.edited([&before[..], bytes].concat(), by)
+                self.overwrite_string([&before[..], bytes].concat(), by)
             }
             Change::SetRange { offset, bytes } => {
-                let before = self.string_before(by.now_ms)?;
+                let before = self.current_string(by.now_ms)?;
                 if bytes.is_empty() {
                     return Ok((None, Outcome::Number(length(&before))));
                 }
@@ -285,47 +284,51 @@ impl Object {
                     after.resize(end, 0);
                 }
                 after[start..end].copy_from_slice(bytes);
-                self.edited(after.to_vec(), by)
+                self.overwrite_string(after.to_vec(), by)
             }
         }
     }
 
     /// Returns the visible value, if any. Fails if it has another type.
-    fn of_kind(&self, kind: Kind, now_ms: u64) -> Result<Option<Visible<'_>>, Refusal> {
+    pub(super) fn visible_as(&self, kind: Kind, now_ms: u64) -> Result<Option<Visible<'_>>, Refusal> {
         let in_cells = matches!(kind, Kind::Set | Kind::Hash);
         match self.visible(now_ms) {
             // A set or hash that is stored as a tree has no cells, and adding cells would hide the tree.
-            Some(visible) if visible.kind != kind || visible.is_value == in_cells => Err(Refusal::WrongKind),
+            Some(visible) if visible.kind != kind || visible.is_single_value == in_cells => {
+                Err(Refusal::WrongKind)
+            }
             visible => Ok(visible),
         }
     }
 
-    fn string_before(&self, now_ms: u64) -> Result<Bytes, Refusal> {
-        Ok(self.of_kind(Kind::String, now_ms)?.map(|visible| visible.string()).unwrap_or_default())
+    fn current_string(&self, now_ms: u64) -> Result<Bytes, Refusal> {
+        Ok(self.visible_as(Kind::String, now_ms)?.map(|visible| visible.string()).unwrap_or_default())
     }
 
     /// Overwrites the string, keeping its expiry.
-    fn edited(&self, bytes: Vec<u8>, by: By) -> Result<(Option<Self>, Outcome), Refusal> {
+    fn overwrite_string(&self, bytes: Vec<u8>, by: WriteContext) -> Result<(Option<Self>, Outcome), Refusal> {
         let expires_at_ms = self.visible(by.now_ms).and_then(|visible| visible.expires_at_ms);
         let bytes = Bytes::from(bytes);
         let after = length(&bytes);
-        let payload = Payload::Bytes(stored_string(bytes));
+        let payload = Payload::Bytes(escape_string(bytes));
         let value = Value { timestamp: by.timestamp, expires_at_ms, payload };
         Ok((Some(self.overwrite(by.actor, value)), Outcome::Number(after)))
     }
 
     /// Returns a copy of the object that is ready for an update of this type, without expired data and hidden data of other
     /// types.
-    fn prepared(&self, kind: Kind, now_ms: u64) -> Self {
+    pub(super) fn prepare_update(&self, kind: Kind, now_ms: u64) -> Self {
         let mut object = self.clone();
         let winner = self.winner();
         let string_expired = winner
-            .filter(|value| value.payload != Payload::Tombstone && !value.live_at(now_ms))
-            .and_then(|value| Some((value.timestamp, value.ends_at_ms()?)));
+            .filter(|value| value.payload != Payload::Tombstone && !value.is_live_at(now_ms))
+            .and_then(|value| Some((value.timestamp, value.effective_expiry_ms()?)));
         let cells_expired = self
-            .deadline
-            .filter(|deadline| deadline.at_ms.is_some_and(|at_ms| at_ms <= now_ms))
-            .and_then(|deadline| Some((Hlc(deadline.timestamp.0.saturating_add(1)), deadline.at_ms?)));
+            .collection_expiry
+            .filter(|collection_expiry| collection_expiry.at_ms.is_some_and(|at_ms| at_ms <= now_ms))
+            .and_then(|collection_expiry| {
+                Some((Hlc(collection_expiry.timestamp.0.saturating_add(1)), collection_expiry.at_ms?))
+            });
         if kind != Kind::String || string_expired.is_some() {
             object.tallies.clear();
             for entry in &mut object.entries {
@@ -340,94 +343,30 @@ impl Object {
             };
             !own || cells_expired.is_some()
         });
-        // Every replica derives the same timestamp from the same expiry, so their concurrent updates are not wiped.
+        // Every replica derives the same timestamp from the same expiry, so their concurrent updates are not discarded.
         for (timestamp, at_ms) in [string_expired, cells_expired].into_iter().flatten() {
-            object.wipe(timestamp.max(Hlc::from_wall(at_ms)));
+            object.discard_before(timestamp.max(Hlc::from_wall(at_ms)));
         }
         if cells_expired.is_some() || kind == Kind::String {
-            object.deadline = None;
+            object.collection_expiry = None;
         }
         object
     }
 
-    fn increment(&self, step: i64, by: By) -> Result<(Option<Self>, Outcome), Refusal> {
-        let before = self.of_kind(Kind::String, by.now_ms)?;
-        let before = before.map_or(Some(0), |visible| decimal(&visible.string())).ok_or(Refusal::NotInteger)?;
-        let after = before.checked_add(step).ok_or(Refusal::Overflow)?;
-        if by.level >= LEVEL_NOTES {
-            let (object, _) = self.edited(after.to_string().into_bytes(), by)?;
+    fn increment(&self, delta: i64, by: WriteContext) -> Result<(Option<Self>, Outcome), Refusal> {
+        let before = self.visible_as(Kind::String, by.now_ms)?;
+        let before =
+            before.map_or(Some(0), |visible| parse_decimal(&visible.string())).ok_or(Refusal::NotInteger)?;
+        let after = before.checked_add(delta).ok_or(Refusal::Overflow)?;
+        if by.level >= DATA_LEVEL_4 {
+            let (object, _) = self.overwrite_string(after.to_string().into_bytes(), by)?;
             return Ok((object, Outcome::Number(after)));
         }
         // Use a tally, so that concurrent increments by nodes at data level 1 are not lost.
-        let mut object = self.prepared(Kind::String, by.now_ms);
-        let wiped = object.wiped;
-        object.tallies.add(by.actor, by.timestamp, step, wiped);
+        let mut object = self.prepare_update(Kind::String, by.now_ms);
+        let replaced_at = object.replaced_at;
+        object.tallies.add(by.actor, by.timestamp, delta, replaced_at);
         Ok((Some(object), Outcome::Number(after)))
-    }
-
-    fn increment_field(&self, field: &Bytes, step: i64, by: By) -> Result<(Option<Self>, Outcome), Refusal> {
-        let before = self.of_kind(Kind::Hash, by.now_ms)?.and_then(|hash| hash.field(field));
-        let before = before.map_or(Some(0), |value| decimal(&value)).ok_or(Refusal::FieldNotInteger)?;
-        let after = before.checked_add(step).ok_or(Refusal::Overflow)?;
-        let mut object = self.prepared(Kind::Hash, by.now_ms);
-        object.event(by.actor, by.timestamp);
-        let wiped = object.wiped;
-        object.cells.entry(CellKind::Field, field).tallies.add(by.actor, by.timestamp, step, wiped);
-        Ok((Some(object), Outcome::Number(after)))
-    }
-
-    /// Writes values to cells, replacing the values seen there. If a name is repeated, the last value wins.
-    fn fill(
-        &self,
-        kind: Kind,
-        mut cells: Vec<(&Bytes, Bytes)>,
-        by: By,
-    ) -> Result<(Option<Self>, Outcome), Refusal> {
-        let before = self.of_kind(kind, by.now_ms)?;
-        cells.reverse();
-        cells.sort_by_key(|(name, _)| *name);
-        cells.dedup_by_key(|(name, _)| *name);
-        let is_new =
-            |name: &Bytes| !before.is_some_and(|before| before.has_member(name) || before.field(name).is_some());
-        let added = cells.iter().filter(|(name, _)| is_new(name)).count();
-        let mut object = self.prepared(kind, by.now_ms);
-        let entry = object.event(by.actor, by.timestamp);
-        // An actor's siblings must be its latest events, and this event is not a sibling. That is safe because `prepared` has
-        // removed all siblings.
-        let dot = Dot { actor: by.actor, counter: entry.counter };
-        let cell_kind = if kind == Kind::Set { CellKind::Member } else { CellKind::Field };
-        let value = |bytes| CellValue { dot, timestamp: by.timestamp, bytes };
-        object.cells.put(cell_kind, cells.into_iter().map(|(name, bytes)| (name, value(bytes))));
-        Ok((Some(object), Outcome::Number(i64::try_from(added).unwrap_or(i64::MAX))))
-    }
-
-    /// Removes the locally seen values of cells. Their dots stay in the version vector, so a merge also removes them from other
-    /// copies.
-    fn take_out(&self, kind: Kind, names: &[Bytes], by: By) -> Result<(Option<Self>, Outcome), Refusal> {
-        let Some(before) = self.of_kind(kind, by.now_ms)? else { return Ok((None, Outcome::Number(0))) };
-        let mut present: Vec<&Bytes> = names.iter().collect();
-        present.sort_unstable();
-        present.dedup();
-        present.retain(|name| before.has_member(name) || before.field(name).is_some());
-        if present.is_empty() {
-            return Ok((None, Outcome::Number(0)));
-        }
-        let mut object = self.prepared(kind, by.now_ms);
-        object.event(by.actor, by.timestamp);
-        let cell_kind = if kind == Kind::Set { CellKind::Member } else { CellKind::Field };
-        let removed = i64::try_from(present.len()).unwrap_or(i64::MAX);
-        for name in present {
-            if let Some(cell) = object.cells.get_mut(cell_kind, name) {
-                cell.values.clear();
-                cell.tallies.clear();
-            }
-        }
-        object.cells.remove_all(|_| false);
-        // An empty set or hash ceases to exist, and loses its expiry.
-        if object.cells.newest(cell_kind, object.wiped).is_none() {
-            object.deadline = object.deadline.map(|_| Deadline { timestamp: by.timestamp, at_ms: None });
-        }
-        Ok((Some(object), Outcome::Number(removed)))
     }
 
     fn expire(
@@ -435,9 +374,9 @@ impl Object {
         at_ms: Option<u64>,
         only: ExpiryCondition,
         read: bool,
-        by: By,
+        by: WriteContext,
     ) -> Result<(Option<Self>, Outcome), Refusal> {
-        let visible = if read { self.of_kind(Kind::String, by.now_ms)? } else { self.visible(by.now_ms) };
+        let visible = if read { self.visible_as(Kind::String, by.now_ms)? } else { self.visible(by.now_ms) };
         let outcome = |changed: bool| match (read, &visible) {
             (false, _) => Outcome::Number(i64::from(changed)),
             (true, visible) => Outcome::Replaced {
@@ -447,24 +386,24 @@ impl Object {
             },
         };
         let Some(visible) = visible else { return Ok((None, outcome(false))) };
-        let already = at_ms.is_none() && visible.expires_at_ms.is_none();
-        if already || !only.allows(visible.expires_at_ms, at_ms) {
+        let is_unchanged = at_ms.is_none() && visible.expires_at_ms.is_none();
+        if is_unchanged || !only.allows(visible.expires_at_ms, at_ms) {
             return Ok((None, outcome(false)));
         }
         if at_ms.is_some_and(|at_ms| at_ms <= by.now_ms) {
             let value = Value { timestamp: by.timestamp, expires_at_ms: None, payload: Payload::Tombstone };
             return Ok((Some(self.overwrite(by.actor, value)), outcome(true)));
         }
-        let kind = if visible.is_value { Kind::String } else { visible.kind };
-        let mut object = self.prepared(kind, by.now_ms);
+        let kind = if visible.is_single_value { Kind::String } else { visible.kind };
+        let mut object = self.prepare_update(kind, by.now_ms);
         if kind == Kind::String {
             // Rewrite the value with its original timestamp, so that a concurrent write is later and wins. The value's increments
             // still apply.
-            let base = self.winner().filter(|value| value.live_at(by.now_ms));
+            let base = self.winner().filter(|value| value.is_live_at(by.now_ms));
             let value = match base {
                 Some(base) => Value { expires_at_ms: at_ms, ..base.clone() },
                 None => Value {
-                    timestamp: object.wiped,
+                    timestamp: object.replaced_at,
                     expires_at_ms: at_ms,
                     payload: Payload::Bytes(Bytes::from_static(b"0")),
                 },
@@ -472,10 +411,10 @@ impl Object {
             for entry in &mut object.entries {
                 entry.values.clear();
             }
-            object.event(by.actor, by.timestamp).values.insert(0, value);
+            object.record_event(by.actor, by.timestamp).values.insert(0, value);
         } else {
-            object.event(by.actor, by.timestamp);
-            object.deadline = Some(Deadline { timestamp: by.timestamp, at_ms });
+            object.record_event(by.actor, by.timestamp);
+            object.collection_expiry = Some(CollectionExpiry { timestamp: by.timestamp, at_ms });
         }
         Ok((Some(object), outcome(true)))
     }
@@ -486,18 +425,19 @@ impl Object {
         expiry: Expiry,
         only: &Condition,
         read: bool,
-        by: By,
+        by: WriteContext,
     ) -> Result<(Option<Self>, Outcome), Refusal> {
         let needs_string = read || matches!(only, Condition::Equal(_) | Condition::Different(_));
-        let visible = if needs_string { self.of_kind(Kind::String, by.now_ms)? } else { self.visible(by.now_ms) };
+        let visible =
+            if needs_string { self.visible_as(Kind::String, by.now_ms)? } else { self.visible(by.now_ms) };
         let before = visible.filter(|visible| visible.kind == Kind::String).map(|visible| visible.string());
         let done = match only {
             // A delete that returns no value always writes a tombstone, because an unreachable replica may have a value.
             Condition::Always => bytes.is_some() || visible.is_some() || !read,
             Condition::Absent => visible.is_none(),
             Condition::Present => visible.is_some(),
-            Condition::Equal(wanted) => before.as_ref() == Some(wanted),
-            Condition::Different(unwanted) => before.as_ref() != Some(unwanted),
+            Condition::Equal(expected) => before.as_ref() == Some(expected),
+            Condition::Different(rejected) => before.as_ref() != Some(rejected),
         };
         let existed = visible.is_some();
         let outcome = Outcome::Replaced { done, existed, before: before.filter(|_| read) };
@@ -512,7 +452,7 @@ impl Object {
             Some(bytes) => Value {
                 timestamp: by.timestamp,
                 expires_at_ms,
-                payload: Payload::Bytes(stored_string(bytes.clone())),
+                payload: Payload::Bytes(escape_string(bytes.clone())),
             },
             None => Value { timestamp: by.timestamp, expires_at_ms: None, payload: Payload::Tombstone },
         };

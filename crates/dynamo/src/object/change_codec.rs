@@ -15,78 +15,78 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 const VERSION: u8 = 1;
 /// Maximum number of bytes to preallocate.
-const ROOM_BYTES_MAX: usize = 64 << 10;
+const PREALLOCATION_BYTES_MAX: usize = 64 << 10;
 
 impl Change {
     /// Encodes the change.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         // Cap the capacity: for `SetRange`, `bytes` includes the offset, and so can far exceed the payload.
-        let mut to = BytesMut::with_capacity(self.bytes().min(ROOM_BYTES_MAX) + 32);
-        to.put_u8(VERSION);
+        let mut out = BytesMut::with_capacity(self.bytes().min(PREALLOCATION_BYTES_MAX) + 32);
+        out.put_u8(VERSION);
         match self {
             Self::Increment { by } => {
-                to.put_u8(0);
-                put_varint(&mut to, zigzag(*by));
+                out.put_u8(0);
+                put_varint(&mut out, zigzag(*by));
             }
-            Self::AddMembers(names) => put_names(&mut to, 1, names),
-            Self::RemoveMembers(names) => put_names(&mut to, 2, names),
-            Self::TakeMembers(names) => put_names(&mut to, 11, names),
+            Self::AddMembers(names) => put_names(&mut out, 1, names),
+            Self::RemoveMembers(names) => put_names(&mut out, 2, names),
+            Self::TakeMembers(names) => put_names(&mut out, 11, names),
             Self::TakeFields(fields) => {
-                to.put_u8(12);
-                put_varint(&mut to, fields.len() as u64);
+                out.put_u8(12);
+                put_varint(&mut out, fields.len() as u64);
                 for (field, value) in fields {
-                    put_bytes(&mut to, field);
-                    put_optional_bytes(&mut to, value.as_ref());
+                    put_bytes(&mut out, field);
+                    put_optional_bytes(&mut out, value.as_ref());
                 }
             }
             Self::SetFields(fields) => {
-                to.put_u8(3);
-                put_varint(&mut to, fields.len() as u64);
+                out.put_u8(3);
+                put_varint(&mut out, fields.len() as u64);
                 for (field, value) in fields {
-                    put_bytes(&mut to, field);
-                    put_bytes(&mut to, value);
+                    put_bytes(&mut out, field);
+                    put_bytes(&mut out, value);
                 }
             }
-            Self::RemoveFields(names) => put_names(&mut to, 4, names),
+            Self::RemoveFields(names) => put_names(&mut out, 4, names),
             Self::IncrementField { field, by } => {
-                to.put_u8(5);
-                put_bytes(&mut to, field);
-                put_varint(&mut to, zigzag(*by));
+                out.put_u8(5);
+                put_bytes(&mut out, field);
+                put_varint(&mut out, zigzag(*by));
             }
             Self::ReplaceField { field, expected, value } => {
-                to.put_u8(6);
-                put_bytes(&mut to, field);
-                put_optional_bytes(&mut to, expected.as_ref());
-                put_bytes(&mut to, value);
+                out.put_u8(6);
+                put_bytes(&mut out, field);
+                put_optional_bytes(&mut out, expected.as_ref());
+                put_bytes(&mut out, value);
             }
             Self::Expire { at_ms, only, read } => {
-                to.put_u8(7);
-                put_optional(&mut to, *at_ms);
-                to.put_u8(expiry_condition(*only));
-                to.put_u8(u8::from(*read));
+                out.put_u8(7);
+                put_optional(&mut out, *at_ms);
+                out.put_u8(encode_expiry_condition(*only));
+                out.put_u8(u8::from(*read));
             }
             Self::Replace { bytes, expiry, only, read } => {
-                to.put_u8(8);
-                put_optional_bytes(&mut to, bytes.as_ref());
+                out.put_u8(8);
+                put_optional_bytes(&mut out, bytes.as_ref());
                 match expiry {
-                    Expiry::Keep => to.put_u8(2),
-                    Expiry::At(at_ms) => put_optional(&mut to, *at_ms),
+                    Expiry::Keep => out.put_u8(2),
+                    Expiry::At(at_ms) => put_optional(&mut out, *at_ms),
                 }
-                put_condition(&mut to, only);
-                to.put_u8(u8::from(*read));
+                put_condition(&mut out, only);
+                out.put_u8(u8::from(*read));
             }
             Self::Append(bytes) => {
-                to.put_u8(9);
-                put_bytes(&mut to, bytes);
+                out.put_u8(9);
+                put_bytes(&mut out, bytes);
             }
             Self::SetRange { offset, bytes } => {
-                to.put_u8(10);
-                put_varint(&mut to, *offset);
-                put_bytes(&mut to, bytes);
+                out.put_u8(10);
+                put_varint(&mut out, *offset);
+                put_bytes(&mut out, bytes);
             }
         }
-        to.freeze()
+        out.freeze()
     }
 
     /// Decodes the output of [`encode`](Change::encode).
@@ -94,43 +94,45 @@ impl Change {
     /// # Errors
     /// Fails with [`CodecError`] for any other input.
     pub fn decode(encoded: Bytes) -> Result<Self, CodecError> {
-        let mut from = Reader::new(encoded);
-        from.version()?;
-        let change = match from.byte()? {
-            0 => Self::Increment { by: unzigzag(from.varint()?) },
-            1 => Self::AddMembers(names(&mut from)?),
-            2 => Self::RemoveMembers(names(&mut from)?),
-            3 => Self::SetFields(from.several(2, |from| Ok((from.bytes()?, from.bytes()?)))?),
-            4 => Self::RemoveFields(names(&mut from)?),
-            5 => Self::IncrementField { field: from.bytes()?, by: unzigzag(from.varint()?) },
+        let mut reader = Reader::new(encoded);
+        reader.version()?;
+        let change = match reader.byte()? {
+            0 => Self::Increment { by: unzigzag(reader.varint()?) },
+            1 => Self::AddMembers(read_names(&mut reader)?),
+            2 => Self::RemoveMembers(read_names(&mut reader)?),
+            3 => Self::SetFields(reader.read_vec(2, |reader| Ok((reader.bytes()?, reader.bytes()?)))?),
+            4 => Self::RemoveFields(read_names(&mut reader)?),
+            5 => Self::IncrementField { field: reader.bytes()?, by: unzigzag(reader.varint()?) },
             6 => Self::ReplaceField {
-                field: from.bytes()?,
-                expected: optional_bytes(&mut from)?,
-                value: from.bytes()?,
+                field: reader.bytes()?,
+                expected: read_optional_bytes(&mut reader)?,
+                value: reader.bytes()?,
             },
             7 => Self::Expire {
-                at_ms: optional(&mut from)?,
-                only: expiry_condition_of(from.byte()?)?,
-                read: from.flag()?,
+                at_ms: read_optional(&mut reader)?,
+                only: decode_expiry_condition(reader.byte()?)?,
+                read: reader.flag()?,
             },
             8 => Self::Replace {
-                bytes: optional_bytes(&mut from)?,
-                expiry: match from.byte()? {
+                bytes: read_optional_bytes(&mut reader)?,
+                expiry: match reader.byte()? {
                     0 => Expiry::At(None),
-                    1 => Expiry::At(Some(from.varint()?)),
+                    1 => Expiry::At(Some(reader.varint()?)),
                     2 => Expiry::Keep,
                     _ => return Err(CodecError::NotCanonical),
                 },
-                only: condition(&mut from)?,
-                read: from.flag()?,
+                only: read_condition(&mut reader)?,
+                read: reader.flag()?,
             },
-            9 => Self::Append(from.bytes()?),
-            11 => Self::TakeMembers(names(&mut from)?),
-            12 => Self::TakeFields(from.several(2, |from| Ok((from.bytes()?, optional_bytes(from)?)))?),
-            10 => Self::SetRange { offset: from.varint()?, bytes: from.bytes()? },
+            9 => Self::Append(reader.bytes()?),
+            11 => Self::TakeMembers(read_names(&mut reader)?),
+            12 => {
+                Self::TakeFields(reader.read_vec(2, |reader| Ok((reader.bytes()?, read_optional_bytes(reader)?)))?)
+            }
+            10 => Self::SetRange { offset: reader.varint()?, bytes: reader.bytes()? },
             _ => return Err(CodecError::NotCanonical),
         };
-        from.end()?;
+        reader.end()?;
         Ok(change)
     }
 }
@@ -139,35 +141,35 @@ impl Outcome {
     /// Encodes the outcome.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut to = BytesMut::new();
-        to.put_u8(VERSION);
+        let mut out = BytesMut::new();
+        out.put_u8(VERSION);
         match self {
             Self::Number(number) => {
-                to.put_u8(0);
-                put_varint(&mut to, zigzag(*number));
+                out.put_u8(0);
+                put_varint(&mut out, zigzag(*number));
             }
             Self::Replaced { done, existed, before } => {
-                to.put_u8(1);
-                to.put_u8(u8::from(*done));
-                to.put_u8(u8::from(*existed));
-                put_optional_bytes(&mut to, before.as_ref());
+                out.put_u8(1);
+                out.put_u8(u8::from(*done));
+                out.put_u8(u8::from(*existed));
+                put_optional_bytes(&mut out, before.as_ref());
             }
             Self::Refused(refusal) => {
-                to.put_u8(2);
+                out.put_u8(2);
                 match refusal {
-                    Refusal::WrongKind => to.put_u8(0),
-                    Refusal::NotInteger => to.put_u8(1),
-                    Refusal::FieldNotInteger => to.put_u8(2),
-                    Refusal::Overflow => to.put_u8(3),
+                    Refusal::WrongKind => out.put_u8(0),
+                    Refusal::NotInteger => out.put_u8(1),
+                    Refusal::FieldNotInteger => out.put_u8(2),
+                    Refusal::Overflow => out.put_u8(3),
                     Refusal::TooLarge { bytes, bytes_max } => {
-                        to.put_u8(4);
-                        put_varint(&mut to, *bytes);
-                        put_varint(&mut to, *bytes_max);
+                        out.put_u8(4);
+                        put_varint(&mut out, *bytes);
+                        put_varint(&mut out, *bytes_max);
                     }
                 }
             }
         }
-        to.freeze()
+        out.freeze()
     }
 
     /// Decodes the output of [`encode`](Outcome::encode).
@@ -175,61 +177,65 @@ impl Outcome {
     /// # Errors
     /// Fails with [`CodecError`] for any other input.
     pub fn decode(encoded: Bytes) -> Result<Self, CodecError> {
-        let mut from = Reader::new(encoded);
-        from.version()?;
-        let outcome = match from.byte()? {
-            0 => Self::Number(unzigzag(from.varint()?)),
-            1 => Self::Replaced { done: from.flag()?, existed: from.flag()?, before: optional_bytes(&mut from)? },
-            2 => Self::Refused(match from.byte()? {
+        let mut reader = Reader::new(encoded);
+        reader.version()?;
+        let outcome = match reader.byte()? {
+            0 => Self::Number(unzigzag(reader.varint()?)),
+            1 => Self::Replaced {
+                done: reader.flag()?,
+                existed: reader.flag()?,
+                before: read_optional_bytes(&mut reader)?,
+            },
+            2 => Self::Refused(match reader.byte()? {
                 0 => Refusal::WrongKind,
                 1 => Refusal::NotInteger,
                 2 => Refusal::FieldNotInteger,
                 3 => Refusal::Overflow,
-                4 => Refusal::TooLarge { bytes: from.varint()?, bytes_max: from.varint()? },
+                4 => Refusal::TooLarge { bytes: reader.varint()?, bytes_max: reader.varint()? },
                 _ => return Err(CodecError::NotCanonical),
             }),
             _ => return Err(CodecError::NotCanonical),
         };
-        from.end()?;
+        reader.end()?;
         Ok(outcome)
     }
 }
 
-fn put_names(to: &mut BytesMut, kind: u8, names: &[Bytes]) {
-    to.put_u8(kind);
-    put_varint(to, names.len() as u64);
+fn put_names(out: &mut BytesMut, kind: u8, names: &[Bytes]) {
+    out.put_u8(kind);
+    put_varint(out, names.len() as u64);
     for name in names {
-        put_bytes(to, name);
+        put_bytes(out, name);
     }
 }
 
-fn names<B: Buf>(from: &mut Reader<B>) -> Result<Vec<Bytes>, CodecError> {
-    from.several(1, Reader::bytes)
+fn read_names<B: Buf>(reader: &mut Reader<B>) -> Result<Vec<Bytes>, CodecError> {
+    reader.read_vec(1, Reader::bytes)
 }
 
-fn put_optional(to: &mut BytesMut, number: Option<u64>) {
-    to.put_u8(u8::from(number.is_some()));
+fn put_optional(out: &mut BytesMut, number: Option<u64>) {
+    out.put_u8(u8::from(number.is_some()));
     if let Some(number) = number {
-        put_varint(to, number);
+        put_varint(out, number);
     }
 }
 
-fn optional<B: Buf>(from: &mut Reader<B>) -> Result<Option<u64>, CodecError> {
-    if from.flag()? { Ok(Some(from.varint()?)) } else { Ok(None) }
+fn read_optional<B: Buf>(reader: &mut Reader<B>) -> Result<Option<u64>, CodecError> {
+    if reader.flag()? { Ok(Some(reader.varint()?)) } else { Ok(None) }
 }
 
-fn put_optional_bytes(to: &mut BytesMut, bytes: Option<&Bytes>) {
-    to.put_u8(u8::from(bytes.is_some()));
+fn put_optional_bytes(out: &mut BytesMut, bytes: Option<&Bytes>) {
+    out.put_u8(u8::from(bytes.is_some()));
     if let Some(bytes) = bytes {
-        put_bytes(to, bytes);
+        put_bytes(out, bytes);
     }
 }
 
-fn optional_bytes<B: Buf>(from: &mut Reader<B>) -> Result<Option<Bytes>, CodecError> {
-    if from.flag()? { Ok(Some(from.bytes()?)) } else { Ok(None) }
+fn read_optional_bytes<B: Buf>(reader: &mut Reader<B>) -> Result<Option<Bytes>, CodecError> {
+    if reader.flag()? { Ok(Some(reader.bytes()?)) } else { Ok(None) }
 }
 
-fn expiry_condition(only: ExpiryCondition) -> u8 {
+fn encode_expiry_condition(only: ExpiryCondition) -> u8 {
     match only {
         ExpiryCondition::Always => 0,
         ExpiryCondition::Absent => 1,
@@ -239,7 +245,7 @@ fn expiry_condition(only: ExpiryCondition) -> u8 {
     }
 }
 
-fn expiry_condition_of(byte: u8) -> Result<ExpiryCondition, CodecError> {
+fn decode_expiry_condition(byte: u8) -> Result<ExpiryCondition, CodecError> {
     Ok(match byte {
         0 => ExpiryCondition::Always,
         1 => ExpiryCondition::Absent,
@@ -250,29 +256,29 @@ fn expiry_condition_of(byte: u8) -> Result<ExpiryCondition, CodecError> {
     })
 }
 
-fn put_condition(to: &mut BytesMut, only: &Condition) {
+fn put_condition(out: &mut BytesMut, only: &Condition) {
     match only {
-        Condition::Always => to.put_u8(0),
-        Condition::Absent => to.put_u8(1),
-        Condition::Present => to.put_u8(2),
+        Condition::Always => out.put_u8(0),
+        Condition::Absent => out.put_u8(1),
+        Condition::Present => out.put_u8(2),
         Condition::Equal(bytes) => {
-            to.put_u8(3);
-            put_bytes(to, bytes);
+            out.put_u8(3);
+            put_bytes(out, bytes);
         }
         Condition::Different(bytes) => {
-            to.put_u8(4);
-            put_bytes(to, bytes);
+            out.put_u8(4);
+            put_bytes(out, bytes);
         }
     }
 }
 
-fn condition<B: Buf>(from: &mut Reader<B>) -> Result<Condition, CodecError> {
-    Ok(match from.byte()? {
+fn read_condition<B: Buf>(reader: &mut Reader<B>) -> Result<Condition, CodecError> {
+    Ok(match reader.byte()? {
         0 => Condition::Always,
         1 => Condition::Absent,
         2 => Condition::Present,
-        3 => Condition::Equal(from.bytes()?),
-        4 => Condition::Different(from.bytes()?),
+        3 => Condition::Equal(reader.bytes()?),
+        4 => Condition::Different(reader.bytes()?),
         _ => return Err(CodecError::NotCanonical),
     })
 }

@@ -105,14 +105,14 @@ impl Object {
         for _ in 0..count {
             let actor = reader.actor(entries.last().map(|entry| entry.actor))?;
             let counter = reader.counter()?;
-            let values = reader.several(VALUE_BYTES_MIN, Reader::value)?;
+            let values = reader.read_vec(VALUE_BYTES_MIN, Reader::value)?;
             if values.len() as u64 > counter {
                 return Err(CodecError::NotCanonical);
             }
             entries.push(Entry { actor, counter, values });
         }
         let mut object = Self { entries, ..Self::default() };
-        object.wiped = object.newest_sibling();
+        object.replaced_at = object.newest_sibling();
         if structured {
             object.decode_structure(&mut reader)?;
         }
@@ -120,14 +120,14 @@ impl Object {
         Ok(object)
     }
 
-    /// Returns the newest sibling's timestamp, which is the value of `wiped` unless the encoding states another.
+    /// Returns the newest sibling's timestamp, which is the value of `replaced_at` unless the encoding states another.
     fn newest_sibling(&self) -> Hlc {
         self.siblings().map(|(_, value)| value.timestamp).max().unwrap_or_default()
     }
 
     /// Returns whether the object has state that cannot be derived from its entries.
     fn is_structured(&self) -> bool {
-        !self.is_plain() || self.wiped != self.newest_sibling()
+        !self.is_plain() || self.replaced_at != self.newest_sibling()
     }
 }
 
@@ -159,15 +159,15 @@ impl<B: Buf> Reader<B> {
 
     /// Reads a count, followed by that many elements of at least `bytes_min` bytes each. The vector is preallocated, because
     /// growing it would briefly take three times the memory.
-    pub(crate) fn several<T>(
+    pub(crate) fn read_vec<T>(
         &mut self,
         bytes_min: usize,
-        mut one: impl FnMut(&mut Self) -> Result<T, CodecError>,
+        mut read_element: impl FnMut(&mut Self) -> Result<T, CodecError>,
     ) -> Result<Vec<T>, CodecError> {
         let count = self.count(bytes_min)?;
         let mut all = Vec::with_capacity(count);
         for _ in 0..count {
-            all.push(one(self)?);
+            all.push(read_element(self)?);
         }
         Ok(all)
     }
@@ -183,7 +183,7 @@ impl<B: Buf> Reader<B> {
 
     /// Reads an actor, which must be greater than `before`.
     pub(crate) fn actor(&mut self, before: Option<Actor>) -> Result<Actor, CodecError> {
-        let incarnation = self.fixed()?;
+        let incarnation = self.fixed_u64()?;
         let birth = self.varint()?;
         let actor = Actor { incarnation, birth };
         if before.is_some_and(|before| before >= actor) {
@@ -211,7 +211,7 @@ impl<B: Buf> Reader<B> {
         if flags & !(TOMBSTONE | EXPIRES) != 0 {
             return Err(CodecError::NotCanonical);
         }
-        let timestamp = Hlc(self.fixed()?);
+        let timestamp = Hlc(self.fixed_u64()?);
         let expires_at_ms = if flags & EXPIRES == 0 { None } else { Some(self.varint()?) };
         let payload = if flags & TOMBSTONE == 0 { Payload::Bytes(self.bytes()?) } else { Payload::Tombstone };
         Ok(Value { timestamp, expires_at_ms, payload })
@@ -228,7 +228,7 @@ impl<B: Buf> Reader<B> {
         self.rest.try_get_u8().map_err(|_| CodecError::Truncated)
     }
 
-    pub(crate) fn fixed(&mut self) -> Result<u64, CodecError> {
+    pub(crate) fn fixed_u64(&mut self) -> Result<u64, CodecError> {
         self.rest.try_get_u64_le().map_err(|_| CodecError::Truncated)
     }
 

@@ -92,14 +92,14 @@ impl Context {
             let (bytes, bytes_max) = (bytes.len(), Self::BYTES_MAX);
             return Err(ContextError::TooLong { bytes, bytes_max });
         }
-        Self::decode_of_node(bytes)
+        Self::decode_from_peer(bytes)
     }
 
     /// Decodes a context from another node. There is no size limit, because a key may have been written by very many actors.
     ///
     /// # Errors
     /// Fails like [`decode`](Context::decode), except for the size limit.
-    pub fn decode_of_node(bytes: &[u8]) -> Result<Self, ContextError> {
+    pub fn decode_from_peer(bytes: &[u8]) -> Result<Self, ContextError> {
         if bytes.is_empty() {
             return Ok(Self::default());
         }

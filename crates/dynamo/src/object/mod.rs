@@ -6,9 +6,8 @@
 //! siblings are therefore exactly the concurrent writes, and merging replicas in any order, any number of times, gives the same
 //! object.
 //!
-//! Besides its siblings, an object can hold the increments of a counter, the members of a set and the fields of a hash, all of
-//! which merge without losing updates: see `tally.rs` and `cells.rs`. [`Object::visible`] returns the value that a client sees,
-//! and [`Object::change`] modifies it.
+//! [`Object::visible`] returns the value that a client sees, and [`Object::change`] modifies it. An object from an old data level
+//! can also hold counter increments, set members and hash fields outside its siblings: see the module `legacy`.
 //!
 //! * Preguiça, Baquero, Almeida, Fonte, Gonçalves, "Dotted Version Vectors: Efficient Causality Tracking for Distributed
 //!   Key-Value Stores" (2012): keeps the dot separate from the causal past, which distinguishes two clients that race through one
@@ -18,24 +17,23 @@
 //! * Riak's issue kv679: an actor that has forgotten a key and restarts its counter reissues dots that other replicas have seen,
 //!   so a merge discards its new writes. The [`birth`](Actor::birth) of an actor prevents this.
 
-mod cells;
 mod change;
 mod change_codec;
 mod codec;
 mod context;
-mod notes;
+mod legacy;
+mod prune;
 mod siblings;
 mod structure_codec;
-mod tally;
 mod visible;
 
-pub use change::{By, Change, Condition, Expiry, ExpiryCondition, Outcome, Refusal};
+pub use change::{Change, Condition, Expiry, ExpiryCondition, Outcome, Refusal, WriteContext};
 pub use codec::CodecError;
 pub(crate) use codec::{Reader, put_actor, put_bytes, put_varint};
 pub use context::{Context, ContextError};
 pub use siblings::Object;
 pub use visible::{
-    FieldExpiry, Kind, Visible, original_string, packed, packed_expiring, packed_tree, stored_string, tree_of,
+    FieldExpiry, Kind, Visible, escape_string, pack_expiring_hash, pack_tree, packed, strip_marker, unpack_tree,
 };
 
 use crate::hlc::Hlc;
@@ -56,20 +54,20 @@ impl Actor {
     /// Returns the actor for a node's transactions. Its incarnation is complemented, so that plain writes never use this actor.
     /// They see only the local copy, and could otherwise reissue a dot that a transaction has already stored on other replicas.
     #[must_use]
-    pub fn of_transactions(incarnation: u64, birth: u64) -> Self {
+    pub fn for_transactions(incarnation: u64, birth: u64) -> Self {
         Self { incarnation: !incarnation, birth }
     }
 
     /// Returns the low 64 bits of the incarnation of the actor's node.
     #[must_use]
     pub fn node(self) -> u64 {
-        if self.is_of_transactions() { !self.incarnation } else { self.incarnation }
+        if self.is_transactional() { !self.incarnation } else { self.incarnation }
     }
 
     /// Returns whether this is a transaction actor. The low half of an incarnation, which is a UUID, starts with the bits 10, so
     /// its complement starts with 01.
     #[must_use]
-    pub fn is_of_transactions(self) -> bool {
+    pub fn is_transactional(self) -> bool {
         self.incarnation >> 62 == 0b01
     }
 }
@@ -106,14 +104,14 @@ pub struct Value {
 impl Value {
     /// Returns whether this is an unexpired value and not a tombstone. A value that expires at t is already absent at t.
     #[must_use]
-    pub fn live_at(&self, now_ms: u64) -> bool {
-        matches!(self.payload, Payload::Bytes(_)) && self.ends_at_ms().is_none_or(|at_ms| at_ms > now_ms)
+    pub fn is_live_at(&self, now_ms: u64) -> bool {
+        matches!(self.payload, Payload::Bytes(_)) && self.effective_expiry_ms().is_none_or(|at_ms| at_ms > now_ms)
     }
 
     /// Returns the effective expiry, in milliseconds since 1970; `None` means never. A hash also expires when its last field
     /// does.
     #[must_use]
-    pub fn ends_at_ms(&self) -> Option<u64> {
+    pub fn effective_expiry_ms(&self) -> Option<u64> {
         let last_ms = self.field_expiry().and_then(|fields| fields.last_ms);
         self.expires_at_ms.into_iter().chain(last_ms).min()
     }

@@ -1,7 +1,7 @@
 //! The dotted version vector set: reads, writes and merges.
 
-use super::cells::Cells;
-use super::tally::Tallies;
+use super::legacy::cells::Cells;
+use super::legacy::tally::Tallies;
 use super::{Actor, Context, Dot, Payload, Value};
 use crate::hlc::Hlc;
 use std::cmp::Ordering;
@@ -16,18 +16,18 @@ pub struct Object {
     pub(super) entries: Vec<Entry>,
     /// Timestamp of the newest write that replaced the whole key. Older increments and cell values are discarded, whether or not
     /// a context covers them. Never earlier than a sibling's timestamp.
-    pub(super) wiped: Hlc,
+    pub(super) replaced_at: Hlc,
     /// The increments of the string, if it is a counter.
     pub(super) tallies: Tallies,
     /// Members of the set and fields of the hash.
     pub(super) cells: Cells,
     /// The expiry of the set or hash. A string's expiry is part of its value.
-    pub(super) deadline: Option<Deadline>,
+    pub(super) collection_expiry: Option<CollectionExpiry>,
 }
 
 /// The expiry of a set or hash. In a merge, the most recently set one wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct Deadline {
+pub(super) struct CollectionExpiry {
     /// When the expiry was set.
     pub timestamp: Hlc,
     /// In milliseconds since 1970; `None` means never.
@@ -60,7 +60,7 @@ impl Object {
 
     /// Returns the number of the actor's events that have been seen.
     #[must_use]
-    pub fn seen_of(&self, actor: Actor) -> u64 {
+    pub fn counter_of(&self, actor: Actor) -> u64 {
         let entry = self.entries.binary_search_by_key(&actor, |entry| entry.actor);
         entry.map_or(0, |at| self.entries[at].counter)
     }
@@ -68,7 +68,7 @@ impl Object {
     /// Returns a marker of the actor's progress on this key. Every change by the actor increases it, and it never decreases.
     #[must_use]
     pub fn progress_of(&self, actor: Actor) -> (u64, Hlc) {
-        (self.seen_of(actor), self.tallies.reached_by(actor))
+        (self.counter_of(actor), self.tallies.last_increment_at(actor))
     }
 
     /// Returns the concurrent values with their dots, including tombstones and expired values.
@@ -95,30 +95,30 @@ impl Object {
     /// The write also replaces the members, fields and increments that the context covers or that are older than the value.
     #[must_use]
     pub fn put(&self, actor: Actor, context: &Context, value: Value) -> Self {
-        let mut object = self.covering(context);
+        let mut object = self.with_context(context);
         object.tallies.clear();
         for cell in &mut object.cells.0 {
             cell.tallies.clear();
         }
-        object.wipe(value.timestamp);
-        object.event(actor, value.timestamp).values.insert(0, value);
+        object.discard_before(value.timestamp);
+        object.record_event(actor, value.timestamp).values.insert(0, value);
         object
     }
 
     /// Returns a copy that has also seen all events in the context, and has discarded their values.
-    pub(super) fn covering(&self, context: &Context) -> Self {
+    pub(super) fn with_context(&self, context: &Context) -> Self {
         let covered = context.iter().map(|(actor, counter)| Entry { actor, counter, values: Vec::new() });
         self.merge(&Self { entries: covered.collect(), ..Self::default() })
     }
 
     /// Records a new event of an actor at `timestamp`, and returns the actor's entry.
-    pub(super) fn event(&mut self, actor: Actor, timestamp: Hlc) -> &mut Entry {
+    pub(super) fn record_event(&mut self, actor: Actor, timestamp: Hlc) -> &mut Entry {
         let at = match self.entries.binary_search_by_key(&actor, |entry| entry.actor) {
             Ok(at) => at,
             Err(at) => {
                 // A transaction actor is shared by all keys of a slot, so it may have written this key before the key was deleted
                 // and garbage-collected. Starting the counter at the timestamp keeps it from reissuing those dots.
-                let counter = if actor.is_of_transactions() { timestamp.0 } else { 0 };
+                let counter = if actor.is_transactional() { timestamp.0 } else { 0 };
                 self.entries.insert(at, Entry { actor, counter, values: Vec::new() });
                 at
             }
@@ -140,16 +140,17 @@ impl Object {
             let newer = entry.values.iter().take_while(|value| value.timestamp > until).count();
             entry.values.truncate(newer);
         }
-        self.wipe(until.next());
+        self.discard_before(until.next());
         self
     }
 
-    /// Discards the members, fields and increments that are older than `wiped`.
-    pub(super) fn wipe(&mut self, wiped: Hlc) {
-        self.wiped = self.wiped.max(wiped);
-        let wiped = self.wiped;
-        self.cells.wipe(wiped);
-        self.deadline = self.deadline.filter(|deadline| deadline.timestamp >= wiped);
+    /// Discards the members, fields and increments that are older than `replaced_at`.
+    pub(super) fn discard_before(&mut self, replaced_at: Hlc) {
+        self.replaced_at = self.replaced_at.max(replaced_at);
+        let replaced_at = self.replaced_at;
+        self.cells.discard_before(replaced_at);
+        self.collection_expiry =
+            self.collection_expiry.filter(|collection_expiry| collection_expiry.timestamp >= replaced_at);
     }
 
     /// Calls [`put`](Object::put) with the object's own context, which replaces all known values (last write wins).
@@ -177,12 +178,12 @@ impl Object {
         }
         entries.extend(ours.cloned());
         entries.extend(theirs.cloned());
-        let mut merged = Self { entries, wiped: self.wiped.max(other.wiped), ..Self::default() };
+        let mut merged = Self { entries, replaced_at: self.replaced_at.max(other.replaced_at), ..Self::default() };
         if !(self.is_plain() && other.is_plain()) {
             merged.tallies = self.tallies.merge(&other.tallies);
             merged.cells = self.cells.merge(&other.cells, &self.context(), &other.context());
-            merged.deadline = self.deadline.max(other.deadline);
-            merged.wipe(merged.wiped);
+            merged.collection_expiry = self.collection_expiry.max(other.collection_expiry);
+            merged.discard_before(merged.replaced_at);
         }
         merged
     }
@@ -190,7 +191,7 @@ impl Object {
     /// Returns whether the object has only siblings: no increments, members, fields or collection expiry.
     #[must_use]
     pub fn is_plain(&self) -> bool {
-        self.tallies.is_empty() && self.cells.is_empty() && self.deadline.is_none()
+        self.tallies.is_empty() && self.cells.is_empty() && self.collection_expiry.is_none()
     }
 
     /// Returns the actor that an incarnation should reuse: its trusted actor with the highest birth. Untrusted actors date from
@@ -203,8 +204,8 @@ impl Object {
 
     /// Returns whether a transaction has ever written this object.
     #[must_use]
-    pub fn is_of_transactions(&self) -> bool {
-        self.actors().any(Actor::is_of_transactions)
+    pub fn is_transactional(&self) -> bool {
+        self.actors().any(Actor::is_transactional)
     }
 
     /// Returns the actors that have written the object, in descending order, followed by those that have incremented it. May
@@ -224,33 +225,33 @@ impl Object {
     /// Returns whether the winning value comes from a plain write. Unlike the result of a transaction, it may exist on only one
     /// replica.
     #[must_use]
-    pub fn shows_plain_write(&self) -> bool {
+    pub fn is_winner_plain_write(&self) -> bool {
         let winner = self.siblings().max_by_key(|(dot, value)| (value.timestamp, *dot));
-        winner.is_some_and(|(dot, _)| !dot.actor.is_of_transactions())
+        winner.is_some_and(|(dot, _)| !dot.actor.is_transactional())
     }
 
     /// The timestamp of the last write that replaced the whole key; zero if there was none.
     #[must_use]
     pub fn replaced_at(&self) -> Hlc {
-        self.wiped
+        self.replaced_at
     }
 
     /// Moves the timestamp of a transaction's result to just after `before`, the object that it read, but not before `earliest`.
-    /// See [`dating`](crate::dating). Does nothing unless `actor` has replaced the whole key.
+    /// See [`timestamping`](crate::timestamping). Does nothing unless `actor` has replaced the whole key.
     #[must_use]
     pub fn backdated(mut self, actor: Actor, before: &Self, earliest: Hlc) -> Self {
         let timestamp = earliest.max(before.max_timestamp().unwrap_or_default().next());
-        let deadline = self.deadline.map(|deadline| deadline.timestamp);
-        let parts = self.tallies.newest().max(self.cells.newest_of_all()).max(deadline);
-        // EXPIRE keeps the increments of a counter from an earlier data level, and advancing `wiped` would drop them.
+        let collection_expiry = self.collection_expiry.map(|collection_expiry| collection_expiry.timestamp);
+        let parts = self.tallies.newest().max(self.cells.max_timestamp()).max(collection_expiry);
+        // EXPIRE keeps the increments of a counter from an earlier data level, and advancing `replaced_at` would drop them.
         let is_replaced = self.sibling_count() == 1
-            && self.seen_of(actor) > before.seen_of(actor)
+            && self.counter_of(actor) > before.counter_of(actor)
             && parts < Some(timestamp)
-            && self.tallies.net(self.wiped).is_none();
+            && self.tallies.total(self.replaced_at).is_none();
         let own = self.entries.iter_mut().find(|entry| entry.actor == actor && is_replaced);
         if let Some(value) = own.and_then(|entry| entry.values.first_mut()) {
             value.timestamp = timestamp;
-            self.wiped = timestamp;
+            self.replaced_at = timestamp;
         }
         self
     }
@@ -261,14 +262,14 @@ impl Object {
         if self.is_empty() {
             return None;
         }
-        let deadline = self.deadline.map(|deadline| deadline.timestamp);
-        Some(self.wiped).max(self.tallies.newest()).max(self.cells.newest_of_all()).max(deadline)
+        let collection_expiry = self.collection_expiry.map(|collection_expiry| collection_expiry.timestamp);
+        Some(self.replaced_at).max(self.tallies.newest()).max(self.cells.max_timestamp()).max(collection_expiry)
     }
 
     /// Returns whether anything is readable at this time: a [`visible`](Object::visible) value, or any live sibling.
     #[must_use]
-    pub fn live_at(&self, now_ms: u64) -> bool {
-        self.siblings().any(|(_, value)| value.live_at(now_ms))
+    pub fn is_live_at(&self, now_ms: u64) -> bool {
+        self.siblings().any(|(_, value)| value.is_live_at(now_ms))
             || (!self.is_plain() && self.visible(now_ms).is_some())
     }
 
@@ -278,18 +279,18 @@ impl Object {
     pub fn dead_from_ms(&self) -> Option<u64> {
         let bytes = self.siblings().map(|(_, value)| value).filter(|value| value.payload != Payload::Tombstone);
         if self.is_plain() {
-            return bytes.map(Value::ends_at_ms).try_fold(0, |last, at_ms| Some(last.max(at_ms?)));
+            return bytes.map(Value::effective_expiry_ms).try_fold(0, |last, at_ms| Some(last.max(at_ms?)));
         }
         // The object can only die at one of these times, and the passing of time never makes anything readable again.
-        let deadline = self.deadline.and_then(|deadline| deadline.at_ms);
-        let ends = bytes.filter_map(Value::ends_at_ms).chain(deadline).chain([0]);
-        ends.filter(|&at_ms| !self.live_at(at_ms)).min()
+        let collection_expiry = self.collection_expiry.and_then(|collection_expiry| collection_expiry.at_ms);
+        let ends = bytes.filter_map(Value::effective_expiry_ms).chain(collection_expiry).chain([0]);
+        ends.filter(|&at_ms| !self.is_live_at(at_ms)).min()
     }
 
     /// Returns the earliest expiry among the remaining fields of a hash, in milliseconds since 1970, or `None` if no field
     /// expires.
     #[must_use]
-    pub fn fields_expire_from_ms(&self) -> Option<u64> {
+    pub fn first_field_expiry_ms(&self) -> Option<u64> {
         Some(self.winner()?.field_expiry()?.first_ms)
     }
 }

@@ -1,19 +1,19 @@
 //! The binary format of an object's state other than its siblings. See `codec.rs` for the rest.
 //!
 //! ```text
-//! structure = wiped:u64 little endian  deadline  tallies  cells:varint  cell*   cells ascending by kind and name
-//! deadline  = 0 | 1 timestamp:u64 little endian | 2 timestamp expires_at_ms:varint
-//! tallies   = count:varint  (actor  mark  mark)*          reached, cleared; ascending by actor
+//! structure = replaced_at:u64 little endian  expiry  tallies  cells:varint  cell*   cells ascending by kind and name
+//! expiry    = 0 | 1 timestamp:u64 little endian | 2 timestamp expires_at_ms:varint
+//! tallies   = count:varint  (actor  mark  mark)*          latest, cleared; ascending by actor
 //! mark      = timestamp:u64 little endian  sum:varint     the sum in zigzag
 //! cell      = kind:u8 (0 member, 1 field)  length:varint  name  values:varint  cellvalue*  [tallies, of a field]
 //! cellvalue = entry:varint  counter:varint  timestamp:u64 little endian  [length:varint  bytes, of a field]
 //!                                                     ascending by dot; its actor is that of the object's entry
 //! ```
 
-use super::cells::{Cell, CellKind, CellValue};
 use super::codec::{ACTOR_BYTES_MIN, CodecError, Reader, put_actor, put_bytes, put_varint, varint_len};
-use super::siblings::{Deadline, Object};
-use super::tally::{Mark, Tallies, Tally};
+use super::legacy::cells::{Cell, CellKind, CellValue};
+use super::legacy::tally::{Mark, Tallies, Tally};
+use super::siblings::{CollectionExpiry, Object};
 use super::{Actor, Dot};
 use crate::hlc::Hlc;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -24,13 +24,13 @@ const CELL_VALUE_BYTES_MIN: usize = 10;
 
 impl Object {
     pub(super) fn structure_len(&self) -> usize {
-        let deadline = match self.deadline {
+        let collection_expiry = match self.collection_expiry {
             None => 1,
-            Some(Deadline { at_ms: None, .. }) => 9,
-            Some(Deadline { at_ms: Some(at_ms), .. }) => 9 + varint_len(at_ms),
+            Some(CollectionExpiry { at_ms: None, .. }) => 9,
+            Some(CollectionExpiry { at_ms: Some(at_ms), .. }) => 9 + varint_len(at_ms),
         };
         let cells = self.cells.0.iter().map(|cell| self.cell_len(cell)).sum::<usize>();
-        8 + deadline + tallies_len(&self.tallies) + varint_len(self.cells.0.len() as u64) + cells
+        8 + collection_expiry + tallies_len(&self.tallies) + varint_len(self.cells.0.len() as u64) + cells
     }
 
     fn cell_len(&self, cell: &Cell) -> usize {
@@ -49,10 +49,10 @@ impl Object {
     }
 
     pub(super) fn encode_structure(&self, bytes: &mut BytesMut) {
-        bytes.put_u64_le(self.wiped.0);
-        match self.deadline {
+        bytes.put_u64_le(self.replaced_at.0);
+        match self.collection_expiry {
             None => bytes.put_u8(0),
-            Some(Deadline { timestamp, at_ms }) => {
+            Some(CollectionExpiry { timestamp, at_ms }) => {
                 bytes.put_u8(if at_ms.is_none() { 1 } else { 2 });
                 bytes.put_u64_le(timestamp.0);
                 if let Some(at_ms) = at_ms {
@@ -81,16 +81,16 @@ impl Object {
         }
     }
 
-    /// Decodes the structure into an object whose entries have been read, and whose `wiped` has been derived from them.
+    /// Decodes the structure into an object whose entries have been read, and whose `replaced_at` has been derived from them.
     pub(super) fn decode_structure<B: Buf>(&mut self, reader: &mut Reader<B>) -> Result<(), CodecError> {
-        let newest_sibling = std::mem::replace(&mut self.wiped, Hlc(reader.fixed()?));
-        self.deadline = match reader.byte()? {
+        let newest_sibling = std::mem::replace(&mut self.replaced_at, Hlc(reader.fixed_u64()?));
+        self.collection_expiry = match reader.byte()? {
             0 => None,
-            1 => Some(Deadline { timestamp: Hlc(reader.fixed()?), at_ms: None }),
-            2 => Some(Deadline { timestamp: Hlc(reader.fixed()?), at_ms: Some(reader.varint()?) }),
+            1 => Some(CollectionExpiry { timestamp: Hlc(reader.fixed_u64()?), at_ms: None }),
+            2 => Some(CollectionExpiry { timestamp: Hlc(reader.fixed_u64()?), at_ms: Some(reader.varint()?) }),
             _ => return Err(CodecError::NotCanonical),
         };
-        self.tallies = tallies(reader)?;
+        self.tallies = read_tallies(reader)?;
         let count = reader.count(CELL_BYTES_MIN)?;
         self.cells.0.reserve(count);
         for _ in 0..count {
@@ -101,10 +101,10 @@ impl Object {
             }
             self.cells.0.push(cell);
         }
-        let wiped = self.wiped;
-        let canonical = newest_sibling <= wiped
-            && self.deadline.is_none_or(|deadline| deadline.timestamp >= wiped)
-            && (!self.is_plain() || newest_sibling != wiped);
+        let replaced_at = self.replaced_at;
+        let canonical = newest_sibling <= replaced_at
+            && self.collection_expiry.is_none_or(|collection_expiry| collection_expiry.timestamp >= replaced_at)
+            && (!self.is_plain() || newest_sibling != replaced_at);
         if canonical { Ok(()) } else { Err(CodecError::NotCanonical) }
     }
 
@@ -121,15 +121,15 @@ impl Object {
             let entry = usize::try_from(reader.varint()?).ok().and_then(|at| self.entries.get(at));
             let entry = entry.ok_or(CodecError::NotCanonical)?;
             let dot = Dot { actor: entry.actor, counter: reader.counter()? };
-            let timestamp = Hlc(reader.fixed()?);
-            let seen = dot.counter <= entry.counter && timestamp >= self.wiped;
+            let timestamp = Hlc(reader.fixed_u64()?);
+            let seen = dot.counter <= entry.counter && timestamp >= self.replaced_at;
             if !seen || values.last().is_some_and(|before| before.dot >= dot) {
                 return Err(CodecError::NotCanonical);
             }
             let bytes = if kind == CellKind::Field { reader.bytes()? } else { Bytes::new() };
             values.push(CellValue { dot, timestamp, bytes });
         }
-        let tallies = if kind == CellKind::Field { tallies(reader)? } else { Tallies::default() };
+        let tallies = if kind == CellKind::Field { read_tallies(reader)? } else { Tallies::default() };
         if values.is_empty() && tallies.is_empty() {
             return Err(CodecError::NotCanonical);
         }
@@ -137,24 +137,24 @@ impl Object {
     }
 }
 
-fn tallies<B: Buf>(reader: &mut Reader<B>) -> Result<Tallies, CodecError> {
+fn read_tallies<B: Buf>(reader: &mut Reader<B>) -> Result<Tallies, CodecError> {
     let count = reader.count(TALLY_BYTES_MIN)?;
     let mut tallies: Vec<Tally> = Vec::with_capacity(count);
     for _ in 0..count {
         let actor = reader.actor(tallies.last().map(|tally| tally.actor))?;
-        tallies.push(Tally { actor, reached: mark(reader)?, cleared: mark(reader)? });
+        tallies.push(Tally { actor, latest: mark(reader)?, cleared: mark(reader)? });
     }
     Ok(Tallies(tallies))
 }
 
 fn mark<B: Buf>(reader: &mut Reader<B>) -> Result<Mark, CodecError> {
-    Ok(Mark { timestamp: Hlc(reader.fixed()?), sum: unzigzag(reader.varint()?) })
+    Ok(Mark { timestamp: Hlc(reader.fixed_u64()?), sum: unzigzag(reader.varint()?) })
 }
 
 fn tallies_len(tallies: &Tallies) -> usize {
     let mark = |mark: &Mark| 8 + varint_len(zigzag(mark.sum));
     let tally = |tally: &Tally| {
-        ACTOR_BYTES_MIN - 1 + varint_len(tally.actor.birth) + mark(&tally.reached) + mark(&tally.cleared)
+        ACTOR_BYTES_MIN - 1 + varint_len(tally.actor.birth) + mark(&tally.latest) + mark(&tally.cleared)
     };
     varint_len(tallies.0.len() as u64) + tallies.0.iter().map(tally).sum::<usize>()
 }
@@ -163,7 +163,7 @@ fn put_tallies(bytes: &mut BytesMut, tallies: &Tallies) {
     put_varint(bytes, tallies.0.len() as u64);
     for tally in &tallies.0 {
         put_actor(bytes, tally.actor);
-        for mark in [tally.reached, tally.cleared] {
+        for mark in [tally.latest, tally.cleared] {
             bytes.put_u64_le(mark.timestamp.0);
             put_varint(bytes, zigzag(mark.sum));
         }

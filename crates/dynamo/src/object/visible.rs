@@ -3,11 +3,11 @@
 //! A collection is stored as a string that starts with a marker, so it is written, merged and expired like a string: the later of
 //! two concurrent writes wins. Only transactions write collections, and they are serialised. If a client's string happens to
 //! start with the marker, it is escaped with another marker. Data level 1 stores lists, sorted sets and streams as single values
-//! in their own encoding, and sets and hashes in [cells](super::cells).
+//! in their own encoding, and sets and hashes in [cells](super::legacy::cells).
 
-use super::cells::{Cell, CellKind};
+use super::legacy::cells::{Cell, CellKind};
+use super::legacy::tally::Tallies;
 use super::siblings::Object;
-use super::tally::Tallies;
 use super::{Payload, Value};
 use crate::hlc::Hlc;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -34,7 +34,7 @@ pub enum Kind {
 pub struct Visible<'a> {
     object: &'a Object,
     /// Whether the key is stored as a single value, like a string, rather than in cells.
-    pub(super) is_value: bool,
+    pub(super) is_single_value: bool,
     /// The key's type.
     pub kind: Kind,
     /// When the key expires, in milliseconds since 1970; `None` means never.
@@ -53,8 +53,11 @@ impl Object {
         let (newest, kind) = if self.is_plain() {
             (string?, Kind::String)
         } else {
-            let expired = self.deadline.and_then(|deadline| deadline.at_ms).is_some_and(|at_ms| at_ms <= now_ms);
-            let cells = |kind| if expired { None } else { self.cells.newest(kind, self.wiped) };
+            let expired = self
+                .collection_expiry
+                .and_then(|collection_expiry| collection_expiry.at_ms)
+                .is_some_and(|at_ms| at_ms <= now_ms);
+            let cells = |kind| if expired { None } else { self.cells.newest(kind, self.replaced_at) };
             let kinds = [
                 (string, Kind::String),
                 (cells(CellKind::Member), Kind::Set),
@@ -65,25 +68,25 @@ impl Object {
         debug_assert!(newest >= Hlc::default());
         let expires_at_ms = match kind {
             Kind::String => {
-                self.winner().filter(|value| value.live_at(now_ms)).and_then(|value| value.expires_at_ms)
+                self.winner().filter(|value| value.is_live_at(now_ms)).and_then(|value| value.expires_at_ms)
             }
-            _ => self.deadline.and_then(|deadline| deadline.at_ms),
+            _ => self.collection_expiry.and_then(|collection_expiry| collection_expiry.at_ms),
         };
-        let is_value = kind == Kind::String;
+        let is_single_value = kind == Kind::String;
         let kind = match (kind, self.winner()) {
             (Kind::String, Some(Value { payload: Payload::Bytes(bytes), .. })) => kind_of(bytes),
             _ => kind,
         };
-        Some(Visible { object: self, is_value, kind, expires_at_ms })
+        Some(Visible { object: self, is_single_value, kind, expires_at_ms })
     }
 
     /// Returns the timestamp of the last write or increment of the string, if a string is readable at this time.
     fn string_at(&self, now_ms: u64) -> Option<Hlc> {
         let winner = self.winner();
-        let written = winner.filter(|value| value.live_at(now_ms)).map(|value| value.timestamp);
+        let written = winner.filter(|value| value.is_live_at(now_ms)).map(|value| value.timestamp);
         // A value's increments expire with the value.
         let expired = written.is_none() && winner.is_some_and(|value| value.payload != Payload::Tombstone);
-        let added = self.tallies.net(self.wiped).filter(|_| !expired).map(|net| net.newest);
+        let added = self.tallies.total(self.replaced_at).filter(|_| !expired).map(|total| total.newest);
         written.max(added)
     }
 }
@@ -97,22 +100,22 @@ impl<'a> Visible<'a> {
         }
         // An expired winner would have hidden the increments, so any winner here is their base value.
         let base = match self.object.winner() {
-            Some(Value { payload: Payload::Bytes(bytes), .. }) => Some(original_string(bytes)),
+            Some(Value { payload: Payload::Bytes(bytes), .. }) => Some(strip_marker(bytes)),
             Some(Value { payload: Payload::Tombstone, .. }) | None => None,
         };
-        with_additions(base.as_ref(), &self.object.tallies, self.object.wiped)
+        apply_increments(base.as_ref(), &self.object.tallies, self.object.replaced_at)
     }
 
     /// Returns the content of a collection that is stored as a single value. Empty for strings and for collections in cells.
     #[must_use]
     pub fn packed(&self) -> Bytes {
-        self.value().map(original_string).unwrap_or_default()
+        self.value().map(strip_marker).unwrap_or_default()
     }
 
-    /// Returns the content of a collection that is stored as a [tree](packed_tree).
+    /// Returns the content of a collection that is stored as a [tree](pack_tree).
     #[must_use]
     pub fn tree(&self) -> Option<Bytes> {
-        self.value().and_then(tree_of)
+        self.value().and_then(unpack_tree)
     }
 
     /// Returns the expiry times of the fields, if the key is a hash with expiring fields.
@@ -125,7 +128,9 @@ impl<'a> Visible<'a> {
     #[must_use]
     pub fn value(&self) -> Option<&'a Bytes> {
         match self.object.winner() {
-            Some(Value { payload: Payload::Bytes(bytes), .. }) if self.is_value && self.kind != Kind::String => {
+            Some(Value { payload: Payload::Bytes(bytes), .. })
+                if self.is_single_value && self.kind != Kind::String =>
+            {
                 Some(bytes)
             }
             _ => None,
@@ -135,7 +140,7 @@ impl<'a> Visible<'a> {
     /// Returns the members of a set that is stored in cells, in ascending order. Empty for any other key.
     pub fn members(&self) -> impl Iterator<Item = &'a Bytes> + use<'a> {
         let cells = self.object.cells.of(CellKind::Member).filter(|cell| !cell.values.is_empty());
-        let set = self.kind == Kind::Set && !self.is_value;
+        let set = self.kind == Kind::Set && !self.is_single_value;
         cells.map(|cell| &cell.name).filter(move |_| set)
     }
 
@@ -143,46 +148,46 @@ impl<'a> Visible<'a> {
     #[must_use]
     pub fn has_member(&self, member: &[u8]) -> bool {
         self.kind == Kind::Set
-            && !self.is_value
+            && !self.is_single_value
             && self.object.cells.get(CellKind::Member, member).is_some_and(|cell| !cell.values.is_empty())
     }
 
     /// Returns the fields and values of a hash that is stored in cells, in ascending order. Empty for any other key.
     pub fn fields(&self) -> impl Iterator<Item = (&'a Bytes, Bytes)> + use<'a> {
-        let (object, hash) = (self.object, self.kind == Kind::Hash && !self.is_value);
+        let (object, hash) = (self.object, self.kind == Kind::Hash && !self.is_single_value);
         let cells = object.cells.of(CellKind::Field).filter(move |_| hash);
-        cells.filter_map(|cell| field_value(cell, object.wiped).map(|value| (&cell.name, value)))
+        cells.filter_map(|cell| field_value(cell, object.replaced_at).map(|value| (&cell.name, value)))
     }
 
     /// The value of a field of the hash.
     #[must_use]
     pub fn field(&self, name: &[u8]) -> Option<Bytes> {
-        let is_here = self.kind == Kind::Hash && !self.is_value;
-        let cell = self.object.cells.get(CellKind::Field, name).filter(|_| is_here)?;
-        field_value(cell, self.object.wiped)
+        let has_fields = self.kind == Kind::Hash && !self.is_single_value;
+        let cell = self.object.cells.get(CellKind::Field, name).filter(|_| has_fields)?;
+        field_value(cell, self.object.replaced_at)
     }
 }
 
 /// Returns the field's winning value plus its increments, or `None` if the field does not exist.
-fn field_value(cell: &Cell, wiped: Hlc) -> Option<Bytes> {
-    cell.newest(wiped)?;
-    Some(with_additions(cell.winner().map(|value| &value.bytes), &cell.tallies, wiped))
+fn field_value(cell: &Cell, replaced_at: Hlc) -> Option<Bytes> {
+    cell.newest(replaced_at)?;
+    Some(apply_increments(cell.winner().map(|value| &value.bytes), &cell.tallies, replaced_at))
 }
 
 /// Adds the increments to the base value. If the base is not a number, it was written concurrently with the increments, and they
 /// are ignored.
-fn with_additions(base: Option<&Bytes>, tallies: &Tallies, wiped: Hlc) -> Bytes {
-    let Some(net) = tallies.net(wiped) else { return base.cloned().unwrap_or_default() };
-    let Some(number) = base.map_or(Some(0), |bytes| decimal(bytes)) else {
+fn apply_increments(base: Option<&Bytes>, tallies: &Tallies, replaced_at: Hlc) -> Bytes {
+    let Some(total) = tallies.total(replaced_at) else { return base.cloned().unwrap_or_default() };
+    let Some(number) = base.map_or(Some(0), |bytes| parse_decimal(bytes)) else {
         return base.cloned().unwrap_or_default();
     };
     // Each increment was checked by its coordinator, so only concurrent increments can overflow. The sum then wraps around.
-    let sum = number.wrapping_add(net.sum);
+    let sum = number.wrapping_add(total.sum);
     Bytes::from(sum.to_string())
 }
 
 /// Parses a canonical decimal integer: no sign except `-`, no leading zeros, no spaces.
-pub(super) fn decimal(text: &[u8]) -> Option<i64> {
+pub(super) fn parse_decimal(text: &[u8]) -> Option<i64> {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
     let plain = match digits {
         [b'0'] => digits.len() == text.len(),
@@ -193,11 +198,11 @@ pub(super) fn decimal(text: &[u8]) -> Option<i64> {
 }
 
 /// The marker at the start of a stored collection. It is followed by a type byte.
-const MARK: [u8; 4] = [0xff, 0xdb, 0x00, 0x4b];
+const MARKER: [u8; 4] = [0xff, 0xdb, 0x00, 0x4b];
 
 /// The type byte of a hash with expiring fields. It is followed by the earliest and the latest expiry, and then the tree.
-const EXPIRING: u8 = b'E';
-const TIMES_BYTES: usize = 16;
+const EXPIRING_HASH: u8 = b'E';
+const FIELD_EXPIRY_BYTES: usize = 16;
 
 /// The expiry times of a hash's fields, in milliseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -211,7 +216,8 @@ pub struct FieldExpiry {
 impl FieldExpiry {
     /// Reads the times from a stored value. Returns `None` unless it is a hash with expiring fields.
     pub(super) fn of(value: &[u8]) -> Option<Self> {
-        let times = value.strip_prefix(&MARK)?.strip_prefix(&[EXPIRING])?.first_chunk::<TIMES_BYTES>()?;
+        let times =
+            value.strip_prefix(&MARKER)?.strip_prefix(&[EXPIRING_HASH])?.first_chunk::<FIELD_EXPIRY_BYTES>()?;
         let time = |bytes: &[u8]| bytes.iter().fold(0, |time, &byte| time << 8 | u64::from(byte));
         Some(Self {
             first_ms: time(&times[..8]),
@@ -221,7 +227,7 @@ impl FieldExpiry {
 }
 
 /// Returns the type byte of a collection that is stored whole, or of an escaped string.
-fn code(kind: Kind) -> u8 {
+fn type_byte(kind: Kind) -> u8 {
     match kind {
         Kind::List => b'l',
         Kind::SortedSet => b'z',
@@ -231,18 +237,18 @@ fn code(kind: Kind) -> u8 {
 }
 
 /// Returns the type byte of a collection that is stored as a tree.
-fn tree_code(kind: Kind) -> u8 {
+fn tree_type_byte(kind: Kind) -> u8 {
     match kind {
         Kind::Set => b'S',
         Kind::Hash => b'H',
-        Kind::String | Kind::List | Kind::SortedSet | Kind::Stream => code(kind).to_ascii_uppercase(),
+        Kind::String | Kind::List | Kind::SortedSet | Kind::Stream => type_byte(kind).to_ascii_uppercase(),
     }
 }
 
-fn marked(code: u8, data: &[u8]) -> Bytes {
-    let mut value = BytesMut::with_capacity(MARK.len() + 1 + data.len());
-    value.put_slice(&MARK);
-    value.put_u8(code);
+fn with_marker(type_byte: u8, data: &[u8]) -> Bytes {
+    let mut value = BytesMut::with_capacity(MARKER.len() + 1 + data.len());
+    value.put_slice(&MARKER);
+    value.put_u8(type_byte);
     value.put_slice(data);
     value.freeze()
 }
@@ -250,54 +256,54 @@ fn marked(code: u8, data: &[u8]) -> Bytes {
 /// Builds the stored value for a collection that is stored whole.
 #[must_use]
 pub fn packed(kind: Kind, data: &[u8]) -> Bytes {
-    marked(code(kind), data)
+    with_marker(type_byte(kind), data)
 }
 
 /// Builds the stored value for a collection that is a tree of pages. Nodes that support only data level 1 read it as a string.
 #[must_use]
-pub fn packed_tree(kind: Kind, data: &[u8]) -> Bytes {
-    marked(tree_code(kind), data)
+pub fn pack_tree(kind: Kind, data: &[u8]) -> Bytes {
+    with_marker(tree_type_byte(kind), data)
 }
 
 /// Builds the stored value for a hash with expiring fields. Nodes that support only data levels 1 and 2 read it as a string.
 #[must_use]
-pub fn packed_expiring(expiry: FieldExpiry, data: &[u8]) -> Bytes {
+pub fn pack_expiring_hash(expiry: FieldExpiry, data: &[u8]) -> Bytes {
     let times = [expiry.first_ms, expiry.last_ms.unwrap_or(u64::MAX)].map(u64::to_be_bytes);
-    marked(EXPIRING, &[times.as_flattened(), data].concat())
+    with_marker(EXPIRING_HASH, &[times.as_flattened(), data].concat())
 }
 
 /// Whether a value is a tree of pages.
 fn is_tree(value: &[u8]) -> bool {
-    value.strip_prefix(&MARK).and_then(<[u8]>::first).is_some_and(u8::is_ascii_uppercase)
+    value.strip_prefix(&MARKER).and_then(<[u8]>::first).is_some_and(u8::is_ascii_uppercase)
 }
 
 /// Returns the content of a stored value that is a tree of pages. Also works for siblings that are hidden by others.
 #[must_use]
-pub fn tree_of(value: &Bytes) -> Option<Bytes> {
-    let tree = is_tree(value).then(|| original_string(value))?;
-    Some(if FieldExpiry::of(value).is_some() { tree.slice(TIMES_BYTES..) } else { tree })
+pub fn unpack_tree(value: &Bytes) -> Option<Bytes> {
+    let tree = is_tree(value).then(|| strip_marker(value))?;
+    Some(if FieldExpiry::of(value).is_some() { tree.slice(FIELD_EXPIRY_BYTES..) } else { tree })
 }
 
 /// Returns the stored value for a client's string, escaping it if it starts with the marker.
 #[must_use]
-pub fn stored_string(string: Bytes) -> Bytes {
-    if string.starts_with(&MARK) { packed(Kind::String, &string) } else { string }
+pub fn escape_string(string: Bytes) -> Bytes {
+    if string.starts_with(&MARKER) { packed(Kind::String, &string) } else { string }
 }
 
 /// Returns the type of a stored value.
 fn kind_of(value: &[u8]) -> Kind {
-    match value.strip_prefix(&MARK).and_then(<[u8]>::first) {
+    match value.strip_prefix(&MARKER).and_then(<[u8]>::first) {
         Some(b'l' | b'L') => Kind::List,
         Some(b'z' | b'Z') => Kind::SortedSet,
         Some(b'x' | b'X') => Kind::Stream,
         Some(b'S') => Kind::Set,
-        Some(&(b'H' | EXPIRING)) => Kind::Hash,
+        Some(&(b'H' | EXPIRING_HASH)) => Kind::Hash,
         _ => Kind::String,
     }
 }
 
 /// Strips the marker and type byte, if any, from a stored value. Returns the client's string or the content of a collection.
 #[must_use]
-pub fn original_string(value: &Bytes) -> Bytes {
-    if value.starts_with(&MARK) { value.slice((MARK.len() + 1).min(value.len())..) } else { value.clone() }
+pub fn strip_marker(value: &Bytes) -> Bytes {
+    if value.starts_with(&MARKER) { value.slice((MARKER.len() + 1).min(value.len())..) } else { value.clone() }
 }

@@ -5,8 +5,8 @@
 //! which is always safe. With Q = 1024 and n = 3, the document stays under 64 KiB.
 
 use super::{
-    COPY_BYTES_PER_SECOND, LEVEL_ATOMIC, LEVEL_FIRST, LEVEL_NEWEST, Member, PendingReplicas, Phase, Placement,
-    Policy, Quorums, Ring, Target,
+    COPY_BYTES_PER_SECOND, DATA_LEVEL_1, DATA_LEVEL_ATOMIC, DATA_LEVEL_MAX, Member, PendingReplicas, Phase,
+    Placement, Policy, Quorums, Ring, Target,
 };
 use crate::preference::MemberIndex;
 use crate::token::{HashKey, PartitionCount};
@@ -53,7 +53,7 @@ pub enum DocumentError {
     },
     /// The data level is unknown, which means that a newer operator has published the document.
     #[error(
-        "the ring document has level {0}, but this version supports up to {LEVEL_NEWEST}: use the newer version again"
+        "the ring document has level {0}, but this version supports up to {DATA_LEVEL_MAX}: use the newer version again"
     )]
     Level(u32),
     /// The target does not name one known owner for each partition.
@@ -63,7 +63,7 @@ pub enum DocumentError {
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Text {
+struct Document {
     cluster: Uuid,
     epoch: u64,
     // Nodes that support only level 1 reject unknown fields, so this is omitted at level 1.
@@ -89,11 +89,11 @@ struct Text {
 /// Serialises the document as JSON.
 #[must_use]
 pub fn to_json(ring: &Ring) -> String {
-    let text = Text {
+    let text = Document {
         cluster: ring.cluster,
         epoch: ring.epoch,
-        level: Some(ring.level).filter(|level| *level != LEVEL_FIRST),
-        created_at_level: ring.created_at_level.filter(|_| ring.level >= LEVEL_ATOMIC),
+        level: Some(ring.level).filter(|level| *level != DATA_LEVEL_1),
+        created_at_level: ring.created_at_level.filter(|_| ring.level >= DATA_LEVEL_ATOMIC),
         n: ring.quorums.n,
         r: ring.quorums.r,
         w: ring.quorums.w,
@@ -114,13 +114,13 @@ pub fn to_json(ring: &Ring) -> String {
 /// # Errors
 /// Fails with [`DocumentError`] if the text is not a document that a node could use.
 pub fn from_json(json: &[u8]) -> Result<Ring, DocumentError> {
-    let text: Text = serde_json::from_slice(json)?;
+    let text: Document = serde_json::from_slice(json)?;
     let count = u32::try_from(text.partitions.len()).ok().and_then(|count| PartitionCount::new(count).ok());
     if count.is_none() {
         return Err(DocumentError::PartitionCount(text.partitions.len()));
     }
-    let level = text.level.unwrap_or(LEVEL_FIRST);
-    if !(LEVEL_FIRST..=LEVEL_NEWEST).contains(&level) {
+    let level = text.level.unwrap_or(DATA_LEVEL_1);
+    if !(DATA_LEVEL_1..=DATA_LEVEL_MAX).contains(&level) {
         return Err(DocumentError::Level(level));
     }
     let copy_bytes_per_second = text.copy_bytes_per_second.unwrap_or(COPY_BYTES_PER_SECOND);
@@ -128,7 +128,7 @@ pub fn from_json(json: &[u8]) -> Result<Ring, DocumentError> {
     if n == 0 || r == 0 || w == 0 || r > n || w > n {
         return Err(DocumentError::Quorums { n, r, w });
     }
-    let Text { cluster, epoch, created_at_level, hash_key, members, target, .. } = text;
+    let Document { cluster, epoch, created_at_level, hash_key, members, target, .. } = text;
     if !members.is_sorted_by(|a, b| a.index < b.index) {
         return Err(DocumentError::MemberOrder);
     }

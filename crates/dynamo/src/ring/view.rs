@@ -11,7 +11,7 @@ pub struct RingView {
     count: PartitionCount,
     owners: Vec<MemberIndex>,
     /// Members that own a partition, ascending.
-    owning: Vec<MemberIndex>,
+    distinct_owners: Vec<MemberIndex>,
 }
 
 impl RingView {
@@ -20,10 +20,10 @@ impl RingView {
     pub fn new(ring: Ring) -> Option<Self> {
         let count = ring.partition_count()?;
         let owners = ring.owners();
-        let mut owning = owners.clone();
-        owning.sort_unstable();
-        owning.dedup();
-        (owners.len() == ring.partitions.len()).then_some(Self { ring, count, owners, owning })
+        let mut distinct_owners = owners.clone();
+        distinct_owners.sort_unstable();
+        distinct_owners.dedup();
+        (owners.len() == ring.partitions.len()).then_some(Self { ring, count, owners, distinct_owners })
     }
 
     /// The document.
@@ -84,7 +84,7 @@ impl RingView {
     /// Returns whether the member owns a partition. Only such members act as fallbacks.
     #[must_use]
     pub fn owns(&self, index: MemberIndex) -> bool {
-        self.owning.binary_search(&index).is_ok()
+        self.distinct_owners.binary_search(&index).is_ok()
     }
 
     /// Returns the members that may substitute for an unreachable replica of the partition, in clockwise order. None of them is
@@ -94,8 +94,8 @@ impl RingView {
             let listed = placement.preference.iter().filter(|&&index| self.owns(index)).count();
             preference::fallbacks(&self.owners, partition, &placement.preference)
                 // Stop walking the ring once all owners have been found.
-                .take(self.owning.len().saturating_sub(listed))
-                .filter(|&index| !placement.names(index))
+                .take(self.distinct_owners.len().saturating_sub(listed))
+                .filter(|&index| !placement.contains(index))
         })
     }
 }

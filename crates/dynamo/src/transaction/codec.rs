@@ -29,11 +29,11 @@ impl Record {
     /// Encodes the record.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut to = begin(self.accepted.as_ref().map_or(0, room));
-        put_ballot(&mut to, self.promised);
-        to.put_u8(u8::from(self.decided));
-        put_optional(&mut to, self.accepted.as_ref(), put_proposal);
-        to.freeze()
+        let mut out = new_buffer(self.accepted.as_ref().map_or(0, size_hint));
+        put_ballot(&mut out, self.promised);
+        out.put_u8(u8::from(self.decided));
+        put_optional(&mut out, self.accepted.as_ref(), put_proposal);
+        out.freeze()
     }
 
     /// Decodes the output of [`encode`](Record::encode).
@@ -41,9 +41,9 @@ impl Record {
     /// # Errors
     /// Fails with [`CodecError`] for any other input.
     pub fn decode(encoded: Bytes) -> Result<Self, CodecError> {
-        whole(encoded, |from| {
-            let (promised, decided) = (ballot(from)?, from.flag()?);
-            Ok(Self { promised, decided, accepted: optional(from, proposal)? })
+        decode_all(encoded, |reader| {
+            let (promised, decided) = (ballot(reader)?, reader.flag()?);
+            Ok(Self { promised, decided, accepted: read_optional(reader, proposal)? })
         })
     }
 }
@@ -52,36 +52,36 @@ impl Message {
     /// Encodes the message.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut to = begin(match self {
-            Self::Accept(proposal) | Self::AcceptIf(proposal, _) => room(proposal),
+        let mut out = new_buffer(match self {
+            Self::Accept(proposal) | Self::AcceptIf(proposal, _) => size_hint(proposal),
             _ => 0,
         });
         match self {
             Self::Prepare(ballot) => {
-                to.put_u8(0);
-                put_ballot(&mut to, *ballot);
+                out.put_u8(0);
+                put_ballot(&mut out, *ballot);
             }
             Self::Read { ballot, decided, keys } => {
-                to.put_u8(1);
-                put_ballot(&mut to, *ballot);
-                put_optional(&mut to, decided.as_ref(), put_id);
-                put_hashes(&mut to, keys);
+                out.put_u8(1);
+                put_ballot(&mut out, *ballot);
+                put_optional(&mut out, decided.as_ref(), put_id);
+                put_hashes(&mut out, keys);
             }
             Self::Accept(proposal) => {
-                to.put_u8(2);
-                put_proposal(&mut to, proposal);
+                out.put_u8(2);
+                put_proposal(&mut out, proposal);
             }
             Self::Decided(id) => {
-                to.put_u8(3);
-                put_id(&mut to, id);
+                out.put_u8(3);
+                put_id(&mut out, id);
             }
             Self::AcceptIf(proposal, keys) => {
-                to.put_u8(4);
-                put_proposal(&mut to, proposal);
-                put_hashes(&mut to, keys);
+                out.put_u8(4);
+                put_proposal(&mut out, proposal);
+                put_hashes(&mut out, keys);
             }
         }
-        to.freeze()
+        out.freeze()
     }
 
     /// Decodes the output of [`encode`](Message::encode).
@@ -89,12 +89,16 @@ impl Message {
     /// # Errors
     /// Fails with [`CodecError`] for any other input.
     pub fn decode(encoded: Bytes) -> Result<Self, CodecError> {
-        whole(encoded, |from| match from.byte()? {
-            0 => Ok(Self::Prepare(ballot(from)?)),
-            1 => Ok(Self::Read { ballot: ballot(from)?, decided: optional(from, batch_id)?, keys: hashes(from)? }),
-            2 => Ok(Self::Accept(proposal(from)?)),
-            3 => Ok(Self::Decided(batch_id(from)?)),
-            4 => Ok(Self::AcceptIf(proposal(from)?, hashes(from)?)),
+        decode_all(encoded, |reader| match reader.byte()? {
+            0 => Ok(Self::Prepare(ballot(reader)?)),
+            1 => Ok(Self::Read {
+                ballot: ballot(reader)?,
+                decided: read_optional(reader, batch_id)?,
+                keys: hashes(reader)?,
+            }),
+            2 => Ok(Self::Accept(proposal(reader)?)),
+            3 => Ok(Self::Decided(batch_id(reader)?)),
+            4 => Ok(Self::AcceptIf(proposal(reader)?, hashes(reader)?)),
             _ => Err(CodecError::NotCanonical),
         })
     }
@@ -105,31 +109,31 @@ impl Answer {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let objects = |objects: &[Option<Bytes>]| objects.iter().flatten().map(|object| object.len() + 8).sum();
-        let mut to = begin(match self {
-            Self::Promised(Some(found)) => room(found),
+        let mut out = new_buffer(match self {
+            Self::Promised(Some(found)) => size_hint(found),
             Self::Objects(all) => objects(all),
             _ => 0,
         });
         match self {
             Self::Promised(found) => {
-                to.put_u8(0);
-                put_optional(&mut to, found.as_ref(), put_proposal);
+                out.put_u8(0);
+                put_optional(&mut out, found.as_ref(), put_proposal);
             }
             Self::Objects(objects) => {
-                to.put_u8(1);
-                put_varint(&mut to, objects.len() as u64);
+                out.put_u8(1);
+                put_varint(&mut out, objects.len() as u64);
                 for object in objects {
-                    put_optional(&mut to, object.as_ref(), |to, object| put_bytes(to, object));
+                    put_optional(&mut out, object.as_ref(), |out, object| put_bytes(out, object));
                 }
             }
-            Self::Accepted => to.put_u8(2),
+            Self::Accepted => out.put_u8(2),
             Self::Refused(promised) => {
-                to.put_u8(3);
-                put_ballot(&mut to, *promised);
+                out.put_u8(3);
+                put_ballot(&mut out, *promised);
             }
-            Self::Differs => to.put_u8(4),
+            Self::Differs => out.put_u8(4),
         }
-        to.freeze()
+        out.freeze()
     }
 
     /// Decodes the output of [`encode`](Answer::encode).
@@ -137,11 +141,11 @@ impl Answer {
     /// # Errors
     /// Fails with [`CodecError`] for any other input.
     pub fn decode(encoded: Bytes) -> Result<Self, CodecError> {
-        whole(encoded, |from| match from.byte()? {
-            0 => Ok(Self::Promised(optional(from, proposal)?)),
-            1 => Ok(Self::Objects(from.several(1, |from| optional(from, Input::bytes))?)),
+        decode_all(encoded, |reader| match reader.byte()? {
+            0 => Ok(Self::Promised(read_optional(reader, proposal)?)),
+            1 => Ok(Self::Objects(reader.read_vec(1, |reader| read_optional(reader, Input::bytes))?)),
             2 => Ok(Self::Accepted),
-            3 => Ok(Self::Refused(ballot(from)?)),
+            3 => Ok(Self::Refused(ballot(reader)?)),
             4 => Ok(Self::Differs),
             _ => Err(CodecError::NotCanonical),
         })
@@ -152,9 +156,9 @@ impl Condition {
     /// Encodes the condition.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut to = begin(0);
-        put_condition(&mut to, self);
-        to.freeze()
+        let mut out = new_buffer(0);
+        put_condition(&mut out, self);
+        out.freeze()
     }
 
     /// Decodes the output of [`encode`](Condition::encode).
@@ -162,124 +166,134 @@ impl Condition {
     /// # Errors
     /// Fails with [`CodecError`] for any other input.
     pub fn decode(encoded: Bytes) -> Result<Self, CodecError> {
-        whole(encoded, condition)
+        decode_all(encoded, condition)
     }
 }
 
-fn begin(room: usize) -> BytesMut {
-    let mut to = BytesMut::with_capacity(room + 64);
-    to.put_u8(VERSION);
-    to
+fn new_buffer(size_hint: usize) -> BytesMut {
+    let mut out = BytesMut::with_capacity(size_hint + 64);
+    out.put_u8(VERSION);
+    out
 }
 
 /// Estimates the encoded size of a proposal.
-fn room(proposal: &Proposal) -> usize {
+fn size_hint(proposal: &Proposal) -> usize {
     let items = proposal.items.iter().chain(&proposal.before);
     items.map(|item| item.key.len() + item.object.len() + 8).sum::<usize>() + 64
 }
 
-fn whole<T>(encoded: Bytes, read: impl FnOnce(&mut Input) -> Result<T, CodecError>) -> Result<T, CodecError> {
-    let mut from = Reader::new(encoded);
-    from.version()?;
-    let all = read(&mut from)?;
-    from.end()?;
+fn decode_all<T>(encoded: Bytes, read: impl FnOnce(&mut Input) -> Result<T, CodecError>) -> Result<T, CodecError> {
+    let mut reader = Reader::new(encoded);
+    reader.version()?;
+    let all = read(&mut reader)?;
+    reader.end()?;
     Ok(all)
 }
 
-fn put_ballot(to: &mut BytesMut, ballot: BallotNumber) {
-    put_varint(to, ballot.counter);
-    put_actor(to, ballot.actor);
+fn put_ballot(out: &mut BytesMut, ballot: BallotNumber) {
+    put_varint(out, ballot.counter);
+    put_actor(out, ballot.actor);
 }
 
-fn ballot(from: &mut Input) -> Result<BallotNumber, CodecError> {
-    let counter = from.varint()?;
+fn ballot(reader: &mut Input) -> Result<BallotNumber, CodecError> {
+    let counter = reader.varint()?;
     // No ballot reaches this limit by counting. Reject larger counters, which could make the next leader's counter overflow.
     if counter > Context::COUNTER_MAX {
         return Err(CodecError::NotCanonical);
     }
-    Ok(BallotNumber { counter, actor: from.actor(None)? })
+    Ok(BallotNumber { counter, actor: reader.actor(None)? })
 }
 
-fn put_id(to: &mut BytesMut, id: &BatchId) {
-    put_ballot(to, id.ballot);
-    put_varint(to, id.number);
+fn put_id(out: &mut BytesMut, id: &BatchId) {
+    put_ballot(out, id.ballot);
+    put_varint(out, id.number);
 }
 
-fn batch_id(from: &mut Input) -> Result<BatchId, CodecError> {
-    Ok(BatchId { ballot: ballot(from)?, number: from.varint()? })
+fn batch_id(reader: &mut Input) -> Result<BatchId, CodecError> {
+    Ok(BatchId { ballot: ballot(reader)?, number: reader.varint()? })
 }
 
-fn put_proposal(to: &mut BytesMut, proposal: &Proposal) {
-    put_ballot(to, proposal.ballot);
-    put_varint(to, proposal.number);
-    put_varint(to, proposal.placement_epoch);
-    put_id(to, &proposal.id);
-    put_items(to, &proposal.items);
+fn put_proposal(out: &mut BytesMut, proposal: &Proposal) {
+    put_ballot(out, proposal.ballot);
+    put_varint(out, proposal.number);
+    put_varint(out, proposal.placement_epoch);
+    put_id(out, &proposal.id);
+    put_items(out, &proposal.items);
     if let Some(condition) = &proposal.condition {
-        to.put_u8(CONDITION);
-        put_condition(to, condition);
+        out.put_u8(CONDITION);
+        put_condition(out, condition);
     }
-    put_optional(to, proposal.previous.as_ref(), put_id);
-    put_items(to, &proposal.before);
+    put_optional(out, proposal.previous.as_ref(), put_id);
+    put_items(out, &proposal.before);
 }
 
-fn proposal(from: &mut Input) -> Result<Proposal, CodecError> {
-    let (ballot, number, placement_epoch) = (ballot(from)?, from.varint()?, from.varint()?);
-    let (id, written) = (batch_id(from)?, items(from)?);
-    let (condition, previous) = match from.byte()? {
+fn proposal(reader: &mut Input) -> Result<Proposal, CodecError> {
+    let (ballot, number, placement_epoch) = (ballot(reader)?, reader.varint()?, reader.varint()?);
+    let (id, written) = (batch_id(reader)?, items(reader)?);
+    let (condition, previous) = match reader.byte()? {
         0 => (None, None),
-        1 => (None, Some(batch_id(from)?)),
-        CONDITION => (Some(condition(from)?), optional(from, batch_id)?),
+        1 => (None, Some(batch_id(reader)?)),
+        CONDITION => (Some(condition(reader)?), read_optional(reader, batch_id)?),
         _ => return Err(CodecError::NotCanonical),
     };
-    Ok(Proposal { ballot, number, placement_epoch, id, items: written, previous, before: items(from)?, condition })
+    Ok(Proposal {
+        ballot,
+        number,
+        placement_epoch,
+        id,
+        items: written,
+        previous,
+        before: items(reader)?,
+        condition,
+    })
 }
 
-fn put_condition(to: &mut BytesMut, condition: &Condition) {
-    put_varint(to, condition.home.into());
-    put_ballot(to, condition.ballot);
-    put_varint(to, condition.counter);
+fn put_condition(out: &mut BytesMut, condition: &Condition) {
+    put_varint(out, condition.home.into());
+    put_ballot(out, condition.ballot);
+    put_varint(out, condition.counter);
 }
 
-fn condition(from: &mut Input) -> Result<Condition, CodecError> {
-    let home = u16::try_from(from.varint()?).ok().filter(|&home| home < SLOTS).ok_or(CodecError::NotCanonical)?;
-    Ok(Condition { home, ballot: ballot(from)?, counter: from.varint()? })
+fn condition(reader: &mut Input) -> Result<Condition, CodecError> {
+    let home =
+        u16::try_from(reader.varint()?).ok().filter(|&home| home < SLOTS).ok_or(CodecError::NotCanonical)?;
+    Ok(Condition { home, ballot: ballot(reader)?, counter: reader.varint()? })
 }
 
-fn put_hashes(to: &mut BytesMut, keys: &[(Bytes, u64)]) {
-    put_varint(to, keys.len() as u64);
+fn put_hashes(out: &mut BytesMut, keys: &[(Bytes, u64)]) {
+    put_varint(out, keys.len() as u64);
     for (key, hash) in keys {
-        put_bytes(to, key);
-        to.put_u64_le(*hash);
+        put_bytes(out, key);
+        out.put_u64_le(*hash);
     }
 }
 
-fn hashes(from: &mut Input) -> Result<Vec<(Bytes, u64)>, CodecError> {
-    from.several(9, |from| Ok((from.bytes()?, from.fixed()?)))
+fn hashes(reader: &mut Input) -> Result<Vec<(Bytes, u64)>, CodecError> {
+    reader.read_vec(9, |reader| Ok((reader.bytes()?, reader.fixed_u64()?)))
 }
 
-fn put_items(to: &mut BytesMut, items: &[Item]) {
-    put_varint(to, items.len() as u64);
+fn put_items(out: &mut BytesMut, items: &[Item]) {
+    put_varint(out, items.len() as u64);
     for Item { key, object } in items {
-        put_bytes(to, key);
-        put_bytes(to, object);
+        put_bytes(out, key);
+        put_bytes(out, object);
     }
 }
 
-fn items(from: &mut Input) -> Result<Vec<Item>, CodecError> {
-    from.several(2, |from| Ok(Item { key: from.bytes()?, object: from.bytes()? }))
+fn items(reader: &mut Input) -> Result<Vec<Item>, CodecError> {
+    reader.read_vec(2, |reader| Ok(Item { key: reader.bytes()?, object: reader.bytes()? }))
 }
 
-fn put_optional<T>(to: &mut BytesMut, value: Option<&T>, put: impl FnOnce(&mut BytesMut, &T)) {
-    to.put_u8(u8::from(value.is_some()));
+fn put_optional<T>(out: &mut BytesMut, value: Option<&T>, put: impl FnOnce(&mut BytesMut, &T)) {
+    out.put_u8(u8::from(value.is_some()));
     if let Some(value) = value {
-        put(to, value);
+        put(out, value);
     }
 }
 
-fn optional<T>(
-    from: &mut Input,
+fn read_optional<T>(
+    reader: &mut Input,
     read: impl FnOnce(&mut Input) -> Result<T, CodecError>,
 ) -> Result<Option<T>, CodecError> {
-    if from.flag()? { read(from).map(Some) } else { Ok(None) }
+    if reader.flag()? { read(reader).map(Some) } else { Ok(None) }
 }

@@ -10,27 +10,27 @@ use std::cmp::Ordering;
 
 /// The replicas of a slot and their quorum sizes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Lists {
+pub struct ReplicaLists {
     /// The epoch in which the lists last changed.
     pub placement_epoch: u64,
     /// The list that serves reads of the slot, and its read quorum.
     pub reading: (Vec<MemberIndex>, usize),
     /// All lists, each of which must accept a batch.
-    pub accepting: Vec<Accepting>,
+    pub accepting: Vec<AcceptQuorum>,
 }
 
 /// A list that must accept a batch, with its quorum sizes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Accepting {
+pub struct AcceptQuorum {
     /// The members of the list.
     pub list: Vec<MemberIndex>,
     /// Minimum number of members that must accept.
-    pub least: usize,
+    pub required: usize,
     /// Number of members to wait for, as long as that many are reachable.
-    pub wanted: usize,
+    pub preferred: usize,
 }
 
-impl Lists {
+impl ReplicaLists {
     /// Returns the lists and quorums of a partition.
     ///
     /// Every quorum is at least a majority, so that any two intersect. If `r + w > n`, the read quorum also intersects the
@@ -41,16 +41,16 @@ impl Lists {
     #[must_use]
     pub fn of(ring: &Ring, placement: &Placement) -> Self {
         let quorum = |list: &[MemberIndex], plain: usize| {
-            let left = list.iter().filter(|&&member| !ring.is_gone(member)).count();
-            plain.max(list.len() / 2 + 1).min(left).max(1)
+            let surviving = list.iter().filter(|&&member| !ring.is_gone(member)).count();
+            plain.max(list.len() / 2 + 1).min(surviving).max(1)
         };
         let accepting = |list: &Vec<MemberIndex>| {
-            let wanted = quorum(list, ring.quorums.of_list(list.len()).1);
-            let least = if ring.quorums.sloppy { quorum(list, 0) } else { wanted };
-            Accepting { list: list.clone(), least, wanted }
+            let preferred = quorum(list, ring.quorums.for_list(list.len()).1);
+            let required = if ring.quorums.sloppy { quorum(list, 0) } else { preferred };
+            AcceptQuorum { list: list.clone(), required, preferred }
         };
         let serving = &placement.preference;
-        let (r, w) = ring.quorums.of_list(serving.len());
+        let (r, w) = ring.quorums.for_list(serving.len());
         let reading = (serving.clone(), quorum(serving, r.min((serving.len() + 1).saturating_sub(w))));
         let pending = placement.pending.iter().map(|pending| &pending.list);
         let accepting = std::iter::once(serving).chain(pending).map(accepting);
@@ -61,20 +61,24 @@ impl Lists {
     /// requires a single list of three: two matching replicas are then a majority, and have every write that any two replicas
     /// have acknowledged. With five replicas, three could agree on a state that none of them should have.
     #[must_use]
-    pub fn allows_own_copies(&self) -> bool {
-        let [Accepting { list, least: 2, wanted: 2 }] = self.accepting.as_slice() else { return false };
+    pub fn allows_local_copies(&self) -> bool {
+        let [AcceptQuorum { list, required: 2, preferred: 2 }] = self.accepting.as_slice() else { return false };
         self.reading.1 == 2 && list.len() == 3
     }
 
     /// Returns each list with the number of its members that must accept a batch, which is at least `replicas`.
-    fn needed(&self, replicas: usize, of: impl Fn(&Accepting) -> usize) -> Vec<(&[MemberIndex], usize)> {
-        self.accepting.iter().map(|list| (list.list.as_slice(), replicas.max(of(list)))).collect()
+    fn needed(
+        &self,
+        replicas: usize,
+        quorum_size: impl Fn(&AcceptQuorum) -> usize,
+    ) -> Vec<(&[MemberIndex], usize)> {
+        self.accepting.iter().map(|list| (list.list.as_slice(), replicas.max(quorum_size(list)))).collect()
     }
 }
 
 /// The leader's local copy of a key. Replicas with an identical copy do not send theirs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OwnCopy {
+pub struct LocalCopy {
     /// The key and its object.
     pub item: Item,
     /// The object's hash, computed in the same way on all replicas.
@@ -87,13 +91,13 @@ pub enum Step {
     /// Wait for more responses.
     Waiting,
     /// There are new [messages](Proposer::messages) to send.
-    Ask,
+    Send,
     /// The takeover is complete, and there was no batch to recover.
     TookOver,
     /// The merged objects from a quorum read.
     Read(Vec<(Bytes, Object)>),
     /// The leader may now accept its own batch: deliver this message locally.
-    AcceptHere(MemberIndex, Message),
+    AcceptLocally(MemberIndex, Message),
     /// The batch is decided: merge it into the local data, and notify the other replicas.
     Decided(BatchId, Vec<Item>),
     /// A quorum has accepted the intent. The leader must [commit](Proposer::commit) it or abandon its ballot.
@@ -101,7 +105,7 @@ pub enum Step {
     /// The takeover found an intent, which the leader must [resolve](Proposer::resolve).
     InDoubt(Condition),
     /// A replica has promised a higher ballot, so this ballot has ended. A proposed batch may still be decided.
-    Lost(BallotNumber),
+    Preempted(BallotNumber),
     /// Too few replicas are reachable, so this ballot has ended.
     Failed {
         /// Number of successful responses.
@@ -119,14 +123,14 @@ pub enum Step {
 /// there is one.
 #[derive(Clone, Debug)]
 pub struct Proposer {
-    lists: Lists,
+    lists: ReplicaLists,
     ballot: BallotNumber,
     number: u64,
     /// The last decided batch, its keys, and the replicas that have accepted it.
-    last: Option<(BatchId, Vec<Bytes>, Vec<MemberIndex>)>,
+    last_decided: Option<(BatchId, Vec<Bytes>, Vec<MemberIndex>)>,
     /// Positions, in the last read, of the keys whose copies differed.
     differing: Vec<usize>,
-    question: u64,
+    round: u64,
     phase: Phase,
 }
 
@@ -135,17 +139,17 @@ type Versions = Vec<(Bytes, Object)>;
 
 #[derive(Clone, Debug)]
 enum Phase {
-    Preparing { quorum: ReadQuorum, found: Option<Proposal>, has: Vec<MemberIndex>, resolves_proposal: bool },
-    Reading { quorum: ReadQuorum, known: Vec<OwnCopy>, versions: Vec<Versions> },
-    Proposing { quorum: WriteQuorum, replicas: usize, proposal: Proposal, from: Option<Own> },
-    Prepared { intent: Proposal, has: Vec<MemberIndex> },
-    InDoubt { intent: Proposal, has: Vec<MemberIndex>, resolves_proposal: bool },
-    Resting,
+    Preparing { quorum: ReadQuorum, found: Option<Proposal>, accepted_by: Vec<MemberIndex>, must_fence: bool },
+    Reading { quorum: ReadQuorum, local_copies: Vec<LocalCopy>, versions: Vec<Versions> },
+    Proposing { quorum: WriteQuorum, replicas: usize, proposal: Proposal, from: Option<LocalBatch> },
+    Prepared { intent: Proposal, accepted_by: Vec<MemberIndex> },
+    InDoubt { intent: Proposal, accepted_by: Vec<MemberIndex>, must_fence: bool },
+    Idle,
 }
 
 /// The state of a batch that was computed from the leader's local copies instead of a quorum read.
 #[derive(Clone, Debug)]
-struct Own {
+struct LocalBatch {
     /// The leader.
     me: MemberIndex,
     /// Hashes of the keys' objects.
@@ -159,22 +163,22 @@ struct Own {
 impl Proposer {
     /// Creates a leader that takes over with a new ballot.
     ///
-    /// With `resolves_proposal`, the takeover always decides a batch in the new ballot. After that, no undecided batch of an
+    /// With `must_fence`, the takeover always decides a batch in the new ballot. After that, no undecided batch of an
     /// earlier ballot can be decided, and the keys' objects [show](Object::progress_of) whether an earlier batch was. Without it,
     /// if the takeover finds nothing that may be undecided, earlier ballots are fenced only by the first proposal.
     #[must_use]
-    pub fn take_over(lists: Lists, ballot: BallotNumber, resolves_proposal: bool) -> Self {
+    pub fn take_over(lists: ReplicaLists, ballot: BallotNumber, must_fence: bool) -> Self {
         let quorum = ReadQuorum::new(&lists.reading.0, lists.reading.1);
-        let phase = Phase::Preparing { quorum, found: None, has: Vec::new(), resolves_proposal };
-        Self { lists, ballot, number: 0, last: None, differing: Vec::new(), question: 0, phase }
+        let phase = Phase::Preparing { quorum, found: None, accepted_by: Vec::new(), must_fence };
+        Self { lists, ballot, number: 0, last_decided: None, differing: Vec::new(), round: 0, phase }
     }
 
-    /// Creates a proposer with which a replica reads the keys that it [lacks](super::Record::lacks) to accept a proposal, using
+    /// Creates a proposer with which a replica reads the keys that it [lacks](super::Record::missing_keys) to accept a proposal, using
     /// that proposal's ballot.
     #[must_use]
-    pub fn of_holder(lists: Lists, ballot: BallotNumber, known: Vec<OwnCopy>) -> Self {
+    pub fn for_catch_up(lists: ReplicaLists, ballot: BallotNumber, local_copies: Vec<LocalCopy>) -> Self {
         let mut reader = Self::take_over(lists, ballot, false);
-        reader.read(known);
+        reader.read(local_copies);
         reader
     }
 
@@ -193,47 +197,47 @@ impl Proposer {
 
     /// Returns the number of the current round of requests. Responses to other rounds are ignored.
     #[must_use]
-    pub fn question(&self) -> u64 {
-        self.question
+    pub fn round(&self) -> u64 {
+        self.round
     }
 
     /// Returns the replicas and quorums of this ballot. The ballot ends when the lists change.
     #[must_use]
-    pub fn lists(&self) -> &Lists {
+    pub fn lists(&self) -> &ReplicaLists {
         &self.lists
     }
 
     /// Returns the distinct replicas of all lists.
     #[must_use]
-    pub fn holders(&self) -> Vec<MemberIndex> {
-        let mut holders: Vec<_> = self.lists.accepting.iter().flat_map(|list| &list.list).copied().collect();
-        holders.sort_unstable();
-        holders.dedup();
-        holders
+    pub fn replicas(&self) -> Vec<MemberIndex> {
+        let mut replicas: Vec<_> = self.lists.accepting.iter().flat_map(|list| &list.list).copied().collect();
+        replicas.sort_unstable();
+        replicas.dedup();
+        replicas
     }
 
     /// Starts a quorum read of these keys.
-    pub fn read(&mut self, known: Vec<OwnCopy>) {
+    pub fn read(&mut self, local_copies: Vec<LocalCopy>) {
         let quorum = ReadQuorum::new(&self.lists.reading.0, self.lists.reading.1);
-        let versions = vec![Versions::new(); known.len()];
-        self.ask(Phase::Reading { quorum, known, versions });
+        let versions = vec![Versions::new(); local_copies.len()];
+        self.start_round(Phase::Reading { quorum, local_copies, versions });
     }
 
     /// Returns the last decided batch that this ballot knows of.
-    fn decided_last(&self) -> Option<BatchId> {
-        self.last.as_ref().map(|(id, ..)| *id)
+    fn last_decided_id(&self) -> Option<BatchId> {
+        self.last_decided.as_ref().map(|(id, ..)| *id)
     }
 
     /// Returns the keys of the last decided batch. The next [proposal](Proposer::propose) must include their current local
     /// objects.
     #[must_use]
-    pub fn keys_before(&self) -> &[Bytes] {
-        self.last.as_ref().map_or(&[], |(_, keys, _)| keys)
+    pub fn previous_keys(&self) -> &[Bytes] {
+        self.last_decided.as_ref().map_or(&[], |(_, keys, _)| keys)
     }
 
     /// Starts proposing a batch, and returns its ID. An empty batch only ensures that all earlier batches are applied.
     ///
-    /// `before` has the current objects of the previous batch's [keys](Proposer::keys_before). `replicas` is the number of
+    /// `before` has the current objects of the previous batch's [keys](Proposer::previous_keys). `replicas` is the number of
     /// members of each list that must accept, if that is more than a quorum.
     pub fn propose(&mut self, items: Vec<Item>, before: Vec<Item>, replicas: usize) -> BatchId {
         self.propose_batch(self.next_batch(items, before), replicas, None)
@@ -247,10 +251,10 @@ impl Proposer {
 
     /// Decides the prepared intent, whose condition must be satisfied. Returns `None` if no intent is prepared.
     pub fn commit(&mut self) -> Option<Step> {
-        let Phase::Prepared { intent, has } = std::mem::replace(&mut self.phase, Phase::Resting) else {
+        let Phase::Prepared { intent, accepted_by } = std::mem::replace(&mut self.phase, Phase::Idle) else {
             return None;
         };
-        Some(self.decided(intent, has))
+        Some(self.decided(intent, accepted_by))
     }
 
     /// Continues the takeover after [`Step::InDoubt`]. Returns `None` if the leader is not in doubt.
@@ -259,59 +263,63 @@ impl Proposer {
     /// outcomes as a home slot. Otherwise two slots that are in doubt about each other would deadlock. The leader may then read,
     /// but must abandon its ballot afterwards.
     pub fn resolve(&mut self, is_committed: Option<bool>) -> Option<Step> {
-        let Phase::InDoubt { intent, has, resolves_proposal } = std::mem::replace(&mut self.phase, Phase::Resting)
+        let Phase::InDoubt { intent, accepted_by, must_fence } = std::mem::replace(&mut self.phase, Phase::Idle)
         else {
             return None;
         };
         let batch = match is_committed {
             Some(true) => {
-                return Some(self.recover(Proposal { condition: None, ..intent }, has, resolves_proposal));
+                return Some(self.recover(Proposal { condition: None, ..intent }, accepted_by, must_fence));
             }
             // Use a new ID. Otherwise replicas that have the intent would apply it when they learn that its ID is decided.
             Some(false) => Proposal { previous: intent.previous, ..self.next_batch(Vec::new(), intent.before) },
             None => intent,
         };
         self.propose_batch(batch, 0, None);
-        Some(Step::Ask)
+        Some(Step::Send)
     }
 
     /// Like [`propose`](Proposer::propose), for a batch that the leader `me` computed from its local copies. `keys` has the
     /// hashes of those copies.
-    pub fn propose_from_own(
+    pub fn propose_from_local(
         &mut self,
         me: MemberIndex,
         keys: Vec<(Bytes, u64)>,
         items: Vec<Item>,
         before: Vec<Item>,
     ) -> BatchId {
-        self.propose_batch(self.next_batch(items, before), 0, Some(Own { me, keys, voted: false, differs: false }))
+        self.propose_batch(
+            self.next_batch(items, before),
+            0,
+            Some(LocalBatch { me, keys, voted: false, differs: false }),
+        )
     }
 
     /// Builds the batch that follows the last decided one.
     fn next_batch(&self, items: Vec<Item>, before: Vec<Item>) -> Proposal {
         let (ballot, number, placement_epoch) = (self.ballot, self.number + 1, self.lists.placement_epoch);
-        let (id, previous) = (BatchId { ballot, number }, self.decided_last());
+        let (id, previous) = (BatchId { ballot, number }, self.last_decided_id());
         Proposal { ballot, number, placement_epoch, id, items, previous, before, condition: None }
     }
 
     /// Returns whether a replica has rejected the current proposal because its copies differ from the leader's.
     #[must_use]
-    pub fn has_differed(&self) -> bool {
-        matches!(&self.phase, Phase::Proposing { from: Some(Own { differs: true, .. }), .. })
+    pub fn has_mismatch(&self) -> bool {
+        matches!(&self.phase, Phase::Proposing { from: Some(LocalBatch { differs: true, .. }), .. })
     }
 
     /// Proposes a batch in this ballot, even if it was first proposed in another.
-    fn propose_batch(&mut self, batch: Proposal, replicas: usize, from: Option<Own>) -> BatchId {
+    fn propose_batch(&mut self, batch: Proposal, replicas: usize, from: Option<LocalBatch>) -> BatchId {
         self.number += 1;
         let (ballot, number, placement_epoch) = (self.ballot, self.number, self.lists.placement_epoch);
         let (id, proposal) = (batch.id, Proposal { ballot, number, placement_epoch, ..batch });
-        let quorum = WriteQuorum::new(&self.lists.needed(replicas, |list| list.wanted), false);
-        self.ask(Phase::Proposing { quorum, replicas, proposal, from });
+        let quorum = WriteQuorum::new(&self.lists.needed(replicas, |list| list.preferred), false);
+        self.start_round(Phase::Proposing { quorum, replicas, proposal, from });
         id
     }
 
-    fn ask(&mut self, phase: Phase) {
-        self.question += 1;
+    fn start_round(&mut self, phase: Phase) {
+        self.round += 1;
         self.phase = phase;
     }
 
@@ -319,91 +327,91 @@ impl Proposer {
     #[must_use]
     pub fn messages(&self) -> Vec<(MemberIndex, Message)> {
         match &self.phase {
-            Phase::Preparing { quorum, .. } => to_all(quorum.missing(), &Message::Prepare(self.ballot)),
-            Phase::Reading { quorum, known, .. } => {
-                let keys = known.iter().map(|known| (known.item.key.clone(), known.hash)).collect();
-                let decided = self.decided_last();
-                to_all(quorum.missing(), &Message::Read { ballot: self.ballot, decided, keys })
+            Phase::Preparing { quorum, .. } => broadcast(quorum.missing(), &Message::Prepare(self.ballot)),
+            Phase::Reading { quorum, local_copies, .. } => {
+                let keys = local_copies.iter().map(|copy| (copy.item.key.clone(), copy.hash)).collect();
+                let decided = self.last_decided_id();
+                broadcast(quorum.missing(), &Message::Read { ballot: self.ballot, decided, keys })
             }
             Phase::Proposing { quorum, proposal, from, .. } => {
-                let may_vote = |member| from.as_ref().is_none_or(|own| own.voted || own.me != member);
-                let asked = quorum.missing().into_iter().filter(|&member| may_vote(member));
-                asked.map(|member| (member, self.accept(member, proposal, from.as_ref()))).collect()
+                let may_vote = |member| from.as_ref().is_none_or(|local| local.voted || local.me != member);
+                let recipients = quorum.missing().into_iter().filter(|&member| may_vote(member));
+                recipients.map(|member| (member, self.accept(member, proposal, from.as_ref()))).collect()
             }
-            Phase::Prepared { .. } | Phase::InDoubt { .. } | Phase::Resting => Vec::new(),
+            Phase::Prepared { .. } | Phase::InDoubt { .. } | Phase::Idle => Vec::new(),
         }
     }
 
     /// Builds the accept request for one replica.
-    fn accept(&self, member: MemberIndex, proposal: &Proposal, from: Option<&Own>) -> Message {
+    fn accept(&self, member: MemberIndex, proposal: &Proposal, from: Option<&LocalBatch>) -> Message {
         let mut proposal = proposal.clone();
-        if self.last.as_ref().is_some_and(|(_, _, has)| has.contains(&member)) {
+        if self.last_decided.as_ref().is_some_and(|(_, _, accepted_by)| accepted_by.contains(&member)) {
             proposal.before = proposal.before.iter().map(Item::without_object).collect();
         }
         match from {
-            Some(own) => Message::AcceptIf(proposal, own.keys.clone()),
+            Some(local) => Message::AcceptIf(proposal, local.keys.clone()),
             None => Message::Accept(proposal),
         }
     }
 
-    /// Processes a replica's response in round `question`. `None` means that the request failed.
-    pub fn on_reply(&mut self, question: u64, from: MemberIndex, answer: Option<Answer>) -> Step {
-        if question != self.question {
+    /// Processes a replica's response in the given `round`. `None` means that the request failed.
+    pub fn on_reply(&mut self, round: u64, from: MemberIndex, answer: Option<Answer>) -> Step {
+        if round != self.round {
             return Step::Waiting;
         }
         if let Some(Answer::Refused(promised)) = answer {
-            return Step::Lost(promised);
+            return Step::Preempted(promised);
         }
         let progress = match &mut self.phase {
-            Phase::Preparing { quorum, found, has, .. } => match answer {
+            Phase::Preparing { quorum, found, accepted_by, .. } => match answer {
                 Some(Answer::Promised(theirs)) => {
                     let rank = theirs.as_ref().map(Proposal::rank);
                     match rank.cmp(&found.as_ref().map(Proposal::rank)) {
                         Ordering::Less => {}
-                        Ordering::Equal => has.push(from),
-                        Ordering::Greater => (*found, *has) = (theirs, vec![from]),
+                        Ordering::Equal => accepted_by.push(from),
+                        Ordering::Greater => (*found, *accepted_by) = (theirs, vec![from]),
                     }
-                    quorum.add_answer(from)
+                    quorum.add_response(from)
                 }
                 _ => quorum.add_failure(from),
             },
-            Phase::Reading { quorum, known, versions } => match answer {
-                Some(Answer::Objects(answer)) if add(known, versions, &answer).is_some() => {
-                    quorum.add_answer(from)
+            Phase::Reading { quorum, local_copies, versions } => match answer {
+                Some(Answer::Objects(answer)) if add_versions(local_copies, versions, &answer).is_some() => {
+                    quorum.add_response(from)
                 }
                 _ => quorum.add_failure(from),
             },
-            Phase::Proposing { quorum, replicas, from: own, .. } => {
+            Phase::Proposing { quorum, replicas, from: local, .. } => {
                 let accepted = matches!(answer, Some(Answer::Accepted));
-                if let Some(own) = own {
-                    own.differs |= answer == Some(Answer::Differs);
+                if let Some(local) = local {
+                    local.differs |= answer == Some(Answer::Differs);
                 }
                 match quorum.add_result(from, if accepted { Outcome::Stored } else { Outcome::Failed }) {
-                    // Fewer than `wanted` replicas are reachable, so fall back to the minimum quorum.
+                    // Fewer than `preferred` replicas are reachable, so fall back to the minimum quorum.
                     Progress::Failed { .. } => {
-                        quorum.replace_lists(&self.lists.needed(*replicas, |list| list.least)).progress()
+                        quorum.replace_lists(&self.lists.needed(*replicas, |list| list.required)).progress()
                     }
                     progress => progress,
                 }
             }
-            Phase::Prepared { .. } | Phase::InDoubt { .. } | Phase::Resting => Progress::Waiting,
+            Phase::Prepared { .. } | Phase::InDoubt { .. } | Phase::Idle => Progress::Waiting,
         };
         match progress {
-            Progress::Waiting => self.vote().unwrap_or(Step::Waiting),
+            Progress::Waiting => self.accept_locally().unwrap_or(Step::Waiting),
             Progress::Failed { got, need, .. } => Step::Failed { got, need },
-            Progress::Done => self.go_on(),
+            Progress::Done => self.finish_round(),
         }
     }
 
     /// Lets the leader accept a batch that it computed from its local copies, once another replica has accepted it.
-    fn vote(&mut self) -> Option<Step> {
-        let Phase::Proposing { quorum, from: Some(own), .. } = &mut self.phase else { return None };
-        if own.voted || quorum.acknowledged().is_empty() {
+    fn accept_locally(&mut self) -> Option<Step> {
+        let Phase::Proposing { quorum, from: Some(local), .. } = &mut self.phase else { return None };
+        if local.voted || quorum.acknowledged().is_empty() {
             return None;
         }
-        own.voted = true;
-        let Phase::Proposing { proposal, from: Some(own), .. } = &self.phase else { return None };
-        Some(Step::AcceptHere(own.me, self.accept(own.me, proposal, Some(own))))
+        local.voted = true;
+        let Phase::Proposing { proposal, from: Some(local), .. } = &self.phase else { return None };
+        Some(Step::AcceptLocally(local.me, self.accept(local.me, proposal, Some(local))))
     }
 
     /// Returns the positions, in the last [`Step::Read`], of the keys whose copies differed among the responding replicas.
@@ -413,83 +421,84 @@ impl Proposer {
     }
 
     /// Counts every replica that has not responded as failed.
-    pub fn give_up(&mut self) -> Step {
+    pub fn time_out(&mut self) -> Step {
         let silent: Vec<_> = self.messages().into_iter().map(|(member, _)| member).collect();
-        let mut steps = silent.into_iter().map(|member| self.on_reply(self.question, member, None));
+        let mut steps = silent.into_iter().map(|member| self.on_reply(self.round, member, None));
         steps.find(|step| *step != Step::Waiting).unwrap_or(Step::Failed { got: 0, need: 1 })
     }
 
     /// Advances to the next phase after a quorum has responded.
-    fn go_on(&mut self) -> Step {
+    fn finish_round(&mut self) -> Step {
         // Ignore late responses to the finished round.
-        self.question += 1;
-        match std::mem::replace(&mut self.phase, Phase::Resting) {
-            Phase::Preparing { found: None, resolves_proposal: false, .. } => Step::TookOver,
-            Phase::Preparing { found: Some(found), has, resolves_proposal, .. } => match found.condition {
+        self.round += 1;
+        match std::mem::replace(&mut self.phase, Phase::Idle) {
+            Phase::Preparing { found: None, must_fence: false, .. } => Step::TookOver,
+            Phase::Preparing { found: Some(found), accepted_by, must_fence, .. } => match found.condition {
                 Some(condition) => {
-                    self.phase = Phase::InDoubt { intent: found, has, resolves_proposal };
+                    self.phase = Phase::InDoubt { intent: found, accepted_by, must_fence };
                     Step::InDoubt(condition)
                 }
-                None => self.recover(found, has, resolves_proposal),
+                None => self.recover(found, accepted_by, must_fence),
             },
             Phase::Preparing { found: None, .. } => {
                 self.propose(Vec::new(), Vec::new(), 0);
-                Step::Ask
+                Step::Send
             }
-            Phase::Reading { known, versions, .. } => {
+            Phase::Reading { local_copies, versions, .. } => {
                 self.differing = (0..versions.len()).filter(|&at| versions[at].len() > 1).collect();
                 let objects = versions.into_iter().map(|versions| {
                     let objects = versions.into_iter().map(|(_, object)| object);
                     objects.reduce(|all, object| all.merge(&object)).unwrap_or_default()
                 });
-                Step::Read(known.into_iter().map(|known| known.item.key).zip(objects).collect())
+                Step::Read(local_copies.into_iter().map(|copy| copy.item.key).zip(objects).collect())
             }
             Phase::Proposing { quorum, proposal, .. } if proposal.condition.is_some() => {
                 let id = proposal.id;
-                self.phase = Phase::Prepared { intent: proposal, has: quorum.acknowledged() };
+                self.phase = Phase::Prepared { intent: proposal, accepted_by: quorum.acknowledged() };
                 Step::Prepared(id)
             }
             Phase::Proposing { quorum, proposal, .. } => self.decided(proposal, quorum.acknowledged()),
-            Phase::Prepared { .. } | Phase::InDoubt { .. } | Phase::Resting => Step::Waiting,
+            Phase::Prepared { .. } | Phase::InDoubt { .. } | Phase::Idle => Step::Waiting,
         }
     }
 
     /// Completes the batch that the takeover found, re-proposing it if necessary.
-    fn recover(&mut self, found: Proposal, has: Vec<MemberIndex>, resolves_proposal: bool) -> Step {
-        if !resolves_proposal && self.is_decided(&found, &has) {
-            return self.decided(found, has);
+    fn recover(&mut self, found: Proposal, accepted_by: Vec<MemberIndex>, must_fence: bool) -> Step {
+        if !must_fence && self.is_decided(&found, &accepted_by) {
+            return self.decided(found, accepted_by);
         }
         self.propose_batch(found, 0, None);
-        Step::Ask
+        Step::Send
     }
 
-    /// Returns whether a batch is known to be decided under the current lists, given that the replicas in `has` accepted it in
+    /// Returns whether a batch is known to be decided under the current lists, given that the replicas in `accepted_by` accepted it in
     /// the same proposal.
-    fn is_decided(&self, found: &Proposal, has: &[MemberIndex]) -> bool {
-        let enough =
-            |list: &Accepting| list.list.iter().filter(|&member| has.contains(member)).count() >= list.wanted;
+    fn is_decided(&self, found: &Proposal, accepted_by: &[MemberIndex]) -> bool {
+        let enough = |list: &AcceptQuorum| {
+            list.list.iter().filter(|&member| accepted_by.contains(member)).count() >= list.preferred
+        };
         found.placement_epoch == self.lists.placement_epoch && self.lists.accepting.iter().all(enough)
     }
 
-    fn decided(&mut self, batch: Proposal, has: Vec<MemberIndex>) -> Step {
+    fn decided(&mut self, batch: Proposal, accepted_by: Vec<MemberIndex>) -> Step {
         let keys = batch.items.iter().map(|item| item.key.clone()).collect();
-        self.last = Some((batch.id, keys, has));
+        self.last_decided = Some((batch.id, keys, accepted_by));
         Step::Decided(batch.id, batch.items)
     }
 }
 
-fn to_all(members: Vec<MemberIndex>, message: &Message) -> Vec<(MemberIndex, Message)> {
+fn broadcast(members: Vec<MemberIndex>, message: &Message) -> Vec<(MemberIndex, Message)> {
     members.into_iter().map(|member| (member, message.clone())).collect()
 }
 
 /// Adds the objects of a response to `versions`. Returns `None`, and adds nothing, if the response is malformed.
-fn add(known: &[OwnCopy], versions: &mut [Versions], answer: &[Option<Bytes>]) -> Option<()> {
-    if answer.len() != known.len() {
+fn add_versions(local_copies: &[LocalCopy], versions: &mut [Versions], answer: &[Option<Bytes>]) -> Option<()> {
+    if answer.len() != local_copies.len() {
         return None;
     }
     let mut new = Vec::new();
     for (at, theirs) in answer.iter().enumerate() {
-        let theirs = theirs.clone().unwrap_or_else(|| known[at].item.object.clone());
+        let theirs = theirs.clone().unwrap_or_else(|| local_copies[at].item.object.clone());
         if versions[at].iter().all(|(object, _)| *object != theirs) {
             let decoded =
                 if theirs.is_empty() { Object::default() } else { Object::decode(theirs.clone()).ok()? };

@@ -9,8 +9,8 @@ pub enum Rejection {
     /// A higher ballot was promised.
     Promised(BallotNumber),
     /// The last accepted batch may have been decided, and accepting the proposal would discard it. The proposal [must
-    /// include](Record::lacks) the result of a quorum read of these keys.
-    Lacks(Vec<Bytes>),
+    /// include](Record::missing_keys) the result of a quorum read of these keys.
+    MissingKeys(Vec<Bytes>),
 }
 
 /// A replica's acceptor state: the highest ballot that it has promised, and the last batch that it has accepted.
@@ -56,15 +56,15 @@ impl Record {
     /// proposal was made. A quorum read of these keys in the proposal's ballot, added to [`before`](Proposal::before), therefore
     /// contains all its writes.
     #[must_use]
-    pub fn lacks(&self, proposal: &Proposal) -> Vec<Bytes> {
-        let Some(mine) = self.accepted.as_ref().filter(|_| !self.decided) else { return Vec::new() };
+    pub fn missing_keys(&self, proposal: &Proposal) -> Vec<Bytes> {
+        let Some(accepted) = self.accepted.as_ref().filter(|_| !self.decided) else { return Vec::new() };
         // A proposal that is stale or will be rejected displaces nothing.
-        let is_late = mine.rank() >= proposal.rank() || proposal.ballot < self.promised;
-        if is_late || mine.id == proposal.id || mine.is_decided_by(proposal) {
+        let is_late = accepted.rank() >= proposal.rank() || proposal.ballot < self.promised;
+        if is_late || accepted.id == proposal.id || accepted.is_decided_by(proposal) {
             return Vec::new();
         }
-        let comes = |key: &Bytes| proposal.before.iter().any(|before| before.key == *key);
-        mine.items.iter().map(|item| &item.key).filter(|key| !comes(key)).cloned().collect()
+        let is_included = |key: &Bytes| proposal.before.iter().any(|before| before.key == *key);
+        accepted.items.iter().map(|item| &item.key).filter(|key| !is_included(key)).cloned().collect()
     }
 
     /// Returns whether this replica has accepted the proposal's previous batch, in the same ballot. The leader knows this only
@@ -73,7 +73,7 @@ impl Record {
     pub fn has_previous(&self, proposal: &Proposal) -> bool {
         self.accepted
             .as_ref()
-            .is_some_and(|mine| mine.ballot == proposal.ballot && Some(mine.id) == proposal.previous)
+            .is_some_and(|accepted| accepted.ballot == proposal.ballot && Some(accepted.id) == proposal.previous)
     }
 
     /// Accepts a batch. Returns the previously decided items, which the caller must merge into the data in the same commit.
@@ -82,16 +82,20 @@ impl Record {
     /// Fails with a [`Rejection`] if a higher ballot was promised, or if the proposal lacks the keys of a displaced batch.
     pub fn accept(&mut self, mut proposal: Proposal) -> Result<Vec<Item>, Rejection> {
         self.check_promise(proposal.ballot).map_err(Rejection::Promised)?;
-        if self.accepted.as_ref().is_some_and(|mine| mine.rank() >= proposal.rank()) {
+        if self.accepted.as_ref().is_some_and(|accepted| accepted.rank() >= proposal.rank()) {
             // A duplicate or stale proposal.
             return Ok(Vec::new());
         }
-        let lacking = self.lacks(&proposal);
-        if !lacking.is_empty() {
-            return Err(Rejection::Lacks(lacking));
+        let missing = self.missing_keys(&proposal);
+        if !missing.is_empty() {
+            return Err(Rejection::MissingKeys(missing));
         }
-        let mine = self.accepted.as_ref().filter(|mine| mine.is_decided_by(&proposal)).map(|mine| mine.id);
-        let mut merged = mine.map(|mine| self.decide(mine)).unwrap_or_default();
+        let accepted = self
+            .accepted
+            .as_ref()
+            .filter(|accepted| accepted.is_decided_by(&proposal))
+            .map(|accepted| accepted.id);
+        let mut merged = accepted.map(|accepted| self.decide(accepted)).unwrap_or_default();
         let keys = proposal.before.iter().map(Item::without_object).collect();
         let mut sent = std::mem::replace(&mut proposal.before, keys);
         if self.has_previous(&proposal) {
@@ -109,24 +113,27 @@ impl Record {
     /// Marks a batch as decided, and returns the items to merge into the data. Returns nothing if the batch is not the last
     /// accepted one, or was already applied.
     pub fn decide(&mut self, id: BatchId) -> Vec<Item> {
-        let Some(mine) = self.accepted.as_mut().filter(|mine| mine.id == id && !self.decided) else {
+        let Some(accepted) = self.accepted.as_mut().filter(|accepted| accepted.id == id && !self.decided) else {
             return Vec::new();
         };
         self.decided = true;
-        mine.condition = None;
-        let keys = mine.items.iter().map(Item::without_object).collect();
-        std::mem::replace(&mut mine.items, keys)
+        accepted.condition = None;
+        let keys = accepted.items.iter().map(Item::without_object).collect();
+        std::mem::replace(&mut accepted.items, keys)
     }
 
-    /// Returns the last accepted batch, for a leader that is taking over. `present` returns the current object of a key.
+    /// Returns the last accepted batch, for a leader that is taking over. `load_object` returns the current object of a key.
     ///
     /// # Errors
-    /// Fails if `present` fails.
-    pub fn found<E>(&self, mut present: impl FnMut(&Bytes) -> Result<Bytes, E>) -> Result<Option<Proposal>, E> {
+    /// Fails if `load_object` fails.
+    pub fn last_accepted<E>(
+        &self,
+        mut load_object: impl FnMut(&Bytes) -> Result<Bytes, E>,
+    ) -> Result<Option<Proposal>, E> {
         let Some(mut found) = self.accepted.clone() else { return Ok(None) };
         let items = if self.decided { found.items.as_mut_slice() } else { &mut [] };
         for item in items.iter_mut().chain(&mut found.before) {
-            item.object = present(&item.key)?;
+            item.object = load_object(&item.key)?;
         }
         Ok(Some(found))
     }
@@ -134,8 +141,8 @@ impl Record {
     /// Returns the accepted batch if it is not known to be decided, and has writes or is an intent.
     #[must_use]
     pub fn undecided(&self) -> Option<BatchId> {
-        let matters = |mine: &&Proposal| !mine.items.is_empty() || mine.condition.is_some();
-        self.accepted.as_ref().filter(|_| !self.decided).filter(matters).map(|mine| mine.id)
+        let matters = |accepted: &&Proposal| !accepted.items.is_empty() || accepted.condition.is_some();
+        self.accepted.as_ref().filter(|_| !self.decided).filter(matters).map(|accepted| accepted.id)
     }
 
     /// The condition of the undecided batch, if that is an intent.
@@ -158,7 +165,7 @@ impl Record {
     /// last batch was decided by the lists of this placement epoch.
     #[must_use]
     pub fn is_decided_since(&self, placement_epoch: u64) -> bool {
-        self.accepted.as_ref().is_none_or(|mine| self.decided && mine.placement_epoch == placement_epoch)
+        self.accepted.as_ref().is_none_or(|accepted| self.decided && accepted.placement_epoch == placement_epoch)
     }
 }
 

@@ -82,13 +82,13 @@ fn lower_bound_on_replica_moves_is_valid_and_nearly_always_tight() {
         let n_lists = n.min(cluster.members.len());
         let bounds = (n_lists * share.floor() as usize, 16.min(n_lists * share.ceil() as usize));
         let bounds = vec![bounds; cluster.members.len()];
-        let least = oracle::least_additions(&old, &cluster.members, n_lists, &bounds);
+        let least = oracle::replica_moves_min(&old, &cluster.members, n_lists, &bounds);
         let step = cluster.step();
         let minimum = step.replicas_min;
-        assert!(minimum <= least, "seed {seed}: nothing can do with {least}, {minimum} was said");
+        assert!(minimum <= least, "seed {seed}: the bound {minimum} exceeds the true minimum {least}");
         exact += usize::from(minimum == least);
         if step.claim.spacing_violations == 0 {
-            assert!(step.replicas >= least, "seed {seed}: not even the claim can");
+            assert!(step.replicas >= least, "seed {seed}: the claim beat the true minimum");
         }
     }
     assert!(exact >= 57, "the bound was reached in {exact} of 60 cases only");

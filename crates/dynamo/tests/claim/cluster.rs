@@ -96,12 +96,12 @@ impl Cluster {
     pub fn step(&mut self) -> Step {
         let old: Option<Vec<MemberIndex>> = self.owners.iter().copied().collect();
         let is_new = old.is_none();
-        let today = old.map_or_else(|| heads(&self.owners), |old| self.lists(&old));
-        let claim = claim(&today, &self.members, self.n);
+        let current = old.map_or_else(|| heads(&self.owners), |old| self.lists(&old));
+        let claim = claim(&current, &self.members, self.n);
         self.check_owners(&claim);
         self.check_lists(&claim);
         let lists = self.lists(&claim.owners);
-        assert_eq!(claim.replica_moves, oracle::replica_moves(&today, &lists));
+        assert_eq!(claim.replica_moves, oracle::replica_moves(&current, &lists));
         let (replicas, replicas_min) =
             if is_new { (0, 0) } else { (claim.replica_moves, claim.replica_moves_min) };
         let load = |member: &Candidate| lists.iter().filter(|list| list.contains(&member.index)).count();
@@ -131,11 +131,11 @@ impl Cluster {
         assert_eq!(claim.moved, moved.len());
         assert_eq!(claim.moved, claim.moved_min);
         let have: Vec<usize> = self.members.iter().map(|member| held(member.index)).collect();
-        assert_eq!(claim.moved, oracle::least_moved(self.q as usize, self.n, &self.members, &have));
+        assert_eq!(claim.moved, oracle::moved_min(self.q as usize, self.n, &self.members, &have));
         for (old, new) in moved {
             assert!(owned(*new) > held(*new), "{new} had enough and got another partition");
             if let Some(old) = old {
-                assert!(owned(*old) < held(*old), "{old} had not too many and lost a partition");
+                assert!(owned(*old) < held(*old), "{old} had no surplus but lost a partition");
             }
         }
     }

@@ -29,7 +29,7 @@ pub fn zones_of(members: &[Candidate]) -> Vec<Vec<usize>> {
 /// Returns the minimum and maximum number of members that a list of n can take from each zone. Positions go round-robin to the
 /// zones that have the fewest so far and still have members. In an incomplete last round, each candidate zone may or may not get
 /// one.
-fn places(n: usize, zones: &[Vec<usize>]) -> Vec<(usize, usize)> {
+fn zone_bounds(n: usize, zones: &[Vec<usize>]) -> Vec<(usize, usize)> {
     let mut given = vec![0; zones.len()];
     let mut left = n.min(zones.iter().map(Vec::len).sum());
     while left > 0 {
@@ -53,7 +53,7 @@ pub fn fair_shares(q: usize, n: usize, members: &[Candidate]) -> Vec<f64> {
     let zones = zones_of(members);
     let n_lists = n.min(members.len());
     let weight = |zone: &Vec<usize>| zone.iter().map(|&at| f64::from(members[at].weight)).sum::<f64>();
-    let bounds = places(n, &zones);
+    let bounds = zone_bounds(n, &zones);
     let items: Vec<(f64, f64, f64)> = zones
         .iter()
         .zip(bounds)
@@ -89,7 +89,7 @@ fn roundings(share: f64) -> (usize, usize) {
 
 /// Returns the minimum of Σ max(0, quota − have) over all quotas that round every member's and every zone's share down or up.
 /// Uses dynamic programming over the zones, and over the members of each zone, to find the minimum cost of each total.
-pub fn least_moved(q: usize, n: usize, members: &[Candidate], have: &[usize]) -> usize {
+pub fn moved_min(q: usize, n: usize, members: &[Candidate], owned: &[usize]) -> usize {
     let shares = fair_shares(q, n, members);
     let mut ring: BTreeMap<usize, usize> = BTreeMap::from([(0, 0)]);
     for zone in zones_of(members) {
@@ -97,7 +97,7 @@ pub fn least_moved(q: usize, n: usize, members: &[Candidate], have: &[usize]) ->
         for &at in &zone {
             let (down, up) = roundings(shares[at]);
             let choices = BTreeSet::from([down, up]);
-            sums = add(&sums, choices.into_iter().map(|quota| (quota, quota.saturating_sub(have[at]))));
+            sums = add(&sums, choices.into_iter().map(|quota| (quota, quota.saturating_sub(owned[at]))));
         }
         let (down, up) = roundings(zone.iter().map(|&at| shares[at]).sum());
         ring = add(&ring, sums.into_iter().filter(|(sum, _)| (down..=up).contains(sum)));
@@ -118,7 +118,7 @@ fn add(table: &BTreeMap<usize, usize>, choices: impl Iterator<Item = (usize, usi
 
 /// Returns the exact minimum number of replica moves, without zones, such that every list has n distinct members and every
 /// member's load is within its `bounds`. Solves a minimum-cost flow problem by successive shortest paths.
-pub fn least_additions(
+pub fn replica_moves_min(
     lists: &[Vec<MemberIndex>],
     members: &[Candidate],
     n: usize,
@@ -157,10 +157,10 @@ impl Flow {
         Self { edges: Vec::new(), out: vec![Vec::new(); nodes] }
     }
 
-    fn edge(&mut self, from: usize, to: usize, room: usize, cost: i64) {
-        for (from, to, room, cost) in [(from, to, room, cost), (to, from, 0, -cost)] {
+    fn edge(&mut self, from: usize, to: usize, capacity: usize, cost: i64) {
+        for (from, to, capacity, cost) in [(from, to, capacity, cost), (to, from, 0, -cost)] {
             self.out[from].push(self.edges.len());
-            self.edges.push((to, room, cost));
+            self.edges.push((to, capacity, cost));
         }
     }
 
@@ -176,8 +176,8 @@ impl Flow {
                 changed = false;
                 for from in 0..self.out.len() {
                     for &edge in &self.out[from] {
-                        let (to, room, price) = self.edges[edge];
-                        if cost[from] < i64::MAX && room > 0 && cost[from] + price < cost[to] {
+                        let (to, capacity, price) = self.edges[edge];
+                        if cost[from] < i64::MAX && capacity > 0 && cost[from] + price < cost[to] {
                             (cost[to], through[to], changed) = (cost[from] + price, edge, true);
                         }
                     }

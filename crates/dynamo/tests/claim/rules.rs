@@ -52,7 +52,7 @@ fn replica_load_is_proportional_to_weight() {
     assert_eq!(step.claim.spacing_violations, 0);
     for (member, load) in cluster.members.iter().zip(&step.loads) {
         let fair = 3.0 * 1024.0 * f64::from(member.weight) / 14.0;
-        assert!((*load as f64 - fair).abs() <= 3.0, "{member:?} holds {load}, fair were {fair}");
+        assert!((*load as f64 - fair).abs() <= 3.0, "{member:?} holds {load}, its fair share is {fair}");
     }
     // Raising a weight moves only the difference.
     cluster.members[0].weight = 2;
@@ -110,7 +110,7 @@ fn load_is_within_n_partitions_of_fair_share_for_uneven_zones() {
                 let fair = share * n as f64;
                 assert!(
                     (*load as f64 - fair).abs() <= n as f64,
-                    "{sizes:?}: {member:?} holds {load}, fair were {fair}"
+                    "{sizes:?}: {member:?} holds {load}, its fair share is {fair}"
                 );
             }
         }

@@ -170,7 +170,7 @@ proptest! {
             (Just(members.clone()), Just(members).prop_shuffle())
         }), n in 1_usize..=5
     ) {
-        let today = heads(&owners);
-        prop_assert_eq!(claim(&today, &members, n), claim(&today, &shuffled, n));
+        let current = heads(&owners);
+        prop_assert_eq!(claim(&current, &members, n), claim(&current, &shuffled, n));
     }
 }

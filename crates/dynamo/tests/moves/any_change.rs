@@ -2,7 +2,7 @@
 //! clients: one tracks which members have all acknowledged writes, and the other which members may still serve from outdated
 //! documents.
 
-use super::nodes::{Nodes, desired, holders, incarnation, says_what_changed, settle};
+use super::nodes::{Nodes, assert_placement_epochs, desired, incarnation, replicas, settle};
 use dynamo::moves::{self, DesiredRing, Step};
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{Placement, Quorums, Ring, from_json, same_set, to_json};
@@ -29,7 +29,7 @@ fn assert_reads_are_safe(ring: &Ring, complete: &Complete) {
 }
 
 /// Adds to `complete` the moves of this document that the node has reported as synced.
-fn note_complete(ring: &Ring, nodes: &Nodes, incarnation: Uuid, complete: &mut Complete) {
+fn record_complete(ring: &Ring, nodes: &Nodes, incarnation: Uuid, complete: &mut Complete) {
     let Some(me) = ring.member_by_incarnation(incarnation).map(|member| member.index) else { return };
     let Some(synced) = nodes.synced.get(&incarnation) else { return };
     for (partition, placement) in (0u32..).zip(&ring.partitions) {
@@ -42,7 +42,7 @@ fn note_complete(ring: &Ring, nodes: &Nodes, incarnation: Uuid, complete: &mut C
 /// Every placement ever published, with its quorums, by partition and placement epoch.
 type Published = BTreeMap<(u32, u64), (Placement, Quorums)>;
 
-fn note_published(ring: &Ring, published: &mut Published) {
+fn record_published(ring: &Ring, published: &mut Published) {
     for (partition, placement) in (0u32..).zip(&ring.partitions) {
         published.entry((partition, placement.epoch)).or_insert_with(|| (placement.clone(), ring.quorums));
     }
@@ -52,7 +52,7 @@ fn lists(placement: &Placement) -> impl Iterator<Item = &Vec<MemberIndex>> {
     std::iter::once(&placement.preference).chain(placement.pending.iter().map(|pending| &pending.list))
 }
 
-fn names_list(placement: &Placement, list: &[MemberIndex]) -> bool {
+fn has_list(placement: &Placement, list: &[MemberIndex]) -> bool {
     lists(placement).any(|other| same_set(other, list))
 }
 
@@ -64,41 +64,44 @@ fn assert_stale_requests_are_safe(ring: &Ring, nodes: &Nodes, published: &Publis
         if new.epoch == *placement_epoch {
             continue;
         }
-        let stale = |list: &[MemberIndex]| nodes.at(ring, list, *partition, *placement_epoch);
-        let what =
+        let stale = |list: &[MemberIndex]| nodes.count_at_epoch(ring, list, *partition, *placement_epoch);
+        let details =
             format!("partition {partition} of epoch {placement_epoch}: {old:?}; in epoch {}: {new:?}", ring.epoch);
-        let reads = stale(&old.preference) >= quorums.least_of_list(old.preference.len()).0;
-        assert!(!reads || names_list(new, &old.preference), "what is written today may be read past; {what}");
-        let writes = lists(old).all(|list| stale(list) >= quorums.of_list(list.len()).1);
-        assert!(!writes || names_list(old, &new.preference), "what is written there may be read past; {what}");
+        let reads = stale(&old.preference) >= quorums.min_for_list(old.preference.len()).0;
+        assert!(!reads || has_list(new, &old.preference), "a stale read may miss a current write; {details}");
+        let writes = lists(old).all(|list| stale(list) >= quorums.for_list(list.len()).1);
+        assert!(!writes || has_list(old, &new.preference), "a current read may miss a stale write; {details}");
     }
 }
 
-/// A scenario: desired rings, sets of nodes, and turns that select among them. There are few rings and sets, so that they recur.
+/// A scenario: desired rings, sets of nodes, and rounds that select among them. There are few rings and sets, so that they recur.
 #[derive(Clone, Debug)]
-struct Story {
+struct Scenario {
     rings: Vec<(u32, bool)>,
-    audiences: Vec<BTreeSet<u32>>,
-    turns: Vec<Turn>,
+    node_sets: Vec<BTreeSet<u32>>,
+    rounds: Vec<Round>,
 }
 
-/// One turn between two documents. It selects the desired ring, the nodes that install the current document and complete its
+/// One round between two documents. It selects the desired ring, the nodes that install the current document and complete its
 /// moves, and the nodes that respond to the operator.
 #[derive(Clone, Debug)]
-struct Turn {
+struct Round {
     desired: usize,
-    hears: usize,
-    answers: usize,
+    installing: usize,
+    responding: usize,
 }
 
-fn story() -> impl Strategy<Value = Story> {
+fn scenario() -> impl Strategy<Value = Scenario> {
     let rings = prop::collection::vec((3..=MEMBERS, any::<bool>()), 3);
-    let audiences = prop::collection::vec(prop::collection::btree_set(0..MEMBERS, 2..12), 3);
-    let turn =
-        (0usize..3, 0usize..4, 0usize..4).prop_map(|(desired, hears, answers)| Turn { desired, hears, answers });
-    (rings, audiences, prop::collection::vec(turn, 1..30)).prop_map(|(rings, mut audiences, turns)| {
-        audiences.push((0..MEMBERS).collect());
-        Story { rings, audiences, turns }
+    let node_sets = prop::collection::vec(prop::collection::btree_set(0..MEMBERS, 2..12), 3);
+    let round = (0usize..3, 0usize..4, 0usize..4).prop_map(|(desired, installing, responding)| Round {
+        desired,
+        installing,
+        responding,
+    });
+    (rings, node_sets, prop::collection::vec(round, 1..30)).prop_map(|(rings, mut node_sets, rounds)| {
+        node_sets.push((0..MEMBERS).collect());
+        Scenario { rings, node_sets, rounds }
     })
 }
 
@@ -115,49 +118,49 @@ proptest! {
     /// Lists serve reads only after they are filled, nodes with an older document see the writes made under a newer one, and
     /// documents round-trip through JSON. Once the desired ring stops changing and all nodes keep up, the ring converges to it.
     #[test]
-    fn any_change_at_any_moment_is_safe_and_settles(story in story()) {
+    fn any_change_at_any_moment_is_safe_and_settles(scenario in scenario()) {
         let mut wanted = ring_of(3, false);
         let mut ring = moves::create(Uuid::from_u128(7), HashKey([1; 16]), &wanted).unwrap();
         let mut nodes = Nodes::default();
-        nodes.everyone_follows(&ring);
+        nodes.install_and_sync_all(&ring);
         let mut published = Published::new();
-        note_published(&ring, &mut published);
+        record_published(&ring, &mut published);
         let mut complete: Complete = (0u32..)
             .zip(&ring.partitions)
             .flat_map(|(partition, placement)| placement.preference.iter().map(move |member| (partition, *member)))
             .collect();
-        for Turn { desired, hears, answers } in story.turns {
-            let (size, raised) = story.rings[desired];
+        for Round { desired, installing, responding } in scenario.rounds {
+            let (size, raised) = scenario.rings[desired];
             wanted = ring_of(size, raised);
-            let member = |number: &u32| Some(incarnation(*number)).filter(|of| ring.member_by_incarnation(*of).is_some());
-            let hears: Vec<Uuid> = story.audiences[hears].iter().filter_map(member).collect();
-            for of in &hears {
-                nodes.install(*of, &ring);
+            let member = |number: &u32| Some(incarnation(*number)).filter(|id| ring.member_by_incarnation(*id).is_some());
+            let installing: Vec<Uuid> = scenario.node_sets[installing].iter().filter_map(member).collect();
+            for id in &installing {
+                nodes.install(*id, &ring);
             }
-            for of in &hears {
-                nodes.sync(*of);
-                note_complete(&ring, &nodes, *of, &mut complete);
+            for id in &installing {
+                nodes.sync(*id);
+                record_complete(&ring, &nodes, *id, &mut complete);
             }
             let mut reports = nodes.reports();
-            reports.retain(|of, _| story.audiences[answers].iter().any(|number| incarnation(*number) == *of));
+            reports.retain(|id, _| scenario.node_sets[responding].iter().any(|number| incarnation(*number) == *id));
             let step = moves::advance(&ring, &wanted, &reports).unwrap();
             if let Step::Publish(next, _) = step {
                 prop_assert_eq!(&from_json(to_json(&next).as_bytes()).unwrap(), next.as_ref());
                 // A member in neither list stops receiving writes, so its copy is no longer complete.
-                complete.retain(|(partition, member)| next.partitions[*partition as usize].names(*member));
+                complete.retain(|(partition, member)| next.partitions[*partition as usize].contains(*member));
                 assert_reads_are_safe(&next, &complete);
-                says_what_changed(&ring, &next);
+                assert_placement_epochs(&ring, &next);
                 assert_stale_requests_are_safe(&next, &nodes, &published);
-                note_published(&next, &mut published);
+                record_published(&next, &mut published);
                 ring = *next;
             }
         }
         let settled = settle(ring, &wanted);
         let members: BTreeSet<Uuid> = wanted.members.iter().map(|member| member.incarnation).collect();
-        for index in holders(&settled) {
+        for index in replicas(&settled) {
             prop_assert!(members.contains(&settled.member(index).unwrap().incarnation));
         }
-        prop_assert_eq!(holders(&settled).len(), wanted.members.len());
+        prop_assert_eq!(replicas(&settled).len(), wanted.members.len());
         prop_assert_eq!(settled.quorums, wanted.quorums);
     }
 }

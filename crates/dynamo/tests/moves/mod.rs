@@ -3,5 +3,5 @@
 
 mod any_change;
 mod nodes;
+mod scenarios;
 mod splits;
-mod stories;

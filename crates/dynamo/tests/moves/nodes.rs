@@ -1,8 +1,8 @@
 //! Simulated nodes that report in any order, and helpers that advance a ring from their reports.
 
-use dynamo::moves::{self, DesiredRing, Report, Reports, Step, Wanted};
+use dynamo::moves::{self, DesiredMember, DesiredRing, Report, Reports, Step};
 use dynamo::preference::MemberIndex;
-use dynamo::quorum::holders_to_meet;
+use dynamo::quorum::copy_sources_needed;
 use dynamo::ring::{Phase, Ring};
 use dynamo::token::{HashKey, PartitionCount};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,12 +17,12 @@ pub fn desired(members: impl IntoIterator<Item = u32>) -> DesiredRing {
         partitions: PartitionCount::new(64).unwrap(),
         members: members
             .into_iter()
-            .map(|number| Wanted {
+            .map(|number| DesiredMember {
                 incarnation: incarnation(number),
                 name: format!("node-{number}"),
                 peer_address: format!("node-{number}:7400"),
                 client_address: format!("node-{number}:6379"),
-                ..Wanted::default()
+                ..DesiredMember::default()
             })
             .collect(),
         ..DesiredRing::default()
@@ -52,12 +52,12 @@ impl Nodes {
         let Some(me) = ring.member_by_incarnation(incarnation).map(|member| member.index) else { return };
         let mut synced = BTreeSet::new();
         for (partition, placement) in (0u32..).zip(&ring.partitions) {
-            let holders = &placement.preference;
-            let to_meet = holders_to_meet(holders.len(), ring.quorums.of_list(holders.len()).1, 0);
+            let replicas = &placement.preference;
+            let sources_needed = copy_sources_needed(replicas.len(), ring.quorums.for_list(replicas.len()).1, 0);
             if let Some(pending) = &placement.pending
                 && pending.phase == Phase::Filling
                 && pending.list.contains(&me)
-                && self.at(ring, holders, partition, placement.epoch) >= to_meet
+                && self.count_at_epoch(ring, replicas, partition, placement.epoch) >= sources_needed
             {
                 synced.insert((partition, placement.epoch));
             }
@@ -66,7 +66,13 @@ impl Nodes {
     }
 
     /// Counts the members whose installed ring has this placement epoch for the partition.
-    pub fn at(&self, ring: &Ring, members: &[MemberIndex], partition: u32, placement_epoch: u64) -> usize {
+    pub fn count_at_epoch(
+        &self,
+        ring: &Ring,
+        members: &[MemberIndex],
+        partition: u32,
+        placement_epoch: u64,
+    ) -> usize {
         let serves = |index: &&MemberIndex| {
             let installed = ring.member(**index).and_then(|member| self.installed.get(&member.incarnation));
             installed.is_some_and(|ring| ring.partitions[partition as usize].epoch == placement_epoch)
@@ -84,7 +90,7 @@ impl Nodes {
             .collect()
     }
 
-    pub fn everyone_follows(&mut self, ring: &Ring) {
+    pub fn install_and_sync_all(&mut self, ring: &Ring) {
         for member in &ring.members {
             self.install(member.incarnation, ring);
         }
@@ -99,20 +105,20 @@ impl Nodes {
 }
 
 /// Returns the first document towards a desired ring, and nodes that have installed the previous document.
-pub fn named(ring: &Ring, desired: &DesiredRing) -> (Ring, Nodes) {
+pub fn publish_members(ring: &Ring, desired: &DesiredRing) -> (Ring, Nodes) {
     let mut nodes = Nodes::default();
-    nodes.everyone_follows(ring);
+    nodes.install_and_sync_all(ring);
     (published(nodes.advance(ring, desired)), nodes)
 }
 
 /// Advances by two documents: the first adds the members, and the second starts the moves.
-pub fn begun(ring: &Ring, desired: &DesiredRing) -> (Ring, Nodes) {
-    let (named, mut nodes) = named(ring, desired);
+pub fn start_moves(ring: &Ring, desired: &DesiredRing) -> (Ring, Nodes) {
+    let (named, mut nodes) = publish_members(ring, desired);
     assert!(
         named.partitions.iter().all(|placement| placement.pending.is_none()),
-        "nobody has met the joining members"
+        "no node has connected to the joining members yet"
     );
-    nodes.everyone_follows(&named);
+    nodes.install_and_sync_all(&named);
     (published(nodes.advance(&named, desired)), nodes)
 }
 
@@ -127,31 +133,31 @@ pub fn published(step: Step) -> Ring {
 pub fn settle(mut ring: Ring, desired: &DesiredRing) -> Ring {
     let mut nodes = Nodes::default();
     for _ in 0..300 {
-        nodes.everyone_follows(&ring);
+        nodes.install_and_sync_all(&ring);
         match moves::advance(&ring, desired, &nodes.reports()).unwrap() {
             Step::Publish(next, _) => {
                 assert_eq!(next.epoch, ring.epoch + 1);
-                says_what_changed(&ring, &next);
+                assert_placement_epochs(&ring, &next);
                 ring = *next;
             }
             Step::Settled => return ring,
-            Step::Wait(reasons) => panic!("waits although everyone follows: {reasons:?}"),
+            Step::Wait(reasons) => panic!("blocked although all nodes are up to date: {reasons:?}"),
         }
     }
     panic!("not settled after 300 documents");
 }
 
 /// Asserts that changed lists have the new document's epoch, and that unchanged lists keep their placement epoch.
-pub fn says_what_changed(before: &Ring, next: &Ring) {
-    let halves = next.partitions.len() / before.partitions.len();
+pub fn assert_placement_epochs(before: &Ring, next: &Ring) {
+    let children = next.partitions.len() / before.partitions.len();
     for (partition, new) in next.partitions.iter().enumerate() {
-        let old = &before.partitions[partition / halves];
+        let old = &before.partitions[partition / children];
         let same = (&old.preference, &old.pending) == (&new.preference, &new.pending);
         let placement_epoch = if same { old.epoch } else { next.epoch };
         assert_eq!(new.epoch, placement_epoch, "partition {partition} of epoch {}", next.epoch);
     }
 }
 
-pub fn holders(ring: &Ring) -> BTreeSet<MemberIndex> {
-    ring.partitions.iter().flat_map(|placement| placement.holders()).collect()
+pub fn replicas(ring: &Ring) -> BTreeSet<MemberIndex> {
+    ring.partitions.iter().flat_map(|placement| placement.replicas()).collect()
 }

@@ -1,4 +1,4 @@
-//! The correctness checks for a history. Every transaction and every plain write adds its name to the keys that it writes, so the
+//! The correctness checks for a history. Every transaction and every plain write adds its ID to the keys that it writes, so the
 //! content of a key shows which writes a reader has seen.
 
 use dynamo::transaction::BatchId;
@@ -6,12 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub const KEYS: usize = 3;
 
-/// The names that were read from each key.
-pub type Reads = BTreeMap<usize, BTreeSet<Name>>;
+/// The write IDs that were read from each key.
+pub type Reads = BTreeMap<usize, BTreeSet<WriteId>>;
 
 /// Identifies a write: a transaction or a plain write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Name {
+pub enum WriteId {
     Transaction(u32),
     Plain(u32),
 }
@@ -30,26 +30,26 @@ pub struct Transaction {
 #[derive(Clone, Debug, Default)]
 pub struct Counts {
     pub answered: u32,
-    pub only_read: u32,
+    pub read_only: u32,
     /// Number of batches of lost ballots that turned out to be decided. `run_again` counts those that no longer can be.
-    pub found_done: u32,
+    pub found_decided: u32,
     pub run_again: u32,
     pub taken_over: u32,
     pub plain_reads: u32,
     pub flips: u32,
-    pub from_own_copies: u32,
+    pub from_local_copies: u32,
 }
 
 impl Counts {
     pub fn add(&mut self, other: &Self) {
         self.answered += other.answered;
-        self.only_read += other.only_read;
-        self.found_done += other.found_done;
+        self.read_only += other.read_only;
+        self.found_decided += other.found_decided;
         self.run_again += other.run_again;
         self.taken_over += other.taken_over;
         self.plain_reads += other.plain_reads;
         self.flips += other.flips;
-        self.from_own_copies += other.from_own_copies;
+        self.from_local_copies += other.from_local_copies;
     }
 }
 
@@ -67,16 +67,16 @@ pub struct Check {
 }
 
 impl Check {
-    fn writers(&self, key: usize, decided: usize) -> BTreeSet<Name> {
+    fn writers(&self, key: usize, decided: usize) -> BTreeSet<WriteId> {
         let order = self.order[..decided].iter().filter(|(_, writes)| writes.contains(&key));
-        order.map(|(id, _)| Name::Transaction(*id)).collect()
+        order.map(|(id, _)| WriteId::Transaction(*id)).collect()
     }
 
     pub fn decided(&mut self, id: BatchId) -> Result<(), String> {
         let Some((transaction, reads)) = self.proposed.get(&id) else { return Ok(()) };
         match self.decided.get(&transaction.id) {
             Some(before) if *before != id => {
-                return Err(format!("transaction {} was carried out twice", transaction.id));
+                return Err(format!("transaction {} was executed twice", transaction.id));
             }
             Some(_) => return Ok(()),
             None => {}
@@ -94,7 +94,7 @@ impl Check {
 
     pub fn answered(&mut self, transaction: &Transaction, reads: &Reads) -> Result<(), String> {
         for (plain, key) in &transaction.seen {
-            if reads.get(key).is_some_and(|read| !read.contains(&Name::Plain(*plain))) {
+            if reads.get(key).is_some_and(|read| !read.contains(&WriteId::Plain(*plain))) {
                 return Err(format!("{transaction:?} has not seen the plain write {plain}"));
             }
         }
@@ -103,31 +103,36 @@ impl Check {
             self.known.insert(transaction.id);
             return Ok(());
         }
-        self.counts.only_read += 1;
+        self.counts.read_only += 1;
         let fits = |decided| reads.iter().all(|(&key, read)| transactions(read) == self.writers(key, decided));
         match (transaction.after..=self.order.len()).any(fits) {
             true => Ok(()),
-            false => Err(format!("{transaction:?} read {reads:?}, which was never so")),
+            false => Err(format!("{transaction:?} read {reads:?}, which is not a state in the decided order")),
         }
     }
 
-    /// Checks a plain read. `known` has the transactions that had to be visible when the read started.
-    pub fn plain_read(&mut self, key: usize, read: &BTreeSet<Name>, known: &BTreeSet<u32>) -> Result<(), String> {
+    /// Checks a plain read. `local_copy` has the transactions that had to be visible when the read started.
+    pub fn plain_read(
+        &mut self,
+        key: usize,
+        read: &BTreeSet<WriteId>,
+        known: &BTreeSet<u32>,
+    ) -> Result<(), String> {
         self.counts.plain_reads += 1;
         for name in transactions(read) {
-            let Name::Transaction(id) = name else { continue };
+            let WriteId::Transaction(id) = name else { continue };
             if !self.decided.contains_key(&id) {
                 return Err(format!("a plain read has seen transaction {id}, which is not decided"));
             }
             self.known.insert(id);
         }
         let missed = self.order.iter().find(|(id, writes)| {
-            known.contains(id) && writes.contains(&key) && !read.contains(&Name::Transaction(*id))
+            known.contains(id) && writes.contains(&key) && !read.contains(&WriteId::Transaction(*id))
         });
         missed.map_or(Ok(()), |(id, _)| Err(format!("a plain read of key {key} has missed transaction {id}")))
     }
 }
 
-fn transactions(read: &BTreeSet<Name>) -> BTreeSet<Name> {
-    read.iter().filter(|name| matches!(name, Name::Transaction(_))).copied().collect()
+fn transactions(read: &BTreeSet<WriteId>) -> BTreeSet<WriteId> {
+    read.iter().filter(|name| matches!(name, WriteId::Transaction(_))).copied().collect()
 }

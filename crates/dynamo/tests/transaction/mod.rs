@@ -11,9 +11,9 @@ mod write;
 
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::object::{Actor, By, Change, Condition, Expiry, ExpiryCondition, Object};
+use dynamo::object::{Actor, Change, Condition, Expiry, ExpiryCondition, Object, WriteContext};
 use dynamo::preference::MemberIndex;
-use dynamo::ring::LEVEL_NEWEST;
+use dynamo::ring::DATA_LEVEL_MAX;
 use dynamo::transaction::{Answer, BallotNumber, BatchId, Message, Proposal, Proposer, Step};
 use world::{Bug, World};
 
@@ -21,10 +21,10 @@ use world::{Bug, World};
 const STEPS: usize = 700;
 
 /// Runs histories until one fails, and returns its seed and the violation.
-fn first_wrong(seeds: std::ops::Range<u64>, bug: Option<Bug>) -> Option<(u64, String)> {
+fn first_violation(seeds: std::ops::Range<u64>, bug: Option<Bug>) -> Option<(u64, String)> {
     seeds.into_iter().find_map(|seed| {
         let mut world = World::new(seed, bug);
-        (0..STEPS).find_map(|_| world.step().err()).map(|wrong| (seed, wrong))
+        (0..STEPS).find_map(|_| world.step().err()).map(|violation| (seed, violation))
     })
 }
 
@@ -39,7 +39,7 @@ fn every_history_is_serialisable() {
     let threads = std::thread::available_parallelism().map_or(1, |threads| threads.get() as u64);
     let part = histories.div_ceil(threads);
     let parts = (0..threads).map(|at| first + at * part..first + (at + 1) * part);
-    let running: Vec<_> = parts.map(|seeds| std::thread::spawn(move || first_wrong(seeds, None))).collect();
+    let running: Vec<_> = parts.map(|seeds| std::thread::spawn(move || first_violation(seeds, None))).collect();
     for part in running {
         assert_eq!(part.join().unwrap(), None);
     }
@@ -78,18 +78,18 @@ fn batch_known_to_be_decided_is_not_proposed_again() {
             condition: None,
         })
     };
-    let steps = |answers: [Option<Proposal>; 2], settles| {
-        let mut proposer = Proposer::take_over(lists.clone(), BallotNumber::above(ballot, actor), settles);
+    let steps = |answers: [Option<Proposal>; 2], must_fence| {
+        let mut proposer = Proposer::take_over(lists.clone(), BallotNumber::above(ballot, actor), must_fence);
         let answers = answers.into_iter().enumerate();
         let steps = answers.map(|(member, found)| {
             let answer = Some(Answer::Promised(found));
-            proposer.on_reply(proposer.question(), MemberIndex(member as u16), answer)
+            proposer.on_reply(proposer.round(), MemberIndex(member as u16), answer)
         });
         steps.last().unwrap()
     };
     assert!(matches!(steps([batch(1, 0), batch(1, 0)], false), Step::Decided(..)));
     assert_eq!(steps([None, None], false), Step::TookOver);
-    for (answers, settles) in [
+    for (answers, must_fence) in [
         ([batch(1, 0), None], false),
         ([None, batch(1, 0)], false),
         ([batch(1, 0), batch(2, 0)], false),
@@ -97,7 +97,7 @@ fn batch_known_to_be_decided_is_not_proposed_again() {
         ([batch(1, 0), batch(1, 0)], true),
         ([None, None], true),
     ] {
-        assert_eq!(steps(answers.clone(), settles), Step::Ask, "{answers:?} {settles}");
+        assert_eq!(steps(answers.clone(), must_fence), Step::Send, "{answers:?} {must_fence}");
     }
 }
 
@@ -107,8 +107,8 @@ fn batch_known_to_be_decided_is_not_proposed_again() {
 fn applied_change_stays_detectable_after_other_changes() {
     let text = |text: &'static str| Bytes::from_static(text.as_bytes());
     let by = |birth: u64, time: u64| {
-        let (actor, timestamp) = (Actor::of_transactions(1 << 63, birth), Hlc::from_wall(time));
-        By { actor, timestamp, now_ms: time, level: LEVEL_NEWEST }
+        let (actor, timestamp) = (Actor::for_transactions(1 << 63, birth), Hlc::from_wall(time));
+        WriteContext { actor, timestamp, now_ms: time, level: DATA_LEVEL_MAX }
     };
     let expire = |at_ms| Change::Expire { at_ms, only: ExpiryCondition::Always, read: false };
     let replace = |bytes| Change::Replace { bytes, expiry: Expiry::Keep, only: Condition::Always, read: false };
@@ -137,7 +137,10 @@ fn applied_change_stays_detectable_after_other_changes() {
             let Some(after) = before.change(own, by(2, 3)).0 else { panic!("{own:?} does nothing") };
             let reached = after.progress_of(by(2, 0).actor);
             let without = before.change(others, by(3, 4)).0.unwrap();
-            assert!(without.progress_of(by(2, 0).actor) < reached, "{own:?} is seen without having been");
+            assert!(
+                without.progress_of(by(2, 0).actor) < reached,
+                "{own:?} is detected although it was not applied"
+            );
             let with = after.change(others, by(3, 4)).0.unwrap_or(after);
             assert!(with.progress_of(by(2, 0).actor) >= reached, "{others:?} hides {own:?}");
         }
@@ -152,11 +155,11 @@ fn majority_decides_with_a_replica_down_only_if_sloppy() {
             Proposer::take_over(World::with_write_quorum_of_all(0, sloppy).lists(), BallotNumber::default(), true);
         let mut step = Step::Waiting;
         for (member, answer) in [(0, Answer::Promised(None)), (1, Answer::Promised(None))] {
-            step = proposer.on_reply(proposer.question(), MemberIndex(member), Some(answer));
+            step = proposer.on_reply(proposer.round(), MemberIndex(member), Some(answer));
         }
-        assert_eq!(step, Step::Ask);
+        assert_eq!(step, Step::Send);
         for (member, answer) in [(0, Some(Answer::Accepted)), (1, Some(Answer::Accepted)), (2, None)] {
-            step = proposer.on_reply(proposer.question(), MemberIndex(member), answer);
+            step = proposer.on_reply(proposer.round(), MemberIndex(member), answer);
         }
         assert_eq!(matches!(step, Step::Decided(..)), sloppy, "{step:?}");
     }
@@ -167,8 +170,8 @@ fn histories_with_sloppy_write_quorum_of_all_are_serialisable() {
     let mut counts = check::Counts::default();
     for seed in 0..2000 {
         let mut world = World::with_write_quorum_of_all(seed, true);
-        let wrong = (0..STEPS).find_map(|_| world.step().err());
-        assert_eq!(wrong, None, "seed {seed}");
+        let violation = (0..STEPS).find_map(|_| world.step().err());
+        assert_eq!(violation, None, "seed {seed}");
         counts.add(&world.check.counts);
     }
     assert!(counts.answered > 2000 && counts.flips > 100, "{counts:?}");
@@ -186,11 +189,11 @@ fn histories_cover_all_failure_scenarios() {
         counts.add(&world.check.counts);
     }
     println!("{counts:?}");
-    let check::Counts { answered, only_read, taken_over, plain_reads, from_own_copies, .. } = counts;
-    let check::Counts { found_done, run_again, flips, .. } = counts;
-    let often = [answered, only_read, taken_over, plain_reads, from_own_copies];
+    let check::Counts { answered, read_only, taken_over, plain_reads, from_local_copies, .. } = counts;
+    let check::Counts { found_decided, run_again, flips, .. } = counts;
+    let often = [answered, read_only, taken_over, plain_reads, from_local_copies];
     assert!(often.iter().all(|&count| count > 200), "{often:?}");
-    let rare = [found_done, run_again, flips];
+    let rare = [found_decided, run_again, flips];
     assert!(rare.iter().all(|&count| count > 20), "{rare:?}");
 }
 
@@ -199,7 +202,7 @@ fn a_bug_that_is_put_in_is_found() {
     for bug in Bug::ALL {
         // One bug takes thousands of histories to find, so its search starts shortly before the failing seed.
         let first = if bug == Bug::NothingProposedBeforeFlip { 14_000 } else { 0 };
-        let found = first_wrong(first..first + 20_000, Some(bug));
+        let found = first_violation(first..first + 20_000, Some(bug));
         println!("{bug:?}: {found:?}");
         assert!(found.is_some(), "{bug:?}");
     }
@@ -215,24 +218,24 @@ fn displaced_batch_is_not_lost() {
         world.deliver(None, true).unwrap();
         world.transact(0, 0);
         world.deliver(Some(2), false).unwrap();
-        let read = world.begin_read_of(0);
-        world.ask_for_read(2, read).unwrap();
+        let read = world.start_read_of(0);
+        world.send_read(2, read).unwrap();
         for _ in 0..2 {
             world.transact(next, 1);
             world.deliver(Some(1), true).unwrap();
         }
         world.transact(next, 1);
         world.deliver(None, false).unwrap();
-        let told = world.ask_for_read(1, read);
+        let result = world.send_read(1, read);
         assert!(world.has_read(read));
-        assert_eq!(told.is_err(), is_lost, "coordinator {next}, {bug:?}: {told:?}");
+        assert_eq!(result.is_err(), is_lost, "coordinator {next}, {bug:?}: {result:?}");
     }
 }
 
 #[test]
 fn promise_persists_across_a_crash() {
     for (bug, is_wrong) in [(None, false), (Some(Bug::PromiseForgotten), true)] {
-        let told = World::new(0, bug).propose_late();
-        assert_eq!(told.is_err(), is_wrong, "{bug:?}: {told:?}");
+        let result = World::new(0, bug).propose_late();
+        assert_eq!(result.is_err(), is_wrong, "{bug:?}: {result:?}");
     }
 }

@@ -1,28 +1,28 @@
 //! The simulation: the replicas of one slot, the network between them, and random events.
 
 mod coordinator;
-mod directed;
-mod holder;
 mod operator;
+mod replica;
+mod scripted;
 
-use super::check::{Check, KEYS, Name, Reads, Transaction};
-use annulus_fuzz::Noise;
+use super::check::{Check, KEYS, Reads, Transaction, WriteId};
+use annulus_fuzz::FuzzRng;
 use bytes::Bytes;
 use dynamo::object::{Actor, Object};
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{Placement, Quorums, Ring};
 use dynamo::transaction::{
-    Accepting, Answer, BallotNumber, BatchId, Item, Lists, Message, Proposal, Proposer, Record, Step,
+    AcceptQuorum, Answer, BallotNumber, BatchId, Item, Message, Proposal, Proposer, Record, ReplicaLists, Step,
 };
-use holder::{item, key_of, known, name_of, names, to_accept, with_name};
+use replica::{item, key_of, local_copy, name_of, to_accept, with_write, write_ids};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Maximum number of nodes that ever join.
 const NODES_MAX: u16 = 6;
 const MESSAGES_MAX: usize = 120;
 const TRANSACTIONS_MAX: usize = 25;
-/// Question numbers from this value on belong to replicas that are catching up.
-const READERS: u64 = 1 << 40;
+/// Round numbers from this value on belong to replicas that are catching up.
+const CATCH_UP_ROUNDS: u64 = 1 << 40;
 
 /// Deliberate bugs in the code that drives the proposer and the acceptor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,10 +85,10 @@ struct Node {
 #[derive(Clone)]
 struct CatchingUp {
     reader: Proposer,
-    /// The question number, which distinguishes its requests from those of coordinators.
+    /// The round number, which distinguishes its requests from those of coordinators.
     name: u64,
     coordinator: u16,
-    question: u64,
+    round: u64,
     epoch: usize,
     proposal: Proposal,
     /// Keys whose local copies must match the coordinator's hashes.
@@ -99,9 +99,9 @@ struct CatchingUp {
 struct Coordinator {
     /// The proposer, and the epoch of the lists that it uses.
     proposer: Option<(Proposer, usize)>,
-    doing: Doing,
+    activity: Activity,
     /// A proposal for the first queued transaction, made in a ballot that has ended. Its outcome is unknown.
-    unsure: Option<Proposed>,
+    in_doubt: Option<Proposed>,
     queue: VecDeque<Transaction>,
     highest: BallotNumber,
     /// Whether other replicas had different copies. If so, the next transaction reads from a quorum.
@@ -109,7 +109,7 @@ struct Coordinator {
 }
 
 #[derive(Clone, Default, PartialEq)]
-enum Doing {
+enum Activity {
     #[default]
     Nothing,
     TakingOver,
@@ -120,7 +120,7 @@ enum Doing {
 /// The proposal that was made for a transaction.
 #[derive(Clone, PartialEq)]
 struct Proposed {
-    by: Actor,
+    actor: Actor,
     /// The keys it writes, with their objects.
     written: Vec<Item>,
     /// The transaction's reads.
@@ -128,9 +128,9 @@ struct Proposed {
 }
 
 #[derive(Clone)]
-enum Sent {
-    Ask { epoch: usize, ballot: BallotNumber, question: u64, message: Message },
-    Answer { ballot: BallotNumber, question: u64, answer: Answer },
+enum Packet {
+    Ask { epoch: usize, ballot: BallotNumber, round: u64, message: Message },
+    Answer { ballot: BallotNumber, round: u64, answer: Answer },
     Stale { epoch: usize },
     Write { epoch: usize, id: u32, key: usize, object: Object },
     Written { id: u32 },
@@ -147,13 +147,13 @@ struct PlainWrite {
 struct PlainRead {
     key: usize,
     /// For each replica, the undecided batch that the read found there and must wait for.
-    met: BTreeMap<u16, Option<BatchId>>,
+    blocked_on: BTreeMap<u16, Option<BatchId>>,
     known: BTreeSet<u32>,
     answers: BTreeMap<u16, Object>,
 }
 
 /// The probabilities of the events in a history.
-struct Chances {
+struct Probabilities {
     crash: f64,
     operator: f64,
     lost: f64,
@@ -162,21 +162,21 @@ struct Chances {
     event: f64,
     slow: Option<u16>,
     /// Probability that a transaction is computed from the coordinator's local copies, where that is allowed.
-    own_copies: f64,
+    local_copies: f64,
     /// Probability that a coordinator decides a batch of its own during a takeover even though it does not have to.
-    settling: f64,
+    fencing: f64,
 }
 
 pub struct World {
-    noise: Noise,
+    rng: FuzzRng,
     bug: Option<Bug>,
-    chances: Chances,
+    probabilities: Probabilities,
     ring: Ring,
     /// The placement in each epoch.
     epochs: Vec<Placement>,
     nodes: Vec<Node>,
     /// Messages in flight, as (to, from, message).
-    net: Vec<(u16, u16, Sent)>,
+    network: Vec<(u16, u16, Packet)>,
     ids: u32,
     actor_ids: u64,
     writes: BTreeMap<u32, PlainWrite>,
@@ -190,29 +190,29 @@ pub struct World {
 
 impl World {
     pub fn new(seed: u64, bug: Option<Bug>) -> Self {
-        let mut noise = Noise::new(seed);
-        let chances = Chances {
-            crash: *noise.pick(&[0.0, 0.005, 0.02, 0.06]),
-            operator: *noise.pick(&[0.0, 0.01, 0.04, 0.14]),
-            lost: *noise.pick(&[0.01, 0.05, 0.15, 0.3]),
-            usual_coordinator: *noise.pick(&[0.5, 0.8, 0.97]),
-            plain_write: *noise.pick(&[0.0, 0.05, 0.15]),
-            event: *noise.pick(&[0.1, 0.2, 0.35]),
-            slow: *noise.pick(&[None, None, Some(0), Some(1), Some(2)]),
-            own_copies: *noise.pick(&[0.0, 0.5, 1.0]),
-            settling: *noise.pick(&[0.0, 0.0, 0.5]),
+        let mut rng = FuzzRng::new(seed);
+        let probabilities = Probabilities {
+            crash: *rng.pick(&[0.0, 0.005, 0.02, 0.06]),
+            operator: *rng.pick(&[0.0, 0.01, 0.04, 0.14]),
+            lost: *rng.pick(&[0.01, 0.05, 0.15, 0.3]),
+            usual_coordinator: *rng.pick(&[0.5, 0.8, 0.97]),
+            plain_write: *rng.pick(&[0.0, 0.05, 0.15]),
+            event: *rng.pick(&[0.1, 0.2, 0.35]),
+            slow: *rng.pick(&[None, None, Some(0), Some(1), Some(2)]),
+            local_copies: *rng.pick(&[0.0, 0.5, 1.0]),
+            fencing: *rng.pick(&[0.0, 0.0, 0.5]),
         };
         let list = (0..3).map(MemberIndex).collect();
         let quorums = Quorums { sloppy: false, ..Quorums::default() };
         let ring = Ring { epoch: 0, quorums, ..Ring::default() };
         Self {
-            noise,
+            rng,
             bug,
-            chances,
+            probabilities,
             ring,
             epochs: vec![Placement { preference: list, pending: None, epoch: 0 }],
             nodes: vec![Node::default(); 3],
-            net: Vec::new(),
+            network: Vec::new(),
             ids: 0,
             actor_ids: 0,
             writes: BTreeMap::new(),
@@ -231,8 +231,8 @@ impl World {
     }
 
     /// Returns the lists and quorums of the latest epoch.
-    pub fn lists(&self) -> Lists {
-        Lists::of(&self.ring, &self.epochs[self.epochs.len() - 1])
+    pub fn lists(&self) -> ReplicaLists {
+        ReplicaLists::of(&self.ring, &self.epochs[self.epochs.len() - 1])
     }
 
     fn has(&self, bug: Bug) -> bool {
@@ -244,56 +244,56 @@ impl World {
     }
 
     fn number(&mut self) -> f64 {
-        self.noise.below(1 << 30) as f64 / f64::from(1 << 30)
+        self.rng.below(1 << 30) as f64 / f64::from(1 << 30)
     }
 
     /// Delivers or drops one message, or triggers a random event.
     pub fn step(&mut self) -> Result<(), String> {
-        if self.net.is_empty() || self.chance(self.chances.event) {
+        if self.network.is_empty() || self.chance(self.probabilities.event) {
             return self.event();
         }
-        let at = self.noise.below(self.net.len());
-        let (to, from, sent) = self.net.swap_remove(at);
-        let luck = self.number();
-        if luck < self.chances.lost || (Some(to) == self.chances.slow && luck < 0.6) {
+        let at = self.rng.below(self.network.len());
+        let (to, from, packet) = self.network.swap_remove(at);
+        let roll = self.number();
+        if roll < self.probabilities.lost || (Some(to) == self.probabilities.slow && roll < 0.6) {
             return Ok(());
         }
-        if luck > 0.97 {
-            self.net.push((to, from, sent.clone()));
+        if roll > 0.97 {
+            self.network.push((to, from, packet.clone()));
         }
-        self.arrive(to, from, sent)?;
-        if self.net.len() > MESSAGES_MAX {
-            self.net.drain(..MESSAGES_MAX / 2);
+        self.receive(to, from, packet)?;
+        if self.network.len() > MESSAGES_MAX {
+            self.network.drain(..MESSAGES_MAX / 2);
         }
         Ok(())
     }
 
     fn event(&mut self) -> Result<(), String> {
-        let holders = self.epochs[self.epochs.len() - 1].holders();
-        let node = self.noise.pick(&holders).0;
-        let luck = self.number();
-        if luck < self.chances.crash {
-            let here = &mut self.nodes[usize::from(node)];
-            (here.record, here.data) = here.synced.clone();
-            (here.coordinator, here.catching_up) = (Coordinator::default(), None);
+        let replicas = self.epochs[self.epochs.len() - 1].replicas();
+        let node = self.rng.pick(&replicas).0;
+        let roll = self.number();
+        if roll < self.probabilities.crash {
+            let state = &mut self.nodes[usize::from(node)];
+            (state.record, state.data) = state.synced.clone();
+            (state.coordinator, state.catching_up) = (Coordinator::default(), None);
             return Ok(());
         }
-        if luck < self.chances.crash + self.chances.operator {
+        if roll < self.probabilities.crash + self.probabilities.operator {
             (0..3).for_each(|_| self.operate());
             return Ok(());
         }
-        let luck = self.number();
-        if luck < 0.45 {
-            return self.begin_transaction(node);
+        let roll = self.number();
+        if roll < 0.45 {
+            return self.start_transaction(node);
         }
-        if luck < 0.45 + self.chances.plain_write {
+        if roll < 0.45 + self.probabilities.plain_write {
             self.write(node);
-        } else if luck < 0.8 {
-            self.begin_read(node);
-        } else if self.ring.quorums.sloppy && self.noise.one_in(2) {
-            return self.give_up(node);
+        } else if roll < 0.8 {
+            self.start_read(node);
+        } else if self.ring.quorums.sloppy && self.rng.one_in(2) {
+            return self.time_out(node);
         } else {
-            (0..self.nodes.len() as u16).for_each(|node| self.ask(node));
+            (0..self.nodes.len() as u16).for_each(|node| self.send_requests(node));
         }
         Ok(())
     }
@@ -307,32 +307,37 @@ impl World {
         }
         self.ids += 1;
         self.actor_ids += 1;
-        let (id, key) = (self.ids, self.noise.below(KEYS));
+        let (id, key) = (self.ids, self.rng.below(KEYS));
         let actor = Actor { incarnation: u64::from(node), birth: self.actor_ids };
-        let here = &mut self.nodes[usize::from(node)];
-        here.data[key] = with_name(&here.data[key], actor, Name::Plain(id));
-        here.sync();
-        let object = here.data[key].clone();
+        let state = &mut self.nodes[usize::from(node)];
+        state.data[key] = with_write(&state.data[key], actor, WriteId::Plain(id));
+        state.sync();
+        let object = state.data[key].clone();
         self.writes.insert(id, PlainWrite { node, key, epoch, stored: BTreeSet::from([node]) });
-        for MemberIndex(to) in self.epochs[epoch].holders() {
+        for MemberIndex(to) in self.epochs[epoch].replicas() {
             if to != node {
-                self.net.push((to, node, Sent::Write { epoch, id, key, object: object.clone() }));
+                self.network.push((to, node, Packet::Write { epoch, id, key, object: object.clone() }));
             }
         }
     }
 
-    fn begin_read(&mut self, node: u16) {
+    fn start_read(&mut self, node: u16) {
         self.ids += 1;
-        let (id, key, epoch) = (self.ids, self.noise.below(KEYS), self.nodes[usize::from(node)].epoch);
+        let (id, key, epoch) = (self.ids, self.rng.below(KEYS), self.nodes[usize::from(node)].epoch);
         self.reads.insert(
             id,
-            PlainRead { key, met: BTreeMap::new(), known: self.check.known.clone(), answers: BTreeMap::new() },
+            PlainRead {
+                key,
+                blocked_on: BTreeMap::new(),
+                known: self.check.known.clone(),
+                answers: BTreeMap::new(),
+            },
         );
         let list = &self.epochs[epoch].preference;
-        let left_out = self.noise.below(list.len());
+        let left_out = self.rng.below(list.len());
         for (at, to) in list.iter().enumerate() {
             if at != left_out {
-                self.net.push((to.0, node, Sent::Read { epoch, id }));
+                self.network.push((to.0, node, Packet::Read { epoch, id }));
             }
         }
     }
@@ -341,66 +346,68 @@ impl World {
 
     /// Returns whether the node uses the sender's lists. Updates the node or notifies the sender if either is behind.
     fn fence(&mut self, node: u16, sender: u16, epoch: usize) -> bool {
-        let here = &mut self.nodes[usize::from(node)];
-        here.epoch = here.epoch.max(epoch);
-        let epoch_here = here.epoch;
-        if epoch < epoch_here {
-            self.net.push((sender, node, Sent::Stale { epoch: epoch_here }));
+        let state = &mut self.nodes[usize::from(node)];
+        state.epoch = state.epoch.max(epoch);
+        let local_epoch = state.epoch;
+        if epoch < local_epoch {
+            self.network.push((sender, node, Packet::Stale { epoch: local_epoch }));
         }
-        epoch == epoch_here
+        epoch == local_epoch
     }
 
-    fn arrive(&mut self, to: u16, from: u16, sent: Sent) -> Result<(), String> {
-        match sent {
-            Sent::Ask { epoch, ballot, question, message } => {
+    fn receive(&mut self, to: u16, from: u16, packet: Packet) -> Result<(), String> {
+        match packet {
+            Packet::Ask { epoch, ballot, round, message } => {
                 // A decision is valid under any lists.
                 if matches!(message, Message::Decided(_)) || self.fence(to, from, epoch) {
                     match message {
-                        Message::Accept(proposal) => self.accept(to, from, epoch, question, proposal, None),
+                        Message::Accept(proposal) => self.accept(to, from, epoch, round, proposal, None),
                         Message::AcceptIf(proposal, keys) => {
-                            self.accept(to, from, epoch, question, proposal, Some(keys));
+                            self.accept(to, from, epoch, round, proposal, Some(keys));
                         }
-                        message => self.answer(to, from, ballot, question, message),
+                        message => self.answer(to, from, ballot, round, message),
                     }
                 }
             }
-            Sent::Answer { question, answer, .. } if question >= READERS => {
-                self.hear_as_holder(to, from, question, answer);
+            Packet::Answer { round, answer, .. } if round >= CATCH_UP_ROUNDS => {
+                self.on_catch_up_reply(to, from, round, answer);
             }
-            Sent::Answer { ballot, question, answer } => return self.on_reply(to, from, ballot, question, answer),
-            Sent::Stale { epoch } => {
-                let here = &mut self.nodes[usize::from(to)];
-                here.epoch = here.epoch.max(epoch);
-                if here.coordinator.proposer.as_ref().is_some_and(|(_, epoch)| *epoch < here.epoch) {
-                    self.lost(to);
+            Packet::Answer { ballot, round, answer } => {
+                return self.on_reply(to, from, ballot, round, answer);
+            }
+            Packet::Stale { epoch } => {
+                let state = &mut self.nodes[usize::from(to)];
+                state.epoch = state.epoch.max(epoch);
+                if state.coordinator.proposer.as_ref().is_some_and(|(_, epoch)| *epoch < state.epoch) {
+                    self.end_ballot(to);
                 }
             }
-            Sent::Write { epoch, id, key, object } => {
+            Packet::Write { epoch, id, key, object } => {
                 if self.fence(to, from, epoch) {
-                    let here = &mut self.nodes[usize::from(to)];
-                    here.data[key] = here.data[key].merge(&object);
-                    here.sync();
-                    self.net.push((from, to, Sent::Written { id }));
+                    let state = &mut self.nodes[usize::from(to)];
+                    state.data[key] = state.data[key].merge(&object);
+                    state.sync();
+                    self.network.push((from, to, Packet::Written { id }));
                 }
             }
-            Sent::Written { id } => {
+            Packet::Written { id } => {
                 let Some(write) = self.writes.get_mut(&id).filter(|write| write.node == to) else { return Ok(()) };
                 write.stored.insert(from);
-                let enough = |list: &Accepting| {
-                    list.list.iter().filter(|member| write.stored.contains(&member.0)).count() >= list.wanted
+                let enough = |list: &AcceptQuorum| {
+                    list.list.iter().filter(|member| write.stored.contains(&member.0)).count() >= list.preferred
                 };
-                if Lists::of(&self.ring, &self.epochs[write.epoch]).accepting.iter().all(enough) {
+                if ReplicaLists::of(&self.ring, &self.epochs[write.epoch]).accepting.iter().all(enough) {
                     self.check.acknowledged.insert(id, write.key);
                 }
             }
-            Sent::Read { epoch, id } => return self.answer_read(to, from, epoch, id),
+            Packet::Read { epoch, id } => return self.answer_read(to, from, epoch, id),
         }
         Ok(())
     }
 
-    fn answer(&mut self, node: u16, coordinator: u16, ballot: BallotNumber, question: u64, message: Message) {
+    fn answer(&mut self, node: u16, coordinator: u16, ballot: BallotNumber, round: u64, message: Message) {
         if let Some(answer) = self.nodes[usize::from(node)].answer(message, self.bug) {
-            self.net.push((coordinator, node, Sent::Answer { ballot, question, answer }));
+            self.network.push((coordinator, node, Packet::Answer { ballot, round, answer }));
         }
     }
 
@@ -410,62 +417,65 @@ impl World {
         node: u16,
         coordinator: u16,
         epoch: usize,
-        question: u64,
+        round: u64,
         mut proposal: Proposal,
         only_if: Option<Vec<(Bytes, u64)>>,
     ) {
-        let here = &mut self.nodes[usize::from(node)];
-        let lacking = here.record.lacks(&proposal);
+        let state = &mut self.nodes[usize::from(node)];
+        let lacking = state.record.missing_keys(&proposal);
         if lacking.is_empty() || self.bug == Some(Bug::DroppedUnread) {
             proposal.before.extend(lacking.into_iter().map(|key| Item { key, object: Bytes::new() }));
-            return self.answer(node, coordinator, proposal.ballot, question, to_accept(proposal, only_if));
+            return self.answer(node, coordinator, proposal.ballot, round, to_accept(proposal, only_if));
         }
         self.ids += 1;
-        let (name, ballot) = (READERS + u64::from(self.ids), proposal.ballot);
-        let known = lacking.iter().map(|key| known(key_of(key), &here.data[key_of(key)])).collect();
-        let reader = Proposer::of_holder(Lists::of(&self.ring, &self.epochs[epoch]), ballot, known);
+        let (name, ballot) = (CATCH_UP_ROUNDS + u64::from(self.ids), proposal.ballot);
+        let known = lacking.iter().map(|key| local_copy(key_of(key), &state.data[key_of(key)])).collect();
+        let reader = Proposer::for_catch_up(ReplicaLists::of(&self.ring, &self.epochs[epoch]), ballot, known);
         for (to, message) in reader.messages() {
-            self.net.push((to.0, node, Sent::Ask { epoch, ballot, question: name, message }));
+            self.network.push((to.0, node, Packet::Ask { epoch, ballot, round: name, message }));
         }
-        here.catching_up = Some(CatchingUp { reader, name, coordinator, question, epoch, proposal, only_if });
+        state.catching_up = Some(CatchingUp { reader, name, coordinator, round, epoch, proposal, only_if });
     }
 
-    fn hear_as_holder(&mut self, node: u16, from: u16, name: u64, answer: Answer) {
-        let here = &mut self.nodes[usize::from(node)];
-        let Some(catching_up) = here.catching_up.as_mut().filter(|own| own.name == name) else { return };
+    fn on_catch_up_reply(&mut self, node: u16, from: u16, name: u64, answer: Answer) {
+        let state = &mut self.nodes[usize::from(node)];
+        let Some(catching_up) = state.catching_up.as_mut().filter(|own| own.name == name) else { return };
         let reader = &mut catching_up.reader;
-        let Step::Read(objects) = reader.on_reply(reader.question(), MemberIndex(from), Some(answer)) else {
+        let Step::Read(objects) = reader.on_reply(reader.round(), MemberIndex(from), Some(answer)) else {
             return;
         };
-        let Some(caught_up) = here.catching_up.take() else { return };
-        let CatchingUp { coordinator, question, epoch, mut proposal, only_if, .. } = caught_up;
+        let Some(caught_up) = state.catching_up.take() else { return };
+        let CatchingUp { coordinator, round, epoch, mut proposal, only_if, .. } = caught_up;
         proposal.before.extend(objects.iter().map(|(key, object)| item(key_of(key), object)));
-        if here.epoch == epoch {
-            self.answer(node, coordinator, proposal.ballot, question, to_accept(proposal, only_if));
+        if state.epoch == epoch {
+            self.answer(node, coordinator, proposal.ballot, round, to_accept(proposal, only_if));
         }
     }
 
     fn answer_read(&mut self, to: u16, from: u16, epoch: usize, id: u32) -> Result<(), String> {
         let Some(read) = self.reads.get_mut(&id) else { return Ok(()) };
-        let here = &mut self.nodes[usize::from(to)];
-        here.epoch = here.epoch.max(epoch);
-        if epoch < here.epoch {
+        let state = &mut self.nodes[usize::from(to)];
+        state.epoch = state.epoch.max(epoch);
+        if epoch < state.epoch {
             self.reads.remove(&id);
             return Ok(());
         }
         let key = name_of(read.key);
-        let undecided = || here.record.undecided_item(&key).map(|(id, _)| id);
-        let met = *read.met.entry(to).or_insert_with(undecided);
-        if met.is_some() && here.record.undecided() == met && self.bug != Some(Bug::NobodyIsHeldBack) {
-            self.net.push((to, from, Sent::Read { epoch, id }));
+        let undecided = || state.record.undecided_item(&key).map(|(id, _)| id);
+        let blocked_on = *read.blocked_on.entry(to).or_insert_with(undecided);
+        if blocked_on.is_some()
+            && state.record.undecided() == blocked_on
+            && self.bug != Some(Bug::NobodyIsHeldBack)
+        {
+            self.network.push((to, from, Packet::Read { epoch, id }));
             return Ok(());
         }
-        read.answers.insert(to, here.data[read.key].clone());
+        read.answers.insert(to, state.data[read.key].clone());
         if read.answers.len() < 2 {
             return Ok(());
         }
         let Some(PlainRead { key, known, answers, .. }) = self.reads.remove(&id) else { return Ok(()) };
         let merged = answers.into_values().reduce(|all, object| all.merge(&object)).unwrap_or_default();
-        self.check.plain_read(key, &names(&merged), &known)
+        self.check.plain_read(key, &write_ids(&merged), &known)
     }
 }

@@ -31,20 +31,20 @@ fn flush(tree: &Tree, numbers: std::ops::Range<u64>) {
 }
 
 /// Returns the compaction parameters for the given free space, with tiny tables.
-fn tiny(available_bytes: u64) -> Shape {
-    Shape { table_bytes: TINY_TABLE_BYTES, ..Shape::new(0, available_bytes) }
+fn tiny_params(available_bytes: u64) -> LeveledParams {
+    LeveledParams { table_bytes: TINY_TABLE_BYTES, ..LeveledParams::new(0, available_bytes) }
 }
 
 /// Loads a shard in small flushes. Returns the number of bytes that compactions wrote.
-fn compacted_bytes(shape: Shape) -> u64 {
-    let place = tempfile::tempdir().unwrap();
-    let database = Database::builder(place.path()).open().unwrap();
-    let tree = Tree::of_shard(&database, 0).unwrap();
+fn compacted_bytes(params: LeveledParams) -> u64 {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let database = Database::builder(temp_dir.path()).open().unwrap();
+    let tree = Tree::open_shard(&database, 0).unwrap();
     let (lsm, mut bytes) = (&tree.keyspace.tree, 0);
     for first in (0..165).step_by(5) {
         flush(&tree, first..first + 5);
         let first_table = lsm.next_table_id();
-        tree.compact_levels(shape, SeqNo::MAX).unwrap();
+        tree.compact_leveled(params, SeqNo::MAX).unwrap();
         for table in lsm.current_version().iter_tables().filter(|table| table.id() >= first_table) {
             assert!(table.regions.index.is_some() && table.regions.filter_tli.is_some(), "not partitioned");
             bytes += table.metadata.file_size;
@@ -55,8 +55,9 @@ fn compacted_bytes(shape: Shape) -> u64 {
 
 #[test]
 fn compaction_writes_less_while_the_disk_has_ample_space() {
-    let [short, ample] = [(4 << 30) - 1, 4 << 30].map(|available_bytes| compacted_bytes(tiny(available_bytes)));
-    assert!(0 < ample && ample < short * 3 / 4, "{ample} bytes with room, {short} without");
+    let [low_space, ample] =
+        [(4 << 30) - 1, 4 << 30].map(|available_bytes| compacted_bytes(tiny_params(available_bytes)));
+    assert!(0 < ample && ample < low_space * 3 / 4, "{ample} bytes with ample space, {low_space} with little");
 }
 
 /// Returns the maximum latency of reads from the tree while `work` runs.
@@ -64,9 +65,9 @@ fn longest_read(tree: &Tree, work: impl FnOnce() + Send) -> Duration {
     std::thread::scope(|threads| {
         let (work, mut longest) = (threads.spawn(work), Duration::ZERO);
         while !work.is_finished() {
-            let began = Instant::now();
+            let started = Instant::now();
             tree.keyspace.tree.get(UNUSED_KEY, SeqNo::MAX).unwrap();
-            longest = longest.max(began.elapsed());
+            longest = longest.max(started.elapsed());
             std::thread::sleep(Duration::from_micros(200));
         }
         longest
@@ -74,13 +75,13 @@ fn longest_read(tree: &Tree, work: impl FnOnce() + Send) -> Duration {
 }
 
 #[test]
-#[ignore = "prints figures"]
+#[ignore = "prints measurements"]
 fn pauses_of_large_nodes() {
     println!("| node, GB | tables | merges | median pause | longest | full compaction |");
     for node_bytes in [TERABYTE / 10, TERABYTE, 2 * TERABYTE] {
-        let place = tempfile::tempdir().unwrap();
-        let database = Database::builder(place.path()).open().unwrap();
-        let tree = Tree::of_shard(&database, 0).unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
+        let database = Database::builder(temp_dir.path()).open().unwrap();
+        let tree = Tree::open_shard(&database, 0).unwrap();
         let (lsm, tables) = (&tree.keyspace.tree, tables_per_shard(node_bytes));
         // The last quarter arrives in flushes, and fills the upper levels.
         let first = tables * 3 / 4;
@@ -91,7 +92,7 @@ fn pauses_of_large_nodes() {
             flush(&tree, table * ENTRIES_PER_TABLE..(table + 1) * ENTRIES_PER_TABLE);
             loop {
                 let version = tree.version();
-                let compact = || tree.compact_levels(tiny(u64::MAX), SeqNo::MAX).unwrap();
+                let compact = || tree.compact_leveled(tiny_params(u64::MAX), SeqNo::MAX).unwrap();
                 let pause = longest_read(&tree, compact);
                 if tree.version() == version {
                     break;

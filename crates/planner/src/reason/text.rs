@@ -1,15 +1,15 @@
 //! The user-facing message for each reason: what is waiting, and what to do about it.
 
-use super::{GIVE_UP, Reason, TRUST_RINGS};
+use super::{GIVE_UP_ANNOTATION, Reason, TRUST_RINGS_ANNOTATION};
 use crate::{LastBackup, Loss};
 use std::fmt;
 use uuid::Uuid;
 
 /// Returns the command that lets released `PersistentVolumes` bind to new claims of the same names.
 #[must_use]
-pub fn put_back(volumes: &[String]) -> String {
-    let free = r#"{"spec":{"claimRef":{"uid":null,"resourceVersion":null}}}"#;
-    format!("kubectl patch pv {} --type=merge -p '{free}'", volumes.join(" "))
+pub fn rebind_command(volumes: &[String]) -> String {
+    let patch = r#"{"spec":{"claimRef":{"uid":null,"resourceVersion":null}}}"#;
+    format!("kubectl patch pv {} --type=merge -p '{patch}'", volumes.join(" "))
 }
 
 impl fmt::Display for Reason {
@@ -35,7 +35,7 @@ impl fmt::Display for Reason {
             ),
             Self::RingUnverified { member } => write!(
                 f,
-                "the ring's ConfigMap is missing or unusable, and the ring of {member} is signed with a lost key; if the nodes have not been tampered with, annotate this resource with {TRUST_RINGS}=true"
+                "the ring's ConfigMap is missing or unusable, and the ring of {member} is signed with a lost key; if the nodes have not been tampered with, annotate this resource with {TRUST_RINGS_ANNOTATION}=true"
             ),
             Self::RingLost { epoch } => write!(
                 f,
@@ -68,26 +68,28 @@ impl fmt::Display for Reason {
                 f,
                 "{pod} was OOM-killed because its host ran out of memory; set spec.resources.requests.memory to what a node needs, so that it is scheduled on a host with enough"
             ),
-            _ => self.about_volumes(f),
+            _ => self.fmt_volume_reason(f),
         }
     }
 }
 
 impl Reason {
     /// Formats the reasons that concern volumes and their contents.
-    fn about_volumes(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt_volume_reason(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::ForeignData { pod, cluster } => write!(
                 f,
                 "the volume of {pod} contains data of another cluster ({cluster}), which was left unchanged; use that data under its original cluster name, and give {pod} another volume"
             ),
-            Self::VolumeDamaged { pod, why, needs, incarnation } => {
+            Self::VolumeDamaged { pod, why, precondition, incarnation } => {
                 write!(f, "the data of {pod} is corrupt, so it is not serving: {why}; ")?;
-                match needs {
-                    Some(needs) => write!(f, "it will be rebuilt from the other replicas once {needs}")?,
+                match precondition {
+                    Some(precondition) => {
+                        write!(f, "it will be rebuilt from the other replicas once {precondition}")?
+                    }
                     None => write!(f, "restore its volume")?,
                 }
-                give_up(f, incarnation.as_slice())
+                write_abandon_hint(f, incarnation.as_slice())
             }
             Self::NodeUnable { pod, why } => write!(
                 f,
@@ -110,7 +112,7 @@ impl Reason {
             Self::VolumesSwapped { namespace, pod, member } if pod == member => write!(
                 f,
                 "{pod} is running on an abandoned volume, whose data is being rebuilt for a new one; switch it to a new volume with kubectl delete{} pvc/data-{pod} pod/{pod}",
-                within(namespace)
+                namespace_flag(namespace)
             ),
             Self::VolumesSwapped { pod, member, .. } => {
                 write!(f, "{pod} is running on the volume of {member}; give each pod its own volume")
@@ -120,9 +122,9 @@ impl Reason {
                 "PVC {volume} may contain data of this cluster, or of an earlier one with the same name, and no pod reports on it; set spec.replicas to {replicas} or more so that a node checks it"
             ),
             Self::VolumeDeleting { volume } => write!(f, "PVC {volume} is being deleted"),
-            Self::DiskTooSmall { pod, needed, room } => write!(
+            Self::DiskTooSmall { pod, needed_bytes, available_bytes } => write!(
                 f,
-                "{pod} would receive {needed} bytes but has space for {room}; raise spec.storage.size or spec.replicas, or lower spec.replicationFactor"
+                "{pod} would receive {needed_bytes} bytes but has space for {available_bytes}; raise spec.storage.size or spec.replicas, or lower spec.replicationFactor"
             ),
             Self::VolumeStranded { pod, volume, why, seconds_left } => {
                 write!(
@@ -134,15 +136,15 @@ impl Reason {
                 f,
                 "the disk of {pod} is full, so it serves only reads and deletions; add nodes, delete keys or raise spec.storage.size"
             ),
-            Self::VolumeGrowing { volume, has, wanted, why } => {
-                write!(f, "PVC {volume} is waiting to expand from {has} to {wanted}: {why}")
+            Self::VolumeGrowing { volume, size, desired_size, why } => {
+                write!(f, "PVC {volume} is waiting to expand from {size} to {desired_size}: {why}")
             }
-            _ => self.about_losses(f),
+            _ => self.fmt_loss_reason(f),
         }
     }
 
     /// Formats the reasons that concern actual or possible data loss.
-    fn about_losses(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt_loss_reason(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::VolumesMissing { members, incarnations, partitions } => {
                 write!(
@@ -150,10 +152,10 @@ impl Reason {
                     "the volumes contain the data of an earlier cluster with this name, but those of {} are missing, and {partitions} partitions may lack writes without them; restore these volumes",
                     members.join(", ")
                 )?;
-                give_up(f, incarnations)
+                write_abandon_hint(f, incarnations)
             }
             Self::DataLost { cluster, namespace, loss: Loss { partitions, members, incarnations }, backup } => {
-                let within = within(namespace);
+                let namespace_flag = namespace_flag(namespace);
                 write!(
                     f,
                     "all complete replicas of {partitions} partitions were lost with the volumes of {}, and clients see only the data written since; ",
@@ -162,7 +164,7 @@ impl Reason {
                 match backup.as_deref() {
                     Some(LastBackup { name, at, keys }) => write!(
                         f,
-                        "restore the missing keys from the last backup before the loss, {name} of {at} with {keys} keys, with kubectl annulus restore {cluster} --from {name} --only-missing{within}, then"
+                        "restore the missing keys from the last backup before the loss, {name} of {at} with {keys} keys, with kubectl annulus restore {cluster} --from {name} --only-missing{namespace_flag}, then"
                     )?,
                     None => {
                         write!(f, "no backup from before the loss is known; restore one if you have it, then")?
@@ -171,55 +173,55 @@ impl Reason {
                 let incarnations: Vec<String> = incarnations.iter().map(Uuid::to_string).collect();
                 write!(
                     f,
-                    " confirm the loss with kubectl annulus confirm-loss {cluster}{within}, or annotate this resource with {GIVE_UP}={}",
+                    " confirm the loss with kubectl annulus confirm-loss {cluster}{namespace_flag}, or annotate this resource with {GIVE_UP_ANNOTATION}={}",
                     incarnations.join(",")
                 )
             }
             Self::VolumesReleased { namespace, pods, volumes, partitions, incarnations } => {
-                let taken: Vec<String> = pods.iter().map(|pod| format!("pvc/data-{pod} pod/{pod}")).collect();
+                let objects: Vec<String> = pods.iter().map(|pod| format!("pvc/data-{pod} pod/{pod}")).collect();
                 write!(
                     f,
                     "the PVCs of {} were deleted, and {partitions} partitions may lack writes without their released PersistentVolumes; rebind these with {} && kubectl delete{} {}",
                     pods.join(", "),
-                    put_back(volumes),
-                    within(namespace),
-                    taken.join(" ")
+                    rebind_command(volumes),
+                    namespace_flag(namespace),
+                    objects.join(" ")
                 )?;
-                give_up(f, incarnations)
+                write_abandon_hint(f, incarnations)
             }
-            Self::ClaimDeleted { volume, pod, needs, incarnation } => {
+            Self::ClaimDeleted { volume, pod, precondition, incarnation } => {
                 write!(
                     f,
-                    "PVC {volume} was deleted, and its data will be lost when {pod} stops; do not restart {pod}: it moves to a new volume automatically once {needs}"
+                    "PVC {volume} was deleted, and its data will be lost when {pod} stops; do not restart {pod}: it moves to a new volume automatically once {precondition}"
                 )?;
-                give_up(f, incarnation.as_slice())
+                write_abandon_hint(f, incarnation.as_slice())
             }
             Self::LastCopy { pod, partitions, incarnation } => {
                 write!(
                     f,
                     "the volume of {pod} is unreachable and may contain the last copy of {partitions} partitions; bring back the volume, or another node that stores them"
                 )?;
-                give_up(f, &[*incarnation])
+                write_abandon_hint(f, &[*incarnation])
             }
-            _ => self.about_restores(f),
+            _ => self.fmt_restore_reason(f),
         }
     }
 
     /// Formats the reasons that concern restores and standby clusters.
-    fn about_restores(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt_restore_reason(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::RestoreFailed { from, why, job, clients_wait, has_followed } => {
-                let (waits, end) = match clients_wait {
+                let (prefix, suffix) = match clients_wait {
                     true => ("Clients are blocked; correct", " to accept them with the cluster's current data"),
                     false => ("Correct", ""),
                 };
                 let why = why.trim_end_matches('.');
                 write!(
                     f,
-                    "{from} was not restored: {why}. {waits} spec.restore, or correct its Secret and then delete job/{job}"
+                    "{from} was not restored: {why}. {prefix} spec.restore, or correct its Secret and then delete job/{job}"
                 )?;
                 // A former standby may contain parts of two backups, so removing `spec.restore` is not suggested.
-                if *has_followed { Ok(()) } else { write!(f, ", or remove spec.restore{end}") }
+                if *has_followed { Ok(()) } else { write!(f, ", or remove spec.restore{suffix}") }
             }
             Self::Restoring { from, progress } => {
                 write!(f, "clients are blocked until {from} is restored: {progress}")
@@ -237,19 +239,19 @@ impl Reason {
 }
 
 /// Returns the `--namespace` flag, so that a suggested command works regardless of the user's current namespace.
-fn within(namespace: &str) -> String {
+fn namespace_flag(namespace: &str) -> String {
     if namespace.is_empty() { String::new() } else { format!(" --namespace {namespace}") }
 }
 
 /// Appends the instructions for abandoning the data of these incarnations.
-fn give_up(f: &mut fmt::Formatter<'_>, incarnations: &[Uuid]) -> fmt::Result {
+fn write_abandon_hint(f: &mut fmt::Formatter<'_>, incarnations: &[Uuid]) -> fmt::Result {
     if incarnations.is_empty() {
         return Ok(());
     }
     let incarnations: Vec<String> = incarnations.iter().map(Uuid::to_string).collect();
     write!(
         f,
-        ". To accept the loss of data that has no other replica, annotate this resource with {GIVE_UP}={}",
+        ". To accept the loss of data that has no other replica, annotate this resource with {GIVE_UP_ANNOTATION}={}",
         incarnations.join(",")
     )
 }

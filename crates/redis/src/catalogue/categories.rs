@@ -53,7 +53,7 @@ const WRITE: &str = "function|delete function|flush function|load function|resto
 /// Returns the name of a command, with its subcommand, if it belongs in the audit log: it changes node-wide state, closes
 /// connections, deletes everything, or reveals information about users. Commands that monitoring polls every few seconds are not
 /// logged.
-pub(crate) fn audited(spec: &Spec, arguments: &[Bytes]) -> Option<String> {
+pub(crate) fn audit_name(spec: &Spec, arguments: &[Bytes]) -> Option<String> {
     let audited: &[&str] = match spec.id {
         Id::Flushall | Id::Flushdb | Id::Monitor => return Some(spec.name.to_owned()),
         Id::Acl => &["dryrun", "getuser", "list", "users"],
@@ -82,31 +82,31 @@ pub(crate) fn may_write(spec: &Spec, arguments: &[Bytes]) -> bool {
 /// Returns the categories of a command, or of one of its subcommands.
 pub(crate) fn categories(spec: &Spec, subcommand: Option<&str>) -> Vec<&'static str> {
     let name = subcommand.map_or_else(|| spec.name.to_owned(), |subcommand| format!("{}|{subcommand}", spec.name));
-    let within = |list: &str| list.split_whitespace().any(|of| of == name);
-    let is_family = subcommands::all(spec.name).next().is_some();
+    let is_listed_in = |list: &str| list.split_whitespace().any(|entry| entry == name);
+    let is_container = subcommands::all(spec.name).next().is_some();
     let access = match spec.access {
-        _ if is_family && within(READ) => Some("read"),
-        _ if is_family && within(WRITE) => Some("write"),
+        _ if is_container && is_listed_in(READ) => Some("read"),
+        _ if is_container && is_listed_in(WRITE) => Some("write"),
         Access::None => None,
-        _ if is_family || matches!(spec.group, "pubsub" | "scripting" | "transactions") => None,
+        _ if is_container || matches!(spec.group, "pubsub" | "scripting" | "transactions") => None,
         Access::All if spec.is_flush() => Some("write"),
         Access::Read | Access::All => Some("read"),
         Access::Write => Some("write"),
     };
     // As in Redis, a container command without a subcommand is not in the category of its command group.
-    let nowhere = (is_family && subcommand.is_none() && spec.name != "command") || name == "pubsub|help";
-    let sorts = matches!(spec.id, Id::Sort | Id::SortRo);
-    let chapter = if nowhere || sorts { None } else { chapter(spec) };
-    let sorted = if sorts { &["set", "sortedset", "list"][..] } else { &[] };
+    let has_no_group = (is_container && subcommand.is_none() && spec.name != "command") || name == "pubsub|help";
+    let is_sort = matches!(spec.id, Id::Sort | Id::SortRo);
+    let group = if has_no_group || is_sort { None } else { group_category(spec) };
+    let sort_types = if is_sort { &["set", "sortedset", "list"][..] } else { &[] };
     let speed = if spec.fast { "fast" } else { "slow" };
-    let admin = within(ADMIN);
-    let dangerous = admin || within(DANGEROUS);
-    let powers = [(spec.waits(), "blocking"), (admin, "admin"), (dangerous, "dangerous")];
-    let powers = powers.into_iter().filter_map(|(holds, power)| holds.then_some(power));
-    access.into_iter().chain(chapter).chain(sorted.iter().copied()).chain([speed]).chain(powers).collect()
+    let admin = is_listed_in(ADMIN);
+    let dangerous = admin || is_listed_in(DANGEROUS);
+    let flags = [(spec.is_blocking(), "blocking"), (admin, "admin"), (dangerous, "dangerous")];
+    let flags = flags.into_iter().filter_map(|(applies, flag)| applies.then_some(flag));
+    access.into_iter().chain(group).chain(sort_types.iter().copied()).chain([speed]).chain(flags).collect()
 }
 
-fn chapter(spec: &Spec) -> Option<&'static str> {
+fn group_category(spec: &Spec) -> Option<&'static str> {
     match (spec.name, spec.group) {
         ("asking" | "command" | "readonly" | "readwrite" | "wait" | "waitaof", _) | (_, "connection") => {
             Some("connection")

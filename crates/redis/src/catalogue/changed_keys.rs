@@ -17,26 +17,26 @@ pub enum ChangedKeys {
 
 /// Unsupported commands that change at most the key in their first argument. Module commands are treated the same way: those that
 /// change several keys operate on data types that Annulus cannot store.
-const OF_ONE_KEY: &str = "expiremember expirememberat pexpirememberat vadd vrem vsetattr xcfgset";
+const SINGLE_KEY_COMMANDS: &str = "expiremember expirememberat pexpirememberat vadd vrem vsetattr xcfgset";
 /// Unsupported commands that change no key.
-const OF_NO_KEY: &str = "replconf";
+const KEYLESS_COMMANDS: &str = "replconf";
 
 /// Returns the keys that a command may have changed. An unknown command may have changed any key.
 #[must_use]
 pub fn changed_keys(arguments: &[Bytes]) -> ChangedKeys {
     let Some(name) = arguments.first() else { return ChangedKeys::Keys(Vec::new()) };
-    let Some(spec) = Spec::find(name) else { return of_others(name, arguments) };
-    let number = |place: usize| {
-        arguments.get(place).and_then(|word| integer(word)).and_then(|number| u64::try_from(number).ok())
+    let Some(spec) = Spec::find(name) else { return changed_by_unsupported(name, arguments) };
+    let number = |index: usize| {
+        arguments.get(index).and_then(|word| integer(word)).and_then(|number| u64::try_from(number).ok())
     };
     let keys = || spec.keys_of(arguments).map(|key| (None, key.clone())).collect::<Vec<_>>();
     match spec.id {
-        _ if !spec.accepts(arguments.len()) || spec.is_flush() => ChangedKeys::All,
+        _ if !spec.accepts_arity(arguments.len()) || spec.is_flush() => ChangedKeys::All,
         Id::Select => number(1).map_or(ChangedKeys::All, ChangedKeys::Database),
         Id::Move => ChangedKeys::Keys(vec![(None, arguments[1].clone()), (number(2), arguments[1].clone())]),
         Id::Copy => {
             let option = arguments.iter().skip(3).position(|word| word.eq_ignore_ascii_case(b"db"));
-            ChangedKeys::Keys(vec![(option.and_then(|place| number(place + 4)), arguments[2].clone())])
+            ChangedKeys::Keys(vec![(option.and_then(|index| number(index + 4)), arguments[2].clone())])
         }
         // A script need not declare all of its keys. By default, servers replicate its effects instead of the script.
         Id::Eval | Id::Evalsha | Id::Fcall => ChangedKeys::All,
@@ -45,12 +45,14 @@ pub fn changed_keys(arguments: &[Bytes]) -> ChangedKeys {
     }
 }
 
-fn of_others(name: &[u8], arguments: &[Bytes]) -> ChangedKeys {
+fn changed_by_unsupported(name: &[u8], arguments: &[Bytes]) -> ChangedKeys {
     let name = String::from_utf8_lossy(name).to_ascii_lowercase();
-    let is_of = |names: &str| names.split(' ').any(|known| known == name);
+    let is_listed_in = |names: &str| names.split(' ').any(|known| known == name);
     match arguments.get(1) {
-        _ if is_of(OF_NO_KEY) => ChangedKeys::Keys(Vec::new()),
-        Some(key) if name.contains('.') || is_of(OF_ONE_KEY) => ChangedKeys::Keys(vec![(None, key.clone())]),
+        _ if is_listed_in(KEYLESS_COMMANDS) => ChangedKeys::Keys(Vec::new()),
+        Some(key) if name.contains('.') || is_listed_in(SINGLE_KEY_COMMANDS) => {
+            ChangedKeys::Keys(vec![(None, key.clone())])
+        }
         _ => ChangedKeys::All,
     }
 }
@@ -60,7 +62,7 @@ mod tests {
     use super::*;
 
     /// Formats the changed keys, each prefixed with its database number if it has one.
-    fn told(line: &str) -> String {
+    fn describe(line: &str) -> String {
         let arguments: Vec<Bytes> = line.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
         let key = |(database, key): (Option<u64>, Bytes)| {
             let key = String::from_utf8_lossy(&key).into_owned();
@@ -99,7 +101,7 @@ mod tests {
             ("SCRIPT LOAD x", ""),
             ("GET a", ""),
         ] {
-            assert_eq!(told(line), expected, "{line}");
+            assert_eq!(describe(line), expected, "{line}");
         }
     }
 
@@ -108,7 +110,7 @@ mod tests {
         for line in
             ["FLUSHALL", "flushdb async", "SWAPDB 0 1", "EVAL x 1 a", "FROBNICATE a", "SELECT x", "SET", "ANNULUS"]
         {
-            assert_eq!(told(line), "all", "{line}");
+            assert_eq!(describe(line), "all", "{line}");
         }
     }
 }

@@ -10,30 +10,30 @@ use std::collections::HashSet;
 
 /// Events that remove elements. If such a command empties its key, its event is published before `del`. Any other command that
 /// deletes its key would have overwritten it, and publishes only `del`.
-const TAKES: &str =
+const REMOVAL_EVENTS: &str =
     "lpop rpop lrem ltrim srem spop hdel zrem zremrangebyscore zremrangebyrank zremrangebylex zpopmin zpopmax";
 /// Events that already imply that the key is gone, so no `del` follows them.
-const ENDS: &str = "del rename_from move_from";
+const DELETION_EVENTS: &str = "del rename_from move_from";
 
 /// Returns the keyspace events of an executed command, in the same order as Redis. Excludes the events that only the command's
-/// handler can detect, which it [publishes itself](crate::store::KeyValue::tell).
+/// handler can detect, which it [publishes itself](crate::store::KeyValue::publish_keyspace_events).
 ///
-/// `left` takes a stored key and returns whether it exists after the command. It returns `None` if the command did not write the
-/// key, which then has no event.
+/// `exists_after` takes a stored key and returns whether it exists after the command. It returns `None` if the command did not
+/// write the key, which then has no event.
 pub(crate) fn events(
     database: Database,
     spec: &Spec,
     arguments: &[Bytes],
-    left: &dyn Fn(&Bytes) -> Option<bool>,
+    exists_after: &dyn Fn(&Bytes) -> Option<bool>,
 ) -> Vec<KeyEvent> {
-    let also = if sets_expiry(spec.id, arguments) { Some("expire") } else { None };
+    let expiry_event = if sets_expiry(spec.id, arguments) { Some("expire") } else { None };
     let mut events = Vec::new();
-    for (key, name) in done(database, spec, arguments) {
-        let Some(is_there) = left(&key) else { continue };
-        let names = match is_there {
-            true => [Some(name), also],
-            false if is_among(ENDS, name) => [Some(name), None],
-            false => [Some(name).filter(|name| is_among(TAKES, name)), Some("del")],
+    for (key, name) in candidate_events(database, spec, arguments) {
+        let Some(exists) = exists_after(&key) else { continue };
+        let names = match exists {
+            true => [Some(name), expiry_event],
+            false if is_among(DELETION_EVENTS, name) => [Some(name), None],
+            false => [Some(name).filter(|name| is_among(REMOVAL_EVENTS, name)), Some("del")],
         };
         events.extend(names.into_iter().flatten().map(|name| KeyEvent::new(key.clone(), name)));
     }
@@ -45,29 +45,29 @@ fn is_among(names: &str, name: &str) -> bool {
 }
 
 /// Returns the stored keys that the command may write, each with the name of its event.
-fn done(database: Database, spec: &Spec, arguments: &[Bytes]) -> Vec<(Bytes, &'static str)> {
-    let both = |names: [(usize, &'static str); 2]| {
-        names.map(|(place, name)| (database.stored(&arguments[place]), name)).to_vec()
+fn candidate_events(database: Database, spec: &Spec, arguments: &[Bytes]) -> Vec<(Bytes, &'static str)> {
+    let two_events = |names: [(usize, &'static str); 2]| {
+        names.map(|(index, name)| (database.stored(&arguments[index]), name)).to_vec()
     };
-    let is = |place: usize, word: &[u8]| arguments[place].eq_ignore_ascii_case(word);
+    let argument_is = |index: usize, word: &[u8]| arguments[index].eq_ignore_ascii_case(word);
     match spec.id {
-        Id::Rename | Id::Renamenx => both([(1, "rename_from"), (2, "rename_to")]),
-        Id::Smove => both([(1, "srem"), (2, "sadd")]),
-        Id::Rpoplpush | Id::Brpoplpush => both([(2, "lpush"), (1, "rpop")]),
-        Id::Lmove | Id::Blmove => both([
-            (2, if is(4, b"left") { "lpush" } else { "rpush" }),
-            (1, if is(3, b"left") { "lpop" } else { "rpop" }),
+        Id::Rename | Id::Renamenx => two_events([(1, "rename_from"), (2, "rename_to")]),
+        Id::Smove => two_events([(1, "srem"), (2, "sadd")]),
+        Id::Rpoplpush | Id::Brpoplpush => two_events([(2, "lpush"), (1, "rpop")]),
+        Id::Lmove | Id::Blmove => two_events([
+            (2, if argument_is(4, b"left") { "lpush" } else { "rpush" }),
+            (1, if argument_is(3, b"left") { "lpop" } else { "rpop" }),
         ]),
         Id::Move | Id::Copy => {
             let ChangedKeys::Keys(keys) = changed_keys(arguments) else { return Vec::new() };
             let stored = |(number, key): (Option<u64>, Bytes)| {
-                number.map_or(Some(database), Database::numbered).unwrap_or(database).stored(&key)
+                number.map_or(Some(database), Database::from_number).unwrap_or(database).stored(&key)
             };
             let names = if spec.id == Id::Copy { &["copy_to"][..] } else { &["move_from", "move_to"] };
             keys.into_iter().map(stored).zip(names.iter().copied()).collect()
         }
         _ => {
-            let name = name_of(spec, arguments);
+            let name = event_name(spec, arguments);
             if class_of(name).is_none() {
                 return Vec::new();
             }
@@ -80,15 +80,17 @@ fn done(database: Database, spec: &Spec, arguments: &[Bytes]) -> Vec<(Bytes, &'s
 }
 
 /// Returns the event name of a command. For most commands it is the command's name, which is not always a valid event.
-fn name_of(spec: &Spec, arguments: &[Bytes]) -> &'static str {
+fn event_name(spec: &Spec, arguments: &[Bytes]) -> &'static str {
     // In LMPOP and similar commands, the end to pop from follows the keys.
-    let takes_from = |count_at: usize, word: &[u8]| {
-        let count =
-            arguments.get(count_at).and_then(|count| integer(count)).and_then(|count| usize::try_from(count).ok());
-        let end = count.and_then(|count| arguments.get(count.checked_add(count_at + 1)?));
+    let pops_from = |count_index: usize, word: &[u8]| {
+        let count = arguments
+            .get(count_index)
+            .and_then(|count| integer(count))
+            .and_then(|count| usize::try_from(count).ok());
+        let end = count.and_then(|count| arguments.get(count.checked_add(count_index + 1)?));
         end.is_some_and(|end| end.eq_ignore_ascii_case(word))
     };
-    let has = |word: &[u8]| arguments.iter().skip(2).any(|option| option.eq_ignore_ascii_case(word));
+    let has_option = |word: &[u8]| arguments.iter().skip(2).any(|option| option.eq_ignore_ascii_case(word));
     match spec.id {
         Id::Setnx | Id::Setex | Id::Psetex | Id::Getset | Id::Mset | Id::Msetex | Id::Msetnx | Id::Bitop => "set",
         Id::Bitfield => "setbit",
@@ -96,7 +98,7 @@ fn name_of(spec: &Spec, arguments: &[Bytes]) -> &'static str {
         Id::Pfmerge => "pfadd",
         Id::Unlink | Id::Getdel | Id::Delex | Id::Delifeq => "del",
         Id::Pexpire | Id::Expireat | Id::Pexpireat => "expire",
-        Id::Getex if has(b"persist") => "persist",
+        Id::Getex if has_option(b"persist") => "persist",
         Id::Getex => "expire",
         Id::RestoreAsking => "restore",
         Id::Sort => "sortstore",
@@ -104,12 +106,12 @@ fn name_of(spec: &Spec, arguments: &[Bytes]) -> &'static str {
         Id::Rpushx => "rpush",
         Id::Blpop => "lpop",
         Id::Brpop => "rpop",
-        Id::Lmpop if takes_from(1, b"left") => "lpop",
-        Id::Blmpop if takes_from(2, b"left") => "lpop",
+        Id::Lmpop if pops_from(1, b"left") => "lpop",
+        Id::Blmpop if pops_from(2, b"left") => "lpop",
         Id::Lmpop | Id::Blmpop => "rpop",
         Id::Hmset | Id::Hsetnx | Id::Hsetex => "hset",
         Id::Hgetdel => "hdel",
-        Id::Hgetex if has(b"persist") => "hpersist",
+        Id::Hgetex if has_option(b"persist") => "hpersist",
         Id::Hpexpire | Id::Hexpireat | Id::Hpexpireat | Id::Hgetex => "hexpire",
         // The options end at the first score, because a score is never an option name.
         Id::Zadd if arguments[2..].iter().take_while(|word| is_zadd_option(word)).any(|word| is_incr(word)) => {
@@ -119,8 +121,8 @@ fn name_of(spec: &Spec, arguments: &[Bytes]) -> &'static str {
         Id::Geoadd => "zadd",
         Id::Bzpopmin => "zpopmin",
         Id::Bzpopmax => "zpopmax",
-        Id::Zmpop if takes_from(1, b"min") => "zpopmin",
-        Id::Bzmpop if takes_from(2, b"min") => "zpopmin",
+        Id::Zmpop if pops_from(1, b"min") => "zpopmin",
+        Id::Bzmpop if pops_from(2, b"min") => "zpopmin",
         Id::Zmpop | Id::Bzmpop => "zpopmax",
         Id::Georadius | Id::Georadiusbymember => "georadiusstore",
         Id::Xdelex | Id::Xackdel => "xdel",
@@ -148,17 +150,17 @@ fn sets_expiry(id: Id, arguments: &[Bytes]) -> bool {
         }
         _ => return false,
     };
-    options.iter().any(is_time)
+    options.iter().any(is_expiry_option)
 }
 
-fn is_time(option: &Bytes) -> bool {
+fn is_expiry_option(option: &Bytes) -> bool {
     [&b"ex"[..], b"px", b"exat", b"pxat"].iter().any(|time| option.eq_ignore_ascii_case(time))
 }
 
 /// Whether the command is a plain write: it overwrites or deletes each of its keys regardless of the current value.
 pub(crate) fn is_plain_write(id: Id, arguments: &[Bytes]) -> bool {
     match id {
-        Id::Set => arguments.len() == 3 || (arguments.len() == 5 && is_time(&arguments[3])),
+        Id::Set => arguments.len() == 3 || (arguments.len() == 5 && is_expiry_option(&arguments[3])),
         Id::Setex | Id::Psetex | Id::Mset | Id::Msetex | Id::Del | Id::Unlink => true,
         _ => false,
     }
@@ -168,9 +170,9 @@ pub(crate) fn is_plain_write(id: Id, arguments: &[Bytes]) -> bool {
 mod tests {
     use super::*;
 
-    fn told(line: &str, left: &dyn Fn(&Bytes) -> Option<bool>) -> String {
+    fn describe(line: &str, exists_after: &dyn Fn(&Bytes) -> Option<bool>) -> String {
         let arguments: Vec<Bytes> = line.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
-        let events = events(Database::default(), Spec::find(&arguments[0]).unwrap(), &arguments, left);
+        let events = events(Database::default(), Spec::find(&arguments[0]).unwrap(), &arguments, exists_after);
         let text = |event: KeyEvent| format!("{} {}", event.name, String::from_utf8_lossy(&event.key));
         events.into_iter().map(text).collect::<Vec<_>>().join(", ")
     }
@@ -187,10 +189,10 @@ mod tests {
             ("XDELEX x KEEPREF IDS 1 1-1", "xdel x"),
             ("XACK x g 1-1", ""),
         ] {
-            assert_eq!(told(line, &|_| Some(true)), expected, "{line}");
+            assert_eq!(describe(line, &|_| Some(true)), expected, "{line}");
         }
-        assert_eq!(told("HGETDEL h FIELDS 1 f", &|_| Some(false)), "hdel h, del h");
-        assert_eq!(told("DELIFEQ a 1", &|_| Some(false)), "del a");
-        assert_eq!(told("SADD s a", &|_| None), "");
+        assert_eq!(describe("HGETDEL h FIELDS 1 f", &|_| Some(false)), "hdel h, del h");
+        assert_eq!(describe("DELIFEQ a 1", &|_| Some(false)), "del a");
+        assert_eq!(describe("SADD s a", &|_| None), "");
     }
 }

@@ -1,7 +1,7 @@
 //! The HELP subcommand of container commands.
 
-use super::subcommands::served;
-use crate::protocol::error::{CommandError, shown};
+use super::subcommands::supported;
+use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::reply::Reply;
 use bytes::Bytes;
 
@@ -141,9 +141,9 @@ pub(crate) fn or_unknown(command: &'static str, arguments: &[Bytes]) -> Result<R
             let lines = lines.iter().copied().chain(last).map(Reply::Word);
             Ok(Reply::Array(std::iter::once(first).chain(lines).collect()))
         }
-        (_, [_, word, ..]) if served(&lower).any(|known| known.as_bytes().eq_ignore_ascii_case(word)) => {
+        (_, [_, word, ..]) if supported(&lower).any(|known| known.as_bytes().eq_ignore_ascii_case(word)) => {
             Err(CommandError::subcommand_arity(&lower, word))
         }
-        _ => Err(CommandError::UnknownSubcommand { subcommand: shown(arguments.get(1)), command }),
+        _ => Err(CommandError::UnknownSubcommand { subcommand: excerpt(arguments.get(1)), command }),
     }
 }

@@ -4,22 +4,22 @@ use crate::protocol::parse::integer;
 use bytes::Bytes;
 
 /// The access flags of a key, as reported by COMMAND GETKEYSANDFLAGS.
-pub(crate) type Flags = &'static [&'static str];
+pub(crate) type KeyFlags = &'static [&'static str];
 
-pub(super) const EXISTS: Flags = &["RO"];
-pub(super) const ACCESS: Flags = &["RO", "access"];
-pub(super) const OVERWRITE: Flags = &["OW", "update"];
-pub(super) const CREATE: Flags = &["OW", "insert"];
-pub(super) const REMOVE: Flags = &["RM", "delete"];
-pub(super) const INSERT: Flags = &["RW", "insert"];
-pub(super) const UPDATE: Flags = &["RW", "update"];
-pub(super) const DELETE: Flags = &["RW", "delete"];
-pub(super) const TAKE: Flags = &["RW", "access", "delete"];
-pub(super) const CHANGE: Flags = &["RW", "access", "update"];
+pub(super) const EXISTS: KeyFlags = &["RO"];
+pub(super) const ACCESS: KeyFlags = &["RO", "access"];
+pub(super) const OVERWRITE: KeyFlags = &["OW", "update"];
+pub(super) const CREATE: KeyFlags = &["OW", "insert"];
+pub(super) const REMOVE: KeyFlags = &["RM", "delete"];
+pub(super) const INSERT: KeyFlags = &["RW", "insert"];
+pub(super) const UPDATE: KeyFlags = &["RW", "update"];
+pub(super) const DELETE: KeyFlags = &["RW", "delete"];
+pub(super) const TAKE: KeyFlags = &["RW", "access", "delete"];
+pub(super) const CHANGE: KeyFlags = &["RW", "access", "update"];
 
 /// A key specification: a group of key arguments with the same access flags.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Keys {
+pub(crate) struct KeySpec {
     /// Index of the first key or, for [`Extent::Streams`], the index at which the search for STREAMS starts.
     pub(crate) first: usize,
     /// Which of the following arguments are also keys.
@@ -27,7 +27,7 @@ pub(crate) struct Keys {
     /// Distance between consecutive keys.
     pub(crate) step: usize,
     /// How the command accesses these keys.
-    pub(crate) flags: Flags,
+    pub(crate) flags: KeyFlags,
 }
 
 /// Which arguments a key specification covers.
@@ -47,31 +47,31 @@ pub(crate) enum Extent {
     Option(fn(&[Bytes]) -> Option<&Bytes>),
 }
 
-pub(super) const fn at(first: usize, flags: Flags) -> Keys {
-    Keys { first, extent: Extent::One, step: 1, flags }
+pub(super) const fn at(first: usize, flags: KeyFlags) -> KeySpec {
+    KeySpec { first, extent: Extent::One, step: 1, flags }
 }
 
-pub(super) const fn all(first: usize, flags: Flags) -> Keys {
-    Keys { extent: Extent::All, ..at(first, flags) }
+pub(super) const fn all(first: usize, flags: KeyFlags) -> KeySpec {
+    KeySpec { extent: Extent::All, ..at(first, flags) }
 }
 
-pub(super) const fn all_but_last(first: usize, flags: Flags) -> Keys {
-    Keys { extent: Extent::AllButLast, ..at(first, flags) }
+pub(super) const fn all_but_last(first: usize, flags: KeyFlags) -> KeySpec {
+    KeySpec { extent: Extent::AllButLast, ..at(first, flags) }
 }
 
-pub(super) const fn counted(first: usize, flags: Flags) -> Keys {
-    Keys { extent: Extent::Counted, ..at(first, flags) }
+pub(super) const fn counted(first: usize, flags: KeyFlags) -> KeySpec {
+    KeySpec { extent: Extent::Counted, ..at(first, flags) }
 }
 
-pub(super) const fn streams(first: usize, flags: Flags) -> Keys {
-    Keys { extent: Extent::Streams, ..at(first, flags) }
+pub(super) const fn streams(first: usize, flags: KeyFlags) -> KeySpec {
+    KeySpec { extent: Extent::Streams, ..at(first, flags) }
 }
 
-pub(super) const fn option(find: fn(&[Bytes]) -> Option<&Bytes>, flags: Flags) -> Keys {
-    Keys { extent: Extent::Option(find), ..at(0, flags) }
+pub(super) const fn option(find: fn(&[Bytes]) -> Option<&Bytes>, flags: KeyFlags) -> KeySpec {
+    KeySpec { extent: Extent::Option(find), ..at(0, flags) }
 }
 
-impl Keys {
+impl KeySpec {
     /// Returns this specification for keys that are each followed by a value.
     pub(super) const fn with_values(self) -> Self {
         Self { step: 2, ..self }
@@ -88,7 +88,7 @@ impl Keys {
     }
 
     /// Returns the arguments that are keys according to this specification.
-    pub(crate) fn of<'a>(&self, arguments: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> + use<'a> {
+    pub(crate) fn extract<'a>(&self, arguments: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> + use<'a> {
         let rest = arguments.get(self.first..).unwrap_or_default();
         let keys = match self.extent {
             Extent::One => rest.get(..1),
@@ -110,16 +110,17 @@ impl Keys {
 }
 
 /// Returns the destination key of GEORADIUS, given by STORE or STOREDIST.
-pub(super) fn kept_places(arguments: &[Bytes]) -> Option<&Bytes> {
-    let is_name = |word: &Bytes| [&b"store"[..], b"storedist"].iter().any(|name| word.eq_ignore_ascii_case(name));
-    let (mut words, mut kept) = (arguments.get(5..)?.iter(), None);
+pub(super) fn georadius_destination(arguments: &[Bytes]) -> Option<&Bytes> {
+    let is_store_option =
+        |word: &Bytes| [&b"store"[..], b"storedist"].iter().any(|name| word.eq_ignore_ascii_case(name));
+    let (mut words, mut destination) = (arguments.get(5..)?.iter(), None);
     while let Some(word) = words.next() {
-        kept = if is_name(word) { words.next().or(kept) } else { kept };
+        destination = if is_store_option(word) { words.next().or(destination) } else { destination };
     }
-    kept
+    destination
 }
 
 /// Whether the subcommand of ANNULUS takes a key.
-pub(super) fn names_key(arguments: &[Bytes]) -> bool {
+pub(super) fn annulus_takes_key(arguments: &[Bytes]) -> bool {
     arguments.get(1).is_some_and(|word| word.eq_ignore_ascii_case(b"get") || word.eq_ignore_ascii_case(b"where"))
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 /// How a command accesses keys. This determines which commands of one connection may execute concurrently with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Access {
+pub enum Access {
     /// Touches no key.
     None,
     /// Reads its keys.
@@ -20,43 +20,44 @@ pub(crate) enum Access {
 
 /// How a command is executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Plan {
+pub enum Plan {
     /// The connection replies without accessing the store.
-    Answer,
+    Local,
     /// One call to the store for each key. The call may be a transaction, as for INCR.
     PerKey,
     /// All keys are read and written atomically, by a program that is sent to the leader of their hash slot.
     Program,
     /// The command blocks until there is data to pop or read.
-    Wait,
+    Blocking,
 }
 
 /// The static properties of a command.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Spec {
+pub struct Spec {
     /// Name in lower case.
-    pub(crate) name: &'static str,
+    pub name: &'static str,
     /// The command's identifier.
-    pub(crate) id: Id,
+    pub id: Id,
     /// Number of arguments, including the command name. -N means at least N.
     pub(crate) arity: i64,
     /// How the command accesses keys.
-    pub(crate) access: Access,
+    pub access: Access,
     /// How the command is executed by default. Its arguments may require another plan.
-    pub(crate) plan: Plan,
+    pub plan: Plan,
     /// Whether the command is in Redis's `@fast` category.
     pub(crate) fast: bool,
     /// The key specifications: which arguments are keys, and how they are accessed.
-    pub(crate) keys: &'static [Keys],
+    pub(crate) keys: &'static [KeySpec],
     /// The command's group in the Redis documentation.
-    pub(crate) group: &'static str,
+    pub group: &'static str,
     /// A one-line description.
     pub(crate) summary: &'static str,
 }
 
 impl Spec {
     /// Looks up a command by name, case-insensitively.
-    pub(crate) fn find(name: &[u8]) -> Option<&'static Self> {
+    #[must_use]
+    pub fn find(name: &[u8]) -> Option<&'static Self> {
         let mut lower = [0; 24];
         let lower = lower.get_mut(..name.len())?;
         lower.copy_from_slice(name);
@@ -71,45 +72,47 @@ impl Spec {
     }
 
     /// Whether this number of arguments, including the command name, satisfies the arity.
-    pub(crate) fn accepts(&self, arguments: usize) -> bool {
+    pub(crate) fn accepts_arity(&self, arguments: usize) -> bool {
         let arguments = i64::try_from(arguments).unwrap_or(i64::MAX);
         if self.arity < 0 { arguments >= -self.arity } else { arguments == self.arity }
     }
 
     /// Returns the arguments that are keys.
     pub(crate) fn keys_of<'a>(&self, arguments: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> + use<'a> {
-        self.accesses(arguments).map(|(key, _)| key)
+        self.keys_with_flags(arguments).map(|(key, _)| key)
     }
 
     /// Returns the arguments that are keys, each with its access flags.
-    pub(crate) fn accesses<'a>(
+    pub(crate) fn keys_with_flags<'a>(
         &self,
         arguments: &'a [Bytes],
-    ) -> impl Iterator<Item = (&'a Bytes, Flags)> + use<'a> {
-        let keys = if self.id == Id::Annulus && !names_key(arguments) { &[] } else { self.keys };
+    ) -> impl Iterator<Item = (&'a Bytes, KeyFlags)> + use<'a> {
+        let keys = if self.id == Id::Annulus && !annulus_takes_key(arguments) { &[] } else { self.keys };
         let by_arguments = flags_by_arguments(self.id, arguments);
-        keys.iter()
-            .flat_map(move |keys| keys.of(arguments).map(move |key| (key, by_arguments.unwrap_or(keys.flags))))
+        keys.iter().flat_map(move |keys| {
+            keys.extract(arguments).map(move |key| (key, by_arguments.unwrap_or(keys.flags)))
+        })
     }
 
     /// Whether this is a blocking command.
-    pub(crate) fn waits(&self) -> bool {
-        self.plan == Plan::Wait
+    #[must_use]
+    pub fn is_blocking(&self) -> bool {
+        self.plan == Plan::Blocking
     }
 
     /// Whether clients may send the command before they authenticate.
-    pub(crate) fn needs_no_user(&self) -> bool {
+    pub(crate) fn allows_unauthenticated(&self) -> bool {
         matches!(self.id, Id::Auth | Id::Hello | Id::Quit | Id::Reset)
     }
 
     /// Whether pipelined commands of this kind that are queued for the same key can be combined into one transaction.
-    pub(crate) fn joins(&self) -> bool {
-        let counts = matches!(self.id, Id::Incr | Id::Decr | Id::Incrby | Id::Decrby | Id::Append);
-        counts || (self.plan == Plan::Program && self.access == Access::Write && self.group != "scripting")
+    pub(crate) fn is_batchable(&self) -> bool {
+        let is_update = matches!(self.id, Id::Incr | Id::Decr | Id::Incrby | Id::Decrby | Id::Append);
+        is_update || (self.plan == Plan::Program && self.access == Access::Write && self.group != "scripting")
     }
 
     /// Whether the command uses hash field expiry, which the lowest data levels do not support.
-    pub(crate) fn expires_fields(&self) -> bool {
+    pub(crate) fn uses_field_expiry(&self) -> bool {
         matches!(
             self.id,
             Id::Hexpire
@@ -127,17 +130,20 @@ impl Spec {
     }
 
     /// Whether the command is FLUSHALL or FLUSHDB.
-    pub(crate) fn is_flush(&self) -> bool {
+    #[must_use]
+    pub fn is_flush(&self) -> bool {
         matches!(self.id, Id::Flushall | Id::Flushdb)
     }
 }
 
 /// Returns the access flags of a command's keys if they depend on its options or subcommand.
-fn flags_by_arguments(id: Id, arguments: &[Bytes]) -> Option<Flags> {
-    let has = |first: usize, word: &[u8]| arguments.iter().skip(first).any(|of| of.eq_ignore_ascii_case(word));
+fn flags_by_arguments(id: Id, arguments: &[Bytes]) -> Option<KeyFlags> {
+    let has_option = |first: usize, word: &[u8]| {
+        arguments.iter().skip(first).any(|argument| argument.eq_ignore_ascii_case(word))
+    };
     match id {
-        Id::Set if has(3, b"get") => Some(CHANGE),
-        Id::Bitfield if !has(2, b"set") && !has(2, b"incrby") => Some(ACCESS),
+        Id::Set if has_option(3, b"get") => Some(CHANGE),
+        Id::Bitfield if !has_option(2, b"set") && !has_option(2, b"incrby") => Some(ACCESS),
         Id::Xgroup => match arguments.get(1)?.to_ascii_lowercase().as_slice() {
             b"destroy" | b"delconsumer" => Some(DELETE),
             b"setid" => Some(UPDATE),
@@ -148,29 +154,29 @@ fn flags_by_arguments(id: Id, arguments: &[Bytes]) -> Option<Flags> {
 }
 
 /// The fields of a [`Spec`] that many commands share.
-struct Traits {
+struct Attributes {
     access: Access,
     plan: Plan,
     fast: bool,
 }
 
-const LOCAL: Traits = Traits { access: Access::None, plan: Plan::Answer, fast: true };
-const LOCAL_SLOW: Traits = Traits { access: Access::None, plan: Plan::Answer, fast: false };
-const READ: Traits = Traits { access: Access::Read, plan: Plan::PerKey, fast: true };
-const READ_SLOW: Traits = Traits { access: Access::Read, plan: Plan::PerKey, fast: false };
-const WRITE: Traits = Traits { access: Access::Write, plan: Plan::PerKey, fast: true };
-const WRITE_SLOW: Traits = Traits { access: Access::Write, plan: Plan::PerKey, fast: false };
-const ATOMIC: Traits = Traits { access: Access::Write, plan: Plan::Program, fast: true };
-const ATOMIC_SLOW: Traits = Traits { access: Access::Write, plan: Plan::Program, fast: false };
-const BLOCKING: Traits = Traits { access: Access::Write, plan: Plan::Wait, fast: false };
-const ALL_KEYS: Traits = Traits { access: Access::All, plan: Plan::PerKey, fast: false };
+const LOCAL: Attributes = Attributes { access: Access::None, plan: Plan::Local, fast: true };
+const LOCAL_SLOW: Attributes = Attributes { access: Access::None, plan: Plan::Local, fast: false };
+const READ: Attributes = Attributes { access: Access::Read, plan: Plan::PerKey, fast: true };
+const READ_SLOW: Attributes = Attributes { access: Access::Read, plan: Plan::PerKey, fast: false };
+const WRITE: Attributes = Attributes { access: Access::Write, plan: Plan::PerKey, fast: true };
+const WRITE_SLOW: Attributes = Attributes { access: Access::Write, plan: Plan::PerKey, fast: false };
+const ATOMIC: Attributes = Attributes { access: Access::Write, plan: Plan::Program, fast: true };
+const ATOMIC_SLOW: Attributes = Attributes { access: Access::Write, plan: Plan::Program, fast: false };
+const BLOCKING: Attributes = Attributes { access: Access::Write, plan: Plan::Blocking, fast: false };
+const ALL_KEYS: Attributes = Attributes { access: Access::All, plan: Plan::PerKey, fast: false };
 
-/// Passes all commands, sorted by name, to the macro `$make`. Each row has the name, arity, traits, key specifications, group and
-/// summary, followed by the handler if the command needs the store.
+/// Passes all commands, sorted by name, to the macro `$callback`. Each row has the name, arity, attributes, key specifications,
+/// group and summary, followed by the handler if the command needs the store.
 #[rustfmt::skip]
 macro_rules! for_commands {
-    ($make:ident) => {
-        $make! { (store, args)
+    ($callback:ident) => {
+        $callback! { (store, args)
     Acl("acl", -2, LOCAL_SLOW, [], "server", "Returns information about users and their permissions."),
     Annulus("annulus", -2, READ_SLOW, [at(2, ACCESS)], "server", "Provides commands that are specific to Annulus.") => annulus::get(store, &args[2]),
     Append("append", 3, WRITE, [at(1, INSERT)], "string", "Atomically appends to a string.") => strings::append(store, args),
@@ -179,7 +185,7 @@ macro_rules! for_commands {
     Bitcount("bitcount", -2, READ_SLOW, [at(1, ACCESS)], "bitmap", "Counts the bits that are set.") => bits::bitcount(store, args),
     Bitfield("bitfield", -2, ATOMIC_SLOW, [at(1, CHANGE)], "bitmap", "Atomically reads and writes integers within a string.") => bitfield::bitfield(store, args, false),
     BitfieldRo("bitfield_ro", -2, READ, [at(1, ACCESS)], "bitmap", "Reads integers within a string.") => bitfield::bitfield(store, args, true),
-    Bitop("bitop", -4, ATOMIC_SLOW, [at(2, OVERWRITE), all(3, ACCESS)], "bitmap", "Performs a bitwise operation on strings and stores the result.") => several_keys::bitop(store, args),
+    Bitop("bitop", -4, ATOMIC_SLOW, [at(2, OVERWRITE), all(3, ACCESS)], "bitmap", "Performs a bitwise operation on strings and stores the result.") => multi_key::bitop(store, args),
     Bitpos("bitpos", -3, READ_SLOW, [at(1, ACCESS)], "bitmap", "Finds the first set or clear bit.") => bits::bitpos(store, args),
     Blmove("blmove", 6, BLOCKING, [at(1, TAKE), at(2, INSERT)], "list", "Moves an element to another list. Blocks until one is available.") => lists::lmove((store, &args[1]), (store, &args[2]), Some((&args[3], &args[4]))),
     Blmpop("blmpop", -5, BLOCKING, [counted(3, TAKE)], "list", "Pops elements from the first non-empty list. Blocks until one is available.") => lists::lmpop(store, &args[1..]),
@@ -187,14 +193,14 @@ macro_rules! for_commands {
     Brpop("brpop", -3, BLOCKING, [all_but_last(1, TAKE)], "list", "Pops the last element of a list. Blocks until one is available.") => lists::bpop(store, args, End::Right),
     Brpoplpush("brpoplpush", 4, BLOCKING, [at(1, TAKE), at(2, INSERT)], "list", "Moves the last element of a list to another list. Blocks until one is available.") => lists::lmove((store, &args[1]), (store, &args[2]), None),
     Bzmpop("bzmpop", -5, BLOCKING, [counted(3, TAKE)], "sorted-set", "Pops members from the first non-empty sorted set. Blocks until one is available.") => sorted_sets::zmpop(store, &args[1..]),
-    Bzpopmax("bzpopmax", -3, Traits { access: Access::Write, plan: Plan::Wait, fast: true }, [all_but_last(1, TAKE)], "sorted-set", "Pops the member with the highest score. Blocks until one is available.") => sorted_sets::bzpop(store, args, true),
-    Bzpopmin("bzpopmin", -3, Traits { access: Access::Write, plan: Plan::Wait, fast: true }, [all_but_last(1, TAKE)], "sorted-set", "Pops the member with the lowest score. Blocks until one is available.") => sorted_sets::bzpop(store, args, false),
+    Bzpopmax("bzpopmax", -3, Attributes { access: Access::Write, plan: Plan::Blocking, fast: true }, [all_but_last(1, TAKE)], "sorted-set", "Pops the member with the highest score. Blocks until one is available.") => sorted_sets::bzpop(store, args, true),
+    Bzpopmin("bzpopmin", -3, Attributes { access: Access::Write, plan: Plan::Blocking, fast: true }, [all_but_last(1, TAKE)], "sorted-set", "Pops the member with the lowest score. Blocks until one is available.") => sorted_sets::bzpop(store, args, false),
     Client("client", -2, LOCAL_SLOW, [], "connection", "Inspects and manages client connections."),
-    Cluster("cluster", -2, LOCAL_SLOW, [], "cluster", "Describes the ring in Redis Cluster format.") => slot_keys::answer(store, args),
+    Cluster("cluster", -2, LOCAL_SLOW, [], "cluster", "Describes the ring in Redis Cluster format.") => slot_keys::execute(store, args),
     Command("command", -1, LOCAL_SLOW, [], "server", "Describes the commands."),
     Config("config", -2, LOCAL_SLOW, [], "server", "Returns settings, and changes those for SLOWLOG and keyspace notifications."),
-    Copy("copy", -3, ATOMIC_SLOW, [at(1, ACCESS), at(2, OVERWRITE)], "generic", "Copies a key.") => several_keys::copy(store, args),
-    Dbsize("dbsize", 1, Traits { access: Access::All, plan: Plan::PerKey, fast: true }, [], "server", "Counts the keys of the cluster.") => keys::dbsize(store),
+    Copy("copy", -3, ATOMIC_SLOW, [at(1, ACCESS), at(2, OVERWRITE)], "generic", "Copies a key.") => multi_key::copy(store, args),
+    Dbsize("dbsize", 1, Attributes { access: Access::All, plan: Plan::PerKey, fast: true }, [], "server", "Counts the keys of the cluster.") => keys::dbsize(store),
     Decr("decr", 2, WRITE, [at(1, CHANGE)], "string", "Decrements a counter by one.") => numbers::increment(store, &args[1], -1),
     Decrby("decrby", 3, WRITE, [at(1, CHANGE)], "string", "Decrements a counter by a number.") => numbers::decrby(store, args),
     Del("del", -2, WRITE_SLOW, [all(1, REMOVE)], "generic", "Deletes keys, each independently.") => keys::delete(store, &args[1..]),
@@ -205,16 +211,16 @@ macro_rules! for_commands {
     Dump("dump", 2, READ_SLOW, [at(1, ACCESS)], "generic", "Returns a key's value in the Redis serialization format.") => dump::dump(store, &args[1]),
     Echo("echo", 2, LOCAL, [], "connection", "Returns its argument."),
     Eval("eval", -3, ATOMIC_SLOW, [counted(3, CHANGE)], "scripting", "Atomically runs a script on its keys."),
-    EvalRo("eval_ro", -3, Traits { access: Access::Read, plan: Plan::Program, fast: false }, [counted(3, ACCESS)], "scripting", "Runs a read-only script."),
+    EvalRo("eval_ro", -3, Attributes { access: Access::Read, plan: Plan::Program, fast: false }, [counted(3, ACCESS)], "scripting", "Runs a read-only script."),
     Evalsha("evalsha", -3, ATOMIC_SLOW, [counted(3, CHANGE)], "scripting", "Runs a cached script by its SHA-1 digest."),
-    EvalshaRo("evalsha_ro", -3, Traits { access: Access::Read, plan: Plan::Program, fast: false }, [counted(3, ACCESS)], "scripting", "Runs a cached read-only script by its SHA-1 digest."),
+    EvalshaRo("evalsha_ro", -3, Attributes { access: Access::Read, plan: Plan::Program, fast: false }, [counted(3, ACCESS)], "scripting", "Runs a cached read-only script by its SHA-1 digest."),
     Exec("exec", 1, WRITE_SLOW, [], "transactions", "Executes the commands queued since MULTI."),
     Exists("exists", -2, READ, [all(1, EXISTS)], "generic", "Counts how many of the keys exist.") => keys::exists(store, &args[1..]),
-    Expire("expire", -3, WRITE, [at(1, UPDATE)], "generic", "Sets a key's time to live in seconds.") => ttl::expire(store, "expire", args, Unit::Seconds, From::Now),
-    Expireat("expireat", -3, WRITE, [at(1, UPDATE)], "generic", "Sets a key's expiry as a Unix time in seconds.") => ttl::expire(store, "expireat", args, Unit::Seconds, From::Epoch),
-    Expiretime("expiretime", 2, READ, [at(1, ACCESS)], "generic", "Returns a key's expiry as a Unix time in seconds.") => ttl::expiry(store, &args[1], Unit::Seconds),
+    Expire("expire", -3, WRITE, [at(1, UPDATE)], "generic", "Sets a key's time to live in seconds.") => ttl::expire(store, "expire", args, Unit::Seconds, Origin::Now),
+    Expireat("expireat", -3, WRITE, [at(1, UPDATE)], "generic", "Sets a key's expiry as a Unix time in seconds.") => ttl::expire(store, "expireat", args, Unit::Seconds, Origin::Epoch),
+    Expiretime("expiretime", 2, READ, [at(1, ACCESS)], "generic", "Returns a key's expiry as a Unix time in seconds.") => ttl::expiretime(store, &args[1], Unit::Seconds),
     Fcall("fcall", -3, ATOMIC_SLOW, [counted(3, CHANGE)], "scripting", "Atomically calls a library function."),
-    FcallRo("fcall_ro", -3, Traits { access: Access::Read, plan: Plan::Program, fast: false }, [counted(3, ACCESS)], "scripting", "Calls a read-only function."),
+    FcallRo("fcall_ro", -3, Attributes { access: Access::Read, plan: Plan::Program, fast: false }, [counted(3, ACCESS)], "scripting", "Calls a read-only function."),
     Flushall("flushall", -1, ALL_KEYS, [], "server", "Deletes all keys of all databases.") => scan::flush(store, None, &args[1..]),
     Flushdb("flushdb", -1, ALL_KEYS, [], "server", "Deletes all keys of the selected database.") => scan::flush(store, Some(store.scope.database), &args[1..]),
     Function("function", -2, WRITE_SLOW, [], "scripting", "Manages function libraries for FCALL."),
@@ -222,9 +228,9 @@ macro_rules! for_commands {
     Geodist("geodist", -4, READ_SLOW, [at(1, ACCESS)], "geo", "Returns the distance between two members of a geospatial index.") => geo::geodist(store, args),
     Geohash("geohash", -2, READ_SLOW, [at(1, ACCESS)], "geo", "Returns members of a geospatial index as geohashes.") => geo::geohash(store, args),
     Geopos("geopos", -2, READ_SLOW, [at(1, ACCESS)], "geo", "Returns the coordinates of members of a geospatial index.") => geo::geopos(store, args),
-    Georadius("georadius", -6, ATOMIC_SLOW, [at(1, ACCESS), option(kept_places, OVERWRITE)], "geo", "Returns or stores the members within a radius of a coordinate.") => geo::search(store, Id::Georadius, args),
+    Georadius("georadius", -6, ATOMIC_SLOW, [at(1, ACCESS), option(georadius_destination, OVERWRITE)], "geo", "Returns or stores the members within a radius of a coordinate.") => geo::search(store, Id::Georadius, args),
     GeoradiusRo("georadius_ro", -6, READ_SLOW, [at(1, ACCESS)], "geo", "Returns the members within a radius of a coordinate.") => geo::search(store, Id::GeoradiusRo, args),
-    Georadiusbymember("georadiusbymember", -5, ATOMIC_SLOW, [at(1, ACCESS), option(kept_places, OVERWRITE)], "geo", "Returns or stores the members within a radius of another member.") => geo::search(store, Id::Georadiusbymember, args),
+    Georadiusbymember("georadiusbymember", -5, ATOMIC_SLOW, [at(1, ACCESS), option(georadius_destination, OVERWRITE)], "geo", "Returns or stores the members within a radius of another member.") => geo::search(store, Id::Georadiusbymember, args),
     GeoradiusbymemberRo("georadiusbymember_ro", -5, READ_SLOW, [at(1, ACCESS)], "geo", "Returns the members within a radius of another member.") => geo::search(store, Id::GeoradiusbymemberRo, args),
     Geosearch("geosearch", -7, READ_SLOW, [at(1, ACCESS)], "geo", "Returns the members of a geospatial index within a circle or a box.") => geo::search(store, Id::Geosearch, args),
     Geosearchstore("geosearchstore", -8, ATOMIC_SLOW, [at(1, OVERWRITE), at(2, ACCESS)], "geo", "Stores the members of a geospatial index within a circle or a box.") => geo::search(store, Id::Geosearchstore, args),
@@ -237,9 +243,9 @@ macro_rules! for_commands {
     Hdel("hdel", -3, ATOMIC, [at(1, DELETE)], "hash", "Removes fields of a hash.") => hashes::hdel(store, args),
     Hello("hello", -1, LOCAL, [], "connection", "Selects the protocol version."),
     Hexists("hexists", 3, READ, [at(1, EXISTS)], "hash", "Checks whether a hash has a field.") => hashes::hexists(store, args),
-    Hexpire("hexpire", -6, ATOMIC, [at(1, UPDATE)], "hash", "Sets the time to live of hash fields in seconds.") => field_expiry::hexpire(store, "hexpire", args, Unit::Seconds, From::Now),
-    Hexpireat("hexpireat", -6, ATOMIC, [at(1, UPDATE)], "hash", "Sets the expiry of hash fields as a Unix time in seconds.") => field_expiry::hexpire(store, "hexpireat", args, Unit::Seconds, From::Epoch),
-    Hexpiretime("hexpiretime", -5, READ, [at(1, ACCESS)], "hash", "Returns the expiry of hash fields as a Unix time in seconds.") => field_expiry::httl(store, args, Unit::Seconds, From::Epoch),
+    Hexpire("hexpire", -6, ATOMIC, [at(1, UPDATE)], "hash", "Sets the time to live of hash fields in seconds.") => field_expiry::hexpire(store, "hexpire", args, Unit::Seconds, Origin::Now),
+    Hexpireat("hexpireat", -6, ATOMIC, [at(1, UPDATE)], "hash", "Sets the expiry of hash fields as a Unix time in seconds.") => field_expiry::hexpire(store, "hexpireat", args, Unit::Seconds, Origin::Epoch),
+    Hexpiretime("hexpiretime", -5, READ, [at(1, ACCESS)], "hash", "Returns the expiry of hash fields as a Unix time in seconds.") => field_expiry::httl(store, args, Unit::Seconds, Origin::Epoch),
     Hget("hget", 3, READ, [at(1, ACCESS)], "hash", "Returns the value of a field.") => hashes::hget(store, args),
     Hgetall("hgetall", 2, READ_SLOW, [at(1, ACCESS)], "hash", "Returns all fields of a hash and their values.") => hashes::hgetall(store, &args[1]),
     Hgetdel("hgetdel", -5, ATOMIC, [at(1, TAKE)], "hash", "Atomically returns and deletes fields of a hash.") => hashes::hgetdel(store, args),
@@ -251,17 +257,17 @@ macro_rules! for_commands {
     Hmget("hmget", -3, READ, [at(1, ACCESS)], "hash", "Returns the values of fields.") => hashes::hmget(store, args),
     Hmset("hmset", -4, ATOMIC, [at(1, UPDATE)], "hash", "Sets fields of a hash.") => hashes::hset(store, "hmset", args).map_ok(|_| Reply::OK),
     Hpersist("hpersist", -5, ATOMIC, [at(1, UPDATE)], "hash", "Removes the expiry of hash fields.") => field_expiry::hpersist(store, args),
-    Hpexpire("hpexpire", -6, ATOMIC, [at(1, UPDATE)], "hash", "Sets the time to live of hash fields in milliseconds.") => field_expiry::hexpire(store, "hpexpire", args, Unit::Milliseconds, From::Now),
-    Hpexpireat("hpexpireat", -6, ATOMIC, [at(1, UPDATE)], "hash", "Sets the expiry of hash fields as a Unix time in milliseconds.") => field_expiry::hexpire(store, "hpexpireat", args, Unit::Milliseconds, From::Epoch),
-    Hpexpiretime("hpexpiretime", -5, READ, [at(1, ACCESS)], "hash", "Returns the expiry of hash fields as a Unix time in milliseconds.") => field_expiry::httl(store, args, Unit::Milliseconds, From::Epoch),
-    Hpttl("hpttl", -5, READ, [at(1, ACCESS)], "hash", "Returns the time to live of hash fields in milliseconds.") => field_expiry::httl(store, args, Unit::Milliseconds, From::Now),
+    Hpexpire("hpexpire", -6, ATOMIC, [at(1, UPDATE)], "hash", "Sets the time to live of hash fields in milliseconds.") => field_expiry::hexpire(store, "hpexpire", args, Unit::Milliseconds, Origin::Now),
+    Hpexpireat("hpexpireat", -6, ATOMIC, [at(1, UPDATE)], "hash", "Sets the expiry of hash fields as a Unix time in milliseconds.") => field_expiry::hexpire(store, "hpexpireat", args, Unit::Milliseconds, Origin::Epoch),
+    Hpexpiretime("hpexpiretime", -5, READ, [at(1, ACCESS)], "hash", "Returns the expiry of hash fields as a Unix time in milliseconds.") => field_expiry::httl(store, args, Unit::Milliseconds, Origin::Epoch),
+    Hpttl("hpttl", -5, READ, [at(1, ACCESS)], "hash", "Returns the time to live of hash fields in milliseconds.") => field_expiry::httl(store, args, Unit::Milliseconds, Origin::Now),
     Hrandfield("hrandfield", -2, READ_SLOW, [at(1, ACCESS)], "hash", "Returns random fields of a hash.") => hashes::hrandfield(store, args),
     Hscan("hscan", -3, READ_SLOW, [at(1, ACCESS)], "hash", "Iterates over the fields and values of a hash.") => hashes::hscan(store, args),
     Hset("hset", -4, ATOMIC, [at(1, UPDATE)], "hash", "Sets fields of a hash.") => hashes::hset(store, "hset", args).map_ok(Reply::number),
     Hsetex("hsetex", -6, ATOMIC, [at(1, UPDATE)], "hash", "Atomically sets fields of a hash and their expiry.") => field_expiry::hsetex(store, "hsetex", args),
     Hsetnx("hsetnx", 4, ATOMIC, [at(1, INSERT)], "hash", "Atomically sets a hash field if it does not exist.") => hashes::hsetnx(store, args),
     Hstrlen("hstrlen", 3, READ, [at(1, EXISTS)], "hash", "Returns the length of a field's value.") => hashes::hstrlen(store, args),
-    Httl("httl", -5, READ, [at(1, ACCESS)], "hash", "Returns the time to live of hash fields in seconds.") => field_expiry::httl(store, args, Unit::Seconds, From::Now),
+    Httl("httl", -5, READ, [at(1, ACCESS)], "hash", "Returns the time to live of hash fields in seconds.") => field_expiry::httl(store, args, Unit::Seconds, Origin::Now),
     Hvals("hvals", 2, READ_SLOW, [at(1, ACCESS)], "hash", "Returns all values of a hash.") => hashes::hvals(store, &args[1]),
     Incr("incr", 2, WRITE, [at(1, CHANGE)], "string", "Increments a counter by one.") => numbers::increment(store, &args[1], 1),
     Incrby("incrby", 3, WRITE, [at(1, CHANGE)], "string", "Increments a counter by a number.") => numbers::incrby(store, args),
@@ -288,32 +294,32 @@ macro_rules! for_commands {
     Mget("mget", -2, READ, [all(1, ACCESS)], "string", "Returns the values of keys.") => strings::mget(store, &args[1..]),
     Module("module", -2, LOCAL_SLOW, [], "server", "Returns an empty list: modules are not supported."),
     Monitor("monitor", 1, LOCAL_SLOW, [], "server", "Shows the commands that clients send to this node."),
-    Move("move", 3, ATOMIC, [at(1, CHANGE)], "generic", "Moves a key to another database.") => several_keys::to_database(store, args),
+    Move("move", 3, ATOMIC, [at(1, CHANGE)], "generic", "Moves a key to another database.") => multi_key::move_key(store, args),
     Mset("mset", -3, WRITE_SLOW, [all(1, OVERWRITE).with_values()], "string", "Sets keys, each independently.") => strings::mset(store, &args[1..]),
     Msetex("msetex", -4, WRITE_SLOW, [counted(2, OVERWRITE).with_values()], "string", "Sets keys and their expiry, each independently.") => set::msetex(store, args),
-    Msetnx("msetnx", -3, ATOMIC_SLOW, [all(1, CREATE).with_values()], "string", "Sets keys if none of them exists.") => several_keys::msetnx(store, args),
+    Msetnx("msetnx", -3, ATOMIC_SLOW, [all(1, CREATE).with_values()], "string", "Sets keys if none of them exists.") => multi_key::msetnx(store, args),
     Multi("multi", 1, LOCAL, [], "transactions", "Starts a transaction: queues commands until EXEC."),
     Object("object", -2, READ_SLOW, [at(2, EXISTS)], "generic", "Returns how Redis would encode a key.") => object::object(store, args),
     Persist("persist", 2, WRITE, [at(1, UPDATE)], "generic", "Removes a key's expiry.") => ttl::persist(store, &args[1]),
-    Pexpire("pexpire", -3, WRITE, [at(1, UPDATE)], "generic", "Sets a key's time to live in milliseconds.") => ttl::expire(store, "pexpire", args, Unit::Milliseconds, From::Now),
-    Pexpireat("pexpireat", -3, WRITE, [at(1, UPDATE)], "generic", "Sets a key's expiry as a Unix time in milliseconds.") => ttl::expire(store, "pexpireat", args, Unit::Milliseconds, From::Epoch),
-    Pexpiretime("pexpiretime", 2, READ, [at(1, ACCESS)], "generic", "Returns a key's expiry as a Unix time in milliseconds.") => ttl::expiry(store, &args[1], Unit::Milliseconds),
+    Pexpire("pexpire", -3, WRITE, [at(1, UPDATE)], "generic", "Sets a key's time to live in milliseconds.") => ttl::expire(store, "pexpire", args, Unit::Milliseconds, Origin::Now),
+    Pexpireat("pexpireat", -3, WRITE, [at(1, UPDATE)], "generic", "Sets a key's expiry as a Unix time in milliseconds.") => ttl::expire(store, "pexpireat", args, Unit::Milliseconds, Origin::Epoch),
+    Pexpiretime("pexpiretime", 2, READ, [at(1, ACCESS)], "generic", "Returns a key's expiry as a Unix time in milliseconds.") => ttl::expiretime(store, &args[1], Unit::Milliseconds),
     Pfadd("pfadd", -2, ATOMIC, [at(1, INSERT)], "hyperloglog", "Adds elements to a cardinality estimate.") => hyperloglog::pfadd(store, args),
     Pfcount("pfcount", -2, READ_SLOW, [all(1, &["RW", "access"])], "hyperloglog", "Returns the approximate number of distinct elements added.") => hyperloglog::pfcount(store, &args[1..]),
     Pfmerge("pfmerge", -2, ATOMIC_SLOW, [at(1, &["RW", "access", "insert"]), all(2, ACCESS)], "hyperloglog", "Merges cardinality estimates into one key.") => hyperloglog::pfmerge(store, args),
     Ping("ping", -1, LOCAL, [], "connection", "Returns PONG or its argument."),
     Psetex("psetex", 4, WRITE_SLOW, [at(1, OVERWRITE)], "string", "Sets a key's value and its time to live in milliseconds.") => set::setex(store, "psetex", args, Unit::Milliseconds),
     Psubscribe("psubscribe", -2, LOCAL_SLOW, [], "pubsub", "Subscribes to channels that match patterns."),
-    Pttl("pttl", 2, READ, [at(1, ACCESS)], "generic", "Returns a key's time to live in milliseconds.") => ttl::left(store, &args[1], Unit::Milliseconds),
+    Pttl("pttl", 2, READ, [at(1, ACCESS)], "generic", "Returns a key's time to live in milliseconds.") => ttl::ttl(store, &args[1], Unit::Milliseconds),
     Publish("publish", 3, WRITE, [], "pubsub", "Publishes a message to a channel.") => pubsub::publish(store.inner, Id::Publish, args).map(Ok),
-    Pubsub("pubsub", -2, READ_SLOW, [], "pubsub", "Returns information about channels and subscribers.") => pubsub::answer(store, args),
+    Pubsub("pubsub", -2, READ_SLOW, [], "pubsub", "Returns information about channels and subscribers.") => pubsub::pubsub(store, args),
     Punsubscribe("punsubscribe", -1, LOCAL_SLOW, [], "pubsub", "Unsubscribes from channel patterns."),
     Quit("quit", -1, LOCAL, [], "connection", "Closes the connection."),
     Randomkey("randomkey", 1, ALL_KEYS, [], "generic", "Returns a random key.") => scan::random_key(store),
     Readonly("readonly", 1, LOCAL, [], "cluster", "Does nothing: every node serves every key."),
     Readwrite("readwrite", 1, LOCAL, [], "cluster", "Does nothing: every node serves every key."),
-    Rename("rename", 3, ATOMIC_SLOW, [at(1, TAKE), at(2, OVERWRITE)], "generic", "Renames a key.") => several_keys::rename((store, &args[1]), (store, &args[2])),
-    Renamenx("renamenx", 3, ATOMIC, [at(1, TAKE), at(2, CREATE)], "generic", "Renames a key if the new name does not exist.") => several_keys::renamenx((store, &args[1]), (store, &args[2])),
+    Rename("rename", 3, ATOMIC_SLOW, [at(1, TAKE), at(2, OVERWRITE)], "generic", "Renames a key.") => multi_key::rename((store, &args[1]), (store, &args[2])),
+    Renamenx("renamenx", 3, ATOMIC, [at(1, TAKE), at(2, CREATE)], "generic", "Renames a key if the new name does not exist.") => multi_key::renamenx((store, &args[1]), (store, &args[2])),
     Reset("reset", 1, LOCAL, [], "connection", "Resets the connection to its initial state."),
     Restore("restore", -4, ATOMIC_SLOW, [at(1, OVERWRITE)], "generic", "Creates a key from the output of DUMP, from Annulus or Redis.") => dump::restore(store, args),
     RestoreAsking("restore-asking", -4, ATOMIC_SLOW, [at(1, OVERWRITE)], "generic", "A variant of RESTORE that Redis Cluster uses to migrate keys.") => dump::restore(store, args),
@@ -326,22 +332,22 @@ macro_rules! for_commands {
     Scan("scan", -2, ALL_KEYS, [], "generic", "Iterates over the keys of the cluster.") => scan::scan(store, args),
     Scard("scard", 2, READ, [at(1, EXISTS)], "set", "Counts the members of a set.") => sets::scard(store, &args[1]),
     Script("script", -2, WRITE_SLOW, [], "scripting", "Manages the script cache for EVALSHA."),
-    Sdiff("sdiff", -2, READ_SLOW, [all(1, ACCESS)], "set", "Returns the difference of sets.") => sets::combined(store, &args[1..], Difference),
-    Sdiffstore("sdiffstore", -3, ATOMIC_SLOW, [at(1, OVERWRITE), all(2, ACCESS)], "set", "Stores the difference of sets.") => several_keys::store_combined(store, args, Difference),
+    Sdiff("sdiff", -2, READ_SLOW, [all(1, ACCESS)], "set", "Returns the difference of sets.") => sets::reply_combined(store, &args[1..], Difference),
+    Sdiffstore("sdiffstore", -3, ATOMIC_SLOW, [at(1, OVERWRITE), all(2, ACCESS)], "set", "Stores the difference of sets.") => multi_key::store_combined(store, args, Difference),
     Select("select", 2, LOCAL, [], "connection", "Selects the database for subsequent commands."),
     Set("set", -3, WRITE_SLOW, [at(1, OVERWRITE)], "string", "Sets a key's value.") => set::set(store, args),
     Setbit("setbit", 4, ATOMIC_SLOW, [at(1, CHANGE)], "bitmap", "Atomically sets a bit of a string.") => bits::setbit(store, args),
     Setex("setex", 4, WRITE_SLOW, [at(1, OVERWRITE)], "string", "Sets a key's value and its time to live in seconds.") => set::setex(store, "setex", args, Unit::Seconds),
     Setnx("setnx", 3, WRITE, [at(1, CREATE)], "string", "Atomically sets a key if it does not exist.") => set::setnx(store, args),
     Setrange("setrange", 4, WRITE_SLOW, [at(1, UPDATE)], "string", "Atomically overwrites part of a string.") => strings::setrange(store, args),
-    Sinter("sinter", -2, READ_SLOW, [all(1, ACCESS)], "set", "Returns the intersection of sets.") => sets::combined(store, &args[1..], Intersection),
+    Sinter("sinter", -2, READ_SLOW, [all(1, ACCESS)], "set", "Returns the intersection of sets.") => sets::reply_combined(store, &args[1..], Intersection),
     Sintercard("sintercard", -3, READ_SLOW, [counted(2, ACCESS)], "set", "Counts the members of the intersection of sets.") => sets::sintercard(store, args),
-    Sinterstore("sinterstore", -3, ATOMIC_SLOW, [at(1, UPDATE), all(2, ACCESS)], "set", "Stores the intersection of sets.") => several_keys::store_combined(store, args, Intersection),
+    Sinterstore("sinterstore", -3, ATOMIC_SLOW, [at(1, UPDATE), all(2, ACCESS)], "set", "Stores the intersection of sets.") => multi_key::store_combined(store, args, Intersection),
     Sismember("sismember", 3, READ, [at(1, EXISTS)], "set", "Checks whether a set has a member.") => sets::sismember(store, args),
     Slowlog("slowlog", -2, LOCAL_SLOW, [], "server", "Returns or resets this node's log of slow commands."),
     Smembers("smembers", 2, READ_SLOW, [at(1, ACCESS)], "set", "Returns the members of a set.") => sets::smembers(store, &args[1]),
     Smismember("smismember", -3, READ, [at(1, ACCESS)], "set", "Checks which of the given members are in a set.") => sets::smismember(store, args),
-    Smove("smove", 4, ATOMIC, [at(1, TAKE), at(2, INSERT)], "set", "Moves a member from one set to another.") => several_keys::smove((store, &args[1]), (store, &args[2]), &args[3]),
+    Smove("smove", 4, ATOMIC, [at(1, TAKE), at(2, INSERT)], "set", "Moves a member from one set to another.") => multi_key::smove((store, &args[1]), (store, &args[2]), &args[3]),
     Sort("sort", -2, ATOMIC_SLOW, [at(1, ACCESS), option(destination, OVERWRITE)], "generic", "Sorts a list, a set or a sorted set, and returns or stores the result.") => sort::sort(store, args, false),
     SortRo("sort_ro", -2, READ_SLOW, [at(1, ACCESS)], "generic", "Returns the sorted elements of a list, a set or a sorted set.") => sort::sort(store, args, true),
     Spop("spop", -2, ATOMIC, [at(1, TAKE)], "set", "Atomically removes and returns random members of a set.") => sets::spop(store, args),
@@ -353,13 +359,13 @@ macro_rules! for_commands {
     Strlen("strlen", 2, READ, [at(1, EXISTS)], "string", "Returns the length of a key's value.") => strings::strlen(store, &args[1]),
     Subscribe("subscribe", -2, LOCAL_SLOW, [], "pubsub", "Subscribes to channels."),
     Substr("substr", 4, READ_SLOW, [at(1, ACCESS)], "string", "An older name for GETRANGE.") => strings::getrange(store, args),
-    Sunion("sunion", -2, READ_SLOW, [all(1, ACCESS)], "set", "Returns the union of sets.") => sets::combined(store, &args[1..], Union),
-    Sunionstore("sunionstore", -3, ATOMIC_SLOW, [at(1, OVERWRITE), all(2, ACCESS)], "set", "Stores the union of sets.") => several_keys::store_combined(store, args, Union),
+    Sunion("sunion", -2, READ_SLOW, [all(1, ACCESS)], "set", "Returns the union of sets.") => sets::reply_combined(store, &args[1..], Union),
+    Sunionstore("sunionstore", -3, ATOMIC_SLOW, [at(1, OVERWRITE), all(2, ACCESS)], "set", "Stores the union of sets.") => multi_key::store_combined(store, args, Union),
     Sunsubscribe("sunsubscribe", -1, LOCAL_SLOW, [], "pubsub", "Unsubscribes from shard channels."),
     Time("time", 1, LOCAL, [], "server", "Returns this node's current time."),
     Touch("touch", -2, READ, [all(1, EXISTS)], "generic", "Counts how many of the keys exist.") => keys::exists(store, &args[1..]),
-    Ttl("ttl", 2, READ, [at(1, ACCESS)], "generic", "Returns a key's time to live in seconds.") => ttl::left(store, &args[1], Unit::Seconds),
-    Type("type", 2, READ, [at(1, EXISTS)], "generic", "Returns the type of a key.") => keys::kind(store, &args[1]),
+    Ttl("ttl", 2, READ, [at(1, ACCESS)], "generic", "Returns a key's time to live in seconds.") => ttl::ttl(store, &args[1], Unit::Seconds),
+    Type("type", 2, READ, [at(1, EXISTS)], "generic", "Returns the type of a key.") => keys::key_type(store, &args[1]),
     Unlink("unlink", -2, WRITE, [all(1, REMOVE)], "generic", "Deletes keys, each independently.") => keys::delete(store, &args[1..]),
     Unsubscribe("unsubscribe", -1, LOCAL_SLOW, [], "pubsub", "Unsubscribes from channels."),
     Unwatch("unwatch", 1, LOCAL, [], "transactions", "Stops watching all keys."),
@@ -378,7 +384,7 @@ macro_rules! for_commands {
     Xlen("xlen", 2, READ, [at(1, EXISTS)], "stream", "Counts the entries of a stream.") => streams::xlen(store, &args[1]),
     Xpending("xpending", -3, READ_SLOW, [at(1, ACCESS)], "stream", "Returns the entries that were delivered but not acknowledged.") => stream_groups::xpending(store, args),
     Xrange("xrange", -4, READ_SLOW, [at(1, ACCESS)], "stream", "Returns a range of entries of a stream.") => streams::xrange(store, args, false),
-    Xread("xread", -4, Traits { access: Access::Read, plan: Plan::Wait, fast: false }, [streams(1, ACCESS)], "stream", "Returns new entries of streams, optionally blocking until there are any.") => streams::xread(store, args),
+    Xread("xread", -4, Attributes { access: Access::Read, plan: Plan::Blocking, fast: false }, [streams(1, ACCESS)], "stream", "Returns new entries of streams, optionally blocking until there are any.") => streams::xread(store, args),
     Xreadgroup("xreadgroup", -7, BLOCKING, [streams(4, ACCESS)], "stream", "Delivers entries of streams to a consumer in a group.") => stream_groups::xreadgroup(store, args),
     Xrevrange("xrevrange", -4, READ_SLOW, [at(1, ACCESS)], "stream", "Returns a range of entries of a stream in reverse order.") => streams::xrange(store, args, true),
     Xsetid("xsetid", -3, ATOMIC, [at(1, UPDATE)], "stream", "Sets the last ID of a stream.") => streams::xsetid(store, args),
@@ -386,12 +392,12 @@ macro_rules! for_commands {
     Zadd("zadd", -4, ATOMIC, [at(1, UPDATE)], "sorted-set", "Adds members to a sorted set.") => sorted_sets::zadd(store, args),
     Zcard("zcard", 2, READ, [at(1, EXISTS)], "sorted-set", "Counts the members of a sorted set.") => sorted_sets::zcard(store, &args[1]),
     Zcount("zcount", 4, READ, [at(1, ACCESS)], "sorted-set", "Counts the members in a range of scores.") => sorted_sets::zcount(store, args, false),
-    Zdiff("zdiff", -3, READ_SLOW, [counted(2, ACCESS)], "sorted-set", "Returns the difference of sorted sets.") => sorted_set_algebra::combined(store, &args[1..], Difference, None),
-    Zdiffstore("zdiffstore", -4, ATOMIC_SLOW, [at(1, OVERWRITE), counted(3, ACCESS)], "sorted-set", "Stores the difference of sorted sets.") => sorted_set_algebra::combined(store, &args[2..], Difference, Some(&args[1])),
+    Zdiff("zdiff", -3, READ_SLOW, [counted(2, ACCESS)], "sorted-set", "Returns the difference of sorted sets.") => sorted_set_algebra::execute(store, &args[1..], Difference, None),
+    Zdiffstore("zdiffstore", -4, ATOMIC_SLOW, [at(1, OVERWRITE), counted(3, ACCESS)], "sorted-set", "Stores the difference of sorted sets.") => sorted_set_algebra::execute(store, &args[2..], Difference, Some(&args[1])),
     Zincrby("zincrby", 4, ATOMIC, [at(1, CHANGE)], "sorted-set", "Increments the score of a member.") => sorted_sets::zincrby(store, args),
-    Zinter("zinter", -3, READ_SLOW, [counted(2, ACCESS)], "sorted-set", "Returns the intersection of sorted sets.") => sorted_set_algebra::combined(store, &args[1..], Intersection, None),
+    Zinter("zinter", -3, READ_SLOW, [counted(2, ACCESS)], "sorted-set", "Returns the intersection of sorted sets.") => sorted_set_algebra::execute(store, &args[1..], Intersection, None),
     Zintercard("zintercard", -3, READ_SLOW, [counted(2, ACCESS)], "sorted-set", "Counts the members of the intersection of sorted sets.") => sorted_set_algebra::zintercard(store, args),
-    Zinterstore("zinterstore", -4, ATOMIC_SLOW, [at(1, OVERWRITE), counted(3, ACCESS)], "sorted-set", "Stores the intersection of sorted sets.") => sorted_set_algebra::combined(store, &args[2..], Intersection, Some(&args[1])),
+    Zinterstore("zinterstore", -4, ATOMIC_SLOW, [at(1, OVERWRITE), counted(3, ACCESS)], "sorted-set", "Stores the intersection of sorted sets.") => sorted_set_algebra::execute(store, &args[2..], Intersection, Some(&args[1])),
     Zlexcount("zlexcount", 4, READ, [at(1, ACCESS)], "sorted-set", "Counts the members in a lexicographical range.") => sorted_sets::zcount(store, args, true),
     Zmpop("zmpop", -4, ATOMIC_SLOW, [counted(2, TAKE)], "sorted-set", "Pops members from the first non-empty sorted set.") => sorted_sets::zmpop(store, args),
     Zmscore("zmscore", -3, READ, [at(1, ACCESS)], "sorted-set", "Returns the scores of members.") => sorted_sets::zmscore(store, args),
@@ -399,22 +405,22 @@ macro_rules! for_commands {
     Zpopmin("zpopmin", -2, ATOMIC, [at(1, TAKE)], "sorted-set", "Removes and returns the members with the lowest scores.") => sorted_sets::zpop(store, args, false),
     Zrandmember("zrandmember", -2, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns random members of a sorted set.") => sorted_sets::zrandmember(store, args),
     Zrange("zrange", -4, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns a range of members of a sorted set.") => sorted_sets::zrange(store, args, None, false),
-    Zrangebylex("zrangebylex", -4, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns the members in a lexicographical range.") => sorted_sets::zrange(store, args, Some(By::Name), false),
-    Zrangebyscore("zrangebyscore", -4, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns the members in a range of scores.") => sorted_sets::zrange(store, args, Some(By::Score), false),
+    Zrangebylex("zrangebylex", -4, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns the members in a lexicographical range.") => sorted_sets::zrange(store, args, Some(RangeBy::Lex), false),
+    Zrangebyscore("zrangebyscore", -4, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns the members in a range of scores.") => sorted_sets::zrange(store, args, Some(RangeBy::Score), false),
     Zrangestore("zrangestore", -5, ATOMIC_SLOW, [at(1, OVERWRITE), at(2, ACCESS)], "sorted-set", "Stores a range of members of a sorted set.") => sorted_sets::zrangestore(store, args),
     Zrank("zrank", -3, READ, [at(1, ACCESS)], "sorted-set", "Returns the rank of a member, by ascending score.") => sorted_sets::zrank(store, args, false),
     Zrem("zrem", -3, ATOMIC, [at(1, DELETE)], "sorted-set", "Removes members from a sorted set.") => sorted_sets::zrem(store, args),
-    Zremrangebylex("zremrangebylex", 4, ATOMIC_SLOW, [at(1, DELETE)], "sorted-set", "Removes the members in a lexicographical range.") => sorted_sets::zremrange(store, args, By::Name),
-    Zremrangebyrank("zremrangebyrank", 4, ATOMIC_SLOW, [at(1, DELETE)], "sorted-set", "Removes the members in a range of ranks.") => sorted_sets::zremrange(store, args, By::Rank),
-    Zremrangebyscore("zremrangebyscore", 4, ATOMIC_SLOW, [at(1, DELETE)], "sorted-set", "Removes the members in a range of scores.") => sorted_sets::zremrange(store, args, By::Score),
-    Zrevrange("zrevrange", -4, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns a range of members of a sorted set in reverse order.") => sorted_sets::zrange(store, args, Some(By::Rank), true),
-    Zrevrangebylex("zrevrangebylex", -4, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns the members in a lexicographical range in reverse order.") => sorted_sets::zrange(store, args, Some(By::Name), true),
-    Zrevrangebyscore("zrevrangebyscore", -4, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns the members in a range of scores in reverse order.") => sorted_sets::zrange(store, args, Some(By::Score), true),
+    Zremrangebylex("zremrangebylex", 4, ATOMIC_SLOW, [at(1, DELETE)], "sorted-set", "Removes the members in a lexicographical range.") => sorted_sets::zremrange(store, args, RangeBy::Lex),
+    Zremrangebyrank("zremrangebyrank", 4, ATOMIC_SLOW, [at(1, DELETE)], "sorted-set", "Removes the members in a range of ranks.") => sorted_sets::zremrange(store, args, RangeBy::Rank),
+    Zremrangebyscore("zremrangebyscore", 4, ATOMIC_SLOW, [at(1, DELETE)], "sorted-set", "Removes the members in a range of scores.") => sorted_sets::zremrange(store, args, RangeBy::Score),
+    Zrevrange("zrevrange", -4, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns a range of members of a sorted set in reverse order.") => sorted_sets::zrange(store, args, Some(RangeBy::Rank), true),
+    Zrevrangebylex("zrevrangebylex", -4, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns the members in a lexicographical range in reverse order.") => sorted_sets::zrange(store, args, Some(RangeBy::Lex), true),
+    Zrevrangebyscore("zrevrangebyscore", -4, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns the members in a range of scores in reverse order.") => sorted_sets::zrange(store, args, Some(RangeBy::Score), true),
     Zrevrank("zrevrank", -3, READ, [at(1, ACCESS)], "sorted-set", "Returns the rank of a member, by descending score.") => sorted_sets::zrank(store, args, true),
     Zscan("zscan", -3, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Iterates over the members and scores of a sorted set.") => sorted_sets::zscan(store, args),
     Zscore("zscore", 3, READ, [at(1, ACCESS)], "sorted-set", "Returns the score of a member.") => sorted_sets::zscore(store, args),
-    Zunion("zunion", -3, READ_SLOW, [counted(2, ACCESS)], "sorted-set", "Returns the union of sorted sets.") => sorted_set_algebra::combined(store, &args[1..], Union, None),
-    Zunionstore("zunionstore", -4, ATOMIC_SLOW, [at(1, OVERWRITE), counted(3, ACCESS)], "sorted-set", "Stores the union of sorted sets.") => sorted_set_algebra::combined(store, &args[2..], Union, Some(&args[1])),
+    Zunion("zunion", -3, READ_SLOW, [counted(2, ACCESS)], "sorted-set", "Returns the union of sorted sets.") => sorted_set_algebra::execute(store, &args[1..], Union, None),
+    Zunionstore("zunionstore", -4, ATOMIC_SLOW, [at(1, OVERWRITE), counted(3, ACCESS)], "sorted-set", "Stores the union of sorted sets.") => sorted_set_algebra::execute(store, &args[2..], Union, Some(&args[1])),
         }
     };
 }
@@ -422,10 +428,10 @@ pub(crate) use for_commands;
 
 /// Generates [`Id`] and [`COMMANDS`].
 macro_rules! table {
-    ($names:tt $($id:ident($name:literal, $arity:literal, $traits:expr, $keys:expr, $group:literal, $summary:literal) $(=> $run:expr)?,)*) => {
+    ($names:tt $($id:ident($name:literal, $arity:literal, $attributes:expr, $keys:expr, $group:literal, $summary:literal) $(=> $run:expr)?,)*) => {
         /// Identifies a supported command.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub(crate) enum Id {
+        pub enum Id {
             $(#[doc = $summary] $id,)*
         }
 
@@ -434,9 +440,9 @@ macro_rules! table {
             name: $name,
             id: Id::$id,
             arity: $arity,
-            access: $traits.access,
-            plan: $traits.plan,
-            fast: $traits.fast,
+            access: $attributes.access,
+            plan: $attributes.plan,
+            fast: $attributes.fast,
             keys: &$keys,
             group: $group,
             summary: $summary,

@@ -11,13 +11,13 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 #[derive(Debug)]
 pub struct ConnectionLimiter {
     max: usize,
-    taken: Mutex<Taken>,
+    permits: Mutex<Permits>,
 }
 
 #[derive(Debug, Default)]
-struct Taken {
+struct Permits {
     count: usize,
-    last: u64,
+    last_id: u64,
     /// Unauthenticated connections, the oldest first.
     unauthenticated: BTreeMap<u64, AbortHandle>,
 }
@@ -26,30 +26,30 @@ struct Taken {
 #[derive(Debug)]
 pub struct ConnectionPermit {
     limiter: Arc<ConnectionLimiter>,
-    number: u64,
+    id: u64,
     logged_in: AtomicBool,
 }
 
 impl ConnectionLimiter {
     /// Creates a limiter with `max` free permits.
     pub fn new(max: usize) -> Arc<Self> {
-        Arc::new(Self { max, taken: Mutex::default() })
+        Arc::new(Self { max, permits: Mutex::default() })
     }
 
     /// Acquires a permit. Returns `None` if authenticated connections hold all of them. The task that serves the connection must
     /// be made [`Abortable`](futures::future::Abortable) with the returned registration.
-    pub fn take(self: &Arc<Self>) -> Option<(ConnectionPermit, AbortRegistration)> {
+    pub fn try_acquire(self: &Arc<Self>) -> Option<(ConnectionPermit, AbortRegistration)> {
         let (abort, registration) = AbortHandle::new_pair();
-        let mut taken = self.taken.lock();
-        if taken.count >= self.max {
-            taken.unauthenticated.pop_first()?.1.abort();
+        let mut permits = self.permits.lock();
+        if permits.count >= self.max {
+            permits.unauthenticated.pop_first()?.1.abort();
         }
-        taken.count += 1;
-        taken.last += 1;
-        let number = taken.last;
-        taken.unauthenticated.insert(number, abort);
-        drop(taken);
-        Some((ConnectionPermit { limiter: self.clone(), number, logged_in: AtomicBool::new(false) }, registration))
+        permits.count += 1;
+        permits.last_id += 1;
+        let id = permits.last_id;
+        permits.unauthenticated.insert(id, abort);
+        drop(permits);
+        Some((ConnectionPermit { limiter: self.clone(), id, logged_in: AtomicBool::new(false) }, registration))
     }
 }
 
@@ -58,7 +58,7 @@ impl ConnectionPermit {
     pub fn log_in(&self) {
         if !self.is_logged_in() {
             self.logged_in.store(true, Relaxed);
-            self.limiter.taken.lock().unauthenticated.remove(&self.number);
+            self.limiter.permits.lock().unauthenticated.remove(&self.id);
         }
     }
 
@@ -70,9 +70,9 @@ impl ConnectionPermit {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut taken = self.limiter.taken.lock();
-        taken.count -= 1;
-        taken.unauthenticated.remove(&self.number);
+        let mut permits = self.limiter.permits.lock();
+        permits.count -= 1;
+        permits.unauthenticated.remove(&self.id);
     }
 }
 
@@ -83,17 +83,18 @@ mod tests {
     #[test]
     fn oldest_unauthenticated_connection_is_closed_at_the_limit() {
         let limiter = ConnectionLimiter::new(3);
-        let (known, known_ends) = limiter.take().unwrap();
-        known.log_in();
-        let (_second, second_ends) = limiter.take().unwrap();
-        let (third, third_ends) = limiter.take().unwrap();
-        let (fourth, _) = limiter.take().unwrap();
-        let ends = [known_ends, second_ends, third_ends].map(|ends| ends.handle().is_aborted());
-        assert_eq!(ends, [false, true, false]);
+        let (authenticated, first_abort) = limiter.try_acquire().unwrap();
+        authenticated.log_in();
+        let (_second, second_abort) = limiter.try_acquire().unwrap();
+        let (third, third_abort) = limiter.try_acquire().unwrap();
+        let (fourth, _) = limiter.try_acquire().unwrap();
+        let aborted =
+            [first_abort, second_abort, third_abort].map(|registration| registration.handle().is_aborted());
+        assert_eq!(aborted, [false, true, false]);
         third.log_in();
         fourth.log_in();
-        assert!(limiter.take().is_none(), "all are taken by connections with a login");
-        drop((known, third));
-        assert!(limiter.take().is_some());
+        assert!(limiter.try_acquire().is_none(), "authenticated connections hold all permits");
+        drop((authenticated, third));
+        assert!(limiter.try_acquire().is_some());
     }
 }

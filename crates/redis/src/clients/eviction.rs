@@ -80,7 +80,7 @@ pub(crate) struct Candidate {
     id: u64,
     signal: Arc<Signal>,
     /// Whether the connection may have a registry entry. Most connections never do, and so never take the lock.
-    is_listed: AtomicBool,
+    is_registered: AtomicBool,
 }
 
 impl Evictor {
@@ -99,7 +99,7 @@ impl Evictor {
     pub(crate) fn register(self: &Arc<Self>) -> Candidate {
         let id = self.last_id.fetch_add(1, Relaxed);
         self.connections.fetch_add(1, Relaxed);
-        Candidate { evictor: self.clone(), id, signal: Arc::default(), is_listed: AtomicBool::new(false) }
+        Candidate { evictor: self.clone(), id, signal: Arc::default(), is_registered: AtomicBool::new(false) }
     }
 
     /// The number of registered connections.
@@ -158,15 +158,15 @@ impl Candidate {
     /// Reports the memory that the connection pins now. The grace period restarts whenever that amount is negligible, and
     /// whenever the client has transferred a quarter of that amount, because a busy client is not stalled.
     pub(crate) fn pin(&self, pinned: Pinned) {
-        let is_listed = pinned.bytes.max(pinned.subscription_bytes) > EXEMPT_BYTES_MAX;
-        if !is_listed && !self.is_listed.load(Relaxed) {
+        let is_registered = pinned.bytes.max(pinned.subscription_bytes) > EXEMPT_BYTES_MAX;
+        if !is_registered && !self.is_registered.load(Relaxed) {
             return;
         }
         let mut registry = self.evictor.registry.lock();
-        self.is_listed.store(is_listed, Relaxed);
+        self.is_registered.store(is_registered, Relaxed);
         let before = registry.remove(self.id);
         // An evicted connection that has not closed yet must not cause a second eviction.
-        if !is_listed || self.signal.is_evicted.load(SeqCst) {
+        if !is_registered || self.signal.is_evicted.load(SeqCst) {
             return;
         }
         // A subscriber has an entry even while it pins a negligible amount, and that time must not count towards the grace

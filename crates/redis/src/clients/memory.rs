@@ -13,17 +13,17 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::task::Context;
 
 /// A connection may hold the free memory divided by this.
-const PART: usize = 64;
+const FREE_MEMORY_DIVISOR: usize = 64;
 /// Bytes that every connection may hold, regardless of the others.
-const LEAST_BYTES: usize = 16 << 10;
+const GUARANTEED_BYTES: usize = 16 << 10;
 /// The expected size of a reply before any has been observed, in bytes.
-const UNKNOWN_BYTES: usize = 1 << 20;
+const INITIAL_REPLY_ESTIMATE_BYTES: usize = 1 << 20;
 /// Number of copies of a reply that may be in memory while its command is in flight: one from the local replica and one from
 /// another.
 pub const REPLY_COPIES: usize = 2;
 /// The limit is divided into equal shares for at least this many connections.
 const SHARES_MIN: usize = 128;
-/// The maximum window of a connection is at least this, however small the memory limit is.
+/// Lower bound of [`Memory::window_max`], however small the memory limit is.
 const WINDOW_MAX_FLOOR: usize = 32;
 
 /// The memory that all client connections hold together, over any protocol.
@@ -44,7 +44,7 @@ impl Memory {
     }
 
     /// Records that a connection's usage has changed from `before` to `after` bytes.
-    pub fn change(&self, before: usize, after: usize) {
+    pub fn update_usage(&self, before: usize, after: usize) {
         if after > before {
             self.held_bytes.fetch_add(after - before, Relaxed);
         } else if after < before {
@@ -53,22 +53,22 @@ impl Memory {
     }
 
     /// Returns how many bytes one connection may currently hold.
-    fn room_bytes(&self) -> usize {
+    fn connection_bytes_max(&self) -> usize {
         let free = self.bytes_max.saturating_sub(self.held_bytes.load(Relaxed));
-        LEAST_BYTES.max(free / PART)
+        GUARANTEED_BYTES.max(free / FREE_MEMORY_DIVISOR)
     }
 
     /// Whether a connection that holds `held_bytes` may allocate more.
-    pub fn has_room(&self, held_bytes: usize) -> bool {
-        held_bytes <= self.room_bytes()
+    pub fn has_capacity(&self, held_bytes: usize) -> bool {
+        held_bytes <= self.connection_bytes_max()
     }
 
     /// Whether a connection with no other reply pending may reserve `bytes` for one. It may always take its equal share. Beyond
     /// that it may take half of the free memory, so that large replies leave space for smaller ones, or any amount while other
     /// connections hold at most half of the limit. `own_bytes` is the connection's part of the total.
-    pub fn has_room_for_one(&self, own_bytes: usize, bytes: usize) -> bool {
+    pub fn can_reserve_reply(&self, own_bytes: usize, bytes: usize) -> bool {
         let others = self.held_bytes.load(Relaxed).saturating_sub(own_bytes);
-        bytes <= LEAST_BYTES
+        bytes <= GUARANTEED_BYTES
             || bytes <= self.bytes_max.saturating_sub(others) / 2
             || others <= self.bytes_max / 2
             || bytes <= self.equal_share_bytes()
@@ -81,33 +81,33 @@ impl Memory {
     }
 
     /// Whether a caller that holds nothing may reserve `bytes`, if necessary after stalled clients are evicted.
-    fn admits_one(&self, bytes: usize) -> bool {
-        self.has_room_for_one(0, bytes) || self.has_room_for_one(self.evictor.reclaim(), bytes)
+    fn admits_reply(&self, bytes: usize) -> bool {
+        self.can_reserve_reply(0, bytes) || self.can_reserve_reply(self.evictor.reclaim(), bytes)
     }
 
     /// Returns the maximum size of a connection's requests. Any size fits while other connections hold at most a quarter of the
     /// limit. Otherwise requests must leave a quarter free for replies. `own_bytes` is the connection's part of the total.
-    fn room_for_request(&self, own_bytes: usize) -> usize {
+    fn request_bytes_max(&self, own_bytes: usize) -> usize {
         let others = self.held_bytes.load(Relaxed).saturating_sub(own_bytes);
         if others <= self.bytes_max / 4 {
             return usize::MAX;
         }
-        self.room_bytes().max((self.bytes_max / 4 * 3).saturating_sub(others))
+        self.connection_bytes_max().max((self.bytes_max / 4 * 3).saturating_sub(others))
     }
 
     /// Whether a connection may hold requests of `bytes`, if necessary after stalled clients are evicted.
     pub fn admits_request(&self, own_bytes: usize, bytes: usize) -> bool {
-        bytes <= self.room_for_request(own_bytes)
-            || bytes <= self.room_for_request(own_bytes + self.evictor.reclaim())
+        bytes <= self.request_bytes_max(own_bytes)
+            || bytes <= self.request_bytes_max(own_bytes + self.evictor.reclaim())
     }
 
-    /// Returns the maximum number of data-returning commands in flight on one connection: as many as 1 MiB replies fit into the
-    /// limit, regardless of the size of earlier replies.
+    /// Returns the maximum number of data-returning commands in flight on one connection (its window). It is the number
+    /// of 1 MiB replies that fit into the limit, regardless of the size of earlier replies.
     pub(crate) fn window_max(&self) -> usize {
-        (self.bytes_max / (UNKNOWN_BYTES * REPLY_COPIES)).max(WINDOW_MAX_FLOOR)
+        (self.bytes_max / (INITIAL_REPLY_ESTIMATE_BYTES * REPLY_COPIES)).max(WINDOW_MAX_FLOOR)
     }
 
-    /// Whether so little is free that the shares slow down ordinary pipelines.
+    /// Whether so little memory is free that the per-connection limit slows down ordinary pipelines.
     pub(crate) fn is_nearly_full(&self) -> bool {
         self.held_bytes.load(Relaxed) > self.bytes_max - self.bytes_max / 8
     }
@@ -119,12 +119,12 @@ impl Memory {
     }
 
     /// Whether `bytes` is so large a part of the limit that waiting for other connections to release memory is pointless.
-    pub fn is_much(&self, bytes: usize) -> bool {
+    pub fn is_large_share(&self, bytes: usize) -> bool {
         bytes > self.bytes_max / 8
     }
 
     /// Updates the reply size estimate with an observed reply.
-    pub fn replied(&self, bytes: usize) {
+    pub fn record_reply_size(&self, bytes: usize) {
         let typical = self.typical_bytes.load(Relaxed);
         let next = bytes.max(typical - typical / 256);
         if next != typical {
@@ -133,9 +133,9 @@ impl Memory {
     }
 
     /// Returns the estimated size of a connection's first reply. Nothing is known about that reply, so the estimate is high.
-    pub fn expected_bytes(&self) -> usize {
+    pub fn expected_reply_bytes(&self) -> usize {
         match self.typical_bytes.load(Relaxed) {
-            0 => UNKNOWN_BYTES,
+            0 => INITIAL_REPLY_ESTIMATE_BYTES,
             typical => typical,
         }
     }
@@ -181,15 +181,15 @@ impl Account {
     }
 
     /// Whether the connection may allocate `bytes` more.
-    pub fn has_room(&self, bytes: usize) -> bool {
+    pub fn has_capacity(&self, bytes: usize) -> bool {
         match self.bytes.load(Relaxed) {
-            0 => self.memory.admits_one(bytes),
-            held => self.memory.has_room(held + bytes),
+            0 => self.memory.admits_reply(bytes),
+            held => self.memory.has_capacity(held + bytes),
         }
     }
 
     /// Whether the connection may allocate `bytes` more for a request.
-    pub fn has_room_for_request(&self, bytes: usize) -> bool {
+    pub fn has_capacity_for_request(&self, bytes: usize) -> bool {
         let held = self.bytes.load(Relaxed);
         self.memory.admits_request(held, held + bytes)
     }
@@ -197,12 +197,12 @@ impl Account {
 
 /// A memory reservation in a connection's account, released when dropped.
 #[derive(Debug)]
-pub struct Held {
+pub struct MemoryReservation {
     account: Arc<Account>,
     bytes: AtomicUsize,
 }
 
-impl Held {
+impl MemoryReservation {
     /// Reserves `bytes` in the account.
     pub fn new(account: &Arc<Account>, bytes: usize) -> Self {
         let held = Self { account: account.clone(), bytes: AtomicUsize::new(0) };
@@ -211,14 +211,14 @@ impl Held {
     }
 
     /// Reserves `bytes` for a single request, outside any connection's account. Returns `None` if others hold too much memory.
-    pub fn alone(memory: &Arc<Memory>, bytes: usize) -> Option<Self> {
-        memory.admits_one(bytes).then(|| Self::new(&Arc::new(Account::new(memory.clone())), bytes))
+    pub fn try_new(memory: &Arc<Memory>, bytes: usize) -> Option<Self> {
+        memory.admits_reply(bytes).then(|| Self::new(&Arc::new(Account::new(memory.clone())), bytes))
     }
 
-    /// Like [`alone`](Self::alone), but may take all free memory. Use it for memory that is released without waiting for a
+    /// Like [`try_new`](Self::try_new), but may take all free memory. Use it for memory that is released without waiting for a
     /// client.
-    pub(crate) fn briefly(memory: &Arc<Memory>, bytes: usize) -> Option<Self> {
-        let fits = memory.held_bytes() + bytes <= memory.bytes_max || memory.admits_one(bytes);
+    pub(crate) fn try_new_transient(memory: &Arc<Memory>, bytes: usize) -> Option<Self> {
+        let fits = memory.held_bytes() + bytes <= memory.bytes_max || memory.admits_reply(bytes);
         fits.then(|| Self::new(&Arc::new(Account::new(memory.clone())), bytes))
     }
 
@@ -229,7 +229,7 @@ impl Held {
 
     /// Grows the reservation by `bytes`.
     pub fn add(&self, bytes: usize) {
-        self.account.memory.change(0, bytes);
+        self.account.memory.update_usage(0, bytes);
         self.account.bytes.fetch_add(bytes, Relaxed);
         self.bytes.fetch_add(bytes, Relaxed);
     }
@@ -237,12 +237,12 @@ impl Held {
     /// Releases the whole reservation.
     pub fn clear(&self) {
         let bytes = self.bytes.swap(0, Relaxed);
-        self.account.memory.change(bytes, 0);
+        self.account.memory.update_usage(bytes, 0);
         self.account.bytes.fetch_sub(bytes, Relaxed);
     }
 }
 
-impl Drop for Held {
+impl Drop for MemoryReservation {
     fn drop(&mut self) {
         self.clear();
     }
@@ -257,32 +257,38 @@ mod tests {
         let memory = Memory::new(&Limits { client_bytes_max: 512 << 20, ..Limits::default() });
         let mut held = vec![0usize; 1000];
         // Each client allocates 64 KiB at a time for as long as it may, and releases nothing.
-        while held.iter().any(|&bytes| memory.has_room(bytes)) {
+        while held.iter().any(|&bytes| memory.has_capacity(bytes)) {
             for bytes in &mut held {
-                if memory.has_room(*bytes) {
-                    memory.change(*bytes, *bytes + (64 << 10));
+                if memory.has_capacity(*bytes) {
+                    memory.update_usage(*bytes, *bytes + (64 << 10));
                     *bytes += 64 << 10;
                 }
             }
         }
         assert!(memory.held_bytes() <= 512 << 20, "{}", memory.held_bytes());
-        assert!(memory.has_room(0), "a newcomer is served");
-        assert!(memory.has_room_for_one(0, 100) && !memory.has_room_for_one(0, 64 << 20));
-        assert!(held.iter().max().unwrap() - held.iter().min().unwrap() <= 128 << 10, "all the same");
-        assert!(memory.room_for_request(0) <= 1 << 20, "nor for a large request");
-        assert!(memory.room_for_request(memory.held_bytes()) > 1 << 30, "unless it is all its own");
-        held.into_iter().for_each(|bytes| memory.change(bytes, 0));
+        assert!(memory.has_capacity(0), "a new client is served");
+        assert!(memory.can_reserve_reply(0, 100) && !memory.can_reserve_reply(0, 64 << 20));
+        assert!(
+            held.iter().max().unwrap() - held.iter().min().unwrap() <= 128 << 10,
+            "all clients get equal shares"
+        );
+        assert!(memory.request_bytes_max(0) <= 1 << 20, "a large request does not fit");
+        assert!(
+            memory.request_bytes_max(memory.held_bytes()) > 1 << 30,
+            "a connection's own memory does not count"
+        );
+        held.into_iter().for_each(|bytes| memory.update_usage(bytes, 0));
         assert_eq!(memory.held_bytes(), 0);
-        assert!(memory.has_room_for_one(0, 1 << 30), "one may have what is never more than it asks for");
+        assert!(memory.can_reserve_reply(0, 1 << 30), "a single reply may have any size");
     }
 
     #[test]
     fn large_replies_leave_memory_for_smaller_ones() {
         let memory = Memory::new(&Limits { client_bytes_max: 140 << 20, ..Limits::default() });
-        while memory.has_room_for_one(0, 2 << 20) {
-            memory.change(0, 2 << 20);
+        while memory.can_reserve_reply(0, 2 << 20) {
+            memory.update_usage(0, 2 << 20);
         }
-        assert!(memory.has_room_for_one(0, 1 << 20));
+        assert!(memory.can_reserve_reply(0, 1 << 20));
     }
 
     /// The worst case for the number of clients in the whole-node test: no client reads, and each connects only after the earlier
@@ -294,18 +300,18 @@ mod tests {
         for hoarder in 0..200 {
             let mut held = 0;
             loop {
-                let begins = match held {
-                    0 => memory.has_room_for_one(0, 2 * REPLY_BYTES),
-                    held => memory.has_room(held + 2 * REPLY_BYTES),
+                let is_admitted = match held {
+                    0 => memory.can_reserve_reply(0, 2 * REPLY_BYTES),
+                    held => memory.has_capacity(held + 2 * REPLY_BYTES),
                 };
-                if !begins {
+                if !is_admitted {
                     break;
                 }
-                memory.change(held, held + REPLY_BYTES);
+                memory.update_usage(held, held + REPLY_BYTES);
                 held += REPLY_BYTES;
             }
             assert!(held > 0, "hoarder {hoarder} gets nothing");
         }
-        assert!(memory.has_room_for_one(0, 2 * REPLY_BYTES), "{} bytes are held", memory.held_bytes());
+        assert!(memory.can_reserve_reply(0, 2 * REPLY_BYTES), "{} bytes are held", memory.held_bytes());
     }
 }

@@ -6,7 +6,7 @@
 use super::audit::Audit;
 use super::connection_limiter::ConnectionLimiter;
 use super::memory::Memory;
-use super::statistics::{BUCKET_MICROS, Rates, Sample, Totals};
+use super::statistics::{BUCKET_MICROS, CommandStats, Rates, Totals};
 use crate::catalogue::table::{COMMANDS, Spec};
 use crate::config::Limits;
 use parking_lot::Mutex;
@@ -26,7 +26,7 @@ pub const GRPC_METHODS: [&str; 5] = ["get", "put", "delete", "batch", "scan"];
 
 /// State that the client front ends share: counters, and the limits that apply to all of them together.
 #[derive(Debug)]
-pub struct FrontMetrics {
+pub struct FrontEndMetrics {
     /// The connection limit, shared by RESP and gRPC.
     pub limiter: Arc<ConnectionLimiter>,
     /// The memory that clients hold.
@@ -44,7 +44,7 @@ pub struct FrontMetrics {
     /// RESP connections accepted since the start.
     pub accepted: AtomicU64,
     /// RESP connections rejected because of the connection limit.
-    pub turned_away: AtomicU64,
+    pub rejected_connections: AtomicU64,
     /// Bytes read from RESP connections.
     pub bytes_in: AtomicU64,
     /// Bytes written to RESP connections.
@@ -57,9 +57,9 @@ pub struct FrontMetrics {
     pub grpc_connections: AtomicI64,
     /// The counter values when the `INFO` statistics were last reset. The counters themselves are not reset, because Prometheus
     /// needs them to be monotonic.
-    before: Mutex<(Totals, Vec<Sample>)>,
+    baseline: Mutex<(Totals, Vec<CommandStats>)>,
     /// The time and totals of the last sample, and the rates that were computed then.
-    lately: Mutex<(Instant, Totals, Rates)>,
+    last_sample: Mutex<(Instant, Totals, Rates)>,
 }
 
 /// Counters of one operation.
@@ -74,7 +74,7 @@ pub struct Operation {
     buckets: [AtomicU64; BUCKET_MICROS.len() + 1],
 }
 
-impl FrontMetrics {
+impl FrontEndMetrics {
     /// Creates the metrics with all counters at zero.
     #[must_use]
     pub fn new(limits: &Limits) -> Self {
@@ -90,14 +90,14 @@ impl FrontMetrics {
             non_atomic_execs: AtomicU64::new(0),
             connections: AtomicI64::new(0),
             accepted: AtomicU64::new(0),
-            turned_away: AtomicU64::new(0),
+            rejected_connections: AtomicU64::new(0),
             bytes_in: AtomicU64::new(0),
             bytes_out: AtomicU64::new(0),
             hits: AtomicU64::new(0),
             misses: AtomicU64::new(0),
             grpc_connections: AtomicI64::new(0),
-            before: Mutex::default(),
-            lately: Mutex::new((Instant::now(), Totals::default(), Rates::default())),
+            baseline: Mutex::default(),
+            last_sample: Mutex::new((Instant::now(), Totals::default(), Rates::default())),
         }
     }
 
@@ -111,51 +111,52 @@ impl FrontMetrics {
         self.grpc.get(method)
     }
 
-    fn samples_in_all(&self) -> Vec<Sample> {
-        self.resp.iter().map(Operation::sample).collect()
+    fn lifetime_stats(&self) -> Vec<CommandStats> {
+        self.resp.iter().map(Operation::stats).collect()
     }
 
-    fn totals_in_all(&self) -> Totals {
+    fn lifetime_totals(&self) -> Totals {
         Totals {
             accepted: self.accepted.load(Relaxed),
-            turned_away: self.turned_away.load(Relaxed),
+            rejected_connections: self.rejected_connections.load(Relaxed),
             bytes_in: self.bytes_in.load(Relaxed),
             bytes_out: self.bytes_out.load(Relaxed),
             hits: self.hits.load(Relaxed),
             misses: self.misses.load(Relaxed),
-            commands: self.samples_in_all().iter().map(Sample::calls).sum(),
+            commands: self.lifetime_stats().iter().map(CommandStats::calls).sum(),
         }
     }
 
     /// Resets the statistics of INFO and LATENCY.
     pub fn reset_statistics(&self) {
-        *self.before.lock() = (self.totals_in_all(), self.samples_in_all());
+        *self.baseline.lock() = (self.lifetime_totals(), self.lifetime_stats());
     }
 
     /// Returns the totals over all connections since the statistics were last reset.
     pub fn totals(&self) -> Totals {
-        self.totals_in_all().since(self.before.lock().0)
+        self.lifetime_totals().since(self.baseline.lock().0)
     }
 
     /// Samples the totals and updates the rates. Call it about once a second.
-    pub(crate) fn measure(&self) {
-        let (now, totals) = (Instant::now(), self.totals_in_all());
-        let mut lately = self.lately.lock();
-        let rates = Rates::of(totals.since(lately.1), now.duration_since(lately.0).as_secs_f64());
-        *lately = (now, totals, rates);
+    pub(crate) fn update_rates(&self) {
+        let (now, totals) = (Instant::now(), self.lifetime_totals());
+        let mut last_sample = self.last_sample.lock();
+        let rates =
+            Rates::from_increase(totals.since(last_sample.1), now.duration_since(last_sample.0).as_secs_f64());
+        *last_sample = (now, totals, rates);
     }
 
     /// Returns the rates as of the last sample.
     pub fn rates(&self) -> Rates {
-        self.lately.lock().2
+        self.last_sample.lock().2
     }
 
     /// Returns the statistics of each RESP command that was received since they were last reset.
-    pub fn samples(&self) -> Vec<Sample> {
-        let mut samples = self.samples_in_all();
-        samples.iter_mut().zip(&self.before.lock().1).for_each(|(sample, before)| sample.subtract(before));
-        samples.retain(|sample| sample.calls() > 0 || sample.rejected > 0);
-        samples
+    pub fn command_stats(&self) -> Vec<CommandStats> {
+        let mut all_stats = self.lifetime_stats();
+        all_stats.iter_mut().zip(&self.baseline.lock().1).for_each(|(stats, before)| stats.subtract(before));
+        all_stats.retain(|stats| stats.calls() > 0 || stats.rejected > 0);
+        all_stats
     }
 
     fn operations(&self) -> impl Iterator<Item = ([(&'static str, &'static str); 2], &Operation)> {
@@ -184,8 +185,8 @@ impl Operation {
     }
 
     /// Counts one request.
-    pub fn record(&self, took: Duration, failed: bool) {
-        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+    pub fn record(&self, duration: Duration, failed: bool) {
+        let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         let bucket = BUCKET_MICROS.partition_point(|&bound| bound < micros);
         self.buckets[bucket].fetch_add(1, Relaxed);
         self.micros.fetch_add(micros, Relaxed);
@@ -194,13 +195,13 @@ impl Operation {
         }
     }
 
-    fn sample(&self) -> Sample {
-        Sample {
+    fn stats(&self) -> CommandStats {
+        CommandStats {
             name: self.name,
             micros: self.micros.load(Relaxed),
             rejected: self.rejected.load(Relaxed),
             errors: self.errors.load(Relaxed),
-            buckets: std::array::from_fn(|at| self.buckets[at].load(Relaxed)),
+            buckets: std::array::from_fn(|index| self.buckets[index].load(Relaxed)),
         }
     }
 
@@ -209,7 +210,7 @@ impl Operation {
     }
 }
 
-impl Collector for FrontMetrics {
+impl Collector for FrontEndMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
         let help = "Requests that were parsed successfully but failed";
         let mut family = encoder.encode_descriptor("annulus_request_errors", help, None, MetricType::Counter)?;
@@ -238,7 +239,7 @@ impl Collector for FrontMetrics {
             (
                 "annulus_resp_connections_refused",
                 "RESP and gRPC connections rejected because of the connection limit",
-                &self.turned_away,
+                &self.rejected_connections,
             ),
             ("annulus_logins_failed", "Logins with a wrong name or password", &self.audit.failed_logins),
             (
@@ -279,7 +280,7 @@ mod tests {
     #[test]
     fn recorded_requests_are_exported() {
         let mut registry = Registry::default();
-        let metrics = Arc::new(FrontMetrics::new(&Limits::default()));
+        let metrics = Arc::new(FrontEndMetrics::new(&Limits::default()));
         registry.register_collector(Box::new(metrics.clone()));
         let get = metrics.resp(Spec::find(b"get").unwrap());
         get.record(Duration::from_micros(70), false);

@@ -34,7 +34,7 @@ impl ClientIo for TcpStream {
 
 /// The addresses of a connection's two endpoints, if known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Ends {
+pub struct Endpoints {
     /// The client's address.
     pub remote: Option<SocketAddr>,
     /// The address that the client connected to.

@@ -10,7 +10,7 @@ pub struct Totals {
     /// Connections accepted.
     pub accepted: u64,
     /// Connections rejected.
-    pub turned_away: u64,
+    pub rejected_connections: u64,
     /// Bytes read.
     pub bytes_in: u64,
     /// Bytes written.
@@ -36,7 +36,7 @@ pub struct Rates {
 
 /// The statistics of one command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Sample {
+pub struct CommandStats {
     /// The command name.
     pub name: &'static str,
     /// Total duration, in microseconds.
@@ -53,7 +53,7 @@ impl Totals {
     pub(super) fn since(self, before: Self) -> Self {
         Self {
             accepted: self.accepted.saturating_sub(before.accepted),
-            turned_away: self.turned_away.saturating_sub(before.turned_away),
+            rejected_connections: self.rejected_connections.saturating_sub(before.rejected_connections),
             bytes_in: self.bytes_in.saturating_sub(before.bytes_in),
             bytes_out: self.bytes_out.saturating_sub(before.bytes_out),
             commands: self.commands.saturating_sub(before.commands),
@@ -65,24 +65,28 @@ impl Totals {
 
 impl Rates {
     /// Computes the rates from the increase of the totals over `seconds`.
-    pub(super) fn of(grown: Totals, seconds: f64) -> Self {
-        let each = |count: u64| count as f64 / seconds.max(f64::EPSILON);
-        Self { commands: each(grown.commands), bytes_in: each(grown.bytes_in), bytes_out: each(grown.bytes_out) }
+    pub(super) fn from_increase(increase: Totals, seconds: f64) -> Self {
+        let per_second = |count: u64| count as f64 / seconds.max(f64::EPSILON);
+        Self {
+            commands: per_second(increase.commands),
+            bytes_in: per_second(increase.bytes_in),
+            bytes_out: per_second(increase.bytes_out),
+        }
     }
 }
 
-impl Sample {
+impl CommandStats {
     /// Returns how many times the command was executed.
     pub fn calls(&self) -> u64 {
         self.buckets.iter().sum()
     }
 
     /// Formats the statistics as a line of `INFO commandstats`.
-    pub fn line(&self) -> String {
+    pub fn info_line(&self) -> String {
         let calls = self.calls();
-        let each = self.micros as f64 / calls.max(1) as f64;
+        let micros_per_call = self.micros as f64 / calls.max(1) as f64;
         format!(
-            "cmdstat_{}:calls={calls},usec={},usec_per_call={each:.2},rejected_calls={},failed_calls={}\r\n",
+            "cmdstat_{}:calls={calls},usec={},usec_per_call={micros_per_call:.2},rejected_calls={},failed_calls={}\r\n",
             self.name, self.micros, self.rejected, self.errors,
         )
     }

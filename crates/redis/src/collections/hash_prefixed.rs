@@ -26,7 +26,7 @@ pub(crate) fn cursor_of(key: &[u8]) -> u64 {
 }
 
 /// Returns a lower bound for the keys that a scan from this cursor returns.
-pub(crate) fn first_from(cursor: u64) -> Bytes {
+pub(crate) fn first_key_at_cursor(cursor: u64) -> Bytes {
     let mut key = BytesMut::new();
     key.put_uint(cursor.min((1 << (8 * HASH_BYTES)) - 1), HASH_BYTES);
     key.freeze()
@@ -42,8 +42,10 @@ mod tests {
             let key = hash_prefixed(name);
             assert_eq!(name_of(&key), name);
             let cursor = cursor_of(&key);
-            assert!(first_from(cursor) <= key && first_from(cursor + 1) > key && cursor < 1 << 53);
+            assert!(
+                first_key_at_cursor(cursor) <= key && first_key_at_cursor(cursor + 1) > key && cursor < 1 << 53
+            );
         }
-        assert!(first_from(u64::MAX) >= first_from(1 << 47));
+        assert!(first_key_at_cursor(u64::MAX) >= first_key_at_cursor(1 << 47));
     }
 }

@@ -1,7 +1,7 @@
 //! The head of a collection, which is stored in the object of the collection's key.
 
 use bytes::Bytes;
-use dynamo::object::{Object, Payload, tree_of};
+use dynamo::object::{Object, Payload, unpack_tree};
 use prost::Message;
 
 /// The root pages of a collection, and the numbers from which the keys of its other pages are derived.
@@ -18,13 +18,13 @@ pub(crate) struct Head {
     pub(crate) roots: Vec<Bytes>,
     /// Additional metadata, specific to the data type.
     #[prost(bytes = "bytes", tag = "4")]
-    pub(crate) rest: Bytes,
+    pub(crate) metadata: Bytes,
 }
 
 /// Returns the IDs of the collections whose pages an object references. Each of its siblings may be such a collection.
-pub fn named_by(object: &Object) -> impl Iterator<Item = u64> + '_ {
+pub fn referenced_collections(object: &Object) -> impl Iterator<Item = u64> + '_ {
     let trees = object.siblings().filter_map(|(_, value)| match &value.payload {
-        Payload::Bytes(value) => tree_of(value),
+        Payload::Bytes(value) => unpack_tree(value),
         Payload::Tombstone => None,
     });
     trees.filter_map(|tree| Head::decode(tree).ok()).map(|head| head.id).filter(|&id| id > 0)

@@ -9,10 +9,10 @@ mod node;
 mod page_key;
 mod tree;
 
-pub(crate) use hash_prefixed::{cursor_of, first_from, hash_prefixed, name_of};
+pub(crate) use hash_prefixed::{cursor_of, first_key_at_cursor, hash_prefixed, name_of};
 pub(crate) use head::Head;
-pub use head::named_by;
-pub(crate) use node::{Entry, Missing, Page};
-pub(crate) use page_key::in_slot;
+pub use head::referenced_collections;
+pub(crate) use node::{Entry, MissingPages, PageRef};
+pub(crate) use page_key::key_in_slot;
 pub use page_key::{PageKey, is_page};
 pub(crate) use tree::Tree;

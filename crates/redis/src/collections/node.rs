@@ -28,19 +28,19 @@ pub(crate) struct Entry {
 
 /// A parent's reference to a child page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Page {
+pub(crate) struct PageRef {
     /// The page number, unique within the collection.
     pub(crate) number: u64,
     /// The hash of the page's content.
     pub(crate) hash: u64,
 }
 
-/// The pages that a tree operation needs. The caller must [supply](super::Tree::give) them and then retry the operation.
+/// The pages that a tree operation needs. The caller must [supply](super::Tree::supply) them and then retry the operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Missing(pub(crate) Vec<Page>);
+pub(crate) struct MissingPages(pub(crate) Vec<PageRef>);
 
 /// Pages that were supplied to a tree but are not yet attached to their parents, by page number.
-pub(super) type Pages = HashMap<u64, Node>;
+pub(super) type SuppliedPages = HashMap<u64, Node>;
 
 /// A page.
 #[derive(Clone, Debug, Default)]
@@ -64,48 +64,48 @@ impl Default for Items {
     }
 }
 
-fn delimited(bytes: &Bytes) -> usize {
+fn delimited_len(bytes: &Bytes) -> usize {
     length_delimiter_len(bytes.len()) + bytes.len()
 }
 
 impl Entry {
     /// Returns the entry's encoded size in bytes.
     fn size(&self) -> usize {
-        delimited(&self.key) + delimited(&self.value)
+        delimited_len(&self.key) + delimited_len(&self.value)
     }
 }
 
 /// A child of an inner page.
 #[derive(Clone, Debug)]
 pub(super) struct Child {
-    page: Page,
+    page: PageRef,
     /// Number of entries in this subtree.
     pub(super) count: u64,
     /// The separator key: keys in this subtree are at least this, and keys in earlier subtrees are lower. Meaningless for the
     /// first child.
-    least: Bytes,
+    separator: Bytes,
     /// The child's content, if it has been loaded or modified.
     node: Option<Box<Node>>,
     /// Whether the child is dirty and must be written.
-    is_changed: bool,
+    is_dirty: bool,
 }
 
 impl Child {
     /// Returns the encoded size of this reference in the parent page, in bytes.
     fn size(&self) -> usize {
-        24 + delimited(&self.least)
+        24 + delimited_len(&self.separator)
     }
 
-    fn of(node: Node, least: Bytes) -> Self {
-        let page = Page { number: 0, hash: 0 };
-        Self { page, count: node.count(), least, node: Some(Box::new(node)), is_changed: true }
+    fn new(node: Node, separator: Bytes) -> Self {
+        let page = PageRef { number: 0, hash: 0 };
+        Self { page, count: node.count(), separator, node: Some(Box::new(node)), is_dirty: true }
     }
 
-    fn load(&mut self, pages: &mut Pages) -> Result<&mut Node, Missing> {
+    fn load(&mut self, pages: &mut SuppliedPages) -> Result<&mut Node, MissingPages> {
         if self.node.is_none() {
             self.node = pages.remove(&self.page.number).map(Box::new);
         }
-        self.node.as_deref_mut().ok_or_else(|| Missing(vec![self.page]))
+        self.node.as_deref_mut().ok_or_else(|| MissingPages(vec![self.page]))
     }
 }
 
@@ -137,32 +137,38 @@ impl Node {
     }
 
     /// Returns the number of entries with lower keys, and whether this key exists.
-    pub(super) fn rank(&mut self, key: &[u8], pages: &mut Pages) -> Result<(u64, bool), Missing> {
+    pub(super) fn rank(&mut self, key: &[u8], pages: &mut SuppliedPages) -> Result<(u64, bool), MissingPages> {
         match &mut self.items {
             Items::Leaf(entries) => {
-                let place = entries.binary_search_by(|entry| entry.key[..].cmp(key));
-                Ok((place.unwrap_or_else(|place| place) as u64, place.is_ok()))
+                let search = entries.binary_search_by(|entry| entry.key[..].cmp(key));
+                Ok((search.unwrap_or_else(|rank| rank) as u64, search.is_ok()))
             }
             Items::Inner(_, children) => {
-                let at = children.partition_point(|child| child.least <= key).max(1) - 1;
-                let before: u64 = children[..at].iter().map(|child| child.count).sum();
-                let (rank, is_there) = children[at].load(pages)?.rank(key, pages)?;
-                Ok((before + rank, is_there))
+                let position = children.partition_point(|child| child.separator <= key).max(1) - 1;
+                let before: u64 = children[..position].iter().map(|child| child.count).sum();
+                let (rank, exists) = children[position].load(pages)?.rank(key, pages)?;
+                Ok((before + rank, exists))
             }
         }
     }
 
-    /// Attaches the pages for a range of indexes, and adds those that are unavailable to `missing`. Unless `whole` is set, skips
-    /// leaves that lie entirely within the range.
-    pub(super) fn load(&mut self, mut range: Range<u64>, whole: bool, pages: &mut Pages, missing: &mut Vec<Page>) {
+    /// Attaches the pages for a range of indexes, and adds those that are unavailable to `missing`. Leaves that lie entirely
+    /// within the range are skipped, unless `includes_covered_leaves` is set.
+    pub(super) fn load(
+        &mut self,
+        mut range: Range<u64>,
+        includes_covered_leaves: bool,
+        pages: &mut SuppliedPages,
+        missing: &mut Vec<PageRef>,
+    ) {
         let Items::Inner(level, children) = &mut self.items else { return };
         for child in children {
-            let part = next_part(&mut range, child.count);
-            let is_covered = part == (0..child.count);
-            if !part.is_empty() && (whole || !is_covered || *level > 1) {
+            let overlap = take_overlap(&mut range, child.count);
+            let is_covered = overlap == (0..child.count);
+            if !overlap.is_empty() && (includes_covered_leaves || !is_covered || *level > 1) {
                 match child.load(pages) {
-                    Ok(node) => node.load(part, whole, pages, missing),
-                    Err(Missing(page)) => missing.extend(page),
+                    Ok(node) => node.load(overlap, includes_covered_leaves, pages, missing),
+                    Err(MissingPages(page)) => missing.extend(page),
                 }
             }
         }
@@ -171,81 +177,82 @@ impl Node {
     /// Appends the entries in a range of indexes to `entries`. Their pages must be [loaded](Node::load).
     pub(super) fn read(&self, mut range: Range<u64>, entries: &mut Vec<Entry>) {
         match &self.items {
-            Items::Leaf(here) => {
-                entries.extend_from_slice(&here[index(range.start, here)..index(range.end, here)]);
+            Items::Leaf(leaf) => {
+                entries.extend_from_slice(&leaf[clamp_index(range.start, leaf)..clamp_index(range.end, leaf)]);
             }
             Items::Inner(_, children) => {
                 for child in children {
-                    let part = next_part(&mut range, child.count);
-                    if !part.is_empty()
+                    let overlap = take_overlap(&mut range, child.count);
+                    if !overlap.is_empty()
                         && let Some(node) = &child.node
                     {
-                        node.read(part, entries);
+                        node.read(overlap, entries);
                     }
                 }
             }
         }
     }
 
-    /// Inserts an entry at index `place`, or overwrites the entry there if `replaces` is set. Returns the index of the item in
+    /// Inserts an entry at `index`, or overwrites the entry there if `replaces` is set. Returns the position of the item in
     /// this page that was added or grew. Changes nothing if a page is missing.
     pub(super) fn put(
         &mut self,
-        mut place: u64,
+        mut index: u64,
         entry: &Entry,
         replaces: bool,
-        pages: &mut Pages,
-    ) -> Result<usize, Missing> {
+        pages: &mut SuppliedPages,
+    ) -> Result<usize, MissingPages> {
         match &mut self.items {
             Items::Leaf(entries) => {
-                let at = index(place, entries);
-                match entries.get_mut(at).filter(|_| replaces) {
-                    Some(there) => self.bytes -= std::mem::replace(there, entry.clone()).size(),
-                    None => entries.insert(at, entry.clone()),
+                let position = clamp_index(index, entries);
+                match entries.get_mut(position).filter(|_| replaces) {
+                    Some(existing) => self.bytes -= std::mem::replace(existing, entry.clone()).size(),
+                    None => entries.insert(position, entry.clone()),
                 }
                 self.bytes += entry.size();
-                Ok(at)
+                Ok(position)
             }
             Items::Inner(_, children) => {
-                let mut at = 0;
+                let mut position = 0;
                 // On the boundary between two children, the separator key decides which one receives the entry.
-                while let Some(next) = children.get(at + 1)
-                    && (place > children[at].count || (place == children[at].count && entry.key >= next.least))
+                while let Some(next) = children.get(position + 1)
+                    && (index > children[position].count
+                        || (index == children[position].count && entry.key >= next.separator))
                 {
-                    place -= children[at].count;
-                    at += 1;
+                    index -= children[position].count;
+                    position += 1;
                 }
-                let child = &mut children[at];
-                let grown_at = child.load(pages)?.put(place, entry, replaces, pages)?;
-                (child.count, child.is_changed) = (child.count + u64::from(!replaces), true);
+                let child = &mut children[position];
+                let grown_position = child.load(pages)?.put(index, entry, replaces, pages)?;
+                (child.count, child.is_dirty) = (child.count + u64::from(!replaces), true);
                 let split = |node: &mut Box<Self>| {
-                    let is_small = !replaces && node.is_in_middle(grown_at);
-                    node.split(grown_at, if is_small { SMALL_PAGE_BYTES_MAX } else { PAGE_BYTES_MAX })
+                    let is_small = !replaces && node.is_in_middle(grown_position);
+                    node.split(grown_position, if is_small { SMALL_PAGE_BYTES_MAX } else { PAGE_BYTES_MAX })
                 };
-                let Some((least, right)) = child.node.as_mut().and_then(split) else {
-                    return Ok(at);
+                let Some((separator, right)) = child.node.as_mut().and_then(split) else {
+                    return Ok(position);
                 };
-                let right = Child::of(right, least);
+                let right = Child::new(right, separator);
                 child.count -= right.count;
                 self.bytes += right.size();
-                children.insert(at + 1, right);
-                Ok(at + 1)
+                children.insert(position + 1, right);
+                Ok(position + 1)
             }
         }
     }
 
-    /// Whether an index is neither the first nor the last.
-    fn is_in_middle(&self, at: usize) -> bool {
+    /// Whether a position in this page is neither the first nor the last.
+    fn is_in_middle(&self, position: usize) -> bool {
         let items = match &self.items {
             Items::Leaf(entries) => entries.len(),
             Items::Inner(_, children) => children.len(),
         };
-        at > 0 && at + 1 < items
+        position > 0 && position + 1 < items
     }
 
     /// If the page exceeds `bytes_max`, splits off its right part and returns that with its separator key. A page that grew at
     /// either end is split at that end, so that sequential insertions leave full pages.
-    fn split(&mut self, grown_at: usize, bytes_max: usize) -> Option<(Bytes, Self)> {
+    fn split(&mut self, grown_position: usize, bytes_max: usize) -> Option<(Bytes, Self)> {
         if self.bytes <= bytes_max {
             return None;
         }
@@ -264,31 +271,31 @@ impl Node {
             };
             sizes.iter().take_while(is_before).count().clamp(1, sizes.len() - 1)
         };
-        let at = match grown_at {
+        let position = match grown_position {
             0 => 1,
             last if last + 1 >= sizes.len() => sizes.len() - 1,
             _ => half(),
         };
-        let (least, right) = match &mut self.items {
+        let (separator, right) = match &mut self.items {
             Items::Leaf(entries) => {
-                let right = entries.split_off(at);
-                (separator(&entries[at - 1].key, &right[0].key), Self::leaf(right))
+                let right = entries.split_off(position);
+                (shortest_separator(&entries[position - 1].key, &right[0].key), Self::leaf(right))
             }
             Items::Inner(level, children) => {
-                let right = children.split_off(at);
-                (right[0].least.clone(), Self::inner(*level, right))
+                let right = children.split_off(position);
+                (right[0].separator.clone(), Self::inner(*level, right))
             }
         };
         self.bytes -= right.bytes;
-        Some((least, right))
+        Some((separator, right))
     }
 
     /// Splits the root if it is too large. It remains the root, and its content moves into two new children.
-    pub(super) fn split_root(&mut self, grown_at: usize, bytes_max: usize) {
-        if let Some((least, right)) = self.split(grown_at, bytes_max) {
+    pub(super) fn split_root(&mut self, grown_position: usize, bytes_max: usize) {
+        if let Some((separator, right)) = self.split(grown_position, bytes_max) {
             let level = if let Items::Inner(level, _) = self.items { level + 1 } else { 1 };
             let left = std::mem::take(self);
-            *self = Self::inner(level, vec![Child::of(left, Bytes::new()), Child::of(right, least)]);
+            *self = Self::inner(level, vec![Child::new(left, Bytes::new()), Child::new(right, separator)]);
         }
     }
 
@@ -297,19 +304,19 @@ impl Node {
     pub(super) fn remove(&mut self, mut range: Range<u64>, unused: &mut Vec<u64>) {
         match &mut self.items {
             Items::Leaf(entries) => {
-                let places = index(range.start, entries)..index(range.end, entries);
-                self.bytes -= entries.drain(places).map(|entry| entry.size()).sum::<usize>();
+                let positions = clamp_index(range.start, entries)..clamp_index(range.end, entries);
+                self.bytes -= entries.drain(positions).map(|entry| entry.size()).sum::<usize>();
             }
             Items::Inner(_, children) => {
                 children.retain_mut(|child| {
-                    let part = next_part(&mut range, child.count);
-                    if part.is_empty() {
+                    let overlap = take_overlap(&mut range, child.count);
+                    if overlap.is_empty() {
                         return true;
                     }
-                    child.count -= part.end - part.start;
-                    child.is_changed = true;
+                    child.count -= overlap.end - overlap.start;
+                    child.is_dirty = true;
                     if let Some(node) = &mut child.node {
-                        node.remove(part, unused);
+                        node.remove(overlap, unused);
                     }
                     if child.count == 0 {
                         self.bytes -= child.size();
@@ -336,28 +343,28 @@ impl Node {
     }
 
     /// Assigns numbers to new pages, and appends all dirty pages to `written`, children before their parents.
-    pub(super) fn settle(&mut self, next_number: &mut u64, written: &mut Vec<(Page, Bytes)>) {
+    pub(super) fn collect_dirty(&mut self, next_number: &mut u64, written: &mut Vec<(PageRef, Bytes)>) {
         let Items::Inner(_, children) = &mut self.items else { return };
-        for child in children.iter_mut().filter(|child| child.is_changed) {
+        for child in children.iter_mut().filter(|child| child.is_dirty) {
             let Some(node) = &mut child.node else { continue };
-            node.settle(next_number, written);
+            node.collect_dirty(next_number, written);
             let content = node.encode();
             if child.page.number == 0 {
                 child.page.number = *next_number;
                 *next_number += 1;
             }
             child.page.hash = hash(&content);
-            child.is_changed = false;
+            child.is_dirty = false;
             written.push((child.page, content));
         }
     }
 
     /// Evicts clean pages from memory.
-    pub(super) fn forget(&mut self) {
+    pub(super) fn evict_clean_pages(&mut self) {
         let Items::Inner(_, children) = &mut self.items else { return };
         for child in children {
             match &mut child.node {
-                Some(node) if child.is_changed => node.forget(),
+                Some(node) if child.is_dirty => node.evict_clean_pages(),
                 node => *node = None,
             }
         }
@@ -385,7 +392,7 @@ impl Node {
                     content.put_u64(child.page.number);
                     content.put_u64(child.page.hash);
                     content.put_u64(child.count);
-                    put(&mut content, &child.least);
+                    put(&mut content, &child.separator);
                 }
             }
         }
@@ -410,8 +417,8 @@ impl Node {
         let mut children = Vec::new();
         while !content.is_empty() {
             let mut number = || content.try_get_u64().ok();
-            let (page, count) = (Page { number: number()?, hash: number()? }, number()?);
-            children.push(Child { page, count, least: take(&mut content)?, node: None, is_changed: false });
+            let (page, count) = (PageRef { number: number()?, hash: number()? }, number()?);
+            children.push(Child { page, count, separator: take(&mut content)?, node: None, is_dirty: false });
         }
         (!children.is_empty()).then_some(Self { bytes, items: Items::Inner(level, children) })
     }
@@ -422,22 +429,22 @@ pub(super) fn hash(content: &[u8]) -> u64 {
     xxh3_64(content)
 }
 
-/// Converts `place` to an index into `entries`, clamped to their length.
-fn index(place: u64, entries: &[Entry]) -> usize {
-    usize::try_from(place).unwrap_or(usize::MAX).min(entries.len())
+/// Converts an index to `usize`, clamped to the number of entries.
+fn clamp_index(index: u64, entries: &[Entry]) -> usize {
+    usize::try_from(index).unwrap_or(usize::MAX).min(entries.len())
 }
 
 /// Returns the part of `range` that falls in the next page, which has `count` entries. Makes the rest of `range` relative to the
 /// end of that page.
-fn next_part(range: &mut Range<u64>, count: u64) -> Range<u64> {
-    let part = range.start.min(count)..range.end.min(count);
-    *range = range.start - part.start..range.end - part.end;
-    part
+fn take_overlap(range: &mut Range<u64>, count: u64) -> Range<u64> {
+    let overlap = range.start.min(count)..range.end.min(count);
+    *range = range.start - overlap.start..range.end - overlap.end;
+    overlap
 }
 
-/// Returns the shortest key that is greater than `below` and not greater than `first`.
-fn separator(below: &Bytes, first: &Bytes) -> Bytes {
-    let common = below.iter().zip(first).take_while(|(one, other)| one == other).count();
+/// Returns the shortest key that is greater than `last_left` and not greater than `first_right`.
+fn shortest_separator(last_left: &Bytes, first_right: &Bytes) -> Bytes {
+    let common = last_left.iter().zip(first_right).take_while(|(a, b)| a == b).count();
     // Copy the key, because a slice would retain the whole page.
-    Bytes::copy_from_slice(&first[..(common + 1).min(first.len())])
+    Bytes::copy_from_slice(&first_right[..(common + 1).min(first_right.len())])
 }

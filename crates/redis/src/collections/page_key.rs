@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 const TAG_BYTES: usize = 4;
 
 /// Pages with this number or higher are free lists: they contain the numbers of unused pages.
-const UNUSED_LISTS: u64 = 1 << 63;
+const FREE_LIST_BIT: u64 = 1 << 63;
 
 /// For each hash slot, a two-byte hash tag that maps to it.
 static TAGS: LazyLock<Vec<[u8; 2]>> = LazyLock::new(|| {
@@ -36,33 +36,33 @@ impl PageKey {
     #[must_use]
     pub fn stored(self) -> Bytes {
         let name = [self.tree, self.number].map(u64::to_be_bytes);
-        Database::OF_PAGES.stored(&in_slot(self.slot, name.as_flattened()))
+        Database::PAGES.stored(&key_in_slot(self.slot, name.as_flattened()))
     }
 
     /// Returns the key of the free list with this number. A free list contains the numbers of unused pages, eight bytes each,
     /// which are deleted later.
     #[must_use]
-    pub(crate) fn of_unused(self) -> Self {
-        Self { number: self.number | UNUSED_LISTS, ..self }
+    pub(crate) fn to_free_list(self) -> Self {
+        Self { number: self.number | FREE_LIST_BIT, ..self }
     }
 
     /// Whether this page is a free list: it contains the numbers of unused pages.
     #[must_use]
-    pub fn is_of_unused(self) -> bool {
-        self.number >= UNUSED_LISTS
+    pub fn is_free_list(self) -> bool {
+        self.number >= FREE_LIST_BIT
     }
 
     /// Whether the parent page records this page's content hash, so that a copy from any source can be verified.
     #[must_use]
     pub fn is_content_addressed(self) -> bool {
-        self.number > 0 && !self.is_of_unused()
+        self.number > 0 && !self.is_free_list()
     }
 
     /// Parses a stored key. Returns `None` if it is not the key of a page.
     #[must_use]
-    pub fn of_stored(stored: &Bytes) -> Option<Self> {
-        let (database, mut key) = Database::of_stored(stored);
-        if database != Database::OF_PAGES || key.len() != TAG_BYTES + 16 {
+    pub fn from_stored(stored: &Bytes) -> Option<Self> {
+        let (database, mut key) = Database::decode_key(stored);
+        if database != Database::PAGES || key.len() != TAG_BYTES + 16 {
             return None;
         }
         key.advance(TAG_BYTES);
@@ -72,7 +72,7 @@ impl PageKey {
 
 /// Prefixes `name` with a hash tag that maps to `slot`.
 #[must_use]
-pub(crate) fn in_slot(slot: u16, name: &[u8]) -> Bytes {
+pub(crate) fn key_in_slot(slot: u16, name: &[u8]) -> Bytes {
     let [first, second] = TAGS[usize::from(slot % SLOTS)];
     let mut key = BytesMut::with_capacity(TAG_BYTES + name.len());
     key.put_slice(&[b'{', first, second, b'}']);
@@ -83,7 +83,7 @@ pub(crate) fn in_slot(slot: u16, name: &[u8]) -> Bytes {
 /// Whether a stored key belongs to a page. Such keys are invisible to clients.
 #[must_use]
 pub fn is_page(stored: &[u8]) -> bool {
-    Database::of(stored) == Database::OF_PAGES
+    Database::of_key(stored) == Database::PAGES
 }
 
 #[cfg(test)]
@@ -97,18 +97,18 @@ mod tests {
             let stored = page.stored();
             assert_eq!(slot(&stored), number);
             assert!(is_page(&stored));
-            assert_eq!(PageKey::of_stored(&stored), Some(page));
+            assert_eq!(PageKey::from_stored(&stored), Some(page));
         }
     }
 
     #[test]
     fn client_keys_are_never_page_keys() {
         let page = PageKey { slot: 1, tree: 2, number: 3 }.stored();
-        for database in (0..Database::COUNT).filter_map(Database::numbered) {
+        for database in (0..Database::COUNT).filter_map(Database::from_number) {
             for key in [&b"foo"[..], &page, &page[..5]] {
                 assert!(!is_page(&database.stored(&Bytes::copy_from_slice(key))));
             }
         }
-        assert!(!is_page(&Database::OF_SCRIPTS.stored(&Bytes::from_static(b"script"))));
+        assert!(!is_page(&Database::SCRIPTS.stored(&Bytes::from_static(b"script"))));
     }
 }

@@ -4,7 +4,7 @@
 //! when full and deleted when empty, but never merged or rebalanced. (Bayer and McCreight, "Organization and Maintenance of Large
 //! Ordered Indexes", 1972; with counts as in Knuth, vol. 3, § 6.2.3.)
 
-use super::node::{Entry, Missing, Node, Page, Pages, SMALL_PAGE_BYTES_MAX, hash};
+use super::node::{Entry, MissingPages, Node, PageRef, SMALL_PAGE_BYTES_MAX, SuppliedPages, hash};
 use bytes::Bytes;
 use std::ops::Range;
 
@@ -13,9 +13,9 @@ const ROOT_BYTES_MAX: usize = 8 << 10;
 
 /// The changes to a tree that must be persisted.
 #[derive(Debug, Default)]
-pub(crate) struct Settled {
+pub(crate) struct Changes {
     /// New and modified pages, with their content.
-    pub(crate) written: Vec<(Page, Bytes)>,
+    pub(crate) written: Vec<(PageRef, Bytes)>,
     /// Numbers of the pages that are no longer used.
     pub(crate) unused: Vec<u64>,
 }
@@ -24,7 +24,7 @@ pub(crate) struct Settled {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tree {
     root: Node,
-    given: Pages,
+    supplied: SuppliedPages,
     unused: Vec<u64>,
     /// Whether the tree stays a single page regardless of its size.
     is_flat: bool,
@@ -47,12 +47,12 @@ impl Tree {
     }
 
     /// Converts a flat tree into one with as many pages as it needs.
-    pub(crate) fn unfolded(self) -> Self {
-        if self.is_flat { Self::of(self.into_flat()) } else { self }
+    pub(crate) fn into_paged(self) -> Self {
+        if self.is_flat { Self::from_entries(self.into_flat()) } else { self }
     }
 
     /// Creates a tree from entries in ascending order.
-    pub(crate) fn of(entries: impl IntoIterator<Item = Entry>) -> Self {
+    pub(crate) fn from_entries(entries: impl IntoIterator<Item = Entry>) -> Self {
         let mut tree = Self::default();
         // The whole tree is in memory, so no page can be missing.
         entries.into_iter().for_each(|entry| drop(tree.push(&entry)));
@@ -64,7 +64,7 @@ impl Tree {
         Some(Self { root: Node::decode(root)?, ..Self::default() })
     }
 
-    /// Encodes the root page. The other pages must have been [settled](Tree::settle) first.
+    /// Encodes the root page. The other pages must have been [collected for writing](Tree::take_changes) first.
     pub(crate) fn encode(&self) -> Bytes {
         self.root.encode()
     }
@@ -80,37 +80,37 @@ impl Tree {
     }
 
     /// Supplies a missing page. Returns `false` if the content does not match the expected hash or cannot be decoded.
-    pub(crate) fn give(&mut self, page: Page, content: Bytes) -> bool {
+    pub(crate) fn supply(&mut self, page: PageRef, content: Bytes) -> bool {
         if hash(&content) != page.hash {
             return false;
         }
-        Node::decode(content).map(|node| self.given.insert(page.number, node)).is_some()
+        Node::decode(content).map(|node| self.supplied.insert(page.number, node)).is_some()
     }
 
     /// Evicts clean pages from memory.
-    pub(crate) fn forget(&mut self) {
-        self.given.clear();
-        self.root.forget();
+    pub(crate) fn evict_clean_pages(&mut self) {
+        self.supplied.clear();
+        self.root.evict_clean_pages();
     }
 
     /// Returns the number of entries with lower keys, and whether this key exists.
-    pub(crate) fn rank(&mut self, key: &[u8]) -> Result<(u64, bool), Missing> {
-        self.root.rank(key, &mut self.given)
+    pub(crate) fn rank(&mut self, key: &[u8]) -> Result<(u64, bool), MissingPages> {
+        self.root.rank(key, &mut self.supplied)
     }
 
     /// Returns the entry with this key.
-    pub(crate) fn find(&mut self, key: &[u8]) -> Result<Option<Entry>, Missing> {
-        let (place, is_there) = self.rank(key)?;
-        if is_there { self.get(place) } else { Ok(None) }
+    pub(crate) fn find(&mut self, key: &[u8]) -> Result<Option<Entry>, MissingPages> {
+        let (index, exists) = self.rank(key)?;
+        if exists { self.get(index) } else { Ok(None) }
     }
 
     /// Returns the entry at an index.
-    pub(crate) fn get(&mut self, place: u64) -> Result<Option<Entry>, Missing> {
-        Ok(self.range(place..place.saturating_add(1))?.pop())
+    pub(crate) fn get(&mut self, index: u64) -> Result<Option<Entry>, MissingPages> {
+        Ok(self.range(index..index.saturating_add(1))?.pop())
     }
 
     /// Returns the entries in a range of indexes.
-    pub(crate) fn range(&mut self, range: Range<u64>) -> Result<Vec<Entry>, Missing> {
+    pub(crate) fn range(&mut self, range: Range<u64>) -> Result<Vec<Entry>, MissingPages> {
         if range.is_empty() {
             return Ok(Vec::new());
         }
@@ -121,59 +121,59 @@ impl Tree {
     }
 
     /// Inserts an entry at an index. The caller must keep the keys in order.
-    pub(crate) fn insert(&mut self, place: u64, entry: &Entry) -> Result<(), Missing> {
-        self.put(place, entry, false)
+    pub(crate) fn insert(&mut self, index: u64, entry: &Entry) -> Result<(), MissingPages> {
+        self.put(index, entry, false)
     }
 
     /// Replaces the entry at an index with one that has the same key.
-    pub(crate) fn replace(&mut self, place: u64, entry: &Entry) -> Result<(), Missing> {
-        self.put(place, entry, true)
+    pub(crate) fn replace(&mut self, index: u64, entry: &Entry) -> Result<(), MissingPages> {
+        self.put(index, entry, true)
     }
 
-    fn put(&mut self, place: u64, entry: &Entry, replaces: bool) -> Result<(), Missing> {
-        let grown_at = self.root.put(place, entry, replaces, &mut self.given)?;
+    fn put(&mut self, index: u64, entry: &Entry, replaces: bool) -> Result<(), MissingPages> {
+        let grown_position = self.root.put(index, entry, replaces, &mut self.supplied)?;
         if !self.is_flat {
             let bytes_max = if self.is_leaf() { ROOT_BYTES_MAX } else { SMALL_PAGE_BYTES_MAX };
-            self.root.split_root(grown_at, bytes_max);
+            self.root.split_root(grown_position, bytes_max);
         }
         Ok(())
     }
 
     /// Appends an entry.
-    pub(crate) fn push(&mut self, entry: &Entry) -> Result<(), Missing> {
+    pub(crate) fn push(&mut self, entry: &Entry) -> Result<(), MissingPages> {
         self.insert(self.len(), entry)
     }
 
     /// Inserts or replaces an entry by key. Returns the previous entry.
-    pub(crate) fn set(&mut self, entry: &Entry) -> Result<Option<Entry>, Missing> {
-        let (place, is_there) = self.rank(&entry.key)?;
-        if !is_there {
-            return self.insert(place, entry).map(|()| None);
+    pub(crate) fn set(&mut self, entry: &Entry) -> Result<Option<Entry>, MissingPages> {
+        let (index, exists) = self.rank(&entry.key)?;
+        if !exists {
+            return self.insert(index, entry).map(|()| None);
         }
-        let before = self.get(place)?;
+        let before = self.get(index)?;
         if before.as_ref() != Some(entry) {
-            self.replace(place, entry)?;
+            self.replace(index, entry)?;
         }
         Ok(before)
     }
 
     /// Removes and returns the entry with this key.
-    pub(crate) fn take(&mut self, key: &[u8]) -> Result<Option<Entry>, Missing> {
-        let (place, is_there) = self.rank(key)?;
-        if !is_there {
+    pub(crate) fn take(&mut self, key: &[u8]) -> Result<Option<Entry>, MissingPages> {
+        let (index, exists) = self.rank(key)?;
+        if !exists {
             return Ok(None);
         }
-        let entry = self.get(place)?;
-        self.remove(place..place + 1)?;
+        let entry = self.get(index)?;
+        self.remove(index..index + 1)?;
         Ok(entry)
     }
 
     /// Removes the entries in a range of indexes.
-    pub(crate) fn remove(&mut self, range: Range<u64>) -> Result<(), Missing> {
+    pub(crate) fn remove(&mut self, range: Range<u64>) -> Result<(), MissingPages> {
         if range.is_empty() {
             return Ok(());
         }
-        self.load_for(&range, false)?;
+        self.load_pages(&range, false)?;
         self.root.remove(range, &mut self.unused);
         self.root.collapse(&mut self.unused);
         Ok(())
@@ -181,21 +181,21 @@ impl Tree {
 
     /// Assigns numbers to new pages, starting at `next_number`. Returns the changes to persist, apart from the root page, which
     /// is [encoded](Tree::encode) separately.
-    pub(crate) fn settle(&mut self, next_number: &mut u64) -> Settled {
-        let mut settled = Settled { written: Vec::new(), unused: std::mem::take(&mut self.unused) };
-        self.root.settle(next_number, &mut settled.written);
-        settled
+    pub(crate) fn take_changes(&mut self, next_number: &mut u64) -> Changes {
+        let mut changes = Changes { written: Vec::new(), unused: std::mem::take(&mut self.unused) };
+        self.root.collect_dirty(next_number, &mut changes.written);
+        changes
     }
 
     /// Ensures that the pages for a range of indexes are in memory.
-    pub(crate) fn load(&mut self, range: &Range<u64>) -> Result<(), Missing> {
-        self.load_for(range, true)
+    pub(crate) fn load(&mut self, range: &Range<u64>) -> Result<(), MissingPages> {
+        self.load_pages(range, true)
     }
 
-    fn load_for(&mut self, range: &Range<u64>, whole: bool) -> Result<(), Missing> {
+    fn load_pages(&mut self, range: &Range<u64>, includes_covered_leaves: bool) -> Result<(), MissingPages> {
         let mut missing = Vec::new();
-        self.root.load(range.clone(), whole, &mut self.given, &mut missing);
-        if missing.is_empty() { Ok(()) } else { Err(Missing(missing)) }
+        self.root.load(range.clone(), includes_covered_leaves, &mut self.supplied, &mut missing);
+        if missing.is_empty() { Ok(()) } else { Err(MissingPages(missing)) }
     }
 }
 
@@ -207,57 +207,60 @@ mod tests {
 
     /// A page store for tests. Each operation starts with only the root page in memory.
     #[derive(Default)]
-    struct Stored {
+    struct PageStore {
         root: Option<Bytes>,
         pages: HashMap<u64, Bytes>,
         next_number: u64,
     }
 
-    impl Stored {
-        fn with<T>(&mut self, mut operation: impl FnMut(&mut Tree) -> Result<T, Missing>) -> T {
+    impl PageStore {
+        fn with<T>(&mut self, mut operation: impl FnMut(&mut Tree) -> Result<T, MissingPages>) -> T {
             let mut tree = self.root.clone().map_or_else(Tree::default, |root| Tree::decode(root).unwrap());
-            let done = loop {
+            let result = loop {
                 match operation(&mut tree) {
-                    Ok(done) => break done,
-                    Err(Missing(pages)) => {
+                    Ok(result) => break result,
+                    Err(MissingPages(pages)) => {
                         assert!(!pages.is_empty());
                         for page in pages {
-                            assert!(tree.give(page, self.pages[&page.number].clone()), "{page:?} is another one");
+                            assert!(
+                                tree.supply(page, self.pages[&page.number].clone()),
+                                "{page:?} has the wrong content"
+                            );
                         }
                     }
                 }
             };
             self.next_number = self.next_number.max(1);
-            let settled = tree.settle(&mut self.next_number);
-            self.pages.extend(settled.written.into_iter().map(|(page, content)| (page.number, content)));
-            for number in settled.unused {
-                assert!(self.pages.remove(&number).is_some(), "{number} is dropped twice");
+            let changes = tree.take_changes(&mut self.next_number);
+            self.pages.extend(changes.written.into_iter().map(|(page, content)| (page.number, content)));
+            for number in changes.unused {
+                assert!(self.pages.remove(&number).is_some(), "{number} is freed twice");
             }
             self.root = Some(tree.encode());
-            assert!(self.root.as_ref().unwrap().len() <= ROOT_BYTES_MAX + LONGEST * 2);
-            done
+            assert!(self.root.as_ref().unwrap().len() <= ROOT_BYTES_MAX + VALUE_BYTES_MAX * 2);
+            result
         }
 
         /// Returns all entries, and asserts that every stored page is reachable.
         fn all(&mut self) -> Vec<Entry> {
             let mut tree = self.root.clone().map_or_else(Tree::default, |root| Tree::decode(root).unwrap());
-            let mut given = 0;
+            let mut supplied = 0;
             let all = loop {
                 match tree.range(0..u64::MAX) {
                     Ok(all) => break all,
-                    Err(Missing(pages)) => pages.into_iter().for_each(|page| {
-                        given += 1;
-                        assert!(tree.give(page, self.pages[&page.number].clone()));
+                    Err(MissingPages(pages)) => pages.into_iter().for_each(|page| {
+                        supplied += 1;
+                        assert!(tree.supply(page, self.pages[&page.number].clone()));
                     }),
                 }
             };
-            assert_eq!(given, self.pages.len());
+            assert_eq!(supplied, self.pages.len());
             assert_eq!(tree.len(), all.len() as u64);
             all
         }
     }
 
-    const LONGEST: usize = 1500;
+    const VALUE_BYTES_MAX: usize = 1500;
 
     fn entry(key: &[u8], value: usize, length: usize) -> Entry {
         let mut value = value.to_string().into_bytes();
@@ -267,15 +270,15 @@ mod tests {
 
     #[test]
     fn appended_pages_are_large_and_stay_whole_when_updated_in_order() {
-        let mut stored = Stored::default();
-        stored.with(|tree| (0..10_000).try_for_each(|number| tree.push(&entry(b"", number, 20))));
-        let appended = stored.pages.len();
+        let mut store = PageStore::default();
+        store.with(|tree| (0..10_000).try_for_each(|number| tree.push(&entry(b"", number, 20))));
+        let appended = store.pages.len();
         assert!(appended < 10_000 * 26 / 3500, "{appended} pages");
         // Skip the first page: it was the root, so it is larger than the limit that applies after an update.
         for number in 1000..10_000 {
-            stored.with(|tree| tree.replace(number as u64, &entry(b"", number, 20)));
+            store.with(|tree| tree.replace(number as u64, &entry(b"", number, 20)));
         }
-        assert_eq!(stored.pages.len(), appended);
+        assert_eq!(store.pages.len(), appended);
     }
 
     #[derive(Clone, Debug)]
@@ -289,12 +292,12 @@ mod tests {
     }
 
     fn steps() -> impl Strategy<Value = Vec<Step>> {
-        let place = || prop_oneof![Just(0_u64), Just(1000), 0..=1000_u64];
+        let position = || prop_oneof![Just(0_u64), Just(1000), 0..=1000_u64];
         let step = prop_oneof![
-            4 => (place(), 1..60_usize, 0..LONGEST).prop_map(|(at, times, length)| Step::Insert(at, times, length)),
-            1 => (place(), 0..LONGEST).prop_map(|(at, length)| Step::Replace(at, length)),
-            2 => (place(), 0..300_u64).prop_map(|(at, part)| Step::Remove(at, part)),
-            1 => (place(), 0..300_u64).prop_map(|(at, part)| Step::Read(at, part)),
+            4 => (position(), 1..60_usize, 0..VALUE_BYTES_MAX).prop_map(|(index, count, length)| Step::Insert(index, count, length)),
+            1 => (position(), 0..VALUE_BYTES_MAX).prop_map(|(index, length)| Step::Replace(index, length)),
+            2 => (position(), 0..300_u64).prop_map(|(index, span)| Step::Remove(index, span)),
+            1 => (position(), 0..300_u64).prop_map(|(index, span)| Step::Read(index, span)),
         ];
         proptest::collection::vec(step, 1..60)
     }
@@ -304,64 +307,64 @@ mod tests {
 
         #[test]
         fn operations_by_index_match_a_vector(steps in steps()) {
-            let (mut stored, mut expected, mut number) = (Stored::default(), Vec::new(), 0);
+            let (mut store, mut expected, mut number) = (PageStore::default(), Vec::new(), 0);
             for step in steps {
-                let at = |part: u64| part * expected.len() as u64 / 1000;
+                let to_index = |permille: u64| permille * expected.len() as u64 / 1000;
                 match step {
-                    Step::Insert(part, times, length) => {
-                        for _ in 0..times {
-                            let (at, new) = (part * expected.len() as u64 / 1000, entry(b"", number, length));
-                            stored.with(|tree| tree.insert(at, &new));
-                            expected.insert(at as usize, new);
+                    Step::Insert(permille, count, length) => {
+                        for _ in 0..count {
+                            let (index, new) = (permille * expected.len() as u64 / 1000, entry(b"", number, length));
+                            store.with(|tree| tree.insert(index, &new));
+                            expected.insert(index as usize, new);
                             number += 1;
                         }
                     }
-                    Step::Replace(part, length) if !expected.is_empty() => {
-                        let (at, new) = (at(part).min(expected.len() as u64 - 1), entry(b"", number, length));
-                        stored.with(|tree| tree.replace(at, &new));
-                        expected[at as usize] = new;
+                    Step::Replace(permille, length) if !expected.is_empty() => {
+                        let (index, new) = (to_index(permille).min(expected.len() as u64 - 1), entry(b"", number, length));
+                        store.with(|tree| tree.replace(index, &new));
+                        expected[index as usize] = new;
                     }
                     Step::Replace(..) => {}
-                    Step::Remove(start, part) => {
-                        let range = at(start)..at((start + part).min(1000));
-                        stored.with(|tree| tree.remove(range.clone()));
+                    Step::Remove(start, span) => {
+                        let range = to_index(start)..to_index((start + span).min(1000));
+                        store.with(|tree| tree.remove(range.clone()));
                         expected.drain(range.start as usize..range.end as usize);
                     }
-                    Step::Read(start, part) => {
-                        let range = at(start)..at((start + part).min(1000));
-                        let found = stored.with(|tree| tree.range(range.clone()));
+                    Step::Read(start, span) => {
+                        let range = to_index(start)..to_index((start + span).min(1000));
+                        let found = store.with(|tree| tree.range(range.clone()));
                         prop_assert_eq!(&found[..], &expected[range.start as usize..range.end as usize]);
                     }
                 }
             }
-            prop_assert_eq!(stored.all(), expected);
+            prop_assert_eq!(store.all(), expected);
         }
 
         #[test]
         fn operations_by_key_match_a_map(
-            steps in proptest::collection::vec((0..2000_u32, 0..4_u8, 0..LONGEST), 1..1500),
-            common in 0..200_usize,
+            steps in proptest::collection::vec((0..2000_u32, 0..4_u8, 0..VALUE_BYTES_MAX), 1..1500),
+            prefix_length in 0..200_usize,
         ) {
-            let (mut stored, mut expected) = (Stored::default(), BTreeMap::new());
-            for (number, (key, what, length)) in steps.into_iter().enumerate() {
-                let key = Bytes::from([&vec![b'k'; common][..], key.to_string().as_bytes()].concat());
+            let (mut store, mut expected) = (PageStore::default(), BTreeMap::new());
+            for (number, (key, operation, length)) in steps.into_iter().enumerate() {
+                let key = Bytes::from([&vec![b'k'; prefix_length][..], key.to_string().as_bytes()].concat());
                 let new = entry(&key, number, length);
-                let before = match what {
-                    0 => stored.with(|tree| tree.take(&key)),
-                    1 => stored.with(|tree| tree.find(&key)),
-                    _ => stored.with(|tree| tree.set(&new)),
+                let before = match operation {
+                    0 => store.with(|tree| tree.take(&key)),
+                    1 => store.with(|tree| tree.find(&key)),
+                    _ => store.with(|tree| tree.set(&new)),
                 };
                 prop_assert_eq!(&before, &expected.get(&key).cloned());
-                match what {
+                match operation {
                     0 => drop(expected.remove(&key)),
                     1 => {
                         let rank = (expected.range(..key.clone()).count() as u64, before.is_some());
-                        prop_assert_eq!(stored.with(|tree| tree.rank(&key)), rank);
+                        prop_assert_eq!(store.with(|tree| tree.rank(&key)), rank);
                     }
                     _ => drop(expected.insert(key, new)),
                 }
             }
-            prop_assert_eq!(stored.all(), expected.into_values().collect::<Vec<_>>());
+            prop_assert_eq!(store.all(), expected.into_values().collect::<Vec<_>>());
         }
     }
 
@@ -372,18 +375,21 @@ mod tests {
             tree.push(&entry(format!("member-{number:07}").as_bytes(), number, 0)).unwrap();
         }
         let (mut next_number, mut pages) = (1, HashMap::new());
-        let written = tree.settle(&mut next_number).written;
-        assert!(written.len() < 2_000, "{} pages that are nearly empty", written.len());
+        let written = tree.take_changes(&mut next_number).written;
+        assert!(written.len() < 2_000, "{} pages, so they are nearly empty", written.len());
         pages.extend(written.into_iter().map(|(page, content)| (page.number, content)));
         let mut tree = Tree::decode(tree.encode()).unwrap();
-        let mut given = 0;
-        while let Err(Missing(missing)) = tree.set(&entry(b"member-0100000", 0, 9)) {
-            given += missing.len();
-            missing.into_iter().for_each(|page| assert!(tree.give(page, pages[&page.number].clone())));
+        let mut supplied = 0;
+        while let Err(MissingPages(missing)) = tree.set(&entry(b"member-0100000", 0, 9)) {
+            supplied += missing.len();
+            missing.into_iter().for_each(|page| assert!(tree.supply(page, pages[&page.number].clone())));
         }
-        let written = tree.settle(&mut next_number).written;
-        assert!(given <= 2 && written.len() <= 3, "{given} read, {} written", written.len());
-        assert!(!tree.give(written[0].0, Bytes::from_static(b"\0")), "another page was taken for it");
+        let written = tree.take_changes(&mut next_number).written;
+        assert!(supplied <= 2 && written.len() <= 3, "{supplied} read, {} written", written.len());
+        assert!(
+            !tree.supply(written[0].0, Bytes::from_static(b"\0")),
+            "a page with the wrong content was accepted"
+        );
     }
 
     #[test]
@@ -391,7 +397,7 @@ mod tests {
         let key = |number: usize| format!("{}{number:06}", "p".repeat(4100)).into_bytes();
         let mut tree = Tree::default();
         (0..1000).for_each(|number| tree.push(&entry(&key(number), number, 0)).unwrap());
-        tree.settle(&mut 1);
+        tree.take_changes(&mut 1);
         assert!(tree.encode()[0] < 10, "{} levels", tree.encode()[0]);
         assert_eq!(tree.rank(&key(700)), Ok((700, true)));
     }

@@ -1,10 +1,10 @@
 //! ANNULUS GET, an extension that has no Redis equivalent.
 
-use super::store::{Store, kind_name};
+use crate::keyspace::{Store, kind_name};
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
 use bytes::Bytes;
-use dynamo::object::{Payload, Value, original_string, tree_of};
+use dynamo::object::{Payload, Value, strip_marker, unpack_tree};
 
 /// Whether the arguments are those of `ANNULUS GET`.
 pub(crate) fn is_get(arguments: &[Bytes]) -> bool {
@@ -15,14 +15,14 @@ pub(crate) fn is_get(arguments: &[Bytes]) -> bool {
 pub(crate) async fn get(store: &Store<'_>, key: &Bytes) -> Result<Reply, CommandError> {
     let found = store.read(key).await?;
     let is_collection =
-        |value: &Value| matches!(&value.payload, Payload::Bytes(value) if tree_of(value).is_some());
+        |value: &Value| matches!(&value.payload, Payload::Bytes(value) if unpack_tree(value).is_some());
     let values = found.object().siblings().map(|(_, value)| value).filter(|value| !is_collection(value));
     let siblings = values.map(|value| {
         Reply::Map(vec![
             (
                 Reply::Word("value"),
                 match &value.payload {
-                    Payload::Bytes(bytes) => Reply::Bulk(original_string(bytes)),
+                    Payload::Bytes(bytes) => Reply::Bulk(strip_marker(bytes)),
                     Payload::Tombstone => Reply::Null,
                 },
             ),

@@ -1,16 +1,17 @@
 //! BITFIELD: integers of any width within a string.
 
-use super::numbers::replace;
-use super::store::Store;
+use super::numbers::overwrite_keeping_ttl;
+use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
 use bytes::{Bytes, BytesMut};
 
-const NO_TYPE: CommandError = CommandError::Fixed(
+const INVALID_TYPE: CommandError = CommandError::Fixed(
     "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.",
 );
-pub(super) const NO_OFFSET: CommandError = CommandError::Fixed("ERR bit offset is not an integer or out of range");
+pub(super) const INVALID_OFFSET: CommandError =
+    CommandError::Fixed("ERR bit offset is not an integer or out of range");
 
 /// `BITFIELD key [GET type offset | [OVERFLOW WRAP|SAT|FAIL] SET type offset value | INCRBY type offset increment] …`: executes
 /// in a transaction, unless it is read-only.
@@ -19,26 +20,30 @@ pub(crate) async fn bitfield(
     arguments: &[Bytes],
     read_only: bool,
 ) -> Result<Reply, CommandError> {
-    let steps = parse(&arguments[2..], store.limits().value_bytes_max)?;
-    let end = steps.iter().filter(|step| step.writes()).map(|step| step.offset + step.width.bits).max();
+    let operations = parse(&arguments[2..], store.limits().value_bytes_max)?;
+    let end = operations
+        .iter()
+        .filter(|operation| operation.writes())
+        .map(|operation| operation.offset + operation.width.bits)
+        .max();
     if read_only && end.is_some() {
         return Err(CommandError::Fixed("ERR BITFIELD_RO only supports the GET subcommand"));
     }
-    let before = store.string(&arguments[1]).await?.unwrap_or_default();
+    let before = store.read_string(&arguments[1]).await?.unwrap_or_default();
     let mut bytes = BytesMut::from(&before[..]);
     if let Some(end) = end.filter(|&end| end.div_ceil(8) > bytes.len()) {
         bytes.resize(end.div_ceil(8), 0);
     }
-    let replies = steps.iter().map(|step| step.apply(&mut bytes)).collect();
+    let replies = operations.iter().map(|operation| operation.apply(&mut bytes)).collect();
     if before != bytes {
-        replace(store, &arguments[1], bytes.freeze()).await?;
+        overwrite_keeping_ttl(store, &arguments[1], bytes.freeze()).await?;
     }
     Ok(Reply::Array(replies))
 }
 
 /// The width and signedness of an integer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Width {
+struct IntegerType {
     signed: bool,
     bits: usize,
 }
@@ -59,16 +64,16 @@ enum Action {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Step {
+struct Operation {
     action: Action,
-    width: Width,
+    width: IntegerType,
     /// In bits.
     offset: usize,
     overflow: Overflow,
 }
 
-fn parse(mut words: &[Bytes], bytes_max: usize) -> Result<Vec<Step>, CommandError> {
-    let (mut steps, mut overflow) = (Vec::new(), Overflow::Wrap);
+fn parse(mut words: &[Bytes], bytes_max: usize) -> Result<Vec<Operation>, CommandError> {
+    let (mut operations, mut overflow) = (Vec::new(), Overflow::Wrap);
     while let [name, rest @ ..] = words {
         let name = name.to_ascii_lowercase();
         let (action, width, offset, rest) = match (name.as_slice(), rest) {
@@ -91,37 +96,37 @@ fn parse(mut words: &[Bytes], bytes_max: usize) -> Result<Vec<Step>, CommandErro
             }
             _ => return Err(CommandError::Syntax),
         };
-        let width = Width::parse(width)?;
-        let offset = bit_offset(offset, width, bytes_max)?;
+        let width = IntegerType::parse(width)?;
+        let offset = parse_bit_offset(offset, width, bytes_max)?;
         let action = match action {
             None => Action::Get,
             Some((action, value)) => action(integer(value).ok_or(CommandError::NotInteger)?),
         };
-        steps.push(Step { action, width, offset, overflow });
+        operations.push(Operation { action, width, offset, overflow });
         words = rest;
     }
-    Ok(steps)
+    Ok(operations)
 }
 
 /// Parses an offset and returns it in bits. With the prefix `#`, the offset is a multiple of the integer's width.
-fn bit_offset(text: &Bytes, width: Width, bytes_max: usize) -> Result<usize, CommandError> {
+fn parse_bit_offset(text: &Bytes, width: IntegerType, bytes_max: usize) -> Result<usize, CommandError> {
     let (number, unit) = match text.strip_prefix(b"#") {
         Some(number) => (number, width.bits),
         None => (&text[..], 1),
     };
     let bits = integer(number).and_then(|number| usize::try_from(number).ok()?.checked_mul(unit));
-    bits.filter(|bits| bits.saturating_add(width.bits).div_ceil(8) <= bytes_max).ok_or(NO_OFFSET)
+    bits.filter(|bits| bits.saturating_add(width.bits).div_ceil(8) <= bytes_max).ok_or(INVALID_OFFSET)
 }
 
-impl Width {
+impl IntegerType {
     fn parse(text: &Bytes) -> Result<Self, CommandError> {
         let (signed, bits) = match text.split_first() {
             Some((b'i', bits)) => (true, bits),
             Some((b'u', bits)) => (false, bits),
-            _ => return Err(NO_TYPE),
+            _ => return Err(INVALID_TYPE),
         };
         let bits = integer(bits).and_then(|bits| usize::try_from(bits).ok());
-        let bits = bits.filter(|bits| (1..=if signed { 64 } else { 63 }).contains(bits)).ok_or(NO_TYPE)?;
+        let bits = bits.filter(|bits| (1..=if signed { 64 } else { 63 }).contains(bits)).ok_or(INVALID_TYPE)?;
         Ok(Self { signed, bits })
     }
 
@@ -133,32 +138,32 @@ impl Width {
     }
 
     /// Interprets the lowest bits of `bits` as an integer of this type.
-    fn of_bits(self, bits: u64) -> i128 {
+    fn interpret(self, bits: u64) -> i128 {
         let number = i128::from(bits) & ((1 << self.bits) - 1);
         if self.signed && number >> (self.bits - 1) == 1 { number - (1 << self.bits) } else { number }
     }
 
     /// Returns `number` if it is in range, and otherwise applies the overflow policy. `None` means that nothing is written.
     fn fit(self, number: i128, overflow: Overflow) -> Option<i128> {
-        let (least, most) = self.range();
+        let (min, max) = self.range();
         match overflow {
-            _ if (least..=most).contains(&number) => Some(number),
-            Overflow::Wrap => Some(self.of_bits(low_bits(number))),
-            Overflow::Saturate => Some(number.clamp(least, most)),
+            _ if (min..=max).contains(&number) => Some(number),
+            Overflow::Wrap => Some(self.interpret(low_bits(number))),
+            Overflow::Saturate => Some(number.clamp(min, max)),
             Overflow::Fail => None,
         }
     }
 }
 
-impl Step {
+impl Operation {
     fn writes(&self) -> bool {
         self.action != Action::Get
     }
 
-    /// Executes the step and returns its reply. `bytes` must already be long enough for every write.
+    /// Executes the operation and returns its reply. `bytes` must already be long enough for every write.
     fn apply(&self, bytes: &mut [u8]) -> Reply {
-        let before = self.width.of_bits(read(bytes, self.offset, self.width.bits));
-        let (after, answers_after) = match self.action {
+        let before = self.width.interpret(read(bytes, self.offset, self.width.bits));
+        let (after, returns_new_value) = match self.action {
             Action::Get => return number(before),
             // For an unsigned type, the bits of a negative value are reinterpreted as unsigned.
             Action::Set(value) if !self.width.signed => (i128::from(value.cast_unsigned()), false),
@@ -169,7 +174,7 @@ impl Step {
             None => Reply::Null,
             Some(after) => {
                 write(bytes, self.offset, self.width.bits, low_bits(after));
-                number(if answers_after { after } else { before })
+                number(if returns_new_value { after } else { before })
             }
         }
     }
@@ -186,17 +191,17 @@ fn low_bits(number: i128) -> u64 {
 
 /// Reads `bits` bits starting at `offset`, most significant first. Bits past the end are zero.
 pub(super) fn read(bytes: &[u8], offset: usize, bits: usize) -> u64 {
-    (offset..offset + bits).fold(0, |number, at| {
-        let bit = bytes.get(at / 8).map_or(0, |byte| byte >> (7 - at % 8) & 1);
+    (offset..offset + bits).fold(0, |number, position| {
+        let bit = bytes.get(position / 8).map_or(0, |byte| byte >> (7 - position % 8) & 1);
         number << 1 | u64::from(bit)
     })
 }
 
 pub(super) fn write(bytes: &mut [u8], offset: usize, bits: usize, number: u64) {
-    for place in 0..bits {
-        let (at, bit) = (offset + place, number >> (bits - 1 - place) & 1);
-        let mask = 0x80 >> (at % 8);
-        let Some(byte) = bytes.get_mut(at / 8) else { return };
+    for index in 0..bits {
+        let (position, bit) = (offset + index, number >> (bits - 1 - index) & 1);
+        let mask = 0x80 >> (position % 8);
+        let Some(byte) = bytes.get_mut(position / 8) else { return };
         *byte = if bit == 1 { *byte | mask } else { *byte & !mask };
     }
 }
@@ -210,13 +215,17 @@ mod tests {
         let mut bytes = [0xaa; 24];
         for bits in 1..=64 {
             for offset in [0, 1, 7, 8, 63, 100] {
-                let kept = bytes;
+                let original = bytes;
                 let value = 0x9e37_79b9_7f4a_7c15 & (u64::MAX >> (64 - bits));
                 write(&mut bytes, offset, bits, value);
                 assert_eq!(read(&bytes, offset, bits), value, "{bits} bits at {offset}");
-                let outside = |at: &usize| !(offset..offset + bits).contains(at);
-                for at in (0..24 * 8).filter(outside) {
-                    assert_eq!(read(&bytes, at, 1), read(&kept, at, 1), "bit {at} of {bits} at {offset}");
+                let outside = |position: &usize| !(offset..offset + bits).contains(position);
+                for position in (0..24 * 8).filter(outside) {
+                    assert_eq!(
+                        read(&bytes, position, 1),
+                        read(&original, position, 1),
+                        "bit {position} of {bits} at {offset}"
+                    );
                 }
             }
         }
@@ -224,8 +233,11 @@ mod tests {
 
     #[test]
     fn overflow_wraps_saturates_or_fails() {
-        let (i8, u8, i64) =
-            (Width { signed: true, bits: 8 }, Width { signed: false, bits: 8 }, Width { signed: true, bits: 64 });
+        let (i8, u8, i64) = (
+            IntegerType { signed: true, bits: 8 },
+            IntegerType { signed: false, bits: 8 },
+            IntegerType { signed: true, bits: 64 },
+        );
         for (width, number, wrapped, saturated) in [
             (i8, 128, -128, 127),
             (i8, -129, 127, -128),

@@ -1,8 +1,8 @@
 //! GETBIT, SETBIT, BITCOUNT, BITPOS.
 
-use super::bitfield::{self, NO_OFFSET};
-use super::numbers::replace;
-use super::store::Store;
+use super::bitfield::{self, INVALID_OFFSET};
+use super::numbers::overwrite_keeping_ttl;
+use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
@@ -10,36 +10,36 @@ use bytes::{Bytes, BytesMut};
 
 /// `GETBIT key offset`
 pub(crate) async fn getbit(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let offset = offset(&arguments[2])?;
-    let value = store.string(&arguments[1]).await?.unwrap_or_default();
+    let offset = parse_offset(&arguments[2])?;
+    let value = store.read_string(&arguments[1]).await?.unwrap_or_default();
     Ok(Reply::number(bitfield::read(&value, offset, 1)))
 }
 
 /// `SETBIT key offset bit`, in a transaction.
 pub(crate) async fn setbit(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let offset = offset(&arguments[2])?;
+    let offset = parse_offset(&arguments[2])?;
     let bit = match integer(&arguments[3]) {
         Some(0) => 0,
         Some(1) => 1,
         _ => return Err(CommandError::Fixed("ERR bit is not an integer or out of range")),
     };
     if offset / 8 >= store.limits().value_bytes_max {
-        return Err(NO_OFFSET);
+        return Err(INVALID_OFFSET);
     }
-    let before = store.string(&arguments[1]).await?.unwrap_or_default();
+    let before = store.read_string(&arguments[1]).await?.unwrap_or_default();
     let mut after = BytesMut::from(&before[..]);
     after.resize(after.len().max(offset / 8 + 1), 0);
     let old = bitfield::read(&after, offset, 1);
     bitfield::write(&mut after, offset, 1, bit);
     if before != after {
-        replace(store, &arguments[1], after.freeze()).await?;
+        overwrite_keeping_ttl(store, &arguments[1], after.freeze()).await?;
     }
     Ok(Reply::number(old))
 }
 
 /// `BITCOUNT key [start end [BYTE | BIT]]`
 pub(crate) async fn bitcount(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let (range, bits) = match &arguments[2..] {
+    let (range, in_bits) = match &arguments[2..] {
         [] => (None, false),
         [start, end] => (Some((start, end)), false),
         [start, end, unit] if unit.eq_ignore_ascii_case(b"byte") => (Some((start, end)), false),
@@ -52,13 +52,13 @@ pub(crate) async fn bitcount(store: &Store<'_>, arguments: &[Bytes]) -> Result<R
         }
         None => None,
     };
-    let value = store.string(&arguments[1]).await?.unwrap_or_default();
-    let length = value.len() * if bits { 8 } else { 1 };
+    let value = store.read_string(&arguments[1]).await?.unwrap_or_default();
+    let length = value.len() * if in_bits { 8 } else { 1 };
     let (start, end) = match range {
         None => (0, length),
-        Some((start, end)) => span(start, end, length),
+        Some((start, end)) => resolve_range(start, end, length),
     };
-    let count: u32 = if bits {
+    let count: u32 = if in_bits {
         (start..end).map(|bit| u32::from(value[bit / 8] >> (7 - bit % 8) & 1)).sum()
     } else {
         value[start..end].iter().map(|byte| byte.count_ones()).sum()
@@ -74,20 +74,20 @@ pub(crate) async fn bitpos(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
         _ => return Err(CommandError::Fixed("ERR The bit argument must be 1 or 0.")),
     };
     let number =
-        |at: usize| arguments.get(at).map(|text| integer(text).ok_or(CommandError::NotInteger)).transpose();
+        |index: usize| arguments.get(index).map(|text| integer(text).ok_or(CommandError::NotInteger)).transpose();
     let start = number(3)?;
-    let bits = match &arguments[3..] {
+    let in_bits = match &arguments[3..] {
         [] | [_] | [_, _] => false,
         [_, _, unit] if unit.eq_ignore_ascii_case(b"byte") => false,
         [_, _, unit] if unit.eq_ignore_ascii_case(b"bit") => true,
         _ => return Err(CommandError::Syntax),
     };
     let end = number(4)?;
-    let Some(value) = store.string(&arguments[1]).await? else {
+    let Some(value) = store.read_string(&arguments[1]).await? else {
         return Ok(Reply::Integer(if wanted { -1 } else { 0 }));
     };
-    let unit = if bits { 1 } else { 8 };
-    let (from, to) = span(start.unwrap_or(0), end.unwrap_or(-1), value.len() * 8 / unit);
+    let unit = if in_bits { 1 } else { 8 };
+    let (from, to) = resolve_range(start.unwrap_or(0), end.unwrap_or(-1), value.len() * 8 / unit);
     let found = (from * unit..to * unit).find(|bit| (value[bit / 8] >> (7 - bit % 8) & 1 == 1) == wanted);
     Ok(match found {
         Some(bit) => Reply::count(bit),
@@ -98,13 +98,13 @@ pub(crate) async fn bitpos(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
 }
 
 /// Converts inclusive positions to a half-open range. Negative positions count from the end.
-pub(super) fn span(start: i64, end: i64, length: usize) -> (usize, usize) {
+pub(super) fn resolve_range(start: i64, end: i64, length: usize) -> (usize, usize) {
     let total = i64::try_from(length).unwrap_or(i64::MAX);
     if start < 0 && end < 0 && start > end {
         return (0, 0);
     }
-    let place = |position: i64| if position < 0 { position.saturating_add(total).max(0) } else { position };
-    let (start, end) = (place(start), place(end).min(total - 1));
+    let resolve = |position: i64| if position < 0 { position.saturating_add(total).max(0) } else { position };
+    let (start, end) = (resolve(start), resolve(end).min(total - 1));
     match (usize::try_from(start), usize::try_from(end)) {
         (Ok(start), Ok(end)) if start <= end => (start, end + 1),
         _ => (0, 0),
@@ -112,7 +112,7 @@ pub(super) fn span(start: i64, end: i64, length: usize) -> (usize, usize) {
 }
 
 /// Parses a bit offset. As in Redis, it must lie within 512 MiB.
-fn offset(text: &Bytes) -> Result<usize, CommandError> {
+fn parse_offset(text: &Bytes) -> Result<usize, CommandError> {
     let offset = integer(text).and_then(|offset| u32::try_from(offset).ok());
-    offset.map(|offset| offset as usize).ok_or(NO_OFFSET)
+    offset.map(|offset| offset as usize).ok_or(INVALID_OFFSET)
 }

@@ -1,6 +1,6 @@
 //! DIGEST and DELEX: the hash of a string, and deleting a string if it has a certain value or hash.
 
-use super::store::{ATTEMPTS_MAX, Store};
+use crate::keyspace::{ATTEMPTS_MAX, Store};
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
 use bytes::Bytes;
@@ -11,7 +11,7 @@ const DIGITS: usize = 16;
 
 /// A condition on the current value of a string.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Only {
+pub(crate) enum WriteCondition {
     /// A condition that the store evaluates itself.
     If(Condition),
     /// A comparison with the string's digest.
@@ -23,13 +23,13 @@ pub(crate) enum Only {
     },
 }
 
-impl Only {
+impl WriteCondition {
     /// Parses a condition from its lowercase option name and its value. Returns `None` if the name is unknown.
-    pub(crate) fn of_value(name: &[u8], value: &Bytes) -> Option<Result<Self, CommandError>> {
+    pub(crate) fn parse(name: &[u8], value: &Bytes) -> Option<Result<Self, CommandError>> {
         let digest = |equal| {
-            let digits = value.len() == DIGITS && value.iter().all(u8::is_ascii_hexdigit);
+            let is_valid = value.len() == DIGITS && value.iter().all(u8::is_ascii_hexdigit);
             let digest = Bytes::from(value.to_ascii_lowercase());
-            if digits { Ok(Self::Digest { digest, equal }) } else { Err(NO_DIGEST) }
+            if is_valid { Ok(Self::Digest { digest, equal }) } else { Err(INVALID_DIGEST) }
         };
         match name {
             b"ifeq" => Some(Ok(Self::If(Condition::Equal(value.clone())))),
@@ -41,7 +41,7 @@ impl Only {
     }
 }
 
-const NO_DIGEST: CommandError = CommandError::Fixed("ERR must be exactly 16 hexadecimal characters");
+const INVALID_DIGEST: CommandError = CommandError::Fixed("ERR must be exactly 16 hexadecimal characters");
 
 /// Writes a string, or deletes the key, if the condition holds.
 ///
@@ -52,17 +52,17 @@ pub(crate) async fn replace_if(
     key: &Bytes,
     bytes: Option<Bytes>,
     expiry: Expiry,
-    only: Only,
+    only: WriteCondition,
     read: bool,
 ) -> Result<Outcome, CommandError> {
-    let (wanted, equal) = match only {
-        Only::If(only) => return store.change(key, Change::Replace { bytes, expiry, only, read }).await,
-        Only::Digest { digest, equal } => (digest, equal),
+    let (expected, equal) = match only {
+        WriteCondition::If(only) => return store.change(key, Change::Replace { bytes, expiry, only, read }).await,
+        WriteCondition::Digest { digest, equal } => (digest, equal),
     };
     for _ in 0..ATTEMPTS_MAX {
-        let before = store.string(key).await?;
-        let holds = before.as_ref().is_some_and(|before| digest_of(before).as_bytes() == wanted) == equal;
-        if !holds {
+        let before = store.read_string(key).await?;
+        let is_met = before.as_ref().is_some_and(|before| digest_of(before).as_bytes() == expected) == equal;
+        if !is_met {
             let existed = before.is_some();
             return Ok(Outcome::Replaced { done: false, existed, before: before.filter(|_| read) });
         }
@@ -78,7 +78,7 @@ pub(crate) async fn replace_if(
 
 /// `DIGEST key`
 pub(crate) async fn digest(store: &Store<'_>, key: &Bytes) -> Result<Reply, CommandError> {
-    Ok(store.string(key).await?.map_or(Reply::Null, |value| Reply::Text(digest_of(&value))))
+    Ok(store.read_string(key).await?.map_or(Reply::Null, |value| Reply::Text(digest_of(&value))))
 }
 
 /// `DELEX key [IFEQ value | IFNE value | IFDEQ digest | IFDNE digest]`
@@ -86,7 +86,7 @@ pub(crate) async fn delex(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
     let key = &arguments[1];
     let only = match &arguments[2..] {
         [] => return Ok(Reply::Integer(i64::from(store.delete(key.clone()).await?.existed))),
-        [name, value] => Only::of_value(&name.to_ascii_lowercase(), value)
+        [name, value] => WriteCondition::parse(&name.to_ascii_lowercase(), value)
             .ok_or(CommandError::Fixed("ERR Invalid condition"))??,
         _ => return Err(CommandError::Arity(String::from("delex"))),
     };

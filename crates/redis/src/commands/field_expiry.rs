@@ -1,36 +1,37 @@
 //! Hash field expiry: HEXPIRE, HTTL and their variants, HPERSIST, HGETEX, HSETEX.
 
-use super::collection::keys_of;
-use super::fields::Hash;
-use super::hashes::{self, NOT_POSITIVE, named};
-use super::store::Store;
-use super::ttl::{From, Unit, moment, time_option};
-use crate::protocol::error::{CommandError, shown};
+use super::hashes::{INVALID_FIELD_COUNT, parse_fields};
+use super::ttl::{Origin, Unit, parse_time_option, to_epoch_ms};
+use crate::keyspace::Store;
+use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
+use crate::types::collection::entry_keys;
+use crate::types::hash::{self, Hash};
 use bytes::Bytes;
 use dynamo::object::{ExpiryCondition, Kind};
 
 /// The latest expiry time of a field, in milliseconds since 1970. As in Redis, it is in the year 4199.
-const LAST_MS: u64 = (1 << 46) - 1;
+const EXPIRY_MS_MAX: u64 = (1 << 46) - 1;
 
-const TWO_TIMES: CommandError =
+const CONFLICTING_EXPIRY: CommandError =
     CommandError::Fixed("ERR Only one of EX, PX, EXAT, PXAT or KEEPTTL arguments can be specified");
-const TWO_CONDITIONS: CommandError = CommandError::Fixed("ERR Only one of FXX or FNX arguments can be specified");
+const CONFLICTING_CONDITIONS: CommandError =
+    CommandError::Fixed("ERR Only one of FXX or FNX arguments can be specified");
 
 /// Converts a time argument to a field's expiry time, in milliseconds since 1970.
 fn field_expires_at(
     command: &'static str,
     number: &Bytes,
-    time: (Unit, From),
+    time: (Unit, Origin),
     now_ms: u64,
 ) -> Result<u64, CommandError> {
     let number = integer(number).ok_or(CommandError::NotInteger)?;
     if number < 0 {
         return Err(CommandError::Fixed("ERR invalid expire time, must be >= 0"));
     }
-    let at_ms = u64::try_from(moment(command, number, time, now_ms)?).ok();
-    at_ms.filter(|&at_ms| at_ms <= LAST_MS).ok_or(CommandError::ExpireTime(command))
+    let at_ms = u64::try_from(to_epoch_ms(command, number, time, now_ms)?).ok();
+    at_ms.filter(|&at_ms| at_ms <= EXPIRY_MS_MAX).ok_or(CommandError::ExpireTime(command))
 }
 
 /// `HEXPIRE key time [NX | XX | GT | LT] FIELDS numfields field [field …]` and its variants.
@@ -42,25 +43,25 @@ pub(super) async fn hexpire(
     command: &'static str,
     arguments: &[Bytes],
     unit: Unit,
-    from: From,
+    origin: Origin,
 ) -> Result<Reply, CommandError> {
-    store.read(&arguments[1]).await?.of_kind(Kind::Hash)?;
-    let at_ms = field_expires_at(command, &arguments[2], (unit, from), store.now_ms())?;
-    let only = match arguments[3].to_ascii_lowercase().as_slice() {
+    store.read(&arguments[1]).await?.visible_as(Kind::Hash)?;
+    let at_ms = field_expires_at(command, &arguments[2], (unit, origin), store.now_ms())?;
+    let condition = match arguments[3].to_ascii_lowercase().as_slice() {
         b"nx" => Some(ExpiryCondition::Absent),
         b"xx" => Some(ExpiryCondition::Present { later: false, earlier: false }),
         b"gt" => Some(ExpiryCondition::Later),
         b"lt" => Some(ExpiryCondition::Earlier),
         _ => None,
     };
-    let rest = &arguments[if only.is_some() { 4 } else { 3 }..];
-    let fields = keys_of(named(rest, "ERR Parameter `numFields` should be greater than 0")?);
-    let mut hash = Hash::open_for(store, &arguments[1], &fields).await?;
+    let rest = &arguments[if condition.is_some() { 4 } else { 3 }..];
+    let fields = entry_keys(parse_fields(rest, "ERR Parameter `numFields` should be greater than 0")?);
+    let mut hash = Hash::open_for_update(store, &arguments[1], &fields).await?;
     let mut outcomes = Vec::with_capacity(fields.len());
     for field in &fields {
         outcomes.push(match hash.expiry(field).await? {
             None => -2,
-            Some(before) if !only.is_none_or(|only| only.allows(before, Some(at_ms))) => 0,
+            Some(before) if !condition.is_none_or(|condition| condition.allows(before, Some(at_ms))) => 0,
             Some(_) => {
                 hash.expire(field, Some(at_ms)).await?;
                 if at_ms > store.now_ms() { 1 } else { 2 }
@@ -79,13 +80,14 @@ pub(super) async fn httl(
     store: &Store<'_>,
     arguments: &[Bytes],
     unit: Unit,
-    from: From,
+    origin: Origin,
 ) -> Result<Reply, CommandError> {
     let found = store.read(&arguments[1]).await?;
-    let mut hash = Hash::of(store, &arguments[1], &found).await?;
-    let fields = keys_of(named(&arguments[2..], NOT_POSITIVE)?);
-    hash.load(&fields).await?;
-    let (base, unit_ms) = (if from == From::Now { found.now_ms() } else { 0 }, unit.milliseconds().unsigned_abs());
+    let mut hash = Hash::from_read(store, &arguments[1], &found).await?;
+    let fields = entry_keys(parse_fields(&arguments[2..], INVALID_FIELD_COUNT)?);
+    hash.prefetch(&fields).await?;
+    let (base, unit_ms) =
+        (if origin == Origin::Now { found.now_ms() } else { 0 }, unit.milliseconds().unsigned_abs());
     let mut times = Vec::with_capacity(fields.len());
     for field in &fields {
         times.push(match hash.expiry(field).await? {
@@ -100,9 +102,9 @@ pub(super) async fn httl(
 /// `HPERSIST key FIELDS numfields field [field …]`. Replies for each field with 1 if its expiry was removed, or with -1 or -2 as
 /// HTTL does.
 pub(super) async fn hpersist(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    store.read(&arguments[1]).await?.of_kind(Kind::Hash)?;
-    let fields = keys_of(named(&arguments[2..], NOT_POSITIVE)?);
-    let mut hash = Hash::open_for(store, &arguments[1], &fields).await?;
+    store.read(&arguments[1]).await?.visible_as(Kind::Hash)?;
+    let fields = entry_keys(parse_fields(&arguments[2..], INVALID_FIELD_COUNT)?);
+    let mut hash = Hash::open_for_update(store, &arguments[1], &fields).await?;
     let mut outcomes = Vec::with_capacity(fields.len());
     for field in &fields {
         outcomes.push(match hash.expiry(field).await? {
@@ -126,9 +128,9 @@ pub(super) async fn hgetex(
     command: &'static str,
     arguments: &[Bytes],
 ) -> Result<Reply, CommandError> {
-    store.read(&arguments[1]).await?.of_kind(Kind::Hash)?;
+    store.read(&arguments[1]).await?.visible_as(Kind::Hash)?;
     let option = arguments[2].to_ascii_lowercase();
-    let (expiry, rest) = match time_option(&option) {
+    let (expiry, rest) = match parse_time_option(&option) {
         Some(unit) => {
             (Some(Some(field_expires_at(command, &arguments[3], unit, store.now_ms())?)), &arguments[4..])
         }
@@ -138,8 +140,8 @@ pub(super) async fn hgetex(
     if rest.len() < 2 {
         return Err(CommandError::Arity(command.to_owned()));
     }
-    let fields = keys_of(named(rest, NOT_POSITIVE)?);
-    let mut hash = Hash::open_for(store, &arguments[1], &fields).await?;
+    let fields = entry_keys(parse_fields(rest, INVALID_FIELD_COUNT)?);
+    let mut hash = Hash::open_for_update(store, &arguments[1], &fields).await?;
     let (mut values, mut is_changed) = (Vec::with_capacity(fields.len()), false);
     for field in &fields {
         let value = hash.value(field).await?;
@@ -156,24 +158,24 @@ pub(super) async fn hgetex(
 }
 
 /// The parsed arguments of HSETEX.
-struct Asked<'a> {
+struct HsetexArguments<'a> {
     /// `Some(true)` if all fields must exist (FXX), and `Some(false)` if none may exist (FNX).
-    present: Option<bool>,
+    must_exist: Option<bool>,
     /// The new expiry time. The outer `None` preserves the current one.
     expiry: Option<Option<u64>>,
     /// Alternating fields and values.
     pairs: &'a [Bytes],
 }
 
-impl<'a> Asked<'a> {
+impl<'a> HsetexArguments<'a> {
     /// Parses the arguments after the key.
     fn parse(command: &'static str, mut words: &'a [Bytes], now_ms: u64) -> Result<Self, CommandError> {
         let arity = || CommandError::Arity(command.to_owned());
-        let (mut present, mut expiry) = (None, None);
+        let (mut must_exist, mut expiry) = (None, None);
         loop {
             let [word, rest @ ..] = words else { return Err(arity()) };
             let option = word.to_ascii_lowercase();
-            words = match (option.as_slice(), time_option(&option)) {
+            words = match (option.as_slice(), parse_time_option(&option)) {
                 (b"fields", _) => {
                     let [count, pairs @ ..] = rest else { return Err(arity()) };
                     let count = integer(count).and_then(|count| u32::try_from(count).ok());
@@ -182,14 +184,14 @@ impl<'a> Asked<'a> {
                     if pairs.len() as u64 != u64::from(count) * 2 {
                         return Err(arity());
                     }
-                    return Ok(Self { present, expiry: expiry.unwrap_or(Some(None)), pairs });
+                    return Ok(Self { must_exist, expiry: expiry.unwrap_or(Some(None)), pairs });
                 }
-                (b"fnx" | b"fxx", _) if present.is_some() => return Err(TWO_CONDITIONS),
+                (b"fnx" | b"fxx", _) if must_exist.is_some() => return Err(CONFLICTING_CONDITIONS),
                 (b"fnx" | b"fxx", _) => {
-                    present = Some(option == b"fxx");
+                    must_exist = Some(option == b"fxx");
                     rest
                 }
-                (b"keepttl", _) | (_, Some(_)) if expiry.is_some() => return Err(TWO_TIMES),
+                (b"keepttl", _) | (_, Some(_)) if expiry.is_some() => return Err(CONFLICTING_EXPIRY),
                 (b"keepttl", _) => {
                     expiry = Some(None);
                     rest
@@ -199,7 +201,7 @@ impl<'a> Asked<'a> {
                     expiry = Some(Some(Some(field_expires_at(command, number, unit, now_ms)?)));
                     rest
                 }
-                _ => return Err(CommandError::Text(format!("ERR unknown argument: {}", shown(Some(word))))),
+                _ => return Err(CommandError::Text(format!("ERR unknown argument: {}", excerpt(Some(word))))),
             }
         }
     }
@@ -212,7 +214,8 @@ pub(super) async fn hsetex(
     command: &'static str,
     arguments: &[Bytes],
 ) -> Result<Reply, CommandError> {
-    let Asked { present, expiry, pairs } = Asked::parse(command, &arguments[2..], store.now_ms())?;
-    let added = hashes::set(store, &arguments[1], pairs, present, expiry).await?;
+    let HsetexArguments { must_exist, expiry, pairs } =
+        HsetexArguments::parse(command, &arguments[2..], store.now_ms())?;
+    let added = hash::set(store, &arguments[1], pairs, must_exist, expiry).await?;
     Ok(Reply::Integer(i64::from(added.is_some())))
 }

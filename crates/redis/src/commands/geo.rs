@@ -1,31 +1,33 @@
 //! Geospatial commands, such as GEOADD and GEOSEARCH. Locations are members of sorted sets, with geohashes as their scores.
 
 use super::geohash::{Area, Point};
-use super::scores::{Members, SortedSet};
-use super::sorted_sets::{NOT_FLOAT, float, write, zadd};
-use super::store::Store;
+use super::sorted_sets::{NOT_FLOAT, parse_float, store_members, zadd};
 use crate::catalogue::table::Id;
-use crate::protocol::error::{CommandError, shown};
+use crate::keyspace::Store;
+use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
+use crate::types::encoding::sorted_set::Members;
+use crate::types::sorted_set::SortedSet;
 use bytes::Bytes;
 
-const NOT_DECODED: CommandError = CommandError::Fixed("ERR could not decode requested zset member");
+const UNKNOWN_MEMBER: CommandError = CommandError::Fixed("ERR could not decode requested zset member");
 
-fn number(text: &Bytes, error: &'static str) -> Result<f64, CommandError> {
-    float(text).ok_or(CommandError::Fixed(error))
+fn parse_number(text: &Bytes, error: &'static str) -> Result<f64, CommandError> {
+    parse_float(text).ok_or(CommandError::Fixed(error))
 }
 
 /// Parses a longitude and a latitude.
 fn parse_point(longitude: &Bytes, latitude: &Bytes) -> Result<Point, CommandError> {
-    let (longitude, latitude) = (float(longitude).ok_or(NOT_FLOAT)?, float(latitude).ok_or(NOT_FLOAT)?);
+    let (longitude, latitude) =
+        (parse_float(longitude).ok_or(NOT_FLOAT)?, parse_float(latitude).ok_or(NOT_FLOAT)?);
     Point::new(longitude, latitude).ok_or_else(|| {
         CommandError::Text(format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}"))
     })
 }
 
 /// Returns the length of a unit in metres.
-fn unit(name: &Bytes) -> Result<f64, CommandError> {
+fn parse_unit(name: &Bytes) -> Result<f64, CommandError> {
     match name.to_ascii_lowercase().as_slice() {
         b"m" => Ok(1.0),
         b"km" => Ok(1000.0),
@@ -35,12 +37,8 @@ fn unit(name: &Bytes) -> Result<f64, CommandError> {
     }
 }
 
-/// Rewrites a GEOADD as the equivalent ZADD, which nodes of every release support. Invalid arguments are returned unchanged.
-pub(crate) fn as_zadd(arguments: Vec<Bytes>) -> Vec<Bytes> {
-    scored(&arguments).unwrap_or(arguments)
-}
-
-fn scored(arguments: &[Bytes]) -> Result<Vec<Bytes>, CommandError> {
+/// Returns the ZADD that is equivalent to a GEOADD.
+pub(super) fn to_zadd(arguments: &[Bytes]) -> Result<Vec<Bytes>, CommandError> {
     let is_option = |word: &&Bytes| [&b"nx"[..], b"xx", b"ch"].contains(&word.to_ascii_lowercase().as_slice());
     let options = arguments[2..].iter().take_while(is_option).count();
     let (options, points) = arguments[2..].split_at(options);
@@ -58,13 +56,13 @@ fn scored(arguments: &[Bytes]) -> Result<Vec<Bytes>, CommandError> {
 
 /// `GEOADD key [NX | XX] [CH] longitude latitude member [longitude latitude member …]`
 pub(crate) async fn geoadd(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    zadd(store, &scored(arguments)?).await
+    zadd(store, &to_zadd(arguments)?).await
 }
 
 /// Returns the locations of members.
 async fn points(store: &Store<'_>, key: &Bytes, members: &[Bytes]) -> Result<Vec<Option<Point>>, CommandError> {
     let scores = SortedSet::open(store, key).await?.scores(members).await?;
-    Ok(scores.into_iter().map(|score| score.map(Point::of_score)).collect())
+    Ok(scores.into_iter().map(|score| score.map(Point::from_score)).collect())
 }
 
 fn coordinates(point: Point) -> Reply {
@@ -85,13 +83,13 @@ pub(crate) async fn geohash(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
 
 /// `GEODIST key member member [M | KM | FT | MI]`
 pub(crate) async fn geodist(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let metres = match &arguments[4..] {
+    let unit_metres = match &arguments[4..] {
         [] => 1.0,
-        [name] => unit(name)?,
+        [name] => parse_unit(name)?,
         _ => return Err(CommandError::Syntax),
     };
     Ok(match points(store, &arguments[1], &arguments[2..4]).await?[..] {
-        [Some(one), Some(other)] => distance_reply(one.distance(other) / metres),
+        [Some(a), Some(b)] => distance_reply(a.distance(b) / unit_metres),
         _ => Reply::Null,
     })
 }
@@ -103,12 +101,12 @@ fn distance_reply(distance: f64) -> Reply {
 /// The parsed options of a geospatial search.
 #[derive(Default)]
 struct Search<'a> {
-    middle: Option<Point>,
-    /// Whether the centre was given as a member. `middle` can still be `None` if the key does not exist.
+    centre: Option<Point>,
+    /// Whether the centre was given as a member. `centre` can still be `None` if the key does not exist.
     from_member: bool,
     area: Option<Area>,
     /// The length in metres of the unit for returned distances.
-    metres: f64,
+    unit_metres: f64,
     /// The sort order, if one was requested: nearest first (ASC) or furthest first (DESC).
     nearest_first: Option<bool>,
     count: Option<usize>,
@@ -122,31 +120,31 @@ struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    fn circle(&mut self, radius: &Bytes, name: &Bytes) -> Result<(), CommandError> {
-        let radius = number(radius, "ERR need numeric radius")?;
+    fn set_circle(&mut self, radius: &Bytes, name: &Bytes) -> Result<(), CommandError> {
+        let radius = parse_number(radius, "ERR need numeric radius")?;
         if radius < 0.0 {
             return Err(CommandError::Fixed("ERR radius cannot be negative"));
         }
-        self.metres = unit(name)?;
-        self.area = Some(Area::Circle { radius: radius * self.metres });
+        self.unit_metres = parse_unit(name)?;
+        self.area = Some(Area::Circle { radius: radius * self.unit_metres });
         Ok(())
     }
 
-    fn rectangle(&mut self, width: &Bytes, height: &Bytes, name: &Bytes) -> Result<(), CommandError> {
-        let width = number(width, "ERR need numeric width")?;
-        let height = number(height, "ERR need numeric height")?;
+    fn set_box(&mut self, width: &Bytes, height: &Bytes, name: &Bytes) -> Result<(), CommandError> {
+        let width = parse_number(width, "ERR need numeric width")?;
+        let height = parse_number(height, "ERR need numeric height")?;
         if width < 0.0 || height < 0.0 {
             return Err(CommandError::Fixed("ERR height or width cannot be negative"));
         }
-        self.metres = unit(name)?;
-        self.area = Some(Area::Box { width: width * self.metres, height: height * self.metres });
+        self.unit_metres = parse_unit(name)?;
+        self.area = Some(Area::Box { width: width * self.unit_metres, height: height * self.unit_metres });
         Ok(())
     }
 
-    async fn around(&mut self, set: &mut SortedSet<'_>, member: &Bytes) -> Result<(), CommandError> {
+    async fn set_centre_member(&mut self, set: &mut SortedSet<'_>, member: &Bytes) -> Result<(), CommandError> {
         self.from_member = true;
         if set.len() > 0 {
-            self.middle = Some(Point::of_score(set.score(member).await?.ok_or(NOT_DECODED)?));
+            self.centre = Some(Point::from_score(set.score(member).await?.ok_or(UNKNOWN_MEMBER)?));
         }
         Ok(())
     }
@@ -158,9 +156,9 @@ impl<'a> Search<'a> {
         id: Id,
         mut options: &'a [Bytes],
     ) -> Result<(), CommandError> {
-        let searches = matches!(id, Id::Geosearch | Id::Geosearchstore);
+        let is_geosearch = matches!(id, Id::Geosearch | Id::Geosearchstore);
         let may_store = matches!(id, Id::Georadius | Id::Georadiusbymember);
-        let (mut in_circle, mut in_box) = (false, false);
+        let (mut has_radius, mut has_box) = (false, false);
         while let [option, rest @ ..] = options {
             options = rest;
             match (option.to_ascii_lowercase().as_slice(), rest) {
@@ -182,22 +180,22 @@ impl<'a> Search<'a> {
                     options = rest;
                 }
                 (b"frommember", [member, rest @ ..])
-                    if searches && (self.middle.is_none() || self.from_member) =>
+                    if is_geosearch && (self.centre.is_none() || self.from_member) =>
                 {
-                    self.around(set, member).await?;
+                    self.set_centre_member(set, member).await?;
                     options = rest;
                 }
-                (b"fromlonlat", [longitude, latitude, rest @ ..]) if searches && !self.from_member => {
-                    self.middle = Some(parse_point(longitude, latitude)?);
+                (b"fromlonlat", [longitude, latitude, rest @ ..]) if is_geosearch && !self.from_member => {
+                    self.centre = Some(parse_point(longitude, latitude)?);
                     options = rest;
                 }
-                (b"byradius", [radius, name, rest @ ..]) if searches && !in_box => {
-                    self.circle(radius, name)?;
-                    (in_circle, options) = (true, rest);
+                (b"byradius", [radius, name, rest @ ..]) if is_geosearch && !has_box => {
+                    self.set_circle(radius, name)?;
+                    (has_radius, options) = (true, rest);
                 }
-                (b"bybox", [width, height, name, rest @ ..]) if searches && !in_circle => {
-                    self.rectangle(width, height, name)?;
-                    (in_box, options) = (true, rest);
+                (b"bybox", [width, height, name, rest @ ..]) if is_geosearch && !has_radius => {
+                    self.set_box(width, height, name)?;
+                    (has_box, options) = (true, rest);
                 }
                 _ => return Err(CommandError::Syntax),
             }
@@ -213,8 +211,8 @@ impl<'a> Search<'a> {
             return error(format!("{form} is not compatible with WITHDIST, WITHHASH and WITHCOORD options"));
         }
         if matches!(id, Id::Geosearch | Id::Geosearchstore) {
-            let name = shown(Some(name));
-            if self.middle.is_none() && !self.from_member {
+            let name = excerpt(Some(name));
+            if self.centre.is_none() && !self.from_member {
                 return error(format!("exactly one of FROMMEMBER or FROMLONLAT can be specified for {name}"));
             }
             if self.area.is_none() {
@@ -228,35 +226,39 @@ impl<'a> Search<'a> {
     }
 
     /// Returns the matching members in the requested order.
-    async fn find(&self, set: &mut SortedSet<'_>, bytes_max: usize) -> Result<Vec<Found>, CommandError> {
-        let (Some(middle), Some(area)) = (self.middle, self.area) else { return Ok(Vec::new()) };
-        let enough = self.count.filter(|_| self.any).unwrap_or(usize::MAX);
-        let (mut all, mut bytes) = (Vec::new(), 0);
-        let look = |member: Bytes, score: f64| {
-            let point = Point::of_score(score);
-            if let Some(distance) = area.distance(middle, point) {
-                bytes += member.len() + size_of::<Found>();
-                all.push(Found { member, score, point, distance });
+    async fn find(&self, set: &mut SortedSet<'_>, bytes_max: usize) -> Result<Vec<Match>, CommandError> {
+        let (Some(centre), Some(area)) = (self.centre, self.area) else { return Ok(Vec::new()) };
+        let matches_max = self.count.filter(|_| self.any).unwrap_or(usize::MAX);
+        let (mut results, mut bytes) = (Vec::new(), 0);
+        let visit = |member: Bytes, score: f64| {
+            let point = Point::from_score(score);
+            if let Some(distance) = area.distance(centre, point) {
+                bytes += member.len() + size_of::<Match>();
+                results.push(Match { member, score, point, distance });
             }
-            if bytes > bytes_max { Err(CommandError::ReplyTooLarge { bytes_max }) } else { Ok(all.len() < enough) }
+            if bytes > bytes_max {
+                Err(CommandError::ReplyTooLarge { bytes_max })
+            } else {
+                Ok(results.len() < matches_max)
+            }
         };
-        set.look_between(&area.scores(middle), look).await?;
+        set.visit_score_ranges(&area.score_ranges(centre), visit).await?;
         // COUNT without ANY implies ascending order.
         match self.nearest_first.or_else(|| (self.count.is_some() && !self.any).then_some(true)) {
-            Some(true) => all.sort_by(|one, other| one.distance.total_cmp(&other.distance)),
-            Some(false) => all.sort_by(|one, other| other.distance.total_cmp(&one.distance)),
+            Some(true) => results.sort_by(|a, b| a.distance.total_cmp(&b.distance)),
+            Some(false) => results.sort_by(|a, b| b.distance.total_cmp(&a.distance)),
             None => {}
         }
-        all.truncate(self.count.unwrap_or(usize::MAX));
-        Ok(all)
+        results.truncate(self.count.unwrap_or(usize::MAX));
+        Ok(results)
     }
 
-    fn reply(&self, found: Found) -> Reply {
-        let Found { member, score, point, distance } = found;
+    fn reply(&self, found: Match) -> Reply {
+        let Match { member, score, point, distance } = found;
         let member = Reply::Bulk(member);
-        #[allow(clippy::cast_possible_truncation, reason = "scores of places have 52 bits")]
+        #[allow(clippy::cast_possible_truncation, reason = "geohash scores have only 52 bits")]
         let details = [
-            self.with_distance.then(|| distance_reply(distance / self.metres)),
+            self.with_distance.then(|| distance_reply(distance / self.unit_metres)),
             self.with_hash.then_some(Reply::Integer(score as i64)),
             self.with_coordinates.then(|| coordinates(point)),
         ];
@@ -268,7 +270,7 @@ impl<'a> Search<'a> {
 }
 
 /// A member within the area.
-struct Found {
+struct Match {
     member: Bytes,
     score: f64,
     point: Point,
@@ -292,13 +294,13 @@ pub(crate) async fn search(store: &Store<'_>, id: Id, arguments: &[Bytes]) -> Re
         Id::Geosearch => {}
         Id::Geosearchstore => search.destination = Some(&arguments[1]),
         Id::Georadius | Id::GeoradiusRo => {
-            search.middle = Some(parse_point(&arguments[2], &arguments[3])?);
-            search.circle(&arguments[4], &arguments[5])?;
+            search.centre = Some(parse_point(&arguments[2], &arguments[3])?);
+            search.set_circle(&arguments[4], &arguments[5])?;
         }
         _ => {
-            search.around(&mut set, &arguments[2]).await?;
+            search.set_centre_member(&mut set, &arguments[2]).await?;
             if set.len() > 0 {
-                search.circle(&arguments[3], &arguments[4])?;
+                search.set_circle(&arguments[3], &arguments[4])?;
             }
         }
     }
@@ -308,7 +310,8 @@ pub(crate) async fn search(store: &Store<'_>, id: Id, arguments: &[Bytes]) -> Re
     let Some(destination) = search.destination else {
         return Ok(Reply::Array(found.into_iter().map(|found| search.reply(found)).collect()));
     };
-    let score = |found: &Found| if search.stores_distances { found.distance / search.metres } else { found.score };
+    let score =
+        |found: &Match| if search.stores_distances { found.distance / search.unit_metres } else { found.score };
     let members: Members = found.into_iter().map(|found| (found.member.clone(), score(&found))).collect();
-    write(store, destination, members).await
+    store_members(store, destination, members).await
 }

@@ -17,7 +17,7 @@ const MERCATOR_MAX: f64 = 20_037_726.37;
 /// Maximum number of times to subdivide a cell that is only partly inside the search area.
 const DIVISIONS_MAX: u32 = 3;
 /// A margin that exceeds any rounding error, in degrees. It is about a tenth of a millimetre.
-const DEGREES_ROUNDED: f64 = 1e-9;
+const MARGIN_DEGREES: f64 = 1e-9;
 
 /// A point on the earth, in degrees.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -54,13 +54,13 @@ impl Point {
     }
 
     /// Decodes a score to the centre of its cell.
-    pub(super) fn of_score(score: f64) -> Self {
+    pub(super) fn from_score(score: f64) -> Self {
         #[allow(
             clippy::cast_possible_truncation,
             clippy::cast_sign_loss,
-            reason = "other scores are somewhere, too"
+            reason = "a score that is not a geohash may decode to any location"
         )]
-        let (west, east, south, north) = Cell::of_number(score as u64).sides();
+        let (west, east, south, north) = Cell::from_number(score as u64).bounds();
         Self {
             longitude: f64::midpoint(west, east).clamp(-LONGITUDE_MAX, LONGITUDE_MAX),
             latitude: f64::midpoint(south, north).clamp(-LATITUDE_MAX, LATITUDE_MAX),
@@ -70,11 +70,11 @@ impl Point {
     fn cell(self, steps: u32, latitude_max: f64) -> Cell {
         let cells = f64::from(1_u32 << steps);
         // The last cell includes its upper boundary.
-        let cell = |at: f64, max: f64| ((at + max) / (max + max) * cells).min(cells - 1.0);
+        let cell = |degrees: f64, max: f64| ((degrees + max) / (max + max) * cells).min(cells - 1.0);
         #[allow(
             clippy::cast_possible_truncation,
             clippy::cast_sign_loss,
-            reason = "no more than the cells there are"
+            reason = "the index is less than the number of cells"
         )]
         let [column, row] =
             [cell(self.longitude, LONGITUDE_MAX), cell(self.latitude, latitude_max)].map(|cell| cell as u32);
@@ -86,49 +86,50 @@ impl Point {
         const LETTERS: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
         let number = self.cell(STEPS_MAX, 90.0).number();
         // 52 bits give ten characters. As in Redis, the remaining two bits are dropped.
-        let letter =
-            |at: u32| char::from(LETTERS[usize::try_from(number >> (47 - 5 * at) & 0x1f).unwrap_or_default()]);
+        let letter = |index: u32| {
+            char::from(LETTERS[usize::try_from(number >> (47 - 5 * index) & 0x1f).unwrap_or_default()])
+        };
         (0..10).map(letter).chain(['0']).collect()
     }
 
     /// Returns the great-circle distance to another point in metres, by the haversine formula.
     pub(super) fn distance(self, other: Self) -> f64 {
-        let half_sine = |one: f64, other: f64| ((other.to_radians() - one.to_radians()) / 2.0).sin();
-        let across = half_sine(self.longitude, other.longitude);
-        if across == 0.0 {
-            return self.distance_north(other);
+        let half_sine = |a: f64, b: f64| ((b.to_radians() - a.to_radians()) / 2.0).sin();
+        let east_west = half_sine(self.longitude, other.longitude);
+        if east_west == 0.0 {
+            return self.latitude_distance(other);
         }
-        let up = half_sine(self.latitude, other.latitude);
+        let north_south = half_sine(self.latitude, other.latitude);
         let cosines = self.latitude.to_radians().cos() * other.latitude.to_radians().cos();
-        2.0 * EARTH_RADIUS * (up * up + cosines * across * across).sqrt().asin()
+        2.0 * EARTH_RADIUS * (north_south * north_south + cosines * east_west * east_west).sqrt().asin()
     }
 
     /// Returns the north-south distance to another point in metres.
-    fn distance_north(self, other: Self) -> f64 {
+    fn latitude_distance(self, other: Self) -> f64 {
         EARTH_RADIUS * (other.latitude.to_radians() - self.latitude.to_radians()).abs()
     }
 }
 
 impl Cell {
     fn number(self) -> u64 {
-        spread(self.row) | spread(self.column) << 1
+        interleave(self.row) | interleave(self.column) << 1
     }
 
     /// The cell of the finest grid that has this number.
-    fn of_number(number: u64) -> Self {
-        Self { column: gathered(number >> 1), row: gathered(number), steps: STEPS_MAX }
+    fn from_number(number: u64) -> Self {
+        Self { column: deinterleave(number >> 1), row: deinterleave(number), steps: STEPS_MAX }
     }
 
     /// Returns the half-open range of the scores of all locations in this cell.
-    fn scores(self) -> (u64, u64) {
-        let below = 2 * (STEPS_MAX - self.steps);
-        (self.number() << below, (self.number() + 1) << below)
+    fn score_range(self) -> (u64, u64) {
+        let shift = 2 * (STEPS_MAX - self.steps);
+        (self.number() << shift, (self.number() + 1) << shift)
     }
 
     /// Returns the west, east, south and north boundaries.
-    fn sides(self) -> (f64, f64, f64, f64) {
+    fn bounds(self) -> (f64, f64, f64, f64) {
         let cells = f64::from(1_u32 << self.steps);
-        let side = |at: f64, max: f64| -max + at / cells * (max + max);
+        let side = |index: f64, max: f64| -max + index / cells * (max + max);
         let (column, row) = (f64::from(self.column), f64::from(self.row));
         (
             side(column, LONGITUDE_MAX),
@@ -140,17 +141,17 @@ impl Cell {
 
     /// Adds the score ranges of the parts of this cell that intersect the bounding box `within`. A cell that is only partly
     /// inside is subdivided, at most `divisions` times.
-    fn add_scores(self, within: (f64, f64, f64, f64), divisions: u32, ranges: &mut Vec<(u64, u64)>) {
-        let (west, east, south, north) = self.sides();
+    fn add_score_ranges(self, within: (f64, f64, f64, f64), divisions: u32, ranges: &mut Vec<(u64, u64)>) {
+        let (west, east, south, north) = self.bounds();
         // Longitudes wrap around.
-        let turned = [-360.0, 0.0, 360.0].map(|turn| (west + turn, east + turn));
-        let is_met = turned.iter().any(|&(west, east)| west <= within.1 && east >= within.0);
-        if !is_met || south > within.3 || north < within.2 {
+        let shifted = [-360.0, 0.0, 360.0].map(|offset| (west + offset, east + offset));
+        let overlaps = shifted.iter().any(|&(west, east)| west <= within.1 && east >= within.0);
+        if !overlaps || south > within.3 || north < within.2 {
             return;
         }
-        let is_whole = turned.iter().any(|&(west, east)| west >= within.0 && east <= within.1);
-        if (is_whole && south >= within.2 && north <= within.3) || divisions == 0 || self.steps == STEPS_MAX {
-            let (from, to) = self.scores();
+        let is_contained = shifted.iter().any(|&(west, east)| west >= within.0 && east <= within.1);
+        if (is_contained && south >= within.2 && north <= within.3) || divisions == 0 || self.steps == STEPS_MAX {
+            let (from, to) = self.score_range();
             match ranges.last_mut() {
                 Some((_, end)) if *end == from => *end = to,
                 _ => ranges.push((from, to)),
@@ -160,12 +161,12 @@ impl Cell {
         // Visit the quadrants in score order.
         for (column, row) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
             let part = Self { column: self.column * 2 + column, row: self.row * 2 + row, steps: self.steps + 1 };
-            part.add_scores(within, divisions - 1, ranges);
+            part.add_score_ranges(within, divisions - 1, ranges);
         }
     }
 
     /// Returns the cell at this offset in columns and rows, wrapping around at the edges.
-    fn beside(self, columns: i32, rows: i32) -> Self {
+    fn neighbour(self, columns: i32, rows: i32) -> Self {
         let last = (1 << self.steps) - 1;
         let column = self.column.wrapping_add_signed(columns) & last;
         Self { column, row: self.row.wrapping_add_signed(rows) & last, ..self }
@@ -173,58 +174,63 @@ impl Cell {
 }
 
 /// Interleaves the bits with zeros: bit i moves to bit 2i.
-fn spread(bits: u32) -> u64 {
+fn interleave(bits: u32) -> u64 {
     let steps = [(16, 0x0000_ffff_0000_ffff), (8, 0x00ff_00ff_00ff_00ff), (4, 0x0f0f_0f0f_0f0f_0f0f)];
     let steps = steps.into_iter().chain([(2, 0x3333_3333_3333_3333), (1, 0x5555_5555_5555_5555)]);
     steps.fold(u64::from(bits), |bits, (by, mask)| (bits | bits << by) & mask)
 }
 
-/// Extracts every other bit, starting with the lowest. The inverse of `spread`.
-fn gathered(bits: u64) -> u32 {
+/// Extracts every other bit, starting with the lowest. The inverse of `interleave`.
+fn deinterleave(bits: u64) -> u32 {
     let steps = [(1, 0x3333_3333_3333_3333), (2, 0x0f0f_0f0f_0f0f_0f0f), (4, 0x00ff_00ff_00ff_00ff)];
     let steps = steps.into_iter().chain([(8, 0x0000_ffff_0000_ffff), (16, 0x0000_0000_ffff_ffff)]);
-    let gathered = steps.fold(bits & 0x5555_5555_5555_5555, |bits, (by, mask)| (bits | bits >> by) & mask);
-    u32::try_from(gathered).unwrap_or_default()
+    let even_bits = steps.fold(bits & 0x5555_5555_5555_5555, |bits, (by, mask)| (bits | bits >> by) & mask);
+    u32::try_from(even_bits).unwrap_or_default()
 }
 
 impl Area {
-    /// Returns the distance from `middle` to `point`, if `point` is inside the area.
-    pub(super) fn distance(self, middle: Point, point: Point) -> Option<f64> {
+    /// Returns the distance from `centre` to `point`, if `point` is inside the area.
+    pub(super) fn distance(self, centre: Point, point: Point) -> Option<f64> {
         match self {
-            Self::Circle { radius } => Some(middle.distance(point)).filter(|&distance| distance <= radius),
+            Self::Circle { radius } => Some(centre.distance(point)).filter(|&distance| distance <= radius),
             Self::Box { width, height } => {
-                let across = Point { latitude: point.latitude, ..middle };
-                let is_within =
-                    middle.distance_north(point) <= height / 2.0 && point.distance(across) <= width / 2.0;
-                is_within.then(|| middle.distance(point))
+                let same_latitude = Point { latitude: point.latitude, ..centre };
+                let is_within = centre.latitude_distance(point) <= height / 2.0
+                    && point.distance(same_latitude) <= width / 2.0;
+                is_within.then(|| centre.distance(point))
             }
         }
     }
 
     /// Returns score ranges that cover all locations in the area, and few outside it. The ranges around the centre come first.
-    pub(super) fn scores(self, middle: Point) -> Vec<(u64, u64)> {
-        let (up, across, reach) = match self {
+    pub(super) fn score_ranges(self, centre: Point) -> Vec<(u64, u64)> {
+        let (north_south, east_west, outer_radius) = match self {
             Self::Circle { radius } => (radius, radius, radius),
             Self::Box { width, height } => (height / 2.0, width / 2.0, f64::hypot(width / 2.0, height / 2.0)),
         };
-        let up = (up / EARTH_RADIUS).to_degrees() + DEGREES_ROUNDED;
+        let north_south = (north_south / EARTH_RADIUS).to_degrees() + MARGIN_DEGREES;
         // A degree of longitude is shortest at the latitude closest to a pole.
-        let across = degrees_across(across, (middle.latitude.abs() + up).min(LATITUDE_MAX)) + DEGREES_ROUNDED;
-        let sides =
-            (middle.longitude - across, middle.longitude + across, middle.latitude - up, middle.latitude + up);
+        let east_west =
+            longitude_span(east_west, (centre.latitude.abs() + north_south).min(LATITUDE_MAX)) + MARGIN_DEGREES;
+        let bounds = (
+            centre.longitude - east_west,
+            centre.longitude + east_west,
+            centre.latitude - north_south,
+            centre.latitude + north_south,
+        );
         // Find the finest grid in which a block of 3 × 3 cells covers the bounding box.
-        let mut steps = steps(reach);
-        while steps > 1 && !reaches(middle.cell(steps, LATITUDE_MAX), sides) {
+        let mut steps = steps_for_radius(outer_radius);
+        while steps > 1 && !neighbours_cover(centre.cell(steps, LATITUDE_MAX), bounds) {
             steps -= 1;
         }
-        let cell = middle.cell(steps, LATITUDE_MAX);
-        let around = [(0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), (1, -1), (-1, -1)];
-        let around = around.map(|(columns, rows)| cell.beside(columns, rows));
+        let cell = centre.cell(steps, LATITUDE_MAX);
+        let neighbours = [(0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), (1, -1), (-1, -1)];
+        let neighbours = neighbours.map(|(columns, rows)| cell.neighbour(columns, rows));
         let mut ranges = Vec::new();
-        for (at, cell) in around.iter().enumerate() {
+        for (index, cell) in neighbours.iter().enumerate() {
             // In a coarse grid, the same cell can be the neighbour on both sides.
-            if !around[..at].contains(cell) {
-                cell.add_scores(sides, DIVISIONS_MAX, &mut ranges);
+            if !neighbours[..index].contains(cell) {
+                cell.add_score_ranges(bounds, DIVISIONS_MAX, &mut ranges);
             }
         }
         ranges
@@ -233,22 +239,26 @@ impl Area {
 
 /// Returns the maximum difference in longitude, in degrees, between two points that are at most `metres` apart and no closer to a
 /// pole than `latitude`.
-fn degrees_across(metres: f64, latitude: f64) -> f64 {
+fn longitude_span(metres: f64, latitude: f64) -> f64 {
     let half = (metres / EARTH_RADIUS / 2.0).min(FRAC_PI_2).sin() / latitude.to_radians().cos();
     2.0 * half.min(1.0).asin().to_degrees()
 }
 
 /// Returns the number of steps of the finest grid that is suitable for cells of this size.
-fn steps(metres: f64) -> u32 {
+fn steps_for_radius(metres: f64) -> u32 {
     let halvings = (MERCATOR_MAX / metres.max(f64::MIN_POSITIVE)).log2().floor();
-    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "within these bounds")]
+    #[allow(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "the value is clamped to a small range"
+    )]
     let steps = halvings.clamp(1.0, f64::from(STEPS_MAX)) as u32;
     steps
 }
 
 /// Whether a cell and its neighbours extend to each side of this bounding box, or to the edge of the map.
-fn reaches(cell: Cell, (west, east, south, north): (f64, f64, f64, f64)) -> bool {
-    let (from_west, to_east, from_south, to_north) = cell.sides();
+fn neighbours_cover(cell: Cell, (west, east, south, north): (f64, f64, f64, f64)) -> bool {
+    let (from_west, to_east, from_south, to_north) = cell.bounds();
     let (width, height) = (to_east - from_west, to_north - from_south);
     from_west - width <= west
         && to_east + width >= east
@@ -265,10 +275,10 @@ mod tests {
     fn scores_and_distances_match_redis() {
         let palermo = Point::new(13.361389, 38.115556).unwrap();
         assert_eq!(palermo.score(), 3479099956230698);
-        let found = Point::of_score(3479099956230698.0);
+        let found = Point::from_score(3479099956230698.0);
         assert_eq!((found.longitude, found.latitude), (13.361389338970184, 38.1155563954963));
         assert_eq!(found.geohash(), "sqc8b49rny0");
-        let catania = Point::of_score(3479447370796909.0);
+        let catania = Point::from_score(3479447370796909.0);
         assert_eq!(format!("{:.4}", found.distance(catania)), "166274.1516");
         assert_eq!(Point::new(0.0, 85.1), None);
     }
@@ -286,25 +296,25 @@ mod tests {
         /// Every point in an area must be in one of its score ranges, and there must be few ranges.
         #[test]
         fn score_ranges_cover_every_point_in_the_area(
-            middle in points(),
+            centre in points(),
             metres in prop_oneof![0.0..100.0_f64, 100.0..100_000.0_f64, 100_000.0..25_000_000.0_f64],
-            flat in 0.01..1.0_f64,
+            aspect_ratio in 0.01..1.0_f64,
             is_box in any::<bool>(),
             direction in (-1.0..1.0_f64, -1.0..1.0_f64),
         ) {
             let area = match is_box {
-                true => Area::Box { width: metres, height: metres * flat },
+                true => Area::Box { width: metres, height: metres * aspect_ratio },
                 false => Area::Circle { radius: metres },
             };
-            let ranges = area.scores(middle);
+            let ranges = area.score_ranges(centre);
             prop_assert!(ranges.len() <= 100, "{} ranges", ranges.len());
             let degrees = (metres / EARTH_RADIUS).to_degrees();
-            let across = degrees / middle.latitude.to_radians().cos().max(0.01);
-            let longitude = middle.longitude + direction.0 * across;
+            let east_west = degrees / centre.latitude.to_radians().cos().max(0.01);
+            let longitude = centre.longitude + direction.0 * east_west;
             let longitude = (longitude + 540.0).rem_euclid(360.0) - 180.0;
-            let latitude = (middle.latitude + direction.1 * degrees).clamp(-85.05, 85.05);
-            let point = Point::of_score(Point { longitude, latitude }.score() as f64);
-            if area.distance(middle, point).is_some() {
+            let latitude = (centre.latitude + direction.1 * degrees).clamp(-85.05, 85.05);
+            let point = Point::from_score(Point { longitude, latitude }.score() as f64);
+            if area.distance(centre, point).is_some() {
                 let score = point.score();
                 prop_assert!(ranges.iter().any(|(from, to)| (*from..*to).contains(&score)), "{point:?} {ranges:?}");
             }

@@ -1,14 +1,14 @@
 //! DEL, UNLINK, EXISTS, TOUCH, TYPE, DBSIZE, MEMORY USAGE.
 
-use super::collection::Collection;
-use super::each_key::read_each;
+use super::concurrent_reads::read_each;
 use super::scan;
-use super::store::{Store, kind_name};
 use crate::catalogue::help;
 use crate::database::Database;
-use crate::protocol::error::{CommandError, shown};
+use crate::keyspace::{Store, kind_name};
+use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
+use crate::types::collection::Collection;
 use bytes::Bytes;
 use std::collections::HashSet;
 
@@ -39,17 +39,17 @@ pub(crate) async fn delete_each(store: &Store<'_>, keys: &[Bytes]) -> (HashSet<B
 
 /// `EXISTS key [key …]`: a key named twice counts twice.
 pub(crate) async fn exists(store: &Store<'_>, keys: &[Bytes]) -> Result<Reply, CommandError> {
-    let mut there = 0;
+    let mut existing = 0;
     read_each(store, keys.iter(), |_, found| {
-        there += i64::from(found.visible().is_some());
+        existing += i64::from(found.visible().is_some());
         Ok(())
     })
     .await?;
-    Ok(Reply::Integer(there))
+    Ok(Reply::Integer(existing))
 }
 
 /// `TYPE key`
-pub(crate) async fn kind(store: &Store<'_>, key: &Bytes) -> Result<Reply, CommandError> {
+pub(crate) async fn key_type(store: &Store<'_>, key: &Bytes) -> Result<Reply, CommandError> {
     Ok(Reply::Status(store.read(key).await?.visible().map_or("none", |visible| kind_name(visible.kind))))
 }
 
@@ -69,7 +69,7 @@ pub(crate) async fn memory(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     }
     if !arguments[1].eq_ignore_ascii_case(b"usage") {
         return Err(CommandError::Unsupported {
-            what: format!("memory {}", shown(arguments.get(1)).to_ascii_lowercase()),
+            command: format!("memory {}", excerpt(arguments.get(1)).to_ascii_lowercase()),
             reason: "is not available: see /metrics for a node's memory usage",
         });
     }
@@ -85,7 +85,7 @@ pub(crate) async fn memory(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     let found = store.read(key).await?;
     let Some(visible) = found.visible() else { return Ok(Reply::Null) };
     let pages = match visible.tree() {
-        Some(_) => Collection::of(store, key, visible.kind, &found)?.about_page_bytes().await?,
+        Some(_) => Collection::from_read(store, key, visible.kind, &found)?.estimate_page_bytes().await?,
         None => 0,
     };
     Ok(Reply::number((key.len() + found.object().encoded_len()) as u64 + pages))

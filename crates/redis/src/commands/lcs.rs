@@ -1,6 +1,6 @@
 //! LCS: the longest common subsequence of two strings.
 
-use super::store::Store;
+use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
@@ -11,13 +11,13 @@ const PAIRS_MAX: usize = 4 << 20;
 const TOO_LONG: CommandError = CommandError::Fixed(
     "ERR the strings are too long to be compared: the product of their lengths is limited to 4194304",
 );
-const NO_STRING: CommandError = CommandError::Fixed("ERR The specified keys must contain string values");
+const NOT_STRING: CommandError = CommandError::Fixed("ERR The specified keys must contain string values");
 
 #[derive(Debug, Default)]
 struct Options {
     length_only: bool,
-    places: bool,
-    lengths: bool,
+    with_indexes: bool,
+    with_lengths: bool,
     length_min: usize,
 }
 
@@ -32,28 +32,29 @@ struct Run {
 /// `LCS key1 key2 [LEN] [IDX] [MINMATCHLEN length] [WITHMATCHLEN]`. The two keys are read independently.
 pub(crate) async fn lcs(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let (first, second) = futures::try_join!(store.read(&arguments[1]), store.read(&arguments[2]))?;
-    let first = first.string().map_err(|_| NO_STRING)?.unwrap_or_default();
-    let second = second.string().map_err(|_| NO_STRING)?.unwrap_or_default();
+    let first = first.string().map_err(|_| NOT_STRING)?.unwrap_or_default();
+    let second = second.string().map_err(|_| NOT_STRING)?.unwrap_or_default();
     let options = parse(&arguments[3..])?;
     if first.len().saturating_add(1).saturating_mul(second.len() + 1) > PAIRS_MAX {
         return Err(TOO_LONG);
     }
-    let table = Table::of(&first, &second);
-    let length = table.at(first.len(), second.len());
+    let table = Table::new(&first, &second);
+    let length = table.length_at(first.len(), second.len());
     if options.length_only {
         return Ok(Reply::Integer(i64::from(length)));
     }
     let runs = table.runs(&first, &second);
-    if !options.places {
+    if !options.with_indexes {
         let bytes: Vec<u8> =
             runs.iter().rev().flat_map(|run| &first[run.first..run.first + run.length]).copied().collect();
         return Ok(Reply::Bulk(Bytes::from(bytes)));
     }
     let matches = runs.iter().filter(|run| run.length >= options.length_min).map(|run| {
-        let places = |start: usize| Reply::Array(vec![Reply::count(start), Reply::count(start + run.length - 1)]);
-        let mut told = vec![places(run.first), places(run.second)];
-        told.extend(options.lengths.then(|| Reply::count(run.length)));
-        Reply::Array(told)
+        let range_reply =
+            |start: usize| Reply::Array(vec![Reply::count(start), Reply::count(start + run.length - 1)]);
+        let mut fields = vec![range_reply(run.first), range_reply(run.second)];
+        fields.extend(options.with_lengths.then(|| Reply::count(run.length)));
+        Reply::Array(fields)
     });
     Ok(Reply::Map(vec![
         (Reply::Word("matches"), Reply::Array(matches.collect())),
@@ -70,11 +71,11 @@ fn parse(mut words: &[Bytes]) -> Result<Options, CommandError> {
                 rest
             }
             (b"idx", rest) => {
-                options.places = true;
+                options.with_indexes = true;
                 rest
             }
             (b"withmatchlen", rest) => {
-                options.lengths = true;
+                options.with_lengths = true;
                 rest
             }
             (b"minmatchlen", [length, rest @ ..]) => {
@@ -85,7 +86,7 @@ fn parse(mut words: &[Bytes]) -> Result<Options, CommandError> {
             _ => return Err(CommandError::Syntax),
         };
     }
-    if options.length_only && options.places {
+    if options.length_only && options.with_indexes {
         return Err(CommandError::Fixed("ERR If you want both the length and indexes, please just use IDX."));
     }
     Ok(options)
@@ -98,22 +99,22 @@ struct Table {
 }
 
 impl Table {
-    fn of(first: &[u8], second: &[u8]) -> Self {
+    fn new(first: &[u8], second: &[u8]) -> Self {
         let width = second.len() + 1;
         let mut table = Self { width, lengths: vec![0; (first.len() + 1) * width] };
         for (row, a) in (1..).zip(first) {
             for (column, b) in (1..).zip(second) {
                 table.lengths[row * width + column] = if a == b {
-                    table.at(row - 1, column - 1) + 1
+                    table.length_at(row - 1, column - 1) + 1
                 } else {
-                    table.at(row - 1, column).max(table.at(row, column - 1))
+                    table.length_at(row - 1, column).max(table.length_at(row, column - 1))
                 };
             }
         }
         table
     }
 
-    fn at(&self, row: usize, column: usize) -> u32 {
+    fn length_at(&self, row: usize, column: usize) -> u32 {
         self.lengths[row * self.width + column]
     }
 
@@ -121,19 +122,19 @@ impl Table {
     fn runs(&self, first: &[u8], second: &[u8]) -> Vec<Run> {
         let (mut row, mut column) = (first.len(), second.len());
         let mut runs: Vec<Run> = Vec::new();
-        let mut adjoins = false;
+        let mut extends_run = false;
         while row > 0 && column > 0 {
             if first[row - 1] == second[column - 1] {
                 (row, column) = (row - 1, column - 1);
-                let length = match runs.pop_if(|_| adjoins) {
+                let length = match runs.pop_if(|_| extends_run) {
                     Some(run) => run.length + 1,
                     None => 1,
                 };
                 runs.push(Run { first: row, second: column, length });
-                adjoins = true;
+                extends_run = true;
             } else {
-                adjoins = false;
-                if self.at(row - 1, column) > self.at(row, column - 1) {
+                extends_run = false;
+                if self.length_at(row - 1, column) > self.length_at(row, column - 1) {
                     row -= 1;
                 } else {
                     column -= 1;

@@ -1,25 +1,16 @@
 //! Lists: LPUSH, RPOP, LRANGE and the like.
 
-use super::collection::Collection;
-use super::store::{Found, Store, positive};
+use super::arguments::parse_positive;
 use crate::collections::Entry;
+use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
+use crate::types::list::{End, entry, open, pop_elements, push_element};
 use bytes::Bytes;
-use dynamo::object::Kind;
 use std::ops::Range;
 
 const NOT_POSITIVE: CommandError = CommandError::Fixed("ERR value is out of range, must be positive");
-
-/// An end of a list.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum End {
-    /// The head of the list.
-    Left,
-    /// The tail of the list.
-    Right,
-}
 
 impl End {
     pub(crate) fn parse(word: &Bytes) -> Result<Self, CommandError> {
@@ -31,33 +22,14 @@ impl End {
     }
 }
 
-fn entry(element: &Bytes) -> Entry {
-    Entry { value: element.clone(), ..Entry::default() }
-}
-
-async fn open<'a>(store: &'a Store<'a>, key: &'a Bytes) -> Result<Collection<'a>, CommandError> {
-    Collection::open(store, key, Kind::List).await
-}
-
-/// Returns all elements of a list.
-pub(crate) async fn elements(store: &Store<'_>, key: &Bytes, found: &Found) -> Result<Vec<Bytes>, CommandError> {
-    let entries = Collection::of(store, key, Kind::List, found)?.entries(0, 0..u64::MAX).await?;
-    Ok(entries.into_iter().map(|entry| entry.value).collect())
-}
-
-/// Overwrites a key with a list, or deletes the key if the list is empty.
-pub(crate) async fn write(store: &Store<'_>, key: &Bytes, elements: &[Bytes]) -> Result<(), CommandError> {
-    Collection::filled(store, key, Kind::List, vec![elements.iter().map(entry).collect()]).save().await
-}
-
 /// Resolves an index, which counts from the end if it is negative. Returns `None` if it is out of range.
-fn position_of(index: i64, length: u64) -> Option<u64> {
-    let place = if index < 0 { length.checked_sub(index.unsigned_abs()) } else { Some(index.unsigned_abs()) };
-    place.filter(|&place| place < length)
+fn resolve_index(index: i64, length: u64) -> Option<u64> {
+    let position = if index < 0 { length.checked_sub(index.unsigned_abs()) } else { Some(index.unsigned_abs()) };
+    position.filter(|&position| position < length)
 }
 
 /// Converts inclusive indexes to a half-open range. Negative indexes count from the end.
-pub(crate) fn range(start: i64, end: i64, length: u64) -> Range<u64> {
+pub(crate) fn resolve_range(start: i64, end: i64, length: u64) -> Range<u64> {
     let length = i64::try_from(length).unwrap_or(i64::MAX);
     let from_end = |index: i64| if index < 0 { index.saturating_add(length) } else { index };
     let (start, end) = (from_end(start).max(0), from_end(end).min(length - 1) + 1);
@@ -72,36 +44,15 @@ pub(crate) async fn push(
     only_existing: bool,
 ) -> Result<Reply, CommandError> {
     let mut list = open(store, &arguments[1]).await?;
-    if only_existing && !list.is_there {
+    if only_existing && !list.exists {
         return Ok(Reply::Integer(0));
     }
     for element in &arguments[2..] {
-        put(&mut list, end, element).await?;
+        push_element(&mut list, end, element).await?;
     }
     let length = list.len();
     list.save().await?;
     Ok(Reply::number(length))
-}
-
-async fn put(list: &mut Collection<'_>, end: End, element: &Bytes) -> Result<(), CommandError> {
-    let (place, entry) = (if end == End::Left { 0 } else { list.len() }, entry(element));
-    list.with(0, |list| list.insert(place, &entry)).await
-}
-
-/// Pops up to `count` elements from one end.
-async fn take(list: &mut Collection<'_>, end: End, count: usize) -> Result<Vec<Bytes>, CommandError> {
-    let length = list.len();
-    let count = length.min(count as u64);
-    let range = if end == End::Left { 0..count } else { length - count..length };
-    let taken = list.with(0, |list| {
-        let taken = list.range(range.clone())?;
-        list.remove(range.clone()).map(|()| taken)
-    });
-    let mut taken: Vec<Bytes> = taken.await?.into_iter().map(|entry| entry.value).collect();
-    if end == End::Right {
-        taken.reverse();
-    }
-    Ok(taken)
 }
 
 /// `LPOP key [count]`
@@ -112,15 +63,15 @@ pub(crate) async fn pop(store: &Store<'_>, arguments: &[Bytes], end: End) -> Res
         _ => return Err(CommandError::Arity(String::from(if end == End::Left { "lpop" } else { "rpop" }))),
     };
     let mut list = open(store, &arguments[1]).await?;
-    if !list.is_there {
+    if !list.exists {
         return Ok(if count.is_some() { Reply::NullArray } else { Reply::Null });
     }
-    let taken = take(&mut list, end, count.unwrap_or(1)).await?;
-    if !taken.is_empty() {
+    let popped = pop_elements(&mut list, end, count.unwrap_or(1)).await?;
+    if !popped.is_empty() {
         list.save().await?;
     }
-    let mut taken = taken.into_iter().map(Reply::Bulk);
-    Ok(if count.is_some() { Reply::Array(taken.collect()) } else { taken.next().unwrap_or(Reply::Null) })
+    let mut popped = popped.into_iter().map(Reply::Bulk);
+    Ok(if count.is_some() { Reply::Array(popped.collect()) } else { popped.next().unwrap_or(Reply::Null) })
 }
 
 /// `LLEN key`
@@ -133,7 +84,7 @@ pub(crate) async fn lrange(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     let start = integer(&arguments[2]).ok_or(CommandError::NotInteger)?;
     let stop = integer(&arguments[3]).ok_or(CommandError::NotInteger)?;
     let mut list = open(store, &arguments[1]).await?;
-    let entries = list.entries(0, range(start, stop, list.len())).await?;
+    let entries = list.entries(0, resolve_range(start, stop, list.len())).await?;
     Ok(Reply::Array(entries.into_iter().map(|entry| Reply::Bulk(entry.value)).collect()))
 }
 
@@ -141,21 +92,21 @@ pub(crate) async fn lrange(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
 pub(crate) async fn lindex(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let index = integer(&arguments[2]).ok_or(CommandError::NotInteger)?;
     let mut list = open(store, &arguments[1]).await?;
-    let Some(place) = position_of(index, list.len()) else { return Ok(Reply::Null) };
-    let entry = list.with(0, |list| list.get(place)).await?;
+    let Some(position) = resolve_index(index, list.len()) else { return Ok(Reply::Null) };
+    let entry = list.with_tree(0, |list| list.get(position)).await?;
     Ok(entry.map_or(Reply::Null, |entry| Reply::Bulk(entry.value)))
 }
 
 /// `LSET key index element`
 pub(crate) async fn lset(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let mut list = open(store, &arguments[1]).await?;
-    if !list.is_there {
+    if !list.exists {
         return Err(CommandError::Fixed("ERR no such key"));
     }
     let index = integer(&arguments[2]).ok_or(CommandError::NotInteger)?;
-    let place = position_of(index, list.len()).ok_or(CommandError::Fixed("ERR index out of range"))?;
+    let position = resolve_index(index, list.len()).ok_or(CommandError::Fixed("ERR index out of range"))?;
     let entry = entry(&arguments[3]);
-    list.with(0, |list| list.replace(place, &entry)).await?;
+    list.with_tree(0, |list| list.replace(position, &entry)).await?;
     list.save().await?;
     Ok(Reply::OK)
 }
@@ -163,24 +114,25 @@ pub(crate) async fn lset(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
 /// `LREM key count element`: a negative count removes from the tail, and 0 removes all occurrences.
 pub(crate) async fn lrem(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let count = integer(&arguments[2]).ok_or(CommandError::NotInteger)?;
-    let most = if count == 0 { usize::MAX } else { usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX) };
+    let matches_max =
+        if count == 0 { usize::MAX } else { usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX) };
     let mut list = open(store, &arguments[1]).await?;
-    let mut places = Vec::new();
-    let find = |place, entry: Entry| {
-        places.extend((entry.value == arguments[3]).then_some(place));
-        Ok(places.len() < most)
+    let mut positions = Vec::new();
+    let find = |position, entry: Entry| {
+        positions.extend((entry.value == arguments[3]).then_some(position));
+        Ok(positions.len() < matches_max)
     };
     list.walk(0, 0..u64::MAX, count < 0, find).await?;
-    if places.is_empty() {
+    if positions.is_empty() {
         return Ok(Reply::Integer(0));
     }
     // Remove from last to first, so that the remaining indexes stay valid.
-    places.sort_unstable();
-    for &place in places.iter().rev() {
-        list.with(0, |list| list.remove(place..place + 1)).await?;
+    positions.sort_unstable();
+    for &position in positions.iter().rev() {
+        list.with_tree(0, |list| list.remove(position..position + 1)).await?;
     }
     list.save().await?;
-    Ok(Reply::count(places.len()))
+    Ok(Reply::count(positions.len()))
 }
 
 /// `LTRIM key start stop`
@@ -188,12 +140,12 @@ pub(crate) async fn ltrim(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
     let start = integer(&arguments[2]).ok_or(CommandError::NotInteger)?;
     let stop = integer(&arguments[3]).ok_or(CommandError::NotInteger)?;
     let mut list = open(store, &arguments[1]).await?;
-    let (length, kept) = (list.len(), range(start, stop, list.len()));
-    if kept.is_empty() && list.is_there {
+    let (length, kept) = (list.len(), resolve_range(start, stop, list.len()));
+    if kept.is_empty() && list.exists {
         store.delete(arguments[1].clone()).await?;
     } else if kept != (0..length) {
-        list.with(0, |list| list.remove(kept.end..length)).await?;
-        list.with(0, |list| list.remove(0..kept.start)).await?;
+        list.with_tree(0, |list| list.remove(kept.end..length)).await?;
+        list.with_tree(0, |list| list.remove(0..kept.start)).await?;
         list.save().await?;
     }
     Ok(Reply::OK)
@@ -201,24 +153,24 @@ pub(crate) async fn ltrim(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
 
 /// `LINSERT key BEFORE | AFTER pivot element`
 pub(crate) async fn linsert(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let behind = match arguments[2].to_ascii_lowercase().as_slice() {
+    let offset = match arguments[2].to_ascii_lowercase().as_slice() {
         b"before" => 0,
         b"after" => 1,
         _ => return Err(CommandError::Syntax),
     };
     let mut list = open(store, &arguments[1]).await?;
-    if !list.is_there {
+    if !list.exists {
         return Ok(Reply::Integer(0));
     }
     let mut pivot = None;
-    let find = |place, entry: Entry| {
-        pivot = (entry.value == arguments[3]).then_some(place);
+    let find = |position, entry: Entry| {
+        pivot = (entry.value == arguments[3]).then_some(position);
         Ok(pivot.is_none())
     };
     list.walk(0, 0..u64::MAX, false, find).await?;
     let Some(pivot) = pivot else { return Ok(Reply::Integer(-1)) };
     let entry = entry(&arguments[4]);
-    list.with(0, |list| list.insert(pivot + behind, &entry)).await?;
+    list.with_tree(0, |list| list.insert(pivot + offset, &entry)).await?;
     let length = list.len();
     list.save().await?;
     Ok(Reply::number(length))
@@ -239,9 +191,9 @@ pub(crate) async fn lpos(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
             }
             b"rank" => rank = value,
             b"count" => {
-                let most =
+                let matches_max =
                     usize::try_from(value).map_err(|_| CommandError::Fixed("ERR COUNT can't be negative"))?;
-                count = Some(if most == 0 { usize::MAX } else { most });
+                count = Some(if matches_max == 0 { usize::MAX } else { matches_max });
             }
             b"maxlen" => {
                 length_max =
@@ -252,17 +204,17 @@ pub(crate) async fn lpos(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
     }
     let mut list = open(store, &arguments[1]).await?;
     let length = list.len();
-    let looked_at = if length_max == 0 { length } else { length_max.min(length) };
-    let range = if rank < 0 { length - looked_at..length } else { 0..looked_at };
-    let (mut skipped, mut found, most) = (rank.unsigned_abs() - 1, Vec::new(), count.unwrap_or(1));
-    let find = |place, entry: Entry| {
+    let scan_length = if length_max == 0 { length } else { length_max.min(length) };
+    let range = if rank < 0 { length - scan_length..length } else { 0..scan_length };
+    let (mut to_skip, mut found, matches_max) = (rank.unsigned_abs() - 1, Vec::new(), count.unwrap_or(1));
+    let find = |position, entry: Entry| {
         if entry.value == arguments[2] {
-            match skipped {
-                0 => found.push(Reply::number(place)),
-                _ => skipped -= 1,
+            match to_skip {
+                0 => found.push(Reply::number(position)),
+                _ => to_skip -= 1,
             }
         }
-        Ok(found.len() < most)
+        Ok(found.len() < matches_max)
     };
     list.walk(0, range, rank < 0, find).await?;
     Ok(match count {
@@ -282,43 +234,43 @@ pub(crate) async fn lmove(
         None => (End::Right, End::Left),
     };
     let mut list = open(source.0, source.1).await?;
-    if !list.is_there {
+    if !list.exists {
         return Ok(Reply::Null);
     }
     if source.0.stored(source.1) == destination.0.stored(destination.1) {
-        let Some(element) = take(&mut list, from, 1).await?.pop() else { return Ok(Reply::Null) };
-        put(&mut list, to, &element).await?;
+        let Some(element) = pop_elements(&mut list, from, 1).await?.pop() else { return Ok(Reply::Null) };
+        push_element(&mut list, to, &element).await?;
         list.save().await?;
         return Ok(Reply::Bulk(element));
     }
-    let mut there = open(destination.0, destination.1).await?;
-    let Some(element) = take(&mut list, from, 1).await?.pop() else { return Ok(Reply::Null) };
-    put(&mut there, to, &element).await?;
+    let mut target = open(destination.0, destination.1).await?;
+    let Some(element) = pop_elements(&mut list, from, 1).await?.pop() else { return Ok(Reply::Null) };
+    push_element(&mut target, to, &element).await?;
     list.save().await?;
-    there.save().await?;
+    target.save().await?;
     Ok(Reply::Bulk(element))
 }
 
 /// The parsed arguments of LMPOP and ZMPOP: `numkeys key [key …] END [COUNT count]`.
-pub(crate) struct Take<'a, T> {
+pub(crate) struct MultiPop<'a, T> {
     pub(crate) keys: &'a [Bytes],
     pub(crate) from: T,
     pub(crate) count: usize,
 }
 
-impl<'a, T> Take<'a, T> {
+impl<'a, T> MultiPop<'a, T> {
     pub(crate) fn parse(
         arguments: &'a [Bytes],
         parse_end: fn(&Bytes) -> Result<T, CommandError>,
     ) -> Result<Self, CommandError> {
         let no_keys = CommandError::Fixed("ERR numkeys should be greater than 0");
-        let keys = positive(&arguments[0]).ok_or(no_keys)?;
+        let keys = parse_positive(&arguments[0]).ok_or(no_keys)?;
         let end = keys.checked_add(1).filter(|&end| end < arguments.len()).ok_or(CommandError::Syntax)?;
         let from = parse_end(&arguments[end])?;
         let count = match &arguments[end + 1..] {
             [] => 1,
             [option, count] if option.eq_ignore_ascii_case(b"count") => {
-                positive(count).ok_or(CommandError::Fixed("ERR count should be greater than 0"))?
+                parse_positive(count).ok_or(CommandError::Fixed("ERR count should be greater than 0"))?
             }
             _ => return Err(CommandError::Syntax),
         };
@@ -328,11 +280,11 @@ impl<'a, T> Take<'a, T> {
 
 /// `LMPOP numkeys key [key …] LEFT | RIGHT [COUNT count]`.
 pub(crate) async fn lmpop(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let Take { keys, from, count } = Take::parse(&arguments[1..], End::parse)?;
-    Ok(match take_first(store, keys, from, count).await? {
-        Some((key, taken)) => {
-            let taken = taken.into_iter().map(Reply::Bulk).collect();
-            Reply::Array(vec![Reply::Bulk(key.clone()), Reply::Array(taken)])
+    let MultiPop { keys, from, count } = MultiPop::parse(&arguments[1..], End::parse)?;
+    Ok(match pop_first(store, keys, from, count).await? {
+        Some((key, popped)) => {
+            let popped = popped.into_iter().map(Reply::Bulk).collect();
+            Reply::Array(vec![Reply::Bulk(key.clone()), Reply::Array(popped)])
         }
         None => Reply::NullArray,
     })
@@ -340,14 +292,14 @@ pub(crate) async fn lmpop(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
 
 /// `BLPOP key [key …] timeout`, `BRPOP`: one attempt, without blocking.
 pub(crate) async fn bpop(store: &Store<'_>, arguments: &[Bytes], end: End) -> Result<Reply, CommandError> {
-    Ok(match take_first(store, &arguments[1..arguments.len() - 1], end, 1).await? {
-        Some((key, taken)) => Reply::Array(std::iter::once(key.clone()).chain(taken).map(Reply::Bulk).collect()),
+    Ok(match pop_first(store, &arguments[1..arguments.len() - 1], end, 1).await? {
+        Some((key, popped)) => Reply::Array(std::iter::once(key.clone()).chain(popped).map(Reply::Bulk).collect()),
         None => Reply::NullArray,
     })
 }
 
 /// Pops elements from the first of the lists that exists.
-async fn take_first<'a>(
+async fn pop_first<'a>(
     store: &Store<'_>,
     keys: &'a [Bytes],
     end: End,
@@ -355,10 +307,10 @@ async fn take_first<'a>(
 ) -> Result<Option<(&'a Bytes, Vec<Bytes>)>, CommandError> {
     for key in keys {
         let mut list = open(store, key).await?;
-        if list.is_there {
-            let taken = take(&mut list, end, count).await?;
+        if list.exists {
+            let popped = pop_elements(&mut list, end, count).await?;
             list.save().await?;
-            return Ok(Some((key, taken)));
+            return Ok(Some((key, popped)));
         }
     }
     Ok(None)

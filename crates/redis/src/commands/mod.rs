@@ -1,46 +1,41 @@
-//! Handlers of the commands that need the store, with one file for each family of commands.
+//! Handlers of the commands that need the store, with one file for each family of commands. They parse arguments and
+//! build replies, and leave the storage of values to the [data types](crate::types).
 
-pub use awaited::available_items;
+pub use wait_condition::available_items;
 
 pub(crate) mod annulus;
-pub(crate) mod awaited;
+pub(crate) mod arguments;
 pub(crate) mod bitfield;
 pub(crate) mod bits;
-pub(crate) mod collection;
+pub(crate) mod concurrent_reads;
 pub(crate) mod digest;
 pub(crate) mod dispatch;
 pub(crate) mod dump;
-pub(crate) mod each_key;
-pub(crate) mod entry_id;
 pub(crate) mod field_expiry;
-mod field_order;
-pub(crate) mod fields;
-mod flat;
 pub(crate) mod geo;
 mod geohash;
 pub(crate) mod hashes;
 pub(crate) mod hyperloglog;
 pub(crate) mod keys;
 pub(crate) mod lcs;
+pub(crate) mod legacy;
 pub(crate) mod lists;
+pub(crate) mod multi_key;
 pub(crate) mod numbers;
 pub(crate) mod object;
-pub(crate) mod plain;
 pub(crate) mod pubsub;
 pub(crate) mod scan;
-mod scores;
 pub(crate) mod set;
 pub(crate) mod sets;
-pub(crate) mod several_keys;
 pub(crate) mod slot_keys;
 pub(crate) mod sort;
 mod sorted_set_algebra;
 pub(crate) mod sorted_sets;
-pub(crate) mod store;
+pub(crate) mod stateless;
 pub(crate) mod stream_groups;
 pub(crate) mod stream_info;
 pub(crate) mod stream_removal;
-mod stream_trees;
 pub(crate) mod streams;
 pub(crate) mod strings;
 pub(crate) mod ttl;
+pub(crate) mod wait_condition;

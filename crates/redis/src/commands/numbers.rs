@@ -1,11 +1,11 @@
 //! INCR and its variants.
 
-use super::hashes;
-use super::sorted_sets::nearest;
-use super::store::Store;
+use super::sorted_sets::parse_nearest_float;
+use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
+use crate::types::hash;
 use bytes::Bytes;
 use dynamo::object::{Change, Condition, Expiry, Refusal};
 
@@ -14,7 +14,7 @@ const FRACTION_DIGITS: u32 = 17;
 
 /// `INCR key`, `DECR key`
 pub(crate) async fn increment(store: &Store<'_>, key: &Bytes, by: i64) -> Result<Reply, CommandError> {
-    Ok(Reply::Integer(store.number(key, Change::Increment { by }).await?))
+    Ok(Reply::Integer(store.change_as_integer(key, Change::Increment { by }).await?))
 }
 
 /// `INCRBY key number`
@@ -32,14 +32,18 @@ pub(crate) async fn decrby(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
 /// `INCRBYFLOAT key number`, in a transaction.
 pub(crate) async fn incrbyfloat(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let key = &arguments[1];
-    let before = store.string(key).await?;
+    let before = store.read_string(key).await?;
     let sum = add(before.as_ref().map_or(b"0", |before| &before[..]), &arguments[2], NOT_FLOAT)?;
-    replace(store, key, sum.clone()).await?;
+    overwrite_keeping_ttl(store, key, sum.clone()).await?;
     Ok(Reply::Bulk(sum))
 }
 
 /// Overwrites a string and preserves its expiry time.
-pub(crate) async fn replace(store: &Store<'_>, key: &Bytes, after: Bytes) -> Result<(), CommandError> {
+pub(crate) async fn overwrite_keeping_ttl(
+    store: &Store<'_>,
+    key: &Bytes,
+    after: Bytes,
+) -> Result<(), CommandError> {
     let only = Condition::Always;
     let change = Change::Replace { bytes: Some(after), expiry: Expiry::Keep, only, read: false };
     store.change(key, change).await.map(drop)
@@ -49,9 +53,11 @@ pub(crate) async fn replace(store: &Store<'_>, key: &Bytes, after: Bytes) -> Res
 pub(crate) async fn hincrby(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let (key, field) = (&arguments[1], &arguments[2]);
     let by = integer(&arguments[3]).ok_or(CommandError::NotInteger)?;
-    if !store.has_trees() && store.read(key).await?.visible().is_none_or(|hash| hash.tree().is_none()) {
+    if !store.supports_trees() && store.read(key).await?.visible().is_none_or(|hash| hash.tree().is_none()) {
         // Use a mergeable increment, so that a concurrent increment by a level 1 node is not lost.
-        return Ok(Reply::Integer(store.number(key, Change::IncrementField { field: field.clone(), by }).await?));
+        return Ok(Reply::Integer(
+            store.change_as_integer(key, Change::IncrementField { field: field.clone(), by }).await?,
+        ));
     }
     let mut after = 0;
     let add = |before: Option<Bytes>| {
@@ -60,20 +66,20 @@ pub(crate) async fn hincrby(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
         after = before.checked_add(by).ok_or(CommandError::Refused(Refusal::Overflow))?;
         Ok(Bytes::from(after.to_string()))
     };
-    hashes::update(store, key, field, add).await?;
+    hash::update(store, key, field, add).await?;
     Ok(Reply::Integer(after))
 }
 
 /// `HINCRBYFLOAT key field number`, in a transaction.
 pub(crate) async fn hincrbyfloat(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let (key, field) = (&arguments[1], &arguments[2]);
-    if !nearest(&arguments[3]).ok_or(CommandError::Fixed(NOT_FLOAT))?.is_finite() {
+    if !parse_nearest_float(&arguments[3]).ok_or(CommandError::Fixed(NOT_FLOAT))?.is_finite() {
         return Err(CommandError::Fixed("ERR value is NaN or Infinity"));
     }
     let add = |before: Option<Bytes>| {
         add(before.as_ref().map_or(b"0", |before| &before[..]), &arguments[3], "ERR hash value is not a float")
     };
-    Ok(Reply::Bulk(hashes::update(store, key, field, add).await?))
+    Ok(Reply::Bulk(hash::update(store, key, field, add).await?))
 }
 
 const NOT_FLOAT: &str = "ERR value is not a valid float";
@@ -81,22 +87,23 @@ const NOT_FLOAT: &str = "ERR value is not a valid float";
 /// Returns the sum, formatted as in Redis. Redis adds in extended precision and prints 17 decimal places. Fixed-point addition
 /// with 17 decimal places gives the same result.
 fn add(before: &[u8], by: &[u8], not_float: &'static str) -> Result<Bytes, CommandError> {
-    let exact = decimals(before).zip(decimals(by)).and_then(|(before, by)| before.checked_add(by));
+    let exact =
+        parse_fixed_point(before).zip(parse_fixed_point(by)).and_then(|(before, by)| before.checked_add(by));
     if let Some(sum) = exact {
-        return Ok(Bytes::from(written(sum)));
+        return Ok(Bytes::from(format_fixed_point(sum)));
     }
-    let before = nearest(before).ok_or(CommandError::Fixed(not_float))?;
-    let by = nearest(by).ok_or(CommandError::Fixed(NOT_FLOAT))?;
+    let before = parse_nearest_float(before).ok_or(CommandError::Fixed(not_float))?;
+    let by = parse_nearest_float(by).ok_or(CommandError::Fixed(NOT_FLOAT))?;
     let sum = before + by;
     if !sum.is_finite() {
         return Err(CommandError::Fixed("ERR increment would produce NaN or Infinity"));
     }
     let text = format!("{sum:.17}");
-    Ok(Bytes::from(trimmed(&text).to_owned()))
+    Ok(Bytes::from(trim_zeros(&text).to_owned()))
 }
 
 /// Parses a decimal number as a fixed-point integer with `FRACTION_DIGITS` decimal places.
-fn decimals(text: &[u8]) -> Option<i128> {
+fn parse_fixed_point(text: &[u8]) -> Option<i128> {
     let text = std::str::from_utf8(text).ok()?;
     let (text, exponent) = match text.split_once(['e', 'E']) {
         Some((text, exponent)) => {
@@ -109,9 +116,9 @@ fn decimals(text: &[u8]) -> Option<i128> {
         None => (false, text.strip_prefix('+').unwrap_or(text)),
     };
     let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
-    let plain = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
+    let is_digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
     let fraction_digits = u32::try_from(fraction.len()).ok().filter(|&length| length <= FRACTION_DIGITS)?;
-    if !plain(whole) || !plain(fraction) || (whole.is_empty() && fraction.is_empty()) || whole.len() > 20 {
+    if !is_digits(whole) || !is_digits(fraction) || (whole.is_empty() && fraction.is_empty()) || whole.len() > 20 {
         return None;
     }
     let parse = |text: &str| if text.is_empty() { Some(0) } else { text.parse::<i128>().ok() };
@@ -123,15 +130,15 @@ fn decimals(text: &[u8]) -> Option<i128> {
     Some(if negative { -number } else { number })
 }
 
-fn written(number: i128) -> String {
+fn format_fixed_point(number: i128) -> String {
     let unit = 10u128.pow(FRACTION_DIGITS);
     let magnitude = number.unsigned_abs();
     let sign = if number < 0 { "-" } else { "" };
     let text = format!("{sign}{}.{:017}", magnitude / unit, magnitude % unit);
-    trimmed(&text).to_owned()
+    trim_zeros(&text).to_owned()
 }
 
-fn trimmed(text: &str) -> &str {
+fn trim_zeros(text: &str) -> &str {
     if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { text }
 }
 

@@ -1,13 +1,13 @@
 //! OBJECT: reports the encoding that Redis would use for a key.
 
-use super::collection::Collection;
-use super::scores;
-use super::store::Store;
 use crate::catalogue::help;
 use crate::collections::{Entry, name_of};
+use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
+use crate::types::collection::Collection;
+use crate::types::encoding::sorted_set;
 use bytes::Bytes;
 use dynamo::object::Kind;
 
@@ -30,9 +30,9 @@ pub(crate) async fn object(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
             let found = store.read(key).await?;
             let Some(visible) = found.visible() else { return Ok(Reply::Null) };
             let encoding = match visible.kind {
-                Kind::String => of_string(&visible.string()),
+                Kind::String => string_encoding(&visible.string()),
                 Kind::Stream => "stream",
-                kind => of_collection(Collection::of(store, key, kind, &found)?, kind).await?,
+                kind => collection_encoding(Collection::from_read(store, key, kind, &found)?, kind).await?,
             };
             Ok(Reply::Bulk(Bytes::from(encoding)))
         }
@@ -45,7 +45,7 @@ pub(crate) async fn object(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
             )),
         },
         (b"idletime", _) => Err(CommandError::Unsupported {
-            what: String::from("object idletime"),
+            command: String::from("object idletime"),
             reason: "is not available: reads do not record an access time",
         }),
         _ => help::or_unknown("OBJECT", arguments),
@@ -53,7 +53,7 @@ pub(crate) async fn object(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
 }
 
 /// Returns the encoding that Redis would choose for a string by default.
-fn of_string(string: &Bytes) -> &'static str {
+fn string_encoding(string: &Bytes) -> &'static str {
     match string.len() {
         _ if integer(string).is_some() => "int",
         ..=EMBEDDED_BYTES_MAX => "embstr",
@@ -61,38 +61,38 @@ fn of_string(string: &Bytes) -> &'static str {
     }
 }
 
-async fn of_collection(mut collection: Collection<'_>, kind: Kind) -> Result<&'static str, CommandError> {
-    let large = match kind {
+async fn collection_encoding(mut collection: Collection<'_>, kind: Kind) -> Result<&'static str, CommandError> {
+    let large_encoding = match kind {
         Kind::List => "quicklist",
         Kind::SortedSet => "skiplist",
         _ => "hashtable",
     };
-    let is_timed = collection.field_expiry.is_some();
+    let has_expiring_fields = collection.field_expiry.is_some();
     let length = collection.len();
     if kind != Kind::List && length > INTSET_MEMBERS_MAX {
-        return Ok(large);
+        return Ok(large_encoding);
     }
-    let (mut bytes, mut longest, mut integers) = (0, 0, kind == Kind::Set);
-    let look = |_, entry: Entry| {
-        let name = if kind == Kind::SortedSet { scores::member(&entry).0 } else { name_of(&entry.key) };
+    let (mut bytes, mut longest, mut all_integers) = (0, 0, kind == Kind::Set);
+    let visit = |_, entry: Entry| {
+        let name = if kind == Kind::SortedSet { sorted_set::decode_member(&entry).0 } else { name_of(&entry.key) };
         bytes += entry.value.len() + 1;
         longest = longest.max(name.len()).max(entry.value.len());
-        integers &= integer(&name).is_some();
+        all_integers &= integer(&name).is_some();
         Ok(kind != Kind::List || bytes <= LISTPACK_LIST_BYTES_MAX)
     };
-    collection.walk(0, 0..length, false, look).await?;
+    collection.walk(0, 0..length, false, visit).await?;
     let is_small = match kind {
         Kind::List => bytes <= LISTPACK_LIST_BYTES_MAX,
         Kind::Hash => length <= LISTPACK_FIELDS_MAX && longest <= LISTPACK_BYTES_MAX,
         _ => length <= LISTPACK_MEMBERS_MAX && longest <= LISTPACK_BYTES_MAX,
     };
-    Ok(if integers {
+    Ok(if all_integers {
         "intset"
-    } else if is_small && is_timed {
+    } else if is_small && has_expiring_fields {
         "listpackex"
     } else if is_small {
         "listpack"
     } else {
-        large
+        large_encoding
     })
 }

@@ -1,18 +1,18 @@
 //! PUBLISH, SPUBLISH, PUBSUB, and the `notify-keyspace-events` setting.
 
-use super::store::{Store, read_strictly};
-use crate::broker::events::Classes;
-use crate::broker::{Message, Names, Subscription};
+use crate::broker::events::EventClasses;
+use crate::broker::{Message, NameFilter, Subscription};
 use crate::catalogue::help;
 use crate::catalogue::table::Id;
 use crate::database::Database;
+use crate::keyspace::{Store, read_majority};
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
 use crate::store::{KeyValue, RequestError};
 use bytes::Bytes;
 
 /// The key in the internal scripts database that stores which classes of keyspace events are published.
-const CLASSES: &str = "notify-keyspace-events";
+const EVENT_CLASSES_KEY: &str = "notify-keyspace-events";
 
 /// `PUBLISH channel message`, `SPUBLISH channel message`
 pub(crate) async fn publish(store: &dyn KeyValue, id: Id, arguments: &[Bytes]) -> Reply {
@@ -24,7 +24,7 @@ pub(crate) async fn publish(store: &dyn KeyValue, id: Id, arguments: &[Bytes]) -
 ///
 /// Reports on the whole cluster, except to clients that query every node and sum the results. Omits channels that the user may
 /// not access.
-pub(crate) async fn answer(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
+pub(crate) async fn pubsub(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let subcommand = arguments[1].to_ascii_lowercase();
     let everything = Bytes::from_static(b"*");
     let sharded = subcommand.starts_with(b"shard");
@@ -37,20 +37,20 @@ pub(crate) async fn answer(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     match (subcommand.as_slice(), &arguments[2..]) {
         (b"channels" | b"shardchannels", pattern @ ([] | [_])) => {
             let pattern = pattern.first().unwrap_or(&everything).clone();
-            let found = subscribers(subscription, Names::Matching(pattern)).await;
+            let found = subscribers(subscription, NameFilter::Matching(pattern)).await;
             Ok(Reply::Array(found.into_keys().map(Reply::Bulk).collect()))
         }
         (b"numsub" | b"shardnumsub", names) => {
             let found = match names {
                 [] => std::collections::BTreeMap::new(),
-                names => subscribers(subscription, Names::These(names.to_vec())).await,
+                names => subscribers(subscription, NameFilter::Exact(names.to_vec())).await,
             };
             let count = |name| Reply::number(found.get(name).copied().unwrap_or(0));
-            let told = names.iter().flat_map(|name| [Reply::Bulk(name.clone()), count(name)]);
-            Ok(Reply::Array(told.collect()))
+            let counts = names.iter().flat_map(|name| [Reply::Bulk(name.clone()), count(name)]);
+            Ok(Reply::Array(counts.collect()))
         }
         (b"numpat", []) => {
-            Ok(Reply::count(subscribers(Subscription::Pattern, Names::Matching(everything)).await.len()))
+            Ok(Reply::count(subscribers(Subscription::Pattern, NameFilter::Matching(everything)).await.len()))
         }
         _ => help::or_unknown("PUBSUB", arguments),
     }
@@ -60,15 +60,15 @@ pub(crate) async fn answer(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
 ///
 /// # Errors
 /// Fails if too few replicas respond.
-pub async fn stored_classes(store: &dyn KeyValue) -> Result<(Classes, u64), RequestError> {
-    let object = read_strictly(store, &Database::OF_SCRIPTS.stored(&CLASSES.into())).await?;
+pub async fn stored_classes(store: &dyn KeyValue) -> Result<(EventClasses, u64), RequestError> {
+    let object = read_majority(store, &Database::SCRIPTS.stored(&EVENT_CLASSES_KEY.into())).await?;
     let letters = object.visible(0).map(|visible| visible.string()).unwrap_or_default();
     let set_at = object.max_timestamp().map_or(0, |timestamp| timestamp.0);
-    Ok((Classes::parse(&letters).unwrap_or_default(), set_at))
+    Ok((EventClasses::parse(&letters).unwrap_or_default(), set_at))
 }
 
 /// Stores which classes of keyspace events are enabled.
-pub(crate) async fn set_classes(store: &dyn KeyValue, classes: Classes) -> Result<(), RequestError> {
-    let store = Store::of(store, Database::OF_SCRIPTS);
-    store.overwrite(CLASSES.into(), classes.to_string().into(), None).await.map(drop)
+pub(crate) async fn set_classes(store: &dyn KeyValue, classes: EventClasses) -> Result<(), RequestError> {
+    let store = Store::for_database(store, Database::SCRIPTS);
+    store.overwrite(EVENT_CLASSES_KEY.into(), classes.to_string().into(), None).await.map(drop)
 }

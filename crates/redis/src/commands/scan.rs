@@ -5,13 +5,13 @@
 //! numbers as floating point preserve it exactly. A page always ends on a block boundary. Every key that exists throughout the
 //! scan is returned at least once, if the user may read it.
 
-use super::store::{OPERATIONS_MAX, Store, kind_name};
 use crate::database::Database;
 use crate::glob;
+use crate::keyspace::{Store, kind_name};
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
-use crate::store::{KeyValue, RequestError};
+use crate::store::{KeyValue, OPERATIONS_MAX, RequestError};
 use crate::users::user::User;
 use bytes::{BufMut, Bytes, BytesMut};
 use dynamo::object::Kind;
@@ -31,13 +31,13 @@ const COUNT_DEFAULT: usize = 10;
 pub(crate) const COUNT_MAX: usize = 10_000;
 /// After examining this many keys, SCAN returns even if it has fewer results than COUNT, as when most keys are deleted or do not
 /// match.
-const LOOKED_AT_MAX: usize = 1000;
+const EXAMINED_KEYS_MAX: usize = 1000;
 /// Maximum number of partitions that one SCAN visits. Only a nearly empty cluster reaches this limit.
 const PARTITIONS_MAX: u32 = 512;
 /// Maximum number of partitions to scan concurrently.
-const PARTITIONS_AT_ONCE_MAX: u32 = 32;
+const CONCURRENCY_MAX: u32 = 32;
 /// Target size in bytes of the data that is scanned concurrently.
-const AT_ONCE_BYTES: usize = 4 << 20;
+const IN_FLIGHT_BYTES: usize = 4 << 20;
 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
 pub(crate) async fn scan(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
@@ -63,33 +63,37 @@ pub(crate) async fn scan_page(
     options: &ScanOptions<'_>,
 ) -> Result<(Vec<Bytes>, u64), CommandError> {
     let (view, database) = (store.ring().ok_or(RequestError::NoRing)?, Some(store.scope.database));
-    let (mut found, mut looked_at) = (Vec::new(), 0);
+    let (mut found, mut examined) = (Vec::new(), 0);
     let (mut next, mut count) = (Some(cursor), options.count);
     while let Some(from) = next {
         let page = walk(store.inner, database, &view, from, count, PARTITIONS_MAX).await?;
-        let here = page.live_keys(store.user, options.pattern, options.kind);
-        looked_at += page.items.len();
+        let keys = page.live_keys(store.user, options.pattern, options.kind);
+        examined += page.items.len();
         next = page.next;
         // A short page means that the walk reached its partition limit, or the end of the ring.
-        let sparse = page.items.len() < count;
-        let found_none = here.is_empty();
-        found.extend(here);
-        if found.len() >= options.count || looked_at >= LOOKED_AT_MAX || sparse {
+        let is_short = page.items.len() < count;
+        let found_none = keys.is_empty();
+        found.extend(keys);
+        if found.len() >= options.count || examined >= EXAMINED_KEYS_MAX || is_short {
             break;
         }
         // Deleted and non-matching keys do not count towards COUNT. If a page had only such keys, enlarge the next one.
-        count = if found_none { (count * 4).min(LOOKED_AT_MAX) } else { options.count - found.len() };
+        count = if found_none { (count * 4).min(EXAMINED_KEYS_MAX) } else { options.count - found.len() };
     }
     Ok((found, next.unwrap_or(0)))
 }
 
 /// `KEYS pattern`
 pub(crate) async fn keys(store: &Store<'_>, pattern: &Bytes) -> Result<Reply, CommandError> {
-    Ok(Reply::Array(matching(store, pattern, 0).await?.into_iter().map(Reply::Bulk).collect()))
+    Ok(Reply::Array(matching_keys(store, pattern, 0).await?.into_iter().map(Reply::Bulk).collect()))
 }
 
 /// Returns all keys that match a pattern, starting at `cursor`. Fails if they exceed the maximum reply size.
-pub(crate) async fn matching(store: &Store<'_>, pattern: &Bytes, cursor: u64) -> Result<Vec<Bytes>, CommandError> {
+pub(crate) async fn matching_keys(
+    store: &Store<'_>,
+    pattern: &Bytes,
+    cursor: u64,
+) -> Result<Vec<Bytes>, CommandError> {
     let (view, database) = (store.ring().ok_or(RequestError::NoRing)?, Some(store.scope.database));
     let bytes_max = store.limits().connection_reply_bytes_max;
     let (mut found, mut bytes, mut block) = (Vec::new(), 0, Some(cursor));
@@ -131,7 +135,7 @@ pub(crate) async fn random_key(store: &Store<'_>) -> Result<Reply, CommandError>
                 return Ok(Reply::Bulk(key));
             }
             // Most keys may be deleted, or belong to other users.
-            count = (count * 4).min(LOOKED_AT_MAX);
+            count = (count * 4).min(EXAMINED_KEYS_MAX);
             block = page.next;
         }
     }
@@ -226,21 +230,22 @@ impl Page {
         kind: Option<&Bytes>,
     ) -> Vec<Bytes> {
         let matching = |key: &Bytes| pattern.is_none_or(|pattern| glob::matches(pattern, key));
-        let of_kind = |found: Option<Kind>| {
+        let has_kind = |found: Option<Kind>| {
             found.is_some_and(|found| {
                 kind.is_none_or(|kind| kind.eq_ignore_ascii_case(kind_name(found).as_bytes()))
             })
         };
-        let live = self.items.iter().filter(|item| of_kind(item.kind));
-        let keys = live.map(|item| Database::of_stored(&item.key).1);
+        let live = self.items.iter().filter(|item| has_kind(item.kind));
+        let keys = live.map(|item| Database::decode_key(&item.key).1);
         keys.filter(matching).filter(|key| user.is_none_or(|user| user.may_read(key))).collect()
     }
 }
 
 /// Scans from `block` until it has found about `count` keys or visited `partitions_max` partitions. Keys of other databases are
-/// treated as deleted. If `database` is `None`, includes all client databases and the values in transit between two keys.
+/// treated as deleted. If `database` is `None`, includes all client databases and the internal database for transfers between
+/// hash slots.
 ///
-/// While partitions are nearly empty, the number scanned concurrently doubles in each round. Partitions known to be empty are
+/// While partitions are nearly empty, the number scanned concurrently doubles with each batch. Partitions known to be empty are
 /// skipped.
 pub(crate) async fn walk(
     store: &dyn KeyValue,
@@ -250,20 +255,22 @@ pub(crate) async fn walk(
     count: usize,
     partitions_max: u32,
 ) -> Result<Page, RequestError> {
-    let (mut items, mut visited, mut width, mut occupied) = (Vec::new(), 0, 1, None);
+    let (mut items, mut visited, mut concurrency, mut occupied) = (Vec::new(), 0, 1, None);
     while visited < partitions_max {
         if visited == 1 {
             occupied = store.occupied_slots().await;
         }
-        let partitions = next_partitions(view, block, width, occupied.as_deref());
+        let partitions = next_partitions(view, block, concurrency, occupied.as_deref());
         if partitions.is_empty() {
             return Ok(Page { items, next: None });
         }
-        let (left, from, mut bytes) = (count - items.len(), block, 0);
+        let (remaining, from, mut bytes) = (count - items.len(), block, 0);
         let parts = stream::iter(partitions.clone());
         let mut parts = parts
-            .map(|partition| part(store, database, view, partition, from.max(first_block(view, partition)), left))
-            .buffered(width as usize);
+            .map(|partition| {
+                scan_partition(store, database, view, partition, from.max(first_block(view, partition)), remaining)
+            })
+            .buffered(concurrency as usize);
         for partition in &partitions {
             let Some(part) = parts.try_next().await? else { break };
             items.extend(part.items);
@@ -280,23 +287,23 @@ pub(crate) async fn walk(
             }
         }
         visited += u32::try_from(partitions.len()).unwrap_or(u32::MAX);
-        let wider = bytes <= AT_ONCE_BYTES / 2;
-        width = if wider { (width * 2).min(PARTITIONS_AT_ONCE_MAX) } else { (width / 2).max(1) };
+        let can_grow = bytes <= IN_FLIGHT_BYTES / 2;
+        concurrency = if can_grow { (concurrency * 2).min(CONCURRENCY_MAX) } else { (concurrency / 2).max(1) };
     }
     Ok(Page { items, next: Some(block) })
 }
 
-/// Returns the next partitions to scan, starting at `block`: at most `width` of those that may contain keys.
-fn next_partitions(view: &RingView, block: u64, width: u32, occupied: Option<&[bool]>) -> Vec<u32> {
-    let may_hold = |&partition: &u32| {
+/// Returns the next partitions to scan, starting at `block`: at most `concurrency` of those that may contain keys.
+fn next_partitions(view: &RingView, block: u64, concurrency: u32, occupied: Option<&[bool]>) -> Vec<u32> {
+    let may_have_keys = |&partition: &u32| {
         occupied.is_none_or(|occupied| occupied[slots(partition, view.count())].contains(&true))
     };
     let first = view.partition(Token(block << BLOCK_BITS));
-    (first..view.count().get()).filter(may_hold).take(width as usize).collect()
+    (first..view.count().get()).filter(may_have_keys).take(concurrency as usize).collect()
 }
 
 /// The result of scanning one partition.
-struct Part {
+struct PartitionPage {
     items: Vec<Item>,
     /// Total size of the keys and objects that were read.
     bytes: usize,
@@ -305,38 +312,38 @@ struct Part {
 }
 
 /// Returns about `count` keys of one partition, starting at block `from`.
-async fn part(
+async fn scan_partition(
     store: &dyn KeyValue,
     database: Option<Database>,
     view: &RingView,
     partition: u32,
     from: u64,
     count: usize,
-) -> Result<Part, RequestError> {
+) -> Result<PartitionPage, RequestError> {
     let block_of = |key: &[u8]| view.token(key).0 >> BLOCK_BITS;
-    let mut after = (from > first_block(view, partition)).then(|| just_before(from));
+    let mut after = (from > first_block(view, partition)).then(|| key_before_block(from));
     let (mut items, mut bytes) = (Vec::new(), 0);
     loop {
         // Request one extra key: the last block of a page may continue on the next page, so it is deferred to that page.
         let page = store.scan(partition, after, count + 1).await?;
         let now_ms = store.now_ms();
         bytes += page.items.iter().map(|(key, object)| key.len() + object.encoded_len()).sum::<usize>();
-        let wanted = page.items.iter().filter(|(key, _)| block_of(key) >= from);
+        let in_range = page.items.iter().filter(|(key, _)| block_of(key) >= from);
         // Copy the keys, because a slice would retain the whole page.
-        items.extend(wanted.map(|(key, object)| {
-            let here = Database::of(key);
-            let is_of_any = here.is_of_clients() || here == Database::OF_TRANSFERS;
-            let wanted = database.map_or(is_of_any, |database| here == database);
-            let visible = object.visible(now_ms).filter(|_| wanted);
+        items.extend(in_range.map(|(key, object)| {
+            let key_database = Database::of_key(key);
+            let is_user_data = key_database.is_selectable() || key_database == Database::TRANSFERS;
+            let is_selected = database.map_or(is_user_data, |database| key_database == database);
+            let visible = object.visible(now_ms).filter(|_| is_selected);
             Item { key: Bytes::copy_from_slice(key), kind: visible.map(|visible| visible.kind) }
         }));
-        let Some(next) = page.next else { return Ok(Part { items, bytes, next: None }) };
+        let Some(next) = page.next else { return Ok(PartitionPage { items, bytes, next: None }) };
         if let Some(last) = items.last() {
             let last = block_of(&last.key);
             let complete = items.partition_point(|item| block_of(&item.key) < last);
             if complete > 0 {
                 items.truncate(complete);
-                return Ok(Part { items, bytes, next: Some(last) });
+                return Ok(PartitionPage { items, bytes, next: Some(last) });
             }
         }
         after = Some(next);
@@ -354,7 +361,7 @@ fn first_block(view: &RingView, partition: u32) -> u64 {
 
 /// Returns a storage key that sorts after almost all keys of earlier blocks: the last token before `block`, followed by 0xff
 /// bytes. The caller filters out any keys of the previous block that sort after it.
-fn just_before(block: u64) -> Bytes {
+fn key_before_block(block: u64) -> Bytes {
     let mut storage_key = BytesMut::with_capacity(24);
     storage_key.put_u64((block << BLOCK_BITS).saturating_sub(1));
     storage_key.put_bytes(0xff, 16);

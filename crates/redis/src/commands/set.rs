@@ -1,13 +1,15 @@
 //! SET and its older variants, MSETEX, GETDEL.
 
-use super::digest::{Only, replace_if};
-use super::numbers::replace;
-use super::store::{OPERATIONS_MAX, Store, positive};
-use super::ttl::{From, Unit, expires_at, time_option};
+use super::arguments::parse_positive;
+use super::digest::{WriteCondition, replace_if};
+use super::numbers::overwrite_keeping_ttl;
+use super::ttl::{Origin, Unit, expires_at, parse_time_option};
+use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
 use crate::protocol::unsupported;
+use crate::store::OPERATIONS_MAX;
 use bytes::Bytes;
 use dynamo::object::{Change, Condition, Expiry, Outcome};
 use futures::stream::{self, StreamExt};
@@ -22,7 +24,7 @@ pub(crate) async fn set(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply,
         store.overwrite(key.clone(), value, expires_at_ms).await?;
         return Ok(Reply::OK);
     }
-    let only = only.unwrap_or(Only::If(Condition::Always));
+    let only = only.unwrap_or(WriteCondition::If(Condition::Always));
     // Boxed, so that this path does not enlarge the future of a plain SET.
     let replaced = Box::pin(replace_if(store, key, Some(value), expiry, only, get));
     Ok(match replaced.await? {
@@ -35,12 +37,15 @@ pub(crate) async fn set(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply,
 /// `MSETEX numkeys key value [key value …] [EX seconds | PX milliseconds | EXAT seconds | PXAT milliseconds | KEEPTTL]`: writes
 /// each key independently. If one write fails, others may have succeeded.
 pub(crate) async fn msetex(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let count = positive(&arguments[1]).ok_or(CommandError::Fixed("ERR invalid numkeys value"))?;
+    let count = parse_positive(&arguments[1]).ok_or(CommandError::Fixed("ERR invalid numkeys value"))?;
     let end = count.checked_mul(2).and_then(|words| words.checked_add(2)).filter(|&end| end <= arguments.len());
     let end = end.ok_or(CommandError::Fixed("ERR wrong number of key-value pairs"))?;
     let SetOptions { expiry, only, get } = SetOptions::parse("msetex", &arguments[end..], store.now_ms())?;
     if only.is_some() || get {
-        return Err(CommandError::Unsupported { what: String::from("msetex"), reason: unsupported::TOGETHER });
+        return Err(CommandError::Unsupported {
+            command: String::from("msetex"),
+            reason: unsupported::MULTI_KEY_CONDITION,
+        });
     }
     write_each(store, &arguments[2..end], expiry).await?;
     Ok(Reply::Integer(1))
@@ -56,7 +61,7 @@ pub(crate) async fn write_each(store: &Store<'_>, pairs: &[Bytes], expiry: Expir
         let results = store.overwrite_all(values, expires_at_ms).await;
         return Ok(results.into_iter().try_for_each(|result| result.map(drop))?);
     }
-    let write = async |(key, value): (Bytes, Bytes)| replace(store, &key, value).await;
+    let write = async |(key, value): (Bytes, Bytes)| overwrite_keeping_ttl(store, &key, value).await;
     let results: Vec<Result<(), CommandError>> =
         stream::iter(pairs).map(write).buffer_unordered(OPERATIONS_MAX).collect().await;
     results.into_iter().collect()
@@ -88,7 +93,7 @@ pub(crate) async fn setnx(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
         only: Condition::Absent,
         read: false,
     };
-    Ok(Reply::Integer(store.number(&arguments[1], change).await?))
+    Ok(Reply::Integer(store.change_as_integer(&arguments[1], change).await?))
 }
 
 /// `SETEX key seconds value` and `PSETEX key milliseconds value`
@@ -99,7 +104,7 @@ pub(crate) async fn setex(
     unit: Unit,
 ) -> Result<Reply, CommandError> {
     let number = integer(&arguments[2]).ok_or(CommandError::NotInteger)?;
-    let expires_at_ms = expires_at(command, number, (unit, From::Now), store.now_ms())?;
+    let expires_at_ms = expires_at(command, number, (unit, Origin::Now), store.now_ms())?;
     store.overwrite(arguments[1].clone(), arguments[3].clone(), Some(expires_at_ms)).await?;
     Ok(Reply::OK)
 }
@@ -107,7 +112,7 @@ pub(crate) async fn setex(
 #[derive(Debug)]
 struct SetOptions {
     expiry: Expiry,
-    only: Option<Only>,
+    only: Option<WriteCondition>,
     get: bool,
 }
 
@@ -128,22 +133,22 @@ impl SetOptions {
                     continue;
                 }
                 b"nx" => {
-                    options.require(Only::If(Condition::Absent))?;
+                    options.require(WriteCondition::If(Condition::Absent))?;
                     continue;
                 }
                 b"xx" => {
-                    options.require(Only::If(Condition::Present))?;
+                    options.require(WriteCondition::If(Condition::Present))?;
                     continue;
                 }
                 b"ifeq" | b"ifne" | b"ifdeq" | b"ifdne" => {
                     let value = arguments.next().filter(|_| options.only.is_none()).ok_or(CommandError::Syntax)?;
-                    options.only = Only::of_value(&name, value).transpose()?;
+                    options.only = WriteCondition::parse(&name, value).transpose()?;
                     continue;
                 }
-                option => time_option(option).ok_or(CommandError::Syntax)?,
+                option => parse_time_option(option).ok_or(CommandError::Syntax)?,
             };
-            let free = options.expiry != Expiry::Keep && time.is_none();
-            time = Some((arguments.next().filter(|_| free).ok_or(CommandError::Syntax)?, unit));
+            let accepts_time = options.expiry != Expiry::Keep && time.is_none();
+            time = Some((arguments.next().filter(|_| accepts_time).ok_or(CommandError::Syntax)?, unit));
         }
         if let Some((number, unit)) = time {
             let number = integer(number).ok_or(CommandError::NotInteger)?;
@@ -152,7 +157,7 @@ impl SetOptions {
         Ok(options)
     }
 
-    fn require(&mut self, only: Only) -> Result<(), CommandError> {
+    fn require(&mut self, only: WriteCondition) -> Result<(), CommandError> {
         match self.only.replace(only.clone()) {
             Some(before) if before != only => Err(CommandError::Syntax),
             _ => Ok(()),

@@ -1,12 +1,14 @@
 //! Sets: SADD, SREM, SMEMBERS and the like.
 
-use super::collection::{Collection, keys_of};
-use super::store::{Found, Store, positive};
-use crate::collections::{Entry, hash_prefixed, name_of};
+use super::arguments::parse_positive;
+use crate::collections::{Entry, name_of};
 use crate::glob;
+use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
+use crate::types::collection::Collection;
+use crate::types::set::{add, are_members, members, open, remove};
 use bytes::Bytes;
 use dynamo::object::Kind;
 use rand::rngs::StdRng;
@@ -15,74 +17,21 @@ use rand::{Rng, SeedableRng};
 use std::collections::BTreeSet;
 
 /// Maximum number of members that one command may sample with replacement.
-const DRAWS_MAX: i64 = 1 << 20;
+const SAMPLE_COUNT_MAX: i64 = 1 << 20;
 /// The default COUNT of SSCAN, HSCAN and ZSCAN, as in Redis.
-const SCAN_COUNT: u64 = 10;
+const SCAN_COUNT_DEFAULT: u64 = 10;
 /// The batch sizes for reading keys and for looking up members.
-const KEYS_AT_ONCE: usize = 16;
-const MEMBERS_AT_ONCE: usize = 4096;
-
-async fn open<'a>(store: &'a Store<'a>, key: &'a Bytes) -> Result<Collection<'a>, CommandError> {
-    Collection::open(store, key, Kind::Set).await
-}
+const BATCH_KEYS: usize = 16;
+const BATCH_MEMBERS: usize = 4096;
 
 /// `SADD key member [member …]`
 pub(crate) async fn sadd(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     Ok(Reply::number(add(store, &arguments[1], &arguments[2..]).await?))
 }
 
-/// Adds members to a set, and returns how many were new.
-pub(super) async fn add(store: &Store<'_>, key: &Bytes, members: &[Bytes]) -> Result<u64, CommandError> {
-    let mut set = open(store, key).await?;
-    let before = set.len();
-    set.each(0, &keys_of(members), |set, key| set.set(&Entry { key: key.clone(), ..Entry::default() })).await?;
-    let added = set.len() - before;
-    if added > 0 {
-        set.save().await?;
-    }
-    Ok(added)
-}
-
 /// `SREM key member [member …]`
 pub(crate) async fn srem(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     Ok(Reply::number(remove(store, &arguments[1], &arguments[2..]).await?))
-}
-
-/// Removes members from a set, and returns how many existed.
-pub(super) async fn remove(store: &Store<'_>, key: &Bytes, members: &[Bytes]) -> Result<u64, CommandError> {
-    let mut set = open(store, key).await?;
-    let before = set.len();
-    set.each(0, &keys_of(members), |set, key| set.take(key)).await?;
-    let removed = before - set.len();
-    if removed > 0 {
-        set.save().await?;
-    }
-    Ok(removed)
-}
-
-/// Returns all members of a set.
-pub(crate) async fn members(store: &Store<'_>, key: &Bytes, found: &Found) -> Result<Vec<Bytes>, CommandError> {
-    let mut set = Collection::of(store, key, Kind::Set, found)?;
-    let entries = set.entries(0, 0..u64::MAX).await?;
-    let mut members: Vec<Bytes> = entries.iter().map(|entry| name_of(&entry.key)).collect();
-    // Sort a small set, for readability.
-    if set.trees()[0].is_leaf() {
-        members.sort_unstable();
-    }
-    Ok(members)
-}
-
-/// Overwrites a key with a set, or deletes the key if the set is empty.
-pub(super) async fn write<'m>(
-    store: &Store<'_>,
-    key: &Bytes,
-    members: impl IntoIterator<Item = &'m Bytes>,
-) -> Result<(), CommandError> {
-    let entry = |member: &Bytes| Entry { key: hash_prefixed(member), ..Entry::default() };
-    let mut entries: Vec<Entry> = members.into_iter().map(entry).collect();
-    entries.sort_unstable_by(|one, other| one.key.cmp(&other.key));
-    entries.dedup();
-    Collection::filled(store, key, Kind::Set, vec![entries]).save().await
 }
 
 /// `SMEMBERS key`
@@ -98,38 +47,34 @@ pub(crate) async fn scard(store: &Store<'_>, key: &Bytes) -> Result<Reply, Comma
 
 /// `SISMEMBER key member`
 pub(crate) async fn sismember(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let is_there = are_members(&mut open(store, &arguments[1]).await?, &arguments[2..]).await?;
-    Ok(Reply::Integer(i64::from(is_there == [true])))
+    let exists = are_members(&mut open(store, &arguments[1]).await?, &arguments[2..]).await?;
+    Ok(Reply::Integer(i64::from(exists == [true])))
 }
 
 /// `SMISMEMBER key member [member …]`
 pub(crate) async fn smismember(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let are_there = are_members(&mut open(store, &arguments[1]).await?, &arguments[2..]).await?;
-    Ok(Reply::Array(are_there.into_iter().map(|is_there| Reply::Integer(i64::from(is_there))).collect()))
-}
-
-async fn are_members(set: &mut Collection<'_>, members: &[Bytes]) -> Result<Vec<bool>, CommandError> {
-    set.each(0, &keys_of(members), |set, key| Ok(set.rank(key)?.1)).await
+    let membership = are_members(&mut open(store, &arguments[1]).await?, &arguments[2..]).await?;
+    Ok(Reply::Array(membership.into_iter().map(|exists| Reply::Integer(i64::from(exists))).collect()))
 }
 
 /// `SRANDMEMBER key [count]`: a negative count samples with replacement.
 pub(crate) async fn srandmember(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let count = match &arguments[2..] {
         [] => None,
-        [count] => Some(count_to_draw(count)?),
+        [count] => Some(parse_sample_count(count)?),
         _ => return Err(CommandError::Syntax),
     };
     let mut set = open(store, &arguments[1]).await?;
-    let drawn = draw(store, set.len(), count.unwrap_or(1))?;
-    let drawn = set.pick(0, &drawn).await?;
-    let mut members = drawn.iter().map(|entry| Reply::Bulk(name_of(&entry.key)));
+    let sampled = sample_indexes(store, set.len(), count.unwrap_or(1))?;
+    let sampled = set.entries_at(0, &sampled).await?;
+    let mut members = sampled.iter().map(|entry| Reply::Bulk(name_of(&entry.key)));
     Ok(if count.is_some() { Reply::Array(members.collect()) } else { members.next().unwrap_or(Reply::Null) })
 }
 
 /// Parses the count of SRANDMEMBER, HRANDFIELD or ZRANDMEMBER.
-pub(crate) fn count_to_draw(count: &Bytes) -> Result<i64, CommandError> {
+pub(crate) fn parse_sample_count(count: &Bytes) -> Result<i64, CommandError> {
     let count = integer(count).ok_or(CommandError::NotInteger)?;
-    if count < -DRAWS_MAX {
+    if count < -SAMPLE_COUNT_MAX {
         return Err(CommandError::Fixed("ERR value is out of range"));
     }
     Ok(count)
@@ -137,22 +82,22 @@ pub(crate) fn count_to_draw(count: &Bytes) -> Result<i64, CommandError> {
 
 /// Samples random indexes below `length`, with replacement if `count` is negative. A retried transaction samples the same
 /// indexes. Fails if the sample would exceed the maximum reply size.
-pub(crate) fn draw(store: &Store<'_>, length: u64, count: i64) -> Result<Vec<u64>, CommandError> {
+pub(crate) fn sample_indexes(store: &Store<'_>, length: u64, count: i64) -> Result<Vec<u64>, CommandError> {
     let mut random = StdRng::seed_from_u64(store.random_number());
-    let wanted = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
+    let sample_size = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
     if length == 0 {
         return Ok(Vec::new());
     }
-    let all = usize::try_from(length).unwrap_or(usize::MAX);
-    let wanted = if count < 0 { wanted } else { wanted.min(all) };
+    let population = usize::try_from(length).unwrap_or(usize::MAX);
+    let sample_size = if count < 0 { sample_size } else { sample_size.min(population) };
     let bytes_max = store.limits().connection_reply_bytes_max;
-    if wanted.saturating_mul(size_of::<Bytes>()) > bytes_max {
+    if sample_size.saturating_mul(size_of::<Bytes>()) > bytes_max {
         return Err(CommandError::ReplyTooLarge { bytes_max });
     }
     if count < 0 {
-        return Ok((0..wanted).map(|_| random.random_range(0..length)).collect());
+        return Ok((0..sample_size).map(|_| random.random_range(0..length)).collect());
     }
-    Ok(sample(&mut random, all, wanted).into_iter().map(|place| place as u64).collect())
+    Ok(sample(&mut random, population, sample_size).into_iter().map(|index| index as u64).collect())
 }
 
 /// `SPOP key [count]`, in a transaction.
@@ -166,15 +111,15 @@ pub(crate) async fn spop(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
         _ => return Err(CommandError::Syntax),
     };
     let mut set = open(store, &arguments[1]).await?;
-    let places = draw(store, set.len(), count.unwrap_or(1))?;
-    let drawn = set.pick(0, &places).await?;
-    for Entry { key, .. } in &drawn {
-        set.with(0, |set| set.take(key)).await?;
+    let indexes = sample_indexes(store, set.len(), count.unwrap_or(1))?;
+    let sampled = set.entries_at(0, &indexes).await?;
+    for Entry { key, .. } in &sampled {
+        set.with_tree(0, |set| set.take(key)).await?;
     }
-    if !drawn.is_empty() {
+    if !sampled.is_empty() {
         set.save().await?;
     }
-    let mut members = drawn.iter().map(|entry| Reply::Bulk(name_of(&entry.key)));
+    let mut members = sampled.iter().map(|entry| Reply::Bulk(name_of(&entry.key)));
     Ok(match count {
         None => members.next().unwrap_or(Reply::Null),
         Some(_) => Reply::Set(members.collect()),
@@ -183,15 +128,15 @@ pub(crate) async fn spop(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
 
 /// `SSCAN key cursor [MATCH pattern] [COUNT count]`
 pub(crate) async fn sscan(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let scan = PartScan::parse(&arguments[2..], false)?;
+    let scan = CollectionScan::parse(&arguments[2..], false)?;
     let mut set = open(store, &arguments[1]).await?;
     let (entries, next) = set.scan(0, scan.cursor, scan.count).await?;
-    let members = entries.iter().map(|entry| name_of(&entry.key)).filter(|member| scan.wants(member));
-    Ok(scan.page(next, members.map(Reply::Bulk).collect()))
+    let members = entries.iter().map(|entry| name_of(&entry.key)).filter(|member| scan.matches(member));
+    Ok(scan.reply(next, members.map(Reply::Bulk).collect()))
 }
 
 /// The parsed arguments of SSCAN, HSCAN and ZSCAN.
-pub(crate) struct PartScan<'a> {
+pub(crate) struct CollectionScan<'a> {
     /// The position at which to resume, or zero to start.
     pub(crate) cursor: u64,
     /// Approximate number of entries to examine.
@@ -201,12 +146,12 @@ pub(crate) struct PartScan<'a> {
     pub(crate) names_only: bool,
 }
 
-impl<'a> PartScan<'a> {
+impl<'a> CollectionScan<'a> {
     /// Parses the cursor and the options.
-    pub(crate) fn parse(arguments: &'a [Bytes], of_hash: bool) -> Result<Self, CommandError> {
+    pub(crate) fn parse(arguments: &'a [Bytes], is_hash: bool) -> Result<Self, CommandError> {
         let cursor = std::str::from_utf8(&arguments[0]).ok().and_then(|cursor| cursor.parse::<u64>().ok());
         let cursor = cursor.ok_or(CommandError::Cursor)?;
-        let mut scan = Self { cursor, count: SCAN_COUNT, pattern: None, names_only: false };
+        let mut scan = Self { cursor, count: SCAN_COUNT_DEFAULT, pattern: None, names_only: false };
         let mut options = &arguments[1..];
         while let [option, rest @ ..] = options {
             options = match (option.to_ascii_lowercase().as_slice(), rest) {
@@ -220,7 +165,7 @@ impl<'a> PartScan<'a> {
                         u64::try_from(count).ok().filter(|&count| count > 0).ok_or(CommandError::Syntax)?;
                     rest
                 }
-                (b"novalues", rest) if of_hash => {
+                (b"novalues", rest) if is_hash => {
                     scan.names_only = true;
                     rest
                 }
@@ -231,19 +176,19 @@ impl<'a> PartScan<'a> {
     }
 
     /// Whether a name matches the MATCH pattern, if there is one.
-    pub(crate) fn wants(&self, name: &[u8]) -> bool {
+    pub(crate) fn matches(&self, name: &[u8]) -> bool {
         self.pattern.is_none_or(|pattern| glob::matches(pattern, name))
     }
 
     /// Builds the reply from the next cursor and the items.
-    pub(crate) fn page(&self, next: u64, items: Vec<Reply>) -> Reply {
+    pub(crate) fn reply(&self, next: u64, items: Vec<Reply>) -> Reply {
         Reply::Array(vec![Reply::Text(next.to_string()), Reply::Array(items)])
     }
 }
 
 /// A set operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Combination {
+pub(crate) enum SetOperation {
     /// SINTER, ZINTER.
     Intersection,
     /// SUNION, ZUNION.
@@ -253,27 +198,28 @@ pub(crate) enum Combination {
 }
 
 /// `SINTER key [key …]` and the like. The keys are read independently.
-pub(crate) async fn combined(
+pub(crate) async fn reply_combined(
     store: &Store<'_>,
     keys: &[Bytes],
-    combination: Combination,
+    operation: SetOperation,
 ) -> Result<Reply, CommandError> {
-    let members = combine(store, keys, combination).await?;
+    let members = combine(store, keys, operation).await?;
     Ok(Reply::Set(members.into_iter().map(Reply::Bulk).collect()))
 }
 
 /// `SINTERCARD numkeys key [key …] [LIMIT limit]`
 pub(crate) async fn sintercard(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let count = positive(&arguments[1]).ok_or(CommandError::Fixed("ERR numkeys should be greater than 0"))?;
+    let count =
+        parse_positive(&arguments[1]).ok_or(CommandError::Fixed("ERR numkeys should be greater than 0"))?;
     let keys = arguments
         .get(2..count.saturating_add(2))
         .ok_or(CommandError::Fixed("ERR Number of keys can't be greater than number of args"))?;
-    let limit = limit(&arguments[count + 2..])?;
-    Ok(Reply::count(combine(store, keys, Combination::Intersection).await?.len().min(limit)))
+    let limit = parse_limit(&arguments[count + 2..])?;
+    Ok(Reply::count(combine(store, keys, SetOperation::Intersection).await?.len().min(limit)))
 }
 
 /// Parses `[LIMIT limit]`, where 0 means unlimited.
-pub(crate) fn limit(options: &[Bytes]) -> Result<usize, CommandError> {
+pub(crate) fn parse_limit(options: &[Bytes]) -> Result<usize, CommandError> {
     let limit = match options {
         [] => 0,
         [option, limit] if option.eq_ignore_ascii_case(b"limit") => {
@@ -289,21 +235,21 @@ pub(crate) fn limit(options: &[Bytes]) -> Result<usize, CommandError> {
 pub(crate) async fn combine(
     store: &Store<'_>,
     keys: &[Bytes],
-    combination: Combination,
+    operation: SetOperation,
 ) -> Result<BTreeSet<Bytes>, CommandError> {
     let bytes_max = store.limits().connection_reply_bytes_max;
     let (mut combined, mut bytes, mut is_first) = (BTreeSet::new(), 0, true);
-    for keys in keys.chunks(KEYS_AT_ONCE) {
+    for keys in keys.chunks(BATCH_KEYS) {
         let mut sets = Vec::with_capacity(keys.len());
         for (key, found) in keys.iter().zip(store.read_all(keys.to_vec()).await) {
-            sets.push(Collection::of(store, key, Kind::Set, &found?)?);
+            sets.push(Collection::from_read(store, key, Kind::Set, &found?)?);
         }
         // Start with the smallest set, to minimize the lookups in the others.
-        if combination == Combination::Intersection {
+        if operation == SetOperation::Intersection {
             sets.sort_by_key(Collection::len);
         }
         for mut set in sets {
-            if std::mem::take(&mut is_first) || combination == Combination::Union {
+            if std::mem::take(&mut is_first) || operation == SetOperation::Union {
                 let add = |_, entry: Entry| {
                     // Copy the member, because a slice would retain its whole page.
                     let member = Bytes::copy_from_slice(&name_of(&entry.key));
@@ -313,27 +259,27 @@ pub(crate) async fn combine(
                 };
                 set.walk(0, 0..u64::MAX, false, add).await?;
             } else {
-                retain(&mut combined, &mut set, combination == Combination::Intersection).await?;
+                retain(&mut combined, &mut set, operation == SetOperation::Intersection).await?;
             }
         }
     }
     Ok(combined)
 }
 
-/// Retains the elements of `combined` that are in `set` if `members` is true, and otherwise those that are not.
+/// Retains the elements of `combined` that are in `set` if `keeps_members` is true, and otherwise those that are not.
 async fn retain(
     combined: &mut BTreeSet<Bytes>,
     set: &mut Collection<'_>,
-    members: bool,
+    keeps_members: bool,
 ) -> Result<(), CommandError> {
-    let wanted: Vec<Bytes> = combined.iter().cloned().collect();
-    for wanted in wanted.chunks(MEMBERS_AT_ONCE) {
-        for (member, is_there) in wanted.iter().zip(are_members(set, wanted).await?) {
-            if is_there != members {
+    let candidates: Vec<Bytes> = combined.iter().cloned().collect();
+    for batch in candidates.chunks(BATCH_MEMBERS) {
+        for (member, exists) in batch.iter().zip(are_members(set, batch).await?) {
+            if exists != keeps_members {
                 combined.remove(member);
             }
         }
-        set.forget();
+        set.evict_clean_pages();
     }
     Ok(())
 }

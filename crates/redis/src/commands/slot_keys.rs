@@ -1,7 +1,7 @@
 //! CLUSTER COUNTKEYSINSLOT and GETKEYSINSLOT. A hash slot is a contiguous range of the ring, so it is scanned in the same way.
 
 use super::scan::{COUNT_MAX, Page, first_block_of_slot, walk};
-use super::store::Store;
+use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use dynamo::token::SLOTS;
 
 /// Whether a subcommand of CLUSTER reads keys.
-pub(crate) fn reads(arguments: &[Bytes]) -> bool {
+pub(crate) fn is_key_query(arguments: &[Bytes]) -> bool {
     match arguments {
         [_, subcommand, _] => subcommand.eq_ignore_ascii_case(b"countkeysinslot"),
         [_, subcommand, _, _] => subcommand.eq_ignore_ascii_case(b"getkeysinslot"),
@@ -19,34 +19,36 @@ pub(crate) fn reads(arguments: &[Bytes]) -> bool {
 }
 
 /// `CLUSTER COUNTKEYSINSLOT slot | GETKEYSINSLOT slot count`
-pub(crate) async fn answer(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
+pub(crate) async fn execute(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let slot = integer(&arguments[2]).ok_or(CommandError::Fixed("ERR Invalid or out of range slot"))?;
-    let wanted = arguments.get(3).map(|count| integer(count).ok_or(CommandError::NotInteger)).transpose()?;
+    let limit = arguments.get(3).map(|count| integer(count).ok_or(CommandError::NotInteger)).transpose()?;
     let slot = u16::try_from(slot).ok().filter(|&slot| slot < SLOTS);
-    match (slot, wanted) {
-        (Some(slot), None) => Ok(Reply::count(count(store, slot).await?)),
-        (Some(slot), Some(wanted)) if wanted >= 0 => keys(store, slot, usize::try_from(wanted).unwrap_or(0)).await,
+    match (slot, limit) {
+        (Some(slot), None) => Ok(Reply::count(count_keys(store, slot).await?)),
+        (Some(slot), Some(limit)) if limit >= 0 => {
+            list_keys(store, slot, usize::try_from(limit).unwrap_or(0)).await
+        }
         (None, None) => Err(CommandError::Fixed("ERR Invalid slot")),
         _ => Err(CommandError::Fixed("ERR Invalid slot or number of keys")),
     }
 }
 
-async fn count(store: &Store<'_>, slot: u16) -> Result<usize, CommandError> {
+async fn count_keys(store: &Store<'_>, slot: u16) -> Result<usize, CommandError> {
     let (mut block, mut found) = (Some(first_block_of_slot(slot)), 0);
     while let Some(from) = block {
-        let page = page(store, slot, from, COUNT_MAX).await?;
+        let page = scan_slot(store, slot, from, COUNT_MAX).await?;
         found += page.stored_keys().count();
         block = page.next;
     }
     Ok(found)
 }
 
-async fn keys(store: &Store<'_>, slot: u16, wanted: usize) -> Result<Reply, CommandError> {
+async fn list_keys(store: &Store<'_>, slot: u16, limit: usize) -> Result<Reply, CommandError> {
     let bytes_max = store.limits().connection_reply_bytes_max;
     let (mut block, mut found, mut bytes) = (Some(first_block_of_slot(slot)), Vec::new(), 0);
-    let mut count = wanted.min(COUNT_MAX);
-    while let Some(from) = block.filter(|_| found.len() < wanted) {
-        let page = page(store, slot, from, count).await?;
+    let mut count = limit.min(COUNT_MAX);
+    while let Some(from) = block.filter(|_| found.len() < limit) {
+        let page = scan_slot(store, slot, from, count).await?;
         // Most keys may be deleted, or belong to other users.
         count = (count * 4).min(COUNT_MAX);
         let keys = page.live_keys(store.user, None, None);
@@ -57,12 +59,12 @@ async fn keys(store: &Store<'_>, slot: u16, wanted: usize) -> Result<Reply, Comm
         found.extend(keys);
         block = page.next;
     }
-    found.truncate(wanted);
+    found.truncate(limit);
     Ok(Reply::Array(found.into_iter().map(Reply::Bulk).collect()))
 }
 
 /// Returns about `count` keys of a slot, starting at block `from`. `next` is `None` at the end of the slot.
-async fn page(store: &Store<'_>, slot: u16, from: u64, count: usize) -> Result<Page, RequestError> {
+async fn scan_slot(store: &Store<'_>, slot: u16, from: u64, count: usize) -> Result<Page, RequestError> {
     let view = store.ring().ok_or(RequestError::NoRing)?;
     let mut page = walk(store.inner, Some(store.scope.database), &view, from, count, 1).await?;
     page.items.retain(|item| view.token(&item.key).slot() == slot);

@@ -1,11 +1,12 @@
 //! SORT and SORT_RO.
 
-use super::each_key::AtOnce;
-use super::store::{Found, Store};
-use super::{hashes, lists, sets, sorted_sets};
+use super::concurrent_reads::ConcurrencyLimit;
+use super::sorted_sets;
 use crate::catalogue::sort_options::SortOptions;
+use crate::keyspace::{ReadResult, Store};
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
+use crate::types::{hash, list, set, sorted_set};
 use bytes::Bytes;
 use dynamo::object::Kind;
 use std::cmp::Ordering;
@@ -19,9 +20,9 @@ pub(crate) async fn sort(store: &Store<'_>, arguments: &[Bytes], read_only: bool
         return Err(CommandError::Syntax);
     }
     let found = store.read(&arguments[1]).await?;
-    let elements = ordered(store, &arguments[1], &found, &options).await?;
-    let within = within(options.limit, elements.len());
-    let elements = &elements[within];
+    let elements = sorted_elements(store, &arguments[1], &found, &options).await?;
+    let range = limit_range(options.limit, elements.len());
+    let elements = &elements[range];
     let bytes_max = store.limits().connection_reply_bytes_max;
     let (mut columns, mut bytes) = (Vec::new(), 0);
     for pattern in &options.get {
@@ -33,63 +34,65 @@ pub(crate) async fn sort(store: &Store<'_>, arguments: &[Bytes], read_only: bool
         }
         columns.push(column);
     }
-    let one = |place: usize| match columns.is_empty() {
-        true => vec![Some(elements[place].clone())],
-        false => columns.iter().map(|column| column[place].clone()).collect(),
+    let row = |index: usize| match columns.is_empty() {
+        true => vec![Some(elements[index].clone())],
+        false => columns.iter().map(|column| column[index].clone()).collect(),
     };
-    let values = (0..elements.len()).flat_map(one);
+    let values = (0..elements.len()).flat_map(row);
     let Some(destination) = options.destination else {
         return Ok(Reply::Array(values.map(|value| value.map_or(Reply::Null, Reply::Bulk)).collect()));
     };
     let list: Vec<Bytes> = values.map(Option::unwrap_or_default).collect();
-    lists::write(store, destination, &list).await?;
+    list::write(store, destination, &list).await?;
     Ok(Reply::count(list.len()))
 }
 
 /// Returns all elements in the requested order.
-async fn ordered(
+async fn sorted_elements(
     store: &Store<'_>,
     key: &Bytes,
-    found: &Found,
+    found: &ReadResult,
     options: &SortOptions<'_>,
 ) -> Result<Vec<Bytes>, CommandError> {
     let kind = found.visible().map(|visible| visible.kind);
     let mut elements: Vec<Bytes> = match kind {
-        Some(Kind::Set) => sets::members(store, key, found).await?,
-        Some(Kind::SortedSet) => {
-            sorted_sets::scored(store, key, found).await?.into_iter().map(|(member, _)| member).collect()
-        }
-        _ => lists::elements(store, key, found).await?,
+        Some(Kind::Set) => set::members(store, key, found).await?,
+        Some(Kind::SortedSet) => sorted_set::members_with_scores(store, key, found)
+            .await?
+            .into_iter()
+            .map(|(member, _)| member)
+            .collect(),
+        _ => list::elements(store, key, found).await?,
     };
     // A BY pattern without `*` disables sorting. A set has no order of its own, so it is sorted anyway.
-    let as_it_is = options.by.is_some_and(|pattern| !pattern.contains(&b'*'));
-    if as_it_is && kind != Some(Kind::Set) {
+    let skips_sorting = options.by.is_some_and(|pattern| !pattern.contains(&b'*'));
+    if skips_sorting && kind != Some(Kind::Set) {
         if options.descending {
             elements.reverse();
         }
         return Ok(elements);
     }
-    let weights = match options.by.filter(|_| !as_it_is) {
+    let weights = match options.by.filter(|_| !skips_sorting) {
         Some(pattern) => look_up(store, pattern, &elements).await?,
         None => elements.iter().cloned().map(Some).collect(),
     };
     let order = |ordering: Ordering| if options.descending { ordering.reverse() } else { ordering };
-    if options.alphabetic || as_it_is {
+    if options.alphabetic || skips_sorting {
         let mut weighted: Vec<_> = weights.into_iter().zip(elements).collect();
-        weighted.sort_by(|one, other| order(one.0.cmp(&other.0)));
+        weighted.sort_by(|a, b| order(a.0.cmp(&b.0)));
         return Ok(weighted.into_iter().map(|(_, element)| element).collect());
     }
     let number = |weight: Option<Bytes>| match weight {
-        Some(weight) if !weight.is_empty() => sorted_sets::float(&weight),
+        Some(weight) if !weight.is_empty() => sorted_sets::parse_float(&weight),
         _ => Some(0.0),
     };
     let weights: Vec<f64> = weights.into_iter().map(number).collect::<Option<_>>().ok_or(NOT_NUMBERS)?;
     let mut weighted: Vec<_> = weights.into_iter().zip(elements).collect();
-    weighted.sort_by(|one, other| order(one.0.total_cmp(&other.0).then_with(|| one.1.cmp(&other.1))));
+    weighted.sort_by(|a, b| order(a.0.total_cmp(&b.0).then_with(|| a.1.cmp(&b.1))));
     Ok(weighted.into_iter().map(|(_, element)| element).collect())
 }
 
-fn within(limit: Option<(i64, i64)>, length: usize) -> std::ops::Range<usize> {
+fn limit_range(limit: Option<(i64, i64)>, length: usize) -> std::ops::Range<usize> {
     let Some((offset, count)) = limit else { return 0..length };
     let start = usize::try_from(offset).unwrap_or(0).min(length);
     // A negative count means all remaining elements.
@@ -108,19 +111,21 @@ async fn look_up(
     }
     let Some(star) = pattern.iter().position(|&byte| byte == b'*') else { return Ok(vec![None; elements.len()]) };
     let (prefix, suffix) = (&pattern[..star], &pattern[star + 1..]);
-    let arrow = suffix.windows(2).position(|bytes| bytes == b"->").filter(|at| at + 2 < suffix.len());
-    let (suffix, field) = arrow.map_or((suffix, None), |at| (&suffix[..at], Some(&suffix[at + 2..])));
+    let arrow = suffix.windows(2).position(|bytes| bytes == b"->").filter(|position| position + 2 < suffix.len());
+    let (suffix, field) =
+        arrow.map_or((suffix, None), |position| (&suffix[..position], Some(&suffix[position + 2..])));
     let key = |element: &Bytes| Bytes::from([prefix, element, suffix].concat());
     let bytes_max = store.limits().connection_reply_bytes_max;
-    let (mut values, mut bytes, mut at_once) = (Vec::with_capacity(elements.len()), 0, AtOnce::new(store));
+    let (mut values, mut bytes, mut concurrency) =
+        (Vec::with_capacity(elements.len()), 0, ConcurrencyLimit::new(store));
     while values.len() < elements.len() {
-        let keys: Vec<Bytes> = elements[values.len()..].iter().take(at_once.keys).map(key).collect();
+        let keys: Vec<Bytes> = elements[values.len()..].iter().take(concurrency.keys).map(key).collect();
         for (key, found) in keys.iter().zip(store.read_all(keys.clone()).await) {
             let found = found?;
-            at_once.note(&found);
+            concurrency.observe(&found);
             let value = match (field, found.visible().map(|visible| visible.kind)) {
                 (Some(field), Some(Kind::Hash)) => {
-                    hashes::values(store, key, &found, &[Bytes::copy_from_slice(field)]).await?.pop().flatten()
+                    hash::values(store, key, &found, &[Bytes::copy_from_slice(field)]).await?.pop().flatten()
                 }
                 (None, Some(Kind::String)) => found.string()?,
                 _ => None,

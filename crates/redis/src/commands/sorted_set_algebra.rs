@@ -1,30 +1,33 @@
 //! Set operations on sorted sets: ZUNION, ZINTERSTORE and the like.
 
-use super::collection::Collection;
-use super::each_key::read_each;
-use super::scores::{Members, or_zero};
-use super::sets::{self, Combination};
-use super::sorted_sets::{float, listed, scored, write};
-use super::store::{Found, Store, positive};
+use super::arguments::parse_positive;
+use super::concurrent_reads::read_each;
+use super::sets::{self, SetOperation};
+use super::sorted_sets::{members_reply, parse_float, store_members};
+use crate::keyspace::{ReadResult, Store};
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
+use crate::types::collection::Collection;
+use crate::types::encoding::sorted_set::{Members, nan_to_zero};
+use crate::types::set;
+use crate::types::sorted_set::members_with_scores;
 use bytes::Bytes;
 use dynamo::object::Kind;
 use std::collections::HashMap;
 
 /// Returns the members of a sorted set, or the members of a plain set with a score of 1 each.
-async fn members(store: &Store<'_>, key: &Bytes, found: &Found) -> Result<Members, CommandError> {
+async fn members(store: &Store<'_>, key: &Bytes, found: &ReadResult) -> Result<Members, CommandError> {
     match found.visible().map(|visible| visible.kind) {
         Some(Kind::Set) => {
-            let members = sets::members(store, key, found).await?.into_iter();
+            let members = set::members(store, key, found).await?.into_iter();
             Ok(members.map(|member| (member, 1.0)).collect())
         }
-        _ => scored(store, key, found).await,
+        _ => members_with_scores(store, key, found).await,
     }
 }
 
-impl Combination {
+impl SetOperation {
     fn command(self, stores: bool) -> &'static str {
         match (self, stores) {
             (Self::Union, false) => "zunion",
@@ -41,24 +44,25 @@ impl Combination {
 /// starts with the smallest set, because the order of floating-point additions affects the last digit.
 ///
 /// Objects are retained only up to the maximum reply size. The rest are `None`, and must be read again.
-async fn read(
+async fn read_inputs(
     store: &Store<'_>,
     keys: &[Bytes],
-    combination: Combination,
-) -> Result<Vec<(usize, Option<Found>)>, CommandError> {
+    operation: SetOperation,
+) -> Result<Vec<(usize, Option<ReadResult>)>, CommandError> {
     let bytes_max = store.limits().connection_reply_bytes_max;
     let (mut sets, mut bytes) = (Vec::with_capacity(keys.len()), 0);
-    read_each(store, keys.iter(), |at, found| {
+    read_each(store, keys.iter(), |key_index, found| {
         let kind = found.visible().map(|visible| visible.kind).filter(|kind| *kind == Kind::Set);
-        let length = Collection::of(store, &keys[at], kind.unwrap_or(Kind::SortedSet), &found)?.len();
+        let length =
+            Collection::from_read(store, &keys[key_index], kind.unwrap_or(Kind::SortedSet), &found)?.len();
         bytes += found.object().encoded_len();
-        sets.push((length, at, (bytes <= bytes_max).then_some(found)));
+        sets.push((length, key_index, (bytes <= bytes_max).then_some(found)));
         Ok(())
     })
     .await?;
-    let by_length = combination != Combination::Difference;
-    sets.sort_unstable_by_key(|(length, at, _)| (by_length.then_some(*length), *at));
-    Ok(sets.into_iter().map(|(_, at, found)| (at, found)).collect())
+    let by_length = operation != SetOperation::Difference;
+    sets.sort_unstable_by_key(|(length, key_index, _)| (by_length.then_some(*length), *key_index));
+    Ok(sets.into_iter().map(|(_, key_index, found)| (key_index, found)).collect())
 }
 
 /// Returns the intersection, union or difference of several sets, with aggregated scores.
@@ -67,33 +71,33 @@ async fn combine(
     keys: &[Bytes],
     weights: &[f64],
     aggregate: Aggregate,
-    combination: Combination,
+    operation: SetOperation,
 ) -> Result<HashMap<Bytes, f64>, CommandError> {
     let mut result: HashMap<Bytes, f64> = HashMap::new();
-    for (place, (at, found)) in read(store, keys, combination).await?.into_iter().enumerate() {
-        let (key, weight) = (&keys[at], weights[at]);
+    for (position, (key_index, found)) in read_inputs(store, keys, operation).await?.into_iter().enumerate() {
+        let (key, weight) = (&keys[key_index], weights[key_index]);
         let found = match found {
             Some(found) => found,
             None => store.read(key).await?,
         };
         let members = members(store, key, &found).await?.into_iter();
-        let weighted = |score: f64| match combination {
+        let weighted = |score: f64| match operation {
             // As in Redis, a NaN product here makes the whole sum 0.
-            Combination::Intersection if place > 0 => score * weight,
-            _ => or_zero(score * weight),
+            SetOperation::Intersection if position > 0 => score * weight,
+            _ => nan_to_zero(score * weight),
         };
         let members: HashMap<Bytes, f64> = members.map(|(member, score)| (member, weighted(score))).collect();
-        match combination {
-            _ if place == 0 => result = members,
-            Combination::Difference => result.retain(|member, _| !members.contains_key(member)),
-            Combination::Intersection => result.retain(|member, score| {
-                members.get(member).map(|other| *score = aggregate.of(*score, *other)).is_some()
+        match operation {
+            _ if position == 0 => result = members,
+            SetOperation::Difference => result.retain(|member, _| !members.contains_key(member)),
+            SetOperation::Intersection => result.retain(|member, score| {
+                members.get(member).map(|other| *score = aggregate.apply(*score, *other)).is_some()
             }),
-            Combination::Union => {
+            SetOperation::Union => {
                 for (member, score) in members {
                     result
                         .entry(member)
-                        .and_modify(|before| *before = aggregate.of(*before, score))
+                        .and_modify(|before| *before = aggregate.apply(*before, score))
                         .or_insert(score);
                 }
             }
@@ -104,32 +108,32 @@ async fn combine(
 
 /// `ZUNION numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]` and the like, and their STORE
 /// variants if `destination` is given. The inputs may also be plain sets.
-pub(crate) async fn combined(
+pub(crate) async fn execute(
     store: &Store<'_>,
     arguments: &[Bytes],
-    combination: Combination,
+    operation: SetOperation,
     destination: Option<&Bytes>,
 ) -> Result<Reply, CommandError> {
     let count = integer(&arguments[0]).ok_or(CommandError::NotInteger)?;
     let count = usize::try_from(count).ok().filter(|&count| count > 0).ok_or_else(|| {
-        let command = combination.command(destination.is_some());
+        let command = operation.command(destination.is_some());
         CommandError::Text(format!("ERR at least 1 input key is needed for '{command}' command"))
     })?;
     let keys = arguments.get(1..count.saturating_add(1)).ok_or(CommandError::Syntax)?;
     let (mut weights, mut aggregate, mut with_scores) = (vec![1.0; count], Aggregate::Sum, false);
-    let weighs = combination != Combination::Difference;
+    let accepts_weights = operation != SetOperation::Difference;
     let mut options = &arguments[count + 1..];
     while let [option, rest @ ..] = options {
         options = match (option.to_ascii_lowercase().as_slice(), rest) {
-            (b"weights", rest) if weighs && rest.len() >= count => {
-                let (given, rest) = rest.split_at(count);
+            (b"weights", rest) if accepts_weights && rest.len() >= count => {
+                let (values, rest) = rest.split_at(count);
                 let not_float = CommandError::Fixed("ERR weight value is not a float");
-                let given = given.iter().map(|weight| float(weight).ok_or(not_float.clone()));
-                weights = given.collect::<Result<_, _>>()?;
+                let values = values.iter().map(|weight| parse_float(weight).ok_or(not_float.clone()));
+                weights = values.collect::<Result<_, _>>()?;
                 rest
             }
-            (b"aggregate", [how, rest @ ..]) if weighs => {
-                aggregate = Aggregate::parse(how)?;
+            (b"aggregate", [function, rest @ ..]) if accepts_weights => {
+                aggregate = Aggregate::parse(function)?;
                 rest
             }
             (b"withscores", rest) if destination.is_none() => {
@@ -139,26 +143,26 @@ pub(crate) async fn combined(
             _ => return Err(CommandError::Syntax),
         };
     }
-    let result = combine(store, keys, &weights, aggregate, combination).await?;
+    let result = combine(store, keys, &weights, aggregate, operation).await?;
     let mut members: Members = result.into_iter().collect();
     match destination {
-        Some(destination) => write(store, destination, members).await,
+        Some(destination) => store_members(store, destination, members).await,
         None => {
             // Adding 0.0 normalizes negative zero.
             let score = |(_, score): &(Bytes, f64)| score + 0.0;
-            members.sort_by(|one, other| score(one).total_cmp(&score(other)).then_with(|| one.0.cmp(&other.0)));
-            Ok(listed(members, with_scores))
+            members.sort_by(|a, b| score(a).total_cmp(&score(b)).then_with(|| a.0.cmp(&b.0)));
+            Ok(members_reply(members, with_scores))
         }
     }
 }
 
 /// `ZINTERCARD numkeys key [key …] [LIMIT limit]`
 pub(crate) async fn zintercard(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let needed = CommandError::Fixed("ERR at least 1 input key is needed for 'zintercard' command");
-    let count = positive(&arguments[1]).ok_or(needed)?;
+    let no_keys = CommandError::Fixed("ERR at least 1 input key is needed for 'zintercard' command");
+    let count = parse_positive(&arguments[1]).ok_or(no_keys)?;
     let keys = arguments.get(2..count.saturating_add(2)).ok_or(CommandError::Syntax)?;
-    let limit = sets::limit(&arguments[count + 2..])?;
-    let common = combine(store, keys, &vec![1.0; count], Aggregate::Sum, Combination::Intersection).await?;
+    let limit = sets::parse_limit(&arguments[count + 2..])?;
+    let common = combine(store, keys, &vec![1.0; count], Aggregate::Sum, SetOperation::Intersection).await?;
     Ok(Reply::count(common.len().min(limit)))
 }
 
@@ -179,10 +183,10 @@ impl Aggregate {
         }
     }
 
-    fn of(self, first: f64, second: f64) -> f64 {
+    fn apply(self, first: f64, second: f64) -> f64 {
         match self {
             // The sum of opposite infinities is zero, as in Redis.
-            Self::Sum => or_zero(first + second),
+            Self::Sum => nan_to_zero(first + second),
             Self::Min => first.min(second),
             Self::Max => first.max(second),
         }

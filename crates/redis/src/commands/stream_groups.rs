@@ -1,51 +1,52 @@
 //! Consumer groups of streams: XGROUP, XREADGROUP, XACK, XPENDING, XCLAIM, XAUTOCLAIM.
 
-use super::entry_id::EntryId;
-use super::store::Store;
-use super::stream_trees::{Group, Pending, Stream};
-use super::streams::{Wanted, bound, by_stream, wanted};
+use super::streams::{ReadQuery, parse_bound, parse_read, streams_reply};
 use crate::catalogue::help;
-use crate::protocol::error::{CommandError, shown};
+use crate::keyspace::Store;
+use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
-use crate::rdb::Entry;
+use crate::types::encoding::stream::{Group, Pending};
+use crate::types::entry_id::EntryId;
+use crate::types::stream::Stream;
+use crate::types::value::Entry;
 use bytes::Bytes;
 
 /// Number of pending entries that XAUTOCLAIM reads in each batch.
-const LOOKED_AT_ONCE: usize = 100;
+const BATCH_ENTRIES: usize = 100;
 /// XAUTOCLAIM examines at most COUNT times this many pending entries, as in Redis.
-const LOOKED_AT_FOR_EACH: usize = 10;
+const SCAN_FACTOR: usize = 10;
 /// The maximum COUNT of XAUTOCLAIM, as in Redis.
-const CLAIMED_MAX: usize = (i64::MAX / 16) as usize;
+const CLAIM_COUNT_MAX: usize = (i64::MAX / 16) as usize;
 
-const NO_GROUP: CommandError = CommandError::Fixed("ERR Missing GROUP option for XREADGROUP");
+const MISSING_GROUP_OPTION: CommandError = CommandError::Fixed("ERR Missing GROUP option for XREADGROUP");
 
 /// Delivers to a consumer the entries that have not yet been delivered to its group.
-async fn give_new(
+async fn deliver_new(
     stream: &mut Stream<'_>,
     group: usize,
     consumer: &Bytes,
     now_ms: u64,
-    wanted: &Wanted<'_>,
+    query: &ReadQuery<'_>,
 ) -> Result<Vec<Reply>, CommandError> {
-    let start = stream.up_to(stream.head.groups[group].last).await?;
-    let new = stream.entries(start..start.saturating_add(wanted.count)).await?;
+    let start = stream.count_up_to(stream.head.groups[group].last).await?;
+    let new = stream.entries(start..start.saturating_add(query.count)).await?;
     let Some(last) = new.last() else { return Ok(Vec::new()) };
-    let left = stream.len() - start - new.len() as u64;
-    let (added, known) = (stream.head.added, &mut stream.head.groups[group]);
-    known.last = last.id;
-    known.read = if known.read == 0 { added.saturating_sub(left) } else { known.read + new.len() as u64 };
-    if !wanted.no_ack {
+    let remaining = stream.len() - start - new.len() as u64;
+    let (added, state) = (stream.head.added, &mut stream.head.groups[group]);
+    state.last = last.id;
+    state.read = if state.read == 0 { added.saturating_sub(remaining) } else { state.read + new.len() as u64 };
+    if !query.no_ack {
         for entry in &new {
-            let given = Pending { consumer: consumer.clone(), given_ms: now_ms, times: 1 };
-            stream.set_pending(group, entry.id, Some(&given)).await?;
+            let pending = Pending { consumer: consumer.clone(), delivered_ms: now_ms, delivery_count: 1 };
+            stream.set_pending(group, entry.id, Some(&pending)).await?;
         }
     }
     Ok(new.iter().map(Entry::reply).collect())
 }
 
 /// Redelivers a consumer's pending entries with IDs greater than `after`.
-async fn give_again(
+async fn redeliver_pending(
     stream: &mut Stream<'_>,
     group: usize,
     consumer: &Bytes,
@@ -54,24 +55,24 @@ async fn give_again(
     count: u64,
 ) -> Result<Vec<Reply>, CommandError> {
     let Some(from) = after.next() else { return Ok(Vec::new()) };
-    let mut own = Vec::new();
-    let look = |id, pending: Pending| {
-        own.extend((pending.consumer == *consumer).then_some((id, pending)));
-        (own.len() as u64) < count
+    let mut owned = Vec::new();
+    let visit = |id, pending: Pending| {
+        owned.extend((pending.consumer == *consumer).then_some((id, pending)));
+        (owned.len() as u64) < count
     };
-    stream.look_at_pending(group, from, look).await?;
-    let ids: Vec<EntryId> = own.iter().map(|(id, _)| *id).collect();
-    let (entries, mut again) = (stream.find(&ids).await?, Vec::with_capacity(ids.len()));
-    for ((id, mut pending), entry) in own.into_iter().zip(entries) {
+    stream.visit_pending(group, from, visit).await?;
+    let ids: Vec<EntryId> = owned.iter().map(|(id, _)| *id).collect();
+    let (entries, mut replies) = (stream.find(&ids).await?, Vec::with_capacity(ids.len()));
+    for ((id, mut pending), entry) in owned.into_iter().zip(entries) {
         let Some(entry) = entry else {
-            again.push(Reply::Array(vec![Reply::Text(id.to_string()), Reply::NullArray]));
+            replies.push(Reply::Array(vec![Reply::Text(id.to_string()), Reply::NullArray]));
             continue;
         };
-        (pending.given_ms, pending.times) = (now_ms, pending.times + 1);
+        (pending.delivered_ms, pending.delivery_count) = (now_ms, pending.delivery_count + 1);
         stream.set_pending(group, id, Some(&pending)).await?;
-        again.push(entry.reply());
+        replies.push(entry.reply());
     }
-    Ok(again)
+    Ok(replies)
 }
 
 /// The options with which XCLAIM and XAUTOCLAIM transfer entries to another consumer.
@@ -81,51 +82,51 @@ struct Claim<'a> {
     /// The minimum idle time of an entry to claim.
     idle_ms: u64,
     /// The delivery time to record.
-    given_ms: u64,
+    delivered_ms: u64,
     /// The delivery count to record. If `None`, the count is incremented, unless JUSTID was given.
-    times: Option<u64>,
+    delivery_count: Option<u64>,
     just_id: bool,
 }
 
 impl<'a> Claim<'a> {
     fn new(consumer: &'a Bytes, idle_ms: i64, now_ms: u64) -> Self {
-        // An entry without a consumer has a delivery time of zero. The cap ensures that it always counts as idle long enough.
+        // An entry that FORCE adds has a delivery time of zero. Capping the idle time ensures that it can always be claimed.
         let idle_ms = u64::try_from(idle_ms).unwrap_or(0).min(now_ms);
-        Self { consumer, now_ms, idle_ms, given_ms: now_ms, times: None, just_id: false }
+        Self { consumer, now_ms, idle_ms, delivered_ms: now_ms, delivery_count: None, just_id: false }
     }
 
     /// Transfers a pending entry to the consumer, and returns its part of the reply. Returns `None` if it has not been idle long
     /// enough.
-    fn take(&self, pending: &mut Pending, entry: &Entry) -> Option<Reply> {
-        if self.now_ms.saturating_sub(pending.given_ms) < self.idle_ms {
+    fn apply(&self, pending: &mut Pending, entry: &Entry) -> Option<Reply> {
+        if self.now_ms.saturating_sub(pending.delivered_ms) < self.idle_ms {
             return None;
         }
         pending.consumer = self.consumer.clone();
-        pending.given_ms = self.given_ms;
-        pending.times = self.times.unwrap_or(pending.times + u64::from(!self.just_id));
+        pending.delivered_ms = self.delivered_ms;
+        pending.delivery_count = self.delivery_count.unwrap_or(pending.delivery_count + u64::from(!self.just_id));
         Some(if self.just_id { Reply::Text(entry.id.to_string()) } else { entry.reply() })
     }
 }
 
-fn no_group(key: &Bytes, group: &Bytes) -> CommandError {
-    let (key, group) = (shown(Some(key)), shown(Some(group)));
+fn no_such_key_or_group(key: &Bytes, group: &Bytes) -> CommandError {
+    let (key, group) = (excerpt(Some(key)), excerpt(Some(group)));
     CommandError::Text(format!("NOGROUP No such key '{key}' or consumer group '{group}'"))
 }
 
 /// Returns the NOGROUP error for a key that is known to exist.
 pub(super) fn no_such_group(key: &Bytes, group: &Bytes) -> CommandError {
-    let (key, group) = (shown(Some(key)), shown(Some(group)));
+    let (key, group) = (excerpt(Some(key)), excerpt(Some(group)));
     CommandError::Text(format!("NOGROUP No such consumer group '{group}' for key name '{key}'"))
 }
 
 /// Opens a stream and returns it with the index of the named group.
-async fn with_group<'a>(
+async fn open_with_group<'a>(
     store: &'a Store<'a>,
     key: &'a Bytes,
     name: &Bytes,
 ) -> Result<(Stream<'a>, usize), CommandError> {
     let stream = Stream::open(store, key).await?;
-    let group = stream.group(name).ok_or_else(|| no_group(key, name))?;
+    let group = stream.group(name).ok_or_else(|| no_such_key_or_group(key, name))?;
     Ok((stream, group))
 }
 
@@ -133,7 +134,7 @@ async fn with_group<'a>(
 #[derive(Default)]
 struct GroupOptions {
     /// Whether to create the stream if it does not exist (MKSTREAM).
-    makes_stream: bool,
+    creates_stream: bool,
     /// The group's entries-read counter (ENTRIESREAD), or `None` if it is unknown.
     read: Option<u64>,
 }
@@ -144,7 +145,7 @@ impl GroupOptions {
         while let [option, rest @ ..] = options {
             options = match (option.to_ascii_lowercase().as_slice(), rest) {
                 (b"mkstream", rest) if subcommand.eq_ignore_ascii_case(b"create") => {
-                    parsed.makes_stream = true;
+                    parsed.creates_stream = true;
                     rest
                 }
                 (b"entriesread", [read, rest @ ..]) => {
@@ -166,60 +167,60 @@ impl GroupOptions {
 /// CREATECONSUMER key group consumer | DELCONSUMER key group consumer`
 pub(crate) async fn xgroup(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let subcommand = arguments[1].to_ascii_lowercase();
-    let is_complete = match subcommand.as_slice() {
+    let has_valid_arity = match subcommand.as_slice() {
         b"create" | b"setid" => arguments.len() >= 5,
         b"destroy" => arguments.len() == 4,
         b"createconsumer" | b"delconsumer" => arguments.len() == 5,
         _ => return help::or_unknown("XGROUP", arguments),
     };
-    if !is_complete {
+    if !has_valid_arity {
         return Err(CommandError::subcommand_arity("xgroup", &subcommand));
     }
     let (key, name, rest) = (&arguments[2], &arguments[3], &arguments[4..]);
     let options = GroupOptions::parse(&arguments[1], rest.get(1..).unwrap_or_default())?;
     let mut stream = Stream::open(store, key).await?;
-    if !stream.is_there() && !options.makes_stream {
+    if !stream.exists() && !options.creates_stream {
         return Err(CommandError::Fixed(
             "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM \
              option to create an empty stream automatically.",
         ));
     }
     let (last, now_ms) = (stream.head.last, store.now_ms());
-    let position = |id: &Bytes| match &id[..] {
+    let parse_id = |id: &Bytes| match &id[..] {
         b"$" => Ok(last),
-        b"-" | b"+" if subcommand == *b"setid" => bound(id, true),
+        b"-" | b"+" if subcommand == *b"setid" => parse_bound(id, true),
         id => EntryId::parse(id, 0),
     };
-    let (known, missing) = (stream.group(name), || no_such_group(key, name));
+    let (existing, missing) = (stream.group(name), || no_such_group(key, name));
     let reply = match (subcommand.as_slice(), rest) {
         (b"create", [id, ..]) => {
-            let last = position(id)?;
-            if known.is_some() {
+            let last = parse_id(id)?;
+            if existing.is_some() {
                 return Err(CommandError::Fixed("BUSYGROUP Consumer Group name already exists"));
             }
             let read = options.read.unwrap_or(0);
             stream.add_group(Group::new(name.clone(), last, read));
-            store.tell_of(key, "xgroup-create");
+            store.notify(key, "xgroup-create");
             Reply::OK
         }
         (b"setid", [id, ..]) => {
-            let group = &mut stream.head.groups[known.ok_or_else(missing)?];
-            (group.last, group.read) = (position(id)?, options.read.unwrap_or(0));
-            store.tell_of(key, "xgroup-setid");
+            let group = &mut stream.head.groups[existing.ok_or_else(missing)?];
+            (group.last, group.read) = (parse_id(id)?, options.read.unwrap_or(0));
+            store.notify(key, "xgroup-setid");
             Reply::OK
         }
-        (b"createconsumer", [consumer]) => {
-            Reply::Integer(i64::from(stream.see(known.ok_or_else(missing)?, consumer, now_ms).await?))
-        }
+        (b"createconsumer", [consumer]) => Reply::Integer(i64::from(
+            stream.touch_consumer(existing.ok_or_else(missing)?, consumer, now_ms).await?,
+        )),
         (b"delconsumer", [consumer]) => {
-            Reply::count(forget_consumer(&mut stream, known.ok_or_else(missing)?, consumer).await?)
+            Reply::count(delete_consumer(&mut stream, existing.ok_or_else(missing)?, consumer).await?)
         }
         _ => {
-            if let Some(group) = known {
+            if let Some(group) = existing {
                 stream.remove_group(group).await?;
-                store.tell_of(key, "xgroup-destroy");
+                store.notify(key, "xgroup-destroy");
             }
-            Reply::Integer(i64::from(known.is_some()))
+            Reply::Integer(i64::from(existing.is_some()))
         }
     };
     stream.save().await?;
@@ -227,36 +228,37 @@ pub(crate) async fn xgroup(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
 }
 
 /// Deletes a consumer and its pending entries, and returns the number of those entries.
-async fn forget_consumer(stream: &mut Stream<'_>, group: usize, consumer: &Bytes) -> Result<usize, CommandError> {
-    let mut own = Vec::new();
-    let look = |id, pending: Pending| {
-        own.extend((pending.consumer == *consumer).then_some(id));
+async fn delete_consumer(stream: &mut Stream<'_>, group: usize, consumer: &Bytes) -> Result<usize, CommandError> {
+    let mut owned = Vec::new();
+    let visit = |id, pending: Pending| {
+        owned.extend((pending.consumer == *consumer).then_some(id));
         true
     };
-    stream.look_at_pending(group, EntryId::MIN, look).await?;
-    for &id in &own {
+    stream.visit_pending(group, EntryId::MIN, visit).await?;
+    for &id in &owned {
         stream.set_pending(group, id, None).await?;
     }
-    stream.forget_consumer(group, consumer).await?;
-    Ok(own.len())
+    stream.delete_consumer(group, consumer).await?;
+    Ok(owned.len())
 }
 
 /// `XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key … id | > …`: one attempt, without
 /// blocking.
 pub(crate) async fn xreadgroup(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let wanted = wanted(arguments, true)?;
-    let (name, consumer) = wanted.group.ok_or(NO_GROUP)?;
+    let query = parse_read(arguments, true)?;
+    let (name, consumer) = query.group.ok_or(MISSING_GROUP_OPTION)?;
     let (mut found, now_ms) = (Vec::new(), store.now_ms());
-    for (key, after) in wanted.streams.iter().zip(wanted.ids) {
+    for (key, after) in query.streams.iter().zip(query.ids) {
         let mut stream = Stream::open(store, key).await?;
-        let missing = || CommandError::Text(format!("{} in XREADGROUP with GROUP option", no_group(key, name)));
+        let missing =
+            || CommandError::Text(format!("{} in XREADGROUP with GROUP option", no_such_key_or_group(key, name)));
         let group = stream.group(name).ok_or_else(missing)?;
-        let is_new = stream.see(group, consumer, now_ms).await?;
+        let is_new = stream.touch_consumer(group, consumer, now_ms).await?;
         let entries = if *after == ">" {
-            give_new(&mut stream, group, consumer, now_ms, &wanted).await?
+            deliver_new(&mut stream, group, consumer, now_ms, &query).await?
         } else {
             let after = EntryId::parse(after, 0)?;
-            give_again(&mut stream, group, consumer, now_ms, after, wanted.count).await?
+            redeliver_pending(&mut stream, group, consumer, now_ms, after, query.count).await?
         };
         if is_new || !entries.is_empty() {
             stream.save().await?;
@@ -266,24 +268,27 @@ pub(crate) async fn xreadgroup(store: &Store<'_>, arguments: &[Bytes]) -> Result
             found.push((Reply::Bulk(key.clone()), Reply::Array(entries)));
         }
     }
-    Ok(by_stream(found))
+    Ok(streams_reply(found))
 }
 
 /// Whether XREADGROUP would return anything, create its consumer, or fail. If `has_waited` is set, the consumer is assumed to
 /// exist.
-pub(crate) async fn has_new(
+pub(crate) async fn has_work(
     store: &Store<'_>,
     arguments: &[Bytes],
     has_waited: bool,
 ) -> Result<bool, CommandError> {
-    let wanted = wanted(arguments, true)?;
-    let (name, consumer) = wanted.group.ok_or(NO_GROUP)?;
-    for (key, after) in wanted.streams.iter().zip(wanted.ids) {
+    let query = parse_read(arguments, true)?;
+    let (name, consumer) = query.group.ok_or(MISSING_GROUP_OPTION)?;
+    for (key, after) in query.streams.iter().zip(query.ids) {
         let mut stream = Stream::open(store, key).await?;
         let Some(group) = stream.group(name) else { return Ok(true) };
         let last = stream.head.groups[group].last;
-        let is_known = has_waited || stream.consumer(group, consumer).await?.is_some();
-        if *after != ">" || !is_known || last < stream.head.last && stream.up_to(last).await? < stream.len() {
+        let consumer_exists = has_waited || stream.consumer(group, consumer).await?.is_some();
+        if *after != ">"
+            || !consumer_exists
+            || last < stream.head.last && stream.count_up_to(last).await? < stream.len()
+        {
             return Ok(true);
         }
     }
@@ -310,7 +315,7 @@ pub(crate) async fn xack(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
 /// `XPENDING key group [[IDLE milliseconds] start end count [consumer]]`
 pub(crate) async fn xpending(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let (key, name) = (&arguments[1], &arguments[2]);
-    let (mut stream, group) = with_group(store, key, name).await?;
+    let (mut stream, group) = open_with_group(store, key, name).await?;
     let (idle_ms, rest) = match &arguments[3..] {
         [option, idle, rest @ ..] if option.eq_ignore_ascii_case(b"idle") => {
             (u64::try_from(integer(idle).ok_or(CommandError::NotInteger)?).unwrap_or(0), rest)
@@ -338,24 +343,24 @@ pub(crate) async fn xpending(store: &Store<'_>, arguments: &[Bytes]) -> Result<R
             ]))
         }
         [start, end, count, consumer @ ..] if consumer.len() <= 1 => {
-            let (start, end) = (bound(start, true)?, bound(end, false)?);
+            let (start, end) = (parse_bound(start, true)?, parse_bound(end, false)?);
             let count = usize::try_from(integer(count).ok_or(CommandError::NotInteger)?).unwrap_or(0);
-            let mut told = Vec::new();
-            let look = |id: EntryId, pending: Pending| {
-                let idle = now_ms.saturating_sub(pending.given_ms);
-                let is_wanted = consumer.iter().all(|consumer| pending.consumer == *consumer) && idle >= idle_ms;
-                if is_wanted && id <= end && told.len() < count {
-                    told.push(Reply::Array(vec![
+            let mut replies = Vec::new();
+            let visit = |id: EntryId, pending: Pending| {
+                let idle = now_ms.saturating_sub(pending.delivered_ms);
+                let is_match = consumer.iter().all(|consumer| pending.consumer == *consumer) && idle >= idle_ms;
+                if is_match && id <= end && replies.len() < count {
+                    replies.push(Reply::Array(vec![
                         Reply::Text(id.to_string()),
                         Reply::Bulk(pending.consumer),
                         Reply::number(idle),
-                        Reply::number(pending.times),
+                        Reply::number(pending.delivery_count),
                     ]));
                 }
-                id < end && told.len() < count
+                id < end && replies.len() < count
             };
-            stream.look_at_pending(group, start, look).await?;
-            Ok(Reply::Array(told))
+            stream.visit_pending(group, start, visit).await?;
+            Ok(Reply::Array(replies))
         }
         _ => Err(CommandError::Syntax),
     }
@@ -370,35 +375,35 @@ pub(crate) async fn xclaim(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     let ids: Vec<EntryId> = arguments[5..].iter().map_while(|id| EntryId::parse(id, 0).ok()).collect();
     let (mut claim, mut force, mut last) = (Claim::new(consumer, idle_ms, now_ms), false, EntryId::MIN);
     let mut rest = &arguments[5 + ids.len()..];
-    while let [option, behind @ ..] = rest {
-        rest = behind.get(1..).unwrap_or_default();
-        match (option.to_ascii_lowercase().as_slice(), behind) {
-            (b"force", _) => (force, rest) = (true, behind),
-            (b"justid", _) => (claim.just_id, rest) = (true, behind),
+    while let [option, tail @ ..] = rest {
+        rest = tail.get(1..).unwrap_or_default();
+        match (option.to_ascii_lowercase().as_slice(), tail) {
+            (b"force", _) => (force, rest) = (true, tail),
+            (b"justid", _) => (claim.just_id, rest) = (true, tail),
             // An invalid delivery time is replaced by the current time.
             (b"idle", [ms, ..]) => {
                 let ms = u64::try_from(number(ms, "ERR Invalid IDLE option argument for XCLAIM")?).ok();
-                claim.given_ms = ms.and_then(|ms| now_ms.checked_sub(ms)).unwrap_or(now_ms);
+                claim.delivered_ms = ms.and_then(|ms| now_ms.checked_sub(ms)).unwrap_or(now_ms);
             }
             (b"time", [ms, ..]) => {
                 let ms = number(ms, "ERR Invalid TIME option argument for XCLAIM")?;
-                claim.given_ms = u64::try_from(ms).unwrap_or(now_ms).min(now_ms);
+                claim.delivered_ms = u64::try_from(ms).unwrap_or(now_ms).min(now_ms);
             }
             (b"retrycount", [count, ..]) => {
                 let count = number(count, "ERR Invalid RETRYCOUNT option argument for XCLAIM")?;
-                claim.times = u64::try_from(count).ok();
+                claim.delivery_count = u64::try_from(count).ok();
             }
             (b"lastid", [id, ..]) => last = EntryId::parse(id, 0)?,
             _ => {
-                let option = shown(Some(option));
+                let option = excerpt(Some(option));
                 return Err(CommandError::Text(format!("ERR Unrecognized XCLAIM option '{option}'")));
             }
         }
     }
-    let (mut stream, group) = with_group(store, key, name).await?;
-    stream.see(group, consumer, now_ms).await?;
-    let known = &mut stream.head.groups[group];
-    known.last = known.last.max(last);
+    let (mut stream, group) = open_with_group(store, key, name).await?;
+    stream.touch_consumer(group, consumer, now_ms).await?;
+    let state = &mut stream.head.groups[group];
+    state.last = state.last.max(last);
     let (entries, mut claimed) = (stream.find(&ids).await?, Vec::new());
     // Prefetch the pages for the loop below.
     stream.pending(group, &ids).await?;
@@ -409,9 +414,9 @@ pub(crate) async fn xclaim(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
             continue;
         };
         let pending = stream.pending(group, &[id]).await?.pop().flatten();
-        let unknown = || force.then(|| Pending { times: 1, ..Pending::default() });
-        let Some(mut pending) = pending.or_else(unknown) else { continue };
-        if let Some(reply) = claim.take(&mut pending, &entry) {
+        let forced = || force.then(|| Pending { delivery_count: 1, ..Pending::default() });
+        let Some(mut pending) = pending.or_else(forced) else { continue };
+        if let Some(reply) = claim.apply(&mut pending, &entry) {
             stream.set_pending(group, id, Some(&pending)).await?;
             claimed.push(reply);
         }
@@ -425,49 +430,49 @@ pub(crate) async fn xautoclaim(store: &Store<'_>, arguments: &[Bytes]) -> Result
     let (key, name, consumer) = (&arguments[1], &arguments[2], &arguments[3]);
     let invalid = CommandError::Fixed("ERR Invalid min-idle-time argument for XAUTOCLAIM");
     let mut claim = Claim::new(consumer, integer(&arguments[4]).ok_or(invalid)?, store.now_ms());
-    let start = bound(&arguments[5], true)?;
+    let start = parse_bound(&arguments[5], true)?;
     let (mut count, mut rest) = (100, &arguments[6..]);
-    while let [option, behind @ ..] = rest {
-        rest = match (option.to_ascii_lowercase().as_slice(), behind) {
+    while let [option, tail @ ..] = rest {
+        rest = match (option.to_ascii_lowercase().as_slice(), tail) {
             (b"justid", rest) => {
                 claim.just_id = true;
                 rest
             }
             (b"count", [number, rest @ ..]) => {
                 let number = integer(number).and_then(|count| usize::try_from(count).ok());
-                let number = number.filter(|count| (1..=CLAIMED_MAX).contains(count));
+                let number = number.filter(|count| (1..=CLAIM_COUNT_MAX).contains(count));
                 count = number.ok_or(CommandError::Fixed("ERR COUNT must be > 0"))?;
                 rest
             }
             _ => return Err(CommandError::Syntax),
         };
     }
-    let (mut stream, group) = with_group(store, key, name).await?;
-    stream.see(group, consumer, claim.now_ms).await?;
+    let (mut stream, group) = open_with_group(store, key, name).await?;
+    stream.touch_consumer(group, consumer, claim.now_ms).await?;
     let (mut claimed, mut deleted, mut next, mut from) = (Vec::new(), Vec::new(), None, Some(start));
-    let mut left = count * LOOKED_AT_FOR_EACH;
+    let mut remaining = count * SCAN_FACTOR;
     while let Some(start) = from.take() {
-        let mut looked_at = Vec::new();
-        let look = |id, pending: Pending| {
-            looked_at.push((id, pending));
-            looked_at.len() < LOOKED_AT_ONCE
+        let mut batch = Vec::new();
+        let visit = |id, pending: Pending| {
+            batch.push((id, pending));
+            batch.len() < BATCH_ENTRIES
         };
-        stream.look_at_pending(group, start, look).await?;
-        let ids: Vec<EntryId> = looked_at.iter().map(|(id, _)| *id).collect();
+        stream.visit_pending(group, start, visit).await?;
+        let ids: Vec<EntryId> = batch.iter().map(|(id, _)| *id).collect();
         let entries = stream.find(&ids).await?;
-        for ((id, mut pending), entry) in looked_at.into_iter().zip(entries) {
-            if left == 0 || claimed.len() + deleted.len() >= count {
+        for ((id, mut pending), entry) in batch.into_iter().zip(entries) {
+            if remaining == 0 || claimed.len() + deleted.len() >= count {
                 (next, from) = (Some(id), None);
                 break;
             }
-            left -= 1;
-            from = id.next().filter(|_| ids.len() == LOOKED_AT_ONCE);
+            remaining -= 1;
+            from = id.next().filter(|_| ids.len() == BATCH_ENTRIES);
             let Some(entry) = entry else {
                 stream.set_pending(group, id, None).await?;
                 deleted.push(Reply::Text(id.to_string()));
                 continue;
             };
-            if let Some(reply) = claim.take(&mut pending, &entry) {
+            if let Some(reply) = claim.apply(&mut pending, &entry) {
                 stream.set_pending(group, id, Some(&pending)).await?;
                 claimed.push(reply);
             }

@@ -1,12 +1,12 @@
 //! Streams: XADD, XRANGE, XREAD and the like; consumer groups are in `stream_groups.rs`.
 
-use super::entry_id::EntryId;
-use super::store::Store;
-use super::stream_trees::Stream;
-use crate::protocol::error::{CommandError, shown};
-use crate::protocol::parse::{integer, timeout_of_ms};
+use crate::keyspace::Store;
+use crate::protocol::error::{CommandError, excerpt};
+use crate::protocol::parse::{integer, parse_timeout_ms};
 use crate::protocol::reply::Reply;
-use crate::rdb::Entry;
+use crate::types::entry_id::EntryId;
+use crate::types::stream::Stream;
+use crate::types::value::Entry;
 use bytes::Bytes;
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ impl Trim {
     /// trimming is exact even with `~`.
     fn parse(options: &[Bytes]) -> Result<(Self, &[Bytes]), CommandError> {
         let [kind, rest @ ..] = options else { return Err(CommandError::Syntax) };
-        let (about, rest) = match rest {
+        let (is_approximate, rest) = match rest {
             [mode, rest @ ..] if *mode == "=" || *mode == "~" => (*mode == "~", rest),
             rest => (false, rest),
         };
@@ -43,7 +43,7 @@ impl Trim {
             [option, limit, rest @ ..] if option.eq_ignore_ascii_case(b"limit") => {
                 let limit = u64::try_from(integer(limit).ok_or(CommandError::NotInteger)?)
                     .map_err(|_| CommandError::Fixed("ERR The LIMIT argument must be >= 0."))?;
-                if !about {
+                if !is_approximate {
                     return Err(CommandError::Fixed(
                         "ERR syntax error, LIMIT cannot be used without the special ~ option",
                     ));
@@ -79,23 +79,23 @@ impl Trim {
 pub(crate) async fn xadd(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let (mut only_existing, mut trim, mut rest) = (false, None, &arguments[2..]);
     let id = loop {
-        let [word, behind @ ..] = rest else { return Err(CommandError::Syntax) };
+        let [word, tail @ ..] = rest else { return Err(CommandError::Syntax) };
         match word.to_ascii_lowercase().as_slice() {
             b"nomkstream" => {
                 only_existing = true;
-                rest = behind;
+                rest = tail;
             }
             b"maxlen" | b"minid" => {
-                let (parsed, behind) = Trim::parse(rest)?;
+                let (parsed, tail) = Trim::parse(rest)?;
                 if trim.replace(parsed).is_some() {
                     return Err(CommandError::Fixed(
                         "ERR syntax error, MAXLEN and MINID options at the same time are not compatible",
                     ));
                 }
-                rest = behind;
+                rest = tail;
             }
             _ => {
-                rest = behind;
+                rest = tail;
                 break word;
             }
         }
@@ -104,7 +104,7 @@ pub(crate) async fn xadd(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
         return Err(CommandError::Arity(String::from("xadd")));
     }
     let mut stream = Stream::open(store, &arguments[1]).await?;
-    if !stream.is_there() && only_existing {
+    if !stream.exists() && only_existing {
         return Ok(Reply::Null);
     }
     let id = new_id(id, stream.head.last, store.now_ms())?;
@@ -112,7 +112,7 @@ pub(crate) async fn xadd(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
     if let Some(trim) = trim
         && trim.apply(&mut stream).await? > 0
     {
-        store.tell_of(&arguments[1], "xtrim");
+        store.notify(&arguments[1], "xtrim");
     }
     stream.save().await?;
     Ok(Reply::Text(id.to_string()))
@@ -202,7 +202,7 @@ pub(crate) async fn xsetid(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
         return Err(CommandError::Syntax);
     }
     let mut stream = Stream::open(store, &arguments[1]).await?;
-    if !stream.is_there() {
+    if !stream.exists() {
         return Err(CommandError::Fixed("ERR no such key"));
     }
     if Some(id) < stream.head.max_deleted {
@@ -225,7 +225,7 @@ pub(crate) async fn xsetid(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
 }
 
 /// Parses a bound of a range: `-`, `+`, an ID, or an ID prefixed with `(` to exclude it.
-pub(crate) fn bound(text: &Bytes, is_start: bool) -> Result<EntryId, CommandError> {
+pub(crate) fn parse_bound(text: &Bytes, is_start: bool) -> Result<EntryId, CommandError> {
     match &text[..] {
         b"-" => Ok(EntryId::MIN),
         b"+" => Ok(EntryId::MAX),
@@ -241,7 +241,7 @@ pub(crate) fn bound(text: &Bytes, is_start: bool) -> Result<EntryId, CommandErro
 /// `XRANGE key start end [COUNT count]`, `XREVRANGE key end start [COUNT count]`
 pub(crate) async fn xrange(store: &Store<'_>, arguments: &[Bytes], reverse: bool) -> Result<Reply, CommandError> {
     let (start, end) = if reverse { (&arguments[3], &arguments[2]) } else { (&arguments[2], &arguments[3]) };
-    let (start, end) = (bound(start, true)?, bound(end, false)?);
+    let (start, end) = (parse_bound(start, true)?, parse_bound(end, false)?);
     let count = match &arguments[4..] {
         [] => u64::MAX,
         [option, count] if option.eq_ignore_ascii_case(b"count") => {
@@ -253,14 +253,14 @@ pub(crate) async fn xrange(store: &Store<'_>, arguments: &[Bytes], reverse: bool
     if count == 0 {
         return Ok(Reply::NullArray);
     }
-    let mut places = stream.between(start, end).await?;
-    let count = count.min(places.end - places.start);
+    let mut indexes = stream.index_range(start, end).await?;
+    let count = count.min(indexes.end - indexes.start);
     if reverse {
-        places.start = places.end - count;
+        indexes.start = indexes.end - count;
     } else {
-        places.end = places.start + count;
+        indexes.end = indexes.start + count;
     }
-    let mut entries: Vec<Reply> = stream.entries(places).await?.iter().map(Entry::reply).collect();
+    let mut entries: Vec<Reply> = stream.entries(indexes).await?.iter().map(Entry::reply).collect();
     if reverse {
         entries.reverse();
     }
@@ -268,7 +268,7 @@ pub(crate) async fn xrange(store: &Store<'_>, arguments: &[Bytes], reverse: bool
 }
 
 /// The parsed arguments of XREAD and XREADGROUP.
-pub(crate) struct Wanted<'a> {
+pub(crate) struct ReadQuery<'a> {
     /// The names of the group and the consumer, if given.
     pub(crate) group: Option<(&'a Bytes, &'a Bytes)>,
     pub(crate) count: u64,
@@ -278,31 +278,32 @@ pub(crate) struct Wanted<'a> {
     pub(crate) streams: &'a [Bytes],
     pub(crate) ids: &'a [Bytes],
     /// Index of the first ID among the command's arguments.
-    pub(crate) ids_from: usize,
+    pub(crate) first_id_index: usize,
 }
 
 /// The index at which the [table](crate::catalogue::table) starts to search an XREADGROUP for the keyword STREAMS. It skips the
 /// group and consumer names, which usually come first.
-const GROUP_OPTIONS: usize = 4;
+const KEYWORD_SEARCH_START: usize = 4;
 
 /// Parses the arguments of XREAD and XREADGROUP: `[GROUP group consumer] [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key …
 /// id …`
-pub(crate) fn wanted(arguments: &[Bytes], in_group: bool) -> Result<Wanted<'_>, CommandError> {
+pub(crate) fn parse_read(arguments: &[Bytes], in_group: bool) -> Result<ReadQuery<'_>, CommandError> {
     let (mut group, mut count, mut timeout, mut no_ack) = (None, u64::MAX, None, false);
-    let mut at = 1;
-    while let Some(option) = arguments.get(at) {
-        let number = || arguments.get(at + 1).and_then(|number| integer(number)).ok_or(CommandError::NotInteger);
-        at += match option.to_ascii_lowercase().as_slice() {
+    let mut position = 1;
+    while let Some(option) = arguments.get(position) {
+        let number =
+            || arguments.get(position + 1).and_then(|number| integer(number)).ok_or(CommandError::NotInteger);
+        position += match option.to_ascii_lowercase().as_slice() {
             b"count" => {
                 count = u64::try_from(number()?).ok().filter(|&count| count > 0).unwrap_or(u64::MAX);
                 2
             }
             b"block" => {
-                timeout = Some(timeout_of_ms(arguments.get(at + 1).map_or(&[], |text| &text[..]))?);
+                timeout = Some(parse_timeout_ms(arguments.get(position + 1).map_or(&[], |text| &text[..]))?);
                 2
             }
             b"group" if in_group => {
-                let Some([name, consumer]) = arguments.get(at + 1..at + 3) else {
+                let Some([name, consumer]) = arguments.get(position + 1..position + 3) else {
                     return Err(CommandError::Syntax);
                 };
                 group = Some((name, consumer));
@@ -313,13 +314,13 @@ pub(crate) fn wanted(arguments: &[Bytes], in_group: bool) -> Result<Wanted<'_>, 
                 1
             }
             b"noack" | b"group" if !in_group => {
-                let option = shown(Some(option)).to_ascii_uppercase();
+                let option = excerpt(Some(option)).to_ascii_uppercase();
                 return Err(CommandError::Text(format!(
                     "ERR The {option} option is only supported by XREADGROUP. You called XREAD instead."
                 )));
             }
             b"streams" => {
-                let rest = &arguments[at + 1..];
+                let rest = &arguments[position + 1..];
                 if rest.is_empty() || !rest.len().is_multiple_of(2) {
                     return Err(CommandError::Fixed(
                         "ERR Unbalanced 'xread' list of streams: for each stream key an ID or '$' must be specified.",
@@ -340,11 +341,11 @@ pub(crate) fn wanted(arguments: &[Bytes], in_group: bool) -> Result<Wanted<'_>, 
                 }
                 // Reject a group or consumer named STREAMS in this position, because the table would identify the wrong keys.
                 let is_streams = |word: &Bytes| word.eq_ignore_ascii_case(b"streams");
-                if in_group && arguments.iter().take(at).skip(GROUP_OPTIONS).any(is_streams) {
+                if in_group && arguments.iter().take(position).skip(KEYWORD_SEARCH_START).any(is_streams) {
                     return Err(CommandError::Syntax);
                 }
-                let ids_from = at + 1 + streams.len();
-                return Ok(Wanted { group, count, timeout, no_ack, streams, ids, ids_from });
+                let first_id_index = position + 1 + streams.len();
+                return Ok(ReadQuery { group, count, timeout, no_ack, streams, ids, first_id_index });
             }
             _ => return Err(CommandError::Syntax),
         };
@@ -354,19 +355,19 @@ pub(crate) fn wanted(arguments: &[Bytes], in_group: bool) -> Result<Wanted<'_>, 
 
 /// `XREAD …`: one attempt, without blocking.
 pub(crate) async fn xread(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let wanted = wanted(arguments, false)?;
+    let query = parse_read(arguments, false)?;
     let bytes_max = store.limits().connection_reply_bytes_max;
     let (mut found, mut bytes) = (Vec::new(), 0);
-    for (key, after) in wanted.streams.iter().zip(wanted.ids) {
+    for (key, after) in query.streams.iter().zip(query.ids) {
         let mut stream = Stream::open(store, key).await?;
         let start = match &after[..] {
             // `$` selects only future entries. A blocking read has already replaced it with an ID.
             b"$" => stream.len(),
             // The last entry.
             b"+" => stream.len().saturating_sub(1),
-            after => stream.up_to(EntryId::parse(after, 0)?).await?,
+            after => stream.count_up_to(EntryId::parse(after, 0)?).await?,
         };
-        let entries = stream.entries(start..start.saturating_add(wanted.count)).await?;
+        let entries = stream.entries(start..start.saturating_add(query.count)).await?;
         let entries: Vec<Reply> = entries.iter().map(Entry::reply).collect();
         if !entries.is_empty() {
             bytes += entries.iter().map(Reply::bytes).sum::<usize>();
@@ -376,27 +377,30 @@ pub(crate) async fn xread(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
             return Err(CommandError::ReplyTooLarge { bytes_max });
         }
     }
-    Ok(by_stream(found))
+    Ok(streams_reply(found))
 }
 
 /// Builds the reply from the streams and their entries. In RESP2, each pair is an array.
-pub(crate) fn by_stream(found: Vec<(Reply, Reply)>) -> Reply {
+pub(crate) fn streams_reply(found: Vec<(Reply, Reply)>) -> Reply {
     if found.is_empty() { Reply::NullArray } else { Reply::Streams(found) }
 }
 
 /// Prepares the arguments of a blocking XREAD: replaces `$` with the stream's current last ID, and `+` with its predecessor.
-pub(crate) async fn from_now_on(store: &Store<'_>, mut arguments: Vec<Bytes>) -> Result<Vec<Bytes>, CommandError> {
-    let wanted = wanted(&arguments, false)?;
+pub(crate) async fn resolve_relative_ids(
+    store: &Store<'_>,
+    mut arguments: Vec<Bytes>,
+) -> Result<Vec<Bytes>, CommandError> {
+    let query = parse_read(&arguments, false)?;
     let mut ids = Vec::new();
-    for (place, (key, after)) in wanted.streams.iter().zip(wanted.ids).enumerate() {
+    for (index, (key, after)) in query.streams.iter().zip(query.ids).enumerate() {
         if *after == "$" || *after == "+" {
             let last = Stream::open(store, key).await?.head.last;
             let id = if *after == "+" { last.previous().unwrap_or(last) } else { last };
-            ids.push((wanted.ids_from + place, Bytes::from(id.to_string())));
+            ids.push((query.first_id_index + index, Bytes::from(id.to_string())));
         }
     }
-    for (place, id) in ids {
-        arguments[place] = id;
+    for (index, id) in ids {
+        arguments[index] = id;
     }
     Ok(arguments)
 }
@@ -416,7 +420,7 @@ mod tests {
         ] {
             let arguments: Vec<Bytes> = line.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
             let keys: Vec<Bytes> = Spec::find(&arguments[0]).unwrap().keys_of(&arguments).cloned().collect();
-            let streams = wanted(&arguments, true).ok().map(|wanted| wanted.streams.to_vec());
+            let streams = parse_read(&arguments, true).ok().map(|query| query.streams.to_vec());
             assert_eq!(streams, is_read.then_some(keys), "{line}");
         }
     }

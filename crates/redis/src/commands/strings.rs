@@ -1,9 +1,9 @@
 //! GET, MGET, MSET, GETRANGE, STRLEN, APPEND, SETRANGE.
 
-use super::bits::span;
-use super::each_key::read_each;
+use super::bits::resolve_range;
+use super::concurrent_reads::read_each;
 use super::set::{setnx, write_each};
-use super::store::Store;
+use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
@@ -13,17 +13,17 @@ use dynamo::object::{Change, Expiry};
 /// `GET key` in a transaction or script. Otherwise the connection handles it directly: see `try_get` and `get_all` in
 /// `connection/execute.rs`.
 pub(crate) async fn get(store: &Store<'_>, key: &Bytes) -> Result<Reply, CommandError> {
-    Ok(store.string(key).await?.map_or(Reply::Null, Reply::Bulk))
+    Ok(store.read_string(key).await?.map_or(Reply::Null, Reply::Bulk))
 }
 
 /// `MGET key [key …]`: reads each key independently, and fails if any read fails. Keys of other data types yield nil.
 pub(crate) async fn mget(store: &Store<'_>, keys: &[Bytes]) -> Result<Reply, CommandError> {
     let bytes_max = store.limits().connection_reply_bytes_max;
     let (mut replies, mut bytes) = (vec![Reply::Null; keys.len()], 0);
-    read_each(store, keys.iter(), |place, found| {
+    read_each(store, keys.iter(), |index, found| {
         if let Ok(Some(value)) = found.string() {
             bytes += value.len();
-            replies[place] = Reply::Bulk(value);
+            replies[index] = Reply::Bulk(value);
         }
         if bytes > bytes_max { Err(CommandError::ReplyTooLarge { bytes_max }) } else { Ok(()) }
     })
@@ -44,13 +44,13 @@ pub(crate) async fn mset(store: &Store<'_>, pairs: &[Bytes]) -> Result<Reply, Co
 pub(crate) async fn getrange(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let start = integer(&arguments[2]).ok_or(CommandError::NotInteger)?;
     let end = integer(&arguments[3]).ok_or(CommandError::NotInteger)?;
-    let value = store.string(&arguments[1]).await?.unwrap_or_default();
-    Ok(Reply::Bulk(part(&value, start, end)))
+    let value = store.read_string(&arguments[1]).await?.unwrap_or_default();
+    Ok(Reply::Bulk(substring(&value, start, end)))
 }
 
 /// `STRLEN key`
 pub(crate) async fn strlen(store: &Store<'_>, key: &Bytes) -> Result<Reply, CommandError> {
-    Ok(Reply::count(store.string(key).await?.map_or(0, |value| value.len())))
+    Ok(Reply::count(store.read_string(key).await?.map_or(0, |value| value.len())))
 }
 
 /// `APPEND key value`
@@ -60,7 +60,7 @@ pub(crate) async fn append(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
         // Appending an empty string changes nothing in the store, but must still create the key.
         setnx(store, &[Bytes::new(), key.clone(), Bytes::new()]).await?;
     }
-    Ok(Reply::Integer(store.number(key, Change::Append(bytes)).await?))
+    Ok(Reply::Integer(store.change_as_integer(key, Change::Append(bytes)).await?))
 }
 
 /// `SETRANGE key offset value`
@@ -72,17 +72,17 @@ pub(crate) async fn setrange(store: &Store<'_>, arguments: &[Bytes]) -> Result<R
     if !bytes.is_empty() && end > store.limits().value_bytes_max {
         return Err(CommandError::Fixed("ERR string exceeds maximum allowed size (proto-max-bulk-len)"));
     }
-    Ok(Reply::Integer(store.number(&arguments[1], Change::SetRange { offset, bytes }).await?))
+    Ok(Reply::Integer(store.change_as_integer(&arguments[1], Change::SetRange { offset, bytes }).await?))
 }
 
-fn part(value: &Bytes, start: i64, end: i64) -> Bytes {
-    let (from, to) = span(start, end, value.len());
+fn substring(value: &Bytes, start: i64, end: i64) -> Bytes {
+    let (from, to) = resolve_range(start, end, value.len());
     value.slice(from..to)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::part;
+    use super::substring;
     use bytes::Bytes;
 
     #[test]
@@ -100,8 +100,8 @@ mod tests {
             (i64::MIN, i64::MAX, "This is a string"),
             (16, 20, ""),
         ] {
-            assert_eq!(part(&value, start, end), expected, "{start} {end}");
+            assert_eq!(substring(&value, start, end), expected, "{start} {end}");
         }
-        assert_eq!(part(&Bytes::new(), 0, -1), "");
+        assert_eq!(substring(&Bytes::new(), 0, -1), "");
     }
 }

@@ -3,8 +3,8 @@
 //! An expiry time is changed atomically. The value keeps its original timestamp, so a concurrent write elsewhere wins, as if the
 //! expiry time had been changed just before that write.
 
-use super::store::Store;
-use crate::protocol::error::{CommandError, shown};
+use crate::keyspace::Store;
+use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
 use bytes::Bytes;
@@ -21,7 +21,7 @@ pub(crate) enum Unit {
 
 /// Whether a time argument is relative or absolute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum From {
+pub(crate) enum Origin {
     /// As in EXPIRE.
     Now,
     /// As in EXPIREAT.
@@ -29,13 +29,13 @@ pub(crate) enum From {
 }
 
 /// Converts a time argument to milliseconds since 1970. The result may be negative.
-pub(super) fn moment(
+pub(super) fn to_epoch_ms(
     command: &'static str,
     number: i64,
-    (unit, from): (Unit, From),
+    (unit, origin): (Unit, Origin),
     now_ms: u64,
 ) -> Result<i64, CommandError> {
-    let base = if from == From::Now { i64::try_from(now_ms).unwrap_or(i64::MAX) } else { 0 };
+    let base = if origin == Origin::Now { i64::try_from(now_ms).unwrap_or(i64::MAX) } else { 0 };
     let at_ms = number.checked_mul(unit.milliseconds()).and_then(|span| span.checked_add(base));
     at_ms.ok_or(CommandError::ExpireTime(command))
 }
@@ -44,20 +44,20 @@ pub(super) fn moment(
 pub(super) fn expires_at(
     command: &'static str,
     number: i64,
-    time: (Unit, From),
+    time: (Unit, Origin),
     now_ms: u64,
 ) -> Result<u64, CommandError> {
-    let at_ms = u64::try_from(moment(command, number, time, now_ms)?).ok();
+    let at_ms = u64::try_from(to_epoch_ms(command, number, time, now_ms)?).ok();
     at_ms.filter(|_| number > 0).ok_or(CommandError::ExpireTime(command))
 }
 
 /// Returns the unit and origin of the time that follows an option such as EX.
-pub(super) fn time_option(word: &[u8]) -> Option<(Unit, From)> {
+pub(super) fn parse_time_option(word: &[u8]) -> Option<(Unit, Origin)> {
     match word {
-        b"ex" => Some((Unit::Seconds, From::Now)),
-        b"px" => Some((Unit::Milliseconds, From::Now)),
-        b"exat" => Some((Unit::Seconds, From::Epoch)),
-        b"pxat" => Some((Unit::Milliseconds, From::Epoch)),
+        b"ex" => Some((Unit::Seconds, Origin::Now)),
+        b"px" => Some((Unit::Milliseconds, Origin::Now)),
+        b"exat" => Some((Unit::Seconds, Origin::Epoch)),
+        b"pxat" => Some((Unit::Milliseconds, Origin::Epoch)),
         _ => None,
     }
 }
@@ -68,15 +68,15 @@ pub(crate) async fn expire(
     command: &'static str,
     arguments: &[Bytes],
     unit: Unit,
-    from: From,
+    origin: Origin,
 ) -> Result<Reply, CommandError> {
-    let only = condition(&arguments[3..])?;
+    let only = parse_condition(&arguments[3..])?;
     let number = integer(&arguments[2]).ok_or(CommandError::NotInteger)?;
-    let at_ms = Some(u64::try_from(moment(command, number, (unit, from), store.now_ms())?).unwrap_or(0));
-    Ok(Reply::Integer(store.number(&arguments[1], Change::Expire { at_ms, only, read: false }).await?))
+    let at_ms = Some(u64::try_from(to_epoch_ms(command, number, (unit, origin), store.now_ms())?).unwrap_or(0));
+    Ok(Reply::Integer(store.change_as_integer(&arguments[1], Change::Expire { at_ms, only, read: false }).await?))
 }
 
-fn condition(options: &[Bytes]) -> Result<ExpiryCondition, CommandError> {
+fn parse_condition(options: &[Bytes]) -> Result<ExpiryCondition, CommandError> {
     let (mut absent, mut present, mut later, mut earlier) = (false, false, false, false);
     for option in options {
         match option.to_ascii_lowercase().as_slice() {
@@ -84,7 +84,7 @@ fn condition(options: &[Bytes]) -> Result<ExpiryCondition, CommandError> {
             b"xx" => present = true,
             b"gt" => later = true,
             b"lt" => earlier = true,
-            _ => return Err(CommandError::Text(format!("ERR Unsupported option {}", shown(Some(option))))),
+            _ => return Err(CommandError::Text(format!("ERR Unsupported option {}", excerpt(Some(option))))),
         }
     }
     if absent && (present || later || earlier) {
@@ -105,16 +105,16 @@ fn condition(options: &[Bytes]) -> Result<ExpiryCondition, CommandError> {
 /// `PERSIST key`
 pub(crate) async fn persist(store: &Store<'_>, key: &Bytes) -> Result<Reply, CommandError> {
     let change = Change::Expire { at_ms: None, only: ExpiryCondition::Always, read: false };
-    Ok(Reply::Integer(store.number(key, change).await?))
+    Ok(Reply::Integer(store.change_as_integer(key, change).await?))
 }
 
 /// `GETEX key [EX seconds | PX milliseconds | EXAT seconds | PXAT milliseconds | PERSIST]`
 pub(crate) async fn getex(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let at_ms = match &arguments[2..] {
-        [] => return Ok(store.string(&arguments[1]).await?.map_or(Reply::Null, Reply::Bulk)),
+        [] => return Ok(store.read_string(&arguments[1]).await?.map_or(Reply::Null, Reply::Bulk)),
         [option] if option.eq_ignore_ascii_case(b"persist") => None,
         [option, number] => {
-            let time = time_option(&option.to_ascii_lowercase()).ok_or(CommandError::Syntax)?;
+            let time = parse_time_option(&option.to_ascii_lowercase()).ok_or(CommandError::Syntax)?;
             let number = integer(number).ok_or(CommandError::NotInteger)?;
             Some(expires_at("getex", number, time, store.now_ms())?)
         }
@@ -128,15 +128,15 @@ pub(crate) async fn getex(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
 }
 
 /// `TTL key`: replies with -1 if the key has no expiry time, and -2 if it does not exist.
-pub(crate) async fn left(store: &Store<'_>, key: &Bytes, unit: Unit) -> Result<Reply, CommandError> {
+pub(crate) async fn ttl(store: &Store<'_>, key: &Bytes, unit: Unit) -> Result<Reply, CommandError> {
     let found = store.read(key).await?;
     let now_ms = store.now_ms();
-    Ok(told(found.visible(), |at_ms| unit.rounded(at_ms.saturating_sub(now_ms))))
+    Ok(expiry_reply(found.visible(), |at_ms| unit.rounded(at_ms.saturating_sub(now_ms))))
 }
 
 /// `EXPIRETIME key`: replies with -1 if the key has no expiry time, and -2 if it does not exist.
-pub(crate) async fn expiry(store: &Store<'_>, key: &Bytes, unit: Unit) -> Result<Reply, CommandError> {
-    Ok(told(store.read(key).await?.visible(), |at_ms| unit.rounded(at_ms)))
+pub(crate) async fn expiretime(store: &Store<'_>, key: &Bytes, unit: Unit) -> Result<Reply, CommandError> {
+    Ok(expiry_reply(store.read(key).await?.visible(), |at_ms| unit.rounded(at_ms)))
 }
 
 impl Unit {
@@ -157,10 +157,10 @@ impl Unit {
     }
 }
 
-fn told(found: Option<Visible<'_>>, tell: impl FnOnce(u64) -> i64) -> Reply {
+fn expiry_reply(found: Option<Visible<'_>>, convert: impl FnOnce(u64) -> i64) -> Reply {
     Reply::Integer(match found.map(|visible| visible.expires_at_ms) {
         None => -2,
         Some(None) => -1,
-        Some(Some(at_ms)) => tell(at_ms),
+        Some(Some(at_ms)) => convert(at_ms),
     })
 }

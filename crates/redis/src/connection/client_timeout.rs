@@ -46,54 +46,56 @@ pub(crate) struct ClientTimeout {
     timeout: Duration,
     /// A client that transfers this many bytes is making progress, which restarts the timeout.
     progress_bytes_min: u64,
-    since: Option<Since>,
+    start: Option<StallStart>,
     /// Armed on first use. The stall that it was armed for may have ended by the time it fires.
     timer: Option<Pin<Box<Sleep>>>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Since {
+struct StallStart {
     stall: Stall,
     at: Instant,
     /// Total bytes transferred when the stall began.
-    moved: u64,
+    transferred_bytes: u64,
 }
 
 impl ClientTimeout {
     /// Creates a timer that expires unless the client transfers `progress_bytes_min` bytes within `timeout`.
     pub(crate) fn new(timeout: Duration, progress_bytes_min: u64) -> Self {
-        Self { timeout, progress_bytes_min, since: None, timer: None }
+        Self { timeout, progress_bytes_min, start: None, timer: None }
     }
 
     /// Restarts the timeout.
     pub(crate) fn restart(&mut self) {
-        self.since = None;
+        self.start = None;
     }
 
     /// Ready when the client has stalled for longer than the timeout. `stall` is the current stall, if any, with the total bytes
     /// that count as progress for it since the connection was opened.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>, stall: Option<(Stall, u64)>) -> Poll<Stall> {
-        let Some((stall, moved)) = stall else {
-            self.since = None;
+        let Some((stall, transferred_bytes)) = stall else {
+            self.start = None;
             return Poll::Pending;
         };
-        let goes_on = |since: &Since| since.stall == stall && moved - since.moved < self.progress_bytes_min;
-        let at = match self.since.filter(goes_on) {
-            Some(since) => since.at,
+        let continues_stall = |start: &StallStart| {
+            start.stall == stall && transferred_bytes - start.transferred_bytes < self.progress_bytes_min
+        };
+        let at = match self.start.filter(continues_stall) {
+            Some(start) => start.at,
             None => {
                 let at = Instant::now();
-                self.since = Some(Since { stall, at, moved });
+                self.start = Some(StallStart { stall, at, transferred_bytes });
                 at
             }
         };
-        let due = at + self.timeout;
+        let deadline = at + self.timeout;
         loop {
-            let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(due)));
+            let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(deadline)));
             ready!(timer.as_mut().poll(cx));
-            if Instant::now() >= due {
+            if Instant::now() >= deadline {
                 return Poll::Ready(stall);
             }
-            timer.as_mut().reset(due);
+            timer.as_mut().reset(deadline);
         }
     }
 }
@@ -111,15 +113,15 @@ impl<IO: ClientIo> Connection<'_, IO> {
 
     /// Keeps reading requests although none can start, if the client seems to send its whole pipeline before it reads any reply.
     fn poll_read_ahead(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        let waits = self.input.reading == InputState::Open
+        let is_waiting_for_client = self.input.state == InputState::Open
             && self.session.user.is_some()
             && self.replies.output.bytes() > 0
-            && self.is_held_up();
-        let taken = waits.then_some((Stall::Replies, self.replies.sent));
-        while self.read_ahead_timeout.poll(cx, taken).is_ready() {
-            let held_bytes = self.input.ahead.held_bytes();
+            && self.is_backpressured();
+        let progress = is_waiting_for_client.then_some((Stall::Replies, self.replies.sent_bytes));
+        while self.read_ahead_timeout.poll(cx, progress).is_ready() {
+            let held_bytes = self.input.read_ahead.held_bytes();
             if !self.server.memory.may_read_ahead() {
-                if self.server.memory.is_much(held_bytes) {
+                if self.server.memory.is_large_share(held_bytes) {
                     return Err(io::Error::new(io::ErrorKind::OutOfMemory, Stall::RepliesWithoutMemory));
                 }
                 // Other clients may need their memory only briefly, so try again later.
@@ -127,7 +129,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
                 continue;
             }
             let Poll::Ready(1..) = self.input.poll_read_ahead(self.io, cx)? else { break };
-            self.count();
+            self.update_accounting();
         }
         Ok(())
     }
@@ -138,15 +140,15 @@ impl<IO: ClientIo> Connection<'_, IO> {
             return Some((Stall::Unauthenticated, 0));
         }
         if self.replies.output.bytes() > 0 {
-            return Some((Stall::Replies, self.replies.sent + self.input.received));
+            return Some((Stall::Replies, self.replies.sent_bytes + self.input.received_bytes));
         }
-        let reads = self.input.reading == InputState::Open && !self.is_held_up();
+        let is_reading = self.input.state == InputState::Open && !self.is_backpressured();
         let (number, transaction) = (self.replies.next_number(), &self.session.transaction);
-        if reads && self.input.is_within_request() {
-            return Some((Stall::Request(number), self.input.received));
+        if is_reading && self.input.has_partial_request() {
+            return Some((Stall::Request(number), self.input.received_bytes));
         }
         let is_large = transaction.queued().is_some() && transaction.bytes() > EXEMPT_BYTES_MAX;
-        (reads && is_large).then_some((Stall::Transaction(number), 0))
+        (is_reading && is_large).then_some((Stall::Transaction(number), 0))
     }
 }
 
@@ -159,12 +161,12 @@ mod tests {
 
     /// Advances time one second at a time. Returns the second in which the timeout expired, or `None` if it did not within 1,000
     /// seconds.
-    async fn lasts(mut stall: impl FnMut(u64) -> Option<(Stall, u64)>) -> Option<u64> {
+    async fn seconds_until_timeout(mut stall: impl FnMut(u64) -> Option<(Stall, u64)>) -> Option<u64> {
         let mut client_timeout = ClientTimeout::new(TIMEOUT, 16 << 10);
         for second in 0..1000 {
-            let waited = stall(second);
-            let ended = poll_fn(|cx| Poll::Ready(client_timeout.poll(cx, waited).is_ready())).await;
-            if ended {
+            let current = stall(second);
+            let has_expired = poll_fn(|cx| Poll::Ready(client_timeout.poll(cx, current).is_ready())).await;
+            if has_expired {
                 return Some(second);
             }
             tokio::time::advance(Duration::from_secs(1)).await;
@@ -174,11 +176,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn timeout_expires_only_without_enough_progress() {
-        assert_eq!(lasts(|_| None).await, None);
-        assert_eq!(lasts(|_| Some((Stall::Unauthenticated, 0))).await, Some(60));
-        assert_eq!(lasts(|second| Some((Stall::Request(7), second))).await, Some(60));
-        assert_eq!(lasts(|second| Some((Stall::Replies, second << 10))).await, None);
-        assert_eq!(lasts(|second| Some((Stall::Request(second / 50), second))).await, None);
-        assert_eq!(lasts(|second| (second % 59 != 0).then_some((Stall::Replies, 0))).await, None);
+        assert_eq!(seconds_until_timeout(|_| None).await, None);
+        assert_eq!(seconds_until_timeout(|_| Some((Stall::Unauthenticated, 0))).await, Some(60));
+        assert_eq!(seconds_until_timeout(|second| Some((Stall::Request(7), second))).await, Some(60));
+        assert_eq!(seconds_until_timeout(|second| Some((Stall::Replies, second << 10))).await, None);
+        assert_eq!(seconds_until_timeout(|second| Some((Stall::Request(second / 50), second))).await, None);
+        assert_eq!(seconds_until_timeout(|second| (second % 59 != 0).then_some((Stall::Replies, 0))).await, None);
     }
 }

@@ -8,16 +8,16 @@ mod transaction;
 use crate::catalogue::categories::may_write;
 use crate::catalogue::events::{events, is_plain_write};
 use crate::catalogue::table::{Access, Id, Plan, Spec};
-use crate::commands::store::{Found, Store};
 use crate::commands::{dispatch, keys};
-use crate::local_commands::client::{add_other_nodes, lists_all_nodes};
+use crate::keyspace::{ReadResult, Store};
+use crate::local_commands::client::{append_remote_clients, lists_all_nodes};
 use crate::local_commands::config;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
+use crate::scripting::scripts;
 use crate::state::clients::Client;
 use crate::state::command::Command;
 use crate::state::server::Server;
-use crate::transaction::scripts;
 use bytes::Bytes;
 use program::run_in_one_transaction;
 use std::collections::HashSet;
@@ -36,12 +36,12 @@ pub(super) async fn run(server: &Server, client: &Client, commands: &mut [Comman
         (Id::Watch, _) => Box::pin(watch(server, command)).await,
         (Id::Exec, _) => Box::pin(exec(server, command)).await,
         (Id::Client, _) if lists_all_nodes(&command.arguments) => {
-            return Box::pin(add_other_nodes(server, command)).await;
+            return Box::pin(append_remote_clients(server, command)).await;
         }
         // The reply is already computed, but is held back until other nodes know of the subscription.
         (Id::Subscribe | Id::Psubscribe | Id::Client, _) => return server.store.announce_listeners().await,
         // XREADGROUP checks for new entries before it writes, even if it does not block.
-        (Id::Xreadgroup, _) | (_, Plan::Wait) => Box::pin(blocking::wait(server, client, command)).await,
+        (Id::Xreadgroup, _) | (_, Plan::Blocking) => Box::pin(blocking::wait(server, client, command)).await,
         _ => return run_without_blocking(server, commands).await,
     };
     command.outcome = Some(outcome);
@@ -56,12 +56,12 @@ fn may_add_data(Command { spec, arguments, .. }: &Command) -> bool {
 /// Executes a batch of commands without blocking: they either have no need to block or must not, as inside a transaction.
 async fn run_without_blocking(server: &Server, commands: &mut [Command]) {
     let Some(Command { spec, plan, arguments, .. }) = commands.first() else { return };
-    let is_in_one_step = match plan {
+    let is_atomic = match plan {
         Plan::Program => true,
-        Plan::Wait => spec.access == Access::Write,
+        Plan::Blocking => spec.access == Access::Write,
         // Keyspace events need a program, because only the node that runs it knows what a change did to its key.
         _ => {
-            server.broker.events.is_any()
+            server.broker.events.has_subscribers()
                 && spec.access == Access::Write
                 && !spec.keys.is_empty()
                 && !is_plain_write(spec.id, arguments)
@@ -69,7 +69,7 @@ async fn run_without_blocking(server: &Server, commands: &mut [Command]) {
     };
     match commands {
         [Command { spec: Spec { id: Id::Get, .. }, .. }, ..] => get_all(server, commands).await,
-        [command] if !is_in_one_step => command.outcome = Some(per_key(server, command).await),
+        [command] if !is_atomic => command.outcome = Some(run_per_key(server, command).await),
         _ => Box::pin(run_in_one_transaction(server, commands)).await,
     }
 }
@@ -78,10 +78,10 @@ async fn run_without_blocking(server: &Server, commands: &mut [Command]) {
 pub(super) fn try_get(server: &Server, Command { spec, arguments, scope, .. }: &Command) -> Option<Reply> {
     let key = arguments.get(1).filter(|_| spec.id == Id::Get)?;
     let found = Store::new(&*server.store, *scope).try_read(key)?;
-    Some(string(&found).unwrap_or_else(Reply::from))
+    Some(string_reply(&found).unwrap_or_else(Reply::from))
 }
 
-fn string(found: &Found) -> Result<Reply, CommandError> {
+fn string_reply(found: &ReadResult) -> Result<Reply, CommandError> {
     Ok(found.string()?.map_or(Reply::Null, Reply::Bulk))
 }
 
@@ -90,42 +90,42 @@ async fn get_all(server: &Server, commands: &mut [Command]) {
     let store = Store::new(&*server.store, commands[0].scope);
     let found = store.read_all(commands.iter().map(|command| command.arguments[1].clone()).collect()).await;
     for (command, found) in commands.iter_mut().zip(found) {
-        command.outcome = Some(found.map_err(CommandError::from).and_then(|found| string(&found)));
+        command.outcome = Some(found.map_err(CommandError::from).and_then(|found| string_reply(&found)));
     }
 }
 
 /// Executes a command that reads or writes each of its keys independently.
-async fn per_key(server: &Server, command: &mut Command) -> Result<Reply, CommandError> {
+async fn run_per_key(server: &Server, command: &mut Command) -> Result<Reply, CommandError> {
     let Command { spec, arguments, scope, .. } = &*command;
     match spec.id {
         Id::Script | Id::Function => {
-            return Box::pin(scripts::answer(&server.scripts, &*server.store, arguments)).await;
+            return Box::pin(scripts::execute(&server.scripts, &*server.store, arguments)).await;
         }
-        Id::Config => return Box::pin(config::answer_for_all(server, arguments)).await,
-        _ if spec.access == Access::Write && server.broker.events.is_any() => {
-            return Box::pin(write_and_tell(server, command)).await;
+        Id::Config => return Box::pin(config::answer_cluster_wide(server, arguments)).await,
+        _ if spec.access == Access::Write && server.broker.events.has_subscribers() => {
+            return Box::pin(write_and_publish_events(server, command)).await;
         }
         _ => {}
     }
-    let walks = spec.access == Access::All || spec.id == Id::Cluster;
+    let is_scan = spec.access == Access::All || spec.id == Id::Cluster;
     // The semaphore is never closed, so acquiring a permit cannot fail.
-    let turn = if walks { server.walks.acquire().await.ok() } else { None };
+    let permit = if is_scan { server.scan_permits.acquire().await.ok() } else { None };
     for _ in 0..2 {
         let store = Store { inner: &*server.store, scope: *scope, user: command.user.as_deref() };
-        match dispatch::carry_out(&store, spec, arguments).await {
+        match dispatch::execute(&store, spec, arguments).await {
             // A collection changed while its pages were being read.
             Err(CommandError::MissingPages) => {}
             reply => return reply,
         }
     }
-    drop(turn);
+    drop(permit);
     // Fall back to a transaction, during which the collection cannot change.
     Box::pin(run_in_one_transaction(server, from_mut(command))).await;
     Ok(command.take_reply())
 }
 
 /// Executes a [plain write](is_plain_write), and publishes its keyspace events.
-async fn write_and_tell(server: &Server, command: &Command) -> Result<Reply, CommandError> {
+async fn write_and_publish_events(server: &Server, command: &Command) -> Result<Reply, CommandError> {
     let Command { spec, arguments, scope, .. } = command;
     let store = Store::new(&*server.store, *scope);
     let (reply, deleted) = match spec.id {
@@ -134,13 +134,13 @@ async fn write_and_tell(server: &Server, command: &Command) -> Result<Reply, Com
             let deleted: HashSet<Bytes> = deleted.iter().map(|key| scope.database.stored(key)).collect();
             (outcome.map(|()| Reply::count(deleted.len())), Some(deleted))
         }
-        _ => (Ok(dispatch::carry_out(&store, spec, arguments).await?), None),
+        _ => (Ok(dispatch::execute(&store, spec, arguments).await?), None),
     };
-    let left = |key: &Bytes| match &deleted {
+    let exists_after = |key: &Bytes| match &deleted {
         Some(deleted) => deleted.contains(key).then_some(false),
         None => Some(true),
     };
-    server.store.tell(&events(scope.database, spec, arguments, &left));
+    server.store.publish_keyspace_events(&events(scope.database, spec, arguments, &exists_after));
     reply
 }
 
@@ -149,14 +149,14 @@ mod tests {
     use super::*;
 
     /// Returns the size of the future that a function returns, without calling the function.
-    fn bytes_of<A, F>(_function: impl FnOnce(A) -> F) -> usize {
+    fn future_bytes<A, F>(_function: impl FnOnce(A) -> F) -> usize {
         size_of::<F>()
     }
 
     #[test]
     fn future_of_a_running_command_is_small() {
         let run = |(server, client): (&'static Server, &'static Client)| run(server, client, &mut []);
-        let bytes = bytes_of(run);
-        assert!(bytes <= 2000, "{bytes} bytes are moved for every command, and kept by every connection");
+        let bytes = future_bytes(run);
+        assert!(bytes <= 2000, "{bytes} bytes are moved for every command, and retained by every connection");
     }
 }

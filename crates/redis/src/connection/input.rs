@@ -11,9 +11,9 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 
 /// Size of a read-ahead chunk, in bytes. Arguments are slices of the buffer, so chunks prevent one retained argument from
 /// retaining all input.
-const PIECE_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 /// Minimum spare capacity for a read into a chunk, in bytes.
-const PIECE_ROOM_BYTES_MIN: usize = 16 << 10;
+const CHUNK_SPARE_BYTES_MIN: usize = 16 << 10;
 /// Bounds of the read size, in bytes. It is small while the client sends little or has not logged in, and grows with the traffic.
 const READ_BYTES_MIN: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 256 << 10;
@@ -30,7 +30,7 @@ pub(super) enum InputState {
 
 /// Input from a client that has not been executed yet.
 pub(super) struct Input {
-    pub(super) reading: InputState,
+    pub(super) state: InputState,
     pub(super) parser: RequestParser,
     /// Bytes that have been read but not parsed.
     pub(super) unparsed: BytesMut,
@@ -38,29 +38,29 @@ pub(super) struct Input {
     pub(super) needs_more: bool,
     /// The current read size.
     read_bytes: usize,
-    pub(super) ahead: ReadAhead,
+    pub(super) read_ahead: ReadAhead,
     /// Total bytes read from the connection.
-    pub(super) received: u64,
+    pub(super) received_bytes: u64,
 }
 
 impl Input {
     pub(super) fn new(limits: &Limits) -> Self {
-        let (parser, unparsed, ahead) = (RequestParser::new(limits), BytesMut::new(), ReadAhead::default());
-        let (reading, read_bytes) = (InputState::Open, READ_BYTES_MIN);
-        Self { reading, parser, unparsed, needs_more: true, read_bytes, ahead, received: 0 }
+        let (parser, unparsed, read_ahead) = (RequestParser::new(limits), BytesMut::new(), ReadAhead::default());
+        let (state, read_bytes) = (InputState::Open, READ_BYTES_MIN);
+        Self { state, parser, unparsed, needs_more: true, read_bytes, read_ahead, received_bytes: 0 }
     }
 
     /// Returns the memory used, in bytes.
     pub(super) fn held_bytes(&self) -> usize {
-        self.unparsed.capacity().max(self.parser.held_bytes()) + self.ahead.held_bytes()
+        self.unparsed.capacity().max(self.parser.held_bytes()) + self.read_ahead.held_bytes()
     }
 
     /// Whether a request has been partly received.
-    pub(super) fn is_within_request(&self) -> bool {
-        !self.unparsed.is_empty() || self.parser.is_within_request()
+    pub(super) fn has_partial_request(&self) -> bool {
+        !self.unparsed.is_empty() || self.parser.has_partial_request()
     }
 
-    pub(super) fn next(&mut self) -> Result<Option<Request>, ProtocolError> {
+    pub(super) fn next_request(&mut self) -> Result<Option<Request>, ProtocolError> {
         let next = self.parser.next(&mut self.unparsed)?;
         self.needs_more = next.is_none();
         Ok(next)
@@ -75,8 +75,8 @@ impl Input {
         io: &mut IO,
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<usize>> {
-        self.ahead.poll_read(io, cx).map_ok(|bytes| {
-            self.received += bytes as u64;
+        self.read_ahead.poll_read(io, cx).map_ok(|bytes| {
+            self.received_bytes += bytes as u64;
             bytes
         })
     }
@@ -92,26 +92,26 @@ impl Input {
         cx: &mut Context<'_>,
         is_idle: bool,
     ) -> Poll<io::Result<usize>> {
-        if let Some(bytes) = self.ahead.take(&mut self.unparsed) {
+        if let Some(bytes) = self.read_ahead.take(&mut self.unparsed) {
             self.needs_more = false;
             return Poll::Ready(Ok(bytes));
         }
         let read_bytes_max = if self.parser.authenticated { READ_BYTES_MAX } else { READ_BYTES_MIN };
-        let wanted = self.parser.bytes_wanted(&self.unparsed);
+        let wanted = self.parser.bytes_needed(&self.unparsed);
         let wanted = wanted.clamp(self.read_bytes, READ_BYTES_MAX.max(self.read_bytes));
         if self.unparsed.capacity() - self.unparsed.len() < wanted {
             self.unparsed.reserve(wanted);
         }
-        let room = self.unparsed.capacity() - self.unparsed.len();
+        let spare_bytes = self.unparsed.capacity() - self.unparsed.len();
         let read = pin!(io.read_buf(&mut self.unparsed)).poll(cx);
         if let Poll::Ready(Ok(bytes)) = read {
             // A read that fills the buffer suggests that more data is waiting.
             self.read_bytes =
-                if bytes == room { self.read_bytes * 2 } else { self.read_bytes - self.read_bytes / 4 };
+                if bytes == spare_bytes { self.read_bytes * 2 } else { self.read_bytes - self.read_bytes / 4 };
             self.read_bytes = self.read_bytes.clamp(READ_BYTES_MIN, read_bytes_max);
-            self.received += bytes as u64;
+            self.received_bytes += bytes as u64;
             self.needs_more = false;
-        } else if self.unparsed.is_empty() && room > 4 * READ_BYTES_MIN && is_idle {
+        } else if self.unparsed.is_empty() && spare_bytes > 4 * READ_BYTES_MIN && is_idle {
             // Thousands of idle connections must not retain the buffers that they needed during a burst.
             self.unparsed = BytesMut::new();
             self.read_bytes = READ_BYTES_MIN;
@@ -127,10 +127,10 @@ impl Input {
 /// read while they send get backpressure instead.
 #[derive(Debug, Default)]
 pub(super) struct ReadAhead {
-    pieces: VecDeque<BytesMut>,
+    chunks: VecDeque<BytesMut>,
     held_bytes: usize,
     /// Whether the end of the input has been reached.
-    ended: bool,
+    is_eof: bool,
 }
 
 impl ReadAhead {
@@ -148,32 +148,32 @@ impl ReadAhead {
         io: &mut IO,
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<usize>> {
-        if self.ended {
+        if self.is_eof {
             return Poll::Ready(Ok(0));
         }
-        let mut piece = self.pieces.pop_back_if(|piece| piece.len() < PIECE_BYTES).unwrap_or_default();
-        self.held_bytes -= piece.capacity();
-        let room = PIECE_BYTES - piece.len();
-        piece.reserve(PIECE_ROOM_BYTES_MIN.min(room));
-        let read = pin!((&mut *io).take(room as u64).read_buf(&mut piece)).poll(cx);
-        if !piece.is_empty() {
-            self.held_bytes += piece.capacity();
-            self.pieces.push_back(piece);
+        let mut chunk = self.chunks.pop_back_if(|chunk| chunk.len() < CHUNK_BYTES).unwrap_or_default();
+        self.held_bytes -= chunk.capacity();
+        let spare_bytes = CHUNK_BYTES - chunk.len();
+        chunk.reserve(CHUNK_SPARE_BYTES_MIN.min(spare_bytes));
+        let read = pin!((&mut *io).take(spare_bytes as u64).read_buf(&mut chunk)).poll(cx);
+        if !chunk.is_empty() {
+            self.held_bytes += chunk.capacity();
+            self.chunks.push_back(chunk);
         }
         let bytes = ready!(read)?;
-        self.ended = bytes == 0;
+        self.is_eof = bytes == 0;
         Poll::Ready(Ok(bytes))
     }
 
     /// Appends the oldest chunk to `input`, and returns its length like a read does. Returns `None` if nothing is buffered and
     /// the socket has to be read.
     pub(super) fn take(&mut self, input: &mut BytesMut) -> Option<usize> {
-        let Some(piece) = self.pieces.pop_front() else { return self.ended.then_some(0) };
-        let bytes = piece.len();
-        self.held_bytes -= piece.capacity();
+        let Some(chunk) = self.chunks.pop_front() else { return self.is_eof.then_some(0) };
+        let bytes = chunk.len();
+        self.held_bytes -= chunk.capacity();
         match input.is_empty() {
-            true => *input = piece,
-            false => input.extend_from_slice(&piece),
+            true => *input = chunk,
+            false => input.extend_from_slice(&chunk),
         }
         Some(bytes)
     }
@@ -187,16 +187,20 @@ mod tests {
 
     #[tokio::test]
     async fn read_ahead_returns_data_in_order_and_then_eof() {
-        let sent: Vec<u8> = (0..1_000_000_u32).flat_map(u32::to_be_bytes).take(3 * PIECE_BYTES + 7).collect();
+        let sent: Vec<u8> = (0..1_000_000_u32).flat_map(u32::to_be_bytes).take(3 * CHUNK_BYTES + 7).collect();
         let (mut near, mut far) = tokio::io::duplex(1000);
         let sending = sent.clone();
         let sender = tokio::spawn(async move { far.write_all(&sending).await });
-        let (mut ahead, mut input) = (ReadAhead::default(), BytesMut::from(&b"before"[..]));
-        while poll_fn(|cx| ahead.poll_read(&mut near, cx)).await.unwrap() > 0 {}
+        let (mut read_ahead, mut input) = (ReadAhead::default(), BytesMut::from(&b"before"[..]));
+        while poll_fn(|cx| read_ahead.poll_read(&mut near, cx)).await.unwrap() > 0 {}
         sender.await.unwrap().unwrap();
-        assert!((sent.len()..5 * PIECE_BYTES).contains(&ahead.held_bytes()), "{}", ahead.held_bytes());
-        while ahead.take(&mut input).unwrap() > 0 {}
+        assert!((sent.len()..5 * CHUNK_BYTES).contains(&read_ahead.held_bytes()), "{}", read_ahead.held_bytes());
+        while read_ahead.take(&mut input).unwrap() > 0 {}
         assert!(input.strip_prefix(b"before") == Some(&sent), "{} bytes", input.len());
-        assert_eq!((ahead.held_bytes(), ahead.take(&mut input)), (0, Some(0)), "it stays at its end");
+        assert_eq!(
+            (read_ahead.held_bytes(), read_ahead.take(&mut input)),
+            (0, Some(0)),
+            "the end of the input is reported again"
+        );
     }
 }

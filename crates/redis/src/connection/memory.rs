@@ -20,7 +20,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 /// Maximum number of commands in flight on one connection.
 const COMMANDS_MAX: usize = 1024;
-/// The window of a new connection.
+/// The initial window of a connection: how many commands that return data may be in flight.
 const WINDOW_MIN: usize = 1;
 /// Maximum size of unread replies before a login, in bytes.
 const UNAUTHENTICATED_REPLY_BYTES_MAX: usize = 4 << 10;
@@ -28,9 +28,9 @@ const UNAUTHENTICATED_REPLY_BYTES_MAX: usize = 4 << 10;
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// A command waits for memory for the request timeout divided by this, or for the full timeout if stalled clients hold the
 /// memory. The wait is short because all waiting commands eventually execute, which is wasted work while other nodes are down.
-pub(super) const WAIT_DIVISOR: u32 = 5;
+pub(super) const MEMORY_WAIT_DIVISOR: u32 = 5;
 
-const CLIENTS_FULL: RequestError =
+const CLIENT_MEMORY_FULL: RequestError =
     RequestError::Overloaded("client memory is full of replies that other clients have not read yet");
 
 /// The memory accounting of one connection.
@@ -43,12 +43,12 @@ pub(super) struct Budget {
     typical_bytes: Option<usize>,
     /// How many commands that return data may be in flight. It grows by one with each reply, as in TCP's slow start.
     window: usize,
-    pub(super) waiting: Option<Waiting>,
+    pub(super) waiting: Option<MemoryWait>,
     pub(super) candidate: Candidate,
 }
 
 /// The state of the next command while it waits for memory.
-pub(super) struct Waiting {
+pub(super) struct MemoryWait {
     since: Instant,
     timeout: Duration,
     /// The timer of the next check.
@@ -64,28 +64,28 @@ impl Budget {
 
 impl<IO: ClientIo> Connection<'_, IO> {
     /// Whether another request may be parsed, given the commands in flight and the unread replies.
-    pub(super) fn may_take(&self) -> bool {
+    pub(super) fn may_parse_request(&self) -> bool {
         let limits = self.server.store.limits();
-        let (reply_bytes, request_bytes) = (self.reply_bytes(), self.order.request_bytes);
+        let (reply_bytes, request_bytes) = (self.reply_bytes(), self.scheduler.request_bytes);
         let reply_bytes_max = match self.session.user {
             Some(_) => limits.connection_reply_bytes_max,
             None => UNAUTHENTICATED_REPLY_BYTES_MAX,
         };
-        !self.order.changes_session
+        !self.scheduler.changes_session
             && self.replies.count() < COMMANDS_MAX
             && request_bytes <= limits.connection_request_bytes_max
             && reply_bytes <= reply_bytes_max
-            && self.server.memory.has_room(reply_bytes + request_bytes)
+            && self.server.memory.has_capacity(reply_bytes + request_bytes)
     }
 
     /// Bytes of unread replies, and those reserved for commands in flight.
     fn reply_bytes(&self) -> usize {
-        self.replies.bytes() + self.order.data_commands * self.reservation_bytes()
+        self.replies.bytes() + self.scheduler.data_commands * self.reservation_bytes()
     }
 
     /// Bytes reserved for one reply.
     fn reservation_bytes(&self) -> usize {
-        self.budget.typical_bytes.unwrap_or_else(|| self.server.memory.expected_bytes()) * REPLY_COPIES
+        self.budget.typical_bytes.unwrap_or_else(|| self.server.memory.expected_reply_bytes()) * REPLY_COPIES
     }
 
     /// Bytes that stay allocated between commands: the open transaction and the subscriptions.
@@ -101,45 +101,45 @@ impl<IO: ClientIo> Connection<'_, IO> {
         }
         let (bytes, typical_bytes) = (reply.bytes(), self.budget.typical_bytes.unwrap_or(0));
         self.budget.typical_bytes = Some(bytes.max(typical_bytes - typical_bytes / 64));
-        self.server.memory.replied(bytes);
+        self.server.memory.record_reply_size(bytes);
     }
 
     /// Whether there is memory for the reply of a command.
-    pub(super) fn has_room_for_reply(&self, command: &Command) -> bool {
+    pub(super) fn has_memory_for_reply(&self, command: &Command) -> bool {
         if !command.returns_data() {
             return true;
         }
         let (memory, reservation) = (&self.server.memory, self.reservation_bytes());
-        if self.holds_nothing() {
-            return memory.has_room_for_one(self.budget.counted_bytes, reservation);
+        if self.is_idle() {
+            return memory.can_reserve_reply(self.budget.counted_bytes, reservation);
         }
-        self.order.data_commands < self.budget.window
-            && memory.has_room(self.reply_bytes() + self.order.request_bytes + reservation)
+        self.scheduler.data_commands < self.budget.window
+            && memory.has_capacity(self.reply_bytes() + self.scheduler.request_bytes + reservation)
     }
 
-    pub(super) fn holds_nothing(&self) -> bool {
-        self.order.commands == 0 && self.replies.count() == 0 && self.replies.output.bytes() == 0
+    pub(super) fn is_idle(&self) -> bool {
+        self.scheduler.commands == 0 && self.replies.count() == 0 && self.replies.output.bytes() == 0
     }
 
-    /// Ready when there is memory for the command that waits for it, or when that command has timed out and is refused. The rest of its
-    /// pipeline shares its deadline.
-    pub(super) fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    /// Ready when there is memory for the command that waits for it, or when that command has timed out and is refused. The rest
+    /// of its pipeline shares its deadline.
+    pub(super) fn poll_reply_memory(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let request_timeout = self.server.store.limits().request_timeout;
-        while let Some(command) = &self.held_back
-            && !self.has_room_for_reply(command)
+        while let Some(command) = &self.deferred_command
+            && !self.has_memory_for_reply(command)
         {
             self.server.memory.evictor.reclaim();
-            let Waiting { since, timeout, retry } = self.budget.waiting.get_or_insert_with(|| Waiting {
+            let MemoryWait { since, timeout, retry } = self.budget.waiting.get_or_insert_with(|| MemoryWait {
                 since: Instant::now(),
-                timeout: request_timeout / WAIT_DIVISOR,
+                timeout: request_timeout / MEMORY_WAIT_DIVISOR,
                 retry: Box::pin(sleep(RETRY_INTERVAL)),
             });
             if self.server.memory.evictor.expects_release() {
                 *timeout = request_timeout;
             }
             if since.elapsed() >= *timeout {
-                self.held_back = None;
-                self.refuse(CommandError::from(CLIENTS_FULL).into());
+                self.deferred_command = None;
+                self.reject(CommandError::from(CLIENT_MEMORY_FULL).into());
                 break;
             }
             ready!(retry.as_mut().poll(cx));
@@ -148,8 +148,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
         Poll::Ready(())
     }
 
-    /// Checks that there is memory for the incomplete request, with the length that it has announced. Otherwise the parser discards the
-    /// request as it arrives, and this returns `false`.
+    /// Checks that there is memory for the incomplete request, with the length that it has announced. Otherwise the parser
+    /// discards the request as it arrives, and this returns `false`.
     pub(super) fn admit_incomplete_request(&mut self) -> bool {
         let bytes = self.input.parser.held_bytes();
         let is_admitted = bytes <= std::mem::replace(&mut self.budget.admitted_bytes, bytes)
@@ -160,7 +160,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
         is_admitted
     }
 
-    /// The parser has completed a request. A client that sends one large request after another is not stalled, so its grace period restarts.
+    /// Called when the parser has completed a request. A client that sends one large request after another is not stalled, so its
+    /// eviction grace period restarts.
     pub(super) fn finish_request(&mut self) {
         let was_large = std::mem::take(&mut self.budget.admitted_bytes) > EXEMPT_BYTES_MAX;
         if was_large
@@ -177,20 +178,21 @@ impl<IO: ClientIo> Connection<'_, IO> {
         if self.server.memory.admits_request(self.budget.counted_bytes, bytes) {
             return Ok(());
         }
-        self.session.transaction.refuse();
-        Err(Reply::Error(Oversize::NoRoom { bytes }.to_string()))
+        self.session.transaction.mark_aborted();
+        Err(Reply::Error(Oversize::OutOfMemory { bytes }.to_string()))
     }
 
-    /// Adds what this connection holds to the server's total, and updates the figures of `CLIENT LIST`.
-    pub(super) fn count(&mut self) {
-        let changed_keys = self.session.tracking.changed.as_ref().map_or(0, |mailbox| mailbox.bytes());
+    /// Adds what this connection holds to the server's total, and updates the statistics of `CLIENT LIST`.
+    pub(super) fn update_accounting(&mut self) {
+        let changed_keys = self.session.tracking.changed_keys.as_ref().map_or(0, |mailbox| mailbox.bytes());
         let message_bytes = self.client.mailbox.bytes() + changed_keys;
-        let request_bytes = self.order.request_bytes + self.held_back.as_ref().map_or(0, |command| command.bytes);
+        let request_bytes =
+            self.scheduler.request_bytes + self.deferred_command.as_ref().map_or(0, |command| command.bytes);
         let own_bytes = request_bytes + self.input.held_bytes() + self.session_bytes();
         let counted_bytes = own_bytes + self.reply_bytes() + message_bytes;
-        self.server.memory.change(self.budget.counted_bytes, counted_bytes);
+        self.server.memory.update_usage(self.budget.counted_bytes, counted_bytes);
         self.budget.counted_bytes = counted_bytes;
-        if self.held_back.is_none() && self.input.needs_more {
+        if self.deferred_command.is_none() && self.input.needs_more {
             self.budget.waiting = None;
         }
         // Before a write is attempted, it is unknown whether the client reads.
@@ -203,12 +205,12 @@ impl<IO: ClientIo> Connection<'_, IO> {
     /// Reports the memory that only the client can release. `own_bytes` covers everything except replies and messages.
     fn report_pinned(&self, own_bytes: usize, message_bytes: usize) {
         let (memory, candidate) = (&self.server.memory, &self.budget.candidate);
-        let transferred_bytes = self.input.received + self.replies.sent;
+        let transferred_bytes = self.input.received_bytes + self.replies.sent_bytes;
         let subscription_bytes = self.session.subscriptions.bytes();
         let pin = |bytes, private_bytes| {
             candidate.pin(Pinned { bytes, private_bytes, subscription_bytes, transferred_bytes });
         };
-        let is_blocked = self.order.is_exclusive && self.client.is_blocked();
+        let is_blocked = self.scheduler.is_exclusive && self.client.is_blocked();
         if self.replies.output.bytes() > 0 || is_blocked {
             let (own_bytes, reply_bytes) = (own_bytes - subscription_bytes, self.replies.bytes());
             let private_replies = if self.session.subscriptions.is_empty() { reply_bytes } else { 0 };
@@ -216,34 +218,34 @@ impl<IO: ClientIo> Connection<'_, IO> {
         }
         let mut bytes = self.session.transaction.held_bytes();
         let incomplete_bytes = self.input.parser.held_bytes();
-        if incomplete_bytes > 0 && !self.is_held_up() {
+        if incomplete_bytes > 0 && !self.is_backpressured() {
             bytes += incomplete_bytes;
         }
         pin(bytes, bytes);
         // This client reads its replies, but the memory that other clients pin has shrunk its share.
-        if memory.is_nearly_full() && self.is_held_up() {
+        if memory.is_nearly_full() && self.is_backpressured() {
             memory.evictor.reclaim();
         }
     }
 
     fn publish_statistics(&self) {
-        let (holds, ahead_bytes) = (&self.client.holds, self.input.ahead.held_bytes());
-        holds.input_bytes.store(self.input.unparsed.len() + ahead_bytes, Relaxed);
-        holds.input_room_bytes.store(self.input.unparsed.capacity() + ahead_bytes, Relaxed);
-        holds.request_bytes.store(self.order.request_bytes, Relaxed);
-        holds.session_bytes.store(self.session_bytes(), Relaxed);
-        holds.output_bytes.store(self.replies.bytes(), Relaxed);
-        holds.commands.store(self.replies.next_number(), Relaxed);
-        let received = self.input.received - holds.received_bytes.load(Relaxed);
+        let (stats, ahead_bytes) = (&self.client.stats, self.input.read_ahead.held_bytes());
+        stats.input_bytes.store(self.input.unparsed.len() + ahead_bytes, Relaxed);
+        stats.input_capacity_bytes.store(self.input.unparsed.capacity() + ahead_bytes, Relaxed);
+        stats.request_bytes.store(self.scheduler.request_bytes, Relaxed);
+        stats.session_bytes.store(self.session_bytes(), Relaxed);
+        stats.output_bytes.store(self.replies.bytes(), Relaxed);
+        stats.commands.store(self.replies.next_number(), Relaxed);
+        let received = self.input.received_bytes - stats.received_bytes.load(Relaxed);
         if received > 0 {
             self.client.active_ms.store(self.server.store.now_ms(), Relaxed);
             self.server.metrics.bytes_in.fetch_add(received, Relaxed);
-            holds.received_bytes.store(self.input.received, Relaxed);
+            stats.received_bytes.store(self.input.received_bytes, Relaxed);
         }
-        let sent = self.replies.sent - holds.sent_bytes.load(Relaxed);
+        let sent = self.replies.sent_bytes - stats.sent_bytes.load(Relaxed);
         if sent > 0 {
             self.server.metrics.bytes_out.fetch_add(sent, Relaxed);
-            holds.sent_bytes.store(self.replies.sent, Relaxed);
+            stats.sent_bytes.store(self.replies.sent_bytes, Relaxed);
         }
     }
 }

@@ -29,9 +29,9 @@ use crate::state::session::Session;
 use client_timeout::{ClientTimeout, Stall};
 use input::{Input, InputState};
 use memory::Budget;
-use order::Order;
+use order::KeyScheduler;
 use replies::Replies;
-use running::{Batch, Running};
+use running::{Batch, RunningBatches};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -44,7 +44,7 @@ const PROGRESS_BYTES_MIN: u64 = 16 << 10;
 /// A client that has read no reply bytes for this long may be sending its whole pipeline first.
 const READ_AHEAD_AFTER: Duration = Duration::from_millis(100);
 /// Maximum number of commands that a connection starts before it yields to other connections and to the streams between nodes.
-const COMMANDS_IN_TURN: u64 = 128;
+const COMMANDS_PER_POLL_MAX: u64 = 128;
 
 /// One connection, with a field for each stage of the request path.
 struct Connection<'a, IO> {
@@ -54,10 +54,10 @@ struct Connection<'a, IO> {
     session: Session,
     input: Input,
     /// A command that waits for memory for its reply, or for earlier commands to finish. All later requests wait behind it.
-    held_back: Option<Command>,
+    deferred_command: Option<Command>,
     budget: Budget,
-    order: Order,
-    running: Running<'a>,
+    scheduler: KeyScheduler,
+    running: RunningBatches<'a>,
     replies: Replies,
     client_timeout: ClientTimeout,
     read_ahead_timeout: ClientTimeout,
@@ -78,10 +78,10 @@ pub(crate) async fn serve<IO: ClientIo>(io: &mut IO, server: &Server, client: &A
         client,
         session,
         input: Input::new(limits),
-        held_back: None,
+        deferred_command: None,
         budget: Budget::new(&server.memory),
-        order: Order::default(),
-        running: Running::new(server, client),
+        scheduler: KeyScheduler::default(),
+        running: RunningBatches::new(server, client),
         replies: Replies::default(),
         client_timeout: ClientTimeout::new(limits.stalled_client_timeout, PROGRESS_BYTES_MIN),
         read_ahead_timeout: ClientTimeout::new(READ_AHEAD_AFTER, 1),
@@ -95,8 +95,8 @@ pub(crate) async fn serve<IO: ClientIo>(io: &mut IO, server: &Server, client: &A
 
 impl<IO> Drop for Connection<'_, IO> {
     fn drop(&mut self) {
-        self.server.memory.change(self.budget.counted_bytes, 0);
-        self.session.subscriptions.end(&self.server.broker, self.client);
+        self.server.memory.update_usage(self.budget.counted_bytes, 0);
+        self.session.subscriptions.clear(&self.server.broker, self.client);
         if self.session.is_monitor {
             self.server.monitors.set(self.client, false);
         }
@@ -111,43 +111,43 @@ impl<IO: ClientIo> Connection<'_, IO> {
         if self.budget.candidate.is_evicted(cx) {
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::OutOfMemory, Stall::Evicted)));
         }
-        let end_of_turn = self.replies.next_number() + COMMANDS_IN_TURN;
+        let yield_at = self.replies.next_number() + COMMANDS_PER_POLL_MAX;
         loop {
-            self.notice_end();
-            let nothing_came = self.poll_read(cx)?.is_pending();
-            self.take_requests(end_of_turn);
-            let was_held_up = self.is_held_up();
-            while let Some(Batch { since, commands }) = self.running.poll_next(cx) {
-                commands.into_iter().for_each(|command| self.complete(command, since));
+            self.detect_close();
+            let no_input = self.poll_read(cx)?.is_pending();
+            self.start_requests(yield_at);
+            let was_backpressured = self.is_backpressured();
+            while let Some(Batch { started, commands }) = self.running.poll_next(cx) {
+                commands.into_iter().for_each(|command| self.complete(command, started));
             }
             self.replies.encode_ready();
             self.encode_messages()?;
-            self.encode_forgotten(cx)?;
-            if self.replies.defers_write(cx) {
-                self.count();
+            self.encode_invalidations(cx)?;
+            if self.replies.should_defer_write(cx) {
+                self.update_accounting();
                 return Poll::Pending;
             }
             let drained = self.replies.poll_write(self.io, cx)?.is_ready();
-            self.count();
-            if self.replies.next_number() >= end_of_turn {
+            self.update_accounting();
+            if self.replies.next_number() >= yield_at {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            if (was_held_up && self.may_resume()) || (drained && self.has_more_to_tell()) {
+            if (was_backpressured && self.may_resume()) || (drained && self.has_pending_pushes()) {
                 continue;
             }
-            if self.held_back.is_some() && self.holds_nothing() {
+            if self.deferred_command.is_some() && self.is_idle() {
                 // Other connections hold the memory that this command needs, so nothing else would wake this task.
-                ready!(self.poll_room(cx));
+                ready!(self.poll_reply_memory(cx));
                 continue;
             }
-            if self.input.reading != InputState::Open {
-                let done = drained && self.replies.count() == 0 && self.held_back.is_none();
+            if self.input.state != InputState::Open {
+                let done = drained && self.replies.count() == 0 && self.deferred_command.is_none();
                 return if done { Poll::Ready(Ok(())) } else { Poll::Pending };
             }
-            if nothing_came && self.closes() {
-                self.input.reading = InputState::Ended;
-            } else if nothing_came || self.is_held_up() {
+            if no_input && self.is_ready_to_close() {
+                self.input.state = InputState::Ended;
+            } else if no_input || self.is_backpressured() {
                 // The socket or a finishing command wakes this task.
                 return Poll::Pending;
             }
@@ -156,8 +156,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
 
     /// Reads more input, unless earlier requests are still waiting to start.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.input.reading == InputState::Open && self.input.needs_more && !self.is_held_up() {
-            let read = ready!(self.input.poll_read(self.io, cx, self.order.commands == 0));
+        if self.input.state == InputState::Open && self.input.needs_more && !self.is_backpressured() {
+            let read = ready!(self.input.poll_read(self.io, cx, self.scheduler.commands == 0));
             if read.is_err() {
                 // Deferred replies may still reach a client that has only half-closed its connection.
                 let _ = self.replies.poll_write(self.io, cx)?;
@@ -165,94 +165,97 @@ impl<IO: ClientIo> Connection<'_, IO> {
             let bytes = read?;
             self.client.sidecar.store(self.io.is_sidecar(), Relaxed);
             if bytes == 0 {
-                self.client.leave();
-                self.input.reading = InputState::Ended;
+                self.client.mark_read_closed();
+                self.input.state = InputState::Ended;
             }
         }
         Poll::Ready(Ok(()))
     }
 
-    /// Starts requests until none is left or the command number reaches `end_of_turn`. While a command waits for reply memory or
+    /// Starts requests until none is left or the command number reaches `yield_at`. While a command waits for reply memory or
     /// for admission, it holds up all later ones. Once admitted, it waits independently for earlier commands on its keys, and
     /// then for the store.
-    fn take_requests(&mut self, end_of_turn: u64) {
+    fn start_requests(&mut self, yield_at: u64) {
         let mut now = None;
-        while self.replies.next_number() < end_of_turn
-            && self.may_take()
-            && let Some(command) = self.held_back.take().or_else(|| self.next_command(end_of_turn))
+        while self.replies.next_number() < yield_at
+            && self.may_parse_request()
+            && let Some(command) = self.deferred_command.take().or_else(|| self.next_command(yield_at))
         {
-            if !self.has_room_for_reply(&command) || !self.order.has_place(&command) {
-                self.held_back = Some(command);
+            if !self.has_memory_for_reply(&command) || !self.scheduler.can_admit(&command) {
+                self.deferred_command = Some(command);
                 return;
             }
             self.budget.waiting = None;
-            self.note_keys(&command);
-            let since = *now.get_or_insert_with(Instant::now);
-            let reply = self.try_answer(&command, since);
+            self.track_keys(&command);
+            let started = *now.get_or_insert_with(Instant::now);
+            let reply = self.try_answer(&command, started);
             let is_answered = reply.is_some();
             self.queue_reply(reply);
-            if !is_answered && let Some(command) = self.order.enter(command) {
-                self.running.begin(vec![command], since);
+            if !is_answered && let Some(command) = self.scheduler.admit(command) {
+                self.running.start(vec![command], started);
             }
         }
     }
 
     /// Answers a read immediately, if no command in flight touches its key and the store need not query other nodes.
-    fn try_answer(&mut self, command: &Command, since: Instant) -> Option<Reply> {
-        let reply =
-            if self.order.is_free(command) { execute::try_get(self.server, command)? } else { return None };
-        self.account(command, since, &reply);
+    fn try_answer(&mut self, command: &Command, started: Instant) -> Option<Reply> {
+        let reply = if self.scheduler.has_no_conflict(command) {
+            execute::try_get(self.server, command)?
+        } else {
+            return None;
+        };
+        self.record_metrics(command, started, &reply);
         Some(reply)
     }
 
     /// Whether new requests have to wait for commands in flight, or for the client to read replies.
-    fn is_held_up(&self) -> bool {
-        self.held_back.is_some() || !self.may_take()
+    fn is_backpressured(&self) -> bool {
+        self.deferred_command.is_some() || !self.may_parse_request()
     }
 
     /// Whether requests that were held up can now start.
     fn may_resume(&self) -> bool {
-        let may_begin = |command| self.has_room_for_reply(command) && self.order.has_place(command);
-        self.may_take() && self.held_back.as_ref().is_none_or(may_begin)
+        let may_start = |command| self.has_memory_for_reply(command) && self.scheduler.can_admit(command);
+        self.may_parse_request() && self.deferred_command.as_ref().is_none_or(may_start)
     }
 
     /// Appends the next reply to the queue. `None` reserves its position for a reply that arrives later.
     fn queue_reply(&mut self, reply: Option<Reply>) {
         if let Some(reply) = &reply {
-            self.server.note_error(reply);
+            self.server.count_error(reply);
         }
-        let silent = self.session.take_silence();
-        self.replies.push(self.session.protocol, silent, reply);
+        let is_suppressed = self.session.advance_reply_mode();
+        self.replies.push(self.session.protocol, is_suppressed, reply);
     }
 
     /// Stores the reply of a finished command, and starts the commands that were waiting only for it.
-    fn complete(&mut self, mut command: Command, since: Instant) {
-        let begin = self.order.leave(&command);
+    fn complete(&mut self, mut command: Command, started: Instant) {
+        let runnable = self.scheduler.release(&command);
         if matches!(command.outcome, Some(Err(CommandError::Unanswered))) {
             // Close the connection without answering this blocking command, which ran exclusively, or anything sent after it.
             self.replies.drop_from(command.number);
-            self.held_back = None;
-            self.input.reading = InputState::Closed;
+            self.deferred_command = None;
+            self.input.state = InputState::Closed;
             return;
         }
         let mut reply = command.take_reply();
         if command.changes_session() {
             self.finish_transaction(&command, &mut reply);
         }
-        self.account(&command, since, &reply);
-        self.server.note_error(&reply);
-        self.replies.put(command.number, reply);
-        begin.into_iter().for_each(|commands| self.running.begin(commands, Instant::now()));
+        self.record_metrics(&command, started, &reply);
+        self.server.count_error(&reply);
+        self.replies.fill(command.number, reply);
+        runnable.into_iter().for_each(|commands| self.running.start(commands, Instant::now()));
     }
 
     /// Records a finished command in the metrics, and in the slow log if it was slow.
-    fn account(&mut self, command: &Command, since: Instant, reply: &Reply) {
-        let (took, Command { spec, arguments, .. }) = (since.elapsed(), command);
-        self.server.metrics.resp(spec).record(took, reply.is_error());
-        self.server.slow_log.note(spec, arguments, took, || self.server.store.now_ms(), self.client);
-        if spec.access == Access::Read && command.plan != Plan::Answer {
-            let found = if reply.is_null() { &self.server.metrics.misses } else { &self.server.metrics.hits };
-            found.fetch_add(1, Relaxed);
+    fn record_metrics(&mut self, command: &Command, started: Instant, reply: &Reply) {
+        let (duration, Command { spec, arguments, .. }) = (started.elapsed(), command);
+        self.server.metrics.resp(spec).record(duration, reply.is_error());
+        self.server.slow_log.record(spec, arguments, duration, || self.server.store.now_ms(), self.client);
+        if spec.access == Access::Read && command.plan != Plan::Local {
+            let counter = if reply.is_null() { &self.server.metrics.misses } else { &self.server.metrics.hits };
+            counter.fetch_add(1, Relaxed);
         }
         if command.returns_data() {
             self.observe_reply(reply);
@@ -260,23 +263,23 @@ impl<IO: ClientIo> Connection<'_, IO> {
     }
 
     /// Whether the server is shutting down and this connection has nothing in flight.
-    fn closes(&self) -> bool {
-        self.client.closes()
-            && self.order.commands == 0
+    fn is_ready_to_close(&self) -> bool {
+        self.client.closes_after_reply()
+            && self.scheduler.commands == 0
             && self.replies.count() == 0
-            && !self.input.is_within_request()
+            && !self.input.has_partial_request()
     }
 
     /// Detects that the server is closing the connection, or that a blocked client has disconnected, even with unread requests
     /// pending. In the second case those requests are never executed, as in Redis.
-    fn notice_end(&mut self) {
-        if self.input.reading == InputState::Open && self.client.is_stopped() {
-            self.input.reading = InputState::Ended;
+    fn detect_close(&mut self) {
+        if self.input.state == InputState::Open && self.client.is_stopped() {
+            self.input.state = InputState::Ended;
         }
-        if self.order.is_exclusive && self.client.is_blocked() && self.io.is_read_closed() {
-            self.client.leave();
-            self.input.reading = InputState::Closed;
-            self.held_back = None;
+        if self.scheduler.is_exclusive && self.client.is_blocked() && self.io.is_read_closed() {
+            self.client.mark_read_closed();
+            self.input.state = InputState::Closed;
+            self.deferred_command = None;
         }
     }
 }

@@ -6,7 +6,7 @@
 
 use crate::catalogue::sort_options::reads_other_keys;
 use crate::catalogue::table::{Access, Id, Spec};
-use crate::state::command::{Command, Touched};
+use crate::state::command::{Command, KeyFootprint};
 use crate::store::Consistency;
 use bytes::Bytes;
 use rustc_hash::FxBuildHasher;
@@ -15,14 +15,14 @@ use std::collections::{HashMap, VecDeque};
 use std::hash::BuildHasher;
 
 /// Maximum number of commands on one key that are batched together, and maximum total size of their requests.
-const JOINED_MAX: usize = 256;
-const JOINED_BYTES_MAX: usize = 256 << 10;
+const BATCH_COMMANDS_MAX: usize = 256;
+const BATCH_BYTES_MAX: usize = 256 << 10;
 
 /// The commands in flight on a connection, including those that wait for others to release their keys.
 #[derive(Debug, Default)]
-pub(super) struct Order {
-    state: RandomState,
-    keys: HashMap<u64, CommandsOfKey, FxBuildHasher>,
+pub(super) struct KeyScheduler {
+    hasher: RandomState,
+    keys: HashMap<u64, KeyLock, FxBuildHasher>,
     /// Commands that wait for keys, by command number, each with the number of keys that it still waits for.
     waiting: HashMap<u64, (usize, Command), FxBuildHasher>,
     /// Number of commands in flight, running or waiting.
@@ -43,16 +43,16 @@ pub(super) struct Order {
 }
 
 #[derive(Debug, Default)]
-struct CommandsOfKey {
+struct KeyLock {
     readers: usize,
     writer: bool,
     /// Numbers of the waiting commands, in request order.
     queue: VecDeque<(u64, Access)>,
 }
 
-impl CommandsOfKey {
+impl KeyLock {
     /// Tries to lock the key for one more command: shared for a read, exclusive for a write.
-    fn take(&mut self, access: Access) -> bool {
+    fn try_lock(&mut self, access: Access) -> bool {
         let writes = access == Access::Write;
         if self.writer || (writes && self.readers > 0) {
             return false;
@@ -63,82 +63,82 @@ impl CommandsOfKey {
     }
 }
 
-impl Order {
+impl KeyScheduler {
     /// Returns the keys that a command touches.
-    pub(super) fn touched(&self, spec: &Spec, arguments: &[Bytes]) -> Touched {
+    pub(super) fn footprint(&self, spec: &Spec, arguments: &[Bytes]) -> KeyFootprint {
         if matches!(spec.id, Id::Publish | Id::Spublish) {
             // Messages on the same channel must stay in order.
-            return Touched::Channel(self.state.hash_one(&arguments[1]));
+            return KeyFootprint::Channel(self.hasher.hash_one(&arguments[1]));
         }
         if matches!(spec.id, Id::Sort | Id::SortRo) && reads_other_keys(arguments) {
-            return Touched::All;
+            return KeyFootprint::All;
         }
-        let mut keys = spec.keys_of(arguments).map(|key| self.state.hash_one(key));
+        let mut keys = spec.keys_of(arguments).map(|key| self.hasher.hash_one(key));
         match (spec.access, keys.next(), keys.next()) {
             (_, Some(key), next) if spec.group == "scripting" => {
-                Touched::Named(each_once([key].into_iter().chain(next).chain(keys).collect()))
+                KeyFootprint::Declared(deduplicated([key].into_iter().chain(next).chain(keys).collect()))
             }
-            (Access::Read | Access::Write, Some(key), None) => Touched::One(key),
+            (Access::Read | Access::Write, Some(key), None) => KeyFootprint::One(key),
             (Access::Read | Access::Write, Some(first), Some(second)) => {
-                Touched::Many(each_once([first, second].into_iter().chain(keys).collect()))
+                KeyFootprint::Many(deduplicated([first, second].into_iter().chain(keys).collect()))
             }
-            _ => Touched::All,
+            _ => KeyFootprint::All,
         }
     }
 
     /// Returns the keys that a transaction touches: those of its commands, plus `others`.
-    pub(super) fn touched_by_all<'a>(
+    pub(super) fn transaction_footprint<'a>(
         &self,
         commands: impl Iterator<Item = &'a Command>,
         others: impl Iterator<Item = &'a Bytes>,
-    ) -> Touched {
-        let mut hashes: Vec<u64> = others.map(|key| self.state.hash_one(key)).collect();
-        let mut names_all = true;
+    ) -> KeyFootprint {
+        let mut hashes: Vec<u64> = others.map(|key| self.hasher.hash_one(key)).collect();
+        let mut declares_all_keys = true;
         for Command { spec, arguments, .. } in commands {
-            match self.touched(spec, arguments) {
-                Touched::All => return Touched::All,
-                touched => {
-                    names_all &= !matches!(touched, Touched::Named(_));
-                    hashes.extend(touched.hashes());
+            match self.footprint(spec, arguments) {
+                KeyFootprint::All => return KeyFootprint::All,
+                footprint => {
+                    declares_all_keys &= !matches!(footprint, KeyFootprint::Declared(_));
+                    hashes.extend(footprint.hashes());
                 }
             }
         }
-        let hashes = each_once(hashes);
-        if names_all { Touched::Many(hashes) } else { Touched::Named(hashes) }
+        let hashes = deduplicated(hashes);
+        if declares_all_keys { KeyFootprint::Many(hashes) } else { KeyFootprint::Declared(hashes) }
     }
 
     /// Whether a command can be admitted. A command that touches all keys runs exclusively. Scripts run concurrently only with
     /// other scripts: job queue workers pipeline many scripts on one connection, and those name the keys that they depend on.
-    pub(super) fn has_place(&self, command: &Command) -> bool {
-        match command.touched {
-            Touched::All => self.commands == 0,
-            Touched::Channel(_) => self.writes == 0 && !self.is_exclusive,
-            Touched::Named(_) => self.commands == self.scripts && !self.is_exclusive,
+    pub(super) fn can_admit(&self, command: &Command) -> bool {
+        match command.footprint {
+            KeyFootprint::All => self.commands == 0,
+            KeyFootprint::Channel(_) => self.writes == 0 && !self.is_exclusive,
+            KeyFootprint::Declared(_) => self.commands == self.scripts && !self.is_exclusive,
             _ => self.scripts == 0 && !self.is_exclusive,
         }
     }
 
     /// Whether no command in flight touches the keys that this command names.
-    pub(super) fn is_free(&self, command: &Command) -> bool {
-        command.touched.hashes().iter().all(|hash| !self.keys.contains_key(hash))
+    pub(super) fn has_no_conflict(&self, command: &Command) -> bool {
+        command.footprint.hashes().iter().all(|hash| !self.keys.contains_key(hash))
     }
 
-    /// Queues an [admissible](Self::has_place) command behind the commands that it conflicts with. If there are none, returns the
+    /// Queues an [admissible](Self::can_admit) command behind the commands that it conflicts with. If there are none, returns the
     /// command so that it can start.
-    pub(super) fn enter(&mut self, command: Command) -> Option<Command> {
+    pub(super) fn admit(&mut self, command: Command) -> Option<Command> {
         let access = command.access();
         self.commands += 1;
         self.data_commands += usize::from(command.returns_data());
         self.request_bytes += command.bytes;
         self.writes += usize::from(writes_keys(&command));
-        self.scripts += usize::from(matches!(command.touched, Touched::Named(_)));
-        self.is_exclusive |= command.touched == Touched::All;
+        self.scripts += usize::from(matches!(command.footprint, KeyFootprint::Declared(_)));
+        self.is_exclusive |= command.footprint == KeyFootprint::All;
         self.changes_session |= command.changes_session();
         let mut waits_for = 0;
-        for hash in command.touched.hashes() {
-            let users = self.keys.entry(*hash).or_default();
-            if !users.queue.is_empty() || !users.take(access) {
-                users.queue.push_back((command.number, access));
+        for hash in command.footprint.hashes() {
+            let lock = self.keys.entry(*hash).or_default();
+            if !lock.queue.is_empty() || !lock.try_lock(access) {
+                lock.queue.push_back((command.number, access));
                 waits_for += 1;
             }
         }
@@ -149,75 +149,75 @@ impl Order {
         None
     }
 
-    /// Releases the keys of a finished command. Returns the commands that can now start, each in a batch with the commands that
-    /// [join](Self::join) it.
-    pub(super) fn leave(&mut self, command: &Command) -> Vec<Vec<Command>> {
+    /// Releases the keys of a finished command. Returns the commands that can now start, each followed by the commands that
+    /// [are batched](Self::extend_batch) with it.
+    pub(super) fn release(&mut self, command: &Command) -> Vec<Vec<Command>> {
         let access = command.access();
         self.commands -= 1;
         self.data_commands -= usize::from(command.returns_data());
         self.request_bytes -= command.bytes;
         self.writes -= usize::from(writes_keys(command));
-        self.scripts -= usize::from(matches!(command.touched, Touched::Named(_)));
+        self.scripts -= usize::from(matches!(command.footprint, KeyFootprint::Declared(_)));
         self.is_exclusive = false;
         self.changes_session &= !command.changes_session();
-        let mut begin = Vec::new();
-        for hash in command.touched.hashes() {
-            let Some(users) = self.keys.get_mut(hash) else { continue };
+        let mut runnable = Vec::new();
+        for hash in command.footprint.hashes() {
+            let Some(lock) = self.keys.get_mut(hash) else { continue };
             match access {
-                Access::Write => users.writer = false,
-                _ => users.readers -= 1,
+                Access::Write => lock.writer = false,
+                _ => lock.readers -= 1,
             }
-            while let Some(&(number, access)) = users.queue.front() {
-                if !users.take(access) {
+            while let Some(&(number, access)) = lock.queue.front() {
+                if !lock.try_lock(access) {
                     break;
                 }
-                users.queue.pop_front();
+                lock.queue.pop_front();
                 let Entry::Occupied(mut waiting) = self.waiting.entry(number) else { continue };
                 waiting.get_mut().0 -= 1;
                 if waiting.get().0 == 0 {
-                    begin.push(vec![waiting.remove().1]);
+                    runnable.push(vec![waiting.remove().1]);
                 }
             }
-            if users.readers == 0 && !users.writer {
+            if lock.readers == 0 && !lock.writer {
                 self.keys.remove(hash);
             }
         }
-        begin.iter_mut().for_each(|commands| self.join(commands));
-        begin
+        runnable.iter_mut().for_each(|commands| self.extend_batch(commands));
+        runnable
     }
 
     /// Adds to a batch the waiting commands that perform the same operation on the same key. Executed one by one, each would take
     /// as long as the whole batch.
-    fn join(&mut self, commands: &mut Vec<Command>) {
-        let Command { spec, scope, touched: Touched::One(key), .. } = commands[0] else { return };
-        if !spec.joins() || scope.consistency != Consistency::default() {
+    fn extend_batch(&mut self, commands: &mut Vec<Command>) {
+        let Command { spec, scope, footprint: KeyFootprint::One(key), .. } = commands[0] else { return };
+        if !spec.is_batchable() || scope.consistency != Consistency::default() {
             return;
         }
         let mut bytes = 0;
-        while commands.len() < JOINED_MAX
-            && let Some(users) = self.keys.get_mut(&key)
-            && let Some(&(number, _)) = users.queue.front()
+        while commands.len() < BATCH_COMMANDS_MAX
+            && let Some(lock) = self.keys.get_mut(&key)
+            && let Some(&(number, _)) = lock.queue.front()
             && let Entry::Occupied(waiting) = self.waiting.entry(number)
         {
             let next = &waiting.get().1;
             bytes += next.bytes;
-            if (next.spec.id, next.scope, &next.touched) != (spec.id, scope, &Touched::One(key))
-                || bytes > JOINED_BYTES_MAX
+            if (next.spec.id, next.scope, &next.footprint) != (spec.id, scope, &KeyFootprint::One(key))
+                || bytes > BATCH_BYTES_MAX
             {
                 return;
             }
-            users.queue.pop_front();
+            lock.queue.pop_front();
             // The first command holds the key for the whole batch.
-            commands.push(Command { touched: Touched::Nothing, ..waiting.remove().1 });
+            commands.push(Command { footprint: KeyFootprint::Empty, ..waiting.remove().1 });
         }
     }
 }
 
 fn writes_keys(command: &Command) -> bool {
-    command.access() == Access::Write && !matches!(command.touched, Touched::Channel(_))
+    command.access() == Access::Write && !matches!(command.footprint, KeyFootprint::Channel(_))
 }
 
-fn each_once(mut hashes: Vec<u64>) -> Vec<u64> {
+fn deduplicated(mut hashes: Vec<u64>) -> Vec<u64> {
     hashes.sort_unstable();
     hashes.dedup();
     hashes
@@ -226,7 +226,7 @@ fn each_once(mut hashes: Vec<u64>) -> Vec<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::store::Scope;
+    use crate::keyspace::Scope;
     use Start::{Later, Now};
     use std::collections::BTreeMap;
 
@@ -238,17 +238,17 @@ mod tests {
 
     #[derive(Default)]
     struct Connection {
-        order: Order,
+        scheduler: KeyScheduler,
         commands: u64,
         running: BTreeMap<u64, Command>,
     }
 
     impl Connection {
         /// Returns `None` if the command is not admitted. Admitted commands are numbered from 0.
-        fn begin(&mut self, line: &str) -> Option<Start> {
+        fn submit(&mut self, line: &str) -> Option<Start> {
             let arguments: Vec<Bytes> = line.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
             let spec = Spec::find(&arguments[0]).unwrap();
-            let touched = self.order.touched(spec, &arguments);
+            let footprint = self.scheduler.footprint(spec, &arguments);
             let command = Command {
                 number: self.commands,
                 spec,
@@ -258,15 +258,15 @@ mod tests {
                 scope: Scope::default(),
                 user: None,
                 transaction: None,
-                touched,
+                footprint,
                 outcome: None,
             };
-            if !self.order.has_place(&command) {
+            if !self.scheduler.can_admit(&command) {
                 return None;
             }
             self.commands += 1;
-            let begun = self.order.enter(command);
-            Some(begun.map_or(Later, |command| self.run(command)))
+            let started = self.scheduler.admit(command);
+            Some(started.map_or(Later, |command| self.run(command)))
         }
 
         fn run(&mut self, command: Command) -> Start {
@@ -275,11 +275,11 @@ mod tests {
         }
 
         /// Finishes a command, and returns the numbers of the commands that start as a result.
-        fn end(&mut self, number: u64) -> Vec<u64> {
-            let begun = self.order.leave(&self.running.remove(&number).unwrap());
-            let begun: Vec<Command> = begun.into_iter().flatten().collect();
-            let numbers = begun.iter().map(|command| command.number).collect();
-            for command in begun {
+        fn finish(&mut self, number: u64) -> Vec<u64> {
+            let started = self.scheduler.release(&self.running.remove(&number).unwrap());
+            let started: Vec<Command> = started.into_iter().flatten().collect();
+            let numbers = started.iter().map(|command| command.number).collect();
+            for command in started {
                 self.run(command);
             }
             numbers
@@ -289,26 +289,29 @@ mod tests {
     #[test]
     fn command_waits_only_for_earlier_commands_on_its_keys() {
         let mut connection = Connection::default();
-        assert_eq!(connection.begin("get a"), Some(Now));
-        assert_eq!(connection.begin("mget a b a"), Some(Now), "reads do not wait for reads");
-        assert_eq!(connection.begin("set a 1"), Some(Later), "a write waits for reads before it");
-        assert_eq!(connection.begin("set c 1"), Some(Now), "other keys do not wait");
-        assert_eq!(connection.begin("get a"), Some(Later), "nobody overtakes who waits");
-        assert_eq!(connection.begin("mget a c"), Some(Later));
-        assert_eq!(connection.begin("mset a 1 b 2 c 3"), Some(Later));
-        assert_eq!(connection.begin("dbsize"), None, "a look at all keys waits for everything");
-        assert!(connection.end(0).is_empty());
-        assert_eq!(connection.end(1), [2], "the last of the reads has ended");
-        assert_eq!(connection.end(2), [4], "the other read waits for c, too");
-        assert_eq!(connection.end(3), [5]);
-        assert!(connection.end(4).is_empty());
-        assert_eq!(connection.end(5), [6]);
-        assert!(connection.end(6).is_empty());
-        assert!(connection.order.keys.is_empty() && connection.order.waiting.is_empty(), "nothing is left behind");
-        assert_eq!(connection.begin("scan 0"), Some(Now));
-        assert_eq!(connection.begin("get a"), None);
-        assert!(connection.end(7).is_empty());
-        assert_eq!(connection.begin("get a"), Some(Now));
+        assert_eq!(connection.submit("get a"), Some(Now));
+        assert_eq!(connection.submit("mget a b a"), Some(Now), "reads do not wait for reads");
+        assert_eq!(connection.submit("set a 1"), Some(Later), "a write waits for reads before it");
+        assert_eq!(connection.submit("set c 1"), Some(Now), "other keys do not wait");
+        assert_eq!(connection.submit("get a"), Some(Later), "a waiting command is not overtaken");
+        assert_eq!(connection.submit("mget a c"), Some(Later));
+        assert_eq!(connection.submit("mset a 1 b 2 c 3"), Some(Later));
+        assert_eq!(connection.submit("dbsize"), None, "a command on all keys waits for all others");
+        assert!(connection.finish(0).is_empty());
+        assert_eq!(connection.finish(1), [2], "the last of the reads has ended");
+        assert_eq!(connection.finish(2), [4], "the other read waits for c, too");
+        assert_eq!(connection.finish(3), [5]);
+        assert!(connection.finish(4).is_empty());
+        assert_eq!(connection.finish(5), [6]);
+        assert!(connection.finish(6).is_empty());
+        assert!(
+            connection.scheduler.keys.is_empty() && connection.scheduler.waiting.is_empty(),
+            "nothing is left behind"
+        );
+        assert_eq!(connection.submit("scan 0"), Some(Now));
+        assert_eq!(connection.submit("get a"), None);
+        assert!(connection.finish(7).is_empty());
+        assert_eq!(connection.submit("get a"), Some(Now));
     }
 
     #[test]
@@ -317,44 +320,44 @@ mod tests {
         let others = ["eval x 0", "script load x", "function load x", "sort a by w_*", "sort_ro a get w_*"];
         for line in scripts.into_iter().chain(others) {
             let mut connection = Connection::default();
-            assert_eq!(connection.begin("get b"), Some(Now));
-            assert_eq!(connection.begin(line), None, "{line}");
-            assert!(connection.end(0).is_empty());
-            assert_eq!(connection.begin(line), Some(Now), "{line}");
-            assert_eq!(connection.begin("get b"), None, "{line}");
-            let beside = scripts.contains(&line).then_some(Now);
-            assert_eq!(connection.begin("eval x 1 c"), beside, "{line}");
-            assert_eq!(connection.begin("eval x 2 c d"), beside.map(|_| Later), "{line}");
+            assert_eq!(connection.submit("get b"), Some(Now));
+            assert_eq!(connection.submit(line), None, "{line}");
+            assert!(connection.finish(0).is_empty());
+            assert_eq!(connection.submit(line), Some(Now), "{line}");
+            assert_eq!(connection.submit("get b"), None, "{line}");
+            let concurrent = scripts.contains(&line).then_some(Now);
+            assert_eq!(connection.submit("eval x 1 c"), concurrent, "{line}");
+            assert_eq!(connection.submit("eval x 2 c d"), concurrent.map(|_| Later), "{line}");
         }
         let mut connection = Connection::default();
-        assert_eq!(connection.begin("sort a"), Some(Now));
-        assert_eq!(connection.begin("set b 1"), Some(Now), "it touches no other key");
+        assert_eq!(connection.submit("sort a"), Some(Now));
+        assert_eq!(connection.submit("set b 1"), Some(Now), "it touches no other key");
     }
 
     #[test]
     fn publish_waits_for_earlier_writes() {
         let mut connection = Connection::default();
-        assert_eq!(connection.begin("set a 1"), Some(Now));
-        assert_eq!(connection.begin("publish changed a"), None);
-        assert!(connection.end(0).is_empty());
-        assert_eq!(connection.begin("publish changed a"), Some(Now));
-        assert_eq!(connection.begin("publish other a"), Some(Now), "messages do not wait for each other");
-        assert_eq!(connection.begin("publish changed b"), Some(Later), "but for those of their channel");
-        assert_eq!(connection.begin("set a 2"), Some(Now));
+        assert_eq!(connection.submit("set a 1"), Some(Now));
+        assert_eq!(connection.submit("publish changed a"), None);
+        assert!(connection.finish(0).is_empty());
+        assert_eq!(connection.submit("publish changed a"), Some(Now));
+        assert_eq!(connection.submit("publish other a"), Some(Now), "messages do not wait for each other");
+        assert_eq!(connection.submit("publish changed b"), Some(Later), "except on the same channel");
+        assert_eq!(connection.submit("set a 2"), Some(Now));
     }
 
     #[test]
     fn waiting_changes_to_one_key_are_batched() {
         let mut connection = Connection::default();
-        assert_eq!(connection.begin("incr a"), Some(Now));
+        assert_eq!(connection.submit("incr a"), Some(Now));
         for line in ["incr a", "incr a", "append a 1", "incr a", "get a", "incr b"] {
             let now = if line == "incr b" { Now } else { Later };
-            assert_eq!(connection.begin(line), Some(now));
+            assert_eq!(connection.submit(line), Some(now));
         }
-        assert_eq!(connection.end(0), [1, 2], "another change does not join them");
-        assert!(connection.end(2).is_empty(), "the first has the key for both");
-        assert_eq!(connection.end(1), [3]);
-        assert_eq!(connection.end(3), [4]);
-        assert_eq!(connection.end(4), [5]);
+        assert_eq!(connection.finish(0), [1, 2], "a different command is not batched with them");
+        assert!(connection.finish(2).is_empty(), "the first command holds the key for the batch");
+        assert_eq!(connection.finish(1), [3]);
+        assert_eq!(connection.finish(3), [4]);
+        assert_eq!(connection.finish(4), [5]);
     }
 }

@@ -10,22 +10,22 @@ use tokio::io::AsyncWrite;
 /// The outstanding replies in request order, and the encoded output that the client has not read yet.
 #[derive(Default)]
 pub(super) struct Replies {
-    /// The front entry belongs to command number `first`.
-    due: VecDeque<Due>,
-    pub(super) first: u64,
+    /// The front entry belongs to command number `first_number`.
+    queue: VecDeque<ReplySlot>,
+    pub(super) first_number: u64,
     /// Size of the replies that are ready but wait for earlier ones, in bytes.
     held_bytes: usize,
     pub(super) output: Output,
     /// Total bytes written to the connection.
-    pub(super) sent: u64,
+    pub(super) sent_bytes: u64,
     /// Whether writing is deferred until the other ready connections have been served.
     pub(super) is_write_deferred: bool,
 }
 
 /// An outstanding reply.
-struct Due {
+struct ReplySlot {
     protocol: Protocol,
-    silent: bool,
+    is_suppressed: bool,
     /// `None` while the command is in flight.
     reply: Option<Reply>,
 }
@@ -33,12 +33,12 @@ struct Due {
 impl Replies {
     /// Returns the number of the next command.
     pub(super) fn next_number(&self) -> u64 {
-        self.first + self.due.len() as u64
+        self.first_number + self.queue.len() as u64
     }
 
     /// Returns the number of outstanding replies.
     pub(super) fn count(&self) -> usize {
-        self.due.len()
+        self.queue.len()
     }
 
     /// Returns the size of the replies that the client has not read yet, in bytes.
@@ -46,38 +46,38 @@ impl Replies {
         self.output.bytes() + self.held_bytes
     }
 
-    /// Appends the reply of the next command. `None` reserves its position for a reply that [arrives later](Self::put).
-    pub(super) fn push(&mut self, protocol: Protocol, silent: bool, reply: Option<Reply>) {
+    /// Appends the reply of the next command. `None` reserves its position for a reply that [arrives later](Self::fill).
+    pub(super) fn push(&mut self, protocol: Protocol, is_suppressed: bool, reply: Option<Reply>) {
         self.held_bytes += reply.as_ref().map_or(0, Reply::bytes);
-        self.due.push_back(Due { protocol, silent, reply });
+        self.queue.push_back(ReplySlot { protocol, is_suppressed, reply });
     }
 
     /// Stores the reply of a command in its reserved position.
-    pub(super) fn put(&mut self, number: u64, reply: Reply) {
-        let place = usize::try_from(number - self.first).unwrap_or(usize::MAX);
-        if let Some(due) = self.due.get_mut(place) {
+    pub(super) fn fill(&mut self, number: u64, reply: Reply) {
+        let index = usize::try_from(number - self.first_number).unwrap_or(usize::MAX);
+        if let Some(slot) = self.queue.get_mut(index) {
             self.held_bytes += reply.bytes();
-            due.reply = Some(reply);
+            slot.reply = Some(reply);
         }
     }
 
     /// Drops the replies of this command and of all later ones.
     pub(super) fn drop_from(&mut self, number: u64) {
-        let left = usize::try_from(number - self.first).unwrap_or(usize::MAX);
-        let dropped = self.due.drain(left.min(self.due.len())..);
-        self.held_bytes -= dropped.filter_map(|due| due.reply).map(|reply| reply.bytes()).sum::<usize>();
+        let retained = usize::try_from(number - self.first_number).unwrap_or(usize::MAX);
+        let dropped = self.queue.drain(retained.min(self.queue.len())..);
+        self.held_bytes -= dropped.filter_map(|slot| slot.reply).map(|reply| reply.bytes()).sum::<usize>();
     }
 
     /// Moves the ready replies at the front of the queue to the output.
     pub(super) fn encode_ready(&mut self) {
-        while let Some(Due { protocol, silent, reply: Some(reply) }) =
-            self.due.pop_front_if(|due| due.reply.is_some())
+        while let Some(ReplySlot { protocol, is_suppressed, reply: Some(reply) }) =
+            self.queue.pop_front_if(|slot| slot.reply.is_some())
         {
-            self.first += 1;
+            self.first_number += 1;
             self.held_bytes -= reply.bytes();
             // Subscription confirmations are push messages, like the messages that follow, so CLIENT REPLY does not suppress
             // them.
-            if !silent || matches!(reply, Reply::Several(_)) {
+            if !is_suppressed || matches!(reply, Reply::Multiple(_)) {
                 reply.encode(protocol, &mut self.output);
             }
         }
@@ -85,7 +85,7 @@ impl Replies {
 
     /// Whether to defer writing until every other ready connection has been served. A client that is woken by its reply may take
     /// over this CPU immediately. The other clients' requests would then wait while it sends its next one.
-    pub(super) fn defers_write(&mut self, cx: &Context<'_>) -> bool {
+    pub(super) fn should_defer_write(&mut self, cx: &Context<'_>) -> bool {
         self.is_write_deferred = !self.is_write_deferred && self.output.bytes() > 0;
         if self.is_write_deferred {
             cx.waker().wake_by_ref();
@@ -104,7 +104,7 @@ impl Replies {
     ) -> Poll<io::Result<()>> {
         let bytes = self.output.bytes();
         let written = self.output.poll_write(io, cx);
-        self.sent += (bytes - self.output.bytes()) as u64;
+        self.sent_bytes += (bytes - self.output.bytes()) as u64;
         written
     }
 }

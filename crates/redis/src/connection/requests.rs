@@ -4,18 +4,18 @@ use super::Connection;
 use super::execute::plan::plan;
 use super::input::InputState;
 use crate::broker::Subscription;
-use crate::broker::events::hears_commands;
-use crate::catalogue::categories::{audited, may_write};
+use crate::broker::events::matches_command_events;
+use crate::catalogue::categories::{audit_name, may_write};
 use crate::catalogue::table::{Access, Id, Plan, Spec};
 use crate::clients::ClientIo;
 use crate::local_commands::{self, client::lists_all_nodes};
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::{ARGUMENT_BYTES, Request};
 use crate::protocol::reply::Reply;
-use crate::state::command::{Command, Touched, Transaction};
-use crate::state::pending::Pending;
+use crate::state::command::{Command, KeyFootprint, Transaction};
+use crate::state::multi::MultiState;
 use crate::state::session::Session;
-use crate::state::subscriptions::changes;
+use crate::state::subscriptions::changes_subscriptions;
 use crate::store::READ_ONLY;
 use crate::users::user::User;
 use bytes::Bytes;
@@ -31,7 +31,7 @@ fn is_http(command: &[u8]) -> bool {
 
 /// Whether a command subscribes to keyspace events or enables broadcast tracking. Other nodes must know that before the command
 /// is answered. Otherwise the client could miss events.
-fn hears_of_keys(command: &Command) -> bool {
+fn subscribes_to_key_changes(command: &Command) -> bool {
     let subscription = match command.spec.id {
         Id::Subscribe => Subscription::Channel,
         Id::Psubscribe => Subscription::Pattern,
@@ -40,24 +40,24 @@ fn hears_of_keys(command: &Command) -> bool {
         }
         _ => return false,
     };
-    command.arguments[1..].iter().any(|name| hears_commands(subscription, name))
+    command.arguments[1..].iter().any(|name| matches_command_events(subscription, name))
 }
 
 /// Whether a command is `CLIENT CACHING`, which applies to the next command or to the enclosing transaction.
-fn chooses_caching(command: &Command) -> bool {
+fn is_client_caching(command: &Command) -> bool {
     command.spec.id == Id::Client && command.arguments[1].eq_ignore_ascii_case(b"caching")
 }
 
 impl<IO: ClientIo> Connection<'_, IO> {
     /// Returns the next command that needs the store. Earlier requests that do not need it are answered along the way, until the
-    /// command number reaches `end_of_turn`.
-    pub(super) fn next_command(&mut self, end_of_turn: u64) -> Option<Command> {
-        while self.input.reading != InputState::Closed
-            && self.may_take()
-            && self.replies.next_number() < end_of_turn
+    /// command number reaches `yield_at`.
+    pub(super) fn next_command(&mut self, yield_at: u64) -> Option<Command> {
+        while self.input.state != InputState::Closed
+            && self.may_parse_request()
+            && self.replies.next_number() < yield_at
         {
             self.input.parser.authenticated = self.session.user.is_some();
-            let next = self.input.next();
+            let next = self.input.next_request();
             if !self.input.needs_more {
                 self.finish_request();
             }
@@ -65,14 +65,14 @@ impl<IO: ClientIo> Connection<'_, IO> {
                 Ok(None) if self.admit_incomplete_request() => return None,
                 Ok(None) => {}
                 Ok(Some(Request::Command { arguments, bytes })) => {
-                    if let Some(command) = self.check(arguments, bytes) {
+                    if let Some(command) = self.validate(arguments, bytes) {
                         return Some(command);
                     }
                 }
-                Ok(Some(Request::Oversize(oversize))) => self.refuse(Reply::Error(oversize.to_string())),
+                Ok(Some(Request::Oversize(oversize))) => self.reject(Reply::Error(oversize.to_string())),
                 Err(error) => {
-                    self.refuse(Reply::Error(error.to_string()));
-                    self.input.reading = InputState::Closed;
+                    self.reject(Reply::Error(error.to_string()));
+                    self.input.state = InputState::Closed;
                 }
             }
         }
@@ -80,13 +80,13 @@ impl<IO: ClientIo> Connection<'_, IO> {
     }
 
     /// Validates a request. Returns its command, unless it has already been answered.
-    fn check(&mut self, arguments: Vec<Bytes>, bytes: usize) -> Option<Command> {
+    fn validate(&mut self, arguments: Vec<Bytes>, bytes: usize) -> Option<Command> {
         let Some(spec) = Spec::find(&arguments[0]) else {
             if is_http(&arguments[0]) {
                 tracing::debug!(address = %self.client.address(), "received an HTTP request on the Redis port");
-                self.input.reading = InputState::Closed;
+                self.input.state = InputState::Closed;
             } else {
-                self.refuse(CommandError::not_served(&arguments).into());
+                self.reject(CommandError::unknown_command(&arguments).into());
             }
             return None;
         };
@@ -94,17 +94,17 @@ impl<IO: ClientIo> Connection<'_, IO> {
             self.server.metrics.resp(spec).reject();
             match spec.id {
                 Id::Exec => self.abort_transaction(&error),
-                _ => self.refuse(error.into()),
+                _ => self.reject(error.into()),
             }
             return None;
         }
-        if let Some(command) = audited(spec, &arguments) {
+        if let Some(command) = audit_name(spec, &arguments) {
             let user = self.session.user.as_ref().map_or("", |user| &user.name);
-            self.server.metrics.audit.command(user, self.client.ends.remote, &command);
+            self.server.metrics.audit.command(user, self.client.endpoints.remote, &command);
         }
-        if self.server.monitors.is_any() && !self.session.is_monitor {
+        if self.server.monitors.is_active() && !self.session.is_monitor {
             let (now_ms, database) = (self.server.store.now_ms(), self.session.database);
-            self.server.monitors.show(now_ms, database, self.client, spec, &arguments);
+            self.server.monitors.broadcast(now_ms, database, self.client, spec, &arguments);
         }
         self.client.last_command.store(spec.index(), Relaxed);
         let prepared = self.prepare(Command {
@@ -116,27 +116,31 @@ impl<IO: ClientIo> Connection<'_, IO> {
             scope: self.session.scope(),
             user: self.caller(spec),
             transaction: None,
-            touched: Touched::Nothing,
+            footprint: KeyFootprint::Empty,
             outcome: None,
         });
-        if prepared.is_err() || spec.group == "transactions" || spec.id == Id::Client || changes(spec.id) {
-            *self.client.choices.lock() = self.session.choices();
+        if prepared.is_err()
+            || spec.group == "transactions"
+            || spec.id == Id::Client
+            || changes_subscriptions(spec.id)
+        {
+            *self.client.summary.lock() = self.session.summary();
         }
         prepared.map_err(|reply| self.queue_reply(Some(reply))).ok()
     }
 
     /// The connection's user, if the command needs it while it runs: a script, or a listing of keys or channels.
     fn caller(&self, spec: &Spec) -> Option<Arc<User>> {
-        let lists = spec.access == Access::All || matches!(spec.id, Id::Cluster | Id::Pubsub);
-        if lists || spec.group == "scripting" { self.session.user.clone() } else { None }
+        let lists_names = spec.access == Access::All || matches!(spec.id, Id::Cluster | Id::Pubsub);
+        if lists_names || spec.group == "scripting" { self.session.user.clone() } else { None }
     }
 
     /// Checks that the client may send this command in the connection's current state.
     fn check_permitted(&self, spec: &Spec, arguments: &[Bytes]) -> Result<(), CommandError> {
-        if !spec.accepts(arguments.len()) {
+        if !spec.accepts_arity(arguments.len()) {
             return Err(CommandError::Arity(spec.name.to_owned()));
         }
-        if !spec.needs_no_user() {
+        if !spec.allows_unauthenticated() {
             let user = self.session.user.as_ref();
             let user = user.ok_or(CommandError::Fixed("NOAUTH Authentication required."))?;
             user.permits(self.session.transaction.selected().unwrap_or(self.session.database), spec, arguments)?;
@@ -144,15 +148,18 @@ impl<IO: ClientIo> Connection<'_, IO> {
         if may_write(spec, arguments) && self.server.store.policy().read_only {
             return Err(CommandError::Fixed(READ_ONLY));
         }
-        let listens = changes(spec.id);
-        if self.session.is_listening() && !listens && !matches!(spec.id, Id::Ping | Id::Quit | Id::Reset) {
+        let is_subscription_command = changes_subscriptions(spec.id);
+        if self.session.is_in_subscriber_mode()
+            && !is_subscription_command
+            && !matches!(spec.id, Id::Ping | Id::Quit | Id::Reset)
+        {
             return Err(CommandError::Text(format!(
                 "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this \
                  context",
                 spec.name
             )));
         }
-        if (listens || spec.id == Id::Monitor) && self.session.transaction.keeps(spec.id) {
+        if (is_subscription_command || spec.id == Id::Monitor) && self.session.transaction.must_queue(spec.id) {
             return Err(CommandError::Fixed("ERR Command not allowed inside a transaction"));
         }
         Ok(())
@@ -163,7 +170,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
     fn prepare(&mut self, mut command: Command) -> Result<Command, Reply> {
         let bytes_max = self.server.store.limits().connection_request_bytes_max;
         let spec = command.spec;
-        let is_queued = self.session.transaction.keeps(spec.id);
+        let is_queued = self.session.transaction.must_queue(spec.id);
         if is_queued || matches!(spec.id, Id::Watch | Id::Subscribe | Id::Psubscribe | Id::Ssubscribe) {
             self.admit_to_session(&command)?;
         }
@@ -172,8 +179,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
         }
         if spec.id == Id::Client && lists_all_nodes(&command.arguments) {
             command.outcome = Some(Ok(self.answer_locally(&command)));
-        } else if command.plan == Plan::Answer {
-            if !hears_of_keys(&command) {
+        } else if command.plan == Plan::Local {
+            if !subscribes_to_key_changes(&command) {
                 return Err(self.answer(&command));
             }
             // The confirmation is held back until other nodes know of the subscription.
@@ -192,14 +199,14 @@ impl<IO: ClientIo> Connection<'_, IO> {
             }
             _ => {}
         }
-        command.touched = match &command.transaction {
+        command.footprint = match &command.transaction {
             Some(transaction) if spec.id == Id::Exec => {
                 let watched = transaction.watched.lock();
-                self.order.touched_by_all(transaction.unanswered(), watched.keys().map(|(_, key)| key))
+                self.scheduler.transaction_footprint(transaction.unanswered(), watched.keys().map(|(_, key)| key))
             }
             // A blocking command runs exclusively, because the commands after it may never start.
-            _ if command.plan == Plan::Wait => Touched::All,
-            _ => self.order.touched(spec, &command.arguments),
+            _ if command.plan == Plan::Blocking => KeyFootprint::All,
+            _ => self.scheduler.footprint(spec, &command.arguments),
         };
         Ok(command)
     }
@@ -214,9 +221,9 @@ impl<IO: ClientIo> Connection<'_, IO> {
         }
         let Session { database, consistency, .. } = self.session;
         for command in &mut transaction.commands {
-            if command.plan == Plan::Answer {
+            if command.plan == Plan::Local {
                 // These settings must already apply to the following commands of the transaction.
-                if matches!(command.spec.id, Id::Select | Id::Annulus) || chooses_caching(command) {
+                if matches!(command.spec.id, Id::Select | Id::Annulus) || is_client_caching(command) {
                     self.answer_locally(command);
                 }
                 command.outcome = Some(Ok(Reply::Null));
@@ -233,13 +240,13 @@ impl<IO: ClientIo> Connection<'_, IO> {
     pub(super) fn finish_transaction(&mut self, exec: &Command, reply: &mut Reply) {
         let (Some(transaction), Reply::Array(replies)) = (&exec.transaction, reply) else { return };
         for (command, reply) in transaction.commands.iter().zip(replies) {
-            if command.plan == Plan::Answer {
+            if command.plan == Plan::Local {
                 *reply = self.answer_locally(command);
             }
         }
         // CLIENT CACHING applied only to this transaction.
-        self.session.tracking.next = None;
-        *self.client.choices.lock() = self.session.choices();
+        self.session.tracking.caching_choice = None;
+        *self.client.summary.lock() = self.session.summary();
     }
 
     fn answer_locally(&mut self, command: &Command) -> Reply {
@@ -250,29 +257,29 @@ impl<IO: ClientIo> Connection<'_, IO> {
 
     /// Answers a command that does not need the store.
     fn answer(&mut self, command: &Command) -> Reply {
-        let (since, spec) = (Instant::now(), command.spec);
+        let (started, spec) = (Instant::now(), command.spec);
         let reply = self.answer_locally(command);
-        self.account(command, since, &reply);
-        if changes(spec.id) || spec.id == Id::Monitor {
+        self.record_metrics(command, started, &reply);
+        if changes_subscriptions(spec.id) || spec.id == Id::Monitor {
             self.session.subscriptions.confirmed_from = command.number + 1;
         }
         if spec.id == Id::Quit {
-            self.input.reading = InputState::Closed;
+            self.input.state = InputState::Closed;
         }
         reply
     }
 
     /// An EXEC that is refused ends the transaction, as in Redis.
     fn abort_transaction(&mut self, error: &CommandError) {
-        self.session.transaction = Pending::default();
-        *self.client.choices.lock() = self.session.choices();
-        let why = error.to_string();
-        let why = why.strip_prefix("ERR ").unwrap_or(&why);
-        self.refuse(Reply::Error(format!("EXECABORT Transaction discarded because of: {why}")));
+        self.session.transaction = MultiState::default();
+        *self.client.summary.lock() = self.session.summary();
+        let reason = error.to_string();
+        let reason = reason.strip_prefix("ERR ").unwrap_or(&reason);
+        self.reject(Reply::Error(format!("EXECABORT Transaction discarded because of: {reason}")));
     }
 
-    pub(super) fn refuse(&mut self, reply: Reply) {
-        self.session.transaction.refuse();
+    pub(super) fn reject(&mut self, reply: Reply) {
+        self.session.transaction.mark_aborted();
         self.server.metrics.refused.fetch_add(1, Relaxed);
         self.queue_reply(Some(reply));
     }

@@ -16,44 +16,44 @@ const GETS_MAX: usize = 16;
 
 /// Commands that start together: a single command, several GETs, or several changes of the same kind to one key.
 pub(super) struct Batch {
-    pub(super) since: Instant,
+    pub(super) started: Instant,
     pub(super) commands: Vec<Command>,
 }
 
 /// The batches that are executing for one connection.
-pub(super) struct Running<'a> {
+pub(super) struct RunningBatches<'a> {
     server: &'a Server,
     client: &'a Client,
     /// Batches that are about to start, GETs first.
-    begun: VecDeque<Batch>,
+    scheduled: VecDeque<Batch>,
     /// Most clients wait for each reply before sending the next request, so a single batch is polled directly with the
     /// connection's waker. Further batches of a pipeline go into `others`, which wakes each one separately.
-    alone: Option<BoxFuture<'a, Batch>>,
+    single: Option<BoxFuture<'a, Batch>>,
     others: FuturesUnordered<BoxFuture<'a, Batch>>,
 }
 
-impl<'a> Running<'a> {
+impl<'a> RunningBatches<'a> {
     pub(super) fn new(server: &'a Server, client: &'a Client) -> Self {
-        Self { server, client, begun: VecDeque::new(), alone: None, others: FuturesUnordered::new() }
+        Self { server, client, scheduled: VecDeque::new(), single: None, others: FuturesUnordered::new() }
     }
 
     /// Schedules commands as one batch. GETs are merged with other GETs that are about to start.
-    pub(super) fn begin(&mut self, mut commands: Vec<Command>, since: Instant) {
+    pub(super) fn start(&mut self, mut commands: Vec<Command>, started: Instant) {
         let is_get = commands[0].spec.id == Id::Get;
-        match self.begun.front_mut().filter(|gets| is_get && gets.commands[0].spec.id == Id::Get) {
+        match self.scheduled.front_mut().filter(|gets| is_get && gets.commands[0].spec.id == Id::Get) {
             Some(gets) if gets.commands[0].scope == commands[0].scope && gets.commands.len() < GETS_MAX => {
                 gets.commands.append(&mut commands);
             }
-            _ if is_get => self.begun.push_front(Batch { since, commands }),
-            _ => self.begun.push_back(Batch { since, commands }),
+            _ if is_get => self.scheduled.push_front(Batch { started, commands }),
+            _ => self.scheduled.push_back(Batch { started, commands }),
         }
     }
 
     /// Returns the next finished batch, or `None` if all remaining ones are waiting for the store.
     pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Option<Batch> {
         loop {
-            if let Some(Poll::Ready(batch)) = self.alone.as_mut().map(|alone| alone.as_mut().poll(cx)) {
-                self.alone = None;
+            if let Some(Poll::Ready(batch)) = self.single.as_mut().map(|single| single.as_mut().poll(cx)) {
+                self.single = None;
                 return Some(batch);
             }
             if !self.others.is_empty()
@@ -61,10 +61,10 @@ impl<'a> Running<'a> {
             {
                 return Some(batch);
             }
-            if self.begun.is_empty() {
+            if self.scheduled.is_empty() {
                 return None;
             }
-            while let Some(batch) = self.begun.pop_front() {
+            while let Some(batch) = self.scheduled.pop_front() {
                 self.run(batch);
             }
         }
@@ -76,8 +76,8 @@ impl<'a> Running<'a> {
             execute::run(server, client, &mut batch.commands).await;
             batch
         });
-        match self.alone.is_none() && self.others.is_empty() {
-            true => self.alone = Some(run),
+        match self.single.is_none() && self.others.is_empty() {
+            true => self.single = Some(run),
             false => self.others.push(run),
         }
     }

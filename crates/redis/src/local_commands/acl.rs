@@ -5,7 +5,7 @@ use crate::catalogue::categories::CATEGORIES;
 use crate::catalogue::help;
 use crate::catalogue::table::Spec;
 use crate::database::Database;
-use crate::protocol::error::{CommandError, shown};
+use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
 use crate::state::server::Server;
@@ -22,22 +22,22 @@ pub(crate) fn answer(server: &Server, session: &Session, arguments: &[Bytes]) ->
     Ok(match (subcommand.as_slice(), &arguments[2..]) {
         (b"whoami", []) => Reply::Text(session.user.as_ref().map_or_else(String::new, |user| user.name.clone())),
         (b"users", []) => Reply::Array(users().keys().cloned().map(Reply::Text).collect()),
-        (b"list", []) => Reply::Array(users().values().map(|user| Reply::Text(user.line())).collect()),
+        (b"list", []) => Reply::Array(users().values().map(|user| Reply::Text(user.to_acl_line())).collect()),
         (b"getuser", [name]) => {
             let users = users();
             std::str::from_utf8(name)
                 .ok()
                 .and_then(|name| users.get(name))
-                .map_or(Reply::Null, |user| user.described())
+                .map_or(Reply::Null, |user| user.describe())
         }
         (b"dryrun", [name, command @ ..]) if !command.is_empty() => {
             dry_run(server, session.database, name, command)?
         }
-        (b"genpass", []) => password(256),
+        (b"genpass", []) => generate_password(256),
         (b"genpass", [bits]) => {
             let bits = Some(integer(bits).ok_or(CommandError::NotInteger)?)
                 .filter(|bits| (1..=PASSWORD_BITS_MAX).contains(bits));
-            password(bits.and_then(|bits| usize::try_from(bits).ok()).ok_or(CommandError::Fixed(
+            generate_password(bits.and_then(|bits| usize::try_from(bits).ok()).ok_or(CommandError::Fixed(
                 "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number up to 4096",
             ))?)
         }
@@ -45,13 +45,13 @@ pub(crate) fn answer(server: &Server, session: &Session, arguments: &[Bytes]) ->
         (b"cat", [category]) => {
             let lower = category.to_ascii_lowercase();
             if !CATEGORIES.iter().any(|known| known.as_bytes() == lower) {
-                return Err(CommandError::Text(format!("ERR Unknown category '{}'", shown(Some(category)))));
+                return Err(CommandError::Text(format!("ERR Unknown category '{}'", excerpt(Some(category)))));
             }
-            command::of_category(&lower)
+            command::names_in_category(&lower)
         }
         (b"setuser" | b"deluser" | b"load" | b"save" | b"log", _) => {
             return Err(CommandError::Unsupported {
-                what: format!("acl {}", shown(arguments.get(1)).to_ascii_lowercase()),
+                command: format!("acl {}", excerpt(arguments.get(1)).to_ascii_lowercase()),
                 reason: "is not available: users are defined by the ACL file in the cluster's Secret",
             });
         }
@@ -63,23 +63,23 @@ pub(crate) fn answer(server: &Server, session: &Session, arguments: &[Bytes]) ->
 fn dry_run(server: &Server, database: Database, name: &Bytes, command: &[Bytes]) -> Result<Reply, CommandError> {
     let users = server.acl.users();
     let user = std::str::from_utf8(name).ok().and_then(|name| users.get(name));
-    let unknown = || CommandError::Text(format!("ERR User '{}' not found", shown(Some(name))));
+    let unknown = || CommandError::Text(format!("ERR User '{}' not found", excerpt(Some(name))));
     let user = user.ok_or_else(unknown)?;
     let Some(spec) = Spec::find(&command[0]) else {
-        return Err(CommandError::Text(format!("ERR Command '{}' not found", shown(Some(&command[0])))));
+        return Err(CommandError::Text(format!("ERR Command '{}' not found", excerpt(Some(&command[0])))));
     };
-    if !spec.accepts(command.len()) {
+    if !spec.accepts_arity(command.len()) {
         return Err(CommandError::Arity(spec.name.to_owned()));
     }
     Ok(match user.permits(database, spec, command) {
-        _ if spec.needs_no_user() => Reply::OK,
+        _ if spec.allows_unauthenticated() => Reply::OK,
         Ok(()) => Reply::OK,
         Err(error) => Reply::Text(error.to_string().trim_start_matches("NOPERM ").to_owned()),
     })
 }
 
 /// Returns enough random hexadecimal digits for `bits` bits.
-fn password(bits: usize) -> Reply {
+fn generate_password(bits: usize) -> Reply {
     Reply::Text(
         (0..bits.div_ceil(4)).map(|_| char::from(b"0123456789abcdef"[rand::random_range(0..16)])).collect(),
     )

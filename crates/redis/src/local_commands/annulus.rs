@@ -1,6 +1,6 @@
 //! `ANNULUS`: a connection's consistency settings, and the placement of keys.
 
-use crate::protocol::error::{CommandError, shown};
+use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
 use crate::state::server::Server;
@@ -19,7 +19,7 @@ pub(crate) fn answer(server: &Server, session: &mut Session, arguments: &[Bytes]
         (b"where", [key]) => locate(server, key),
         (b"help", []) => Ok(help()),
         (b"ring" | b"where" | b"help" | b"get", _) => Err(CommandError::subcommand_arity("annulus", &subcommand)),
-        _ => Err(CommandError::UnknownSubcommand { subcommand: shown(arguments.get(1)), command: "ANNULUS" }),
+        _ => Err(CommandError::UnknownSubcommand { subcommand: excerpt(arguments.get(1)), command: "ANNULUS" }),
     }
 }
 

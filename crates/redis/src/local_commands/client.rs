@@ -4,13 +4,13 @@ use super::client_filter::ClientFilter;
 use super::tracking::{choose_caching, redirect, track, tracking_info};
 use crate::broker::ClientLister;
 use crate::catalogue::table::COMMANDS;
-use crate::protocol::error::{CommandError, shown};
+use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
 use crate::state::clients::{Client, Unblock};
 use crate::state::command::Command;
 use crate::state::server::Server;
-use crate::state::session::{Session, Silence};
+use crate::state::session::{ReplyMode, Session};
 use bytes::Bytes;
 use std::sync::Weak;
 use std::sync::atomic::Ordering::Relaxed;
@@ -26,7 +26,7 @@ pub(crate) fn answer(
     let now_ms = server.store.now_ms();
     match (subcommand.as_slice(), &arguments[2..]) {
         (b"id", []) => Ok(Reply::number(client.id)),
-        (b"info", []) => Ok(Reply::verbatim(client.line(now_ms, "client|info") + "\n")),
+        (b"info", []) => Ok(Reply::verbatim(client.info_line(now_ms, "client|info") + "\n")),
         (b"list", filter) => list(server, client.id, filter, now_ms),
         (b"getname", []) => {
             let name = client.names.lock().name.clone();
@@ -41,24 +41,26 @@ pub(crate) fn answer(
             b"on" | b"off" => Ok(Reply::OK),
             _ => Err(CommandError::Syntax),
         },
-        (b"reply", [mode]) => reply_mode(session, mode),
-        (b"kill", [address]) => match end(server, client.id, &ClientFilter::of_address(address), now_ms) {
-            0 => Err(CommandError::Fixed("ERR No such client")),
-            _ => Ok(Reply::OK),
-        },
+        (b"reply", [mode]) => set_reply_mode(session, mode),
+        (b"kill", [address]) => {
+            match kill_matching(server, client.id, &ClientFilter::for_address(address), now_ms) {
+                0 => Err(CommandError::Fixed("ERR No such client")),
+                _ => Ok(Reply::OK),
+            }
+        }
         (b"kill", filter @ [_, _, ..]) => {
             let filter = ClientFilter::parse(filter, "ERR client-id should be greater than 0")?;
             if let Some(user) = filter.user().filter(|user| !server.acl.has_user(user)) {
-                return Err(CommandError::Text(format!("ERR No such user '{}'", shown(Some(user)))));
+                return Err(CommandError::Text(format!("ERR No such user '{}'", excerpt(Some(user)))));
             }
-            Ok(Reply::count(end(server, client.id, &filter, now_ms)))
+            Ok(Reply::count(kill_matching(server, client.id, &filter, now_ms)))
         }
         (b"getredir", []) => Ok(redirect(&session.tracking)),
         (b"trackinginfo", []) => Ok(tracking_info(&session.tracking)),
         (b"tracking", [switch, options @ ..]) => track(server, session, switch, options),
         (b"caching", [choice]) => choose_caching(session, choice),
         (b"unblock", [id]) => unblock(server, id, Unblock::Timeout),
-        (b"unblock", [id, how]) => match how.to_ascii_lowercase().as_slice() {
+        (b"unblock", [id, reason]) => match reason.to_ascii_lowercase().as_slice() {
             b"timeout" => unblock(server, id, Unblock::Timeout),
             b"error" => unblock(server, id, Unblock::Error),
             _ => Err(CommandError::Fixed("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")),
@@ -67,7 +69,7 @@ pub(crate) fn answer(
         (b"unpause", []) => Ok(Reply::OK),
         (b"help", []) => Ok(help()),
         (b"pause", [_, ..]) => Err(CommandError::Unsupported {
-            what: String::from("client pause"),
+            command: String::from("client pause"),
             reason: "is not available: one client may not block others",
         }),
         (
@@ -76,17 +78,18 @@ pub(crate) fn answer(
             | b"unblock",
             _,
         ) => Err(CommandError::subcommand_arity("client", &subcommand)),
-        _ => Err(CommandError::UnknownSubcommand { subcommand: shown(arguments.get(1)), command: "CLIENT" }),
+        _ => Err(CommandError::UnknownSubcommand { subcommand: excerpt(arguments.get(1)), command: "CLIENT" }),
     }
 }
 
 /// Maximum size of the list that a node sends to another one: enough for 10,000 connections with typical names.
 const LISTED_BYTES_MAX: usize = 4 << 20;
-/// The ID of another node's connection is shown with a multiple of this added. The sum is exact in JavaScript.
-const IDS_OF_NODE: u64 = 100_000_000_000;
+/// Connections of other nodes are listed with their ID offset by a multiple of this. The result is small enough for a
+/// JavaScript number.
+const NODE_ID_STRIDE: u64 = 100_000_000_000;
 
 /// Maximum length of a client or library name, in bytes.
-const PRINTABLE_BYTES_MAX: usize = 1024;
+const NAME_BYTES_MAX: usize = 1024;
 
 /// Validates a client name, which must be printable in `CLIENT LIST`.
 pub(crate) fn checked_name(name: &Bytes) -> Result<String, CommandError> {
@@ -95,16 +98,17 @@ pub(crate) fn checked_name(name: &Bytes) -> Result<String, CommandError> {
 }
 
 fn printable(text: &Bytes) -> Option<String> {
-    let printable = text.len() <= PRINTABLE_BYTES_MAX && text.iter().all(u8::is_ascii_graphic);
+    let printable = text.len() <= NAME_BYTES_MAX && text.iter().all(u8::is_ascii_graphic);
     printable.then(|| String::from_utf8_lossy(text).into_owned())
 }
 
-fn list(server: &Server, own: u64, filter: &[Bytes], now_ms: u64) -> Result<Reply, CommandError> {
+fn list(server: &Server, caller_id: u64, filter: &[Bytes], now_ms: u64) -> Result<Reply, CommandError> {
     let filter = ClientFilter::parse(filter, "ERR Invalid client ID")?;
     let mut clients = server.clients.all();
-    clients.retain(|client| filter.includes(client, own, false, now_ms));
-    let line =
-        |client: &Client| if client.id == own { client.line(now_ms, "client|list") } else { line(client, now_ms) };
+    clients.retain(|client| filter.matches(client, caller_id, false, now_ms));
+    let line = |client: &Client| {
+        if client.id == caller_id { client.info_line(now_ms, "client|list") } else { list_line(client, now_ms) }
+    };
     Ok(Reply::verbatim(clients.iter().map(|client| line(client) + "\n").collect()))
 }
 
@@ -116,7 +120,7 @@ pub(crate) fn lists_all_nodes(arguments: &[Bytes]) -> bool {
 }
 
 /// Appends the connections of other nodes to a reply of CLIENT LIST, up to the reply size limit.
-pub(crate) async fn add_other_nodes(server: &Server, command: &mut Command) {
+pub(crate) async fn append_remote_clients(server: &Server, command: &mut Command) {
     let Some(Ok(Reply::Verbatim(_, text))) = &mut command.outcome else { return };
     let mut all = text.to_vec();
     for lines in server.store.clients_of_other_nodes(&command.arguments[2..], command.scope.client).await {
@@ -129,29 +133,29 @@ pub(crate) async fn add_other_nodes(server: &Server, command: &mut Command) {
 
 /// Lists the connections of a server for other nodes.
 #[derive(Debug)]
-pub(crate) struct Lister(pub(crate) Weak<Server>);
+pub(crate) struct ServerClientLister(pub(crate) Weak<Server>);
 
-impl ClientLister for Lister {
+impl ClientLister for ServerClientLister {
     fn list(&self, filter: &[Bytes], member: u16) -> String {
         let (Some(server), Ok(filter)) = (self.0.upgrade(), ClientFilter::parse(filter, "")) else {
             return String::new();
         };
         let (now_ms, mut lines) = (server.store.now_ms(), String::new());
-        for client in server.clients.all().iter().filter(|client| filter.includes(client, 0, false, now_ms)) {
+        for client in server.clients.all().iter().filter(|client| filter.matches(client, 0, false, now_ms)) {
             if lines.len() >= LISTED_BYTES_MAX {
                 break;
             }
             // With an unchanged ID, CLIENT KILL on the other node would close an unrelated connection there.
-            let (id, line) = (client.id + (u64::from(member) + 1) * IDS_OF_NODE, line(client, now_ms));
+            let (id, line) = (client.id + (u64::from(member) + 1) * NODE_ID_STRIDE, list_line(client, now_ms));
             lines.push_str(&format!("id={id} {}\n", line.split_once(' ').unwrap_or_default().1));
         }
         lines
     }
 }
 
-fn line(client: &Client, now_ms: u64) -> String {
+fn list_line(client: &Client, now_ms: u64) -> String {
     let command = COMMANDS.get(client.last_command.load(Relaxed)).map_or("NULL", |spec| spec.name);
-    client.line(now_ms, command)
+    client.info_line(now_ms, command)
 }
 
 fn set_info(client: &Client, attribute: &Bytes, value: &Bytes) -> Result<Reply, CommandError> {
@@ -167,28 +171,28 @@ fn set_info(client: &Client, attribute: &Bytes, value: &Bytes) -> Result<Reply, 
     Ok(Reply::OK)
 }
 
-fn reply_mode(session: &mut Session, mode: &Bytes) -> Result<Reply, CommandError> {
-    session.silence = match (mode.to_ascii_lowercase().as_slice(), session.silence) {
-        (b"on", _) => Silence::None,
-        (b"off", _) => Silence::All,
-        (b"skip", Silence::All) => Silence::All,
-        (b"skip", _) => Silence::ThisAndNext,
+fn set_reply_mode(session: &mut Session, mode: &Bytes) -> Result<Reply, CommandError> {
+    session.reply_mode = match (mode.to_ascii_lowercase().as_slice(), session.reply_mode) {
+        (b"on", _) => ReplyMode::On,
+        (b"off", _) => ReplyMode::Off,
+        (b"skip", ReplyMode::Off) => ReplyMode::Off,
+        (b"skip", _) => ReplyMode::SkipThisAndNext,
         _ => return Err(CommandError::Syntax),
     };
     Ok(Reply::OK)
 }
 
 /// `CLIENT UNBLOCK`: unblocks a connection, if it is blocked.
-fn unblock(server: &Server, id: &Bytes, how: Unblock) -> Result<Reply, CommandError> {
+fn unblock(server: &Server, id: &Bytes, reason: Unblock) -> Result<Reply, CommandError> {
     let id = integer(id).ok_or(CommandError::NotInteger)?;
-    let unblocked = u64::try_from(id).is_ok_and(|id| server.clients.unblock(id, how));
+    let unblocked = u64::try_from(id).is_ok_and(|id| server.clients.unblock(id, reason));
     Ok(Reply::Integer(i64::from(unblocked)))
 }
 
 /// Kills the connections that match the filter, and returns their number.
-fn end(server: &Server, own: u64, filter: &ClientFilter, now_ms: u64) -> usize {
+fn kill_matching(server: &Server, caller_id: u64, filter: &ClientFilter, now_ms: u64) -> usize {
     let mut clients = server.clients.all();
-    clients.retain(|client| filter.includes(client, own, true, now_ms));
+    clients.retain(|client| filter.matches(client, caller_id, true, now_ms));
     clients.iter().for_each(|client| client.kill());
     clients.len()
 }

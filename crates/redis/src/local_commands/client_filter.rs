@@ -1,6 +1,6 @@
 //! The connection filter of `CLIENT LIST` and `CLIENT KILL`.
 
-use crate::protocol::error::{CommandError, shown};
+use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::parse::integer;
 use crate::state::clients::Client;
 use bytes::Bytes;
@@ -9,8 +9,8 @@ use bytes::Bytes;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct ClientFilter {
     ids: Option<Vec<u64>>,
-    addresses: Option<Bytes>,
-    local_addresses: Option<Bytes>,
+    address: Option<Bytes>,
+    local_address: Option<Bytes>,
     user: Option<Bytes>,
     kind: Option<&'static str>,
     age_seconds_min: Option<u64>,
@@ -21,8 +21,8 @@ impl ClientFilter {
     /// Parses `[ID id …] [TYPE type] [USER name] [ADDR address] [LADDR address] [MAXAGE seconds] [SKIPME YES|NO]`.
     ///
     /// # Errors
-    /// Fails with Redis's error text if an option is invalid. `no_id` is the text for an invalid ID.
-    pub(crate) fn parse(mut options: &[Bytes], no_id: &'static str) -> Result<Self, CommandError> {
+    /// Fails with Redis's error text if an option is invalid. `invalid_id_error` is the text for an invalid ID.
+    pub(crate) fn parse(mut options: &[Bytes], invalid_id_error: &'static str) -> Result<Self, CommandError> {
         let mut filter = Self::default();
         while let [option, value, rest @ ..] = options {
             options = rest;
@@ -33,14 +33,14 @@ impl ClientFilter {
                     options = rest;
                     for id in std::iter::once(value).chain(ids) {
                         let id = integer(id).and_then(|id| u64::try_from(id).ok()).filter(|&id| id > 0);
-                        filter.ids.get_or_insert_default().push(id.ok_or(CommandError::Fixed(no_id))?);
+                        filter.ids.get_or_insert_default().push(id.ok_or(CommandError::Fixed(invalid_id_error))?);
                     }
                 }
-                b"type" => filter.kind = Some(kind(value)?),
+                b"type" => filter.kind = Some(parse_client_type(value)?),
                 b"user" => filter.user = Some(value.clone()),
-                b"addr" => filter.addresses = Some(value.clone()),
-                b"laddr" => filter.local_addresses = Some(value.clone()),
-                b"maxage" => filter.age_seconds_min = Some(age(value)?),
+                b"addr" => filter.address = Some(value.clone()),
+                b"laddr" => filter.local_address = Some(value.clone()),
+                b"maxage" => filter.age_seconds_min = Some(parse_age(value)?),
                 b"skipme" => match value.to_ascii_lowercase().as_slice() {
                     b"yes" => filter.skip_me = Some(true),
                     b"no" => filter.skip_me = Some(false),
@@ -53,8 +53,8 @@ impl ClientFilter {
     }
 
     /// Returns a filter for the connection from this address, for the syntax of Redis before 2.8.
-    pub(crate) fn of_address(address: &Bytes) -> Self {
-        Self { addresses: Some(address.clone()), skip_me: Some(false), ..Self::default() }
+    pub(crate) fn for_address(address: &Bytes) -> Self {
+        Self { address: Some(address.clone()), skip_me: Some(false), ..Self::default() }
     }
 
     /// Whether it selects connections by their IDs.
@@ -67,31 +67,32 @@ impl ClientFilter {
         self.user.as_ref()
     }
 
-    /// Whether a connection matches. `own` is the ID of the calling connection, and `skips_own` is the default for `SKIPME`.
-    pub(crate) fn includes(&self, client: &Client, own: u64, skips_own: bool, now_ms: u64) -> bool {
-        let is =
+    /// Whether a connection matches. `caller_id` is the ID of the calling connection, and `skip_me_default` is the default for
+    /// `SKIPME`.
+    pub(crate) fn matches(&self, client: &Client, caller_id: u64, skip_me_default: bool, now_ms: u64) -> bool {
+        let field_matches =
             |wanted: &Option<Bytes>, text: &str| wanted.as_ref().is_none_or(|wanted| wanted == text.as_bytes());
-        let skipped = client.id == own && self.skip_me.unwrap_or(skips_own);
+        let skipped = client.id == caller_id && self.skip_me.unwrap_or(skip_me_default);
         let age_seconds = now_ms.saturating_sub(client.since_ms) / 1000;
         !skipped
             && self
                 .kind
-                .is_none_or(|kind| kind == if client.choices.lock().listens() { "pubsub" } else { "normal" })
+                .is_none_or(|kind| kind == if client.summary.lock().is_subscribed() { "pubsub" } else { "normal" })
             && self.ids.as_ref().is_none_or(|ids| ids.contains(&client.id))
-            && self.age_seconds_min.is_none_or(|least| age_seconds >= least)
-            && is(&self.user, client.user().as_ref().map_or("", |user| &user.name))
-            && is(&self.addresses, &client.address())
-            && is(&self.local_addresses, &client.local_address())
+            && self.age_seconds_min.is_none_or(|minimum| age_seconds >= minimum)
+            && field_matches(&self.user, client.user().as_ref().map_or("", |user| &user.name))
+            && field_matches(&self.address, &client.address())
+            && field_matches(&self.local_address, &client.local_address())
     }
 }
 
-fn kind(name: &Bytes) -> Result<&'static str, CommandError> {
+fn parse_client_type(name: &Bytes) -> Result<&'static str, CommandError> {
     let kinds = ["normal", "pubsub", "master", "primary", "replica", "slave"];
     let known = kinds.into_iter().find(|kind| name.eq_ignore_ascii_case(kind.as_bytes()));
-    known.ok_or_else(|| CommandError::Text(format!("ERR Unknown client type '{}'", shown(Some(name)))))
+    known.ok_or_else(|| CommandError::Text(format!("ERR Unknown client type '{}'", excerpt(Some(name)))))
 }
 
-fn age(seconds: &Bytes) -> Result<u64, CommandError> {
+fn parse_age(seconds: &Bytes) -> Result<u64, CommandError> {
     let seconds = integer(seconds).ok_or(CommandError::Fixed("ERR maxage is not an integer or out of range"))?;
     let seconds = u64::try_from(seconds).ok().filter(|&seconds| seconds > 0);
     seconds.ok_or(CommandError::Fixed("ERR maxage should be greater than 0"))
@@ -100,7 +101,7 @@ fn age(seconds: &Bytes) -> Result<u64, CommandError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clients::Ends;
+    use crate::clients::Endpoints;
     use crate::clients::connection_limiter::ConnectionLimiter;
     use crate::config::RedisSettings;
     use crate::state::clients::Clients;
@@ -115,10 +116,11 @@ mod tests {
     #[test]
     fn filter_selects_matching_connections() {
         let clients = Arc::new(Clients::default());
-        let ends = Ends { remote: Some(([10, 0, 0, 7], 4000).into()), local: Some(([10, 0, 0, 1], 6379).into()) };
+        let endpoints =
+            Endpoints { remote: Some(([10, 0, 0, 7], 4000).into()), local: Some(([10, 0, 0, 1], 6379).into()) };
         let limiter = ConnectionLimiter::new(2);
-        let enter = |ends| clients.enter(ends, limiter.take().unwrap().0, 1000);
-        let (entry, _other) = (enter(ends), enter(Ends::default()));
+        let register = |endpoints| clients.register(endpoints, limiter.try_acquire().unwrap().0, 1000);
+        let (entry, _other) = (register(endpoints), register(Endpoints::default()));
         let client = &entry.client;
         let users = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(users.path(), "user app on nopass").unwrap();
@@ -140,9 +142,9 @@ mod tests {
             ("SKIPME yes", false),
             ("SKIPME no", true),
         ] {
-            assert_eq!(parse(line).unwrap().includes(client, 1, false, 5000), included, "{line}");
+            assert_eq!(parse(line).unwrap().matches(client, 1, false, 5000), included, "{line}");
         }
-        assert!(!parse("").unwrap().includes(client, 1, true, 5000), "unless told otherwise nobody ends itself");
+        assert!(!parse("").unwrap().matches(client, 1, true, 5000), "by default a client does not kill itself");
     }
 
     #[test]

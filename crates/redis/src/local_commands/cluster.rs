@@ -6,11 +6,11 @@
 
 use crate::catalogue::help;
 use crate::config::ClientTls;
-use crate::protocol::error::{CommandError, shown};
+use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::reply::Reply;
 use crate::state::clients::Client;
 use crate::state::server::Server;
-use crate::state::slots::{host_and_port, node_id, ranges};
+use crate::state::slots::{host_and_port, node_id, slot_ranges};
 use crate::store::RequestError;
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
@@ -24,9 +24,9 @@ use uuid::Uuid;
 pub(crate) fn answer(server: &Server, client: &Client, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let subcommand = arguments[1].to_ascii_lowercase();
     if matches!(subcommand.as_slice(), b"slots" | b"shards" | b"nodes")
-        && let Some(remote) = client.ends.remote
+        && let Some(remote) = client.endpoints.remote
     {
-        server.broker.note_cluster_client(remote.ip());
+        server.broker.record_cluster_client(remote.ip());
     }
     let ring = || server.store.ring().ok_or(RequestError::NoRing);
     match (subcommand.as_slice(), &arguments[2..]) {
@@ -39,7 +39,7 @@ pub(crate) fn answer(server: &Server, client: &Client, arguments: &[Bytes]) -> R
             let overview = server.store.overview();
             Ok(Reply::verbatim(nodes(&*ring()?, &overview.unreachable, overview.incarnation)))
         }
-        (b"info", []) => Ok(Reply::verbatim(state(server))),
+        (b"info", []) => Ok(Reply::verbatim(cluster_info(server))),
         (b"myid", []) => Ok(Reply::Text(node_id(server.store.overview().incarnation))),
         (b"keyslot", [key]) => Ok(Reply::Integer(i64::from(slot(key)))),
         // There is one shard for each member that owns partitions.
@@ -47,11 +47,11 @@ pub(crate) fn answer(server: &Server, client: &Client, arguments: &[Bytes]) -> R
         // NODES lists all members as masters.
         (b"replicas" | b"slaves", [id]) => {
             let known = ring()?.ring().members.iter().any(|member| node_id(member.incarnation).as_bytes() == id);
-            let unknown = || CommandError::Text(format!("ERR Unknown node {}", shown(Some(id))));
+            let unknown = || CommandError::Text(format!("ERR Unknown node {}", excerpt(Some(id))));
             if known { Ok(Reply::Array(Vec::new())) } else { Err(unknown()) }
         }
         (b"links" | b"slot-stats" | b"count-failure-reports", _) => Err(CommandError::Unsupported {
-            what: format!("cluster {}", shown(arguments.get(1)).to_ascii_lowercase()),
+            command: format!("cluster {}", excerpt(arguments.get(1)).to_ascii_lowercase()),
             reason: "is not available: see /metrics and /ui for the ring and which nodes are reachable",
         }),
         (
@@ -60,7 +60,7 @@ pub(crate) fn answer(server: &Server, client: &Client, arguments: &[Bytes]) -> R
             | b"setslot",
             _,
         ) => Err(CommandError::Unsupported {
-            what: format!("cluster {}", shown(arguments.get(1)).to_ascii_lowercase()),
+            command: format!("cluster {}", excerpt(arguments.get(1)).to_ascii_lowercase()),
             reason: "is not available: the operator manages the ring, based on the KeyValueCluster resource",
         }),
         _ => help::or_unknown("CLUSTER", arguments),
@@ -71,7 +71,7 @@ pub(crate) fn answer(server: &Server, client: &Client, arguments: &[Bytes]) -> R
 /// a preference list with the master is reported as its replica.
 fn shards(view: &RingView, unreachable: &[String], tls: ClientTls) -> Reply {
     let mut shards: BTreeMap<MemberIndex, (Vec<Reply>, Vec<MemberIndex>)> = BTreeMap::new();
-    for range in ranges(view, unreachable) {
+    for range in slot_ranges(view, unreachable) {
         let Some((&master, replicas)) = range.members.split_first() else { continue };
         let (slots, known) = shards.entry(master).or_default();
         slots.extend([Reply::Integer(i64::from(range.first)), Reply::Integer(i64::from(range.last))]);
@@ -115,7 +115,7 @@ fn shard_node(member: &Member, role: &'static str, unreachable: &[String], tls: 
 /// Returns one line for each member. All are reported as masters, because each owns partitions and none is only a replica.
 fn nodes(view: &RingView, unreachable: &[String], myself: Uuid) -> String {
     let mut slots: BTreeMap<MemberIndex, String> = BTreeMap::new();
-    for range in ranges(view, unreachable) {
+    for range in slot_ranges(view, unreachable) {
         let Some(master) = range.members.first() else { continue };
         let text = slots.entry(*master).or_default();
         // Writing to a string cannot fail.
@@ -145,7 +145,7 @@ fn nodes(view: &RingView, unreachable: &[String], myself: Uuid) -> String {
     text
 }
 
-fn state(server: &Server) -> String {
+fn cluster_info(server: &Server) -> String {
     let view = server.store.ring();
     let (state, slots) = if view.is_some() { ("ok", SLOTS) } else { ("fail", 0) };
     let members = view.as_ref().map_or(0, |view| view.ring().members.len());

@@ -1,7 +1,7 @@
 //! `COMMAND`: the command table, which clients read to find the keys of a command.
 
 use crate::catalogue::categories::categories;
-use crate::catalogue::keys::{Extent, Keys};
+use crate::catalogue::keys::{Extent, KeySpec};
 use crate::catalogue::table::{Access, COMMANDS, Id, Spec};
 use crate::catalogue::{help, subcommands};
 use crate::glob;
@@ -12,27 +12,27 @@ use bytes::Bytes;
 /// `COMMAND [COUNT | INFO [name …] | DOCS [name …] | LIST [FILTERBY PATTERN pattern] | GETKEYS command …]`
 pub(crate) fn answer(arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let Some(subcommand) = arguments.get(1) else {
-        return Ok(Reply::Array(COMMANDS.iter().map(described).collect()));
+        return Ok(Reply::Array(COMMANDS.iter().map(describe_command).collect()));
     };
     let lower = subcommand.to_ascii_lowercase();
     match (lower.as_slice(), &arguments[2..]) {
         (b"count", []) => Ok(Reply::count(COMMANDS.len())),
-        (b"info", []) => Ok(Reply::Array(COMMANDS.iter().map(described).collect())),
+        (b"info", []) => Ok(Reply::Array(COMMANDS.iter().map(describe_command).collect())),
         (b"info", names) => {
-            let one = |name: &Bytes| Spec::find(name).map_or(Reply::Null, described);
-            Ok(Reply::Array(names.iter().map(one).collect()))
+            let describe = |name: &Bytes| Spec::find(name).map_or(Reply::Null, describe_command);
+            Ok(Reply::Array(names.iter().map(describe).collect()))
         }
-        (b"docs", []) => Ok(Reply::Map(COMMANDS.iter().map(documented).collect())),
+        (b"docs", []) => Ok(Reply::Map(COMMANDS.iter().map(command_docs).collect())),
         (b"docs", names) => {
-            Ok(Reply::Map(names.iter().filter_map(|name| Spec::find(name)).map(documented).collect()))
+            Ok(Reply::Map(names.iter().filter_map(|name| Spec::find(name)).map(command_docs).collect()))
         }
         (b"list", []) => Ok(names(|_, _, _| true)),
         (b"list", [filter, kind, name]) if filter.eq_ignore_ascii_case(b"filterby") => {
             let kind = kind.to_ascii_lowercase();
             let category = name.to_ascii_lowercase();
             match kind.as_slice() {
-                b"pattern" => Ok(names(|_, _, of| glob::matches(name, of.as_bytes()))),
-                b"aclcat" => Ok(of_category(&category)),
+                b"pattern" => Ok(names(|_, _, candidate| glob::matches(name, candidate.as_bytes()))),
+                b"aclcat" => Ok(names_in_category(&category)),
                 // There are no modules.
                 b"module" => Ok(Reply::Array(Vec::new())),
                 _ => Err(CommandError::Syntax),
@@ -40,44 +40,44 @@ pub(crate) fn answer(arguments: &[Bytes]) -> Result<Reply, CommandError> {
         }
         (b"list", _) => Err(CommandError::Syntax),
         (b"getkeys", command @ [_, ..]) => {
-            Ok(Reply::Array(with_keys(command)?.keys_of(command).cloned().map(Reply::Bulk).collect()))
+            Ok(Reply::Array(find_command_with_keys(command)?.keys_of(command).cloned().map(Reply::Bulk).collect()))
         }
         (b"getkeysandflags", command @ [_, _, ..]) => {
-            let told = with_keys(command)?
-                .accesses(command)
+            let keys = find_command_with_keys(command)?
+                .keys_with_flags(command)
                 .map(|(key, flags)| Reply::Array(vec![Reply::Bulk(key.clone()), Reply::Set(statuses(flags))]));
-            Ok(Reply::Array(told.collect()))
+            Ok(Reply::Array(keys.collect()))
         }
         _ => help::or_unknown("COMMAND", arguments),
     }
 }
 
 /// Returns the names of the supported commands and subcommands in an ACL category.
-pub(crate) fn of_category(category: &[u8]) -> Reply {
-    names(|spec, subcommand, _| categories(spec, subcommand).iter().any(|of| of.as_bytes() == category))
+pub(crate) fn names_in_category(category: &[u8]) -> Reply {
+    names(|spec, subcommand, _| categories(spec, subcommand).iter().any(|name| name.as_bytes() == category))
 }
 
-/// Returns the names of the supported commands and subcommands that pass a filter. `wanted` gets the command, the subcommand and
+/// Returns the names of the supported commands and subcommands that pass a filter. `filter` gets the command, the subcommand and
 /// the full name.
-fn names(wanted: impl Fn(&Spec, Option<&str>, &str) -> bool) -> Reply {
+fn names(filter: impl Fn(&Spec, Option<&str>, &str) -> bool) -> Reply {
     let mut names = Vec::new();
     for spec in COMMANDS {
-        names.extend(wanted(spec, None, spec.name).then(|| Reply::Word(spec.name)));
-        for subcommand in subcommands::served(spec.name) {
+        names.extend(filter(spec, None, spec.name).then(|| Reply::Word(spec.name)));
+        for subcommand in subcommands::supported(spec.name) {
             let name = format!("{}|{subcommand}", spec.name);
-            names.extend(wanted(spec, Some(subcommand), &name).then_some(Reply::Text(name)));
+            names.extend(filter(spec, Some(subcommand), &name).then_some(Reply::Text(name)));
         }
     }
     Reply::Array(names)
 }
 
 /// Looks up a command, and checks that it has key arguments and a valid arity.
-fn with_keys(command: &[Bytes]) -> Result<&'static Spec, CommandError> {
+fn find_command_with_keys(command: &[Bytes]) -> Result<&'static Spec, CommandError> {
     let spec = Spec::find(&command[0]).ok_or(CommandError::Fixed("ERR Invalid command specified"))?;
     if spec.keys.is_empty() {
         return Err(CommandError::Fixed("ERR The command has no key arguments"));
     }
-    if !spec.accepts(command.len()) {
+    if !spec.accepts_arity(command.len()) {
         return Err(CommandError::Fixed("ERR Invalid number of arguments specified for command"));
     }
     Ok(spec)
@@ -87,28 +87,28 @@ fn statuses(flags: &[&'static str]) -> Vec<Reply> {
     flags.iter().copied().map(Reply::Status).collect()
 }
 
-fn described(spec: &Spec) -> Reply {
-    let subcommands = subcommands::served_with_arity(spec.name);
-    let subcommands = subcommands.map(|(name, arity)| described_subcommand(spec, name, arity)).collect();
+fn describe_command(spec: &Spec) -> Reply {
+    let subcommands = subcommands::supported_with_arity(spec.name);
+    let subcommands = subcommands.map(|(name, arity)| describe_subcommand(spec, name, arity)).collect();
     let name_and_arity = [Reply::Word(spec.name), Reply::Integer(spec.arity)];
-    description(name_and_arity, &flags(spec), listed_keys(spec), &categories(spec, None), spec.keys, subcommands)
+    description(name_and_arity, &flags(spec), key_range(spec), &categories(spec, None), spec.keys, subcommands)
 }
 
-fn described_subcommand(spec: &Spec, name: &str, arity: i64) -> Reply {
+fn describe_subcommand(spec: &Spec, name: &str, arity: i64) -> Reply {
     let categories = categories(spec, Some(name));
-    let is = |category| categories.contains(&category);
-    let (reads, writes) = (is("read"), is("write"));
+    let in_category = |category| categories.contains(&category);
+    let (reads, writes) = (in_category("read"), in_category("write"));
     let mut flags = match (reads, writes) {
         (true, _) => vec!["readonly"],
         (_, true) => vec!["write"],
         _ => vec!["loading", "stale"],
     };
-    flags.extend(is("admin").then_some("admin"));
+    flags.extend(in_category("admin").then_some("admin"));
     // All subcommands that take a key have it at the same position.
     let keys = if reads || writes { spec.keys } else { &[] };
-    let listed = if keys.is_empty() { (0, 0, 0) } else { listed_keys(spec) };
+    let range = if keys.is_empty() { (0, 0, 0) } else { key_range(spec) };
     let name_and_arity = [Reply::Text(format!("{}|{name}", spec.name)), Reply::Integer(arity)];
-    description(name_and_arity, &flags, listed, &categories, keys, Vec::new())
+    description(name_and_arity, &flags, range, &categories, keys, Vec::new())
 }
 
 fn description(
@@ -116,10 +116,10 @@ fn description(
     flags: &[&'static str],
     (first, last, step): (usize, i64, usize),
     categories: &[&str],
-    keys: &[Keys],
+    keys: &[KeySpec],
     subcommands: Vec<Reply>,
 ) -> Reply {
-    let categories = categories.iter().map(|name| Reply::State(format!("@{name}")));
+    let categories = categories.iter().map(|name| Reply::StatusText(format!("@{name}")));
     let mut parts = Vec::from(name_and_arity);
     parts.extend([
         Reply::Set(statuses(flags)),
@@ -144,8 +144,8 @@ fn flags(spec: &Spec) -> Vec<&'static str> {
         Access::Write => vec!["write"],
     };
     flags.extend(spec.fast.then_some("fast"));
-    flags.extend(spec.waits().then_some("blocking"));
-    flags.extend(spec.needs_no_user().then_some("no_auth"));
+    flags.extend(spec.is_blocking().then_some("blocking"));
+    flags.extend(spec.allows_unauthenticated().then_some("no_auth"));
     // `SORT_RO` may read other keys through its patterns.
     let has_movable_keys = spec.keys.iter().any(|keys| keys.last().is_none()) || spec.id == Id::SortRo;
     flags.extend(has_movable_keys.then_some("movablekeys"));
@@ -153,23 +153,23 @@ fn flags(spec: &Spec) -> Vec<&'static str> {
 }
 
 /// Returns the positions of the first and last key, and the step between keys. Cluster clients use them to choose a node.
-fn listed_keys(spec: &Spec) -> (usize, i64, usize) {
-    let mut placed = spec.keys.iter().filter_map(|keys| Some((keys.first, keys.last()?, keys.step)));
-    match (spec.id, placed.next()) {
+fn key_range(spec: &Spec) -> (usize, i64, usize) {
+    let mut ranges = spec.keys.iter().filter_map(|keys| Some((keys.first, keys.last()?, keys.step)));
+    match (spec.id, ranges.next()) {
         // A shard channel is not a key, but has a hash slot.
         (Id::Spublish, _) => (1, 1, 1),
         (Id::Ssubscribe | Id::Sunsubscribe, _) => (1, -1, 1),
         (_, None) => (0, 0, 0),
-        (_, Some((first, last, step))) => (first, placed.next_back().map_or(last, |(_, last, _)| last), step),
+        (_, Some((first, last, step))) => (first, ranges.next_back().map_or(last, |(_, last, _)| last), step),
     }
 }
 
 /// Returns a Redis 7 key specification: where the keys are, and how they are accessed.
-fn key_specification(keys: &Keys) -> Reply {
-    let &Keys { first, extent, step, flags } = keys;
+fn key_specification(keys: &KeySpec) -> Reply {
+    let &KeySpec { first, extent, step, flags } = keys;
     let text = Reply::Word;
     let step = (text("keystep"), Reply::count(step));
-    let search = |kind, places| Reply::Map(vec![(text("type"), text(kind)), (text("spec"), Reply::Map(places))]);
+    let search = |kind, fields| Reply::Map(vec![(text("type"), text(kind)), (text("spec"), Reply::Map(fields))]);
     let index = |index| search("index", vec![(text("index"), Reply::count(index))]);
     let range = |last, limit, step| {
         search(
@@ -182,13 +182,13 @@ fn key_specification(keys: &Keys) -> Reply {
         Extent::All => (index(first), range(-1, 0, step)),
         Extent::AllButLast => (index(first), range(-2, 0, step)),
         Extent::Counted => {
-            let places = vec![(text("keynumidx"), Reply::Integer(0)), (text("firstkey"), Reply::Integer(1)), step];
-            (index(first - 1), search("keynum", places))
+            let fields = vec![(text("keynumidx"), Reply::Integer(0)), (text("firstkey"), Reply::Integer(1)), step];
+            (index(first - 1), search("keynum", fields))
         }
         Extent::Streams => {
-            let places = vec![(text("keyword"), text("STREAMS")), (text("startfrom"), Reply::count(first))];
+            let fields = vec![(text("keyword"), text("STREAMS")), (text("startfrom"), Reply::count(first))];
             // The keys are the first half of the remaining arguments.
-            (search("keyword", places), range(-1, 2, step))
+            (search("keyword", fields), range(-1, 2, step))
         }
         // Clients have to use COMMAND GETKEYS to find this key.
         Extent::Option(_) => (search("unknown", Vec::new()), search("unknown", Vec::new())),
@@ -200,7 +200,7 @@ fn key_specification(keys: &Keys) -> Reply {
     ])
 }
 
-fn documented(spec: &Spec) -> (Reply, Reply) {
+fn command_docs(spec: &Spec) -> (Reply, Reply) {
     let documentation = vec![
         (Reply::Word("summary"), Reply::Word(spec.summary)),
         (Reply::Word("since"), Reply::Word("1.0.0")),

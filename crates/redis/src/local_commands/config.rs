@@ -1,11 +1,11 @@
 //! `CONFIG`: reports the Redis settings that clients query, with the values that apply to Annulus. Only a few can be set.
 
-use crate::broker::events::Classes;
+use crate::broker::events::EventClasses;
 use crate::catalogue::help;
 use crate::commands::pubsub;
 use crate::database::Database;
 use crate::glob;
-use crate::protocol::error::{CommandError, shown};
+use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
 use crate::state::server::Server;
@@ -32,7 +32,7 @@ pub(crate) fn answer(server: &Server, arguments: &[Bytes]) -> Result<Reply, Comm
             Ok(Reply::OK)
         }
         (b"set" | b"rewrite", _) => Err(CommandError::Unsupported {
-            what: format!("config {}", shown(arguments.get(1)).to_ascii_lowercase()),
+            command: format!("config {}", excerpt(arguments.get(1)).to_ascii_lowercase()),
             reason: CONFIGURED_ELSEWHERE,
         }),
         _ => help::or_unknown("CONFIG", arguments),
@@ -40,30 +40,30 @@ pub(crate) fn answer(server: &Server, arguments: &[Bytes]) -> Result<Reply, Comm
 }
 
 /// Whether a command involves `notify-keyspace-events`, the only cluster-wide setting.
-pub(crate) fn is_for_all(arguments: &[Bytes]) -> bool {
+pub(crate) fn is_cluster_wide(arguments: &[Bytes]) -> bool {
     match arguments.get(1) {
         Some(get) if get.eq_ignore_ascii_case(b"get") => {
             arguments[2..].iter().any(|name| glob::matches(&name.to_ascii_lowercase(), NOTIFICATIONS.as_bytes()))
         }
-        Some(set) if set.eq_ignore_ascii_case(b"set") => events_to_tell(arguments).is_some(),
+        Some(set) if set.eq_ignore_ascii_case(b"set") => requested_event_classes(arguments).is_some(),
         _ => false,
     }
 }
 
 /// Returns the value that a `CONFIG SET` gives for `notify-keyspace-events`, if any.
-fn events_to_tell(arguments: &[Bytes]) -> Option<&Bytes> {
+fn requested_event_classes(arguments: &[Bytes]) -> Option<&Bytes> {
     let mut pairs = arguments.get(2..)?.chunks_exact(2);
     pairs.find(|pair| pair[0].eq_ignore_ascii_case(NOTIFICATIONS.as_bytes())).map(|pair| &pair[1])
 }
 
 /// Like [`answer`], for a command that involves the cluster-wide setting, which is persisted in the store.
-pub(crate) async fn answer_for_all(server: &Server, arguments: &[Bytes]) -> Result<Reply, CommandError> {
+pub(crate) async fn answer_cluster_wide(server: &Server, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     if !arguments[1].eq_ignore_ascii_case(b"set") {
         server.store.announce_listeners().await;
         return answer(server, arguments);
     }
     let reply = answer(server, arguments)?;
-    if let Some(classes) = events_to_tell(arguments).and_then(|letters| Classes::parse(letters)) {
+    if let Some(classes) = requested_event_classes(arguments).and_then(|letters| EventClasses::parse(letters)) {
         pubsub::set_classes(&*server.store, classes).await?;
         server.store.announce_listeners().await;
     }
@@ -74,46 +74,46 @@ pub(crate) async fn answer_for_all(server: &Server, arguments: &[Bytes]) -> Resu
 /// thresholds for small collections (which have no effect), and any other setting at its current value.
 fn set(server: &Server, pairs: &[Bytes]) -> Result<Reply, CommandError> {
     let settings = settings(server);
-    let mut noted = Vec::new();
+    let mut updates = Vec::new();
     for pair in pairs.chunks_exact(2) {
         let name = pair[0].to_ascii_lowercase();
         let Some((name, value)) = settings.iter().find(|(known, _)| known.as_bytes() == name) else {
-            return Err(elsewhere(&shown(Some(&pair[0])).to_ascii_lowercase()));
+            return Err(not_settable(&excerpt(Some(&pair[0])).to_ascii_lowercase()));
         };
-        let failed = |why: &str| {
-            CommandError::Text(format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {why}"))
+        let failed = |reason: &str| {
+            CommandError::Text(format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {reason}"))
         };
-        if noted.iter().any(|(before, _)| before == name) {
+        if updates.iter().any(|(earlier, _)| earlier == name) {
             return Err(failed("duplicate parameter"));
         }
         let number = integer(&pair[1]).ok_or_else(|| failed("argument couldn't be parsed into an integer"));
         match *name {
-            SLOWER_THAN => noted.push((SLOWER_THAN, number?)),
+            SLOW_LOG_THRESHOLD => updates.push((SLOW_LOG_THRESHOLD, number?)),
             SLOW_LOG_LENGTH => {
-                let length = Some(number?).filter(|&length| SlowLog::may_keep(length));
-                noted.push((SLOW_LOG_LENGTH, length.ok_or_else(|| elsewhere(name))?));
+                let length = Some(number?).filter(|&length| SlowLog::is_valid_entries_max(length));
+                updates.push((SLOW_LOG_LENGTH, length.ok_or_else(|| not_settable(name))?));
             }
-            NOTIFICATIONS => _ = Classes::parse(&pair[1]).ok_or_else(|| failed(UNKNOWN_CLASS))?,
-            _ if WITHOUT_EFFECT.iter().any(|(known, _)| known == name) => drop(number?),
-            _ if value.as_bytes() != pair[1] => return Err(elsewhere(name)),
+            NOTIFICATIONS => _ = EventClasses::parse(&pair[1]).ok_or_else(|| failed(UNKNOWN_CLASS))?,
+            _ if IGNORED_SETTINGS.iter().any(|(known, _)| known == name) => drop(number?),
+            _ if value.as_bytes() != pair[1] => return Err(not_settable(name)),
             _ => {}
         }
     }
-    for (name, number) in noted {
+    for (name, number) in updates {
         match name {
-            SLOWER_THAN => server.slow_log.set_slow_after_micros(number),
-            _ => server.slow_log.keep(usize::try_from(number).unwrap_or(0)),
+            SLOW_LOG_THRESHOLD => server.slow_log.set_threshold_micros(number),
+            _ => server.slow_log.set_entries_max(usize::try_from(number).unwrap_or(0)),
         }
     }
     Ok(Reply::OK)
 }
 
-fn elsewhere(name: &str) -> CommandError {
-    CommandError::Unsupported { what: format!("config set {name}"), reason: CONFIGURED_ELSEWHERE }
+fn not_settable(name: &str) -> CommandError {
+    CommandError::Unsupported { command: format!("config set {name}"), reason: CONFIGURED_ELSEWHERE }
 }
 
 /// The `SLOWLOG` settings, which apply to this node until it restarts.
-const SLOWER_THAN: &str = "slowlog-log-slower-than";
+const SLOW_LOG_THRESHOLD: &str = "slowlog-log-slower-than";
 const SLOW_LOG_LENGTH: &str = "slowlog-max-len";
 
 /// The enabled classes of keyspace events, for the whole cluster.
@@ -124,7 +124,7 @@ const UNKNOWN_CLASS: &str =
 const CONFIGURED_ELSEWHERE: &str = "is not available: a cluster is configured by its KeyValueCluster resource";
 
 /// Redis's encoding thresholds for small collections, with its defaults.
-const WITHOUT_EFFECT: [(&str, &str); 14] = [
+const IGNORED_SETTINGS: [(&str, &str); 14] = [
     ("hash-max-listpack-entries", "512"),
     ("hash-max-listpack-value", "64"),
     ("hash-max-ziplist-entries", "512"),
@@ -160,10 +160,10 @@ fn settings(server: &Server) -> Vec<(&'static str, String)> {
         ("save", String::new()),
         ("slaveof", String::new()),
         ("slave-read-only", String::from("no")),
-        (SLOWER_THAN, server.slow_log.slow_after_micros().to_string()),
+        (SLOW_LOG_THRESHOLD, server.slow_log.threshold_micros().to_string()),
         (SLOW_LOG_LENGTH, server.slow_log.entries_max().to_string()),
         ("timeout", String::from("0")),
     ];
-    settings.extend(WITHOUT_EFFECT.map(|(name, value)| (name, value.to_owned())));
+    settings.extend(IGNORED_SETTINGS.map(|(name, value)| (name, value.to_owned())));
     settings
 }

@@ -1,10 +1,10 @@
 //! `INFO`: describes this node in the sections that Redis tools read, plus an Annulus section.
 
-use crate::broker::{Names, Subscription};
-use crate::clients::statistics::Sample;
+use crate::broker::{NameFilter, Subscription};
+use crate::clients::statistics::CommandStats;
 use crate::protocol::REDIS_VERSION;
 use crate::protocol::reply::Reply;
-use crate::state::clients::Choices;
+use crate::state::clients::SessionSummary;
 use crate::state::server::Server;
 use crate::state::slots::{host_and_port, node_id};
 use crate::store::{Overview, eviction_policy};
@@ -16,7 +16,7 @@ pub(crate) fn answer(server: &Server, wanted: &[Bytes]) -> Reply {
     let all = |wanted: &Bytes| {
         [&b"all"[..], b"default", b"everything"].iter().any(|name| wanted.eq_ignore_ascii_case(name))
     };
-    let whole = wanted.is_empty() || wanted.iter().any(all);
+    let wants_defaults = wanted.is_empty() || wanted.iter().any(all);
     let overview = server.store.overview();
     let mut text = String::new();
     let mut section = |name: &str, lines: String| {
@@ -24,23 +24,26 @@ pub(crate) fn answer(server: &Server, wanted: &[Bytes]) -> Reply {
         // Writing to a string cannot fail.
         let _ = write!(text, "{separator}# {name}\r\n{lines}");
     };
-    let asked = |names: &[&str]| {
+    let is_requested = |names: &[&str]| {
         wanted.iter().any(|wanted| names.iter().any(|name| wanted.eq_ignore_ascii_case(name.as_bytes())))
     };
     for (name, fields) in sections(server, &overview) {
-        if whole || asked(&[name]) {
+        if wants_defaults || is_requested(&[name]) {
             section(name, fields.iter().map(|(field, value)| format!("{field}:{value}\r\n")).collect());
         }
     }
-    if whole || asked(&["keyspace"]) {
+    if wants_defaults || is_requested(&["keyspace"]) {
         section("Keyspace", keyspace(&overview));
     }
-    if whole || asked(&["errorstats"]) {
-        section("Errorstats", server.errors.lines());
+    if wants_defaults || is_requested(&["errorstats"]) {
+        section("Errorstats", server.errors.info_lines());
     }
     // Redis omits this section by default, because it is long.
-    if asked(&["all", "everything", "commandstats"]) {
-        section("Commandstats", server.metrics.samples().iter().map(Sample::line).collect::<String>());
+    if is_requested(&["all", "everything", "commandstats"]) {
+        section(
+            "Commandstats",
+            server.metrics.command_stats().iter().map(CommandStats::info_line).collect::<String>(),
+        );
     }
     Reply::verbatim(text)
 }
@@ -55,7 +58,7 @@ fn sections(server: &Server, overview: &Overview) -> Vec<(&'static str, Fields)>
         ("Persistence", persistence(server)),
         ("Stats", counters(server, overview)),
         ("Replication", replication(overview)),
-        ("CPU", processor_seconds()),
+        ("CPU", cpu_seconds()),
         ("Modules", Vec::new()),
         ("Cluster", vec![("cluster_enabled", String::from("1"))]),
         ("Annulus", annulus(overview)),
@@ -84,37 +87,39 @@ fn identity(server: &Server, overview: &Overview) -> Fields {
 }
 
 fn clients(server: &Server) -> Fields {
-    let all: Vec<Choices> = server.clients.all().iter().map(|client| *client.choices.lock()).collect();
-    let count = |are: fn(&Choices) -> bool| all.iter().filter(|choices| are(choices)).count().to_string();
+    let all: Vec<SessionSummary> = server.clients.all().iter().map(|client| *client.summary.lock()).collect();
+    let count = |predicate: fn(&SessionSummary) -> bool| {
+        all.iter().filter(|summary| predicate(summary)).count().to_string()
+    };
     vec![
         ("connected_clients", server.clients.count().to_string()),
         ("maxclients", server.store.limits().connections_max.to_string()),
         ("blocked_clients", server.clients.blocked_count().to_string()),
-        ("tracking_clients", count(|choices| choices.redirect.is_some())),
-        ("pubsub_clients", count(|choices| choices.listens())),
+        ("tracking_clients", count(|summary| summary.redirect.is_some())),
+        ("pubsub_clients", count(|summary| summary.is_subscribed())),
     ]
 }
 
 fn memory(server: &Server) -> Fields {
     let resident_bytes = resident_bytes().unwrap_or(0);
-    let peak_bytes = told_bytes("/proc/self/status", "VmHWM:").unwrap_or(0).max(resident_bytes);
-    let system_bytes = told_bytes("/proc/meminfo", "MemTotal:").unwrap_or(0);
+    let peak_bytes = read_proc_bytes("/proc/self/status", "VmHWM:").unwrap_or(0).max(resident_bytes);
+    let system_bytes = read_proc_bytes("/proc/meminfo", "MemTotal:").unwrap_or(0);
     vec![
         ("used_memory", resident_bytes.to_string()),
-        ("used_memory_human", human(resident_bytes)),
+        ("used_memory_human", format_human(resident_bytes)),
         ("used_memory_rss", resident_bytes.to_string()),
-        ("used_memory_rss_human", human(resident_bytes)),
+        ("used_memory_rss_human", format_human(resident_bytes)),
         ("used_memory_peak", peak_bytes.to_string()),
-        ("used_memory_peak_human", human(peak_bytes)),
+        ("used_memory_peak_human", format_human(peak_bytes)),
         ("used_memory_peak_perc", format!("{:.2}%", resident_bytes as f64 * 100.0 / peak_bytes.max(1) as f64)),
         ("total_system_memory", system_bytes.to_string()),
-        ("total_system_memory_human", human(system_bytes)),
+        ("total_system_memory_human", format_human(system_bytes)),
         // `used_memory` is the resident set size, so the ratio is always 1.
         ("mem_fragmentation_ratio", String::from("1.00")),
         ("mem_clients_normal", server.memory.held_bytes().to_string()),
         // The data is on disk, and eviction depends on disk use. Tools would compare a limit here with the memory of the process.
         ("maxmemory", String::from("0")),
-        ("maxmemory_human", human(0)),
+        ("maxmemory_human", format_human(0)),
         ("maxmemory_policy", eviction_policy(&*server.store).to_owned()),
     ]
 }
@@ -136,8 +141,8 @@ fn persistence(server: &Server) -> Fields {
 
 fn counters(server: &Server, overview: &Overview) -> Fields {
     let (totals, rates) = (server.metrics.totals(), server.metrics.rates());
-    let listened_to = |subscription| {
-        let names = Names::Matching(Bytes::from_static(b"*"));
+    let subscribed_count = |subscription| {
+        let names = NameFilter::Matching(Bytes::from_static(b"*"));
         server.broker.subscribers(subscription, &names).len().to_string()
     };
     vec![
@@ -148,14 +153,14 @@ fn counters(server: &Server, overview: &Overview) -> Fields {
         ("total_net_output_bytes", totals.bytes_out.to_string()),
         ("instantaneous_input_kbps", format!("{:.2}", rates.bytes_in / 1024.0)),
         ("instantaneous_output_kbps", format!("{:.2}", rates.bytes_out / 1024.0)),
-        ("rejected_connections", totals.turned_away.to_string()),
+        ("rejected_connections", totals.rejected_connections.to_string()),
         ("expired_keys", overview.expired.to_string()),
         ("keyspace_hits", totals.hits.to_string()),
         ("keyspace_misses", totals.misses.to_string()),
         ("evicted_keys", overview.evicted.to_string()),
-        ("pubsub_channels", listened_to(Subscription::Channel)),
-        ("pubsub_patterns", listened_to(Subscription::Pattern)),
-        ("pubsubshard_channels", listened_to(Subscription::ShardChannel)),
+        ("pubsub_channels", subscribed_count(Subscription::Channel)),
+        ("pubsub_patterns", subscribed_count(Subscription::Pattern)),
+        ("pubsubshard_channels", subscribed_count(Subscription::ShardChannel)),
         ("total_error_replies", server.errors.total().to_string()),
     ]
 }
@@ -209,16 +214,16 @@ fn resident_bytes() -> Option<u64> {
     Some(pages * 4096)
 }
 
-/// Reads the kilobyte figure that follows `word` in a `/proc` file, and returns it in bytes.
-fn told_bytes(file: &str, word: &str) -> Option<u64> {
-    let told = std::fs::read_to_string(file).ok()?;
+/// Reads the number of kilobytes that follows `label` in a `/proc` file, and returns it in bytes.
+fn read_proc_bytes(file: &str, label: &str) -> Option<u64> {
+    let text = std::fs::read_to_string(file).ok()?;
     let kilobytes: u64 =
-        told.lines().find_map(|line| line.strip_prefix(word))?.split_whitespace().next()?.parse().ok()?;
+        text.lines().find_map(|line| line.strip_prefix(label))?.split_whitespace().next()?.parse().ok()?;
     Some(kilobytes << 10)
 }
 
 /// Formats a size in Redis's human-readable form.
-fn human(bytes: u64) -> String {
+fn format_human(bytes: u64) -> String {
     let units = [("G", 30), ("M", 20), ("K", 10)];
     let unit = units.into_iter().find(|(_, power)| bytes >> power > 0);
     unit.map_or_else(
@@ -228,15 +233,15 @@ fn human(bytes: u64) -> String {
 }
 
 /// Returns the CPU time of this process, if the operating system reports it.
-fn processor_seconds() -> Fields {
-    const TICKS_A_SECOND: f64 = 100.0;
+fn cpu_seconds() -> Fields {
+    const TICKS_PER_SECOND: f64 = 100.0;
     let Ok(status) = std::fs::read_to_string("/proc/self/stat") else { return Vec::new() };
     // The second field is a name in parentheses that may contain spaces. The CPU times are fields 14 and 15.
     let Some((_, fields)) = status.rsplit_once(") ") else { return Vec::new() };
     let ticks: Vec<f64> = fields.split(' ').skip(11).take(2).filter_map(|field| field.parse().ok()).collect();
     let [user, system] = ticks[..] else { return Vec::new() };
     vec![
-        ("used_cpu_sys", format!("{:.6}", system / TICKS_A_SECOND)),
-        ("used_cpu_user", format!("{:.6}", user / TICKS_A_SECOND)),
+        ("used_cpu_sys", format!("{:.6}", system / TICKS_PER_SECOND)),
+        ("used_cpu_user", format!("{:.6}", user / TICKS_PER_SECOND)),
     ]
 }

@@ -12,16 +12,16 @@ pub(crate) mod latency;
 mod tracking;
 
 use crate::catalogue::table::{Id, Spec};
-use crate::commands::plain::{ping, time};
-use crate::commands::store::parse_database;
+use crate::commands::arguments::parse_database;
+use crate::commands::stateless::{ping, time};
 use crate::protocol::REDIS_VERSION;
-use crate::protocol::error::{CommandError, shown};
-use crate::protocol::parse::{integer, timeout_of_ms};
+use crate::protocol::error::{CommandError, excerpt};
+use crate::protocol::parse::{integer, parse_timeout_ms};
 use crate::protocol::reply::{Protocol, Reply};
 use crate::state::clients::Client;
 use crate::state::server::Server;
 use crate::state::session::Session;
-use crate::state::subscriptions::{change, changes};
+use crate::state::subscriptions::{changes_subscriptions, update_subscriptions};
 use crate::users::acl::Login;
 use bytes::Bytes;
 
@@ -34,7 +34,7 @@ pub(crate) fn answer(
     arguments: &[Bytes],
 ) -> Result<Reply, CommandError> {
     match spec.id {
-        Id::Ping if session.is_listening() => {
+        Id::Ping if session.is_in_subscriber_mode() => {
             let message = arguments.get(1).cloned().unwrap_or_default();
             Ok(Reply::Array(vec![Reply::Word("pong"), Reply::Bulk(message)]))
         }
@@ -52,7 +52,9 @@ pub(crate) fn answer(
         Id::Select => select(session, &arguments[1]),
         Id::Multi | Id::Discard | Id::Unwatch => session.transaction.answer(spec.id),
         Id::Reset => Ok(reset(server, client, session)),
-        id if changes(id) => change(server, client, &mut session.subscriptions, id, &arguments[1..]),
+        id if changes_subscriptions(id) => {
+            update_subscriptions(server, client, &mut session.subscriptions, id, &arguments[1..])
+        }
         Id::Annulus => annulus::answer(server, session, arguments),
         Id::Asking | Id::Quit | Id::Readonly | Id::Readwrite => Ok(Reply::OK),
         Id::Client => client::answer(server, client, session, arguments),
@@ -63,7 +65,7 @@ pub(crate) fn answer(
         Id::Time => Ok(time(server.store.now_ms() * 1000)),
         Id::Wait => wait(server, arguments),
         Id::Waitaof => waitaof(server, arguments),
-        _ => Err(CommandError::not_served(arguments)),
+        _ => Err(CommandError::unknown_command(arguments)),
     }
 }
 
@@ -96,7 +98,7 @@ fn hello(
                 rest
             }
             _ => {
-                let option = shown(Some(option));
+                let option = excerpt(Some(option));
                 return Err(CommandError::Text(format!("ERR Syntax error in HELLO option '{option}'")));
             }
         };
@@ -112,7 +114,7 @@ fn hello(
     if let Some(name) = name {
         client.names.lock().name = name;
     }
-    session.speak(protocol, client);
+    session.set_protocol(protocol, client);
     Ok(Reply::Map(vec![
         (Reply::Word("server"), Reply::Word("redis")),
         (Reply::Word("version"), Reply::Word(REDIS_VERSION)),
@@ -125,9 +127,9 @@ fn hello(
 }
 
 fn authenticate(server: &Server, client: &Client, user: &Bytes, password: &Bytes) -> Result<Login, CommandError> {
-    let login = server.acl.authenticate(user, password, client.ends.remote);
+    let login = server.acl.authenticate(user, password, client.endpoints.remote);
     login.map_err(|error| {
-        server.metrics.audit.login_failed("resp", client.ends.remote, user);
+        server.metrics.audit.login_failed("resp", client.endpoints.remote, user);
         CommandError::Text(format!("WRONGPASS {error}"))
     })
 }
@@ -160,7 +162,7 @@ fn modules(arguments: &[Bytes]) -> Result<Reply, CommandError> {
     match &arguments[1..] {
         [list] if list.eq_ignore_ascii_case(b"list") => Ok(Reply::Array(Vec::new())),
         [subcommand, ..] => Err(CommandError::Unsupported {
-            what: format!("module {}", shown(Some(subcommand)).to_ascii_lowercase()),
+            command: format!("module {}", excerpt(Some(subcommand)).to_ascii_lowercase()),
             reason: "is not available: nodes do not load modules",
         }),
         [] => Err(CommandError::Syntax),
@@ -174,7 +176,7 @@ fn monitor(server: &Server, client: &Client, session: &mut Session) -> Result<Re
     }
     if client.sidecar.load(std::sync::atomic::Ordering::Relaxed) {
         let reason = "is not available through a sidecar: connect to a node";
-        return Err(CommandError::Unsupported { what: String::from("monitor"), reason });
+        return Err(CommandError::Unsupported { command: String::from("monitor"), reason });
     }
     session.is_monitor = true;
     server.monitors.set(client, true);
@@ -187,11 +189,11 @@ fn select(session: &mut Session, number: &Bytes) -> Result<Reply, CommandError> 
 }
 
 fn reset(server: &Server, client: &Client, session: &mut Session) -> Reply {
-    session.speak(Protocol::Resp2, client);
+    session.set_protocol(Protocol::Resp2, client);
     if session.is_monitor {
         server.monitors.set(client, false);
     }
-    session.subscriptions.end(&server.broker, client);
+    session.subscriptions.clear(&server.broker, client);
     *session = Session::default();
     session.log_in(server.acl.anonymous(), client);
     client.names.lock().name.clear();
@@ -212,7 +214,7 @@ fn waitaof(server: &Server, arguments: &[Bytes]) -> Result<Reply, CommandError> 
 /// `WAIT replicas timeout`. Returns w − 1 immediately, because a write is acknowledged only once it is durable on w nodes.
 fn wait(server: &Server, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     integer(&arguments[1]).ok_or(CommandError::NotInteger)?;
-    timeout_of_ms(&arguments[2])?;
+    parse_timeout_ms(&arguments[2])?;
     let w = server.store.ring().map_or(0, |view| view.ring().quorums.w);
     Ok(Reply::Integer(i64::from(w.saturating_sub(1))))
 }

@@ -7,11 +7,11 @@ use crate::protocol::reply::{Protocol, Reply};
 use crate::state::clients::{Clients, MAILBOX_BYTES_MAX};
 use crate::state::server::Server;
 use crate::state::session::Session;
-use crate::state::tracking::{Kept, Tracking, Wishes};
+use crate::state::tracking::{Tracking, TrackingMode, TrackingOptions};
 use bytes::Bytes;
 use std::sync::Arc;
 
-const OTHER_MODE: &str = "ERR You can't switch BCAST, OPTIN or OPTOUT mode before disabling tracking for this client, and then \
+const MODE_SWITCH_ERROR: &str = "ERR You can't switch BCAST, OPTIN or OPTOUT mode before disabling tracking for this client, and then \
                           re-enabling it with a different mode.";
 
 /// `CLIENT TRACKING ON [REDIRECT id] [PREFIX prefix …] [BCAST] [OPTIN | OPTOUT] [NOLOOP] | OFF`
@@ -19,24 +19,27 @@ pub(super) fn track(
     server: &Server,
     session: &mut Session,
     switch: &Bytes,
-    options: &[Bytes],
+    arguments: &[Bytes],
 ) -> Result<Reply, CommandError> {
-    let mut wishes = parse(&server.clients, options)?;
-    let before = &session.tracking.wishes;
+    let mut options = parse(&server.clients, arguments)?;
+    let current = &session.tracking.options;
     match switch.to_ascii_lowercase().as_slice() {
-        b"on" if session.protocol == Protocol::Resp2 && wishes.redirect.is_none() => {
+        b"on" if session.protocol == Protocol::Resp2 && options.redirect.is_none() => {
             return Err(CommandError::Fixed("ERR CLIENT TRACKING needs RESP3: send HELLO 3 first"));
         }
-        b"on" if is_another_mode(before.kept, wishes.kept) => return Err(CommandError::Fixed(OTHER_MODE)),
+        b"on" if is_incompatible_mode(current.mode, options.mode) => {
+            return Err(CommandError::Fixed(MODE_SWITCH_ERROR));
+        }
         b"on" => {
-            wishes.prefixes.splice(0..0, before.prefixes.iter().cloned());
-            check(&wishes.prefixes)?;
+            options.prefixes.splice(0..0, current.prefixes.iter().cloned());
+            check_prefixes(&options.prefixes)?;
             // Update the existing state, because keys that the client read earlier must still be invalidated.
             let tracking = &mut session.tracking;
-            (tracking.wishes, tracking.is_broken) = (wishes, false);
-            if tracking.wishes.kept == Some(Kept::Anything) {
-                let changed = tracking.changed.get_or_insert_with(|| Arc::new(Mailbox::new(MAILBOX_BYTES_MAX)));
-                server.broker.tell_of_changes(&tracking.wishes.prefixes, changed);
+            (tracking.options, tracking.is_redirect_broken) = (options, false);
+            if tracking.options.mode == Some(TrackingMode::Broadcast) {
+                let changed =
+                    tracking.changed_keys.get_or_insert_with(|| Arc::new(Mailbox::new(MAILBOX_BYTES_MAX)));
+                server.broker.enable_broadcast_tracking(&tracking.options.prefixes, changed);
             }
         }
         b"off" => session.tracking = Tracking::default(),
@@ -46,59 +49,64 @@ pub(super) fn track(
 }
 
 /// Whether the modes are incompatible, so that tracking has to be turned off before switching.
-fn is_another_mode(before: Option<Kept>, wished: Option<Kept>) -> bool {
-    match (before, wished) {
+fn is_incompatible_mode(current: Option<TrackingMode>, requested: Option<TrackingMode>) -> bool {
+    match (current, requested) {
         (None, _) | (_, None) => false,
-        (Some(Kept::Chosen), Some(Kept::NotExcepted)) | (Some(Kept::NotExcepted), Some(Kept::Chosen)) => true,
-        (Some(before), Some(wished)) => (before == Kept::Anything) != (wished == Kept::Anything),
+        (Some(TrackingMode::OptIn), Some(TrackingMode::OptOut))
+        | (Some(TrackingMode::OptOut), Some(TrackingMode::OptIn)) => true,
+        (Some(current), Some(requested)) => {
+            (current == TrackingMode::Broadcast) != (requested == TrackingMode::Broadcast)
+        }
     }
 }
 
-fn parse(clients: &Clients, options: &[Bytes]) -> Result<Wishes, CommandError> {
-    let (mut wishes, mut kept, mut options) = (Wishes::default(), Vec::new(), options.iter());
-    while let Some(option) = options.next() {
+fn parse(clients: &Clients, arguments: &[Bytes]) -> Result<TrackingOptions, CommandError> {
+    let (mut options, mut modes, mut arguments) = (TrackingOptions::default(), Vec::new(), arguments.iter());
+    while let Some(option) = arguments.next() {
         match option.to_ascii_lowercase().as_slice() {
-            b"bcast" => kept.push(Kept::Anything),
-            b"optin" => kept.push(Kept::Chosen),
-            b"optout" => kept.push(Kept::NotExcepted),
-            b"noloop" => wishes.no_loop = true,
+            b"bcast" => modes.push(TrackingMode::Broadcast),
+            b"optin" => modes.push(TrackingMode::OptIn),
+            b"optout" => modes.push(TrackingMode::OptOut),
+            b"noloop" => options.no_loop = true,
             // A slice would retain the whole read buffer.
-            b"prefix" => wishes.prefixes.push(Bytes::copy_from_slice(options.next().ok_or(CommandError::Syntax)?)),
-            b"redirect" if wishes.redirect.is_some() => {
+            b"prefix" => {
+                options.prefixes.push(Bytes::copy_from_slice(arguments.next().ok_or(CommandError::Syntax)?))
+            }
+            b"redirect" if options.redirect.is_some() => {
                 return Err(CommandError::Fixed("ERR A client can only redirect to a single other client"));
             }
             b"redirect" => {
-                let id = integer(options.next().ok_or(CommandError::Syntax)?).ok_or(CommandError::NotInteger)?;
+                let id = integer(arguments.next().ok_or(CommandError::Syntax)?).ok_or(CommandError::NotInteger)?;
                 let client = u64::try_from(id).ok().filter(|id| clients.has(*id));
-                wishes.redirect = Some(client.ok_or(CommandError::Fixed(
+                options.redirect = Some(client.ok_or(CommandError::Fixed(
                     "ERR The client ID you want redirect to does not exist: it has to be connected to the same node",
                 ))?);
             }
             _ => return Err(CommandError::Syntax),
         }
     }
-    kept.dedup();
-    wishes.kept = Some(match kept.as_slice() {
-        [] => Kept::All,
-        [kept] => *kept,
-        kept if kept.contains(&Kept::Anything) => {
+    modes.dedup();
+    options.mode = Some(match modes.as_slice() {
+        [] => TrackingMode::Default,
+        [mode] => *mode,
+        modes if modes.contains(&TrackingMode::Broadcast) => {
             return Err(CommandError::Fixed("ERR OPTIN and OPTOUT are not compatible with BCAST"));
         }
         _ => return Err(CommandError::Fixed("ERR You can't specify both OPTIN mode and OPTOUT mode")),
     });
-    if !wishes.prefixes.is_empty() && wishes.kept != Some(Kept::Anything) {
+    if !options.prefixes.is_empty() && options.mode != Some(TrackingMode::Broadcast) {
         return Err(CommandError::Fixed("ERR PREFIX option requires BCAST mode to be enabled"));
     }
-    Ok(wishes)
+    Ok(options)
 }
 
-fn check(prefixes: &[Bytes]) -> Result<(), CommandError> {
+fn check_prefixes(prefixes: &[Bytes]) -> Result<(), CommandError> {
     // The limits are needed because each prefix is compared with all others, and with every changed key.
     if prefixes.len() > 1000 || prefixes.iter().map(Bytes::len).sum::<usize>() > 64 << 10 {
         return Err(CommandError::Fixed("ERR too many prefixes: a client may have 1000, of 64 KiB in total"));
     }
-    let overlaps = |(at, prefix): (usize, &Bytes)| {
-        prefixes[..at].iter().any(|other| prefix.starts_with(other) || other.starts_with(prefix))
+    let overlaps = |(index, prefix): (usize, &Bytes)| {
+        prefixes[..index].iter().any(|other| prefix.starts_with(other) || other.starts_with(prefix))
     };
     if prefixes.iter().enumerate().any(overlaps) {
         return Err(CommandError::Fixed("ERR Prefixes for a single client must not overlap."));
@@ -109,9 +117,9 @@ fn check(prefixes: &[Bytes]) -> Result<(), CommandError> {
 /// `CLIENT CACHING YES | NO`, which applies to the next command.
 pub(super) fn choose_caching(session: &mut Session, choice: &Bytes) -> Result<Reply, CommandError> {
     let tracking = &mut session.tracking;
-    tracking.next = Some(match (choice.to_ascii_lowercase().as_slice(), tracking.wishes.kept) {
-        (b"yes", Some(Kept::Chosen)) => true,
-        (b"no", Some(Kept::NotExcepted)) => false,
+    tracking.caching_choice = Some(match (choice.to_ascii_lowercase().as_slice(), tracking.options.mode) {
+        (b"yes", Some(TrackingMode::OptIn)) => true,
+        (b"no", Some(TrackingMode::OptOut)) => false,
         (_, None) => {
             return Err(CommandError::Fixed(
                 "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled",
@@ -134,28 +142,28 @@ pub(super) fn choose_caching(session: &mut Session, choice: &Bytes) -> Result<Re
 
 /// `CLIENT GETREDIR`
 pub(super) fn redirect(tracking: &Tracking) -> Reply {
-    let Wishes { kept, redirect, .. } = &tracking.wishes;
-    if kept.is_some() { Reply::number(redirect.unwrap_or(0)) } else { Reply::Integer(-1) }
+    let TrackingOptions { mode, redirect, .. } = &tracking.options;
+    if mode.is_some() { Reply::number(redirect.unwrap_or(0)) } else { Reply::Integer(-1) }
 }
 
 /// `CLIENT TRACKINGINFO`
 pub(super) fn tracking_info(tracking: &Tracking) -> Reply {
-    let Wishes { kept, no_loop, prefixes, .. } = &tracking.wishes;
-    let mode = match kept {
-        None | Some(Kept::All) => None,
-        Some(Kept::Chosen) => Some("optin"),
-        Some(Kept::NotExcepted) => Some("optout"),
-        Some(Kept::Anything) => Some("bcast"),
+    let TrackingOptions { mode, no_loop, prefixes, .. } = &tracking.options;
+    let mode_flag = match mode {
+        None | Some(TrackingMode::Default) => None,
+        Some(TrackingMode::OptIn) => Some("optin"),
+        Some(TrackingMode::OptOut) => Some("optout"),
+        Some(TrackingMode::Broadcast) => Some("bcast"),
     };
     let flags = [
-        Some(if kept.is_some() { "on" } else { "off" }),
-        mode,
-        tracking.next.map(|yes| if yes { "caching-yes" } else { "caching-no" }),
+        Some(if mode.is_some() { "on" } else { "off" }),
+        mode_flag,
+        tracking.caching_choice.map(|yes| if yes { "caching-yes" } else { "caching-no" }),
         no_loop.then_some("noloop"),
-        tracking.is_broken.then_some("broken_redirect"),
+        tracking.is_redirect_broken.then_some("broken_redirect"),
     ];
-    let prefixes = match kept {
-        Some(Kept::Anything) if prefixes.is_empty() => vec![Reply::Bulk(Bytes::new())],
+    let prefixes = match mode {
+        Some(TrackingMode::Broadcast) if prefixes.is_empty() => vec![Reply::Bulk(Bytes::new())],
         _ => prefixes.iter().cloned().map(Reply::Bulk).collect(),
     };
     Reply::Map(vec![

@@ -21,10 +21,10 @@ pub(crate) enum CommandError {
         command: &'static str,
     },
     /// A Redis command or option that Annulus does not support.
-    #[error("ERR ANNULUS unsupported: '{what}' {reason}")]
+    #[error("ERR ANNULUS unsupported: '{command}' {reason}")]
     Unsupported {
         /// The command, or the command and its option.
-        what: String,
+        command: String,
         /// Why it is not supported.
         reason: &'static str,
     },
@@ -32,7 +32,7 @@ pub(crate) enum CommandError {
     #[error("WRONGTYPE Operation against a key holding the wrong kind of value")]
     WrongType,
     /// The change cannot be applied to the key's current value.
-    #[error("{}", refusal_text(.0))]
+    #[error("{}", refusal_message(.0))]
     Refused(Refusal),
     /// On every attempt, another client wrote the key between the read and the write. Nothing was written.
     #[error("TRYAGAIN conflict with concurrent writes to the key; nothing was written")]
@@ -72,16 +72,16 @@ pub(crate) enum CommandError {
     #[error("{0}")]
     Text(String),
     /// The store failed the request.
-    #[error("{}", request_text(.0))]
+    #[error("{}", request_error_message(.0))]
     Request(#[from] RequestError),
 }
 
 impl CommandError {
     /// Returns the error for a command that is unknown, or that only Redis supports.
-    pub(crate) fn not_served(arguments: &[Bytes]) -> Self {
-        let name = shown(arguments.first());
+    pub(crate) fn unknown_command(arguments: &[Bytes]) -> Self {
+        let name = excerpt(arguments.first());
         if let Some(reason) = arguments.first().and_then(|name| unsupported::reason(name)) {
-            return Self::Unsupported { what: name.to_ascii_lowercase(), reason };
+            return Self::Unsupported { command: name.to_ascii_lowercase(), reason };
         }
         // Like Redis, quote only the first 128 characters of the arguments.
         let mut quoted = String::new();
@@ -104,7 +104,7 @@ impl CommandError {
 
     /// Returns the error for invalid options to a subcommand.
     pub(crate) fn subcommand_options(command: &str, subcommand: &Bytes) -> Self {
-        let subcommand = shown(Some(subcommand));
+        let subcommand = excerpt(Some(subcommand));
         Self::Text(format!(
             "ERR unknown subcommand or wrong number of arguments for '{subcommand}'. Try {command} HELP."
         ))
@@ -118,12 +118,12 @@ impl From<CommandError> for Reply {
 }
 
 /// Returns an argument truncated for quoting in an error.
-pub(crate) fn shown(argument: Option<&Bytes>) -> String {
+pub(crate) fn excerpt(argument: Option<&Bytes>) -> String {
     let argument = argument.map_or(&[][..], |argument| &argument[..argument.len().min(128)]);
     String::from_utf8_lossy(argument).into_owned()
 }
 
-fn refusal_text(refusal: &Refusal) -> String {
+fn refusal_message(refusal: &Refusal) -> String {
     match refusal {
         Refusal::WrongKind => CommandError::WrongType.to_string(),
         Refusal::NotInteger => CommandError::NotInteger.to_string(),
@@ -139,11 +139,11 @@ fn refusal_text(refusal: &Refusal) -> String {
 /// LOADING, CLUSTERDOWN and TRYAGAIN after a backoff, and pass other errors to the caller. OVERLOADED is not a Redis prefix, so
 /// that retries do not add to the load. Neither is UNCERTAIN, because a library must not repeat an increment that may have been
 /// applied.
-fn request_text(error: &RequestError) -> String {
+fn request_error_message(error: &RequestError) -> String {
     match error {
         RequestError::NoRing => format!("LOADING {error}"),
         RequestError::Unavailable { .. } | RequestError::TimedOut(_) => format!("CLUSTERDOWN {error}"),
-        RequestError::Uncertain(why) => format!("UNCERTAIN {}", without_code(why)),
+        RequestError::Uncertain(reason) => format!("UNCERTAIN {}", without_code(reason)),
         RequestError::Overloaded(_) => format!("OVERLOADED {error}"),
         RequestError::DiskFull(_) => format!("DISKFULL {error}"),
         RequestError::Storage(_) => format!("IOERR {error}"),

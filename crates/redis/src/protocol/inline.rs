@@ -94,8 +94,8 @@ mod tests {
             Some(vec!["SET".into(), "a b\nA\"".into(), "it's".into()])
         );
         assert_eq!(words(r#"GET """#), Some(vec!["GET".into(), String::new()]));
-        assert_eq!(words(r#"GET "a"b"#), None, "a quote is followed by a space");
-        assert_eq!(words(r#"GET "a"#), None, "a quote is closed");
+        assert_eq!(words(r#"GET "a"b"#), None, "a closing quote must be followed by a space");
+        assert_eq!(words(r#"GET "a"#), None, "a quote must be closed");
         assert_eq!(words(r#"GET "a\"#), None, "an escape does not close a quote");
     }
 }

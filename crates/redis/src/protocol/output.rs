@@ -8,18 +8,18 @@ use std::task::{Context, Poll, ready};
 use tokio::io::AsyncWrite;
 
 /// Values of at least this many bytes are written without copying.
-const PASS_ON_BYTES_MIN: usize = 8 << 10;
+const ZERO_COPY_BYTES_MIN: usize = 8 << 10;
 /// Maximum number of slices in one vectored write.
 const SLICES_MAX: usize = 32;
 /// A copy buffer with a larger capacity than this is freed when it becomes empty, in bytes.
-const KEEP_BYTES_MAX: usize = 64 << 10;
+const RETAINED_BYTES_MAX: usize = 64 << 10;
 
 /// Bytes to be written, in order.
 #[derive(Debug, Default)]
 pub(crate) struct Output {
-    /// Completed chunks, which are written before the copy buffer `gathered`.
-    pieces: VecDeque<Bytes>,
-    gathered: BytesMut,
+    /// Completed chunks, which are written before `copy_buffer`.
+    chunks: VecDeque<Bytes>,
+    copy_buffer: BytesMut,
     bytes: usize,
     unflushed: bool,
 }
@@ -32,29 +32,29 @@ impl Output {
 
     /// Adds bytes by copying them.
     pub(crate) fn push(&mut self, bytes: &[u8]) {
-        self.gathered.extend_from_slice(bytes);
+        self.copy_buffer.extend_from_slice(bytes);
         self.bytes += bytes.len();
     }
 
     /// Adds a value, by copying it only if it is small.
     pub(crate) fn push_value(&mut self, value: Bytes) {
-        if value.len() < PASS_ON_BYTES_MIN {
+        if value.len() < ZERO_COPY_BYTES_MIN {
             return self.push(&value);
         }
-        if !self.gathered.is_empty() {
-            self.pieces.push_back(self.gathered.split().freeze());
+        if !self.copy_buffer.is_empty() {
+            self.chunks.push_back(self.copy_buffer.split().freeze());
         }
         self.bytes += value.len();
-        self.pieces.push_back(value);
+        self.chunks.push_back(value);
     }
 
     /// Returns all output as one contiguous buffer.
     pub(crate) fn into_bytes(mut self) -> Bytes {
-        if self.pieces.is_empty() {
-            return self.gathered.freeze();
+        if self.chunks.is_empty() {
+            return self.copy_buffer.freeze();
         }
-        self.pieces.push_back(self.gathered.freeze());
-        Bytes::from(self.pieces.make_contiguous().concat())
+        self.chunks.push_back(self.copy_buffer.freeze());
+        Bytes::from(self.chunks.make_contiguous().concat())
     }
 
     /// Writes as much as the socket accepts. Ready when everything is written and flushed.
@@ -67,10 +67,10 @@ impl Output {
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
         while self.bytes > 0 {
-            let written = if self.pieces.is_empty() {
-                ready!(Pin::new(&mut *io).poll_write(cx, &self.gathered))?
+            let written = if self.chunks.is_empty() {
+                ready!(Pin::new(&mut *io).poll_write(cx, &self.copy_buffer))?
             } else {
-                let slices = self.pieces.iter().map(|piece| &piece[..]).chain([&self.gathered[..]]);
+                let slices = self.chunks.iter().map(|chunk| &chunk[..]).chain([&self.copy_buffer[..]]);
                 let slices: Vec<IoSlice<'_>> = slices.take(SLICES_MAX).map(IoSlice::new).collect();
                 ready!(Pin::new(&mut *io).poll_write_vectored(cx, &slices))?
             };
@@ -89,19 +89,19 @@ impl Output {
 
     fn consume(&mut self, mut written: usize) {
         self.bytes -= written;
-        while let Some(piece) = self.pieces.front_mut() {
-            if written < piece.len() {
-                return piece.advance(written);
+        while let Some(chunk) = self.chunks.front_mut() {
+            if written < chunk.len() {
+                return chunk.advance(written);
             }
-            written -= piece.len();
-            self.pieces.pop_front();
+            written -= chunk.len();
+            self.chunks.pop_front();
         }
-        if written < self.gathered.len() {
-            self.gathered.advance(written);
-        } else if self.gathered.capacity() > KEEP_BYTES_MAX {
-            self.gathered = BytesMut::new();
+        if written < self.copy_buffer.len() {
+            self.copy_buffer.advance(written);
+        } else if self.copy_buffer.capacity() > RETAINED_BYTES_MAX {
+            self.copy_buffer = BytesMut::new();
         } else {
-            self.gathered.clear();
+            self.copy_buffer.clear();
         }
     }
 }
@@ -116,20 +116,20 @@ mod tests {
         let mut output = Output::default();
         let mut expected = Vec::new();
         for index in 0..100u32 {
-            let length = if index % 3 == 0 { PASS_ON_BYTES_MIN } else { 100 };
+            let length = if index % 3 == 0 { ZERO_COPY_BYTES_MIN } else { 100 };
             let value = Bytes::from(index.to_be_bytes().repeat(length / 4));
             expected.extend_from_slice(&value);
             output.push_value(value);
         }
         assert_eq!(output.bytes(), expected.len());
-        let (mut near, mut far) = tokio::io::duplex(1000);
+        let (mut writer, mut reader) = tokio::io::duplex(1000);
         let reading = tokio::spawn(async move {
             let mut received = Vec::new();
-            far.read_to_end(&mut received).await.map(|_| received)
+            reader.read_to_end(&mut received).await.map(|_| received)
         });
-        std::future::poll_fn(|cx| output.poll_write(&mut near, cx)).await.unwrap();
+        std::future::poll_fn(|cx| output.poll_write(&mut writer, cx)).await.unwrap();
         assert_eq!(output.bytes(), 0);
-        drop(near);
+        drop(writer);
         assert_eq!(reading.await.unwrap().unwrap(), expected);
     }
 }

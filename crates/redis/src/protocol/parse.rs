@@ -55,7 +55,7 @@ pub(crate) enum Oversize {
     },
     /// Other clients hold too much of the shared client memory.
     #[error("OVERLOADED other clients are using too much memory to accept a request of {bytes} bytes")]
-    NoRoom {
+    OutOfMemory {
         /// The memory that the request needs.
         bytes: usize,
     },
@@ -158,18 +158,18 @@ impl RequestParser {
                 match input.first() {
                     None => return Ok(None),
                     Some(b'*') => {
-                        if !self.begin(input)? {
+                        if !self.parse_array_header(input)? {
                             return Ok(None);
                         }
                         continue;
                     }
-                    Some(_) => match self.inline(input)? {
+                    Some(_) => match self.parse_inline(input)? {
                         Some(Request::Command { arguments, .. }) if arguments.is_empty() => continue,
                         request => return Ok(request),
                     },
                 }
             }
-            if !self.argument(input)? {
+            if !self.parse_argument(input)? {
                 return Ok(None);
             }
             if self.arguments_left == 0 {
@@ -179,7 +179,7 @@ impl RequestParser {
     }
 
     /// Returns how many more bytes the current argument needs, beyond those in the buffer.
-    pub(crate) fn bytes_wanted(&self, input: &BytesMut) -> usize {
+    pub(crate) fn bytes_needed(&self, input: &BytesMut) -> usize {
         self.bulk.map_or(0, |length| (self.position + length + 2).saturating_sub(input.len()))
     }
 
@@ -188,20 +188,20 @@ impl RequestParser {
         self.position + self.bulk.unwrap_or(0) + self.arguments.len() * ARGUMENT_BYTES
     }
 
-    /// Discards the incomplete request for lack of memory. It ends as [`Oversize::NoRoom`].
+    /// Discards the incomplete request for lack of memory. It ends as [`Oversize::OutOfMemory`].
     pub(crate) fn discard(&mut self, input: &mut BytesMut) {
-        self.oversize = self.oversize.or(Some(Oversize::NoRoom { bytes: self.held_bytes() }));
+        self.oversize = self.oversize.or(Some(Oversize::OutOfMemory { bytes: self.held_bytes() }));
         self.skip_argument(input);
     }
 
     /// Whether a request has been partly parsed.
-    pub(crate) fn is_within_request(&self) -> bool {
+    pub(crate) fn has_partial_request(&self) -> bool {
         self.arguments_left > 0
     }
 
     /// Parses `*N`. Returns `false` if more bytes are needed.
-    fn begin(&mut self, input: &mut BytesMut) -> Result<bool, ProtocolError> {
-        let Some(line) = self.line(input, ProtocolError::LongArgumentCount)? else { return Ok(false) };
+    fn parse_array_header(&mut self, input: &mut BytesMut) -> Result<bool, ProtocolError> {
+        let Some(line) = self.next_line(input, ProtocolError::LongArgumentCount)? else { return Ok(false) };
         let count = integer(&input[line][1..]).ok_or(ProtocolError::ArgumentCount)?;
         let count_max = i64::try_from(self.bounds.arguments_max).unwrap_or(i64::MAX);
         if count > count_max {
@@ -218,8 +218,8 @@ impl RequestParser {
     }
 
     /// Parses one `$N` and its bytes. Returns `false` if more bytes are needed.
-    fn argument(&mut self, input: &mut BytesMut) -> Result<bool, ProtocolError> {
-        if self.bulk.is_none() && self.skip == 0 && !self.bulk_header(input)? {
+    fn parse_argument(&mut self, input: &mut BytesMut) -> Result<bool, ProtocolError> {
+        if self.bulk.is_none() && self.skip == 0 && !self.parse_bulk_header(input)? {
             return Ok(false);
         }
         if self.skip > 0 {
@@ -243,13 +243,13 @@ impl RequestParser {
         Ok(true)
     }
 
-    fn bulk_header(&mut self, input: &mut BytesMut) -> Result<bool, ProtocolError> {
+    fn parse_bulk_header(&mut self, input: &mut BytesMut) -> Result<bool, ProtocolError> {
         if let Some(&first) = input.get(self.position)
             && first != b'$'
         {
             return Err(ProtocolError::NoBulk(char::from(first)));
         }
-        let Some(line) = self.line(input, ProtocolError::LongBulkLength)? else { return Ok(false) };
+        let Some(line) = self.next_line(input, ProtocolError::LongBulkLength)? else { return Ok(false) };
         let length = integer(&input[line][1..]).filter(|length| (0..=SKIP_BYTES_MAX).contains(length));
         let length = length.and_then(|length| usize::try_from(length).ok()).ok_or(ProtocolError::BulkLength)?;
         if !self.authenticated && self.position + length > UNAUTHENTICATED_BYTES_MAX {
@@ -275,8 +275,8 @@ impl RequestParser {
     }
 
     /// Parses an inline command, which may be empty. Returns `None` if more bytes are needed.
-    fn inline(&mut self, input: &mut BytesMut) -> Result<Option<Request>, ProtocolError> {
-        let Some(line) = self.line(input, ProtocolError::LongInline)? else { return Ok(None) };
+    fn parse_inline(&mut self, input: &mut BytesMut) -> Result<Option<Request>, ProtocolError> {
+        let Some(line) = self.next_line(input, ProtocolError::LongInline)? else { return Ok(None) };
         let arguments = inline::split_words(&input[line]).ok_or(ProtocolError::Quotes)?;
         let bytes = self.position;
         self.drop_parsed(input);
@@ -296,20 +296,20 @@ impl RequestParser {
     }
 
     /// Returns the range of the next line in the buffer, without its line ending, or `None` if the line is incomplete.
-    fn line(&mut self, input: &[u8], endless: ProtocolError) -> Result<Option<Range<usize>>, ProtocolError> {
+    fn next_line(&mut self, input: &[u8], too_long: ProtocolError) -> Result<Option<Range<usize>>, ProtocolError> {
         let start = self.position;
         let bytes_max = match self.authenticated {
             true => LINE_BYTES_MAX,
             false => UNAUTHENTICATED_BYTES_MAX.saturating_sub(start),
         };
         let from = self.searched.max(start);
-        let Some(at) = input[from..].iter().position(|&byte| byte == b'\n') else {
+        let Some(offset) = input[from..].iter().position(|&byte| byte == b'\n') else {
             self.searched = input.len();
-            return if input.len() - start > bytes_max { Err(endless) } else { Ok(None) };
+            return if input.len() - start > bytes_max { Err(too_long) } else { Ok(None) };
         };
-        let end = from + at;
+        let end = from + offset;
         if end - start > bytes_max {
-            return Err(endless);
+            return Err(too_long);
         }
         self.position = end + 1;
         self.searched = self.position;
@@ -337,12 +337,12 @@ pub(crate) fn integer(text: &[u8]) -> Option<i64> {
 const TIMEOUT_MS_MAX: u64 = 1 << 62;
 
 /// Parses a timeout in milliseconds. Zero means no timeout.
-pub(crate) fn timeout_of_ms(text: &[u8]) -> Result<Duration, CommandError> {
+pub(crate) fn parse_timeout_ms(text: &[u8]) -> Result<Duration, CommandError> {
     timeout(integer(text).ok_or(CommandError::Fixed("ERR timeout is not an integer or out of range"))?)
 }
 
 /// Parses a timeout in seconds, which may be fractional. Zero means no timeout.
-pub(crate) fn timeout_of_seconds(text: &[u8]) -> Result<Duration, CommandError> {
+pub(crate) fn parse_timeout_seconds(text: &[u8]) -> Result<Duration, CommandError> {
     let seconds = std::str::from_utf8(text).ok().and_then(|text| text.parse::<f64>().ok());
     let seconds = seconds.filter(|seconds| !seconds.is_nan());
     let seconds = seconds.ok_or(CommandError::Fixed("ERR timeout is not a float or out of range"))?;
@@ -386,13 +386,13 @@ mod tests {
                     Err(error) => return (requests, Some(error)),
                 }
             }
-            let room = 2 * LINE_BYTES_MAX + limits().connection_request_bytes_max;
-            assert!(input.len() < room, "the buffer stays bounded: {}", input.len());
+            let bytes_max = 2 * LINE_BYTES_MAX + limits().connection_request_bytes_max;
+            assert!(input.len() < bytes_max, "the buffer stays bounded: {}", input.len());
         }
         (requests, None)
     }
 
-    fn whole(bytes: &[u8]) -> (Vec<Request>, Option<ProtocolError>) {
+    fn feed_whole(bytes: &[u8]) -> (Vec<Request>, Option<ProtocolError>) {
         feed([bytes])
     }
 
@@ -436,9 +436,9 @@ mod tests {
             ], 0..400),
             chunk in 1usize..40,
         ) {
-            let at_once = whole(&bytes);
+            let unsplit = feed_whole(&bytes);
             let in_chunks = feed(bytes.chunks(chunk));
-            prop_assert_eq!(at_once, in_chunks);
+            prop_assert_eq!(unsplit, in_chunks);
         }
 
         #[test]
@@ -481,7 +481,7 @@ mod tests {
 
     #[test]
     fn protocol_errors_have_the_texts_of_redis() {
-        let error = |bytes: &[u8]| whole(bytes).1.map(|error| error.to_string()).unwrap_or_default();
+        let error = |bytes: &[u8]| feed_whole(bytes).1.map(|error| error.to_string()).unwrap_or_default();
         assert_eq!(error(b"*9\r\n"), "ERR Protocol error: invalid multibulk length");
         assert_eq!(error(b"*x\r\n"), "ERR Protocol error: invalid multibulk length");
         assert_eq!(error(b"*1\r\n:1\r\n"), "ERR Protocol error: expected '$', got ':'");
@@ -494,12 +494,12 @@ mod tests {
 
     #[test]
     fn empty_requests_are_ignored() {
-        let (requests, error) = whole(b"\r\n*0\r\n*-1\r\n  \r\nPING\r\n");
+        let (requests, error) = feed_whole(b"\r\n*0\r\n*-1\r\n  \r\nPING\r\n");
         assert_eq!(error, None);
         assert_eq!(requests.len(), 1);
         let (mut parser, mut input) = (RequestParser::new(&limits()), BytesMut::from(&b"*1\r\n$15\r\nabc"[..]));
         assert_eq!(parser.next(&mut input), Ok(None));
-        assert!(parser.is_within_request());
-        assert_eq!(parser.bytes_wanted(&input), 14);
+        assert!(parser.has_partial_request());
+        assert_eq!(parser.bytes_needed(&input), 14);
     }
 }

@@ -31,7 +31,7 @@ pub(crate) enum Reply {
     /// `+OK` and the like.
     Status(&'static str),
     /// A status reply whose text is built at run time, for example by a script.
-    State(String),
+    StatusText(String),
     /// `-ERR …`, without the dash.
     Error(String),
     /// An integer.
@@ -51,7 +51,7 @@ pub(crate) enum Reply {
     /// An out-of-band push message; in RESP2 an array.
     Push(Vec<Self>),
     /// Several consecutive replies to one command.
-    Several(Vec<Self>),
+    Multiple(Vec<Self>),
     /// A floating-point number; in RESP2 a bulk string.
     Double(f64),
     /// Stream entries by stream name; in RESP2 an array of pairs.
@@ -102,8 +102,8 @@ impl Reply {
             Self::Bulk(bytes) | Self::Encoded(bytes) | Self::Verbatim(_, bytes) | Self::BigNumber(bytes) => {
                 bytes.len()
             }
-            Self::Text(text) | Self::Error(text) | Self::State(text) => text.len(),
-            Self::Array(items) | Self::Set(items) | Self::Push(items) | Self::Several(items) => {
+            Self::Text(text) | Self::Error(text) | Self::StatusText(text) => text.len(),
+            Self::Array(items) | Self::Set(items) | Self::Push(items) | Self::Multiple(items) => {
                 items.iter().map(Self::bytes).sum::<usize>() + 16
             }
             Self::Map(pairs) | Self::Pairs(pairs) | Self::Streams(pairs) => {
@@ -123,67 +123,91 @@ impl Reply {
     pub(crate) fn encode(self, protocol: Protocol, output: &mut Output) {
         let resp3 = protocol == Protocol::Resp3;
         match self {
-            Self::Status(text) => line(output, b'+', text.as_bytes()),
-            Self::State(text) => line(output, b'+', one_line(&text).as_bytes()),
-            Self::Error(text) => line(output, b'-', one_line(&text).as_bytes()),
-            Self::Integer(number) => header(output, b':', number),
-            Self::Bulk(value) => bulk(output, value),
-            Self::Text(text) => bulk(output, Bytes::from(text)),
-            Self::Word(text) => bulk(output, Bytes::from_static(text.as_bytes())),
+            Self::Status(text) => write_line(output, b'+', text.as_bytes()),
+            Self::StatusText(text) => write_line(output, b'+', one_line(&text).as_bytes()),
+            Self::Error(text) => write_line(output, b'-', one_line(&text).as_bytes()),
+            Self::Integer(number) => write_header(output, b':', number),
+            Self::Bulk(value) => write_bulk(output, value),
+            Self::Text(text) => write_bulk(output, Bytes::from(text)),
+            Self::Word(text) => write_bulk(output, Bytes::from_static(text.as_bytes())),
             Self::Null => output.push(if resp3 { b"_\r\n" } else { b"$-1\r\n" }),
             Self::NullArray => output.push(if resp3 { b"_\r\n" } else { b"*-1\r\n" }),
-            Self::Array(items) => aggregate(output, b'*', items, protocol),
-            Self::Set(items) => aggregate(output, if resp3 { b'~' } else { b'*' }, items, protocol),
-            Self::Push(items) => aggregate(output, if resp3 { b'>' } else { b'*' }, items, protocol),
-            Self::Several(items) => items.into_iter().for_each(|item| item.encode(protocol, output)),
+            Self::Array(items) => write_aggregate(output, b'*', items, protocol),
+            Self::Set(items) => write_aggregate(output, if resp3 { b'~' } else { b'*' }, items, protocol),
+            Self::Push(items) => write_aggregate(output, if resp3 { b'>' } else { b'*' }, items, protocol),
+            Self::Multiple(items) => items.into_iter().for_each(|item| item.encode(protocol, output)),
             Self::Map(pairs) => {
                 let factor = if resp3 { 1 } else { 2 };
-                header(output, if resp3 { b'%' } else { b'*' }, pairs.len() * factor);
+                write_header(output, if resp3 { b'%' } else { b'*' }, pairs.len() * factor);
                 for (key, value) in pairs {
                     key.encode(protocol, output);
                     value.encode(protocol, output);
                 }
             }
-            Self::Double(number) if resp3 => line(output, b',', number_text(number).as_bytes()),
-            Self::Double(number) => bulk(output, Bytes::from(number_text(number))),
+            Self::Double(number) if resp3 => write_line(output, b',', format_double(number).as_bytes()),
+            Self::Double(number) => write_bulk(output, Bytes::from(format_double(number))),
             Self::Streams(pairs) => {
-                header(output, if resp3 { b'%' } else { b'*' }, pairs.len());
-                for (name, found) in pairs {
+                write_header(output, if resp3 { b'%' } else { b'*' }, pairs.len());
+                for (name, entries) in pairs {
                     if !resp3 {
-                        header(output, b'*', 2);
+                        write_header(output, b'*', 2);
                     }
                     name.encode(protocol, output);
-                    found.encode(protocol, output);
+                    entries.encode(protocol, output);
                 }
             }
             Self::Pairs(pairs) => {
-                header(output, b'*', pairs.len() * if resp3 { 1 } else { 2 });
+                write_header(output, b'*', pairs.len() * if resp3 { 1 } else { 2 });
                 for (key, value) in pairs {
                     if resp3 {
-                        header(output, b'*', 2);
+                        write_header(output, b'*', 2);
                     }
                     key.encode(protocol, output);
                     value.encode(protocol, output);
                 }
             }
             Self::Verbatim(format, text) if resp3 => {
-                header(output, b'=', text.len() + 4);
+                write_header(output, b'=', text.len() + 4);
                 output.push(&format);
                 output.push(b":");
                 output.push_value(text);
                 output.push(b"\r\n");
             }
-            Self::BigNumber(digits) if resp3 => line(output, b'(', &digits),
-            Self::Verbatim(_, text) | Self::BigNumber(text) => bulk(output, text),
-            Self::Boolean(yes) if resp3 => output.push(if yes { b"#t\r\n" } else { b"#f\r\n" }),
-            Self::Boolean(yes) => header(output, b':', u8::from(yes)),
+            Self::BigNumber(digits) if resp3 => write_line(output, b'(', &digits),
+            Self::Verbatim(_, text) | Self::BigNumber(text) => write_bulk(output, text),
+            Self::Boolean(value) if resp3 => output.push(if value { b"#t\r\n" } else { b"#f\r\n" }),
+            Self::Boolean(value) => write_header(output, b':', u8::from(value)),
             Self::Encoded(bytes) => output.push_value(bytes),
+        }
+    }
+
+    /// Encodes the reply in this version of RESP.
+    pub(crate) fn encoded(self, protocol: Protocol) -> Bytes {
+        let mut output = Output::default();
+        self.encode(protocol, &mut output);
+        output.into_bytes()
+    }
+
+    /// Whether this is a null reply.
+    pub(crate) fn is_null(&self) -> bool {
+        match self {
+            Self::Null | Self::NullArray => true,
+            Self::Encoded(bytes) => matches!(&bytes[..], b"$-1\r\n" | b"*-1\r\n" | b"_\r\n"),
+            _ => false,
+        }
+    }
+
+    /// Wraps a reply that is already [encoded](Reply::encoded).
+    pub(crate) fn from_encoded(encoded: Bytes) -> Self {
+        match encoded.strip_prefix(b"-") {
+            Some(error) => Self::Error(String::from_utf8_lossy(error).trim_end().to_owned()),
+            None => Self::Encoded(encoded),
         }
     }
 }
 
 /// Formats a floating-point number as Redis does.
-pub(crate) fn number_text(number: f64) -> String {
+pub(crate) fn format_double(number: f64) -> String {
     let magnitude = number.abs();
     if magnitude.is_infinite() {
         return String::from(if number > 0.0 { "inf" } else { "-inf" });
@@ -199,13 +223,13 @@ pub(crate) fn number_text(number: f64) -> String {
     number.to_string()
 }
 
-fn line(output: &mut Output, kind: u8, text: &[u8]) {
+fn write_line(output: &mut Output, kind: u8, text: &[u8]) {
     output.push(&[kind]);
     output.push(text);
     output.push(b"\r\n");
 }
 
-fn header(output: &mut Output, kind: u8, number: impl Display) {
+fn write_header(output: &mut Output, kind: u8, number: impl Display) {
     let mut text = [0; 24];
     let mut rest = &mut text[..];
     // Cannot fail: the longest number has 20 characters.
@@ -214,14 +238,14 @@ fn header(output: &mut Output, kind: u8, number: impl Display) {
     output.push(&text[..length]);
 }
 
-fn bulk(output: &mut Output, value: Bytes) {
-    header(output, b'$', value.len());
+fn write_bulk(output: &mut Output, value: Bytes) {
+    write_header(output, b'$', value.len());
     output.push_value(value);
     output.push(b"\r\n");
 }
 
-fn aggregate(output: &mut Output, kind: u8, items: Vec<Reply>, protocol: Protocol) {
-    header(output, kind, items.len());
+fn write_aggregate(output: &mut Output, kind: u8, items: Vec<Reply>, protocol: Protocol) {
+    write_header(output, kind, items.len());
     for item in items {
         item.encode(protocol, output);
     }
@@ -240,11 +264,11 @@ mod tests {
     async fn text(reply: Reply, protocol: Protocol) -> String {
         let mut output = Output::default();
         reply.encode(protocol, &mut output);
-        let (mut near, mut far) = tokio::io::duplex(1 << 16);
-        std::future::poll_fn(|cx| output.poll_write(&mut near, cx)).await.unwrap();
-        drop(near);
+        let (mut writer, mut reader) = tokio::io::duplex(1 << 16);
+        std::future::poll_fn(|cx| output.poll_write(&mut writer, cx)).await.unwrap();
+        drop(writer);
         let mut received = String::new();
-        far.read_to_string(&mut received).await.unwrap();
+        reader.read_to_string(&mut received).await.unwrap();
         received
     }
 

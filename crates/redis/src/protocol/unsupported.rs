@@ -17,7 +17,7 @@ struct Family {
 }
 
 /// The reason for rejecting a condition on several keys.
-pub(crate) const TOGETHER: &str =
+pub(crate) const MULTI_KEY_CONDITION: &str =
     "NX and XX must check several keys atomically, but no single node can read and write all of them atomically";
 
 /// The reason for rejecting hash field expiry.

@@ -5,51 +5,51 @@ use super::RdbError;
 use super::reader::text;
 use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
 
-const DAMAGED: RdbError = RdbError::Damaged("invalid compact encoding of a collection");
+const CORRUPT: RdbError = RdbError::Corrupt("invalid compact encoding of a collection");
 
 impl From<TryGetError> for RdbError {
     fn from(_: TryGetError) -> Self {
-        DAMAGED
+        CORRUPT
     }
 }
 
-fn take(from: &mut Bytes, length: usize) -> Result<Bytes, RdbError> {
-    if length > from.len() { Err(DAMAGED) } else { Ok(from.split_to(length)) }
+fn take(input: &mut Bytes, length: usize) -> Result<Bytes, RdbError> {
+    if length > input.len() { Err(CORRUPT) } else { Ok(input.split_to(length)) }
 }
 
 /// Decodes a listpack. Each element is followed by its own length, for backward traversal.
-pub(super) fn listpack(mut from: Bytes) -> Result<Vec<Bytes>, RdbError> {
+pub(super) fn listpack(mut input: Bytes) -> Result<Vec<Bytes>, RdbError> {
     // Skip the header with the size and element count. The terminator makes them redundant.
-    take(&mut from, 6)?;
+    take(&mut input, 6)?;
     let mut elements = Vec::new();
     loop {
-        let before = from.len();
-        let first = from.try_get_u8()?;
+        let before = input.len();
+        let first = input.try_get_u8()?;
         elements.push(match first {
             0xff => return Ok(elements),
             0x00..=0x7f => text(first),
-            0x80..=0xbf => take(&mut from, usize::from(first & 0x3f))?,
+            0x80..=0xbf => take(&mut input, usize::from(first & 0x3f))?,
             0xc0..=0xdf => {
-                let number = u16::from(first & 0x1f) << 8 | u16::from(from.try_get_u8()?);
+                let number = u16::from(first & 0x1f) << 8 | u16::from(input.try_get_u8()?);
                 // A signed 13-bit integer.
                 text((number << 3).cast_signed() >> 3)
             }
             0xe0..=0xef => {
-                let length = usize::from(first & 0x0f) << 8 | usize::from(from.try_get_u8()?);
-                take(&mut from, length)?
+                let length = usize::from(first & 0x0f) << 8 | usize::from(input.try_get_u8()?);
+                take(&mut input, length)?
             }
             0xf0 => {
-                let length = from.try_get_u32_le()? as usize;
-                take(&mut from, length)?
+                let length = input.try_get_u32_le()? as usize;
+                take(&mut input, length)?
             }
-            0xf1 => text(from.try_get_i16_le()?),
-            0xf2 => text(from.try_get_int_le(3)?),
-            0xf3 => text(from.try_get_i32_le()?),
-            0xf4 => text(from.try_get_i64_le()?),
-            0xf5..=0xfe => return Err(DAMAGED),
+            0xf1 => text(input.try_get_i16_le()?),
+            0xf2 => text(input.try_get_int_le(3)?),
+            0xf3 => text(input.try_get_i32_le()?),
+            0xf4 => text(input.try_get_i64_le()?),
+            0xf5..=0xfe => return Err(CORRUPT),
         });
-        let length = before - from.len();
-        take(&mut from, backward_length(length).len())?;
+        let length = before - input.len();
+        take(&mut input, backward_length(length).len())?;
     }
 }
 
@@ -74,106 +74,106 @@ pub(super) enum Element<'a> {
 
 /// Encodes a listpack.
 pub(super) fn put_listpack(elements: &[Element<'_>]) -> Bytes {
-    let mut to = BytesMut::new();
-    to.put_u32_le(0);
+    let mut output = BytesMut::new();
+    output.put_u32_le(0);
     // `u16::MAX` means that the count is unknown, and readers must count the elements.
-    to.put_u16_le(u16::try_from(elements.len()).unwrap_or(u16::MAX));
+    output.put_u16_le(u16::try_from(elements.len()).unwrap_or(u16::MAX));
     for element in elements {
-        let before = to.len();
+        let before = output.len();
         match element {
             Element::Number(number) => match u8::try_from(*number) {
-                Ok(small) if small < 0x80 => to.put_u8(small),
+                Ok(small) if small < 0x80 => output.put_u8(small),
                 _ => {
-                    to.put_u8(0xf4);
-                    to.put_i64_le(*number);
+                    output.put_u8(0xf4);
+                    output.put_i64_le(*number);
                 }
             },
             Element::String(string) => {
                 match u8::try_from(string.len()) {
-                    Ok(short) if short < 0x40 => to.put_u8(0x80 | short),
+                    Ok(short) if short < 0x40 => output.put_u8(0x80 | short),
                     _ => {
-                        to.put_u8(0xf0);
-                        to.put_u32_le(u32::try_from(string.len()).unwrap_or(u32::MAX));
+                        output.put_u8(0xf0);
+                        output.put_u32_le(u32::try_from(string.len()).unwrap_or(u32::MAX));
                     }
                 }
-                to.put_slice(string);
+                output.put_slice(string);
             }
         }
-        let length = to.len() - before;
-        to.put_slice(&backward_length(length));
+        let length = output.len() - before;
+        output.put_slice(&backward_length(length));
     }
-    to.put_u8(0xff);
-    let length = u32::try_from(to.len()).unwrap_or(u32::MAX);
-    to[..4].copy_from_slice(&length.to_le_bytes());
-    to.freeze()
+    output.put_u8(0xff);
+    let length = u32::try_from(output.len()).unwrap_or(u32::MAX);
+    output[..4].copy_from_slice(&length.to_le_bytes());
+    output.freeze()
 }
 
 /// Decodes a ziplist. Each element is preceded by the length of the previous one.
-pub(super) fn ziplist(mut from: Bytes) -> Result<Vec<Bytes>, RdbError> {
+pub(super) fn ziplist(mut input: Bytes) -> Result<Vec<Bytes>, RdbError> {
     // Skip the header: the size, the offset of the last element, and the element count.
-    take(&mut from, 10)?;
+    take(&mut input, 10)?;
     let mut elements = Vec::new();
     loop {
-        match from.try_get_u8()? {
+        match input.try_get_u8()? {
             0xff => return Ok(elements),
-            0xfe => drop(take(&mut from, 4)?),
+            0xfe => drop(take(&mut input, 4)?),
             _ => {}
         }
-        let first = from.try_get_u8()?;
+        let first = input.try_get_u8()?;
         elements.push(match first {
-            0x00..=0x3f => take(&mut from, usize::from(first))?,
+            0x00..=0x3f => take(&mut input, usize::from(first))?,
             0x40..=0x7f => {
-                let length = usize::from(first & 0x3f) << 8 | usize::from(from.try_get_u8()?);
-                take(&mut from, length)?
+                let length = usize::from(first & 0x3f) << 8 | usize::from(input.try_get_u8()?);
+                take(&mut input, length)?
             }
             0x80 => {
-                let length = from.try_get_u32()? as usize;
-                take(&mut from, length)?
+                let length = input.try_get_u32()? as usize;
+                take(&mut input, length)?
             }
-            0xc0 => text(from.try_get_i16_le()?),
-            0xd0 => text(from.try_get_i32_le()?),
-            0xe0 => text(from.try_get_i64_le()?),
-            0xf0 => text(from.try_get_int_le(3)?),
-            0xfe => text(from.try_get_i8()?),
+            0xc0 => text(input.try_get_i16_le()?),
+            0xd0 => text(input.try_get_i32_le()?),
+            0xe0 => text(input.try_get_i64_le()?),
+            0xf0 => text(input.try_get_int_le(3)?),
+            0xfe => text(input.try_get_i8()?),
             0xf1..=0xfd => text((first & 0x0f) - 1),
-            _ => return Err(DAMAGED),
+            _ => return Err(CORRUPT),
         });
     }
 }
 
 /// Decodes a zipmap into alternating names and values.
-pub(super) fn zipmap(mut from: Bytes) -> Result<Vec<Bytes>, RdbError> {
-    let length = |from: &mut Bytes| {
-        Ok::<_, RdbError>(match from.try_get_u8()? {
+pub(super) fn zipmap(mut input: Bytes) -> Result<Vec<Bytes>, RdbError> {
+    let length = |input: &mut Bytes| {
+        Ok::<_, RdbError>(match input.try_get_u8()? {
             0xff => None,
-            0xfe => Some(from.try_get_u32_le()? as usize),
+            0xfe => Some(input.try_get_u32_le()? as usize),
             length => Some(usize::from(length)),
         })
     };
     // Skip the entry count, which is valid only for small maps.
-    take(&mut from, 1)?;
+    take(&mut input, 1)?;
     let mut elements = Vec::new();
-    while let Some(name) = length(&mut from)? {
-        elements.push(take(&mut from, name)?);
-        let value = length(&mut from)?.ok_or(DAMAGED)?;
-        let unused = usize::from(from.try_get_u8()?);
-        elements.push(take(&mut from, value)?);
-        take(&mut from, unused)?;
+    while let Some(name) = length(&mut input)? {
+        elements.push(take(&mut input, name)?);
+        let value = length(&mut input)?.ok_or(CORRUPT)?;
+        let unused = usize::from(input.try_get_u8()?);
+        elements.push(take(&mut input, value)?);
+        take(&mut input, unused)?;
     }
     Ok(elements)
 }
 
 /// Decodes the members of an intset.
-pub(super) fn intset(mut from: Bytes) -> Result<Vec<Bytes>, RdbError> {
-    let (width, count) = (from.try_get_u32_le()?, from.try_get_u32_le()?);
-    if u64::from(width) * u64::from(count) != from.len() as u64 {
-        return Err(DAMAGED);
+pub(super) fn intset(mut input: Bytes) -> Result<Vec<Bytes>, RdbError> {
+    let (width, count) = (input.try_get_u32_le()?, input.try_get_u32_le()?);
+    if u64::from(width) * u64::from(count) != input.len() as u64 {
+        return Err(CORRUPT);
     }
-    let read = |from: &mut Bytes| match width {
-        2 => Ok(text(from.try_get_i16_le()?)),
-        4 => Ok(text(from.try_get_i32_le()?)),
-        8 => Ok(text(from.try_get_i64_le()?)),
-        _ => Err(DAMAGED),
+    let read = |input: &mut Bytes| match width {
+        2 => Ok(text(input.try_get_i16_le()?)),
+        4 => Ok(text(input.try_get_i32_le()?)),
+        8 => Ok(text(input.try_get_i64_le()?)),
+        _ => Err(CORRUPT),
     };
-    (0..count).map(|_| read(&mut from)).collect()
+    (0..count).map(|_| read(&mut input)).collect()
 }

@@ -1,80 +1,86 @@
 //! Converts an RDB file such as `dump.rdb` to commands for `redis-cli --pipe`.
 
-use super::keys::restore_command;
-use super::{File, RdbError};
+use super::{File, RdbError, dump};
+use crate::protocol::write_request;
+use crate::types::value::Value;
 use bytes::Bytes;
 use std::io::{Read, Write};
 
 /// Statistics of a conversion.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Converted {
+pub struct ConversionStats {
     /// Number of keys that the commands restore.
     pub keys: u64,
     /// Number of restored keys with fields or members that lost their own expiry times.
-    pub lasting: u64,
+    pub lost_expiries: u64,
     /// Number of keys that were skipped because they had expired.
     pub expired: u64,
     /// Number of keys that were skipped because Annulus cannot store their type.
-    pub left_out: u64,
+    pub unsupported: u64,
     /// Number of function libraries that the commands load.
     pub libraries: usize,
 }
 
-/// Writes a RESTORE command for each key of an RDB file, followed by commands that load its function libraries. Calls `lost` for
+/// Writes a RESTORE command for each key of an RDB file, followed by commands that load its function libraries. Calls `report_loss` for
 /// each key that cannot be converted completely. Unless `replace` is set, the commands do not overwrite existing keys or
 /// libraries.
 ///
 /// # Errors
 /// Returns an [`RdbError`] if the conversion fails. The commands written until then are complete.
 pub fn convert(
-    from: impl Read,
-    mut to: impl Write,
+    input: impl Read,
+    mut output: impl Write,
     replace: bool,
     now_ms: u64,
-    mut lost: impl FnMut(&[u8], &str),
-) -> Result<Converted, RdbError> {
-    let mut file = File::open(from)?.at(now_ms);
-    let (mut converted, mut database) = (Converted::default(), 0);
+    mut report_loss: impl FnMut(&[u8], &str),
+) -> Result<ConversionStats, RdbError> {
+    let mut file = File::open(input)?.as_of(now_ms);
+    let (mut converted, mut database) = (ConversionStats::default(), 0);
     while let Some(item) = file.next_item()? {
         let value = match item.value {
             _ if item.expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms) => {
                 converted.expired += 1;
                 continue;
             }
-            Err(what) => {
-                converted.left_out += 1;
-                lost(&item.key, &format!("skipped: {what} cannot be stored in Annulus"));
+            Err(description) => {
+                converted.unsupported += 1;
+                report_loss(&item.key, &format!("skipped: {description} cannot be stored in Annulus"));
                 continue;
             }
             Ok(value) => value,
         };
-        converted.lasting += u64::from(file.lasting() > 0);
-        match file.lasting() {
+        converted.lost_expiries += u64::from(file.lost_expiries() > 0);
+        match file.lost_expiries() {
             0 => {}
-            1 => lost(&item.key, "one field or member lost its TTL and will not expire"),
-            count => lost(&item.key, &format!("{count} fields or members lost their TTL and will not expire")),
+            1 => report_loss(&item.key, "one field or member lost its TTL and will not expire"),
+            count => {
+                report_loss(&item.key, &format!("{count} fields or members lost their TTL and will not expire"))
+            }
         }
         if item.database != database {
             database = item.database;
-            put(&mut to, &[Bytes::from("SELECT"), database.to_string().into()])?;
+            write_request(&mut output, &[Bytes::from("SELECT"), database.to_string().into()])?;
         }
-        put(&mut to, &restore_command(&item.key, &value, item.expires_at_ms, replace))?;
+        write_request(&mut output, &restore_command(&item.key, &value, item.expires_at_ms, replace))?;
         converted.keys += 1;
     }
     for code in file.libraries() {
         let words = ["FUNCTION", "LOAD"].into_iter().chain(replace.then_some("REPLACE")).map(Bytes::from);
-        put(&mut to, &words.chain([code.clone()]).collect::<Vec<_>>())?;
+        write_request(&mut output, &words.chain([code.clone()]).collect::<Vec<_>>())?;
     }
-    to.flush()?;
-    Ok(Converted { libraries: file.libraries().len(), ..converted })
+    output.flush()?;
+    Ok(ConversionStats { libraries: file.libraries().len(), ..converted })
 }
 
-fn put(to: &mut impl Write, words: &[Bytes]) -> std::io::Result<()> {
-    write!(to, "*{}\r\n", words.len())?;
-    for word in words {
-        write!(to, "${}\r\n", word.len())?;
-        to.write_all(word)?;
-        to.write_all(b"\r\n")?;
-    }
-    Ok(())
+/// Builds the RESTORE command for a value. It overwrites an existing key only if `replaces` is set.
+pub(crate) fn restore_command(
+    key: &Bytes,
+    value: &Value,
+    expires_at_ms: Option<u64>,
+    replaces: bool,
+) -> Vec<Bytes> {
+    let expiry = Bytes::from(expires_at_ms.unwrap_or(0).to_string());
+    let mut command = vec![Bytes::from("RESTORE"), key.clone(), expiry, dump(value), Bytes::from("ABSTTL")];
+    command.extend(replaces.then(|| Bytes::from("REPLACE")));
+    command
 }

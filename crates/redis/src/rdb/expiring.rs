@@ -3,27 +3,36 @@
 use super::RdbError;
 use super::compact::listpack;
 use super::reader::Reader;
-use super::value::{Decoded, Field, Value};
 use super::writer::{put_length, put_string};
 use crate::protocol::parse::integer;
+use crate::types::value::{Field, Value};
 use bytes::{BufMut, Bytes, BytesMut};
 use std::io::Read;
+
+/// A decoded value.
+#[derive(Debug, PartialEq)]
+pub(super) struct Decoded {
+    pub(super) value: Value,
+    /// Members with their own expiry times, in milliseconds since 1970. Hash fields carry their own times instead, except in
+    /// KeyDB's format.
+    pub(super) expiring: Vec<(Bytes, u64)>,
+}
 
 /// The epoch from which Dragonfly counts seconds: February 2023.
 const DRAGONFLY_EPOCH_S: u64 = 1_675_209_600;
 
 /// Reads a value in one of these encodings. Returns `None` if `kind` is another type.
-pub(super) fn read<R: Read>(from: &mut Reader<R>, kind: u8, version: u32) -> Result<Option<Decoded>, RdbError> {
+pub(super) fn read<R: Read>(input: &mut Reader<R>, kind: u8, version: u32) -> Result<Option<Decoded>, RdbError> {
     let fields = match kind {
-        22 if version >= super::VALKEY_MIN => from.several(|from| {
-            let (name, value, at_ms) = (from.string()?, from.string()?, from.u64_le()?);
+        22 if version >= super::VALKEY_VERSION_MIN => input.repeated(|input| {
+            let (name, value, at_ms) = (input.string()?, input.string()?, input.u64_le()?);
             // -1 means that the field never expires.
             Ok(field(name, value, i64::try_from(at_ms).map_or(0, i64::cast_unsigned)))
         })?,
-        22..=25 if version < super::VALKEY_MIN => of_redis(from, kind)?,
-        31 | 32 if version <= super::DRAGONFLY_MAX => from.several(|from| {
-            let (name, value) = (from.string()?, if kind == 31 { from.string()? } else { Bytes::new() });
-            let at_s = u64::try_from(number(&from.string()?)?).ok();
+        22..=25 if version < super::VALKEY_VERSION_MIN => read_redis_fields(input, kind)?,
+        31 | 32 if version <= super::DRAGONFLY_VERSION_MAX => input.repeated(|input| {
+            let (name, value) = (input.string()?, if kind == 31 { input.string()? } else { Bytes::new() });
+            let at_s = u64::try_from(number(&input.string()?)?).ok();
             Ok(field(name, value, at_s.map_or(0, |at_s| (DRAGONFLY_EPOCH_S + at_s).saturating_mul(1000))))
         })?,
         _ => return Ok(None),
@@ -43,36 +52,36 @@ fn field(name: Bytes, value: Bytes, at_ms: u64) -> Field {
 
 /// Reads Redis's encodings, which store the fields individually or in a listpack. The earliest expiry time comes first, except in
 /// release candidates of Redis 7.4.
-fn of_redis<R: Read>(from: &mut Reader<R>, kind: u8) -> Result<Vec<Field>, RdbError> {
-    let first_ms = if kind >= 24 { from.u64_le()? } else { 1 };
+fn read_redis_fields<R: Read>(input: &mut Reader<R>, kind: u8) -> Result<Vec<Field>, RdbError> {
+    let earliest_ms = if kind >= 24 { input.u64_le()? } else { 1 };
     if !kind.is_multiple_of(2) {
-        let elements = listpack(from.string()?)?;
+        let elements = listpack(input.string()?)?;
         let fields = elements.as_chunks::<3>().0.iter().cloned();
         return fields
             .map(|[name, value, at_ms]| Ok(field(name, value, number(&at_ms)?.max(0).cast_unsigned())))
             .collect();
     }
-    from.several(|from| {
+    input.repeated(|input| {
         // The offset from the earliest expiry time plus one, because 0 means that the field never expires.
-        let after_ms = from.length()?;
-        let at_ms = if after_ms == 0 { 0 } else { first_ms.saturating_add(after_ms - 1) };
-        Ok(field(from.string()?, from.string()?, at_ms))
+        let offset_ms = input.length()?;
+        let at_ms = if offset_ms == 0 { 0 } else { earliest_ms.saturating_add(offset_ms - 1) };
+        Ok(field(input.string()?, input.string()?, at_ms))
     })
 }
 
 /// Writes a hash in the format of Redis 7.4 and later: the earliest expiry time, then each field with its offset from that time.
-pub(super) fn put(to: &mut BytesMut, fields: &[Field]) {
-    let first_ms = fields.iter().filter_map(|field| field.expires_at_ms).min().unwrap_or_default();
-    to.put_u8(24);
-    to.put_u64_le(first_ms);
-    put_length(to, fields.len());
+pub(super) fn put(output: &mut BytesMut, fields: &[Field]) {
+    let earliest_ms = fields.iter().filter_map(|field| field.expires_at_ms).min().unwrap_or_default();
+    output.put_u8(24);
+    output.put_u64_le(earliest_ms);
+    put_length(output, fields.len());
     for Field { name, value, expires_at_ms } in fields {
-        put_length(to, expires_at_ms.map_or(0, |at_ms| at_ms - first_ms + 1));
-        put_string(to, name);
-        put_string(to, value);
+        put_length(output, expires_at_ms.map_or(0, |at_ms| at_ms - earliest_ms + 1));
+        put_string(output, name);
+        put_string(output, value);
     }
 }
 
 fn number(text: &[u8]) -> Result<i64, RdbError> {
-    integer(text).ok_or(RdbError::Damaged("an expiry time is not a number"))
+    integer(text).ok_or(RdbError::Corrupt("an expiry time is not a number"))
 }

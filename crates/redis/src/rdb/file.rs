@@ -1,16 +1,17 @@
 //! Reads RDB files such as `dump.rdb`, which contain the keys of all databases in sequence.
 
+use super::expiring::Decoded;
 use super::libraries::LIBRARY;
 use super::reader::Reader;
-use super::value::{self, Decoded, Value};
-use super::{METADATA, NOTE, RdbError, VALKEY_MIN, foreign};
+use super::{AUX_FIELD, METADATA, RdbError, VALKEY_VERSION_MIN, foreign, value};
 use crate::protocol::parse::integer;
+use crate::types::value::Value;
 use bytes::Bytes;
-use dynamo::ring::{LEVEL_EXPIRING_FIELDS, LEVEL_NEWEST};
+use dynamo::ring::{DATA_LEVEL_3, DATA_LEVEL_MAX};
 use std::io::Read;
 
 /// The lowest opcode. Lower bytes are value types, except for two opcodes of Redis Enterprise.
-const PARTS_MIN: u8 = 200;
+const OPCODE_MIN: u8 = 200;
 
 /// A key in an RDB file.
 #[derive(Clone, Debug, PartialEq)]
@@ -27,7 +28,7 @@ pub struct Item {
 
 /// A reader for an RDB file.
 pub struct File<R> {
-    from: Reader<R>,
+    input: Reader<R>,
     version: u32,
     now_ms: u64,
     level: u32,
@@ -35,7 +36,7 @@ pub struct File<R> {
     next: Option<Result<u8, RdbError>>,
     database: u64,
     libraries: Vec<Bytes>,
-    lasting: u64,
+    lost_expiries: u64,
 }
 
 impl<R: Read> File<R> {
@@ -43,19 +44,28 @@ impl<R: Read> File<R> {
     ///
     /// # Errors
     /// Returns an [`RdbError`] if the header cannot be read or is not that of an RDB file.
-    pub fn open(from: R) -> Result<Self, RdbError> {
-        let mut from = Reader::new(from);
-        let magic = from.array::<9>()?;
+    pub fn open(input: R) -> Result<Self, RdbError> {
+        let mut input = Reader::new(input);
+        let magic = input.array::<9>()?;
         let version = magic.strip_prefix(b"REDIS").or_else(|| magic.strip_prefix(b"VALKEY"));
         let version = version.and_then(|version| std::str::from_utf8(version).ok()?.parse().ok());
-        let version = version.ok_or(RdbError::Damaged("not an RDB file"))?;
-        let level = LEVEL_NEWEST;
-        Ok(Self { from, version, now_ms: 0, level, next: None, database: 0, libraries: Vec::new(), lasting: 0 })
+        let version = version.ok_or(RdbError::Corrupt("not an RDB file"))?;
+        let level = DATA_LEVEL_MAX;
+        Ok(Self {
+            input,
+            version,
+            now_ms: 0,
+            level,
+            next: None,
+            database: 0,
+            libraries: Vec::new(),
+            lost_expiries: 0,
+        })
     }
 
     /// Makes the reader omit fields and members that have expired by `now_ms`, in milliseconds since 1970.
     #[must_use]
-    pub fn at(self, now_ms: u64) -> Self {
+    pub fn as_of(self, now_ms: u64) -> Self {
         Self { now_ms, ..self }
     }
 
@@ -73,8 +83,8 @@ impl<R: Read> File<R> {
 
     /// Returns how many fields or members of the last key lost their own expiry times, and so will persist in Annulus.
     #[must_use]
-    pub fn lasting(&self) -> u64 {
-        self.lasting
+    pub fn lost_expiries(&self) -> u64 {
+        self.lost_expiries
     }
 
     /// Returns the next key, or `None` once the end of the file has been reached and verified.
@@ -82,68 +92,68 @@ impl<R: Read> File<R> {
     /// # Errors
     /// Returns an [`RdbError`] if the file cannot be read. Reading cannot continue after an error.
     pub fn next_item(&mut self) -> Result<Option<Item>, RdbError> {
-        self.lasting = 0;
+        self.lost_expiries = 0;
         let mut expires_at_ms = None;
         loop {
-            let next = self.next.take().unwrap_or_else(|| self.from.byte())?;
-            let from = &mut self.from;
+            let next = self.next.take().unwrap_or_else(|| self.input.byte())?;
+            let input = &mut self.input;
             match next {
-                252 => expires_at_ms = Some(from.u64_le()?),
-                253 => expires_at_ms = Some(u64::from(u32::from_le_bytes(from.array()?)) * 1000),
-                254 => self.database = from.length()?,
+                252 => expires_at_ms = Some(input.u64_le()?),
+                253 => expires_at_ms = Some(u64::from(u32::from_le_bytes(input.array()?)) * 1000),
+                254 => self.database = input.length()?,
                 255 => return self.end().map(|()| None),
-                107 | 121 | PARTS_MIN.. => self.pass_over(next)?,
+                107 | 121 | OPCODE_MIN.. => self.skip_record(next)?,
                 kind => return self.item(kind, expires_at_ms).map(Some),
             }
         }
     }
 
     /// Consumes a record that is not a key.
-    fn pass_over(&mut self, part: u8) -> Result<(), RdbError> {
-        let from = &mut self.from;
-        match part {
+    fn skip_record(&mut self, opcode: u8) -> Result<(), RdbError> {
+        let input = &mut self.input;
+        match opcode {
             // A key's idle time, access frequency or hash slot.
-            107 | 121 | 248 => drop(from.length()?),
-            249 => drop(from.byte()?),
+            107 | 121 | 248 => drop(input.length()?),
+            249 => drop(input.byte()?),
             // Dragonfly's metadata for memcached clients.
             220 => {
-                let flags = u32::from_le_bytes(from.array()?);
-                from.pass(if flags & 2 == 0 { 0 } else { 4 })?;
+                let flags = u32::from_le_bytes(input.array()?);
+                input.skip(if flags & 2 == 0 { 0 } else { 4 })?;
             }
             // Valkey's record of slot migrations that were in progress.
-            METADATA if self.version >= VALKEY_MIN => {
-                from.string()?;
-                for _ in 0..from.length()? {
-                    from.length()?;
-                    from.length()?;
+            METADATA if self.version >= VALKEY_VERSION_MIN => {
+                input.string()?;
+                for _ in 0..input.length()? {
+                    input.length()?;
+                    input.length()?;
                 }
             }
-            METADATA => foreign::metadata(from)?,
+            METADATA => foreign::skip_metadata(input)?,
             // The header of a hash slot.
-            244 => drop((from.length()?, from.length()?, from.length()?)),
-            LIBRARY => self.libraries.push(from.string()?),
-            247 => drop(foreign::module(from)?),
-            NOTE => drop((from.string()?, from.string()?)),
+            244 => drop((input.length()?, input.length()?, input.length()?)),
+            LIBRARY => self.libraries.push(input.string()?),
+            247 => drop(foreign::skip_module(input)?),
+            AUX_FIELD => drop((input.string()?, input.string()?)),
             // The database's key counts.
-            251 => drop((from.length()?, from.length()?)),
-            _ => return Err(RdbError::UnknownPart(part)),
+            251 => drop((input.length()?, input.length()?)),
+            _ => return Err(RdbError::UnknownOpcode(opcode)),
         }
         Ok(())
     }
 
     fn item(&mut self, kind: u8, mut expires_at_ms: Option<u64>) -> Result<Item, RdbError> {
-        let key = self.from.string()?;
-        let value = match value::read(&mut self.from, kind, self.version) {
-            Err(RdbError::Foreign(what)) => Err(what),
+        let key = self.input.string()?;
+        let value = match value::read(&mut self.input, kind, self.version) {
+            Err(RdbError::Unsupported(description)) => Err(description),
             Err(RdbError::UnknownType(kind)) => {
                 return Err(RdbError::UnknownKey { key: String::from_utf8_lossy(&key).into(), kind });
             }
             Err(error) => return Err(error),
             Ok(Decoded { mut value, mut expiring }) => {
-                self.next = Some(self.look_behind(&mut expiring));
-                self.lasting = value.expire(expiring, self.now_ms);
-                if self.level < LEVEL_EXPIRING_FIELDS {
-                    self.lasting += value.keep_fields();
+                self.next = Some(self.read_keydb_expiries(&mut expiring));
+                self.lost_expiries = value.expire(expiring, self.now_ms);
+                if self.level < DATA_LEVEL_3 {
+                    self.lost_expiries += value.persist_fields();
                 }
                 if let Value::SortedSet(members) = &mut value {
                     // Backups made by earlier releases may contain NaN scores.
@@ -161,14 +171,14 @@ impl<R: Read> File<R> {
 
     /// Reads the auxiliary fields in which KeyDB records the expiry times of members after a value. Returns the next opcode or
     /// type byte.
-    fn look_behind(&mut self, expiring: &mut Vec<(Bytes, u64)>) -> Result<u8, RdbError> {
+    fn read_keydb_expiries(&mut self, expiring: &mut Vec<(Bytes, u64)>) -> Result<u8, RdbError> {
         let mut member = None;
         loop {
-            let next = self.from.byte()?;
-            if next != NOTE {
+            let next = self.input.byte()?;
+            if next != AUX_FIELD {
                 return Ok(next);
             }
-            let (name, value) = (self.from.string()?, self.from.string()?);
+            let (name, value) = (self.input.string()?, self.input.string()?);
             match &name[..] {
                 b"keydb-subexpire-key" => member = Some(value),
                 b"keydb-subexpire-when" => {
@@ -184,8 +194,8 @@ impl<R: Read> File<R> {
         if self.version < 5 {
             return Ok(());
         }
-        let checksum = self.from.checksum();
-        match self.from.u64_le()? {
+        let checksum = self.input.checksum();
+        match self.input.u64_le()? {
             // The server had checksums disabled.
             0 => Ok(()),
             written if written == checksum => Ok(()),

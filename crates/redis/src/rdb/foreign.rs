@@ -9,103 +9,104 @@ use std::io::Read;
 ///
 /// # Errors
 /// Fails with [`RdbError::UnknownType`] if the type is unknown, because the value's end then cannot be found.
-pub(super) fn pass_over<R: Read>(from: &mut Reader<R>, kind: u8, version: u32) -> Result<String, RdbError> {
-    let what = match kind {
-        7 => return Ok(format!("data of the module {}", module(from)?)),
-        30..=37 if version <= super::DRAGONFLY_MAX => of_dragonfly(from, kind)?,
+pub(super) fn skip_value<R: Read>(input: &mut Reader<R>, kind: u8, version: u32) -> Result<String, RdbError> {
+    let description = match kind {
+        7 => return Ok(format!("data of the module {}", skip_module(input)?)),
+        30..=37 if version <= super::DRAGONFLY_VERSION_MAX => skip_dragonfly_value(input, kind)?,
         64 => {
             // A KeyDB cron job: its script, start time, interval, keys and arguments.
-            from.string()?;
-            from.pass(16)?;
-            from.several(|from| from.string().map(drop))?;
-            from.several(|from| from.string().map(drop))?;
+            input.string()?;
+            input.skip(16)?;
+            input.repeated(|input| input.string().map(drop))?;
+            input.repeated(|input| input.string().map(drop))?;
             "a KeyDB cron job"
         }
         _ => return Err(RdbError::UnknownType(kind)),
     };
-    Ok(what.to_owned())
+    Ok(description.to_owned())
 }
 
-fn lengths<R: Read>(from: &mut Reader<R>, count: u64) -> Result<(), RdbError> {
-    (0..count).try_for_each(|_| from.length().map(drop))
+fn skip_lengths<R: Read>(input: &mut Reader<R>, count: u64) -> Result<(), RdbError> {
+    (0..count).try_for_each(|_| input.length().map(drop))
 }
 
-fn of_dragonfly<R: Read>(from: &mut Reader<R>, kind: u8) -> Result<&'static str, RdbError> {
+fn skip_dragonfly_value<R: Read>(input: &mut Reader<R>, kind: u8) -> Result<&'static str, RdbError> {
     match kind {
-        30 => from.string().map(|_| "a JSON document"),
+        30 => input.string().map(|_| "a JSON document"),
         33 | 34 => {
-            lengths(from, 1)?;
-            from.pass(16)?;
-            lengths(from, 3)?;
-            for _ in 0..from.length()? {
-                lengths(from, 1)?;
-                if kind == 33 { drop(from.string()?) } else { chunks(from)? }
+            skip_lengths(input, 1)?;
+            input.skip(16)?;
+            skip_lengths(input, 3)?;
+            for _ in 0..input.length()? {
+                skip_lengths(input, 1)?;
+                if kind == 33 { drop(input.string()?) } else { skip_chunks(input)? }
             }
             Ok("a Bloom filter")
         }
         35 => {
-            let counters = from.length()?.saturating_mul(from.length()?);
-            lengths(from, 1)?;
-            from.pass(counters.saturating_mul(8)).map(|()| "a Count-Min sketch")
+            let counters = input.length()?.saturating_mul(input.length()?);
+            skip_lengths(input, 1)?;
+            input.skip(counters.saturating_mul(8)).map(|()| "a Count-Min sketch")
         }
         36 => {
-            lengths(from, 4)?;
-            from.pass(8)?;
-            for _ in 0..from.length()? {
-                from.string()?;
-                from.length()?;
+            skip_lengths(input, 4)?;
+            input.skip(8)?;
+            for _ in 0..input.length()? {
+                input.string()?;
+                input.length()?;
             }
-            from.string().map(|_| "a Top-K list")
+            input.string().map(|_| "a Top-K list")
         }
         37 => {
-            lengths(from, 6)?;
-            let filters = from.length()?;
-            (0..filters).try_for_each(|_| chunks(from)).map(|()| "a cuckoo filter")
+            skip_lengths(input, 6)?;
+            let filters = input.length()?;
+            (0..filters).try_for_each(|_| skip_chunks(input)).map(|()| "a cuckoo filter")
         }
         _ => Err(RdbError::UnknownType(kind)),
     }
 }
 
 /// Skips a total length followed by that many bytes in length-prefixed chunks.
-fn chunks<R: Read>(from: &mut Reader<R>) -> Result<(), RdbError> {
-    let mut left = from.length()?;
+fn skip_chunks<R: Read>(input: &mut Reader<R>) -> Result<(), RdbError> {
+    let mut left = input.length()?;
     while left > 0 {
-        let chunk = from.length()?;
+        let chunk = input.length()?;
         let after = left.checked_sub(chunk).filter(|_| chunk > 0);
-        left = after.ok_or(RdbError::Damaged("a filter's chunks exceed its total length"))?;
-        from.pass(chunk)?;
+        left = after.ok_or(RdbError::Corrupt("a filter's chunks exceed its total length"))?;
+        input.skip(chunk)?;
     }
     Ok(())
 }
 
 /// Skips a module's data, and returns the module's name.
-pub(super) fn module<R: Read>(from: &mut Reader<R>) -> Result<String, RdbError> {
+pub(super) fn skip_module<R: Read>(input: &mut Reader<R>) -> Result<String, RdbError> {
     const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-    let id = from.length()?;
-    parts_of_module(from)?;
+    let id = input.length()?;
+    skip_module_fields(input)?;
     // The ID consists of nine 6-bit characters followed by a version.
-    let letter = |at: u32| char::from(LETTERS[usize::try_from(id >> (58 - 6 * at) & 0x3f).unwrap_or_default()]);
+    let letter =
+        |index: u32| char::from(LETTERS[usize::try_from(id >> (58 - 6 * index) & 0x3f).unwrap_or_default()]);
     Ok((0..9).map(letter).collect())
 }
 
 /// Skips the metadata that modules attach to a key.
-pub(super) fn metadata<R: Read>(from: &mut Reader<R>) -> Result<(), RdbError> {
-    for _ in 0..from.length()? {
-        from.pass(4)?;
-        parts_of_module(from)?;
+pub(super) fn skip_metadata<R: Read>(input: &mut Reader<R>) -> Result<(), RdbError> {
+    for _ in 0..input.length()? {
+        input.skip(4)?;
+        skip_module_fields(input)?;
     }
     Ok(())
 }
 
-fn parts_of_module<R: Read>(from: &mut Reader<R>) -> Result<(), RdbError> {
+fn skip_module_fields<R: Read>(input: &mut Reader<R>) -> Result<(), RdbError> {
     loop {
-        match from.length()? {
+        match input.length()? {
             0 => return Ok(()),
-            1 | 2 => drop(from.length()?),
-            3 => from.pass(4)?,
-            4 => from.pass(8)?,
-            5 => drop(from.string()?),
-            _ => return Err(RdbError::Damaged("module data cannot be skipped")),
+            1 | 2 => drop(input.length()?),
+            3 => input.skip(4)?,
+            4 => input.skip(8)?,
+            5 => drop(input.string()?),
+            _ => return Err(RdbError::Corrupt("module data cannot be skipped")),
         }
     }
 }

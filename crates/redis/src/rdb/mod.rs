@@ -8,55 +8,45 @@
 
 mod compact;
 mod convert;
-mod current;
 mod expiring;
 mod file;
 mod foreign;
-pub(crate) mod hyperloglog;
-mod keys;
-mod large;
 mod libraries;
 mod pieces;
 mod reader;
 mod stream;
-mod taken;
 mod value;
 mod writer;
 
-pub use crate::commands::entry_id::EntryId;
 pub use crate::glob::matches;
-pub use convert::{Converted, convert};
-pub use current::{Key, KeyPage, holds_keys, holds_more_than, keys_from, read_keys, remove};
+pub use crate::types::entry_id::EntryId;
+pub use crate::types::value::{Consumer, Entry, Field, Group, Pending, Stream, Value};
+pub(crate) use convert::restore_command;
+pub use convert::{ConversionStats, convert};
 pub use file::{File, Item};
-pub use keys::{
-    Items, PutError, note, put, put_if_absent, put_libraries, put_over, remove_all, remove_libraries, set_note,
-};
 pub(crate) use libraries::{dump_libraries, restore_libraries};
 pub use pieces::{FileWriter, Piece};
-pub use stream::{Consumer, Entry, Group, Pending, Stream};
-pub use taken::{Taken, Turn};
-pub use value::{Field, Value};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use crc::{CRC_64_REDIS, Crc};
+use expiring::Decoded;
 use reader::Reader;
-use value::Decoded;
 
 /// The RDB version in which values are written.
 const VERSION_WRITTEN: u16 = 9;
 /// The RDB version in which hashes with expiring fields are written.
 const VERSION_EXPIRING: u16 = 12;
 /// The lowest RDB version of Valkey, which has had its own version numbers since Valkey 9.
-const VALKEY_MIN: u32 = 80;
+const VALKEY_VERSION_MIN: u32 = 80;
 /// The highest RDB version that Dragonfly writes. In later versions, Redis uses Dragonfly's type numbers for other types.
-const DRAGONFLY_MAX: u32 = 12;
+const DRAGONFLY_VERSION_MAX: u32 = 12;
 
 /// Maximum total decompressed size of the compressed strings in a value or library sent by a client. It exceeds what any
 /// transaction can write.
 const DECOMPRESSED_BYTES_MAX: u64 = 32 << 20;
 
 /// The opcode of an auxiliary field: a name and a value that a server records alongside the keys.
-const NOTE: u8 = 250;
+const AUX_FIELD: u8 = 250;
 /// The opcode of the metadata that modules attach to a key.
 const METADATA: u8 = 243;
 
@@ -70,7 +60,7 @@ pub enum RdbError {
     Truncated,
     /// The data is malformed.
     #[error("the data is corrupt: {0}")]
-    Damaged(&'static str),
+    Corrupt(&'static str),
     /// The checksum does not match the data.
     #[error("the data is corrupt: checksum mismatch")]
     Checksum,
@@ -90,10 +80,10 @@ pub enum RdbError {
     },
     /// An opcode is unknown, so the rest of the data cannot be read.
     #[error("unknown RDB opcode {0}; the keys after it cannot be read")]
-    UnknownPart(u8),
+    UnknownOpcode(u8),
     /// The value is valid, but only other servers can store it.
     #[error("{0} cannot be stored in Annulus")]
-    Foreign(String),
+    Unsupported(String),
     /// Reading from the source failed.
     #[error("the data cannot be read: {0}")]
     Io(#[from] std::io::Error),
@@ -102,13 +92,13 @@ pub enum RdbError {
 /// Encodes a value as a DUMP payload.
 #[must_use]
 pub fn dump(value: &Value) -> Bytes {
-    let mut to = BytesMut::new();
-    writer::put_value(&mut to, value);
-    sealed(to, if value.has_expiring_fields() { VERSION_EXPIRING } else { VERSION_WRITTEN })
+    let mut output = BytesMut::new();
+    value::put_value(&mut output, value);
+    append_footer(output, if value.has_expiring_fields() { VERSION_EXPIRING } else { VERSION_WRITTEN })
 }
 
 /// Appends the RDB version and the checksum to the data.
-fn sealed(mut data: BytesMut, version: u16) -> Bytes {
+fn append_footer(mut data: BytesMut, version: u16) -> Bytes {
     data.put_u16_le(version);
     let checksum = CHECKSUM.checksum(&data);
     data.put_u64_le(checksum);
@@ -116,7 +106,7 @@ fn sealed(mut data: BytesMut, version: u16) -> Bytes {
 }
 
 /// Verifies a payload's checksum, and returns its data and RDB version.
-fn checked(payload: &[u8]) -> Result<(&[u8], u32), RdbError> {
+fn verify_footer(payload: &[u8]) -> Result<(&[u8], u32), RdbError> {
     let (checked, checksum) = payload.split_last_chunk::<8>().ok_or(RdbError::Checksum)?;
     let (data, version) = checked.split_last_chunk::<2>().ok_or(RdbError::Checksum)?;
     match CHECKSUM.checksum(checked) == u64::from_le_bytes(*checksum) {
@@ -134,7 +124,7 @@ pub fn restore(payload: &[u8]) -> Result<Value, RdbError> {
     match value.expire(expiring, 0) {
         0 => Ok(value),
         // Reject the value, because the client would not learn that its members no longer expire.
-        _ => Err(RdbError::Foreign(String::from("a set with expiring members"))),
+        _ => Err(RdbError::Unsupported(String::from("a set with expiring members"))),
     }
 }
 
@@ -145,28 +135,28 @@ pub fn restore(payload: &[u8]) -> Result<Value, RdbError> {
 /// Returns an [`RdbError`] if the payload is invalid or Annulus cannot store the value.
 pub fn restore_at(payload: &[u8], now_ms: u64) -> Result<(Value, u64), RdbError> {
     let Decoded { mut value, expiring } = decode(payload, u64::MAX)?;
-    let lasting = value.expire(expiring, now_ms);
-    Ok((value, lasting))
+    let lost_expiries = value.expire(expiring, now_ms);
+    Ok((value, lost_expiries))
 }
 
 fn decode(payload: &[u8], decompressed_bytes_max: u64) -> Result<Decoded, RdbError> {
-    let (data, version) = checked(payload)?;
-    let mut from = Reader::new(data).decompressing(decompressed_bytes_max);
-    let mut kind = from.byte()?;
+    let (data, version) = verify_footer(payload)?;
+    let mut input = Reader::new(data).with_decompression_limit(decompressed_bytes_max);
+    let mut kind = input.byte()?;
     if kind == METADATA {
-        foreign::metadata(&mut from)?;
-        kind = from.byte()?;
+        foreign::skip_metadata(&mut input)?;
+        kind = input.byte()?;
     }
-    let decoded = value::read(&mut from, kind, version)?;
+    let decoded = value::read(&mut input, kind, version)?;
     // KeyDB appends an auxiliary field with the time at which the value was written.
-    while let Some(next) = from.byte_or_end()? {
-        if next != NOTE {
-            return Err(RdbError::Damaged("trailing data after the value"));
+    while let Some(next) = input.byte_or_end()? {
+        if next != AUX_FIELD {
+            return Err(RdbError::Corrupt("trailing data after the value"));
         }
-        drop((from.string()?, from.string()?));
+        drop((input.string()?, input.string()?));
     }
     match decoded.value.has_nan() {
-        true => Err(RdbError::Damaged("a score is not a number")),
+        true => Err(RdbError::Corrupt("a score is not a number")),
         false => Ok(decoded),
     }
 }

@@ -1,8 +1,10 @@
 //! Writes an RDB file in pieces, which can be built concurrently and then concatenated.
 
 use super::libraries::put_library;
-use super::writer::{put_length, put_string, put_value};
-use super::{CHECKSUM, VERSION_WRITTEN, Value};
+use super::value::put_value;
+use super::writer::{put_length, put_string};
+use super::{CHECKSUM, VERSION_WRITTEN};
+use crate::types::value::Value;
 use bytes::{BufMut, Bytes, BytesMut};
 
 /// A section of an RDB file that contains some of its keys.
@@ -22,21 +24,21 @@ impl Piece {
 
     /// Adds a key without counting it in [`keys`](Piece::keys).
     pub fn push_uncounted(&mut self, database: u64, key: &[u8], value: &Value, expires_at_ms: Option<u64>) {
-        let to = &mut self.bytes;
+        let output = &mut self.bytes;
         if self.database.replace(database) != Some(database) {
-            to.put_u8(254);
-            put_length(to, database);
+            output.put_u8(254);
+            put_length(output, database);
         }
         if let Some(at_ms) = expires_at_ms {
-            to.put_u8(252);
-            to.put_u64_le(at_ms);
+            output.put_u8(252);
+            output.put_u64_le(at_ms);
         }
         // The type byte precedes the key, and the rest of the value follows it.
         let mut encoded = BytesMut::new();
         put_value(&mut encoded, value);
-        to.put_slice(&encoded[..1]);
-        put_string(to, key);
-        to.put_slice(&encoded[1..]);
+        output.put_slice(&encoded[..1]);
+        put_string(output, key);
+        output.put_slice(&encoded[1..]);
     }
 
     /// Adds a function library, whose name must be unique in the file. Only Redis 7 and later can read it.
@@ -77,9 +79,9 @@ impl FileWriter {
     #[must_use]
     pub fn begin() -> (Self, Bytes) {
         let mut file = Self(CHECKSUM.digest());
-        let first = Bytes::from(format!("REDIS{VERSION_WRITTEN:04}"));
-        file.add(&first);
-        (file, first)
+        let header = Bytes::from(format!("REDIS{VERSION_WRITTEN:04}"));
+        file.add(&header);
+        (file, header)
     }
 
     /// Adds the next piece of the file to the checksum.
@@ -90,10 +92,10 @@ impl FileWriter {
     /// Returns the trailer: the end-of-file opcode and the checksum.
     #[must_use]
     pub fn end(mut self) -> Bytes {
-        let mut last = BytesMut::new();
-        last.put_u8(255);
-        self.add(&last);
-        last.put_u64_le(self.0.finalize());
-        last.freeze()
+        let mut trailer = BytesMut::new();
+        trailer.put_u8(255);
+        self.add(&trailer);
+        trailer.put_u64_le(self.0.finalize());
+        trailer.freeze()
     }
 }

@@ -5,11 +5,11 @@ use bytes::Bytes;
 use std::io::{ErrorKind, Read};
 
 /// Maximum number of bytes to buffer while skipping data.
-const PASSED_AT_ONCE: u64 = 1 << 20;
+const SKIP_CHUNK_BYTES: u64 = 1 << 20;
 
 /// Reads from memory or a file, and maintains a running checksum.
 pub(super) struct Reader<R> {
-    from: R,
+    input: R,
     checksum: crc::Digest<'static, u64>,
     /// The remaining budget for the decompressed size of compressed strings, in bytes.
     decompressed_bytes_left: u64,
@@ -22,12 +22,12 @@ enum Length {
 }
 
 impl<R: Read> Reader<R> {
-    pub(super) fn new(from: R) -> Self {
-        Self { from, checksum: CHECKSUM.digest(), decompressed_bytes_left: u64::MAX }
+    pub(super) fn new(input: R) -> Self {
+        Self { input, checksum: CHECKSUM.digest(), decompressed_bytes_left: u64::MAX }
     }
 
     /// Limits the total decompressed size. Data from clients needs this, because it can expand a hundredfold.
-    pub(super) fn decompressing(self, bytes_max: u64) -> Self {
+    pub(super) fn with_decompression_limit(self, bytes_max: u64) -> Self {
         Self { decompressed_bytes_left: bytes_max, ..self }
     }
 
@@ -38,7 +38,7 @@ impl<R: Read> Reader<R> {
 
     pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N], RdbError> {
         let mut bytes = [0; N];
-        self.from.read_exact(&mut bytes).map_err(|error| match error.kind() {
+        self.input.read_exact(&mut bytes).map_err(|error| match error.kind() {
             ErrorKind::UnexpectedEof => RdbError::Truncated,
             _ => RdbError::Io(error),
         })?;
@@ -63,22 +63,22 @@ impl<R: Read> Reader<R> {
 
     fn bytes_at_most(&mut self, length: u64) -> Result<Bytes, RdbError> {
         let mut bytes = Vec::new();
-        self.from.by_ref().take(length).read_to_end(&mut bytes)?;
+        self.input.by_ref().take(length).read_to_end(&mut bytes)?;
         self.checksum.update(&bytes);
         Ok(Bytes::from(bytes))
     }
 
     /// Skips `length` bytes.
-    pub(super) fn pass(&mut self, mut length: u64) -> Result<(), RdbError> {
+    pub(super) fn skip(&mut self, mut length: u64) -> Result<(), RdbError> {
         while length > 0 {
-            let part = length.min(PASSED_AT_ONCE);
+            let part = length.min(SKIP_CHUNK_BYTES);
             self.bytes(part)?;
             length -= part;
         }
         Ok(())
     }
 
-    fn any_length(&mut self) -> Result<Length, RdbError> {
+    fn length_or_encoding(&mut self) -> Result<Length, RdbError> {
         let first = self.byte()?;
         Ok(match first >> 6 {
             0 => Length::Plain(u64::from(first & 0x3f)),
@@ -86,20 +86,20 @@ impl<R: Read> Reader<R> {
             2 if first == 0x80 => Length::Plain(u64::from(u32::from_be_bytes(self.array()?))),
             2 if first == 0x81 => Length::Plain(u64::from_be_bytes(self.array()?)),
             3 => Length::Encoded(first & 0x3f),
-            _ => return Err(RdbError::Damaged("unknown length encoding")),
+            _ => return Err(RdbError::Corrupt("unknown length encoding")),
         })
     }
 
     pub(super) fn length(&mut self) -> Result<u64, RdbError> {
-        match self.any_length()? {
+        match self.length_or_encoding()? {
             Length::Plain(length) => Ok(length),
-            Length::Encoded(_) => Err(RdbError::Damaged("expected a length, found a string")),
+            Length::Encoded(_) => Err(RdbError::Corrupt("expected a length, found a string")),
         }
     }
 
     /// Reads a string, which may be encoded as an integer or compressed.
     pub(super) fn string(&mut self) -> Result<Bytes, RdbError> {
-        match self.any_length()? {
+        match self.length_or_encoding()? {
             Length::Plain(length) => self.bytes(length),
             Length::Encoded(0) => Ok(text(i8::from_le_bytes(self.array()?))),
             Length::Encoded(1) => Ok(text(i16::from_le_bytes(self.array()?))),
@@ -107,16 +107,16 @@ impl<R: Read> Reader<R> {
             Length::Encoded(3) => {
                 let (compressed, length) = (self.length()?, self.length()?);
                 let left = self.decompressed_bytes_left.checked_sub(length);
-                let too_large = || RdbError::Foreign(String::from("a value of this size"));
+                let too_large = || RdbError::Unsupported(String::from("a value of this size"));
                 self.decompressed_bytes_left = left.ok_or_else(too_large)?;
                 decompress(&self.bytes(compressed)?, length)
             }
-            Length::Encoded(_) => Err(RdbError::Damaged("unknown string encoding")),
+            Length::Encoded(_) => Err(RdbError::Corrupt("unknown string encoding")),
         }
     }
 
     /// Reads a count, and then that many elements with `read`.
-    pub(super) fn several<T>(
+    pub(super) fn repeated<T>(
         &mut self,
         mut read: impl FnMut(&mut Self) -> Result<T, RdbError>,
     ) -> Result<Vec<T>, RdbError> {
@@ -136,33 +136,33 @@ pub(super) fn text(number: impl Into<i64>) -> Bytes {
 }
 
 /// Decompresses Marc Lehmann's LZF format, which consists of literal runs and back-references.
-fn decompress(mut from: &[u8], length: u64) -> Result<Bytes, RdbError> {
-    const DAMAGED: RdbError = RdbError::Damaged("a string cannot be decompressed");
-    let mut to: Vec<u8> = Vec::new();
-    while let Some((&control, rest)) = from.split_first() {
-        from = rest;
+fn decompress(mut input: &[u8], length: u64) -> Result<Bytes, RdbError> {
+    const CORRUPT: RdbError = RdbError::Corrupt("a string cannot be decompressed");
+    let mut output: Vec<u8> = Vec::new();
+    while let Some((&control, rest)) = input.split_first() {
+        input = rest;
         if control < 32 {
-            let (plain, rest) = from.split_at_checked(usize::from(control) + 1).ok_or(DAMAGED)?;
-            to.extend_from_slice(plain);
-            from = rest;
+            let (plain, rest) = input.split_at_checked(usize::from(control) + 1).ok_or(CORRUPT)?;
+            output.extend_from_slice(plain);
+            input = rest;
             continue;
         }
         let mut count = usize::from(control >> 5) + 2;
         if count == 9 {
-            let (&more, rest) = from.split_first().ok_or(DAMAGED)?;
-            (count, from) = (count + usize::from(more), rest);
+            let (&more, rest) = input.split_first().ok_or(CORRUPT)?;
+            (count, input) = (count + usize::from(more), rest);
         }
-        let (&low, rest) = from.split_first().ok_or(DAMAGED)?;
-        from = rest;
+        let (&low, rest) = input.split_first().ok_or(CORRUPT)?;
+        input = rest;
         let distance = (usize::from(control & 0x1f) << 8 | usize::from(low)) + 1;
-        let start = to.len().checked_sub(distance).ok_or(DAMAGED)?;
+        let start = output.len().checked_sub(distance).ok_or(CORRUPT)?;
         // Copy byte by byte, because the source may overlap the bytes being written.
         for at in start..start + count {
-            to.push(to[at]);
+            output.push(output[at]);
         }
-        if to.len() as u64 > length {
-            return Err(DAMAGED);
+        if output.len() as u64 > length {
+            return Err(CORRUPT);
         }
     }
-    if to.len() as u64 == length { Ok(Bytes::from(to)) } else { Err(DAMAGED) }
+    if output.len() as u64 == length { Ok(Bytes::from(output)) } else { Err(CORRUPT) }
 }

@@ -1,7 +1,8 @@
 use super::convert::convert;
-use super::writer::{put_length, put_string, put_value};
+use super::value::put_value;
+use super::writer::{put_length, put_string};
 use super::*;
-use dynamo::ring::LEVEL_EXPIRING_FIELDS;
+use dynamo::ring::DATA_LEVEL_3;
 
 fn id(ms: u64, sequence: u64) -> EntryId {
     EntryId { ms, sequence }
@@ -14,8 +15,12 @@ fn all_kinds() -> Vec<Value> {
         id: id(1000 + at / 3, at % 3),
         fields: vec![text("name"), Bytes::from(vec![at as u8; 70])],
     };
-    let pending =
-        |at: u64, consumer| Pending { id: id(1000 + at, 0), consumer: text(consumer), given_ms: 5 + at, times: 2 };
+    let pending = |at: u64, consumer| Pending {
+        id: id(1000 + at, 0),
+        consumer: text(consumer),
+        delivered_ms: 5 + at,
+        delivery_count: 2,
+    };
     let consumer = |name| Consumer { name: text(name), seen_ms: 77 };
     vec![
         Value::String(Bytes::from_static(b"\0\xff binary")),
@@ -57,15 +62,15 @@ fn corruption_is_detected_and_never_causes_a_panic() {
     for value in all_kinds() {
         let payload = dump(&value);
         for at in (0..payload.len()).step_by(payload.len() / 300 + 1) {
-            let mut damaged = payload.to_vec();
-            damaged[at] ^= 0x55;
-            assert!(restore(&damaged).is_err(), "the checksum tells");
+            let mut corrupted = payload.to_vec();
+            corrupted[at] ^= 0x55;
+            assert!(restore(&corrupted).is_err(), "the checksum detects the corruption");
             assert!(restore(&payload[..at]).is_err());
             // Also try it with a valid checksum, which a client could compute.
-            let checksum = CHECKSUM.checksum(&damaged[..payload.len() - 8]);
-            damaged.truncate(payload.len() - 8);
-            damaged.extend(checksum.to_le_bytes());
-            let _ = restore(&damaged);
+            let checksum = CHECKSUM.checksum(&corrupted[..payload.len() - 8]);
+            corrupted.truncate(payload.len() - 8);
+            corrupted.extend(checksum.to_le_bytes());
+            let _ = restore(&corrupted);
         }
     }
 }
@@ -88,7 +93,7 @@ fn every_encoding_is_read() {
     };
     let string = |bytes: &[u8]| [&[bytes.len() as u8], bytes].concat();
     let compressed = b"\xc3\x05\x0a\x00a\xe0\x00\x00";
-    let foreign = |what: &str| Err(what.to_owned());
+    let foreign = |description: &str| Err(description.to_owned());
     let cases: Vec<(u8, Vec<u8>, Result<Value, String>)> = vec![
         (0, b"\xc0\xfb".to_vec(), Ok(Value::String(text("-5")))),
         (0, b"\xc1\x2c\x01".to_vec(), Ok(Value::String(text("300")))),
@@ -129,8 +134,8 @@ fn every_encoding_is_read() {
         let mut from = Reader::new(&bytes[..]);
         let found = match value::read(&mut from, kind, 12) {
             Ok(Decoded { value, expiring }) if expiring.is_empty() => Ok(value),
-            Err(RdbError::Foreign(what)) => Err(what),
-            Err(RdbError::Damaged(why)) => Err(why.to_owned()),
+            Err(RdbError::Unsupported(description)) => Err(description),
+            Err(RdbError::Corrupt(reason)) => Err(reason.to_owned()),
             other => panic!("kind {kind}: {other:?}"),
         };
         assert_eq!(found, expected, "kind {kind}");
@@ -151,11 +156,11 @@ fn decompressed_size_of_client_payloads_is_limited() {
             put_length(&mut list, 1 + 264 * repeated);
             list.put_slice(&compressed);
         }
-        sealed(list, VERSION_WRITTEN)
+        append_footer(list, VERSION_WRITTEN)
     };
     let (small, large) = (list(1000), list((17 << 20) / 264));
     assert_eq!(restore(&small).unwrap(), Value::List(vec![Bytes::from(vec![b'a'; 264_001]); 2]));
-    assert!(matches!(restore(&large), Err(RdbError::Foreign(_))));
+    assert!(matches!(restore(&large), Err(RdbError::Unsupported(_))));
     assert!(restore_at(&large, 0).is_ok());
 }
 
@@ -187,12 +192,16 @@ fn file_is_converted_to_commands_and_skipped_keys_are_reported() {
     let checksum = CHECKSUM.checksum(&file);
     file.put_u64_le(checksum);
 
-    let (mut commands, mut left_out) = (Vec::new(), Vec::new());
-    let converted =
-        convert(&file[..], &mut commands, true, 1000, |key, loss| left_out.push((key.to_vec(), loss.to_owned())));
-    assert_eq!(converted.unwrap(), Converted { keys: 2, lasting: 0, expired: 1, left_out: 1, libraries: 1 });
-    let why = String::from("skipped: data of the module AAAAAAAAA cannot be stored in Annulus");
-    assert_eq!(left_out, [(b"foreign".to_vec(), why)]);
+    let (mut commands, mut unsupported) = (Vec::new(), Vec::new());
+    let converted = convert(&file[..], &mut commands, true, 1000, |key, loss| {
+        unsupported.push((key.to_vec(), loss.to_owned()))
+    });
+    assert_eq!(
+        converted.unwrap(),
+        ConversionStats { keys: 2, lost_expiries: 0, expired: 1, unsupported: 1, libraries: 1 }
+    );
+    let reason = String::from("skipped: data of the module AAAAAAAAA cannot be stored in Annulus");
+    assert_eq!(unsupported, [(b"foreign".to_vec(), reason)]);
     let payload = dump(&value).escape_ascii().to_string();
     let restore = |key: &str, expiry: &str| {
         let length = expiry.len();
@@ -209,8 +218,8 @@ fn file_is_converted_to_commands_and_skipped_keys_are_reported() {
     );
 
     file[12] ^= 1;
-    let damaged = convert(&file[..], Vec::new(), true, 1000, |_, _| {});
-    assert!(matches!(damaged, Err(RdbError::Checksum)), "{damaged:?}");
+    let corrupted = convert(&file[..], Vec::new(), true, 1000, |_, _| {});
+    assert!(matches!(corrupted, Err(RdbError::Checksum)), "{corrupted:?}");
 }
 
 /// Builds an RDB file from these records, without a checksum.
@@ -220,9 +229,9 @@ fn file_of(magic: &str, parts: &[&[u8]]) -> Vec<u8> {
 
 /// Reads all keys of a file as of `now_ms`, each with the number of its members that lost their expiry times.
 fn items(file: &[u8], now_ms: u64) -> Result<Vec<(Item, u64)>, RdbError> {
-    let (mut file, mut items) = (File::open(file)?.at(now_ms), Vec::new());
+    let (mut file, mut items) = (File::open(file)?.as_of(now_ms), Vec::new());
     while let Some(item) = file.next_item()? {
-        items.push((item, file.lasting()));
+        items.push((item, file.lost_expiries()));
     }
     Ok(items)
 }
@@ -230,12 +239,12 @@ fn items(file: &[u8], now_ms: u64) -> Result<Vec<(Item, u64)>, RdbError> {
 /// Each payload is a server's dump of a hash with two fields: a, which expires at 1,900,000,000,123, and b.
 #[test]
 fn expiring_fields_are_read_in_every_servers_format() {
-    let of_valkey = b"\x16\x02\x01a\xc0\x01{8\xd3`\xba\x01\0\0\x01b\xc0\x02\xff\xff\xff\xff\xff\xff\xff\xffP\0\xd42\xad\xd5\x96\x9d0>";
-    let of_redis = b"\x19{8\xd3`\xba\x01\0\0\x1d\x1d\0\0\0\x06\0\x81a\x02\x01\x01\xf4{8\xd3`\xba\x01\0\0\t\x81b\x02\x02\x01\0\x01\xff\x0c\0\x07\xd3<\xf6\xb3\xbaN\xe7";
+    let valkey_dump = b"\x16\x02\x01a\xc0\x01{8\xd3`\xba\x01\0\0\x01b\xc0\x02\xff\xff\xff\xff\xff\xff\xff\xffP\0\xd42\xad\xd5\x96\x9d0>";
+    let redis_dump = b"\x19{8\xd3`\xba\x01\0\0\x1d\x1d\0\0\0\x06\0\x81a\x02\x01\x01\xf4{8\xd3`\xba\x01\0\0\t\x81b\x02\x02\x01\0\x01\xff\x0c\0\x07\xd3<\xf6\xb3\xbaN\xe7";
     let field =
         |name, value, expires_at_ms| Field { name: Bytes::from(name), value: Bytes::from(value), expires_at_ms };
     let expected = Value::Hash(vec![field("a", "1", Some(1_900_000_000_123)), field("b", "2", None)]);
-    for dumped in [&of_valkey[..], of_redis] {
+    for dumped in [&valkey_dump[..], redis_dump] {
         assert_eq!(restore(dumped).unwrap(), expected);
     }
     let at = |ms: u64| ms.to_le_bytes();
@@ -248,8 +257,8 @@ fn expiring_fields_are_read_in_every_servers_format() {
     let triples = listpack(&[b"a", b"1", b"1900000000123", b"b", b"2", b"0"]);
     let absolute = [&b"\x81"[..], &1_900_000_000_123_u64.to_be_bytes()].concat();
     let cases: [(&str, u8, Vec<u8>); 7] = [
-        ("VALKEY080", 22, of_valkey[1..of_valkey.len() - 10].to_vec()),
-        ("REDIS0012", 25, of_redis[1..of_redis.len() - 10].to_vec()),
+        ("VALKEY080", 22, valkey_dump[1..valkey_dump.len() - 10].to_vec()),
+        ("REDIS0012", 25, redis_dump[1..redis_dump.len() - 10].to_vec()),
         ("REDIS0012", 24, [&at(1_900_000_000_120)[..], b"\x02\x04", a, b"\0", b].concat()),
         ("REDIS0012", 23, triples),
         ("REDIS0012", 22, [&b"\x02"[..], &absolute, a, b"\0", b].concat()),
@@ -261,8 +270,8 @@ fn expiring_fields_are_read_in_every_servers_format() {
         let file = file_of(magic, &[&[kind], b"\x01h", &bytes]);
         let found = |now_ms| {
             let items = items(&file, now_ms).unwrap_or_else(|error| panic!("type {kind}: {error}"));
-            let [(item, lasting)] = &items[..] else { panic!("type {kind}: {items:?}") };
-            (item.value.clone().unwrap(), *lasting)
+            let [(item, lost_expiries)] = &items[..] else { panic!("type {kind}: {items:?}") };
+            (item.value.clone().unwrap(), *lost_expiries)
         };
         let (before, after) = (found(1_899_999_999_999), found(1_900_000_000_123));
         if kind == 32 {
@@ -276,10 +285,10 @@ fn expiring_fields_are_read_in_every_servers_format() {
         let both = Value::Hash(vec![field("a", "1", Some(at_ms)), field("b", "2", None)]);
         assert_eq!(before, (both, 0), "type {kind}");
         assert_eq!(after, (Value::Hash(vec![field("b", "2", None)]), 0), "type {kind}");
-        let mut lasting = File::open(&file[..]).unwrap().for_level(LEVEL_EXPIRING_FIELDS - 1);
+        let mut reader = File::open(&file[..]).unwrap().for_level(DATA_LEVEL_3 - 1);
         let kept = value::hash(vec![(Bytes::from("a"), Bytes::from("1")), (Bytes::from("b"), Bytes::from("2"))]);
-        assert_eq!(lasting.next_item().unwrap().unwrap().value.unwrap(), kept);
-        assert_eq!(lasting.lasting(), 1);
+        assert_eq!(reader.next_item().unwrap().unwrap().value.unwrap(), kept);
+        assert_eq!(reader.lost_expiries(), 1);
     }
 }
 
@@ -322,8 +331,10 @@ fn keydb_auxiliary_fields_after_values_are_read() {
         b"\0\x01x\x01y",
     ];
     let items = items(&file_of("REDIS0009", &parts), 2000).unwrap();
-    let found: Vec<_> =
-        items.iter().map(|(item, lasting)| (&item.key[..], &item.value, item.expires_at_ms, *lasting)).collect();
+    let found: Vec<_> = items
+        .iter()
+        .map(|(item, lost_expiries)| (&item.key[..], &item.value, item.expires_at_ms, *lost_expiries))
+        .collect();
     let members =
         |members: &[&'static str]| Ok(Value::Set(members.iter().map(|&member| Bytes::from(member)).collect()));
     let expected = [
@@ -348,10 +359,10 @@ fn unsupported_types_are_reported() {
         (36, "a Top-K list", [&b"\0\x01\x02\x03"[..], &double, b"\x01", string, b"\x07", string].concat()),
         (37, "a cuckoo filter", b"\x01\x02\x03\x04\x05\x06\x01\x03\x03abc".to_vec()),
     ];
-    for (kind, what, bytes) in cases {
+    for (kind, description, bytes) in cases {
         let file = file_of("REDIS0009", &[&[kind], b"\x01k", &bytes, b"\xdc\x02\0\0\0\0\0\0\0\0\x01x\x01y"]);
         let items = items(&file, 0).unwrap_or_else(|error| panic!("type {kind}: {error}"));
-        assert_eq!(items[0].0.value, Err(what.to_owned()));
+        assert_eq!(items[0].0.value, Err(description.to_owned()));
         assert_eq!((items.len(), &items[1].0.key[..]), (2, &b"x"[..]));
     }
     let unknown = items(&file_of("REDIS0016", &[b"\0\x01x\x01y", b"\x24\x03key\x01"]), 0).unwrap_err();
@@ -375,7 +386,7 @@ fn streams_are_read_in_every_encoding() {
         [&b"\x01\x01g\x01\x01\x01\x01"[..], &pending, &5_u64.to_le_bytes(), b"\x01\0\x01", &pending].concat();
     let of =
         |groups| Stream { entries: vec![entry.clone()], last: id(1, 1), max_deleted: id(0, 0), added: 1, groups };
-    let orphan = Pending { id: id(1, 1), consumer: Bytes::new(), given_ms: 5, times: 1 };
+    let orphan = Pending { id: id(1, 1), consumer: Bytes::new(), delivered_ms: 5, delivery_count: 1 };
     let group_read = Group {
         name: Bytes::from("g"),
         last: id(1, 1),
@@ -400,36 +411,11 @@ fn streams_are_read_in_every_encoding() {
 #[test]
 fn nan_score_is_zero_in_a_backup_and_rejected_by_restore() {
     let members = |score| Value::SortedSet(vec![(Bytes::from("a"), score)]);
-    assert!(matches!(restore(&dump(&members(f64::NAN))), Err(RdbError::Damaged(_))));
+    assert!(matches!(restore(&dump(&members(f64::NAN))), Err(RdbError::Corrupt(_))));
     let mut piece = Piece::default();
     piece.push(0, b"z", &members(f64::NAN), None);
     let items = items(&file_of("REDIS0009", &[&piece.into_bytes()]), 0).unwrap();
     assert_eq!(items[0].0.value, Ok(members(0.0)));
-}
-
-#[test]
-fn difference_contains_only_changed_elements() {
-    let text = |text: &str| Bytes::from(text.to_owned());
-    let key = text("key");
-    let told = |from: &Value, to: &Value| {
-        let commands = large::difference(&key, from, to)?;
-        let line = |words: Vec<Bytes>| String::from_utf8(words.join(&b' ')).unwrap();
-        Some(commands.into_iter().map(line).collect::<Vec<_>>().join("; "))
-    };
-    let set = |members: &[&str]| Value::Set(members.iter().map(|member| text(member)).collect());
-    assert_eq!(told(&set(&["a", "b"]), &set(&["b", "c"])).as_deref(), Some("SADD key c; SREM key a"));
-    assert_eq!(told(&set(&["a", "b"]), &set(&["b", "a"])).as_deref(), Some(""));
-    let hash = |fields: &[(&str, &str)]| value::hash(fields.iter().map(|(a, b)| (text(a), text(b))).collect());
-    let changed = told(&hash(&[("a", "1"), ("b", "2")]), &hash(&[("a", "3"), ("b", "2")]));
-    assert_eq!(changed.as_deref(), Some("HSET key a 3"));
-    let sorted = |members: &[(&str, f64)]| Value::SortedSet(members.iter().map(|(a, b)| (text(a), *b)).collect());
-    let changed = told(&sorted(&[("a", 1.0), ("b", 2.0)]), &sorted(&[("a", 1.5)]));
-    assert_eq!(changed.as_deref(), Some("ZADD key 1.5 a; ZREM key b"));
-    let many = Value::Set((0..5000).map(|number| text(&number.to_string())).collect());
-    assert_eq!(told(&set(&["a"]), &many), None, "the whole is written as soon");
-    let large = Value::Set((0..9).map(|number| text(&number.to_string().repeat(1 << 20))).collect());
-    assert_eq!(told(&set(&["a"]), &large), None, "a step writes no more than some megabytes");
-    assert_eq!(told(&set(&["a"]), &Value::List(vec![text("a")])), None);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! The open connections: their state for `CLIENT LIST`, and the signals that close them.
 
 use crate::broker::Mailbox;
-use crate::clients::Ends;
+use crate::clients::Endpoints;
 use crate::clients::connection_limiter::ConnectionPermit;
 use crate::users::acl::Login;
 use crate::users::user::User;
@@ -29,8 +29,8 @@ pub(crate) struct Client {
     /// Unique within this process.
     pub(crate) id: u64,
     /// Addresses of both endpoints.
-    pub(crate) ends: Ends,
-    /// Cannot be taken away once the client has logged in.
+    pub(crate) endpoints: Endpoints,
+    /// Its share of the connection limit. A new connection can displace it only until the client has logged in.
     permit: ConnectionPermit,
     /// When it was accepted, in milliseconds since 1970.
     pub(crate) since_ms: u64,
@@ -47,18 +47,18 @@ pub(crate) struct Client {
     /// The RESP version: 2 or 3.
     pub(crate) protocol: AtomicU32,
     /// A summary of its session state.
-    pub(crate) choices: Mutex<Choices>,
+    pub(crate) summary: Mutex<SessionSummary>,
     /// Its memory usage and traffic.
-    pub(crate) holds: Holds,
+    pub(crate) stats: ClientStats,
     /// Unblocks its blocked command. No other command is in flight while one is blocked.
     blocked: Mutex<Option<oneshot::Sender<Unblock>>>,
     stop: AtomicBool,
     /// Whether it was stopped by `CLIENT KILL`.
     killed: AtomicBool,
     /// Whether it closes after its next reply.
-    closes: AtomicBool,
+    closes_after_reply: AtomicBool,
     /// Whether the client has closed its sending side.
-    gone: AtomicBool,
+    read_closed: AtomicBool,
     /// Whether it is a sidecar.
     pub(crate) sidecar: AtomicBool,
 }
@@ -74,11 +74,11 @@ pub(crate) enum Unblock {
 
 /// A connection's memory usage and traffic, for `CLIENT LIST`.
 #[derive(Debug, Default)]
-pub(crate) struct Holds {
+pub(crate) struct ClientStats {
     /// Bytes of input that has been read but not started.
     pub(crate) input_bytes: AtomicUsize,
     /// Capacity of the input buffers, in bytes.
-    pub(crate) input_room_bytes: AtomicUsize,
+    pub(crate) input_capacity_bytes: AtomicUsize,
     /// Bytes of requests in flight.
     pub(crate) request_bytes: AtomicUsize,
     /// Bytes of the open transaction and of subscriptions.
@@ -95,7 +95,7 @@ pub(crate) struct Holds {
 
 /// A summary of a connection's session state, for `CLIENT LIST`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Choices {
+pub(crate) struct SessionSummary {
     pub(crate) database: u32,
     /// Number of subscriptions to channels, patterns and shard channels.
     pub(crate) subscriptions: [usize; 3],
@@ -106,12 +106,12 @@ pub(crate) struct Choices {
     /// The ID of the client that gets its invalidations, or zero for itself. `None` if tracking is off.
     pub(crate) redirect: Option<u64>,
     /// Whether tracking is in broadcast mode (`BCAST`).
-    pub(crate) keeps_anything: bool,
+    pub(crate) is_broadcast: bool,
 }
 
-impl Choices {
+impl SessionSummary {
     /// Whether the connection has any subscription.
-    pub(crate) fn listens(&self) -> bool {
+    pub(crate) fn is_subscribed(&self) -> bool {
         self.subscriptions != [0; 3]
     }
 }
@@ -129,10 +129,15 @@ pub(crate) struct Names {
 
 impl Clients {
     /// Registers an open connection.
-    pub(crate) fn enter(self: &Arc<Self>, ends: Ends, permit: ConnectionPermit, now_ms: u64) -> Entry {
+    pub(crate) fn register(
+        self: &Arc<Self>,
+        endpoints: Endpoints,
+        permit: ConnectionPermit,
+        now_ms: u64,
+    ) -> Registration {
         let client = Arc::new(Client {
             id: self.last_id.fetch_add(1, Relaxed) + 1,
-            ends,
+            endpoints,
             permit,
             since_ms: now_ms,
             active_ms: AtomicU64::new(now_ms),
@@ -141,17 +146,17 @@ impl Clients {
             names: Mutex::default(),
             mailbox: Arc::new(Mailbox::new(MAILBOX_BYTES_MAX)),
             protocol: AtomicU32::new(2),
-            choices: Mutex::default(),
-            holds: Holds::default(),
+            summary: Mutex::default(),
+            stats: ClientStats::default(),
             blocked: Mutex::default(),
             stop: AtomicBool::new(false),
             killed: AtomicBool::new(false),
-            closes: AtomicBool::new(false),
-            gone: AtomicBool::new(false),
+            closes_after_reply: AtomicBool::new(false),
+            read_closed: AtomicBool::new(false),
             sidecar: AtomicBool::new(false),
         });
         self.open.lock().insert(client.id, client.clone());
-        Entry { clients: self.clone(), client }
+        Registration { clients: self.clone(), client }
     }
 
     /// Whether the connection with this ID is open.
@@ -175,8 +180,8 @@ impl Clients {
     }
 
     /// Unblocks a connection. Returns whether it was blocked.
-    pub(crate) fn unblock(&self, id: u64, how: Unblock) -> bool {
-        self.find(id).is_some_and(|client| client.unblock(how))
+    pub(crate) fn unblock(&self, id: u64, reason: Unblock) -> bool {
+        self.find(id).is_some_and(|client| client.unblock(reason))
     }
 
     /// Returns all open connections, ordered by ID.
@@ -186,7 +191,7 @@ impl Clients {
 
     /// Returns the IP addresses of all connected clients.
     pub(crate) fn addresses(&self) -> Vec<IpAddr> {
-        self.open.lock().values().filter_map(|client| Some(client.ends.remote?.ip())).collect()
+        self.open.lock().values().filter_map(|client| Some(client.endpoints.remote?.ip())).collect()
     }
 
     /// Stops the connections whose login has been revoked, and returns them.
@@ -199,8 +204,8 @@ impl Clients {
 
     /// Makes all connections close after their next reply. At that moment, a client that waits for each reply has no request in
     /// flight.
-    pub(crate) fn close_all(&self) {
-        self.all().iter().for_each(|client| client.closes.store(true, SeqCst));
+    pub(crate) fn close_all_after_reply(&self) {
+        self.all().iter().for_each(|client| client.closes_after_reply.store(true, SeqCst));
     }
 
     /// Stops all connections.
@@ -229,15 +234,15 @@ impl Client {
     }
 
     /// Records that the client has closed its sending side, and unblocks it.
-    pub(crate) fn leave(&self) {
-        self.gone.store(true, SeqCst);
+    pub(crate) fn mark_read_closed(&self) {
+        self.read_closed.store(true, SeqCst);
         self.unblock(Unblock::Timeout);
     }
 
     /// Unblocks the connection. Returns whether it was blocked.
-    fn unblock(&self, how: Unblock) -> bool {
+    fn unblock(&self, reason: Unblock) -> bool {
         // Sending fails if the command has already finished.
-        self.blocked.lock().take().is_some_and(|command| command.send(how).is_ok())
+        self.blocked.lock().take().is_some_and(|sender| sender.send(reason).is_ok())
     }
 
     /// Sets the connection's login. `None` makes it unauthenticated.
@@ -260,14 +265,14 @@ impl Client {
 
     /// Marks the connection as blocked, and returns the receiver of the signal that unblocks it.
     pub(crate) fn block(&self) -> oneshot::Receiver<Unblock> {
-        let (command, told) = oneshot::channel();
-        *self.blocked.lock() = Some(command);
-        told
+        let (sender, receiver) = oneshot::channel();
+        *self.blocked.lock() = Some(sender);
+        receiver
     }
 
     /// Whether the connection has a blocked command.
     pub(crate) fn is_blocked(&self) -> bool {
-        self.blocked.lock().as_ref().is_some_and(|command| !command.is_closed())
+        self.blocked.lock().as_ref().is_some_and(|sender| !sender.is_closed())
     }
 
     /// Whether the connection has been told to stop.
@@ -276,55 +281,55 @@ impl Client {
     }
 
     /// Whether the connection closes once all its requests are answered.
-    pub(crate) fn closes(&self) -> bool {
-        self.closes.load(SeqCst)
+    pub(crate) fn closes_after_reply(&self) -> bool {
+        self.closes_after_reply.load(SeqCst)
     }
 
     /// Whether this is a stopped connection of a sidecar, which will replay its unanswered requests on another node.
-    pub(crate) fn goes_on_elsewhere(&self) -> bool {
+    pub(crate) fn will_fail_over(&self) -> bool {
         self.is_stopped() && !self.killed.load(SeqCst) && self.sidecar.load(Relaxed)
     }
 
     /// Whether the client has disconnected, or the connection has been told to stop.
     pub(crate) fn is_gone(&self) -> bool {
-        self.is_stopped() || self.gone.load(SeqCst)
+        self.is_stopped() || self.read_closed.load(SeqCst)
     }
 
     /// Returns the client's address, or `?:0` if it is unknown.
     pub(crate) fn address(&self) -> String {
-        written(self.ends.remote)
+        format_address(self.endpoints.remote)
     }
 
     /// Address that the client connected to.
     pub(crate) fn local_address(&self) -> String {
-        written(self.ends.local)
+        format_address(self.endpoints.local)
     }
 
     /// Returns the `flags` field of `CLIENT LIST`, with one letter for each state.
-    fn flags(&self, choices: Choices) -> String {
+    fn flags(&self, summary: SessionSummary) -> String {
         let states = [
-            (choices.listens(), 'P'),
-            (choices.queued.is_some(), 'x'),
+            (summary.is_subscribed(), 'P'),
+            (summary.queued.is_some(), 'x'),
             (self.is_blocked(), 'b'),
-            (choices.redirect.is_some(), 't'),
-            (choices.keeps_anything, 'B'),
+            (summary.redirect.is_some(), 't'),
+            (summary.is_broadcast, 'B'),
         ];
-        let flags: String = states.into_iter().filter_map(|(holds, flag)| holds.then_some(flag)).collect();
+        let flags: String = states.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).collect();
         if flags.is_empty() { String::from("N") } else { flags }
     }
 
-    /// One line of CLIENT LIST.
-    pub(crate) fn line(&self, now_ms: u64, command: &str) -> String {
+    /// Formats the connection as a line of `CLIENT LIST`.
+    pub(crate) fn info_line(&self, now_ms: u64, command: &str) -> String {
         let names = self.names.lock().clone();
         let age = now_ms.saturating_sub(self.since_ms) / 1000;
         let idle = now_ms.saturating_sub(self.active_ms.load(Relaxed)) / 1000;
-        let holds = &self.holds;
-        let (input, room) = (holds.input_bytes.load(Relaxed), holds.input_room_bytes.load(Relaxed));
-        let (requests, output) = (holds.request_bytes.load(Relaxed), holds.output_bytes.load(Relaxed));
+        let stats = &self.stats;
+        let (input, capacity) = (stats.input_bytes.load(Relaxed), stats.input_capacity_bytes.load(Relaxed));
+        let (requests, output) = (stats.request_bytes.load(Relaxed), stats.output_bytes.load(Relaxed));
         let user = self.user();
         let user = user.as_ref().map_or("(none)", |user| &user.name);
-        let choices = *self.choices.lock();
-        let ([channels, patterns, shard_channels], watched) = (choices.subscriptions, choices.watched);
+        let summary = *self.summary.lock();
+        let ([channels, patterns, shard_channels], watched) = (summary.subscriptions, summary.watched);
         let mut line = format!(
             "id={} addr={} laddr={} fd=-1 name={} age={age} idle={idle} flags={} db={} sub={channels} psub={patterns} \
              ssub={shard_channels} multi={} watch={watched} qbuf={input} qbuf-free={} argv-mem={requests} multi-mem=0 \
@@ -333,42 +338,42 @@ impl Client {
             self.address(),
             self.local_address(),
             names.name,
-            self.flags(choices),
-            choices.database,
-            choices.queued.map_or_else(|| String::from("-1"), |count| count.to_string()),
-            room.saturating_sub(input),
-            room + requests + output + holds.session_bytes.load(Relaxed) + self.mailbox.bytes(),
+            self.flags(summary),
+            summary.database,
+            summary.queued.map_or_else(|| String::from("-1"), |count| count.to_string()),
+            capacity.saturating_sub(input),
+            capacity + requests + output + stats.session_bytes.load(Relaxed) + self.mailbox.bytes(),
         );
         // Writing to a string cannot fail.
         let _ = write!(
             line,
             " events=r cmd={command} user={user} redir={} resp={} lib-name={} lib-ver={} tot-net-in={} tot-net-out={} \
              tot-cmds={}",
-            choices.redirect.map_or_else(|| String::from("-1"), |id| id.to_string()),
+            summary.redirect.map_or_else(|| String::from("-1"), |id| id.to_string()),
             self.protocol.load(Relaxed),
             names.library,
             names.library_version,
-            holds.received_bytes.load(Relaxed),
-            holds.sent_bytes.load(Relaxed),
-            holds.commands.load(Relaxed),
+            stats.received_bytes.load(Relaxed),
+            stats.sent_bytes.load(Relaxed),
+            stats.commands.load(Relaxed),
         );
         line
     }
 }
 
-fn written(address: Option<SocketAddr>) -> String {
+fn format_address(address: Option<SocketAddr>) -> String {
     address.map_or_else(|| String::from("?:0"), |address| address.to_string())
 }
 
 /// A connection's entry in the registry of open connections, removed when dropped.
 #[derive(Debug)]
-pub(crate) struct Entry {
+pub(crate) struct Registration {
     clients: Arc<Clients>,
     /// The connection.
     pub(crate) client: Arc<Client>,
 }
 
-impl Drop for Entry {
+impl Drop for Registration {
     fn drop(&mut self) {
         self.clients.open.lock().remove(&self.client.id);
     }

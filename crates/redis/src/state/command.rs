@@ -1,8 +1,8 @@
 //! The state of a command between its request and its reply.
 
 use crate::catalogue::table::{Access, Id, Plan, Spec};
-use crate::commands::store::Scope;
 use crate::database::Database;
+use crate::keyspace::Scope;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
 use crate::users::user::User;
@@ -31,16 +31,16 @@ pub(crate) struct Command {
     /// The transaction state, for EXEC and WATCH only.
     pub(crate) transaction: Option<Box<Transaction>>,
     /// The keys on which later commands of the connection wait while it is in flight.
-    pub(crate) touched: Touched,
+    pub(crate) footprint: KeyFootprint,
     /// Its result, or `None` until it has been executed.
     pub(crate) outcome: Option<Result<Reply, CommandError>>,
 }
 
 /// The keys that a command touches, as hashes. A hash collision only causes unnecessary waiting.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Touched {
+pub(crate) enum KeyFootprint {
     /// No key that other commands have to wait for.
-    Nothing,
+    Empty,
     /// One key, as for most commands.
     One(u64),
     /// A channel. The message waits for earlier writes, so that subscribers who receive it can see them.
@@ -48,18 +48,18 @@ pub(crate) enum Touched {
     /// Several keys, without duplicates.
     Many(Vec<u64>),
     /// The keys that a script declares. Any others that it touches are known only after it has run.
-    Named(Vec<u64>),
+    Declared(Vec<u64>),
     /// Potentially all keys.
     All,
 }
 
-impl Touched {
+impl KeyFootprint {
     /// Returns the hashes of the keys, or of the channel.
     pub(crate) fn hashes(&self) -> &[u64] {
         match self {
             Self::One(hash) | Self::Channel(hash) => std::slice::from_ref(hash),
-            Self::Many(hashes) | Self::Named(hashes) => hashes,
-            Self::Nothing | Self::All => &[],
+            Self::Many(hashes) | Self::Declared(hashes) => hashes,
+            Self::Empty | Self::All => &[],
         }
     }
 }
@@ -85,25 +85,26 @@ impl Transaction {
     }
 
     /// Whether any command is answered by the connection instead of the store.
-    fn has_answers(&self) -> bool {
-        self.commands.iter().any(|command| command.plan == Plan::Answer)
+    fn has_local_commands(&self) -> bool {
+        self.commands.iter().any(|command| command.plan == Plan::Local)
     }
 }
 
 impl Command {
-    /// How it is ordered among the connection's commands. Blocking commands and those that the connection answers count as writes.
+    /// How it is ordered among the connection's commands. Blocking commands and those that the connection answers count as
+    /// writes.
     pub(crate) fn access(&self) -> Access {
-        if matches!(self.plan, Plan::Wait | Plan::Answer) { Access::Write } else { self.spec.access }
+        if matches!(self.plan, Plan::Blocking | Plan::Local) { Access::Write } else { self.spec.access }
     }
 
-    /// Whether its reply may contain stored data of any size, so that memory is reserved for it. Not for a blocking command, which may wait
-    /// forever.
+    /// Whether its reply may contain stored data of any size, so that memory is reserved for it. Not for a blocking command,
+    /// which may wait forever.
     pub(crate) fn returns_data(&self) -> bool {
         match self.spec.id {
-            _ if matches!(self.plan, Plan::Wait | Plan::Answer) => false,
+            _ if matches!(self.plan, Plan::Blocking | Plan::Local) => false,
             Id::Exec => {
                 let mut queued = self.transaction.iter().flat_map(|transaction| &transaction.commands);
-                queued.any(|command| command.plan == Plan::Wait || command.returns_data())
+                queued.any(|command| command.plan == Plan::Blocking || command.returns_data())
             }
             Id::Set => self.arguments.iter().skip(3).any(|option| option.eq_ignore_ascii_case(b"get")),
             Id::Eval | Id::Evalsha | Id::Fcall | Id::Sort | Id::Georadius | Id::Georadiusbymember => true,
@@ -116,7 +117,7 @@ impl Command {
 
     /// Whether the command may change the session, whose state is then unknown until the command finishes.
     pub(crate) fn changes_session(&self) -> bool {
-        self.transaction.as_deref().is_some_and(Transaction::has_answers)
+        self.transaction.as_deref().is_some_and(Transaction::has_local_commands)
     }
 
     /// Takes the reply of an executed command.

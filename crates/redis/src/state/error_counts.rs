@@ -15,7 +15,7 @@ pub(crate) struct ErrorCounts(Mutex<BTreeMap<String, u64>>);
 
 impl ErrorCounts {
     /// Counts an error by the first word of its text.
-    pub(crate) fn note(&self, text: &str) {
+    pub(crate) fn record(&self, text: &str) {
         let kind = text.split_once(' ').map(|(kind, _)| kind);
         let kind = kind.filter(|kind| kind.len() <= KIND_BYTES_MAX).unwrap_or("ERR");
         let mut counts = self.0.lock();
@@ -37,7 +37,7 @@ impl ErrorCounts {
     }
 
     /// Returns one `INFO` line for each prefix.
-    pub(crate) fn lines(&self) -> String {
+    pub(crate) fn info_lines(&self) -> String {
         let mut text = String::new();
         for (kind, count) in &*self.0.lock() {
             // Writing to a string cannot fail.
@@ -57,10 +57,10 @@ mod tests {
         let (longest, longer) = ("x".repeat(KIND_BYTES_MAX), "x".repeat(KIND_BYTES_MAX + 1));
         for text in ["NOAUTH a", "ERR a", "word", format!("{longest} a").as_str(), format!("{longer} a").as_str()]
         {
-            counts.note(text);
+            counts.record(text);
         }
         let expected =
             format!("errorstat_ERR:count=3\r\nerrorstat_NOAUTH:count=1\r\nerrorstat_{longest}:count=1\r\n");
-        assert_eq!(counts.lines(), expected);
+        assert_eq!(counts.info_lines(), expected);
     }
 }

@@ -16,18 +16,19 @@ pub(crate) struct HomeSlots(Mutex<(u64, HashMap<u16, u32>)>);
 impl HomeSlots {
     /// Moves a key of the busiest slot to the front. Ties go to the lowest slot, so that nodes make the same choice.
     pub(crate) fn choose(&self, keys: &mut [Bytes], now_ms: u64) {
-        let positions: BTreeMap<u16, usize> = keys.iter().enumerate().map(|(at, key)| (slot(key), at)).collect();
+        let positions: BTreeMap<u16, usize> =
+            keys.iter().enumerate().map(|(index, key)| (slot(key), index)).collect();
         let (second, uses) = &mut *self.0.lock();
         if std::mem::replace(second, now_ms / 1000) != now_ms / 1000 {
             uses.clear();
         }
-        let counted = positions.into_iter().map(|(slot, at)| {
+        let counted = positions.into_iter().map(|(slot, index)| {
             let count = uses.entry(slot).or_default();
             *count += 1;
-            (Reverse(*count), slot, at)
+            (Reverse(*count), slot, index)
         });
-        if let Some((_, _, at)) = counted.min() {
-            keys.swap(0, at);
+        if let Some((_, _, index)) = counted.min() {
+            keys.swap(0, index);
         }
     }
 }

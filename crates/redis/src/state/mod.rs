@@ -5,7 +5,7 @@ pub(crate) mod command;
 pub(crate) mod error_counts;
 pub(crate) mod home_slots;
 pub(crate) mod monitors;
-pub(crate) mod pending;
+pub(crate) mod multi;
 pub(crate) mod server;
 pub(crate) mod session;
 pub(crate) mod slots;

@@ -19,7 +19,7 @@ const SHOWN_BYTES_MAX: usize = 16 << 10;
 #[derive(Debug, Default)]
 pub(crate) struct Monitors {
     /// Whether there are any monitors. If not, reading this flag is the only cost per command.
-    is_any: AtomicBool,
+    is_active: AtomicBool,
     mailboxes: RwLock<Vec<Arc<Mailbox>>>,
 }
 
@@ -29,15 +29,22 @@ impl Monitors {
         let mut mailboxes = self.mailboxes.write();
         mailboxes.retain(|mailbox| !Arc::ptr_eq(mailbox, &client.mailbox));
         mailboxes.extend(is_monitor.then(|| client.mailbox.clone()));
-        self.is_any.store(!mailboxes.is_empty(), Relaxed);
+        self.is_active.store(!mailboxes.is_empty(), Relaxed);
     }
 
-    pub(crate) fn is_any(&self) -> bool {
-        self.is_any.load(Relaxed)
+    pub(crate) fn is_active(&self) -> bool {
+        self.is_active.load(Relaxed)
     }
 
     /// Shows a command to all monitors. As in Redis, administrative commands are omitted.
-    pub(crate) fn show(&self, now_ms: u64, database: Database, client: &Client, spec: &Spec, arguments: &[Bytes]) {
+    pub(crate) fn broadcast(
+        &self,
+        now_ms: u64,
+        database: Database,
+        client: &Client,
+        spec: &Spec,
+        arguments: &[Bytes],
+    ) {
         let subcommand = arguments.get(1).and_then(|word| subcommands::find(spec.name, word));
         if categories(spec, subcommand.map(|(_, name)| name)).contains(&"admin") {
             return;
@@ -61,8 +68,9 @@ impl Monitors {
     }
 }
 
-/// Whether a delivery is a line of MONITOR. Nothing that is published looks like one: shard channels have no patterns.
-pub(crate) fn is_monitored(delivery: &Delivery) -> bool {
+/// Whether a delivery is a line of MONITOR output. Those are marked as sharded and have a pattern, a combination that no
+/// published message has.
+pub(crate) fn is_monitor_line(delivery: &Delivery) -> bool {
     delivery.message.sharded && delivery.pattern.is_some()
 }
 

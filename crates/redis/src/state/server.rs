@@ -6,19 +6,19 @@ use super::home_slots::HomeSlots;
 use super::monitors::Monitors;
 use super::slots::SlotsCache;
 use super::slow_log::SlowLog;
-use super::tracking::Forgotten;
-use crate::broker::{Broker, Delivery, FORGET, Message};
+use super::tracking::Invalidation;
+use crate::broker::{Broker, Delivery, INVALIDATION_CHANNEL, Message};
 use crate::clients::memory::Memory;
-use crate::clients::metrics::FrontMetrics;
+use crate::clients::metrics::FrontEndMetrics;
 use crate::config::CrossSlotTransactions;
+use crate::execution::legacy::across_slots::CrossSlotExecutor;
+use crate::execution::runner::Runner;
 use crate::protocol::reply::Reply;
+use crate::scripting::scripts::Scripts;
 use crate::store::KeyValue;
-use crate::transaction::legacy::across_slots::AcrossSlots;
-use crate::transaction::program::Runner;
-use crate::transaction::scripts::Scripts;
 use crate::users::acl::Acl;
 use bytes::Bytes;
-use dynamo::ring::LEVEL_ATOMIC;
+use dynamo::ring::DATA_LEVEL_ATOMIC;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::Semaphore;
@@ -30,7 +30,7 @@ pub(crate) struct Server {
     /// Open connections.
     pub(crate) clients: Arc<Clients>,
     /// Counters.
-    pub(crate) metrics: Arc<FrontMetrics>,
+    pub(crate) metrics: Arc<FrontEndMetrics>,
     /// The last reply to CLUSTER SLOTS.
     pub(crate) slots: SlotsCache,
     /// Users and their permissions.
@@ -50,11 +50,11 @@ pub(crate) struct Server {
     /// The memory that all clients hold, including those of other front ends.
     pub(crate) memory: Arc<Memory>,
     /// Limits the number of concurrent commands that scan the ring, such as SCAN, because each reads a lot of data.
-    pub(crate) walks: Semaphore,
+    pub(crate) scan_permits: Semaphore,
     /// Chooses where transactions over several hash slots execute.
     pub(crate) home_slots: HomeSlots,
     /// Runs programs over several hash slots below data level 5.
-    pub(crate) across_slots: Arc<AcrossSlots>,
+    pub(crate) across_slots: Arc<CrossSlotExecutor>,
     /// When the server started, in milliseconds since 1970.
     pub(crate) started_ms: u64,
 }
@@ -62,10 +62,11 @@ pub(crate) struct Server {
 impl Server {
     /// Returns the effective setting, which depends on this node's flags and on its ring.
     pub(crate) fn cross_slot_transactions(&self) -> CrossSlotTransactions {
-        let is_new = || self.store.ring().is_some_and(|view| view.ring().created_at_level >= Some(LEVEL_ATOMIC));
+        let is_new =
+            || self.store.ring().is_some_and(|view| view.ring().created_at_level >= Some(DATA_LEVEL_ATOMIC));
         match self.store.limits().redis.cross_slot_transactions {
             Some(CrossSlotTransactions::Refuse) => CrossSlotTransactions::Refuse,
-            _ if self.store.level() < LEVEL_ATOMIC => CrossSlotTransactions::Batch,
+            _ if self.store.level() < DATA_LEVEL_ATOMIC => CrossSlotTransactions::Batch,
             Some(setting) => setting,
             None if is_new() => CrossSlotTransactions::Atomic,
             None => CrossSlotTransactions::Batch,
@@ -79,28 +80,29 @@ impl Server {
 
     /// Whether one program may touch any keys, as one transaction.
     pub(crate) fn is_atomic_across_slots(&self) -> bool {
-        self.store.level() >= LEVEL_ATOMIC && !self.refuses_cross_slot()
+        self.store.level() >= DATA_LEVEL_ATOMIC && !self.refuses_cross_slot()
     }
 
     /// Closes the connections of users that were removed or disabled, or whose password or permissions changed. This runs
     /// periodically, because a client may have logged in just before a change.
-    pub(crate) fn end_revoked(&self) {
-        for client in self.clients.stop_revoked(self.acl.revokes()) {
+    pub(crate) fn disconnect_revoked(&self) {
+        for client in self.clients.stop_revoked(self.acl.revocation_check()) {
             let user = client.user();
-            self.metrics.audit.disconnected(user.as_ref().map_or("", |user| &user.name), client.ends.remote);
+            self.metrics.audit.disconnected(user.as_ref().map_or("", |user| &user.name), client.endpoints.remote);
         }
     }
 
-    /// Sends invalidations to the connection that they are redirected to, for the keys that its user may read. Returns whether it is open.
-    pub(crate) fn tell_to_forget(&self, id: u64, forgotten: Forgotten) -> bool {
+    /// Sends invalidations to the connection that they are redirected to, for the keys that its user may read. Returns whether it
+    /// is open.
+    pub(crate) fn redirect_invalidation(&self, id: u64, invalidation: Invalidation) -> bool {
         let Some(client) = self.clients.find(id) else { return false };
-        let keys = match (forgotten, client.user()) {
+        let keys = match (invalidation, client.user()) {
             (_, None) => Vec::new(),
-            (Forgotten::Keys(keys), Some(user)) => keys.into_iter().filter(|key| user.may_read(key)).collect(),
-            (Forgotten::Everything, Some(_)) => vec![Bytes::new()],
+            (Invalidation::Keys(keys), Some(user)) => keys.into_iter().filter(|key| user.may_read(key)).collect(),
+            (Invalidation::All, Some(_)) => vec![Bytes::new()],
         };
         for payload in keys {
-            let message = Message { channel: Bytes::from_static(FORGET), payload, sharded: false };
+            let message = Message { channel: Bytes::from_static(INVALIDATION_CHANNEL), payload, sharded: false };
             match client.protocol.load(Relaxed) {
                 // A RESP3 client can distinguish push messages from replies, so it need not subscribe.
                 3 => client.mailbox.put(Delivery { message, pattern: None }),
@@ -111,9 +113,9 @@ impl Server {
     }
 
     /// Counts a reply if it is an error.
-    pub(crate) fn note_error(&self, reply: &Reply) {
+    pub(crate) fn count_error(&self, reply: &Reply) {
         if let Reply::Error(text) = reply {
-            self.errors.note(text);
+            self.errors.record(text);
         }
     }
 }

@@ -1,11 +1,11 @@
 //! The session state of a connection.
 
-use super::clients::{Choices, Client};
-use super::pending::Pending;
+use super::clients::{Client, SessionSummary};
+use super::multi::MultiState;
 use super::subscriptions::Subscriptions;
-use super::tracking::{Kept, Tracking};
-use crate::commands::store::Scope;
+use super::tracking::{Tracking, TrackingMode};
 use crate::database::Database;
+use crate::keyspace::Scope;
 use crate::protocol::reply::Protocol;
 use crate::store::Consistency;
 use crate::users::acl::Login;
@@ -20,7 +20,7 @@ pub(crate) struct Session {
     /// How replies are encoded.
     pub(crate) protocol: Protocol,
     /// Which replies the client wants.
-    pub(crate) silence: Silence,
+    pub(crate) reply_mode: ReplyMode,
     /// The consistency settings for its reads and writes.
     pub(crate) consistency: Consistency,
     /// The selected database.
@@ -32,7 +32,7 @@ pub(crate) struct Session {
     /// Its client-side caching state.
     pub(crate) tracking: Tracking,
     /// Its open transaction.
-    pub(crate) transaction: Pending,
+    pub(crate) transaction: MultiState,
     /// The client's IP address, if known.
     address: Option<IpAddr>,
     /// Its user, or `None` until it has logged in.
@@ -41,28 +41,28 @@ pub(crate) struct Session {
 
 /// Which replies are suppressed by `CLIENT REPLY`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Silence {
-    /// No replies.
+pub(crate) enum ReplyMode {
+    /// None are suppressed.
     #[default]
-    None,
+    On,
     /// The replies to this command and the next.
-    ThisAndNext,
+    SkipThisAndNext,
     /// The reply to this command.
-    This,
+    SkipThis,
     /// All replies.
-    All,
+    Off,
 }
 
 impl Session {
     /// Returns whether the current reply is suppressed, and advances the state to the next command.
-    pub(crate) fn take_silence(&mut self) -> bool {
-        let silent = self.silence != Silence::None;
-        self.silence = match self.silence {
-            Silence::ThisAndNext => Silence::This,
-            Silence::This | Silence::None => Silence::None,
-            Silence::All => Silence::All,
+    pub(crate) fn advance_reply_mode(&mut self) -> bool {
+        let is_suppressed = self.reply_mode != ReplyMode::On;
+        self.reply_mode = match self.reply_mode {
+            ReplyMode::SkipThisAndNext => ReplyMode::SkipThis,
+            ReplyMode::SkipThis | ReplyMode::On => ReplyMode::On,
+            ReplyMode::Off => ReplyMode::Off,
         };
-        silent
+        is_suppressed
     }
 
     /// Returns the settings that apply to the connection's commands.
@@ -72,21 +72,21 @@ impl Session {
     }
 
     /// Returns a summary of the session for `CLIENT LIST`.
-    pub(crate) fn choices(&self) -> Choices {
-        let wishes = &self.tracking.wishes;
-        Choices {
+    pub(crate) fn summary(&self) -> SessionSummary {
+        let options = &self.tracking.options;
+        SessionSummary {
             database: self.database.number().into(),
             subscriptions: self.subscriptions.counts(),
             queued: self.transaction.queued(),
             watched: self.transaction.watched(),
-            redirect: wishes.kept.map(|_| wishes.redirect.unwrap_or(0)),
-            keeps_anything: wishes.kept == Some(Kept::Anything),
+            redirect: options.mode.map(|_| options.redirect.unwrap_or(0)),
+            is_broadcast: options.mode == Some(TrackingMode::Broadcast),
         }
     }
 
     /// Sets the connection's login.
     pub(crate) fn log_in(&mut self, login: Option<Login>, client: &Client) {
-        self.address = client.ends.remote.map(|remote| remote.ip());
+        self.address = client.endpoints.remote.map(|remote| remote.ip());
         self.user = login.as_ref().map(|login| login.user.clone());
         client.log_in(login);
     }
@@ -98,12 +98,12 @@ impl Session {
 
     /// Whether the connection is restricted to subscriber commands, because a RESP2 client cannot distinguish messages from
     /// replies.
-    pub(crate) fn is_listening(&self) -> bool {
+    pub(crate) fn is_in_subscriber_mode(&self) -> bool {
         self.protocol == Protocol::Resp2 && !self.subscriptions.is_empty()
     }
 
     /// Sets the protocol version for later replies.
-    pub(crate) fn speak(&mut self, protocol: Protocol, client: &Client) {
+    pub(crate) fn set_protocol(&mut self, protocol: Protocol, client: &Client) {
         self.protocol = protocol;
         client.protocol.store(protocol.number(), Relaxed);
     }

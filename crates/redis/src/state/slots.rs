@@ -11,21 +11,21 @@ use uuid::Uuid;
 /// Caches the reply to `CLUSTER SLOTS` until it changes, because clients request it on every connect.
 #[derive(Debug, Default)]
 pub(crate) struct SlotsCache {
-    kept: Mutex<Option<(u64, Vec<String>, Bytes)>>,
+    cached: Mutex<Option<(u64, Vec<String>, Bytes)>>,
 }
 
 impl SlotsCache {
     /// Returns the encoded reply for this ring and these unreachable members.
     pub(crate) fn get(&self, view: &RingView, unreachable: &[String]) -> Bytes {
-        let mut kept = self.kept.lock();
-        if let Some((epoch, missing, reply)) = &*kept
+        let mut cached = self.cached.lock();
+        if let Some((epoch, cached_unreachable, reply)) = &*cached
             && *epoch == view.epoch()
-            && missing == unreachable
+            && cached_unreachable == unreachable
         {
             return reply.clone();
         }
         let reply = slots(view, unreachable).encoded(Protocol::default());
-        *kept = Some((view.epoch(), unreachable.to_vec(), reply.clone()));
+        *cached = Some((view.epoch(), unreachable.to_vec(), reply.clone()));
         reply
     }
 }
@@ -38,7 +38,7 @@ pub(crate) struct SlotRange {
 }
 
 /// Returns the slot ranges, each with its reachable replicas, or with all its replicas if none is reachable.
-pub(crate) fn ranges(view: &RingView, unreachable: &[String]) -> Vec<SlotRange> {
+pub(crate) fn slot_ranges(view: &RingView, unreachable: &[String]) -> Vec<SlotRange> {
     let width = u32::from(SLOTS) / view.count().get();
     let reachable =
         |index: &MemberIndex| view.member(*index).is_some_and(|member| !unreachable.contains(&member.name));
@@ -68,7 +68,7 @@ fn slots(view: &RingView, unreachable: &[String]) -> Reply {
         let members = range.members.iter().filter_map(|&index| view.member(index));
         Reply::Array(bounds.into_iter().chain(members.map(node)).collect())
     };
-    Reply::Array(ranges(view, unreachable).into_iter().map(range).collect())
+    Reply::Array(slot_ranges(view, unreachable).into_iter().map(range).collect())
 }
 
 /// Returns a Redis node ID, which has 40 hexadecimal digits, by padding the 32 digits of an incarnation.

@@ -13,9 +13,9 @@ use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 /// The default threshold for logging a command in microseconds, as in Redis.
-const SLOW_AFTER_MICROS: i64 = 10_000;
+const DEFAULT_THRESHOLD_MICROS: i64 = 10_000;
 /// The default number of entries, as in Redis.
-const ENTRIES: usize = 128;
+const DEFAULT_ENTRIES: usize = 128;
 /// The maximum configurable number of entries.
 const ENTRIES_MAX: i64 = 10_000;
 
@@ -27,16 +27,17 @@ const ARGUMENT_BYTES_MAX: usize = 128;
 #[derive(Debug)]
 pub(crate) struct SlowLog {
     /// A negative value disables the log.
-    slow_after_micros: AtomicI64,
+    threshold_micros: AtomicI64,
     entries_max: AtomicUsize,
+    /// The ID of the next entry, and the entries, newest first.
     inner: Mutex<(i64, VecDeque<Entry>)>,
 }
 
 impl Default for SlowLog {
     fn default() -> Self {
         Self {
-            slow_after_micros: AtomicI64::new(SLOW_AFTER_MICROS),
-            entries_max: AtomicUsize::new(ENTRIES),
+            threshold_micros: AtomicI64::new(DEFAULT_THRESHOLD_MICROS),
+            entries_max: AtomicUsize::new(DEFAULT_ENTRIES),
             inner: Mutex::default(),
         }
     }
@@ -46,19 +47,19 @@ impl Default for SlowLog {
 struct Entry {
     id: i64,
     at_ms: u64,
-    took: Duration,
+    duration: Duration,
     command: Vec<Bytes>,
     address: String,
     client: String,
 }
 
 /// Returns a command as it is logged: with its arguments truncated in number and length, and with secrets redacted.
-fn shortened(spec: &Spec, arguments: &[Bytes]) -> Vec<Bytes> {
+fn loggable_arguments(spec: &Spec, arguments: &[Bytes]) -> Vec<Bytes> {
     if matches!(spec.id, Id::Auth | Id::Hello) {
         let hidden = arguments.iter().skip(1).take(ARGUMENTS_MAX).map(|_| Bytes::from_static(b"(redacted)"));
         return std::iter::once(Bytes::copy_from_slice(&arguments[0])).chain(hidden).collect();
     }
-    let part = |argument: &Bytes| match argument.len().checked_sub(ARGUMENT_BYTES_MAX) {
+    let truncate = |argument: &Bytes| match argument.len().checked_sub(ARGUMENT_BYTES_MAX) {
         // A slice would retain the whole request.
         None | Some(0) => Bytes::copy_from_slice(argument),
         Some(more) => {
@@ -66,39 +67,39 @@ fn shortened(spec: &Spec, arguments: &[Bytes]) -> Vec<Bytes> {
         }
     };
     if arguments.len() <= ARGUMENTS_MAX {
-        return arguments.iter().map(part).collect();
+        return arguments.iter().map(truncate).collect();
     }
     let more = arguments.len() - ARGUMENTS_MAX + 1;
-    let told = Bytes::from(format!("... ({more} more arguments)"));
-    arguments.iter().take(ARGUMENTS_MAX - 1).map(part).chain([told]).collect()
+    let summary = Bytes::from(format!("... ({more} more arguments)"));
+    arguments.iter().take(ARGUMENTS_MAX - 1).map(truncate).chain([summary]).collect()
 }
 
 impl SlowLog {
     /// Logs a command if it was slow.
-    pub(crate) fn note(
+    pub(crate) fn record(
         &self,
         spec: &Spec,
         arguments: &[Bytes],
-        took: Duration,
+        duration: Duration,
         now_ms: impl FnOnce() -> u64,
         client: &Client,
     ) {
-        let slow_after = u64::try_from(self.slow_after_micros.load(Relaxed)).map(Duration::from_micros);
-        if slow_after.is_ok_and(|slow_after| took >= slow_after) {
+        let threshold = u64::try_from(self.threshold_micros.load(Relaxed)).map(Duration::from_micros);
+        if threshold.is_ok_and(|threshold| duration >= threshold) {
             let entries_max = self.entries_max.load(Relaxed);
             let mut inner = self.inner.lock();
             let id = inner.0;
             inner.0 += 1;
             let (address, client) = (client.address(), client.names.lock().name.clone());
-            let command = shortened(spec, arguments);
-            inner.1.push_front(Entry { id, at_ms: now_ms(), took, command, address, client });
+            let command = loggable_arguments(spec, arguments);
+            inner.1.push_front(Entry { id, at_ms: now_ms(), duration, command, address, client });
             inner.1.truncate(entries_max);
         }
     }
 
     /// Returns the threshold for logging a command, in microseconds.
-    pub(crate) fn slow_after_micros(&self) -> i64 {
-        self.slow_after_micros.load(Relaxed)
+    pub(crate) fn threshold_micros(&self) -> i64 {
+        self.threshold_micros.load(Relaxed)
     }
 
     /// Returns the maximum number of entries.
@@ -107,17 +108,17 @@ impl SlowLog {
     }
 
     /// Sets the threshold for logging a command. A negative value disables the log.
-    pub(crate) fn set_slow_after_micros(&self, micros: i64) {
-        self.slow_after_micros.store(micros, Relaxed);
+    pub(crate) fn set_threshold_micros(&self, micros: i64) {
+        self.threshold_micros.store(micros, Relaxed);
     }
 
     /// Whether `entries` is a valid maximum number of entries.
-    pub(crate) fn may_keep(entries: i64) -> bool {
+    pub(crate) fn is_valid_entries_max(entries: i64) -> bool {
         (0..=ENTRIES_MAX).contains(&entries)
     }
 
     /// Sets the maximum number of entries.
-    pub(crate) fn keep(&self, entries: usize) {
+    pub(crate) fn set_entries_max(&self, entries: usize) {
         self.entries_max.store(entries, Relaxed);
         self.inner.lock().1.truncate(entries);
     }
@@ -147,7 +148,7 @@ impl SlowLog {
             Reply::Array(vec![
                 Reply::Integer(entry.id),
                 integer(u128::from(entry.at_ms / 1000)),
-                integer(entry.took.as_micros()),
+                integer(entry.duration.as_micros()),
                 Reply::Array(entry.command.iter().cloned().map(Reply::Bulk).collect()),
                 Reply::Text(entry.address.clone()),
                 Reply::Text(entry.client.clone()),
@@ -161,21 +162,21 @@ impl SlowLog {
 mod tests {
     use super::*;
 
-    fn kept(line: &str) -> String {
+    fn logged(line: &str) -> String {
         let arguments: Vec<Bytes> = line.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
         let spec = Spec::find(&arguments[0]).unwrap();
-        let kept: Vec<_> =
-            shortened(spec, &arguments).iter().map(|word| word.escape_ascii().to_string()).collect();
-        kept.join(" ")
+        let logged: Vec<_> =
+            loggable_arguments(spec, &arguments).iter().map(|word| word.escape_ascii().to_string()).collect();
+        logged.join(" ")
     }
 
     #[test]
     fn long_commands_are_truncated_and_passwords_are_redacted() {
-        assert_eq!(kept("SET a b"), "SET a b");
-        assert_eq!(kept("AUTH someone secret"), "AUTH (redacted) (redacted)");
+        assert_eq!(logged("SET a b"), "SET a b");
+        assert_eq!(logged("AUTH someone secret"), "AUTH (redacted) (redacted)");
         let (bytes, more) = ("x".repeat(128), "x".repeat(130));
-        assert_eq!(kept(&format!("SET {bytes} {more}")), format!("SET {bytes} {bytes}... (2 more bytes)"));
+        assert_eq!(logged(&format!("SET {bytes} {more}")), format!("SET {bytes} {bytes}... (2 more bytes)"));
         let many: Vec<String> = (1..=40).map(|number| number.to_string()).collect();
-        assert!(kept(&format!("DEL {}", many.join(" "))).ends_with(" 29 30 ... (10 more arguments)"));
+        assert!(logged(&format!("DEL {}", many.join(" "))).ends_with(" 29 30 ... (10 more arguments)"));
     }
 }

@@ -2,10 +2,10 @@
 //! messages.
 
 use super::clients::Client;
-use super::monitors::is_monitored;
+use super::monitors::is_monitor_line;
 use super::server::Server;
-use super::tracking::Forgotten;
-use crate::broker::{Broker, Delivery, FORGET, Message, Subscription};
+use super::tracking::Invalidation;
+use crate::broker::{Broker, Delivery, INVALIDATION_CHANNEL, Message, Subscription};
 use crate::catalogue::table::Id;
 use crate::database::Database;
 use crate::protocol::error::CommandError;
@@ -46,7 +46,7 @@ impl Subscriptions {
         [self.channels.len(), self.patterns.len(), self.shard_channels.len()]
     }
 
-    fn of(&mut self, subscription: Subscription) -> &mut BTreeSet<Bytes> {
+    fn names_mut(&mut self, subscription: Subscription) -> &mut BTreeSet<Bytes> {
         match subscription {
             Subscription::Channel => &mut self.channels,
             Subscription::Pattern => &mut self.patterns,
@@ -63,31 +63,32 @@ impl Subscriptions {
     }
 
     /// Removes all subscriptions.
-    pub(crate) fn end(&mut self, broker: &Broker, client: &Client) {
+    pub(crate) fn clear(&mut self, broker: &Broker, client: &Client) {
         for subscription in [Subscription::Channel, Subscription::Pattern, Subscription::ShardChannel] {
-            for name in std::mem::take(self.of(subscription)) {
+            for name in std::mem::take(self.names_mut(subscription)) {
                 broker.unsubscribe(subscription, &name, &client.mailbox);
             }
         }
         self.bytes = 0;
-        self.drop_unwanted(client);
+        self.drop_unsubscribed_messages(client);
     }
 
     /// Drops queued messages of removed subscriptions. Otherwise the client would receive them after the confirmation that it has
     /// unsubscribed.
-    fn drop_unwanted(&self, client: &Client) {
+    fn drop_unsubscribed_messages(&self, client: &Client) {
         client.mailbox.retain(|Delivery { message, pattern }| match pattern {
             Some(pattern) => self.patterns.contains(pattern),
             None if message.sharded => self.shard_channels.contains(&message.channel),
             // With RESP3, invalidations arrive without a subscription.
-            None if message.channel == FORGET && client.protocol.load(Relaxed) == 3 => true,
+            None if message.channel == INVALIDATION_CHANNEL && client.protocol.load(Relaxed) == 3 => true,
             None => self.channels.contains(&message.channel),
         });
     }
 }
 
 /// Whether a command subscribes or unsubscribes.
-pub(crate) fn changes(id: Id) -> bool {
+#[must_use]
+pub fn changes_subscriptions(id: Id) -> bool {
     kind(id).is_some()
 }
 
@@ -105,49 +106,49 @@ fn kind(id: Id) -> Option<(Subscription, bool, &'static str)> {
 }
 
 /// `SUBSCRIBE channel …`, `UNSUBSCRIBE [channel …]` and the like: one reply for each name.
-pub(crate) fn change(
+pub(crate) fn update_subscriptions(
     server: &Server,
     client: &Client,
     subscriptions: &mut Subscriptions,
     id: Id,
     names: &[Bytes],
 ) -> Result<Reply, CommandError> {
-    let Some((subscription, begins, word)) = kind(id) else { return Err(CommandError::Syntax) };
+    let Some((subscription, subscribes, word)) = kind(id) else { return Err(CommandError::Syntax) };
     let (broker, size) = (&server.broker, |name: &Bytes| name.len() + SUBSCRIPTION_BYTES);
     // A connection that stays below this is not evicted for its subscriptions alone.
     let bytes_max = server.store.limits().client_bytes_max / 4;
-    if begins && subscriptions.bytes + names.iter().map(size).sum::<usize>() > bytes_max {
+    if subscribes && subscriptions.bytes + names.iter().map(size).sum::<usize>() > bytes_max {
         let text = format!("ERR too many subscriptions: the limit is {bytes_max} bytes per connection");
         return Err(CommandError::Text(text));
     }
-    let confirmed = |name: Reply, subscriptions: &Subscriptions| {
+    let confirmation = |name: Reply, subscriptions: &Subscriptions| {
         Reply::Push(vec![Reply::Word(word), name, subscriptions.count(subscription)])
     };
     let names: Vec<Bytes> = match names {
-        [] => subscriptions.of(subscription).iter().cloned().collect(),
+        [] => subscriptions.names_mut(subscription).iter().cloned().collect(),
         // A slice would retain the whole read buffer.
         names => names.iter().map(|name| Bytes::copy_from_slice(name)).collect(),
     };
     if names.is_empty() {
-        return Ok(Reply::Several(vec![confirmed(Reply::Null, subscriptions)]));
+        return Ok(Reply::Multiple(vec![confirmation(Reply::Null, subscriptions)]));
     }
     let mut replies = Vec::with_capacity(names.len());
     for name in names {
-        if begins {
-            if subscriptions.of(subscription).insert(name.clone()) {
+        if subscribes {
+            if subscriptions.names_mut(subscription).insert(name.clone()) {
                 subscriptions.bytes += size(&name);
                 broker.subscribe(subscription, name.clone(), &client.mailbox);
             }
-        } else if subscriptions.of(subscription).remove(&name) {
+        } else if subscriptions.names_mut(subscription).remove(&name) {
             subscriptions.bytes -= size(&name);
             broker.unsubscribe(subscription, &name, &client.mailbox);
         }
-        replies.push(confirmed(Reply::Bulk(name), subscriptions));
+        replies.push(confirmation(Reply::Bulk(name), subscriptions));
     }
-    if !begins {
-        subscriptions.drop_unwanted(client);
+    if !subscribes {
+        subscriptions.drop_unsubscribed_messages(client);
     }
-    Ok(Reply::Several(replies))
+    Ok(Reply::Multiple(replies))
 }
 
 /// Returns the database and key that a keyspace notification refers to, or `None` for any other message.
@@ -156,18 +157,18 @@ pub(crate) fn notified_key(message: &Message) -> Option<(Database, Bytes)> {
     let is_event = channel.starts_with(b"__keyevent@");
     let rest = channel.strip_prefix(if is_event { b"__keyevent@" } else { b"__keyspace@" })?;
     let end = rest.windows(3).position(|bytes| bytes == b"__:")?;
-    let database = integer(&rest[..end]).and_then(Database::numbered).unwrap_or_default();
+    let database = integer(&rest[..end]).and_then(Database::from_number).unwrap_or_default();
     Some((database, if is_event { payload.clone() } else { channel.slice_ref(&rest[end + 3..]) }))
 }
 
 /// Converts a delivery to the push message that its subscriber receives.
-pub(crate) fn delivered(delivery: Delivery, protocol: Protocol) -> Reply {
-    if is_monitored(&delivery) {
-        return Reply::State(String::from_utf8_lossy(&delivery.message.payload).into_owned());
+pub(crate) fn to_push_reply(delivery: Delivery, protocol: Protocol) -> Reply {
+    if is_monitor_line(&delivery) {
+        return Reply::StatusText(String::from_utf8_lossy(&delivery.message.payload).into_owned());
     }
     let Delivery { message: Message { channel, payload, sharded }, pattern } = delivery;
-    if channel == FORGET {
-        let key = if payload.is_empty() { Forgotten::Everything } else { Forgotten::Keys(vec![payload]) };
+    if channel == INVALIDATION_CHANNEL {
+        let key = if payload.is_empty() { Invalidation::All } else { Invalidation::Keys(vec![payload]) };
         return Reply::Push(match protocol {
             Protocol::Resp2 => vec![Reply::Word("message"), Reply::Bulk(channel), key.into_reply()],
             Protocol::Resp3 => vec![Reply::Word("invalidate"), key.into_reply()],

@@ -1,6 +1,6 @@
 //! `CLIENT TRACKING`, for clients that cache what they read.
 //!
-//! No node sees every change of a key. So each key is invalidated [`COPY_LASTS`] after it was read, changed or not, as on a Redis
+//! No node sees every change of a key. So each key is invalidated [`CACHE_TTL`] after it was read, changed or not, as on a Redis
 //! server with a small tracking table. A key that the client writes itself is invalidated immediately.
 //!
 //! With `BCAST` the node does not know what the client caches, so replicas report all changed keys to it. Nodes that run older
@@ -18,9 +18,9 @@ use std::time::Duration;
 use tokio::time::{Sleep, sleep};
 
 /// How long a client may cache a key before it is invalidated.
-const COPY_LASTS: Duration = Duration::from_secs(1);
+const CACHE_TTL: Duration = Duration::from_secs(1);
 /// Maximum number of keys in one invalidation message for changes by other clients.
-const KEYS_TOLD_MAX: usize = 1000;
+const INVALIDATION_KEYS_MAX: usize = 1000;
 /// When this many keys are tracked, they are invalidated immediately.
 const KEYS_MAX: usize = 10_000;
 /// A connection with no command in flight retains capacity for at most this many keys.
@@ -28,22 +28,22 @@ const RETAINED_KEYS_MAX: usize = 64;
 
 /// The tracking mode: which keys a client caches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kept {
+pub(crate) enum TrackingMode {
     /// Every key that it reads (the default).
-    All,
+    Default,
     /// Keys that it reads after `CLIENT CACHING YES` (`OPTIN`).
-    Chosen,
+    OptIn,
     /// Every key that it reads, except after `CLIENT CACHING NO` (`OPTOUT`).
-    NotExcepted,
+    OptOut,
     /// Any key, regardless of where it was read (`BCAST`).
-    Anything,
+    Broadcast,
 }
 
 /// The options of `CLIENT TRACKING ON`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Wishes {
+pub(crate) struct TrackingOptions {
     /// The tracking mode, or `None` if tracking is off.
-    pub(crate) kept: Option<Kept>,
+    pub(crate) mode: Option<TrackingMode>,
     /// `NOLOOP`: the client's own writes cause no immediate invalidation.
     pub(crate) no_loop: bool,
     /// Prefixes of the keys that are tracked in broadcast mode. If empty, all keys are tracked.
@@ -54,87 +54,92 @@ pub(crate) struct Wishes {
 
 /// An invalidation: the keys that a client must drop from its cache.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Forgotten {
+pub(crate) enum Invalidation {
     Keys(Vec<Bytes>),
-    Everything,
+    All,
 }
 
 /// A connection's tracking options, and the keys that it has read.
 #[derive(Debug, Default)]
 pub(crate) struct Tracking {
-    pub(crate) wishes: Wishes,
+    pub(crate) options: TrackingOptions,
     /// Whether the connection that invalidations are redirected to has closed.
-    pub(crate) is_broken: bool,
+    pub(crate) is_redirect_broken: bool,
     /// The choice of `CLIENT CACHING` for the next command.
-    pub(crate) next: Option<bool>,
+    pub(crate) caching_choice: Option<bool>,
     /// Keys of the commands in flight, in order, each with the number of its command.
     in_flight: VecDeque<(u64, Access, Bytes)>,
     /// Keys whose values the client has been sent, and caches.
-    read: HashSet<Bytes>,
+    cached: HashSet<Bytes>,
     /// Fires when the cached keys are due for invalidation.
     timer: Option<Pin<Box<Sleep>>>,
     /// The queue of changed keys, in broadcast mode.
-    pub(crate) changed: Option<Arc<Mailbox>>,
+    pub(crate) changed_keys: Option<Arc<Mailbox>>,
 }
 
 impl Tracking {
     /// Whether the keys that the next command reads have to be tracked. This consumes the choice of `CLIENT CACHING`.
-    pub(crate) fn keeps_next(&mut self) -> bool {
-        let next = self.next.take();
-        match self.wishes.kept {
-            None | Some(Kept::Anything) => false,
-            Some(Kept::All) => true,
-            Some(Kept::Chosen) => next == Some(true),
-            Some(Kept::NotExcepted) => next != Some(false),
+    pub(crate) fn should_track_next(&mut self) -> bool {
+        let caching_choice = self.caching_choice.take();
+        match self.options.mode {
+            None | Some(TrackingMode::Broadcast) => false,
+            Some(TrackingMode::Default) => true,
+            Some(TrackingMode::OptIn) => caching_choice == Some(true),
+            Some(TrackingMode::OptOut) => caching_choice != Some(false),
         }
     }
 
     /// Records that the command with this number writes a key, or reads one that the client caches.
-    pub(crate) fn note(&mut self, number: u64, access: Access, key: &Bytes) {
-        if access == Access::Read || !self.wishes.no_loop {
+    pub(crate) fn record_access(&mut self, number: u64, access: Access, key: &Bytes) {
+        if access == Access::Read || !self.options.no_loop {
             // A slice would retain the whole read buffer.
             self.in_flight.push_back((number, access, Bytes::copy_from_slice(key)));
         }
     }
 
-    /// Returns the next invalidation, or arranges for the task to be woken when there is one. `first` is the number of the first
-    /// unanswered command, and `hears` whether all nodes report their changes.
-    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, first: u64, hears: bool) -> Option<Forgotten> {
-        let written = self.finish_commands(first);
+    /// Returns the next invalidation, or arranges for the task to be woken when there is one. `first_unanswered` is the number of
+    /// the first unanswered command, and `all_nodes_report` whether all nodes report their changes.
+    pub(crate) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        first_unanswered: u64,
+        all_nodes_report: bool,
+    ) -> Option<Invalidation> {
+        let written = self.finish_commands(first_unanswered);
         if !written.is_empty() {
-            return Some(Forgotten::Keys(written));
+            return Some(Invalidation::Keys(written));
         }
-        let anything = self.wishes.kept == Some(Kept::Anything);
-        while anything || !self.read.is_empty() {
-            let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(COPY_LASTS)));
-            if timer.as_mut().poll(cx).is_pending() && self.read.len() < KEYS_MAX {
+        let is_broadcast = self.options.mode == Some(TrackingMode::Broadcast);
+        while is_broadcast || !self.cached.is_empty() {
+            let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(CACHE_TTL)));
+            if timer.as_mut().poll(cx).is_pending() && self.cached.len() < KEYS_MAX {
                 break;
             }
             self.timer = None;
-            if anything && !hears {
-                return Some(Forgotten::Everything);
+            if is_broadcast && !all_nodes_report {
+                return Some(Invalidation::All);
             }
-            if !self.read.is_empty() {
-                return Some(Forgotten::Keys(std::mem::take(&mut self.read).into_iter().collect()));
+            if !self.cached.is_empty() {
+                return Some(Invalidation::Keys(std::mem::take(&mut self.cached).into_iter().collect()));
             }
         }
-        self.changed.as_ref().and_then(|changed| heard(changed, cx))
+        self.changed_keys.as_ref().and_then(|changed_keys| poll_changed_keys(changed_keys, cx))
     }
 
-    /// Applies the commands before `first`, which are answered, and returns the cached keys that they wrote. A command in flight,
-    /// which may block indefinitely, does not delay any invalidation.
-    fn finish_commands(&mut self, first: u64) -> Vec<Bytes> {
-        let (Wishes { kept, prefixes, .. }, mut written) = (&self.wishes, Vec::new());
-        while let Some((_, access, key)) = self.in_flight.pop_front_if(|(number, ..)| *number < first) {
+    /// Applies the commands before `first_unanswered`, which are answered, and returns the cached keys that they wrote. A command
+    /// in flight, which may block indefinitely, does not delay any invalidation.
+    fn finish_commands(&mut self, first_unanswered: u64) -> Vec<Bytes> {
+        let (TrackingOptions { mode, prefixes, .. }, mut written) = (&self.options, Vec::new());
+        while let Some((_, access, key)) = self.in_flight.pop_front_if(|(number, ..)| *number < first_unanswered) {
             if access == Access::Read {
-                self.read.insert(key);
+                self.cached.insert(key);
                 continue;
             }
-            let may_be_cached = match kept {
-                Some(Kept::Anything) => {
+            let may_be_cached = match mode {
+                Some(TrackingMode::Broadcast) => {
                     prefixes.is_empty() || prefixes.iter().any(|prefix| key.starts_with(prefix))
                 }
-                _ => self.read.remove(&key),
+                _ => self.cached.remove(&key),
             };
             written.extend(may_be_cached.then_some(key));
         }
@@ -146,26 +151,26 @@ impl Tracking {
 }
 
 /// Takes the next batch of changed keys from the mailbox.
-fn heard(changed: &Mailbox, cx: &Context<'_>) -> Option<Forgotten> {
-    changed.register(cx.waker());
+fn poll_changed_keys(changed_keys: &Mailbox, cx: &Context<'_>) -> Option<Invalidation> {
+    changed_keys.register(cx.waker());
     let mut keys = Vec::new();
-    while keys.len() < KEYS_TOLD_MAX
-        && let Some(Delivery { message, .. }) = changed.take()
+    while keys.len() < INVALIDATION_KEYS_MAX
+        && let Some(Delivery { message, .. }) = changed_keys.take()
     {
         if message.payload.is_empty() {
-            return Some(Forgotten::Everything);
+            return Some(Invalidation::All);
         }
         keys.push(message.payload);
     }
-    (!keys.is_empty()).then_some(Forgotten::Keys(keys))
+    (!keys.is_empty()).then_some(Invalidation::Keys(keys))
 }
 
-impl Forgotten {
+impl Invalidation {
     /// Converts the invalidation to the payload of its push message.
     pub(crate) fn into_reply(self) -> Reply {
         match self {
             Self::Keys(keys) => Reply::Array(keys.into_iter().map(Reply::Bulk).collect()),
-            Self::Everything => Reply::Null,
+            Self::All => Reply::Null,
         }
     }
 }

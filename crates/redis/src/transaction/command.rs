@@ -4,28 +4,29 @@ use super::messages::Listing;
 use super::snapshot_store::SnapshotStore;
 use crate::catalogue::events::events;
 use crate::catalogue::table::{Access, Id, Spec};
-use crate::commands::plain::{info_of_any_node, ping, time};
+use crate::commands::arguments::parse_database;
 use crate::commands::scan::{self, ScanOptions};
-use crate::commands::store::{Scope, Store, parse_database};
+use crate::commands::stateless::{ping, script_info, time};
 use crate::commands::{annulus, dispatch};
+use crate::keyspace::{Scope, Store};
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
 use bytes::Bytes;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
-pub(super) const NOT_ALLOWED: CommandError =
+pub(crate) const NOT_ALLOWED: CommandError =
     CommandError::Fixed("ERR This Redis command is not allowed from script");
 
 /// Looks up a command. Fails if it is unsupported or has the wrong number of arguments.
-pub(crate) fn found(arguments: &[Bytes]) -> Result<&'static Spec, CommandError> {
-    let found = arguments.first().and_then(|name| Spec::find(name));
-    let spec = found.ok_or_else(|| CommandError::not_served(arguments))?;
-    if spec.accepts(arguments.len()) { Ok(spec) } else { Err(CommandError::Arity(spec.name.to_owned())) }
+pub(crate) fn lookup_command(arguments: &[Bytes]) -> Result<&'static Spec, CommandError> {
+    let spec = arguments.first().and_then(|name| Spec::find(name));
+    let spec = spec.ok_or_else(|| CommandError::unknown_command(arguments))?;
+    if spec.accepts_arity(arguments.len()) { Ok(spec) } else { Err(CommandError::Arity(spec.name.to_owned())) }
 }
 
 /// Executes one command of a program or script. Its arity has already been checked.
-pub(crate) fn carry_out(
+pub(crate) fn execute_command(
     store: &SnapshotStore,
     scope: &mut Scope,
     spec: &'static Spec,
@@ -35,14 +36,14 @@ pub(crate) fn carry_out(
         Id::Ping => ping(arguments),
         Id::Echo => Ok(Reply::Bulk(arguments[1].clone())),
         Id::Time => Ok(time(store.now_us())),
-        Id::Info => Ok(info_of_any_node(&arguments[1..])),
+        Id::Info => Ok(script_info(&arguments[1..])),
         Id::Select => {
             scope.database = parse_database(&arguments[1])?;
             Ok(Reply::OK)
         }
         Id::Keys => {
             let (keys, _) =
-                store.listed(scope.database, Listing { pattern: arguments[1].clone(), ..Listing::default() });
+                store.list_keys(scope.database, Listing { pattern: arguments[1].clone(), ..Listing::default() });
             Ok(Reply::Array(keys.into_iter().map(Reply::Bulk).collect()))
         }
         Id::Scan => {
@@ -51,19 +52,19 @@ pub(crate) fn carry_out(
                 return Err(CommandError::Fixed("ERR SCAN with TYPE is not allowed from script"));
             };
             let (keys, next) =
-                store.scanned(scope.database, pattern.unwrap_or(&Bytes::from_static(b"*")), cursor, count);
+                store.scan_keys(scope.database, pattern.unwrap_or(&Bytes::from_static(b"*")), cursor, count);
             Ok(scan::reply(keys, next))
         }
         // The other subcommands are handled by the node to which the client is connected.
         Id::Annulus if !annulus::is_get(arguments) => Err(NOT_ALLOWED),
         _ if matches!(spec.access, Access::None | Access::All) => Err(NOT_ALLOWED),
         _ => {
-            let there = Store::new(store, *scope);
-            match store.all_or_nothing(|| block_on(dispatch::carry_out(&there, spec, arguments))) {
+            let keyspace = Store::new(store, *scope);
+            match store.atomically(|| block_on(dispatch::execute(&keyspace, spec, arguments))) {
                 // The program will be retried once the pages have been read. Continue, to discover what later commands need.
                 Err(CommandError::MissingPages) => Ok(Reply::Null),
                 Ok(reply) => {
-                    store.note_events(|left| events(scope.database, spec, arguments, left));
+                    store.record_events(|exists| events(scope.database, spec, arguments, exists));
                     Ok(reply)
                 }
                 error => error,
@@ -73,11 +74,11 @@ pub(crate) fn carry_out(
 }
 
 /// Polls a future to completion. It must never wait for I/O.
-pub(crate) fn block_on<T>(work: impl Future<Output = T>) -> T {
-    let mut work = pin!(work);
+pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
+    let mut future = pin!(future);
     loop {
-        if let Poll::Ready(done) = work.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            return done;
+        if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            return output;
         }
     }
 }

@@ -17,17 +17,17 @@ pub(crate) struct Program {
     pub(crate) protocol: u32,
     /// The program executes only if these keys are unchanged.
     #[prost(message, repeated, tag = "2")]
-    pub(crate) watched: Vec<Watched>,
+    pub(crate) watched: Vec<WatchedKey>,
     /// The commands, in execution order.
     #[prost(message, repeated, tag = "3")]
     pub(crate) commands: Vec<Command>,
     /// Objects to write before any command executes.
     #[prost(message, repeated, tag = "4")]
-    pub(crate) placed: Vec<Placed>,
+    pub(crate) writes: Vec<ObjectWrite>,
     /// Whether the program may access keys of any slot. If not, it aborts when it needs a key of another slot, and returns that
     /// key in its answer.
     #[prost(bool, tag = "5")]
-    pub(crate) several_slots: bool,
+    pub(crate) multi_slot: bool,
     /// The permissions of the user who sent the program, as a line of an ACL file. They also apply to its scripts. Empty means
     /// unrestricted.
     #[prost(string, tag = "6")]
@@ -40,20 +40,20 @@ pub(crate) struct Program {
     pub(crate) seed: u64,
     /// Pages of one collection to delete, unless a key still references it. If this is set, the program does nothing else.
     #[prost(bytes = "bytes", repeated, tag = "9")]
-    pub(crate) swept: Vec<Bytes>,
+    pub(crate) pages_to_sweep: Vec<Bytes>,
     /// The stored key of a hash from which to delete a batch of expired fields. The reply is the number that remain.
     #[prost(bytes = "bytes", tag = "10")]
-    pub(crate) expired: Bytes,
+    pub(crate) expiring_hash: Bytes,
     /// A step of a transfer. If this is set, the program does nothing else. Nodes that do not support
-    /// [`LEVEL_NOTES`](dynamo::ring::LEVEL_NOTES) ignore it.
+    /// [`DATA_LEVEL_4`](dynamo::ring::DATA_LEVEL_4) ignore it.
     #[prost(message, optional, tag = "11")]
     pub(crate) transfer: Option<Transfer>,
     /// Whether to return keyspace events, because some client listens to them. Nodes of earlier releases return none.
     #[prost(bool, tag = "12")]
-    pub(crate) tells_events: bool,
-    /// The keys from which the `placed` objects were computed. The program does not execute if any of them has been flushed.
+    pub(crate) returns_events: bool,
+    /// The keys from which the objects in `writes` were computed. The program does not execute if any of them has been flushed.
     #[prost(message, repeated, tag = "13")]
-    pub(crate) sources: Vec<Dated>,
+    pub(crate) sources: Vec<KeyTimestamp>,
     /// Like `listings`, for those that are not [complete](Listing::is_complete). They need a separate field, because earlier
     /// releases would treat them as complete.
     #[prost(message, repeated, tag = "14")]
@@ -65,16 +65,16 @@ pub(crate) struct Program {
 
 /// A key and the timestamp of its last write.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Dated {
+pub(crate) struct KeyTimestamp {
     /// The stored key.
     #[prost(bytes = "bytes", tag = "1")]
     pub(crate) key: Bytes,
     /// The timestamp of its value.
     #[prost(fixed64, tag = "2")]
-    pub(crate) written: u64,
+    pub(crate) timestamp: u64,
 }
 
-/// A command that moves a value between hash slots, and the step to execute. See `legacy/transfer.rs`.
+/// A command that moves a value between hash slots, and the step to execute. See `execution/legacy/transfer.rs`.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Transfer {
     /// The transfer's unique ID.
@@ -86,20 +86,20 @@ pub(crate) struct Transfer {
     pub(crate) step: i32,
     /// The taken value and its pages, for the destination slot.
     #[prost(message, repeated, tag = "4")]
-    pub(crate) given: Vec<Placed>,
+    pub(crate) moved_objects: Vec<ObjectWrite>,
     /// The encoded error reply if the value cannot be written to the destination. If empty, the write is attempted.
     #[prost(bytes = "bytes", tag = "5")]
     pub(crate) refusal: Bytes,
     /// The start time, in milliseconds since 1970. Zero marks a step as late regardless of clocks.
     #[prost(fixed64, tag = "6")]
-    pub(crate) begun_ms: u64,
+    pub(crate) started_ms: u64,
     /// The timestamp of the destination key at the start, or zero if it had none.
     #[prost(fixed64, tag = "7")]
-    pub(crate) target_written: u64,
+    pub(crate) target_timestamp: u64,
     /// Whether the destination had a live value at the start. If not, its object may be garbage-collected without any client
     /// writing the key.
     #[prost(bool, tag = "8")]
-    pub(crate) was_target_there: bool,
+    pub(crate) target_existed: bool,
 }
 
 /// A step of a transfer.
@@ -110,7 +110,7 @@ pub(crate) enum Step {
     /// Writes the value to the destination key in the other slot.
     Put = 1,
     /// Returns the value to the source key, because the destination refused it.
-    GiveBack = 2,
+    Revert = 2,
 }
 
 /// The keys that match a pattern, for KEYS and SCAN in a script.
@@ -135,7 +135,7 @@ pub(crate) struct Listing {
 
 /// An object to write to a key.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Placed {
+pub(crate) struct ObjectWrite {
     /// The stored key.
     #[prost(bytes = "bytes", tag = "1")]
     pub(crate) key: Bytes,
@@ -146,14 +146,14 @@ pub(crate) struct Placed {
 
 /// A key that must be unchanged for the program to execute.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Watched {
+pub(crate) struct WatchedKey {
     /// The stored key.
     #[prost(bytes = "bytes", tag = "1")]
     pub(crate) key: Bytes,
-    /// The expected [`state_hash`].
+    /// The expected [`state_hash`](super::watch::state_hash).
     #[prost(fixed64, tag = "2")]
     pub(crate) state: u64,
-    /// Whether `state` is a [`content_hash`](super::program::content_hash) instead. Nodes below data level 4 do not support this.
+    /// Whether `state` is a [`content_hash`](super::watch::content_hash) instead. Nodes below data level 4 do not support this.
     #[prost(bool, tag = "3")]
     pub(crate) by_content: bool,
 }
@@ -171,10 +171,10 @@ pub(crate) struct Command {
 
 /// The result of a program.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Answer {
+pub(crate) struct ProgramResult {
     /// Whether a watched key had changed, in which case nothing was executed.
     #[prost(bool, tag = "1")]
-    pub(crate) changed: bool,
+    pub(crate) watched_changed: bool,
     /// The encoded reply to each command.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub(crate) replies: Vec<Bytes>,
@@ -183,20 +183,20 @@ pub(crate) struct Answer {
     pub(crate) published: Vec<Published>,
     /// Keys in other slots that the program needs. If there are any, it had no effect.
     #[prost(bytes = "bytes", repeated, tag = "4")]
-    pub(crate) elsewhere: Vec<Bytes>,
+    pub(crate) other_slot_keys: Vec<Bytes>,
     /// Listings that the program needs. If there are any, it had no effect.
     #[prost(message, repeated, tag = "5")]
-    pub(crate) unlisted: Vec<Listing>,
+    pub(crate) missing_listings: Vec<Listing>,
     /// The error that prevented the program from taking effect. Empty on success, and in the cases that the fields above report.
     #[prost(string, tag = "6")]
-    pub(crate) failed: String,
+    pub(crate) error: String,
     /// The keyspace events to publish now that the transaction has committed.
     #[prost(message, repeated, tag = "7")]
     pub(crate) events: Vec<KeyEvent>,
-    /// The written keys and their timestamps, if the program had both placed objects and watched keys. Nodes of earlier releases
+    /// The written keys and their timestamps, if the program had both `writes` and watched keys. Nodes of earlier releases
     /// leave it empty.
     #[prost(message, repeated, tag = "8")]
-    pub(crate) placed: Vec<Dated>,
+    pub(crate) write_timestamps: Vec<KeyTimestamp>,
 }
 
 /// A Pub/Sub message published by a script.
@@ -217,14 +217,14 @@ impl Listing {
     }
 }
 
-impl Dated {
+impl KeyTimestamp {
     /// Returns `None` if the object is empty, without even a tombstone.
     pub(crate) fn of(key: &Bytes, object: &Object) -> Option<Self> {
-        object.max_timestamp().map(|Hlc(written)| Self { key: key.clone(), written })
+        object.max_timestamp().map(|Hlc(timestamp)| Self { key: key.clone(), timestamp })
     }
 }
 
-impl Placed {
+impl ObjectWrite {
     /// Creates a write of an object's visible value to a key.
     pub(crate) fn new(key: &Bytes, object: &Object) -> Self {
         Self { key: key.clone(), object: object.encode() }
@@ -236,21 +236,21 @@ impl Placed {
     }
 }
 
-impl Answer {
+impl ProgramResult {
     /// Decodes the result of a program.
     ///
     /// # Errors
     /// Fails if the program failed or its result cannot be decoded.
-    pub(crate) fn read(encoded: Bytes) -> Result<Self, CommandError> {
+    pub(crate) fn parse(encoded: Bytes) -> Result<Self, CommandError> {
         let unreadable = |_| RequestError::Storage(String::from("the reply of a transaction cannot be read"));
         let answer = Self::decode(encoded).map_err(unreadable)?;
-        if answer.failed.is_empty() { Ok(answer) } else { Err(CommandError::Text(answer.failed)) }
+        if answer.error.is_empty() { Ok(answer) } else { Err(CommandError::Text(answer.error)) }
     }
 
     /// Publishes the program's keyspace events and the messages of its scripts.
     pub(crate) async fn publish(&mut self, store: &dyn KeyValue) {
         if !self.events.is_empty() {
-            store.tell(&std::mem::take(&mut self.events));
+            store.publish_keyspace_events(&std::mem::take(&mut self.events));
         }
         for Published { channel, payload, sharded } in std::mem::take(&mut self.published) {
             store.publish(broker::Message { channel, payload, sharded }).await;

@@ -1,12 +1,7 @@
-//! The execution of transactions: programs of commands and scripts, which run against a snapshot of their keys.
+//! The building blocks of a transaction: the messages that describe a program and its result, the snapshot that it runs
+//! against, and the execution of one command. The modules `scripting` and `execution` build on them.
 
 pub(crate) mod command;
-pub(crate) mod functions;
-pub(crate) mod legacy;
-mod libraries;
 pub(crate) mod messages;
-pub(crate) mod program;
-pub(crate) mod script;
-pub(crate) mod scripts;
 pub(crate) mod snapshot_store;
-pub(crate) mod sweep;
+pub(crate) mod watch;

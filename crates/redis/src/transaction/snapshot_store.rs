@@ -8,7 +8,7 @@
 
 use super::messages::{Listing, Program, Published};
 use crate::broker::events::KeyEvent;
-use crate::broker::{Broker, Message, Names, Subscription};
+use crate::broker::{Broker, Message, NameFilter, Subscription};
 use crate::collections::is_page;
 use crate::config::Limits;
 use crate::database::Database;
@@ -20,8 +20,8 @@ use crate::store::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::object::{Actor, By, Change, Context, Object, Outcome, Payload, Value};
-use dynamo::ring::{LEVEL_NEWEST, RingView};
+use dynamo::object::{Actor, Change, Context, Object, Outcome, Payload, Value, WriteContext};
+use dynamo::ring::{DATA_LEVEL_MAX, RingView};
 use dynamo::token::slot;
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -31,12 +31,12 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Maximum number of missing keys to discover in one run.
-pub(crate) const GUESSES_MAX: usize = 1000;
+pub(crate) const MISSING_KEYS_MAX: usize = 1000;
 /// Maximum size of the keyspace events of a transaction. Further events are dropped.
 const EVENTS_BYTES_MAX: usize = 1 << 20;
-/// The first `FIRST_EVENTS` events have a higher size limit, so that an atomic `EXEC` on long keys loses none.
-const FIRST_EVENTS: usize = 10_000;
-const FIRST_EVENTS_BYTES_MAX: usize = 8 << 20;
+/// The first `PRIORITY_EVENTS` events have a higher size limit, so that an atomic `EXEC` on long keys loses none.
+const PRIORITY_EVENTS: usize = 10_000;
+const PRIORITY_EVENTS_BYTES_MAX: usize = 8 << 20;
 
 /// A transaction's view of the store; clones share it.
 #[derive(Clone)]
@@ -56,24 +56,24 @@ struct State {
     objects: HashMap<Bytes, Object>,
     /// The written keys, as a set and in the order of their first writes.
     written: BTreeSet<Bytes>,
-    order: Vec<Bytes>,
+    write_order: Vec<Bytes>,
     written_bytes: usize,
     /// The undo log of the current command: the object that each write replaced.
-    replaced: Vec<(Bytes, Object)>,
+    undo_log: Vec<(Bytes, Object)>,
     /// The actor and timestamp for the next write.
-    by: By,
+    write_context: WriteContext,
     /// The available results for KEYS and SCAN.
     listings: Vec<Listing>,
     /// Whether the transaction has executed a SCAN.
     has_scanned: bool,
     /// The hash slot of all keys. `None` if there are no keys yet, or if they may be in several slots.
     slot: Option<u16>,
-    several_slots: bool,
+    multi_slot: bool,
     /// The seed of the next random number.
     seed: u64,
-    tells_events: bool,
+    returns_events: bool,
     /// The keyspace events that the current command's handler has published itself.
-    told: Vec<KeyEvent>,
+    handler_events: Vec<KeyEvent>,
     /// Total size in bytes of all events so far.
     event_bytes: usize,
     effects: ProgramEffects,
@@ -83,13 +83,13 @@ struct State {
 #[derive(Default)]
 pub(crate) struct ProgramEffects {
     /// The error, if the transaction exceeded a limit. None of its writes may then be stored.
-    pub(crate) refused: Option<String>,
+    pub(crate) abort_reason: Option<String>,
     /// Keys that it accessed but that are not in the snapshot. The first is certainly needed, and the others are speculative.
     pub(crate) missing: Vec<Bytes>,
     /// Missing keys in other slots, and all missing keys accessed after the first of those.
-    pub(crate) elsewhere: Vec<Bytes>,
+    pub(crate) other_slot_keys: Vec<Bytes>,
     /// Listings that it requested but that were not available.
-    pub(crate) unlisted: Vec<Listing>,
+    pub(crate) missing_listings: Vec<Listing>,
     /// Messages to publish after the transaction commits.
     pub(crate) published: Vec<Published>,
     /// Its keyspace events, if some client listens to them.
@@ -100,36 +100,36 @@ pub(crate) struct ProgramEffects {
 
 impl SnapshotStore {
     pub(crate) fn new(limits: Arc<Limits>, snapshot: &Snapshot, program: &Program) -> Self {
-        let given = program.transfer.iter().flat_map(|transfer| &transfer.given);
+        let moved_objects = program.transfer.iter().flat_map(|transfer| &transfer.moved_objects);
         let state = State {
             before: snapshot.objects.clone(),
-            objects: given.filter_map(|given| Some((given.key.clone(), given.object().ok()?))).collect(),
+            objects: moved_objects.filter_map(|moved| Some((moved.key.clone(), moved.object().ok()?))).collect(),
             slot: snapshot.slot,
-            several_slots: program.several_slots,
+            multi_slot: program.multi_slot,
             seed: program.seed,
-            tells_events: program.tells_events,
-            told: Vec::new(),
+            returns_events: program.returns_events,
+            handler_events: Vec::new(),
             event_bytes: 0,
             listings: [&program.partial_listings[..], &program.listings[..]].concat(),
             has_scanned: false,
             written: BTreeSet::new(),
-            order: Vec::new(),
+            write_order: Vec::new(),
             written_bytes: 0,
-            replaced: Vec::new(),
-            by: snapshot.by,
+            undo_log: Vec::new(),
+            write_context: snapshot.write_context,
             effects: ProgramEffects::default(),
         };
-        Self(Arc::new(Shared { limits, level: snapshot.by.level, state: Mutex::new(state) }))
+        Self(Arc::new(Shared { limits, level: snapshot.write_context.level, state: Mutex::new(state) }))
     }
 
     /// Creates a store that contains only these objects.
-    pub(crate) fn of(objects: HashMap<Bytes, Object>, now_ms: u64) -> Self {
+    pub(crate) fn from_objects(objects: HashMap<Bytes, Object>, now_ms: u64) -> Self {
         // Lift the reply size limit, which a whole collection may exceed.
         let limits = Arc::new(Limits { connection_reply_bytes_max: usize::MAX, ..Limits::default() });
         let (actor, timestamp) = (Actor { incarnation: 0, birth: 0 }, Hlc::from_wall(now_ms));
-        let by = By { actor, timestamp, now_ms, level: LEVEL_NEWEST };
-        let program = Program { several_slots: true, ..Program::default() };
-        Self::new(limits, &Snapshot { objects: Arc::new(objects), slot: None, by }, &program)
+        let write_context = WriteContext { actor, timestamp, now_ms, level: DATA_LEVEL_MAX };
+        let program = Program { multi_slot: true, ..Program::default() };
+        Self::new(limits, &Snapshot { objects: Arc::new(objects), slot: None, write_context }, &program)
     }
 
     /// Returns how many accessed keys are not in the snapshot. If there are any, the transaction must be retried.
@@ -138,38 +138,38 @@ impl SnapshotStore {
     }
 
     /// Executes a command, and rolls back its writes if it fails. Otherwise, writing only some pages could corrupt a collection.
-    pub(crate) fn all_or_nothing<T>(
+    pub(crate) fn atomically<T>(
         &self,
         command: impl FnOnce() -> Result<T, CommandError>,
     ) -> Result<T, CommandError> {
         let (keys, bytes) = {
             let mut state = self.0.state.lock();
-            state.replaced.clear();
-            state.told.clear();
-            (state.order.len(), state.written_bytes)
+            state.undo_log.clear();
+            state.handler_events.clear();
+            (state.write_order.len(), state.written_bytes)
         };
-        let done = command();
-        if done.is_err() {
+        let result = command();
+        if result.is_err() {
             self.0.state.lock().undo(keys, bytes);
         }
-        done
+        result
     }
 
     /// Records the keyspace events of the command that was just executed, if some client listens to them.
     ///
-    /// `make` builds the events. It receives a function that returns whether a stored key exists after the command, or `None` if
+    /// `build` creates the events. It receives a function that returns whether a stored key exists after the command, or `None` if
     /// the command did not write the key.
-    pub(crate) fn note_events(&self, make: impl FnOnce(&dyn Fn(&Bytes) -> Option<bool>) -> Vec<KeyEvent>) {
+    pub(crate) fn record_events(&self, build: impl FnOnce(&dyn Fn(&Bytes) -> Option<bool>) -> Vec<KeyEvent>) {
         let mut state = self.0.state.lock();
-        if !state.tells_events || state.replaced.is_empty() || state.has_too_many_events() {
+        if !state.returns_events || state.undo_log.is_empty() || state.has_too_many_events() {
             return;
         }
-        let written: HashSet<&Bytes> = state.replaced.iter().map(|(key, _)| key).collect();
+        let written: HashSet<&Bytes> = state.undo_log.iter().map(|(key, _)| key).collect();
         // Ignore expiry here. A separate event is published when the key is found to have expired.
-        let is_there = |key: &Bytes| state.objects.get(key).is_some_and(|object| object.visible(0).is_some());
-        let events = make(&|key| written.contains(key).then(|| is_there(key)));
-        let told = take(&mut state.told);
-        for event in events.into_iter().chain(told) {
+        let exists = |key: &Bytes| state.objects.get(key).is_some_and(|object| object.visible(0).is_some());
+        let events = build(&|key| written.contains(key).then(|| exists(key)));
+        let handler_events = take(&mut state.handler_events);
+        for event in events.into_iter().chain(handler_events) {
             state.event_bytes += event.encoded_len();
             if state.has_too_many_events() {
                 return;
@@ -184,37 +184,37 @@ impl SnapshotStore {
     }
 
     /// Discards all writes of this run of the transaction. Used when it exceeds a limit partway through.
-    pub(crate) fn refuse(&self, why: String) {
-        self.0.state.lock().effects.refused.get_or_insert(why);
+    pub(crate) fn abort(&self, reason: String) {
+        self.0.state.lock().effects.abort_reason.get_or_insert(reason);
     }
 
     /// Returns the time in microseconds since 1970. The clock is frozen during a transaction, but two transactions rarely get the
     /// same value.
     pub(crate) fn now_us(&self) -> u64 {
-        let by = self.0.state.lock().by;
-        by.now_ms * 1000 + u64::from(by.timestamp.counter() % 1000)
+        let write_context = self.0.state.lock().write_context;
+        write_context.now_ms * 1000 + u64::from(write_context.timestamp.counter() % 1000)
     }
 
     /// Ends the transaction's run, and returns its effects.
-    pub(crate) fn leave(&self) -> ProgramEffects {
+    pub(crate) fn finish(&self) -> ProgramEffects {
         let mut state = self.0.state.lock();
-        let written = take(&mut state.order);
+        let written = take(&mut state.write_order);
         let writes = written.into_iter().filter_map(|key| state.objects.remove_entry(&key)).collect();
         ProgramEffects { writes, ..take(&mut state.effects) }
     }
 
     /// Returns the keys for a SCAN, and the next cursor. Each new listing restarts the program, so only the first SCAN honours
     /// its `COUNT`. A script that calls SCAN again is assumed to iterate over all keys.
-    pub(crate) fn scanned(
+    pub(crate) fn scan_keys(
         &self,
-        scope: Database,
+        database: Database,
         pattern: &Bytes,
         cursor: u64,
         count: usize,
     ) -> (Vec<Bytes>, u64) {
         let is_first = !std::mem::replace(&mut self.0.state.lock().has_scanned, true);
-        self.listed(
-            scope,
+        self.list_keys(
+            database,
             Listing {
                 pattern: pattern.clone(),
                 cursor,
@@ -225,26 +225,29 @@ impl SnapshotStore {
     }
 
     /// Returns the keys of a listing, as of when the transaction first requested it, and the next cursor.
-    pub(crate) fn listed(&self, scope: Database, wanted: Listing) -> (Vec<Bytes>, u64) {
+    pub(crate) fn list_keys(&self, database: Database, request: Listing) -> (Vec<Bytes>, u64) {
         let mut state = self.0.state.lock();
-        let wanted = Listing { database: scope.number().into(), ..wanted };
+        let request = Listing { database: database.number().into(), ..request };
         // Earlier releases respond to every request with a complete listing.
-        let known = state.listings.iter().find(|known| {
-            (known.database, &known.pattern) == (wanted.database, &wanted.pattern)
-                && (known.is_complete() || (known.cursor, known.count) == (wanted.cursor, wanted.count))
+        let cached = state.listings.iter().find(|cached| {
+            (cached.database, &cached.pattern) == (request.database, &request.pattern)
+                && (cached.is_complete() || (cached.cursor, cached.count) == (request.cursor, request.count))
         });
-        if let Some(known) = known {
+        if let Some(cached) = cached {
             // Omit the keys that the transaction has deleted since.
-            let is_there = |key: &&Bytes| {
-                let key = scope.stored(key);
+            let exists = |key: &&Bytes| {
+                let key = database.stored(key);
                 !state.written.contains(&key)
-                    || state.objects.get(&key).is_some_and(|object| object.visible(state.by.now_ms).is_some())
+                    || state
+                        .objects
+                        .get(&key)
+                        .is_some_and(|object| object.visible(state.write_context.now_ms).is_some())
             };
-            return (known.keys.iter().filter(is_there).cloned().collect(), known.next);
+            return (cached.keys.iter().filter(exists).cloned().collect(), cached.next);
         }
         // Do not request a listing speculatively, because it may require a scan of all keys.
         if state.effects.missing_keys() == 0 {
-            state.effects.unlisted.push(wanted);
+            state.effects.missing_listings.push(request);
         }
         (Vec::new(), 0)
     }
@@ -252,20 +255,20 @@ impl SnapshotStore {
 
 impl ProgramEffects {
     fn missing_keys(&self) -> usize {
-        self.missing.len() + self.elsewhere.len() + self.unlisted.len()
+        self.missing.len() + self.other_slot_keys.len() + self.missing_listings.len()
     }
 }
 
 impl State {
     fn has_too_many_events(&self) -> bool {
-        let is_first = self.effects.events.len() < FIRST_EVENTS;
-        self.event_bytes > if is_first { FIRST_EVENTS_BYTES_MAX } else { EVENTS_BYTES_MAX }
+        let is_priority = self.effects.events.len() < PRIORITY_EVENTS;
+        self.event_bytes > if is_priority { PRIORITY_EVENTS_BYTES_MAX } else { EVENTS_BYTES_MAX }
     }
 
     fn object(&mut self, key: &Bytes) -> &Object {
         if !self.objects.contains_key(key) {
             let object = self.before.get(key).unwrap_or_else(|| {
-                self.miss(key);
+                self.record_missing(key);
                 Object::default()
             });
             self.objects.insert(key.clone(), object);
@@ -274,52 +277,52 @@ impl State {
     }
 
     /// Records a key that must be read before the transaction is retried.
-    fn miss(&mut self, key: &Bytes) {
+    fn record_missing(&mut self, key: &Bytes) {
         let effects = &mut self.effects;
-        if effects.missing_keys() >= GUESSES_MAX {
+        if effects.missing_keys() >= MISSING_KEYS_MAX {
             return;
         }
-        let here = self.several_slots || *self.slot.get_or_insert_with(|| slot(key)) == slot(key);
+        let is_same_slot = self.multi_slot || *self.slot.get_or_insert_with(|| slot(key)) == slot(key);
         // A key of another slot turns this into a multi-slot transaction, which a speculative access must not cause.
-        if !effects.elsewhere.is_empty() || (!here && effects.missing_keys() == 0) {
-            effects.elsewhere.push(key.clone());
-        } else if here {
+        if !effects.other_slot_keys.is_empty() || (!is_same_slot && effects.missing_keys() == 0) {
+            effects.other_slot_keys.push(key.clone());
+        } else if is_same_slot {
             effects.missing.push(key.clone());
         }
     }
 
     /// Returns the actor and timestamp for a write to a key. The timestamp is later than that of every earlier write and of the
     /// key's value.
-    fn next(&mut self, key: &Bytes) -> By {
+    fn next_write_context(&mut self, key: &Bytes) -> WriteContext {
         let newest = self.object(key).max_timestamp().unwrap_or_default();
-        self.by.timestamp = self.by.timestamp.max(newest).next();
-        By { actor: self.before.actor_of(key).unwrap_or(self.by.actor), ..self.by }
+        self.write_context.timestamp = self.write_context.timestamp.max(newest).next();
+        WriteContext { actor: self.before.actor_of(key).unwrap_or(self.write_context.actor), ..self.write_context }
     }
 
     fn write(&mut self, key: Bytes, object: Object) -> Result<(), RequestError> {
         let before = self.objects.get(&key).filter(|_| self.written.contains(&key));
         let bytes = self.written_bytes - before.map_or(0, Object::encoded_len) + object.encoded_len();
         if bytes > WRITTEN_BYTES_MAX {
-            let why = format!("the transaction writes {bytes} bytes; the limit is {WRITTEN_BYTES_MAX}");
-            let error = RequestError::Invalid(why);
-            self.effects.refused.get_or_insert_with(|| CommandError::from(error.clone()).to_string());
+            let reason = format!("the transaction writes {bytes} bytes; the limit is {WRITTEN_BYTES_MAX}");
+            let error = RequestError::Invalid(reason);
+            self.effects.abort_reason.get_or_insert_with(|| CommandError::from(error.clone()).to_string());
             return Err(error);
         }
         self.written_bytes = bytes;
         let replaced = self.objects.insert(key.clone(), object).unwrap_or_default();
-        self.replaced.push((key.clone(), replaced));
+        self.undo_log.push((key.clone(), replaced));
         if self.written.insert(key.clone()) {
-            self.order.push(key);
+            self.write_order.push(key);
         }
         Ok(())
     }
 
     /// Rolls back the current command's writes. `keys` and `bytes` are the totals that were written before it.
     fn undo(&mut self, keys: usize, bytes: usize) {
-        for (key, object) in self.replaced.drain(..).rev() {
+        for (key, object) in self.undo_log.drain(..).rev() {
             self.objects.insert(key, object);
         }
-        for key in self.order.drain(keys..) {
+        for key in self.write_order.drain(keys..) {
             self.written.remove(&key);
         }
         self.written_bytes = bytes;
@@ -331,9 +334,9 @@ impl KeyValue for SnapshotStore {
     async fn get(&self, key: Bytes, options: Consistency) -> Result<Object, RequestError> {
         let mut state = self.0.state.lock();
         // A strict read of a loaded page means that its hash did not match, so request the page again.
-        let is_asked_again = options.strict && is_page(&key) && state.objects.contains_key(&key);
-        if is_asked_again && !state.effects.missing.contains(&key) && !state.effects.elsewhere.contains(&key) {
-            state.miss(&key);
+        let is_reread = options.strict && is_page(&key) && state.objects.contains_key(&key);
+        if is_reread && !state.effects.missing.contains(&key) && !state.effects.other_slot_keys.contains(&key) {
+            state.record_missing(&key);
         }
         Ok(state.object(&key).clone())
     }
@@ -350,7 +353,7 @@ impl KeyValue for SnapshotStore {
         if is_page(&key) && write.causality == Causality::Context(Context::default()) {
             state.objects.entry(key.clone()).or_default();
         }
-        let By { actor, timestamp, now_ms, .. } = state.next(&key);
+        let WriteContext { actor, timestamp, now_ms, .. } = state.next_write_context(&key);
         let before = state.object(&key);
         let existed = before.visible(now_ms).is_some();
         if !existed && write.payload == Payload::Tombstone {
@@ -373,8 +376,8 @@ impl KeyValue for SnapshotStore {
             return Err(RequestError::ValueTooLong { bytes, bytes_max });
         }
         let mut state = self.0.state.lock();
-        let by = state.next(&key);
-        let (object, outcome) = state.object(&key).change(&change, by);
+        let write_context = state.next_write_context(&key);
+        let (object, outcome) = state.object(&key).change(&change, write_context);
         let Some(object) = object else { return Ok(outcome) };
         if let Err(refusal) = ObjectBounds::of(&self.0.limits).check(&object) {
             return Ok(Outcome::Refused(refusal));
@@ -396,14 +399,19 @@ impl KeyValue for SnapshotStore {
     }
 
     /// Buffers the events, which are published after the current command's other events.
-    fn tell(&self, events: &[KeyEvent]) {
+    fn publish_keyspace_events(&self, events: &[KeyEvent]) {
         let mut state = self.0.state.lock();
-        if state.tells_events {
-            state.told.extend_from_slice(events);
+        if state.returns_events {
+            state.handler_events.extend_from_slice(events);
         }
     }
 
-    async fn subscribers(&self, _: Subscription, _: Names, _: Option<std::net::IpAddr>) -> BTreeMap<Bytes, u64> {
+    async fn subscribers(
+        &self,
+        _: Subscription,
+        _: NameFilter,
+        _: Option<std::net::IpAddr>,
+    ) -> BTreeMap<Bytes, u64> {
         BTreeMap::new()
     }
 
@@ -436,8 +444,8 @@ impl KeyValue for SnapshotStore {
     /// Derives the number from the actor and timestamp, because a retry of the transaction must behave identically.
     fn unique_number(&self) -> u64 {
         let mut state = self.0.state.lock();
-        state.by.timestamp = state.by.timestamp.next();
-        let By { actor, timestamp, .. } = state.by;
+        state.write_context.timestamp = state.write_context.timestamp.next();
+        let WriteContext { actor, timestamp, .. } = state.write_context;
         let parts = [actor.incarnation, actor.birth, timestamp.0].map(u64::to_le_bytes);
         xxh3_64(parts.as_flattened())
     }
@@ -447,7 +455,7 @@ impl KeyValue for SnapshotStore {
     }
 
     fn now_ms(&self) -> u64 {
-        self.0.state.lock().by.now_ms
+        self.0.state.lock().write_context.now_ms
     }
 
     fn overview(&self) -> Overview {

@@ -1,8 +1,8 @@
 //! The current users, and authentication. Users come from a [file](super::acl_file), which is reloaded when it changes.
 
 use super::acl_file::{Users, read};
-use super::given::{GivenReport, GivenUsers};
 use super::login_limiter::{LoginError, LoginLimiter};
+use super::operator_users::{OperatorUsers, OperatorUsersReport};
 use super::service_account::{PREFIX, TokenError, TokenKeys};
 use super::user::{PasswordHash, User, hash};
 use crate::config::RedisSettings;
@@ -19,10 +19,10 @@ use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
 /// How long replaced passwords stay valid, if the file requests an overlap.
-const OVERLAP: Duration = Duration::from_secs(180);
+const PASSWORD_OVERLAP: Duration = Duration::from_secs(180);
 
-/// How long a token login lasts unless the client logs in again. Tokens expire sooner, but their expiry says nothing about an
-/// open connection, which still belongs to the pod that the token was issued to.
+/// How long a token login lasts unless the client logs in again. The login outlives the token, because an open connection still
+/// belongs to the pod that the token was issued to.
 const TOKEN_LOGIN_MAX: Duration = Duration::from_secs(12 * 3600);
 
 /// The user that a client is authenticated as, and the credential that it used.
@@ -30,12 +30,12 @@ const TOKEN_LOGIN_MAX: Duration = Duration::from_secs(12 * 3600);
 pub struct Login {
     /// The user and its permissions.
     pub user: Arc<User>,
-    proof: Proof,
+    credential: Credential,
 }
 
 /// The credential that a client authenticated with.
 #[derive(Clone, Debug)]
-enum Proof {
+enum Credential {
     /// No credential was required.
     None,
     Password(PasswordHash),
@@ -48,19 +48,19 @@ enum Proof {
 /// The current users, for all client ports.
 #[derive(Debug)]
 pub struct Acl {
-    everyone: Arc<User>,
+    unrestricted_user: Arc<User>,
     /// Whether unauthenticated clients have all permissions.
     login_optional: bool,
     /// `None` if there is no ACL file, in which case all clients have all permissions.
     file: Option<(PathBuf, Mutex<Loaded>)>,
-    given: Option<GivenUsers>,
+    operator_users: Option<OperatorUsers>,
     token_keys: Option<TokenKeys>,
     login_limiter: LoginLimiter,
 }
 
 #[derive(Debug, Default)]
 struct Loaded {
-    changed: Option<SystemTime>,
+    modified_at: Option<SystemTime>,
     users: Arc<Users>,
     /// The previous users, and the time until which their passwords stay valid.
     replaced: Option<(Arc<Users>, Instant)>,
@@ -79,11 +79,11 @@ impl Acl {
             acl
         });
         Self {
-            everyone: Arc::new(User::unbounded()),
+            unrestricted_user: Arc::new(User::unrestricted()),
             login_optional: settings.login_optional || file.is_none(),
             file,
-            given: settings.given_users.clone().map(GivenUsers::of),
-            token_keys: settings.token_keys.clone().map(TokenKeys::of),
+            operator_users: settings.given_users.clone().map(OperatorUsers::new),
+            token_keys: settings.token_keys.clone().map(TokenKeys::new),
             login_limiter: LoginLimiter::default(),
         }
     }
@@ -99,11 +99,13 @@ impl Acl {
 
     /// Reports the status of the users that the operator provides.
     #[must_use]
-    pub fn given(&self) -> GivenReport {
+    pub fn operator_users_report(&self) -> OperatorUsersReport {
         self.users();
-        let (Some((_, loaded)), Some(given)) = (&self.file, &self.given) else { return GivenReport::default() };
-        let own = loaded.lock().users.clone();
-        given.report(&own)
+        let (Some((_, loaded)), Some(operator_users)) = (&self.file, &self.operator_users) else {
+            return OperatorUsersReport::default();
+        };
+        let file_users = loaded.lock().users.clone();
+        operator_users.report(&file_users)
     }
 
     /// Whether an ACL file is configured.
@@ -120,10 +122,10 @@ impl Acl {
 
     fn anonymous_among(&self, users: &Users) -> Option<Login> {
         let user = match self.login_optional {
-            true => self.everyone.clone(),
+            true => self.unrestricted_user.clone(),
             false => users.get("default").filter(|user| user.needs_no_password())?.clone(),
         };
-        Some(Login { user, proof: Proof::None })
+        Some(Login { user, credential: Credential::None })
     }
 
     /// Authenticates a user name and password. Reloads the file if it has changed.
@@ -140,15 +142,15 @@ impl Acl {
         let user = std::str::from_utf8(name).ok().and_then(|name| users.get(name));
         let mut refusal = LoginError::Wrong;
         let mut check = || {
-            let proof = if user.is_some_and(|user| self.accepts(user, &hash)) {
-                Proof::Password(hash)
+            let credential = if user.is_some_and(|user| self.accepts(user, &hash)) {
+                Credential::Password(hash)
             } else {
                 let token_keys = self.token_keys.as_ref().filter(|_| name.starts_with(PREFIX.as_bytes()))?;
                 let checked = token_keys.check(name, password);
-                refusal = LoginError::Token(checked.err().unwrap_or(TokenError::NoRights));
-                checked.ok().map(|()| Proof::Token { until: Instant::now() + TOKEN_LOGIN_MAX })?
+                refusal = LoginError::Token(checked.err().unwrap_or(TokenError::NoPermissions));
+                checked.ok().map(|()| Credential::Token { until: Instant::now() + TOKEN_LOGIN_MAX })?
             };
-            Some(Login { user: user.filter(|user| user.is_enabled())?.clone(), proof })
+            Some(Login { user: user.filter(|user| user.is_enabled())?.clone(), credential })
         };
         let checked = match from {
             None => check().ok_or(LoginError::Wrong),
@@ -165,23 +167,29 @@ impl Acl {
         let was_accepted = |(_, loaded): &(PathBuf, Mutex<Loaded>)| {
             let loaded = loaded.lock();
             let replaced = loaded.replaced.as_ref().filter(|(_, until)| Instant::now() < *until);
-            replaced.and_then(|(users, _)| users.get(&user.name)).is_some_and(|before| before.accepts(password))
+            replaced
+                .and_then(|(users, _)| users.get(&user.name))
+                .is_some_and(|previous| previous.accepts(password))
         };
         user.accepts(password) || (user.is_enabled() && self.file.as_ref().is_some_and(was_accepted))
     }
 
     /// Returns a predicate for revoked logins: those whose user was removed or disabled, or whose password or permissions
     /// changed.
-    pub(crate) fn revokes(&self) -> impl Fn(&Login) -> bool + use<'_> {
+    pub(crate) fn revocation_check(&self) -> impl Fn(&Login) -> bool + use<'_> {
         let users = self.users();
         move |login| {
-            let now = users.get(&login.user.name);
-            let now = match &login.proof {
-                Proof::None => self.anonymous_among(&users).map(|login| login.user),
-                Proof::Password(password) => now.filter(|user| self.accepts(user, password)).cloned(),
-                Proof::Token { until } => now.filter(|user| user.is_enabled() && Instant::now() < *until).cloned(),
+            let current = users.get(&login.user.name);
+            let current = match &login.credential {
+                Credential::None => self.anonymous_among(&users).map(|login| login.user),
+                Credential::Password(password) => current.filter(|user| self.accepts(user, password)).cloned(),
+                Credential::Token { until } => {
+                    current.filter(|user| user.is_enabled() && Instant::now() < *until).cloned()
+                }
             };
-            !now.is_some_and(|now| Arc::ptr_eq(&now, &login.user) || now.may_the_same(&login.user))
+            !current.is_some_and(|current| {
+                Arc::ptr_eq(&current, &login.user) || current.has_same_permissions(&login.user)
+            })
         }
     }
 
@@ -193,13 +201,15 @@ impl Acl {
     /// All users by name.
     pub(crate) fn users(&self) -> Arc<Users> {
         match &self.file {
-            None => Arc::new(BTreeMap::from([(self.everyone.name.clone(), self.everyone.clone())])),
+            None => {
+                Arc::new(BTreeMap::from([(self.unrestricted_user.name.clone(), self.unrestricted_user.clone())]))
+            }
             Some((path, loaded)) => {
                 reload(path, loaded);
-                let own = loaded.lock().users.clone();
-                match &self.given {
-                    Some(given) => given.beside(own),
-                    None => own,
+                let file_users = loaded.lock().users.clone();
+                match &self.operator_users {
+                    Some(operator_users) => operator_users.merged_with(file_users),
+                    None => file_users,
                 }
             }
         }
@@ -216,23 +226,23 @@ impl Collector for Acl {
 
 /// Reloads the file if it has changed. If it has become unreadable, the previously loaded users stay in effect.
 fn reload(path: &Path, loaded: &Mutex<Loaded>) {
-    let changed = std::fs::metadata(path).and_then(|metadata| metadata.modified()).ok();
+    let modified_at = std::fs::metadata(path).and_then(|metadata| metadata.modified()).ok();
     let mut loaded = loaded.lock();
-    if changed.is_some() && loaded.changed == changed {
+    if modified_at.is_some() && loaded.modified_at == modified_at {
         return;
     }
     match read(path) {
         Ok((users, overlaps)) => {
-            let replaced = overlaps.then(|| (loaded.users.clone(), Instant::now() + OVERLAP));
-            *loaded = Loaded { changed, users: Arc::new(users), replaced, error: None };
+            let replaced = overlaps.then(|| (loaded.users.clone(), Instant::now() + PASSWORD_OVERLAP));
+            *loaded = Loaded { modified_at, users: Arc::new(users), replaced, error: None };
         }
         Err(error) => {
             let reason = Some(error.to_string());
             // A missing file is retried every second and on every login, so log the error only once.
-            if changed.is_some() || loaded.error != reason {
+            if modified_at.is_some() || loaded.error != reason {
                 tracing::error!(%error, "cannot read the ACL file; keeping the previous users");
             }
-            (loaded.changed, loaded.error) = (changed, reason);
+            (loaded.modified_at, loaded.error) = (modified_at, reason);
         }
     }
 }

@@ -35,22 +35,22 @@ pub enum AclError {
     TooLong(PathBuf),
     /// A line is not `user NAME rules`.
     #[error("line {0}: expected 'user NAME rules'")]
-    Line(usize),
+    InvalidLine(usize),
     /// A user appears twice.
     #[error("line {line}: user '{name}' appears twice")]
-    Twice {
+    DuplicateUser {
         /// The line number.
         line: usize,
         /// The user name.
         name: String,
     },
     /// A rule is unknown.
-    #[error("line {line}: rule {place}, '{rule}', is not supported{}", why_hidden(.rule))]
-    Rule {
+    #[error("line {line}: rule {position}, '{rule}', is not supported{}", redaction_hint(.rule))]
+    UnknownRule {
         /// The line number.
         line: usize,
         /// The position of the rule in the line, starting at 1.
-        place: usize,
+        position: usize,
         /// The rule, with any possible password redacted.
         rule: String,
     },
@@ -88,15 +88,15 @@ pub(crate) fn parse(text: &str) -> Result<Users, AclError> {
             None => continue,
             Some(word) if word.starts_with('#') => continue,
             Some(word) if word.eq_ignore_ascii_case("user") => {}
-            Some(_) => return Err(AclError::Line(line)),
+            Some(_) => return Err(AclError::InvalidLine(line)),
         }
-        let name = words.next().ok_or(AclError::Line(line))?.to_owned();
-        let mut user = User::without_rights(name.clone());
-        for (place, rule) in (1..).zip(words) {
-            user.apply(rule).ok_or_else(|| AclError::Rule { line, place, rule: without_password(rule) })?;
+        let name = words.next().ok_or(AclError::InvalidLine(line))?.to_owned();
+        let mut user = User::without_permissions(name.clone());
+        for (position, rule) in (1..).zip(words) {
+            user.apply(rule).ok_or_else(|| AclError::UnknownRule { line, position, rule: redact_rule(rule) })?;
         }
         if users.insert(name.clone(), Arc::new(user)).is_some() {
-            return Err(AclError::Twice { line, name });
+            return Err(AclError::DuplicateUser { line, name });
         }
     }
     Ok(users)
@@ -104,7 +104,7 @@ pub(crate) fn parse(text: &str) -> Result<Users, AclError> {
 
 /// Redacts a rule for use in an error. A password whose leading `>` is missing looks like an unknown rule, and must not be
 /// quoted.
-pub(super) fn without_password(rule: &str) -> String {
+pub(super) fn redact_rule(rule: &str) -> String {
     match rule.chars().next() {
         _ if rule.starts_with("db=") => rule.to_owned(),
         Some('+' | '-' | '~' | '%' | '&' | '(') => rule.to_owned(),
@@ -113,7 +113,7 @@ pub(super) fn without_password(rule: &str) -> String {
     }
 }
 
-fn why_hidden(rule: &str) -> &'static str {
+fn redaction_hint(rule: &str) -> &'static str {
     match rule.ends_with('…') {
         true => "; it is hidden because it may be a password, which must start with '>'",
         false => "",

@@ -20,9 +20,9 @@ use tokio::time::Instant;
 /// Number of wrong passwords that are checked before the rate limit applies.
 const FAILURES_MAX: u32 = 100;
 /// Interval at which one more attempt is allowed.
-const PAUSE: Duration = Duration::from_secs(1);
+const REFILL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of tracked pairs of address and user.
-const REMEMBERED_MAX: usize = 10_000;
+const SOURCES_MAX: usize = 10_000;
 
 /// An address and the hash of a user name. With `None`, the entry counts all failed logins from the address.
 type Source = (IpAddr, Option<PasswordHash>);
@@ -49,14 +49,14 @@ pub(super) struct LoginLimiter(Cache<Source, Arc<Mutex<Attempts>>>);
 
 #[derive(Debug)]
 struct Attempts {
-    left: u32,
-    since: Instant,
-    right: Option<PasswordHash>,
+    remaining: u32,
+    refilled_at: Instant,
+    last_valid_password: Option<PasswordHash>,
 }
 
 impl Default for LoginLimiter {
     fn default() -> Self {
-        Self(Cache::new(REMEMBERED_MAX))
+        Self(Cache::new(SOURCES_MAX))
     }
 }
 
@@ -74,24 +74,24 @@ impl LoginLimiter {
         check: impl FnOnce() -> Option<T>,
     ) -> Result<T, LoginError> {
         let from = network(from);
-        let of_user = self.attempts((from, Some(hash(user.as_bytes()))), now);
-        let mut of_user = of_user.lock();
-        if of_user.left > 0 || of_user.right.as_ref() == Some(password) {
+        let user_attempts = self.attempts((from, Some(hash(user.as_bytes()))), now);
+        let mut user_attempts = user_attempts.lock();
+        if user_attempts.remaining > 0 || user_attempts.last_valid_password.as_ref() == Some(password) {
             if let Some(checked) = check() {
-                of_user.right = Some(*password);
+                user_attempts.last_valid_password = Some(*password);
                 return Ok(checked);
             }
-            of_user.left = of_user.left.saturating_sub(1);
+            user_attempts.remaining = user_attempts.remaining.saturating_sub(1);
         }
-        let of_all = self.attempts((from, None), now);
-        let mut of_all = of_all.lock();
-        if of_all.left == 0 {
+        let address_attempts = self.attempts((from, None), now);
+        let mut address_attempts = address_attempts.lock();
+        if address_attempts.remaining == 0 {
             // Restart the refill, so that the address never has more attempts left than one of its users. Otherwise an unchecked
             // password could be reported as wrong.
-            of_all.since = now;
+            address_attempts.refilled_at = now;
             return Err(LoginError::TooMany);
         }
-        of_all.left -= 1;
+        address_attempts.remaining -= 1;
         Err(LoginError::Wrong)
     }
 
@@ -106,13 +106,15 @@ impl LoginLimiter {
 
 impl Attempts {
     fn new(now: Instant) -> Self {
-        Self { left: FAILURES_MAX, since: now, right: None }
+        Self { remaining: FAILURES_MAX, refilled_at: now, last_valid_password: None }
     }
 
     fn refill(&mut self, now: Instant) {
-        let pauses = u32::try_from((now - self.since).as_secs() / PAUSE.as_secs()).unwrap_or(u32::MAX);
-        self.left = self.left.saturating_add(pauses).min(FAILURES_MAX);
-        self.since = if self.left == FAILURES_MAX { now } else { self.since + PAUSE * pauses };
+        let intervals =
+            u32::try_from((now - self.refilled_at).as_secs() / REFILL_INTERVAL.as_secs()).unwrap_or(u32::MAX);
+        self.remaining = self.remaining.saturating_add(intervals).min(FAILURES_MAX);
+        self.refilled_at =
+            if self.remaining == FAILURES_MAX { now } else { self.refilled_at + REFILL_INTERVAL * intervals };
     }
 }
 
@@ -143,22 +145,26 @@ mod tests {
 
     #[test]
     fn wrong_passwords_throttle_only_their_source() {
-        let (limiter, began) = (LoginLimiter::default(), Instant::now());
-        let right = |from: &str, user: &str| {
-            limiter.check((from.parse().unwrap(), user), &hash(b"right"), began, || Some(()))
+        let (limiter, started) = (LoginLimiter::default(), Instant::now());
+        let valid_login = |from: &str, user: &str| {
+            limiter.check((from.parse().unwrap(), user), &hash(b"right"), started, || Some(()))
         };
         let guess = |from, guesses, now| checked(&limiter, (from, "app"), guesses, now);
-        assert_eq!(right("fd00::1", "app"), Ok(()));
-        assert_eq!(guess("10.0.0.1", 1000, began), FAILURES_MAX as usize);
-        assert_eq!(right("10.0.0.1", "app"), Err(LoginError::TooMany), "it may be a guess as any other");
+        assert_eq!(valid_login("fd00::1", "app"), Ok(()));
+        assert_eq!(guess("10.0.0.1", 1000, started), FAILURES_MAX as usize);
+        assert_eq!(
+            valid_login("10.0.0.1", "app"),
+            Err(LoginError::TooMany),
+            "a correct password may also be a guess"
+        );
         for (from, user) in [("10.0.0.2", "app"), ("10.0.0.1", "other"), ("fd00::1", "app")] {
-            assert_eq!(right(from, user), Ok(()), "{user} from {from}");
+            assert_eq!(valid_login(from, user), Ok(()), "{user} from {from}");
         }
-        let seconds = (10..20).map(|second| guess("10.0.0.1", 50, began + Duration::from_secs(second)));
+        let seconds = (10..20).map(|second| guess("10.0.0.1", 50, started + Duration::from_secs(second)));
         assert_eq!(seconds.sum::<usize>(), 19, "one a second");
 
-        assert_eq!(guess("fd00::2", 1000, began), FAILURES_MAX as usize);
-        assert_eq!(guess("fd00::3", 1, began), 0, "another address of the same host");
-        assert_eq!(right("fd00::4", "app"), Ok(()), "it was right from there before");
+        assert_eq!(guess("fd00::2", 1000, started), FAILURES_MAX as usize);
+        assert_eq!(guess("fd00::3", 1, started), 0, "another address of the same host");
+        assert_eq!(valid_login("fd00::4", "app"), Ok(()), "this password was accepted from that network before");
     }
 }

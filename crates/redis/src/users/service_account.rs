@@ -58,7 +58,7 @@ pub enum TokenError {
     Account,
     /// The token is valid, but the account has no permissions.
     #[error("the service account has no permissions: add a line for it to the users Secret")]
-    NoRights,
+    NoPermissions,
 }
 
 /// The claims of a token that are read here. The library checks the others.
@@ -92,13 +92,13 @@ pub(super) struct TokenKeys {
 
 /// Returns the account name in a token, without verifying the token.
 #[must_use]
-pub fn account_of(token: &[u8]) -> Option<String> {
+pub fn service_account_name(token: &[u8]) -> Option<String> {
     insecure_decode::<Claims>(token).ok().map(|token| token.claims.sub)
 }
 
 impl TokenKeys {
     /// Uses the keys in a file, which need not exist yet.
-    pub(super) fn of(path: PathBuf) -> Self {
+    pub(super) fn new(path: PathBuf) -> Self {
         // This fails harmlessly if a provider is already installed.
         let _ = RING.install_default();
         Self { path, loaded: Mutex::default() }
@@ -107,17 +107,17 @@ impl TokenKeys {
     /// Checks that the token is valid and belongs to the account with this name.
     pub(super) fn check(&self, name: &[u8], token: &[u8]) -> Result<(), TokenError> {
         let keys = self.keys().ok_or(TokenError::NoKeys)?;
-        let account = keys.account_of(token)?;
+        let account = keys.service_account_name(token)?;
         if account.as_bytes() == name { Ok(()) } else { Err(TokenError::Account) }
     }
 
     /// Returns the keys, and reloads the file if it has changed. If it has become unreadable, the previously loaded keys stay in
     /// effect.
     fn keys(&self) -> Option<Arc<Keys>> {
-        let changed = std::fs::metadata(&self.path).and_then(|metadata| metadata.modified()).ok();
+        let modified_at = std::fs::metadata(&self.path).and_then(|metadata| metadata.modified()).ok();
         let mut loaded = self.loaded.lock();
-        if changed.is_some() && loaded.0 != changed {
-            loaded.0 = changed;
+        if modified_at.is_some() && loaded.0 != modified_at {
+            loaded.0 = modified_at;
             match read(&self.path) {
                 Ok(keys) => loaded.1 = Some(Arc::new(keys)),
                 Err(error) => {
@@ -156,7 +156,7 @@ fn algorithm(key: &Jwk) -> Option<Algorithm> {
 
 impl Keys {
     /// Verifies a token, and returns its account name.
-    fn account_of(&self, token: &[u8]) -> Result<String, TokenError> {
+    fn service_account_name(&self, token: &[u8]) -> Result<String, TokenError> {
         let header = decode_header(token).map_err(|_| TokenError::Unreadable)?;
         let key = header.kid.and_then(|id| self.set.find(&id)).ok_or(TokenError::Signature)?;
         let mut validation = Validation::new(algorithm(key).ok_or(TokenError::Signature)?);
@@ -227,13 +227,13 @@ mod tests {
         let tokens: Value = serde_json::from_str(TOKENS).unwrap();
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, tokens["keys"].to_string()).unwrap();
-        let keys = TokenKeys::of(file.path().to_owned());
+        let keys = TokenKeys::new(file.path().to_owned());
         let name = b"system:serviceaccount:search:web";
         let check = |token: &str| keys.check(name, tokens[token].as_str().unwrap().as_bytes());
         assert_eq!(check("rs256"), Ok(()));
         assert_eq!(check("es256"), Ok(()));
         assert_eq!(check("es384"), Ok(()));
-        assert!(check("es512").is_err(), "there is nothing to check it with");
+        assert!(check("es512").is_err(), "the algorithm is not supported");
         assert_eq!(check("of_the_issuer_before"), Ok(()));
         assert_eq!(check("for_the_api_server"), Err(TokenError::Audience));
         assert_eq!(check("without_audience"), Err(TokenError::Audience));
@@ -241,12 +241,12 @@ mod tests {
         assert_eq!(check("of_another_issuer"), Err(TokenError::Signature));
         assert_eq!(check("by_another_kind_of_key"), Err(TokenError::Signature));
         let good = tokens["rs256"].as_str().unwrap();
-        assert_eq!(account_of(good.as_bytes()).unwrap().as_bytes(), name);
+        assert_eq!(service_account_name(good.as_bytes()).unwrap().as_bytes(), name);
         assert_eq!(keys.check(b"system:serviceaccount:search:other", good.as_bytes()), Err(TokenError::Account));
-        for damaged in ["", "a.b.c", &good[..good.len() - 4], &good.replace(".eyJhdWQ", ".eyJhdXQ")] {
-            assert!(keys.check(name, damaged.as_bytes()).is_err(), "{damaged}");
+        for corrupt in ["", "a.b.c", &good[..good.len() - 4], &good.replace(".eyJhdWQ", ".eyJhdXQ")] {
+            assert!(keys.check(name, corrupt.as_bytes()).is_err(), "{corrupt}");
         }
-        let later = TokenKeys::of(file.path().with_extension("later"));
+        let later = TokenKeys::new(file.path().with_extension("later"));
         assert_eq!(later.check(name, good.as_bytes()), Err(TokenError::NoKeys));
     }
 }

@@ -1,7 +1,7 @@
 //! A user: its passwords, and the commands, keys and channels that it may use.
 
 use crate::catalogue::categories::{CATEGORIES, categories};
-use crate::catalogue::keys::Flags;
+use crate::catalogue::keys::KeyFlags;
 use crate::catalogue::sort_options::reads_other_keys;
 use crate::catalogue::subcommands;
 use crate::catalogue::table::{Access, COMMANDS, Id, Spec};
@@ -43,7 +43,7 @@ pub struct User {
 const ALL_DATABASES: u16 = u16::MAX >> (u16::BITS - Database::COUNT as u32);
 
 /// The pattern that matches all keys or channels.
-const ANY: Bytes = Bytes::from_static(b"*");
+const MATCH_ALL: Bytes = Bytes::from_static(b"*");
 
 /// A command by its index in the table, or one of its subcommands by its index among them.
 type CommandIndex = (usize, Option<usize>);
@@ -54,8 +54,9 @@ static CATEGORY_MEMBERS: LazyLock<Vec<Vec<CommandIndex>>> = LazyLock::new(|| {
     for spec in COMMANDS.iter() {
         let subcommands = subcommands::all(spec.name).enumerate().map(|(index, name)| (Some(index), Some(name)));
         for (index, name) in [(None, None)].into_iter().chain(subcommands) {
-            let own = categories(spec, name);
-            for (_, members) in CATEGORIES.iter().zip(&mut members).filter(|(category, _)| own.contains(category))
+            let own_categories = categories(spec, name);
+            for (_, members) in
+                CATEGORIES.iter().zip(&mut members).filter(|(category, _)| own_categories.contains(category))
             {
                 members.push((spec.index(), index));
             }
@@ -90,7 +91,7 @@ struct KeyPattern {
 
 impl KeyPattern {
     fn any() -> Self {
-        Self { pattern: ANY, read: true, write: true }
+        Self { pattern: MATCH_ALL, read: true, write: true }
     }
 
     /// Formats the pattern as an ACL rule.
@@ -106,8 +107,8 @@ impl KeyPattern {
 
 impl User {
     /// Creates a user without any permissions.
-    pub(crate) fn without_rights(name: String) -> Self {
-        let nothing = |spec: &Spec| Permission {
+    pub(crate) fn without_permissions(name: String) -> Self {
+        let denied = |spec: &Spec| Permission {
             command: false,
             subcommands: subcommands::all(spec.name).map(|_| false).collect(),
         };
@@ -116,7 +117,7 @@ impl User {
             enabled: false,
             any_password: false,
             passwords: Vec::new(),
-            commands: COMMANDS.iter().map(nothing).collect(),
+            commands: COMMANDS.iter().map(denied).collect(),
             keys: Vec::new(),
             channels: Vec::new(),
             databases: ALL_DATABASES,
@@ -124,10 +125,10 @@ impl User {
     }
 
     /// Creates a `default` user that has all permissions and needs no password.
-    pub(crate) fn unbounded() -> Self {
-        let mut user = Self::without_rights(String::from("default"));
+    pub(crate) fn unrestricted() -> Self {
+        let mut user = Self::without_permissions(String::from("default"));
         (user.enabled, user.any_password) = (true, true);
-        (user.keys, user.channels) = (vec![KeyPattern::any()], vec![ANY]);
+        (user.keys, user.channels) = (vec![KeyPattern::any()], vec![MATCH_ALL]);
         user.allow_all(true);
         user
     }
@@ -149,7 +150,7 @@ impl User {
     }
 
     /// Whether both users have exactly the same permissions.
-    pub(crate) fn may_the_same(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_permissions(&self, other: &Self) -> bool {
         self.commands == other.commands
             && self.keys == other.keys
             && self.channels == other.channels
@@ -157,10 +158,10 @@ impl User {
     }
 
     /// Whether the user has all permissions.
-    pub(crate) fn may_everything(&self) -> bool {
+    pub(crate) fn has_all_permissions(&self) -> bool {
         let all = |permission: &Permission| permission.command && permission.subcommands.iter().all(|may| *may);
         self.keys.contains(&KeyPattern::any())
-            && self.channels.contains(&ANY)
+            && self.channels.contains(&MATCH_ALL)
             && self.databases == ALL_DATABASES
             && self.commands.iter().all(all)
     }
@@ -176,13 +177,13 @@ impl User {
             "resetkeys" => self.keys.clear(),
             "allcommands" => self.allow_all(true),
             "nocommands" => self.allow_all(false),
-            "allchannels" => self.channels = vec![ANY],
+            "allchannels" => self.channels = vec![MATCH_ALL],
             "resetchannels" => self.channels.clear(),
             "alldbs" => self.databases = ALL_DATABASES,
             "resetdbs" => self.databases = 0,
             rule if let Some(numbers) = rule.strip_prefix("db=") => self.databases = parse_databases(numbers)?,
             "sanitize-payload" | "skip-sanitize-payload" | "clearselectors" => {}
-            "reset" => *self = Self::without_rights(self.name.clone()),
+            "reset" => *self = Self::without_permissions(self.name.clone()),
             _ => return self.apply_with_argument(rule),
         }
         Some(())
@@ -226,21 +227,21 @@ impl User {
         self.commands.iter_mut().for_each(|permission| permission.set(allowed));
     }
 
-    fn allow(&mut self, what: &str, allowed: bool) -> Option<()> {
-        let what = what.to_ascii_lowercase();
-        if what == "@all" {
+    fn allow(&mut self, target: &str, allowed: bool) -> Option<()> {
+        let target = target.to_ascii_lowercase();
+        if target == "@all" {
             self.allow_all(allowed);
-        } else if let Some(category) = what.strip_prefix('@') {
+        } else if let Some(category) = target.strip_prefix('@') {
             self.allow_category(CATEGORIES.into_iter().position(|known| known == category)?, allowed);
-        } else if let Some((command, subcommand)) = what.split_once('|') {
+        } else if let Some((command, subcommand)) = target.split_once('|') {
             let spec = Spec::find(command.as_bytes())?;
-            let (place, _) = subcommands::find(spec.name, subcommand.as_bytes())?;
-            self.commands[spec.index()].subcommands[place] = allowed;
+            let (position, _) = subcommands::find(spec.name, subcommand.as_bytes())?;
+            self.commands[spec.index()].subcommands[position] = allowed;
         } else {
-            match Spec::find(what.as_bytes()) {
+            match Spec::find(target.as_bytes()) {
                 Some(spec) => self.commands[spec.index()].set(allowed),
                 // Accept rules for Redis commands that Annulus does not support. Those commands are rejected anyway.
-                None => unsupported::reason(what.as_bytes()).map(|_| ())?,
+                None => unsupported::reason(target.as_bytes()).map(|_| ())?,
             }
         }
         Some(())
@@ -263,7 +264,7 @@ impl User {
 
     /// Whether the user may read this key.
     pub(crate) fn may_read(&self, key: &[u8]) -> bool {
-        self.keys.iter().any(|of| of.read && glob::matches(&of.pattern, key))
+        self.keys.iter().any(|key_pattern| key_pattern.read && glob::matches(&key_pattern.pattern, key))
     }
 
     /// Whether it may use a database.
@@ -278,20 +279,22 @@ impl User {
         }
         let is = |word: &Bytes, name: &str| word.eq_ignore_ascii_case(name.as_bytes());
         // The command itself rejects an invalid database number.
-        let may_name = |number: &Bytes| {
-            integer(number).and_then(Database::numbered).is_none_or(|named| self.may_access_database(named))
+        let may_use_number = |number: &Bytes| {
+            integer(number).and_then(Database::from_number).is_none_or(|named| self.may_access_database(named))
         };
         let rest = |from: usize| arguments.get(from..).unwrap_or_default();
         let uses_selected = match spec.id {
             Id::Flushall => return false,
-            Id::Select => return rest(1).iter().all(may_name),
-            // Such a client is sent the names of keys that change in any database.
+            Id::Select => return rest(1).iter().all(may_use_number),
+            // Broadcast tracking reveals the names of keys that change in any database.
             Id::Client => {
                 return !(rest(1).first().is_some_and(|word| is(word, "tracking"))
                     && rest(2).iter().any(|word| is(word, "bcast")));
             }
-            Id::Move if !rest(2).iter().all(may_name) => return false,
-            Id::Copy if rest(3).windows(2).any(|pair| is(&pair[0], "db") && !may_name(&pair[1])) => return false,
+            Id::Move if !rest(2).iter().all(may_use_number) => return false,
+            Id::Copy if rest(3).windows(2).any(|pair| is(&pair[0], "db") && !may_use_number(&pair[1])) => {
+                return false;
+            }
             Id::Cluster => {
                 rest(1).first().is_some_and(|word| is(word, "countkeysinslot") || is(word, "getkeysinslot"))
             }
@@ -303,10 +306,10 @@ impl User {
 
     /// Whether it may see the commands of all clients: it needs MONITOR, and read access to all databases, keys and channels.
     pub(crate) fn may_monitor(&self) -> bool {
-        let reads_all = self.keys.iter().any(|keys| keys.read && keys.pattern == ANY);
+        let reads_all = self.keys.iter().any(|keys| keys.read && keys.pattern == MATCH_ALL);
         self.commands[Id::Monitor as usize].command
             && reads_all
-            && self.channels.contains(&ANY)
+            && self.channels.contains(&MATCH_ALL)
             && self.databases == ALL_DATABASES
     }
 
@@ -314,9 +317,9 @@ impl User {
     ///
     /// # Errors
     /// Fails with the error text if the command is unknown or not permitted.
-    pub fn may(&self, command: &[Bytes]) -> Result<(), String> {
+    pub fn authorize(&self, command: &[Bytes]) -> Result<(), String> {
         let found = command.first().and_then(|name| Spec::find(name));
-        let spec = found.ok_or_else(|| CommandError::not_served(command).to_string())?;
+        let spec = found.ok_or_else(|| CommandError::unknown_command(command).to_string())?;
         self.permits(Database::default(), spec, command).map_err(|error| error.to_string())
     }
 
@@ -330,7 +333,7 @@ impl User {
         let permission = &self.commands[spec.index()];
         let word = arguments.get(1).filter(|_| !permission.subcommands.is_empty());
         let subcommand = word.and_then(|word| subcommands::find(spec.name, word));
-        if !subcommand.map_or(permission.command, |(place, _)| permission.subcommands[place]) {
+        if !subcommand.map_or(permission.command, |(position, _)| permission.subcommands[position]) {
             let name = spec.name;
             let command = subcommand.map_or_else(|| name.to_owned(), |(_, word)| format!("{name}|{word}"));
             return Err(CommandError::Text(format!(
@@ -341,7 +344,7 @@ impl User {
         if !self.may_access_databases(selected, spec, arguments) {
             return Err(CommandError::Fixed("NOPERM No permissions to access database"));
         }
-        if !channels_of(spec, arguments).iter().all(|channel| self.may_use(spec, channel)) {
+        if !channels_of(spec, arguments).iter().all(|channel| self.may_use_channel(spec, channel)) {
             return Err(CommandError::Fixed("NOPERM No permissions to access a channel"));
         }
         if self.keys.contains(&KeyPattern::any()) {
@@ -349,17 +352,17 @@ impl User {
         }
         if matches!(spec.id, Id::Sort | Id::SortRo) && reads_other_keys(arguments) {
             return Err(CommandError::Fixed(
-                "ERR BY/GET option of SORT denied due to insufficient ACL permissions: it needs the right to all keys",
+                "ERR BY/GET option of SORT denied due to insufficient ACL permissions: the user needs read and write access to all keys (~*)",
             ));
         }
-        let permitted = |(key, flags): (&Bytes, Flags)| {
+        let permitted = |(key, flags): (&Bytes, KeyFlags)| {
             let reads = flags.contains(&"access");
             let writes = flags.iter().any(|flag| matches!(*flag, "insert" | "update" | "delete"));
             // As in Redis, a single pattern has to grant all the permissions that the access needs.
-            let gives = |of: &KeyPattern| (of.read || !reads) && (of.write || !writes);
-            self.keys.iter().any(|of| gives(of) && glob::matches(&of.pattern, key))
+            let grants = |key_pattern: &KeyPattern| (key_pattern.read || !reads) && (key_pattern.write || !writes);
+            self.keys.iter().any(|key_pattern| grants(key_pattern) && glob::matches(&key_pattern.pattern, key))
         };
-        if spec.accesses(arguments).all(permitted) {
+        if spec.keys_with_flags(arguments).all(permitted) {
             Ok(())
         } else {
             Err(CommandError::Fixed("NOPERM No permissions to access a key"))
@@ -368,18 +371,18 @@ impl User {
 
     /// Whether the user may use a channel in this command. A `PSUBSCRIBE` pattern must equal an allowed pattern, unless all
     /// channels are allowed.
-    fn may_use(&self, spec: &Spec, channel: &Bytes) -> bool {
+    fn may_use_channel(&self, spec: &Spec, channel: &Bytes) -> bool {
         match spec.id {
-            Id::Psubscribe => self.channels.iter().any(|allowed| allowed == channel || *allowed == ANY),
+            Id::Psubscribe => self.channels.iter().any(|allowed| allowed == channel || *allowed == MATCH_ALL),
             _ => self.may_access_channel(channel),
         }
     }
 
     /// Describes the user for `ACL GETUSER`.
-    pub(crate) fn described(&self) -> Reply {
+    pub(crate) fn describe(&self) -> Reply {
         let mut flags = vec![if self.enabled { "on" } else { "off" }];
         flags.extend(self.any_password.then_some("nopass"));
-        let passwords = self.passwords.iter().map(|password| Reply::Text(digits(password)));
+        let passwords = self.passwords.iter().map(|password| Reply::Text(to_hex(password)));
         let keys: Vec<String> = self.keys.iter().map(KeyPattern::rule).collect();
         let channels: Vec<String> = self.channel_rules().collect();
         let databases = self.database_rule().map(|rule| (Reply::Word("databases"), Reply::Text(rule)));
@@ -395,7 +398,8 @@ impl User {
         Reply::Map(fields)
     }
 
-    /// `None` for all databases: Redis and nodes of earlier releases do not support this rule.
+    /// Formats the allowed databases as an ACL rule. Returns `None` if all are allowed, because Redis and nodes of earlier
+    /// releases do not support this rule.
     fn database_rule(&self) -> Option<String> {
         let allowed = Database::all().filter(|database| self.may_access_database(*database));
         let numbers: Vec<String> = allowed.map(|database| database.number().to_string()).collect();
@@ -428,12 +432,12 @@ impl User {
     }
 
     /// Formats the user as a line of an ACL file.
-    pub(crate) fn line(&self) -> String {
+    pub(crate) fn to_acl_line(&self) -> String {
         let mut words = vec![format!("user {}", self.name), String::from(if self.enabled { "on" } else { "off" })];
         if self.any_password {
             words.push(String::from("nopass"));
         }
-        words.extend(self.passwords.iter().map(|password| format!("#{}", digits(password))));
+        words.extend(self.passwords.iter().map(|password| format!("#{}", to_hex(password))));
         words.extend(self.keys.iter().map(KeyPattern::rule));
         words.extend(self.channel_rules());
         words.extend(self.database_rule());
@@ -454,12 +458,12 @@ fn channels_of<'a>(spec: &Spec, arguments: &'a [Bytes]) -> &'a [Bytes] {
 
 /// Parses a list such as `1,2` into a bit mask. Returns `None` if an item is not a database number.
 fn parse_databases(numbers: &str) -> Option<u16> {
-    let bit = |number: &str| Some(1u16 << Database::numbered(integer(number.as_bytes())?)?.number());
+    let bit = |number: &str| Some(1u16 << Database::from_number(integer(number.as_bytes())?)?.number());
     numbers.split(',').try_fold(0u16, |bits, number| Some(bits | bit(number)?))
 }
 
 /// Formats a hash in hexadecimal.
-pub(super) fn digits(bytes: &[u8]) -> String {
+pub(super) fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
@@ -469,8 +473,8 @@ fn from_hex(digits: &str) -> Option<PasswordHash> {
     if digits.len() != 64 || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
         return None;
     }
-    for (at, byte) in bytes.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(&digits[2 * at..2 * at + 2], 16).ok()?;
+    for (index, byte) in bytes.iter_mut().enumerate() {
+        *byte = u8::from_str_radix(&digits[2 * index..2 * index + 2], 16).ok()?;
     }
     Some(bytes)
 }

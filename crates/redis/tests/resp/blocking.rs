@@ -1,8 +1,8 @@
 //! Blocking commands.
 
-use crate::memory::{Memory, connect, exchange, patient, serve};
+use crate::memory::{MemoryStore, connect, exchange, open_connection, serve};
 use annulus_redis::config::Limits;
-use dynamo::ring::LEVEL_NOTES;
+use dynamo::ring::DATA_LEVEL_4;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -10,24 +10,24 @@ use tokio::net::TcpStream;
 
 #[tokio::test]
 async fn blocking_move_runs_no_transaction_while_its_source_is_empty() {
-    let (served, mut connection) = connect(Limits::default()).await;
+    let (server, mut connection) = connect(Limits::default()).await;
     exchange(&mut connection, b"RPUSH there 1\r\n", ":1\r\n").await;
-    let before = served.store.transactions.load(SeqCst);
+    let before = server.store.transactions.load(SeqCst);
     exchange(&mut connection, b"BLMOVE here there LEFT LEFT 0.1\r\n", "*-1\r\n").await;
     exchange(&mut connection, b"BRPOPLPUSH here there 0.1\r\n", "*-1\r\n").await;
-    assert_eq!(served.store.transactions.load(SeqCst), before);
+    assert_eq!(server.store.transactions.load(SeqCst), before);
     exchange(&mut connection, b"RPUSH here 2\r\nBRPOPLPUSH here there 1\r\n", ":1\r\n$1\r\n2\r\n").await;
 }
 
 /// As in Redis 7.2.
 #[tokio::test]
 async fn xreadgroup_without_entries_creates_its_consumer_with_one_write() {
-    let (served, mut connection) = connect(Limits::default()).await;
+    let (server, mut connection) = connect(Limits::default()).await;
     exchange(&mut connection, b"XGROUP CREATE s g 0 MKSTREAM\r\n", "+OK\r\n").await;
-    let before = served.store.transactions.load(SeqCst);
+    let before = server.store.transactions.load(SeqCst);
     exchange(&mut connection, b"XREADGROUP GROUP g waits BLOCK 100 STREAMS s >\r\n", "*-1\r\n").await;
     exchange(&mut connection, b"XREADGROUP GROUP g waits STREAMS s >\r\n", "*-1\r\n").await;
-    assert_eq!(served.store.transactions.load(SeqCst) - before, 1);
+    assert_eq!(server.store.transactions.load(SeqCst) - before, 1);
     exchange(&mut connection, b"XREADGROUP GROUP g asks STREAMS s >\r\n", "*-1\r\n").await;
     let both = b"XGROUP CREATECONSUMER s g waits\r\nXGROUP CREATECONSUMER s g asks\r\n";
     exchange(&mut connection, both, ":0\r\n:0\r\n").await;
@@ -38,32 +38,32 @@ async fn xreadgroup_without_entries_creates_its_consumer_with_one_write() {
 async fn blocking_command_keeps_waiting_after_losing_a_race() {
     // The race exists only at data levels that allow nodes of earlier releases.
     for (level, command, reply) in [
-        (LEVEL_NOTES - 1, "RPOPLPUSH jobs done", "-TRYAGAIN conflict with concurrent writes"),
-        (LEVEL_NOTES - 1, "BRPOPLPUSH jobs done 5", "$1\r\n1\r\n"),
-        (LEVEL_NOTES, "RPOPLPUSH jobs done", "$1\r\n1\r\n"),
+        (DATA_LEVEL_4 - 1, "RPOPLPUSH jobs done", "-TRYAGAIN conflict with concurrent writes"),
+        (DATA_LEVEL_4 - 1, "BRPOPLPUSH jobs done 5", "$1\r\n1\r\n"),
+        (DATA_LEVEL_4, "RPOPLPUSH jobs done", "$1\r\n1\r\n"),
     ] {
-        let served = serve(Memory::of_level(Limits::default(), level)).await;
-        let mut connection = TcpStream::connect(served.address).await.unwrap();
+        let server = serve(MemoryStore::with_level(Limits::default(), level)).await;
+        let mut connection = TcpStream::connect(server.address).await.unwrap();
         exchange(&mut connection, b"RPUSH jobs 1\r\n", ":1\r\n").await;
-        served.store.overtaken.store(40, SeqCst);
+        server.store.conflicts_left.store(40, SeqCst);
         exchange(&mut connection, format!("{command}\r\n").as_bytes(), reply).await;
     }
 }
 
 #[tokio::test]
 async fn blocked_client_can_be_unblocked() {
-    let (served, mut waits) = connect(Limits::default()).await;
-    exchange(&mut waits, b"CLIENT ID\r\n", ":1\r\n").await;
-    let client = redis::Client::open(format!("redis://{}", served.address)).unwrap();
-    let mut other = patient(&client).await;
-    for (command, how, reply) in [
+    let (server, mut blocked) = connect(Limits::default()).await;
+    exchange(&mut blocked, b"CLIENT ID\r\n", ":1\r\n").await;
+    let client = redis::Client::open(format!("redis://{}", server.address)).unwrap();
+    let mut other = open_connection(&client).await;
+    for (command, mode, reply) in [
         ("BLPOP a 0", "TIMEOUT", "*-1\r\n"),
         ("BZPOPMIN a 60", "TIMEOUT", "*-1\r\n"),
         ("XREAD BLOCK 0 STREAMS a $", "ERROR", "-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n"),
     ] {
-        waits.write_all(format!("{command}\r\n").as_bytes()).await.unwrap();
+        blocked.write_all(format!("{command}\r\n").as_bytes()).await.unwrap();
         let mut unblock = redis::cmd("CLIENT");
-        unblock.arg("UNBLOCK").arg(1).arg(how);
+        unblock.arg("UNBLOCK").arg(1).arg(mode);
         // The client may not be blocked yet.
         let mut unblocked = false;
         for _ in 0..1000 {
@@ -74,18 +74,18 @@ async fn blocked_client_can_be_unblocked() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         assert!(unblocked, "{command}");
-        exchange(&mut waits, b"", reply).await;
-        assert!(!unblock.query_async::<bool>(&mut other).await.unwrap(), "it waits no more");
+        exchange(&mut blocked, b"", reply).await;
+        assert!(!unblock.query_async::<bool>(&mut other).await.unwrap(), "the client is no longer blocked");
     }
-    exchange(&mut waits, b"PING\r\n", "+PONG\r\n").await;
+    exchange(&mut blocked, b"PING\r\n", "+PONG\r\n").await;
 }
 
 /// A blocked client treats a key that temporarily has another type as empty.
 #[tokio::test]
 async fn blocked_client_gets_no_error_when_its_key_changes_type() {
-    let (served, mut waits) = connect(Limits::default()).await;
-    let client = redis::Client::open(format!("redis://{}", served.address)).unwrap();
-    let mut other = patient(&client).await;
+    let (server, mut blocked) = connect(Limits::default()).await;
+    let client = redis::Client::open(format!("redis://{}", server.address)).unwrap();
+    let mut other = open_connection(&client).await;
     for (command, add, reply) in [
         ("BLPOP a 0", "RPUSH a 1", "*2\r\n$1\r\na\r\n$1\r\n1\r\n"),
         ("BZPOPMAX a 0", "ZADD a 1 m", "*3\r\n$1\r\na\r\n$1\r\nm\r\n$1\r\n1\r\n"),
@@ -95,7 +95,7 @@ async fn blocked_client_gets_no_error_when_its_key_changes_type() {
             "*1\r\n*2\r\n$1\r\na\r\n*1\r\n*2\r\n$3\r\n1-0\r\n*2\r\n$1\r\nf\r\n$1\r\nv\r\n",
         ),
     ] {
-        waits.write_all(format!("{command}\r\n").as_bytes()).await.unwrap();
+        blocked.write_all(format!("{command}\r\n").as_bytes()).await.unwrap();
         for step in ["", "SET a text", "DEL a", add] {
             // Give the blocked client time to poll.
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -104,14 +104,14 @@ async fn blocked_client_gets_no_error_when_its_key_changes_type() {
                 redis::cmd(name).arg(words.collect::<Vec<_>>()).exec_async(&mut other).await.unwrap();
             }
         }
-        exchange(&mut waits, b"", reply).await;
+        exchange(&mut blocked, b"", reply).await;
         redis::cmd("DEL").arg("a").exec_async(&mut other).await.unwrap();
     }
     // But the destination of a move must have the right type.
-    waits.write_all(b"BLMOVE a text LEFT LEFT 0\r\n").await.unwrap();
+    blocked.write_all(b"BLMOVE a text LEFT LEFT 0\r\n").await.unwrap();
     tokio::time::sleep(Duration::from_millis(100)).await;
     redis::pipe().set("text", 1).rpush("a", 1).exec_async(&mut other).await.unwrap();
-    exchange(&mut waits, b"", "-WRONGTYPE").await;
+    exchange(&mut blocked, b"", "-WRONGTYPE").await;
 }
 
 /// A null reply would signal a timeout, which libraries do not expect from a command without one. With no reply, clients retry on
@@ -119,12 +119,12 @@ async fn blocked_client_gets_no_error_when_its_key_changes_type() {
 #[tokio::test]
 async fn command_blocked_without_timeout_gets_no_reply_at_shutdown() {
     for (timeout, expected) in [("0", "+OK\r\n"), ("60", "+OK\r\n*-1\r\n+PONG\r\n")] {
-        let (served, mut waits) = connect(Limits::default()).await;
-        waits.write_all(format!("SET a 1\r\nBLPOP q {timeout}\r\nPING\r\n").as_bytes()).await.unwrap();
+        let (server, mut blocked) = connect(Limits::default()).await;
+        blocked.write_all(format!("SET a 1\r\nBLPOP q {timeout}\r\nPING\r\n").as_bytes()).await.unwrap();
         tokio::time::sleep(Duration::from_millis(200)).await;
-        served.shutdown.cancel();
+        server.shutdown.cancel();
         let mut replies = String::new();
-        waits.read_to_string(&mut replies).await.unwrap();
+        blocked.read_to_string(&mut replies).await.unwrap();
         assert_eq!(replies, expected);
     }
 }

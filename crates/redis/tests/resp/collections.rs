@@ -1,34 +1,33 @@
 //! Large collections: their pages stay hidden, scans return every element, and data from the first release is readable.
 
-use crate::memory::{Memory, Served, patient, serve};
+use crate::memory::{MemoryStore, TestServer, open_connection, serve};
 use annulus_redis::collections::is_page;
 use annulus_redis::config::Limits;
-use annulus_redis::rdb::{
-    Consumer, Entry, EntryId, Group, Item, Items, Pending, Stream, Value as FileValue, put, put_if_absent,
-};
+use annulus_redis::dataset::{ItemConverter, put, put_if_absent};
+use annulus_redis::rdb::{Consumer, Entry, EntryId, Group, Item, Pending, Stream, Value as FileValue};
 use annulus_redis::store::{Causality, Consistency, KeyValue, Write};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Kind, Payload, Value, packed};
-use dynamo::ring::{LEVEL_FIRST, LEVEL_NEWEST, LEVEL_NOTES};
+use dynamo::ring::{DATA_LEVEL_1, DATA_LEVEL_4, DATA_LEVEL_MAX};
 use redis::AsyncCommands;
 use redis::aio::MultiplexedConnection;
 use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::xxh3_64;
 
-async fn connected(memory: &Memory) -> (Served, MultiplexedConnection) {
-    let served = serve(memory.clone()).await;
-    let client = redis::Client::open(format!("redis://{}/", served.address)).unwrap();
-    (served, patient(&client).await)
+async fn connect(memory: &MemoryStore) -> (TestServer, MultiplexedConnection) {
+    let server = serve(memory.clone()).await;
+    let client = redis::Client::open(format!("redis://{}/", server.address)).unwrap();
+    (server, open_connection(&client).await)
 }
 
 /// Returns the members that exist throughout a scan.
-fn steady() -> BTreeSet<String> {
+fn stable_members() -> BTreeSet<String> {
     (0..3000).map(|number| format!("steady-{number}")).collect()
 }
 
 /// Returns the results of a full scan, during which other members are added and removed.
-async fn scanned(
+async fn scan_during_changes(
     connection: &mut MultiplexedConnection,
     command: &str,
     add: [&str; 2],
@@ -46,17 +45,17 @@ async fn scanned(
             .unwrap();
         found.extend(items);
         pages += 1;
-        assert!(pages < 1000, "{command} does not end");
+        assert!(pages < 1000, "{command} does not terminate");
         if next == 0 {
-            assert!(pages > 10, "{command} has returned everything at once");
+            assert!(pages > 10, "{command} returned too few pages");
             return found;
         }
         cursor = next;
-        let passing = format!("passing-{pages}");
+        let transient = format!("passing-{pages}");
         let mut change = redis::cmd(add[0]);
         change.arg("key");
         for part in add[1].split(' ') {
-            change.arg(if part == "NAME" { &passing } else { part });
+            change.arg(if part == "NAME" { &transient } else { part });
         }
         change.exec_async(connection).await.unwrap();
         let before = format!("passing-{}", pages / 2);
@@ -66,14 +65,14 @@ async fn scanned(
 
 #[tokio::test]
 async fn scans_return_all_members_that_exist_throughout() {
-    let (_served, mut connection) = connected(&Memory::new(Limits::default())).await;
+    let (_server, mut connection) = connect(&MemoryStore::new(Limits::default())).await;
     for (command, add, remove) in [
         ("SSCAN", ["SADD", "NAME"], "SREM"),
         ("HSCAN", ["HSET", "NAME 1"], "HDEL"),
         ("ZSCAN", ["ZADD", "1 NAME"], "ZREM"),
     ] {
         connection.del::<_, ()>("key").await.unwrap();
-        for name in steady() {
+        for name in stable_members() {
             let mut fill = redis::cmd(add[0]);
             fill.arg("key");
             for part in add[1].split(' ') {
@@ -81,15 +80,15 @@ async fn scans_return_all_members_that_exist_throughout() {
             }
             fill.exec_async(&mut connection).await.unwrap();
         }
-        let found = scanned(&mut connection, command, add, remove).await;
-        assert!(found.is_superset(&steady()), "{command} has left out some");
+        let found = scan_during_changes(&mut connection, command, add, remove).await;
+        assert!(found.is_superset(&stable_members()), "{command} missed some members");
     }
 }
 
 #[tokio::test]
 async fn pages_are_not_visible_as_keys() {
-    let memory = Memory::new(Limits::default());
-    let (_served, mut connection) = connected(&memory).await;
+    let memory = MemoryStore::new(Limits::default());
+    let (_server, mut connection) = connect(&memory).await;
     let elements: Vec<String> = (0..5000).map(|number| format!("element-{number}")).collect();
     connection.rpush::<_, _, ()>("list", &elements).await.unwrap();
     assert!(memory.keys().iter().filter(|key| is_page(key)).count() > 10);
@@ -109,21 +108,23 @@ async fn pages_are_not_visible_as_keys() {
     assert!(left.is_empty());
 }
 
-fn prefixed(elements: &[&[u8]]) -> Vec<u8> {
+/// Encodes elements as the first release does, each preceded by its length.
+fn length_prefixed(elements: &[&[u8]]) -> Vec<u8> {
     elements.iter().flat_map(|element| [&(element.len() as u32).to_be_bytes()[..], element].concat()).collect()
 }
 
 #[tokio::test]
 async fn collections_from_the_first_release_can_be_read_and_changed() {
-    let memory = Memory::new(Limits::default());
-    let (_served, mut connection) = connected(&memory).await;
+    let memory = MemoryStore::new(Limits::default());
+    let (_server, mut connection) = connect(&memory).await;
     let old = |key: &[u8], kind, data: &[u8]| {
         let payload = Payload::Bytes(packed(kind, data));
         memory.put_blind(key, Value { timestamp: Hlc(1), expires_at_ms: None, payload }, 7);
     };
-    old(b"list", Kind::List, &prefixed(&[b"a", b"b", b"c"]));
+    old(b"list", Kind::List, &length_prefixed(&[b"a", b"b", b"c"]));
     let scored =
-        [&1.5_f64.to_be_bytes()[..], &prefixed(&[b"x"]), &3_f64.to_be_bytes(), &prefixed(&[b"y"])].concat();
+        [&1.5_f64.to_be_bytes()[..], &length_prefixed(&[b"x"]), &3_f64.to_be_bytes(), &length_prefixed(&[b"y"])]
+            .concat();
     old(b"scores", Kind::SortedSet, &scored);
     // A stream with one entry, 1-1, with field f and value v. Its last ID is 1-1, and one entry was ever added.
     let stream =
@@ -150,8 +151,8 @@ async fn collections_from_the_first_release_can_be_read_and_changed() {
 /// After the data level is raised, a node that does not know that yet may execute the next command.
 #[tokio::test]
 async fn node_with_a_stale_data_level_preserves_paged_collections() {
-    let memory = Memory::new(Limits::default());
-    let (_served, mut connection) = connected(&memory).await;
+    let memory = MemoryStore::new(Limits::default());
+    let (_server, mut connection) = connect(&memory).await;
     let names: Vec<String> = (0..3000).map(|number| format!("element-{number:05}")).collect();
     let numbered: Vec<(usize, &String)> = names.iter().enumerate().collect();
     connection.rpush::<_, _, ()>("list", &names).await.unwrap();
@@ -160,15 +161,15 @@ async fn node_with_a_stale_data_level_preserves_paged_collections() {
     connection.hset::<_, _, _, ()>("small", "n", 5).await.unwrap();
     connection.rpush::<_, _, ()>("going", &names).await.unwrap();
 
-    let behind = memory.at_level(LEVEL_FIRST);
-    let (_served, mut connection) = connected(&behind).await;
+    let stale = memory.clone_at_level(DATA_LEVEL_1);
+    let (_server, mut connection) = connect(&stale).await;
     assert_eq!(connection.rpush::<_, _, u64>("list", "new").await.unwrap(), 3001);
     assert_eq!(connection.sadd::<_, _, u64>("set", "new").await.unwrap(), 1);
     assert_eq!(connection.zadd::<_, _, _, u64>("scores", "new", -1).await.unwrap(), 1);
     assert_eq!(connection.hincr::<_, _, _, i64>("small", "n", 1).await.unwrap(), 6);
     redis::cmd("LTRIM").arg("going").arg(1).arg(0).exec_async(&mut connection).await.unwrap();
 
-    let (_served, mut connection) = connected(&behind.at_level(LEVEL_NEWEST)).await;
+    let (_server, mut connection) = connect(&stale.clone_at_level(DATA_LEVEL_MAX)).await;
     let list: Vec<String> = connection.lrange("list", 0, -1).await.unwrap();
     assert_eq!((&list[..3000], list[3000].as_str()), (&names[..], "new"));
     assert_eq!(connection.smembers::<_, Vec<String>>("set").await.unwrap().len(), 3001);
@@ -180,12 +181,12 @@ async fn node_with_a_stale_data_level_preserves_paged_collections() {
 
 #[tokio::test]
 async fn sets_and_hashes_stored_as_cells_can_be_read_and_changed() {
-    let memory = Memory::new(Limits::default());
-    let (_served, mut connection) = connected(&memory).await;
+    let memory = MemoryStore::new(Limits::default());
+    let (_server, mut connection) = connect(&memory).await;
     let members = (0..500).map(|number| Bytes::from(format!("m{number}"))).collect::<Vec<_>>();
-    memory.change_now(b"set", &dynamo::object::Change::AddMembers(members));
-    memory.change_now(b"hash", &dynamo::object::Change::SetFields(vec![("f".into(), "v".into())]));
-    memory.change_now(b"hash", &dynamo::object::Change::IncrementField { field: "n".into(), by: 5 });
+    memory.apply_legacy_change(b"set", &dynamo::object::Change::AddMembers(members));
+    memory.apply_legacy_change(b"hash", &dynamo::object::Change::SetFields(vec![("f".into(), "v".into())]));
+    memory.apply_legacy_change(b"hash", &dynamo::object::Change::IncrementField { field: "n".into(), by: 5 });
     assert_eq!(connection.scard::<_, u64>("set").await.unwrap(), 500);
     assert_eq!(connection.sadd::<_, _, u64>("set", &["m1", "new"]).await.unwrap(), 1);
     assert_eq!(connection.scard::<_, u64>("set").await.unwrap(), 501);
@@ -199,7 +200,7 @@ fn large_values() -> Vec<FileValue> {
     let name = |number: u64| Bytes::from(format!("element-{number:05}"));
     let id = |ms, sequence| EntryId { ms, sequence };
     let entries = (1..=5000).map(|ms| Entry { id: id(ms, 7), fields: vec!["name".into(), name(ms)] });
-    let pending = Pending { id: id(3, 7), consumer: "alice".into(), given_ms: 5, times: 2 };
+    let pending = Pending { id: id(3, 7), consumer: "alice".into(), delivered_ms: 5, delivery_count: 2 };
     let consumers = vec![Consumer { name: "alice".into(), seen_ms: 6 }];
     let group = Group { name: "group".into(), last: id(4, 7), read: 4, pending: vec![pending], consumers };
     vec![
@@ -218,7 +219,7 @@ fn large_values() -> Vec<FileValue> {
 }
 
 /// Stores the large values in database 3 as key-0, key-1 and so on.
-async fn store_large_values(memory: &Memory, expires_at_ms: Option<u64>) {
+async fn store_large_values(memory: &MemoryStore, expires_at_ms: Option<u64>) {
     for (key, value) in (0..).zip(large_values()) {
         let item = Item { database: 3, key: Bytes::from(format!("key-{key}")), value: Ok(value), expires_at_ms };
         put(memory, &item).await.unwrap();
@@ -226,8 +227,8 @@ async fn store_large_values(memory: &Memory, expires_at_ms: Option<u64>) {
 }
 
 /// Returns all stored items, by database and key.
-fn stored_items(memory: &Memory) -> BTreeMap<(u64, Bytes), Item> {
-    let mut items = Items::new(memory.now_ms());
+fn stored_items(memory: &MemoryStore) -> BTreeMap<(u64, Bytes), Item> {
+    let mut items = ItemConverter::new(memory.now_ms());
     for stored in memory.keys() {
         assert!(items.add(stored.clone(), memory.object(&stored)).unwrap().is_none(), "{stored:?} is not large");
     }
@@ -237,7 +238,7 @@ fn stored_items(memory: &Memory) -> BTreeMap<(u64, Bytes), Item> {
 fn assert_large_values(found: Vec<Item>) {
     assert_eq!(found.len(), large_values().len());
     for (value, found) in large_values().into_iter().zip(found) {
-        let mut found = found.value.unwrap_or_else(|_| panic!("it cannot be stored"));
+        let mut found = found.value.unwrap_or_else(|_| panic!("the value cannot be stored"));
         match &mut found {
             FileValue::Set(members) => members.sort(),
             FileValue::Hash(fields) => fields.sort(),
@@ -250,13 +251,13 @@ fn assert_large_values(found: Vec<Item>) {
 
 /// Replaces every occurrence of `from` with `to`, which has the same length. Returns whether there was any.
 fn replace_all(content: &mut [u8], from: &[u8], to: &[u8]) -> bool {
-    let places: Vec<usize> = (0..content.len()).filter(|&at| content[at..].starts_with(from)).collect();
-    places.iter().for_each(|&at| content[at..at + to.len()].copy_from_slice(to));
-    !places.is_empty()
+    let offsets: Vec<usize> = (0..content.len()).filter(|&at| content[at..].starts_with(from)).collect();
+    offsets.iter().for_each(|&at| content[at..at + to.len()].copy_from_slice(to));
+    !offsets.is_empty()
 }
 
 /// Stores a sorted set whose first member has a NaN score, which earlier releases could produce with a weight of 0.
-async fn store_nan(memory: &Memory, connection: &mut MultiplexedConnection, members: usize) {
+async fn store_nan(memory: &MemoryStore, connection: &mut MultiplexedConnection, members: usize) {
     let mut add = redis::cmd("ZADD");
     add.arg("z").arg("-inf").arg("x").arg("-5").arg("low");
     for number in 0..members {
@@ -264,7 +265,7 @@ async fn store_nan(memory: &Memory, connection: &mut MultiplexedConnection, memb
     }
     add.exec_async(connection).await.unwrap();
     // Negative infinity and the NaN that sorts below it, in the order-preserving encoding of scores.
-    let (infinite, no_number) = (0x000f_ffff_ffff_ffff_u64.to_be_bytes(), 0x0007_ffff_ffff_ffff_u64.to_be_bytes());
+    let (infinite, nan) = (0x000f_ffff_ffff_ffff_u64.to_be_bytes(), 0x0007_ffff_ffff_ffff_u64.to_be_bytes());
     let (mut hashes, mut keys) = (Vec::<[[u8; 8]; 2]>::new(), memory.keys());
     keys.sort_by_key(|key| !is_page(key));
     for key in keys {
@@ -274,7 +275,7 @@ async fn store_nan(memory: &Memory, connection: &mut MultiplexedConnection, memb
             continue;
         };
         let (before, mut content) = (xxh3_64(&content), content.to_vec());
-        let mut is_changed = replace_all(&mut content, &infinite, &no_number);
+        let mut is_changed = replace_all(&mut content, &infinite, &nan);
         if !is_page(&key) {
             // Pages are referenced by their hashes, so update those. Also remove the marker for "no NaN scores", which earlier
             // releases did not write.
@@ -299,8 +300,8 @@ async fn store_nan(memory: &Memory, connection: &mut MultiplexedConnection, memb
 #[tokio::test]
 async fn stored_nan_score_is_read_as_zero() {
     for members in [3, 600] {
-        let memory = Memory::new(Limits::default());
-        let (_served, mut connection) = connected(&memory).await;
+        let memory = MemoryStore::new(Limits::default());
+        let (_server, mut connection) = connect(&memory).await;
         store_nan(&memory, &mut connection, members).await;
         let scores: Vec<f64> =
             redis::cmd("ZMSCORE").arg(&["z", "x", "low"]).query_async(&mut connection).await.unwrap();
@@ -317,7 +318,7 @@ async fn stored_nan_score_is_read_as_zero() {
 
 #[tokio::test]
 async fn large_collections_round_trip_through_rdb_items() {
-    let memory = Memory::new(Limits::default());
+    let memory = MemoryStore::new(Limits::default());
     let expires_at_ms = Some(memory.now_ms() + 1_000_000);
     store_large_values(&memory, expires_at_ms).await;
     let found = stored_items(&memory);
@@ -328,9 +329,9 @@ async fn large_collections_round_trip_through_rdb_items() {
 /// Some pages fit, and are written before the one that exceeds the limit.
 #[tokio::test]
 async fn failed_command_leaves_a_large_collection_unchanged() {
-    let memory = Memory::new(Limits { value_bytes_max: 64 << 10, ..Limits::default() });
+    let memory = MemoryStore::new(Limits { value_bytes_max: 64 << 10, ..Limits::default() });
     store_large_values(&memory, None).await;
-    let (_served, mut connection) = connected(&memory).await;
+    let (_server, mut connection) = connect(&memory).await;
     redis::cmd("SELECT").arg(3).exec_async(&mut connection).await.unwrap();
     let large = "x".repeat(64 << 10);
     for command in [
@@ -360,7 +361,7 @@ async fn failed_command_leaves_a_large_collection_unchanged() {
 /// A restore can take hours, so keys may expire while it runs.
 #[tokio::test]
 async fn restore_skips_a_large_collection_that_has_expired() {
-    let memory = Memory::new(Limits::default());
+    let memory = MemoryStore::new(Limits::default());
     let (past_ms, soon_ms) = (memory.now_ms() - 1, memory.now_ms() + 1_000_000);
     store_large_values(&memory, Some(past_ms)).await;
     for value in large_values() {
@@ -375,7 +376,7 @@ async fn restore_skips_a_large_collection_that_has_expired() {
 
 #[tokio::test]
 async fn put_if_absent_keeps_existing_keys_and_restores_missing_ones_whole() {
-    let memory = Memory::new(Limits::default());
+    let memory = MemoryStore::new(Limits::default());
     let expires_at_ms = Some(memory.now_ms() + 1_000_000);
     let item = |key: String, value| Item { database: 3, key: key.into(), value: Ok(value), expires_at_ms };
     let values = || large_values().into_iter().enumerate().map(|(number, value)| (format!("key-{number}"), value));
@@ -386,7 +387,7 @@ async fn put_if_absent_keeps_existing_keys_and_restores_missing_ones_whole() {
     assert!(found.values().all(|item| (item.database, item.expires_at_ms) == (3, expires_at_ms)));
     assert_large_values(found.into_values().collect());
 
-    let (_served, mut connection) = connected(&memory).await;
+    let (_server, mut connection) = connect(&memory).await;
     redis::cmd("SELECT").arg(3).exec_async(&mut connection).await.unwrap();
     let (string, set) = (FileValue::String("old".into()), FileValue::Set(vec!["old".into()]));
     let small = [("string", string), ("set", set)].map(|(key, value)| (key.to_owned(), value));
@@ -415,9 +416,9 @@ async fn put_if_absent_keeps_existing_keys_and_restores_missing_ones_whole() {
 
 #[tokio::test]
 async fn large_collections_can_be_renamed_copied_and_moved() {
-    let memory = Memory::new(Limits::default());
+    let memory = MemoryStore::new(Limits::default());
     store_large_values(&memory, None).await;
-    let (_served, mut connection) = connected(&memory).await;
+    let (_server, mut connection) = connect(&memory).await;
     redis::cmd("SELECT").arg(3).exec_async(&mut connection).await.unwrap();
     for key in 0..large_values().len() {
         // Each name is in a different hash slot.
@@ -438,16 +439,16 @@ async fn large_collections_can_be_renamed_copied_and_moved() {
 #[tokio::test]
 async fn stream_object_stays_small_with_thousands_of_consumers() {
     const CONSUMERS: usize = 4000;
-    let before = Memory::of_level(Limits::default(), LEVEL_NOTES - 1);
-    let (_served, mut connection) = connected(&before).await;
+    let before = MemoryStore::with_level(Limits::default(), DATA_LEVEL_4 - 1);
+    let (_server, mut connection) = connect(&before).await;
     let mut early = redis::pipe();
     early.cmd("XGROUP").arg(&["CREATE", "stream", "group", "$", "MKSTREAM"]).ignore();
     early.cmd("XGROUP").arg(&["CREATE", "stream", "other", "$"]).ignore();
     early.cmd("XADD").arg(&["stream", "1-1", "field", "value"]).ignore();
     early.cmd("XREADGROUP").arg(&["GROUP", "group", "early", "STREAMS", "stream", ">"]).ignore();
     early.exec_async(&mut connection).await.unwrap();
-    let memory = before.at_level(LEVEL_NEWEST);
-    let (_served, mut connection) = connected(&memory).await;
+    let memory = before.clone_at_level(DATA_LEVEL_MAX);
+    let (_server, mut connection) = connect(&memory).await;
     for hundred in 0..CONSUMERS / 100 {
         let mut more = redis::pipe();
         for number in 0..100 {
@@ -465,19 +466,19 @@ async fn stream_object_stays_small_with_thousands_of_consumers() {
     let summary = async |connection: &mut MultiplexedConnection| -> Summary {
         redis::cmd("XPENDING").arg(&["stream", "group"]).query_async(connection).await.unwrap()
     };
-    let own = |name: &str| (name.to_owned(), String::from("1"));
-    assert_eq!(summary(&mut connection).await.3, [own("consumer-0007"), own("early")]);
+    let one_pending = |name: &str| (name.to_owned(), String::from("1"));
+    assert_eq!(summary(&mut connection).await.3, [one_pending("consumer-0007"), one_pending("early")]);
     let claim = ["stream", "group", "consumer-0008", "0", "1-1"];
     redis::cmd("XCLAIM").arg(&claim).exec_async(&mut connection).await.unwrap();
-    assert_eq!(summary(&mut connection).await.3, [own("consumer-0007"), own("consumer-0008")]);
-    let forgotten: u64 = redis::cmd("XGROUP")
+    assert_eq!(summary(&mut connection).await.3, [one_pending("consumer-0007"), one_pending("consumer-0008")]);
+    let deleted: u64 = redis::cmd("XGROUP")
         .arg(&["DELCONSUMER", "stream", "group", "consumer-0007"])
         .query_async(&mut connection)
         .await
         .unwrap();
     let consumers: Vec<redis::Value> =
         redis::cmd("XINFO").arg(&["CONSUMERS", "stream", "group"]).query_async(&mut connection).await.unwrap();
-    assert_eq!((forgotten, consumers.len()), (1, CONSUMERS));
+    assert_eq!((deleted, consumers.len()), (1, CONSUMERS));
     let dumped: Vec<u8> = redis::cmd("DUMP").arg("stream").query_async(&mut connection).await.unwrap();
     redis::cmd("RESTORE").arg("copy").arg(0).arg(dumped).exec_async(&mut connection).await.unwrap();
     let destroyed: u64 =

@@ -1,8 +1,8 @@
 //! How the front end executes `EXEC`, scripts and blocking pops over several hash slots, by data level and setting.
 
-use crate::memory::{Memory, Served, exchange, patient, serve};
+use crate::memory::{MemoryStore, TestServer, exchange, open_connection, serve};
 use annulus_redis::config::{CrossSlotTransactions, Limits, RedisSettings};
-use dynamo::ring::{LEVEL_ATOMIC, LEVEL_NOTES};
+use dynamo::ring::{DATA_LEVEL_4, DATA_LEVEL_ATOMIC};
 use dynamo::token::slot;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncCommands, cmd, pipe};
@@ -12,24 +12,24 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 
-async fn served(level: u32, setting: Option<CrossSlotTransactions>) -> (Served, MultiplexedConnection) {
+async fn start(level: u32, setting: Option<CrossSlotTransactions>) -> (TestServer, MultiplexedConnection) {
     let redis = RedisSettings { cross_slot_transactions: setting, ..RedisSettings::default() };
-    let served = serve(Memory::of_level(Limits { redis, ..Limits::default() }, level)).await;
-    let connection = patient(&redis::Client::open(format!("redis://{}", served.address)).unwrap()).await;
-    (served, connection)
+    let server = serve(MemoryStore::with_level(Limits { redis, ..Limits::default() }, level)).await;
+    let connection = open_connection(&redis::Client::open(format!("redis://{}", server.address)).unwrap()).await;
+    (server, connection)
 }
 
 /// Sends requests, and returns once their first transaction on the slot of `key` is paused. The returned sender resumes it.
-async fn send_until_held(
-    served: &Served,
+async fn send_until_paused(
+    server: &TestServer,
     client: &mut TcpStream,
     requests: &str,
     key: &str,
 ) -> oneshot::Sender<()> {
     let (resume, resumed) = oneshot::channel();
-    *served.store.held_up.lock().unwrap() = Some((slot(key.as_bytes()), resumed));
+    *server.store.paused_slot.lock().unwrap() = Some((slot(key.as_bytes()), resumed));
     client.write_all(requests.as_bytes()).await.unwrap();
-    while served.store.held_up.lock().unwrap().is_some() {
+    while server.store.paused_slot.lock().unwrap().is_some() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     resume
@@ -39,40 +39,42 @@ async fn send_until_held(
 async fn exec_atomicity_depends_on_data_level_and_setting() {
     use CrossSlotTransactions::{Atomic, Batch};
     for (level, setting, is_watched, transactions) in [
-        (LEVEL_ATOMIC, None, false, 1),
-        (LEVEL_ATOMIC, Some(Atomic), false, 1),
-        (LEVEL_ATOMIC, Some(Batch), false, 2),
-        (LEVEL_ATOMIC, Some(Batch), true, 1),
-        (LEVEL_NOTES, Some(Atomic), false, 2),
-        (LEVEL_NOTES, None, true, 2),
+        (DATA_LEVEL_ATOMIC, None, false, 1),
+        (DATA_LEVEL_ATOMIC, Some(Atomic), false, 1),
+        (DATA_LEVEL_ATOMIC, Some(Batch), false, 2),
+        (DATA_LEVEL_ATOMIC, Some(Batch), true, 1),
+        (DATA_LEVEL_4, Some(Atomic), false, 2),
+        (DATA_LEVEL_4, None, true, 2),
     ] {
-        let (served, mut connection) = served(level, setting).await;
+        let (server, mut connection) = start(level, setting).await;
         if is_watched {
             cmd("WATCH").arg("b").exec_async(&mut connection).await.unwrap();
         }
         let replies: (u32, u32) =
             pipe().atomic().rpush("a", 1).rpush("b", &[1, 2]).query_async(&mut connection).await.unwrap();
         assert_eq!(replies, (1, 2));
-        assert_eq!(served.store.transactions.load(SeqCst), transactions, "{level} {setting:?} {is_watched}");
+        assert_eq!(server.store.transactions.load(SeqCst), transactions, "{level} {setting:?} {is_watched}");
     }
 }
 
 #[tokio::test]
 async fn a_ring_that_was_raised_to_the_atomic_level_keeps_its_default() {
-    let served = serve(Memory::of_level(Limits::default(), LEVEL_NOTES).at_level(LEVEL_ATOMIC)).await;
-    let mut connection = patient(&redis::Client::open(format!("redis://{}", served.address)).unwrap()).await;
+    let server =
+        serve(MemoryStore::with_level(Limits::default(), DATA_LEVEL_4).clone_at_level(DATA_LEVEL_ATOMIC)).await;
+    let mut connection =
+        open_connection(&redis::Client::open(format!("redis://{}", server.address)).unwrap()).await;
     pipe().atomic().rpush("a", 1).rpush("b", 1).exec_async(&mut connection).await.unwrap();
-    assert_eq!(served.store.transactions.load(SeqCst), 2);
+    assert_eq!(server.store.transactions.load(SeqCst), 2);
 }
 
 #[tokio::test]
 async fn a_watched_key_that_changes_during_exec_aborts_all_slots() {
-    for level in [LEVEL_NOTES, LEVEL_ATOMIC] {
-        let (served, mut other) = served(level, None).await;
-        let mut client = TcpStream::connect(served.address).await.unwrap();
+    for level in [DATA_LEVEL_4, DATA_LEVEL_ATOMIC] {
+        let (server, mut other) = start(level, None).await;
+        let mut client = TcpStream::connect(server.address).await.unwrap();
         exchange(&mut client, b"SET stock 1\r\nWATCH stock\r\n", "+OK\r\n+OK\r\n").await;
         let exec = "MULTI\r\nRPUSH orders x\r\nDECR stock\r\nEXEC\r\n";
-        let resume = send_until_held(&served, &mut client, exec, "stock").await;
+        let resume = send_until_paused(&server, &mut client, exec, "stock").await;
         other.decr::<_, _, ()>("stock", 1).await.unwrap();
         resume.send(()).unwrap();
         exchange(&mut client, b"", "+OK\r\n+QUEUED\r\n+QUEUED\r\n*-1\r\n").await;
@@ -82,11 +84,11 @@ async fn a_watched_key_that_changes_during_exec_aborts_all_slots() {
 
 #[tokio::test]
 async fn below_the_atomic_level_a_change_of_the_second_watched_slot_is_reported() {
-    let (served, mut other) = served(LEVEL_NOTES, None).await;
-    let mut client = TcpStream::connect(served.address).await.unwrap();
+    let (server, mut other) = start(DATA_LEVEL_4, None).await;
+    let mut client = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut client, b"WATCH a b\r\n", "+OK\r\n").await;
     assert!(slot(b"b") < slot(b"a"));
-    let resume = send_until_held(&served, &mut client, "MULTI\r\nSET a 1\r\nSET b 1\r\nEXEC\r\n", "a").await;
+    let resume = send_until_paused(&server, &mut client, "MULTI\r\nSET a 1\r\nSET b 1\r\nEXEC\r\n", "a").await;
     other.set::<_, _, ()>("a", "other").await.unwrap();
     resume.send(()).unwrap();
     exchange(&mut client, b"", "+OK\r\n+QUEUED\r\n+QUEUED\r\n-UNCERTAIN").await;
@@ -95,20 +97,20 @@ async fn below_the_atomic_level_a_change_of_the_second_watched_slot_is_reported(
 
 #[tokio::test]
 async fn oversized_exec_runs_slot_by_slot_unless_it_is_watched() {
-    let (served, mut connection) = served(LEVEL_ATOMIC, None).await;
+    let (server, mut connection) = start(DATA_LEVEL_ATOMIC, None).await;
     // Small requests with large writes.
     let large = "MULTI\r\nSETRANGE a 7000000 x\r\nSETRANGE b 7000000 x\r\nSETRANGE c 7000000 x\r\nEXEC\r\n";
     let queued = "+OK\r\n+QUEUED\r\n+QUEUED\r\n+QUEUED\r\n";
-    let mut client = TcpStream::connect(served.address).await.unwrap();
+    let mut client = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut client, format!("WATCH a\r\n{large}").as_bytes(), &format!("+OK\r\n{queued}-ERR")).await;
     assert!(!connection.exists::<_, bool>("a").await.unwrap());
-    let mut client = TcpStream::connect(served.address).await.unwrap();
+    let mut client = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut client, large.as_bytes(), &format!("{queued}*3\r\n{}", ":7000001\r\n".repeat(3))).await;
 }
 
 #[tokio::test]
 async fn a_pipeline_of_scripts_without_keys_may_exceed_the_limits_of_a_transaction_too() {
-    let (_served, mut connection) = served(LEVEL_ATOMIC, None).await;
+    let (_server, mut connection) = start(DATA_LEVEL_ATOMIC, None).await;
     let mut large = pipe();
     for key in ["a", "b", "c"] {
         large.atomic().cmd("EVAL").arg("return redis.call('SETRANGE', ARGV[1], 7000000, 'x')").arg(0).arg(key);
@@ -119,17 +121,17 @@ async fn a_pipeline_of_scripts_without_keys_may_exceed_the_limits_of_a_transacti
 #[tokio::test]
 async fn a_bulk_exec_that_executes_for_too_long_is_split() {
     const BUSY: &str = "while os.clock() < 0.02 do end return redis.call('INCR', KEYS[1])";
-    let (served, mut connection) = served(LEVEL_ATOMIC, None).await;
+    let (server, mut connection) = start(DATA_LEVEL_ATOMIC, None).await;
     let mut bulk = pipe();
     (0..65).for_each(|key| _ = bulk.atomic().cmd("EVAL").arg(BUSY).arg(1).arg(key));
     assert_eq!(bulk.query_async(&mut connection).await, Ok(vec![1; 65]));
-    assert_eq!(served.store.transactions.load(SeqCst), 1 + 65);
+    assert_eq!(server.store.transactions.load(SeqCst), 1 + 65);
 }
 
 #[tokio::test]
 async fn a_watched_slot_is_not_moved_past_the_writes_that_its_sort_reads() {
-    let (served, _) = served(LEVEL_NOTES, None).await;
-    let mut client = TcpStream::connect(served.address).await.unwrap();
+    let (server, _) = start(DATA_LEVEL_4, None).await;
+    let mut client = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut client, b"MSET w_1 1 w_2 2\r\nRPUSH l 1 2\r\nWATCH l\r\n", "+OK\r\n:2\r\n+OK\r\n").await;
     let replies = "+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n+OK\r\n*2\r\n$1\r\n2\r\n$1\r\n1\r\n";
     exchange(&mut client, b"MULTI\r\nSET w_1 9\r\nSORT l BY w_*\r\nEXEC\r\n", replies).await;
@@ -137,12 +139,12 @@ async fn a_watched_slot_is_not_moved_past_the_writes_that_its_sort_reads() {
 
 #[tokio::test]
 async fn a_key_that_expires_while_a_script_runs_does_not_fail_it() {
-    let (served, _) = served(LEVEL_NOTES, None).await;
-    let mut client = TcpStream::connect(served.address).await.unwrap();
+    let (server, _) = start(DATA_LEVEL_4, None).await;
+    let mut client = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut client, b"SET short 1 PX 60000\r\n", "+OK\r\n").await;
     let script = "EVAL \"redis.call('INCR', KEYS[1]) return redis.call('INCR', KEYS[2])\" 2 other short\r\n";
-    let resume = send_until_held(&served, &mut client, script, "other").await;
-    served.store.ahead_ms.store(120_000, SeqCst);
+    let resume = send_until_paused(&server, &mut client, script, "other").await;
+    server.store.clock_offset_ms.store(120_000, SeqCst);
     resume.send(()).unwrap();
     exchange(&mut client, b"GET other\r\nGET short\r\n", ":2\r\n$1\r\n1\r\n$-1\r\n").await;
 }
@@ -160,8 +162,8 @@ async fn scan_in_a_script_returns_about_count_keys_and_loops_find_all() {
             local keys = redis.call('SCAN', 0)[2]
             for _, key in ipairs(keys) do redis.call('DEL', key) end
         until #keys == 0";
-    for level in [LEVEL_NOTES, LEVEL_ATOMIC] {
-        let (_served, mut connection) = served(level, None).await;
+    for level in [DATA_LEVEL_4, DATA_LEVEL_ATOMIC] {
+        let (_server, mut connection) = start(level, None).await;
         let items: Vec<_> = (0..300).map(|number| (format!("key:{number}"), 1)).collect();
         connection.mset::<_, _, ()>(&items).await.unwrap();
         let (mut cursor, mut found) = (0, 0);
@@ -183,10 +185,10 @@ async fn scan_in_a_script_returns_about_count_keys_and_loops_find_all() {
 
 #[tokio::test]
 async fn a_blocking_pop_writes_only_the_slot_of_the_first_key_with_an_element() {
-    let (served, _) = served(LEVEL_ATOMIC, None).await;
-    let mut client = TcpStream::connect(served.address).await.unwrap();
+    let (server, _) = start(DATA_LEVEL_ATOMIC, None).await;
+    let mut client = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut client, b"RPUSH b 1 2\r\nRPUSH c 3\r\n", ":2\r\n:1\r\n").await;
-    served.store.read_only.lock().unwrap().extend([slot(b"a"), slot(b"c")]);
+    server.store.read_only_slots.lock().unwrap().extend([slot(b"a"), slot(b"c")]);
     exchange(&mut client, b"BLPOP a b c 0\r\n", "*2\r\n$1\r\nb\r\n$1\r\n1\r\n").await;
     exchange(&mut client, b"BLMPOP 0 3 a b c LEFT COUNT 5\r\n", "*2\r\n$1\r\nb\r\n*1\r\n$1\r\n2\r\n").await;
 }

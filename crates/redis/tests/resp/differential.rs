@@ -4,12 +4,12 @@
 //! Each line is an inline command, with an optional prefix: `~` ignores the order of arrays, `?` compares only the reply type,
 //! `=` compares numbers by value, and `!` expects both to return an error with any text. `@wait N` pauses for N milliseconds.
 
-use crate::memory::{Memory, Served, serve};
+use crate::memory::{MemoryStore, TestServer, serve};
 use annulus_redis::config::Limits;
 use annulus_redis::rdb::{FileWriter, Piece, Value};
 use annulus_redis::store::KeyValue;
 use bytes::Bytes;
-use dynamo::ring::LEVEL_FIRST;
+use dynamo::ring::DATA_LEVEL_1;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::path::Path;
@@ -55,7 +55,7 @@ impl Redis {
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        panic!("redis-server does not answer")
+        panic!("redis-server does not respond")
     }
 
     async fn connect(&self) -> Connection<UnixStream> {
@@ -73,9 +73,9 @@ impl Drop for Redis {
 struct Connection<S>(BufReader<S>);
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
-    async fn ask(&mut self, line: &str) -> Reply {
+    async fn query(&mut self, line: &str) -> Reply {
         self.0.write_all(format!("{line}\r\n").as_bytes()).await.unwrap();
-        let reply = tokio::time::timeout(Duration::from_secs(10), reply(&mut self.0)).await;
+        let reply = tokio::time::timeout(Duration::from_secs(10), read_reply(&mut self.0)).await;
         reply.unwrap_or_else(|_| panic!("no reply to {line}"))
     }
 }
@@ -88,7 +88,7 @@ struct Reply {
     items: Vec<Reply>,
 }
 
-async fn reply<R: AsyncBufRead + Unpin>(from: &mut R) -> Reply {
+async fn read_reply<R: AsyncBufRead + Unpin>(from: &mut R) -> Reply {
     let mut line = String::new();
     from.read_line(&mut line).await.unwrap();
     let line = line.trim_end_matches(['\r', '\n']);
@@ -106,7 +106,7 @@ async fn reply<R: AsyncBufRead + Unpin>(from: &mut R) -> Reply {
         '*' | '~' | '%' | '>' if length >= 0 => {
             let mut items = Vec::new();
             for _ in 0..length * if kind == '%' { 2 } else { 1 } {
-                items.push(Box::pin(reply(from)).await);
+                items.push(Box::pin(read_reply(from)).await);
             }
             Reply { kind, text: String::new(), items }
         }
@@ -149,15 +149,15 @@ async fn compare<S: AsyncRead + AsyncWrite + Unpin>(
 ) -> String {
     let mut differences = String::new();
     for line in script.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')) {
-        if let Some(pause_ms) = line.strip_prefix("@wait ") {
-            tokio::time::sleep(Duration::from_millis(pause_ms.parse().unwrap())).await;
+        if let Some(delay_ms) = line.strip_prefix("@wait ") {
+            tokio::time::sleep(Duration::from_millis(delay_ms.parse().unwrap())).await;
             continue;
         }
-        let mark = line.chars().next().filter(|mark| "~?!=".contains(*mark));
-        let command = line[mark.map_or(0, |_| 1)..].trim();
-        let (expected, got) = (redis.ask(command).await, annulus.ask(command).await);
-        let (expected, got) = (expected.sorted(mark == Some('~')), got.sorted(mark == Some('~')));
-        let same = match mark {
+        let prefix = line.chars().next().filter(|prefix| "~?!=".contains(*prefix));
+        let command = line[prefix.map_or(0, |_| 1)..].trim();
+        let (expected, got) = (redis.query(command).await, annulus.query(command).await);
+        let (expected, got) = (expected.sorted(prefix == Some('~')), got.sorted(prefix == Some('~')));
+        let same = match prefix {
             Some('?') => expected.kind == got.kind,
             Some('=') => expected.clone().with_plain_numbers() == got.clone().with_plain_numbers(),
             Some('!') => expected.kind == '-' && got.kind == '-',
@@ -172,31 +172,31 @@ async fn compare<S: AsyncRead + AsyncWrite + Unpin>(
 
 #[tokio::test]
 async fn replies_match_redis() {
-    let Some(server) = Redis::start().await else { return };
+    let Some(redis_server) = Redis::start().await else { return };
     let mut differences = String::new();
     let scripts = Path::new("tests/resp/redis");
     for entry in std::fs::read_dir(scripts).unwrap() {
         let path = entry.unwrap().path();
         let script = std::fs::read_to_string(&path).unwrap();
-        let memory = || Memory::new(Limits::default());
+        let memory = || MemoryStore::new(Limits::default());
         // Also test data level 1, which stores everything in the format that nodes of the first release can read.
         for (version, memory) in
-            [("2", memory()), ("3", memory()), ("2", Memory::of_level(Limits::default(), LEVEL_FIRST))]
+            [("2", memory()), ("3", memory()), ("2", MemoryStore::with_level(Limits::default(), DATA_LEVEL_1))]
         {
             // That format rewrites the whole collection on each change, which is too slow for large ones.
-            if memory.level() == LEVEL_FIRST && path.ends_with("large.txt") {
+            if memory.level() == DATA_LEVEL_1 && path.ends_with("large.txt") {
                 continue;
             }
-            let first_level = if memory.level() == LEVEL_FIRST { ", stored as in the first release" } else { "" };
-            let served = serve(memory).await;
+            let first_level = if memory.level() == DATA_LEVEL_1 { ", stored as in the first release" } else { "" };
+            let server = serve(memory).await;
             // If this variable is set, test a node of a real ring instead.
-            let node = std::env::var("ANNULUS_ADDRESS").unwrap_or_else(|_| served.address.to_string());
-            let mut redis = server.connect().await;
+            let node = std::env::var("ANNULUS_ADDRESS").unwrap_or_else(|_| server.address.to_string());
+            let mut redis = redis_server.connect().await;
             let mut annulus = Connection(BufReader::new(TcpStream::connect(&node).await.unwrap()));
-            redis.ask("FLUSHALL").await;
-            annulus.ask("FLUSHALL").await;
+            redis.query("FLUSHALL").await;
+            annulus.query("FLUSHALL").await;
             for connection_version in
-                [redis.ask(&format!("HELLO {version}")).await, annulus.ask(&format!("HELLO {version}")).await]
+                [redis.query(&format!("HELLO {version}")).await, annulus.query(&format!("HELLO {version}")).await]
             {
                 assert_ne!(connection_version.kind, '-');
             }
@@ -210,55 +210,55 @@ async fn replies_match_redis() {
 }
 
 /// Returns the channels and payloads of the messages that a subscriber has received so far.
-async fn heard<S, L>(client: &mut Connection<S>, listener: &mut Connection<L>) -> Vec<(String, String)>
+async fn received_events<S, L>(client: &mut Connection<S>, listener: &mut Connection<L>) -> Vec<(String, String)>
 where
     S: AsyncRead + AsyncWrite + Unpin,
     L: AsyncRead + AsyncWrite + Unpin,
 {
-    client.ask("PUBLISH end .").await;
-    let mut heard = Vec::new();
+    client.query("PUBLISH end .").await;
+    let mut events = Vec::new();
     loop {
-        let message = tokio::time::timeout(Duration::from_secs(10), reply(&mut listener.0)).await;
+        let message = tokio::time::timeout(Duration::from_secs(10), read_reply(&mut listener.0)).await;
         let Ok([_, _, channel, payload]) = <[Reply; 4]>::try_from(message.unwrap().items) else {
             panic!("no message")
         };
         if channel.text == "end" {
-            return heard;
+            return events;
         }
-        heard.push((channel.text, payload.text));
+        events.push((channel.text, payload.text));
     }
 }
 
-/// Runs the commands in `events.txt` with `notify-keyspace-events` set to `letters`, and compares the notifications for each.
-async fn compare_events(server: &Redis, letters: &str) -> String {
-    let (served, mut redis, mut annulus) = side_by_side(server).await;
-    let mut redis_listener = server.connect().await;
-    let mut annulus_listener = Connection(BufReader::new(TcpStream::connect(&served.address).await.unwrap()));
-    redis.ask("FLUSHALL").await;
-    let set = format!("CONFIG SET notify-keyspace-events {letters}");
-    assert_eq!((redis.ask(&set).await.text, annulus.ask(&set).await.text), ("OK".into(), "OK".into()));
+/// Runs the commands in `events.txt` with `notify-keyspace-events` set to `flags`, and compares the notifications for each.
+async fn compare_events(redis_server: &Redis, flags: &str) -> String {
+    let (server, mut redis, mut annulus) = connect_to_both(redis_server).await;
+    let mut redis_listener = redis_server.connect().await;
+    let mut annulus_listener = Connection(BufReader::new(TcpStream::connect(&server.address).await.unwrap()));
+    redis.query("FLUSHALL").await;
+    let set = format!("CONFIG SET notify-keyspace-events {flags}");
+    assert_eq!((redis.query(&set).await.text, annulus.query(&set).await.text), ("OK".into(), "OK".into()));
     for pattern in ["PSUBSCRIBE __key*__:*", "PSUBSCRIBE end"] {
-        assert_eq!(redis_listener.ask(pattern).await, annulus_listener.ask(pattern).await);
+        assert_eq!(redis_listener.query(pattern).await, annulus_listener.query(pattern).await);
     }
     let script = std::fs::read_to_string("tests/resp/events.txt").unwrap();
     let (mut differences, mut is_queued) = (String::new(), false);
     for line in script.lines().filter(|line| !line.starts_with('#')) {
-        redis.ask(line).await;
-        annulus.ask(line).await;
+        redis.query(line).await;
+        annulus.query(line).await;
         is_queued = (is_queued || line == "MULTI") && line != "EXEC";
         if is_queued {
             continue;
         }
-        let mut expected = heard(&mut redis, &mut redis_listener).await;
-        let mut told = heard(&mut annulus, &mut annulus_listener).await;
-        if letters != "KEA" {
+        let mut expected = received_events(&mut redis, &mut redis_listener).await;
+        let mut actual = received_events(&mut annulus, &mut annulus_listener).await;
+        if flags != "KEA" {
             // Annulus publishes `del` events regardless of the setting.
-            for events in [&mut expected, &mut told] {
+            for events in [&mut expected, &mut actual] {
                 events.retain(|(channel, payload)| payload != "del" && !channel.ends_with(":del"));
             }
         }
-        if expected != told {
-            let _ = writeln!(differences, "{line}\n  redis:   {expected:?}\n  annulus: {told:?}");
+        if expected != actual {
+            let _ = writeln!(differences, "{line}\n  redis:   {expected:?}\n  annulus: {actual:?}");
         }
     }
     differences
@@ -266,54 +266,57 @@ async fn compare_events(server: &Redis, letters: &str) -> String {
 
 #[tokio::test]
 async fn keyspace_events_match_redis() {
-    let Some(server) = Redis::start().await else { return };
+    let Some(redis_server) = Redis::start().await else { return };
     let mut differences = String::new();
-    for letters in ["KEA", "EA", "Kg", "K$", "Kl", "Ks", "Kh", "Kz", "Kt", "A"] {
-        let found = compare_events(&server, letters).await;
+    for flags in ["KEA", "EA", "Kg", "K$", "Kl", "Ks", "Kh", "Kz", "Kt", "A"] {
+        let found = compare_events(&redis_server, flags).await;
         if !found.is_empty() {
-            let _ = writeln!(differences, "== {letters}\n{found}");
+            let _ = writeln!(differences, "== {flags}\n{found}");
         }
     }
     assert!(differences.is_empty(), "\n{differences}");
 }
 
 /// Starts an empty Annulus server, and returns it with connections to Redis and to it.
-async fn side_by_side(server: &Redis) -> (Served, Connection<UnixStream>, Connection<TcpStream>) {
-    let served = serve(Memory::new(Limits::default())).await;
-    let annulus = Connection(BufReader::new(TcpStream::connect(&served.address).await.unwrap()));
-    (served, server.connect().await, annulus)
+async fn connect_to_both(redis_server: &Redis) -> (TestServer, Connection<UnixStream>, Connection<TcpStream>) {
+    let server = serve(MemoryStore::new(Limits::default())).await;
+    let annulus = Connection(BufReader::new(TcpStream::connect(&server.address).await.unwrap()));
+    (server, redis_server.connect().await, annulus)
 }
 
-/// Returns the names in a reply that both servers know.
-fn names(reply: Reply, known: &BTreeSet<String>) -> BTreeSet<String> {
+/// Returns the command names in a reply that are also in `known`.
+fn known_names(reply: Reply, known: &BTreeSet<String>) -> BTreeSet<String> {
     reply.items.into_iter().map(|item| item.text).filter(|name| known.contains(name)).collect()
 }
 
 /// Returns the arity and key positions of each subcommand in a `COMMAND INFO` reply, by name.
 fn subcommands(command: &Reply) -> BTreeMap<String, Vec<Reply>> {
-    let told = |of: &Reply| (of.items[0].text.clone(), [&of.items[1..2], &of.items[3..6]].concat());
-    command.items[9].items.iter().map(told).collect()
+    let entry = |info: &Reply| (info.items[0].text.clone(), [&info.items[1..2], &info.items[3..6]].concat());
+    command.items[9].items.iter().map(entry).collect()
 }
 
 /// A cluster client uses the key positions to find a command's keys, and from them the node to send it to.
 #[tokio::test]
 async fn key_positions_match_redis() {
-    let Some(server) = Redis::start().await else { return };
-    let (_served, mut redis, mut annulus) = side_by_side(&server).await;
-    let list = annulus.ask("COMMAND LIST").await.items.into_iter().map(|item| item.text);
+    let Some(redis_server) = Redis::start().await else { return };
+    let (_server, mut redis, mut annulus) = connect_to_both(&redis_server).await;
+    let list = annulus.query("COMMAND LIST").await.items.into_iter().map(|item| item.text);
     let names: Vec<String> = list.filter(|name| !name.contains('|')).collect();
-    let question = format!("COMMAND INFO {}", names.join(" "));
-    let (of_redis, served) = (redis.ask(&question).await.items, annulus.ask(&question).await.items);
-    assert_eq!((of_redis.len(), served.len()), (names.len(), names.len()));
+    let request = format!("COMMAND INFO {}", names.join(" "));
+    let (of_redis, of_annulus) = (redis.query(&request).await.items, annulus.query(&request).await.items);
+    assert_eq!((of_redis.len(), of_annulus.len()), (names.len(), names.len()));
     let mut differences = String::new();
-    for (expected, found) in of_redis.into_iter().zip(served).filter(|(expected, _)| !expected.items.is_empty()) {
-        let told = |command: &Reply| {
+    for (expected, found) in
+        of_redis.into_iter().zip(of_annulus).filter(|(expected, _)| !expected.items.is_empty())
+    {
+        let summary = |command: &Reply| {
             let compared = |flag: &&Reply| ["blocking", "movablekeys", "pubsub"].contains(&flag.text.as_str());
             let flags: BTreeSet<Reply> = command.items[2].items.iter().filter(compared).cloned().collect();
             (flags, command.items[3..6].to_vec())
         };
         let (expected_whole, found_whole) = (expected, found);
-        let (expected, found, name) = (told(&expected_whole), told(&found_whole), &expected_whole.items[0].text);
+        let (expected, found, name) =
+            (summary(&expected_whole), summary(&found_whole), &expected_whole.items[0].text);
         // Redis reports these for each subcommand, and Annulus for the command as a whole.
         let has_subcommands = ["memory", "object", "xgroup", "xinfo"].contains(&name.as_str());
         if expected != found && !has_subcommands {
@@ -333,24 +336,24 @@ async fn key_positions_match_redis() {
 /// These are the fields that dashboards and libraries read.
 #[tokio::test]
 async fn info_has_the_fields_that_dashboards_read() {
-    let Some(server) = Redis::start().await else { return };
-    let (_served, mut redis, mut annulus) = side_by_side(&server).await;
+    let Some(redis_server) = Redis::start().await else { return };
+    let (_server, mut redis, mut annulus) = connect_to_both(&redis_server).await;
     let wanted = "redis_version redis_mode uptime_in_seconds connected_clients blocked_clients maxclients used_memory used_memory_rss \
                   used_memory_peak mem_fragmentation_ratio total_system_memory maxmemory total_connections_received \
                   total_commands_processed instantaneous_ops_per_sec total_net_input_bytes total_net_output_bytes expired_keys \
                   evicted_keys keyspace_hits keyspace_misses pubsub_channels pubsub_patterns role connected_slaves \
                   used_cpu_sys used_cpu_user cluster_enabled";
-    for (name, told) in [("Redis", redis.ask("INFO").await), ("Annulus", annulus.ask("INFO").await)] {
-        let missing = wanted.split(' ').filter(|field| !told.text.contains(&format!("\\n{field}:")));
+    for (name, actual) in [("Redis", redis.query("INFO").await), ("Annulus", annulus.query("INFO").await)] {
+        let missing = wanted.split(' ').filter(|field| !actual.text.contains(&format!("\\n{field}:")));
         assert_eq!(missing.collect::<Vec<_>>(), [""; 0], "{name}");
-        assert!(told.text.contains("# Modules"), "{name}");
+        assert!(actual.text.contains("# Modules"), "{name}");
     }
 }
 
 /// Returns the compared fields of a client's line in `CLIENT LIST`.
-async fn listed<S: AsyncRead + AsyncWrite + Unpin>(watcher: &mut Connection<S>, id: &Reply) -> Vec<String> {
+async fn client_fields<S: AsyncRead + AsyncWrite + Unpin>(watcher: &mut Connection<S>, id: &Reply) -> Vec<String> {
     let compared = ["name", "flags", "db", "sub", "psub", "ssub", "multi", "cmd", "user", "resp"];
-    let list = watcher.ask(&format!("CLIENT LIST ID {}", id.text)).await.text;
+    let list = watcher.query(&format!("CLIENT LIST ID {}", id.text)).await.text;
     // The test connects to Redis through a Unix socket, for which Redis sets a flag.
     let list = list.replace("flags=U ", "flags=N ").replace("U db=", " db=");
     let is_compared = |field: &&str| field.split('=').next().is_some_and(|name| compared.contains(&name));
@@ -359,11 +362,11 @@ async fn listed<S: AsyncRead + AsyncWrite + Unpin>(watcher: &mut Connection<S>, 
 
 #[tokio::test]
 async fn client_list_matches_redis() {
-    let Some(server) = Redis::start().await else { return };
-    let (served, mut redis, mut annulus) = side_by_side(&server).await;
-    let mut redis_watcher = server.connect().await;
-    let mut annulus_watcher = Connection(BufReader::new(TcpStream::connect(&served.address).await.unwrap()));
-    let ids = [redis.ask("CLIENT ID").await, annulus.ask("CLIENT ID").await];
+    let Some(redis_server) = Redis::start().await else { return };
+    let (server, mut redis, mut annulus) = connect_to_both(&redis_server).await;
+    let mut redis_watcher = redis_server.connect().await;
+    let mut annulus_watcher = Connection(BufReader::new(TcpStream::connect(&server.address).await.unwrap()));
+    let ids = [redis.query("CLIENT ID").await, annulus.query("CLIENT ID").await];
     let mut differences = String::new();
     for line in [
         "SELECT 3",
@@ -378,11 +381,11 @@ async fn client_list_matches_redis() {
         "PSUBSCRIBE c*",
         "SSUBSCRIBE d",
     ] {
-        assert_eq!(redis.ask(line).await.kind, annulus.ask(line).await.kind, "{line}");
-        let (expected, told) =
-            (listed(&mut redis_watcher, &ids[0]).await, listed(&mut annulus_watcher, &ids[1]).await);
-        if expected != told {
-            let _ = writeln!(differences, "{line}\n  redis:   {expected:?}\n  annulus: {told:?}");
+        assert_eq!(redis.query(line).await.kind, annulus.query(line).await.kind, "{line}");
+        let (expected, actual) =
+            (client_fields(&mut redis_watcher, &ids[0]).await, client_fields(&mut annulus_watcher, &ids[1]).await);
+        if expected != actual {
+            let _ = writeln!(differences, "{line}\n  redis:   {expected:?}\n  annulus: {actual:?}");
         }
     }
     assert!(differences.is_empty(), "\n{differences}");
@@ -390,18 +393,18 @@ async fn client_list_matches_redis() {
 
 #[tokio::test]
 async fn acl_categories_match_redis() {
-    let Some(server) = Redis::start().await else { return };
-    let (_served, mut redis, mut annulus) = side_by_side(&server).await;
-    let list = [redis.ask("COMMAND LIST").await, annulus.ask("COMMAND LIST").await];
-    let [of_redis, served] = list.map(|list| list.items.into_iter().map(|item| item.text).collect());
-    let known: BTreeSet<String> = BTreeSet::intersection(&of_redis, &served).cloned().collect();
+    let Some(redis_server) = Redis::start().await else { return };
+    let (_server, mut redis, mut annulus) = connect_to_both(&redis_server).await;
+    let list = [redis.query("COMMAND LIST").await, annulus.query("COMMAND LIST").await];
+    let [of_redis, of_annulus] = list.map(|list| list.items.into_iter().map(|item| item.text).collect());
+    let known: BTreeSet<String> = BTreeSet::intersection(&of_redis, &of_annulus).cloned().collect();
     assert!(known.contains("acl|list") && known.contains("get"), "{known:?}");
-    let categories = redis.ask("ACL CAT").await;
-    assert_eq!(annulus.ask("ACL CAT").await, categories);
+    let categories = redis.query("ACL CAT").await;
+    assert_eq!(annulus.query("ACL CAT").await, categories);
     for category in categories.items.into_iter().map(|item| item.text) {
-        let question = format!("ACL CAT {category}");
-        let (expected, found) = (redis.ask(&question).await, annulus.ask(&question).await);
-        assert_eq!(names(found, &known), names(expected, &known), "{category}");
+        let request = format!("ACL CAT {category}");
+        let (expected, found) = (redis.query(&request).await, annulus.query(&request).await);
+        assert_eq!(known_names(found, &known), known_names(expected, &known), "{category}");
     }
 }
 
@@ -417,31 +420,31 @@ async fn function_dumps_are_compatible_with_redis_in_both_directions() {
     piece.push_library(code("second").as_bytes());
     let piece = piece.into_bytes();
     file.0.add(&piece);
-    let Some(server) = Redis::start_with(&[file.1, piece, file.0.end()].concat()).await else { return };
-    let (_served, mut redis, mut annulus) = side_by_side(&server).await;
-    assert_eq!(redis.ask("GET key").await.text, "value");
-    let restore = |dumped: Reply, how: &str| format!(r#"FUNCTION RESTORE "{}" {how}"#, dumped.text);
-    assert_eq!(annulus.ask(&restore(redis.ask("FUNCTION DUMP").await, "")).await.text, "OK");
+    let Some(redis_server) = Redis::start_with(&[file.1, piece, file.0.end()].concat()).await else { return };
+    let (_server, mut redis, mut annulus) = connect_to_both(&redis_server).await;
+    assert_eq!(redis.query("GET key").await.text, "value");
+    let restore = |dumped: Reply, policy: &str| format!(r#"FUNCTION RESTORE "{}" {policy}"#, dumped.text);
+    assert_eq!(annulus.query(&restore(redis.query("FUNCTION DUMP").await, "")).await.text, "OK");
     for name in ["first", "second"] {
         let call = format!("FCALL {name} 0");
-        assert_eq!(annulus.ask(&call).await, redis.ask(&call).await);
+        assert_eq!(annulus.query(&call).await, redis.query(&call).await);
     }
-    let append = restore(annulus.ask("FUNCTION DUMP").await, "APPEND");
-    assert!(annulus.ask(&append).await.text.ends_with(" already exists"));
-    for how in ["REPLACE", "FLUSH"] {
-        let dumped = annulus.ask("FUNCTION DUMP").await;
-        assert_eq!(redis.ask(&restore(dumped.clone(), how)).await.text, "OK");
-        assert_eq!(annulus.ask(&restore(dumped, how)).await.text, "OK");
+    let append = restore(annulus.query("FUNCTION DUMP").await, "APPEND");
+    assert!(annulus.query(&append).await.text.ends_with(" already exists"));
+    for policy in ["REPLACE", "FLUSH"] {
+        let dumped = annulus.query("FUNCTION DUMP").await;
+        assert_eq!(redis.query(&restore(dumped.clone(), policy)).await.text, "OK");
+        assert_eq!(annulus.query(&restore(dumped, policy)).await.text, "OK");
     }
     let list = "FUNCTION LIST WITHCODE";
-    assert_eq!(annulus.ask(list).await.sorted(true), redis.ask(list).await.sorted(true));
+    assert_eq!(annulus.query(list).await.sorted(true), redis.query(list).await.sorted(true));
 }
 
 /// Each server restores the other's dumps, whatever the encoding.
 #[tokio::test]
 async fn dumps_are_compatible_with_redis_in_both_directions() {
-    let Some(server) = Redis::start().await else { return };
-    let (_served, mut redis, mut annulus) = side_by_side(&server).await;
+    let Some(redis_server) = Redis::start().await else { return };
+    let (_server, mut redis, mut annulus) = connect_to_both(&redis_server).await;
     let long = format!("SET long {}", "abc".repeat(500));
     let fill = [
         r#"SET binary "\x00\xff\r\n""#,
@@ -465,7 +468,7 @@ async fn dumps_are_compatible_with_redis_in_both_directions() {
         "EVAL \"for i = 1, 600 do redis.call('hset', KEYS[1], 'field-' .. i, i) end return 1\" 1 fields",
     ];
     for command in fill {
-        assert_ne!(redis.ask(command).await.kind, '-', "{command}");
+        assert_ne!(redis.query(command).await.kind, '-', "{command}");
     }
     let reads = [
         ("binary", "GET binary"),
@@ -485,11 +488,11 @@ async fn dumps_are_compatible_with_redis_in_both_directions() {
         ("stream", "XPENDING stream group"),
     ];
     for (key, read) in reads {
-        let (dump, expected) = (format!("DUMP {key}"), redis.ask(read).await);
+        let (dump, expected) = (format!("DUMP {key}"), redis.query(read).await);
         let restore = |dumped: Reply| format!(r#"RESTORE {key} 0 "{}" REPLACE"#, dumped.text);
-        assert_eq!(annulus.ask(&restore(redis.ask(&dump).await)).await.text, "OK", "{key}");
-        assert_eq!(annulus.ask(read).await, expected, "{key}, dumped by Redis");
-        assert_eq!(redis.ask(&restore(annulus.ask(&dump).await)).await.text, "OK", "{key}");
-        assert_eq!(redis.ask(read).await, expected, "{key}, dumped here");
+        assert_eq!(annulus.query(&restore(redis.query(&dump).await)).await.text, "OK", "{key}");
+        assert_eq!(annulus.query(read).await, expected, "{key}, dumped by Redis");
+        assert_eq!(redis.query(&restore(annulus.query(&dump).await)).await.text, "OK", "{key}");
+        assert_eq!(redis.query(read).await, expected, "{key}, dumped by Annulus");
     }
 }

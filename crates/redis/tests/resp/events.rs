@@ -1,41 +1,41 @@
 //! Keyspace events cost nothing while no client is subscribed to them.
 
-use crate::memory::{Memory, exchange, serve};
+use crate::memory::{MemoryStore, exchange, serve};
 use annulus_redis::config::Limits;
 use std::sync::atomic::Ordering::SeqCst;
 use tokio::net::TcpStream;
 
 #[tokio::test]
 async fn change_runs_as_a_program_only_if_events_have_subscribers() {
-    let served = serve(Memory::new(Limits::default())).await;
-    let connect = async || TcpStream::connect(served.address).await.unwrap();
-    let (mut client, mut expired, mut counted) = (connect().await, connect().await, connect().await);
-    let programs = || served.store.transactions.load(SeqCst);
+    let server = serve(MemoryStore::new(Limits::default())).await;
+    let connect = async || TcpStream::connect(server.address).await.unwrap();
+    let (mut client, mut expired, mut subscriber) = (connect().await, connect().await, connect().await);
+    let programs = || server.store.transactions.load(SeqCst);
     exchange(&mut client, b"CONFIG SET notify-keyspace-events KEA\r\nINCR a\r\n", "+OK\r\n:1\r\n").await;
-    let confirmed =
+    let confirmation =
         |kind: &str, name: &str| format!("*3\r\n${}\r\n{kind}\r\n${}\r\n{name}\r\n:1\r\n", kind.len(), name.len());
     // No command causes the events that this client subscribes to.
     let name = "__keyevent@*__:expired";
-    exchange(&mut expired, format!("PSUBSCRIBE {name}\r\n").as_bytes(), &confirmed("psubscribe", name)).await;
+    exchange(&mut expired, format!("PSUBSCRIBE {name}\r\n").as_bytes(), &confirmation("psubscribe", name)).await;
     exchange(&mut client, b"INCR a\r\nSET b 1\r\n", ":2\r\n+OK\r\n").await;
     assert_eq!(programs(), 0);
     let name = "__keyspace@0__:a";
-    exchange(&mut counted, format!("SUBSCRIBE {name}\r\n").as_bytes(), &confirmed("subscribe", name)).await;
+    exchange(&mut subscriber, format!("SUBSCRIBE {name}\r\n").as_bytes(), &confirmation("subscribe", name)).await;
     exchange(&mut client, b"INCR a\r\nSET b 1\r\n", ":3\r\n+OK\r\n").await;
     assert_eq!(programs(), 1);
-    let told = "*3\r\n$7\r\nmessage\r\n$16\r\n__keyspace@0__:a\r\n$6\r\nincrby\r\n";
-    exchange(&mut counted, b"", told).await;
+    let event = "*3\r\n$7\r\nmessage\r\n$16\r\n__keyspace@0__:a\r\n$6\r\nincrby\r\n";
+    exchange(&mut subscriber, b"", event).await;
 }
 
 #[tokio::test]
 async fn notify_keyspace_events_is_configured_as_in_redis() {
-    let served = serve(Memory::new(Limits::default())).await;
-    let mut client = TcpStream::connect(served.address).await.unwrap();
+    let server = serve(MemoryStore::new(Limits::default())).await;
+    let mut client = TcpStream::connect(server.address).await.unwrap();
     let get = b"CONFIG GET notify-keyspace-events\r\n";
-    let told =
-        |letters: &str| format!("*2\r\n$22\r\nnotify-keyspace-events\r\n${}\r\n{letters}\r\n", letters.len());
-    exchange(&mut client, get, &told("")).await;
+    let config_reply =
+        |flags: &str| format!("*2\r\n$22\r\nnotify-keyspace-events\r\n${}\r\n{flags}\r\n", flags.len());
+    exchange(&mut client, get, &config_reply("")).await;
     exchange(&mut client, b"CONFIG SET notify-keyspace-events KEA\r\n", "+OK\r\n").await;
-    exchange(&mut client, get, &told("AKE")).await;
+    exchange(&mut client, get, &config_reply("AKE")).await;
     exchange(&mut client, b"CONFIG SET notify-keyspace-events KEq\r\n", "-ERR CONFIG SET failed").await;
 }

@@ -1,19 +1,19 @@
 //! Eviction is a conditional delete.
 
-use crate::memory::{Memory, connect, exchange};
+use crate::memory::{MemoryStore, connect, exchange};
 use annulus_redis::config::Limits;
 use annulus_redis::eviction::{Version, evict};
 use annulus_redis::store::KeyValue;
 use bytes::Bytes;
 
-fn version(store: &Memory, key: &'static str) -> Version {
+fn version(store: &MemoryStore, key: &'static str) -> Version {
     Version::of(Bytes::from_static(key.as_bytes()), &store.object(key.as_bytes()), store.now_ms())
 }
 
 #[tokio::test]
 async fn a_key_that_was_written_after_it_was_chosen_is_not_evicted() {
-    let (served, mut client) = connect(Limits::default()).await;
-    let store = &served.store;
+    let (server, mut client) = connect(Limits::default()).await;
+    let store = &server.store;
     exchange(&mut client, b"MSET {a}1 old {a}2 old\r\n", "+OK\r\n").await;
     let chosen = [version(store, "{a}1"), version(store, "{a}2")];
     exchange(&mut client, b"SET {a}2 old\r\n", "+OK\r\n").await;

@@ -1,12 +1,12 @@
 //! Hash field expiry: every command before and after a field expires, random commands against a simple model, and the required
 //! data level.
 
-use crate::memory::{Memory, Served, patient, serve};
+use crate::memory::{MemoryStore, TestServer, open_connection, serve};
 use annulus_redis::config::Limits;
 use annulus_redis::store::{Consistency, KeyValue};
-use annulus_redis::{expire_program, has_left_fields};
+use annulus_redis::{expire_program, has_more_expired_fields};
 use bytes::Bytes;
-use dynamo::ring::LEVEL_EXPIRING_FIELDS;
+use dynamo::ring::DATA_LEVEL_3;
 use proptest::prelude::*;
 use redis::Value;
 use redis::aio::MultiplexedConnection;
@@ -19,47 +19,47 @@ const STEP_MS: u64 = 1_000_000;
 
 /// A client, and the store with its clock.
 struct Client {
-    memory: Memory,
+    memory: MemoryStore,
     start_ms: u64,
     connection: MultiplexedConnection,
-    _served: Served,
+    _server: TestServer,
 }
 
 impl Client {
-    async fn of(memory: Memory) -> Self {
-        let served = serve(memory.clone()).await;
-        let client = redis::Client::open(format!("redis://{}/", served.address)).unwrap();
-        let connection = patient(&client).await;
-        Self { start_ms: memory.now_ms(), memory, connection, _served: served }
+    async fn with_store(memory: MemoryStore) -> Self {
+        let server = serve(memory.clone()).await;
+        let client = redis::Client::open(format!("redis://{}/", server.address)).unwrap();
+        let connection = open_connection(&client).await;
+        Self { start_ms: memory.now_ms(), memory, connection, _server: server }
     }
 
     async fn new() -> Self {
-        Self::of(Memory::new(Limits::default())).await
+        Self::with_store(MemoryStore::new(Limits::default())).await
     }
 
     /// Returns the time halfway between this step and the next, in milliseconds since 1970.
-    fn moment(&self, step: u64) -> u64 {
+    fn deadline_ms(&self, step: u64) -> u64 {
         self.start_ms + step * STEP_MS + STEP_MS / 2
     }
 
-    fn go_to(&self, step: u64) {
-        self.memory.ahead_ms.store(step * STEP_MS, SeqCst);
+    fn set_clock(&self, step: u64) {
+        self.memory.clock_offset_ms.store(step * STEP_MS, SeqCst);
     }
 
-    async fn words<W: AsRef<[u8]>>(&mut self, words: &[W]) -> Result<Value, String> {
+    async fn try_command<W: AsRef<[u8]>>(&mut self, arguments: &[W]) -> Result<Value, String> {
         let mut command = redis::Cmd::new();
-        for word in words {
-            command.arg(word.as_ref());
+        for argument in arguments {
+            command.arg(argument.as_ref());
         }
         command.query_async(&mut self.connection).await.map_err(|error| error.to_string())
     }
 
-    async fn ask(&mut self, line: &str) -> Result<Value, String> {
-        self.words(&line.split(' ').collect::<Vec<_>>()).await
+    async fn try_query(&mut self, line: &str) -> Result<Value, String> {
+        self.try_command(&line.split(' ').collect::<Vec<_>>()).await
     }
 
-    async fn done(&mut self, line: &str) -> Value {
-        self.ask(line).await.unwrap_or_else(|error| panic!("{line}: {error}"))
+    async fn query(&mut self, line: &str) -> Value {
+        self.try_query(line).await.unwrap_or_else(|error| panic!("{line}: {error}"))
     }
 
     /// Returns the fields and values of a hash.
@@ -72,7 +72,7 @@ impl Client {
         let key = Bytes::from_static(key.as_bytes());
         let sweep =
             || self.memory.transact(vec![key.clone()], expire_program(key.clone(), false), Consistency::default());
-        while has_left_fields(sweep().await.unwrap()) {}
+        while has_more_expired_fields(sweep().await.unwrap()) {}
     }
 }
 
@@ -123,14 +123,14 @@ fn unordered(reply: Result<Value, String>) -> Result<Value, String> {
 
 /// Recreates a hash with the given `fields`, plus `others` filler fields.
 async fn fill(client: &mut Client, key: &str, fields: &[&str], others: usize) {
-    client.done(&format!("DEL {key} {{{key}}}copy {{{key}}}renamed keys")).await;
+    client.query(&format!("DEL {key} {{{key}}}copy {{{key}}}renamed keys")).await;
     let mut words = vec![String::from("HSET"), key.to_owned()];
     fields.iter().for_each(|field| words.extend([(*field).to_owned(), String::from("1")]));
     (0..others).for_each(|number| words.extend([format!("other-{number}"), "v".repeat(50)]));
     if words.len() > 2 {
-        client.words(&words).await.unwrap();
+        client.try_command(&words).await.unwrap();
     }
-    client.done(&format!("RPUSH keys {key}")).await;
+    client.query(&format!("RPUSH keys {key}")).await;
 }
 
 #[tokio::test]
@@ -140,24 +140,32 @@ async fn expired_field_is_invisible_to_every_command() {
         for command in COMMANDS {
             // Until it expires, a field behaves like one without an expiry. Afterwards, it is as if it had never existed.
             for (step, left) in [(0, &["a", "b"][..]), (1, &["b"])] {
-                client.go_to(0);
+                client.set_clock(0);
                 fill(&mut client, "h", &["a", "b"], others).await;
-                let at = client.moment(0);
-                client.done(&format!("HPEXPIREAT h {at} FIELDS 1 a")).await;
-                client.go_to(step);
+                let at = client.deadline_ms(0);
+                client.query(&format!("HPEXPIREAT h {at} FIELDS 1 a")).await;
+                client.set_clock(step);
                 // Until the field expires, a dump includes its expiry time, so the replies differ.
                 let found = if step == 0 && *command == "DUMP @" {
                     None
                 } else {
-                    Some(client.ask(&command.replace('@', "h")).await)
+                    Some(client.try_query(&command.replace('@', "h")).await)
                 };
                 let after = client.fields("h").await;
                 fill(&mut client, "h", left, others).await;
-                let expected = client.ask(&command.replace('@', "h")).await;
+                let expected = client.try_query(&command.replace('@', "h")).await;
                 if let Some(found) = found {
-                    assert_eq!(unordered(found), unordered(expected), "{command} in step {step}, beside {others}");
+                    assert_eq!(
+                        unordered(found),
+                        unordered(expected),
+                        "{command} in step {step}, with {others} other fields"
+                    );
                 }
-                assert_eq!(after, client.fields("h").await, "after {command} in step {step}, beside {others}");
+                assert_eq!(
+                    after,
+                    client.fields("h").await,
+                    "after {command} in step {step}, with {others} other fields"
+                );
             }
         }
     }
@@ -166,16 +174,16 @@ async fn expired_field_is_invisible_to_every_command() {
 #[tokio::test]
 async fn hash_is_deleted_when_its_last_field_expires() {
     let mut client = Client::new().await;
-    let at = client.moment(0);
+    let at = client.deadline_ms(0);
     for others in [0, 600] {
-        client.go_to(0);
+        client.set_clock(0);
         fill(&mut client, "h", &["a", "b"], others).await;
         let fields: Vec<String> = client.fields("h").await.into_keys().collect();
-        client.done(&format!("HPEXPIREAT h {at} FIELDS {} {}", fields.len(), fields.join(" "))).await;
-        client.done("DEL keys").await;
-        assert_eq!(client.done("TTL h").await, Value::Int(-1), "the key itself has no expiry");
-        assert_eq!(client.done("DBSIZE").await, Value::Int(1));
-        client.go_to(1);
+        client.query(&format!("HPEXPIREAT h {at} FIELDS {} {}", fields.len(), fields.join(" "))).await;
+        client.query("DEL keys").await;
+        assert_eq!(client.query("TTL h").await, Value::Int(-1), "the key itself has no expiry");
+        assert_eq!(client.query("DBSIZE").await, Value::Int(1));
+        client.set_clock(1);
         let nothing = Value::Array(Vec::new());
         for (command, expected) in [
             ("EXISTS h", Value::Int(0)),
@@ -187,7 +195,7 @@ async fn hash_is_deleted_when_its_last_field_expires() {
             ("HSETNX h a 1", Value::Int(1)),
             ("HLEN h", Value::Int(1)),
         ] {
-            assert_eq!(client.done(command).await, expected, "{command}");
+            assert_eq!(client.query(command).await, expected, "{command}");
         }
     }
 }
@@ -196,29 +204,29 @@ async fn hash_is_deleted_when_its_last_field_expires() {
 async fn key_expiry_and_field_expiry_are_independent() {
     let mut client = Client::new().await;
     fill(&mut client, "h", &["a", "b"], 0).await;
-    let [first, second, third] = [0, 1, 2].map(|step| client.moment(step));
-    client.done(&format!("HPEXPIREAT h {third} FIELDS 2 a b")).await;
-    client.done(&format!("PEXPIREAT h {second}")).await;
-    assert_eq!(client.done("PEXPIRETIME h").await, Value::Int(second as i64));
-    client.done(&format!("HPEXPIREAT h {first} FIELDS 1 a")).await;
-    assert_eq!(client.done("PEXPIRETIME h").await, Value::Int(second as i64));
-    client.done("PERSIST h").await;
+    let [first, second, third] = [0, 1, 2].map(|step| client.deadline_ms(step));
+    client.query(&format!("HPEXPIREAT h {third} FIELDS 2 a b")).await;
+    client.query(&format!("PEXPIREAT h {second}")).await;
+    assert_eq!(client.query("PEXPIRETIME h").await, Value::Int(second as i64));
+    client.query(&format!("HPEXPIREAT h {first} FIELDS 1 a")).await;
+    assert_eq!(client.query("PEXPIRETIME h").await, Value::Int(second as i64));
+    client.query("PERSIST h").await;
     assert_eq!(
-        client.done("HPEXPIRETIME h FIELDS 2 a b").await,
+        client.query("HPEXPIRETIME h FIELDS 2 a b").await,
         Value::Array(vec![Value::Int(first as i64), Value::Int(third as i64)])
     );
-    client.go_to(2);
-    assert_eq!(client.done("HLEN h").await, Value::Int(1));
-    client.go_to(3);
-    assert_eq!(client.done("EXISTS h").await, Value::Int(0));
+    client.set_clock(2);
+    assert_eq!(client.query("HLEN h").await, Value::Int(1));
+    client.set_clock(3);
+    assert_eq!(client.query("EXISTS h").await, Value::Int(0));
 }
 
 /// An operation on a hash whose fields are identified by numbers.
 #[derive(Clone, Debug)]
 enum Step {
     Set(Vec<u8>),
-    SetNew(u8),
-    Add(u8),
+    SetIfAbsent(u8),
+    Increment(u8),
     Delete(Vec<u8>),
     /// Expires the fields after this many steps. 0 sets a time in the past.
     Expire(Vec<u8>, u64),
@@ -231,16 +239,16 @@ enum Step {
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let some = || proptest::collection::vec(0..40_u8, 1..12);
+    let some_fields = || proptest::collection::vec(0..40_u8, 1..12);
     let step = prop_oneof![
-        3 => some().prop_map(Step::Set),
-        1 => (0..40_u8).prop_map(Step::SetNew),
-        1 => (0..40_u8).prop_map(Step::Add),
-        1 => some().prop_map(Step::Delete),
-        4 => (some(), 0..5_u64).prop_map(|(fields, steps)| Step::Expire(fields, steps)),
-        1 => some().prop_map(Step::Persist),
-        1 => (some(), 0..5_u64).prop_map(|(fields, steps)| Step::GetAndExpire(fields, steps)),
-        2 => (some(), 0..5_u64).prop_map(|(fields, steps)| Step::SetAndExpire(fields, steps)),
+        3 => some_fields().prop_map(Step::Set),
+        1 => (0..40_u8).prop_map(Step::SetIfAbsent),
+        1 => (0..40_u8).prop_map(Step::Increment),
+        1 => some_fields().prop_map(Step::Delete),
+        4 => (some_fields(), 0..5_u64).prop_map(|(fields, steps)| Step::Expire(fields, steps)),
+        1 => some_fields().prop_map(Step::Persist),
+        1 => (some_fields(), 0..5_u64).prop_map(|(fields, steps)| Step::GetAndExpire(fields, steps)),
+        2 => (some_fields(), 0..5_u64).prop_map(|(fields, steps)| Step::SetAndExpire(fields, steps)),
         1 => Just(Step::Restore),
         1 => Just(Step::Sweep),
         3 => (1..3_u64).prop_map(Step::Wait),
@@ -252,7 +260,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 type Model = BTreeMap<String, (String, Option<u64>)>;
 
 /// A hash and its model.
-struct Compared {
+struct ModelCheck {
     client: Client,
     model: Model,
     now: u64,
@@ -260,15 +268,15 @@ struct Compared {
     padding: String,
 }
 
-impl Compared {
-    async fn carry_out(&mut self, number: usize, step: Step) {
+impl ModelCheck {
+    async fn apply(&mut self, number: usize, step: Step) {
         let names = |fields: &[u8]| fields.iter().map(|field| format!("f{field}")).collect::<Vec<_>>();
         let value = format!("{}{number}", self.padding);
         let now = self.now;
         // Build the command's arguments, and then apply the same step to the model.
-        let moment = |steps: u64| (steps > 0).then(|| now + steps - 1);
-        let at = |steps: u64| moment(steps).map_or(1, |step| self.client.moment(step)).to_string();
-        let counted =
+        let expiry_step = |steps: u64| (steps > 0).then(|| now + steps - 1);
+        let at = |steps: u64| expiry_step(steps).map_or(1, |step| self.client.deadline_ms(step)).to_string();
+        let fields_clause =
             |fields: &[String]| [vec![String::from("FIELDS"), fields.len().to_string()], fields.to_vec()].concat();
         let pairs =
             |fields: &[String]| fields.iter().flat_map(|field| [field.clone(), value.clone()]).collect::<Vec<_>>();
@@ -276,45 +284,45 @@ impl Compared {
         let command = match &step {
             Step::Wait(steps) => {
                 self.now += steps;
-                self.client.go_to(self.now);
+                self.client.set_clock(self.now);
                 let now = self.now;
                 self.model.retain(|_, (_, at)| at.is_none_or(|at| at >= now));
                 return;
             }
             Step::Sweep => return self.client.sweep("h").await,
             Step::Restore => {
-                let Value::BulkString(dumped) = self.client.done("DUMP h").await else { return };
+                let Value::BulkString(dumped) = self.client.query("DUMP h").await else { return };
                 let parts = [&b"RESTORE"[..], b"h", b"0", &dumped, b"REPLACE"];
-                self.client.words(&parts).await.unwrap();
+                self.client.try_command(&parts).await.unwrap();
                 return;
             }
             Step::Set(fields) => [words(&["HSET", "h"]), pairs(&names(fields))].concat(),
-            Step::SetNew(field) => [words(&["HSETNX", "h"]), pairs(&names(&[*field]))].concat(),
-            Step::Add(field) => words(&["HINCRBY", "h", &format!("f{field}"), "1"]),
+            Step::SetIfAbsent(field) => [words(&["HSETNX", "h"]), pairs(&names(&[*field]))].concat(),
+            Step::Increment(field) => words(&["HINCRBY", "h", &format!("f{field}"), "1"]),
             Step::Delete(fields) => [words(&["HDEL", "h"]), names(fields)].concat(),
             Step::Expire(fields, steps) => {
-                [words(&["HPEXPIREAT", "h", &at(*steps)]), counted(&names(fields))].concat()
+                [words(&["HPEXPIREAT", "h", &at(*steps)]), fields_clause(&names(fields))].concat()
             }
-            Step::Persist(fields) => [words(&["HPERSIST", "h"]), counted(&names(fields))].concat(),
+            Step::Persist(fields) => [words(&["HPERSIST", "h"]), fields_clause(&names(fields))].concat(),
             Step::GetAndExpire(fields, steps) => {
-                [words(&["HGETEX", "h", "PXAT", &at(*steps)]), counted(&names(fields))].concat()
+                [words(&["HGETEX", "h", "PXAT", &at(*steps)]), fields_clause(&names(fields))].concat()
             }
             Step::SetAndExpire(fields, steps) => {
                 let count = fields.len().to_string();
                 [words(&["HSETEX", "h", "PXAT", &at(*steps), "FIELDS", &count]), pairs(&names(fields))].concat()
             }
         };
-        match self.client.words(&command).await {
-            Ok(_) => self.change_model(&step, &value, moment),
+        match self.client.try_command(&command).await {
+            Ok(_) => self.change_model(&step, &value, expiry_step),
             Err(error) => assert!(error.contains("not an integer"), "{command:?}: {error}"),
         }
     }
 
-    fn change_model(&mut self, step: &Step, value: &str, moment: impl Fn(u64) -> Option<u64>) {
+    fn change_model(&mut self, step: &Step, value: &str, expiry_step: impl Fn(u64) -> Option<u64>) {
         let model = &mut self.model;
         let name = |field: &u8| format!("f{field}");
         let expire = |model: &mut Model, field: &u8, steps: u64| {
-            let at = moment(steps);
+            let at = expiry_step(steps);
             if at.is_none() {
                 model.remove(&name(field));
             } else if let Some((_, before)) = model.get_mut(&name(field)) {
@@ -325,8 +333,8 @@ impl Compared {
             Step::Set(fields) => {
                 fields.iter().for_each(|field| drop(model.insert(name(field), (value.to_owned(), None))));
             }
-            Step::SetNew(field) => drop(model.entry(name(field)).or_insert((value.to_owned(), None))),
-            Step::Add(field) => {
+            Step::SetIfAbsent(field) => drop(model.entry(name(field)).or_insert((value.to_owned(), None))),
+            Step::Increment(field) => {
                 let (number, _) = model.entry(name(field)).or_default();
                 *number = (number.parse::<i64>().unwrap_or(0) + 1).to_string();
             }
@@ -351,18 +359,18 @@ impl Compared {
         let expected: BTreeMap<String, String> =
             self.model.iter().map(|(name, (value, _))| (name.clone(), value.clone())).collect();
         assert_eq!(self.client.fields("h").await, expected);
-        assert_eq!(self.client.done("HLEN h").await, Value::Int(expected.len() as i64));
-        assert_eq!(self.client.done("EXISTS h").await, Value::Int(i64::from(!expected.is_empty())));
-        let drawn: Vec<String> =
+        assert_eq!(self.client.query("HLEN h").await, Value::Int(expected.len() as i64));
+        assert_eq!(self.client.query("EXISTS h").await, Value::Int(i64::from(!expected.is_empty())));
+        let sampled: Vec<String> =
             redis::cmd("HRANDFIELD").arg("h").arg(1000).query_async(&mut self.client.connection).await.unwrap();
-        assert_eq!(drawn.len(), expected.len());
-        assert_eq!(drawn.into_iter().collect::<BTreeSet<_>>(), expected.into_keys().collect());
+        assert_eq!(sampled.len(), expected.len());
+        assert_eq!(sampled.into_iter().collect::<BTreeSet<_>>(), expected.into_keys().collect());
         let names: Vec<&str> = self.model.keys().map(String::as_str).collect();
         if !names.is_empty() {
-            let question = format!("HPEXPIRETIME h FIELDS {} {}", names.len(), names.join(" "));
-            let time = |at: Option<u64>| at.map_or(-1, |step| self.client.moment(step) as i64);
+            let request = format!("HPEXPIRETIME h FIELDS {} {}", names.len(), names.join(" "));
+            let time = |at: Option<u64>| at.map_or(-1, |step| self.client.deadline_ms(step) as i64);
             let times = self.model.values().map(|(_, at)| Value::Int(time(*at))).collect();
-            assert_eq!(self.client.done(&question).await, Value::Array(times));
+            assert_eq!(self.client.query(&request).await, Value::Array(times));
         }
     }
 }
@@ -374,10 +382,10 @@ proptest! {
     fn field_expiry_matches_a_simple_model(steps in steps(), padding in prop_oneof![Just(0_usize), Just(600)]) {
         tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
             let client = Client::new().await;
-            let mut compared = Compared { client, model: Model::new(), now: 0, padding: "v".repeat(padding) };
+            let mut check = ModelCheck { client, model: Model::new(), now: 0, padding: "v".repeat(padding) };
             for (number, step) in steps.into_iter().enumerate() {
-                compared.carry_out(number, step).await;
-                compared.compare().await;
+                check.apply(number, step).await;
+                check.compare().await;
             }
         });
     }
@@ -385,11 +393,11 @@ proptest! {
 
 #[tokio::test]
 async fn field_expiry_requires_data_level_3() {
-    let memory = Memory::of_level(Limits::default(), LEVEL_EXPIRING_FIELDS - 1);
-    let mut client = Client::of(memory.clone()).await;
+    let memory = MemoryStore::with_level(Limits::default(), DATA_LEVEL_3 - 1);
+    let mut client = Client::with_store(memory.clone()).await;
     fill(&mut client, "h", &["a", "b"], 0).await;
     fill(&mut client, "large", &["a", "b"], 600).await;
-    let told = "needs spec.dataLevel 3";
+    let expected = "needs spec.dataLevel 3";
     for command in [
         "HEXPIRE h 100 FIELDS 1 a",
         "HPEXPIRE h 100 FIELDS 1 a",
@@ -404,25 +412,26 @@ async fn field_expiry_requires_data_level_3() {
         "HSETEX h EX 100 FIELDS 1 a 5",
         "EVAL return(redis.call('HEXPIRE',KEYS[1],'100','FIELDS','1','a')) 1 h",
     ] {
-        let error = client.ask(command).await.unwrap_err();
-        assert!(error.contains(told), "{command}: {error}");
+        let error = client.try_query(command).await.unwrap_err();
+        assert!(error.contains(expected), "{command}: {error}");
     }
-    let mut raised = Client::of(memory.at_level(LEVEL_EXPIRING_FIELDS)).await;
+    let mut raised = Client::with_store(memory.clone_at_level(DATA_LEVEL_3)).await;
     let dumped = {
-        raised.done("HEXPIRE h 100 FIELDS 1 a").await;
-        let Value::BulkString(dumped) = raised.done("DUMP h").await else { panic!("there is no hash") };
-        raised.done("HPERSIST h FIELDS 1 a").await;
+        raised.query("HEXPIRE h 100 FIELDS 1 a").await;
+        let Value::BulkString(dumped) = raised.query("DUMP h").await else { panic!("there is no hash") };
+        raised.query("HPERSIST h FIELDS 1 a").await;
         dumped
     };
-    let error = client.words(&[&b"RESTORE"[..], b"other", b"0", &dumped]).await.unwrap_err();
-    assert!(error.contains(told), "{error}");
+    let error = client.try_command(&[&b"RESTORE"[..], b"other", b"0", &dumped]).await.unwrap_err();
+    assert!(error.contains(expected), "{error}");
 
     // A hash without expiring fields is stored in the earlier format, byte for byte.
-    let value = |memory: &Memory| memory.object(b"h").siblings().next().map(|(_, value)| value.payload.clone());
+    let value =
+        |memory: &MemoryStore| memory.object(b"h").siblings().next().map(|(_, value)| value.payload.clone());
     assert_eq!(value(&raised.memory), value(&memory));
     for key in ["h", "large"] {
         assert_eq!(raised.fields(key).await, client.fields(key).await);
-        assert_eq!(raised.done(&format!("HEXPIRE {key} 0 FIELDS 1 a")).await, Value::Array(vec![Value::Int(2)]));
+        assert_eq!(raised.query(&format!("HEXPIRE {key} 0 FIELDS 1 a")).await, Value::Array(vec![Value::Int(2)]));
         assert_eq!(raised.fields(key).await.len() + 1, client.fields(key).await.len());
     }
 }

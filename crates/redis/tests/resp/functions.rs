@@ -16,40 +16,40 @@ fn load(options: &str, body: &str) -> Vec<u8> {
 
 #[tokio::test]
 async fn replaced_library_takes_effect_on_every_node() {
-    let (served, mut one) = connect(Limits::default()).await;
-    let other = serve(served.store.clone()).await;
+    let (server, mut first) = connect(Limits::default()).await;
+    let other = serve(server.store.clone()).await;
     let mut other = TcpStream::connect(other.address).await.unwrap();
     exchange(&mut other, b"FCALL f 0\r\n", "-ERR Function not found\r\n").await;
     for version in 0..20 {
-        exchange(&mut one, &load("REPLACE", &format!("return {version}")), "$4\r\nmine\r\n").await;
+        exchange(&mut first, &load("REPLACE", &format!("return {version}")), "$4\r\nmine\r\n").await;
         exchange(&mut other, b"FCALL f 0\r\n", &format!(":{version}\r\n")).await;
     }
     exchange(&mut other, b"FUNCTION DELETE mine\r\n", "+OK\r\n").await;
-    exchange(&mut one, b"FCALL f 0\r\n", "-ERR Function not found\r\n").await;
-    let stays =
-        |key: &Bytes| served.store.object(key).visible(0).is_some_and(|visible| visible.expires_at_ms.is_none());
-    let left = served.store.keys().iter().filter(|key| stays(key)).count();
-    assert_eq!(left, 1, "there is more than the index");
+    exchange(&mut first, b"FCALL f 0\r\n", "-ERR Function not found\r\n").await;
+    let is_persistent =
+        |key: &Bytes| server.store.object(key).visible(0).is_some_and(|visible| visible.expires_at_ms.is_none());
+    let left = server.store.keys().iter().filter(|key| is_persistent(key)).count();
+    assert_eq!(left, 1, "only the library index should remain");
 }
 
 /// Cluster clients send these commands to every master.
 #[tokio::test]
 async fn function_commands_repeated_on_each_node_get_the_same_reply() {
-    let (served, mut one) = connect(Limits::default()).await;
-    let other = serve(served.store.clone()).await;
+    let (server, mut first) = connect(Limits::default()).await;
+    let other = serve(server.store.clone()).await;
     let mut other = TcpStream::connect(other.address).await.unwrap();
-    let taken = "-ERR Library 'mine' already exists\r\n";
-    for connection in [&mut one, &mut other] {
+    let already_exists = "-ERR Library 'mine' already exists\r\n";
+    for connection in [&mut first, &mut other] {
         exchange(connection, &load("", "return 1"), "$4\r\nmine\r\n").await;
     }
-    exchange(&mut one, &load("", "return 1"), taken).await;
-    exchange(&mut other, &load("", "return 2"), taken).await;
+    exchange(&mut first, &load("", "return 1"), already_exists).await;
+    exchange(&mut other, &load("", "return 2"), already_exists).await;
     let dumped = b"FUNCTION DUMP\r\n";
-    one.write_all(dumped).await.unwrap();
+    first.write_all(dumped).await.unwrap();
     let mut dump = vec![0; 4096];
-    let length = one.read(&mut dump).await.unwrap();
+    let length = first.read(&mut dump).await.unwrap();
     let from = dump.iter().position(|&byte| byte == b'\n').unwrap() + 1;
-    for connection in [&mut other, &mut one] {
+    for connection in [&mut other, &mut first] {
         exchange(connection, b"FUNCTION DELETE mine\r\n", "+OK\r\n").await;
     }
     exchange(&mut other, b"FUNCTION DELETE mine\r\n", "-ERR Library not found\r\n").await;
@@ -57,17 +57,17 @@ async fn function_commands_repeated_on_each_node_get_the_same_reply() {
     let restore =
         [format!("*3\r\n$8\r\nFUNCTION\r\n$7\r\nRESTORE\r\n${}\r\n", dump.len()).as_bytes(), dump, b"\r\n"]
             .concat();
-    for connection in [&mut one, &mut other] {
+    for connection in [&mut first, &mut other] {
         exchange(connection, &restore, "+OK\r\n").await;
     }
-    exchange(&mut one, &restore, "-ERR Library mine already exists\r\n").await;
+    exchange(&mut first, &restore, "-ERR Library mine already exists\r\n").await;
 }
 
 #[tokio::test]
 async fn concurrently_loaded_libraries_are_all_stored() {
-    let (served, mut connection) = connect(Limits::default()).await;
+    let (server, mut connection) = connect(Limits::default()).await;
     exchange(&mut connection, &load("", "return 1"), "$4\r\nmine\r\n").await;
-    served.store.overtaken.store(3, SeqCst);
+    server.store.conflicts_left.store(3, SeqCst);
     let other = b"FUNCTION LOAD \"#!lua name=other\\nredis.register_function('g', function() return 2 end)\"\r\n";
     exchange(&mut connection, other, "$5\r\nother\r\n").await;
     exchange(&mut connection, b"FCALL f 0\r\nFCALL g 0\r\n", ":1\r\n:2\r\n").await;
@@ -83,20 +83,20 @@ async fn function_has_the_permissions_of_its_caller() {
          user calls on nopass ~own +fcall +get\n\
          user reads on nopass ~* +@all -@scripting\n",
     );
-    let (served, mut connection) = connect(limits).await;
+    let (server, mut connection) = connect(limits).await;
     exchange(&mut connection, &load("", "return redis.call(args[1], keys[1])"), "$4\r\nmine\r\n").await;
     exchange(&mut connection, b"AUTH calls x\r\nFCALL f 1 own get\r\n", "+OK\r\n$-1\r\n").await;
     exchange(&mut connection, b"FCALL f 1 other get\r\n", "-NOPERM No permissions to access a key\r\n").await;
     exchange(&mut connection, b"FCALL f 1 own del\r\n", "-NOPERM User calls has no permissions to run the 'del'")
         .await;
-    let mut connection = TcpStream::connect(served.address).await.unwrap();
+    let mut connection = TcpStream::connect(server.address).await.unwrap();
     let refused = "-NOPERM User reads has no permissions to run the 'fcall' command\r\n";
     exchange(&mut connection, b"AUTH reads x\r\nFCALL f 0\r\n", &format!("+OK\r\n{refused}")).await;
 }
 
 #[tokio::test]
 async fn script_that_runs_out_of_memory_writes_nothing() {
-    let (_served, mut connection) = connect(Limits::default()).await;
+    let (_server, mut connection) = connect(Limits::default()).await;
     // The script allocates 72 MiB in one go. On a loaded machine, filling the memory gradually can exceed the script time limit.
     let fill = "redis.call('set', KEYS[1], 1) local s = string.rep('x', 2^23) s = s..s..s..s..s..s..s..s..s";
     let refused = "-ERR not enough memory";
@@ -113,7 +113,7 @@ async fn script_that_runs_out_of_memory_writes_nothing() {
 
 #[tokio::test]
 async fn large_scripts_are_evicted_to_make_space_for_new_ones() {
-    let (_served, mut connection) = connect(Limits::default()).await;
+    let (_server, mut connection) = connect(Limits::default()).await;
     let text = "x".repeat(1 << 20);
     for number in 0..100 {
         let script = format!("return #'{text}' + {number}");
@@ -124,8 +124,8 @@ async fn large_scripts_are_evicted_to_make_space_for_new_ones() {
 
 #[tokio::test]
 async fn aborted_transaction_loads_no_library() {
-    let (served, mut connection) = connect(Limits::default()).await;
-    let mut other = TcpStream::connect(served.address).await.unwrap();
+    let (server, mut connection) = connect(Limits::default()).await;
+    let mut other = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut connection, b"WATCH version\r\n", "+OK\r\n").await;
     exchange(&mut other, b"SET version 2\r\n", "+OK\r\n").await;
     let exec = [b"MULTI\r\nSET version 3\r\n", &load("", "return 1")[..], b"EXEC\r\n"].concat();
@@ -136,7 +136,7 @@ async fn aborted_transaction_loads_no_library() {
 #[tokio::test]
 async fn script_cannot_read_keys_that_its_user_may_not() {
     let (_file, limits) = acl_file("user default on nopass ~own* &* +@all\n");
-    let (_served, mut connection) = connect(limits).await;
+    let (_server, mut connection) = connect(limits).await;
     let refused = "-ERR This Redis command is not allowed from script";
     for call in ["'annulus', 'consistency', 'secret'", "'annulus', 'where', 'own'", "'annulus', 'ring'"] {
         exchange(&mut connection, format!("EVAL \"return redis.call({call})\" 0\r\n").as_bytes(), refused).await;
@@ -149,7 +149,7 @@ async fn script_cannot_read_keys_that_its_user_may_not() {
 #[tokio::test]
 async fn script_has_the_permissions_of_the_user_who_sent_it() {
     let (_file, limits) = acl_file("user default on nopass ~* &* +@all\nuser low on nopass ~low* +@all\n");
-    let (_served, mut connection) = connect(limits).await;
+    let (_server, mut connection) = connect(limits).await;
     let read = "EVAL \"return redis.call('get', 'secret')\" 0";
     exchange(&mut connection, b"SET secret 1\r\nAUTH low x\r\n", "+OK\r\n+OK\r\n").await;
     exchange(&mut connection, format!("{read}\r\nAUTH default x\r\n").as_bytes(), "-NOPERM").await;

@@ -1,12 +1,12 @@
 //! Behavior of Redis 8 that the test suites of client libraries depend on.
 
-use crate::memory::{Memory, Served, acl_file, connect, exchange, patient, serve};
+use crate::memory::{MemoryStore, TestServer, acl_file, connect, exchange, open_connection, serve};
 use annulus_redis::config::Limits;
 use redis::FromRedisValue;
 use redis::aio::MultiplexedConnection;
 
-async fn client(served: &Served) -> MultiplexedConnection {
-    patient(&redis::Client::open(format!("redis://{}", served.address)).unwrap()).await
+async fn client(server: &TestServer) -> MultiplexedConnection {
+    open_connection(&redis::Client::open(format!("redis://{}", server.address)).unwrap()).await
 }
 
 async fn query<T: FromRedisValue>(client: &mut MultiplexedConnection, line: &str) -> T {
@@ -16,8 +16,8 @@ async fn query<T: FromRedisValue>(client: &mut MultiplexedConnection, line: &str
 
 #[tokio::test]
 async fn xtrim_removes_no_more_entries_than_its_limit() {
-    let served = serve(Memory::new(Limits::default())).await;
-    let mut client = client(&served).await;
+    let server = serve(MemoryStore::new(Limits::default())).await;
+    let mut client = client(&server).await;
     for _ in 0..350 {
         query::<String>(&mut client, "XADD s * a b").await;
     }
@@ -28,8 +28,8 @@ async fn xtrim_removes_no_more_entries_than_its_limit() {
 
 #[tokio::test]
 async fn large_integer_scores_are_formatted_with_all_digits() {
-    let served = serve(Memory::new(Limits::default())).await;
-    let mut client = client(&served).await;
+    let server = serve(MemoryStore::new(Limits::default())).await;
+    let mut client = client(&server).await;
     for (score, expected) in [
         ("111612345678901234", "111612345678901232"),
         ("-111612345678901234", "-111612345678901232"),
@@ -43,7 +43,7 @@ async fn large_integer_scores_are_formatted_with_all_digits() {
 
 #[tokio::test]
 async fn a_refused_exec_ends_the_transaction() {
-    let (_served, mut connection) = connect(Limits::default()).await;
+    let (_server, mut connection) = connect(Limits::default()).await;
     let aborted = "-EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command";
     let replies = format!("+OK\r\n+QUEUED\r\n{aborted}\r\n$-1\r\n");
     exchange(&mut connection, b"MULTI\r\nSET a 1\r\nEXEC x\r\nGET a\r\n", &replies).await;
@@ -51,25 +51,25 @@ async fn a_refused_exec_ends_the_transaction() {
 
 #[tokio::test]
 async fn info_has_the_peak_percentage_and_works_in_scripts() {
-    let served = serve(Memory::new(Limits::default())).await;
-    let mut client = client(&served).await;
+    let server = serve(MemoryStore::new(Limits::default())).await;
+    let mut client = client(&server).await;
     let memory: String = query(&mut client, "INFO memory").await;
     assert!(
         memory.lines().any(|line| line.starts_with("used_memory_peak_perc:") && line.ends_with('%')),
         "{memory}"
     );
     let whole: String = query(&mut client, "INFO").await;
-    let of_script: String = query(&mut client, "EVAL return(redis.call('INFO')) 0").await;
-    assert!(of_script.lines().all(|line| whole.lines().any(|known| known == line)), "{of_script}");
-    let server: String = query(&mut client, "EVAL return(redis.call('INFO','server')) 1 key").await;
-    assert!(server.contains("redis_version:7.") && !server.contains("role:"), "{server}");
+    let from_script: String = query(&mut client, "EVAL return(redis.call('INFO')) 0").await;
+    assert!(from_script.lines().all(|line| whole.lines().any(|known| known == line)), "{from_script}");
+    let section: String = query(&mut client, "EVAL return(redis.call('INFO','server')) 1 key").await;
+    assert!(section.contains("redis_version:7.") && !section.contains("role:"), "{section}");
 }
 
 #[tokio::test]
 async fn small_hashes_keep_the_order_of_insertion() {
-    let served = serve(Memory::new(Limits::default())).await;
-    let (mut client, mut expected) = (client(&served).await, Vec::<String>::new());
-    // The values spread it over several pages.
+    let server = serve(MemoryStore::new(Limits::default())).await;
+    let (mut client, mut expected) = (client(&server).await, Vec::<String>::new());
+    // Values of this size spread the hash over several pages.
     let value = "v".repeat(60);
     for step in 0..1500u32 {
         let field = format!("f{}", step.wrapping_mul(2_654_435_761) % 401);
@@ -90,7 +90,7 @@ async fn small_hashes_keep_the_order_of_insertion() {
 
     query::<u64>(&mut client, "HSET small one 1 two 2 three 3 four 4").await;
     query::<Vec<u64>>(&mut client, "HPEXPIRE small 60000 FIELDS 1 two").await;
-    served.store.ahead_ms.store(120_000, std::sync::atomic::Ordering::SeqCst);
+    server.store.clock_offset_ms.store(120_000, std::sync::atomic::Ordering::SeqCst);
     assert_eq!(query::<Vec<u64>>(&mut client, "HVALS small").await, [1, 3, 4]);
     query::<u64>(&mut client, "HINCRBY small two 5").await;
     let pairs = ["one", "1", "three", "3", "four", "4", "two", "5"];
@@ -100,10 +100,10 @@ async fn small_hashes_keep_the_order_of_insertion() {
 
 #[tokio::test]
 async fn large_hashes_and_those_of_earlier_levels_return_all_fields() {
-    let earlier = serve(Memory::of_level(Limits::default(), 4)).await;
+    let earlier = serve(MemoryStore::with_level(Limits::default(), 4)).await;
     query::<u64>(&mut client(&earlier).await, "HSET h one 1 two 2 three 3").await;
-    let served = serve(earlier.store.at_level(5)).await;
-    let mut client = client(&served).await;
+    let server = serve(earlier.store.clone_at_level(5)).await;
+    let mut client = client(&server).await;
     query::<u64>(&mut client, "HSET h four 4").await;
     assert_eq!(query::<Vec<String>>(&mut client, "HKEYS h").await, ["four", "one", "three", "two"]);
     let pairs: String = (0..600).map(|number| format!(" f{number} v")).collect();
@@ -116,9 +116,9 @@ async fn large_hashes_and_those_of_earlier_levels_return_all_fields() {
 async fn monitor_shows_commands_without_passwords_until_reset() {
     use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
     let (_directory, limits) = acl_file("user default on nopass ~* &* +@all\nuser app on >secret ~app:* +@all\n");
-    let (served, mut monitor) = connect(limits).await;
+    let (server, mut monitor) = connect(limits).await;
     exchange(&mut monitor, b"MONITOR\r\n", "+OK\r\n").await;
-    let mut other = tokio::net::TcpStream::connect(served.address).await.unwrap();
+    let mut other = tokio::net::TcpStream::connect(server.address).await.unwrap();
     let request = b"SELECT 2\r\nSET \"a b\" \"x\\n\\xff\"\r\nSLOWLOG LEN\r\nAUTH app secret\r\n";
     exchange(&mut other, request, "+OK\r\n+OK\r\n:0\r\n+OK\r\n").await;
     let (address, mut lines) = (other.local_addr().unwrap(), BufReader::new(&mut monitor).lines());

@@ -1,21 +1,22 @@
-//! An in-memory store with a single replica of each key, but with real objects, real tokens and a ring of three members.
+//! An in-memory store for tests, and functions that serve it over RESP and connect to it. The store has a single replica of each
+//! key, but real objects, real tokens and a ring of three members.
 
 use annulus_redis::broker::events::KeyEvent;
-use annulus_redis::broker::{Broker, Message, Names, Subscription};
-use annulus_redis::clients::Ends;
-use annulus_redis::clients::metrics::FrontMetrics;
+use annulus_redis::broker::{Broker, Message, NameFilter, Subscription};
+use annulus_redis::clients::Endpoints;
+use annulus_redis::clients::metrics::FrontEndMetrics;
 use annulus_redis::config::Limits;
 use annulus_redis::database::Database;
 use annulus_redis::store::{
-    Causality, Consistency, KeyValue, ObjectBounds, Overview, Programs, Ran, RequestError, ScanPage, Snapshot,
-    Write, Written,
+    Causality, Consistency, KeyValue, ObjectBounds, Overview, ProgramOutcome, ProgramRunner, RequestError,
+    ScanPage, Snapshot, Write, Written,
 };
 use annulus_redis::{Acl, Runner, stored_classes};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use dynamo::hlc::Hlc;
-use dynamo::object::{Actor, By, Change, Object, Outcome, Value};
+use dynamo::object::{Actor, Change, Object, Outcome, Value, WriteContext};
 use dynamo::preference::MemberIndex;
-use dynamo::ring::{LEVEL_FIRST, Member, Placement, Policy, Ring, RingView};
+use dynamo::ring::{DATA_LEVEL_1, Member, Placement, Policy, Ring, RingView};
 use dynamo::token::{HashKey, first_token, last_token, slot};
 use prometheus_client::registry::Registry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -34,7 +35,7 @@ const NAMES: [&str; 3] = ["demo-0", "demo-1", "demo-2"];
 
 /// The in-memory store. Clones share all state.
 #[derive(Clone)]
-pub struct Memory(Arc<Shared>);
+pub struct MemoryStore(Arc<Shared>);
 
 pub struct Shared {
     objects: Mutex<BTreeMap<Bytes, Object>>,
@@ -44,36 +45,36 @@ pub struct Shared {
     broker: Arc<Broker>,
     clock: AtomicU64,
     /// The time at which the wall clock is frozen, or zero if it runs.
-    pub stopped_at_ms: AtomicU64,
+    pub frozen_at_ms: AtomicU64,
     /// Added to the wall clock.
-    pub ahead_ms: AtomicU64,
+    pub clock_offset_ms: AtomicU64,
     /// If set, every request fails with this error.
     pub failure: Mutex<Option<RequestError>>,
     /// Hash slots in which transactions fail, although reads still work.
-    pub read_only: Mutex<BTreeSet<u16>>,
+    pub read_only_slots: Mutex<BTreeSet<u16>>,
     /// The next transaction on this hash slot takes the receiver, and pauses until it fires.
-    pub held_up: Mutex<Option<(u16, oneshot::Receiver<()>)>>,
+    pub paused_slot: Mutex<Option<(u16, oneshot::Receiver<()>)>>,
     /// How long reads and writes take.
     pub delay_ms: AtomicU64,
     /// Whether GETs are answered immediately, without the delay.
-    pub reads_at_once: AtomicBool,
+    pub immediate_reads: AtomicBool,
     /// The number of reads and writes in flight, and its peak.
-    under_way: AtomicU64,
-    pub most_under_way: AtomicU64,
+    in_flight: AtomicU64,
+    pub in_flight_peak: AtomicU64,
     /// Number of transactions so far.
     pub transactions: AtomicU64,
     /// Number of calls of `announce_listeners`.
     pub announcements: AtomicU64,
-    /// The next this many transactions find that another client has just written their keys.
-    pub overtaken: AtomicU64,
-    pub without_ring: AtomicBool,
+    /// Number of upcoming transactions that will find that another client has just written their keys.
+    pub conflicts_left: AtomicU64,
+    pub ring_missing: AtomicBool,
     /// Whether the store claims to report all changed keys. The test has to report them itself.
-    pub tells_of_changes: AtomicBool,
+    pub reports_changes: AtomicBool,
     pub unreachable: Mutex<Vec<String>>,
     pub policy: Mutex<Policy>,
 }
 
-impl std::ops::Deref for Memory {
+impl std::ops::Deref for MemoryStore {
     type Target = Shared;
 
     fn deref(&self) -> &Shared {
@@ -81,19 +82,19 @@ impl std::ops::Deref for Memory {
     }
 }
 
-impl Memory {
+impl MemoryStore {
     pub fn new(limits: Limits) -> Self {
         Self::with_addresses(limits, ["127.0.0.1:7001", "node-1.demo:6379", "[::1]:6379"])
     }
 
     /// Creates a store whose ring has this data level.
-    pub fn of_level(limits: Limits, level: u32) -> Self {
+    pub fn with_level(limits: Limits, level: u32) -> Self {
         let addresses = ["127.0.0.1:7001", "node-1.demo:6379", "[::1]:6379"];
         Self::with_ring(limits, Ring { level, created_at_level: Some(level), ..ring(addresses) })
     }
 
     /// Returns a copy of the store with another data level.
-    pub fn at_level(&self, level: u32) -> Self {
+    pub fn clone_at_level(&self, level: u32) -> Self {
         let other = Self::with_ring(self.limits.clone(), Ring { level, ..self.view.ring().clone() });
         other.objects.lock().unwrap().clone_from(&self.objects.lock().unwrap());
         other.clock.store(self.clock.load(SeqCst), SeqCst);
@@ -112,20 +113,20 @@ impl Memory {
             programs: Runner::new(Arc::new(limits.clone())),
             limits,
             clock: AtomicU64::new(1),
-            stopped_at_ms: AtomicU64::new(0),
-            ahead_ms: AtomicU64::new(0),
+            frozen_at_ms: AtomicU64::new(0),
+            clock_offset_ms: AtomicU64::new(0),
             failure: Mutex::default(),
-            read_only: Mutex::default(),
-            held_up: Mutex::default(),
+            read_only_slots: Mutex::default(),
+            paused_slot: Mutex::default(),
             delay_ms: AtomicU64::new(0),
-            reads_at_once: AtomicBool::new(false),
-            under_way: AtomicU64::new(0),
-            most_under_way: AtomicU64::new(0),
+            immediate_reads: AtomicBool::new(false),
+            in_flight: AtomicU64::new(0),
+            in_flight_peak: AtomicU64::new(0),
             transactions: AtomicU64::new(0),
             announcements: AtomicU64::new(0),
-            overtaken: AtomicU64::new(0),
-            without_ring: AtomicBool::new(false),
-            tells_of_changes: AtomicBool::new(false),
+            conflicts_left: AtomicU64::new(0),
+            ring_missing: AtomicBool::new(false),
+            reports_changes: AtomicBool::new(false),
             unreachable: Mutex::default(),
             policy: Mutex::default(),
         }))
@@ -143,17 +144,17 @@ impl Memory {
     }
 
     /// Changes a key in the format of the first release.
-    pub fn change_now(&self, key: &[u8], change: &Change) {
+    pub fn apply_legacy_change(&self, key: &[u8], change: &Change) {
         let now_ms = self.now_ms();
         let (actor, timestamp) = (Actor { incarnation: 1, birth: 1 }, self.next_timestamp(now_ms));
-        let by = By { actor, timestamp, now_ms, level: LEVEL_FIRST };
+        let context = WriteContext { actor, timestamp, now_ms, level: DATA_LEVEL_1 };
         let mut objects = self.objects.lock().unwrap();
         let object = objects.entry(self.storage_key(key)).or_default();
-        *object = object.change(change, by).0.unwrap();
+        *object = object.change(change, context).0.unwrap();
     }
 
     /// Removes the tombstones of deleted keys.
-    pub fn collect(&self) {
+    pub fn remove_tombstones(&self) {
         self.objects.lock().unwrap().retain(|_, object| object.visible(0).is_some());
     }
 
@@ -185,7 +186,7 @@ impl Memory {
     }
 
     /// Rewrites the keys with their current values, as a concurrent writer would.
-    fn write_again(&self, keys: &[Bytes]) {
+    fn rewrite(&self, keys: &[Bytes]) {
         let mut objects = self.objects.lock().unwrap();
         for key in keys {
             let Some(object) = objects.get_mut(&self.storage_key(key)) else { continue };
@@ -201,28 +202,29 @@ impl Memory {
         timestamp
     }
 
-    async fn work<T>(&self, work: impl FnOnce() -> T) -> Result<T, RequestError> {
-        let under_way = self.under_way.fetch_add(1, SeqCst) + 1;
-        self.most_under_way.fetch_max(under_way, SeqCst);
+    /// Runs `operation` after the configured delay, unless a failure is configured.
+    async fn simulate<T>(&self, operation: impl FnOnce() -> T) -> Result<T, RequestError> {
+        let in_flight = self.in_flight.fetch_add(1, SeqCst) + 1;
+        self.in_flight_peak.fetch_max(in_flight, SeqCst);
         let delay_ms = self.delay_ms.load(SeqCst);
         if delay_ms > 0 {
             tokio::time::sleep(Duration::from_millis(delay_ms)).await;
         }
         let failure = self.failure.lock().unwrap().clone();
-        let result = failure.map_or_else(|| Ok(work()), Err);
-        self.under_way.fetch_sub(1, SeqCst);
+        let result = failure.map_or_else(|| Ok(operation()), Err);
+        self.in_flight.fetch_sub(1, SeqCst);
         result
     }
 }
 
 #[async_trait::async_trait]
-impl KeyValue for Memory {
+impl KeyValue for MemoryStore {
     async fn get(&self, key: Bytes, _: Consistency) -> Result<Object, RequestError> {
-        self.work(|| self.object(&key)).await
+        self.simulate(|| self.object(&key)).await
     }
 
     fn try_get(&self, key: &Bytes, _: Consistency) -> Option<Object> {
-        let is_slow = self.delay_ms.load(SeqCst) > 0 && !self.reads_at_once.load(SeqCst);
+        let is_slow = self.delay_ms.load(SeqCst) > 0 && !self.immediate_reads.load(SeqCst);
         (!is_slow && self.failure.lock().unwrap().is_none()).then(|| self.object(key))
     }
 
@@ -231,7 +233,7 @@ impl KeyValue for Memory {
         if bytes > bytes_max {
             return Err(RequestError::KeyTooLong { bytes, bytes_max });
         }
-        self.work(|| self.apply(&key, write)).await
+        self.simulate(|| self.apply(&key, write)).await
     }
 
     async fn change(&self, key: Bytes, change: Change, _: Consistency) -> Result<Outcome, RequestError> {
@@ -239,14 +241,14 @@ impl KeyValue for Memory {
         if bytes > bytes_max {
             return Err(RequestError::KeyTooLong { bytes, bytes_max });
         }
-        self.work(|| {
+        self.simulate(|| {
             let now_ms = self.now_ms();
             let timestamp = self.next_timestamp(now_ms);
             let mut objects = self.objects.lock().unwrap();
             let object = objects.entry(self.storage_key(&key)).or_default();
             let actor = Actor { incarnation: 1, birth: 1 };
-            let by = By { actor, timestamp, now_ms, level: self.level() };
-            let (changed, outcome) = object.change(&change, by);
+            let context = WriteContext { actor, timestamp, now_ms, level: self.level() };
+            let (changed, outcome) = object.change(&change, context);
             let Some(changed) = changed else { return outcome };
             if let Err(refusal) = ObjectBounds::of(&self.limits).check(&changed) {
                 return Outcome::Refused(refusal);
@@ -259,17 +261,18 @@ impl KeyValue for Memory {
 
     async fn transact(&self, keys: Vec<Bytes>, program: Bytes, _: Consistency) -> Result<Bytes, RequestError> {
         self.transactions.fetch_add(1, SeqCst);
-        let held_up = self.held_up.lock().unwrap().take_if(|(at, _)| keys.iter().any(|key| slot(key) == *at));
-        if let Some((_, going_on)) = held_up {
-            going_on.await.unwrap();
+        let paused_slot =
+            self.paused_slot.lock().unwrap().take_if(|(at, _)| keys.iter().any(|key| slot(key) == *at));
+        if let Some((_, resumed)) = paused_slot {
+            resumed.await.unwrap();
         }
-        if keys.iter().any(|key| self.read_only.lock().unwrap().contains(&slot(key))) {
+        if keys.iter().any(|key| self.read_only_slots.lock().unwrap().contains(&slot(key))) {
             return Err(RequestError::Unavailable { got: 1, need: 2, missing: String::from("demo-2") });
         }
-        if self.overtaken.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
-            self.write_again(&keys);
+        if self.conflicts_left.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
+            self.rewrite(&keys);
         }
-        self.work(|| {
+        self.simulate(|| {
             let now_ms = self.now_ms();
             let mut all = self.objects.lock().unwrap();
             let mut wanted = keys;
@@ -280,13 +283,13 @@ impl KeyValue for Memory {
                 let (objects, slot) = (Arc::new(objects), wanted.first().map(|key| slot(key)));
                 let timestamp = self.next_timestamp(now_ms);
                 let actor = Actor { incarnation: 2, birth: 1 };
-                let by = By { actor, timestamp, now_ms, level: self.level() };
-                match self.programs.run(&program, &Snapshot { objects, slot, by }) {
-                    Ran::NeedsKeys(more) if more.iter().any(|key| wanted.contains(key)) => {
+                let by = WriteContext { actor, timestamp, now_ms, level: self.level() };
+                match self.programs.run(&program, &Snapshot { objects, slot, write_context: by }) {
+                    ProgramOutcome::NeedsKeys(more) if more.iter().any(|key| wanted.contains(key)) => {
                         return Err(RequestError::Storage(String::from("parts of a collection are missing")));
                     }
-                    Ran::NeedsKeys(more) => wanted.extend(more),
-                    Ran::Done { reply, writes } => {
+                    ProgramOutcome::NeedsKeys(more) => wanted.extend(more),
+                    ProgramOutcome::Done { reply, writes } => {
                         let newest = writes.iter().filter_map(|(_, object)| object.max_timestamp()).max();
                         self.clock.fetch_max(newest.unwrap_or_default().0, SeqCst);
                         all.extend(writes.into_iter().map(|(key, object)| (self.storage_key(&key), object)));
@@ -302,7 +305,7 @@ impl KeyValue for Memory {
         self.broker.deliver(&message)
     }
 
-    fn tell(&self, events: &[KeyEvent]) {
+    fn publish_keyspace_events(&self, events: &[KeyEvent]) {
         for (_, message) in self.broker.events.messages(events) {
             self.broker.deliver(&message);
         }
@@ -312,14 +315,14 @@ impl KeyValue for Memory {
         let (classes, set_at) = stored_classes(self).await.unwrap_or_default();
         self.broker.events.set_classes(classes, set_at);
         let announced_at = self.next_timestamp(self.now_ms());
-        self.broker.events.note(Uuid::nil(), self.broker.wanted_events(), announced_at.0);
+        self.broker.events.record_announcement(Uuid::nil(), self.broker.event_subscriptions(), announced_at.0);
         self.announcements.fetch_add(1, SeqCst);
     }
 
     async fn subscribers(
         &self,
         subscription: Subscription,
-        names: Names,
+        names: NameFilter,
         _: Option<std::net::IpAddr>,
     ) -> BTreeMap<Bytes, u64> {
         self.broker.subscribers(subscription, &names).into_iter().collect()
@@ -329,8 +332,8 @@ impl KeyValue for Memory {
         self.broker.clone()
     }
 
-    fn tells_of_changes(&self) -> bool {
-        self.tells_of_changes.load(SeqCst)
+    fn tracks_all_changes(&self) -> bool {
+        self.reports_changes.load(SeqCst)
     }
 
     async fn scan(
@@ -339,7 +342,7 @@ impl KeyValue for Memory {
         after: Option<Bytes>,
         items_max: usize,
     ) -> Result<ScanPage, RequestError> {
-        self.work(|| {
+        self.simulate(|| {
             let first = Bytes::copy_from_slice(&first_token(partition, self.view.count()).0.to_be_bytes());
             let last = last_token(partition, self.view.count()).0;
             let from = after.map_or(Bound::Included(first), Bound::Excluded);
@@ -359,14 +362,15 @@ impl KeyValue for Memory {
         let now_ms = self.now_ms();
         let count = || {
             let objects = self.objects.lock().unwrap();
-            let here = objects.iter().filter(|(key, _)| !annulus_redis::database::is_of_another(&key[8..]));
-            here.filter(|(_, object)| object.visible(now_ms).is_some()).count() as u64
+            let in_database_0 =
+                objects.iter().filter(|(key, _)| !annulus_redis::database::is_in_other_database(&key[8..]));
+            in_database_0.filter(|(_, object)| object.visible(now_ms).is_some()).count() as u64
         };
-        self.work(count).await
+        self.simulate(count).await
     }
 
     fn ring(&self) -> Option<Arc<RingView>> {
-        (!self.without_ring.load(SeqCst)).then(|| self.view.clone())
+        (!self.ring_missing.load(SeqCst)).then(|| self.view.clone())
     }
 
     fn limits(&self) -> &Limits {
@@ -375,8 +379,8 @@ impl KeyValue for Memory {
 
     fn now_ms(&self) -> u64 {
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
-        let stopped_at_ms = Some(self.stopped_at_ms.load(SeqCst)).filter(|&at_ms| at_ms > 0);
-        stopped_at_ms.unwrap_or(now.as_millis() as u64) + self.ahead_ms.load(SeqCst)
+        let frozen_at_ms = Some(self.frozen_at_ms.load(SeqCst)).filter(|&at_ms| at_ms > 0);
+        frozen_at_ms.unwrap_or(now.as_millis() as u64) + self.clock_offset_ms.load(SeqCst)
     }
 
     fn policy(&self) -> Policy {
@@ -387,7 +391,7 @@ impl KeyValue for Memory {
         let keys = self.keys();
         let mut databases = [0; Database::COUNT as usize];
         for key in &keys {
-            if let Some(count) = databases.get_mut(usize::from(Database::of(key).number())) {
+            if let Some(count) = databases.get_mut(usize::from(Database::of_key(key).number())) {
                 *count += 1;
             }
         }
@@ -397,7 +401,7 @@ impl KeyValue for Memory {
             epoch: self.view.epoch(),
             keys: keys.len() as u64,
             databases,
-            ready: !self.without_ring.load(SeqCst),
+            ready: !self.ring_missing.load(SeqCst),
             unreachable: self.unreachable.lock().unwrap().clone(),
             ..Overview::default()
         }
@@ -428,63 +432,69 @@ fn ring(addresses: [&str; 3]) -> Ring {
 }
 
 /// A RESP server on loopback.
-pub struct Served {
+pub struct TestServer {
     pub address: SocketAddr,
-    pub store: Memory,
-    #[allow(dead_code, reason = "servers of other protocols beside it take it")]
+    pub store: MemoryStore,
+    #[allow(dead_code, reason = "the tests of gRPC use it")]
     pub acl: Arc<Acl>,
-    pub front: Arc<FrontMetrics>,
+    pub front_metrics: Arc<FrontEndMetrics>,
     pub shutdown: CancellationToken,
-    pub server: tokio::task::JoinHandle<()>,
+    pub task: tokio::task::JoinHandle<()>,
 }
 
-impl Served {
+impl TestServer {
     /// Returns the client metrics in the Prometheus text format.
     pub fn metrics(&self) -> String {
         let (mut registry, mut text) = (Registry::default(), String::new());
-        registry.register_collector(Box::new(self.front.clone()));
+        registry.register_collector(Box::new(self.front_metrics.clone()));
         prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
         text
     }
 
     /// Returns the memory that all clients hold, in bytes.
     pub fn held_bytes(&self) -> usize {
-        self.front.memory.held_bytes()
+        self.front_metrics.memory.held_bytes()
     }
 }
 
 /// Connects with long timeouts. The default of half a second is too short on a busy test machine.
-#[allow(dead_code, reason = "servers of other protocols beside it have other clients")]
-pub async fn patient(client: &redis::Client) -> redis::aio::MultiplexedConnection {
+#[allow(dead_code, reason = "not every test binary uses it")]
+pub async fn open_connection(client: &redis::Client) -> redis::aio::MultiplexedConnection {
     let long = Some(Duration::from_secs(60));
     let config = redis::AsyncConnectionConfig::new().set_connection_timeout(long).set_response_timeout(long);
     client.get_multiplexed_async_connection_with_config(&config).await.unwrap()
 }
 
 /// Serves a store on a free loopback port.
-pub async fn serve(store: Memory) -> Served {
+pub async fn serve(store: MemoryStore) -> TestServer {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
     let incoming = futures::stream::unfold(listener, |listener| async move {
         let accepted = listener.accept().await.map(|(stream, remote)| {
-            let ends = Ends { remote: Some(remote), local: stream.local_addr().ok() };
+            let ends = Endpoints { remote: Some(remote), local: stream.local_addr().ok() };
             stream.set_nodelay(true).unwrap();
             (stream, ends)
         });
         Some((accepted, listener))
     });
-    let front = Arc::new(FrontMetrics::new(&store.limits));
+    let front_metrics = Arc::new(FrontEndMetrics::new(&store.limits));
     let shutdown = CancellationToken::new();
     let acl = Arc::new(Acl::open(&store.limits.redis));
-    let server =
-        annulus_redis::serve(incoming, Arc::new(store.clone()), acl.clone(), front.clone(), shutdown.clone());
-    Served { address, store, acl, front, server: tokio::spawn(server), shutdown }
+    let serving = annulus_redis::serve(
+        incoming,
+        Arc::new(store.clone()),
+        acl.clone(),
+        front_metrics.clone(),
+        shutdown.clone(),
+    );
+    TestServer { address, store, acl, front_metrics, task: tokio::spawn(serving), shutdown }
 }
 
-pub async fn connect(limits: Limits) -> (Served, TcpStream) {
-    let served = serve(Memory::new(limits)).await;
-    let connection = TcpStream::connect(served.address).await.unwrap();
-    (served, connection)
+/// Starts a server with an empty store, and opens a raw connection to it.
+pub async fn connect(limits: Limits) -> (TestServer, TcpStream) {
+    let server = serve(MemoryStore::new(limits)).await;
+    let connection = TcpStream::connect(server.address).await.unwrap();
+    (server, connection)
 }
 
 /// Sends a request, and asserts that the next bytes received equal `expected`.
@@ -499,11 +509,12 @@ pub async fn exchange(connection: &mut TcpStream, request: &[u8], expected: &str
 }
 
 /// Whether the server closes the connection within a few seconds. Any data until then is discarded.
-pub async fn is_ended(connection: &mut TcpStream) -> bool {
+pub async fn is_closed(connection: &mut TcpStream) -> bool {
     let ended = async { while connection.read(&mut [0; 4096]).await.is_ok_and(|bytes| bytes > 0) {} };
     tokio::time::timeout(Duration::from_secs(5), ended).await.is_ok()
 }
 
+/// Writes an ACL file. Returns its directory, and limits that refer to the file.
 pub fn acl_file(text: &str) -> (tempfile::TempDir, Limits) {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("users.acl");

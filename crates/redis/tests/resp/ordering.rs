@@ -1,6 +1,6 @@
 //! Pipelines execute as concurrently as possible, but take effect in order. Also tests how connections close.
 
-use crate::memory::{Memory, connect, exchange, patient, serve};
+use crate::memory::{MemoryStore, connect, exchange, open_connection, serve};
 use annulus_redis::config::Limits;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
@@ -9,11 +9,11 @@ use tokio::net::TcpStream;
 
 #[tokio::test]
 async fn commands_on_different_keys_run_concurrently_and_reply_in_order() {
-    let (served, mut connection) = connect(Limits::default()).await;
-    served.store.delay_ms.store(50, SeqCst);
+    let (server, mut connection) = connect(Limits::default()).await;
+    server.store.delay_ms.store(50, SeqCst);
     let request: String = (0..500).map(|key| format!("SET key{key} {key}\r\n")).collect();
     exchange(&mut connection, request.as_bytes(), &"+OK\r\n".repeat(500)).await;
-    assert!(served.store.most_under_way.load(SeqCst) > 100, "they went side by side");
+    assert!(server.store.in_flight_peak.load(SeqCst) > 100, "the commands ran concurrently");
     let request: String = (0..500).map(|key| format!("GET key{key}\r\n")).collect();
     let expected: String = (0..500).map(|key| format!("${}\r\n{key}\r\n", key.to_string().len())).collect();
     exchange(&mut connection, request.as_bytes(), &expected).await;
@@ -21,8 +21,8 @@ async fn commands_on_different_keys_run_concurrently_and_reply_in_order() {
 
 #[tokio::test]
 async fn commands_on_one_key_take_effect_in_their_order() {
-    let (served, mut connection) = connect(Limits::default()).await;
-    served.store.delay_ms.store(1, SeqCst);
+    let (server, mut connection) = connect(Limits::default()).await;
+    server.store.delay_ms.store(1, SeqCst);
     let (mut request, mut expected) = (String::new(), String::new());
     for round in 100..200 {
         request +=
@@ -37,13 +37,13 @@ async fn commands_on_one_key_take_effect_in_their_order() {
 /// Reads that the store can answer immediately do not wait for other keys, but do wait for earlier commands on their own key.
 #[tokio::test]
 async fn immediate_reads_wait_for_earlier_commands_on_their_key() {
-    let (served, mut connection) = connect(Limits::default()).await;
+    let (server, mut connection) = connect(Limits::default()).await;
     exchange(&mut connection, b"SET b 1\r\nSADD set x\r\n", "+OK\r\n:1\r\n").await;
     // Longer than the timeout of `exchange`.
-    served.store.delay_ms.store(60_000, SeqCst);
-    served.store.reads_at_once.store(true, SeqCst);
+    server.store.delay_ms.store(60_000, SeqCst);
+    server.store.immediate_reads.store(true, SeqCst);
     exchange(&mut connection, b"GET b\r\nGET none\r\n", "$1\r\n1\r\n$-1\r\n").await;
-    served.store.delay_ms.store(100, SeqCst);
+    server.store.delay_ms.store(100, SeqCst);
     let request = b"SET a 1\r\nGET b\r\nGET a\r\nSET a 2\r\nGET a\r\nSET b 2\r\nGET set\r\nMULTI\r\nGET b\r\nEXEC\r\nGET b\r\n";
     let wrong = "-WRONGTYPE Operation against a key holding the wrong kind of value\r\n";
     let transaction = "+OK\r\n+QUEUED\r\n*1\r\n$1\r\n2\r\n$1\r\n2\r\n";
@@ -54,29 +54,30 @@ async fn immediate_reads_wait_for_earlier_commands_on_their_key() {
 /// A common pipeline: thousands of writes, each followed by another command on the same key.
 #[tokio::test]
 async fn command_waiting_for_its_key_does_not_delay_other_keys() {
-    let (served, mut connection) = connect(Limits::default()).await;
-    served.store.delay_ms.store(50, SeqCst);
+    let (server, mut connection) = connect(Limits::default()).await;
+    server.store.delay_ms.store(50, SeqCst);
     let request: String = (100..400).map(|key| format!("SET {key} {key}\r\nGET {key}\r\n")).collect();
     let expected: String = (100..400).map(|key| format!("+OK\r\n$3\r\n{key}\r\n")).collect();
     exchange(&mut connection, request.as_bytes(), &expected).await;
-    assert!(served.store.most_under_way.load(SeqCst) > 100, "they went side by side");
+    assert!(server.store.in_flight_peak.load(SeqCst) > 100, "the commands ran concurrently");
     // Many commands on one key: each waits for the previous one.
-    served.store.delay_ms.store(0, SeqCst);
-    let request: String = (0..2000).map(|turn| format!("SET a {turn}\r\nSTRLEN a\r\n")).collect();
-    let expected: String = (0..2000).map(|turn: u32| format!("+OK\r\n:{}\r\n", turn.to_string().len())).collect();
+    server.store.delay_ms.store(0, SeqCst);
+    let request: String = (0..2000).map(|number| format!("SET a {number}\r\nSTRLEN a\r\n")).collect();
+    let expected: String =
+        (0..2000).map(|number: u32| format!("+OK\r\n:{}\r\n", number.to_string().len())).collect();
     exchange(&mut connection, request.as_bytes(), &expected).await;
 }
 
 /// A pipeline that fills a queue or a log. Without batching, each command would take a round trip between nodes.
 #[tokio::test]
 async fn pipelined_changes_to_one_key_are_batched_in_order() {
-    let (served, mut connection) = connect(Limits::default()).await;
-    served.store.delay_ms.store(5, SeqCst);
+    let (server, mut connection) = connect(Limits::default()).await;
+    server.store.delay_ms.store(5, SeqCst);
     let request: String = (0..900).map(|item| format!("RPUSH list {item}\r\n")).collect();
     let expected: String = (1..=900).map(|length| format!(":{length}\r\n")).collect();
     exchange(&mut connection, request.as_bytes(), &expected).await;
-    let steps = served.store.transactions.load(SeqCst);
-    assert!(steps < 20, "{steps} steps for 900 elements");
+    let transactions = server.store.transactions.load(SeqCst);
+    assert!(transactions < 20, "{transactions} transactions for 900 elements");
     let request = "INCR a\r\nINCR a\r\nINCR a\r\nAPPEND a x\r\nINCR a\r\nINCR a\r\nGET a\r\n";
     let error = "-ERR value is not an integer or out of range\r\n";
     exchange(&mut connection, request.as_bytes(), &format!(":1\r\n:2\r\n:3\r\n:2\r\n{error}{error}$2\r\n3x\r\n"))
@@ -86,16 +87,16 @@ async fn pipelined_changes_to_one_key_are_batched_in_order() {
 /// The first WATCH is still in flight when the client sends UNWATCH.
 #[tokio::test]
 async fn cancelled_watch_does_not_affect_the_next_one() {
-    let (served, mut connection) = connect(Limits::default()).await;
-    served.store.delay_ms.store(20, SeqCst);
+    let (server, mut connection) = connect(Limits::default()).await;
+    server.store.delay_ms.store(20, SeqCst);
     let request = b"WATCH a\r\nSET a 1\r\nUNWATCH\r\nWATCH a\r\nMULTI\r\nGET a\r\nEXEC\r\n";
     exchange(&mut connection, request, "+OK\r\n+OK\r\n+OK\r\n+OK\r\n+OK\r\n+QUEUED\r\n*1\r\n$1\r\n1\r\n").await;
 }
 
 #[tokio::test]
 async fn dbsize_sees_earlier_writes_of_its_connection() {
-    let (served, mut connection) = connect(Limits::default()).await;
-    served.store.delay_ms.store(20, SeqCst);
+    let (server, mut connection) = connect(Limits::default()).await;
+    server.store.delay_ms.store(20, SeqCst);
     exchange(
         &mut connection,
         b"SET a 1\r\nSET b 1\r\nDBSIZE\r\nSET c 1\r\nDBSIZE\r\n",
@@ -107,8 +108,8 @@ async fn dbsize_sees_earlier_writes_of_its_connection() {
 #[tokio::test]
 async fn client_that_does_not_read_replies_gets_backpressure() {
     let limits = Limits { connection_reply_bytes_max: 1 << 20, ..Limits::default() };
-    let served = serve(Memory::new(limits)).await;
-    let mut connection = TcpStream::connect(served.address).await.unwrap();
+    let server = serve(MemoryStore::new(limits)).await;
+    let mut connection = TcpStream::connect(server.address).await.unwrap();
     let value = "x".repeat(100_000);
     exchange(
         &mut connection,
@@ -124,11 +125,11 @@ async fn client_that_does_not_read_replies_gets_backpressure() {
         writer
     });
     tokio::time::sleep(Duration::from_millis(300)).await;
-    let text = served.metrics();
+    let text = server.metrics();
     let line =
         text.lines().find(|line| line.contains("duration_seconds_count{interface=\"resp\",operation=\"get\"}"));
-    let carried_out: u64 = line.unwrap().rsplit(' ').next().unwrap().parse().unwrap();
-    assert!(carried_out < 3000, "{carried_out} commands were carried out though no reply was taken");
+    let executed: u64 = line.unwrap().rsplit(' ').next().unwrap().parse().unwrap();
+    assert!(executed < 3000, "{executed} commands were executed although no reply was read");
     // Execution resumes as soon as the client reads replies.
     let mut taken = vec![0; 1 << 20];
     let mut left = 5000 * (value.len() + 11);
@@ -140,7 +141,7 @@ async fn client_that_does_not_read_replies_gets_backpressure() {
 
 /// Sends pairs of `SET` and `GET` with values of 10 kB, without reading any reply. Returns whether the server accepted all of
 /// them.
-async fn sends_first(connection: &mut TcpStream, pairs: usize) -> bool {
+async fn send_without_reading(connection: &mut TcpStream, pairs: usize) -> bool {
     let value = "x".repeat(10_000);
     let mut sent = Ok(());
     for number in 0..pairs {
@@ -156,79 +157,79 @@ async fn sends_first(connection: &mut TcpStream, pairs: usize) -> bool {
 #[tokio::test]
 async fn a_client_may_send_a_whole_pipeline_before_it_reads() {
     const PAIRS: usize = 3000;
-    let (served, mut connection) = connect(Limits::default()).await;
-    let sent = tokio::time::timeout(Duration::from_secs(60), sends_first(&mut connection, PAIRS)).await;
-    assert_eq!(sent, Ok(true), "the server stands still");
+    let (server, mut connection) = connect(Limits::default()).await;
+    let sent = tokio::time::timeout(Duration::from_secs(60), send_without_reading(&mut connection, PAIRS)).await;
+    assert_eq!(sent, Ok(true), "the server stopped reading");
     exchange(&mut connection, b"PING\r\n", &format!("+OK\r\n$10000\r\n{}\r\n", "x".repeat(10_000)).repeat(PAIRS))
         .await;
     exchange(&mut connection, b"", "+PONG\r\n").await;
-    let since = Instant::now();
-    while served.held_bytes() > 1 << 20 {
-        assert!(since.elapsed() < Duration::from_secs(10), "{} bytes are still held", served.held_bytes());
+    let started = Instant::now();
+    while server.held_bytes() > 1 << 20 {
+        assert!(started.elapsed() < Duration::from_secs(10), "{} bytes are still held", server.held_bytes());
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 #[tokio::test]
 async fn pipeline_that_exceeds_memory_closes_only_its_own_connection() {
-    let (served, mut other) = connect(Limits { client_bytes_max: 16 << 20, ..Limits::default() }).await;
-    let mut connection = TcpStream::connect(served.address).await.unwrap();
-    let sent = tokio::time::timeout(Duration::from_secs(30), sends_first(&mut connection, 5000)).await;
-    assert_eq!(sent, Ok(false), "it is told soon");
+    let (server, mut other) = connect(Limits { client_bytes_max: 16 << 20, ..Limits::default() }).await;
+    let mut connection = TcpStream::connect(server.address).await.unwrap();
+    let sent = tokio::time::timeout(Duration::from_secs(30), send_without_reading(&mut connection, 5000)).await;
+    assert_eq!(sent, Ok(false), "the connection is closed promptly");
     exchange(&mut other, b"SET a 1\r\nGET a\r\n", "+OK\r\n$1\r\n1\r\n").await;
-    assert!(served.metrics().contains("annulus_connections_stalled_total 1\n"));
+    assert!(server.metrics().contains("annulus_connections_stalled_total 1\n"));
 }
 
 #[tokio::test]
 async fn received_requests_are_answered_at_shutdown() {
-    let served = serve(Memory::new(Limits::default())).await;
-    let mut connection = TcpStream::connect(served.address).await.unwrap();
-    let mut idle = TcpStream::connect(served.address).await.unwrap();
+    let server = serve(MemoryStore::new(Limits::default())).await;
+    let mut connection = TcpStream::connect(server.address).await.unwrap();
+    let mut idle = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut idle, b"PING\r\n", "+PONG\r\n").await;
     exchange(&mut connection, b"PING\r\n", "+PONG\r\n").await;
-    served.store.delay_ms.store(200, SeqCst);
+    server.store.delay_ms.store(200, SeqCst);
     connection.write_all(b"SET a 1\r\nSET a 2\r\nGET a\r\n").await.unwrap();
     tokio::time::sleep(Duration::from_millis(50)).await;
-    served.shutdown.cancel();
+    server.shutdown.cancel();
     exchange(&mut connection, b"", "+OK\r\n+OK\r\n$1\r\n2\r\n").await;
-    assert_eq!(connection.read(&mut [0; 8]).await.unwrap(), 0, "then it is closed");
-    assert_eq!(idle.read(&mut [0; 8]).await.unwrap(), 0, "those that do nothing are closed too");
-    tokio::time::timeout(Duration::from_secs(5), served.server).await.unwrap().unwrap();
-    assert!(TcpStream::connect(served.address).await.is_err(), "nobody listens any more");
+    assert_eq!(connection.read(&mut [0; 8]).await.unwrap(), 0, "the connection is closed after the replies");
+    assert_eq!(idle.read(&mut [0; 8]).await.unwrap(), 0, "idle connections are closed too");
+    tokio::time::timeout(Duration::from_secs(5), server.task).await.unwrap().unwrap();
+    assert!(TcpStream::connect(server.address).await.is_err(), "the listener is closed");
 }
 
 /// Clients detect a closed connection before they reuse it, but cannot handle one that closes while a request is in transit.
 #[tokio::test]
 async fn connections_close_after_a_reply_at_shutdown() {
-    let (served, mut client) = connect(Limits::default()).await;
+    let (server, mut client) = connect(Limits::default()).await;
     exchange(&mut client, b"PING\r\n", "+PONG\r\n").await;
-    served.shutdown.cancel();
+    server.shutdown.cancel();
     // Yield so that the server, which runs on this thread, starts shutting down. A sleep could outlast its wait for the next
     // request.
     tokio::task::yield_now().await;
     exchange(&mut client, b"PING\r\n", "+PONG\r\n").await;
     assert_eq!(client.read(&mut [0; 8]).await.unwrap(), 0);
-    tokio::time::timeout(Duration::from_secs(5), served.server).await.unwrap().unwrap();
+    tokio::time::timeout(Duration::from_secs(5), server.task).await.unwrap().unwrap();
 }
 
 /// Closing a socket with unread input resets the connection, which loses replies that are in transit.
 #[tokio::test]
 async fn last_replies_arrive_even_if_the_client_keeps_sending() {
-    let (served, mut first) = connect(Limits::default()).await;
+    let (server, mut first) = connect(Limits::default()).await;
     let value = "x".repeat(1 << 20);
     let stored = format!("*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1048576\r\n{value}\r\n");
     exchange(&mut first, stored.as_bytes(), "+OK\r\n").await;
     drop(first);
-    served.store.delay_ms.store(100, SeqCst);
+    server.store.delay_ms.store(100, SeqCst);
     for (request, last_reply) in [("GET a\r\nQUIT\r\n", "+OK\r\n"), ("GET a\r\n", "")] {
         // Use a small receive buffer, so that most of the reply is still unsent when the server closes the connection.
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.set_recv_buffer_size(16 << 10).unwrap();
-        let mut client = socket.connect(served.address).await.unwrap();
+        let mut client = socket.connect(server.address).await.unwrap();
         client.write_all(request.as_bytes()).await.unwrap();
         tokio::time::sleep(Duration::from_millis(50)).await;
         if last_reply.is_empty() {
-            served.shutdown.cancel();
+            server.shutdown.cancel();
             tokio::time::sleep(Duration::from_millis(250)).await;
         }
         client.write_all(&b"PING\r\n".repeat(1000)).await.unwrap();
@@ -238,13 +239,13 @@ async fn last_replies_arrive_even_if_the_client_keeps_sending() {
         assert_eq!(replies.len(), value.len() + 12 + last_reply.len());
         assert!(replies.ends_with(&format!("x\r\n{last_reply}")));
     }
-    tokio::time::timeout(Duration::from_secs(2), served.server).await.unwrap().unwrap();
+    tokio::time::timeout(Duration::from_secs(2), server.task).await.unwrap().unwrap();
 }
 
 #[tokio::test]
 async fn half_closed_connection_gets_its_replies() {
-    let (served, mut connection) = connect(Limits::default()).await;
-    served.store.delay_ms.store(50, SeqCst);
+    let (server, mut connection) = connect(Limits::default()).await;
+    server.store.delay_ms.store(50, SeqCst);
     connection.write_all(b"SET a 1\r\nGET a\r\n").await.unwrap();
     connection.shutdown().await.unwrap();
     let mut replies = String::new();
@@ -261,22 +262,22 @@ async fn cross_slot_script_writes_become_visible_in_order() {
         "local name = redis.call('lpop', KEYS[2]) return {name, name and redis.call('hget', KEYS[1], name)}";
     // This store has no slot locks, and a script fails after losing 32 races. With fewer messages than that, none can fail.
     const MESSAGES: usize = 25;
-    let served = serve(Memory::new(Limits::default())).await;
-    served.store.delay_ms.store(2, SeqCst);
-    let client = redis::Client::open(format!("redis://{}", served.address)).unwrap();
+    let server = serve(MemoryStore::new(Limits::default())).await;
+    server.store.delay_ms.store(2, SeqCst);
+    let client = redis::Client::open(format!("redis://{}", server.address)).unwrap();
     for (messages, names) in [("a", "b"), ("c", "d"), ("f", "e"), ("h", "g")] {
         let script = |text: &str| {
             let mut command = redis::cmd("EVAL");
             command.arg(text).arg(2).arg(messages).arg(names);
             command
         };
-        let mut connection = patient(&client).await;
+        let mut connection = open_connection(&client).await;
         let put = async {
             for number in 0..MESSAGES {
                 script(PUT).arg(number).exec_async(&mut connection).await.unwrap();
             }
         };
-        let mut connection = patient(&client).await;
+        let mut connection = open_connection(&client).await;
         let take = async {
             let mut taken = 0;
             while taken < MESSAGES {

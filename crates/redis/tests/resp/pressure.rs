@@ -1,6 +1,6 @@
 //! Memory pressure: clients that hold the most are slowed down or disconnected, and the others are served.
 
-use crate::memory::{Served, connect, exchange, is_ended};
+use crate::memory::{TestServer, connect, exchange, is_closed};
 use annulus_redis::config::Limits;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
@@ -13,35 +13,36 @@ fn bulk(bytes: usize) -> String {
     format!("${bytes}\r\n{}\r\n", "x".repeat(bytes))
 }
 
-fn with_value(command: &str, key: &str, bytes: usize) -> String {
+fn command_with_value(command: &str, key: &str, bytes: usize) -> String {
     format!("*3\r\n${}\r\n{command}\r\n${}\r\n{key}\r\n{}", command.len(), key.len(), bulk(bytes))
 }
 
 /// A server with the keys `small` and `large` (1 MiB), and a well-behaved client that has read both.
-async fn server_with(client_bytes_max: usize) -> (Served, TcpStream) {
+async fn start_server(client_bytes_max: usize) -> (TestServer, TcpStream) {
     // Long enough that no read stops waiting for memory on a busy machine.
     let request_timeout = Duration::from_secs(300);
-    let (served, mut client) = connect(Limits { client_bytes_max, request_timeout, ..Limits::default() }).await;
+    let (server, mut client) = connect(Limits { client_bytes_max, request_timeout, ..Limits::default() }).await;
     exchange(&mut client, b"SET small 1\r\nGET small\r\n", "+OK\r\n$1\r\n1\r\n").await;
-    exchange(&mut client, with_value("SET", "large", MIB).as_bytes(), "+OK\r\n").await;
-    is_served(&mut client).await;
-    (served, client)
+    exchange(&mut client, command_with_value("SET", "large", MIB).as_bytes(), "+OK\r\n").await;
+    assert_served(&mut client).await;
+    (server, client)
 }
 
-async fn is_served(client: &mut TcpStream) {
+/// Asserts that the client can read the keys `large` and `small`.
+async fn assert_served(client: &mut TcpStream) {
     exchange(client, b"GET large\r\n", &bulk(MIB)).await;
     exchange(client, b"GET large\r\nGET small\r\n", &format!("{}$1\r\n1\r\n", bulk(MIB))).await;
 }
 
 /// A connection with a small receive buffer, so that unread replies stay in the server.
-async fn slow_client(served: &Served) -> TcpStream {
+async fn slow_client(server: &TestServer) -> TcpStream {
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(16 << 10).unwrap();
-    socket.connect(served.address).await.unwrap()
+    socket.connect(server.address).await.unwrap()
 }
 
 /// Reads replies of one line each. Returns fewer than `count` if the connection is closed.
-async fn lines(client: &mut TcpStream, count: usize) -> Vec<String> {
+async fn read_lines(client: &mut TcpStream, count: usize) -> Vec<String> {
     let (mut reader, mut lines) = (BufReader::new(client).lines(), Vec::new());
     while lines.len() < count
         && let Ok(Some(line)) = reader.next_line().await
@@ -51,9 +52,9 @@ async fn lines(client: &mut TcpStream, count: usize) -> Vec<String> {
     lines
 }
 
-async fn until(mut holds: impl FnMut() -> bool) {
+async fn wait_until(mut condition: impl FnMut() -> bool) {
     let wait = async {
-        while !holds() {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
@@ -71,42 +72,42 @@ async fn small_replies_do_not_admit_a_pipeline_of_large_ones() {
         ("GET small\r\n", "$1\r\n1\r\n", 1, script),
         ("GET small\r\n", "$1\r\n1\r\n", 1, "MULTI\r\nGET large\r\nEXEC\r\n"),
     ] {
-        let (served, mut other) = server_with(BOUND).await;
-        let mut slow = slow_client(&served).await;
+        let (server, mut other) = start_server(BOUND).await;
+        let mut slow = slow_client(&server).await;
         exchange(&mut slow, first.repeat(times).as_bytes(), &reply.repeat(times)).await;
         // As for a key on other nodes, the size of a reply is not known when the next command starts.
-        served.store.delay_ms.store(1, SeqCst);
+        server.store.delay_ms.store(1, SeqCst);
         slow.write_all(then.repeat(300).as_bytes()).await.unwrap();
         for _ in 0..60 {
             slow.read_exact(&mut [0; 16 << 10]).await.unwrap();
             tokio::time::sleep(Duration::from_millis(2)).await;
-            let held = served.held_bytes();
+            let held = server.held_bytes();
             assert!(held <= BOUND + 2 * MIB, "{} MiB for {then:?} after {times} × {first:?}", held / MIB);
         }
-        is_served(&mut other).await;
+        assert_served(&mut other).await;
     }
 }
 
 #[tokio::test]
 async fn clients_that_never_read_are_disconnected_when_others_need_memory() {
-    let (served, mut other) = server_with(8 * MIB).await;
+    let (server, mut other) = start_server(8 * MIB).await;
     let mut stalled = Vec::new();
     for _ in 0..12 {
-        let mut client = slow_client(&served).await;
+        let mut client = slow_client(&server).await;
         client.write_all(&b"GET large\r\n".repeat(100)).await.unwrap();
         stalled.push(client);
     }
     // Give the clients time to fill their socket buffers, and then the client memory.
     tokio::time::sleep(Duration::from_millis(200)).await;
-    is_served(&mut other).await;
-    until(|| served.front.audit.stalled.load(SeqCst) > 0).await;
-    is_served(&mut other).await;
+    assert_served(&mut other).await;
+    wait_until(|| server.front_metrics.audit.stalled.load(SeqCst) > 0).await;
+    assert_served(&mut other).await;
 }
 
 #[tokio::test]
 async fn a_slow_reader_keeps_its_connection_while_there_is_memory() {
-    let (served, mut other) = server_with(8 * MIB).await;
-    let mut slow = slow_client(&served).await;
+    let (server, mut other) = start_server(8 * MIB).await;
+    let mut slow = slow_client(&server).await;
     slow.write_all(format!("MGET{}\r\n", " large".repeat(9)).as_bytes()).await.unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
     exchange(&mut other, b"SET a 1\r\n", "+OK\r\n").await;
@@ -118,63 +119,63 @@ async fn a_slow_reader_keeps_its_connection_while_there_is_memory() {
 async fn open_transactions_stay_within_the_limit_and_are_evicted() {
     const BOUND: usize = 16 * MIB;
     let inline = format!("SET a {}\r\n", "x".repeat(15_000));
-    for queued in [with_value("SET", "a", 15_000), inline] {
-        let (served, mut other) = server_with(BOUND).await;
+    for queued in [command_with_value("SET", "a", 15_000), inline] {
+        let (server, mut other) = start_server(BOUND).await;
         let mut idle = Vec::new();
         for _ in 0..8 {
-            let mut client = TcpStream::connect(served.address).await.unwrap();
+            let mut client = TcpStream::connect(server.address).await.unwrap();
             // On a busy machine it may be evicted meanwhile.
             let _ = client.write_all(format!("MULTI\r\n{}", queued.repeat(250)).as_bytes()).await;
-            lines(&mut client, 251).await;
-            assert!(served.held_bytes() <= BOUND, "{} MiB", served.held_bytes() / MIB);
+            read_lines(&mut client, 251).await;
+            assert!(server.held_bytes() <= BOUND, "{} MiB", server.held_bytes() / MIB);
             idle.push(client);
         }
-        is_served(&mut other).await;
+        assert_served(&mut other).await;
         // They are disconnected only after a grace period.
         tokio::time::sleep(Duration::from_millis(600)).await;
-        exchange(&mut other, with_value("SET", "b", 6 * MIB).as_bytes(), "+OK\r\n").await;
+        exchange(&mut other, command_with_value("SET", "b", 6 * MIB).as_bytes(), "+OK\r\n").await;
     }
 }
 
 #[tokio::test]
 async fn an_idle_transaction_times_out_if_it_is_large() {
     let limits = Limits { stalled_client_timeout: Duration::from_secs(1), ..Limits::default() };
-    let (served, mut small) = connect(limits).await;
+    let (server, mut small) = connect(limits).await;
     exchange(&mut small, b"MULTI\r\nSET a 1\r\n", "+OK\r\n+QUEUED\r\n").await;
-    let mut large = TcpStream::connect(served.address).await.unwrap();
-    let request = format!("MULTI\r\n{}", with_value("SET", "a", 100_000));
+    let mut large = TcpStream::connect(server.address).await.unwrap();
+    let request = format!("MULTI\r\n{}", command_with_value("SET", "a", 100_000));
     exchange(&mut large, request.as_bytes(), "+OK\r\n+QUEUED\r\n").await;
-    assert!(is_ended(&mut large).await);
+    assert!(is_closed(&mut large).await);
     exchange(&mut small, b"EXEC\r\n", "*1\r\n+OK\r\n").await;
 }
 
 #[tokio::test]
 async fn subscribers_that_never_read_are_evicted() {
-    let (served, mut other) = server_with(8 * MIB).await;
-    let mut subscriber = slow_client(&served).await;
+    let (server, mut other) = start_server(8 * MIB).await;
+    let mut subscriber = slow_client(&server).await;
     exchange(&mut subscriber, b"SUBSCRIBE c\r\n", "*3\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n:1\r\n").await;
-    let message = with_value("PUBLISH", "c", 10_000);
+    let message = command_with_value("PUBLISH", "c", 10_000);
     other.write_all(message.repeat(2000).as_bytes()).await.unwrap();
-    assert!(lines(&mut other, 2000).await.iter().all(|line| line.starts_with(':')));
-    is_served(&mut other).await;
-    assert!(is_ended(&mut subscriber).await);
+    assert!(read_lines(&mut other, 2000).await.iter().all(|line| line.starts_with(':')));
+    assert_served(&mut other).await;
+    assert!(is_closed(&mut subscriber).await);
 }
 
 #[tokio::test]
 async fn blocked_clients_with_large_requests_are_evicted() {
-    let (served, mut other) = server_with(8 * MIB).await;
-    let mut blocked = TcpStream::connect(served.address).await.unwrap();
+    let (server, mut other) = start_server(8 * MIB).await;
+    let mut blocked = TcpStream::connect(server.address).await.unwrap();
     let request = format!("*202\r\n$5\r\nBLPOP\r\n{}$1\r\n0\r\n", bulk(50_000).repeat(200));
     blocked.write_all(request.as_bytes()).await.unwrap();
-    until(|| served.held_bytes() > 10_000_000).await;
-    is_served(&mut other).await;
-    assert!(is_ended(&mut blocked).await);
+    wait_until(|| server.held_bytes() > 10_000_000).await;
+    assert_served(&mut other).await;
+    assert!(is_closed(&mut blocked).await);
 }
 
 #[tokio::test]
 async fn subscriptions_are_counted_and_limited() {
     let limits = Limits { client_bytes_max: 4 * MIB, ..Limits::default() };
-    let (served, mut client) = connect(limits).await;
+    let (server, mut client) = connect(limits).await;
     let name = "x".repeat(10_000);
     let request: String = (0..200).map(|number| format!("SUBSCRIBE {name}{number}\r\n")).collect();
     let (reader, mut writer) = client.split();
@@ -191,75 +192,75 @@ async fn subscriptions_are_counted_and_limited() {
     let (error, written) = tokio::join!(first_error, writer.write_all(request.as_bytes()));
     written.unwrap();
     assert!(error.unwrap().starts_with("-ERR too many subscriptions"));
-    assert!(served.held_bytes() > MIB * 9 / 10, "{} bytes", served.held_bytes());
+    assert!(server.held_bytes() > MIB * 9 / 10, "{} bytes", server.held_bytes());
 }
 
 /// A connection whose subscriptions take 1.5 MB.
-async fn large_subscriber(served: &Served) -> TcpStream {
-    let (mut subscriber, name) = (TcpStream::connect(served.address).await.unwrap(), "x".repeat(10_000));
+async fn large_subscriber(server: &TestServer) -> TcpStream {
+    let (mut subscriber, name) = (TcpStream::connect(server.address).await.unwrap(), "x".repeat(10_000));
     for number in 0..150 {
         subscriber.write_all(format!("SUBSCRIBE {name}{number}\r\n").as_bytes()).await.unwrap();
-        assert_eq!(lines(&mut subscriber, 6).await.len(), 6);
+        assert_eq!(read_lines(&mut subscriber, 6).await.len(), 6);
     }
     subscriber
 }
 
 #[tokio::test]
 async fn an_idle_subscriber_outlasts_smaller_clients_that_never_read() {
-    let (served, mut other) = server_with(8 * MIB).await;
-    let (mut subscriber, mut stalled) = (large_subscriber(&served).await, Vec::new());
+    let (server, mut other) = start_server(8 * MIB).await;
+    let (mut subscriber, mut stalled) = (large_subscriber(&server).await, Vec::new());
     for _ in 0..12 {
-        let mut client = slow_client(&served).await;
+        let mut client = slow_client(&server).await;
         client.write_all(&b"GET large\r\n".repeat(100)).await.unwrap();
         stalled.push(client);
     }
-    until(|| served.front.audit.stalled.load(SeqCst) > 0).await;
-    is_served(&mut other).await;
+    wait_until(|| server.front_metrics.audit.stalled.load(SeqCst) > 0).await;
+    assert_served(&mut other).await;
     exchange(&mut subscriber, b"PING\r\n", "*2\r\n$4\r\npong\r\n$0\r\n\r\n").await;
 }
 
 #[tokio::test]
 async fn subscriptions_beyond_a_quarter_of_the_memory_are_evicted() {
-    let (served, mut other) = server_with(8 * MIB).await;
+    let (server, mut other) = start_server(8 * MIB).await;
     let mut subscribers = Vec::new();
     for _ in 0..4 {
-        subscribers.push(large_subscriber(&served).await);
+        subscribers.push(large_subscriber(&server).await);
     }
-    is_served(&mut other).await;
-    until(|| served.front.audit.stalled.load(SeqCst) == 3).await;
+    assert_served(&mut other).await;
+    wait_until(|| server.front_metrics.audit.stalled.load(SeqCst) == 3).await;
 }
 
 /// A server whose memory is filled by replies that are not read, and a client that has read `page` (100 KB) before.
-async fn full_server(client_eviction_delay: Duration) -> (Served, TcpStream, Vec<TcpStream>) {
+async fn full_server(client_eviction_delay: Duration) -> (TestServer, TcpStream, Vec<TcpStream>) {
     let limits = Limits { client_bytes_max: 64 * MIB, client_eviction_delay, ..Limits::default() };
-    let (served, mut client) = connect(limits).await;
-    let writes = with_value("SET", "large", MIB) + &with_value("SET", "page", 100_000);
+    let (server, mut client) = connect(limits).await;
+    let writes = command_with_value("SET", "large", MIB) + &command_with_value("SET", "page", 100_000);
     exchange(&mut client, writes.as_bytes(), "+OK\r\n+OK\r\n").await;
     exchange(&mut client, b"GET page\r\n", &bulk(100_000)).await;
     let mut slow = Vec::new();
     for _ in 0..3 {
-        let mut client = slow_client(&served).await;
+        let mut client = slow_client(&server).await;
         exchange(&mut client, b"GET none\r\n", "$-1\r\n").await;
         slow.push(client);
     }
     for client in &mut slow {
         client.write_all(format!("MGET{}\r\n", " large".repeat(28)).as_bytes()).await.unwrap();
     }
-    until(|| served.held_bytes() > 64 * MIB).await;
-    (served, client, slow)
+    wait_until(|| server.held_bytes() > 64 * MIB).await;
+    (server, client, slow)
 }
 
 #[tokio::test]
 async fn replies_within_an_equal_share_do_not_wait_for_an_eviction() {
-    let (_served, mut client, _slow) = full_server(Duration::from_secs(3600)).await;
+    let (_server, mut client, _slow) = full_server(Duration::from_secs(3600)).await;
     exchange(&mut client, b"GET page\r\nGET page\r\n", &bulk(100_000).repeat(2)).await;
 }
 
 /// On a busy node, detecting a stalled client can take more than a second.
 #[tokio::test]
 async fn a_large_read_waits_for_an_eviction_that_is_coming() {
-    let (served, _client, _slow) = full_server(Duration::from_millis(1500)).await;
-    let mut new = TcpStream::connect(served.address).await.unwrap();
+    let (server, _client, _slow) = full_server(Duration::from_millis(1500)).await;
+    let mut new = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut new, b"GET large\r\n", &bulk(MIB)).await;
 }
 
@@ -274,13 +275,13 @@ async fn fast_readers_of_the_largest_values_take_turns() {
         request_timeout: long,
         ..Limits::default()
     };
-    let (served, mut first) = connect(limits).await;
-    exchange(&mut first, with_value("SET", "largest", 8 * MIB).as_bytes(), "+OK\r\n").await;
+    let (server, mut first) = connect(limits).await;
+    exchange(&mut first, command_with_value("SET", "largest", 8 * MIB).as_bytes(), "+OK\r\n").await;
     exchange(&mut first, b"GET largest\r\n", &bulk(8 * MIB)).await;
-    served.store.delay_ms.store(1, SeqCst);
+    server.store.delay_ms.store(1, SeqCst);
     let reply_bytes = 4 * bulk(8 * MIB).len() as u64;
     let read = async |_| {
-        let mut client = TcpStream::connect(served.address).await.unwrap();
+        let mut client = TcpStream::connect(server.address).await.unwrap();
         client.write_all(&b"GET largest\r\n".repeat(4)).await.unwrap();
         tokio::io::copy(&mut client.take(reply_bytes), &mut tokio::io::sink()).await.unwrap()
     };
@@ -296,28 +297,28 @@ async fn concurrent_transactions_beyond_the_bound_are_aborted_and_the_others_com
         request_timeout: Duration::from_secs(300),
         ..Limits::default()
     };
-    let (served, mut observer) = connect(limits).await;
+    let (server, mut observer) = connect(limits).await;
     exchange(&mut observer, b"STRLEN 0\r\n", ":0\r\n").await;
     let mut clients = Vec::new();
     for _ in 0..8 {
-        let mut client = TcpStream::connect(served.address).await.unwrap();
+        let mut client = TcpStream::connect(server.address).await.unwrap();
         exchange(&mut client, b"MULTI\r\n", "+OK\r\n").await;
         clients.push(client);
     }
     for _ in 0..100 {
         for (key, client) in clients.iter_mut().enumerate() {
-            client.write_all(with_value("APPEND", &key.to_string(), 15_000).as_bytes()).await.unwrap();
-            let reply = lines(client, 1).await.remove(0);
+            client.write_all(command_with_value("APPEND", &key.to_string(), 15_000).as_bytes()).await.unwrap();
+            let reply = read_lines(client, 1).await.remove(0);
             assert!(reply == "+QUEUED" || reply.starts_with("-OVERLOADED"), "{reply}");
         }
     }
-    served.store.delay_ms.store(10, SeqCst);
+    server.store.delay_ms.store(10, SeqCst);
     for client in &mut clients {
         client.write_all(b"EXEC\r\n").await.unwrap();
     }
     let mut committed = 0;
     for (key, client) in clients.iter_mut().enumerate() {
-        let reply = lines(client, 1).await.remove(0);
+        let reply = read_lines(client, 1).await.remove(0);
         let is_aborted = reply.starts_with("-EXECABORT");
         assert!(is_aborted || reply == "*100", "{reply}");
         let length = if is_aborted { ":0\r\n" } else { ":1500000\r\n" };
@@ -329,7 +330,7 @@ async fn concurrent_transactions_beyond_the_bound_are_aborted_and_the_others_com
 
 #[tokio::test]
 async fn tracking_prefixes_are_limited() {
-    let (_served, mut client) = connect(Limits::default()).await;
+    let (_server, mut client) = connect(Limits::default()).await;
     let prefixes: String = (1000..3000).map(|number| format!(" PREFIX {number}")).collect();
     let request = format!("CLIENT TRACKING ON REDIRECT 1 BCAST{prefixes}\r\n");
     exchange(&mut client, request.as_bytes(), "-ERR too many prefixes").await;

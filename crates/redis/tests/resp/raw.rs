@@ -1,6 +1,6 @@
 //! Bytes on the wire: replies in both versions of the protocol, arity and error texts, limits.
 
-use crate::memory::{acl_file, connect, exchange, is_ended};
+use crate::memory::{acl_file, connect, exchange, is_closed};
 use annulus_redis::config::Limits;
 use annulus_redis::store::{KeyValue, RequestError};
 use dynamo::hlc::Hlc;
@@ -12,8 +12,8 @@ use tokio::net::TcpStream;
 
 /// Checks the replies to requests, with the wall clock frozen.
 pub async fn check(cases: &[(&str, &str)]) {
-    let (served, mut connection) = connect(Limits::default()).await;
-    served.store.stopped_at_ms.store(served.store.now_ms(), SeqCst);
+    let (server, mut connection) = connect(Limits::default()).await;
+    server.store.frozen_at_ms.store(server.store.now_ms(), SeqCst);
     for (request, expected) in cases {
         let request = format!("{request}\r\n");
         exchange(&mut connection, request.as_bytes(), &format!("{expected}\r\n")).await;
@@ -97,18 +97,18 @@ async fn expiry_commands_reply_as_in_redis() {
 
 #[tokio::test]
 async fn value_expires_after_its_ttl() {
-    let (served, mut connection) = connect(Limits::default()).await;
+    let (server, mut connection) = connect(Limits::default()).await;
     exchange(&mut connection, b"SET a 1 PX 5000\r\n", "+OK\r\n").await;
-    served.store.ahead_ms.store(4000, SeqCst);
+    server.store.clock_offset_ms.store(4000, SeqCst);
     exchange(&mut connection, b"GET a\r\n", "$1\r\n1\r\n").await;
-    served.store.ahead_ms.store(6000, SeqCst);
+    server.store.clock_offset_ms.store(6000, SeqCst);
     exchange(&mut connection, b"GET a\r\nTTL a\r\nDBSIZE\r\nEXISTS a\r\n", "$-1\r\n:-2\r\n:0\r\n:0\r\n").await;
 }
 
 #[tokio::test]
 async fn single_slot_transaction_may_include_pubsub_and_cluster_queries() {
-    let (served, mut connection) = connect(Limits::default()).await;
-    let mut listener = TcpStream::connect(served.address).await.unwrap();
+    let (server, mut connection) = connect(Limits::default()).await;
+    let mut listener = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut listener, b"SUBSCRIBE news\r\n", "*3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n").await;
     let request = b"SET a 1\r\nMULTI\r\nGET a\r\nPUBSUB NUMSUB news\r\nCLUSTER COUNTKEYSINSLOT 15495\r\nEXEC\r\n";
     let expected =
@@ -118,7 +118,7 @@ async fn single_slot_transaction_may_include_pubsub_and_cluster_queries() {
 
 #[tokio::test]
 async fn info_names_the_databases_that_hold_keys() {
-    let (_served, mut connection) = connect(Limits::default()).await;
+    let (_server, mut connection) = connect(Limits::default()).await;
     exchange(&mut connection, b"SET a 1\r\nSELECT 1\r\nMSET b 1 c 1\r\n", "+OK\r\n+OK\r\n+OK\r\n").await;
     let expected = "$76\r\n# Keyspace\r\ndb0:keys=1,expires=0,avg_ttl=0\r\ndb1:keys=2,expires=0,avg_ttl=0\r\n\r\n";
     exchange(&mut connection, b"INFO keyspace\r\n", expected).await;
@@ -173,19 +173,19 @@ async fn errors_match_redis() {
 
 #[tokio::test]
 async fn unsupported_command_is_rejected_with_a_reason() {
-    let (served, mut connection) = connect(Limits::default()).await;
+    let (server, mut connection) = connect(Limits::default()).await;
     exchange(
         &mut connection,
         b"VADD a VALUES 1 2 b\r\n",
         "-ERR ANNULUS unsupported: 'vadd' operates on an unsupported type",
     )
     .await;
-    assert!(served.store.object(b"a").is_empty(), "nothing was written");
+    assert!(server.store.object(b"a").is_empty(), "nothing was written");
 }
 
 #[tokio::test]
 async fn store_errors_have_the_prefixes_that_clients_know() {
-    let (served, mut connection) = connect(Limits::default()).await;
+    let (server, mut connection) = connect(Limits::default()).await;
     let bytes = (9, 8);
     for (failure, expected) in [
         (RequestError::NoRing, "-LOADING this node has no ring yet"),
@@ -211,17 +211,17 @@ async fn store_errors_have_the_prefixes_that_clients_know() {
             "-ERR key too large (9 bytes, limit 8)\r\n",
         ),
     ] {
-        *served.store.failure.lock().unwrap() = Some(failure);
-        let mut connection = TcpStream::connect(served.address).await.unwrap();
+        *server.store.failure.lock().unwrap() = Some(failure);
+        let mut connection = TcpStream::connect(server.address).await.unwrap();
         exchange(&mut connection, b"SET a 1\r\n", expected).await;
     }
-    *served.store.failure.lock().unwrap() = None;
+    *server.store.failure.lock().unwrap() = None;
     exchange(&mut connection, b"SET a 1\r\n", "+OK\r\n").await;
 }
 
 #[tokio::test]
 async fn hello_3_switches_to_resp3() {
-    let (_served, mut connection) = connect(Limits::default()).await;
+    let (_server, mut connection) = connect(Limits::default()).await;
     exchange(
         &mut connection,
         b"HELLO\r\n",
@@ -248,19 +248,19 @@ async fn hello_3_switches_to_resp3() {
 
 #[tokio::test]
 async fn oversized_value_is_rejected_and_the_connection_stays_open() {
-    let (served, mut connection) = connect(Limits { value_bytes_max: 100_000, ..Limits::default() }).await;
+    let (server, mut connection) = connect(Limits { value_bytes_max: 100_000, ..Limits::default() }).await;
     let mut request = b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1000000\r\n".to_vec();
     request.extend(vec![b'x'; 1_000_000]);
     request.extend(b"\r\nPING\r\n");
     exchange(&mut connection, &request, "-ERR value too large (1000000 bytes, limit 100000)\r\n+PONG\r\n").await;
-    assert!(served.store.object(b"a").is_empty());
+    assert!(server.store.object(b"a").is_empty());
     let request = [b"SET " as &[u8], &[b'k'; 65_000], b" v\r\n"].concat();
     exchange(&mut connection, &request, "+OK\r\n").await;
 }
 
 #[tokio::test]
 async fn a_protocol_error_is_answered_and_ends_the_connection() {
-    let (_served, mut connection) = connect(Limits::default()).await;
+    let (_server, mut connection) = connect(Limits::default()).await;
     let expected = "+PONG\r\n-ERR Protocol error: expected '$', got ':'\r\n";
     exchange(&mut connection, b"PING\r\n*2\r\n:1\r\nPING\r\n", expected).await;
     assert_eq!(connection.read(&mut [0; 16]).await.unwrap_or(0), 0);
@@ -268,61 +268,61 @@ async fn a_protocol_error_is_answered_and_ends_the_connection() {
 
 #[tokio::test]
 async fn quit_answers_and_closes_and_the_rest_is_dropped() {
-    let (served, mut connection) = connect(Limits::default()).await;
+    let (server, mut connection) = connect(Limits::default()).await;
     exchange(&mut connection, b"SET a 1\r\nQUIT\r\nSET b 1\r\n", "+OK\r\n+OK\r\n").await;
     assert_eq!(connection.read(&mut [0; 16]).await.unwrap_or(0), 0);
-    assert!(served.store.object(b"b").is_empty());
+    assert!(server.store.object(b"b").is_empty());
 }
 
 #[tokio::test]
 async fn client_reply_suppresses_replies() {
-    let (_served, mut connection) = connect(Limits::default()).await;
+    let (_server, mut connection) = connect(Limits::default()).await;
     let request = b"CLIENT REPLY SKIP\r\nPING 1\r\nPING 2\r\nCLIENT REPLY OFF\r\nPING 3\r\nGET a\r\nCLIENT REPLY ON\r\nPING 4\r\n";
     exchange(&mut connection, request, "$1\r\n2\r\n+OK\r\n$1\r\n4\r\n").await;
 }
 
 #[tokio::test]
 async fn client_over_the_connection_limit_gets_an_error() {
-    let (served, mut first) = connect(Limits { connections_max: 1, ..Limits::default() }).await;
+    let (server, mut first) = connect(Limits { connections_max: 1, ..Limits::default() }).await;
     exchange(&mut first, b"PING\r\n", "+PONG\r\n").await;
-    let mut second = TcpStream::connect(served.address).await.unwrap();
+    let mut second = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut second, b"", "-ERR max number of clients reached\r\n").await;
     drop(first);
     // The permit is released as soon as the server notices the disconnect.
     for attempt in 0.. {
-        let mut third = TcpStream::connect(served.address).await.unwrap();
+        let mut third = TcpStream::connect(server.address).await.unwrap();
         let mut kind = [0];
         third.write_all(b"PING\r\n").await.unwrap();
         if third.read_exact(&mut kind).await.is_ok() && kind == *b"+" {
             break;
         }
-        assert!(attempt < 500, "the place never became free");
+        assert!(attempt < 500, "the permit was never released");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
 #[tokio::test]
 async fn get_returns_the_newest_sibling_and_set_replaces_all_siblings() {
-    let (served, mut connection) = connect(Limits::default()).await;
+    let (server, mut connection) = connect(Limits::default()).await;
     let value = |text: &'static str, timestamp| Value {
         timestamp: Hlc(timestamp),
         expires_at_ms: None,
         payload: Payload::Bytes(text.into()),
     };
-    served.store.put_blind(b"a", value("later", 20), 8);
-    served.store.put_blind(b"a", value("earlier", 10), 9);
+    server.store.put_blind(b"a", value("later", 20), 8);
+    server.store.put_blind(b"a", value("earlier", 10), 9);
     exchange(&mut connection, b"GET a\r\n", "$5\r\nlater\r\n").await;
     // An even later delete wins over both.
-    served.store.put_blind(b"a", Value { payload: Payload::Tombstone, ..value("", 30) }, 10);
+    server.store.put_blind(b"a", Value { payload: Payload::Tombstone, ..value("", 30) }, 10);
     exchange(&mut connection, b"GET a\r\nEXISTS a\r\n", "$-1\r\n:0\r\n").await;
-    assert_eq!(served.store.object(b"a").sibling_count(), 3);
+    assert_eq!(server.store.object(b"a").sibling_count(), 3);
     exchange(&mut connection, b"SET a 1\r\nGET a\r\n", "+OK\r\n$1\r\n1\r\n").await;
-    assert_eq!(served.store.object(b"a").sibling_count(), 1);
+    assert_eq!(server.store.object(b"a").sibling_count(), 1);
 }
 
 #[tokio::test]
 async fn cluster_commands_present_the_ring_as_redis_cluster() {
-    let (served, mut connection) = connect(Limits::default()).await;
+    let (server, mut connection) = connect(Limits::default()).await;
     let one = "0000000000000000000000000000000100000000";
     let two = "0000000000000000000000000000000200000000";
     let three = "0000000000000000000000000000000300000000";
@@ -333,31 +333,31 @@ async fn cluster_commands_present_the_ring_as_redis_cluster() {
          *4\r\n$3\r\n::1\r\n:6379\r\n$40\r\n{three}\r\n*0\r\n*5\r\n:256\r\n:511\r\n"
     );
     exchange(&mut connection, b"CLUSTER SLOTS\r\n", &expected).await;
-    let mut connection = TcpStream::connect(served.address).await.unwrap();
+    let mut connection = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut connection, b"CLUSTER MYID\r\n", &format!("$40\r\n{one}\r\n")).await;
     exchange(&mut connection, b"CLUSTER KEYSLOT foo{bar}baz\r\n", ":5061\r\n").await;
     exchange(&mut connection, b"CLUSTER INFO\r\n", "$201\r\ncluster_state:ok\r\ncluster_slots_assigned:16384\r\n")
         .await;
     // An unreachable member is listed neither as a master nor as a replica.
-    *served.store.unreachable.lock().unwrap() = vec!["demo-0".into()];
-    let mut connection = TcpStream::connect(served.address).await.unwrap();
+    *server.store.unreachable.lock().unwrap() = vec!["demo-0".into()];
+    let mut connection = TcpStream::connect(server.address).await.unwrap();
     let expected =
         format!("*43\r\n*4\r\n:0\r\n:511\r\n*4\r\n$11\r\nnode-1.demo\r\n:6379\r\n$40\r\n{two}\r\n*0\r\n");
     exchange(&mut connection, b"CLUSTER SLOTS\r\n", &expected).await;
-    served.store.without_ring.store(true, SeqCst);
-    let mut connection = TcpStream::connect(served.address).await.unwrap();
+    server.store.ring_missing.store(true, SeqCst);
+    let mut connection = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut connection, b"CLUSTER SLOTS\r\n", "-LOADING this node has no ring yet").await;
 }
 
 #[tokio::test]
 async fn acl_file_enforces_authentication_and_permissions() {
     let (_directory, limits) = acl_file("user app on >secret ~app:* +@all\nuser reader on >look allkeys +@read\n");
-    let (served, mut connection) = connect(limits).await;
+    let (server, mut connection) = connect(limits).await;
     const NOAUTH: &str = "-NOAUTH Authentication required.\r\n";
     exchange(&mut connection, b"GET a\r\n", NOAUTH).await;
     exchange(&mut connection, b"INFO\r\n", NOAUTH).await;
     exchange(&mut connection, b"HELLO 3\r\n", "-NOAUTH HELLO must be called").await;
-    let mut connection = TcpStream::connect(served.address).await.unwrap();
+    let mut connection = TcpStream::connect(server.address).await.unwrap();
     const WRONG: &str = "-WRONGPASS invalid username-password pair or user is disabled.\r\n";
     exchange(&mut connection, b"AUTH secret\r\n", WRONG).await;
     exchange(&mut connection, b"AUTH app wrong\r\n", WRONG).await;
@@ -374,15 +374,15 @@ async fn acl_file_enforces_authentication_and_permissions() {
 #[tokio::test]
 async fn unauthenticated_clients_can_send_only_small_requests() {
     let (_directory, limits) = acl_file("user app on >secret allkeys +@all\n");
-    let (served, mut connection) = connect(limits).await;
+    let (server, mut connection) = connect(limits).await;
     let expected = "-ERR Protocol error: unauthenticated multibulk length\r\n";
     exchange(&mut connection, b"*11\r\n", expected).await;
     assert_eq!(connection.read(&mut [0; 16]).await.unwrap_or(0), 0);
-    let mut connection = TcpStream::connect(served.address).await.unwrap();
+    let mut connection = TcpStream::connect(server.address).await.unwrap();
     let expected = "-ERR Protocol error: unauthenticated bulk length\r\n";
     exchange(&mut connection, b"*2\r\n$4\r\nAUTH\r\n$4096\r\n", expected).await;
     assert_eq!(connection.read(&mut [0; 16]).await.unwrap_or(0), 0);
-    let mut connection = TcpStream::connect(served.address).await.unwrap();
+    let mut connection = TcpStream::connect(server.address).await.unwrap();
     let mut large = b"AUTH app secret\r\n*3\r\n$3\r\nSET\r\n$1\r\na\r\n$20000\r\n".to_vec();
     large.extend(vec![b'x'; 20_000]);
     large.extend(b"\r\n");
@@ -393,47 +393,50 @@ async fn unauthenticated_clients_can_send_only_small_requests() {
 async fn idle_timeout_closes_only_unauthenticated_clients() {
     let (_directory, mut limits) = acl_file("user app on >secret allkeys +@all\n");
     limits.stalled_client_timeout = Duration::from_millis(300);
-    let (served, mut silent) = connect(limits).await;
-    let mut known = TcpStream::connect(served.address).await.unwrap();
-    exchange(&mut known, b"AUTH app secret\r\n", "+OK\r\n").await;
-    assert!(is_ended(&mut silent).await);
-    let mut knocking = TcpStream::connect(served.address).await.unwrap();
+    let (server, mut silent) = connect(limits).await;
+    let mut authenticated = TcpStream::connect(server.address).await.unwrap();
+    exchange(&mut authenticated, b"AUTH app secret\r\n", "+OK\r\n").await;
+    assert!(is_closed(&mut silent).await);
+    let mut pinging = TcpStream::connect(server.address).await.unwrap();
     for _ in 0..50 {
-        let _ = knocking.write_all(b"PING\r\n").await;
+        let _ = pinging.write_all(b"PING\r\n").await;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert!(is_ended(&mut knocking).await, "commands that are refused are no progress");
-    let (mut reading, mut writing) = TcpStream::connect(served.address).await.unwrap().into_split();
-    let knocking = tokio::spawn(async move { while writing.write_all(b"PING\r\nPING\r\n").await.is_ok() {} });
+    assert!(is_closed(&mut pinging).await, "rejected commands do not reset the timeout");
+    let (mut reading, mut writing) = TcpStream::connect(server.address).await.unwrap().into_split();
+    let pinging = tokio::spawn(async move { while writing.write_all(b"PING\r\nPING\r\n").await.is_ok() {} });
     let ended = async { while reading.read(&mut [0; 4096]).await.is_ok_and(|bytes| bytes > 0) {} };
-    assert!(tokio::time::timeout(Duration::from_secs(5), ended).await.is_ok(), "nor are those without a pause");
-    knocking.abort();
-    exchange(&mut known, b"PING\r\n", "+PONG\r\n").await;
+    assert!(
+        tokio::time::timeout(Duration::from_secs(5), ended).await.is_ok(),
+        "a continuous stream of them does not reset it either"
+    );
+    pinging.abort();
+    exchange(&mut authenticated, b"PING\r\n", "+PONG\r\n").await;
 }
 
 #[tokio::test]
 async fn request_that_trickles_in_times_out() {
     let limits = Limits { stalled_client_timeout: Duration::from_millis(300), ..Limits::default() };
-    let (_served, mut connection) = connect(limits).await;
+    let (_server, mut connection) = connect(limits).await;
     exchange(&mut connection, b"PING\r\n", "+PONG\r\n").await;
     tokio::time::sleep(Duration::from_millis(600)).await;
     exchange(&mut connection, b"PING\r\n", "+PONG\r\n").await;
     connection.write_all(b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1000\r\n").await.unwrap();
     let (mut reading, mut writing) = connection.into_split();
-    let dripping = tokio::spawn(async move {
+    let trickling = tokio::spawn(async move {
         while writing.write_all(b"x").await.is_ok() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     });
     let read = tokio::time::timeout(Duration::from_secs(5), reading.read(&mut [0; 16])).await;
     assert!(matches!(read, Ok(Ok(0) | Err(_))), "{read:?}");
-    dripping.abort();
+    trickling.abort();
 }
 
 #[tokio::test]
 async fn slow_request_that_makes_progress_is_executed() {
     let limits = Limits { stalled_client_timeout: Duration::from_secs(2), ..Limits::default() };
-    let (_served, mut connection) = connect(limits).await;
+    let (_server, mut connection) = connect(limits).await;
     connection.write_all(b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$600000\r\n").await.unwrap();
     for _ in 0..30 {
         connection.write_all(&[b'x'; 20_000]).await.unwrap();
@@ -449,12 +452,12 @@ async fn client_that_does_not_read_replies_times_out() {
         connection_reply_bytes_max: 4 << 20,
         ..Limits::default()
     };
-    let (served, mut other) = connect(limits).await;
+    let (server, mut other) = connect(limits).await;
     let value = "x".repeat(1 << 20);
     exchange(&mut other, format!("*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1048576\r\n{value}\r\n").as_bytes(), "+OK\r\n")
         .await;
-    let mut deaf = TcpStream::connect(served.address).await.unwrap();
-    deaf.write_all(&b"GET a\r\n".repeat(200)).await.unwrap();
+    let mut stalled = TcpStream::connect(server.address).await.unwrap();
+    stalled.write_all(&b"GET a\r\n".repeat(200)).await.unwrap();
     for attempt in 0.. {
         tokio::time::sleep(Duration::from_millis(100)).await;
         other.write_all(b"CLIENT LIST\r\n").await.unwrap();
@@ -464,21 +467,21 @@ async fn client_that_does_not_read_replies_times_out() {
         if list.matches("id=").count() == 1 {
             break;
         }
-        assert!(attempt < 50, "it is still there: {list}");
+        assert!(attempt < 50, "the client is still connected: {list}");
     }
     // The client read nothing at all, so its outstanding replies were dropped with the connection.
-    let mut taken = 0;
+    let mut received = 0;
     let mut buffer = vec![0; 1 << 16];
-    while let Ok(bytes @ 1..) = deaf.read(&mut buffer).await {
-        taken += bytes;
+    while let Ok(bytes @ 1..) = stalled.read(&mut buffer).await {
+        received += bytes;
     }
-    assert!(taken < 100 << 20, "{taken}");
+    assert!(received < 100 << 20, "{received}");
 }
 
 #[tokio::test]
 async fn changed_acl_file_is_reloaded_unless_it_is_invalid() {
     let (directory, limits) = acl_file("user app on >old allkeys +@all\n");
-    let (_served, mut connection) = connect(limits).await;
+    let (_server, mut connection) = connect(limits).await;
     let path = directory.path().join("users.acl");
     let write = |text: &str, seconds: u64| {
         std::fs::write(&path, text).unwrap();
@@ -494,14 +497,14 @@ async fn changed_acl_file_is_reloaded_unless_it_is_invalid() {
 
 #[tokio::test]
 async fn annulus_command_reports_siblings_consistency_and_placement() {
-    let (served, mut connection) = connect(Limits::default()).await;
+    let (server, mut connection) = connect(Limits::default()).await;
     let value = |text: &'static str, timestamp: u64| Value {
         timestamp: Hlc::from_wall(timestamp),
         expires_at_ms: None,
         payload: Payload::Bytes(text.into()),
     };
-    served.store.put_blind(b"a", value("one", 10), 7);
-    served.store.put_blind(b"a", value("two", 20), 8);
+    server.store.put_blind(b"a", value("one", 10), 7);
+    server.store.put_blind(b"a", value("two", 20), 8);
     let sibling = |text: &str, timestamp: &str| {
         format!(
             "*6\r\n$5\r\nvalue\r\n$3\r\n{text}\r\n$9\r\ntimestamp\r\n$4\r\n{timestamp}\r\n$13\r\nexpires-at-ms\r\n$-1\r\n"
@@ -513,24 +516,24 @@ async fn annulus_command_reports_siblings_consistency_and_placement() {
         sibling("two", "20.0")
     );
     exchange(&mut connection, b"ANNULUS GET a\r\n", &expected).await;
-    let mut connection = TcpStream::connect(served.address).await.unwrap();
+    let mut connection = TcpStream::connect(server.address).await.unwrap();
     let default = "*3\r\n$7\r\ndefault\r\n$7\r\ndefault\r\n$7\r\ndefault\r\n";
     exchange(&mut connection, b"ANNULUS CONSISTENCY\r\n", default).await;
     exchange(&mut connection, b"ANNULUS CONSISTENCY 1 3 STRICT\r\n", "+OK\r\n").await;
     exchange(&mut connection, b"ANNULUS CONSISTENCY\r\n", "*3\r\n:1\r\n:3\r\n$6\r\nstrict\r\n").await;
     exchange(&mut connection, b"SET a 1\r\nGET a\r\n", "+OK\r\n$1\r\n1\r\n").await;
     exchange(&mut connection, b"ANNULUS CONSISTENCY 0 3 STRICT\r\n", "-ERR value is not an integer").await;
-    let mut connection = TcpStream::connect(served.address).await.unwrap();
+    let mut connection = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut connection, b"ANNULUS WHERE a\r\n", "*12\r\n$5\r\ntoken\r\n").await;
-    let mut connection = TcpStream::connect(served.address).await.unwrap();
+    let mut connection = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut connection, b"ANNULUS RING\r\n", "*14\r\n$5\r\nepoch\r\n:7\r\n").await;
-    let mut connection = TcpStream::connect(served.address).await.unwrap();
+    let mut connection = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut connection, b"ANNULUS GET\r\n", "-ERR wrong number of arguments for 'annulus|get'").await;
 }
 
 #[tokio::test]
 async fn flushall_deletes_all_keys() {
-    let (_served, mut connection) = connect(Limits::default()).await;
+    let (_server, mut connection) = connect(Limits::default()).await;
     exchange(&mut connection, b"SET a 1\r\nSADD b 1\r\nFLUSHALL\r\n", "+OK\r\n:1\r\n+OK\r\n").await;
     exchange(&mut connection, b"DBSIZE\r\nEXISTS a b\r\n", ":0\r\n:0\r\n").await;
 }

@@ -1,6 +1,6 @@
 //! Session state: later commands see the effects of earlier ones, but not those of aborted ones.
 
-use crate::memory::{connect, exchange, patient};
+use crate::memory::{connect, exchange, open_connection};
 use annulus_redis::config::{CrossSlotTransactions, Limits, RedisSettings};
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
@@ -9,8 +9,8 @@ use tokio::net::TcpStream;
 
 #[tokio::test]
 async fn script_is_ordered_with_commands_on_its_undeclared_keys() {
-    let (served, mut connection) = connect(Limits::default()).await;
-    served.store.delay_ms.store(20, SeqCst);
+    let (server, mut connection) = connect(Limits::default()).await;
+    server.store.delay_ms.store(20, SeqCst);
     let request = b"EVAL \"redis.call('SET', 'b', 1)\" 1 a\r\nGET b\r\n";
     exchange(&mut connection, request, "$-1\r\n$1\r\n1\r\n").await;
     let request = b"SET w_1 1\r\nSET w_2 2\r\nRPUSH l 1 2\r\nSORT l BY w_*\r\nSET w_1 3\r\n";
@@ -21,8 +21,8 @@ async fn script_is_ordered_with_commands_on_its_undeclared_keys() {
 async fn aborted_transaction_does_not_change_the_session() {
     let redis =
         RedisSettings { cross_slot_transactions: Some(CrossSlotTransactions::Refuse), ..Default::default() };
-    let (served, mut connection) = connect(Limits { redis, ..Limits::default() }).await;
-    let mut other = TcpStream::connect(served.address).await.unwrap();
+    let (server, mut connection) = connect(Limits { redis, ..Limits::default() }).await;
+    let mut other = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut connection, b"WATCH k\r\n", "+OK\r\n").await;
     exchange(&mut other, b"SET k 1\r\n", "+OK\r\n").await;
     let request = b"MULTI\r\nSELECT 5\r\nCLIENT SETNAME x\r\nSET {k}x 1\r\nEXEC\r\nSET y 1\r\nCLIENT GETNAME\r\n";
@@ -31,7 +31,7 @@ async fn aborted_transaction_does_not_change_the_session() {
     exchange(&mut other, b"GET y\r\n", "$1\r\n1\r\n").await;
     let request = b"MULTI\r\nSELECT 5\r\nMSET a 1 b 1\r\nEXEC\r\n";
     exchange(&mut connection, request, "+OK\r\n+QUEUED\r\n+QUEUED\r\n-CROSSSLOT").await;
-    let (_served, mut connection) = connect(Limits::default()).await;
+    let (_server, mut connection) = connect(Limits::default()).await;
     // A committed transaction changes the session for later commands, even in the same pipeline.
     let request =
         b"SET z 0\r\nMULTI\r\nGET z\r\nSELECT 5\r\nSET z 5\r\nPING\r\nEXEC\r\nGET z\r\nSELECT 0\r\nGET z\r\n";
@@ -41,7 +41,7 @@ async fn aborted_transaction_does_not_change_the_session() {
 }
 
 /// Switches to RESP3, in which push messages are distinct from replies.
-async fn speak_resp3(connection: &mut TcpStream) {
+async fn switch_to_resp3(connection: &mut TcpStream) {
     connection.write_all(b"HELLO 3\r\nPING\r\n").await.unwrap();
     let mut reply = Vec::new();
     while !reply.ends_with(b"+PONG\r\n") {
@@ -49,14 +49,14 @@ async fn speak_resp3(connection: &mut TcpStream) {
     }
 }
 
-const FORGET_A: &str = ">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\na\r\n";
+const INVALIDATE_A: &str = ">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\na\r\n";
 
 #[tokio::test]
 async fn enabling_tracking_again_still_invalidates_earlier_reads() {
-    let (_served, mut connection) = connect(Limits::default()).await;
-    speak_resp3(&mut connection).await;
+    let (_server, mut connection) = connect(Limits::default()).await;
+    switch_to_resp3(&mut connection).await;
     let request = b"CLIENT TRACKING ON\r\nGET a\r\nCLIENT TRACKING ON NOLOOP\r\n";
-    exchange(&mut connection, request, &format!("+OK\r\n_\r\n+OK\r\n{FORGET_A}")).await;
+    exchange(&mut connection, request, &format!("+OK\r\n_\r\n+OK\r\n{INVALIDATE_A}")).await;
 }
 
 /// The client unsubscribes while messages are held back for the confirmation of its subscription.
@@ -66,15 +66,15 @@ async fn no_message_is_delivered_after_unsubscribing() {
         format!("*3\r\n${}\r\n{word}\r\n$1\r\n{channel}\r\n:{count}\r\n", word.len())
     };
     let (to_a, to_b) = (subscribed("subscribe", "a", 1), subscribed("subscribe", "b", 2));
-    let rounds = [
+    let cases = [
         ("UNSUBSCRIBE a\r\n", subscribed("unsubscribe", "a", 1)),
         ("UNSUBSCRIBE a\r\nSUBSCRIBE a\r\n", subscribed("unsubscribe", "a", 1) + &subscribed("subscribe", "a", 2)),
         ("RESET\r\nSUBSCRIBE a b\r\n", format!("+RESET\r\n{to_a}{to_b}")),
     ];
-    let round = async |(end, ended): (&str, String)| {
-        let (served, mut connection) = connect(Limits::default()).await;
-        let mut other = TcpStream::connect(served.address).await.unwrap();
-        served.store.delay_ms.store(3000, SeqCst);
+    let run_case = async |(request, replies): (&str, String)| {
+        let (server, mut connection) = connect(Limits::default()).await;
+        let mut other = TcpStream::connect(server.address).await.unwrap();
+        server.store.delay_ms.store(3000, SeqCst);
         connection.write_all(b"GET k\r\nSUBSCRIBE a b\r\n").await.unwrap();
         let published = async {
             let mut listeners = *b":0\r\n";
@@ -85,28 +85,28 @@ async fn no_message_is_delivered_after_unsubscribing() {
             listeners
         };
         assert_eq!(tokio::time::timeout(Duration::from_secs(10), published).await, Ok(*b":1\r\n"));
-        connection.write_all(end.as_bytes()).await.unwrap();
-        exchange(&mut connection, b"", &format!("$-1\r\n{to_a}{to_b}{ended}")).await;
+        connection.write_all(request.as_bytes()).await.unwrap();
+        exchange(&mut connection, b"", &format!("$-1\r\n{to_a}{to_b}{replies}")).await;
         exchange(&mut other, b"PUBLISH b new\r\n", ":1\r\n").await;
         exchange(&mut connection, b"", "*3\r\n$7\r\nmessage\r\n$1\r\nb\r\n$3\r\nnew\r\n").await;
     };
-    futures::future::join_all(rounds.map(&round)).await;
+    futures::future::join_all(cases.map(&run_case)).await;
 }
 
 #[tokio::test]
 async fn resp3_connection_gets_redirected_invalidations_without_subscribing() {
-    let (served, mut told) = connect(Limits::default()).await;
-    speak_resp3(&mut told).await;
-    let mut connection = TcpStream::connect(served.address).await.unwrap();
+    let (server, mut receiver) = connect(Limits::default()).await;
+    switch_to_resp3(&mut receiver).await;
+    let mut connection = TcpStream::connect(server.address).await.unwrap();
     let request = b"CLIENT TRACKING ON REDIRECT 1\r\nGET a\r\nSET a 1\r\n";
     exchange(&mut connection, request, "+OK\r\n$-1\r\n+OK\r\n").await;
-    exchange(&mut told, b"", FORGET_A).await;
+    exchange(&mut receiver, b"", INVALIDATE_A).await;
 }
 
 #[tokio::test]
 async fn publish_in_a_transaction_returns_the_number_of_receivers() {
-    let (served, mut connection) = connect(Limits::default()).await;
-    let mut listener = TcpStream::connect(served.address).await.unwrap();
+    let (server, mut connection) = connect(Limits::default()).await;
+    let mut listener = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut listener, b"SUBSCRIBE news\r\n", "*3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n").await;
     let request = b"MULTI\r\nPUBLISH nobody x\r\nINCR a\r\nPUBLISH news x\r\nINCR a\r\nEXEC\r\n";
     let queued = "+QUEUED\r\n".repeat(4);
@@ -116,31 +116,31 @@ async fn publish_in_a_transaction_returns_the_number_of_receivers() {
 
 #[tokio::test]
 async fn tracking_bcast_replies_after_announcement() {
-    let (served, mut connection) = connect(Limits::default()).await;
-    speak_resp3(&mut connection).await;
-    served.store.delay_ms.store(50, SeqCst);
+    let (server, mut connection) = connect(Limits::default()).await;
+    switch_to_resp3(&mut connection).await;
+    server.store.delay_ms.store(50, SeqCst);
     exchange(&mut connection, b"CLIENT TRACKING ON BCAST\r\n", "+OK\r\n").await;
-    assert_eq!(served.store.announcements.load(SeqCst), 1);
-    let mut other = patient(&redis::Client::open(format!("redis://{}", served.address)).unwrap()).await;
+    assert_eq!(server.store.announcements.load(SeqCst), 1);
+    let mut other = open_connection(&redis::Client::open(format!("redis://{}", server.address)).unwrap()).await;
     let clients: String = redis::cmd("CLIENT").arg("LIST").query_async(&mut other).await.unwrap();
     assert!(clients.contains("flags=tB"), "{clients}");
 }
 
 #[tokio::test]
 async fn a_read_only_cluster_refuses_writes_and_serves_reads() {
-    let (served, mut queued) = connect(Limits::default()).await;
+    let (server, mut queued) = connect(Limits::default()).await;
     exchange(&mut queued, b"SET a 1\r\nMULTI\r\nSET a 2\r\n", "+OK\r\n+OK\r\n+QUEUED\r\n").await;
-    served.store.policy.lock().unwrap().read_only = true;
+    server.store.policy.lock().unwrap().read_only = true;
     exchange(&mut queued, b"EXEC\r\n", "-EXECABORT Transaction discarded because of: READONLY").await;
-    let mut connection = TcpStream::connect(served.address).await.unwrap();
+    let mut connection = TcpStream::connect(server.address).await.unwrap();
     let refused = format!("-{}\r\n", annulus_redis::store::READ_ONLY);
-    let of_one_slot = ["SET a 2", "DEL a", "INCR a", "BLPOP l 0", "FLUSHALL", "EVAL return 0", "FUNCTION FLUSH"];
-    let of_several = ["MSETNX a 1 b 2", "RENAME a b", "BLMOVE l m LEFT LEFT 0", "EVAL return 2 a b"];
-    for write in of_one_slot.into_iter().chain(of_several) {
+    let single_slot = ["SET a 2", "DEL a", "INCR a", "BLPOP l 0", "FLUSHALL", "EVAL return 0", "FUNCTION FLUSH"];
+    let cross_slot = ["MSETNX a 1 b 2", "RENAME a b", "BLMOVE l m LEFT LEFT 0", "EVAL return 2 a b"];
+    for write in single_slot.into_iter().chain(cross_slot) {
         exchange(&mut connection, format!("{write}\r\n").as_bytes(), &refused).await;
     }
     let reads = b"WATCH a\r\nMULTI\r\nGET a\r\nEXEC\r\nEVAL_RO return 0\r\nPUBLISH news x\r\n";
     exchange(&mut connection, reads, "+OK\r\n+OK\r\n+QUEUED\r\n*1\r\n$1\r\n1\r\n$-1\r\n:0\r\n").await;
-    served.store.policy.lock().unwrap().read_only = false;
+    server.store.policy.lock().unwrap().read_only = false;
     exchange(&mut connection, b"INCR a\r\n", ":2\r\n").await;
 }

@@ -1,22 +1,22 @@
 //! Tests with the `redis` crate, a standard client that knows nothing about Annulus.
 
-use crate::memory::{Memory, Served, patient, serve};
+use crate::memory::{MemoryStore, TestServer, open_connection, serve};
 use annulus_redis::config::Limits;
 use redis::AsyncCommands;
 use redis::aio::MultiplexedConnection;
 use std::collections::{BTreeSet, HashMap};
 
-async fn connect(protocol: &str) -> (Served, MultiplexedConnection) {
-    let served = serve(Memory::new(Limits::default())).await;
-    let client = redis::Client::open(format!("redis://{}/?protocol={protocol}", served.address)).unwrap();
-    let connection = patient(&client).await;
-    (served, connection)
+async fn connect(protocol: &str) -> (TestServer, MultiplexedConnection) {
+    let server = serve(MemoryStore::new(Limits::default())).await;
+    let client = redis::Client::open(format!("redis://{}/?protocol={protocol}", server.address)).unwrap();
+    let connection = open_connection(&client).await;
+    (server, connection)
 }
 
 #[tokio::test]
 async fn standard_client_works_with_resp2_and_resp3() {
     for protocol in ["resp2", "resp3"] {
-        let (_served, mut connection) = connect(protocol).await;
+        let (_server, mut connection) = connect(protocol).await;
         let () = connection.set("a", "1").await.unwrap();
         let () = connection.mset(&[("b", "2"), ("c", "3")]).await.unwrap();
         let values: Vec<Option<String>> = connection.mget(&["a", "b", "x"]).await.unwrap();
@@ -40,7 +40,7 @@ async fn standard_client_works_with_resp2_and_resp3() {
 
 #[tokio::test]
 async fn binary_keys_and_large_values_round_trip() {
-    let (_served, mut connection) = connect("resp2").await;
+    let (_server, mut connection) = connect("resp2").await;
     let key: Vec<u8> = (0..=255).collect();
     let value: Vec<u8> = (0..5_000_000u32).map(|byte| (byte % 251) as u8).collect();
     let () = connection.set(&key, &value).await.unwrap();
@@ -51,9 +51,9 @@ async fn binary_keys_and_large_values_round_trip() {
 
 #[tokio::test]
 async fn scan_returns_every_key_that_exists_throughout() {
-    let (_served, mut connection) = connect("resp2").await;
-    let there: BTreeSet<String> = (0..2000).map(|key| format!("there:{key}")).collect();
-    for key in &there {
+    let (_server, mut connection) = connect("resp2").await;
+    let stable: BTreeSet<String> = (0..2000).map(|key| format!("there:{key}")).collect();
+    for key in &stable {
         let () = connection.set(key, 1).await.unwrap();
     }
     let () = connection.set("", 1).await.unwrap();
@@ -72,10 +72,10 @@ async fn scan_returns_every_key_that_exists_throughout() {
                 break;
             }
             assert!(next.parse::<u64>().unwrap() < 1 << 53, "the cursor fits a float");
-            assert!(next.parse::<u64>().unwrap() > cursor.parse::<u64>().unwrap(), "the walk goes on");
+            assert!(next.parse::<u64>().unwrap() > cursor.parse::<u64>().unwrap(), "the cursor increases");
             cursor = next;
         }
-        assert!(found.is_superset(&there) && found.contains(""), "COUNT {count}");
+        assert!(found.is_superset(&stable) && found.contains(""), "COUNT {count}");
         assert!(calls <= 4 * 2100 / count + 64, "{calls} calls with COUNT {count}");
     }
     let mut matching: Vec<String> = Vec::new();
@@ -96,7 +96,7 @@ async fn scan_returns_every_key_that_exists_throughout() {
 
 #[tokio::test]
 async fn an_empty_cluster_is_scanned_in_few_calls() {
-    let (_served, mut connection) = connect("resp2").await;
+    let (_server, mut connection) = connect("resp2").await;
     let (next, keys): (String, Vec<String>) =
         redis::cmd("SCAN").arg("0").query_async(&mut connection).await.unwrap();
     assert_eq!((next.as_str(), keys.len()), ("0", 0));
@@ -106,7 +106,7 @@ async fn an_empty_cluster_is_scanned_in_few_calls() {
 
 #[tokio::test]
 async fn deleted_keys_do_not_count_towards_scan_count() {
-    let (_served, mut connection) = connect("resp2").await;
+    let (_server, mut connection) = connect("resp2").await;
     for key in 0..400 {
         let () = connection.set(key, 1).await.unwrap();
     }
@@ -120,7 +120,7 @@ async fn deleted_keys_do_not_count_towards_scan_count() {
 
 #[tokio::test]
 async fn non_matching_keys_do_not_add_scan_calls() {
-    let (_served, mut connection) = connect("resp2").await;
+    let (_server, mut connection) = connect("resp2").await;
     for key in 0..400 {
         let () = connection.set(key, 1).await.unwrap();
     }
@@ -132,10 +132,10 @@ async fn non_matching_keys_do_not_add_scan_calls() {
 
 #[tokio::test]
 async fn clients_can_be_listed_and_killed() {
-    let (served, mut connection) = connect("resp2").await;
+    let (server, mut connection) = connect("resp2").await;
     let () = redis::cmd("CLIENT").arg("SETNAME").arg("first").query_async(&mut connection).await.unwrap();
-    let client = redis::Client::open(format!("redis://{}/", served.address)).unwrap();
-    let mut second = patient(&client).await;
+    let client = redis::Client::open(format!("redis://{}/", server.address)).unwrap();
+    let mut second = open_connection(&client).await;
     let id: i64 = redis::cmd("CLIENT").arg("ID").query_async(&mut second).await.unwrap();
     let list: String = redis::cmd("CLIENT").arg("LIST").query_async(&mut connection).await.unwrap();
     assert_eq!(list.lines().count(), 2, "{list}");

@@ -16,7 +16,7 @@ const DIGITS: usize = 12;
 #[proc_macro]
 pub fn source_commit(_: TokenStream) -> TokenStream {
     let package = PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_default());
-    let root = package.ancestors().find(|folder| folder.join("Cargo.lock").exists());
+    let root = package.ancestors().find(|directory| directory.join("Cargo.lock").exists());
     let mut search = Search::default();
     let commit = root.and_then(|root| search.commit(root));
     // Including a file makes Cargo recompile the caller when the file changes.
@@ -81,16 +81,16 @@ mod tests {
 
     /// Creates files in a temporary directory, and searches its subdirectory `src`. Returns the commit and the inputs.
     fn search(case: &str, files: &[(&str, &str)]) -> (Option<String>, Vec<String>) {
-        let folder = std::env::temp_dir().join(format!("annulus-commit-{}-{case}", std::process::id()));
+        let directory = std::env::temp_dir().join(format!("annulus-commit-{}-{case}", std::process::id()));
         for (name, text) in files {
-            let path = folder.join(name);
+            let path = directory.join(name);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, text).unwrap();
         }
         let mut search = Search::default();
-        let commit = search.commit(&folder.join("src"));
-        std::fs::remove_dir_all(&folder).unwrap();
-        let inputs = search.inputs.iter().map(|path| path.strip_prefix(&folder).unwrap().display().to_string());
+        let commit = search.commit(&directory.join("src"));
+        std::fs::remove_dir_all(&directory).unwrap();
+        let inputs = search.inputs.iter().map(|path| path.strip_prefix(&directory).unwrap().display().to_string());
         (commit, inputs.collect())
     }
 

@@ -16,23 +16,24 @@ use tokio::time::timeout;
 impl QuorumRead {
     /// Checks whether all replicas that have not responded are down. Returns `None` if no fallback may substitute for them, or if
     /// this node is one of those replicas.
-    pub(super) async fn outage(&self) -> Option<Outage> {
+    pub(super) async fn check_outage(&self) -> Option<Outage> {
         let view = &self.installed.view;
         view.fallbacks(view.partition(self.keys[0].token)).next().filter(|_| self.sloppy)?;
-        if fault_injection::is("fallbacks-for-live-replicas") {
+        if fault_injection::is_enabled("fallbacks-for-live-replicas") {
             return Some(Outage::Confirmed);
         }
         let peers = &self.coordinator.parts.peers;
-        let silent: Vec<_> = {
+        let unresponsive: Vec<_> = {
             let state = self.state.lock();
-            let missing = state.quorum.missing().into_iter().filter(|member| !state.broken.contains(member));
+            let missing =
+                state.quorum.missing().into_iter().filter(|member| !state.storage_failed.contains(member));
             missing.map(|member| peers.by_index(member)).collect::<Option<_>>()?
         };
-        Some(peers.outage_of_all(&silent).await)
+        Some(peers.check_outages(&unresponsive).await)
     }
 
     /// Queries the fallbacks one at a time, each for a different missing replica. Returns whether the quorum is complete.
-    pub(super) async fn ask_fallbacks(&self) -> bool {
+    pub(super) async fn query_fallbacks(&self) -> bool {
         let view = &self.installed.view;
         let mut fallbacks = view.fallbacks(view.partition(self.keys[0].token));
         let missing = self.state.lock().quorum.missing();
@@ -41,8 +42,8 @@ impl QuorumRead {
                 let Some(fallback) = fallbacks.next() else { return false };
                 if let Some(object) = self.read_hint(fallback, target).await {
                     let mut state = self.state.lock();
-                    state.answers.push((target, vec![found::Object { at: 0, object }]));
-                    state.quorum.add_answer(target);
+                    state.responses.push((target, vec![found::Object { at: 0, object }]));
+                    state.quorum.add_response(target);
                     state.has_fallbacks = true;
                     break;
                 }
@@ -58,13 +59,13 @@ impl QuorumRead {
         let incarnation = self.installed.view.member(target)?.incarnation;
         if self.installed.me == Some(fallback) {
             parts.replica.hints.prefetch(incarnation, key_read.token, &key_read.key).await;
-            let held = parts.replica.hints.read(incarnation, key_read.token, &key_read.key);
-            return Some(held.ok()?.unwrap_or_default());
+            let stored = parts.replica.hints.read(incarnation, key_read.token, &key_read.key);
+            return Some(stored.ok()?.unwrap_or_default());
         }
         let peer = parts.peers.by_index(fallback).filter(|peer| peer.is_up())?;
         let hint = Operation::ReadHint(ReadHint { incarnation: uuid_bytes(incarnation) });
-        let answer = peer.request(key_read.key.clone(), key_read.placement_epoch, hint);
-        match timeout(parts.limits.replica_timeout, answer).await {
+        let response = peer.request(key_read.key.clone(), key_read.placement_epoch, hint);
+        match timeout(parts.limits.replica_timeout, response).await {
             Ok(Ok(reply::Result::Found(mut found))) => found.objects.pop().map(|found| found.object),
             _ => None,
         }

@@ -17,19 +17,19 @@ impl QuorumRead {
     /// Requests objects of this size from a replica again, once the stream has capacity. Until then, the member's response counts
     /// as outstanding.
     pub(super) fn fetch_large(self: Arc<Self>, member: MemberIndex, peer: Arc<Peer>, bytes: u64) {
-        let deadline = self.began + self.coordinator.parts.limits.request_timeout;
+        let deadline = self.started + self.coordinator.parts.limits.request_timeout;
         // A weak reference, so that nothing is fetched for a client that already has its reply or has disconnected.
-        let waiting = Arc::downgrade(&self);
+        let weak_read = Arc::downgrade(&self);
         tokio::spawn(async move {
-            let Ok(room) = timeout_at(deadline, peer.reserve_large_reply(bytes)).await else { return };
-            let Some(quorum_read) = waiting.upgrade() else { return };
-            let answered = quorum_read.clone();
-            let on_reply = move |answer| {
-                drop(room);
-                answered.take(member, answer);
+            let Ok(permit) = timeout_at(deadline, peer.reserve_large_reply(bytes)).await else { return };
+            let Some(quorum_read) = weak_read.upgrade() else { return };
+            let pending_read = quorum_read.clone();
+            let on_reply = move |response| {
+                drop(permit);
+                pending_read.on_response(member, response);
             };
             if let Err(error) = quorum_read.send(&peer, 0, on_reply) {
-                quorum_read.take(member, Err(error));
+                quorum_read.on_response(member, Err(error));
             }
         });
     }

@@ -4,11 +4,11 @@
 //! replicas turn out to have different copies, if it has not heard from them recently, if there are not exactly three replicas,
 //! or while the partition moves. Keys in other slots are read by the leaders of those slots, under locks (`home.rs`).
 
-use super::copies::Copies;
-use super::holders::SlotPlacement;
+use super::copies::WorkingCopies;
 use super::home::Locks;
 use super::leader::{Leader, Leadership};
-use super::queue::{OTHER_SLOTS_MAX, QueuedTransaction};
+use super::replicas::SlotPlacement;
+use super::request::{OTHER_SLOTS_MAX, QueuedTransaction, Reply};
 use super::{Body, unavailable, uncertain};
 use crate::coordinator::Coordinator;
 use crate::coordinator::attempt::{AttemptError, BallotError, Blocked};
@@ -17,12 +17,12 @@ use crate::replica::{Replica, ReplicaError};
 use crate::storage::Work;
 use annulus_proto::v1::attempt::Outcome;
 use annulus_redis::store::{
-    Objects, Ran, RequestError, Snapshot, WRITTEN_BYTES_MAX, commit_record, held_too_much,
+    Objects, ProgramOutcome, RequestError, Snapshot, WRITTEN_BYTES_MAX, commit_record, read_set_too_large,
 };
 use bytes::Bytes;
-use dynamo::dating::Dating;
 use dynamo::hlc::{Clock, Hlc};
-use dynamo::object::{Actor, By, Change, Object, Payload, Value};
+use dynamo::object::{Actor, Change, Object, Payload, Value, WriteContext};
+use dynamo::timestamping::TimestampMode;
 use dynamo::token::slot;
 use dynamo::transaction::{BallotNumber, Condition, Item};
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,31 +32,28 @@ use tokio::time::Instant;
 
 /// A batch takes no more transactions once its keys, or its writes and replies, exceed this size. The rest wait for the next
 /// batch.
-pub(super) const SHARED_BYTES_MAX: usize = 4 << 20;
+pub(super) const BATCH_BYTES_MAX: usize = 4 << 20;
 
 /// A batch that has locked other slots takes no more transactions after it has executed for this long.
 const LOCKED_TIME_MAX: Duration = Duration::from_millis(20);
-
-/// The reply to a client.
-pub(super) type Reply = Result<Bytes, AttemptError>;
 
 /// Transactions that execute together.
 pub(super) struct Batch {
     pub(super) requests: Vec<QueuedTransaction>,
     /// The batch's deadline.
-    pub(super) until: Instant,
+    pub(super) deadline: Instant,
     /// Whether its keys must be read from a quorum, because other replicas' copies differ from the local ones.
-    pub(super) reads_first: bool,
+    pub(super) needs_quorum_read: bool,
     /// The proposal from a ballot that has since been lost. It may have been decided.
-    pub(super) proposed: Option<Proposed>,
+    pub(super) proposed: Option<PendingProposal>,
     /// Number of times that another leader has preempted its ballot.
-    pub(super) overtaken: u32,
+    pub(super) preemptions: u32,
 }
 
 /// The writes that a batch has proposed.
-pub(super) struct Proposed {
+pub(super) struct PendingProposal {
     ballot: BallotNumber,
-    /// The written keys, each with the actor's progress after the write.
+    /// The written keys, each with the counter and timestamp that the ballot's actor has in its object after the write.
     written: BTreeMap<Bytes, (u64, Hlc)>,
     /// The replies to send once the proposal is decided.
     replies: Vec<Reply>,
@@ -68,15 +65,15 @@ pub(super) struct Proposed {
 #[derive(Clone, Copy, PartialEq)]
 enum ReadFrom {
     /// The local copies. This saves a round trip. Other replicas accept the batch only if their copies match.
-    OwnCopies,
+    LocalCopies,
     Quorum,
 }
 
 /// Transactions that have run in memory.
 struct Run {
-    copies: Arc<Copies>,
+    copies: Arc<WorkingCopies>,
     /// Hashes of the local copies that were read, for other replicas to compare. `None` if the keys were read from a quorum.
-    own_hashes: Option<Vec<(Bytes, u64)>>,
+    local_hashes: Option<Vec<(Bytes, u64)>>,
     written: BTreeSet<Bytes>,
     /// Issues the timestamps of the writes. It was frozen before anything was read.
     clock: Clock,
@@ -88,8 +85,8 @@ struct Run {
 }
 
 impl Coordinator {
-    /// Executes a batch, or its first transactions if it is too large, and returns their replies. After an error, the batch may execute
-    /// again in a later ballot.
+    /// Executes a batch, or its first transactions if it is too large, and returns their replies. After an error, the batch may
+    /// execute again in a later ballot.
     pub(super) async fn run_batch(
         &self,
         placement: &SlotPlacement,
@@ -102,7 +99,7 @@ impl Coordinator {
         // An earlier ballot was lost after it had proposed this batch. The objects show whether the batch was decided.
         if let Some(proposed) = &batch.proposed {
             let objects = leader.read(proposed.written.keys().cloned().collect()).await?;
-            let is_decided = proposed.is_part_of(&objects) && !fault_injection::is("rerun-unchecked");
+            let is_decided = proposed.is_included_in(&objects) && !fault_injection::is_enabled("rerun-unchecked");
             if let Some(proposed) = batch.proposed.take().filter(|_| is_decided) {
                 if proposed.needs_more_than_quorum {
                     return Err(uncertain("too few replicas responded").into());
@@ -111,14 +108,14 @@ impl Coordinator {
                 return Ok(proposed.replies);
             }
             // The proposal did not commit, and never will.
-            if !placement.serves {
+            if !placement.is_serving {
                 return Err(AttemptError::Retry.into());
             }
         }
         // Wait for announced flushes, which would force the batch to run again.
         self.parts.replica.announced_flushes().wait(batch.keys()).await;
-        let flushes = self.parts.replica.flushes();
-        let run = match self.compute(&mut leader, batch, locks).await {
+        let flushes = self.parts.replica.flush_version();
+        let run = match self.compute_writes(&mut leader, batch, locks).await {
             Err(blocked @ BallotError::Blocked(_)) => {
                 leader.keep_ballot();
                 return Err(blocked);
@@ -133,7 +130,7 @@ impl Coordinator {
     }
 
     /// Prepares the other slots of a batch, and then decides its writes in the home slot. Any error ends the ballot, so that the
-    /// condition of the intents cannot be met later. `flushes` is the value of [`Replica::flushes`] before the batch read its
+    /// condition of the intents cannot be met later. `flushes` is the value of [`Replica::flush_version`] before the batch read its
     /// keys.
     async fn commit(
         &self,
@@ -145,12 +142,12 @@ impl Coordinator {
     ) -> Result<Vec<Reply>, BallotError> {
         let (ballot, replicas) = (leader.ballot(), batch.requests[0].transaction.replicas);
         let condition = if locks.is_empty() { None } else { Some(run.write_commit_record(ballot)?) };
-        let Run { copies, own_hashes, written, newest, replies, .. } = run;
+        let Run { copies, local_hashes, written, newest, replies, .. } = run;
         // Advance the clock past these writes, so that any `FLUSHDB` that arrives from now on has a later timestamp.
         newest.into_iter().for_each(|newest| self.parts.replica.observe(newest));
         // The writes may have been computed from keys that a flush has removed meanwhile.
         if copies.is_flushed_since(flushes) {
-            return Err(BallotError::Differs);
+            return Err(BallotError::CopiesDiffer);
         }
         let mut objects = std::mem::take(&mut *copies.objects.lock());
         let objects = written.iter().filter_map(|key| objects.remove_entry(key));
@@ -163,7 +160,7 @@ impl Coordinator {
                 let prepared =
                     Box::pin(locks.prepare(others.into_iter().map(item).collect(), condition, replicas));
                 if let Err(blocked) = prepared.await {
-                    if fault_injection::is("home-ballot-kept") {
+                    if fault_injection::is_enabled("home-ballot-kept") {
                         leader.keep_ballot();
                     }
                     return Err(BallotError::Blocked(blocked));
@@ -175,10 +172,11 @@ impl Coordinator {
         let written =
             objects.iter().map(|(key, object)| (key.clone(), object.progress_of(ballot.actor))).collect();
         let replicas = leader.replicas_above_quorum(replicas);
-        batch.proposed = Some(Proposed { ballot, written, replies, needs_more_than_quorum: replicas.is_some() });
+        batch.proposed =
+            Some(PendingProposal { ballot, written, replies, needs_more_than_quorum: replicas.is_some() });
         locks.outcome = Outcome::Unknown;
         let decided =
-            leader.decide(objects.into_iter().map(item).collect(), own_hashes, replicas.unwrap_or(0)).await;
+            leader.decide(objects.into_iter().map(item).collect(), local_hashes, replicas.unwrap_or(0)).await;
         if let Err(BallotError::DiskFull { is_accepted: false, .. }) = decided {
             // No replica has accepted the proposal, so it will never be decided.
             batch.proposed = None;
@@ -189,23 +187,23 @@ impl Coordinator {
     }
 
     /// Runs a batch on the local copies if that is safe and saves a round trip, and otherwise on a quorum read.
-    async fn compute(
+    async fn compute_writes(
         &self,
         leader: &mut Leader<'_>,
         batch: &mut Batch,
         locks: &mut Locks<'_>,
     ) -> Result<Run, BallotError> {
-        let may_use_own_copies = !batch.reads_first
-            && leader.may_use_own_copies()
+        let may_use_local_copies = !batch.needs_quorum_read
+            && leader.may_use_local_copies()
             && leader.replicas_above_quorum(batch.requests[0].transaction.replicas).is_none()
             && batch.requests.iter().all(|request| request.other_slots.is_empty());
         let mut run = None;
-        if may_use_own_copies {
-            run = match self.run_all(leader, batch, locks, ReadFrom::OwnCopies).await {
+        if may_use_local_copies {
+            run = match self.run_all(leader, batch, locks, ReadFrom::LocalCopies).await {
                 // A read-only batch makes no proposal, so no other replica would compare its copies. Confirm them with a quorum.
                 Ok(run) if run.written.is_empty() && !run.is_confirmed_by_quorum(leader).await? => None,
-                Err(BallotError::Differs) => None,
-                ran => Some(ran?),
+                Err(BallotError::CopiesDiffer) => None,
+                outcome => Some(outcome?),
             };
         }
         let run = match run {
@@ -213,7 +211,7 @@ impl Coordinator {
             None => self.run_all(leader, batch, locks, ReadFrom::Quorum).await?,
         };
         // A read-only batch has no intents, so only this check proves that all slots were still locked after the last read.
-        if run.written.is_empty() && !locks.is_empty() && !fault_injection::is("read-only-unconfirmed") {
+        if run.written.is_empty() && !locks.is_empty() && !fault_injection::is_enabled("read-only-unconfirmed") {
             let (home, others) = Box::pin(futures::future::join(leader.confirm(), locks.confirm())).await;
             home.and(others.map_err(BallotError::Blocked))?;
         }
@@ -231,14 +229,14 @@ impl Coordinator {
         let mut run = Run::new(self.parts.replica.clone(), locks.home(), from);
         locks.read_bytes = 0;
         run.read(leader, locks, batch.keys().cloned().collect()).await?;
-        let began = Instant::now();
+        let started = Instant::now();
         for request in &mut batch.requests {
-            let reply = self.run_one(leader, locks, &mut run, request, batch.until).await?;
+            let reply = self.run_one(leader, locks, &mut run, request, batch.deadline).await?;
             run.bytes += reply.as_ref().map_or(0, Bytes::len);
             run.replies.push(reply);
             let delays_others =
-                !locks.is_empty() && (locks.len() > OTHER_SLOTS_MAX || began.elapsed() > LOCKED_TIME_MAX);
-            if run.bytes > SHARED_BYTES_MAX || delays_others {
+                !locks.is_empty() && (locks.len() > OTHER_SLOTS_MAX || started.elapsed() > LOCKED_TIME_MAX);
+            if run.bytes > BATCH_BYTES_MAX || delays_others {
                 break;
             }
         }
@@ -252,76 +250,89 @@ impl Coordinator {
         locks: &mut Locks<'_>,
         run: &mut Run,
         request: &mut QueuedTransaction,
-        until: Instant,
+        deadline: Instant,
     ) -> Result<Reply, BallotError> {
         let (mut keys, home) = (request.keys.clone(), locks.home());
         loop {
-            if fault_injection::is("dated-after-reading") {
+            if fault_injection::is_enabled("dated-after-reading") {
                 run.clock = self.parts.replica.stopped_clock();
             }
-            let ran = match &request.transaction.body {
+            let outcome = match &request.transaction.body {
                 Body::Change(change) => {
-                    match self.run_change(run, &keys[0], change, leader.actor(), request.transaction.dating) {
-                        Ok(ran) => ran,
+                    let timestamp_mode = request.transaction.timestamp_mode;
+                    match self.run_change(run, &keys[0], change, leader.actor(), timestamp_mode) {
+                        Ok(outcome) => outcome,
                         Err(error) => return Ok(Err(error.into())),
                     }
                 }
                 Body::Program(program) => {
-                    let by = self.parts.replica.by_transaction(leader.actor(), &mut run.clock, run.newest);
-                    self.run_program(program, &run.copies, by).await
+                    let context =
+                        self.parts.replica.transaction_write_context(leader.actor(), &mut run.clock, run.newest);
+                    self.run_program(program, &run.copies, context).await
                 }
             };
-            let mut more = match ran {
-                Ran::Done { reply, writes } => return Ok(run.write(writes).map(|()| reply).map_err(Into::into)),
-                Ran::NeedsKeys(_) if Instant::now() >= until.max(locks.deadline()) => {
-                    let why = String::from("the script keeps accessing additional keys");
-                    return Ok(Err(RequestError::Invalid(why).into()));
+            let mut missing = match outcome {
+                ProgramOutcome::Done { reply, writes } => {
+                    return Ok(run.write(writes).map(|()| reply).map_err(Into::into));
                 }
-                Ran::NeedsKeys(_) if run.copies.has_read_too_much() => return Ok(Err(held_too_much().into())),
-                Ran::NeedsKeys(more) => more,
+                ProgramOutcome::NeedsKeys(_) if Instant::now() >= deadline.max(locks.deadline()) => {
+                    let reason = String::from("the script keeps accessing additional keys");
+                    return Ok(Err(RequestError::Invalid(reason).into()));
+                }
+                ProgramOutcome::NeedsKeys(_) if run.copies.has_read_too_much() => {
+                    return Ok(Err(read_set_too_large().into()));
+                }
+                ProgramOutcome::NeedsKeys(missing) => missing,
             };
             // The local copy of a requested page is missing, or is not the version that its collection refers to.
-            if run.own_hashes.is_some() && more.iter().any(|key| run.copies.is_local_page(key)) {
-                return Err(BallotError::Differs);
+            if run.local_hashes.is_some() && missing.iter().any(|key| run.copies.is_local_page(key)) {
+                return Err(BallotError::CopiesDiffer);
             }
-            if more.iter().any(|key| run.copies.objects.lock().contains_key(key)) {
-                let why = String::from("parts of a collection are missing on too many nodes");
-                return Ok(Err(RequestError::Storage(why).into()));
+            if missing.iter().any(|key| run.copies.objects.lock().contains_key(key)) {
+                let reason = String::from("parts of a collection are missing on too many nodes");
+                return Ok(Err(RequestError::Storage(reason).into()));
             }
             // Only the first key is certainly needed. The others are speculative, so skip those in slots that have failed.
-            more.extract_if(more.len().min(1).., |key| request.failed_slots.contains(&slot(key))).for_each(drop);
-            self.parts.replica.prefetch(more.iter().filter(|key| slot(key) == home)).await;
-            if self.check_held(home, &[&keys[..], &more[..]].concat()).is_err() {
-                more.truncate(1);
+            missing
+                .extract_if(missing.len().min(1).., |key| request.failed_slots.contains(&slot(key)))
+                .for_each(drop);
+            self.parts.replica.prefetch(missing.iter().filter(|key| slot(key) == home)).await;
+            if self.check_home_size(home, &[&keys[..], &missing[..]].concat()).is_err() {
+                missing.truncate(1);
             }
-            if let Err(error) = self.check_held(home, &[&keys[..], &more[..]].concat()) {
+            if let Err(error) = self.check_home_size(home, &[&keys[..], &missing[..]].concat()) {
                 return Ok(Err(error.into()));
             }
-            request.other_slots.extend(more.iter().map(|key| slot(key)).filter(|&slot| slot != home));
-            match run.read(leader, locks, more.iter().cloned().collect()).await {
-                Err(BallotError::Blocked(Blocked::TooLarge)) if more.len() > 1 => {
-                    more.truncate(1);
-                    run.read(leader, locks, more.iter().cloned().collect()).await?;
+            request.other_slots.extend(missing.iter().map(|key| slot(key)).filter(|&slot| slot != home));
+            match run.read(leader, locks, missing.iter().cloned().collect()).await {
+                Err(BallotError::Blocked(Blocked::TooLarge)) if missing.len() > 1 => {
+                    missing.truncate(1);
+                    run.read(leader, locks, missing.iter().cloned().collect()).await?;
                 }
-                Err(BallotError::Blocked(Blocked::By { slots, error: Some(_) }))
-                    if request.may_avoid(&slots, &more) =>
+                Err(BallotError::Blocked(Blocked::Slots { slots, error: Some(_) }))
+                    if request.try_avoid_slots(&slots, &missing) =>
                 {
                     return Err(BallotError::Blocked(Blocked::retry(slots)));
                 }
                 read => read?,
             }
-            keys.append(&mut more);
+            keys.append(&mut missing);
         }
     }
 
     /// Runs a program. Programs read the pages of collections on demand, so if a read could block on the disk, the program is
     /// rerun on another thread.
-    async fn run_program(&self, program: &Bytes, copies: &Arc<Copies>, by: By) -> Ran {
-        let snapshot = Snapshot { objects: copies.clone(), slot: Some(copies.home), by };
+    async fn run_program(
+        &self,
+        program: &Bytes,
+        copies: &Arc<WorkingCopies>,
+        context: WriteContext,
+    ) -> ProgramOutcome {
+        let snapshot = Snapshot { objects: copies.clone(), slot: Some(copies.home), write_context: context };
         copies.begin_program(false);
-        let ran = self.parts.programs.run(program, &snapshot);
+        let outcome = self.parts.programs.run(program, &snapshot);
         if !copies.has_skipped_pages() {
-            return ran;
+            return outcome;
         }
         copies.begin_program(true);
         let (programs, program) = (self.parts.programs.clone(), program.clone());
@@ -335,8 +346,8 @@ impl Coordinator {
         key: &Bytes,
         change: &Change,
         actor: Actor,
-        dating: Dating,
-    ) -> Result<Ran, ReplicaError> {
+        timestamp_mode: TimestampMode,
+    ) -> Result<ProgramOutcome, ReplicaError> {
         let before = run.copies.get(key).unwrap_or_default();
         let earliest = run.copies.earliest_timestamp(key);
         let changed = self.parts.replica.change_in_transaction(
@@ -344,18 +355,18 @@ impl Coordinator {
             change,
             actor,
             &mut run.clock,
-            dating,
+            timestamp_mode,
             earliest,
         );
         let (after, outcome) = changed?;
         let writes = after.map(|after| (key.clone(), after)).into_iter().collect();
-        Ok(Ran::Done { reply: outcome.encode(), writes })
+        Ok(ProgramOutcome::Done { reply: outcome.encode(), writes })
     }
 }
 
 impl Batch {
-    pub(super) fn new(requests: Vec<QueuedTransaction>, until: Instant) -> Self {
-        Self { requests, until, reads_first: false, proposed: None, overtaken: 0 }
+    pub(super) fn new(requests: Vec<QueuedTransaction>, deadline: Instant) -> Self {
+        Self { requests, deadline, needs_quorum_read: false, proposed: None, preemptions: 0 }
     }
 
     fn keys(&self) -> impl Iterator<Item = &Bytes> + Clone {
@@ -363,28 +374,28 @@ impl Batch {
     }
 
     /// Whether the batch may have been decided despite a failure, and the next ballot can find out.
-    pub(super) fn may_be_found_decided(&self) -> bool {
+    pub(super) fn may_be_decided(&self) -> bool {
         self.proposed.as_ref().is_some_and(|proposed| !proposed.needs_more_than_quorum)
     }
 }
 
-impl Proposed {
+impl PendingProposal {
     /// Whether the objects from a quorum include this proposal. The check is reliable because an object retains each actor's
     /// progress after later writes.
-    fn is_part_of(&self, objects: &[(Bytes, Object)]) -> bool {
-        let has = |(key, object): &(Bytes, Object)| {
-            self.written.get(key).is_none_or(|reached| object.progress_of(self.ballot.actor) >= *reached)
+    fn is_included_in(&self, objects: &[(Bytes, Object)]) -> bool {
+        let includes = |(key, object): &(Bytes, Object)| {
+            self.written.get(key).is_none_or(|progress| object.progress_of(self.ballot.actor) >= *progress)
         };
-        objects.iter().all(has)
+        objects.iter().all(includes)
     }
 }
 
 impl Run {
     fn new(replica: Arc<Replica>, home: u16, from: ReadFrom) -> Self {
-        let own_hashes = (from == ReadFrom::OwnCopies).then(Vec::new);
+        let local_hashes = (from == ReadFrom::LocalCopies).then(Vec::new);
         let (clock, written, replies) = (replica.stopped_clock(), BTreeSet::new(), Vec::new());
-        let copies = Arc::new(Copies::new(replica, home));
-        Self { copies, own_hashes, written, clock, newest: None, replies, bytes: 0 }
+        let copies = Arc::new(WorkingCopies::new(replica, home));
+        Self { copies, local_hashes, written, clock, newest: None, replies, bytes: 0 }
     }
 
     /// Reads keys in any slots.
@@ -400,17 +411,19 @@ impl Run {
         if locks.is_empty() && keys.iter().all(|key| slot(key) == home) {
             return self.read_home(leader, keys).await;
         }
-        let (mut own, others): (BTreeSet<_>, BTreeSet<_>) = keys.into_iter().partition(|key| slot(key) == home);
+        let (mut home_keys, others): (BTreeSet<_>, BTreeSet<_>) =
+            keys.into_iter().partition(|key| slot(key) == home);
         let record = commit_record(home);
         if !self.copies.objects.lock().contains_key(&record) {
             replica.prefetch([&record]).await;
-            own.insert(record);
+            home_keys.insert(record);
         }
-        let (own, locked) = Box::pin(futures::future::join(self.read_home(leader, own), locks.read(others))).await;
-        let locked = own.and(locked.map_err(BallotError::Blocked))?;
+        let (home_read, locked) =
+            Box::pin(futures::future::join(self.read_home(leader, home_keys), locks.read(others))).await;
+        let locked = home_read.and(locked.map_err(BallotError::Blocked))?;
         // The replicas that were read have seen this timestamp, so a later flush still hides the batch's writes.
         replica.observe(locked.clock);
-        self.clock.pass(locked.clock.min(replica.now()));
+        self.clock.advance_to(locked.clock.min(replica.now()));
         self.copies.actors.lock().extend(locked.actors);
         self.copies.add(locked.objects);
         Ok(())
@@ -418,13 +431,13 @@ impl Run {
 
     /// Reads keys in the home slot, from a quorum or locally.
     async fn read_home(&mut self, leader: &mut Leader<'_>, keys: BTreeSet<Bytes>) -> Result<(), BallotError> {
-        let objects = match &mut self.own_hashes {
+        let objects = match &mut self.local_hashes {
             None => leader.read(keys).await?,
-            Some(own) => {
-                let copies = keys.iter().map(|key| self.copies.own(key));
+            Some(hashes) => {
+                let copies = keys.iter().map(|key| self.copies.read_local(key));
                 let copies = copies.collect::<Result<Vec<_>, _>>()?;
-                own.extend(copies.iter().map(|(known, _)| (known.item.key.clone(), known.hash)));
-                copies.into_iter().map(|(known, object)| (known.item.key, object)).collect()
+                hashes.extend(copies.iter().map(|(local, _)| (local.item.key.clone(), local.hash)));
+                copies.into_iter().map(|(local, object)| (local.item.key, object)).collect()
             }
         };
         self.copies.add(objects);
@@ -433,7 +446,7 @@ impl Run {
 
     /// Whether a quorum read returns the same objects as the local reads did.
     async fn is_confirmed_by_quorum(&self, leader: &mut Leader<'_>) -> Result<bool, BallotError> {
-        let found = leader.read(self.own_hashes.iter().flatten().map(|(key, _)| key.clone()).collect()).await?;
+        let found = leader.read(self.local_hashes.iter().flatten().map(|(key, _)| key.clone()).collect()).await?;
         let is_same = |(key, object): (Bytes, Object)| {
             Some(&self.copies.replica.without_flushed(&key, object)) == self.copies.objects.lock().get(&key)
         };
@@ -447,7 +460,7 @@ impl Run {
         let timestamp = self.clock.next_after(0, before.max_timestamp().unwrap_or_default());
         let value = Value { timestamp, expires_at_ms: None, payload: Payload::Bytes(Bytes::new()) };
         let record = before.overwrite(ballot.actor, value);
-        let counter = record.seen_of(ballot.actor);
+        let counter = record.counter_of(ballot.actor);
         self.write(vec![(key, record)])?;
         Ok(Condition { home, ballot, counter })
     }
@@ -456,8 +469,8 @@ impl Run {
     fn write(&mut self, writes: Vec<(Bytes, Object)>) -> Result<(), RequestError> {
         let bytes: usize = writes.iter().map(|(key, object)| key.len() + object.encoded_len()).sum();
         if bytes > WRITTEN_BYTES_MAX {
-            let why = format!("the transaction writes {bytes} bytes; the limit is {WRITTEN_BYTES_MAX}");
-            return Err(RequestError::Invalid(why));
+            let reason = format!("the transaction writes {bytes} bytes; the limit is {WRITTEN_BYTES_MAX}");
+            return Err(RequestError::Invalid(reason));
         }
         self.bytes += bytes;
         self.newest = writes.iter().filter_map(|(_, object)| object.max_timestamp()).max().max(self.newest);

@@ -5,25 +5,25 @@
 //! read by the leaders of those slots. A local copy could have the same content but lack later writes by the slot's actor, whose
 //! dots would then be issued twice.
 
-use crate::coordinator::get::decode;
+use crate::coordinator::get::decode_object;
 use crate::fault_injection;
 use crate::replica::{Replica, ReplicaError};
 use annulus_redis::collections::PageKey;
 use annulus_redis::database::Database;
 use annulus_redis::is_transfer_mark;
-use annulus_redis::store::{HELD_BYTES_MAX, Objects};
+use annulus_redis::store::{Objects, READ_SET_BYTES_MAX};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object};
 use dynamo::token::slot;
-use dynamo::transaction::OwnCopy;
+use dynamo::transaction::LocalCopy;
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// The objects that were read, updated with the writes of the batch's transactions.
-pub(super) struct Copies {
+pub(super) struct WorkingCopies {
     pub(super) replica: Arc<Replica>,
     /// The slot that executes the batch.
     pub(super) home: u16,
@@ -38,13 +38,13 @@ pub(super) struct Copies {
     /// The databases of other keys whose flush times were used, such as the source of a transfer.
     other_databases: Mutex<BTreeSet<Database>>,
     /// The clock before anything was read.
-    began: Hlc,
+    started: Hlc,
 }
 
-impl Copies {
+impl WorkingCopies {
     pub(super) fn new(replica: Arc<Replica>, home: u16) -> Self {
         Self {
-            began: replica.now(),
+            started: replica.now(),
             replica,
             home,
             objects: Mutex::default(),
@@ -57,26 +57,26 @@ impl Copies {
     }
 
     /// Returns the local copy of a key.
-    pub(super) fn own(&self, key: &Bytes) -> Result<(OwnCopy, Object), ReplicaError> {
-        let known = self.replica.own_copy(key)?;
-        let object = decode(known.item.object.clone())?;
-        Ok((known, object))
+    pub(super) fn read_local(&self, key: &Bytes) -> Result<(LocalCopy, Object), ReplicaError> {
+        let found = self.replica.local_copy(key)?;
+        let object = decode_object(found.item.object.clone())?;
+        Ok((found, object))
     }
 
     /// Adds objects that were read, without their flushed values.
     pub(super) fn add(&self, objects: Vec<(Bytes, Object)>) {
-        let shown = objects.into_iter().map(|(key, object)| {
+        let visible = objects.into_iter().map(|(key, object)| {
             let object = self.replica.without_flushed(&key, object);
             (key, object)
         });
-        self.objects.lock().extend(shown);
+        self.objects.lock().extend(visible);
     }
 
-    /// Whether a database that the batch depends on has been flushed since [`Replica::flushes`] returned `flushes`.
+    /// Whether a database that the batch depends on has been flushed since [`Replica::flush_version`] returned `flushes`.
     pub(super) fn is_flushed_since(&self, flushes: u64) -> bool {
         let (objects, others) = (self.objects.lock(), self.other_databases.lock());
-        let mut databases = objects.keys().map(|key| Database::of(key)).chain(others.iter().copied());
-        databases.any(|database| self.replica.last_flush(database) > flushes)
+        let mut databases = objects.keys().map(|key| Database::of_key(key)).chain(others.iter().copied());
+        databases.any(|database| self.replica.last_flush_version(database) > flushes)
     }
 
     /// Resets the page accounting before a program runs. `may_block` is true if its thread may block on the disk.
@@ -94,31 +94,32 @@ impl Copies {
     /// Whether a key is a content-addressed page in the home slot. The local copy of such a page is valid if it is the version
     /// that its collection refers to.
     pub(super) fn is_local_page(&self, key: &Bytes) -> bool {
-        PageKey::of_stored(key).is_some_and(|page| page.is_content_addressed() && page.slot == self.home)
+        PageKey::from_stored(key).is_some_and(|page| page.is_content_addressed() && page.slot == self.home)
     }
 
     /// Whether the pages that the transaction has read exceed its memory limit.
     pub(super) fn has_read_too_much(&self) -> bool {
-        self.page_bytes.load(Ordering::Relaxed) > HELD_BYTES_MAX
+        self.page_bytes.load(Ordering::Relaxed) > READ_SET_BYTES_MAX
     }
 }
 
-impl Objects for Copies {
+impl Objects for WorkingCopies {
     fn get(&self, key: &Bytes) -> Option<Object> {
-        if fault_injection::is("transfer-put-twice") && is_transfer_mark(key) {
+        if fault_injection::is_enabled("transfer-put-twice") && is_transfer_mark(key) {
             return Some(Object::default());
         }
-        let known = self.objects.lock().get(key).cloned();
-        let is_local = self.is_local_page(key) || (fault_injection::is("guess-kept") && slot(key) != self.home);
-        if known.is_some() || !is_local || self.has_read_too_much() {
-            return known;
+        let found = self.objects.lock().get(key).cloned();
+        let is_local =
+            self.is_local_page(key) || (fault_injection::is_enabled("guess-kept") && slot(key) != self.home);
+        if found.is_some() || !is_local || self.has_read_too_much() {
+            return found;
         }
         if !self.may_block.load(Ordering::Relaxed) && self.replica.needs_prefetch(self.replica.token_of(key), key)
         {
             self.has_skipped_pages.store(true, Ordering::Relaxed);
             return None;
         }
-        let (_, page) = self.own(key).ok()?;
+        let (_, page) = self.read_local(key).ok()?;
         self.page_bytes.fetch_add(page.encoded_len(), Ordering::Relaxed);
         // A page that was never stored locally may exist on other replicas. If only the leader deleted it, it would remain there
         // forever.
@@ -126,12 +127,12 @@ impl Objects for Copies {
     }
 
     fn is_flushed(&self, key: &Bytes, written: Hlc) -> bool {
-        self.other_databases.lock().insert(Database::of(key));
-        self.replica.is_flushed(key, written) && !fault_injection::is("taken-outlives-flush")
+        self.other_databases.lock().insert(Database::of_key(key));
+        self.replica.is_flushed(key, written) && !fault_injection::is_enabled("taken-outlives-flush")
     }
 
     fn earliest_timestamp(&self, key: &Bytes) -> Option<Hlc> {
-        self.replica.earliest_timestamp(key, self.began)
+        self.replica.earliest_timestamp(key, self.started)
     }
 
     fn actor_of(&self, key: &Bytes) -> Option<Actor> {
@@ -146,11 +147,11 @@ mod tests {
     use crate::config::Limits;
     use crate::replica::{Overlay, Overlays, ReplicaParts};
     use crate::ring_state::RingState;
-    use crate::storage::{ActorIds, Committer, Engine, MemoryEngine, Space};
-    use annulus_redis::store::{Programs, Ran, Snapshot};
+    use crate::storage::{ActorIds, Committer, Engine, Keyspace, MemoryEngine};
+    use annulus_redis::store::{ProgramOutcome, ProgramRunner, Snapshot};
     use annulus_redis::{Runner, sweep_program};
-    use dynamo::object::By;
-    use dynamo::ring::LEVEL_NEWEST;
+    use dynamo::object::WriteContext;
+    use dynamo::ring::DATA_LEVEL_MAX;
     use std::time::Duration;
     use uuid::Uuid;
 
@@ -159,7 +160,8 @@ mod tests {
         let (engine, limits): (Arc<dyn Engine>, _) = (Arc::new(MemoryEngine::new()), Limits::default());
         let committer = Committer::inline(engine.clone(), &limits, Duration::ZERO, |_, _| {});
         let ring = RingState::open(Uuid::nil(), Uuid::nil(), engine.as_ref(), committer.clone(), None);
-        let [data, hints, slots] = [Space::Data, Space::Hints, Space::Slots].map(|space| Overlay::new(space, 0));
+        let [data, hints, slots] =
+            [Keyspace::Data, Keyspace::Hints, Keyspace::Slots].map(|space| Overlay::new(space, 0));
         let parts = ReplicaParts {
             actor_ids: ActorIds::open(engine.clone(), 1).unwrap(),
             engine,
@@ -176,12 +178,13 @@ mod tests {
     #[tokio::test]
     async fn leader_requests_pages_that_are_missing_locally() {
         let replica = empty_replica();
-        let by = replica.by_transaction(replica.transaction_actor(), &mut replica.stopped_clock(), None);
-        let by = By { level: LEVEL_NEWEST, ..by };
-        let objects = Arc::new(Copies::new(replica, 1));
+        let context =
+            replica.transaction_write_context(replica.transaction_actor(), &mut replica.stopped_clock(), None);
+        let context = WriteContext { level: DATA_LEVEL_MAX, ..context };
+        let objects = Arc::new(WorkingCopies::new(replica, 1));
         let page = |number| PageKey { slot: 1, tree: 7, number }.stored();
-        let snapshot = Snapshot { objects, slot: Some(1), by };
-        let ran = Runner::new(Arc::default()).run(&sweep_program(vec![page(3)]), &snapshot);
-        assert_eq!(ran, Ran::NeedsKeys(vec![page(3), page(0)]));
+        let snapshot = Snapshot { objects, slot: Some(1), write_context: context };
+        let outcome = Runner::new(Arc::default()).run(&sweep_program(vec![page(3)]), &snapshot);
+        assert_eq!(outcome, ProgramOutcome::NeedsKeys(vec![page(3), page(0)]));
     }
 }

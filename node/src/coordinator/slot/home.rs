@@ -3,19 +3,19 @@
 //! An *attempt* is one try to execute and commit a batch. It locks the other slots on their leaders as it reads them, has each
 //! slot prepare an intent, and reports the outcome. All slots that one node leads share a request.
 
+use super::extra_timeout;
 use super::lock::Age;
-use super::queue::{OTHER_SLOTS_MAX, QueuedTransaction};
-use super::time_for;
+use super::request::{OTHER_SLOTS_MAX, QueuedTransaction};
 use crate::coordinator::Coordinator;
 use crate::coordinator::attempt::Blocked;
-use crate::coordinator::forward::from_failure;
-use crate::coordinator::get::{decode, undecodable};
+use crate::coordinator::forward::error_from_failure;
+use crate::coordinator::get::{decode_error, decode_object};
 use crate::fault_injection;
 use crate::peers::PeerError;
 use annulus_proto::v1::attempt::{Confirm, Lock, Outcome, Prepare, Step};
 use annulus_proto::v1::attempt_reply::{Refusal, slot::Found};
 use annulus_proto::v1::{Attempt, AttemptReply, KeyObject, reply, request::Operation};
-use annulus_redis::store::HELD_BYTES_MAX;
+use annulus_redis::store::READ_SET_BYTES_MAX;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object};
@@ -29,7 +29,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 /// How long the first attempt waits for locks, during which it blocks the home slot. It doubles with each retry, and each slot
-/// [adds](time_for) to it.
+/// [adds](extra_timeout) to it.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 const LOCK_TIMEOUT_DOUBLINGS_MAX: u32 = 5;
 
@@ -52,7 +52,7 @@ pub(super) struct Locks<'a> {
 
 /// Keys in other slots, read under their locks.
 #[derive(Default)]
-pub(super) struct Locked {
+pub(super) struct LockedReads {
     pub(super) objects: Vec<(Bytes, Object)>,
     /// The actor that writes the keys of each slot, which is the actor of its leader's ballot.
     pub(super) actors: Vec<(u16, Actor)>,
@@ -85,7 +85,7 @@ impl<'a> Locks<'a> {
 
     /// Returns the time at which the attempt is aborted, unless it has prepared all slots.
     pub(super) fn deadline(&self) -> Instant {
-        self.deadline + time_for(self.len())
+        self.deadline + extra_timeout(self.len())
     }
 
     /// The number of other slots.
@@ -98,10 +98,10 @@ impl<'a> Locks<'a> {
     }
 
     /// Locks the slots of the keys, unless the attempt already holds those locks, and reads the keys.
-    pub(super) async fn read(&mut self, keys: BTreeSet<Bytes>) -> Result<Locked, Blocked> {
-        let mut wanted: BTreeMap<u16, Vec<Bytes>> = BTreeMap::new();
-        keys.into_iter().for_each(|key| wanted.entry(slot(&key)).or_default().push(key));
-        for &slot in wanted.keys() {
+    pub(super) async fn read(&mut self, keys: BTreeSet<Bytes>) -> Result<LockedReads, Blocked> {
+        let mut keys_by_slot: BTreeMap<u16, Vec<Bytes>> = BTreeMap::new();
+        keys.into_iter().for_each(|key| keys_by_slot.entry(slot(&key)).or_default().push(key));
+        for &slot in keys_by_slot.keys() {
             if !self.leaders.contains_key(&slot) {
                 let leader = self.coordinator.leader_of(slot).map_err(|error| Blocked::failed([slot], error))?;
                 self.leaders.insert(slot, leader);
@@ -111,13 +111,14 @@ impl<'a> Locks<'a> {
         if self.len() > OTHER_SLOTS_MAX {
             self.coordinator.extend_timeouts(self.age.home, self.deadline());
         }
-        let (mut locked, mut bytes_left) = (Locked::default(), HELD_BYTES_MAX.saturating_sub(self.read_bytes));
+        let (mut locked, mut bytes_left) =
+            (LockedReads::default(), READ_SET_BYTES_MAX.saturating_sub(self.read_bytes));
         // Each slot gets a share of the size limit, which bounds the memory for replies. A slot that exceeds its share reports
         // its size, and is queried again.
-        let mut slot_bytes_max = bytes_left / wanted.len().max(1);
-        while !wanted.is_empty() {
+        let mut slot_bytes_max = bytes_left / keys_by_slot.len().max(1);
+        while !keys_by_slot.is_empty() {
             let mut withheld_bytes = 0_usize;
-            for reply in self.lock_all(&wanted, slot_bytes_max).await? {
+            for reply in self.lock_all(&keys_by_slot, slot_bytes_max).await? {
                 locked.clock = locked.clock.max(Hlc(reply.now));
                 for found in reply.slots {
                     let slot = u16::try_from(found.slot).unwrap_or_default();
@@ -127,7 +128,7 @@ impl<'a> Locks<'a> {
                             bytes_left = bytes_left.checked_sub(bytes).ok_or(Blocked::TooLarge)?;
                             let actor = Actor { incarnation: read.actor_incarnation, birth: read.actor_birth };
                             locked.add(slot, actor, read.objects)?;
-                            wanted.remove(&slot);
+                            keys_by_slot.remove(&slot);
                         }
                         Some(Found::WithheldBytes(bytes)) => {
                             withheld_bytes = withheld_bytes.saturating_add(bytes.try_into().unwrap_or(usize::MAX));
@@ -144,17 +145,17 @@ impl<'a> Locks<'a> {
             }
             slot_bytes_max = slot_bytes_max.max(withheld_bytes);
         }
-        self.read_bytes = HELD_BYTES_MAX - bytes_left;
+        self.read_bytes = READ_SET_BYTES_MAX - bytes_left;
         Ok(locked)
     }
 
     async fn lock_all(
         &mut self,
-        wanted: &BTreeMap<u16, Vec<Bytes>>,
+        keys_by_slot: &BTreeMap<u16, Vec<Bytes>>,
         slot_bytes_max: usize,
     ) -> Result<Vec<AttemptReply>, Blocked> {
         let mut requests: BTreeMap<MemberIndex, Lock> = BTreeMap::new();
-        for (slot, keys) in wanted {
+        for (slot, keys) in keys_by_slot {
             let leader = self.leaders[slot];
             let request = requests.entry(leader).or_insert_with(|| Lock {
                 is_first: self.participants.insert(leader),
@@ -166,9 +167,9 @@ impl<'a> Locks<'a> {
             });
             request.keys.extend_from_slice(keys);
         }
-        let timeout = self.lock_timeout + time_for(self.len());
+        let timeout = self.lock_timeout + extra_timeout(self.len());
         let steps = requests.into_iter().map(|(leader, lock)| (leader, Step::Lock(lock))).collect();
-        self.ask_all(steps, self.deadline().min(Instant::now() + timeout)).await
+        self.call_all(steps, self.deadline().min(Instant::now() + timeout)).await
     }
 
     /// Has each slot confirm with a quorum that its ballot is still current. This proves that all reads reflect the same point in
@@ -176,7 +177,7 @@ impl<'a> Locks<'a> {
     pub(super) async fn confirm(&mut self) -> Result<(), Blocked> {
         self.coordinator.slot(self.age.home).lock.set_age(None);
         let steps = self.participants.iter().map(|&member| (member, Step::Confirm(Confirm {}))).collect();
-        self.ask_all(steps, self.deadline()).await.map(drop)
+        self.call_all(steps, self.deadline()).await.map(drop)
     }
 
     /// Has each slot prepare an intent with its items, or an empty intent. Unless the attempt then commits, the caller must end
@@ -187,7 +188,7 @@ impl<'a> Locks<'a> {
         condition: Condition,
         replicas: Option<u8>,
     ) -> Result<(), Blocked> {
-        if fault_injection::is("no-lock") {
+        if fault_injection::is_enabled("no-lock") {
             let released = std::mem::take(&mut self.participants);
             released.into_iter().for_each(|member| self.send(member, Step::End(Outcome::Aborted.into())));
             self.id = rand::random();
@@ -196,16 +197,18 @@ impl<'a> Locks<'a> {
         self.coordinator.slot(self.age.home).lock.set_age(None);
         let empty =
             Prepare { condition: condition.encode(), items: Vec::new(), replicas: replicas.unwrap_or(0).into() };
-        let mut requests: BTreeMap<_, _> = self.participants.iter().map(|&one| (one, empty.clone())).collect();
+        let mut requests: BTreeMap<_, _> =
+            self.participants.iter().map(|&member| (member, empty.clone())).collect();
         for Item { key, object } in items {
             let request = self.leaders.get(&slot(&key)).and_then(|leader| requests.get_mut(leader));
             request.ok_or_else(|| Blocked::retry([slot(&key)]))?.items.push(KeyObject { key, object });
         }
-        let mut steps: Vec<_> = requests.into_iter().map(|(member, one)| (member, Step::Prepare(one))).collect();
-        if fault_injection::is("commit-early") {
+        let mut steps: Vec<_> =
+            requests.into_iter().map(|(member, prepare)| (member, Step::Prepare(prepare))).collect();
+        if fault_injection::is_enabled("commit-early") {
             steps.split_off(1).into_iter().for_each(|(member, step)| self.send(member, step));
         }
-        self.ask_all(steps, self.deadline()).await.map(drop)
+        self.call_all(steps, self.deadline()).await.map(drop)
     }
 
     /// Ends the attempt. After a commit, it waits briefly for the participants to apply their writes, so that `DBSIZE` counts
@@ -213,7 +216,7 @@ impl<'a> Locks<'a> {
     pub(super) async fn finish(mut self) {
         if self.outcome == Outcome::Committed && !self.is_empty() {
             self.coordinator.parts.slots.statistics.commits.inc();
-            let end = |&member| self.ask(member, Step::End(Outcome::Committed.into()));
+            let end = |&member| self.call(member, Step::End(Outcome::Committed.into()));
             let ended = futures::future::join_all(self.participants.iter().map(end));
             if let Ok(ended) = Box::pin(timeout_at(Instant::now() + LOCK_TIMEOUT, ended)).await {
                 let mut ended = ended.into_iter();
@@ -223,27 +226,28 @@ impl<'a> Locks<'a> {
     }
 
     /// Sends each participant its request, and returns the replies, or the first refusal.
-    async fn ask_all(
+    async fn call_all(
         &self,
         steps: Vec<(MemberIndex, Step)>,
-        until: Instant,
+        deadline: Instant,
     ) -> Result<Vec<AttemptReply>, Blocked> {
-        let mut silent: BTreeSet<MemberIndex> = steps.iter().map(|(member, _)| *member).collect();
-        let ask = |(member, step)| async move { (member, self.ask(member, step).await) };
-        let (mut pending, mut replies) = (steps.into_iter().map(ask).collect::<FuturesUnordered<_>>(), Vec::new());
+        let mut unanswered: BTreeSet<MemberIndex> = steps.iter().map(|(member, _)| *member).collect();
+        let call = |(member, step)| async move { (member, self.call(member, step).await) };
+        let (mut pending, mut replies) =
+            (steps.into_iter().map(call).collect::<FuturesUnordered<_>>(), Vec::new());
         loop {
-            match timeout_at(until, pending.next()).await {
+            match timeout_at(deadline, pending.next()).await {
                 Ok(None) => return Ok(replies),
                 Ok(Some((_, Some(AttemptReply { refusal: Some(Refusal { slots, failure }), .. })))) => {
                     let slots = slots.into_iter().filter_map(|slot| u16::try_from(slot).ok()).collect();
-                    return Err(Blocked::By { slots, error: failure.map(from_failure) });
+                    return Err(Blocked::Slots { slots, error: failure.map(error_from_failure) });
                 }
                 Ok(Some((member, Some(reply)))) => {
-                    silent.remove(&member);
+                    unanswered.remove(&member);
                     replies.push(reply);
                 }
                 Ok(Some((member, None))) => return Err(self.blocked_by(&BTreeSet::from([member]))),
-                Err(_) => return Err(self.blocked_by(&silent)),
+                Err(_) => return Err(self.blocked_by(&unanswered)),
             }
         }
     }
@@ -254,12 +258,12 @@ impl<'a> Locks<'a> {
 
     /// Sends a request to a participant. Returns `None` if the node is down or has released the locks. A request is never sent
     /// twice, so that lost locks are not reacquired.
-    async fn ask(&self, member: MemberIndex, step: Step) -> Option<AttemptReply> {
+    async fn call(&self, member: MemberIndex, step: Step) -> Option<AttemptReply> {
         if self.coordinator.is_me(member) {
-            return self.coordinator.participate(self.request(step)).await.ok();
+            return self.coordinator.participate(self.build_request(step)).await.ok();
         }
         let peer = self.coordinator.parts.peers.by_index(member)?;
-        match peer.request(Bytes::new(), 0, Operation::Attempt(self.request(step))).await {
+        match peer.request(Bytes::new(), 0, Operation::Attempt(self.build_request(step))).await {
             Ok(reply::Result::Attempt(reply)) => Some(reply),
             _ => None,
         }
@@ -268,21 +272,21 @@ impl<'a> Locks<'a> {
     /// Sends a request without waiting for the reply, and resends it once if the connection breaks.
     fn send(&self, member: MemberIndex, step: Step) {
         if self.coordinator.is_me(member) {
-            return drop(self.coordinator.participate(self.request(step)));
+            return drop(self.coordinator.participate(self.build_request(step)));
         }
         let Some(peer) = self.coordinator.parts.peers.by_index(member) else { return };
         // This guard makes a shutdown of this node wait for the reply.
         let operation = self.coordinator.parts.replica.begin_operation();
-        let request = Operation::Attempt(self.request(step));
-        let (again, same_peer) = (request.clone(), peer.clone());
-        let _ = peer.send(Bytes::new(), 0, request, move |answer| {
-            if matches!(answer, Err(PeerError::Lost)) {
-                let _ = same_peer.send(Bytes::new(), 0, again, move |_| drop(operation));
+        let request = Operation::Attempt(self.build_request(step));
+        let (retry, same_peer) = (request.clone(), peer.clone());
+        let _ = peer.send(Bytes::new(), 0, request, move |response| {
+            if matches!(response, Err(PeerError::Lost)) {
+                let _ = same_peer.send(Bytes::new(), 0, retry, move |_| drop(operation));
             }
         });
     }
 
-    fn request(&self, step: Step) -> Attempt {
+    fn build_request(&self, step: Step) -> Attempt {
         Attempt { id: self.id, now: self.coordinator.parts.replica.now().0, step: Some(step) }
     }
 }
@@ -293,11 +297,11 @@ impl Drop for Locks<'_> {
     }
 }
 
-impl Locked {
+impl LockedReads {
     fn add(&mut self, slot: u16, actor: Actor, objects: Vec<KeyObject>) -> Result<(), Blocked> {
         self.actors.push((slot, actor));
         for KeyObject { key, object } in objects {
-            let object = decode(object).map_err(|error| Blocked::failed([slot], undecodable(error)))?;
+            let object = decode_object(object).map_err(|error| Blocked::failed([slot], decode_error(error)))?;
             self.objects.push((key, object));
         }
         Ok(())

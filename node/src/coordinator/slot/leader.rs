@@ -4,7 +4,7 @@
 //! replica takes over, the preference lists change, or a local commit fails. If a ballot is lost after a batch was proposed, the
 //! batch's outcome is unknown until the next ballot determines it.
 
-use super::holders::SlotPlacement;
+use super::replicas::SlotPlacement;
 use super::unavailable;
 use crate::coordinator::Coordinator;
 use crate::coordinator::attempt::BallotError;
@@ -14,7 +14,7 @@ use crate::peers::Peer;
 use crate::replica::ReplicaError;
 use bytes::Bytes;
 use dynamo::object::{Actor, Object};
-use dynamo::ring::LEVEL_FIRST;
+use dynamo::ring::DATA_LEVEL_1;
 use dynamo::transaction::{BallotNumber, BatchId, Condition, Item, Message, Proposer, Step};
 use futures::FutureExt;
 use std::collections::BTreeSet;
@@ -25,7 +25,7 @@ use std::time::Duration;
 /// A leader proposes without a prior quorum read only if it has heard from another replica within this time. Safety does not
 /// depend on this. It lets a partitioned leader fail a batch before proposing it, so that its clients know that nothing was
 /// written.
-const OWN_COPIES_FOR: Duration = Duration::from_millis(200);
+const LAST_CONTACT_MAX: Duration = Duration::from_millis(200);
 
 /// The state that a leader retains between batches.
 #[derive(Default)]
@@ -46,7 +46,7 @@ pub(super) struct Leader<'a> {
     proposer: Box<Proposer>,
 }
 
-/// The ballot of a leader whose intent a quorum has accepted. Dropping it ends the ballot.
+/// A leader's ballot after a quorum has accepted its intent. Dropping it ends the ballot.
 pub(super) struct Prepared(pub(super) Box<Proposer>);
 
 impl<'a> Leader<'a> {
@@ -70,30 +70,30 @@ impl<'a> Leader<'a> {
         placement: &'a SlotPlacement,
         leadership: &'a mut Leadership,
     ) -> Result<Self, BallotError> {
-        let proposer = leadership.proposer.take().ok_or(BallotError::Overtaken)?;
+        let proposer = leadership.proposer.take().ok_or(BallotError::Preempted)?;
         Ok(Self { coordinator, placement, leadership, proposer })
     }
 
     /// Fences the ballot `fence`, so that none of its batches can be decided any more, and then reads a key. This works even
     /// while the slot has an in-doubt intent.
-    pub(super) async fn read_after(
+    pub(super) async fn fence_and_read(
         coordinator: &'a Coordinator,
         placement: &'a SlotPlacement,
         leadership: &'a mut Leadership,
         fence: BallotNumber,
         key: Bytes,
     ) -> Result<Object, BallotError> {
-        let fence = Some(fence).filter(|_| !fault_injection::is("home-unfenced"));
-        let (mut leader, doubt) = Self::take_over(coordinator, placement, leadership, fence).await?;
-        if let Some(condition) = doubt.filter(|_| fault_injection::is("home-resolves-first")) {
+        let fence = Some(fence).filter(|_| !fault_injection::is_enabled("home-unfenced"));
+        let (mut leader, in_doubt) = Self::take_over(coordinator, placement, leadership, fence).await?;
+        if let Some(condition) = in_doubt.filter(|_| fault_injection::is_enabled("home-resolves-first")) {
             return Err(BallotError::InDoubt(condition));
         }
-        if doubt.is_some() && !fault_injection::is("intent-not-proposed-again") {
+        if in_doubt.is_some() && !fault_injection::is_enabled("intent-not-proposed-again") {
             leader.proposer.resolve(None);
-            let Step::Prepared(_) = leader.ask().await? else { return Err(unexpected_step()) };
+            let Step::Prepared(_) = leader.run_proposer().await? else { return Err(unexpected_step()) };
         }
         let (_, object) = leader.read(BTreeSet::from([key])).await?.pop().ok_or_else(unexpected_step)?;
-        if doubt.is_none() {
+        if in_doubt.is_none() {
             leader.keep_ballot();
         }
         Ok(object)
@@ -109,7 +109,7 @@ impl<'a> Leader<'a> {
     ) -> Result<(Self, Option<Condition>), BallotError> {
         let replica = &coordinator.parts.replica;
         replica.prefetch_record(placement.slot).await;
-        let failed_commits = replica.after_failures().await;
+        let failed_commits = replica.wait_for_rollbacks().await;
         let promised = replica.promised(placement.slot)?;
         if let Some(proposer) = leadership.proposer.take()
             && *proposer.lists() == placement.lists()
@@ -125,14 +125,14 @@ impl<'a> Leader<'a> {
         leadership.highest = BallotNumber::above(highest, replica.transaction_actor());
         let proposer = Box::new(Proposer::take_over(placement.lists(), leadership.highest, fence.is_some()));
         let mut leader = Self { coordinator, placement, leadership, proposer };
-        let mut step = leader.ask().await?;
+        let mut step = leader.run_proposer().await?;
         if let Step::InDoubt(condition) = step {
             let Some(is_committed) = coordinator.known_outcome(condition).await else {
                 return Ok((leader, Some(condition)));
             };
             coordinator.parts.slots.statistics.resolved_intents.inc();
             step = match leader.proposer.resolve(Some(is_committed)).ok_or_else(unexpected_step)? {
-                Step::Ask => leader.ask().await?,
+                Step::Send => leader.run_proposer().await?,
                 step => step,
             };
         }
@@ -161,19 +161,20 @@ impl<'a> Leader<'a> {
         self.ballot().actor
     }
 
-    /// Whether a batch may be computed from the local copies. Nodes at data level 1 do not understand such proposals.
-    pub(super) fn may_use_own_copies(&self) -> bool {
-        let is_understood = self.placement.installed.view.ring().level > LEVEL_FIRST;
+    /// Whether a batch may be computed from the local copies. At data level 1, the ring may have nodes of version 0.2.0, which
+    /// do not understand such proposals.
+    pub(super) fn may_use_local_copies(&self) -> bool {
+        let is_supported = self.placement.installed.view.ring().level > DATA_LEVEL_1;
         let (lists, peers) = (self.proposer.lists(), &self.coordinator.parts.peers);
-        let is_recent = |peer: Arc<Peer>| peer.is_up() && peer.health().was_heard_within(OWN_COPIES_FOR);
+        let is_recent = |peer: Arc<Peer>| peer.is_up() && peer.health().was_heard_within(LAST_CONTACT_MAX);
         let mut others = lists.reading.0.iter().filter_map(|&member| peers.by_index(member));
-        is_understood && lists.allows_own_copies() && others.any(is_recent)
+        is_supported && lists.allows_local_copies() && others.any(is_recent)
     }
 
     /// Returns the requested number of replicas if it exceeds the quorum that every batch needs anyway.
     pub(super) fn replicas_above_quorum(&self, replicas: Option<u8>) -> Option<usize> {
         let lists = &self.proposer.lists().accepting;
-        replicas.map(usize::from).filter(|&replicas| lists.iter().any(|list| replicas > list.least))
+        replicas.map(usize::from).filter(|&replicas| lists.iter().any(|list| replicas > list.required))
     }
 
     /// Reads keys from a quorum. A plain write that may be on only one replica is first written back. Otherwise a read-only
@@ -183,12 +184,12 @@ impl<'a> Leader<'a> {
             return Ok(Vec::new());
         }
         let (replica, installed) = (&self.coordinator.parts.replica, &self.placement.installed);
-        let known = keys.iter().map(|key| replica.own_copy(key)).collect::<Result<Vec<_>, _>>()?;
-        self.proposer.read(known);
-        let Step::Read(objects) = self.ask().await? else { return Err(unexpected_step()) };
-        let differing = self.proposer.differing().iter().map(|&at| &objects[at]);
+        let local_copies = keys.iter().map(|key| replica.local_copy(key)).collect::<Result<Vec<_>, _>>()?;
+        self.proposer.read(local_copies);
+        let Step::Read(objects) = self.run_proposer().await? else { return Err(unexpected_step()) };
+        let differing = self.proposer.differing().iter().map(|&index| &objects[index]);
         let write_backs: Vec<_> = differing
-            .filter(|(_, object)| object.shows_plain_write())
+            .filter(|(_, object)| object.is_winner_plain_write())
             .map(|(key, object)| Replication::write_back(self.coordinator, installed, key, object.encode()))
             .collect();
         for write_back in write_backs {
@@ -200,23 +201,23 @@ impl<'a> Leader<'a> {
     /// Confirms with a quorum that no higher ballot has been promised.
     pub(super) async fn confirm(&mut self) -> Result<(), BallotError> {
         self.proposer.read(Vec::new());
-        self.ask().await.map(drop)
+        self.run_proposer().await.map(drop)
     }
 
-    /// Proposes a batch, and applies it once a quorum has accepted it. `own_hashes` has the hashes of the keys that the batch
+    /// Proposes a batch, and applies it once a quorum has accepted it. `local_hashes` has the hashes of the keys that the batch
     /// read, if it read local copies. `replicas` is the number of replicas that must accept it, if that is more than a quorum.
     pub(super) async fn decide(
         mut self,
         items: Vec<Item>,
-        own_hashes: Option<Vec<(Bytes, u64)>>,
+        local_hashes: Option<Vec<(Bytes, u64)>>,
         replicas: usize,
     ) -> Result<(), BallotError> {
         let previous_writes = self.previous_writes(&items).await?;
-        match own_hashes.zip(self.placement.installed.me) {
-            Some((keys, me)) => self.proposer.propose_from_own(me, keys, items, previous_writes),
+        match local_hashes.zip(self.placement.installed.me) {
+            Some((keys, me)) => self.proposer.propose_from_local(me, keys, items, previous_writes),
             None => self.proposer.propose(items, previous_writes, replicas),
         };
-        let step = self.ask().await?;
+        let step = self.run_proposer().await?;
         self.finish(step).await
     }
 
@@ -229,12 +230,12 @@ impl<'a> Leader<'a> {
     ) -> Result<Prepared, BallotError> {
         let previous_writes = self.previous_writes(&items).await?;
         self.proposer.prepare(items, previous_writes, replicas, condition);
-        let Step::Prepared(intent) = self.ask().await? else { return Err(unexpected_step()) };
+        let Step::Prepared(intent) = self.run_proposer().await? else { return Err(unexpected_step()) };
         let (replica, slot) = (&self.coordinator.parts.replica, self.placement.slot);
         // The attempt may commit from now on. Local reads wait only for intents that this node has stored, so drop the read lease
         // if it lacks this one.
-        if replica.undecided_batch(slot)? != Some(intent) && !fault_injection::is("lease-kept") {
-            replica.read_leases.drop(slot);
+        if replica.undecided_batch(slot)? != Some(intent) && !fault_injection::is_enabled("lease-kept") {
+            replica.read_leases.drop_slot(slot);
         }
         Ok(Prepared(self.proposer))
     }
@@ -264,19 +265,19 @@ impl<'a> Leader<'a> {
     /// writes of the next batch, whose keys are prefetched too.
     async fn previous_writes(&self, items: &[Item]) -> Result<Vec<Item>, BallotError> {
         let replica = &self.coordinator.parts.replica;
-        replica.prefetch(items.iter().map(|item| &item.key).chain(self.proposer.keys_before())).await;
-        let writes = self.proposer.keys_before().iter().map(|key| Ok(replica.own_copy(key)?.item));
+        replica.prefetch(items.iter().map(|item| &item.key).chain(self.proposer.previous_keys())).await;
+        let writes = self.proposer.previous_keys().iter().map(|key| Ok(replica.local_copy(key)?.item));
         let writes = writes.collect::<Result<Vec<_>, ReplicaError>>()?;
         // After a failed commit, the objects that were read may lack the previous batch.
         if replica.failed_commits() == self.leadership.failed_commits {
             Ok(writes)
         } else {
-            Err(BallotError::Overtaken)
+            Err(BallotError::Preempted)
         }
     }
 
-    async fn ask(&mut self) -> Result<Step, BallotError> {
-        self.coordinator.ask_holders(self.placement, &mut self.leadership.highest, &mut self.proposer).await
+    async fn run_proposer(&mut self) -> Result<Step, BallotError> {
+        self.coordinator.run_proposer(self.placement, &mut self.leadership.highest, &mut self.proposer).await
     }
 
     /// Applies a decided batch, and notifies the other replicas so that they apply it too. Fails if it could not be applied
@@ -285,21 +286,21 @@ impl<'a> Leader<'a> {
         let (parts, placement) = (&self.coordinator.parts, self.placement);
         let mut applied = pin!(async {
             // The slot may have moved to other nodes since the batch was proposed.
-            if placement.installed.me.is_some_and(|me| self.proposer.holders().contains(&me)) {
+            if placement.installed.me.is_some_and(|me| self.proposer.replicas().contains(&me)) {
                 parts.replica.apply(placement.slot, batch, items).await?;
             }
             Ok(())
         });
-        let at_once = applied.as_mut().now_or_never();
-        if !matches!(at_once, Some(Ok(()))) && !fault_injection::is("told-before-applied") {
+        let immediate_result = applied.as_mut().now_or_never();
+        if !matches!(immediate_result, Some(Ok(()))) && !fault_injection::is_enabled("told-before-applied") {
             // The other replicas are notified without waiting for a stalled local disk, so this node must stop serving the slot
             // under its read lease.
-            parts.replica.read_leases.drop(placement.slot);
+            parts.replica.read_leases.drop_slot(placement.slot);
         }
-        let decided = placement.ballot(&Message::Decided(batch), parts.replica.now());
+        let decided = placement.ballot_request(&Message::Decided(batch), parts.replica.now());
         // This guard makes a shutdown of this node wait for the replies.
         let operation = parts.replica.begin_operation();
-        for member in self.proposer.holders().into_iter().filter(|&member| placement.installed.me != Some(member))
+        for member in self.proposer.replicas().into_iter().filter(|&member| placement.installed.me != Some(member))
         {
             if let Some(peer) = parts.peers.by_index(member) {
                 // If this message is lost, the replica learns the decision from the next proposal or through recovery.
@@ -307,7 +308,7 @@ impl<'a> Leader<'a> {
                 let _ = peer.send(Bytes::new(), placement.placement_epoch, decided.clone(), |_| drop(operation));
             }
         }
-        match at_once {
+        match immediate_result {
             Some(applied) => applied,
             None => applied.await,
         }

@@ -3,11 +3,11 @@
 //! Any copy of the home slot's commit record can prove a commit. Only the leader of the home slot can prove an abort: it fences
 //! the attempt's ballot, so that the commit can no longer be decided, and then reads the commit record from a quorum.
 
+use super::back_off;
 use super::leader::Leader;
-use super::pause_after;
 use crate::coordinator::attempt::{AttemptError, BallotError};
-use crate::coordinator::forward::from_failure;
-use crate::coordinator::get::decode;
+use crate::coordinator::forward::error_from_failure;
+use crate::coordinator::get::decode_object;
 use crate::coordinator::{Coordinator, RequestError};
 use crate::fault_injection;
 use annulus_proto::v1::{failure, reply, request::Operation};
@@ -28,67 +28,70 @@ pub(super) struct Outcomes(Mutex<VecDeque<(Condition, bool)>>);
 impl Outcomes {
     pub(super) fn record(&self, condition: Condition, is_committed: bool) {
         let mut outcomes = self.0.lock();
-        if outcomes.iter().all(|(known, _)| *known != condition) {
+        if outcomes.iter().all(|(cached, _)| *cached != condition) {
             outcomes.truncate(OUTCOMES_MAX - 1);
             outcomes.push_front((condition, is_committed));
         }
     }
 
     fn get(&self, condition: Condition) -> Option<bool> {
-        self.0.lock().iter().find(|(known, _)| *known == condition).map(|(_, is_committed)| *is_committed)
+        self.0.lock().iter().find(|(cached, _)| *cached == condition).map(|(_, is_committed)| *is_committed)
     }
 }
 
 impl Coordinator {
     /// Whether an attempt has committed, if this node knows without asking another.
     pub(super) async fn known_outcome(&self, condition: Condition) -> Option<bool> {
-        if fault_injection::is("takeover-commits") || fault_injection::is("takeover-aborts") {
-            return Some(fault_injection::is("takeover-commits"));
+        if fault_injection::is_enabled("takeover-commits") || fault_injection::is_enabled("takeover-aborts") {
+            return Some(fault_injection::is_enabled("takeover-commits"));
         }
         if let Some(is_committed) = self.parts.slots.outcomes.get(condition) {
             return Some(is_committed);
         }
         let (replica, key) = (&self.parts.replica, commit_record(condition.home));
         replica.prefetch([&key]).await;
-        let own_copy = decode(replica.own_copy(&key).ok()?.item.object).ok()?;
-        let is_met = condition.is_met_by(&own_copy);
-        (is_met || fault_injection::is("outcome-from-own-copy")).then_some(is_met)
+        let record = decode_object(replica.local_copy(&key).ok()?.item.object).ok()?;
+        let is_met = condition.is_met_by(&record);
+        (is_met || fault_injection::is_enabled("outcome-from-own-copy")).then_some(is_met)
     }
 
     /// Determines whether an attempt has committed, so that the outcome is [known](Self::known_outcome). The caller must not hold
     /// any slot's lock.
     pub(super) async fn learn_outcome(&self, condition: Condition) -> Result<(), RequestError> {
-        let ask = || async {
+        let query = || async {
             match self.known_outcome(condition).await {
                 Some(is_committed) => Ok(is_committed),
                 None => match self.leader_of(condition.home)? {
-                    leader if self.is_me(leader) => self.report_outcome(condition).await,
-                    leader => self.ask_for_outcome(leader, condition).await,
+                    leader if self.is_me(leader) => self.determine_outcome(condition).await,
+                    leader => self.request_outcome(leader, condition).await,
                 },
             }
         };
-        let is_committed = self.in_time(self.retry_on_new_ring(ask)).await?;
+        let is_committed = self.with_timeout(self.retry_on_new_ring(query)).await?;
         self.parts.slots.outcomes.record(condition, is_committed);
         Ok(())
     }
 
-    async fn ask_for_outcome(&self, member: MemberIndex, condition: Condition) -> Result<bool, AttemptError> {
+    async fn request_outcome(&self, member: MemberIndex, condition: Condition) -> Result<bool, AttemptError> {
         let peer = self.parts.peers.by_index(member).ok_or(AttemptError::Retry)?;
         match peer.request(Bytes::new(), 0, Operation::Outcome(condition.encode())).await {
             Ok(reply::Result::IsCommitted(is_committed)) => Ok(is_committed),
             Ok(reply::Result::Failure(failure)) if failure.code() != failure::Code::NotAReplica => {
-                Err(from_failure(failure).into())
+                Err(error_from_failure(failure).into())
             }
             _ => Err(AttemptError::Retry),
         }
     }
 
     /// Determines whether an attempt has committed, as the leader of its home slot. It waits for an attempt that is still running.
-    pub(in crate::coordinator) async fn report_outcome(&self, condition: Condition) -> Result<bool, AttemptError> {
-        if let Some(next) = self.stand_in(&*self.installed()?, condition.home) {
-            return self.ask_for_outcome(next, condition).await;
+    pub(in crate::coordinator) async fn determine_outcome(
+        &self,
+        condition: Condition,
+    ) -> Result<bool, AttemptError> {
+        if let Some(next) = self.substitute_leader(&*self.installed()?, condition.home) {
+            return self.request_outcome(next, condition).await;
         }
-        let mut overtaken = 0;
+        let mut preemptions = 0;
         loop {
             let mut guard = self.slot(condition.home).lock.lock().await;
             if let Some(is_committed) = self.known_outcome(condition).await {
@@ -97,18 +100,18 @@ impl Coordinator {
             let _operation = self.parts.replica.begin_operation();
             let placement = self.slot_placement(condition.home, false)?.ok_or(AttemptError::Retry)?;
             let key = commit_record(condition.home);
-            match Leader::read_after(self, &placement, &mut guard.leadership, condition.ballot, key).await {
+            match Leader::fence_and_read(self, &placement, &mut guard.leadership, condition.ballot, key).await {
                 Ok(record) => {
                     let is_committed = condition.is_met_by(&record);
                     self.parts.slots.outcomes.record(condition, is_committed);
                     return Ok(is_committed);
                 }
-                Err(BallotError::DiskFull { why, .. }) => return Err(RequestError::DiskFull(why).into()),
+                Err(BallotError::DiskFull { reason, .. }) => return Err(RequestError::DiskFull(reason).into()),
                 Err(BallotError::Failed(error)) => return Err(error),
                 Err(_) => {
                     drop(guard);
-                    overtaken += 1;
-                    pause_after(overtaken).await;
+                    preemptions += 1;
+                    back_off(preemptions).await;
                 }
             }
         }

@@ -4,19 +4,19 @@
 //! One task serves each attempt and owns its locks. The task exits when the outcome arrives, on the first failure, or when the
 //! home node is down. A timeout never decides an outcome: a leftover intent is resolved by asking the home slot (`outcome.rs`).
 
-use super::holders::SlotPlacement;
 use super::leader::{Leader, Prepared};
 use super::lock::{Age, SlotGuard};
+use super::replicas::SlotPlacement;
 use crate::coordinator::Coordinator;
 use crate::coordinator::attempt::{AttemptError, BallotError, Blocked};
-use crate::coordinator::for_peers::code_of;
-use crate::coordinator::get::encode;
+use crate::coordinator::forward::failure_code;
+use crate::coordinator::get::encode_object;
 use crate::fault_injection;
 use crate::replica::NodeId;
 use annulus_proto::v1::attempt::{Lock, Outcome, Prepare, Step};
 use annulus_proto::v1::attempt_reply::slot::{Found, Objects};
 use annulus_proto::v1::{Attempt, AttemptReply, Failure, KeyObject, attempt_reply};
-use annulus_redis::store::{RequestError, held_too_much};
+use annulus_redis::store::{RequestError, read_set_too_large};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::token::slot;
@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 /// Maximum number of concurrent attempts in which this node participates.
 const ATTEMPTS_MAX: usize = 32_768;
 /// Maximum number of slots of one attempt that wait for their replicas concurrently.
-const SLOTS_AT_ONCE: usize = 512;
+const CONCURRENT_SLOTS_MAX: usize = 512;
 /// Interval at which an idle participant checks that the home node is up.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -56,8 +56,8 @@ struct Participant<'a> {
     slots: BTreeMap<u16, HeldSlot<'a>>,
     /// The condition of this attempt. Set from the time that intents are proposed until they are applied.
     condition: Option<Condition>,
-    /// The conditions of other attempts' in-doubt intents that were found in the slots.
-    doubts: Vec<Condition>,
+    /// The conditions of intents that other attempts have left in the slots, and whose outcome is unknown.
+    in_doubt: Vec<Condition>,
 }
 
 struct HeldSlot<'a> {
@@ -77,7 +77,7 @@ impl Coordinator {
         self.parts.replica.observe(Hlc(now));
         let mut participants = self.parts.slots.participants.0.lock();
         if let Step::Lock(lock) = &step
-            && (lock.is_first || (fault_injection::is("lock-by-name") && !participants.contains_key(&id)))
+            && (lock.is_first || (fault_injection::is_enabled("lock-by-name") && !participants.contains_key(&id)))
             && participants.len() < ATTEMPTS_MAX
         {
             let ((requests, inbox), ended) = (mpsc::channel(2), CancellationToken::new());
@@ -103,39 +103,39 @@ impl Coordinator {
         ended: CancellationToken,
     ) {
         let operation = self.parts.replica.begin_operation();
-        let (slots, doubts) = (BTreeMap::new(), Vec::new());
-        let mut participant = Participant { coordinator: &self, age, ended, slots, condition: None, doubts };
+        let (slots, in_doubt) = (BTreeMap::new(), Vec::new());
+        let mut participant = Participant { coordinator: &self, age, ended, slots, condition: None, in_doubt };
         while let Some((step, reply_tx)) = self.next_request(&mut requests, home_node).await {
             let is_end = matches!(step, Step::End(_));
-            let reply = participant.execute(step).await.unwrap_or_else(refusal);
-            let is_over = is_end || reply.refusal.is_some();
+            let reply = participant.execute(step).await.unwrap_or_else(refusal_reply);
+            let is_finished = is_end || reply.refusal.is_some();
             let _ = reply_tx.send(reply);
-            if is_over {
+            if is_finished {
                 break;
             }
         }
         self.parts.slots.participants.0.lock().remove(&id);
-        let Participant { slots, condition, doubts, .. } = participant;
+        let Participant { slots, condition, in_doubt, .. } = participant;
         // This releases the locks, and ends the ballots of slots with intents.
         let intents: Vec<u16> = slots.into_keys().filter(|_| condition.is_some()).collect();
         drop((operation, requests));
-        for condition in doubts {
+        for condition in in_doubt {
             let _ = Box::pin(self.learn_outcome(condition)).await;
         }
         // Resolve these intents now instead of leaving them to periodic recovery, because they block reads of their keys.
         if !intents.is_empty() {
-            Box::pin(self.conclude_all(intents)).await;
+            Box::pin(self.conclude_slots(intents)).await;
         }
     }
 
     /// Waits for the next request of an attempt. Returns `None` if no more requests can be expected.
     async fn next_request(&self, requests: &mut mpsc::Receiver<Request>, home_node: NodeId) -> Option<Request> {
         let peers = &self.parts.peers;
-        let unreachable = async {
+        let home_node_down = async {
             loop {
                 sleep(CHECK_INTERVAL).await;
                 let is_up = match peers.by_node_id(home_node) {
-                    Some(peer) => peer.answers().await && !peers.is_leaving(),
+                    Some(peer) => peer.check_reachable().await && !peers.is_leaving(),
                     None => home_node == self.parts.ring.node_id(),
                 };
                 if !is_up {
@@ -146,7 +146,7 @@ impl Coordinator {
         tokio::select! {
             biased;
             request = requests.recv() => request,
-            _ = timeout(self.parts.limits.request_timeout, unreachable), if !fault_injection::is("lock-for-ever") => None,
+            _ = timeout(self.parts.limits.request_timeout, home_node_down), if !fault_injection::is_enabled("lock-for-ever") => None,
         }
     }
 }
@@ -168,23 +168,24 @@ impl Participant<'_> {
     /// Locks the slots of some keys, and reads the keys from quorums.
     async fn lock(&mut self, Lock { keys, slot_bytes_max, .. }: Lock) -> Result<AttemptReply, Blocked> {
         let (coordinator, mut reply) = (self.coordinator, AttemptReply::default());
-        let mut wanted: BTreeMap<u16, Vec<Bytes>> = BTreeMap::new();
-        keys.into_iter().for_each(|key| wanted.entry(slot(&key)).or_default().push(key));
-        let new: Vec<u16> = wanted.keys().copied().filter(|slot| !self.slots.contains_key(slot)).collect();
+        let mut keys_by_slot: BTreeMap<u16, Vec<Bytes>> = BTreeMap::new();
+        keys.into_iter().for_each(|key| keys_by_slot.entry(slot(&key)).or_default().push(key));
+        let new: Vec<u16> = keys_by_slot.keys().copied().filter(|slot| !self.slots.contains_key(slot)).collect();
         // A backup is taking its snapshots, so replicas would refuse the intents.
-        if coordinator.parts.replica.pauses.any() && !fault_injection::is("cut-unpaused") {
-            return Err(Blocked::retry(wanted.into_keys()));
+        if coordinator.parts.replica.pauses.is_any_active() && !fault_injection::is_enabled("cut-unpaused") {
+            return Err(Blocked::retry(keys_by_slot.into_keys()));
         }
         // Check all locks first, so that an attempt that must retry does not delay others.
-        let taken = new.iter().copied().filter(|&slot| coordinator.slot(slot).lock.is_held_by_older(self.age));
-        if taken.clone().next().is_some() {
-            return Err(Blocked::retry(taken));
+        let held_by_older =
+            new.iter().copied().filter(|&slot| coordinator.slot(slot).lock.is_held_by_older(self.age));
+        if held_by_older.clone().next().is_some() {
+            return Err(Blocked::retry(held_by_older));
         }
         for slot in new {
             let placement = coordinator.slot_placement(slot, false).ok().flatten();
             let placement = placement.ok_or_else(|| Blocked::retry([slot]))?;
-            if let Some(member) = coordinator.stand_in(&placement.installed, slot) {
-                reply.slots.push(found(slot, Found::StandIn(member.0.into())));
+            if let Some(member) = coordinator.substitute_leader(&placement.installed, slot) {
+                reply.slots.push(slot_reply(slot, Found::StandIn(member.0.into())));
                 continue;
             }
             let guard = self.ended.run_until_cancelled(coordinator.slot(slot).lock.lock_for(self.age)).await;
@@ -195,17 +196,17 @@ impl Participant<'_> {
         let bytes_max = usize::try_from(slot_bytes_max).unwrap_or(usize::MAX);
         let mut reads = Vec::new();
         for (&slot, held) in &mut self.slots {
-            reads.extend(wanted.remove(&slot).map(|keys| (slot, held.read(coordinator, keys, bytes_max))));
+            reads.extend(keys_by_slot.remove(&slot).map(|keys| (slot, held.read(coordinator, keys, bytes_max))));
         }
-        let read = for_all_slots(reads, &mut self.doubts).await?;
-        reply.slots.extend(read.into_iter().map(|(slot, objects)| found(slot, objects)));
+        let read = for_all_slots(reads, &mut self.in_doubt).await?;
+        reply.slots.extend(read.into_iter().map(|(slot, objects)| slot_reply(slot, objects)));
         Ok(reply)
     }
 
     async fn confirm(&mut self) -> Result<(), Blocked> {
         let coordinator = self.coordinator;
         let confirms = self.slots.iter_mut().map(|(&slot, held)| (slot, held.confirm(coordinator))).collect();
-        for_all_slots(confirms, &mut self.doubts).await.map(drop)
+        for_all_slots(confirms, &mut self.in_doubt).await.map(drop)
     }
 
     async fn prepare(&mut self, Prepare { condition, items, replicas }: Prepare) -> Result<(), Blocked> {
@@ -225,12 +226,12 @@ impl Participant<'_> {
             let items = by_slot.remove(&slot).unwrap_or_default();
             prepares.push((slot, held.prepare(coordinator, items, condition, replicas)));
         }
-        let Err(blocked) = for_all_slots(prepares, &mut self.doubts).await else { return Ok(()) };
+        let Err(blocked) = for_all_slots(prepares, &mut self.in_doubt).await else { return Ok(()) };
         // The attempt cannot commit without this participant.
         coordinator.parts.slots.outcomes.record(condition, false);
         Err(match blocked {
             // Nothing was written, and the next attempt may reach enough replicas.
-            Blocked::By { slots, error: Some(RequestError::Unavailable { .. }) } => Blocked::retry(slots),
+            Blocked::Slots { slots, error: Some(RequestError::Unavailable { .. }) } => Blocked::retry(slots),
             blocked => blocked,
         })
     }
@@ -241,11 +242,11 @@ impl Participant<'_> {
             (Outcome::Committed, Some(_)) => {
                 let commits =
                     self.slots.iter_mut().map(|(&slot, held)| (slot, held.commit(coordinator))).collect();
-                if for_all_slots(commits, &mut self.doubts).await.is_ok() {
+                if for_all_slots(commits, &mut self.in_doubt).await.is_ok() {
                     self.condition = None;
                 }
             }
-            (Outcome::Aborted, Some(_)) if fault_injection::is("abort-in-same-ballot") => {
+            (Outcome::Aborted, Some(_)) if fault_injection::is_enabled("abort-in-same-ballot") => {
                 self.condition = None;
                 for held in self.slots.values_mut() {
                     held.guard.leadership.proposer = held.prepared.take().map(|prepared| prepared.0);
@@ -276,7 +277,8 @@ impl HeldSlot<'_> {
             Found::WithheldBytes(bytes as u64)
         } else {
             let objects = leader.read(keys.into_iter().collect()).await?;
-            let objects = objects.into_iter().map(|(key, object)| KeyObject { key, object: encode(&object) });
+            let objects =
+                objects.into_iter().map(|(key, object)| KeyObject { key, object: encode_object(&object) });
             let (actor_incarnation, actor_birth) = (actor.incarnation, actor.birth);
             Found::Objects(Objects { objects: objects.collect(), actor_incarnation, actor_birth })
         };
@@ -298,7 +300,7 @@ impl HeldSlot<'_> {
         condition: Condition,
         replicas: Option<u8>,
     ) -> Result<(), BallotError> {
-        if fault_injection::is("read-slots-unprepared") && items.is_empty() {
+        if fault_injection::is_enabled("read-slots-unprepared") && items.is_empty() {
             return Box::pin(self.confirm(coordinator)).await;
         }
         let leader = Leader::resume(coordinator, &self.placement, &mut self.guard.leadership)?;
@@ -308,22 +310,22 @@ impl HeldSlot<'_> {
     }
 
     async fn commit(&mut self, coordinator: &Coordinator) -> Result<(), BallotError> {
-        let prepared = self.prepared.take().ok_or(BallotError::Overtaken)?;
+        let prepared = self.prepared.take().ok_or(BallotError::Preempted)?;
         Leader::commit(coordinator, &self.placement, &mut self.guard.leadership, prepared).await
     }
 }
 
 /// Runs one operation for each slot. All run to completion, because cancelling one would end its ballot. The conditions of
-/// in-doubt intents are added to `doubts`.
+/// in-doubt intents are added to `in_doubt`.
 async fn for_all_slots<T, F: Future<Output = Result<T, BallotError>>>(
     operations: Vec<(u16, F)>,
-    doubts: &mut Vec<Condition>,
+    in_doubt: &mut Vec<Condition>,
 ) -> Result<Vec<(u16, T)>, Blocked> {
     async fn with_slot<F: Future>((slot, operation): (u16, F)) -> (u16, F::Output) {
         (slot, operation.await)
     }
     let operations: Vec<_> = operations.into_iter().map(with_slot).collect();
-    let results: Vec<_> = stream::iter(operations).buffer_unordered(SLOTS_AT_ONCE).collect().await;
+    let results: Vec<_> = stream::iter(operations).buffer_unordered(CONCURRENT_SLOTS_MAX).collect().await;
     let (mut done, mut busy, mut failed, mut error) = (Vec::new(), Vec::new(), Vec::new(), None);
     for (slot, result) in results {
         let failure = match result {
@@ -332,9 +334,9 @@ async fn for_all_slots<T, F: Future<Output = Result<T, BallotError>>>(
                 continue;
             }
             Err(BallotError::Failed(AttemptError::Request(error))) => Some(error),
-            Err(BallotError::DiskFull { why, .. }) => Some(RequestError::DiskFull(why)),
+            Err(BallotError::DiskFull { reason, .. }) => Some(RequestError::DiskFull(reason)),
             Err(BallotError::InDoubt(condition)) => {
-                doubts.extend(Some(condition).filter(|condition| !doubts.contains(condition)));
+                in_doubt.extend(Some(condition).filter(|condition| !in_doubt.contains(condition)));
                 None
             }
             Err(_) => None,
@@ -349,16 +351,16 @@ async fn for_all_slots<T, F: Future<Output = Result<T, BallotError>>>(
     }
 }
 
-fn refusal(blocked: Blocked) -> AttemptReply {
+fn refusal_reply(blocked: Blocked) -> AttemptReply {
     let (slots, error) = match blocked {
-        Blocked::By { slots, error } => (slots.into_iter().map(u32::from).collect(), error),
-        Blocked::TooLarge => (Vec::new(), Some(held_too_much())),
+        Blocked::Slots { slots, error } => (slots.into_iter().map(u32::from).collect(), error),
+        Blocked::TooLarge => (Vec::new(), Some(read_set_too_large())),
     };
     let failure =
-        error.map(|error| Failure { code: code_of(&error).into(), message: error.to_string(), undone: true });
+        error.map(|error| Failure { code: failure_code(&error).into(), message: error.to_string(), undone: true });
     AttemptReply { refusal: Some(attempt_reply::Refusal { slots, failure }), ..AttemptReply::default() }
 }
 
-fn found(slot: u16, found: Found) -> attempt_reply::Slot {
+fn slot_reply(slot: u16, found: Found) -> attempt_reply::Slot {
     attempt_reply::Slot { slot: slot.into(), found: Some(found) }
 }

@@ -6,19 +6,19 @@
 
 use crate::coordinator::{Consistency, Coordinator, RequestError};
 use crate::fault_injection;
-use annulus_redis::store::{HELD_BYTES_MAX, Ran, Snapshot, placeholder_actor};
+use annulus_redis::store::{ProgramOutcome, READ_SET_BYTES_MAX, Snapshot, placeholder_actor};
 use bytes::Bytes;
 use dynamo::object::Object;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Maximum number of keys that are read concurrently.
-const READS_MAX: usize = 64;
+const CONCURRENT_READS_MAX: usize = 64;
 
 impl Coordinator {
     /// Runs a program without locks, and returns its reply. Returns `None` if it must execute as a transaction instead: because
     /// keys have changed, because it writes, or because it reads too much.
-    pub(in crate::coordinator) async fn run_without_locks(
+    pub(crate) async fn run_without_locks(
         &self,
         keys: &[Bytes],
         program: &Bytes,
@@ -27,27 +27,33 @@ impl Coordinator {
         let replica = &self.parts.replica;
         let _operation = replica.begin_operation();
         let majority = Consistency::majority(self.installed()?.view.ring().quorums);
-        let (mut objects, mut wanted, mut bytes) = (Arc::new(BTreeMap::new()), keys.to_vec(), 0);
+        let (mut objects, mut unread, mut bytes) = (Arc::new(BTreeMap::new()), keys.to_vec(), 0);
         let reply = loop {
-            for keys in wanted.chunks(READS_MAX) {
+            for keys in unread.chunks(CONCURRENT_READS_MAX) {
                 for (key, object) in keys.iter().zip(self.read_all(keys.to_vec(), majority).await) {
                     let Ok(object) = object else { return Ok(None) };
                     bytes += key.len() + object.encoded_len();
-                    if Arc::make_mut(&mut objects).insert(key.clone(), object).is_some() || bytes > HELD_BYTES_MAX
+                    if Arc::make_mut(&mut objects).insert(key.clone(), object).is_some()
+                        || bytes > READ_SET_BYTES_MAX
                     {
                         return Ok(None);
                     }
                 }
             }
-            let by = replica.by_transaction(placeholder_actor(), &mut replica.stopped_clock(), None);
-            match self.parts.programs.run(program, &Snapshot { objects: objects.clone(), slot: None, by }) {
-                Ran::Done { reply, writes } if writes.is_empty() => break reply,
-                Ran::Done { .. } => return Ok(None),
-                Ran::NeedsKeys(more) => wanted = more,
+            let context =
+                replica.transaction_write_context(placeholder_actor(), &mut replica.stopped_clock(), None);
+            match self
+                .parts
+                .programs
+                .run(program, &Snapshot { objects: objects.clone(), slot: None, write_context: context })
+            {
+                ProgramOutcome::Done { reply, writes } if writes.is_empty() => break reply,
+                ProgramOutcome::Done { .. } => return Ok(None),
+                ProgramOutcome::NeedsKeys(missing) => unread = missing,
             }
         };
         let first: Vec<(&Bytes, &Object)> = objects.iter().collect();
-        for first in first.chunks(READS_MAX).filter(|_| !fault_injection::is("read-once")) {
+        for first in first.chunks(CONCURRENT_READS_MAX).filter(|_| !fault_injection::is_enabled("read-once")) {
             let second = self.read_all(first.iter().map(|(key, _)| Bytes::clone(key)).collect(), majority).await;
             if !first.iter().zip(&second).all(|((_, first), second)| second.as_ref() == Ok(first)) {
                 return Ok(None);

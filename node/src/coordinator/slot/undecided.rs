@@ -2,7 +2,7 @@
 //! preference lists change.
 
 use super::leader::Leader;
-use super::{pause_after, preference_list};
+use super::{back_off, preference_list};
 use crate::coordinator::attempt::{AttemptError, BallotError};
 use crate::coordinator::{Coordinator, RequestError};
 use crate::fault_injection;
@@ -13,22 +13,23 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 /// Interval between checks for undecided batches.
-const UNDECIDED_PAUSE: Duration = Duration::from_millis(500);
+const RECOVERY_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of slots that are [concluded](Coordinator::conclude) concurrently.
-pub(in crate::coordinator) const CONCLUDED_AT_ONCE: usize = 64;
+pub(in crate::coordinator) const CONCLUDE_CONCURRENCY: usize = 64;
 
 impl Coordinator {
-    /// Ensures that a batch has been decided on a slot by the preference lists that date from `placement_epoch`.
+    /// Concludes a slot: ensures that the preference lists of `placement_epoch` have decided at least one batch on it, which
+    /// settles any earlier undecided batch. Takes over the slot if necessary.
     pub(in crate::coordinator) async fn conclude(
         &self,
         slot: u16,
         placement_epoch: u64,
     ) -> Result<(), AttemptError> {
         let is_done = || self.parts.replica.is_decided_since(slot, placement_epoch);
-        let mut overtaken = 0;
+        let mut preemptions = 0;
         while !is_done()? {
             let mut guard = self.slot(slot).lock.lock().await;
-            // The previous holder of the lock may have decided one.
+            // The lock's previous owner may have decided a batch.
             if is_done()? {
                 break;
             }
@@ -41,14 +42,14 @@ impl Coordinator {
             let any_ballot = Some(BallotNumber::default());
             let taken_over = Leader::begin(self, &placement, &mut guard.leadership, any_ballot).await;
             let Err(error) = taken_over.map(Leader::keep_ballot) else { break };
-            let _kept = fault_injection::is("asks-under-lock").then_some(guard);
+            let _held_guard = fault_injection::is_enabled("asks-under-lock").then_some(guard);
             match error {
                 BallotError::InDoubt(condition) => Box::pin(self.learn_outcome(condition)).await?,
-                BallotError::Overtaken | BallotError::Differs | BallotError::Blocked(_) => {
-                    overtaken += 1;
-                    pause_after(overtaken).await;
+                BallotError::Preempted | BallotError::CopiesDiffer | BallotError::Blocked(_) => {
+                    preemptions += 1;
+                    back_off(preemptions).await;
                 }
-                BallotError::DiskFull { why, .. } => return Err(RequestError::DiskFull(why).into()),
+                BallotError::DiskFull { reason, .. } => return Err(RequestError::DiskFull(reason).into()),
                 BallotError::Failed(error) => return Err(error),
             }
         }
@@ -56,40 +57,41 @@ impl Coordinator {
     }
 
     /// Tries to decide the undecided batches of some slots.
-    pub(super) async fn conclude_all(&self, slots: Vec<u16>) {
+    pub(super) async fn conclude_slots(&self, slots: Vec<u16>) {
         let Ok(installed) = &self.installed() else { return };
         let conclude = |slot| async move {
             let placement_epoch = installed.view.placement_epoch(slot_token(slot));
-            let concluded = self.in_time(self.conclude(slot, placement_epoch)).await;
+            let concluded = self.with_timeout(self.conclude(slot, placement_epoch)).await;
             tracing::debug!(slot, ?concluded, "recovering an undecided batch");
         };
-        futures::stream::iter(slots).for_each_concurrent(CONCLUDED_AT_ONCE, conclude).await;
+        futures::stream::iter(slots).for_each_concurrent(CONCLUDE_CONCURRENCY, conclude).await;
     }
 }
 
 /// Decides batches that remain undecided on this node for longer than a healthy leader takes. The leader may have crashed, or its
 /// decision may not have reached this node.
-pub async fn recover_pending_transactions(coordinator: Coordinator) {
-    let mut before: HashMap<u16, ((BatchId, BallotNumber), usize)> = HashMap::new();
+pub(crate) async fn recover_pending_transactions(coordinator: Coordinator) {
+    let mut previous: HashMap<u16, ((BatchId, BallotNumber), usize)> = HashMap::new();
     loop {
-        tokio::time::sleep(UNDECIDED_PAUSE).await;
+        tokio::time::sleep(RECOVERY_INTERVAL).await;
         let Some(installed) = coordinator.parts.ring.load() else { continue };
-        let (mut now, mut overdue) = (HashMap::new(), Vec::new());
+        let (mut current, mut overdue) = (HashMap::new(), Vec::new());
         for (slot, batch) in coordinator.parts.replica.undecided() {
             let Ok(promised) = coordinator.parts.replica.promised(slot) else { continue };
             // A newer promise means that another leader is deciding the batch, and restarts the count.
             let state = (batch, promised);
-            let looks = before.get(&slot).filter(|(known, _)| *known == state).map_or(1, |(_, looks)| looks + 1);
+            let checks =
+                previous.get(&slot).filter(|(seen, _)| *seen == state).map_or(1, |(_, checks)| checks + 1);
             let rank = preference_list(&installed, slot).iter().position(|&member| installed.me == Some(member));
-            // Stagger recovery by rank, so that replicas do not preempt each other.
-            if rank.is_some_and(|rank| looks > 2 * rank + 1) {
+            // Stagger recovery by position in the preference list, so that replicas do not preempt each other.
+            if rank.is_some_and(|rank| checks > 2 * rank + 1) {
                 overdue.push(slot);
             } else if rank.is_none() {
-                let _ = coordinator.parts.replica.forget_transactions(slot).await;
+                let _ = coordinator.parts.replica.remove_transaction_record(slot).await;
             }
-            now.insert(slot, (state, looks));
+            current.insert(slot, (state, checks));
         }
-        coordinator.conclude_all(overdue).await;
-        before = now;
+        coordinator.conclude_slots(overdue).await;
+        previous = current;
     }
 }

@@ -25,18 +25,18 @@ struct Announcement {
     /// `None` means all databases.
     database: Option<Database>,
     /// The deadline after which transactions stop waiting, because the flush's coordinator may have failed.
-    until: Instant,
+    deadline: Instant,
     ended: CancellationToken,
 }
 
 impl AnnouncedFlushes {
     /// Makes transactions wait for a flush of one database, or of all databases.
-    pub fn announce(&self, id: u64, database: Option<Database>, until: Instant) {
+    pub fn announce(&self, id: u64, database: Option<Database>, deadline: Instant) {
         let mut announced = self.0.lock();
         if announced.len() == ANNOUNCED_MAX {
             announced.pop_front();
         }
-        announced.push_back(Announcement { id, database, until, ended: CancellationToken::new() });
+        announced.push_back(Announcement { id, database, deadline, ended: CancellationToken::new() });
     }
 
     /// Releases the transactions that wait for a flush. Returns whether transactions were blocked for the whole time since its
@@ -51,15 +51,15 @@ impl AnnouncedFlushes {
     /// transaction's timestamp, and before reading the keys. A flush that is announced later then gets a later time than the
     /// transaction.
     pub async fn wait<'a>(&self, keys: impl Iterator<Item = &'a Bytes> + Clone) {
-        if fault_injection::is("flushed-value-changed") {
+        if fault_injection::is_enabled("flushed-value-changed") {
             return;
         }
-        let concerns = |announcement: &&Announcement| {
-            announcement.database.is_none_or(|flushed| keys.clone().any(|key| Database::of(key) == flushed))
+        let is_relevant = |announcement: &&Announcement| {
+            announcement.database.is_none_or(|flushed| keys.clone().any(|key| Database::of_key(key) == flushed))
         };
-        let awaited: Vec<Announcement> = self.0.lock().iter().filter(concerns).cloned().collect();
-        for Announcement { id, until, ended, .. } in awaited {
-            if timeout_at(until, ended.cancelled()).await.is_err() {
+        let awaited: Vec<Announcement> = self.0.lock().iter().filter(is_relevant).cloned().collect();
+        for Announcement { id, deadline, ended, .. } in awaited {
+            if timeout_at(deadline, ended.cancelled()).await.is_err() {
                 self.end(id);
             }
         }
@@ -74,18 +74,18 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn announced_flush_blocks_only_its_database_and_reports_a_timeout() {
-        let (flushes, began) = (AnnouncedFlushes::default(), Instant::now());
-        let (keys, until) = ([Bytes::from_static(b"key")], began + Duration::from_secs(1));
-        flushes.announce(1, Database::numbered(1), until);
+        let (flushes, started) = (AnnouncedFlushes::default(), Instant::now());
+        let (keys, deadline) = ([Bytes::from_static(b"key")], started + Duration::from_secs(1));
+        flushes.announce(1, Database::from_number(1), deadline);
         assert!(flushes.wait(keys.iter()).now_or_never().is_some());
-        flushes.announce(2, Database::numbered(0), until);
+        flushes.announce(2, Database::from_number(0), deadline);
         let mut waiting = Box::pin(flushes.wait(keys.iter()));
         assert!((&mut waiting).now_or_never().is_none());
-        flushes.announce(3, None, until);
+        flushes.announce(3, None, deadline);
         assert!(flushes.end(2));
-        assert!(waiting.now_or_never().is_some(), "flushes that follow each other hold nothing up for good");
+        assert!(waiting.now_or_never().is_some(), "a later announcement does not extend the wait");
         flushes.wait(keys.iter()).await;
-        assert_eq!(Instant::now(), until);
+        assert_eq!(Instant::now(), deadline);
         assert!(flushes.end(1) && !flushes.end(3) && !flushes.end(4));
     }
 }

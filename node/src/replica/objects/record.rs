@@ -1,5 +1,5 @@
-//! Computes and queues every write. A write consists of a record and the objects that change with it, and is committed
-//! atomically. For a plain write, the record is the object itself and there are no other objects.
+//! Computes and queues every write. Each write atomically commits one *record* and any number of objects that change with
+//! it. For a transaction, the record is the Paxos state of its hash slot. For a plain write, it is the object itself.
 
 use super::{Hashed, Objects, in_one_allocation};
 use crate::storage::{Change, EngineError, Reservation, Submitted};
@@ -16,14 +16,14 @@ pub struct RecordChange<R> {
 }
 
 impl Objects {
-    /// Calls `look` with the newest value of a key, while holding the key's lock.
+    /// Calls `f` with the newest value of a key, while holding the key's lock.
     ///
     /// # Errors
     /// Fails if the engine cannot be read.
-    pub fn look<R>(&self, key: &[u8], look: impl FnOnce(Option<Bytes>) -> R) -> Result<R, EngineError> {
+    pub fn inspect<R>(&self, key: &[u8], f: impl FnOnce(Option<Bytes>) -> R) -> Result<R, EngineError> {
         let shard = self.overlay.shard(key).lock();
         let current = self.current(&shard, key)?;
-        Ok(look(current.map(|known| known.value)))
+        Ok(f(current.map(|hashed| hashed.value)))
     }
 
     /// Atomically updates a record in this keyspace and objects in the keyspace of `objects`. `decide` receives the record, and
@@ -48,43 +48,45 @@ impl Objects {
         let pending = shard.pending.get(&key).cloned().flatten();
         let before = self.current(&shard, &key)?;
         let RecordChange { record, objects: incoming, result } =
-            decide(before.as_ref().map(|known| known.value.clone()))?;
-        let mut places: Vec<usize> = incoming.iter().map(|(key, _)| objects.overlay.shard_index(key)).collect();
-        places.sort_unstable();
-        places.dedup();
+            decide(before.as_ref().map(|hashed| hashed.value.clone()))?;
+        let mut shard_indexes: Vec<usize> =
+            incoming.iter().map(|(key, _)| objects.overlay.shard_index(key)).collect();
+        shard_indexes.sort_unstable();
+        shard_indexes.dedup();
         // Always lock shards in ascending order, to avoid deadlocks.
-        let mut shards: Vec<_> = places.iter().map(|&place| objects.overlay.shards[place].lock()).collect();
-        let at = |key: &Bytes| places.partition_point(|&place| place < objects.overlay.shard_index(key));
+        let mut shards: Vec<_> = shard_indexes.iter().map(|&index| objects.overlay.shards[index].lock()).collect();
+        let position =
+            |key: &Bytes| shard_indexes.partition_point(|&index| index < objects.overlay.shard_index(key));
         let mut merged = Vec::with_capacity(incoming.len());
         for (key, object) in incoming {
-            let before = objects.current(&shards[at(&key)], &key)?;
-            if let Some(value) = merge(&key, before.as_ref().map(|known| known.value.clone()), object)? {
+            let before = objects.current(&shards[position(&key)], &key)?;
+            if let Some(value) = merge(&key, before.as_ref().map(|hashed| hashed.value.clone()), object)? {
                 let (key, value) = in_one_allocation(&key, &value);
                 merged.push((before, Hashed::new(&key, value), key));
             }
         }
         let (mut changes, mut log) = (Vec::with_capacity(merged.len() + 1), Vec::new());
-        for (before, known, key) in merged {
-            objects.account(&key, before.as_ref(), Some(&known), &mut log);
+        for (before, hashed, key) in merged {
+            objects.account(&key, before.as_ref(), Some(&hashed), &mut log);
             changes.push(Change::Put {
                 space: objects.overlay.space,
                 key: key.clone(),
-                value: known.value.clone(),
+                value: hashed.value.clone(),
             });
-            shards[at(&key)].pending.insert(key, Some(known));
+            shards[position(&key)].pending.insert(key, Some(hashed));
         }
         let record = record.map(|record| {
             let (key, value) = in_one_allocation(&key, &record);
-            let known = Hashed::new(&key, value);
-            self.account(&key, before.as_ref(), Some(&known), &mut log);
-            (known, key)
+            let hashed = Hashed::new(&key, value);
+            self.account(&key, before.as_ref(), Some(&hashed), &mut log);
+            (hashed, key)
         });
         // If the record is unchanged but still pending, queue it again so that the caller can wait for it. Otherwise the caller
         // would treat a value as durable that a failed commit could still roll back.
-        if let Some((known, key)) = record.or(pending.map(|known| (known, key))) {
-            let value = known.value.clone();
+        if let Some((hashed, key)) = record.or(pending.map(|hashed| (hashed, key))) {
+            let value = hashed.value.clone();
             changes.push(Change::Put { space: self.overlay.space, key: key.clone(), value });
-            shard.pending.insert(key, Some(known));
+            shard.pending.insert(key, Some(hashed));
         }
         if changes.is_empty() {
             return Ok((result, None));

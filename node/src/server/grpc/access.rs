@@ -4,8 +4,8 @@
 //! may execute the equivalent RESP command.
 
 use super::connection::Client;
-use crate::server::basic;
-use annulus_redis::clients::metrics::FrontMetrics;
+use crate::server::auth;
+use annulus_redis::clients::metrics::FrontEndMetrics;
 use annulus_redis::{Acl, User};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -16,11 +16,11 @@ use tonic::{Request, Status};
 #[derive(Clone)]
 pub(super) struct Authentication {
     acl: Arc<Acl>,
-    metrics: Arc<FrontMetrics>,
+    metrics: Arc<FrontEndMetrics>,
 }
 
 impl Authentication {
-    pub(super) fn new(acl: Arc<Acl>, metrics: Arc<FrontMetrics>) -> Self {
+    pub(super) fn new(acl: Arc<Acl>, metrics: Arc<FrontEndMetrics>) -> Self {
         Self { acl, metrics }
     }
 }
@@ -30,7 +30,7 @@ impl Interceptor for Authentication {
         let authorization = request.metadata().get("authorization").map(|value| value.as_bytes());
         let client = request.extensions().get::<Client>();
         let from = client.and_then(|client| client.address);
-        let login = basic::log_in(&self.acl, &self.metrics.audit, "grpc", from, authorization);
+        let login = auth::authenticate(&self.acl, &self.metrics.audit, "grpc", from, authorization);
         let login = login.ok_or_else(|| {
             Status::unauthenticated(
                 "invalid username or password, or too many failed attempts from this address; send the metadata \
@@ -51,13 +51,13 @@ pub(super) struct Caller(Arc<User>);
 
 impl Caller {
     /// Returns the user that [`Authentication`] has attached to the request.
-    pub(super) fn of<T>(request: &Request<T>) -> Result<Self, Status> {
+    pub(super) fn from_request<T>(request: &Request<T>) -> Result<Self, Status> {
         let caller = request.extensions().get::<Self>().cloned();
         caller.ok_or_else(|| Status::unauthenticated("the request has no user"))
     }
 
     /// Checks that the user may execute this RESP command.
-    pub(super) fn may(&self, command: &[Bytes]) -> Result<(), Status> {
-        self.0.may(command).map_err(Status::permission_denied)
+    pub(super) fn authorize(&self, command: &[Bytes]) -> Result<(), Status> {
+        self.0.authorize(command).map_err(Status::permission_denied)
     }
 }

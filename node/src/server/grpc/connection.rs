@@ -3,7 +3,7 @@
 use crate::server::limited_connection::{ClientState, LimitedConnection};
 use annulus_redis::clients::connection_limiter::ConnectionPermit;
 use annulus_redis::clients::memory::Account;
-use annulus_redis::clients::metrics::FrontMetrics;
+use annulus_redis::clients::metrics::FrontEndMetrics;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,20 +17,20 @@ pub(super) struct Client {
     pub(super) address: Option<SocketAddr>,
     /// The connection's memory account.
     pub(super) account: Arc<Account>,
-    /// The connection's slot in the limiter. It cannot be taken away after a request has authenticated.
+    /// The connection's slot in the limiter. It cannot be revoked after a request has authenticated.
     pub(super) permit: Arc<ConnectionPermit>,
-    _open: Arc<Open>,
+    _open: Arc<OpenConnectionGuard>,
 }
 
 impl Client {
     pub(super) fn new(
         address: Option<SocketAddr>,
         permit: Arc<ConnectionPermit>,
-        metrics: &Arc<FrontMetrics>,
+        metrics: &Arc<FrontEndMetrics>,
     ) -> Self {
         metrics.grpc_connections.fetch_add(1, Relaxed);
         let account = Arc::new(Account::new(metrics.memory.clone()));
-        Self { address, account, permit, _open: Arc::new(Open(metrics.clone())) }
+        Self { address, account, permit, _open: Arc::new(OpenConnectionGuard(metrics.clone())) }
     }
 }
 
@@ -42,9 +42,9 @@ impl ClientState for Client {
 
 /// Counts a connection as open until dropped.
 #[derive(Debug)]
-struct Open(Arc<FrontMetrics>);
+struct OpenConnectionGuard(Arc<FrontEndMetrics>);
 
-impl Drop for Open {
+impl Drop for OpenConnectionGuard {
     fn drop(&mut self) {
         self.0.grpc_connections.fetch_sub(1, Relaxed);
     }

@@ -3,7 +3,7 @@
 use annulus_proto::v1::{DeleteRequest, GetResponse, PutRequest, Quorum, ScanItem, Sibling};
 use annulus_redis::store::{Causality, Consistency, Write};
 use bytes::Bytes;
-use dynamo::object::{Context, Kind, Object, Payload, original_string, stored_string};
+use dynamo::object::{Context, Kind, Object, Payload, escape_string, strip_marker};
 use tonic::Status;
 
 /// Converts a request's quorum to consistency options.
@@ -28,7 +28,7 @@ pub(super) fn put_write(request: &PutRequest, now_ms: u64) -> Result<Write, Stat
         0 => None,
         ttl_ms => Some(now_ms.checked_add(ttl_ms).ok_or_else(|| Status::invalid_argument("ttl_ms is too large"))?),
     };
-    Ok(Write { payload: Payload::Bytes(stored_string(request.value.clone())), expires_at_ms, causality })
+    Ok(Write { payload: Payload::Bytes(escape_string(request.value.clone())), expires_at_ms, causality })
 }
 
 /// Converts a delete request to a write.
@@ -58,7 +58,7 @@ pub(super) fn scan_item(key: Bytes, object: &Object, now_ms: u64, keys_only: boo
 
 /// Returns the siblings that a reader sees. Tombstones and expired values are omitted, and are covered only by the context. A
 /// counter is a single value, and a collection has none.
-fn siblings(object: &Object, now_ms: u64, values: bool) -> Vec<Sibling> {
+fn siblings(object: &Object, now_ms: u64, include_values: bool) -> Vec<Sibling> {
     if object.visible(now_ms).is_some_and(|visible| visible.kind != Kind::String) {
         return Vec::new();
     }
@@ -66,7 +66,7 @@ fn siblings(object: &Object, now_ms: u64, values: bool) -> Vec<Sibling> {
         let timestamp = object.max_timestamp().unwrap_or_default().0;
         let string = object.visible(now_ms).filter(|visible| visible.kind == Kind::String);
         let sibling = string.map(|visible| Sibling {
-            value: if values { visible.string() } else { Bytes::new() },
+            value: if include_values { visible.string() } else { Bytes::new() },
             timestamp,
             expires_at_ms: visible.expires_at_ms,
         });
@@ -79,7 +79,7 @@ fn siblings(object: &Object, now_ms: u64, values: bool) -> Vec<Sibling> {
     live.filter_map(|sibling| match &sibling.payload {
         Payload::Tombstone => None,
         Payload::Bytes(bytes) => Some(Sibling {
-            value: if values { original_string(bytes) } else { Bytes::new() },
+            value: if include_values { strip_marker(bytes) } else { Bytes::new() },
             timestamp: sibling.timestamp.0,
             expires_at_ms: sibling.expires_at_ms,
         }),

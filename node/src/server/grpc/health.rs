@@ -14,7 +14,7 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 /// Polling interval for a watched status.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Services that have a status. The empty name means the whole node.
-const KNOWN: [&str; 2] = ["", "annulus.v1.KeyValue"];
+const KNOWN_SERVICES: [&str; 2] = ["", "annulus.v1.KeyValue"];
 
 /// The health service of a store.
 pub(super) struct Health {
@@ -28,7 +28,7 @@ impl Health {
 }
 
 fn status_of(store: &dyn KeyValue, service: &str) -> ServingStatus {
-    match (KNOWN.contains(&service), store.overview().ready) {
+    match (KNOWN_SERVICES.contains(&service), store.overview().ready) {
         (false, _) => ServingStatus::ServiceUnknown,
         (true, true) => ServingStatus::Serving,
         (true, false) => ServingStatus::NotServing,

@@ -2,7 +2,7 @@
 
 use super::access::Caller;
 use super::convert::{consistency, delete_write, get_response, put_write, scan_item};
-use super::status::status;
+use super::status::to_status;
 use annulus_proto::v1::key_value_server;
 use annulus_proto::v1::operation::Operation as AnyOperation;
 use annulus_proto::v1::operation_result::Result as AnyResult;
@@ -11,8 +11,8 @@ use annulus_proto::v1::{
     OperationError, OperationResult, PutRequest, PutResponse, ScanRequest, ScanResponse,
 };
 use annulus_redis::broker::events::KeyEvent;
-use annulus_redis::clients::memory::Held;
-use annulus_redis::clients::metrics::FrontMetrics;
+use annulus_redis::clients::memory::MemoryReservation;
+use annulus_redis::clients::metrics::FrontEndMetrics;
 use annulus_redis::database::Database;
 use annulus_redis::store::{Consistency, KeyValue, READ_ONLY};
 use bytes::Bytes;
@@ -30,7 +30,7 @@ const DEL: Bytes = Bytes::from_static(b"del");
 const SCAN: Bytes = Bytes::from_static(b"scan");
 
 /// Maximum number of operations of one batch that execute concurrently.
-const BATCH_AT_ONCE_MAX: usize = 256;
+const BATCH_CONCURRENCY_MAX: usize = 256;
 /// Maximum number of operations in one batch.
 const BATCH_OPERATIONS_MAX: usize = 10_000;
 /// Default and maximum number of items in a page.
@@ -40,23 +40,24 @@ const PAGE_ITEMS_MAX: u32 = 10_000;
 /// The key-value service of a store.
 pub(super) struct Service {
     store: Arc<dyn KeyValue>,
-    metrics: Arc<FrontMetrics>,
+    metrics: Arc<FrontEndMetrics>,
 }
 
 impl Service {
-    pub(super) fn new(store: Arc<dyn KeyValue>, metrics: Arc<FrontMetrics>) -> Self {
+    pub(super) fn new(store: Arc<dyn KeyValue>, metrics: Arc<FrontEndMetrics>) -> Self {
         Self { store, metrics }
     }
 
     async fn get(&self, caller: &Caller, request: GetRequest) -> Result<GetResponse, Status> {
-        caller.may(&[GET, request.key.clone()])?;
+        caller.authorize(&[GET, request.key.clone()])?;
         let options = consistency(request.quorum)?;
-        let object = self.store.get(stored(&request.key), options).await.map_err(|error| status(&error))?;
+        let object =
+            self.store.get(to_stored_key(&request.key), options).await.map_err(|error| to_status(&error))?;
         get_response(&object, self.store.now_ms())
     }
 
     async fn put(&self, caller: &Caller, request: PutRequest) -> Result<PutResponse, Status> {
-        caller.may(&[SET, request.key.clone(), Bytes::new()])?;
+        caller.authorize(&[SET, request.key.clone(), Bytes::new()])?;
         self.check_writable()?;
         if let Some(delay) = self.store.write_delay() {
             delay.await;
@@ -64,27 +65,33 @@ impl Service {
         let options = consistency(request.quorum)?;
         let write = put_write(&request, self.store.now_ms())?;
         let expires = write.expires_at_ms.is_some();
-        let written =
-            self.store.put(stored(&request.key), write, options).await.map_err(|error| status(&error))?;
-        self.tell(&request.key, if expires { &["set", "expire"] } else { &["set"] });
+        let written = self
+            .store
+            .put(to_stored_key(&request.key), write, options)
+            .await
+            .map_err(|error| to_status(&error))?;
+        self.publish_events(&request.key, if expires { &["set", "expire"] } else { &["set"] });
         if !written.context.is_empty() {
             return Ok(PutResponse { timestamp: written.timestamp.0, context: written.context.encode() });
         }
-        let object = self.store.get(stored(&request.key), Consistency::default()).await;
-        let object = object.map_err(|error| status(&error))?;
+        let object = self.store.get(to_stored_key(&request.key), Consistency::default()).await;
+        let object = object.map_err(|error| to_status(&error))?;
         let timestamp = object.max_timestamp().unwrap_or_default().0;
         Ok(PutResponse { timestamp, context: object.context().encode() })
     }
 
     async fn delete(&self, caller: &Caller, request: DeleteRequest) -> Result<DeleteResponse, Status> {
-        caller.may(&[DEL, request.key.clone()])?;
+        caller.authorize(&[DEL, request.key.clone()])?;
         self.check_writable()?;
         let options = consistency(request.quorum)?;
         let write = delete_write(&request)?;
-        let written =
-            self.store.put(stored(&request.key), write, options).await.map_err(|error| status(&error))?;
+        let written = self
+            .store
+            .put(to_stored_key(&request.key), write, options)
+            .await
+            .map_err(|error| to_status(&error))?;
         if written.existed {
-            self.tell(&request.key, &["del"]);
+            self.publish_events(&request.key, &["del"]);
         }
         Ok(DeleteResponse { existed: written.existed })
     }
@@ -94,42 +101,49 @@ impl Service {
     }
 
     /// Publishes keyspace events for a key, if there are subscribers.
-    fn tell(&self, key: &Bytes, events: &[&str]) {
-        if self.store.broker().events.is_any() {
-            let events: Vec<_> = events.iter().map(|name| KeyEvent::new(stored(key), name)).collect();
-            self.store.tell(&events);
+    fn publish_events(&self, key: &Bytes, events: &[&str]) {
+        if self.store.broker().events.has_subscribers() {
+            let events: Vec<_> = events.iter().map(|name| KeyEvent::new(to_stored_key(key), name)).collect();
+            self.store.publish_keyspace_events(&events);
         }
     }
 
-    async fn one_of_batch(&self, caller: &Caller, operation: Operation) -> OperationResult {
+    async fn execute_operation(&self, caller: &Caller, operation: Operation) -> OperationResult {
         let result = match operation.operation {
             Some(AnyOperation::Get(get)) => self.get(caller, get).await.map(AnyResult::Get),
             Some(AnyOperation::Put(put)) => self.put(caller, put).await.map(AnyResult::Put),
             Some(AnyOperation::Delete(delete)) => self.delete(caller, delete).await.map(AnyResult::Delete),
             None => Err(Status::invalid_argument("the operation is empty")),
         };
-        let failed = |failure: Status| {
+        let to_error = |failure: Status| {
             AnyResult::Error(OperationError { code: failure.code() as i32, message: failure.message().to_owned() })
         };
-        OperationResult { result: Some(result.unwrap_or_else(failed)) }
+        OperationResult { result: Some(result.unwrap_or_else(to_error)) }
     }
 
     /// Executes a batch. Concurrency is limited so that the results in flight fit in the reply limit, estimated from the size of
     /// recent replies.
-    async fn batch(&self, caller: &Caller, held: &Held, request: BatchRequest) -> Result<BatchResponse, Status> {
+    async fn batch(
+        &self,
+        caller: &Caller,
+        reservation: &MemoryReservation,
+        request: BatchRequest,
+    ) -> Result<BatchResponse, Status> {
         if request.operations.len() > BATCH_OPERATIONS_MAX {
             let message =
                 format!("{} operations in a batch; the limit is {BATCH_OPERATIONS_MAX}", request.operations.len());
             return Err(Status::invalid_argument(message));
         }
         let bytes_max = self.store.limits().connection_reply_bytes_max;
-        let at_once = (bytes_max / self.metrics.memory.expected_bytes().max(1)).clamp(1, BATCH_AT_ONCE_MAX);
-        let operations = stream::iter(request.operations).map(|operation| self.one_of_batch(caller, operation));
-        let mut operations = pin!(operations.buffered(at_once));
+        let concurrency =
+            (bytes_max / self.metrics.memory.expected_reply_bytes().max(1)).clamp(1, BATCH_CONCURRENCY_MAX);
+        let operations =
+            stream::iter(request.operations).map(|operation| self.execute_operation(caller, operation));
+        let mut operations = pin!(operations.buffered(concurrency));
         let (mut results, mut bytes) = (Vec::new(), 0);
         while let Some(result) = operations.next().await {
             let result_bytes = result.encoded_len();
-            held.add(result_bytes);
+            reservation.add(result_bytes);
             bytes += result_bytes;
             if bytes > bytes_max {
                 let message = format!(
@@ -146,70 +160,70 @@ impl Service {
 
     /// Returns a page of keys, omitting those that the caller may not read.
     async fn scan(&self, caller: &Caller, request: ScanRequest) -> Result<ScanResponse, Status> {
-        caller.may(&[SCAN, Bytes::new()])?;
+        caller.authorize(&[SCAN, Bytes::new()])?;
         let items_max = match request.items_max {
             0 => PAGE_ITEMS_DEFAULT,
-            asked => asked.min(PAGE_ITEMS_MAX),
+            requested => requested.min(PAGE_ITEMS_MAX),
         };
         let after = (!request.after.is_empty()).then_some(request.after);
         let page = self.store.scan(request.partition, after, items_max as usize).await;
-        let page = page.map_err(|error| status(&error))?;
+        let page = page.map_err(|error| to_status(&error))?;
         let now_ms = self.store.now_ms();
         let items = page.items.into_iter().filter_map(|(key, object)| {
-            let (database, key) = Database::of_stored(&key);
+            let (database, key) = Database::decode_key(&key);
             (database == Database::default()).then_some((key, object))
         });
-        let items = items.filter(|(key, _)| caller.may(&[GET, key.clone()]).is_ok());
+        let items = items.filter(|(key, _)| caller.authorize(&[GET, key.clone()]).is_ok());
         let items = items.filter_map(|(key, object)| scan_item(key, &object, now_ms, request.keys_only));
         Ok(ScanResponse { items: items.collect(), next: page.next.unwrap_or_default() })
     }
 
-    /// Records a request in the metrics, and wraps its result in a response.
-    async fn counted<T>(
+    /// Records a request in the metrics, and wraps its result in a response. `method` is the index of its metrics.
+    async fn with_metrics<T>(
         &self,
         method: usize,
         work: impl Future<Output = Result<T, Status>>,
     ) -> Result<Response<T>, Status> {
-        let since = Instant::now();
+        let started = Instant::now();
         let outcome = work.await;
         if let Some(counters) = self.metrics.grpc(method) {
-            counters.record(since.elapsed(), outcome.is_err());
+            counters.record(started.elapsed(), outcome.is_err());
         }
         outcome.map(Response::new)
     }
 }
 
 /// Returns the stored form of a key. All gRPC keys are in database 0, whatever bytes they start with.
-fn stored(key: &Bytes) -> Bytes {
+fn to_stored_key(key: &Bytes) -> Bytes {
     Database::default().stored(key)
 }
 
 #[tonic::async_trait]
 impl key_value_server::KeyValue for Service {
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
-        let caller = Caller::of(&request)?;
-        self.counted(0, self.get(&caller, request.into_inner())).await
+        let caller = Caller::from_request(&request)?;
+        self.with_metrics(0, self.get(&caller, request.into_inner())).await
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        let caller = Caller::of(&request)?;
-        self.counted(1, self.put(&caller, request.into_inner())).await
+        let caller = Caller::from_request(&request)?;
+        self.with_metrics(1, self.put(&caller, request.into_inner())).await
     }
 
     async fn delete(&self, request: Request<DeleteRequest>) -> Result<Response<DeleteResponse>, Status> {
-        let caller = Caller::of(&request)?;
-        self.counted(2, self.delete(&caller, request.into_inner())).await
+        let caller = Caller::from_request(&request)?;
+        self.with_metrics(2, self.delete(&caller, request.into_inner())).await
     }
 
     async fn batch(&self, request: Request<BatchRequest>) -> Result<Response<BatchResponse>, Status> {
-        let caller = Caller::of(&request)?;
-        let held = request.extensions().get::<Arc<Held>>().cloned();
-        let held = held.ok_or_else(|| Status::internal("the request has no memory reservation"))?;
-        self.counted(3, self.batch(&caller, &held, request.into_inner())).await
+        let caller = Caller::from_request(&request)?;
+        let reservation = request.extensions().get::<Arc<MemoryReservation>>().cloned();
+        let reservation = reservation.ok_or_else(|| Status::internal("the request has no memory reservation"))?;
+        self.with_metrics(3, self.batch(&caller, &reservation, request.into_inner())).await
     }
 
     async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<ScanResponse>, Status> {
-        let caller = Caller::of(&request)?;
-        self.counted(4, self.scan(&caller, request.into_inner())).await
+        let caller = Caller::from_request(&request)?;
+        self.with_metrics(4, self.scan(&caller, request.into_inner())).await
     }
 }

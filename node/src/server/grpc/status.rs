@@ -7,7 +7,7 @@ use tonic::{Code, Status};
 ///
 /// After UNAVAILABLE or DEADLINE_EXCEEDED, a write may or may not have been stored. After RESOURCE_EXHAUSTED, INVALID_ARGUMENT or
 /// FAILED_PRECONDITION, nothing was stored.
-pub(super) fn status(error: &RequestError) -> Status {
+pub(super) fn to_status(error: &RequestError) -> Status {
     let code = match error {
         RequestError::NoRing | RequestError::Unavailable { .. } | RequestError::Uncertain(_) => Code::Unavailable,
         RequestError::Overloaded(_) | RequestError::DiskFull(_) => Code::ResourceExhausted,

@@ -34,15 +34,17 @@ struct MemberRow {
     state: &'static str,
     /// Whether the node that serves the page can reach this member.
     reachable: bool,
-    /// Number of partitions that it owns. `held` is the number that it stores.
+    /// Number of partitions that it owns. `stored` is the number that it stores.
     owned: usize,
-    held: usize,
+    #[serde(rename = "held")]
+    stored: usize,
     /// The member's statistics, or `None` if it did not respond in time.
-    figures: Option<Figures>,
+    #[serde(rename = "figures")]
+    stats: Option<MemberStats>,
 }
 
 #[derive(Debug, PartialEq, Serialize)]
-struct Figures {
+struct MemberStats {
     keys: u64,
     bytes: u64,
     hints: u64,
@@ -69,7 +71,7 @@ struct Rebalance {
 }
 
 /// Describes the ring as this node sees it, with the statistics of the nodes that have responded.
-pub(super) fn describe(view: Option<&RingView>, overview: &Overview, figures: &[NodeFigures]) -> RingPage {
+pub(super) fn describe(view: Option<&RingView>, overview: &Overview, stats: &[NodeFigures]) -> RingPage {
     let Some(view) = view else { return RingPage::default() };
     let ring = view.ring();
     let owners = ring.owners();
@@ -84,11 +86,11 @@ pub(super) fn describe(view: Option<&RingView>, overview: &Overview, figures: &[
         },
         reachable: !overview.unreachable.contains(&member.name),
         owned: owners.iter().filter(|&&owner| owner == member.index).count(),
-        held: ring.listed(member.index),
-        figures: figures
+        stored: ring.listed_partitions(member.index),
+        stats: stats
             .iter()
-            .find(|figures| figures.incarnation.as_ref() == member.incarnation.as_bytes())
-            .map(Figures::from),
+            .find(|stats| stats.incarnation.as_ref() == member.incarnation.as_bytes())
+            .map(MemberStats::from),
     };
     let progress = moves::progress(ring);
     RingPage {
@@ -105,15 +107,15 @@ pub(super) fn describe(view: Option<&RingView>, overview: &Overview, figures: &[
     }
 }
 
-impl From<&NodeFigures> for Figures {
-    fn from(figures: &NodeFigures) -> Self {
+impl From<&NodeFigures> for MemberStats {
+    fn from(stats: &NodeFigures) -> Self {
         Self {
-            keys: figures.keys,
-            bytes: figures.bytes,
-            hints: figures.hints,
-            moved_bytes: figures.moved_bytes,
-            disk_free: figures.disk_bytes_free,
-            disk_total: figures.disk_bytes_total,
+            keys: stats.keys,
+            bytes: stats.bytes,
+            hints: stats.hints,
+            moved_bytes: stats.moved_bytes,
+            disk_free: stats.disk_bytes_free,
+            disk_total: stats.disk_bytes_total,
         }
     }
 }
@@ -134,10 +136,11 @@ fn flows(ring: &Ring) -> Vec<Flow> {
             }
         }
     }
-    let place = |index: MemberIndex| ring.members.binary_search_by_key(&index, |member| member.index).unwrap_or(0);
+    let position =
+        |index: MemberIndex| ring.members.binary_search_by_key(&index, |member| member.index).unwrap_or(0);
     counts
         .into_iter()
-        .map(|((from, to), partitions)| Flow { from: place(from), to: place(to), partitions })
+        .map(|((from, to), partitions)| Flow { from: position(from), to: position(to), partitions })
         .collect()
 }
 
@@ -179,16 +182,15 @@ mod tests {
     }
 
     #[test]
-    fn figures_are_matched_to_members_by_incarnation() {
+    fn stats_are_matched_to_members_by_incarnation() {
         let view = RingView::new(ring()).unwrap();
-        let told = |number: u128, keys| NodeFigures {
+        let stats_of = |number: u128, keys| NodeFigures {
             incarnation: bytes::Bytes::copy_from_slice(Uuid::from_u128(number).as_bytes()),
             keys,
             ..NodeFigures::default()
         };
-        let page = describe(Some(&view), &Overview::default(), &[told(4, 44), told(5, 55)]);
-        let keys: Vec<_> =
-            page.members.iter().map(|row| row.figures.as_ref().map(|figures| figures.keys)).collect();
+        let page = describe(Some(&view), &Overview::default(), &[stats_of(4, 44), stats_of(5, 55)]);
+        let keys: Vec<_> = page.members.iter().map(|row| row.stats.as_ref().map(|stats| stats.keys)).collect();
         assert_eq!(keys, [None, Some(44), None]);
         assert_eq!(describe(None, &Overview::default(), &[]), RingPage::default());
     }

@@ -16,29 +16,29 @@ use tokio::runtime::Handle;
 #[derive(Debug)]
 pub struct Submitted {
     completion: Arc<Completion>,
-    place: Option<usize>,
+    waiter_index: Option<usize>,
 }
 
 /// A listener that receives the outcome of a batch, so that no task has to wait for it.
-pub trait OnDurable: Send + Sync {
+pub trait CommitListener: Send + Sync {
     /// Called once, when the changes are durable or their commit has failed. Must return quickly.
-    fn durable(self: Arc<Self>, outcome: Result<(), StorageError>);
+    fn on_outcome(self: Arc<Self>, outcome: Result<(), StorageError>);
 }
 
 #[derive(Default)]
 pub(super) struct Completion {
     outcome: OnceLock<Result<(), StorageError>>,
-    waiting: Mutex<Vec<Waiting>>,
+    waiting: Mutex<Vec<Waiter>>,
 }
 
-enum Waiting {
+enum Waiter {
     Task(Waker),
-    Listener(Arc<dyn OnDurable>),
+    Listener(Arc<dyn CommitListener>),
 }
 
 impl Completion {
     pub(super) fn submitted(self: &Arc<Self>) -> Submitted {
-        Submitted { completion: self.clone(), place: None }
+        Submitted { completion: self.clone(), waiter_index: None }
     }
 
     /// Sets the outcome, unless it is already set, and notifies all waiters. Waking a task from outside its runtime costs a
@@ -47,17 +47,19 @@ impl Completion {
         let _ = self.outcome.set(outcome.clone());
         let waiting = std::mem::take(&mut *self.waiting.lock());
         match runtime {
-            Some(runtime) if waiting.len() > 1 => drop(runtime.spawn(async move { tell(waiting, &outcome) })),
-            _ => tell(waiting, &outcome),
+            Some(runtime) if waiting.len() > 1 => {
+                drop(runtime.spawn(async move { notify_all(waiting, &outcome) }))
+            }
+            _ => notify_all(waiting, &outcome),
         }
     }
 }
 
-fn tell(waiting: Vec<Waiting>, outcome: &Result<(), StorageError>) {
+fn notify_all(waiting: Vec<Waiter>, outcome: &Result<(), StorageError>) {
     for waiting in waiting {
         match waiting {
-            Waiting::Task(waker) => waker.wake(),
-            Waiting::Listener(listener) => listener.durable(outcome.clone()),
+            Waiter::Task(waker) => waker.wake(),
+            Waiter::Listener(listener) => listener.on_outcome(outcome.clone()),
         }
     }
 }
@@ -77,14 +79,14 @@ impl Submitted {
     }
 
     /// Registers a listener for the outcome. Calls it immediately if the outcome is already known.
-    pub fn tell(self, listener: Arc<dyn OnDurable>) {
+    pub fn add_listener(self, listener: Arc<dyn CommitListener>) {
         let mut waiting = self.completion.waiting.lock();
         // No notification can be missed, because the committer sets the outcome before it takes this lock.
         match self.completion.outcome.get() {
-            None => waiting.push(Waiting::Listener(listener)),
+            None => waiting.push(Waiter::Listener(listener)),
             Some(outcome) => {
                 drop(waiting);
-                listener.durable(outcome.clone());
+                listener.on_outcome(outcome.clone());
             }
         }
     }
@@ -94,7 +96,7 @@ impl Future for Submitted {
     type Output = Result<(), StorageError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self { completion, place } = &mut *self;
+        let Self { completion, waiter_index } = &mut *self;
         if let Some(outcome) = completion.outcome.get() {
             return Poll::Ready(outcome.clone());
         }
@@ -103,11 +105,11 @@ impl Future for Submitted {
         if let Some(outcome) = completion.outcome.get() {
             return Poll::Ready(outcome.clone());
         }
-        match place.and_then(|place| waiting.get_mut(place)) {
-            Some(Waiting::Task(waker)) => waker.clone_from(context.waker()),
+        match waiter_index.and_then(|waiter_index| waiting.get_mut(waiter_index)) {
+            Some(Waiter::Task(waker)) => waker.clone_from(context.waker()),
             _ => {
-                *place = Some(waiting.len());
-                waiting.push(Waiting::Task(context.waker().clone()));
+                *waiter_index = Some(waiting.len());
+                waiting.push(Waiter::Task(context.waker().clone()));
             }
         }
         Poll::Pending

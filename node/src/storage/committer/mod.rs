@@ -8,7 +8,7 @@ mod completion;
 mod queue;
 mod worker;
 
-pub use completion::{OnDurable, Submitted};
+pub use completion::{CommitListener, Submitted};
 
 use super::change_log::ChangeLog;
 use super::disk_guard::{DiskGuard, Purpose};
@@ -18,7 +18,7 @@ use crate::config::Limits;
 use annulus_engine::{Change, Engine};
 use completion::Completion;
 use parking_lot::{Mutex, MutexGuard};
-use queue::{Batch, Held, Queue};
+use queue::{Batch, Permits, Queue};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
@@ -27,12 +27,12 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore};
 use worker::Worker;
 
-/// Maximum number of queued maintenance writes: see `Committer::reserve_control`.
-const UPKEEP_PLACES: usize = 4096;
+/// Maximum number of queued maintenance writes: see `Committer::reserve_maintenance`.
+const MAINTENANCE_WRITES_MAX: usize = 4096;
 /// Maximum time that a [deferred](Reservation::deferred) write waits to share a commit with another write.
 const DEFERRAL_MAX: Duration = Duration::from_millis(5);
 /// Interval between checks whether all failed batches have been rolled back.
-const LOOK_PAUSE: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The commit queue in front of an engine. Clones share the queue. When the last clone is dropped, the committer commits the
 /// queued changes and stops.
@@ -49,30 +49,30 @@ struct Owner {
 struct Shared {
     queue: Mutex<Queue>,
     /// Wakes the committer.
-    filled: Notify,
+    has_work: Notify,
     bytes_max: usize,
-    bytes_left: Arc<Semaphore>,
-    upkeep_left: Arc<Semaphore>,
+    byte_permits: Arc<Semaphore>,
+    maintenance_permits: Arc<Semaphore>,
     guard: DiskGuard,
     broken: OnceLock<StorageError>,
     /// Number of failed batches. Each is counted before `on_committed` is called to roll it back.
     failed: AtomicU64,
     /// The value of `failed` when all failed batches had last been rolled back.
-    taken_back: AtomicU64,
+    rolled_back: AtomicU64,
     change_log: ChangeLog,
     stats: Arc<StorageStats>,
-    ended: Arc<Completion>,
+    stopped: Arc<Completion>,
 }
 
 /// Reserved queue capacity for one submission. Obtain it before taking any lock. Dropping it releases the capacity.
 #[must_use = "an unused reservation is released immediately"]
-pub struct Reservation(Held);
+pub struct Reservation(Permits);
 
 impl Reservation {
     /// Marks a write that no caller waits for. It does not start a commit immediately, because the next write would have to queue
     /// behind that commit.
     pub fn deferred(self) -> Self {
-        Self(Held { is_urgent: false, ..self.0 })
+        Self(Permits { is_urgent: false, ..self.0 })
     }
 }
 
@@ -134,11 +134,11 @@ impl Committer {
     pub async fn reserve_for(&self, purpose: Purpose, bytes: usize) -> Result<Reservation, StorageError> {
         let shared = &self.0.shared;
         shared.admit(purpose)?;
-        let permit = shared.bytes_left.clone().acquire_many_owned(shared.cap(bytes)).await;
-        let bytes = permit.map_err(|_| shared.why_closed())?;
-        Ok(Reservation(Held {
+        let permit = shared.byte_permits.clone().acquire_many_owned(shared.cap(bytes)).await;
+        let bytes = permit.map_err(|_| shared.closed_error())?;
+        Ok(Reservation(Permits {
             bytes: Some(bytes),
-            upkeep: None,
+            maintenance: None,
             has_data: purpose == Purpose::Data,
             is_urgent: true,
         }))
@@ -146,10 +146,10 @@ impl Committer {
 
     /// Waits for queue capacity for a maintenance write: a removal, or a small metadata record of the node. These are accepted
     /// even while the queue is full of data, and are the last to be rejected as the disk fills up.
-    pub async fn reserve_control(&self) -> Reservation {
-        let upkeep = self.0.shared.upkeep_left.clone().acquire_owned().await;
+    pub async fn reserve_maintenance(&self) -> Reservation {
+        let maintenance = self.0.shared.maintenance_permits.clone().acquire_owned().await;
         // If the engine is broken, the semaphore is closed. The submission then reports the error.
-        Reservation(Held { upkeep: upkeep.ok(), is_urgent: true, ..Held::default() })
+        Reservation(Permits { maintenance: maintenance.ok(), is_urgent: true, ..Permits::default() })
     }
 
     /// Queues changes to be committed atomically. Never blocks. Their position in the queue is fixed when this returns, even if
@@ -175,7 +175,7 @@ impl Committer {
     /// Fails if the batch that contains the barrier fails, or if the committer has stopped.
     #[must_use]
     pub fn barrier(&self) -> Submitted {
-        self.push(Vec::new(), &[], Held { is_urgent: true, ..Held::default() })
+        self.push(Vec::new(), &[], Permits { is_urgent: true, ..Permits::default() })
     }
 
     /// Returns whether the engine rejects all writes until the process restarts. Reads may still succeed.
@@ -187,7 +187,7 @@ impl Committer {
         if shared.broken.get().is_none()
             && let Err(error) = self.0.engine.health()
         {
-            shared.break_down(&error.into());
+            shared.mark_broken(&error.into());
         }
         shared.broken.get().is_some()
     }
@@ -200,19 +200,19 @@ impl Committer {
 
     /// Waits until all failed batches have been rolled back, and returns their number. If `failed_batches` is higher after a
     /// subsequent read, the value that was read may have been rolled back.
-    pub async fn after_failures(&self) -> u64 {
+    pub async fn wait_for_rollbacks(&self) -> u64 {
         loop {
-            let taken_back = self.0.shared.taken_back.load(Ordering::Acquire);
-            if taken_back == self.failed_batches() {
-                return taken_back;
+            let rolled_back = self.0.shared.rolled_back.load(Ordering::Acquire);
+            if rolled_back == self.failed_batches() {
+                return rolled_back;
             }
-            tokio::time::sleep(LOOK_PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Returns whether the disk is believed to have space for new data. Costs one atomic load unless the disk is full.
     #[must_use]
-    pub fn has_room(&self) -> bool {
+    pub fn has_disk_space(&self) -> bool {
         self.0.shared.guard.admit(Purpose::Data).is_ok()
     }
 
@@ -232,13 +232,13 @@ impl Committer {
     #[must_use]
     pub fn queued_bytes(&self) -> usize {
         let shared = &self.0.shared;
-        shared.bytes_max.saturating_sub(shared.bytes_left.available_permits())
+        shared.bytes_max.saturating_sub(shared.byte_permits.available_permits())
     }
 
     /// Rejects further changes, commits the queued ones, and waits for the committer to stop.
     pub async fn close(&self) {
-        self.0.shared.end();
-        let _ = self.0.shared.ended.submitted().await;
+        self.0.shared.close_queue();
+        let _ = self.0.shared.stopped.submitted().await;
         let thread = self.0.thread.lock().take();
         // The thread has finished its work, so joining it does not block.
         if thread.is_some_and(|thread| thread.join().is_err()) {
@@ -246,14 +246,14 @@ impl Committer {
         }
     }
 
-    fn push(&self, changes: Vec<Change>, log: &[u8], held: Held) -> Submitted {
+    fn push(&self, changes: Vec<Change>, log: &[u8], permits: Permits) -> Submitted {
         let shared = &self.0.shared;
         let mut queue = shared.queue.lock();
-        if queue.ending {
-            return Submitted::completed(Err(shared.why_closed()));
+        if queue.is_closed {
+            return Submitted::completed(Err(shared.closed_error()));
         }
-        let needs_timer = !held.is_urgent && !std::mem::replace(&mut queue.has_timer, true);
-        let submitted = queue.push(changes, log, held);
+        let needs_timer = !permits.is_urgent && !std::mem::replace(&mut queue.has_timer, true);
+        let submitted = queue.push(changes, log, permits);
         shared.wake_if_due(queue);
         if needs_timer {
             tokio::spawn(shared.clone().end_deferral());
@@ -264,7 +264,7 @@ impl Committer {
 
 impl Drop for Owner {
     fn drop(&mut self) {
-        self.shared.end();
+        self.shared.close_queue();
     }
 }
 
@@ -273,17 +273,17 @@ impl Shared {
         let bytes_max = limits.commit_queue_bytes_max.clamp(1, Semaphore::MAX_PERMITS.min(u32::MAX as usize));
         Self {
             queue: Mutex::default(),
-            filled: Notify::new(),
+            has_work: Notify::new(),
             bytes_max,
-            bytes_left: Arc::new(Semaphore::new(bytes_max)),
-            upkeep_left: Arc::new(Semaphore::new(UPKEEP_PLACES)),
+            byte_permits: Arc::new(Semaphore::new(bytes_max)),
+            maintenance_permits: Arc::new(Semaphore::new(MAINTENANCE_WRITES_MAX)),
             guard: DiskGuard::new(engine, limits.disk_reserve_bytes),
             broken: OnceLock::new(),
             failed: AtomicU64::new(0),
-            taken_back: AtomicU64::new(0),
+            rolled_back: AtomicU64::new(0),
             change_log: ChangeLog::default(),
             stats: Arc::default(),
-            ended: Arc::default(),
+            stopped: Arc::default(),
         }
     }
 
@@ -301,32 +301,32 @@ impl Shared {
         u32::try_from(bytes.clamp(1, self.bytes_max)).unwrap_or(u32::MAX)
     }
 
-    fn why_closed(&self) -> StorageError {
+    fn closed_error(&self) -> StorageError {
         self.broken.get().cloned().unwrap_or(StorageError::Closed)
     }
 
     /// Records that all batches that have failed so far are rolled back.
-    fn all_taken_back(&self) {
-        self.taken_back.store(self.failed.load(Ordering::Acquire), Ordering::Release);
+    fn mark_all_rolled_back(&self) {
+        self.rolled_back.store(self.failed.load(Ordering::Acquire), Ordering::Release);
     }
 
     /// Marks the engine as broken, and wakes all tasks that wait for queue capacity.
-    fn break_down(&self, error: &StorageError) {
+    fn mark_broken(&self, error: &StorageError) {
         let _ = self.broken.set(error.clone());
-        self.bytes_left.close();
-        self.upkeep_left.close();
+        self.byte_permits.close();
+        self.maintenance_permits.close();
     }
 
-    fn end(&self) {
-        self.queue.lock().ending = true;
-        self.filled.notify_one();
+    fn close_queue(&self) {
+        self.queue.lock().is_closed = true;
+        self.has_work.notify_one();
     }
 
     fn wake_if_due(&self, mut queue: MutexGuard<'_, Queue>) {
         let idle = queue.is_due() && std::mem::replace(&mut queue.idle, false);
         drop(queue);
         if idle {
-            self.filled.notify_one();
+            self.has_work.notify_one();
         }
     }
 
@@ -341,7 +341,7 @@ impl Shared {
     /// Waits for the next batch. Returns `None` once the queue is closed and empty.
     async fn next_batch(&self) -> Option<Batch> {
         while self.queue.lock().is_idle() {
-            self.filled.notified().await;
+            self.has_work.notified().await;
         }
         // If CPUs are scarce, yielding lets runnable threads add their changes, which spreads the cost of the sync over more
         // writes. Otherwise this returns immediately.

@@ -20,19 +20,19 @@ pub(super) struct Batch {
     /// Entries for the change log.
     pub(super) log: Vec<u8>,
     pub(super) bytes: usize,
-    pub(super) held: Held,
+    pub(super) permits: Permits,
     /// If set, the batch fails with this error without reaching the engine.
-    pub(super) refused: Option<StorageError>,
+    pub(super) rejection: Option<StorageError>,
     pub(super) completion: Arc<Completion>,
 }
 
 /// The queue capacity that one or more submissions have reserved. Dropping it releases the capacity.
 #[derive(Default)]
-pub(super) struct Held {
+pub(super) struct Permits {
     /// Permits for bytes of data.
     pub(super) bytes: Option<OwnedSemaphorePermit>,
     /// Permits for maintenance writes.
-    pub(super) upkeep: Option<OwnedSemaphorePermit>,
+    pub(super) maintenance: Option<OwnedSemaphorePermit>,
     /// Whether any of the submissions was admitted as new data.
     pub(super) has_data: bool,
     /// Whether a caller waits for any of the submissions. If not, the batch may be delayed to collect more changes.
@@ -47,15 +47,15 @@ pub(super) struct Queue {
     /// Whether a timer is running that will mark the last batch as urgent.
     pub(super) has_timer: bool,
     /// Whether the queue is closed to new changes. The committer then stops when the queue is empty.
-    pub(super) ending: bool,
+    pub(super) is_closed: bool,
 }
 
 impl Queue {
-    pub(super) fn push(&mut self, changes: Vec<Change>, log: &[u8], held: Held) -> Submitted {
+    pub(super) fn push(&mut self, changes: Vec<Change>, log: &[u8], permits: Permits) -> Submitted {
         if let Err(error) = check_keys(&changes) {
-            return self.push_refused(changes, held, error.into());
+            return self.push_rejected(changes, permits, error.into());
         }
-        if !self.batches.back().is_some_and(Batch::has_room) {
+        if !self.batches.back().is_some_and(Batch::has_capacity) {
             self.batches.push_back(Batch::default());
         }
         let last = self.batches.len() - 1;
@@ -63,16 +63,16 @@ impl Queue {
         batch.bytes += changes.iter().map(Change::len_bytes).sum::<usize>();
         batch.changes.extend(changes);
         batch.log.extend_from_slice(log);
-        batch.held.add(held);
-        if fault_injection::is("ack-before-sync") {
+        batch.permits.add(permits);
+        if fault_injection::is_enabled("ack-before-sync") {
             return Submitted::completed(Ok(()));
         }
         batch.completion.submitted()
     }
 
     /// Queues rejected changes as a batch of their own, so that `on_committed` still receives all changes in order.
-    fn push_refused(&mut self, changes: Vec<Change>, held: Held, error: StorageError) -> Submitted {
-        let batch = Batch { changes, held, refused: Some(error), ..Batch::default() };
+    fn push_rejected(&mut self, changes: Vec<Change>, permits: Permits, error: StorageError) -> Submitted {
+        let batch = Batch { changes, permits, rejection: Some(error), ..Batch::default() };
         let submitted = batch.completion.submitted();
         self.batches.push_back(batch);
         submitted
@@ -80,19 +80,19 @@ impl Queue {
 
     /// Returns whether the committer has nothing to do, and if so, records that it must be woken.
     pub(super) fn is_idle(&mut self) -> bool {
-        self.idle = !self.is_due() && !self.ending;
+        self.idle = !self.is_due() && !self.is_closed;
         self.idle
     }
 
     /// Returns whether the first batch should be committed now.
     pub(super) fn is_due(&self) -> bool {
         self.batches.len() > 1
-            || self.batches.front().is_some_and(|batch| batch.held.is_urgent || !batch.has_room())
+            || self.batches.front().is_some_and(|batch| batch.permits.is_urgent || !batch.has_capacity())
     }
 
     pub(super) fn make_urgent(&mut self) {
         if let Some(batch) = self.batches.back_mut() {
-            batch.held.is_urgent = true;
+            batch.permits.is_urgent = true;
         }
     }
 
@@ -107,19 +107,19 @@ impl Queue {
 
 impl Batch {
     /// Returns whether the batch accepts more changes.
-    fn has_room(&self) -> bool {
-        self.refused.is_none() && self.changes.len() < BATCH_CHANGES_MAX && self.bytes < BATCH_BYTES_MAX
+    fn has_capacity(&self) -> bool {
+        self.rejection.is_none() && self.changes.len() < BATCH_CHANGES_MAX && self.bytes < BATCH_BYTES_MAX
     }
 }
 
-impl Held {
+impl Permits {
     fn add(&mut self, more: Self) {
         self.has_data |= more.has_data;
         self.is_urgent |= more.is_urgent;
-        for (held, more) in [(&mut self.bytes, more.bytes), (&mut self.upkeep, more.upkeep)] {
-            match (held, more) {
-                (Some(held), Some(more)) => held.merge(more),
-                (held, Some(more)) => *held = Some(more),
+        for (permits, more) in [(&mut self.bytes, more.bytes), (&mut self.maintenance, more.maintenance)] {
+            match (permits, more) {
+                (Some(permits), Some(more)) => permits.merge(more),
+                (permits, Some(more)) => *permits = Some(more),
                 (_, None) => {}
             }
         }

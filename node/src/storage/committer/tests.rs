@@ -1,5 +1,5 @@
 use super::*;
-use crate::storage::{DiskSpace, MemoryEngine, Space};
+use crate::storage::{DiskSpace, Keyspace, MemoryEngine};
 use bytes::Bytes;
 use futures::FutureExt;
 use std::sync::mpsc;
@@ -9,24 +9,24 @@ use std::time::Instant;
 /// An engine in which each commit waits for a permit, so that a test controls which changes queue up behind it.
 struct Gated {
     memory: MemoryEngine,
-    permissions: Mutex<mpsc::Receiver<()>>,
+    permits: Mutex<mpsc::Receiver<()>>,
     batches: Mutex<Vec<usize>>,
 }
 
 impl Engine for Gated {
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, crate::storage::EngineError> {
+    fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, crate::storage::EngineError> {
         self.memory.get(space, key)
     }
 
     fn commit(&self, changes: &[Change]) -> Result<(), crate::storage::EngineError> {
         self.batches.lock().push(changes.len());
-        self.permissions.lock().recv().unwrap();
+        self.permits.lock().recv().unwrap();
         self.memory.commit(changes)
     }
 
     fn scan(
         &self,
-        space: Space,
+        space: Keyspace,
         range: &crate::storage::ScanRange,
         items_max: usize,
         bytes_max: usize,
@@ -44,14 +44,14 @@ impl Engine for Gated {
 }
 
 fn gated() -> (Arc<Gated>, mpsc::Sender<()>) {
-    let (permit, permissions) = mpsc::channel();
+    let (permit, permits) = mpsc::channel();
     let memory = MemoryEngine::new();
-    (Arc::new(Gated { memory, permissions: Mutex::new(permissions), batches: Mutex::default() }), permit)
+    (Arc::new(Gated { memory, permits: Mutex::new(permits), batches: Mutex::default() }), permit)
 }
 
 fn put(key: &str, value: &str) -> Change {
     let (key, value) = (Bytes::copy_from_slice(key.as_bytes()), Bytes::copy_from_slice(value.as_bytes()));
-    Change::Put { space: Space::Data, key, value }
+    Change::Put { space: Keyspace::Data, key, value }
 }
 
 fn is_pending(submitted: &mut Submitted) -> bool {
@@ -74,11 +74,11 @@ async fn submit(committer: &Committer, change: Change) -> Submitted {
 #[tokio::test]
 async fn changes_submitted_during_a_sync_form_one_batch_in_order() {
     let (engine, permit) = gated();
-    let (heard, hears) = mpsc::channel();
-    let tell = move |changes: &[Change], outcome: &Result<(), StorageError>| {
-        heard.send((changes.len(), outcome.is_ok())).unwrap();
+    let (sender, receiver) = mpsc::channel();
+    let on_committed = move |changes: &[Change], outcome: &Result<(), StorageError>| {
+        sender.send((changes.len(), outcome.is_ok())).unwrap();
     };
-    let committer = Committer::start(engine.clone(), &Limits::default(), tell).unwrap();
+    let committer = Committer::start(engine.clone(), &Limits::default(), on_committed).unwrap();
     let mut first = submit(&committer, put("a", "0")).await;
     wait_for_batches(&engine, 1);
     let mut later = Vec::new();
@@ -88,23 +88,23 @@ async fn changes_submitted_during_a_sync_form_one_batch_in_order() {
     assert!(is_pending(&mut first) && later.iter_mut().all(is_pending));
     permit.send(()).unwrap();
     first.await.unwrap();
-    assert_eq!(hears.recv().unwrap(), (1, true), "the callback comes before those who wait are told");
+    assert_eq!(receiver.recv().unwrap(), (1, true), "the callback runs before waiters are notified");
     assert!(later.iter_mut().all(is_pending));
     permit.send(()).unwrap();
     for submitted in later {
         submitted.await.unwrap();
     }
     assert_eq!(*engine.batches.lock(), [1, 100]);
-    assert_eq!(engine.get(Space::Data, b"a").unwrap().unwrap(), "100");
+    assert_eq!(engine.get(Keyspace::Data, b"a").unwrap().unwrap(), "100");
     assert_eq!(committer.stats().changes.get(), 101);
     committer.close().await;
 }
 
 #[tokio::test]
 async fn listener_is_called_after_its_batch_or_immediately_if_already_complete() {
-    struct Heard(tokio::sync::mpsc::UnboundedSender<Result<(), StorageError>>);
-    impl OnDurable for Heard {
-        fn durable(self: Arc<Self>, outcome: Result<(), StorageError>) {
+    struct Recorder(tokio::sync::mpsc::UnboundedSender<Result<(), StorageError>>);
+    impl CommitListener for Recorder {
+        fn on_outcome(self: Arc<Self>, outcome: Result<(), StorageError>) {
             // Listeners must be able to spawn tasks.
             drop(tokio::spawn(async {}));
             self.0.send(outcome).unwrap();
@@ -112,17 +112,17 @@ async fn listener_is_called_after_its_batch_or_immediately_if_already_complete()
     }
     let (engine, permit) = gated();
     let committer = Committer::start(engine, &Limits::default(), |_, _| {}).unwrap();
-    let (heard, mut hears) = tokio::sync::mpsc::unbounded_channel();
-    let listener = Arc::new(Heard(heard));
+    let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
+    let listener = Arc::new(Recorder(sender));
     let (first, second) = (submit(&committer, put("a", "")).await, committer.barrier());
-    first.tell(listener.clone());
-    assert!(hears.try_recv().is_err());
+    first.add_listener(listener.clone());
+    assert!(receiver.try_recv().is_err());
     (0..2).for_each(|_| permit.send(()).unwrap());
     second.await.unwrap();
     committer.close().await;
-    assert_eq!(hears.recv().await, Some(Ok(())));
-    committer.barrier().tell(listener);
-    assert_eq!(hears.try_recv(), Ok(Err(StorageError::Closed)));
+    assert_eq!(receiver.recv().await, Some(Ok(())));
+    committer.barrier().add_listener(listener);
+    assert_eq!(receiver.try_recv(), Ok(Err(StorageError::Closed)));
 }
 
 #[tokio::test]
@@ -145,7 +145,7 @@ async fn batch_size_is_bounded_and_barrier_waits_for_all_earlier_batches() {
     assert!(is_pending(&mut barrier));
     permit.send(()).unwrap();
     barrier.await.unwrap();
-    assert_eq!(engine.memory.len(Space::Data), changes + 1);
+    assert_eq!(engine.memory.len(Keyspace::Data), changes + 1);
     assert_eq!(*engine.batches.lock(), [1, queue::BATCH_CHANGES_MAX, queue::BATCH_CHANGES_MAX, 10]);
 }
 
@@ -155,7 +155,7 @@ async fn the_queue_is_bounded_in_bytes() {
     let limits = Limits { commit_queue_bytes_max: 1000, ..Limits::default() };
     let committer = Committer::start(engine, &limits, |_, _| {}).unwrap();
     let reservation = committer.reserve(600).await.unwrap();
-    assert!(committer.reserve(500).now_or_never().is_none(), "there is no room now");
+    assert!(committer.reserve(500).now_or_never().is_none(), "the queue lacks capacity");
     drop(committer.reserve(400).await.unwrap());
     let written = committer.submit([put("a", "b")], reservation);
     assert_eq!(committer.queued_bytes(), 600);
@@ -165,13 +165,13 @@ async fn the_queue_is_bounded_in_bytes() {
     });
     tokio::task::yield_now().await;
     assert!(!waiting.is_finished(), "a write larger than the queue waits for all of it");
-    let upkeep = committer.reserve_control().await;
-    let upkeep = committer.submit([put("u", "")], upkeep);
+    let maintenance = committer.reserve_maintenance().await;
+    let maintenance = committer.submit([put("u", "")], maintenance);
     permit.send(()).unwrap();
     written.await.unwrap();
     waiting.await.unwrap().unwrap();
     permit.send(()).unwrap();
-    upkeep.await.unwrap();
+    maintenance.await.unwrap();
     assert_eq!(committer.queued_bytes(), 0);
 }
 
@@ -179,7 +179,7 @@ async fn the_queue_is_bounded_in_bytes() {
 async fn failed_commit_fails_queued_changes_but_not_later_ones() {
     let (engine, permit) = gated();
     let failed = Arc::new(Mutex::new(Vec::new()));
-    let tell = {
+    let on_committed = {
         let failed = failed.clone();
         move |changes: &[Change], outcome: &Result<(), StorageError>| {
             if outcome.is_err() {
@@ -187,7 +187,7 @@ async fn failed_commit_fails_queued_changes_but_not_later_ones() {
             }
         }
     };
-    let committer = Committer::start(engine.clone(), &Limits::default(), tell).unwrap();
+    let committer = Committer::start(engine.clone(), &Limits::default(), on_committed).unwrap();
     engine.memory.fail_commits(1);
     let first = submit(&committer, put("a", "1")).await;
     wait_for_batches(&engine, 1);
@@ -199,7 +199,7 @@ async fn failed_commit_fails_queued_changes_but_not_later_ones() {
     let later = submit(&committer, put("c", "3")).await;
     permit.send(()).unwrap();
     later.await.unwrap();
-    assert_eq!(engine.memory.len(Space::Data), 1);
+    assert_eq!(engine.memory.len(Keyspace::Data), 1);
     assert!(!committer.is_broken());
 }
 
@@ -225,18 +225,18 @@ async fn full_disk_rejects_data_but_accepts_removals_and_recovers_automatically(
     assert!(matches!(committer.reserve(1).await.err(), Some(StorageError::DiskFull { bytes_free: 999, .. })));
     assert!(committer.is_disk_full() && !committer.is_broken());
     assert_eq!(committer.stats().refused.get(), 2, "the alert for a full disk depends on this count");
-    assert_eq!(engine.get(Space::Data, b"a").unwrap().unwrap(), "1", "reads go on");
-    let remove = || Change::Remove { space: Space::Data, key: Bytes::from_static(b"a") };
-    let upkeep = committer.reserve_control().await;
-    committer.submit([remove()], upkeep).await.unwrap();
+    assert_eq!(engine.get(Keyspace::Data, b"a").unwrap().unwrap(), "1", "reads still succeed");
+    let remove = || Change::Remove { space: Keyspace::Data, key: Bytes::from_static(b"a") };
+    let maintenance = committer.reserve_maintenance().await;
+    committer.submit([remove()], maintenance).await.unwrap();
     disk(200);
-    let upkeep = committer.reserve_control().await;
-    let refused = committer.submit([remove()], upkeep).await;
+    let maintenance = committer.reserve_maintenance().await;
+    let refused = committer.submit([remove()], maintenance).await;
     assert_eq!(refused, Err(StorageError::DiskFull { bytes_free: 200, bytes_reserved: 250 }));
     disk(2000);
     submit(&committer, put("d", "4")).await.await.unwrap();
     assert!(!committer.is_disk_full());
-    assert_eq!(engine.len(Space::Data), 2);
+    assert_eq!(engine.len(Keyspace::Data), 2);
 }
 
 #[tokio::test]
@@ -251,12 +251,12 @@ async fn broken_engine_fails_all_waiters() {
     });
     tokio::task::yield_now().await;
     engine.set_broken(true);
-    assert!(committer.is_broken(), "the engine's own word is enough");
+    assert!(committer.is_broken(), "the engine's health check suffices");
     assert!(matches!(waiting.await.unwrap(), Err(StorageError::Broken(_))));
     assert!(matches!(committer.submit([put("a", "")], all).await, Err(StorageError::Broken(_))));
-    let upkeep = committer.reserve_control().await;
-    assert!(matches!(committer.submit([put("a", "")], upkeep).await, Err(StorageError::Broken(_))));
-    assert!(engine.is_empty(Space::Data));
+    let maintenance = committer.reserve_maintenance().await;
+    assert!(matches!(committer.submit([put("a", "")], maintenance).await, Err(StorageError::Broken(_))));
+    assert!(engine.is_empty(Keyspace::Data));
 }
 
 #[tokio::test]
@@ -275,7 +275,7 @@ async fn invalid_key_length_fails_only_its_own_submission() {
     assert_eq!(long.await, Err(StorageError::KeyLength { bytes: 65_536 }));
     assert_eq!(empty.await, Err(StorageError::KeyLength { bytes: 0 }));
     also_good.await.unwrap();
-    assert_eq!(engine.memory.len(Space::Data), 3);
+    assert_eq!(engine.memory.len(Keyspace::Data), 3);
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 
 use super::Shared;
 use super::completion::Completion;
-use super::queue::{Batch, Held};
+use super::queue::{Batch, Permits};
 use crate::storage::error::StorageError;
 use annulus_engine::{Change, Engine};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -33,7 +33,7 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
     }
 
     fn commit(&self, mut batch: Batch) {
-        if let Some(error) = batch.refused.clone() {
+        if let Some(error) = batch.rejection.clone() {
             return self.finish(self.report(batch, Err(error)));
         }
         let submitted = batch.changes.len();
@@ -52,7 +52,7 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
         if batch.changes.is_empty() {
             return Ok(());
         }
-        shared.guard.check(batch.held.has_data, batch.bytes as u64).inspect_err(|_| {
+        shared.guard.check(batch.permits.has_data, batch.bytes as u64).inspect_err(|_| {
             shared.stats.refused.inc();
         })?;
         let started = Instant::now();
@@ -68,7 +68,7 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
                 shared.stats.failed.inc();
                 tracing::error!(%error, "commit failed");
                 if matches!(error, StorageError::Broken(_)) {
-                    shared.break_down(error);
+                    shared.mark_broken(error);
                 }
             }
         }
@@ -89,7 +89,7 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
                 break;
             }
             failed.extend(queued.into_iter().map(|batch| {
-                let error = batch.refused.clone().unwrap_or_else(|| error.clone());
+                let error = batch.rejection.clone().unwrap_or_else(|| error.clone());
                 self.report(batch, Err(error))
             }));
         }
@@ -98,29 +98,29 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
 
     /// Reports the outcome of a batch to `on_committed`.
     fn report(&self, batch: Batch, outcome: Result<(), StorageError>) -> Reported {
-        let Batch { changes, held, completion, .. } = batch;
+        let Batch { changes, permits, completion, .. } = batch;
         if !changes.is_empty() {
             if outcome.is_err() {
                 self.shared.failed.fetch_add(1, Ordering::AcqRel);
             }
             (self.on_committed)(&changes, &outcome);
         }
-        Reported { held, completion, outcome }
+        Reported { permits, completion, outcome }
     }
 
     /// Notifies the tasks that wait for a batch. After a failure, call it only when all dependent batches have been rolled back
     /// too.
     fn finish(&self, reported: Reported) {
-        let Reported { held, completion, outcome } = reported;
-        self.shared.all_taken_back();
-        drop(held);
+        let Reported { permits, completion, outcome } = reported;
+        self.shared.mark_all_rolled_back();
+        drop(permits);
         completion.complete(outcome, self.runtime.as_ref());
     }
 }
 
 /// A batch whose outcome has been reported to `on_committed`.
 struct Reported {
-    held: Held,
+    permits: Permits,
     completion: Arc<Completion>,
     outcome: Result<(), StorageError>,
 }
@@ -128,16 +128,16 @@ struct Reported {
 impl<F> Drop for Worker<F> {
     /// Fails the remaining batches, so that no task waits forever, however the worker exits.
     fn drop(&mut self) {
-        self.shared.all_taken_back();
-        let left = {
+        self.shared.mark_all_rolled_back();
+        let remaining = {
             let mut queue = self.shared.queue.lock();
-            queue.ending = true;
+            queue.is_closed = true;
             queue.take_all()
         };
-        for Batch { held, completion, .. } in left {
-            drop(held);
+        for Batch { permits, completion, .. } in remaining {
+            drop(permits);
             completion.complete(Err(StorageError::Closed), self.runtime.as_ref());
         }
-        self.shared.ended.complete(Ok(()), self.runtime.as_ref());
+        self.shared.stopped.complete(Ok(()), self.runtime.as_ref());
     }
 }

@@ -13,47 +13,49 @@ const MESSAGE_LENGTH_MAX: usize = 1000;
 /// pod forever, without creating a replacement.
 const LOST_AFTER: SignedDuration = SignedDuration::from_mins(5);
 /// An exit code above this value means that a signal killed the process.
-const SIGNALS: i32 = 128;
+const SIGNAL_EXIT_CODE_BASE: i32 = 128;
 
-/// Returns the status of a Job. `told` is the progress that its pod has just reported.
-pub(super) fn status(job: &Job, pod: Option<&Pod>, told: Option<JobStatus>, now: Timestamp) -> JobStatus {
-    let found = job.status.clone().unwrap_or_default();
+/// Returns the status of a Job. `reported` is the progress that its pod has just reported.
+pub(super) fn status(job: &Job, pod: Option<&Pod>, reported: Option<JobStatus>, now: Timestamp) -> JobStatus {
+    let job_status = job.status.clone().unwrap_or_default();
     let condition = |type_: &str| {
-        let conditions = found.conditions.iter().flatten();
+        let conditions = job_status.conditions.iter().flatten();
         conditions.into_iter().find(|condition| condition.type_ == type_ && condition.status == "True")
     };
     let ended = pod.and_then(terminated);
-    let told = told.or_else(|| ended.and_then(result)).unwrap_or_default();
-    let said = told.message.clone().filter(|message| !message.is_empty());
+    let reported = reported.or_else(|| ended.and_then(final_result)).unwrap_or_default();
+    let reported_message = reported.message.clone().filter(|message| !message.is_empty());
     let is_done = condition("Complete").is_some() || pod.and_then(phase) == Some("Succeeded");
     let (phase, message, finished_at) = match (condition("Failed"), pod, ended) {
         _ if is_done => {
-            let at = found.completion_time.or_else(|| ended.and_then(|ended| ended.finished_at.clone()));
-            (JobPhase::Succeeded, said, at)
+            let at = job_status.completion_time.or_else(|| ended.and_then(|ended| ended.finished_at.clone()));
+            (JobPhase::Succeeded, reported_message, at)
         }
-        (Some(failed), ..) => {
-            (JobPhase::Failed, Some(why_failed(failed, pod, said)), failed.last_transition_time.clone())
-        }
-        (None, Some(pod), _) if is_lost(pod, now) => (JobPhase::Waiting, Some(lost(pod)), None),
+        (Some(failed), ..) => (
+            JobPhase::Failed,
+            Some(failure_message(failed, pod, reported_message)),
+            failed.last_transition_time.clone(),
+        ),
+        (None, Some(pod), _) if is_lost(pod, now) => (JobPhase::Waiting, Some(lost_host_message(pod)), None),
         // The container has succeeded, but Kubernetes has not marked the Job as complete yet.
-        (None, _, Some(ended)) if ended.exit_code == 0 => (told.phase, said, None),
+        (None, _, Some(ended)) if ended.exit_code == 0 => (reported.phase, reported_message, None),
         (None, Some(pod), Some(ended)) => {
-            let why = said.unwrap_or_else(|| why_ended(pod, ended));
-            (JobPhase::Waiting, Some(format!("it failed and is being retried: {why}")), None)
+            let cause = reported_message.unwrap_or_else(|| exit_message(pod, ended));
+            (JobPhase::Waiting, Some(format!("it failed and is being retried: {cause}")), None)
         }
-        (None, Some(pod), None) if phase(pod) == Some("Running") => (told.phase, said, None),
-        _ => (JobPhase::Waiting, Some(why_not_started(pod)), None),
+        (None, Some(pod), None) if phase(pod) == Some("Running") => (reported.phase, reported_message, None),
+        _ => (JobPhase::Waiting, Some(pending_message(pod)), None),
     };
     let phase = if phase.is_final() && finished_at.is_none() { JobPhase::Running } else { phase };
     JobStatus {
         job: job.name_any(),
         phase,
         message: message.map(|message| message.chars().take(MESSAGE_LENGTH_MAX).collect()),
-        started_at: found.start_time.or_else(|| job.metadata.creation_timestamp.clone()),
+        started_at: job_status.start_time.or_else(|| job.metadata.creation_timestamp.clone()),
         finished_at,
         // Older releases report a total even if they do not know it, so drop implausible values.
-        keys_total: told.keys_total.filter(|total| *total > 0 && *total >= told.keys.unwrap_or(0)),
-        ..told
+        keys_total: reported.keys_total.filter(|total| *total > 0 && *total >= reported.keys.unwrap_or(0)),
+        ..reported
     }
 }
 
@@ -72,7 +74,7 @@ pub(super) fn has_ended(pod: &Pod) -> bool {
     matches!(phase(pod), Some("Succeeded" | "Failed"))
 }
 
-fn lost(pod: &Pod) -> String {
+fn lost_host_message(pod: &Pod) -> String {
     let host = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()).unwrap_or("unknown");
     format!(
         "its pod {} is stuck terminating, because its host {host} is unreachable. Once you are sure that {host} is powered off, delete it: kubectl delete node {host}",
@@ -81,9 +83,9 @@ fn lost(pod: &Pod) -> String {
 }
 
 /// Parses the final result from the last line of the container's termination message. Any other lines are log output.
-fn result(ended: &ContainerStateTerminated) -> Option<JobStatus> {
+fn final_result(ended: &ContainerStateTerminated) -> Option<JobStatus> {
     let last = ended.message.as_deref()?.trim().lines().next_back()?;
-    serde_json::from_str(last).ok().filter(|result: &JobStatus| result.phase.is_final())
+    serde_json::from_str(last).ok().filter(|final_result: &JobStatus| final_result.phase.is_final())
 }
 
 fn terminated(pod: &Pod) -> Option<&ContainerStateTerminated> {
@@ -91,18 +93,18 @@ fn terminated(pod: &Pod) -> Option<&ContainerStateTerminated> {
     containers.find(|container| container.name == NODE_CONTAINER)?.state.as_ref()?.terminated.as_ref()
 }
 
-fn why_failed(failed: &JobCondition, pod: Option<&Pod>, said: Option<String>) -> String {
-    let in_short = || match failed.reason.as_deref() {
+fn failure_message(failed: &JobCondition, pod: Option<&Pod>, reported_message: Option<String>) -> String {
+    let from_reason = || match failed.reason.as_deref() {
         Some("DeadlineExceeded") => Some("it exceeded its deadline and was terminated".to_owned()),
         _ => None,
     };
-    let of_pod = || pod.and_then(|pod| Some(why_ended(pod, terminated(pod)?)));
-    let of_job = || failed.message.clone().unwrap_or_else(|| "no reason was reported".to_owned());
-    said.or_else(in_short).or_else(of_pod).unwrap_or_else(of_job)
+    let from_pod = || pod.and_then(|pod| Some(exit_message(pod, terminated(pod)?)));
+    let from_job = || failed.message.clone().unwrap_or_else(|| "no reason was reported".to_owned());
+    reported_message.or_else(from_reason).or_else(from_pod).unwrap_or_else(from_job)
 }
 
 /// Explains why a container exited without reporting a result.
-fn why_ended(pod: &Pod, ended: &ContainerStateTerminated) -> String {
+fn exit_message(pod: &Pod, ended: &ContainerStateTerminated) -> String {
     let is_disrupted =
         |condition: &&PodCondition| condition.type_ == "DisruptionTarget" && condition.status == "True";
     let status = pod.status.as_ref();
@@ -111,12 +113,12 @@ fn why_ended(pod: &Pod, ended: &ContainerStateTerminated) -> String {
     if ended.reason.as_deref() == Some("OOMKilled") {
         return "its pod was killed because it exceeded its memory limit".to_owned();
     }
-    if let Some(why) = disrupted.and_then(|disrupted| disrupted.message.clone()).or(evicted) {
-        return format!("its pod was terminated: {why}");
+    if let Some(cause) = disrupted.and_then(|disrupted| disrupted.message.clone()).or(evicted) {
+        return format!("its pod was terminated: {cause}");
     }
     let code = ended.exit_code;
-    if code > SIGNALS {
-        return format!("its pod was killed (signal {})", code - SIGNALS);
+    if code > SIGNAL_EXIT_CODE_BASE {
+        return format!("its pod was killed (signal {})", code - SIGNAL_EXIT_CODE_BASE);
     }
     let lines = || ended.message.as_deref().unwrap_or_default().lines().map(str::trim);
     let error = lines().find(|line| line.starts_with("error")).or_else(|| lines().next_back());
@@ -127,7 +129,7 @@ fn why_ended(pod: &Pod, ended: &ContainerStateTerminated) -> String {
 }
 
 /// Explains why a pod is not running yet, based on its status.
-fn why_not_started(pod: Option<&Pod>) -> String {
+fn pending_message(pod: Option<&Pod>) -> String {
     let Some(status) = pod.and_then(|pod| pod.status.as_ref()) else { return "it has no pod yet".to_owned() };
     let mut containers = status.container_statuses.iter().flatten();
     if let Some(waiting) = containers.find_map(|container| container.state.as_ref()?.waiting.as_ref()) {
@@ -150,7 +152,7 @@ mod tests {
 
     const NOW: &str = "2026-01-02T03:30:00Z";
 
-    fn told(job: &Value, pod: &Value) -> JobStatus {
+    fn status_of(job: &Value, pod: &Value) -> JobStatus {
         let job = json!({"metadata": {"name": "demo-backup-1"}, "spec": {"template": {}}, "status": job});
         let (job, pod) = (serde_json::from_value(job).unwrap(), serde_json::from_value(pod.clone()).unwrap());
         status(&job, Some(&pod), None, NOW.parse().unwrap())
@@ -176,9 +178,9 @@ mod tests {
         let ended =
             json!({"exitCode": 0, "finishedAt": "2026-01-02T03:04:05Z", "message": format!("a line\n{report}")});
         for (phase, expected) in [("Running", JobPhase::Running), ("Succeeded", JobPhase::Succeeded)] {
-            let said = told(&json!({}), &pod(phase, &ended));
-            assert_eq!((said.phase, said.message, said.keys), (expected, None, Some(7)));
-            assert_eq!(said.keys_total, None, "nobody knows it");
+            let status = status_of(&json!({}), &pod(phase, &ended));
+            assert_eq!((status.phase, status.message, status.keys), (expected, None, Some(7)));
+            assert_eq!(status.keys_total, None, "the total is unknown");
         }
     }
 
@@ -201,15 +203,15 @@ mod tests {
                 "no bucket",
             ),
         ] {
-            let said = told(&json!({}), &pod("Failed", &terminated));
-            assert_eq!(said.phase, JobPhase::Waiting);
-            assert_eq!(said.message, Some(format!("it failed and is being retried: {expected}")));
+            let status = status_of(&json!({}), &pod("Failed", &terminated));
+            assert_eq!(status.phase, JobPhase::Waiting);
+            assert_eq!(status.message, Some(format!("it failed and is being retried: {expected}")));
             let failed = json!({"conditions": [{
                 "type": "Failed", "status": "True", "reason": "BackoffLimitExceeded", "message": "Job has reached it",
                 "lastTransitionTime": "2026-01-02T03:04:05Z",
             }]});
-            let said = told(&failed, &pod("Failed", &terminated));
-            assert_eq!((said.phase, said.message.as_deref()), (JobPhase::Failed, Some(expected)));
+            let status = status_of(&failed, &pod("Failed", &terminated));
+            assert_eq!((status.phase, status.message.as_deref()), (JobPhase::Failed, Some(expected)));
         }
     }
 
@@ -218,9 +220,9 @@ mod tests {
         let mut pod = pod("Running", &json!(null));
         for (due, expected) in [("2026-01-02T03:26:00Z", false), ("2026-01-02T03:24:00Z", true)] {
             pod["metadata"]["deletionTimestamp"] = json!(due);
-            let said = told(&json!({}), &pod);
-            let names_host = said.message.is_some_and(|message| message.contains("delete node host-1"));
-            assert_eq!((said.phase, names_host), (JobPhase::Waiting, expected), "{due}");
+            let status = status_of(&json!({}), &pod);
+            let names_host = status.message.is_some_and(|message| message.contains("delete node host-1"));
+            assert_eq!((status.phase, names_host), (JobPhase::Waiting, expected), "{due}");
         }
     }
 }

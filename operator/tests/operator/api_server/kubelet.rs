@@ -1,8 +1,8 @@
 //! Simulates the kubelets and the nodes: each pod gets an IP address and becomes ready, and a fake node serves at that address.
 //! Removing a pod or volume without proof is recorded as a violation.
 
-use super::stage::{NAME, NAMESPACE};
-use crate::world::node::{FakeNode, holds};
+use super::fixture::{NAME, NAMESPACE};
+use crate::world::node::{FakeNode, has_partition};
 use annulus_pki::{Bundle, Credentials, UnixTime};
 use annulus_proto::v1::control_server::{Control, ControlServer};
 use annulus_proto::v1::{
@@ -37,7 +37,7 @@ pub struct Nodes {
     /// Nodes without a pod, by the UID of their PVC.
     stopped: BTreeMap<String, FakeNode>,
     /// Set while the cluster is being deleted, when pods and volumes may be removed in any order.
-    pub ending: bool,
+    pub is_tearing_down: bool,
     /// Makes nodes copy slowly, so that a rebalance takes many epochs.
     pub slow: bool,
     /// Violated invariants.
@@ -54,38 +54,38 @@ struct Running {
 
 type Shared = Arc<Mutex<Nodes>>;
 
-struct Door {
+struct ControlService {
     nodes: Shared,
     ordinal: u32,
 }
 
-impl Door {
-    fn with<T>(&self, act: impl FnOnce(&mut Running) -> T) -> Result<T, Status> {
+impl ControlService {
+    fn with<T>(&self, action: impl FnOnce(&mut Running) -> T) -> Result<T, Status> {
         let mut nodes = self.nodes.lock().unwrap();
-        nodes.running.get_mut(&self.ordinal).map(act).ok_or_else(|| Status::unavailable("stopped"))
+        nodes.running.get_mut(&self.ordinal).map(action).ok_or_else(|| Status::unavailable("stopped"))
     }
 }
 
 #[tonic::async_trait]
-impl Control for Door {
+impl Control for ControlService {
     async fn install_ring(
         &self,
         request: Request<InstallRingRequest>,
     ) -> Result<Response<InstallRingResponse>, Status> {
         let signed = request.into_inner().ring.unwrap();
         let ring = ring::from_json(&signed.document).map_err(|e| Status::invalid_argument(e.to_string()))?;
-        let (epoch, second) = self.with(|running| {
-            let second = running.node.ring.as_ref().is_some_and(|held| held.hash_key != ring.hash_key);
+        let (epoch, is_different_ring) = self.with(|running| {
+            let is_different_ring = running.node.ring.as_ref().is_some_and(|held| held.hash_key != ring.hash_key);
             if ring.epoch == 1 && running.node.ring.is_none() {
-                running.node.begin(&ring);
+                running.node.init_first_ring(&ring);
             }
             let epoch = running.node.install(&ring);
             if epoch == ring.epoch {
                 running.node.signed = Some(signed);
             }
-            (epoch, second)
+            (epoch, is_different_ring)
         })?;
-        if second {
+        if is_different_ring {
             let mut nodes = self.nodes.lock().unwrap();
             nodes.violations.push(format!("node {} is given a second ring", self.ordinal));
         }
@@ -109,10 +109,10 @@ impl Nodes {
     }
 
     /// Checks the node of a pod that was removed by scaling in: it must have no data and no undelivered hints.
-    fn let_go(&mut self, ordinal: u32, node: &FakeNode) {
-        if !node.holds.is_empty() || node.hints > 0 {
-            let holds = node.holds.len();
-            self.violations.push(format!("pod {ordinal} is let go and holds {holds} parts of the ring"));
+    fn check_removed_node(&mut self, ordinal: u32, node: &FakeNode) {
+        if !node.stored_parts.is_empty() || node.hints > 0 {
+            let holds = node.stored_parts.len();
+            self.violations.push(format!("pod {ordinal} was removed while it stored {holds} parts of the ring"));
         }
     }
 
@@ -134,7 +134,7 @@ impl Nodes {
                 if node.filter(awaits_first).is_some() {
                     continue;
                 }
-                if !node.is_some_and(|node| holds(&node.holds, newest, partition)) {
+                if !node.is_some_and(|node| has_partition(&node.stored_parts, newest, partition)) {
                     missing.push(format!("epoch {}: {} lacks {partition}", newest.epoch, member.name));
                 }
             }
@@ -144,7 +144,7 @@ impl Nodes {
 }
 
 /// Interval at which pods receive updates of their Secret, in loop iterations.
-const SECRET_EVERY: u32 = 25;
+const SECRET_SYNC_ITERATIONS: u32 = 25;
 
 /// Runs pods until the task is aborted.
 pub async fn kubelet(client: Client, nodes: Shared) {
@@ -154,9 +154,9 @@ pub async fn kubelet(client: Client, nodes: Shared) {
     let secrets: Api<Secret> = Api::namespaced(client, NAMESPACE);
     let ours = ListParams::default().labels(&format!("annulus.dev/cluster={NAME}"));
     let (mut rng, tls) = (StdRng::seed_from_u64(1), Acceptor::default());
-    for turn in 0_u32.. {
+    for iteration in 0_u32.. {
         tokio::time::sleep(Duration::from_millis(20)).await;
-        if turn.is_multiple_of(SECRET_EVERY)
+        if iteration.is_multiple_of(SECRET_SYNC_ITERATIONS)
             && let Ok(Some(secret)) = secrets.get_opt(&format!("{NAME}-peers")).await
         {
             *tls.lock().unwrap() = acceptor(&secret);
@@ -167,7 +167,7 @@ pub async fn kubelet(client: Client, nodes: Shared) {
             continue;
         };
         let replicas = set.and_then(|set| set.spec?.replicas).unwrap_or(0);
-        stop_those_gone(&nodes, &list.items, &kept.items, replicas);
+        stop_removed_nodes(&nodes, &list.items, &kept.items, replicas);
         for pod in &list.items {
             if pod.status.as_ref().is_some_and(|status| status.pod_ip.is_some()) {
                 continue;
@@ -183,10 +183,10 @@ pub async fn kubelet(client: Client, nodes: Shared) {
             let _ = pods.patch_status(&pod.name_any(), &PatchParams::default(), &Patch::Merge(status)).await;
         }
         let mut nodes = nodes.lock().unwrap();
-        let sources = nodes.running.values().map(|r| (r.node.incarnation, r.node.holds.clone())).collect();
+        let sources = nodes.running.values().map(|r| (r.node.incarnation, r.node.stored_parts.clone())).collect();
         let chance = if nodes.slow { 0.02 } else { 0.5 };
-        nodes.running.values_mut().for_each(|running| running.node.work(&sources, chance, &mut rng));
-        if !nodes.ending {
+        nodes.running.values_mut().for_each(|running| running.node.step(&sources, chance, &mut rng));
+        if !nodes.is_tearing_down {
             nodes.check_data();
         }
     }
@@ -197,15 +197,15 @@ fn ordinal(pod: &Pod) -> Option<u32> {
 }
 
 /// Stops the nodes whose pods are gone, and drops those whose volumes are gone.
-fn stop_those_gone(nodes: &Shared, pods: &[Pod], claims: &[PersistentVolumeClaim], replicas: i32) {
+fn stop_removed_nodes(nodes: &Shared, pods: &[Pod], claims: &[PersistentVolumeClaim], replicas: i32) {
     let mut nodes = nodes.lock().unwrap();
-    let there: Vec<u32> = pods.iter().filter_map(ordinal).collect();
-    let gone: Vec<u32> = nodes.running.keys().copied().filter(|ordinal| !there.contains(ordinal)).collect();
+    let existing: Vec<u32> = pods.iter().filter_map(ordinal).collect();
+    let gone: Vec<u32> = nodes.running.keys().copied().filter(|ordinal| !existing.contains(ordinal)).collect();
     for ordinal in gone {
         let running = nodes.running.remove(&ordinal).unwrap();
         running.server.abort();
-        if !nodes.ending && ordinal >= replicas.unsigned_abs() {
-            nodes.let_go(ordinal, &running.node);
+        if !nodes.is_tearing_down && ordinal >= replicas.unsigned_abs() {
+            nodes.check_removed_node(ordinal, &running.node);
         }
         nodes.stopped.insert(running.claim, running.node);
     }
@@ -213,8 +213,10 @@ fn stop_those_gone(nodes: &Shared, pods: &[Pod], claims: &[PersistentVolumeClaim
     let lost: Vec<String> = nodes.stopped.keys().filter(|claim| !kept.contains(claim)).cloned().collect();
     for claim in lost {
         let node = nodes.stopped.remove(&claim).unwrap();
-        if !nodes.ending && !node.holds.is_empty() {
-            nodes.violations.push(format!("a volume with {} parts of the ring is deleted", node.holds.len()));
+        if !nodes.is_tearing_down && !node.stored_parts.is_empty() {
+            nodes
+                .violations
+                .push(format!("a volume with {} parts of the ring is deleted", node.stored_parts.len()));
         }
     }
 }
@@ -227,7 +229,7 @@ fn acceptor(secret: &Secret) -> Option<TlsAcceptor> {
     let (data, owner) = (secret.data.as_ref()?, secret.metadata.owner_references.as_ref()?.first()?);
     let bundle = Bundle::from_files(|name| String::from_utf8(data[name].0.clone())).ok()?;
     let credentials = Credentials::new(&owner.uid, bundle, UnixTime::now()).ok()?;
-    Some(TlsAcceptor::from(credentials.member_server))
+    Some(TlsAcceptor::from(credentials.mtls_server_config))
 }
 
 /// Accepts TLS connections, and yields their decrypted streams.
@@ -254,7 +256,7 @@ async fn start(nodes: &Shared, ordinal: u32, claim: String, cluster: Uuid, tls: 
     }
     let kept = nodes.lock().unwrap().stopped.remove(&claim);
     let node = kept.unwrap_or_else(|| FakeNode::new(cluster, Uuid::new_v4()));
-    let door = Door { nodes: nodes.clone(), ordinal };
+    let control = ControlService { nodes: nodes.clone(), ordinal };
     let listen = SocketAddr::from((address(ordinal), 7400));
     let server = tokio::spawn(async move {
         // The previous server at this address may take a moment to release it.
@@ -265,7 +267,7 @@ async fn start(nodes: &Shared, ordinal: u32, claim: String, cluster: Uuid, tls: 
             }
         };
         let incoming = decrypted(listener, tls);
-        let service = ControlServer::new(door);
+        let service = ControlServer::new(control);
         let _ = tonic::transport::Server::builder().add_service(service).serve_with_incoming(incoming).await;
     });
     nodes.lock().unwrap().running.insert(ordinal, Running { claim, node, cluster, server });

@@ -5,12 +5,12 @@
 //! same namespace. `make e2e` runs them before it enables the installed operator, with
 //! `cargo test --workspace --test operator -- --ignored --test-threads=1`
 
-mod deaths;
-mod fate;
+mod crashes;
+mod faults;
+mod fixture;
 mod kubelet;
-mod life;
-mod refusals;
-mod rounds;
-mod stage;
+mod lifecycle;
+mod reconciles;
+mod rejections;
 mod transitions;
 mod trust;

@@ -1,8 +1,8 @@
 //! Applies a random sequence of valid and invalid specs, some before the previous one has converged. Each must be applied or
 //! rejected, and reverting must always work. Modeled on Acto (Gu et al., SOSP 2023).
 
-use super::fate::Fate;
-use super::stage::Stage;
+use super::faults::Faults;
+use super::fixture::Fixture;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
@@ -13,16 +13,16 @@ const TRANSITIONS: u32 = 220;
 const REVERT_EVERY: u32 = 20;
 
 /// Returns a change of one or two spec fields. Its validity depends on the other fields.
-fn change(rng: &mut StdRng) -> Value {
-    let mut spec = member(rng);
+fn random_change(rng: &mut StdRng) -> Value {
+    let mut spec = random_field(rng);
     if rng.random_bool(0.3) {
-        let more = member(rng);
-        spec.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        let extra_fields = random_field(rng);
+        spec.as_object_mut().unwrap().extend(extra_fields.as_object().unwrap().clone());
     }
     spec
 }
 
-fn member(rng: &mut StdRng) -> Value {
+fn random_field(rng: &mut StdRng) -> Value {
     match rng.random_range(0..16) {
         0..=3 => json!({"replicas": rng.random_range(0..8)}),
         4..=5 => json!({"replicationFactor": rng.random_range(0..7)}),
@@ -54,37 +54,37 @@ fn baseline() -> Value {
 #[ignore = "needs KUBECONFIG to name an API server with the CRD applied"]
 async fn random_specs_are_applied_or_rejected() {
     let mut rng = StdRng::seed_from_u64(2023);
-    let mut stage = Stage::new().await;
-    stage.create(json!({})).await;
-    stage.operate(&Fate::kind()).await;
-    stage.settled().await;
-    let (mut accepted, mut refused, started) = (0, 0, Instant::now());
+    let mut fixture = Fixture::new().await;
+    fixture.create(json!({})).await;
+    fixture.start_operator(&Faults::none()).await;
+    fixture.wait_converged().await;
+    let (mut accepted, mut rejected, started) = (0, 0, Instant::now());
     for step in 1..=TRANSITIONS {
-        let wish = change(&mut rng);
-        match stage.patch(wish.clone()).await {
+        let spec_change = random_change(&mut rng);
+        match fixture.patch(spec_change.clone()).await {
             Ok(_) => accepted += 1,
             Err(kube::Error::Api(status)) if (400..500).contains(&status.code) => {
                 assert!(
                     status.message.contains("spec"),
-                    "{wish} is refused without saying why: {}",
+                    "{spec_change} is refused without saying why: {}",
                     status.message
                 );
-                refused += 1;
+                rejected += 1;
             }
-            Err(error) => panic!("{wish}: {error}"),
+            Err(error) => panic!("{spec_change}: {error}"),
         }
         if step % REVERT_EVERY == 0 {
-            stage.patch(baseline()).await.unwrap();
-            stage.settled().await;
+            fixture.patch(baseline()).await.unwrap();
+            fixture.wait_converged().await;
         } else if rng.random_bool(0.4) {
             // Wait only sometimes, so that the other changes are superseded before they converge.
-            stage.settled().await;
+            fixture.wait_converged().await;
         }
     }
     println!(
-        "{TRANSITIONS} transitions, {accepted} accepted, {refused} refused, {:.0} s",
+        "{TRANSITIONS} transitions, {accepted} accepted, {rejected} refused, {:.0} s",
         started.elapsed().as_secs_f64()
     );
-    assert!(accepted > 80 && refused > 30, "{accepted} accepted, {refused} refused");
-    stage.end().await;
+    assert!(accepted > 80 && rejected > 30, "{accepted} accepted, {rejected} refused");
+    fixture.tear_down().await;
 }

@@ -1,8 +1,8 @@
 //! Tests which rings the operator trusts. It accepts the ring in the `ConfigMap` only with its own signature. If that ring and
 //! all keys are lost, it accepts the nodes' ring only after an administrator approves.
 
-use super::fate::Fate;
-use super::stage::{NAME, Stage};
+use super::faults::Faults;
+use super::fixture::{Fixture, NAME};
 use annulus_operator::build::RING_KEY;
 use dynamo::ring;
 use dynamo::token::HashKey;
@@ -13,50 +13,54 @@ use serde_json::json;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs KUBECONFIG to name an API server with the CRD applied"]
 async fn forged_ring_is_replaced_by_the_ring_of_the_nodes() {
-    let mut stage = Stage::new().await;
-    stage.operate(&Fate::kind()).await;
-    stage.create(json!({})).await;
-    stage.settled().await;
-    let (rings, name) = (stage.api::<ConfigMap>(), format!("{NAME}-ring"));
+    let mut fixture = Fixture::new().await;
+    fixture.start_operator(&Faults::none()).await;
+    fixture.create(json!({})).await;
+    fixture.wait_converged().await;
+    let (rings, name) = (fixture.api::<ConfigMap>(), format!("{NAME}-ring"));
     let before = rings.get(&name).await.unwrap().data.unwrap();
     let mut forged = ring::from_json(before[RING_KEY].as_bytes()).unwrap();
     (forged.epoch, forged.hash_key) = (forged.epoch + 1, HashKey([7; 16]));
     let patch = Patch::Merge(json!({"data": {RING_KEY: ring::to_json(&forged)}}));
     rings.patch(&name, &PatchParams::default(), &patch).await.unwrap();
     let restored = async || rings.get(&name).await.unwrap().data.as_ref() == Some(&before);
-    stage.eventually("the return of the nodes' ring", restored).await;
-    // `settled` would report a violation if any node had received the forged ring.
-    stage.settled().await;
-    stage.end().await;
+    fixture.eventually("restoring the nodes' ring", restored).await;
+    // `wait_converged` would report a violation if any node had received the forged ring.
+    fixture.wait_converged().await;
+    fixture.tear_down().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs KUBECONFIG to name an API server with the CRD applied"]
 async fn unverifiable_ring_requires_manual_approval() {
-    let mut stage = Stage::new().await;
-    stage.operate(&Fate::kind()).await;
-    stage.create(json!({})).await;
-    stage.settled().await;
-    let (rings, secrets, ring) = (stage.api::<ConfigMap>(), stage.api::<Secret>(), format!("{NAME}-ring"));
+    let mut fixture = Fixture::new().await;
+    fixture.start_operator(&Faults::none()).await;
+    fixture.create(json!({})).await;
+    fixture.wait_converged().await;
+    let (rings, secrets, ring) = (fixture.api::<ConfigMap>(), fixture.api::<Secret>(), format!("{NAME}-ring"));
     let before = rings.get(&ring).await.unwrap().data;
-    stage.kill_operators().await;
+    fixture.kill_operators().await;
     rings.delete(&ring, &DeleteParams::default()).await.unwrap();
     for secret in ["authority", "peers"] {
         secrets.delete(&format!("{NAME}-{secret}"), &DeleteParams::default()).await.unwrap();
     }
 
-    stage.operate(&Fate::kind()).await;
-    let asks = "annulus.dev/trust-rings=true";
-    stage.until("status asking a person", |_, status| status.waiting.iter().any(|why| why.contains(asks))).await;
-    assert!(rings.get_opt(&ring).await.unwrap().is_none(), "nobody has said that it is good");
+    fixture.start_operator(&Faults::none()).await;
+    let hint = "annulus.dev/trust-rings=true";
+    fixture
+        .wait_for_status("a request for manual approval", |_, status| {
+            status.waiting.iter().any(|why| why.contains(hint))
+        })
+        .await;
+    assert!(rings.get_opt(&ring).await.unwrap().is_none(), "the ring was restored without approval");
     let annotate = async |value| {
         let patch = Patch::Merge(json!({"metadata": {"annotations": {"annulus.dev/trust-rings": value}}}));
-        stage.clusters.patch(NAME, &PatchParams::default(), &patch).await.unwrap();
+        fixture.clusters.patch(NAME, &PatchParams::default(), &patch).await.unwrap();
     };
     annotate(json!("true")).await;
-    stage.eventually("the ring's return", async || rings.get_opt(&ring).await.unwrap().is_some()).await;
-    assert_eq!(rings.get(&ring).await.unwrap().data, before, "another ring");
+    fixture.eventually("restoring the ring", async || rings.get_opt(&ring).await.unwrap().is_some()).await;
+    assert_eq!(rings.get(&ring).await.unwrap().data, before, "the restored ring differs");
     annotate(json!(null)).await;
-    stage.settled().await;
-    stage.end().await;
+    fixture.wait_converged().await;
+    fixture.tear_down().await;
 }

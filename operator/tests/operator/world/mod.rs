@@ -5,8 +5,8 @@
 pub mod node;
 
 use annulus_planner::{
-    Action, Desired, LastBackup, Loss, Objects, Observation, Observed, Plan, Pod, Reason, Scaling, StoredRing,
-    Volume, Workload, plan,
+    Action, Desired, LastBackup, Loss, ObjectsState, Observation, Observed, Plan, Pod, Reason, Scaling,
+    StoredRing, Volume, Workload, plan,
 };
 use dynamo::ring::{COPY_BYTES_PER_SECOND, Member, MemberState, Quorums, Ring};
 use dynamo::token::{HashKey, PartitionCount};
@@ -43,7 +43,7 @@ pub struct FakePod {
     /// Seconds for which the pod has been unschedulable.
     pub unscheduled: Option<u64>,
     /// For a deleted pod, the number of ticks for which it still responds.
-    pub ends_in: Option<u32>,
+    pub terminates_in: Option<u32>,
 }
 
 pub struct World {
@@ -104,10 +104,10 @@ impl World {
     /// Three settled nodes at this data level. Other worlds have level 1.
     pub fn at_level(level: u32) -> Self {
         let mut world = Self::new(3, 1);
-        world.settle();
+        world.converge();
         world.volumes.values_mut().for_each(|volume| volume.node.level = level);
         world.desired.level = Some(level);
-        world.settle();
+        world.converge();
         assert_eq!(world.ring().unwrap().level, level);
         world
     }
@@ -123,11 +123,11 @@ impl World {
 
     /// Returns what the operator would observe now.
     pub fn observe(&self) -> Observed {
-        let certain = match &self.config_map {
+        let trusted_epoch = match &self.config_map {
             Some(Ok(ring)) if ring.epoch >= self.status_epoch => ring.epoch,
             _ => 0,
         };
-        let pods = self.pods.iter().map(|(&ordinal, pod)| self.pod(ordinal, pod, certain)).collect();
+        let pods = self.pods.iter().map(|(&ordinal, pod)| self.pod(ordinal, pod, trusted_epoch)).collect();
         let volumes = self.volumes.iter().map(|(&ordinal, volume)| Volume {
             name: format!("data-demo-{ordinal}"),
             ordinal,
@@ -136,26 +136,26 @@ impl World {
             terminating: volume.deleted,
             cluster: Some(volume.cluster),
             bytes: volume.bytes,
-            has_bytes: volume.bytes,
+            actual_bytes: volume.bytes,
             stranded: volume.stranded.then(|| "its Node is gone".to_owned()),
         });
         let resource_version = self.config_map_version.to_string();
         Observed {
-            objects: if self.objects_current { Objects::Current } else { Objects::Differ },
+            objects: if self.objects_current { ObjectsState::Current } else { ObjectsState::Outdated },
             workload: self.workload.clone(),
             pods,
             volumes: volumes.collect(),
             stored: match &self.config_map {
                 None => StoredRing::Missing,
-                Some(Err(())) => StoredRing::Damaged { resource_version, why: "test".to_owned() },
-                Some(Ok(ring)) => StoredRing::Held { ring: Box::new(ring.clone()), resource_version },
+                Some(Err(())) => StoredRing::Corrupt { resource_version, why: "test".to_owned() },
+                Some(Ok(ring)) => StoredRing::Valid { ring: Box::new(ring.clone()), resource_version },
             },
             known_epoch: self.status_epoch,
-            published_just_now: false,
+            published_recently: false,
             unlabelled: Vec::new(),
             predecessors: Vec::new(),
-            left_workload: None,
-            given_up: self.given_up.clone(),
+            orphaned_workload: None,
+            abandoned: self.given_up.clone(),
             loss: self
                 .loss
                 .clone()
@@ -165,17 +165,17 @@ impl World {
         }
     }
 
-    fn pod(&self, ordinal: u32, pod: &FakePod, certain: u64) -> Pod {
+    fn pod(&self, ordinal: u32, pod: &FakePod, trusted_epoch: u64) -> Pod {
         let node = &self.volumes[&ordinal].node;
         let mut status = node.status(self.desired.cluster);
         status.disk_bytes_total = self.disk_bytes;
         status.disk_bytes_free = self.disk_bytes.saturating_sub(status.bytes);
         let held = node.ring.clone().map(Box::new);
-        let mut said = Observation::read(status);
-        match &mut said {
-            Observation::Answer(answer) => answer.held = held.filter(|ring| ring.epoch > certain),
-            Observation::Standby(standby) => standby.held = held.filter(|_| !node.damaged),
-            Observation::NoAnswer(why) => panic!("{why}"),
+        let mut message = Observation::from_status(status);
+        match &mut message {
+            Observation::Serving(answer) => answer.ring = held.filter(|ring| ring.epoch > trusted_epoch),
+            Observation::Standby(standby) => standby.ring = held.filter(|_| !node.damaged),
+            Observation::Unreachable(why) => panic!("{why}"),
         }
         Pod {
             name: self.desired.pod(ordinal),
@@ -188,15 +188,15 @@ impl World {
                 && node.standby(self.desired.cluster).is_none()
                 && self.unready_revision.as_ref() != Some(&pod.revision),
             running: pod.unscheduled.is_none(),
-            terminating: pod.ends_in.is_some(),
+            terminating: pod.terminates_in.is_some(),
             starting: pod.starting,
-            silent_host: None,
+            unreachable_host: None,
             unscheduled_seconds: pod.unscheduled,
             revision: pod.revision.clone(),
             zone: self.desired.zones.then(|| format!("zone-{}", ordinal % ZONES)),
             node: match pod.silent {
-                true => Observation::NoAnswer("silent".to_owned()),
-                false => said,
+                true => Observation::Unreachable("silent".to_owned()),
+                false => message,
             },
         }
     }
@@ -219,10 +219,10 @@ impl World {
             self.write_status(&plan, &observed);
         }
         let lagging: Vec<String> = plan.lagging.clone();
-        self.hand_over(&|name| lagging.iter().any(|lagging| lagging == name));
+        self.send_ring(&|name| lagging.iter().any(|lagging| lagging == name));
         self.stateful_set_controller();
         self.pods.values_mut().filter_map(|pod| pod.unscheduled.as_mut()).for_each(|seconds| *seconds += 1);
-        self.nodes();
+        self.step_nodes();
         self.check_data();
         plan
     }
@@ -234,37 +234,39 @@ impl World {
 
     fn perform(&mut self, action: Action) {
         match action {
-            Action::ApplyObjects { replicas, proven } => {
+            Action::ApplyObjects { replicas, decommissioned } => {
                 self.objects_current = true;
-                self.write_workload(replicas, proven);
+                self.write_workload(replicas, decommissioned);
             }
-            Action::ScaleWorkload { replicas, proven, .. } => self.write_workload(replicas, proven),
+            Action::ScaleWorkload { replicas, decommissioned, .. } => {
+                self.write_workload(replicas, decommissioned)
+            }
             Action::KeepClaims { .. } | Action::DeleteWorkload { .. } => panic!("there was no earlier cluster"),
             Action::LabelPod { .. } | Action::RetryPods => {}
             Action::CreateRing(ring) => {
-                self.volumes.values_mut().for_each(|volume| volume.node.begin(&ring));
+                self.volumes.values_mut().for_each(|volume| volume.node.init_first_ring(&ring));
                 self.config_map = Some(Ok(*ring));
                 self.config_map_version += 1;
-                self.hand_over(&|_| true);
+                self.send_ring(&|_| true);
             }
             Action::RestoreRing { ring, .. }
             | Action::AdoptRing { ring, .. }
             | Action::PublishRing { ring, .. } => {
                 self.config_map = Some(Ok(*ring));
                 self.config_map_version += 1;
-                self.hand_over(&|_| true);
+                self.send_ring(&|_| true);
             }
             Action::DeleteVolume { name, uid } => {
                 let ordinal: u32 = name.rsplit('-').next().unwrap().parse().unwrap();
                 assert!(!self.pods.contains_key(&ordinal), "the volume of a running pod is deleted");
                 let volume = self.volumes.remove(&ordinal).unwrap();
                 assert_eq!(volume.uid, uid);
-                assert!(volume.node.holds.is_empty(), "a volume with data is deleted");
+                assert!(volume.node.stored_parts.is_empty(), "a volume with data is deleted");
             }
             Action::ReplaceVolume { pod, .. } => {
                 let ordinal = self.desired.ordinal(&pod).unwrap();
                 if self.volumes[&ordinal].deleted {
-                    self.pods.get_mut(&ordinal).unwrap().ends_in = Some(3);
+                    self.pods.get_mut(&ordinal).unwrap().terminates_in = Some(3);
                     return;
                 }
                 self.pods.remove(&ordinal);
@@ -282,13 +284,13 @@ impl World {
         }
     }
 
-    fn write_workload(&mut self, replicas: u32, proven: BTreeSet<Uuid>) {
+    fn write_workload(&mut self, replicas: u32, decommissioned: BTreeSet<Uuid>) {
         let version = self.workload.as_ref().map_or(0, |w| w.resource_version.parse::<u64>().unwrap()) + 1;
         self.workload = Some(Workload {
             replicas,
             replicas_written: Some(replicas),
             revision: format!("r{}", self.revision),
-            proven,
+            decommissioned,
             resource_version: version.to_string(),
             ..Workload::default()
         });
@@ -299,8 +301,8 @@ impl World {
         match action {
             Action::CreateRing(_) => {
                 let holds = self.volumes.values().any(|volume| volume.node.ring.is_some());
-                assert!(!holds, "a ring is made although a node holds one");
-                assert_eq!(self.status_epoch, 0, "a ring is made for a cluster that had one");
+                assert!(!holds, "a ring is created although a node has one");
+                assert_eq!(self.status_epoch, 0, "a ring is created for a cluster that had one");
             }
             Action::PublishRing { ring, .. } => {
                 assert_eq!(ring.epoch, self.ring().unwrap().epoch + 1);
@@ -327,7 +329,7 @@ impl World {
                     assert!(*replicas > now);
                 }
                 for ordinal in *replicas..now {
-                    self.check_dispensable(ordinal);
+                    self.check_removable(ordinal);
                 }
             }
             Action::ApplyObjects { replicas, .. } => {
@@ -351,9 +353,9 @@ impl World {
                 if self.volumes[&ordinal].deleted {
                     return self.check_copies(node.incarnation);
                 }
-                assert!(self.volumes[&ordinal].stranded, "a volume that can be reached is given up");
+                assert!(self.volumes[&ordinal].stranded, "a reachable volume is abandoned");
                 let waited = self.pods[&ordinal].unscheduled.unwrap();
-                assert!(waited >= self.desired.replace_after_seconds, "a volume is given up too early");
+                assert!(waited >= self.desired.replace_after_seconds, "a volume is abandoned too early");
             }
             Action::RetryPods
             | Action::KeepClaims { .. }
@@ -368,48 +370,51 @@ impl World {
     fn check_copies(&self, incarnation: Uuid) {
         let ring = self.ring().unwrap();
         let Some(member) = ring.member_by_incarnation(incarnation) else { return };
-        for (partition, _) in (0..).zip(&ring.partitions).filter(|(_, placement)| placement.names(member.index)) {
-            let stays = |ordinal| self.pods.get(ordinal).is_some_and(|pod| pod.ends_in.is_none());
+        for (partition, _) in (0..).zip(&ring.partitions).filter(|(_, placement)| placement.contains(member.index))
+        {
+            let stays = |ordinal| self.pods.get(ordinal).is_some_and(|pod| pod.terminates_in.is_none());
             let others = self.volumes.iter().filter(|(ordinal, _)| stays(*ordinal)).map(|(_, volume)| volume);
             let others = others.filter(|volume| volume.node.incarnation != incarnation);
-            let held = others.filter(|volume| node::holds(&volume.node.holds, ring, partition)).count();
-            assert!(held > 0, "the last copy of {partition} goes with a deleted claim");
+            let held =
+                others.filter(|volume| node::has_partition(&volume.node.stored_parts, ring, partition)).count();
+            assert!(held > 0, "the last replica of {partition} is lost with a deleted PVC");
         }
     }
 
-    fn check_dispensable(&self, ordinal: u32) {
-        assert!(ordinal >= self.desired.replicas, "a wanted pod is let go");
+    fn check_removable(&self, ordinal: u32) {
+        assert!(ordinal >= self.desired.replicas, "a desired pod is removed");
         let name = self.desired.pod(ordinal);
-        let ring = self.ring().expect("no pod is let go without a ring");
+        let ring = self.ring().expect("no pod is removed without a ring");
         for member in ring.members.iter().filter(|member| member.name == name) {
             if self.destroyed.contains(&member.incarnation) {
                 continue;
             }
             assert_eq!(member.state, MemberState::Leaving);
-            assert_eq!(ring.listed(member.index), 0, "a listed member is let go");
-            assert!(!self.pods[&ordinal].silent, "a silent member is let go");
+            assert_eq!(ring.listed_partitions(member.index), 0, "a member in a preference list is removed");
+            assert!(!self.pods[&ordinal].silent, "an unresponsive member is removed");
             let node = &self.volumes[&ordinal].node;
-            assert!(node.holds.is_empty() && node.hints == 0, "a member that holds data is let go");
+            assert!(node.stored_parts.is_empty() && node.hints == 0, "a member with data is removed");
         }
     }
 
-    /// Checks that for each partition that this ring loses, a former replica is reported in the status or was abandoned.
+    /// Checks that each partition that this ring loses is reported as data loss, unless an administrator has abandoned it.
     fn check_losses(&self, ring: &Ring) {
-        let noted =
+        let is_reported =
             |incarnation: &Uuid| self.loss.as_ref().is_some_and(|loss| loss.incarnations.contains(incarnation));
         for (partition, placement) in (0..).zip(&ring.partitions) {
             let members = || placement.preference.iter().map(|index| ring.member(*index).unwrap());
             let mut nodes = self.volumes.values().map(|volume| &volume.node);
-            let is_copied = nodes.any(|node| node.ring.is_some() && node::holds(&node.holds, ring, partition));
+            let is_copied =
+                nodes.any(|node| node.ring.is_some() && node::has_partition(&node.stored_parts, ring, partition));
             let lost = members().all(|member| member.gone) && !is_copied;
             let known =
-                |member: &Member| noted(&member.incarnation) || self.given_up.contains(&member.incarnation);
-            assert!(!lost || members().any(known), "a loss is forgotten");
+                |member: &Member| is_reported(&member.incarnation) || self.given_up.contains(&member.incarnation);
+            assert!(!lost || members().any(known), "data loss is not reported");
         }
         for (ordinal, volume) in &self.released {
             let gone = ring.member_by_incarnation(volume.node.incarnation).is_none_or(|member| member.gone);
             let known = self.given_up.contains(&volume.node.incarnation);
-            assert!(!gone || known, "another node takes the place of {ordinal}, whose volume can be put back");
+            assert!(!gone || known, "node {ordinal} is replaced although its volume can be rebound");
         }
     }
 
@@ -424,22 +429,23 @@ impl World {
                     continue;
                 }
                 let mut volumes = self.volumes.values().chain(self.released.values());
-                let holder = volumes.find(|v| v.node.incarnation == member.incarnation);
-                if holder.is_some_and(|volume| volume.node.damaged) {
+                let replica = volumes.find(|v| v.node.incarnation == member.incarnation);
+                if replica.is_some_and(|volume| volume.node.damaged) {
                     continue;
                 }
-                let holds = holder.is_some_and(|volume| node::holds(&volume.node.holds, ring, partition));
+                let holds =
+                    replica.is_some_and(|volume| node::has_partition(&volume.node.stored_parts, ring, partition));
                 assert!(holds, "{} is listed for {partition} and does not hold it", member.name);
             }
         }
     }
 
-    fn hand_over(&mut self, to: &dyn Fn(&str) -> bool) {
+    fn send_ring(&mut self, is_recipient: &dyn Fn(&str) -> bool) {
         let Some(ring) = self.ring().cloned() else {
             return;
         };
         for (&ordinal, pod) in &self.pods {
-            if to(&self.desired.pod(ordinal)) && !pod.silent && self.rng.random_bool(0.8) {
+            if is_recipient(&self.desired.pod(ordinal)) && !pod.silent && self.rng.random_bool(0.8) {
                 self.volumes.get_mut(&ordinal).unwrap().node.install(&ring);
             }
         }
@@ -450,11 +456,11 @@ impl World {
             return;
         };
         self.pods.retain(|ordinal, _| *ordinal < workload.replicas);
-        self.pods.values_mut().filter_map(|pod| pod.ends_in.as_mut()).for_each(|rounds| *rounds -= 1);
-        self.pods.retain(|_, pod| pod.ends_in != Some(0));
-        let went =
+        self.pods.values_mut().filter_map(|pod| pod.terminates_in.as_mut()).for_each(|ticks| *ticks -= 1);
+        self.pods.retain(|_, pod| pod.terminates_in != Some(0));
+        let removed =
             self.volumes.extract_if(.., |ordinal, volume| volume.deleted && !self.pods.contains_key(ordinal));
-        self.destroyed.extend(went.map(|(_, volume)| volume.node.incarnation));
+        self.destroyed.extend(removed.map(|(_, volume)| volume.node.incarnation));
         for ordinal in 0..workload.replicas {
             if self.pods.contains_key(&ordinal) {
                 continue;
@@ -473,20 +479,23 @@ impl World {
             let stranded = self.volumes[&ordinal].stranded;
             let unscheduled = stranded.then_some(0);
             let revision = workload.revision.clone();
-            let pod = FakePod { uid, revision, silent: stranded, starting: false, unscheduled, ends_in: None };
+            let pod =
+                FakePod { uid, revision, silent: stranded, starting: false, unscheduled, terminates_in: None };
             self.pods.insert(ordinal, pod);
         }
     }
 
     /// Lets nodes copy and drop partitions, deliver hints, and gossip the ring.
-    fn nodes(&mut self) {
+    fn step_nodes(&mut self) {
         let serves = |ordinal| self.volumes[ordinal].node.standby(self.desired.cluster).is_none();
         let up = self.pods.iter().filter(|(ordinal, pod)| !pod.silent && serves(ordinal));
         let up: Vec<u32> = up.map(|(ordinal, _)| *ordinal).collect();
         let newest = up.iter().filter_map(|o| self.volumes[o].node.ring.clone()).max_by_key(|r| r.epoch);
         let sources: BTreeMap<Uuid, BTreeSet<u32>> = up
             .iter()
-            .map(|ordinal| (self.volumes[ordinal].node.incarnation, self.volumes[ordinal].node.holds.clone()))
+            .map(|ordinal| {
+                (self.volumes[ordinal].node.incarnation, self.volumes[ordinal].node.stored_parts.clone())
+            })
             .collect();
         for ordinal in up {
             let node = &mut self.volumes.get_mut(&ordinal).unwrap().node;
@@ -495,7 +504,7 @@ impl World {
             {
                 node.install(newest);
             }
-            node.work(&sources, 0.5, &mut self.rng);
+            node.step(&sources, 0.5, &mut self.rng);
         }
     }
 
@@ -505,17 +514,17 @@ impl World {
     }
 
     /// Runs until the cluster has converged. Panics if that takes too long.
-    pub fn settle(&mut self) {
+    pub fn converge(&mut self) {
         for _ in 0..600 {
             let plan = self.tick();
-            if plan.action.is_none() && plan.waiting.is_empty() && self.is_settled() {
+            if plan.action.is_none() && plan.waiting.is_empty() && self.is_converged() {
                 return;
             }
-            self.do_as_told(&plan.waiting);
+            self.follow_status_advice(&plan.waiting);
         }
         let plan = self.tick();
         panic!(
-            "did not settle: {:?} {:?}\nactions {:?}",
+            "did not converge: {:?} {:?}\nactions {:?}",
             plan.action.map(|a| a.code()),
             plan.waiting,
             self.actions
@@ -524,19 +533,19 @@ impl World {
 
     /// Simulates an administrator deleting an earlier cluster's stranded PVC. The operator never deletes such a PVC unless it
     /// belongs to a ring member, even if no host can reach it.
-    fn do_as_told(&mut self, waiting: &[Reason]) {
+    fn follow_status_advice(&mut self, waiting: &[Reason]) {
         for reason in waiting {
             let Reason::JoinerSilent { pod } = reason else { continue };
             let ordinal = self.desired.ordinal(pod).unwrap();
-            let is_left = |volume: &FakeVolume| volume.stranded && volume.cluster != self.desired.cluster;
-            if self.volumes.get(&ordinal).is_some_and(is_left) {
+            let is_leftover = |volume: &FakeVolume| volume.stranded && volume.cluster != self.desired.cluster;
+            if self.volumes.get(&ordinal).is_some_and(is_leftover) {
                 self.volumes.remove(&ordinal);
                 self.pods.remove(&ordinal);
             }
         }
     }
 
-    pub fn is_settled(&self) -> bool {
+    pub fn is_converged(&self) -> bool {
         let replicas = self.desired.replicas;
         self.ring().is_some_and(|ring| {
             ring.members.len() == replicas as usize
@@ -570,13 +579,13 @@ impl World {
     }
 
     /// Rebinds a retained volume, as the status message advises.
-    pub fn put_back(&mut self, ordinal: u32) {
+    pub fn rebind_volume(&mut self, ordinal: u32) {
         self.volumes.insert(ordinal, self.released.remove(&ordinal).unwrap());
         self.pods.remove(&ordinal);
     }
 
     /// Makes every scheduled pod respond again.
-    pub fn speak(&mut self) {
+    pub fn restore_responses(&mut self) {
         self.pods.values_mut().filter(|pod| pod.unscheduled.is_none()).for_each(|pod| pod.silent = false);
     }
 
@@ -594,8 +603,8 @@ pub fn desired(replicas: u32, quorums: Quorums) -> Desired {
         namespace: "shop".to_owned(),
         replace_after_seconds: 20,
         volume_bytes: 1 << 30,
-        notes_losses: true,
-        ..Desired::processes(
+        records_losses: true,
+        ..Desired::for_processes(
             Uuid::from_u128(7),
             "demo",
             replicas,

@@ -22,7 +22,7 @@ pub struct FakeNode {
     /// The signed ring as it was received, in tests that use gRPC.
     pub signed: Option<SignedRing>,
     /// The ring parts for which it has all acknowledged writes.
-    pub holds: BTreeSet<u32>,
+    pub stored_parts: BTreeSet<u32>,
     pub hints: u64,
     pub moved: Option<Moved>,
     /// Total number of ring parts that it has copied.
@@ -51,8 +51,9 @@ impl FakeNode {
     }
 
     /// Initializes a member of the first ring, which starts with all its partitions, because they are empty.
-    pub fn begin(&mut self, first: &Ring) {
-        self.holds = listed(first, self.incarnation).flat_map(|partition| parts(first, partition)).collect();
+    pub fn init_first_ring(&mut self, first: &Ring) {
+        self.stored_parts =
+            listed(first, self.incarnation).flat_map(|partition| parts(first, partition)).collect();
     }
 
     /// Installs the ring if it is newer, and returns the node's epoch. If the ring continues that of the node's previous cluster,
@@ -77,7 +78,7 @@ impl FakeNode {
     /// Counts the partitions for which the node has data but is in no preference list.
     fn leftovers(&self, listed: &BTreeSet<u32>) -> usize {
         let partitions = self.ring.as_ref().map_or(0, |ring| u32::try_from(ring.partitions.len()).unwrap());
-        let held: BTreeSet<u32> = self.holds.iter().map(|part| part * partitions / PARTS).collect();
+        let held: BTreeSet<u32> = self.stored_parts.iter().map(|part| part * partitions / PARTS).collect();
         held.difference(listed).count()
     }
 
@@ -89,7 +90,7 @@ impl FakeNode {
                 incarnation: self.incarnation.as_bytes().to_vec().into(),
                 standby: Some(Standby {
                     reason: reason.into(),
-                    message: "its data is of no use".to_owned(),
+                    message: "its data is unusable".to_owned(),
                     ring_epoch,
                 }),
                 ..NodeStatus::default()
@@ -104,7 +105,7 @@ impl FakeNode {
             hints: self.hints,
             synced: self.synced(),
             moved: self.moved,
-            bytes: 125 * self.holds.len() as u64,
+            bytes: 125 * self.stored_parts.len() as u64,
             serving_bytes: 125 * self.serving().count() as u64,
             leftover_partitions: u32::try_from(self.leftovers(&listed)).unwrap(),
             certificate_error: self.certificate_error.clone(),
@@ -121,12 +122,16 @@ impl FakeNode {
             let partition = part * u32::try_from(ring.partitions.len()).ok()? / PARTS;
             Some(ring.partitions.get(partition as usize)?.preference.contains(&me))
         };
-        self.holds.iter().filter(move |part| self.ring.as_ref().is_some_and(|r| names(r, **part) == Some(true)))
+        self.stored_parts
+            .iter()
+            .filter(move |part| self.ring.as_ref().is_some_and(|r| names(r, **part) == Some(true)))
     }
 
     fn synced(&self) -> Vec<Synced> {
         self.filling()
-            .filter(|(partition, _)| self.ring.as_ref().is_some_and(|ring| holds(&self.holds, ring, *partition)))
+            .filter(|(partition, _)| {
+                self.ring.as_ref().is_some_and(|ring| has_partition(&self.stored_parts, ring, *partition))
+            })
             .map(|(partition, placement_epoch)| Synced { partition, placement_epoch })
             .collect()
     }
@@ -142,20 +147,21 @@ impl FakeNode {
 
     /// Copies each missing partition with probability `chance`, if a current replica is up and has it. Also drops partitions that
     /// the node should no longer have.
-    pub fn work(&mut self, sources: &BTreeMap<Uuid, BTreeSet<u32>>, chance: f64, rng: &mut StdRng) {
+    pub fn step(&mut self, sources: &BTreeMap<Uuid, BTreeSet<u32>>, chance: f64, rng: &mut StdRng) {
         let Some(ring) = self.ring.clone() else {
             return;
         };
         let filling: Vec<(u32, u64)> = self.filling().collect();
         for (partition, _) in filling {
             let from = &ring.partitions[partition as usize].preference;
-            let holders = || from.iter().filter_map(|index| ring.member(*index));
-            let lost = holders().all(|member| member.gone);
-            let source = holders().any(|member| {
-                sources.get(&member.incarnation).is_some_and(|source| holds(source, &ring, partition))
+            let replicas = || from.iter().filter_map(|index| ring.member(*index));
+            let lost = replicas().all(|member| member.gone);
+            let source = replicas().any(|member| {
+                sources.get(&member.incarnation).is_some_and(|source| has_partition(source, &ring, partition))
             });
-            if (source || lost) && !holds(&self.holds, &ring, partition) && rng.random_bool(chance) {
-                self.holds.extend(parts(&ring, partition));
+            if (source || lost) && !has_partition(&self.stored_parts, &ring, partition) && rng.random_bool(chance)
+            {
+                self.stored_parts.extend(parts(&ring, partition));
                 self.copied += parts(&ring, partition).count() as u64;
                 let target_epoch = ring.target.as_ref().map_or(0, |target| target.epoch);
                 let before =
@@ -166,14 +172,14 @@ impl FakeNode {
         if rng.random_bool(0.5) {
             let listed = listed(&ring, self.incarnation).flat_map(|partition| parts(&ring, partition));
             let listed: BTreeSet<u32> = listed.collect();
-            self.holds.retain(|part| listed.contains(part));
+            self.stored_parts.retain(|part| listed.contains(part));
         }
         self.hints = self.hints.saturating_sub(1);
     }
 }
 
 /// Returns whether `held` includes all parts of a partition.
-pub fn holds(held: &BTreeSet<u32>, ring: &Ring, partition: u32) -> bool {
+pub fn has_partition(held: &BTreeSet<u32>, ring: &Ring, partition: u32) -> bool {
     parts(ring, partition).all(|part| held.contains(&part))
 }
 
@@ -183,13 +189,13 @@ fn parts(ring: &Ring, partition: u32) -> std::ops::Range<u32> {
 }
 
 fn fills(placement: &Placement, me: MemberIndex) -> Option<u64> {
-    placement.is_to_sync(me).then_some(placement.epoch)
+    placement.must_sync(me).then_some(placement.epoch)
 }
 
 fn listed(ring: &Ring, incarnation: Uuid) -> impl Iterator<Item = u32> {
     let me = ring.member_by_incarnation(incarnation).map(|member| member.index);
     (0..)
         .zip(&ring.partitions)
-        .filter(move |(_, p)| me.is_some_and(|me| p.names(me)))
+        .filter(move |(_, p)| me.is_some_and(|me| p.contains(me)))
         .map(|(partition, _)| partition)
 }

@@ -1,7 +1,7 @@
 //! A node hangs with requests in flight, and executes them when it resumes. Other nodes have meanwhile executed them and
 //! acknowledged later writes, which must not be overwritten.
 
-use super::{Found, Scenario, seconds};
+use super::{Report, Scenario, sleep_seconds};
 use crate::cluster::Cluster;
 use crate::load::{Outcome, connect};
 use anyhow::{Context, ensure};
@@ -15,71 +15,71 @@ use std::time::{Duration, Instant};
 const NODES: usize = 5;
 const CLIENTS: usize = 16;
 /// Longer than it takes to detect that a node hangs, and to retry its writes elsewhere.
-const STANDS_STILL: Duration = Duration::from_millis(2500);
+const HANG_DURATION: Duration = Duration::from_millis(2500);
 /// Time for the resumed node to execute all requests that it was sent.
-const GOES_ON_SECONDS: f64 = 1.0;
+const CATCH_UP_SECONDS: f64 = 1.0;
 /// Maximum time for a list to arrive in another hash slot after a move that was not acknowledged.
-const MOVED_MAX: Duration = Duration::from_secs(60);
+const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![Scenario {
         name: "hang",
-        about: "SIGSTOP of one node after the other while keys are written again and again: the last write stays",
+        description: "SIGSTOP of several nodes in turn while keys are overwritten: the last write must survive",
         nodes: NODES,
         short: true,
-        stale_reads: false,
-        run: |cluster| Box::pin(one_after_the_other(cluster)),
+        allows_stale_reads: false,
+        run: |cluster| Box::pin(hang_nodes_in_turn(cluster)),
     }]
 }
 
-async fn one_after_the_other(cluster: &mut Cluster) -> anyhow::Result<Found> {
+async fn hang_nodes_in_turn(cluster: &mut Cluster) -> anyhow::Result<Report> {
     let (mut outcome, mut all) = (Outcome::default(), Vec::new());
-    for hangs in 0..3 {
-        let others: Vec<usize> = (0..NODES).filter(|&ordinal| ordinal != hangs).collect();
+    for victim in 0..3 {
+        let others: Vec<usize> = (0..NODES).filter(|&ordinal| ordinal != victim).collect();
         let others = cluster.addresses(&others);
         // Each client has received a reply before the node is stopped.
-        let clients = (0..CLIENTS).map(|number| Client::new(format!("{hangs}-{number}"), &others));
+        let clients = (0..CLIENTS).map(|number| Client::new(format!("{victim}-{number}"), &others));
         let mut clients = try_join_all(clients).await?;
-        let until = Instant::now() + STANDS_STILL;
+        let deadline = Instant::now() + HANG_DURATION;
         let stopped = async {
-            seconds(0.1).await;
-            cluster.signal(hangs, Signal::SIGSTOP)
+            sleep_seconds(0.1).await;
+            cluster.signal(victim, Signal::SIGSTOP)
         };
         let work = async {
-            futures::future::join_all(clients.iter_mut().map(|client| client.work(until))).await;
+            futures::future::join_all(clients.iter_mut().map(|client| client.work(deadline))).await;
             anyhow::Ok(())
         };
         tokio::try_join!(stopped, work)?;
-        cluster.signal(hangs, Signal::SIGCONT)?;
-        seconds(GOES_ON_SECONDS).await;
+        cluster.signal(victim, Signal::SIGCONT)?;
+        sleep_seconds(CATCH_UP_SECONDS).await;
         for client in &mut clients {
-            outcome.requests += client.answered;
-            outcome.longest_ms = outcome.longest_ms.max(client.longest.as_secs_f64() * 1e3);
-            outcome.acknowledged += client.known.len() as u64;
-            outcome.lost += client.lost_values().await?;
+            outcome.requests += client.replies;
+            outcome.latency_max_ms = outcome.latency_max_ms.max(client.latency_max.as_secs_f64() * 1e3);
+            outcome.acknowledged += client.expected.len() as u64;
+            outcome.lost += client.count_lost_values().await?;
         }
         all.append(&mut clients);
     }
-    ensure!(outcome.acknowledged >= 3 * CLIENTS as u64, "hardly any request was answered");
+    ensure!(outcome.acknowledged >= 3 * CLIENTS as u64, "too few writes were acknowledged");
     cluster.settle().await?;
-    let began = Instant::now();
+    let started = Instant::now();
     for client in &mut all {
-        while client.lost_items().await? > 0 && began.elapsed() < MOVED_MAX {
-            seconds(0.3).await;
+        while client.count_lost_items().await? > 0 && started.elapsed() < MOVE_TIMEOUT {
+            sleep_seconds(0.3).await;
         }
-        outcome.lost += client.lost_items().await?;
+        outcome.lost += client.count_lost_items().await?;
     }
-    Ok(Found { outcome, note: String::new() })
+    Ok(Report { outcome, details: String::new() })
 }
 
 /// A client that writes its own keys sequentially, each request through a different node.
 struct Client {
     name: String,
     nodes: Vec<MultiplexedConnection>,
-    answered: u64,
-    longest: Duration,
+    replies: u64,
+    latency_max: Duration,
     /// The value of each key after its last acknowledged write.
-    known: BTreeMap<String, Option<u64>>,
+    expected: BTreeMap<String, Option<u64>>,
     /// The acknowledged items of its lists.
     items: BTreeSet<String>,
     lists: BTreeSet<String>,
@@ -94,15 +94,15 @@ impl Client {
             cmd("ANNULUS").arg("CONSISTENCY").arg(2).arg(2).arg("STRICT").exec_async(&mut node).await?;
             nodes.push(node);
         }
-        let (known, items, lists) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
-        Ok(Self { name, nodes, answered: 0, longest: Duration::ZERO, known, items, lists })
+        let (expected, items, lists) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
+        Ok(Self { name, nodes, replies: 0, latency_max: Duration::ZERO, expected, items, lists })
     }
 
-    async fn work(&mut self, until: Instant) {
+    async fn work(&mut self, deadline: Instant) {
         // After an unacknowledged write, switch to new keys.
         let mut generation = 0;
         for step in 1.. {
-            if Instant::now() > until {
+            if Instant::now() > deadline {
                 return;
             }
             let name = format!("{}-{generation}", self.name);
@@ -115,56 +115,56 @@ impl Client {
         let queue = format!("queue:{}", self.name);
         match step % 7 {
             0 => {
-                self.known.remove(&value);
-                self.ask::<()>(step, cmd("DEL").arg(&value)).await?;
-                self.known.insert(value, None);
+                self.expected.remove(&value);
+                self.query::<()>(step, cmd("DEL").arg(&value)).await?;
+                self.expected.insert(value, None);
             }
             1 | 4 => {
-                self.known.remove(&value);
-                self.ask::<()>(step, cmd("SET").arg(&value).arg(step)).await?;
-                self.known.insert(value, Some(step));
+                self.expected.remove(&value);
+                self.query::<()>(step, cmd("SET").arg(&value).arg(step)).await?;
+                self.expected.insert(value, Some(step));
             }
             2 => {
-                self.known.remove(&number);
-                self.ask::<()>(step, cmd("SET").arg(&number).arg(step * 1000)).await?;
-                self.known.insert(number, Some(step * 1000));
+                self.expected.remove(&number);
+                self.query::<()>(step, cmd("SET").arg(&number).arg(step * 1000)).await?;
+                self.expected.insert(number, Some(step * 1000));
             }
             3 => {
-                self.known.remove(&number);
-                let count = self.ask(step, cmd("INCR").arg(&number)).await?;
-                self.known.insert(number, Some(count));
+                self.expected.remove(&number);
+                let count = self.query(step, cmd("INCR").arg(&number)).await?;
+                self.expected.insert(number, Some(count));
             }
             5 => {
                 self.lists.insert(queue.clone());
-                self.ask::<()>(step, cmd("RPUSH").arg(&queue).arg(step)).await?;
+                self.query::<()>(step, cmd("RPUSH").arg(&queue).arg(step)).await?;
                 self.items.insert(step.to_string());
             }
             _ => {
                 let taken = format!("taken:{}:{step}", self.name);
                 self.lists.insert(taken.clone());
                 // The list may not exist.
-                let _ = self.ask::<()>(step, cmd("RENAME").arg(&queue).arg(&taken)).await;
+                let _ = self.query::<()>(step, cmd("RENAME").arg(&queue).arg(&taken)).await;
             }
         }
         Ok(())
     }
 
-    async fn ask<T: FromRedisValue>(&mut self, step: u64, command: &Cmd) -> RedisResult<T> {
-        let at = usize::try_from(step).unwrap_or_default() % self.nodes.len();
-        let begun = Instant::now();
-        let reply = command.query_async(&mut self.nodes[at]).await;
-        self.longest = self.longest.max(begun.elapsed());
-        self.answered += u64::from(reply.is_ok());
+    async fn query<T: FromRedisValue>(&mut self, step: u64, command: &Cmd) -> RedisResult<T> {
+        let index = usize::try_from(step).unwrap_or_default() % self.nodes.len();
+        let started = Instant::now();
+        let reply = command.query_async(&mut self.nodes[index]).await;
+        self.latency_max = self.latency_max.max(started.elapsed());
+        self.replies += u64::from(reply.is_ok());
         reply
     }
 
     /// Counts the keys whose value differs from their last acknowledged write.
-    async fn lost_values(&mut self) -> anyhow::Result<u64> {
+    async fn count_lost_values(&mut self) -> anyhow::Result<u64> {
         let (mut lost, node) = (0, self.nodes.first_mut().context("no node")?);
-        for (key, known) in &self.known {
+        for (key, expected) in &self.expected {
             let found: Option<u64> = cmd("GET").arg(key).query_async(node).await?;
-            if found != *known {
-                eprintln!("{key} shows {found:?} instead of {known:?}");
+            if found != *expected {
+                eprintln!("{key} shows {found:?} instead of {expected:?}");
                 lost += 1;
             }
         }
@@ -172,7 +172,7 @@ impl Client {
     }
 
     /// Counts the items that are in no list, or in several.
-    async fn lost_items(&mut self) -> anyhow::Result<u64> {
+    async fn count_lost_items(&mut self) -> anyhow::Result<u64> {
         let node = self.nodes.first_mut().context("no node")?;
         let mut found: BTreeMap<String, u32> = BTreeMap::new();
         for list in &self.lists {

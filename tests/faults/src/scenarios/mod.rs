@@ -17,28 +17,28 @@ use std::time::Duration;
 pub use upgrade::UPGRADE;
 
 /// The result of a scenario.
-pub struct Found {
+pub struct Report {
     /// The outcome of the clients' requests.
     pub outcome: Outcome,
     /// Other measurements, as text for the report.
-    pub note: String,
+    pub details: String,
 }
 
-type Run = for<'a> fn(&'a mut Cluster) -> Pin<Box<dyn Future<Output = anyhow::Result<Found>> + 'a>>;
+type Run = for<'a> fn(&'a mut Cluster) -> Pin<Box<dyn Future<Output = anyhow::Result<Report>> + 'a>>;
 
 /// One kind of fault.
 pub struct Scenario {
     /// Name on the command line.
     pub name: &'static str,
     /// A one-line description.
-    pub about: &'static str,
+    pub description: &'static str,
     /// Number of nodes in the ring.
     pub nodes: usize,
     /// Whether it is in the short set.
     pub short: bool,
     /// Whether reads may miss acknowledged writes during the fault, because fallbacks substitute for replicas or a replica has
     /// lost data.
-    pub stale_reads: bool,
+    pub allows_stale_reads: bool,
     /// Runs the scenario.
     pub run: Run,
 }
@@ -59,7 +59,7 @@ pub fn all() -> Vec<Scenario> {
     kinds.flatten().collect()
 }
 
-async fn seconds(seconds: f64) {
+async fn sleep_seconds(seconds: f64) {
     tokio::time::sleep(Duration::from_secs_f64(seconds)).await;
 }
 

@@ -1,14 +1,14 @@
 //! Processes that are killed or paused.
 
-use super::{Found, Scenario, seconds};
-use crate::cluster::{Cluster, Under};
+use super::{Report, Scenario, sleep_seconds};
+use crate::cluster::{Cluster, Wrapper};
 use crate::load::Load;
 use anyhow::ensure;
 use nix::sys::signal::Signal;
 
 /// Maximum request latency on the other nodes while one is paused. Detection takes up to a second, and the rest allows for a busy
 /// machine.
-const NOTICED_MS_MAX: f64 = 2000.0;
+const LATENCY_MAX_MS: f64 = 2000.0;
 
 /// Name of the scenario whose nodes have only IPv6 addresses.
 pub const IPV6: &str = "ipv6";
@@ -17,97 +17,97 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario {
             name: "kill",
-            about: "kill -9 of one node after the other, each started again",
+            description: "kill -9 and restart of each node in turn",
             nodes: 3,
             short: true,
-            stale_reads: false,
-            run: |cluster| Box::pin(killed(cluster)),
+            allows_stale_reads: false,
+            run: |cluster| Box::pin(kill_each_node(cluster)),
         },
         Scenario {
             name: IPV6,
-            about: "the same where there is nothing but IPv6",
+            description: "as kill, with IPv6-only nodes",
             nodes: 3,
             short: false,
-            stale_reads: false,
-            run: |cluster| Box::pin(killed(cluster)),
+            allows_stale_reads: false,
+            run: |cluster| Box::pin(kill_each_node(cluster)),
         },
         Scenario {
             name: "kill-all",
-            about: "kill -9 of all nodes at once, twice",
+            description: "kill -9 of all nodes at once, twice",
             nodes: 3,
             short: false,
-            stale_reads: false,
-            run: |cluster| Box::pin(all_killed(cluster)),
+            allows_stale_reads: false,
+            run: |cluster| Box::pin(kill_all_nodes(cluster)),
         },
         Scenario {
             name: "pause",
-            about: "SIGSTOP of a node for 30 s: routed around, and back without stale ownership",
+            description: "SIGSTOP of a node for 30 s: routed around, and back without stale ownership",
             nodes: 3,
             short: false,
-            stale_reads: false,
-            run: |cluster| Box::pin(paused(cluster)),
+            allows_stale_reads: false,
+            run: |cluster| Box::pin(pause_node(cluster)),
         },
         Scenario {
             name: "two-of-three",
-            about: "five nodes, n = 3: two are killed and stay away for 5 s; writes go on at fallbacks",
+            description: "five nodes, n = 3: two are killed and stay down for 5 s; writes continue on fallbacks",
             nodes: 5,
             short: true,
-            stale_reads: true,
-            run: |cluster| Box::pin(two_away(cluster)),
+            allows_stale_reads: true,
+            run: |cluster| Box::pin(two_nodes_down(cluster)),
         },
     ]
 }
 
-async fn killed(cluster: &mut Cluster) -> anyhow::Result<Found> {
+async fn kill_each_node(cluster: &mut Cluster) -> anyhow::Result<Report> {
     let load = Load::start(cluster, &[0, 1, 2]).await?;
     for ordinal in 0..3 {
-        seconds(0.7).await;
+        sleep_seconds(0.7).await;
         cluster.kill(ordinal)?;
-        seconds(0.7).await;
-        cluster.spawn(ordinal, &Under::Nothing)?;
+        sleep_seconds(0.7).await;
+        cluster.spawn(ordinal, &Wrapper::None)?;
         cluster.settle().await?;
     }
-    Ok(Found { outcome: load.judge(cluster).await?, note: String::new() })
+    Ok(Report { outcome: load.stop_and_verify(cluster).await?, details: String::new() })
 }
 
-async fn all_killed(cluster: &mut Cluster) -> anyhow::Result<Found> {
+async fn kill_all_nodes(cluster: &mut Cluster) -> anyhow::Result<Report> {
     let load = Load::start(cluster, &[0, 1, 2]).await?;
     for _ in 0..2 {
-        seconds(1.5).await;
+        sleep_seconds(1.5).await;
         (0..3).try_for_each(|ordinal| cluster.kill(ordinal))?;
-        (0..3).try_for_each(|ordinal| cluster.spawn(ordinal, &Under::Nothing))?;
+        (0..3).try_for_each(|ordinal| cluster.spawn(ordinal, &Wrapper::None))?;
         cluster.settle().await?;
     }
-    Ok(Found { outcome: load.judge(cluster).await?, note: String::new() })
+    Ok(Report { outcome: load.stop_and_verify(cluster).await?, details: String::new() })
 }
 
-async fn paused(cluster: &mut Cluster) -> anyhow::Result<Found> {
+async fn pause_node(cluster: &mut Cluster) -> anyhow::Result<Report> {
     let load = Load::start(cluster, &[0, 1]).await?;
-    seconds(1.0).await;
-    let before = load.longest_ms();
+    sleep_seconds(1.0).await;
+    let before = load.take_latency_max_ms();
     cluster.signal(2, Signal::SIGSTOP)?;
-    seconds(30.0).await;
-    let during = load.longest_ms();
+    sleep_seconds(30.0).await;
+    let during = load.take_latency_max_ms();
     cluster.signal(2, Signal::SIGCONT)?;
-    seconds(3.0).await;
-    let after = load.longest_ms();
-    let outcome = load.judge(cluster).await?;
-    ensure!(outcome.failed == 0, "{} requests of the others' clients failed", outcome.failed);
-    ensure!(during < NOTICED_MS_MAX, "a request took {during:.0} ms while the node stood still");
-    let note = format!("longest request {before:.0} ms before, {during:.0} ms during, {after:.0} ms after");
-    Ok(Found { outcome, note })
+    sleep_seconds(3.0).await;
+    let after = load.take_latency_max_ms();
+    let outcome = load.stop_and_verify(cluster).await?;
+    ensure!(outcome.failed == 0, "{} requests failed on healthy nodes", outcome.failed);
+    ensure!(during < LATENCY_MAX_MS, "a request took {during:.0} ms while the node was paused");
+    let details = format!("longest request {before:.0} ms before, {during:.0} ms during, {after:.0} ms after");
+    Ok(Report { outcome, details })
 }
 
-async fn two_away(cluster: &mut Cluster) -> anyhow::Result<Found> {
+async fn two_nodes_down(cluster: &mut Cluster) -> anyhow::Result<Report> {
     let load = Load::start(cluster, &[0, 1, 2]).await?;
-    seconds(1.0).await;
+    sleep_seconds(1.0).await;
     cluster.kill(3)?;
     cluster.kill(4)?;
     // Requests in flight at the crash may be delayed until the failure is detected.
-    seconds(1.5).await;
-    let (noticing, before) = (load.longest_ms(), load.requests());
-    seconds(5.0).await;
-    let (during, requests) = (load.longest_ms(), load.requests() - before);
+    sleep_seconds(1.5).await;
+    let (detecting, before) = (load.take_latency_max_ms(), load.requests());
+    sleep_seconds(5.0).await;
+    let (during, requests) = (load.take_latency_max_ms(), load.requests() - before);
     let hints: u64 = {
         let mut hints = 0;
         for ordinal in 0..3 {
@@ -116,13 +116,13 @@ async fn two_away(cluster: &mut Cluster) -> anyhow::Result<Found> {
         hints
     };
     for ordinal in [3, 4] {
-        cluster.spawn(ordinal, &Under::Nothing)?;
+        cluster.spawn(ordinal, &Wrapper::None)?;
     }
-    let outcome = load.judge(cluster).await?;
-    ensure!(outcome.failed == 0, "{} requests of the others' clients failed", outcome.failed);
-    ensure!(requests > 0 && hints > 0, "nothing was written meanwhile, or no fallback stood in");
-    let note = format!(
-        "longest request {noticing:.0} ms while it was noticed, {during:.0} ms then; {hints} hints held and delivered"
+    let outcome = load.stop_and_verify(cluster).await?;
+    ensure!(outcome.failed == 0, "{} requests failed on healthy nodes", outcome.failed);
+    ensure!(requests > 0 && hints > 0, "nothing was written during the outage, or no fallback stored a hint");
+    let details = format!(
+        "longest request {detecting:.0} ms during failure detection, {during:.0} ms afterwards; {hints} hints held and delivered"
     );
-    Ok(Found { outcome, note })
+    Ok(Report { outcome, details })
 }

@@ -2,12 +2,12 @@
 //!
 //! The ring has a single node, so that no other replica can repair data that a crash has lost or resurrected.
 
-use super::{Found, Scenario, connection, seconds};
-use crate::cluster::{Cluster, Under};
+use super::{Report, Scenario, connection, sleep_seconds};
+use crate::cluster::{Cluster, Wrapper};
 use crate::load::Outcome;
 use annulus_tests::capacity::{Metrics, eventually, value};
 use anyhow::ensure;
-use dynamo::ring::{LEVEL_NOTES, LEVEL_SHARDS};
+use dynamo::ring::{DATA_LEVEL_4, DATA_LEVEL_5};
 use std::time::Duration;
 
 const KEYS: u64 = 3000;
@@ -18,7 +18,14 @@ const CRASHES_MAX: u64 = 100;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) fn scenarios() -> Vec<Scenario> {
-    let scenario = |name, about, run| Scenario { name, about, nodes: 1, short: true, stale_reads: false, run };
+    let scenario = |name, description, run| Scenario {
+        name,
+        description,
+        nodes: 1,
+        short: true,
+        allows_stale_reads: false,
+        run,
+    };
     vec![
         scenario("split", "kill -9 and power failures while a store is split into shards", |cluster| {
             Box::pin(crash_during_split(cluster))
@@ -85,10 +92,10 @@ impl Model {
         mut self,
         cluster: &mut Cluster,
         is_done: impl Fn(&Metrics) -> anyhow::Result<bool>,
-    ) -> anyhow::Result<Found> {
+    ) -> anyhow::Result<Report> {
         let mut crashes = 0;
         loop {
-            seconds(0.1 + (crashes % 5) as f64 * 0.17).await;
+            sleep_seconds(0.1 + (crashes % 5) as f64 * 0.17).await;
             let keys = (crashes..KEYS).step_by(211);
             self.write(cluster, keys, |key| (key % 2 == 0).then_some(key + (crashes + 1) * KEYS))?;
             if is_done(&metrics(cluster)?)? {
@@ -103,29 +110,29 @@ impl Model {
         ensure!(crashes >= CRASHES_MIN, "the work was done after {crashes} crashes");
         self.verify(cluster)?;
         cluster.lose_power(&[0])?;
-        cluster.spawn(0, &Under::Nothing)?;
+        cluster.spawn(0, &Wrapper::None)?;
         cluster.settle().await?;
         self.verify(cluster)?;
-        Ok(Found { outcome: self.outcome, note: format!("{crashes} crashes before it was done") })
+        Ok(Report { outcome: self.outcome, details: format!("{crashes} crashes before it was done") })
     }
 }
 
 /// Slow syncs stretch the work, and keep much of it unsynced at any moment.
-fn slow_disk() -> Under {
-    Under::Strace("fsync,fdatasync:delay_enter=10000".to_owned())
+fn slow_disk() -> Wrapper {
+    Wrapper::Strace("fsync,fdatasync:delay_enter=10000".to_owned())
 }
 
-async fn slow_down(cluster: &mut Cluster) -> anyhow::Result<()> {
+async fn restart_with_slow_disk(cluster: &mut Cluster) -> anyhow::Result<()> {
     cluster.kill(0)?;
     cluster.spawn(0, &slow_disk())?;
     cluster.settle().await
 }
 
 fn metrics(cluster: &Cluster) -> anyhow::Result<Metrics> {
-    Metrics::read(&cluster.nodes[0].net.at(9090))
+    Metrics::read(&cluster.nodes[0].net.endpoint(9090))
 }
 
-fn until_metric(cluster: &Cluster, name: &str, condition: impl Fn(u64) -> bool) -> anyhow::Result<()> {
+fn wait_for_metric(cluster: &Cluster, name: &str, condition: impl Fn(u64) -> bool) -> anyhow::Result<()> {
     eventually(TIMEOUT, || {
         let value = metrics(cluster)?.get(name)?;
         ensure!(condition(value), "{name} is {value}");
@@ -133,21 +140,21 @@ fn until_metric(cluster: &Cluster, name: &str, condition: impl Fn(u64) -> bool) 
     })
 }
 
-async fn crash_during_split(cluster: &mut Cluster) -> anyhow::Result<Found> {
-    cluster.recreate_at_level(LEVEL_NOTES).await?;
+async fn crash_during_split(cluster: &mut Cluster) -> anyhow::Result<Report> {
+    cluster.recreate_at_level(DATA_LEVEL_4).await?;
     let mut model = Model::load(cluster)?;
     // Too few deletions to trigger a full compaction, so the single tree has both the deleted values and the engine's tombstones.
     model.write(cluster, (0..KEYS).step_by(8), |_| None)?;
-    until_metric(cluster, "annulus_tombstones", |tombstones| tombstones == 0)?;
+    wait_for_metric(cluster, "annulus_tombstones", |tombstones| tombstones == 0)?;
     ensure!(metrics(cluster)?.get("annulus_storage_shards")? == 0, "the store was split below data level 5");
-    slow_down(cluster).await?;
-    cluster.level = Some(LEVEL_SHARDS);
+    restart_with_slow_disk(cluster).await?;
+    cluster.level = Some(DATA_LEVEL_5);
     cluster.settle().await?;
     model.crash_until(cluster, |metrics| Ok(metrics.get("annulus_storage_shards")? == 16)).await
 }
 
-async fn crash_during_compaction(cluster: &mut Cluster) -> anyhow::Result<Found> {
-    until_metric(cluster, "annulus_storage_shards", |shards| shards == 16)?;
+async fn crash_during_compaction(cluster: &mut Cluster) -> anyhow::Result<Report> {
+    wait_for_metric(cluster, "annulus_storage_shards", |shards| shards == 16)?;
     let mut model = Model::load(cluster)?;
     // A second value for each key fills a journal, after which the node flushes all shards.
     model.write(cluster, 0..KEYS, |key| Some(key + CRASHES_MAX * KEYS))?;
@@ -162,7 +169,7 @@ async fn crash_during_compaction(cluster: &mut Cluster) -> anyhow::Result<Found>
         );
         Ok(())
     })?;
-    slow_down(cluster).await?;
+    restart_with_slow_disk(cluster).await?;
     model.write(cluster, (0..KEYS).filter(|key| key % 3 > 0), |_| None)?;
     let is_compacted =
         |metrics: &Metrics| Ok(table_bytes(metrics)? < metrics.get("annulus_stored_bytes")? * 3 / 2);

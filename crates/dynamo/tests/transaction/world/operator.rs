@@ -9,23 +9,23 @@ impl World {
     pub(super) fn operate(&mut self) {
         let epoch = self.epochs.len() - 1;
         let Placement { preference, pending, .. } = self.epochs[epoch].clone();
-        if self.noise.below(10) < 6 {
-            let holders = self.epochs[epoch].holders();
-            let node = self.noise.pick(&holders).0;
+        if self.rng.below(10) < 6 {
+            let replicas = self.epochs[epoch].replicas();
+            let node = self.rng.pick(&replicas).0;
             self.nodes[usize::from(node)].epoch = epoch;
             return;
         }
         match pending {
-            None if self.noise.below(10) < 4 && self.nodes.len() < usize::from(NODES_MAX) => {
+            None if self.rng.below(10) < 4 && self.nodes.len() < usize::from(NODES_MAX) => {
                 let new = MemberIndex(self.nodes.len() as u16);
                 self.nodes.push(Node::default());
                 let mut list = preference.clone();
-                let at = self.noise.below(list.len());
+                let at = self.rng.below(list.len());
                 list[at] = new;
                 self.publish(preference, Some(PendingReplicas { list, phase: Phase::Filling }));
             }
             None => {}
-            Some(PendingReplicas { phase: Phase::Filling, .. }) if self.noise.one_in(12) => {
+            Some(PendingReplicas { phase: Phase::Filling, .. }) if self.rng.one_in(12) => {
                 self.publish(preference, None)
             }
             Some(PendingReplicas { list, phase: Phase::Filling }) => {
@@ -40,7 +40,7 @@ impl World {
             }
             Some(PendingReplicas { list, phase: Phase::Retiring }) => {
                 let serves = |member: &&MemberIndex| self.nodes[usize::from(member.0)].epoch >= epoch;
-                if self.noise.one_in(10) {
+                if self.rng.one_in(10) {
                     self.publish(list, Some(PendingReplicas { list: preference, phase: Phase::Retiring }));
                 } else if preference.iter().filter(serves).count() >= 2 {
                     self.publish(preference, None);
@@ -56,13 +56,13 @@ impl World {
     /// The new node copies some keys from an old one.
     fn copy(&mut self, epoch: usize, from: &[MemberIndex], to: &[MemberIndex]) {
         let Some(new) = to.iter().find(|member| !from.contains(member)) else { return };
-        let source = self.noise.pick(from).0;
+        let source = self.rng.pick(from).0;
         for node in [source, new.0] {
             let node = &mut self.nodes[usize::from(node)];
             node.epoch = node.epoch.max(epoch);
         }
         for key in 0..KEYS {
-            if self.noise.below(10) < 6 {
+            if self.rng.below(10) < 6 {
                 self.nodes[usize::from(source)].sync();
                 let object = self.nodes[usize::from(source)].data[key].clone();
                 let new = &mut self.nodes[usize::from(new.0)];

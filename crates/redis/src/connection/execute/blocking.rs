@@ -1,8 +1,8 @@
 //! Blocking commands: BLPOP, BRPOP, BLMOVE, BZPOPMIN and the like.
 //!
-//! A blocked client joins a wait queue that it shares with the clients of all nodes, and is woken when its turn comes. It also
-//! polls occasionally, because a wakeup can be lost. While the cluster has nodes without wait queues, it relies on polling with
-//! backoff.
+//! A blocked client joins a wait queue that it shares with the clients of all nodes, and is woken when it is first in the queue.
+//! It also polls occasionally, because a wakeup can be lost. While the cluster has nodes without wait queues, it relies on
+//! polling with backoff.
 //!
 //! An element that is popped for a disconnected client is lost, so the connection is checked right before each pop. No other
 //! command of the connection is in flight while one blocks. Commands pipelined after it start when it finishes, or never if the
@@ -10,18 +10,19 @@
 
 use super::run_without_blocking;
 use crate::catalogue::table::{Id, Spec};
-use crate::clients::memory::{Held, REPLY_COPIES};
-use crate::commands::entry_id::EntryId;
-use crate::commands::lists::{End, Take};
-use crate::commands::store::{Scope, Store};
-use crate::commands::{awaited, sorted_sets, stream_groups, streams};
+use crate::clients::memory::{MemoryReservation, REPLY_COPIES};
+use crate::commands::lists::MultiPop;
+use crate::commands::{sorted_sets, stream_groups, streams, wait_condition};
+use crate::keyspace::{Scope, Store};
 use crate::protocol::error::CommandError;
-use crate::protocol::parse::timeout_of_seconds;
+use crate::protocol::parse::parse_timeout_seconds;
 use crate::protocol::reply::Reply;
 use crate::state::clients::{Client, Unblock};
 use crate::state::command::Command;
 use crate::state::server::Server;
-use crate::store::{Awaited, Consistency, KeyValue, PlaceInLine};
+use crate::store::{AwaitedKey, Consistency, KeyValue, WaitPosition};
+use crate::types::entry_id::EntryId;
+use crate::types::list::End;
 use bytes::Bytes;
 use dynamo::object::Kind;
 use dynamo::token::slot;
@@ -32,13 +33,13 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 /// Initial and maximum interval between polls without a wait queue.
-const PAUSE_MIN: Duration = Duration::from_millis(5);
-const PAUSE_MAX: Duration = Duration::from_millis(100);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(5);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 /// Interval between polls while in a wait queue. It is shorter than the lifetime of a queue entry.
-const IN_LINE: Duration = Duration::from_secs(2);
+const QUEUED_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// A client that has been blocked for a while polls only the nearest replica. That replica may have missed a write, so after this
 /// many polls it does one quorum read.
-const LOOKS_NEARBY: u32 = 9;
+const SINGLE_REPLICA_POLLS: u32 = 9;
 
 /// Executes a blocking command as soon as data is available, or returns a null reply when it times out.
 pub(super) async fn wait(server: &Server, client: &Client, command: &mut Command) -> Result<Reply, CommandError> {
@@ -47,7 +48,7 @@ pub(super) async fn wait(server: &Server, client: &Client, command: &mut Command
     if matches!(spec.id, Id::Xread | Id::Xreadgroup) {
         return wait_for_entries(server, client, command).await;
     }
-    let timeout = timeout_of_seconds(match spec.id {
+    let timeout = parse_timeout_seconds(match spec.id {
         Id::Blmpop | Id::Bzmpop => &arguments[1],
         _ => &arguments[arguments.len() - 1],
     })?;
@@ -55,47 +56,47 @@ pub(super) async fn wait(server: &Server, client: &Client, command: &mut Command
     // A move pops only from its source key, so data in the destination must not trigger an attempt.
     let keys_max = if matches!(spec.id, Id::Blmove | Id::Brpoplpush) { 1 } else { usize::MAX };
     let keys: Vec<Bytes> = spec.keys_of(arguments).take(keys_max).cloned().collect();
-    let awaited = keys.iter().map(|key| Awaited { key: scope.database.stored(key), what: Bytes::new() });
-    let awaited: Vec<Awaited> = awaited.collect();
+    let awaited = keys.iter().map(|key| AwaitedKey { key: scope.database.stored(key), condition: Bytes::new() });
+    let awaited: Vec<AwaitedKey> = awaited.collect();
     // A pop from one of several slots is a transaction on that slot only, and does not lock the empty ones.
-    let pops_from_one =
+    let pops_from_one_slot =
         awaited.iter().any(|other| slot(&other.key) != slot(&awaited[0].key)) && !server.refuses_cross_slot();
-    let mut schedule = PollSchedule::new(timeout, Line::new(server, client, awaited));
+    let mut schedule = PollSchedule::new(timeout, QueueMembership::new(server, client, awaited));
     loop {
-        let store = Store::new(&*server.store, schedule.scope_of_look(scope));
-        let key = match schedule.is_called && !pops_from_one {
+        let store = Store::new(&*server.store, schedule.next_poll_scope(scope));
+        let key = match schedule.is_woken && !pops_from_one_slot {
             true => keys.first(),
-            false => first_holding(&store, &keys, None).await?,
+            false => first_existing_key(&store, &keys, None).await?,
         };
         if let Some(key) = key {
-            if !schedule.may_take(client) {
-                return schedule.over(client);
+            if !schedule.may_pop(client) {
+                return schedule.result_without_data(client);
             }
-            let narrowed = pops_from_one.then(|| with_only_key(spec, &command.arguments, keys.len(), key));
-            let all = narrowed.map(|narrowed| std::mem::replace(&mut command.arguments, narrowed));
-            let reply = look(server, command, schedule.turn()).await;
-            if let Some(all) = all {
-                command.arguments = all;
+            let narrowed = pops_from_one_slot.then(|| with_only_key(spec, &command.arguments, keys.len(), key));
+            let original = narrowed.map(|narrowed| std::mem::replace(&mut command.arguments, narrowed));
+            let reply = attempt(server, command, schedule.queue_position()).await;
+            if let Some(original) = original {
+                command.arguments = original;
             }
-            if let Some(reply) = taken(reply)? {
+            if let Some(reply) = reply_with_data(reply)? {
                 // Keep waiting if a key changed to another type while the client was blocked. The error stands if a key has the
                 // awaited type, because then the destination of the move has the wrong type.
-                let is_of_another_kind = matches!(&reply, Reply::Error(text) if text.starts_with("WRONGTYPE"));
-                if !(is_of_another_kind && schedule.has_waited())
-                    || first_holding(&store, &keys, Some(awaited_kind(spec))).await?.is_some()
+                let is_wrong_type = matches!(&reply, Reply::Error(text) if text.starts_with("WRONGTYPE"));
+                if !(is_wrong_type && schedule.has_waited())
+                    || first_existing_key(&store, &keys, Some(awaited_kind(spec))).await?.is_some()
                 {
                     return Ok(reply);
                 }
             }
         }
-        if !schedule.again(client).await? {
-            return schedule.over(client);
+        if !schedule.wait_for_next_poll(client).await? {
+            return schedule.result_without_data(client);
         }
     }
 }
 
 /// Returns the first key that has a value. If `kind` is given, the value must be of that type.
-async fn first_holding<'k>(
+async fn first_existing_key<'k>(
     store: &Store<'_>,
     keys: &'k [Bytes],
     kind: Option<Kind>,
@@ -119,8 +120,12 @@ fn with_only_key(spec: &Spec, arguments: &[Bytes], count: usize, key: &Bytes) ->
     }
 }
 
-async fn look(server: &Server, command: &mut Command, turn: Option<PlaceInLine>) -> Result<Reply, CommandError> {
-    command.scope.consistency.place = turn;
+async fn attempt(
+    server: &Server,
+    command: &mut Command,
+    position: Option<WaitPosition>,
+) -> Result<Reply, CommandError> {
+    command.scope.consistency.wait_position = position;
     run_without_blocking(server, from_mut(command)).await;
     command.outcome.take().unwrap_or(Ok(Reply::Null))
 }
@@ -130,7 +135,7 @@ fn awaited_kind(spec: &Spec) -> Kind {
 }
 
 /// Returns the reply of an attempt, or `None` if it got nothing. That includes repeatedly losing the race to other clients.
-fn taken(reply: Result<Reply, CommandError>) -> Result<Option<Reply>, CommandError> {
+fn reply_with_data(reply: Result<Reply, CommandError>) -> Result<Option<Reply>, CommandError> {
     match reply {
         Err(CommandError::Contended | CommandError::MissingPages) => Ok(None),
         reply => reply.map(|reply| Some(reply).filter(|reply| !reply.is_null())),
@@ -140,8 +145,8 @@ fn taken(reply: Result<Reply, CommandError>) -> Result<Option<Reply>, CommandErr
 /// Validates the options up front, so that an invalid command does not block first and fail afterwards.
 fn check_options(spec: &Spec, arguments: &[Bytes]) -> Result<(), CommandError> {
     match spec.id {
-        Id::Blmpop => Take::parse(&arguments[2..], End::parse).map(drop),
-        Id::Bzmpop => Take::parse(&arguments[2..], sorted_sets::highest).map(drop),
+        Id::Blmpop => MultiPop::parse(&arguments[2..], End::parse).map(drop),
+        Id::Bzmpop => MultiPop::parse(&arguments[2..], sorted_sets::parse_is_max).map(drop),
         Id::Blmove => End::parse(&arguments[3]).and_then(|_| End::parse(&arguments[4])).map(drop),
         _ => Ok(()),
     }
@@ -150,34 +155,34 @@ fn check_options(spec: &Spec, arguments: &[Bytes]) -> Result<(), CommandError> {
 /// Executes `XREAD` and `XREADGROUP`. Without `BLOCK`, it makes a single attempt.
 async fn wait_for_entries(server: &Server, client: &Client, command: &mut Command) -> Result<Reply, CommandError> {
     let (in_group, scope) = (command.spec.id == Id::Xreadgroup, command.scope);
-    let timeout = streams::wanted(&command.arguments, in_group)?.timeout;
+    let timeout = streams::parse_read(&command.arguments, in_group)?.timeout;
     if !in_group {
         let store = Store::new(&*server.store, scope);
-        command.arguments = streams::from_now_on(&store, command.arguments.clone()).await?;
+        command.arguments = streams::resolve_relative_ids(&store, command.arguments.clone()).await?;
     }
-    let wanted = streams::wanted(&command.arguments, in_group)?;
+    let wanted = streams::parse_read(&command.arguments, in_group)?;
     let awaited = wanted.streams.iter().zip(wanted.ids).map(|(key, id)| {
         let what = match in_group {
-            true => wanted.group.map_or_else(Bytes::new, |(name, _)| awaited::of_group(name)),
-            false => awaited::behind(EntryId::parse(id, 0)?),
+            true => wanted.group.map_or_else(Bytes::new, |(name, _)| wait_condition::for_group(name)),
+            false => wait_condition::after_id(EntryId::parse(id, 0)?),
         };
-        Ok(Awaited { key: scope.database.stored(key), what })
+        Ok(AwaitedKey { key: scope.database.stored(key), condition: what })
     });
-    let line = Line::new(server, client, awaited.collect::<Result<_, CommandError>>()?);
-    let mut schedule = PollSchedule::new(timeout.unwrap_or_default(), line);
+    let membership = QueueMembership::new(server, client, awaited.collect::<Result<_, CommandError>>()?);
+    let mut schedule = PollSchedule::new(timeout.unwrap_or_default(), membership);
     loop {
-        let store = Store::new(&*server.store, schedule.scope_of_look(scope));
+        let store = Store::new(&*server.store, schedule.next_poll_scope(scope));
         let reply = match in_group {
             true if !has_new(&store, &command.arguments, schedule.has_waited()).await? => None,
-            true if !schedule.may_take(client) => return schedule.over(client),
-            true => match look(server, command, schedule.turn()).await {
+            true if !schedule.may_pop(client) => return schedule.result_without_data(client),
+            true => match attempt(server, command, schedule.queue_position()).await {
                 reply if timeout.is_none() => return reply,
-                reply => taken(reply)?,
+                reply => reply_with_data(reply)?,
             },
-            false => match room(server) {
-                Some(_held) => match look(server, command, None).await {
+            false => match reserve_reply_memory(server) {
+                Some(_reservation) => match attempt(server, command, None).await {
                     Err(CommandError::WrongType) if schedule.has_waited() => None,
-                    reply => taken(reply)?,
+                    reply => reply_with_data(reply)?,
                 },
                 None => None,
             },
@@ -188,21 +193,21 @@ async fn wait_for_entries(server: &Server, client: &Client, command: &mut Comman
         if timeout.is_none() {
             return Ok(Reply::NullArray);
         }
-        if !schedule.again(client).await? {
-            return schedule.over(client);
+        if !schedule.wait_for_next_poll(client).await? {
+            return schedule.result_without_data(client);
         }
     }
 }
 
 /// Reserves memory for the reply of one read. Returns `None` if other clients hold too much. No memory is reserved between reads,
 /// because any number of clients may be blocked.
-fn room(server: &Server) -> Option<Held> {
-    let expected = server.memory.expected_bytes() * REPLY_COPIES;
-    Held::alone(&server.memory, expected)
+fn reserve_reply_memory(server: &Server) -> Option<MemoryReservation> {
+    let expected = server.memory.expected_reply_bytes() * REPLY_COPIES;
+    MemoryReservation::try_new(&server.memory, expected)
 }
 
 async fn has_new(store: &Store<'_>, arguments: &[Bytes], has_waited: bool) -> Result<bool, CommandError> {
-    match stream_groups::has_new(store, arguments, has_waited).await {
+    match stream_groups::has_work(store, arguments, has_waited).await {
         // The stream has just been changed.
         Err(CommandError::MissingPages) => Ok(true),
         has_new => has_new,
@@ -210,58 +215,61 @@ async fn has_new(store: &Store<'_>, arguments: &[Bytes], has_waited: bool) -> Re
 }
 
 /// A client's membership in the wait queues of its keys. Dropping it leaves the queues.
-struct Line<'a> {
+struct QueueMembership<'a> {
     store: &'a dyn KeyValue,
-    awaited: Vec<Awaited>,
-    place: PlaceInLine,
-    has_entered: bool,
+    awaited: Vec<AwaitedKey>,
+    position: WaitPosition,
+    has_joined: bool,
 }
 
-impl<'a> Line<'a> {
-    fn new(server: &'a Server, client: &Client, awaited: Vec<Awaited>) -> Self {
-        let place = PlaceInLine { since_ms: server.store.now_ms(), number: client.id };
-        Self { store: &*server.store, awaited, place, has_entered: false }
+impl<'a> QueueMembership<'a> {
+    fn new(server: &'a Server, client: &Client, awaited: Vec<AwaitedKey>) -> Self {
+        let position = WaitPosition { since_ms: server.store.now_ms(), number: client.id };
+        Self { store: &*server.store, awaited, position, has_joined: false }
     }
 
     /// Joins the wait queues. Returns a future that completes when the client is woken, or `None` if there are no queues.
-    fn enter(&mut self) -> Option<BoxFuture<'static, ()>> {
-        self.has_entered = true;
-        self.store.join_wait_queues(&self.awaited, self.place)
+    fn join(&mut self) -> Option<BoxFuture<'static, ()>> {
+        self.has_joined = true;
+        self.store.join_wait_queues(&self.awaited, self.position)
     }
 }
 
-impl Drop for Line<'_> {
+impl Drop for QueueMembership<'_> {
     fn drop(&mut self) {
-        if self.has_entered {
-            self.store.leave_wait_queues(&self.awaited, self.place);
+        if self.has_joined {
+            self.store.leave_wait_queues(&self.awaited, self.position);
         }
     }
 }
 
 /// Decides when a blocked command polls again.
 struct PollSchedule<'a> {
-    began: Instant,
+    started: Instant,
     /// Zero means no timeout.
     timeout: Duration,
-    pause: Duration,
-    looks: u32,
-    line: Line<'a>,
+    interval: Duration,
+    polls: u32,
+    membership: QueueMembership<'a>,
     /// Whether a wait queue has woken the client, so that it is its turn to pop.
-    is_called: bool,
+    is_woken: bool,
     /// Receives the signal from `CLIENT UNBLOCK`.
     unblocked: Option<oneshot::Receiver<Unblock>>,
 }
 
 impl<'a> PollSchedule<'a> {
-    fn new(timeout: Duration, line: Line<'a>) -> Self {
-        let (began, pause) = (Instant::now(), PAUSE_MIN);
-        Self { began, timeout, pause, looks: 0, line, is_called: false, unblocked: None }
+    fn new(timeout: Duration, membership: QueueMembership<'a>) -> Self {
+        let (started, interval) = (Instant::now(), POLL_INTERVAL_MIN);
+        Self { started, timeout, interval, polls: 0, membership, is_woken: false, unblocked: None }
     }
 
     /// Returns the scope for the next poll. The poll may read a single replica, because the pop itself is a transaction.
-    fn scope_of_look(&mut self, mut scope: Scope) -> Scope {
-        self.looks += 1;
-        if !self.is_called && self.pause == PAUSE_MAX && !self.looks.is_multiple_of(LOOKS_NEARBY + 1) {
+    fn next_poll_scope(&mut self, mut scope: Scope) -> Scope {
+        self.polls += 1;
+        if !self.is_woken
+            && self.interval == POLL_INTERVAL_MAX
+            && !self.polls.is_multiple_of(SINGLE_REPLICA_POLLS + 1)
+        {
             scope.consistency = Consistency { read: Some(1), ..Consistency::default() };
         }
         scope
@@ -273,55 +281,55 @@ impl<'a> PollSchedule<'a> {
     }
 
     /// Returns the client's position in the wait queue, if it has been woken.
-    fn turn(&self) -> Option<PlaceInLine> {
-        self.is_called.then_some(self.line.place)
+    fn queue_position(&self) -> Option<WaitPosition> {
+        self.is_woken.then_some(self.membership.position)
     }
 
     /// Whether the client is still there to receive a popped element. Data found by the first poll is always popped, as in Redis,
     /// because a client that has only half-closed its connection can still read.
-    fn may_take(&self, client: &Client) -> bool {
+    fn may_pop(&self, client: &Client) -> bool {
         !self.has_waited() || !client.is_gone()
     }
 
     /// Returns the result of a command that stops waiting without data. At shutdown, a command without a timeout gets no reply,
     /// so that the client retries on another node. That also applies to a sidecar's command that has time left.
-    fn over(&self, client: &Client) -> Result<Reply, CommandError> {
-        let has_time = self.began.elapsed() < self.timeout && client.goes_on_elsewhere();
-        match has_time || (self.timeout.is_zero() && client.is_stopped()) {
+    fn result_without_data(&self, client: &Client) -> Result<Reply, CommandError> {
+        let has_time_left = self.started.elapsed() < self.timeout && client.will_fail_over();
+        match has_time_left || (self.timeout.is_zero() && client.is_stopped()) {
             true => Err(CommandError::Unanswered),
             false => Ok(Reply::NullArray),
         }
     }
 
     /// Waits until the next poll is due. Returns `false` if the command has timed out or the client is gone.
-    async fn again(&mut self, client: &Client) -> Result<bool, CommandError> {
+    async fn wait_for_next_poll(&mut self, client: &Client) -> Result<bool, CommandError> {
         // Register before checking the client, so that a disconnect cannot be missed.
         let unblocked = self.unblocked.get_or_insert_with(|| client.block());
-        let left = self.timeout.saturating_sub(self.began.elapsed());
-        if (left.is_zero() && !self.timeout.is_zero()) || client.is_gone() {
+        let remaining = self.timeout.saturating_sub(self.started.elapsed());
+        if (remaining.is_zero() && !self.timeout.is_zero()) || client.is_gone() {
             return Ok(false);
         }
-        let called = self.line.enter();
-        let pause = if called.is_some() { IN_LINE } else { self.pause };
-        let pause = if self.timeout.is_zero() { pause } else { pause.min(left) };
-        self.pause = (self.pause * 3 / 2).min(PAUSE_MAX);
-        let called = async {
-            match called {
-                Some(called) => tokio::time::timeout(pause, called).await.is_ok(),
+        let wakeup = self.membership.join();
+        let interval = if wakeup.is_some() { QUEUED_POLL_INTERVAL } else { self.interval };
+        let interval = if self.timeout.is_zero() { interval } else { interval.min(remaining) };
+        self.interval = (self.interval * 3 / 2).min(POLL_INTERVAL_MAX);
+        let wakeup = async {
+            match wakeup {
+                Some(wakeup) => tokio::time::timeout(interval, wakeup).await.is_ok(),
                 None => {
-                    tokio::time::sleep(pause).await;
+                    tokio::time::sleep(interval).await;
                     false
                 }
             }
         };
         tokio::select! {
             biased;
-            told = unblocked => match told {
+            signal = unblocked => match signal {
                 Ok(Unblock::Error) => Err(CommandError::Fixed("UNBLOCKED client unblocked via CLIENT UNBLOCK")),
                 _ => Ok(false),
             },
-            is_called = called => {
-                self.is_called = is_called;
+            is_woken = wakeup => {
+                self.is_woken = is_woken;
                 Ok(!client.is_gone())
             }
         }

@@ -7,11 +7,11 @@ use bytes::Bytes;
 
 /// Returns the execution plan for a command with these arguments. The arity must have been checked.
 pub(in crate::connection) fn plan(spec: &Spec, arguments: &[Bytes]) -> Plan {
-    let blocks = |in_group| streams::wanted(arguments, in_group).is_ok_and(|wanted| wanted.timeout.is_some());
+    let blocks = |in_group| streams::parse_read(arguments, in_group).is_ok_and(|wanted| wanted.timeout.is_some());
     match spec.id {
-        Id::Annulus if !annulus::is_get(arguments) => Plan::Answer,
-        Id::Cluster if slot_keys::reads(arguments) => Plan::PerKey,
-        Id::Config if config::is_for_all(arguments) => Plan::PerKey,
+        Id::Annulus if !annulus::is_get(arguments) => Plan::Local,
+        Id::Cluster if slot_keys::is_key_query(arguments) => Plan::PerKey,
+        Id::Config if config::is_cluster_wide(arguments) => Plan::PerKey,
         Id::Xread if !blocks(false) => Plan::PerKey,
         Id::Xreadgroup if !blocks(true) => Plan::Program,
         _ => spec.plan,
@@ -25,8 +25,8 @@ mod tests {
     #[test]
     fn plan_depends_on_command_and_arguments() {
         for (line, expected) in [
-            ("PING", Plan::Answer),
-            ("MULTI", Plan::Answer),
+            ("PING", Plan::Local),
+            ("MULTI", Plan::Local),
             ("GET a", Plan::PerKey),
             ("MGET a b", Plan::PerKey),
             ("SET a 1", Plan::PerKey),
@@ -38,24 +38,24 @@ mod tests {
             ("RENAME a b", Plan::Program),
             ("EVAL x 1 a", Plan::Program),
             ("EVAL_RO x 1 a", Plan::Program),
-            ("BLPOP a 0", Plan::Wait),
+            ("BLPOP a 0", Plan::Blocking),
             ("LPOP a", Plan::Program),
             // Commands whose plan depends on their arguments.
-            ("ANNULUS RING", Plan::Answer),
+            ("ANNULUS RING", Plan::Local),
             ("ANNULUS GET a", Plan::PerKey),
-            ("ANNULUS WHERE a", Plan::Answer),
-            ("CLUSTER SLOTS", Plan::Answer),
-            ("CONFIG GET timeout", Plan::Answer),
+            ("ANNULUS WHERE a", Plan::Local),
+            ("CLUSTER SLOTS", Plan::Local),
+            ("CONFIG GET timeout", Plan::Local),
             ("CONFIG GET notify-*", Plan::PerKey),
             ("CONFIG SET Notify-Keyspace-Events KEA", Plan::PerKey),
-            ("CLUSTER KEYSLOT a", Plan::Answer),
+            ("CLUSTER KEYSLOT a", Plan::Local),
             ("CLUSTER COUNTKEYSINSLOT 1", Plan::PerKey),
             ("CLUSTER GETKEYSINSLOT 1 10", Plan::PerKey),
             ("XREAD STREAMS a 0", Plan::PerKey),
-            ("XREAD BLOCK 0 STREAMS a $", Plan::Wait),
+            ("XREAD BLOCK 0 STREAMS a $", Plan::Blocking),
             ("XREAD STREAMS block 0", Plan::PerKey),
             ("XREADGROUP GROUP g c STREAMS a >", Plan::Program),
-            ("XREADGROUP GROUP g c BLOCK 0 STREAMS a >", Plan::Wait),
+            ("XREADGROUP GROUP g c BLOCK 0 STREAMS a >", Plan::Blocking),
             ("XREADGROUP GROUP block 0 STREAMS a >", Plan::Program),
         ] {
             let arguments: Vec<Bytes> = line.split(' ').map(|word| Bytes::from(word.to_owned())).collect();

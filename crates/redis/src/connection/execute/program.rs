@@ -1,25 +1,25 @@
 //! Commands that read and write their keys atomically: as a program that the leader of one of their hash slots executes.
 
-use super::per_key;
+use super::run_per_key;
 use crate::catalogue::table::{Access, Id, Plan};
-use crate::clients::memory::Held;
-use crate::commands::dispatch;
+use crate::clients::memory::MemoryReservation;
+use crate::commands::legacy::check_level;
 use crate::commands::scan::{self, ScanOptions};
-use crate::commands::store::{ATTEMPTS_MAX, Store, read_strictly};
-use crate::connection::memory::{RETRY_INTERVAL, WAIT_DIVISOR};
+use crate::connection::memory::{MEMORY_WAIT_DIVISOR, RETRY_INTERVAL};
 use crate::database::Database;
+use crate::keyspace::{ATTEMPTS_MAX, Store, read_majority};
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
+use crate::scripting::scripts;
 use crate::state::command::Command;
 use crate::state::server::Server;
-use crate::store::{Consistency, Programs, Ran, RequestError, Snapshot, placeholder_actor};
-use crate::transaction::messages::{self, Answer, Listing, Program, Watched};
-use crate::transaction::program::state_hash;
-use crate::transaction::scripts;
+use crate::store::{Consistency, ProgramOutcome, ProgramRunner, RequestError, Snapshot, placeholder_actor};
+use crate::transaction::messages::{self, Listing, Program, ProgramResult, WatchedKey};
+use crate::transaction::watch::state_hash;
 use crate::users::user::User;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::object::{By, Object};
+use dynamo::object::{Object, WriteContext};
 use dynamo::token::slot;
 use prost::Message;
 use std::collections::HashMap;
@@ -29,12 +29,12 @@ use tokio::time::{Instant, sleep};
 
 /// Programs larger than this count towards client memory, in bytes.
 const UNCOUNTED_BYTES_MAX: usize = 16 << 10;
-const TOO_FEW: CommandError =
+const TOO_FEW_REPLIES: CommandError =
     CommandError::Fixed("ERR the transaction was committed, but returned too few replies");
 
 /// Executes one command, or several pipelined commands on the same key, as one transaction.
 pub(super) async fn run_in_one_transaction(server: &Server, commands: &mut [Command]) {
-    match in_one_step(server, commands, Vec::new()).await {
+    match run_atomically(server, commands, Vec::new()).await {
         Ok(_) => {}
         // Together they exceeded the limits of a transaction and none was applied, so execute them one by one.
         Err(CommandError::Text(_) | CommandError::Request(RequestError::Invalid(_))) if commands.len() > 1 => {
@@ -43,68 +43,69 @@ pub(super) async fn run_in_one_transaction(server: &Server, commands: &mut [Comm
                 Box::pin(run_in_one_transaction(server, from_mut(command))).await;
             }
         }
-        Err(error) => fail(commands, &error),
+        Err(error) => fail_all(commands, &error),
     }
 }
 
-pub(super) fn fail(commands: &mut [Command], error: &CommandError) {
+pub(super) fn fail_all(commands: &mut [Command], error: &CommandError) {
     commands.iter_mut().for_each(|command| command.outcome = Some(Err(error.clone())));
 }
 
 /// Executes the unanswered commands as one program. Returns `false` if a watched key has changed, in which case none was
 /// executed.
-pub(super) async fn in_one_step(
+pub(super) async fn run_atomically(
     server: &Server,
     commands: &mut [Command],
-    watched: Vec<Watched>,
+    watched: Vec<WatchedKey>,
 ) -> Result<bool, CommandError> {
     run_commands(server, commands, Program { watched, ..Program::default() }).await
 }
 
-/// Like [`in_one_step`], but takes the watched keys and the limits from `program`, which has no commands yet.
+/// Like [`run_atomically`], but takes the watched keys and the limits from `program`, which has no commands yet.
 pub(super) async fn run_commands(
     server: &Server,
     commands: &mut [Command],
     mut program: Program,
 ) -> Result<bool, CommandError> {
     let watched = &program.watched;
-    let loads = |command: &Command| matches!(command.spec.id, Id::Script | Id::Function);
+    let loads_code = |command: &Command| matches!(command.spec.id, Id::Script | Id::Function);
     // Scripts and functions are loaded before the transaction runs, so check the watched keys first.
-    if !watched.is_empty() && commands.iter().any(loads) && !are_unchanged(server, watched).await? {
+    if !watched.is_empty() && commands.iter().any(loads_code) && !are_unchanged(server, watched).await? {
         return Ok(false);
     }
     let mut keys = stored_keys(commands, watched).unwrap_or_default();
-    if !are_of_one_slot(&keys) && server.store.ring().is_none() {
+    if !are_in_same_slot(&keys) && server.store.ring().is_none() {
         return Err(RequestError::NoRing.into());
     }
     let is_atomic = server.is_atomic_across_slots();
     match commands {
         // The wait queue of a blocked client is at the leader of its source key's slot.
-        [waiting @ Command { plan: Plan::Wait, .. }] if watched.is_empty() => {
-            keys = waiting.stored_keys().unwrap_or_default();
+        [blocked @ Command { plan: Plan::Blocking, .. }] if watched.is_empty() => {
+            keys = blocked.stored_keys().unwrap_or_default();
         }
-        _ if is_atomic && !are_of_one_slot(&keys) => server.home_slots.choose(&mut keys, server.store.now_ms()),
+        _ if is_atomic && !are_in_same_slot(&keys) => server.home_slots.choose(&mut keys, server.store.now_ms()),
         _ => {}
     }
-    let only_reads =
+    let is_read_only =
         commands.iter().all(|command| command.outcome.is_some() || command.spec.access == Access::Read);
     let scope = commands.last().map(|command| command.scope).unwrap_or_default();
-    (program.protocol, program.several_slots) = (scope.protocol.number(), is_atomic);
+    (program.protocol, program.multi_slot) = (scope.protocol.number(), is_atomic);
     let script = commands.iter().find(|command| command.spec.group == "scripting");
-    program.user = script.map(user_of).unwrap_or_default();
+    program.user = script.map(caller_acl_line).unwrap_or_default();
     let user = script.and_then(|script| script.user.clone());
     // Messages are published after the commit, and only then is the number of receivers known. If there is a script, all messages
     // go through the program to preserve their order, and PUBLISH replies 1, as it does in a script.
     let has_script = script.is_some();
-    let sends = |command: &Command| !has_script && matches!(command.spec.id, Id::Publish | Id::Spublish);
+    let is_deferred_publish =
+        |command: &Command| !has_script && matches!(command.spec.id, Id::Publish | Id::Spublish);
     for command in commands.iter_mut().filter(|command| command.outcome.is_none()) {
-        if loads(command) || matches!(command.spec.id, Id::Pubsub | Id::Cluster | Id::Config) {
+        if loads_code(command) || matches!(command.spec.id, Id::Pubsub | Id::Cluster | Id::Config) {
             // These commands touch no key of the transaction. They run now, so that the next command can use a script that they
             // load.
-            command.outcome = Some(per_key(server, command).await);
+            command.outcome = Some(run_per_key(server, command).await);
             continue;
         }
-        if sends(command) {
+        if is_deferred_publish(command) {
             continue;
         }
         match expand_for_peers(server, command).await {
@@ -123,17 +124,17 @@ pub(super) async fn run_commands(
     let mut replies = Vec::new().into_iter();
     if !(program.commands.is_empty() && program.watched.is_empty()) {
         let mut answer =
-            run_program(server, program, keys, scope.consistency, user.as_deref(), only_reads).await?;
+            run_program(server, program, keys, scope.consistency, user.as_deref(), is_read_only).await?;
         answer.publish(&*server.store).await;
-        if answer.changed {
+        if answer.watched_changed {
             return Ok(false);
         }
         replies = answer.replies.into_iter();
     }
     for command in commands.iter_mut().filter(|command| command.outcome.is_none()) {
-        command.outcome = Some(match sends(command) {
-            true => per_key(server, command).await,
-            false => Ok(Reply::of_encoded(replies.next().ok_or(TOO_FEW)?)),
+        command.outcome = Some(match is_deferred_publish(command) {
+            true => run_per_key(server, command).await,
+            false => Ok(Reply::from_encoded(replies.next().ok_or(TOO_FEW_REPLIES)?)),
         });
     }
     Ok(true)
@@ -141,7 +142,7 @@ pub(super) async fn run_commands(
 
 /// Returns the stored form of the commands' keys and of the watched keys, or `None` if a command accesses keys that it does not
 /// name.
-pub(super) fn stored_keys(commands: &[Command], watched: &[Watched]) -> Option<Vec<Bytes>> {
+pub(super) fn stored_keys(commands: &[Command], watched: &[WatchedKey]) -> Option<Vec<Bytes>> {
     let mut keys: Vec<Bytes> = watched.iter().map(|watched| watched.key.clone()).collect();
     for command in commands {
         keys.extend(command.stored_keys()?);
@@ -151,31 +152,31 @@ pub(super) fn stored_keys(commands: &[Command], watched: &[Watched]) -> Option<V
     Some(keys)
 }
 
-pub(super) fn are_of_one_slot(keys: &[Bytes]) -> bool {
+pub(super) fn are_in_same_slot(keys: &[Bytes]) -> bool {
     keys.iter().all(|key| slot(key) == slot(&keys[0]))
 }
 
 /// Returns the arguments of a command in a form that every node of the ring can execute.
 async fn expand_for_peers(server: &Server, command: &Command) -> Result<Vec<Bytes>, CommandError> {
-    dispatch::check_level(&*server.store, command.spec)?;
-    scripts::resolved(&server.scripts, &*server.store, command.spec, command.arguments.clone()).await
+    check_level(&*server.store, command.spec)?;
+    scripts::translate(&server.scripts, &*server.store, command.spec, command.arguments.clone()).await
 }
 
 /// Returns the permissions of the script's caller as a line of an ACL file. An empty string means unrestricted.
-fn user_of(script: &Command) -> String {
+fn caller_acl_line(script: &Command) -> String {
     match &script.user {
-        Some(user) if user.may_everything() => String::new(),
-        Some(user) => user.line(),
+        Some(user) if user.has_all_permissions() => String::new(),
+        Some(user) => user.to_acl_line(),
         None => String::from("user nobody off"),
     }
 }
 
 /// Reserves memory for an encoded program. Like a read, it waits for memory, because other programs release theirs soon.
-async fn hold_program(server: &Server, bytes: usize) -> Result<Held, RequestError> {
-    let deadline = Instant::now() + server.store.limits().request_timeout / WAIT_DIVISOR;
+async fn reserve_program_memory(server: &Server, bytes: usize) -> Result<MemoryReservation, RequestError> {
+    let deadline = Instant::now() + server.store.limits().request_timeout / MEMORY_WAIT_DIVISOR;
     loop {
-        if let Some(held) = Held::briefly(&server.memory, bytes) {
-            return Ok(held);
+        if let Some(reservation) = MemoryReservation::try_new_transient(&server.memory, bytes) {
+            return Ok(reservation);
         }
         if Instant::now() >= deadline {
             return Err(RequestError::Overloaded("not enough memory to run the transaction or script"));
@@ -191,61 +192,62 @@ async fn run_program(
     mut keys: Vec<Bytes>,
     consistency: Consistency,
     user: Option<&User>,
-    only_reads: bool,
-) -> Result<Answer, CommandError> {
+    is_read_only: bool,
+) -> Result<ProgramResult, CommandError> {
     program.seed = rand::random();
-    program.tells_events = server.broker.events.is_any();
+    program.returns_events = server.broker.events.has_subscribers();
     for _ in 0..ATTEMPTS_MAX {
         let bytes = program.encoded_len();
         // The encoded program is a copy of the commands, and of the scripts and functions that they name.
-        let _held = if bytes > UNCOUNTED_BYTES_MAX { Some(hold_program(server, bytes).await?) } else { None };
+        let _reservation =
+            if bytes > UNCOUNTED_BYTES_MAX { Some(reserve_program_memory(server, bytes).await?) } else { None };
         let encoded = Bytes::from(program.encode_to_vec());
         let answer = if keys.is_empty() {
             // The program may need no keys at all. Only running the script reveals which ones it needs.
             let now_ms = server.store.now_ms();
             let (timestamp, level) = (Hlc::from_wall(now_ms), server.store.level());
-            let by = By { actor: placeholder_actor(), timestamp, now_ms, level };
+            let by = WriteContext { actor: placeholder_actor(), timestamp, now_ms, level };
             let objects = Arc::new(HashMap::<Bytes, Object>::new());
-            let snapshot = Snapshot { objects, slot: None, by };
+            let snapshot = Snapshot { objects, slot: None, write_context: by };
             match server.runner.run(&encoded, &snapshot) {
-                Ran::Done { reply, .. } => Answer::read(reply)?,
-                Ran::NeedsKeys(more) => {
+                ProgramOutcome::Done { reply, .. } => ProgramResult::parse(reply)?,
+                ProgramOutcome::NeedsKeys(needed) => {
                     // Only the first key is certain to be needed. The others are a guess.
-                    keys.extend(more.into_iter().take(1));
+                    keys.extend(needed.into_iter().take(1));
                     continue;
                 }
             }
-        } else if only_reads && program.several_slots && !are_of_one_slot(&keys) {
-            Answer::read(server.store.read_atomically(keys.clone(), encoded, consistency).await?)?
-        } else if program.several_slots || are_of_one_slot(&keys) {
-            Answer::read(server.store.transact(keys.clone(), encoded, consistency).await?)?
+        } else if is_read_only && program.multi_slot && !are_in_same_slot(&keys) {
+            ProgramResult::parse(server.store.read_atomically(keys.clone(), encoded, consistency).await?)?
+        } else if program.multi_slot || are_in_same_slot(&keys) {
+            ProgramResult::parse(server.store.transact(keys.clone(), encoded, consistency).await?)?
         } else if server.refuses_cross_slot() {
             return Err(CommandError::CrossSlot);
         } else {
             server.across_slots.run(program.clone(), keys.clone(), consistency).await?
         };
-        if answer.unlisted.is_empty() && answer.elsewhere.is_empty() {
+        if answer.missing_listings.is_empty() && answer.other_slot_keys.is_empty() {
             return Ok(answer);
         }
-        keys.extend(answer.elsewhere);
-        for listing in answer.unlisted {
+        keys.extend(answer.other_slot_keys);
+        for listing in answer.missing_listings {
             let listings =
                 if listing.is_complete() { &mut program.listings } else { &mut program.partial_listings };
-            listings.push(list(server, listing, user).await?);
+            listings.push(list_keys(server, listing, user).await?);
         }
     }
     Err(CommandError::Contended)
 }
 
 /// Lists the keys that match a script's pattern. The listing is not part of the transaction.
-async fn list(server: &Server, listing: Listing, user: Option<&User>) -> Result<Listing, CommandError> {
+async fn list_keys(server: &Server, listing: Listing, user: Option<&User>) -> Result<Listing, CommandError> {
     if server.refuses_cross_slot() {
         return Err(CommandError::CrossSlot);
     }
-    let database = Database::numbered(listing.database).unwrap_or_default();
-    let store = Store { user, ..Store::of(&*server.store, database) };
+    let database = Database::from_number(listing.database).unwrap_or_default();
+    let store = Store { user, ..Store::for_database(&*server.store, database) };
     let (keys, next) = match usize::try_from(listing.count).unwrap_or(usize::MAX).min(scan::COUNT_MAX) {
-        0 => (scan::matching(&store, &listing.pattern, listing.cursor).await?, 0),
+        0 => (scan::matching_keys(&store, &listing.pattern, listing.cursor).await?, 0),
         count => {
             let options = ScanOptions { pattern: Some(&listing.pattern), count, kind: None };
             scan::scan_page(&store, listing.cursor, &options).await?
@@ -255,9 +257,9 @@ async fn list(server: &Server, listing: Listing, user: Option<&User>) -> Result<
 }
 
 /// Whether all watched keys are unchanged.
-pub(super) async fn are_unchanged(server: &Server, watched: &[Watched]) -> Result<bool, CommandError> {
-    for Watched { key, state, .. } in watched {
-        let object = read_strictly(&*server.store, key).await?;
+pub(super) async fn are_unchanged(server: &Server, watched: &[WatchedKey]) -> Result<bool, CommandError> {
+    for WatchedKey { key, state, .. } in watched {
+        let object = read_majority(&*server.store, key).await?;
         if state_hash(&object, server.store.now_ms()) != *state {
             return Ok(false);
         }

@@ -3,20 +3,20 @@
 //! An `EXEC` is one transaction if its keys are in one hash slot. With several slots, that depends on [`CrossSlotTransactions`].
 //! An `EXEC` that is not atomic executes slot by slot: consecutive commands on the same slot form one transaction.
 
-use super::program::{are_of_one_slot, are_unchanged, fail, in_one_step, run_commands, stored_keys};
+use super::program::{are_in_same_slot, are_unchanged, fail_all, run_atomically, run_commands, stored_keys};
 use super::run_without_blocking;
 use crate::catalogue::table::{Access, Id, Spec};
-use crate::commands::store::read_strictly;
 use crate::config::CrossSlotTransactions;
 use crate::database::Database;
+use crate::keyspace::read_majority;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
+use crate::scripting::lua;
 use crate::state::command::{Command, Transaction};
 use crate::state::server::Server;
 use crate::store::{RequestError, WRITTEN_BYTES_MAX};
-use crate::transaction::messages::{Program, Watched};
-use crate::transaction::program::state_hash;
-use crate::transaction::script;
+use crate::transaction::messages::{Program, WatchedKey};
+use crate::transaction::watch::state_hash;
 use bytes::Bytes;
 use dynamo::token::slot;
 use std::collections::HashSet;
@@ -34,7 +34,7 @@ const BULK_BYTES: usize = 1 << 20;
 pub(super) async fn watch(server: &Server, command: &Command) -> Result<Reply, CommandError> {
     let database = command.scope.database;
     for key in &command.arguments[1..] {
-        let object = read_strictly(&*server.store, &database.stored(key)).await?;
+        let object = read_majority(&*server.store, &database.stored(key)).await?;
         let state = state_hash(&object, server.store.now_ms());
         if let Some(Transaction { watched, .. }) = command.transaction.as_deref() {
             watched.lock().entry((database, key.clone())).or_default().get_or_insert(state);
@@ -49,22 +49,24 @@ pub(super) async fn exec(server: &Server, command: &mut Command) -> Result<Reply
     let Transaction { commands, watched } = transaction.ok_or(CommandError::Fixed("ERR EXEC without MULTI"))?;
     let state = |((database, key), state): (&(Database, Bytes), &Option<u64>)| {
         state
-            .map(|state| Watched { key: database.stored(key), state, by_content: false })
+            .map(|state| WatchedKey { key: database.stored(key), state, by_content: false })
             .ok_or(CommandError::Fixed("EXECABORT Transaction discarded because a watched key could not be read."))
     };
-    let watched: Vec<Watched> = watched.lock().iter().map(state).collect::<Result<_, _>>()?;
+    let watched: Vec<WatchedKey> = watched.lock().iter().map(state).collect::<Result<_, _>>()?;
     let has_ring = server.store.ring().is_some();
     let mode = server.cross_slot_transactions();
     let is_executed = match stored_keys(commands, &watched) {
         Some(keys) if keys.is_empty() && mode != CrossSlotTransactions::Atomic => {
-            slot_by_slot(server, commands, watched).await?
+            run_slot_by_slot(server, commands, watched).await?
         }
-        Some(keys) if !keys.is_empty() && are_of_one_slot(&keys) => in_one_step(server, commands, watched).await?,
+        Some(keys) if !keys.is_empty() && are_in_same_slot(&keys) => {
+            run_atomically(server, commands, watched).await?
+        }
         // The ring decides whether the transaction is atomic, and could arrive between two of its commands.
         _ if !has_ring => return Err(RequestError::NoRing.into()),
         _ if mode == CrossSlotTransactions::Refuse => return Err(CommandError::CrossSlot),
         Some(_) if !watched.is_empty() && server.is_atomic_across_slots() => {
-            in_one_step(server, commands, watched).await?
+            run_atomically(server, commands, watched).await?
         }
         Some(keys)
             if mode == CrossSlotTransactions::Atomic && try_atomically(server, commands, keys.len()).await? =>
@@ -75,7 +77,7 @@ pub(super) async fn exec(server: &Server, command: &mut Command) -> Result<Reply
             if mode == CrossSlotTransactions::Atomic {
                 server.metrics.non_atomic_execs.fetch_add(1, Relaxed);
             }
-            slot_by_slot(server, commands, watched).await?
+            run_slot_by_slot(server, commands, watched).await?
         }
     };
     Ok(if is_executed {
@@ -95,7 +97,7 @@ async fn try_atomically(server: &Server, commands: &mut [Command], keys: usize) 
     let is_bulk = keys.max(commands.len()) > BULK_COUNT || bytes > BULK_BYTES;
     match run_commands(server, commands, Program { is_time_limited: is_bulk, ..Program::default() }).await {
         // A stalled node can cause a timeout or an overload, and that must not split a small transaction.
-        Err(CommandError::Text(why)) if why == script::STOPPED && !is_bulk => Err(CommandError::Text(why)),
+        Err(CommandError::Text(reason)) if reason == lua::STOPPED && !is_bulk => Err(CommandError::Text(reason)),
         Err(CommandError::Request(RequestError::Overloaded(_))) if is_bulk => Ok(false),
         Err(
             CommandError::Text(_)
@@ -106,7 +108,7 @@ async fn try_atomically(server: &Server, commands: &mut [Command], keys: usize) 
 }
 
 /// Whether a command may touch keys that are not among its arguments.
-fn names_only_some_keys(spec: &Spec) -> bool {
+fn may_touch_undeclared_keys(spec: &Spec) -> bool {
     spec.group == "scripting" || matches!(spec.id, Id::Sort | Id::SortRo)
 }
 
@@ -114,16 +116,16 @@ fn names_only_some_keys(spec: &Spec) -> bool {
 /// nothing was written.
 ///
 /// Slots with watched keys go first. Each checks its watched keys in the transaction that writes to the slot.
-async fn slot_by_slot(
+async fn run_slot_by_slot(
     server: &Server,
     commands: &mut [Command],
-    watched: Vec<Watched>,
+    watched: Vec<WatchedKey>,
 ) -> Result<bool, CommandError> {
     if !are_unchanged(server, &watched).await? {
         return Ok(false);
     }
     // Commands on different slots commute, but none may be reordered past a command that can touch any slot.
-    let has_one_slot = |command: &&Command| command.slot().is_some() && !names_only_some_keys(command.spec);
+    let has_one_slot = |command: &&Command| command.slot().is_some() && !may_touch_undeclared_keys(command.spec);
     let movable = commands.iter().take_while(|command| command.outcome.is_some() || has_one_slot(command)).count();
     let watched_slots: HashSet<u16> = watched.iter().map(|watched| slot(&watched.key)).collect();
     let rank = |command: &Command| command.slot().filter(|slot| watched_slots.contains(slot)).unwrap_or(u16::MAX);
@@ -138,29 +140,31 @@ async fn slot_by_slot(
 async fn execute_groups(
     server: &Server,
     commands: &mut [Command],
-    mut watched: Vec<Watched>,
+    mut watched: Vec<WatchedKey>,
     checked: usize,
 ) -> Result<bool, CommandError> {
     let (mut position, mut has_written) = (0, false);
-    for group in commands.chunk_by_mut(|one, next| one.slot().is_some() && one.slot() == next.slot()) {
+    for group in
+        commands.chunk_by_mut(|previous, next| previous.slot().is_some() && previous.slot() == next.slot())
+    {
         let is_checked = position < checked || !has_written;
         position += group.len();
         if group[0].outcome.is_some() {
             continue;
         }
         let group_slot = group[0].slot().filter(|_| is_checked);
-        let here: Vec<Watched> =
+        let watched_in_group: Vec<WatchedKey> =
             watched.extract_if(.., |watched| Some(slot(&watched.key)) == group_slot).collect();
         match &mut *group {
-            alone @ [_] if here.is_empty() => run_without_blocking(server, alone).await,
-            group => match in_one_step(server, group, here).await {
+            single @ [_] if watched_in_group.is_empty() => run_without_blocking(server, single).await,
+            group => match run_atomically(server, group, watched_in_group).await {
                 Ok(true) => {}
                 Ok(false) if has_written => {
-                    let why = "a watched key changed after earlier commands on other hash slots were executed";
-                    return Err(RequestError::Uncertain(why.to_owned()).into());
+                    let reason = "a watched key changed after earlier commands on other hash slots were executed";
+                    return Err(RequestError::Uncertain(reason.to_owned()).into());
                 }
                 Ok(false) => return Ok(false),
-                Err(error) => fail(group, &error),
+                Err(error) => fail_all(group, &error),
             },
         }
         has_written |= group.iter().any(|command| command.spec.access != Access::Read);

@@ -21,8 +21,8 @@ fn rules_apply_from_left_to_right() {
     assert!(permits(app, "set app:1 x") && permits(app, "mget app:1 app:2") && permits(app, "ping"));
     assert!(!permits(app, "get other") && !permits(app, "mset app:1 x other y") && !permits(app, "flushall"));
     assert!(permits(reader, "get a") && permits(reader, "hgetall a") && !permits(reader, "set a b"));
-    let again = parse(&app.line()).unwrap();
-    assert_eq!(again["app"], *app, "what is listed can be read");
+    let again = parse(&app.to_acl_line()).unwrap();
+    assert_eq!(again["app"], *app, "the listed rules parse to the same user");
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn key_permissions_combine_only_for_identical_patterns() {
     for line in ["incr y", "getdel y", "set y 1 get", "set y1 1"] {
         assert!(!permits(a, line), "{line}");
     }
-    assert!(a.line().contains(" ~x %R~y* %W~y ~z "), "{}", a.line());
+    assert!(a.to_acl_line().contains(" ~x %R~y* %W~y ~z "), "{}", a.to_acl_line());
 }
 
 #[test]
@@ -119,7 +119,11 @@ fn subcommand_and_read_write_permissions_are_enforced() {
     assert!(permits(most, "incr both:a") && permits(most, "exists in:a out:a") && !permits(most, "exists other"));
     assert!(permits(few, "config get x") && !permits(few, "config resetstat") && !permits(few, "get a"));
     for user in [most, few] {
-        assert_eq!(parse(&user.line()).unwrap()[&user.name], *user, "what is listed can be read");
+        assert_eq!(
+            parse(&user.to_acl_line()).unwrap()[&user.name],
+            *user,
+            "the listed rules parse to the same user"
+        );
     }
 }
 
@@ -150,7 +154,11 @@ fn channel_permissions_are_enforced() {
         assert_eq!(permits(none, line), line.starts_with("un"), "{line}");
     }
     for user in [app, all, none] {
-        assert_eq!(parse(&user.line()).unwrap()[&user.name], *user, "what is listed can be read");
+        assert_eq!(
+            parse(&user.to_acl_line()).unwrap()[&user.name],
+            *user,
+            "the listed rules parse to the same user"
+        );
     }
 }
 
@@ -165,7 +173,7 @@ fn user_without_dangerous_commands_cannot_read_password_hashes() {
     for harmless in ["acl whoami", "client id", "client setname x", "get a", "command docs", "cluster slots"] {
         assert!(permits(app, harmless), "{harmless}");
     }
-    assert_eq!(parse(&app.line()).unwrap()["app"], *app, "what is listed can be read");
+    assert_eq!(parse(&app.to_acl_line()).unwrap()["app"], *app, "the listed rules parse to the same user");
 }
 
 /// Attempts a login, always from the same address.
@@ -221,21 +229,21 @@ async fn replaced_password_stays_valid_during_the_overlap() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let write = |text: &str, seconds: u64| {
         std::fs::write(file.path(), text).unwrap();
-        let changed = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
-        file.as_file().set_modified(changed).unwrap();
+        let modified_at = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+        file.as_file().set_modified(modified_at).unwrap();
     };
     write("user default on >first +@all\n", 1);
     let acl = Acl::open(&RedisSettings { acl_file: Some(file.path().to_owned()), ..RedisSettings::default() });
     let before = acl.authenticate(b"default", b"first", None).unwrap();
     write("# overlap\nuser default on >second +@all\n", 2);
     assert_eq!([login(&acl, "default", "first"), login(&acl, "default", "second")], [Ok(()), Ok(())]);
-    assert!(!acl.revokes()(&before));
-    tokio::time::advance(OVERLAP).await;
+    assert!(!acl.revocation_check()(&before));
+    tokio::time::advance(PASSWORD_OVERLAP).await;
     assert_eq!(
         [login(&acl, "default", "first"), login(&acl, "default", "second")],
         [Err(LoginError::Wrong), Ok(())]
     );
-    assert!(acl.revokes()(&before));
+    assert!(acl.revocation_check()(&before));
     write("user default on >third +@all\n", 3);
     assert_eq!(
         [login(&acl, "default", "second"), login(&acl, "default", "third")],
@@ -302,24 +310,24 @@ async fn service_account_login_expires() {
     let token = tokens["rs256"].as_str().unwrap().as_bytes();
     let login = acl.authenticate(b"system:serviceaccount:search:web", token, None).unwrap();
     tokio::time::advance(TOKEN_LOGIN_MAX / 2).await;
-    assert!(!acl.revokes()(&login));
+    assert!(!acl.revocation_check()(&login));
     tokio::time::advance(TOKEN_LOGIN_MAX).await;
-    assert!(acl.revokes()(&login));
+    assert!(acl.revocation_check()(&login));
     std::fs::write(&users, "user other on ~* +@all\n").unwrap();
     let acl = Acl::open(&settings);
     let refused = acl.authenticate(b"system:serviceaccount:search:web", token, None).unwrap_err();
-    assert_eq!(refused, LoginError::Token(TokenError::NoRights));
+    assert_eq!(refused, LoginError::Token(TokenError::NoPermissions));
     assert_eq!(acl.authenticate(b"app", token, None).unwrap_err(), LoginError::Wrong);
 }
 
 /// Returns an ACL with the user `app`, and the path of its file of operator-provided users.
-fn with_given_users(directory: &Path, given: &str) -> (Acl, PathBuf) {
-    let (own, path) = (directory.join("own.acl"), directory.join("users.acl"));
-    std::fs::write(&own, "user app on >secret allkeys +@all\n").unwrap();
-    std::fs::write(&path, given).unwrap();
+fn with_operator_users(directory: &Path, operator_users: &str) -> (Acl, PathBuf) {
+    let (file_users, path) = (directory.join("own.acl"), directory.join("users.acl"));
+    std::fs::write(&file_users, "user app on >secret allkeys +@all\n").unwrap();
+    std::fs::write(&path, operator_users).unwrap();
     std::fs::File::open(&path).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
     let settings =
-        RedisSettings { acl_file: Some(own), given_users: Some(path.clone()), ..RedisSettings::default() };
+        RedisSettings { acl_file: Some(file_users), given_users: Some(path.clone()), ..RedisSettings::default() };
     (Acl::open(&settings), path)
 }
 
@@ -330,7 +338,7 @@ fn unknown_rules_of_a_given_user_are_skipped_in_one_pass() {
     let unknown: String = (0..446).map(|number| format!(" +x{number}")).collect();
     let line = format!("user a.long on ~* +@read{unknown} +set >secret\n");
     let user = tracing::subscriber::with_default(warnings.clone(), || {
-        with_given_users(directory.path(), &line).0.users()["a.long"].clone()
+        with_operator_users(directory.path(), &line).0.users()["a.long"].clone()
     });
     assert!(permits(&user, "get a") && permits(&user, "set a 1") && !permits(&user, "del a"));
     assert_eq!(warnings.0.load(Relaxed), 1);
@@ -339,7 +347,7 @@ fn unknown_rules_of_a_given_user_are_skipped_in_one_pass() {
 #[test]
 fn logins_do_not_wait_while_given_users_are_loaded() {
     let directory = tempfile::tempdir().unwrap();
-    let (acl, path) = with_given_users(directory.path(), "user a.old on >secret\n");
+    let (acl, path) = with_operator_users(directory.path(), "user a.old on >secret\n");
     let acl = Arc::new(acl);
     assert_eq!(login(&acl, "a.old", "secret"), Ok(()));
     // Reading a named pipe blocks until this test writes to it.

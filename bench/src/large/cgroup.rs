@@ -1,0 +1,94 @@
+//! Runs servers in a constrained environment: with a memory limit that includes the page cache, and optionally a slow disk.
+
+use crate::process::peak_resident_bytes;
+use crate::systems::wait_until_ready;
+use anyhow::{Context, ensure};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// The disk that a server reads.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Disk {
+    Local,
+    /// Each read that misses the page cache takes 1 ms longer.
+    Network,
+}
+
+/// A cgroup for servers. Dropping it kills its processes and removes it.
+pub struct Cgroup {
+    group: PathBuf,
+    slow_disk: PathBuf,
+}
+
+impl Cgroup {
+    /// Creates the cgroup and compiles the slow-disk library. Needs root and a C compiler.
+    pub fn new(directory: &Path, memory_bytes: u64) -> anyhow::Result<Self> {
+        let (source, slow_disk) = (directory.join("slow_disk.c"), directory.join("slow_disk.so"));
+        fs::write(&source, include_str!("slow_disk.c"))?;
+        let mut compile = Command::new("cc");
+        compile.args(["-O2", "-Wall", "-Werror", "-shared", "-fPIC", "-DREAD_DELAY_US=1000", "-o"]);
+        ensure!(compile.arg(&slow_disk).arg(&source).status().context("running cc")?.success(), "cc failed");
+        let groups = fs::read_to_string("/proc/self/cgroup")?;
+        let (parent, limit) = match groups.lines().find_map(|line| line.split_once(":memory:")) {
+            Some((_, own)) => (format!("/sys/fs/cgroup/memory{own}"), "memory.limit_in_bytes"),
+            // With cgroup v2, a group that contains processes cannot limit its child groups, so use the root.
+            None => (String::from("/sys/fs/cgroup"), "memory.max"),
+        };
+        let group = Path::new(&parent).join(format!("annulus-bench-{}", std::process::id()));
+        fs::create_dir(&group).with_context(|| format!("creating {}, which needs root", group.display()))?;
+        let cgroup = Self { group, slow_disk };
+        fs::write(cgroup.group.join(limit), memory_bytes.to_string()).context("limiting memory")?;
+        Ok(cgroup)
+    }
+
+    /// Returns a command that runs a program in the cgroup. The caller appends any `NAME=value` variables, and then the program.
+    pub fn command(&self, disk: Disk) -> Command {
+        let mut command = Command::new("sh");
+        command.args(["-c", r#"echo $$ >"$0/cgroup.procs" && exec env "$@""#]).arg(&self.group);
+        command.args((disk == Disk::Network).then(|| format!("LD_PRELOAD={}", self.slow_disk.display())));
+        command
+    }
+
+    pub fn pids(&self) -> anyhow::Result<Vec<u32>> {
+        let pids = fs::read_to_string(self.group.join("cgroup.procs"))?;
+        Ok(pids.lines().map(str::parse).collect::<Result<_, _>>()?)
+    }
+
+    /// Kills all processes, as a crash would.
+    pub fn kill(&self) -> anyhow::Result<()> {
+        wait_until_ready("the servers to exit", || {
+            let pids = self.pids()?;
+            for &pid in &pids {
+                let _ = kill(Pid::from_raw(i32::try_from(pid)?), Signal::SIGKILL);
+            }
+            ensure!(pids.is_empty(), "{pids:?} are still running");
+            Ok(())
+        })
+    }
+
+    /// Returns the highest peak resident memory of any running process.
+    pub fn peak_memory_mib(&self) -> anyhow::Result<f64> {
+        let peaks: anyhow::Result<Vec<u64>> = self.pids()?.into_iter().map(peak_resident_bytes).collect();
+        Ok((peaks?.into_iter().max().unwrap_or(0) >> 20) as f64)
+    }
+
+    /// Returns the bytes that the running processes have written to disk.
+    pub fn written_bytes(&self) -> anyhow::Result<u64> {
+        let of_process = |pid| {
+            let io = fs::read_to_string(format!("/proc/{pid}/io"))?;
+            let bytes = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
+            Ok(bytes.context("the kernel does not count I/O")?.parse::<u64>()?)
+        };
+        self.pids()?.into_iter().map(of_process).sum()
+    }
+}
+
+impl Drop for Cgroup {
+    fn drop(&mut self) {
+        let _ = self.kill();
+        let _ = fs::remove_dir(&self.group);
+    }
+}

@@ -1,0 +1,139 @@
+//! Clients for atomic operations: locks, transactions and read-modify-write commands. Like a cluster client, each has a connection to
+//! every node, and uses the node that owns the key.
+
+use super::resp::wait_command;
+use super::{MEASURING, Mix, RequestGenerator, STOPPED, Shared, Stats, WriteCommand};
+use crate::keys::KeySpace;
+use crate::systems::{self, RespTarget, WaitMode};
+use redis::{Connection, Pipeline, Value};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+use tokio::task::JoinHandle;
+
+/// The usual script for releasing a lock: it deletes the key only if the client still holds the lock.
+const RELEASE_SCRIPT: &str =
+    "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end";
+/// Expiry of locks and other temporary keys.
+const LOCK_TTL_MS: usize = 2000;
+/// Timeout for each reply.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Connects all clients and starts them.
+pub(super) fn start(
+    shared: &Arc<Shared>,
+    target: &RespTarget,
+    clients: usize,
+) -> anyhow::Result<Vec<JoinHandle<anyhow::Result<()>>>> {
+    let connect = |address: &String| -> anyhow::Result<Connection> {
+        let connection = systems::connect(address)?;
+        connection.set_read_timeout(Some(REPLY_TIMEOUT))?;
+        Ok(connection)
+    };
+    let all = || target.addresses.iter().map(connect).collect::<anyhow::Result<Vec<_>>>();
+    let connections = (0..clients).map(|_| all()).collect::<anyhow::Result<Vec<_>>>()?;
+    let start = |(client, connections)| {
+        let generator = RequestGenerator::new(shared.keys.clone(), shared.workload, client, Some(target));
+        let (shared, target) = (shared.clone(), target.clone());
+        tokio::task::spawn_blocking(move || run_client(&shared, &target, client, generator, connections))
+    };
+    Ok(connections.into_iter().enumerate().map(start).collect())
+}
+
+fn run_client(
+    shared: &Shared,
+    target: &RespTarget,
+    client: usize,
+    mut generator: RequestGenerator,
+    mut connections: Vec<Connection>,
+) -> anyhow::Result<()> {
+    let (mut stats, mut batch) = (Stats::new()?, Vec::new());
+    for number in 0_u64.. {
+        generator.next_batch(&mut batch);
+        let node = target.node_by_key.get(batch[0] as usize).copied().unwrap_or(0);
+        let connection = &mut connections[usize::from(node)];
+        // A unique key in the same hash slot as the chosen key.
+        let name = format!("{{{}}}:{client}:{number}", KeySpace::key(batch[0]));
+        let sent_at = Instant::now();
+        let result = match shared.workload.mix {
+            Mix::WriteCommand(command) => {
+                let key = KeySpace::key(batch[0]);
+                send_and_wait(connection, build_command(command, &key, &name, number), target.wait, |_| true)
+            }
+            mix => execute(connection, mix, &name, target.wait),
+        };
+        match shared.phase.load(Ordering::Relaxed) {
+            MEASURING => stats.record(1, sent_at, result),
+            STOPPED => break,
+            _ => {}
+        }
+    }
+    shared.client_stats.lock().push(stats);
+    Ok(())
+}
+
+/// Builds a write command. `SET` and `SET NX` use the unique key `unique_key`, so that `NX` succeeds. The others use keys that all clients
+/// share.
+fn build_command(command: WriteCommand, key: &str, unique_key: &str, number: u64) -> Pipeline {
+    let mut pipe = redis::pipe();
+    // Keep the collections small.
+    let element = number % 100;
+    match command {
+        WriteCommand::Set => pipe.cmd("SET").arg(unique_key).arg("1").arg("PX").arg(LOCK_TTL_MS),
+        WriteCommand::SetNx => pipe.cmd("SET").arg(unique_key).arg("1").arg("NX").arg("PX").arg(LOCK_TTL_MS),
+        WriteCommand::Incr => pipe.cmd("INCR").arg(format!("{{{key}}}:number")),
+        WriteCommand::Expire => pipe.cmd("EXPIRE").arg(key).arg(1_000_000 + number),
+        WriteCommand::Hset => pipe.cmd("HSET").arg(format!("{{{key}}}:hash")).arg(element).arg(number),
+        WriteCommand::Sadd => pipe.cmd("SADD").arg(format!("{{{key}}}:set")).arg(element),
+        WriteCommand::Zadd => pipe.cmd("ZADD").arg(format!("{{{key}}}:ranking")).arg(number).arg(element),
+        WriteCommand::Lpush => pipe.cmd("LPUSH").arg(format!("{{{key}}}:list")).arg(number),
+    };
+    pipe
+}
+
+fn execute(connection: &mut Connection, mix: Mix, name: &str, wait: WaitMode) -> Result<(), String> {
+    let mut pipe = redis::pipe();
+    if mix == Mix::Multi {
+        pipe.cmd("MULTI").cmd("SET").arg(name).arg("1").arg("PX").arg(LOCK_TTL_MS);
+        pipe.cmd("INCR").arg(name).cmd("EXEC");
+        return send_and_wait(connection, pipe, wait, is_success);
+    }
+    pipe.cmd("SET").arg(name).arg("token").arg("NX").arg("PX").arg(LOCK_TTL_MS);
+    send_and_wait(connection, pipe, wait, is_success)?;
+    if mix == Mix::LockAndRelease {
+        let mut pipe = redis::pipe();
+        pipe.cmd("EVAL").arg(RELEASE_SCRIPT).arg(1).arg(name).arg("token");
+        send_and_wait(connection, pipe, wait, is_success)?;
+    }
+    Ok(())
+}
+
+/// Whether a reply reports success, that is, it is neither nil nor 0.
+fn is_success(reply: &Value) -> bool {
+    !matches!(reply, Value::Nil | Value::Int(0))
+}
+
+/// Sends a pipeline, and waits for replication as `wait` specifies. Fails if `expected` rejects a reply.
+fn send_and_wait(
+    connection: &mut Connection,
+    mut commands: Pipeline,
+    wait: WaitMode,
+    expected: fn(&Value) -> bool,
+) -> Result<(), String> {
+    if wait == WaitMode::Pipelined {
+        commands.add_command(wait_command());
+    }
+    query(connection, &commands, expected)?;
+    if wait == WaitMode::AfterReply {
+        query(connection, redis::pipe().add_command(wait_command()), is_success)?;
+    }
+    Ok(())
+}
+
+fn query(connection: &mut Connection, commands: &Pipeline, expected: fn(&Value) -> bool) -> Result<(), String> {
+    let replies: Vec<Value> = commands.query(connection).map_err(|error| error.to_string())?;
+    match replies.iter().find(|reply| !expected(reply)) {
+        Some(reply) => Err(format!("unexpected reply {reply:?}")),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,378 @@
+//! Writes the keys from RDB files into a cluster.
+
+use crate::encryption::Identity;
+use crate::existing_keys::{Comparison, ExistingKeys};
+use crate::file::{DataFile, Download, read_verified};
+use crate::progress::Progress;
+use crate::{Error, Location};
+use annulus_redis::dataset::{self, Key, PutError};
+use annulus_redis::rdb::{self, File, Item, Value};
+use annulus_redis::store::KeyValue;
+use bytes::Bytes;
+use dynamo::token::SLOTS;
+use futures::stream::{self, StreamExt, TryStreamExt};
+use std::io::Read;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+/// Maximum number of concurrent writes, and their maximum total size in KiB.
+const WRITES_IN_FLIGHT_MAX: usize = 256;
+const IN_FLIGHT_KIB_MAX: u32 = 32 << 10;
+/// How long a failing write is retried.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
+/// Maximum number of keys that are logged by name because they cannot be stored in full. Further keys are only counted.
+const LOGGED_KEYS_MAX: u64 = 1000;
+
+/// Writes keys into a cluster.
+pub(crate) struct Loader {
+    pub(crate) store: Arc<dyn KeyValue>,
+    /// If set, only the keys that match this pattern are written.
+    pub(crate) keys: Option<Bytes>,
+    pub(crate) only_missing: bool,
+    pub(crate) now_ms: u64,
+    pub(crate) identity: Option<Identity>,
+    pub(crate) progress: Progress,
+}
+
+/// How a write treats an existing value of its key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WriteMode {
+    Replace,
+    IfAbsent,
+    /// The value is replaced if it differs. For a large collection, only the differences are written.
+    IfDifferent,
+}
+
+/// The state of synchronizing a non-empty cluster with a backup, which is kept from one file to the next.
+pub(crate) struct SyncState {
+    existing: ExistingKeys,
+    /// Maximum number of hash slots by which keys in the backup can be out of order.
+    span_slots: u16,
+    /// In all hash slots below this one, the keys that the backup lacks have been deleted from the cluster.
+    next: u16,
+    libraries: Vec<Bytes>,
+}
+
+impl SyncState {
+    pub(crate) fn new(existing: ExistingKeys, span_slots: u16) -> Self {
+        Self { existing, span_slots, next: 0, libraries: Vec::new() }
+    }
+}
+
+impl Loader {
+    /// Restores the keys from the file at `location`, whose size is `bytes`. `file` is its manifest entry, if it belongs to a
+    /// backup. With `sync`, the keys are compared with those already in the cluster.
+    pub(crate) async fn restore_file(
+        &self,
+        location: &Location,
+        bytes: u64,
+        file: Option<DataFile>,
+        mut sync: Option<&mut SyncState>,
+    ) -> Result<(), Error> {
+        let download = Download::start(location.download_parts(bytes));
+        let failure = download.failure();
+        let (sender, mut items) = ItemSender::new();
+        let (keys, now_ms, identity) = (self.keys.clone(), self.now_ms, self.identity.clone());
+        let level = self.store.level();
+        let wanted = move |item: &Item| {
+            item.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms)
+                && keys.as_ref().is_none_or(|pattern| rdb::matches(pattern, &item.key))
+        };
+        let reading = tokio::task::spawn_blocking(move || match file {
+            None => read_items(download, now_ms, level, &wanted, &sender),
+            Some(file) => read_verified(download, identity.as_ref(), &file, |input| {
+                read_items(input, now_ms, level, &wanted, &sender)
+            }),
+        });
+        let mut writes = JoinSet::new();
+        while let Some((item, permit)) = items.recv().await {
+            let mode = match &mut sync {
+                _ if self.only_missing => WriteMode::IfAbsent,
+                None => WriteMode::Replace,
+                Some(sync) => {
+                    let complete = (key_of(&item).slot() + 1).saturating_sub(sync.span_slots);
+                    if complete >= sync.next + sync.span_slots {
+                        // Wait for in-flight writes. A large collection is first written under a temporary key, which must not be
+                        // deleted as a key that the backup lacks.
+                        join_writes(&mut writes).await?;
+                        self.delete_missing(sync, complete).await?;
+                    }
+                    match sync.existing.compare(&item).await? {
+                        Comparison::Equal => {
+                            self.progress.update(|report| report.keys += 1);
+                            continue;
+                        }
+                        Comparison::Different => WriteMode::IfDifferent,
+                        Comparison::Missing => WriteMode::Replace,
+                    }
+                }
+            };
+            while writes.len() >= WRITES_IN_FLIGHT_MAX {
+                write_result(writes.join_next().await)?;
+            }
+            writes.spawn(put(self.store.clone(), item, mode, self.progress.clone(), permit));
+        }
+        join_writes(&mut writes).await?;
+        let read = reading.await.map_err(cluster_error)?;
+        let libraries = read.map_err(|why| failure.or_corrupt(location, why))?;
+        match sync {
+            // Libraries are synchronized together, after all files have been read.
+            Some(sync) => sync.libraries.extend(libraries),
+            // A key pattern selects no libraries.
+            None if self.keys.is_some() || libraries.is_empty() => {}
+            None => self.put_libraries(&libraries).await?,
+        }
+        Ok(())
+    }
+
+    /// Deletes the keys that the backup lacks from the cluster, and synchronizes the function libraries. Call it after all files
+    /// are restored.
+    pub(crate) async fn finish_sync(&self, mut sync: SyncState) -> Result<(), Error> {
+        self.delete_missing(&mut sync, SLOTS).await?;
+        let (mut current, mut wanted) = (std::mem::take(&mut sync.existing.libraries), sync.libraries);
+        current.sort_unstable();
+        wanted.sort_unstable();
+        if current == wanted {
+            return Ok(());
+        }
+        dataset::remove_libraries(&*self.store).await.map_err(Error::Cluster)?;
+        if wanted.is_empty() { Ok(()) } else { self.put_libraries(&wanted).await }
+    }
+
+    /// Deletes the keys that the backup lacks from all hash slots below `end`.
+    async fn delete_missing(&self, sync: &mut SyncState, end: u16) -> Result<(), Error> {
+        let missing = sync.existing.take_before(end).await?;
+        let deletes = missing.iter().map(|key| async {
+            let remove = || async { Ok(dataset::remove(&*self.store, key).await?) };
+            with_retries(remove).await?.map_err(Error::Cluster)
+        });
+        stream::iter(deletes).buffer_unordered(WRITES_IN_FLIGHT_MAX).try_collect::<()>().await?;
+        sync.next = end;
+        Ok(())
+    }
+
+    async fn put_libraries(&self, libraries: &[Bytes]) -> Result<(), Error> {
+        let put = || async { Ok(dataset::put_libraries(&*self.store, libraries, !self.only_missing).await?) };
+        for why in with_retries(put).await?.unwrap_or_else(|why| vec![why]) {
+            tracing::warn!(why, "a function library was not restored");
+        }
+        Ok(())
+    }
+}
+
+async fn join_writes(writes: &mut JoinSet<Result<(), Error>>) -> Result<(), Error> {
+    while !writes.is_empty() {
+        write_result(writes.join_next().await)?;
+    }
+    Ok(())
+}
+
+/// Wraps an error as a transient failure of the cluster.
+pub(crate) fn cluster_error(error: impl std::fmt::Display) -> Error {
+    Error::Cluster(error.to_string())
+}
+
+fn write_result(joined: Option<Result<Result<(), Error>, tokio::task::JoinError>>) -> Result<(), Error> {
+    joined.map_or(Ok(()), |joined| joined.map_err(cluster_error)?)
+}
+
+/// The channel through which the reading thread passes on items. Each item holds its share of the memory budget until it is
+/// written.
+struct ItemSender {
+    items: mpsc::Sender<(Item, OwnedSemaphorePermit)>,
+    budget: Arc<Semaphore>,
+    runtime: Handle,
+}
+
+impl ItemSender {
+    /// Creates an outlet in the current runtime, and its receiver.
+    fn new() -> (Self, mpsc::Receiver<(Item, OwnedSemaphorePermit)>) {
+        let (items, download) = mpsc::channel(WRITES_IN_FLIGHT_MAX);
+        let budget = Arc::new(Semaphore::new(IN_FLIGHT_KIB_MAX as usize));
+        (Self { items, budget, runtime: Handle::current() }, download)
+    }
+
+    /// Blocks until the budget allows the item, and sends it. Returns `None` if the receiver was dropped.
+    fn send(&self, item: Item) -> Option<()> {
+        let kib = u32::try_from(memory_bytes(&item) / 1024 + 1).unwrap_or(u32::MAX).min(IN_FLIGHT_KIB_MAX);
+        let permit = self.runtime.block_on(self.budget.clone().acquire_many_owned(kib)).ok()?;
+        self.items.blocking_send((item, permit)).ok()
+    }
+}
+
+/// Sends the wanted items of a file to `sender`, and returns the source code of its function libraries.
+fn read_items(
+    mut input: impl Read,
+    now_ms: u64,
+    level: u32,
+    wanted: &dyn Fn(&Item) -> bool,
+    sender: &ItemSender,
+) -> Result<Vec<Bytes>, String> {
+    let mut file = File::open(&mut input).map_err(|error| error.to_string())?.as_of(now_ms).for_level(level);
+    let mut keys_without_expiry = 0;
+    while let Some(item) = file.next_item().map_err(|error| error.to_string())? {
+        if !wanted(&item) {
+            continue;
+        }
+        if file.lost_expiries() > 0 {
+            keys_without_expiry += 1;
+            if keys_without_expiry <= LOGGED_KEYS_MAX {
+                let (key, parts) = (String::from_utf8_lossy(&item.key), file.lost_expiries());
+                tracing::warn!(%key, parts, "fields or members of a key were restored without their expiry");
+            }
+        }
+        if sender.send(item).is_none() {
+            return Err(String::from("it was not read completely"));
+        }
+    }
+    if keys_without_expiry > 0 {
+        tracing::warn!(
+            keys = keys_without_expiry,
+            "some keys were restored without the expiry of their fields or members"
+        );
+    }
+    let libraries = file.libraries().to_vec();
+    // Read to the end, because the checksum also covers the bytes after the keys.
+    std::io::copy(&mut input, &mut std::io::sink()).map(|_| libraries).map_err(|error| error.to_string())
+}
+
+/// Retries a request with backoff, for up to `RETRY_TIMEOUT`. The inner error means that the cluster has rejected it permanently.
+pub(crate) async fn with_retries<T, F>(attempt: impl Fn() -> F) -> Result<Result<T, String>, Error>
+where
+    F: Future<Output = Result<T, PutError>>,
+{
+    let (until, mut backoff) = (Instant::now() + RETRY_TIMEOUT, BACKOFF_MIN);
+    loop {
+        match attempt().await {
+            Ok(done) => return Ok(Ok(done)),
+            Err(PutError::Refused(why)) => return Ok(Err(why)),
+            Err(PutError::Request(error)) if Instant::now() >= until => return Err(cluster_error(error)),
+            Err(PutError::Request(error)) => {
+                tracing::debug!(%error, "write failed; retrying");
+                tokio::time::sleep(backoff).await;
+                backoff = (backoff * 2).min(BACKOFF_MAX);
+            }
+        }
+    }
+}
+
+/// Writes a key, with retries.
+async fn put(
+    store: Arc<dyn KeyValue>,
+    item: Item,
+    mode: WriteMode,
+    progress: Progress,
+    _permit: OwnedSemaphorePermit,
+) -> Result<(), Error> {
+    let was_tried = AtomicBool::new(false);
+    let put = || async {
+        match mode {
+            WriteMode::Replace => dataset::put(&*store, &item).await?,
+            WriteMode::IfAbsent => {
+                let was_tried = was_tried.swap(true, Relaxed);
+                // An earlier attempt whose reply was lost may have written the value that exists now.
+                return Ok(
+                    dataset::put_if_absent(&*store, &item).await? || was_tried && has_value(&*store, &item).await
+                );
+            }
+            WriteMode::IfDifferent => match read_current(&*store, &item).await {
+                Some(current) if is_same(&item, &current) => {}
+                Some(current) => dataset::put_difference(&*store, &item, &current).await?,
+                None => dataset::put(&*store, &item).await?,
+            },
+        }
+        Ok(true)
+    };
+    match with_retries(put).await? {
+        Ok(written) => progress.update(|report| match written {
+            true => report.keys += 1,
+            false => report.kept += 1,
+        }),
+        Err(why) => {
+            if mode == WriteMode::IfDifferent {
+                // The cluster's old value does not match the backup either, so delete it.
+                let remove = || async { Ok(dataset::remove(&*store, &key_of(&item)).await?) };
+                with_retries(remove).await?.map_err(Error::Cluster)?;
+            }
+            progress.update(|report| report.skipped += 1);
+            if progress.report().skipped <= LOGGED_KEYS_MAX {
+                let key = String::from_utf8_lossy(&item.key);
+                tracing::warn!(%key, database = item.database, why, "a key cannot be restored");
+            }
+        }
+    }
+    Ok(())
+}
+
+fn key_of(item: &Item) -> Key {
+    Key { database: item.database, name: item.key.clone() }
+}
+
+/// Returns the key's value in the cluster, and its expiry.
+async fn read_current(store: &dyn KeyValue, item: &Item) -> Option<(Value, Option<u64>)> {
+    dataset::read_keys(store, &[key_of(item)]).await.pop().and_then(|read| read.ok().flatten())
+}
+
+fn is_same(item: &Item, (current, until): &(Value, Option<u64>)) -> bool {
+    item.expires_at_ms == *until && item.value.as_ref().is_ok_and(|value| value.is_same(current))
+}
+
+/// Returns whether the key has the same value in the cluster as in the backup.
+async fn has_value(store: &dyn KeyValue, item: &Item) -> bool {
+    let current = read_current(store, item).await;
+    current.is_some_and(|(current, _)| item.value.as_ref().is_ok_and(|value| value.is_same(&current)))
+}
+
+fn memory_bytes(item: &Item) -> usize {
+    let strings = |strings: &[Bytes]| strings.iter().map(|string| string.len() + 32).sum::<usize>();
+    let value = match &item.value {
+        Err(_) => 0,
+        Ok(Value::String(string)) => string.len(),
+        Ok(Value::List(elements) | Value::Set(elements)) => strings(elements),
+        Ok(Value::Hash(fields)) => fields.iter().map(|field| field.name.len() + field.value.len() + 64).sum(),
+        Ok(Value::SortedSet(members)) => members.iter().map(|(member, _)| member.len() + 40).sum(),
+        Ok(Value::Stream(stream)) => {
+            let pending: usize = stream.groups.iter().map(|group| group.pending.len() * 64).sum();
+            pending + stream.entries.iter().map(|entry| strings(&entry.fields) + 40).sum::<usize>()
+        }
+    };
+    item.key.len() + value
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use annulus_redis::rdb::{FileWriter, Piece};
+
+    #[tokio::test]
+    async fn read_ahead_is_limited_by_the_memory_budget() {
+        const KEYS: usize = 48;
+        let (mut writer, first) = FileWriter::begin();
+        let (mut piece, value) = (Piece::default(), Value::String(Bytes::from(vec![7; 1 << 20])));
+        (0..KEYS).for_each(|key| piece.push(0, key.to_string().as_bytes(), &value, None));
+        let piece = piece.into_bytes();
+        writer.add(&piece);
+        let file: Vec<u8> = [first, piece, writer.end()].concat();
+        let (sender, mut items) = ItemSender::new();
+        let reading = tokio::task::spawn_blocking(move || read_items(&file[..], 0, 1, &|_: &Item| true, &sender));
+        let mut waiting = Vec::new();
+        while let Ok(Some(item)) = tokio::time::timeout(Duration::from_secs(1), items.recv()).await {
+            waiting.push(item);
+        }
+        let mut download = waiting.len();
+        assert!((1..=32).contains(&download), "{download} MiB wait to be written");
+        drop(waiting);
+        while items.recv().await.is_some() {
+            download += 1;
+        }
+        assert_eq!(download, KEYS);
+        reading.await.unwrap().unwrap();
+    }
+}

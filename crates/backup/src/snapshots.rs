@@ -1,0 +1,87 @@
+//! The snapshots on the nodes that a backup is read from, and the requests that manage them. `cut.rs` explains how they are taken
+//! consistently.
+
+use crate::cluster::{Cluster, SnapshotStep};
+use crate::replicas::PendingHints;
+use dynamo::preference::MemberIndex;
+use dynamo::ring::RingView;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+/// How long a step waits for the remaining nodes once enough have responded. Each extra snapshot lets the backup tolerate the
+/// loss of one.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(150);
+
+pub(crate) type Members = BTreeSet<MemberIndex>;
+
+/// A consistent cut: one snapshot on each node, such that they contain each transaction completely or not at all.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cut {
+    /// Identifies the snapshots on the nodes.
+    pub(crate) id: u64,
+    /// Epoch of the ring in which they were taken.
+    pub(crate) epoch: u64,
+    /// The hints that nodes stored before the cut. Delivering them later does not add them to a snapshot.
+    pub(crate) hints: PendingHints,
+}
+
+/// A cut with its ring, whose preference lists determine which snapshots contain a partition.
+#[derive(Clone)]
+pub(crate) struct Snapshots {
+    pub(crate) cut: Cut,
+    pub(crate) view: Arc<RingView>,
+}
+
+impl Snapshots {
+    /// Asks the nodes to drop the snapshots. On nodes that do not respond, they expire later.
+    pub(crate) async fn release(&self, cluster: &dyn Cluster) {
+        self.request_all(cluster, SnapshotStep::Release).await;
+    }
+
+    /// Asks all members to execute a step, and returns those that did.
+    pub(crate) async fn request_all(&self, cluster: &dyn Cluster, step: SnapshotStep) -> Members {
+        let members = self.view.ring().members.iter().filter(|member| !member.gone);
+        self.request(cluster, &members.map(|member| member.index).collect(), step).await
+    }
+
+    /// Asks `members` to execute a step, and returns those that did.
+    pub(crate) async fn request(&self, cluster: &dyn Cluster, members: &Members, step: SnapshotStep) -> Members {
+        let request =
+            |&member| async move { (member, cluster.snapshot(&self.view, member, self.cut.id, step).await) };
+        let (mut responses, mut succeeded) =
+            (members.iter().map(request).collect::<FuturesUnordered<_>>(), Members::new());
+        let mut deadline = None;
+        loop {
+            let response = match deadline {
+                Some(deadline) => timeout_at(deadline, responses.next()).await.ok().flatten(),
+                None => responses.next().await,
+            };
+            match response {
+                Some((member, Ok(()))) => drop(succeeded.insert(member)),
+                Some((member, Err(error))) => {
+                    let node = self.view.member(member).map_or("?", |member| &member.name);
+                    tracing::info!(node, ?step, error, "a snapshot step failed");
+                }
+                None => return succeeded,
+            }
+            let is_paused = matches!(step, SnapshotStep::Pause | SnapshotStep::Take);
+            if is_paused && deadline.is_none() && self.has_read_quorums(&succeeded) {
+                deadline = Some(Instant::now() + STRAGGLER_TIMEOUT);
+            }
+        }
+    }
+
+    /// Returns whether each partition can be read from these members. If so, they also intersect every majority of its replicas.
+    pub(crate) fn has_read_quorums(&self, members: &Members) -> bool {
+        let ring = self.view.ring();
+        ring.partitions.iter().all(|placement| {
+            let choice = self.cut.hints.choose(ring, placement);
+            choice.replicas.iter().filter(|replica| members.contains(replica)).count() >= choice.needed
+        })
+    }
+}

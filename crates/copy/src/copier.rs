@@ -1,0 +1,384 @@
+//! Synchronizes a cluster with a source, and keeps it in sync while the source changes. At *cutover*, which an administrator
+//! requests after stopping the applications, the last changes are copied and the migration finishes.
+
+use super::changes::ChangeQueue;
+use super::key_queue::KeyQueue;
+use super::link::SourceError;
+use super::source::{CUTOVER_KEY, Cursor, Source, SourceValue};
+use super::target::{self, SyncOutcome};
+use annulus_backup::Progress;
+use annulus_redis::dataset::{self, Key};
+use annulus_redis::store::KeyValue;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Size limit in bytes for each of the queues of changed keys and of keys to verify. If a queue overflows, all keys are compared.
+pub const QUEUE_BYTES_MAX: usize = 64 << 20;
+/// Delay when there is no work, and delay after a batch that the cluster failed to write.
+const IDLE_DELAY: Duration = Duration::from_millis(20);
+const FAILURE_BACKOFF: Duration = Duration::from_millis(500);
+/// Time after its last copy at which a key is verified.
+const VERIFY_DELAY: Duration = Duration::from_secs(1);
+/// If writing a collection takes longer than `SLOW_WRITE`, its next copy is delayed by `THROTTLE_FACTOR` times that duration.
+/// Otherwise, a collection that changes constantly would starve the other keys.
+const SLOW_WRITE: Duration = Duration::from_millis(200);
+const THROTTLE_FACTOR: u32 = 20;
+/// Replication lag above which the migration is reported as falling behind. A cutover would take at least this long.
+const LAG_THRESHOLD: Duration = Duration::from_secs(5);
+/// Number of times that an unchanged key may fail verification before it is skipped.
+const MISMATCHES_MAX: u32 = 10;
+/// Maximum number of keys for which failed verifications are counted.
+const MISMATCHED_KEYS_MAX: usize = 10_000;
+/// Interval between full comparisons of a source that reports no changes.
+const COMPARISON_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval between checks for the cutover key.
+const CUTOVER_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum number of keys that are logged by name, for each kind of data loss. Further keys are only counted.
+const LOGGED_KEYS_MAX: u64 = 1000;
+
+/// A scan over all keys.
+enum Pass {
+    /// Scans the source's keys. `compare` is set if the cluster may already have some of them.
+    Source { cursor: Cursor, compare: bool },
+    /// Scans the cluster's keys, to find those that the source no longer has.
+    Target { position: u64 },
+}
+
+/// The state of a migration. It outlives connections to the source.
+pub struct Copier {
+    store: Arc<dyn KeyValue>,
+    changes: ChangeQueue,
+    progress: Progress,
+    /// Keys that were copied after a change, and have not been verified yet.
+    copied: KeyQueue,
+    /// For each key, how often it has failed verification without having changed.
+    mismatches: HashMap<Key, u32>,
+    pass: Option<Pass>,
+    pass_started: Instant,
+    /// Whether another full comparison must follow this pass.
+    needs_another_pass: bool,
+    /// The source's replication offsets when the cutover was detected.
+    cutover_offsets: Option<Vec<u64>>,
+    /// Whether to finish as soon as all keys are in sync, without waiting for the cutover key.
+    once: bool,
+    cutover_checked_at: Instant,
+    /// Number of keys scanned in this pass.
+    scanned_keys: u64,
+    /// Number of keys whose fields were copied without their expiry.
+    keys_with_lost_expiries: u64,
+    /// Large collections, each with the time before which it is not copied again.
+    throttled: HashMap<Key, Instant>,
+    /// Whether a key has differed or failed to be written since this flag was reset.
+    differed: bool,
+    /// Why the last write to the cluster failed.
+    failure: Option<String>,
+    /// Whether changes on the source may have been missed.
+    missed_changes: bool,
+    /// Whether the first pass may delete most of the cluster's keys if the source lacks them.
+    pub may_shrink: bool,
+}
+
+impl Copier {
+    /// `is_empty` means that the cluster has no keys. With `once`, the migration finishes as soon as all keys are in
+    /// sync.
+    pub fn new(
+        store: Arc<dyn KeyValue>,
+        changes: ChangeQueue,
+        progress: Progress,
+        is_empty: bool,
+        once: bool,
+    ) -> Self {
+        Self {
+            store,
+            changes,
+            progress,
+            copied: KeyQueue::new(QUEUE_BYTES_MAX),
+            mismatches: HashMap::new(),
+            pass: Some(Pass::Source { cursor: Cursor::default(), compare: !is_empty }),
+            pass_started: Instant::now(),
+            needs_another_pass: false,
+            cutover_offsets: None,
+            once,
+            cutover_checked_at: Instant::now(),
+            scanned_keys: 0,
+            keys_with_lost_expiries: 0,
+            throttled: HashMap::new(),
+            differed: false,
+            failure: None,
+            missed_changes: false,
+            may_shrink: false,
+        }
+    }
+
+    /// Copies until the cutover is requested and all keys are in sync, or until the connection to the source fails. `missed_changes`
+    /// means that changes on the source may have been missed.
+    pub async fn run(&mut self, source: &mut Source, missed_changes: bool) -> Result<(), SourceError> {
+        self.cutover_offsets = None;
+        self.missed_changes |= missed_changes;
+        let total = source.count().await?;
+        if self.missed_changes && !self.may_shrink {
+            self.check_loss(total).await?;
+        }
+        if std::mem::take(&mut self.missed_changes) || self.pass.is_some() {
+            // Restart the pass, because a source that has restarted lists its keys in a different order.
+            let is_initial_load =
+                matches!(self.pass, Some(Pass::Source { compare: false, .. })) && self.scanned_keys == 0;
+            self.start_pass(!is_initial_load);
+        }
+        self.progress.update(|report| report.keys_total = Some(total));
+        loop {
+            source.check()?;
+            // Once the cutover offsets are reached, only expirations may change the source.
+            let reached_cutover =
+                self.cutover_offsets.as_ref().is_some_and(|offsets| source.has_received(offsets));
+            self.differed = false;
+            let (mut busy, is_drained) = self.copy_changed(source).await?;
+            // The last step of a pass may queue keys for deletion, so the migration cannot finish in the same iteration.
+            let is_scanning = self.advance_pass(source).await?;
+            busy |= is_scanning;
+            if is_drained {
+                busy |= self.verify_copied(source).await?;
+            }
+            let is_comparison_due = self.cutover_offsets.is_none()
+                && source.may_miss_all_changes()
+                && self.pass_started.elapsed() >= COMPARISON_INTERVAL;
+            if self.changes.lock().take_overflow() | self.copied.take_overflow() | is_comparison_due {
+                self.needs_another_pass = true;
+            }
+            if self.pass.is_none() && self.needs_another_pass {
+                self.start_pass(true);
+            }
+            // After the first complete pass, the cluster mirrors the source, so the data loss check applies again.
+            self.may_shrink &= self.pass.is_some();
+            let is_in_sync = self.copied.is_empty() && !self.differed || self.once && self.failure.is_none();
+            if reached_cutover && is_drained && !is_scanning && self.pass.is_none() && is_in_sync {
+                return Ok(());
+            }
+            self.poll_cutover(source).await?;
+            self.report_progress();
+            if self.failure.is_some() {
+                tokio::time::sleep(FAILURE_BACKOFF).await;
+            } else if !busy {
+                tokio::time::sleep(IDLE_DELAY).await;
+            }
+        }
+    }
+
+    /// Fails if the source appears to have lost its data, for example in a restart, because the cluster then has the only copy.
+    /// Deletions that happen while the source is connected are replicated normally.
+    async fn check_loss(&self, total: u64) -> Result<(), SourceError> {
+        let is_lost = dataset::has_more_keys_than(&*self.store, total.saturating_mul(2)).await;
+        if !is_lost.map_err(|error| SourceError::Transient(error.to_string()))? {
+            return Ok(());
+        }
+        Err(SourceError::Transient(format!(
+            "it has {total} keys, and the cluster has more than twice as many: it may have lost its data. Nothing is deleted; the copy resumes when the keys are back. To keep only the source's current keys, restart with --anew, or delete the Job"
+        )))
+    }
+
+    /// Copies a batch of changed keys. Returns whether there were any, and whether the queue was drained.
+    async fn copy_changed(&mut self, source: &mut Source) -> Result<(bool, bool), SourceError> {
+        let (batch_size, now) = (source.batch_size(), Instant::now());
+        let changed = self.changes.lock().take(batch_size, now);
+        let is_drained = changed.len() < batch_size;
+        let (throttled, changed): (Vec<_>, Vec<_>) =
+            changed.into_iter().partition(|key| self.is_throttled(key, now));
+        throttled.into_iter().for_each(|key| self.changes.lock().add(key, now));
+        for key in &changed {
+            self.mismatches.remove(key);
+        }
+        let busy = !changed.is_empty();
+        self.copy(source, changed, false).await?;
+        Ok((busy, is_drained))
+    }
+
+    /// Verifies keys that were copied and have not changed since. Returns whether there were any.
+    async fn verify_copied(&mut self, source: &mut Source) -> Result<bool, SourceError> {
+        let now = Instant::now();
+        let delay = if self.is_finishing() { Duration::ZERO } else { VERIFY_DELAY };
+        let copied = self.copied.take(source.batch_size(), now.checked_sub(delay).unwrap_or(now));
+        let (throttled, copied): (Vec<_>, Vec<_>) =
+            copied.into_iter().partition(|key| self.is_throttled(key, now));
+        throttled.into_iter().for_each(|key| self.copied.add(key, now));
+        let busy = !copied.is_empty();
+        self.copy(source, copied, true).await?;
+        Ok(busy)
+    }
+
+    /// Returns whether the cutover was requested and only the last changes remain.
+    fn is_finishing(&self) -> bool {
+        self.cutover_offsets.is_some() && self.pass.is_none()
+    }
+
+    fn is_throttled(&self, key: &Key, now: Instant) -> bool {
+        !self.is_finishing() && self.throttled.get(key).is_some_and(|until| *until > now)
+    }
+
+    fn start_pass(&mut self, compare: bool) {
+        self.pass = Some(Pass::Source { cursor: Cursor::default(), compare });
+        self.pass_started = Instant::now();
+        self.scanned_keys = 0;
+        self.progress.update(|report| report.skipped = 0);
+        // A full comparison follows the initial load.
+        self.needs_another_pass = !compare;
+    }
+
+    /// Advances the current pass by one page. Returns whether a pass was in progress.
+    async fn advance_pass(&mut self, source: &mut Source) -> Result<bool, SourceError> {
+        match self.pass.take() {
+            None => return Ok(false),
+            Some(Pass::Source { mut cursor, compare }) => {
+                let page = source.scan(&mut cursor).await;
+                // Put the pass back before checking for an error, so that it is not lost with the connection.
+                self.pass = Some(Pass::Source { cursor, compare });
+                match page? {
+                    None if compare => self.pass = Some(Pass::Target { position: 0 }),
+                    None => self.pass = None,
+                    Some(keys) => {
+                        self.scanned_keys += keys.len() as u64;
+                        for keys in keys.chunks(source.batch_size()) {
+                            self.copy(source, keys.to_vec(), compare).await?;
+                        }
+                    }
+                }
+            }
+            Some(Pass::Target { position }) => {
+                self.pass = Some(Pass::Target { position });
+                match dataset::scan_keys(&*self.store, position).await {
+                    Err(error) => self.failure = Some(error.to_string()),
+                    Ok(page) => {
+                        let missing = source.missing(page.keys).await?;
+                        let (mut changes, now) = (self.changes.lock(), Instant::now());
+                        missing.into_iter().for_each(|key| changes.add(key, now));
+                        self.pass = page.next.map(|position| Pass::Target { position });
+                    }
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// Synchronizes `keys`. Keys that fail are queued again.
+    async fn copy(&mut self, source: &mut Source, mut keys: Vec<Key>, compare: bool) -> Result<(), SourceError> {
+        keys.retain(|key| key.name != CUTOVER_KEY);
+        if !keys.is_empty() {
+            self.failure = None;
+        }
+        while !keys.is_empty() {
+            let (values, unread) = match source.read(keys.clone()).await {
+                Ok(read) => read,
+                Err(error) => {
+                    let (mut changes, now) = (self.changes.lock(), Instant::now());
+                    keys.into_iter().for_each(|key| changes.add(key, now));
+                    return Err(error);
+                }
+            };
+            keys = unread;
+            self.write(values, compare).await;
+        }
+        Ok(())
+    }
+
+    async fn write(&mut self, values: Vec<(Key, SourceValue)>, compare: bool) {
+        let is_initial_load = matches!(self.pass, Some(Pass::Source { compare: false, .. }));
+        for (key, outcome) in target::write(&self.store, values, compare).await {
+            match outcome {
+                SyncOutcome::Equal => {
+                    self.mismatches.remove(&key);
+                }
+                SyncOutcome::Changed { lost_expiries, duration } => {
+                    self.log_lost_expiries(&key, lost_expiries);
+                    self.differed = true;
+                    if duration > SLOW_WRITE {
+                        let now = Instant::now();
+                        self.throttled.retain(|_, until| *until > now);
+                        self.throttled.insert(key.clone(), now + duration * THROTTLE_FACTOR);
+                    }
+                    if !is_initial_load {
+                        self.verify_later(key, compare);
+                    }
+                }
+                SyncOutcome::Refused(why) => self.skip(&key, &why),
+                SyncOutcome::Failed(why) => {
+                    self.failure = Some(why);
+                    self.differed = true;
+                    self.changes.lock().add(key, Instant::now());
+                }
+            }
+        }
+    }
+
+    fn verify_later(&mut self, key: Key, differed: bool) {
+        if differed && self.mismatches.len() < MISMATCHED_KEYS_MAX {
+            let count = self.mismatches.entry(key.clone()).or_default();
+            *count += 1;
+            if *count > MISMATCHES_MAX {
+                self.mismatches.remove(&key);
+                return self.skip(&key, "it still differs after being copied");
+            }
+        }
+        self.copied.add(key, Instant::now());
+    }
+
+    fn skip(&self, key: &Key, why: &str) {
+        self.progress.update(|report| report.skipped += 1);
+        if self.progress.report().skipped <= LOGGED_KEYS_MAX {
+            let name = String::from_utf8_lossy(&key.name);
+            tracing::warn!(key = %name, database = key.database, why, "a key was not copied");
+        }
+    }
+
+    fn log_lost_expiries(&mut self, key: &Key, lost_expiries: u64) {
+        self.keys_with_lost_expiries += u64::from(lost_expiries > 0);
+        if lost_expiries > 0 && self.keys_with_lost_expiries <= LOGGED_KEYS_MAX {
+            let name = String::from_utf8_lossy(&key.name);
+            tracing::warn!(key = %name, database = key.database, lasting = lost_expiries, "fields of a key were copied without their expiry");
+        }
+    }
+
+    /// Checks whether an administrator has requested the cutover. With `once`, it counts as requested from the start.
+    async fn poll_cutover(&mut self, source: &mut Source) -> Result<(), SourceError> {
+        if self.cutover_offsets.is_none()
+            && (self.once || self.cutover_checked_at.elapsed() >= CUTOVER_POLL_INTERVAL)
+        {
+            self.cutover_checked_at = Instant::now();
+            if self.once || source.is_cutover_requested().await? {
+                self.cutover_offsets = Some(source.offsets().await?);
+                // Without a replication stream, some changes are found only by a full comparison.
+                self.needs_another_pass |= !source.reports_all_changes();
+            }
+        }
+        Ok(())
+    }
+
+    /// Updates the progress report.
+    fn report_progress(&self) {
+        let changes = self.changes.lock();
+        let age = changes.age(Instant::now());
+        let backlog = format!("{} changes pending, the oldest for {age:.1?}", changes.len());
+        let activity = match &self.pass {
+            _ if self.failure.is_some() => {
+                format!("the cluster does not accept all keys: {}", self.failure.as_deref().unwrap_or_default())
+            }
+            Some(Pass::Source { compare: false, .. }) => String::from("copying"),
+            Some(_) => String::from("comparing all keys"),
+            None if self.cutover_offsets.is_some() => {
+                format!("finishing; {} keys left to compare", self.copied.len())
+            }
+            None if age > LAG_THRESHOLD => {
+                String::from("all keys were compared, but they change faster than they are copied")
+            }
+            None => format!(
+                "all keys are equal. To switch, stop the applications, and then SET {CUTOVER_KEY} 1 EX 3600 at the source"
+            ),
+        };
+        drop(changes);
+        self.progress.update(|report| {
+            report.message = format!("{activity}; {backlog}");
+            if self.pass.is_some() {
+                report.keys = self.scanned_keys;
+            }
+        });
+    }
+}

@@ -1,0 +1,198 @@
+//! Cells: the members of a set or the fields of a hash, as a CRDT. A cell exists as long as it has a value.
+//!
+//! Each value of a cell is identified by the dot of the write that created it. A merge keeps the value unless the other side has
+//! seen its dot and no longer has the value. Removal therefore needs no tombstone, and an add wins over a concurrent remove
+//! (Bieniusa, Zawirski, Preguiça, Shapiro, Baquero, Balegas and Duarte, "An Optimized Conflict-free Replicated Set", 2012; the
+//! map of such cells follows Almeida, Shoker and Baquero, "Delta State Replicated Data Types", 2018). All cells share the
+//! object's version vector as their set of seen dots.
+
+use super::tally::Tallies;
+use crate::hlc::Hlc;
+use crate::object::{Context, Dot};
+use bytes::Bytes;
+use std::cmp::Ordering;
+
+/// The type of collection that a cell belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(in crate::object) enum CellKind {
+    /// A member of a set; its values are empty.
+    Member,
+    /// A field of a hash.
+    Field,
+}
+
+/// A member of a set or a field of a hash.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(in crate::object) struct Cell {
+    pub kind: CellKind,
+    pub name: Bytes,
+    /// Concurrent values, ascending by dot. Empty if the cell has been removed.
+    pub values: Vec<CellValue>,
+    /// The increments of a field. They stay when the field is removed, because tallies are never rolled back.
+    pub tallies: Tallies,
+}
+
+/// One value of a cell.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(in crate::object) struct CellValue {
+    pub dot: Dot,
+    pub timestamp: Hlc,
+    pub bytes: Bytes,
+}
+
+/// All cells of an object, ascending by kind and name.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(in crate::object) struct Cells(pub Vec<Cell>);
+
+impl Cell {
+    fn sort_key(&self) -> (CellKind, &[u8]) {
+        (self.kind, &self.name)
+    }
+
+    fn is_empty(&self) -> bool {
+        self.values.is_empty() && self.tallies.is_empty()
+    }
+
+    /// Returns the value that clients see: the last write wins.
+    pub(in crate::object) fn winner(&self) -> Option<&CellValue> {
+        self.values.iter().max_by_key(|value| (value.timestamp, value.dot))
+    }
+
+    /// Returns the timestamp of the newest live value or increment, or `None` if there is none.
+    pub(in crate::object) fn newest(&self, replaced_at: Hlc) -> Option<Hlc> {
+        let values = self.values.iter().map(|value| value.timestamp).max();
+        values.max(self.tallies.total(replaced_at).map(|total| total.newest))
+    }
+
+    /// Returns the values that the other side also has, or has not seen.
+    fn surviving_values(&self, other: &[CellValue], seen: &Context) -> Vec<CellValue> {
+        let surviving = self.values.iter().filter_map(|value| {
+            match other.binary_search_by_key(&value.dot, |other| other.dot) {
+                // A dot has exactly one value. If two ever differ, all replicas choose the same one.
+                Ok(at) => Some(value.max(&other[at])),
+                Err(_) => (!seen.covers(value.dot)).then_some(value),
+            }
+        });
+        surviving.cloned().collect()
+    }
+
+    fn merge(&self, other: &Self, our_context: &Context, their_context: &Context) -> Self {
+        let mut values = self.surviving_values(&other.values, their_context);
+        values.extend(other.surviving_values(&self.values, our_context));
+        values.sort_unstable();
+        values.dedup_by_key(|value| value.dot);
+        Self { kind: self.kind, name: self.name.clone(), values, tallies: self.tallies.merge(&other.tallies) }
+    }
+}
+
+impl Cells {
+    pub(in crate::object) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(in crate::object) fn of(&self, kind: CellKind) -> impl Iterator<Item = &Cell> {
+        self.0.iter().filter(move |cell| cell.kind == kind)
+    }
+
+    fn find(&self, kind: CellKind, name: &[u8]) -> Result<usize, usize> {
+        self.0.binary_search_by(|cell| cell.sort_key().cmp(&(kind, name)))
+    }
+
+    pub(in crate::object) fn get(&self, kind: CellKind, name: &[u8]) -> Option<&Cell> {
+        self.find(kind, name).ok().map(|at| &self.0[at])
+    }
+
+    pub(in crate::object) fn get_mut(&mut self, kind: CellKind, name: &[u8]) -> Option<&mut Cell> {
+        self.find(kind, name).ok().map(|at| &mut self.0[at])
+    }
+
+    /// Returns the cell with this name, creating it if necessary.
+    pub(in crate::object) fn entry(&mut self, kind: CellKind, name: &Bytes) -> &mut Cell {
+        let at = match self.find(kind, name) {
+            Ok(at) => at,
+            Err(at) => {
+                let cell = Cell { kind, name: name.clone(), values: Vec::new(), tallies: Tallies::default() };
+                self.0.insert(at, cell);
+                at
+            }
+        };
+        &mut self.0[at]
+    }
+
+    /// Replaces the values of each named cell with a single value. Names must be unique.
+    pub(in crate::object) fn put<'a>(
+        &mut self,
+        kind: CellKind,
+        values: impl Iterator<Item = (&'a Bytes, CellValue)>,
+    ) {
+        let mut new = Vec::new();
+        for (name, value) in values {
+            match self.get_mut(kind, name) {
+                Some(cell) => {
+                    cell.tallies.clear();
+                    cell.values = vec![value];
+                }
+                None => {
+                    new.push(Cell { kind, name: name.clone(), values: vec![value], tallies: Tallies::default() });
+                }
+            }
+        }
+        // Sort once: inserting a million cells one by one takes quadratic time, about an hour.
+        self.0.append(&mut new);
+        self.0.sort_by(|one, other| one.sort_key().cmp(&other.sort_key()));
+    }
+
+    /// Removes the locally known values and increments of all cells that match `select`.
+    pub(in crate::object) fn remove_all(&mut self, select: impl Fn(&Cell) -> bool) {
+        for cell in self.0.iter_mut().filter(|cell| select(cell)) {
+            cell.values.clear();
+            cell.tallies.clear();
+        }
+        self.0.retain(|cell| !cell.is_empty());
+    }
+
+    /// Drops the values that were written before `replaced_at`.
+    pub(in crate::object) fn discard_before(&mut self, replaced_at: Hlc) {
+        for cell in &mut self.0 {
+            cell.values.retain(|value| value.timestamp >= replaced_at);
+        }
+        self.0.retain(|cell| !cell.is_empty());
+    }
+
+    pub(in crate::object) fn newest(&self, kind: CellKind, replaced_at: Hlc) -> Option<Hlc> {
+        self.of(kind).filter_map(|cell| cell.newest(replaced_at)).max()
+    }
+
+    /// Returns the newest timestamp in any cell, including those of cleared increments.
+    pub(in crate::object) fn max_timestamp(&self) -> Option<Hlc> {
+        let values = |cell: &Cell| cell.values.iter().map(|value| value.timestamp).max();
+        self.0.iter().filter_map(|cell| values(cell).max(cell.tallies.newest())).max()
+    }
+
+    /// Merges the cells of both sides. A value that either side has removed stays removed.
+    pub(in crate::object) fn merge(&self, other: &Self, our_context: &Context, their_context: &Context) -> Self {
+        let mut merged = Vec::with_capacity(self.0.len().max(other.0.len()));
+        let one_sided = |cell: &Cell, seen: &Context| {
+            let values = cell.surviving_values(&[], seen);
+            Cell { values, ..cell.clone() }
+        };
+        let (mut ours, mut theirs) = (self.0.iter().peekable(), other.0.iter().peekable());
+        loop {
+            let order = match (ours.peek(), theirs.peek()) {
+                (Some(our), Some(their)) => our.sort_key().cmp(&their.sort_key()),
+                (Some(_), None) => Ordering::Less,
+                (None, Some(_)) => Ordering::Greater,
+                (None, None) => break,
+            };
+            let cell = match order {
+                Ordering::Less => ours.next().map(|our| one_sided(our, their_context)),
+                Ordering::Greater => theirs.next().map(|their| one_sided(their, our_context)),
+                Ordering::Equal => {
+                    ours.next().zip(theirs.next()).map(|(our, their)| our.merge(their, our_context, their_context))
+                }
+            };
+            merged.extend(cell.filter(|cell| !cell.is_empty()));
+        }
+        Self(merged)
+    }
+}

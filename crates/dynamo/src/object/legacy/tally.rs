@@ -1,0 +1,127 @@
+//! A resettable counter CRDT. Each actor has a *tally*: the sum of its increments, and the part of it that a write has replaced.
+//!
+//! A replicated counter keeps one sum for each actor, which only that actor increments (Shapiro, Preguiça, Baquero and Zawirski,
+//! "A comprehensive study of Convergent and Commutative Replicated Data Types", 2011). Such counters cannot be reset: see
+//! Baquero, Almeida and Lerche, "The problem with embedded CRDT counters and a solution" (`PaPoC` 2016). Here, sums are never
+//! rolled back. Instead, a write that replaces the counter records the current value of each sum, and increments up to that mark
+//! no longer count.
+
+use crate::hlc::Hlc;
+use crate::object::Actor;
+use std::cmp::Ordering;
+
+/// A high-water mark: the value of an actor's sum at one point in time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(in crate::object) struct Mark {
+    /// Timestamp of the last increment. An actor's timestamps for a key increase, so a later mark includes all increments of an
+    /// earlier one.
+    pub timestamp: Hlc,
+    /// The sum of all increments, modulo 2⁶⁴.
+    pub sum: i64,
+}
+
+/// The increments of one actor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(in crate::object) struct Tally {
+    pub actor: Actor,
+    pub latest: Mark,
+    /// Increments up to this mark have been replaced by another write.
+    pub cleared: Mark,
+}
+
+/// The increments of all actors, ascending by actor.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(in crate::object) struct Tallies(pub Vec<Tally>);
+
+/// The total of the increments that have not been replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::object) struct Total {
+    /// The sum, modulo 2⁶⁴ like the base value.
+    pub sum: i64,
+    /// Timestamp of the last increment.
+    pub newest: Hlc,
+}
+
+impl Tally {
+    /// Returns whether there are live increments: ones not replaced by a write that saw them or by a write with a later
+    /// timestamp.
+    fn is_live(&self, replaced_at: Hlc) -> bool {
+        self.latest > self.cleared && self.latest.timestamp >= replaced_at
+    }
+}
+
+impl Tallies {
+    pub(in crate::object) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the total of the live increments, given that everything before `replaced_at` was replaced, or `None` if there are none.
+    pub(in crate::object) fn total(&self, replaced_at: Hlc) -> Option<Total> {
+        let live = self.0.iter().filter(|tally| tally.is_live(replaced_at));
+        live.fold(None, |total: Option<Total>, tally| {
+            let sum = tally.latest.sum.wrapping_sub(tally.cleared.sum);
+            let newest = tally.latest.timestamp;
+            Some(total.map_or(Total { sum, newest }, |total| Total {
+                sum: total.sum.wrapping_add(sum),
+                newest: total.newest.max(newest),
+            }))
+        })
+    }
+
+    /// Records an increment by `actor`.
+    pub(in crate::object) fn add(&mut self, actor: Actor, timestamp: Hlc, delta: i64, replaced_at: Hlc) {
+        let at = match self.0.binary_search_by_key(&actor, |tally| tally.actor) {
+            Ok(at) => at,
+            Err(at) => {
+                self.0.insert(at, Tally { actor, latest: Mark::default(), cleared: Mark::default() });
+                at
+            }
+        };
+        let tally = &mut self.0[at];
+        if !tally.is_live(replaced_at) {
+            // Otherwise the new timestamp would revive increments that were replaced only by being older than `replaced_at`.
+            tally.cleared = tally.cleared.max(tally.latest);
+        }
+        tally.latest = Mark { timestamp, sum: tally.latest.sum.wrapping_add(delta) };
+    }
+
+    /// Returns the timestamp of the actor's last increment.
+    pub(in crate::object) fn last_increment_at(&self, actor: Actor) -> Hlc {
+        let tally = self.0.binary_search_by_key(&actor, |tally| tally.actor);
+        tally.map_or(Hlc::default(), |at| self.0[at].latest.timestamp)
+    }
+
+    /// Marks all locally known increments as replaced.
+    pub(in crate::object) fn clear(&mut self) {
+        for tally in &mut self.0 {
+            tally.cleared = tally.cleared.max(tally.latest);
+        }
+    }
+
+    pub(in crate::object) fn newest(&self) -> Option<Hlc> {
+        self.0.iter().map(|tally| tally.latest.timestamp.max(tally.cleared.timestamp)).max()
+    }
+
+    pub(in crate::object) fn merge(&self, other: &Self) -> Self {
+        let mut merged = Vec::with_capacity(self.0.len().max(other.0.len()));
+        let (mut ours, mut theirs) = (self.0.iter().peekable(), other.0.iter().peekable());
+        while let (Some(our), Some(their)) = (ours.peek(), theirs.peek()) {
+            match our.actor.cmp(&their.actor) {
+                Ordering::Less => merged.extend(ours.next()),
+                Ordering::Greater => merged.extend(theirs.next()),
+                Ordering::Equal => {
+                    merged.push(Tally {
+                        actor: our.actor,
+                        latest: our.latest.max(their.latest),
+                        cleared: our.cleared.max(their.cleared),
+                    });
+                    ours.next();
+                    theirs.next();
+                }
+            }
+        }
+        merged.extend(ours);
+        merged.extend(theirs);
+        Self(merged)
+    }
+}

@@ -1,0 +1,127 @@
+//! Timestamps that make a plain write take effect at a single point in time, however often it is retried.
+//!
+//! The node that receives a write from the client assigns it one timestamp. If the outcome of an attempt is unknown, the write is
+//! retried with the same timestamp, so a replica that has a later timestamp knows that the write has been superseded.
+//!
+//! This is only correct if transactions are [backdated](crate::object::Object::backdated): the result of `INCR` is timestamped
+//! just after the value that it read, not at the time of its execution. A plain write that the transaction did not see then sorts
+//! after the result, instead of being overwritten by it. These are the "carstamps" of Burke, Cheng and Lloyd, "Gryff: Unifying
+//! Consensus and Shared Registers" (NSDI 2020), packed into one integer.
+//!
+//! A write has a bounded *lifetime*. After that, no replica accepts its timestamp, transactions no longer need to sort before it,
+//! and the tombstones that would hide it may be removed.
+
+use crate::hlc::{Clock, Hlc, Span};
+
+/// How a replica chooses the timestamp of a plain write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TimestampMode {
+    /// The replica takes a timestamp from its own clock, within the span.
+    Within(Span),
+    /// The write has this tentative timestamp. A replica with a later value refuses the write, because that value may have been
+    /// acknowledged before the write started.
+    Proposed(Hlc),
+    /// The write has this timestamp, which is later than every write that was acknowledged before it started. If a replica has a
+    /// later value, that value supersedes the write.
+    Final(Hlc),
+}
+
+/// The timestamps of a replica's copy of a key. Both are zero if it has no copy.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StoredTimestamps {
+    /// When the whole key was last replaced, deleted or flushed.
+    pub replaced: Hlc,
+    /// When any part of it was last written. Later than `replaced` only for counters, sets and hashes of data level 1.
+    pub newest: Hlc,
+}
+
+/// A replica's decision about a plain write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// Store the value with this timestamp.
+    Store(Hlc),
+    /// Keep the stored value and acknowledge the write: it was already applied, or a concurrent write has superseded it.
+    Superseded,
+    /// Store nothing. The replica would accept a timestamp just after this one.
+    Refuse(Hlc),
+}
+
+impl Default for TimestampMode {
+    fn default() -> Self {
+        Self::Within(Span::default())
+    }
+}
+
+impl TimestampMode {
+    /// Returns the write's timestamp, or `None` if the replica chooses it.
+    #[must_use]
+    pub fn timestamp(self) -> Option<Hlc> {
+        match self {
+            Self::Within(_) => None,
+            Self::Proposed(timestamp) | Self::Final(timestamp) => Some(timestamp),
+        }
+    }
+
+    /// Decides how to handle a write, using the replica's clock. Pass zero as `wall_ms` for a stopped clock.
+    pub fn decide(self, clock: &mut Clock, wall_ms: u64, stored: StoredTimestamps, lifetime_ms: u64) -> Verdict {
+        let timestamp = match self {
+            Self::Within(span) => {
+                let next = clock.next_within(wall_ms, Some(stored.newest), span);
+                return next.map_or_else(Verdict::Refuse, Verdict::Store);
+            }
+            Self::Proposed(timestamp) | Self::Final(timestamp) => timestamp,
+        };
+        let now = clock.now(wall_ms);
+        let latest = now.max(stored.newest);
+        let is_plausible =
+            timestamp.plus_ms(lifetime_ms) > now && timestamp <= latest.plus_ms(Clock::DRIFT_MAX_MS);
+        match self {
+            Self::Proposed(_) if is_plausible && stored.newest < timestamp => Verdict::Store(timestamp),
+            Self::Final(_) if is_plausible && stored.replaced >= timestamp => Verdict::Superseded,
+            Self::Final(_) if is_plausible => Verdict::Store(timestamp.max(stored.newest.next())),
+            _ => Verdict::Refuse(latest),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW_MS: u64 = 1_750_000_000_000;
+    const LIFETIME_MS: u64 = 6000;
+
+    /// Returns a timestamp relative to `NOW_MS`.
+    fn at(ms: i64) -> Hlc {
+        Hlc::from_wall(NOW_MS.saturating_add_signed(ms))
+    }
+
+    fn decide(mode: TimestampMode, replaced: Hlc, newest: Hlc) -> Verdict {
+        mode.decide(&mut Clock::default(), NOW_MS, StoredTimestamps { replaced, newest }, LIFETIME_MS)
+    }
+
+    #[test]
+    fn a_proposed_timestamp_is_refused_unless_it_is_the_latest() {
+        assert_eq!(decide(TimestampMode::Proposed(at(-5)), at(-6), at(-6)), Verdict::Store(at(-5)));
+        assert_eq!(decide(TimestampMode::Proposed(at(-5)), at(-5), at(-5)), Verdict::Refuse(at(0)));
+        assert_eq!(decide(TimestampMode::Proposed(at(-5)), at(90_000), at(90_000)), Verdict::Refuse(at(90_000)));
+    }
+
+    #[test]
+    fn a_final_timestamp_is_superseded_only_by_a_replacement() {
+        assert_eq!(decide(TimestampMode::Final(at(-5)), at(-6), at(-6)), Verdict::Store(at(-5)));
+        assert_eq!(decide(TimestampMode::Final(at(-5)), at(-5), at(-5)), Verdict::Superseded);
+        assert_eq!(decide(TimestampMode::Final(at(-5)), at(-6), at(-1)), Verdict::Store(at(-1).next()));
+    }
+
+    #[test]
+    fn timestamps_of_expired_writes_and_wrong_clocks_are_refused() {
+        for mode in [TimestampMode::Proposed, TimestampMode::Final] {
+            for timestamp in [at(-6000), at(60_001)] {
+                assert_eq!(decide(mode(timestamp), at(-10), at(-10)), Verdict::Refuse(at(0)));
+            }
+            let after_wrong_clock = decide(mode(at(90_001)), at(90_000), at(90_000));
+            assert_eq!(after_wrong_clock, Verdict::Store(at(90_001)));
+        }
+    }
+}

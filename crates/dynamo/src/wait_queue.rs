@@ -1,0 +1,225 @@
+//! The wait queue of the clients that are blocked on one key, ordered by when they started to wait.
+//!
+//! One replica of the key maintains the queue. It wakes as many clients as the key has items, longest-waiting first.
+//! Each woken client has a short time (its *turn*) to take an item, and does so after the clients ahead of it. If a woken client
+//! finds nothing because another client was faster, it re-enters the queue at the same position.
+
+use std::collections::BTreeMap;
+
+/// A client that does not renew its entry within this time is assumed to have left.
+pub const ENTRY_TTL_MS: u64 = 5_000;
+/// Default time that a woken client has to take an item, before the next client is woken instead.
+pub const TURN_MS: u64 = 100;
+
+/// A wait queue of blocked clients. `T` identifies a client.
+#[derive(Debug)]
+pub struct WaitQueue<T> {
+    /// Ordered by when the client started to wait, in milliseconds since 1970.
+    waiting: BTreeMap<(u64, T), Waiter>,
+    /// Hash of an object for which a client was woken but found nothing to take. No client is woken for that object again.
+    unusable_hash: Option<u64>,
+    /// Whether a client may have been woken and not left yet. `is_empty_at` recomputes it.
+    has_woken: bool,
+    turn_ms: u64,
+}
+
+#[derive(Debug, Default)]
+struct Waiter {
+    entered_ms: u64,
+    woken_ms: Option<u64>,
+    /// Hash of the key's object when the client was woken.
+    woken_for_hash: Option<u64>,
+    /// Whether the client has arrived to take an item since it was woken.
+    has_arrived: bool,
+}
+
+impl Waiter {
+    fn is_expired(&self, now_ms: u64, turn_ms: u64) -> bool {
+        let woken = self.woken_ms.is_some_and(|woken_ms| now_ms.saturating_sub(woken_ms) >= turn_ms);
+        woken || now_ms.saturating_sub(self.entered_ms) >= ENTRY_TTL_MS
+    }
+}
+
+impl<T> Default for WaitQueue<T> {
+    fn default() -> Self {
+        Self::with_turn_ms(TURN_MS)
+    }
+}
+
+impl<T> WaitQueue<T> {
+    /// Creates a queue in which a woken client has `turn_ms` milliseconds to take an item.
+    #[must_use]
+    pub fn with_turn_ms(turn_ms: u64) -> Self {
+        Self { waiting: BTreeMap::new(), unusable_hash: None, has_woken: false, turn_ms }
+    }
+}
+
+impl<T: Ord + Clone> WaitQueue<T> {
+    /// Adds a client to the queue, or renews its entry.
+    pub fn enter(&mut self, since_ms: u64, client: T, now_ms: u64) {
+        let before = self.waiting.insert((since_ms, client), Waiter { entered_ms: now_ms, ..Waiter::default() });
+        self.unusable_hash = before.and_then(|before| before.woken_for_hash).or(self.unusable_hash);
+    }
+
+    /// Removes a client that has taken an item or stopped waiting.
+    pub fn leave(&mut self, since_ms: u64, client: T) {
+        self.waiting.remove(&(since_ms, client));
+    }
+
+    /// Returns the clients to wake, given that `items` items are available. `object_hash` is the hash of the key's object. Clients that
+    /// were already woken count against the items, and are not returned again.
+    pub fn wake(&mut self, items: usize, object_hash: u64, now_ms: u64) -> Vec<T> {
+        if items == 0 || self.unusable_hash == Some(object_hash) {
+            return Vec::new();
+        }
+        let (mut left, mut woken, mut expired) = (items, Vec::new(), Vec::new());
+        for (position, waiting) in &mut self.waiting {
+            if left == 0 {
+                break;
+            }
+            if waiting.is_expired(now_ms, self.turn_ms) {
+                expired.push(position.clone());
+                continue;
+            }
+            left -= 1;
+            if waiting.woken_ms.is_none() {
+                (waiting.woken_ms, waiting.woken_for_hash) = (Some(now_ms), Some(object_hash));
+                woken.push(position.1.clone());
+            }
+        }
+        for position in expired {
+            self.waiting.remove(&position);
+        }
+        self.has_woken |= !woken.is_empty();
+        woken
+    }
+
+    /// Returns whether a woken client's turn is still in progress.
+    #[must_use]
+    pub fn is_turn_taken(&self, now_ms: u64) -> bool {
+        self.waiting
+            .values()
+            .any(|waiting| waiting.woken_ms.is_some() && !waiting.is_expired(now_ms, self.turn_ms))
+    }
+
+    /// Returns whether a woken client must wait before it takes an item, because a client ahead of it was woken too and has not
+    /// arrived yet.
+    #[must_use]
+    pub fn must_wait(&self, since_ms: u64, client: T, now_ms: u64) -> bool {
+        let position = (since_ms, client);
+        let is_awaited = |waiting: &Waiter| {
+            waiting.woken_ms.is_some() && !waiting.has_arrived && !waiting.is_expired(now_ms, self.turn_ms)
+        };
+        self.waiting.get(&position).is_some_and(|waiting| waiting.woken_ms.is_some())
+            && self.waiting.range(..position).any(|(_, waiting)| is_awaited(waiting))
+    }
+
+    /// Records that a woken client has arrived to take an item, so that the clients behind it may proceed.
+    pub fn mark_arrived(&mut self, since_ms: u64, client: T) {
+        if let Some(waiting) = self.waiting.get_mut(&(since_ms, client)) {
+            waiting.has_arrived = true;
+        }
+    }
+
+    /// Removes the clients that have timed out, and returns whether the queue is then empty.
+    pub fn is_empty_at(&mut self, now_ms: u64) -> bool {
+        self.waiting.retain(|_, waiting| !waiting.is_expired(now_ms, self.turn_ms));
+        self.has_woken = self.waiting.values().any(|waiting| waiting.woken_ms.is_some());
+        self.waiting.is_empty()
+    }
+
+    /// Whether no client waits.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// Returns whether a woken client's turn may be in progress.
+    #[must_use]
+    pub fn has_woken(&self) -> bool {
+        self.has_woken
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn longest_waiting_client_is_woken_first_without_spurious_wakeups() {
+        let mut queue = WaitQueue::default();
+        queue.enter(20, "b", 20);
+        queue.enter(10, "a", 21);
+        queue.enter(30, "c", 30);
+        assert!(queue.wake(0, 0, 30).is_empty() && !queue.has_woken());
+        assert_eq!(queue.wake(1, 1, 31), ["a"]);
+        assert!(queue.wake(1, 1, 32).is_empty(), "the only item is reserved for a");
+        assert_eq!(queue.wake(2, 2, 33), ["b"]);
+        queue.leave(10, "a");
+        assert!(queue.wake(1, 3, 34).is_empty(), "a took one item, and the other is reserved for b");
+        // Another client was faster than b, which keeps its position.
+        queue.enter(20, "b", 40);
+        assert_eq!(queue.wake(1, 4, 41), ["b"]);
+        // The key holds nothing that these clients can take.
+        queue.enter(20, "b", 50);
+        assert!(queue.wake(1, 4, 51).is_empty());
+        assert_eq!(queue.wake(1, 5, 52), ["b"]);
+    }
+
+    /// A pipeline of RPUSH, LPOP and RPUSH runs between the client's wake-up and its attempt to take the first job.
+    #[test]
+    fn a_client_that_missed_one_job_is_woken_for_the_next() {
+        let mut queue = WaitQueue::default();
+        queue.enter(10, "a", 10);
+        assert_eq!(queue.wake(1, 1, 20), ["a"]);
+        assert!(queue.wake(0, 2, 21).is_empty() && queue.wake(1, 3, 22).is_empty());
+        queue.enter(10, "a", 23);
+        assert_eq!(queue.wake(1, 3, 24), ["a"]);
+    }
+
+    #[test]
+    fn clients_woken_together_take_items_in_queue_order() {
+        let mut queue = WaitQueue::default();
+        for (since_ms, client) in [(10, "a"), (20, "b"), (30, "c")] {
+            queue.enter(since_ms, client, since_ms);
+        }
+        assert!(!queue.must_wait(20, "b", 40), "a client that was not woken never waits");
+        assert_eq!(queue.wake(2, 1, 50), ["a", "b"]);
+        assert!(!queue.must_wait(10, "a", 51) && queue.must_wait(20, "b", 51) && !queue.must_wait(30, "c", 51));
+        assert!(!queue.must_wait(20, "b", 50 + TURN_MS), "the turn of a has expired");
+        queue.mark_arrived(10, "a");
+        assert!(!queue.must_wait(20, "b", 52));
+        // Client a found nothing, and is woken again.
+        queue.enter(10, "a", 53);
+        assert_eq!(queue.wake(2, 2, 54), ["a"]);
+        assert!(queue.must_wait(20, "b", 55));
+        queue.leave(10, "a");
+        assert!(!queue.must_wait(20, "b", 56));
+    }
+
+    #[test]
+    fn turn_stays_taken_when_an_older_client_enters() {
+        let mut queue = WaitQueue::with_turn_ms(2000);
+        queue.enter(20, "b", 30);
+        assert!(!queue.is_turn_taken(30));
+        assert_eq!(queue.wake(1, 30, 30), ["b"]);
+        queue.enter(10, "a", 40);
+        assert!(queue.is_turn_taken(40) && !queue.is_turn_taken(2030));
+        queue.leave(20, "b");
+        assert!(!queue.is_turn_taken(50));
+        assert_eq!(queue.wake(1, 50, 50), ["a"]);
+    }
+
+    #[test]
+    fn vanished_client_times_out_and_does_not_block_the_queue() {
+        let mut queue = WaitQueue::default();
+        queue.enter(10, "a", 10);
+        queue.enter(20, "b", 20);
+        assert_eq!(queue.wake(1, 1, 100), ["a"]);
+        assert!(queue.wake(1, 1, 100 + TURN_MS - 1).is_empty());
+        assert_eq!(queue.wake(1, 1, 100 + TURN_MS), ["b"]);
+        queue.enter(30, "c", 150);
+        assert!(!queue.is_empty_at(150 + ENTRY_TTL_MS - 1));
+        assert!(queue.is_empty_at(150 + ENTRY_TTL_MS));
+    }
+}

@@ -1,0 +1,224 @@
+//! Individual races and data loss scenarios, many of them from the literature.
+
+use bytes::Bytes;
+use dynamo::hlc::Hlc;
+use dynamo::object::{
+    Actor, Change, Context, FieldExpiry, Kind, Object, Payload, Value, WriteContext, pack_expiring_hash,
+};
+use dynamo::ring::DATA_LEVEL_4;
+
+const A: Actor = Actor { incarnation: 0xa, birth: 1 };
+const B: Actor = Actor { incarnation: 0xb, birth: 1 };
+
+fn value(text: &'static str, timestamp: u64) -> Value {
+    Value { timestamp: Hlc(timestamp), expires_at_ms: None, payload: Payload::Bytes(Bytes::from(text)) }
+}
+
+fn tombstone(timestamp: u64) -> Value {
+    Value { timestamp: Hlc(timestamp), expires_at_ms: None, payload: Payload::Tombstone }
+}
+
+fn texts(object: &Object) -> Vec<String> {
+    let text = |value: &Value| match &value.payload {
+        Payload::Bytes(bytes) => String::from_utf8_lossy(bytes).into_owned(),
+        Payload::Tombstone => String::from("(deleted)"),
+    };
+    let mut texts: Vec<_> = object.siblings().map(|(_, value)| text(value)).collect();
+    texts.sort();
+    texts
+}
+
+/// Returns the value that a single-value reader sees: the last write, unless it is a tombstone or has expired.
+fn visible_string(object: &Object, now_ms: u64) -> Option<Bytes> {
+    object.visible(now_ms).map(|visible| visible.string())
+}
+
+/// Preguiça et al., figure 3: a plain version vector with one entry for each server would treat the second write as newer.
+#[test]
+fn two_clients_that_race_through_one_replica_leave_two_siblings() {
+    let start = Object::default().put(A, &Context::default(), value("start", 1));
+    let read = start.context();
+    let raced = start.put(A, &read, value("one", 2)).put(A, &read, value("two", 3));
+    assert_eq!(texts(&raced), ["one", "two"]);
+    // A client that has read both replaces both; one that had read only "start" still replaces neither.
+    let merged = raced.put(A, &raced.context(), value("both", 4));
+    assert_eq!(texts(&merged), ["both"]);
+    assert_eq!(texts(&merged.put(B, &read, value("late", 5))), ["both", "late"]);
+}
+
+#[test]
+fn concurrent_writes_stay_siblings_until_a_client_has_read_both() {
+    let at_a = Object::default().put(A, &Context::default(), value("a", 1));
+    let at_b = Object::default().put(B, &Context::default(), value("b", 2));
+    let both = at_a.merge(&at_b);
+    assert_eq!(texts(&both), ["a", "b"]);
+    let chosen = both.put(B, &both.context(), value("chosen", 3));
+    assert_eq!(texts(&at_a.merge(&chosen)), ["chosen"], "an old copy brings nothing back");
+}
+
+#[test]
+fn a_blind_put_never_destroys_a_value() {
+    let object = Object::default().put(A, &Context::default(), value("unseen", 1));
+    assert_eq!(texts(&object.put(A, &Context::default(), value("blind", 2))), ["blind", "unseen"]);
+    assert_eq!(texts(&object.put(B, &Context::default(), value("blind", 2))), ["blind", "unseen"]);
+}
+
+/// A client read at one replica and writes at another that does not have that value yet.
+#[test]
+fn value_replaced_before_it_arrives_is_discarded() {
+    let at_a = Object::default().put(A, &Context::default(), value("old", 1));
+    let at_b = Object::default().put(B, &at_a.context(), value("new", 2));
+    assert_eq!(texts(&at_b), ["new"]);
+    assert_eq!(texts(&at_b.merge(&at_a)), ["new"]);
+    assert_eq!(texts(&at_a.merge(&at_b)), ["new"]);
+}
+
+#[test]
+fn delete_replaces_seen_values_and_is_sibling_of_concurrent_ones() {
+    let object = Object::default().put(A, &Context::default(), value("seen", 1));
+    let deleted = object.put(A, &object.context(), tombstone(3));
+    assert!(deleted.dead_from_ms() == Some(0) && !deleted.is_live_at(0) && visible_string(&deleted, 0).is_none());
+    // The other write is concurrent with the delete. Timestamps pick the winner for a single-value reader, but a reader of
+    // siblings always sees the write.
+    let raced = deleted.merge(&object.put(B, &object.context(), value("raced", 2)));
+    assert_eq!(texts(&raced), ["(deleted)", "raced"]);
+    assert!(raced.is_live_at(0) && visible_string(&raced, 0).is_none() && raced.dead_from_ms().is_none());
+}
+
+/// Riak's kv679: a replica forgets a key, its actor's counter restarts at one, and a write is lost.
+#[test]
+fn a_replica_that_forgot_a_key_needs_a_new_birth() {
+    let before = Object::default().put(A, &Context::default(), value("first", 1)).overwrite(A, value("second", 2));
+
+    let reissued = Object::default().put(A, &Context::default(), value("acknowledged", 3));
+    assert_eq!(
+        texts(&before.merge(&reissued)),
+        ["second"],
+        "with the old birth the new write is taken for an old one"
+    );
+
+    let reborn = Actor { birth: 2, ..A };
+    let restarted = Object::default().put(reborn, &Context::default(), value("acknowledged", 3));
+    let merged = before.merge(&restarted);
+    assert_eq!(texts(&merged), ["acknowledged", "second"], "with a new one nothing is lost");
+    assert_eq!(visible_string(&merged, 0).unwrap(), "acknowledged");
+    assert_eq!(merged.own_actor(A.incarnation, |_| true), Some(reborn), "the new actor is reused");
+    assert_eq!(merged.own_actor(0xc, |_| true), None);
+}
+
+/// The other half of kv679: a copy that still has the old values is merged with a write whose context covers them.
+#[test]
+fn new_birth_does_not_resurrect_replaced_values() {
+    let old = Object::default().put(A, &Context::default(), value("old", 1));
+    let reborn = Actor { birth: 2, ..A };
+    let new = Object::default().put(reborn, &old.context(), value("new", 2));
+    assert_eq!(texts(&new.merge(&old)), ["new"]);
+}
+
+#[test]
+fn timestamp_tie_has_same_winner_on_all_replicas() {
+    let at_a = Object::default().put(A, &Context::default(), value("a", 7));
+    let at_b = Object::default().put(B, &Context::default(), value("b", 7));
+    assert_eq!(visible_string(&at_a.merge(&at_b), 0).unwrap(), "b");
+    assert_eq!(visible_string(&at_b.merge(&at_a), 0).unwrap(), "b");
+}
+
+#[test]
+fn expired_winner_does_not_expose_an_older_value() {
+    let expiring = Value { expires_at_ms: Some(100), ..value("short", 2) };
+    let object =
+        Object::default().put(A, &Context::default(), value("long", 1)).put(B, &Context::default(), expiring);
+    assert_eq!(visible_string(&object, 99).unwrap(), "short");
+    assert_eq!(visible_string(&object, 100), None);
+    assert!(object.is_live_at(100), "a reader of siblings still has the other");
+}
+
+/// The key's own expiry is independent: the earlier of the two applies, but only the key's expiry is reported.
+#[test]
+fn hash_expires_with_its_last_field() {
+    for (last_ms, expires_at_ms, effective_expiry_ms) in [
+        (Some(50), None, Some(50)),
+        (Some(50), Some(30), Some(30)),
+        (Some(50), Some(70), Some(50)),
+        (None, Some(70), Some(70)),
+        (None, None, None),
+    ] {
+        let payload = Payload::Bytes(pack_expiring_hash(FieldExpiry { first_ms: 10, last_ms }, b"tree"));
+        let object =
+            Object::default().put(A, &Context::default(), Value { timestamp: Hlc(1), expires_at_ms, payload });
+        assert_eq!(object.dead_from_ms(), effective_expiry_ms);
+        assert_eq!(object.first_field_expiry_ms(), Some(10));
+        let end = effective_expiry_ms.unwrap_or(u64::MAX);
+        let visible = object.visible(end - 1).unwrap();
+        assert_eq!((visible.kind, visible.expires_at_ms), (Kind::Hash, expires_at_ms));
+        assert_eq!(visible.tree().unwrap(), "tree");
+        assert_eq!(object.visible(end).is_some(), effective_expiry_ms.is_none());
+        assert_eq!(object.is_live_at(end), effective_expiry_ms.is_none());
+    }
+}
+
+/// Each transaction ballot and each node restart adds a new actor.
+#[test]
+fn obsolete_version_vector_entries_can_be_pruned() {
+    let by = |birth, level| {
+        let actor = Actor::for_transactions(1 << 63, birth);
+        WriteContext { actor, timestamp: Hlc::from_wall(birth), now_ms: birth, level }
+    };
+    let add = |object: &Object, by| object.change(&Change::Increment { by: 2 }, by).0.unwrap();
+    let set = (1..100)
+        .fold(Object::default(), |object, birth| object.overwrite(Actor { birth, ..A }, value("5", birth)));
+    let merged = (100..200).fold(set, |object, birth| add(&object, by(birth, DATA_LEVEL_4 - 1)));
+    let counter = (200..300).fold(merged, |object, birth| add(&object, by(birth, DATA_LEVEL_4)));
+    assert_eq!(visible_string(&counter, 0).unwrap(), "405");
+    assert_eq!(counter.obsolete_entries(), 99 + 100 + 99);
+
+    let is_replica = |incarnation| incarnation == A.incarnation;
+    let prunable = counter.prunable_entries(is_replica, usize::MAX);
+    assert!(counter.has_replaced(&prunable) && !counter.has_replaced(&counter.context()));
+    let pruned = counter.pruned(&prunable, is_replica);
+    assert_eq!((visible_string(&pruned, 0).unwrap(), pruned.obsolete_entries()), (Bytes::from("405"), 1));
+    assert!(pruned.encoded_len() < 60, "{} bytes", pruned.encoded_len());
+    assert_eq!(pruned.own_actor(A.incarnation, |_| true), Some(Actor { birth: 99, ..A }), "its counter continues");
+    assert_eq!(Object::decode(pruned.encode()), Ok(pruned));
+}
+
+/// Births start at a random number after each restart, so old births may be higher. The node must still reuse its new actor.
+#[test]
+fn node_reuses_its_trusted_actor_despite_higher_old_births() {
+    let old = Object::default().put(Actor { birth: 7, ..A }, &Context::default(), value("old", 1));
+    let new = old.overwrite(Actor { birth: 3, ..A }, value("new", 2));
+    assert_eq!(new.own_actor(A.incarnation, |actor| actor.birth < 7), Some(Actor { birth: 3, ..A }));
+    assert_eq!(new.own_actor(A.incarnation, |actor| actor.birth < 3), None);
+}
+
+#[test]
+fn write_after_flush_starts_empty_and_old_copies_resurrect_nothing() {
+    let add = |object: &Object, by, timestamp| {
+        let actor = WriteContext { actor: B, timestamp: Hlc(timestamp), now_ms: 0, level: DATA_LEVEL_4 };
+        object.change(&Change::Increment { by }, actor).0.unwrap()
+    };
+    let first = add(&Object::default(), 3, 1);
+    // The key is incremented, overwritten and incremented again. One replica misses the last increment.
+    let missed = first.put(A, &first.context(), value("40", 2));
+    let old = add(&missed, 2, 3);
+    assert_eq!(visible_string(&old, 0).unwrap(), "42");
+    let empty = old.clone().flushed(Hlc(3));
+    assert!(visible_string(&empty, 0).is_none() && empty.siblings().next().is_none());
+    let counted = add(&empty, 1, 8);
+    for copy in [&counted, &old.merge(&counted), &missed.merge(&counted), &first.merge(&counted)] {
+        assert_eq!(visible_string(copy, 0).unwrap(), "1");
+    }
+    assert_eq!(counted.clone().flushed(Hlc(3)), counted, "it is newer");
+    assert_eq!(Object::default().flushed(Hlc(3)), Object::default());
+}
+
+#[test]
+fn flush_removes_older_siblings_and_keeps_newer_ones() {
+    let old = Object::default().put(A, &Context::default(), value("old", 3));
+    let both = old.put(B, &Context::default(), value("new", 5));
+    let left = |until| {
+        let object = both.clone().flushed(Hlc(until));
+        object.siblings().map(|(_, value)| value.timestamp.0).collect::<Vec<_>>()
+    };
+    assert_eq!([left(2), left(3), left(4), left(5)], [vec![3, 5], vec![5], vec![5], vec![]]);
+}

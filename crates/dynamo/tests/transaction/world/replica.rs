@@ -1,0 +1,139 @@
+//! A simulated replica of the slot, and helpers for the contents of its keys.
+
+use super::{Bug, Node};
+use crate::transaction::check::{Transaction, WriteId};
+use bytes::Bytes;
+use dynamo::anti_entropy::item_hash;
+use dynamo::hlc::Hlc;
+use dynamo::object::{Actor, Change, Object, WriteContext};
+use dynamo::ring::DATA_LEVEL_MAX;
+use dynamo::transaction::{Answer, Item, LocalCopy, Message, Proposal, Rejection};
+use std::collections::BTreeSet;
+
+impl Node {
+    pub(super) fn sync(&mut self) {
+        self.synced = (self.record.clone(), self.data.clone());
+    }
+
+    pub(super) fn merge(&mut self, items: Vec<Item>) {
+        for Item { key, object } in items.into_iter().filter(|item| !item.object.is_empty()) {
+            let state = &mut self.data[key_of(&key)];
+            *state = state.merge(&Object::decode(object).unwrap());
+        }
+    }
+
+    pub(super) fn answer(&mut self, message: Message, bug: Option<Bug>) -> Option<Answer> {
+        Some(match message {
+            Message::Prepare(ballot) => {
+                if let Err(promised) = self.record.promise(ballot) {
+                    return Some(Answer::Refused(promised));
+                }
+                if bug != Some(Bug::PromiseForgotten) {
+                    self.sync();
+                }
+                let present = |key: &Bytes| Ok::<_, ()>(item(key_of(key), &self.data[key_of(key)]).object);
+                Answer::Promised(self.record.last_accepted(present).unwrap())
+            }
+            Message::Read { ballot, decided, keys } => {
+                if let Err(promised) = self.record.check_promise(ballot) {
+                    return Some(Answer::Refused(promised));
+                }
+                let items = decided.map(|id| self.record.decide(id)).unwrap_or_default();
+                self.merge(items);
+                let objects = keys.iter().map(|(key, hash)| {
+                    let state = local_copy(key_of(key), &self.data[key_of(key)]);
+                    (state.hash != *hash).then_some(state.item.object)
+                });
+                Answer::Objects(objects.collect())
+            }
+            Message::AcceptIf(proposal, keys) => {
+                if let Err(promised) = self.record.check_promise(proposal.ballot) {
+                    return Some(Answer::Refused(promised));
+                }
+                let applied = proposal.previous.map(|id| self.record.decide(id)).unwrap_or_default();
+                self.merge(applied);
+                if !self.record.has_previous(&proposal) {
+                    self.merge(proposal.before.clone());
+                }
+                let holds =
+                    |(key, hash): &(Bytes, u64)| local_copy(key_of(key), &self.data[key_of(key)]).hash == *hash;
+                if !keys.iter().all(holds) && bug != Some(Bug::DifferenceIgnored) {
+                    return Some(Answer::Differs);
+                }
+                return self.answer(Message::Accept(proposal), bug);
+            }
+            Message::Accept(proposal) => {
+                let items = if bug == Some(Bug::AppliedTooEarly) { proposal.items.clone() } else { Vec::new() };
+                match self.record.accept(proposal) {
+                    Ok(decided) => {
+                        self.merge(decided);
+                        self.merge(items);
+                        self.sync();
+                        Answer::Accepted
+                    }
+                    Err(Rejection::Promised(promised)) => Answer::Refused(promised),
+                    Err(Rejection::MissingKeys(_)) => return None,
+                }
+            }
+            Message::Decided(id) => {
+                let items = self.record.decide(id);
+                self.merge(items);
+                Answer::Accepted
+            }
+        })
+    }
+}
+
+pub(super) fn name_of(key: usize) -> Bytes {
+    Bytes::copy_from_slice(&[b"abc"[key]])
+}
+
+pub(super) fn key_of(name: &Bytes) -> usize {
+    usize::from(name[0] - b'a')
+}
+
+pub(super) fn item(key: usize, object: &Object) -> Item {
+    let object = if object.is_empty() { Bytes::new() } else { object.encode() };
+    Item { key: name_of(key), object }
+}
+
+pub(super) fn local_copy(key: usize, object: &Object) -> LocalCopy {
+    let item = item(key, object);
+    LocalCopy { hash: item_hash(&item.key, &item.object), item }
+}
+
+pub(super) fn with_write(object: &Object, actor: Actor, name: WriteId) -> Object {
+    let (kind, id) = match name {
+        WriteId::Transaction(id) => (0, id),
+        WriteId::Plain(id) => (1, id),
+    };
+    let mut member = vec![kind];
+    member.extend(id.to_be_bytes());
+    let timestamp = object.max_timestamp().unwrap_or(Hlc(0)).next();
+    let change = Change::AddMembers(vec![member.into()]);
+    object.change(&change, WriteContext { actor, timestamp, now_ms: 0, level: DATA_LEVEL_MAX }).0.unwrap()
+}
+
+pub(super) fn write_ids(object: &Object) -> BTreeSet<WriteId> {
+    let Some(visible) = object.visible(0) else { return BTreeSet::new() };
+    let members = visible.members().map(|member| {
+        let id = u32::from_be_bytes(member[1..].try_into().unwrap());
+        if member[0] == 0 { WriteId::Transaction(id) } else { WriteId::Plain(id) }
+    });
+    members.collect()
+}
+
+/// Returns the writes of a transaction that has read these objects.
+pub(super) fn written(transaction: &Transaction, objects: &[(Bytes, Object)], actor: Actor) -> Vec<Item> {
+    let written = objects.iter().filter(|(key, _)| transaction.writes.contains(&key_of(key)));
+    let object = |object| with_write(object, actor, WriteId::Transaction(transaction.id)).encode();
+    written.map(|(key, before)| Item { key: key.clone(), object: object(before) }).collect()
+}
+
+/// Builds an accept request. With `only_if`, it is conditional on these keys matching the coordinator's copies.
+pub(super) fn to_accept(proposal: Proposal, only_if: Option<Vec<(Bytes, u64)>>) -> Message {
+    match only_if {
+        Some(keys) => Message::AcceptIf(proposal, keys),
+        None => Message::Accept(proposal),
+    }
+}

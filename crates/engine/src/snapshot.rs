@@ -1,0 +1,75 @@
+//! Long-lived snapshots of a key range, which may be read for hours.
+//!
+//! While a fjall snapshot is open, every flushed memtable stays in memory. A [`PinnedRange`] therefore does not hold a fjall
+//! snapshot. Instead, it pins only the memtables and tables that its trees had when it was created.
+
+use crate::engine::{EngineError, Keyspace, RangeSnapshot, ScanRange, Visitor};
+use crate::layout::SplitBoundary;
+use crate::store::Store;
+use bytes::Bytes;
+use fjall::{AbstractTree, SeqNo};
+use lsm_tree::InternalValue;
+use std::ops::Bound;
+use std::sync::Arc;
+
+type Bounds = (Bound<Bytes>, Bound<Bytes>);
+type Entries = Box<dyn Iterator<Item = lsm_tree::Result<InternalValue>>>;
+
+/// Reads a pinned version of a tree. It is a closure because lsm-tree does not export the type of a version.
+type PinnedTree = Box<dyn Fn(Bounds) -> Entries + Send + Sync>;
+
+/// A snapshot of a key range: see [`Engine::snapshot`](crate::Engine::snapshot).
+pub(super) struct PinnedRange {
+    /// Parts of the range in key order, each with the tree that stores it.
+    parts: Vec<(ScanRange, PinnedTree)>,
+    store: Arc<Store>,
+    _pin: Arc<SeqNo>,
+}
+
+impl PinnedRange {
+    pub(super) fn new(store: &Arc<Store>, space: Keyspace, range: &ScanRange) -> Self {
+        // Holding the view keeps its tree versions alive until they are pinned.
+        let view = store.view();
+        let (seqno, unsplit) = (view.seqno(), SplitBoundary::START);
+        let boundary = if space == Keyspace::Data { &view.boundary } else { &unsplit };
+        let pin_tree = |(shard, part): (Option<usize>, ScanRange)| {
+            let tree = &store.tree_for_shard(space, shard).keyspace.tree;
+            let version = tree.get_version_history_lock().get_version_for_snapshot(seqno);
+            let read = move |bounds: Bounds| -> Entries {
+                Box::new(lsm_tree::Tree::create_internal_range(version.clone(), &bounds, seqno, None))
+            };
+            (part, Box::new(read) as PinnedTree)
+        };
+        Self {
+            parts: boundary.divide(range).map(pin_tree).collect(),
+            store: store.clone(),
+            _pin: store.pin(seqno),
+        }
+    }
+}
+
+impl RangeSnapshot for PinnedRange {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        let has_key =
+            |part: &ScanRange| part.first <= *key && part.until.as_ref().is_none_or(|until| *until > *key);
+        let Some((_, read)) = self.parts.iter().find(|(part, _)| has_key(part)) else { return Ok(None) };
+        let bound = Bound::Included(Bytes::copy_from_slice(key));
+        let entry = read((bound.clone(), bound)).next().transpose();
+        let entry = entry.map_err(|error| self.store.handle_read_error(&error.into()))?;
+        Ok(entry.map(|entry| Bytes::copy_from_slice(&entry.value)))
+    }
+
+    fn visit(&self, after: Option<&Bytes>, visitor: &mut Visitor<'_>) -> Result<(), EngineError> {
+        for (part, read) in &self.parts {
+            let rest = ScanRange { after: after.or(part.after.as_ref()).cloned(), ..part.clone() };
+            let Some((from, until)) = rest.bounds() else { continue };
+            for entry in read((from.cloned(), until.cloned())) {
+                let entry = entry.map_err(|error| self.store.handle_read_error(&error.into()))?;
+                if visitor(&entry.key.user_key, &entry.value).is_break() {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,87 @@
+//! Handles volume claims that were deleted while their pods run. Kubernetes retains such a claim until its pod stops, and the
+//! data is then lost.
+//!
+//! The affected nodes therefore move to new volumes one at a time, each only when the other nodes are certain to have all its
+//! data. With n = 1, a node first leaves the ring, which transfers its data to the other nodes. A single-node cluster temporarily
+//! gets a second node for this.
+
+use super::replace::{replace_volume, unmet_precondition};
+use super::{Action, Desired, Observed, Pod, Reason, Volume, prove};
+use dynamo::ring::Ring;
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use uuid::Uuid;
+
+/// Returns the pods, within the desired replica count, that will lose their volumes when they stop. Volumes that are already
+/// unusable are handled by [`super::replace`].
+fn affected_pods<'a>(desired: &Desired, observed: &'a Observed) -> impl Iterator<Item = (&'a Volume, &'a Pod)> {
+    let replicas = desired.replicas;
+    let deleted = observed.volumes.iter().filter(move |volume| volume.terminating && volume.ordinal < replicas);
+    let is_used = |pod: &&Pod| !pod.terminating && pod.standby().is_none();
+    let deleted = deleted.filter(|volume| volume.stranded.is_none());
+    deleted.filter_map(move |volume| Some((volume, observed.pod(volume.ordinal).filter(is_used)?)))
+}
+
+/// Returns the ordinal of the node that must transfer its data first, because it has the only copy.
+pub(super) fn ordinal_to_drain(desired: &Desired, observed: &Observed) -> Option<u32> {
+    let is_unreplicated = desired.quorums.n == 1;
+    affected_pods(desired, observed)
+        .find(|(_, pod)| is_unreplicated && pod.serving().is_some())
+        .map(|(volume, _)| volume.ordinal)
+}
+
+/// Returns the desired state, with a second node while the only node has to transfer its data.
+pub(super) fn with_temporary_node<'a>(desired: &'a Desired, observed: &Observed) -> Cow<'a, Desired> {
+    match desired.replicas == 1 && observed.ring().is_some() && ordinal_to_drain(desired, observed).is_some() {
+        true => Cow::Owned(Desired { replicas: 2, ..desired.clone() }),
+        false => Cow::Borrowed(desired),
+    }
+}
+
+/// Replaces the volume of the first node that can safely lose it, and reports what the other nodes wait for.
+pub(super) fn replace_next(
+    desired: &Desired,
+    observed: &Observed,
+    ring: &Ring,
+    gone: &BTreeSet<Uuid>,
+    waiting: &mut Vec<Reason>,
+) -> Option<Action> {
+    let draining = ordinal_to_drain(desired, observed);
+    let mut next: Option<(&Volume, &Pod)> = None;
+    for (volume, pod) in affected_pods(desired, observed) {
+        let unmet = match next {
+            Some((_, first)) => Some(format!("{} has been rebuilt", first.name)),
+            None => blocker(observed, ring, gone, pod, draining == Some(pod.ordinal)),
+        };
+        let Some(precondition) = unmet else {
+            next = Some((volume, pod));
+            continue;
+        };
+        let member_of_pod = ring.members.iter().find(|member| member.name == pod.name && !member.gone);
+        let unresponsive = member_of_pod.filter(|_| pod.serving().is_none()).map(|member| member.incarnation);
+        let (volume, pod) = (volume.name.clone(), pod.name.clone());
+        waiting.push(Reason::ClaimDeleted { volume, pod, precondition, incarnation: unresponsive });
+    }
+    next.map(|(volume, pod)| replace_volume(volume, pod, "it was deleted while the pod was running".to_owned()))
+}
+
+/// Returns the unmet precondition for this pod to lose its volume, as a clause for the status message.
+fn blocker(
+    observed: &Observed,
+    ring: &Ring,
+    gone: &BTreeSet<Uuid>,
+    pod: &Pod,
+    is_draining: bool,
+) -> Option<String> {
+    let Some(node) = pod.serving() else { return Some(format!("{} responds", pod.name)) };
+    // No data depends on a node that is not a member.
+    let member = ring.member_by_incarnation(node.incarnation)?;
+    if is_draining {
+        return prove(ring, member, Some(node)).err().map(|_| "the other nodes have its data".to_owned());
+    }
+    if ring.target.is_some() {
+        return Some("the rebalance is done".to_owned());
+    }
+    let pending_hints = (node.status.hints > 0).then(|| format!("{} has delivered its hints", pod.name));
+    pending_hints.or_else(|| unmet_precondition(observed, ring, gone, member))
+}

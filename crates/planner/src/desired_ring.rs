@@ -1,0 +1,284 @@
+//! Computes the desired ring: the members that should store the data. Partitions move until the published ring matches it.
+
+use super::{Desired, Observation, Observed, Pod, Reason, ServingNode, Standby, Workload, deleted_claims};
+use annulus_proto::v1::standby;
+use dynamo::moves::{DesiredMember, DesiredRing, Reports};
+use dynamo::ring::{DATA_LEVEL_1, DATA_LEVEL_MAX, Member, MemberState, Ring};
+use std::collections::BTreeSet;
+use uuid::Uuid;
+
+/// Returns the rebalancing reports of the members that responded. Pods that are not members are ignored: they may belong to
+/// another cluster, or be terminating.
+pub(super) fn reports(observed: &Observed, ring: &Ring) -> Reports {
+    observed
+        .pods
+        .iter()
+        .filter_map(Pod::serving)
+        .filter(|node| ring.member_by_incarnation(node.incarnation).is_some())
+        .map(|node| (node.incarnation, annulus_proto::report(&node.status)))
+        .collect()
+}
+
+/// Describes a member of the desired ring. If its zone is currently unknown, it keeps its previous zone.
+pub(super) fn desired_member(
+    desired: &Desired,
+    pod: &Pod,
+    node: &ServingNode,
+    previous: Option<&Member>,
+) -> DesiredMember {
+    let zone = pod.zone.clone().or_else(|| previous.and_then(|member| member.zone.clone()));
+    let zone = zone.filter(|_| desired.zones);
+    DesiredMember {
+        incarnation: node.incarnation,
+        name: pod.name.clone(),
+        peer_address: pod.peer_address.clone(),
+        client_address: pod.client_address.clone(),
+        weight: weight(desired, zone.as_ref()),
+        zone,
+    }
+}
+
+fn weight(desired: &Desired, zone: Option<&String>) -> u32 {
+    zone.and_then(|zone| desired.zone_weights.get(zone)).copied().unwrap_or(1)
+}
+
+/// Returns the incarnations that no longer exist. Either the member was removed, or its pod now runs on a different volume.
+pub(super) fn gone_members(
+    desired: &Desired,
+    observed: &Observed,
+    workload: &Workload,
+    ring: &Ring,
+) -> BTreeSet<Uuid> {
+    ring.members
+        .iter()
+        .filter(|member| is_removed(desired, observed, workload, member) || has_new_volume(observed, ring, member))
+        .map(|member| member.incarnation)
+        .collect()
+}
+
+/// Whether a member was removed with a proof, its pod is gone, and its volume is either gone or retained.
+fn is_removed(desired: &Desired, observed: &Observed, workload: &Workload, member: &Member) -> bool {
+    let Some(ordinal) = desired.ordinal(&member.name) else {
+        return false;
+    };
+    member.state == MemberState::Leaving
+        && workload.decommissioned.contains(&member.incarnation)
+        && ordinal >= workload.replicas
+        && observed.pod(ordinal).is_none()
+        && !(desired.delete_on_scale_in && observed.volume(ordinal).is_some())
+}
+
+/// Whether the pod with this member's name reports that it runs on a different volume.
+fn has_new_volume(observed: &Observed, ring: &Ring, member: &Member) -> bool {
+    let pod = observed.pods.iter().find(|pod| pod.name == member.name && !pod.terminating);
+    pod.and_then(Pod::serving).is_some_and(|node| {
+        node.incarnation != member.incarnation
+            && node.cluster.is_none_or(|cluster| cluster == ring.cluster)
+            && ring.member_by_incarnation(node.incarnation).is_none_or(|other| other.name == member.name)
+            // The member's volume is not in any other pod either.
+            && observed.serving_node(member.incarnation).is_none()
+            && !observed.pods.iter().filter_map(Pod::standby).any(|standby| standby.incarnation == Some(member.incarnation))
+    })
+}
+
+/// Returns the currently desired ring. Members that merely do not respond stay. New nodes join together, once all of them have
+/// responded. Leaving members that are desired again are reinstated immediately. Members in `awaited` are not replaced.
+pub(super) fn compute(
+    desired: &Desired,
+    observed: &Observed,
+    ring: &Ring,
+    gone: &BTreeSet<Uuid>,
+    awaited: &BTreeSet<Uuid>,
+    waiting: &mut Vec<Reason>,
+) -> DesiredRing {
+    let mut members = Vec::new();
+    let mut joiners = Vec::new();
+    let mut all_joiners_ready = true;
+    let draining = deleted_claims::ordinal_to_drain(desired, observed);
+    for ordinal in (0..desired.replicas).filter(|ordinal| draining != Some(*ordinal)) {
+        match candidate_at(desired, observed, ring, ordinal, awaited, waiting) {
+            Candidate::Member(wanted) => members.push(wanted),
+            Candidate::Joiner(wanted) => joiners.push(wanted),
+            Candidate::Missing => all_joiners_ready = false,
+        }
+    }
+    if all_joiners_ready {
+        members.append(&mut joiners);
+    }
+    let mut quorums = desired.quorums;
+    if members.len() < usize::from(quorums.n) && quorums.n > ring.quorums.n {
+        waiting.push(Reason::TooFewForFactor { members: members.len(), n: quorums.n });
+        quorums = ring.quorums;
+    }
+    let level = next_level(desired, observed, ring, waiting);
+    DesiredRing { quorums, gone: gone.clone(), ..with_members(desired, members, level) }
+}
+
+/// Returns the desired ring with these members, and an empty set of gone incarnations.
+pub(super) fn with_members(desired: &Desired, members: Vec<DesiredMember>, level: u32) -> DesiredRing {
+    let Desired { partitions, quorums, copy_bytes_per_second, policy, .. } = *desired;
+    DesiredRing { partitions, level, quorums, members, copy_bytes_per_second, policy, gone: BTreeSet::new() }
+}
+
+/// Returns the highest data level that both a node and this binary can read. Nodes of level 1 do not report a level.
+pub(super) fn supported_level(node: &ServingNode) -> u32 {
+    node.status.level.clamp(DATA_LEVEL_1, DATA_LEVEL_MAX)
+}
+
+/// Returns the requested data level if every member can read it, or else the current level. Raising the level is irreversible.
+fn next_level(desired: &Desired, observed: &Observed, ring: &Ring, waiting: &mut Vec<Reason>) -> u32 {
+    let level = desired.level.unwrap_or(ring.level);
+    if level <= ring.level {
+        return ring.level;
+    }
+    let can_read = |member: &&Member| {
+        observed.serving_node(member.incarnation).is_some_and(|node| supported_level(node) >= level)
+    };
+    match ring.members.iter().find(|member| !can_read(member)) {
+        None => level,
+        Some(member) => {
+            waiting.push(Reason::LevelUnread { member: member.name.clone(), level });
+            ring.level
+        }
+    }
+}
+
+/// Restricts the desired ring when its data would not fit on the disks: no further member starts to leave, and the replication
+/// factor does not increase.
+pub(super) fn without_shrinking(mut wanted_ring: DesiredRing, desired: &Desired, ring: &Ring) -> DesiredRing {
+    let staying = ring.members.iter().filter(|member| member.state != MemberState::Leaving);
+    for member in staying.filter(|member| !wanted_ring.gone.contains(&member.incarnation)) {
+        let replaced = wanted_ring.members.iter().any(|wanted| wanted.name == member.name);
+        if !replaced {
+            wanted_ring.members.push(unchanged_member(desired, member));
+        }
+    }
+    if wanted_ring.quorums.n > ring.quorums.n {
+        wanted_ring.quorums = ring.quorums;
+    }
+    wanted_ring
+}
+
+/// The node at an ordinal of the desired ring.
+enum Candidate {
+    /// An existing member, or its replacement.
+    Member(DesiredMember),
+    /// A node that should become a member.
+    Joiner(DesiredMember),
+    /// No node yet.
+    Missing,
+}
+
+/// Decides which node the desired ring has at an ordinal.
+fn candidate_at(
+    desired: &Desired,
+    observed: &Observed,
+    ring: &Ring,
+    ordinal: u32,
+    awaited: &BTreeSet<Uuid>,
+    waiting: &mut Vec<Reason>,
+) -> Candidate {
+    let name = desired.pod(ordinal);
+    let staying = ring.members.iter().find(|m| m.name == name && m.state != MemberState::Leaving);
+    let unchanged =
+        || staying.map_or(Candidate::Missing, |member| Candidate::Member(unchanged_member(desired, member)));
+    let pod = observed.pod(ordinal).filter(|pod| !pod.terminating);
+    let Some((pod, node)) = pod.and_then(|pod| Some((pod, pod.serving()?))) else {
+        let standby = pod.and_then(|pod| Some((pod, pod.standby()?)));
+        // Report a node that is about to adopt the ring, or to be replaced, as merely not responding.
+        let is_replaced = |standby: &Standby| staying.is_some() && standby.reason == standby::Reason::Damaged;
+        let is_transient = |standby: &Standby| is_adopting(ring, standby) || is_replaced(standby);
+        let standby = standby.filter(|(_, standby)| !is_transient(standby));
+        let reason = match (standby, staying) {
+            (Some((pod, standby)), _) => standby_reason(pod, standby),
+            (None, Some(_)) => unresponsive_reason(observed, ordinal, name),
+            (None, None) => Reason::JoinerSilent { pod: name },
+        };
+        waiting.push(reason);
+        return unchanged();
+    };
+    if let Some(known) = ring.member_by_incarnation(node.incarnation) {
+        if known.name == name && staying.is_none_or(|member| member.index == known.index) {
+            return Candidate::Member(desired_member(desired, pod, node, Some(known)));
+        }
+        let namespace = desired.namespace.clone();
+        waiting.push(Reason::VolumesSwapped { namespace, pod: name, member: known.name.clone() });
+        return unchanged();
+    }
+    if staying.is_some_and(|member| awaited.contains(&member.incarnation)) {
+        return unchanged();
+    }
+    match check_admission(desired, ring, pod, node) {
+        Ok(()) if staying.is_some() => Candidate::Member(desired_member(desired, pod, node, None)),
+        Ok(()) => Candidate::Joiner(desired_member(desired, pod, node, None)),
+        Err(reason) => {
+            waiting.push(reason);
+            unchanged()
+        }
+    }
+}
+
+/// Returns the reason for a member that is not responding.
+fn unresponsive_reason(observed: &Observed, ordinal: u32, pod: String) -> Reason {
+    if let Some(host) = observed.pod(ordinal).and_then(|pod| pod.unreachable_host.as_ref()) {
+        let why = format!(
+            "its host {host} is also unreachable; if the host will not return, run kubectl delete node {host} to recreate the node elsewhere"
+        );
+        return Reason::NoAnswer { pod, why };
+    }
+    let why = match observed.pod(ordinal).map(|pod| (&pod.node, pod.terminating)) {
+        Some((_, true)) => "it is being deleted".to_owned(),
+        Some((Observation::Unreachable(why), _)) => why.clone(),
+        Some((Observation::Standby(standby), _)) => standby.why.clone(),
+        Some((Observation::Serving(_), _)) | None => "there is no such pod".to_owned(),
+    };
+    Reason::NoAnswer { pod, why }
+}
+
+/// Whether a node is waiting for the ring that makes it adopt its data for this cluster.
+pub(super) fn is_adopting(ring: &Ring, standby: &Standby) -> bool {
+    standby.reason == standby::Reason::OtherCluster && standby.belongs_to(ring)
+}
+
+/// Converts the status of a non-serving node into a reason to wait.
+pub(super) fn standby_reason(pod: &Pod, standby: &Standby) -> Reason {
+    let (pod, why) = (pod.name.clone(), standby.why.clone());
+    match (standby.reason, standby.cluster) {
+        (standby::Reason::OtherCluster, Some(cluster)) => Reason::ForeignData { pod, cluster },
+        (standby::Reason::Damaged, _) => {
+            Reason::VolumeDamaged { pod, why, precondition: None, incarnation: standby.incarnation }
+        }
+        _ => Reason::NodeUnable { pod, why },
+    }
+}
+
+/// Describes a current member for the desired ring, without changing its identity or addresses.
+fn unchanged_member(desired: &Desired, member: &Member) -> DesiredMember {
+    let zone = member.zone.clone().filter(|_| desired.zones);
+    DesiredMember {
+        incarnation: member.incarnation,
+        name: member.name.clone(),
+        peer_address: member.peer_address.clone(),
+        client_address: member.client_address.clone(),
+        weight: weight(desired, zone.as_ref()),
+        zone,
+    }
+}
+
+/// Checks that a non-member may join. It must have no data of another cluster, and no data from an earlier membership, which
+/// could resurrect keys that were deleted since.
+fn check_admission(desired: &Desired, ring: &Ring, pod: &Pod, node: &ServingNode) -> Result<(), Reason> {
+    if let Some(cluster) = node.cluster.filter(|cluster| *cluster != desired.cluster) {
+        return Err(Reason::ForeignData { pod: pod.name.clone(), cluster });
+    }
+    if desired.zones && pod.zone.is_none() {
+        return Err(Reason::ZoneUnknown { pod: pod.name.clone() });
+    }
+    let status = &node.status;
+    let is_current = status.epoch == 0 || status.epoch >= ring.epoch;
+    if !is_current || status.leftover_partitions > 0 {
+        let partitions = status.leftover_partitions;
+        return Err(Reason::JoinerDrops { pod: pod.name.clone(), partitions });
+    }
+    Ok(())
+}

@@ -1,0 +1,446 @@
+//! The planner's inputs: the desired state and the observed state. Plain data, without any API client.
+
+use super::{LastBackup, Loss};
+use annulus_proto::v1::{NodeStatus, standby};
+use annulus_proto::{FieldError, uuid_from};
+use dynamo::ring::{Policy, Quorums, Ring};
+use dynamo::token::PartitionCount;
+use std::collections::{BTreeMap, BTreeSet};
+use uuid::Uuid;
+
+/// The desired state, from a validated spec.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Desired {
+    /// UID of the `KeyValueCluster`.
+    pub cluster: Uuid,
+    /// Name of the cluster.
+    pub name: String,
+    /// Namespace of the cluster, for the commands that messages suggest. Empty outside Kubernetes.
+    pub namespace: String,
+    /// Number of nodes.
+    pub replicas: u32,
+    /// Number of partitions Q of a new ring.
+    pub partitions: PartitionCount,
+    /// The data level that nodes may write: see `Ring::level`. With `None`, a new ring gets the highest level that all its
+    /// members can read, and an existing ring keeps its level.
+    pub level: Option<u32>,
+    /// The replication factor n and the quorums r and w.
+    pub quorums: Quorums,
+    /// Maximum rate, in bytes per second, at which each node sends copied data, and at which it receives it.
+    pub copy_bytes_per_second: u64,
+    /// How nodes treat client writes.
+    pub policy: Policy,
+    /// Whether placement is zone-aware. If so, a node with an unknown zone may not join.
+    pub zones: bool,
+    /// Weight of the nodes in each zone. The default is 1.
+    pub zone_weights: BTreeMap<String, u32>,
+    /// How long a volume must have been permanently unreachable before it is replaced.
+    pub replace_after_seconds: u64,
+    /// Whether the volume of a member that was removed with a proof is deleted after scaling in.
+    pub delete_on_scale_in: bool,
+    /// Desired size of each volume, in bytes. 0 leaves the sizes unchanged.
+    pub volume_bytes: u128,
+    /// The size up to which volumes are enlarged before they fill, in bytes. 0 disables this.
+    pub volume_bytes_max: u128,
+    /// Whether data loss is recorded in the status before the ring changes, and reported until an administrator confirms it.
+    pub records_losses: bool,
+    /// Whether the user has paused all actions.
+    pub paused: bool,
+}
+
+/// The observed state. Every part is read live for each plan, not from a cache.
+#[derive(Clone, Debug, Default)]
+pub struct Observed {
+    /// Whether all objects except the ring's `ConfigMap` exist and match the current spec.
+    pub objects: ObjectsState,
+    /// The `StatefulSet`, if there is one.
+    pub workload: Option<Workload>,
+    /// The cluster's pods, by ascending ordinal.
+    pub pods: Vec<Pod>,
+    /// The cluster's volumes, by ascending ordinal.
+    pub volumes: Vec<Volume>,
+    /// The ring's `ConfigMap`.
+    pub stored: StoredRing,
+    /// The epoch in the resource's status. A value above zero proves that this cluster has had a ring.
+    pub known_epoch: u64,
+    /// Whether a ring was published less than a second ago.
+    pub published_recently: bool,
+    /// Name and UID of each pod that has lost the cluster's labels, so that the `StatefulSet` and the Services ignore it.
+    pub unlabelled: Vec<(String, String)>,
+    /// Remaining pods of an earlier cluster of the same name.
+    pub predecessors: Vec<String>,
+    /// The `StatefulSet` of an earlier cluster of the same name, if it has no owner.
+    pub orphaned_workload: Option<OrphanedWorkload>,
+    /// Incarnations whose data an administrator has abandoned.
+    pub abandoned: BTreeSet<Uuid>,
+    /// Data loss that the status records and that no administrator has confirmed.
+    pub loss: Option<Loss>,
+    /// The latest backup or, after data loss, the latest backup from before the loss.
+    pub last_backup: Option<LastBackup>,
+    /// Released `PersistentVolumes` of deleted claims, by the ordinal of the pod that used them.
+    pub released: BTreeMap<u32, String>,
+}
+
+/// State of the objects that are built from the spec alone.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ObjectsState {
+    /// All objects exist and match the spec.
+    Current,
+    /// All objects exist and match the spec, but are due to be applied again, which reverts external changes to them.
+    ReapplyDue,
+    /// An object is missing or was built from a different spec.
+    #[default]
+    Outdated,
+}
+
+/// The `StatefulSet`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Workload {
+    /// The current `.spec.replicas`.
+    pub replicas: u32,
+    /// The replica count that the operator last wrote. If `replicas` differs, it was changed outside the operator.
+    pub replicas_written: Option<u32>,
+    /// Revision that new pods get.
+    pub revision: String,
+    /// Incarnations whose pods were removed with a [`Proof`](crate::Proof). The operator records them in the same write that
+    /// removes the pods.
+    pub decommissioned: BTreeSet<Uuid>,
+    /// For compare-and-swap.
+    pub resource_version: String,
+    /// The message with which Kubernetes refuses to create more pods.
+    pub refused: Option<String>,
+    /// Seconds since the operator last made Kubernetes retry the creation of pods, if ever.
+    pub retried_seconds: Option<u64>,
+}
+
+/// A `StatefulSet` left behind by a deleted cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OrphanedWorkload {
+    /// UID of the `StatefulSet`.
+    pub uid: String,
+    /// Whether its retention policy deletes the volume claims with it.
+    pub deletes_claims: bool,
+    /// Volume claims that would be deleted with it: those that it owns, and deleted claims that only its pods keep alive.
+    pub owned_claims: Vec<String>,
+}
+
+/// One pod.
+#[derive(Clone, Debug)]
+pub struct Pod {
+    /// `NAME-ORDINAL`, which is also the name of its ring member.
+    pub name: String,
+    /// Its ordinal.
+    pub ordinal: u32,
+    /// Its UID.
+    pub uid: String,
+    /// Its address, once it has one.
+    pub ip: Option<std::net::IpAddr>,
+    /// The `host:port` at which other nodes reach it. Stable across restarts.
+    pub peer_address: String,
+    /// The `host:port` at which Redis clients reach it. Stable across restarts.
+    pub client_address: String,
+    /// Whether Kubernetes reports it as ready.
+    pub ready: bool,
+    /// Whether the node's container is running.
+    pub running: bool,
+    /// Whether it is being deleted.
+    pub terminating: bool,
+    /// Whether it was just created, so that its node may still be starting.
+    pub starting: bool,
+    /// The name of its host, if that host has stopped reporting to Kubernetes.
+    pub unreachable_host: Option<String>,
+    /// How long it has been unschedulable. `None` if it has a host.
+    pub unscheduled_seconds: Option<u64>,
+    /// The `StatefulSet` revision from which it was created.
+    pub revision: String,
+    /// Failure domain of its host, if known.
+    pub zone: Option<String>,
+    /// The result of querying its node.
+    pub node: Observation,
+}
+
+/// The result of querying a node's status. An error proves nothing about its data.
+#[derive(Clone, Debug)]
+pub enum Observation {
+    /// The node responded and is serving.
+    Serving(Box<ServingNode>),
+    /// The node responded that it cannot use its data. Clients, peers and rebalancing treat it as down.
+    Standby(Box<Standby>),
+    /// The node did not respond, or its response was invalid.
+    Unreachable(String),
+}
+
+/// The status reported by a serving node.
+#[derive(Clone, Debug)]
+pub struct ServingNode {
+    /// Identity of its data directory.
+    pub incarnation: Uuid,
+    /// The cluster that it belongs to, if any.
+    pub cluster: Option<Uuid>,
+    /// The complete status.
+    pub status: NodeStatus,
+    /// The ring document that it holds. Fetched only if the `ConfigMap` is missing, corrupt or older.
+    pub ring: Option<Box<Ring>>,
+    /// Whether it holds a ring that no known key has signed.
+    pub has_unverified_ring: bool,
+}
+
+/// The status reported by a node that is not serving, because it cannot use its data. Unrelated to a standby *cluster*.
+#[derive(Clone, Debug, Default)]
+pub struct Standby {
+    /// Why it is not serving.
+    pub reason: standby::Reason,
+    /// The reason as a message.
+    pub why: String,
+    /// Identity of its data directory, if that can be read.
+    pub incarnation: Option<Uuid>,
+    /// Cluster that the data belongs to, if that can be read.
+    pub cluster: Option<Uuid>,
+    /// Whether it holds a readable ring.
+    pub holds_ring: bool,
+    /// The ring document that it holds, regardless of who signed it.
+    pub ring: Option<Box<Ring>>,
+}
+
+/// One volume claim.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Volume {
+    /// Its name, `data-NAME-ORDINAL`.
+    pub name: String,
+    /// Ordinal of the pod it belongs to.
+    pub ordinal: u32,
+    /// Its UID.
+    pub uid: String,
+    /// Whether a volume was ever bound to it. If not, no node can have stored any data.
+    pub bound: bool,
+    /// Whether it is being deleted.
+    pub terminating: bool,
+    /// The cluster for which it was created: this one, or an earlier one of the same name.
+    pub cluster: Option<Uuid>,
+    /// Requested size, in bytes.
+    pub bytes: u128,
+    /// Actual size, in bytes. 0 if it has no volume yet.
+    pub actual_bytes: u128,
+    /// If the volume is permanently unreachable from every host, the reason.
+    pub stranded: Option<String>,
+}
+
+/// The ring's `ConfigMap`.
+#[derive(Clone, Debug, Default)]
+pub enum StoredRing {
+    /// The `ConfigMap` does not exist.
+    #[default]
+    Missing,
+    /// It contains no valid ring document of this cluster.
+    Corrupt {
+        /// For compare-and-swap.
+        resource_version: String,
+        /// Why it cannot be used.
+        why: String,
+    },
+    /// It contains a valid ring document.
+    Valid {
+        /// The document.
+        ring: Box<Ring>,
+        /// For compare-and-swap.
+        resource_version: String,
+    },
+}
+
+impl Desired {
+    /// Name of the pod with this ordinal.
+    #[must_use]
+    pub fn pod(&self, ordinal: u32) -> String {
+        format!("{}-{ordinal}", self.name)
+    }
+
+    /// Ordinal of a pod or member of this cluster by its name.
+    #[must_use]
+    pub fn ordinal(&self, name: &str) -> Option<u32> {
+        name.strip_prefix(&self.name)?.strip_prefix('-')?.parse().ok()
+    }
+
+    /// Whether a volume belongs to this cluster and may therefore be deleted: it was created for the cluster, or adopted with its
+    /// ring.
+    #[must_use]
+    pub fn owns(&self, ring: Option<&Ring>, volume: &Volume) -> bool {
+        let pod = self.pod(volume.ordinal);
+        let mut members = ring.into_iter().flat_map(|ring| &ring.members);
+        volume.cluster == Some(self.cluster) || members.any(|member| member.name == pod)
+    }
+}
+
+impl Observation {
+    /// Parses a node's status.
+    #[must_use]
+    pub fn from_status(status: NodeStatus) -> Self {
+        let read = match &status.standby {
+            Some(reported) => {
+                Standby::from_status(&status, reported).map(|standby| Self::Standby(Box::new(standby)))
+            }
+            None => ServingNode::from_status(status).map(|node| Self::Serving(Box::new(node))),
+        };
+        read.unwrap_or_else(|error| Self::Unreachable(error.to_string()))
+    }
+}
+
+impl Standby {
+    fn from_status(status: &NodeStatus, reported: &annulus_proto::v1::Standby) -> Result<Self, FieldError> {
+        let optional = |field, id: &[u8]| if id.is_empty() { Ok(None) } else { uuid_from(field, id).map(Some) };
+        Ok(Self {
+            reason: reported.reason(),
+            why: reported.message.clone(),
+            incarnation: optional("incarnation", &status.incarnation)?,
+            cluster: optional("cluster", &status.cluster)?,
+            holds_ring: reported.ring_epoch > 0,
+            ring: None,
+        })
+    }
+
+    /// Whether the node's data belongs to this ring's cluster, under any UID. That is the case if the node is a member, or if its
+    /// own ring has the same hash key, which never changes in a cluster.
+    #[must_use]
+    pub fn belongs_to(&self, ring: &Ring) -> bool {
+        self.incarnation.is_some_and(|incarnation| ring.member_by_incarnation(incarnation).is_some())
+            || self.ring.as_ref().is_some_and(|own_ring| own_ring.hash_key == ring.hash_key)
+    }
+}
+
+impl ServingNode {
+    /// Parses the incarnation and the cluster UID in a status.
+    ///
+    /// # Errors
+    /// Fails with [`FieldError`] if either is not a UUID.
+    pub fn from_status(status: NodeStatus) -> Result<Self, FieldError> {
+        let incarnation = uuid_from("incarnation", &status.incarnation)?;
+        let cluster = match status.cluster.is_empty() {
+            true => None,
+            false => Some(uuid_from("cluster", &status.cluster)?),
+        };
+        Ok(Self { incarnation, cluster, status, ring: None, has_unverified_ring: false })
+    }
+}
+
+impl Observed {
+    /// The pod with this ordinal.
+    #[must_use]
+    pub fn pod(&self, ordinal: u32) -> Option<&Pod> {
+        self.pods.iter().find(|pod| pod.ordinal == ordinal)
+    }
+
+    /// The volume with this ordinal.
+    #[must_use]
+    pub fn volume(&self, ordinal: u32) -> Option<&Volume> {
+        self.volumes.iter().find(|volume| volume.ordinal == ordinal)
+    }
+
+    /// The disk use of a pod's node, if it has responded.
+    #[must_use]
+    pub fn disk_use(&self, pod: &Pod) -> Option<DiskUse> {
+        let status = &pod.serving()?.status;
+        let volume_bytes = self.volume(pod.ordinal).and_then(|volume| u64::try_from(volume.actual_bytes).ok());
+        // Several volumes may share one file system.
+        let capacity_bytes =
+            volume_bytes.filter(|bytes| *bytes > 0).unwrap_or(u64::MAX).min(status.disk_bytes_total);
+        let used_bytes = if status.disk_bytes_used > 0 { status.disk_bytes_used } else { status.bytes };
+        (capacity_bytes > 0).then_some(DiskUse { live_bytes: status.bytes, used_bytes, capacity_bytes })
+    }
+
+    /// Whether this pod's volume has been permanently unreachable for at least `spec.replaceAfter`.
+    pub(super) fn is_volume_lost(&self, desired: &Desired, pod: &Pod) -> bool {
+        let stranded = self.volume(pod.ordinal).is_some_and(|volume| volume.stranded.is_some());
+        stranded && pod.unscheduled_seconds.is_some_and(|seconds| seconds >= desired.replace_after_seconds)
+    }
+
+    /// The status of the node with this incarnation, if it responded.
+    #[must_use]
+    pub fn serving_node(&self, incarnation: Uuid) -> Option<&ServingNode> {
+        self.pods.iter().filter_map(Pod::serving).find(|node| node.incarnation == incarnation)
+    }
+
+    /// The published ring.
+    #[must_use]
+    pub fn ring(&self) -> Option<&Ring> {
+        match &self.stored {
+            StoredRing::Valid { ring, .. } => Some(ring),
+            StoredRing::Missing | StoredRing::Corrupt { .. } => None,
+        }
+    }
+
+    /// Whether the pod's volume claim was deleted, so that the volume is lost when the pod stops.
+    #[must_use]
+    pub fn will_lose_volume(&self, pod: &Pod) -> bool {
+        self.volume(pod.ordinal).is_some_and(|volume| volume.terminating)
+    }
+
+    /// Whether evictions must be blocked: some data is under-replicated, or would be if a pod with a deleted volume claim
+    /// stopped.
+    #[must_use]
+    pub fn must_block_evictions(&self) -> bool {
+        let mut serving = self.pods.iter().filter(|pod| pod.ready && !pod.terminating);
+        self.ring().is_some_and(Ring::has_lost_replicas) || serving.any(|pod| self.will_lose_volume(pod))
+    }
+
+    /// Totals the partition replicas that the responding members of `ring` serve.
+    #[must_use]
+    pub fn served(&self, ring: &Ring) -> ServedTotals {
+        let mut served = ServedTotals::default();
+        for node in self.pods.iter().filter_map(Pod::serving) {
+            let Some(member) = ring.member_by_incarnation(node.incarnation) else { continue };
+            let lists = ring.partitions.iter().map(|placement| &placement.preference);
+            served.replicas += lists.filter(|list| list.contains(&member.index)).count() as u64;
+            served.bytes = served.bytes.saturating_add(node.status.serving_bytes);
+        }
+        served
+    }
+}
+
+/// The disk use of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskUse {
+    /// Keys and values, before compression.
+    pub live_bytes: u64,
+    /// The node's files.
+    pub used_bytes: u64,
+    /// The size of the volume, or of its file system if that is smaller. Never zero.
+    pub capacity_bytes: u64,
+}
+
+/// Totals of the partition replicas that are being served. Excludes replicas that are being copied, and leftovers from an earlier
+/// rebalance.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ServedTotals {
+    /// Number of partition replicas.
+    pub replicas: u64,
+    /// Size of their keys and objects, in bytes.
+    pub bytes: u64,
+}
+
+impl ServedTotals {
+    /// Estimates the size of `replicas` partition replicas from the mean size.
+    #[must_use]
+    pub fn estimate_bytes(self, replicas: u64) -> u64 {
+        let product = u128::from(self.bytes) * u128::from(replicas);
+        u64::try_from(product / u128::from(self.replicas.max(1))).unwrap_or(u64::MAX)
+    }
+}
+
+impl Pod {
+    /// The status of its node, if the node responded and is serving.
+    #[must_use]
+    pub fn serving(&self) -> Option<&ServingNode> {
+        match &self.node {
+            Observation::Serving(node) => Some(node),
+            Observation::Standby(_) | Observation::Unreachable(_) => None,
+        }
+    }
+
+    /// The status of its node, if the node cannot use its data.
+    #[must_use]
+    pub fn standby(&self) -> Option<&Standby> {
+        match &self.node {
+            Observation::Standby(standby) => Some(standby),
+            Observation::Serving(_) | Observation::Unreachable(_) => None,
+        }
+    }
+}

@@ -1,0 +1,32 @@
+//! Parses the kinds of arguments that several families of commands take.
+
+use crate::database::Database;
+use crate::protocol::error::CommandError;
+use crate::protocol::parse::integer;
+use crate::types::entry_id::EntryId;
+use bytes::Bytes;
+
+const INVALID_ID: CommandError = CommandError::Fixed("ERR Invalid stream ID specified as stream command argument");
+
+/// Parses a count that must be positive, such as `numkeys`.
+pub(super) fn parse_positive(text: &Bytes) -> Option<usize> {
+    integer(text).and_then(|number| usize::try_from(number).ok()).filter(|&number| number > 0)
+}
+
+/// Parses a database number, as given to SELECT.
+pub(crate) fn parse_database(number: &Bytes) -> Result<Database, CommandError> {
+    let number = integer(number).ok_or(CommandError::NotInteger)?;
+    Database::from_number(number).ok_or(CommandError::Fixed("ERR DB index is out of range"))
+}
+
+impl EntryId {
+    /// Parses an ID sent by a client. `sequence` is the default if the second part is omitted.
+    pub(crate) fn parse(text: &[u8], sequence: u64) -> Result<Self, CommandError> {
+        let text = std::str::from_utf8(text).map_err(|_| INVALID_ID)?;
+        let (ms, sequence) = match text.split_once('-') {
+            Some((ms, sequence)) => (ms, sequence.parse().map_err(|_| INVALID_ID)?),
+            None => (text, sequence),
+        };
+        Ok(Self { ms: ms.parse().map_err(|_| INVALID_ID)?, sequence })
+    }
+}

@@ -1,0 +1,24 @@
+//! Command handling that only clusters with old nodes need.
+//!
+//! Versions up to 0.3.0, which run at data level 2 or below, support neither hash field expiry nor GEOADD.
+
+use super::geo::to_zadd;
+use crate::catalogue::table::Spec;
+use crate::protocol::error::CommandError;
+use crate::protocol::unsupported;
+use crate::store::KeyValue;
+use bytes::Bytes;
+use dynamo::ring::DATA_LEVEL_3;
+
+/// Rejects a command if the data level is too low for it: some members might not know the command or be able to read its data.
+pub(crate) fn check_level(store: &dyn KeyValue, spec: &'static Spec) -> Result<(), CommandError> {
+    if !spec.uses_field_expiry() || store.level() >= DATA_LEVEL_3 {
+        return Ok(());
+    }
+    Err(CommandError::Unsupported { command: spec.name.to_owned(), reason: unsupported::EXPIRING_FIELDS })
+}
+
+/// Rewrites a GEOADD as the equivalent ZADD, which nodes of every release support. Invalid arguments are returned unchanged.
+pub(crate) fn as_zadd(arguments: Vec<Bytes>) -> Vec<Bytes> {
+    to_zadd(&arguments).unwrap_or(arguments)
+}

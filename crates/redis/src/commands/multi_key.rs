@@ -1,0 +1,205 @@
+//! Commands that read some keys and write others: RENAME, RENAMENX, COPY, SMOVE, SINTERSTORE and the like, MSETNX.
+//!
+//! They execute in a transaction, so the values that they read cannot change before they write.
+
+use super::arguments::parse_database;
+use super::sets::{self, SetOperation, combine};
+use crate::keyspace::{ReadResult, Scope, Store};
+use crate::protocol::error::CommandError;
+use crate::protocol::reply::Reply;
+use crate::types::{collection, set};
+use bytes::Bytes;
+use dynamo::object::{Change, Kind};
+
+const NO_SUCH_KEY: CommandError = CommandError::Fixed("ERR no such key");
+
+/// `RENAME key newkey`
+pub(crate) async fn rename(from: (&Store<'_>, &Bytes), to: (&Store<'_>, &Bytes)) -> Result<Reply, CommandError> {
+    let found = from.0.read(from.1).await?;
+    if found.visible().is_none() {
+        return Err(NO_SUCH_KEY);
+    }
+    if from.0.stored(from.1) != to.0.stored(to.1) {
+        copy_value_to(from, &found, to, true).await?;
+        from.0.delete(from.1.clone()).await?;
+    }
+    Ok(Reply::OK)
+}
+
+/// `RENAMENX key newkey`
+pub(crate) async fn renamenx(from: (&Store<'_>, &Bytes), to: (&Store<'_>, &Bytes)) -> Result<Reply, CommandError> {
+    if from.0.read(from.1).await?.visible().is_none() {
+        return Err(NO_SUCH_KEY);
+    }
+    rename_if_absent(from, to).await
+}
+
+/// Renames a key if it exists and the destination does not. Replies with 1 if it was renamed, and otherwise 0.
+pub(crate) async fn rename_if_absent(
+    from: (&Store<'_>, &Bytes),
+    to: (&Store<'_>, &Bytes),
+) -> Result<Reply, CommandError> {
+    if from.0.read(from.1).await?.visible().is_none() || to.0.read(to.1).await?.visible().is_some() {
+        return Ok(Reply::Integer(0));
+    }
+    rename(from, to).await.map(|_| Reply::Integer(1))
+}
+
+/// `COPY source destination [DB database] [REPLACE]`
+pub(crate) async fn copy(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
+    let (database, replace) = copy_options(store.scope, &arguments[3..])?;
+    let target = Store { scope: Scope { database, ..store.scope }, ..*store };
+    let (source, destination) = (&arguments[1], &arguments[2]);
+    if source == destination && database == store.scope.database {
+        return Err(CommandError::Fixed("ERR source and destination objects are the same"));
+    }
+    let found = store.read(source).await?;
+    if found.visible().is_none() || (!replace && target.read(destination).await?.visible().is_some()) {
+        return Ok(Reply::Integer(0));
+    }
+    copy_value_to((store, source), &found, (&target, destination), false).await?;
+    Ok(Reply::Integer(1))
+}
+
+/// `MOVE key database`
+pub(crate) async fn move_key(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
+    let database = parse_database(&arguments[2])?;
+    let target = Store { scope: Scope { database, ..store.scope }, ..*store };
+    if database == store.scope.database {
+        return Err(CommandError::Fixed("ERR source and destination objects are the same"));
+    }
+    rename_if_absent((store, &arguments[1]), (&target, &arguments[1])).await
+}
+
+/// Parses the options of COPY: the destination database, and whether REPLACE was given.
+pub(crate) fn copy_options(
+    scope: Scope,
+    mut options: &[Bytes],
+) -> Result<(crate::database::Database, bool), CommandError> {
+    let (mut database, mut replace) = (scope.database, false);
+    while let [option, rest @ ..] = options {
+        options = match (option.to_ascii_lowercase().as_slice(), rest) {
+            (b"replace", rest) => {
+                replace = true;
+                rest
+            }
+            (b"db", [number, rest @ ..]) => {
+                database = parse_database(number)?;
+                rest
+            }
+            _ => return Err(CommandError::Syntax),
+        };
+    }
+    Ok((database, replace))
+}
+
+/// Overwrites a key with the value found at another key, including its expiry time.
+async fn copy_value_to(
+    from: (&Store<'_>, &Bytes),
+    found: &ReadResult,
+    to: (&Store<'_>, &Bytes),
+    is_moved: bool,
+) -> Result<(), CommandError> {
+    match found.visible() {
+        Some(visible) if visible.kind == Kind::String => {
+            to.0.overwrite(to.1.clone(), visible.string(), visible.expires_at_ms).await?;
+            Ok(())
+        }
+        _ => collection::copy_to(from, found, to, is_moved).await,
+    }
+}
+
+/// Overwrites a key with the visible value of an object that was computed for it. The key may also be a page of a collection.
+pub(crate) async fn write_object(store: &Store<'_>, key: &Bytes, found: &ReadResult) -> Result<(), CommandError> {
+    let Some(visible) = found.visible() else { return Ok(store.delete(key.clone()).await.map(drop)?) };
+    if let Some(value) = visible.value() {
+        store.write_value(key, value.clone(), visible.expires_at_ms).await?;
+        return Ok(());
+    }
+    let change = match visible.kind {
+        Kind::Set => Change::AddMembers(visible.members().cloned().collect()),
+        Kind::Hash => Change::SetFields(visible.fields().map(|(field, value)| (field.clone(), value)).collect()),
+        _ => {
+            store.overwrite(key.clone(), visible.string(), visible.expires_at_ms).await?;
+            return Ok(());
+        }
+    };
+    store.delete(key.clone()).await?;
+    store.change(key, change).await?;
+    store.expire(key, visible.expires_at_ms).await
+}
+
+/// `SMOVE source destination member`
+pub(crate) async fn smove(
+    (from, source): (&Store<'_>, &Bytes),
+    (to, destination): (&Store<'_>, &Bytes),
+    member: &Bytes,
+) -> Result<Reply, CommandError> {
+    if from.read(source).await?.visible_as(Kind::Set)?.is_none() {
+        return Ok(Reply::Integer(0));
+    }
+    to.read(destination).await?.visible_as(Kind::Set)?;
+    if from.stored(source) == to.stored(destination) {
+        return sets::sismember(from, &[Bytes::new(), source.clone(), member.clone()]).await;
+    }
+    let member = std::slice::from_ref(member);
+    let moved = set::remove(from, source, member).await?;
+    if moved > 0 {
+        set::add(to, destination, member).await?;
+    }
+    Ok(Reply::number(moved))
+}
+
+/// `SINTERSTORE destination key [key …]` and the like.
+pub(crate) async fn store_combined(
+    store: &Store<'_>,
+    arguments: &[Bytes],
+    operation: SetOperation,
+) -> Result<Reply, CommandError> {
+    let members = combine(store, &arguments[2..], operation).await?;
+    set::write(store, &arguments[1], &members).await?;
+    Ok(Reply::count(members.len()))
+}
+
+/// `MSETNX key value [key value …]`
+pub(crate) async fn msetnx(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
+    if arguments.len().is_multiple_of(2) {
+        return Err(CommandError::Arity(String::from("msetnx")));
+    }
+    for pair in arguments[1..].chunks_exact(2) {
+        if store.read(&pair[0]).await?.visible().is_some() {
+            return Ok(Reply::Integer(0));
+        }
+    }
+    for pair in arguments[1..].chunks_exact(2) {
+        store.overwrite(pair[0].clone(), pair[1].clone(), None).await?;
+    }
+    Ok(Reply::Integer(1))
+}
+
+/// `BITOP AND | OR | XOR | NOT destination key [key …]`
+pub(crate) async fn bitop(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
+    // Each result byte starts as the operation's identity element, except that NOT is implemented as XOR with 0xff.
+    let (initial, combine): (u8, fn(u8, u8) -> u8) = match arguments[1].to_ascii_lowercase().as_slice() {
+        b"and" => (0xff, |a, b| a & b),
+        b"or" => (0, |a, b| a | b),
+        b"xor" => (0, |a, b| a ^ b),
+        b"not" if arguments.len() == 4 => (0xff, |a, b| a ^ b),
+        b"not" => return Err(CommandError::Fixed("ERR BITOP NOT must be called with a single source key.")),
+        _ => return Err(CommandError::Syntax),
+    };
+    let mut values = Vec::with_capacity(arguments.len() - 3);
+    for key in &arguments[3..] {
+        values.push(store.read_string(key).await?.unwrap_or_default());
+    }
+    let length = values.iter().map(Bytes::len).max().unwrap_or(0);
+    let byte = |value: &Bytes, index: usize| value.get(index).copied().unwrap_or(0);
+    let result: Bytes = (0..length)
+        .map(|index| values.iter().fold(initial, |result, value| combine(result, byte(value, index))))
+        .collect();
+    match length {
+        0 => drop(store.delete(arguments[2].clone()).await?),
+        _ => drop(store.overwrite(arguments[2].clone(), result, None).await?),
+    }
+    Ok(Reply::count(length))
+}

@@ -1,0 +1,40 @@
+//! PING, TIME, and INFO in a script, which do not access the store.
+
+use crate::protocol::REDIS_VERSION;
+use crate::protocol::error::CommandError;
+use crate::protocol::reply::Reply;
+use bytes::Bytes;
+
+/// `PING [message]`
+pub(crate) fn ping(arguments: &[Bytes]) -> Result<Reply, CommandError> {
+    match arguments {
+        [_] => Ok(Reply::Status("PONG")),
+        [_, message] => Ok(Reply::Bulk(message.clone())),
+        _ => Err(CommandError::Arity(String::from("ping"))),
+    }
+}
+
+/// `TIME`
+pub(crate) fn time(now_us: u64) -> Reply {
+    let parts = [now_us / 1_000_000, now_us % 1_000_000];
+    Reply::Array(parts.map(|part| Reply::Text(part.to_string())).into())
+}
+
+/// `INFO [section …]` in a script. A script runs on whichever node leads its hash slot, and may run again on another one, so it gets only
+/// the fields that are the same on all nodes.
+pub(crate) fn script_info(requested: &[Bytes]) -> Reply {
+    let server = format!("redis_version:{REDIS_VERSION}\r\nserver_name:annulus\r\nredis_mode:standalone");
+    let sections = [
+        ("Server", server.as_str()),
+        ("Persistence", "loading:0\r\naof_enabled:1"),
+        ("Replication", "role:master\r\nconnected_slaves:0"),
+        ("Cluster", "cluster_enabled:1"),
+    ];
+    let is_requested =
+        |name: &str| requested.iter().any(|requested| requested.eq_ignore_ascii_case(name.as_bytes()));
+    let all = requested.is_empty() || ["all", "default", "everything"].into_iter().any(is_requested);
+    let chosen = sections.iter().filter(|(name, _)| all || is_requested(name));
+    Reply::verbatim(
+        chosen.map(|(name, fields)| format!("# {name}\r\n{fields}\r\n")).collect::<Vec<_>>().join("\r\n"),
+    )
+}

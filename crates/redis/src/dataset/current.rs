@@ -1,0 +1,120 @@
+//! Reads, lists and deletes the current keys of a store, for tools that synchronize it with another server.
+
+use crate::commands::scan::{COUNT_MAX, walk};
+use crate::database::Database;
+use crate::execution::legacy::transfer::is_moved_value;
+use crate::keyspace::{ReadResult, Store};
+use crate::store::{Consistency, KeyValue, RequestError};
+use crate::types::load_value;
+use crate::types::value::Value;
+use bytes::Bytes;
+use dynamo::object::Object;
+use dynamo::token::slot;
+use futures::future::join_all;
+
+/// Maximum number of partitions to scan for one page, even if it has few keys.
+const PAGE_PARTITIONS_MAX: u32 = 512;
+
+/// A key and its database.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct Key {
+    /// The database number.
+    pub database: u64,
+    /// The key's name within the database.
+    pub name: Bytes,
+}
+
+impl Key {
+    /// Returns the key's hash slot.
+    #[must_use]
+    pub fn slot(&self) -> u16 {
+        slot(&Database::from_number(self.database).unwrap_or_default().stored(&self.name))
+    }
+}
+
+/// One page of a key scan.
+#[derive(Clone, Debug, Default)]
+pub struct KeyPage {
+    /// The keys.
+    pub keys: Vec<Key>,
+    /// The cursor for the next page, or `None` at the end of the scan.
+    pub next: Option<u64>,
+}
+
+/// Reads the current value of each key and its expiry time in milliseconds since 1970. Returns a result for each key, in the same
+/// order.
+pub async fn read_keys(store: &dyn KeyValue, keys: &[Key]) -> Vec<Result<Option<(Value, Option<u64>)>, String>> {
+    let stored = |key: &Key| Database::from_number(key.database).unwrap_or_default().stored(&key.name);
+    let objects = store.get_all(keys.iter().map(stored).collect(), Consistency::default()).await;
+    let values = keys.iter().zip(objects).map(async |(key, object)| {
+        let Some(database) = Database::from_number(key.database) else { return Ok(None) };
+        visible_value(store, database, &key.name, object.map_err(|error| error.to_string())?).await
+    });
+    join_all(values).await
+}
+
+/// Returns the value that clients see in an object, and its expiry time in milliseconds since 1970.
+pub(super) async fn visible_value(
+    store: &dyn KeyValue,
+    database: Database,
+    key: &Bytes,
+    object: Object,
+) -> Result<Option<(Value, Option<u64>)>, String> {
+    let found = ReadResult::new(object, store.now_ms());
+    let expires_at_ms = found.visible().and_then(|visible| visible.expires_at_ms);
+    let store = Store::for_database(store, database);
+    let value = load_value(&store, key, &found).await.map_err(|error| error.to_string())?;
+    Ok(value.map(|value| (value, expires_at_ms)))
+}
+
+/// Deletes a key.
+///
+/// # Errors
+/// Returns the store's [`RequestError`].
+pub async fn remove(store: &dyn KeyValue, key: &Key) -> Result<(), RequestError> {
+    let Some(database) = Database::from_number(key.database) else { return Ok(()) };
+    let store = Store::for_database(store, database);
+    store.delete(key.name.clone()).await.map(drop)
+}
+
+/// Returns one page of the live keys of all client databases, starting at `cursor`. A scan starts at 0. The page also
+/// includes values in transit between hash slots, which are client data, but not the other internal keys of their transfers.
+///
+/// # Errors
+/// Returns the store's [`RequestError`].
+pub async fn scan_keys(store: &dyn KeyValue, cursor: u64) -> Result<KeyPage, RequestError> {
+    let view = store.ring().ok_or(RequestError::NoRing)?;
+    let page = walk(store, None, &view, cursor, COUNT_MAX / 10, PAGE_PARTITIONS_MAX).await?;
+    let data =
+        page.stored_keys().filter(|stored| Database::of_key(stored).is_selectable() || is_moved_value(stored));
+    let keys = data.map(|stored| {
+        let (database, name) = Database::decode_key(stored);
+        Key { database: database.number().into(), name }
+    });
+    Ok(KeyPage { keys: keys.collect(), next: page.next })
+}
+
+/// Whether any database contains a client-visible key, or a value is in transit to one.
+///
+/// # Errors
+/// Returns the store's [`RequestError`].
+pub async fn has_keys(store: &dyn KeyValue) -> Result<bool, RequestError> {
+    has_more_keys_than(store, 0).await
+}
+
+/// Whether all databases together contain more than `keys` client-visible keys. The scan stops as soon as the answer is known.
+///
+/// # Errors
+/// Returns the store's [`RequestError`].
+pub async fn has_more_keys_than(store: &dyn KeyValue, keys: u64) -> Result<bool, RequestError> {
+    let (mut count, mut next_cursor) = (0, Some(0));
+    while let Some(cursor) = next_cursor {
+        let page = scan_keys(store, cursor).await?;
+        count += page.keys.len() as u64;
+        if count > keys {
+            return Ok(true);
+        }
+        next_cursor = page.next;
+    }
+    Ok(false)
+}

@@ -1,0 +1,363 @@
+//! Converts between the keys of a store and the items of an RDB file, in both directions.
+
+use super::current::visible_value;
+use super::large::{Split, argument, difference, split};
+use crate::collections::{is_page, referenced_collections};
+use crate::commands::scan::flush;
+use crate::database::Database;
+use crate::execution::legacy::transfer::is_moved_value;
+use crate::keyspace::{Scope, Store};
+use crate::protocol::error::CommandError;
+use crate::rdb::{Item, restore_command};
+use crate::scripting::functions::{self, Functions};
+use crate::scripting::scripts::scripts_database;
+use crate::store::{Consistency, KeyValue, RequestError};
+use crate::transaction::command::block_on;
+use crate::transaction::messages::{Command, Program, ProgramResult};
+use crate::transaction::snapshot_store::SnapshotStore;
+use crate::types::value::Value;
+use bytes::Bytes;
+use dynamo::object::{Change, Condition, Expiry, Object, Outcome};
+use dynamo::token::hash_tag;
+use prost::Message;
+use std::collections::HashMap;
+
+/// The prefix of the temporary key to which a large collection is first written, and that key's time to live.
+const TEMPORARY_KEY_PREFIX: &str = "annulus-restore:";
+const TEMPORARY_KEY_TTL_MS: u64 = 3_600_000;
+
+/// The reason why a key was not restored.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PutError {
+    /// The request failed, but may succeed later.
+    #[error(transparent)]
+    Request(RequestError),
+    /// The store cannot hold this key, so retrying will not help.
+    #[error("{0}")]
+    Refused(String),
+}
+
+impl From<RequestError> for PutError {
+    fn from(error: RequestError) -> Self {
+        match error {
+            RequestError::KeyTooLong { .. } | RequestError::ValueTooLong { .. } | RequestError::Invalid(_) => {
+                Self::Refused(error.to_string())
+            }
+            error => Self::Request(error),
+        }
+    }
+}
+
+/// Converts all objects of some hash slots to keys as clients see them. Multi-page collections are deferred
+/// until [`finish`](ItemConverter::finish).
+pub struct ItemConverter {
+    now_ms: u64,
+    libraries: Vec<Bytes>,
+    empty_store: SnapshotStore,
+    deferred: Vec<(Bytes, Object)>,
+    pages: HashMap<Bytes, Object>,
+}
+
+impl ItemConverter {
+    /// Creates an empty converter, which omits everything that has expired by `now_ms`.
+    #[must_use]
+    pub fn new(now_ms: u64) -> Self {
+        Self {
+            now_ms,
+            libraries: Vec::new(),
+            empty_store: SnapshotStore::from_objects(HashMap::new(), now_ms),
+            deferred: Vec::new(),
+            pages: HashMap::new(),
+        }
+    }
+
+    /// Adds an object under its stored key, and returns the item that clients see. Returns `None` if the key has no visible
+    /// value, is internal, or is deferred until [`finish`](ItemConverter::finish).
+    ///
+    /// # Errors
+    /// Fails if the object cannot be decoded.
+    pub fn add(&mut self, stored: Bytes, object: Object) -> Result<Option<Item>, String> {
+        if is_page(&stored) {
+            self.pages.insert(stored, object);
+        } else if Database::of_key(&stored).is_selectable() {
+            if referenced_collections(&object).next().is_none() {
+                return to_item(&self.empty_store, &stored, object);
+            }
+            self.deferred.push((stored, object));
+        } else if functions::is_library(&stored) {
+            self.libraries.extend(object.visible(self.now_ms).map(|code| code.string()));
+        }
+        Ok(None)
+    }
+
+    /// Adds a page, or a key that is deferred regardless of its size. The key may hold a value that a transfer has
+    /// [taken](super::MovedValues) from another key.
+    pub fn add_deferred(&mut self, stored: Bytes, object: Object) {
+        if is_page(&stored) {
+            self.pages.insert(stored, object);
+        } else if Database::of_key(&stored).is_selectable() || is_moved_value(&stored) {
+            self.deferred.push((stored, object));
+        }
+    }
+
+    /// Returns the source code of the function libraries among the added objects.
+    #[must_use]
+    pub fn libraries(&self) -> &[Bytes] {
+        &self.libraries
+    }
+
+    /// Returns the deferred items, assembled from the pages that were added.
+    pub fn finish(self) -> impl Iterator<Item = Result<Item, String>> + Send {
+        let pages = SnapshotStore::from_objects(self.pages, self.now_ms);
+        self.deferred.into_iter().filter_map(move |(stored, object)| to_item(&pages, &stored, object).transpose())
+    }
+}
+
+fn to_item(pages: &SnapshotStore, stored: &Bytes, object: Object) -> Result<Option<Item>, String> {
+    let (database, key) = Database::decode_key(stored);
+    let visible = block_on(visible_value(pages, database, &key, object))?;
+    let item =
+        |(value, expires_at_ms)| Item { database: database.number().into(), key, value: Ok(value), expires_at_ms };
+    Ok(visible.map(item))
+}
+
+/// Writes an item to the store, overwriting the key's current value.
+///
+/// # Errors
+/// Returns a [`PutError`] if the key was not restored.
+pub async fn put(store: &dyn KeyValue, item: &Item) -> Result<(), PutError> {
+    let (database, value) = check_storable(item)?;
+    let (key, expires_at_ms) = (&item.key, item.expires_at_ms);
+    if let Value::String(string) = value {
+        // Use a plain write. It needs no transaction, and does not force later SETs of this key to use one.
+        let store = Store::for_database(store, database);
+        store.overwrite(key.clone(), string.clone(), expires_at_ms).await?;
+        return Ok(());
+    }
+    let parts = split(key, value);
+    // An RPUSH that seemed to fail may still be executed later. Use a temporary key, so that it cannot append to another
+    // attempt's list.
+    if matches!(value, Value::List(_))
+        && !parts.rest.is_empty()
+        && let Some(temporary) = write_temporary(store, database, key, value).await?
+    {
+        let commands = vec![vec![argument("RENAME"), temporary, key.clone()], expiry_command(key, expires_at_ms)];
+        return execute(store, database, key, commands).await.map(drop);
+    }
+    write_parts(store, database, key, parts, expires_at_ms).await
+}
+
+/// Writes an item only if its key does not exist, like `SET NX`. Returns whether it was written.
+///
+/// # Errors
+/// Returns a [`PutError`] if the write failed.
+pub async fn put_if_absent(store: &dyn KeyValue, item: &Item) -> Result<bool, PutError> {
+    let (database, value) = check_storable(item)?;
+    let (key, scope) = (&item.key, Scope { database, ..Scope::default() });
+    let keyspace = Store::new(store, scope);
+    if let Value::String(string) = value {
+        let (bytes, expiry) = (Some(string.clone()), Expiry::At(item.expires_at_ms));
+        let change = Change::Replace { bytes, expiry, only: Condition::Absent, read: false };
+        return match store.change(keyspace.stored(key), change, scope.consistency).await? {
+            Outcome::Refused(refusal) => Err(refused(&CommandError::Refused(refusal))),
+            outcome => Ok(matches!(outcome, Outcome::Replaced { done: true, .. })),
+        };
+    }
+    // Check first, to avoid writing a large collection needlessly.
+    if keyspace.read(key).await?.visible().is_some() {
+        return Ok(false);
+    }
+    let Split { first, rest } = split(key, value);
+    if rest.is_empty() {
+        let restore = vec![restore_command(key, &first, item.expires_at_ms, false)];
+        return match execute(store, database, key, restore).await {
+            Err(PutError::Refused(reason)) if reason.starts_with("BUSYKEY") => Ok(false),
+            written => written.map(|_| true),
+        };
+    }
+    // Use a temporary key, so that clients never see a partial collection and a later attempt does not mistake one for the
+    // existing key.
+    let Some(temporary) = write_temporary(store, database, key, value).await? else {
+        let reason =
+            "it is large and has a closing brace in its name, so it can only be written by overwriting the key";
+        return Err(PutError::Refused(String::from(reason)));
+    };
+    let commands = vec![
+        expiry_command(&temporary, item.expires_at_ms),
+        vec![argument("RENAMENX"), temporary.clone(), key.clone()],
+        vec![argument("DEL"), temporary],
+    ];
+    match execute(store, database, key, commands).await {
+        // The collection has expired in the meantime, so there was nothing to rename.
+        Err(PutError::Refused(_)) if item.expires_at_ms.is_some_and(|at_ms| at_ms <= store.now_ms()) => Ok(true),
+        replies => Ok(replies?.get(1).is_some_and(|renamed| renamed.starts_with(b":1"))),
+    }
+}
+
+/// Returns an item's database and value. Fails if Annulus cannot store them.
+fn check_storable(item: &Item) -> Result<(Database, &Value), PutError> {
+    let value = item
+        .value
+        .as_ref()
+        .map_err(|type_name| PutError::Refused(format!("{type_name} cannot be stored in Annulus")))?;
+    let no_database = || PutError::Refused(String::from("there are only 16 databases"));
+    Ok((Database::from_number(item.database).ok_or_else(no_database)?, value))
+}
+
+/// Writes a collection to a unique temporary key in the same hash slot, and returns that key. It expires unless it is renamed in
+/// time. Returns `None` if no such key can be formed, because `key` has no hash tag and cannot be used as one.
+async fn write_temporary(
+    store: &dyn KeyValue,
+    database: Database,
+    key: &Bytes,
+    value: &Value,
+) -> Result<Option<Bytes>, PutError> {
+    let prefix = format!("{TEMPORARY_KEY_PREFIX}{:x}:", store.unique_number());
+    let temporary = Bytes::from(match hash_tag(key) {
+        Some(_) => [prefix.as_bytes(), key].concat(),
+        None if key.is_empty() || key.contains(&b'}') => return Ok(None),
+        None => [prefix.as_bytes(), b"{", key, b"}"].concat(),
+    });
+    let expires_at_ms = Some(store.now_ms() + TEMPORARY_KEY_TTL_MS);
+    write_parts(store, database, &temporary, split(&temporary, value), expires_at_ms).await?;
+    Ok(Some(temporary))
+}
+
+/// Builds the command that sets or clears a key's expiry time.
+fn expiry_command(key: &Bytes, expires_at_ms: Option<u64>) -> Vec<Bytes> {
+    match expires_at_ms {
+        Some(at_ms) => vec![argument("PEXPIREAT"), key.clone(), at_ms.to_string().into()],
+        None => vec![argument("PERSIST"), key.clone()],
+    }
+}
+
+/// Writes a collection with one transaction for each part.
+async fn write_parts(
+    store: &dyn KeyValue,
+    database: Database,
+    key: &Bytes,
+    Split { first, rest }: Split,
+    expires_at_ms: Option<u64>,
+) -> Result<(), PutError> {
+    let restore_first = restore_command(key, &first, expires_at_ms, true);
+    // An interrupted write restarts with the first part, which replaces the whole key. Every step sets the expiry time again,
+    // because the key may expire between steps or may already have expired.
+    let expire = expires_at_ms.is_some().then(|| expiry_command(key, expires_at_ms));
+    let rest = rest.into_iter().map(|step| step.into_iter().chain(expire.clone()).collect());
+    for commands in std::iter::once(vec![restore_first]).chain(rest) {
+        execute(store, database, key, commands).await?;
+    }
+    Ok(())
+}
+
+/// Writes an item over a key whose current value and expiry time are known. For a large collection, writes only the differences.
+///
+/// # Errors
+/// Returns a [`PutError`] if the key was not restored.
+pub async fn put_difference(
+    store: &dyn KeyValue,
+    item: &Item,
+    (current, current_expiry_ms): &(Value, Option<u64>),
+) -> Result<(), PutError> {
+    let (database, value) = check_storable(item)?;
+    let Some(mut commands) = difference(&item.key, current, value) else { return put(store, item).await };
+    if item.expires_at_ms != *current_expiry_ms {
+        commands.push(expiry_command(&item.key, item.expires_at_ms));
+    }
+    if commands.is_empty() {
+        return Ok(());
+    }
+    commands.insert(0, vec![argument("EXISTS"), item.key.clone()]);
+    match execute(store, database, &item.key, commands).await {
+        Ok(replies) if replies.first().is_some_and(|exists| exists == ":1\r\n") => Ok(()),
+        // The key has expired since it was read, or the changed elements span more pages than one transaction can read.
+        Ok(_) | Err(PutError::Refused(_)) => put(store, item).await,
+        Err(error) => Err(error),
+    }
+}
+
+/// Executes commands on a key in one transaction, and returns their replies.
+async fn execute(
+    store: &dyn KeyValue,
+    database: Database,
+    key: &Bytes,
+    commands: Vec<Vec<Bytes>>,
+) -> Result<Vec<Bytes>, PutError> {
+    let command = |arguments| Command { arguments, database: database.number().into() };
+    let commands = commands.into_iter().map(command).collect();
+    let program = Program { protocol: 2, commands, ..Program::default() };
+    let (keys, program) = (vec![database.stored(key)], program.encode_to_vec().into());
+    let reply = store.transact(keys, program, Consistency::default()).await?;
+    let answer = ProgramResult::parse(reply).map_err(|error| refused(&error))?;
+    match answer.replies.iter().find_map(|reply| reply.strip_prefix(b"-")) {
+        None => Ok(answer.replies),
+        Some(reason) => Err(PutError::Refused(String::from_utf8_lossy(reason).trim_end().to_owned())),
+    }
+}
+
+fn refused(error: &CommandError) -> PutError {
+    PutError::Refused(error.to_string())
+}
+
+/// Deletes all keys and function libraries of a store, but not the metadata stored by `set_metadata`.
+///
+/// # Errors
+/// Returns an error message. Some keys may already have been deleted.
+pub async fn remove_all(store: &dyn KeyValue) -> Result<(), String> {
+    remove_libraries(store).await?;
+    let store = Store::new(store, Scope::default());
+    flush(&store, None, &[]).await.map(drop).map_err(|error| error.to_string())
+}
+
+/// Deletes all function libraries.
+///
+/// # Errors
+/// Returns an error message if the deletion fails.
+pub async fn remove_libraries(store: &dyn KeyValue) -> Result<(), String> {
+    Functions::default().flush(store).await.map_err(|error| error.to_string())
+}
+
+/// Loads function libraries, atomically if possible and otherwise one by one. Returns the errors of those that were rejected, for
+/// example because the name is in use and `replace` is not set.
+///
+/// # Errors
+/// Returns the store's [`RequestError`]. Some libraries may already have been loaded.
+pub async fn put_libraries(
+    store: &dyn KeyValue,
+    codes: &[Bytes],
+    replace: bool,
+) -> Result<Vec<String>, RequestError> {
+    let (functions, mut refused) = (Functions::default(), Vec::new());
+    // Load them together, because a function may have moved from one library to another.
+    if replace && functions.put(store, codes).await.is_ok() {
+        return Ok(refused);
+    }
+    for code in codes {
+        match functions.load(store, code, replace, None).await {
+            Ok(_) => {}
+            Err(CommandError::Request(error)) => return Err(error),
+            Err(error) => refused.push(error.to_string()),
+        }
+    }
+    Ok(refused)
+}
+
+/// Reads a metadata entry stored by `set_metadata`.
+///
+/// # Errors
+/// Returns the store's [`RequestError`].
+pub async fn metadata(store: &dyn KeyValue, name: &str) -> Result<Option<Bytes>, RequestError> {
+    let found = scripts_database(store).read(&Bytes::from(name.to_owned())).await?;
+    Ok(found.visible().map(|visible| visible.string()))
+}
+
+/// Stores a metadata entry under an internal key that clients cannot see.
+///
+/// # Errors
+/// Returns the store's [`RequestError`].
+pub async fn set_metadata(store: &dyn KeyValue, name: &str, text: Bytes) -> Result<(), RequestError> {
+    scripts_database(store).overwrite(Bytes::from(name.to_owned()), text, None).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,235 @@
+//! Tests of restoring keys to a store whose transactions may execute late.
+
+use super::*;
+use crate::broker::{self, Broker, NameFilter, Subscription};
+use crate::config::Limits;
+use crate::execution::runner::Runner;
+use crate::store::{
+    Consistency, Objects, Overview, ProgramOutcome, ProgramRunner, ScanPage, Snapshot, Write, Written,
+};
+use crate::types::entry_id::EntryId;
+use crate::types::value::{Consumer, Entry, Group, Pending, Stream};
+use async_trait::async_trait;
+use dynamo::hlc::Hlc;
+use dynamo::object::{Actor, WriteContext};
+use dynamo::ring::{DATA_LEVEL_MAX, RingView};
+use dynamo::token::slot;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+const NOW_MS: u64 = 1_800_000_000_000;
+
+/// The objects of all keys. A key that was never written has an empty object.
+#[derive(Clone, Default)]
+struct AllObjects(HashMap<Bytes, Object>);
+
+impl Objects for AllObjects {
+    fn get(&self, key: &Bytes) -> Option<Object> {
+        Some(self.0.get(key).cloned().unwrap_or_default())
+    }
+}
+
+/// A store that supports only transactions. It defers transaction number `stalls_at` and reports a timeout, and rejects number
+/// `refuses_at` as too large.
+#[derive(Default)]
+struct TransactionStore {
+    objects: Mutex<AllObjects>,
+    limits: Limits,
+    started: Mutex<usize>,
+    stalls_at: usize,
+    refuses_at: usize,
+    stalled: Mutex<Option<(Vec<Bytes>, Bytes)>>,
+}
+
+impl TransactionStore {
+    /// Returns the final values of all keys.
+    fn items(&self) -> HashMap<Bytes, Value> {
+        let mut items = ItemConverter::new(NOW_MS);
+        let mut found = Vec::new();
+        for (stored, object) in self.objects.lock().0.clone() {
+            found.extend(items.add(stored, object).unwrap());
+        }
+        found.extend(items.finish().map(Result::unwrap));
+        found.into_iter().map(|item| (item.key, item.value.unwrap())).collect()
+    }
+}
+
+#[async_trait]
+impl KeyValue for TransactionStore {
+    async fn transact(&self, keys: Vec<Bytes>, program: Bytes, _: Consistency) -> Result<Bytes, RequestError> {
+        let number = {
+            let mut started = self.started.lock();
+            *started += 1;
+            *started
+        };
+        if number == self.stalls_at {
+            *self.stalled.lock() = Some((keys, program));
+            return Err(RequestError::TimedOut(Duration::ZERO));
+        }
+        if number == self.refuses_at {
+            return Err(crate::store::read_set_too_large());
+        }
+        let mut all = self.objects.lock();
+        let timestamp = Hlc::from_wall(NOW_MS + 1000 * number as u64);
+        let actor = Actor { incarnation: 1, birth: 1 };
+        let write_context = WriteContext { actor, timestamp, now_ms: NOW_MS, level: DATA_LEVEL_MAX };
+        let slot = keys.first().map(|key| slot(key));
+        let snapshot = Snapshot { objects: Arc::new(all.clone()), slot, write_context };
+        let ProgramOutcome::Done { reply, writes } =
+            Runner::new(Arc::new(self.limits.clone())).run(&program, &snapshot)
+        else {
+            panic!("the snapshot contains all keys");
+        };
+        all.0.extend(writes);
+        Ok(reply)
+    }
+
+    async fn get(&self, _: Bytes, _: Consistency) -> Result<Object, RequestError> {
+        unimplemented!()
+    }
+
+    async fn put(&self, _: Bytes, _: Write, _: Consistency) -> Result<Written, RequestError> {
+        unimplemented!()
+    }
+
+    async fn change(&self, _: Bytes, _: Change, _: Consistency) -> Result<Outcome, RequestError> {
+        unimplemented!()
+    }
+
+    async fn publish(&self, _: broker::Message) -> u64 {
+        unimplemented!()
+    }
+
+    async fn subscribers(
+        &self,
+        _: Subscription,
+        _: NameFilter,
+        _: Option<std::net::IpAddr>,
+    ) -> BTreeMap<Bytes, u64> {
+        unimplemented!()
+    }
+
+    fn broker(&self) -> Arc<Broker> {
+        unimplemented!()
+    }
+
+    async fn scan(&self, _: u32, _: Option<Bytes>, _: usize) -> Result<ScanPage, RequestError> {
+        unimplemented!()
+    }
+
+    async fn key_count(&self) -> Result<u64, RequestError> {
+        unimplemented!()
+    }
+
+    fn ring(&self) -> Option<Arc<RingView>> {
+        None
+    }
+
+    fn limits(&self) -> &Limits {
+        &self.limits
+    }
+
+    fn now_ms(&self) -> u64 {
+        NOW_MS
+    }
+
+    fn overview(&self) -> Overview {
+        unimplemented!()
+    }
+}
+
+/// A stalled slot leader executes one part after a retry has already written the whole list.
+#[tokio::test]
+async fn late_write_does_not_duplicate_a_part_of_a_list() {
+    let list = Value::List((0..5000).map(|number| Bytes::from(format!("element-{number}"))).collect());
+    let item = Item { database: 0, key: Bytes::from("list"), value: Ok(list.clone()), expires_at_ms: None };
+    let store = TransactionStore { stalls_at: 2, ..TransactionStore::default() };
+    assert!(matches!(put(&store, &item).await, Err(PutError::Request(_))));
+    put(&store, &item).await.unwrap();
+    let (keys, program) = store.stalled.lock().take().unwrap();
+    store.transact(keys, program, Consistency::default()).await.unwrap();
+    assert!(store.items()[&item.key] == list, "a part was written twice");
+}
+
+/// There are more pending entries than fit in the stream's first part, and some refer to deleted entries.
+#[tokio::test]
+async fn stream_with_many_pending_entries_is_restored() {
+    const GROUPS: u64 = 8;
+    const DELETED_ENTRIES: u64 = 9;
+    // Test with entries that fit in one part, and with entries that need several.
+    for last in [1500, 3000] {
+        let id = |ms| EntryId { ms, sequence: 0 };
+        let entry = |ms| Entry { id: id(ms), fields: vec![Bytes::from("name"), Bytes::from("value")] };
+        let pending = |ms: u64| Pending {
+            id: id(ms),
+            consumer: Bytes::from(format!("consumer-{}", ms / 10 % 3)),
+            delivered_ms: 1000 + ms / 10,
+            delivery_count: 1 + ms / 100 % 2,
+        };
+        let consumer = |number| Consumer { name: Bytes::from(format!("consumer-{number}")), seen_ms: 5 };
+        let group = |number| Group {
+            name: Bytes::from(format!("group-{number}")),
+            last: id(last),
+            read: last,
+            pending: (1..=last).map(pending).collect(),
+            consumers: (0..4).map(consumer).collect(),
+        };
+        let stream = Stream {
+            entries: (DELETED_ENTRIES + 1..=last).map(entry).collect(),
+            last: id(last),
+            max_deleted: id(DELETED_ENTRIES),
+            added: last,
+            groups: (0..GROUPS).map(group).collect(),
+        };
+        let (key, value) = (Bytes::from("stream"), Value::Stream(stream.clone()));
+        let Value::Stream(first) = split(&key, &value).first else { panic!("expected a stream") };
+        let pending_in_first_part: usize = first.groups.iter().map(|group| group.pending.len()).sum();
+        assert_eq!(pending_in_first_part as u64, GROUPS * DELETED_ENTRIES);
+
+        let store = TransactionStore::default();
+        let item = Item { database: 0, key: key.clone(), value: Ok(value.clone()), expires_at_ms: None };
+        put(&store, &item).await.unwrap();
+        let found = store.items().remove(&key).unwrap();
+        assert!(found.is_same(&value), "{last}");
+        let Value::Stream(found) = found else { panic!("expected a stream") };
+        for (found, group) in found.groups.iter().zip(&stream.groups) {
+            assert!(found.pending == group.pending, "{last}");
+        }
+    }
+}
+
+fn set_of(members: &[&'static str], expires_at_ms: Option<u64>) -> (Item, Value) {
+    let value = Value::Set(members.iter().copied().map(Bytes::from).collect());
+    (Item { database: 0, key: Bytes::from("set"), value: Ok(value.clone()), expires_at_ms }, value)
+}
+
+/// Even a few elements may span more pages than one transaction can read.
+#[tokio::test]
+async fn diff_too_large_for_one_transaction_falls_back_to_a_full_write() {
+    let ((before, current), (item, value)) = (set_of(&["a", "b"], None), set_of(&["a", "c"], None));
+    let store = TransactionStore { refuses_at: 2, ..TransactionStore::default() };
+    put(&store, &before).await.unwrap();
+    put_difference(&store, &item, &(current, None)).await.unwrap();
+    assert!(store.items()[&item.key].is_same(&value));
+}
+
+#[tokio::test]
+async fn key_that_expired_after_the_comparison_is_written_in_full() {
+    for members in [&["a", "b"][..], &["a"]] {
+        let (store, (item, value)) = (TransactionStore::default(), set_of(members, Some(NOW_MS + 60_000)));
+        put_difference(&store, &item, &(set_of(&["a"], None).1, Some(NOW_MS - 1))).await.unwrap();
+        assert!(store.items().get(&item.key).is_some_and(|found| found.is_same(&value)), "{members:?}");
+    }
+}
+
+#[test]
+fn stream_comparison_includes_consumers_without_pending_entries() {
+    let stream = |names: &[&'static str], seen_ms| {
+        let consumers = names.iter().map(|&name| Consumer { name: name.into(), seen_ms }).collect();
+        Value::Stream(Stream { groups: vec![Group { consumers, ..Group::default() }], ..Stream::default() })
+    };
+    assert!(stream(&["a", "b"], 1).is_same(&stream(&["b", "a"], 2)));
+    assert!(!stream(&["a", "b"], 1).is_same(&stream(&["a"], 1)));
+}

@@ -1,0 +1,268 @@
+//! Splits large values into several transactions, because a transaction can write only a few megabytes. Also computes the
+//! difference between two values, so that a mostly unchanged value need not be rewritten.
+
+use crate::protocol::reply::format_double;
+use crate::types::entry_id::EntryId;
+use crate::types::value::{Entry, Field, Group, Pending, Stream, Value};
+use bytes::Bytes;
+use std::cmp::Reverse;
+use std::collections::HashMap;
+
+/// Maximum size of one part in bytes, which its last element may exceed, and its maximum number of elements.
+const PART_BYTES_MAX: usize = 2 << 20;
+const PART_ELEMENTS_MAX: usize = 2000;
+/// Maximum number of pending entries, across all groups, in the first part of a stream.
+const PENDING_MAX: usize = 10_000;
+
+/// Creates a command argument from a static string.
+pub(super) fn argument(text: &'static str) -> Bytes {
+    Bytes::from_static(text.as_bytes())
+}
+
+/// A value split into parts.
+pub(super) struct Split {
+    /// The first part, which is written with RESTORE.
+    pub(super) first: Value,
+    /// The commands that add the remaining parts, grouped by transaction.
+    pub(super) rest: Vec<Vec<Vec<Bytes>>>,
+}
+
+/// Splits a value into parts. A small value has only one.
+pub(super) fn split(key: &Bytes, value: &Value) -> Split {
+    let add = |name: &'static str, parts: Vec<Vec<Bytes>>| {
+        let command = |part: Vec<Bytes>| [vec![argument(name), key.clone()], part].concat();
+        parts.into_iter().map(|part| vec![command(part)]).collect()
+    };
+    match value {
+        Value::String(_) => Split { first: value.clone(), rest: Vec::new() },
+        Value::List(elements) => {
+            let (first, rest) = split_parts(elements, Bytes::len);
+            let rest = rest.into_iter().map(<[Bytes]>::to_vec).collect();
+            Split { first: Value::List(first.to_vec()), rest: add("RPUSH", rest) }
+        }
+        Value::Set(members) => {
+            let (first, rest) = split_parts(members, Bytes::len);
+            let rest = rest.into_iter().map(<[Bytes]>::to_vec).collect();
+            Split { first: Value::Set(first.to_vec()), rest: add("SADD", rest) }
+        }
+        Value::Hash(fields) => {
+            let mut fields = fields.clone();
+            // Write the fields that expire last first, so that the key exists until then.
+            fields.sort_by_key(|field| Reverse(field.expires_at_ms.unwrap_or(u64::MAX)));
+            let (first, rest) = split_parts(&fields, |field| field.name.len() + field.value.len());
+            let to_commands = |part: &[Field]| {
+                let groups = part.chunk_by(|left, right| left.expires_at_ms == right.expires_at_ms);
+                groups.map(|fields| set_fields(key, fields)).collect()
+            };
+            Split { first: Value::Hash(first.to_vec()), rest: rest.into_iter().map(to_commands).collect() }
+        }
+        Value::SortedSet(members) => {
+            let (first, rest) = split_parts(members, |(member, _)| member.len());
+            let arguments = |part: &[(Bytes, f64)]| {
+                part.iter().flat_map(|(member, score)| [format_double(*score).into(), member.clone()]).collect()
+            };
+            let rest = add("ZADD", rest.into_iter().map(arguments).collect());
+            Split { first: Value::SortedSet(first.to_vec()), rest }
+        }
+        Value::Stream(stream) => split_stream(key, stream),
+    }
+}
+
+/// Builds the command that sets these fields, which must have the same expiry time.
+fn set_fields(key: &Bytes, fields: &[Field]) -> Vec<Bytes> {
+    let number = |number: u64| Bytes::from(number.to_string());
+    let mut command = match fields.first().and_then(|field| field.expires_at_ms) {
+        None => vec![argument("HSET"), key.clone()],
+        Some(at_ms) => {
+            let count = number(fields.len() as u64);
+            vec![argument("HSETEX"), key.clone(), argument("PXAT"), number(at_ms), argument("FIELDS"), count]
+        }
+    };
+    command.extend(fields.iter().flat_map(|field| [field.name.clone(), field.value.clone()]));
+    command
+}
+
+/// Returns the commands that transform `from` into `to`, if their type has named elements and only a few of them differ.
+pub(super) fn difference(key: &Bytes, from: &Value, to: &Value) -> Option<Vec<Vec<Bytes>>> {
+    // The command and arguments for additions, then those for removals.
+    let (add, added, remove, removed) = match (from, to) {
+        (Value::Set(from), Value::Set(to)) => {
+            let pair = |member: &Bytes| (member.clone(), ());
+            let (added, removed) = diff_elements(from.iter().map(pair), to.iter().map(pair))?;
+            ("SADD", added.into_iter().map(|(member, ())| vec![member]).collect::<Vec<_>>(), "SREM", removed)
+        }
+        (Value::Hash(fields), Value::Hash(new_fields))
+            if !from.has_expiring_fields() && !to.has_expiring_fields() =>
+        {
+            let pair = |field: &Field| (field.name.clone(), field.value.clone());
+            let (added, removed) = diff_elements(fields.iter().map(pair), new_fields.iter().map(pair))?;
+            ("HSET", added.into_iter().map(|(name, value)| vec![name, value]).collect(), "HDEL", removed)
+        }
+        (Value::SortedSet(from), Value::SortedSet(to)) => {
+            let (added, removed) = diff_elements(from.iter().cloned(), to.iter().cloned())?;
+            let arguments = |(member, score): (Bytes, f64)| vec![format_double(score).into(), member];
+            ("ZADD", added.into_iter().map(arguments).collect(), "ZREM", removed)
+        }
+        _ => return None,
+    };
+    let command = |name: &'static str, arguments: Vec<Bytes>| {
+        let first = vec![argument(name), key.clone()];
+        (!arguments.is_empty()).then(|| [first, arguments].concat())
+    };
+    let commands: Vec<_> =
+        [command(add, added.concat()), command(remove, removed)].into_iter().flatten().collect();
+    let bytes: usize = commands.iter().flatten().map(Bytes::len).sum();
+    (bytes <= PART_BYTES_MAX).then_some(commands)
+}
+
+/// The elements to write, and the names of those to remove.
+type Difference<T> = (Vec<(Bytes, T)>, Vec<Bytes>);
+
+/// Computes the difference between two sets of elements. Returns `None` if it is so large that a full write is as fast.
+fn diff_elements<T: PartialEq>(
+    from: impl Iterator<Item = (Bytes, T)>,
+    to: impl Iterator<Item = (Bytes, T)>,
+) -> Option<Difference<T>> {
+    let (mut from, mut added) = (from.collect::<HashMap<_, _>>(), Vec::new());
+    for (name, value) in to {
+        if from.remove(&name).as_ref() != Some(&value) {
+            added.push((name, value));
+        }
+    }
+    (added.len() + from.len() <= PART_ELEMENTS_MAX).then(|| (added, from.into_keys().collect()))
+}
+
+fn id_argument(id: EntryId) -> Bytes {
+    Bytes::from(id.to_string())
+}
+
+fn entry_bytes(entry: &Entry) -> usize {
+    entry.fields.iter().map(Bytes::len).sum()
+}
+
+/// Splits a stream. The groups are restored with the first part. If the stream's last ID belongs to a deleted entry, it is
+/// reproduced by adding and deleting a placeholder.
+fn split_stream(key: &Bytes, stream: &Stream) -> Split {
+    let (groups, claims) = split_groups(key, stream);
+    let (first, rest) = split_parts(&stream.entries, entry_bytes);
+    let Some(last) = first.last().filter(|_| !rest.is_empty()).map(|entry| entry.id) else {
+        return Split { first: Value::Stream(Stream { groups, ..stream.clone() }), rest: claims };
+    };
+    let add = |entry: &Entry| {
+        [vec![argument("XADD"), key.clone(), id_argument(entry.id)], entry.fields.clone()].concat()
+    };
+    let mut steps: Vec<Vec<Vec<Bytes>>> = rest.iter().map(|part| part.iter().map(add).collect()).collect();
+    let mut added = rest.iter().map(|part| part.len() as u64).sum::<u64>();
+    if stream.entries.last().is_some_and(|entry| entry.id < stream.last) {
+        let deleted = Entry { id: stream.last, fields: vec![Bytes::new(), Bytes::new()] };
+        steps.push(vec![add(&deleted), vec![argument("XDEL"), key.clone(), id_argument(stream.last)]]);
+        added += 1;
+    }
+    steps.extend(claims);
+    let first = Stream {
+        entries: first.to_vec(),
+        last,
+        max_deleted: stream.max_deleted,
+        added: stream.added.saturating_sub(added),
+        groups,
+    };
+    Split { first: Value::Stream(first), rest: steps }
+}
+
+/// Returns the groups to restore with the first part, and the transactions to execute after all entries are written.
+///
+/// If there are many pending entries, those transactions add them with XCLAIM. It cannot claim entries that were deleted from the
+/// stream, so these stay with the groups, up to `PENDING_MAX`.
+fn split_groups(key: &Bytes, stream: &Stream) -> (Vec<Group>, Vec<Vec<Vec<Bytes>>>) {
+    let (mut groups, mut steps, mut budget) = (stream.groups.clone(), Vec::new(), PENDING_MAX);
+    if groups.iter().map(|group| group.pending.len()).sum::<usize>() <= budget {
+        return (groups, steps);
+    }
+    let entry = |pending: &Pending| {
+        let index = stream.entries.binary_search_by_key(&pending.id, |entry| entry.id);
+        index.ok().map(|index| &stream.entries[index])
+    };
+    for group in &mut groups {
+        let pending = std::mem::take(&mut group.pending).into_iter();
+        let (existing, deleted): (Vec<_>, Vec<_>) = pending.partition(|pending| entry(pending).is_some());
+        group.pending = deleted;
+        group.pending.truncate(budget);
+        budget -= group.pending.len();
+        // XCLAIM reads the entries, so their size counts towards the limit.
+        let (first, rest) = split_parts(&existing, |pending| entry(pending).map_or(0, entry_bytes));
+        for part in std::iter::once(first).chain(rest).filter(|part| !part.is_empty()) {
+            let delivery =
+                |pending: &Pending| (pending.consumer.clone(), pending.delivered_ms, pending.delivery_count);
+            let batches = part.chunk_by(|left, right| delivery(left) == delivery(right));
+            steps.push(batches.map(|pending| claim(key, &group.name, pending)).collect());
+        }
+    }
+    (groups, steps)
+}
+
+/// Builds the XCLAIM that assigns these pending entries, using the consumer, delivery time and delivery count of the first.
+fn claim(key: &Bytes, group: &Bytes, pending: &[Pending]) -> Vec<Bytes> {
+    let Pending { consumer, delivered_ms, delivery_count, .. } = &pending[0];
+    let (delivery_time, delivery_count) =
+        (Bytes::from(delivered_ms.to_string()), Bytes::from(delivery_count.to_string()));
+    let head = [argument("XCLAIM"), key.clone(), group.clone(), consumer.clone(), argument("0")];
+    let options = [
+        argument("TIME"),
+        delivery_time,
+        argument("RETRYCOUNT"),
+        delivery_count,
+        argument("FORCE"),
+        argument("JUSTID"),
+    ];
+    head.into_iter().chain(pending.iter().map(|pending| id_argument(pending.id))).chain(options).collect()
+}
+
+/// Splits elements into parts. Returns the first part and the remaining ones.
+fn split_parts<T>(elements: &[T], bytes: impl Fn(&T) -> usize) -> (&[T], Vec<&[T]>) {
+    let (mut parts, mut start, mut size) = (Vec::new(), 0, 0);
+    for (index, element) in elements.iter().enumerate() {
+        size += bytes(element);
+        if size >= PART_BYTES_MAX || index + 1 - start >= PART_ELEMENTS_MAX {
+            parts.push(&elements[start..=index]);
+            (start, size) = (index + 1, 0);
+        }
+    }
+    if start < elements.len() || parts.is_empty() {
+        parts.push(&elements[start..]);
+    }
+    let first = parts.remove(0);
+    (first, parts)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn difference_contains_only_changed_elements() {
+        let text = |text: &str| Bytes::from(text.to_owned());
+        let key = text("key");
+        let diff_text = |from: &Value, to: &Value| {
+            let commands = difference(&key, from, to)?;
+            let line = |arguments: Vec<Bytes>| String::from_utf8(arguments.join(&b' ')).unwrap();
+            Some(commands.into_iter().map(line).collect::<Vec<_>>().join("; "))
+        };
+        let set = |members: &[&str]| Value::Set(members.iter().map(|member| text(member)).collect());
+        assert_eq!(diff_text(&set(&["a", "b"]), &set(&["b", "c"])).as_deref(), Some("SADD key c; SREM key a"));
+        assert_eq!(diff_text(&set(&["a", "b"]), &set(&["b", "a"])).as_deref(), Some(""));
+        let hash = |fields: &[(&str, &str)]| {
+            Value::Hash(fields.iter().map(|(a, b)| Field::from((text(a), text(b)))).collect())
+        };
+        let changed = diff_text(&hash(&[("a", "1"), ("b", "2")]), &hash(&[("a", "3"), ("b", "2")]));
+        assert_eq!(changed.as_deref(), Some("HSET key a 3"));
+        let sorted =
+            |members: &[(&str, f64)]| Value::SortedSet(members.iter().map(|(a, b)| (text(a), *b)).collect());
+        let changed = diff_text(&sorted(&[("a", 1.0), ("b", 2.0)]), &sorted(&[("a", 1.5)]));
+        assert_eq!(changed.as_deref(), Some("ZADD key 1.5 a; ZREM key b"));
+        let many = Value::Set((0..5000).map(|number| text(&number.to_string())).collect());
+        assert_eq!(diff_text(&set(&["a"]), &many), None, "a full write is as fast");
+        let large = Value::Set((0..9).map(|number| text(&number.to_string().repeat(1 << 20))).collect());
+        assert_eq!(diff_text(&set(&["a"]), &large), None, "a transaction can write only a few megabytes");
+        assert_eq!(diff_text(&set(&["a"]), &Value::List(vec![text("a")])), None);
+    }
+}

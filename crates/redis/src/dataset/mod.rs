@@ -1,0 +1,14 @@
+//! Exports and imports the keys and function libraries of a store as [RDB items](crate::rdb::Item), for backups, restores and
+//! live migration.
+
+mod current;
+mod keys;
+mod large;
+mod legacy;
+
+pub use current::{Key, KeyPage, has_keys, has_more_keys_than, read_keys, remove, scan_keys};
+pub use keys::{
+    ItemConverter, PutError, metadata, put, put_difference, put_if_absent, put_libraries, remove_all,
+    remove_libraries, set_metadata,
+};
+pub use legacy::{ConversionOrder, MovedValues};

@@ -1,0 +1,453 @@
+//! Executes a program whose keys are in several hash slots, without atomicity across the slots.
+//!
+//! The program runs on the node that received it, against the current values of its keys. Its writes are then stored one slot at
+//! a time, each in a transaction that succeeds only if that slot's keys are unchanged. On a conflict, the program runs again with
+//! that slot's new values. If the new run has different writes for a slot that is already stored, that slot is corrected,
+//! provided that no other client has written to it since. Otherwise the program fails. No update is lost, but other clients may
+//! see only some of the slots changed, and a failure may leave them that way. Single commands that move data to another slot use
+//! a [transfer](super::transfer) instead.
+//!
+//! A program that must retry could be starved by faster ones, such as those that fill a queue. In slots with recent conflicts,
+//! programs on all nodes therefore acquire advisory slot locks, which are granted to the program that has waited longest.
+//!
+//! Job queues store a message first and then add its name to a list. A client that finds the name also finds the message, because
+//! slots are stored in the order in which the program wrote to them, and its read-only keys are read again after the keys that it
+//! writes.
+
+mod transfers;
+
+use crate::collections::referenced_collections;
+use crate::database::Database;
+use crate::execution::runner::Runner;
+use crate::keyspace::{ATTEMPTS_MAX, read_majority};
+use crate::protocol::error::CommandError;
+use crate::store::{
+    AwaitedKey, Consistency, KeyValue, ProgramOutcome, ProgramRunner, READ_SET_BYTES_MAX, RequestError, Snapshot,
+    WaitPosition, placeholder_actor, read_set_too_large,
+};
+use crate::transaction::messages::{KeyTimestamp, ObjectWrite, Program, ProgramResult, Transfer, WatchedKey};
+use crate::transaction::watch::{content_hash, state_hash};
+use bytes::Bytes;
+use dynamo::hlc::Hlc;
+use dynamo::object::{Object, WriteContext};
+use dynamo::ring::DATA_LEVEL_4;
+use dynamo::token::slot;
+use futures::stream::{self, StreamExt, TryStreamExt};
+use parking_lot::Mutex;
+use prost::Message;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout};
+
+/// Maximum number of times to read a program's read-only keys while other clients keep changing them.
+const READ_PASSES_MAX: usize = 4;
+/// Maximum time that a program waits for its slot locks. It then runs concurrently with the others, because they may be waiting
+/// for nodes that are down.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Interval at which a waiting program renews its position in the wait queue. Shorter than the time after which a position
+/// expires.
+const QUEUE_RENEW_INTERVAL: Duration = Duration::from_secs(2);
+/// How long programs keep locking a slot after the last conflict or lock there.
+const CONTENTION_WINDOW: Duration = Duration::from_secs(10);
+/// Maximum number of concurrent reads.
+const READS_MAX: usize = 64;
+/// Maximum number of concurrent transfers.
+const TRANSFERS_MAX: usize = 1000;
+
+const PARTIALLY_APPLIED: CommandError = CommandError::Fixed(
+    "ERR conflict with concurrent writes to the same keys; the writes to some hash slots were applied, the rest were not",
+);
+
+/// Executes programs that access several hash slots, without atomicity across the slots.
+pub struct CrossSlotExecutor {
+    store: Arc<dyn KeyValue>,
+    runner: Runner,
+    /// The slots in which a program on this node recently had a conflict, and when.
+    conflicts: Mutex<HashMap<u16, Instant>>,
+    transfers: Arc<Semaphore>,
+}
+
+/// Objects by key: either the values that were read or those to be written.
+pub(super) type ObjectMap = HashMap<Bytes, Object>;
+
+/// The outcome of running a program.
+enum RunOutcome {
+    /// Its writes have been stored.
+    Stored(ProgramResult),
+    /// It has writes, which were not stored. Contains the objects that it read.
+    Unstored(ObjectMap),
+}
+
+impl CrossSlotExecutor {
+    /// Creates an executor for a store.
+    #[must_use]
+    pub fn new(store: Arc<dyn KeyValue>) -> Arc<Self> {
+        let runner = Runner::new(Arc::new(store.limits().clone()));
+        let transfers = Arc::new(Semaphore::new(TRANSFERS_MAX));
+        Arc::new(Self { store, runner, conflicts: Mutex::default(), transfers })
+    }
+
+    /// Executes a program whose keys are in several slots.
+    pub(crate) async fn run(
+        self: &Arc<Self>,
+        program: Program,
+        keys: Vec<Bytes>,
+        consistency: Consistency,
+    ) -> Result<ProgramResult, CommandError> {
+        let transfer = Transfer::of(&program, self.store.unique_number());
+        let protocol = program.protocol;
+        match (Box::pin(self.run_locally(program, keys, consistency, transfer.is_none())).await?, transfer) {
+            (RunOutcome::Unstored(objects), Some(transfer)) => {
+                self.transfer(transfer, protocol, consistency, objects).await
+            }
+            (RunOutcome::Stored(answer), _) => Ok(answer),
+            (RunOutcome::Unstored(_), None) => Err(CommandError::Contended),
+        }
+    }
+
+    /// Executes one step of a transfer on this node.
+    async fn run_step(
+        &self,
+        program: Program,
+        keys: Vec<Bytes>,
+        consistency: Consistency,
+    ) -> Result<ProgramResult, CommandError> {
+        match Box::pin(self.run_locally(program, keys, consistency, true)).await? {
+            RunOutcome::Stored(answer) => Ok(answer),
+            RunOutcome::Unstored(_) => Err(CommandError::Contended),
+        }
+    }
+
+    /// Runs a program on this node, and stores its writes if `stores_writes` is set.
+    async fn run_locally(
+        &self,
+        program: Program,
+        keys: Vec<Bytes>,
+        consistency: Consistency,
+        stores_writes: bool,
+    ) -> Result<RunOutcome, CommandError> {
+        let program = Bytes::from(Program { multi_slot: true, ..program }.encode_to_vec());
+        let (mut shared, mut keys_to_read, mut read_passes) = (Arc::new(ObjectMap::new()), keys, 1);
+        let since_ms = self.store.now_ms();
+        let contended = if stores_writes { self.contended_slots(&keys_to_read) } else { BTreeSet::new() };
+        let mut locks = self.acquire_locks(contended, since_ms).await;
+        let request_timeout = self.store.limits().request_timeout;
+        let (mut attempts, mut deadline) = (0, Instant::now() + request_timeout);
+        // The time is fixed once the program has its locks, so that retries that read the same values produce the same writes.
+        let mut now_ms = self.store.now_ms();
+        let (actor, level) = (placeholder_actor(), self.store.level());
+        let mut progress = Progress { now_ms, consistency, slots: BTreeMap::new(), timestamps: HashMap::new() };
+        while attempts < ATTEMPTS_MAX {
+            // No snapshot references the map any more, so this does not copy it.
+            let objects = Arc::make_mut(&mut shared);
+            // Some of the keys were read before, and are being read again.
+            keys_to_read.iter().for_each(|key| drop(objects.remove(key)));
+            let read_bytes: usize = objects.values().map(Object::encoded_len).sum();
+            match self.read_all(keys_to_read.clone(), READ_SET_BYTES_MAX.saturating_sub(read_bytes)).await {
+                Ok(found) => objects.extend(found),
+                // Only the first key is certainly needed. If the program needs the others, it will request them again.
+                Err(RequestError::Invalid(_) | RequestError::KeyTooLong { .. }) if keys_to_read.len() > 1 => {
+                    keys_to_read.truncate(1);
+                    continue;
+                }
+                Err(error) => return Err(progress.classify_error(error).into()),
+            }
+            let write_context = WriteContext { actor, timestamp: Hlc::from_wall(now_ms), now_ms, level };
+            let snapshot = Snapshot { objects: shared.clone(), slot: None, write_context };
+            let outcome = self.runner.run(&program, &snapshot);
+            drop(snapshot);
+            let objects = Arc::make_mut(&mut shared);
+            match outcome {
+                ProgramOutcome::NeedsKeys(more) if Instant::now() < deadline => keys_to_read = more,
+                ProgramOutcome::NeedsKeys(_) => break,
+                ProgramOutcome::Done { writes, .. } if !stores_writes && !writes.is_empty() => {
+                    return Ok(RunOutcome::Unstored(std::mem::take(objects)));
+                }
+                ProgramOutcome::Done { reply, writes } => {
+                    let may_reread = progress.slots.is_empty() && read_passes < READ_PASSES_MAX;
+                    if may_reread && self.reread_unwritten_slots(objects, &writes, now_ms).await? {
+                        (keys_to_read, read_passes) = (Vec::new(), read_passes + 1);
+                        continue;
+                    }
+                    match self.store_all(objects, writes, &mut progress).await? {
+                        None => return Ok(RunOutcome::Stored(ProgramResult::parse(reply)?)),
+                        Some(changed) => (keys_to_read, read_passes, attempts) = (changed, 1, attempts + 1),
+                    }
+                    let conflict_slot = keys_to_read.first().map(|key| slot(key)).unwrap_or_default();
+                    self.conflicts.lock().insert(conflict_slot, Instant::now());
+                    // A partly stored program retries immediately, before other clients build on its writes.
+                    if !locks.has(conflict_slot) && progress.slots.is_empty() {
+                        // Release all locks and reacquire them in slot order, to avoid deadlock.
+                        drop(locks);
+                        locks = self.acquire_locks(self.contended_slots(objects.keys()), since_ms).await;
+                        (deadline, now_ms) = (Instant::now() + request_timeout, self.store.now_ms());
+                        progress.now_ms = now_ms;
+                        keys_to_read = objects.keys().cloned().collect();
+                    }
+                }
+            }
+        }
+        // Roll back the slots that were already stored.
+        self.store_all(&shared, Vec::new(), &mut progress).await?;
+        Err(CommandError::Contended)
+    }
+
+    /// Returns the slots of these keys that programs must currently lock, because of recent conflicts.
+    fn contended_slots<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> BTreeSet<u16> {
+        let mut conflicts = self.conflicts.lock();
+        conflicts.retain(|_, at| at.elapsed() < CONTENTION_WINDOW);
+        if conflicts.is_empty() {
+            return BTreeSet::new();
+        }
+        let slots = keys.into_iter().map(|key| slot(key));
+        let contended: BTreeSet<u16> = slots.filter(|slot| conflicts.contains_key(slot)).collect();
+        conflicts.extend(contended.iter().map(|&slot| (slot, Instant::now())));
+        contended
+    }
+
+    /// Waits for the lock of each of these slots. Programs that started earlier go first.
+    async fn acquire_locks(&self, slots: BTreeSet<u16>, since_ms: u64) -> SlotLocks {
+        let (mut locks, deadline) =
+            (SlotLocks { store: self.store.clone(), positions: Vec::new() }, Instant::now() + LOCK_TIMEOUT);
+        for slot in slots {
+            let awaited = [AwaitedKey::slot_lock(slot)];
+            let position = WaitPosition { since_ms, number: self.store.unique_number() };
+            locks.positions.push((slot, position));
+            // Nodes of earlier releases do not grant slot locks.
+            while Instant::now() < deadline
+                && let Some(woken) = self.store.join_wait_queues(&awaited, position)
+                && timeout(QUEUE_RENEW_INTERVAL, woken).await.is_err()
+            {}
+        }
+        locks
+    }
+
+    /// Reads again the keys of the slots without writes. Returns whether any has changed. If none has, there was a moment at
+    /// which all keys had the values that the program read.
+    async fn reread_unwritten_slots(
+        &self,
+        objects: &mut ObjectMap,
+        writes: &[(Bytes, Object)],
+        now_ms: u64,
+    ) -> Result<bool, CommandError> {
+        let written: BTreeSet<u16> = writes.iter().map(|(key, _)| slot(key)).collect();
+        let keys = objects.keys().filter(|key| !written.contains(&slot(key))).cloned().collect();
+        let mut changed = false;
+        for (key, object) in self.read_all(keys, READ_SET_BYTES_MAX).await? {
+            let hash = state_hash(&object, now_ms);
+            changed |= objects.insert(key, object).is_none_or(|before| state_hash(&before, now_ms) != hash);
+        }
+        Ok(changed)
+    }
+
+    /// Reads keys, each from a majority.
+    async fn read_all(&self, keys: Vec<Bytes>, bytes_max: usize) -> Result<Vec<(Bytes, Object)>, RequestError> {
+        let read = |key: Bytes| async move {
+            let object = read_majority(&*self.store, &key).await?;
+            Ok::<_, RequestError>((key, object))
+        };
+        let mut reads = stream::iter(keys).map(read).buffer_unordered(READS_MAX);
+        let (mut found, mut bytes) = (Vec::new(), 0);
+        while let Some((key, object)) = reads.try_next().await? {
+            bytes += object.encoded_len();
+            found.push((key, object));
+            if bytes > bytes_max {
+                return Err(read_set_too_large());
+            }
+        }
+        Ok(found)
+    }
+
+    /// Stores a run's writes one slot at a time, after first correcting the slots in which an earlier run stored something
+    /// different. On a conflict, returns the keys to read again, starting with those of the conflicting slot.
+    async fn store_all(
+        &self,
+        before: &ObjectMap,
+        writes: Vec<(Bytes, Object)>,
+        progress: &mut Progress,
+    ) -> Result<Option<Vec<Bytes>>, CommandError> {
+        let mut slots: Vec<(u16, ObjectMap)> = Vec::new();
+        for (key, object) in writes {
+            let number = slot(&key);
+            match slots.iter_mut().find(|(slot, _)| *slot == number) {
+                Some((_, objects)) => drop(objects.insert(key, object)),
+                None => slots.push((number, ObjectMap::from([(key, object)]))),
+            }
+        }
+        for number in progress.slots.keys().copied().collect::<Vec<_>>() {
+            let index = slots.iter().position(|(slot, _)| *slot == number);
+            let written = index.map(|index| slots.remove(index).1).unwrap_or_default();
+            if let Some((watched, written)) = self.plan_correction(before, number, written, progress).await? {
+                if !self.store_if_unchanged(watched, before, &written, progress).await? {
+                    return Err(PARTIALLY_APPLIED);
+                }
+                progress.slots.insert(number, written);
+            }
+        }
+        for (number, written) in slots {
+            let key_in_slot = before.iter().filter(|(key, _)| slot(key) == number);
+            let watched: Vec<WatchedKey> =
+                key_in_slot.map(|(key, object)| self.watched(key.clone(), object)).collect();
+            let mut keys: Vec<Bytes> = watched.iter().map(|watched| watched.key.clone()).collect();
+            if !self.store_if_unchanged(watched, before, &written, progress).await? {
+                if progress.slots.is_empty() {
+                    // The conflict may have been a flush, so read the keys of the other slots again too.
+                    keys.extend(before.keys().filter(|key| slot(key) != number).cloned());
+                }
+                return Ok(Some(keys));
+            }
+            progress.slots.insert(number, written);
+        }
+        Ok(None)
+    }
+
+    /// Computes the correction for a slot that an earlier run has written: the expected states of its keys, and the objects to
+    /// write. Returns `None` if no correction is needed.
+    async fn plan_correction(
+        &self,
+        before: &ObjectMap,
+        number: u16,
+        mut written: ObjectMap,
+        progress: &Progress,
+    ) -> Result<Option<(Vec<WatchedKey>, ObjectMap)>, CommandError> {
+        let hash = |object: &Object| content_hash(object, progress.now_ms);
+        let Some(earlier) = progress.slots.get(&number) else { return Ok(None) };
+        for key in earlier.keys().filter(|&key| !written.contains_key(key)).cloned().collect::<Vec<_>>() {
+            let object = before.get(&key).cloned().unwrap_or_default();
+            written.insert(key, object);
+        }
+        if written.iter().all(|(key, object)| progress.has_stored(key, object)) {
+            return Ok(None);
+        }
+        if references_dropped_pages(before, earlier, &written) {
+            return Err(PARTIALLY_APPLIED);
+        }
+        let key_in_slot = before.keys().filter(|key| slot(key) == number);
+        let keys: BTreeSet<Bytes> = key_in_slot.chain(written.keys()).cloned().collect();
+        let mut watched = Vec::new();
+        let found = self.read_all(keys.into_iter().collect(), READ_SET_BYTES_MAX).await;
+        for (key, object) in found.map_err(|error| progress.classify_error(error))? {
+            let expected =
+                earlier.get(&key).or_else(|| before.get(&key)).map_or_else(|| hash(&Object::default()), hash);
+            // Also compare timestamps: another client may have written an identical value, which must not be undone either.
+            let timestamp = progress
+                .timestamps
+                .get(&key)
+                .filter(|_| written.get(&key).is_some_and(|new| hash(new) != expected));
+            if hash(&object) != expected
+                || timestamp.is_some_and(|&timestamp| object.max_timestamp() != Some(timestamp))
+            {
+                return Err(PARTIALLY_APPLIED);
+            }
+            watched.push(match timestamp {
+                Some(_) => WatchedKey { key, state: state_hash(&object, self.store.now_ms()), by_content: false },
+                None => self.watched(key, &object),
+            });
+        }
+        Ok(Some((watched, written)))
+    }
+
+    /// Returns the expected state of a key. If all nodes support it, only the content is compared and not the timestamp, because
+    /// tombstones can be garbage-collected at any time.
+    ///
+    /// The state is computed for the current time, which the slot's leader uses too, so a key that expired while the program ran
+    /// does not count as changed.
+    fn watched(&self, key: Bytes, object: &Object) -> WatchedKey {
+        let by_content = self.store.level() >= DATA_LEVEL_4;
+        let hash = if by_content { content_hash } else { state_hash };
+        WatchedKey { key, state: hash(object, self.store.now_ms()), by_content }
+    }
+
+    /// Atomically stores the objects of one slot, unless a watched key has changed or a key that was read has been flushed.
+    async fn store_if_unchanged(
+        &self,
+        watched: Vec<WatchedKey>,
+        read: &ObjectMap,
+        written: &ObjectMap,
+        progress: &mut Progress,
+    ) -> Result<bool, CommandError> {
+        let keys = watched.iter().map(|watched| &watched.key).chain(written.keys()).cloned().collect();
+        // Objects that are already stored keep their timestamps, which a later correction uses to detect writes by other clients.
+        let writes = written.iter().filter(|(key, object)| !progress.has_stored(key, object));
+        let writes = writes.map(|(key, object)| ObjectWrite::new(key, object)).collect();
+        let program =
+            Program { watched, writes, sources: oldest_keys(read, progress.now_ms), ..Program::default() };
+        let answer = self.store.transact(keys, program.encode_to_vec().into(), progress.consistency).await;
+        let ProgramResult { watched_changed, write_timestamps, .. } =
+            ProgramResult::parse(answer.map_err(|error| progress.classify_error(error))?)?;
+        progress
+            .timestamps
+            .extend(write_timestamps.into_iter().map(|KeyTimestamp { key, timestamp }| (key, Hlc(timestamp))));
+        Ok(!watched_changed)
+    }
+}
+
+/// Whether a run references a large collection that an earlier run has deleted or replaced. Its pages may have been deleted
+/// since.
+fn references_dropped_pages(before: &ObjectMap, earlier: &ObjectMap, written: &ObjectMap) -> bool {
+    let referenced: BTreeSet<u64> = earlier.values().flat_map(referenced_collections).collect();
+    let replaced = earlier.keys().filter_map(|key| before.get(key)).flat_map(referenced_collections);
+    let dropped: BTreeSet<u64> = replaced.filter(|tree| !referenced.contains(tree)).collect();
+    written.values().flat_map(referenced_collections).any(|tree| dropped.contains(&tree))
+}
+
+/// Returns the live key with the oldest timestamp in each database. A flush that removes any of the keys also removes that one.
+fn oldest_keys(objects: &ObjectMap, now_ms: u64) -> Vec<KeyTimestamp> {
+    let live = objects.iter().filter(|(_, object)| object.visible(now_ms).is_some());
+    let mut by_database = BTreeMap::new();
+    for (timestamp, key) in live.filter_map(|(key, object)| Some((object.max_timestamp()?, key))) {
+        let oldest = by_database.entry(Database::of_key(key).number()).or_insert((timestamp, key));
+        *oldest = (timestamp, key).min(*oldest);
+    }
+    by_database.into_values().map(|(Hlc(timestamp), key)| KeyTimestamp { key: key.clone(), timestamp }).collect()
+}
+
+/// The advisory slot locks that a program holds. They exclude only other programs that request them. Released on drop.
+struct SlotLocks {
+    store: Arc<dyn KeyValue>,
+    positions: Vec<(u16, WaitPosition)>,
+}
+
+impl SlotLocks {
+    fn has(&self, slot: u16) -> bool {
+        self.positions.iter().any(|(locked, _)| *locked == slot)
+    }
+}
+
+impl Drop for SlotLocks {
+    fn drop(&mut self) {
+        for (slot, position) in &self.positions {
+            self.store.leave_wait_queues(&[AwaitedKey::slot_lock(*slot)], *position);
+        }
+    }
+}
+
+/// The writes that the runs of a program have stored so far.
+struct Progress {
+    /// The time at which the program started.
+    now_ms: u64,
+    consistency: Consistency,
+    /// The stored objects, by slot. Later runs still see the values that these keys had before the first run.
+    slots: BTreeMap<u16, ObjectMap>,
+    /// The timestamps assigned to the stored keys.
+    timestamps: HashMap<Bytes, Hlc>,
+}
+
+impl Progress {
+    /// Whether an earlier run has stored this content under this key.
+    fn has_stored(&self, key: &Bytes, object: &Object) -> bool {
+        let earlier = self.slots.get(&slot(key)).and_then(|earlier| earlier.get(key));
+        earlier.is_some_and(|earlier| content_hash(earlier, self.now_ms) == content_hash(object, self.now_ms))
+    }
+
+    /// Converts an error to `Uncertain` if any slot has been stored. The error must not claim that nothing was written, or cause
+    /// client libraries to retry the command.
+    fn classify_error(&self, error: RequestError) -> RequestError {
+        match self.slots.is_empty() {
+            true => error,
+            false => RequestError::Uncertain(format!("{error}; the writes to other hash slots were applied")),
+        }
+    }
+}

@@ -1,0 +1,253 @@
+//! Drives a [transfer](crate::execution::legacy::transfer) through its steps, on the node that received the command or on one
+//! that finds its intent later.
+
+use super::{CrossSlotExecutor, ObjectMap};
+use crate::broker::events::KeyEvent;
+use crate::catalogue::table::Id;
+use crate::collections::{is_page, key_in_slot};
+use crate::database::Database;
+use crate::execution::legacy::backups::BackupRegistry;
+use crate::execution::legacy::transfer::{
+    HiddenKey, LATE_AFTER_MS, UNREADABLE, is_success, parse_retained_key, uncertain,
+};
+use crate::keyspace::{ATTEMPTS_MAX, read_majority};
+use crate::protocol::error::CommandError;
+use crate::protocol::reply::{Protocol, Reply};
+use crate::store::{Consistency, KeyValue, READ_SET_BYTES_MAX, RequestError, placeholder_actor};
+use crate::transaction::messages::{ObjectWrite, Program, ProgramResult, Step, Transfer};
+use bytes::Bytes;
+use dynamo::hlc::Hlc;
+use dynamo::object::{Object, Payload, Value, escape_string};
+use dynamo::ring::DATA_LEVEL_4;
+use dynamo::token::slot;
+use prost::Message;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+/// Maximum number of transfers whose retained data is deleted in one transaction.
+const DELETE_BATCH_MAX: usize = 128;
+
+impl CrossSlotExecutor {
+    /// Executes a transfer to another slot. `objects` are the values that were read by a dry run of the command.
+    pub(super) async fn transfer(
+        self: &Arc<Self>,
+        transfer: Transfer,
+        protocol: u32,
+        consistency: Consistency,
+        objects: ObjectMap,
+    ) -> Result<ProgramResult, CommandError> {
+        let target = objects.get(&transfer.parse_command()?.target());
+        let Hlc(target_timestamp) = target.and_then(Object::max_timestamp).unwrap_or_default();
+        let target_existed = target.is_some_and(|target| target.visible(self.store.now_ms()).is_some());
+        // The semaphore is never closed, so this always yields a permit.
+        let permit = self.transfers.clone().acquire_owned().await.ok();
+        let (reply_tx, reply) = oneshot::channel();
+        let this = self.clone();
+        let transfer = Transfer { started_ms: self.store.now_ms(), target_timestamp, target_existed, ..transfer };
+        // Run in a separate task, so that a client that disconnects cannot interrupt the transfer.
+        tokio::spawn(async move {
+            let moved = this.take_and_put(&transfer, protocol, consistency, objects).await;
+            let is_moved = matches!(moved, Ok((_, true)));
+            let _ = reply_tx.send(moved.map(|(answer, _)| answer));
+            if is_moved {
+                // If this fails, the intent is found later and the cleanup is retried.
+                let _ = clean_up(&*this.store, &transfer).await;
+            }
+            drop(permit);
+        });
+        reply.await.unwrap_or_else(|_| Err(uncertain("this node is shutting down")))
+    }
+
+    /// Executes the Take and Put steps. Returns the reply to the client, and whether anything was moved.
+    async fn take_and_put(
+        &self,
+        transfer: &Transfer,
+        protocol: u32,
+        consistency: Consistency,
+        mut objects: ObjectMap,
+    ) -> Result<(ProgramResult, bool), CommandError> {
+        let moved = transfer.parse_command()?;
+        let (source, late_after) = (moved.source(), Instant::now() + Duration::from_millis(LATE_AFTER_MS));
+        let taken = self
+            .execute_step(transfer, Step::Take, protocol, transfer.source_slot_keys(&source), consistency)
+            .await?;
+        if !taken.replies.first().is_some_and(is_success) {
+            return Ok((taken, false));
+        }
+        // Reuse the pages that were already read, because most of them are unchanged.
+        objects.retain(|key, _| is_page(key) && slot(key) == slot(&source));
+        // The value has now been taken, so an error must not claim that nothing was done.
+        let (refusal, put) = self.put(transfer, objects, late_after, consistency).await.map_err(uncertain)?;
+        let Some(refusal) = refusal else {
+            let pushes = matches!(moved.command, Id::Lmove | Id::Blmove | Id::Rpoplpush | Id::Brpoplpush);
+            let events = if pushes { [put, taken.events] } else { [taken.events, put] }.concat();
+            return Ok((ProgramResult { events, ..taken }, true));
+        };
+        self.revert(transfer).await.map_err(uncertain)?;
+        Ok((ProgramResult { replies: vec![refusal], ..ProgramResult::default() }, false))
+    }
+
+    /// Completes a transfer that its node did not finish. `intent` is the key of the transfer's intent.
+    ///
+    /// # Errors
+    /// Returns an error message if the call must be retried later.
+    pub async fn complete_transfer(&self, intent: &Bytes) -> Result<(), String> {
+        let complete = async {
+            let found = read_majority(&*self.store, intent).await?;
+            let Some(intent) = found.visible(0).map(|intent| intent.string()) else { return Ok(()) };
+            let transfer = Transfer::decode(intent).map_err(|_| UNREADABLE)?;
+            match self.put(&transfer, ObjectMap::new(), Instant::now(), Consistency::default()).await?.0 {
+                None => clean_up(&*self.store, &transfer).await,
+                Some(_) => self.revert(&transfer).await,
+            }
+        };
+        complete.await.map_err(|error: CommandError| error.to_string())
+    }
+
+    /// Deletes the data [retained for backups](crate::retained_for_backup) in one slot, given the keys of its intents. Those backups
+    /// must have ended.
+    ///
+    /// # Errors
+    /// Returns an error message if the call must be retried later.
+    pub async fn delete_retained(&self, intents: &[Bytes]) -> Result<(), String> {
+        let delete_batch = |intents: &[Bytes]| {
+            let with_content = |intent: &Bytes| {
+                let transfer = Transfer { id: parse_retained_key(intent)?.1, ..Transfer::default() };
+                Some([transfer.stored(intent, HiddenKey::Content), intent.clone()])
+            };
+            delete(&*self.store, intents.iter().filter_map(with_content).flatten().collect())
+        };
+        for intents in intents.chunks(DELETE_BATCH_MAX) {
+            // Together they may exceed what one transaction can read, so fall back to deleting them one by one.
+            if delete_batch(intents).await.is_err() {
+                for intent in intents.chunks(1) {
+                    delete_batch(intent).await.map_err(|error| error.to_string())?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn execute_step(
+        &self,
+        transfer: &Transfer,
+        step: Step,
+        protocol: u32,
+        keys: Vec<Bytes>,
+        consistency: Consistency,
+    ) -> Result<ProgramResult, CommandError> {
+        let transfer = Some(Transfer { step: step.into(), ..transfer.clone() });
+        let returns_events = self.store.broker().events.has_subscribers();
+        let program = Program { protocol, transfer, returns_events, ..Program::default() };
+        // Nodes of earlier releases cannot execute the steps. They then run on this node, and are retried on conflicts.
+        if self.store.level() < DATA_LEVEL_4 {
+            return self.run_step(program, keys, consistency).await;
+        }
+        ProgramResult::parse(self.store.transact(keys, program.encode_to_vec().into(), consistency).await?)
+    }
+
+    /// Writes the taken value to its destination. Returns the encoded reply if it was refused, and the destination's keyspace
+    /// events. `late_after` is the time after which the client may have timed out.
+    async fn put(
+        &self,
+        transfer: &Transfer,
+        mut objects: ObjectMap,
+        late_after: Instant,
+        consistency: Consistency,
+    ) -> Result<(Option<Bytes>, Vec<KeyEvent>), CommandError> {
+        let moved = transfer.parse_command()?;
+        let (source, target) = (moved.source(), moved.target());
+        let keys = vec![transfer.stored(&target, HiddenKey::Mark), target];
+        let [content, intent] = [HiddenKey::Content, HiddenKey::Intent].map(|kind| transfer.stored(&source, kind));
+        let mut keys_to_read = vec![content.clone(), intent.clone()];
+        let mut refusal = Bytes::new();
+        for _ in 0..ATTEMPTS_MAX {
+            keys_to_read.iter().for_each(|key| drop(objects.remove(key)));
+            let read_bytes: usize = objects.values().map(Object::encoded_len).sum();
+            let put =
+                match self.read_all(keys_to_read.clone(), READ_SET_BYTES_MAX.saturating_sub(read_bytes)).await {
+                    Ok(found) => {
+                        objects.extend(found);
+                        // Without an intent, the content is retained only for a backup. It has already arrived, possibly so long ago
+                        // that its mark has been garbage-collected, so it must not be written again.
+                        if objects.remove(&intent).is_some_and(|intent| intent.visible(0).is_none()) {
+                            objects.insert(content.clone(), Object::default());
+                        }
+                        let moved_objects =
+                            objects.iter().map(|(key, object)| ObjectWrite::new(key, object)).collect();
+                        let started_ms = if Instant::now() < late_after { transfer.started_ms } else { 0 };
+                        let transfer =
+                            Transfer { moved_objects, started_ms, refusal: refusal.clone(), ..transfer.clone() };
+                        self.execute_step(&transfer, Step::Put, 2, keys.clone(), consistency).await
+                    }
+                    Err(error) => Err(error.into()),
+                };
+            match put {
+                Ok(ProgramResult { replies, other_slot_keys, events, .. }) if other_slot_keys.is_empty() => {
+                    return Ok((replies.into_iter().next().filter(|reply| !is_success(reply)), events));
+                }
+                // Some pages are missing, or have changed since they were read.
+                Ok(ProgramResult { other_slot_keys, .. }) => {
+                    keys_to_read = other_slot_keys.into_iter().filter(|key| slot(key) == slot(&source)).collect();
+                }
+                // The value is too large. The refusal must also be decided by a Put step, which records it in the mark.
+                Err(error @ (CommandError::Text(_) | CommandError::Request(RequestError::Invalid(_)))) => {
+                    refusal = Reply::from(error).encoded(Protocol::Resp2);
+                    keys_to_read.clear();
+                    objects.clear();
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Err(CommandError::Contended)
+    }
+
+    /// Returns a value to its source after the destination has refused it.
+    async fn revert(&self, transfer: &Transfer) -> Result<(), CommandError> {
+        let moved = transfer.parse_command()?;
+        let source = moved.source();
+        let keys = transfer.source_slot_keys(&source);
+        let answer = self.execute_step(transfer, Step::Revert, 2, keys, Consistency::default()).await?;
+        if let Some(name) = answer.replies.first().filter(|reply| is_success(reply)) {
+            let (key, name) = (String::from_utf8_lossy(&source), String::from_utf8_lossy(name));
+            tracing::warn!(%key, name = name.lines().nth(1), "cannot return moved data to its source key");
+        }
+        delete(&*self.store, vec![transfer.stored(&moved.target(), HiddenKey::Mark)]).await
+    }
+}
+
+/// Deletes the hidden keys of a completed transfer, except for the data that a running backup needs.
+async fn clean_up(store: &dyn KeyValue, transfer: &Transfer) -> Result<(), CommandError> {
+    let moved = transfer.parse_command()?;
+    let source = moved.source();
+    let deleted = |kind| ObjectWrite::new(&transfer.stored(&source, kind), &Object::default());
+    // A backup that has not started yet will find the value under its new key.
+    let content = match BackupRegistry::newest(store).await? {
+        None => deleted(HiddenKey::Content),
+        Some(backup) => {
+            let name =
+                [&backup.to_be_bytes()[..], &transfer.id.to_be_bytes(), &[HiddenKey::Retained as u8]].concat();
+            let payload = Payload::Bytes(escape_string(transfer.encode_to_vec().into()));
+            let intent = Value { timestamp: Hlc::from_wall(store.now_ms()), expires_at_ms: None, payload };
+            let key = Database::TRANSFERS.stored(&key_in_slot(slot(&source), &name));
+            ObjectWrite::new(&key, &Object::default().overwrite(placeholder_actor(), intent))
+        }
+    };
+    write_atomically(store, vec![content, deleted(HiddenKey::Intent)]).await?;
+    delete(store, vec![transfer.stored(&moved.target(), HiddenKey::Mark)]).await
+}
+
+/// Atomically deletes keys of one slot.
+async fn delete(store: &dyn KeyValue, keys: Vec<Bytes>) -> Result<(), CommandError> {
+    write_atomically(store, keys.iter().map(|key| ObjectWrite::new(key, &Object::default())).collect()).await
+}
+
+/// Atomically writes keys of one slot.
+async fn write_atomically(store: &dyn KeyValue, writes: Vec<ObjectWrite>) -> Result<(), CommandError> {
+    let keys = writes.iter().map(|write| write.key.clone()).collect();
+    let program = Program { writes, ..Program::default() };
+    ProgramResult::parse(store.transact(keys, program.encode_to_vec().into(), Consistency::default()).await?)
+        .map(drop)
+}

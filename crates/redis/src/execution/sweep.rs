@@ -1,0 +1,204 @@
+//! Programs for garbage collection. They delete the pages of collections that were deleted, replaced or have expired, and the
+//! expired fields of hashes.
+
+use crate::broker::events::KeyEvent;
+use crate::collections::{PageKey, referenced_collections};
+use crate::database::Database;
+use crate::keyspace::Store;
+use crate::protocol::error::CommandError;
+use crate::protocol::reply::Reply;
+use crate::store::{ProgramOutcome, READ_SET_BYTES_MAX, Snapshot};
+use crate::transaction::command::block_on;
+use crate::transaction::messages::{Program, ProgramResult};
+use crate::transaction::snapshot_store::SnapshotStore;
+use crate::types::hash::remove_expired;
+use bytes::Bytes;
+use dynamo::object::{Object, Payload, Value, WriteContext};
+use prost::Message;
+
+/// Maximum number and total size in bytes of the pages that one transaction deletes from a free list.
+const FREE_PAGES_MAX: usize = 512;
+const FREE_PAGE_BYTES_MAX: usize = READ_SET_BYTES_MAX / 2;
+
+/// Builds the program that deletes pages of one collection, unless a key still references it. Page zero must be the last of the
+/// collection's pages to be deleted.
+///
+/// If the only page is a [free list](PageKey::is_free_list), the program unconditionally deletes the pages that it lists.
+#[must_use]
+pub fn sweep_program(pages: Vec<Bytes>) -> Bytes {
+    Program { pages_to_sweep: pages, ..Program::default() }.encode_to_vec().into()
+}
+
+/// Executes a sweep. The collection's key is read from a quorum and rewritten in the same transaction, so that no older version
+/// that references the pages can reappear.
+pub(super) fn run(pages: &[Bytes], snapshot: &Snapshot) -> ProgramOutcome {
+    let done = |writes| ProgramOutcome::Done { reply: ProgramResult::default().encode_to_vec().into(), writes };
+    let Some(page) = pages.first().and_then(PageKey::from_stored) else { return done(Vec::new()) };
+    if page.is_free_list() && pages.len() == 1 {
+        return delete_free_pages(page, snapshot);
+    }
+    let owner = PageKey { number: 0, ..page }.stored();
+    let mut objects = match snapshot.read(pages.iter().chain([&owner])) {
+        Ok(objects) => objects,
+        Err(missing) => return ProgramOutcome::NeedsKeys(missing),
+    };
+    let (mut write_context, mut writes) = (snapshot.write_context, Vec::new());
+    let mut deleted = |object: &Object| overwrite(object, Payload::Tombstone, &mut write_context);
+    let now_ms = snapshot.write_context.now_ms;
+    if let Some(key) = objects.pop().and_then(|owner| Some(owner.visible(now_ms)?.string())) {
+        let Some(object) = snapshot.objects.get(&key) else { return ProgramOutcome::NeedsKeys(vec![key]) };
+        let is_referenced = referenced_collections(&object).any(|tree| tree == page.tree);
+        // A single node's clock must not decide that the key has expired. It must first be deleted like any other expired key.
+        match (object.visible(0).is_some(), is_referenced) {
+            (true, true) => return done(Vec::new()),
+            // A concurrent deletion won, but a sibling still references the pages.
+            (false, true) => writes.push((key, deleted(&object))),
+            _ if !object.is_empty() => writes.push((key, object)),
+            _ => {}
+        }
+    }
+    let live = pages.iter().zip(&objects).filter(|(_, page)| page.is_live_at(now_ms));
+    writes.extend(live.map(|(page, object)| (page.clone(), deleted(object))));
+    done(snapshot.backdated(writes))
+}
+
+/// Overwrites an object, with a timestamp later than that of the previous write.
+fn overwrite(object: &Object, payload: Payload, write_context: &mut WriteContext) -> Object {
+    write_context.timestamp = write_context.timestamp.next();
+    object
+        .overwrite(write_context.actor, Value { timestamp: write_context.timestamp, expires_at_ms: None, payload })
+}
+
+/// Deletes a batch of the pages in a free list, and rewrites the list with the remainder.
+fn delete_free_pages(list: PageKey, snapshot: &Snapshot) -> ProgramOutcome {
+    let key = list.stored();
+    let Some(object) = snapshot.objects.get(&key) else { return ProgramOutcome::NeedsKeys(vec![key]) };
+    let Some(numbers) = object.visible(0).map(|visible| visible.string()) else {
+        return ProgramOutcome::Done {
+            reply: ProgramResult::default().encode_to_vec().into(),
+            writes: Vec::new(),
+        };
+    };
+    let (mut write_context, mut writes, mut bytes) = (snapshot.write_context, Vec::new(), 0);
+    for &number in numbers.as_chunks::<8>().0.iter().take(FREE_PAGES_MAX) {
+        let page = PageKey { number: u64::from_be_bytes(number), ..list }.stored();
+        let object = snapshot.objects.get(&page);
+        bytes += object.as_ref().map_or(0, Object::encoded_len);
+        match object {
+            None if writes.is_empty() => return ProgramOutcome::NeedsKeys(vec![page]),
+            Some(object) if writes.is_empty() || bytes <= FREE_PAGE_BYTES_MAX => {
+                writes.push((page, overwrite(&object, Payload::Tombstone, &mut write_context)));
+            }
+            _ => break,
+        }
+    }
+    let remaining = &numbers[(writes.len() * 8).min(numbers.len())..];
+    let payload =
+        if remaining.is_empty() { Payload::Tombstone } else { Payload::Bytes(Bytes::copy_from_slice(remaining)) };
+    writes.push((key, overwrite(&object, payload, &mut write_context)));
+    ProgramOutcome::Done { reply: ProgramResult::default().encode_to_vec().into(), writes }
+}
+
+/// Builds the program that deletes a batch of a hash's expired fields. `returns_events` is whether some client listens to keyspace
+/// events.
+#[must_use]
+pub fn expire_program(key: Bytes, returns_events: bool) -> Bytes {
+    Program { expiring_hash: key, returns_events, ..Program::default() }.encode_to_vec().into()
+}
+
+/// Returns the keyspace events in the reply of an `expire_program`.
+#[must_use]
+pub fn expiry_events(reply: Bytes) -> Vec<KeyEvent> {
+    ProgramResult::parse(reply).map(|answer| answer.events).unwrap_or_default()
+}
+
+/// Whether expired fields remain, according to the reply of an `expire_program`.
+#[must_use]
+pub fn has_more_expired_fields(reply: Bytes) -> bool {
+    let replies = ProgramResult::parse(reply).map(|answer| answer.replies).unwrap_or_default();
+    replies.first().is_some_and(|remaining| remaining.starts_with(b":") && remaining != ":0\r\n")
+}
+
+/// Deletes a batch of expired fields. If pages are missing, they are requested and the program is retried.
+pub(super) fn remove_fields(store: &SnapshotStore, key: &Bytes) -> Result<Reply, CommandError> {
+    let (database, name) = Database::decode_key(key);
+    let keyspace = Store::for_database(store, database);
+    let remaining = store.atomically(|| block_on(remove_expired(&keyspace, &name)))?;
+    store.record_events(|exists| {
+        let names = match exists(key) {
+            Some(true) => &["hexpired"][..],
+            Some(false) => &["hexpired", "del"],
+            None => &[],
+        };
+        names.iter().map(|name| KeyEvent::new(key.clone(), name)).collect()
+    });
+    Ok(Reply::number(remaining))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use dynamo::hlc::Hlc;
+    use dynamo::object::{Actor, Kind, pack_tree};
+    use std::collections::HashMap;
+    use std::sync::Arc;
+
+    const TREE: u64 = 7;
+
+    fn object(at_ms: u64, payload: Payload, expires_at_ms: Option<u64>) -> Object {
+        let value = Value { timestamp: Hlc::from_wall(at_ms), expires_at_ms, payload };
+        Object::default().overwrite(Actor { incarnation: 1, birth: at_ms }, value)
+    }
+
+    fn collection(tree: u64) -> Payload {
+        let head = crate::collections::Head { id: tree, ..Default::default() };
+        Payload::Bytes(pack_tree(Kind::List, &head.encode_to_vec()))
+    }
+
+    /// Sweeps a page whose collection's key has this object. Returns whether the page was deleted, and the key's resulting
+    /// object.
+    fn sweep_page(key: Object) -> (bool, Object) {
+        let (name, number) =
+            (Bytes::from_static(b"key"), |number| PageKey { slot: 1, tree: TREE, number }.stored());
+        let page = object(1, Payload::Bytes(Bytes::from_static(b"\0")), None);
+        let owner = object(1, Payload::Bytes(name.clone()), None);
+        let mut objects = HashMap::from([(number(0), owner), (number(3), page)]);
+        let (actor, timestamp) = (Actor { incarnation: 2, birth: 2 }, Hlc::from_wall(1000));
+        let write_context = WriteContext { actor, timestamp, now_ms: 1000, level: dynamo::ring::DATA_LEVEL_MAX };
+        let snapshot_of = |objects: &HashMap<Bytes, Object>| Snapshot {
+            objects: Arc::new(objects.clone()),
+            slot: Some(1),
+            write_context,
+        };
+        assert_eq!(run(&[number(3)], &snapshot_of(&objects)), ProgramOutcome::NeedsKeys(vec![name.clone()]));
+        objects.insert(name.clone(), key.clone());
+        let ProgramOutcome::Done { writes, .. } = run(&[number(3)], &snapshot_of(&objects)) else {
+            panic!("the program requested more keys")
+        };
+        let writes: HashMap<Bytes, Object> = writes.into_iter().collect();
+        let is_deleted = writes.get(&number(3)).is_some_and(|page| !page.is_live_at(1000));
+        (is_deleted, writes.get(&name).unwrap_or(&key).clone())
+    }
+
+    #[test]
+    fn pages_referenced_by_any_sibling_are_not_swept() {
+        assert!(!sweep_page(object(5, collection(TREE), None)).0);
+        let with_sibling =
+            object(5, collection(TREE), None).merge(&object(9, Payload::Bytes(Bytes::from_static(b"x")), None));
+        assert!(!sweep_page(with_sibling).0);
+        assert!(
+            !sweep_page(object(5, collection(TREE), Some(900))).0,
+            "one node's clock must not decide that the key has expired"
+        );
+        assert!(sweep_page(Object::default()).0);
+        assert!(sweep_page(object(5, collection(TREE + 1), None)).0);
+        assert!(sweep_page(object(5, Payload::Bytes(Bytes::from_static(b"x")), None)).0);
+    }
+
+    #[test]
+    fn swept_collection_cannot_reappear() {
+        let (is_deleted, after) =
+            sweep_page(object(5, collection(TREE), None).merge(&object(9, Payload::Tombstone, None)));
+        assert!(is_deleted && referenced_collections(&after).next().is_none() && after.visible(0).is_none());
+    }
+}

@@ -1,0 +1,243 @@
+//! A connection's view of the store. It applies the selected database and consistency settings, and Redis's data types.
+
+use crate::broker::events::KeyEvent;
+use crate::database::Database;
+use crate::protocol::error::CommandError;
+use crate::protocol::reply::Protocol;
+use crate::store::{Causality, Consistency, KeyValue, RequestError, Write, Written};
+use crate::users::user::User;
+use bytes::Bytes;
+use dynamo::object::{
+    Change, ExpiryCondition, Kind, Object, Outcome, Payload, Refusal, Visible, escape_string, packed,
+};
+use dynamo::ring::DATA_LEVEL_1;
+use std::net::IpAddr;
+use std::ops::Deref;
+
+/// Maximum number of attempts of an optimistic read-modify-write.
+pub(crate) const ATTEMPTS_MAX: usize = 32;
+
+/// The store, combined with one connection's settings for reads and writes.
+pub(crate) struct Store<'a> {
+    /// The underlying store, which takes stored keys.
+    pub(crate) inner: &'a dyn KeyValue,
+    /// The connection's settings.
+    pub(crate) scope: Scope,
+    /// Listings of keys and channels are limited to those that this user may read. `None`: they are complete.
+    pub(crate) user: Option<&'a User>,
+}
+
+/// The settings that a connection has chosen for its commands.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Scope {
+    /// Set by `ANNULUS CONSISTENCY`.
+    pub(crate) consistency: Consistency,
+    /// Set by `SELECT`.
+    pub(crate) database: Database,
+    /// Set by `HELLO`.
+    pub(crate) protocol: Protocol,
+    /// The client's address, if known.
+    pub(crate) client: Option<IpAddr>,
+}
+
+/// The result of reading a key: its object, and the time of the read.
+#[derive(Debug)]
+pub(crate) struct ReadResult {
+    object: Object,
+    now_ms: u64,
+}
+
+/// Reads a stored key from a majority of its replicas, as a transaction does.
+pub(crate) async fn read_majority(store: &dyn KeyValue, key: &Bytes) -> Result<Object, RequestError> {
+    let quorums = store.ring().map(|view| view.ring().quorums).unwrap_or_default();
+    store.get(key.clone(), Consistency::majority(quorums)).await
+}
+
+impl Deref for Store<'_> {
+    type Target = dyn KeyValue;
+
+    fn deref(&self) -> &dyn KeyValue {
+        self.inner
+    }
+}
+
+impl<'a> Store<'a> {
+    /// Creates a view with a connection's settings, whose listings are not filtered by user.
+    pub(crate) fn new(inner: &'a dyn KeyValue, scope: Scope) -> Self {
+        Self { inner, scope, user: None }
+    }
+
+    /// Creates a view of a database with the cluster's default consistency.
+    pub(crate) fn for_database(inner: &'a dyn KeyValue, database: Database) -> Self {
+        Self::new(inner, Scope { database, ..Scope::default() })
+    }
+
+    /// Returns the stored form of a key, which encodes its database.
+    pub(crate) fn stored(&self, key: &Bytes) -> Bytes {
+        self.scope.database.stored(key)
+    }
+
+    /// Publishes a keyspace event that only the command's handler can detect.
+    pub(crate) fn notify(&self, key: &Bytes, event: &str) {
+        self.inner.publish_keyspace_events(&[KeyEvent::new(self.stored(key), event)]);
+    }
+
+    /// Whether collections may be written as [trees](crate::collections): nodes of level 1 cannot read them.
+    pub(crate) fn supports_trees(&self) -> bool {
+        self.inner.level() > DATA_LEVEL_1
+    }
+
+    /// Reads a key.
+    pub(crate) async fn read(&self, key: &Bytes) -> Result<ReadResult, RequestError> {
+        let object = self.inner.get(self.stored(key), self.scope.consistency).await?;
+        Ok(ReadResult { object, now_ms: self.inner.now_ms() })
+    }
+
+    /// Reads a key without waiting. Returns `None` if other replicas must be queried.
+    pub(crate) fn try_read(&self, key: &Bytes) -> Option<ReadResult> {
+        let object = self.inner.try_get(&self.stored(key), self.scope.consistency)?;
+        Some(ReadResult { object, now_ms: self.inner.now_ms() })
+    }
+
+    /// Reads several keys concurrently, and returns a result for each.
+    pub(crate) async fn read_all(&self, keys: Vec<Bytes>) -> Vec<Result<ReadResult, RequestError>> {
+        let keys = keys.iter().map(|key| self.stored(key)).collect();
+        let objects = self.inner.get_all(keys, self.scope.consistency).await;
+        let now_ms = self.inner.now_ms();
+        objects.into_iter().map(|object| object.map(|object| ReadResult { object, now_ms })).collect()
+    }
+
+    /// Reads a string.
+    pub(crate) async fn read_string(&self, key: &Bytes) -> Result<Option<Bytes>, CommandError> {
+        self.read(key).await?.string()
+    }
+
+    /// Writes a string, superseding all values that the coordinating replica has.
+    pub(crate) async fn overwrite(
+        &self,
+        key: Bytes,
+        value: Bytes,
+        expires_at_ms: Option<u64>,
+    ) -> Result<Written, RequestError> {
+        self.write_value(&key, escape_string(value), expires_at_ms).await
+    }
+
+    /// Writes a collection as a single value, and preserves the key's expiry time. Must be called in a transaction, because
+    /// otherwise one of two concurrent writes would be lost.
+    pub(crate) async fn write_packed(&self, key: &Bytes, kind: Kind, data: &[u8]) -> Result<(), CommandError> {
+        let (bytes, bytes_max) = (data.len() as u64, self.inner.limits().collection_bytes_max as u64);
+        if bytes > bytes_max {
+            return Err(CommandError::Refused(Refusal::TooLarge { bytes, bytes_max }));
+        }
+        let expires_at_ms = self.read(key).await?.visible().and_then(|visible| visible.expires_at_ms);
+        Ok(self.write_value(key, packed(kind, data), expires_at_ms).await.map(drop)?)
+    }
+
+    /// Writes a value that is already in its stored form, superseding all values that the coordinating replica has.
+    pub(crate) async fn write_value(
+        &self,
+        key: &Bytes,
+        value: Bytes,
+        expires_at_ms: Option<u64>,
+    ) -> Result<Written, RequestError> {
+        let write = Write { payload: Payload::Bytes(value), expires_at_ms, causality: Causality::Overwrite };
+        self.inner.put(self.stored(key), write, self.scope.consistency).await
+    }
+
+    /// Writes strings to distinct keys, and deletes the keys whose value is `None`. Returns the results in the same order.
+    pub(crate) async fn overwrite_all(
+        &self,
+        values: impl IntoIterator<Item = (Bytes, Option<Bytes>)>,
+        expires_at_ms: Option<u64>,
+    ) -> Vec<Result<Written, RequestError>> {
+        let write = |(key, value): (Bytes, Option<Bytes>)| {
+            let payload = value.map(escape_string).map_or(Payload::Tombstone, Payload::Bytes);
+            (self.stored(&key), Write { payload, expires_at_ms, causality: Causality::Overwrite })
+        };
+        let writes = values.into_iter().map(write).collect();
+        self.inner.put_all(writes, self.scope.consistency).await
+    }
+
+    /// Deletes a key, superseding all values that the coordinating replica has.
+    pub(crate) async fn delete(&self, key: Bytes) -> Result<Written, RequestError> {
+        self.delete_stored(self.stored(&key)).await
+    }
+
+    /// Deletes a key that is given in its stored form.
+    pub(crate) async fn delete_stored(&self, key: Bytes) -> Result<Written, RequestError> {
+        let write = Write { payload: Payload::Tombstone, expires_at_ms: None, causality: Causality::Overwrite };
+        self.inner.put(key, write, self.scope.consistency).await
+    }
+
+    /// Applies a change to a key. A refusal is returned as an error.
+    pub(crate) async fn change(&self, key: &Bytes, change: Change) -> Result<Outcome, CommandError> {
+        match self.inner.change(self.stored(key), change, self.scope.consistency).await? {
+            Outcome::Refused(refusal) => Err(CommandError::Refused(refusal)),
+            outcome => Ok(outcome),
+        }
+    }
+
+    /// Sets the expiry time of a key that was just written. Does nothing if `at_ms` is `None`.
+    pub(crate) async fn expire(&self, key: &Bytes, at_ms: Option<u64>) -> Result<(), CommandError> {
+        if at_ms.is_some() {
+            self.change(key, Change::Expire { at_ms, only: ExpiryCondition::Always, read: false }).await?;
+        }
+        Ok(())
+    }
+
+    /// Applies a change and returns its outcome as an integer. A conditional write yields 1 if it was applied, or else 0.
+    pub(crate) async fn change_as_integer(&self, key: &Bytes, change: Change) -> Result<i64, CommandError> {
+        match self.change(key, change).await? {
+            Outcome::Number(number) => Ok(number),
+            Outcome::Replaced { done, .. } => Ok(i64::from(done)),
+            Outcome::Refused(refusal) => Err(CommandError::Refused(refusal)),
+        }
+    }
+}
+
+impl ReadResult {
+    /// Wraps an object that was obtained elsewhere.
+    pub(crate) fn new(object: Object, now_ms: u64) -> Self {
+        Self { object, now_ms }
+    }
+
+    /// Returns the value that clients see, or `None` if the key is missing, deleted or expired.
+    pub(crate) fn visible(&self) -> Option<Visible<'_>> {
+        self.object.visible(self.now_ms)
+    }
+
+    /// Returns the time against which expiry is evaluated, in milliseconds since 1970.
+    pub(crate) fn now_ms(&self) -> u64 {
+        self.now_ms
+    }
+
+    /// Returns the underlying object.
+    pub(crate) fn object(&self) -> &Object {
+        &self.object
+    }
+
+    /// Returns the value that clients see. Fails with WRONGTYPE if it has another data type.
+    pub(crate) fn visible_as(&self, kind: Kind) -> Result<Option<Visible<'_>>, CommandError> {
+        match self.visible() {
+            Some(visible) if visible.kind != kind => Err(CommandError::WrongType),
+            visible => Ok(visible),
+        }
+    }
+
+    /// Returns the string value. Fails with WRONGTYPE for other data types.
+    pub(crate) fn string(&self) -> Result<Option<Bytes>, CommandError> {
+        Ok(self.visible_as(Kind::String)?.map(|visible| visible.string()))
+    }
+}
+
+/// Returns the name of a data type, as reported by TYPE.
+pub(crate) fn kind_name(kind: Kind) -> &'static str {
+    match kind {
+        Kind::String => "string",
+        Kind::Set => "set",
+        Kind::Hash => "hash",
+        Kind::List => "list",
+        Kind::SortedSet => "zset",
+        Kind::Stream => "stream",
+    }
+}

@@ -1,0 +1,548 @@
+//! EVAL: runs a Lua script against the keys of a transaction.
+//!
+//! Each thread has an interpreter with the sandbox (`sandbox.lua`) and a cache of compiled scripts. A script cannot change the
+//! environment of other scripts, and is limited to [`TIME_MAX`] of time and [`BYTES_MAX`] of memory.
+
+mod bits;
+mod json;
+mod messagepack;
+mod packing;
+mod patterns;
+mod values;
+
+use crate::catalogue::subcommands;
+use crate::catalogue::table::{Access, Id, Spec};
+use crate::keyspace::Scope;
+use crate::protocol::REDIS_VERSION;
+use crate::protocol::error::CommandError;
+use crate::protocol::parse::integer;
+use crate::protocol::reply::{Protocol, Reply};
+use crate::transaction::command;
+use crate::transaction::snapshot_store::{MISSING_KEYS_MAX, SnapshotStore};
+use crate::users::user::User;
+use bytes::Bytes;
+use mlua::{
+    FromLuaMulti, Function, HookTriggers, IntoLuaMulti, Lua, LuaOptions, LuaString, MaybeSend, MultiValue, StdLib,
+    Table, Value, VmState,
+};
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Maximum running time of a script.
+pub(crate) const TIME_MAX: Duration = Duration::from_secs(1);
+/// The error for a script that exceeds the time limit.
+pub(crate) const STOPPED: &str =
+    "ERR the script was stopped: it ran for longer than a second; nothing was written";
+/// Maximum memory of an interpreter, in bytes.
+const BYTES_MAX: usize = 64 << 20;
+/// Maximum size in bytes of the result of one library call, and of all messages that a script publishes.
+const OUTPUT_BYTES_MAX: usize = 16 << 20;
+/// How long a script continues speculatively after accessing a key that is not in the snapshot, to discover which other keys it
+/// needs.
+const SPECULATION_TIME_MAX: Duration = Duration::from_millis(50);
+/// If the interpreter uses more than this many bytes, garbage is collected before the next script starts.
+const GC_THRESHOLD_BYTES: usize = 8 << 20;
+/// Maximum number of compiled scripts that a thread caches.
+const SCRIPTS_MAX: usize = 500;
+/// The flags that a script may declare in its shebang line.
+const FLAGS: [&str; 6] = ["", "no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
+/// The chunk name of scripts, which appears in error messages.
+const CHUNK_NAME: &str = "@user_script";
+/// Maximum number of stack frames to search for the line that raised an error.
+const STACK_FRAMES_MAX: usize = 32;
+/// Number of instructions between checks of the time limit. It is small, because one instruction may be a call that processes
+/// megabytes.
+const HOOK_INSTRUCTIONS: u32 = 100;
+
+/// Returns the SHA-1 by which EVALSHA identifies a script, as 40 hexadecimal digits.
+pub(crate) fn sha1_hex(script: &[u8]) -> String {
+    sha1_smol::Sha1::from(script).digest().to_string()
+}
+
+/// The state of a running script.
+struct ScriptState {
+    store: SnapshotStore,
+    scope: Scope,
+    read_only: bool,
+    /// The user who sent the script, or `None` if it is unrestricted.
+    user: Option<Arc<User>>,
+    started: Instant,
+    /// When the script first accessed a key that is not in the snapshot.
+    speculating_since: Option<Instant>,
+    /// Total size in bytes of the messages that the script has published.
+    published_bytes: usize,
+    /// Why the script was stopped. It cannot continue, even if it catches the error.
+    stopped: Option<&'static str>,
+}
+
+impl ScriptState {
+    fn new(store: SnapshotStore, scope: Scope) -> Self {
+        let started = Instant::now();
+        Self {
+            store,
+            scope,
+            read_only: false,
+            user: None,
+            started,
+            speculating_since: None,
+            published_bytes: 0,
+            stopped: None,
+        }
+    }
+}
+
+thread_local! {
+    static INTERPRETER: RefCell<Option<Interpreter>> = const { RefCell::new(None) };
+}
+
+struct Interpreter {
+    lua: Lua,
+    run: Function,
+    /// The script that discovers which functions a library registers.
+    library: Function,
+    scripts: HashMap<String, Function>,
+}
+
+/// `EVAL script numkeys [key …] [argument …]`, `EVAL_RO`
+pub(crate) fn eval(
+    store: &SnapshotStore,
+    scope: Scope,
+    spec: &Spec,
+    arguments: &[Bytes],
+    user: Option<Arc<User>>,
+) -> Result<Reply, CommandError> {
+    let keys = keys_end(arguments)?;
+    let (text, flags) = without_shebang(&arguments[1])?;
+    let read_only = spec.id == Id::EvalRo || flags.contains("no-writes");
+    let state = ScriptState { read_only, user, ..ScriptState::new(store.clone(), scope) };
+    let (outcome, reusable) =
+        with_interpreter(|interpreter| interpreter.run(state, &text, &arguments[3..keys], &arguments[keys..]));
+    // As in Redis, a script's own error does not roll back its earlier writes. A script that exceeds a limit writes nothing.
+    match &outcome {
+        Err(error) if !reusable || matches!(error, CommandError::ReplyTooLarge { .. }) => {
+            store.abort(error.to_string());
+        }
+        _ => {}
+    }
+    outcome
+}
+
+/// A reply, and whether the interpreter can run another script.
+type RunResult = (Result<Reply, CommandError>, bool);
+
+/// Calls `run` with this thread's interpreter, which is created on demand.
+fn with_interpreter(run: impl FnOnce(&mut Interpreter) -> RunResult) -> RunResult {
+    INTERPRETER.with_borrow_mut(|cached| {
+        let mut interpreter = match cached.take().map_or_else(Interpreter::new, Ok) {
+            Ok(interpreter) => interpreter,
+            Err(error) => {
+                return (Err(CommandError::Text(format!("ERR the script cannot be run: {error}"))), true);
+            }
+        };
+        let (outcome, reusable) = run(&mut interpreter);
+        *cached = reusable.then_some(interpreter);
+        (outcome, reusable)
+    })
+}
+
+/// Runs the code of a library, given without its first line. Returns an error reply, or the functions that it registers, each as
+/// an array of name, description and flags.
+pub(crate) fn discover_functions(code: &Bytes) -> Result<Reply, CommandError> {
+    let state = ScriptState::new(SnapshotStore::from_objects(HashMap::new(), 0), Scope::default());
+    let arguments = std::slice::from_ref(code);
+    with_interpreter(|interpreter| interpreter.call(state, interpreter.library.clone(), ("", 0), &[], arguments)).0
+}
+
+/// Builds the script that calls a library's functions, from the library's code without its first line. The script's last argument
+/// is the name of the function to call.
+pub(crate) fn wrap_library(code: &[u8]) -> Bytes {
+    let lines = include_str!("call.lua").lines().map(str::trim).filter(|line| !line.starts_with("--"));
+    let call = lines.collect::<Vec<_>>().join(" ");
+    [b"return (function(...) ", call.as_bytes(), b" end)(function(redis, server, ...)", code, b"\nend)"]
+        .concat()
+        .into()
+}
+
+/// Checks that a script compiles.
+pub(crate) fn check(text: &Bytes) -> Result<(), CommandError> {
+    let (text, _) = without_shebang(text)?;
+    with_interpreter(|interpreter| (interpreter.compile(&sha1_hex(&text), &text).map(|_| Reply::OK), true))
+        .0
+        .map(drop)
+}
+
+/// Returns the index at which the keys of an EVAL end and its other arguments begin.
+pub(crate) fn keys_end(arguments: &[Bytes]) -> Result<usize, CommandError> {
+    let count = integer(&arguments[2]).ok_or(CommandError::NotInteger)?;
+    let count = usize::try_from(count).map_err(|_| CommandError::Fixed("ERR Number of keys can't be negative"))?;
+    let end = count.checked_add(3).filter(|&end| end <= arguments.len());
+    end.ok_or(CommandError::Fixed("ERR Number of keys can't be greater than number of args"))
+}
+
+/// Splits off the shebang line `#!lua flags=…`. Returns the script, with an empty first line to preserve line numbers, and the
+/// flags.
+fn without_shebang(script: &Bytes) -> Result<(Bytes, String), CommandError> {
+    if !script.starts_with(b"#!") {
+        return Ok((script.clone(), String::new()));
+    }
+    let end = script.iter().position(|&byte| byte == b'\n').unwrap_or(script.len());
+    let line = String::from_utf8_lossy(&script[2..end]).into_owned();
+    let mut words = line.split_whitespace();
+    if words.next() != Some("lua") {
+        return Err(CommandError::Fixed("ERR Unexpected engine in script shebang"));
+    }
+    let mut flags = String::new();
+    for word in words {
+        let declared = word.strip_prefix("flags=");
+        flags = declared.ok_or(CommandError::Fixed("ERR Unknown lua shebang option"))?.to_owned();
+        if flags.split(',').any(|flag| !FLAGS.contains(&flag)) {
+            return Err(CommandError::Fixed("ERR Unexpected flag in script shebang"));
+        }
+    }
+    Ok((script.slice(end..), flags))
+}
+
+impl Interpreter {
+    fn new() -> mlua::Result<Self> {
+        Self::with(include_str!("sandbox.lua"))
+    }
+
+    fn with(sandbox: &str) -> mlua::Result<Self> {
+        let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::new())?;
+        lua.set_memory_limit(BYTES_MAX)?;
+        let triggers = HookTriggers::new().every_nth_instruction(HOOK_INSTRUCTIONS);
+        lua.set_global_hook(triggers, |lua, _| check_time_limit(lua))?;
+        patterns::install(&lua)?;
+        let sandbox = lua.load(sandbox).set_name("=sandbox").into_function()?;
+        let libraries = (
+            native(&lua)?,
+            json::library(&lua)?,
+            messagepack::library(&lua)?,
+            bits::library(&lua)?,
+            packing::library(&lua)?,
+        );
+        let run = sandbox.call(libraries)?;
+        let library = lua.load(include_str!("library.lua")).set_name("=library").call(())?;
+        Ok(Self { lua, run, library, scripts: HashMap::new() })
+    }
+
+    /// Runs a script.
+    fn run(&mut self, state: ScriptState, text: &Bytes, keys: &[Bytes], arguments: &[Bytes]) -> RunResult {
+        let sha = sha1_hex(text);
+        match self.compile(&sha, text) {
+            Ok(script) => self.call(state, script, (&sha, line_count(text)), keys, arguments),
+            Err(error) => (Err(error), true),
+        }
+    }
+
+    fn call(
+        &self,
+        mut state: ScriptState,
+        script: Function,
+        (sha, last_line): (&str, usize),
+        keys: &[Bytes],
+        arguments: &[Bytes],
+    ) -> RunResult {
+        // Regardless of the client's protocol, a script receives RESP2 replies until it calls `redis.setresp`.
+        state.scope.protocol = Protocol::default();
+        self.lua.set_app_data(state);
+        let list = |values: &[Bytes]| -> mlua::Result<Table> {
+            let values = values.iter().map(|value| self.lua.create_string(value));
+            self.lua.create_sequence_from(values.collect::<mlua::Result<Vec<_>>>()?)
+        };
+        let result = list(keys).and_then(|keys| Ok((keys, list(arguments)?)));
+        let result =
+            result.and_then(|(keys, arguments)| self.run.call::<(bool, Value)>((script, keys, arguments)));
+        let final_state = self.lua.remove_app_data::<ScriptState>();
+        let protocol = final_state.as_ref().map(|state| state.scope.protocol).unwrap_or_default();
+        if let Some(reason) = final_state.and_then(|state| state.stopped) {
+            return (Err(CommandError::Fixed(reason)), false);
+        }
+        match result {
+            Ok((true, value)) => (values::to_reply(&value, protocol), true),
+            Ok((false, error)) => {
+                let text = values::error_text(&error, sha, last_line);
+                let has_memory = !text.contains("not enough memory");
+                (Err(CommandError::Text(text)), has_memory)
+            }
+            // Scripts cannot cause this kind of error.
+            Err(error) => {
+                (Err(CommandError::Text(format!("ERR the script failed: {}", first_line(&error)))), false)
+            }
+        }
+    }
+
+    /// Collects garbage if memory use is high, and also drops the compiled scripts if that is not enough.
+    fn free_memory(&mut self) {
+        for _ in 0..2 {
+            if self.lua.used_memory() <= GC_THRESHOLD_BYTES {
+                return;
+            }
+            let _ = self.lua.gc_collect();
+            if self.lua.used_memory() > GC_THRESHOLD_BYTES {
+                self.scripts.clear();
+            }
+        }
+    }
+
+    fn compile(&mut self, sha: &str, text: &Bytes) -> Result<Function, CommandError> {
+        self.free_memory();
+        if let Some(script) = self.scripts.get(sha) {
+            return Ok(script.clone());
+        }
+        let chunk = self.lua.load(&text[..]).set_name(CHUNK_NAME).set_mode(mlua::chunk::ChunkMode::Text);
+        let script = chunk.into_function().map_err(|error| {
+            CommandError::Text(format!("ERR Error compiling script (new function): {}", first_line(&error)))
+        })?;
+        if self.scripts.len() >= SCRIPTS_MAX {
+            self.scripts.clear();
+        }
+        self.scripts.insert(sha.to_owned(), script.clone());
+        Ok(script)
+    }
+}
+
+fn first_line(error: &mlua::Error) -> String {
+    let text = match error {
+        mlua::Error::SyntaxError { message, .. } | mlua::Error::RuntimeError(message) => message.clone(),
+        other => other.to_string(),
+    };
+    text.lines().next().unwrap_or_default().to_owned()
+}
+
+/// Stops a script that has run too long. The hook then fires on every instruction, so that the script cannot continue inside a
+/// `pcall`.
+fn check_time_limit(lua: &Lua) -> mlua::Result<VmState> {
+    let Some(mut state) = lua.app_data_mut::<ScriptState>() else { return Ok(VmState::Continue) };
+    let may_continue = match state.store.missing_keys() {
+        0 => true,
+        1..MISSING_KEYS_MAX => {
+            state.speculating_since.get_or_insert_with(Instant::now).elapsed() < SPECULATION_TIME_MAX
+        }
+        _ => false,
+    };
+    if may_continue && state.stopped.is_none() && state.started.elapsed() < TIME_MAX {
+        return Ok(VmState::Continue);
+    }
+    state.stopped = Some(STOPPED);
+    drop(state);
+    lua.set_global_hook(HookTriggers::EVERY_LINE.every_nth_instruction(1), |lua, _| check_time_limit(lua))?;
+    Err(mlua::Error::runtime("stopped"))
+}
+
+/// Creates a Lua function that checks the time limit before it calls `body`.
+fn function<A: FromLuaMulti, R: IntoLuaMulti>(
+    lua: &Lua,
+    body: impl Fn(&Lua, A) -> mlua::Result<R> + MaybeSend + 'static,
+) -> mlua::Result<Function> {
+    lua.create_function(move |lua, arguments| {
+        check_time_limit(lua)?;
+        body(lua, arguments)
+    })
+}
+
+/// Returns the length of a string in bytes, or 0 for any other value.
+fn string_bytes(value: &Value) -> usize {
+    if let Value::String(text) = value { text.as_bytes().len() } else { 0 }
+}
+
+/// Fails if a library call's result of this size would exceed the limit.
+fn check_output_size(bytes: usize) -> mlua::Result<()> {
+    if bytes <= OUTPUT_BYTES_MAX {
+        return Ok(());
+    }
+    Err(mlua::Error::runtime(format!("the result would exceed {OUTPUT_BYTES_MAX} bytes")))
+}
+
+/// Creates the native functions that back the Lua table `redis`.
+fn native(lua: &Lua) -> mlua::Result<Table> {
+    let native = lua.create_table()?;
+    native.set("version", REDIS_VERSION)?;
+    native.set("version_number", 0x0007_0405)?;
+    native.set("call", function(lua, call)?)?;
+    native.set("permits", function(lua, permits)?)?;
+    native.set("sha1hex", function(lua, |_, text: LuaString| Ok(sha1_hex(&text.as_bytes())))?)?;
+    native.set("repeated", function(lua, repeat_string)?)?;
+    native.set("log", lua.create_function(log)?)?;
+    native.set("setresp", lua.create_function(set_protocol)?)?;
+    let clock = |lua: &Lua, ()| {
+        Ok(lua.app_data_ref::<ScriptState>().map_or(0.0, |state| state.started.elapsed().as_secs_f64()))
+    };
+    native.set("clock", lua.create_function(clock)?)?;
+    native.set("place", lua.create_function(|lua, ()| Ok(current_line(lua)))?)?;
+    Ok(native)
+}
+
+fn repeat_string(lua: &Lua, (text, times): (LuaString, f64)) -> mlua::Result<LuaString> {
+    #[allow(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "as in Lua, the fractional part is truncated"
+    )]
+    let times = times as usize;
+    let text = text.as_bytes();
+    check_output_size(text.len().saturating_mul(times))?;
+    lua.create_string(text.repeat(if text.is_empty() { 0 } else { times }))
+}
+
+/// Returns the number of lines in a script.
+fn line_count(text: &[u8]) -> usize {
+    1 + text.trim_ascii_end().iter().filter(|&&byte| byte == b'\n').count()
+}
+
+/// Returns the current line of the innermost stack frame that belongs to the script.
+fn current_line(lua: &Lua) -> Option<usize> {
+    (0..STACK_FRAMES_MAX).find_map(|level| {
+        let line = |frame: &mlua::debug::Debug<'_>| {
+            let is_script_frame = frame.source().source.is_some_and(|source| source == CHUNK_NAME);
+            is_script_frame.then(|| frame.current_line()).flatten()
+        };
+        lua.inspect_stack(level, line).flatten()
+    })
+}
+
+/// Limits how many warnings scripts can log each minute.
+static LOG_LIMITER: crate::clients::audit::LogLimiter = crate::clients::audit::LogLimiter::new();
+
+fn log(_: &Lua, (level, text): (i64, MultiValue)) -> mlua::Result<()> {
+    let text: Vec<String> = text.iter().map(|value| value.to_string().unwrap_or_default()).collect();
+    let text: String = text.join(" ").chars().take(1024).collect();
+    if level < 3 {
+        tracing::debug!(script = text);
+    } else if let Some(left_out) = LOG_LIMITER.next(tokio::time::Instant::now()) {
+        tracing::warn!(script = text, left_out);
+    }
+    Ok(())
+}
+
+/// Implements `redis.setresp`. Returns whether the version is valid.
+fn set_protocol(lua: &Lua, version: f64) -> mlua::Result<bool> {
+    #[allow(clippy::cast_possible_truncation, reason = "as in Redis, the fractional part is truncated")]
+    let protocol = match version as i64 {
+        2 => Protocol::Resp2,
+        3 => Protocol::Resp3,
+        _ => return Ok(false),
+    };
+    if let Some(mut state) = lua.app_data_mut::<ScriptState>() {
+        state.scope.protocol = protocol;
+    }
+    Ok(true)
+}
+
+/// Executes a command for a script. Returns the reply, and whether it is an error.
+fn call(lua: &Lua, (count, arguments): (usize, Table)) -> mlua::Result<(Value, bool)> {
+    let Some(mut state) = lua.app_data_mut::<ScriptState>() else {
+        return Err(mlua::Error::runtime("no script runs"));
+    };
+    let arguments = values::to_arguments(count, &arguments)?;
+    let reply =
+        arguments.and_then(|arguments| execute_command(&mut state, &arguments)).unwrap_or_else(Reply::from);
+    let (failed, protocol) = (reply.is_error(), state.scope.protocol);
+    drop(state);
+    Ok((values::from_reply(lua, reply, protocol)?, failed))
+}
+
+/// Implements `redis.acl_check_cmd`. Returns whether the script's user may execute the command, and an error message if the
+/// command is invalid.
+fn permits(lua: &Lua, (count, arguments): (usize, Table)) -> mlua::Result<(bool, Option<String>)> {
+    let arguments = match values::to_arguments(count, &arguments)? {
+        Ok(arguments) => arguments,
+        Err(error) => return Ok((false, Some(error.to_string()))),
+    };
+    let is_known = |spec: &Spec| {
+        let mut subcommands = subcommands::all(spec.name).peekable();
+        let has_no_subcommand = subcommands.peek().is_none() || arguments.len() == 1;
+        has_no_subcommand || subcommands.any(|known| known.as_bytes().eq_ignore_ascii_case(&arguments[1]))
+    };
+    let Some(spec) = Spec::find(&arguments[0]).filter(|spec| is_known(spec)) else {
+        return Ok((false, Some(String::from("ERR Invalid command passed to redis.acl_check_cmd()"))));
+    };
+    let caller =
+        lua.app_data_ref::<ScriptState>().and_then(|state| Some((state.user.clone()?, state.scope.database)));
+    Ok((caller.is_none_or(|(user, database)| user.permits(database, spec, &arguments).is_ok()), None))
+}
+
+fn execute_command(state: &mut ScriptState, arguments: &[Bytes]) -> Result<Reply, CommandError> {
+    let spec =
+        Spec::find(&arguments[0]).ok_or(CommandError::Fixed("ERR Unknown Redis command called from script"))?;
+    if !spec.accepts_arity(arguments.len()) {
+        return Err(CommandError::Fixed("ERR Wrong number of args calling Redis command from script"));
+    }
+    if let Some(user) = &state.user {
+        user.permits(state.scope.database, spec, arguments)?;
+    }
+    if state.read_only && spec.access == Access::Write {
+        return Err(CommandError::Fixed("ERR Write commands are not allowed from read-only scripts."));
+    }
+    match spec.id {
+        Id::Publish | Id::Spublish => {
+            state.published_bytes += arguments.iter().map(Bytes::len).sum::<usize>();
+            if state.published_bytes > OUTPUT_BYTES_MAX {
+                return Err(CommandError::Fixed(
+                    "ERR the total size of the messages published by the script is too large",
+                ));
+            }
+        }
+        Id::Xread | Id::Xreadgroup if arguments.iter().any(|word| word.eq_ignore_ascii_case(b"block")) => {
+            return Err(CommandError::Text(format!(
+                "ERR {} command is not allowed with BLOCK option from scripts",
+                spec.name
+            )));
+        }
+        Id::Xread | Id::Xreadgroup => {}
+        _ if spec.is_blocking() || matches!(spec.group, "scripting" | "transactions") => {
+            return Err(command::NOT_ALLOWED);
+        }
+        _ => {}
+    }
+    command::execute_command(&state.store, &mut state.scope, spec, arguments)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_script_still_discovers_several_missing_keys() {
+        let script = wrap_library(
+            b"\nredis.register_function('two', function() redis.call('GET', '{a}1') redis.call('GET', '{a}2') end)",
+        );
+        let mut interpreter = Interpreter::with(include_str!("sandbox.lua")).unwrap();
+        let store = SnapshotStore::from_objects(HashMap::new(), 0);
+        let mut state = ScriptState::new(store.clone(), Scope::default());
+        state.started -= 2 * SPECULATION_TIME_MAX;
+        let _ = interpreter.run(state, &script, &[], &[Bytes::from("two")]);
+        assert_eq!(store.missing_keys(), 2);
+    }
+
+    /// The script that calls a function is executed by whichever node leads the slot of its keys, in that node's sandbox.
+    #[test]
+    fn functions_run_in_the_sandbox_of_earlier_releases() {
+        let earlier = include_str!("../../../../../tests/released/f66ac0f/sandbox.lua");
+        let library = b"\nlocal function register(name, callback)\n\
+                        redis.register_function{function_name = name, callback = callback} end\n\
+                        redis.log(redis.LOG_WARNING, 'this is said once, when it is loaded')\n\
+                        register('echo', function(keys, args) return {keys[1], args[1], #args} end)\n\
+                        register('fails', function()\n error('failure') end)\n\
+                        register('asks', function() redis.call('nosuch') end)\n";
+        let script = wrap_library(library);
+        for sandbox in [include_str!("sandbox.lua"), earlier] {
+            let mut interpreter = Interpreter::with(sandbox).unwrap();
+            let mut call = |name: &'static str| {
+                let state = ScriptState::new(SnapshotStore::from_objects(HashMap::new(), 0), Scope::default());
+                let (key, arguments) = (Bytes::from("key"), ["argument", name].map(Bytes::from));
+                interpreter.run(state, &script, &[key], &arguments).0.unwrap()
+            };
+            let echoed = ["key", "argument"].map(|text| Reply::Bulk(Bytes::from(text)));
+            assert_eq!(call("echo"), Reply::Array([&echoed[..], &[Reply::Integer(1)]].concat()));
+            for (name, error) in [
+                ("fails", "ERR user_function:7: failure script: fails, on @user_function:7."),
+                ("asks", "ERR Unknown Redis command called from script script: asks, on @user_function:8."),
+            ] {
+                assert_eq!(call(name), Reply::Error(error.to_owned()));
+            }
+        }
+    }
+}

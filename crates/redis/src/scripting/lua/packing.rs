@@ -1,0 +1,218 @@
+//! The Lua library `struct`, which packs numbers and strings into binary strings.
+
+use mlua::{Lua, LuaString, MultiValue, Table, Value};
+
+/// One field of a format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Field {
+    Integer {
+        bytes: usize,
+        signed: bool,
+    },
+    Float,
+    Double,
+    /// A zero-terminated string.
+    Text,
+    /// A fixed-length string. Length 0 means the previously read number when unpacking, and the whole string when packing.
+    Characters(usize),
+    Padding,
+}
+
+/// Parses a format into its fields, each with whether it is big-endian.
+fn fields(format: &[u8]) -> mlua::Result<Vec<(Field, bool)>> {
+    super::check_output_size(format.len().saturating_mul(size_of::<(Field, bool)>()))?;
+    let (mut fields, mut big_endian, mut rest) = (Vec::new(), false, format);
+    let number = |rest: &mut &[u8], default: usize| {
+        let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
+        let (text, remainder) = rest.split_at(digits);
+        *rest = remainder;
+        std::str::from_utf8(text).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
+    };
+    while let [code, remainder @ ..] = rest {
+        rest = remainder;
+        let field = match code {
+            b'>' => {
+                big_endian = true;
+                continue;
+            }
+            b'<' | b'=' => {
+                big_endian = false;
+                continue;
+            }
+            b'!' => {
+                number(&mut rest, 8);
+                continue;
+            }
+            b' ' => continue,
+            b'b' | b'B' => Field::Integer { bytes: 1, signed: *code == b'b' },
+            b'h' | b'H' => Field::Integer { bytes: 2, signed: *code == b'h' },
+            b'l' | b'L' | b'T' => Field::Integer { bytes: 8, signed: *code == b'l' },
+            b'i' | b'I' => match number(&mut rest, 4) {
+                bytes @ 1..=8 => Field::Integer { bytes, signed: *code == b'i' },
+                _ => return Err(mlua::Error::runtime("integral size is larger than limit of 8")),
+            },
+            b'f' => Field::Float,
+            b'd' | b'n' => Field::Double,
+            b's' => Field::Text,
+            b'c' => Field::Characters(number(&mut rest, 1)),
+            b'x' => Field::Padding,
+            _ => return Err(mlua::Error::runtime(format!("invalid format option '{}'", char::from(*code)))),
+        };
+        fields.push((field, big_endian));
+    }
+    Ok(fields)
+}
+
+pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
+    let library = lua.create_table()?;
+    library.set(
+        "pack",
+        super::function(lua, |lua, (format, values): (LuaString, MultiValue)| pack(lua, &format, values))?,
+    )?;
+    library.set(
+        "unpack",
+        super::function(lua, |lua, (format, text, from): (LuaString, LuaString, Option<usize>)| {
+            unpack(lua, &format, &text.as_bytes(), from.unwrap_or(1))
+        })?,
+    )?;
+    library.set(
+        "size",
+        super::function(lua, |_, format: LuaString| {
+            let sizes = fields(&format.as_bytes())?.into_iter().map(|(field, _)| match field {
+                Field::Integer { bytes, .. } => Ok(bytes),
+                Field::Float => Ok(4),
+                Field::Double => Ok(8),
+                Field::Padding => Ok(1),
+                Field::Characters(length @ 1..) => Ok(length),
+                Field::Characters(_) | Field::Text => Err(mlua::Error::runtime("variable-length format")),
+            });
+            sizes.sum::<mlua::Result<usize>>()
+        })?,
+    )?;
+    Ok(library)
+}
+
+fn pack(lua: &Lua, format: &LuaString, values: MultiValue) -> mlua::Result<LuaString> {
+    let (mut packed, mut values) = (Vec::new(), values.into_iter());
+    for (field, big_endian) in fields(&format.as_bytes())? {
+        if field == Field::Padding {
+            packed.push(0);
+            continue;
+        }
+        let value = values.next().unwrap_or(Value::Nil);
+        let start = packed.len();
+        match field {
+            Field::Integer { bytes, .. } => {
+                #[allow(clippy::cast_possible_truncation, reason = "the higher bits are discarded")]
+                let number =
+                    lua.coerce_number(value)?.ok_or_else(|| mlua::Error::runtime("number expected"))? as i64;
+                packed.extend_from_slice(&number.to_le_bytes()[..bytes]);
+            }
+            #[allow(clippy::cast_possible_truncation, reason = "the format requires single precision")]
+            Field::Float => packed.extend_from_slice(&(lua.unpack::<f64>(value)? as f32).to_le_bytes()),
+            Field::Double => packed.extend_from_slice(&lua.unpack::<f64>(value)?.to_le_bytes()),
+            Field::Text | Field::Characters(_) => {
+                let text = lua.unpack::<LuaString>(value)?;
+                let text = text.as_bytes();
+                super::check_output_size(packed.len() + text.len())?;
+                let length = match field {
+                    Field::Characters(length @ 1..) => length,
+                    _ => text.len(),
+                };
+                packed.extend_from_slice(
+                    text.get(..length).ok_or_else(|| mlua::Error::runtime("string too short"))?,
+                );
+                packed.extend((field == Field::Text).then_some(0));
+                continue;
+            }
+            Field::Padding => {}
+        }
+        if big_endian {
+            packed[start..].reverse();
+        }
+    }
+    lua.create_string(packed)
+}
+
+fn unpack(lua: &Lua, format: &LuaString, text: &[u8], from: usize) -> mlua::Result<MultiValue> {
+    let too_short = || mlua::Error::runtime("data string too short");
+    let mut offset = from.checked_sub(1).ok_or_else(|| mlua::Error::runtime("offset must be 1 or greater"))?;
+    let mut values: Vec<Value> = Vec::new();
+    for (field, big_endian) in fields(&format.as_bytes())? {
+        let rest = text.get(offset..).ok_or_else(too_short)?;
+        let length = match field {
+            Field::Integer { bytes, .. } => bytes,
+            Field::Float => 4,
+            Field::Double => 8,
+            Field::Padding => 1,
+            Field::Text => rest
+                .iter()
+                .position(|&byte| byte == 0)
+                .ok_or_else(|| mlua::Error::runtime("unfinished string in data"))?,
+            // The previous value is the length, and is removed from the results.
+            Field::Characters(0) => match values.pop() {
+                Some(Value::Number(length)) if length >= 0.0 => {
+                    #[allow(
+                        clippy::cast_possible_truncation,
+                        clippy::cast_sign_loss,
+                        reason = "a length that is too long fails below"
+                    )]
+                    let length = length as usize;
+                    length
+                }
+                _ => return Err(mlua::Error::runtime("format 'c0' needs a previous size")),
+            },
+            Field::Characters(length) => length,
+        };
+        let bytes = rest.get(..length).ok_or_else(too_short)?;
+        offset += length + usize::from(field == Field::Text);
+        if let Some(value) = value(lua, field, big_endian, bytes)? {
+            values.push(value);
+        }
+    }
+    values.push(Value::Integer(i64::try_from(offset + 1).unwrap_or(i64::MAX)));
+    Ok(MultiValue::from_vec(values))
+}
+
+fn value(lua: &Lua, field: Field, big_endian: bool, bytes: &[u8]) -> mlua::Result<Option<Value>> {
+    let mut wide = [0; 8];
+    if !matches!(field, Field::Text | Field::Characters(_)) {
+        wide[..bytes.len()].copy_from_slice(bytes);
+        if big_endian {
+            wide[..bytes.len()].reverse();
+        }
+    }
+    #[allow(clippy::cast_precision_loss, reason = "numbers of Lua 5.1 are floating point")]
+    Ok(Some(match field {
+        Field::Padding => return Ok(None),
+        Field::Integer { bytes, signed: true } => {
+            let unused = 64 - 8 * bytes;
+            Value::Number(((i64::from_le_bytes(wide) << unused) >> unused) as f64)
+        }
+        Field::Integer { .. } => Value::Number(u64::from_le_bytes(wide) as f64),
+        Field::Float => Value::Number(f32::from_le_bytes([wide[0], wide[1], wide[2], wide[3]]).into()),
+        Field::Double => Value::Number(f64::from_le_bytes(wide)),
+        Field::Text | Field::Characters(_) => Value::String(lua.create_string(bytes)?),
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_round_trip() {
+        let lua = Lua::new();
+        lua.globals().set("struct", library(&lua).unwrap()).unwrap();
+        let assert_true = |script: &str| assert!(lua.load(script).eval::<bool>().unwrap(), "{script}");
+        assert_true(r"return struct.pack('>HBs', 258, 3, 'ab') == '\001\002\003ab\000'");
+        assert_true(
+            "local a, b, c, d = struct.unpack('<i4hd', struct.pack('<i4hd', -5, -2, 1.5)) return a == -5 and b == -2 and c == 1.5 and d == 15",
+        );
+        assert_true(
+            "local s, next = struct.unpack('Bc0', struct.pack('Bc0', 3, 'abc')) return s == 'abc' and next == 5",
+        );
+        assert_true("return struct.size('>Hi8x') == 11");
+        assert_true("return not pcall(struct.unpack, 'I8', 'abc') and not pcall(struct.pack, 'y', 1)");
+    }
+}

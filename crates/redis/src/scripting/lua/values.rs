@@ -1,0 +1,220 @@
+//! Conversions between RESP replies and Lua values, following Redis's rules.
+
+use super::{OUTPUT_BYTES_MAX, string_bytes};
+use crate::protocol::error::CommandError;
+use crate::protocol::reply::{Protocol, Reply, format_double};
+use bytes::Bytes;
+use mlua::{Lua, LuaString, Table, Value};
+
+/// Maximum nesting depth of a table that is returned as a reply.
+const DEPTH_MAX: usize = 128;
+
+/// Converts the arguments of `redis.call` and similar functions. The inner error describes invalid arguments.
+pub(super) fn to_arguments(count: usize, values: &Table) -> mlua::Result<Result<Vec<Bytes>, CommandError>> {
+    if count == 0 {
+        let none = "ERR Please specify at least one argument for this redis lib call";
+        return Ok(Err(CommandError::Fixed(none)));
+    }
+    let (mut arguments, mut bytes) = (Vec::with_capacity(count), 0);
+    for index in 1..=count {
+        let argument = match values.raw_get(index)? {
+            Value::String(text) => Bytes::copy_from_slice(&text.as_bytes()),
+            Value::Integer(number) => Bytes::from(number.to_string()),
+            Value::Number(number) => Bytes::from(number.to_string()),
+            _ => {
+                let other = "ERR Lua redis lib command arguments must be strings or integers";
+                return Ok(Err(CommandError::Fixed(other)));
+            }
+        };
+        bytes += argument.len();
+        super::check_output_size(bytes)?;
+        arguments.push(argument);
+    }
+    Ok(Ok(arguments))
+}
+
+/// Converts a reply to a Lua value.
+pub(super) fn from_reply(lua: &Lua, reply: Reply, protocol: Protocol) -> mlua::Result<Value> {
+    let resp3 = protocol == Protocol::Resp3;
+    let field = |name: &str, value: Value| -> mlua::Result<Value> {
+        let table = lua.create_table()?;
+        table.raw_set(name, value)?;
+        Ok(Value::Table(table))
+    };
+    let string = |bytes: &[u8]| Ok::<_, mlua::Error>(Value::String(lua.create_string(bytes)?));
+    Ok(match reply {
+        Reply::Status(text) => field("ok", string(text.as_bytes())?)?,
+        Reply::StatusText(text) => field("ok", string(text.as_bytes())?)?,
+        Reply::Error(text) => field("err", string(text.as_bytes())?)?,
+        Reply::Integer(number) => Value::Integer(number),
+        Reply::Bulk(bytes) | Reply::Encoded(bytes) => string(&bytes)?,
+        Reply::Text(text) => string(text.as_bytes())?,
+        Reply::Verbatim(format, text) if resp3 => {
+            let table = lua.create_table()?;
+            table.raw_set("format", string(&format)?)?;
+            table.raw_set("string", string(&text)?)?;
+            field("verbatim_string", Value::Table(table))?
+        }
+        Reply::BigNumber(digits) if resp3 => field("big_number", string(&digits)?)?,
+        Reply::Verbatim(_, text) | Reply::BigNumber(text) => string(&text)?,
+        Reply::Boolean(flag) if resp3 => Value::Boolean(flag),
+        Reply::Boolean(flag) => Value::Integer(flag.into()),
+        Reply::Word(text) => string(text.as_bytes())?,
+        Reply::Double(number) if resp3 => field("double", Value::Number(number))?,
+        Reply::Double(number) => string(format_double(number).as_bytes())?,
+        Reply::Null | Reply::NullArray if resp3 => Value::Nil,
+        Reply::Null | Reply::NullArray => Value::Boolean(false),
+        Reply::Set(items) if resp3 => {
+            let members = lua.create_table()?;
+            for item in items {
+                members.raw_set(from_reply(lua, item, protocol)?, true)?;
+            }
+            field("set", Value::Table(members))?
+        }
+        Reply::Map(pairs) if resp3 => {
+            let fields = lua.create_table()?;
+            for (key, value) in pairs {
+                fields.raw_set(from_reply(lua, key, protocol)?, from_reply(lua, value, protocol)?)?;
+            }
+            field("map", Value::Table(fields))?
+        }
+        Reply::Array(items) | Reply::Set(items) | Reply::Push(items) | Reply::Multiple(items) => {
+            sequence(lua, items, protocol)?
+        }
+        Reply::Pairs(pairs) if !resp3 => from_reply(lua, Reply::Map(pairs), protocol)?,
+        Reply::Pairs(pairs) | Reply::Streams(pairs) => {
+            let pairs = pairs.into_iter().map(|(key, value)| Reply::Array(vec![key, value]));
+            sequence(lua, pairs.collect(), protocol)?
+        }
+        Reply::Map(pairs) => {
+            sequence(lua, pairs.into_iter().flat_map(|(key, value)| [key, value]).collect(), protocol)?
+        }
+    })
+}
+
+fn sequence(lua: &Lua, items: Vec<Reply>, protocol: Protocol) -> mlua::Result<Value> {
+    let table = lua.create_table_with_capacity(items.len(), 0)?;
+    for (index, item) in (1..).zip(items) {
+        table.raw_set(index, from_reply(lua, item, protocol)?)?;
+    }
+    Ok(Value::Table(table))
+}
+
+/// Converts a script's return value to a reply. `protocol` is the RESP version that the script has chosen.
+pub(super) fn to_reply(value: &Value, protocol: Protocol) -> Result<Reply, CommandError> {
+    let mut conversion = Conversion { budget: OUTPUT_BYTES_MAX, has_booleans: protocol == Protocol::Resp3 };
+    let reply = conversion.convert(value, 0).unwrap_or(Reply::Null);
+    match conversion.budget {
+        0 => Err(CommandError::ReplyTooLarge { bytes_max: OUTPUT_BYTES_MAX }),
+        _ => Ok(reply),
+    }
+}
+
+struct Conversion {
+    /// The remaining size budget in bytes. A value is charged each time it occurs. If this reaches zero, the result is invalid.
+    budget: usize,
+    /// Whether the protocol has booleans. In RESP2, true becomes 1 and false becomes nil.
+    has_booleans: bool,
+}
+
+impl Conversion {
+    fn convert(&mut self, value: &Value, depth: usize) -> mlua::Result<Reply> {
+        if depth > DEPTH_MAX {
+            return Ok(Reply::Error(String::from("ERR reached lua stack limit")));
+        }
+        self.budget = self.budget.saturating_sub(string_bytes(value) + size_of::<Reply>());
+        if self.budget == 0 {
+            return Ok(Reply::Null);
+        }
+        Ok(match value {
+            Value::Boolean(flag) if self.has_booleans => Reply::Boolean(*flag),
+            Value::Boolean(true) => Reply::Integer(1),
+            Value::Integer(number) => Reply::Integer(*number),
+            #[allow(clippy::cast_possible_truncation, reason = "as in Redis, the fractional part is truncated")]
+            Value::Number(number) => Reply::Integer(*number as i64),
+            Value::String(text) => Reply::Bulk(bytes(text)),
+            Value::Table(table) => match convert_special_table(table)? {
+                Some(reply) => reply,
+                None => self.convert_table(table, depth + 1)?,
+            },
+            _ => Reply::Null,
+        })
+    }
+
+    fn convert_table(&mut self, table: &Table, depth: usize) -> mlua::Result<Reply> {
+        if let Value::Table(map) = table.raw_get("map")? {
+            let mut pairs = Vec::new();
+            for pair in map.pairs::<Value, Value>() {
+                let (key, value) = pair?;
+                pairs.push((self.convert(&key, depth)?, self.convert(&value, depth)?));
+            }
+            return Ok(Reply::Map(pairs));
+        }
+        if let Value::Table(set) = table.raw_get("set")? {
+            let members = set.pairs::<Value, Value>().map(|pair| self.convert(&pair?.0, depth));
+            return Ok(Reply::Set(members.collect::<mlua::Result<_>>()?));
+        }
+        let mut items = Vec::new();
+        for index in 1.. {
+            match table.raw_get(index)? {
+                Value::Nil => break,
+                _ if self.budget == 0 => break,
+                item => items.push(self.convert(&item, depth)?),
+            }
+        }
+        Ok(Reply::Array(items))
+    }
+}
+
+/// Converts a table with a special field, such as `err` or `ok`. Returns `None` for any other table.
+fn convert_special_table(table: &Table) -> mlua::Result<Option<Reply>> {
+    let text = |name: &str| -> mlua::Result<Option<Bytes>> {
+        Ok(if let Value::String(text) = table.raw_get(name)? { Some(bytes(&text)) } else { None })
+    };
+    let line = |text: Bytes| String::from_utf8_lossy(&text).into_owned();
+    if let Some(error) = text("err")? {
+        return Ok(Some(Reply::Error(line(error))));
+    }
+    if let Some(status) = text("ok")? {
+        return Ok(Some(Reply::StatusText(line(status))));
+    }
+    match table.raw_get("double")? {
+        Value::Number(number) => return Ok(Some(Reply::Double(number))),
+        #[allow(clippy::cast_precision_loss, reason = "the value was a double in Lua")]
+        Value::Integer(number) => return Ok(Some(Reply::Double(number as f64))),
+        _ => {}
+    }
+    if let Some(digits) = text("big_number")? {
+        return Ok(Some(Reply::BigNumber(Bytes::from(line(digits).replace(['\r', '\n'], " ")))));
+    }
+    let Value::Table(verbatim) = table.raw_get("verbatim_string")? else { return Ok(None) };
+    let (Value::String(format), Value::String(text)) = (verbatim.raw_get("format")?, verbatim.raw_get("string")?)
+    else {
+        return Ok(None);
+    };
+    let format: Vec<u8> = format.as_bytes().iter().copied().chain(*b"   ").take(3).collect();
+    Ok(Some(Reply::Verbatim(format.try_into().unwrap_or(*b"txt"), bytes(&text))))
+}
+
+fn bytes(text: &LuaString) -> Bytes {
+    Bytes::copy_from_slice(&text.as_bytes())
+}
+
+/// Formats the error that ended a script, with its line number. A tail call leaves no line number, so the last line is assumed,
+/// which is nearly always right.
+pub(super) fn error_text(error: &Value, sha: &str, last_line: usize) -> String {
+    let error = match error {
+        Value::Table(error) => error,
+        // Lua raises a plain value when it has no memory left to call the error handler.
+        other => return format!("ERR {}; script: {sha}", other.to_string().unwrap_or_default()),
+    };
+    let text = |name: &str| {
+        error.raw_get::<LuaString>(name).map(|text| String::from_utf8_lossy(&text.as_bytes()).into_owned())
+    };
+    let message = text("err").unwrap_or_else(|_| String::from("ERR unknown error"));
+    if sha.is_empty() {
+        return message;
+    }
+    let line = error.raw_get("line").unwrap_or(last_line);
+    format!("{message} script: {sha}, on @user_script:{line}.")
+}

@@ -1,0 +1,58 @@
+//! Hashes the state of a key, so that a program can check that a watched key is unchanged.
+
+use dynamo::object::Object;
+use xxhash_rust::xxh3::Xxh3;
+
+/// Hashes the state of a key: its visible value and latest timestamp. Ignores the metadata of earlier deletions, because replicas
+/// garbage-collect it at different times.
+pub(crate) fn state_hash(object: &Object, now_ms: u64) -> u64 {
+    hash_with_timestamp(object.max_timestamp().map_or(0, |timestamp| timestamp.0), object, now_ms)
+}
+
+/// Hashes only the visible value of a key, ignoring its timestamp.
+pub(crate) fn content_hash(object: &Object, now_ms: u64) -> u64 {
+    hash_with_timestamp(0, object, now_ms)
+}
+
+fn hash_with_timestamp(written: u64, object: &Object, now_ms: u64) -> u64 {
+    let mut hash = Xxh3::new();
+    let mut add = |part: &[u8]| {
+        hash.update(&part.len().to_le_bytes());
+        hash.update(part);
+    };
+    add(&written.to_le_bytes());
+    let Some(visible) = object.visible(now_ms) else { return hash.digest() };
+    add(&[visible.kind as u8]);
+    add(&visible.expires_at_ms.unwrap_or(0).to_le_bytes());
+    add(&visible.string());
+    add(&visible.packed());
+    visible.members().for_each(|member| add(member));
+    visible.fields().for_each(|(name, value)| {
+        add(name);
+        add(&value);
+    });
+    hash.digest()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bytes::Bytes;
+    use dynamo::hlc::Hlc;
+    use dynamo::object::{Actor, Payload, Value};
+
+    #[test]
+    fn state_hash_ignores_superseded_tombstones() {
+        let written = |birth, payload| {
+            let value = Value { timestamp: Hlc::from_wall(birth), expires_at_ms: None, payload };
+            Object::default().overwrite(Actor { incarnation: 1, birth }, value)
+        };
+        let (deleted, live) =
+            (written(1, Payload::Tombstone), written(2, Payload::Bytes(Bytes::from_static(b"x"))));
+        let both = deleted.merge(&live);
+        assert_ne!(both, live);
+        assert_eq!(state_hash(&both, 0), state_hash(&live, 0));
+        let rewritten = written(3, Payload::Bytes(Bytes::from_static(b"x")));
+        assert_ne!(state_hash(&rewritten, 0), state_hash(&live, 0), "rewriting the same value counts as a change");
+    }
+}

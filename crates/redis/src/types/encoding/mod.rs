@@ -1,0 +1,6 @@
+//! The byte formats of the data types. These modules do not access the store.
+
+pub(super) mod field_order;
+pub(super) mod hyperloglog;
+pub(crate) mod sorted_set;
+pub(crate) mod stream;

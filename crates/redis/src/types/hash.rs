@@ -1,0 +1,523 @@
+//! The storage of a hash: its fields and, if any of them expire, two indexes of expiry times, ordered by time and by name.
+//!
+//! An expired field is immediately invisible to all commands. It is deleted later, in batches in the background.
+
+use super::collection::{Collection, entry_keys};
+use super::encoding::field_order::FieldOrder;
+use super::value;
+use crate::collections::{Entry, Tree, hash_prefixed, name_of};
+use crate::keyspace::{ReadResult, Store};
+use crate::protocol::error::CommandError;
+use bytes::{BufMut, Bytes, BytesMut};
+use dynamo::object::{FieldExpiry, Kind};
+use dynamo::ring::DATA_LEVEL_FIELD_ORDER;
+use std::collections::HashMap;
+
+/// The trees of a hash: field values by name, expiring fields by time and name, and expiry times by name.
+const FIELDS: usize = 0;
+const EXPIRY_BY_TIME: usize = 1;
+const EXPIRY_BY_NAME: usize = 2;
+
+/// Number of fields to read in each batch when filtering out expired fields.
+const BATCH_FIELDS: u64 = 1024;
+/// Maximum number of expired fields to delete in one transaction, during which other commands wait.
+const EXPIRED_BATCH_MAX: u64 = 128;
+
+/// A field and its expiry time, in milliseconds since 1970.
+pub(crate) type EntryWithExpiry = (Entry, Option<u64>);
+
+/// A hash opened by a command. Fields are identified by their [hash_prefixed] keys.
+pub(crate) struct Hash<'a> {
+    collection: Collection<'a>,
+    bytes_max: usize,
+    now_ms: u64,
+    /// Number of fields that have expired but are still stored.
+    expired: u64,
+    order: FieldOrder,
+}
+
+/// Returns a field's key in the index by time. Fields with the same expiry time are in the same order as in the other trees, so
+/// deleting them touches neighbouring pages.
+fn expiry_key(at_ms: u64, field: &[u8]) -> Bytes {
+    let mut key = BytesMut::with_capacity(8 + field.len());
+    key.put_u64(at_ms);
+    key.put_slice(field);
+    key.freeze()
+}
+
+/// Decodes the time in the first eight bytes.
+fn decode_time(bytes: &[u8]) -> u64 {
+    bytes.iter().take(8).fold(0, |time, &byte| time << 8 | u64::from(byte))
+}
+
+impl<'a> Hash<'a> {
+    fn new(store: &Store<'_>, collection: Collection<'a>, now_ms: u64) -> Self {
+        let stored = collection.metadata();
+        // A node that has not seen the new data level yet must still update an existing order.
+        let has_order = store.inner.level() >= DATA_LEVEL_FIELD_ORDER || !stored.is_empty();
+        let order = if has_order { FieldOrder::decode(&stored, collection.len()) } else { FieldOrder::default() };
+        Self { collection, bytes_max: store.limits().connection_reply_bytes_max, now_ms, expired: 0, order }
+    }
+
+    /// Opens the hash at a key, or an empty one if the key does not exist.
+    pub(crate) async fn open(store: &'a Store<'a>, key: &'a Bytes) -> Result<Self, CommandError> {
+        Self::from_read(store, key, &store.read(key).await?).await
+    }
+
+    /// Opens the hash at a key that has already been read.
+    pub(crate) async fn from_read(
+        store: &'a Store<'a>,
+        key: &'a Bytes,
+        found: &ReadResult,
+    ) -> Result<Self, CommandError> {
+        let mut hash = Self::new(store, Collection::from_read(store, key, Kind::Hash, found)?, found.now_ms());
+        if hash.has_expiring_fields()
+            && hash.collection.field_expiry.is_some_and(|fields| fields.first_ms <= hash.now_ms)
+        {
+            let first_unexpired = expiry_key(hash.now_ms.saturating_add(1), b"");
+            hash.expired =
+                hash.collection.with_tree(EXPIRY_BY_TIME, |times| times.rank(&first_unexpired)).await?.0;
+        }
+        Ok(hash)
+    }
+
+    /// Opens a hash in order to modify these fields. Prefetches their pages, and deletes any of them that have expired.
+    pub(crate) async fn open_for_update(
+        store: &'a Store<'a>,
+        key: &'a Bytes,
+        fields: &[Bytes],
+    ) -> Result<Self, CommandError> {
+        let mut hash = Self::open(store, key).await?;
+        hash.prefetch(fields).await?;
+        if !hash.has_expiring_fields() {
+            return Ok(hash);
+        }
+        // `save` reads the first and last expiry times, so prefetch them too.
+        let mut expiry_keys = vec![expiry_key(0, b""), expiry_key(u64::MAX, b"")];
+        let mut expired = Vec::new();
+        for field in fields {
+            let Some(at_ms) = hash.stored_expiry(field).await? else { continue };
+            expiry_keys.push(expiry_key(at_ms, field));
+            expired.extend((at_ms <= hash.now_ms).then_some(field));
+        }
+        hash.collection.prefetch_keys(EXPIRY_BY_TIME, &expiry_keys).await?;
+        for field in expired {
+            hash.take(field).await?;
+        }
+        Ok(hash)
+    }
+
+    /// Creates a hash with these fields. Saving it replaces the key's current value. If a field is repeated, the last value wins.
+    pub(crate) async fn from_entries(
+        store: &'a Store<'a>,
+        key: &'a Bytes,
+        mut entries: Vec<EntryWithExpiry>,
+    ) -> Result<Self, CommandError> {
+        let order = FieldOrder::from_insertions(entries.iter().map(|(entry, _)| &entry.key));
+        entries.reverse();
+        entries.sort_by(|(a, _), (b, _)| a.key.cmp(&b.key));
+        entries.dedup_by(|(later, _), (earlier, _)| later.key == earlier.key);
+        let expiring: Vec<(Bytes, u64)> =
+            entries.iter().filter_map(|(entry, at_ms)| Some((entry.key.clone(), (*at_ms)?))).collect();
+        let entries = entries.into_iter().map(|(entry, _)| entry).collect();
+        let collection = Collection::from_trees(store, key, Kind::Hash, vec![entries]);
+        let mut hash = Self::new(store, collection, store.now_ms());
+        if store.inner.level() >= DATA_LEVEL_FIELD_ORDER {
+            hash.order = order;
+        }
+        for (field, at_ms) in expiring {
+            hash.expire(&field, Some(at_ms)).await?;
+        }
+        Ok(hash)
+    }
+
+    /// Writes the hash to its key, or deletes the key if the hash is empty.
+    pub(crate) async fn save(mut self) -> Result<(), CommandError> {
+        if self.has_expiring_fields() {
+            self.collection.field_expiry = self.field_expiry().await?;
+            if self.collection.field_expiry.is_none() {
+                self.collection.remove_tree(EXPIRY_BY_NAME).await?;
+                self.collection.remove_tree(EXPIRY_BY_TIME).await?;
+            }
+        }
+        self.collection.set_metadata(self.order.encode());
+        self.collection.save().await
+    }
+
+    async fn field_expiry(&mut self) -> Result<Option<FieldExpiry>, CommandError> {
+        let (fields, expiring) = (self.collection.len(), self.collection.trees()[EXPIRY_BY_TIME].len());
+        let Some(first) = self.collection.with_tree(EXPIRY_BY_TIME, |times| times.get(0)).await? else {
+            return Ok(None);
+        };
+        let last = match expiring == fields {
+            true => self.collection.with_tree(EXPIRY_BY_TIME, |times| times.get(expiring - 1)).await?,
+            false => None,
+        };
+        Ok(Some(FieldExpiry {
+            first_ms: decode_time(&first.key),
+            last_ms: last.map(|last| decode_time(&last.key)),
+        }))
+    }
+
+    /// Whether any field has an expiry time.
+    pub(crate) fn has_expiring_fields(&self) -> bool {
+        self.collection.trees().len() > EXPIRY_BY_NAME
+    }
+
+    /// Sorts all fields for a reply: in insertion order if it is known, and otherwise by name if they fit in a single page.
+    pub(crate) async fn sort_for_reply<T>(
+        &mut self,
+        mut fields: Vec<T>,
+        key: fn(&T) -> &Bytes,
+    ) -> Result<Vec<T>, CommandError> {
+        if !self.order.is_known() {
+            if self.collection.trees()[FIELDS].is_leaf() {
+                fields.sort_by_cached_key(|field| name_of(key(field)));
+            }
+            return Ok(fields);
+        }
+        if self.expired == 0 {
+            return Ok(self.order.sort((0..).zip(fields)));
+        }
+        let keys: Vec<Bytes> = fields.iter().map(key).cloned().collect();
+        let ranks = self.collection.map_keys(FIELDS, &keys, |tree, key| Ok(tree.rank(key)?.0)).await?;
+        Ok(self.order.sort(ranks.into_iter().zip(fields)))
+    }
+
+    /// Returns the number of unexpired fields.
+    pub(crate) fn len(&self) -> u64 {
+        self.collection.len().saturating_sub(self.expired)
+    }
+
+    /// Prefetches the pages needed to look up these fields.
+    pub(crate) async fn prefetch(&mut self, fields: &[Bytes]) -> Result<(), CommandError> {
+        self.collection.prefetch_keys(FIELDS, fields).await?;
+        if self.has_expiring_fields() {
+            self.collection.prefetch_keys(EXPIRY_BY_NAME, fields).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns a field's expiry time, even if it has passed.
+    async fn stored_expiry(&mut self, field: &Bytes) -> Result<Option<u64>, CommandError> {
+        if !self.has_expiring_fields() {
+            return Ok(None);
+        }
+        let entry = self.collection.with_tree(EXPIRY_BY_NAME, |names| names.find(field)).await?;
+        Ok(entry.map(|entry| decode_time(&entry.value)))
+    }
+
+    /// Returns a field's expiry time. The outer `None` means that the field does not exist or has expired.
+    pub(crate) async fn expiry(&mut self, field: &Bytes) -> Result<Option<Option<u64>>, CommandError> {
+        let at_ms = self.stored_expiry(field).await?;
+        let (_, is_stored) = self.collection.with_tree(FIELDS, |fields| fields.rank(field)).await?;
+        Ok((is_stored && at_ms.is_none_or(|at_ms| at_ms > self.now_ms)).then_some(at_ms))
+    }
+
+    /// Returns the value of a field.
+    pub(crate) async fn value(&mut self, field: &Bytes) -> Result<Option<Bytes>, CommandError> {
+        if self.expired > 0 && self.stored_expiry(field).await?.is_some_and(|at_ms| at_ms <= self.now_ms) {
+            return Ok(None);
+        }
+        Ok(self.collection.with_tree(FIELDS, |fields| fields.find(field)).await?.map(|entry| entry.value))
+    }
+
+    /// Returns the values of several fields.
+    pub(crate) async fn values(&mut self, fields: &[Bytes]) -> Result<Vec<Option<Bytes>>, CommandError> {
+        self.collection.prefetch_keys(FIELDS, fields).await?;
+        if self.expired > 0 {
+            self.collection.prefetch_keys(EXPIRY_BY_NAME, fields).await?;
+        }
+        let mut values = Vec::with_capacity(fields.len());
+        for field in fields {
+            values.push(self.value(field).await?);
+        }
+        Ok(values)
+    }
+
+    /// Sets the value of a field, and preserves its expiry time.
+    pub(crate) async fn set(&mut self, entry: &Entry) -> Result<(), CommandError> {
+        if self.order.is_known()
+            && let (rank, false) = self.collection.with_tree(FIELDS, |fields| fields.rank(&entry.key)).await?
+        {
+            self.order.insert(rank);
+        }
+        self.collection.with_tree(FIELDS, |fields| fields.set(entry)).await.map(drop)
+    }
+
+    /// Sets or clears the expiry time of an existing field. A time in the past deletes the field.
+    pub(crate) async fn expire(&mut self, field: &Bytes, at_ms: Option<u64>) -> Result<(), CommandError> {
+        match at_ms {
+            Some(past_ms) if past_ms <= self.now_ms => self.take(field).await.map(drop),
+            _ => self.set_expiry(field, at_ms).await,
+        }
+    }
+
+    async fn set_expiry(&mut self, field: &Bytes, at_ms: Option<u64>) -> Result<(), CommandError> {
+        if !self.has_expiring_fields() {
+            if at_ms.is_none() {
+                return Ok(());
+            }
+            (EXPIRY_BY_TIME..=EXPIRY_BY_NAME).for_each(|_| self.collection.add_tree(Vec::new()));
+        }
+        let time = at_ms.unwrap_or_default().to_be_bytes();
+        let name = Entry { key: field.clone(), value: Bytes::copy_from_slice(&time) };
+        let set = |names: &mut Tree| if at_ms.is_some() { names.set(&name) } else { names.take(field) };
+        if let Some(before) = self.collection.with_tree(EXPIRY_BY_NAME, set).await? {
+            let before_ms = decode_time(&before.value);
+            let key = expiry_key(before_ms, field);
+            self.collection.with_tree(EXPIRY_BY_TIME, |times| times.take(&key)).await?;
+            self.expired = self.expired.saturating_sub(u64::from(before_ms <= self.now_ms));
+        }
+        if let Some(at_ms) = at_ms {
+            let entry = Entry { key: expiry_key(at_ms, field), value: Bytes::new() };
+            self.collection.with_tree(EXPIRY_BY_TIME, |times| times.set(&entry)).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes a field, and returns its value.
+    pub(crate) async fn take(&mut self, field: &Bytes) -> Result<Option<Bytes>, CommandError> {
+        let taken = self.take_entry(field).await?;
+        self.set_expiry(field, None).await?;
+        Ok(taken.map(|entry| entry.value))
+    }
+
+    /// Removes a field, but not its expiry.
+    async fn take_entry(&mut self, field: &Bytes) -> Result<Option<Entry>, CommandError> {
+        if self.order.is_known()
+            && let (rank, true) = self.collection.with_tree(FIELDS, |fields| fields.rank(field)).await?
+        {
+            self.order.remove(rank);
+        }
+        self.collection.with_tree(FIELDS, |fields| fields.take(field)).await
+    }
+
+    /// Deletes one batch of expired fields, and returns how many remain.
+    pub(crate) async fn remove_expired_batch(&mut self) -> Result<u64, CommandError> {
+        let count = self.expired.min(EXPIRED_BATCH_MAX);
+        let expired = self.collection.entries(EXPIRY_BY_TIME, 0..count).await?;
+        let fields: Vec<Bytes> = expired.iter().map(|entry| entry.key.slice(8..)).collect();
+        self.collection.with_tree(EXPIRY_BY_TIME, |times| times.remove(0..count)).await?;
+        self.collection.prefetch_keys(FIELDS, &fields).await?;
+        for field in &fields {
+            self.take_entry(field).await?;
+        }
+        self.collection.map_keys(EXPIRY_BY_NAME, &fields, |names, field| names.take(field)).await?;
+        self.expired -= count;
+        Ok(self.expired)
+    }
+
+    /// Returns all unexpired fields. Fails if they exceed the maximum reply size.
+    pub(crate) async fn entries(&mut self) -> Result<Vec<Entry>, CommandError> {
+        if self.expired == 0 {
+            return self.collection.entries(FIELDS, 0..u64::MAX).await;
+        }
+        Ok(self.entries_with_expiry().await?.into_iter().map(|(entry, _)| entry).collect())
+    }
+
+    /// Returns all unexpired fields with their expiry times. Fails if they exceed the maximum reply size.
+    pub(crate) async fn entries_with_expiry(&mut self) -> Result<Vec<EntryWithExpiry>, CommandError> {
+        let (mut all, mut bytes, mut from) = (Vec::new(), 0, 0);
+        while from < self.collection.len() {
+            let batch = self.collection.entries(FIELDS, from..from + BATCH_FIELDS).await?;
+            let batch = self.attach_expiry(batch).await?;
+            bytes += batch
+                .iter()
+                .map(|(entry, _)| entry.key.len() + entry.value.len() + size_of::<Entry>())
+                .sum::<usize>();
+            if bytes > self.bytes_max {
+                return Err(CommandError::ReplyTooLarge { bytes_max: self.bytes_max });
+            }
+            all.extend(batch);
+            from += BATCH_FIELDS;
+        }
+        Ok(all)
+    }
+
+    /// Adds the expiry times to a run of consecutive stored fields, and drops the expired ones.
+    async fn attach_expiry(&mut self, entries: Vec<Entry>) -> Result<Vec<EntryWithExpiry>, CommandError> {
+        let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Ok(Vec::new()) };
+        let mut times = HashMap::new();
+        if self.has_expiring_fields() {
+            let ends = [first.key.clone(), last.key.clone()];
+            self.collection.prefetch_keys(EXPIRY_BY_NAME, &ends).await?;
+            let (start, _) = self.collection.with_tree(EXPIRY_BY_NAME, |names| names.rank(&ends[0])).await?;
+            let (end, exists) = self.collection.with_tree(EXPIRY_BY_NAME, |names| names.rank(&ends[1])).await?;
+            let expiring = self.collection.entries(EXPIRY_BY_NAME, start..end + u64::from(exists)).await?;
+            times.extend(expiring.into_iter().map(|entry| (entry.key, decode_time(&entry.value))));
+        }
+        let expiring = entries.into_iter().map(|entry| {
+            let at_ms = times.get(&entry.key).copied();
+            (entry, at_ms)
+        });
+        Ok(expiring.filter(|(_, at_ms)| at_ms.is_none_or(|at_ms| at_ms > self.now_ms)).collect())
+    }
+
+    /// Returns about `count` fields starting at `cursor`, and the next cursor.
+    pub(crate) async fn scan(&mut self, cursor: u64, count: u64) -> Result<(Vec<Entry>, u64), CommandError> {
+        if cursor == 0 && self.order.is_known() && self.collection.trees()[FIELDS].is_leaf() {
+            let entries = self.entries().await?;
+            return Ok((self.sort_for_reply(entries, |entry| &entry.key).await?, 0));
+        }
+        let (entries, next) = self.collection.scan(FIELDS, cursor, count).await?;
+        if self.expired == 0 {
+            return Ok((entries, next));
+        }
+        Ok((self.attach_expiry(entries).await?.into_iter().map(|(entry, _)| entry).collect(), next))
+    }
+
+    /// Returns the fields at these indexes, counting only unexpired fields.
+    pub(crate) async fn entries_at(&mut self, indexes: &[u64]) -> Result<Vec<Entry>, CommandError> {
+        let expired = self.expired_indexes().await?;
+        // For each expired field, the number of unexpired fields before it.
+        let before: Vec<u64> = (0..).zip(expired).map(|(number, index)| index - number).collect();
+        let stored = |&index: &u64| index + before.partition_point(|&before| before <= index) as u64;
+        let indexes: Vec<u64> = indexes.iter().map(stored).collect();
+        self.collection.entries_at(FIELDS, &indexes).await
+    }
+
+    /// Returns the indexes of the expired fields, in ascending order.
+    async fn expired_indexes(&mut self) -> Result<Vec<u64>, CommandError> {
+        let (mut indexes, mut from) = (Vec::new(), 0);
+        while from < self.expired {
+            let batch =
+                self.collection.entries(EXPIRY_BY_TIME, from..self.expired.min(from + BATCH_FIELDS)).await?;
+            let fields: Vec<Bytes> = batch.iter().map(|entry| entry.key.slice(8..)).collect();
+            indexes.extend(
+                self.collection.map_keys(FIELDS, &fields, |fields, field| Ok(fields.rank(field)?.0)).await?,
+            );
+            self.collection.evict_clean_pages();
+            from += BATCH_FIELDS;
+        }
+        indexes.sort_unstable();
+        Ok(indexes)
+    }
+}
+
+/// Deletes one batch of a hash's expired fields, in a transaction. Returns how many remain.
+pub(crate) async fn remove_expired(store: &Store<'_>, key: &Bytes) -> Result<u64, CommandError> {
+    let mut hash = Hash::open(store, key).await?;
+    if hash.expired == 0 {
+        return Ok(0);
+    }
+    let remaining = hash.remove_expired_batch().await?;
+    hash.save().await?;
+    Ok(remaining)
+}
+
+/// A field with its value.
+type Field = (Bytes, Bytes);
+
+/// Returns the name and value of the field in a tree entry.
+pub(crate) fn decode_field(entry: Entry) -> Field {
+    (name_of(&entry.key), entry.value)
+}
+
+/// Sets fields of a hash from alternating fields and values, with the given expiry time. `None` preserves their current
+/// expiry times, and `Some(None)` clears them.
+///
+/// `must_exist` requires that all of the fields exist (`true`) or that none do (`false`). Returns the number of new fields, or
+/// `None` if that condition fails, in which case nothing is written.
+pub(crate) async fn set(
+    store: &Store<'_>,
+    key: &Bytes,
+    pairs: &[Bytes],
+    must_exist: Option<bool>,
+    expiry: Option<Option<u64>>,
+) -> Result<Option<u64>, CommandError> {
+    let entry = |pair: &[Bytes]| Entry { key: hash_prefixed(&pair[0]), value: pair[1].clone() };
+    let entries: Vec<Entry> = pairs.chunks_exact(2).map(entry).collect();
+    let names: Vec<Bytes> = entries.iter().map(|entry| entry.key.clone()).collect();
+    let mut hash = Hash::open_for_update(store, key, &names).await?;
+    if let Some(must_exist) = must_exist {
+        for name in &names {
+            if hash.value(name).await?.is_some() != must_exist {
+                return Ok(None);
+            }
+        }
+    }
+    let before = hash.len();
+    for entry in &entries {
+        hash.set(entry).await?;
+        if let Some(at_ms) = expiry {
+            hash.expire(&entry.key, at_ms).await?;
+        }
+    }
+    // An expiry time in the past deletes the fields, so the length can decrease.
+    let added = hash.len().saturating_sub(before);
+    hash.save().await?;
+    Ok(Some(added))
+}
+
+/// Removes fields and returns their values. A repeated field has a value only at its first occurrence.
+pub(crate) async fn take(
+    store: &Store<'_>,
+    key: &Bytes,
+    fields: &[Bytes],
+) -> Result<Vec<Option<Bytes>>, CommandError> {
+    let names = entry_keys(fields);
+    let mut hash = Hash::open_for_update(store, key, &names).await?;
+    let mut taken = Vec::with_capacity(names.len());
+    for name in &names {
+        taken.push(hash.take(name).await?);
+    }
+    if taken.iter().any(Option::is_some) {
+        hash.save().await?;
+    }
+    Ok(taken)
+}
+
+/// Returns the values of several fields.
+pub(crate) async fn values(
+    store: &Store<'_>,
+    key: &Bytes,
+    found: &ReadResult,
+    fields: &[Bytes],
+) -> Result<Vec<Option<Bytes>>, CommandError> {
+    Hash::from_read(store, key, found).await?.values(&entry_keys(fields)).await
+}
+
+/// Returns all fields of a hash.
+pub(crate) async fn fields(store: &Store<'_>, key: &Bytes) -> Result<Vec<Field>, CommandError> {
+    let mut hash = Hash::open(store, key).await?;
+    let entries = hash.entries().await?;
+    Ok(hash.sort_for_reply(entries, |entry| &entry.key).await?.into_iter().map(decode_field).collect())
+}
+
+/// Returns all fields of a hash with their expiry times.
+pub(crate) async fn fields_with_expiry(
+    store: &Store<'_>,
+    key: &Bytes,
+    found: &ReadResult,
+) -> Result<Vec<value::Field>, CommandError> {
+    let mut hash = Hash::from_read(store, key, found).await?;
+    let field = |(entry, expires_at_ms): EntryWithExpiry| {
+        let (name, value) = decode_field(entry);
+        value::Field { name, value, expires_at_ms }
+    };
+    let entries = hash.entries_with_expiry().await?;
+    Ok(hash.sort_for_reply(entries, |(entry, _)| &entry.key).await?.into_iter().map(field).collect())
+}
+
+/// Overwrites a key with a hash. If a field is repeated, the last value wins.
+pub(crate) async fn write(store: &Store<'_>, key: &Bytes, fields: Vec<value::Field>) -> Result<(), CommandError> {
+    let entry =
+        |value::Field { name, value, expires_at_ms }| (Entry { key: hash_prefixed(&name), value }, expires_at_ms);
+    Hash::from_entries(store, key, fields.into_iter().map(entry).collect()).await?.save().await
+}
+
+/// Sets a field to a value computed from its current one, and preserves its expiry time.
+pub(crate) async fn update(
+    store: &Store<'_>,
+    key: &Bytes,
+    field: &Bytes,
+    compute: impl FnOnce(Option<Bytes>) -> Result<Bytes, CommandError>,
+) -> Result<Bytes, CommandError> {
+    let name = hash_prefixed(field);
+    let mut hash = Hash::open_for_update(store, key, std::slice::from_ref(&name)).await?;
+    let entry = Entry { value: compute(hash.value(&name).await?)?, key: name };
+    hash.set(&entry).await?;
+    hash.save().await?;
+    Ok(entry.value)
+}

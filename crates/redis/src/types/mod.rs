@@ -1,0 +1,62 @@
+//! Redis's data types: how the values of each are represented, loaded and stored.
+//!
+//! Each type has a module that operates on a key, most of them through a [`collection`] of trees. [`load_value`] and [`write()`]
+//! load and store a complete value of any type. Parsing arguments and building replies is left to the commands.
+
+pub(crate) mod collection;
+pub(crate) mod encoding;
+pub(crate) mod entry_id;
+pub(crate) mod hash;
+pub(crate) mod hyperloglog;
+mod legacy;
+pub(crate) mod list;
+pub(crate) mod set;
+pub(crate) mod sorted_set;
+pub(crate) mod stream;
+pub(crate) mod value;
+
+use crate::keyspace::{ReadResult, Store};
+use crate::protocol::error::CommandError;
+use bytes::Bytes;
+use dynamo::object::Kind;
+use sorted_set::SortedSet;
+use stream::Stream;
+use value::Value;
+
+/// Returns the complete value of a key.
+pub(crate) async fn load_value(
+    store: &Store<'_>,
+    key: &Bytes,
+    found: &ReadResult,
+) -> Result<Option<Value>, CommandError> {
+    let Some(visible) = found.visible() else { return Ok(None) };
+    Ok(Some(match visible.kind {
+        Kind::String => Value::String(visible.string()),
+        Kind::Set => Value::Set(set::members(store, key, found).await?),
+        Kind::Hash => Value::Hash(hash::fields_with_expiry(store, key, found).await?),
+        Kind::List => Value::List(list::elements(store, key, found).await?),
+        Kind::SortedSet => Value::SortedSet(sorted_set::members_with_scores(store, key, found).await?),
+        Kind::Stream => Value::Stream(Stream::from_read(store, key, found)?.load_value().await?),
+    }))
+}
+
+/// Writes a value to a key that does not exist.
+pub(crate) async fn write(
+    store: &Store<'_>,
+    key: &Bytes,
+    value: Value,
+    expires_at_ms: Option<u64>,
+) -> Result<(), CommandError> {
+    match value {
+        Value::String(string) => {
+            store.overwrite(key.clone(), string, expires_at_ms).await?;
+            return Ok(());
+        }
+        Value::List(elements) => list::write(store, key, &elements).await?,
+        Value::Set(members) => set::write(store, key, &members).await?,
+        Value::Hash(fields) => hash::write(store, key, fields).await?,
+        Value::SortedSet(members) => SortedSet::from_members(store, key, members).save().await?,
+        Value::Stream(stream) => Stream::from_value(store, key, stream).save().await?,
+    }
+    store.expire(key, expires_at_ms).await
+}

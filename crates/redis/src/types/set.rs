@@ -1,0 +1,72 @@
+//! The storage of a set: one tree, with the members as its keys.
+
+use super::collection::{Collection, entry_keys};
+use crate::collections::{Entry, hash_prefixed, name_of};
+use crate::keyspace::{ReadResult, Store};
+use crate::protocol::error::CommandError;
+use bytes::Bytes;
+use dynamo::object::Kind;
+
+/// Opens the set at a key, or an empty one if the key does not exist.
+pub(crate) async fn open<'a>(store: &'a Store<'a>, key: &'a Bytes) -> Result<Collection<'a>, CommandError> {
+    Collection::open(store, key, Kind::Set).await
+}
+
+/// Adds members to a set, and returns how many were new.
+pub(crate) async fn add(store: &Store<'_>, key: &Bytes, members: &[Bytes]) -> Result<u64, CommandError> {
+    let mut set = open(store, key).await?;
+    let before = set.len();
+    set.map_keys(0, &entry_keys(members), |set, key| set.set(&Entry { key: key.clone(), ..Entry::default() }))
+        .await?;
+    let added = set.len() - before;
+    if added > 0 {
+        set.save().await?;
+    }
+    Ok(added)
+}
+
+/// Removes members from a set, and returns how many existed.
+pub(crate) async fn remove(store: &Store<'_>, key: &Bytes, members: &[Bytes]) -> Result<u64, CommandError> {
+    let mut set = open(store, key).await?;
+    let before = set.len();
+    set.map_keys(0, &entry_keys(members), |set, key| set.take(key)).await?;
+    let removed = before - set.len();
+    if removed > 0 {
+        set.save().await?;
+    }
+    Ok(removed)
+}
+
+/// Returns whether each of these members is in the set.
+pub(crate) async fn are_members(set: &mut Collection<'_>, members: &[Bytes]) -> Result<Vec<bool>, CommandError> {
+    set.map_keys(0, &entry_keys(members), |set, key| Ok(set.rank(key)?.1)).await
+}
+
+/// Returns all members of a set.
+pub(crate) async fn members(
+    store: &Store<'_>,
+    key: &Bytes,
+    found: &ReadResult,
+) -> Result<Vec<Bytes>, CommandError> {
+    let mut set = Collection::from_read(store, key, Kind::Set, found)?;
+    let entries = set.entries(0, 0..u64::MAX).await?;
+    let mut members: Vec<Bytes> = entries.iter().map(|entry| name_of(&entry.key)).collect();
+    // Sort a small set, for readability.
+    if set.trees()[0].is_leaf() {
+        members.sort_unstable();
+    }
+    Ok(members)
+}
+
+/// Overwrites a key with a set, or deletes the key if the set is empty.
+pub(crate) async fn write<'m>(
+    store: &Store<'_>,
+    key: &Bytes,
+    members: impl IntoIterator<Item = &'m Bytes>,
+) -> Result<(), CommandError> {
+    let entry = |member: &Bytes| Entry { key: hash_prefixed(member), ..Entry::default() };
+    let mut entries: Vec<Entry> = members.into_iter().map(entry).collect();
+    entries.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+    entries.dedup();
+    Collection::from_trees(store, key, Kind::Set, vec![entries]).save().await
+}

@@ -1,0 +1,287 @@
+//! The storage of a sorted set: its members ordered by score and, in a large set, also indexed by name.
+
+use super::collection::{Collection, entry_keys};
+use super::encoding::sorted_set::{
+    Members, UNINDEXED_MEMBERS_MAX, build_trees, decode_member, decode_score, encode_score, name_entry,
+    score_entry, score_key,
+};
+use crate::collections::{Entry, name_of};
+use crate::keyspace::{ReadResult, Store};
+use crate::protocol::error::CommandError;
+use bytes::{Buf, Bytes};
+use dynamo::object::Kind;
+use std::ops::Range;
+
+/// The trees of a sorted set: members by score and name, and scores by name.
+const BY_SCORE: usize = 0;
+const BY_NAME: usize = 1;
+
+/// The metadata that marks a sorted set as free of NaN scores. Versions up to 0.3.0 could store NaN, as the product of an
+/// infinite score and a weight of 0. Such a score is read as 0.
+const NO_NAN: &[u8] = b"1";
+
+/// A sorted set opened by a command.
+pub(crate) struct SortedSet<'a>(Collection<'a>);
+
+impl<'a> SortedSet<'a> {
+    /// Opens the sorted set at a key, or an empty one if the key does not exist.
+    pub(crate) async fn open(store: &'a Store<'a>, key: &'a Bytes) -> Result<Self, CommandError> {
+        let mut set = Self(Collection::open(store, key, Kind::SortedSet).await?);
+        if set.0.metadata() != NO_NAN {
+            set.replace_nan().await?;
+        }
+        Ok(set)
+    }
+
+    /// Opens the sorted set at a key that has already been read.
+    pub(crate) fn from_read(
+        store: &'a Store<'a>,
+        key: &'a Bytes,
+        found: &ReadResult,
+    ) -> Result<Self, CommandError> {
+        Ok(Self(Collection::from_read(store, key, Kind::SortedSet, found)?))
+    }
+
+    /// Creates a sorted set with these members. Saving it replaces the key's current value.
+    pub(crate) fn from_members(store: &'a Store<'a>, key: &'a Bytes, members: Members) -> Self {
+        let mut set = Collection::from_trees(store, key, Kind::SortedSet, build_trees(members));
+        set.set_metadata(Bytes::from_static(NO_NAN));
+        Self(set)
+    }
+
+    /// Replaces NaN scores with 0. They sort before or after all other scores.
+    async fn replace_nan(&mut self) -> Result<(), CommandError> {
+        let lowest = score_key(encode_score(f64::NEG_INFINITY), b"");
+        let past_highest = score_key(encode_score(f64::INFINITY) + 1, b"");
+        self.0.prefetch_keys(BY_SCORE, &[lowest.clone(), past_highest.clone()]).await?;
+        let (first, end) = (self.count_below(&lowest).await?, self.count_below(&past_highest).await?);
+        for ranks in [end..self.len(), 0..first] {
+            let members = self.slice(ranks.clone()).await?;
+            self.0.with_tree(BY_SCORE, |by_score| by_score.remove(ranks.clone())).await?;
+            for (member, score) in &members {
+                self.insert(member, None, *score).await?;
+            }
+        }
+        self.0.set_metadata(Bytes::from_static(NO_NAN));
+        Ok(())
+    }
+
+    pub(crate) async fn save(self) -> Result<(), CommandError> {
+        self.0.save().await
+    }
+
+    pub(crate) fn len(&self) -> u64 {
+        self.0.len()
+    }
+
+    fn has_name_index(&self) -> bool {
+        self.0.trees().len() > BY_NAME
+    }
+
+    /// Returns the scores of several members.
+    pub(crate) async fn scores(&mut self, members: &[Bytes]) -> Result<Vec<Option<f64>>, CommandError> {
+        if !self.has_name_index() {
+            let all: Members = self.slice(0..u64::MAX).await?;
+            let score = |name: &Bytes| all.iter().find(|(member, _)| member == name).map(|(_, score)| *score);
+            return Ok(members.iter().map(score).collect());
+        }
+        let entries = self.0.map_keys(BY_NAME, &entry_keys(members), |names, name| names.find(name)).await?;
+        let score = |mut entry: Entry| entry.value.try_get_u64().ok().map(decode_score);
+        Ok(entries.into_iter().map(|entry| entry.and_then(score)).collect())
+    }
+
+    /// Returns the score of a member.
+    pub(crate) async fn score(&mut self, member: &Bytes) -> Result<Option<f64>, CommandError> {
+        Ok(self.scores(std::slice::from_ref(member)).await?.pop().flatten())
+    }
+
+    /// Prefetches the pages needed to set these scores.
+    pub(crate) async fn prefetch(&mut self, members: &[(Bytes, f64)]) -> Result<(), CommandError> {
+        let names: Vec<Bytes> = members.iter().map(|(member, _)| member.clone()).collect();
+        let before = self.scores(&names).await?;
+        let after = members.iter().map(|(member, score)| score_entry(member, *score).key);
+        let before = names.iter().zip(before).filter_map(|(name, score)| Some(score_entry(name, score?).key));
+        let keys: Vec<Bytes> = before.chain(after).collect();
+        self.0.prefetch_keys(BY_SCORE, &keys).await
+    }
+
+    /// Sets the score of a member. `before` must be its current score.
+    pub(crate) async fn insert(
+        &mut self,
+        member: &Bytes,
+        before: Option<f64>,
+        score: f64,
+    ) -> Result<(), CommandError> {
+        if let Some(before) = before {
+            if encode_score(before) == encode_score(score) {
+                return Ok(());
+            }
+            let before = score_entry(member, before).key;
+            self.0.with_tree(BY_SCORE, |by_score| by_score.take(&before)).await?;
+        }
+        let (by_score_entry, by_name_entry) = (score_entry(member, score), name_entry(member, score));
+        self.0.with_tree(BY_SCORE, |by_score| by_score.set(&by_score_entry)).await?;
+        if self.has_name_index() {
+            self.0.with_tree(BY_NAME, |names| names.set(&by_name_entry)).await?;
+        } else if self.len() > UNINDEXED_MEMBERS_MAX {
+            let all = self.slice(0..u64::MAX).await?;
+            let mut names: Vec<Entry> = all.iter().map(|(member, score)| name_entry(member, *score)).collect();
+            names.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+            self.0.add_tree(names);
+        }
+        Ok(())
+    }
+
+    /// Removes members, and returns how many existed.
+    pub(crate) async fn remove(&mut self, members: &[Bytes]) -> Result<u64, CommandError> {
+        let before = self.len();
+        let scores = self.scores(members).await?;
+        let keys = members.iter().zip(scores).filter_map(|(member, score)| Some(score_entry(member, score?).key));
+        let keys: Vec<Bytes> = keys.collect();
+        self.0.map_keys(BY_SCORE, &keys, |by_score, key| by_score.take(key)).await?;
+        self.remove_from_name_index(members).await?;
+        Ok(before - self.len())
+    }
+
+    /// Removes and returns the members in a range of ranks.
+    pub(crate) async fn take(&mut self, ranks: Range<u64>) -> Result<Members, CommandError> {
+        let taken = self.slice(ranks.clone()).await?;
+        self.0.with_tree(BY_SCORE, |by_score| by_score.remove(ranks.clone())).await?;
+        let names: Vec<Bytes> = taken.iter().map(|(member, _)| member.clone()).collect();
+        self.remove_from_name_index(&names).await?;
+        Ok(taken)
+    }
+
+    async fn remove_from_name_index(&mut self, members: &[Bytes]) -> Result<(), CommandError> {
+        if self.has_name_index() {
+            self.0.map_keys(BY_NAME, &entry_keys(members), |names, name| names.take(name)).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the members in a range of ranks with their scores, in ascending order.
+    pub(crate) async fn slice(&mut self, ranks: Range<u64>) -> Result<Members, CommandError> {
+        Ok(self.0.entries(BY_SCORE, ranks).await?.iter().map(decode_member).collect())
+    }
+
+    /// Calls `visit` for each member whose score is in one of these half-open ranges, until it returns `false`.
+    pub(crate) async fn visit_score_ranges(
+        &mut self,
+        ranges: &[(u64, u64)],
+        mut visit: impl FnMut(Bytes, f64) -> Result<bool, CommandError> + Send,
+    ) -> Result<(), CommandError> {
+        #[allow(clippy::cast_precision_loss, reason = "geohash scores have only 52 bits")]
+        let end = |score: u64| score_key(encode_score(score as f64), b"");
+        let ends: Vec<Bytes> = ranges.iter().flat_map(|&(from, to)| [end(from), end(to)]).collect();
+        self.0.prefetch_keys(BY_SCORE, &ends).await?;
+        let mut ranks = Vec::with_capacity(ranges.len());
+        for ends in ends.chunks_exact(2) {
+            ranks.push(self.count_below(&ends[0]).await?..self.count_below(&ends[1]).await?);
+        }
+        let visit = |_, entry: Entry| {
+            let (member, score) = decode_member(&entry);
+            visit(member, score)
+        };
+        self.0.walk_ranges(BY_SCORE, ranks, false, visit).await
+    }
+
+    /// Returns the members at these ranks.
+    pub(crate) async fn members_at(&mut self, ranks: &[u64]) -> Result<Members, CommandError> {
+        Ok(self.0.entries_at(BY_SCORE, ranks).await?.iter().map(decode_member).collect())
+    }
+
+    /// Returns the rank of a member with this score.
+    pub(crate) async fn rank(&mut self, member: &[u8], score: f64) -> Result<u64, CommandError> {
+        self.count_below(&score_entry(member, score).key).await
+    }
+
+    async fn count_below(&mut self, key: &Bytes) -> Result<u64, CommandError> {
+        Ok(self.0.with_tree(BY_SCORE, |by_score| by_score.rank(key)).await?.0)
+    }
+
+    /// Returns the number of members that would sort before `key` if all had this score. As in Redis, the result is meaningful
+    /// only if members with different scores are still in lexicographical order.
+    async fn count_lex_below(&mut self, key: &Bytes, score: f64) -> Result<u64, CommandError> {
+        let (mut start, mut end) = (0, self.len());
+        while start < end {
+            let middle = u64::midpoint(start, end);
+            match self.members_at(&[middle]).await?.pop() {
+                Some((member, _)) if score_entry(&member, score).key < *key => start = middle + 1,
+                _ => end = middle,
+            }
+        }
+        Ok(start)
+    }
+
+    /// Returns the range of ranks between two bounds.
+    pub(crate) async fn rank_range(&mut self, bounds: &Bounds) -> Result<Range<u64>, CommandError> {
+        let (first, end) = match bounds {
+            Bounds::Scores { min, min_open, max, max_open } => (
+                score_key(encode_score(*min) + u64::from(*min_open), b""),
+                score_key(encode_score(*max) + u64::from(!*max_open), b""),
+            ),
+            Bounds::Lex { min, max } => {
+                let ends = self.members_at(&[0, self.len().saturating_sub(1)]).await?;
+                let [(_, score), .., (_, last)] = ends[..] else { return Ok(0..0) };
+                let (first, end) = (min.key(score, false), max.key(score, true));
+                if encode_score(score) < encode_score(last) {
+                    let start = self.count_lex_below(&first, score).await?;
+                    return Ok(start..self.count_lex_below(&end, score).await?.max(start));
+                }
+                (first, end)
+            }
+        };
+        let (start, end) = (self.count_below(&first).await?, self.count_below(&end).await?);
+        Ok(start..end.max(start))
+    }
+
+    /// Returns about `count` members starting at `cursor`, and the next cursor.
+    pub(crate) async fn scan(&mut self, cursor: u64, count: u64) -> Result<(Members, u64), CommandError> {
+        if !self.has_name_index() {
+            return Ok((self.slice(0..u64::MAX).await?, 0));
+        }
+        let (entries, next) = self.0.scan(BY_NAME, cursor, count).await?;
+        let member =
+            |mut entry: Entry| (name_of(&entry.key), decode_score(entry.value.try_get_u64().unwrap_or_default()));
+        Ok((entries.into_iter().map(member).collect(), next))
+    }
+}
+
+/// The bounds of a range by score, or of a lexicographical range.
+pub(crate) enum Bounds {
+    Scores { min: f64, min_open: bool, max: f64, max_open: bool },
+    Lex { min: LexBound, max: LexBound },
+}
+
+/// A bound of a lexicographical range.
+pub(crate) enum LexBound {
+    Lowest,
+    Highest,
+    Closed(Bytes),
+    Open(Bytes),
+}
+
+impl LexBound {
+    /// Converts the bound to a tree key: the inclusive start of the range or, if `is_end` is set, its exclusive end.
+    fn key(&self, score: f64, is_end: bool) -> Bytes {
+        match self {
+            Self::Lowest => Bytes::new(),
+            Self::Highest => score_key(u64::MAX, b""),
+            Self::Closed(name) | Self::Open(name) => {
+                let is_after = matches!(self, Self::Open(_)) != is_end;
+                let key = score_key(encode_score(score), name);
+                // The immediate successor of a name is that name followed by a zero byte.
+                if is_after { Bytes::from([&key[..], &[0]].concat()) } else { key }
+            }
+        }
+    }
+}
+
+/// Returns all members of a sorted set with their scores, in score order.
+pub(crate) async fn members_with_scores(
+    store: &Store<'_>,
+    key: &Bytes,
+    found: &ReadResult,
+) -> Result<Members, CommandError> {
+    SortedSet::from_read(store, key, found)?.slice(0..u64::MAX).await
+}

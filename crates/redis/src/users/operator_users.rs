@@ -1,0 +1,179 @@
+//! Users that the operator provides in addition to those of the ACL file: one for each `KeyValueUser`. They belong to several
+//! teams, so a bad line affects only its own user, and a changed file is loaded on a separate thread while logins use the
+//! previous users.
+
+use super::acl_file::{Users, redact_rule};
+use super::user::{User, hash, to_hex};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+use tokio::time::Instant;
+
+/// Interval between attempts to load a file that cannot be read. Every login checks for a new file.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The operator-provided users, and the file that they are loaded from.
+#[derive(Debug)]
+pub(super) struct OperatorUsers {
+    path: PathBuf,
+    loaded: Arc<Mutex<Loaded>>,
+}
+
+#[derive(Debug, Default)]
+struct Loaded {
+    /// Modification time of the file that was loaded.
+    modified_at: Option<SystemTime>,
+    /// Whether a thread is loading the file. There is at most one.
+    is_loading: bool,
+    /// The modification time of the file at the last attempt to load it, and when that was. A success clears it.
+    attempt: Option<(Option<SystemTime>, Instant)>,
+    operator_users: Users,
+    report: OperatorUsersReport,
+    /// The users of the ACL file, and the cached result of merging them with the operator-provided users.
+    merged: Option<(Arc<Users>, Arc<Users>)>,
+}
+
+/// The status of the operator-provided users.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OperatorUsersReport {
+    /// SHA-256 of the loaded file in hexadecimal, or empty if there is none.
+    pub file: String,
+    /// Users that have fewer permissions than their rules specify, each with the reason.
+    pub refused: BTreeMap<String, String>,
+}
+
+impl OperatorUsers {
+    /// Loads a file, which may be missing. If it is removed later, its users stay in effect.
+    pub(super) fn new(path: PathBuf) -> Self {
+        let loaded = Arc::new(Mutex::new(load(&path).unwrap_or_default()));
+        Self { path, loaded }
+    }
+
+    /// Starts loading the file if it has changed.
+    fn refresh(&self) {
+        let modified_at = modified(&self.path);
+        let mut loaded = self.loaded.lock();
+        let has_just_failed =
+            loaded.attempt.is_some_and(|(file, at)| file == modified_at && at.elapsed() < RETRY_INTERVAL);
+        if modified_at.is_none() || modified_at == loaded.modified_at || loaded.is_loading || has_just_failed {
+            return;
+        }
+        loaded.attempt = Some((modified_at, Instant::now()));
+        let (path, shared) = (self.path.clone(), self.loaded.clone());
+        let reload = move || match load(&path) {
+            Some(new) => {
+                let previous = std::mem::replace(&mut *shared.lock(), new);
+                // Drop the old state outside the lock, because it may have thousands of users.
+                drop(previous);
+            }
+            None => shared.lock().is_loading = false,
+        };
+        loaded.is_loading = std::thread::Builder::new().name(String::from("users")).spawn(reload).is_ok();
+    }
+
+    /// Merges the operator-provided users with `file_users`, the users of the ACL file. If a name is in both, `file_users` wins.
+    pub(super) fn merged_with(&self, file_users: Arc<Users>) -> Arc<Users> {
+        self.refresh();
+        let mut loaded = self.loaded.lock();
+        if let Some((known, merged)) = &loaded.merged
+            && Arc::ptr_eq(known, &file_users)
+        {
+            return merged.clone();
+        }
+        let mut merged = loaded.operator_users.clone();
+        merged.extend(file_users.iter().map(|(name, user)| (name.clone(), user.clone())));
+        let merged = Arc::new(merged);
+        loaded.merged = Some((file_users, merged.clone()));
+        merged
+    }
+
+    /// Returns the result of the last load. `file_users` is the users of the ACL file.
+    pub(super) fn report(&self, file_users: &Users) -> OperatorUsersReport {
+        let loaded = self.loaded.lock();
+        let conflicts = file_users.keys().filter(|name| loaded.operator_users.contains_key(*name));
+        let conflicts = conflicts
+            .map(|name| (name.clone(), "the cluster's ACL file already has a user with this name".to_owned()));
+        let mut report = loaded.report.clone();
+        report.refused.extend(conflicts);
+        report
+    }
+}
+
+fn modified(path: &Path) -> Option<SystemTime> {
+    std::fs::metadata(path).and_then(|metadata| metadata.modified()).ok()
+}
+
+/// Returns `None` if the file cannot be read.
+fn load(path: &Path) -> Option<Loaded> {
+    // Get the modification time first, so that a change during the read is noticed.
+    let modified_at = modified(path);
+    Some(Loaded { modified_at, ..read(&std::fs::read_to_string(path).ok()?) })
+}
+
+fn read(text: &str) -> Loaded {
+    let (mut operator_users, mut refused) = (Users::new(), BTreeMap::new());
+    for line in text.lines() {
+        let mut words = line.split_whitespace();
+        let (Some("user"), Some(name)) = (words.next(), words.next()) else { continue };
+        let (user, unknown) = parse_user(name, words);
+        operator_users.extend(user.map(|user| (name.to_owned(), Arc::new(user))));
+        if let Some(rule) = unknown {
+            let why = format!("unsupported ACL rule {}", redact_rule(rule));
+            tracing::warn!(user = name, why, "a KeyValueUser has fewer permissions than its rules grant");
+            refused.insert(name.to_owned(), why);
+        }
+    }
+    let file = to_hex(&hash(text.as_bytes()));
+    Loaded { operator_users, report: OperatorUsersReport { file, refused }, ..Loaded::default() }
+}
+
+/// Applies rules in one pass, and returns the user and the last unknown rule. An unknown rule that allows a command is skipped.
+/// With any other unknown rule there is no user, because it may be a restriction.
+fn parse_user<'a>(name: &str, rules: impl Iterator<Item = &'a str>) -> (Option<User>, Option<&'a str>) {
+    let (mut user, mut unknown) = (User::without_permissions(name.to_owned()), None);
+    for rule in rules {
+        match user.apply(rule) {
+            Some(()) => {}
+            None if rule.starts_with('+') => unknown = Some(rule),
+            None => return (None, Some(rule)),
+        }
+    }
+    (Some(user), unknown)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unreadable_file_is_retried_once_a_second() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let users = OperatorUsers::new(file.path().to_owned());
+        let users_after_writing = |text: &[u8]| {
+            std::fs::write(file.path(), text).unwrap();
+            file.as_file().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+            users.refresh();
+            while users.loaded.lock().is_loading {
+                std::thread::yield_now();
+            }
+            users.loaded.lock().operator_users.len()
+        };
+        assert_eq!(users_after_writing(b"not UTF-8: \xff"), 0);
+        assert_eq!(users_after_writing(b"user a.one on"), 0, "it was read again immediately");
+        tokio::time::advance(RETRY_INTERVAL).await;
+        assert_eq!(users_after_writing(b"user a.one on"), 1);
+    }
+
+    #[test]
+    fn unknown_rule_grants_no_permissions() {
+        let hash = "#".to_owned() + &to_hex(&hash(b"secret"));
+        let text = format!(
+            "user a.one on ~* +get +nonsense {hash}\nuser a.two on ~* +@all -nonsense {hash}\nuser a.three on ~* +get {hash}\n"
+        );
+        let Loaded { operator_users, report, .. } = read(&text);
+        assert_eq!(operator_users.keys().collect::<Vec<_>>(), ["a.one", "a.three"]);
+        assert_eq!(report.refused.into_keys().collect::<Vec<_>>(), ["a.one", "a.two"]);
+    }
+}

@@ -1,0 +1,350 @@
+//! Opens connections to nodes, and pools those that applications have released.
+
+use super::credentials::{ConnectSettings, Credentials, Login};
+use super::session::ReplayBudget;
+use annulus_redis::protocol::encode_request;
+use anyhow::{Context, bail, ensure};
+use futures::FutureExt;
+use parking_lot::Mutex;
+use rustls::ClientConfig;
+use rustls::client::Resumption;
+use rustls::pki_types::ServerName;
+use socket2::{SockRef, TcpKeepalive};
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpStream, lookup_host};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+/// Timeout for connecting and authenticating to one node.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A node is considered down if its host has not responded for this long.
+const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(15);
+/// Number of consecutive failed attempts after which the store is considered down.
+const OUTAGE_ATTEMPTS_MIN: u32 = 3;
+/// Initial and maximum backoff between attempts while the store is down. It doubles with each attempt.
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// How long a node that has failed is used only as a last resort.
+const AVOID_DURATION: Duration = Duration::from_secs(10);
+/// Maximum number of pooled connections, and their maximum idle time.
+const IDLE_CONNECTIONS_MAX: usize = 32;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A connection is replaced after a random time between this and twice as long. Otherwise, all connections would stay on the
+/// nodes that they failed over to during a rolling restart.
+const LIFETIME_MIN: Duration = Duration::from_secs(300);
+/// Maximum size of the unanswered requests that are buffered for all applications together, in bytes.
+const REPLAY_BUDGET_BYTES: usize = 32 << 20;
+/// Maximum number of nodes for which TLS sessions are cached. A limit is needed because nodes get new addresses when they are
+/// replaced.
+const TLS_CACHE_NODES_MAX: usize = 1000;
+/// Number of TLS sessions that are cached for each node.
+const TLS_SESSIONS_PER_NODE: usize = 8;
+/// Maximum size of the reply to `AUTH`, in bytes.
+const REPLY_BYTES_MAX: usize = 4096;
+
+/// An authenticated connection to a node.
+pub struct NodeConnection {
+    pub stream: TlsStream<TcpStream>,
+    address: SocketAddr,
+    login: Option<Login>,
+    /// When the connection should be replaced by a new one, possibly to another node.
+    pub expires_at: Instant,
+    idle_since: Instant,
+}
+
+impl NodeConnection {
+    /// Returns whether a pooled connection is still usable.
+    fn is_usable(&mut self) -> bool {
+        // The node sends nothing without a request, unless it closes the connection.
+        let is_open = self.stream.read(&mut [0]).now_or_never().is_none();
+        is_open && self.expires_at > Instant::now() && self.idle_since.elapsed() < IDLE_TIMEOUT
+    }
+}
+
+/// The connection pool for the store's nodes.
+pub struct ConnectionPool {
+    credentials: Credentials,
+    /// Memory budget for unanswered requests.
+    pub budget: Arc<ReplayBudget>,
+    attempts: AtomicUsize,
+    idle: Mutex<Vec<NodeConnection>>,
+    /// Nodes that have failed, each with the time until which other nodes are preferred.
+    avoided: Mutex<HashMap<SocketAddr, Instant>>,
+    /// For each node, the shared TLS configuration and the node's own copy of it. All nodes have the same server name but cannot
+    /// resume each other's sessions, so each needs its own session cache.
+    tls: Mutex<HashMap<SocketAddr, [Arc<ClientConfig>; 2]>>,
+    outage: Mutex<Outage>,
+    /// While the store is down, only the connection that holds this lock attempts to connect.
+    retry_lock: tokio::sync::Mutex<()>,
+}
+
+/// The failed connection attempts since the last successful one.
+#[derive(Default)]
+struct Outage {
+    attempts: u32,
+    backoff: Duration,
+    reason: String,
+}
+
+impl Outage {
+    /// Returns the backoff before the next attempt, or `None` if the store is not considered down.
+    fn backoff(&self) -> Option<Duration> {
+        (self.attempts >= OUTAGE_ATTEMPTS_MIN).then_some(self.backoff)
+    }
+}
+
+impl ConnectionPool {
+    pub fn new(credentials: Credentials) -> Self {
+        Self {
+            credentials,
+            budget: ReplayBudget::new(REPLAY_BUDGET_BYTES),
+            attempts: AtomicUsize::new(0),
+            idle: Mutex::default(),
+            avoided: Mutex::default(),
+            tls: Mutex::default(),
+            outage: Mutex::default(),
+            retry_lock: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Returns a connection to a node. Retries until one is available.
+    pub async fn connect(&self) -> NodeConnection {
+        if let Some(node) = self.take_idle() {
+            return node;
+        }
+        loop {
+            let mut retry_lock = None;
+            if self.outage.lock().backoff().is_some() {
+                retry_lock = Some(self.retry_lock.lock().await);
+                // The store may have recovered meanwhile. In that case, all waiting connections proceed concurrently.
+                let backoff = self.outage.lock().backoff();
+                match backoff {
+                    Some(backoff) => tokio::time::sleep(backoff).await,
+                    None => retry_lock = None,
+                }
+            }
+            match self.try_connect().await {
+                Ok(node) => {
+                    let outage = std::mem::take(&mut *self.outage.lock());
+                    if outage.backoff > BACKOFF_MIN {
+                        tracing::info!("the store is available again");
+                    }
+                    return node;
+                }
+                Err(error) => self.record_failure(format!("{error:#}"), retry_lock.is_some()),
+            }
+        }
+    }
+
+    /// Returns why the last connection attempt failed.
+    pub fn last_error(&self) -> String {
+        let reason = self.outage.lock().reason.clone();
+        if reason.is_empty() { String::from("it is not responding") } else { reason }
+    }
+
+    fn record_failure(&self, reason: String, holds_retry_lock: bool) {
+        let mut outage = self.outage.lock();
+        outage.attempts += 1;
+        if holds_retry_lock && outage.backoff == BACKOFF_MIN {
+            tracing::warn!(error = reason, "the store is unavailable; retrying");
+        }
+        outage.backoff =
+            if holds_retry_lock { outage.backoff * 2 } else { outage.backoff }.clamp(BACKOFF_MIN, BACKOFF_MAX);
+        outage.reason = reason;
+    }
+
+    /// Prefers other nodes for a while, and drops the pooled connections to this one.
+    pub fn avoid(&self, node: &NodeConnection) {
+        self.idle.lock().retain(|idle| idle.address != node.address);
+        self.avoid_address(node.address);
+    }
+
+    fn avoid_address(&self, address: SocketAddr) {
+        let (mut avoided, now) = (self.avoided.lock(), Instant::now());
+        avoided.retain(|_, until| *until > now);
+        avoided.insert(address, now + AVOID_DURATION);
+    }
+
+    /// Returns a connection to the pool after its application has disconnected. Opening a connection costs a node more than
+    /// executing most requests.
+    pub async fn release(&self, mut node: NodeConnection) {
+        let Ok(settings) = self.credentials.settings() else { return };
+        let reset = async {
+            // `RESET` clears all connection state, including authentication.
+            ensure!(
+                send_request(&mut node.stream, &encode_request(&["RESET"])).await? == "+RESET\r\n",
+                "the connection has an unread reply"
+            );
+            log_in(&mut node.stream, &settings.logins).await
+        };
+        if let Ok(Ok(login)) = tokio::time::timeout(CONNECT_TIMEOUT, reset).await {
+            (node.login, node.idle_since) = (login, Instant::now());
+            let mut idle = self.idle.lock();
+            if idle.len() < IDLE_CONNECTIONS_MAX {
+                idle.push(node);
+            }
+        }
+    }
+
+    /// Closes pooled connections that have been idle for too long.
+    pub fn close_idle(&self) {
+        self.idle.lock().retain_mut(NodeConnection::is_usable);
+    }
+
+    /// Takes the most recently used connection from the pool, so that surplus connections stay idle and expire.
+    fn take_idle(&self) -> Option<NodeConnection> {
+        let logins = self.credentials.settings().ok()?.logins;
+        let mut idle = self.idle.lock();
+        idle.retain_mut(|node| node.login.as_ref().is_none_or(|login| logins.contains(login)) && node.is_usable());
+        idle.pop()
+    }
+
+    async fn try_connect(&self) -> anyhow::Result<NodeConnection> {
+        let settings = self.credentials.settings()?;
+        let (name, address) = self.choose_address(&settings.addresses).await?;
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, self.open(&settings, name, address)).await;
+        let connected = connected.unwrap_or_else(|_| bail!("no response within {CONNECT_TIMEOUT:?}"));
+        if connected.is_err() {
+            self.avoid_address(address);
+        }
+        connected.with_context(|| name.to_owned())
+    }
+
+    /// Returns the next address to try, with the name that resolved to it. Nodes that have failed come last.
+    async fn choose_address<'a>(&self, names: &'a [String]) -> anyhow::Result<(&'a str, SocketAddr)> {
+        let attempt = self.attempts.fetch_add(1, Relaxed);
+        let mut fallback = Err(anyhow::anyhow!("the name does not resolve to an address"));
+        for offset in 0..names.len() {
+            let name = names[(attempt + offset) % names.len()].as_str();
+            let resolved: Vec<_> = match lookup_host(name).await {
+                Ok(resolved) => resolved.collect(),
+                Err(error) => {
+                    fallback = fallback.or(Err(error).with_context(|| name.to_owned()));
+                    continue;
+                }
+            };
+            for offset in 0..resolved.len() {
+                let address = resolved[(attempt / names.len() + offset) % resolved.len()];
+                if self.avoided.lock().get(&address).is_none_or(|until| *until <= Instant::now()) {
+                    return Ok((name, address));
+                }
+                fallback = fallback.or(Ok((name, address)));
+            }
+        }
+        fallback
+    }
+
+    /// Returns the TLS configuration with the session cache for one node.
+    fn tls_for(&self, address: SocketAddr, tls: &Arc<ClientConfig>) -> Arc<ClientConfig> {
+        let mut nodes = self.tls.lock();
+        if nodes.len() >= TLS_CACHE_NODES_MAX {
+            nodes.clear();
+        }
+        let new = || {
+            let mut node_config = (**tls).clone();
+            node_config.resumption = Resumption::in_memory_sessions(TLS_SESSIONS_PER_NODE);
+            [tls.clone(), Arc::new(node_config)]
+        };
+        let node = nodes.entry(address).or_insert_with(new);
+        if !Arc::ptr_eq(&node[0], tls) {
+            *node = new();
+        }
+        node[1].clone()
+    }
+
+    async fn open(
+        &self,
+        settings: &ConnectSettings,
+        name: &str,
+        address: SocketAddr,
+    ) -> anyhow::Result<NodeConnection> {
+        let host = name.rsplit_once(':').context("the port is missing")?.0;
+        let stream = TcpStream::connect(address).await?;
+        stream.set_nodelay(true)?;
+        let socket = SockRef::from(&stream);
+        let keepalive = TcpKeepalive::new().with_time(DEAD_PEER_TIMEOUT / 3).with_interval(DEAD_PEER_TIMEOUT / 3);
+        socket.set_tcp_keepalive(&keepalive)?;
+        socket.set_tcp_user_timeout(Some(DEAD_PEER_TIMEOUT))?;
+        let connector = TlsConnector::from(self.tls_for(address, &settings.tls));
+        let mut stream = connector.connect(ServerName::try_from(host.to_owned())?, stream).await?;
+        let login = log_in(&mut stream, &settings.logins).await?;
+        self.credentials.record_success(settings, login.as_ref());
+        let now = Instant::now();
+        let expires_at = now + LIFETIME_MIN.mul_f64(1.0 + rand::random::<f64>());
+        Ok(NodeConnection { stream, address, login, expires_at, idle_since: now })
+    }
+}
+
+/// Tries each login in turn, and returns the first that is accepted. One may be rejected because it is an old password from
+/// before the cluster's users changed. Returns `None` if the cluster needs no authentication.
+async fn log_in(node: &mut TlsStream<TcpStream>, logins: &[Login]) -> anyhow::Result<Option<Login>> {
+    let requests =
+        logins.iter().map(|login| (Some(login), encode_request(&["AUTH", &login.user, &login.password])));
+    let mut refusals = Vec::new();
+    for (login, request) in requests.chain([(None, encode_request(&["PING"]))]) {
+        let reply = send_request(node, &request).await?;
+        match reply.strip_prefix('-') {
+            None => return Ok(login.cloned()),
+            Some(refusal) => refusals.push(refusal.trim_end().to_owned()),
+        }
+    }
+    bail!("authentication failed: {}", refusals.join("; "))
+}
+
+/// Sends a request, and returns its single-line reply.
+async fn send_request(node: &mut TlsStream<TcpStream>, request: &[u8]) -> anyhow::Result<String> {
+    node.write_all(request).await?;
+    node.flush().await?;
+    let mut reply = Vec::new();
+    while !reply.ends_with(b"\r\n") {
+        ensure!(reply.len() < REPLY_BYTES_MAX, "the node's reply is too long");
+        ensure!(node.read_buf(&mut reply).await? > 0, "the node closed the connection");
+    }
+    Ok(String::from_utf8_lossy(&reply).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use annulus_pki::{Authority, Bundle, Identity, RingSigner, Role, Subject, UnixTime};
+    use rustls::HandshakeKind::{Full, Resumed};
+    use std::net::Ipv4Addr;
+    use tokio::net::TcpListener;
+    use tokio_rustls::TlsAcceptor;
+
+    /// A mock node that has its own TLS sessions and needs no authentication.
+    async fn serve(listener: TcpListener, tls: TlsAcceptor) {
+        loop {
+            let mut stream = tls.accept(listener.accept().await.unwrap().0).await.unwrap();
+            let _ = stream.read(&mut [0; 100]).await.unwrap();
+            stream.write_all(b"+PONG\r\n").await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn tls_sessions_are_resumed_with_the_node_that_issued_them() {
+        let (now, hour) = (UnixTime::now(), Duration::from_secs(3600));
+        let authority = Authority::create("demo", now).unwrap();
+        let subject = Subject { role: Role::Node, dns_names: vec![], addresses: vec![Ipv4Addr::LOCALHOST.into()] };
+        let bundle = Bundle::issue(&authority, &RingSigner::create().unwrap(), &subject, now, hour).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::write(directory.path().join("ca.crt"), authority.certificate()).unwrap();
+        let mut addresses = Vec::new();
+        for _ in 0..2 {
+            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+            addresses.push(listener.local_addr().unwrap().to_string());
+            let server = Identity::new("demo", &bundle, now).unwrap().tls_server_config().unwrap();
+            tokio::spawn(serve(listener, TlsAcceptor::from(Arc::new(server))));
+        }
+        let pool = ConnectionPool::new(Credentials::new(directory.path().to_owned(), addresses));
+        for expected in [Full, Full, Resumed, Resumed] {
+            let node = pool.connect().await;
+            assert_eq!(node.stream.get_ref().1.handshake_kind(), Some(expected));
+        }
+    }
+}

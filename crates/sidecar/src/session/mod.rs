@@ -1,0 +1,403 @@
+//! Tracks a client's unanswered requests and connection settings, so that the connection can fail over to another node.
+//!
+//! A node that shuts down gracefully answers every request that it has read, and then closes the connection. Unanswered requests
+//! were therefore not executed, and can be sent to the next node. If the connection ends in any other way, their outcome is
+//! unknown, and they are replayed only if they change nothing. Settings such as the selected database are replayed first. Some
+//! connections cannot fail over, such as those that have subscriptions or are inside a transaction.
+
+mod frame;
+mod replay_buffer;
+mod timeout;
+
+pub use replay_buffer::ReplayBudget;
+
+use annulus_redis::{Access, Id, Plan, Spec, changes_subscriptions};
+use frame::FrameScanner;
+use replay_buffer::ReplayBuffer;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use timeout::{split_arguments, with_remaining_timeout};
+
+/// Maximum size of the recorded setup requests, in bytes. A connection that exceeds it cannot fail over.
+const SETUP_BYTES_MAX: usize = 64 << 10;
+/// Number of bytes inspected at the start of each request. It exceeds the longest command name with its subcommand.
+const HEAD_BYTES: usize = 128;
+/// How long a node may be unresponsive before the proxy fails over, if the unanswered requests can be replayed.
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a node may be unresponsive if the requests cannot be replayed. A working node answers sooner, if only with an error.
+const NO_REPLAY_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// A client connection, as seen by a proxy between the client and a node.
+#[derive(Debug)]
+pub struct Session {
+    requests: FrameScanner,
+    replies: FrameScanner,
+    /// The number of complete requests sent, and of replies received.
+    sent: u64,
+    answered: u64,
+    /// The unanswered requests.
+    buffer: ReplayBuffer,
+    /// The first bytes of the current request.
+    head: Vec<u8>,
+    /// The setup requests that succeeded.
+    applied_setup: Vec<SetupRequest>,
+    /// The unanswered setup requests, with their sequence numbers.
+    pending_setup: VecDeque<(u64, SetupRequest)>,
+    /// Numbers of the requests that started and ended the last transaction.
+    transaction: Option<(u64, Option<u64>)>,
+    /// Whether a MULTI is open.
+    is_in_multi: bool,
+    /// All requests from this number on are safe to repeat.
+    repeatable_from: u64,
+    /// All requests from this number on are expected to be answered quickly.
+    fast_from: u64,
+    /// Number of the oldest unanswered request when a connection last broke.
+    interrupted_request: Option<u64>,
+    /// When the oldest unanswered request became the oldest.
+    oldest_since: Instant,
+    /// When data was last received from the node, or forwarded to the client.
+    last_activity: Instant,
+    /// Whether data is being forwarded to the client.
+    is_forwarding: bool,
+    /// Whether the connection is permanently pinned to its node, and so cannot fail over.
+    is_pinned: bool,
+}
+
+/// A setup request: one that changes a setting of the connection, such as `SELECT` or `AUTH`.
+#[derive(Debug)]
+struct SetupRequest {
+    /// Identifies the setting. A later request for the same setting replaces this one.
+    setting: Vec<u8>,
+    request: Vec<u8>,
+}
+
+impl SetupRequest {
+    fn is_login(&self) -> bool {
+        self.setting.split(|byte| *byte == b' ').any(|word| word == b"auth")
+    }
+}
+
+/// The effect of a request on the state of its connection.
+enum Effect {
+    None,
+    /// It changes the setting with this name.
+    ChangesSetting(Vec<u8>),
+    /// It starts a transaction. The flag is `true` for MULTI and `false` for WATCH.
+    StartsTransaction(bool),
+    /// It ends a transaction. The flag is `true` for UNWATCH, which after MULTI is only queued.
+    EndsTransaction(bool),
+    /// It pins the connection to its node.
+    Pins,
+}
+
+/// How the connection to a node has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Disconnect {
+    /// Gracefully: the node has answered every request that it executed.
+    Graceful,
+    /// Abruptly: the node may have executed requests that it did not answer.
+    Abrupt,
+}
+
+/// What to do with a client after its node has gone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Recovery {
+    /// Fail over, and replay the unanswered requests.
+    Replay,
+    /// Fail over, but the unanswered requests were too large to buffer, so tell the client that they [were not
+    /// executed](Session::reject_unanswered).
+    Reject,
+    /// Close the client's connection too.
+    Close,
+}
+
+impl Session {
+    /// Creates a session, starting at `now`, whose replay buffer draws on a shared budget.
+    #[must_use]
+    pub fn new(budget: &Arc<ReplayBudget>, now: Instant) -> Self {
+        Self::with_buffer(ReplayBuffer::new(budget), now)
+    }
+
+    fn with_buffer(buffer: ReplayBuffer, now: Instant) -> Self {
+        Self {
+            requests: FrameScanner::default(),
+            replies: FrameScanner::default(),
+            sent: 0,
+            answered: 0,
+            buffer,
+            head: Vec::new(),
+            applied_setup: Vec::new(),
+            pending_setup: VecDeque::new(),
+            transaction: None,
+            is_in_multi: false,
+            repeatable_from: 0,
+            fast_from: 0,
+            interrupted_request: None,
+            oldest_since: now,
+            last_activity: now,
+            is_forwarding: false,
+            is_pinned: false,
+        }
+    }
+
+    /// Processes bytes that the client sends.
+    pub fn record_requests(&mut self, mut bytes: &[u8], now: Instant) {
+        if !self.is_waiting() {
+            (self.oldest_since, self.last_activity) = (now, now);
+        }
+        while !self.is_pinned && !bytes.is_empty() {
+            let Ok((used, ended)) = self.requests.scan(bytes) else { return self.pin_to_node() };
+            let part;
+            (part, bytes) = bytes.split_at(used);
+            self.head.extend(part.iter().take(HEAD_BYTES - self.head.len()));
+            self.buffer.add(self.sent, part);
+            if ended {
+                self.end_request();
+            }
+        }
+    }
+
+    fn end_request(&mut self) {
+        let number = self.sent;
+        self.sent += 1;
+        let request = self.buffer.end(number);
+        let (spec, effect) = classify(&self.head, request.unwrap_or_default());
+        self.head.clear();
+        if spec.is_some_and(|spec| !is_repeatable(spec)) {
+            self.repeatable_from = self.sent;
+        }
+        if spec.is_some_and(|spec| !is_fast(spec)) {
+            self.fast_from = self.sent;
+        }
+        match effect {
+            Effect::None => {}
+            Effect::ChangesSetting(setting) => {
+                let is_buffered = request.is_some();
+                self.pending_setup
+                    .push_back((number, SetupRequest { setting, request: request.unwrap_or_default().to_vec() }));
+                let all = self.applied_setup.iter().chain(self.pending_setup.iter().map(|(_, setup)| setup));
+                let bytes: usize = all.map(|setup| setup.request.len()).sum();
+                // A setting that is changed inside a transaction takes effect only if that commits, which is not tracked.
+                let in_transaction = self.transaction.is_some_and(|(_, end)| end.is_none());
+                if bytes > SETUP_BYTES_MAX || !is_buffered || in_transaction {
+                    self.pin_to_node();
+                }
+            }
+            // Pipelined transactions are treated as one.
+            Effect::StartsTransaction(by_multi) => {
+                self.is_in_multi |= by_multi;
+                let open = self.transaction.filter(|(_, end)| end.is_none_or(|end| end >= self.answered));
+                self.transaction = Some((open.map_or(number, |(start, _)| start), None));
+            }
+            Effect::EndsTransaction(by_unwatch) if by_unwatch && self.is_in_multi => {}
+            Effect::EndsTransaction(_) => {
+                self.is_in_multi = false;
+                self.transaction = self.transaction.map(|(start, end)| (start, end.or(Some(number))));
+            }
+            Effect::Pins => self.pin_to_node(),
+        }
+    }
+
+    /// Processes bytes that the node sends. Returns how many of them the caller must now forward to the client.
+    pub fn record_replies(&mut self, bytes: &[u8], now: Instant) -> usize {
+        (self.last_activity, self.is_forwarding) = (now, true);
+        let mut scanned = 0;
+        while !self.is_pinned && scanned < bytes.len() {
+            let Ok((used, ended)) = self.replies.scan(&bytes[scanned..]) else {
+                self.pin_to_node();
+                break;
+            };
+            if ended && self.replies.was_killed() {
+                self.pin_to_node();
+                return scanned;
+            }
+            scanned += used;
+            if !ended || self.replies.was_push() {
+                continue;
+            }
+            // After an unsolicited reply or a protocol error, the node closes the connection deliberately, so do not fail over.
+            if self.answered == self.sent || self.replies.was_fatal() {
+                self.pin_to_node();
+                break;
+            }
+            self.buffer.drop_first(self.answered);
+            if let Some((_, setup)) = self.pending_setup.pop_front_if(|(number, _)| *number == self.answered)
+                && !self.replies.was_error()
+            {
+                self.applied_setup.retain(|earlier| earlier.setting != setup.setting);
+                self.applied_setup.push(setup);
+            }
+            self.answered += 1;
+            self.oldest_since = now;
+        }
+        bytes.len()
+    }
+
+    /// Records that the replies have been forwarded to the client.
+    pub fn record_forwarded(&mut self, now: Instant) {
+        (self.last_activity, self.is_forwarding) = (now, false);
+    }
+
+    fn pin_to_node(&mut self) {
+        *self = Self {
+            is_pinned: true,
+            is_forwarding: self.is_forwarding,
+            ..Self::with_buffer(ReplayBuffer::default(), self.last_activity)
+        };
+    }
+
+    /// Decides what to do with the client after the connection to its node has ended.
+    pub fn on_disconnect(&mut self, end: Disconnect) -> Recovery {
+        let in_transaction =
+            |(start, end): (u64, Option<u64>)| start < self.answered && end.is_none_or(|end| end >= self.answered);
+        if self.is_pinned || self.replies.is_incomplete() || self.transaction.is_some_and(in_transaction) {
+            return Recovery::Close;
+        }
+        if end == Disconnect::Abrupt && self.is_waiting() {
+            // A request is replayed only once after a crash, because it may be the cause and could crash every node.
+            if !self.can_replay() {
+                return Recovery::Close;
+            }
+            self.interrupted_request = Some(self.answered);
+        }
+        if self.buffer.has(self.answered) { Recovery::Replay } else { Recovery::Reject }
+    }
+
+    /// Whether all unanswered requests can be replayed, even though they may have been executed.
+    fn can_replay(&self) -> bool {
+        self.repeatable_from <= self.answered && self.interrupted_request != Some(self.answered)
+    }
+
+    /// Marks all complete unanswered requests as answered, because the proxy sends the client an error for each. Returns their
+    /// number, or `None` if the connection cannot continue.
+    pub fn reject_unanswered(&mut self) -> Option<usize> {
+        if self.is_pinned || self.replies.is_incomplete() {
+            return None;
+        }
+        let rejected = usize::try_from(self.sent - self.answered).ok()?;
+        self.buffer.drop_complete();
+        self.answered = self.sent;
+        self.pending_setup.clear();
+        (self.on_disconnect(Disconnect::Graceful) == Recovery::Replay).then_some(rejected)
+    }
+
+    /// Whether the client waits for a reply.
+    #[must_use]
+    pub fn is_waiting(&self) -> bool {
+        self.sent > self.answered
+    }
+
+    /// Whether every request has been answered and forwarded, so that the node's connection can serve another client.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        !self.is_pinned
+            && !self.is_forwarding
+            && !self.is_waiting()
+            && !self.requests.is_incomplete()
+            && !self.replies.is_incomplete()
+    }
+
+    /// Returns when the node counts as unresponsive, or when to check again. Returns `None` if no reply is outstanding.
+    #[must_use]
+    pub fn unresponsive_at(&self, now: Instant) -> Option<Instant> {
+        let expects_fast_reply = self.fast_from <= self.answered && !self.is_forwarding;
+        let since = if expects_fast_reply { self.last_activity } else { now };
+        let timeout = if self.can_replay() { UNRESPONSIVE_TIMEOUT } else { NO_REPLAY_TIMEOUT };
+        self.is_waiting().then(|| since + timeout)
+    }
+
+    /// Returns the setup requests that must be sent to the next node first. Their replies must not be forwarded to the client. A
+    /// new session that processes these requests and replies ends up with the same settings, unless the node rejects one.
+    #[must_use]
+    pub fn setup_requests(&self) -> Vec<u8> {
+        // A second login replaces the first and goes to the end of the list. The settings before it may require a login, so in
+        // that case it is also sent first.
+        let starts_with_login = self.applied_setup.first().is_some_and(SetupRequest::is_login);
+        let login = self.applied_setup.iter().rfind(|setup| setup.is_login()).filter(|_| !starts_with_login);
+        login.into_iter().chain(&self.applied_setup).flat_map(|setup| &setup.request).copied().collect()
+    }
+
+    /// Returns the bytes to send after the setup requests: the unanswered requests, and the received part of the next one. If the
+    /// first request blocks, its timeout is reduced by the time that it has already waited.
+    pub fn unanswered_requests(&mut self, now: Instant) -> Vec<u8> {
+        self.last_activity = now;
+        let (all, first) = (self.buffer.all(), self.buffer.first().unwrap_or_default());
+        let waited = now.saturating_duration_since(self.oldest_since);
+        match with_remaining_timeout(first, waited) {
+            Some(replayed) => [&replayed, &all[first.len()..]].concat(),
+            None => all.to_vec(),
+        }
+    }
+}
+
+/// Determines a request's command and its effect on the connection from its first bytes. `request` is the whole request, or
+/// empty if it was too large to buffer.
+fn classify(head: &[u8], request: &[u8]) -> (Option<&'static Spec>, Effect) {
+    // Skip the argument count and the length lines: `*2`, `$3`, `GET`, `$1`, …
+    let mut words = head.split(|byte| *byte == b'\n').skip(2).step_by(2).map(<[u8]>::trim_ascii_end);
+    let Some(name) = words.next() else { return (None, Effect::Pins) };
+    let spec = Spec::find(name);
+    (spec, spec.map_or(Effect::None, |spec| effect(spec, words, request)))
+}
+
+/// Whether a command is safe to execute twice.
+fn is_repeatable(spec: &Spec) -> bool {
+    match spec.access {
+        Access::None => spec.plan == Plan::Local,
+        Access::Read => true,
+        Access::Write => false,
+        Access::All => !spec.is_flush(),
+    }
+}
+
+/// Whether nodes answer a command within seconds, regardless of the data.
+fn is_fast(spec: &Spec) -> bool {
+    !spec.is_blocking() && spec.access != Access::All && !matches!(spec.group, "scripting" | "transactions")
+}
+
+fn effect<'a>(spec: &Spec, mut words: impl Iterator<Item = &'a [u8]>, request: &[u8]) -> Effect {
+    let subcommand = words.next().unwrap_or_default().to_ascii_lowercase();
+    let setting = |subcommand: &[u8]| Effect::ChangesSetting([spec.name.as_bytes(), b" ", subcommand].concat());
+    match spec.id {
+        // HELLO without arguments is a query, and changes no setting.
+        Id::Hello if subcommand.is_empty() => Effect::None,
+        // A HELLO replaces only an earlier HELLO with the same options, because omitted options stay in effect.
+        Id::Hello => setting(hello_options(request).as_bytes()),
+        Id::Auth | Id::Select => setting(b""),
+        Id::Annulus if subcommand == b"consistency" => setting(b""),
+        Id::Client => match subcommand.as_slice() {
+            b"setname" | b"no-touch" | b"no-evict" => setting(&subcommand),
+            // The library name and version are separate settings.
+            b"setinfo" => setting(&words.next().unwrap_or_default().to_ascii_lowercase()),
+            b"tracking" | b"caching" | b"reply" => Effect::Pins,
+            _ => Effect::None,
+        },
+        Id::Multi | Id::Watch => Effect::StartsTransaction(spec.id == Id::Multi),
+        Id::Exec | Id::Discard | Id::Unwatch => Effect::EndsTransaction(spec.id == Id::Unwatch),
+        Id::Reset | Id::Quit => Effect::Pins,
+        id if changes_subscriptions(id) => Effect::Pins,
+        _ => Effect::None,
+    }
+}
+
+/// Returns the names of the options of a HELLO request, in a fixed order.
+fn hello_options(request: &[u8]) -> &'static str {
+    let words = split_arguments(request).unwrap_or_default();
+    let (mut has_auth, mut has_name, mut index) = (false, false, 2_usize);
+    while let Some(option) = words.get(index) {
+        let is_auth = option.eq_ignore_ascii_case(b"auth");
+        has_auth |= is_auth;
+        has_name |= !is_auth;
+        index += if is_auth { 3 } else { 2 };
+    }
+    match (has_auth, has_name) {
+        (true, true) => "auth setname",
+        (true, false) => "auth",
+        (false, true) => "setname",
+        (false, false) => "",
+    }
+}
+
+#[cfg(test)]
+mod tests;

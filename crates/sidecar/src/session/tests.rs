@@ -1,0 +1,249 @@
+use super::*;
+use annulus_redis::protocol::encode_request;
+
+const REPLAY_BUDGET_BYTES: usize = 1 << 20;
+
+fn request(line: &str) -> String {
+    let words: Vec<&str> = line.split(' ').collect();
+    String::from_utf8(encode_request(&words)).unwrap()
+}
+
+fn new_session() -> Session {
+    Session::new(&ReplayBudget::new(REPLAY_BUDGET_BYTES), Instant::now())
+}
+
+impl Session {
+    fn requests(&mut self, bytes: &[u8]) {
+        self.record_requests(bytes, self.last_activity);
+    }
+
+    fn replies(&mut self, bytes: &[u8]) {
+        assert_eq!(self.record_replies(bytes, self.last_activity), bytes.len());
+        self.record_forwarded(self.last_activity);
+    }
+
+    fn can_fail_over(&mut self) -> bool {
+        self.on_disconnect(Disconnect::Graceful) == Recovery::Replay
+    }
+}
+
+/// Returns a session that has seen these requests and these reply bytes.
+fn session_after(requests: &[&str], replies: &str) -> Session {
+    let mut session = new_session();
+    let sent: String = requests.iter().map(|line| request(line)).collect();
+    sent.as_bytes().chunks(7).for_each(|bytes| session.requests(bytes));
+    replies.as_bytes().chunks(3).for_each(|bytes| session.replies(bytes));
+    session
+}
+
+#[test]
+fn unanswered_requests_are_replayed() {
+    let mut session = session_after(&["GET a", "INCR b", "INCR c"], "$1\r\nx\r\n:1\r\n");
+    session.requests(b"*1\r\n$4\r\nPI");
+    assert!(session.can_fail_over() && session.is_waiting());
+    assert_eq!(
+        session.unanswered_requests(session.last_activity),
+        format!("{}*1\r\n$4\r\nPI", request("INCR c")).into_bytes()
+    );
+    session.requests(b"NG\r\n");
+    session.replies(b":1\r\n+PO");
+    assert!(!session.can_fail_over(), "the client has a part of the reply");
+    session.replies(b"NG\r\n");
+    assert!(
+        session.can_fail_over()
+            && !session.is_waiting()
+            && session.unanswered_requests(session.last_activity).is_empty()
+    );
+}
+
+#[test]
+fn connection_settings_are_replayed() {
+    let requests =
+        ["HELLO 3", "SELECT 1", "CLIENT SETINFO lib-name a", "CLIENT SETINFO lib-ver 1", "SELECT 2", "GET a"];
+    let mut session = session_after(&requests, "%1\r\n+proto\r\n:3\r\n+OK\r\n+OK\r\n+OK\r\n+OK\r\n_\r\n");
+    let expected: String =
+        ["HELLO 3", requests[2], requests[3], "SELECT 2"].iter().map(|line| request(line)).collect();
+    assert_eq!(session.setup_requests(), expected.as_bytes());
+    assert!(session.can_fail_over());
+    for (last, is_accepted) in [("+OK\r\n", true), ("-WRONGPASS\r\n", false)] {
+        let mut replayed = new_session();
+        replayed.requests(expected.as_bytes());
+        replayed.replies(b"%1\r\n+proto\r\n:3\r\n+OK\r\n+OK\r\n");
+        assert!(replayed.is_waiting());
+        replayed.replies(last.as_bytes());
+        assert_eq!(
+            (replayed.is_waiting(), replayed.setup_requests() == expected.as_bytes()),
+            (false, is_accepted)
+        );
+    }
+}
+
+#[test]
+fn later_setup_requests_do_not_displace_a_login_or_name() {
+    let long = format!("HELLO 3 SETNAME {} AUTH u p", "a".repeat(HEAD_BYTES));
+    let cases: [(&[&str], &[usize]); 6] = [
+        (&["HELLO 3 SETNAME a AUTH u p", "HELLO 3 SETNAME b"], &[0, 1]),
+        (&[long.as_str(), "HELLO 3 SETNAME b"], &[0, 1]),
+        (&["HELLO 3 AUTH u p", "HELLO 3 SETNAME auth"], &[0, 1]),
+        (&["HELLO 3 AUTH u p SETNAME a", "HELLO 3 AUTH u p"], &[0, 1]),
+        (&["HELLO 3 AUTH u p SETNAME a", "HELLO 3 setname b auth u q"], &[1]),
+        (&["AUTH u p", "SELECT 1", "AUTH u q"], &[2, 1, 2]),
+    ];
+    for (requests, replayed) in cases {
+        let replayed: Vec<&str> = replayed.iter().map(|&index| requests[index]).collect();
+        let expected: String = replayed.iter().map(|line| request(line)).collect();
+        // The replay must result in the same setup requests.
+        for sent in [requests, replayed.as_slice()] {
+            let session = session_after(sent, &"+OK\r\n".repeat(sent.len()));
+            assert_eq!(String::from_utf8(session.setup_requests()).unwrap(), expected, "{sent:?}");
+        }
+    }
+}
+
+#[test]
+fn unanswered_or_failed_setup_requests_are_not_recorded() {
+    let mut session = session_after(
+        &["SELECT 1", "SELECT 99", "HELLO", "SET a 1", "SELECT 2", "SET b 2"],
+        "+OK\r\n-ERR\r\n*0\r\n",
+    );
+    assert_eq!(session.setup_requests(), request("SELECT 1").into_bytes());
+    let left = ["SET a 1", "SELECT 2", "SET b 2"].map(request).concat();
+    assert_eq!(session.unanswered_requests(session.last_activity), left.into_bytes());
+    session.replies(b"+OK\r\n+OK\r\n");
+    assert_eq!(session.setup_requests(), request("SELECT 2").into_bytes());
+    assert!(!session_after(&["MULTI", "SELECT 1"], "").can_fail_over());
+}
+
+#[test]
+fn transaction_fails_over_as_a_whole_or_not_at_all() {
+    let requests = ["WATCH a", "MULTI", "INCR a", "EXEC"];
+    let replies = ["+OK\r\n", "+OK\r\n", "+QUEUED\r\n", "*1\r\n:1\r\n"];
+    for answered in 0..=4 {
+        let mut session = session_after(&requests, &replies[..answered].concat());
+        assert_eq!(session.can_fail_over(), answered == 0 || answered == 4, "after {answered} replies");
+    }
+    assert!(!session_after(&requests[..2], "+OK\r\n+OK\r\n").can_fail_over());
+    assert!(session_after(&["WATCH a", "UNWATCH"], "+OK\r\n+OK\r\n").can_fail_over());
+    assert!(
+        session_after(&["WATCH a", "UNWATCH", "UNWATCH"], "+OK\r\n+OK\r\n").can_fail_over(),
+        "no transaction is open"
+    );
+    let queued = ["WATCH a", "MULTI", "UNWATCH"];
+    assert!(!session_after(&queued, "+OK\r\n+OK\r\n+QUEUED\r\n").can_fail_over(), "UNWATCH waits for EXEC");
+}
+
+#[test]
+fn proxy_can_reject_unanswered_requests() {
+    let mut session = session_after(&["SELECT 1", "GET a", "GET b"], "+OK\r\n");
+    session.requests(b"*1\r\n$4\r\nPI");
+    assert_eq!(session.reject_unanswered(), Some(2));
+    assert!(!session.is_waiting());
+    assert_eq!(session.unanswered_requests(session.last_activity), b"*1\r\n$4\r\nPI");
+    session.requests(b"NG\r\n");
+    session.replies(b"+PONG\r\n");
+    assert_eq!(session.reject_unanswered(), Some(0));
+    assert_eq!(session_after(&["SUBSCRIBE a"], "").reject_unanswered(), None);
+}
+
+#[test]
+fn pinned_connections_do_not_fail_over() {
+    for line in ["SUBSCRIBE a", "CLIENT TRACKING on", "CLIENT REPLY off", "RESET", "PSUBSCRIBE a*"] {
+        assert!(!session_after(&[line], "").can_fail_over(), "{line}");
+    }
+    let mut inline = new_session();
+    inline.requests(b"PING\r\n");
+    assert!(!inline.can_fail_over());
+    assert!(!session_after(&["PING"], "+PONG\r\n+PONG\r\n").can_fail_over(), "an unsolicited reply");
+}
+
+#[test]
+fn requests_too_large_to_buffer_are_rejected_after_graceful_close() {
+    let mut session =
+        session_after(&["GET a", &format!("SET a {}", "x".repeat(REPLAY_BUDGET_BYTES)), "GET b"], "_\r\n");
+    assert_eq!(session.on_disconnect(Disconnect::Graceful), Recovery::Reject);
+    assert_eq!(session.reject_unanswered(), Some(2));
+    session.requests(request("GET c").as_bytes());
+    assert!(session.can_fail_over());
+    assert_eq!(session.unanswered_requests(session.last_activity), request("GET c").into_bytes());
+    session.requests(format!("*2\r\n$3\r\nGET\r\n$9999999\r\n{}", "x".repeat(REPLAY_BUDGET_BYTES)).as_bytes());
+    assert_eq!(session.reject_unanswered(), None, "part of the request was dropped");
+}
+
+/// After a broken connection, it is unknown whether the node executed the unanswered requests.
+#[test]
+fn after_a_broken_connection_only_reads_are_repeated_and_only_once() {
+    assert_eq!(
+        session_after(&["SET a 1"], "+OK\r\n").on_disconnect(Disconnect::Abrupt),
+        Recovery::Replay,
+        "no request is in flight"
+    );
+    for line in ["SET a 1", "INCR a", "PUBLISH a b", "FLUSHALL", "EVAL x 0", "BLPOP a 0", "EXEC"] {
+        assert_eq!(
+            session_after(&["GET a", line], "_\r\n").on_disconnect(Disconnect::Abrupt),
+            Recovery::Close,
+            "{line}"
+        );
+        assert!(session_after(&["GET a", line], "_\r\n").can_fail_over(), "{line}");
+    }
+    let mut session = session_after(&["INCR a", "GET a", "PING", "MGET a b"], ":1\r\n");
+    assert_eq!(
+        (session.on_disconnect(Disconnect::Abrupt), session.on_disconnect(Disconnect::Abrupt)),
+        (Recovery::Replay, Recovery::Close)
+    );
+    session.replies(b"$1\r\n1\r\n");
+    assert_eq!(session.on_disconnect(Disconnect::Abrupt), Recovery::Replay, "another request is the oldest now");
+    assert_eq!(
+        session_after(&["GET a"], "$5\r\nab").on_disconnect(Disconnect::Abrupt),
+        Recovery::Close,
+        "the client has a part of the reply"
+    );
+}
+
+#[test]
+fn unresponsive_node_is_left_sooner_if_requests_can_be_replayed() {
+    let timeout = |requests: &[&str], replies| {
+        let session = session_after(requests, replies);
+        let started = session.last_activity;
+        let later = started + Duration::from_secs(1);
+        session.unresponsive_at(later).map(|at| at - started)
+    };
+    assert_eq!(timeout(&["GET a"], "_\r\n"), None);
+    assert_eq!(timeout(&["GET a"], ""), Some(UNRESPONSIVE_TIMEOUT));
+    assert_eq!(timeout(&["GET a", "SET a 1"], "_\r\n"), Some(NO_REPLAY_TIMEOUT));
+    let elapsed = Duration::from_secs(1);
+    assert_eq!(timeout(&["BLPOP a 0"], ""), Some(elapsed + NO_REPLAY_TIMEOUT), "a blocking command may take long");
+    assert_eq!(timeout(&["KEYS *"], ""), Some(elapsed + UNRESPONSIVE_TIMEOUT));
+    let mut session = session_after(&["GET a", "GET b"], "");
+    session.record_replies(b"_\r\n", session.last_activity);
+    let later = session.last_activity + Duration::from_secs(60);
+    assert_eq!(
+        session.unresponsive_at(later),
+        Some(later + UNRESPONSIVE_TIMEOUT),
+        "the client is slow, not the node"
+    );
+}
+
+#[test]
+fn blocked_client_waits_only_its_remaining_time_after_failover() {
+    let mut session = session_after(&["GET a", "BLPOP a 20", "GET b"], "_\r\n");
+    let later = session.last_activity + Duration::from_secs(5);
+    let expected = [request("BLPOP a 15.000"), request("GET b")].concat();
+    assert_eq!(session.unanswered_requests(later), expected.into_bytes());
+    let expected = [request("BLPOP a 12.000"), request("GET b")].concat();
+    assert_eq!(session.unanswered_requests(later + Duration::from_secs(3)), expected.into_bytes());
+}
+
+#[test]
+fn killed_client_does_not_see_the_marker_or_fail_over() {
+    for requests in [&["GET a"][..], &["GET a", "BLPOP a 0"]] {
+        let mut session = session_after(requests, "");
+        assert_eq!(session.record_replies(b"_\r\n-KILLED\r\n", session.last_activity), 3);
+        assert_eq!(session.on_disconnect(Disconnect::Graceful), Recovery::Close);
+    }
+}
+
+#[test]
+fn protocol_error_prevents_failover() {
+    let mut session = session_after(&["SET a 1", "GET b"], "-ERR Protocol error: invalid bulk length\r\n");
+    assert_eq!(session.on_disconnect(Disconnect::Graceful), Recovery::Close);
+}

@@ -1,0 +1,25 @@
+//! Requests from nodes of version 0.2.0, which send a change to any replica of its key. Later versions send a transaction to the
+//! leader of the key's hash slot.
+
+use super::requested_replicas;
+use crate::coordinator::Coordinator;
+use crate::coordinator::slot::Transaction;
+use annulus_proto::v1::{Coordinated, reply};
+use bytes::Bytes;
+
+impl Coordinator {
+    /// Executes the change in a `Coordinate` request as a transaction.
+    pub(super) async fn handle_change(
+        &self,
+        key: &Bytes,
+        change: Bytes,
+        replicas: u32,
+    ) -> Result<reply::Result, reply::Result> {
+        let transaction = Transaction::new(self.decode_change(change)?, requested_replicas(replicas));
+        let outcome = async {
+            let outcome = self.run_transaction(vec![key.clone()], transaction).await?;
+            Ok(Coordinated { outcome, ..Coordinated::default() })
+        };
+        self.serve_forwarded(outcome).await
+    }
+}

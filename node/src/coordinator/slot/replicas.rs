@@ -1,0 +1,260 @@
+//! The messages between a slot's leader and its replicas: how the leader sends them, and how this node responds as a replica.
+
+use super::preference_list;
+use crate::coordinator::attempt::{AttemptError, BallotError};
+use crate::coordinator::get::encode_object;
+use crate::coordinator::{Coordinator, RequestError};
+use crate::fault_injection;
+use crate::peers::{PeerError, failure_reply, invalid_request};
+use crate::replica::{ReplicaError, slot_token};
+use crate::ring_state::InstalledRing;
+use crate::storage::Submitted;
+use annulus_proto::v1::{Ballot, Failure, failure, reply, request::Operation};
+use bytes::Bytes;
+use dynamo::hlc::Hlc;
+use dynamo::preference::MemberIndex;
+use dynamo::transaction::{Answer, BallotNumber, Item, Message, Proposer, ReplicaLists, Step};
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use std::sync::Arc;
+use tokio::time::{Instant, timeout_at};
+
+/// The ring, and therefore the preference lists, that a leader uses for a slot.
+pub(super) struct SlotPlacement {
+    pub(super) installed: Arc<InstalledRing>,
+    pub(super) slot: u16,
+    /// The epoch in which the lists last changed.
+    pub(super) placement_epoch: u64,
+    /// Whether this node is in the list that currently serves the slot.
+    pub(super) is_serving: bool,
+}
+
+impl SlotPlacement {
+    /// Wraps a message for a replica, together with the current time.
+    pub(super) fn ballot_request(&self, message: &Message, Hlc(now): Hlc) -> Operation {
+        Operation::Ballot(Ballot { slot: self.slot.into(), message: message.encode(), now })
+    }
+
+    /// Returns the replicas that must agree, and their quorums.
+    pub(super) fn lists(&self) -> ReplicaLists {
+        let placement = self.installed.placement(slot_token(self.slot));
+        let mut lists = ReplicaLists::of(self.installed.view.ring(), placement);
+        if fault_injection::is_enabled("transaction-without-quorum") {
+            lists.reading.1 = 1;
+            lists.accepting.iter_mut().for_each(|list| (list.required, list.preferred) = (1, 1));
+        }
+        lists
+    }
+}
+
+impl Coordinator {
+    /// Returns the placement with which this node can lead a slot, or `None` if it is not in the serving list. With
+    /// `resolves_proposal`, it leads even then, to learn the outcome of a batch that it has proposed.
+    pub(super) fn slot_placement(
+        &self,
+        slot: u16,
+        resolves_proposal: bool,
+    ) -> Result<Option<SlotPlacement>, RequestError> {
+        let installed = self.installed()?;
+        let is_serving = installed.me.is_some_and(|me| preference_list(&installed, slot).contains(&me));
+        let placement_epoch = installed.view.placement_epoch(slot_token(slot));
+        Ok((is_serving || resolves_proposal).then_some(SlotPlacement {
+            installed,
+            slot,
+            placement_epoch,
+            is_serving,
+        }))
+    }
+
+    /// Sends the proposer's messages to all replicas and passes their responses to it, until it has a result. For a batch that
+    /// was computed from local copies, the sequence is: `AcceptIf` to the other replicas, one of them accepts, `AcceptLocally`,
+    /// `Decided`.
+    pub(super) async fn run_proposer(
+        &self,
+        placement: &SlotPlacement,
+        highest: &mut BallotNumber,
+        proposer: &mut Proposer,
+    ) -> Result<Step, BallotError> {
+        let (mut newer_epoch, mut missing) = (None, Vec::new());
+        loop {
+            // Each round gets its own timeout, because both phases of a ballot may wait for slow disks.
+            let deadline = Instant::now() + self.parts.limits.replica_timeout * 2;
+            let round = proposer.round();
+            let requests = proposer
+                .messages()
+                .into_iter()
+                .map(|(member, message)| self.send_to_replica(placement, member, message));
+            let mut answers: FuturesUnordered<_> = requests.collect();
+            let (mut disk_full, mut is_uncertain, mut is_accepted) = (None, false, false);
+            let step = loop {
+                let Ok(Some((member, answer))) = timeout_at(deadline, answers.next()).await else {
+                    missing.push(String::from("timed out waiting for a response"));
+                    is_uncertain = true;
+                    break proposer.time_out();
+                };
+                let answer = answer.map_err(|refusal| {
+                    let reason = match refusal {
+                        reply::Result::StaleEpoch(stale) => {
+                            newer_epoch = newer_epoch.max(Some(stale.epoch));
+                            String::from("the replicas of the hash slot have changed")
+                        }
+                        reply::Result::Failure(Failure { code, message, .. }) => {
+                            match failure::Code::try_from(code) {
+                                Ok(failure::Code::DiskFull) => disk_full = Some(message.clone()),
+                                Ok(failure::Code::Unknown | failure::Code::Storage) | Err(_) => {
+                                    is_uncertain = true
+                                }
+                                Ok(_) => {}
+                            }
+                            message
+                        }
+                        _ => PeerError::Protocol.to_string(),
+                    };
+                    missing.push(format!("{} ({reason})", placement.installed.name(member)));
+                });
+                // Count replicas in either list: a new member that is the only one with the batch may decide it once its list
+                // serves.
+                is_accepted |= answer.is_ok();
+                match proposer.on_reply(round, member, answer.ok()) {
+                    Step::Waiting => {}
+                    // Wait for the remaining responses, which will soon show whether any replica has accepted the batch.
+                    Step::Failed { .. } if disk_full.is_some() && !answers.is_empty() => {}
+                    Step::AcceptLocally(me, message) => answers.push(self.send_to_replica(placement, me, message)),
+                    step => break step,
+                }
+            };
+            match step {
+                Step::Send | Step::Waiting | Step::AcceptLocally(..) => {}
+                Step::TookOver | Step::Read(_) | Step::Decided(..) | Step::Prepared(_) | Step::InDoubt(_) => {
+                    return Ok(step);
+                }
+                Step::Preempted(promised) => {
+                    *highest = promised.max(*highest);
+                    return Err(BallotError::Preempted);
+                }
+                Step::Failed { .. } if proposer.has_mismatch() => return Err(BallotError::CopiesDiffer),
+                Step::Failed { got, need } => {
+                    if let Some(reason) = disk_full.filter(|_| newer_epoch.is_none() && !is_uncertain) {
+                        return Err(BallotError::DiskFull { reason, is_accepted });
+                    }
+                    let error = RequestError::Unavailable { got, need, missing: missing.join(", ") };
+                    return Err(newer_epoch.map_or(error.into(), AttemptError::RingChanged).into());
+                }
+            }
+        }
+    }
+
+    /// Sends a message to a replica, which may be this node, and waits for its answer. The `Err` variant holds any other reply.
+    async fn send_to_replica(
+        &self,
+        placement: &SlotPlacement,
+        member: MemberIndex,
+        message: Message,
+    ) -> (MemberIndex, Result<Answer, reply::Result>) {
+        if placement.installed.me == Some(member) {
+            return (member, self.answer_locally(placement, message).await);
+        }
+        let answer = match self.parts.peers.by_index(member) {
+            Some(peer) => {
+                let ballot = || placement.ballot_request(&message, self.parts.replica.now());
+                let send = || peer.request(Bytes::new(), placement.placement_epoch, ballot());
+                match send().await {
+                    // Resending is safe, because a replica gives the same answer to a duplicate. If the retry fails, it may still
+                    // have accepted the first message.
+                    Err(PeerError::Lost) => match send().await {
+                        Ok(reply::Result::Failure(_)) | Err(_) => Err(PeerError::Lost),
+                        retried => retried,
+                    },
+                    answer => answer,
+                }
+            }
+            None => Err(PeerError::Down),
+        };
+        let answer = match answer {
+            Ok(reply::Result::Stored(_)) => Ok(Answer::Accepted),
+            Ok(reply::Result::Ballot(answer)) => Answer::decode(answer).map_err(invalid_request),
+            Ok(refusal) => Err(refusal),
+            Err(error @ (PeerError::Down | PeerError::Overloaded)) => {
+                Err(failure_reply(failure::Code::Unavailable, &error.to_string()))
+            }
+            Err(error) => Err(failure_reply(failure::Code::Unknown, &error.to_string())),
+        };
+        (member, answer)
+    }
+
+    async fn answer_locally(&self, placement: &SlotPlacement, message: Message) -> Result<Answer, reply::Result> {
+        let coordinator = self.clone();
+        let (slot, placement_epoch) = (placement.slot, placement.placement_epoch);
+        let operation = self.parts.replica.begin_operation();
+        // Use a task, so that the local work completes even if other replicas form a quorum first.
+        let answered = tokio::spawn(async move {
+            let _operation = operation;
+            let (answer, durable) = coordinator.answer_as_replica(slot, message, placement_epoch).await?;
+            if let Some(durable) = durable {
+                durable.await?;
+            }
+            Ok::<_, ReplicaError>(answer)
+        });
+        match answered.await {
+            Ok(answer) => answer.map_err(|error| self.error_reply(error)),
+            Err(error) => Err(failure_reply(failure::Code::Unknown, &error.to_string())),
+        }
+    }
+
+    /// Responds to a leader as a replica of its slot. The answer may be sent once the write that is returned with it is durable:
+    /// see [`Replica::handle_message`].
+    ///
+    /// [`Replica::handle_message`]: crate::replica::Replica::handle_message
+    pub(in crate::coordinator) async fn answer_as_replica(
+        &self,
+        slot: u16,
+        mut message: Message,
+        placement_epoch: u64,
+    ) -> Result<(Answer, Option<Submitted>), ReplicaError> {
+        if let Message::Accept(proposal) | Message::AcceptIf(proposal, _) = &mut message {
+            let missing_keys = self.parts.replica.missing_keys(slot, proposal)?;
+            if !missing_keys.is_empty() {
+                let objects = self.read_as_replica(slot, placement_epoch, proposal.ballot, missing_keys).await;
+                proposal.before.extend(objects.ok_or(ReplicaError::Undecided)?);
+            }
+        }
+        let leader = match &message {
+            Message::Prepare(ballot) => Some(ballot.actor),
+            Message::Accept(proposal) | Message::AcceptIf(proposal, _) => Some(proposal.ballot.actor),
+            Message::Read { .. } | Message::Decided(_) => None,
+        };
+        let answer = self.parts.replica.handle_message(slot, message, placement_epoch).await?;
+        // Revoke leases, or a batch could be decided without a lease reader knowing of it. The leader may keep its lease, because
+        // it applies the batch before it replies to any client.
+        if let Some(leader) = leader.filter(|_| !fault_injection::is_enabled("readers-ignored-by-batches")) {
+            self.revoke_leases(slot, Some(leader.node())).await;
+        }
+        Ok(answer)
+    }
+
+    /// Reads keys from a quorum, in a ballot that another node may lead. Returns `None` if too few replicas are reachable, or if
+    /// the lists or the ballot have changed.
+    fn read_as_replica(
+        &self,
+        slot: u16,
+        placement_epoch: u64,
+        ballot: BallotNumber,
+        keys: Vec<Bytes>,
+    ) -> BoxFuture<'_, Option<Vec<Item>>> {
+        Box::pin(async move {
+            let placement =
+                SlotPlacement { installed: self.installed().ok()?, slot, placement_epoch, is_serving: true };
+            self.parts.replica.prefetch(&keys).await;
+            let local_copies =
+                keys.iter().map(|key| self.parts.replica.local_copy(key)).collect::<Result<Vec<_>, _>>().ok()?;
+            let mut reader = Box::new(Proposer::for_catch_up(placement.lists(), ballot, local_copies));
+            let Ok(Step::Read(objects)) =
+                self.run_proposer(&placement, &mut BallotNumber::default(), &mut reader).await
+            else {
+                return None;
+            };
+            Some(objects.into_iter().map(|(key, object)| Item { key, object: encode_object(&object) }).collect())
+        })
+    }
+}

@@ -1,0 +1,201 @@
+//! The node's entry point for requests. It passes each one to the coordinator or to a service. This file handles requests from
+//! clients, and `peer_requests` handles requests from other nodes.
+
+mod peer_requests;
+
+use crate::config::Limits;
+use crate::coordinator::Coordinator;
+use crate::parts::NodeParts;
+use crate::services::{
+    ClientLists, ClusterStatistics, KeyCounter, KeyspaceEvents, PubSub, Statistics, Tracking, WaitQueues,
+};
+use annulus_proto::v1::NodeFigures;
+use annulus_redis::broker::events::KeyEvent;
+use annulus_redis::broker::{Broker, Message, NameFilter, Subscription};
+use annulus_redis::database::Database;
+use annulus_redis::store::{
+    AwaitedKey, Consistency, KeyValue, Overview, RequestError, ScanPage, WaitPosition, Write, Written,
+};
+use bytes::Bytes;
+use dynamo::object::{Change, Object, Outcome};
+use dynamo::ring::{Policy, RingView};
+use futures::future::BoxFuture;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+/// Implements [`KeyValue`] for the front ends, and handles the requests of peers, by delegation.
+pub struct Dispatcher {
+    pub(crate) parts: Arc<NodeParts>,
+    coordinator: Coordinator,
+    pubsub: Arc<PubSub>,
+    client_lists: ClientLists,
+    pub(crate) keyspace_events: Arc<KeyspaceEvents>,
+    pub(crate) tracking: Arc<Tracking>,
+    pub(crate) wait_queues: Arc<WaitQueues>,
+    pub(crate) key_counter: Arc<KeyCounter>,
+    pub(crate) statistics: Arc<Statistics>,
+}
+
+impl Dispatcher {
+    /// Creates the services of a node. It starts no background tasks.
+    pub(crate) fn new(parts: NodeParts) -> Arc<Self> {
+        let (pubsub, key_counter) = (Arc::new(PubSub::new(&parts)), Arc::new(KeyCounter::new(&parts)));
+        Arc::new(Self {
+            coordinator: parts.coordinator.clone(),
+            client_lists: ClientLists::new(&parts),
+            keyspace_events: Arc::new(KeyspaceEvents::new(&parts, pubsub.clone())),
+            tracking: Arc::new(Tracking::new(&parts)),
+            wait_queues: Arc::new(WaitQueues::new(&parts)),
+            statistics: Arc::new(Statistics::new(&parts, key_counter.clone())),
+            pubsub,
+            key_counter,
+            parts: Arc::new(parts),
+        })
+    }
+}
+
+#[tonic::async_trait]
+impl KeyValue for Dispatcher {
+    async fn get(&self, key: Bytes, options: Consistency) -> Result<Object, RequestError> {
+        self.coordinator.read(key, options).await
+    }
+
+    fn try_get(&self, key: &Bytes, options: Consistency) -> Option<Object> {
+        self.coordinator.try_read(key, options)
+    }
+
+    async fn get_all(&self, keys: Vec<Bytes>, options: Consistency) -> Vec<Result<Object, RequestError>> {
+        self.coordinator.read_all(keys, options).await
+    }
+
+    async fn flush(&self, database: Option<Database>) -> Result<bool, RequestError> {
+        self.coordinator.flush_cluster(database).await
+    }
+
+    async fn put(&self, key: Bytes, write: Write, options: Consistency) -> Result<Written, RequestError> {
+        self.coordinator.write(&key, &write, options, None).await
+    }
+
+    async fn put_all(
+        &self,
+        writes: Vec<(Bytes, Write)>,
+        options: Consistency,
+    ) -> Vec<Result<Written, RequestError>> {
+        self.coordinator.write_all(&writes, options).await
+    }
+
+    async fn change(&self, key: Bytes, change: Change, options: Consistency) -> Result<Outcome, RequestError> {
+        self.coordinator.change(key, change, options).await
+    }
+
+    async fn transact(
+        &self,
+        keys: Vec<Bytes>,
+        program: Bytes,
+        options: Consistency,
+    ) -> Result<Bytes, RequestError> {
+        self.coordinator.transact(keys, program, options).await
+    }
+
+    async fn read_atomically(
+        &self,
+        keys: Vec<Bytes>,
+        program: Bytes,
+        options: Consistency,
+    ) -> Result<Bytes, RequestError> {
+        match self.coordinator.with_timeout(self.coordinator.run_without_locks(&keys, &program)).await? {
+            Some(reply) => Ok(reply),
+            None => self.transact(keys, program, options).await,
+        }
+    }
+
+    fn join_wait_queues(&self, awaited: &[AwaitedKey], position: WaitPosition) -> Option<BoxFuture<'static, ()>> {
+        self.wait_queues.join(awaited, position)
+    }
+
+    fn leave_wait_queues(&self, awaited: &[AwaitedKey], position: WaitPosition) {
+        self.wait_queues.leave(awaited, position);
+    }
+
+    async fn publish(&self, message: Message) -> u64 {
+        self.pubsub.publish_to_cluster(message).await
+    }
+
+    fn publish_keyspace_events(&self, events: &[KeyEvent]) {
+        self.keyspace_events.send_events(events);
+    }
+
+    async fn announce_listeners(&self) {
+        futures::join!(self.keyspace_events.announce(self), self.tracking.subscribe_to_changes());
+    }
+
+    async fn subscribers(
+        &self,
+        subscription: Subscription,
+        names: NameFilter,
+        client: Option<IpAddr>,
+    ) -> BTreeMap<Bytes, u64> {
+        self.pubsub.count_subscribers(subscription, names, client).await
+    }
+
+    async fn clients_of_other_nodes(&self, filter: &[Bytes], client: Option<IpAddr>) -> Vec<String> {
+        self.client_lists.list_peer_clients(filter, client).await
+    }
+
+    fn broker(&self) -> Arc<Broker> {
+        self.parts.broker.clone()
+    }
+
+    fn tracks_all_changes(&self) -> bool {
+        self.tracking.is_supported_by_peers()
+    }
+
+    async fn scan(
+        &self,
+        partition: u32,
+        after: Option<Bytes>,
+        items_max: usize,
+    ) -> Result<ScanPage, RequestError> {
+        self.coordinator.scan(partition, after, items_max).await
+    }
+
+    async fn occupied_slots(&self) -> Option<Vec<bool>> {
+        self.coordinator.find_occupied_slots().await
+    }
+
+    async fn key_count(&self) -> Result<u64, RequestError> {
+        self.coordinator.with_timeout(self.key_counter.count_keys()).await
+    }
+
+    fn ring(&self) -> Option<Arc<RingView>> {
+        self.parts.ring.load().map(|installed| installed.view.clone())
+    }
+
+    fn policy(&self) -> Policy {
+        self.parts.ring.with_current(|installed| installed.view.ring().policy).unwrap_or_default()
+    }
+
+    fn write_delay(&self) -> Option<BoxFuture<'static, ()>> {
+        self.parts.evictor.backpressure().write_delay()
+    }
+
+    fn limits(&self) -> &Limits {
+        &self.parts.limits
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.parts.replica.now_ms()
+    }
+
+    fn overview(&self) -> Overview {
+        self.statistics.overview()
+    }
+}
+
+#[tonic::async_trait]
+impl ClusterStatistics for Dispatcher {
+    async fn node_statistics(&self) -> Vec<NodeFigures> {
+        self.statistics.collect_all().await
+    }
+}

@@ -1,0 +1,230 @@
+//! Flushing a database on a node whose peers still return its old contents.
+
+use super::in_flight::{Responder, default_response, with_responder};
+use super::{NOW_MS, TestNode, ballot, ballot_number, with_value};
+use crate::node::NodeParts;
+use annulus_proto::v1::{
+    AnnounceFlush, Ballot, Failure, Flush, Found, Request, Stored, found, reply, request::Operation,
+};
+use annulus_redis::database::Database;
+use annulus_redis::store::{Causality, Consistency, KeyValue, Write};
+use bytes::Bytes;
+use dynamo::hlc::Hlc;
+use dynamo::object::{Change, Object, Outcome, Payload};
+use dynamo::token::SLOTS;
+use dynamo::transaction::{Answer, Message, Proposal};
+use futures::FutureExt;
+use parking_lot::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+/// How far the other nodes' clocks are ahead.
+const AHEAD_MS: u64 = 5000;
+
+fn ahead_by(ms: u64) -> Hlc {
+    Hlc::from_wall(NOW_MS + ms)
+}
+
+/// Returns a replica of a key whose peers have another value with the timestamp `written`. Their clocks are ahead.
+async fn with_peer_value(written: Hlc) -> TestNode {
+    let responder: Responder = Arc::new(move |request: Request, _| {
+        let result = match request.operation {
+            Some(Operation::AnnounceFlush(_) | Operation::Flush(_)) => reply::Result::Now(ahead_by(AHEAD_MS).0),
+            Some(Operation::Read(_)) => {
+                let object = with_value(&Object::default(), ballot_number(9).actor, written, "value").encode();
+                reply::Result::Found(Found { objects: vec![found::Object { at: 0, object }], readers: Vec::new() })
+            }
+            _ => reply::Result::Stored(Stored::default()),
+        };
+        Box::pin(async { result })
+    });
+    with_responder(responder).await
+}
+
+async fn key_exists(node: &TestNode) -> bool {
+    let object = node.dispatcher.get(Bytes::from_static(b"key"), Consistency::default()).await.unwrap();
+    object.visible(NOW_MS).is_some()
+}
+
+async fn write(node: &TestNode) -> Hlc {
+    let payload = Payload::Bytes(Bytes::from_static(b"new"));
+    let write = Write { payload, expires_at_ms: None, causality: Causality::Overwrite };
+    let written = node.dispatcher.put(Bytes::from_static(b"other"), write, Consistency::default()).await;
+    written.unwrap().timestamp
+}
+
+#[tokio::test]
+async fn flush_hides_old_copies_and_new_writes_get_later_timestamps() {
+    let node = with_peer_value(ahead_by(0)).await;
+    let replica = &node.parts.replica;
+    let hashes = || [b"key", b"new"].map(|key| replica.local_copy(&Bytes::from_static(key)).unwrap().hash);
+    assert!(key_exists(&node).await);
+    let before = hashes();
+    assert!(node.dispatcher.flush(None).await.unwrap());
+    assert!(!key_exists(&node).await);
+    let local = Consistency { read: Some(1), ..Consistency::default() };
+    let found = node.dispatcher.try_get(&Bytes::from_static(b"key"), local).unwrap();
+    assert!(found.visible(NOW_MS).is_none(), "a local read still returns the key");
+    let after = hashes();
+    assert!(before[0] != after[0] && before[1] != after[1], "the flush must change the hashes");
+    let count = || replica.count_visible_keys(0..usize::from(SLOTS));
+    assert_eq!(count().await.unwrap(), 0);
+    assert!(write(&node).await > ahead_by(AHEAD_MS));
+    assert_eq!(count().await.unwrap(), 1);
+}
+
+/// The leader does not know of the flush, and would increment a value that is about to be deleted.
+#[tokio::test]
+async fn replica_delays_leader_reads_between_the_two_phases_of_a_flush() {
+    let node = with_peer_value(ahead_by(0)).await;
+    node.request(Operation::AnnounceFlush(AnnounceFlush { id: 7, database: Some(0) })).await;
+    let keys = vec![(Bytes::from_static(b"key"), 0)];
+    let read = Message::Read { ballot: ballot_number(9), decided: None, keys };
+    let flush = async {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+        node.request(Operation::Flush(Flush { id: 7, until: vec![ahead_by(1).0] })).await
+    };
+    let read = async {
+        node.request(ballot("key", &read)).await;
+        node.parts.replica.flush_version()
+    };
+    let (flushed, flushes_when_read) = tokio::join!(flush, read);
+    assert!(flushes_when_read > 0);
+    assert!(matches!(flushed, reply::Result::Now(_)), "{flushed:?}");
+}
+
+#[tokio::test]
+async fn flush_without_a_quorum_hides_and_blocks_nothing() {
+    let node = with_responder(Arc::new(|request, peer| {
+        let result = match request.operation {
+            Some(Operation::AnnounceFlush(_)) => reply::Result::Failure(Failure::default()),
+            _ => default_response(&request, peer),
+        };
+        Box::pin(async { result })
+    }))
+    .await;
+    node.dispatcher.flush(None).await.unwrap_err();
+    let (replica, keys) = (&node.parts.replica, [Bytes::from_static(b"key")]);
+    assert_eq!(replica.flush_version(), 0);
+    assert!(replica.announced_flushes().wait(keys.iter()).now_or_never().is_some());
+}
+
+/// For example after a restart: the node cannot know which reads it has served since the announcement.
+#[tokio::test]
+async fn node_that_missed_the_announcement_flushes_but_does_not_acknowledge() {
+    let node = with_peer_value(ahead_by(0)).await;
+    let flushed = node.request(Operation::Flush(Flush { id: 7, until: vec![ahead_by(1).0] })).await;
+    assert!(matches!(flushed, reply::Result::Failure(_)), "{flushed:?}");
+    assert!(!key_exists(&node).await);
+}
+
+/// The clock of a node that has missed a flush may be behind the flush's timestamp.
+#[tokio::test]
+async fn write_is_timestamped_after_a_flush_that_other_replicas_report() {
+    let parts: Arc<OnceLock<Arc<NodeParts>>> = Arc::default();
+    let shared_parts = parts.clone();
+    let responder: Responder = Arc::new(move |_, _| {
+        let shared_parts = shared_parts.clone();
+        Box::pin(async move {
+            if let Some(parts) = shared_parts.get() {
+                parts.replica.flush(&[ahead_by(AHEAD_MS).0]).await.unwrap();
+            }
+            reply::Result::Stored(Stored::default())
+        })
+    });
+    let node = with_responder(responder).await;
+    assert!(parts.set(node.parts.clone()).is_ok());
+    assert!(write(&node).await > ahead_by(AHEAD_MS));
+}
+
+/// A flush happens between the transaction's read and its write, and only the leader does not know of it.
+#[tokio::test]
+async fn transaction_that_read_before_a_flush_is_timestamped_before_it() {
+    let (parts, read_at): (Arc<OnceLock<Arc<NodeParts>>>, Arc<AtomicU64>) = Default::default();
+    let (shared_parts, shared_read_at) = (parts.clone(), read_at.clone());
+    let responder: Responder = Arc::new(move |request: Request, peer| {
+        let ballot = match &request.operation {
+            Some(Operation::Ballot(ballot)) => {
+                Some((Message::decode(ballot.message.clone()).unwrap(), ballot.now))
+            }
+            _ => None,
+        };
+        let result = match ballot {
+            Some((Message::AcceptIf(..), _)) => reply::Result::Ballot(Answer::Differs.encode()),
+            Some((Message::Read { .. }, now)) => {
+                shared_read_at.store(now, SeqCst);
+                // The response is slow, so the leader's clock advances.
+                let replica = &shared_parts.get().unwrap().replica;
+                replica.observe(replica.now().plus_ms(AHEAD_MS));
+                default_response(&request, peer)
+            }
+            _ => default_response(&request, peer),
+        };
+        Box::pin(async { result })
+    });
+    let node = with_responder(responder).await;
+    assert!(parts.set(node.parts.clone()).is_ok());
+    let key = Bytes::from_static(node.led_key().as_bytes());
+    let outcome = node.dispatcher.change(key.clone(), Change::Increment { by: 1 }, Consistency::default()).await;
+    assert_eq!(outcome.unwrap(), Outcome::Number(1));
+    let is_visible =
+        async || node.dispatcher.get(key.clone(), Consistency::default()).await.unwrap().visible(NOW_MS).is_some();
+    assert!(is_visible().await);
+    // The queried replicas' clocks had passed that time before they learned of the flush.
+    let flushed = Hlc(read_at.load(SeqCst)).plus_ms(1);
+    node.parts.replica.flush(&[flushed.0]).await.unwrap();
+    assert!(!is_visible().await);
+}
+
+/// The value that is replaced may come from a clock that is ahead.
+#[tokio::test]
+async fn flush_is_timestamped_after_earlier_proposals() {
+    let proposed: Arc<Mutex<Vec<(Hlc, Hlc)>>> = Arc::default();
+    let log = proposed.clone();
+    let responder: Responder = Arc::new(move |request: Request, peer| {
+        let Some(Operation::Ballot(ballot)) = &request.operation else { panic!("{request:?}") };
+        let result = match Message::decode(ballot.message.clone()).unwrap() {
+            Message::AcceptIf(..) => reply::Result::Ballot(Answer::Differs.encode()),
+            Message::Read { .. } => {
+                let object = with_value(&Object::default(), ballot_number(9).actor, ahead_by(AHEAD_MS), "1");
+                reply::Result::Ballot(Answer::Objects(vec![Some(object.encode())]).encode())
+            }
+            Message::Accept(Proposal { items, .. }) => {
+                let written = items.into_iter().map(|item| Object::decode(item.object).unwrap());
+                log.lock().extend(written.map(|object| (object.max_timestamp().unwrap(), Hlc(ballot.now))));
+                default_response(&request, peer)
+            }
+            _ => default_response(&request, peer),
+        };
+        Box::pin(async { result })
+    });
+    let node = with_responder(responder).await;
+    let key = Bytes::from_static(node.led_key().as_bytes());
+    let outcome = node.dispatcher.change(key, Change::Increment { by: 1 }, Consistency::default()).await;
+    assert_eq!(outcome.unwrap(), Outcome::Number(2));
+    let proposed = proposed.lock();
+    assert!(proposed.iter().any(|(written, _)| *written > ahead_by(AHEAD_MS)));
+    assert!(proposed.iter().all(|(written, now)| written < now), "{proposed:?}");
+}
+
+#[tokio::test]
+async fn replica_clock_advances_past_the_leader_clock() {
+    let node = with_responder(Arc::new(|request, peer| {
+        let result = default_response(&request, peer);
+        Box::pin(async { result })
+    }))
+    .await;
+    let read = Message::Read { ballot: ballot_number(9), decided: None, keys: Vec::new() };
+    let Operation::Ballot(original) = ballot("key", &read) else { unreachable!() };
+    let response = node.request(Operation::Ballot(Ballot { now: ahead_by(AHEAD_MS).0, ..original })).await;
+    assert!(matches!(response, reply::Result::Ballot(_)));
+    assert!(node.parts.replica.now() > ahead_by(AHEAD_MS));
+}
+
+#[tokio::test]
+async fn flush_leaves_other_databases_unchanged() {
+    let node = with_peer_value(ahead_by(0)).await;
+    assert!(node.dispatcher.flush(Database::from_number(1)).await.unwrap());
+    assert!(key_exists(&node).await);
+}

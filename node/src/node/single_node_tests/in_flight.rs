@@ -1,0 +1,223 @@
+//! Work that continues after the reply to a client counts as in flight until the last peer has responded. Tombstones are not
+//! collected before that, because the work could resurrect deleted keys.
+
+use super::{TIMEOUT, TestNode, is_stored, object};
+use crate::net::{BoxedIo, Connector};
+use annulus_proto::v1::{Failure, Found, Frame, Hello, Reply, Request, Stored, found, reply, request::Operation};
+use annulus_redis::broker::events::KeyEvent;
+use annulus_redis::broker::{Mailbox, Subscription};
+use annulus_redis::store::{Causality, Consistency, KeyValue, Write};
+use bytes::Bytes;
+use dynamo::object::Payload;
+use dynamo::preference::MemberIndex;
+use dynamo::transaction::{Answer, Message};
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use prost::Message as _;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, split};
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::{sleep, timeout};
+use uuid::Uuid;
+
+const HEARTBEAT: Duration = Duration::from_millis(100);
+
+/// Returns a mock peer's response, given the request and the peer's number.
+pub(super) type Responder = Arc<dyn Fn(Request, u128) -> BoxFuture<'static, reply::Result> + Send + Sync>;
+
+pub(super) fn mock_peers(hello: Hello, responder: Responder) -> Connector {
+    Arc::new(move |address: String| {
+        let (near, far) = tokio::io::duplex(1 << 16);
+        let peer: u128 = address.rsplit(':').next().unwrap().parse().unwrap();
+        tokio::spawn(run_mock_peer(far, peer, hello.clone(), responder.clone()));
+        Box::pin(async { Ok(BoxedIo::new(near)) })
+    })
+}
+
+async fn run_mock_peer(io: DuplexStream, peer: u128, hello: Hello, responder: Responder) {
+    let (mut reader, mut writer) = split(io);
+    let (frames, mut outgoing) = mpsc::unbounded_channel::<Frame>();
+    tokio::spawn(async move {
+        loop {
+            let frame = match timeout(HEARTBEAT, outgoing.recv()).await {
+                Ok(Some(frame)) => frame.encode_to_vec(),
+                Ok(None) => return,
+                Err(_) => Frame::default().encode_to_vec(),
+            };
+            let written = writer.write_u32(u32::try_from(frame.len()).unwrap()).await;
+            if written.and(writer.write_all(&frame).await).is_err() {
+                return;
+            }
+        }
+    });
+    let bytes = |uuid: Uuid| Bytes::copy_from_slice(uuid.as_bytes());
+    let incarnation = bytes(Uuid::from_u128(peer));
+    let hello = Hello { cluster: bytes(Uuid::nil()), incarnation, keeps_lines: true, tells_events: true, ..hello };
+    let _ = frames.send(Frame { hello: Some(hello), ..Frame::default() });
+    let _ = reader.read_u64().await;
+    while let Ok(length) = reader.read_u32().await {
+        let mut frame = vec![0; length as usize];
+        reader.read_exact(&mut frame).await.unwrap();
+        for request in Frame::decode(frame.as_slice()).unwrap().requests {
+            let (frames, id, response) = (frames.clone(), request.id, responder(request, peer));
+            tokio::spawn(async move {
+                let replies = vec![Reply { id, result: Some(response.await) }];
+                let _ = frames.send(Frame { replies, ..Frame::default() });
+            });
+        }
+    }
+}
+
+/// Returns the response of a peer that has no data and accepts every batch. Peer 3 makes no promises, so that a leader's quorum
+/// must include this replica, and the leader learns of the batch that it has accepted.
+pub(super) fn default_response(request: &Request, from: u128) -> reply::Result {
+    let empty = found::Object { at: 0, object: Bytes::new() };
+    match &request.operation {
+        Some(Operation::Read(_)) => reply::Result::Found(Found { objects: vec![empty], readers: Vec::new() }),
+        Some(Operation::Ballot(ballot)) => match Message::decode(ballot.message.clone()).unwrap() {
+            Message::Prepare(_) if from == 3 => reply::Result::Failure(Failure::default()),
+            Message::Prepare(_) => reply::Result::Ballot(Answer::Promised(None).encode()),
+            Message::Read { keys, .. } => reply::Result::Ballot(Answer::Objects(vec![None; keys.len()]).encode()),
+            _ => reply::Result::Stored(Stored::default()),
+        },
+        _ => reply::Result::Stored(Stored::default()),
+    }
+}
+
+/// Returns a replica that stores `key`, connected to peers that need a permit for each response.
+pub(super) async fn with_gated_peers() -> (TestNode, Arc<Semaphore>) {
+    let response_permits = Arc::new(Semaphore::new(0));
+    let permits = response_permits.clone();
+    let responder = move |request: Request, from| {
+        let permits = permits.clone();
+        Box::pin(async move {
+            permits.acquire().await.unwrap().forget();
+            default_response(&request, from)
+        }) as BoxFuture<'static, _>
+    };
+    (with_responder(Arc::new(responder)).await, response_permits)
+}
+
+/// Returns a replica that stores `key`, connected to peers of an earlier release that respond with `responder`.
+pub(super) async fn with_responder(responder: Responder) -> TestNode {
+    with_hello(Hello::default(), responder).await
+}
+
+/// Returns a replica that stores `key`, connected to peers that introduce themselves with `hello` and respond with `responder`.
+pub(super) async fn with_hello(hello: Hello, responder: Responder) -> TestNode {
+    connect_to_peers(TestNode::start(mock_peers(hello, responder)).await).await
+}
+
+/// Stores `key`, and waits until the replica is connected to its peers.
+pub(super) async fn connect_to_peers(node: TestNode) -> TestNode {
+    let parts = &node.parts;
+    let (key, epoch) = (b"key", node.view.epoch());
+    let stored = parts.replica.merge(node.view.token(key), key, object(&["value"]), epoch).await;
+    stored.unwrap().unwrap().await.unwrap();
+    tokio::spawn(parts.peers.clone().follow_ring());
+    let is_up = |member| parts.peers.by_index(MemberIndex(member)).is_some_and(|peer| peer.is_up());
+    let connected = async {
+        while (0..3).filter(|&member| is_up(member)).count() < 2 {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(TIMEOUT, connected).await.unwrap();
+    node
+}
+
+/// Asserts that work stays in flight until one more response arrives.
+async fn assert_waits_for_last_response(node: &TestNode, response_permits: &Semaphore) {
+    let mut drained = Box::pin(node.parts.replica.grace_period().wait_for_in_flight());
+    assert!(timeout(Duration::from_millis(300), &mut drained).await.is_err(), "a peer has not responded yet");
+    response_permits.add_permits(1);
+    timeout(TIMEOUT, drained).await.unwrap();
+}
+
+#[tokio::test]
+async fn read_repair_is_in_flight_until_it_is_acknowledged() {
+    let (node, response_permits) = with_gated_peers().await;
+    // One response for the read, and one for the repair that gives a majority the value.
+    response_permits.add_permits(2);
+    let read = node.dispatcher.get(Bytes::from_static(b"key"), Consistency::default());
+    assert_eq!(timeout(TIMEOUT, read).await.unwrap().unwrap().encode(), object(&["value"]));
+    assert_waits_for_last_response(&node, &response_permits).await;
+}
+
+#[tokio::test]
+async fn read_is_in_flight_until_the_last_replica_has_responded() {
+    let (node, response_permits) = with_gated_peers().await;
+    // The key does not exist, so there is no read repair.
+    let mut read = Box::pin(node.dispatcher.get(Bytes::from_static(b"other"), Consistency::default()));
+    assert!(timeout(Duration::from_millis(300), &mut read).await.is_err(), "the read waits for another replica");
+    response_permits.add_permits(1);
+    assert!(timeout(TIMEOUT, read).await.unwrap().unwrap().is_empty());
+    assert_waits_for_last_response(&node, &response_permits).await;
+}
+
+#[tokio::test]
+async fn write_is_in_flight_until_the_last_replica_has_responded() {
+    let (node, response_permits) = with_gated_peers().await;
+    response_permits.add_permits(1);
+    let write = Write {
+        payload: Payload::Bytes(Bytes::from_static(b"value")),
+        expires_at_ms: None,
+        causality: Causality::Overwrite,
+    };
+    let written = node.dispatcher.put(Bytes::from_static(b"other"), write, Consistency::default());
+    timeout(TIMEOUT, written).await.unwrap().unwrap();
+    assert_waits_for_last_response(&node, &response_permits).await;
+}
+
+/// Two clients subscribe at the same time, and their node's announcement of the first arrives last.
+#[tokio::test]
+async fn reordered_announcements_lose_no_subscription() {
+    let announced = Arc::new(Mutex::new(Vec::new()));
+    let log = announced.clone();
+    let responder = move |request: Request, from| {
+        if let (Some(Operation::Listeners(listeners)), 2) = (&request.operation, from) {
+            log.lock().push(listeners.clone());
+        }
+        let response = default_response(&request, from);
+        Box::pin(async { response }) as BoxFuture<'static, _>
+    };
+    let (node, mailbox) = (with_responder(Arc::new(responder)).await, Arc::new(Mailbox::new(1000)));
+    for key in ["first", "second"] {
+        let channel = Bytes::from(format!("__keyspace@0__:{key}"));
+        node.parts.broker.subscribe(Subscription::Channel, channel, &mailbox);
+        timeout(TIMEOUT, node.dispatcher.announce_listeners()).await.unwrap();
+    }
+    let other = TestNode::start(mock_peers(
+        Hello::default(),
+        Arc::new(|request, from| Box::pin(async move { default_response(&request, from) })),
+    ))
+    .await;
+    let announced = std::mem::take(&mut *announced.lock());
+    assert_eq!(announced.len(), 2);
+    for listeners in announced.into_iter().rev() {
+        assert!(is_stored(&other.request(Operation::Listeners(listeners)).await));
+    }
+    let events = ["first", "second"].map(|key| KeyEvent::new(Bytes::from(key), "del"));
+    assert_eq!(other.parts.broker.events.messages(&events).len(), 2);
+}
+
+/// Otherwise a key that is written right after `CLIENT TRACKING ON BCAST` would stay in the client's cache.
+#[tokio::test]
+async fn replicas_know_of_tracking_clients_after_the_announcement() {
+    let notified_peers = Arc::new(Mutex::new(Vec::new()));
+    let log = notified_peers.clone();
+    let responder = move |request: Request, from| {
+        log.lock().extend(matches!(request.operation, Some(Operation::TellOfChanges(_))).then_some(from));
+        Box::pin(async move { default_response(&request, from) }) as BoxFuture<'static, _>
+    };
+    let node = with_hello(Hello { tells_of_changes: true, ..Hello::default() }, Arc::new(responder)).await;
+    let mailbox = Arc::new(Mailbox::new(1000));
+    node.parts.broker.enable_broadcast_tracking(&[], &mailbox);
+    timeout(TIMEOUT, node.dispatcher.announce_listeners()).await.unwrap();
+    assert_eq!(notified_peers.lock().len(), 2);
+    assert_eq!(
+        node.parts.replica.change_tracker.rotate(super::NOW_MS).0,
+        [Uuid::from_u128(1)],
+        "this node also tracks the changes"
+    );
+}

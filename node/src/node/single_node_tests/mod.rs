@@ -1,0 +1,297 @@
+//! Tests of a single replica, on an engine that the test can block. The other replicas are mocks.
+
+mod batch;
+mod collect;
+mod disk_full;
+mod failed_commits;
+mod flush;
+mod in_flight;
+mod leaving;
+mod moved;
+mod read_leases;
+mod retries;
+mod scan;
+mod write;
+
+use super::{Identity, NodeParts, Resources, assemble};
+use crate::config::Limits;
+use crate::dispatcher::Dispatcher;
+use crate::net::Connector;
+use crate::peers::{Handled, RequestHandler};
+use crate::storage::{Change, DiskSpace, Engine, EngineError, Keyspace, MemoryEngine, Page, ScanRange};
+use annulus_proto::v1::{Ballot, Read, Request, SignedRing, found, read, reply, request::Operation};
+use bytes::Bytes;
+use dynamo::hlc::Hlc;
+use dynamo::moves::{self, DesiredMember, DesiredRing};
+use dynamo::object::{Actor, Object, Payload, Value};
+use dynamo::preference::MemberIndex;
+use dynamo::ring::{PendingReplicas, Phase, Quorums, RingView, to_json};
+use dynamo::token::{HashKey, slot};
+use dynamo::transaction::{BallotNumber, BatchId, Item, Message, Proposal};
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// The replica's wall clock, which never advances.
+const NOW_MS: u64 = 1_000_000;
+
+/// An engine whose commits and reads block while a test holds their locks.
+#[derive(Default)]
+struct BlockingEngine {
+    memory: MemoryEngine,
+    commits: Mutex<()>,
+    /// Blocks reads of `key`.
+    gets: Mutex<()>,
+    key: Mutex<Bytes>,
+    /// Whether a read of `key` has started.
+    is_key_read: AtomicBool,
+}
+
+impl BlockingEngine {
+    /// Blocks until another thread has started to read `key`.
+    fn wait_for_get(&self) {
+        let started = Instant::now();
+        while !self.is_key_read.load(Ordering::Acquire) {
+            assert!(started.elapsed() < TIMEOUT, "the key is not read");
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+}
+
+impl Engine for BlockingEngine {
+    fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        if *self.key.lock() == key {
+            self.is_key_read.store(true, Ordering::Release);
+            drop(self.gets.lock());
+        }
+        self.memory.get(space, key)
+    }
+
+    fn commit(&self, changes: &[Change]) -> Result<(), EngineError> {
+        drop(self.commits.lock());
+        self.memory.commit(changes)
+    }
+
+    fn scan(&self, space: Keyspace, range: &ScanRange, items: usize, bytes: usize) -> Result<Page, EngineError> {
+        self.memory.scan(space, range, items, bytes)
+    }
+
+    fn disk(&self) -> Result<DiskSpace, EngineError> {
+        self.memory.disk()
+    }
+
+    fn health(&self) -> Result<(), EngineError> {
+        self.memory.health()
+    }
+}
+
+/// The node under test: one of three replicas.
+struct TestNode {
+    engine: Arc<BlockingEngine>,
+    dispatcher: Arc<Dispatcher>,
+    parts: Arc<NodeParts>,
+    view: RingView,
+}
+
+impl TestNode {
+    async fn start(connector: Connector) -> Self {
+        Self::start_with(connector, |engine, limits| Resources::open(engine, limits, None).unwrap()).await
+    }
+
+    async fn start_with(connector: Connector, resources: fn(Arc<dyn Engine>, &Limits) -> Resources) -> Self {
+        let member = |node: u128| DesiredMember {
+            incarnation: Uuid::from_u128(node),
+            name: format!("node-{node}"),
+            peer_address: format!("127.0.0.1:{node}"),
+            client_address: format!("127.0.0.1:{node}"),
+            ..DesiredMember::default()
+        };
+        let desired = DesiredRing {
+            quorums: Quorums { sloppy: false, ..Quorums::default() },
+            members: (1..=3).map(member).collect(),
+            ..DesiredRing::default()
+        };
+        let ring = moves::create(Uuid::nil(), HashKey([9; 16]), &desired).unwrap();
+        let (engine, limits) = (Arc::new(BlockingEngine::default()), Limits::default());
+        let resources =
+            Resources { wall: Arc::new(|| Duration::from_millis(NOW_MS)), ..resources(engine.clone(), &limits) };
+        let identity =
+            Identity { cluster: Uuid::nil(), incarnation: Uuid::from_u128(1), name: String::from("node-1") };
+        let stop = CancellationToken::new();
+        let mut parts = assemble(identity, limits, connector, resources, &stop).unwrap();
+        Arc::get_mut(&mut parts.coordinator.parts).unwrap().programs = Arc::new(batch::Writer);
+        let dispatcher = Dispatcher::new(parts);
+        let parts = dispatcher.parts.clone();
+        parts.ring.install(SignedRing::unsigned(to_json(&ring)), || {}).await.unwrap();
+        Self { engine, dispatcher, parts, view: RingView::new(ring).unwrap() }
+    }
+
+    /// Returns a key whose hash slot this node leads.
+    fn led_key(&self) -> &'static str {
+        self.led_keys().next().unwrap()
+    }
+
+    /// Returns keys whose hash slots this node leads, each in a different slot.
+    fn led_keys(&self) -> impl Iterator<Item = &'static str> {
+        let leads = |key: &&'static str| {
+            let placement = self.view.placement(self.view.partition(self.view.token(key.as_bytes())));
+            placement.unwrap().preference[0] == MemberIndex(0)
+        };
+        ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"].into_iter().filter(leads)
+    }
+
+    /// Installs a ring in which the other two nodes store all partitions.
+    async fn move_partitions_away(&self) {
+        self.move_partitions_away_at(self.view.ring().level).await;
+    }
+
+    /// Installs a ring at data level `level` in which the other two nodes store all partitions.
+    async fn move_partitions_away_at(&self, level: u32) {
+        let mut ring = self.view.ring().clone();
+        ring.level = level;
+        ring.epoch += 1;
+        for placement in &mut ring.partitions {
+            placement.preference = vec![MemberIndex(1), MemberIndex(2)];
+            placement.epoch = ring.epoch;
+        }
+        self.parts.ring.install(SignedRing::unsigned(to_json(&ring)), || {}).await.unwrap();
+    }
+
+    /// Installs a ring with sloppy quorums, so that writes succeed without a majority.
+    async fn allow_fallbacks(&self) {
+        let mut ring = self.view.ring().clone();
+        ring.epoch += 1;
+        ring.quorums.sloppy = true;
+        self.parts.ring.install(SignedRing::unsigned(to_json(&ring)), || {}).await.unwrap();
+    }
+
+    /// Installs a ring in which all partitions are moving to new preference lists with the same members.
+    async fn start_moving(&self) {
+        let mut ring = self.view.ring().clone();
+        ring.epoch += 1;
+        for placement in &mut ring.partitions {
+            let list = placement.preference.iter().rev().copied().collect();
+            placement.pending = Some(PendingReplicas { list, phase: Phase::Filling });
+            placement.epoch = ring.epoch;
+        }
+        self.parts.ring.install(SignedRing::unsigned(to_json(&ring)), || {}).await.unwrap();
+    }
+
+    /// Waits until a commit has failed and its writes have been rolled back.
+    async fn wait_for_rollback(&self) {
+        wait_until("a commit fails", || self.parts.replica.failed_commits() > 0).await;
+        tokio::time::timeout(TIMEOUT, self.parts.replica.wait_for_rollbacks()).await.unwrap();
+    }
+
+    /// Sends a request as a peer would, and returns a future for the response.
+    fn request(&self, operation: Operation) -> impl Future<Output = reply::Result> + Unpin + use<> {
+        self.request_for_key("", operation)
+    }
+
+    /// Sends a request about `key` as a peer would.
+    fn request_for_key(
+        &self,
+        key: &'static str,
+        operation: Operation,
+    ) -> impl Future<Output = reply::Result> + Unpin + use<> {
+        self.send(Request {
+            id: 1,
+            key: key.into(),
+            placement_epoch: self.view.epoch(),
+            knows_readers: true,
+            operation: Some(operation),
+        })
+    }
+
+    /// Sends an arbitrary request as a peer would.
+    fn send(&self, request: Request) -> impl Future<Output = reply::Result> + Unpin + use<> {
+        let dispatcher = self.dispatcher.clone();
+        Box::pin(async move {
+            match dispatcher.clone().handle(request).await {
+                Handled::Done(result) => result,
+                Handled::Storing(submitted, response) => dispatcher.reply_to_write(submitted.await, response),
+            }
+        })
+    }
+
+    /// Accepts a batch that sets `keys`, which share a slot, to the last of `values`. The other values are the keys' history.
+    async fn accept(&self, keys: &[&'static str], values: &[&'static str]) -> BatchId {
+        self.accept_object(keys, values.len() as u64, object(values)).await
+    }
+
+    /// Accepts a batch that sets `keys`, which share a slot, to `object`.
+    async fn accept_object(&self, keys: &[&'static str], number: u64, object: Bytes) -> BatchId {
+        let ballot_number = ballot_number(number);
+        let id = BatchId { ballot: ballot_number, number: 1 };
+        let item = |key: &&'static str| Item { key: Bytes::from_static(key.as_bytes()), object: object.clone() };
+        let proposal = Proposal {
+            ballot: ballot_number,
+            number: 1,
+            placement_epoch: self.view.epoch(),
+            id,
+            items: keys.iter().map(item).collect(),
+            previous: None,
+            before: Vec::new(),
+            condition: None,
+        };
+        assert!(is_stored(&self.request(ballot(keys[0], &Message::Accept(proposal))).await));
+        id
+    }
+
+    /// Reads the local values of `keys` as a peer would.
+    fn read(&self, keys: &[&'static str]) -> impl Future<Output = Vec<Bytes>> + Unpin + use<> {
+        let item = |key: &&'static str| read::Item {
+            key: Bytes::from_static(key.as_bytes()),
+            placement_epoch: self.view.epoch(),
+            known: None,
+        };
+        let pending = self.request(Operation::Read(Read { items: keys.iter().map(item).collect(), bytes_max: 0 }));
+        Box::pin(async move {
+            let response = pending.await;
+            let reply::Result::Found(found) = response else { panic!("{response:?}") };
+            found.objects.into_iter().map(|found::Object { object, .. }| value(object)).collect()
+        })
+    }
+}
+
+async fn wait_until(description: &str, condition: impl Fn() -> bool) {
+    let polling = async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    assert!(tokio::time::timeout(TIMEOUT, polling).await.is_ok(), "timed out waiting until {description}");
+}
+
+fn ballot_number(counter: u64) -> BallotNumber {
+    BallotNumber { counter, actor: Actor::for_transactions(9, counter) }
+}
+
+/// Returns an object to which one transaction after another has written these values.
+fn object(values: &[&'static str]) -> Bytes {
+    let written = (1..).zip(values).fold(Object::default(), |object, (number, value)| {
+        with_value(&object, ballot_number(number).actor, Hlc::from_wall(number), value)
+    });
+    written.encode()
+}
+
+fn with_value(object: &Object, actor: Actor, timestamp: Hlc, value: &'static str) -> Object {
+    let payload = Payload::Bytes(Bytes::from_static(value.as_bytes()));
+    object.overwrite(actor, Value { timestamp, expires_at_ms: None, payload })
+}
+
+fn value(object: Bytes) -> Bytes {
+    Object::decode(object).unwrap().visible(0).unwrap().string()
+}
+
+fn ballot(key: &str, message: &Message) -> Operation {
+    Operation::Ballot(Ballot { slot: slot(key.as_bytes()).into(), message: message.encode(), now: 0 })
+}
+
+fn is_stored(response: &reply::Result) -> bool {
+    matches!(response, reply::Result::Stored(_))
+}

@@ -1,0 +1,163 @@
+//! Writes that are retried on another replica. The first replica may still execute them after later writes have been
+//! acknowledged.
+
+use super::in_flight::{Responder, with_gated_peers, with_responder};
+use super::{NOW_MS, TIMEOUT, ballot_number, with_value};
+use annulus_proto::v1::{
+    Coordinate, Coordinated, Failure, Request, Stored, coordinate, failure, reply, request::Operation,
+};
+use annulus_redis::store::{Causality, Consistency, KeyValue, RequestError, Write, Written};
+use bytes::Bytes;
+use dynamo::hlc::Hlc;
+use dynamo::object::{Change, Context, Object, Payload};
+use dynamo::ring::DATA_LEVEL_SINGLE_TIMESTAMP;
+use parking_lot::Mutex;
+use std::sync::Arc;
+
+const WRITTEN: Hlc = Hlc(7);
+
+/// Forwards a write to the key's replicas, the first of which does not report the outcome. Returns the result and the requests
+/// that they received.
+async fn write(causality: Causality, level: u32) -> (Result<Written, RequestError>, Vec<Coordinate>) {
+    let requests = Arc::new(Mutex::new(Vec::new()));
+    let log = requests.clone();
+    let responder: Responder = Arc::new(move |request: Request, _| {
+        let Some(Operation::Coordinate(message)) = request.operation else { panic!("{request:?}") };
+        let mut log = log.lock();
+        log.push(message);
+        let response = match log.len() {
+            1 => reply::Result::Failure(Failure { code: failure::Code::Unavailable as i32, ..Failure::default() }),
+            _ => reply::Result::Coordinated(Coordinated { timestamp: WRITTEN.0, ..Coordinated::default() }),
+        };
+        Box::pin(async { response })
+    });
+    let node = with_responder(responder).await;
+    node.move_partitions_away_at(level).await;
+    let write = Write { payload: Payload::Bytes(Bytes::from_static(b"value")), expires_at_ms: None, causality };
+    let written = node.dispatcher.put(Bytes::from_static(b"key"), write, Consistency::default());
+    let written = tokio::time::timeout(TIMEOUT, written).await.unwrap();
+    let requests = std::mem::take(&mut *requests.lock());
+    (written, requests)
+}
+
+#[tokio::test]
+async fn retry_on_the_next_node_has_the_same_timestamp() {
+    let (written, requests) = write(Causality::Overwrite, DATA_LEVEL_SINGLE_TIMESTAMP).await;
+    assert_eq!(written.unwrap().timestamp, WRITTEN);
+    let [first, second] = requests.as_slice() else { panic!("{requests:?}") };
+    assert!(Hlc(first.timestamp).millis() == NOW_MS && !first.is_final, "{first:?}");
+    assert!(second.timestamp == first.timestamp && second.is_final, "{second:?}");
+}
+
+#[tokio::test]
+async fn retry_at_earlier_data_levels_gets_a_later_timestamp() {
+    let (written, requests) = write(Causality::Overwrite, DATA_LEVEL_SINGLE_TIMESTAMP - 1).await;
+    assert_eq!(written.unwrap().timestamp, WRITTEN);
+    let [first, second] = requests.as_slice() else { panic!("{requests:?}") };
+    assert!(first.after == 0 && first.until > Hlc::from_wall(NOW_MS).0, "{first:?}");
+    assert!(second.after == first.until && second.until > second.after, "{second:?}");
+}
+
+/// A retry would create a second sibling that stays next to the first.
+#[tokio::test]
+async fn write_with_a_context_is_not_retried() {
+    let (written, requests) = write(Causality::Context(Context::default()), DATA_LEVEL_SINGLE_TIMESTAMP).await;
+    assert!(matches!(written, Err(RequestError::Uncertain(_))), "{written:?}");
+    assert_eq!(requests.len(), 1);
+}
+
+/// Otherwise the first node could execute it after a write that has been acknowledged since.
+#[tokio::test]
+async fn retry_is_timestamped_after_the_window_of_the_earlier_attempt() {
+    let (node, response_permits) = with_gated_peers().await;
+    response_permits.add_permits(10_000);
+    let [after, until] = [1000, 2000].map(|ahead_ms| Hlc::from_wall(NOW_MS + ahead_ms).0);
+    let (value, causality) = (Some(Bytes::from_static(b"9")), Some(coordinate::Causality::Overwrite(true)));
+    let message = Coordinate { value, causality, after, until, ..Coordinate::default() };
+    let written =
+        tokio::time::timeout(TIMEOUT, node.request_for_key("other", Operation::Coordinate(message))).await;
+    assert!(matches!(&written, Ok(reply::Result::Coordinated(done)) if done.timestamp > after), "{written:?}");
+}
+
+#[tokio::test]
+async fn overdue_write_is_not_applied() {
+    let (node, response_permits) = with_gated_peers().await;
+    response_permits.add_permits(10_000);
+    let key = node.led_key();
+    let write = |until_ms| {
+        let message = Coordinate {
+            value: Some(Bytes::from_static(b"9")),
+            causality: Some(coordinate::Causality::Overwrite(true)),
+            until: Hlc::from_wall(until_ms).0,
+            ..Coordinate::default()
+        };
+        let pending = node.request_for_key(key, Operation::Coordinate(message));
+        tokio::time::timeout(TIMEOUT, pending)
+    };
+    let change = |by| node.dispatcher.change(key.into(), Change::Increment { by }, Consistency::default());
+    assert!(matches!(write(NOW_MS - 1).await, Ok(reply::Result::Overdue(_))), "a plain write");
+    // From now on, writes to the key are transactions on its hash slot.
+    change(1).await.unwrap();
+    assert!(matches!(write(NOW_MS - 1).await, Ok(reply::Result::Overdue(_))), "a transaction");
+    assert_eq!(change(1).await.unwrap(), dynamo::object::Outcome::Number(2));
+    assert!(matches!(write(NOW_MS + 2000).await, Ok(reply::Result::Coordinated(_))), "in time");
+    assert_eq!(change(1).await.unwrap(), dynamo::object::Outcome::Number(10));
+}
+
+/// While this node was down, a retried write advanced the other replicas' clocks, and they have since acknowledged a write to the
+/// key.
+#[tokio::test]
+async fn node_that_missed_a_future_timestamp_repeats_its_write() {
+    let (ahead, stores) = (Hlc::from_wall(NOW_MS + 2000), Arc::new(Mutex::new(0)));
+    let counter = stores.clone();
+    let node = with_responder(Arc::new(move |_, _| {
+        *counter.lock() += 1;
+        // Other clients keep writing.
+        let dated_ahead = ahead.plus_ms(*counter.lock() / 3).0;
+        Box::pin(async move { reply::Result::Stored(Stored { dated_ahead, ..Stored::default() }) })
+    }))
+    .await;
+    let payload = Payload::Bytes(Bytes::from_static(b"later"));
+    let write = Write { payload, expires_at_ms: None, causality: Causality::Overwrite };
+    let written = node.dispatcher.put(Bytes::from_static(b"key"), write, Consistency::default()).await;
+    assert!(written.unwrap().timestamp > ahead);
+    assert!(*stores.lock() <= 4, "expected at most two attempts on two replicas");
+}
+
+#[tokio::test]
+async fn write_that_falls_back_from_a_transaction_is_repeated_too() {
+    let ahead = Hlc::from_wall(NOW_MS + 10_000);
+    let node = with_responder(Arc::new(move |request: Request, _| {
+        let response = match request.operation {
+            Some(Operation::Store(_)) => {
+                reply::Result::Stored(Stored { dated_ahead: ahead.0, ..Stored::default() })
+            }
+            _ => reply::Result::Failure(Failure::default()),
+        };
+        Box::pin(async { response })
+    }))
+    .await;
+    let key = node.led_key();
+    node.accept(&[key], &["undecided"]).await;
+    node.allow_fallbacks().await;
+    let payload = Payload::Bytes(Bytes::from_static(b"later"));
+    let write = Write { payload, expires_at_ms: None, causality: Causality::Overwrite };
+    let written = node.dispatcher.put(key.into(), write, Consistency::default()).await;
+    assert!(written.unwrap().timestamp > ahead);
+}
+
+#[tokio::test]
+async fn replica_reports_only_timestamps_that_were_in_the_future() {
+    let (node, _) = with_gated_peers().await;
+    let store = async |key, writer, ms| {
+        let object = with_value(&Object::default(), ballot_number(writer).actor, Hlc::from_wall(ms), "value");
+        match node.request_for_key(key, Operation::Store(object.encode())).await {
+            reply::Result::Stored(stored) => Hlc(stored.dated_ahead).millis(),
+            other => panic!("{other:?}"),
+        }
+    };
+    store("a", 8, NOW_MS + 1).await;
+    assert_eq!(store("a", 9, NOW_MS).await, 0, "the writes were concurrent");
+    store("b", 8, NOW_MS + 2000).await;
+    assert_eq!(store("b", 9, NOW_MS).await, NOW_MS + 2000);
+}

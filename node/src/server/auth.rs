@@ -1,0 +1,65 @@
+//! HTTP authentication, which is sent with each request: `authorization: Basic base64(user:password)` (RFC 7617). The name of a
+//! Kubernetes `ServiceAccount` contains colons, so it sends only its token: `authorization: Bearer token` (RFC 6750).
+
+use annulus_redis::clients::audit::Audit;
+use annulus_redis::{Acl, Login, service_account_name};
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use std::net::SocketAddr;
+
+/// Authenticates a request. Returns `None` if its credentials are invalid, or are required and missing.
+pub(super) fn authenticate(
+    acl: &Acl,
+    audit: &Audit,
+    interface: &'static str,
+    from: Option<SocketAddr>,
+    authorization: Option<&[u8]>,
+) -> Option<Login> {
+    let Some(authorization) = authorization.filter(|_| acl.is_configured()) else {
+        return acl.anonymous();
+    };
+    let (name, password) = parse_credentials(authorization).unwrap_or_default();
+    let login = acl.authenticate(&name, &password, from);
+    if login.is_err() {
+        audit.login_failed(interface, from, &name);
+    }
+    login.ok()
+}
+
+/// Parses the user name and password from an `authorization` header.
+fn parse_credentials(authorization: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
+    if let Some((scheme, token)) = authorization.split_at_checked(7)
+        && scheme.eq_ignore_ascii_case(b"bearer ")
+    {
+        let token = token.trim_ascii();
+        return Some((service_account_name(token)?.into_bytes(), token.to_vec()));
+    }
+    let (scheme, credentials) = authorization.split_at_checked(6)?;
+    if !scheme.eq_ignore_ascii_case(b"basic ") {
+        return None;
+    }
+    let mut name = BASE64_STANDARD.decode(credentials.trim_ascii()).ok()?;
+    let colon = name.iter().position(|byte| *byte == b':')?;
+    let password = name.split_off(colon + 1);
+    name.truncate(colon);
+    Some((name, password))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn authorization_header_is_parsed_into_name_and_password() {
+        let read = |text: &str| {
+            let (name, password) = parse_credentials(text.as_bytes())?;
+            Some((String::from_utf8(name).unwrap(), String::from_utf8(password).unwrap()))
+        };
+        let app = Some(("app".to_owned(), "a:b".to_owned()));
+        assert_eq!(read("Basic YXBwOmE6Yg=="), app);
+        assert_eq!(read("basic  YXBwOmE6Yg=="), app);
+        for invalid in ["", "Basic", "Basic YXBw", "Basic ???", "Bearer YXBwOmE6Yg=="] {
+            assert_eq!(read(invalid), None, "{invalid}");
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! `CLIENT LIST` across nodes.
+
+use crate::config::Limits;
+use crate::parts::NodeParts;
+use crate::peers::Peers;
+use crate::ring_state::RingState;
+use annulus_proto::v1::{ClientList, ListClients, reply, request::Operation};
+use annulus_redis::broker::Broker;
+use bytes::Bytes;
+use futures::future::join_all;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+/// Exchanges lists of client connections with the other nodes.
+pub(crate) struct ClientLists {
+    limits: Arc<Limits>,
+    ring: Arc<RingState>,
+    peers: Arc<Peers>,
+    broker: Arc<Broker>,
+}
+
+impl ClientLists {
+    pub(crate) fn new(parts: &NodeParts) -> Self {
+        Self {
+            limits: parts.limits.clone(),
+            ring: parts.ring.clone(),
+            peers: parts.peers.clone(),
+            broker: parts.broker.clone(),
+        }
+    }
+
+    /// Returns the CLIENT LIST of each peer that responds in time. Empty for a cluster client, which queries every node itself.
+    pub(crate) async fn list_peer_clients(&self, filter: &[Bytes], client: Option<IpAddr>) -> Vec<String> {
+        if client.is_some_and(|client| self.broker.is_cluster_client(client)) {
+            return Vec::new();
+        }
+        let client = client.map_or_else(String::new, |client| client.to_string());
+        let (asked, peers) = (ListClients { filter: filter.to_vec(), client }, self.peers.all());
+        // Version 0.5.0 and earlier do not list their clients.
+        let asked = peers.iter().filter(|peer| peer.is_up() && peer.hello().lists_clients).map(|peer| {
+            let request = peer.request(Bytes::new(), 0, Operation::ListClients(asked.clone()));
+            tokio::time::timeout(self.limits.replica_timeout, request)
+        });
+        let mut lists = Vec::new();
+        for response in join_all(asked).await {
+            match response {
+                Ok(Ok(reply::Result::Clients(ClientList { adds_up: true, .. }))) => return Vec::new(),
+                Ok(Ok(reply::Result::Clients(ClientList { lines, .. }))) => lists.push(lines),
+                _ => {}
+            }
+        }
+        lists
+    }
+
+    /// Lists this node's client connections for a peer.
+    pub(crate) fn handle_list_clients(&self, asked: &ListClients) -> reply::Result {
+        let adds_up = asked.client.parse().is_ok_and(|client| self.broker.is_cluster_client(client));
+        let member = self.ring.with_current(|installed| installed.me).flatten().map_or(0, |me| me.0);
+        reply::Result::Clients(ClientList { lines: self.broker.list_clients(&asked.filter, member), adds_up })
+    }
+}

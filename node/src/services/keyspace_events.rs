@@ -1,0 +1,203 @@
+//! Keyspace notifications, on the same channels as in Redis. The node that received a command publishes its events, and sends
+//! them only to nodes with matching subscribers. The owner of a partition detects its expired keys, and publishes the `expired`
+//! events.
+
+mod legacy;
+
+use super::pubsub::PubSub;
+use crate::config::Limits;
+use crate::parts::NodeParts;
+use crate::peers::Peers;
+use crate::replica::Replica;
+use crate::ring_state::RingState;
+use crate::tombstones::{Collector, DeadKey};
+use annulus_proto::v1::{Expired, Listeners, Publish, Stored, expired, reply, request::Operation};
+use annulus_proto::{FieldError, uuid_bytes, uuid_from};
+use annulus_redis::broker::events::{EventClasses, EventSubscriptions, KeyEvent};
+use annulus_redis::broker::{Broker, Message, NameFilter, Subscription};
+use annulus_redis::database::Database;
+use annulus_redis::store::KeyValue;
+use annulus_redis::stored_classes;
+use bytes::Bytes;
+use futures::future::join_all;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The common prefix of all keyspace notification channels.
+const CHANNEL_PREFIX: &[u8] = b"__key";
+/// Interval between announcements of this node's keyspace subscriptions, while it has any.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum number of expired keys in one request.
+const EXPIRED_MAX: usize = 1024;
+
+/// Routes keyspace notifications to the nodes that have subscribers for them.
+pub(crate) struct KeyspaceEvents {
+    limits: Arc<Limits>,
+    ring: Arc<RingState>,
+    replica: Arc<Replica>,
+    peers: Arc<Peers>,
+    broker: Arc<Broker>,
+    collector: Arc<Collector>,
+    pubsub: Arc<PubSub>,
+}
+
+impl KeyspaceEvents {
+    pub(crate) fn new(parts: &NodeParts, pubsub: Arc<PubSub>) -> Self {
+        Self {
+            limits: parts.limits.clone(),
+            ring: parts.ring.clone(),
+            replica: parts.replica.clone(),
+            peers: parts.peers.clone(),
+            broker: parts.broker.clone(),
+            collector: parts.collector.clone(),
+            pubsub,
+        }
+    }
+
+    /// Publishes events for the keys that the collector finds expired or deleted, if any client may be listening.
+    pub(crate) async fn publish_removed_keys(self: Arc<Self>) {
+        loop {
+            let mut removed = self.collector.next_dead_keys().await;
+            removed.retain(|removed| Database::of_key(&removed.key).is_selectable());
+            if removed.is_empty() || !self.has_any_subscriber().await {
+                continue;
+            }
+            let mut expired = Vec::new();
+            for DeadKey { key, expired_at_ms } in removed {
+                match expired_at_ms {
+                    Some(at_ms) => expired.push(expired::Key { key, at_ms }),
+                    // The collector reports deletions only while a node runs version 0.4.0 or earlier.
+                    None => {
+                        for message in KeyEvent::new(key, "del").messages(EventClasses::default()) {
+                            self.pubsub.publish_to_cluster(message).await;
+                        }
+                    }
+                }
+            }
+            for keys in expired.chunks(EXPIRED_MAX) {
+                self.publish_expired(&Expired { keys: keys.to_vec() }).await;
+            }
+        }
+    }
+
+    async fn has_any_subscriber(&self) -> bool {
+        let all = |prefix: &[u8]| NameFilter::Matching([prefix, b"*"].concat().into());
+        !self.pubsub.count_subscribers(Subscription::Channel, all(CHANNEL_PREFIX), None).await.is_empty()
+            || !self.pubsub.count_subscribers(Subscription::Pattern, all(b""), None).await.is_empty()
+    }
+
+    /// Periodically announces this node's keyspace subscriptions to the other nodes.
+    pub(crate) async fn announce_periodically(self: Arc<Self>, store: Arc<dyn KeyValue>) {
+        let (mut interval, mut had_subscribers) = (tokio::time::interval(ANNOUNCE_INTERVAL), false);
+        loop {
+            interval.tick().await;
+            let broker = &self.broker;
+            let has_subscribers = !broker.event_subscriptions().is_empty();
+            // Announce one more time after the last subscriber has left.
+            if has_subscribers || had_subscribers {
+                self.announce(&*store).await;
+            }
+            had_subscribers = has_subscribers;
+            if broker.events.has_subscribers() {
+                broker.events.remove_expired_announcements();
+            }
+        }
+    }
+
+    /// Sends expired keys to all reachable nodes.
+    async fn publish_expired(&self, expired: &Expired) {
+        self.deliver_expired(expired);
+        let (peers, mut requests) = (self.peers.all(), Vec::new());
+        for peer in peers.iter().filter(|peer| peer.is_up()) {
+            if peer.hello().accepts_expired {
+                requests.push(peer.request(Bytes::new(), 0, Operation::Expired(expired.clone())));
+            } else {
+                let messages = expired.keys.iter().flat_map(expired_messages);
+                requests.extend(
+                    legacy::publish_requests(messages).map(|publish| peer.request(Bytes::new(), 0, publish)),
+                );
+            }
+        }
+        let _ = tokio::time::timeout(self.limits.replica_timeout, join_all(requests)).await;
+    }
+
+    /// Delivers `expired` events to this node's subscribers. Around a failover, two nodes may announce the same expiry.
+    pub(crate) fn deliver_expired(&self, expired: &Expired) -> reply::Result {
+        let is_new = |expired: &&expired::Key| {
+            let token = self.ring.with_current(|installed| installed.view.token(&expired.key));
+            token.is_some_and(|token| self.collector.should_deliver(token, expired.at_ms))
+        };
+        let messages = expired.keys.iter().filter(is_new).flat_map(expired_messages);
+        reply::Result::Delivered(messages.map(|message| self.broker.deliver(&message)).sum())
+    }
+
+    /// Announces this node's keyspace subscriptions, and the event classes that are enabled in `store`, to all nodes.
+    pub(crate) async fn announce(&self, store: &dyn KeyValue) {
+        let events = &self.broker.events;
+        // If this read fails, the previously known classes remain in effect.
+        let stored = tokio::time::timeout(self.limits.replica_timeout, stored_classes(store));
+        if let Ok(Ok((classes, set_at))) = stored.await {
+            events.set_classes(classes, set_at);
+        }
+        if !legacy::all_peers_support_events(&self.peers) {
+            return;
+        }
+        // Several announcements may be in flight. The subscriptions are read after the timestamp is taken, so the latest
+        // announcement includes every subscription that was made before any of the others.
+        let announced_at = self.replica.now().0;
+        let (node, wanted) = (self.ring.incarnation(), self.broker.event_subscriptions());
+        let (classes, set_at) = events.classes();
+        let listeners = Listeners {
+            node: uuid_bytes(node),
+            channels: wanted.channels.iter().cloned().collect(),
+            patterns: wanted.patterns.iter().cloned().collect(),
+            classes: classes.to_string(),
+            set_at,
+            announced_at,
+        };
+        events.record_announcement(node, wanted, announced_at);
+        self.peers.broadcast(&Operation::Listeners(listeners)).await;
+    }
+
+    /// Records the keyspace subscriptions that another node has announced.
+    pub(crate) fn handle_listeners(&self, listeners: Listeners) -> Result<reply::Result, FieldError> {
+        let Listeners { node, channels, patterns, classes, set_at, announced_at } = listeners;
+        let events = &self.broker.events;
+        let wanted = EventSubscriptions {
+            channels: channels.into_iter().collect(),
+            patterns: patterns.into_iter().collect(),
+        };
+        events.record_announcement(uuid_from("node", &node)?, wanted, announced_at);
+        // Parsing may fail, because a newer release may have more event classes.
+        if let Some(classes) = EventClasses::parse(classes.as_bytes()) {
+            events.set_classes(classes, set_at);
+        }
+        Ok(reply::Result::Stored(Stored::default()))
+    }
+
+    /// Sends keyspace events to the nodes that have subscribers for them. Events for a node that cannot keep up are dropped.
+    pub(crate) fn send_events(&self, events: &[KeyEvent]) {
+        let mut by_node = BTreeMap::<_, Vec<_>>::new();
+        for (node, message) in self.broker.events.messages(events) {
+            by_node.entry(node).or_default().push(message);
+        }
+        for (node, messages) in by_node {
+            if node == self.ring.incarnation() {
+                messages.iter().for_each(|message| _ = self.broker.deliver(message));
+                continue;
+            }
+            let Some(peer) = self.peers.by_incarnation(node) else { continue };
+            let Some(permit) = peer.reserve_events(messages.len()) else { continue };
+            for Message { channel, payload, sharded } in messages {
+                let (publish, permit) =
+                    (Operation::Publish(Publish { channel, payload, sharded }), permit.clone());
+                let _ = peer.send(Bytes::new(), 0, publish, move |_| drop(permit));
+            }
+        }
+    }
+}
+
+fn expired_messages(expired: &expired::Key) -> Vec<Message> {
+    KeyEvent::new(expired.key.clone(), "expired").messages(EventClasses::default())
+}

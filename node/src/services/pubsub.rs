@@ -1,0 +1,92 @@
+//! Pub/Sub across nodes.
+
+use crate::parts::NodeParts;
+use crate::peers::Peers;
+use annulus_proto::v1::{Listening, Publish, Subscribers, reply, request::Operation, subscribers};
+use annulus_redis::broker::{Broker, Message, NameFilter, Subscription};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+/// Publishes messages to the subscribers of all nodes, and counts those subscribers.
+pub(crate) struct PubSub {
+    broker: Arc<Broker>,
+    peers: Arc<Peers>,
+}
+
+impl PubSub {
+    pub(crate) fn new(parts: &NodeParts) -> Self {
+        Self { broker: parts.broker.clone(), peers: parts.peers.clone() }
+    }
+
+    /// Delivers a message on this node and on every reachable node, and returns the total number of deliveries. A node that does
+    /// not respond in time is not counted, but may have delivered the message.
+    pub(crate) async fn publish_to_cluster(&self, message: Message) -> u64 {
+        let local = self.broker.deliver(&message);
+        let Message { channel, payload, sharded } = message;
+        let responses = self.peers.broadcast(&Operation::Publish(Publish { channel, payload, sharded })).await;
+        let counts = responses
+            .into_iter()
+            .map(|response| if let reply::Result::Delivered(count) = response { count } else { 0 });
+        local + counts.sum::<u64>()
+    }
+
+    /// Counts the subscribers on all reachable nodes. For a cluster client, which queries every node itself, it counts only the
+    /// local ones. A peer that knows the client as a cluster client sets `adds_up`.
+    pub(crate) async fn count_subscribers(
+        &self,
+        subscription: Subscription,
+        names: NameFilter,
+        client: Option<IpAddr>,
+    ) -> BTreeMap<Bytes, u64> {
+        let broker = &self.broker;
+        let local: BTreeMap<Bytes, u64> = broker.subscribers(subscription, &names).into_iter().collect();
+        if client.is_some_and(|client| broker.is_cluster_client(client)) {
+            return local;
+        }
+        let kind = match subscription {
+            Subscription::Channel => subscribers::Kind::Channels,
+            Subscription::Pattern => subscribers::Kind::Patterns,
+            Subscription::ShardChannel => subscribers::Kind::ShardChannels,
+        };
+        let (names, pattern) = match names {
+            NameFilter::Exact(names) => (names, Bytes::new()),
+            NameFilter::Matching(pattern) => (Vec::new(), pattern),
+        };
+        let client = client.map_or_else(String::new, |client| client.to_string());
+        let request = Subscribers { kind: kind.into(), names, pattern, client };
+        let mut all = local.clone();
+        for response in self.peers.broadcast(&Operation::Subscribers(request)).await {
+            let reply::Result::Listening(Listening { names, counts, adds_up }) = response else { continue };
+            if adds_up {
+                return local;
+            }
+            names.into_iter().zip(counts).for_each(|(name, count)| *all.entry(name).or_default() += count);
+        }
+        all
+    }
+
+    /// Delivers a message that was published on another node.
+    pub(crate) fn handle_publish(&self, message: &Publish) -> reply::Result {
+        let Publish { channel, payload, sharded } = message.clone();
+        reply::Result::Delivered(self.broker.deliver(&Message { channel, payload, sharded }))
+    }
+
+    /// Returns this node's subscriptions in reply to a peer.
+    pub(crate) fn handle_subscribers(&self, request: &Subscribers) -> reply::Result {
+        let subscription = match request.kind() {
+            subscribers::Kind::Channels => Subscription::Channel,
+            subscribers::Kind::Patterns => Subscription::Pattern,
+            subscribers::Kind::ShardChannels => Subscription::ShardChannel,
+        };
+        let names = match request.names.is_empty() {
+            true => NameFilter::Matching(request.pattern.clone()),
+            false => NameFilter::Exact(request.names.clone()),
+        };
+        let broker = &self.broker;
+        let (names, counts) = broker.subscribers(subscription, &names).into_iter().unzip();
+        let adds_up = request.client.parse().is_ok_and(|client| broker.is_cluster_client(client));
+        reply::Result::Listening(Listening { names, counts, adds_up })
+    }
+}

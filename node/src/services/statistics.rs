@@ -1,0 +1,125 @@
+//! Node statistics: reports those of this node, and collects those of the other nodes.
+
+use super::key_counter::KeyCounter;
+use crate::parts::NodeParts;
+use crate::peers::Peers;
+use crate::replica::Replica;
+use crate::ring_state::RingState;
+use crate::sync::Filling;
+use crate::tombstones::{Collector, Evictor};
+use annulus_proto::uuid_bytes;
+use annulus_proto::v1::{Describe, NodeFigures, reply, request::Operation};
+use annulus_redis::store::{KeyValue, Overview};
+use dynamo::preference::MemberIndex;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long a newly started node waits for its peers before it accepts clients without them.
+const STARTUP_PEER_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// A store that can report statistics for each of its nodes.
+#[tonic::async_trait]
+pub trait ClusterStatistics: KeyValue {
+    /// Returns the statistics of every node that responds in time, for the ring's web page.
+    async fn node_statistics(&self) -> Vec<NodeFigures>;
+}
+
+/// Reports the statistics of this node, and collects those of the other nodes.
+pub(crate) struct Statistics {
+    name: String,
+    started: Instant,
+    ring: Arc<RingState>,
+    replica: Arc<Replica>,
+    peers: Arc<Peers>,
+    filling: Arc<Filling>,
+    collector: Arc<Collector>,
+    evictor: Arc<Evictor>,
+    key_counter: Arc<KeyCounter>,
+}
+
+impl Statistics {
+    pub(crate) fn new(parts: &NodeParts, key_counter: Arc<KeyCounter>) -> Self {
+        Self {
+            name: parts.name.clone(),
+            started: parts.started,
+            ring: parts.ring.clone(),
+            replica: parts.replica.clone(),
+            peers: parts.peers.clone(),
+            filling: parts.filling.clone(),
+            collector: parts.collector.clone(),
+            evictor: parts.evictor.clone(),
+            key_counter,
+        }
+    }
+
+    /// Returns the statistics of every node that responds in time.
+    pub(crate) async fn collect_all(&self) -> Vec<NodeFigures> {
+        let responses = self.peers.broadcast(&Operation::Describe(Describe::default())).await;
+        let others = responses.into_iter().filter_map(|response| match response {
+            reply::Result::Figures(figures) => Some(figures),
+            _ => None,
+        });
+        std::iter::once(self.local_statistics()).chain(others).collect()
+    }
+
+    fn local_statistics(&self) -> NodeFigures {
+        let Overview { incarnation, bytes, hints, moved_bytes, disk_bytes_free, disk_bytes_total, .. } =
+            self.overview();
+        let (incarnation, keys) = (uuid_bytes(incarnation), self.key_counter.keys_owned());
+        let keys_without_away = None;
+        NodeFigures {
+            incarnation,
+            keys,
+            bytes,
+            hints,
+            moved_bytes,
+            disk_bytes_free,
+            disk_bytes_total,
+            keys_without_away,
+        }
+    }
+
+    /// Returns this node's statistics in reply to a peer's `Describe` request.
+    pub(crate) async fn handle_describe(&self, request: &Describe) -> reply::Result {
+        let down = request.away.iter().filter_map(|&member| u16::try_from(member).ok().map(MemberIndex)).collect();
+        let keys_without_away = self.key_counter.count_local_keys(&down).await.ok();
+        reply::Result::Figures(NodeFigures { keys_without_away, ..self.local_statistics() })
+    }
+
+    /// Returns the statistics for `INFO`. The metrics, the ring's web page and the status for the operator also use them.
+    pub(crate) fn overview(&self) -> Overview {
+        let installed = self.ring.load();
+        let stored = self.replica.counters().total();
+        let (hints, hint_bytes) = self.replica.hints.usage();
+        let filling = self.filling.progress();
+        let disk = self.replica.engine().disk().unwrap_or_default();
+        let down = self.peers.all().into_iter().filter(|peer| !peer.is_up());
+        Overview {
+            incarnation: self.ring.incarnation(),
+            name: self.name.clone(),
+            epoch: installed.as_ref().map_or(0, |installed| installed.view.epoch()),
+            keys: stored.live,
+            databases: self.replica.keys_by_database(&stored),
+            bytes: stored.bytes,
+            hints,
+            hint_bytes,
+            copying_partitions: u32::try_from(filling.copying).unwrap_or(u32::MAX),
+            moved_bytes: filling.moved_since_start,
+            expired: self.collector.stats().expired,
+            evicted: self.evictor.evicted(),
+            ready: installed.is_some_and(|installed| installed.me.is_some()) && self.has_enough_peers(),
+            unreachable: down.map(|peer| peer.name().to_owned()).collect(),
+            disk_bytes_free: disk.bytes_free,
+            disk_bytes_total: disk.bytes_total,
+        }
+    }
+
+    /// Whether this node has connected to half of its peers, or has stopped waiting for them. Until then, it is not ready for
+    /// clients.
+    fn has_enough_peers(&self) -> bool {
+        let peers = self.peers.all();
+        let connected = peers.iter().filter(|peer| peer.is_up()).count();
+        connected * 2 >= peers.len() || self.started.elapsed() > STARTUP_PEER_WAIT_MAX
+    }
+}

@@ -1,0 +1,196 @@
+//! `CLIENT TRACKING ON BCAST` across nodes: every replica reports its changed keys to the nodes that have such clients.
+//!
+//! A write is on w replicas, so a node may safely miss the reports from fewer than w of them. After any larger gap, it
+//! invalidates its clients' entire caches. The sender detects a lost report, and the receiver detects that it has lost contact,
+//! as in a pause or a network partition.
+
+use crate::parts::NodeParts;
+use crate::peers::{Peer, PeerResult, Peers, failure_reply};
+use crate::replica::Replica;
+use crate::ring_state::RingState;
+use annulus_proto::uuid_bytes;
+use annulus_proto::v1::{Changed, Stored, failure, reply, request::Operation};
+use annulus_redis::broker::Broker;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, MissedTickBehavior};
+use uuid::Uuid;
+
+/// Interval between reports, and between renewals of a subscription. A change is reported after one to two intervals.
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+/// A peer that has not confirmed a renewal for this long is out of contact. The subscription itself lasts longer.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum size of the keys in one report, in bytes.
+const REPORT_BYTES_MAX: usize = 1 << 20;
+
+/// Exchanges changed keys with the other nodes, to invalidate the caches of tracking clients.
+pub(crate) struct Tracking {
+    ring: Arc<RingState>,
+    replica: Arc<Replica>,
+    peers: Arc<Peers>,
+    broker: Arc<Broker>,
+}
+
+/// This node's subscriptions to the changes of its peers.
+struct Subscriptions {
+    since: Instant,
+    /// For each peer, the send time of the last renewal that it confirmed.
+    confirmed: Arc<Mutex<HashMap<Uuid, Instant>>>,
+    /// Whether the previous check found that changes could have been missed.
+    had_gap: bool,
+}
+
+impl Tracking {
+    pub(crate) fn new(parts: &NodeParts) -> Self {
+        Self {
+            ring: parts.ring.clone(),
+            replica: parts.replica.clone(),
+            peers: parts.peers.clone(),
+            broker: parts.broker.clone(),
+        }
+    }
+
+    /// Reports the keys that change on this node, and subscribes to those of other nodes while clients need them.
+    pub(crate) async fn exchange_changes(self: Arc<Self>) {
+        let (broker, mut subscriptions) = (&self.broker, None);
+        let mut interval = tokio::time::interval(REPORT_INTERVAL);
+        interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let is_tick = tokio::select! {
+                _ = interval.tick() => true,
+                () = broker.next_tracking_client() => false,
+            };
+            if broker.has_tracking_clients() {
+                subscriptions.get_or_insert_with(Subscriptions::new).renew(&self);
+            } else {
+                subscriptions = None;
+            }
+            if is_tick {
+                if subscriptions.as_mut().is_some_and(|subscriptions| subscriptions.check_for_gap(&self)) {
+                    broker.invalidate(None);
+                }
+                self.report_changes();
+            }
+        }
+    }
+
+    /// If this node has tracking clients, subscribes to the changes of all reachable nodes and waits for their replies.
+    pub(crate) async fn subscribe_to_changes(&self) {
+        if self.broker.has_tracking_clients() && self.is_supported_by_peers() {
+            let (replica, own_id) = (&self.replica, self.ring.incarnation());
+            replica.change_tracker.subscribe(own_id, replica.now_ms());
+            self.peers.broadcast(&Operation::TellOfChanges(uuid_bytes(own_id))).await;
+        }
+    }
+
+    /// Starts or renews the subscription of another node. It is not confirmed while reports cannot be delivered to that node.
+    pub(crate) fn handle_subscribe(&self, node: Uuid) -> reply::Result {
+        match self.replica.change_tracker.subscribe(node, self.replica.now_ms()) {
+            true => reply::Result::Stored(Stored::default()),
+            false => failure_reply(failure::Code::Unavailable, "key invalidations were not delivered"),
+        }
+    }
+
+    /// Whether all reachable nodes support reporting changed keys.
+    pub(crate) fn is_supported_by_peers(&self) -> bool {
+        self.peers.all().iter().all(|peer| !peer.is_up() || supports_tracking(peer))
+    }
+
+    fn report_changes(&self) {
+        let (nodes, changed) = self.replica.change_tracker.rotate(self.replica.now_ms());
+        let mut messages = vec![Changed { keys: Vec::new(), any: changed.any }];
+        let mut bytes = 0;
+        for key in changed.keys {
+            bytes += key.len();
+            if bytes > REPORT_BYTES_MAX {
+                bytes = 0;
+                messages.push(Changed::default());
+            }
+            if let Some(message) = messages.last_mut() {
+                message.keys.push(key);
+            }
+        }
+        messages.retain(|message| message.any || !message.keys.is_empty());
+        let invalidate_all = [Changed { keys: Vec::new(), any: true }];
+        for node in nodes {
+            let messages =
+                if self.replica.change_tracker.take_gap(node) { &invalidate_all[..] } else { &messages };
+            match self.peers.by_incarnation(node) {
+                Some(peer) => messages.iter().for_each(|message| self.send_changes(&peer, message)),
+                None if node == self.ring.incarnation() => {
+                    messages.iter().for_each(|message| _ = self.handle_changed(message));
+                }
+                None => {}
+            }
+        }
+    }
+
+    fn send_changes(&self, peer: &Arc<Peer>, message: &Changed) {
+        let (replica, node) = (self.replica.clone(), peer.incarnation());
+        let sent = peer.send(Bytes::new(), 0, Operation::Changed(message.clone()), move |response| {
+            if !is_confirmed(&response) {
+                replica.change_tracker.mark_gap(node);
+            }
+        });
+        if sent.is_err() {
+            self.replica.change_tracker.mark_gap(node);
+        }
+    }
+
+    /// Sends invalidation messages for changed keys to this node's tracking clients.
+    pub(crate) fn handle_changed(&self, changed: &Changed) -> reply::Result {
+        changed.keys.iter().for_each(|key| self.broker.invalidate(Some(key)));
+        if changed.any {
+            self.broker.invalidate(None);
+        }
+        reply::Result::Stored(Stored::default())
+    }
+}
+
+impl Subscriptions {
+    fn new() -> Self {
+        Self { since: Instant::now(), confirmed: Arc::default(), had_gap: false }
+    }
+
+    fn renew(&self, tracking: &Tracking) {
+        let now = Instant::now();
+        let own_id = tracking.ring.incarnation();
+        tracking.replica.change_tracker.subscribe(own_id, tracking.replica.now_ms());
+        for peer in tracking.peers.all().iter().filter(|peer| supports_tracking(peer)) {
+            let (confirmed, node) = (self.confirmed.clone(), peer.incarnation());
+            let _ = peer.send(Bytes::new(), 0, Operation::TellOfChanges(uuid_bytes(own_id)), move |response| {
+                if is_confirmed(&response) {
+                    confirmed.lock().insert(node, now);
+                }
+            });
+        }
+    }
+
+    /// Whether a write since the previous check may have reached only replicas that were out of contact.
+    fn check_for_gap(&mut self, tracking: &Tracking) -> bool {
+        let Some(installed) = tracking.ring.load() else { return false };
+        let (ring, mut confirmed) = (installed.view.ring(), self.confirmed.lock());
+        confirmed.retain(|_, sent_at| sent_at.elapsed() < CONTACT_TIMEOUT);
+        let peers = ring.members.iter().filter(|member| installed.me != Some(member.index));
+        let out_of_contact = peers.filter(|peer| !confirmed.contains_key(&peer.incarnation));
+        let out_of_contact: Vec<_> = out_of_contact.map(|peer| peer.index).collect();
+        let has_gap = self.since.elapsed() >= CONTACT_TIMEOUT
+            && ring.partitions.iter().any(|placement| {
+                let (list, (_, w)) = (&placement.preference, ring.quorums.for_list(placement.preference.len()));
+                list.iter().filter(|member| out_of_contact.contains(member)).count() >= w.max(1)
+            });
+        std::mem::replace(&mut self.had_gap, has_gap) || has_gap
+    }
+}
+
+/// Whether a peer reports changed keys. Version 0.4.0 and earlier do not.
+fn supports_tracking(peer: &Arc<Peer>) -> bool {
+    peer.hello().tells_of_changes
+}
+
+fn is_confirmed(response: &PeerResult) -> bool {
+    matches!(response, Ok(reply::Result::Stored(_)))
+}

@@ -1,0 +1,139 @@
+//! Wait queues for blocked clients of any node. The first reachable replica of a key maintains its queue. That replica
+//! also leads the key's transactions, so it is the first to know when items are added or removed.
+
+use crate::coordinator::{Coordinator, preference_list};
+use crate::parts::NodeParts;
+use crate::peers::Peers;
+use crate::replica::Replica;
+use crate::ring_state::RingState;
+use annulus_proto::uuid_bytes;
+use annulus_proto::v1::{Stored, Wait, reply, request::Operation, wait};
+use annulus_redis::available_items;
+use annulus_redis::store::{AwaitedKey, WaitPosition};
+use bytes::Bytes;
+use dynamo::object::Object;
+use dynamo::preference::MemberIndex;
+use dynamo::token::slot;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use uuid::Uuid;
+
+/// Adds blocked clients to the wait queues of their keys, and wakes them in order.
+pub(crate) struct WaitQueues {
+    ring: Arc<RingState>,
+    replica: Arc<Replica>,
+    peers: Arc<Peers>,
+    coordinator: Coordinator,
+}
+
+impl WaitQueues {
+    pub(crate) fn new(parts: &NodeParts) -> Self {
+        Self {
+            ring: parts.ring.clone(),
+            replica: parts.replica.clone(),
+            peers: parts.peers.clone(),
+            coordinator: parts.coordinator.clone(),
+        }
+    }
+
+    /// Wakes blocked clients when items become available in keys that this node stores.
+    pub(crate) async fn wake_blocked_clients(self: Arc<Self>) {
+        let replica = &self.replica;
+        loop {
+            for awaited in replica.wait_queues.next_due(|| replica.now_ms()).await {
+                let now_ms = replica.now_ms();
+                let (available, version) = if awaited.is_slot_lock() {
+                    // Only one client at a time can hold the lock of a hash slot.
+                    (usize::from(!replica.wait_queues.is_turn_taken(&awaited, now_ms)), now_ms)
+                } else {
+                    replica.prefetch([&awaited.key]).await;
+                    let Ok(local) = replica.local_copy(&awaited.key) else { continue };
+                    let Ok(object) = Object::decode(local.item.object) else { continue };
+                    let object = replica.without_flushed(&awaited.key, object);
+                    (available_items(&object, &awaited.condition, now_ms), local.hash)
+                };
+                for (node, number) in replica.wait_queues.select_to_wake(&awaited, available, version, now_ms) {
+                    self.wake(node, number);
+                }
+            }
+        }
+    }
+
+    /// Wakes the blocked client with this number on `node`.
+    fn wake(&self, node: Uuid, number: u64) {
+        // The reply is ignored, because blocked clients also poll periodically.
+        if node == self.ring.incarnation() {
+            self.replica.wait_queues.wake_client(number);
+        } else if let Some(peer) = self.peers.by_incarnation(node) {
+            let _ = peer.send(Bytes::new(), 0, Operation::Called(number), drop);
+        }
+    }
+
+    /// Adds a client to wait queues, and returns a future that completes when the client is woken. Returns `None` if no node can
+    /// maintain one of the queues.
+    pub(crate) fn join(&self, awaited: &[AwaitedKey], position: WaitPosition) -> Option<BoxFuture<'static, ()>> {
+        let woken = self.replica.wait_queues.register_client(position.number);
+        self.notify_queue_owners(awaited, position, false).then(|| woken.map(drop).boxed())
+    }
+
+    /// Removes a client from its wait queues.
+    pub(crate) fn leave(&self, awaited: &[AwaitedKey], position: WaitPosition) {
+        self.replica.wait_queues.unregister_client(position.number);
+        self.notify_queue_owners(awaited, position, true);
+    }
+
+    /// Notifies the nodes that maintain the queues that a client is waiting or, with `leaves`, has stopped waiting. Returns
+    /// whether every queue has such a node.
+    fn notify_queue_owners(&self, awaited: &[AwaitedKey], position: WaitPosition, leaves: bool) -> bool {
+        let Some(installed) = self.ring.load() else { return false };
+        let peer = |member: MemberIndex| self.peers.by_index(member).filter(|peer| peer.is_up());
+        let is_up = |member: &&MemberIndex| installed.me == Some(**member) || peer(**member).is_some();
+        let mut by_owner: BTreeMap<MemberIndex, Vec<wait::Awaited>> = BTreeMap::new();
+        for AwaitedKey { key, condition } in awaited.iter().cloned() {
+            let Some(&owner) = preference_list(&installed, slot(&key)).iter().find(is_up) else { return false };
+            by_owner.entry(owner).or_default().push(wait::Awaited { key, what: condition });
+        }
+        let WaitPosition { since_ms, number } = position;
+        let node = uuid_bytes(self.ring.incarnation());
+        let is_slot_lock = awaited.iter().any(AwaitedKey::is_slot_lock);
+        by_owner.into_iter().all(|(owner, awaited)| {
+            let wait = Wait { awaited, since_ms, node: node.clone(), number, leaves };
+            match peer(owner) {
+                None => self.handle_wait(&wait).is_some(),
+                // Version 0.3.0 and earlier have no wait queues, and version 0.4.0 has no slot locks (`gives_turns`).
+                Some(peer) if !peer.hello().keeps_lines || (is_slot_lock && !peer.hello().gives_turns) => false,
+                Some(peer) => peer.send(Bytes::new(), 0, Operation::Wait(wait), drop).is_ok(),
+            }
+        })
+    }
+
+    /// Updates this node's wait queues for a local or remote client. If another replica leads a slot in place of this node, the
+    /// update is forwarded to it.
+    pub(crate) fn handle_wait(&self, wait: &Wait) -> Option<reply::Result> {
+        let Wait { awaited, since_ms, node, number, leaves } = wait;
+        let awaited =
+            awaited.iter().cloned().map(|wait::Awaited { key, what: condition }| AwaitedKey { key, condition });
+        let awaited: Vec<AwaitedKey> =
+            awaited.filter(|awaited| !self.forward_to_substitute(awaited, wait)).collect();
+        let (replica, client) = (&self.replica, (Uuid::from_slice(node).ok()?, *number));
+        match leaves {
+            true => replica.wait_queues.leave(&awaited, *since_ms, client),
+            false => replica.wait_queues.enter(&awaited, *since_ms, client, replica.now_ms()),
+        }
+        Some(reply::Result::Stored(Stored::default()))
+    }
+
+    /// Forwards a queue update to the replica that leads the slot in place of this node, if there is one. Returns whether it was
+    /// forwarded.
+    fn forward_to_substitute(&self, awaited: &AwaitedKey, wait: &Wait) -> bool {
+        let installed = self.ring.load().filter(|_| !awaited.is_slot_lock());
+        let next =
+            installed.and_then(|installed| self.coordinator.substitute_leader(&installed, slot(&awaited.key)));
+        let next = next.and_then(|next| self.peers.by_index(next)).filter(|next| next.hello().keeps_lines);
+        let AwaitedKey { key, condition } = awaited.clone();
+        let wait = || Wait { awaited: vec![wait::Awaited { key, what: condition }], ..wait.clone() };
+        next.is_some_and(|next| next.send(Bytes::new(), 0, Operation::Wait(wait()), drop).is_ok())
+    }
+}

@@ -1,0 +1,168 @@
+//! Anti-entropy (Dynamo §4.7): each replica continuously pulls the data that it lacks from the other replicas of its partitions.
+//!
+//! Two replicas that were equal stay equal until one of them changes. The changed one then compares itself with the other, which
+//! costs one checksum, and the comparison also tells the other about the difference. Equal replicas that do not change therefore
+//! skip their comparisons.
+//!
+//! A node that was down starts to pull as soon as it returns. Other nodes do not pull from it while it catches up, because its
+//! data is old.
+
+use super::pull::{PullError, Pulled, Puller};
+use super::span::{Span, combined_checksum};
+use crate::ring_state::InstalledRing;
+use crate::storage::Purpose;
+use dynamo::preference::MemberIndex;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use uuid::Uuid;
+
+/// Maximum interval between passes while replicas differ only by in-flight writes.
+const INTERVAL_MAX: Duration = Duration::from_secs(16);
+/// After this time, replicas that were equal are compared again even if neither has changed.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// On a full disk, a pass transfers objects only to discard them. The delay before the next pass is then this multiple of the
+/// pass's duration.
+const FULL_DISK_BACKOFF_FACTOR: u32 = 20;
+
+/// The anti-entropy task of a node.
+pub struct AntiEntropy {
+    puller: Arc<Puller>,
+    interval: Duration,
+    stats: Mutex<AntiEntropyStats>,
+}
+
+/// When a member was last found to be equal to this node, and the checksum that both had then.
+struct LastMatch {
+    checksum: u64,
+    at: Instant,
+}
+
+/// The result of a comparison.
+enum Comparison {
+    Equal,
+    /// The checksums differed, but the pull found nothing new. The difference was only in-flight writes.
+    InFlightWrites,
+    /// This node lacked data, or the comparison failed.
+    StaleOrFailed,
+}
+
+/// Anti-entropy statistics since the node started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct AntiEntropyStats {
+    /// Number of comparisons with other members, including those that found no difference.
+    pub comparisons: u64,
+    /// Number of comparisons that failed.
+    pub failed: u64,
+    /// The data that the comparisons have pulled.
+    pub pulled: Pulled,
+}
+
+impl AntiEntropy {
+    /// Creates the task without starting it. `interval` is the delay between passes.
+    #[must_use]
+    pub fn new(puller: Arc<Puller>, interval: Duration) -> Arc<Self> {
+        Arc::new(Self { puller, interval, stats: Mutex::default() })
+    }
+
+    /// Returns the statistics.
+    #[must_use]
+    pub fn stats(&self) -> AntiEntropyStats {
+        *self.stats.lock()
+    }
+
+    /// Runs anti-entropy until the node stops.
+    pub async fn run(self: Arc<Self>) {
+        let (mut interval, mut last_matches) = (self.interval, BTreeMap::new());
+        loop {
+            tokio::time::sleep(interval).await;
+            let started = Instant::now();
+            // Under load, some writes are always in flight. Back off, because searching for them would only add to the load.
+            interval = if self.run_pass(&mut last_matches).await {
+                (interval * 2).min(INTERVAL_MAX.max(self.interval))
+            } else {
+                self.interval
+            };
+            let resume_at = Instant::now() + started.elapsed() * FULL_DISK_BACKOFF_FACTOR;
+            while !self.puller.replica.committer().has_disk_space() && Instant::now() < resume_at {
+                tokio::time::sleep(self.interval).await;
+            }
+        }
+    }
+
+    /// Pulls once from every neighbour whose data may differ. Returns whether any of them differed only by in-flight writes.
+    async fn run_pass(&self, last_matches: &mut BTreeMap<Uuid, LastMatch>) -> bool {
+        let Some(installed) = self.puller.ring.load() else { return false };
+        let differing = self.puller.take_differing();
+        last_matches.retain(|member, last| !differing.contains(member) && last.at.elapsed() < RECHECK_INTERVAL);
+        let mut has_in_flight_writes = false;
+        for (member, partitions) in installed.neighbours() {
+            let peer = self.puller.peers.by_index(member).filter(|peer| peer.is_up());
+            let Some(peer) = peer.map(|peer| peer.incarnation()).filter(|&peer| !self.puller.is_catching_up(peer))
+            else {
+                continue;
+            };
+            let checksum = combined_checksum(&self.puller.replica, &installed.view, partitions);
+            if last_matches.get(&peer).is_some_and(|last| last.checksum == checksum) {
+                continue;
+            }
+            last_matches.remove(&peer);
+            match self.sync_with(&installed, partitions, checksum, member).await {
+                Comparison::Equal => drop(last_matches.insert(peer, LastMatch { checksum, at: Instant::now() })),
+                Comparison::InFlightWrites => has_in_flight_writes = true,
+                Comparison::StaleOrFailed => {}
+            }
+        }
+        has_in_flight_writes
+    }
+
+    /// Pulls the data that a member has and this node lacks. `checksum` covers the local data.
+    async fn sync_with(
+        &self,
+        installed: &InstalledRing,
+        partitions: &[u32],
+        checksum: u64,
+        member: MemberIndex,
+    ) -> Comparison {
+        let pulled = Mutex::new(Pulled::default());
+        let outcome = self.compare_and_pull(installed, partitions, checksum, member, &pulled).await;
+        let pulled = pulled.into_inner();
+        let name = installed.name(member);
+        if let Err(error) = &outcome {
+            tracing::debug!(peer = name, %error, "anti-entropy failed");
+        }
+        if pulled.new_items > 0 {
+            tracing::info!(peer = name, objects = pulled.new_items, "repaired");
+        }
+        let mut stats = self.stats.lock();
+        stats.comparisons += 1;
+        stats.failed += u64::from(outcome.is_err());
+        stats.pulled += pulled;
+        match outcome {
+            Ok(true) => Comparison::Equal,
+            Ok(false) if pulled.new_items == 0 => Comparison::InFlightWrites,
+            _ => Comparison::StaleOrFailed,
+        }
+    }
+
+    /// Compares checksums with a member, and pulls if they differ. Returns whether they were equal.
+    async fn compare_and_pull(
+        &self,
+        installed: &InstalledRing,
+        partitions: &[u32],
+        checksum: u64,
+        member: MemberIndex,
+        pulled: &Mutex<Pulled>,
+    ) -> Result<bool, PullError> {
+        let view = &installed.view;
+        if self.puller.is_equal(view, checksum, member).await? {
+            return Ok(true);
+        }
+        let spans = partitions.iter().map(|&partition| Span::of_partition(view, partition)).collect();
+        self.puller.pull(view, spans, member, Purpose::Data, |more| *pulled.lock() += more).await?;
+        Ok(false)
+    }
+}

@@ -1,0 +1,190 @@
+//! Decides when to retry delivering the hints for a member.
+//!
+//! A member that is down may have many hints, and a pass over them is slow. After a pass that delivers nothing, the
+//! next one waits until a change makes delivery possible. It is still retried with backoff, because not every cause of failure is
+//! visible here.
+
+use dynamo::preference::MemberIndex;
+use dynamo::ring::RingView;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tokio::time::Instant;
+use uuid::Uuid;
+
+/// After passes that deliver nothing, the interval doubles up to this multiple of the initial interval.
+const BACKOFF_FACTOR_MAX: u32 = 32;
+
+/// The conditions that determine whether the hints for a member can be delivered.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct DeliveryConditions {
+    /// The partitions that the member is a replica of. Hints for other partitions go to their current replicas.
+    partitions: Vec<u32>,
+    /// The reachable members among those that may receive its hints.
+    reachable: Vec<MemberIndex>,
+}
+
+impl DeliveryConditions {
+    pub(super) fn new(view: &RingView, target: Uuid, is_reachable: impl Fn(MemberIndex) -> bool) -> Self {
+        let ring = view.ring();
+        let member = ring.member_by_incarnation(target).map(|member| member.index);
+        let is_replica_of = |partition: &u32| {
+            view.placement(*partition)
+                .is_some_and(|placement| member.is_some_and(|member| placement.contains(member)))
+        };
+        let members = ring.members.iter().map(|member| member.index);
+        Self {
+            partitions: (0..view.count().get()).filter(is_replica_of).collect(),
+            reachable: members
+                .filter(|&index| member.is_none_or(|member| member == index) && is_reachable(index))
+                .collect(),
+        }
+    }
+
+    /// Whether there is a member to deliver to.
+    pub(super) fn has_receiver(&self) -> bool {
+        !self.reachable.is_empty()
+    }
+}
+
+/// The result of one pass over the hints for a member.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct PassOutcome {
+    /// Number of hints that were delivered and deleted.
+    pub(super) delivered: u64,
+    /// The write time of the oldest remaining hint, in milliseconds since 1970.
+    pub(super) oldest_ms: Option<u64>,
+}
+
+/// The retry state of each member for which hints are stored.
+pub(super) struct Backoff {
+    interval: Duration,
+    attempts: BTreeMap<Uuid, Attempt>,
+}
+
+struct Attempt {
+    is_running: bool,
+    /// The conditions when the pass started.
+    conditions: DeliveryConditions,
+    interval: Duration,
+    /// When the next pass is due, if the conditions do not change.
+    next_at: Instant,
+    oldest_ms: Option<u64>,
+}
+
+impl Backoff {
+    /// `interval` is the interval after a pass that has delivered hints.
+    pub(super) fn new(interval: Duration) -> Self {
+        Self { interval, attempts: BTreeMap::new() }
+    }
+
+    /// Forgets members that no longer have hints.
+    pub(super) fn retain(&mut self, targets: &BTreeSet<Uuid>) {
+        self.attempts.retain(|target, attempt| attempt.is_running || targets.contains(target));
+    }
+
+    /// Returns whether a pass is due now, and if so, marks it as started.
+    pub(super) fn try_start(&mut self, target: Uuid, conditions: DeliveryConditions, now: Instant) -> bool {
+        let (mut interval, mut oldest_ms) = (self.interval, None);
+        if let Some(last) = self.attempts.get(&target) {
+            let is_unchanged = last.conditions == conditions;
+            if last.is_running || (is_unchanged && now < last.next_at) {
+                return false;
+            }
+            (interval, oldest_ms) = (if is_unchanged { last.interval } else { interval }, last.oldest_ms);
+        }
+        self.attempts.insert(target, Attempt { is_running: true, conditions, interval, next_at: now, oldest_ms });
+        true
+    }
+
+    /// Records the result of a pass.
+    pub(super) fn finish(&mut self, target: Uuid, outcome: PassOutcome, now: Instant) {
+        let Some(attempt) = self.attempts.get_mut(&target) else { return };
+        attempt.is_running = false;
+        attempt.oldest_ms = outcome.oldest_ms;
+        attempt.next_at = now + attempt.interval;
+        attempt.interval = if outcome.delivered > 0 {
+            self.interval
+        } else {
+            (attempt.interval * 2).min(self.interval * BACKOFF_FACTOR_MAX)
+        };
+    }
+
+    /// Returns the write time of the oldest hint that a pass has left undelivered.
+    pub(super) fn oldest_ms(&self) -> Option<u64> {
+        self.attempts.values().filter_map(|attempt| attempt.oldest_ms).min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const INTERVAL: Duration = Duration::from_millis(500);
+    const NONE_DELIVERED: PassOutcome = PassOutcome { delivered: 0, oldest_ms: Some(7) };
+
+    fn conditions(partitions: &[u32], reachable: &[u16]) -> DeliveryConditions {
+        DeliveryConditions {
+            partitions: partitions.to_vec(),
+            reachable: reachable.iter().map(|&index| MemberIndex(index)).collect(),
+        }
+    }
+
+    /// Returns how many passes start within `seconds`, if each finishes immediately.
+    fn count_passes(
+        backoff: &mut Backoff,
+        now: &mut Instant,
+        seconds: u64,
+        conditions: &DeliveryConditions,
+        outcome: PassOutcome,
+    ) -> usize {
+        let until = *now + Duration::from_secs(seconds);
+        let mut started = 0;
+        while *now < until {
+            if backoff.try_start(Uuid::nil(), conditions.clone(), *now) {
+                backoff.finish(Uuid::nil(), outcome, *now);
+                started += 1;
+            }
+            *now += INTERVAL;
+        }
+        started
+    }
+
+    #[test]
+    fn delivery_to_an_unreachable_member_backs_off() {
+        let (mut backoff, mut now) = (Backoff::new(INTERVAL), Instant::now());
+        let down = conditions(&[1, 2], &[]);
+        let first = count_passes(&mut backoff, &mut now, 60, &down, NONE_DELIVERED);
+        assert!((4..=9).contains(&first), "{first} in the first minute");
+        let later = count_passes(&mut backoff, &mut now, 600, &down, NONE_DELIVERED);
+        assert!((36..=39).contains(&later), "{later} in ten minutes");
+        assert_eq!(backoff.oldest_ms(), Some(7));
+    }
+
+    #[test]
+    fn changed_conditions_trigger_delivery_and_reset_the_backoff() {
+        for changed in [conditions(&[1, 2], &[0]), conditions(&[1], &[])] {
+            let (mut backoff, mut now) = (Backoff::new(INTERVAL), Instant::now());
+            let _ = count_passes(&mut backoff, &mut now, 600, &conditions(&[1, 2], &[]), NONE_DELIVERED);
+            assert!(backoff.try_start(Uuid::nil(), changed.clone(), now), "{changed:?}");
+            assert!(!backoff.try_start(Uuid::nil(), changed.clone(), now), "one pass at a time");
+            backoff.finish(Uuid::nil(), PassOutcome { delivered: 1, oldest_ms: None }, now);
+            now += INTERVAL;
+            assert_eq!(
+                count_passes(&mut backoff, &mut now, 10, &changed, PassOutcome { delivered: 1, oldest_ms: None }),
+                20
+            );
+        }
+    }
+
+    #[test]
+    fn member_without_hints_is_forgotten_unless_a_pass_is_running() {
+        let (mut backoff, now) = (Backoff::new(INTERVAL), Instant::now());
+        assert!(backoff.try_start(Uuid::nil(), conditions(&[], &[]), now));
+        backoff.retain(&BTreeSet::new());
+        assert!(!backoff.try_start(Uuid::nil(), conditions(&[3], &[0]), now), "the pass is still running");
+        backoff.finish(Uuid::nil(), NONE_DELIVERED, now);
+        backoff.retain(&BTreeSet::new());
+        assert_eq!(backoff.oldest_ms(), None);
+        assert!(backoff.try_start(Uuid::nil(), conditions(&[], &[]), now), "a new hint starts without backoff");
+    }
+}

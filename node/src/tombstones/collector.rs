@@ -1,0 +1,180 @@
+//! The state that the garbage collector's loops share, and the hash slots that this node is responsible for.
+
+use super::expiry::{DeadKey, DeadKeyQueue, Expiry, Watermarks};
+use super::leader::Leader;
+use super::remove_queue::Removals;
+use super::scan::SlotSet;
+use super::sweep_queue::{Sweep, SweepQueue};
+use crate::config::Limits;
+use crate::peers::Peers;
+use crate::replica::{Replica, slot_token};
+use crate::ring_state::{InstalledRing, RingState};
+use annulus_engine::DiskSpace;
+use annulus_proto::v1::{CollectReply, CollectRequest};
+use annulus_redis::database::Database;
+use dynamo::preference::MemberIndex;
+use dynamo::token::{Token, slots};
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+use tonic::Status;
+
+/// The garbage collector of a node.
+pub struct Collector {
+    pub(super) ring: Arc<RingState>,
+    pub(super) replica: Arc<Replica>,
+    pub(super) leader: Leader,
+    pub(super) stats: Mutex<CollectorStats>,
+    pub(super) removals: Removals,
+    /// Sweeps of unused pages and expired hash fields.
+    pub(crate) collection_sweeps: SweepQueue,
+    /// Sweeps of moves between slots. Clients wait for these, so they have their own queue.
+    pub(crate) move_sweeps: SweepQueue,
+    /// Slots with unused pages for which no sweep is queued.
+    pub(super) unswept: SlotSet,
+    /// Slots that may have pending work that is recorded only in the collector's memory.
+    pub(super) tracked: SlotSet,
+    pub(super) dead_keys: DeadKeyQueue,
+    /// The expiries that this node has announced.
+    pub(super) announced_expiries: Watermarks,
+    /// The expiries that have been delivered to this node's subscribers, whichever node announced them.
+    delivered_expiries: Watermarks,
+    /// No backup with a lower number is running or will ever run.
+    pub(super) backups_ended_below: AtomicU64,
+    pub(super) interval: Duration,
+    pub(super) obsolete_entries_max: usize,
+    pub(super) schedule_bytes_max: usize,
+    disk_reserve_bytes: u64,
+}
+
+/// Garbage collection statistics since the node started.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CollectorStats {
+    /// Number of objects in this node's partitions that were removed from all replicas.
+    pub collected: u64,
+    /// Number of keys in this node's partitions that it has found to be expired.
+    pub expired: u64,
+    /// Number of failed attempts to remove objects.
+    pub failed: u64,
+    /// The error of the last attempt, or `None` if it succeeded.
+    pub blocked_by: Option<String>,
+}
+
+impl Collector {
+    /// Creates a collector, which does nothing until it is [run](Collector::run).
+    #[must_use]
+    pub fn new(ring: Arc<RingState>, replica: Arc<Replica>, peers: Arc<Peers>, limits: &Limits) -> Arc<Self> {
+        Arc::new(Self {
+            leader: Leader::new(ring.clone(), replica.clone(), peers),
+            stats: Mutex::default(),
+            removals: Removals::default(),
+            collection_sweeps: SweepQueue::default(),
+            move_sweeps: SweepQueue::default(),
+            unswept: SlotSet::default(),
+            tracked: SlotSet::default(),
+            dead_keys: DeadKeyQueue::default(),
+            announced_expiries: Watermarks::since(replica.now_ms()),
+            delivered_expiries: Watermarks::since(replica.now_ms()),
+            backups_ended_below: AtomicU64::new(0),
+            interval: limits.collect_pause,
+            obsolete_entries_max: limits.notes_max,
+            schedule_bytes_max: limits.object_cache_bytes_max / 4,
+            disk_reserve_bytes: limits.disk_reserve_bytes,
+            ring,
+            replica,
+        })
+    }
+
+    /// Handles a request from the member that leads a GC attempt.
+    ///
+    /// # Errors
+    /// Fails in the same cases as `for_peers::handle_stage`.
+    pub async fn handle_request(&self, request: &CollectRequest) -> Result<CollectReply, Status> {
+        self.leader.handle_request(request).await
+    }
+
+    /// Waits for keys in this node's slots that have expired or were deleted. Within a slot, they are in order of expiry.
+    pub async fn next_dead_keys(&self) -> Vec<DeadKey> {
+        self.dead_keys.take().await
+    }
+
+    /// Whether this node's subscribers should be notified of a key's expiry. Returns true at most once for each expiry.
+    pub fn should_deliver(&self, token: Token, at_ms: u64) -> bool {
+        self.delivered_expiries.advance(Expiry { at_ms, token }, self.replica.now_ms())
+    }
+
+    /// Returns the number of expired keys of database 0 in the selected slots that cannot be removed yet.
+    pub fn expired_keys(&self, is_selected: impl Fn(u16) -> bool) -> u64 {
+        self.removals.expired_keys(self.replica.last_flush_version(Database::default()), is_selected)
+    }
+
+    /// Returns the statistics since the node started.
+    #[must_use]
+    pub fn stats(&self) -> CollectorStats {
+        self.stats.lock().clone()
+    }
+
+    /// Queues a sweep. Returns false if it is already queued, or if the queue is full and a later scan must find it again.
+    pub(super) fn queue_sweep(&self, slot: u16, sweep: Sweep) -> bool {
+        self.tracked.insert(slot);
+        let queue = if sweep.is_for_move() { &self.move_sweeps } else { &self.collection_sweeps };
+        queue.push(slot, sweep).unwrap_or_else(|rejected| {
+            self.retry_later(slot, &rejected);
+            false
+        })
+    }
+
+    /// Marks a slot so that a later scan finds the sweep again.
+    pub(super) fn retry_later(&self, slot: u16, sweep: &Sweep) {
+        match sweep {
+            Sweep::Pages(_) | Sweep::Unused { .. } => self.mark_unswept(slot),
+            _ => self.replica.counters().schedule_scan(slot.into(), 0),
+        }
+    }
+
+    /// Marks a slot to be scanned for unused pages once the sweep queue has capacity.
+    pub(super) fn mark_unswept(&self, slot: u16) {
+        self.tracked.insert(slot);
+        self.unswept.insert(slot);
+    }
+
+    /// Returns the disk space, with the reserve subtracted from the free bytes, or `None` if it is unknown.
+    pub(super) fn available_disk(&self) -> Option<DiskSpace> {
+        let disk = self.replica.engine().disk().ok()?;
+        Some(DiskSpace { bytes_free: disk.bytes_free.saturating_sub(self.disk_reserve_bytes), ..disk })
+    }
+
+    /// Returns the slots for which this node is the first reachable replica. Nodes of version 0.4.0 and earlier are skipped,
+    /// because they do not finish interrupted moves.
+    pub(super) fn owned_slots(&self, installed: &InstalledRing) -> OwnedSlots {
+        let is_up = |member: &MemberIndex| {
+            let peer = || self.leader.peers.by_index(*member);
+            installed.me == Some(*member) || peer().is_some_and(|peer| peer.is_up() && peer.hello().ends_transfers)
+        };
+        let ring = installed.view.ring();
+        let up: BTreeSet<MemberIndex> = ring.members.iter().map(|member| member.index).filter(is_up).collect();
+        let owned = (0u32..).zip(&ring.partitions).filter(|(_, placement)| {
+            let first = placement.preference.iter().find(|member| up.contains(member)).copied();
+            first.is_some() && first == installed.me
+        });
+        OwnedSlots(owned.map(|(partition, _)| slots(partition, installed.view.count())).collect())
+    }
+}
+
+/// The slots whose garbage a node collects, as ascending ranges.
+pub(super) struct OwnedSlots(pub Vec<Range<usize>>);
+
+impl OwnedSlots {
+    pub fn contains(&self, slot: u16) -> bool {
+        let slot = usize::from(slot);
+        self.0.get(self.0.partition_point(|range| range.end <= slot)).is_some_and(|range| range.contains(&slot))
+    }
+}
+
+/// Whether the partition of a slot is moving to other replicas. Nothing is removed from it during the move.
+pub(super) fn is_moving(installed: &InstalledRing, slot: u16) -> bool {
+    installed.placement(slot_token(slot)).pending.is_some()
+}

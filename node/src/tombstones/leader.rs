@@ -1,0 +1,341 @@
+//! Leads *GC attempts*: runs of the protocol that removes objects from all replicas. In each stage of an attempt, the leader
+//! sends the same request to all members. See `dynamo::collect`.
+//!
+//! An attempt costs as many messages for one key as for a thousand. An *owner*, the node that collects a slot's garbage,
+//! therefore delegates small batches to the first member of the ring, which combines them into one attempt.
+
+use super::for_peers::{OBJECTS_MAX, handle_stage};
+use crate::peers::{CallError, Peers, call};
+use crate::replica::Replica;
+use crate::ring_state::{InstalledRing, RingState};
+use annulus_proto::uuid_bytes;
+use annulus_proto::v1::{CollectReply, CollectRequest, DeadObject, collect_request};
+use bytes::Bytes;
+use dynamo::collect::{GcAttempt, Stage};
+use dynamo::preference::MemberIndex;
+use dynamo::ring::Member;
+use futures::StreamExt;
+use futures::future::try_join_all;
+use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
+use tonic::{Code, Response, Status};
+
+/// Timeout for one stage on a member, which may itself have to wait for its peers.
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for objects that are delegated to the first member. It covers that member's batching delay and one or two attempts.
+const DELEGATION_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum size of the keys and version-vector entries in one attempt, unless a single object is larger.
+const KEYS_BYTES_MAX: usize = 1 << 20;
+/// Maximum size of the keys that an owner delegates. With more, its own attempt costs little per key.
+const DELEGATION_BYTES_MAX: usize = 64 << 10;
+/// Interval between checks that all members are still reachable during a removal.
+const REACHABILITY_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of owners whose objects wait for the next attempt.
+const DELEGATIONS_MAX: usize = 256;
+/// The delay after an attempt is `DELAY_FACTOR` times its duration, which leaves most of the machine to other work. It is
+/// capped at `DELAY_MULTIPLE_MAX` times the minimum delay.
+const DELAY_FACTOR: u32 = 20;
+const DELAY_MULTIPLE_MAX: u32 = 5;
+
+/// The reason why an attempt failed. Either nothing was removed, or some replicas have removed objects that the others will
+/// remove later.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CollectError {
+    #[error("{0} is unreachable")]
+    Unreachable(String),
+    #[error(transparent)]
+    Call(#[from] CallError),
+}
+
+/// Leads the members through the stages of an attempt.
+pub(super) struct Leader {
+    pub ring: Arc<RingState>,
+    pub replica: Arc<Replica>,
+    pub peers: Arc<Peers>,
+    sender: mpsc::Sender<Delegation>,
+    receiver: Mutex<Option<mpsc::Receiver<Delegation>>>,
+}
+
+/// Dead objects from an owner, and the channel on which it waits for the positions of those that were not removed.
+struct Delegation {
+    objects: Vec<DeadObject>,
+    refused: oneshot::Sender<Result<Vec<u32>, Status>>,
+}
+
+impl Leader {
+    pub fn new(ring: Arc<RingState>, replica: Arc<Replica>, peers: Arc<Peers>) -> Self {
+        let (sender, receiver) = mpsc::channel(DELEGATIONS_MAX);
+        Self { ring, replica, peers, sender, receiver: Mutex::new(Some(receiver)) }
+    }
+
+    /// Executes one stage of an attempt on this node.
+    pub async fn handle_request(&self, request: &CollectRequest) -> Result<CollectReply, Status> {
+        let accept_delegated = async { self.accept_delegated(request.objects.clone()).await };
+        handle_stage(&self.ring, &self.replica, &self.peers, request, accept_delegated).await
+    }
+
+    /// Removes objects from all replicas, and returns for each whether it was removed. With `may_wait`, a small batch may be
+    /// delegated to the first member, where it waits for those of other owners.
+    pub async fn remove(
+        &self,
+        installed: &InstalledRing,
+        objects: &[DeadObject],
+        may_wait: bool,
+    ) -> Result<Vec<bool>, CollectError> {
+        // Without this, a member that hangs would stall the caller until a call times out.
+        let unreachable = async {
+            loop {
+                if let Err(error) = self.check_all_reachable(installed) {
+                    return error;
+                }
+                tokio::time::sleep(REACHABILITY_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            error = unreachable => Err(error),
+            removed = self.delegate_or_lead(installed, objects, may_wait) => removed,
+        }
+    }
+
+    /// Delegates a few objects to the first member, or leads concurrent attempts for many.
+    async fn delegate_or_lead(
+        &self,
+        installed: &InstalledRing,
+        objects: &[DeadObject],
+        may_wait: bool,
+    ) -> Result<Vec<bool>, CollectError> {
+        if may_wait
+            && objects.len() < OBJECTS_MAX
+            && keys_bytes(objects) <= DELEGATION_BYTES_MAX
+            && let Some(refused) = self.delegate(installed, objects).await?
+        {
+            let refused: BTreeSet<u32> = refused.into_iter().collect();
+            return Ok((0..).take(objects.len()).map(|at| !refused.contains(&at)).collect());
+        }
+        let attempts = batches(objects).map(|batch| async move {
+            let removed = self.lead(installed, batch).await?;
+            Ok::<_, CollectError>((0..batch.len()).map(|at| removed.contains(&at)).collect::<Vec<_>>())
+        });
+        Ok(try_join_all(attempts.collect::<Vec<_>>()).await?.concat())
+    }
+
+    /// Fails if a member is unreachable, because nothing can be removed then.
+    pub fn check_all_reachable(&self, installed: &InstalledRing) -> Result<(), CollectError> {
+        let members = installed.view.ring().members.iter().filter(|member| installed.me != Some(member.index));
+        let is_up =
+            |member: &&Member| self.peers.by_incarnation(member.incarnation).is_some_and(|peer| peer.is_up());
+        let down = members.filter(|member| !is_up(member)).map(|member| member.name.clone()).next();
+        down.map_or(Ok(()), |name| Err(CollectError::Unreachable(name)))
+    }
+
+    /// Asks the first member to collect these objects together with those of other owners. Returns the positions of the objects
+    /// that were not removed, or `None` if that member cannot accept them.
+    async fn delegate(
+        &self,
+        installed: &InstalledRing,
+        objects: &[DeadObject],
+    ) -> Result<Option<Vec<u32>>, CollectError> {
+        let Some(first) = installed.view.ring().members.iter().min_by_key(|member| member.index) else {
+            return Ok(None);
+        };
+        let stage = collect_request::Stage::Lead;
+        let peer = self.peers.by_incarnation(first.incarnation);
+        // Version 0.3.0 and earlier do not collect for other owners.
+        if installed.me != Some(first.index) && !peer.is_some_and(|peer| peer.hello().leads_collections) {
+            return Ok(None);
+        }
+        match self.call_member(installed, first, stage, objects.to_vec(), DELEGATION_TIMEOUT).await {
+            Ok((_, refused)) => Ok(Some(refused)),
+            Err(CallError::Status(status)) if status.code() == Code::ResourceExhausted => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Accepts objects from an owner, and waits until they have been processed. Returns the positions of the objects that
+    /// were not removed.
+    pub async fn accept_delegated(&self, objects: Vec<DeadObject>) -> Result<Vec<u32>, Status> {
+        if objects.len() > OBJECTS_MAX {
+            return Err(Status::invalid_argument("too many objects"));
+        }
+        let (refused, reply) = oneshot::channel();
+        let sent = self.sender.try_send(Delegation { objects, refused });
+        sent.map_err(|_| Status::resource_exhausted("too many members are waiting for tombstone collection"))?;
+        reply.await.unwrap_or_else(|_| Err(Status::unavailable("the node is stopping")))
+    }
+
+    /// Collects delegated objects, forever. After the first batch arrives, it waits so that batches from other owners can join
+    /// it.
+    pub async fn run_delegated(&self, delay_min: Duration) {
+        let Some(mut receiver) = self.receiver.lock().take() else { return };
+        let mut delay = delay_min;
+        while let Some(first) = receiver.recv().await {
+            tokio::time::sleep(delay).await;
+            let mut all = vec![first];
+            all.extend(std::iter::from_fn(|| receiver.try_recv().ok()));
+            let started = Instant::now();
+            while !all.is_empty() {
+                let rest = all.split_off(count_fitting(&all));
+                self.lead_combined(std::mem::replace(&mut all, rest)).await;
+            }
+            delay = delay_after(started.elapsed(), delay_min);
+        }
+    }
+
+    /// Leads one attempt for several owners.
+    async fn lead_combined(&self, owners: Vec<Delegation>) {
+        let Some(installed) = self.ring.load() else { return };
+        let objects: Vec<DeadObject> = owners.iter().flat_map(|owner| owner.objects.clone()).collect();
+        let removed = self.lead(&installed, &objects).await;
+        let removed = removed.map_err(|error| Status::unavailable(error.to_string()));
+        let mut first = 0;
+        for Delegation { objects, refused } in owners {
+            let own = first..first + objects.len();
+            first = own.end;
+            let not_removed = |removed: &BTreeSet<usize>| {
+                (0u32..).zip(own).filter(|(_, position)| !removed.contains(position)).map(|(at, _)| at).collect()
+            };
+            // The owner may have stopped waiting.
+            let _ = refused.send(removed.as_ref().map(not_removed).map_err(Clone::clone));
+        }
+    }
+
+    /// Leads all members through the stages. Returns the positions of the objects that were removed everywhere.
+    async fn lead(
+        &self,
+        installed: &InstalledRing,
+        objects: &[DeadObject],
+    ) -> Result<BTreeSet<usize>, CollectError> {
+        self.check_all_reachable(installed)?;
+        if let Some(peer) = self.peers.unreachable().await.first() {
+            return Err(CollectError::Unreachable(peer.name().to_owned()));
+        }
+        let members = &installed.view.ring().members;
+        let mut attempt = GcAttempt::new(members.iter().map(|member| member.index), objects.len());
+        while attempt.stage() != Stage::Done {
+            let positions: Vec<usize> = attempt.remaining().collect();
+            let remaining: Vec<DeadObject> = positions.iter().map(|&position| objects[position].clone()).collect();
+            let stage = message_stage(attempt.stage());
+            let pending: Vec<MemberIndex> = attempt.pending().collect();
+            let recipients = members.iter().filter(|member| pending.contains(&member.index));
+            let mut replies: FuturesUnordered<_> = recipients
+                .map(|member| self.call_member(installed, member, stage, remaining.clone(), CALL_TIMEOUT))
+                .collect();
+            while let Some(reply) = replies.next().await {
+                let (member, refused) = reply?;
+                let refused = refused.into_iter().filter_map(|at| positions.get(at as usize).copied());
+                attempt.record_response(member, refused);
+            }
+        }
+        Ok(attempt.remaining().collect())
+    }
+
+    async fn call_member(
+        &self,
+        installed: &InstalledRing,
+        member: &Member,
+        stage: collect_request::Stage,
+        objects: Vec<DeadObject>,
+        timeout: Duration,
+    ) -> Result<(MemberIndex, Vec<u32>), CallError> {
+        let objects = if stage == collect_request::Stage::Settle { Vec::new() } else { objects };
+        let request = CollectRequest {
+            cluster: uuid_bytes(self.ring.cluster()),
+            epoch: installed.view.epoch(),
+            incarnation: uuid_bytes(member.incarnation),
+            stage: stage.into(),
+            objects,
+        };
+        if installed.me == Some(member.index) {
+            let local = async { self.handle_request(&request).await.map(Response::new) };
+            return Ok((member.index, call(timeout, local).await?.refused));
+        }
+        let (mut client, _) = self.peers.client(member.index).await?;
+        Ok((member.index, call(timeout, client.collect(request)).await?.refused))
+    }
+}
+
+/// Returns how many of the first owners fit into one attempt, which is at least one.
+fn count_fitting(owners: &[Delegation]) -> usize {
+    let (mut objects, mut bytes) = (0, 0);
+    let fits = |owner: &&Delegation| {
+        objects += owner.objects.len();
+        bytes += keys_bytes(&owner.objects);
+        objects <= OBJECTS_MAX && bytes <= KEYS_BYTES_MAX
+    };
+    owners.iter().take_while(fits).count().max(1)
+}
+
+/// Splits objects into batches that each fit into one attempt.
+fn batches(mut objects: &[DeadObject]) -> impl Iterator<Item = &[DeadObject]> {
+    std::iter::from_fn(move || {
+        let mut bytes = 0;
+        let fits = |object: &&DeadObject| {
+            bytes += object_bytes(object);
+            bytes <= KEYS_BYTES_MAX
+        };
+        let count = objects.iter().take(OBJECTS_MAX).take_while(fits).count().max(1);
+        objects.split_off(..count)
+    })
+}
+
+fn keys_bytes(objects: &[DeadObject]) -> usize {
+    objects.iter().map(object_bytes).sum()
+}
+
+/// Returns the size of an object's key and version-vector entries.
+pub(super) fn object_bytes(object: &DeadObject) -> usize {
+    object.key.len() + object.notes.as_ref().map_or(0, Bytes::len)
+}
+
+/// Returns the delay after an attempt that took `duration`.
+fn delay_after(duration: Duration, delay_min: Duration) -> Duration {
+    (duration * DELAY_FACTOR).clamp(delay_min, delay_min * DELAY_MULTIPLE_MAX)
+}
+
+fn message_stage(stage: Stage) -> collect_request::Stage {
+    match stage {
+        Stage::Confirm => collect_request::Stage::Confirm,
+        Stage::Settle | Stage::SettleAgain => collect_request::Stage::Settle,
+        Stage::Check => collect_request::Stage::Check,
+        Stage::Remove => collect_request::Stage::Remove,
+        Stage::Done => collect_request::Stage::Unknown,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batches_are_bounded_in_objects_and_bytes() {
+        let sizes = |objects: usize, key_bytes: usize| {
+            let objects = vec![DeadObject { key: vec![7; key_bytes].into(), hash: 0, notes: None }; objects];
+            batches(&objects).map(<[_]>::len).collect::<Vec<_>>()
+        };
+        assert_eq!(sizes(2 * OBJECTS_MAX + 1, 1), [OBJECTS_MAX, OBJECTS_MAX, 1]);
+        assert_eq!(sizes(3, KEYS_BYTES_MAX / 2), [2, 1]);
+        assert_eq!(sizes(2, KEYS_BYTES_MAX + 1), [1, 1]);
+    }
+
+    #[test]
+    fn collection_includes_as_many_owners_as_fit() {
+        let owner = |objects: usize, key_bytes: usize| Delegation {
+            objects: vec![DeadObject { key: vec![7; key_bytes].into(), hash: 0, notes: None }; objects],
+            refused: oneshot::channel().0,
+        };
+        assert_eq!(count_fitting(&[owner(OBJECTS_MAX, 1), owner(1, 1)]), 1);
+        assert_eq!(count_fitting(&[owner(1000, 1), owner(24, 1), owner(1, 1)]), 2);
+        assert_eq!(
+            count_fitting(&[owner(1, KEYS_BYTES_MAX + 1), owner(1, 1)]),
+            1,
+            "an oversized batch gets its own attempt"
+        );
+        assert_eq!(count_fitting(&[owner(3, 1000), owner(4, 1000)]), 2);
+    }
+}

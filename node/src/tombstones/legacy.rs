@@ -1,0 +1,40 @@
+//! Keyspace events for deletions, while the ring has nodes of version 0.4.0 or earlier. Commands then publish no events of their
+//! own, so the collector reports the tombstones that it finds.
+
+use super::collector::Collector;
+use super::expiry::{DeadKey, EVENT_AGE_MAX_MS};
+use super::for_peers::is_dead;
+use super::scan::ScannedObject;
+use dynamo::hlc::Hlc;
+use std::collections::BTreeMap;
+
+/// Reports each deletion at most once.
+pub(super) struct DeletionEvents<'a> {
+    collector: &'a Collector,
+    started_ms: u64,
+    /// For each slot, the time up to which deletion events have been published.
+    deletions_announced_ms: BTreeMap<u16, u64>,
+}
+
+impl<'a> DeletionEvents<'a> {
+    pub fn new(collector: &'a Collector) -> Self {
+        Self { collector, started_ms: collector.replica.now_ms(), deletions_announced_ms: BTreeMap::new() }
+    }
+
+    /// Returns the time after which deletions in a slot need an event from the collector. Returns `None` if no reachable node
+    /// runs such a version.
+    pub fn deletions_to_announce(&mut self, slot: u16, now_ms: u64) -> Option<u64> {
+        let announced_ms = self.deletions_announced_ms.insert(slot, now_ms).unwrap_or(self.started_ms);
+        let is_needed =
+            !self.collector.leader.peers.all().iter().all(|peer| !peer.is_up() || peer.hello().tells_events);
+        is_needed.then(|| announced_ms.max(now_ms.saturating_sub(EVENT_AGE_MAX_MS)))
+    }
+
+    /// Queues the event for a deleted key, if it was deleted after `after_ms`.
+    pub fn announce_deletion(&self, item: &ScannedObject, after_ms: Option<u64>, now_ms: u64) {
+        let deleted_ms = item.object.max_timestamp().map_or(0, Hlc::millis);
+        if after_ms.is_some_and(|after_ms| deleted_ms > after_ms) && is_dead(&item.object, now_ms) {
+            self.collector.dead_keys.push(DeadKey { key: item.owned_key(), expired_at_ms: None });
+        }
+    }
+}

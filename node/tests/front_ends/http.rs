@@ -1,0 +1,117 @@
+//! HTTP: metrics, health, and the ring page.
+
+use super::memory::{MemoryStore, acl_file, is_closed};
+use super::metrics;
+use annulus_node::server::http;
+use annulus_redis::Acl;
+use annulus_redis::config::Limits;
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+async fn fetch(address: SocketAddr, path: &str) -> String {
+    fetch_as(address, path, "").await
+}
+
+/// Fetches `path` as `user`, which is `user:password`, or empty for no authentication.
+async fn fetch_as(address: SocketAddr, path: &str, user: &str) -> String {
+    let authorization = match user {
+        "" => String::new(),
+        user => format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode(user)),
+    };
+    let mut connection = TcpStream::connect(address).await.unwrap();
+    let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n{authorization}Connection: close\r\n\r\n");
+    connection.write_all(request.as_bytes()).await.unwrap();
+    let mut response = String::new();
+    connection.read_to_string(&mut response).await.unwrap();
+    response
+}
+
+async fn serve(store: &MemoryStore, shutdown: &CancellationToken) -> (SocketAddr, JoinHandle<()>) {
+    let (address, incoming) = annulus_node::net::tcp_incoming(([127, 0, 0, 1], 0).into()).await.unwrap();
+    let (acl, metrics) = (Arc::new(Acl::open(&store.limits.redis)), metrics(store));
+    (address, tokio::spawn(http::serve(incoming, Arc::new(store.clone()), acl, metrics, shutdown.clone())))
+}
+
+#[tokio::test]
+async fn ui_requires_authentication_but_probes_and_metrics_do_not() {
+    let (_directory, limits) = acl_file("user app on >secret allkeys +@all\n");
+    let store = MemoryStore::new(limits);
+    let (address, _) = serve(&store, &CancellationToken::new()).await;
+    for path in ["/healthz", "/readyz", "/metrics"] {
+        assert!(fetch(address, path).await.starts_with("HTTP/1.1 200 OK\r\n"), "{path}");
+    }
+    for path in ["/ui", "/ui/ring.json"] {
+        for credentials in ["", "app:wrong", "default:", "nobody:secret"] {
+            let refused = fetch_as(address, path, credentials).await;
+            assert!(
+                refused.starts_with("HTTP/1.1 401 ") && refused.contains("www-authenticate: Basic "),
+                "{refused}"
+            );
+            assert!(!refused.contains("demo-0"), "{refused}");
+        }
+        assert!(fetch_as(address, path, "app:secret").await.starts_with("HTTP/1.1 200 OK\r\n"), "{path}");
+    }
+    assert!(fetch(address, "/metrics").await.contains("\nannulus_logins_failed_total 6\n"));
+}
+
+#[tokio::test]
+async fn all_endpoints_respond() {
+    let store = MemoryStore::new(Limits::default());
+    let shutdown = CancellationToken::new();
+    let (address, server) = serve(&store, &shutdown).await;
+    assert!(fetch(address, "/healthz").await.starts_with("HTTP/1.1 200 OK\r\n"));
+    assert!(fetch(address, "/readyz").await.starts_with("HTTP/1.1 200 OK\r\n"));
+    let metrics = fetch(address, "/metrics").await;
+    assert!(
+        metrics.contains("application/openmetrics-text") && metrics.contains("\nannulus_logins_failed_total 0\n"),
+        "{metrics}"
+    );
+    assert!(metrics.trim_end().ends_with("# EOF"), "{metrics}");
+    let page = fetch(address, "/ui").await;
+    assert!(page.starts_with("HTTP/1.1 200 OK\r\n") && page.contains("text/html") && page.contains("<svg"));
+    assert!(!page.contains("https://"), "the page loads no external resources");
+    let ring = fetch(address, "/ui/ring.json").await;
+    let (_, ring) = ring.split_once("\r\n\r\n").unwrap();
+    let ring: serde_json::Value = serde_json::from_str(ring).unwrap();
+    assert_eq!(ring["epoch"], 7);
+    assert_eq!((&ring["partitions"], &ring["members"][0]["figures"]["keys"]), (&64.into(), &0.into()));
+    assert_eq!((&ring["members"][0]["owned"], &ring["members"][0]["held"]), (&22.into(), &64.into()));
+    store.ring_missing.store(true, SeqCst);
+    let unready = fetch(address, "/readyz").await;
+    assert!(
+        unready.starts_with("HTTP/1.1 503 ") && unready.contains("no ring has been received yet"),
+        "{unready}"
+    );
+    assert!(fetch(address, "/healthz").await.starts_with("HTTP/1.1 200 OK\r\n"), "an unready node is still alive");
+    shutdown.cancel();
+    tokio::time::timeout(Duration::from_secs(5), server).await.unwrap().unwrap();
+}
+
+/// Half-open connections and incomplete requests must not block the kubelet's probes.
+#[tokio::test]
+async fn oldest_connection_is_closed_at_the_limit() {
+    let store = MemoryStore::new(Limits { http_connections_max: 16, ..Limits::default() });
+    let (address, _) = serve(&store, &CancellationToken::new()).await;
+    let mut open = Vec::new();
+    for index in 0..100 {
+        let mut connection = TcpStream::connect(address).await.unwrap();
+        if index % 2 == 0 {
+            connection.write_all(b"GET /metrics HTTP/1.1\r\nHost: x\r\nX-Slow: ").await.unwrap();
+        }
+        open.push(connection);
+        if index % 10 == 0 {
+            assert!(fetch(address, "/healthz").await.starts_with("HTTP/1.1 200 OK\r\n"));
+        }
+    }
+    for connection in &mut open[..80] {
+        assert!(is_closed(connection).await);
+    }
+}

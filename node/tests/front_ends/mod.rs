@@ -1,0 +1,34 @@
+//! Socket-level tests of the front ends, over an in-memory store. Tests of RESP alone are in the `redis` crate.
+
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
+
+mod grpc;
+mod http;
+#[path = "../../../crates/redis/tests/resp/memory.rs"]
+#[allow(dead_code, reason = "tests of RESP use the rest")]
+pub(crate) mod memory;
+mod users;
+
+use annulus_node::server::Metrics;
+use annulus_node::services::ClusterStatistics;
+use annulus_proto::v1::NodeFigures;
+use annulus_redis::clients::metrics::FrontEndMetrics;
+use annulus_redis::store::KeyValue;
+use bytes::Bytes;
+use memory::MemoryStore;
+use prometheus_client::registry::Registry;
+use std::sync::Arc;
+use uuid::Uuid;
+
+#[tonic::async_trait]
+impl ClusterStatistics for MemoryStore {
+    async fn node_statistics(&self) -> Vec<NodeFigures> {
+        let incarnation = Bytes::copy_from_slice(Uuid::from_u128(1).as_bytes());
+        vec![NodeFigures { incarnation, keys: self.overview().keys, ..NodeFigures::default() }]
+    }
+}
+
+/// Returns the metrics of a node that serves `store`.
+fn metrics(store: &MemoryStore) -> Metrics {
+    Metrics::new(Arc::new(FrontEndMetrics::new(&store.limits)), Registry::default())
+}

@@ -1,0 +1,324 @@
+//! Transactions over several hash slots on five nodes with default settings, in virtual time.
+
+use super::cluster::with_value;
+use super::virtual_time::{VirtualRing, query};
+use annulus_engine::DiskSpace;
+use annulus_node::replica::storage_key;
+use annulus_node::storage::{Change, Engine, Keyspace};
+use annulus_redis::store::commit_record;
+use bytes::Bytes;
+use dynamo::hlc::Hlc;
+use dynamo::object::{Actor, Object, Payload, Value};
+use dynamo::preference::MemberIndex;
+use dynamo::ring::{PendingReplicas, Phase, RingView};
+use dynamo::token::slot;
+use dynamo::transaction::{BallotNumber, BatchId, Condition, Item, Proposal, Record};
+use futures::StreamExt;
+use futures::future::join_all;
+use redis::aio::MultiplexedConnection;
+use redis::{AsyncCommands, RedisResult, cmd, pipe};
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+const NODES: usize = 5;
+
+async fn start_ring() -> VirtualRing {
+    let mut ring = VirtualRing::with(NODES, 64);
+    ring.start().await;
+    ring
+}
+
+fn replicas(ring: &VirtualRing, key: &str) -> Vec<usize> {
+    let partition = ring.view.partition(ring.view.token(key.as_bytes()));
+    ring.view.placement(partition).unwrap().preference.iter().map(|member| member.0.into()).collect()
+}
+
+/// Returns a key whose slot `node` leads.
+fn key_led_by(ring: &VirtualRing, node: usize) -> String {
+    (0..).map(|number| format!("key{number}")).find(|key| replicas(ring, key)[0] == node).unwrap()
+}
+
+async fn increment_all(mut client: MultiplexedConnection, keys: Vec<String>) -> RedisResult<Vec<u64>> {
+    cmd("MULTI").exec_async(&mut client).await?;
+    for key in keys {
+        cmd("INCR").arg(key).exec_async(&mut client).await?;
+    }
+    cmd("EXEC").query_async(&mut client).await
+}
+
+/// Reads each key with a plain `GET`.
+async fn counters(ring: &VirtualRing, node: usize, keys: &[String]) -> Vec<u64> {
+    let values: Vec<Option<u64>> = cmd("MGET").arg(keys).query_async(&mut ring.client(node).await).await.unwrap();
+    values.into_iter().map(Option::unwrap_or_default).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_is_cut_off_at_any_step_leaves_all_writes_or_none() {
+    const LATENCY_MS: u64 = 10;
+    let ring = start_ring().await;
+    let keys = vec![key_led_by(&ring, 0), key_led_by(&ring, 1)];
+    ring.network.latency_ms.store(LATENCY_MS, Relaxed);
+    let (mut unknown_and_committed, mut unknown_and_aborted) = (0, 0);
+    for (victim, steps) in (0..2).flat_map(|victim| (1..15).map(move |steps| (victim, steps))) {
+        let before = increment_all(ring.client(4).await, keys.clone()).await.unwrap()[0];
+        let transaction = tokio::spawn(increment_all(ring.client(4).await, keys.clone()));
+        sleep(Duration::from_millis(steps * LATENCY_MS + LATENCY_MS / 2)).await;
+        ring.isolated.send_replace(Some(victim));
+        let reply = transaction.await.unwrap();
+        // The remaining replicas resolve the intent on their own.
+        sleep(Duration::from_secs(6)).await;
+        let after = counters(&ring, 3, &keys).await;
+        assert_eq!(after[0], after[1], "node {victim} after {steps} steps: {reply:?}");
+        match (reply, after[0] - before) {
+            (Ok(replies), 1) => assert_eq!(replies, after),
+            (Err(error), 1) if error.code() == Some("UNCERTAIN") => unknown_and_committed += 1,
+            (Err(error), 0) if error.code() == Some("UNCERTAIN") => unknown_and_aborted += 1,
+            other => panic!("node {victim} after {steps} steps: {other:?}"),
+        }
+        ring.isolated.send_replace(None);
+        sleep(Duration::from_secs(2)).await;
+        assert_eq!(counters(&ring, victim, &keys).await, after, "node {victim} has returned after {steps} steps");
+    }
+    assert!(unknown_and_committed > 0 && unknown_and_aborted > 0, "the steps do not span the commit");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_home_node_that_is_cut_off_does_not_hold_other_slots_until_the_request_times_out() {
+    let ring = start_ring().await;
+    let mut keys = vec![key_led_by(&ring, 0), key_led_by(&ring, 1)];
+    keys.sort_by_key(|key| slot(key.as_bytes()));
+    let (home, participant) = (replicas(&ring, &keys[0])[0], replicas(&ring, &keys[1])[0]);
+    ring.network.cut.send_replace(vec![[participant, home]]);
+    tokio::spawn(increment_all(ring.client(home).await, keys.clone()));
+    sleep(Duration::from_millis(20)).await;
+    ring.isolated.send_replace(Some(home));
+    let started = Instant::now();
+    assert_eq!(ring.client(participant).await.incr(&keys[1], 1).await, Ok(1));
+    assert!((1..ring.limits.request_timeout.as_millis() / 2).contains(&started.elapsed().as_millis()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn transactions_with_different_home_slots_on_the_same_keys_all_commit() {
+    const ROUNDS: u64 = 20;
+    let ring = start_ring().await;
+    ring.network.latency_ms.store(1, Relaxed);
+    let keys: Vec<String> = (0..NODES).map(|node| key_led_by(&ring, node)).collect();
+    // The script's only declared key determines its home slot.
+    let script = "local last for _, key in ipairs(ARGV) do last = redis.call('INCR', key) end return last";
+    let run = async |node: usize| {
+        let mut client = ring.client(node).await;
+        for _ in 0..ROUNDS {
+            cmd("EVAL").arg(script).arg(1).arg(&keys[node]).arg(&keys).exec_async(&mut client).await.unwrap();
+            let mut read = pipe();
+            keys.iter().for_each(|key| _ = read.atomic().get(key));
+            let values: Vec<u64> = read.query_async(&mut client).await.unwrap();
+            assert!(values.iter().all(|value| *value == values[0]), "{values:?}");
+        }
+    };
+    join_all((0..NODES).map(run)).await;
+    assert_eq!(counters(&ring, 0, &keys).await, [ROUNDS * NODES as u64; NODES]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_script_that_needs_another_slot_only_in_its_first_execution_commits() {
+    let ring = start_ring().await;
+    let (key, other) = (key_led_by(&ring, 0), key_led_by(&ring, 1));
+    let mut client = ring.client(0).await;
+    // Prepare the slot's ballot, so that the first execution reads the leader's local copies.
+    client.incr::<_, _, ()>(&key, 1).await.unwrap();
+    // A plain write that only the other replicas have makes the leader execute again.
+    let newer = format!("{{{key}}}newer");
+    let [_, second, third] = replicas(&ring, &key)[..] else { unreachable!() };
+    let object = with_value(&Object::default(), 1, ring.now_ms(), b"1").encode();
+    let put = [Change::Put {
+        space: Keyspace::Data,
+        key: storage_key(ring.view.token(newer.as_bytes()), newer.as_bytes()),
+        value: object,
+    }];
+    [second, third].into_iter().for_each(|node| ring.engines[node].commit(&put).unwrap());
+    let script = "if redis.call('EXISTS', KEYS[2]) == 0 then return redis.call('EXISTS', ARGV[1]) end
+        return redis.call('INCR', KEYS[1])";
+    let reply = cmd("EVAL").arg(script).arg(2).arg(&key).arg(&newer).arg(&other).query_async(&mut client).await;
+    assert_eq!(reply, Ok(2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn script_does_not_fail_on_an_unavailable_slot_that_it_only_guessed() {
+    let ring = start_ring().await;
+    let down = |key: &String| replicas(&ring, key).into_iter().filter(|&node| node >= 3).count();
+    let keys = || (0..).map(|number| format!("key{number}"));
+    let [home, flag] = keys().filter(|key| down(key) == 0).take(2).collect::<Vec<_>>().try_into().unwrap();
+    let unavailable = keys().find(|key| down(key) == 2).unwrap();
+    let mut client = ring.client(0).await;
+    client.set::<_, _, ()>(&flag, 1).await.unwrap();
+    ring.network.cut.send_replace((0..3).flat_map(|up| [[up, 3], [3, up], [up, 4], [4, up]]).collect());
+    sleep(Duration::from_secs(3)).await;
+    // The first execution assumes that the flag does not exist.
+    let script = "if not redis.call('GET', ARGV[1]) then redis.call('INCR', ARGV[2]) end
+        return redis.call('INCR', KEYS[1])";
+    let mut eval = cmd("EVAL");
+    eval.arg(script).arg(1).arg(&home).arg(&flag).arg(&unavailable);
+    assert_eq!(eval.query_async(&mut client).await, Ok(1));
+    client.del::<_, ()>(&flag).await.unwrap();
+    assert!(eval.exec_async(&mut client).await.is_err(), "the script now needs the unavailable slot");
+    assert_eq!(client.get(&home).await, Ok(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_exec_publishes_an_event_for_each_command() {
+    let ring = start_ring().await;
+    let (mut client, mut subscriber) = (ring.client(0).await, ring.subscriber(0).await);
+    query::<()>(&mut client, "CONFIG SET notify-keyspace-events EA").await;
+    subscriber.subscribe("__keyevent@0__:incrby").await.unwrap();
+    // The events total more than 1 MiB.
+    let keys: Vec<String> = (0..60).map(|number| format!("{number}:{}", "k".repeat(20_000))).collect();
+    increment_all(client, keys.clone()).await.unwrap();
+    let events = subscriber.on_message().take_until(sleep(Duration::from_secs(5)));
+    assert_eq!(events.count().await, keys.len());
+}
+
+/// Stores an undecided intent that writes `key` on the key's replicas. Its slot is also the home slot of another attempt, in the
+/// first ballot.
+fn preload_intent(ring: &VirtualRing, key: &str, condition: Condition) {
+    let ballot = BallotNumber { counter: 2, actor: Actor::for_transactions(9, 2) };
+    let item =
+        Item { key: Bytes::from(key.to_owned()), object: with_value(&Object::default(), 1, 1, b"1").encode() };
+    let intent = Proposal {
+        ballot,
+        number: 1,
+        placement_epoch: ring.view.epoch(),
+        id: BatchId { ballot, number: 1 },
+        items: vec![item],
+        previous: None,
+        before: Vec::new(),
+        condition: Some(condition),
+    };
+    let mut record = Record::default();
+    record.accept(intent).unwrap();
+    let stored = Bytes::copy_from_slice(&slot(key.as_bytes()).to_be_bytes());
+    let change = [Change::Put { space: Keyspace::Slots, key: stored, value: record.encode() }];
+    replicas(ring, key).into_iter().for_each(|node| ring.engines[node].commit(&change).unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_slots_in_doubt_about_each_other_are_both_resolved() {
+    let ballot = BallotNumber { counter: 1, actor: Actor::for_transactions(9, 1) };
+    let value = Value { timestamp: Hlc(7), expires_at_ms: None, payload: Payload::Bytes(Bytes::new()) };
+    let committed = Object::default().overwrite(ballot.actor, value);
+    for has_first_committed in [false, true] {
+        let mut ring = VirtualRing::with(NODES, 64);
+        let keys = [key_led_by(&ring, 0), key_led_by(&ring, 1)];
+        let slots = keys.each_ref().map(|key| slot(key.as_bytes()));
+        for (key, home) in [(&keys[0], slots[1]), (&keys[1], slots[0])] {
+            preload_intent(&ring, key, Condition { home, ballot, counter: committed.counter_of(ballot.actor) });
+        }
+        ring.preload(has_first_committed.then(|| commit_record(slots[1])), &committed);
+        ring.start().await;
+        assert_eq!(counters(&ring, 2, &keys).await, [u64::from(has_first_committed), 0]);
+        increment_all(ring.client(2).await, keys.to_vec()).await.unwrap();
+        ring.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pages_of_another_slot_that_return_to_the_same_content_lose_no_write() {
+    let ring = start_ring().await;
+    let (home, list) = (key_led_by(&ring, 0), (1..NODES).map(|node| key_led_by(&ring, node)));
+    let list = list.into_iter().find(|key| replicas(&ring, key).contains(&0)).unwrap();
+    let mut client = ring.client(0).await;
+    let elements: Vec<String> = (0..2000).map(|number| format!("element {number}")).collect();
+    client.rpush::<_, _, ()>(&list, &elements).await.unwrap();
+    let script = "redis.call('INCR', KEYS[1]) return redis.call('LSET', ARGV[1], 1000, ARGV[2])";
+    for value in ["a", "b", "a", "b", "c"] {
+        cmd("EVAL").arg(script).arg(1).arg(&home).arg(&list).arg(value).exec_async(&mut client).await.unwrap();
+        assert_eq!(query::<String>(&mut client, &format!("LINDEX {list} 1000")).await, value);
+    }
+    client.rename::<_, _, ()>(&list, &home).await.unwrap();
+    let moved: Vec<String> = ring.client(3).await.lrange(&home, 0, -1).await.unwrap();
+    assert_eq!((&moved[..1000], &*moved[1000], &moved[1001..]), (&elements[..1000], "c", &elements[1001..]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transaction_reads_up_to_its_limit_however_the_bytes_are_spread_over_slots() {
+    let ring = start_ring().await;
+    let mut client = ring.client(0).await;
+    let large: Vec<String> = (0..6).map(|number| format!("large{number}")).collect();
+    for key in &large {
+        client.setrange::<_, _, ()>(key, 7 << 20, "x").await.unwrap();
+    }
+    let total = |large: &[String]| {
+        let script =
+            "local sum = 0 for _, key in ipairs(KEYS) do sum = sum + redis.call('STRLEN', key) end return sum";
+        let mut command = cmd("EVAL");
+        command.arg(script).arg(large.len() + 50).arg(large).arg((0..50).collect::<Vec<_>>());
+        command
+    };
+    assert_eq!(total(&large[..4]).query_async(&mut client).await, Ok(4 * ((7 << 20) + 1)));
+    let refused = total(&large).exec_async(&mut client).await.unwrap_err();
+    assert!(refused.to_string().contains("hold more than"), "{refused}");
+    assert_eq!(client.incr(0, 1).await, Ok(1), "the locks are released");
+}
+
+/// This does not use a script, whose time limits are in real time, because the result would then depend on the CPU's speed.
+#[tokio::test(start_paused = true)]
+async fn a_transaction_over_thousands_of_slots_may_take_longer_than_the_request_timeout() {
+    let ring = start_ring().await;
+    ring.network.latency_ms.store(200, Relaxed);
+    let items: Vec<(u32, u32)> = (1..=5000).map(|key| (key, 1)).collect();
+    let (mut client, started) = (ring.client(4).await, Instant::now());
+    assert_eq!(cmd("MSETNX").arg(key_led_by(&ring, 0)).arg(1).arg(items).query_async(&mut client).await, Ok(true));
+    assert!(started.elapsed() > ring.limits.request_timeout, "it took only {:?}", started.elapsed());
+    ring.network.latency_ms.store(0, Relaxed);
+    assert_eq!(counters(&ring, 2, &["1", "2500", "5000"].map(String::from)).await, [1; 3]);
+}
+
+async fn fill_disks(ring: &VirtualRing, nodes: &[usize]) {
+    nodes
+        .iter()
+        .for_each(|&node| ring.engines[node].set_disk(DiskSpace { bytes_free: 64 << 20, bytes_total: 1 << 40 }));
+    // A node that has found plenty of free space caches that result for 100 ms of real time.
+    std::thread::sleep(Duration::from_millis(150));
+    sleep(Duration::from_secs(3)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_disks_refuse_a_transaction_as_a_whole_and_allow_deletions() {
+    let mut ring = VirtualRing::with(3, 64);
+    ring.limits.disk_reserve_bytes = 128 << 20;
+    ring.start().await;
+    let keys: Vec<String> = (0..3).map(|node| key_led_by(&ring, node)).collect();
+    fill_disks(&ring, &[1]).await;
+    for node in 0..3 {
+        assert_eq!(increment_all(ring.client(node).await, keys.clone()).await, Ok(vec![node as u64 + 1; 3]));
+    }
+    fill_disks(&ring, &[0, 2]).await;
+    let mut client = ring.client(0).await;
+    let refused = cmd("EVAL").arg("redis.call('DEL', KEYS[1]) redis.call('APPEND', KEYS[2], '0')").arg(2).clone();
+    for [deleted, appended] in [[0, 1], [1, 0]] {
+        let error =
+            refused.clone().arg(&keys[deleted]).arg(&keys[appended]).exec_async(&mut client).await.unwrap_err();
+        assert_eq!(error.code(), Some("DISKFULL"), "{error}");
+        assert_eq!(counters(&ring, 2, &keys).await, [3; 3]);
+    }
+    assert_eq!(pipe().atomic().del(&keys).query_async(&mut client).await, Ok((3,)));
+    assert_eq!(counters(&ring, 1, &keys).await, [0; 3]);
+}
+
+/// The new replica may decide the batch once the new preference list takes effect.
+#[tokio::test(start_paused = true)]
+async fn a_batch_that_only_a_new_replica_had_space_for_has_an_unknown_outcome() {
+    let mut ring = VirtualRing::with(NODES, 64);
+    ring.limits.disk_reserve_bytes = 128 << 20;
+    let (serving, mut moving) = (replicas(&ring, "key"), ring.view.ring().clone());
+    let placement = &mut moving.partitions[ring.view.partition(ring.view.token(b"key")) as usize];
+    let new = (0..).map(MemberIndex).find(|member| !placement.contains(*member)).unwrap();
+    placement.pending =
+        Some(PendingReplicas { phase: Phase::Filling, list: [&placement.preference[..2], &[new]].concat() });
+    ring.view = RingView::new(moving).unwrap();
+    ring.start().await;
+    let mut client = ring.client(serving[0]).await;
+    assert_eq!(client.append("key", "a").await, Ok(1));
+    fill_disks(&ring, &serving).await;
+    assert_eq!(client.append::<_, _, ()>("key", "b").await.unwrap_err().code(), Some("UNCERTAIN"));
+}

@@ -1,0 +1,245 @@
+//! The collector keeps up with clients, and garbage that it cannot remove delays nothing else. All durations are virtual.
+
+use super::cluster::{with_payload, with_value};
+use super::virtual_time::{START_MS, VirtualRing};
+use annulus_node::storage::{Engine, Keyspace, ScanRange};
+use annulus_redis::collections::PageKey;
+use dynamo::object::{Object, Payload};
+use dynamo::ring::{DATA_LEVEL_4, Ring, RingView};
+use futures::future::join_all;
+use futures::{FutureExt, StreamExt};
+use redis::aio::{MultiplexedConnection, PubSub};
+use redis::{AsyncCommands, cmd, pipe};
+use std::time::Duration;
+use tokio::time::sleep;
+
+const SECOND: Duration = Duration::from_secs(1);
+/// Number of objects that would occupy the collector for half a minute if each round processed only one batch.
+const BACKLOG: usize = 60_000;
+
+async fn start_ring() -> VirtualRing {
+    let mut ring = VirtualRing::new();
+    ring.start().await;
+    ring
+}
+
+fn names(prefix: &str, count: usize) -> Vec<String> {
+    (0..count).map(|number| format!("{prefix}:{number:04}")).collect()
+}
+
+async fn dbsize(client: &mut MultiplexedConnection) -> usize {
+    cmd("DBSIZE").query_async(client).await.unwrap()
+}
+
+/// Sets keys that expire one after another, within `from_ms..from_ms + 10 * keys.len()`.
+async fn set_expiring(client: &mut MultiplexedConnection, keys: &[String], from_ms: u64) {
+    let mut writes = pipe();
+    for (key, after_ms) in keys.iter().zip((from_ms..).step_by(10)) {
+        writes.pset_ex(key, "value", after_ms).ignore();
+    }
+    writes.exec_async(client).await.unwrap();
+}
+
+async fn subscribe_to_expiry(ring: &VirtualRing, node: usize) -> PubSub {
+    let mut subscriber = ring.subscriber(node).await;
+    subscriber.subscribe("__keyevent@0__:expired").await.unwrap();
+    subscriber
+}
+
+/// Returns the sorted keys of the events that have arrived.
+async fn received(subscriber: &mut PubSub) -> Vec<String> {
+    let messages = subscriber.on_message().take_until(sleep(SECOND / 10));
+    let mut keys: Vec<String> = messages.map(|message| message.get_payload().unwrap()).collect().await;
+    keys.sort();
+    keys
+}
+
+fn stored_bytes(ring: &VirtualRing) -> usize {
+    let all = ring.engines[0].scan(Keyspace::Data, &ScanRange::everything(), usize::MAX, usize::MAX).unwrap();
+    all.items.iter().map(|(_, object)| object.len()).sum()
+}
+
+#[tokio::test(start_paused = true)]
+async fn expired_sessions_are_removed_within_seconds_without_rescans() {
+    const PER_SECOND: usize = 64;
+    const TTL: usize = 30;
+    let mut ring = start_ring().await;
+    let mut client = ring.client(0).await;
+    for second in 0..3 * TTL {
+        let mut writes = pipe();
+        for number in 0..PER_SECOND {
+            writes.set_ex(format!("{{{}}}:{second}:{number}", number % 16), "value", TTL as u64).ignore();
+        }
+        writes.exec_async(&mut client).await.unwrap();
+        sleep(SECOND).await;
+        assert!(ring.stored() <= (TTL + 4) * PER_SECOND, "{} objects after {second} s", ring.stored());
+    }
+    sleep(SECOND * (TTL as u32 + 4)).await;
+    assert_eq!(ring.stored(), 0);
+    let scanned: u64 = ring.engines.iter().map(|engine| engine.scan_stats(Keyspace::Data).items).sum();
+    let keys = (3 * TTL * PER_SECOND) as u64;
+    assert!(scanned <= 3 * keys, "{scanned} objects were scanned to remove {keys}");
+    ring.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_expire_after_a_restart_and_at_their_latest_ttl() {
+    let mut ring = start_ring().await;
+    let mut client = ring.client(0).await;
+    let mut subscriber = subscribe_to_expiry(&ring, 1).await;
+    for (key, seconds) in [("{a}first", 1), ("{a}extended", 6), ("{a}persisted", 6), ("{a}late", 60)] {
+        client.set_ex::<_, _, ()>(key, "value", seconds).await.unwrap();
+    }
+    // By then, the slot has been scanned to expire the first key.
+    sleep(4 * SECOND).await;
+    client.expire::<_, ()>("{a}extended", 50).await.unwrap();
+    client.persist::<_, ()>("{a}persisted").await.unwrap();
+    client.set_ex::<_, _, ()>("{a}short", "value", 1).await.unwrap();
+    sleep(8 * SECOND).await;
+    assert_eq!(received(&mut subscriber).await, ["{a}first", "{a}short"]);
+    assert_eq!(ring.stored(), 3);
+    drop((client, subscriber));
+    ring.stop().await;
+    ring.start().await;
+    sleep(60 * SECOND).await;
+    assert_eq!(ring.stored(), 1);
+    ring.stop().await;
+}
+
+/// Creates hashes of 9 KB, and asserts that `delete` frees their pages within `limit`.
+async fn assert_pages_are_removed(delete: impl FnOnce(&[String]) -> redis::Cmd, limit: Duration) {
+    let mut ring = start_ring().await;
+    let (mut client, keys) = (ring.client(0).await, names("hash", 2000));
+    let fields: Vec<(usize, String)> = (0..9).map(|field| (field, "x".repeat(1000))).collect();
+    for keys in keys.chunks(100) {
+        let mut writes = pipe();
+        keys.iter().for_each(|key| _ = writes.hset_multiple(key, &fields).ignore());
+        writes.exec_async(&mut client).await.unwrap();
+    }
+    let before = stored_bytes(&ring);
+    delete(&keys).exec_async(&mut client).await.unwrap();
+    sleep(limit).await;
+    let left = stored_bytes(&ring);
+    assert!(left < before / 20, "{left} of {before} bytes are left");
+    sleep(10 * SECOND).await;
+    assert_eq!(ring.stored(), 0);
+    ring.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn pages_of_deleted_hashes_are_removed_within_seconds() {
+    assert_pages_are_removed(|keys| cmd("DEL").arg(keys).clone(), 2 * SECOND).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn pages_of_flushed_hashes_are_removed_within_seconds() {
+    assert_pages_are_removed(|_| cmd("FLUSHALL"), 5 * SECOND).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slot_with_more_deleted_collections_than_fit_the_queue_is_swept() {
+    let mut ring = VirtualRing::new();
+    let pages = (1..=17_000).map(|tree| PageKey { slot: 1, tree, number: 1 }.stored());
+    ring.preload(pages, &with_value(&Object::default(), 1, START_MS - 100_000, b"page"));
+    ring.start().await;
+    sleep(15 * SECOND).await;
+    assert_eq!(ring.stored(), 0);
+    ring.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_expire_while_a_node_is_down_and_tombstones_pile_up() {
+    let mut ring = VirtualRing::new();
+    ring.preload(
+        names("planted", BACKLOG),
+        &with_payload(&Object::default(), 1, START_MS - 100_000, None, Payload::Tombstone),
+    );
+    ring.isolated.send_replace(Some(2));
+    ring.start().await;
+    let (mut client, keys) = (ring.client(0).await, names("expiring", 300));
+    let mut subscriber = subscribe_to_expiry(&ring, 1).await;
+    client.set::<_, _, ()>("stays", "value").await.unwrap();
+    set_expiring(&mut client, &keys, 1000).await;
+    sleep(7 * SECOND).await;
+    let events = received(&mut subscriber).await;
+    assert!(events == keys, "{} events for {} keys", events.len(), keys.len());
+    assert_eq!(dbsize(&mut client).await, 1);
+    client.set::<_, _, ()>(&keys[0], "again").await.unwrap();
+    sleep(3 * SECOND).await;
+    assert_eq!(dbsize(&mut client).await, 2);
+    ring.isolated.send_replace(None);
+    sleep(20 * SECOND).await;
+    assert_eq!(dbsize(&mut client).await, 2);
+    assert_eq!(received(&mut subscriber).await, [""; 0]);
+    // Expired keys that the third node has missed remain until anti-entropy copies them to it, and anti-entropy does not run
+    // here.
+    assert!(ring.stored() <= keys.len() + 1, "{} objects are left", ring.stored());
+    ring.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn moves_are_finished_while_a_node_is_down_and_flushed_keys_pile_up() {
+    const JOBS: usize = 100;
+    let mut ring = VirtualRing::new();
+    // At higher data levels a move is one transaction, and leaves nothing to finish.
+    ring.view = RingView::new(Ring { level: DATA_LEVEL_4, ..ring.view.ring().clone() }).unwrap();
+    ring.preload(names("planted", BACKLOG), &with_value(&Object::default(), 1, START_MS - 100_000, b"value"));
+    ring.start().await;
+    let (mut client, queues, taken) = (ring.client(0).await, names("queue", JOBS), names("taken", JOBS));
+    let workers = join_all((0..JOBS).map(|_| ring.client(2))).await;
+    cmd("FLUSHALL").exec_async(&mut client).await.unwrap();
+    let mut pushes = pipe();
+    queues.iter().for_each(|queue| _ = pushes.rpush(queue, "job").ignore());
+    pushes.exec_async(&mut client).await.unwrap();
+    // Stagger the moves, so that node 2 is cut off with some at every step.
+    for (job, mut worker) in workers.into_iter().enumerate() {
+        let lmove = cmd("LMOVE").arg(&queues[job]).arg(&taken[job]).arg(&["LEFT", "LEFT"]).clone();
+        tokio::spawn(async move { lmove.exec_async(&mut worker).map(drop).await });
+        if job % 5 == 4 {
+            sleep(Duration::from_millis(1)).await;
+        }
+    }
+    ring.isolated.send_replace(Some(2));
+    let mut jobs = async || client.exists::<_, usize>([&queues[..], &taken[..]].concat()).await.unwrap();
+    sleep(5 * SECOND).await;
+    assert!(jobs().await < JOBS, "no move was interrupted");
+    sleep(8 * SECOND).await;
+    assert_eq!(jobs().await, JOBS);
+    ring.isolated.send_replace(None);
+    ring.stop().await;
+}
+
+/// Pauses node 2 for ten seconds, `delay` after 300 keys were set that expire within four seconds. Returns the numbers of events that
+/// arrived during and after the pause.
+async fn events_around_a_pause(delay: Duration) -> [usize; 2] {
+    let mut ring = start_ring().await;
+    let (mut client, keys) = (ring.client(0).await, names("expiring", 300));
+    let mut subscriber = subscribe_to_expiry(&ring, 1).await;
+    set_expiring(&mut client, &keys, 1000).await;
+    sleep(delay).await;
+    // A paused node's clock does not advance. The other nodes notice the pause when they send it a message.
+    ring.isolated.send_replace(Some(2));
+    *ring.stopped_clock.lock().unwrap() = Some((2, ring.now_ms()));
+    let publish = async |node| ring.client(node).await.publish::<_, _, ()>("channel", "message").await.unwrap();
+    tokio::join!(publish(0), publish(1), sleep(10 * SECOND));
+    let during = received(&mut subscriber).await;
+    ring.isolated.send_replace(None);
+    sleep(5 * SECOND).await;
+    *ring.stopped_clock.lock().unwrap() = None;
+    sleep(10 * SECOND).await;
+    let after = received(&mut subscriber).await;
+    assert!(keys.iter().all(|key| during.contains(key) || after.contains(key)));
+    assert_eq!(ring.stored(), 0);
+    ring.stop().await;
+    [during.len(), after.len()]
+}
+
+#[tokio::test(start_paused = true)]
+async fn expired_events_are_not_repeated_by_a_node_that_was_paused() {
+    assert_eq!(events_around_a_pause(Duration::ZERO).await, [300, 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn expired_events_do_not_wait_for_a_removal_that_hangs() {
+    assert_eq!(events_around_a_pause(2 * SECOND).await, [300, 0]);
+}

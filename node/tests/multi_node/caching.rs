@@ -1,0 +1,153 @@
+//! Client-side caching: no cached key outlives a change, whatever happens to the client's node or connection.
+
+use super::virtual_time::{VirtualRing, query};
+use futures::FutureExt;
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+use tokio::time::sleep;
+
+const INVALIDATE: &str = ">2\r\n$10\r\ninvalidate\r\n";
+const INVALIDATE_ALL: &str = ">2\r\n$10\r\ninvalidate\r\n_\r\n";
+
+/// A RESP3 connection with tracking on.
+struct Tracker(DuplexStream);
+
+impl Tracker {
+    async fn connect(ring: &VirtualRing, node: usize, options: &str) -> Self {
+        let mut tracker = Self(ring.socket(node));
+        let replies = tracker.send(&format!("HELLO 3\r\nCLIENT TRACKING ON {options}")).await;
+        assert!(replies.ends_with("+OK\r\n"), "{replies}");
+        tracker
+    }
+
+    /// Sends commands, and returns the data that arrives within 100 ms.
+    async fn send(&mut self, lines: &str) -> String {
+        self.0.write_all(format!("{lines}\r\n").as_bytes()).await.unwrap();
+        self.received_within(Duration::from_millis(100)).await
+    }
+
+    async fn received_within(&mut self, time: Duration) -> String {
+        sleep(time).await;
+        let mut bytes = Vec::new();
+        while let Some(read) = tokio::task::unconstrained(self.0.read_buf(&mut bytes)).now_or_never() {
+            assert!(read.unwrap() > 0, "the connection was closed");
+        }
+        String::from_utf8(bytes).unwrap()
+    }
+
+    /// Removes from `stale` the keys that are invalidated within `time`.
+    async fn invalidate(&mut self, stale: &mut BTreeSet<String>, time: Duration) {
+        let received = self.received_within(time).await;
+        if received.contains(INVALIDATE_ALL) {
+            stale.clear();
+        }
+        received.lines().for_each(|line| _ = stale.remove(line));
+    }
+}
+
+fn invalidation(key: &str) -> String {
+    format!("{INVALIDATE}*1\r\n${}\r\n{key}\r\n", key.len())
+}
+
+/// Starts five nodes, so that the client's node is not a replica of some keys.
+async fn start_ring() -> VirtualRing {
+    let mut ring = VirtualRing::with(5, 16);
+    ring.start().await;
+    ring
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_that_change_while_a_node_is_cut_off_are_invalidated() {
+    const KEYS: u32 = 200;
+    // The gaps are just shorter than the timeouts for a stream, for contact with a peer, and for a subscription, and then longer
+    // than all three.
+    for (options, gap_ms) in [("BCAST", 600), ("BCAST", 1800), ("BCAST", 4000), ("BCAST", 9000), ("", 4000)] {
+        let mut ring = start_ring().await;
+        let (mut tracker, writer) = (Tracker::connect(&ring, 2, options).await, ring.client(0).await);
+        let keys: Vec<String> = (0..KEYS).map(|key| format!("key:{key}")).collect();
+        tracker.send(&format!("MGET {}", keys.join(" "))).await;
+        // Without BCAST, a key is cached only until its first invalidation.
+        let mut stale: BTreeSet<String> = keys.iter().filter(|_| options.is_empty()).cloned().collect();
+        ring.isolated.send_replace(Some(2));
+        for key in keys {
+            let (mut writer, line) = (writer.clone(), format!("SET {key} new"));
+            tokio::spawn(async move { query::<()>(&mut writer, &line).await });
+            stale.extend((!options.is_empty()).then_some(key));
+            tracker.invalidate(&mut stale, Duration::from_millis(gap_ms) / KEYS).await;
+        }
+        ring.isolated.send_replace(None);
+        tracker.invalidate(&mut stale, Duration::from_secs(5)).await;
+        assert!(stale.is_empty(), "{} keys are stale with {options:?} after {gap_ms} ms", stale.len());
+        ring.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cache_is_invalidated_during_a_partition_and_usable_afterwards() {
+    let mut ring = start_ring().await;
+    let (mut tracker, mut writer) = (Tracker::connect(&ring, 2, "BCAST").await, ring.client(0).await);
+    ring.isolated.send_replace(Some(2));
+    for _ in 0..3 {
+        assert!(tracker.received_within(Duration::from_secs(3)).await.contains(INVALIDATE_ALL));
+    }
+    ring.isolated.send_replace(None);
+    tracker.received_within(Duration::from_secs(8)).await;
+    let () = query(&mut writer, "SET key new").await;
+    let received = tracker.received_within(Duration::from_secs(5)).await;
+    assert!(received.contains(&invalidation("key")) && !received.contains(INVALIDATE_ALL), "{received:?}");
+    ring.stop().await;
+}
+
+/// The other replicas report changes to its keys. Some clients cannot parse an invalidation of all keys.
+#[tokio::test(start_paused = true)]
+async fn the_loss_of_one_other_node_does_not_empty_a_cache() {
+    let mut ring = start_ring().await;
+    let (mut tracker, mut writer) = (Tracker::connect(&ring, 2, "BCAST").await, ring.client(0).await);
+    ring.isolated.send_replace(Some(1));
+    assert_eq!(tracker.received_within(Duration::from_secs(10)).await, "");
+    for key in 0..20 {
+        let () = query(&mut writer, &format!("SET key:{key} new")).await;
+    }
+    let received = tracker.received_within(Duration::from_secs(2)).await;
+    assert!((0..20).all(|key| received.contains(&format!("key:{key}\r\n"))), "{received:?}");
+    assert!(!received.contains(INVALIDATE_ALL));
+    ring.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_blocked_client_receives_invalidations() {
+    let mut ring = start_ring().await;
+    let mut writer = ring.client(0).await;
+    for (options, lines, write) in [
+        ("", "GET a\r\nXREAD BLOCK 0 STREAMS stream $", "SET a 1"),
+        ("", "GET b\r\nBLPOP list 0", "SET b 1"),
+        ("", "XLEN c\r\nXREAD BLOCK 0 STREAMS c 9-0", "XADD c 1-0 field value"),
+        ("", "LLEN d\r\nBLMOVE list d LEFT LEFT 0", "RPUSH d 1"),
+        ("BCAST", "XREAD BLOCK 0 STREAMS stream $", "SET e 1"),
+    ] {
+        let mut tracker = Tracker::connect(&ring, 2, options).await;
+        tracker.send(lines).await;
+        let () = query(&mut writer, write).await;
+        // With BCAST, each replica reports the key.
+        let key = format!("\r\n$1\r\n{}\r\n", write.split(' ').nth(1).unwrap());
+        let received = tracker.received_within(Duration::from_millis(1100)).await;
+        assert!(received.starts_with(INVALIDATE) && received.contains(&key), "{lines:?}: {received:?}");
+        assert_eq!(tracker.received_within(Duration::from_secs(5)).await, "", "{lines:?}");
+    }
+    ring.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_key_is_invalidated_a_second_after_a_read_and_immediately_after_an_own_write() {
+    let mut ring = start_ring().await;
+    let mut tracker = Tracker::connect(&ring, 2, "").await;
+    assert_eq!(tracker.send("GET a").await, "_\r\n");
+    assert_eq!(tracker.received_within(Duration::from_millis(850)).await, "");
+    assert_eq!(tracker.received_within(Duration::from_millis(100)).await, invalidation("a"));
+    assert_eq!(tracker.send("GET a\r\nSET a 1").await, format!("_\r\n+OK\r\n{}", invalidation("a")));
+    let replies = tracker.send("GET a\r\nMULTI\r\nSET a 2\r\nEXEC").await;
+    assert_eq!(replies, format!("$1\r\n1\r\n+OK\r\n+QUEUED\r\n*1\r\n+OK\r\n{}", invalidation("a")));
+    assert_eq!(tracker.received_within(Duration::from_secs(5)).await, "");
+    ring.stop().await;
+}

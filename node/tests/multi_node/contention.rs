@@ -1,0 +1,94 @@
+//! Concurrent scripts on the same hash slots, sent to all nodes. None fails, whether the slots are locked or, below data level 5,
+//! the scripts take turns.
+
+use super::cluster::Cluster;
+use super::linearizable::start_cluster_at_level;
+use crate::front_ends::memory::open_connection;
+use annulus_node::config::Limits;
+use dynamo::ring::{DATA_LEVEL_4, DATA_LEVEL_ATOMIC};
+use redis::aio::MultiplexedConnection;
+use redis::{FromRedisValue, RedisError, cmd, pipe};
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+const NODES: usize = 3;
+const CLIENTS: usize = 50;
+const JOBS: usize = 4;
+
+/// The scripts of a job queue whose keys have no hash tag: add a job, take it, and complete it.
+const ADD: &str = "local id = redis.call('incr', KEYS[1])
+    redis.call('hset', KEYS[2], id, ARGV[1])
+    redis.call('lpush', KEYS[3], id)
+    redis.call('xadd', KEYS[4], '*', 'added', id)
+    redis.call('zadd', KEYS[5], 0, 'marker')
+    return id";
+const TAKE: &str = "local id = redis.call('rpop', KEYS[1])
+    if not id then return id end
+    redis.call('lpush', KEYS[2], id)
+    redis.call('set', KEYS[3] .. id, ARGV[1])
+    redis.call('xadd', KEYS[4], '*', 'active', id)
+    redis.call('zrem', KEYS[5], 'marker')
+    return id";
+const COMPLETE: &str = "if redis.call('get', KEYS[1]) ~= ARGV[1] then return redis.error_reply('no lock') end
+    redis.call('del', KEYS[1])
+    redis.call('lrem', KEYS[2], 0, ARGV[2])
+    redis.call('hdel', KEYS[3], ARGV[2])
+    redis.call('xadd', KEYS[4], '*', 'done', ARGV[2])
+    return redis.call('incr', KEYS[5])";
+
+async fn connect(cluster: &Cluster, node: usize) -> MultiplexedConnection {
+    let client = redis::Client::open(format!("redis://{}", cluster.client_address(node))).unwrap();
+    open_connection(&client).await
+}
+
+async fn run<T: FromRedisValue>(
+    client: &mut MultiplexedConnection,
+    (script, keys): (&str, &[&str]),
+    arguments: &[usize],
+) -> Result<T, RedisError> {
+    cmd("EVAL").arg(script).arg(keys.len()).arg(keys).arg(arguments).query_async(client).await
+}
+
+/// Adds `JOBS` jobs, and processes the same number.
+async fn work(client: &mut MultiplexedConnection, number: usize) -> Result<(), RedisError> {
+    for _ in 0..JOBS {
+        let _: usize = run(client, (ADD, &["id", "data", "wait", "events", "marker"]), &[number]).await?;
+        let taken = run(client, (TAKE, &["wait", "active", "lock:", "events", "marker"]), &[number]).await?;
+        let id: usize = Option::unwrap_or_default(taken);
+        let lock = format!("lock:{id}");
+        let _: usize =
+            run(client, (COMPLETE, &[&lock, "active", "data", "events", "done"]), &[number, id]).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_scripts_on_the_same_slots_all_commit() {
+    for level in [DATA_LEVEL_4, DATA_LEVEL_ATOMIC] {
+        run_queue(start_cluster_at_level(Limits { disk_reserve_bytes: 0, ..Limits::default() }, level).await)
+            .await;
+    }
+}
+
+async fn run_queue(mut cluster: Cluster) {
+    let (started, mut workers) = (Instant::now(), Vec::new());
+    for number in 0..CLIENTS {
+        let mut client = connect(&cluster, number % NODES).await;
+        workers.push(tokio::spawn(async move { work(&mut client, number).await }));
+    }
+    let mut failed: BTreeMap<String, usize> = BTreeMap::new();
+    for client in workers {
+        if let Err(error) = client.await.unwrap() {
+            *failed.entry(error.to_string()).or_default() += 1;
+        }
+    }
+    println!("{} scripts in {:?}", 3 * CLIENTS * JOBS, started.elapsed());
+    assert!(failed.is_empty(), "{failed:?}");
+    let mut client = connect(&cluster, 0).await;
+    let mut reads = pipe();
+    reads.get("id").get("done").hlen("data").llen("wait").llen("active").cmd("XLEN").arg("events");
+    let left: Vec<usize> = reads.query_async(&mut client).await.unwrap();
+    let jobs = CLIENTS * JOBS;
+    assert_eq!(left, [jobs, jobs, 0, 0, 0, 3 * jobs]);
+    cluster.stop().await;
+}

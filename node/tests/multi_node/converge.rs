@@ -1,0 +1,233 @@
+//! Anti-entropy makes divergent replicas converge, at a cost proportional to their differences.
+
+use super::cluster::{Cluster, incarnation, wait_until, wall_ms, with_value};
+use super::sender::Sender;
+use annulus_node::config::Limits;
+use annulus_proto::v1::{Frame, Request, request::Operation};
+use bytes::Bytes;
+use dynamo::object::Object;
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+const NODES: usize = 3;
+const IDLE: Duration = Duration::from_secs(10);
+
+fn key(number: usize) -> Bytes {
+    Bytes::from(format!("key:{number:08}"))
+}
+
+/// The expected final objects of the divergent keys, and the number of bytes that must be transferred.
+struct Divergence {
+    expected: BTreeMap<Bytes, Bytes>,
+    bytes: usize,
+}
+
+/// Stores the same items on all nodes, except for some keys that are missing or stale on some nodes, or were written
+/// concurrently.
+fn diverge(cluster: &Cluster, keys: usize, differing: usize, value_bytes: usize) -> Divergence {
+    let value = |number: usize, version: u8| {
+        let mut value = format!("{number}.{version}.").into_bytes();
+        value.resize(value_bytes, version);
+        value
+    };
+    let step = keys / differing;
+    let mut divergence = Divergence { expected: BTreeMap::new(), bytes: 0 };
+    let mut items_by_node: Vec<Vec<(Bytes, Bytes)>> = vec![Vec::new(); NODES];
+    for number in 0..keys {
+        let first = with_value(&Object::default(), 1, wall_ms() - 60_000, &value(number, 0));
+        let mut objects = vec![Some(first.clone()); NODES];
+        if number % step == 0 && number / step < differing {
+            let case = number / step;
+            match case % 4 {
+                0 => objects[case / 4 % NODES] = None,
+                1 => {
+                    objects = vec![None; NODES];
+                    objects[case / 4 % NODES] = Some(first.clone());
+                }
+                2 => {
+                    let second = with_value(&first, 1, wall_ms() - 30_000, &value(number, 1));
+                    objects[case / 4 % NODES] = Some(second.clone());
+                    objects[(case / 4 + 1) % NODES] = Some(second);
+                }
+                _ => {
+                    objects[0] = Some(with_value(&first, 2, wall_ms() - 30_000, &value(number, 2)));
+                    objects[1] = Some(with_value(&first, 3, wall_ms() - 30_000, &value(number, 3)));
+                }
+            }
+            // The expected object is the merge of all states, in any order.
+            let merged = objects.iter().flatten().fold(Object::default(), |merged, object| merged.merge(object));
+            let merged = merged.encode();
+            let stale =
+                objects.iter().filter(|object| object.as_ref().map(Object::encode) != Some(merged.clone()));
+            divergence.bytes += stale.count() * (merged.len() + key(number).len());
+            divergence.expected.insert(key(number), merged);
+        }
+        for (node, object) in objects.into_iter().enumerate() {
+            items_by_node[node].extend(object.map(|object| (key(number), object.encode())));
+        }
+    }
+    for (node, items) in items_by_node.into_iter().enumerate() {
+        cluster.preload(node, items);
+    }
+    divergence
+}
+
+async fn wait_until_equal(cluster: &Cluster, divergence: &Divergence, limit: Duration) -> Duration {
+    let started = Instant::now();
+    loop {
+        let differing = (0..NODES).flat_map(|node| {
+            divergence
+                .expected
+                .iter()
+                .filter(move |(key, object)| cluster.stored(node, key).as_ref() != Some(*object))
+        });
+        let differing = differing.count();
+        if differing == 0 {
+            return started.elapsed();
+        }
+        assert!(started.elapsed() < limit, "{differing} objects still differ");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// Name of the threads that run the measured nodes, which distinguishes them from those of concurrent tests.
+const MEASURED_THREAD: &str = "measured-nodes";
+
+/// Returns the CPU time of the measured threads.
+fn cpu_time() -> Duration {
+    let threads = std::fs::read_dir("/proc/self/task").unwrap();
+    let stats = threads.filter_map(|thread| std::fs::read_to_string(thread.unwrap().path().join("stat")).ok());
+    let ticks = stats.filter_map(|stat| {
+        let (name, after) = stat.rsplit_once(')').unwrap();
+        let fields: Vec<&str> = after.split_whitespace().collect();
+        // Fields 14 and 15 of the file are the user and system time, in ticks of 10 ms.
+        let ticks = fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap();
+        name.ends_with(MEASURED_THREAD).then_some(ticks)
+    });
+    Duration::from_millis(10) * u32::try_from(ticks.sum::<u64>()).unwrap()
+}
+
+/// Runs `nodes` on threads named `MEASURED_THREAD`.
+fn on_measured_threads(nodes: impl Future<Output = ()>) {
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    runtime.worker_threads(2).thread_name(MEASURED_THREAD).enable_all();
+    runtime.build().unwrap().block_on(nodes);
+}
+
+async fn measure(keys: usize, differing: usize, value_bytes: usize, limit: Duration) {
+    let mut cluster = Cluster::new(NODES, 1024);
+    let divergence = diverge(&cluster, keys, differing, value_bytes);
+    let limits = Limits { disk_reserve_bytes: 0, ..Limits::default() };
+    let started = Instant::now();
+    for node in 0..NODES {
+        cluster.start(node, limits.clone()).await;
+    }
+    println!("started after {:?}", started.elapsed());
+    let before = cluster.wire_bytes.load(Ordering::Relaxed);
+    let took = wait_until_equal(&cluster, &divergence, limit).await;
+    let wire_bytes = cluster.wire_bytes.load(Ordering::Relaxed) - before;
+    let ratio = wire_bytes as f64 / divergence.bytes as f64;
+    println!(
+        "{keys} keys of {value_bytes} bytes, {differing} of them different: equal after {took:?}, {wire_bytes} bytes on \
+         the wire for {} that differed: {ratio:.2}",
+        divergence.bytes
+    );
+    // Let the traffic finish that was in flight when the last object arrived.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    let (wire_bytes, used) = (cluster.wire_bytes.load(Ordering::Relaxed), cpu_time());
+    tokio::time::sleep(IDLE).await;
+    let idle_bytes =
+        (cluster.wire_bytes.load(Ordering::Relaxed) - wire_bytes) as f64 / IDLE.as_secs_f64() / NODES as f64;
+    assert!(used > Duration::ZERO, "no thread is named {MEASURED_THREAD}");
+    let idle_cpu = (cpu_time() - used).as_secs_f64() / IDLE.as_secs_f64() / NODES as f64;
+    println!(
+        "idle: {idle_bytes:.0} bytes/s for each pair of nodes, {:.2} % of a core for each node",
+        idle_cpu * 100.0
+    );
+    cluster.stop().await;
+    assert!(ratio < 2.0, "{ratio}");
+    assert!(idle_bytes < 2000.0, "{idle_bytes}");
+    // An idle node uses about 1% of a core, and a busy loop would use all of it.
+    assert!(idle_cpu < 0.1, "{idle_cpu}");
+}
+
+#[test]
+fn divergent_replicas_converge() {
+    on_measured_threads(measure(20_000, 1_000, 1_000, Duration::from_secs(60)));
+}
+
+/// All keys share a hash tag, so they are in four leaves, which anti-entropy must then split.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn crowded_leaf_is_split() {
+    let mut cluster = Cluster::new(NODES, 16);
+    let tagged = |number: usize| Bytes::from(format!("{{tag}}{number}"));
+    // Use the same timestamp on all nodes, because a dot must have only one value.
+    let now = wall_ms();
+    let object = |number: usize| with_value(&Object::default(), 1, now, &[number as u8; 100]).encode();
+    let mut divergence = Divergence { expected: BTreeMap::new(), bytes: 0 };
+    for node in 0..NODES {
+        let missing = |number: &usize| number % 97 == node;
+        cluster.preload(
+            node,
+            (0..10_000).filter(|number| !missing(number)).map(|number| (tagged(number), object(number))),
+        );
+    }
+    for number in (0..10_000).filter(|number| number % 97 < NODES) {
+        divergence
+            .expected
+            .insert(tagged(number), cluster.stored((number % 97 + 1) % NODES, &tagged(number)).unwrap());
+    }
+    for node in 0..NODES {
+        cluster.start(node, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
+    }
+    let took = wait_until_equal(&cluster, &divergence, Duration::from_secs(60)).await;
+    println!("equal after {took:?}, {} bytes on the wire", cluster.wire_bytes.load(Ordering::Relaxed));
+    cluster.stop().await;
+}
+
+/// A node that has lost its disk restarts empty with the same ring, and anti-entropy restores all its data.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn empty_node_is_repaired_completely() {
+    let mut cluster = Cluster::new(NODES, 64);
+    let object = |number: usize| with_value(&Object::default(), 1, wall_ms(), &[number as u8; 500]).encode();
+    let items: BTreeMap<Bytes, Bytes> = (0..20_000).map(|number| (key(number), object(number))).collect();
+    for node in 1..NODES {
+        cluster.preload(node, items.clone());
+    }
+    for node in 0..NODES {
+        cluster.start(node, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
+    }
+    let divergence = Divergence { expected: items, bytes: 0 };
+    wait_until_equal(&cluster, &divergence, Duration::from_secs(60)).await;
+    cluster.stop().await;
+}
+
+#[test]
+#[ignore = "prints measurements: a million keys take some minutes in a debug build"]
+fn a_million_keys() {
+    on_measured_threads(measure(1_000_000, 10_000, 100, Duration::from_secs(120)));
+}
+
+/// Replicas that were found equal stop comparing. The one that changes must notify the other.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn write_to_one_of_two_converged_replicas_is_repaired_on_the_other() {
+    let mut cluster = Cluster::new(NODES, 16);
+    let repair_pause = Duration::from_millis(200);
+    // Node 1 stays down, so that the test can impersonate it.
+    for node in [0, 2] {
+        cluster.start(node, Limits { disk_reserve_bytes: 0, repair_pause, ..Limits::default() }).await;
+    }
+    tokio::time::sleep(repair_pause * 15).await;
+    let object = with_value(&Object::default(), 1, wall_ms(), b"new").encode();
+    let ring = cluster.view.ring();
+    let placement_epoch = cluster.view.placement_epoch(cluster.view.token(&key(1)));
+    let operation = Some(Operation::Store(object.clone()));
+    let request = Request { id: 1, key: key(1), placement_epoch, operation, ..Request::default() };
+    let mut sender = Sender::new(&cluster, ring, incarnation(0)).await;
+    sender.send(Frame { epoch: ring.epoch, requests: vec![request], ..Frame::default() }).await;
+    sender.replies().await;
+    let got = || cluster.stored(2, &key(1)) == Some(object.clone());
+    wait_until("the other replica is repaired", Duration::from_secs(20), async || got()).await;
+    cluster.stop().await;
+}

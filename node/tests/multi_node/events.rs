@@ -1,0 +1,117 @@
+//! Keyspace events: subscribers on one node receive the events of commands on another.
+
+use super::cluster::{Cluster, wait_until};
+use crate::front_ends::memory::open_connection;
+use annulus_node::config::Limits;
+use futures::StreamExt;
+use redis::aio::{MultiplexedConnection, PubSub};
+use std::time::Duration;
+
+const NODES: usize = 3;
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+async fn send(client: &mut MultiplexedConnection, line: &str) {
+    let words: Vec<&str> = line.split(' ').collect();
+    redis::cmd(words[0]).arg(&words[1..]).exec_async(client).await.unwrap();
+}
+
+/// Returns the events, each with its key, up to and including `last`.
+async fn receive_until(listener: &mut PubSub, last: &str) -> Vec<String> {
+    let (mut messages, mut events) = (listener.on_message(), Vec::new());
+    while events.last().is_none_or(|event| event != last) {
+        let message = tokio::time::timeout(TIMEOUT, messages.next()).await;
+        let message = message.unwrap_or_else(|_| panic!("no event after {events:?}")).unwrap();
+        let event = message.get_channel_name().split("__:").nth(1).unwrap().to_owned();
+        events.push(format!("{event} {}", message.get_payload::<String>().unwrap()));
+    }
+    events
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn subscribers_receive_events_of_commands_on_other_nodes() {
+    let mut cluster = Cluster::new(NODES, 64);
+    let limits = Limits { disk_reserve_bytes: 0, collect_pause: Duration::from_millis(200), ..Limits::default() };
+    for node in 0..NODES {
+        cluster.start(node, limits.clone()).await;
+    }
+    let open = |node| redis::Client::open(format!("redis://{}", cluster.client_address(node))).unwrap();
+    // `DBSIZE` succeeds once a node can reach all others.
+    for node in 0..NODES {
+        let mut client = open_connection(&open(node)).await;
+        wait_until("the ring serves", TIMEOUT, async || {
+            redis::cmd("DBSIZE").exec_async(&mut client).await.is_ok()
+        })
+        .await;
+    }
+    let mut client = open_connection(&open(1)).await;
+    let mut listener = open(0).get_async_pubsub().await.unwrap();
+    listener.psubscribe("__keyevent@*").await.unwrap();
+
+    // Events for deleted and expired keys need no configuration, and are published once.
+    for line in ["SET {1}deleted 1", "DEL {1}deleted", "DEL {1}deleted", "SET {1}expires 1 PX 50"] {
+        send(&mut client, line).await;
+    }
+    assert_eq!(receive_until(&mut listener, "expired {1}expires").await, ["del {1}deleted", "expired {1}expires"]);
+
+    send(&mut open_connection(&open(2)).await, "CONFIG SET notify-keyspace-events KEA").await;
+    // `RENAME` and `LMOVE` move data between hash slots here.
+    for line in ["SET a 1", "RENAME a b", "RPUSH l 1", "LMOVE l m LEFT RIGHT", "INCR n"] {
+        send(&mut client, line).await;
+    }
+    let script = "redis.call('SADD', KEYS[1], 1) redis.call('SPOP', KEYS[1])";
+    redis::cmd("EVAL").arg(script).arg(1).arg("s").exec_async(&mut client).await.unwrap();
+    redis::pipe().atomic().hset("h", "f", 1).del("n").exec_async(&mut client).await.unwrap();
+    send(&mut client, "SET end 1 EX 100").await;
+    let expected = [
+        "set a",
+        "rename_from a",
+        "rename_to b",
+        "rpush l",
+        "rpush m",
+        "lpop l",
+        "del l",
+        "incrby n",
+        "sadd s",
+        "spop s",
+        "del s",
+        "hset h",
+        "del n",
+        "set end",
+        "expire end",
+    ];
+    assert_eq!(receive_until(&mut listener, "expire end").await, expected);
+    drop(listener);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn client_list_covers_all_nodes_except_for_cluster_clients() {
+    let mut cluster = Cluster::new(NODES, 64);
+    let mut clients = Vec::new();
+    for node in 0..NODES {
+        cluster.start(node, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
+    }
+    for node in 0..NODES {
+        let mut client =
+            open_connection(&redis::Client::open(format!("redis://{}", cluster.client_address(node))).unwrap())
+                .await;
+        send(&mut client, &format!("CLIENT SETNAME worker-{node}")).await;
+        clients.push(client);
+    }
+    let ids = async |client: &mut MultiplexedConnection| {
+        let list: String = redis::cmd("CLIENT").arg("LIST").query_async(client).await.unwrap();
+        let workers = list.lines().filter(|line| line.contains(" name=worker-"));
+        workers.map(|line| line.split([' ', '=']).nth(1).unwrap().to_owned()).collect::<Vec<_>>()
+    };
+    wait_until("all workers are listed", TIMEOUT, async || ids(&mut clients[0]).await.len() == NODES).await;
+    // The clients have the same ID on their own nodes.
+    let other = ids(&mut clients[0]).await.pop().unwrap();
+    let mut kill = redis::cmd("CLIENT");
+    let killed =
+        kill.arg(&["KILL", "ID", other.as_str(), "SKIPME", "no"]).query_async::<u64>(&mut clients[0]).await;
+    assert_eq!(killed.unwrap(), 0);
+    send(&mut clients[1], "CLUSTER SLOTS").await;
+    assert_eq!(ids(&mut clients[0]).await.len(), 1);
+    drop(clients);
+    cluster.stop().await;
+}

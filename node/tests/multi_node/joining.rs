@@ -1,0 +1,129 @@
+//! A joining node that copies partitions of many pages.
+
+use super::cluster::{Cluster, wait_until, with_value};
+use annulus_node::config::Limits;
+use annulus_node::storage::Keyspace;
+use annulus_proto::v1::StatusRequest;
+use bytes::Bytes;
+use dynamo::object::Object;
+use dynamo::preference::MemberIndex;
+use dynamo::ring::{COPY_BYTES_PER_SECOND, MemberState, PendingReplicas, Phase, Quorums, Ring, RingView};
+use std::time::{Duration, Instant};
+
+const JOINER: usize = 3;
+const PARTITIONS: u32 = 16;
+const TIMEOUT: Duration = Duration::from_secs(30);
+const KEYS: u32 = 1600;
+const VALUE_BYTES: usize = 16 << 10;
+const WRITTEN_AT_MS: u64 = 1_700_000_000_000;
+
+/// Returns a ring in which three nodes store all partitions, and a fourth is being filled with them.
+fn joining_ring(full_ring: &Ring) -> Ring {
+    let mut ring = full_ring.clone();
+    ring.epoch += 1;
+    ring.quorums.n -= 1;
+    ring.quorums.w = 2;
+    let joiner = MemberIndex(u16::try_from(JOINER).unwrap());
+    for placement in &mut ring.partitions {
+        placement.preference.retain(|member| *member != joiner);
+        let mut list = placement.preference.clone();
+        list[2] = joiner;
+        placement.pending = Some(PendingReplicas { list, phase: Phase::Filling });
+        placement.epoch = ring.epoch;
+    }
+    ring
+}
+
+fn key(number: u32) -> Bytes {
+    Bytes::from(format!("key {number}"))
+}
+
+fn object(number: u32) -> Bytes {
+    let value = number.to_le_bytes().repeat(VALUE_BYTES / 4);
+    with_value(&Object::default(), 1, WRITTEN_AT_MS, &value).encode()
+}
+
+/// Returns a stopped cluster of three nodes with `keys` objects, and an empty fourth node that is joining.
+fn cluster_with_joiner(keys: u32) -> Cluster {
+    let mut cluster = Cluster::new(JOINER + 1, PARTITIONS);
+    cluster.view = RingView::new(joining_ring(cluster.view.ring())).unwrap();
+    for node in 0..JOINER {
+        cluster.preload(node, (0..keys).map(|number| (key(number), object(number))));
+    }
+    cluster
+}
+
+/// Lets the fourth node copy `keys` objects at the given rate limit, and verifies the result.
+async fn join_and_verify(keys: u32, copy_bytes_per_second: u64) {
+    let mut cluster = cluster_with_joiner(keys);
+    cluster.view = RingView::new(Ring { copy_bytes_per_second, ..cluster.view.ring().clone() }).unwrap();
+    for node in 0..=JOINER {
+        cluster.start(node, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
+    }
+    wait_until("everything is copied and compared", TIMEOUT, async || {
+        let status = cluster.control(JOINER).await.status(StatusRequest {}).await.unwrap().into_inner();
+        status.synced.len() == PARTITIONS as usize
+    })
+    .await;
+    let engine = &cluster.engines[JOINER];
+    assert_eq!(engine.len(Keyspace::Data), keys as usize);
+    for number in (0..keys).step_by(97) {
+        assert!(cluster.stored(JOINER, &key(number)) == Some(object(number)), "key {number}");
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn partitions_of_many_pages_are_copied_completely() {
+    join_and_verify(KEYS, COPY_BYTES_PER_SECOND).await;
+}
+
+/// Every replica that has the writes is lost. One other node copied all data earlier: either a new replica, or a node whose move
+/// was cancelled.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copied_data_outlives_the_loss_of_its_sources() {
+    for (lost, source) in [(3, 3), (3, 6), (2, 6)] {
+        replace_all_replicas(lost, source).await;
+    }
+}
+
+/// Replaces nodes 0 to 2 with nodes 3 to 5. The first `lost` nodes are gone, and only `source` has the data.
+async fn replace_all_replicas(lost: usize, source: usize) {
+    let mut cluster = Cluster::with_replicas(3, 7, PARTITIONS);
+    let mut ring = cluster.view.ring().clone();
+    ring.epoch += 1;
+    ring.quorums = Quorums { r: 2, w: 2, ..ring.quorums };
+    ring.members[..3].iter_mut().for_each(|member| member.state = MemberState::Leaving);
+    ring.members[..lost].iter_mut().for_each(|member| member.gone = true);
+    for placement in &mut ring.partitions {
+        let list = [3, 4, 5].map(MemberIndex).to_vec();
+        placement.preference = [0, 1, 2].map(MemberIndex).to_vec();
+        (placement.pending, placement.epoch) = (Some(PendingReplicas { list, phase: Phase::Filling }), ring.epoch);
+    }
+    cluster.view = RingView::new(ring).unwrap();
+    cluster.preload(source, (0..100).map(|number| (key(number), object(number))));
+    for node in lost..7 {
+        cluster.start(node, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
+    }
+    for node in 3..6 {
+        wait_until("everything is copied", TIMEOUT, async || {
+            let status = cluster.control(node).await.status(StatusRequest {}).await.unwrap().into_inner();
+            status.synced.len() == PARTITIONS as usize
+        })
+        .await;
+        assert_eq!(
+            cluster.engines[node].len(Keyspace::Data),
+            100,
+            "node {node} lacks keys after {lost} nodes were lost"
+        );
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copying_respects_the_rate_limit_of_the_ring() {
+    let bytes = u64::from(KEYS) / 10 * VALUE_BYTES as u64;
+    let started = Instant::now();
+    join_and_verify(KEYS / 10, bytes / 2).await;
+    assert!(started.elapsed() >= Duration::from_millis(1500), "{bytes} bytes in {:?}", started.elapsed());
+}

@@ -1,0 +1,194 @@
+//! Collections of many pages: all nodes serve them, and the pages of deleted ones are removed.
+
+use super::cluster::{Cluster, wait_until};
+use super::linearizable::start_cluster_with;
+use crate::front_ends::memory::open_connection;
+use annulus_node::config::Limits;
+use annulus_node::replica::split_storage_key;
+use annulus_node::storage::{Engine, Keyspace, ScanRange};
+use annulus_proto::v1::{InstallRingRequest, SignedRing};
+use annulus_redis::collections::is_page;
+use dynamo::ring::{DATA_LEVEL_3, Ring, RingView, to_json};
+use redis::AsyncCommands;
+use redis::aio::MultiplexedConnection;
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+const NODES: usize = 3;
+const INTERVAL: Duration = Duration::from_millis(200);
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+async fn start_cluster() -> Cluster {
+    start_cluster_with(Limits {
+        disk_reserve_bytes: 0,
+        collect_pause: INTERVAL,
+        repair_pause: INTERVAL,
+        ..Limits::default()
+    })
+    .await
+}
+
+async fn client(cluster: &Cluster, node: usize) -> MultiplexedConnection {
+    let client = redis::Client::open(format!("redis://{}", cluster.client_address(node))).unwrap();
+    open_connection(&client).await
+}
+
+fn elements(count: usize) -> Vec<String> {
+    (0..count).map(|number| format!("element-{number}")).collect()
+}
+
+/// Waits until the nodes have more than `threshold` pages on disk. A write is acknowledged when it is decided, and replicas apply it
+/// afterwards.
+async fn wait_for_pages(cluster: &Cluster, threshold: usize) -> usize {
+    wait_until("pages are written", TIMEOUT, async || pages(cluster) > threshold).await;
+    pages(cluster)
+}
+
+/// Returns the total number of pages on the nodes' disks.
+fn pages(cluster: &Cluster) -> usize {
+    let pages_on = |node: usize| {
+        let (mut range, mut pages) = (ScanRange::tokens(0, u64::MAX), 0);
+        loop {
+            let page = cluster.engines[node].scan(Keyspace::Data, &range, 10_000, usize::MAX).unwrap();
+            let keys = page.items.iter().filter_map(|(key, _)| split_storage_key(key));
+            pages += keys.filter(|(_, key)| is_page(key)).count();
+            match page.items.last() {
+                Some((last, _)) if page.more => range.after = Some(last.clone()),
+                _ => return pages,
+            }
+        }
+    };
+    (0..NODES).map(pages_on).sum()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_element_of_a_long_queue_is_popped_once() {
+    const LENGTH: usize = 20_000;
+    let mut cluster = start_cluster().await;
+    let mut first = client(&cluster, 0).await;
+    for part in elements(LENGTH).chunks(2000) {
+        first.rpush::<_, _, ()>("queue", part).await.unwrap();
+    }
+    wait_for_pages(&cluster, 100).await;
+    let mut consumers = Vec::new();
+    for number in 0..6 {
+        let mut client = client(&cluster, number % NODES).await;
+        consumers.push(tokio::spawn(async move {
+            let mut popped = Vec::new();
+            for step in 0..100 {
+                popped.push(client.lpop::<_, String>("queue", None).await.unwrap());
+                let length: usize = client.llen("queue").await.unwrap();
+                assert!((LENGTH - 600..LENGTH).contains(&length));
+                let at: Option<String> = client.lindex("queue", step * 150).await.unwrap();
+                assert!(at.is_some());
+            }
+            popped
+        }));
+    }
+    let mut popped = BTreeSet::new();
+    for client in consumers {
+        popped.extend(client.await.unwrap());
+    }
+    assert_eq!(popped, elements(600).into_iter().collect());
+    for node in 0..NODES {
+        let left: Vec<String> = client(&cluster, node).await.lrange("queue", 0, -1).await.unwrap();
+        assert_eq!(left, elements(LENGTH)[600..]);
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pages_of_removed_collections_are_deleted() {
+    let mut cluster = start_cluster().await;
+    let mut client = client(&cluster, 1).await;
+    let elements = elements(10_000);
+    for key in ["deleted", "replaced", "expired", "trimmed", "stays"] {
+        client.rpush::<_, _, ()>(key, &elements).await.unwrap();
+    }
+    let before = wait_for_pages(&cluster, 300).await;
+    client.del::<_, ()>("deleted").await.unwrap();
+    client.set::<_, _, ()>("replaced", "string").await.unwrap();
+    client.expire::<_, ()>("expired", 1000).await.unwrap();
+    client.ltrim::<_, ()>("trimmed", 0, 9).await.unwrap();
+    cluster.clock_offset_ms.store(2_000_000, Ordering::Relaxed);
+    wait_until("pages are deleted", TIMEOUT, async || pages(&cluster) < before / 5 + NODES * 10).await;
+    let stays: Vec<String> = client.lrange("stays", 0, -1).await.unwrap();
+    assert_eq!(stays, elements);
+    let trimmed: Vec<String> = client.lrange("trimmed", 0, -1).await.unwrap();
+    assert_eq!(trimmed, elements[..10]);
+    client.rename::<_, _, ()>("stays", "renamed").await.unwrap();
+    tokio::time::sleep(INTERVAL * 10).await;
+    let renamed: Vec<String> = client.lrange("renamed", 0, -1).await.unwrap();
+    assert_eq!(renamed, elements);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn expired_fields_are_removed_from_disk_and_others_remain() {
+    // Few fields remain, because each one retains its page.
+    const LEFT: usize = 3;
+    let mut cluster = start_cluster().await;
+    let mut client = client(&cluster, 1).await;
+    let elements = elements(10_000);
+    let fields: Vec<(&String, &str)> = elements.iter().map(|field| (field, "value")).collect();
+    client.hset_multiple::<_, _, _, ()>("hash", &fields).await.unwrap();
+    let before = wait_for_pages(&cluster, 60).await;
+    for part in elements[LEFT..].chunks(2000) {
+        redis::cmd("HEXPIRE")
+            .arg(&["hash", "1000", "FIELDS", &part.len().to_string()])
+            .arg(part)
+            .exec_async(&mut client)
+            .await
+            .unwrap();
+    }
+    cluster.clock_offset_ms.store(2_000_000, Ordering::Relaxed);
+    for round in 0.. {
+        // Expired fields disappear immediately for clients, whether or not their pages have been removed.
+        let left: usize = client.hlen("hash").await.unwrap();
+        assert_eq!(left, LEFT + round.min(1));
+        client.hset::<_, _, _, ()>("hash", "new", "value").await.unwrap();
+        if pages(&cluster) < before / 5 + NODES * 10 {
+            break;
+        }
+        assert!(round < 600, "{} of {before} pages are left", pages(&cluster));
+        tokio::time::sleep(INTERVAL / 2).await;
+    }
+    let left: Vec<String> = client.hkeys("hash").await.unwrap();
+    assert!(elements[..LEFT].iter().all(|field| left.contains(field)));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn raising_a_ring_to_data_level_3_preserves_its_data() {
+    let mut cluster = Cluster::new(NODES, 16);
+    let level = |ring: &Ring, level| Ring { level, epoch: ring.epoch + 1, ..ring.clone() };
+    cluster.view = RingView::new(level(cluster.view.ring(), DATA_LEVEL_3 - 1)).unwrap();
+    for node in 0..NODES {
+        cluster.start(node, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
+    }
+    let mut client = client(&cluster, 0).await;
+    wait_until("the ring serves", TIMEOUT, async || client.set::<_, _, ()>("key", "value").await.is_ok()).await;
+    let fields: Vec<(String, &str)> = elements(2000).into_iter().map(|field| (field, "value")).collect();
+    client.hset_multiple::<_, _, _, ()>("large", &fields).await.unwrap();
+    client.hset::<_, _, _, ()>("small", "element-0", "value").await.unwrap();
+    let mut expire = async |key: &str| -> Result<Vec<i64>, String> {
+        let mut command = redis::cmd("HEXPIRE");
+        command.arg(&[key, "1000", "FIELDS", "1", "element-0"]);
+        command.query_async(&mut client).await.map_err(|error| error.to_string())
+    };
+    let refused = expire("small").await.unwrap_err();
+    assert!(refused.contains("spec.dataLevel"), "{refused}");
+
+    let raised = SignedRing::unsigned(to_json(&level(cluster.view.ring(), DATA_LEVEL_3)));
+    for node in 0..NODES {
+        let install = InstallRingRequest { ring: Some(raised.clone()) };
+        cluster.control(node).await.install_ring(install).await.unwrap();
+    }
+    assert_eq!([expire("small").await, expire("large").await], [Ok(vec![1]), Ok(vec![1])]);
+    assert_eq!(client.hlen::<_, usize>("large").await.unwrap(), 2000);
+    cluster.clock_offset_ms.store(2_000_000, Ordering::Relaxed);
+    assert_eq!(client.hlen::<_, usize>("large").await.unwrap(), 1999);
+    assert!(!client.exists::<_, bool>("small").await.unwrap());
+    cluster.stop().await;
+}

@@ -1,0 +1,333 @@
+//! Authentication and authorization on the peer port.
+
+use super::cluster::{CLUSTER, Cluster, OperatorKeys, incarnation, wait_until};
+use super::sender::Sender;
+use annulus_node::config::{ClientTls, Limits, RedisSettings};
+use annulus_node::net::{self, BoxedIo, ChannelError, Connector};
+use annulus_node::tls;
+use annulus_pki::{Authority, Bundle, Identity, Role, UnixTime};
+use annulus_proto::v1::control_client::ControlClient;
+use annulus_proto::v1::peer_client::PeerClient;
+use annulus_proto::v1::{Frame, GetRingRequest, InstallRingRequest, PageRequest, SignedRing, StatusRequest};
+use dynamo::ring::Ring;
+use futures::FutureExt;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::{ClientConfig, RootCertStore};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio_rustls::TlsConnector;
+use tonic::Code;
+use tonic::transport::Channel;
+
+const TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Starts nodes with TLS credentials and a signed ring.
+async fn start_secured(nodes: usize, redis: RedisSettings) -> Cluster {
+    let mut cluster = Cluster::new(nodes, 16);
+    cluster.keys = Some(OperatorKeys::new());
+    for node in 0..nodes {
+        cluster.start(node, Limits { disk_reserve_bytes: 0, redis: redis.clone(), ..Limits::default() }).await;
+    }
+    cluster
+}
+
+fn keys(cluster: &Cluster) -> &OperatorKeys {
+    cluster.keys.as_ref().unwrap()
+}
+
+/// Returns a connector with credentials that are valid at `time`.
+fn connector(cluster: &str, bundle: &Bundle, time: UnixTime) -> Connector {
+    let client = Arc::new(Identity::new(cluster, bundle, time).unwrap().mtls_client_config().unwrap());
+    tls::connector(move || client.clone(), net::tcp_connector())
+}
+
+async fn channel(cluster: &Cluster, connector: &Connector) -> Result<Channel, ChannelError> {
+    net::channel(connector, &cluster.peer_address(0), TIMEOUT).await
+}
+
+async fn connect_as(cluster: &Cluster, role: Role) -> Channel {
+    let connector = connector(CLUSTER, &keys(cluster).issue(role), UnixTime::now());
+    channel(cluster, &connector).await.unwrap()
+}
+
+/// Returns whether the first node answers a status request through `connector`.
+async fn is_accepted(cluster: &Cluster, connector: &Connector) -> bool {
+    let Ok(channel) = channel(cluster, connector).await else { return false };
+    ControlClient::new(channel).status(StatusRequest {}).await.is_ok()
+}
+
+fn next_ring(ring: &Ring) -> Ring {
+    Ring { epoch: ring.epoch + 1, ..ring.clone() }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_certificates_of_this_cluster_are_accepted() {
+    let mut cluster = start_secured(1, RedisSettings::default()).await;
+    let (now, own) = (UnixTime::now(), keys(&cluster));
+    assert!(is_accepted(&cluster, &connector(CLUSTER, &own.issue(Role::Node), now)).await);
+    assert!(is_accepted(&cluster, &connector(CLUSTER, &own.issue(Role::Operator), now)).await);
+
+    assert!(!is_accepted(&cluster, &net::tcp_connector()).await, "unencrypted");
+    // The following clients trust the node's CA, so that any rejection comes from the node.
+    let trusting = |bundle: Bundle| Bundle {
+        authorities: format!("{}{}", own.authority.certificate(), bundle.authorities),
+        ..bundle
+    };
+    let other = OperatorKeys::new();
+    let foreign = trusting(other.issue(Role::Operator));
+    assert!(!is_accepted(&cluster, &connector(CLUSTER, &foreign, now)).await, "issued by another CA");
+    let yesterday = UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs() - 24 * 3600));
+    let expired = own.issue_at(Role::Operator, yesterday);
+    assert!(!is_accepted(&cluster, &connector(CLUSTER, &expired, yesterday)).await, "expired");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_role_may_call_only_its_own_methods() {
+    let mut cluster = start_secured(1, RedisSettings::default()).await;
+    let ring = keys(&cluster).sign(&next_ring(cluster.view.ring()));
+    let install = InstallRingRequest { ring: Some(ring) };
+
+    let node = connect_as(&cluster, Role::Node).await;
+    let mut control = ControlClient::new(node.clone());
+    assert_eq!(control.install_ring(install.clone()).await.unwrap_err().code(), Code::PermissionDenied);
+    assert!(control.get_ring(GetRingRequest {}).await.is_ok(), "members may fetch the ring from each other");
+    let page = PeerClient::new(node).page(PageRequest::default()).await;
+    assert_ne!(page.unwrap_err().code(), Code::PermissionDenied, "the request is invalid, but permitted");
+
+    let operator = connect_as(&cluster, Role::Operator).await;
+    let page = PeerClient::new(operator.clone()).page(PageRequest::default()).await;
+    assert_eq!(page.unwrap_err().code(), Code::PermissionDenied);
+    let epoch = ControlClient::new(operator).install_ring(install).await.unwrap().into_inner().epoch;
+    assert_eq!(epoch, cluster.view.epoch() + 1);
+
+    let as_operator = connector(CLUSTER, &keys(&cluster).issue(Role::Operator), UnixTime::now());
+    let mut stream = as_operator(cluster.peer_address(0)).await.unwrap();
+    stream.write_all(b"annulus\x02").await.unwrap();
+    let read = tokio::time::timeout(TIMEOUT, stream.read(&mut [0; 1])).await.unwrap();
+    assert!(matches!(read, Ok(0) | Err(_)), "the operator may not open a peer stream");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_rings_signed_by_the_operator_are_installed() {
+    let mut cluster = start_secured(1, RedisSettings::default()).await;
+    let ring = next_ring(cluster.view.ring());
+    let good = keys(&cluster).sign(&ring);
+    let forged = OperatorKeys::new().sign(&ring);
+    let unsigned = SignedRing { signature: Vec::new().into(), ..good.clone() };
+    let changed = SignedRing { signature: good.signature.clone(), ..keys(&cluster).sign(&next_ring(&ring)) };
+    let last = keys(&cluster).sign(&Ring { epoch: u64::MAX, ..ring.clone() });
+
+    let mut control = ControlClient::new(connect_as(&cluster, Role::Operator).await);
+    for bad in [&forged, &unsigned, &changed, &last] {
+        let refused = control.install_ring(InstallRingRequest { ring: Some(bad.clone()) }).await.unwrap_err();
+        assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
+    }
+
+    // A member may forward a ring that the operator has signed, and no other.
+    let as_node = connector(CLUSTER, &keys(&cluster).issue(Role::Node), UnixTime::now());
+    let stream: BoxedIo = as_node(cluster.peer_address(0)).await.unwrap();
+    let mut sender = Sender::over(stream, cluster.view.ring(), incarnation(0)).await;
+    for bad in [forged, unsigned, changed] {
+        sender.send(Frame { epoch: ring.epoch, ring: Some(bad), ..Frame::default() }).await;
+    }
+    let mut epoch = async || control.status(StatusRequest {}).await.unwrap().into_inner().epoch;
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    assert_eq!(epoch().await, ring.epoch - 1);
+    sender.send(Frame { epoch: ring.epoch, ring: Some(good.clone()), ..Frame::default() }).await;
+    wait_until("the signed ring is installed", TIMEOUT, async || epoch().await == ring.epoch).await;
+    let installed = control.get_ring(GetRingRequest {}).await.unwrap().into_inner().ring;
+    assert_eq!(installed, Some(good), "the ring is stored unchanged");
+    cluster.stop().await;
+}
+
+/// Rotates the CA while the nodes serve: the new one is first trusted alongside the old one, and then used.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn credentials_change_without_a_restart() {
+    let mut cluster = start_secured(2, RedisSettings::default()).await;
+    let (own, other) = (keys(&cluster), OperatorKeys::new());
+    let with_other = connector(
+        CLUSTER,
+        &Bundle {
+            authorities: format!("{}{}", own.authority.certificate(), other.authority.certificate()),
+            ..other.issue(Role::Operator)
+        },
+        UnixTime::now(),
+    );
+    assert!(!is_accepted(&cluster, &with_other).await);
+
+    let before = own.issue(Role::Node);
+    let broken = Bundle { key: other.issue(Role::Node).key, ..before.clone() };
+    broken.write(own.directory.path()).unwrap();
+    tokio::time::sleep(Duration::from_secs(6)).await;
+    let with_own = connector(CLUSTER, &own.issue(Role::Operator), UnixTime::now());
+    assert!(is_accepted(&cluster, &with_own).await, "a mismatched private key is ignored");
+
+    let both = format!("{}{}", other.authority.certificate(), own.authority.certificate());
+    Bundle { authorities: both, ..before }.write(own.directory.path()).unwrap();
+    wait_until("the new authority is trusted", TIMEOUT, async || is_accepted(&cluster, &with_other).await).await;
+    other.issue(Role::Node).write(own.directory.path()).unwrap();
+    wait_until("the old authority is no longer trusted", TIMEOUT, async || {
+        !is_accepted(&cluster, &with_own).await
+    })
+    .await;
+    assert!(is_accepted(&cluster, &with_other).await);
+    cluster.stop().await;
+}
+
+/// Sends an inline command over `stream`, and returns the node's replies.
+async fn query(mut stream: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin, command: &str) -> String {
+    stream.write_all(format!("{command}\r\nQUIT\r\n").as_bytes()).await.unwrap();
+    let mut reply = Vec::new();
+    // A connection may close without a TLS `close_notify`, which is a read error. The data received before it still counts.
+    while matches!(stream.read_buf(&mut reply).await, Ok(read) if read > 0) {}
+    String::from_utf8(reply).unwrap()
+}
+
+/// Returns a TLS client that trusts `authority`.
+fn trusting(authority: &Authority) -> TlsConnector {
+    let mut roots = RootCertStore::empty();
+    let authority = CertificateDer::from_pem_slice(authority.certificate().as_bytes()).unwrap();
+    roots.add(authority).unwrap();
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let client = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
+    TlsConnector::from(Arc::new(client.with_root_certificates(roots).with_no_client_auth()))
+}
+
+/// Clients can be given a certificate from a CA that they already trust. That does not affect connections between nodes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn separate_certificate_is_presented_to_clients_once_it_is_valid() {
+    let mut cluster =
+        start_secured(2, RedisSettings { tls: ClientTls::Optional, ..RedisSettings::default() }).await;
+    let (company, address) = (OperatorKeys::new(), cluster.client_address(0));
+    let is_presented_for = async |name: &'static str, authority: &Authority| {
+        let stream = TcpStream::connect(&address).await.unwrap();
+        trusting(authority).connect(ServerName::try_from(name).unwrap(), stream).await.is_ok()
+    };
+    let is_presented = async |authority: &Authority| is_presented_for("store.example.com", authority).await;
+    let mut operator = ControlClient::new(connect_as(&cluster, Role::Operator).await);
+    let mut error = async || operator.status(StatusRequest {}).await.unwrap().into_inner().certificate_error;
+    assert!(is_presented(&keys(&cluster).authority).await, "the cluster's certificate is the fallback");
+    assert!(error().await.contains("certificate for clients"));
+
+    let directory = keys(&cluster).directory.path().join("clients");
+    let good = company.issue(Role::Node);
+    good.write(&directory).unwrap();
+    wait_until("the company's certificate is presented", TIMEOUT, async || is_presented(&company.authority).await)
+        .await;
+    assert!(!is_presented(&keys(&cluster).authority).await);
+    assert!(
+        is_presented_for("localhost", &keys(&cluster).authority).await,
+        "the company's certificate is not used for this name"
+    );
+    assert_eq!(error().await, "");
+    Bundle { key: company.issue(Role::Node).key, ..good }.write(&directory).unwrap();
+    wait_until("the node reports the invalid certificate", TIMEOUT, async || !error().await.is_empty()).await;
+    assert!(is_presented(&company.authority).await, "the previous certificate remains in use");
+
+    // The operator and the other node still connect as before.
+    let status = operator.status(StatusRequest {}).await.unwrap().into_inner();
+    assert!(status.unreachable.is_empty(), "{status:?}");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn invalid_acl_file_is_reported_to_the_operator() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("users.acl");
+    std::fs::write(&file, "user app on >secret ~* +@all\n").unwrap();
+    let mut cluster =
+        start_secured(1, RedisSettings { acl_file: Some(file.clone()), ..RedisSettings::default() }).await;
+    let mut operator = ControlClient::new(connect_as(&cluster, Role::Operator).await);
+    let mut error = async || operator.status(StatusRequest {}).await.unwrap().into_inner().users_error;
+    assert_eq!(error().await, "");
+    std::fs::write(&file, "user app on >secret ~* +@everything\n").unwrap();
+    let message = error().await;
+    assert!(message.contains("+@everything") && !message.contains("secret"), "{message}");
+    std::fs::write(&file, "user other on >secret ~* +@all\n").unwrap();
+    assert_eq!(error().await, "");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_use_tls_on_the_same_port() {
+    for mode in [ClientTls::Optional, ClientTls::Required] {
+        let mut cluster = start_secured(1, RedisSettings { tls: mode, ..RedisSettings::default() }).await;
+        let client = trusting(&keys(&cluster).authority);
+        let connect = async || TcpStream::connect(cluster.client_address(0)).await.unwrap();
+
+        let name = ServerName::try_from("localhost").unwrap();
+        let encrypted = client.connect(name, connect().await).await.unwrap();
+        assert_eq!(query(encrypted, "PING").await, "+PONG\r\n+OK\r\n");
+        let name = ServerName::try_from("elsewhere").unwrap();
+        assert!(client.connect(name, connect().await).await.is_err(), "the certificate does not cover this name");
+        let plain = query(connect().await, "CLUSTER SHARDS").await;
+        match mode {
+            ClientTls::Required => assert_eq!(plain, "-ERR this server speaks TLS only\r\n"),
+            _ => assert!(plain.contains("\r\nport\r\n") && plain.contains("\r\ntls-port\r\n"), "{plain}"),
+        }
+        cluster.stop().await;
+    }
+}
+
+/// The close of a connection is detected in both directions, even if unread data remains.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tls_connections_close_cleanly() {
+    let mut cluster =
+        start_secured(1, RedisSettings { tls: ClientTls::Optional, ..RedisSettings::default() }).await;
+    let (client, address) = (trusting(&keys(&cluster).authority), cluster.client_address(0));
+    let connect = async || {
+        let stream = TcpStream::connect(&address).await.unwrap();
+        client.connect(ServerName::try_from("localhost").unwrap(), stream).await.unwrap()
+    };
+    for (number, suffix) in ["", "QUIT\r\n", &"GET a\r\n".repeat(1100)].into_iter().enumerate() {
+        let mut worker = connect().await;
+        worker.write_all(format!("BRPOP q{number} 0\r\n{suffix}").as_bytes()).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        drop(worker);
+        assert_eq!(query(connect().await, &format!("LPUSH q{number} job")).await, ":1\r\n+OK\r\n");
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        assert_eq!(query(connect().await, &format!("LLEN q{number}")).await, ":1\r\n+OK\r\n", "{suffix:.20}");
+    }
+    let mut open_client = connect().await;
+    open_client.write_all(b"LLEN q0\r\n").await.unwrap();
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    let mut replies = Vec::new();
+    let (read, ()) = tokio::join!(open_client.read_to_end(&mut replies), cluster.stop());
+    assert!(read.is_ok(), "the node sent no close_notify: {read:?}");
+    assert_eq!(replies, b":1\r\n");
+}
+
+/// Otherwise, when many nodes start together, no handshake would finish in time.
+#[tokio::test(start_paused = true)]
+async fn member_limits_its_concurrent_handshakes() {
+    const CONNECTIONS: usize = 40;
+    let own = OperatorKeys::new().issue(Role::Node);
+    let client = Arc::new(Identity::new(CLUSTER, &own, UnixTime::now()).unwrap().mtls_client_config().unwrap());
+    let (accepted, mut far_ends) = mpsc::unbounded_channel();
+    let connect: Connector = Arc::new(move |_| {
+        let (near, far) = tokio::io::duplex(1 << 16);
+        accepted.send(far).unwrap();
+        async { Ok(BoxedIo::new(near)) }.boxed()
+    });
+    let connect = tls::connector(move || client.clone(), connect);
+    let mut opening = JoinSet::new();
+    (0..CONNECTIONS).for_each(|_| drop(opening.spawn(connect(String::new()))));
+    let mut started = 0;
+    while started < CONNECTIONS {
+        // With the paused clock, this returns when all tasks are idle.
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        let connected = std::iter::from_fn(|| far_ends.try_recv().ok());
+        // Dropping these ends fails the started handshakes, which lets the next ones start. The other connections were closed
+        // without any data.
+        let first = connected.filter_map(|mut far| far.read_u8().now_or_never()).filter(Result::is_ok).count();
+        assert!((1..=CONNECTIONS / 4).contains(&first), "{first} concurrent handshakes");
+        started += first;
+    }
+}

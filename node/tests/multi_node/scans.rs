@@ -1,0 +1,40 @@
+//! Scanning and counting keys while a host hangs: it sends nothing, but its connections stay open.
+
+use super::cluster::{Cluster, wait_until};
+use crate::front_ends::memory::open_connection;
+use annulus_node::config::Limits;
+use dynamo::ring::{Quorums, Ring, RingView};
+use redis::AsyncCommands;
+use std::time::Duration;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scans_query_other_replicas_instead_of_a_hung_one() {
+    const KEYS: usize = 300;
+    let mut cluster = Cluster::with_replicas(3, 4, 32);
+    let quorums = Quorums { n: 3, r: 2, w: 2, sloppy: true };
+    cluster.view = RingView::new(Ring { quorums, ..cluster.view.ring().clone() }).unwrap();
+    for node in 0..4 {
+        cluster.start(node, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
+    }
+    let mut client =
+        open_connection(&redis::Client::open(format!("redis://{}", cluster.client_address(0))).unwrap()).await;
+    for key in 0..KEYS {
+        let key = format!("key-{key}");
+        wait_until("the key is written", Duration::from_secs(60), async || {
+            client.set::<_, _, ()>(&key, 1).await.is_ok()
+        })
+        .await;
+    }
+    let count = async |client: &mut redis::aio::MultiplexedConnection| {
+        redis::cmd("DBSIZE").query_async::<usize>(client).await
+    };
+    wait_until("all keys are counted", Duration::from_secs(60), async || count(&mut client).await == Ok(KEYS))
+        .await;
+    *cluster.partitioned_pair.lock().unwrap() = Some([0, 3]);
+    for _ in 0..3 {
+        assert_eq!(client.keys::<_, Vec<String>>("*").await.unwrap().len(), KEYS);
+        assert_eq!(count(&mut client).await.unwrap(), KEYS);
+    }
+    *cluster.partitioned_pair.lock().unwrap() = None;
+    cluster.stop().await;
+}

@@ -1,0 +1,61 @@
+//! A hand-written client for the peer protocol.
+
+use super::cluster::{Cluster, incarnation};
+use annulus_proto::v1::{Frame, Hello, Reply};
+use bytes::Bytes;
+use dynamo::ring::Ring;
+use prost::Message;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
+use uuid::Uuid;
+
+/// A mock member that uses only the protocol features of the first release.
+pub struct Sender<S = TcpStream>(S);
+
+impl Sender {
+    /// Opens a stream to the first node, and expects it to have the incarnation `expected`.
+    pub async fn new(cluster: &Cluster, ring: &Ring, expected: Uuid) -> Self {
+        Self::over(TcpStream::connect(cluster.peer_address(0)).await.unwrap(), ring, expected).await
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Sender<S> {
+    /// Opens a stream over an existing connection.
+    pub async fn over(mut stream: S, ring: &Ring, expected: Uuid) -> Self {
+        stream.write_all(b"annulus\x02").await.unwrap();
+        let bytes = |uuid: Uuid| Bytes::copy_from_slice(uuid.as_bytes());
+        let hello = Hello {
+            cluster: bytes(ring.cluster),
+            incarnation: bytes(incarnation(1)),
+            meant: bytes(expected),
+            ..Hello::default()
+        };
+        let mut sender = Self(stream);
+        sender.send(Frame { epoch: ring.epoch, hello: Some(hello), ..Frame::default() }).await;
+        sender
+    }
+
+    pub async fn send(&mut self, frame: Frame) {
+        let frame = frame.encode_to_vec();
+        self.0.write_u32(u32::try_from(frame.len()).unwrap()).await.unwrap();
+        self.0.write_all(&frame).await.unwrap();
+    }
+
+    /// Reads the next frame.
+    pub async fn frame(&mut self) -> std::io::Result<Frame> {
+        let length = self.0.read_u32().await?;
+        let mut bytes = vec![0; length as usize];
+        self.0.read_exact(&mut bytes).await?;
+        Ok(Frame::decode(bytes.as_slice())?)
+    }
+
+    /// Returns the replies in the next frame that has any.
+    pub async fn replies(&mut self) -> Vec<Reply> {
+        loop {
+            let frame = self.frame().await.unwrap();
+            if !frame.replies.is_empty() {
+                return frame.replies;
+            }
+        }
+    }
+}

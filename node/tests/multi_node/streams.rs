@@ -1,0 +1,105 @@
+//! Each member has one stream to a node, and opens another only after it has abandoned the first.
+
+use super::cluster::{Cluster, incarnation, with_value};
+use super::sender::Sender;
+use annulus_node::config::Limits;
+use annulus_proto::v1::{Ballot, Frame, Read, Request, read, reply, request::Operation};
+use bytes::Bytes;
+use dynamo::object::{Actor, Object};
+use dynamo::token::slot;
+use dynamo::transaction::{BallotNumber, BatchId, Item, Message, Proposal};
+use std::time::Duration;
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A node that has lost its volume is two members at one address for a while, so a stream meant for the old one reaches the new
+/// one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stream_for_another_incarnation_does_not_close_the_current_stream() {
+    let mut cluster = Cluster::new(3, 16);
+    cluster.start(0, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
+    let ring = cluster.view.ring().clone();
+    let next = async |sender: &mut Sender| tokio::time::timeout(TIMEOUT, sender.frame()).await.unwrap();
+
+    let mut stream = Sender::new(&cluster, &ring, incarnation(0)).await;
+    next(&mut stream).await.unwrap();
+    let mut other = Sender::new(&cluster, &ring, incarnation(9)).await;
+    let hello = next(&mut other).await.unwrap().hello.unwrap();
+    assert_eq!(hello.incarnation, incarnation(0).as_bytes()[..], "the node reports its actual incarnation");
+    assert!(next(&mut other).await.is_err(), "the node then closes the stream");
+
+    let read = Some(Operation::Read(Read::default()));
+    let request = Request { id: 1, placement_epoch: ring.epoch, operation: read, ..Request::default() };
+    stream.send(Frame { epoch: ring.epoch, requests: vec![request.clone()], ..Frame::default() }).await;
+    assert_eq!(tokio::time::timeout(TIMEOUT, stream.replies()).await.unwrap().len(), 1);
+
+    let mut newer = Sender::new(&cluster, &ring, incarnation(0)).await;
+    next(&mut newer).await.unwrap();
+    let closed = async { while stream.frame().await.is_ok() {} };
+    tokio::time::timeout(TIMEOUT, closed).await.expect("the previous stream is closed");
+    newer.send(Frame { epoch: ring.epoch, requests: vec![request], ..Frame::default() }).await;
+    assert_eq!(tokio::time::timeout(TIMEOUT, newer.replies()).await.unwrap().len(), 1);
+    cluster.stop().await;
+}
+
+/// A node of an earlier release closes a stream that is silent for a second.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_of_an_earlier_release_gets_continuous_heartbeats() {
+    let mut cluster = Cluster::new(3, 16);
+    cluster.start(0, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
+    let ring = cluster.view.ring().clone();
+    let mut old_node = Sender::new(&cluster, &ring, incarnation(0)).await;
+    for _ in 0..12 {
+        let frame = tokio::time::timeout(Duration::from_secs(1), old_node.frame()).await;
+        frame.expect("a heartbeat within a second").unwrap();
+        old_node.send(Frame { epoch: ring.epoch, ..Frame::default() }).await;
+    }
+    // The stream is also closed if that node itself is silent.
+    let closed = async { while old_node.frame().await.is_ok() {} };
+    tokio::time::timeout(Duration::from_secs(3), closed).await.expect("a silent stream is closed");
+    cluster.stop().await;
+}
+
+/// The message that unblocks a waiting request may arrive on the same stream.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waiting_requests_do_not_block_later_ones_on_the_stream() {
+    const READS: u64 = 200;
+    let mut cluster = Cluster::new(3, 16);
+    cluster.start(0, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
+    let ring = cluster.view.ring().clone();
+    let mut stream = Sender::new(&cluster, &ring, incarnation(0)).await;
+    let request = |id, operation| Request {
+        id,
+        placement_epoch: ring.epoch,
+        operation: Some(operation),
+        ..Request::default()
+    };
+    let frame =
+        |id, operation| Frame { epoch: ring.epoch, requests: vec![request(id, operation)], ..Frame::default() };
+    let key = Bytes::from_static(b"key");
+    let ballot = BallotNumber { counter: 1, actor: Actor::for_transactions(9, 1) };
+    let object = with_value(&Object::default(), 1, 1, b"value").encode();
+    let proposal = Proposal {
+        ballot,
+        number: 1,
+        placement_epoch: ring.epoch,
+        id: BatchId { ballot, number: 1 },
+        items: vec![Item { key: key.clone(), object }],
+        previous: None,
+        before: Vec::new(),
+        condition: None,
+    };
+    let accept = Ballot { slot: slot(&key).into(), message: Message::Accept(proposal).encode(), now: 0 };
+    stream.send(frame(1, Operation::Ballot(accept))).await;
+    let accepted = stream.replies().await;
+    assert!(matches!(accepted[0].result, Some(reply::Result::Stored(_))), "{accepted:?}");
+
+    let read = read::Item { key, placement_epoch: ring.epoch, ..read::Item::default() };
+    for id in 0..READS {
+        stream.send(frame(2 + id, Operation::Read(Read { items: vec![read.clone()], bytes_max: 0 }))).await;
+    }
+    stream.send(frame(2 + READS, Operation::Read(Read::default()))).await;
+    let first = tokio::time::timeout(TIMEOUT, stream.replies()).await.unwrap();
+    assert_eq!(first[0].id, 2 + READS, "the earlier reads wait for the undecided proposal");
+    cluster.stop().await;
+}

@@ -1,0 +1,167 @@
+//! Traffic between nodes, counted on a paused clock.
+
+use super::virtual_time::{VirtualRing, query};
+use annulus_node::config::Limits;
+use annulus_proto::v1::{GetRingRequest, InstallRingRequest, SignedRing};
+use dynamo::ring::{Ring, to_json};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// Starts a ring, and waits until its nodes are connected and anti-entropy has found their replicas equal.
+async fn start_ring(nodes: usize, partitions: u32) -> VirtualRing {
+    let mut ring = VirtualRing::with(nodes, partitions);
+    ring.limits.repair_pause = Limits::default().repair_pause;
+    ring.start().await;
+    sleep(Duration::from_millis(10_100)).await;
+    ring
+}
+
+/// Traffic between the nodes.
+#[derive(Clone, Copy)]
+struct Traffic {
+    messages: u64,
+    bytes: u64,
+}
+
+impl Traffic {
+    fn of(cluster: &VirtualRing) -> Self {
+        let [messages, bytes] =
+            [&cluster.network.messages, &cluster.network.bytes].map(|count| count.load(Ordering::Relaxed));
+        Self { messages, bytes }
+    }
+
+    /// Returns the traffic since `before`.
+    fn since(before: Self, cluster: &VirtualRing) -> Self {
+        let now = Self::of(cluster);
+        Self { messages: now.messages - before.messages, bytes: now.bytes - before.bytes }
+    }
+}
+
+/// Installs the next ring on the first node, and checks that all have it a second later. Returns the document.
+async fn propagate_ring(cluster: &VirtualRing) -> String {
+    let ring = cluster.view.ring();
+    let next = to_json(&Ring { epoch: ring.epoch + 1, ..ring.clone() });
+    let request = InstallRingRequest { ring: Some(SignedRing::unsigned(next.clone())) };
+    cluster.control(0).await.install_ring(request).await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    for node in 1..ring.members.len() {
+        let installed = cluster.control(node).await.get_ring(GetRingRequest {}).await.unwrap().into_inner().ring;
+        assert!(installed.is_some_and(|ring| ring.document == next), "node {node} lacks the ring");
+    }
+    next
+}
+
+/// Writes keys and deletes them. Returns the traffic from the deletion until no node stores any of them.
+async fn delete_keys(cluster: &VirtualRing, keys: usize) -> Traffic {
+    let mut client = cluster.client(0).await;
+    let keys: Vec<String> = (0..keys).map(|number| format!("key:{number}")).collect();
+    for key in &keys {
+        let () = query(&mut client, &format!("SET {key} value")).await;
+    }
+    let (before, started) = (Traffic::of(cluster), Instant::now());
+    let () = query(&mut client, &format!("DEL {}", keys.join(" "))).await;
+    while cluster.stored() > 0 {
+        assert!(started.elapsed() < Duration::from_secs(30), "the keys are not removed");
+        sleep(Duration::from_millis(50)).await;
+    }
+    Traffic::since(before, cluster)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_ring_is_sent_to_each_node_once() {
+    const NODES: usize = 8;
+    let mut cluster = start_ring(NODES, 4096).await;
+    let before = Traffic::of(&cluster);
+    let ring = propagate_ring(&cluster).await;
+    let copies = Traffic::since(before, &cluster).bytes as usize / ring.len();
+    cluster.stop().await;
+    assert_eq!(copies, NODES - 1);
+}
+
+/// Otherwise each owner would query all members about its one or two keys.
+#[tokio::test(start_paused = true)]
+async fn tombstones_of_several_owners_are_collected_together() {
+    let mut cluster = start_ring(6, 16).await;
+    let Traffic { messages, .. } = delete_keys(&cluster, 30).await;
+    cluster.stop().await;
+    println!("{messages} messages");
+    // One round of garbage collection takes about 220 messages, and each owner's own round would take as many. The rest are the
+    // deletion and anti-entropy.
+    assert!(messages < 1000, "{messages}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_stream_carries_one_frame_each_way_in_four_seconds() {
+    const NODES: usize = 6;
+    let mut cluster = start_ring(NODES, 16).await;
+    for _ in 0..2 {
+        let before = Traffic::of(&cluster);
+        sleep(Duration::from_secs(4)).await;
+        assert_eq!(Traffic::since(before, &cluster).messages as usize, NODES * (NODES - 1) * 2);
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_read_leases_every_read_queries_another_node() {
+    const READS: u64 = 100;
+    for read_leases in [true, false] {
+        let mut cluster = VirtualRing::with(3, 16);
+        cluster.limits.read_leases = read_leases;
+        cluster.start().await;
+        let placement = cluster.view.placement(cluster.view.partition(cluster.view.token(b"key"))).unwrap();
+        let mut client = cluster.client(placement.preference[0].0.into()).await;
+        let mut remote_reads = 0;
+        for _ in 0..READS {
+            let before = Traffic::of(&cluster);
+            let () = query(&mut client, "GET key").await;
+            remote_reads += u64::from(Traffic::since(before, &cluster).messages > 0);
+            sleep(Duration::from_millis(1)).await;
+        }
+        assert_eq!(remote_reads, if read_leases { 2 } else { READS });
+        cluster.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transaction_on_an_idle_slot_of_a_busy_leader_takes_one_round_trip() {
+    const LATENCY_MS: u64 = 20;
+    let mut cluster = VirtualRing::with(3, 16);
+    cluster.start().await;
+    let placement = cluster.view.placement(cluster.view.partition(cluster.view.token(b"key"))).unwrap();
+    let mut client = cluster.client(placement.preference[0].0.into()).await;
+    let _: u64 = query(&mut client, "INCR key").await;
+    cluster.network.latency_ms.store(LATENCY_MS, Ordering::Relaxed);
+    sleep(Duration::from_secs(1)).await;
+    let () = query(&mut client, "SET other 1").await;
+    sleep(Duration::from_millis(LATENCY_MS)).await;
+    let started = Instant::now();
+    assert_eq!(query::<u64>(&mut client, "INCR key").await, 2);
+    assert_eq!(started.elapsed().as_millis() / u128::from(2 * LATENCY_MS), 1);
+    cluster.stop().await;
+}
+
+/// A node has about the same number of neighbours in both rings, so any additional traffic in the larger one grows with the
+/// ring's size.
+#[tokio::test(start_paused = true)]
+#[ignore = "prints measurements, and asserts nothing"]
+async fn traffic_per_node_in_rings_of_6_and_24() {
+    const IDLE: Duration = Duration::from_secs(16);
+    println!("for each node, messages and KiB: idle for {IDLE:?}, 100 deletions, a new ring");
+    for (nodes, partitions) in [(6, 16), (24, 32)] {
+        let mut cluster = start_ring(nodes, partitions).await;
+        let before = Traffic::of(&cluster);
+        sleep(IDLE).await;
+        let idle = Traffic::since(before, &cluster);
+        let deletions = delete_keys(&cluster, 100).await;
+        let before = Traffic::of(&cluster);
+        propagate_ring(&cluster).await;
+        let ring = Traffic::since(before, &cluster);
+        let columns = [idle, deletions, ring].map(|Traffic { messages, bytes }| {
+            format!("{:.0}, {:.1}", messages as f64 / nodes as f64, bytes as f64 / 1024.0 / nodes as f64)
+        });
+        println!("{nodes} nodes: {}", columns.join("; "));
+        cluster.stop().await;
+    }
+}

@@ -1,0 +1,262 @@
+//! A ring of nodes on tokio's paused clock, connected by in-memory pipes. Timers and commits take virtual time, so a test can
+//! assert how long background work takes, regardless of the machine's load.
+
+use super::cluster::{CLUSTER, incarnation};
+use annulus_node::config::Limits;
+use annulus_node::net::{self, BoxedIo, Connector, Incoming};
+use annulus_node::node::{self, Identity, Listeners, Resources};
+use annulus_node::replica::storage_key;
+use annulus_node::storage::{ActorIds, Change, Committer, Engine, Keyspace, MemoryEngine};
+use annulus_proto::v1::SignedRing;
+use annulus_proto::v1::control_client::ControlClient;
+use dynamo::moves::{self, DesiredMember, DesiredRing};
+use dynamo::object::Object;
+use dynamo::ring::{RingView, to_json};
+use dynamo::token::{HashKey, PartitionCount};
+use futures::StreamExt;
+use redis::aio::{MultiplexedConnection, PubSub};
+use redis::{AsyncConnectionConfig, RedisConnectionInfo};
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, duplex, split};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tonic::transport::Channel;
+
+/// The wall clock at the start of a test.
+pub const START_MS: u64 = 1_800_000_000_000;
+const COMMIT_TIME: Duration = Duration::from_millis(2);
+const PIPE_BYTES: usize = 64 << 10;
+
+/// Accepts connections for a node while it is running.
+type Port = Arc<Mutex<Option<mpsc::UnboundedSender<DuplexStream>>>>;
+
+pub struct VirtualRing {
+    pub engines: Vec<Arc<MemoryEngine>>,
+    pub limits: Limits,
+    pub network: Arc<Network>,
+    /// The node that is cut off from all other nodes.
+    pub isolated: watch::Sender<Option<usize>>,
+    /// A node whose wall clock is stopped, and the time that it shows.
+    pub stopped_clock: Arc<Mutex<Option<(usize, u64)>>>,
+    pub view: RingView,
+    started: Instant,
+    client_ports: Vec<Port>,
+    peer_ports: Vec<Port>,
+    running: Vec<(CancellationToken, JoinHandle<()>)>,
+}
+
+/// All connections between nodes.
+#[derive(Default)]
+pub struct Network {
+    /// One-way latency, in milliseconds.
+    pub latency_ms: AtomicU64,
+    /// Number of transmissions. Under light load, each frame is one transmission.
+    pub messages: AtomicU64,
+    pub bytes: AtomicU64,
+    /// The links on which messages are held back, each given as sender and receiver.
+    pub cut: watch::Sender<Vec<[usize; 2]>>,
+}
+
+impl VirtualRing {
+    pub fn new() -> Self {
+        Self::with(3, DesiredRing::default().partitions.get())
+    }
+
+    pub fn with(nodes: usize, partitions: u32) -> Self {
+        let member = |node: usize| DesiredMember {
+            incarnation: incarnation(node),
+            name: format!("node-{node}"),
+            peer_address: format!("peer:{node}"),
+            client_address: format!("client:{node}"),
+            ..DesiredMember::default()
+        };
+        let desired = DesiredRing {
+            members: (0..nodes).map(member).collect(),
+            partitions: PartitionCount::new(partitions).unwrap(),
+            ..DesiredRing::default()
+        };
+        let ring = moves::create(CLUSTER.parse().unwrap(), HashKey([9; 16]), &desired).unwrap();
+        Self {
+            engines: (0..nodes).map(|_| Arc::default()).collect(),
+            // Anti-entropy would add to the scans that tests count.
+            limits: Limits { disk_reserve_bytes: 0, repair_pause: Duration::from_secs(3600), ..Limits::default() },
+            network: Arc::default(),
+            isolated: watch::Sender::new(None),
+            stopped_clock: Arc::default(),
+            view: RingView::new(ring).unwrap(),
+            started: Instant::now(),
+            client_ports: (0..nodes).map(|_| Port::default()).collect(),
+            peer_ports: (0..nodes).map(|_| Port::default()).collect(),
+            running: Vec::new(),
+        }
+    }
+
+    /// Stores this object under each key on every node, before the nodes start.
+    pub fn preload(&self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>, object: &Object) {
+        let value = object.encode();
+        let put = |key: &[u8]| Change::Put {
+            space: Keyspace::Data,
+            key: storage_key(self.view.token(key), key),
+            value: value.clone(),
+        };
+        let changes: Vec<Change> = keys.into_iter().map(|key| put(key.as_ref())).collect();
+        self.engines.iter().for_each(|engine| engine.commit(&changes).unwrap());
+    }
+
+    /// Starts all nodes, and waits until they are connected.
+    pub async fn start(&mut self) {
+        let limits = self.limits.clone();
+        for node in 0..self.engines.len() {
+            let ring = self.view.ring();
+            let identity =
+                Identity { cluster: ring.cluster, incarnation: incarnation(node), name: format!("node-{node}") };
+            let listeners = Listeners {
+                resp: listen(&self.client_ports[node]),
+                grpc: Box::pin(futures::stream::pending()),
+                peer: listen(&self.peer_ports[node]),
+                http: Box::pin(futures::stream::pending()),
+            };
+            let (connector, resources) = (self.connector(node), self.resources(node, &limits));
+            let (ring, stop) = (Some(SignedRing::unsigned(to_json(ring))), CancellationToken::new());
+            let run = node::run(identity, limits.clone(), listeners, connector, resources, ring, stop.clone());
+            self.running.push((stop, tokio::spawn(async move { run.await.unwrap() })));
+        }
+        sleep(Duration::from_secs(3)).await;
+    }
+
+    pub async fn stop(&mut self) {
+        for (stop, node) in self.running.drain(..) {
+            stop.cancel();
+            node.await.unwrap();
+        }
+    }
+
+    pub fn now_ms(&self) -> u64 {
+        wall_ms(self.started)
+    }
+
+    /// Returns the number of objects on the node that has the most.
+    pub fn stored(&self) -> usize {
+        self.engines.iter().map(|engine| engine.len(Keyspace::Data)).max().unwrap()
+    }
+
+    pub async fn client(&self, node: usize) -> MultiplexedConnection {
+        let (info, pipe) = (RedisConnectionInfo::default(), connect(&self.client_ports[node]).unwrap());
+        let config = AsyncConnectionConfig::new().set_response_timeout(None);
+        let (client, driver) = MultiplexedConnection::new_with_config(&info, pipe, config).await.unwrap();
+        tokio::spawn(driver);
+        client
+    }
+
+    pub async fn subscriber(&self, node: usize) -> PubSub {
+        PubSub::new(&RedisConnectionInfo::default(), connect(&self.client_ports[node]).unwrap()).await.unwrap()
+    }
+
+    /// Opens a raw connection to a node's Redis port.
+    pub fn socket(&self, node: usize) -> DuplexStream {
+        connect(&self.client_ports[node]).unwrap()
+    }
+
+    /// Connects to a node's control API as the operator does, outside the [`Network`].
+    pub async fn control(&self, node: usize) -> ControlClient<Channel> {
+        ControlClient::new(self.channel(node).await)
+    }
+
+    /// Opens a channel to a node's peer port for any service, outside the `Network`.
+    pub async fn channel(&self, node: usize) -> Channel {
+        let port = self.peer_ports[node].clone();
+        let connector: Connector =
+            Arc::new(move |_| Box::pin(std::future::ready(connect(&port).map(BoxedIo::new))));
+        net::channel(&connector, &format!("peer:{node}"), Duration::from_secs(5)).await.unwrap()
+    }
+
+    fn resources(&self, node: usize, limits: &Limits) -> Resources {
+        let (engine, overlays): (Arc<dyn Engine>, _) = (self.engines[node].clone(), node::overlays(limits));
+        let callback = overlays.clone();
+        let committer = Committer::inline(engine.clone(), limits, COMMIT_TIME, move |changes, stored| {
+            callback.committed(changes, stored.is_ok());
+        });
+        let (started, stopped_clock) = (self.started, self.stopped_clock.clone());
+        let wall = Arc::new(move || match *stopped_clock.lock().unwrap() {
+            Some((stopped, at_ms)) if stopped == node => Duration::from_millis(at_ms),
+            _ => Duration::from_millis(wall_ms(started)),
+        });
+        let actor_ids = ActorIds::open(engine.clone(), rand::random()).unwrap();
+        Resources { engine, committer, overlays, actor_ids, wall, tls: None }
+    }
+
+    fn connector(&self, node: usize) -> Connector {
+        let (ports, isolated, network) =
+            (self.peer_ports.clone(), self.isolated.subscribe(), self.network.clone());
+        Arc::new(move |address: String| {
+            let other: usize = address.rsplit_once(':').unwrap().1.parse().unwrap();
+            let connected = connect(&ports[other]).map(|far| {
+                let (own, near) = duplex(PIPE_BYTES);
+                let ((from_near, to_near), (from_far, to_far)) = (split(near), split(far));
+                tokio::spawn(relay(from_near, to_far, [node, other], isolated.clone(), network.clone()));
+                tokio::spawn(relay(from_far, to_near, [other, node], isolated.clone(), network.clone()));
+                BoxedIo::new(own)
+            });
+            Box::pin(std::future::ready(connected))
+        })
+    }
+}
+
+fn wall_ms(started: Instant) -> u64 {
+    START_MS + u64::try_from(started.elapsed().as_millis()).unwrap()
+}
+
+fn listen(port: &Port) -> Incoming {
+    let (sender, receiver) = mpsc::unbounded_channel();
+    *port.lock().unwrap() = Some(sender);
+    Box::pin(UnboundedReceiverStream::new(receiver).map(|pipe| Ok(BoxedIo::new(pipe))))
+}
+
+fn connect(port: &Port) -> io::Result<DuplexStream> {
+    let (own, other) = duplex(PIPE_BYTES);
+    let accepted = port.lock().unwrap().as_ref().and_then(|port| port.send(other).ok());
+    accepted.map(|()| own).ok_or_else(|| io::ErrorKind::ConnectionRefused.into())
+}
+
+/// Copies one direction of a connection, and holds its bytes back while either end is isolated.
+async fn relay(
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
+    ends: [usize; 2],
+    mut isolated: watch::Receiver<Option<usize>>,
+    network: Arc<Network>,
+) -> io::Result<()> {
+    let mut buffer = vec![0; PIPE_BYTES];
+    loop {
+        let bytes = from.read(&mut buffer).await?;
+        if let latency_ms @ 1.. = network.latency_ms.load(Relaxed) {
+            sleep(Duration::from_millis(latency_ms)).await;
+        }
+        let _ = network.cut.subscribe().wait_for(|cut| !cut.contains(&ends)).await.is_ok();
+        let is_open = isolated.wait_for(|node| node.is_none_or(|node| !ends.contains(&node))).await.is_ok();
+        if bytes == 0 || !is_open {
+            return to.shutdown().await;
+        }
+        network.messages.fetch_add(1, Relaxed);
+        network.bytes.fetch_add(bytes as u64, Relaxed);
+        to.write_all(&buffer[..bytes]).await?;
+    }
+}
+
+/// Builds a command from a line whose arguments are separated by single spaces.
+pub fn command(line: &str) -> redis::Cmd {
+    let mut command = redis::Cmd::new();
+    command.arg(line.split(' ').collect::<Vec<_>>());
+    command
+}
+
+/// Runs the [`command`] of a line.
+pub async fn query<T: redis::FromRedisValue>(client: &mut MultiplexedConnection, line: &str) -> T {
+    command(line).query_async(client).await.unwrap_or_else(|error| panic!("{line}: {error}"))
+}

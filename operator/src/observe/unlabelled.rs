@@ -1,0 +1,41 @@
+//! Finds pods of a cluster that have lost its labels, and are therefore missing from a list by label selector.
+
+use super::{ObserveError, read_error};
+use crate::crd::KeyValueCluster;
+use crate::ownership;
+use futures::future::try_join_all;
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::ListParams;
+use kube::{Api, Client, ResourceExt};
+
+/// Maximum number of missing pods that are looked up per reconciliation.
+const PODS_MAX: usize = 8;
+
+/// Returns the name and UID of each pod of the `StatefulSet` that lacks the cluster's labels. `found` are the pods that have
+/// them.
+pub(super) async fn unlabelled(
+    client: &Client,
+    cluster: &KeyValueCluster,
+    stateful_set: Option<&StatefulSet>,
+    found: &[Pod],
+) -> Result<Vec<(String, String)>, ObserveError> {
+    let replicas = stateful_set.and_then(|set| set.spec.as_ref()?.replicas).unwrap_or(0);
+    let names = (0..replicas).map(|ordinal| format!("{}-{ordinal}", cluster.name_any()));
+    let missing = names.filter(|name| !found.iter().any(|pod| pod.name_any() == *name)).take(PODS_MAX);
+    let pods: Api<Pod> = Api::namespaced(client.clone(), &cluster.namespace().unwrap_or_default());
+    let pods = &pods;
+    let read = missing.map(|name| async move {
+        let by_name = ListParams::default().fields(&format!("metadata.name={name}"));
+        pods.list(&by_name).await.map_err(read_error("pods"))
+    });
+    let existing = try_join_all(read).await?.into_iter().flat_map(|list| list.items);
+    let uid = cluster.uid();
+    let is_unlabelled = |pod: &Pod| {
+        ownership::pod_cluster_uid(pod) == uid.as_ref()
+            && pod.metadata.deletion_timestamp.is_none()
+            && !ownership::has_labels(cluster, &pod.metadata)
+    };
+    let unlabelled = existing.filter(is_unlabelled);
+    Ok(unlabelled.map(|pod| (pod.name_any(), pod.uid().unwrap_or_default())).collect())
+}

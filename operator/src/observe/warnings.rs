@@ -1,0 +1,150 @@
+//! Reads Kubernetes Events to explain why a pod does not start, such as a missing Secret, a failed mount or an unknown storage
+//! class.
+
+use super::{ObserveError, read_error};
+use annulus_planner::{Observation, Pod};
+use futures::future::try_join_all;
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::api::events::v1::Event;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::ListParams;
+use kube::{Api, Client, ResourceExt};
+
+/// Maximum number of pods that are examined per reconciliation. Usually all pods fail for the same reason.
+const PODS_MAX: usize = 3;
+const EVENTS_MAX: u32 = 20;
+
+/// Appends the latest warning Event to the message of each pod that is not running. It is the PVC's warning if the PVC is
+/// pending, and otherwise the pod's.
+pub(super) async fn append_warnings(
+    client: &Client,
+    namespace: &str,
+    pods: &mut [Pod],
+    claims: &[PersistentVolumeClaim],
+) -> Result<(), ObserveError> {
+    let events: Api<Event> = Api::namespaced(client.clone(), namespace);
+    let read = pods.iter_mut().filter_map(|pod| Some((event_subject_uid(pod, claims)?, pod))).take(PODS_MAX);
+    let events = &events;
+    let read = read.map(|(uid, pod)| async move {
+        let fields = format!("type=Warning,regarding.uid={uid}");
+        let list = events.list(&ListParams::default().fields(&fields).limit(EVENTS_MAX)).await;
+        let list = list.map_err(read_error("Events"))?;
+        if let (Some(warning), Observation::Unreachable(why)) = (latest_message(&list.items), &mut pod.node)
+            && !why.contains(&warning)
+        {
+            *why = format!("{why}: {warning}");
+        }
+        Ok::<_, ObserveError>(())
+    });
+    try_join_all(read).await.map(drop)
+}
+
+/// Returns why Kubernetes refuses to create pods for a `StatefulSet`, if it does.
+pub(super) async fn pod_creation_error(
+    client: &Client,
+    stateful_set: &StatefulSet,
+) -> Result<Option<String>, ObserveError> {
+    let events: Api<Event> = Api::namespaced(client.clone(), &stateful_set.namespace().unwrap_or_default());
+    let fields =
+        format!("type=Warning,reason=FailedCreate,regarding.uid={}", stateful_set.uid().unwrap_or_default());
+    let list = events.list(&ListParams::default().fields(&fields).limit(EVENTS_MAX)).await;
+    Ok(latest_message(&list.map_err(read_error("Events"))?.items).and_then(|warning| rejection_message(&warning)))
+}
+
+/// Extracts a quota or admission rejection from a warning of the `StatefulSet` controller. Other failures are transient, and are
+/// ignored.
+fn rejection_message(warning: &str) -> Option<String> {
+    let message = warning.split_once("error: ").map_or(warning, |(_, message)| message);
+    let is_rejection = message.contains(" is forbidden: ") || message.contains(" denied the request");
+    is_rejection.then(|| message.to_owned())
+}
+
+/// Returns the UID of the object whose warnings explain why a pod is not running. Returns `None` if the pod is running, or is
+/// already known to be unschedulable.
+fn event_subject_uid(pod: &Pod, claims: &[PersistentVolumeClaim]) -> Option<String> {
+    if pod.running || pod.terminating || pod.serving().is_some() {
+        return None;
+    }
+    let name = format!("data-{}", pod.name);
+    let is_pending = |claim: &&PersistentVolumeClaim| {
+        claim.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Pending")
+    };
+    let claim = claims.iter().filter(is_pending).find(|claim| claim.name_any() == name);
+    match (claim, pod.unscheduled_seconds) {
+        (Some(claim), _) => claim.uid(),
+        (None, None) => Some(pod.uid.clone()),
+        (None, Some(_)) => None,
+    }
+}
+
+/// Returns the message of the newest Event, on one line.
+fn latest_message(events: &[Event]) -> Option<String> {
+    let newest = events.iter().max_by_key(|event| event_time(event))?;
+    newest.note.as_ref().map(|note| note.split_whitespace().collect::<Vec<_>>().join(" "))
+}
+
+fn event_time(event: &Event) -> Option<Timestamp> {
+    let series = event.series.as_ref().map(|series| series.last_observed_time.0);
+    let first_seen = event.event_time.as_ref().map(|time| time.0);
+    // Kubelets still write the deprecated timestamp fields.
+    let deprecated = event.deprecated_last_timestamp.as_ref().map(|time| time.0);
+    series.or(first_seen).or(deprecated)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+    use crate::observe::{StableObjects, objects};
+    use serde_json::{Value, from_value, json};
+
+    fn event(fields: Value) -> Event {
+        let mut event = json!({"metadata": {"name": "e"}, "eventTime": null});
+        event.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+        from_value(event).unwrap()
+    }
+
+    #[test]
+    fn newest_warning_is_chosen_across_timestamp_fields() {
+        let older = event(json!({
+            "note": "an old warning", "deprecatedLastTimestamp": "2026-01-01T00:00:00Z",
+        }));
+        let newest = event(json!({
+            "note": "secret \"users\"\n not found", "deprecatedLastTimestamp": "2026-01-01T00:00:09Z",
+        }));
+        let between = event(json!({"note": "another", "eventTime": "2026-01-01T00:00:05.000000Z"}));
+        assert_eq!(latest_message(&[older, newest, between]), Some("secret \"users\" not found".to_owned()));
+        assert_eq!(latest_message(&[]), None);
+    }
+
+    #[test]
+    fn pod_rejections_are_reported_and_transient_errors_are_not() {
+        let quota = r#"pods "demo-2" is forbidden: exceeded quota: small, requested: pods=1, used: pods=2, limited: pods=2"#;
+        let warning = format!("create Pod demo-2 in StatefulSet demo failed error: {quota}");
+        assert_eq!(rejection_message(&warning).as_deref(), Some(quota));
+        assert_eq!(
+            rejection_message("create Pod demo-2 in StatefulSet demo failed error: object is being deleted"),
+            None
+        );
+    }
+
+    #[test]
+    fn pod_with_a_pending_pvc_is_explained_by_the_pvc() {
+        let event_subject_uid = |status: Value, phase: &str| {
+            let pod = from_value(json!({"metadata": {"name": "demo-0", "uid": "pod"}, "status": status})).unwrap();
+            let pod = objects::pod("demo", &pod, &StableObjects::default(), Timestamp::UNIX_EPOCH).unwrap();
+            let claim = json!({"metadata": {"name": "data-demo-0", "uid": "claim"}, "status": {"phase": phase}});
+            event_subject_uid(&pod, &[from_value(claim).unwrap()])
+        };
+        let unscheduled = json!({"conditions": [{"type": "PodScheduled", "status": "False", "lastTransitionTime": "2026-01-01T00:00:00Z"}]});
+        let runs = json!({"containerStatuses": [{
+            "name": "node", "image": "", "imageID": "", "ready": true, "restartCount": 0, "state": {"running": {}},
+        }]});
+        assert_eq!(event_subject_uid(unscheduled.clone(), "Pending").as_deref(), Some("claim"));
+        assert_eq!(event_subject_uid(unscheduled, "Bound"), None, "the pod's status already has the reason");
+        assert_eq!(event_subject_uid(json!({}), "Bound").as_deref(), Some("pod"));
+        assert_eq!(event_subject_uid(runs, "Bound"), None);
+    }
+}

@@ -1,0 +1,226 @@
+//! Tracks the desired objects that the API server rejects, and maps its errors back to fields of the spec.
+//!
+//! The operator cannot duplicate all the validation rules of Kubernetes and of admission policies, so it relies on the API
+//! server's response. A rejected object stays unchanged, the rest of the cluster is still reconciled, and the `Valid` condition
+//! names the field.
+
+use crate::api_server::describe_error;
+use crate::build::DesiredObjects;
+use crate::crd::KeyValueCluster;
+use kube::core::Status;
+use std::time::{Duration, Instant};
+
+/// Interval after which a rejected object is retried, in case a policy has changed.
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
+const CLAIM: &str = "PersistentVolumeClaim";
+
+/// The rejection of one object.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rejection {
+    /// Kind of the object.
+    pub kind: String,
+    /// Name of the object.
+    pub name: String,
+    /// The error, in terms of the spec's field names.
+    pub message: String,
+}
+
+/// The rejected objects, each with its fingerprint and the time of the rejection.
+#[derive(Clone, Debug, Default)]
+pub struct Rejections(Vec<(Rejection, Option<String>, Instant)>);
+
+impl Rejections {
+    /// Records new rejections.
+    pub fn record(
+        &mut self,
+        cluster: &KeyValueCluster,
+        desired_objects: &DesiredObjects,
+        rejections: Vec<Rejection>,
+        now: Instant,
+    ) {
+        for rejection in rejections {
+            self.0.retain(|(known, ..)| (&known.kind, &known.name) != (&rejection.kind, &rejection.name));
+            let desired_fingerprint = desired_fingerprint(cluster, desired_objects, &rejection);
+            self.0.push((rejection, desired_fingerprint, now));
+        }
+    }
+
+    /// Drops the rejections of objects that have changed with the spec, or are due for a retry.
+    pub fn retain(&mut self, cluster: &KeyValueCluster, desired_objects: &DesiredObjects, now: Instant) {
+        self.0.retain(|(rejection, fingerprint, since)| {
+            desired_fingerprint(cluster, desired_objects, rejection) == *fingerprint
+                && now.duration_since(*since) < RETRY_INTERVAL
+        });
+    }
+
+    /// Returns whether the API server has rejected the current version of an object.
+    #[must_use]
+    pub fn contains(&self, kind: &str, name: &str) -> bool {
+        self.0.iter().any(|(rejection, ..)| rejection.kind == kind && rejection.name == name)
+    }
+
+    /// Returns whether the API server has rejected resizing a PVC to the desired size.
+    #[must_use]
+    pub fn has_rejected_resize(&self) -> bool {
+        self.0.iter().any(|(rejection, ..)| rejection.kind == CLAIM)
+    }
+
+    /// Returns all errors as one message, or `None` if nothing was rejected.
+    #[must_use]
+    pub fn message(&self) -> Option<String> {
+        let mut reasons: Vec<&str> = self.0.iter().map(|(rejection, ..)| rejection.message.as_str()).collect();
+        reasons.dedup();
+        (!reasons.is_empty()).then(|| reasons.join("; "))
+    }
+}
+
+/// Returns a fingerprint of the rejected object, which changes when its desired state does.
+fn desired_fingerprint(
+    cluster: &KeyValueCluster,
+    desired_objects: &DesiredObjects,
+    rejection: &Rejection,
+) -> Option<String> {
+    if rejection.kind == CLAIM {
+        return Some(format!("{} {:?}", cluster.spec.storage.size, cluster.spec.storage.max_size));
+    }
+    if rejection.kind == "Secret" {
+        return serde_json::to_string(&cluster.spec.auth).ok();
+    }
+    let is_rejected_object = |(kind, name): &(&str, String)| *kind == rejection.kind && *name == rejection.name;
+    desired_objects
+        .fingerprints()
+        .into_iter()
+        .find(|(key, _)| is_rejected_object(key))
+        .and_then(|(_, fingerprint)| fingerprint)
+}
+
+/// Returns the error message if the API server rejected an object through validation or an admission policy. An immediate retry
+/// would fail in the same way.
+#[must_use]
+pub fn rejection_message(error: &kube::Error) -> Option<String> {
+    match error {
+        kube::Error::Api(status) if matches!(status.code, 400 | 403 | 422) => Some(format_causes(status)),
+        _ => None,
+    }
+}
+
+/// Formats each invalid field under its name in the spec, with its error. Falls back to the API server's whole message.
+fn format_causes(status: &Status) -> String {
+    let details = status.details.iter();
+    let kind = details.clone().map(|details| details.kind.as_str()).next().unwrap_or_default();
+    let causes = details.flat_map(|details| &details.causes).filter(|cause| !cause.field.is_empty());
+    let causes = causes.map(|cause| format!("{}: {}", spec_path(kind, &cause.field), cause.message));
+    let causes: Vec<String> = causes.collect();
+    match causes.is_empty() {
+        // For example an admission policy, or a storage class that does not support expansion.
+        true if kind == "persistentvolumeclaims" => format!("spec.storage.size: {}", status.message),
+        true => describe_error(&kube::Error::Api(status.clone().boxed())),
+        false => causes.join("; "),
+    }
+}
+
+/// Maps field paths of the desired objects to those of the spec. The first matching prefix applies.
+const STATEFUL_SET: [(&str, &str); 10] = [
+    ("spec.template.spec.containers[0].resources", "spec.resources"),
+    ("spec.template.spec.containers[0].imagePullPolicy", "spec.imagePullPolicy"),
+    ("spec.template.spec.containers[0].image", "spec.image"),
+    ("spec.template.spec.containers[0].securityContext", "spec.podTemplate.containerSecurityContext"),
+    ("spec.template.spec.containers[0].volumeMounts", "spec.podTemplate.volumeMounts"),
+    ("spec.template.spec.", "spec.podTemplate."),
+    ("spec.template.metadata.", "spec.podTemplate."),
+    ("spec.template.", "spec.podTemplate."),
+    ("spec.volumeClaimTemplates[0].spec.resources", "spec.storage.size"),
+    ("spec.volumeClaimTemplates[0].spec.", "spec.storage."),
+];
+const SERVICE: [(&str, &str); 2] = [("metadata.", "spec.service."), ("spec.", "spec.service.")];
+const CRON_JOB: [(&str, &str); 2] =
+    [("spec.schedule", "spec.backup.schedule"), ("spec.jobTemplate.spec.template.spec.", "spec.podTemplate.")];
+const SECRET: [(&str, &str); 2] =
+    [("metadata.", "spec.auth.secretTemplate."), ("data", "spec.auth.secretTemplate.data")];
+const JOB: [(&str, &str); 1] = [("spec.template.spec.", "spec.podTemplate.")];
+const NETWORK_POLICY: [(&str, &str); 1] = [("spec.ingress[0].from", "spec.networkPolicyPeers")];
+const VOLUME_CLAIM: [(&str, &str); 1] = [("spec", "spec.storage.size")];
+
+/// Lists in which the operator puts one item before those of the spec, so that indexes are shifted by one.
+const SHIFTED_LISTS: [(&str, &str); 2] = [
+    ("spec.template.spec.containers[0].env[", "spec.podTemplate.env["),
+    ("spec.template.spec.containers[", "spec.podTemplate.sidecars["),
+];
+
+/// Translates a field path of a desired object to the corresponding path in the spec.
+fn spec_path(kind: &str, field: &str) -> String {
+    let prefixes: &[(&str, &str)] = match kind {
+        "StatefulSet" | "statefulsets" => &STATEFUL_SET,
+        "Service" | "services" => &SERVICE,
+        "NetworkPolicy" | "networkpolicies" => &NETWORK_POLICY,
+        "CronJob" | "cronjobs" => &CRON_JOB,
+        "Job" | "jobs" => &JOB,
+        "Secret" | "secrets" => &SECRET,
+        CLAIM | "persistentvolumeclaims" => &VOLUME_CLAIM,
+        _ => &[],
+    };
+    // The operator's environment variable and the node container come first in their lists.
+    let shifted =
+        SHIFTED_LISTS.iter().filter(|_| prefixes == STATEFUL_SET).find_map(|(object_prefix, spec_prefix)| {
+            let (index, rest) = field.strip_prefix(object_prefix)?.split_once(']')?;
+            let index = index.parse::<usize>().ok()?.checked_sub(1)?;
+            Some(format!("{spec_prefix}{index}]{rest}"))
+        });
+    let renamed = || {
+        let found = prefixes
+            .iter()
+            .find_map(|(object_prefix, spec_prefix)| Some((spec_prefix, field.strip_prefix(object_prefix)?)));
+        found.map(|(spec_prefix, rest)| format!("{spec_prefix}{rest}"))
+    };
+    shifted.or_else(renamed).unwrap_or_else(|| format!("{field} of the {kind}"))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+    use serde_json::json;
+
+    fn api_error(code: u16, kind: &str, causes: &[(&str, &str)]) -> kube::Error {
+        let causes: Vec<_> =
+            causes.iter().map(|(field, message)| json!({"field": field, "message": message})).collect();
+        let status = json!({
+            "status": "Failure", "code": code, "reason": "Invalid", "message": "the full message",
+            "details": {"kind": kind, "causes": causes},
+        });
+        kube::Error::Api(serde_json::from_value(status).unwrap())
+    }
+
+    #[test]
+    fn rejected_fields_are_mapped_to_spec_paths() {
+        let template = "spec.template.spec.";
+        let cases = [
+            ("containers[0].resources.requests", "spec.resources.requests"),
+            ("containers[0].image", "spec.image"),
+            ("containers[0].env[3].name", "spec.podTemplate.env[2].name"),
+            ("containers[2].image", "spec.podTemplate.sidecars[1].image"),
+            ("tolerations[0].effect", "spec.podTemplate.tolerations[0].effect"),
+        ];
+        for (field, expected) in cases {
+            let error = api_error(422, "StatefulSet", &[(&format!("{template}{field}"), "invalid value")]);
+            assert_eq!(rejection_message(&error).unwrap(), format!("{expected}: must not be so"));
+        }
+        let labels = api_error(422, "StatefulSet", &[("spec.template.labels", "no")]);
+        assert_eq!(rejection_message(&labels).unwrap(), "spec.podTemplate.labels: no");
+        let policy = api_error(422, "NetworkPolicy", &[("spec.ingress[0].from[1].ipBlock.cidr", "no")]);
+        assert_eq!(rejection_message(&policy).unwrap(), "spec.networkPolicyPeers[1].ipBlock.cidr: no");
+        let schedule = api_error(422, "CronJob", &[("spec.schedule", "no")]);
+        assert_eq!(rejection_message(&schedule).unwrap(), "spec.backup.schedule: no");
+        let unknown = api_error(422, "PodDisruptionBudget", &[("spec.selector", "no")]);
+        assert_eq!(rejection_message(&unknown).unwrap(), "spec.selector of the PodDisruptionBudget: no");
+    }
+
+    #[test]
+    fn only_permanent_errors_count_as_rejections() {
+        assert_eq!(rejection_message(&api_error(403, "", &[])).unwrap(), "the full message");
+        assert_eq!(rejection_message(&api_error(409, "StatefulSet", &[("x", "y")])), None);
+        assert_eq!(rejection_message(&api_error(500, "", &[])), None);
+    }
+}

@@ -1,0 +1,171 @@
+//! Injects faults between the operator and the API server. This client middleware counts writes, crashes the operator after a
+//! given write, and fails requests before or after they are executed.
+
+use super::fixture::NAME;
+use futures::future::BoxFuture;
+use http::{Method, Request, Response, StatusCode};
+use http_body_util::{BodyExt, Full};
+use kube::client::{Body, ClientBuilder, DynBody};
+use kube::{Client, Config};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use serde_json::json;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
+use tokio::sync::watch;
+use tower::{BoxError, Layer, Service};
+
+/// The faults to inject into one operator's requests.
+#[derive(Clone)]
+pub struct Faults(Arc<Inner>);
+
+struct Inner {
+    /// Number of completed writes.
+    writes: AtomicU64,
+    /// Number of reads of the `KeyValueCluster`.
+    reconciles: AtomicU64,
+    /// The operator crashes after this number of writes, without seeing the last response.
+    crash_after: u64,
+    crashed: watch::Sender<bool>,
+    /// The random source for failures, and the fraction of requests that fail.
+    failures: Option<(Mutex<StdRng>, f64)>,
+}
+
+impl Faults {
+    /// Injects no faults.
+    pub fn none() -> Self {
+        Self::new(u64::MAX, None)
+    }
+
+    /// Crashes the operator right after the given write, counting from one.
+    pub fn crash_after(writes: u64) -> Self {
+        Self::new(writes, None)
+    }
+
+    /// Fails the given fraction of requests: they are rejected with 409, 429, 500 or 503, or are executed but lose their
+    /// response. Watches fail too, so the operator often sees changes late.
+    pub fn unreliable(seed: u64, fraction: f64) -> Self {
+        Self::new(u64::MAX, Some((Mutex::new(StdRng::seed_from_u64(seed)), fraction)))
+    }
+
+    fn new(crash_after: u64, failures: Option<(Mutex<StdRng>, f64)>) -> Self {
+        let (writes, reconciles) = (AtomicU64::new(0), AtomicU64::new(0));
+        Self(Arc::new(Inner { writes, reconciles, crash_after, crashed: watch::Sender::new(false), failures }))
+    }
+
+    /// Returns a client with these faults injected.
+    pub async fn client(&self) -> Client {
+        let config = Config::infer().await.unwrap();
+        ClientBuilder::try_from(config).unwrap().with_layer(self).build()
+    }
+
+    /// Returns the number of writes so far.
+    pub fn writes(&self) -> u64 {
+        self.0.writes.load(Ordering::SeqCst)
+    }
+
+    /// Returns the number of reconciliations so far. Each starts by reading the `KeyValueCluster`.
+    pub fn reconciles(&self) -> u64 {
+        self.0.reconciles.load(Ordering::SeqCst)
+    }
+
+    /// Waits until the operator has crashed.
+    pub async fn crashed(&self) {
+        let _ = self.0.crashed.subscribe().wait_for(|crashed| *crashed).await;
+    }
+
+    fn has_crashed(&self) -> bool {
+        *self.0.crashed.borrow()
+    }
+
+    fn record_write(&self) {
+        if self.0.writes.fetch_add(1, Ordering::SeqCst) + 1 >= self.0.crash_after {
+            self.0.crashed.send_replace(true);
+        }
+    }
+
+    /// Decides whether a request fails. Returns the status code, and whether the request is executed anyway.
+    fn failure(&self, write: bool) -> Option<(StatusCode, bool)> {
+        let (rng, fraction) = self.0.failures.as_ref()?;
+        let mut rng = rng.lock().unwrap();
+        if !rng.random_bool(*fraction) {
+            return None;
+        }
+        let codes = [
+            StatusCode::TOO_MANY_REQUESTS,
+            StatusCode::INTERNAL_SERVER_ERROR,
+            StatusCode::SERVICE_UNAVAILABLE,
+            StatusCode::CONFLICT,
+        ];
+        let refusal = codes[rng.random_range(0..if write { 4 } else { 3 })];
+        let lost = write && rng.random_bool(0.3);
+        Some(if lost { (StatusCode::GATEWAY_TIMEOUT, true) } else { (refusal, false) })
+    }
+}
+
+impl<S> Layer<S> for Faults {
+    type Service = FaultInjector<S>;
+
+    fn layer(&self, inner: S) -> Self::Service {
+        FaultInjector { inner, faults: self.clone() }
+    }
+}
+
+/// The middleware that injects the faults of a `Faults`.
+pub struct FaultInjector<S> {
+    inner: S,
+    faults: Faults,
+}
+
+type HttpResponse = Response<Box<DynBody>>;
+
+impl<S> Service<Request<Body>> for FaultInjector<S>
+where
+    S: Service<Request<Body>, Response = HttpResponse, Error = BoxError>,
+    S::Future: Send + 'static,
+{
+    type Response = HttpResponse;
+    type Error = BoxError;
+    type Future = BoxFuture<'static, Result<HttpResponse, BoxError>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        self.inner.poll_ready(context)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        if self.faults.has_crashed() {
+            return Box::pin(std::future::pending());
+        }
+        let write = *request.method() != Method::GET;
+        if !write && request.uri().path().ends_with(&format!("/keyvalueclusters/{NAME}")) {
+            self.faults.0.reconciles.fetch_add(1, Ordering::SeqCst);
+        }
+        let failure = self.faults.failure(write);
+        if let Some((code, false)) = failure {
+            return Box::pin(async move { Ok(error_response(code)) });
+        }
+        let (response, faults) = (self.inner.call(request), self.faults.clone());
+        Box::pin(async move {
+            let response = response.await?;
+            if write {
+                faults.record_write();
+            }
+            if faults.has_crashed() {
+                std::future::pending::<()>().await;
+            }
+            Ok(failure.map_or(response, |(code, _)| error_response(code)))
+        })
+    }
+}
+
+fn error_response(code: StatusCode) -> HttpResponse {
+    let status = json!({
+        "kind": "Status", "apiVersion": "v1", "status": "Failure", "code": code.as_u16(),
+        "reason": code.canonical_reason().unwrap_or_default().replace(' ', ""), "message": "injected failure",
+    });
+    let body = Full::new(bytes::Bytes::from(status.to_string())).map_err(|never| match never {});
+    let mut response: HttpResponse = Response::new(Box::new(body));
+    *response.status_mut() = code;
+    response
+}

@@ -1,0 +1,88 @@
+//! The full lifecycle of one cluster, from creation to deletion.
+
+use super::faults::Faults;
+use super::fixture::{Fixture, NAME};
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim, Pod, Service};
+use k8s_openapi::api::events::v1::Event;
+use kube::ResourceExt;
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
+use serde_json::json;
+
+#[allow(clippy::too_many_lines)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs KUBECONFIG to name an API server with the CRD applied"]
+async fn cluster_converges_after_scaling_manual_edits_and_rollout() {
+    let mut fixture = Fixture::new().await;
+    let sets = fixture.api::<StatefulSet>();
+    fixture.start_operator(&Faults::none()).await;
+    fixture.create(json!({"partitions": 64})).await;
+    fixture.wait_converged().await;
+
+    // Scale out as `kubectl scale` does, and crash the operator during the rebalance.
+    let scale = json!({"spec": {"replicas": 5}});
+    fixture.clusters.patch_scale(NAME, &PatchParams::default(), &Patch::Merge(scale)).await.unwrap();
+    fixture.wait_for_status("a rebalance", |_, status| status.rebalance.is_some()).await;
+    fixture.kill_operators().await;
+    fixture.start_operator(&Faults::none()).await;
+    fixture.wait_converged().await;
+    let last = fixture.status().await.last_rebalance.unwrap();
+    assert_eq!((last.from, last.to), (3, 5));
+    assert!(last.bytes_moved > 0);
+
+    // Delete the ring's ConfigMap.
+    let rings = fixture.api::<ConfigMap>();
+    let epoch = fixture.status().await.ring.unwrap().epoch;
+    rings.delete(&format!("{NAME}-ring"), &DeleteParams::default()).await.unwrap();
+    let ring_name = format!("{NAME}-ring");
+    fixture.eventually("restoring the ring", async || rings.get_opt(&ring_name).await.unwrap().is_some()).await;
+    assert_eq!(fixture.status().await.ring.unwrap().epoch, epoch);
+
+    // Scale the StatefulSet directly.
+    let scale = json!({"spec": {"replicas": 2}});
+    sets.patch_scale(NAME, &PatchParams::default(), &Patch::Merge(scale)).await.unwrap();
+    let replicas = async || sets.get(NAME).await.unwrap().spec.unwrap().replicas;
+    fixture.eventually("five replicas again", async || replicas().await == Some(5)).await;
+    let events = fixture.api::<Event>();
+    let has_event = async || {
+        let events = events.list(&ListParams::default()).await.unwrap();
+        events.iter().any(|e| e.reason.as_deref() == Some("StatefulSetScaledBack"))
+    };
+    fixture.eventually("an Event about it", has_event).await;
+    // The manual scale-down removed pods without proof, which is not the operator's fault.
+    fixture.nodes.lock().unwrap().violations.clear();
+    fixture.wait_converged().await;
+
+    // Delete a Service.
+    let services = fixture.api::<Service>();
+    services.delete(NAME, &DeleteParams::default()).await.unwrap();
+    fixture.eventually("recreating the Service", async || services.get_opt(NAME).await.unwrap().is_some()).await;
+
+    // Scale in, and change the target during the rebalance.
+    fixture.patch(json!({"replicas": 3})).await.unwrap();
+    fixture.wait_for_status("a rebalance", |_, status| status.rebalance.is_some()).await;
+    fixture.patch(json!({"replicas": 4})).await.unwrap();
+    fixture.wait_converged().await;
+    fixture.patch(json!({"replicas": 3})).await.unwrap();
+    fixture.wait_converged().await;
+    let claims = fixture.api::<PersistentVolumeClaim>();
+    let cluster_selector = ListParams::default().labels(&format!("annulus.dev/cluster={NAME}"));
+    assert_eq!(claims.list(&cluster_selector).await.unwrap().items.len(), 3);
+
+    // Change the image: every pod restarts, one at a time.
+    let pods = fixture.api::<Pod>();
+    let before: Vec<_> = pods.list(&cluster_selector).await.unwrap().iter().map(ResourceExt::uid).collect();
+    fixture.patch(json!({"image": "node:2"})).await.unwrap();
+    let all_new = async || {
+        let now = pods.list(&cluster_selector).await.unwrap();
+        now.items.len() == 3 && now.iter().all(|pod| !before.contains(&pod.uid()))
+    };
+    fixture.eventually("three new pods", all_new).await;
+    fixture.wait_converged().await;
+
+    // Raise the replication factor together with the number of nodes.
+    fixture.patch(json!({"replicas": 5, "replicationFactor": 5})).await.unwrap();
+    fixture.wait_converged().await;
+
+    fixture.tear_down().await;
+}

@@ -1,0 +1,84 @@
+//! Tests that neither objects that the API server rejects nor manual edits stop a cluster from being reconciled.
+
+use super::faults::Faults;
+use super::fixture::{Fixture, NAME};
+use annulus_operator::crd::KeyValueClusterStatus;
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::Pod;
+use kube::ResourceExt;
+use kube::api::{ListParams, Patch, PatchParams};
+use serde_json::{Value, json};
+
+/// Returns the message of the `Valid` condition if it is false, and otherwise an empty string.
+fn invalid(status: &KeyValueClusterStatus) -> &str {
+    let valid = status.conditions.iter().find(|condition| condition.type_ == "Valid");
+    valid.filter(|valid| valid.status == "False").map_or("", |valid| &valid.message)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs KUBECONFIG to name an API server with the CRD applied"]
+async fn rejected_field_is_reported_and_does_not_block_scaling() {
+    let mut fixture = Fixture::new().await;
+    fixture.start_operator(&Faults::none()).await;
+    fixture.create(json!({})).await;
+    fixture.wait_converged().await;
+    let selector = json!({"annulus.dev/host": "of-a-test"});
+    let template = |extra_fields: Value| {
+        let mut template = json!({"nodeSelector": selector, "tolerations": null, "labels": null});
+        template.as_object_mut().unwrap().extend(extra_fields.as_object().unwrap().clone());
+        json!({"podTemplate": template, "resources": null, "networkPolicyPeers": null})
+    };
+    let (limits, requests) = (json!({"memory": "1Gi"}), json!({"memory": "2Gi"}));
+    let cases = [
+        (template(json!({"tolerations": [{"effect": "noschedule"}]})), "spec.podTemplate.tolerations[0].effect"),
+        (template(json!({"labels": {"github.com/a/b": "x"}})), "spec.podTemplate.labels"),
+        (json!({"resources": {"limits": limits, "requests": requests}}), "spec.resources.requests"),
+        (
+            json!({"networkPolicyPeers": [{"ipBlock": {"cidr": "10.0.0.0"}}]}),
+            "spec.networkPolicyPeers[0].ipBlock.cidr",
+        ),
+    ];
+    for (replicas, (mut spec, field)) in [4, 3, 4, 3].into_iter().zip(cases) {
+        spec["replicas"] = json!(replicas);
+        fixture.patch(spec).await.unwrap();
+        fixture
+            .wait_for_status(field, |_, status| {
+                let scaled = status.ring.as_ref().is_some_and(|ring| ring.members == replicas);
+                scaled && status.replicas == replicas && invalid(status).contains(field)
+            })
+            .await;
+        let message = invalid(&fixture.status().await).to_owned();
+        println!("{message}");
+        assert!(!message.contains("Status {"), "{message}");
+        fixture.patch(template(json!({}))).await.unwrap();
+        fixture.wait_converged().await;
+        assert_eq!(invalid(&fixture.status().await), "");
+    }
+    fixture.tear_down().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs KUBECONFIG to name an API server with the CRD applied"]
+async fn stateful_set_edit_is_reverted_before_any_pod_restarts() {
+    let mut fixture = Fixture::new().await;
+    fixture.start_operator(&Faults::none()).await;
+    fixture.create(json!({})).await;
+    fixture.wait_converged().await;
+    let (sets, pods) = (fixture.api::<StatefulSet>(), fixture.api::<Pod>());
+    let cluster_selector = ListParams::default().labels(&format!("annulus.dev/cluster={NAME}"));
+    let uids =
+        async || pods.list(&cluster_selector).await.unwrap().iter().map(ResourceExt::uid).collect::<Vec<_>>();
+    let before = uids().await;
+    // Equivalent to `kubectl set env`.
+    let env = json!({"spec": {"template": {"spec": {"containers": [{"name": "node", "env": [{"name": "RUST_LOG", "value": "debug"}]}]}}}});
+    let parameters = PatchParams { field_manager: Some("kubectl-set".to_owned()), ..PatchParams::default() };
+    sets.patch(NAME, &parameters, &Patch::Strategic(env)).await.unwrap();
+    let is_changed = async || {
+        let set = serde_json::to_value(sets.get(NAME).await.unwrap()).unwrap();
+        set["spec"]["template"].to_string().contains("RUST_LOG")
+    };
+    fixture.eventually("reverting the template", async || !is_changed().await).await;
+    fixture.wait_converged().await;
+    assert_eq!(uids().await, before);
+    fixture.tear_down().await;
+}

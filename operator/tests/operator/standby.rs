@@ -1,0 +1,195 @@
+//! Tests standby clusters across reconciliations: which Job may write, and when clients are admitted.
+
+use crate::backups::{JobsWorld, arguments, at, defaults, job};
+use crate::fake_api::ApiServer;
+use annulus_operator::build::{JobPurpose, build, is_awaiting_restore, is_closed_to_clients, is_following};
+use annulus_operator::crd::{JobPhase, JobStatus, RingStatus};
+use annulus_operator::jobs::{DesiredJobs, JobReport, may_have_jobs, plan};
+use annulus_operator::observe;
+use annulus_operator::validate::{check_backups, validate};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kube::ResourceExt;
+use serde_json::json;
+use std::time::Duration;
+
+/// Clients and a restore must never write to the cluster at the same time.
+#[test]
+fn standby_admits_clients_only_after_promotion() {
+    let mut world = JobsWorld::new(&json!({"restore": {"from": "s3://backups/demo", "follow": true}}));
+    world.reconcile();
+    world.status().ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
+    let follower = world.reconcile().create.remove(0);
+    assert!(arguments(&follower.spec.clone().unwrap().template).contains(&"--follow".to_owned()));
+    let mut other = world.cluster.clone();
+    other.spec.image = Some("node:2".to_owned());
+    assert_ne!(
+        job(&other, JobPurpose::Restore).name_any(),
+        follower.name_any(),
+        "a spec change must replace the long-running Job"
+    );
+    let report_progress = |world: &mut JobsWorld, phase, up_to: Option<i64>| {
+        let up_to = up_to.map(|second| Time(at(second)));
+        let message = Some("a node does not answer".to_owned());
+        world.observed.jobs[0].status =
+            JobStatus { phase, up_to, message, ..world.observed.jobs[0].status.clone() };
+        world.reconcile();
+        JobReport::previous(&world.cluster).waiting(&world.cluster).pop().map(|reason| reason.code())
+    };
+    assert_eq!(report_progress(&mut world, JobPhase::Running, None), Some("Restoring"));
+    assert!(!is_following(&world.cluster), "no backup has been restored yet");
+    assert_eq!(report_progress(&mut world, JobPhase::Running, Some(7)), None);
+    assert!(is_following(&world.cluster) && is_awaiting_restore(&world.cluster));
+    // The pod may be gone for a while, and the recovery point that it reported remains valid.
+    assert_eq!(report_progress(&mut world, JobPhase::Waiting, None), Some("NotFollowing"));
+    let known = world.status().restore.clone().unwrap();
+    assert_eq!(known.up_to, Some(Time(at(7))));
+    assert!(
+        serde_json::to_value(&known).unwrap()["job"].get("upTo").is_none(),
+        "the recovery point is reported only once"
+    );
+
+    world.cluster.spec.restore.as_mut().unwrap().follow = false;
+    world.observed.restoring = world.names();
+    let plan = world.reconcile();
+    assert_eq!((plan.create.len(), plan.delete.len()), (0, 1), "two Jobs would write concurrently");
+    world.observed.restoring.clear();
+    let last = world.reconcile().create.remove(0);
+    assert!(!arguments(&last.spec.unwrap().template).contains(&"--follow".to_owned()));
+    assert!(
+        is_awaiting_restore(&world.cluster) && !is_following(&world.cluster),
+        "the newest backup is not complete"
+    );
+    assert!(is_closed_to_clients(&world.cluster), "direct writes to a node would be deleted");
+    world.finish_jobs(JobPhase::Succeeded, "");
+    world.reconcile();
+    assert!(!is_awaiting_restore(&world.cluster) && !is_closed_to_clients(&world.cluster));
+    world.cluster.spec.restore.as_mut().unwrap().follow = true;
+    assert!(check_backups(&world.cluster).unwrap_err().to_string().contains("clients already use the cluster"));
+}
+
+#[test]
+fn clients_stay_blocked_while_the_pod_of_a_cancelled_restore_runs() {
+    let mut world = JobsWorld::new(&json!({"restore": {"from": "s3://backups/demo", "follow": true}}));
+    world.reconcile();
+    world.status().ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
+    world.reconcile();
+    world.observed.restoring = world.names();
+    world.cluster.spec.restore = None;
+    for _ in 0..3 {
+        world.reconcile();
+        assert!(is_awaiting_restore(&world.cluster));
+    }
+    world.observed.restoring.clear();
+    world.reconcile();
+    assert!(!is_awaiting_restore(&world.cluster) && !may_have_jobs(&world.cluster));
+}
+
+/// The pod may keep writing while its host is unreachable, even if its Job was deleted or recreated with the same name.
+#[tokio::test]
+async fn pod_of_a_deleted_job_blocks_clients_and_new_restores() {
+    let (server, pods) = (ApiServer::default(), "/api/v1/namespaces/shop/pods");
+    let mut world = JobsWorld::new(&json!({"restore": {"from": "s3://backups/demo", "follow": true}}));
+    world.reconcile();
+    world.status().ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
+    let first = world.reconcile().create.remove(0);
+    let mut labels = first.spec.clone().unwrap().template.metadata.unwrap().labels.unwrap();
+    labels.insert("batch.kubernetes.io/job-name".to_owned(), first.name_any());
+    labels.insert("batch.kubernetes.io/controller-uid".to_owned(), "deleted".to_owned());
+    for (follow, phase, created) in [(true, "Running", 0), (false, "Running", 0), (false, "Failed", 1)] {
+        let pod = json!({"metadata": {"name": "old", "labels": labels}, "status": {"phase": phase}});
+        server.insert(pods, json!({"kind": "List", "apiVersion": "v1", "metadata": {}, "items": [pod]}));
+        world.cluster.spec.restore.as_mut().unwrap().follow = follow;
+        world.observed = observe::jobs(&server.client(), &world.cluster, Duration::from_secs(1)).await.unwrap();
+        assert_eq!(world.reconcile().create.len(), created, "its pod is {phase}, follow: {follow}");
+        assert!(is_awaiting_restore(&world.cluster));
+    }
+}
+
+#[test]
+fn standby_with_unreadable_progress_blocks_clients_until_promoted() {
+    for restore in [json!({"from": "s3://backups/demo"}), json!(null)] {
+        let mut world = JobsWorld::new(&json!({"restore": {"from": "s3://backups/demo", "follow": true}}));
+        world.reconcile();
+        world.status().ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
+        world.reconcile();
+        (world.observed.jobs[0].is_reachable, world.observed.jobs[0].status.message) = (Some(false), None);
+        world.reconcile();
+        let message = JobReport::previous(&world.cluster).waiting(&world.cluster).pop().unwrap();
+        assert!(message.to_string().contains("network policies"), "{message}");
+        world.cluster.spec.restore = serde_json::from_value(restore).unwrap();
+        for _ in 0..3 {
+            world.reconcile();
+            assert!(is_awaiting_restore(&world.cluster) && is_closed_to_clients(&world.cluster));
+            assert!(validate(&world.cluster, Some("node:1")).unwrap().policy.read_only);
+        }
+    }
+}
+
+#[test]
+fn network_policy_lets_operator_reach_job_pods() {
+    let world = JobsWorld::with_ring(&json!({"restore": {"from": "s3://backups/demo"}}));
+    let planned = plan(&world.cluster, &DesiredJobs::of(&world.cluster, &defaults()), &world.observed, true, true);
+    let policy = planned.network_policy.flatten().unwrap().spec.unwrap();
+    let pod = planned.create[0].spec.clone().unwrap().template;
+    let (selected, labels) =
+        (policy.pod_selector.unwrap().match_labels.unwrap(), pod.metadata.unwrap().labels.unwrap());
+    assert!(selected.iter().all(|(label, value)| labels.get(label) == Some(value)));
+    let (rule, port) = (json!(policy.ingress.unwrap()[0]), json!(pod.spec.unwrap().containers[0].ports));
+    assert_eq!(rule["ports"][0]["port"], port[0]["name"]);
+    assert_eq!(rule["from"][0]["namespaceSelector"]["matchLabels"]["kubernetes.io/metadata.name"], "system");
+}
+
+/// If `spec.restore` is removed without a promotion, the cluster may contain parts of two backups.
+#[test]
+fn standby_stays_closed_if_restore_is_removed_before_promotion() {
+    let mut world = JobsWorld::new(&json!({"restore": {"from": "s3://backups/demo", "follow": true}}));
+    world.reconcile();
+    world.status().ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
+    world.reconcile();
+    let followed = JobStatus { phase: JobPhase::Running, up_to: Some(Time(at(7))), ..JobStatus::default() };
+    world.observed.jobs[0].status = followed;
+    world.reconcile();
+    let restore = world.cluster.spec.restore.take();
+    for _ in 0..3 {
+        world.reconcile();
+        assert!(
+            is_awaiting_restore(&world.cluster)
+                && is_closed_to_clients(&world.cluster)
+                && world.observed.jobs.is_empty()
+        );
+    }
+    let message = JobReport::previous(&world.cluster).waiting(&world.cluster).pop().unwrap();
+    assert!(message.needs_help() && message.to_string().contains("add it back without follow"), "{message}");
+    assert!(!message.to_string().contains("or remove spec.restore"), "{message}");
+    world.cluster.spec.restore = restore;
+    world.cluster.spec.restore.as_mut().unwrap().follow = false;
+    assert_eq!(world.reconcile().create.len(), 1);
+    world.finish_jobs(JobPhase::Succeeded, "");
+    world.reconcile();
+    assert!(!is_awaiting_restore(&world.cluster));
+}
+
+#[test]
+fn old_primary_is_fenced_while_its_backups_find_a_failover_marker() {
+    let mut world = JobsWorld::with_ring(&json!({"backup": {"to": "s3://backups/demo", "now": "one"}}));
+    let message = |world: &JobsWorld| {
+        let built = build(&world.cluster, &defaults(), None);
+        let template = serde_json::to_value(&built.stateful_set.spec.unwrap().template).unwrap();
+        let rules = built.network_policy.unwrap().spec.unwrap().ingress.unwrap().len();
+        let closed = template["metadata"]["annotations"].get("annulus.dev/closed").is_some();
+        (built.client_service.spec.unwrap().selector.unwrap().len(), rules, closed)
+    };
+    let backup = |world: &mut JobsWorld, name: &str, taken_over: Option<&str>| {
+        world.cluster.spec.backup.as_mut().unwrap().now = Some(name.to_owned());
+        world.reconcile();
+        world.finish_jobs(JobPhase::Succeeded, "");
+        world.observed.jobs.last_mut().unwrap().status.taken_over = taken_over.map(str::to_owned);
+        world.reconcile();
+    };
+    backup(&mut world, "one", None);
+    assert_eq!(message(&world), (3, 3, false));
+    backup(&mut world, "two", Some("cluster 7 has taken over"));
+    assert_eq!(message(&world), (4, 2, true));
+    backup(&mut world, "three", None);
+    assert_eq!(message(&world), (3, 3, false));
+}

@@ -1,0 +1,189 @@
+//! A standby cluster applies the primary's backups and is promoted: in a planned switchover, and after the primary is lost.
+
+use crate::backups::{TYPED_KEYS, execute, is_backed_up, read_typed_keys, run_plugin};
+use crate::harness::{WAIT_TIMEOUT, clean_up, cluster, delete_pod, fresh_namespace, load, manifest, processes};
+use crate::hosts;
+use annulus_operator::crd::{KeyValueCluster, KeyValueClusterStatus};
+use annulus_tests::kvc::{Kvc, kubectl_ok};
+use annulus_tests::ring::signal;
+use annulus_tests::standby::{self, Snapshot, Writers, now_ms, rounds};
+use annulus_tests::workload::{self, connect};
+use anyhow::{Context, ensure};
+use nix::sys::signal::Signal;
+use std::time::{Duration, Instant};
+
+pub const CLAIM: &str = "apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: archive}
+spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+";
+
+#[tokio::test]
+#[ignore = "needs a Kubernetes: make e2e"]
+async fn standby_applies_backups_and_is_promoted() -> anyhow::Result<()> {
+    let primary = cluster("following", 3, "backup: {to: pvc://archive/kv, keep: 3}").await?;
+    kubectl_ok(&["-n", &primary.namespace, "apply", "-f", "-"], CLAIM).await?;
+    let (addresses, workload) = load(&primary).await?;
+    let mut client = connect(&addresses[0]).await?;
+    execute(&mut client, "SET cart:1 pears").await?;
+    println!("{}", run_plugin(&primary, &["backup", "kv"]).await?);
+
+    let secondary = Kvc::new(primary.client(), &primary.namespace, "second");
+    let spec =
+        "replicas: 3\npartitions: 64\nstorage: {size: 1Gi}\nrestore: {from: pvc://archive/kv, follow: true}";
+    secondary.apply(&manifest("second", spec)).await?;
+    let following =
+        secondary.wait_until("following", WAIT_TIMEOUT, |cluster| has_phase(cluster, "Following")).await?;
+    ensure!(
+        has_condition(&following, "Ready") && !has_condition(&following, "Available"),
+        "{:?}",
+        following.status
+    );
+
+    for (write, _) in TYPED_KEYS {
+        execute(&mut client, write).await?;
+    }
+    let ledger = workload.stop().await?;
+    execute(&mut client, "DEL cart:1").await?;
+    println!("{}", run_plugin(&primary, &["backup", "kv", "--name", "last"]).await?);
+    let (before, keys) = (read_typed_keys(&mut client).await?, execute(&mut client, "DBSIZE").await?);
+    secondary.patch(r#"{"spec": {"restore": {"from": "pvc://archive/kv/last", "follow": null}}}"#).await?;
+    secondary.wait_until_settled(3, WAIT_TIMEOUT).await?;
+    let addresses = vec![secondary.login(None).await?];
+    let mut standby_client = connect(&addresses[0]).await?;
+    ensure!(execute(&mut standby_client, "DBSIZE").await? == keys, "the number of keys differs");
+    ensure!(read_typed_keys(&mut standby_client).await? == before, "items of other types differ");
+    ensure!(execute(&mut standby_client, "EXISTS cart:1").await? == "int(0)", "a deleted key still exists");
+    let tally = workload::verify(&addresses, &ledger).await?;
+    ensure!(tally.acknowledged > 0 && tally.lost == 0 && tally.wrong == 0, "{tally:?}");
+
+    println!("{}", run_plugin(&primary, &["backup", "kv"]).await?);
+    let closed =
+        primary.wait_until("closed", WAIT_TIMEOUT, |cluster| !has_condition(cluster, "Available")).await?;
+    let message = closed.status.context("the cluster has no status")?.waiting.concat();
+    ensure!(message.contains("records a failover to"), "{message}");
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    while execute(&mut client, "PING").await.is_ok() {
+        ensure!(Instant::now() < deadline, "a client of the first cluster is still connected");
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    kubectl_ok(&["-n", &secondary.namespace, "delete", "kvc", "second", "--wait=true", "--timeout=120s"], "")
+        .await?;
+    clean_up(&primary).await
+}
+
+/// In each round, the promoted cluster is the next to be lost. `FOLLOW_ROUNDS` sets the number of rounds.
+#[tokio::test]
+#[ignore = "needs a Kubernetes: make e2e"]
+async fn a_region_is_lost_under_load_and_the_other_one_keeps_its_promise() -> anyhow::Result<()> {
+    const NAMESPACE: &str = "regions";
+    if !hosts::can_be_removed() {
+        return Ok(());
+    }
+    fresh_namespace(NAMESPACE).await?;
+    kubectl_ok(&["-n", NAMESPACE, "apply", "-f", "-"], CLAIM).await?;
+    let client = kube::Client::try_default().await?;
+    let create = async |number: u32, extra_spec: &str| {
+        let kvc = Kvc::new(client.clone(), NAMESPACE, &format!("region-{number}"));
+        let backup = format!("backup: {{to: pvc://archive/{}, keep: 3}}", kvc.name);
+        let spec = format!("replicas: 3\npartitions: 16\nstorage: {{size: 1Gi}}\n{backup}\n{extra_spec}");
+        kvc.apply(&manifest(&kvc.name, &spec)).await.map(|()| kvc)
+    };
+    let mut primary = create(0, "").await?;
+    primary.wait_until_settled(3, WAIT_TIMEOUT).await?;
+    for round in 1..=rounds()? {
+        let secondary =
+            create(round, &format!("restore: {{from: pvc://archive/{}, follow: true}}", primary.name)).await?;
+        println!("round {round}: {}", lose_a_region(&primary, &secondary).await?);
+        primary = secondary;
+    }
+    clean_up(&primary).await
+}
+
+/// Kills the primary under load, promotes the standby, and returns a summary of the measurements.
+async fn lose_a_region(primary: &Kvc, secondary: &Kvc) -> anyhow::Result<String> {
+    let address = primary.login(None).await?;
+    redis::cmd("FLUSHALL").exec(&mut standby::connect(&address)?)?;
+    let writers = Writers::start(&[address])?;
+    let mut requested_ms = 0;
+    let lost = async {
+        secondary.wait_until("following", WAIT_TIMEOUT, |cluster| has_phase(cluster, "Following")).await?;
+        tokio::time::sleep(Duration::from_millis(rand::random_range(0..20_000))).await;
+        anyhow::Ok(())
+    };
+    tokio::select! {
+        lost = lost => lost?,
+        failed = back_up(primary, &mut requested_ms) => failed?,
+    }
+    let (lost_ms, killed) = (now_ms()?, processes(primary).await?);
+    ensure!(killed.len() >= 3, "only {} processes of the first cluster were found", killed.len());
+    // Ignore errors, because a backup process may have exited since.
+    killed.iter().for_each(|(pid, _)| drop(signal(*pid, Signal::SIGKILL)));
+    let written = writers.stop()?;
+    remove(primary).await?;
+
+    let (reported_ms, address) = (up_to_ms(&secondary.get().await?)?, secondary.login(None).await?);
+    ensure!(standby::connect(&address).is_err(), "the standby accepted a client");
+    let switched = Instant::now();
+    secondary.patch(r#"{"spec": {"restore": {"follow": null}}}"#).await?;
+    // The guarantee must hold for the very first client.
+    let snapshot = loop {
+        if let Ok(mut client) = standby::connect(&address) {
+            break Snapshot::read(&mut client)?;
+        }
+        ensure!(
+            switched.elapsed() < WAIT_TIMEOUT,
+            "clients are not admitted: {:?}",
+            secondary.get().await?.status
+        );
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    };
+    let switch_seconds = switched.elapsed().as_secs();
+    let up_to_ms = up_to_ms(&secondary.wait_until_settled(3, WAIT_TIMEOUT).await?)?;
+    ensure!(up_to_ms >= reported_ms, "the recovery point moved back from {reported_ms} to {up_to_ms}");
+    ensure!(
+        up_to_ms / 1000 >= requested_ms / 1000,
+        "a backup requested at {requested_ms} completed, but the recovery point is {up_to_ms}"
+    );
+    written.check(&snapshot, up_to_ms)?;
+    Ok(format!(
+        "{:.0} changes a second, {} processes killed, {} s lost, clients admitted after {switch_seconds} s",
+        written.rate,
+        killed.len(),
+        lost_ms.saturating_sub(up_to_ms) / 1000
+    ))
+}
+
+/// Takes backups continuously. Sets `requested_ms` to the time at which the last completed backup was requested.
+async fn back_up(kvc: &Kvc, requested_ms: &mut u64) -> anyhow::Result<()> {
+    loop {
+        let at_ms = now_ms()?;
+        kvc.patch(&format!(r#"{{"spec": {{"backup": {{"now": "at-{at_ms}"}}}}}}"#)).await?;
+        kvc.wait_until("backed up", WAIT_TIMEOUT, |cluster| is_backed_up(cluster, &format!("at-{at_ms}"))).await?;
+        *requested_ms = at_ms;
+    }
+}
+
+/// Deletes a cluster with its pods and volumes, so that no part of it restarts.
+async fn remove(kvc: &Kvc) -> anyhow::Result<()> {
+    let own = format!("annulus.dev/cluster={}", kvc.name);
+    kubectl_ok(&["-n", &kvc.namespace, "delete", "kvc", &kvc.name, "--timeout=120s"], "").await?;
+    delete_pod(&kvc.namespace, &["-l", &own]).await?;
+    kubectl_ok(&["-n", &kvc.namespace, "delete", "pvc", "-l", &own, "--wait=false"], "").await.map(drop)
+}
+
+/// Returns the recovery point, `status.restore.upTo`, in milliseconds since 1970.
+fn up_to_ms(cluster: &KeyValueCluster) -> anyhow::Result<u64> {
+    let restore = cluster.status.as_ref().and_then(|status| status.restore.as_ref());
+    let up_to = restore.and_then(|restore| restore.up_to.as_ref()).context("the status has no upTo")?;
+    Ok(u64::try_from(up_to.0.as_millisecond())?)
+}
+
+pub fn has_phase(cluster: &KeyValueCluster, phase: &str) -> bool {
+    cluster.status.as_ref().is_some_and(|status: &KeyValueClusterStatus| status.phase.as_deref() == Some(phase))
+}
+
+pub fn has_condition(cluster: &KeyValueCluster, condition: &str) -> bool {
+    let conditions = cluster.status.iter().flat_map(|status| &status.conditions);
+    conditions.into_iter().any(|found| found.type_ == condition && found.status == "True")
+}

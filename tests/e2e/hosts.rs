@@ -1,0 +1,75 @@
+//! Permanently removes hosts together with their volumes. This works only with the local Kubernetes cluster.
+
+use crate::harness::WAIT_TIMEOUT;
+use annulus_tests::kvc::{Kvc, kubectl_ok};
+use anyhow::{Context, ensure};
+use dynamo::ring::Ring;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+use tokio::process::Command;
+
+/// Whether hosts can be removed from this Kubernetes cluster.
+pub fn can_be_removed() -> bool {
+    let is_local = std::env::var("ANNULUS_TARGET").as_deref() == Ok("local");
+    if !is_local {
+        println!("skipped: hosts can be removed only from the local cluster");
+    }
+    is_local
+}
+
+/// Crashes a host, and deletes its Node object to signal that it will not return.
+pub async fn lose(name: &str) -> anyhow::Result<()> {
+    script("crash", name).await?;
+    kubectl_ok(&["delete", "node", name, "--wait=true", "--timeout=60s"], "").await.map(drop)
+}
+
+/// Starts a removed host again.
+pub async fn start(name: &str) -> anyhow::Result<()> {
+    script("start", name).await
+}
+
+/// Waits until every pod of the lost host is in the ring with a new incarnation.
+pub async fn wait_until_replaced(kvc: &Kvc, lost: &[String], before: &Ring) -> anyhow::Result<()> {
+    let incarnation = |ring: &Ring, pod: &str| {
+        ring.members.iter().find(|member| member.name == pod).map(|member| member.incarnation)
+    };
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    loop {
+        if let Ok(now) = kvc.ring().await {
+            let is_replaced = |pod: &String| {
+                incarnation(&now, pod).is_some_and(|current| Some(current) != incarnation(before, pod))
+            };
+            if lost.iter().all(is_replaced) {
+                return Ok(());
+            }
+        }
+        ensure!(
+            Instant::now() < deadline,
+            "{lost:?} were not recreated; waiting: {:?}",
+            kvc.get().await?.status.map(|status| status.waiting)
+        );
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+}
+
+/// Returns the host with the most pods, and the names of those pods.
+pub async fn most_crowded(kvc: &Kvc) -> anyhow::Result<(String, Vec<String>)> {
+    let mut hosts: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for pod in kvc.pods().await? {
+        let host = pod.spec.and_then(|spec| spec.node_name).context("a pod without a host")?;
+        hosts.entry(host).or_default().extend(pod.metadata.name);
+    }
+    hosts.into_iter().max_by_key(|(_, pods)| pods.len()).context("no pods")
+}
+
+/// Runs the local cluster's `node.sh`. The script must run outside the cluster's network namespace, in which this test runs.
+async fn script(action: &str, name: &str) -> anyhow::Result<()> {
+    let script = std::path::absolute("cluster/node.sh")?;
+    let outside = std::env::var("ANNULUS_OUTSIDE_PID").context("not run by in-cluster.sh")?;
+    let mut command = Command::new("nsenter");
+    command.args([format!("--net=/proc/{outside}/ns/net"), format!("--mount=/proc/{outside}/ns/mnt")]);
+    command.arg("--").arg(script).args([action, name]);
+    let status = command.status().await.context("starting nsenter")?;
+    ensure!(status.success(), "node.sh {action} {name} failed");
+    Ok(())
+}

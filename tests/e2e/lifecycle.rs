@@ -1,0 +1,77 @@
+//! Deleting a cluster retains or deletes its volumes, as the manifest specifies.
+
+use crate::harness::{WAIT_TIMEOUT, clean_up, cluster};
+use crate::restarts::restart_with;
+use annulus_tests::kvc::{Kvc, kubectl_ok};
+use annulus_tests::workload;
+use anyhow::ensure;
+use redis::AsyncCommands;
+use std::time::Duration;
+
+async fn volumes_after_delete(kvc: &Kvc, expected: usize) -> anyhow::Result<()> {
+    kubectl_ok(&["-n", &kvc.namespace, "delete", "kvc", &kvc.name, "--wait=true", "--timeout=120s"], "").await?;
+    let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
+    loop {
+        let pods = kubectl_ok(&["-n", &kvc.namespace, "get", "pods", "-o", "name"], "").await?;
+        let volumes = kubectl_ok(&["-n", &kvc.namespace, "get", "pvc", "-o", "name"], "").await?;
+        if pods.is_empty() && volumes.lines().count() == expected {
+            return Ok(());
+        }
+        ensure!(
+            std::time::Instant::now() < deadline,
+            "{expected} volumes and no pods were expected, there are:\n{volumes}{pods}"
+        );
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs a Kubernetes: make e2e"]
+async fn delete_policy_deletes_the_volumes_with_the_cluster() -> anyhow::Result<()> {
+    let kvc = cluster("delete-delete", 3, "").await?;
+    let patch = r#"{"spec":{"storage":{"onDelete":"Delete"}}}"#;
+    kubectl_ok(&["-n", &kvc.namespace, "patch", "kvc", "kv", "--type=merge", "-p", patch], "").await?;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    volumes_after_delete(&kvc, 0).await?;
+    clean_up(&kvc).await
+}
+
+/// Sets `onDelete`, and waits until the volume claims have owners of these kinds.
+async fn set_on_delete(kvc: &Kvc, policy: &str, owners: &str) -> anyhow::Result<()> {
+    kvc.patch(&format!(r#"{{"spec":{{"storage":{{"onDelete":"{policy}"}}}}}}"#)).await?;
+    let kinds = "jsonpath={.items[*].metadata.ownerReferences[*].kind}";
+    let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
+    loop {
+        let found = kubectl_ok(&["-n", &kvc.namespace, "get", "pvc", "-o", kinds], "").await?;
+        if found == owners {
+            return Ok(());
+        }
+        ensure!(std::time::Instant::now() < deadline, "with {policy}, the volumes are owned by: {found}");
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs a Kubernetes: make e2e"]
+async fn deleting_only_the_stateful_set_retains_the_volumes() -> anyhow::Result<()> {
+    let kvc = cluster("delete-workload", 3, "").await?;
+    set_on_delete(&kvc, "Delete", "KeyValueCluster KeyValueCluster KeyValueCluster").await?;
+    let () = workload::connect(&kvc.login(None).await?).await?.set("kept", "value").await?;
+    let delete = ["-n", &kvc.namespace, "delete", "statefulset", "kv", "--wait=true", "--timeout=120s"];
+    restart_with(&kvc, async { kubectl_ok(&delete, "").await.map(drop) }).await?;
+    let kept: Option<String> = workload::connect(&kvc.login(None).await?).await?.get("kept").await?;
+    ensure!(kept.as_deref() == Some("value"), "the data is gone: {kept:?}");
+    set_on_delete(&kvc, "Retain", "").await?;
+    volumes_after_delete(&kvc, 3).await?;
+    clean_up(&kvc).await
+}
+
+#[tokio::test]
+#[ignore = "needs a Kubernetes: make e2e"]
+async fn retain_policy_keeps_the_volumes_of_a_deleted_cluster() -> anyhow::Result<()> {
+    let kvc = cluster("delete-retain", 3, "").await?;
+    let mut connection = workload::connect(&kvc.login(None).await?).await?;
+    let () = connection.set("kept", "value").await?;
+    volumes_after_delete(&kvc, 3).await?;
+    clean_up(&kvc).await
+}

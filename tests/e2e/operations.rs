@@ -1,0 +1,234 @@
+//! Runs all cluster operations in sequence under one workload, and measures their effect on request latency, both while
+//! partitions move and while pods start and stop.
+//!
+//! There are two baselines. A second cluster that is created and deleted shows the cost of only starting and stopping pods on
+//! this machine. A probe measures the machine's own sync and wake-up latencies at the same time.
+
+use crate::harness::{Failures, WAIT_TIMEOUT, clean_up, cluster, load_with_shape, verify};
+use crate::hosts;
+use annulus_tests::kvc::Kvc;
+use annulus_tests::latencies::Latencies;
+use annulus_tests::probe::{Probe, ProbeSamples};
+use annulus_tests::workload::{Counters, Shape};
+use anyhow::{Context, ensure};
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+/// How long the idle cluster is measured. This is close to the duration of the shorter operations, so that occasional noise on
+/// the machine affects both alike.
+const IDLE_PERIOD: Duration = Duration::from_secs(20);
+/// Enough data that moving it takes longer than starting the pods.
+const SHAPE: Shape = Shape { writers: 8, keys: 20_000, value_bytes: 1_000 };
+const ZONES: &str = "zones: {topologyKey: topology.kubernetes.io/zone}\nreplaceAfter: 10s";
+
+/// Interval between checks for moving partitions.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The measurements of one operation.
+struct Row {
+    name: &'static str,
+    seconds: f64,
+    before: Period,
+    during: Period,
+    retries: u64,
+    failed: u64,
+    moved: String,
+}
+
+/// The sources of measurements.
+struct Observer {
+    counters: Arc<Counters>,
+    probe: Probe,
+}
+
+/// The request latencies in one period.
+#[derive(Default)]
+struct Period {
+    all: Latencies,
+    /// While some partition was moving.
+    moving: Latencies,
+    /// While no partition was moving.
+    stable: Latencies,
+    /// The machine's baseline latencies.
+    machine: ProbeSamples,
+}
+
+#[tokio::test]
+#[ignore = "needs a Kubernetes: make e2e"]
+async fn no_operation_fails_a_request_under_load() -> anyhow::Result<()> {
+    let kvc = cluster("operations", 3, ZONES).await?;
+    check_zone_spread(&kvc).await?;
+    let (addresses, workload) = load_with_shape(&kvc, SHAPE).await?;
+    let observer = Observer {
+        counters: workload.counters.clone(),
+        probe: Probe::start(env!("CARGO_TARGET_TMPDIR").as_ref())?,
+    };
+    let operations: [(&'static str, &str, i32); 7] = [
+        ("scale out 3 -> 5", r#"{"spec":{"replicas":5}}"#, 5),
+        ("n 3 -> 5", r#"{"spec":{"replicationFactor":5}}"#, 5),
+        ("n 5 -> 3", r#"{"spec":{"replicationFactor":3}}"#, 5),
+        ("rolling restart", r#"{"spec":{"podTemplate":{"annotations":{"restarted":"once"}}}}"#, 5),
+        ("scale in 5 -> 4", r#"{"spec":{"replicas":4}}"#, 4),
+        ("256 -> 512 partitions", r#"{"spec":{"partitions":512}}"#, 4),
+        ("scale in 4 -> 3", r#"{"spec":{"replicas":3}}"#, 3),
+    ];
+    let mut rows = Vec::new();
+    for (name, patch, replicas) in operations {
+        let patched = async {
+            kvc.patch(patch).await?;
+            kvc.wait_until_settled(replicas, WAIT_TIMEOUT).await.map(drop)
+        };
+        rows.push(measure_operation(&kvc, &observer, name, patched).await?);
+    }
+    let mut neighbour = None;
+    let start_neighbour = async {
+        neighbour = Some(cluster("beside", 3, ZONES).await?);
+        Ok(())
+    };
+    rows.push(measure_operation(&kvc, &observer, "another cluster starts", start_neighbour).await?);
+    let neighbour = neighbour.context("the second cluster did not start")?;
+    rows.push(measure_operation(&kvc, &observer, "another cluster stops", clean_up(&neighbour)).await?);
+    check_zone_spread(&kvc).await?;
+    ensure!(kvc.ring().await?.partitions.len() == 512, "the partitions were not split");
+    let after = if hosts::can_be_removed() {
+        let (row, after) = measure_host_loss(&kvc, &observer).await?;
+        rows.push(row);
+        after
+    } else {
+        measure_idle(&kvc, &observer).await?
+    };
+    print(&rows, &after);
+    verify(&addresses, workload, Failures::None).await?;
+    clean_up(&kvc).await
+}
+
+/// Measures the loss of a host, whose node is recreated on another. The host is started again after the measurement.
+async fn measure_host_loss(kvc: &Kvc, observer: &Observer) -> anyhow::Result<(Row, Period)> {
+    let (host, lost) = hosts::most_crowded(kvc).await?;
+    let before = kvc.ring().await?;
+    let replacement = async {
+        hosts::lose(&host).await?;
+        hosts::wait_until_replaced(kvc, &lost, &before).await?;
+        kvc.wait_until_settled(3, WAIT_TIMEOUT).await.map(drop)
+    };
+    let row = measure_operation(kvc, observer, "a host is lost", replacement).await;
+    let after = measure_idle(kvc, observer).await;
+    hosts::start(&host).await?;
+    Ok((row?, after?))
+}
+
+/// Measures an idle period, and then an operation.
+async fn measure_operation(
+    kvc: &Kvc,
+    observer: &Observer,
+    name: &'static str,
+    operation: impl Future<Output = anyhow::Result<()>>,
+) -> anyhow::Result<Row> {
+    let before = measure_idle(kvc, observer).await?;
+    let counters = &observer.counters;
+    let read = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed);
+    let (retries, failed) = (read(&counters.retries), read(&counters.failed));
+    let last = async || anyhow::Ok(kvc.get().await?.status.and_then(|status| status.last_rebalance));
+    let earlier = last().await?.map(|last| last.target_epoch);
+    let started = Instant::now();
+    println!("{name} ...");
+    let during = Period::measure(kvc, observer, operation).await?;
+    let moved = last().await?.filter(|last| Some(last.target_epoch) != earlier && last.bytes_minimum > 0);
+    Ok(Row {
+        name,
+        seconds: started.elapsed().as_secs_f64(),
+        before,
+        during,
+        retries: read(&counters.retries) - retries,
+        failed: read(&counters.failed) - failed,
+        moved: moved
+            .map(|last| format!("{:.3}", last.bytes_moved as f64 / last.bytes_minimum as f64))
+            .unwrap_or_else(|| "-".to_owned()),
+    })
+}
+
+/// Measures an idle period. Polling also loads the machine, so the cluster is polled as often as during an operation.
+async fn measure_idle(kvc: &Kvc, observer: &Observer) -> anyhow::Result<Period> {
+    drop((observer.counters.take_latencies(), observer.probe.take()));
+    let deadline = Instant::now() + IDLE_PERIOD;
+    let over = kvc.wait_until("past the idle period", WAIT_TIMEOUT, |_| Instant::now() >= deadline);
+    Period::measure(kvc, observer, async { over.await.map(drop) }).await
+}
+
+impl Period {
+    /// Runs an operation, and measures the request latencies during it.
+    async fn measure(
+        kvc: &Kvc,
+        observer: &Observer,
+        operation: impl Future<Output = anyhow::Result<()>>,
+    ) -> anyhow::Result<Self> {
+        let (mut during, mut operation) = (Self::default(), pin!(operation));
+        loop {
+            let result = tokio::time::timeout(POLL_INTERVAL, &mut operation).await;
+            during.take(observer, is_rebalancing(kvc).await?);
+            if let Ok(result) = result {
+                return result.map(|()| during);
+            }
+        }
+    }
+
+    /// Adds the samples since the last call.
+    fn take(&mut self, observer: &Observer, is_moving: bool) {
+        let recent = observer.counters.take_latencies();
+        self.machine.add(&observer.probe.take());
+        self.all.add(&recent);
+        if is_moving { &mut self.moving } else { &mut self.stable }.add(&recent);
+    }
+}
+
+/// Whether any partition is moving.
+async fn is_rebalancing(kvc: &Kvc) -> anyhow::Result<bool> {
+    Ok(kvc.ring().await?.partitions.iter().any(|placement| placement.pending.is_some()))
+}
+
+/// Checks that no two replicas of a key share a zone or, with fewer zones than replicas, that every zone has one.
+async fn check_zone_spread(kvc: &Kvc) -> anyhow::Result<()> {
+    let ring = kvc.ring().await?;
+    let zone = |index| ring.member(index).and_then(|member| member.zone.clone());
+    let zones: BTreeSet<_> = ring.members.iter().map(|member| member.zone.clone()).collect();
+    ensure!(!zones.contains(&None), "a member has no zone: {:?}", ring.members);
+    let expected = zones.len().min(usize::from(ring.quorums.n));
+    for (partition, placement) in ring.partitions.iter().enumerate() {
+        let replica_zones: BTreeSet<_> = placement.preference.iter().map(|&index| zone(index)).collect();
+        ensure!(
+            replica_zones.len() == expected,
+            "partition {partition} is in the zones {replica_zones:?} of {zones:?}"
+        );
+    }
+    println!("replicas of each item are in {expected} zones");
+    Ok(())
+}
+
+/// Prints a table with the 99th percentiles of each period in milliseconds, for the requests and for the machine's baseline.
+fn print(rows: &[Row], after: &Period) {
+    println!(
+        "| operation | seconds | requests | retries | failed | moved / min | p50 | p99 before | during | moving | stable | after \
+         | sync before | during | after | wake before | during | after |"
+    );
+    println!("|{}", "---|".repeat(18));
+    let befores = rows.iter().map(|row| &row.before);
+    for (row, after) in rows.iter().zip(befores.skip(1).chain([after])) {
+        let Row { name, seconds, before, during, retries, failed, moved } = row;
+        let p99 = |latencies: &Latencies| match latencies.count() {
+            0 => "-".to_owned(),
+            _ => format!("{:.1}", latencies.quantile_ms(0.99)),
+        };
+        let periods = [before, during, after];
+        let cells = [
+            vec![p99(&before.all), p99(&during.all), p99(&during.moving), p99(&during.stable), p99(&after.all)],
+            periods.map(|period| p99(&period.machine.sync)).to_vec(),
+            periods.map(|period| p99(&period.machine.wake)).to_vec(),
+        ];
+        let (requests, p50) = (during.all.count(), during.all.quantile_ms(0.5));
+        let cells = cells.concat().join(" | ");
+        println!("| {name} | {seconds:.1} | {requests} | {retries} | {failed} | {moved} | {p50:.1} | {cells} |");
+    }
+}

@@ -1,0 +1,188 @@
+//! Features for platform teams: automatic capacity management, Secrets for charts, and a standby that is safe in any namespace.
+
+use crate::backups::{execute, run_plugin};
+use crate::following::{CLAIM, has_condition, has_phase};
+use crate::harness::{WAIT_TIMEOUT, clean_up, cluster, connect_once, fresh_namespace, manifest};
+use annulus_operator::crd::{KeyValueCluster, NodeDisk};
+use annulus_tests::capacity::Filler;
+use annulus_tests::kvc::{Kvc, kubectl, kubectl_ok};
+use annulus_tests::workload::connect;
+use anyhow::{Context, ensure};
+use k8s_openapi::api::core::v1::Secret;
+use kube::{Api, ResourceExt};
+use std::time::{Duration, Instant};
+
+const USER: &str = "apiVersion: v1
+kind: Secret
+metadata: {name: chosen}
+stringData: {password: swordfish}
+---
+apiVersion: annulus.dev/v1alpha1
+kind: KeyValueUser
+metadata: {name: harbor}
+spec:
+  cluster: {name: kv}
+  rules: 'db=1,2 ~* &* +@all -@admin'
+  passwordFrom: {secretName: chosen, key: password}
+  secretTemplate:
+    data: {REDIS_USERNAME: $(user), REDIS_PASSWORD: $(password)}
+    labels: {team: registry}
+";
+
+/// The namespace denies ingress by default, and lets anyone reach the port for Redis clients.
+const POLICY: &str = "apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: only-redis}
+spec:
+  podSelector: {}
+  ingress: [{ports: [{port: 6379}]}]
+";
+
+async fn eventually(mut check: impl AsyncFnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    let started = Instant::now();
+    loop {
+        match check().await {
+            Err(_) if started.elapsed() < WAIT_TIMEOUT => tokio::time::sleep(Duration::from_secs(1)).await,
+            outcome => return outcome,
+        }
+    }
+}
+
+/// The reply to a command on a new connection, or the error.
+async fn reply(login: &str, line: &str) -> String {
+    let words: Vec<&str> = line.split(' ').collect();
+    let reply = async {
+        let mut connection = connect_once(&redis::Client::open(format!("redis://{login}"))?).await?;
+        redis::cmd(words[0]).arg(&words[1..]).query_async::<redis::Value>(&mut connection).await
+    };
+    format!("{:?}", reply.await)
+}
+
+async fn allow_expansion(is_allowed: bool) -> anyhow::Result<()> {
+    let patch = format!(r#"{{"allowVolumeExpansion": {is_allowed}}}"#);
+    kubectl_ok(&["patch", "storageclass", "standard", "-p", &patch], "").await.map(drop)
+}
+
+fn all_disks(cluster: &KeyValueCluster, check: impl Fn(&NodeDisk) -> bool) -> bool {
+    cluster.status.as_ref().is_some_and(|status| status.disks.len() == 3 && status.disks.iter().all(check))
+}
+
+#[tokio::test]
+#[ignore = "needs a Kubernetes: make e2e"]
+async fn disk_use_is_reported_volumes_grow_and_a_cache_evicts() -> anyhow::Result<()> {
+    const WRITTEN_BYTES: i64 = 140 << 20;
+    fresh_namespace("growing").await?;
+    let kvc = Kvc::new(kube::Client::try_default().await?, "growing", "kv");
+    let spec = |max: &str| manifest("kv", &format!("partitions: 64\nstorage: {{size: 512Mi, maxSize: {max}}}"));
+    let refusal = kvc.apply(&spec("100Mi")).await.err().context("a maxSize below size was accepted")?;
+    ensure!(format!("{refusal:#}").contains("spec.storage.maxSize must be"), "{refusal:#}");
+    kvc.apply(&spec("2Gi")).await?;
+    kvc.wait_until_settled(3, WAIT_TIMEOUT).await?;
+    let login = kvc.login(None).await?;
+    Filler::connect(&login)?.write(WRITTEN_BYTES.try_into()?, WAIT_TIMEOUT)?;
+    let is_full = |disk: &NodeDisk| disk.live_bytes > WRITTEN_BYTES / 2 && disk.capacity_bytes == 512 << 20;
+    kvc.wait_until("reporting its disks", WAIT_TIMEOUT, |cluster| all_disks(cluster, is_full)).await?;
+    let table = kubectl_ok(&["-n", "growing", "get", "kvc"], "").await?;
+    println!("{table}");
+    ensure!(table.contains("DISK") && table.contains('%'), "no disk use is shown");
+
+    // The class cannot grow at first, and the whole status reports that consistently.
+    let refused = kvc.wait_until("degraded", WAIT_TIMEOUT, |cluster| has_phase(cluster, "Degraded")).await?;
+    println!("{:#?}", refused.status.as_ref().map(|status| &status.conditions));
+    ensure!(
+        has_condition(&refused, "Degraded")
+            && has_condition(&refused, "Available")
+            && !has_condition(&refused, "Ready"),
+        "see above"
+    );
+    // PVCs can then request more space, although nothing here expands the volumes.
+    allow_expansion(true).await?;
+    let requests = ["-n", "growing", "get", "pvc", "-o", "jsonpath={.items[*].spec.resources.requests.storage}"];
+    let grown = eventually(async || {
+        let sizes = kubectl_ok(&requests, "").await?;
+        ensure!(sizes.split(' ').all(|size| ["1Gi", "1073741824"].contains(&size.trim())), "{sizes}");
+        Ok(())
+    })
+    .await;
+    allow_expansion(false).await?;
+    grown?;
+    ensure!(kvc.get().await?.spec.storage.size == "512Mi", "the spec was changed");
+
+    kvc.patch(r#"{"spec": {"eviction": {"policy": "allkeys-lrm", "thresholdPercent": 10}}}"#).await?;
+    let has_evicted = |disk: &NodeDisk| disk.live_bytes < WRITTEN_BYTES / 2;
+    kvc.wait_until("evicting", WAIT_TIMEOUT, |cluster| all_disks(cluster, has_evicted)).await?;
+    let policy = reply(&login, "CONFIG GET maxmemory-policy").await;
+    ensure!(policy.contains("allkeys-lrm"), "{policy}");
+    clean_up(&kvc).await
+}
+
+#[tokio::test]
+#[ignore = "needs a Kubernetes: make e2e"]
+async fn secrets_follow_templates_and_a_user_has_its_own_password_and_databases() -> anyhow::Result<()> {
+    let kvc = cluster("charts", 3, "auth: {secretTemplate: {data: {connection: $(REDIS_URL)}}}").await?;
+    let secrets: Api<Secret> = Api::namespaced(kvc.client(), "charts");
+    let data = secrets.get("kv-user").await?.data.unwrap_or_default();
+    ensure!(data.contains_key("connection") && data.get("connection") == data.get("REDIS_URL"), "no connection");
+
+    kvc.patch(r#"{"spec": {"paused": true}}"#).await?;
+    kvc.wait_until("paused", WAIT_TIMEOUT, |cluster| has_phase(cluster, "Paused")).await?;
+    kubectl_ok(&["-n", "charts", "apply", "-f", "-"], USER).await?;
+    let wait = async |until: &str| {
+        kubectl_ok(&["-n", "charts", "wait", "kvuser/harbor", "--timeout=300s", &format!("--for={until}")], "")
+            .await
+    };
+    wait("jsonpath={.status.conditions[0].reason}=Paused").await?;
+    kvc.patch(r#"{"spec": {"paused": false}}"#).await?;
+    wait("condition=Ready").await?;
+    let secret = secrets.get("harbor-kvuser").await?;
+    ensure!(secret.labels().contains_key("team"), "{:?}", secret.labels());
+    let data = secret.data.unwrap_or_default();
+    let text = |key: &str| data.get(key).map(|value| String::from_utf8_lossy(&value.0).into_owned());
+    ensure!(text("REDIS_USERNAME").as_deref() == Some("charts.harbor"), "{:?}", text("REDIS_USERNAME"));
+    ensure!(text("REDIS_PASSWORD").as_deref() == Some("swordfish"), "the password differs");
+
+    let login = format!("charts.harbor:swordfish@{}", kvc.address().await?);
+    for (database, line, is_allowed) in
+        [(1, "SET a b", true), (2, "FLUSHDB", true), (0, "GET a", false), (1, "FLUSHALL", false)]
+    {
+        let reply = reply(&format!("{login}/{database}"), line).await;
+        ensure!(reply.starts_with("Ok(") == is_allowed, "{line} in database {database}: {reply}");
+    }
+    clean_up(&kvc).await
+}
+
+#[tokio::test]
+#[ignore = "needs a Kubernetes: make e2e"]
+async fn nodes_of_a_standby_and_of_a_replaced_cluster_refuse_writes() -> anyhow::Result<()> {
+    let primary = cluster("standby", 3, "backup: {to: pvc://archive/kv, keep: 3}").await?;
+    kubectl_ok(&["-n", "standby", "apply", "-f", "-"], &format!("{CLAIM}---\n{POLICY}")).await?;
+    execute(&mut connect(&primary.login(None).await?).await?, "SET cart pears").await?;
+    run_plugin(&primary, &["backup", "kv"]).await?;
+    let secondary = Kvc::new(primary.client(), "standby", "second");
+    let spec = "partitions: 64\nstorage: {size: 1Gi}\nrestore: {from: pvc://archive/kv, follow: true}";
+    secondary.apply(&manifest("second", spec)).await?;
+    let has_progress = |cluster: &KeyValueCluster| {
+        let restore = cluster.status.as_ref().and_then(|status| status.restore.as_ref());
+        has_phase(cluster, "Following") && restore.is_some_and(|restore| restore.up_to.is_some())
+    };
+    secondary.wait_until("following", WAIT_TIMEOUT, has_progress).await?;
+    let refuses_writes = async |kvc: &Kvc| {
+        for pod in kvc.pods().await? {
+            let address = pod.status.and_then(|status| status.pod_ip).context("a pod has no address")?;
+            let login = kvc.login(Some(&format!("{address}:6379"))).await?;
+            let (read, written) = (reply(&login, "GET cart").await, reply(&login, "SET other value").await);
+            ensure!(read.contains("pears") && written.to_uppercase().contains("READONLY"), "{read}, {written}");
+        }
+        Ok(())
+    };
+    refuses_writes(&secondary).await?;
+
+    secondary.patch(r#"{"spec": {"restore": {"follow": null}}}"#).await?;
+    secondary.wait_until("available", WAIT_TIMEOUT, |cluster| has_condition(cluster, "Available")).await?;
+    execute(&mut connect(&secondary.login(None).await?).await?, "SET other value").await?;
+    run_plugin(&primary, &["backup", "kv"]).await?;
+    primary.wait_until("closed", WAIT_TIMEOUT, |cluster| !has_condition(cluster, "Available")).await?;
+    eventually(async || refuses_writes(&primary).await).await?;
+    kubectl(&["-n", "standby", "delete", "kvc", "second", "--timeout=120s"], "").await?;
+    clean_up(&primary).await
+}

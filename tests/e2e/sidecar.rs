@@ -1,0 +1,168 @@
+//! A pod label injects the sidecar, through which applications reach the store on localhost.
+
+use crate::harness::{WAIT_TIMEOUT, clean_up, connect_once, fresh_namespace, manifest};
+use annulus_tests::kvc::{Kvc, kubectl, kubectl_ok};
+use anyhow::{Context, bail, ensure};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+/// The sidecar's port. It is not the default, as if the applications used the default ports themselves.
+const PORT: u16 = 6380;
+
+/// Returns a pod template with the store label. Its container runs a shell under the strictest Pod Security Standard.
+fn template(store: &str, annotations: &str, restart: &str, script: &str) -> String {
+    let script = serde_json::json!(script);
+    format!(
+        "template:
+    metadata:
+      labels: {{app: web, annulus.dev/store: {store}}}
+      annotations: {{annulus.dev/sidecar-port: \"{PORT}\", annulus.dev/sidecar-http-port: \"9191\"{annotations}}}
+    spec:
+      restartPolicy: {restart}
+      terminationGracePeriodSeconds: 1
+      securityContext: {{runAsNonRoot: true, runAsUser: 1000, seccompProfile: {{type: RuntimeDefault}}}}
+      containers:
+        - name: web
+          image: localhost/shell:1
+          args: [-c, {script}]
+          securityContext: {{allowPrivilegeEscalation: false, capabilities: {{drop: [ALL]}}}}
+"
+    )
+}
+
+fn job(name: &str, store: &str, annotations: &str, script: &str) -> String {
+    let template = template(store, annotations, "Never", script);
+    format!("apiVersion: batch/v1\nkind: Job\nmetadata: {{name: {name}}}\nspec:\n  backoffLimit: 0\n  {template}")
+}
+
+/// Returns a shell command that sends a request to localhost.
+fn request_command(request: &str) -> String {
+    format!("printf '{request}\\r\\n' | nc 127.0.0.1 {PORT}")
+}
+
+/// Builds and loads the applications' image.
+fn load_shell() -> anyhow::Result<()> {
+    for script in ["../images/build.sh", "../images/load.sh"] {
+        let output = Command::new(script).arg("shell").output()?;
+        ensure!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+    }
+    Ok(())
+}
+
+/// Waits until a Job has succeeded.
+async fn wait_for_job(namespace: &str, job: &str) -> anyhow::Result<()> {
+    let started = Instant::now();
+    loop {
+        let path = "jsonpath={.status.succeeded},{.status.failed}";
+        let state = kubectl_ok(&["-n", namespace, "get", "job", job, "-o", path], "").await?;
+        if state == "1," {
+            println!("the Job {job} finished after {:.1} s", started.elapsed().as_secs_f64());
+            return Ok(());
+        }
+        if state == ",1" || started.elapsed() > WAIT_TIMEOUT {
+            let select = format!("job-name={job}");
+            let log = ["-n", namespace, "logs", "-l", &select, "--all-containers", "--prefix"];
+            bail!("{job} is {state:?}: {}", String::from_utf8_lossy(&kubectl(&log, "").await?.stdout));
+        }
+        tokio::time::sleep(Duration::from_millis(300)).await;
+    }
+}
+
+/// Scales the operator's Deployment, and waits for its pods.
+async fn scale_operator(replicas: u32) -> anyhow::Result<()> {
+    let operator = ["-n", "annulus-system", "-l", "app.kubernetes.io/name=annulus-operator"];
+    let replicas_flag = format!("--replicas={replicas}");
+    kubectl_ok(&[&["scale", "deployment"], &operator[..], &[&replicas_flag]].concat(), "").await?;
+    let condition = if replicas == 0 { "--for=delete" } else { "--for=condition=Ready" };
+    kubectl(&[&["wait", "pod"], &operator[..], &[condition, "--timeout=60s"]].concat(), "").await.map(drop)
+}
+
+#[tokio::test]
+#[ignore = "needs a Kubernetes: make e2e"]
+async fn labelled_application_reaches_a_store_that_is_created_later() -> anyhow::Result<()> {
+    load_shell()?;
+    fresh_namespace("sidecar").await?;
+    let kvc = Kvc::new(kube::Client::try_default().await?, "sidecar", "kv");
+    let visits = format!("while :; do {}; sleep 1; done", request_command("INCR visits"));
+    let template = template("kv", "", "Always", &visits);
+    kvc.apply(&format!(
+        "apiVersion: apps/v1\nkind: Deployment\nmetadata: {{name: web}}\nspec:\n  selector: {{matchLabels: {{app: web}}}}\n  {template}"
+    ))
+    .await?;
+    kubectl_ok(&["-n", "sidecar", "rollout", "status", "deployment/web", "--timeout=60s"], "")
+        .await
+        .context("an application does not start without the store")?;
+    kvc.apply(&manifest("kv", "replicas: 3\npartitions: 256\nstorage: {size: 1Gi}")).await?;
+    kvc.wait_until_settled(3, WAIT_TIMEOUT).await?;
+    let started = Instant::now();
+    let last_line = ["-n", "sidecar", "logs", "deployment/web", "-c", "web", "--tail=1"];
+    while !kubectl_ok(&last_line, "").await?.starts_with(':') {
+        ensure!(started.elapsed() < WAIT_TIMEOUT, "the application does not find the store");
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+    println!("the application has found the store {:.1} s after it was ready", started.elapsed().as_secs_f64());
+
+    scale_operator(0).await?;
+    let busy = ", annulus.dev/sidecar-cpu: 20m";
+    kvc.apply(&job("once", "kv", busy, &format!("{} | grep OK", request_command("SET done yes")))).await?;
+    let result = wait_for_job("sidecar", "once").await;
+    scale_operator(1).await?;
+    result.context("without the operator")?;
+
+    let requested = "jsonpath={.items[0].spec.initContainers[0].resources.requests.cpu}";
+    for (pods, expected) in [("job-name=once", "20m"), ("app=web,!job-name", "10m")] {
+        let requested = kubectl_ok(&["-n", "sidecar", "get", "pods", "-l", pods, "-o", requested], "").await?;
+        ensure!(requested == expected, "the sidecar of {pods} requests {requested} CPU");
+    }
+
+    let restarts = "jsonpath={.items[*].status.initContainerStatuses[*].restartCount}";
+    let restarts = kubectl_ok(&["-n", "sidecar", "get", "pods", "-l", "app=web", "-o", restarts], "").await?;
+    ensure!(restarts.split(' ').all(|count| count == "0"), "sidecars were restarted: {restarts}");
+    clean_up(&kvc).await
+}
+
+#[tokio::test]
+#[ignore = "needs a Kubernetes: make e2e"]
+async fn service_account_authenticates_from_another_namespace_without_a_secret() -> anyhow::Result<()> {
+    load_shell()?;
+    fresh_namespace("sidecar-web").await?;
+    fresh_namespace("sidecar-store").await?;
+    let kvc = Kvc::new(kube::Client::try_default().await?, "sidecar-store", "kv");
+    let users = "--from-literal=users.acl=user system:serviceaccount:sidecar-web:default on ~web:* +@all\n";
+    kubectl_ok(&["-n", "sidecar-store", "create", "secret", "generic", "users", users], "").await?;
+    let auth = "{secretName: users, namespaces: [{name: sidecar-web, keyPrefix: \"other:\"}]}";
+    let spec =
+        format!("replicas: 3\npartitions: 256\nstorage: {{size: 1Gi}}\nauth: {auth}\ntls: {{clients: Optional}}");
+    kvc.apply(&manifest("kv", &spec)).await?;
+    let user = "apiVersion: annulus.dev/v1alpha1\nkind: KeyValueUser\nmetadata: {name: other}\nspec:\n  cluster: {name: kv, namespace: sidecar-store}\n  rules: \"~other:* +@all\"\n";
+    kubectl_ok(&["-n", "sidecar-web", "apply", "-f", "-"], user).await?;
+    kvc.wait_until_settled(3, WAIT_TIMEOUT).await?;
+    let script = format!(
+        "until {} | grep OK; do sleep 1; done; {} | grep NOPERM",
+        request_command("SET web:greeting hello"),
+        request_command("SET other:greeting hello")
+    );
+    let web = job("web", "kv.sidecar-store", "", &script);
+    kubectl_ok(&["-n", "sidecar-web", "apply", "-f", "-"], &web).await?;
+    wait_for_job("sidecar-web", "web").await?;
+    kubectl_ok(&["-n", "sidecar-web", "wait", "kvuser/other", "--for=condition=Ready", "--timeout=300s"], "")
+        .await?;
+    let script = format!("{} | grep OK", request_command("SET other:greeting hello"));
+    let other = job("other", "kv.sidecar-store", ", annulus.dev/user: other", &script);
+    kubectl_ok(&["-n", "sidecar-web", "apply", "-f", "-"], &other).await?;
+    wait_for_job("sidecar-web", "other").await?;
+
+    let client = redis::Client::open(format!("redis://{}/", kvc.address().await?))?;
+    let log_in = async |audience: &[&str]| {
+        let create = ["-n", "sidecar-web", "create", "token", "default"];
+        let token = kubectl_ok(&[&create, audience].concat(), "").await?;
+        let mut connection = connect_once(&client).await?;
+        let account = "system:serviceaccount:sidecar-web:default";
+        anyhow::Ok(redis::cmd("AUTH").arg(account).arg(token.trim()).exec_async(&mut connection).await)
+    };
+    let refused = log_in(&[]).await?.err().context("a token for the API server was accepted")?;
+    ensure!(refused.to_string().contains("audience"), "{refused}");
+    log_in(&["--audience=kv.sidecar-store.svc"]).await??;
+    kubectl_ok(&["delete", "namespace", "sidecar-web", "--wait=true", "--timeout=120s"], "").await?;
+    clean_up(&kvc).await
+}

@@ -1,0 +1,294 @@
+//! Transactions and scripts on keys in different hash slots behave as on a single Redis server, for a client that is unaware of
+//! slots.
+//!
+//! Each test saturates the CPU, so `make unit` runs them one at a time. With several at once, a node may not be scheduled for a
+//! second, so that its peers consider it down and correctly fail its transactions with `UNCERTAIN`.
+
+use crate::backup::{connect, report, run_tool, set_all};
+use annulus_tests::ring::{Ring, signal};
+use anyhow::{anyhow, ensure};
+use nix::sys::signal::Signal;
+use rand::seq::index::sample;
+use redis::{Commands, Connection, cmd, pipe};
+use std::sync::Barrier;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+
+const NODES: u16 = 3;
+const ACCOUNTS: usize = 8;
+const BALANCE: i64 = 1000;
+const TRANSFER: &str = "redis.call('DECRBY', KEYS[1], ARGV[1]) redis.call('INCRBY', KEYS[2], ARGV[1])";
+const INCREMENT_ALL: &str = "for _, key in ipairs(KEYS) do redis.call('INCR', key) end return 1";
+
+fn start() -> anyhow::Result<(Ring, Connection)> {
+    let ring = Ring::start(&["--nodes", &NODES.to_string(), "--partitions", "64"])?;
+    let connection = connect(&ring, 0)?;
+    Ok((ring, connection))
+}
+
+fn names(prefix: &str, count: usize) -> Vec<String> {
+    (0..count).map(|number| format!("{prefix}:{number}")).collect()
+}
+
+fn set_each(connection: &mut Connection, keys: &[String], value: i64) -> anyhow::Result<()> {
+    set_all(connection, keys.iter().map(|key| (key.clone(), value.to_string().into_bytes())))
+}
+
+fn eval(script: &str, keys: &[String]) -> redis::Cmd {
+    let mut eval = cmd("EVAL");
+    eval.arg(script).arg(keys.len()).arg(keys);
+    eval
+}
+
+/// Runs clients concurrently, each with its number and a connection, and returns their results.
+fn run_clients<T: Send>(
+    ring: &Ring,
+    count: u16,
+    client: impl Fn(u16, &mut Connection) -> anyhow::Result<T> + Sync,
+) -> anyhow::Result<Vec<T>> {
+    let connections =
+        (0..count).map(|number| connect(ring, number % NODES)).collect::<anyhow::Result<Vec<_>>>()?;
+    std::thread::scope(|scope| {
+        let client = &client;
+        let start = |(number, mut connection)| scope.spawn(move || client(number, &mut connection));
+        let threads: Vec<_> = (0..).zip(connections).map(start).collect();
+        threads.into_iter().map(|thread| thread.join().map_err(|_| anyhow!("a client panicked"))?).collect()
+    })
+}
+
+/// Runs `work` while clients repeat `step` in the background.
+fn with_background_clients<T>(
+    ring: &Ring,
+    count: u16,
+    step: impl Fn(u16, &mut Connection) -> anyhow::Result<()> + Sync,
+    work: impl FnOnce() -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    let is_done = AtomicBool::new(false);
+    let repeat = |number, connection: &mut Connection| loop {
+        step(number, connection)?;
+        if is_done.load(Relaxed) {
+            return Ok(());
+        }
+    };
+    std::thread::scope(|scope| {
+        let repeating = scope.spawn(|| run_clients(ring, count, repeat));
+        let result = work();
+        is_done.store(true, Relaxed);
+        repeating.join().map_err(|_| anyhow!("the clients panicked"))??;
+        result
+    })
+}
+
+fn pick_two(accounts: &[String]) -> [String; 2] {
+    let chosen = sample(&mut rand::rng(), accounts.len(), 2);
+    [0, 1].map(|index| accounts[chosen.index(index)].clone())
+}
+
+/// Transfers between two random accounts: even clients with `MULTI`, and odd ones with a script.
+fn transfer(client: u16, connection: &mut Connection, accounts: &[String]) -> redis::RedisResult<()> {
+    let (both, amount) = (pick_two(accounts), rand::random_range(1..100));
+    if client.is_multiple_of(2) {
+        pipe().atomic().decr(&both[0], amount).incr(&both[1], amount).exec(connection)
+    } else {
+        eval(TRANSFER, &both).arg(amount).exec(connection)
+    }
+}
+
+/// Reads keys in one transaction.
+fn read_atomically(connection: &mut Connection, keys: &[String]) -> anyhow::Result<Vec<Option<i64>>> {
+    let mut reads = pipe();
+    keys.iter().fold(reads.atomic(), |reads, key| reads.get(key));
+    Ok(reads.query(connection)?)
+}
+
+fn check_total(connection: &mut Connection, accounts: &[String]) -> anyhow::Result<Vec<Option<i64>>> {
+    let balances = read_atomically(connection, accounts)?;
+    let total: i64 = balances.iter().flatten().sum();
+    ensure!(total == BALANCE * i64::try_from(accounts.len())?, "the total is {total}: {balances:?}");
+    Ok(balances)
+}
+
+#[test]
+fn only_one_of_two_watching_clients_gets_the_last_item() -> anyhow::Result<()> {
+    let (ring, mut connection) = start()?;
+    for round in 0..20 {
+        let (stock, orders) = (format!("stock:{round}"), format!("orders:{round}"));
+        let _: () = connection.set(&stock, 1)?;
+        let both_have_read = Barrier::new(2);
+        let committed = run_clients(&ring, 2, |_, connection| {
+            let left = cmd("WATCH").arg(&stock).exec(connection).and_then(|()| connection.get::<_, i64>(&stock));
+            both_have_read.wait();
+            ensure!(left? == 1);
+            let reply: Option<(i64, i64)> =
+                pipe().atomic().rpush(&orders, "x").decr(&stock, 1).query(connection)?;
+            Ok(reply)
+        })?;
+        ensure!(committed.iter().flatten().eq(&[(1, 0)]), "round {round}: {committed:?}");
+        ensure!((connection.get(&stock)?, connection.llen(&orders)?) == (0, 1), "round {round}");
+    }
+    Ok(())
+}
+
+#[test]
+fn transfers_with_watch_preserve_the_total() -> anyhow::Result<()> {
+    let (ring, mut connection) = start()?;
+    let accounts = names("account", ACCOUNTS);
+    set_each(&mut connection, &accounts, BALANCE)?;
+    run_clients(&ring, 6, |_, connection| {
+        for _ in 0..30 {
+            let (both, amount) = (pick_two(&accounts), rand::random_range(1..100));
+            redis::transaction(connection, &both, |connection, writes| {
+                let (from, to): (i64, i64) = (connection.get(&both[0])?, connection.get(&both[1])?);
+                writes.set(&both[0], from - amount).set(&both[1], to + amount).query::<Option<()>>(connection)
+            })?;
+        }
+        Ok(())
+    })?;
+    check_total(&mut connection, &accounts).map(drop)
+}
+
+#[test]
+fn a_transaction_that_reads_never_sees_a_partial_transfer() -> anyhow::Result<()> {
+    let (ring, mut connection) = start()?;
+    let accounts = names("account", ACCOUNTS);
+    set_each(&mut connection, &accounts, BALANCE)?;
+    let transfers = |client, connection: &mut Connection| Ok(transfer(client, connection, &accounts)?);
+    with_background_clients(&ring, 4, transfers, || {
+        let mut reads =
+            (0..200).map(|_| check_total(&mut connection, &accounts)).collect::<anyhow::Result<Vec<_>>>()?;
+        reads.dedup();
+        ensure!(reads.len() > 1, "no transfer was concurrent with the reads");
+        Ok(())
+    })
+}
+
+#[test]
+fn scripts_that_increment_the_same_keys_in_opposite_orders_both_succeed() -> anyhow::Result<()> {
+    let (ring, mut connection) = start()?;
+    for round in 0..5 {
+        let keys = names(&format!("counter:{round}"), 100);
+        let (orders, together) = ([keys.clone(), keys.iter().rev().cloned().collect()], Barrier::new(2));
+        run_clients(&ring, 2, |client, connection| {
+            together.wait();
+            Ok(eval(INCREMENT_ALL, &orders[usize::from(client)]).exec(connection)?)
+        })?;
+        let counters: Vec<i64> = connection.mget(&keys)?;
+        ensure!(counters == [2; 100], "round {round}: {counters:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_script_succeeds_although_a_key_expires_while_it_is_stored() -> anyhow::Result<()> {
+    let (_ring, mut connection) = start()?;
+    for lifetime_ms in [25, 50, 100, 200, 400] {
+        let (others, short) = (names(&format!("other:{lifetime_ms}"), 300), format!("short:{lifetime_ms}"));
+        let _: () = connection.pset_ex(&short, 1, lifetime_ms)?;
+        let reply: i64 = eval(INCREMENT_ALL, &[&others[..], &[short]].concat()).query(&mut connection)?;
+        let counters: Vec<i64> = connection.mget(&others)?;
+        ensure!(reply == 1 && counters == [1; 300], "{reply}, {counters:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn scan_in_a_script_returns_about_count_keys() -> anyhow::Result<()> {
+    const SCRIPT: &str = "
+        local page, lifetimes = redis.call('SCAN', 0, 'COUNT', 100), {}
+        for index, key in ipairs(page[2]) do lifetimes[index] = redis.call('TTL', key) end
+        return {page[1], lifetimes}";
+    let (_ring, mut connection) = start()?;
+    set_each(&mut connection, &names("key", 20_000), 1)?;
+    let (cursor, lifetimes): (u64, Vec<i64>) = eval(SCRIPT, &[]).query(&mut connection)?;
+    ensure!(cursor != 0 && (50..=200).contains(&lifetimes.len()), "{} keys, cursor {cursor}", lifetimes.len());
+    ensure!(lifetimes.iter().all(|lifetime| *lifetime == -1), "{lifetimes:?}");
+    Ok(())
+}
+
+/// Its duration is measured by `annulus-bench transactions`.
+#[test]
+fn a_script_deletes_thousands_of_keys_at_once() -> anyhow::Result<()> {
+    const SCRIPT: &str = "
+        local deleted = 0
+        for _, key in ipairs(KEYS) do deleted = deleted + redis.call('DEL', key) end
+        return deleted";
+    let (ring, mut connection) = start()?;
+    let keys = names("cached", 3000);
+    set_each(&mut connection, &keys, 1)?;
+    let some: Vec<String> = keys.iter().step_by(300).cloned().collect();
+    let all_or_none = |_, connection: &mut Connection| {
+        let values = read_atomically(connection, &some)?;
+        ensure!(values.iter().all(|value| *value == values[0]), "some keys are deleted: {values:?}");
+        std::thread::sleep(Duration::from_millis(20));
+        Ok(())
+    };
+    let deleted: usize =
+        with_background_clients(&ring, 1, all_or_none, || Ok(eval(SCRIPT, &keys).query(&mut connection)?))?;
+    ensure!(deleted == keys.len() && connection.exists::<_, usize>(&keys)? == 0, "{deleted} keys were deleted");
+    Ok(())
+}
+
+/// Models a large pipeline of redis-py, which uses `MULTI` by default.
+#[test]
+fn exec_without_watch_succeeds_beyond_the_limits_of_a_transaction() -> anyhow::Result<()> {
+    let (_ring, mut connection) = start()?;
+    let (keys, value) = (names("large", 40), vec![b'x'; 512 << 10]);
+    let mut writes = pipe();
+    keys.iter().fold(writes.atomic(), |writes, key| writes.set(key, &value).ignore().incr("written", 1));
+    let counts: Vec<usize> = writes.query(&mut connection)?;
+    ensure!(counts.into_iter().eq(1..=keys.len()) && connection.get::<_, usize>("written")? == keys.len());
+    for key in &keys {
+        ensure!(connection.get::<_, Vec<u8>>(key)? == value, "{key} has a different value");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_backup_during_transfers_restores_to_the_right_total() -> anyhow::Result<()> {
+    const JOBS: usize = 20;
+    let (ring, mut connection) = start()?;
+    let directory = tempfile::tempdir()?;
+    let url = format!("file://{}", directory.path().display());
+    let (accounts, queues) = (names("account", 40), names("queue", 3));
+    set_each(&mut connection, &accounts, BALANCE)?;
+    let _: () = connection.rpush(&queues[0], names("job", JOBS))?;
+    let (committed, is_paused) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let step = |client, connection: &mut Connection| {
+        let done = match client {
+            0 => cmd("LMOVE").arg(&pick_two(&queues)).arg(&["LEFT", "RIGHT"]).exec(connection),
+            _ => transfer(client, connection, &accounts),
+        };
+        committed.fetch_add(usize::from(done.is_ok()), Relaxed);
+        // A backup causes no errors, but a paused node may.
+        Ok(done.or_else(|error| if is_paused.load(Relaxed) { Ok(()) } else { Err(error) })?)
+    };
+    let back_up = |name: &str| {
+        let before = committed.load(Relaxed);
+        let output = run_tool(&ring, &["backup", "--to", &url, "--name", name])?;
+        ensure!(output.status.success() && report(&output)?["message"] == "", "{output:?}");
+        ensure!(committed.load(Relaxed) > before, "no transfer was concurrent with the backup");
+        Ok(())
+    };
+    let backups = ["first", "second", "third", "without-a-node"];
+    with_background_clients(&ring, 5, step, || {
+        backups[..3].iter().try_for_each(|name| back_up(name))?;
+        is_paused.store(true, Relaxed);
+        let node = ring.pid_of(2)?;
+        signal(node, Signal::SIGSTOP)?;
+        let result = back_up(backups[3]);
+        signal(node, Signal::SIGCONT).and(result)
+    })?;
+
+    let (other, mut connection) = start()?;
+    for name in backups {
+        cmd("FLUSHALL").exec(&mut connection)?;
+        let restored = run_tool(&other, &["restore", "--from", &format!("{url}/{name}")])?;
+        ensure!(restored.status.success() && report(&restored)?["skipped"] == 0, "{restored:?}");
+        check_total(&mut connection, &accounts)?;
+        let lengths = queues.iter().map(|queue| connection.llen(queue)).collect::<Result<Vec<usize>, _>>()?;
+        ensure!(lengths.iter().sum::<usize>() == JOBS, "{name}: the queues have {lengths:?} jobs");
+        let keys = accounts.len() + lengths.iter().filter(|length| **length > 0).count();
+        ensure!(report(&restored)?["keys"] == keys, "{name} has internal keys: {restored:?}");
+    }
+    Ok(())
+}

@@ -1,0 +1,490 @@
+//! `annulus-node backup` and `restore`, between rings of real processes and of different sizes.
+
+use annulus_tests::kvc::sibling_binary;
+use annulus_tests::ring::{Ring, signal, supervise};
+use anyhow::{Context, ensure};
+use nix::sys::signal::Signal;
+use redis::{Commands, Connection, Value, cmd};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::{Command, Output};
+use std::time::Duration;
+
+const HOUR_MS: u64 = 3_600_000;
+/// Number of commands per pipeline.
+const PIPELINE_DEPTH: usize = 200;
+
+/// A library of functions.
+const LIBRARY: &str = "#!lua name=words\nredis.register_function('word', function() return 'from the backup' end)";
+
+/// A key pair from `age-keygen`.
+const PUBLIC_KEY: &str = "age1h8n3eelznecas4sh0x4nmgv5q852vk2lmgz73g9pw8alpftdp3psmlhxcn";
+const SECRET_KEY: &str = "AGE-SECRET-KEY-1CQF4HJFEK4LAJ44G22TQTPCMF3GS0QLZ025K9G2NFEJWET82W4SSG5MS85";
+
+pub(crate) fn connect(ring: &Ring, node: u16) -> anyhow::Result<Connection> {
+    Ok(redis::Client::open(format!("redis://{}/", ring.address(node)))?.get_connection()?)
+}
+
+/// Runs an `annulus-node` subcommand against a ring.
+pub(crate) fn run_tool(ring: &Ring, arguments: &[&str]) -> anyhow::Result<Output> {
+    run_tool_with_env(ring, arguments, &[])
+}
+
+/// Runs an `annulus-node` subcommand against a ring, with additional environment variables.
+pub(crate) fn run_tool_with_env(
+    ring: &Ring,
+    arguments: &[&str],
+    variables: &[(&str, &str)],
+) -> anyhow::Result<Output> {
+    run(Command::new(sibling_binary("annulus-node")?).envs(variables.iter().copied()), ring, arguments)
+}
+
+/// Runs a subcommand through `command`, which is either `annulus-node` or a wrapper whose last argument is its path.
+fn run(command: &mut Command, ring: &Ring, arguments: &[&str]) -> anyhow::Result<Output> {
+    let output = tool_command(command, ring, arguments)?.output()?;
+    println!("{arguments:?}: {} {}", output.status, String::from_utf8_lossy(&output.stderr));
+    Ok(output)
+}
+
+/// Adds a subcommand and the flags for connecting to a ring to `command`, without starting it.
+pub(crate) fn tool_command<'a>(
+    command: &'a mut Command,
+    ring: &Ring,
+    arguments: &[&str],
+) -> anyhow::Result<&'a mut Command> {
+    let settings: serde_json::Value =
+        serde_json::from_slice(&std::fs::read(ring.dir.path().join("settings.json"))?)?;
+    let cluster = settings["cluster"].as_str().context("no cluster")?;
+    let command = command
+        .args(arguments)
+        .args(["--cluster", cluster, "--wait", "60", "--peer-tls"])
+        .arg(ring.dir.path().join("tls"))
+        .args(
+            (0..2)
+                .flat_map(|node| [String::from("--node"), format!("127.0.0.1:{}", ring.resp_port + 2000 + node)]),
+        );
+    Ok(command)
+}
+
+/// Parses the JSON report in the last line of a subcommand's log.
+pub(crate) fn report(output: &Output) -> anyhow::Result<serde_json::Value> {
+    let log = String::from_utf8_lossy(&output.stderr);
+    Ok(serde_json::from_str(log.lines().last().context("the log is empty")?)?)
+}
+
+/// Writes strings in pipelines, because sequential writes would each wait for a disk sync.
+pub(crate) fn set_all(
+    connection: &mut Connection,
+    items: impl Iterator<Item = (String, Vec<u8>)>,
+) -> anyhow::Result<()> {
+    let items: Vec<_> = items.collect();
+    for items in items.chunks(PIPELINE_DEPTH) {
+        let mut pipe = redis::pipe();
+        for (key, value) in items {
+            pipe.set(key, value);
+        }
+        pipe.exec(connection)?;
+    }
+    Ok(())
+}
+
+/// Writes keys of every type, including some in another database and some that expire.
+pub(crate) fn fill(connection: &mut Connection) -> anyhow::Result<()> {
+    set_all(connection, (0..500).map(|number| (format!("string:{number}"), vec![b'x'; number])))?;
+    let mut pipe = redis::pipe();
+    for number in 0..20 {
+        pipe.rpush(format!("list:{number}"), (0..=number).collect::<Vec<u64>>());
+        pipe.sadd(format!("set:{number}"), (0..=number).collect::<Vec<u64>>());
+        pipe.hset(format!("hash:{number}"), "field", number);
+        pipe.zadd(format!("sorted:{number}"), "member", number);
+        pipe.incr(format!("counter:{number}"), number);
+        pipe.cmd("XADD").arg(format!("stream:{number}")).arg(&["*", "field"]).arg(number);
+    }
+    pipe.exec(connection)?;
+    cmd("XGROUP").arg(&["CREATE", "stream:7", "workers", "0"]).exec(connection)?;
+    let _: Value =
+        cmd("XREADGROUP").arg(&["GROUP", "workers", "me", "STREAMS", "stream:7", ">"]).query(connection)?;
+    let _: () = connection.pexpire("string:7", i64::try_from(HOUR_MS)?)?;
+    let _: () = connection.pexpire("list:7", i64::try_from(HOUR_MS)?)?;
+    let _: () = connection.del("string:8")?;
+    cmd("SELECT").arg(3).exec(connection)?;
+    let _: () = connection.set("elsewhere", "{tag}")?;
+    cmd("SELECT").arg(0).exec(connection)?;
+    cmd("FUNCTION").arg(&["LOAD", "REPLACE", LIBRARY]).exec(connection)?;
+    Ok(())
+}
+
+/// Returns all keys, with their `DUMP` output and expiry time.
+pub(crate) fn dump_all(connection: &mut Connection) -> anyhow::Result<BTreeMap<String, (Vec<u8>, i64)>> {
+    let mut all = BTreeMap::new();
+    for database in [0, 3] {
+        cmd("SELECT").arg(database).exec(connection)?;
+        let keys: Vec<String> = connection.keys("*")?;
+        for keys in keys.chunks(PIPELINE_DEPTH) {
+            let mut pipe = redis::pipe();
+            for key in keys {
+                pipe.cmd("DUMP").arg(key).cmd("PEXPIRETIME").arg(key);
+            }
+            let found: Vec<Value> = pipe.query(connection)?;
+            for (key, found) in keys.iter().zip(found.chunks(2)) {
+                let value = redis::from_redis_value_ref(&found[0])?;
+                all.insert(format!("{database} {key}"), (value, redis::from_redis_value_ref(&found[1])?));
+            }
+        }
+    }
+    cmd("SELECT").arg(0).exec(connection)?;
+    Ok(all)
+}
+
+/// Corrupts the largest file of a backup, and returns its name.
+fn flip_a_bit(directory: &Path) -> anyhow::Result<String> {
+    let files = std::fs::read_dir(directory)?.collect::<Result<Vec<_>, _>>()?;
+    let size = |file: &std::fs::DirEntry| file.metadata().map_or(0, |metadata| metadata.len());
+    let largest = files.iter().max_by_key(|file| size(file)).context("no files")?.path();
+    let mut bytes = std::fs::read(&largest)?;
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    std::fs::write(&largest, bytes)?;
+    Ok(largest.file_name().context("no name")?.to_string_lossy().into_owned())
+}
+
+#[test]
+fn a_backup_is_restored_into_a_ring_of_another_size() -> anyhow::Result<()> {
+    let mut ring = Ring::start(&["--nodes", "3", "--partitions", "64"])?;
+    let mut target = Ring::start(&["--nodes", "4", "--partitions", "256"])?;
+    let directory = tempfile::tempdir()?;
+    let url = format!("file://{}", directory.path().display());
+    let (mut from, mut to) = (connect(&ring, 0)?, connect(&target, 1)?);
+    fill(&mut from)?;
+    let before = dump_all(&mut from)?;
+    ensure!(before.len() == 500 - 1 + 6 * 20 + 1, "{}", before.len());
+
+    let output = run_tool(&ring, &["backup", "--to", &url, "--name", "first"])?;
+    ensure!(output.status.success() && report(&output)?["keys"] == before.len(), "{output:?}");
+    ensure!(
+        run_tool(&ring, &["backup", "--to", &url, "--name", "first"])?.status.code() == Some(2),
+        "a duplicate name was accepted"
+    );
+
+    let latest = format!("{url}/latest");
+    let restored = run_tool(&target, &["restore", "--from", &latest])?;
+    ensure!(restored.status.success() && report(&restored)?["keys"] == before.len(), "{restored:?}");
+    let after = dump_all(&mut to)?;
+    for (key, value) in &before {
+        ensure!(after.get(key) == Some(value), "{key}: {:?} instead of {value:?}", after.get(key));
+    }
+    ensure!(after.len() == before.len(), "there are more keys than before");
+    let word = |to: &mut Connection| cmd("FCALL").arg("word").arg(0).query::<String>(to);
+    ensure!(word(&mut to)? == "from the backup");
+
+    // Repeating the restore does nothing. A different restore is rejected unless it selects keys.
+    let _: () = to.set("string:9", "newer")?;
+    ensure!(run_tool(&target, &["restore", "--from", &latest])?.status.success());
+    ensure!(to.get::<_, String>("string:9")? == "newer");
+    let first = format!("{url}/first");
+    ensure!(run_tool(&target, &["restore", "--from", &first])?.status.code() == Some(2));
+    let _: () = to.set("string:10", "newer")?;
+    cmd("FUNCTION").arg(&["LOAD", "REPLACE", &LIBRARY.replace("from the backup", "newer")]).exec(&mut to)?;
+    ensure!(run_tool(&target, &["restore", "--from", &first, "--keys", "string:9"])?.status.success());
+    ensure!(word(&mut to)? == "newer", "restoring selected keys replaced a library");
+    ensure!(to.get::<_, String>("string:9")? == "xxxxxxxxx" && to.get::<_, String>("string:10")? == "newer");
+
+    // Retention deletes the older backup once the newer one exists, and a restore names a corrupt file. A restarted ring counts
+    // as the same cluster.
+    ring.stop()?;
+    ring.supervisor = supervise(ring.dir.path(), ring.resp_port, &[], &[])?;
+    ensure!(run_tool(&ring, &["backup", "--to", &url, "--name", "second", "--keep", "1"])?.status.success());
+    ensure!(!directory.path().join("first").exists() && directory.path().join("second/manifest.json").exists());
+    let corrupt = flip_a_bit(&directory.path().join("second"))?;
+    let found = run_tool(&target, &["restore", "--from", &url, "--keys", "*"])?;
+    let message = report(&found)?["message"].as_str().context("no message")?.to_owned();
+    ensure!(found.status.code() == Some(2) && message.contains(&corrupt), "{message}");
+    ring.stop()?;
+    target.stop()
+}
+
+/// The backup contains each existing key exactly once, and can be restored only with the secret key.
+#[test]
+fn backup_is_complete_despite_node_crash_and_scale_out() -> anyhow::Result<()> {
+    const KEYS: u64 = 4000;
+    let mut ring = Ring::start(&["--nodes", "3", "--partitions", "64"])?;
+    let directory = tempfile::tempdir()?;
+    let url = format!("file://{}", directory.path().display());
+    let mut client = connect(&ring, 0)?;
+    let value = |number: u64| number.to_string().repeat(500);
+    set_all(&mut client, (0..KEYS).map(|number| (number.to_string(), value(number).into_bytes())))?;
+    let arguments = ["backup", "--to", &url, "--limit", "800000"];
+    let output = std::thread::scope(|scope| {
+        let backup =
+            scope.spawn(|| run_tool_with_env(&ring, &arguments, &[("ANNULUS_BACKUP_RECIPIENT", PUBLIC_KEY)]));
+        std::thread::sleep(Duration::from_secs(1));
+        signal(ring.pid_of(2)?, Signal::SIGKILL)?;
+        ring.scale(5)?;
+        ensure!(!backup.is_finished(), "the backup finished before the crash and the scale-out");
+        backup.join().map_err(|_| anyhow::anyhow!("the backup panicked"))?
+    })?;
+    ensure!(output.status.success() && report(&output)?["keys"] == KEYS, "{output:?}");
+
+    cmd("FLUSHALL").exec(&mut client)?;
+    let refused = run_tool(&ring, &["restore", "--from", &url])?;
+    let message = report(&refused)?["message"].as_str().context("no message")?.to_owned();
+    ensure!(refused.status.code() == Some(2) && message.contains(PUBLIC_KEY), "{message}");
+    let restored =
+        run_tool_with_env(&ring, &["restore", "--from", &url], &[("ANNULUS_BACKUP_IDENTITY", SECRET_KEY)])?;
+    ensure!(restored.status.success(), "{restored:?}");
+    let numbers: Vec<u64> = (0..KEYS).collect();
+    for numbers in numbers.chunks(PIPELINE_DEPTH) {
+        let found: Vec<Option<String>> = client.mget(numbers)?;
+        for (&number, found) in numbers.iter().zip(found) {
+            ensure!(found == Some(value(number)), "{number} is lost");
+        }
+    }
+    ring.stop()
+}
+
+/// Writes incompressible values.
+fn fill_with_noise(connection: &mut Connection, keys: u64) -> anyhow::Result<()> {
+    let item = |number| {
+        let noise = std::iter::successors(Some(number + 1), |last: &u64| {
+            Some(last.wrapping_mul(0x5851_F42D_4C95_7F2D) ^ last >> 29)
+        });
+        (format!("noise:{number}"), noise.skip(3).take(500).flat_map(u64::to_le_bytes).collect())
+    };
+    set_all(connection, (0..keys).map(item))
+}
+
+/// The failed restore has loaded part of the corrupt backup. No client was admitted, so that data can be discarded.
+#[test]
+fn a_restore_that_failed_begins_anew_from_another_backup() -> anyhow::Result<()> {
+    const KEYS: u64 = 2000;
+    let (mut ring, mut target) = (Ring::start(&["--nodes", "3"])?, Ring::start(&["--nodes", "3"])?);
+    let directory = tempfile::tempdir()?;
+    let url = format!("file://{}", directory.path().display());
+    let (mut from, mut to) = (connect(&ring, 0)?, connect(&target, 0)?);
+    fill_with_noise(&mut from, KEYS)?;
+    ensure!(run_tool(&ring, &["backup", "--to", &url, "--name", "good"])?.status.success());
+    set_all(&mut from, (0..KEYS).map(|number| (format!("later:{number}"), b"x".to_vec())))?;
+    ensure!(run_tool(&ring, &["backup", "--to", &url, "--name", "damaged"])?.status.success());
+    flip_a_bit(&directory.path().join("damaged"))?;
+
+    let (corrupt, good) = (format!("{url}/damaged"), format!("{url}/good"));
+    ensure!(run_tool(&target, &["restore", "--from", &corrupt])?.status.code() == Some(2));
+    let count = |connection: &mut Connection| dump_all(connection).map(|all| all.len() as u64);
+    ensure!(count(&mut to)? > 0, "the test needs a partial restore of the corrupt backup");
+    // Clients may have been admitted since, so a different Job does not resume the restore.
+    let other_job =
+        run_tool_with_env(&target, &["restore", "--from", &corrupt], &[("ANNULUS_JOB_UID", "another")])?;
+    ensure!(report(&other_job)?["message"].to_string().contains("holds an incomplete restore"), "{other_job:?}");
+    let refused = run_tool(&target, &["restore", "--from", &good])?;
+    let message = report(&refused)?["message"].as_str().context("no message")?.to_owned();
+    ensure!(refused.status.code() == Some(2) && message.contains("--anew"), "{message}");
+
+    // The operator sets this option through the environment.
+    let allow_discard = [("ANNULUS_RESTORE_ANEW", "true")];
+    let restored = run_tool_with_env(&target, &["restore", "--from", &good], &allow_discard)?;
+    ensure!(restored.status.success() && report(&restored)?["keys"] == KEYS, "{restored:?}");
+    ensure!(dump_all(&mut to)?.keys().all(|key| key.contains("noise:")) && count(&mut to)? == KEYS);
+    // A completed restore is never discarded.
+    ensure!(
+        run_tool_with_env(&target, &["restore", "--from", &corrupt], &allow_discard)?.status.code() == Some(2)
+    );
+    ensure!(count(&mut to)? == KEYS);
+    ring.stop()?;
+    target.stop()
+}
+
+/// Models recovery from the loss of all copies: clients have continued, and write during the restore.
+#[test]
+fn restore_only_missing_preserves_newer_writes() -> anyhow::Result<()> {
+    const KEYS: u64 = 1500;
+    const CLIENTS: u64 = 4;
+    let mut ring = Ring::start(&["--nodes", "3", "--partitions", "64"])?;
+    let directory = tempfile::tempdir()?;
+    let url = format!("file://{}", directory.path().display());
+    let mut client = connect(&ring, 0)?;
+    fill(&mut client)?;
+    fill_with_noise(&mut client, KEYS)?;
+    let _: () = client.rpush("large", (0..5000).collect::<Vec<u64>>())?;
+    let mut expected = dump_all(&mut client)?;
+    ensure!(run_tool(&ring, &["backup", "--to", &url])?.status.success());
+
+    cmd("FLUSHALL").exec(&mut client)?;
+    let _: () = client.set("string:9", "newer")?;
+    let _: () = client.rpush("list:9", "newer")?;
+    let _: () = client.set("hash:9", "newer")?;
+    for (key, value) in dump_all(&mut client)? {
+        expected.insert(key, value);
+    }
+    let write = |first: u64, end: u64| -> anyhow::Result<()> {
+        let mut client = connect(&ring, u16::try_from(first % 3)?)?;
+        for number in (first..end).step_by(usize::try_from(CLIENTS)?) {
+            // `GET` makes this a transaction, which is serialized with the restore. A plain write could be overwritten by a
+            // simultaneous one.
+            cmd("SET").arg(format!("noise:{number}")).arg(&["newer", "GET"]).exec(&mut client)?;
+        }
+        Ok(())
+    };
+    // The last writes wait until the restore has finished, so that it finds missing keys however late it starts.
+    let held_back = KEYS - CLIENTS;
+    let restored = std::thread::scope(|scope| {
+        let clients: Vec<_> = (0..CLIENTS).map(|first| scope.spawn(move || write(first, held_back))).collect();
+        let restored = run_tool(&ring, &["restore", "--from", &url, "--only-missing"])?;
+        for client in clients {
+            client.join().map_err(|_| anyhow::anyhow!("a client panicked"))??;
+        }
+        anyhow::Ok(restored)
+    })?;
+    (held_back..KEYS).try_for_each(|first| write(first, KEYS))?;
+    let report = report(&restored)?;
+    ensure!(restored.status.success() && report["skipped"] == 0, "{restored:?}");
+    let kept = report["kept"].as_u64().context("the report has no count of kept keys")?;
+    ensure!(
+        (3..3 + KEYS).contains(&kept),
+        "the restore kept {kept} keys, which does not match the clients' writes"
+    );
+    for number in 0..KEYS {
+        let value: Vec<u8> = client.get(format!("noise:{number}"))?;
+        ensure!(value == b"newer", "noise:{number} was overwritten with its old value");
+        expected.remove(&format!("0 noise:{number}"));
+    }
+    let after = dump_all(&mut client)?;
+    for (key, value) in &expected {
+        ensure!(after.get(key) == Some(value), "{key}: {:?} instead of {value:?}", after.get(key));
+    }
+    ensure!(after.len() as u64 == expected.len() as u64 + KEYS, "the number of keys has changed");
+    ring.stop()
+}
+
+/// The backup's memory stays bounded, even with many large collections in one hash slot.
+#[test]
+fn a_backup_holds_one_large_collection_at_a_time() -> anyhow::Result<()> {
+    const LISTS: usize = 20;
+    const ELEMENTS: usize = 12;
+    const ELEMENT_BYTES: usize = 1 << 20;
+    let mut ring = Ring::start(&["--nodes", "3", "--partitions", "16"])?;
+    let directory = tempfile::tempdir()?;
+    let url = format!("file://{}", directory.path().display());
+    let mut client = connect(&ring, 0)?;
+    let element = |list: usize, at: usize| vec![u8::try_from(list * ELEMENTS + at).unwrap_or(0); ELEMENT_BYTES];
+    for (list, at) in (0..LISTS).flat_map(|list| (0..ELEMENTS).map(move |at| (list, at))) {
+        let _: () = client.rpush(format!("{{large}}:{list}"), element(list, at))?;
+    }
+    // The shell records its PID, which the backup inherits through `exec`.
+    let pid = directory.path().join("pid");
+    let mut command = Command::new("sh");
+    command.args(["-c", "echo $$ > \"$0\" && exec \"$@\""]).arg(&pid).arg(sibling_binary("annulus-node")?);
+    let (output, peak) = std::thread::scope(|scope| {
+        let backup = scope.spawn(|| run(&mut command, &ring, &["backup", "--to", &url]));
+        let mut peak = 0;
+        while !backup.is_finished() {
+            peak = peak.max(peak_memory(&pid).unwrap_or(0));
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        (backup.join(), peak)
+    });
+    let output = output.map_err(|_| anyhow::anyhow!("the backup panicked"))??;
+    ensure!(output.status.success() && report(&output)?["keys"] == LISTS, "{output:?}");
+    println!("{} MiB at most", peak >> 20);
+    ensure!(peak > 0 && peak < LISTS * ELEMENTS * ELEMENT_BYTES, "{} MiB", peak >> 20);
+
+    cmd("FLUSHALL").exec(&mut client)?;
+    ensure!(run_tool(&ring, &["restore", "--from", &url])?.status.success());
+    for list in 0..LISTS {
+        let key = format!("{{large}}:{list}");
+        ensure!(client.llen::<_, usize>(&key)? == ELEMENTS, "{key} has lost elements");
+        for at in [0, ELEMENTS - 1] {
+            let found: Vec<u8> = client.lindex(&key, isize::try_from(at)?)?;
+            ensure!(found == element(list, at), "{key} has a wrong element at index {at}");
+        }
+    }
+    ring.stop()
+}
+
+/// Returns the peak resident memory, in bytes, of the process whose PID is in this file.
+fn peak_memory(pid: &Path) -> Option<usize> {
+    let pid = std::fs::read_to_string(pid).ok()?;
+    let status = std::fs::read_to_string(format!("/proc/{}/status", pid.trim())).ok()?;
+    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
+    Some(peak.trim().trim_end_matches(" kB").parse::<usize>().ok()? << 10)
+}
+
+/// Uses a small file system in a private mount namespace.
+#[test]
+fn backup_to_a_full_disk_fails_immediately_with_a_clear_error() -> anyhow::Result<()> {
+    let mut ring = Ring::start(&["--nodes", "3"])?;
+    let directory = tempfile::tempdir()?;
+    fill_with_noise(&mut connect(&ring, 0)?, 500)?;
+    let mut command = Command::new("unshare");
+    command.args(["--map-root-user", "--mount", "sh", "-c"]);
+    command.arg("mount -t tmpfs -o size=512k tmpfs \"$0\" && \"$@\"; code=$?; ls -A \"$0\" >&2; exit $code");
+    command.arg(directory.path()).arg(sibling_binary("annulus-node")?);
+    let url = format!("file://{}", directory.path().display());
+    let output = run(&mut command, &ring, &["backup", "--to", &url])?;
+    let log = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.code() == Some(2) && log.contains("not enough space for backup"), "{log}");
+    ensure!(log.lines().last().is_some_and(|line| line.starts_with('{')), "files were left behind: {log}");
+    ring.stop()
+}
+
+/// The nodes have no space to retain snapshots.
+#[test]
+fn a_cluster_with_full_disks_is_backed_up() -> anyhow::Result<()> {
+    let mut ring = Ring::start(&["--nodes", "3", "--partitions", "16"])?;
+    let directory = tempfile::tempdir()?;
+    set_all(&mut connect(&ring, 0)?, (0..100).map(|number| (format!("key:{number}"), b"x".to_vec())))?;
+    ring.stop()?;
+    let full = [("ANNULUS_DISK_RESERVE_BYTES", "1000000000000000")];
+    ring.supervisor = supervise(ring.dir.path(), ring.resp_port, &full, &[])?;
+    let output = run_tool(&ring, &["backup", "--to", &format!("file://{}", directory.path().display())])?;
+    let summary = report(&output)?;
+    ensure!(output.status.success() && summary["keys"] == 100, "{summary}");
+    ensure!(summary["message"].to_string().contains("may be missing"), "{summary}");
+    ring.stop()
+}
+
+/// Backups taken after a data loss lack the lost data, so retention must keep the last backup from before it.
+#[test]
+fn backups_after_data_loss_do_not_displace_the_last_good_backup() -> anyhow::Result<()> {
+    let (mut ring, mut target) = (Ring::start(&["--nodes", "3"])?, Ring::start(&["--nodes", "3"])?);
+    let directory = tempfile::tempdir()?;
+    let url = format!("file://{}", directory.path().display());
+    let mut client = connect(&ring, 0)?;
+    set_all(&mut client, (0..100).map(|number| (format!("old:{number}"), b"x".to_vec())))?;
+    let backup = |name: &str, variables: &[(&str, &str)]| {
+        let output =
+            run_tool_with_env(&ring, &["backup", "--to", &url, "--name", name, "--keep", "1"], variables)?;
+        ensure!(output.status.success(), "{output:?}");
+        report(&output)
+    };
+    backup("whole", &[])?;
+    cmd("FLUSHALL").exec(&mut client)?;
+    set_all(&mut client, (0..90).map(|number| (format!("new:{number}"), b"x".to_vec())))?;
+    let after_loss = [("ANNULUS_AFTER_LOSS", "true")];
+    backup("rest-1", &after_loss)?;
+    let summary = backup("rest-2", &after_loss)?;
+    ensure!(summary["afterLoss"] == true && summary["message"].to_string().contains("whole from "), "{summary}");
+    ensure!(directory.path().join("whole").exists() && !directory.path().join("rest-1").exists());
+
+    let restored = run_tool(&ring, &["restore", "--from", &format!("{url}/latest"), "--only-missing"])?;
+    let summary = report(&restored)?;
+    ensure!(restored.status.success() && summary["name"] == "whole" && summary["keys"] == 100, "{summary}");
+    let nothing = run_tool(&ring, &["restore", "--from", &url, "--keys", "odl:*"])?;
+    let summary = report(&nothing)?["message"].to_string();
+    ensure!(
+        nothing.status.code() == Some(2) && summary.contains("holds 100 keys, but no key matches odl:*"),
+        "{summary}"
+    );
+
+    // A loss that has not been detected.
+    cmd("FLUSHALL").exec(&mut client)?;
+    backup("empty", &[])?;
+    let refused = run_tool(&target, &["restore", "--from", &url])?;
+    let summary = report(&refused)?["message"].to_string();
+    ensure!(refused.status.code() == Some(2) && summary.contains("but whole from "), "{summary}");
+    ensure!(
+        run_tool(&target, &["restore", "--from", &format!("{url}/empty")])?.status.success(),
+        "a backup that is named explicitly must be restored"
+    );
+    ring.stop()?;
+    target.stop()
+}

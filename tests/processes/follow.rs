@@ -1,0 +1,584 @@
+//! A standby cluster that applies the primary's backups and is then promoted, with rings of real processes.
+
+use crate::backup::{connect, dump_all, fill, report, run_tool, run_tool_with_env, set_all, tool_command};
+use annulus_tests::capacity::eventually;
+use annulus_tests::kvc::sibling_binary;
+use annulus_tests::ring::{Ring, signal};
+use annulus_tests::standby::{Snapshot, Writers, rounds};
+use anyhow::{Context, ensure};
+use nix::sys::signal::Signal;
+use rand::{Rng, SeedableRng, rngs::StdRng};
+use redis::{Commands, Connection, Value, cmd};
+use std::collections::BTreeSet;
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::{Duration, Instant};
+
+/// Lets a restore discard existing data. The operator sets this only while clients are blocked.
+const ALLOW_DISCARD: [(&str, &str); 1] = [("ANNULUS_RESTORE_ANEW", "true")];
+
+/// Interval between backups.
+const BACKUP_INTERVAL: Duration = Duration::from_millis(180);
+
+/// A background `annulus-node` subcommand that reports its progress over HTTP. By default it is `restore --follow`, which keeps a
+/// standby ring up to date with the backups in a directory.
+struct Follower {
+    process: Child,
+    port: u16,
+}
+
+impl Follower {
+    fn start(ring: &Ring, from: &str) -> anyhow::Result<Self> {
+        Self::start_with_arguments(ring, &["restore", "--from", from, "--follow", "--anew"])
+    }
+
+    fn start_with_arguments(ring: &Ring, arguments: &[&str]) -> anyhow::Result<Self> {
+        let port = ring.resp_port + 9;
+        let http = format!("127.0.0.1:{port}");
+        let mut command = Command::new(sibling_binary("annulus-node")?);
+        Ok(Self {
+            process: tool_command(&mut command, ring, &[arguments, &["--http", &http]].concat())?.spawn()?,
+            port,
+        })
+    }
+
+    /// Returns its progress report.
+    fn progress(&self) -> anyhow::Result<serde_json::Value> {
+        let mut stream = TcpStream::connect(("127.0.0.1", self.port))?;
+        stream.write_all(b"GET /progress HTTP/1.0\r\n\r\n")?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        let (_, body) = response.split_once("\r\n\r\n").context("the response has no body")?;
+        Ok(serde_json::from_str(body)?)
+    }
+
+    /// Waits until its progress report satisfies `predicate`.
+    fn wait(
+        &self,
+        description: &str,
+        predicate: impl Fn(&serde_json::Value) -> bool,
+    ) -> anyhow::Result<serde_json::Value> {
+        let deadline = Instant::now() + Duration::from_secs(60);
+        loop {
+            let progress = self.progress().unwrap_or_default();
+            if predicate(&progress) {
+                return Ok(progress);
+            }
+            ensure!(Instant::now() < deadline, "{description}: {progress}");
+            std::thread::sleep(Duration::from_millis(200));
+        }
+    }
+
+    /// Waits until the ring has applied the named backup.
+    fn wait_for(&self, url: &str, name: &str) -> anyhow::Result<()> {
+        let path = format!("{}/{name}/manifest.json", url.trim_start_matches("file://"));
+        let manifest: serde_json::Value = serde_json::from_slice(&std::fs::read(path)?)?;
+        self.wait(name, |progress| progress["upTo"] == manifest["beganAt"]).map(drop)
+    }
+}
+
+impl Drop for Follower {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+#[test]
+fn standby_applies_successive_backups_and_is_promoted() -> anyhow::Result<()> {
+    let (mut ring, mut standby) =
+        (Ring::start(&["--nodes", "3", "--partitions", "64"])?, Ring::start(&["--nodes", "4"])?);
+    let directory = tempfile::tempdir()?;
+    let url = format!("file://{}", directory.path().display());
+    let (mut from, mut to) = (connect(&ring, 0)?, connect(&standby, 1)?);
+    let backup = |name: &str| -> anyhow::Result<()> {
+        // Backup times have a resolution of one second.
+        std::thread::sleep(Duration::from_secs(1));
+        let output = run_tool(&ring, &["backup", "--to", &url, "--name", name])?;
+        ensure!(output.status.success(), "{output:?}");
+        Ok(())
+    };
+    let follower = Follower::start(&standby, &url)?;
+    follower.wait("waiting for the first backup", |progress| {
+        progress["message"].to_string().contains("no complete")
+    })?;
+    fill(&mut from)?;
+    let _: () = from.rpush("large", (0..5000).collect::<Vec<u64>>())?;
+    backup("first")?;
+    follower.wait_for(&url, "first")?;
+    ensure!(dump_all(&mut from)? == dump_all(&mut to)?, "the standby differs from the first backup");
+
+    // Change keys of every type, and delete many.
+    cmd("DEL").arg((0..200).map(|number| format!("string:{number}")).collect::<Vec<_>>()).exec(&mut from)?;
+    set_all(&mut from, (300..320).map(|number| (format!("string:{number}"), b"changed".to_vec())))?;
+    let _: () = from.del(&["list:3", "hash:4", "stream:5"])?;
+    let _: () = from.set("set:6", "a string now")?;
+    let _: () = from.hset("hash:7", "other", "field")?;
+    let _: () = from.lset("large", 2500, "changed")?;
+    let _: () = from.pexpire("sorted:8", 3_600_000)?;
+    cmd("FUNCTION").arg("FLUSH").exec(&mut from)?;
+    backup("second")?;
+    follower.wait_for(&url, "second")?;
+    ensure!(dump_all(&mut from)? == dump_all(&mut to)?, "the standby differs from the second backup");
+    let libraries: Vec<Value> = cmd("FUNCTION").arg("LIST").query(&mut to)?;
+    ensure!(libraries.is_empty(), "{libraries:?}");
+
+    // Stop following. The restore that promotes the standby applies the last backup.
+    drop(follower);
+    let _: () = from.del("string:400")?;
+    let _: () = from.set("newest", "x")?;
+    backup("third")?;
+    let expected = dump_all(&mut from)?;
+    // Client writes may be discarded only with an explicit option, and a mistyped backup name is rejected.
+    let refused = run_tool(&standby, &["restore", "--from", &url])?;
+    ensure!(refused.status.code() == Some(2), "{refused:?}");
+    let refused = run_tool_with_env(&standby, &["restore", "--from", &format!("{url}/thrid")], &ALLOW_DISCARD)?;
+    ensure!(refused.status.code() == Some(2) && !directory.path().join("thrid").exists(), "{refused:?}");
+    let done = run_tool_with_env(&standby, &["restore", "--from", &url], &ALLOW_DISCARD)?;
+    ensure!(done.status.success() && report(&done)?["name"] == "third", "{done:?}");
+    ensure!(expected == dump_all(&mut to)?, "the standby differs from the last backup");
+    // The old primary is still running, and learns of the promotion.
+    let output = run_tool(&ring, &["backup", "--to", &url])?;
+    ensure!(report(&output)?["takenOver"].is_string(), "{output:?}");
+    ring.stop()?;
+    standby.stop()
+}
+
+#[test]
+fn a_corrupt_manifest_is_reported_and_does_not_stop_the_follower() -> anyhow::Result<()> {
+    let flags = ["--nodes", "1", "--replication-factor", "1", "--partitions", "16"];
+    let (ring, standby, directory) = (Ring::start(&flags)?, Ring::start(&flags)?, tempfile::tempdir()?);
+    let url = format!("file://{}", directory.path().display());
+    let _: () = connect(&ring, 0)?.set("key", "value")?;
+    ensure!(run_tool(&ring, &["backup", "--to", &url, "--name", "first"])?.status.success());
+    std::fs::create_dir(directory.path().join("corrupt"))?;
+    std::fs::write(directory.path().join("corrupt/manifest.json"), "{")?;
+    let follower = Follower::start(&standby, &url)?;
+    follower.wait_for(&url, "first")?;
+    follower.wait("the corruption is reported", |progress| {
+        progress["message"].to_string().contains("corrupt/manifest.json")
+    })?;
+    ensure!(run_tool(&ring, &["backup", "--to", &url, "--name", "second"])?.status.success());
+    follower.wait_for(&url, "second")?;
+    follower.wait("the error is cleared", |progress| progress["phase"] == "Running").map(drop)
+}
+
+/// Kubernetes then starts another pod, which reads the Secret again.
+#[test]
+fn a_follower_exits_with_a_retryable_error_when_its_credentials_are_refused() -> anyhow::Result<()> {
+    let flags = ["--nodes", "1", "--replication-factor", "1", "--partitions", "16"];
+    let (ring, standby, directory) = (Ring::start(&flags)?, Ring::start(&flags)?, tempfile::tempdir()?);
+    let url = format!("file://{}", directory.path().display());
+    ensure!(run_tool(&ring, &["backup", "--to", &url, "--name", "first"])?.status.success());
+    Follower::start(&standby, &url)?.wait_for(&url, "first")?;
+
+    let bucket = TcpListener::bind("127.0.0.1:0")?;
+    let endpoint = format!("http://{}", bucket.local_addr()?);
+    std::thread::spawn(move || {
+        for mut request in bucket.incoming().flatten() {
+            let _ = request.read(&mut [0; 8192]);
+            let _ = request.write_all(b"HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+        }
+    });
+    let mut command = Command::new(sibling_binary("annulus-node")?);
+    command.envs([("AWS_ENDPOINT", endpoint.as_str()), ("AWS_ALLOW_HTTP", "true")]);
+    command.envs([("AWS_ACCESS_KEY_ID", "revoked"), ("AWS_SECRET_ACCESS_KEY", "revoked")]);
+    let arguments = ["restore", "--from", "s3://backups/demo", "--follow", "--anew"];
+    let mut follower = Follower { process: tool_command(&mut command, &standby, &arguments)?.spawn()?, port: 0 };
+    let exit_status = eventually(Duration::from_secs(60), || {
+        follower.process.try_wait()?.context("the follower is still running")
+    })?;
+    ensure!(exit_status.code() == Some(1), "the follower exited with {exit_status}");
+    Ok(())
+}
+
+/// Models a restore into an empty cluster that clients already use: its pod is evicted, and the next pod resumes it.
+#[test]
+fn resumed_restore_preserves_client_writes() -> anyhow::Result<()> {
+    const KEYS: u64 = 20_000;
+    const ATTEMPTS_MAX: usize = 3;
+    let mut ring = Ring::start(&["--nodes", "3"])?;
+    let directory = tempfile::tempdir()?;
+    let url = format!("file://{}", directory.path().display());
+    set_all(&mut connect(&ring, 0)?, (0..KEYS).map(|number| (format!("key:{number}"), vec![b'x'; 100])))?;
+    ensure!(run_tool(&ring, &["backup", "--to", &url, "--name", "one"])?.status.success());
+    // On a busy machine, a restore may finish before it is killed.
+    for _ in 0..ATTEMPTS_MAX {
+        let mut standby = Ring::start(&["--nodes", "3"])?;
+        let mut to = connect(&standby, 0)?;
+        let count = |to: &mut Connection| cmd("DBSIZE").query::<u64>(to);
+        if interrupt_restore(&standby, &url)? == KEYS {
+            continue;
+        }
+        let _: () = to.set("of a client", "x")?;
+        ensure!(run_tool(&standby, &["restore", "--from", &url])?.status.success());
+        ensure!(to.exists("of a client")? && count(&mut to)? == KEYS + 1);
+
+        // If the ring becomes a standby after an interrupted restore, with clients blocked, it reports its recovery point.
+        cmd("FLUSHALL").exec(&mut to)?;
+        if interrupt_restore(&standby, &format!("{url}/one"))? == KEYS {
+            continue;
+        }
+        Follower::start(&standby, &url)?.wait_for(&url, "one")?;
+        ensure!(count(&mut to)? == KEYS);
+        ring.stop()?;
+        return standby.stop();
+    }
+    anyhow::bail!("in each of {ATTEMPTS_MAX} tries, a restore was complete before it was interrupted")
+}
+
+/// Kills a restore as soon as it has written keys. Returns the number of keys in the ring.
+fn interrupt_restore(ring: &Ring, from: &str) -> anyhow::Result<u64> {
+    let mut restore = Follower::start_with_arguments(ring, &["restore", "--from", from])?;
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while restore.progress().unwrap_or_default()["keys"].as_u64() <= Some(0) {
+        if let Some(exit_status) = restore.process.try_wait()? {
+            ensure!(exit_status.success(), "the restore exited with {exit_status}");
+            break;
+        }
+        ensure!(Instant::now() < deadline, "the restore reports no keys: {:?}", restore.progress());
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    drop(restore);
+    let keys = cmd("DBSIZE").query(&mut connect(ring, 0)?)?;
+    ensure!(keys > 0, "the restore has written no keys");
+    Ok(keys)
+}
+
+/// The pod that promoted the standby is killed before it reports that, and the next pod must preserve the clients' writes since
+/// then.
+#[test]
+fn planned_switchover_is_idempotent() -> anyhow::Result<()> {
+    let (mut ring, mut standby) = (Ring::start(&["--nodes", "3"])?, Ring::start(&["--nodes", "3"])?);
+    let directory = tempfile::tempdir()?;
+    let url = format!("file://{}", directory.path().display());
+    let _: () = connect(&ring, 0)?.set("key", "value")?;
+    ensure!(run_tool(&ring, &["backup", "--to", &url, "--name", "last"])?.status.success());
+    Follower::start(&standby, &url)?.wait_for(&url, "last")?;
+    let mut to = connect(&standby, 0)?;
+    for written in 1..=2 {
+        let done = run_tool_with_env(&standby, &["restore", "--from", &format!("{url}/last")], &ALLOW_DISCARD)?;
+        ensure!(done.status.success(), "{done:?}");
+        ensure!(to.incr::<_, _, u64>("of a client", 1)? == written);
+    }
+    ring.stop()?;
+    standby.stop()
+}
+
+/// Writes a value of a random type, or nothing, to each of a fixed set of keys. Many values are the same in each call.
+fn write_random_values(client: &mut Connection, random: &mut StdRng) -> anyhow::Result<()> {
+    const KEYS: usize = 1500;
+    const EXPIRES_AT_MS: u64 = 4_000_000_000_000;
+    let mut pipe = redis::pipe();
+    for key in 0..KEYS {
+        let key = format!("any:{key}");
+        let few: Vec<u8> = (0..random.random_range(1..4)).collect();
+        // Large collections have several pages, of which one to three differ between calls.
+        let many: Vec<u32> = (0..random.random_range(0..3)).chain(10..1500).collect();
+        match random.random_range(0..60) {
+            0..20 => continue,
+            20..35 => pipe.set(&key, few),
+            35..38 => pipe.rpush(&key, &few),
+            38..41 => pipe.sadd(&key, &few),
+            41..44 => pipe.hset_multiple(&key, &few.iter().map(|member| (member, "x")).collect::<Vec<_>>()),
+            44..47 => pipe.zadd_multiple(&key, &few.iter().map(|member| (member, member)).collect::<Vec<_>>()),
+            47..50 => pipe.cmd("XADD").arg(&key).arg(&["7-7", "field"]).arg(few),
+            50 => pipe.rpush(&key, many),
+            51 => pipe.sadd(&key, many),
+            52 => pipe.hset_multiple(&key, &many.iter().map(|member| (member, "x")).collect::<Vec<_>>()),
+            53 => pipe.zadd_multiple(&key, &many.iter().map(|member| (member, member)).collect::<Vec<_>>()),
+            _ => pipe.set(&key, few).cmd("PEXPIREAT").arg(&key).arg(EXPIRES_AT_MS),
+        };
+        if pipe.len() > 100 {
+            std::mem::take(&mut pipe).exec(client)?;
+        }
+    }
+    Ok(pipe.exec(client)?)
+}
+
+/// Killed restores leave the standby in an arbitrary state, from which any backup must apply correctly. `FOLLOW_SEED` replays a
+/// run.
+#[test]
+fn standby_matches_any_backup_after_interrupted_restores() -> anyhow::Result<()> {
+    const BACKUPS: usize = 4;
+    const INTERRUPTIONS: usize = 6;
+    let seed = std::env::var("FOLLOW_SEED").map_or_else(|_| Ok(rand::random()), |seed| seed.parse())?;
+    println!("FOLLOW_SEED={seed}");
+    let mut random = StdRng::seed_from_u64(seed);
+    let (mut ring, mut standby) = (Ring::start(&["--nodes", "3"])?, Ring::start(&["--nodes", "3"])?);
+    let directory = tempfile::tempdir()?;
+    let url = format!("file://{}", directory.path().display());
+    let (mut from, mut to) = (connect(&ring, 0)?, connect(&standby, 0)?);
+    let mut expected = Vec::new();
+    for number in 0..BACKUPS {
+        cmd("FLUSHALL").exec(&mut from)?;
+        write_random_values(&mut from, &mut random)?;
+        ensure!(run_tool(&ring, &["backup", "--to", &url, "--name", &number.to_string()])?.status.success());
+        expected.push(dump_all(&mut from)?);
+    }
+    let mut last = 0;
+    for _ in 0..INTERRUPTIONS {
+        last = random.random_range(0..BACKUPS);
+        let follower = Follower::start(&standby, &format!("{url}/{last}"))?;
+        std::thread::sleep(Duration::from_millis(random.random_range(100..2000)));
+        drop(follower);
+    }
+    last = (last + random.random_range(0..BACKUPS)) % BACKUPS;
+    let done = run_tool_with_env(&standby, &["restore", "--from", &format!("{url}/{last}")], &ALLOW_DISCARD)?;
+    ensure!(done.status.success(), "{done:?}");
+    let (found, expected) = (dump_all(&mut to)?, &expected[last]);
+    let differs = |key: &&String| found.get(*key) != expected.get(*key);
+    let different: Vec<&String> = found.keys().chain(expected.keys()).filter(differs).collect();
+    ensure!(different.is_empty(), "after backup {last}, {} keys differ: {:?}", different.len(), different.first());
+    ring.stop()?;
+    standby.stop()
+}
+
+/// For each case: the command that writes a key, those that move it, and the one that reads it. A backup reads the hash tag 10
+/// first, and 40 and 44 last.
+const MOVES: [(&str, &[&str], &str); 8] = [
+    (
+        "RPUSH {40}a 1 2 3 4 5",
+        &["LMOVE {40}a {10}a LEFT LEFT", "BLMOVE {40}a {10}a LEFT LEFT 0"],
+        "LRANGE {40}a 0 -1",
+    ),
+    ("RPUSH {40}b 1 2", &["RPOPLPUSH {40}b {10}b", "RPOPLPUSH {40}b {10}b"], "LRANGE {40}b 0 -1"),
+    ("SADD {44}c 1 2 3", &["SMOVE {44}c {10}c 2"], "SMISMEMBER {44}c 1 2 3"),
+    ("SET {44}d x PXAT 4000000000000", &["RENAME {44}d {10}d"], "PEXPIRETIME {44}d"),
+    ("HSET {44}e a 1", &["RENAMENX {44}e {40}e", "RENAME {40}e {10}e"], "HGETALL {44}e"),
+    ("RPUSH {44}f 1 2", &["LMOVE {44}f {10}f LEFT LEFT", "RENAME {44}f {10}f2"], "LRANGE {44}f 0 -1"),
+    ("RPUSH {44}long first", &["LMOVE {44}long {10}long RIGHT LEFT"], "LRANGE {44}long 0 -1"),
+    ("RPUSH {40}long first", &["RENAME {40}long {10}long2"], "LRANGE {40}long 0 -1"),
+];
+/// Number of items that circulate through the lists with the hash tags in `TAGS`.
+const ITEMS: u32 = 60;
+const TAGS: [u32; 6] = [48, 14, 53, 12, 18, 57];
+
+fn execute(client: &mut Connection, line: &str) -> anyhow::Result<Value> {
+    let arguments: Vec<&str> = line.split(' ').collect();
+    Ok(cmd(arguments[0]).arg(&arguments[1..]).query(client)?)
+}
+
+fn read_moved(client: &mut Connection) -> anyhow::Result<Vec<Value>> {
+    MOVES.iter().map(|(_, _, read)| execute(client, read)).collect()
+}
+
+/// Moves items from each list to the next while `should_continue` returns true.
+fn circulate_items(mut client: Connection, should_continue: impl Fn() -> bool) -> anyhow::Result<()> {
+    for pair in TAGS.iter().zip(TAGS.iter().cycle().skip(1)).cycle().take_while(|_| should_continue()) {
+        execute(&mut client, &format!("LMOVE {{{}}}round {{{}}}round LEFT RIGHT", pair.0, pair.1))?;
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    Ok(())
+}
+
+/// Checks that all moved data is present.
+fn check_moved(client: &mut Connection, before: &[Value]) -> anyhow::Result<()> {
+    for ((found, before), (_, moves, _)) in read_moved(client)?.iter().zip(before).zip(MOVES) {
+        ensure!(found == before, "after {moves:?}: {:.200}", format!("{found:?}"));
+    }
+    let moved_keys: Vec<String> = client.keys("annulus-moved:*:{40}again")?;
+    ensure!(moved_keys.len() == 1 && client.get::<_, String>(&moved_keys[0])? == "old", "{moved_keys:?}");
+    ensure!(client.get::<_, String>("{40}again")? == "new");
+    let mut items = BTreeSet::new();
+    for tag in TAGS {
+        items.extend(client.lrange::<_, Vec<u32>>(format!("{{{tag}}}round"), 0, -1)?);
+    }
+    ensure!(items == (0..ITEMS).collect(), "some circulating items are missing; found: {items:?}");
+    Ok(())
+}
+
+/// Returns the number of keys that a node stores, including internal keys.
+fn stored_keys(ring: &Ring) -> anyhow::Result<u64> {
+    ring.status()?["nodes"][0]["keys"].as_u64().context("the status has no key count")
+}
+
+#[test]
+fn backup_contains_data_moved_between_hash_slots_while_it_runs() -> anyhow::Result<()> {
+    const KEYS: u64 = 2000;
+    // At higher data levels, a backup is a consistent cut: see `atomic.rs`.
+    let flags = ["--nodes", "3", "--partitions", "64", "--data-level", "4"];
+    let (mut ring, mut standby) = (Ring::start(&flags)?, Ring::start(&flags)?);
+    let directory = tempfile::tempdir()?;
+    let url = format!("file://{}", directory.path().display());
+    let (mut from, mut to) = (connect(&ring, 0)?, connect(&standby, 0)?);
+    set_all(&mut from, (0..KEYS).map(|number| (format!("key:{number}"), vec![b'x'; 1000])))?;
+    MOVES.iter().try_for_each(|(write, ..)| execute(&mut from, write).map(drop))?;
+    for key in ["{40}long", "{44}long"] {
+        let _: () = from.rpush(key, (0..5000).collect::<Vec<u32>>())?;
+        let _: () = from.rpush(key, vec![b'x'; 200_000])?;
+    }
+    let _: () = from.set("{40}again", "old")?;
+    let _: () = from.rpush("{48}round", (0..ITEMS).collect::<Vec<_>>())?;
+    let before = read_moved(&mut from)?;
+
+    let mut backup =
+        Follower::start_with_arguments(&ring, &["backup", "--to", &url, "--name", "one", "--limit", "500000"])?;
+    let (pid, is_done) = (i32::try_from(backup.process.id())?, AtomicBool::new(false));
+    let mut pause_and_move = || {
+        let progress =
+            backup.wait("the first hash slots", |progress| progress["keys"].as_u64() > Some(KEYS / 8))?;
+        signal(pid, Signal::SIGSTOP)?;
+        ensure!(progress["keys"].as_u64() < Some(KEYS / 2), "the backup has progressed too far: {progress}");
+        for line in MOVES
+            .iter()
+            .flat_map(|(_, moves, _)| *moves)
+            .chain(&["RENAME {40}again {10}again", "SET {40}again new"])
+        {
+            execute(&mut from, line)?;
+        }
+        // Wait for the nodes' cleanup, which must not delete the moved data that they retain for the backup.
+        std::thread::sleep(Duration::from_secs(18));
+        signal(pid, Signal::SIGCONT)?;
+        ensure!(backup.process.wait()?.success(), "the backup has failed");
+        Ok(())
+    };
+    std::thread::scope(|scope| {
+        let worker = scope.spawn(|| circulate_items(connect(&ring, 1)?, || !is_done.load(SeqCst)));
+        let result = pause_and_move();
+        is_done.store(true, SeqCst);
+        result.and(worker.join().map_err(|_| anyhow::anyhow!("the worker panicked"))?)
+    })?;
+    Follower::start(&standby, &url)?.wait_for(&url, "one")?;
+    check_moved(&mut to, &before)?;
+
+    // The next backup must not contain the data at its old location, even if the nodes still retain it.
+    ensure!(run_tool(&ring, &["backup", "--to", &url, "--name", "two"])?.status.success());
+    let done = run_tool_with_env(&standby, &["restore", "--from", &format!("{url}/two")], &ALLOW_DISCARD)?;
+    ensure!(done.status.success() && dump_all(&mut from)? == dump_all(&mut to)?, "{done:?}");
+    // The count includes the pages of collections.
+    let deadline = Instant::now() + Duration::from_secs(90);
+    while stored_keys(&ring)? > stored_keys(&standby)? + 20 {
+        ensure!(Instant::now() < deadline, "{} keys instead of {}", stored_keys(&ring)?, stored_keys(&standby)?);
+        std::thread::sleep(Duration::from_millis(500));
+    }
+
+    cmd("FLUSHALL").exec(&mut from)?;
+    ensure!(run_tool(&ring, &["restore", "--from", &format!("{url}/one")])?.status.success());
+    check_moved(&mut from, &before)?;
+    ring.stop()?;
+    standby.stop()
+}
+
+/// Takes backups until the region is lost, and simulates another cluster that writes backups to the same directory.
+fn back_up(
+    ring: &Ring,
+    directory: &Path,
+    is_followed: &AtomicBool,
+    is_region_lost: &AtomicBool,
+) -> anyhow::Result<()> {
+    let url = format!("file://{}", directory.display());
+    for number in 1.. {
+        let mut command = Command::new(sibling_binary("annulus-node")?);
+        let name = format!("backup-{number}");
+        let arguments = ["backup", "--to", &url, "--keep", "2", "--name", &name];
+        let mut process = tool_command(&mut command, ring, &arguments)?.stderr(Stdio::null()).spawn()?;
+        let exit_status = loop {
+            if is_region_lost.load(SeqCst) {
+                process.kill()?;
+                process.wait()?;
+                return Ok(());
+            }
+            match process.try_wait()? {
+                Some(exit_status) => break exit_status,
+                None => std::thread::sleep(Duration::from_millis(5)),
+            }
+        };
+        ensure!(exit_status.success() || is_region_lost.load(SeqCst), "the backup exited with {exit_status}");
+        std::thread::sleep(BACKUP_INTERVAL);
+        if !is_followed.load(SeqCst) {
+            continue;
+        }
+        if !directory.join("foreign").exists() {
+            // The foreign backup keeps its old data, but always appears to be the newest.
+            let (from, to) = (directory.join(&name), directory.join("foreign"));
+            ensure!(Command::new("cp").arg("-r").args([&from, &to]).status()?.success());
+        }
+        let path = directory.join("foreign/manifest.json");
+        let mut manifest: serde_json::Value = serde_json::from_slice(&std::fs::read(&path)?)?;
+        let now: serde_json::Value =
+            serde_json::from_slice(&std::fs::read(directory.join(&name).join("manifest.json"))?)?;
+        for id in ["cluster", "data"] {
+            manifest[id] = "00000000-0000-0000-0000-000000000007".into();
+        }
+        manifest["beganAt"] = now["finishedAt"].clone();
+        std::fs::write(directory.join("new"), serde_json::to_vec(&manifest)?)?;
+        std::fs::rename(directory.join("new"), path)?;
+    }
+    Ok(())
+}
+
+/// Returns the start time of the primary's newest complete backup.
+fn newest_backup(directory: &Path) -> anyhow::Result<String> {
+    let mut newest = String::new();
+    for backup in std::fs::read_dir(directory)?.flatten().filter(|backup| backup.file_name() != "foreign") {
+        let Ok(manifest) = std::fs::read(backup.path().join("manifest.json")) else { continue };
+        let manifest: serde_json::Value = serde_json::from_slice(&manifest)?;
+        newest = newest.max(manifest["beganAt"].as_str().context("no time")?.to_owned());
+    }
+    Ok(newest)
+}
+
+/// Converts a time in a report to milliseconds since 1970.
+fn parse_time_ms(time: &serde_json::Value) -> anyhow::Result<u64> {
+    let output = Command::new("date").args(["+%s", "-d", time.as_str().context("no time")?]).output()?;
+    Ok(String::from_utf8(output.stdout)?.trim().parse::<u64>()? * 1000)
+}
+
+/// The primary's region is lost at a random moment under load. `FOLLOW_ROUNDS` sets the number of rounds.
+#[test]
+fn promoted_standby_has_all_writes_acknowledged_before_its_recovery_point() -> anyhow::Result<()> {
+    (1..=rounds()?).try_for_each(lose_a_region)
+}
+
+fn lose_a_region(round: u32) -> anyhow::Result<()> {
+    let (ring, mut standby) =
+        (Ring::start(&["--nodes", "3", "--partitions", "64"])?, Ring::start(&["--nodes", "3"])?);
+    let directory = tempfile::tempdir()?;
+    let url = format!("file://{}", directory.path().display());
+    let pids = (0..3).map(|node| ring.pid_of(node)).collect::<Result<Vec<_>, _>>()?;
+    let (follower, is_region_lost) = (Follower::start(&standby, &url)?, AtomicBool::new(false));
+    let is_followed = AtomicBool::new(false);
+    let writers = Writers::start(&[0, 1, 2].map(|node| ring.address(node)))?;
+    let (progress_before, written) = std::thread::scope(|scope| {
+        let backups = scope.spawn(|| back_up(&ring, directory.path(), &is_followed, &is_region_lost));
+        let progress_before = follower.wait("the first backup", |progress| progress["upTo"].is_string());
+        is_followed.store(true, SeqCst);
+        // Make sure that each round has a backup of another cluster.
+        while !directory.path().join("foreign").exists() && !backups.is_finished() {
+            std::thread::sleep(BACKUP_INTERVAL);
+        }
+        std::thread::sleep(Duration::from_millis(rand::random_range(0..20_000)));
+        is_region_lost.store(true, SeqCst);
+        for pid in std::iter::once(i32::try_from(ring.supervisor.id())?).chain(pids) {
+            signal(pid, Signal::SIGKILL)?;
+        }
+        let written = writers.stop()?;
+        backups.join().map_err(|_| anyhow::anyhow!("the backups panicked"))??;
+        progress_before?;
+        anyhow::Ok((follower.progress()?, written))
+    })?;
+    drop(follower);
+
+    let done = run_tool_with_env(&standby, &["restore", "--from", &url], &ALLOW_DISCARD)?;
+    ensure!(done.status.success(), "{done:?}");
+    let (reported_ms, up_to_ms) =
+        (parse_time_ms(&progress_before["upTo"])?, parse_time_ms(&report(&done)?["upTo"])?);
+    ensure!(up_to_ms >= reported_ms, "the recovery point moved back from {reported_ms} to {up_to_ms}");
+    let newest = newest_backup(directory.path())?;
+    ensure!(
+        report(&done)?["upTo"] == newest.as_str(),
+        "the newest complete backup is from {newest}, but the restore reported {done:?}"
+    );
+    println!("round {round}: {:.0} changes a second; promoted with the recovery point {newest}", written.rate);
+    written.check(&Snapshot::read(&mut connect(&standby, 0)?)?, up_to_ms)?;
+    ensure!(
+        std::fs::read_dir(directory.path())?
+            .flatten()
+            .any(|file| file.file_name().to_string_lossy().starts_with("taken-over-"))
+    );
+    standby.stop()
+}

@@ -1,0 +1,283 @@
+//! `annulus-node copy` migrates a constantly changing redis-server into a ring of real processes. All data must arrive, although
+//! clients write and processes are killed.
+
+mod world;
+
+use annulus_tests::redis_server::RedisServer;
+use annulus_tests::ring::{Ring, signal};
+use anyhow::ensure;
+use nix::sys::signal::Signal;
+use redis::{Connection, cmd, pipe};
+use std::time::{Duration, Instant};
+use world::{Clients, CopyProcess, Probe, compare, cut_over, fill};
+
+const KEYS: u32 = 3000;
+const CHANGES: u32 = 100;
+
+fn ring() -> anyhow::Result<Ring> {
+    Ring::start(&["--nodes", "3", "--partitions", "64"])
+}
+
+fn connect(ring: &Ring) -> anyhow::Result<Connection> {
+    Ok(redis::Client::open(format!("redis://{}/", ring.address(0)))?.get_connection()?)
+}
+
+/// Creates a sorted set that the clients change constantly, and that is large enough to be copied in several steps.
+fn fill_ranking(source: &mut Connection) -> anyhow::Result<()> {
+    let mut commands = pipe();
+    for member in 0..50_000 {
+        commands.cmd("ZADD").arg("ranking").arg(member % 777).arg(member).ignore();
+    }
+    Ok(commands.exec(source)?)
+}
+
+#[test]
+fn killed_copy_resumes_and_loses_nothing() -> anyhow::Result<()> {
+    let (source, mut ring) = (RedisServer::start(&[])?, ring()?);
+    let mut old = source.connect()?;
+    fill(&mut old, KEYS)?;
+    fill_ranking(&mut old)?;
+    let clients = Clients::start(source.url(), KEYS, CHANGES);
+    let copy = CopyProcess::start(&source.url(), &ring, &[])?;
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while copy.progress().is_none_or(|progress| progress["keys"].as_u64() < Some(1000)) {
+        ensure!(Instant::now() < deadline, "nothing is copied");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    copy.kill()?;
+    // Keys deleted while the copy is down must be deleted in the cluster too.
+    let mut deleted = cmd("DEL");
+    deleted
+        .arg((0..KEYS).step_by(10).map(|number| format!("value:{number}")).collect::<Vec<_>>())
+        .exec(&mut old)?;
+    let mut copy = CopyProcess::start(&source.url(), &ring, &[])?;
+    signal(ring.pid_of(2)?, Signal::SIGKILL)?;
+    copy.wait_for("all keys are equal")?;
+    signal(ring.pid_of(1)?, Signal::SIGKILL)?;
+    std::thread::sleep(Duration::from_secs(2));
+    clients.stop()?;
+    let pause = cut_over(&source, copy)?;
+    let keys = compare(&mut old, &mut connect(&ring)?)?;
+    println!("{keys} keys; applications wait for {pause:?}");
+    ensure!(keys > KEYS as usize / 2);
+
+    // When run again, the copy detects that it has finished, and does not overwrite new client writes.
+    cmd("SET").arg(&["value:1", "newer"]).exec(&mut connect(&ring)?)?;
+    ensure!(CopyProcess::start(&source.url(), &ring, &[])?.wait()?.success());
+    ensure!(cmd("GET").arg("value:1").query::<String>(&mut connect(&ring)?)? == "newer");
+    ring.stop()
+}
+
+#[test]
+fn copy_continues_after_source_restart_and_flushall() -> anyhow::Result<()> {
+    let (mut source, mut ring) = (RedisServer::start(&["--appendonly", "yes"])?, ring()?);
+    fill(&mut source.connect()?, KEYS)?;
+    let clients = Clients::start(source.url(), KEYS, CHANGES);
+    let mut copy = CopyProcess::start(&source.url(), &ring, &[])?;
+    copy.wait_for("comparing|equal")?;
+    source.restart()?;
+    copy.wait_for("all keys are equal")?;
+    cmd("FLUSHALL").exec(&mut source.connect()?)?;
+    fill(&mut source.connect()?, KEYS / 2)?;
+    std::thread::sleep(Duration::from_secs(1));
+    clients.stop()?;
+    cut_over(&source, copy)?;
+    let keys = compare(&mut source.connect()?, &mut connect(&ring)?)?;
+    ensure!(keys > KEYS as usize / 4 && keys < KEYS as usize, "{keys}");
+    ring.stop()
+}
+
+/// Models a managed service, which allows no external replicas.
+#[test]
+fn copy_uses_keyspace_notifications_without_psync() -> anyhow::Result<()> {
+    let (source, mut ring) = (RedisServer::start(&["--rename-command", "PSYNC", ""])?, ring()?);
+    let mut old = source.connect()?;
+    fill(&mut old, KEYS)?;
+    let clients = Clients::start(source.url(), KEYS, CHANGES);
+    let mut copy = CopyProcess::start(&source.url(), &ring, &[])?;
+    copy.wait_for("all keys are equal")?;
+    cmd("SET").arg(&["early", "1"]).exec(&mut old)?;
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while cmd("EXISTS").arg("early").query::<u8>(&mut connect(&ring)?)? == 0 {
+        ensure!(Instant::now() < deadline, "changes are not followed");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    clients.stop()?;
+    cut_over(&source, copy)?;
+    compare(&mut old, &mut connect(&ring)?)?;
+    ring.stop()
+}
+
+/// Models the restart of a source without persistence. The cluster then has the only copy, which must be protected in any
+/// database.
+#[test]
+fn data_loss_at_the_source_deletes_nothing_in_the_cluster() -> anyhow::Result<()> {
+    let (source, mut ring) = (RedisServer::start(&[])?, ring()?);
+    let (mut old, mut new) = (source.connect()?, connect(&ring)?);
+    for connection in [&mut old, &mut new] {
+        cmd("SELECT").arg(3).exec(connection)?;
+    }
+    fill(&mut old, KEYS)?;
+    let mut copy = CopyProcess::start(&source.url(), &ring, &[])?;
+    copy.wait_for("all keys are equal")?;
+    copy.kill()?;
+    cmd("FLUSHALL").exec(&mut old)?;
+    cmd("SET").arg(&["written", "since"]).exec(&mut old)?;
+    let mut copy = CopyProcess::start(&source.url(), &ring, &[])?;
+    copy.wait_for("may have lost its data")?;
+    copy.kill()?;
+    ensure!(cmd("DBSIZE").query::<u32>(&mut new)? == KEYS);
+    ensure!(CopyProcess::start(&source.url(), &ring, &["--once", "--anew"])?.wait()?.success());
+    ensure!(cmd("DBSIZE").query::<u32>(&mut new)? == 1);
+    ring.stop()
+}
+
+/// A replica forwards its primary's stream, so the cutover takes no longer than with the primary itself.
+#[test]
+fn copy_follows_the_replication_stream_of_a_replica() -> anyhow::Result<()> {
+    let (source, mut ring) = (RedisServer::start(&[])?, ring()?);
+    let replica = RedisServer::start(&["--replicaof", "127.0.0.1", &source.port.to_string()])?;
+    let (mut old, mut copied) = (source.connect()?, replica.connect()?);
+    // Select the database before the copy connects, so that the stream has no `SELECT` for the later writes.
+    cmd("SELECT").arg(3).exec(&mut old)?;
+    fill(&mut old, KEYS)?;
+    let mut copy = CopyProcess::start(&replica.url(), &ring, &[])?;
+    copy.wait_for("all keys are equal")?;
+    cmd("SET").arg(&["late", "1"]).exec(&mut old)?;
+    let replication: String = cmd("INFO").arg("replication").query(&mut copied)?;
+    ensure!(replication.contains("connected_slaves:1"), "the copy does not follow its stream: {replication}");
+    cut_over(&source, copy)?;
+    compare(&mut old, &mut connect(&ring)?)?;
+    ring.stop()
+}
+
+/// Each source node reports only the data that it stores itself.
+#[test]
+fn all_databases_of_another_ring_are_copied() -> anyhow::Result<()> {
+    let (mut source, mut ring) = (Ring::start(&["--nodes", "5", "--partitions", "16"])?, ring()?);
+    let (mut old, mut new) = (connect(&source)?, connect(&ring)?);
+    for database in [0, 9, 15] {
+        pipe().cmd("SELECT").arg(database).cmd("SET").arg("key").arg(database).exec(&mut old)?;
+    }
+    let url = format!("redis://{}", source.address(0));
+    ensure!(CopyProcess::start(&url, &ring, &["--once"])?.wait()?.success());
+    for database in [0, 9, 15] {
+        let (found,): (Option<u8>,) =
+            pipe().cmd("SELECT").arg(database).ignore().cmd("GET").arg("key").query(&mut new)?;
+        ensure!(found == Some(database), "{found:?} instead of {database}");
+    }
+    source.stop()?;
+    ring.stop()
+}
+
+/// In Redis 7, users have no channels unless granted. Such a user can neither replicate nor subscribe.
+#[test]
+fn a_user_without_channels_copies_all_databases() -> anyhow::Result<()> {
+    let (source, mut ring) = (RedisServer::start(&[])?, ring()?);
+    let (mut old, mut new) = (source.connect()?, connect(&ring)?);
+    fill(&mut old, KEYS)?;
+    cmd("SELECT").arg(3).exec(&mut old)?;
+    fill(&mut old, 100)?;
+    cmd("ACL").arg(&["SETUSER", "default", "resetchannels"]).exec(&mut old)?;
+    ensure!(CopyProcess::start(&source.url(), &ring, &["--once"])?.wait()?.success());
+    ensure!(compare(&mut old, &mut new)? == KEYS as usize + 100);
+    ring.stop()
+}
+
+#[test]
+fn all_primaries_of_a_cluster_are_copied() -> anyhow::Result<()> {
+    let settings = ["--cluster-enabled", "yes", "--cluster-config-file", "nodes.conf"];
+    let servers = [RedisServer::start(&settings)?, RedisServer::start(&settings)?, RedisServer::start(&settings)?];
+    let mut ring = ring()?;
+    let mut connections = servers.iter().map(RedisServer::connect).collect::<anyhow::Result<Vec<_>>>()?;
+    for (connection, slots) in connections.iter_mut().zip([[0, 5000], [5001, 10_000], [10_001, 16_383]]) {
+        cmd("CLUSTER").arg("ADDSLOTSRANGE").arg(&slots).exec(connection)?;
+        cmd("CLUSTER").arg("MEET").arg("127.0.0.1").arg(servers[0].port).exec(connection)?;
+    }
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !connections.iter_mut().all(|connection| {
+        cmd("CLUSTER").arg("INFO").query::<String>(connection).is_ok_and(|info| info.contains("cluster_state:ok"))
+    }) {
+        ensure!(Instant::now() < deadline, "the servers did not form a cluster");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    let client = redis::cluster::ClusterClient::new(servers.iter().map(RedisServer::url))?;
+    let mut old = client.get_connection()?;
+    for number in 0..KEYS / 2 {
+        cmd("SET").arg(number).arg(number).exec(&mut old)?;
+    }
+    let mut copy = CopyProcess::start(&servers[1].url(), &ring, &[])?;
+    copy.wait_for("all keys are equal")?;
+    for number in 0..KEYS / 20 {
+        cmd("SET").arg(number).arg("newer").exec(&mut old)?;
+    }
+    cmd("SET").arg(&["annulus:switch", "1"]).exec(&mut old)?;
+    ensure!(copy.wait()?.success());
+    let mut new = connect(&ring)?;
+    for number in 0..KEYS / 2 {
+        let expected = if number < KEYS / 20 { String::from("newer") } else { number.to_string() };
+        ensure!(cmd("GET").arg(number).query::<Option<String>>(&mut new)? == Some(expected), "{number}");
+    }
+    ring.stop()
+}
+
+#[test]
+fn copy_into_a_nonempty_cluster_requires_the_anew_flag() -> anyhow::Result<()> {
+    let (source, mut ring) = (RedisServer::start(&[])?, ring()?);
+    let (mut old, mut new) = (source.connect()?, connect(&ring)?);
+    fill(&mut old, 100)?;
+    cmd("SET").arg(&["mine", "1"]).exec(&mut new)?;
+    ensure!(CopyProcess::start(&source.url(), &ring, &["--once"])?.wait()?.code() == Some(2));
+    ensure!(cmd("DBSIZE").query::<u64>(&mut new)? == 1);
+    ensure!(CopyProcess::start(&source.url(), &ring, &["--once", "--anew"])?.wait()?.success());
+    ensure!(compare(&mut old, &mut new)? == 100);
+    ring.stop()
+}
+
+/// To measure, run `KEYS=1000000 cargo test --workspace --test processes from_redis::many -- --ignored --nocapture`.
+#[test]
+#[ignore = "takes many minutes, and prints measurements"]
+fn many_keys_come_over_while_the_source_is_busy() -> anyhow::Result<()> {
+    let keys = std::env::var("KEYS").map_or(Ok(1_000_000), |keys| keys.parse())?;
+    let (mut source, mut ring) = (RedisServer::start(&[])?, ring()?);
+    let mut old = source.connect()?;
+    fill(&mut old, keys)?;
+    fill_ranking(&mut old)?;
+    let clients = Clients::start(source.url(), keys, 1000);
+    println!("without a copy, the source's latency is {}", Probe::start(source.url()).stop_after(10)?);
+
+    let (probe, started) = (Probe::start(source.url()), Instant::now());
+    let mut copy = CopyProcess::start(&source.url(), &ring, &[])?;
+    copy.wait_for("comparing|equal")?;
+    println!(
+        "{keys} keys were copied within {:?}; the source's latency was {}",
+        started.elapsed(),
+        probe.stop_after(0)?
+    );
+    let (probe, started) = (Probe::start(source.url()), Instant::now());
+    copy.wait_for("all keys are equal")?;
+    println!(
+        "they were compared within {:?}; the source's latency was {}",
+        started.elapsed(),
+        probe.stop_after(0)?
+    );
+
+    let started = Instant::now();
+    copy.kill()?;
+    let mut copy = CopyProcess::start(&source.url(), &ring, &[])?;
+    signal(ring.pid_of(2)?, Signal::SIGKILL)?;
+    copy.wait_for("all keys are equal")?;
+    println!("after the copy and a node were killed, it caught up in {:?}", started.elapsed());
+    let started = Instant::now();
+    source.restart()?;
+    copy.wait_for("lost the connection to the source")?;
+    copy.wait_for("all keys are equal")?;
+    println!("after a restart of the source, the copy caught up in {:?}", started.elapsed());
+
+    std::thread::sleep(Duration::from_secs(5));
+    clients.stop()?;
+    println!("applications wait for {:?}", cut_over(&source, copy)?);
+    let mut old = source.connect()?;
+    println!("{} keys are equal", compare(&mut old, &mut connect(&ring)?)?);
+    ring.stop()
+}

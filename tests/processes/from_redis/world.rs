@@ -1,0 +1,314 @@
+//! Helpers for the migration tests: clients that modify the source, the copy process, and a comparison of both sides.
+
+use annulus_tests::kvc::sibling_binary;
+use annulus_tests::redis_server::RedisServer;
+use annulus_tests::ring::Ring;
+use anyhow::{Context, bail, ensure};
+use rand::{Rng, SeedableRng, rngs::StdRng};
+use redis::{Connection, Pipeline, Value, cmd, pipe};
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::process::{Child, Command, ExitStatus};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+/// Timeout for every wait.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
+/// The clients' keys expire either sooner than this, or much later.
+const SOON_MS: i64 = 60_000;
+/// Databases that hold keys.
+const DATABASES: [u8; 2] = [0, 3];
+
+/// Writes `keys` keys of all types.
+pub fn fill(connection: &mut Connection, keys: u32) -> anyhow::Result<()> {
+    for start in (0..keys).step_by(1000) {
+        let mut commands = pipe();
+        for number in start..(start + 1000).min(keys) {
+            let key = name(number);
+            match number % 10 {
+                0..=5 => commands.cmd("SET").arg(key).arg(format!("value {number}")),
+                6 => commands.cmd("RPUSH").arg(key).arg(&[1, 2, number]),
+                7 => commands.cmd("SADD").arg(key).arg(&[1, 2, number]),
+                8 => commands.cmd("HSET").arg(key).arg(&["a", "1", "b", "2"]),
+                _ if number % 20 == 9 => commands.cmd("ZADD").arg(key).arg(&["1.5", "a", "2", "b"]),
+                _ => commands.cmd("XADD").arg(key).arg(&["*", "field", "value"]),
+            }
+            .ignore();
+        }
+        commands.exec(connection)?;
+    }
+    Ok(())
+}
+
+fn name(number: u32) -> String {
+    let kind = ["value", "value", "value", "value", "value", "value", "list", "set", "hash", "more"];
+    let kind = if number % 20 == 19 { "stream" } else { kind[number as usize % 10] };
+    format!("{kind}:{number}")
+}
+
+/// Appends a random command that modifies one of `keys` existing keys, or a new one.
+fn change(random: &mut StdRng, keys: u32, commands: &mut Pipeline) {
+    let number = random.random_range(0..keys + keys / 10);
+    let (key, value) = (name(number), random.random_range(0..100_u32));
+    match (number % 10, random.random_range(0..10)) {
+        (_, 0) => commands.cmd("DEL").arg(key),
+        (_, 1) => commands.cmd("EXPIRE").arg(key).arg(5000 + value),
+        (0, _) => commands.cmd("RENAME").arg(&key).arg(format!("{key}:renamed")),
+        (1, _) => commands.cmd("INCR").arg(format!("counter:{}", value % 10)),
+        (2, _) => commands.cmd("SET").arg(key).arg(value).arg("PX").arg(50 + value * 100),
+        (3, _) => {
+            commands.cmd("EVAL").arg("return redis.call('APPEND', 'value:5', ARGV[1])").arg(0).arg(value % 10)
+        }
+        (0..=5, _) => commands.cmd("SET").arg(key).arg(value),
+        (6, 2..=5) => commands.cmd("LPOP").arg(key),
+        (6, _) => commands.cmd("RPUSH").arg(key).arg(value),
+        (7, 2..=5) => commands.cmd("SPOP").arg(key),
+        (7, _) => commands.cmd("SADD").arg(key).arg(value),
+        (8, 2..=5) => commands.cmd("HINCRBY").arg(key).arg("count").arg(value),
+        (8, _) => commands.cmd("HSET").arg(key).arg(value).arg(value),
+        _ if number % 20 == 9 => commands.cmd("ZINCRBY").arg("ranking").arg(value).arg(value * 500),
+        _ => commands.cmd("XADD").arg(key).arg(&["MAXLEN", "5", "*", "field"]).arg(value),
+    }
+    .ignore();
+}
+
+/// Clients that modify keys at a fixed rate.
+pub struct Clients {
+    stop: Arc<AtomicBool>,
+    thread: JoinHandle<anyhow::Result<()>>,
+}
+
+impl Clients {
+    pub fn start(url: String, keys: u32, per_second: u32) -> Self {
+        const STEP: Duration = Duration::from_millis(20);
+        let stop = Arc::new(AtomicBool::new(false));
+        let stop_flag = stop.clone();
+        let thread = std::thread::spawn(move || {
+            let mut random = StdRng::seed_from_u64(7);
+            let mut connection: Option<Connection> = None;
+            let mut due = Instant::now();
+            while !stop_flag.load(Relaxed) {
+                let Some(open) = &mut connection else {
+                    connection = redis::Client::open(&*url)?.get_connection().ok();
+                    std::thread::sleep(STEP);
+                    continue;
+                };
+                let mut commands = pipe();
+                let count = per_second / 50;
+                let database = if random.random_ratio(1, 10) { DATABASES[1] } else { DATABASES[0] };
+                commands.cmd("SELECT").arg(database).ignore();
+                (0..count).for_each(|_| change(&mut random, keys, &mut commands));
+                // Some commands find no key, or a key of another type.
+                commands.ignore_errors();
+                if commands.query::<Value>(open).is_err() {
+                    connection = None;
+                }
+                due += STEP;
+                std::thread::sleep(due.saturating_duration_since(Instant::now()));
+            }
+            Ok(())
+        });
+        Self { stop, thread }
+    }
+
+    pub fn stop(self) -> anyhow::Result<()> {
+        self.stop.store(true, Relaxed);
+        self.thread.join().map_err(|_| anyhow::anyhow!("a client panicked"))?
+    }
+}
+
+/// A client that measures a server's latency.
+pub struct Probe {
+    stop: Arc<AtomicBool>,
+    thread: JoinHandle<anyhow::Result<Vec<Duration>>>,
+}
+
+impl Probe {
+    pub fn start(url: String) -> Self {
+        let stop = Arc::new(AtomicBool::new(false));
+        let stop_flag = stop.clone();
+        let thread = std::thread::spawn(move || {
+            let mut connection = redis::Client::open(url)?.get_connection()?;
+            let mut times = Vec::new();
+            while !stop_flag.load(Relaxed) {
+                let started = Instant::now();
+                cmd("GET").arg("value:1").exec(&mut connection)?;
+                times.push(started.elapsed());
+                std::thread::sleep(Duration::from_millis(2));
+            }
+            Ok(times)
+        });
+        Self { stop, thread }
+    }
+
+    /// Stops the probe after `seconds` more seconds, and returns its latency percentiles.
+    pub fn stop_after(self, seconds: u64) -> anyhow::Result<String> {
+        std::thread::sleep(Duration::from_secs(seconds));
+        self.stop.store(true, Relaxed);
+        let mut times = self.thread.join().map_err(|_| anyhow::anyhow!("the probe panicked"))??;
+        times.sort_unstable();
+        let part = |part: usize| times.get(times.len() * part / 1000).copied().unwrap_or_default();
+        Ok(format!("{:?} (median), {:?} (99 %), {:?} (99.9 %)", part(500), part(990), part(999)))
+    }
+}
+
+/// A running `annulus-node copy`.
+pub struct CopyProcess {
+    process: Child,
+    http: u16,
+}
+
+impl CopyProcess {
+    pub fn start(from: &str, ring: &Ring, flags: &[&str]) -> anyhow::Result<Self> {
+        let settings: serde_json::Value =
+            serde_json::from_slice(&std::fs::read(ring.dir.path().join("settings.json"))?)?;
+        let cluster = settings["cluster"].as_str().context("no cluster")?;
+        let http = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
+        let process = Command::new(sibling_binary("annulus-node")?)
+            .args(["copy", "--from", from, "--cluster", cluster, "--http", &format!("127.0.0.1:{http}")])
+            .arg("--peer-tls")
+            .arg(ring.dir.path().join("tls"))
+            .args((0..2).map(|node| format!("--node=127.0.0.1:{}", ring.resp_port + 2000 + node)))
+            .args(flags)
+            .spawn()?;
+        Ok(Self { process, http })
+    }
+
+    /// Returns its progress report, or `None` if it is not listening yet.
+    pub fn progress(&self) -> Option<serde_json::Value> {
+        let mut stream = TcpStream::connect(("127.0.0.1", self.http)).ok()?;
+        stream.write_all(b"GET /progress HTTP/1.0\r\n\r\n").ok()?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response).ok()?;
+        serde_json::from_str(response.split_once("\r\n\r\n")?.1).ok()
+    }
+
+    /// Waits until its progress message contains one of the `|`-separated phrases.
+    pub fn wait_for(&mut self, words: &str) -> anyhow::Result<()> {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        loop {
+            let progress = self.progress();
+            let message = progress.as_ref().and_then(|progress| progress["message"].as_str()).unwrap_or_default();
+            if words.split('|').any(|words| message.contains(words)) {
+                return Ok(());
+            }
+            if let Some(exit_status) = self.process.try_wait()? {
+                bail!("the copy exited with {exit_status}");
+            }
+            ensure!(Instant::now() < deadline, "the copy never reported {words:?}; last report: {progress:?}");
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    pub fn kill(mut self) -> anyhow::Result<()> {
+        self.process.kill()?;
+        self.process.wait()?;
+        Ok(())
+    }
+
+    pub fn wait(mut self) -> anyhow::Result<ExitStatus> {
+        Ok(self.process.wait()?)
+    }
+}
+
+/// Triggers the cutover as an administrator would, and returns how long it took.
+pub fn cut_over(source: &RedisServer, copy: CopyProcess) -> anyhow::Result<Duration> {
+    let started = Instant::now();
+    cmd("SET").arg(&["annulus:switch", "1"]).exec(&mut source.connect()?)?;
+    ensure!(copy.wait()?.success(), "the copy failed");
+    let elapsed = started.elapsed();
+    cmd("DEL").arg("annulus:switch").exec(&mut source.connect()?)?;
+    Ok(elapsed)
+}
+
+/// For each key: its type, whether it expires, and a hash of its value.
+type Content = BTreeMap<String, (String, bool, u64)>;
+
+/// Returns the contents of all keys, independent of their encoding. Keys that expire soon are omitted, because they may have
+/// expired on only one side.
+pub fn content(connection: &mut Connection) -> anyhow::Result<Content> {
+    let mut content = Content::new();
+    for database in DATABASES {
+        cmd("SELECT").arg(database).exec(connection)?;
+        let mut cursor = 0_u64;
+        loop {
+            let (next, keys): (u64, Vec<String>) =
+                cmd("SCAN").arg(cursor).arg("COUNT").arg(1000).query(connection)?;
+            if !keys.is_empty() {
+                read(connection, database, keys, &mut content)?;
+            }
+            cursor = next;
+            if cursor == 0 {
+                break;
+            }
+        }
+    }
+    Ok(content)
+}
+
+fn read(
+    connection: &mut Connection,
+    database: u8,
+    keys: Vec<String>,
+    content: &mut Content,
+) -> anyhow::Result<()> {
+    let mut queries = pipe();
+    for key in &keys {
+        queries.cmd("TYPE").arg(key).cmd("PTTL").arg(key);
+    }
+    let replies: Vec<Value> = queries.query(connection)?;
+    let mut reads = pipe();
+    let replies = replies
+        .chunks(2)
+        .map(|pair| Ok((redis::from_redis_value_ref(&pair[0])?, redis::from_redis_value_ref(&pair[1])?)));
+    let kinds: Vec<(String, i64)> = replies.collect::<anyhow::Result<_>>()?;
+    for (key, (kind, _)) in keys.iter().zip(&kinds) {
+        match kind.as_str() {
+            "string" => reads.cmd("GET").arg(key),
+            "list" => reads.cmd("LRANGE").arg(key).arg(&[0, -1]),
+            "set" => reads.cmd("SMEMBERS").arg(key),
+            "hash" => reads.cmd("HGETALL").arg(key),
+            "zset" => reads.cmd("ZRANGE").arg(key).arg(&["0", "-1", "WITHSCORES"]),
+            "stream" => reads.cmd("XRANGE").arg(key).arg(&["-", "+"]),
+            // The key has just expired.
+            _ => reads.cmd("PING"),
+        };
+    }
+    let values: Vec<Value> = reads.query(connection)?;
+    for ((key, (kind, left_ms)), value) in keys.into_iter().zip(kinds).zip(values) {
+        if left_ms == -1 || left_ms > SOON_MS {
+            let hash = hash(&kind, value);
+            content.insert(format!("{database} {key}"), (kind, left_ms > 0, hash));
+        }
+    }
+    Ok(())
+}
+
+fn hash(kind: &str, value: Value) -> u64 {
+    let mut parts: Vec<String> = match value {
+        Value::Array(elements) if kind == "hash" => elements.chunks(2).map(|pair| format!("{pair:?}")).collect(),
+        Value::Array(elements) => elements.iter().map(|element| format!("{element:?}")).collect(),
+        value => vec![format!("{value:?}")],
+    };
+    if matches!(kind, "hash" | "set") {
+        parts.sort_unstable();
+    }
+    let mut hasher = DefaultHasher::new();
+    parts.hash(&mut hasher);
+    hasher.finish()
+}
+
+/// Fails unless both sides have the same data. Returns the number of keys.
+pub fn compare(source: &mut Connection, target: &mut Connection) -> anyhow::Result<usize> {
+    let (expected, found) = (content(source)?, content(target)?);
+    let keys: BTreeSet<_> = expected.keys().chain(found.keys()).collect();
+    let different: Vec<_> = keys.into_iter().filter(|key| expected.get(*key) != found.get(*key)).collect();
+    let examples: Vec<_> =
+        different.iter().take(5).map(|key| (key, expected.get(*key), found.get(*key))).collect();
+    ensure!(different.is_empty(), "{} of {} keys differ, such as {examples:?}", different.len(), expected.len());
+    Ok(expected.len())
+}

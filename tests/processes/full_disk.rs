@@ -1,0 +1,165 @@
+//! Rings whose disks are all full: scaling out, deleting, flushing and expiry each free space, so that writes resume.
+//! A cache evicts keys before its disks fill.
+
+use annulus_tests::capacity::{Filler, Metrics, disk_use, eventually};
+use annulus_tests::ring::{Ring, free_ports, supervise};
+use anyhow::ensure;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::{Duration, SystemTime};
+
+const DISK_BYTES: u64 = 256 << 20;
+/// The smallest node, with a reserve to match its disk.
+const ENVIRONMENT: [(&str, &str); 2] =
+    [("ANNULUS_MEMORY_BYTES", "268435456"), ("ANNULUS_DISK_RESERVE_BYTES", "33554432")];
+/// The tables of a node without data are smaller than this.
+const EMPTY_BYTES: u64 = 12 << 20;
+const TIMEOUT: Duration = Duration::from_secs(240);
+
+/// A file system of a fixed size, which is unmounted when dropped.
+struct Disk(PathBuf);
+
+impl Disk {
+    fn mount(path: PathBuf, bytes: u64) -> anyhow::Result<Self> {
+        std::fs::create_dir(&path)?;
+        let size = format!("size={bytes}");
+        let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "none"]).arg(&path).status()?;
+        ensure!(mounted.success(), "mounting a file system requires root");
+        Ok(Self(path))
+    }
+}
+
+impl Drop for Disk {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
+    }
+}
+
+/// Three nodes, each on its own disk.
+struct SmallRing {
+    filler: Filler,
+    disks: Vec<Disk>,
+    ring: Ring,
+}
+
+impl SmallRing {
+    fn start() -> anyhow::Result<Self> {
+        Self::with_disks([DISK_BYTES; 3], &[])
+    }
+
+    /// Starts a ring whose disks have these sizes. The client connects to the first node.
+    fn with_disks(sizes: [u64; 3], flags: &[&str]) -> anyhow::Result<Self> {
+        let (dir, resp_port) = (tempfile::tempdir()?, free_ports()?);
+        let disks = (0..3).map(|node| Disk::mount(dir.path().join(format!("node-{node}")), sizes[node]));
+        let disks = disks.collect::<anyhow::Result<_>>()?;
+        let supervisor = supervise(dir.path(), resp_port, &ENVIRONMENT, &[&["--nodes", "3"], flags].concat())?;
+        let ring = Ring { supervisor, dir, resp_port };
+        Ok(Self { filler: Filler::connect(&ring.address(0))?, disks, ring })
+    }
+
+    /// Returns a ring whose disks are full, and the number of bytes that it has accepted.
+    fn full() -> anyhow::Result<(Self, u64)> {
+        let mut ring = Self::start()?;
+        ensure!(ring.filler.fill(TIMEOUT)?, "the disks did not fill up");
+        let bytes = ring.filler.bytes();
+        ensure!(bytes > DISK_BYTES / 4, "only {bytes} bytes were accepted");
+        Ok((ring, bytes))
+    }
+
+    /// Waits until each node's tables fit within the limit that `bytes_max` computes from its metrics.
+    fn wait_until_freed(&self, bytes_max: impl Fn(&Metrics) -> anyhow::Result<u64>) -> anyhow::Result<()> {
+        for (node, disk) in (0..).zip(&self.disks) {
+            eventually(TIMEOUT, || {
+                let metrics = Metrics::read(&format!("127.0.0.1:{}", self.ring.resp_port + 3000 + node))?;
+                let (table_bytes, bytes_max) = (disk_use(&disk.0).0, bytes_max(&metrics)?);
+                ensure!(
+                    table_bytes <= bytes_max,
+                    "node {node} uses {table_bytes} bytes, not {bytes_max}: {metrics:?}"
+                );
+                Ok(())
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the disks become empty and accept half as much as before.
+    fn wait_until_empty_and_writable(&mut self, bytes_before: u64) -> anyhow::Result<()> {
+        self.wait_until_freed(|_| Ok(EMPTY_BYTES))?;
+        self.filler.write(bytes_before / 2, TIMEOUT)?;
+        self.filler.verify()
+    }
+}
+
+impl Drop for SmallRing {
+    fn drop(&mut self) {
+        let _ = self.ring.stop();
+    }
+}
+
+#[test]
+fn scaling_out_frees_the_old_nodes_and_writes_resume() -> anyhow::Result<()> {
+    let (mut ring, bytes) = SmallRing::full()?;
+    ring.ring.scale(6)?;
+    ring.wait_until_freed(|metrics| {
+        let live_bytes = metrics.get("annulus_stored_bytes")?;
+        ensure!(live_bytes < bytes * 2 / 3, "{live_bytes} of {bytes} bytes are still stored");
+        Ok(live_bytes * 13 / 10 + EMPTY_BYTES / 2)
+    })?;
+    ring.filler.write(bytes / 3, TIMEOUT)?;
+    ring.filler.verify()
+}
+
+#[test]
+fn deleting_keys_frees_the_disks_and_writes_resume() -> anyhow::Result<()> {
+    let (mut ring, bytes) = SmallRing::full()?;
+    ring.filler.delete_all()?;
+    ring.wait_until_empty_and_writable(bytes)
+}
+
+#[test]
+fn flushall_frees_the_disks_and_writes_resume() -> anyhow::Result<()> {
+    let (mut ring, bytes) = SmallRing::full()?;
+    ring.filler.execute(&redis::cmd("FLUSHALL"))?;
+    ring.filler.forget();
+    ring.wait_until_empty_and_writable(bytes)
+}
+
+#[test]
+fn expiry_frees_the_disks_and_writes_resume() -> anyhow::Result<()> {
+    let mut ring = SmallRing::start()?;
+    // All keys expire at the same time. If the disks are not full by then, retry with twice the TTL.
+    let mut lifetime = Duration::from_secs(25);
+    loop {
+        let expires_at = SystemTime::UNIX_EPOCH.elapsed()? + lifetime;
+        ring.filler.expires_at_ms = Some(expires_at.as_millis().try_into()?);
+        if ring.filler.fill(lifetime)? {
+            break;
+        }
+        ring.filler.forget();
+        lifetime *= 2;
+        ensure!(lifetime < TIMEOUT, "the disks did not fill up");
+    }
+    let bytes = ring.filler.bytes();
+    ring.filler.expires_at_ms = None;
+    ring.filler.forget();
+    ring.wait_until_empty_and_writable(bytes)
+}
+
+#[test]
+fn a_cache_accepts_writes_of_five_times_its_disk_size() -> anyhow::Result<()> {
+    // The client's node never runs short of space, so it must slow down for the sake of the others.
+    let mut ring =
+        SmallRing::with_disks([4 * DISK_BYTES, DISK_BYTES, DISK_BYTES], &["--eviction", "allkeys-lrm"])?;
+    for _ in 0..5 {
+        ring.filler.write(DISK_BYTES, 2 * TIMEOUT)?;
+        assert_eq!(ring.filler.bytes_at_first_refusal, None);
+    }
+    ring.filler.forget();
+    ring.filler.write(DISK_BYTES / 50, TIMEOUT)?;
+    ring.filler.verify()?;
+    for node in 0..3 {
+        let metrics = Metrics::read(&format!("127.0.0.1:{}", ring.ring.resp_port + 3000 + node))?;
+        ensure!(metrics.get("annulus_stored_bytes")? > DISK_BYTES / 5, "too much was evicted: {metrics:?}");
+    }
+    Ok(())
+}

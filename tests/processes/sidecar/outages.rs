@@ -1,0 +1,183 @@
+//! What an application behind its sidecar sees when nodes stop, crash or hang, or the whole store is down.
+
+use super::{Sidecar, WAIT_TIMEOUT, eventually, node_and_client_id, ring_and_sidecar};
+use annulus_tests::ring::{Ring, signal};
+use anyhow::{Context, ensure};
+use nix::sys::signal::Signal;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+/// A request waits for an unavailable store, and gets an error after a timeout.
+#[test]
+fn request_gets_a_descriptive_error_when_the_store_is_down() -> anyhow::Result<()> {
+    let (_users, mut ring, sidecar) = ring_and_sidecar()?;
+    ring.stop()?;
+    let mut connection = sidecar.connect_raw()?;
+    let sent_at = Instant::now();
+    connection.write_all(b"*1\r\n$4\r\nPING\r\n*2\r\n$4\r\nINCR\r\n$1\r\na\r\n")?;
+    let mut replies = BufReader::new(&connection).lines();
+    for _ in 0..2 {
+        let reply = replies.next().context("no reply")??;
+        ensure!(reply.starts_with("-CLUSTERDOWN ") && reply.contains("refused"), "{reply}");
+    }
+    let waited = sent_at.elapsed().as_secs_f64();
+    ensure!((4.9..10.0).contains(&waited), "the error arrived after {waited} s");
+    ensure!(sidecar.page("/healthz")?.ends_with("ok\n"), "the health check fails during an outage of the store");
+    drop(connection);
+    sidecar.wait_for_metric("annulus_sidecar_connections_failed_total 1")
+}
+
+/// While the nodes reject connections, one connection attempt at a time is made for all clients, with backoff.
+#[test]
+fn waiting_clients_share_connection_attempts_during_an_outage() -> anyhow::Result<()> {
+    const CLIENTS: usize = 20;
+    let (_users, mut ring, sidecar) = ring_and_sidecar()?;
+    let addresses: Vec<String> = (0..3).map(|node| ring.address(node)).collect();
+    ring.stop()?;
+    let attempts = Arc::new(AtomicUsize::new(0));
+    for address in addresses {
+        let (listener, attempts) = (TcpListener::bind(address)?, attempts.clone());
+        std::thread::spawn(move || {
+            listener.incoming().for_each(|_| {
+                attempts.fetch_add(1, Relaxed);
+            })
+        });
+    }
+    let clients: Vec<_> = (0..CLIENTS).map(|_| sidecar.connect_raw()).collect::<Result<_, _>>()?;
+    for mut client in &clients {
+        client.write_all(b"INCR a\r\n")?;
+    }
+    for client in &clients {
+        let mut reply = String::new();
+        BufReader::new(client).read_line(&mut reply)?;
+        ensure!(reply.starts_with("-CLUSTERDOWN "), "{reply:?}");
+    }
+    let attempts = attempts.load(Relaxed);
+    println!("{attempts} attempts for {CLIENTS} clients");
+    ensure!(attempts <= 3 * CLIENTS, "{attempts} attempts");
+    Ok(())
+}
+
+/// Opens connections that together reach all nodes, and returns each with the number of its node.
+fn connections_to_all(sidecar: &Sidecar) -> anyhow::Result<Vec<(u16, redis::Connection)>> {
+    let connect = |_| {
+        let mut connection = sidecar.connect()?;
+        connection.set_read_timeout(Some(WAIT_TIMEOUT))?;
+        Ok((node_and_client_id(&mut connection)?.0, connection))
+    };
+    let connections: Vec<_> = (0..12).map(connect).collect::<anyhow::Result<_>>()?;
+    ensure!(
+        (0..3).all(|node| connections.iter().any(|(connected_node, _)| *connected_node == node)),
+        "a node has no connection"
+    );
+    Ok(connections)
+}
+
+/// Checks that a connection works. Any node can reply to `ECHO`, regardless of the other nodes.
+fn check_echo((node, connection): &mut (u16, redis::Connection)) -> anyhow::Result<()> {
+    redis::cmd("ECHO").arg("a").exec(connection).with_context(|| format!("the connection to node {node}"))
+}
+
+#[test]
+fn idle_clients_do_not_notice_a_node_crash() -> anyhow::Result<()> {
+    let (_users, ring, sidecar) = ring_and_sidecar()?;
+    let mut connections = connections_to_all(&sidecar)?;
+    signal(ring.pid_of(1)?, Signal::SIGKILL)?;
+    connections.iter_mut().try_for_each(check_echo)
+}
+
+#[test]
+fn sidecar_fails_over_from_an_unresponsive_node() -> anyhow::Result<()> {
+    let (_users, ring, sidecar) = ring_and_sidecar()?;
+    let mut connections = connections_to_all(&sidecar)?;
+    let paused = ring.pid_of(1)?;
+    signal(paused, Signal::SIGSTOP)?;
+    let result = connections.iter_mut().try_for_each(check_echo);
+    signal(paused, Signal::SIGCONT)?;
+    result
+}
+
+/// The stopping node has read all the requests, and has replied to none.
+#[test]
+fn pipeline_behind_a_blocking_command_continues_on_another_node() -> anyhow::Result<()> {
+    const REQUESTS: usize = 10_000;
+    let (_users, ring, sidecar) = ring_and_sidecar()?;
+    let mut connection = sidecar.connect()?;
+    let node = node_and_client_id(&mut connection)?.0;
+    let mut pipeline = redis::pipe();
+    pipeline.cmd("BLPOP").arg("queue").arg(1000);
+    for number in 0..REQUESTS {
+        pipeline.cmd("ECHO").arg(number);
+    }
+    let request = std::thread::spawn(move || pipeline.query::<Vec<redis::Value>>(&mut connection));
+    restart(&ring, usize::from(node))?;
+    eventually("nothing can be pushed", || {
+        redis::cmd("RPUSH").arg("queue").arg("job").exec(&mut sidecar.connect()?)
+    })?;
+    let replies = request.join().map_err(|_| anyhow::anyhow!("the client panicked"))??;
+    ensure!(matches!(replies[0], redis::Value::Array(_)), "{:?}", replies[0]);
+    let numbers = replies[1..].iter().map(|reply| redis::from_redis_value_ref::<usize>(reply).ok());
+    ensure!(numbers.eq((0..REQUESTS).map(Some)), "replies are missing, or not in order");
+    Ok(())
+}
+
+/// Number of concurrent clients that increment counters, each on its own connection.
+const COUNTERS: usize = 8;
+
+/// Each client increments a counter over one connection, which it never reopens. When a node stops, the sidecar fails over and
+/// sends the unanswered requests to another node exactly once. A node that had forwarded a request to the stopping node may
+/// report an unknown outcome (5 of 577 times in one run).
+#[test]
+fn connections_outlive_a_rolling_restart_without_duplicate_requests() -> anyhow::Result<()> {
+    let (_users, ring, sidecar) = ring_and_sidecar()?;
+    let stop = AtomicBool::new(false);
+    let count = |client: usize| -> anyhow::Result<(i64, usize)> {
+        let mut connection = sidecar.connect()?;
+        let key = format!("counter-{client}");
+        let (mut last, mut unknown, mut unknown_total) = (0, 0, 0);
+        while !stop.load(Relaxed) {
+            match redis::cmd("INCR").arg(&key).query::<i64>(&mut connection) {
+                Ok(counted) => {
+                    let expected = last + 1..=last + 1 + unknown;
+                    ensure!(expected.contains(&counted), "client {client} gets {counted}, not {expected:?}");
+                    (last, unknown) = (counted, 0);
+                }
+                Err(error) if error.to_string().contains("may have executed") => {
+                    (unknown, unknown_total) = (unknown + 1, unknown_total + 1);
+                }
+                Err(error) => return Err(error).with_context(|| format!("client {client} after {last}")),
+            }
+        }
+        Ok((last, unknown_total))
+    };
+    std::thread::scope(|scope| {
+        let clients: Vec<_> = (0..COUNTERS).map(|client| scope.spawn(move || count(client))).collect();
+        let restarted = (0..3).try_for_each(|node| restart(&ring, node));
+        stop.store(true, Relaxed);
+        for client in clients {
+            let (counted, unknown) = client.join().map_err(|_| anyhow::anyhow!("a client panicked"))??;
+            println!("{counted} requests while three nodes restarted; {unknown} had an unknown outcome");
+        }
+        restarted
+    })
+}
+
+/// Stops a node gracefully, and waits until the supervisor has restarted it and it is serving.
+fn restart(ring: &Ring, node: usize) -> anyhow::Result<()> {
+    std::thread::sleep(Duration::from_secs(1));
+    let before = ring.pid_of(node)?;
+    signal(before, Signal::SIGTERM)?;
+    let started = Instant::now();
+    loop {
+        let status = ring.status()?;
+        let state = &status["nodes"][node];
+        if state["pid"] != before && state["answers"] == true && status["settled"] == true {
+            return Ok(());
+        }
+        ensure!(started.elapsed() < WAIT_TIMEOUT, "node {node} does not come back: {status}");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}

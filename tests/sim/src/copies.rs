@@ -1,0 +1,133 @@
+//! Tracks the copies of each key on all disks, so that when a disk drops data, the checker can immediately verify that another
+//! disk has it. Also tracks what each disk has ever stored, to verify that hints were delivered.
+
+use crate::freshness::is_in_flushed_database;
+use crate::oracle::{CollectedEvents, is_collected};
+use annulus_node::replica::split_storage_key;
+use bytes::Bytes;
+use dynamo::object::{Actor, Context, Dot, Object};
+use dynamo::ring::RingView;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use uuid::Uuid;
+
+/// The location of a copy: a disk and, for a hint, the hint's key.
+type Location = (u64, Option<Bytes>);
+
+/// The copies of all keys on all disks.
+#[derive(Default)]
+pub struct CopyTracker {
+    by_key: BTreeMap<Bytes, BTreeMap<Location, StoredCopy>>,
+    /// Whether a disk was destroyed. Data that only this disk had is then lost through no fault of the nodes.
+    pub was_disk_destroyed: bool,
+    /// Violations: data that was dropped although no other disk has it.
+    pub dropped: Vec<String>,
+    /// All rings of the run.
+    pub rings: Vec<RingView>,
+    /// Violations: hints that were removed before their targets had the data.
+    pub undelivered: Vec<String>,
+    /// For each disk and key, the highest counter ever stored for each actor.
+    highest_counters: BTreeMap<(u64, Bytes), BTreeMap<Actor, u64>>,
+}
+
+/// Whether a key was written and then fully deleted, as opposed to expiring at some time.
+pub fn is_deleted(object: &Object) -> bool {
+    !object.is_empty() && object.dead_from_ms() == Some(0)
+}
+
+struct StoredCopy {
+    seen: Context,
+    /// Whether the data must be retained on some disk. False for tombstones, and for keys in the database that clients flush.
+    must_survive: bool,
+}
+
+impl CopyTracker {
+    /// Records that a disk has stored this object for a key.
+    pub fn record_object(&mut self, disk: u64, key: &Bytes, object: &Object) {
+        let highest_counters = self.highest_counters.entry((disk, key.clone())).or_default();
+        for (actor, counter) in object.context().iter() {
+            let last = highest_counters.entry(actor).or_default();
+            *last = counter.max(*last);
+        }
+        self.put((disk, None), key, object);
+    }
+
+    /// Records that a disk has stored this hint.
+    pub fn record_hint(&mut self, disk: u64, hint_key: &Bytes, key: &Bytes, object: &Object) {
+        self.put((disk, Some(hint_key.clone())), key, object);
+    }
+
+    fn put(&mut self, location: Location, key: &Bytes, object: &Object) {
+        let copy = StoredCopy {
+            seen: object.context(),
+            must_survive: !is_in_flushed_database(key) && !is_deleted(object),
+        };
+        self.by_key.entry(key.clone()).or_default().insert(location, copy);
+    }
+
+    /// Records that a disk has removed a hint. Unless the hint is for a tombstone, its data must have reached its target, or all
+    /// replicas of the key in some ring.
+    pub fn record_hint_removal(&mut self, disk: u64, hint_key: &Bytes, key: &Bytes) {
+        let Some(locations) = self.by_key.get_mut(key) else { return };
+        let Some(removed) = locations.remove(&(disk, Some(hint_key.clone()))) else { return };
+        if !removed.must_survive || self.was_disk_destroyed {
+            return;
+        }
+        let has_received = |incarnation: Uuid| {
+            let highest_counters = self.highest_counters.get(&(incarnation.as_u64_pair().1, key.clone()));
+            removed.seen.iter().all(|(actor, counter)| {
+                highest_counters.and_then(|counters| counters.get(&actor)) >= Some(&counter)
+            })
+        };
+        let target = hint_key.get(..16).and_then(|id| Uuid::from_slice(id).ok());
+        let token = split_storage_key(&hint_key.slice(16.min(hint_key.len())..)).map(|(token, _)| token);
+        let (Some(target), Some(token)) = (target, token) else { return };
+        let all_have_received = |ring: &RingView| {
+            let replicas = ring.placement(ring.partition(token)).map(|placement| placement.replicas());
+            let replicas = replicas.unwrap_or_default().into_iter().filter_map(|member| ring.member(member));
+            replicas.map(|member| member.incarnation).all(has_received)
+        };
+        if !has_received(target) && !self.rings.iter().any(all_have_received) {
+            let key = String::from_utf8_lossy(key);
+            self.undelivered
+                .push(format!("a hint of {key} for {target} was removed before all replicas had its data"));
+        }
+    }
+
+    /// Records that a disk has dropped its object for a key. Unless it is a tombstone, all its events must be on other disks.
+    pub fn record_object_removal(&mut self, disk: u64, key: &Bytes, collected: &CollectedEvents) {
+        let Some(locations) = self.by_key.get_mut(key) else { return };
+        let Some(removed) = locations.remove(&(disk, None)) else { return };
+        if !removed.must_survive || self.was_disk_destroyed {
+            return;
+        }
+        let is_on_another_disk = |actor, counter| {
+            locations.values().any(|copy| copy.seen.get(actor) >= counter)
+                || is_collected(collected, key, Dot { actor, counter }, Duration::MAX)
+        };
+        if let Some((actor, counter)) =
+            removed.seen.iter().find(|&(actor, counter)| !is_on_another_disk(actor, counter))
+        {
+            let key = String::from_utf8_lossy(key);
+            self.dropped
+                .push(format!("{key} was dropped with event {counter} of {actor:?}, which no other disk has"));
+        }
+    }
+
+    /// Records that a disk was removed because its node reported that this was safe. As for dropped objects, all its events must
+    /// be on other disks.
+    pub fn record_disk_retirement(&mut self, disk: u64, collected: &CollectedEvents) {
+        let keys: Vec<Bytes> = self.by_key.keys().cloned().collect();
+        for key in keys {
+            self.record_object_removal(disk, &key, collected);
+        }
+        self.forget_disk(disk);
+    }
+
+    /// Forgets all copies on a disk.
+    pub fn forget_disk(&mut self, disk: u64) {
+        for locations in self.by_key.values_mut() {
+            locations.retain(|(on_disk, _), _| *on_disk != disk);
+        }
+    }
+}

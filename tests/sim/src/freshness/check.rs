@@ -1,0 +1,361 @@
+//! Checks that no read returns a value that has been overwritten or deleted.
+
+use super::{Command, FLUSHED_PREFIX, History, Request, item_of, origin_of, parse_number, value_of};
+use crate::check::replica_copies;
+use crate::shared::Shared;
+use crate::trace;
+use crate::updates::Outcome;
+use bytes::Bytes;
+use dynamo::object::Object;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Maximum number of requests listed in a finding.
+const REQUESTS_LISTED_MAX: usize = 6;
+/// Maximum duration of a write while one node is down, excluding latencies. The write may have to wait for the node that has
+/// failed.
+const WRITE_LATENCY_MAX: Duration = Duration::from_millis(500);
+
+/// Checks the number returned by a read that started at `started`. 0 means that the key did not exist.
+pub fn number_read(shared: &Shared, key: &Bytes, observed: u64, started: Duration) {
+    let mut history = shared.freshness_history.lock();
+    if let Some(set) = origin_of(observed).and_then(|origin| history.requests.get_mut(origin)) {
+        set.first_read_at.get_or_insert(trace::now());
+    }
+    let requests = requests_for_key(&history.requests, key);
+    let message =
+        find_overwritten(&requests, observed, started).or_else(|| find_flushed(&requests, observed, started));
+    // Without a majority, plain writes and transactions are ordered by their timestamps.
+    let message = message
+        .or_else(|| find_superseded(&requests, observed, started).filter(|_| shared.scenario.one_fault_at_a_time));
+    if let Some(message) = message {
+        let message = format!("at {:.3} {key:?} shows {observed:#x}: {message}", started.as_secs_f64());
+        for (node, copy) in replica_copies(shared, key) {
+            shared.trace.log(|| format!("n-{node} has {:?}", copy.map(Object::decode)));
+        }
+        shared.report_violation("no-value-comes-back", message);
+    }
+}
+
+/// Checks that, while a single node is down, the other nodes acknowledge a plain write promptly.
+pub fn write_latency(shared: &Shared, node: usize, request: &Request) {
+    let scenario = &shared.scenario;
+    let is_plain = request.key.starts_with(b"value") && matches!(request.command, Command::Set | Command::Delete);
+    if !is_plain || scenario.victim.is_none_or(|victim| victim == node) {
+        return;
+    }
+    // Allow for connecting, and for the messages that nodes exchange before and after the wait.
+    let limit = WRITE_LATENCY_MAX + scenario.latency_max * 10 + scenario.tick * 10 + scenario.commit_time * 4;
+    let latency = request.ended.unwrap_or_default().saturating_sub(request.started);
+    if latency > limit {
+        let message =
+            format!("n-{node} took {latency:?} for a write of {:?} at {:?}", request.key, request.started);
+        shared.report_violation("answered-in-time", message);
+    }
+}
+
+/// Checks the queue items returned by a read. `times` are the start and the end of the read.
+pub fn queue_read(shared: &Shared, key: &Bytes, items: &[Bytes], times: (Duration, Duration)) {
+    let history = shared.freshness_history.lock();
+    let requests = requests_for_key(&history.requests, key);
+    for (number, push) in requests.iter().filter(|(_, request)| request.command == Command::Push) {
+        let is_present = items.contains(&item_of(*number));
+        if let Some(message) = check_item((*number, push), &requests, is_present, times) {
+            let message = format!("at {:.3} {key:?} holds {items:?}: {message}", times.0.as_secs_f64());
+            shared.report_violation("no-value-comes-back", message);
+        }
+    }
+}
+
+/// Checks the final contents of all lists.
+pub fn check_final_state(shared: &Shared) {
+    if let Some(message) = find_misplaced_item(&shared.freshness_history.lock()) {
+        shared.report_violation("in-one-list", message);
+    }
+}
+
+/// Describes a pushed item that is missing, duplicated or wrongly present in the lists read so far.
+pub(super) fn find_misplaced_item(history: &History) -> Option<String> {
+    let mut lists_by_item: BTreeMap<&Bytes, Vec<&Bytes>> = BTreeMap::new();
+    for (key, items) in &history.lists {
+        items.iter().for_each(|item| lists_by_item.entry(item).or_default().push(key));
+    }
+    let pushes = history.requests.iter().enumerate().filter(|(_, request)| request.command == Command::Push);
+    for (number, push) in pushes {
+        let item = item_of(number);
+        let found = lists_by_item.get(&item).map_or(&[][..], Vec::as_slice);
+        let after = requests_for_key(&history.requests, &push.key);
+        let after: Vec<_> =
+            after.into_iter().filter(|(_, request)| !request.acknowledged_before(push.started)).collect();
+        let flushes = after.iter().filter(|(_, request)| request.command == Command::Flush);
+        let (mut may_be_flushed, mut is_flushed) = (false, false);
+        for (_, flush) in flushes.filter(|(_, flush)| flush.outcome != Outcome::NotExecuted) {
+            may_be_flushed = true;
+            is_flushed |=
+                push.acknowledged_before(flush.started) && matches!(flush.outcome, Outcome::Acknowledged(_));
+        }
+        let is_valid = match push.outcome {
+            Outcome::Acknowledged(_) if is_flushed => found.is_empty(),
+            Outcome::Acknowledged(_) if !may_be_flushed => found.len() == 1,
+            Outcome::Acknowledged(_) | Outcome::Uncertain => found.len() <= 1,
+            Outcome::NotExecuted => found.is_empty(),
+        };
+        if !is_valid {
+            let removals = after.into_iter().filter(|(_, request)| {
+                matches!(request.command, Command::Rename | Command::Move | Command::Flush)
+            });
+            let removals: Vec<_> =
+                removals.take(REQUESTS_LISTED_MAX).map(|(removal, request)| describe(removal, request)).collect();
+            let (push, removals) = (describe(number, push), removals.join(", "));
+            return Some(format!("{push} is in {found:?}; then there were {removals}"));
+        }
+    }
+    None
+}
+
+fn requests_for_key<'a>(requests: &'a [Request], key: &Bytes) -> Vec<(usize, &'a Request)> {
+    let is_of = |request: &Request| match request.command {
+        Command::Flush => key.starts_with(FLUSHED_PREFIX.as_bytes()),
+        _ => request.key == *key,
+    };
+    requests.iter().enumerate().filter(|(_, request)| is_of(request)).collect()
+}
+
+/// Describes the violation if a number derives from a `SET` that a later `FLUSHDB` has deleted.
+fn find_flushed(requests: &[(usize, &Request)], observed: u64, started: Duration) -> Option<String> {
+    let &(number, set) = requests.iter().rfind(|(number, request)| {
+        request.command == Command::Set && (value_of(*number)..value_of(number + 1)).contains(&observed)
+    })?;
+    let &(flush, flushed) = requests.iter().find(|(_, request)| {
+        request.command == Command::Flush
+            && set.acknowledged_before(request.started)
+            && request.acknowledged_before(started)
+    })?;
+    Some(format!("{} was deleted by {}", describe(number, set), describe(flush, flushed)))
+}
+
+/// Describes the violation if a number is stale, assuming that its key is linearizable. It is stale if its `SET` took effect
+/// before another plain write started, or an `INCR` has since incremented it, and that other command took effect before the read
+/// started.
+fn find_superseded(requests: &[(usize, &Request)], observed: u64, started: Duration) -> Option<String> {
+    let origin = origin_of(observed)?;
+    let &(_, set) = requests.iter().find(|(number, _)| *number == origin)?;
+    let supersedes = |request: &Request| match (&request.command, &request.outcome) {
+        (Command::Set | Command::Delete, _) => set.took_effect_by().is_some_and(|time| time < request.started),
+        (Command::Increment, Outcome::Acknowledged(reply)) => {
+            parse_number(reply).is_some_and(|reply| reply > observed && origin_of(reply) == Some(origin))
+        }
+        _ => false,
+    };
+    let preceded_read = |request: &Request| request.took_effect_by().is_some_and(|time| time < started);
+    let &(number, later) = requests.iter().find(|(_, request)| preceded_read(request) && supersedes(request))?;
+    let (set, first_read_at, later) = (describe(origin, set), set.first_read_at, describe(number, later));
+    Some(format!("{set}, first shown at {first_read_at:?}, was superseded by {later}"))
+}
+
+/// Describes the violation if a number was overwritten before the read started: every write that could have produced it was
+/// followed by another acknowledged write.
+fn find_overwritten(requests: &[(usize, &Request)], observed: u64, started: Duration) -> Option<String> {
+    // The key's initial state counts as a write of 0.
+    let mut ends: Vec<Option<Duration>> = if observed == 0 { vec![Some(Duration::ZERO)] } else { Vec::new() };
+    let could_produce = |&&(number, request): &&(usize, &Request)| match (&request.command, &request.outcome) {
+        (_, Outcome::NotExecuted) => false,
+        (Command::Set, _) => observed == value_of(number),
+        (Command::Delete | Command::Flush, _) => observed == 0,
+        (Command::Increment, Outcome::Acknowledged(reply)) => *reply == observed.to_string(),
+        (Command::Increment, Outcome::Uncertain) => observed > 0,
+        _ => false,
+    };
+    let sources: Vec<&(usize, &Request)> = requests.iter().filter(could_produce).collect();
+    ends.extend(
+        sources.iter().map(|(_, request)| request.ended.filter(|_| request.outcome != Outcome::Uncertain)),
+    );
+    let later = |ended: Duration| {
+        requests.iter().find(|(_, request)| request.started > ended && request.acknowledged_before(started))
+    };
+    let mut replaced = None;
+    for ended in ends {
+        replaced = Some(later(ended?)?);
+    }
+    let describe_all = |requests: &[&(usize, &Request)]| {
+        let descriptions = requests.iter().map(|(number, request)| describe(*number, request));
+        descriptions.collect::<Vec<_>>().join(", ")
+    };
+    Some(match replaced {
+        Some(later) => format!("written by [{}], replaced by {}", describe_all(&sources), describe_all(&[later])),
+        None => {
+            let last: Vec<_> = requests.iter().rev().take(REQUESTS_LISTED_MAX).collect();
+            format!("no request wrote this value; the last requests were {}", describe_all(&last))
+        }
+    })
+}
+
+/// Describes the violation if a pushed item is missing from its queue, or is still present after its removal.
+fn check_item(
+    (number, push): (usize, &Request),
+    requests: &[(usize, &Request)],
+    is_present: bool,
+    (started, ended): (Duration, Duration),
+) -> Option<String> {
+    let may_remove = |request: &Request| match (&request.command, &request.outcome) {
+        (_, Outcome::NotExecuted) => false,
+        (Command::Rename | Command::Flush, _) | (Command::Move, Outcome::Uncertain) => true,
+        (Command::Move, Outcome::Acknowledged(item)) => *item == item_of(number),
+        _ => false,
+    };
+    let mut removals = requests.iter().filter(|(_, request)| may_remove(request));
+    let push_ended = push.ended.filter(|_| push.outcome != Outcome::Uncertain);
+    if is_present {
+        let (removal, request) = removals.find(|(_, request)| {
+            push_ended.is_some_and(|ended| request.started > ended) && request.acknowledged_before(started)
+        })?;
+        return Some(format!("{} was taken by {}", describe(number, push), describe(*removal, request)));
+    }
+    let may_have_removed =
+        |request: &Request| request.started < ended && !request.acknowledged_before(push.started);
+    let must_be_present =
+        push.acknowledged_before(started) && !removals.any(|(_, request)| may_have_removed(request));
+    must_be_present.then(|| format!("{} is not there", describe(number, push)))
+}
+
+fn describe(number: usize, request: &Request) -> String {
+    let (started, ended) = (request.started.as_secs_f64(), request.ended.unwrap_or_default().as_secs_f64());
+    format!("#{number} {:?} {:?} ({started:.3} to {ended:.3})", request.command, request.outcome)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Builds sequential requests with the given replies, one per second, starting at second 1.
+    fn sequential_requests(all: &[(Command, Option<String>)]) -> Vec<Request> {
+        let request = |(at, (command, reply)): (u64, &(Command, Option<String>))| Request {
+            key: Bytes::from_static(b"k"),
+            command: command.clone(),
+            started: Duration::from_millis(at * 1000),
+            ended: Some(Duration::from_millis(at * 1000 + 900)),
+            outcome: reply.clone().map_or(Outcome::Uncertain, |reply| Outcome::Acknowledged(reply.into())),
+            first_read_at: None,
+        };
+        (1..).zip(all).map(request).collect()
+    }
+
+    fn acked(text: &str) -> Option<String> {
+        Some(text.to_owned())
+    }
+
+    #[test]
+    fn read_must_return_last_acknowledged_write() {
+        let second = value_of(1);
+        let requests = sequential_requests(&[
+            (Command::Set, acked("1")),
+            (Command::Set, acked("1")),
+            (Command::Increment, Some((second + 1).to_string())),
+            (Command::Set, None),
+            (Command::Delete, acked("1")),
+        ]);
+        let requests = requests_for_key(&requests, &Bytes::from_static(b"k"));
+        let may_return = |observed, second| {
+            let now = Duration::from_secs(second);
+            let sent: Vec<_> = requests.iter().copied().filter(|(_, request)| request.started < now).collect();
+            find_overwritten(&sent, observed, now).is_none()
+        };
+        assert!(may_return(0, 1) && may_return(value_of(0), 2));
+        assert!(!may_return(0, 2) && !may_return(value_of(0), 3), "replaced");
+        assert!(may_return(second + 1, 4) && !may_return(second, 4), "the increment was acknowledged");
+        assert!(may_return(value_of(3), 9), "an unacknowledged write may take effect at any time");
+        assert!(may_return(0, 9) && !may_return(second + 1, 9), "deleted");
+        assert!(!may_return(77, 9), "no request wrote this value");
+    }
+
+    #[test]
+    fn write_takes_effect_once_even_if_acknowledged_late() {
+        let first = value_of(0);
+        let is_stale = |later: (Command, Option<String>), read_at: Option<u64>, observed| {
+            let mut requests = sequential_requests(&[(Command::Set, acked("1")), later]);
+            requests[0].ended = Some(Duration::from_secs(5));
+            requests[0].first_read_at = read_at.map(Duration::from_millis);
+            find_superseded(&requests.iter().enumerate().collect::<Vec<_>>(), observed, Duration::from_secs(6))
+                .is_some()
+        };
+        let (set, increment) = ((Command::Set, acked("1")), (Command::Increment, Some((first + 1).to_string())));
+        assert!(is_stale(set.clone(), Some(1500), first), "it was read before the second write started");
+        assert!(is_stale(set.clone(), Some(1500), first + 1), "an increment does not undo the second write");
+        assert!(!is_stale(set.clone(), Some(2500), first) && !is_stale(set, None, first), "concurrent");
+        assert!(!is_stale((Command::Set, None), Some(1500), first), "the second write may have failed");
+        assert!(is_stale(increment.clone(), None, first) && !is_stale(increment, None, first + 1));
+    }
+
+    #[test]
+    fn reads_are_monotonic_while_a_write_is_in_flight() {
+        let mut requests = sequential_requests(&[(Command::Set, acked("1")), (Command::Set, None)]);
+        requests[1].first_read_at = Some(Duration::from_secs(3));
+        let requests: Vec<_> = requests.iter().enumerate().collect();
+        let is_stale = |second| find_superseded(&requests, value_of(0), Duration::from_secs(second)).is_some();
+        assert!(!is_stale(2) && is_stale(4));
+    }
+
+    #[test]
+    fn value_from_before_a_flush_is_a_violation() {
+        let incremented = Some((value_of(0) + 1).to_string());
+        let mut requests = sequential_requests(&[
+            (Command::Set, acked("1")),
+            (Command::Flush, acked("1")),
+            (Command::Increment, incremented),
+            (Command::Set, acked("1")),
+        ]);
+        // The increment is concurrent with the flush.
+        requests[2].started = Duration::from_millis(2500);
+        let requests: Vec<_> = requests.iter().enumerate().collect();
+        let is_flushed_value = |number: usize, observed, second| {
+            find_flushed(&requests[..number], observed, Duration::from_secs(second)).is_some()
+        };
+        assert!(is_flushed_value(3, value_of(0), 4) && is_flushed_value(3, value_of(0) + 1, 4));
+        assert!(
+            !is_flushed_value(1, value_of(0), 2)
+                && !is_flushed_value(4, value_of(3), 6)
+                && !is_flushed_value(3, 1, 4)
+        );
+    }
+
+    #[test]
+    fn flushed_item_must_be_in_no_list() {
+        let push = || (Command::Push, acked("1"));
+        let mut requests = sequential_requests(&[push(), (Command::Flush, acked("OK")), push()]);
+        requests.iter_mut().for_each(|request| request.key = Bytes::from_static(b"flushed-jobs"));
+        let mut history = History { requests, ..History::default() };
+        let mut is_valid_with = |items: &[usize]| {
+            let items = items.iter().map(|&item| item_of(item)).collect();
+            history.lists.insert(Bytes::from_static(b"flushedtaken-7"), items);
+            find_misplaced_item(&history).is_none()
+        };
+        assert!(is_valid_with(&[2]) && !is_valid_with(&[0, 2]) && !is_valid_with(&[]));
+    }
+
+    #[test]
+    fn item_must_stay_in_its_queue_until_moved() {
+        let moved = item_of(0);
+        let moved = std::str::from_utf8(&moved).ok();
+        let requests = sequential_requests(&[
+            (Command::Push, acked("1")),
+            (Command::Push, acked("2")),
+            (Command::Move, moved.map(str::to_owned)),
+            (Command::Rename, acked("1")),
+            (Command::Push, acked("1")),
+        ]);
+        let requests = requests_for_key(&requests, &Bytes::from_static(b"k"));
+        let is_allowed = |number: usize, is_present, second| {
+            let times = (Duration::from_secs(second), Duration::from_millis(second * 1000 + 10));
+            check_item(requests[number], &requests, is_present, times).is_none()
+        };
+        assert!(
+            is_allowed(0, true, 3)
+                && !is_allowed(0, false, 2)
+                && is_allowed(0, false, 4)
+                && !is_allowed(0, true, 4),
+            "moved"
+        );
+        assert!(!is_allowed(1, false, 3) && !is_allowed(1, true, 5) && is_allowed(1, false, 5), "renamed");
+        assert!(!is_allowed(4, false, 6), "pushed since");
+    }
+}

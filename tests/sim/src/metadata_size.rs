@@ -1,0 +1,87 @@
+//! Checks that an object's metadata stays bounded, however often nodes restart, slot leaders change and keys are written.
+
+use crate::check;
+use crate::host::VECTOR_ENTRIES_MAX;
+use crate::resp::{Connections, Reply};
+use crate::scenario::NODES_MAX;
+use crate::shared::Shared;
+use crate::trace;
+use bytes::Bytes;
+use dynamo::object::Object;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+
+/// Number of restarts of all nodes, and how far their clocks advance at each. Metadata of that age may be garbage-collected.
+const ROUNDS: i64 = 5;
+const ROUND_MS: i64 = 100 * 24 * 3_600_000;
+/// Number of times that each node writes each key in a round.
+const WRITES: usize = 2;
+/// Maximum stored size of an object with a value of a few bytes.
+const BYTES_MAX: usize = 1024;
+const SHRINK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The keys, and the commands that write them.
+const COMMANDS: [(&str, &[&[&str]]); 4] = [
+    ("weighed-value", &[&["SET", "weighed-value", "1"] as &[&str]; 10]),
+    ("weighed-number", &[&["SET", "weighed-number", "1"], &["INCR", "weighed-number"]]),
+    ("weighed-hash", &[&["HSET", "weighed-hash", "field", "1"]]),
+    ("weighed-list", &[&["RPUSH", "weighed-list", "1"], &["LPOP", "weighed-list"]]),
+];
+
+/// Repeatedly restarts all nodes and writes, and then checks the size of the objects. `settle` waits until the cluster has
+/// settled.
+pub async fn check_bounded(shared: &Arc<Shared>, settle: impl AsyncFn() -> bool) {
+    let nodes = shared.desired_nodes();
+    for round in 1..=ROUNDS {
+        (0..NODES_MAX).for_each(|node| shared.set_skew_ms(node, round * ROUND_MS));
+        for pod in &*shared.pods.lock() {
+            pod.shutdown.iter().for_each(CancellationToken::cancel);
+        }
+        if !settle().await {
+            return;
+        }
+        let mut connections = Connections::new(shared);
+        for &node in nodes.iter().cycle().take(WRITES * nodes.len()) {
+            for command in COMMANDS.iter().flat_map(|(_, commands)| *commands) {
+                let arguments: Vec<&[u8]> = command.iter().map(|word| word.as_bytes()).collect();
+                let reply = connections.call(node, &arguments).await;
+                if matches!(reply, None | Some(Reply::Error(_))) {
+                    return shared
+                        .report_violation("serves-when-healed", format!("{command:?} at n-{node}: {reply:?}"));
+                }
+            }
+        }
+    }
+    // Restarts add metadata to an object, but writes must not.
+    if let Some(message) = find_oversized(shared, |encoded, _| encoded.len() > BYTES_MAX) {
+        return shared.report_violation("weight-has-a-bound", message);
+    }
+    // The metadata from restarts must be collected, except for one version vector entry per replica.
+    (0..NODES_MAX).for_each(|node| shared.set_skew_ms(node, (ROUNDS + 1) * ROUND_MS));
+    let deadline = trace::now() + SHRINK_TIMEOUT;
+    let has_excess_entries = |encoded: &Bytes, replicas: usize| {
+        Object::decode(encoded.clone())
+            .is_ok_and(|object| object.obsolete_entries() > replicas.max(VECTOR_ENTRIES_MAX))
+    };
+    while let Some(message) = find_oversized(shared, has_excess_entries) {
+        if trace::now() > deadline {
+            return shared.report_violation(
+                "weight-has-a-bound",
+                format!("{message} after {SHRINK_TIMEOUT:?} without writes"),
+            );
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
+
+/// Describes the first copy that is too large. `is_too_large` gets the encoded object and the number of replicas.
+fn find_oversized(shared: &Shared, is_too_large: impl Fn(&Bytes, usize) -> bool) -> Option<String> {
+    COMMANDS.iter().find_map(|(key, _)| {
+        let copies = check::replica_copies(shared, key.as_bytes());
+        copies.iter().find_map(|(node, encoded)| {
+            let encoded = encoded.as_ref().filter(|encoded| is_too_large(encoded, copies.len()))?;
+            Some(format!("{key} takes {} bytes at n-{node}", encoded.len()))
+        })
+    })
+}

@@ -1,0 +1,168 @@
+//! Runs many seeds in parallel, each in its own process.
+
+use annulus_sim::fault_injection::{BUGS, Bug};
+use anyhow::Context;
+use clap::ValueEnum;
+use std::collections::BTreeMap;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// Runs seeds from `first` on, until `seeds` have run or `seconds` have passed. Fails if any run finds a violation.
+pub fn run_seeds(first: u64, seeds: Option<u64>, seconds: Option<u64>, jobs: usize) -> anyhow::Result<()> {
+    let started = uptime()?;
+    let next = AtomicU64::new(first);
+    let stop = AtomicBool::new(false);
+    let totals = Mutex::new(Totals::default());
+    std::thread::scope(|scope| {
+        for _ in 0..jobs.max(1) {
+            scope.spawn(|| {
+                while !stop.load(Ordering::Relaxed) {
+                    let seed = next.fetch_add(1, Ordering::Relaxed);
+                    let is_time_up =
+                        seconds.is_some_and(|limit| uptime().map_or(true, |now| now - started > limit as f64));
+                    if is_time_up || seeds.is_some_and(|seeds| seed >= first + seeds) {
+                        return;
+                    }
+                    match run_one(seed, None) {
+                        Ok(run) => lock(&totals).add(seed, run),
+                        Err(error) => {
+                            eprintln!("seed {seed} could not be run: {error:#}");
+                            stop.store(true, Ordering::Relaxed);
+                        }
+                    }
+                }
+            });
+        }
+    });
+    let totals = lock(&totals);
+    let elapsed = uptime()? - started;
+    println!(
+        "{} seeds in {elapsed:.1} s, {:.2} seeds/s; {:.0} s simulated; {}",
+        totals.seeds,
+        totals.seeds as f64 / elapsed.max(0.01),
+        totals.sum("simulated_ms") as f64 / 1000.0,
+        ["operations", "acknowledged", "reads", "transactions", "written", "epochs", "faults", "events"]
+            .map(|name| format!("{} {name}", totals.sum(name)))
+            .join(", ")
+    );
+    anyhow::ensure!(!stop.load(Ordering::Relaxed), "a run could not be executed");
+    anyhow::ensure!(
+        totals.failed.is_empty(),
+        "{} seeds failed: {:?}; replay one with: make sim SEED={}",
+        totals.failed.len(),
+        totals.failed,
+        totals.failed[0]
+    );
+    Ok(())
+}
+
+/// Enables each deliberate bug in turn, and runs seeds until it is detected. Fails if a bug is not detected within `seeds` runs.
+pub fn find_planted_bugs(seeds: usize, only: &str, jobs: usize) -> anyhow::Result<()> {
+    anyhow::ensure!(cfg!(feature = "planted"), "planted bugs require a build with --features planted");
+    let bugs: Vec<Bug> = BUGS.iter().copied().filter(|bug| bug.name.contains(only)).collect();
+    let next = AtomicUsize::new(0);
+    let missed = Mutex::new(Vec::new());
+    println!("{:<30} {:<46} {:>5}  checker", "bug", "guarantee violated", "seed");
+    std::thread::scope(|scope| {
+        for _ in 0..jobs.max(1) {
+            scope.spawn(|| {
+                while let Some(bug) = bugs.get(next.fetch_add(1, Ordering::Relaxed)) {
+                    let found = bug.seeds().take(seeds).find_map(|seed| match run_one(seed, Some(bug)) {
+                        Ok(run) => Some((seed, run.findings.first()?.0.clone())),
+                        Err(error) => Some((seed, format!("could not be run: {error:#}"))),
+                    });
+                    let (first_seed, checker) = match found {
+                        Some((seed, checker)) => (seed.to_string(), checker),
+                        None => {
+                            missed.lock().unwrap_or_else(PoisonError::into_inner).push(bug.name);
+                            (String::from("-"), format!("not found in {seeds} seeds"))
+                        }
+                    };
+                    println!("{:<30} {:<46} {first_seed:>5}  {checker}", bug.name, bug.guarantee);
+                }
+            });
+        }
+    });
+    let missed = missed.into_inner().unwrap_or_else(PoisonError::into_inner);
+    anyhow::ensure!(missed.is_empty(), "not found: {}", missed.join(", "));
+    Ok(())
+}
+
+/// The output of one run.
+struct RunOutput {
+    /// Statistics by name.
+    stats: BTreeMap<String, String>,
+    /// Each violation: the checker and a description.
+    findings: Vec<(String, String)>,
+}
+
+/// Runs one seed in a process of its own.
+fn run_one(seed: u64, bug: Option<&Bug>) -> anyhow::Result<RunOutput> {
+    // Avoid the binary's path, because a concurrent build may be replacing that file.
+    let mut command = Command::new("/proc/self/exe");
+    command.args(["one", "--seed", &seed.to_string()]);
+    if let Some(bug) = bug {
+        command.env("ANNULUS_PLANTED", bug.name);
+        if let Some(scripted) = bug.scripted.and_then(|scripted| scripted.to_possible_value()) {
+            command.args(["--story", scripted.get_name()]);
+        }
+    }
+    let output = command.output().context("starting")?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let mut lines = text.lines();
+    let first = lines.next().unwrap_or_default();
+    let stats: BTreeMap<String, String> = first
+        .split_whitespace()
+        .filter_map(|word| word.split_once('='))
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .collect();
+    anyhow::ensure!(
+        stats.contains_key("trace"),
+        "the process exited with {} and printed: {text}{}",
+        output.status,
+        String::from_utf8_lossy(&output.stderr)
+    );
+    let findings = lines
+        .filter_map(|line| line.strip_prefix("finding ")?.split_once(": "))
+        .map(|(checker, message)| (checker.to_owned(), message.to_owned()))
+        .collect();
+    Ok(RunOutput { stats, findings })
+}
+
+#[derive(Default)]
+struct Totals {
+    seeds: u64,
+    sums: BTreeMap<String, u64>,
+    failed: Vec<u64>,
+}
+
+impl Totals {
+    fn add(&mut self, seed: u64, run: RunOutput) {
+        self.seeds += 1;
+        for (name, value) in &run.stats {
+            *self.sums.entry(name.clone()).or_default() += value.parse::<u64>().unwrap_or(0);
+        }
+        if !run.findings.is_empty() {
+            self.failed.push(seed);
+        }
+        for (checker, message) in &run.findings {
+            println!("seed {seed}: {checker}: {message}");
+        }
+    }
+
+    fn sum(&self, name: &str) -> u64 {
+        self.sums.get(name).copied().unwrap_or(0)
+    }
+}
+
+fn lock(totals: &Mutex<Totals>) -> MutexGuard<'_, Totals> {
+    totals.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns the seconds since boot. The standard library's clocks are simulated in this binary, so they cannot measure real time.
+fn uptime() -> anyhow::Result<f64> {
+    let text = std::fs::read_to_string("/proc/uptime").context("reading /proc/uptime")?;
+    let seconds = text.split_whitespace().next().context("/proc/uptime is empty")?;
+    seconds.parse().context("/proc/uptime is not a number")
+}

@@ -1,0 +1,449 @@
+//! Scripted scenarios replace the random clients and faults of a run. Each sets up a situation that random faults reach too
+//! rarely, and the usual checkers judge the result.
+//!
+//! Anti-entropy is off and hints are delivered late, so neither can restore a copy that a ring change has lost.
+
+use crate::check;
+use crate::client::Client;
+use crate::history::{Kind, Outcome};
+use crate::links::{CLIENTS, Effect, FaultId, OPERATOR, hosts_below};
+use crate::scenario::Scenario;
+use crate::shared::{Phase, Shared};
+use crate::trace;
+use annulus_node::config::Limits;
+use annulus_node::replica::storage_key;
+use annulus_node::ring_state::RING_KEY;
+use annulus_node::storage::{Change, Engine, Keyspace};
+use anyhow::{Context as _, Result, bail, ensure};
+use bytes::Bytes;
+use dynamo::hlc::Hlc;
+use dynamo::object::{Actor, Context, Object, Payload, Value};
+use dynamo::ring::{MemberState, Phase as Move, Quorums, Ring, from_json};
+use futures::future::join_all;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// The first four nodes.
+const A: usize = 0;
+const B: usize = 1;
+const C: usize = 2;
+const D: usize = 3;
+/// Fault IDs for scripted scenarios. The nemesis uses low numbers.
+pub(crate) const NETWORK_PARTITION: FaultId = FaultId::MAX;
+const OPERATOR_HELD: FaultId = FaultId::MAX - 1;
+pub(crate) const SLOW_LINKS: FaultId = FaultId::MAX - 2;
+/// Enough keys for every partition to have some, and enough for a copy to take several pages.
+const FEW_KEYS: usize = 64;
+const MANY_KEYS: usize = 400;
+/// Maximum wait for a condition.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for the nodes to finish all work that a ring requires.
+const SETTLE_TIME: Duration = Duration::from_secs(3);
+
+/// A script for the clients and the faults of a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, clap::ValueEnum)]
+pub enum ScriptedScenario {
+    /// Three nodes join while one replica lacks all writes.
+    StaleReplica,
+    /// Three nodes join while one replica lacks all writes, and a commit of copied data fails at each new node.
+    FailedCommitDuringCopy,
+    /// Writes arrive after a new node has copied its partitions, and one old replica misses them.
+    WriteDuringCopy,
+    /// Old lists retire slowly while one of their replicas lacks all writes.
+    RetiringList,
+    /// Two of three old replicas do not learn that new lists serve, and clients read from them.
+    SilentOldList,
+    /// A remaining node and a leaving node each have the only copy of a key that belongs to other nodes.
+    StrayCopies,
+    /// A node returns on its old volume after its keys were deleted and their tombstones collected.
+    ReturningVolume,
+    /// A coordinator loses power after sending a write and before syncing it, and then writes the key again.
+    WriteLostByCoordinator,
+    /// A client writes with a context from before its key was deleted and collected.
+    OldContext,
+    /// A forwarded write reaches one disk, and is retried at a replica that has a later write.
+    SupersededWrite,
+    /// Transactions with different home slots lock the same slots in opposite orders.
+    OppositeHomes,
+    /// A script reads a key that it has not declared, and of which its home node has a stale copy.
+    StaleGuess,
+    /// A participant loses its lock between two rounds of reads.
+    LostLock,
+    /// A transaction aborts after some of its slots have prepared.
+    AbortedIntent,
+    /// A home node is cut off when only its own disk has the commit.
+    LostCommit,
+    /// The replicas of a home slot accept a commit, and their leader does not learn that.
+    UnacknowledgedCommit,
+    /// A leader with a read lease lacks its own intent, and does not learn of the commit.
+    LeaderWithoutIntent,
+    /// Two slots each have an intent whose home is the other slot.
+    MutualDoubt,
+    /// An intent stays undecided while its home slot has many new ballots.
+    OldIntent,
+    /// Transactions commit between the steps of a backup's cut.
+    BackupCut,
+}
+
+impl ScriptedScenario {
+    /// Returns the parameters of the run. The seed determines tokens, latencies, clock rates and the order of processes.
+    #[must_use]
+    pub fn scenario(self, seed: u64) -> Scenario {
+        let nodes = match self {
+            Self::StrayCopies | Self::ReturningVolume | Self::SupersededWrite => 4,
+            // Six nodes allow two disjoint preference lists.
+            _ if self.is_about_transactions() => 6,
+            _ => 3,
+        };
+        let scenario = Scenario {
+            scripted: Some(self),
+            nodes,
+            quorums: Quorums { sloppy: false, ..Quorums::default() },
+            level: None,
+            tick: Duration::from_millis(5),
+            latency_max: Duration::from_millis(3),
+            commit_time: Duration::from_millis(if self == Self::WriteLostByCoordinator { 200 } else { 3 }),
+            read_time_max: Duration::ZERO,
+            repair_pause: Duration::from_secs(3600),
+            hint_pause: Duration::from_secs(30),
+            collect_pause: Duration::from_millis(500),
+            reconcile_interval: Duration::from_millis(250),
+            copy_bytes_per_second: 8 << 10,
+            deletes_volumes: false,
+            cuts_power_after_copy: false,
+            checks_freshness: false,
+            one_fault_at_a_time: false,
+            targets_intents: false,
+            faults: Vec::new(),
+            ..Scenario::from_seed(seed)
+        };
+        if !self.is_about_transactions() {
+            return scenario;
+        }
+        let Limits { request_timeout, replica_timeout, .. } = Limits::default();
+        let replica_timeout = if self == Self::OldIntent { replica_timeout / 5 } else { replica_timeout };
+        Scenario { request_timeout, replica_timeout, client_timeout: request_timeout * 2, ..scenario }
+    }
+
+    /// Whether the scripted scenario is implemented in `transactions/scripted.rs`. Those are the last variants.
+    fn is_about_transactions(self) -> bool {
+        self >= Self::OppositeHomes
+    }
+
+    /// Runs the scripted scenario, and ends its faults.
+    ///
+    /// # Errors
+    /// Fails if the intended situation did not arise.
+    pub async fn run(self, shared: &Arc<Shared>) -> Result<()> {
+        let mut harness = Harness { shared: shared.clone(), client: Client::new(shared, 0) };
+        sleep(SETTLE_TIME).await;
+        match self {
+            Self::StaleReplica => harness.stale_replica().await,
+            Self::FailedCommitDuringCopy => harness.failed_commit_during_copy().await,
+            Self::WriteDuringCopy => harness.write_during_copy().await,
+            Self::RetiringList => harness.retiring_list().await,
+            Self::SilentOldList => harness.silent_old_list().await,
+            Self::StrayCopies => harness.stray_copies().await,
+            Self::ReturningVolume => harness.returning_volume().await,
+            Self::WriteLostByCoordinator => harness.write_lost_by_coordinator().await,
+            Self::OldContext => harness.old_context().await,
+            Self::SupersededWrite => harness.superseded_write().await,
+            Self::OppositeHomes => harness.opposite_homes().await,
+            Self::StaleGuess => harness.stale_guess().await,
+            Self::LostLock => harness.lost_lock().await,
+            Self::AbortedIntent => harness.aborted_intent().await,
+            Self::LostCommit => harness.lost_commit().await,
+            Self::UnacknowledgedCommit => harness.unacknowledged_commit().await,
+            Self::LeaderWithoutIntent => harness.leader_without_intent().await,
+            Self::MutualDoubt => harness.mutual_doubt().await,
+            Self::OldIntent => harness.old_intent().await,
+            Self::BackupCut => harness.backup_cut().await,
+        }?;
+        harness.remove_fault(NETWORK_PARTITION);
+        harness.remove_fault(OPERATOR_HELD);
+        shared.enter_phase(Phase::Healing);
+        Ok(())
+    }
+}
+
+/// The cluster in which a scripted scenario runs.
+pub(crate) struct Harness {
+    pub(crate) shared: Arc<Shared>,
+    client: Client,
+}
+
+/// The scripted scenarios.
+impl Harness {
+    async fn stale_replica(&mut self) -> Result<()> {
+        self.write_without_c(MANY_KEYS).await?;
+        // Each new node starts its copy at another replica.
+        self.scale_to(6);
+        self.wait_until_rebalanced(6).await
+    }
+
+    async fn failed_commit_during_copy(&mut self) -> Result<()> {
+        self.write_without_c(MANY_KEYS).await?;
+        self.scale_to(6);
+        let mut waiting = vec![D, D + 1, D + 2];
+        self.wait_until("each new node has copied a page", || {
+            for node in waiting.extract_if(.., |node| self.object_count(*node) > 0) {
+                self.shared.volume(node).disk.fail_commits(1, false);
+            }
+            waiting.is_empty()
+        })
+        .await?;
+        self.wait_until_rebalanced(6).await
+    }
+
+    async fn write_during_copy(&mut self) -> Result<()> {
+        self.scale_to(4);
+        self.hold_operator_at(|ring| has_move(ring, Move::Filling)).await?;
+        sleep(SETTLE_TIME).await;
+        self.write_without_c(FEW_KEYS).await?;
+        self.remove_fault(OPERATOR_HELD);
+        self.wait_until_rebalanced(4).await
+    }
+
+    async fn retiring_list(&mut self) -> Result<()> {
+        self.write_without_c(FEW_KEYS).await?;
+        self.scale_to(4);
+        self.hold_operator_at(|ring| has_move(ring, Move::Retiring) && !has_move(ring, Move::Filling)).await?;
+        sleep(SETTLE_TIME).await;
+        check::lists_hold_writes(&self.shared);
+        Ok(())
+    }
+
+    async fn silent_old_list(&mut self) -> Result<()> {
+        self.scale_to(6);
+        self.hold_operator_at(|ring| has_move(ring, Move::Filling)).await?;
+        sleep(SETTLE_TIME).await;
+        let others: Vec<usize> = hosts_below(CLIENTS).into_iter().filter(|host| ![B, C].contains(host)).collect();
+        self.partition(&[B, C], &others);
+        self.remove_fault(OPERATOR_HELD);
+        self.wait_until("new lists serve", || self.ring_matches(|ring| has_move(ring, Move::Retiring))).await?;
+        sleep(SETTLE_TIME * 2).await;
+        // These writes fail if they still need the old list. Every acknowledged one must be visible to the read.
+        let shared = &self.shared;
+        join_all(keys(FEW_KEYS).map(async |key| {
+            let mut client = Client::new(shared, 0);
+            client.request(D, Kind::Overwrite, &key, None).await;
+            client.request(B, Kind::Get, &key, None).await;
+        }))
+        .await;
+        Ok(())
+    }
+
+    async fn stray_copies(&mut self) -> Result<()> {
+        let key_on_remaining_node = self.add_stray_copy(A).await?;
+        self.wait_until("the stray copy is dropped", || self.object_count(A) == 0).await?;
+        self.check_replicated(&key_on_remaining_node);
+        self.scale_to(3);
+        self.hold_operator_at(|ring| ring.members.iter().any(|member| member.state == MemberState::Leaving))
+            .await?;
+        let key_on_leaving_node = self.add_stray_copy(D).await?;
+        self.remove_fault(OPERATOR_HELD);
+        self.wait_until_rebalanced(3).await?;
+        self.check_replicated(&key_on_leaving_node);
+        Ok(())
+    }
+
+    async fn returning_volume(&mut self) -> Result<()> {
+        for key in keys(FEW_KEYS) {
+            self.write(A, Kind::Overwrite, &key, None).await?;
+        }
+        self.scale_to(3);
+        self.wait_until_rebalanced(3).await?;
+        self.delete_and_collect(FEW_KEYS).await?;
+        self.scale_to(4);
+        self.wait_until_rebalanced(4).await
+    }
+
+    async fn write_lost_by_coordinator(&mut self) -> Result<()> {
+        let key = key(0);
+        self.write(A, Kind::Overwrite, &key, None).await?;
+        sleep(SETTLE_TIME).await;
+        let mut client = Client::new(&self.shared, 1);
+        let power_loss = async {
+            sleep(self.shared.scenario.commit_time / 2).await;
+            self.power_cycle(A).await
+        };
+        tokio::join!(client.request(A, Kind::Overwrite, &key, None), power_loss).1?;
+        let copies = check::replica_copies(&self.shared, &key);
+        ensure!(copies.iter().any(|(_, copy)| *copy != copies[0].1), "the coordinator has not lost the write");
+        self.client = Client::new(&self.shared, 2);
+        self.write(A, Kind::Overwrite, &key, None).await
+    }
+
+    async fn old_context(&mut self) -> Result<()> {
+        let key = key(0);
+        self.write(A, Kind::Overwrite, &key, None).await?;
+        let old = self.context_of(&key).await?;
+        self.write(A, Kind::Overwrite, &key, None).await?;
+        self.delete_and_collect(1).await?;
+        self.write(B, Kind::Put, &key, Some(old)).await?;
+        sleep(SETTLE_TIME).await;
+        self.write(A, Kind::Overwrite, &key, None).await
+    }
+
+    async fn superseded_write(&mut self) -> Result<()> {
+        let key = key(0);
+        let list: Vec<usize> = check::replica_copies(&self.shared, &key).iter().map(|copy| copy.0).collect();
+        let forwarder = [A, B, C, D].into_iter().find(|node| !list.contains(node)).context("all are replicas")?;
+        self.partition(&list[..1], &list[1..]);
+        let mut client = Client::new(&self.shared, 1);
+        let later_write = async {
+            self.wait_until("the coordinator has the write", || self.object_count(list[0]) > 0).await?;
+            self.write(list[1], Kind::Overwrite, &key, None).await?;
+            let later = check::replica_copies(&self.shared, &key).split_off(1);
+            self.power_cycle(list[0]).await.map(|()| later)
+        };
+        let (outcome, later) = tokio::join!(client.request(forwarder, Kind::Overwrite, &key, None), later_write);
+        ensure!(outcome == Outcome::Written, "the repeated write: {outcome:?}");
+        ensure!(later? == check::replica_copies(&self.shared, &key)[1..], "the write was not superseded");
+        Ok(())
+    }
+}
+
+/// Steps that the scripted scenarios share.
+impl Harness {
+    async fn write(&mut self, node: usize, kind: Kind, key: &Bytes, sent_context: Option<Context>) -> Result<()> {
+        let outcome = self.client.request(node, kind, key, sent_context).await;
+        ensure!(outcome == Outcome::Written, "{kind:?} of {key:?} at n-{node}: {outcome:?}");
+        Ok(())
+    }
+
+    async fn context_of(&mut self, key: &Bytes) -> Result<Context> {
+        match self.client.request(A, Kind::Get, key, None).await {
+            Outcome::Read { context: Some(context), .. } => Ok(context),
+            outcome => bail!("read of {key:?}: {outcome:?}"),
+        }
+    }
+
+    /// Partitions C from A and B for the rest of the scenario, and writes keys that C misses.
+    async fn write_without_c(&mut self, count: usize) -> Result<()> {
+        self.partition(&[C], &[A, B]);
+        for key in keys(count) {
+            self.write(A, Kind::Overwrite, &key, None).await?;
+        }
+        ensure!(self.object_count(C) == 0, "n-{C} has received writes");
+        Ok(())
+    }
+
+    async fn delete_and_collect(&mut self, count: usize) -> Result<()> {
+        for key in keys(count) {
+            let context = self.context_of(&key).await?;
+            self.write(A, Kind::Delete, &key, Some(context)).await?;
+        }
+        self.wait_until("tombstones are collected", || [A, B, C].iter().all(|&node| self.object_count(node) == 0))
+            .await
+    }
+
+    /// Stores a key on the disk of a node that is not among its replicas, and restarts the node so that it finds the key.
+    async fn add_stray_copy(&self, node: usize) -> Result<Bytes> {
+        let (view, volume) = (self.shared.view().context("no ring")?, self.shared.volume(node));
+        let member = view.ring().member_by_incarnation(volume.incarnation).context("no member")?.index;
+        let belongs_elsewhere = |key: &Bytes| {
+            view.placement(view.partition(view.token(key))).is_some_and(|placement| !placement.contains(member))
+        };
+        let mut candidates = (0..MANY_KEYS).map(|number| Bytes::from(format!("stray-{node}-{number}")));
+        let key = candidates.find(belongs_elsewhere).context("the node is in every list")?;
+        let timestamp = Hlc::from_wall(self.shared.wall_ms(node));
+        let value = Value { timestamp, expires_at_ms: None, payload: Payload::Bytes(key.clone()) };
+        let value = Object::default().overwrite(Actor { incarnation: 1, birth: 1 }, value).encode();
+        let copy = Change::Put { space: Keyspace::Data, key: storage_key(view.token(&key), &key), value };
+        // Without the header of its checkpoint, the node counts its objects again.
+        volume.disk.commit(&[copy, Change::Remove { space: Keyspace::Meta, key: Bytes::from_static(b"sums") }])?;
+        self.power_cycle(node).await?;
+        Ok(key)
+    }
+
+    fn check_replicated(&self, key: &Bytes) {
+        let copies = check::replica_copies(&self.shared, key).iter().filter(|(_, copy)| copy.is_some()).count();
+        if copies < usize::from(self.shared.scenario.quorums.w) {
+            self.shared
+                .report_violation("left-elsewhere", format!("{key:?} was dropped, and {copies} replicas have it"));
+        }
+    }
+
+    async fn power_cycle(&self, node: usize) -> Result<()> {
+        let starts = || self.shared.pods.lock()[node].starts;
+        let before = starts();
+        self.shared.pending_power_losses.lock().insert(node);
+        self.wait_until("the node has restarted", || starts() > before).await?;
+        sleep(SETTLE_TIME).await;
+        Ok(())
+    }
+
+    fn scale_to(&self, nodes: u32) {
+        self.shared.desired.lock().replicas = nodes;
+    }
+
+    pub(crate) fn partition(&self, left: &[usize], right: &[usize]) {
+        self.shared.network.lock().links.add_between(NETWORK_PARTITION, Effect::Cut, left, right);
+    }
+
+    /// Waits until all nodes have a ring that meets the condition, and then prevents the operator from publishing the next one.
+    async fn hold_operator_at(&self, condition: impl Fn(&Ring) -> bool) -> Result<()> {
+        let has_ring = |node: usize| {
+            let stored = self.shared.volume(node).disk.synced(Keyspace::Meta, RING_KEY);
+            stored.and_then(|json| from_json(&json).ok()).is_some_and(|ring| ring.epoch == self.shared.epoch())
+        };
+        let nodes = || self.shared.processes.lock().count as usize;
+        self.wait_until("all nodes have the ring", || self.ring_matches(&condition) && (0..nodes()).all(has_ring))
+            .await?;
+        self.shared.network.lock().links.add_one_way(
+            OPERATOR_HELD,
+            Effect::Hold,
+            &[OPERATOR],
+            &hosts_below(OPERATOR),
+        );
+        Ok(())
+    }
+
+    pub(crate) fn remove_fault(&self, fault: FaultId) {
+        self.shared.network.lock().remove_fault(fault);
+    }
+
+    async fn wait_until_rebalanced(&self, nodes: usize) -> Result<()> {
+        let is_done = |ring: &Ring| ring.members.len() == nodes && ring.target.is_none();
+        let running = || self.shared.pods.lock().iter().filter(|pod| pod.should_run).count();
+        self.wait_until("the ring is rebalanced", || self.ring_matches(is_done) && running() == nodes).await
+    }
+
+    pub(crate) async fn wait_until(&self, message: &str, mut is_met: impl FnMut() -> bool) -> Result<()> {
+        let deadline = trace::now() + WAIT_TIMEOUT;
+        while !is_met() {
+            ensure!(
+                trace::now() < deadline,
+                "not within {WAIT_TIMEOUT:?}: {message}; {:?}",
+                self.shared.settled.lock()
+            );
+            sleep(self.shared.scenario.tick).await;
+        }
+        self.shared.trace.log(|| message.to_owned());
+        Ok(())
+    }
+
+    fn ring_matches(&self, condition: impl Fn(&Ring) -> bool) -> bool {
+        self.shared.processes.lock().ring.as_deref().is_some_and(condition)
+    }
+
+    fn object_count(&self, node: usize) -> usize {
+        self.shared.pods.lock()[node].volume.as_ref().map_or(0, |volume| volume.disk.synced_len(Keyspace::Data))
+    }
+}
+
+fn has_move(ring: &Ring, phase: Move) -> bool {
+    ring.partitions
+        .iter()
+        .any(|placement| placement.pending.as_ref().is_some_and(|pending| pending.phase == phase))
+}
+
+fn key(number: usize) -> Bytes {
+    Bytes::from(format!("k{number}"))
+}
+
+fn keys(count: usize) -> impl Iterator<Item = Bytes> {
+    (0..count).map(key)
+}
