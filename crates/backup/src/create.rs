@@ -317,13 +317,13 @@ async fn remove_obsolete(
     let listing =
         if keep == Retention::default() { Ok(Listing::default()) } else { Listing::read(destination).await };
     let Listing { mut backups, unreadable } = listing.map_err(not_removed)?;
-    for backup in &mut backups {
-        backup.before_loss |= options.before_loss.as_ref() == Some(&backup.name);
+    let unmarked = backups.iter_mut().filter(|backup| backup.cluster == newest.cluster && !backup.before_loss);
+    for backup in unmarked.filter(|backup| options.before_loss.as_ref() == Some(&backup.name)) {
+        *backup = mark_before_loss(destination, backup).await.map_err(not_removed)?;
     }
     let RetentionPlan { obsolete: old, spared, before_loss } = keep.plan(&backups, newest);
     if let Some(last) = before_loss.filter(|last| !last.before_loss) {
-        let marked = Manifest { before_loss: true, ..last.clone() };
-        marked.write(&destination.child(&last.name)).await.map_err(not_removed)?;
+        mark_before_loss(destination, last).await.map_err(not_removed)?;
     }
     for Manifest { name, started_at, keys, .. } in &old {
         tracing::info!(
@@ -348,6 +348,13 @@ async fn remove_obsolete(
     let spared = (!spared.is_empty()).then(|| format!("{}: {why}", spared.join(", ")));
     let unreadable = unreadable.first().map(|(name, error)| format!("{name} was left unchanged: {error}"));
     Ok(spared.into_iter().chain(unreadable).reduce(|first, second| format!("{first}; {second}")))
+}
+
+/// Records in a backup's manifest that it is the last one from before a data loss, so that every later run retains it.
+async fn mark_before_loss(destination: &Location, backup: &Manifest) -> Result<Manifest, Error> {
+    let marked = Manifest { before_loss: true, ..backup.clone() };
+    marked.write(&destination.child(&marked.name)).await?;
+    Ok(marked)
 }
 
 /// Reads the remaining hash slots, several spans ahead of the writer. After a failure it does not read ahead: a node aborts an
@@ -385,7 +392,7 @@ struct Writer {
     /// Lists the complete files.
     manifest: Manifest,
     open: Option<DataFileWriter>,
-    /// Number of files recorded in `list_unfinished.json`, after which another attempt would resume.
+    /// Number of files recorded in `unfinished.json`, after which another attempt would resume.
     checkpointed_files: usize,
     file_bytes: u64,
     recipient: Option<Recipient>,

@@ -78,7 +78,7 @@ impl Deferred {
         })
     }
 
-    /// Sorts the collections, after their slots have been read. Among those of equal rank (`Turn`), the ones that must be fetched again come first:
+    /// Sorts the collections, after their slots have been read. Among those of equal rank, the ones that must be fetched again come first:
     /// no requests are sent while the others are written, and nodes abort an export that is idle for long.
     pub(crate) fn sort(&mut self, moved: &MovedValues) {
         let lacks_pages = |object: &Object| {

@@ -175,7 +175,7 @@ pub(crate) async fn list_unfinished(directory: &Location) -> Result<Vec<Manifest
     let read = |location: Location| async move {
         match Manifest::read(&location).await? {
             None => Manifest::read_unfinished(&location).await,
-            // In a store that forbids deletion, a complete backup still has its `list_unfinished.json`.
+            // In a store that forbids deletion, a complete backup still has its `unfinished.json`.
             Some(_) => Ok(None),
         }
     };

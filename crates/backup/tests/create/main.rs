@@ -283,7 +283,8 @@ async fn retention_keeps_the_last_backup_before_a_loss_and_skips_a_corrupt_manif
 async fn retention_keeps_the_last_backup_before_a_loss_that_was_confirmed_before_the_next_backup() {
     let (temp_dir, to) = directory();
     let (cluster, keep) = (cluster(-1, Duration::ZERO), Retention { newest: Some(1), days: None });
-    for (name, before_loss) in [("before", None), ("confirmed", Some("before")), ("later", Some("before"))] {
+    // Only the operator names that backup. The last run stands for one that an administrator starts by hand.
+    for (name, before_loss) in [("before", None), ("confirmed", Some("before")), ("later", None)] {
         cluster.0.now_ms.fetch_add(60_000, Relaxed);
         let before_loss = before_loss.map(str::to_owned);
         let options = Options { keep, before_loss, file_bytes: 1 << 20, ..options(name) };
