@@ -26,8 +26,8 @@ use transaction::{exec, watch};
 
 /// Executes a batch of commands: a single command, several GETs, or several changes to one key.
 pub(super) async fn run(server: &Server, client: &Client, commands: &mut [Command]) {
-    if commands.first().is_some_and(may_add_data)
-        && let Some(delay) = server.store.write_delay()
+    if let Some(delay) = server.store.write_delay()
+        && commands.first().is_some_and(may_add_data)
     {
         delay.await;
     }
