@@ -1,0 +1,206 @@
+//! The in-memory state of each cluster: cached reads, and the timestamps that pace reconciliations.
+
+use super::Operator;
+use crate::apply::ApplyError;
+use crate::crd::{KeyValueCluster, SecretTemplate};
+use crate::credentials;
+use crate::nodes::Credentials;
+use crate::observe::{Snapshot, StableObjects, StrandedSince};
+use crate::rejection::Rejections;
+use crate::users::LoadedUsers;
+use annulus_planner::ObjectsState;
+use kube::ResourceExt;
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
+
+/// How long objects that rarely change ([`StableObjects`]) are cached, in requeue intervals.
+const STABLE_CACHE_INTERVALS: u32 = 5;
+
+/// In-memory state of a cluster between reconciliations. It is used only for caching and pacing, so losing it is harmless.
+#[derive(Clone, Default)]
+pub(super) struct ClusterCache {
+    pub last_publish: Option<LastPublish>,
+    pub applied_at: Option<Instant>,
+    /// The template of the default user's Secret in the last reconcile.
+    secret_template: Option<SecretTemplate>,
+    /// The cached stable objects, and when they were read.
+    pub stable: Option<(Instant, StableObjects)>,
+    /// The cached credentials, and when they were read.
+    pub credentials: Option<(Instant, Arc<Credentials>)>,
+    /// Fingerprint of the credentials that all nodes report using.
+    credentials_in_use: Option<String>,
+    /// The users file that nodes report having loaded.
+    loaded_users: LoadedUsers,
+    /// When each volume was first seen to be permanently unreachable.
+    stranded_since: StrandedSince,
+    /// Objects that the API server has rejected.
+    pub rejections: Rejections,
+    /// When the credentials of backup and restore pods were last checked and the `CronJob` was reapplied.
+    pub guests_checked_at: Option<Instant>,
+    /// Generation of the `StatefulSet` at which its pod template was last known to match the desired one.
+    pub checked_generation: Option<i64>,
+    /// Set if the installed CRD is too old to have `status.lostData`, so that data loss cannot be recorded.
+    pub crd_lacks_lost_data: bool,
+}
+
+/// Records when the last epoch was published.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LastPublish {
+    pub at: Instant,
+    /// Generation of the `KeyValueCluster` at that time.
+    pub generation: Option<i64>,
+}
+
+impl LastPublish {
+    /// Returns the time remaining until the next epoch may be published.
+    fn remaining(&self, requeue_interval: Duration, now: Instant) -> Option<Duration> {
+        requeue_interval.checked_sub(now - self.at).filter(|remaining| !remaining.is_zero())
+    }
+}
+
+impl Operator {
+    pub(super) fn with_cache<T>(
+        &self,
+        cluster: &KeyValueCluster,
+        change: impl FnOnce(&mut ClusterCache) -> T,
+    ) -> T {
+        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        change(cache.entry(cluster.uid().unwrap_or_default()).or_default())
+    }
+
+    /// Records which users the nodes of a cluster report having loaded.
+    pub fn record_loaded_users(&self, cluster: &KeyValueCluster, loaded: LoadedUsers) {
+        self.with_cache(cluster, |cache| cache.loaded_users = loaded);
+    }
+
+    /// Returns the nodes' last report of the users that they have loaded.
+    pub(super) fn loaded_users(&self, cluster: &KeyValueCluster) -> LoadedUsers {
+        let cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = cache.get(&cluster.uid().unwrap_or_default());
+        known.map(|known| known.loaded_users.clone()).unwrap_or_default()
+    }
+}
+
+/// Caches the observations that later reconciliations need. `used_cache` is whether the stable objects came from the cache.
+pub(super) fn record_observations(
+    operator: &Operator,
+    cluster: &KeyValueCluster,
+    snapshot: &mut Snapshot,
+    used_cache: bool,
+) {
+    if !used_cache {
+        operator.with_cache(cluster, |cache| cache.stable = Some((Instant::now(), snapshot.stable.clone())));
+    }
+    operator.with_cache(cluster, |cache| cache.credentials_in_use = credentials::in_use(&snapshot.observed));
+    operator.record_loaded_users(cluster, LoadedUsers::from_observed(&snapshot.observed));
+    if snapshot.volumes_checked {
+        operator.with_cache(cluster, |cache| cache.stranded_since.record(&mut snapshot.observed, Instant::now()));
+    }
+}
+
+/// Returns the cluster's credentials, which are cached for one resync interval.
+pub(super) async fn credentials(
+    operator: &Operator,
+    cluster: &KeyValueCluster,
+) -> Result<Arc<Credentials>, ApplyError> {
+    let cached = operator.with_cache(cluster, |cache| cache.credentials.clone());
+    if let Some((_, credentials)) =
+        cached.as_ref().filter(|(read_at, _)| read_at.elapsed() < operator.resync_interval)
+    {
+        return Ok(credentials.clone());
+    }
+    let cached = cached.as_ref().map(|(_, credentials)| &**credentials);
+    let in_use = operator.with_cache(cluster, |cache| cache.credentials_in_use.clone());
+    let credentials = Arc::new(credentials::ensure(&operator.client, cluster, in_use.as_deref(), cached).await?);
+    operator.with_cache(cluster, |cache| cache.credentials = Some((Instant::now(), credentials.clone())));
+    Ok(credentials)
+}
+
+/// Returns how long to delay a reconciliation, if a ring was published too recently to publish another. Such a reconciliation is
+/// usually triggered by the operator's own write, and would reread everything while the nodes are installing the new ring. A
+/// reconciliation for a new `generation` of the spec is never delayed.
+pub(super) fn publish_delay(
+    last_publish: Option<LastPublish>,
+    generation: Option<i64>,
+    requeue_interval: Duration,
+    now: Instant,
+) -> Option<Duration> {
+    last_publish.filter(|last| last.generation == generation)?.remaining(requeue_interval, now)
+}
+
+/// Returns the requeue delay. `used_cache` is whether this reconciliation used cached stable objects.
+pub(super) fn requeue_delay(
+    requeue_interval: Duration,
+    resync_interval: Duration,
+    is_busy: bool,
+    used_cache: bool,
+) -> Duration {
+    match is_busy {
+        true => requeue_interval,
+        // The trigger may have been a change to a cached object, so reconcile again when the cache has expired.
+        false if used_cache => (requeue_interval * STABLE_CACHE_INTERVALS).min(resync_interval),
+        false => resync_interval,
+    }
+}
+
+/// Returns the cached stable objects, unless they have expired.
+pub(super) fn cached_stable_objects(operator: &Operator, cluster: &KeyValueCluster) -> Option<StableObjects> {
+    let (read_at, stable) = operator.with_cache(cluster, |cache| cache.stable.clone())?;
+    (read_at.elapsed() < operator.requeue_interval * STABLE_CACHE_INTERVALS).then_some(stable)
+}
+
+/// Adds the observations that depend on time: whether an epoch was just published, and whether the objects are due to be
+/// reapplied, which reverts manual edits.
+pub(super) fn add_timing(operator: &Operator, cluster: &KeyValueCluster, snapshot: &mut Snapshot) {
+    let template = cluster.spec.auth.as_ref().and_then(|auth| auth.secret_template.clone());
+    let (last_publish, applied_at) = operator.with_cache(cluster, |cache| {
+        // The Secret has no fingerprint, so a template change must be detected here.
+        if cache.secret_template != template {
+            (cache.secret_template, cache.applied_at) = (template, None);
+        }
+        (cache.last_publish, cache.applied_at)
+    });
+    let remaining = last_publish.and_then(|last| last.remaining(operator.requeue_interval, Instant::now()));
+    snapshot.observed.published_recently = remaining.is_some();
+    let due = applied_at.is_none_or(|at| at.elapsed() >= operator.resync_interval);
+    if due && snapshot.observed.objects == ObjectsState::Current {
+        snapshot.observed.objects = ObjectsState::ReapplyDue;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::controller::REQUEUE_INTERVAL;
+
+    #[test]
+    fn new_epoch_delays_the_next_reconcile_unless_the_spec_changed() {
+        let (requeue_interval, now) = (REQUEUE_INTERVAL, Instant::now());
+        let ago = |ago| Some(LastPublish { at: now.checked_sub(ago).unwrap(), generation: Some(3) });
+        let same = |last_publish| publish_delay(last_publish, Some(3), requeue_interval, now);
+        assert_eq!(same(None), None, "none was published");
+        assert_eq!(same(ago(requeue_interval / 10)), Some(requeue_interval * 9 / 10));
+        assert_eq!(same(ago(requeue_interval)), None);
+        assert_eq!(same(ago(requeue_interval * 2)), None);
+        assert_eq!(
+            publish_delay(ago(requeue_interval / 10), Some(4), requeue_interval, now),
+            None,
+            "a spec change is reconciled immediately"
+        );
+        assert_eq!(
+            ago(requeue_interval / 10).unwrap().remaining(requeue_interval, now),
+            Some(requeue_interval * 9 / 10),
+            "but nothing is published"
+        );
+    }
+
+    #[test]
+    fn reconcile_from_cache_is_followed_by_one_with_fresh_reads() {
+        let (requeue_interval, resync_interval) = (REQUEUE_INTERVAL, Duration::from_secs(30));
+        assert_eq!(requeue_delay(requeue_interval, resync_interval, true, true), requeue_interval);
+        assert_eq!(requeue_delay(requeue_interval, resync_interval, false, false), resync_interval);
+        let next = requeue_delay(requeue_interval, resync_interval, false, true);
+        assert!(next >= requeue_interval * STABLE_CACHE_INTERVALS, "the cache has expired by then");
+        assert!(next < resync_interval);
+    }
+}

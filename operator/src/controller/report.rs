@@ -1,0 +1,141 @@
+//! Reports the outcome of a reconciliation, in Events, the status and metrics.
+
+use super::cache::LastPublish;
+use super::{Operator, ReconcileError, labels};
+use crate::apply::{Applied, ApplyError, apply_status};
+use crate::crd::{KeyValueCluster, KeyValueClusterStatus};
+use crate::events;
+use crate::jobs::JobReport;
+use crate::observe::Snapshot;
+use crate::status::{StatusInput, status};
+use crate::validate::SpecError;
+use annulus_planner::{Plan, Reason};
+use k8s_openapi::jiff::Timestamp;
+use kube::ResourceExt;
+use kube::runtime::events::Event;
+use std::time::Instant;
+
+/// Records a completed action in memory, and publishes its Events.
+pub(super) async fn record_action(
+    operator: &Operator,
+    cluster: &KeyValueCluster,
+    snapshot: &Snapshot,
+    action: &annulus_planner::Action,
+    applied: &Applied,
+) {
+    let now = Instant::now();
+    let last_publish =
+        applied.ring.is_some().then_some(LastPublish { at: now, generation: cluster.metadata.generation });
+    let applied_all = matches!(action, annulus_planner::Action::ApplyObjects { .. });
+    operator.with_cache(cluster, |cache| {
+        cache.last_publish = last_publish.or(cache.last_publish);
+        if applied_all {
+            cache.applied_at = Some(now);
+            cache.checked_generation = applied.generation.or(cache.checked_generation);
+            cache.stable = None;
+        }
+    });
+    tracing::debug!(cluster = cluster.name_any(), action = action.code(), "action completed");
+    if let Some(error) = &applied.certificate_error {
+        operator
+            .publish_event(&operator.recorder, cluster, &events::warning(error.code(), error.to_string()))
+            .await;
+    }
+    if let Some(editor) = &applied.reverted_editor {
+        let name = cluster.name_any();
+        let note = format!(
+            "the pod template of StatefulSet {name} was edited by {editor}; the edit was reverted. To change the pods, edit spec.podTemplate, spec.resources or spec.image of kvc/{name}"
+        );
+        operator.publish_separate_event(cluster, &events::warning("StatefulSetPutBack", note)).await;
+    }
+    for (object, editor) in snapshot.edited.iter().filter(|_| applied_all) {
+        let note = format!(
+            "{object} was edited by {editor}, but the operator manages it for kvc/{}; the edit was reverted",
+            cluster.name_any()
+        );
+        operator.publish_separate_event(cluster, &events::warning("ObjectPutBack", note)).await;
+    }
+    for event in events::for_action(action, &snapshot.observed, &cluster.name_any()) {
+        operator.publish_separate_event(cluster, &event).await;
+    }
+}
+
+/// Writes the status if it has changed, and publishes warnings for problems that need manual action.
+pub(super) async fn report_status(
+    operator: &Operator,
+    cluster: &KeyValueCluster,
+    snapshot: &Snapshot,
+    plan: &Plan,
+    invalid: Option<&SpecError>,
+    applied: &Result<Applied, ApplyError>,
+    jobs: &JobReport,
+) -> Result<(), ReconcileError> {
+    let failed = applied.as_ref().err();
+    let published_ring = applied.as_ref().ok().and_then(|applied| applied.ring.as_deref());
+    let new_status = status(&StatusInput {
+        cluster,
+        observed: &snapshot.observed,
+        invalid,
+        plan,
+        failed,
+        ring: published_ring.or(snapshot.observed.ring()),
+        volume_size: snapshot.volume_size.as_ref(),
+        volumes_in_use: &snapshot.volumes_in_use,
+        left_volumes: &snapshot.leftover.names,
+        is_rotating_ca: snapshot.is_rotating_ca,
+        password_since: snapshot.stable.password_since(),
+        now: Timestamp::now(),
+    });
+    let new_status = jobs.merged_into(new_status);
+    operator.metrics.record_status(&labels(cluster), &new_status, &plan.waiting);
+    for event in new_warnings(cluster, plan, invalid, failed) {
+        operator.publish_event(&operator.recorder, cluster, &event).await;
+    }
+    if cluster.status.as_ref() == Some(&new_status) {
+        return Ok(());
+    }
+    write_status(operator, cluster, &new_status).await.map_err(ReconcileError::Status)
+}
+
+/// Returns warnings for problems that need manual action, unless the previous status already reports them.
+fn new_warnings(
+    cluster: &KeyValueCluster,
+    plan: &Plan,
+    invalid: Option<&SpecError>,
+    failed: Option<&ApplyError>,
+) -> Vec<Event> {
+    let previous = cluster.status.clone().unwrap_or_default();
+    let invalid = invalid.map(|invalid| ("SpecRefused", invalid.to_string()));
+    let needs_manual_action = |error: &&ApplyError| match error {
+        ApplyError::ForeignObject(foreign) => !foreign.is_being_deleted,
+        ApplyError::ForeignClaims(_) | ApplyError::Credentials { .. } => true,
+        _ => false,
+    };
+    let foreign = failed.filter(needs_manual_action);
+    let foreign = foreign.map(|error| (error.code(), error.to_string()));
+    let is_reported = |note: &str| previous.conditions.iter().any(|condition| condition.message == note);
+    let spec_and_ownership = invalid.into_iter().chain(foreign).filter(|(_, note)| !is_reported(note));
+    // A failed restore has its own Event.
+    let is_new = |reason: &&Reason| reason.needs_help() && !matches!(reason, Reason::RestoreFailed { .. });
+    let manual = plan.waiting.iter().filter(is_new);
+    let manual = manual.map(|reason| (reason.code(), reason.to_string()));
+    let manual = manual.filter(|(_, note)| !previous.waiting.contains(note));
+    spec_and_ownership.chain(manual).map(|(code, note)| events::warning(code, note)).collect()
+}
+
+async fn write_status(
+    operator: &Operator,
+    cluster: &KeyValueCluster,
+    status: &KeyValueClusterStatus,
+) -> Result<(), kube::Error> {
+    let written = apply_status(&operator.client, cluster, status).await?;
+    let is_stored = written.status.and_then(|status| status.lost_data).is_some();
+    if status.lost_data.is_some() && !is_stored {
+        tracing::warn!(
+            cluster = cluster.name_any(),
+            "the CRD is older than the operator, and lacks status.lostData"
+        );
+        operator.with_cache(cluster, |cache| cache.crd_lacks_lost_data = true);
+    }
+    Ok(())
+}

@@ -1,0 +1,172 @@
+//! The operator's reads and writes: observes the in-memory cluster, and applies the planner's actions to it.
+
+use super::{FakePod, World};
+use annulus_planner::{Action, ObjectsState, Observation, Observed, Plan, Pod, StoredRing, Volume, Workload};
+use rand::Rng;
+use std::collections::BTreeSet;
+use uuid::Uuid;
+
+/// Number of zones, to which hosts are assigned round-robin.
+const ZONES: u32 = 3;
+
+impl World {
+    /// Returns what the operator would observe now.
+    pub fn observe(&self) -> Observed {
+        let trusted_epoch = match &self.config_map {
+            Some(Ok(ring)) if ring.epoch >= self.status_epoch => ring.epoch,
+            _ => 0,
+        };
+        let pods = self.pods.iter().map(|(&ordinal, pod)| self.pod(ordinal, pod, trusted_epoch)).collect();
+        let volumes = self.volumes.iter().map(|(&ordinal, volume)| Volume {
+            name: format!("data-demo-{ordinal}"),
+            ordinal,
+            uid: volume.uid.clone(),
+            bound: true,
+            terminating: volume.deleted,
+            cluster: Some(volume.cluster),
+            bytes: volume.bytes,
+            actual_bytes: volume.bytes,
+            stranded: volume.stranded.then(|| "its Node is gone".to_owned()),
+        });
+        let resource_version = self.config_map_version.to_string();
+        Observed {
+            objects: if self.objects_current { ObjectsState::Current } else { ObjectsState::Outdated },
+            workload: self.workload.clone(),
+            pods,
+            volumes: volumes.collect(),
+            stored: match &self.config_map {
+                None => StoredRing::Missing,
+                Some(Err(())) => StoredRing::Corrupt { resource_version, why: "test".to_owned() },
+                Some(Ok(ring)) => StoredRing::Valid { ring: Box::new(ring.clone()), resource_version },
+            },
+            known_epoch: self.status_epoch,
+            published_recently: false,
+            unlabelled: Vec::new(),
+            predecessors: Vec::new(),
+            orphaned_workload: None,
+            abandoned: self.given_up.clone(),
+            loss: self
+                .loss
+                .clone()
+                .filter(|loss| !loss.incarnations.iter().all(|lost| self.given_up.contains(lost))),
+            last_backup: self.last_backup.clone(),
+            released: self.released.keys().map(|&ordinal| (ordinal, format!("volume-{ordinal}"))).collect(),
+        }
+    }
+
+    fn pod(&self, ordinal: u32, pod: &FakePod, trusted_epoch: u64) -> Pod {
+        let node = &self.volumes[&ordinal].node;
+        let mut status = node.status(self.desired.cluster);
+        status.disk_bytes_total = self.disk_bytes;
+        status.disk_bytes_free = self.disk_bytes.saturating_sub(status.bytes);
+        let held = node.ring.clone().map(Box::new);
+        let mut message = Observation::from_status(status);
+        match &mut message {
+            Observation::Serving(answer) => answer.ring = held.filter(|ring| ring.epoch > trusted_epoch),
+            Observation::Standby(standby) => standby.ring = held.filter(|_| !node.damaged),
+            Observation::Unreachable(why) => panic!("{why}"),
+        }
+        Pod {
+            name: self.desired.pod(ordinal),
+            ordinal,
+            uid: pod.uid.clone(),
+            ip: None,
+            peer_address: format!("{}:7400", self.desired.pod(ordinal)),
+            client_address: format!("{}:6379", self.desired.pod(ordinal)),
+            ready: !pod.silent
+                && node.standby(self.desired.cluster).is_none()
+                && self.unready_revision.as_ref() != Some(&pod.revision),
+            running: pod.unscheduled.is_none(),
+            terminating: pod.terminates_in.is_some(),
+            starting: pod.starting,
+            unreachable_host: None,
+            unscheduled_seconds: pod.unscheduled,
+            revision: pod.revision.clone(),
+            zone: self.desired.zones.then(|| format!("zone-{}", ordinal % ZONES)),
+            node: match pod.silent {
+                true => Observation::Unreachable("silent".to_owned()),
+                false => message,
+            },
+        }
+    }
+
+    pub(super) fn write_status(&mut self, plan: &Plan, observed: &Observed) {
+        self.status_epoch = self.ring().map_or(self.status_epoch, |ring| ring.epoch);
+        self.loss = plan.loss(observed).cloned();
+    }
+
+    pub(super) fn perform(&mut self, action: Action) {
+        match action {
+            Action::ApplyObjects { replicas, decommissioned } => {
+                self.objects_current = true;
+                self.write_workload(replicas, decommissioned);
+            }
+            Action::ScaleWorkload { replicas, decommissioned, .. } => {
+                self.write_workload(replicas, decommissioned)
+            }
+            Action::KeepClaims { .. } | Action::DeleteWorkload { .. } => panic!("there was no earlier cluster"),
+            Action::LabelPod { .. } | Action::RetryPods => {}
+            Action::CreateRing(ring) => {
+                self.volumes.values_mut().for_each(|volume| volume.node.init_first_ring(&ring));
+                self.config_map = Some(Ok(*ring));
+                self.config_map_version += 1;
+                self.send_ring(&|_| true);
+            }
+            Action::RestoreRing { ring, .. }
+            | Action::AdoptRing { ring, .. }
+            | Action::PublishRing { ring, .. } => {
+                self.config_map = Some(Ok(*ring));
+                self.config_map_version += 1;
+                self.send_ring(&|_| true);
+            }
+            Action::DeleteVolume { name, uid } => {
+                let ordinal: u32 = name.rsplit('-').next().unwrap().parse().unwrap();
+                assert!(!self.pods.contains_key(&ordinal), "the volume of a running pod is deleted");
+                let volume = self.volumes.remove(&ordinal).unwrap();
+                assert_eq!(volume.uid, uid);
+                assert!(volume.node.stored_parts.is_empty(), "a volume with data is deleted");
+            }
+            Action::ReplaceVolume { pod, .. } => {
+                let ordinal = self.desired.ordinal(&pod).unwrap();
+                if self.volumes[&ordinal].deleted {
+                    self.pods.get_mut(&ordinal).unwrap().terminates_in = Some(3);
+                    return;
+                }
+                self.pods.remove(&ordinal);
+                let volume = self.volumes.remove(&ordinal).unwrap();
+                self.destroyed.insert(volume.node.incarnation);
+            }
+            Action::GrowVolume { name, bytes } => {
+                let ordinal: u32 = name.rsplit('-').next().unwrap().parse().unwrap();
+                self.volumes.get_mut(&ordinal).unwrap().bytes = bytes;
+            }
+            Action::RestartPod { name, .. } => {
+                let ordinal = self.desired.ordinal(&name).unwrap();
+                self.pods.remove(&ordinal);
+            }
+        }
+    }
+
+    fn write_workload(&mut self, replicas: u32, decommissioned: BTreeSet<Uuid>) {
+        let version = self.workload.as_ref().map_or(0, |w| w.resource_version.parse::<u64>().unwrap()) + 1;
+        self.workload = Some(Workload {
+            replicas,
+            replicas_written: Some(replicas),
+            revision: format!("r{}", self.revision),
+            decommissioned,
+            resource_version: version.to_string(),
+            ..Workload::default()
+        });
+    }
+
+    pub(super) fn send_ring(&mut self, is_recipient: &dyn Fn(&str) -> bool) {
+        let Some(ring) = self.ring().cloned() else {
+            return;
+        };
+        for (&ordinal, pod) in &self.pods {
+            if is_recipient(&self.desired.pod(ordinal)) && !pod.silent && self.rng.random_bool(0.8) {
+                self.volumes.get_mut(&ordinal).unwrap().node.install(&ring);
+            }
+        }
+    }
+}
