@@ -281,8 +281,17 @@ impl Peers {
 
     /// Sends a request to every reachable peer, and returns the replies that arrive in time.
     pub(crate) async fn broadcast(&self, operation: &Operation) -> Vec<reply::Result> {
+        self.broadcast_to(operation, |_| true).await
+    }
+
+    /// Like [`Self::broadcast`], but only to the peers that satisfy `is_recipient`.
+    pub(crate) async fn broadcast_to(
+        &self,
+        operation: &Operation,
+        is_recipient: fn(&Peer) -> bool,
+    ) -> Vec<reply::Result> {
         let peers = self.all();
-        let asked = peers.iter().filter(|peer| peer.is_up()).map(|peer| {
+        let asked = peers.iter().filter(|peer| peer.is_up() && is_recipient(peer)).map(|peer| {
             let request = peer.request(Bytes::new(), 0, operation.clone());
             async { tokio::time::timeout(self.limits.replica_timeout, request).await.ok()?.ok() }
         });

@@ -1,19 +1,16 @@
 //! `CLIENT LIST` across nodes.
 
-use crate::config::Limits;
 use crate::parts::NodeParts;
 use crate::peers::Peers;
 use crate::ring_state::RingState;
 use annulus_proto::v1::{ClientList, ListClients, reply, request::Operation};
 use annulus_redis::broker::Broker;
 use bytes::Bytes;
-use futures::future::join_all;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 /// Exchanges lists of client connections with the other nodes.
 pub(crate) struct ClientLists {
-    limits: Arc<Limits>,
     ring: Arc<RingState>,
     peers: Arc<Peers>,
     broker: Arc<Broker>,
@@ -21,12 +18,7 @@ pub(crate) struct ClientLists {
 
 impl ClientLists {
     pub(crate) fn new(parts: &NodeParts) -> Self {
-        Self {
-            limits: parts.limits.clone(),
-            ring: parts.ring.clone(),
-            peers: parts.peers.clone(),
-            broker: parts.broker.clone(),
-        }
+        Self { ring: parts.ring.clone(), peers: parts.peers.clone(), broker: parts.broker.clone() }
     }
 
     /// Returns the CLIENT LIST of each peer that responds in time. Empty for a cluster client, which queries every node itself.
@@ -35,17 +27,14 @@ impl ClientLists {
             return Vec::new();
         }
         let client = client.map_or_else(String::new, |client| client.to_string());
-        let (asked, peers) = (ListClients { filter: filter.to_vec(), client }, self.peers.all());
+        let request = Operation::ListClients(ListClients { filter: filter.to_vec(), client });
         // Version 0.5.0 and earlier do not list their clients.
-        let asked = peers.iter().filter(|peer| peer.is_up() && peer.hello().lists_clients).map(|peer| {
-            let request = peer.request(Bytes::new(), 0, Operation::ListClients(asked.clone()));
-            tokio::time::timeout(self.limits.replica_timeout, request)
-        });
+        let responses = self.peers.broadcast_to(&request, |peer| peer.hello().lists_clients).await;
         let mut lists = Vec::new();
-        for response in join_all(asked).await {
+        for response in responses {
             match response {
-                Ok(Ok(reply::Result::Clients(ClientList { adds_up: true, .. }))) => return Vec::new(),
-                Ok(Ok(reply::Result::Clients(ClientList { lines, .. }))) => lists.push(lines),
+                reply::Result::Clients(ClientList { adds_up: true, .. }) => return Vec::new(),
+                reply::Result::Clients(ClientList { lines, .. }) => lists.push(lines),
                 _ => {}
             }
         }
