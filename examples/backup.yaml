@@ -8,7 +8,7 @@ spec:
   storage:
     size: 1Gi
   backup:
-    to: s3://backups/demo # or gs://, az://, or pvc://CLAIM/FOLDER
+    to: s3://backups/demo # or gs://, az://, or pvc://CLAIM/PREFIX
     secretName: backups
     schedule: "0 3 * * *" # in UTC
     keep: 14

@@ -26,7 +26,7 @@ const MESSAGE_BYTES_MAX: usize = 3000;
 /// Flags of `backup`.
 #[derive(clap::Args)]
 pub struct Backup {
-    /// Backup directory: file:///FOLDER, s3://BUCKET/FOLDER, gs://BUCKET/FOLDER or az://CONTAINER/FOLDER. Credentials and the
+    /// Backup directory: file:///DIR, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX. Credentials and the
     /// endpoint are read from environment variables, such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_ENDPOINT.
     #[arg(long, value_name = "URL")]
     to: String,
@@ -58,8 +58,8 @@ pub struct Backup {
 /// Flags of `restore`.
 #[derive(clap::Args)]
 pub struct Restore {
-    /// URL of a backup, of a Redis RDB file whose name ends in .rdb, or of a backup directory. For FOLDER or FOLDER/latest, the
-    /// latest backup in the directory is restored.
+    /// URL of a backup, of a Redis RDB file whose name ends in .rdb, or of a backup directory. For a directory, with or without
+    /// /latest appended, its latest backup is restored.
     #[arg(long, value_name = "URL")]
     from: String,
     /// Restore only the keys that match this pattern, such as 'cart:*'. They replace existing keys, and the cluster does not have

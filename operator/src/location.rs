@@ -17,7 +17,7 @@ pub struct Location {
 
 /// A string that is not a valid location.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not s3://BUCKET/FOLDER, gs://BUCKET/FOLDER, az://CONTAINER/FOLDER or pvc://CLAIM/FOLDER")]
+#[error("{0:?} is not s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or pvc://CLAIM/PREFIX")]
 pub struct LocationError(pub String);
 
 impl Location {

@@ -74,9 +74,9 @@ impl Default for Metrics {
             reasons: Mutex::default(),
             leader: Gauge::default(),
         };
-        registry.register("reconciles", "Reconciles", metrics.reconciles.clone());
-        registry.register("reconcile_errors", "Reconciles that failed", metrics.errors.clone());
-        registry.register("reconcile_duration_seconds", "Duration of a reconcile", metrics.duration.clone());
+        registry.register("reconciles", "Reconciliations, including failed ones", metrics.reconciles.clone());
+        registry.register("reconcile_errors", "Failed reconciliations", metrics.errors.clone());
+        registry.register("reconcile_duration_seconds", "Duration of a reconciliation", metrics.duration.clone());
         registry.register("ring_epoch", "Epoch of the published ring", metrics.epoch.clone());
         registry.register("ready_replicas", "Pods that are ready", metrics.ready.clone());
         let help = "0 while some keys have too few reachable replicas for reads and writes, otherwise 1";

@@ -15,7 +15,7 @@ pub const FIELD_MANAGER: &str = "annulus-operator";
 
 /// An object that has a name that the cluster needs, but does not belong to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the cluster needs the name of {kind} {name}, which {owner_description}; {}", advice(.kind, *.is_being_deleted))]
+#[error("name conflict: {kind} {name} already exists and {owner_description}; {}", advice(.kind, *.is_being_deleted))]
 pub struct ForeignObject {
     /// Kind of the object.
     pub kind: String,
@@ -40,7 +40,7 @@ fn advice(kind: &str, is_being_deleted: bool) -> &'static str {
 /// PVCs that have names that the cluster needs, but hold unrelated data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the cluster needs the names of PVCs that it does not own: {}. They were left unchanged, since they may contain the only copy of their data. Choose another name for the cluster",
+    "name conflict with PVCs that the cluster does not own: {}. They were left unchanged, since they may contain the only copy of their data. Choose another name for the cluster",
     format_claims(.0)
 )]
 pub struct ForeignClaims(pub Vec<ForeignObject>);

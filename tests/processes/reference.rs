@@ -40,8 +40,8 @@ fn check(page: &str, expected: &str) -> anyhow::Result<()> {
 #[test]
 fn command_line_reference_matches_the_binaries() -> anyhow::Result<()> {
     let mut page = String::from(
-        "# Command line\n\nWhat `--help` says of every command. A flag is shown with its default, and with the environment variable \
-         that can stand for it.\n\n| command or flag | meaning |\n|---|---|\n",
+        "# Command line\n\nThe `--help` text of every command. Each flag is shown with its default value and its environment \
+         variable, if it has them.\n\n| command or flag | meaning |\n|---|---|\n",
     );
     for program in ["annulus-node", "annulus-operator", "kubectl-annulus"] {
         describe(&mut page, program, "", &mut BTreeMap::new())?;
@@ -123,9 +123,9 @@ fn remove_annotation(description: &mut String, name: &str) -> Option<String> {
 #[test]
 fn limits_reference_matches_the_defaults() -> anyhow::Result<()> {
     let mut page = String::from(
-        "# Limits\n\nEvery queue, buffer and request of a node has a limit. Caches, queues and what clients hold follow from \
-         the memory that the node has: on Kubernetes, `spec.resources.limits.memory`. The others have these defaults there. \
-         Where you start `annulus-node serve` yourself, its [flags](command-line.md) set some.\n\n\
+        "# Limits\n\nEvery queue, buffer and request of a node has a limit. The limits for caches, queues and client memory are \
+         derived from the node's memory, which is `spec.resources.limits.memory` on Kubernetes. The others use the defaults below. \
+         If you run `annulus-node serve` directly, you can set some of them with [flags](command-line.md).\n\n\
          | limit | default | meaning |\n|---|---|---|\n",
     );
     let (_, fields) = LIMITS.split_once("pub struct Limits {").context("struct Limits was not found")?;
@@ -182,7 +182,7 @@ fn check_resource(page_name: &str, definition: &Value) -> anyhow::Result<()> {
     let (kind, short) =
         (names["kind"].as_str().unwrap_or_default(), names["shortNames"][0].as_str().unwrap_or_default());
     let mut page = format!(
-        "# {kind}\n\n`apiVersion: annulus.dev/v1alpha1`, short name `{short}`. `kubectl explain {short}.spec` shows the same.\n",
+        "# {kind}\n\n`apiVersion: annulus.dev/v1alpha1`, short name `{short}`. `kubectl explain {short}.spec` also shows these descriptions.\n",
     );
     let mut rules = BTreeSet::new();
     collect_rules(schema, &mut rules);
@@ -190,7 +190,7 @@ fn check_resource(page_name: &str, definition: &Value) -> anyhow::Result<()> {
         let _ = write!(page, "\n## {part}\n\n| field | type (default) | meaning |\n|---|---|---|\n");
         fields(&mut page, part, &schema["properties"][part], &mut BTreeMap::new());
     }
-    page.push_str("\n## Rules\n\nThe API server refuses a resource that breaks one of these, and says why and what to do.\n\n");
+    page.push_str("\n## Rules\n\nThe API server rejects a resource that violates one of these rules. The error explains how to fix it.\n\n");
     for rule in rules {
         let rule = [";", ", for ", ", such as "]
             .iter()
@@ -216,7 +216,7 @@ fn fields(page: &mut String, path: &str, schema: &Value, listed: &mut BTreeMap<S
         let _ = write!(page, "| `{path}` | {}{} | {description}", type_of(field), default.unwrap_or_default());
         let inner = field["properties"].as_object().map(|_| field["properties"].to_string());
         if let Some(before) = inner.as_ref().and_then(|inner| listed.get(inner)) {
-            let _ = writeln!(page, " Its fields are those of `{before}`. |");
+            let _ = writeln!(page, " It has the same fields as `{before}`. |");
             continue;
         }
         page.push_str(" |\n");
@@ -316,7 +316,7 @@ fn metrics_reference_matches_the_node_and_the_operator() -> anyhow::Result<()> {
     let status = crd::KeyValueClusterStatus { backup, restore, ..crd::KeyValueClusterStatus::default() };
     operator.record_status(&cluster, &status, &[Reason::Pacing]);
     let page = format!(
-        "# Metrics\n\nIn the OpenMetrics text format. Counters end in `_total`; histograms have `_bucket`, `_sum` and `_count`; all others are gauges.\n\n\
+        "# Metrics\n\nMetrics use the OpenMetrics text format. Counters end in `_total`; histograms have `_bucket`, `_sum` and `_count`; all others are gauges.\n\n\
          ## Nodes\n\nPort 9090, `/metrics`.\n\n{}\n## Operator\n\nPort 8080, `/metrics`.\n\n{}",
         metrics(&node.metrics()?),
         metrics(&operator.text()?)

@@ -220,15 +220,15 @@ spec:
                     type: string
                   to:
                     description: |-
-                      Backup destination: `s3://BUCKET/FOLDER`, `gs://BUCKET/FOLDER`, `az://CONTAINER/FOLDER`, or `pvc://CLAIM/FOLDER` for a
+                      Backup destination: `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX`, or `pvc://CLAIM/PREFIX` for a
                       PersistentVolumeClaim in the cluster's namespace.
                     maxLength: 1024
                     minLength: 1
                     type: string
                     x-kubernetes-validations:
                     - message: >-
-                        spec.backup.to must be s3://BUCKET/FOLDER, gs://BUCKET/FOLDER,
-                        az://CONTAINER/FOLDER or pvc://CLAIM/FOLDER; put the endpoint and credentials in the Secret named
+                        spec.backup.to must be s3://BUCKET/PREFIX, gs://BUCKET/PREFIX,
+                        az://CONTAINER/PREFIX or pvc://CLAIM/PREFIX; put the endpoint and credentials in the Secret named
                         by spec.backup.secretName
                       rule: >-
                         self.matches('^((s3|gs|az)://[A-Za-z0-9][-._A-Za-z0-9]+|pvc://[a-z0-9]([-.a-z0-9]*[a-z0-9])?)(/[^ ?#]*)?$') && !(self + '/').contains('/../')
@@ -271,10 +271,10 @@ spec:
                 type: object
               dataLevel:
                 description: |-
-                  Format level of the stored data. It is never lowered, and nodes of earlier releases cannot read a higher level than theirs. 2:
-                  collections as large as the disks. 3: expiry of hash fields. 4: records of commands in flight between hash slots, and bounded
-                  metadata for each key. 5: storage in shards, which frees disk space even on a full disk; eviction; read-only standbys; the
-                  order of hash fields. Default: the newest level for a new cluster; an upgraded cluster keeps its level.
+                  Format level of the stored data. It is never lowered, and earlier releases cannot read levels newer than they support.
+                  Level 2 adds collections that are limited only by disk size. Level 3 adds hash field expiry. Level 4 adds records of in-flight
+                  cross-slot commands, and bounded metadata for each key. Level 5 adds sharded storage, which can reclaim space on a full disk, as well as
+                  eviction, read-only standbys and ordered hash fields. Default: the newest level for a new cluster; an upgraded cluster keeps its level.
                 format: int32
                 maximum: 5.0
                 minimum: 1.0
@@ -282,8 +282,8 @@ spec:
                 type: integer
               eviction:
                 description: |-
-                  Makes the cluster a cache: nodes delete keys before their disks fill. Needs data level 5. A change restarts nothing. Default: nothing
-                  is evicted, and writes are refused when the disks are full.
+                  Makes the cluster a cache: nodes delete keys before their disks fill. Requires data level 5. Changes take effect without
+                  a restart. Default: no eviction, so writes are rejected when the disks are full.
                 nullable: true
                 properties:
                   policy:
@@ -3377,7 +3377,7 @@ spec:
                     type: boolean
                   from:
                     description: |-
-                      Source of the data: a backup directory, its `latest` alias, a single backup (`s3://BUCKET/FOLDER/NAME`), or a Redis
+                      Source of the data: a backup directory, its `latest` alias, a single backup (`s3://BUCKET/PREFIX/NAME`), or a Redis
                       `dump.rdb`, with the same URL schemes as `spec.backup.to`. It can also be a running Redis server: `redis://HOST:PORT`, or
                       `rediss://HOST:PORT` for TLS. The server's data and later changes are copied until you set the key `annulus:switch` on it.
                     maxLength: 1024
@@ -3869,7 +3869,7 @@ spec:
                         type: string
                     type: object
                   since:
-                    description: Time since which backups have been enabled.
+                    description: Time when backups were enabled.
                     format: date-time
                     nullable: true
                     type: string
@@ -3941,7 +3941,7 @@ spec:
                 type: string
               disks:
                 description: >-
-                  The disk use of each node, as it last reported it. Updated when a value changes
+                  The disk use of each node, from its latest report. Updated when a value changes
                   by 1% of the capacity, or by both 25% and 1 MiB.
                 items:
                   description: The disk use of a node.
@@ -4120,7 +4120,7 @@ spec:
                 - partitions
                 type: object
               nodeVersions:
-                description: The version of each node, as it last reported it.
+                description: The version of each node, from its latest report.
                 items:
                   description: The version of a node.
                   properties:

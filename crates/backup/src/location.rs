@@ -53,7 +53,7 @@ pub(crate) struct Upload {
 }
 
 impl Location {
-    /// Opens a URL: `file:///FOLDER`, `s3://BUCKET/FOLDER`, `gs://…` or `az://…`. Credentials and the endpoint come from the
+    /// Opens a URL: `file:///DIR`, `s3://BUCKET/PREFIX`, `gs://…` or `az://…`. Credentials and the endpoint come from the
     /// environment. No request is sent yet.
     ///
     /// # Errors

@@ -83,7 +83,7 @@ enum Command {
     Backups {
         /// Name of the KeyValueCluster.
         name: String,
-        /// Backup directory, such as s3://BUCKET/FOLDER (default: spec.backup.to).
+        /// Backup directory, such as s3://BUCKET/PREFIX (default: spec.backup.to).
         #[arg(long, value_name = "URL")]
         at: Option<String>,
         /// Secret with the credentials and endpoint for --at.
@@ -94,7 +94,7 @@ enum Command {
     Restore {
         /// Name of the KeyValueCluster.
         name: String,
-        /// Backup to restore: the name of one of the cluster's backups, or a URL such as s3://BUCKET/FOLDER/NAME.
+        /// Backup to restore: the name of one of the cluster's backups, or a URL such as s3://BUCKET/PREFIX/NAME.
         #[arg(long, value_name = "BACKUP", default_value = "latest")]
         from: String,
         /// Secret with the credentials and endpoint (default: spec.backup.secretName, unless --from is a URL).

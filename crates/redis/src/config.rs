@@ -27,8 +27,8 @@ pub struct Limits {
     pub client_bytes_max: usize,
     /// How long a client may stall before it can be disconnected to free memory for other clients.
     pub client_eviction_delay: Duration,
-    /// How long a client may take to log in, and a RESP client to complete a request, to read replies, or to continue a transaction of more
-    /// than 16 KiB. Each 16 KiB that it sends or reads restarts the timer.
+    /// Timeout for a client to log in. It also applies while a RESP client sends a request, reads replies, or has an open transaction of more
+    /// than 16 KiB. Each 16 KiB that the client sends or reads restarts the timer.
     pub stalled_client_timeout: Duration,
     /// Maximum number of arguments of one RESP command.
     pub command_arguments_max: usize,

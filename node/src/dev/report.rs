@@ -65,7 +65,7 @@ pub fn status(directory: &Directory, json: bool) -> anyhow::Result<()> {
     )?;
     for node in &status.nodes {
         let pid = node.pid.map_or_else(|| String::from("-"), |pid| pid.to_string());
-        let epoch = if node.is_responding { node.epoch.to_string() } else { String::from("silent") };
+        let epoch = if node.is_responding { node.epoch.to_string() } else { String::from("down") };
         writeln!(
             stdout(),
             "{:<10} {pid:>8} {:<16} {epoch:>7} {:>10} {:>14} {:>7} {:>10}",

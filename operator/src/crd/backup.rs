@@ -9,12 +9,12 @@ use serde::{Deserialize, Serialize};
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct Backup {
-    /// Backup destination: `s3://BUCKET/FOLDER`, `gs://BUCKET/FOLDER`, `az://CONTAINER/FOLDER`, or `pvc://CLAIM/FOLDER` for a
+    /// Backup destination: `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX`, or `pvc://CLAIM/PREFIX` for a
     /// PersistentVolumeClaim in the cluster's namespace.
     #[schemars(length(min = 1, max = 1024))]
     #[x_kube(
         validation = Rule::new("self.matches('^((s3|gs|az)://[A-Za-z0-9][-._A-Za-z0-9]+|pvc://[a-z0-9]([-.a-z0-9]*[a-z0-9])?)(/[^ ?#]*)?$') && !(self + '/').contains('/../')")
-            .message("spec.backup.to must be s3://BUCKET/FOLDER, gs://BUCKET/FOLDER, az://CONTAINER/FOLDER or pvc://CLAIM/FOLDER; put the endpoint and credentials in the Secret named by spec.backup.secretName")
+            .message("spec.backup.to must be s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or pvc://CLAIM/PREFIX; put the endpoint and credentials in the Secret named by spec.backup.secretName")
     )]
     pub to: String,
     /// Secret in the cluster's namespace with the object store's credentials and endpoint, such as `AWS_ACCESS_KEY_ID`,
@@ -59,7 +59,7 @@ pub struct Backup {
         .message("spec.restore.follow requires a backup directory and restores all keys; set spec.restore.from to a directory, and remove onlyMissing")
 )]
 pub struct Restore {
-    /// Source of the data: a backup directory, its `latest` alias, a single backup (`s3://BUCKET/FOLDER/NAME`), or a Redis
+    /// Source of the data: a backup directory, its `latest` alias, a single backup (`s3://BUCKET/PREFIX/NAME`), or a Redis
     /// `dump.rdb`, with the same URL schemes as `spec.backup.to`. It can also be a running Redis server: `redis://HOST:PORT`, or
     /// `rediss://HOST:PORT` for TLS. The server's data and later changes are copied until you set the key `annulus:switch` on it.
     #[schemars(length(min = 1, max = 1024))]
@@ -87,7 +87,7 @@ pub struct Restore {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct BackupStatus {
-    /// Time since which backups have been enabled.
+    /// Time when backups were enabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since: Option<Time>,
     /// The most recent successful backup.

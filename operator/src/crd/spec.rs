@@ -73,10 +73,10 @@ pub struct KeyValueClusterSpec {
             .message("spec.partitions may only be raised, because partitions can be split but not merged; keep it, or create another cluster with fewer and copy the data")
     )]
     pub partitions: i32,
-    /// Format level of the stored data. It is never lowered, and nodes of earlier releases cannot read a higher level than theirs. 2:
-    /// collections as large as the disks. 3: expiry of hash fields. 4: records of commands in flight between hash slots, and bounded
-    /// metadata for each key. 5: storage in shards, which frees disk space even on a full disk; eviction; read-only standbys; the
-    /// order of hash fields. Default: the newest level for a new cluster; an upgraded cluster keeps its level.
+    /// Format level of the stored data. It is never lowered, and earlier releases cannot read levels newer than they support.
+    /// Level 2 adds collections that are limited only by disk size. Level 3 adds hash field expiry. Level 4 adds records of in-flight
+    /// cross-slot commands, and bounded metadata for each key. Level 5 adds sharded storage, which can reclaim space on a full disk, as well as
+    /// eviction, read-only standbys and ordered hash fields. Default: the newest level for a new cluster; an upgraded cluster keeps its level.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 5))]
     pub data_level: Option<i32>,
@@ -86,8 +86,8 @@ pub struct KeyValueClusterSpec {
     /// Settings of each node's persistent volume.
     #[serde(default)]
     pub storage: Storage,
-    /// Makes the cluster a cache: nodes delete keys before their disks fill. Needs data level 5. A change restarts nothing. Default: nothing
-    /// is evicted, and writes are refused when the disks are full.
+    /// Makes the cluster a cache: nodes delete keys before their disks fill. Requires data level 5. Changes take effect without
+    /// a restart. Default: no eviction, so writes are rejected when the disks are full.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub eviction: Option<Eviction>,
     /// Spreads the replicas of each key across failure domains.

@@ -42,7 +42,7 @@ pub struct KeyValueClusterStatus {
     /// Disk use of the fullest volume, such as `43%`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_use: Option<String>,
-    /// The disk use of each node, as it last reported it. Updated when a value changes by 1% of the capacity, or by both 25% and 1 MiB.
+    /// The disk use of each node, from its latest report. Updated when a value changes by 1% of the capacity, or by both 25% and 1 MiB.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disks: Vec<NodeDisk>,
     /// The currently published ring.
@@ -54,7 +54,7 @@ pub struct KeyValueClusterStatus {
     /// Version and commit of the operator that wrote this status.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operator_version: Option<String>,
-    /// The version of each node, as it last reported it.
+    /// The version of each node, from its latest report.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub node_versions: Vec<NodeVersion>,
     /// The rebalance in progress.

@@ -74,7 +74,10 @@ async fn foreign_objects_are_reported_and_left_unchanged() {
             server.put(path, name, &owner);
             let error = reconcile(&server).await.expect_err(path);
             let message = error.to_string();
-            assert!(message.contains(&format!("{kind} {name}, which belongs to {owner_name}")), "{message}");
+            assert!(
+                message.contains(&format!("{kind} {name} already exists and belongs to {owner_name}")),
+                "{message}"
+            );
             assert!(message.ends_with(advice), "{message}");
             assert_eq!(error.code(), "ObjectNotOwned");
             assert_eq!(server.writes(), [], "{path}");

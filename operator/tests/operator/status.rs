@@ -522,7 +522,7 @@ fn reasons_that_need_manual_action_are_documented_and_have_alerts() {
     let part = |start: &str| REASONS.split_once(start).unwrap().1.split_once("\n    }\n").unwrap().0;
     let (codes, manual) = (part("pub fn code("), part("pub fn needs_help("));
     let codes = codes.lines().filter_map(|line| line.trim().strip_prefix("Self::")?.split_once(" => \""));
-    let marked = PAGE.lines().find(|line| line.starts_with("| you have to act |")).unwrap();
+    let marked = PAGE.lines().find(|line| line.starts_with("| needs manual action |")).unwrap();
     let mut checked = 0;
     for (variant, code) in codes {
         let (name, code) = (variant.split([' ', '(']).next().unwrap(), code.trim_end_matches("\","));
