@@ -136,10 +136,10 @@ fn build_status(service: &ControlService, unreachable: &[Arc<Peer>]) -> NodeStat
         credentials: service.tls.as_ref().map(|tls| tls.fingerprint()).unwrap_or_default(),
         certificate_error: service.tls.as_ref().and_then(|tls| tls.error()).unwrap_or_default(),
         users_error: service.acl.error().unwrap_or_default(),
-        given_users: users.file,
-        refused_users: users.refused.into_iter().collect(),
+        operator_users_hash: users.file,
+        rejected_users: users.refused.into_iter().collect(),
         standby: None,
-        hinted: service.replica.hints.targets().into_iter().map(uuid_bytes).collect(),
+        hint_targets: service.replica.hints.targets().into_iter().map(uuid_bytes).collect(),
     }
 }
 

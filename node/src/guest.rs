@@ -123,7 +123,7 @@ impl Cluster for Guest {
         if status.epoch == 0 {
             return Err(String::from("it has no ring"));
         }
-        let hint_targets = status.hinted.iter().filter_map(|id| Uuid::from_slice(id).ok()).collect();
+        let hint_targets = status.hint_targets.iter().filter_map(|id| Uuid::from_slice(id).ok()).collect();
         Ok(MemberStatus { hint_targets, keys_owned: status.keys_owned, bytes: status.bytes })
     }
 

@@ -266,7 +266,7 @@ fn build_limits(arguments: &Arguments, memory: &MemoryBudgets) -> Limits {
         read_leases: !arguments.no_read_leases,
         redis: RedisSettings {
             acl_file: arguments.acl_file.clone(),
-            given_users: arguments.peer_tls.as_ref().map(|directory| directory.join("users.acl")),
+            operator_users_file: arguments.peer_tls.as_ref().map(|directory| directory.join("users.acl")),
             token_keys: arguments.peer_tls.as_ref().map(|directory| directory.join("service-accounts.json")),
             login_optional: arguments.login_optional,
             cross_slot_transactions: arguments.cross_slot_transactions,

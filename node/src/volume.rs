@@ -65,7 +65,7 @@ impl Volume {
         let opened = DataDirectory::open(path).and_then(|directory| Ok((directory.cluster()?, directory)));
         let (stored_cluster, mut directory) = match opened {
             Ok(opened) => opened,
-            Err(error @ DirectoryError::Corrupt { .. }) => return Ok(Self::unreadable(Reason::Damaged, &error)),
+            Err(error @ DirectoryError::Corrupt { .. }) => return Ok(Self::unreadable(Reason::Corrupt, &error)),
             Err(error @ DirectoryError::Format { .. }) => {
                 return Ok(Self::unreadable(Reason::OtherFormat, &error));
             }
@@ -86,7 +86,7 @@ impl Volume {
             |reason, message, ring| Report { reason, message, incarnation, cluster: Some(stored_cluster), ring };
         let engine = match FjallEngine::open(&directory.data(), options) {
             Err(EngineError::Corrupt(corruption)) => {
-                let report = report(Reason::Damaged, corruption, None);
+                let report = report(Reason::Corrupt, corruption, None);
                 return Ok(Self::Unusable(Box::new(Unusable {
                     report,
                     directory: Some(directory),
@@ -279,8 +279,8 @@ mod tests {
     #[test]
     fn unreadable_directory_is_reported_and_left_unchanged() {
         for (file, text, reason) in [
-            ("incarnation", "?", Reason::Damaged),
-            ("cluster", "?", Reason::Damaged),
+            ("incarnation", "?", Reason::Corrupt),
+            ("cluster", "?", Reason::Corrupt),
             ("format", "annulus data 9", Reason::OtherFormat),
         ] {
             let temp_dir = tempfile::tempdir().unwrap();

@@ -72,15 +72,15 @@ impl CaseQuorum {
                 quorum.add_result(member(target), Outcome::StoredByFallback(member(fallback)))
             }
             (Self::Write(quorum), ["failed", at]) => quorum.add_result(member(at), Outcome::Failed),
-            (Self::Write(quorum), ["bind", at, "to", reader]) => {
-                quorum.require_lease_holder(member(at), reader.parse().ok().map(MemberIndex));
+            (Self::Write(quorum), ["bind", at, "to", holder]) => {
+                quorum.require_lease_holder(member(at), holder.parse().ok().map(MemberIndex));
                 quorum.progress()
             }
             (Self::Write(quorum), ["release", at]) => {
                 quorum.ignore_lease_holders(member(at));
                 quorum.progress()
             }
-            (Self::Write(quorum), ["readers"]) => {
+            (Self::Write(quorum), ["holders"]) => {
                 return String::from(if quorum.is_blocked_by_leases() { "awaited" } else { "not awaited" });
             }
             (Self::Write(quorum), ["missing"]) => return numbers(&quorum.missing()),

@@ -34,7 +34,7 @@ pub(super) fn adopt<'a>(
         ordinals.is_some_and(|ordinals| ordinals.iter().all(|ordinal| *ordinal < ORDINALS_MAX));
     // A corrupt volume does not count as foreign, because no other ring could use its data.
     let is_foreign = |standby: &Standby| {
-        !has_matching_names || (standby.reason != standby::Reason::Damaged && !standby.belongs_to(newest))
+        !has_matching_names || (standby.reason != standby::Reason::Corrupt && !standby.belongs_to(newest))
     };
     let foreign: Vec<Reason> = standbys()
         .filter(|(_, standby)| is_foreign(standby))
@@ -80,7 +80,7 @@ fn unreported_pods(desired: &Desired, observed: &Observed, ring: &Ring) -> Vec<R
     let needed = workload::required_replicas(desired, Some(ring), &BTreeSet::new());
     // A corrupt volume may have held this cluster's own ring.
     let is_own =
-        |standby: &Standby| standby.reason == standby::Reason::Damaged && standby.cluster == Some(desired.cluster);
+        |standby: &Standby| standby.reason == standby::Reason::Corrupt && standby.cluster == Some(desired.cluster);
     let has_reported = |pod: &Pod| {
         !pod.terminating && (pod.serving().is_some() || pod.standby().is_some_and(|standby| !is_own(standby)))
     };

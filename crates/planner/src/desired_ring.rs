@@ -186,7 +186,7 @@ fn candidate_at(
     let Some((pod, node)) = pod.and_then(|pod| Some((pod, pod.serving()?))) else {
         let standby = pod.and_then(|pod| Some((pod, pod.standby()?)));
         // Report a node that is about to adopt the ring, or to be replaced, as merely not responding.
-        let is_replaced = |standby: &Standby| staying.is_some() && standby.reason == standby::Reason::Damaged;
+        let is_replaced = |standby: &Standby| staying.is_some() && standby.reason == standby::Reason::Corrupt;
         let is_transient = |standby: &Standby| is_adopting(ring, standby) || is_replaced(standby);
         let standby = standby.filter(|(_, standby)| !is_transient(standby));
         let reason = match (standby, staying) {
@@ -245,7 +245,7 @@ pub(super) fn standby_reason(pod: &Pod, standby: &Standby) -> Reason {
     let (pod, why) = (pod.name.clone(), standby.why.clone());
     match (standby.reason, standby.cluster) {
         (standby::Reason::OtherCluster, Some(cluster)) => Reason::ForeignData { pod, cluster },
-        (standby::Reason::Damaged, _) => {
+        (standby::Reason::Corrupt, _) => {
             Reason::VolumeDamaged { pod, why, precondition: None, incarnation: standby.incarnation }
         }
         _ => Reason::NodeUnable { pod, why },

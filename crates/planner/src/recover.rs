@@ -95,7 +95,7 @@ fn has_reported_ring(pod: &Pod) -> bool {
 /// Whether a non-serving node can be ignored when searching for this cluster's newest ring. Either it has not received a ring of
 /// this cluster yet, or its data is corrupt. If only a corrupt node holds a newer ring, no other node has acted on it.
 fn holds_no_ring(standby: &Standby) -> bool {
-    matches!(standby.reason, standby::Reason::OtherCluster | standby::Reason::Damaged)
+    matches!(standby.reason, standby::Reason::OtherCluster | standby::Reason::Corrupt)
 }
 
 /// Creates the first ring, if it is certain that the cluster has never had one.

@@ -27,7 +27,7 @@ pub(super) fn replace_next(
         };
         let is_gone = |member: &&Member| member.gone || gone.contains(&member.incarnation);
         let members: Vec<&Member> = members_on_volume(ring, pod).filter(|member| !is_gone(member)).collect();
-        let corrupt = pod.standby().filter(|standby| standby.reason == standby::Reason::Damaged);
+        let corrupt = pod.standby().filter(|standby| standby.reason == standby::Reason::Corrupt);
         let (why, blocker) = match (&volume.stranded, corrupt) {
             // Do not replace a pod that Kubernetes reports as ready: it may have missed just one status request.
             _ if !pod.ready && members.iter().any(|member| observed.abandoned.contains(&member.incarnation)) => {
@@ -54,7 +54,7 @@ pub(super) fn replace_next(
 pub(super) fn replace_abandoned(observed: &Observed) -> Option<Action> {
     observed.volumes.iter().find_map(|volume| {
         let pod = observed.pod(volume.ordinal).filter(|pod| !pod.terminating)?;
-        let corrupt = pod.standby().filter(|standby| standby.reason == standby::Reason::Damaged)?;
+        let corrupt = pod.standby().filter(|standby| standby.reason == standby::Reason::Corrupt)?;
         let is_abandoned = observed.abandoned.contains(&corrupt.incarnation?);
         is_abandoned.then(|| replace_volume(volume, pod, corrupt.why.clone()))
     })
@@ -186,9 +186,10 @@ pub(super) fn unmet_precondition(
     let has_pending_hints = |pod: &&Pod| {
         let status = pod.serving().map(|node| &node.status);
         // Hints for the replaced member do not matter: they will be delivered to the new replicas of its partitions.
-        let for_others = |hinted: &[u8]| hinted != replaced.incarnation.as_bytes();
+        let for_others = |target: &[u8]| target != replaced.incarnation.as_bytes();
         status.is_some_and(|status| {
-            status.hints > 0 && (status.hinted.is_empty() || status.hinted.iter().any(|hinted| for_others(hinted)))
+            status.hints > 0
+                && (status.hint_targets.is_empty() || status.hint_targets.iter().any(|target| for_others(target)))
         })
     };
     observed.pods.iter().find(has_pending_hints).map(|pod| format!("{} has delivered its hints", pod.name))

@@ -69,7 +69,7 @@ pub struct RedisSettings {
     /// The users who may connect, as a Redis ACL file. With `None`, all clients have all permissions.
     pub acl_file: Option<PathBuf>,
     /// A file of users that the operator provides in addition to those of the ACL file. It need not exist yet.
-    pub given_users: Option<PathBuf>,
+    pub operator_users_file: Option<PathBuf>,
     /// A file of public keys that verify Kubernetes `ServiceAccount` tokens used as passwords. It need not exist yet.
     pub token_keys: Option<PathBuf>,
     /// Whether unauthenticated clients have all permissions even though users are configured.

@@ -4,7 +4,7 @@ mod legacy;
 
 use super::attempt::AttemptError;
 use super::forward::failure_code;
-use super::slot::{Body, CONCLUDE_CONCURRENCY, Transaction, preference_list};
+use super::slot::{Body, RECOVERY_CONCURRENCY, Transaction, preference_list};
 use super::timestamps::{TimestampFields, Timestamps, outcome_unknown};
 use super::{Causality, Consistency, Coordinator, RequestError, Write};
 use crate::fault_injection;
@@ -14,8 +14,8 @@ use crate::ring_state::InstalledRing;
 use crate::storage::Submitted;
 use annulus_proto::uuid_from;
 use annulus_proto::v1::{
-    Attempt, Ballot, Coordinate, Coordinated, Failure, Found, Hint, Read, StaleEpoch, Stored, Transact, Wait,
-    coordinate, failure, found, read, reply,
+    Attempt, Coordinate, Coordinated, Failure, Found, Hint, PaxosMessage, Read, StaleEpoch, Stored, Transact,
+    Wait, coordinate, failure, found, read, reply,
 };
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -40,14 +40,14 @@ impl Coordinator {
         key: &Bytes,
         object: Bytes,
         placement_epoch: u64,
-        knows_readers: bool,
+        supports_lease_holders: bool,
     ) -> Result<Handled, reply::Result> {
         let replica = &self.parts.replica;
         let durable =
             replica.merge(token, key, object, placement_epoch).await.map_err(|error| self.error_reply(error))?;
-        let Hlc(dated_ahead) = replica.future_timestamp(token, key, placement_epoch).unwrap_or_default();
-        let readers = self.lease_readers_after_write(token.slot(), knows_readers).await;
-        Ok(reply_when_durable(durable, Stored { readers, dated_ahead }))
+        let Hlc(future_timestamp) = replica.future_timestamp(token, key, placement_epoch).unwrap_or_default();
+        let lease_holders = self.lease_holders_after_write(token.slot(), supports_lease_holders).await;
+        Ok(reply_when_durable(durable, Stored { lease_holders, future_timestamp }))
     }
 
     /// Reads the hint that is stored for another member.
@@ -61,8 +61,8 @@ impl Coordinator {
             (&self.parts.replica.hints, uuid_from("incarnation", member).map_err(invalid_request)?);
         hints.prefetch(target, token, key).await;
         let object = hints.read(target, token, key).map_err(|error| self.error_reply(error.into()))?;
-        let object = found::Object { at: 0, object: object.unwrap_or_default() };
-        Ok(reply::Result::Found(Found { objects: vec![object], readers: Vec::new() }))
+        let object = found::Object { index: 0, object: object.unwrap_or_default() };
+        Ok(reply::Result::Found(Found { objects: vec![object], lease_holders: Vec::new() }))
     }
 
     /// Stores a hint for an unreachable member.
@@ -110,32 +110,32 @@ impl Coordinator {
     /// Reads the requested keys, and omits each object whose hash matches the requester's copy.
     fn read_differing(&self, installed: &InstalledRing, read: &Read) -> Result<reply::Result, ReplicaError> {
         let (replica, mut objects, mut bytes) = (&self.parts.replica, Vec::new(), 0);
-        for (at, read::Item { key, placement_epoch, known, .. }) in (0..).zip(&read.items) {
+        for (index, read::Item { key, placement_epoch, requester_hash, .. }) in (0..).zip(&read.items) {
             if let Err(error) = self.check_key(key) {
                 return Ok(invalid_request(error));
             }
             let token = installed.view.token(key);
-            if let Some(known) = *known
-                && (replica.read_hash(token, key, *placement_epoch)?.unwrap_or(0) == known
+            if let Some(requester_hash) = *requester_hash
+                && (replica.read_hash(token, key, *placement_epoch)?.unwrap_or(0) == requester_hash
                     || fault_injection::is_enabled("digest-not-compared"))
             {
                 continue;
             }
             let object = replica.read(token, key, *placement_epoch)?.unwrap_or_default();
             bytes += object.len();
-            if bytes > REPLY_BYTES_MAX && at > 0 {
+            if bytes > REPLY_BYTES_MAX && index > 0 {
                 return Ok(failure_reply(
                     failure::Code::Overloaded,
                     "the objects are too large to be read together",
                 ));
             }
-            objects.push(found::Object { at, object });
+            objects.push(found::Object { index, object });
         }
         if read.bytes_max > 0 && bytes as u64 > read.bytes_max {
             return Ok(reply::Result::TooLarge(bytes as u64));
         }
-        let readers = self.lease_readers(read.items.iter().map(|item| &item.key));
-        Ok(reply::Result::Found(Found { objects, readers }))
+        let lease_holders = self.lease_holders(read.items.iter().map(|item| &item.key));
+        Ok(reply::Result::Found(Found { objects, lease_holders }))
     }
 
     /// Coordinates a write for a node that is not a replica of its key.
@@ -150,7 +150,7 @@ impl Coordinator {
             return Err(failure_reply(failure::Code::NotAReplica, "this node is not a replica of the key"));
         }
         if let Some(change) = message.change {
-            return self.handle_change(key, change, message.replicas).await;
+            return self.handle_change(key, change, message.required_acks).await;
         }
         let Coordinate { after, until, timestamp, is_final, .. } = message;
         let timestamp_mode = TimestampMode::from(TimestampFields { after, until, timestamp, is_final });
@@ -195,7 +195,7 @@ impl Coordinator {
     fn attempt_error_reply(&self, error: &AttemptError) -> reply::Result {
         match error {
             AttemptError::Retry | AttemptError::RingChanged(_) => self.stale_epoch_reply(),
-            AttemptError::TimestampRejected(latest) => reply::Result::Overdue(latest.0),
+            AttemptError::TimestampRejected(latest) => reply::Result::TimestampRejected(latest.0),
             AttemptError::Request(error) => failure_reply(failure_code(error), &error.to_string()),
         }
     }
@@ -207,15 +207,15 @@ impl Coordinator {
     }
 
     /// Responds to the leader of a slot as one of its replicas.
-    pub(crate) async fn handle_ballot(
+    pub(crate) async fn handle_paxos(
         &self,
-        ballot: &Ballot,
+        paxos: &PaxosMessage,
         placement_epoch: u64,
     ) -> Result<Handled, reply::Result> {
-        let slot = u16::try_from(ballot.slot).ok().filter(|slot| *slot < SLOTS);
+        let slot = u16::try_from(paxos.slot).ok().filter(|slot| *slot < SLOTS);
         let slot = slot.ok_or_else(|| failure_reply(failure::Code::Invalid, "there is no such hash slot"))?;
-        let message = Message::decode(ballot.message.clone()).map_err(invalid_request)?;
-        self.parts.replica.observe(Hlc(ballot.now));
+        let message = Message::decode(paxos.message.clone()).map_err(invalid_request)?;
+        self.parts.replica.observe(Hlc(paxos.now));
         let answered = self.answer_as_replica(slot, message, placement_epoch).await;
         let (answer, durable) = answered.map_err(|error| self.error_reply(error))?;
         // An accepted batch is acknowledged like any stored object.
@@ -225,7 +225,7 @@ impl Coordinator {
         if let Some(durable) = durable {
             durable.await.map_err(|error| self.error_reply(error.into()))?;
         }
-        Ok(Handled::Done(reply::Result::Ballot(answer.encode())))
+        Ok(Handled::Done(reply::Result::PaxosAnswer(answer.encode())))
     }
 
     /// Executes one step of a cross-slot transaction as a participant.
@@ -242,8 +242,9 @@ impl Coordinator {
         outcome.map(reply::Result::IsCommitted).map_err(|error| self.attempt_error_reply(&error))
     }
 
-    /// [Concludes](Self::conclude) the slots of a partition, so that their transactions survive a change of the preference lists.
-    pub(crate) async fn handle_conclude(
+    /// [Recovers](Self::recover_slot) the slots of a partition, so that their transactions survive a change of the preference
+    /// lists.
+    pub(crate) async fn handle_recover_partition(
         &self,
         installed: &InstalledRing,
         partition: u32,
@@ -253,10 +254,10 @@ impl Coordinator {
             return Err(failure_reply(failure::Code::Invalid, "there is no such partition"));
         }
         let slots = slots(partition, installed.view.count()).filter_map(|slot| u16::try_from(slot).ok());
-        let concluded = slots.map(|slot| self.with_timeout(self.conclude(slot, placement_epoch)));
-        let concluded = futures::stream::iter(concluded).buffer_unordered(CONCLUDE_CONCURRENCY);
-        let concluded: Result<(), AttemptError> = concluded.try_collect().await;
-        concluded
+        let recovered = slots.map(|slot| self.with_timeout(self.recover_slot(slot, placement_epoch)));
+        let recovered = futures::stream::iter(recovered).buffer_unordered(RECOVERY_CONCURRENCY);
+        let recovered: Result<(), AttemptError> = recovered.try_collect().await;
+        recovered
             .map(|()| reply::Result::Stored(Stored::default()))
             .map_err(|error| self.attempt_error_reply(&error))
     }
@@ -267,7 +268,8 @@ impl Coordinator {
         installed: &Arc<InstalledRing>,
         message: Transact,
     ) -> Result<reply::Result, reply::Result> {
-        let Transact { keys, program, change, replicas, after, until, place, timestamp, is_final } = message;
+        let Transact { keys, program, change, required_acks, after, until, queue_position, timestamp, is_final } =
+            message;
         let serves =
             |key: &Bytes| installed.me.is_some_and(|me| preference_list(installed, slot(key)).contains(&me));
         if !keys.first().is_some_and(serves) {
@@ -277,12 +279,15 @@ impl Coordinator {
             None => Body::Program(program),
             Some(change) => self.decode_change(change)?,
         };
-        let queue_position = place.and_then(|Wait { since_ms, node, number, .. }| {
+        let queue_position = queue_position.and_then(|Wait { since_ms, node, number, .. }| {
             Some((since_ms, (uuid_from("node", &node).ok()?, number)))
         });
         let timestamp_mode = TimestampFields { after, until, timestamp, is_final }.into();
-        let transaction =
-            Transaction { timestamp_mode, queue_position, ..Transaction::new(body, requested_replicas(replicas)) };
+        let transaction = Transaction {
+            timestamp_mode,
+            queue_position,
+            ..Transaction::new(body, decode_required_acks(required_acks))
+        };
         match self.transact_as_leader(installed, keys, transaction).await {
             Ok(outcome) => {
                 let Hlc(now) = self.parts.replica.now();
@@ -290,7 +295,7 @@ impl Coordinator {
             }
             Err(AttemptError::Request(error @ RequestError::Unavailable { .. })) => {
                 let failure =
-                    Failure { code: failure_code(&error) as i32, message: error.to_string(), undone: true };
+                    Failure { code: failure_code(&error) as i32, message: error.to_string(), not_applied: true };
                 Err(reply::Result::Failure(failure))
             }
             Err(error) => Err(self.attempt_error_reply(&error)),
@@ -323,13 +328,13 @@ fn reply_when_durable(durable: Option<Submitted>, ack: Stored) -> Handled {
     }
 }
 
-/// Decodes the number of replicas that a request asks for. Zero means the cluster's default.
-fn requested_replicas(replicas: u32) -> Option<u8> {
-    u8::try_from(replicas).ok().filter(|&replicas| replicas > 0)
+/// Decodes the number of acknowledgements that a request requires. Zero means the cluster's default.
+fn decode_required_acks(required_acks: u32) -> Option<u8> {
+    u8::try_from(required_acks).ok().filter(|&count| count > 0)
 }
 
 fn write_from_message(message: Coordinate) -> Result<(Write, Consistency), dynamo::object::ContextError> {
-    let (write, strict) = (requested_replicas(message.replicas), message.strict);
+    let (write, strict) = (decode_required_acks(message.required_acks), message.strict);
     let options = Consistency { write, strict, ..Consistency::default() };
     let causality = match message.causality {
         Some(coordinate::Causality::Context(context)) => Causality::Context(Context::decode(&context)?),

@@ -64,7 +64,9 @@ impl Coordinator {
                     return Ok(Some(coordinated.into()));
                 }
                 Ok(reply::Result::StaleEpoch(stale)) => return Err(AttemptError::RingChanged(stale.epoch)),
-                Ok(reply::Result::Overdue(latest)) => return Err(AttemptError::TimestampRejected(Hlc(latest))),
+                Ok(reply::Result::TimestampRejected(latest)) => {
+                    return Err(AttemptError::TimestampRejected(Hlc(latest)));
+                }
                 Ok(reply::Result::Failure(failure)) if failure.code == failure::Code::NotAReplica as i32 => {
                     return Err(AttemptError::Retry);
                 }
@@ -84,9 +86,11 @@ impl Coordinator {
 fn is_outcome_unknown(response: &PeerResult) -> bool {
     match response {
         Ok(reply::Result::Failure(failure)) => {
-            failure.code == failure::Code::Unavailable as i32 && !failure.undone
+            failure.code == failure::Code::Unavailable as i32 && !failure.not_applied
         }
-        Ok(reply::Result::Coordinated(_) | reply::Result::StaleEpoch(_) | reply::Result::Overdue(_)) => false,
+        Ok(reply::Result::Coordinated(_) | reply::Result::StaleEpoch(_) | reply::Result::TimestampRejected(_)) => {
+            false
+        }
         Err(PeerError::Overloaded | PeerError::Down) => false,
         Ok(_) | Err(_) => true,
     }
@@ -127,7 +131,7 @@ pub(super) fn failure_code(error: &RequestError) -> failure::Code {
         RequestError::Overloaded(_) => failure::Code::Overloaded,
         RequestError::DiskFull(_) => failure::Code::DiskFull,
         RequestError::Storage(_) => failure::Code::Storage,
-        RequestError::TooManySiblings { .. } => failure::Code::Siblings,
+        RequestError::TooManySiblings { .. } => failure::Code::TooManySiblings,
         RequestError::NoRing => failure::Code::NotAReplica,
         RequestError::KeyTooLong { .. } | RequestError::ValueTooLong { .. } | RequestError::Invalid(_) => {
             failure::Code::Invalid

@@ -13,7 +13,7 @@ use super::attempt::AttemptError;
 use super::{Consistency, Coordinator, RequestError};
 use crate::fault_injection;
 use crate::peers::{Outage, Peer, PeerError, PeerResult};
-use crate::replica::{Hashed, NodeId, OperationGuard, ReaderState, ReplicaError};
+use crate::replica::{Hashed, HolderState, NodeId, OperationGuard, ReplicaError};
 use crate::ring_state::InstalledRing;
 use annulus_proto::v1::{Read, failure, found, read, reply, request::Operation};
 use bytes::Bytes;
@@ -77,7 +77,7 @@ struct State {
     /// Each member's objects that differ from the local copies.
     responses: Vec<(MemberIndex, Vec<found::Object>)>,
     /// Nodes that hold a read lease on one of the keys, granted by a replica that has responded.
-    readers: Vec<NodeId>,
+    lease_holders: Vec<NodeId>,
     failures: Vec<String>,
     /// Replicas that cannot read their disks.
     storage_failed: Vec<MemberIndex>,
@@ -243,7 +243,7 @@ impl Coordinator {
     /// Reads a key locally if r is 1 or this node has a read lease. Returns `None` otherwise, or if the local copy is not usable.
     fn read_locally(&self, installed: &InstalledRing, key_read: &KeyRead) -> Option<Object> {
         let ReadPermit { failed_commits } = key_read.local_copy?;
-        let context = ReaderState { epoch: installed.view.epoch(), failed_commits };
+        let context = HolderState { epoch: installed.view.epoch(), failed_commits };
         if key_read.needed > 1 && !(key_read.is_lease_eligible && self.has_lease(key_read.token.slot(), context)) {
             return None;
         }
@@ -270,7 +270,7 @@ impl QuorumRead {
             quorum: ReadQuorum::new(list, needed),
             unqueried: list.iter().copied().filter(|member| installed.me != Some(*member)).collect(),
             responses: Vec::with_capacity(needed),
-            readers: Vec::new(),
+            lease_holders: Vec::new(),
             failures: Vec::new(),
             storage_failed: Vec::new(),
             is_any_waiting: local_copy.is_none() && installed.me.is_some_and(|me| list.contains(&me)),
@@ -293,7 +293,7 @@ impl QuorumRead {
                     state.newer_epoch = Some(coordinator.parts.ring.epoch());
                 }
                 Ok(local_objects) => {
-                    state.readers = coordinator.lease_readers(keys.iter().map(|key_read| &key_read.key));
+                    state.lease_holders = coordinator.lease_holders(keys.iter().map(|key_read| &key_read.key));
                     state.responses.push((me, Vec::new()));
                     state.quorum.add_response(me);
                     return Some(local_objects);
@@ -427,7 +427,7 @@ impl QuorumRead {
         let item = |(index, key_read): (usize, &KeyRead)| read::Item {
             key: key_read.key.clone(),
             placement_epoch: key_read.placement_epoch,
-            known: self.local_objects.as_ref().map(|local_objects| local_objects[index].hash),
+            requester_hash: self.local_objects.as_ref().map(|local_objects| local_objects[index].hash),
         };
         let read = Read { items: self.keys.iter().enumerate().map(item).collect(), bytes_max };
         let placement_epoch = self.keys.iter().map(|key_read| key_read.placement_epoch).max().unwrap_or_default();
@@ -450,7 +450,7 @@ impl QuorumRead {
                 if self.local_objects.is_some() || found.objects.len() == self.keys.len() =>
             {
                 state.responses.push((member, found.objects));
-                state.readers.extend(found.readers);
+                state.lease_holders.extend(found.lease_holders);
                 state.quorum.add_response(member);
             }
             Ok(reply::Result::StaleEpoch(stale)) => state.newer_epoch = Some(stale.epoch),

@@ -17,7 +17,7 @@ impl Coordinator {
         let installed = self.parts.ring.load()?;
         let peers = self.parts.peers.all();
         // Version 0.4.0 and earlier do not report their occupied slots.
-        let queried = peers.iter().filter(|peer| peer.is_up() && peer.hello().tells_occupied_slots);
+        let queried = peers.iter().filter(|peer| peer.is_up() && peer.hello().supports_occupied_slots);
         let mut bitmaps: HashMap<Uuid, Bytes> =
             join_all(queried.map(|peer| self.request_occupied_slots(peer))).await.into_iter().flatten().collect();
         bitmaps.insert(self.parts.ring.incarnation(), self.parts.replica.occupied_slots());

@@ -314,7 +314,7 @@ fn to_message(write: &Write, options: Consistency) -> Operation {
             Causality::Overwrite => coordinate::Causality::Overwrite(true),
             Causality::Context(context) => coordinate::Causality::Context(context.encode()),
         }),
-        replicas: u32::from(options.write.unwrap_or(0)),
+        required_acks: u32::from(options.write.unwrap_or(0)),
         strict: options.strict,
         ..Coordinate::default()
     })

@@ -27,7 +27,7 @@ use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
 /// How long a write that is otherwise complete waits for nodes with a read lease on its key, before it has the leases revoked.
-const LEASE_READER_TIMEOUT: Duration = Duration::from_millis(5);
+const LEASE_HOLDER_TIMEOUT: Duration = Duration::from_millis(5);
 /// Delay before an object is sent again to a replica that has missed it and is not confirmed to be down.
 const RESEND_DELAY: Duration = Duration::from_millis(20);
 
@@ -68,8 +68,8 @@ struct State {
 
 /// The result of one message or background task.
 enum Event {
-    /// The member has stored the object durably. It has granted read leases to `readers`.
-    Stored { member: MemberIndex, readers: Vec<NodeId>, future_timestamp: Hlc },
+    /// The member has stored the object durably. It has granted read leases to `lease_holders`.
+    Stored { member: MemberIndex, lease_holders: Vec<NodeId>, future_timestamp: Hlc },
     /// The member has revoked its read leases.
     LeasesRevoked(MemberIndex),
     /// The fallback has durably stored a hint for the target.
@@ -243,7 +243,7 @@ impl Replication {
         let mut state = self.state.lock();
         state.outstanding -= 1;
         match event {
-            Event::Stored { member, readers, future_timestamp } => {
+            Event::Stored { member, lease_holders, future_timestamp } => {
                 state.future_timestamp = state.future_timestamp.max(future_timestamp);
                 if fault_injection::is_enabled("quorum-counts-a-node-twice")
                     && let Some(&other) = state.quorum.missing().iter().find(|other| **other != member)
@@ -251,7 +251,7 @@ impl Replication {
                     state.quorum.add_result(other, Outcome::Stored);
                 }
                 if !fault_injection::is_enabled("readers-ignored") {
-                    self.require_readers(&mut state, member, &readers);
+                    self.require_lease_holders(&mut state, member, &lease_holders);
                 }
                 state.quorum.add_result(member, Outcome::Stored);
                 if state.quorum.is_awaiting_lease_holder(member) {
@@ -295,39 +295,39 @@ impl Replication {
         }
     }
 
-    /// Makes a member's copy count only once its lease readers also have the object. If this node stored the object before
+    /// Makes a member's copy count only once its lease holders also have the object. If this node stored the object before
     /// sending it, it need not wait for itself.
-    fn require_readers(&self, state: &mut State, member: MemberIndex, readers: &[NodeId]) {
+    fn require_lease_holders(&self, state: &mut State, member: MemberIndex, lease_holders: &[NodeId]) {
         let State { installed, quorum, .. } = state;
         let own_id = self.me.map(|_| self.coordinator.parts.ring.node_id());
-        for &reader in readers.iter().filter(|&&reader| Some(reader) != own_id) {
-            let is_reader = |index: &MemberIndex| {
-                installed.view.member(*index).is_some_and(|member| member.incarnation.as_u64_pair().1 == reader)
+        for &holder in lease_holders.iter().filter(|&&holder| Some(holder) != own_id) {
+            let is_holder = |index: &MemberIndex| {
+                installed.view.member(*index).is_some_and(|member| member.incarnation.as_u64_pair().1 == holder)
             };
             quorum.require_lease_holder(
                 member,
-                installed.placement(self.token).replicas().into_iter().find(is_reader),
+                installed.placement(self.token).replicas().into_iter().find(is_holder),
             );
         }
     }
 
-    /// Asks a member to revoke its read leases if their readers delay the write.
+    /// Asks a member to revoke its read leases if their holders delay the write.
     fn revoke_leases_if_slow(self: &Arc<Self>, state: &mut State, member: MemberIndex) {
         let (replication, parts) = (self.clone(), self.coordinator.parts.clone());
         let (is_local, peer) = (state.installed.me == Some(member), parts.peers.by_index(member));
         self.spawn(state, async move {
             let mut has_waited = false;
             while replication.started.elapsed() < parts.limits.request_timeout {
-                tokio::time::sleep(LEASE_READER_TIMEOUT).await;
+                tokio::time::sleep(LEASE_HOLDER_TIMEOUT).await;
                 let is_blocked = {
                     let quorum = &replication.state.lock().quorum;
                     if !quorum.is_awaiting_lease_holder(member) {
                         return Event::NothingToCount;
                     }
-                    // The quorum may have been completed by hints, in which case the reader is down.
+                    // The quorum may have been completed by hints, in which case the lease holder is down.
                     quorum.is_blocked_by_leases() || quorum.progress() == Progress::Done
                 };
-                // While the write still waits for another copy, the reader causes no delay. After that, it gets one more
+                // While the write still waits for another copy, the lease holder causes no delay. After that, it gets one more
                 // interval.
                 if !is_blocked || !std::mem::replace(&mut has_waited, true) {
                     continue;
@@ -426,8 +426,8 @@ impl Replication {
     }
 
     fn local_stored_event(&self, member: MemberIndex) -> Event {
-        let readers = self.coordinator.parts.replica.read_leases.readers(self.token.slot(), Instant::now());
-        Event::Stored { member, readers, future_timestamp: Hlc::default() }
+        let lease_holders = self.coordinator.parts.replica.read_leases.holders(self.token.slot(), Instant::now());
+        Event::Stored { member, lease_holders, future_timestamp: Hlc::default() }
     }
 
     /// Finds fallbacks for members that have not responded within the replica timeout.
@@ -524,8 +524,8 @@ impl Event {
     /// Converts a member's response to a `Store` request.
     fn from_store_response(member: MemberIndex, response: PeerResult) -> Self {
         match response {
-            Ok(reply::Result::Stored(Stored { readers, dated_ahead })) => {
-                Self::Stored { member, readers, future_timestamp: Hlc(dated_ahead) }
+            Ok(reply::Result::Stored(Stored { lease_holders, future_timestamp })) => {
+                Self::Stored { member, lease_holders, future_timestamp: Hlc(future_timestamp) }
             }
             Ok(reply::Result::StaleEpoch(stale)) => Self::RingChanged { member, epoch: stale.epoch },
             Ok(reply::Result::Failure(failure)) => match failure.code() {

@@ -25,7 +25,7 @@ mod replicas;
 mod request;
 mod undecided;
 
-pub(super) use undecided::CONCLUDE_CONCURRENCY;
+pub(super) use undecided::RECOVERY_CONCURRENCY;
 pub(crate) use undecided::recover_pending_transactions;
 
 use super::attempt::AttemptError;
@@ -66,7 +66,7 @@ const BACKOFF_DOUBLINGS_MAX: u32 = 5;
 pub(super) struct Transaction {
     pub(super) body: Body,
     /// Number of replicas that must store its writes. `None` means the default quorum for transactions.
-    pub(super) replicas: Option<u8>,
+    pub(super) required_acks: Option<u8>,
     /// The constraints on its timestamp, if it executes a plain write.
     pub(super) timestamp_mode: TimestampMode,
     /// The client's position in the wait queue, if it was blocked (for example in `BLPOP`) and has been woken.
@@ -274,8 +274,8 @@ impl Coordinator {
 }
 
 impl Transaction {
-    pub(super) fn new(body: Body, replicas: Option<u8>) -> Self {
-        Self { body, replicas, timestamp_mode: TimestampMode::default(), queue_position: None }
+    pub(super) fn new(body: Body, required_acks: Option<u8>) -> Self {
+        Self { body, required_acks, timestamp_mode: TimestampMode::default(), queue_position: None }
     }
 
     pub(super) fn program(program: Bytes, options: Consistency) -> Self {
@@ -300,8 +300,8 @@ impl Transaction {
             Body::Program(program) => (program.clone(), None),
             Body::Change(change) => (Bytes::new(), Some(change.encode())),
         };
-        let replicas = self.replicas.unwrap_or(0).into();
-        let wait = self.queue_position.map(|(since_ms, (node, number))| Wait {
+        let required_acks = self.required_acks.unwrap_or(0).into();
+        let queue_position = self.queue_position.map(|(since_ms, (node, number))| Wait {
             since_ms,
             node: uuid_bytes(node),
             number,
@@ -312,8 +312,8 @@ impl Transaction {
             keys: keys.to_vec(),
             program,
             change,
-            replicas,
-            place: wait,
+            required_acks,
+            queue_position,
             after,
             until,
             timestamp,

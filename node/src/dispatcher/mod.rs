@@ -9,7 +9,7 @@ use crate::parts::NodeParts;
 use crate::services::{
     ClientLists, ClusterStatistics, KeyCounter, KeyspaceEvents, PubSub, Statistics, Tracking, WaitQueues,
 };
-use annulus_proto::v1::NodeFigures;
+use annulus_proto::v1::NodeStatistics;
 use annulus_redis::broker::events::KeyEvent;
 use annulus_redis::broker::{Broker, Message, NameFilter, Subscription};
 use annulus_redis::database::Database;
@@ -195,7 +195,7 @@ impl KeyValue for Dispatcher {
 
 #[tonic::async_trait]
 impl ClusterStatistics for Dispatcher {
-    async fn node_statistics(&self) -> Vec<NodeFigures> {
+    async fn node_statistics(&self) -> Vec<NodeStatistics> {
         self.statistics.collect_all().await
     }
 }

@@ -28,7 +28,7 @@ impl RequestHandler for Dispatcher {
 impl Dispatcher {
     /// Executes a request. The `Err` variant also holds a reply for the peer.
     async fn execute(&self, request: Request) -> Result<Handled, reply::Result> {
-        let Request { key, placement_epoch, knows_readers, operation, .. } = request;
+        let Request { key, placement_epoch, supports_lease_holders, operation, .. } = request;
         let (coordinator, installed) = (&self.coordinator, self.parts.ring.load());
         let installed = &installed.ok_or_else(|| failure_reply(failure::Code::NotAReplica, "no ring yet"))?;
         coordinator.check_key(&key).map_err(invalid_request)?;
@@ -37,7 +37,9 @@ impl Dispatcher {
         // Long-running operations are boxed to keep this future small.
         let response = match operation {
             Some(Operation::Store(object)) => {
-                return coordinator.handle_store(token, &key, object, placement_epoch, knows_readers).await;
+                return coordinator
+                    .handle_store(token, &key, object, placement_epoch, supports_lease_holders)
+                    .await;
             }
             Some(Operation::RevokeLeases(_)) => {
                 Box::pin(coordinator.revoke_leases(token.slot(), None)).await;
@@ -51,13 +53,13 @@ impl Dispatcher {
                 Ok(reply::Result::Lease(coordinator.grant_lease(&message).await))
             }
             Some(Operation::Read(read)) => coordinator.handle_read(installed, &read).await.map_err(error_reply),
-            Some(Operation::Ballot(ballot)) => {
-                return Box::pin(coordinator.handle_ballot(&ballot, placement_epoch)).await;
+            Some(Operation::Paxos(paxos)) => {
+                return Box::pin(coordinator.handle_paxos(&paxos, placement_epoch)).await;
             }
             Some(Operation::Hint(hint)) => return coordinator.handle_hint(installed, token, &key, hint).await,
             Some(Operation::ReadHint(hint)) => coordinator.handle_read_hint(token, &key, &hint.incarnation).await,
-            Some(Operation::Conclude(partition)) => {
-                Box::pin(coordinator.handle_conclude(installed, partition, placement_epoch)).await
+            Some(Operation::RecoverPartition(partition)) => {
+                Box::pin(coordinator.handle_recover_partition(installed, partition, placement_epoch)).await
             }
             Some(Operation::Coordinate(message)) => {
                 Box::pin(coordinator.handle_coordinate(installed, &key, message)).await
@@ -77,11 +79,11 @@ impl Dispatcher {
                 .wait_queues
                 .handle_wait(&wait)
                 .ok_or_else(|| invalid_request("the wait request names an invalid node")),
-            Some(Operation::Called(number)) => {
+            Some(Operation::WakeClient(number)) => {
                 replica.wait_queues.wake_client(number);
                 Ok(reply::Result::Stored(Stored::default()))
             }
-            Some(Operation::TellOfChanges(node)) => {
+            Some(Operation::SubscribeToChanges(node)) => {
                 Ok(self.tracking.handle_subscribe(uuid_from("incarnation", &node).map_err(invalid_request)?))
             }
             Some(Operation::Changed(changed)) => Ok(self.tracking.handle_changed(&changed)),
@@ -89,7 +91,9 @@ impl Dispatcher {
                 self.keyspace_events.handle_listeners(listeners).map_err(invalid_request)
             }
             Some(Operation::OccupiedSlots(_)) => Ok(reply::Result::OccupiedSlots(replica.occupied_slots())),
-            Some(Operation::Describe(message)) => Ok(Box::pin(self.statistics.handle_describe(&message)).await),
+            Some(Operation::GetStatistics(message)) => {
+                Ok(Box::pin(self.statistics.handle_get_statistics(&message)).await)
+            }
             Some(Operation::AnnounceFlush(announced)) => Ok(coordinator.handle_announce_flush(announced)),
             Some(Operation::Flush(flush)) => Ok(Box::pin(coordinator.handle_flush(&flush)).await),
             None => Err(failure_reply(failure::Code::Invalid, "no operation")),

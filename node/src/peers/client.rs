@@ -231,7 +231,8 @@ impl Peer {
             return Err(PeerError::Down);
         }
         let is_prompt = has_prompt_reply(&operation);
-        let request = Request { id: 0, key, placement_epoch, knows_readers: true, operation: Some(operation) };
+        let request =
+            Request { id: 0, key, placement_epoch, supports_lease_holders: true, operation: Some(operation) };
         let reservation = self.outstanding_bytes.reserve(request_bytes(&request)).ok_or(PeerError::Overloaded)?;
         // Count the request before anything can complete it. Otherwise the failure detector could wait for a request that has
         // already completed.
@@ -296,7 +297,7 @@ fn request_bytes(request: &Request) -> usize {
             keys + transact.program.len() + bytes(&transact.change)
         }
         Some(Operation::Attempt(attempt)) => prost::Message::encoded_len(attempt),
-        Some(Operation::Ballot(ballot)) => ballot.message.len(),
+        Some(Operation::Paxos(paxos)) => paxos.message.len(),
         Some(Operation::Read(read)) => read.items.iter().map(|item| item.key.len() + 32).sum(),
         Some(Operation::GrantLease(grant)) => grant.slots.len() * 12,
         _ => 16,
@@ -371,7 +372,7 @@ async fn run_session(
     queue_rx: &mut mpsc::Receiver<Request>,
 ) -> Result<(), SessionError> {
     let Stream { mut incoming, frames, hello, epochs } = open_or_fail_queued(peer, peers, queue_rx).await?;
-    let idle = IdleMode::for_peer(hello.quiet);
+    let idle = IdleMode::for_peer(hello.supports_slow_heartbeats);
     *peer.hello.lock() = hello;
     peer.health.record_connect(idle);
     peer.probe.record_response();

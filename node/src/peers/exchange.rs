@@ -68,13 +68,13 @@ impl PeerService {
         let (reader, writer) = tokio::io::split(io);
         let mut incoming = FrameReader::new(reader);
         let Ok(Ok(Some(first))) = tokio::time::timeout(SILENCE_MAX, incoming.next()).await else { return };
-        let (sender, is_recipient) = match self.check_handshake(&first) {
+        let (sender, is_receiver) = match self.check_handshake(&first) {
             Ok(checked) => checked,
             Err(reason) => return tracing::debug!(%reason, "peer stream refused"),
         };
         let (replies, outgoing) = mpsc::channel::<Frame>(REPLY_FRAMES_MAX);
         let _ = replies.try_send(handshake_frame(&self.peers.ring, sender));
-        if !is_recipient {
+        if !is_receiver {
             // The sender expected another incarnation, and the handshake tells it which node is here. Its separate stream to this
             // incarnation stays open.
             drop(replies);
@@ -83,7 +83,7 @@ impl PeerService {
             return;
         }
         let replaced = self.register_stream(sender);
-        let idle = IdleMode::for_peer(first.hello.is_some_and(|hello| hello.quiet));
+        let idle = IdleMode::for_peer(first.hello.is_some_and(|hello| hello.supports_slow_heartbeats));
         let session = Session {
             peers: self.peers.clone(),
             handler: self.handler.clone(),
@@ -113,8 +113,9 @@ impl PeerService {
         let ring = &self.peers.ring;
         let (ours, theirs) = (ring.cluster(), uuid_from("cluster", &hello.cluster)?);
         if theirs == ours {
-            let is_recipient = hello.meant.is_empty() || uuid_from("meant", &hello.meant)? == ring.incarnation();
-            return Ok((uuid_from("incarnation", &hello.incarnation)?, is_recipient));
+            let is_receiver =
+                hello.receiver.is_empty() || uuid_from("receiver", &hello.receiver)? == ring.incarnation();
+            return Ok((uuid_from("incarnation", &hello.incarnation)?, is_receiver));
         }
         Err(Status::failed_precondition(format!("this node belongs to cluster {ours}, not to {theirs}")))
     }
@@ -293,7 +294,7 @@ impl Session {
                 Some(Handled::Done(result)) => {
                     done_bytes += match &result {
                         reply::Result::Found(found) => found.objects.iter().map(|found| found.object.len()).sum(),
-                        reply::Result::Ballot(bytes) => bytes.len(),
+                        reply::Result::PaxosAnswer(bytes) => bytes.len(),
                         _ => 0,
                     };
                     done.push(Reply { id, result: Some(result) });
@@ -395,7 +396,7 @@ fn split_by_epoch(requests: Vec<Request>, epoch: u64) -> (Vec<Request>, Vec<Requ
 /// Whether a request contains data that this node must store. Only such requests apply backpressure. The others may be waiting
 /// for later messages on the same stream, so it must still be read, and only the sender limits their number.
 fn is_write(request: &Request) -> bool {
-    matches!(request.operation, Some(Operation::Store(_) | Operation::Hint(_) | Operation::Ballot(_)))
+    matches!(request.operation, Some(Operation::Store(_) | Operation::Hint(_) | Operation::Paxos(_)))
 }
 
 /// A request that has started but not completed.

@@ -52,22 +52,22 @@ pub(super) enum FrameError {
 }
 
 /// Returns the handshake, the first message in each direction. It identifies the sender and the intended recipient.
-pub(super) fn handshake_frame(ring: &RingState, recipient: Uuid) -> Frame {
+pub(super) fn handshake_frame(ring: &RingState, receiver: Uuid) -> Frame {
     let hello = Hello {
         cluster: uuid_bytes(ring.cluster()),
         incarnation: uuid_bytes(ring.incarnation()),
-        meant: uuid_bytes(recipient),
-        leads_collections: true,
-        quiet: true,
-        keeps_lines: true,
-        tells_of_changes: true,
-        tells_occupied_slots: true,
-        ends_transfers: true,
-        tells_events: true,
-        gives_turns: true,
-        grants_read_leases: true,
-        accepts_expired: true,
-        lists_clients: true,
+        receiver: uuid_bytes(receiver),
+        supports_gc_lead: true,
+        supports_slow_heartbeats: true,
+        supports_wait_queues: true,
+        supports_change_subscriptions: true,
+        supports_occupied_slots: true,
+        supports_transfer_recovery: true,
+        supports_keyspace_events: true,
+        supports_slot_locks: true,
+        supports_read_leases: true,
+        supports_expired_events: true,
+        supports_list_clients: true,
     };
     Frame { epoch: ring.epoch(), hello: Some(hello), ..Frame::default() }
 }
@@ -223,7 +223,7 @@ mod tests {
     use bytes::Bytes;
 
     fn frame(id: u64, bytes: usize) -> Frame {
-        let result = Some(reply::Result::Ballot(Bytes::from(vec![7; bytes])));
+        let result = Some(reply::Result::PaxosAnswer(Bytes::from(vec![7; bytes])));
         Frame { epoch: id, replies: vec![Reply { id, result }], ..Frame::default() }
     }
 

@@ -3,7 +3,7 @@
 use super::frames::{FrameError, FrameReader, FrameWriter};
 use annulus_fuzz::{FuzzRng, fuzz, mutate, with_memory_limit};
 use annulus_proto::v1::{
-    Ballot, Coordinate, Coordinated, Failure, Found, Frame, Hello, Hint, Read, ReadHint, Reply, Request,
+    Coordinate, Coordinated, Failure, Found, Frame, Hello, Hint, PaxosMessage, Read, ReadHint, Reply, Request,
     SignedRing, StaleEpoch, Stored, Transact, Wait, coordinate, found, read, reply, request::Operation,
 };
 use bytes::Bytes;
@@ -52,7 +52,7 @@ fn request(rng: &mut FuzzRng) -> Request {
                 .map(|_| read::Item {
                     key: bytes(rng),
                     placement_epoch: rng.number(),
-                    known: rng.one_in(2).then(|| rng.any()),
+                    requester_hash: rng.one_in(2).then(|| rng.any()),
                 })
                 .collect(),
         })),
@@ -62,22 +62,26 @@ fn request(rng: &mut FuzzRng) -> Request {
             keys: vec![bytes(rng); 2],
             program: bytes(rng),
             change: rng.one_in(2).then(|| bytes(rng)),
-            replicas: rng.below(9) as u32,
+            required_acks: rng.below(9) as u32,
             after: rng.number(),
             until: rng.number(),
             timestamp: rng.number(),
             is_final: rng.one_in(2),
-            place: rng.one_in(2).then(|| Wait { number: rng.number(), node: bytes(rng), ..Wait::default() }),
+            queue_position: rng.one_in(2).then(|| Wait {
+                number: rng.number(),
+                node: bytes(rng),
+                ..Wait::default()
+            }),
         })),
         6 => {
             let (slot, message) = (rng.below(20_000) as u32, bytes(rng));
-            Some(Operation::Ballot(Ballot { slot, message, now: rng.number() }))
+            Some(Operation::Paxos(PaxosMessage { slot, message, now: rng.number() }))
         }
         _ => Some(Operation::Coordinate(Coordinate {
             value: rng.one_in(2).then(|| bytes(rng)),
             expires_at_ms: rng.one_in(2).then(|| rng.number()),
             causality,
-            replicas: rng.below(9) as u32,
+            required_acks: rng.below(9) as u32,
             strict: rng.one_in(2),
             change: rng.one_in(2).then(|| bytes(rng)),
             after: rng.number(),
@@ -90,7 +94,7 @@ fn request(rng: &mut FuzzRng) -> Request {
         id: rng.number(),
         key: bytes(rng),
         placement_epoch: rng.number(),
-        knows_readers: rng.one_in(2),
+        supports_lease_holders: rng.one_in(2),
         operation,
     }
 }
@@ -98,14 +102,14 @@ fn request(rng: &mut FuzzRng) -> Request {
 fn reply(rng: &mut FuzzRng) -> Reply {
     let result = match rng.below(6) {
         0 => reply::Result::Stored(Stored {
-            readers: (0..rng.below(3)).map(|_| rng.any()).collect(),
-            dated_ahead: rng.number(),
+            lease_holders: (0..rng.below(3)).map(|_| rng.any()).collect(),
+            future_timestamp: rng.number(),
         }),
         1 => reply::Result::Found(Found {
             objects: (0..rng.below(3))
-                .map(|_| found::Object { at: rng.below(9) as u32, object: bytes(rng) })
+                .map(|_| found::Object { index: rng.below(9) as u32, object: bytes(rng) })
                 .collect(),
-            readers: (0..rng.below(3)).map(|_| rng.any()).collect(),
+            lease_holders: (0..rng.below(3)).map(|_| rng.any()).collect(),
         }),
         2 => reply::Result::Coordinated(Coordinated {
             now: rng.number(),
@@ -118,7 +122,7 @@ fn reply(rng: &mut FuzzRng) -> Reply {
         4 => reply::Result::Failure(Failure {
             code: rng.below(9) as i32,
             message: "é".repeat(rng.below(9)),
-            undone: rng.below(2) == 0,
+            not_applied: rng.below(2) == 0,
         }),
         _ => return Reply { id: rng.number(), result: None },
     };
@@ -131,18 +135,18 @@ fn frame(rng: &mut FuzzRng) -> Frame {
         hello: rng.one_in(3).then(|| Hello {
             cluster: bytes(rng),
             incarnation: bytes(rng),
-            meant: bytes(rng),
-            leads_collections: rng.one_in(2),
-            keeps_lines: rng.one_in(2),
-            tells_of_changes: rng.one_in(2),
-            tells_occupied_slots: rng.one_in(2),
-            ends_transfers: rng.one_in(2),
-            tells_events: rng.one_in(2),
-            gives_turns: rng.one_in(2),
-            grants_read_leases: rng.one_in(2),
-            accepts_expired: rng.one_in(2),
-            lists_clients: rng.one_in(2),
-            quiet: rng.one_in(2),
+            receiver: bytes(rng),
+            supports_gc_lead: rng.one_in(2),
+            supports_wait_queues: rng.one_in(2),
+            supports_change_subscriptions: rng.one_in(2),
+            supports_occupied_slots: rng.one_in(2),
+            supports_transfer_recovery: rng.one_in(2),
+            supports_keyspace_events: rng.one_in(2),
+            supports_slot_locks: rng.one_in(2),
+            supports_read_leases: rng.one_in(2),
+            supports_expired_events: rng.one_in(2),
+            supports_list_clients: rng.one_in(2),
+            supports_slow_heartbeats: rng.one_in(2),
         }),
         requests: (0..rng.below(4)).map(|_| request(rng)).collect(),
         replies: (0..rng.below(4)).map(|_| reply(rng)).collect(),

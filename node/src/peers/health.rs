@@ -30,22 +30,22 @@ pub(super) enum IdleMode {
     /// Heartbeats continue at the normal rate.
     Normal,
     /// Heartbeats are rare.
-    Quiet,
+    Slow,
 }
 
 impl IdleMode {
-    /// Returns the mode to use with a peer. `quiet` is true if its handshake says that it supports quiet streams.
-    pub(super) fn for_peer(quiet: bool) -> Self {
-        if quiet { Self::Quiet } else { Self::Normal }
+    /// Returns the mode to use with a peer. The argument is the flag from its hello.
+    pub(super) fn for_peer(supports_slow_heartbeats: bool) -> Self {
+        if supports_slow_heartbeats { Self::Slow } else { Self::Normal }
     }
 
     /// Returns the heartbeat interval for an idle stream.
     pub(super) fn heartbeat_interval(self) -> Duration {
-        if self == Self::Quiet { IDLE_HEARTBEAT_INTERVAL } else { HEARTBEAT_INTERVAL }
+        if self == Self::Slow { IDLE_HEARTBEAT_INTERVAL } else { HEARTBEAT_INTERVAL }
     }
 
     fn silence_max(self) -> Duration {
-        if self == Self::Quiet { IDLE_SILENCE_MAX } else { SILENCE_MAX }
+        if self == Self::Slow { IDLE_SILENCE_MAX } else { SILENCE_MAX }
     }
 }
 
@@ -108,7 +108,7 @@ impl PeerHealth {
         let (now, (detector, idle)) = (self.started.elapsed(), *self.state.lock());
         let silent = match idle {
             IdleMode::Normal => detector.silent_for(now),
-            IdleMode::Quiet => detector.silent_while_outstanding(now),
+            IdleMode::Slow => detector.silent_while_outstanding(now),
         };
         silent < SUSPECTED_AFTER && detector.stalled_for(now) < STALL_MAX
     }
@@ -171,26 +171,26 @@ mod tests {
     use tokio::time::{sleep, timeout};
 
     #[tokio::test(start_paused = true)]
-    async fn quiet_peer_is_suspected_only_while_a_reply_is_outstanding() {
-        let (quiet, normal) = (PeerHealth::new(), PeerHealth::new());
-        quiet.record_connect(IdleMode::Quiet);
+    async fn peer_with_slow_heartbeats_is_suspected_only_while_a_reply_is_outstanding() {
+        let (slow, normal) = (PeerHealth::new(), PeerHealth::new());
+        slow.record_connect(IdleMode::Slow);
         normal.record_connect(IdleMode::Normal);
         sleep(Duration::from_secs(3)).await;
-        assert!(quiet.is_alive() && !quiet.was_heard_within(SUSPECTED_AFTER));
+        assert!(slow.is_alive() && !slow.was_heard_within(SUSPECTED_AFTER));
         assert!(!normal.is_alive(), "a peer that should send frequent heartbeats is suspected");
-        quiet.record_request(false);
+        slow.record_request(false);
         sleep(SUSPECTED_AFTER - Duration::from_millis(1)).await;
-        assert!(quiet.is_alive());
+        assert!(slow.is_alive());
         sleep(Duration::from_millis(1)).await;
-        assert!(!quiet.is_alive());
-        quiet.record_response(false);
-        assert!(quiet.is_alive());
+        assert!(!slow.is_alive());
+        slow.record_response(false);
+        assert!(slow.is_alive());
     }
 
     #[tokio::test(start_paused = true)]
     async fn idle_stream_has_a_longer_timeout() {
         let (started, outstanding) = (Instant::now(), Cell::new(None));
-        let mut idle = IdleTimeout::new(IdleMode::Quiet);
+        let mut idle = IdleTimeout::new(IdleMode::Slow);
         assert!(timeout(Duration::from_secs(9), idle.expired(|| outstanding.get())).await.is_err());
         outstanding.set(Some(Instant::now()));
         idle.expired(|| outstanding.get()).await;

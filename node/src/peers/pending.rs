@@ -17,7 +17,7 @@ pub(super) fn has_prompt_reply(operation: &Operation) -> bool {
         operation,
         Operation::Coordinate(_)
             | Operation::Transact(_)
-            | Operation::Conclude(_)
+            | Operation::RecoverPartition(_)
             | Operation::RevokeLeases(_)
             | Operation::Attempt(_)
             | Operation::Outcome(_)

@@ -43,7 +43,7 @@ pub use hints::{HintPage, Hints, StoredHint};
 pub use leaves::Leaves;
 pub use objects::{Hashed, Objects, Overlay, Prefetch, RecordChange};
 pub use pause::Pauses;
-pub use read_leases::{LeaseStatus, NodeId, READ_LEASE_TERM, ReadLeases, ReaderState};
+pub use read_leases::{HolderState, LeaseStatus, NodeId, READ_LEASE_TERM, ReadLeases};
 pub use storage_key::{split_storage_key, storage_key, token_and_key};
 pub use timestamps::PROPOSAL_AGE_MAX_MS;
 pub(crate) use transaction::slot_token;

@@ -1,17 +1,17 @@
 //! Read leases (Gray and Cheriton, SOSP 1989), which let one replica serve reads locally, without a quorum or a leader.
 //!
-//! One replica of a hash slot, the *reader*, serves reads from its local copy while it holds a lease from another replica, the
-//! *grantor*. During the lease, no write to the slot is acknowledged until the reader has it. The grantor first registers the
-//! lease for the slot, and only then compares its checksum with the reader's. So every write that the grantor acknowledges either
-//! was covered by the comparison, or arrived after the registration. In the second case, the grantor's reply names the reader,
-//! and the coordinator waits for the reader too.
+//! One replica of a hash slot, the *holder*, serves reads from its local copy while it has a lease from another replica, the
+//! *grantor*. During the lease, no write to the slot is acknowledged until the holder has it. The grantor first registers the
+//! lease for the slot, and only then compares its checksum with the holder's. So every write that the grantor acknowledges either
+//! was covered by the comparison, or arrived after the registration. In the second case, the grantor's reply names the holder,
+//! and the coordinator waits for the holder too.
 //!
-//! A reader has one lease per grantor, which covers all slots whose checksums matched. The lease expires earlier for the reader
+//! A holder has one lease per grantor, which covers all slots whose checksums matched. The lease expires earlier for the holder
 //! than for the grantor, so clocks may have any offset, and their rates may differ by 5%. A lease that is granted after the
 //! previous one has expired gets a new ID, which invalidates all earlier comparisons.
 //!
-//! The reader is the first reachable replica, and the grantor is the replica that it would query in a quorum read. One request
-//! covers thousands of slots. While any of them is being read, the reader renews the lease every 200 ms. A reader that delays
+//! The holder is the first reachable replica, and the grantor is the replica that it would query in a quorum read. One request
+//! covers thousands of slots. While any of them is being read, the holder renews the lease every 200 ms. A holder that delays
 //! writes loses the lease for the slot; if it does not respond, the lease expires after 360 ms. A node waits that long before it
 //! serves after a start, and before it reports a new ring to the operator, so that no lease outlives the preference lists under
 //! which it was granted.
@@ -23,13 +23,13 @@ use rustc_hash::FxHashMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a reader relies on a lease, measured from when it sent the request.
-const READER_VALIDITY: Duration = Duration::from_millis(300);
+/// How long a holder relies on a lease, measured from when it sent the request.
+const HOLDER_VALIDITY: Duration = Duration::from_millis(300);
 /// How long the grantor honors a lease, measured from when it granted it.
 pub const READ_LEASE_TERM: Duration = Duration::from_millis(360);
-/// How long a reader is denied leases after it has failed to respond in time, for example because of a slow disk.
+/// How long a holder is denied leases after it has failed to respond in time, for example because of a slow disk.
 const DENIAL_PERIOD: Duration = Duration::from_secs(1);
-/// Interval between renewals, while the reader is serving reads under the lease.
+/// Interval between renewals, while the holder is serving reads under the lease.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(200);
 /// Delay before retrying a rejected renewal while the lease is still valid, since the rejection may be transient.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -44,7 +44,7 @@ pub struct ReadLeases {
     held: Mutex<HeldLeases>,
 }
 
-/// A lease that this node has granted to a reader.
+/// A lease that this node has granted to a holder.
 struct GrantedLease {
     id: u64,
     until: Instant,
@@ -68,10 +68,10 @@ struct HeldLease {
     miss_window_end: Instant,
     /// Whether reads have missed the lease since slots were last compared.
     has_misses: bool,
-    /// The number of reachable peers at the last comparison. If it changes, this node may be the reader of different slots.
+    /// The number of reachable peers at the last comparison. If it changes, this node may be the holder of different slots.
     peers_up: usize,
     slots: SlotSet,
-    state: ReaderState,
+    state: HolderState,
     request: LeaseRequest,
 }
 
@@ -80,13 +80,13 @@ struct LeaseRequest {
     at: Instant,
     /// The slots that the grantor was asked to compare, minus those that have been dropped since.
     slots: SlotSet,
-    state: ReaderState,
+    state: HolderState,
 }
 
-/// The reader's local state when slots were compared. A lease is valid only while this state is unchanged; otherwise the slots
+/// The holder's local state when slots were compared. A lease is valid only while this state is unchanged; otherwise the slots
 /// must be compared again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ReaderState {
+pub struct HolderState {
     /// The epoch of the current ring.
     pub epoch: u64,
     /// The number of failed commits. Another failure may roll back data that was part of the comparison.
@@ -105,10 +105,10 @@ pub enum LeaseStatus {
 }
 
 impl ReadLeases {
-    /// Grants or renews a reader's lease, and adds `slots` to it. Returns the lease's ID, or `None` if it is being revoked.
+    /// Grants or renews a holder's lease, and adds `slots` to it. Returns the lease's ID, or `None` if it is being revoked.
     pub fn grant(
         &self,
-        reader: NodeId,
+        holder: NodeId,
         slots: impl IntoIterator<Item = u16>,
         now: impl FnOnce() -> Instant,
     ) -> Option<u64> {
@@ -120,7 +120,7 @@ impl ReadLeases {
         });
         let id = || if fault_injection::is_enabled("lease-without-gap") { 0 } else { rand::random() };
         let new = || GrantedLease { id: id(), until: now, slots: SlotSet::default(), revoking: 0 };
-        let lease = granted.entry(reader).or_insert_with(new);
+        let lease = granted.entry(holder).or_insert_with(new);
         if lease.revoking > 0 {
             return None;
         }
@@ -130,24 +130,24 @@ impl ReadLeases {
     }
 
     /// Returns the nodes that hold a lease for a slot from this node.
-    pub fn readers(&self, slot: u16, now: Instant) -> Vec<NodeId> {
+    pub fn holders(&self, slot: u16, now: Instant) -> Vec<NodeId> {
         let granted = self.granted.lock();
         let reads = |(_, lease): &(&NodeId, &GrantedLease)| lease.until >= now && lease.slots.contains(slot);
-        granted.iter().filter(reads).map(|(reader, _)| *reader).collect()
+        granted.iter().filter(reads).map(|(holder, _)| *holder).collect()
     }
 
-    /// Starts revoking a reader's lease for one slot. Returns the lease's ID, and the time at which it expires if the reader does
+    /// Starts revoking a holder's lease for one slot. Returns the lease's ID, and the time at which it expires if the holder does
     /// not [confirm](Self::confirm_revocation) the revocation.
-    pub fn start_revocation(&self, reader: NodeId) -> Option<(u64, Instant)> {
+    pub fn start_revocation(&self, holder: NodeId) -> Option<(u64, Instant)> {
         let mut granted = self.granted.lock();
-        let lease = granted.get_mut(&reader)?;
+        let lease = granted.get_mut(&holder)?;
         lease.revoking += 1;
         Some((lease.id, lease.until))
     }
 
-    /// Records that the reader has confirmed the revocation of a slot.
-    pub fn confirm_revocation(&self, reader: NodeId, id: u64, slot: u16) {
-        if let Some(lease) = self.granted.lock().get_mut(&reader).filter(|lease| lease.id == id) {
+    /// Records that the holder has confirmed the revocation of a slot.
+    pub fn confirm_revocation(&self, holder: NodeId, id: u64, slot: u16) {
+        if let Some(lease) = self.granted.lock().get_mut(&holder).filter(|lease| lease.id == id) {
             lease.slots.remove(slot);
             lease.revoking -= 1;
         }
@@ -155,7 +155,7 @@ impl ReadLeases {
 
     /// Returns whether this node holds a valid lease for a slot, which guarantees that it has all acknowledged writes to the
     /// slot.
-    pub fn status(&self, slot: u16, state: ReaderState, now: Instant) -> LeaseStatus {
+    pub fn status(&self, slot: u16, state: HolderState, now: Instant) -> LeaseStatus {
         let mut held = self.held.lock();
         let lease = held.0.iter_mut().find(|lease| lease.is_valid(state, now) && lease.slots.contains(slot));
         match lease {
@@ -174,7 +174,7 @@ impl ReadLeases {
         let mut held = self.held.lock();
         let lease = held.lease(grantor, now);
         lease.has_misses = now < lease.miss_window_end;
-        lease.miss_window_end = now + READER_VALIDITY;
+        lease.miss_window_end = now + HOLDER_VALIDITY;
         let is_due = lease.has_misses && now >= lease.renew_at;
         if is_due {
             lease.suppress_requests(now);
@@ -183,7 +183,7 @@ impl ReadLeases {
     }
 
     /// Returns whether the next lease request to a grantor must compare slots, rather than only renew the lease.
-    pub fn needs_comparison(&self, grantor: NodeId, state: ReaderState, peers_up: usize, now: Instant) -> bool {
+    pub fn needs_comparison(&self, grantor: NodeId, state: HolderState, peers_up: usize, now: Instant) -> bool {
         let mut held = self.held.lock();
         let lease = held.lease(grantor, now);
         let is_peer_count_unchanged = std::mem::replace(&mut lease.peers_up, peers_up) == peers_up;
@@ -196,7 +196,7 @@ impl ReadLeases {
     pub fn abandon_unless_within(&self, grantor: NodeId, slots: &[u16], now: Instant) -> bool {
         let mut held = self.held.lock();
         let lease = held.lease(grantor, now);
-        let is_honored = now < lease.until + (READ_LEASE_TERM - READER_VALIDITY);
+        let is_honored = now < lease.until + (READ_LEASE_TERM - HOLDER_VALIDITY);
         let has_others = is_honored && !lease.slots.is_subset(&slots.iter().copied().collect());
         if has_others {
             (lease.slots, lease.renew_at) = (SlotSet::default(), now + READ_LEASE_TERM + RETRY_DELAY);
@@ -206,7 +206,7 @@ impl ReadLeases {
 
     /// Records a lease request that is sent to a grantor at `now`. Returns the `slots` that the lease does not cover yet, which
     /// the grantor must compare. Call it before reading their checksums.
-    pub fn start_request(&self, grantor: NodeId, state: ReaderState, now: Instant, slots: Vec<u16>) -> Vec<u16> {
+    pub fn start_request(&self, grantor: NodeId, state: HolderState, now: Instant, slots: Vec<u16>) -> Vec<u16> {
         let mut held = self.held.lock();
         held.0.retain(|lease| now < lease.until.max(lease.renew_at).max(lease.miss_window_end));
         let lease = held.lease(grantor, now);
@@ -241,7 +241,7 @@ impl ReadLeases {
         } else {
             (lease.id, lease.state, lease.slots) = (id, lease.request.state, matching);
         }
-        lease.until = at + READER_VALIDITY;
+        lease.until = at + HOLDER_VALIDITY;
     }
 
     /// Returns whether this node holds any unexpired lease.
@@ -281,8 +281,8 @@ impl HeldLeases {
                 has_misses: false,
                 peers_up: 0,
                 slots: SlotSet::default(),
-                state: ReaderState::default(),
-                request: LeaseRequest { at: now, slots: SlotSet::default(), state: ReaderState::default() },
+                state: HolderState::default(),
+                request: LeaseRequest { at: now, slots: SlotSet::default(), state: HolderState::default() },
             });
             self.0.len() - 1
         });
@@ -291,7 +291,7 @@ impl HeldLeases {
 }
 
 impl HeldLease {
-    fn is_valid(&self, state: ReaderState, now: Instant) -> bool {
+    fn is_valid(&self, state: HolderState, now: Instant) -> bool {
         now < self.until
             && self.state.epoch == state.epoch
             && (self.state.failed_commits == state.failed_commits
@@ -300,7 +300,7 @@ impl HeldLease {
 
     /// Suppresses further requests until the grantor replies, or until its reply would be too late to use.
     fn suppress_requests(&mut self, now: Instant) {
-        self.renew_at = now + READER_VALIDITY;
+        self.renew_at = now + HOLDER_VALIDITY;
     }
 }
 
@@ -351,141 +351,141 @@ impl SlotSet {
 mod tests {
     use super::*;
 
-    const READER: NodeId = 1;
+    const HOLDER: NodeId = 1;
     const GRANTOR: NodeId = 2;
-    const STATE: ReaderState = ReaderState { epoch: 1, failed_commits: 0 };
+    const STATE: HolderState = HolderState { epoch: 1, failed_commits: 0 };
 
     fn ms(ms: u64) -> Duration {
         Duration::from_millis(ms)
     }
 
-    /// Has a reader obtain a lease for `slots`, with checksums that all match.
-    fn lease(reader: &ReadLeases, grantor: &ReadLeases, slots: &[u16], now: Instant) -> Option<u64> {
-        assert!(reader.record_miss(GRANTOR, now) || reader.record_miss(GRANTOR, now));
-        assert!(!reader.record_miss(GRANTOR, now + ms(299)), "only one request is in flight");
-        assert!(reader.needs_comparison(GRANTOR, STATE, 2, now));
-        let to_compare = reader.start_request(GRANTOR, STATE, now, slots.to_vec());
-        let id = grantor.grant(READER, to_compare, || now);
-        reader.handle_reply(GRANTOR, now, id, []);
+    /// Has a holder obtain a lease for `slots`, with checksums that all match.
+    fn lease(holder: &ReadLeases, grantor: &ReadLeases, slots: &[u16], now: Instant) -> Option<u64> {
+        assert!(holder.record_miss(GRANTOR, now) || holder.record_miss(GRANTOR, now));
+        assert!(!holder.record_miss(GRANTOR, now + ms(299)), "only one request is in flight");
+        assert!(holder.needs_comparison(GRANTOR, STATE, 2, now));
+        let to_compare = holder.start_request(GRANTOR, STATE, now, slots.to_vec());
+        let id = grantor.grant(HOLDER, to_compare, || now);
+        holder.handle_reply(GRANTOR, now, id, []);
         id
     }
 
     #[test]
     fn lease_lasts_longer_for_the_grantor_despite_clock_drift() {
-        assert!(READER_VALIDITY.mul_f64(1.05) < READ_LEASE_TERM.mul_f64(0.95));
+        assert!(HOLDER_VALIDITY.mul_f64(1.05) < READ_LEASE_TERM.mul_f64(0.95));
     }
 
     #[test]
     fn matching_slots_are_read_locally_while_the_lease_is_valid() {
-        let (grantor, reader, start) = (ReadLeases::default(), ReadLeases::default(), Instant::now());
-        lease(&reader, &grantor, &[7, 9], start).unwrap();
-        assert_eq!(reader.status(7, STATE, start), LeaseStatus::Valid);
-        assert_eq!(reader.status(8, STATE, start), LeaseStatus::Missing);
-        assert_eq!(reader.status(7, ReaderState { failed_commits: 1, ..STATE }, start), LeaseStatus::Missing);
-        assert_eq!(reader.status(7, ReaderState { epoch: 2, ..STATE }, start), LeaseStatus::Missing);
-        assert_eq!(reader.status(7, STATE, start + ms(199)), LeaseStatus::Valid);
-        assert_eq!(reader.status(7, STATE, start + ms(200)), LeaseStatus::RenewalDue(GRANTOR));
-        assert_eq!(reader.status(9, STATE, start + ms(299)), LeaseStatus::Valid, "only one renewal is requested");
-        assert_eq!(reader.status(7, STATE, start + ms(300)), LeaseStatus::Missing);
-        assert!(reader.holds_any(start + ms(299)) && !reader.holds_any(start + ms(300)));
-        assert_eq!(grantor.readers(7, start + ms(360)), [READER]);
-        assert!(grantor.readers(7, start + ms(361)).is_empty() && grantor.readers(8, start).is_empty());
+        let (grantor, holder, start) = (ReadLeases::default(), ReadLeases::default(), Instant::now());
+        lease(&holder, &grantor, &[7, 9], start).unwrap();
+        assert_eq!(holder.status(7, STATE, start), LeaseStatus::Valid);
+        assert_eq!(holder.status(8, STATE, start), LeaseStatus::Missing);
+        assert_eq!(holder.status(7, HolderState { failed_commits: 1, ..STATE }, start), LeaseStatus::Missing);
+        assert_eq!(holder.status(7, HolderState { epoch: 2, ..STATE }, start), LeaseStatus::Missing);
+        assert_eq!(holder.status(7, STATE, start + ms(199)), LeaseStatus::Valid);
+        assert_eq!(holder.status(7, STATE, start + ms(200)), LeaseStatus::RenewalDue(GRANTOR));
+        assert_eq!(holder.status(9, STATE, start + ms(299)), LeaseStatus::Valid, "only one renewal is requested");
+        assert_eq!(holder.status(7, STATE, start + ms(300)), LeaseStatus::Missing);
+        assert!(holder.holds_any(start + ms(299)) && !holder.holds_any(start + ms(300)));
+        assert_eq!(grantor.holders(7, start + ms(360)), [HOLDER]);
+        assert!(grantor.holders(7, start + ms(361)).is_empty() && grantor.holders(8, start).is_empty());
     }
 
     #[test]
     fn renewal_covers_all_slots_and_compares_only_new_ones() {
-        let (grantor, reader, start) = (ReadLeases::default(), ReadLeases::default(), Instant::now());
-        let id = lease(&reader, &grantor, &[7, 8], start);
-        assert!(!reader.needs_comparison(GRANTOR, STATE, 2, start));
-        assert!(reader.needs_comparison(GRANTOR, ReaderState { epoch: 2, ..STATE }, 2, start));
-        assert_eq!(reader.start_request(GRANTOR, STATE, start + ms(50), vec![7, 8, 9]), [9]);
-        assert_eq!(lease(&reader, &grantor, &[7, 8, 9], start + ms(200)), id);
+        let (grantor, holder, start) = (ReadLeases::default(), ReadLeases::default(), Instant::now());
+        let id = lease(&holder, &grantor, &[7, 8], start);
+        assert!(!holder.needs_comparison(GRANTOR, STATE, 2, start));
+        assert!(holder.needs_comparison(GRANTOR, HolderState { epoch: 2, ..STATE }, 2, start));
+        assert_eq!(holder.start_request(GRANTOR, STATE, start + ms(50), vec![7, 8, 9]), [9]);
+        assert_eq!(lease(&holder, &grantor, &[7, 8, 9], start + ms(200)), id);
         for slot in [7, 8, 9] {
-            assert_ne!(reader.status(slot, STATE, start + ms(499)), LeaseStatus::Missing);
+            assert_ne!(holder.status(slot, STATE, start + ms(499)), LeaseStatus::Missing);
         }
     }
 
     #[test]
-    fn substitute_reader_gives_up_its_lease_when_the_first_replica_recovers() {
-        let (grantor, reader, start) = (ReadLeases::default(), ReadLeases::default(), Instant::now());
-        lease(&reader, &grantor, &[7, 8], start);
-        assert!(!reader.abandon_unless_within(GRANTOR, &[7, 8, 9], start));
+    fn substitute_holder_gives_up_its_lease_when_the_first_replica_recovers() {
+        let (grantor, holder, start) = (ReadLeases::default(), ReadLeases::default(), Instant::now());
+        lease(&holder, &grantor, &[7, 8], start);
+        assert!(!holder.abandon_unless_within(GRANTOR, &[7, 8, 9], start));
         // The first replica of slot 8 has recovered.
-        assert!(reader.needs_comparison(GRANTOR, STATE, 3, start + ms(100)));
-        assert!(reader.abandon_unless_within(GRANTOR, &[7], start + ms(100)));
-        assert_eq!(reader.status(8, STATE, start + ms(100)), LeaseStatus::Missing);
-        assert!([200, 300, 400].iter().all(|at| !reader.record_miss(GRANTOR, start + ms(*at))));
+        assert!(holder.needs_comparison(GRANTOR, STATE, 3, start + ms(100)));
+        assert!(holder.abandon_unless_within(GRANTOR, &[7], start + ms(100)));
+        assert_eq!(holder.status(8, STATE, start + ms(100)), LeaseStatus::Missing);
+        assert!([200, 300, 400].iter().all(|at| !holder.record_miss(GRANTOR, start + ms(*at))));
         let later = start + ms(560);
-        lease(&reader, &grantor, &[7], later);
-        assert!(grantor.readers(8, later).is_empty() && grantor.readers(7, later) == [READER]);
+        lease(&holder, &grantor, &[7], later);
+        assert!(grantor.holders(8, later).is_empty() && grantor.holders(7, later) == [HOLDER]);
     }
 
     #[test]
     fn isolated_read_does_not_request_a_lease() {
-        let (reader, start) = (ReadLeases::default(), Instant::now());
-        assert!([0, 300, 600].iter().all(|at| !reader.record_miss(GRANTOR, start + ms(*at))));
-        assert!(reader.record_miss(GRANTOR, start + ms(899)));
+        let (holder, start) = (ReadLeases::default(), Instant::now());
+        assert!([0, 300, 600].iter().all(|at| !holder.record_miss(GRANTOR, start + ms(*at))));
+        assert!(holder.record_miss(GRANTOR, start + ms(899)));
     }
 
     #[test]
     fn delayed_grant_is_used_and_rejected_renewal_is_retried() {
-        let (reader, start) = (ReadLeases::default(), Instant::now());
-        assert!(!reader.record_miss(GRANTOR, start) && reader.record_miss(GRANTOR, start));
-        reader.start_request(GRANTOR, STATE, start, vec![7]);
-        assert!(!reader.record_miss(GRANTOR, start + ms(200)));
-        reader.handle_reply(GRANTOR, start, Some(1), []);
-        assert_eq!(reader.status(7, STATE, start + ms(200)), LeaseStatus::RenewalDue(GRANTOR));
-        reader.start_request(GRANTOR, STATE, start + ms(200), Vec::new());
-        reader.handle_reply(GRANTOR, start + ms(200), None, []);
+        let (holder, start) = (ReadLeases::default(), Instant::now());
+        assert!(!holder.record_miss(GRANTOR, start) && holder.record_miss(GRANTOR, start));
+        holder.start_request(GRANTOR, STATE, start, vec![7]);
+        assert!(!holder.record_miss(GRANTOR, start + ms(200)));
+        holder.handle_reply(GRANTOR, start, Some(1), []);
+        assert_eq!(holder.status(7, STATE, start + ms(200)), LeaseStatus::RenewalDue(GRANTOR));
+        holder.start_request(GRANTOR, STATE, start + ms(200), Vec::new());
+        holder.handle_reply(GRANTOR, start + ms(200), None, []);
         assert_eq!(
-            reader.status(7, STATE, start + ms(219)),
+            holder.status(7, STATE, start + ms(219)),
             LeaseStatus::Valid,
             "a rejected renewal leaves the lease valid"
         );
-        assert_eq!(reader.status(7, STATE, start + ms(220)), LeaseStatus::RenewalDue(GRANTOR));
+        assert_eq!(holder.status(7, STATE, start + ms(220)), LeaseStatus::RenewalDue(GRANTOR));
     }
 
     #[test]
     fn lease_expiry_invalidates_earlier_comparisons() {
-        let (grantor, reader, start) = (ReadLeases::default(), ReadLeases::default(), Instant::now());
-        let id = lease(&reader, &grantor, &[7], start);
-        assert_eq!(grantor.grant(READER, [], || start + ms(360)), id);
+        let (grantor, holder, start) = (ReadLeases::default(), ReadLeases::default(), Instant::now());
+        let id = lease(&holder, &grantor, &[7], start);
+        assert_eq!(grantor.grant(HOLDER, [], || start + ms(360)), id);
         let later = start + ms(1000);
-        assert_ne!(lease(&reader, &grantor, &[8], later), id);
+        assert_ne!(lease(&holder, &grantor, &[8], later), id);
         assert_eq!(
-            [7, 8].map(|slot| reader.status(slot, STATE, later)),
+            [7, 8].map(|slot| holder.status(slot, STATE, later)),
             [LeaseStatus::Missing, LeaseStatus::Valid]
         );
-        assert!(grantor.readers(7, later).is_empty());
+        assert!(grantor.holders(7, later).is_empty());
     }
 
     #[test]
-    fn lease_is_not_renewed_until_the_reader_confirms_revocation() {
-        let (grantor, reader, start) = (ReadLeases::default(), ReadLeases::default(), Instant::now());
-        assert_eq!(reader.start_request(GRANTOR, STATE, start, vec![7, 8]), [7, 8]);
-        let id = grantor.grant(READER, [7, 8], || start);
-        assert_eq!(grantor.start_revocation(READER), id.map(|id| (id, start + READ_LEASE_TERM)));
-        assert_eq!(grantor.grant(READER, [], || start + ms(1)), None);
-        reader.drop_slot(7);
+    fn lease_is_not_renewed_until_the_holder_confirms_revocation() {
+        let (grantor, holder, start) = (ReadLeases::default(), ReadLeases::default(), Instant::now());
+        assert_eq!(holder.start_request(GRANTOR, STATE, start, vec![7, 8]), [7, 8]);
+        let id = grantor.grant(HOLDER, [7, 8], || start);
+        assert_eq!(grantor.start_revocation(HOLDER), id.map(|id| (id, start + READ_LEASE_TERM)));
+        assert_eq!(grantor.grant(HOLDER, [], || start + ms(1)), None);
+        holder.drop_slot(7);
         // The grant was still in flight when the slot was dropped.
-        reader.handle_reply(GRANTOR, start, id, []);
+        holder.handle_reply(GRANTOR, start, id, []);
         assert_eq!(
-            [7, 8].map(|slot| reader.status(slot, STATE, start)),
+            [7, 8].map(|slot| holder.status(slot, STATE, start)),
             [LeaseStatus::Missing, LeaseStatus::Valid]
         );
-        grantor.confirm_revocation(READER, id.unwrap(), 7);
-        assert_eq!(grantor.grant(READER, [], || start + ms(2)), id);
-        assert!(grantor.readers(7, start).is_empty() && grantor.readers(8, start) == [READER]);
-        // The reader stops responding. Its confirmation arrives after the lease has expired, and is ignored.
-        grantor.start_revocation(READER);
+        grantor.confirm_revocation(HOLDER, id.unwrap(), 7);
+        assert_eq!(grantor.grant(HOLDER, [], || start + ms(2)), id);
+        assert!(grantor.holders(7, start).is_empty() && grantor.holders(8, start) == [HOLDER]);
+        // The holder stops responding. Its confirmation arrives after the lease has expired, and is ignored.
+        grantor.start_revocation(HOLDER);
         assert_eq!(
-            grantor.grant(READER, [8], || start + ms(1300)),
+            grantor.grant(HOLDER, [8], || start + ms(1300)),
             None,
-            "an unresponsive reader is denied a new lease"
+            "an unresponsive holder is denied a new lease"
         );
         let later = start + ms(1500);
-        let next = grantor.grant(READER, [8], || later);
-        grantor.confirm_revocation(READER, id.unwrap(), 8);
-        assert!(next != id && grantor.readers(8, later) == [READER]);
+        let next = grantor.grant(HOLDER, [8], || later);
+        grantor.confirm_revocation(HOLDER, id.unwrap(), 8);
+        assert!(next != id && grantor.holders(8, later) == [HOLDER]);
     }
 }

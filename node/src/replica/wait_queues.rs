@@ -52,8 +52,9 @@ impl WaitQueueTable {
                 }
             };
             // Copy the bytes, because a slice would retain the whole request buffer.
-            let (key, what) = (Bytes::copy_from_slice(&awaited.key), Bytes::copy_from_slice(&awaited.condition));
-            queues.entry(AwaitedKey { key, condition: what }).or_insert_with(new).enter(since_ms, client, now_ms);
+            let (key, condition) =
+                (Bytes::copy_from_slice(&awaited.key), Bytes::copy_from_slice(&awaited.condition));
+            queues.entry(AwaitedKey { key, condition }).or_insert_with(new).enter(since_ms, client, now_ms);
         }
         self.has_queues.store(!queues.is_empty(), Ordering::SeqCst);
         drop(queues);

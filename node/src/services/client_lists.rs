@@ -29,11 +29,11 @@ impl ClientLists {
         let client = client.map_or_else(String::new, |client| client.to_string());
         let request = Operation::ListClients(ListClients { filter: filter.to_vec(), client });
         // Version 0.5.0 and earlier do not list their clients.
-        let responses = self.peers.broadcast_to(&request, |peer| peer.hello().lists_clients).await;
+        let responses = self.peers.broadcast_to(&request, |peer| peer.hello().supports_list_clients).await;
         let mut lists = Vec::new();
         for response in responses {
             match response {
-                reply::Result::Clients(ClientList { adds_up: true, .. }) => return Vec::new(),
+                reply::Result::Clients(ClientList { is_cluster_client: true, .. }) => return Vec::new(),
                 reply::Result::Clients(ClientList { lines, .. }) => lists.push(lines),
                 _ => {}
             }
@@ -43,8 +43,8 @@ impl ClientLists {
 
     /// Lists this node's client connections for a peer.
     pub(crate) fn handle_list_clients(&self, asked: &ListClients) -> reply::Result {
-        let adds_up = asked.client.parse().is_ok_and(|client| self.broker.is_cluster_client(client));
+        let is_cluster_client = asked.client.parse().is_ok_and(|client| self.broker.is_cluster_client(client));
         let member = self.ring.with_current(|installed| installed.me).flatten().map_or(0, |me| me.0);
-        reply::Result::Clients(ClientList { lines: self.broker.list_clients(&asked.filter, member), adds_up })
+        reply::Result::Clients(ClientList { lines: self.broker.list_clients(&asked.filter, member), is_cluster_client })
     }
 }

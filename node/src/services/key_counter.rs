@@ -7,7 +7,7 @@ use crate::peers::{PeerError, Peers};
 use crate::replica::{Replica, ReplicaError, slot_token};
 use crate::ring_state::{InstalledRing, RingState};
 use crate::tombstones::Collector;
-use annulus_proto::v1::{Describe, NodeFigures, reply, request::Operation};
+use annulus_proto::v1::{GetStatistics, NodeStatistics, reply, request::Operation};
 use annulus_redis::store::RequestError;
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
@@ -82,15 +82,17 @@ impl KeyCounter {
             return self.count_local_keys(down).await.map_err(|error| error.to_string());
         }
         let peer = self.peers.by_index(member).filter(|peer| peer.is_up()).ok_or("it is unreachable")?;
-        let describe = Describe { away: down.iter().map(|member| member.0.into()).collect() };
-        let response = peer.request(Bytes::new(), 0, Operation::Describe(describe));
+        let request = GetStatistics { unreachable: down.iter().map(|member| member.0.into()).collect() };
+        let response = peer.request(Bytes::new(), 0, Operation::GetStatistics(request));
         let response =
             timeout(self.limits.replica_timeout, response).await.map_err(|elapsed| elapsed.to_string())?;
         match response.map_err(|error| error.to_string())? {
-            reply::Result::Figures(NodeFigures { keys_without_away: Some(keys), .. }) => Ok(keys),
+            reply::Result::Statistics(NodeStatistics { keys_including_unreachable: Some(keys), .. }) => Ok(keys),
             // Version 0.4.0 and earlier count only the partitions that they own.
-            reply::Result::Figures(statistics) if down.is_empty() => Ok(statistics.keys),
-            reply::Result::Figures(_) => Err(String::from("its version cannot count keys for unreachable nodes")),
+            reply::Result::Statistics(statistics) if down.is_empty() => Ok(statistics.keys),
+            reply::Result::Statistics(_) => {
+                Err(String::from("its version cannot count keys for unreachable nodes"))
+            }
             _ => Err(PeerError::Protocol.to_string()),
         }
     }

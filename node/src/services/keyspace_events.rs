@@ -110,7 +110,7 @@ impl KeyspaceEvents {
         self.deliver_expired(expired);
         let (peers, mut requests) = (self.peers.all(), Vec::new());
         for peer in peers.iter().filter(|peer| peer.is_up()) {
-            if peer.hello().accepts_expired {
+            if peer.hello().supports_expired_events {
                 requests.push(peer.request(Bytes::new(), 0, Operation::Expired(expired.clone())));
             } else {
                 let messages = expired.keys.iter().flat_map(expired_messages);

@@ -2,7 +2,7 @@
 
 use crate::parts::NodeParts;
 use crate::peers::Peers;
-use annulus_proto::v1::{Listening, Publish, Subscribers, reply, request::Operation, subscribers};
+use annulus_proto::v1::{Publish, SubscriberCounts, Subscribers, reply, request::Operation, subscribers};
 use annulus_redis::broker::{Broker, Message, NameFilter, Subscription};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -33,7 +33,7 @@ impl PubSub {
     }
 
     /// Counts the subscribers on all reachable nodes. For a cluster client, which queries every node itself, it counts only the
-    /// local ones. A peer that knows the client as a cluster client sets `adds_up`.
+    /// local ones. A peer that knows the client as a cluster client sets `is_cluster_client`.
     pub(crate) async fn count_subscribers(
         &self,
         subscription: Subscription,
@@ -58,8 +58,11 @@ impl PubSub {
         let request = Subscribers { kind: kind.into(), names, pattern, client };
         let mut all = local.clone();
         for response in self.peers.broadcast(&Operation::Subscribers(request)).await {
-            let reply::Result::Listening(Listening { names, counts, adds_up }) = response else { continue };
-            if adds_up {
+            let reply::Result::SubscriberCounts(SubscriberCounts { names, counts, is_cluster_client }) = response
+            else {
+                continue;
+            };
+            if is_cluster_client {
                 return local;
             }
             names.into_iter().zip(counts).for_each(|(name, count)| *all.entry(name).or_default() += count);
@@ -86,7 +89,7 @@ impl PubSub {
         };
         let broker = &self.broker;
         let (names, counts) = broker.subscribers(subscription, &names).into_iter().unzip();
-        let adds_up = request.client.parse().is_ok_and(|client| broker.is_cluster_client(client));
-        reply::Result::Listening(Listening { names, counts, adds_up })
+        let is_cluster_client = request.client.parse().is_ok_and(|client| broker.is_cluster_client(client));
+        reply::Result::SubscriberCounts(SubscriberCounts { names, counts, is_cluster_client })
     }
 }

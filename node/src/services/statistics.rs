@@ -8,7 +8,7 @@ use crate::ring_state::RingState;
 use crate::sync::Filling;
 use crate::tombstones::{Collector, Evictor};
 use annulus_proto::uuid_bytes;
-use annulus_proto::v1::{Describe, NodeFigures, reply, request::Operation};
+use annulus_proto::v1::{GetStatistics, NodeStatistics, reply, request::Operation};
 use annulus_redis::store::{KeyValue, Overview};
 use dynamo::preference::MemberIndex;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ const STARTUP_PEER_WAIT_MAX: Duration = Duration::from_secs(10);
 #[tonic::async_trait]
 pub trait ClusterStatistics: KeyValue {
     /// Returns the statistics of every node that responds in time, for the ring's web page.
-    async fn node_statistics(&self) -> Vec<NodeFigures>;
+    async fn node_statistics(&self) -> Vec<NodeStatistics>;
 }
 
 /// Reports the statistics of this node, and collects those of the other nodes.
@@ -54,21 +54,21 @@ impl Statistics {
     }
 
     /// Returns the statistics of every node that responds in time.
-    pub(crate) async fn collect_all(&self) -> Vec<NodeFigures> {
-        let responses = self.peers.broadcast(&Operation::Describe(Describe::default())).await;
+    pub(crate) async fn collect_all(&self) -> Vec<NodeStatistics> {
+        let responses = self.peers.broadcast(&Operation::GetStatistics(GetStatistics::default())).await;
         let others = responses.into_iter().filter_map(|response| match response {
-            reply::Result::Figures(figures) => Some(figures),
+            reply::Result::Statistics(statistics) => Some(statistics),
             _ => None,
         });
         std::iter::once(self.local_statistics()).chain(others).collect()
     }
 
-    fn local_statistics(&self) -> NodeFigures {
+    fn local_statistics(&self) -> NodeStatistics {
         let Overview { incarnation, bytes, hints, moved_bytes, disk_bytes_free, disk_bytes_total, .. } =
             self.overview();
         let (incarnation, keys) = (uuid_bytes(incarnation), self.key_counter.keys_owned());
-        let keys_without_away = None;
-        NodeFigures {
+        let keys_including_unreachable = None;
+        NodeStatistics {
             incarnation,
             keys,
             bytes,
@@ -76,15 +76,16 @@ impl Statistics {
             moved_bytes,
             disk_bytes_free,
             disk_bytes_total,
-            keys_without_away,
+            keys_including_unreachable,
         }
     }
 
-    /// Returns this node's statistics in reply to a peer's `Describe` request.
-    pub(crate) async fn handle_describe(&self, request: &Describe) -> reply::Result {
-        let down = request.away.iter().filter_map(|&member| u16::try_from(member).ok().map(MemberIndex)).collect();
-        let keys_without_away = self.key_counter.count_local_keys(&down).await.ok();
-        reply::Result::Figures(NodeFigures { keys_without_away, ..self.local_statistics() })
+    /// Returns this node's statistics in reply to a peer's `GetStatistics` request.
+    pub(crate) async fn handle_get_statistics(&self, request: &GetStatistics) -> reply::Result {
+        let down =
+            request.unreachable.iter().filter_map(|&member| u16::try_from(member).ok().map(MemberIndex)).collect();
+        let keys_including_unreachable = self.key_counter.count_local_keys(&down).await.ok();
+        reply::Result::Statistics(NodeStatistics { keys_including_unreachable, ..self.local_statistics() })
     }
 
     /// Returns the statistics for `INFO`. The metrics, the ring's web page and the status for the operator also use them.

@@ -82,7 +82,7 @@ impl Tracking {
         if self.broker.has_tracking_clients() && self.is_supported_by_peers() {
             let (replica, own_id) = (&self.replica, self.ring.incarnation());
             replica.change_tracker.subscribe(own_id, replica.now_ms());
-            self.peers.broadcast(&Operation::TellOfChanges(uuid_bytes(own_id))).await;
+            self.peers.broadcast(&Operation::SubscribeToChanges(uuid_bytes(own_id))).await;
         }
     }
 
@@ -161,11 +161,12 @@ impl Subscriptions {
         tracking.replica.change_tracker.subscribe(own_id, tracking.replica.now_ms());
         for peer in tracking.peers.all().iter().filter(|peer| supports_tracking(peer)) {
             let (confirmed, node) = (self.confirmed.clone(), peer.incarnation());
-            let _ = peer.send(Bytes::new(), 0, Operation::TellOfChanges(uuid_bytes(own_id)), move |response| {
-                if is_confirmed(&response) {
-                    confirmed.lock().insert(node, now);
-                }
-            });
+            let _ =
+                peer.send(Bytes::new(), 0, Operation::SubscribeToChanges(uuid_bytes(own_id)), move |response| {
+                    if is_confirmed(&response) {
+                        confirmed.lock().insert(node, now);
+                    }
+                });
         }
     }
 
@@ -188,7 +189,7 @@ impl Subscriptions {
 
 /// Whether a peer reports changed keys. Version 0.4.0 and earlier do not.
 fn supports_tracking(peer: &Arc<Peer>) -> bool {
-    peer.hello().tells_of_changes
+    peer.hello().supports_change_subscriptions
 }
 
 fn is_confirmed(response: &PeerResult) -> bool {

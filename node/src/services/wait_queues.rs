@@ -67,7 +67,7 @@ impl WaitQueues {
         if node == self.ring.incarnation() {
             self.replica.wait_queues.wake_client(number);
         } else if let Some(peer) = self.peers.by_incarnation(node) {
-            let _ = peer.send(Bytes::new(), 0, Operation::Called(number), drop);
+            let _ = peer.send(Bytes::new(), 0, Operation::WakeClient(number), drop);
         }
     }
 
@@ -84,26 +84,31 @@ impl WaitQueues {
         self.notify_queue_owners(awaited, position, true);
     }
 
-    /// Notifies the nodes that maintain the queues that a client is waiting or, with `leaves`, has stopped waiting. Returns
+    /// Notifies the nodes that maintain the queues that a client is waiting or, with `is_leaving`, has stopped waiting. Returns
     /// whether every queue has such a node.
-    fn notify_queue_owners(&self, awaited: &[AwaitedKey], position: WaitPosition, leaves: bool) -> bool {
+    fn notify_queue_owners(&self, awaited: &[AwaitedKey], position: WaitPosition, is_leaving: bool) -> bool {
         let Some(installed) = self.ring.load() else { return false };
         let peer = |member: MemberIndex| self.peers.by_index(member).filter(|peer| peer.is_up());
         let is_up = |member: &&MemberIndex| installed.me == Some(**member) || peer(**member).is_some();
-        let mut by_owner: BTreeMap<MemberIndex, Vec<wait::Awaited>> = BTreeMap::new();
+        let mut by_owner: BTreeMap<MemberIndex, Vec<wait::Key>> = BTreeMap::new();
         for AwaitedKey { key, condition } in awaited.iter().cloned() {
             let Some(&owner) = preference_list(&installed, slot(&key)).iter().find(is_up) else { return false };
-            by_owner.entry(owner).or_default().push(wait::Awaited { key, what: condition });
+            by_owner.entry(owner).or_default().push(wait::Key { key, condition });
         }
         let WaitPosition { since_ms, number } = position;
         let node = uuid_bytes(self.ring.incarnation());
         let is_slot_lock = awaited.iter().any(AwaitedKey::is_slot_lock);
-        by_owner.into_iter().all(|(owner, awaited)| {
-            let wait = Wait { awaited, since_ms, node: node.clone(), number, leaves };
+        by_owner.into_iter().all(|(owner, keys)| {
+            let wait = Wait { keys, since_ms, node: node.clone(), number, is_leaving };
             match peer(owner) {
                 None => self.handle_wait(&wait).is_some(),
-                // Version 0.3.0 and earlier have no wait queues, and version 0.4.0 has no slot locks (`gives_turns`).
-                Some(peer) if !peer.hello().keeps_lines || (is_slot_lock && !peer.hello().gives_turns) => false,
+                // Version 0.3.0 and earlier have no wait queues, and version 0.4.0 has no slot locks.
+                Some(peer)
+                    if !peer.hello().supports_wait_queues
+                        || (is_slot_lock && !peer.hello().supports_slot_locks) =>
+                {
+                    false
+                }
                 Some(peer) => peer.send(Bytes::new(), 0, Operation::Wait(wait), drop).is_ok(),
             }
         })
@@ -112,13 +117,12 @@ impl WaitQueues {
     /// Updates this node's wait queues for a local or remote client. If another replica leads a slot in place of this node, the
     /// update is forwarded to it.
     pub(crate) fn handle_wait(&self, wait: &Wait) -> Option<reply::Result> {
-        let Wait { awaited, since_ms, node, number, leaves } = wait;
-        let awaited =
-            awaited.iter().cloned().map(|wait::Awaited { key, what: condition }| AwaitedKey { key, condition });
+        let Wait { keys, since_ms, node, number, is_leaving } = wait;
+        let awaited = keys.iter().cloned().map(|wait::Key { key, condition }| AwaitedKey { key, condition });
         let awaited: Vec<AwaitedKey> =
             awaited.filter(|awaited| !self.forward_to_substitute(awaited, wait)).collect();
         let (replica, client) = (&self.replica, (Uuid::from_slice(node).ok()?, *number));
-        match leaves {
+        match is_leaving {
             true => replica.wait_queues.leave(&awaited, *since_ms, client),
             false => replica.wait_queues.enter(&awaited, *since_ms, client, replica.now_ms()),
         }
@@ -131,9 +135,10 @@ impl WaitQueues {
         let installed = self.ring.load().filter(|_| !awaited.is_slot_lock());
         let next =
             installed.and_then(|installed| self.coordinator.substitute_leader(&installed, slot(&awaited.key)));
-        let next = next.and_then(|next| self.peers.by_index(next)).filter(|next| next.hello().keeps_lines);
+        let next =
+            next.and_then(|next| self.peers.by_index(next)).filter(|next| next.hello().supports_wait_queues);
         let AwaitedKey { key, condition } = awaited.clone();
-        let wait = || Wait { awaited: vec![wait::Awaited { key, what: condition }], ..wait.clone() };
+        let wait = || Wait { keys: vec![wait::Key { key, condition }], ..wait.clone() };
         next.is_some_and(|next| next.send(Bytes::new(), 0, Operation::Wait(wait()), drop).is_ok())
     }
 }

@@ -27,9 +27,9 @@ const GROUPS_MAX: usize = 8;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// After this long without progress, the status names the member that copying waits for.
 const STALL_THRESHOLD: Duration = Duration::from_secs(5);
-/// How long a replica may take to *conclude* a partition: to make the last transaction of each of its hash slots known to a
-/// quorum of the new replicas.
-const CONCLUDE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a replica may take to recover the transactions of a partition, which makes the last transaction of each of its hash
+/// slots known to a quorum of the new replicas.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 const MOVED_KEY: &[u8] = b"moved";
 
 /// A partition, and the epoch in which it started filling.
@@ -82,8 +82,8 @@ struct Group {
 struct Sources {
     replicas: Vec<MemberIndex>,
     pulls_needed: usize,
-    /// Number of replicas that must conclude the partition's transactions.
-    conclusions_needed: usize,
+    /// Number of replicas that must recover the partition's transactions.
+    recoveries_needed: usize,
     /// Additional members, which must all be pulled from. They are used if too many replicas have lost their data for the
     /// remaining ones to have every write.
     extra: Vec<MemberIndex>,
@@ -178,7 +178,7 @@ impl Filling {
         let majority = replicas.len() / 2 + 1;
         let extra = if gone >= w.min(majority) { self.extra_sources(installed, placement) } else { Vec::new() };
         let mut pulls_needed = copy_sources_needed(replicas.len(), w.min(majority), gone);
-        let conclusions_needed = copy_sources_needed(replicas.len(), majority, gone);
+        let recoveries_needed = copy_sources_needed(replicas.len(), majority, gone);
         if let Some(at) = replicas.iter().position(|&source| installed.me == Some(source)) {
             // This node is in the old list, so its own data counts as one source.
             replicas.remove(at);
@@ -192,8 +192,8 @@ impl Filling {
         let offset = offset % replicas.len().max(1);
         replicas.rotate_left(offset);
         replicas.sort_by_key(|&source| !self.puller.peers.by_index(source).is_some_and(|peer| peer.is_up()));
-        let conclusions_needed = conclusions_needed.min(replicas.len());
-        Sources { replicas, pulls_needed, conclusions_needed, extra }
+        let recoveries_needed = recoveries_needed.min(replicas.len());
+        Sources { replicas, pulls_needed, recoveries_needed, extra }
     }
 
     /// Returns the members that may have copied a partition before its replicas were lost: the other new replicas, and members
@@ -230,7 +230,7 @@ impl Filling {
     }
 
     async fn pull_from_enough(&self, group: &Group) -> Result<(), String> {
-        let Group { installed, moves, sources: Sources { replicas, pulls_needed, conclusions_needed, extra } } =
+        let Group { installed, moves, sources: Sources { replicas, pulls_needed, recoveries_needed, extra } } =
             group;
         let (first, partitions) = (moves[0].0, moves.len());
         if *pulls_needed == 0 && !extra.is_empty() {
@@ -255,17 +255,17 @@ impl Filling {
         }
         // Transaction records are not copied. Instead, the old replicas ensure that a quorum of the new list also knows the last
         // transaction of each hash slot. Enough of them are asked that every quorum includes one.
-        let concluded =
-            request_from_enough(replicas, *conclusions_needed, |source| self.request_conclusion(moves, source));
-        concluded.await.map_err(|why| format!("transactions: {why}"))?;
+        let recovered =
+            request_from_enough(replicas, *recoveries_needed, |source| self.request_recovery(moves, source));
+        recovered.await.map_err(|why| format!("transactions: {why}"))?;
         self.persist_moved().await.map_err(|error| format!("partition {first}: {error}"))
     }
 
-    async fn request_conclusion(&self, moves: &[Move], source: MemberIndex) -> Result<(), String> {
+    async fn request_recovery(&self, moves: &[Move], source: MemberIndex) -> Result<(), String> {
         let peer = self.puller.peers.by_index(source).ok_or("a replica is not a peer of this node")?;
         for &(partition, placement_epoch) in moves {
-            let response = peer.request(Bytes::new(), placement_epoch, Operation::Conclude(partition));
-            match tokio::time::timeout(CONCLUDE_TIMEOUT, response).await {
+            let response = peer.request(Bytes::new(), placement_epoch, Operation::RecoverPartition(partition));
+            match tokio::time::timeout(RECOVERY_TIMEOUT, response).await {
                 Ok(Ok(reply::Result::Stored(_))) => {}
                 Ok(Ok(reply::Result::Failure(failure))) => return Err(failure.message),
                 Ok(Ok(_)) => return Err(String::from("the replicas of a partition have changed")),

@@ -42,10 +42,10 @@ pub async fn serve_compare(puller: &Puller, request: CompareRequest) -> Result<C
     let (mut differing, mut index) = (Vec::new(), 0);
     for requested in &request.spans {
         let span = Span::from_request(&installed, requested)?;
-        if !requested.sums.len().is_power_of_two() || requested.sums.len() > span.leaves.len() {
+        if !requested.checksums.len().is_power_of_two() || requested.checksums.len() > span.leaves.len() {
             return Err(Status::invalid_argument("the number of checksums does not match the leaves"));
         }
-        for (part, theirs) in span.split(requested.sums.len()).zip(&requested.sums) {
+        for (part, theirs) in span.split(requested.checksums.len()).zip(&requested.checksums) {
             let ours = part.checksum(replica);
             if ours != 0 && ours != *theirs {
                 differing.push(index);

@@ -43,7 +43,7 @@ impl Span {
             first: number(self.leaves.start),
             leaves: number(self.leaves.len()),
             placement_epoch: self.placement_epoch,
-            sums: self.split(parts).map(|part| part.checksum(replica)).collect(),
+            checksums: self.split(parts).map(|part| part.checksum(replica)).collect(),
         }
     }
 

@@ -152,7 +152,8 @@ impl Collector {
     pub(super) fn owned_slots(&self, installed: &InstalledRing) -> OwnedSlots {
         let is_up = |member: &MemberIndex| {
             let peer = || self.leader.peers.by_index(*member);
-            installed.me == Some(*member) || peer().is_some_and(|peer| peer.is_up() && peer.hello().ends_transfers)
+            installed.me == Some(*member)
+                || peer().is_some_and(|peer| peer.is_up() && peer.hello().supports_transfer_recovery)
         };
         let ring = installed.view.ring();
         let up: BTreeSet<MemberIndex> = ring.members.iter().map(|member| member.index).filter(is_up).collect();

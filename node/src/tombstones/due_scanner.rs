@@ -306,5 +306,9 @@ fn prunable_entries(installed: &InstalledRing, item: &ScannedObject) -> Option<D
     let is_replica = |incarnation| incarnations.contains(&incarnation);
     let entries = item.object.prunable_entries(is_replica, ACTORS_MAX);
     let pruned = item.object.pruned(&entries, is_replica);
-    (pruned != item.object).then(|| DeadObject { key: item.owned_key(), hash: 0, notes: Some(entries.encode()) })
+    (pruned != item.object).then(|| DeadObject {
+        key: item.owned_key(),
+        hash: 0,
+        context_to_prune: Some(entries.encode()),
+    })
 }

@@ -107,7 +107,7 @@ fn can_confirm(installed: &InstalledRing, replica: &Replica, object: &DeadObject
     let storage_key = storage_key(token, &object.key);
     // An undecided batch from before the key was deleted or expired would resurrect it. Likewise, a batch could restore a value
     // that the version-vector entries supersede.
-    let may_resurrect = match (replica.undecided_object(token, &object.key), &object.notes) {
+    let may_resurrect = match (replica.undecided_object(token, &object.key), &object.context_to_prune) {
         (Ok(None), _) => false,
         (Ok(Some(written)), Some(entries)) => !has_replaced(&written, entries),
         _ => true,
@@ -117,7 +117,7 @@ fn can_confirm(installed: &InstalledRing, replica: &Replica, object: &DeadObject
     }
     let local = replica.stored(&storage_key)?;
     let is_replica = installed.me.is_some_and(|me| placement.contains(me));
-    Ok(match (local, &object.notes) {
+    Ok(match (local, &object.context_to_prune) {
         (Some(local), None) => {
             is_replica
                 && has_same_hash(object, &storage_key, &local)
@@ -131,7 +131,9 @@ fn can_confirm(installed: &InstalledRing, replica: &Replica, object: &DeadObject
 /// Whether the request prunes version-vector entries of a commit record that a local intent (the prepared writes of a
 /// cross-slot transaction) still needs. Without them, the transaction would appear aborted.
 fn is_needed_by_intent(replica: &Replica, object: &DeadObject) -> bool {
-    let Some(entries) = object.notes.as_ref().filter(|_| is_commit_record(&object.key)) else { return false };
+    let Some(entries) = object.context_to_prune.as_ref().filter(|_| is_commit_record(&object.key)) else {
+        return false;
+    };
     let (Ok(entries), Ok(intents)) = (Context::decode(entries), replica.intents()) else { return true };
     intents.iter().any(|intent| entries.get(intent.ballot.actor) > 0)
         && !fault_injection::is_enabled("forgotten-early")
@@ -206,7 +208,7 @@ async fn remove(installed: &InstalledRing, replica: &Replica, objects: &[DeadObj
             continue;
         }
         let storage_key = storage_key(token, &object.key);
-        if let Some(entries) = &object.notes {
+        if let Some(entries) = &object.context_to_prune {
             let entries = Context::decode(entries).map_err(|error| Status::invalid_argument(error.to_string()))?;
             let incarnations = installed.replica_node_ids(token);
             removals.extend(

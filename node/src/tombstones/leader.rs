@@ -147,7 +147,7 @@ impl Leader {
         let stage = collect_request::Stage::Lead;
         let peer = self.peers.by_incarnation(first.incarnation);
         // Version 0.3.0 and earlier do not collect for other owners.
-        if installed.me != Some(first.index) && !peer.is_some_and(|peer| peer.hello().leads_collections) {
+        if installed.me != Some(first.index) && !peer.is_some_and(|peer| peer.hello().supports_gc_lead) {
             return Ok(None);
         }
         match self.call_member(installed, first, stage, objects.to_vec(), DELEGATION_TIMEOUT).await {
@@ -290,7 +290,7 @@ fn keys_bytes(objects: &[DeadObject]) -> usize {
 
 /// Returns the size of an object's key and version-vector entries.
 pub(super) fn object_bytes(object: &DeadObject) -> usize {
-    object.key.len() + object.notes.as_ref().map_or(0, Bytes::len)
+    object.key.len() + object.context_to_prune.as_ref().map_or(0, Bytes::len)
 }
 
 /// Returns the delay after an attempt that took `duration`.
@@ -315,7 +315,8 @@ mod tests {
     #[test]
     fn batches_are_bounded_in_objects_and_bytes() {
         let sizes = |objects: usize, key_bytes: usize| {
-            let objects = vec![DeadObject { key: vec![7; key_bytes].into(), hash: 0, notes: None }; objects];
+            let objects =
+                vec![DeadObject { key: vec![7; key_bytes].into(), hash: 0, context_to_prune: None }; objects];
             batches(&objects).map(<[_]>::len).collect::<Vec<_>>()
         };
         assert_eq!(sizes(2 * OBJECTS_MAX + 1, 1), [OBJECTS_MAX, OBJECTS_MAX, 1]);
@@ -326,7 +327,7 @@ mod tests {
     #[test]
     fn collection_includes_as_many_owners_as_fit() {
         let owner = |objects: usize, key_bytes: usize| Delegation {
-            objects: vec![DeadObject { key: vec![7; key_bytes].into(), hash: 0, notes: None }; objects],
+            objects: vec![DeadObject { key: vec![7; key_bytes].into(), hash: 0, context_to_prune: None }; objects],
             refused: oneshot::channel().0,
         };
         assert_eq!(count_fitting(&[owner(OBJECTS_MAX, 1), owner(1, 1)]), 1);

@@ -25,8 +25,13 @@ impl<'a> DeletionEvents<'a> {
     /// runs such a version.
     pub fn deletions_to_announce(&mut self, slot: u16, now_ms: u64) -> Option<u64> {
         let announced_ms = self.deletions_announced_ms.insert(slot, now_ms).unwrap_or(self.started_ms);
-        let is_needed =
-            !self.collector.leader.peers.all().iter().all(|peer| !peer.is_up() || peer.hello().tells_events);
+        let is_needed = !self
+            .collector
+            .leader
+            .peers
+            .all()
+            .iter()
+            .all(|peer| !peer.is_up() || peer.hello().supports_keyspace_events);
         is_needed.then(|| announced_ms.max(now_ms.saturating_sub(EVENT_AGE_MAX_MS)))
     }
 

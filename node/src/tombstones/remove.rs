@@ -263,7 +263,7 @@ impl<'a> Remover<'a> {
         let mut collected = 0;
         for ((object, units), is_removed) in objects.iter().zip(units).zip(removed) {
             if is_removed {
-                collected += u64::from(object.notes.is_none());
+                collected += u64::from(object.context_to_prune.is_none());
             } else {
                 // Garbage that was not removed earns no scan budget.
                 self.budget.credit(-units);

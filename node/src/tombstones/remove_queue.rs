@@ -58,7 +58,7 @@ impl Removals {
 
     pub fn retry_later(&self, object: &DeadObject) {
         // A slot with obsolete version-vector entries needs no mark, because it becomes due again anyway.
-        if object.notes.is_none() {
+        if object.context_to_prune.is_none() {
             self.marked.insert(slot(&object.key));
         }
     }

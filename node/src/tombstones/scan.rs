@@ -99,7 +99,11 @@ impl ScannedObject {
 
     /// Returns a removal request for exactly this version of the object.
     pub fn removal_request(&self) -> DeadObject {
-        DeadObject { key: self.owned_key(), hash: item_hash(&self.storage_key, &self.encoded), notes: None }
+        DeadObject {
+            key: self.owned_key(),
+            hash: item_hash(&self.storage_key, &self.encoded),
+            context_to_prune: None,
+        }
     }
 }
 

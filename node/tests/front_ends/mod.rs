@@ -11,7 +11,7 @@ mod users;
 
 use annulus_node::server::Metrics;
 use annulus_node::services::ClusterStatistics;
-use annulus_proto::v1::NodeFigures;
+use annulus_proto::v1::NodeStatistics;
 use annulus_redis::clients::metrics::FrontEndMetrics;
 use annulus_redis::store::KeyValue;
 use bytes::Bytes;
@@ -22,9 +22,9 @@ use uuid::Uuid;
 
 #[tonic::async_trait]
 impl ClusterStatistics for MemoryStore {
-    async fn node_statistics(&self) -> Vec<NodeFigures> {
+    async fn node_statistics(&self) -> Vec<NodeStatistics> {
         let incarnation = Bytes::copy_from_slice(Uuid::from_u128(1).as_bytes());
-        vec![NodeFigures { incarnation, keys: self.overview().keys, ..NodeFigures::default() }]
+        vec![NodeStatistics { incarnation, keys: self.overview().keys, ..NodeStatistics::default() }]
     }
 }
 

@@ -143,7 +143,7 @@ async fn replica_refuses_to_collect_objects_that_differ_or_have_a_hint() {
     let object = |number: usize, object: &Bytes| DeadObject {
         key: key(number),
         hash: item_hash(&cluster.storage_key(&key(number)), object),
-        notes: None,
+        context_to_prune: None,
     };
     let mut objects: Vec<DeadObject> = (0..2).map(|number| object(number, &dead)).collect();
     objects.extend([object(2, &live(2).encode()), object(3, &dead), object(4, &dead)]);

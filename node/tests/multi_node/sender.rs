@@ -27,7 +27,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Sender<S> {
         let hello = Hello {
             cluster: bytes(ring.cluster),
             incarnation: bytes(incarnation(1)),
-            meant: bytes(expected),
+            receiver: bytes(expected),
             ..Hello::default()
         };
         let mut sender = Self(stream);

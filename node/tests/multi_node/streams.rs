@@ -3,7 +3,7 @@
 use super::cluster::{Cluster, incarnation, with_value};
 use super::sender::Sender;
 use annulus_node::config::Limits;
-use annulus_proto::v1::{Ballot, Frame, Read, Request, read, reply, request::Operation};
+use annulus_proto::v1::{Frame, PaxosMessage, Read, Request, read, reply, request::Operation};
 use bytes::Bytes;
 use dynamo::object::{Actor, Object};
 use dynamo::token::slot;
@@ -89,8 +89,8 @@ async fn waiting_requests_do_not_block_later_ones_on_the_stream() {
         before: Vec::new(),
         condition: None,
     };
-    let accept = Ballot { slot: slot(&key).into(), message: Message::Accept(proposal).encode(), now: 0 };
-    stream.send(frame(1, Operation::Ballot(accept))).await;
+    let accept = PaxosMessage { slot: slot(&key).into(), message: Message::Accept(proposal).encode(), now: 0 };
+    stream.send(frame(1, Operation::Paxos(accept))).await;
     let accepted = stream.replies().await;
     assert!(matches!(accepted[0].result, Some(reply::Result::Stored(_))), "{accepted:?}");
 

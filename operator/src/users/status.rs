@@ -145,10 +145,10 @@ impl LoadedUsers {
     #[must_use]
     pub fn from_observed(observed: &Observed) -> Self {
         let statuses = || observed.pods.iter().filter_map(Pod::serving).map(|answer| &answer.status);
-        let first = statuses().next().map(|status| status.given_users.clone());
+        let first = statuses().next().map(|status| status.operator_users_hash.clone());
         Self {
-            file_hash: first.filter(|first| statuses().all(|status| status.given_users == *first)),
-            rejected: statuses().flat_map(|status| status.refused_users.clone()).collect(),
+            file_hash: first.filter(|first| statuses().all(|status| status.operator_users_hash == *first)),
+            rejected: statuses().flat_map(|status| status.rejected_users.clone()).collect(),
         }
     }
 

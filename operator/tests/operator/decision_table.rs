@@ -596,7 +596,7 @@ fn volume_rows() -> Vec<(&'static str, Situation)> {
             corrupt(|observed| answer(observed, 2).status.hints = 1),
         ),
         ("a node's data is corrupt, and so is another's", {
-            corrupt(|observed| make_unusable(observed, 2, standby::Reason::Damaged))
+            corrupt(|observed| make_unusable(observed, 2, standby::Reason::Corrupt))
         }),
         (
             "`spec.partitions` is raised",
@@ -618,7 +618,7 @@ fn volume_rows() -> Vec<(&'static str, Situation)> {
 /// Three members, one of which has corrupt data.
 fn corrupt(change: impl FnOnce(&mut Observed)) -> Situation {
     with_observed(&converged(3), |observed| {
-        make_unusable(observed, 1, standby::Reason::Damaged);
+        make_unusable(observed, 1, standby::Reason::Corrupt);
         change(observed);
     })
 }

@@ -61,7 +61,7 @@ async fn send_object(shared: &Arc<Shared>, node: usize) -> std::io::Result<()> {
         id: 1,
         key: Bytes::from_static(KEY),
         placement_epoch: view.placement_epoch(view.token(KEY)),
-        knows_readers: true,
+        supports_lease_holders: true,
         operation: Some(Operation::Store(object.encode())),
     };
     let mut stream = sockets::connector(shared, CLIENTS)(format!("{}:{PEER_PORT}", name(node))).await?;

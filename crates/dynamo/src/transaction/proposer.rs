@@ -66,13 +66,13 @@ impl ReplicaLists {
         self.reading.1 == 2 && list.len() == 3
     }
 
-    /// Returns each list with the number of its members that must accept a batch, which is at least `replicas`.
+    /// Returns each list with the number of its members that must accept a batch, which is at least `required_acks`.
     fn needed(
         &self,
-        replicas: usize,
+        required_acks: usize,
         quorum_size: impl Fn(&AcceptQuorum) -> usize,
     ) -> Vec<(&[MemberIndex], usize)> {
-        self.accepting.iter().map(|list| (list.list.as_slice(), replicas.max(quorum_size(list)))).collect()
+        self.accepting.iter().map(|list| (list.list.as_slice(), required_acks.max(quorum_size(list)))).collect()
     }
 }
 
@@ -141,7 +141,7 @@ type Versions = Vec<(Bytes, Object)>;
 enum Phase {
     Preparing { quorum: ReadQuorum, found: Option<Proposal>, accepted_by: Vec<MemberIndex>, must_fence: bool },
     Reading { quorum: ReadQuorum, local_copies: Vec<LocalCopy>, versions: Vec<Versions> },
-    Proposing { quorum: WriteQuorum, replicas: usize, proposal: Proposal, from: Option<LocalBatch> },
+    Proposing { quorum: WriteQuorum, required_acks: usize, proposal: Proposal, from: Option<LocalBatch> },
     Prepared { intent: Proposal, accepted_by: Vec<MemberIndex> },
     InDoubt { intent: Proposal, accepted_by: Vec<MemberIndex>, must_fence: bool },
     Idle,
@@ -237,16 +237,16 @@ impl Proposer {
 
     /// Starts proposing a batch, and returns its ID. An empty batch only ensures that all earlier batches are applied.
     ///
-    /// `before` has the current objects of the previous batch's [keys](Proposer::previous_keys). `replicas` is the number of
+    /// `before` has the current objects of the previous batch's [keys](Proposer::previous_keys). `required_acks` is the number of
     /// members of each list that must accept, if that is more than a quorum.
-    pub fn propose(&mut self, items: Vec<Item>, before: Vec<Item>, replicas: usize) -> BatchId {
-        self.propose_batch(self.next_batch(items, before), replicas, None)
+    pub fn propose(&mut self, items: Vec<Item>, before: Vec<Item>, required_acks: usize) -> BatchId {
+        self.propose_batch(self.next_batch(items, before), required_acks, None)
     }
 
     /// Like [`propose`](Proposer::propose), for an intent. It ends with [`Step::Prepared`].
-    pub fn prepare(&mut self, items: Vec<Item>, before: Vec<Item>, replicas: usize, condition: Condition) {
+    pub fn prepare(&mut self, items: Vec<Item>, before: Vec<Item>, required_acks: usize, condition: Condition) {
         let intent = Proposal { condition: Some(condition), ..self.next_batch(items, before) };
-        self.propose_batch(intent, replicas, None);
+        self.propose_batch(intent, required_acks, None);
     }
 
     /// Decides the prepared intent, whose condition must be satisfied. Returns `None` if no intent is prepared.
@@ -309,12 +309,12 @@ impl Proposer {
     }
 
     /// Proposes a batch in this ballot, even if it was first proposed in another.
-    fn propose_batch(&mut self, batch: Proposal, replicas: usize, from: Option<LocalBatch>) -> BatchId {
+    fn propose_batch(&mut self, batch: Proposal, required_acks: usize, from: Option<LocalBatch>) -> BatchId {
         self.number += 1;
         let (ballot, number, placement_epoch) = (self.ballot, self.number, self.lists.placement_epoch);
         let (id, proposal) = (batch.id, Proposal { ballot, number, placement_epoch, ..batch });
-        let quorum = WriteQuorum::new(&self.lists.needed(replicas, |list| list.preferred), false);
-        self.start_round(Phase::Proposing { quorum, replicas, proposal, from });
+        let quorum = WriteQuorum::new(&self.lists.needed(required_acks, |list| list.preferred), false);
+        self.start_round(Phase::Proposing { quorum, required_acks, proposal, from });
         id
     }
 
@@ -381,7 +381,7 @@ impl Proposer {
                 }
                 _ => quorum.add_failure(from),
             },
-            Phase::Proposing { quorum, replicas, from: local, .. } => {
+            Phase::Proposing { quorum, required_acks, from: local, .. } => {
                 let accepted = matches!(answer, Some(Answer::Accepted));
                 if let Some(local) = local {
                     local.differs |= answer == Some(Answer::Differs);
@@ -389,7 +389,7 @@ impl Proposer {
                 match quorum.add_result(from, if accepted { Outcome::Stored } else { Outcome::Failed }) {
                     // Fewer than `preferred` replicas are reachable, so fall back to the minimum quorum.
                     Progress::Failed { .. } => {
-                        quorum.replace_lists(&self.lists.needed(*replicas, |list| list.required)).progress()
+                        quorum.replace_lists(&self.lists.needed(*required_acks, |list| list.required)).progress()
                     }
                     progress => progress,
                 }

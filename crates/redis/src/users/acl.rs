@@ -82,7 +82,7 @@ impl Acl {
             unrestricted_user: Arc::new(User::unrestricted()),
             login_optional: settings.login_optional || file.is_none(),
             file,
-            operator_users: settings.given_users.clone().map(OperatorUsers::new),
+            operator_users: settings.operator_users_file.clone().map(OperatorUsers::new),
             token_keys: settings.token_keys.clone().map(TokenKeys::new),
             login_limiter: LoginLimiter::default(),
         }

@@ -1,7 +1,7 @@
 //! Requests from nodes of version 0.2.0, which send a change to any replica of its key. Later versions send a transaction to the
 //! leader of the key's hash slot.
 
-use super::requested_replicas;
+use super::decode_required_acks;
 use crate::coordinator::Coordinator;
 use crate::coordinator::slot::Transaction;
 use annulus_proto::v1::{Coordinated, reply};
@@ -13,9 +13,9 @@ impl Coordinator {
         &self,
         key: &Bytes,
         change: Bytes,
-        replicas: u32,
+        required_acks: u32,
     ) -> Result<reply::Result, reply::Result> {
-        let transaction = Transaction::new(self.decode_change(change)?, requested_replicas(replicas));
+        let transaction = Transaction::new(self.decode_change(change)?, decode_required_acks(required_acks));
         let outcome = async {
             let outcome = self.run_transaction(vec![key.clone()], transaction).await?;
             Ok(Coordinated { outcome, ..Coordinated::default() })

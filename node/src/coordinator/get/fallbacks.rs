@@ -42,7 +42,7 @@ impl QuorumRead {
                 let Some(fallback) = fallbacks.next() else { return false };
                 if let Some(object) = self.read_hint(fallback, target).await {
                     let mut state = self.state.lock();
-                    state.responses.push((target, vec![found::Object { at: 0, object }]));
+                    state.responses.push((target, vec![found::Object { index: 0, object }]));
                     state.quorum.add_response(target);
                     state.has_fallbacks = true;
                     break;

@@ -21,7 +21,7 @@ pub(super) struct Responses {
     /// Whether the responses come from several replicas and from no fallback. Otherwise the read has no ordering guarantee.
     is_strict: bool,
     /// Whether a node with a read lease on one of the keys has not responded. It may lack a write that all the responders have.
-    lacks_lease_reader: bool,
+    lacks_lease_holder: bool,
 }
 
 /// The result of reading one key.
@@ -46,12 +46,12 @@ impl QuorumRead {
         let mut state = self.state.lock();
         let objects = std::mem::take(&mut state.responses);
         let members = || objects.iter().filter_map(|(member, _)| self.installed.view.member(*member));
-        let lacks_lease_reader = state
-            .readers
+        let lacks_lease_holder = state
+            .lease_holders
             .iter()
-            .any(|&reader| members().all(|member| member.incarnation.as_u64_pair().1 != reader));
+            .any(|&holder| members().all(|member| member.incarnation.as_u64_pair().1 != holder));
         let is_strict = self.keys[0].needed > 1 && !state.has_fallbacks;
-        Responses { objects, is_strict, lacks_lease_reader }
+        Responses { objects, is_strict, lacks_lease_holder }
     }
 
     /// Merges the responses for one of the keys, and starts read repair of stale replicas.
@@ -64,7 +64,7 @@ impl QuorumRead {
         let mut write_back = None;
         // A guest (not a ring member) never repairs. Tombstone collection does not wait for guests, so their writes could
         // resurrect deleted keys.
-        if (!stale.is_empty() || responses.lacks_lease_reader) && self.installed.me.is_some() {
+        if (!stale.is_empty() || responses.lacks_lease_holder) && self.installed.me.is_some() {
             let encoded = object.encode();
             if responses.is_strict && object.is_winner_plain_write() {
                 write_back =
@@ -87,7 +87,7 @@ impl QuorumRead {
             return Ok((decode_object(local_objects)?, Vec::new()));
         }
         let found = |(member, objects): &(MemberIndex, Vec<found::Object>)| {
-            let other = objects.iter().find(|found| found.at as usize == index);
+            let other = objects.iter().find(|found| found.index as usize == index);
             (*member, other.map_or_else(|| local_objects.clone(), |found| found.object.clone()))
         };
         let copies: Vec<(MemberIndex, Bytes)> = responses.objects.iter().map(found).collect();

@@ -140,7 +140,7 @@ impl Coordinator {
         mut run: Run,
         flushes: u64,
     ) -> Result<Vec<Reply>, BallotError> {
-        let (ballot, replicas) = (leader.ballot(), batch.requests[0].transaction.replicas);
+        let (ballot, required_acks) = (leader.ballot(), batch.requests[0].transaction.required_acks);
         let condition = if locks.is_empty() { None } else { Some(run.write_commit_record(ballot)?) };
         let Run { copies, local_hashes, written, newest, replies, .. } = run;
         // Advance the clock past these writes, so that any `FLUSHDB` that arrives from now on has a later timestamp.
@@ -158,7 +158,7 @@ impl Coordinator {
         match condition {
             Some(condition) => {
                 let prepared =
-                    Box::pin(locks.prepare(others.into_iter().map(item).collect(), condition, replicas));
+                    Box::pin(locks.prepare(others.into_iter().map(item).collect(), condition, required_acks));
                 if let Err(blocked) = prepared.await {
                     if fault_injection::is_enabled("home-ballot-kept") {
                         leader.keep_ballot();
@@ -171,12 +171,12 @@ impl Coordinator {
         }
         let written =
             objects.iter().map(|(key, object)| (key.clone(), object.progress_of(ballot.actor))).collect();
-        let replicas = leader.replicas_above_quorum(replicas);
+        let required_acks = leader.acks_above_quorum(required_acks);
         batch.proposed =
-            Some(PendingProposal { ballot, written, replies, needs_more_than_quorum: replicas.is_some() });
+            Some(PendingProposal { ballot, written, replies, needs_more_than_quorum: required_acks.is_some() });
         locks.outcome = Outcome::Unknown;
         let decided =
-            leader.decide(objects.into_iter().map(item).collect(), local_hashes, replicas.unwrap_or(0)).await;
+            leader.decide(objects.into_iter().map(item).collect(), local_hashes, required_acks.unwrap_or(0)).await;
         if let Err(BallotError::DiskFull { is_accepted: false, .. }) = decided {
             // No replica has accepted the proposal, so it will never be decided.
             batch.proposed = None;
@@ -195,7 +195,7 @@ impl Coordinator {
     ) -> Result<Run, BallotError> {
         let may_use_local_copies = !batch.needs_quorum_read
             && leader.may_use_local_copies()
-            && leader.replicas_above_quorum(batch.requests[0].transaction.replicas).is_none()
+            && leader.acks_above_quorum(batch.requests[0].transaction.required_acks).is_none()
             && batch.requests.iter().all(|request| request.other_slots.is_empty());
         let mut run = None;
         if may_use_local_copies {

@@ -133,7 +133,7 @@ impl<'a> Locks<'a> {
                         Some(Found::WithheldBytes(bytes)) => {
                             withheld_bytes = withheld_bytes.saturating_add(bytes.try_into().unwrap_or(usize::MAX));
                         }
-                        Some(Found::StandIn(member)) => {
+                        Some(Found::RedirectTo(member)) => {
                             self.leaders.insert(slot, MemberIndex(u16::try_from(member).unwrap_or_default()));
                         }
                         None => return Err(Blocked::retry([slot])),
@@ -186,7 +186,7 @@ impl<'a> Locks<'a> {
         &mut self,
         items: Vec<Item>,
         condition: Condition,
-        replicas: Option<u8>,
+        required_acks: Option<u8>,
     ) -> Result<(), Blocked> {
         if fault_injection::is_enabled("no-lock") {
             let released = std::mem::take(&mut self.participants);
@@ -195,8 +195,11 @@ impl<'a> Locks<'a> {
             Box::pin(self.read(items.iter().map(|item| item.key.clone()).collect())).await?;
         }
         self.coordinator.slot(self.age.home).lock.set_age(None);
-        let empty =
-            Prepare { condition: condition.encode(), items: Vec::new(), replicas: replicas.unwrap_or(0).into() };
+        let empty = Prepare {
+            condition: condition.encode(),
+            items: Vec::new(),
+            required_acks: required_acks.unwrap_or(0).into(),
+        };
         let mut requests: BTreeMap<_, _> =
             self.participants.iter().map(|&member| (member, empty.clone())).collect();
         for Item { key, object } in items {

@@ -171,10 +171,10 @@ impl<'a> Leader<'a> {
         is_supported && lists.allows_local_copies() && others.any(is_recent)
     }
 
-    /// Returns the requested number of replicas if it exceeds the quorum that every batch needs anyway.
-    pub(super) fn replicas_above_quorum(&self, replicas: Option<u8>) -> Option<usize> {
+    /// Returns the required number of acknowledgements if it exceeds the quorum that every batch needs anyway.
+    pub(super) fn acks_above_quorum(&self, required_acks: Option<u8>) -> Option<usize> {
         let lists = &self.proposer.lists().accepting;
-        replicas.map(usize::from).filter(|&replicas| lists.iter().any(|list| replicas > list.required))
+        required_acks.map(usize::from).filter(|&count| lists.iter().any(|list| count > list.required))
     }
 
     /// Reads keys from a quorum. A plain write that may be on only one replica is first written back. Otherwise a read-only
@@ -205,31 +205,31 @@ impl<'a> Leader<'a> {
     }
 
     /// Proposes a batch, and applies it once a quorum has accepted it. `local_hashes` has the hashes of the keys that the batch
-    /// read, if it read local copies. `replicas` is the number of replicas that must accept it, if that is more than a quorum.
+    /// read, if it read local copies. `required_acks` is the number of replicas that must accept it, if that is more than a quorum.
     pub(super) async fn decide(
         mut self,
         items: Vec<Item>,
         local_hashes: Option<Vec<(Bytes, u64)>>,
-        replicas: usize,
+        required_acks: usize,
     ) -> Result<(), BallotError> {
         let previous_writes = self.previous_writes(&items).await?;
         match local_hashes.zip(self.placement.installed.me) {
             Some((keys, me)) => self.proposer.propose_from_local(me, keys, items, previous_writes),
-            None => self.proposer.propose(items, previous_writes, replicas),
+            None => self.proposer.propose(items, previous_writes, required_acks),
         };
         let step = self.run_proposer().await?;
         self.finish(step).await
     }
 
-    /// Has a quorum accept an intent. `replicas` is the number of replicas that must accept it, if that is more than a quorum.
+    /// Has a quorum accept an intent. `required_acks` is the number of replicas that must accept it, if that is more than a quorum.
     pub(super) async fn prepare(
         mut self,
         items: Vec<Item>,
         condition: Condition,
-        replicas: usize,
+        required_acks: usize,
     ) -> Result<Prepared, BallotError> {
         let previous_writes = self.previous_writes(&items).await?;
-        self.proposer.prepare(items, previous_writes, replicas, condition);
+        self.proposer.prepare(items, previous_writes, required_acks, condition);
         let Step::Prepared(intent) = self.run_proposer().await? else { return Err(unexpected_step()) };
         let (replica, slot) = (&self.coordinator.parts.replica, self.placement.slot);
         // The attempt may commit from now on. Local reads wait only for intents that this node has stored, so drop the read lease
@@ -297,7 +297,7 @@ impl<'a> Leader<'a> {
             // under its read lease.
             parts.replica.read_leases.drop_slot(placement.slot);
         }
-        let decided = placement.ballot_request(&Message::Decided(batch), parts.replica.now());
+        let decided = placement.paxos_request(&Message::Decided(batch), parts.replica.now());
         // This guard makes a shutdown of this node wait for the replies.
         let operation = parts.replica.begin_operation();
         for member in self.proposer.replicas().into_iter().filter(|&member| placement.installed.me != Some(member))

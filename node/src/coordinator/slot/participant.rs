@@ -124,7 +124,7 @@ impl Coordinator {
         }
         // Resolve these intents now instead of leaving them to periodic recovery, because they block reads of their keys.
         if !intents.is_empty() {
-            Box::pin(self.conclude_slots(intents)).await;
+            Box::pin(self.recover_slots(intents)).await;
         }
     }
 
@@ -185,7 +185,7 @@ impl Participant<'_> {
             let placement = coordinator.slot_placement(slot, false).ok().flatten();
             let placement = placement.ok_or_else(|| Blocked::retry([slot]))?;
             if let Some(member) = coordinator.substitute_leader(&placement.installed, slot) {
-                reply.slots.push(slot_reply(slot, Found::StandIn(member.0.into())));
+                reply.slots.push(slot_reply(slot, Found::RedirectTo(member.0.into())));
                 continue;
             }
             let guard = self.ended.run_until_cancelled(coordinator.slot(slot).lock.lock_for(self.age)).await;
@@ -209,7 +209,7 @@ impl Participant<'_> {
         for_all_slots(confirms, &mut self.in_doubt).await.map(drop)
     }
 
-    async fn prepare(&mut self, Prepare { condition, items, replicas }: Prepare) -> Result<(), Blocked> {
+    async fn prepare(&mut self, Prepare { condition, items, required_acks }: Prepare) -> Result<(), Blocked> {
         let mut by_slot: BTreeMap<u16, Vec<Item>> = BTreeMap::new();
         for KeyObject { key, object } in items {
             // Copy the key: the leader retains the keys of its last batch, and a slice would retain the whole request.
@@ -220,11 +220,12 @@ impl Participant<'_> {
             return Err(Blocked::retry(self.slots.keys().copied().chain(by_slot.into_keys())));
         };
         self.condition = Some(condition);
-        let (coordinator, replicas) = (self.coordinator, u8::try_from(replicas).ok().filter(|&count| count > 0));
+        let (coordinator, required_acks) =
+            (self.coordinator, u8::try_from(required_acks).ok().filter(|&count| count > 0));
         let mut prepares = Vec::new();
         for (&slot, held) in &mut self.slots {
             let items = by_slot.remove(&slot).unwrap_or_default();
-            prepares.push((slot, held.prepare(coordinator, items, condition, replicas)));
+            prepares.push((slot, held.prepare(coordinator, items, condition, required_acks)));
         }
         let Err(blocked) = for_all_slots(prepares, &mut self.in_doubt).await else { return Ok(()) };
         // The attempt cannot commit without this participant.
@@ -298,14 +299,14 @@ impl HeldSlot<'_> {
         coordinator: &Coordinator,
         items: Vec<Item>,
         condition: Condition,
-        replicas: Option<u8>,
+        required_acks: Option<u8>,
     ) -> Result<(), BallotError> {
         if fault_injection::is_enabled("read-slots-unprepared") && items.is_empty() {
             return Box::pin(self.confirm(coordinator)).await;
         }
         let leader = Leader::resume(coordinator, &self.placement, &mut self.guard.leadership)?;
-        let replicas = leader.replicas_above_quorum(replicas).unwrap_or(0);
-        self.prepared = Some(leader.prepare(items, condition, replicas).await?);
+        let required_acks = leader.acks_above_quorum(required_acks).unwrap_or(0);
+        self.prepared = Some(leader.prepare(items, condition, required_acks).await?);
         Ok(())
     }
 
@@ -356,8 +357,11 @@ fn refusal_reply(blocked: Blocked) -> AttemptReply {
         Blocked::Slots { slots, error } => (slots.into_iter().map(u32::from).collect(), error),
         Blocked::TooLarge => (Vec::new(), Some(read_set_too_large())),
     };
-    let failure =
-        error.map(|error| Failure { code: failure_code(&error).into(), message: error.to_string(), undone: true });
+    let failure = error.map(|error| Failure {
+        code: failure_code(&error).into(),
+        message: error.to_string(),
+        not_applied: true,
+    });
     AttemptReply { refusal: Some(attempt_reply::Refusal { slots, failure }), ..AttemptReply::default() }
 }
 

@@ -49,7 +49,7 @@ impl Queue {
             slots.extend(request.other_slots.iter().copied());
             let is_first = keys.is_empty();
             let is_compatible =
-                request.transaction.replicas == first.transaction.replicas && !request.needs_own_batch;
+                request.transaction.required_acks == first.transaction.required_acks && !request.needs_own_batch;
             let fits = is_compatible && bytes <= BATCH_BYTES_MAX && slots.len() <= OTHER_SLOTS_MAX;
             // Transactions on the same keys share their copies, so count the size only if a key is new.
             let new = request.keys.iter().filter(|&key| keys.insert(key)).count();

@@ -9,7 +9,7 @@ use crate::peers::{PeerError, failure_reply, invalid_request};
 use crate::replica::{ReplicaError, slot_token};
 use crate::ring_state::InstalledRing;
 use crate::storage::Submitted;
-use annulus_proto::v1::{Ballot, Failure, failure, reply, request::Operation};
+use annulus_proto::v1::{Failure, PaxosMessage, failure, reply, request::Operation};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::preference::MemberIndex;
@@ -32,8 +32,8 @@ pub(super) struct SlotPlacement {
 
 impl SlotPlacement {
     /// Wraps a message for a replica, together with the current time.
-    pub(super) fn ballot_request(&self, message: &Message, Hlc(now): Hlc) -> Operation {
-        Operation::Ballot(Ballot { slot: self.slot.into(), message: message.encode(), now })
+    pub(super) fn paxos_request(&self, message: &Message, Hlc(now): Hlc) -> Operation {
+        Operation::Paxos(PaxosMessage { slot: self.slot.into(), message: message.encode(), now })
     }
 
     /// Returns the replicas that must agree, and their quorums.
@@ -157,8 +157,8 @@ impl Coordinator {
         }
         let answer = match self.parts.peers.by_index(member) {
             Some(peer) => {
-                let ballot = || placement.ballot_request(&message, self.parts.replica.now());
-                let send = || peer.request(Bytes::new(), placement.placement_epoch, ballot());
+                let request = || placement.paxos_request(&message, self.parts.replica.now());
+                let send = || peer.request(Bytes::new(), placement.placement_epoch, request());
                 match send().await {
                     // Resending is safe, because a replica gives the same answer to a duplicate. If the retry fails, it may still
                     // have accepted the first message.
@@ -173,7 +173,7 @@ impl Coordinator {
         };
         let answer = match answer {
             Ok(reply::Result::Stored(_)) => Ok(Answer::Accepted),
-            Ok(reply::Result::Ballot(answer)) => Answer::decode(answer).map_err(invalid_request),
+            Ok(reply::Result::PaxosAnswer(answer)) => Answer::decode(answer).map_err(invalid_request),
             Ok(refusal) => Err(refusal),
             Err(error @ (PeerError::Down | PeerError::Overloaded)) => {
                 Err(failure_reply(failure::Code::Unavailable, &error.to_string()))
@@ -225,7 +225,7 @@ impl Coordinator {
             Message::Read { .. } | Message::Decided(_) => None,
         };
         let answer = self.parts.replica.handle_message(slot, message, placement_epoch).await?;
-        // Revoke leases, or a batch could be decided without a lease reader knowing of it. The leader may keep its lease, because
+        // Revoke leases, or a batch could be decided without a lease holder knowing of it. The leader may keep its lease, because
         // it applies the batch before it replies to any client.
         if let Some(leader) = leader.filter(|_| !fault_injection::is_enabled("readers-ignored-by-batches")) {
             self.revoke_leases(slot, Some(leader.node())).await;

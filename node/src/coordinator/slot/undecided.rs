@@ -14,13 +14,13 @@ use std::time::Duration;
 
 /// Interval between checks for undecided batches.
 const RECOVERY_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum number of slots that are [concluded](Coordinator::conclude) concurrently.
-pub(in crate::coordinator) const CONCLUDE_CONCURRENCY: usize = 64;
+/// Maximum number of slots that are [recovered](Coordinator::recover_slot) concurrently.
+pub(in crate::coordinator) const RECOVERY_CONCURRENCY: usize = 64;
 
 impl Coordinator {
-    /// Concludes a slot: ensures that the preference lists of `placement_epoch` have decided at least one batch on it, which
+    /// Recovers a slot: ensures that the preference lists of `placement_epoch` have decided at least one batch on it, which
     /// settles any earlier undecided batch. Takes over the slot if necessary.
-    pub(in crate::coordinator) async fn conclude(
+    pub(in crate::coordinator) async fn recover_slot(
         &self,
         slot: u16,
         placement_epoch: u64,
@@ -57,14 +57,14 @@ impl Coordinator {
     }
 
     /// Tries to decide the undecided batches of some slots.
-    pub(super) async fn conclude_slots(&self, slots: Vec<u16>) {
+    pub(super) async fn recover_slots(&self, slots: Vec<u16>) {
         let Ok(installed) = &self.installed() else { return };
-        let conclude = |slot| async move {
+        let recover = |slot| async move {
             let placement_epoch = installed.view.placement_epoch(slot_token(slot));
-            let concluded = self.with_timeout(self.conclude(slot, placement_epoch)).await;
-            tracing::debug!(slot, ?concluded, "recovering an undecided batch");
+            let recovered = self.with_timeout(self.recover_slot(slot, placement_epoch)).await;
+            tracing::debug!(slot, ?recovered, "recovering an undecided batch");
         };
-        futures::stream::iter(slots).for_each_concurrent(CONCLUDE_CONCURRENCY, conclude).await;
+        futures::stream::iter(slots).for_each_concurrent(RECOVERY_CONCURRENCY, recover).await;
     }
 }
 
@@ -91,7 +91,7 @@ pub(crate) async fn recover_pending_transactions(coordinator: Coordinator) {
             }
             current.insert(slot, (state, checks));
         }
-        coordinator.conclude_slots(overdue).await;
+        coordinator.recover_slots(overdue).await;
         previous = current;
     }
 }

@@ -39,7 +39,7 @@ async fn refuses_to_prune(node: &TestNode, key: Bytes, entries: &Context) -> boo
         incarnation: uuid_bytes(Uuid::from_u128(1)),
         epoch: node.view.epoch(),
         stage: Stage::Confirm.into(),
-        objects: vec![DeadObject { key, hash: 0, notes: Some(entries.encode()) }],
+        objects: vec![DeadObject { key, hash: 0, context_to_prune: Some(entries.encode()) }],
     };
     node.parts.collector.handle_request(&request).await.unwrap().refused.contains(&0)
 }

@@ -25,15 +25,15 @@ async fn next_replica_takes_over_the_wait_queues() {
     let log = waits.clone();
     let responder: Responder = Arc::new(move |request: Request, peer| {
         if let Some(Operation::Wait(wait)) = &request.operation {
-            log.lock().extend(wait.awaited.iter().map(|awaited| awaited.key.clone()));
+            log.lock().extend(wait.keys.iter().map(|awaited| awaited.key.clone()));
         }
         let result = default_response(&request, peer);
         Box::pin(async { result })
     });
     let node = with_responder(responder).await;
     let key = Bytes::from_static(node.led_key().as_bytes());
-    let awaited = vec![wait::Awaited { key: key.clone(), what: Bytes::new() }];
-    let wait = Operation::Wait(Wait { awaited, node: Bytes::from_static(&[7; 16]), ..Wait::default() });
+    let keys = vec![wait::Key { key: key.clone(), condition: Bytes::new() }];
+    let wait = Operation::Wait(Wait { keys, node: Bytes::from_static(&[7; 16]), ..Wait::default() });
     node.request(wait.clone()).await;
     fill_disk(&node).await;
     node.request(wait).await;

@@ -1,7 +1,7 @@
 //! Reads that race with failing commits. A transaction's writes are decided, acknowledged and visible before the commit that
 //! applies them has finished. If that commit fails, the replica knows only that the batch may be decided.
 
-use super::{TIMEOUT, TestNode, ballot, is_stored, value};
+use super::{TIMEOUT, TestNode, is_stored, paxos_request, value};
 use crate::net;
 use crate::replica::storage_key;
 use annulus_redis::store::{Consistency, KeyValue};
@@ -15,7 +15,7 @@ use std::time::Duration;
 async fn with_new_values(keys: &[&'static str]) -> (TestNode, Message) {
     let node = TestNode::start(net::tcp_connector()).await;
     let old = Message::Decided(node.accept(keys, &["old"]).await);
-    assert!(is_stored(&node.request(ballot(keys[0], &old)).await));
+    assert!(is_stored(&node.request(paxos_request(keys[0], &old)).await));
     let new = Message::Decided(node.accept(keys, &["old", "new"]).await);
     (node, new)
 }
@@ -28,7 +28,9 @@ async fn read_does_not_miss_a_value_that_is_being_rolled_back() {
     *node.engine.key.lock() = storage_key(node.view.token(second), second);
     let (commits, gets) = (node.engine.commits.lock(), node.engine.gets.lock());
     node.engine.memory.fail_commits(1);
-    assert!(node.request(ballot(keys[0], &decided)).now_or_never().is_some_and(|response| is_stored(&response)));
+    assert!(
+        node.request(paxos_request(keys[0], &decided)).now_or_never().is_some_and(|response| is_stored(&response))
+    );
     assert_eq!(
         node.read(&keys[..1]).now_or_never().unwrap(),
         ["new"],
@@ -46,7 +48,7 @@ async fn read_does_not_miss_a_value_that_is_being_rolled_back() {
     drop(gets);
     assert!(early.0.is_none() && early.1.is_none(), "{early:?}");
     node.wait_for_rollback().await;
-    assert!(is_stored(&node.request(ballot(keys[0], &decided)).await));
+    assert!(is_stored(&node.request(paxos_request(keys[0], &decided)).await));
     assert_eq!(tokio::time::timeout(TIMEOUT, peer_read).await.unwrap(), ["new"]);
     let read = tokio::time::timeout(TIMEOUT, client_read).await.unwrap().unwrap();
     assert_eq!(value(read.encode()), "new");
@@ -58,14 +60,16 @@ async fn read_does_not_miss_a_value_that_is_rolled_back_during_it() {
     let other = Message::Decided(node.accept(&["b"], &["other"]).await);
     let commits = node.engine.commits.lock();
     node.engine.memory.fail_commits(1);
-    assert!(node.request(ballot("a", &decided)).now_or_never().is_some_and(|response| is_stored(&response)));
+    assert!(
+        node.request(paxos_request("a", &decided)).now_or_never().is_some_and(|response| is_stored(&response))
+    );
     let mut reading = node.read(&["a", "b"]);
     assert!((&mut reading).now_or_never().is_none(), "the second key is undecided");
     let reading = tokio::spawn(reading);
     drop(commits);
     node.wait_for_rollback().await;
-    assert!(is_stored(&node.request(ballot("b", &other)).await));
+    assert!(is_stored(&node.request(paxos_request("b", &other)).await));
     tokio::time::sleep(Duration::from_millis(100)).await;
-    assert!(is_stored(&node.request(ballot("a", &decided)).await));
+    assert!(is_stored(&node.request(paxos_request("a", &decided)).await));
     assert_eq!(tokio::time::timeout(TIMEOUT, reading).await.unwrap().unwrap(), ["new", "other"]);
 }

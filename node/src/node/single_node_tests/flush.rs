@@ -1,10 +1,10 @@
 //! Flushing a database on a node whose peers still return its old contents.
 
 use super::in_flight::{Responder, default_response, with_responder};
-use super::{NOW_MS, TestNode, ballot, ballot_number, with_value};
+use super::{NOW_MS, TestNode, ballot_number, paxos_request, with_value};
 use crate::node::NodeParts;
 use annulus_proto::v1::{
-    AnnounceFlush, Ballot, Failure, Flush, Found, Request, Stored, found, reply, request::Operation,
+    AnnounceFlush, Failure, Flush, Found, PaxosMessage, Request, Stored, found, reply, request::Operation,
 };
 use annulus_redis::database::Database;
 use annulus_redis::store::{Causality, Consistency, KeyValue, Write};
@@ -33,7 +33,10 @@ async fn with_peer_value(written: Hlc) -> TestNode {
             Some(Operation::AnnounceFlush(_) | Operation::Flush(_)) => reply::Result::Now(ahead_by(AHEAD_MS).0),
             Some(Operation::Read(_)) => {
                 let object = with_value(&Object::default(), ballot_number(9).actor, written, "value").encode();
-                reply::Result::Found(Found { objects: vec![found::Object { at: 0, object }], readers: Vec::new() })
+                reply::Result::Found(Found {
+                    objects: vec![found::Object { index: 0, object }],
+                    lease_holders: Vec::new(),
+                })
             }
             _ => reply::Result::Stored(Stored::default()),
         };
@@ -86,7 +89,7 @@ async fn replica_delays_leader_reads_between_the_two_phases_of_a_flush() {
         node.request(Operation::Flush(Flush { id: 7, until: vec![ahead_by(1).0] })).await
     };
     let read = async {
-        node.request(ballot("key", &read)).await;
+        node.request(paxos_request("key", &read)).await;
         node.parts.replica.flush_version()
     };
     let (flushed, flushes_when_read) = tokio::join!(flush, read);
@@ -144,14 +147,12 @@ async fn transaction_that_read_before_a_flush_is_timestamped_before_it() {
     let (parts, read_at): (Arc<OnceLock<Arc<NodeParts>>>, Arc<AtomicU64>) = Default::default();
     let (shared_parts, shared_read_at) = (parts.clone(), read_at.clone());
     let responder: Responder = Arc::new(move |request: Request, peer| {
-        let ballot = match &request.operation {
-            Some(Operation::Ballot(ballot)) => {
-                Some((Message::decode(ballot.message.clone()).unwrap(), ballot.now))
-            }
+        let paxos = match &request.operation {
+            Some(Operation::Paxos(paxos)) => Some((Message::decode(paxos.message.clone()).unwrap(), paxos.now)),
             _ => None,
         };
-        let result = match ballot {
-            Some((Message::AcceptIf(..), _)) => reply::Result::Ballot(Answer::Differs.encode()),
+        let result = match paxos {
+            Some((Message::AcceptIf(..), _)) => reply::Result::PaxosAnswer(Answer::Differs.encode()),
             Some((Message::Read { .. }, now)) => {
                 shared_read_at.store(now, SeqCst);
                 // The response is slow, so the leader's clock advances.
@@ -183,16 +184,16 @@ async fn flush_is_timestamped_after_earlier_proposals() {
     let proposed: Arc<Mutex<Vec<(Hlc, Hlc)>>> = Arc::default();
     let log = proposed.clone();
     let responder: Responder = Arc::new(move |request: Request, peer| {
-        let Some(Operation::Ballot(ballot)) = &request.operation else { panic!("{request:?}") };
-        let result = match Message::decode(ballot.message.clone()).unwrap() {
-            Message::AcceptIf(..) => reply::Result::Ballot(Answer::Differs.encode()),
+        let Some(Operation::Paxos(paxos)) = &request.operation else { panic!("{request:?}") };
+        let result = match Message::decode(paxos.message.clone()).unwrap() {
+            Message::AcceptIf(..) => reply::Result::PaxosAnswer(Answer::Differs.encode()),
             Message::Read { .. } => {
                 let object = with_value(&Object::default(), ballot_number(9).actor, ahead_by(AHEAD_MS), "1");
-                reply::Result::Ballot(Answer::Objects(vec![Some(object.encode())]).encode())
+                reply::Result::PaxosAnswer(Answer::Objects(vec![Some(object.encode())]).encode())
             }
             Message::Accept(Proposal { items, .. }) => {
                 let written = items.into_iter().map(|item| Object::decode(item.object).unwrap());
-                log.lock().extend(written.map(|object| (object.max_timestamp().unwrap(), Hlc(ballot.now))));
+                log.lock().extend(written.map(|object| (object.max_timestamp().unwrap(), Hlc(paxos.now))));
                 default_response(&request, peer)
             }
             _ => default_response(&request, peer),
@@ -216,9 +217,9 @@ async fn replica_clock_advances_past_the_leader_clock() {
     }))
     .await;
     let read = Message::Read { ballot: ballot_number(9), decided: None, keys: Vec::new() };
-    let Operation::Ballot(original) = ballot("key", &read) else { unreachable!() };
-    let response = node.request(Operation::Ballot(Ballot { now: ahead_by(AHEAD_MS).0, ..original })).await;
-    assert!(matches!(response, reply::Result::Ballot(_)));
+    let Operation::Paxos(original) = paxos_request("key", &read) else { unreachable!() };
+    let response = node.request(Operation::Paxos(PaxosMessage { now: ahead_by(AHEAD_MS).0, ..original })).await;
+    assert!(matches!(response, reply::Result::PaxosAnswer(_)));
     assert!(node.parts.replica.now() > ahead_by(AHEAD_MS));
 }
 

@@ -53,7 +53,13 @@ async fn run_mock_peer(io: DuplexStream, peer: u128, hello: Hello, responder: Re
     });
     let bytes = |uuid: Uuid| Bytes::copy_from_slice(uuid.as_bytes());
     let incarnation = bytes(Uuid::from_u128(peer));
-    let hello = Hello { cluster: bytes(Uuid::nil()), incarnation, keeps_lines: true, tells_events: true, ..hello };
+    let hello = Hello {
+        cluster: bytes(Uuid::nil()),
+        incarnation,
+        supports_wait_queues: true,
+        supports_keyspace_events: true,
+        ..hello
+    };
     let _ = frames.send(Frame { hello: Some(hello), ..Frame::default() });
     let _ = reader.read_u64().await;
     while let Ok(length) = reader.read_u32().await {
@@ -72,13 +78,17 @@ async fn run_mock_peer(io: DuplexStream, peer: u128, hello: Hello, responder: Re
 /// Returns the response of a peer that has no data and accepts every batch. Peer 3 makes no promises, so that a leader's quorum
 /// must include this replica, and the leader learns of the batch that it has accepted.
 pub(super) fn default_response(request: &Request, from: u128) -> reply::Result {
-    let empty = found::Object { at: 0, object: Bytes::new() };
+    let empty = found::Object { index: 0, object: Bytes::new() };
     match &request.operation {
-        Some(Operation::Read(_)) => reply::Result::Found(Found { objects: vec![empty], readers: Vec::new() }),
-        Some(Operation::Ballot(ballot)) => match Message::decode(ballot.message.clone()).unwrap() {
+        Some(Operation::Read(_)) => {
+            reply::Result::Found(Found { objects: vec![empty], lease_holders: Vec::new() })
+        }
+        Some(Operation::Paxos(paxos)) => match Message::decode(paxos.message.clone()).unwrap() {
             Message::Prepare(_) if from == 3 => reply::Result::Failure(Failure::default()),
-            Message::Prepare(_) => reply::Result::Ballot(Answer::Promised(None).encode()),
-            Message::Read { keys, .. } => reply::Result::Ballot(Answer::Objects(vec![None; keys.len()]).encode()),
+            Message::Prepare(_) => reply::Result::PaxosAnswer(Answer::Promised(None).encode()),
+            Message::Read { keys, .. } => {
+                reply::Result::PaxosAnswer(Answer::Objects(vec![None; keys.len()]).encode())
+            }
             _ => reply::Result::Stored(Stored::default()),
         },
         _ => reply::Result::Stored(Stored::default()),
@@ -207,10 +217,11 @@ async fn replicas_know_of_tracking_clients_after_the_announcement() {
     let notified_peers = Arc::new(Mutex::new(Vec::new()));
     let log = notified_peers.clone();
     let responder = move |request: Request, from| {
-        log.lock().extend(matches!(request.operation, Some(Operation::TellOfChanges(_))).then_some(from));
+        log.lock().extend(matches!(request.operation, Some(Operation::SubscribeToChanges(_))).then_some(from));
         Box::pin(async move { default_response(&request, from) }) as BoxFuture<'static, _>
     };
-    let node = with_hello(Hello { tells_of_changes: true, ..Hello::default() }, Arc::new(responder)).await;
+    let node =
+        with_hello(Hello { supports_change_subscriptions: true, ..Hello::default() }, Arc::new(responder)).await;
     let mailbox = Arc::new(Mailbox::new(1000));
     node.parts.broker.enable_broadcast_tracking(&[], &mailbox);
     timeout(TIMEOUT, node.dispatcher.announce_listeners()).await.unwrap();

@@ -19,7 +19,7 @@ use crate::dispatcher::Dispatcher;
 use crate::net::Connector;
 use crate::peers::{Handled, RequestHandler};
 use crate::storage::{Change, DiskSpace, Engine, EngineError, Keyspace, MemoryEngine, Page, ScanRange};
-use annulus_proto::v1::{Ballot, Read, Request, SignedRing, found, read, reply, request::Operation};
+use annulus_proto::v1::{PaxosMessage, Read, Request, SignedRing, found, read, reply, request::Operation};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::moves::{self, DesiredMember, DesiredRing};
@@ -202,7 +202,7 @@ impl TestNode {
             id: 1,
             key: key.into(),
             placement_epoch: self.view.epoch(),
-            knows_readers: true,
+            supports_lease_holders: true,
             operation: Some(operation),
         })
     }
@@ -238,7 +238,7 @@ impl TestNode {
             before: Vec::new(),
             condition: None,
         };
-        assert!(is_stored(&self.request(ballot(keys[0], &Message::Accept(proposal))).await));
+        assert!(is_stored(&self.request(paxos_request(keys[0], &Message::Accept(proposal))).await));
         id
     }
 
@@ -247,7 +247,7 @@ impl TestNode {
         let item = |key: &&'static str| read::Item {
             key: Bytes::from_static(key.as_bytes()),
             placement_epoch: self.view.epoch(),
-            known: None,
+            requester_hash: None,
         };
         let pending = self.request(Operation::Read(Read { items: keys.iter().map(item).collect(), bytes_max: 0 }));
         Box::pin(async move {
@@ -288,8 +288,8 @@ fn value(object: Bytes) -> Bytes {
     Object::decode(object).unwrap().visible(0).unwrap().string()
 }
 
-fn ballot(key: &str, message: &Message) -> Operation {
-    Operation::Ballot(Ballot { slot: slot(key.as_bytes()).into(), message: message.encode(), now: 0 })
+fn paxos_request(key: &str, message: &Message) -> Operation {
+    Operation::Paxos(PaxosMessage { slot: slot(key.as_bytes()).into(), message: message.encode(), now: 0 })
 }
 
 fn is_stored(response: &reply::Result) -> bool {

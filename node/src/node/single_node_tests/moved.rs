@@ -36,7 +36,7 @@ impl MockPeers {
 
     async fn respond(&self, request: Request) -> reply::Result {
         let message = match request.operation {
-            Some(Operation::Ballot(ballot)) => Message::decode(ballot.message).unwrap(),
+            Some(Operation::Paxos(paxos)) => Message::decode(paxos.message).unwrap(),
             Some(Operation::Transact(_)) => {
                 let outcome = Outcome::Number(NEW_LEADER_RESULT).encode();
                 return reply::Result::Coordinated(Coordinated { outcome, ..Coordinated::default() });
@@ -66,7 +66,7 @@ impl MockPeers {
         };
         match response {
             Answer::Accepted => reply::Result::Stored(Stored::default()),
-            response => reply::Result::Ballot(response.encode()),
+            response => reply::Result::PaxosAnswer(response.encode()),
         }
     }
 }

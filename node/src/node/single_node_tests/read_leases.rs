@@ -1,7 +1,7 @@
 //! Local reads under a lease from another replica, and writes that wait for the lease holder. See `replica::read_leases`.
 
 use super::in_flight::{Responder, connect_to_peers, default_response, mock_peers};
-use super::{TIMEOUT, TestNode, ballot, is_stored, object, wait_until};
+use super::{TIMEOUT, TestNode, is_stored, object, paxos_request, wait_until};
 use crate::config::Limits;
 use crate::node::{Resources, control_service, overlays};
 use crate::replica::READ_LEASE_TERM;
@@ -22,15 +22,15 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The other replica that reads under a lease, besides the one under test.
-const READER: u64 = 3;
-/// How long a reader relies on a lease. The grantor honours it for longer.
+const HOLDER: u64 = 3;
+/// How long a holder relies on a lease. The grantor honours it for longer.
 const LEASE_VALIDITY: Duration = Duration::from_millis(300);
 
 /// The requests that the replica's peers have received.
 type RequestLog = Arc<Mutex<Vec<Operation>>>;
 
 fn hello() -> Hello {
-    Hello { grants_read_leases: true, ..Hello::default() }
+    Hello { supports_read_leases: true, ..Hello::default() }
 }
 
 /// Returns a replica that commits in a task. With a committer thread, the paused clock would jump ahead while the test waits for
@@ -64,8 +64,10 @@ async fn with_leases() -> (TestNode, RequestLog) {
         log.lock().push(operation.clone());
         Box::pin(async move {
             match operation {
-                Operation::Store(_) if u128::from(READER) == from => std::future::pending().await,
-                Operation::Store(_) => reply::Result::Stored(Stored { readers: vec![READER], dated_ahead: 0 }),
+                Operation::Store(_) if u128::from(HOLDER) == from => std::future::pending().await,
+                Operation::Store(_) => {
+                    reply::Result::Stored(Stored { lease_holders: vec![HOLDER], future_timestamp: 0 })
+                }
                 operation => {
                     in_sync_response(&operation).unwrap_or_else(|| reply::Result::Stored(Stored::default()))
                 }
@@ -145,7 +147,7 @@ async fn is_leased(node: &TestNode, key: &'static str) -> bool {
 
 async fn grant_lease(node: &TestNode, key: &'static str, sum: u64) -> ReadLease {
     let slots = vec![slot(key.as_bytes()).into()];
-    let request = GrantLease { reader: READER, epoch: node.view.epoch(), slots, sums: vec![sum] };
+    let request = GrantLease { holder: HOLDER, epoch: node.view.epoch(), slots, checksums: vec![sum] };
     let response = node.request(Operation::GrantLease(request)).await;
     let reply::Result::Lease(lease) = response else { panic!("{response:?}") };
     lease
@@ -209,16 +211,16 @@ async fn node_with_a_full_disk_does_not_read_locally() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn writes_do_not_wait_for_a_reader_whose_data_differs() {
+async fn writes_do_not_wait_for_a_holder_whose_data_differs() {
     let (node, _) = with_leases().await;
     let slot = slot(b"key");
     let lease = grant_lease(&node, "key", 1).await;
     assert!(lease.id.is_some() && lease.different == [u32::from(slot)]);
-    assert!(node.parts.replica.read_leases.readers(slot, Instant::now()).is_empty());
+    assert!(node.parts.replica.read_leases.holders(slot, Instant::now()).is_empty());
 }
 
 #[tokio::test(start_paused = true)]
-async fn write_is_acknowledged_once_the_reader_has_it_or_the_lease_is_revoked() {
+async fn write_is_acknowledged_once_the_holder_has_it_or_the_lease_is_revoked() {
     let (node, requests) = with_leases().await;
     let payload = Payload::Bytes(Bytes::from_static(b"value"));
     let write = Write { payload, expires_at_ms: None, causality: Causality::Overwrite };
@@ -233,11 +235,14 @@ async fn store_reports_lease_holders_or_waits_until_there_are_none() {
     let (key, slot) = (Bytes::from_static(b"key"), slot(b"key"));
     let placement_epoch = node.view.epoch();
     assert!(is_leased(&node, "key").await);
-    let store = |knows_readers, value| {
+    let store = |supports_lease_holders, value| {
         let operation = Some(Operation::Store(object(&["value", value])));
-        node.send(Request { id: 1, key: key.clone(), placement_epoch, knows_readers, operation })
+        node.send(Request { id: 1, key: key.clone(), placement_epoch, supports_lease_holders, operation })
     };
-    assert_eq!(store(true, "new").await, reply::Result::Stored(Stored { readers: vec![READER], dated_ahead: 0 }));
+    assert_eq!(
+        store(true, "new").await,
+        reply::Result::Stored(Stored { lease_holders: vec![HOLDER], future_timestamp: 0 })
+    );
     // A coordinator of version 0.4.0 would count this copy without waiting for the lease holder.
     assert_eq!(store(false, "newer").await, reply::Result::Stored(Stored::default()));
     assert!(requests.lock().contains(&Operation::DropLease(slot.into())), "{:?}", requests.lock());
@@ -271,8 +276,8 @@ async fn local_read_does_not_miss_a_batch_that_other_replicas_apply_first() {
     };
     let decisions_sent = || {
         let is_decision = |operation: &&Operation| match operation {
-            Operation::Ballot(ballot) => {
-                matches!(Message::decode(ballot.message.clone()), Ok(Message::Decided(_)))
+            Operation::Paxos(paxos) => {
+                matches!(Message::decode(paxos.message.clone()), Ok(Message::Decided(_)))
             }
             _ => false,
         };
@@ -305,7 +310,7 @@ async fn batch_is_accepted_only_after_other_leases_on_its_slot_are_dropped() {
     assert_eq!(drops(), 1);
     // Neither replica has applied the batch, but it may be decided.
     assert!(!is_leased(&node, "another {key}").await);
-    assert!(is_stored(&node.request(ballot("key", &Message::Decided(batch))).await));
+    assert!(is_stored(&node.request(paxos_request("key", &Message::Decided(batch))).await));
     assert!(is_leased(&node, "key").await);
 }
 

@@ -80,7 +80,7 @@ async fn retry_is_timestamped_after_the_window_of_the_earlier_attempt() {
 }
 
 #[tokio::test]
-async fn overdue_write_is_not_applied() {
+async fn write_with_a_rejected_timestamp_is_not_applied() {
     let (node, response_permits) = with_gated_peers().await;
     response_permits.add_permits(10_000);
     let key = node.led_key();
@@ -95,10 +95,10 @@ async fn overdue_write_is_not_applied() {
         tokio::time::timeout(TIMEOUT, pending)
     };
     let change = |by| node.dispatcher.change(key.into(), Change::Increment { by }, Consistency::default());
-    assert!(matches!(write(NOW_MS - 1).await, Ok(reply::Result::Overdue(_))), "a plain write");
+    assert!(matches!(write(NOW_MS - 1).await, Ok(reply::Result::TimestampRejected(_))), "a plain write");
     // From now on, writes to the key are transactions on its hash slot.
     change(1).await.unwrap();
-    assert!(matches!(write(NOW_MS - 1).await, Ok(reply::Result::Overdue(_))), "a transaction");
+    assert!(matches!(write(NOW_MS - 1).await, Ok(reply::Result::TimestampRejected(_))), "a transaction");
     assert_eq!(change(1).await.unwrap(), dynamo::object::Outcome::Number(2));
     assert!(matches!(write(NOW_MS + 2000).await, Ok(reply::Result::Coordinated(_))), "in time");
     assert_eq!(change(1).await.unwrap(), dynamo::object::Outcome::Number(10));
@@ -113,8 +113,8 @@ async fn node_that_missed_a_future_timestamp_repeats_its_write() {
     let node = with_responder(Arc::new(move |_, _| {
         *counter.lock() += 1;
         // Other clients keep writing.
-        let dated_ahead = ahead.plus_ms(*counter.lock() / 3).0;
-        Box::pin(async move { reply::Result::Stored(Stored { dated_ahead, ..Stored::default() }) })
+        let future_timestamp = ahead.plus_ms(*counter.lock() / 3).0;
+        Box::pin(async move { reply::Result::Stored(Stored { future_timestamp, ..Stored::default() }) })
     }))
     .await;
     let payload = Payload::Bytes(Bytes::from_static(b"later"));
@@ -130,7 +130,7 @@ async fn write_that_falls_back_from_a_transaction_is_repeated_too() {
     let node = with_responder(Arc::new(move |request: Request, _| {
         let response = match request.operation {
             Some(Operation::Store(_)) => {
-                reply::Result::Stored(Stored { dated_ahead: ahead.0, ..Stored::default() })
+                reply::Result::Stored(Stored { future_timestamp: ahead.0, ..Stored::default() })
             }
             _ => reply::Result::Failure(Failure::default()),
         };
@@ -152,7 +152,7 @@ async fn replica_reports_only_timestamps_that_were_in_the_future() {
     let store = async |key, writer, ms| {
         let object = with_value(&Object::default(), ballot_number(writer).actor, Hlc::from_wall(ms), "value");
         match node.request_for_key(key, Operation::Store(object.encode())).await {
-            reply::Result::Stored(stored) => Hlc(stored.dated_ahead).millis(),
+            reply::Result::Stored(stored) => Hlc(stored.future_timestamp).millis(),
             other => panic!("{other:?}"),
         }
     };

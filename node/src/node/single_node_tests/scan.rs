@@ -1,6 +1,6 @@
 //! A scan returns the keys that an acknowledged transaction has written, even if they are not stored yet.
 
-use super::{TIMEOUT, TestNode, ballot, is_stored};
+use super::{TIMEOUT, TestNode, is_stored, paxos_request};
 use crate::net;
 use annulus_redis::store::{KeyValue, ScanPage};
 use dynamo::transaction::Message;
@@ -22,7 +22,9 @@ async fn scan_waits_for_queued_writes() {
     let node = TestNode::start(net::tcp_connector()).await;
     let decided = Message::Decided(node.accept(&["a"], &["value"]).await);
     let commits = node.engine.commits.lock();
-    assert!(node.request(ballot("a", &decided)).now_or_never().is_some_and(|response| is_stored(&response)));
+    assert!(
+        node.request(paxos_request("a", &decided)).now_or_never().is_some_and(|response| is_stored(&response))
+    );
     let page = scan_during(&node, async || drop(commits)).await;
     assert_eq!(page.items.len(), 1);
 }
@@ -31,6 +33,6 @@ async fn scan_waits_for_queued_writes() {
 async fn scan_waits_for_undecided_transactions() {
     let node = TestNode::start(net::tcp_connector()).await;
     let decided = Message::Decided(node.accept(&["a"], &["value"]).await);
-    let decide = async || assert!(is_stored(&node.request(ballot("a", &decided)).await));
+    let decide = async || assert!(is_stored(&node.request(paxos_request("a", &decided)).await));
     assert_eq!(scan_during(&node, decide).await.items.len(), 1);
 }

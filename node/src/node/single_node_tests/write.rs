@@ -2,7 +2,7 @@
 //! the clocks.
 
 use super::in_flight::with_gated_peers;
-use super::{NOW_MS, TIMEOUT, TestNode, ballot, ballot_number, is_stored, value, with_value};
+use super::{NOW_MS, TIMEOUT, TestNode, ballot_number, is_stored, paxos_request, value, with_value};
 use crate::net;
 use crate::replica::OnTransactionalKey;
 use annulus_redis::store::{Causality, Consistency, KeyValue, RequestError, Write, Written};
@@ -43,7 +43,7 @@ async fn read(node: &TestNode, key: &'static str) -> Bytes {
 async fn plain_write_replaces_an_undecided_value() {
     let (node, key, decided) = with_accepted(30_000).await;
     tokio::time::timeout(TIMEOUT, put(&node, key)).await.unwrap().unwrap();
-    assert!(is_stored(&node.request(ballot(key, &decided)).await));
+    assert!(is_stored(&node.request(paxos_request(key, &decided)).await));
     assert_eq!(read(&node, key).await, "new");
 }
 
@@ -52,7 +52,9 @@ async fn plain_write_does_not_miss_a_value_that_is_rolled_back_meanwhile() {
     let (node, key, decided) = with_accepted(120_000).await;
     let commits = node.engine.commits.lock();
     node.engine.memory.fail_commits(1);
-    assert!(node.request(ballot(key, &decided)).now_or_never().is_some_and(|response| is_stored(&response)));
+    assert!(
+        node.request(paxos_request(key, &decided)).now_or_never().is_some_and(|response| is_stored(&response))
+    );
     // The write has checked for undecided transactions, and waits for space in the commit queue.
     let committer = node.parts.replica.committer();
     let free = node.dispatcher.limits().commit_queue_bytes_max - committer.queued_bytes();
@@ -63,7 +65,7 @@ async fn plain_write_does_not_miss_a_value_that_is_rolled_back_meanwhile() {
     node.wait_for_rollback().await;
     drop(full);
     tokio::time::timeout(TIMEOUT, writing).await.unwrap().unwrap();
-    assert!(is_stored(&node.request(ballot(key, &decided)).await));
+    assert!(is_stored(&node.request(paxos_request(key, &decided)).await));
     assert_eq!(read(&node, key).await, "new");
 }
 
@@ -85,7 +87,7 @@ async fn plain_write_wins_over_a_batch_that_is_decided_later() {
         )
         .await;
     written.unwrap().1.await.unwrap();
-    assert!(is_stored(&node.request(ballot(key, &decided)).await));
+    assert!(is_stored(&node.request(paxos_request(key, &decided)).await));
     assert_eq!(read(&node, key).await, "new");
 }
 

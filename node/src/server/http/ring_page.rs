@@ -1,6 +1,6 @@
 //! The web page that draws the ring, and the JSON that it displays.
 
-use annulus_proto::v1::NodeFigures;
+use annulus_proto::v1::NodeStatistics;
 use annulus_redis::store::Overview;
 use dynamo::moves;
 use dynamo::preference::MemberIndex;
@@ -71,7 +71,7 @@ struct Rebalance {
 }
 
 /// Describes the ring as this node sees it, with the statistics of the nodes that have responded.
-pub(super) fn describe(view: Option<&RingView>, overview: &Overview, stats: &[NodeFigures]) -> RingPage {
+pub(super) fn describe(view: Option<&RingView>, overview: &Overview, stats: &[NodeStatistics]) -> RingPage {
     let Some(view) = view else { return RingPage::default() };
     let ring = view.ring();
     let owners = ring.owners();
@@ -107,8 +107,8 @@ pub(super) fn describe(view: Option<&RingView>, overview: &Overview, stats: &[No
     }
 }
 
-impl From<&NodeFigures> for MemberStats {
-    fn from(stats: &NodeFigures) -> Self {
+impl From<&NodeStatistics> for MemberStats {
+    fn from(stats: &NodeStatistics) -> Self {
         Self {
             keys: stats.keys,
             bytes: stats.bytes,
@@ -184,10 +184,10 @@ mod tests {
     #[test]
     fn stats_are_matched_to_members_by_incarnation() {
         let view = RingView::new(ring()).unwrap();
-        let stats_of = |number: u128, keys| NodeFigures {
+        let stats_of = |number: u128, keys| NodeStatistics {
             incarnation: bytes::Bytes::copy_from_slice(Uuid::from_u128(number).as_bytes()),
             keys,
-            ..NodeFigures::default()
+            ..NodeStatistics::default()
         };
         let page = describe(Some(&view), &Overview::default(), &[stats_of(4, 44), stats_of(5, 55)]);
         let keys: Vec<_> = page.members.iter().map(|row| row.stats.as_ref().map(|stats| stats.keys)).collect();

@@ -12,5 +12,5 @@ pub(super) fn publish_requests(messages: impl Iterator<Item = Message>) -> impl 
 
 /// Whether all reachable nodes support keyspace events for commands. Version 0.4.0 and earlier do not.
 pub(super) fn all_peers_support_events(peers: &Peers) -> bool {
-    peers.all().iter().all(|peer| !peer.is_up() || peer.hello().tells_events)
+    peers.all().iter().all(|peer| !peer.is_up() || peer.hello().supports_keyspace_events)
 }

@@ -44,7 +44,7 @@ impl FakeNode {
     pub fn standby(&self, cluster: Uuid) -> Option<standby::Reason> {
         // A node that never had a ring has no data, so it can join any cluster.
         match (self.damaged, self.cluster == cluster || self.ring.is_none()) {
-            (true, _) => Some(standby::Reason::Damaged),
+            (true, _) => Some(standby::Reason::Corrupt),
             (false, false) => Some(standby::Reason::OtherCluster),
             (false, true) => None,
         }

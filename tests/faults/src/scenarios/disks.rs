@@ -276,7 +276,7 @@ async fn journal_corruption(cluster: &mut Cluster) -> anyhow::Result<Report> {
     corrupt_journal(&cluster.nodes[2].disk.mount.join("data/data/0.jnl"))?;
     cluster.spawn(2, &Wrapper::None)?;
     let standby = wait_for_status(cluster, 2).await?.standby.context("a node serves damaged data")?;
-    ensure!(standby.reason() == standby::Reason::Damaged, "{}", standby.message);
+    ensure!(standby.reason() == standby::Reason::Corrupt, "{}", standby.message);
     cluster.settle().await?;
     let after = incarnations(cluster)?;
     ensure!(before.intersection(&after).count() == 2 && after.len() == 3, "the node kept its incarnation");

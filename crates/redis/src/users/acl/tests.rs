@@ -326,8 +326,11 @@ fn with_operator_users(directory: &Path, operator_users: &str) -> (Acl, PathBuf)
     std::fs::write(&file_users, "user app on >secret allkeys +@all\n").unwrap();
     std::fs::write(&path, operator_users).unwrap();
     std::fs::File::open(&path).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
-    let settings =
-        RedisSettings { acl_file: Some(file_users), given_users: Some(path.clone()), ..RedisSettings::default() };
+    let settings = RedisSettings {
+        acl_file: Some(file_users),
+        operator_users_file: Some(path.clone()),
+        ..RedisSettings::default()
+    };
     (Acl::open(&settings), path)
 }
 
@@ -345,7 +348,7 @@ fn unknown_rules_of_a_given_user_are_skipped_in_one_pass() {
 }
 
 #[test]
-fn logins_do_not_wait_while_given_users_are_loaded() {
+fn logins_do_not_wait_while_operator_users_are_loaded() {
     let directory = tempfile::tempdir().unwrap();
     let (acl, path) = with_operator_users(directory.path(), "user a.old on >secret\n");
     let acl = Arc::new(acl);
