@@ -7,7 +7,7 @@ use crate::peers::{Peer, Peers};
 use crate::replica::{READ_LEASE_TERM, Replica};
 use crate::ring_state::{InstalledRing, RingState};
 use crate::services::{KeyCounter, Statistics};
-use crate::sync::Filling;
+use crate::sync::PartitionCopier;
 use crate::tls::Tls;
 use annulus_pki::Role;
 use annulus_proto::uuid_bytes;
@@ -27,7 +27,7 @@ pub(crate) struct ControlService {
     ring: Arc<RingState>,
     replica: Arc<Replica>,
     peers: Arc<Peers>,
-    filling: Arc<Filling>,
+    copier: Arc<PartitionCopier>,
     acl: Arc<Acl>,
     tls: Option<Arc<Tls>>,
     statistics: Arc<Statistics>,
@@ -40,7 +40,7 @@ impl ControlService {
             ring: parts.ring.clone(),
             replica: parts.replica.clone(),
             peers: parts.peers.clone(),
-            filling: parts.filling.clone(),
+            copier: parts.copier.clone(),
             acl: parts.acl.clone(),
             tls: parts.tls.clone(),
             statistics,
@@ -102,7 +102,7 @@ fn build_status(service: &ControlService, unreachable: &[Arc<Peer>]) -> NodeStat
     let leftover = installed
         .as_ref()
         .map_or(0, |installed| crate::sync::handover_backlog(installed, &service.ring, &service.replica));
-    let (filling, users) = (service.filling.progress(), service.acl.operator_users_report());
+    let (copy_progress, users) = (service.copier.progress(), service.acl.operator_users_report());
     let usage = service.replica.engine().usage();
     NodeStatus {
         cluster: uuid_bytes(service.ring.cluster()),
@@ -112,12 +112,12 @@ fn build_status(service: &ControlService, unreachable: &[Arc<Peer>]) -> NodeStat
         hints: overview.hints,
         hint_bytes: overview.hint_bytes,
         hint_oldest_ms: service.replica.hints.oldest_ms().unwrap_or(0),
-        synced: filling
+        synced: copy_progress
             .synced
             .iter()
             .map(|&(partition, placement_epoch)| Synced { partition, placement_epoch })
             .collect(),
-        moved: Some(filling.moved),
+        moved: Some(copy_progress.moved),
         keys: overview.keys,
         bytes: overview.bytes,
         serving_bytes: installed.as_ref().map_or(0, |installed| serving_bytes(installed, &service.replica)),
@@ -131,8 +131,8 @@ fn build_status(service: &ControlService, unreachable: &[Arc<Peer>]) -> NodeStat
         leftover_partitions: saturating_u32(leftover),
         version: String::from(annulus_version::VERSION),
         commit: String::from(annulus_version::commit()),
-        copying_partitions: saturating_u32(filling.copying),
-        copying_error: filling.last_error.unwrap_or_default(),
+        copying_partitions: saturating_u32(copy_progress.copying),
+        copying_error: copy_progress.last_error.unwrap_or_default(),
         credentials: service.tls.as_ref().map(|tls| tls.fingerprint()).unwrap_or_default(),
         certificate_error: service.tls.as_ref().and_then(|tls| tls.error()).unwrap_or_default(),
         users_error: service.acl.error().unwrap_or_default(),

@@ -29,7 +29,7 @@ pub const fn is_enabled(_bug: &str) -> bool {
 #[must_use]
 pub fn after_merge(local: &Object, remote: &Object) -> Option<Change> {
     let number = |object: &Object| {
-        let counter = object.visible(0).filter(|_| object.is_transactional())?;
+        let counter = object.visible_ignoring_expiry().filter(|_| object.is_transactional())?;
         std::str::from_utf8(&counter.string()).ok()?.parse::<i64>().ok()
     };
     if is_enabled("increments-added-up") {

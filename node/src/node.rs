@@ -13,7 +13,7 @@ use crate::ring_state::RingState;
 use crate::server;
 use crate::services::{BulkService, NodeMetrics};
 use crate::storage::{ActorIds, Committer, DiskMetrics, Engine, EngineError, Keyspace};
-use crate::sync::{AntiEntropy, Filling, Handover, HintedHandoff, Puller, Snapshots};
+use crate::sync::{AntiEntropy, Handover, HintedHandoff, PartitionCopier, Puller, Snapshots};
 use crate::tls::Tls;
 use crate::tombstones::{Backpressure, Collector, Evictor, run_sweeps};
 use annulus_pki::Role;
@@ -205,8 +205,8 @@ pub(crate) fn assemble(
     let replica = Arc::new(Replica::open(parts, &limits)?);
     let peers = Peers::new(ring.clone(), replica.clone(), connector, limits.clone(), background.child_token());
     let puller = Puller::new(ring.clone(), replica.clone(), peers.clone());
-    let filling = Filling::open(puller.clone())?;
-    let anti_entropy = AntiEntropy::new(puller.clone(), limits.repair_pause);
+    let copier = PartitionCopier::open(puller.clone())?;
+    let anti_entropy = AntiEntropy::new(puller.clone(), limits.anti_entropy_interval);
     let collector = Collector::new(ring.clone(), replica.clone(), peers.clone(), &limits);
     Ok(NodeParts {
         snapshots: Snapshots::new(ring.clone(), replica.clone(), limits.disk_reserve_bytes),
@@ -226,7 +226,7 @@ pub(crate) fn assemble(
         replica,
         peers,
         puller,
-        filling,
+        copier,
         anti_entropy,
         collector,
         tls,
@@ -236,7 +236,7 @@ pub(crate) fn assemble(
 
 /// Starts the node's background tasks. `stop` cancels each of them at any await point.
 fn start_background(dispatcher: &Arc<Dispatcher>, stop: &CancellationToken) -> JoinSet<()> {
-    let NodeParts { limits, peers, puller, filling, anti_entropy, collector, tls, .. } = &*dispatcher.parts;
+    let NodeParts { limits, peers, puller, copier, anti_entropy, collector, tls, .. } = &*dispatcher.parts;
     let mut tasks = JoinSet::new();
     let mut start = |task: BoxFuture<'static, ()>| {
         tasks.spawn(stop.clone().run_until_cancelled_owned(task).map(drop));
@@ -247,11 +247,11 @@ fn start_background(dispatcher: &Arc<Dispatcher>, stop: &CancellationToken) -> J
     start(peers.clone().follow_ring().boxed());
     start(dispatcher.parts.replica.clone().run_live_data_reporter(limits.disk_reserve_bytes).boxed());
     start(dispatcher.parts.replica.clone().run_checkpointer(limits.disk_reserve_bytes).boxed());
-    start(filling.clone().run().boxed());
+    start(copier.clone().run().boxed());
     start(anti_entropy.clone().run().boxed());
     start(Handover::new(puller.clone()).run().boxed());
     start(collector.clone().run().boxed());
-    start(HintedHandoff { interval: limits.hint_pause, puller: puller.clone() }.run().boxed());
+    start(HintedHandoff { interval: limits.hint_delivery_interval, puller: puller.clone() }.run().boxed());
     start(coordinator::recover_pending_transactions(dispatcher.parts.coordinator.clone()).boxed());
     start(dispatcher.keyspace_events.clone().publish_removed_keys().boxed());
     start(dispatcher.keyspace_events.clone().announce_periodically(dispatcher.clone()).boxed());

@@ -5,7 +5,7 @@ use crate::coordinator::Coordinator;
 use crate::peers::Peers;
 use crate::replica::Replica;
 use crate::ring_state::RingState;
-use crate::sync::{AntiEntropy, Filling, Puller, Snapshots};
+use crate::sync::{AntiEntropy, PartitionCopier, Puller, Snapshots};
 use crate::tls::Tls;
 use crate::tombstones::{Collector, Evictor};
 use annulus_redis::Acl;
@@ -32,7 +32,7 @@ pub(crate) struct NodeParts {
     /// Snapshots that backups read.
     pub snapshots: Arc<Snapshots>,
     /// Partitions that are being copied to this node.
-    pub filling: Arc<Filling>,
+    pub copier: Arc<PartitionCopier>,
     /// Finds and repairs differences between replicas.
     pub anti_entropy: Arc<AntiEntropy>,
     /// Removes deleted and expired keys from all replicas.

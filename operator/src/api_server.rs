@@ -39,16 +39,16 @@ struct RequestTimeout(Duration);
 
 /// The time of the last successful response from the API server. Clones share the value.
 #[derive(Clone, Debug)]
-pub struct LastResponse(Arc<Mutex<Instant>>);
+pub struct LastResponseTime(Arc<Mutex<Instant>>);
 
-impl Default for LastResponse {
+impl Default for LastResponseTime {
     /// Starts at the current time.
     fn default() -> Self {
         Self(Arc::new(Mutex::new(Instant::now())))
     }
 }
 
-impl LastResponse {
+impl LastResponseTime {
     fn record(&self) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
@@ -72,10 +72,14 @@ impl LastResponse {
 ///
 /// # Errors
 /// Fails if the configuration is invalid.
-pub fn client(config: Config, timeout: Duration, last_response: &LastResponse) -> Result<Client, kube::Error> {
-    let last_response = last_response.clone();
+pub fn client(
+    config: Config,
+    timeout: Duration,
+    last_response_time: &LastResponseTime,
+) -> Result<Client, kube::Error> {
+    let last_response_time = last_response_time.clone();
     let timeout_layer =
-        layer_fn(move |inner| TimeoutService { inner, timeout, last_response: last_response.clone() });
+        layer_fn(move |inner| TimeoutService { inner, timeout, last_response_time: last_response_time.clone() });
     Ok(ClientBuilder::try_from(config)?.with_layer(&timeout_layer).build())
 }
 
@@ -83,7 +87,7 @@ pub fn client(config: Config, timeout: Duration, last_response: &LastResponse) -
 struct TimeoutService<S> {
     inner: S,
     timeout: Duration,
-    last_response: LastResponse,
+    last_response_time: LastResponseTime,
 }
 
 impl<S, B> Service<Request<Body>> for TimeoutService<S>
@@ -104,8 +108,8 @@ where
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let is_watch = request.uri().query().is_some_and(|query| query.contains("watch=true"));
-        let (pending, timeout, last_response) =
-            (self.inner.call(request), self.timeout, self.last_response.clone());
+        let (pending, timeout, last_response_time) =
+            (self.inner.call(request), self.timeout, self.last_response_time.clone());
         let exchange = async move {
             let (head, body) = pending.await.map_err(Into::<BoxError>::into)?.into_parts();
             let body = match is_watch {
@@ -120,7 +124,7 @@ where
                 tokio::time::timeout(timeout, exchange).await.map_err(|_| RequestTimeout(timeout))??;
             // Only successes count, because an error may come from a proxy instead of the API server.
             if response.status().is_success() {
-                last_response.record();
+                last_response_time.record();
             }
             Ok(response)
         })
@@ -166,14 +170,15 @@ mod tests {
                 accepted.push(stream);
             }
         });
-        let last_response = LastResponse::default();
-        let client = client(Config::new(url.parse().unwrap()), Duration::from_millis(50), &last_response).unwrap();
+        let last_response_time = LastResponseTime::default();
+        let client =
+            client(Config::new(url.parse().unwrap()), Duration::from_millis(50), &last_response_time).unwrap();
         let pods: Api<Pod> = Api::namespaced(client, "default");
         let error = pods.get("demo-0").await.unwrap_err();
         assert_eq!(describe_error(&error), "the API server did not respond within 0.05 s");
-        assert!(last_response.age() >= Duration::from_millis(50));
-        last_response.wait_for_silence(Duration::from_millis(60)).await;
-        assert!(last_response.age() >= Duration::from_millis(60));
+        assert!(last_response_time.age() >= Duration::from_millis(50));
+        last_response_time.wait_for_silence(Duration::from_millis(60)).await;
+        assert!(last_response_time.age() >= Duration::from_millis(60));
     }
 
     #[test]

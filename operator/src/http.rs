@@ -1,6 +1,6 @@
 //! The operator's HTTP endpoints: `/metrics`, `/healthz` and `/readyz`.
 
-use crate::api_server::LastResponse;
+use crate::api_server::LastResponseTime;
 use crate::metrics::Metrics;
 use axum::Router;
 use axum::extract::State;
@@ -34,7 +34,7 @@ pub struct HttpState {
     /// Whether the API server has responded at least once, so that the operator is the leader or a candidate.
     pub ready: Arc<AtomicBool>,
     /// When the API server last responded.
-    pub last_response: LastResponse,
+    pub last_response_time: LastResponseTime,
 }
 
 /// Binds the HTTP listener. `[::]` listens on all IPv6 and IPv4 addresses.
@@ -86,7 +86,7 @@ async fn metrics(State(state): State<HttpState>) -> Response {
 }
 
 async fn ready(State(state): State<HttpState>) -> Response {
-    let message = match state.last_response.age() {
+    let message = match state.last_response_time.age() {
         _ if !state.ready.load(Ordering::Relaxed) => "the API server has not responded yet\n".to_owned(),
         age if age > RESPONSE_AGE_MAX => format!("the API server has not responded for {} s\n", age.as_secs()),
         _ => return "ready\n".into_response(),

@@ -4,7 +4,7 @@
 //! compare-and-swap, pods and volumes are deleted by UID, and scaling in requires the observed resource version of the
 //! `StatefulSet`.
 
-use crate::api_server::LastResponse;
+use crate::api_server::LastResponseTime;
 use kube::Client;
 use kube_lease_manager::{LeaseManager, LeaseManagerBuilder, LeaseManagerError};
 use std::time::Duration;
@@ -24,18 +24,18 @@ const RESPONSE_AGE_MAX: Duration = Duration::from_secs(60);
 /// A leader election candidate, with the task that acquires and renews the lease.
 pub struct Leadership {
     is_leader: watch::Receiver<bool>,
-    last_response: LastResponse,
+    last_response_time: LastResponseTime,
     lease_task: JoinHandle<Result<LeaseManager, LeaseManagerError>>,
 }
 
 impl Leadership {
-    /// Starts competing for the lease. `last_response` must track the responses to `client`.
+    /// Starts competing for the lease. `last_response_time` must track the responses to `client`.
     ///
     /// # Errors
     /// Fails if the lease cannot be read or created.
     pub async fn start(
         client: Client,
-        last_response: LastResponse,
+        last_response_time: LastResponseTime,
         namespace: &str,
         name: &str,
         identity: &str,
@@ -48,7 +48,7 @@ impl Leadership {
             .build()
             .await?;
         let (is_leader, lease_task) = manager.watch().await;
-        Ok(Self { is_leader, last_response, lease_task })
+        Ok(Self { is_leader, last_response_time, lease_task })
     }
 
     /// Waits until this operator holds the lease. Returns `false` if it never will, because the lease task has exited or its
@@ -56,18 +56,18 @@ impl Leadership {
     pub async fn acquire(&mut self) -> bool {
         tokio::select! {
             held = self.is_leader.wait_for(|is_leader| *is_leader) => held.is_ok(),
-            () = self.last_response.wait_for_silence(RESPONSE_AGE_MAX) => false,
+            () = self.last_response_time.wait_for_silence(RESPONSE_AGE_MAX) => false,
         }
     }
 
     /// Returns a future that completes when the lease is lost, or may have expired because it could not be renewed.
     pub fn wait_until_lost(&self) -> impl Future<Output = ()> + Send + 'static {
-        let (mut is_leader, last_response) = (self.is_leader.clone(), self.last_response.clone());
+        let (mut is_leader, last_response_time) = (self.is_leader.clone(), self.last_response_time.clone());
         async move {
             tokio::select! {
                 // An error means that the lease task has exited, so the lease is lost too.
                 _ = is_leader.wait_for(|is_leader| !*is_leader) => {}
-                () = last_response.wait_for_silence(Duration::from_secs(LEASE_SECONDS)) => {}
+                () = last_response_time.wait_for_silence(Duration::from_secs(LEASE_SECONDS)) => {}
             }
         }
     }
@@ -105,8 +105,8 @@ mod tests {
         });
         let client = Client::new(service, "default");
         // Not connected to `client`, so that no response is ever recorded.
-        let last_response = LastResponse::default();
-        let leadership = Leadership::start(client, last_response, "default", "lease", "this");
+        let last_response_time = LastResponseTime::default();
+        let leadership = Leadership::start(client, last_response_time, "default", "lease", "this");
         assert!(!leadership.await.unwrap().acquire().await);
     }
 }

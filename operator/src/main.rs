@@ -1,7 +1,7 @@
 //! The `annulus-operator` binary. `run` reconciles clusters, `crd` prints the CRDs, and `check` verifies that the API server
 //! provides what `run` needs.
 
-use annulus_operator::api_server::{self, LastResponse, describe_error};
+use annulus_operator::api_server::{self, LastResponseTime, describe_error};
 use annulus_operator::build::{Defaults, NODE_USER};
 use annulus_operator::controller::Operator;
 use annulus_operator::http::{self, HttpState};
@@ -129,9 +129,9 @@ async fn run_operator(run: Run) -> anyhow::Result<()> {
 
     let config = Config::infer().await.context("cannot determine how to reach the API server")?;
     let state = HttpState::default();
-    let client = api_server::client(config.clone(), REQUEST_TIMEOUT, &LastResponse::default());
+    let client = api_server::client(config.clone(), REQUEST_TIMEOUT, &LastResponseTime::default());
     let client = client.context("cannot connect to the API server")?;
-    let lease_client = api_server::client(config, LEASE_REQUEST_TIMEOUT, &state.last_response);
+    let lease_client = api_server::client(config, LEASE_REQUEST_TIMEOUT, &state.last_response_time);
     let lease_client = lease_client.context("cannot connect to the API server")?;
     let listener = http::listen(run.http).await.with_context(|| format!("cannot listen on {}", run.http))?;
     let serving = tokio::spawn(http::serve(listener, state.clone(), stopped.clone()));
@@ -171,8 +171,8 @@ async fn run_as_leader(
     let namespace = non_empty(run.lease_namespace).unwrap_or_else(|| own_namespace.clone());
     let identity = non_empty(std::env::var("POD_NAME").ok());
     let identity = identity.unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
-    let (metrics, last_response) = (&state.metrics, state.last_response.clone());
-    let leadership = Leadership::start(lease_client, last_response, &namespace, &run.lease_name, &identity);
+    let (metrics, last_response_time) = (&state.metrics, state.last_response_time.clone());
+    let leadership = Leadership::start(lease_client, last_response_time, &namespace, &run.lease_name, &identity);
     let mut leadership = leadership.await.context("cannot read or create the lease")?;
     tracing::info!(lease = run.lease_name, namespace, identity, "waiting for the lease");
     let (won, mut lost) = tokio::select! {

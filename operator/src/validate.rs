@@ -244,9 +244,9 @@ fn eviction(cluster: &KeyValueCluster, volume_bytes: u128) -> Result<Option<Evic
         EvictionPolicy::VolatileTtl => EvictionOrder::VolatileTtl,
         EvictionPolicy::AllkeysLrm => EvictionOrder::AllkeysLrm,
     };
-    let percent = requested.threshold_percent.unwrap_or(Eviction::THRESHOLD_PERCENT.into());
+    let percent = requested.threshold_percent.unwrap_or(Eviction::THRESHOLD_PERCENT_DEFAULT.into());
     let percent = check_range("eviction.thresholdPercent", percent, 1, Eviction::THRESHOLD_PERCENT_MAX.into())?;
-    let threshold_percent = u8::try_from(percent).unwrap_or(Eviction::THRESHOLD_PERCENT);
+    let threshold_percent = u8::try_from(percent).unwrap_or(Eviction::THRESHOLD_PERCENT_DEFAULT);
     // Volumes that have grown are larger than the spec says, also after `maxSize` is removed.
     let actual_bytes = cluster.status.as_ref().and_then(|status| quantity::bytes(status.volume_size.as_ref()?));
     let volume_bytes = u64::try_from(volume_bytes.max(actual_bytes.unwrap_or(0))).ok();

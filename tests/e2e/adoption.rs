@@ -32,7 +32,7 @@ async fn recreated_cluster_adopts_its_volumes_and_data() -> anyhow::Result<()> {
         ensure!(known.name == member.name);
     }
     let password = |address: &str| address.split('@').next().map(str::to_owned);
-    let address = kvc.login(None).await?;
+    let address = kvc.address_with_credentials(None).await?;
     ensure!(password(&address) == password(&addresses[0]), "the password changed");
     let tally = workload::verify(&[address], &ledger).await?;
     println!("{tally:?}");

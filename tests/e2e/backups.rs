@@ -68,7 +68,7 @@ async fn backup_under_load_restores_into_a_cluster_of_another_size() -> anyhow::
     kvc.wait_until("restoring", WAIT_TIMEOUT, closed).await?;
     kvc.wait_until_settled(5, WAIT_TIMEOUT).await?;
     println!("restored after {:.0} s", started.elapsed().as_secs_f64());
-    let addresses = vec![kvc.login(None).await?];
+    let addresses = vec![kvc.address_with_credentials(None).await?];
     let mut client = connect(&addresses[0]).await?;
     let tally = workload::verify(&addresses, &ledger).await?;
     ensure!(tally.acknowledged > 0 && tally.lost == 0 && tally.wrong == 0, "{tally:?}");

@@ -83,7 +83,7 @@ async fn scaling_out_frees_full_volumes_and_writes_resume() -> anyhow::Result<()
         anyhow::Ok(())
     };
 
-    let mut filler = Filler::connect(&kvc.login(None).await?)?;
+    let mut filler = Filler::connect(&kvc.address_with_credentials(None).await?)?;
     ensure!(filler.fill(BULK_TIMEOUT)?, "the volumes did not fill up");
     let (bytes, first_refusal) = (filler.bytes(), filler.bytes_at_first_refusal.unwrap_or(0));
     report(&format!("full with {bytes} bytes of values, first refused at {first_refusal}"))?;

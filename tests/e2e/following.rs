@@ -49,7 +49,7 @@ async fn standby_applies_backups_and_is_promoted() -> anyhow::Result<()> {
     let (before, keys) = (read_typed_keys(&mut client).await?, execute(&mut client, "DBSIZE").await?);
     secondary.patch(r#"{"spec": {"restore": {"from": "pvc://archive/kv/last", "follow": null}}}"#).await?;
     secondary.wait_until_settled(3, WAIT_TIMEOUT).await?;
-    let addresses = vec![secondary.login(None).await?];
+    let addresses = vec![secondary.address_with_credentials(None).await?];
     let mut standby_client = connect(&addresses[0]).await?;
     ensure!(execute(&mut standby_client, "DBSIZE").await? == keys, "the number of keys differs");
     ensure!(read_typed_keys(&mut standby_client).await? == before, "items of other types differ");
@@ -102,7 +102,7 @@ async fn a_region_is_lost_under_load_and_the_other_one_keeps_its_promise() -> an
 
 /// Kills the primary under load, promotes the standby, and returns a summary of the measurements.
 async fn lose_a_region(primary: &Kvc, secondary: &Kvc) -> anyhow::Result<String> {
-    let address = primary.login(None).await?;
+    let address = primary.address_with_credentials(None).await?;
     redis::cmd("FLUSHALL").exec(&mut standby::connect(&address)?)?;
     let writers = Writers::start(&[address])?;
     let mut requested_ms = 0;
@@ -122,7 +122,8 @@ async fn lose_a_region(primary: &Kvc, secondary: &Kvc) -> anyhow::Result<String>
     let written = writers.stop()?;
     remove(primary).await?;
 
-    let (reported_ms, address) = (up_to_ms(&secondary.get().await?)?, secondary.login(None).await?);
+    let (reported_ms, address) =
+        (up_to_ms(&secondary.get().await?)?, secondary.address_with_credentials(None).await?);
     ensure!(standby::connect(&address).is_err(), "the standby accepted a client");
     let switched = Instant::now();
     secondary.patch(r#"{"spec": {"restore": {"follow": null}}}"#).await?;

@@ -38,7 +38,7 @@ async fn cluster_copies_a_running_redis_and_admits_clients_after_cutover() -> an
     cmd("SET").arg(&["annulus:switch", "1"]).exec_async(&mut old).await?;
     kvc.wait_until_settled(3, WAIT_TIMEOUT).await?;
     println!("clients are admitted {:.0} s after the cutover", started.elapsed().as_secs_f64());
-    let mut new = connect(&kvc.login(None).await?).await?;
+    let mut new = connect(&kvc.address_with_credentials(None).await?).await?;
     ensure!(read_typed_keys(&mut new).await? == read_typed_keys(&mut old).await?, "items differ");
     for key in ["key:1", "key:2", "key:3", "key:4999"] {
         let read = format!("GET {key}");

@@ -77,7 +77,7 @@ pub async fn load(kvc: &Kvc) -> anyhow::Result<(Vec<String>, Workload)> {
 
 /// Loads the cluster with data of the given shape, and starts reads and writes.
 pub async fn load_with_shape(kvc: &Kvc, shape: Shape) -> anyhow::Result<(Vec<String>, Workload)> {
-    let addresses = vec![kvc.login(None).await?];
+    let addresses = vec![kvc.address_with_credentials(None).await?];
     let ledgers = workload::load(&addresses, shape).await?;
     let workload = Workload::start(&addresses, shape, ledgers, Duration::from_millis(5)).await?;
     Ok((addresses, workload))

@@ -56,10 +56,11 @@ async fn set_on_delete(kvc: &Kvc, policy: &str, owners: &str) -> anyhow::Result<
 async fn deleting_only_the_stateful_set_retains_the_volumes() -> anyhow::Result<()> {
     let kvc = cluster("delete-workload", 3, "").await?;
     set_on_delete(&kvc, "Delete", "KeyValueCluster KeyValueCluster KeyValueCluster").await?;
-    let () = workload::connect(&kvc.login(None).await?).await?.set("kept", "value").await?;
+    let () = workload::connect(&kvc.address_with_credentials(None).await?).await?.set("kept", "value").await?;
     let delete = ["-n", &kvc.namespace, "delete", "statefulset", "kv", "--wait=true", "--timeout=120s"];
     restart_with(&kvc, async { kubectl_ok(&delete, "").await.map(drop) }).await?;
-    let kept: Option<String> = workload::connect(&kvc.login(None).await?).await?.get("kept").await?;
+    let kept: Option<String> =
+        workload::connect(&kvc.address_with_credentials(None).await?).await?.get("kept").await?;
     ensure!(kept.as_deref() == Some("value"), "the data is gone: {kept:?}");
     set_on_delete(&kvc, "Retain", "").await?;
     volumes_after_delete(&kvc, 3).await?;
@@ -70,7 +71,7 @@ async fn deleting_only_the_stateful_set_retains_the_volumes() -> anyhow::Result<
 #[ignore = "needs a Kubernetes: make e2e"]
 async fn retain_policy_keeps_the_volumes_of_a_deleted_cluster() -> anyhow::Result<()> {
     let kvc = cluster("delete-retain", 3, "").await?;
-    let mut connection = workload::connect(&kvc.login(None).await?).await?;
+    let mut connection = workload::connect(&kvc.address_with_credentials(None).await?).await?;
     let () = connection.set("kept", "value").await?;
     volumes_after_delete(&kvc, 3).await?;
     clean_up(&kvc).await

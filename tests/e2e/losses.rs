@@ -56,7 +56,7 @@ async fn create_with_retained_volumes(namespace: &str) -> anyhow::Result<(Kvc, L
 }
 
 async fn verify_all(kvc: &Kvc, ledger: &Ledger) -> anyhow::Result<()> {
-    let tally = workload::verify(&[kvc.login(None).await?], ledger).await?;
+    let tally = workload::verify(&[kvc.address_with_credentials(None).await?], ledger).await?;
     ensure!(tally.acknowledged > 0 && tally.lost == 0 && tally.wrong == 0, "{tally:?}");
     Ok(())
 }
@@ -165,7 +165,7 @@ async fn recreated_cluster_adopts_orphaned_objects() -> anyhow::Result<()> {
     let owner = "jsonpath={.metadata.ownerReferences[*].uid}";
     let owner = kubectl_ok(&["-n", "orphaned", "get", "cronjob", "kv-backup", "-o", owner], "").await?;
     ensure!(Some(owner) == kvc.get().await?.metadata.uid, "the backup CronJob was not adopted");
-    let tally = workload::verify(&[kvc.login(None).await?], &ledger).await?;
+    let tally = workload::verify(&[kvc.address_with_credentials(None).await?], &ledger).await?;
     ensure!(tally.lost == 0 && tally.wrong == 0, "{tally:?}");
     clean_up(&kvc).await
 }

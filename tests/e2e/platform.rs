@@ -49,10 +49,10 @@ async fn eventually(mut check: impl AsyncFnMut() -> anyhow::Result<()>) -> anyho
 }
 
 /// The reply to a command on a new connection, or the error.
-async fn reply(login: &str, line: &str) -> String {
+async fn reply(endpoint: &str, line: &str) -> String {
     let words: Vec<&str> = line.split(' ').collect();
     let reply = async {
-        let mut connection = connect_once(&redis::Client::open(format!("redis://{login}"))?).await?;
+        let mut connection = connect_once(&redis::Client::open(format!("redis://{endpoint}"))?).await?;
         redis::cmd(words[0]).arg(&words[1..]).query_async::<redis::Value>(&mut connection).await
     };
     format!("{:?}", reply.await)
@@ -78,8 +78,8 @@ async fn disk_use_is_reported_volumes_grow_and_a_cache_evicts() -> anyhow::Resul
     ensure!(format!("{refusal:#}").contains("spec.storage.maxSize must be"), "{refusal:#}");
     kvc.apply(&spec("2Gi")).await?;
     kvc.wait_until_settled(3, WAIT_TIMEOUT).await?;
-    let login = kvc.login(None).await?;
-    Filler::connect(&login)?.write(WRITTEN_BYTES.try_into()?, WAIT_TIMEOUT)?;
+    let endpoint = kvc.address_with_credentials(None).await?;
+    Filler::connect(&endpoint)?.write(WRITTEN_BYTES.try_into()?, WAIT_TIMEOUT)?;
     let is_full = |disk: &NodeDisk| disk.live_bytes > WRITTEN_BYTES / 2 && disk.capacity_bytes == 512 << 20;
     kvc.wait_until("reporting its disks", WAIT_TIMEOUT, |cluster| all_disks(cluster, is_full)).await?;
     let table = kubectl_ok(&["-n", "growing", "get", "kvc"], "").await?;
@@ -111,7 +111,7 @@ async fn disk_use_is_reported_volumes_grow_and_a_cache_evicts() -> anyhow::Resul
     kvc.patch(r#"{"spec": {"eviction": {"policy": "allkeys-lrm", "thresholdPercent": 10}}}"#).await?;
     let has_evicted = |disk: &NodeDisk| disk.live_bytes < WRITTEN_BYTES / 2;
     kvc.wait_until("evicting", WAIT_TIMEOUT, |cluster| all_disks(cluster, has_evicted)).await?;
-    let policy = reply(&login, "CONFIG GET maxmemory-policy").await;
+    let policy = reply(&endpoint, "CONFIG GET maxmemory-policy").await;
     ensure!(policy.contains("allkeys-lrm"), "{policy}");
     clean_up(&kvc).await
 }
@@ -141,11 +141,11 @@ async fn secrets_follow_templates_and_a_user_has_its_own_password_and_databases(
     ensure!(text("REDIS_USERNAME").as_deref() == Some("charts.harbor"), "{:?}", text("REDIS_USERNAME"));
     ensure!(text("REDIS_PASSWORD").as_deref() == Some("swordfish"), "the password differs");
 
-    let login = format!("charts.harbor:swordfish@{}", kvc.address().await?);
+    let endpoint = format!("charts.harbor:swordfish@{}", kvc.address().await?);
     for (database, line, is_allowed) in
         [(1, "SET a b", true), (2, "FLUSHDB", true), (0, "GET a", false), (1, "FLUSHALL", false)]
     {
-        let reply = reply(&format!("{login}/{database}"), line).await;
+        let reply = reply(&format!("{endpoint}/{database}"), line).await;
         ensure!(reply.starts_with("Ok(") == is_allowed, "{line} in database {database}: {reply}");
     }
     clean_up(&kvc).await
@@ -156,7 +156,7 @@ async fn secrets_follow_templates_and_a_user_has_its_own_password_and_databases(
 async fn nodes_of_a_standby_and_of_a_replaced_cluster_refuse_writes() -> anyhow::Result<()> {
     let primary = cluster("standby", 3, "backup: {to: pvc://archive/kv, keep: 3}").await?;
     kubectl_ok(&["-n", "standby", "apply", "-f", "-"], &format!("{CLAIM}---\n{POLICY}")).await?;
-    execute(&mut connect(&primary.login(None).await?).await?, "SET cart pears").await?;
+    execute(&mut connect(&primary.address_with_credentials(None).await?).await?, "SET cart pears").await?;
     run_plugin(&primary, &["backup", "kv"]).await?;
     let secondary = Kvc::new(primary.client(), "standby", "second");
     let spec = "partitions: 64\nstorage: {size: 1Gi}\nrestore: {from: pvc://archive/kv, follow: true}";
@@ -169,8 +169,8 @@ async fn nodes_of_a_standby_and_of_a_replaced_cluster_refuse_writes() -> anyhow:
     let refuses_writes = async |kvc: &Kvc| {
         for pod in kvc.pods().await? {
             let address = pod.status.and_then(|status| status.pod_ip).context("a pod has no address")?;
-            let login = kvc.login(Some(&format!("{address}:6379"))).await?;
-            let (read, written) = (reply(&login, "GET cart").await, reply(&login, "SET other value").await);
+            let endpoint = kvc.address_with_credentials(Some(&format!("{address}:6379"))).await?;
+            let (read, written) = (reply(&endpoint, "GET cart").await, reply(&endpoint, "SET other value").await);
             ensure!(read.contains("pears") && written.to_uppercase().contains("READONLY"), "{read}, {written}");
         }
         Ok(())
@@ -179,7 +179,7 @@ async fn nodes_of_a_standby_and_of_a_replaced_cluster_refuse_writes() -> anyhow:
 
     secondary.patch(r#"{"spec": {"restore": {"follow": null}}}"#).await?;
     secondary.wait_until("available", WAIT_TIMEOUT, |cluster| has_condition(cluster, "Available")).await?;
-    execute(&mut connect(&secondary.login(None).await?).await?, "SET other value").await?;
+    execute(&mut connect(&secondary.address_with_credentials(None).await?).await?, "SET other value").await?;
     run_plugin(&primary, &["backup", "kv"]).await?;
     primary.wait_until("closed", WAIT_TIMEOUT, |cluster| !has_condition(cluster, "Available")).await?;
     eventually(async || refuses_writes(&primary).await).await?;

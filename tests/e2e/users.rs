@@ -54,7 +54,7 @@ async fn default_user_gets_a_new_password_when_its_secret_is_deleted() -> anyhow
         command_error(&kvc.address().await?, "", "SET a x").await?.contains("NOAUTH"),
         "an unauthenticated client can write"
     );
-    let first = kvc.login(None).await?;
+    let first = kvc.address_with_credentials(None).await?;
     let mut early = connect(&first, "").await?;
     redis::cmd("SET").arg("a").arg("x").query_async::<()>(&mut early).await?;
     let pods = async || anyhow::Ok(kvc.pods().await?.into_iter().map(|pod| pod.metadata.uid).collect::<Vec<_>>());
@@ -63,8 +63,8 @@ async fn default_user_gets_a_new_password_when_its_secret_is_deleted() -> anyhow
     kubectl_ok(&["-n", &kvc.namespace, "delete", "secret", "kv-user"], "").await?;
     let started = Instant::now();
     let second = loop {
-        match kvc.login(None).await {
-            Ok(login) if login != first => break login,
+        match kvc.address_with_credentials(None).await {
+            Ok(endpoint) if endpoint != first => break endpoint,
             _ => ensure!(started.elapsed() < WAIT_TIMEOUT, "the credentials were not rotated"),
         }
         tokio::time::sleep(Duration::from_millis(500)).await;

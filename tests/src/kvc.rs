@@ -170,7 +170,7 @@ impl Kvc {
     ///
     /// # Errors
     /// Fails if the Secret or the Service does not exist.
-    pub async fn login(&self, address: Option<&str>) -> anyhow::Result<String> {
+    pub async fn address_with_credentials(&self, address: Option<&str>) -> anyhow::Result<String> {
         let api: Api<Secret> = Api::namespaced(self.client.clone(), &self.namespace);
         let data = api.get(&format!("{}-user", self.name)).await?.data.unwrap_or_default();
         let text = |key: &str| {

@@ -57,7 +57,7 @@ impl Deferred {
         }
         let buffered = if referenced_collections(&object).next().is_some() {
             Some(detach(object))
-        } else if MovedValues::is_moved_value(&stored) && object.visible(0).is_some() {
+        } else if MovedValues::is_moved_value(&stored) && object.visible_ignoring_expiry().is_some() {
             self.buffer(object)
         } else if self.small_bytes < SMALL_BYTES_MAX && MovedValues::may_be_source(&object) {
             self.small_bytes += stored.len() + object.encoded_len() + SMALL_OVERHEAD_BYTES;
@@ -107,8 +107,8 @@ impl Deferred {
             object.iter().flat_map(referenced_collections).filter_map(|tree| self.pages.get(&tree)).flatten()
         {
             match &page.buffered {
-                Some(buffered) => items.add_deferred(page.key.stored(), buffered.clone()),
-                None => missing.push((page.key.stored(), page.bytes)),
+                Some(buffered) => items.add_deferred(page.key.stored_key(), buffered.clone()),
+                None => missing.push((page.key.stored_key(), page.bytes)),
             }
         }
         match object {

@@ -32,11 +32,13 @@ impl Replica {
                 Err(promised) => return Answer::Refused(promised),
             },
             Message::Read { .. } => return Answer::Objects(vec![Some(self.object.encode())]),
-            Message::Accept(proposal) | Message::AcceptIf(proposal, _) => match self.record.accept(proposal) {
-                Ok(decided) => decided,
-                Err(Rejection::Promised(ballot)) => return Answer::Refused(ballot),
-                Err(Rejection::MissingKeys(_)) => return Answer::Differs,
-            },
+            Message::Accept(proposal) | Message::AcceptIfCopiesMatch(proposal, _) => {
+                match self.record.accept(proposal) {
+                    Ok(decided) => decided,
+                    Err(Rejection::Promised(ballot)) => return Answer::Refused(ballot),
+                    Err(Rejection::MissingKeys(_)) => return Answer::CopiesDiffer,
+                }
+            }
             Message::Decided(batch) => self.record.decide(batch),
         };
         let objects = decided.into_iter().filter_map(|item| Object::decode(item.object).ok());

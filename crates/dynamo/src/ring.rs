@@ -132,7 +132,7 @@ impl Policy {
 
 impl Eviction {
     /// The default threshold. The remaining space is for garbage, which keeps compaction cheap.
-    pub const THRESHOLD_PERCENT: u8 = 70;
+    pub const THRESHOLD_PERCENT_DEFAULT: u8 = 70;
     /// The highest threshold. Beyond it, compaction would rewrite each byte many times to keep up.
     pub const THRESHOLD_PERCENT_MAX: u8 = 80;
 }

@@ -36,7 +36,8 @@
 //! # Several slots
 //!
 //! A transaction across several slots executes in a batch of one of them, its *home slot*, and uses two-phase commit. Each other
-//! slot accepts its part as an *intent*: a batch with a [`Condition`]. The home slot then decides a batch that also writes its
+//! slot accepts its part as an *intent*: a batch with a [`CommitCondition`]. The home slot then decides a batch that also writes
+//! its
 //! *commit record*, a hidden key, which satisfies the condition. An intent is decided only when its condition is known to be
 //! satisfied.
 //!
@@ -109,7 +110,7 @@ impl Item {
 
 /// The condition of an intent: that a particular attempt of a cross-slot transaction commits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Condition {
+pub struct CommitCondition {
     /// The home slot.
     pub home: u16,
     /// The only ballot of the home slot in which the attempt can commit.
@@ -118,7 +119,7 @@ pub struct Condition {
     pub counter: u64,
 }
 
-impl Condition {
+impl CommitCondition {
     /// Returns whether this copy of the commit record proves the commit. `false` proves nothing, because the copy may be stale.
     #[must_use]
     pub fn is_met_by(&self, commit_record: &Object) -> bool {
@@ -140,11 +141,11 @@ pub struct Proposal {
     /// The batch's writes.
     pub items: Vec<Item>,
     /// The previous decided batch.
-    pub previous: Option<BatchId>,
+    pub previous_batch: Option<BatchId>,
     /// The keys of the previous batch. For replicas that have not accepted that batch, their current objects are included.
-    pub before: Vec<Item>,
+    pub previous_writes: Vec<Item>,
     /// If set, the batch is an intent: acceptance by a quorum does not decide it.
-    pub condition: Option<Condition>,
+    pub condition: Option<CommitCondition>,
 }
 
 /// A request from a leader to a replica.
@@ -164,7 +165,7 @@ pub enum Message {
     /// Accept a batch, durably.
     Accept(Proposal),
     /// Apply the previous batch, and then accept this one only if the local copies of these keys match the leader's hashes.
-    AcceptIf(Proposal, Vec<(Bytes, u64)>),
+    AcceptIfCopiesMatch(Proposal, Vec<(Bytes, u64)>),
     /// This batch is decided: apply it.
     Decided(BatchId),
 }
@@ -180,6 +181,6 @@ pub enum Answer {
     Accepted,
     /// Response to any request: the replica has promised this higher ballot.
     Refused(BallotNumber),
-    /// Response to [`Message::AcceptIf`]: a key's copy differs from the leader's. Nothing was accepted.
-    Differs,
+    /// Response to [`Message::AcceptIfCopiesMatch`]: a key's copy differs from the leader's. Nothing was accepted.
+    CopiesDiffer,
 }

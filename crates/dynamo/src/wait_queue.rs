@@ -1,7 +1,7 @@
 //! The wait queue of the clients that are blocked on one key, ordered by when they started to wait.
 //!
 //! One replica of the key maintains the queue. It wakes as many clients as the key has items, longest-waiting first.
-//! Each woken client has a short time (its *turn*) to take an item, and does so after the clients ahead of it. If a woken client
+//! Each woken client has a short time to take an item, and does so after the clients ahead of it. If a woken client
 //! finds nothing because another client was faster, it re-enters the queue at the same position.
 
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 /// A client that does not renew its entry within this time is assumed to have left.
 pub const ENTRY_TTL_MS: u64 = 5_000;
 /// Default time that a woken client has to take an item, before the next client is woken instead.
-pub const TURN_MS: u64 = 100;
+pub const WAKEUP_TIMEOUT_MS: u64 = 100;
 
 /// A wait queue of blocked clients. `T` identifies a client.
 #[derive(Debug)]
@@ -20,7 +20,7 @@ pub struct WaitQueue<T> {
     unusable_hash: Option<u64>,
     /// Whether a client may have been woken and not left yet. `is_empty_at` recomputes it.
     has_woken: bool,
-    turn_ms: u64,
+    wakeup_timeout_ms: u64,
 }
 
 #[derive(Debug, Default)]
@@ -34,23 +34,23 @@ struct Waiter {
 }
 
 impl Waiter {
-    fn is_expired(&self, now_ms: u64, turn_ms: u64) -> bool {
-        let woken = self.woken_ms.is_some_and(|woken_ms| now_ms.saturating_sub(woken_ms) >= turn_ms);
+    fn is_expired(&self, now_ms: u64, wakeup_timeout_ms: u64) -> bool {
+        let woken = self.woken_ms.is_some_and(|woken_ms| now_ms.saturating_sub(woken_ms) >= wakeup_timeout_ms);
         woken || now_ms.saturating_sub(self.entered_ms) >= ENTRY_TTL_MS
     }
 }
 
 impl<T> Default for WaitQueue<T> {
     fn default() -> Self {
-        Self::with_turn_ms(TURN_MS)
+        Self::with_wakeup_timeout_ms(WAKEUP_TIMEOUT_MS)
     }
 }
 
 impl<T> WaitQueue<T> {
-    /// Creates a queue in which a woken client has `turn_ms` milliseconds to take an item.
+    /// Creates a queue in which a woken client has `wakeup_timeout_ms` milliseconds to take an item.
     #[must_use]
-    pub fn with_turn_ms(turn_ms: u64) -> Self {
-        Self { waiting: BTreeMap::new(), unusable_hash: None, has_woken: false, turn_ms }
+    pub fn with_wakeup_timeout_ms(wakeup_timeout_ms: u64) -> Self {
+        Self { waiting: BTreeMap::new(), unusable_hash: None, has_woken: false, wakeup_timeout_ms }
     }
 }
 
@@ -77,7 +77,7 @@ impl<T: Ord + Clone> WaitQueue<T> {
             if left == 0 {
                 break;
             }
-            if waiting.is_expired(now_ms, self.turn_ms) {
+            if waiting.is_expired(now_ms, self.wakeup_timeout_ms) {
                 expired.push(position.clone());
                 continue;
             }
@@ -94,12 +94,12 @@ impl<T: Ord + Clone> WaitQueue<T> {
         woken
     }
 
-    /// Returns whether a woken client's turn is still in progress.
+    /// Returns whether a client was woken, and has neither left nor timed out.
     #[must_use]
-    pub fn is_turn_taken(&self, now_ms: u64) -> bool {
+    pub fn has_active_wakeup(&self, now_ms: u64) -> bool {
         self.waiting
             .values()
-            .any(|waiting| waiting.woken_ms.is_some() && !waiting.is_expired(now_ms, self.turn_ms))
+            .any(|waiting| waiting.woken_ms.is_some() && !waiting.is_expired(now_ms, self.wakeup_timeout_ms))
     }
 
     /// Returns whether a woken client must wait before it takes an item, because a client ahead of it was woken too and has not
@@ -108,7 +108,9 @@ impl<T: Ord + Clone> WaitQueue<T> {
     pub fn must_wait(&self, since_ms: u64, client: T, now_ms: u64) -> bool {
         let position = (since_ms, client);
         let is_awaited = |waiting: &Waiter| {
-            waiting.woken_ms.is_some() && !waiting.has_arrived && !waiting.is_expired(now_ms, self.turn_ms)
+            waiting.woken_ms.is_some()
+                && !waiting.has_arrived
+                && !waiting.is_expired(now_ms, self.wakeup_timeout_ms)
         };
         self.waiting.get(&position).is_some_and(|waiting| waiting.woken_ms.is_some())
             && self.waiting.range(..position).any(|(_, waiting)| is_awaited(waiting))
@@ -123,7 +125,7 @@ impl<T: Ord + Clone> WaitQueue<T> {
 
     /// Removes the clients that have timed out, and returns whether the queue is then empty.
     pub fn is_empty_at(&mut self, now_ms: u64) -> bool {
-        self.waiting.retain(|_, waiting| !waiting.is_expired(now_ms, self.turn_ms));
+        self.waiting.retain(|_, waiting| !waiting.is_expired(now_ms, self.wakeup_timeout_ms));
         self.has_woken = self.waiting.values().any(|waiting| waiting.woken_ms.is_some());
         self.waiting.is_empty()
     }
@@ -134,7 +136,7 @@ impl<T: Ord + Clone> WaitQueue<T> {
         self.waiting.is_empty()
     }
 
-    /// Returns whether a woken client's turn may be in progress.
+    /// Returns whether a client may have been woken and not left yet.
     #[must_use]
     pub fn has_woken(&self) -> bool {
         self.has_woken
@@ -186,7 +188,7 @@ mod tests {
         assert!(!queue.must_wait(20, "b", 40), "a client that was not woken never waits");
         assert_eq!(queue.wake(2, 1, 50), ["a", "b"]);
         assert!(!queue.must_wait(10, "a", 51) && queue.must_wait(20, "b", 51) && !queue.must_wait(30, "c", 51));
-        assert!(!queue.must_wait(20, "b", 50 + TURN_MS), "the turn of a has expired");
+        assert!(!queue.must_wait(20, "b", 50 + WAKEUP_TIMEOUT_MS), "the wakeup of a has expired");
         queue.mark_arrived(10, "a");
         assert!(!queue.must_wait(20, "b", 52));
         // Client a found nothing, and is woken again.
@@ -198,15 +200,15 @@ mod tests {
     }
 
     #[test]
-    fn turn_stays_taken_when_an_older_client_enters() {
-        let mut queue = WaitQueue::with_turn_ms(2000);
+    fn wakeup_stays_active_when_an_older_client_enters() {
+        let mut queue = WaitQueue::with_wakeup_timeout_ms(2000);
         queue.enter(20, "b", 30);
-        assert!(!queue.is_turn_taken(30));
+        assert!(!queue.has_active_wakeup(30));
         assert_eq!(queue.wake(1, 30, 30), ["b"]);
         queue.enter(10, "a", 40);
-        assert!(queue.is_turn_taken(40) && !queue.is_turn_taken(2030));
+        assert!(queue.has_active_wakeup(40) && !queue.has_active_wakeup(2030));
         queue.leave(20, "b");
-        assert!(!queue.is_turn_taken(50));
+        assert!(!queue.has_active_wakeup(50));
         assert_eq!(queue.wake(1, 50, 50), ["a"]);
     }
 
@@ -216,8 +218,8 @@ mod tests {
         queue.enter(10, "a", 10);
         queue.enter(20, "b", 20);
         assert_eq!(queue.wake(1, 1, 100), ["a"]);
-        assert!(queue.wake(1, 1, 100 + TURN_MS - 1).is_empty());
-        assert_eq!(queue.wake(1, 1, 100 + TURN_MS), ["b"]);
+        assert!(queue.wake(1, 1, 100 + WAKEUP_TIMEOUT_MS - 1).is_empty());
+        assert_eq!(queue.wake(1, 1, 100 + WAKEUP_TIMEOUT_MS), ["b"]);
         queue.enter(30, "c", 150);
         assert!(!queue.is_empty_at(150 + ENTRY_TTL_MS - 1));
         assert!(queue.is_empty_at(150 + ENTRY_TTL_MS));

@@ -244,9 +244,9 @@ fn proposal(rng: &mut FuzzRng) -> Proposal {
         placement_epoch: rng.number(),
         id: id(rng),
         items: items(rng),
-        previous: rng.one_in(2).then(|| id(rng)),
-        before: items(rng),
-        condition: rng.one_in(2).then(|| dynamo::transaction::Condition {
+        previous_batch: rng.one_in(2).then(|| id(rng)),
+        previous_writes: items(rng),
+        condition: rng.one_in(2).then(|| dynamo::transaction::CommitCondition {
             home: 7,
             ballot: ballot(rng),
             counter: rng.number(),
@@ -264,9 +264,9 @@ fn decoders_of_transactions_survive_anything() {
         let good = [
             record.encode(),
             Message::Prepare(first.ballot).encode(),
-            Message::Read { ballot: first.ballot, decided: first.previous, keys: keys.clone() }.encode(),
+            Message::Read { ballot: first.ballot, decided: first.previous_batch, keys: keys.clone() }.encode(),
             Message::Accept(first.clone()).encode(),
-            Message::AcceptIf(first.clone(), keys).encode(),
+            Message::AcceptIfCopiesMatch(first.clone(), keys).encode(),
             Message::Decided(first.id).encode(),
             Answer::Promised(Some(first.clone())).encode(),
             Answer::Objects(vec![None, Some(rng.bytes(5).into())]).encode(),

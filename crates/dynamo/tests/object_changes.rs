@@ -295,7 +295,7 @@ impl Run {
 
     fn check(&self) {
         for Copy { object, known } in &self.replicas {
-            let visible = object.visible(0);
+            let visible = object.visible_ignoring_expiry();
             match self.kind {
                 Kind::String => {
                     let expected = self.counter(known).map(|number| Bytes::from(number.to_string()));
@@ -435,7 +435,7 @@ proptest! {
         }
         run.step(&Step::Send { from: 0, to: 1 });
         let sum: i64 = additions.iter().map(|(_, step)| step).sum();
-        let shown = run.replicas[REPLICAS - 1].object.visible(0).unwrap().string();
+        let shown = run.replicas[REPLICAS - 1].object.visible_ignoring_expiry().unwrap().string();
         prop_assert_eq!(shown, sum.to_string());
     }
 }

@@ -45,14 +45,14 @@ pub struct Limits {
     /// Writes are rejected when the disk has less free space than this, in bytes.
     pub disk_reserve_bytes: u64,
     /// Interval between checks for hints that can be delivered.
-    pub hint_pause: Duration,
+    pub hint_delivery_interval: Duration,
     /// Interval between rounds of anti-entropy.
-    pub repair_pause: Duration,
+    pub anti_entropy_interval: Duration,
     /// Minimum interval between rounds of garbage collection of deleted and expired keys. It is longer after a slow round.
-    pub collect_pause: Duration,
+    pub gc_interval: Duration,
     /// When an object has more obsolete version-vector entries than this, the unneeded ones are pruned. Up to 15 always remain:
     /// one for each replica except one.
-    pub notes_max: usize,
+    pub obsolete_entries_max: usize,
     /// How long a client request may take before it fails with an error.
     pub request_timeout: Duration,
     /// How long to wait for a replica before querying another one instead.
@@ -125,10 +125,10 @@ impl Default for Limits {
             peer_requests_max: 64 << 10,
             hint_bytes_max: 1 << 30,
             disk_reserve_bytes: 128 << 20,
-            hint_pause: Duration::from_millis(500),
-            repair_pause: Duration::from_secs(2),
-            collect_pause: Duration::from_secs(1),
-            notes_max: 16,
+            hint_delivery_interval: Duration::from_millis(500),
+            anti_entropy_interval: Duration::from_secs(2),
+            gc_interval: Duration::from_secs(1),
+            obsolete_entries_max: 16,
             request_timeout: Duration::from_secs(5),
             replica_timeout: Duration::from_secs(1),
             read_leases: true,

@@ -37,9 +37,9 @@ impl Database {
         number.try_into().ok().filter(|&number| number < Self::COUNT).map(Self)
     }
 
-    /// Whether clients can select this database.
+    /// Whether clients can select this database. The others are internal.
     #[must_use]
-    pub fn is_selectable(self) -> bool {
+    pub fn is_client_database(self) -> bool {
         self.0 < Self::COUNT
     }
 
@@ -57,7 +57,7 @@ impl Database {
 
     /// Returns the stored form of a key in this database.
     #[must_use]
-    pub fn stored(self, key: &Bytes) -> Bytes {
+    pub fn stored_key(self, key: &Bytes) -> Bytes {
         if self.0 == 0 && !key.starts_with(&PREFIX) {
             return key.clone();
         }
@@ -113,14 +113,14 @@ mod tests {
             let mut all = std::collections::HashSet::new();
             for number in 0..Database::COUNT {
                 let database = Database::from_number(number).unwrap();
-                let stored = database.stored(&key);
+                let stored = database.stored_key(&key);
                 assert_eq!(Database::decode_key(&stored), (database, key.clone()));
                 assert!(all.insert(stored.clone()), "{key:?} is the same in two databases");
                 let changes_slot = key.is_empty() || (hash_tag(&key).is_none() && key.contains(&b'}'));
                 assert!(changes_slot || slot(&stored) == slot(&key), "{key:?} in {number}");
             }
         }
-        assert_eq!(Database::default().stored(&Bytes::from_static(b"foo")), "foo");
+        assert_eq!(Database::default().stored_key(&Bytes::from_static(b"foo")), "foo");
         assert!(Database::from_number(16).is_none() && Database::from_number(-1).is_none());
     }
 

@@ -73,13 +73,13 @@ impl<'a> Store<'a> {
     }
 
     /// Returns the stored form of a key, which encodes its database.
-    pub(crate) fn stored(&self, key: &Bytes) -> Bytes {
-        self.scope.database.stored(key)
+    pub(crate) fn stored_key(&self, key: &Bytes) -> Bytes {
+        self.scope.database.stored_key(key)
     }
 
     /// Publishes a keyspace event that only the command's handler can detect.
     pub(crate) fn notify(&self, key: &Bytes, event: &str) {
-        self.inner.publish_keyspace_events(&[KeyEvent::new(self.stored(key), event)]);
+        self.inner.publish_keyspace_events(&[KeyEvent::new(self.stored_key(key), event)]);
     }
 
     /// Whether collections may be written as [trees](crate::collections): nodes of level 1 cannot read them.
@@ -89,19 +89,19 @@ impl<'a> Store<'a> {
 
     /// Reads a key.
     pub(crate) async fn read(&self, key: &Bytes) -> Result<ReadResult, RequestError> {
-        let object = self.inner.get(self.stored(key), self.scope.consistency).await?;
+        let object = self.inner.get(self.stored_key(key), self.scope.consistency).await?;
         Ok(ReadResult { object, now_ms: self.inner.now_ms() })
     }
 
     /// Reads a key without waiting. Returns `None` if other replicas must be queried.
     pub(crate) fn try_read(&self, key: &Bytes) -> Option<ReadResult> {
-        let object = self.inner.try_get(&self.stored(key), self.scope.consistency)?;
+        let object = self.inner.try_get(&self.stored_key(key), self.scope.consistency)?;
         Some(ReadResult { object, now_ms: self.inner.now_ms() })
     }
 
     /// Reads several keys concurrently, and returns a result for each.
     pub(crate) async fn read_all(&self, keys: Vec<Bytes>) -> Vec<Result<ReadResult, RequestError>> {
-        let keys = keys.iter().map(|key| self.stored(key)).collect();
+        let keys = keys.iter().map(|key| self.stored_key(key)).collect();
         let objects = self.inner.get_all(keys, self.scope.consistency).await;
         let now_ms = self.inner.now_ms();
         objects.into_iter().map(|object| object.map(|object| ReadResult { object, now_ms })).collect()
@@ -141,7 +141,7 @@ impl<'a> Store<'a> {
         expires_at_ms: Option<u64>,
     ) -> Result<Written, RequestError> {
         let write = Write { payload: Payload::Bytes(value), expires_at_ms, causality: Causality::Overwrite };
-        self.inner.put(self.stored(key), write, self.scope.consistency).await
+        self.inner.put(self.stored_key(key), write, self.scope.consistency).await
     }
 
     /// Writes strings to distinct keys, and deletes the keys whose value is `None`. Returns the results in the same order.
@@ -152,7 +152,7 @@ impl<'a> Store<'a> {
     ) -> Vec<Result<Written, RequestError>> {
         let write = |(key, value): (Bytes, Option<Bytes>)| {
             let payload = value.map(escape_string).map_or(Payload::Tombstone, Payload::Bytes);
-            (self.stored(&key), Write { payload, expires_at_ms, causality: Causality::Overwrite })
+            (self.stored_key(&key), Write { payload, expires_at_ms, causality: Causality::Overwrite })
         };
         let writes = values.into_iter().map(write).collect();
         self.inner.put_all(writes, self.scope.consistency).await
@@ -160,7 +160,7 @@ impl<'a> Store<'a> {
 
     /// Deletes a key, superseding all values that the coordinating replica has.
     pub(crate) async fn delete(&self, key: Bytes) -> Result<Written, RequestError> {
-        self.delete_stored(self.stored(&key)).await
+        self.delete_stored(self.stored_key(&key)).await
     }
 
     /// Deletes a key that is given in its stored form.
@@ -171,7 +171,7 @@ impl<'a> Store<'a> {
 
     /// Applies a change to a key. A refusal is returned as an error.
     pub(crate) async fn change(&self, key: &Bytes, change: Change) -> Result<Outcome, CommandError> {
-        match self.inner.change(self.stored(key), change, self.scope.consistency).await? {
+        match self.inner.change(self.stored_key(key), change, self.scope.consistency).await? {
             Outcome::Refused(refusal) => Err(CommandError::Refused(refusal)),
             outcome => Ok(outcome),
         }

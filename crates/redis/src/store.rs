@@ -197,7 +197,7 @@ const SLOT_LOCK: &[u8] = &[3];
 impl AwaitedKey {
     /// Returns the wait for the lock of a hash slot.
     pub(crate) fn slot_lock(slot: u16) -> Self {
-        Self { key: PageKey { slot, tree: 0, number: 0 }.stored(), condition: Bytes::from_static(SLOT_LOCK) }
+        Self { key: PageKey { slot, tree: 0, number: 0 }.stored_key(), condition: Bytes::from_static(SLOT_LOCK) }
     }
 
     /// Whether this is a wait for a slot lock: temporary exclusive use of a hash slot. The lock is advisory, and excludes only
@@ -401,7 +401,7 @@ const COMMIT_RECORD: &[u8] = b"commit";
 /// The hidden key that a home slot writes to commit a transaction over several slots. It is never deleted or flushed.
 #[must_use]
 pub fn commit_record(slot: u16) -> Bytes {
-    Database::SCRIPTS.stored(&key_in_slot(slot, COMMIT_RECORD))
+    Database::SCRIPTS.stored_key(&key_in_slot(slot, COMMIT_RECORD))
 }
 
 /// Whether a stored key is a [`commit_record`].

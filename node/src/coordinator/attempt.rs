@@ -5,7 +5,7 @@ use super::{Coordinator, RequestError};
 use crate::config::Limits;
 use crate::replica::ReplicaError;
 use dynamo::hlc::Hlc;
-use dynamo::transaction::Condition;
+use dynamo::transaction::CommitCondition;
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::time::Duration;
@@ -37,7 +37,7 @@ pub(super) enum BallotError {
     /// accepted the batch.
     DiskFull { reason: String, is_accepted: bool },
     /// The slot has an intent whose outcome this node has to learn first.
-    InDoubt(Condition),
+    InDoubt(CommitCondition),
     /// Other slots that the batch needs are unavailable. Nothing was written.
     Blocked(Blocked),
     /// The attempt failed for another reason.

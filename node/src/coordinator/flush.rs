@@ -57,7 +57,7 @@ impl Coordinator {
         }
         let is_flushed = |other: Database| match database {
             Some(database) => other == database,
-            None => other.is_selectable() || other == Database::TRANSFERS,
+            None => other.is_client_database() || other == Database::TRANSFERS,
         };
         let (id, limits) = (rand::random(), &self.parts.limits);
         let announced = AnnounceFlush { id, database: database.map(|database| database.number().into()) };

@@ -263,7 +263,7 @@ impl QuorumRead {
         options: Consistency,
     ) -> Arc<Self> {
         // The operation must start before anything is read.
-        let operation = coordinator.parts.replica.begin_operation();
+        let operation = coordinator.parts.replica.grace_period_guard();
         let KeyRead { token, needed, local_copy, .. } = keys[0];
         let list = &installed.placement(token).preference;
         let mut state = State {

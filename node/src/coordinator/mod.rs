@@ -7,9 +7,9 @@
 
 mod attempt;
 mod flush;
-mod for_peers;
 mod forward;
 mod get;
+mod handlers;
 mod occupied;
 mod put;
 mod put_all;

@@ -185,7 +185,7 @@ impl Coordinator {
             }
         };
         // No tombstone is collected until this operation ends. Otherwise an in-flight copy could resurrect the key.
-        let (operation, failed_commits) = (replica.begin_operation(), replica.failed_commits());
+        let (operation, failed_commits) = (replica.grace_period_guard(), replica.failed_commits());
         let unreplicated = replica.begin_unreplicated(token);
         // This waits only if the commit queue is full.
         let coordinated = self.with_timeout(async {
@@ -213,7 +213,7 @@ impl Coordinator {
             replica.read_leases.drop_all_slots();
         }
         // The other replicas may have reported a FLUSHDB with a later timestamp, which would hide the write.
-        if replica.is_flushed(key, timestamp) {
+        if replica.is_timestamp_flushed(key, timestamp) {
             return Err(match timestamp_mode {
                 TimestampMode::Within(_) => AttemptError::Retry,
                 TimestampMode::Proposed(_) | TimestampMode::Final(_) => {
@@ -294,7 +294,7 @@ impl Coordinator {
         options: Consistency,
         timestamp_mode: TimestampMode,
     ) -> Result<Written, AttemptError> {
-        let operation = self.parts.replica.begin_operation();
+        let operation = self.parts.replica.grace_period_guard();
         let CoordinatedWrite { encoded, object, timestamp, .. } =
             self.parts.replica.coordinate_blind(key, write, timestamp_mode)?;
         let (installed, key) = (installed.clone(), key.clone());

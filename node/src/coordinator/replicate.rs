@@ -153,7 +153,7 @@ impl Replication {
         let replicas = installed.placement(installed.view.token(key)).preference.len();
         let options =
             Consistency { write: u8::try_from(replicas / 2 + 1).ok(), strict: true, ..Consistency::default() };
-        let operation = coordinator.parts.replica.begin_operation();
+        let operation = coordinator.parts.replica.grace_period_guard();
         Self::start(coordinator, installed.clone(), key.clone(), object, options, None, operation)
     }
 

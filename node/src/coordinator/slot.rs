@@ -247,9 +247,9 @@ impl Coordinator {
         Ok(bytes)
     }
 
-    /// Returns the replica that leads a slot in place of this node while the local disk is full, and otherwise `None`. The
-    /// substitute is the next reachable replica, which has the batches that this node cannot accept.
-    pub(crate) fn substitute_leader(&self, installed: &InstalledRing, slot: u16) -> Option<MemberIndex> {
+    /// Returns the replica that leads a slot in place of this node while the local disk is full, and otherwise `None`. It
+    /// is the next reachable replica, which has the batches that this node cannot accept.
+    pub(crate) fn leader_while_disk_full(&self, installed: &InstalledRing, slot: u16) -> Option<MemberIndex> {
         if self.parts.replica.committer().has_disk_space() {
             return None;
         }
@@ -259,14 +259,15 @@ impl Coordinator {
         replicas.find(|&member| self.parts.peers.by_index(member).is_some_and(|peer| peer.is_up()))
     }
 
-    /// Executes a transaction as the leader of its home slot, or forwards it to a [substitute](Coordinator::substitute_leader).
+    /// Executes a transaction as the leader of its home slot, or forwards it
+    /// [if the disk is full](Coordinator::leader_while_disk_full).
     pub(super) async fn transact_as_leader(
         &self,
         installed: &InstalledRing,
         keys: Vec<Bytes>,
         transaction: Transaction,
     ) -> Result<Bytes, AttemptError> {
-        if let Some(next) = self.substitute_leader(installed, slot(&keys[0])) {
+        if let Some(next) = self.leader_while_disk_full(installed, slot(&keys[0])) {
             return self.forward_transaction(installed, next, &keys, &transaction, None).await;
         }
         self.transact_locally(keys, transaction).await

@@ -140,7 +140,7 @@ impl Supervisor {
         let (nodes, partitions) = (u32::try_from(requested.nodes)?, PartitionCount::new(partitions)?);
         let desired =
             Desired::for_processes(cluster, NODE_NAME_PREFIX, nodes, partitions, quorums, copy_bytes_per_second);
-        let threshold_percent = Eviction::THRESHOLD_PERCENT;
+        let threshold_percent = Eviction::THRESHOLD_PERCENT_DEFAULT;
         let eviction =
             self.settings.eviction.map(|order| Eviction { order, threshold_percent, volume_bytes: None });
         let policy = Policy { eviction, ..Policy::default() };

@@ -91,9 +91,7 @@ impl Dispatcher {
                 self.keyspace_events.handle_listeners(listeners).map_err(invalid_request)
             }
             Some(Operation::OccupiedSlots(_)) => Ok(reply::Result::OccupiedSlots(replica.occupied_slots())),
-            Some(Operation::GetStatistics(message)) => {
-                Ok(Box::pin(self.statistics.handle_get_statistics(&message)).await)
-            }
+            Some(Operation::GetStatistics(query)) => Ok(Box::pin(self.statistics.handle_request(&query)).await),
             Some(Operation::AnnounceFlush(announced)) => Ok(coordinator.handle_announce_flush(announced)),
             Some(Operation::Flush(flush)) => Ok(Box::pin(coordinator.handle_flush(&flush)).await),
             None => Err(failure_reply(failure::Code::Invalid, "no operation")),

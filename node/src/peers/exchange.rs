@@ -205,7 +205,7 @@ impl Session {
             let Ok(permit) = permit else { return };
             // Reset the timeout only now, because time in which this side was not reading must not count against the peer.
             idle.record_message();
-            let operation = session.peers.replica.begin_operation();
+            let operation = session.peers.replica.grace_period_guard();
             // Check only after the operation has started. Tombstone collection, which waits for in-flight operations, then either
             // waits for this frame, or the frame is never executed.
             if session.replaced.is_cancelled() {

@@ -66,7 +66,7 @@ impl ChangeTracker {
 
     /// Records that a key has changed.
     pub fn record(&self, stored_key: &[u8]) {
-        if !self.has_subscribers.load(Ordering::SeqCst) || !Database::of_key(stored_key).is_selectable() {
+        if !self.has_subscribers.load(Ordering::SeqCst) || !Database::of_key(stored_key).is_client_database() {
             return;
         }
         let (_, key) = Database::decode_key(&Bytes::copy_from_slice(stored_key));
@@ -110,8 +110,8 @@ mod tests {
         let (changes, node) = (ChangeTracker::default(), Uuid::from_u128(1));
         changes.record(b"before");
         changes.subscribe(node, 1000);
-        let other = Database::from_number(3).unwrap().stored(&Bytes::from_static(b"b"));
-        let scripts = Database::SCRIPTS.stored(&Bytes::from_static(b"s"));
+        let other = Database::from_number(3).unwrap().stored_key(&Bytes::from_static(b"b"));
+        let scripts = Database::SCRIPTS.stored_key(&Bytes::from_static(b"s"));
         [&b"a"[..], b"a", &other, &scripts].into_iter().for_each(|key| changes.record(key));
         assert_eq!(changes.rotate(1500), (vec![node], ChangedKeys::default()));
         changes.record(b"c");

@@ -163,7 +163,7 @@ impl ObjectStats {
     /// Returns the stats of a key and its object, whose encoded size is `encoded_bytes`.
     #[must_use]
     pub fn of(key: &[u8], object: &Object, encoded_bytes: usize) -> Self {
-        let live = i64::from(object.visible(0).is_some());
+        let live = i64::from(object.visible_ignoring_expiry().is_some());
         let bytes = i64::try_from(key.len() + encoded_bytes).unwrap_or(i64::MAX);
         let live_other_dbs = if database::is_in_other_database(key) { live } else { 0 };
         let database = Database::of_key(key).number();

@@ -70,7 +70,7 @@ mod tests {
         let value =
             Value { timestamp: Hlc::from_wall(1), expires_at_ms: None, payload: Payload::Bytes(Bytes::new()) };
         let object = Object::default().overwrite(Actor { incarnation: 1, birth: 1 }, value);
-        let stored = Database::from_number(9).unwrap().stored(&Bytes::from_static(b"key"));
+        let stored = Database::from_number(9).unwrap().stored_key(&Bytes::from_static(b"key"));
         counters.replace(Token(7), ObjectStats::default(), ObjectStats::of(&stored, &object, 100));
         assert_eq!(
             (counters.by_database(&counters.total())[9], earlier(&counters)),

@@ -51,7 +51,7 @@ impl Replica {
             return Ok(Purpose::Data);
         }
         let is_recovery = proposal.id.ballot != proposal.ballot;
-        Ok(match (self.adds_data(&proposal.items)?, self.adds_data(&proposal.before)?) {
+        Ok(match (self.adds_data(&proposal.items)?, self.adds_data(&proposal.previous_writes)?) {
             (false, false) => Purpose::Deletion,
             (true, _) if !is_recovery => Purpose::Data,
             // Until the earlier batch is stored, no key of the slot can be deleted or moved, so it may use the reserve for
@@ -87,6 +87,6 @@ impl Replica {
     }
 
     fn is_dead_or_flushed(&self, key: &[u8], object: &Object) -> bool {
-        !object.is_live_at(self.now_ms()) || self.hides(key, object)
+        !object.is_live_at(self.now_ms()) || self.is_flushed(key, object)
     }
 }

@@ -84,7 +84,7 @@ impl FlushTimes {
         Hlc(until.map_or(0, |until| until.load(SeqCst)))
     }
 
-    fn hides(&self, key: &[u8], object: &Object) -> bool {
+    fn is_flushed(&self, key: &[u8], object: &Object) -> bool {
         object.max_timestamp().is_some_and(|newest| newest <= self.time_of(key))
     }
 
@@ -185,14 +185,14 @@ impl Replica {
 
     /// Returns whether a flush hides a value that was written to the key at `written`.
     #[must_use]
-    pub fn is_flushed(&self, key: &[u8], written: Hlc) -> bool {
+    pub fn is_timestamp_flushed(&self, key: &[u8], written: Hlc) -> bool {
         written <= self.flushed.time_of(key)
     }
 
     /// Returns whether a flush hides all values of an object.
     #[must_use]
-    pub fn hides(&self, key: &[u8], object: &Object) -> bool {
-        self.flushed.hides(key, object)
+    pub fn is_flushed(&self, key: &[u8], object: &Object) -> bool {
+        self.flushed.is_flushed(key, object)
     }
 
     /// Returns the object without the values that a flush hides.
@@ -206,7 +206,7 @@ impl Replica {
 
     /// Schedules garbage collection of the slot if a flush hides a newly stored object.
     pub(super) fn mark_if_hidden(&self, slot: u16, key: &[u8], object: &Object) {
-        if self.hides(key, object) {
+        if self.is_flushed(key, object) {
             self.flushed.mark_slot(slot);
             self.counters.schedule_scan(slot.into(), 0);
         }
@@ -284,9 +284,11 @@ impl Replica {
                 if let Some((_, key)) = token_and_key(storage_key)
                     && let Ok(object) = Object::decode(Bytes::copy_from_slice(encoded))
                 {
-                    let is_hidden = flushed.hides(key, &object);
+                    let is_hidden = flushed.is_flushed(key, &object);
                     has_hidden |= is_hidden;
-                    visible += u64::from(!is_hidden && !is_in_other_database(key) && object.visible(0).is_some());
+                    visible += u64::from(
+                        !is_hidden && !is_in_other_database(key) && object.visible_ignoring_expiry().is_some(),
+                    );
                 }
                 if has_hidden && !count_all { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;

@@ -244,7 +244,7 @@ impl Replica {
             siblings_refused: AtomicU64::new(0),
             bounds: ObjectBounds::of(limits),
             undecided_timeout: limits.replica_timeout,
-            obsolete_entries_max: limits.notes_max,
+            obsolete_entries_max: limits.obsolete_entries_max,
             recently_pruned: RecentlyPruned::default(),
         };
         replica.apply_data_level()?;
@@ -331,9 +331,9 @@ impl Replica {
         self.committer().wait_for_rollbacks().await
     }
 
-    /// Registers an in-flight operation that copies objects, until the guard is dropped.
+    /// Registers an in-flight operation that copies objects. Grace periods wait until the guard is dropped.
     #[must_use]
-    pub fn begin_operation(&self) -> OperationGuard {
+    pub fn grace_period_guard(&self) -> OperationGuard {
         self.grace_period.enter()
     }
 

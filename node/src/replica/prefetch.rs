@@ -70,11 +70,11 @@ impl Replica {
         let guard = queue.lock().await;
         self.prefetch_record(slot).await;
         let mut keys = Vec::new();
-        if let Message::Read { keys: read, .. } | Message::AcceptIf(_, read) = message {
+        if let Message::Read { keys: read, .. } | Message::AcceptIfCopiesMatch(_, read) = message {
             keys.extend(read.iter().map(|(key, _)| key.clone()));
         }
-        if let Message::Accept(proposal) | Message::AcceptIf(proposal, _) = message {
-            keys.extend(proposal.items.iter().chain(&proposal.before).map(|item| item.key.clone()));
+        if let Message::Accept(proposal) | Message::AcceptIfCopiesMatch(proposal, _) = message {
+            keys.extend(proposal.items.iter().chain(&proposal.previous_writes).map(|item| item.key.clone()));
         }
         // A promise includes the last batch, and any message may decide that batch.
         if matches!(message, Message::Prepare(_)) || self.records.may_be_undecided(slot) {

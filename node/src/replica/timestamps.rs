@@ -53,7 +53,7 @@ impl Replica {
     #[must_use]
     pub fn earliest_timestamp(&self, key: &[u8], started: Hlc) -> Option<Hlc> {
         let is_backdated = self.uses_single_timestamp()
-            && Database::of_key(key).is_selectable()
+            && Database::of_key(key).is_client_database()
             && !fault_injection::is_enabled("transactions-not-backdated");
         is_backdated.then(|| started.minus_ms(self.write_lifetime_ms).max(self.flushed.time_of(key).next()))
     }

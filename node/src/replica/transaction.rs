@@ -12,7 +12,7 @@ use dynamo::hlc::Hlc;
 use dynamo::object::{CodecError, Object};
 use dynamo::token::{SLOTS, Token, slot, slot_tokens};
 use dynamo::transaction::{
-    Answer, BallotNumber, BatchId, Condition, Item, LocalCopy, Message, Proposal, Record, Rejection,
+    Answer, BallotNumber, BatchId, CommitCondition, Item, LocalCopy, Message, Proposal, Record, Rejection,
 };
 use futures::future::try_join_all;
 use std::convert::Infallible;
@@ -141,20 +141,22 @@ impl Replica {
                 Ok((answer??, None))
             }
             Message::Accept(proposal) => self.accept(slot, proposal, &[], placement_epoch).await,
-            Message::AcceptIf(proposal, keys) => {
+            Message::AcceptIfCopiesMatch(proposal, keys) => {
                 self.announced_flushes().wait(keys.iter().map(key_of)).await;
                 // Apply the previous batch first, because the leader's hashes include its writes.
-                let before = proposal.before.iter().filter(|item| !item.object.is_empty());
-                let mut before: Vec<Item> = before.cloned().collect();
+                let previous_writes = proposal.previous_writes.iter().filter(|item| !item.object.is_empty());
+                let mut previous_writes: Vec<Item> = previous_writes.cloned().collect();
                 // Skip the previous batch's objects if that batch was accepted here. Even if a failed commit rolls it back,
                 // `Record::accept` still merges them.
-                if !before.is_empty() && self.records.inspect(slot, |record| record.has_previous(&proposal))? {
-                    before.clear();
-                }
-                if let Some(previous) = proposal.previous
-                    && (!before.is_empty() || self.records.may_be_undecided(slot))
+                if !previous_writes.is_empty()
+                    && self.records.inspect(slot, |record| record.has_previous(&proposal))?
                 {
-                    self.apply(slot, previous, before).await?;
+                    previous_writes.clear();
+                }
+                if let Some(previous_batch) = proposal.previous_batch
+                    && (!previous_writes.is_empty() || self.records.may_be_undecided(slot))
+                {
+                    self.apply(slot, previous_batch, previous_writes).await?;
                 }
                 self.accept(slot, proposal, &keys, placement_epoch).await
             }
@@ -173,7 +175,7 @@ impl Replica {
         keys: &[(Bytes, u64)],
         placement_epoch: u64,
     ) -> Result<(Answer, Option<Submitted>), ReplicaError> {
-        let bytes = proposal.items.iter().chain(&proposal.before).map(bytes_of).sum();
+        let bytes = proposal.items.iter().chain(&proposal.previous_writes).map(bytes_of).sum();
         let purpose = self.purpose_of_proposal(&proposal)?;
         let accept = |record: &mut Record| {
             // A pause blocks only new intents. An intent that a later ballot proposes again cannot lead to a commit, and is
@@ -184,7 +186,7 @@ impl Replica {
             }
             for (key, hash) in keys {
                 if self.local_copy(key)?.hash != *hash {
-                    return Ok((Vec::new(), Answer::Differs));
+                    return Ok((Vec::new(), Answer::CopiesDiffer));
                 }
             }
             match record.accept(proposal) {
@@ -308,7 +310,7 @@ impl Replica {
         let found =
             self.records.inspect(slot, |record| record.last_accepted(|_| Ok::<_, Infallible>(Bytes::new())));
         let Ok(Ok(Some(batch))) = found else { return Vec::new() };
-        batch.items.into_iter().chain(batch.before).map(|item| item.key).collect()
+        batch.items.into_iter().chain(batch.previous_writes).map(|item| item.key).collect()
     }
 
     /// Returns the token of a key in the current ring.
@@ -345,7 +347,7 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if the engine cannot be read.
-    pub fn intents(&self) -> Result<Vec<Condition>, ReplicaError> {
+    pub fn intents(&self) -> Result<Vec<CommitCondition>, ReplicaError> {
         let marked = (0..SLOTS).filter(|&slot| self.records.may_be_undecided(slot));
         marked.filter_map(|slot| self.records.inspect(slot, Record::condition).transpose()).collect()
     }

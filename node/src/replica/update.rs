@@ -263,7 +263,7 @@ impl Replica {
     ) -> Result<CoordinatedWrite, ReplicaError> {
         let empty = Object::default();
         let before = stored.unwrap_or(&empty);
-        let existed = before.visible(self.now_ms()).is_some() && !self.hides(key, before);
+        let existed = before.visible(self.now_ms()).is_some() && !self.is_flushed(key, before);
         let assigned = self.timestamp_for_write(key, before, undecided, mode)?;
         let timestamp = assigned.or(mode.timestamp()).unwrap_or_default();
         // If a flush has superseded the write, there may be no object. In that case the value is stored, and the flush hides it.

@@ -3,7 +3,7 @@
 
 use annulus_redis::store::AwaitedKey;
 use bytes::Bytes;
-use dynamo::wait_queue::{ENTRY_TTL_MS, TURN_MS, WaitQueue};
+use dynamo::wait_queue::{ENTRY_TTL_MS, WAKEUP_TIMEOUT_MS, WaitQueue};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -13,8 +13,8 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
-/// How long a cross-slot transaction may have exclusive use of a hash slot.
-const PROGRAM_TURN_MS: u64 = 2000;
+/// How long a cross-slot transaction may hold the lock of a hash slot.
+const SLOT_LOCK_TIMEOUT_MS: u64 = 2000;
 
 /// Identifies a blocked client: the node that it is connected to, and its number on that node.
 pub type ClientId = (Uuid, u64);
@@ -46,7 +46,7 @@ impl WaitQueueTable {
         for awaited in awaited {
             let new = || {
                 if awaited.is_slot_lock() {
-                    WaitQueue::with_turn_ms(PROGRAM_TURN_MS)
+                    WaitQueue::with_wakeup_timeout_ms(SLOT_LOCK_TIMEOUT_MS)
                 } else {
                     WaitQueue::default()
                 }
@@ -131,7 +131,11 @@ impl WaitQueueTable {
         queues.retain(|_, queue| !queue.is_empty_at(now_ms));
         self.has_queues.store(!queues.is_empty(), Ordering::SeqCst);
         if !queues.is_empty() {
-            self.sweep_within(if queues.values().any(WaitQueue::has_woken) { TURN_MS } else { ENTRY_TTL_MS });
+            self.sweep_within(if queues.values().any(WaitQueue::has_woken) {
+                WAKEUP_TIMEOUT_MS
+            } else {
+                ENTRY_TTL_MS
+            });
         }
         due
     }
@@ -150,7 +154,7 @@ impl WaitQueueTable {
             .get_mut(awaited)
             .map_or_else(Vec::new, |queue| queue.wake(items, object_hash, now_ms));
         if !woken.is_empty() {
-            self.sweep_within(TURN_MS);
+            self.sweep_within(WAKEUP_TIMEOUT_MS);
         }
         woken
     }
@@ -174,7 +178,7 @@ impl WaitQueueTable {
                 arrived.await;
             }
         };
-        let _ = tokio::time::timeout(Duration::from_millis(TURN_MS), wait).await;
+        let _ = tokio::time::timeout(Duration::from_millis(WAKEUP_TIMEOUT_MS), wait).await;
     }
 
     /// Records that a woken client's request has entered the transaction queue of the hash slot.
@@ -193,9 +197,9 @@ impl WaitQueueTable {
         found
     }
 
-    /// Returns whether a client currently has the turn in this queue.
-    pub fn is_turn_taken(&self, awaited: &AwaitedKey, now_ms: u64) -> bool {
-        self.queues.lock().get(awaited).is_some_and(|queue| queue.is_turn_taken(now_ms))
+    /// Returns whether a client holds the slot lock that this queue is for. Waking a client grants it the lock.
+    pub fn is_slot_lock_held(&self, awaited: &AwaitedKey, now_ms: u64) -> bool {
+        self.queues.lock().get(awaited).is_some_and(|queue| queue.has_active_wakeup(now_ms))
     }
 
     /// Registers a local blocked client, and returns the channel on which it is woken.
@@ -284,6 +288,6 @@ mod tests {
         let table = WaitQueueTable::default();
         table.enter(&awaited("full"), 0, client(1), 0);
         table.enter(&awaited("full"), 1, client(2), 0);
-        assert_eq!(run_while_busy(&table, 3 * TURN_MS).await, [client(1), client(2)]);
+        assert_eq!(run_while_busy(&table, 3 * WAKEUP_TIMEOUT_MS).await, [client(1), client(2)]);
     }
 }

@@ -59,7 +59,7 @@ impl KeyspaceEvents {
     pub(crate) async fn publish_removed_keys(self: Arc<Self>) {
         loop {
             let mut removed = self.collector.next_dead_keys().await;
-            removed.retain(|removed| Database::of_key(&removed.key).is_selectable());
+            removed.retain(|removed| Database::of_key(&removed.key).is_client_database());
             if removed.is_empty() || !self.has_any_subscriber().await {
                 continue;
             }

@@ -5,7 +5,7 @@ use crate::parts::NodeParts;
 use crate::peers::Peers;
 use crate::replica::Replica;
 use crate::ring_state::RingState;
-use crate::sync::Filling;
+use crate::sync::PartitionCopier;
 use crate::tombstones::{Collector, Evictor};
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{GetStatistics, NodeStatistics, reply, request::Operation};
@@ -32,7 +32,7 @@ pub(crate) struct Statistics {
     ring: Arc<RingState>,
     replica: Arc<Replica>,
     peers: Arc<Peers>,
-    filling: Arc<Filling>,
+    copier: Arc<PartitionCopier>,
     collector: Arc<Collector>,
     evictor: Arc<Evictor>,
     key_counter: Arc<KeyCounter>,
@@ -46,7 +46,7 @@ impl Statistics {
             ring: parts.ring.clone(),
             replica: parts.replica.clone(),
             peers: parts.peers.clone(),
-            filling: parts.filling.clone(),
+            copier: parts.copier.clone(),
             collector: parts.collector.clone(),
             evictor: parts.evictor.clone(),
             key_counter,
@@ -81,7 +81,7 @@ impl Statistics {
     }
 
     /// Returns this node's statistics in reply to a peer's `GetStatistics` request.
-    pub(crate) async fn handle_get_statistics(&self, request: &GetStatistics) -> reply::Result {
+    pub(crate) async fn handle_request(&self, request: &GetStatistics) -> reply::Result {
         let down =
             request.unreachable.iter().filter_map(|&member| u16::try_from(member).ok().map(MemberIndex)).collect();
         let keys_including_unreachable = self.key_counter.count_local_keys(&down).await.ok();
@@ -93,7 +93,7 @@ impl Statistics {
         let installed = self.ring.load();
         let stored = self.replica.counters().total();
         let (hints, hint_bytes) = self.replica.hints.usage();
-        let filling = self.filling.progress();
+        let copy_progress = self.copier.progress();
         let disk = self.replica.engine().disk().unwrap_or_default();
         let down = self.peers.all().into_iter().filter(|peer| !peer.is_up());
         Overview {
@@ -105,8 +105,8 @@ impl Statistics {
             bytes: stored.bytes,
             hints,
             hint_bytes,
-            copying_partitions: u32::try_from(filling.copying).unwrap_or(u32::MAX),
-            moved_bytes: filling.moved_since_start,
+            copying_partitions: u32::try_from(copy_progress.copying).unwrap_or(u32::MAX),
+            moved_bytes: copy_progress.moved_since_start,
             expired: self.collector.stats().expired,
             evicted: self.evictor.evicted(),
             ready: installed.is_some_and(|installed| installed.me.is_some()) && self.has_enough_peers(),

@@ -46,7 +46,7 @@ impl WaitQueues {
                 let now_ms = replica.now_ms();
                 let (available, version) = if awaited.is_slot_lock() {
                     // Only one client at a time can hold the lock of a hash slot.
-                    (usize::from(!replica.wait_queues.is_turn_taken(&awaited, now_ms)), now_ms)
+                    (usize::from(!replica.wait_queues.is_slot_lock_held(&awaited, now_ms)), now_ms)
                 } else {
                     replica.prefetch([&awaited.key]).await;
                     let Ok(local) = replica.local_copy(&awaited.key) else { continue };
@@ -120,7 +120,7 @@ impl WaitQueues {
         let Wait { keys, since_ms, node, number, is_leaving } = wait;
         let awaited = keys.iter().cloned().map(|wait::Key { key, condition }| AwaitedKey { key, condition });
         let awaited: Vec<AwaitedKey> =
-            awaited.filter(|awaited| !self.forward_to_substitute(awaited, wait)).collect();
+            awaited.filter(|awaited| !self.forward_if_disk_full(awaited, wait)).collect();
         let (replica, client) = (&self.replica, (Uuid::from_slice(node).ok()?, *number));
         match is_leaving {
             true => replica.wait_queues.leave(&awaited, *since_ms, client),
@@ -131,10 +131,10 @@ impl WaitQueues {
 
     /// Forwards a queue update to the replica that leads the slot in place of this node, if there is one. Returns whether it was
     /// forwarded.
-    fn forward_to_substitute(&self, awaited: &AwaitedKey, wait: &Wait) -> bool {
+    fn forward_if_disk_full(&self, awaited: &AwaitedKey, wait: &Wait) -> bool {
         let installed = self.ring.load().filter(|_| !awaited.is_slot_lock());
-        let next =
-            installed.and_then(|installed| self.coordinator.substitute_leader(&installed, slot(&awaited.key)));
+        let next = installed
+            .and_then(|installed| self.coordinator.leader_while_disk_full(&installed, slot(&awaited.key)));
         let next =
             next.and_then(|next| self.peers.by_index(next)).filter(|next| next.hello().supports_wait_queues);
         let AwaitedKey { key, condition } = awaited.clone();

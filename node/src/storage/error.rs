@@ -24,11 +24,11 @@ pub enum StorageError {
     },
     /// One commit failed, but storage still accepts new writes. The write was stored either completely or not at all.
     #[error("the commit failed: {0}")]
-    Failed(String),
-    /// A disk write failed or the engine panicked. Unlike after [`Self::Failed`], storage rejects all writes until the process
-    /// restarts. The write may have been stored.
+    CommitFailed(String),
+    /// A disk write failed or the engine panicked. Unlike after [`Self::CommitFailed`], storage rejects all writes until the
+    /// process restarts. The write may have been stored.
     #[error("storage has failed: {0}")]
-    Broken(String),
+    Fatal(String),
     /// The committer has stopped. Nothing was written.
     #[error("storage is closed")]
     Closed,
@@ -38,8 +38,8 @@ impl From<EngineError> for StorageError {
     fn from(error: EngineError) -> Self {
         match error {
             EngineError::KeyLength { bytes } => Self::KeyLength { bytes },
-            EngineError::Broken(reason) => Self::Broken(reason),
-            other => Self::Failed(other.to_string()),
+            EngineError::Broken(reason) => Self::Fatal(reason),
+            other => Self::CommitFailed(other.to_string()),
         }
     }
 }

@@ -36,7 +36,7 @@ const MOVED_KEY: &[u8] = b"moved";
 pub type Move = (u32, u64);
 
 /// Copies partitions to this node, and tracks the progress.
-pub struct Filling {
+pub struct PartitionCopier {
     puller: Arc<Puller>,
     state: Mutex<State>,
 }
@@ -57,7 +57,7 @@ struct State {
 
 /// The progress of copying, for the node's status.
 #[derive(Clone, Debug, Default)]
-pub struct FillingProgress {
+pub struct CopyProgress {
     /// Moves that are complete.
     pub synced: BTreeSet<Move>,
     /// Number of partitions that are being copied or are queued.
@@ -89,7 +89,7 @@ struct Sources {
     extra: Vec<MemberIndex>,
 }
 
-impl Filling {
+impl PartitionCopier {
     /// Loads the counters that were persisted before a restart.
     ///
     /// # Errors
@@ -101,11 +101,11 @@ impl Filling {
 
     /// Returns the current progress.
     #[must_use]
-    pub fn progress(&self) -> FillingProgress {
+    pub fn progress(&self) -> CopyProgress {
         let assigned = self.assigned_moves();
         let state = self.state.lock();
         let copying = assigned.difference(&state.synced).count();
-        FillingProgress {
+        CopyProgress {
             synced: state.synced.clone(),
             copying,
             moved: state.moved,

@@ -107,7 +107,7 @@ impl HintedHandoff {
         outcome: &mut PassOutcome,
     ) -> (u64, Option<Bytes>) {
         // These hints count as in flight until the last one is stored.
-        let _operation = self.puller.replica.begin_operation();
+        let _operation = self.puller.replica.grace_period_guard();
         let page = match self.puller.replica.hints.page(target, after, PAGE_HINTS_MAX).await {
             Ok(page) => page,
             Err(error) => {

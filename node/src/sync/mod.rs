@@ -1,7 +1,7 @@
 //! Moves data to the nodes that the ring assigns it to, and keeps replicas in sync.
 //!
 //! Apart from client requests and hints, data moves between nodes in only one way: a node [pulls](Puller) the data that it lacks
-//! in some partitions from a peer. New replicas pull from the old ones ([`Filling`]), and replicas pull from each other
+//! in some partitions from a peer. New replicas pull from the old ones ([`PartitionCopier`]), and replicas pull from each other
 //! ([`AntiEntropy`]). A node with leftover data of a partition that it does not replicate asks the replicas to pull it
 //! ([`Handover`]). Backups read the data that a node [exports](serve_export).
 
@@ -20,7 +20,7 @@ mod span;
 
 pub use anti_entropy::{AntiEntropy, AntiEntropyStats};
 pub use export::{ExportReader, serve_export};
-pub use fill::{Filling, FillingProgress, Move};
+pub use fill::{CopyProgress, Move, PartitionCopier};
 pub(crate) use handlers::ring_for_request;
 pub use handlers::{serve_compare, serve_pull, serve_take};
 pub use handover::Handover;

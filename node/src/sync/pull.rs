@@ -366,7 +366,7 @@ impl<'a> Session<'a> {
                 bytes_max,
             };
             // Tombstone collection waits until the whole page is merged.
-            let _operation = self.puller.replica.begin_operation();
+            let _operation = self.puller.replica.grace_period_guard();
             let reply = call(CALL_TIMEOUT, self.client.pull(request)).await?;
             let pulled = self.merge(reply.packed, reply.checksum, permit).await?;
             limiter.consume(pulled.bytes);

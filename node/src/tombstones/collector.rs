@@ -79,8 +79,8 @@ impl Collector {
             announced_expiries: Watermarks::since(replica.now_ms()),
             delivered_expiries: Watermarks::since(replica.now_ms()),
             backups_ended_below: AtomicU64::new(0),
-            interval: limits.collect_pause,
-            obsolete_entries_max: limits.notes_max,
+            interval: limits.gc_interval,
+            obsolete_entries_max: limits.obsolete_entries_max,
             schedule_bytes_max: limits.object_cache_bytes_max / 4,
             disk_reserve_bytes: limits.disk_reserve_bytes,
             ring,
@@ -91,7 +91,7 @@ impl Collector {
     /// Handles a request from the member that leads a GC attempt.
     ///
     /// # Errors
-    /// Fails in the same cases as `for_peers::handle_stage`.
+    /// Fails in the same cases as `handlers::handle_stage`.
     pub async fn handle_request(&self, request: &CollectRequest) -> Result<CollectReply, Status> {
         self.leader.handle_request(request).await
     }

@@ -2,7 +2,7 @@
 
 use super::collector::{Collector, OwnedSlots, is_moving};
 use super::expiry::{DeadKey, ExpiringKeys, Expiry, Schedule, Upcoming};
-use super::for_peers::{is_dead, is_removable};
+use super::handlers::{is_dead, is_removable};
 use super::pages::{Pages, RetainedMoves};
 use super::scan::{Budget, ScannedObject, SlotReader, scan_cost};
 use super::sweep_queue::Sweep;
@@ -118,7 +118,7 @@ impl<'a> DueScanner<'a> {
             let Some(item) = stored.filter(|item| item.object.dead_from_ms() == Some(at_ms)) else { continue };
             self.budget.credit(scan_cost(item.bytes()));
             let expiry = Expiry { at_ms, token: item.token };
-            if !replica.hides(&key, &item.object) && announced_expiries.advance(expiry, pass.now_ms) {
+            if !replica.is_flushed(&key, &item.object) && announced_expiries.advance(expiry, pass.now_ms) {
                 stats.lock().expired += 1;
                 replica.change_tracker.record(&key);
                 dead_keys.push(DeadKey { key: item.owned_key(), expired_at_ms: Some(at_ms) });
@@ -163,8 +163,8 @@ impl<'a> DueScanner<'a> {
         let (mut reader, mut findings) =
             (SlotReader::new(&collector.replica, slot, &mut self.budget), Findings::default());
         collector.tracked.remove(slot);
-        while let Some(page) = reader.next_page(&mut self.budget).await? {
-            page.iter().try_for_each(|item| self.inspect(pass, item, &mut findings))?;
+        while let Some(batch) = reader.next_batch(&mut self.budget).await? {
+            batch.iter().try_for_each(|item| self.inspect(pass, item, &mut findings))?;
         }
         let Findings { objects, flushed_units, has_garbage, upcoming, expiring, expiring_units, pages, retained } =
             findings;
@@ -199,7 +199,7 @@ impl<'a> DueScanner<'a> {
     ) -> Result<(), EngineError> {
         let Collector { replica, announced_expiries, .. } = self.collector;
         findings.objects += 1;
-        if replica.hides(&item.key, &item.object) {
+        if replica.is_flushed(&item.key, &item.object) {
             findings.has_garbage = true;
             findings.flushed_units += scan_cost(item.bytes());
             return Ok(());
@@ -284,8 +284,8 @@ impl<'a> DueScanner<'a> {
     async fn scan_pages(&mut self, installed: &InstalledRing, slot: u16) -> Result<(), EngineError> {
         let (replica, budget) = (&self.collector.replica, &mut self.pages_budget);
         let (mut reader, mut pages) = (SlotReader::new(replica, slot, budget), Pages::default());
-        while let Some(page) = reader.next_page(budget).await? {
-            page.iter().try_for_each(|item| pages.add(replica, &installed.view, item))?;
+        while let Some(batch) = reader.next_batch(budget).await? {
+            batch.iter().try_for_each(|item| pages.add(replica, &installed.view, item))?;
         }
         pages.queue_sweeps(self.collector, installed, slot, budget);
         Ok(())

@@ -37,8 +37,8 @@ const SAMPLE_BYTES: u64 = 16 << 20;
 const COLLECTIONS_MAX: usize = 16_384;
 /// After this time, the pages of an evicted collection count as live data again, even if they are still there.
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(60);
-const PAGE_ITEMS: usize = 256;
-const PAGE_BYTES: usize = 2 << 20;
+const SCAN_ITEMS_MAX: usize = 256;
+const SCAN_BYTES_MAX: usize = 2 << 20;
 /// Maximum bytes read by concurrent evictions, and the minimum charged to each.
 const IN_FLIGHT_BYTES_MAX: usize = READ_SET_BYTES_MAX / 2;
 const TRANSACTION_BYTES_MIN: usize = IN_FLIGHT_BYTES_MAX / 128;
@@ -130,7 +130,7 @@ impl Evictor {
         // Nodes that hold the same keys start at different tokens, so that they rarely choose the same ones.
         let (mut cursor, mut unswept) = (None::<Bytes>, Vec::<Unswept>::new());
         while !shutdown.is_cancelled() {
-            self.replica.prefetch(unswept.iter().map(|evicted| evicted.first_page.stored())).await;
+            self.replica.prefetch(unswept.iter().map(|evicted| evicted.first_page.stored_key())).await;
             unswept
                 .retain(|evicted| evicted.since.elapsed() < SWEEP_TIMEOUT && self.is_stored(evicted.first_page));
             let excess_bytes = |policy| {
@@ -178,8 +178,9 @@ impl Evictor {
         loop {
             let range =
                 ScanRange { after: Some(cursor.clone()).filter(|key| !key.is_empty()), ..ScanRange::everything() };
-            let page = self.replica.reader().scan(Keyspace::Data, range, PAGE_ITEMS, PAGE_BYTES).await?;
-            for (key, encoded) in page.items {
+            let scanned =
+                self.replica.reader().scan(Keyspace::Data, range, SCAN_ITEMS_MAX, SCAN_BYTES_MAX).await?;
+            for (key, encoded) in scanned.items {
                 let Some(item) = ScannedObject::decode(key.clone(), encoded) else {
                     *cursor = key;
                     continue;
@@ -193,12 +194,12 @@ impl Evictor {
                     return Ok(sample);
                 }
                 read_bytes += item.bytes() as u64;
-                if !self.replica.hides(&item.key, &item.object) {
+                if !self.replica.is_flushed(&item.key, &item.object) {
                     sample.add(order, &item, now_ms);
                 }
                 *cursor = key;
             }
-            if !page.more {
+            if !scanned.more {
                 cursor.clear();
                 if std::mem::replace(&mut has_wrapped, true) {
                     return Ok(sample);
@@ -273,9 +274,12 @@ impl Evictor {
     }
 
     fn is_stored(&self, page: PageKey) -> bool {
-        let object =
-            self.replica.local_copy(&page.stored()).ok().and_then(|copy| Object::decode(copy.item.object).ok());
-        object.is_some_and(|object| object.visible(0).is_some())
+        let object = self
+            .replica
+            .local_copy(&page.stored_key())
+            .ok()
+            .and_then(|copy| Object::decode(copy.item.object).ok());
+        object.is_some_and(|object| object.visible_ignoring_expiry().is_some())
     }
 
     fn space(&self, policy: Eviction) -> Option<CacheSpace> {
@@ -313,7 +317,7 @@ impl Sample {
             EvictionOrder::VolatileTtl => visible.expires_at_ms,
             EvictionOrder::AllkeysLrm => item.object.max_timestamp().map(|written| written.0),
         };
-        let Some(rank) = rank.filter(|_| Database::of_key(&item.key).is_selectable()) else { return };
+        let Some(rank) = rank.filter(|_| Database::of_key(&item.key).is_client_database()) else { return };
         let version = Version::of(item.owned_key(), &item.object, now_ms);
         let first_page = referenced_collections(&item.object).next().map(|tree| PageKey { slot, tree, number: 0 });
         self.candidates.push(Candidate { rank, version, slot, bytes: item.bytes(), first_page });
@@ -342,7 +346,8 @@ impl CacheSpace {
 
     fn is_nearly_full(self) -> bool {
         // Cap the margin: with a low threshold, writes would be delayed before compaction becomes urgent.
-        let spare_percent = (100 - self.threshold_percent).min(100 - u64::from(Eviction::THRESHOLD_PERCENT));
+        let spare_percent =
+            (100 - self.threshold_percent).min(100 - u64::from(Eviction::THRESHOLD_PERCENT_DEFAULT));
         let left_bytes = self.writable_bytes.min(self.usable_bytes.saturating_sub(self.live_bytes));
         left_bytes < self.usable_bytes / 100 * spare_percent / DELAY_DIVISOR
     }

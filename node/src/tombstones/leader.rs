@@ -4,7 +4,7 @@
 //! An attempt costs as many messages for one key as for a thousand. An *owner*, the node that collects a slot's garbage,
 //! therefore delegates small batches to the first member of the ring, which combines them into one attempt.
 
-use super::for_peers::{OBJECTS_MAX, handle_stage};
+use super::handlers::{OBJECTS_MAX, handle_stage};
 use crate::peers::{CallError, Peers, call};
 use crate::replica::Replica;
 use crate::ring_state::{InstalledRing, RingState};

@@ -3,7 +3,7 @@
 
 use super::collector::Collector;
 use super::expiry::{DeadKey, EVENT_AGE_MAX_MS};
-use super::for_peers::is_dead;
+use super::handlers::is_dead;
 use super::scan::ScannedObject;
 use dynamo::hlc::Hlc;
 use std::collections::BTreeMap;

@@ -5,7 +5,7 @@
 //! * `sweep` runs transactions that delete unused pages and expired hash fields, and finish interrupted moves between slots.
 //! * `remove` removes tombstones, expired keys and flushed keys from all replicas.
 //!
-//! `leader` and `for_peers` are the two sides of the removal protocol, and `dynamo::collect` explains why it never resurrects a
+//! `leader` and `handlers` are the two sides of the removal protocol, and `dynamo::collect` explains why it never resurrects a
 //! deleted value.
 //!
 //! The queues between the loops (`sweep_queue` and `remove_queue`) are bounded. When one is full, the slot is marked, and is
@@ -18,7 +18,7 @@ mod collector;
 mod due_scanner;
 mod evict;
 mod expiry;
-mod for_peers;
+mod handlers;
 mod leader;
 mod legacy;
 mod pages;

@@ -97,7 +97,7 @@ pub(super) struct Pages {
 impl Pages {
     /// Inspects an object, which may be a page.
     pub fn add(&mut self, replica: &Replica, view: &RingView, item: &ScannedObject) -> Result<(), EngineError> {
-        let is_live_page = is_page(&item.key) && item.object.visible(0).is_some();
+        let is_live_page = is_page(&item.key) && item.object.visible_ignoring_expiry().is_some();
         let Some(page) = is_live_page.then(|| PageKey::from_stored(&item.key)).flatten() else { return Ok(()) };
         self.bytes += item.bytes();
         if !self.live.contains_key(&page.tree) && !self.orphans.contains_key(&page.tree) {
@@ -144,11 +144,15 @@ impl Pages {
             Ok::<_, EngineError>(stored.and_then(|stored| Object::decode(stored).ok()).unwrap_or_default())
         };
         let first = PageKey { number: 0, ..page };
-        let key = read(&first.stored())?.visible(0).map(|visible| Bytes::copy_from_slice(&visible.string()));
+        let key = read(&first.stored_key())?
+            .visible_ignoring_expiry()
+            .map(|visible| Bytes::copy_from_slice(&visible.string()));
         let object = key.as_ref().map(read).transpose()?.unwrap_or_default();
         // An expired collection still counts as live. Its key is first removed like any other, by the clocks of all replicas, and
         // only then are its pages swept.
-        if object.visible(0).is_some() && referenced_collections(&object).any(|named| named == page.tree) {
+        if object.visible_ignoring_expiry().is_some()
+            && referenced_collections(&object).any(|named| named == page.tree)
+        {
             if self.live.len() >= LIVE_MAX {
                 self.live.clear();
             }

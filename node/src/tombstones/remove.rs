@@ -5,7 +5,7 @@
 
 use super::collector::{Collector, is_moving};
 use super::expiry::Expiry;
-use super::for_peers::{self, OBJECTS_MAX};
+use super::handlers::{self, OBJECTS_MAX};
 use super::leader::{CollectError, object_bytes};
 use super::legacy::DeletionEvents;
 use super::pages::Pages;
@@ -189,9 +189,9 @@ impl<'a> Remover<'a> {
         let deleted_after_ms = self.deletion_events.deletions_to_announce(slot, now_ms);
         let (mut reader, mut pages, mut expired) =
             (SlotReader::new(replica, slot, &mut self.budget), Pages::default(), 0);
-        while let Some(page) = reader.next_page(&mut self.budget).await? {
-            for item in page.iter().filter(|item| installed.view.token(&item.key) == item.token) {
-                let is_flushed = replica.hides(&item.key, &item.object);
+        while let Some(batch) = reader.next_batch(&mut self.budget).await? {
+            for item in batch.iter().filter(|item| installed.view.token(&item.key) == item.token) {
+                let is_flushed = replica.is_flushed(&item.key, &item.object);
                 match item.object.dead_from_ms().filter(|&at_ms| at_ms <= now_ms) {
                     _ if is_flushed => {}
                     None => {
@@ -200,7 +200,9 @@ impl<'a> Remover<'a> {
                     }
                     Some(0) => self.deletion_events.announce_deletion(item, deleted_after_ms, now_ms),
                     Some(at_ms) => {
-                        expired += u64::from(!is_in_other_database(&item.key) && item.object.visible(0).is_some());
+                        expired += u64::from(
+                            !is_in_other_database(&item.key) && item.object.visible_ignoring_expiry().is_some(),
+                        );
                         // Skip the key until its `expired` event is published, which also queues it.
                         if announced_expiries.is_new(Expiry { at_ms, token: item.token }, now_ms) {
                             continue;
@@ -212,13 +214,13 @@ impl<'a> Remover<'a> {
                     // A duplicate would be refused, which would cause another scan.
                     None if self.queued.get(&item.key).is_some_and(|queued| *queued == item.removal_request()) => {
                     }
-                    None if is_flushed || for_peers::is_removable(replica, &item.object, now_ms) => {
+                    None if is_flushed || handlers::is_removable(replica, &item.object, now_ms) => {
                         self.add(installed, item.removal_request(), scan_cost(item.bytes())).await?;
                     }
                     None => {
                         removals.marked.insert(slot);
                         let remaining =
-                            replica.write_lifetime().saturating_sub(for_peers::age(&item.object, now_ms));
+                            replica.write_lifetime().saturating_sub(handlers::age(&item.object, now_ms));
                         let until = Instant::now() + remaining;
                         self.postponed.entry(slot).and_modify(|first| *first = until.min(*first)).or_insert(until);
                     }

@@ -12,8 +12,8 @@ use dynamo::token::{Token, slot_tokens};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 
-const PAGE_ITEMS: usize = 1024;
-const PAGE_BYTES: usize = 2 << 20;
+const BATCH_ITEMS_MAX: usize = 1024;
+const BATCH_BYTES_MAX: usize = 2 << 20;
 /// Scanning an object costs one unit, plus its size divided by this.
 const UNIT_BYTES: usize = 2048;
 /// Number of units that a pass may scan without finding any work.
@@ -107,10 +107,10 @@ impl ScannedObject {
     }
 }
 
-/// Reads the objects of a slot page by page.
+/// Reads the objects of a slot in batches.
 pub(super) struct SlotReader<'a> {
     replica: &'a Replica,
-    /// `None` after the last page.
+    /// `None` after the last batch.
     range: Option<ScanRange>,
 }
 
@@ -122,17 +122,18 @@ impl<'a> SlotReader<'a> {
     }
 
     /// Returns the next objects and charges them to the budget, or returns `None` at the end of the slot.
-    pub async fn next_page(&mut self, budget: &mut Budget) -> Result<Option<Vec<ScannedObject>>, EngineError> {
+    pub async fn next_batch(&mut self, budget: &mut Budget) -> Result<Option<Vec<ScannedObject>>, EngineError> {
         let Some(range) = self.range.take() else { return Ok(None) };
         budget.after_lookup().await;
-        let page = self.replica.reader().scan(Keyspace::Data, range.clone(), PAGE_ITEMS, PAGE_BYTES).await?;
-        let last = page.items.last().filter(|_| page.more);
+        let batch =
+            self.replica.reader().scan(Keyspace::Data, range.clone(), BATCH_ITEMS_MAX, BATCH_BYTES_MAX).await?;
+        let last = batch.items.last().filter(|_| batch.more);
         self.range = last.map(|(key, _)| ScanRange { after: Some(key.clone()), ..range });
-        let cost: i64 = page.items.iter().map(|(_, encoded)| scan_cost(encoded.len())).sum();
+        let cost: i64 = batch.items.iter().map(|(_, encoded)| scan_cost(encoded.len())).sum();
         budget.units -= cost;
         budget.units_since_yield += cost;
         let items: Vec<_> =
-            page.items.into_iter().filter_map(|(key, encoded)| ScannedObject::decode(key, encoded)).collect();
+            batch.items.into_iter().filter_map(|(key, encoded)| ScannedObject::decode(key, encoded)).collect();
         if self.replica.reader().is_slow() {
             self.prefetch_owners(&items).await;
         }
@@ -142,11 +143,11 @@ impl<'a> SlotReader<'a> {
     /// Prefetches the keys that own these pages. The first page of a collection contains its key.
     async fn prefetch_owners(&self, items: &[ScannedObject]) {
         let pages = items.iter().filter_map(|item| PageKey::from_stored(&item.key));
-        let first_pages: BTreeSet<Bytes> = pages.map(|page| PageKey { number: 0, ..page }.stored()).collect();
+        let first_pages: BTreeSet<Bytes> = pages.map(|page| PageKey { number: 0, ..page }.stored_key()).collect();
         self.replica.prefetch(&first_pages).await;
         let owner = |page: &Bytes| {
             let page = Object::decode(self.replica.local_copy(page).ok()?.item.object).ok()?;
-            Some(page.visible(0)?.string())
+            Some(page.visible_ignoring_expiry()?.string())
         };
         let owners: Vec<Bytes> = first_pages.iter().filter_map(owner).collect();
         self.replica.prefetch(owners).await;

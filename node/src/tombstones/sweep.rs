@@ -92,7 +92,8 @@ impl Sweeper {
             Sweep::Pages(orphans) => {
                 for (pages, bytes) in orphans.steps() {
                     // Declaring all keys that the transaction reads saves two round trips.
-                    let keys = pages.iter().cloned().chain([orphans.first.stored()]).chain(orphans.key.clone());
+                    let keys =
+                        pages.iter().cloned().chain([orphans.first.stored_key()]).chain(orphans.key.clone());
                     self.transact(keys.collect(), sweep_program(pages), bytes + orphans.key_bytes).await?;
                 }
                 return Ok(if orphans.is_partial { FollowUp::Rescan } else { FollowUp::Nothing });

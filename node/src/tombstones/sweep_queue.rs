@@ -91,7 +91,7 @@ impl Orphans {
         let zero =
             self.pages.iter().filter(|(number, _)| *number == 0 && (!self.is_partial || self.pages.len() == 1));
         let mut remaining = others.chain(zero).copied().collect::<Vec<_>>().into_iter().peekable();
-        let stored = |number| PageKey { number, ..self.first }.stored();
+        let stored = |number| PageKey { number, ..self.first }.stored_key();
         std::iter::from_fn(move || {
             let (number, mut bytes) = remaining.next()?;
             let mut step = vec![stored(number)];
@@ -181,8 +181,8 @@ mod tests {
     fn page_that_holds_the_key_is_deleted_last() {
         let all = orphans(7, 3, 4096);
         let pages = |orphans: &Orphans| orphans.steps().flat_map(|(step, _)| step).collect::<Vec<_>>();
-        assert_eq!(pages(&all).last(), Some(&all.first.stored()));
-        assert!(!pages(&Orphans { is_partial: true, ..all.clone() }).contains(&all.first.stored()));
+        assert_eq!(pages(&all).last(), Some(&all.first.stored_key()));
+        assert!(!pages(&Orphans { is_partial: true, ..all.clone() }).contains(&all.first.stored_key()));
     }
 
     #[tokio::test]

@@ -303,7 +303,7 @@ async fn grpc_keys_and_values_cannot_alias_internal_encodings() {
     let (store, channel, _) = connect().await;
     let mut client = KeyValueClient::new(channel);
     for database in [Database::from_number(1).unwrap(), Database::SCRIPTS] {
-        let stored = database.stored(&"a".into());
+        let stored = database.stored_key(&"a".into());
         let key = stored.clone();
         client.put(PutRequest { key: key.clone(), ..put("x", &GetResponse::default()) }).await.unwrap();
         assert!(store.object(&stored).is_empty(), "written to {database:?}");

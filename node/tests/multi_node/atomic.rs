@@ -12,7 +12,7 @@ use dynamo::object::{Actor, Object, Payload, Value};
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{PendingReplicas, Phase, RingView};
 use dynamo::token::slot;
-use dynamo::transaction::{BallotNumber, BatchId, Condition, Item, Proposal, Record};
+use dynamo::transaction::{BallotNumber, BatchId, CommitCondition, Item, Proposal, Record};
 use futures::StreamExt;
 use futures::future::join_all;
 use redis::aio::MultiplexedConnection;
@@ -180,7 +180,7 @@ async fn large_exec_publishes_an_event_for_each_command() {
 
 /// Stores an undecided intent that writes `key` on the key's replicas. Its slot is also the home slot of another attempt, in the
 /// first ballot.
-fn preload_intent(ring: &VirtualRing, key: &str, condition: Condition) {
+fn preload_intent(ring: &VirtualRing, key: &str, condition: CommitCondition) {
     let ballot = BallotNumber { counter: 2, actor: Actor::for_transactions(9, 2) };
     let item =
         Item { key: Bytes::from(key.to_owned()), object: with_value(&Object::default(), 1, 1, b"1").encode() };
@@ -190,8 +190,8 @@ fn preload_intent(ring: &VirtualRing, key: &str, condition: Condition) {
         placement_epoch: ring.view.epoch(),
         id: BatchId { ballot, number: 1 },
         items: vec![item],
-        previous: None,
-        before: Vec::new(),
+        previous_batch: None,
+        previous_writes: Vec::new(),
         condition: Some(condition),
     };
     let mut record = Record::default();
@@ -211,7 +211,11 @@ async fn two_slots_in_doubt_about_each_other_are_both_resolved() {
         let keys = [key_led_by(&ring, 0), key_led_by(&ring, 1)];
         let slots = keys.each_ref().map(|key| slot(key.as_bytes()));
         for (key, home) in [(&keys[0], slots[1]), (&keys[1], slots[0])] {
-            preload_intent(&ring, key, Condition { home, ballot, counter: committed.counter_of(ballot.actor) });
+            preload_intent(
+                &ring,
+                key,
+                CommitCondition { home, ballot, counter: committed.counter_of(ballot.actor) },
+            );
         }
         ring.preload(has_first_committed.then(|| commit_record(slots[1])), &committed);
         ring.start().await;

@@ -139,7 +139,7 @@ async fn pages_of_flushed_hashes_are_removed_within_seconds() {
 #[tokio::test(start_paused = true)]
 async fn a_slot_with_more_deleted_collections_than_fit_the_queue_is_swept() {
     let mut ring = VirtualRing::new();
-    let pages = (1..=17_000).map(|tree| PageKey { slot: 1, tree, number: 1 }.stored());
+    let pages = (1..=17_000).map(|tree| PageKey { slot: 1, tree, number: 1 }.stored_key());
     ring.preload(pages, &with_value(&Object::default(), 1, START_MS - 100_000, b"page"));
     ring.start().await;
     sleep(15 * SECOND).await;

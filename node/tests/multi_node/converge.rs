@@ -213,12 +213,12 @@ fn a_million_keys() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write_to_one_of_two_converged_replicas_is_repaired_on_the_other() {
     let mut cluster = Cluster::new(NODES, 16);
-    let repair_pause = Duration::from_millis(200);
+    let anti_entropy_interval = Duration::from_millis(200);
     // Node 1 stays down, so that the test can impersonate it.
     for node in [0, 2] {
-        cluster.start(node, Limits { disk_reserve_bytes: 0, repair_pause, ..Limits::default() }).await;
+        cluster.start(node, Limits { disk_reserve_bytes: 0, anti_entropy_interval, ..Limits::default() }).await;
     }
-    tokio::time::sleep(repair_pause * 15).await;
+    tokio::time::sleep(anti_entropy_interval * 15).await;
     let object = with_value(&Object::default(), 1, wall_ms(), b"new").encode();
     let ring = cluster.view.ring();
     let placement_epoch = cluster.view.placement_epoch(cluster.view.token(&key(1)));

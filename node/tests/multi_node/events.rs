@@ -30,7 +30,7 @@ async fn receive_until(listener: &mut PubSub, last: &str) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn subscribers_receive_events_of_commands_on_other_nodes() {
     let mut cluster = Cluster::new(NODES, 64);
-    let limits = Limits { disk_reserve_bytes: 0, collect_pause: Duration::from_millis(200), ..Limits::default() };
+    let limits = Limits { disk_reserve_bytes: 0, gc_interval: Duration::from_millis(200), ..Limits::default() };
     for node in 0..NODES {
         cluster.start(node, limits.clone()).await;
     }

@@ -22,7 +22,7 @@ async fn start_cache(order: EvictionOrder) -> (Cluster, MultiplexedConnection) {
         Eviction { order, threshold_percent: 10, volume_bytes: Some((CAPACITY * VALUE_BYTES * 10) as u64) };
     let policy = Policy { eviction: Some(eviction), ..Policy::default() };
     cluster.view = RingView::new(Ring { policy, ..cluster.view.ring().clone() }).unwrap();
-    let limits = Limits { disk_reserve_bytes: 0, collect_pause: Duration::from_millis(200), ..Limits::default() };
+    let limits = Limits { disk_reserve_bytes: 0, gc_interval: Duration::from_millis(200), ..Limits::default() };
     for node in 0..NODES {
         cluster.start(node, limits.clone()).await;
     }

@@ -19,7 +19,7 @@ const INTERVAL: Duration = Duration::from_millis(200);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn limits() -> Limits {
-    Limits { disk_reserve_bytes: 0, collect_pause: INTERVAL, repair_pause: INTERVAL, ..Limits::default() }
+    Limits { disk_reserve_bytes: 0, gc_interval: INTERVAL, anti_entropy_interval: INTERVAL, ..Limits::default() }
 }
 
 async fn connect(cluster: &Cluster, node: usize, database: u8) -> MultiplexedConnection {

@@ -21,8 +21,8 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 fn limits() -> Limits {
     Limits {
         disk_reserve_bytes: 0,
-        repair_pause: INTERVAL,
-        collect_pause: INTERVAL,
+        anti_entropy_interval: INTERVAL,
+        gc_interval: INTERVAL,
         replica_timeout: Duration::from_millis(500),
         ..Limits::default()
     }

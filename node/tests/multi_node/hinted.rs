@@ -24,7 +24,7 @@ async fn hints_are_rarely_rescanned_and_are_delivered_when_the_node_returns() {
         value: with_value(&Object::default(), 1, wall_ms(), &number.to_be_bytes()).encode(),
     };
     cluster.engines[0].commit(&(0..HINTS).map(hint).collect::<Vec<_>>()).unwrap();
-    let limits = || Limits { disk_reserve_bytes: 0, hint_pause: INTERVAL, ..Limits::default() };
+    let limits = || Limits { disk_reserve_bytes: 0, hint_delivery_interval: INTERVAL, ..Limits::default() };
     cluster.start(0, limits()).await;
     // Long enough for a hundred delivery rounds.
     tokio::time::sleep(INTERVAL * 100).await;

@@ -22,8 +22,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 async fn start_cluster() -> Cluster {
     start_cluster_with(Limits {
         disk_reserve_bytes: 0,
-        collect_pause: INTERVAL,
-        repair_pause: INTERVAL,
+        gc_interval: INTERVAL,
+        anti_entropy_interval: INTERVAL,
         ..Limits::default()
     })
     .await

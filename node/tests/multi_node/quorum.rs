@@ -41,7 +41,8 @@ async fn read_of_a_list_longer_than_n_needs_a_majority_of_the_list() {
         cluster.preload(node, [(Bytes::from_static(b"key"), value.clone())]);
     }
     // Disable anti-entropy, so that the two nodes still lack the key.
-    let limits = Limits { disk_reserve_bytes: 0, repair_pause: Duration::from_secs(3600), ..Limits::default() };
+    let limits =
+        Limits { disk_reserve_bytes: 0, anti_entropy_interval: Duration::from_secs(3600), ..Limits::default() };
     for node in [3, 4] {
         cluster.start(node, limits.clone()).await;
     }
@@ -187,7 +188,8 @@ async fn filling_node_forwards_writes_to_another_coordinator() {
     for member in &replicas {
         cluster.preload(usize::from(member.0), [(Bytes::from_static(b"key"), value.clone())]);
     }
-    let limits = Limits { disk_reserve_bytes: 0, repair_pause: Duration::from_secs(3600), ..Limits::default() };
+    let limits =
+        Limits { disk_reserve_bytes: 0, anti_entropy_interval: Duration::from_secs(3600), ..Limits::default() };
     for node in 0..4 {
         cluster.start(node, limits.clone()).await;
     }
@@ -225,7 +227,8 @@ async fn remaining_replicas_of_a_shortened_list_get_the_data_of_departing_ones()
     for member in &list[2..] {
         cluster.preload(usize::from(member.0), [(Bytes::from_static(b"key"), value.clone())]);
     }
-    let limits = Limits { disk_reserve_bytes: 0, repair_pause: Duration::from_secs(3600), ..Limits::default() };
+    let limits =
+        Limits { disk_reserve_bytes: 0, anti_entropy_interval: Duration::from_secs(3600), ..Limits::default() };
     for node in 0..5 {
         cluster.start(node, limits.clone()).await;
     }

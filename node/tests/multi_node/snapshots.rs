@@ -68,7 +68,9 @@ async fn read(ring: &VirtualRing, id: u64, key: &str) -> i64 {
             merged = merged.merge(&Object::decode(packed).unwrap());
         }
     }
-    merged.visible(0).map_or(0, |value| std::str::from_utf8(&value.string()).unwrap().parse().unwrap())
+    merged
+        .visible_ignoring_expiry()
+        .map_or(0, |value| std::str::from_utf8(&value.string()).unwrap().parse().unwrap())
 }
 
 #[tokio::test(start_paused = true)]

@@ -85,8 +85,8 @@ async fn waiting_requests_do_not_block_later_ones_on_the_stream() {
         placement_epoch: ring.epoch,
         id: BatchId { ballot, number: 1 },
         items: vec![Item { key: key.clone(), object }],
-        previous: None,
-        before: Vec::new(),
+        previous_batch: None,
+        previous_writes: Vec::new(),
         condition: None,
     };
     let accept = PaxosMessage { slot: slot(&key).into(), message: Message::Accept(proposal).encode(), now: 0 };

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 /// Starts a ring, and waits until its nodes are connected and anti-entropy has found their replicas equal.
 async fn start_ring(nodes: usize, partitions: u32) -> VirtualRing {
     let mut ring = VirtualRing::with(nodes, partitions);
-    ring.limits.repair_pause = Limits::default().repair_pause;
+    ring.limits.anti_entropy_interval = Limits::default().anti_entropy_interval;
     ring.start().await;
     sleep(Duration::from_millis(10_100)).await;
     ring

@@ -30,7 +30,7 @@ async fn interrupted_move_is_finished_after_its_node_has_crashed() {
     for node in 0..NODES {
         let keys = crashed.store.keys().into_iter();
         cluster.preload(node, keys.map(|key| (key.clone(), crashed.store.object(&key).encode())));
-        cluster.start(node, Limits { disk_reserve_bytes: 0, collect_pause: interval, ..Limits::default() }).await;
+        cluster.start(node, Limits { disk_reserve_bytes: 0, gc_interval: interval, ..Limits::default() }).await;
     }
     let mut client =
         open_connection(&redis::Client::open(format!("redis://{}", cluster.client_address(0))).unwrap()).await;
@@ -55,8 +55,8 @@ async fn pages_count_towards_the_limit_on_moved_data_retained_for_a_backup() {
     let mut cluster = Cluster::new(1, 16);
     cluster.view = RingView::new(Ring { level: DATA_LEVEL_4, ..cluster.view.ring().clone() }).unwrap();
     cluster.preload(0, [(backups_key.clone(), before.object(&backups_key).encode())]);
-    let collect_pause = Duration::from_millis(200);
-    cluster.start(0, Limits { disk_reserve_bytes: 0, collect_pause, ..Limits::default() }).await;
+    let gc_interval = Duration::from_millis(200);
+    cluster.start(0, Limits { disk_reserve_bytes: 0, gc_interval, ..Limits::default() }).await;
     let mut client =
         open_connection(&redis::Client::open(format!("redis://{}", cluster.client_address(0))).unwrap()).await;
     wait_until("the node serves", Duration::from_secs(60), async || {

@@ -16,7 +16,7 @@ const INTERVAL: Duration = Duration::from_millis(100);
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 fn limits() -> Limits {
-    Limits { disk_reserve_bytes: 0, collect_pause: INTERVAL, repair_pause: INTERVAL, ..Limits::default() }
+    Limits { disk_reserve_bytes: 0, gc_interval: INTERVAL, anti_entropy_interval: INTERVAL, ..Limits::default() }
 }
 
 /// Returns a client that has completed a write. It has no response timeout.

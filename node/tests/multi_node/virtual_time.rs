@@ -85,7 +85,11 @@ impl VirtualRing {
         Self {
             engines: (0..nodes).map(|_| Arc::default()).collect(),
             // Anti-entropy would add to the scans that tests count.
-            limits: Limits { disk_reserve_bytes: 0, repair_pause: Duration::from_secs(3600), ..Limits::default() },
+            limits: Limits {
+                disk_reserve_bytes: 0,
+                anti_entropy_interval: Duration::from_secs(3600),
+                ..Limits::default()
+            },
             network: Arc::default(),
             isolated: watch::Sender::new(None),
             stopped_clock: Arc::default(),

@@ -15,7 +15,7 @@ fn schedule(spec: &Value) -> CronJobSpec {
     cron_job(&cluster(spec), &defaults()).unwrap().spec.unwrap()
 }
 
-fn status_with_ring() -> KeyValueClusterStatus {
+fn bootstrapped_cluster_status() -> KeyValueClusterStatus {
     let ring = RingStatus { epoch: 1, partitions: 64, members: 3 };
     KeyValueClusterStatus { ring: Some(ring), ..KeyValueClusterStatus::default() }
 }
@@ -119,7 +119,7 @@ fn job_arguments_include_the_location_and_seed_nodes() {
         !DesiredJobs::of(&cluster, &defaults()).jobs.contains_key(&JobPurpose::BackupNow),
         "a backup of partly restored data would look complete"
     );
-    cluster.status = Some(status_with_ring());
+    cluster.status = Some(bootstrapped_cluster_status());
     assert_eq!(is_suspended(&cluster), None);
     let backup = job(&cluster, JobPurpose::BackupNow);
     let owner = &backup.metadata.owner_references.as_ref().unwrap()[0];
@@ -151,7 +151,7 @@ fn restore_from_a_redis_url_runs_a_live_migration() {
     assert_eq!(environment[0].secret_ref.as_ref().unwrap().name, "old", "it has the password");
     // Rejected for a cluster that already serves clients, because their writes would be deleted.
     let mut open = cluster;
-    open.status = Some(status_with_ring());
+    open.status = Some(bootstrapped_cluster_status());
     assert!(DesiredJobs::of(&open, &defaults()).jobs.is_empty());
     assert!(check_backups(&open).unwrap_err().to_string().contains("into a new cluster"));
 }

@@ -76,11 +76,11 @@ fn limits(scenario: &Scenario) -> Limits {
     Limits {
         request_timeout: scenario.request_timeout,
         replica_timeout: scenario.replica_timeout,
-        repair_pause: scenario.repair_pause,
+        anti_entropy_interval: scenario.anti_entropy_interval,
         disk_reserve_bytes: 1 << 20,
-        hint_pause: scenario.hint_pause,
-        collect_pause: scenario.collect_pause,
-        notes_max: VECTOR_ENTRIES_MAX,
+        hint_delivery_interval: scenario.hint_delivery_interval,
+        gc_interval: scenario.gc_interval,
+        obsolete_entries_max: VECTOR_ENTRIES_MAX,
         ..Limits::default()
     }
 }

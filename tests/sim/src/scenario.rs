@@ -56,11 +56,11 @@ pub struct Scenario {
     /// The rate of each node's monotonic clock.
     pub clock_rates: [ClockRate; NODES_MAX],
     /// Interval between a node's anti-entropy rounds.
-    pub repair_pause: Duration,
+    pub anti_entropy_interval: Duration,
     /// Interval between a node's hinted handoff rounds.
-    pub hint_pause: Duration,
+    pub hint_delivery_interval: Duration,
     /// Interval between a node's garbage collections of deleted and expired keys.
-    pub collect_pause: Duration,
+    pub gc_interval: Duration,
     /// Interval between the operator's reconciles.
     pub reconcile_interval: Duration,
     /// Rate limit, in bytes per second, at which a node sends copied data, and at which it receives it.
@@ -268,8 +268,8 @@ impl Scenario {
             keys: *pick(&mut rng, &[4, 16, 48]),
             think_time_max: Duration::from_millis(*pick(&mut rng, &[20, 100, 300])),
             fault_interval: Duration::from_millis(*pick(&mut rng, &[300, 600, 1200, 3000])),
-            hint_pause: Duration::from_millis(*pick(&mut extra_rng, &[500, 500, 4000, 12_000])),
-            collect_pause: Duration::from_millis(*pick(&mut extra_rng, &[50, 500])),
+            hint_delivery_interval: Duration::from_millis(*pick(&mut extra_rng, &[500, 500, 4000, 12_000])),
+            gc_interval: Duration::from_millis(*pick(&mut extra_rng, &[50, 500])),
             reconcile_interval: Duration::from_millis(*pick(&mut rng, &[50, 250, 1000])),
             copy_bytes_per_second: *pick(&mut rng, &[4 << 10, 64 << 10, 64 << 20]),
             fault_duration_max: Duration::from_secs(4),
@@ -278,7 +278,7 @@ impl Scenario {
             // A node replies within its request timeout, but over a cut connection the reply never arrives.
             client_timeout: Duration::from_millis(2500),
             clock_rates: std::array::from_fn(|_| *pick(&mut extra_rng, &CLOCK_RATES)),
-            repair_pause: Limits::default().repair_pause,
+            anti_entropy_interval: Limits::default().anti_entropy_interval,
             one_fault_at_a_time: false,
             targets_intents: false,
             scripted: None,
@@ -309,9 +309,10 @@ impl Scenario {
 
     /// The case that the guarantees are written for: default quorums and timeouts, and one faulty node at a time.
     fn focus_on_defaults(&mut self, rng: &mut StdRng) {
-        let Limits { request_timeout, replica_timeout, hint_pause, collect_pause, .. } = Limits::default();
+        let Limits { request_timeout, replica_timeout, hint_delivery_interval, gc_interval, .. } =
+            Limits::default();
         (self.request_timeout, self.replica_timeout) = (request_timeout, replica_timeout);
-        (self.hint_pause, self.collect_pause) = (hint_pause, collect_pause);
+        (self.hint_delivery_interval, self.gc_interval) = (hint_delivery_interval, gc_interval);
         self.quorums = Quorums::default();
         self.nodes = *pick(rng, &[3, 4, 5, 5, 5]);
         (self.one_fault_at_a_time, self.checks_freshness, self.ring_aware_clients) =
@@ -380,7 +381,7 @@ impl Scenario {
                 self.fault_interval = Duration::from_millis(*pick(rng, &[400, 1000]));
                 (self.nodes, self.clients, self.keys) = (self.nodes.max(5), 5, 4);
                 self.think_time_max = Duration::from_millis(20);
-                self.hint_pause = Duration::from_secs(*pick(rng, &[2, 5]));
+                self.hint_delivery_interval = Duration::from_secs(*pick(rng, &[2, 5]));
             }
             7 => {
                 self.faults = HANGS.to_vec();

@@ -59,7 +59,7 @@ async fn main() -> anyhow::Result<()> {
     kvc.wait_until_settled(3, timeout).await?;
     println!("3 nodes are ready after {:.1} s", started.elapsed().as_secs_f64());
     println!("clients log in with the credentials in Secret {}-user", kvc.name);
-    let addresses = vec![kvc.login(arguments.address.as_deref()).await?];
+    let addresses = vec![kvc.address_with_credentials(arguments.address.as_deref()).await?];
     let shape = Shape { writers: 16, keys: arguments.items, value_bytes: arguments.value_bytes };
     let ledgers = fill(&addresses, shape).await?;
 

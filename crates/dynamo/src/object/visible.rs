@@ -42,6 +42,12 @@ pub struct Visible<'a> {
 }
 
 impl Object {
+    /// Like [`visible`](Self::visible), but a value that has expired still counts as existing.
+    #[must_use]
+    pub fn visible_ignoring_expiry(&self) -> Option<Visible<'_>> {
+        self.visible(0)
+    }
+
     /// Returns the client's view at this time, or `None` if the key does not exist.
     ///
     /// After concurrent writes of different types, an object can hold several types. The one with the latest timestamp is

@@ -2,19 +2,20 @@
 //! non-canonical input.
 //!
 //! ```text
-//! record    = version:u8 (1)  promised:ballot  decided:u8  optional proposal
+//! record    = version:u8 (1)  promised:ballot  decided:u8  accepted:optional proposal
 //! message   = version:u8 (1)  kind:u8  fields                 see `encode`
 //! answer    = version:u8 (1)  kind:u8  fields
 //! ballot    = counter:varint (≤ 2^62)  actor                  as in an object
-//! batch     = ballot  number:varint
-//! proposal  = ballot  number:varint  since:varint  batch  items  [2 condition]  optional batch  items
+//! batch_id  = ballot  number:varint
+//! proposal  = ballot  number:varint  placement_epoch:varint  id:batch_id  items  [2 condition]
+//!             previous_batch:optional batch_id  previous_writes:items
 //! condition = home:varint (< 16384)  ballot  counter:varint   from data level 5
 //! items     = count:varint  (key:bytes  object:bytes)*
 //! bytes     = length:varint  bytes
 //! optional  = 0 | 1 …
 //! ```
 
-use super::{Answer, BallotNumber, BatchId, Condition, Item, Message, Proposal, Record};
+use super::{Answer, BallotNumber, BatchId, CommitCondition, Item, Message, Proposal, Record};
 use crate::object::{CodecError, Context, Reader, put_actor, put_bytes, put_varint};
 use crate::token::SLOTS;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -53,7 +54,7 @@ impl Message {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = new_buffer(match self {
-            Self::Accept(proposal) | Self::AcceptIf(proposal, _) => size_hint(proposal),
+            Self::Accept(proposal) | Self::AcceptIfCopiesMatch(proposal, _) => size_hint(proposal),
             _ => 0,
         });
         match self {
@@ -75,7 +76,7 @@ impl Message {
                 out.put_u8(3);
                 put_id(&mut out, id);
             }
-            Self::AcceptIf(proposal, keys) => {
+            Self::AcceptIfCopiesMatch(proposal, keys) => {
                 out.put_u8(4);
                 put_proposal(&mut out, proposal);
                 put_hashes(&mut out, keys);
@@ -98,7 +99,7 @@ impl Message {
             }),
             2 => Ok(Self::Accept(proposal(reader)?)),
             3 => Ok(Self::Decided(batch_id(reader)?)),
-            4 => Ok(Self::AcceptIf(proposal(reader)?, hashes(reader)?)),
+            4 => Ok(Self::AcceptIfCopiesMatch(proposal(reader)?, hashes(reader)?)),
             _ => Err(CodecError::NotCanonical),
         })
     }
@@ -131,7 +132,7 @@ impl Answer {
                 out.put_u8(3);
                 put_ballot(&mut out, *promised);
             }
-            Self::Differs => out.put_u8(4),
+            Self::CopiesDiffer => out.put_u8(4),
         }
         out.freeze()
     }
@@ -146,13 +147,13 @@ impl Answer {
             1 => Ok(Self::Objects(reader.read_vec(1, |reader| read_optional(reader, Input::bytes))?)),
             2 => Ok(Self::Accepted),
             3 => Ok(Self::Refused(ballot(reader)?)),
-            4 => Ok(Self::Differs),
+            4 => Ok(Self::CopiesDiffer),
             _ => Err(CodecError::NotCanonical),
         })
     }
 }
 
-impl Condition {
+impl CommitCondition {
     /// Encodes the condition.
     #[must_use]
     pub fn encode(&self) -> Bytes {
@@ -161,7 +162,7 @@ impl Condition {
         out.freeze()
     }
 
-    /// Decodes the output of [`encode`](Condition::encode).
+    /// Decodes the output of [`encode`](CommitCondition::encode).
     ///
     /// # Errors
     /// Fails with [`CodecError`] for any other input.
@@ -178,7 +179,7 @@ fn new_buffer(size_hint: usize) -> BytesMut {
 
 /// Estimates the encoded size of a proposal.
 fn size_hint(proposal: &Proposal) -> usize {
-    let items = proposal.items.iter().chain(&proposal.before);
+    let items = proposal.items.iter().chain(&proposal.previous_writes);
     items.map(|item| item.key.len() + item.object.len() + 8).sum::<usize>() + 64
 }
 
@@ -223,14 +224,14 @@ fn put_proposal(out: &mut BytesMut, proposal: &Proposal) {
         out.put_u8(CONDITION);
         put_condition(out, condition);
     }
-    put_optional(out, proposal.previous.as_ref(), put_id);
-    put_items(out, &proposal.before);
+    put_optional(out, proposal.previous_batch.as_ref(), put_id);
+    put_items(out, &proposal.previous_writes);
 }
 
 fn proposal(reader: &mut Input) -> Result<Proposal, CodecError> {
     let (ballot, number, placement_epoch) = (ballot(reader)?, reader.varint()?, reader.varint()?);
     let (id, written) = (batch_id(reader)?, items(reader)?);
-    let (condition, previous) = match reader.byte()? {
+    let (condition, previous_batch) = match reader.byte()? {
         0 => (None, None),
         1 => (None, Some(batch_id(reader)?)),
         CONDITION => (Some(condition(reader)?), read_optional(reader, batch_id)?),
@@ -242,22 +243,22 @@ fn proposal(reader: &mut Input) -> Result<Proposal, CodecError> {
         placement_epoch,
         id,
         items: written,
-        previous,
-        before: items(reader)?,
+        previous_batch,
+        previous_writes: items(reader)?,
         condition,
     })
 }
 
-fn put_condition(out: &mut BytesMut, condition: &Condition) {
+fn put_condition(out: &mut BytesMut, condition: &CommitCondition) {
     put_varint(out, condition.home.into());
     put_ballot(out, condition.ballot);
     put_varint(out, condition.counter);
 }
 
-fn condition(reader: &mut Input) -> Result<Condition, CodecError> {
+fn condition(reader: &mut Input) -> Result<CommitCondition, CodecError> {
     let home =
         u16::try_from(reader.varint()?).ok().filter(|&home| home < SLOTS).ok_or(CodecError::NotCanonical)?;
-    Ok(Condition { home, ballot: ballot(reader)?, counter: reader.varint()? })
+    Ok(CommitCondition { home, ballot: ballot(reader)?, counter: reader.varint()? })
 }
 
 fn put_hashes(out: &mut BytesMut, keys: &[(Bytes, u64)]) {

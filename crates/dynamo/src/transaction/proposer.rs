@@ -1,6 +1,6 @@
 //! The `CASPaxos` proposer: the leader of a slot's transactions, for the duration of one ballot.
 
-use super::{Answer, BallotNumber, BatchId, Condition, Item, Message, Proposal};
+use super::{Answer, BallotNumber, BatchId, CommitCondition, Item, Message, Proposal};
 use crate::object::Object;
 use crate::preference::MemberIndex;
 use crate::quorum::{Outcome, Progress, ReadQuorum, WriteQuorum};
@@ -103,7 +103,7 @@ pub enum Step {
     /// A quorum has accepted the intent. The leader must [commit](Proposer::commit) it or abandon its ballot.
     Prepared(BatchId),
     /// The takeover found an intent, which the leader must [resolve](Proposer::resolve).
-    InDoubt(Condition),
+    InDoubt(CommitCondition),
     /// A replica has promised a higher ballot, so this ballot has ended. A proposed batch may still be decided.
     Preempted(BallotNumber),
     /// Too few replicas are reachable, so this ballot has ended.
@@ -237,15 +237,21 @@ impl Proposer {
 
     /// Starts proposing a batch, and returns its ID. An empty batch only ensures that all earlier batches are applied.
     ///
-    /// `before` has the current objects of the previous batch's [keys](Proposer::previous_keys). `required_acks` is the number of
-    /// members of each list that must accept, if that is more than a quorum.
-    pub fn propose(&mut self, items: Vec<Item>, before: Vec<Item>, required_acks: usize) -> BatchId {
-        self.propose_batch(self.next_batch(items, before), required_acks, None)
+    /// `previous_writes` has the current objects of the previous batch's [keys](Proposer::previous_keys). `required_acks` is the
+    /// number of members of each list that must accept, if that is more than a quorum.
+    pub fn propose(&mut self, items: Vec<Item>, previous_writes: Vec<Item>, required_acks: usize) -> BatchId {
+        self.propose_batch(self.next_batch(items, previous_writes), required_acks, None)
     }
 
     /// Like [`propose`](Proposer::propose), for an intent. It ends with [`Step::Prepared`].
-    pub fn prepare(&mut self, items: Vec<Item>, before: Vec<Item>, required_acks: usize, condition: Condition) {
-        let intent = Proposal { condition: Some(condition), ..self.next_batch(items, before) };
+    pub fn prepare(
+        &mut self,
+        items: Vec<Item>,
+        previous_writes: Vec<Item>,
+        required_acks: usize,
+        condition: CommitCondition,
+    ) {
+        let intent = Proposal { condition: Some(condition), ..self.next_batch(items, previous_writes) };
         self.propose_batch(intent, required_acks, None);
     }
 
@@ -272,7 +278,10 @@ impl Proposer {
                 return Some(self.recover(Proposal { condition: None, ..intent }, accepted_by, must_fence));
             }
             // Use a new ID. Otherwise replicas that have the intent would apply it when they learn that its ID is decided.
-            Some(false) => Proposal { previous: intent.previous, ..self.next_batch(Vec::new(), intent.before) },
+            Some(false) => Proposal {
+                previous_batch: intent.previous_batch,
+                ..self.next_batch(Vec::new(), intent.previous_writes)
+            },
             None => intent,
         };
         self.propose_batch(batch, 0, None);
@@ -286,20 +295,20 @@ impl Proposer {
         me: MemberIndex,
         keys: Vec<(Bytes, u64)>,
         items: Vec<Item>,
-        before: Vec<Item>,
+        previous_writes: Vec<Item>,
     ) -> BatchId {
         self.propose_batch(
-            self.next_batch(items, before),
+            self.next_batch(items, previous_writes),
             0,
             Some(LocalBatch { me, keys, voted: false, differs: false }),
         )
     }
 
     /// Builds the batch that follows the last decided one.
-    fn next_batch(&self, items: Vec<Item>, before: Vec<Item>) -> Proposal {
+    fn next_batch(&self, items: Vec<Item>, previous_writes: Vec<Item>) -> Proposal {
         let (ballot, number, placement_epoch) = (self.ballot, self.number + 1, self.lists.placement_epoch);
-        let (id, previous) = (BatchId { ballot, number }, self.last_decided_id());
-        Proposal { ballot, number, placement_epoch, id, items, previous, before, condition: None }
+        let (id, previous_batch) = (BatchId { ballot, number }, self.last_decided_id());
+        Proposal { ballot, number, placement_epoch, id, items, previous_batch, previous_writes, condition: None }
     }
 
     /// Returns whether a replica has rejected the current proposal because its copies differ from the leader's.
@@ -346,10 +355,10 @@ impl Proposer {
     fn accept(&self, member: MemberIndex, proposal: &Proposal, from: Option<&LocalBatch>) -> Message {
         let mut proposal = proposal.clone();
         if self.last_decided.as_ref().is_some_and(|(_, _, accepted_by)| accepted_by.contains(&member)) {
-            proposal.before = proposal.before.iter().map(Item::without_object).collect();
+            proposal.previous_writes = proposal.previous_writes.iter().map(Item::without_object).collect();
         }
         match from {
-            Some(local) => Message::AcceptIf(proposal, local.keys.clone()),
+            Some(local) => Message::AcceptIfCopiesMatch(proposal, local.keys.clone()),
             None => Message::Accept(proposal),
         }
     }
@@ -384,7 +393,7 @@ impl Proposer {
             Phase::Proposing { quorum, required_acks, from: local, .. } => {
                 let accepted = matches!(answer, Some(Answer::Accepted));
                 if let Some(local) = local {
-                    local.differs |= answer == Some(Answer::Differs);
+                    local.differs |= answer == Some(Answer::CopiesDiffer);
                 }
                 match quorum.add_result(from, if accepted { Outcome::Stored } else { Outcome::Failed }) {
                     // Fewer than `preferred` replicas are reachable, so fall back to the minimum quorum.

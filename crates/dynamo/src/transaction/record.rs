@@ -1,6 +1,6 @@
 //! The `CASPaxos` acceptor: a replica's state for the transactions of one slot, and its responses to a leader.
 
-use super::{BallotNumber, BatchId, Condition, Item, Proposal};
+use super::{BallotNumber, BatchId, CommitCondition, Item, Proposal};
 use bytes::Bytes;
 
 /// The reason why a batch was not accepted. Nothing was changed.
@@ -53,7 +53,7 @@ impl Record {
 
     /// Returns the keys that must be read before this proposal can be accepted: those of an accepted batch that the proposal
     /// would displace while its outcome is unknown here. If that batch was decided, a quorum merged it into its data before the
-    /// proposal was made. A quorum read of these keys in the proposal's ballot, added to [`before`](Proposal::before), therefore
+    /// proposal was made. A quorum read of these keys in the proposal's ballot, added to [`Proposal::previous_writes`], therefore
     /// contains all its writes.
     #[must_use]
     pub fn missing_keys(&self, proposal: &Proposal) -> Vec<Bytes> {
@@ -63,7 +63,7 @@ impl Record {
         if is_late || accepted.id == proposal.id || accepted.is_decided_by(proposal) {
             return Vec::new();
         }
-        let is_included = |key: &Bytes| proposal.before.iter().any(|before| before.key == *key);
+        let is_included = |key: &Bytes| proposal.previous_writes.iter().any(|item| item.key == *key);
         accepted.items.iter().map(|item| &item.key).filter(|key| !is_included(key)).cloned().collect()
     }
 
@@ -71,9 +71,9 @@ impl Record {
     /// for the replicas that responded first, and sends that batch's objects to all others.
     #[must_use]
     pub fn has_previous(&self, proposal: &Proposal) -> bool {
-        self.accepted
-            .as_ref()
-            .is_some_and(|accepted| accepted.ballot == proposal.ballot && Some(accepted.id) == proposal.previous)
+        self.accepted.as_ref().is_some_and(|accepted| {
+            accepted.ballot == proposal.ballot && Some(accepted.id) == proposal.previous_batch
+        })
     }
 
     /// Accepts a batch. Returns the previously decided items, which the caller must merge into the data in the same commit.
@@ -96,8 +96,8 @@ impl Record {
             .filter(|accepted| accepted.is_decided_by(&proposal))
             .map(|accepted| accepted.id);
         let mut merged = accepted.map(|accepted| self.decide(accepted)).unwrap_or_default();
-        let keys = proposal.before.iter().map(Item::without_object).collect();
-        let mut sent = std::mem::replace(&mut proposal.before, keys);
+        let keys = proposal.previous_writes.iter().map(Item::without_object).collect();
+        let mut sent = std::mem::replace(&mut proposal.previous_writes, keys);
         if self.has_previous(&proposal) {
             sent.clear();
         }
@@ -132,7 +132,7 @@ impl Record {
     ) -> Result<Option<Proposal>, E> {
         let Some(mut found) = self.accepted.clone() else { return Ok(None) };
         let items = if self.decided { found.items.as_mut_slice() } else { &mut [] };
-        for item in items.iter_mut().chain(&mut found.before) {
+        for item in items.iter_mut().chain(&mut found.previous_writes) {
             item.object = load_object(&item.key)?;
         }
         Ok(Some(found))
@@ -147,7 +147,7 @@ impl Record {
 
     /// The condition of the undecided batch, if that is an intent.
     #[must_use]
-    pub fn condition(&self) -> Option<Condition> {
+    pub fn condition(&self) -> Option<CommitCondition> {
         self.accepted.as_ref()?.condition
     }
 
@@ -178,6 +178,6 @@ impl Proposal {
     /// Returns whether a later proposal implies that this one was decided. It does if it names this batch as its predecessor, or
     /// if it has the same ballot, because a leader proposes a batch only after its previous one is decided.
     fn is_decided_by(&self, later: &Self) -> bool {
-        later.previous == Some(self.id) || later.ballot == self.ballot
+        later.previous_batch == Some(self.id) || later.ballot == self.ballot
     }
 }

@@ -73,8 +73,8 @@ fn batch_known_to_be_decided_is_not_proposed_again() {
             placement_epoch,
             id,
             items: vec![],
-            previous: None,
-            before: vec![],
+            previous_batch: None,
+            previous_writes: vec![],
             condition: None,
         })
     };

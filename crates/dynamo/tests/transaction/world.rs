@@ -362,7 +362,7 @@ impl World {
                 if matches!(message, Message::Decided(_)) || self.fence(to, from, epoch) {
                     match message {
                         Message::Accept(proposal) => self.accept(to, from, epoch, round, proposal, None),
-                        Message::AcceptIf(proposal, keys) => {
+                        Message::AcceptIfCopiesMatch(proposal, keys) => {
                             self.accept(to, from, epoch, round, proposal, Some(keys));
                         }
                         message => self.answer(to, from, ballot, round, message),
@@ -424,7 +424,7 @@ impl World {
         let state = &mut self.nodes[usize::from(node)];
         let lacking = state.record.missing_keys(&proposal);
         if lacking.is_empty() || self.bug == Some(Bug::DroppedUnread) {
-            proposal.before.extend(lacking.into_iter().map(|key| Item { key, object: Bytes::new() }));
+            proposal.previous_writes.extend(lacking.into_iter().map(|key| Item { key, object: Bytes::new() }));
             return self.answer(node, coordinator, proposal.ballot, round, to_accept(proposal, only_if));
         }
         self.ids += 1;
@@ -446,7 +446,7 @@ impl World {
         };
         let Some(caught_up) = state.catching_up.take() else { return };
         let CatchingUp { coordinator, round, epoch, mut proposal, only_if, .. } = caught_up;
-        proposal.before.extend(objects.iter().map(|(key, object)| item(key_of(key), object)));
+        proposal.previous_writes.extend(objects.iter().map(|(key, object)| item(key_of(key), object)));
         if state.epoch == epoch {
             self.answer(node, coordinator, proposal.ballot, round, to_accept(proposal, only_if));
         }

@@ -47,7 +47,7 @@ fn is_among(names: &str, name: &str) -> bool {
 /// Returns the stored keys that the command may write, each with the name of its event.
 fn candidate_events(database: Database, spec: &Spec, arguments: &[Bytes]) -> Vec<(Bytes, &'static str)> {
     let two_events = |names: [(usize, &'static str); 2]| {
-        names.map(|(index, name)| (database.stored(&arguments[index]), name)).to_vec()
+        names.map(|(index, name)| (database.stored_key(&arguments[index]), name)).to_vec()
     };
     let argument_is = |index: usize, word: &[u8]| arguments[index].eq_ignore_ascii_case(word);
     match spec.id {
@@ -61,7 +61,7 @@ fn candidate_events(database: Database, spec: &Spec, arguments: &[Bytes]) -> Vec
         Id::Move | Id::Copy => {
             let ChangedKeys::Keys(keys) = changed_keys(arguments) else { return Vec::new() };
             let stored = |(number, key): (Option<u64>, Bytes)| {
-                number.map_or(Some(database), Database::from_number).unwrap_or(database).stored(&key)
+                number.map_or(Some(database), Database::from_number).unwrap_or(database).stored_key(&key)
             };
             let names = if spec.id == Id::Copy { &["copy_to"][..] } else { &["move_from", "move_to"] };
             keys.into_iter().map(stored).zip(names.iter().copied()).collect()
@@ -74,7 +74,7 @@ fn candidate_events(database: Database, spec: &Spec, arguments: &[Bytes]) -> Vec
             // Only these commands write a repeated key once for each occurrence.
             let (repeats, mut seen) = (matches!(spec.id, Id::Mset | Id::Msetnx | Id::Msetex), HashSet::new());
             let keys = spec.keys_of(arguments).filter(|&key| repeats || seen.insert(key));
-            keys.map(|key| (database.stored(key), name)).collect()
+            keys.map(|key| (database.stored_key(key), name)).collect()
         }
     }
 }

@@ -34,9 +34,9 @@ pub struct PageKey {
 impl PageKey {
     /// Returns the key under which the page is stored.
     #[must_use]
-    pub fn stored(self) -> Bytes {
+    pub fn stored_key(self) -> Bytes {
         let name = [self.tree, self.number].map(u64::to_be_bytes);
-        Database::PAGES.stored(&key_in_slot(self.slot, name.as_flattened()))
+        Database::PAGES.stored_key(&key_in_slot(self.slot, name.as_flattened()))
     }
 
     /// Returns the key of the free list with this number. A free list contains the numbers of unused pages, eight bytes each,
@@ -94,7 +94,7 @@ mod tests {
     fn a_page_is_in_the_slot_of_its_collection() {
         for number in 0..SLOTS {
             let page = PageKey { slot: number, tree: u64::from(number) << 40 | 0x7d7b, number: 7 };
-            let stored = page.stored();
+            let stored = page.stored_key();
             assert_eq!(slot(&stored), number);
             assert!(is_page(&stored));
             assert_eq!(PageKey::from_stored(&stored), Some(page));
@@ -103,12 +103,12 @@ mod tests {
 
     #[test]
     fn client_keys_are_never_page_keys() {
-        let page = PageKey { slot: 1, tree: 2, number: 3 }.stored();
+        let page = PageKey { slot: 1, tree: 2, number: 3 }.stored_key();
         for database in (0..Database::COUNT).filter_map(Database::from_number) {
             for key in [&b"foo"[..], &page, &page[..5]] {
-                assert!(!is_page(&database.stored(&Bytes::copy_from_slice(key))));
+                assert!(!is_page(&database.stored_key(&Bytes::copy_from_slice(key))));
             }
         }
-        assert!(!is_page(&Database::SCRIPTS.stored(&Bytes::from_static(b"script"))));
+        assert!(!is_page(&Database::SCRIPTS.stored_key(&Bytes::from_static(b"script"))));
     }
 }

@@ -201,7 +201,7 @@ impl<'a> HsetexArguments<'a> {
                     expiry = Some(Some(Some(field_expires_at(command, number, unit, now_ms)?)));
                     rest
                 }
-                _ => return Err(CommandError::Text(format!("ERR unknown argument: {}", excerpt(Some(word))))),
+                _ => return Err(CommandError::Other(format!("ERR unknown argument: {}", excerpt(Some(word))))),
             }
         }
     }

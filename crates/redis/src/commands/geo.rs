@@ -22,7 +22,7 @@ fn parse_point(longitude: &Bytes, latitude: &Bytes) -> Result<Point, CommandErro
     let (longitude, latitude) =
         (parse_float(longitude).ok_or(NOT_FLOAT)?, parse_float(latitude).ok_or(NOT_FLOAT)?);
     Point::new(longitude, latitude).ok_or_else(|| {
-        CommandError::Text(format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}"))
+        CommandError::Other(format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}"))
     })
 }
 
@@ -205,7 +205,7 @@ impl<'a> Search<'a> {
 
     /// Fails if required options are missing or options conflict.
     fn check(&self, id: Id, name: &Bytes) -> Result<(), CommandError> {
-        let error = |text: String| Err(CommandError::Text(format!("ERR {text}")));
+        let error = |text: String| Err(CommandError::Other(format!("ERR {text}")));
         if self.destination.is_some() && (self.with_distance || self.with_hash || self.with_coordinates) {
             let form = if id == Id::Geosearchstore { "GEOSEARCHSTORE" } else { "STORE option in GEORADIUS" };
             return error(format!("{form} is not compatible with WITHDIST, WITHHASH and WITHCOORD options"));

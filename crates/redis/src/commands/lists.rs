@@ -237,7 +237,7 @@ pub(crate) async fn lmove(
     if !list.exists {
         return Ok(Reply::Null);
     }
-    if source.0.stored(source.1) == destination.0.stored(destination.1) {
+    if source.0.stored_key(source.1) == destination.0.stored_key(destination.1) {
         let Some(element) = pop_elements(&mut list, from, 1).await?.pop() else { return Ok(Reply::Null) };
         push_element(&mut list, to, &element).await?;
         list.save().await?;

@@ -19,7 +19,7 @@ pub(crate) async fn rename(from: (&Store<'_>, &Bytes), to: (&Store<'_>, &Bytes))
     if found.visible().is_none() {
         return Err(NO_SUCH_KEY);
     }
-    if from.0.stored(from.1) != to.0.stored(to.1) {
+    if from.0.stored_key(from.1) != to.0.stored_key(to.1) {
         copy_value_to(from, &found, to, true).await?;
         from.0.delete(from.1.clone()).await?;
     }
@@ -139,7 +139,7 @@ pub(crate) async fn smove(
         return Ok(Reply::Integer(0));
     }
     to.read(destination).await?.visible_as(Kind::Set)?;
-    if from.stored(source) == to.stored(destination) {
+    if from.stored_key(source) == to.stored_key(destination) {
         return sets::sismember(from, &[Bytes::new(), source.clone(), member.clone()]).await;
     }
     let member = std::slice::from_ref(member);

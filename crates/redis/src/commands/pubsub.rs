@@ -61,8 +61,8 @@ pub(crate) async fn pubsub(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
 /// # Errors
 /// Fails if too few replicas respond.
 pub async fn stored_classes(store: &dyn KeyValue) -> Result<(EventClasses, u64), RequestError> {
-    let object = read_majority(store, &Database::SCRIPTS.stored(&EVENT_CLASSES_KEY.into())).await?;
-    let letters = object.visible(0).map(|visible| visible.string()).unwrap_or_default();
+    let object = read_majority(store, &Database::SCRIPTS.stored_key(&EVENT_CLASSES_KEY.into())).await?;
+    let letters = object.visible_ignoring_expiry().map(|visible| visible.string()).unwrap_or_default();
     let set_at = object.max_timestamp().map_or(0, |timestamp| timestamp.0);
     Ok((EventClasses::parse(&letters).unwrap_or_default(), set_at))
 }

@@ -332,7 +332,7 @@ async fn scan_partition(
         // Copy the keys, because a slice would retain the whole page.
         items.extend(in_range.map(|(key, object)| {
             let key_database = Database::of_key(key);
-            let is_user_data = key_database.is_selectable() || key_database == Database::TRANSFERS;
+            let is_user_data = key_database.is_client_database() || key_database == Database::TRANSFERS;
             let is_selected = database.map_or(is_user_data, |database| key_database == database);
             let visible = object.visible(now_ms).filter(|_| is_selected);
             Item { key: Bytes::copy_from_slice(key), kind: visible.map(|visible| visible.kind) }

@@ -117,7 +117,7 @@ pub(crate) async fn execute(
     let count = integer(&arguments[0]).ok_or(CommandError::NotInteger)?;
     let count = usize::try_from(count).ok().filter(|&count| count > 0).ok_or_else(|| {
         let command = operation.command(destination.is_some());
-        CommandError::Text(format!("ERR at least 1 input key is needed for '{command}' command"))
+        CommandError::Other(format!("ERR at least 1 input key is needed for '{command}' command"))
     })?;
     let keys = arguments.get(1..count.saturating_add(1)).ok_or(CommandError::Syntax)?;
     let (mut weights, mut aggregate, mut with_scores) = (vec![1.0; count], Aggregate::Sum, false);

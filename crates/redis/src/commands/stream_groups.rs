@@ -110,13 +110,13 @@ impl<'a> Claim<'a> {
 
 fn no_such_key_or_group(key: &Bytes, group: &Bytes) -> CommandError {
     let (key, group) = (excerpt(Some(key)), excerpt(Some(group)));
-    CommandError::Text(format!("NOGROUP No such key '{key}' or consumer group '{group}'"))
+    CommandError::Other(format!("NOGROUP No such key '{key}' or consumer group '{group}'"))
 }
 
 /// Returns the NOGROUP error for a key that is known to exist.
 pub(super) fn no_such_group(key: &Bytes, group: &Bytes) -> CommandError {
     let (key, group) = (excerpt(Some(key)), excerpt(Some(group)));
-    CommandError::Text(format!("NOGROUP No such consumer group '{group}' for key name '{key}'"))
+    CommandError::Other(format!("NOGROUP No such consumer group '{group}' for key name '{key}'"))
 }
 
 /// Opens a stream and returns it with the index of the named group.
@@ -251,7 +251,7 @@ pub(crate) async fn xreadgroup(store: &Store<'_>, arguments: &[Bytes]) -> Result
     for (key, after) in query.streams.iter().zip(query.ids) {
         let mut stream = Stream::open(store, key).await?;
         let missing =
-            || CommandError::Text(format!("{} in XREADGROUP with GROUP option", no_such_key_or_group(key, name)));
+            || CommandError::Other(format!("{} in XREADGROUP with GROUP option", no_such_key_or_group(key, name)));
         let group = stream.group(name).ok_or_else(missing)?;
         let is_new = stream.touch_consumer(group, consumer, now_ms).await?;
         let entries = if *after == ">" {
@@ -396,7 +396,7 @@ pub(crate) async fn xclaim(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
             (b"lastid", [id, ..]) => last = EntryId::parse(id, 0)?,
             _ => {
                 let option = excerpt(Some(option));
-                return Err(CommandError::Text(format!("ERR Unrecognized XCLAIM option '{option}'")));
+                return Err(CommandError::Other(format!("ERR Unrecognized XCLAIM option '{option}'")));
             }
         }
     }

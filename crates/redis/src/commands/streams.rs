@@ -178,7 +178,7 @@ pub(crate) async fn xdel(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
 /// `XSETID key id [ENTRIESADDED count] [MAXDELETEDID id]`
 pub(crate) async fn xsetid(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let smaller =
-        |than: &str| CommandError::Text(format!("ERR The ID specified in XSETID is smaller than {than}"));
+        |than: &str| CommandError::Other(format!("ERR The ID specified in XSETID is smaller than {than}"));
     let id = EntryId::parse(&arguments[2], 0)?;
     let (mut added, mut max_deleted, mut options) = (None, None, &arguments[3..]);
     while let [option, value, rest @ ..] = options {
@@ -315,7 +315,7 @@ pub(crate) fn parse_read(arguments: &[Bytes], in_group: bool) -> Result<ReadQuer
             }
             b"noack" | b"group" if !in_group => {
                 let option = excerpt(Some(option)).to_ascii_uppercase();
-                return Err(CommandError::Text(format!(
+                return Err(CommandError::Other(format!(
                     "ERR The {option} option is only supported by XREADGROUP. You called XREAD instead."
                 )));
             }

@@ -84,7 +84,7 @@ fn parse_condition(options: &[Bytes]) -> Result<ExpiryCondition, CommandError> {
             b"xx" => present = true,
             b"gt" => later = true,
             b"lt" => earlier = true,
-            _ => return Err(CommandError::Text(format!("ERR Unsupported option {}", excerpt(Some(option))))),
+            _ => return Err(CommandError::Other(format!("ERR Unsupported option {}", excerpt(Some(option))))),
         }
     }
     if absent && (present || later || earlier) {

@@ -131,7 +131,7 @@ async fn write_and_publish_events(server: &Server, command: &Command) -> Result<
     let (reply, deleted) = match spec.id {
         Id::Del | Id::Unlink => {
             let (deleted, outcome) = keys::delete_each(&store, &arguments[1..]).await;
-            let deleted: HashSet<Bytes> = deleted.iter().map(|key| scope.database.stored(key)).collect();
+            let deleted: HashSet<Bytes> = deleted.iter().map(|key| scope.database.stored_key(key)).collect();
             (outcome.map(|()| Reply::count(deleted.len())), Some(deleted))
         }
         _ => (Ok(dispatch::execute(&store, spec, arguments).await?), None),

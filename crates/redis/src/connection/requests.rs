@@ -153,7 +153,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
             && !is_subscription_command
             && !matches!(spec.id, Id::Ping | Id::Quit | Id::Reset)
         {
-            return Err(CommandError::Text(format!(
+            return Err(CommandError::Other(format!(
                 "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this \
                  context",
                 spec.name
@@ -217,7 +217,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         let mut transaction = self.session.transaction.end()?;
         let writes = |command: &Command| may_write(command.spec, &command.arguments);
         if self.server.store.policy().read_only && transaction.commands.iter().any(writes) {
-            return Err(CommandError::Text(format!("EXECABORT Transaction discarded because of: {READ_ONLY}")));
+            return Err(CommandError::Other(format!("EXECABORT Transaction discarded because of: {READ_ONLY}")));
         }
         let Session { database, consistency, .. } = self.session;
         for command in &mut transaction.commands {

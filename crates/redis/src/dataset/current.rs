@@ -28,7 +28,7 @@ impl Key {
     /// Returns the key's hash slot.
     #[must_use]
     pub fn slot(&self) -> u16 {
-        slot(&Database::from_number(self.database).unwrap_or_default().stored(&self.name))
+        slot(&Database::from_number(self.database).unwrap_or_default().stored_key(&self.name))
     }
 }
 
@@ -44,7 +44,7 @@ pub struct KeyPage {
 /// Reads the current value of each key and its expiry time in milliseconds since 1970. Returns a result for each key, in the same
 /// order.
 pub async fn read_keys(store: &dyn KeyValue, keys: &[Key]) -> Vec<Result<Option<(Value, Option<u64>)>, String>> {
-    let stored = |key: &Key| Database::from_number(key.database).unwrap_or_default().stored(&key.name);
+    let stored = |key: &Key| Database::from_number(key.database).unwrap_or_default().stored_key(&key.name);
     let objects = store.get_all(keys.iter().map(stored).collect(), Consistency::default()).await;
     let values = keys.iter().zip(objects).map(async |(key, object)| {
         let Some(database) = Database::from_number(key.database) else { return Ok(None) };
@@ -85,8 +85,9 @@ pub async fn remove(store: &dyn KeyValue, key: &Key) -> Result<(), RequestError>
 pub async fn scan_keys(store: &dyn KeyValue, cursor: u64) -> Result<KeyPage, RequestError> {
     let view = store.ring().ok_or(RequestError::NoRing)?;
     let page = walk(store, None, &view, cursor, COUNT_MAX / 10, PAGE_PARTITIONS_MAX).await?;
-    let data =
-        page.stored_keys().filter(|stored| Database::of_key(stored).is_selectable() || is_moved_value(stored));
+    let data = page
+        .stored_keys()
+        .filter(|stored| Database::of_key(stored).is_client_database() || is_moved_value(stored));
     let keys = data.map(|stored| {
         let (database, name) = Database::decode_key(stored);
         Key { database: database.number().into(), name }

@@ -79,7 +79,7 @@ impl ItemConverter {
     pub fn add(&mut self, stored: Bytes, object: Object) -> Result<Option<Item>, String> {
         if is_page(&stored) {
             self.pages.insert(stored, object);
-        } else if Database::of_key(&stored).is_selectable() {
+        } else if Database::of_key(&stored).is_client_database() {
             if referenced_collections(&object).next().is_none() {
                 return to_item(&self.empty_store, &stored, object);
             }
@@ -95,7 +95,7 @@ impl ItemConverter {
     pub fn add_deferred(&mut self, stored: Bytes, object: Object) {
         if is_page(&stored) {
             self.pages.insert(stored, object);
-        } else if Database::of_key(&stored).is_selectable() || is_moved_value(&stored) {
+        } else if Database::of_key(&stored).is_client_database() || is_moved_value(&stored) {
             self.deferred.push((stored, object));
         }
     }
@@ -158,7 +158,7 @@ pub async fn put_if_absent(store: &dyn KeyValue, item: &Item) -> Result<bool, Pu
     if let Value::String(string) = value {
         let (bytes, expiry) = (Some(string.clone()), Expiry::At(item.expires_at_ms));
         let change = Change::Replace { bytes, expiry, only: Condition::Absent, read: false };
-        return match store.change(keyspace.stored(key), change, scope.consistency).await? {
+        return match store.change(keyspace.stored_key(key), change, scope.consistency).await? {
             Outcome::Refused(refusal) => Err(refused(&CommandError::Refused(refusal))),
             outcome => Ok(matches!(outcome, Outcome::Replaced { done: true, .. })),
         };
@@ -286,7 +286,7 @@ async fn execute(
     let command = |arguments| Command { arguments, database: database.number().into() };
     let commands = commands.into_iter().map(command).collect();
     let program = Program { protocol: 2, commands, ..Program::default() };
-    let (keys, program) = (vec![database.stored(key)], program.encode_to_vec().into());
+    let (keys, program) = (vec![database.stored_key(key)], program.encode_to_vec().into());
     let reply = store.transact(keys, program, Consistency::default()).await?;
     let answer = ProgramResult::parse(reply).map_err(|error| refused(&error))?;
     match answer.replies.iter().find_map(|reply| reply.strip_prefix(b"-")) {

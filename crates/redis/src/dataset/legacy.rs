@@ -67,7 +67,7 @@ impl MovedValues {
     /// Whether taken elements could be returned to a key with this object, which must be a list or a set.
     #[must_use]
     pub fn may_be_source(object: &Object) -> bool {
-        object.visible(0).is_some_and(|visible| matches!(visible.kind, Kind::List | Kind::Set))
+        object.visible_ignoring_expiry().is_some_and(|visible| matches!(visible.kind, Kind::List | Kind::Set))
     }
 
     /// Returns the stored keys from which values were taken.
@@ -94,7 +94,7 @@ impl MovedValues {
     /// Returns an item as it belongs in the backup, or `None` if it will be merged into another item.
     pub fn restore_to_source(&mut self, mut item: Item) -> Option<Item> {
         if item.database == u64::from(Database::TRANSFERS.number()) {
-            let origin = self.origins.remove(&Database::TRANSFERS.stored(&item.key))?;
+            let origin = self.origins.remove(&Database::TRANSFERS.stored_key(&item.key))?;
             if origin.part != Part::Key {
                 let (kind, elements) = elements_of(&mut item)?;
                 self.elements.entry((origin.source.clone(), kind)).or_default().push((origin, elements.pop()?));
@@ -102,7 +102,7 @@ impl MovedValues {
             }
             (item.database, item.key) = self.destination(&origin);
         }
-        let stored = Database::from_number(item.database).unwrap_or_default().stored(&item.key);
+        let stored = Database::from_number(item.database).unwrap_or_default().stored_key(&item.key);
         if let Some((kind, existing)) = elements_of(&mut item)
             && let Some(elements) = self.elements.remove(&(stored, kind))
         {

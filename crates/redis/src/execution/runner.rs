@@ -54,7 +54,7 @@ impl ProgramRunner for Runner {
             Err(missing) => return ProgramOutcome::NeedsKeys(missing),
         };
         let is_unchanged = |(expected, current): (&WatchedKey, &Object)| {
-            let hash = if expected.by_content { content_hash } else { state_hash };
+            let hash = if expected.is_content_hash { content_hash } else { state_hash };
             hash(current, snapshot.write_context.now_ms) == expected.state
         };
         let is_flushed = |source: &KeyTimestamp| snapshot.objects.is_flushed(&source.key, Hlc(source.timestamp));
@@ -81,7 +81,7 @@ impl ProgramRunner for Runner {
         let deadline = program.is_time_limited.then(|| Instant::now() + lua::TIME_MAX);
         for Command { arguments, database } in &program.commands {
             if deadline.is_some_and(|deadline| Instant::now() > deadline) {
-                store.abort(lua::STOPPED.to_owned());
+                store.abort(lua::TIME_LIMIT_ERROR.to_owned());
                 break;
             }
             let database = Database::from_number(*database).unwrap_or_default();
@@ -134,7 +134,7 @@ fn build_outcome(
 /// Writes the visible value of an object to its key.
 fn apply_write(store: &SnapshotStore, write: &ObjectWrite) -> Result<(), CommandError> {
     let object =
-        write.object().map_err(|error| CommandError::Text(format!("ERR an object cannot be read: {error}")))?;
+        write.object().map_err(|error| CommandError::Other(format!("ERR an object cannot be read: {error}")))?;
     let (database, key) = Database::decode_key(&write.key);
     let keyspace = Store::for_database(store, database);
     block_on(multi_key::write_object(&keyspace, &key, &ReadResult::new(object, store.now_ms())))

@@ -37,7 +37,7 @@ pub(super) fn run(pages: &[Bytes], snapshot: &Snapshot) -> ProgramOutcome {
     if page.is_free_list() && pages.len() == 1 {
         return delete_free_pages(page, snapshot);
     }
-    let owner = PageKey { number: 0, ..page }.stored();
+    let owner = PageKey { number: 0, ..page }.stored_key();
     let mut objects = match snapshot.read(pages.iter().chain([&owner])) {
         Ok(objects) => objects,
         Err(missing) => return ProgramOutcome::NeedsKeys(missing),
@@ -49,7 +49,7 @@ pub(super) fn run(pages: &[Bytes], snapshot: &Snapshot) -> ProgramOutcome {
         let Some(object) = snapshot.objects.get(&key) else { return ProgramOutcome::NeedsKeys(vec![key]) };
         let is_referenced = referenced_collections(&object).any(|tree| tree == page.tree);
         // A single node's clock must not decide that the key has expired. It must first be deleted like any other expired key.
-        match (object.visible(0).is_some(), is_referenced) {
+        match (object.visible_ignoring_expiry().is_some(), is_referenced) {
             (true, true) => return done(Vec::new()),
             // A concurrent deletion won, but a sibling still references the pages.
             (false, true) => writes.push((key, deleted(&object))),
@@ -71,9 +71,9 @@ fn overwrite(object: &Object, payload: Payload, write_context: &mut WriteContext
 
 /// Deletes a batch of the pages in a free list, and rewrites the list with the remainder.
 fn delete_free_pages(list: PageKey, snapshot: &Snapshot) -> ProgramOutcome {
-    let key = list.stored();
+    let key = list.stored_key();
     let Some(object) = snapshot.objects.get(&key) else { return ProgramOutcome::NeedsKeys(vec![key]) };
-    let Some(numbers) = object.visible(0).map(|visible| visible.string()) else {
+    let Some(numbers) = object.visible_ignoring_expiry().map(|visible| visible.string()) else {
         return ProgramOutcome::Done {
             reply: ProgramResult::default().encode_to_vec().into(),
             writes: Vec::new(),
@@ -81,7 +81,7 @@ fn delete_free_pages(list: PageKey, snapshot: &Snapshot) -> ProgramOutcome {
     };
     let (mut write_context, mut writes, mut bytes) = (snapshot.write_context, Vec::new(), 0);
     for &number in numbers.as_chunks::<8>().0.iter().take(FREE_PAGES_MAX) {
-        let page = PageKey { number: u64::from_be_bytes(number), ..list }.stored();
+        let page = PageKey { number: u64::from_be_bytes(number), ..list }.stored_key();
         let object = snapshot.objects.get(&page);
         bytes += object.as_ref().map_or(0, Object::encoded_len);
         match object {
@@ -159,7 +159,7 @@ mod tests {
     /// object.
     fn sweep_page(key: Object) -> (bool, Object) {
         let (name, number) =
-            (Bytes::from_static(b"key"), |number| PageKey { slot: 1, tree: TREE, number }.stored());
+            (Bytes::from_static(b"key"), |number| PageKey { slot: 1, tree: TREE, number }.stored_key());
         let page = object(1, Payload::Bytes(Bytes::from_static(b"\0")), None);
         let owner = object(1, Payload::Bytes(name.clone()), None);
         let mut objects = HashMap::from([(number(0), owner), (number(3), page)]);
@@ -199,6 +199,10 @@ mod tests {
     fn swept_collection_cannot_reappear() {
         let (is_deleted, after) =
             sweep_page(object(5, collection(TREE), None).merge(&object(9, Payload::Tombstone, None)));
-        assert!(is_deleted && referenced_collections(&after).next().is_none() && after.visible(0).is_none());
+        assert!(
+            is_deleted
+                && referenced_collections(&after).next().is_none()
+                && after.visible_ignoring_expiry().is_none()
+        );
     }
 }

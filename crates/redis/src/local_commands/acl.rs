@@ -45,7 +45,7 @@ pub(crate) fn answer(server: &Server, session: &Session, arguments: &[Bytes]) ->
         (b"cat", [category]) => {
             let lower = category.to_ascii_lowercase();
             if !CATEGORIES.iter().any(|known| known.as_bytes() == lower) {
-                return Err(CommandError::Text(format!("ERR Unknown category '{}'", excerpt(Some(category)))));
+                return Err(CommandError::Other(format!("ERR Unknown category '{}'", excerpt(Some(category)))));
             }
             command::names_in_category(&lower)
         }
@@ -63,10 +63,10 @@ pub(crate) fn answer(server: &Server, session: &Session, arguments: &[Bytes]) ->
 fn dry_run(server: &Server, database: Database, name: &Bytes, command: &[Bytes]) -> Result<Reply, CommandError> {
     let users = server.acl.users();
     let user = std::str::from_utf8(name).ok().and_then(|name| users.get(name));
-    let unknown = || CommandError::Text(format!("ERR User '{}' not found", excerpt(Some(name))));
+    let unknown = || CommandError::Other(format!("ERR User '{}' not found", excerpt(Some(name))));
     let user = user.ok_or_else(unknown)?;
     let Some(spec) = Spec::find(&command[0]) else {
-        return Err(CommandError::Text(format!("ERR Command '{}' not found", excerpt(Some(&command[0])))));
+        return Err(CommandError::Other(format!("ERR Command '{}' not found", excerpt(Some(&command[0])))));
     };
     if !spec.accepts_arity(command.len()) {
         return Err(CommandError::Arity(spec.name.to_owned()));

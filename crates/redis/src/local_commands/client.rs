@@ -51,7 +51,7 @@ pub(crate) fn answer(
         (b"kill", filter @ [_, _, ..]) => {
             let filter = ClientFilter::parse(filter, "ERR client-id should be greater than 0")?;
             if let Some(user) = filter.user().filter(|user| !server.acl.has_user(user)) {
-                return Err(CommandError::Text(format!("ERR No such user '{}'", excerpt(Some(user)))));
+                return Err(CommandError::Other(format!("ERR No such user '{}'", excerpt(Some(user)))));
             }
             Ok(Reply::count(kill_matching(server, client.id, &filter, now_ms)))
         }

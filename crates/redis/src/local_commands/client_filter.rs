@@ -89,7 +89,7 @@ impl ClientFilter {
 fn parse_client_type(name: &Bytes) -> Result<&'static str, CommandError> {
     let kinds = ["normal", "pubsub", "master", "primary", "replica", "slave"];
     let known = kinds.into_iter().find(|kind| name.eq_ignore_ascii_case(kind.as_bytes()));
-    known.ok_or_else(|| CommandError::Text(format!("ERR Unknown client type '{}'", excerpt(Some(name)))))
+    known.ok_or_else(|| CommandError::Other(format!("ERR Unknown client type '{}'", excerpt(Some(name)))))
 }
 
 fn parse_age(seconds: &Bytes) -> Result<u64, CommandError> {

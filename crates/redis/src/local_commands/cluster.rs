@@ -47,7 +47,7 @@ pub(crate) fn answer(server: &Server, client: &Client, arguments: &[Bytes]) -> R
         // NODES lists all members as masters.
         (b"replicas" | b"slaves", [id]) => {
             let known = ring()?.ring().members.iter().any(|member| node_id(member.incarnation).as_bytes() == id);
-            let unknown = || CommandError::Text(format!("ERR Unknown node {}", excerpt(Some(id))));
+            let unknown = || CommandError::Other(format!("ERR Unknown node {}", excerpt(Some(id))));
             if known { Ok(Reply::Array(Vec::new())) } else { Err(unknown()) }
         }
         (b"links" | b"slot-stats" | b"count-failure-reports", _) => Err(CommandError::Unsupported {

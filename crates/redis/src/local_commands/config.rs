@@ -81,7 +81,9 @@ fn set(server: &Server, pairs: &[Bytes]) -> Result<Reply, CommandError> {
             return Err(not_settable(&excerpt(Some(&pair[0])).to_ascii_lowercase()));
         };
         let failed = |reason: &str| {
-            CommandError::Text(format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {reason}"))
+            CommandError::Other(format!(
+                "ERR CONFIG SET failed (possibly related to argument '{name}') - {reason}"
+            ))
         };
         if updates.iter().any(|(earlier, _)| earlier == name) {
             return Err(failed("duplicate parameter"));

@@ -99,7 +99,7 @@ fn hello(
             }
             _ => {
                 let option = excerpt(Some(option));
-                return Err(CommandError::Text(format!("ERR Syntax error in HELLO option '{option}'")));
+                return Err(CommandError::Other(format!("ERR Syntax error in HELLO option '{option}'")));
             }
         };
     }
@@ -130,7 +130,7 @@ fn authenticate(server: &Server, client: &Client, user: &Bytes, password: &Bytes
     let login = server.acl.authenticate(user, password, client.endpoints.remote);
     login.map_err(|error| {
         server.metrics.audit.login_failed("resp", client.endpoints.remote, user);
-        CommandError::Text(format!("WRONGPASS {error}"))
+        CommandError::Other(format!("WRONGPASS {error}"))
     })
 }
 

@@ -70,7 +70,7 @@ pub(crate) enum CommandError {
     Fixed(&'static str),
     /// Any other error, such as one raised by a script.
     #[error("{0}")]
-    Text(String),
+    Other(String),
     /// The store failed the request.
     #[error("{}", request_error_message(.0))]
     Request(#[from] RequestError),
@@ -94,7 +94,7 @@ impl CommandError {
             quoted.extend(String::from_utf8_lossy(&argument[..argument.len().min(left)]).chars());
             quoted.push_str("' ");
         }
-        Self::Text(format!("ERR unknown command '{name}', with args beginning with: {quoted}"))
+        Self::Other(format!("ERR unknown command '{name}', with args beginning with: {quoted}"))
     }
 
     /// Returns the error for a wrong number of arguments to a subcommand.
@@ -105,7 +105,7 @@ impl CommandError {
     /// Returns the error for invalid options to a subcommand.
     pub(crate) fn subcommand_options(command: &str, subcommand: &Bytes) -> Self {
         let subcommand = excerpt(Some(subcommand));
-        Self::Text(format!(
+        Self::Other(format!(
             "ERR unknown subcommand or wrong number of arguments for '{subcommand}'. Try {command} HELP."
         ))
     }

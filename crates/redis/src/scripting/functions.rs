@@ -70,7 +70,7 @@ struct Libraries {
 }
 
 fn stored_key(key: &str) -> Bytes {
-    Database::SCRIPTS.stored(&Bytes::from(key.to_owned()))
+    Database::SCRIPTS.stored_key(&Bytes::from(key.to_owned()))
 }
 
 fn code_key(sha: &str) -> Bytes {
@@ -146,7 +146,7 @@ impl Libraries {
         let old = old.map(|library| string_write(code_key(&library.sha), None, now_ms, None));
         let writes: Vec<ObjectWrite> = std::iter::once(index).chain(new).chain(old).chain(record).collect();
         let keys = writes.iter().map(|write| write.key.clone()).collect();
-        let watched = vec![WatchedKey { key: stored_key(INDEX_KEY), state: self.state, by_content: false }];
+        let watched = vec![WatchedKey { key: stored_key(INDEX_KEY), state: self.state, is_content_hash: false }];
         let program = Program { watched, writes, ..Program::default() };
         let answer = store.transact(keys, program.encode_to_vec().into(), Consistency::default()).await?;
         Ok(!ProgramResult::parse(answer)?.watched_changed)
@@ -279,7 +279,7 @@ impl Functions {
             (b"load", [options @ .., code]) => {
                 if let Some(other) = options.iter().find(|option| !option.eq_ignore_ascii_case(b"replace")) {
                     let other = excerpt(Some(other));
-                    return Err(CommandError::Text(format!("ERR Unknown option given: {other}")));
+                    return Err(CommandError::Other(format!("ERR Unknown option given: {other}")));
                 }
                 self.load(store, code, !options.is_empty(), Some(arguments)).await.map(Reply::Text)
             }
@@ -346,7 +346,7 @@ impl Functions {
                 b"flush" => libraries.clear(),
                 b"append" => {
                     if let Some(library) = restored.iter().find(|library| has(libraries, &library.name)) {
-                        return Err(CommandError::Text(format!("ERR Library {} already exists", library.name)));
+                        return Err(CommandError::Other(format!("ERR Library {} already exists", library.name)));
                     }
                 }
                 _ => {}
@@ -358,7 +358,7 @@ impl Functions {
 }
 
 fn already_exists(name: &str) -> CommandError {
-    CommandError::Text(format!("ERR Library '{name}' already exists"))
+    CommandError::Other(format!("ERR Library '{name}' already exists"))
 }
 
 /// Builds the reply to FUNCTION LIST.
@@ -371,7 +371,7 @@ fn list(libraries: &[Arc<Library>], options: &[Bytes]) -> Result<Reply, CommandE
                 let name = options.next().ok_or(CommandError::Fixed("ERR library name argument was not given"))?;
                 pattern = Some(name.to_ascii_lowercase());
             }
-            _ => return Err(CommandError::Text(format!("ERR Unknown argument {}", excerpt(Some(option))))),
+            _ => return Err(CommandError::Other(format!("ERR Unknown argument {}", excerpt(Some(option))))),
         }
     }
     let is_wanted = |library: &&Arc<Library>| {

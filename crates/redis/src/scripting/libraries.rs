@@ -39,7 +39,7 @@ impl Library {
         let body = code.slice(code.iter().position(|&byte| byte == b'\n').unwrap_or(code.len())..);
         let functions = match discover_functions(&body)? {
             Reply::Array(functions) => functions.into_iter().filter_map(Function::from_reply).collect(),
-            Reply::Error(reason) => return Err(CommandError::Text(reason)),
+            Reply::Error(reason) => return Err(CommandError::Other(reason)),
             _ => Vec::new(),
         };
         let script = wrap_library(&body);
@@ -92,7 +92,7 @@ pub(crate) fn parse_name(code: &[u8]) -> Result<String, CommandError> {
     for option in options {
         let value = option.split_at_checked(5).filter(|(key, _)| key.eq_ignore_ascii_case("name="));
         let Some((_, value)) = value else {
-            return Err(CommandError::Text(format!("ERR Invalid metadata value given: {option}")));
+            return Err(CommandError::Other(format!("ERR Invalid metadata value given: {option}")));
         };
         if name.replace(value).is_some() {
             return Err(CommandError::Fixed("ERR Invalid metadata value, name argument was given multiple times"));
@@ -108,7 +108,7 @@ pub(crate) fn parse_name(code: &[u8]) -> Result<String, CommandError> {
         Some(engine) if engine.eq_ignore_ascii_case("lua") => Ok(name.to_owned()),
         engine => {
             let engine = engine.map_or("", |engine| &**engine);
-            Err(CommandError::Text(format!("ERR Engine '{engine}' not found")))
+            Err(CommandError::Other(format!("ERR Engine '{engine}' not found")))
         }
     }
 }
@@ -126,16 +126,16 @@ pub(crate) fn put(libraries: &mut Vec<Arc<Library>>, added: Vec<Arc<Library>>) -
         if let Some(conflict) = library.functions.iter().find(|function| find(libraries, &function.name).is_some())
         {
             let name = String::from_utf8_lossy(&conflict.name);
-            return Err(CommandError::Text(format!("ERR Function {name} already exists")));
+            return Err(CommandError::Other(format!("ERR Function {name} already exists")));
         }
         libraries.push(library);
     }
     if libraries.len() > LIBRARIES_MAX {
-        return Err(CommandError::Text(format!("ERR too many libraries: the limit is {LIBRARIES_MAX}")));
+        return Err(CommandError::Other(format!("ERR too many libraries: the limit is {LIBRARIES_MAX}")));
     }
     match libraries.iter().map(|library| library.code.len()).sum::<usize>() > BYTES_MAX {
         true => {
-            Err(CommandError::Text(format!("ERR the total size of all libraries would exceed {BYTES_MAX} bytes")))
+            Err(CommandError::Other(format!("ERR the total size of all libraries would exceed {BYTES_MAX} bytes")))
         }
         false => Ok(()),
     }

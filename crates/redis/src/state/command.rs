@@ -127,17 +127,17 @@ impl Command {
 
     /// Returns the command's keys in their stored form, or no keys if it has been answered. Returns `None` if it accesses keys
     /// that it does not name.
-    pub(crate) fn stored_keys(&self) -> Option<Vec<Bytes>> {
+    pub(crate) fn declared_stored_keys(&self) -> Option<Vec<Bytes>> {
         match (&self.outcome, self.spec.access) {
             (Some(_), _) => Some(Vec::new()),
             (None, Access::All) => None,
-            _ => Some(self.spec.keys_of(&self.arguments).map(|key| self.scope.database.stored(key)).collect()),
+            _ => Some(self.spec.keys_of(&self.arguments).map(|key| self.scope.database.stored_key(key)).collect()),
         }
     }
 
     /// Returns the hash slot of the command's keys, if they are all in the same slot.
     pub(crate) fn slot(&self) -> Option<u16> {
-        let keys = self.stored_keys()?;
+        let keys = self.declared_stored_keys()?;
         let first = slot(keys.first()?);
         keys.iter().all(|key| slot(key) == first).then_some(first)
     }

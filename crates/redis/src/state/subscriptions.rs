@@ -119,7 +119,7 @@ pub(crate) fn update_subscriptions(
     let bytes_max = server.store.limits().client_bytes_max / 4;
     if subscribes && subscriptions.bytes + names.iter().map(size).sum::<usize>() > bytes_max {
         let text = format!("ERR too many subscriptions: the limit is {bytes_max} bytes per connection");
-        return Err(CommandError::Text(text));
+        return Err(CommandError::Other(text));
     }
     let confirmation = |name: Reply, subscriptions: &Subscriptions| {
         Reply::Push(vec![Reply::Word(word), name, subscriptions.count(subscription)])

@@ -155,7 +155,7 @@ pub(crate) struct WatchedKey {
     pub(crate) state: u64,
     /// Whether `state` is a [`content_hash`](super::watch::content_hash) instead. Nodes below data level 4 do not support this.
     #[prost(bool, tag = "3")]
-    pub(crate) by_content: bool,
+    pub(crate) is_content_hash: bool,
 }
 
 /// A command of a program.
@@ -244,7 +244,7 @@ impl ProgramResult {
     pub(crate) fn parse(encoded: Bytes) -> Result<Self, CommandError> {
         let unreadable = |_| RequestError::Storage(String::from("the reply of a transaction cannot be read"));
         let answer = Self::decode(encoded).map_err(unreadable)?;
-        if answer.error.is_empty() { Ok(answer) } else { Err(CommandError::Text(answer.error)) }
+        if answer.error.is_empty() { Ok(answer) } else { Err(CommandError::Other(answer.error)) }
     }
 
     /// Publishes the program's keyspace events and the messages of its scripts.

@@ -166,7 +166,8 @@ impl SnapshotStore {
         }
         let written: HashSet<&Bytes> = state.undo_log.iter().map(|(key, _)| key).collect();
         // Ignore expiry here. A separate event is published when the key is found to have expired.
-        let exists = |key: &Bytes| state.objects.get(key).is_some_and(|object| object.visible(0).is_some());
+        let exists =
+            |key: &Bytes| state.objects.get(key).is_some_and(|object| object.visible_ignoring_expiry().is_some());
         let events = build(&|key| written.contains(key).then(|| exists(key)));
         let handler_events = take(&mut state.handler_events);
         for event in events.into_iter().chain(handler_events) {
@@ -236,7 +237,7 @@ impl SnapshotStore {
         if let Some(cached) = cached {
             // Omit the keys that the transaction has deleted since.
             let exists = |key: &&Bytes| {
-                let key = database.stored(key);
+                let key = database.stored_key(key);
                 !state.written.contains(&key)
                     || state
                         .objects

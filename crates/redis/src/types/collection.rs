@@ -41,7 +41,7 @@ pub(crate) async fn copy_to(
 ) -> Result<(), CommandError> {
     let Some(visible) = found.visible() else { return Ok(to.delete(key.clone()).await.map(drop)?) };
     let mut collection = Collection::from_read(from, source, visible.kind, found)?;
-    let reuses_pages = is_moved && slot(&collection.stored_key()) == slot(&to.stored(key));
+    let reuses_pages = is_moved && slot(&collection.stored_key()) == slot(&to.stored_key(key));
     if visible.tree().is_some() && (collection.head.id == 0 || reuses_pages) {
         (collection.store, collection.key) = (to, key);
         if collection.head.id > 0 {
@@ -328,7 +328,7 @@ impl<'a> Collection<'a> {
     }
 
     fn page_key(&self, number: u64) -> Bytes {
-        self.page(number).stored()
+        self.page(number).stored_key()
     }
 
     /// Publishes a keyspace event for this collection's key.
@@ -337,7 +337,7 @@ impl<'a> Collection<'a> {
     }
 
     fn stored_key(&self) -> Bytes {
-        self.store.stored(self.key)
+        self.store.stored_key(self.key)
     }
 
     /// Calls `visit` for each entry in a range of indexes, in reverse order if `backwards` is set, until it returns `false`.
@@ -485,7 +485,7 @@ impl<'a> Collection<'a> {
                 return Ok(());
             }
             let deferred: Vec<u8> = unused.drain(PAGE_DELETES_MAX..).flat_map(u64::to_be_bytes).collect();
-            let free_list = self.page(self.head.next_number).to_free_list().stored();
+            let free_list = self.page(self.head.next_number).to_free_list().stored_key();
             self.head.next_number += 1;
             self.put(free_list, Payload::Bytes(deferred.into()), first_write(), None).await?;
         }

@@ -336,7 +336,7 @@ impl User {
         if !subcommand.map_or(permission.command, |(position, _)| permission.subcommands[position]) {
             let name = spec.name;
             let command = subcommand.map_or_else(|| name.to_owned(), |(_, word)| format!("{name}|{word}"));
-            return Err(CommandError::Text(format!(
+            return Err(CommandError::Other(format!(
                 "NOPERM User {} has no permissions to run the '{command}' command",
                 self.name
             )));

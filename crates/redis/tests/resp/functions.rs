@@ -26,8 +26,9 @@ async fn replaced_library_takes_effect_on_every_node() {
     }
     exchange(&mut other, b"FUNCTION DELETE mine\r\n", "+OK\r\n").await;
     exchange(&mut first, b"FCALL f 0\r\n", "-ERR Function not found\r\n").await;
-    let is_persistent =
-        |key: &Bytes| server.store.object(key).visible(0).is_some_and(|visible| visible.expires_at_ms.is_none());
+    let is_persistent = |key: &Bytes| {
+        server.store.object(key).visible_ignoring_expiry().is_some_and(|visible| visible.expires_at_ms.is_none())
+    };
     let left = server.store.keys().iter().filter(|key| is_persistent(key)).count();
     assert_eq!(left, 1, "only the library index should remain");
 }

@@ -155,7 +155,7 @@ impl MemoryStore {
 
     /// Removes the tombstones of deleted keys.
     pub fn remove_tombstones(&self) {
-        self.objects.lock().unwrap().retain(|_, object| object.visible(0).is_some());
+        self.objects.lock().unwrap().retain(|_, object| object.visible_ignoring_expiry().is_some());
     }
 
     /// Returns all keys in their stored form.

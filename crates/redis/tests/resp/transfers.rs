@@ -359,7 +359,9 @@ fn backup_contents(store: &MemoryStore, number: Option<u64>) -> Vec<String> {
     let mut keys: Vec<Bytes> = store.keys().into_iter().filter(|key| slot(key) == slot(b"a")).collect();
     let (mut taken, mut items) = (MovedValues::new(number), ItemConverter::new(store.now_ms()));
     keys.iter().for_each(|key| taken.add(key, &store.object(key)));
-    keys.iter().filter(|key| store.object(key).visible(0).is_some()).for_each(|key| taken.mark_occupied(key));
+    keys.iter()
+        .filter(|key| store.object(key).visible_ignoring_expiry().is_some())
+        .for_each(|key| taken.mark_occupied(key));
     keys.sort_by_key(|key| std::cmp::Reverse(taken.conversion_order(key)));
     keys.iter().for_each(|key| items.add_deferred(key.clone(), store.object(key)));
     let mut found: Vec<_> = items.finish().filter_map(|item| taken.restore_to_source(item.unwrap())).collect();
@@ -433,7 +435,8 @@ async fn moved_data_is_retained_until_running_backups_end_or_time_out() {
     run_to_completion(store, &mut connection, &["LMOVE a b LEFT LEFT"]).await;
     assert_eq!(intents(store).len(), 2, "no further move is retained");
     CrossSlotExecutor::new(Arc::new(store.clone())).delete_retained(&intents(store)).await.unwrap();
-    let is_leftover = |key: &Bytes| MovedValues::is_moved_value(key) && store.object(key).visible(0).is_some();
+    let is_leftover =
+        |key: &Bytes| MovedValues::is_moved_value(key) && store.object(key).visible_ignoring_expiry().is_some();
     assert!(intents(store).is_empty() && !store.keys().iter().any(is_leftover));
 }
 
@@ -496,7 +499,7 @@ async fn value_in_transit_counts_as_a_key_but_intents_and_markers_do_not() {
     let (server, mut connection) = start(DATA_LEVEL_4).await;
     let store = &server.store;
     // A node that crashes at the end of a transfer leaves its completion marker behind.
-    let marker = Database::TRANSFERS.stored(&Bytes::from_static(b"{c}12345678m"));
+    let marker = Database::TRANSFERS.stored_key(&Bytes::from_static(b"{c}12345678m"));
     let (timestamp, payload) = (Hlc::from_wall(store.now_ms()), Payload::Bytes(Bytes::from_static(b"+OK\r\n")));
     store.put_blind(&marker, dynamo::object::Value { timestamp, expires_at_ms: None, payload }, 1);
     assert!(!dataset::has_keys(store).await.unwrap());

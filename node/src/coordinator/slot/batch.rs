@@ -24,7 +24,7 @@ use dynamo::hlc::{Clock, Hlc};
 use dynamo::object::{Actor, Change, Object, Payload, Value, WriteContext};
 use dynamo::timestamping::TimestampMode;
 use dynamo::token::slot;
-use dynamo::transaction::{BallotNumber, Condition, Item};
+use dynamo::transaction::{BallotNumber, CommitCondition, Item};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -212,7 +212,8 @@ impl Coordinator {
         };
         // A read-only batch has no intents, so only this check proves that all slots were still locked after the last read.
         if run.written.is_empty() && !locks.is_empty() && !fault_injection::is_enabled("read-only-unconfirmed") {
-            let (home, others) = Box::pin(futures::future::join(leader.confirm(), locks.confirm())).await;
+            let (home, others) =
+                Box::pin(futures::future::join(leader.confirm_ballot(), locks.confirm_ballots())).await;
             home.and(others.map_err(BallotError::Blocked))?;
         }
         Ok(run)
@@ -454,7 +455,7 @@ impl Run {
     }
 
     /// Adds a write of the home slot's commit record, and returns the condition that this write satisfies.
-    fn write_commit_record(&mut self, ballot: BallotNumber) -> Result<Condition, RequestError> {
+    fn write_commit_record(&mut self, ballot: BallotNumber) -> Result<CommitCondition, RequestError> {
         let (home, key) = (self.copies.home, commit_record(self.copies.home));
         let before = self.copies.get(&key).ok_or_else(|| unavailable("the commit record was not read"))?;
         let timestamp = self.clock.next_after(0, before.max_timestamp().unwrap_or_default());
@@ -462,7 +463,7 @@ impl Run {
         let record = before.overwrite(ballot.actor, value);
         let counter = record.counter_of(ballot.actor);
         self.write(vec![(key, record)])?;
-        Ok(Condition { home, ballot, counter })
+        Ok(CommitCondition { home, ballot, counter })
     }
 
     /// Records a transaction's writes. Fails, and records nothing, if they are too large.

@@ -128,7 +128,7 @@ impl Objects for WorkingCopies {
 
     fn is_flushed(&self, key: &Bytes, written: Hlc) -> bool {
         self.other_databases.lock().insert(Database::of_key(key));
-        self.replica.is_flushed(key, written) && !fault_injection::is_enabled("taken-outlives-flush")
+        self.replica.is_timestamp_flushed(key, written) && !fault_injection::is_enabled("taken-outlives-flush")
     }
 
     fn earliest_timestamp(&self, key: &Bytes) -> Option<Hlc> {
@@ -182,7 +182,7 @@ mod tests {
             replica.transaction_write_context(replica.transaction_actor(), &mut replica.stopped_clock(), None);
         let context = WriteContext { level: DATA_LEVEL_MAX, ..context };
         let objects = Arc::new(WorkingCopies::new(replica, 1));
-        let page = |number| PageKey { slot: 1, tree: 7, number }.stored();
+        let page = |number| PageKey { slot: 1, tree: 7, number }.stored_key();
         let snapshot = Snapshot { objects, slot: Some(1), write_context: context };
         let outcome = Runner::new(Arc::default()).run(&sweep_program(vec![page(3)]), &snapshot);
         assert_eq!(outcome, ProgramOutcome::NeedsKeys(vec![page(3), page(0)]));

@@ -21,7 +21,7 @@ use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object};
 use dynamo::preference::MemberIndex;
 use dynamo::token::slot;
-use dynamo::transaction::{Condition, Item};
+use dynamo::transaction::{CommitCondition, Item};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use std::collections::{BTreeMap, BTreeSet};
@@ -174,7 +174,7 @@ impl<'a> Locks<'a> {
 
     /// Has each slot confirm with a quorum that its ballot is still current. This proves that all reads reflect the same point in
     /// time.
-    pub(super) async fn confirm(&mut self) -> Result<(), Blocked> {
+    pub(super) async fn confirm_ballots(&mut self) -> Result<(), Blocked> {
         self.coordinator.slot(self.age.home).lock.set_age(None);
         let steps = self.participants.iter().map(|&member| (member, Step::Confirm(Confirm {}))).collect();
         self.call_all(steps, self.deadline()).await.map(drop)
@@ -185,7 +185,7 @@ impl<'a> Locks<'a> {
     pub(super) async fn prepare(
         &mut self,
         items: Vec<Item>,
-        condition: Condition,
+        condition: CommitCondition,
         required_acks: Option<u8>,
     ) -> Result<(), Blocked> {
         if fault_injection::is_enabled("no-lock") {
@@ -279,7 +279,7 @@ impl<'a> Locks<'a> {
         }
         let Some(peer) = self.coordinator.parts.peers.by_index(member) else { return };
         // This guard makes a shutdown of this node wait for the reply.
-        let operation = self.coordinator.parts.replica.begin_operation();
+        let operation = self.coordinator.parts.replica.grace_period_guard();
         let request = Operation::Attempt(self.build_request(step));
         let (retry, same_peer) = (request.clone(), peer.clone());
         let _ = peer.send(Bytes::new(), 0, request, move |response| {

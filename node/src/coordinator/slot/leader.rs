@@ -15,7 +15,7 @@ use crate::replica::ReplicaError;
 use bytes::Bytes;
 use dynamo::object::{Actor, Object};
 use dynamo::ring::DATA_LEVEL_1;
-use dynamo::transaction::{BallotNumber, BatchId, Condition, Item, Message, Proposer, Step};
+use dynamo::transaction::{BallotNumber, BatchId, CommitCondition, Item, Message, Proposer, Step};
 use futures::FutureExt;
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -106,7 +106,7 @@ impl<'a> Leader<'a> {
         placement: &'a SlotPlacement,
         leadership: &'a mut Leadership,
         fence: Option<BallotNumber>,
-    ) -> Result<(Self, Option<Condition>), BallotError> {
+    ) -> Result<(Self, Option<CommitCondition>), BallotError> {
         let replica = &coordinator.parts.replica;
         replica.prefetch_record(placement.slot).await;
         let failed_commits = replica.wait_for_rollbacks().await;
@@ -199,7 +199,7 @@ impl<'a> Leader<'a> {
     }
 
     /// Confirms with a quorum that no higher ballot has been promised.
-    pub(super) async fn confirm(&mut self) -> Result<(), BallotError> {
+    pub(super) async fn confirm_ballot(&mut self) -> Result<(), BallotError> {
         self.proposer.read(Vec::new());
         self.run_proposer().await.map(drop)
     }
@@ -225,7 +225,7 @@ impl<'a> Leader<'a> {
     pub(super) async fn prepare(
         mut self,
         items: Vec<Item>,
-        condition: Condition,
+        condition: CommitCondition,
         required_acks: usize,
     ) -> Result<Prepared, BallotError> {
         let previous_writes = self.previous_writes(&items).await?;
@@ -299,7 +299,7 @@ impl<'a> Leader<'a> {
         }
         let decided = placement.paxos_request(&Message::Decided(batch), parts.replica.now());
         // This guard makes a shutdown of this node wait for the replies.
-        let operation = parts.replica.begin_operation();
+        let operation = parts.replica.grace_period_guard();
         for member in self.proposer.replicas().into_iter().filter(|&member| placement.installed.me != Some(member))
         {
             if let Some(peer) = parts.peers.by_index(member) {

@@ -76,15 +76,15 @@ impl SlotLock {
 }
 
 impl SlotGuard<'_> {
-    /// Lets younger batches wait for the lock, since the owner will request no other.
-    pub(super) fn stop_locking(&self) {
+    /// Lets younger batches wait for the lock, since the owner will request no other. The lock stays held.
+    pub(super) fn allow_younger_waiters(&self) {
         self.lock.set_age(None);
     }
 }
 
 impl Drop for SlotGuard<'_> {
     fn drop(&mut self) {
-        self.stop_locking();
+        self.allow_younger_waiters();
     }
 }
 
@@ -103,7 +103,7 @@ mod tests {
         let owner = lock.lock_for(age(2)).await.unwrap();
         assert!(lock.lock_for(age(3)).await.is_none());
         assert!(lock.lock_for(age(1)).now_or_never().is_none());
-        owner.stop_locking();
+        owner.allow_younger_waiters();
         let mut younger = Box::pin(lock.lock_for(age(3)));
         assert!((&mut younger).now_or_never().is_none());
         drop(owner);

@@ -14,7 +14,7 @@ use annulus_proto::v1::{failure, reply, request::Operation};
 use annulus_redis::store::commit_record;
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
-use dynamo::transaction::Condition;
+use dynamo::transaction::CommitCondition;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 
@@ -23,10 +23,10 @@ const OUTCOMES_MAX: usize = 256;
 
 /// A cache of recent outcomes, so that all slots of one attempt need only one query. An outcome never changes.
 #[derive(Default)]
-pub(super) struct Outcomes(Mutex<VecDeque<(Condition, bool)>>);
+pub(super) struct Outcomes(Mutex<VecDeque<(CommitCondition, bool)>>);
 
 impl Outcomes {
-    pub(super) fn record(&self, condition: Condition, is_committed: bool) {
+    pub(super) fn record(&self, condition: CommitCondition, is_committed: bool) {
         let mut outcomes = self.0.lock();
         if outcomes.iter().all(|(cached, _)| *cached != condition) {
             outcomes.truncate(OUTCOMES_MAX - 1);
@@ -34,14 +34,14 @@ impl Outcomes {
         }
     }
 
-    fn get(&self, condition: Condition) -> Option<bool> {
+    fn get(&self, condition: CommitCondition) -> Option<bool> {
         self.0.lock().iter().find(|(cached, _)| *cached == condition).map(|(_, is_committed)| *is_committed)
     }
 }
 
 impl Coordinator {
     /// Whether an attempt has committed, if this node knows without asking another.
-    pub(super) async fn known_outcome(&self, condition: Condition) -> Option<bool> {
+    pub(super) async fn known_outcome(&self, condition: CommitCondition) -> Option<bool> {
         if fault_injection::is_enabled("takeover-commits") || fault_injection::is_enabled("takeover-aborts") {
             return Some(fault_injection::is_enabled("takeover-commits"));
         }
@@ -57,7 +57,7 @@ impl Coordinator {
 
     /// Determines whether an attempt has committed, so that the outcome is [known](Self::known_outcome). The caller must not hold
     /// any slot's lock.
-    pub(super) async fn learn_outcome(&self, condition: Condition) -> Result<(), RequestError> {
+    pub(super) async fn learn_outcome(&self, condition: CommitCondition) -> Result<(), RequestError> {
         let query = || async {
             match self.known_outcome(condition).await {
                 Some(is_committed) => Ok(is_committed),
@@ -72,7 +72,11 @@ impl Coordinator {
         Ok(())
     }
 
-    async fn request_outcome(&self, member: MemberIndex, condition: Condition) -> Result<bool, AttemptError> {
+    async fn request_outcome(
+        &self,
+        member: MemberIndex,
+        condition: CommitCondition,
+    ) -> Result<bool, AttemptError> {
         let peer = self.parts.peers.by_index(member).ok_or(AttemptError::Retry)?;
         match peer.request(Bytes::new(), 0, Operation::Outcome(condition.encode())).await {
             Ok(reply::Result::IsCommitted(is_committed)) => Ok(is_committed),
@@ -86,9 +90,9 @@ impl Coordinator {
     /// Determines whether an attempt has committed, as the leader of its home slot. It waits for an attempt that is still running.
     pub(in crate::coordinator) async fn determine_outcome(
         &self,
-        condition: Condition,
+        condition: CommitCondition,
     ) -> Result<bool, AttemptError> {
-        if let Some(next) = self.substitute_leader(&*self.installed()?, condition.home) {
+        if let Some(next) = self.leader_while_disk_full(&*self.installed()?, condition.home) {
             return self.request_outcome(next, condition).await;
         }
         let mut preemptions = 0;
@@ -97,8 +101,8 @@ impl Coordinator {
             if let Some(is_committed) = self.known_outcome(condition).await {
                 return Ok(is_committed);
             }
-            let _operation = self.parts.replica.begin_operation();
-            let placement = self.slot_placement(condition.home, false)?.ok_or(AttemptError::Retry)?;
+            let _operation = self.parts.replica.grace_period_guard();
+            let placement = self.placement_if_serving(condition.home)?.ok_or(AttemptError::Retry)?;
             let key = commit_record(condition.home);
             match Leader::fence_and_read(self, &placement, &mut guard.leadership, condition.ballot, key).await {
                 Ok(record) => {

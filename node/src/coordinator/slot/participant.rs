@@ -20,7 +20,7 @@ use annulus_redis::store::{RequestError, read_set_too_large};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::token::slot;
-use dynamo::transaction::{Condition, Item};
+use dynamo::transaction::{CommitCondition, Item};
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
@@ -55,9 +55,9 @@ struct Participant<'a> {
     ended: CancellationToken,
     slots: BTreeMap<u16, HeldSlot<'a>>,
     /// The condition of this attempt. Set from the time that intents are proposed until they are applied.
-    condition: Option<Condition>,
+    condition: Option<CommitCondition>,
     /// The conditions of intents that other attempts have left in the slots, and whose outcome is unknown.
-    in_doubt: Vec<Condition>,
+    in_doubt: Vec<CommitCondition>,
 }
 
 struct HeldSlot<'a> {
@@ -102,7 +102,7 @@ impl Coordinator {
         mut requests: mpsc::Receiver<Request>,
         ended: CancellationToken,
     ) {
-        let operation = self.parts.replica.begin_operation();
+        let operation = self.parts.replica.grace_period_guard();
         let (slots, in_doubt) = (BTreeMap::new(), Vec::new());
         let mut participant = Participant { coordinator: &self, age, ended, slots, condition: None, in_doubt };
         while let Some((step, reply_tx)) = self.next_request(&mut requests, home_node).await {
@@ -154,11 +154,11 @@ impl Coordinator {
 impl Participant<'_> {
     async fn execute(&mut self, step: Step) -> Result<AttemptReply, Blocked> {
         if !matches!(step, Step::Lock(_)) {
-            self.slots.values().for_each(|held| held.guard.stop_locking());
+            self.slots.values().for_each(|held| held.guard.allow_younger_waiters());
         }
         match step {
             Step::Lock(lock) => return self.lock(lock).await,
-            Step::Confirm(_) => self.confirm().await?,
+            Step::Confirm(_) => self.confirm_ballots().await?,
             Step::Prepare(prepare) => self.prepare(prepare).await?,
             Step::End(outcome) => self.end(Outcome::try_from(outcome).unwrap_or_default()).await,
         }
@@ -182,9 +182,9 @@ impl Participant<'_> {
             return Err(Blocked::retry(held_by_older));
         }
         for slot in new {
-            let placement = coordinator.slot_placement(slot, false).ok().flatten();
+            let placement = coordinator.placement_if_serving(slot).ok().flatten();
             let placement = placement.ok_or_else(|| Blocked::retry([slot]))?;
-            if let Some(member) = coordinator.substitute_leader(&placement.installed, slot) {
+            if let Some(member) = coordinator.leader_while_disk_full(&placement.installed, slot) {
                 reply.slots.push(slot_reply(slot, Found::RedirectTo(member.0.into())));
                 continue;
             }
@@ -203,9 +203,10 @@ impl Participant<'_> {
         Ok(reply)
     }
 
-    async fn confirm(&mut self) -> Result<(), Blocked> {
+    async fn confirm_ballots(&mut self) -> Result<(), Blocked> {
         let coordinator = self.coordinator;
-        let confirms = self.slots.iter_mut().map(|(&slot, held)| (slot, held.confirm(coordinator))).collect();
+        let confirms =
+            self.slots.iter_mut().map(|(&slot, held)| (slot, held.confirm_ballot(coordinator))).collect();
         for_all_slots(confirms, &mut self.in_doubt).await.map(drop)
     }
 
@@ -216,7 +217,7 @@ impl Participant<'_> {
             by_slot.entry(slot(&key)).or_default().push(Item { key: Bytes::copy_from_slice(&key), object });
         }
         let is_held = by_slot.keys().all(|slot| self.slots.contains_key(slot));
-        let Some(condition) = Condition::decode(condition).ok().filter(|_| is_held) else {
+        let Some(condition) = CommitCondition::decode(condition).ok().filter(|_| is_held) else {
             return Err(Blocked::retry(self.slots.keys().copied().chain(by_slot.into_keys())));
         };
         self.condition = Some(condition);
@@ -287,9 +288,9 @@ impl HeldSlot<'_> {
         Ok(found)
     }
 
-    async fn confirm(&mut self, coordinator: &Coordinator) -> Result<(), BallotError> {
+    async fn confirm_ballot(&mut self, coordinator: &Coordinator) -> Result<(), BallotError> {
         let mut leader = Leader::resume(coordinator, &self.placement, &mut self.guard.leadership)?;
-        leader.confirm().await?;
+        leader.confirm_ballot().await?;
         leader.keep_ballot();
         Ok(())
     }
@@ -298,11 +299,11 @@ impl HeldSlot<'_> {
         &mut self,
         coordinator: &Coordinator,
         items: Vec<Item>,
-        condition: Condition,
+        condition: CommitCondition,
         required_acks: Option<u8>,
     ) -> Result<(), BallotError> {
         if fault_injection::is_enabled("read-slots-unprepared") && items.is_empty() {
-            return Box::pin(self.confirm(coordinator)).await;
+            return Box::pin(self.confirm_ballot(coordinator)).await;
         }
         let leader = Leader::resume(coordinator, &self.placement, &mut self.guard.leadership)?;
         let required_acks = leader.acks_above_quorum(required_acks).unwrap_or(0);
@@ -320,7 +321,7 @@ impl HeldSlot<'_> {
 /// in-doubt intents are added to `in_doubt`.
 async fn for_all_slots<T, F: Future<Output = Result<T, BallotError>>>(
     operations: Vec<(u16, F)>,
-    in_doubt: &mut Vec<Condition>,
+    in_doubt: &mut Vec<CommitCondition>,
 ) -> Result<Vec<(u16, T)>, Blocked> {
     async fn with_slot<F: Future>((slot, operation): (u16, F)) -> (u16, F::Output) {
         (slot, operation.await)

@@ -107,7 +107,7 @@ impl Coordinator {
             retries: 0,
             needs_own_batch: false,
             reply_tx,
-            _operation: replica.begin_operation(),
+            _operation: replica.grace_period_guard(),
         };
         self.update_queue(home, |queue| {
             if queue.waiting.len() >= QUEUE_LENGTH_MAX {
@@ -158,11 +158,12 @@ impl Coordinator {
         }
         let mut batch = Batch::new(requests, Instant::now() + self.parts.limits.request_timeout);
         let error = loop {
+            // A node that has left the serving list still leads, to learn the outcome of a batch that it has proposed.
             let resolves_proposal =
                 batch.proposed.is_some() && !fault_injection::is_enabled("moved-batch-forgotten");
-            let placement = match self.slot_placement(slot, resolves_proposal) {
-                Ok(Some(placement)) => placement,
-                Ok(None) => break AttemptError::Retry,
+            let placement = match self.slot_placement(slot) {
+                Ok(placement) if placement.is_serving || resolves_proposal => placement,
+                Ok(_) => break AttemptError::Retry,
                 Err(error) => break error.into(),
             };
             let mut locks = Locks::new(&self, slot, &batch.requests);

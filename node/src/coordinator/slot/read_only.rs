@@ -25,7 +25,7 @@ impl Coordinator {
     ) -> Result<Option<Bytes>, RequestError> {
         self.check_transaction(keys)?;
         let replica = &self.parts.replica;
-        let _operation = replica.begin_operation();
+        let _operation = replica.grace_period_guard();
         let majority = Consistency::majority(self.installed()?.view.ring().quorums);
         let (mut objects, mut unread, mut bytes) = (Arc::new(BTreeMap::new()), keys.to_vec(), 0);
         let reply = loop {

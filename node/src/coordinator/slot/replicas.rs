@@ -49,27 +49,23 @@ impl SlotPlacement {
 }
 
 impl Coordinator {
-    /// Returns the placement with which this node can lead a slot, or `None` if it is not in the serving list. With
-    /// `resolves_proposal`, it leads even then, to learn the outcome of a batch that it has proposed.
-    pub(super) fn slot_placement(
-        &self,
-        slot: u16,
-        resolves_proposal: bool,
-    ) -> Result<Option<SlotPlacement>, RequestError> {
+    /// Returns the placement with which this node can lead a slot, or `None` if it is not in the serving list.
+    pub(super) fn placement_if_serving(&self, slot: u16) -> Result<Option<SlotPlacement>, RequestError> {
+        let placement = self.slot_placement(slot)?;
+        Ok(placement.is_serving.then_some(placement))
+    }
+
+    /// Returns the current placement of a slot, whether or not this node is in the serving list.
+    pub(super) fn slot_placement(&self, slot: u16) -> Result<SlotPlacement, RequestError> {
         let installed = self.installed()?;
         let is_serving = installed.me.is_some_and(|me| preference_list(&installed, slot).contains(&me));
         let placement_epoch = installed.view.placement_epoch(slot_token(slot));
-        Ok((is_serving || resolves_proposal).then_some(SlotPlacement {
-            installed,
-            slot,
-            placement_epoch,
-            is_serving,
-        }))
+        Ok(SlotPlacement { installed, slot, placement_epoch, is_serving })
     }
 
     /// Sends the proposer's messages to all replicas and passes their responses to it, until it has a result. For a batch that
-    /// was computed from local copies, the sequence is: `AcceptIf` to the other replicas, one of them accepts, `AcceptLocally`,
-    /// `Decided`.
+    /// was computed from local copies, the sequence is: `AcceptIfCopiesMatch` to the other replicas, one of them accepts,
+    /// `AcceptLocally`, `Decided`.
     pub(super) async fn run_proposer(
         &self,
         placement: &SlotPlacement,
@@ -186,7 +182,7 @@ impl Coordinator {
     async fn answer_locally(&self, placement: &SlotPlacement, message: Message) -> Result<Answer, reply::Result> {
         let coordinator = self.clone();
         let (slot, placement_epoch) = (placement.slot, placement.placement_epoch);
-        let operation = self.parts.replica.begin_operation();
+        let operation = self.parts.replica.grace_period_guard();
         // Use a task, so that the local work completes even if other replicas form a quorum first.
         let answered = tokio::spawn(async move {
             let _operation = operation;
@@ -212,16 +208,16 @@ impl Coordinator {
         mut message: Message,
         placement_epoch: u64,
     ) -> Result<(Answer, Option<Submitted>), ReplicaError> {
-        if let Message::Accept(proposal) | Message::AcceptIf(proposal, _) = &mut message {
+        if let Message::Accept(proposal) | Message::AcceptIfCopiesMatch(proposal, _) = &mut message {
             let missing_keys = self.parts.replica.missing_keys(slot, proposal)?;
             if !missing_keys.is_empty() {
                 let objects = self.read_as_replica(slot, placement_epoch, proposal.ballot, missing_keys).await;
-                proposal.before.extend(objects.ok_or(ReplicaError::Undecided)?);
+                proposal.previous_writes.extend(objects.ok_or(ReplicaError::Undecided)?);
             }
         }
         let leader = match &message {
             Message::Prepare(ballot) => Some(ballot.actor),
-            Message::Accept(proposal) | Message::AcceptIf(proposal, _) => Some(proposal.ballot.actor),
+            Message::Accept(proposal) | Message::AcceptIfCopiesMatch(proposal, _) => Some(proposal.ballot.actor),
             Message::Read { .. } | Message::Decided(_) => None,
         };
         let answer = self.parts.replica.handle_message(slot, message, placement_epoch).await?;

@@ -33,9 +33,9 @@ impl Coordinator {
             if is_done()? {
                 break;
             }
-            let _operation = self.parts.replica.begin_operation();
+            let _operation = self.parts.replica.grace_period_guard();
             let placement =
-                self.slot_placement(slot, false)?.filter(|placement| placement.placement_epoch == placement_epoch);
+                self.placement_if_serving(slot)?.filter(|placement| placement.placement_epoch == placement_epoch);
             let placement = placement.ok_or(AttemptError::Retry)?;
             // Force a takeover, which decides a batch.
             guard.leadership.proposer = None;

@@ -14,7 +14,7 @@ use dynamo::object::{Actor, Context, Object};
 use dynamo::preference::MemberIndex;
 use dynamo::ring::to_json;
 use dynamo::token::slot;
-use dynamo::transaction::{BallotNumber, BatchId, Condition, Message, Proposal};
+use dynamo::transaction::{BallotNumber, BatchId, CommitCondition, Message, Proposal};
 use futures::FutureExt;
 use uuid::Uuid;
 
@@ -68,9 +68,9 @@ async fn commit_record_is_not_pruned_while_an_intent_refers_to_its_ballot() {
             placement_epoch: node.view.epoch(),
             id: BatchId { ballot, number },
             items: Vec::new(),
-            previous: None,
-            before: Vec::new(),
-            condition: Some(Condition { home: 7, ballot: BallotNumber { counter: 1, actor }, counter }),
+            previous_batch: None,
+            previous_writes: Vec::new(),
+            condition: Some(CommitCondition { home: 7, ballot: BallotNumber { counter: 1, actor }, counter }),
         };
         node.parts.replica.handle_message(8, Message::Accept(intent), node.view.epoch()).await.unwrap();
         assert_eq!(refuses_to_prune(&node, key.clone(), &entries).await, is_retained);
@@ -81,7 +81,8 @@ async fn commit_record_is_not_pruned_while_an_intent_refers_to_its_ballot() {
 async fn finds_transfer(node: &TestNode, is_led_by: impl Fn(MemberIndex) -> bool) -> bool {
     let view = node.parts.ring.load().unwrap().view.clone();
     let is_led = |key: &Bytes| is_led_by(view.placement(view.partition(view.token(key))).unwrap().preference[0]);
-    let records = ('a'..='z').map(|tag| Database::TRANSFERS.stored(&Bytes::from(format!("{{{tag}}}12345678n"))));
+    let records =
+        ('a'..='z').map(|tag| Database::TRANSFERS.stored_key(&Bytes::from(format!("{{{tag}}}12345678n"))));
     let record = records.into_iter().find(is_led).unwrap();
     let collector = &node.parts.collector;
     let commits = node.engine.commits.lock();
@@ -89,7 +90,7 @@ async fn finds_transfer(node: &TestNode, is_led_by: impl Fn(MemberIndex) -> bool
     let stored = stored.now_or_never().unwrap().unwrap().unwrap();
     let collecting = tokio::spawn(collector.clone().run());
     // A collector pass starts while the transfer's record is counted but not yet on disk.
-    std::thread::sleep(2 * Limits::default().collect_pause);
+    std::thread::sleep(2 * Limits::default().gc_interval);
     drop(commits);
     stored.await.unwrap();
     let found = tokio::time::timeout(TIMEOUT, collector.move_sweeps.next()).await.is_ok();
@@ -120,7 +121,7 @@ async fn transfer_is_finished_while_its_partition_moves() {
 async fn unused_pages_are_found_after_their_partition_has_moved() {
     let node = TestNode::start(net::tcp_connector()).await;
     let NodeParts { replica, collector, ring, .. } = &*node.parts;
-    let page = PageKey { slot: slot(node.led_key().as_bytes()), tree: 7, number: 1 }.stored();
+    let page = PageKey { slot: slot(node.led_key().as_bytes()), tree: 7, number: 1 }.stored_key();
     replica.store(node.view.token(&page), &page, object(&["page"]), node.view.epoch()).await.unwrap();
     let collecting = tokio::spawn(collector.clone().run());
     let mut moved = node.view.ring().clone();
@@ -130,7 +131,7 @@ async fn unused_pages_are_found_after_their_partition_has_moved() {
             moved.epoch += 1;
             moved.partitions.iter_mut().for_each(|placement| placement.epoch = moved.epoch);
             ring.install(SignedRing::unsigned(to_json(&moved)), || {}).await.unwrap();
-            tokio::time::sleep(Limits::default().collect_pause).await;
+            tokio::time::sleep(Limits::default().gc_interval).await;
         }
     };
     tokio::select! {

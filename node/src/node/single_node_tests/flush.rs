@@ -152,7 +152,9 @@ async fn transaction_that_read_before_a_flush_is_timestamped_before_it() {
             _ => None,
         };
         let result = match paxos {
-            Some((Message::AcceptIf(..), _)) => reply::Result::PaxosAnswer(Answer::Differs.encode()),
+            Some((Message::AcceptIfCopiesMatch(..), _)) => {
+                reply::Result::PaxosAnswer(Answer::CopiesDiffer.encode())
+            }
             Some((Message::Read { .. }, now)) => {
                 shared_read_at.store(now, SeqCst);
                 // The response is slow, so the leader's clock advances.
@@ -186,7 +188,7 @@ async fn flush_is_timestamped_after_earlier_proposals() {
     let responder: Responder = Arc::new(move |request: Request, peer| {
         let Some(Operation::Paxos(paxos)) = &request.operation else { panic!("{request:?}") };
         let result = match Message::decode(paxos.message.clone()).unwrap() {
-            Message::AcceptIf(..) => reply::Result::PaxosAnswer(Answer::Differs.encode()),
+            Message::AcceptIfCopiesMatch(..) => reply::Result::PaxosAnswer(Answer::CopiesDiffer.encode()),
             Message::Read { .. } => {
                 let object = with_value(&Object::default(), ballot_number(9).actor, ahead_by(AHEAD_MS), "1");
                 reply::Result::PaxosAnswer(Answer::Objects(vec![Some(object.encode())]).encode())

@@ -17,7 +17,7 @@ async fn node_does_not_retire_while_it_is_storing_a_hint() {
     let node = TestNode::start(net::tcp_connector()).await;
     let parts = &node.parts;
     // The peer server does this for each frame.
-    let operation = parts.replica.begin_operation();
+    let operation = parts.replica.grace_period_guard();
     let whole_queue = parts.replica.committer().reserve(Limits::default().commit_queue_bytes_max).await.unwrap();
     let hint = Hint { incarnation: uuid_bytes(Uuid::from_u128(2)), object: object(&["value"]) };
     let hinted = tokio::spawn(node.request_for_key("key", Operation::Hint(hint)));

@@ -234,8 +234,8 @@ impl TestNode {
             placement_epoch: self.view.epoch(),
             id,
             items: keys.iter().map(item).collect(),
-            previous: None,
-            before: Vec::new(),
+            previous_batch: None,
+            previous_writes: Vec::new(),
             condition: None,
         };
         assert!(is_stored(&self.request(paxos_request(keys[0], &Message::Accept(proposal))).await));
@@ -285,7 +285,7 @@ fn with_value(object: &Object, actor: Actor, timestamp: Hlc, value: &'static str
 }
 
 fn value(object: Bytes) -> Bytes {
-    Object::decode(object).unwrap().visible(0).unwrap().string()
+    Object::decode(object).unwrap().visible_ignoring_expiry().unwrap().string()
 }
 
 fn paxos_request(key: &str, message: &Message) -> Operation {

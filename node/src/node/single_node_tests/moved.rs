@@ -51,7 +51,9 @@ impl MockPeers {
                 let objects: Vec<_> = items.map(|item| Some(item.object.clone())).collect();
                 Answer::Objects(if objects.is_empty() { vec![None; keys.len()] } else { objects })
             }
-            Message::Accept(proposal) | Message::AcceptIf(proposal, _) if proposal.placement_epoch == 1 => {
+            Message::Accept(proposal) | Message::AcceptIfCopiesMatch(proposal, _)
+                if proposal.placement_epoch == 1 =>
+            {
                 if self.accept {
                     *self.accepted.lock() = Some(proposal);
                 }
@@ -62,7 +64,7 @@ impl MockPeers {
                     ..Failure::default()
                 });
             }
-            Message::Accept(_) | Message::AcceptIf(..) | Message::Decided(_) => Answer::Accepted,
+            Message::Accept(_) | Message::AcceptIfCopiesMatch(..) | Message::Decided(_) => Answer::Accepted,
         };
         match response {
             Answer::Accepted => reply::Result::Stored(Stored::default()),

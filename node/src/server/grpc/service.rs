@@ -195,7 +195,7 @@ impl Service {
 
 /// Returns the stored form of a key. All gRPC keys are in database 0, whatever bytes they start with.
 fn to_stored_key(key: &Bytes) -> Bytes {
-    Database::default().stored(key)
+    Database::default().stored_key(key)
 }
 
 #[tonic::async_trait]

@@ -121,7 +121,7 @@ impl Committer {
     /// Waits for queue capacity for about `bytes` bytes of new data.
     ///
     /// # Errors
-    /// [`StorageError::DiskFull`], [`StorageError::Broken`] and [`StorageError::Closed`].
+    /// [`StorageError::DiskFull`], [`StorageError::Fatal`] and [`StorageError::Closed`].
     pub async fn reserve(&self, bytes: usize) -> Result<Reservation, StorageError> {
         self.reserve_for(Purpose::Data, bytes).await
     }

@@ -193,8 +193,8 @@ async fn failed_commit_fails_queued_changes_but_not_later_ones() {
     wait_for_batches(&engine, 1);
     let behind = submit(&committer, put("b", "built on a")).await;
     permit.send(()).unwrap();
-    assert!(matches!(first.await, Err(StorageError::Failed(_))));
-    assert!(matches!(behind.await, Err(StorageError::Failed(_))));
+    assert!(matches!(first.await, Err(StorageError::CommitFailed(_))));
+    assert!(matches!(behind.await, Err(StorageError::CommitFailed(_))));
     assert_eq!(*failed.lock(), ["a", "b"]);
     let later = submit(&committer, put("c", "3")).await;
     permit.send(()).unwrap();
@@ -252,10 +252,10 @@ async fn broken_engine_fails_all_waiters() {
     tokio::task::yield_now().await;
     engine.set_broken(true);
     assert!(committer.is_broken(), "the engine's health check suffices");
-    assert!(matches!(waiting.await.unwrap(), Err(StorageError::Broken(_))));
-    assert!(matches!(committer.submit([put("a", "")], all).await, Err(StorageError::Broken(_))));
+    assert!(matches!(waiting.await.unwrap(), Err(StorageError::Fatal(_))));
+    assert!(matches!(committer.submit([put("a", "")], all).await, Err(StorageError::Fatal(_))));
     let maintenance = committer.reserve_maintenance().await;
-    assert!(matches!(committer.submit([put("a", "")], maintenance).await, Err(StorageError::Broken(_))));
+    assert!(matches!(committer.submit([put("a", "")], maintenance).await, Err(StorageError::Fatal(_))));
     assert!(engine.is_empty(Keyspace::Data));
 }
 

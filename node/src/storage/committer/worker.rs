@@ -60,14 +60,14 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
         let outcome = catch_unwind(AssertUnwindSafe(|| self.engine.commit(&batch.changes)));
         let outcome = match outcome {
             Ok(outcome) => outcome.map_err(StorageError::from),
-            Err(_) => Err(StorageError::Broken("the storage engine panicked".to_owned())),
+            Err(_) => Err(StorageError::Fatal("the storage engine panicked".to_owned())),
         };
         match &outcome {
             Ok(()) => shared.stats.committed(submitted, batch.bytes, started.elapsed()),
             Err(error) => {
                 shared.stats.failed.inc();
                 tracing::error!(%error, "commit failed");
-                if matches!(error, StorageError::Broken(_)) {
+                if matches!(error, StorageError::Fatal(_)) {
                     shared.mark_broken(error);
                 }
             }

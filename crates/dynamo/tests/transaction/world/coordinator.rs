@@ -83,7 +83,7 @@ impl World {
             if let Message::Accept(proposal) = &mut message
                 && self.bug == Some(Bug::PreviousNotSent)
             {
-                proposal.before.iter_mut().for_each(|item| item.object = Bytes::new());
+                proposal.previous_writes.iter_mut().for_each(|item| item.object = Bytes::new());
             }
             self.send(node, to, message);
         }
@@ -176,9 +176,9 @@ impl World {
         let Some((proposer, _)) = &mut state.coordinator.proposer else { return Ok(()) };
         let actor = proposer.ballot().actor;
         let written = written(&transaction, objects, actor);
-        let before =
+        let previous_writes =
             proposer.previous_keys().iter().map(|key| item(key_of(key), &state.data[key_of(key)])).collect();
-        let id = proposer.propose(written.clone(), before, 0);
+        let id = proposer.propose(written.clone(), previous_writes, 0);
         self.check.proposed.insert(id, (transaction, reads.clone()));
         state.coordinator.activity = Activity::Proposing(Proposed { actor, written, reads });
         self.send_requests(node);
@@ -196,9 +196,9 @@ impl World {
             transaction.keys.iter().map(|&key| (name_of(key), local_copy(key, &state.data[key]).hash)).collect();
         let actor = proposer.ballot().actor;
         let written = written(&transaction, &objects, actor);
-        let before =
+        let previous_writes =
             proposer.previous_keys().iter().map(|key| item(key_of(key), &state.data[key_of(key)])).collect();
-        let id = proposer.propose_from_local(MemberIndex(node), keys, written.clone(), before);
+        let id = proposer.propose_from_local(MemberIndex(node), keys, written.clone(), previous_writes);
         let reads: Reads = objects.iter().map(|(key, object)| (key_of(key), write_ids(object))).collect();
         let votes_first = self.bug == Some(Bug::OwnVoteFirst);
         let own_vote = votes_first.then(|| proposer.messages().into_iter().next()).flatten();

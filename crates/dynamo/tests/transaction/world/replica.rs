@@ -46,19 +46,19 @@ impl Node {
                 });
                 Answer::Objects(objects.collect())
             }
-            Message::AcceptIf(proposal, keys) => {
+            Message::AcceptIfCopiesMatch(proposal, keys) => {
                 if let Err(promised) = self.record.check_promise(proposal.ballot) {
                     return Some(Answer::Refused(promised));
                 }
-                let applied = proposal.previous.map(|id| self.record.decide(id)).unwrap_or_default();
+                let applied = proposal.previous_batch.map(|id| self.record.decide(id)).unwrap_or_default();
                 self.merge(applied);
                 if !self.record.has_previous(&proposal) {
-                    self.merge(proposal.before.clone());
+                    self.merge(proposal.previous_writes.clone());
                 }
                 let holds =
                     |(key, hash): &(Bytes, u64)| local_copy(key_of(key), &self.data[key_of(key)]).hash == *hash;
                 if !keys.iter().all(holds) && bug != Some(Bug::DifferenceIgnored) {
-                    return Some(Answer::Differs);
+                    return Some(Answer::CopiesDiffer);
                 }
                 return self.answer(Message::Accept(proposal), bug);
             }
@@ -115,7 +115,7 @@ pub(super) fn with_write(object: &Object, actor: Actor, name: WriteId) -> Object
 }
 
 pub(super) fn write_ids(object: &Object) -> BTreeSet<WriteId> {
-    let Some(visible) = object.visible(0) else { return BTreeSet::new() };
+    let Some(visible) = object.visible_ignoring_expiry() else { return BTreeSet::new() };
     let members = visible.members().map(|member| {
         let id = u32::from_be_bytes(member[1..].try_into().unwrap());
         if member[0] == 0 { WriteId::Transaction(id) } else { WriteId::Plain(id) }
@@ -133,7 +133,7 @@ pub(super) fn written(transaction: &Transaction, objects: &[(Bytes, Object)], ac
 /// Builds an accept request. With `only_if`, it is conditional on these keys matching the coordinator's copies.
 pub(super) fn to_accept(proposal: Proposal, only_if: Option<Vec<(Bytes, u64)>>) -> Message {
     match only_if {
-        Some(keys) => Message::AcceptIf(proposal, keys),
+        Some(keys) => Message::AcceptIfCopiesMatch(proposal, keys),
         None => Message::Accept(proposal),
     }
 }

@@ -56,7 +56,8 @@ pub(super) async fn wait(server: &Server, client: &Client, command: &mut Command
     // A move pops only from its source key, so data in the destination must not trigger an attempt.
     let keys_max = if matches!(spec.id, Id::Blmove | Id::Brpoplpush) { 1 } else { usize::MAX };
     let keys: Vec<Bytes> = spec.keys_of(arguments).take(keys_max).cloned().collect();
-    let awaited = keys.iter().map(|key| AwaitedKey { key: scope.database.stored(key), condition: Bytes::new() });
+    let awaited =
+        keys.iter().map(|key| AwaitedKey { key: scope.database.stored_key(key), condition: Bytes::new() });
     let awaited: Vec<AwaitedKey> = awaited.collect();
     // A pop from one of several slots is a transaction on that slot only, and does not lock the empty ones.
     let pops_from_one_slot =
@@ -166,7 +167,7 @@ async fn wait_for_entries(server: &Server, client: &Client, command: &mut Comman
             true => wanted.group.map_or_else(Bytes::new, |(name, _)| wait_condition::for_group(name)),
             false => wait_condition::after_id(EntryId::parse(id, 0)?),
         };
-        Ok(AwaitedKey { key: scope.database.stored(key), condition: what })
+        Ok(AwaitedKey { key: scope.database.stored_key(key), condition: what })
     });
     let membership = QueueMembership::new(server, client, awaited.collect::<Result<_, CommandError>>()?);
     let mut schedule = PollSchedule::new(timeout.unwrap_or_default(), membership);

@@ -37,7 +37,7 @@ pub(super) async fn run_in_one_transaction(server: &Server, commands: &mut [Comm
     match run_atomically(server, commands, Vec::new()).await {
         Ok(_) => {}
         // Together they exceeded the limits of a transaction and none was applied, so execute them one by one.
-        Err(CommandError::Text(_) | CommandError::Request(RequestError::Invalid(_))) if commands.len() > 1 => {
+        Err(CommandError::Other(_) | CommandError::Request(RequestError::Invalid(_))) if commands.len() > 1 => {
             for command in commands {
                 command.outcome = None;
                 Box::pin(run_in_one_transaction(server, from_mut(command))).await;
@@ -73,7 +73,7 @@ pub(super) async fn run_commands(
     if !watched.is_empty() && commands.iter().any(loads_code) && !are_unchanged(server, watched).await? {
         return Ok(false);
     }
-    let mut keys = stored_keys(commands, watched).unwrap_or_default();
+    let mut keys = declared_stored_keys(commands, watched).unwrap_or_default();
     if !are_in_same_slot(&keys) && server.store.ring().is_none() {
         return Err(RequestError::NoRing.into());
     }
@@ -81,7 +81,7 @@ pub(super) async fn run_commands(
     match commands {
         // The wait queue of a blocked client is at the leader of its source key's slot.
         [blocked @ Command { plan: Plan::Blocking, .. }] if watched.is_empty() => {
-            keys = blocked.stored_keys().unwrap_or_default();
+            keys = blocked.declared_stored_keys().unwrap_or_default();
         }
         _ if is_atomic && !are_in_same_slot(&keys) => server.home_slots.choose(&mut keys, server.store.now_ms()),
         _ => {}
@@ -142,10 +142,10 @@ pub(super) async fn run_commands(
 
 /// Returns the stored form of the commands' keys and of the watched keys, or `None` if a command accesses keys that it does not
 /// name.
-pub(super) fn stored_keys(commands: &[Command], watched: &[WatchedKey]) -> Option<Vec<Bytes>> {
+pub(super) fn declared_stored_keys(commands: &[Command], watched: &[WatchedKey]) -> Option<Vec<Bytes>> {
     let mut keys: Vec<Bytes> = watched.iter().map(|watched| watched.key.clone()).collect();
     for command in commands {
-        keys.extend(command.stored_keys()?);
+        keys.extend(command.declared_stored_keys()?);
     }
     keys.sort_unstable();
     keys.dedup();

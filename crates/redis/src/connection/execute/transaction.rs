@@ -3,7 +3,9 @@
 //! An `EXEC` is one transaction if its keys are in one hash slot. With several slots, that depends on [`CrossSlotTransactions`].
 //! An `EXEC` that is not atomic executes slot by slot: consecutive commands on the same slot form one transaction.
 
-use super::program::{are_in_same_slot, are_unchanged, fail_all, run_atomically, run_commands, stored_keys};
+use super::program::{
+    are_in_same_slot, are_unchanged, declared_stored_keys, fail_all, run_atomically, run_commands,
+};
 use super::run_without_blocking;
 use crate::catalogue::table::{Access, Id, Spec};
 use crate::config::CrossSlotTransactions;
@@ -34,7 +36,7 @@ const BULK_BYTES: usize = 1 << 20;
 pub(super) async fn watch(server: &Server, command: &Command) -> Result<Reply, CommandError> {
     let database = command.scope.database;
     for key in &command.arguments[1..] {
-        let object = read_majority(&*server.store, &database.stored(key)).await?;
+        let object = read_majority(&*server.store, &database.stored_key(key)).await?;
         let state = state_hash(&object, server.store.now_ms());
         if let Some(Transaction { watched, .. }) = command.transaction.as_deref() {
             watched.lock().entry((database, key.clone())).or_default().get_or_insert(state);
@@ -49,13 +51,13 @@ pub(super) async fn exec(server: &Server, command: &mut Command) -> Result<Reply
     let Transaction { commands, watched } = transaction.ok_or(CommandError::Fixed("ERR EXEC without MULTI"))?;
     let state = |((database, key), state): (&(Database, Bytes), &Option<u64>)| {
         state
-            .map(|state| WatchedKey { key: database.stored(key), state, by_content: false })
+            .map(|state| WatchedKey { key: database.stored_key(key), state, is_content_hash: false })
             .ok_or(CommandError::Fixed("EXECABORT Transaction discarded because a watched key could not be read."))
     };
     let watched: Vec<WatchedKey> = watched.lock().iter().map(state).collect::<Result<_, _>>()?;
     let has_ring = server.store.ring().is_some();
     let mode = server.cross_slot_transactions();
-    let is_executed = match stored_keys(commands, &watched) {
+    let is_executed = match declared_stored_keys(commands, &watched) {
         Some(keys) if keys.is_empty() && mode != CrossSlotTransactions::Atomic => {
             run_slot_by_slot(server, commands, watched).await?
         }
@@ -97,10 +99,12 @@ async fn try_atomically(server: &Server, commands: &mut [Command], keys: usize) 
     let is_bulk = keys.max(commands.len()) > BULK_COUNT || bytes > BULK_BYTES;
     match run_commands(server, commands, Program { is_time_limited: is_bulk, ..Program::default() }).await {
         // A stalled node can cause a timeout or an overload, and that must not split a small transaction.
-        Err(CommandError::Text(reason)) if reason == lua::STOPPED && !is_bulk => Err(CommandError::Text(reason)),
+        Err(CommandError::Other(reason)) if reason == lua::TIME_LIMIT_ERROR && !is_bulk => {
+            Err(CommandError::Other(reason))
+        }
         Err(CommandError::Request(RequestError::Overloaded(_))) if is_bulk => Ok(false),
         Err(
-            CommandError::Text(_)
+            CommandError::Other(_)
             | CommandError::Request(RequestError::Invalid(_) | RequestError::KeyTooLong { .. }),
         ) => Ok(false),
         executed => executed,

@@ -342,7 +342,9 @@ impl CrossSlotExecutor {
                 return Err(PARTIALLY_APPLIED);
             }
             watched.push(match timestamp {
-                Some(_) => WatchedKey { key, state: state_hash(&object, self.store.now_ms()), by_content: false },
+                Some(_) => {
+                    WatchedKey { key, state: state_hash(&object, self.store.now_ms()), is_content_hash: false }
+                }
                 None => self.watched(key, &object),
             });
         }
@@ -355,9 +357,9 @@ impl CrossSlotExecutor {
     /// The state is computed for the current time, which the slot's leader uses too, so a key that expired while the program ran
     /// does not count as changed.
     fn watched(&self, key: Bytes, object: &Object) -> WatchedKey {
-        let by_content = self.store.level() >= DATA_LEVEL_4;
-        let hash = if by_content { content_hash } else { state_hash };
-        WatchedKey { key, state: hash(object, self.store.now_ms()), by_content }
+        let is_content_hash = self.store.level() >= DATA_LEVEL_4;
+        let hash = if is_content_hash { content_hash } else { state_hash };
+        WatchedKey { key, state: hash(object, self.store.now_ms()), is_content_hash }
     }
 
     /// Atomically stores the objects of one slot, unless a watched key has changed or a key that was read has been flushed.

@@ -91,7 +91,8 @@ impl BackupRegistry {
 
     /// Reads the registry, and also returns its stored bytes.
     async fn read(store: &dyn KeyValue) -> Result<(Self, Option<Bytes>), RequestError> {
-        let stored = read_majority(store, &registry_key()).await?.visible(0).map(|visible| visible.string());
+        let stored =
+            read_majority(store, &registry_key()).await?.visible_ignoring_expiry().map(|visible| visible.string());
         Ok((stored.clone().and_then(|stored| Self::decode(stored).ok()).unwrap_or_default(), stored))
     }
 
@@ -119,5 +120,5 @@ impl BackupRegistry {
 
 /// Returns the key of the registry, which neither clients nor `FLUSHALL` can access.
 fn registry_key() -> Bytes {
-    Database::SCRIPTS.stored(&Bytes::from_static(b"backups"))
+    Database::SCRIPTS.stored_key(&Bytes::from_static(b"backups"))
 }

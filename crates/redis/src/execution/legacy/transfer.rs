@@ -60,7 +60,7 @@ pub(super) const UNREADABLE: CommandError = CommandError::Fixed("ERR the transfe
 #[must_use]
 pub fn transfer_due_at_ms(stored: &[u8], object: &Object) -> Option<u64> {
     let is_intent = HiddenKey::Intent.is(stored) || HiddenKey::Retained.is(stored);
-    let written = object.max_timestamp().filter(|_| is_intent && object.visible(0).is_some())?;
+    let written = object.max_timestamp().filter(|_| is_intent && object.visible_ignoring_expiry().is_some())?;
     Some(written.millis() + RECOVERY_DELAY_MS)
 }
 
@@ -112,7 +112,7 @@ impl Origin {
     /// intent, or is retained only for earlier backups.
     pub(crate) fn of(stored: &[u8], object: &Object, backup: Option<u64>) -> Option<(Bytes, Self)> {
         let is_retained = retained_for_backup(stored).zip(backup).is_some_and(|(newest, backup)| newest >= backup);
-        let intent = (is_retained || HiddenKey::Intent.is(stored)).then(|| object.visible(0))??;
+        let intent = (is_retained || HiddenKey::Intent.is(stored)).then(|| object.visible_ignoring_expiry())??;
         let transfer = Transfer::decode(intent.string()).ok()?;
         let moved = transfer.parse_command().ok()?;
         let part = match moved.command {
@@ -123,7 +123,7 @@ impl Origin {
         };
         // Copy the key, because the intent is a slice of a larger buffer.
         let (source, id, started_ms) = (Bytes::copy_from_slice(&moved.source()), transfer.id, transfer.started_ms);
-        Some((transfer.stored(&source, HiddenKey::Content), Self { source, part, id, started_ms }))
+        Some((transfer.stored_key(&source, HiddenKey::Content), Self { source, part, id, started_ms }))
     }
 }
 
@@ -182,13 +182,17 @@ impl Transfer {
     }
 
     /// Returns the stored form of a hidden key in the same slot as `slot_key`.
-    pub(super) fn stored(&self, slot_key: &[u8], kind: HiddenKey) -> Bytes {
-        Database::TRANSFERS.stored(&self.hidden_name(slot_key, kind))
+    pub(super) fn stored_key(&self, slot_key: &[u8], kind: HiddenKey) -> Bytes {
+        Database::TRANSFERS.stored_key(&self.hidden_name(slot_key, kind))
     }
 
     /// Returns the keys that the steps in the source slot access.
     pub(super) fn source_slot_keys(&self, source: &Bytes) -> Vec<Bytes> {
-        vec![self.stored(source, HiddenKey::Intent), self.stored(source, HiddenKey::Content), source.clone()]
+        vec![
+            self.stored_key(source, HiddenKey::Intent),
+            self.stored_key(source, HiddenKey::Content),
+            source.clone(),
+        ]
     }
 
     /// Whether the current step writes to the slot of this key.
@@ -208,11 +212,11 @@ impl MoveCommand<'_> {
     }
 
     pub(super) fn source(&self) -> Bytes {
-        self.from.0.stored(self.from.1)
+        self.from.0.stored_key(self.from.1)
     }
 
     pub(super) fn target(&self) -> Bytes {
-        self.to.0.stored(self.to.1)
+        self.to.0.stored_key(self.to.1)
     }
 
     /// Executes the command with these keys as its source and destination.
@@ -432,12 +436,12 @@ mod tests {
         let program = Program { commands: vec![command("LMOVE a b LEFT LEFT")], ..Program::default() };
         let transfer = Transfer::of(&program, 7).unwrap();
         assert_eq!(keys.step(&transfer, Step::Take, Vec::new()), "$1\r\n1\r\n");
-        let content = transfer.stored(b"a", HiddenKey::Content);
+        let content = transfer.stored_key(b"a", HiddenKey::Content);
         let moved_objects = vec![ObjectWrite::new(&content, &keys.0[&content])];
         assert_eq!(keys.step(&transfer, Step::Put, moved_objects.clone()), "+OK\r\n");
         assert_eq!(keys.command("LPOP b"), "$1\r\n1\r\n");
         assert_eq!(keys.step(&transfer, Step::Put, moved_objects.clone()), "+OK\r\n");
-        let deleted = ObjectWrite::new(&transfer.stored(b"b", HiddenKey::Mark), &Object::default());
+        let deleted = ObjectWrite::new(&transfer.stored_key(b"b", HiddenKey::Mark), &Object::default());
         keys.run(b"b", &Program { writes: vec![deleted], ..Program::default() });
         assert!(keys.step(&transfer, Step::Put, moved_objects).starts_with(b"-UNCERTAIN"));
         assert_eq!(keys.command("LLEN b"), ":0\r\n");
@@ -453,7 +457,7 @@ mod tests {
         let transfer = Transfer::of(&program, 7).unwrap();
         assert_eq!(keys.step(&transfer, Step::Take, Vec::new()), "+OK\r\n");
         keys.command("SET b new");
-        let content = transfer.stored(b"a", HiddenKey::Content);
+        let content = transfer.stored_key(b"a", HiddenKey::Content);
         let moved_objects = vec![ObjectWrite::new(&content, &keys.0[&content])];
         assert!(
             keys.step(&transfer, Step::Put, moved_objects).starts_with(b"-ERR the destination key was written")
@@ -480,14 +484,14 @@ mod tests {
                 (keys, transfer)
             };
             let (mut keys, transfer) = taken();
-            let content = transfer.stored(b"a", HiddenKey::Content);
+            let content = transfer.stored_key(b"a", HiddenKey::Content);
             let moved_objects = vec![ObjectWrite::new(&content, &keys.0[&content])];
             assert_eq!(keys.step(&transfer, Step::Put, moved_objects), "+OK\r\n");
             assert_eq!(keys.command("LRANGE b 0 -1"), "*1\r\n$3\r\nnew\r\n");
             let (mut keys, transfer) = taken();
             keys.step(&transfer, Step::Revert, Vec::new());
             assert_eq!(keys.command("EXISTS a"), ":0\r\n");
-            assert!(keys.0[&content].visible(0).is_none());
+            assert!(keys.0[&content].visible_ignoring_expiry().is_none());
         }
     }
 

@@ -33,7 +33,7 @@ use std::time::{Duration, Instant};
 /// Maximum running time of a script.
 pub(crate) const TIME_MAX: Duration = Duration::from_secs(1);
 /// The error for a script that exceeds the time limit.
-pub(crate) const STOPPED: &str =
+pub(crate) const TIME_LIMIT_ERROR: &str =
     "ERR the script was stopped: it ran for longer than a second; nothing was written";
 /// Maximum memory of an interpreter, in bytes.
 const BYTES_MAX: usize = 64 << 20;
@@ -138,7 +138,7 @@ fn with_interpreter(run: impl FnOnce(&mut Interpreter) -> RunResult) -> RunResul
         let mut interpreter = match cached.take().map_or_else(Interpreter::new, Ok) {
             Ok(interpreter) => interpreter,
             Err(error) => {
-                return (Err(CommandError::Text(format!("ERR the script cannot be run: {error}"))), true);
+                return (Err(CommandError::Other(format!("ERR the script cannot be run: {error}"))), true);
             }
         };
         let (outcome, reusable) = run(&mut interpreter);
@@ -265,11 +265,11 @@ impl Interpreter {
             Ok((false, error)) => {
                 let text = values::error_text(&error, sha, last_line);
                 let has_memory = !text.contains("not enough memory");
-                (Err(CommandError::Text(text)), has_memory)
+                (Err(CommandError::Other(text)), has_memory)
             }
             // Scripts cannot cause this kind of error.
             Err(error) => {
-                (Err(CommandError::Text(format!("ERR the script failed: {}", first_line(&error)))), false)
+                (Err(CommandError::Other(format!("ERR the script failed: {}", first_line(&error)))), false)
             }
         }
     }
@@ -294,7 +294,7 @@ impl Interpreter {
         }
         let chunk = self.lua.load(&text[..]).set_name(CHUNK_NAME).set_mode(mlua::chunk::ChunkMode::Text);
         let script = chunk.into_function().map_err(|error| {
-            CommandError::Text(format!("ERR Error compiling script (new function): {}", first_line(&error)))
+            CommandError::Other(format!("ERR Error compiling script (new function): {}", first_line(&error)))
         })?;
         if self.scripts.len() >= SCRIPTS_MAX {
             self.scripts.clear();
@@ -326,7 +326,7 @@ fn check_time_limit(lua: &Lua) -> mlua::Result<VmState> {
     if may_continue && state.stopped.is_none() && state.started.elapsed() < TIME_MAX {
         return Ok(VmState::Continue);
     }
-    state.stopped = Some(STOPPED);
+    state.stopped = Some(TIME_LIMIT_ERROR);
     drop(state);
     lua.set_global_hook(HookTriggers::EVERY_LINE.every_nth_instruction(1), |lua, _| check_time_limit(lua))?;
     Err(mlua::Error::runtime("stopped"))
@@ -486,7 +486,7 @@ fn execute_command(state: &mut ScriptState, arguments: &[Bytes]) -> Result<Reply
             }
         }
         Id::Xread | Id::Xreadgroup if arguments.iter().any(|word| word.eq_ignore_ascii_case(b"block")) => {
-            return Err(CommandError::Text(format!(
+            return Err(CommandError::Other(format!(
                 "ERR {} command is not allowed with BLOCK option from scripts",
                 spec.name
             )));

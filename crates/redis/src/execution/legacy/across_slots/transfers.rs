@@ -96,7 +96,9 @@ impl CrossSlotExecutor {
     pub async fn complete_transfer(&self, intent: &Bytes) -> Result<(), String> {
         let complete = async {
             let found = read_majority(&*self.store, intent).await?;
-            let Some(intent) = found.visible(0).map(|intent| intent.string()) else { return Ok(()) };
+            let Some(intent) = found.visible_ignoring_expiry().map(|intent| intent.string()) else {
+                return Ok(());
+            };
             let transfer = Transfer::decode(intent).map_err(|_| UNREADABLE)?;
             match self.put(&transfer, ObjectMap::new(), Instant::now(), Consistency::default()).await?.0 {
                 None => clean_up(&*self.store, &transfer).await,
@@ -115,7 +117,7 @@ impl CrossSlotExecutor {
         let delete_batch = |intents: &[Bytes]| {
             let with_content = |intent: &Bytes| {
                 let transfer = Transfer { id: parse_retained_key(intent)?.1, ..Transfer::default() };
-                Some([transfer.stored(intent, HiddenKey::Content), intent.clone()])
+                Some([transfer.stored_key(intent, HiddenKey::Content), intent.clone()])
             };
             delete(&*self.store, intents.iter().filter_map(with_content).flatten().collect())
         };
@@ -159,8 +161,9 @@ impl CrossSlotExecutor {
     ) -> Result<(Option<Bytes>, Vec<KeyEvent>), CommandError> {
         let moved = transfer.parse_command()?;
         let (source, target) = (moved.source(), moved.target());
-        let keys = vec![transfer.stored(&target, HiddenKey::Mark), target];
-        let [content, intent] = [HiddenKey::Content, HiddenKey::Intent].map(|kind| transfer.stored(&source, kind));
+        let keys = vec![transfer.stored_key(&target, HiddenKey::Mark), target];
+        let [content, intent] =
+            [HiddenKey::Content, HiddenKey::Intent].map(|kind| transfer.stored_key(&source, kind));
         let mut keys_to_read = vec![content.clone(), intent.clone()];
         let mut refusal = Bytes::new();
         for _ in 0..ATTEMPTS_MAX {
@@ -172,7 +175,8 @@ impl CrossSlotExecutor {
                         objects.extend(found);
                         // Without an intent, the content is retained only for a backup. It has already arrived, possibly so long ago
                         // that its mark has been garbage-collected, so it must not be written again.
-                        if objects.remove(&intent).is_some_and(|intent| intent.visible(0).is_none()) {
+                        if objects.remove(&intent).is_some_and(|intent| intent.visible_ignoring_expiry().is_none())
+                        {
                             objects.insert(content.clone(), Object::default());
                         }
                         let moved_objects =
@@ -193,7 +197,7 @@ impl CrossSlotExecutor {
                     keys_to_read = other_slot_keys.into_iter().filter(|key| slot(key) == slot(&source)).collect();
                 }
                 // The value is too large. The refusal must also be decided by a Put step, which records it in the mark.
-                Err(error @ (CommandError::Text(_) | CommandError::Request(RequestError::Invalid(_)))) => {
+                Err(error @ (CommandError::Other(_) | CommandError::Request(RequestError::Invalid(_)))) => {
                     refusal = Reply::from(error).encoded(Protocol::Resp2);
                     keys_to_read.clear();
                     objects.clear();
@@ -214,7 +218,7 @@ impl CrossSlotExecutor {
             let (key, name) = (String::from_utf8_lossy(&source), String::from_utf8_lossy(name));
             tracing::warn!(%key, name = name.lines().nth(1), "cannot return moved data to its source key");
         }
-        delete(&*self.store, vec![transfer.stored(&moved.target(), HiddenKey::Mark)]).await
+        delete(&*self.store, vec![transfer.stored_key(&moved.target(), HiddenKey::Mark)]).await
     }
 }
 
@@ -222,7 +226,7 @@ impl CrossSlotExecutor {
 async fn clean_up(store: &dyn KeyValue, transfer: &Transfer) -> Result<(), CommandError> {
     let moved = transfer.parse_command()?;
     let source = moved.source();
-    let deleted = |kind| ObjectWrite::new(&transfer.stored(&source, kind), &Object::default());
+    let deleted = |kind| ObjectWrite::new(&transfer.stored_key(&source, kind), &Object::default());
     // A backup that has not started yet will find the value under its new key.
     let content = match BackupRegistry::newest(store).await? {
         None => deleted(HiddenKey::Content),
@@ -231,12 +235,12 @@ async fn clean_up(store: &dyn KeyValue, transfer: &Transfer) -> Result<(), Comma
                 [&backup.to_be_bytes()[..], &transfer.id.to_be_bytes(), &[HiddenKey::Retained as u8]].concat();
             let payload = Payload::Bytes(escape_string(transfer.encode_to_vec().into()));
             let intent = Value { timestamp: Hlc::from_wall(store.now_ms()), expires_at_ms: None, payload };
-            let key = Database::TRANSFERS.stored(&key_in_slot(slot(&source), &name));
+            let key = Database::TRANSFERS.stored_key(&key_in_slot(slot(&source), &name));
             ObjectWrite::new(&key, &Object::default().overwrite(placeholder_actor(), intent))
         }
     };
     write_atomically(store, vec![content, deleted(HiddenKey::Intent)]).await?;
-    delete(store, vec![transfer.stored(&moved.target(), HiddenKey::Mark)]).await
+    delete(store, vec![transfer.stored_key(&moved.target(), HiddenKey::Mark)]).await
 }
 
 /// Atomically deletes keys of one slot.

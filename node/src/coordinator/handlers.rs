@@ -22,7 +22,7 @@ use dynamo::hlc::Hlc;
 use dynamo::object::{Change, Context, Payload};
 use dynamo::timestamping::TimestampMode;
 use dynamo::token::{SLOTS, Token, slot, slots};
-use dynamo::transaction::{Answer, Condition, Message};
+use dynamo::transaction::{Answer, CommitCondition, Message};
 use futures::{StreamExt, TryStreamExt};
 use std::sync::Arc;
 
@@ -237,7 +237,7 @@ impl Coordinator {
     /// Reports whether a cross-slot transaction has committed, as the leader of its home slot.
     pub(crate) async fn handle_outcome(&self, condition: Bytes) -> Result<reply::Result, reply::Result> {
         let outcome = self
-            .with_timeout(self.determine_outcome(Condition::decode(condition).map_err(invalid_request)?))
+            .with_timeout(self.determine_outcome(CommitCondition::decode(condition).map_err(invalid_request)?))
             .await;
         outcome.map(reply::Result::IsCommitted).map_err(|error| self.attempt_error_reply(&error))
     }

@@ -172,7 +172,7 @@ pub(super) fn age(object: &Object, now_ms: u64) -> Duration {
 /// Whether a stored object is removable, or hidden by a flush.
 fn is_stored_dead(replica: &Replica, key: &[u8], encoded: &Bytes) -> bool {
     let object = Object::decode(encoded.clone());
-    object.is_ok_and(|object| replica.hides(key, &object) || is_removable(replica, &object, replica.now_ms()))
+    object.is_ok_and(|object| replica.is_flushed(key, &object) || is_removable(replica, &object, replica.now_ms()))
 }
 
 /// Waits until all operations that were in flight at the call have finished, and peers have started all requests that were sent
