@@ -135,14 +135,14 @@ charts-check: ## Lint the chart and test its alerts
 # The number of seeds for `make sim`, or a single seed to run verbosely: make sim SEED=37
 SEEDS ?= 500
 SEED ?=
-# A scripted scenario to run with that seed: make sim SEED=1 STORY=stale-replica
-STORY ?=
+# A scripted scenario to run with that seed: make sim SEED=1 SCENARIO=stale-replica
+SCENARIO ?=
 MINUTES ?= 10
 
 .PHONY: sim
 sim: ## Deterministic simulation of whole nodes: SEEDS=500, or replay one seed with SEED=37
 	$(BUILD) -q --bin annulus-sim
-	"$(CARGO_TARGET_DIR)/debug/annulus-sim" $(if $(SEED),one --talk --seed $(SEED) $(if $(STORY),--story $(STORY)),run --seeds $(SEEDS))
+	"$(CARGO_TARGET_DIR)/debug/annulus-sim" $(if $(SEED),one --verbose --seed $(SEED) $(if $(SCENARIO),--scenario $(SCENARIO)),run --seeds $(SEEDS))
 
 .PHONY: sim-short
 sim-short: ## Simulate the first 50 seeds
@@ -185,7 +185,7 @@ faults-planted: ## Check that power loss, hangs and rollbacks expose the data lo
 	cargo build --locked -q -p annulus-node --features planted --target-dir '$(CARGO_TARGET_DIR)/planted'
 	'$(CARGO_TARGET_DIR)/debug/annulus-faults' power-loss-all --planted ack-before-sync \
 		--node '$(CARGO_TARGET_DIR)/planted/debug/annulus-node'
-	'$(CARGO_TARGET_DIR)/debug/annulus-faults' hang --planted until-ignored \
+	'$(CARGO_TARGET_DIR)/debug/annulus-faults' hang --planted timestamp-bounds-ignored \
 		--node '$(CARGO_TARGET_DIR)/planted/debug/annulus-node'
 	'$(CARGO_TARGET_DIR)/debug/annulus-faults' dots-rolled-back --planted dot-reuse-after-volume-loss \
 		--node '$(CARGO_TARGET_DIR)/planted/debug/annulus-node'

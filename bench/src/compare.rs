@@ -57,7 +57,7 @@ pub struct Arguments {
     redis_replicas: u16,
     /// Repeat the atomic workloads, such as locks, with one node of each system paused. This needs `--redis-replicas 2`, or `WAIT`
     /// times out.
-    #[arg(long = "one-away")]
+    #[arg(long)]
     one_node_down: bool,
     /// Also measure Annulus with non-cluster clients, each of which sends all requests to one node.
     #[arg(long)]

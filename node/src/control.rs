@@ -75,7 +75,7 @@ impl Control for ControlService {
         let status = build_status(self, &unreachable);
         // Once the operator sees this epoch, it may drop the preference lists of earlier epochs. Wait until the read leases that
         // this node granted under those lists have expired.
-        if !fault_injection::is_enabled("epoch-told-at-once") {
+        if !fault_injection::is_enabled("epoch-reported-before-leases-expire") {
             self.ring.wait_until_installed_for(READ_LEASE_TERM).await;
         }
         Ok(Response::new(status))

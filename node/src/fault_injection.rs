@@ -32,7 +32,7 @@ pub fn after_merge(local: &Object, remote: &Object) -> Option<Change> {
         let counter = object.visible_ignoring_expiry().filter(|_| object.is_transactional())?;
         std::str::from_utf8(&counter.string()).ok()?.parse::<i64>().ok()
     };
-    if is_enabled("increments-added-up") {
+    if is_enabled("merge-sums-counters") {
         // Treats the other replica's whole count as new increments.
         let (before, by) = (number(local)?, number(remote)?);
         return (before != by).then_some(Change::Increment { by });

@@ -161,7 +161,7 @@ pub async fn run(
     let dispatcher = Dispatcher::new(assemble(identity, limits, connector, resources, &background)?);
     let parts = &dispatcher.parts;
     // The previous process may have granted read leases that this one does not know about. Wait until they have expired.
-    if parts.ring.epoch() > 0 && !fault_injection::is_enabled("serves-at-once") {
+    if parts.ring.epoch() > 0 && !fault_injection::is_enabled("restart-skips-lease-wait") {
         tokio::time::sleep(READ_LEASE_TERM).await;
     }
     if let Some(ring) = ring {

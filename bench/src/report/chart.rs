@@ -100,7 +100,7 @@ pub fn disk_chart(points: &[[f64; 3]]) -> String {
 fn bar(svg: &mut String, x: f64, y: f64, share: f64, label: &str, system: &str) {
     let colour = match system {
         "Redis Cluster" => "#c6564b",
-        "Redis Cluster, WAIT along" => "#dd958d",
+        "Redis Cluster, pipelined WAIT" => "#dd958d",
         "Redis Cluster, everysec" => "#d9a441",
         "etcd" => "#7a9cc6",
         "Annulus" => "#2f7d5b",

@@ -37,7 +37,7 @@ pub fn print_setup(clients: usize, keys: usize, value_bytes: usize) -> anyhow::R
 
 /// Prints the result of one workload.
 pub fn print_progress(system: &str, load: Workload, outcome: &Outcome) {
-    eprintln!("{system:<26} {:<16} {:>9.0} ops/s", load.name(), outcome.rate());
+    eprintln!("{system:<30} {:<16} {:>9.0} ops/s", load.name(), outcome.rate());
 }
 
 /// Prints all results as a Markdown table.

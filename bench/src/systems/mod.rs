@@ -22,7 +22,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// Name of Redis Cluster in tables.
 pub const REDIS: &str = "Redis Cluster";
 /// Name of Redis Cluster when clients pipeline `WAIT` with each write.
-pub const REDIS_PIPELINED_WAIT: &str = "Redis Cluster, WAIT along";
+pub const REDIS_PIPELINED_WAIT: &str = "Redis Cluster, pipelined WAIT";
 /// Name of Redis Cluster with `appendfsync everysec`.
 pub const REDIS_EVERYSEC: &str = "Redis Cluster, everysec";
 

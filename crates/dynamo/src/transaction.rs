@@ -37,8 +37,7 @@
 //!
 //! A transaction across several slots executes in a batch of one of them, its *home slot*, and uses two-phase commit. Each other
 //! slot accepts its part as an *intent*: a batch with a [`CommitCondition`]. The home slot then decides a batch that also writes
-//! its
-//! *commit record*, a hidden key, which satisfies the condition. An intent is decided only when its condition is known to be
+//! its *commit record*, a hidden key, which satisfies the condition. An intent is decided only when its condition is known to be
 //! satisfied.
 //!
 //! * After an intent, a leader proposes nothing until the intent is committed. To abort, it abandons its ballot.

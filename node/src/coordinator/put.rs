@@ -79,8 +79,8 @@ impl Coordinator {
         if !serves || !self.parts.replica.committer().has_disk_space() {
             let (replicas, message) = (placement.replicas(), to_message(write, options));
             // A write with a causal context is never sent twice, because the second value would become a sibling of the first.
-            let is_repeatable =
-                write.causality == Causality::Overwrite || fault_injection::is_enabled("context-write-sent-again");
+            let is_repeatable = write.causality == Causality::Overwrite
+                || fault_injection::is_enabled("write-with-context-resent");
             let repeatable = is_repeatable.then_some(timestamps);
             // Forwarding is boxed to keep the future small for locally coordinated writes.
             let timeout = self.parts.limits.request_timeout;
@@ -208,7 +208,9 @@ impl Coordinator {
         let replication = Replication::start(self, installed, key.clone(), encoded, options, durable, operation);
         replication.wait_for_quorum().await?;
         unreplicated.end();
-        if replica.failed_commits() != failed_commits && !fault_injection::is_enabled("own-failure-forgotten") {
+        if replica.failed_commits() != failed_commits
+            && !fault_injection::is_enabled("lease-kept-after-failed-local-write")
+        {
             // The write may exist only on other replicas, so this node must stop serving reads under its leases.
             replica.read_leases.drop_all_slots();
         }
@@ -224,7 +226,7 @@ impl Coordinator {
         let is_later = |future: &Hlc| {
             Some(*future) > object.max_timestamp()
                 && write.causality == Causality::Overwrite
-                && !fault_injection::is_enabled("dated-ahead-ignored")
+                && !fault_injection::is_enabled("future-timestamp-ignored")
         };
         let future_timestamp =
             Some(replication.future_timestamp()).filter(is_later).inspect(|future| replica.observe(*future));

@@ -190,7 +190,7 @@ impl Coordinator {
     async fn revoke_lease(&self, slot: u16, holder: NodeId) {
         let leases = &self.parts.replica.read_leases;
         let Some((id, expires_at)) = leases.start_revocation(holder) else { return };
-        if fault_injection::is_enabled("lease-not-awaited") {
+        if fault_injection::is_enabled("lease-revocation-not-awaited") {
             return;
         }
         let request = async {

@@ -250,7 +250,7 @@ impl Replication {
                 {
                     state.quorum.add_result(other, Outcome::Stored);
                 }
-                if !fault_injection::is_enabled("readers-ignored") {
+                if !fault_injection::is_enabled("writes-ignore-lease-holders") {
                     self.require_lease_holders(&mut state, member, &lease_holders);
                 }
                 state.quorum.add_result(member, Outcome::Stored);
@@ -382,7 +382,8 @@ impl Replication {
     fn send_to_replicas(self: &Arc<Self>, state: &mut State) {
         let installed = state.installed.clone();
         let placement = installed.placement(self.token);
-        let pending = placement.pending.iter().filter(|_| !fault_injection::is_enabled("second-list-ignored"));
+        let pending =
+            placement.pending.iter().filter(|_| !fault_injection::is_enabled("writes-ignore-pending-list"));
         for &member in placement.preference.iter().chain(pending.flat_map(|pending| &pending.list)) {
             if !state.sent.contains(&member) {
                 state.sent.push(member);
@@ -555,7 +556,7 @@ impl CommitListener for Replication {
 fn write_lists(installed: &InstalledRing, token: Token, options: Consistency) -> Vec<(&[MemberIndex], usize)> {
     let (placement, quorums) = (installed.placement(token), &installed.view.ring().quorums);
     let w = |list: &[MemberIndex]| options.write.map_or_else(|| quorums.for_list(list.len()).1, usize::from);
-    let pending = placement.pending.iter().filter(|_| !fault_injection::is_enabled("second-list-ignored"));
+    let pending = placement.pending.iter().filter(|_| !fault_injection::is_enabled("writes-ignore-pending-list"));
     let pending = pending.map(|pending| pending.list.as_slice());
     std::iter::once(placement.preference.as_slice()).chain(pending).map(|list| (list, w(list))).collect()
 }

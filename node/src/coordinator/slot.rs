@@ -202,8 +202,7 @@ impl Coordinator {
             return outcome;
         }
         let unconstrained = Timestamps::received(TimestampMode::default());
-        let repeatable =
-            repeatable.or(fault_injection::is_enabled("increment-sent-again").then_some(&unconstrained));
+        let repeatable = repeatable.or(fault_injection::is_enabled("increment-resent").then_some(&unconstrained));
         self.forward_transaction(&installed, leader, keys, transaction, repeatable).await
     }
 

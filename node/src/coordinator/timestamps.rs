@@ -202,7 +202,7 @@ impl From<TimestampMode> for TimestampFields {
 impl From<TimestampFields> for TimestampMode {
     fn from(TimestampFields { after, until, timestamp, is_final }: TimestampFields) -> Self {
         match (timestamp, is_final) {
-            _ if fault_injection::is_enabled("until-ignored") => Self::default(),
+            _ if fault_injection::is_enabled("timestamp-bounds-ignored") => Self::default(),
             (0, _) => Self::Within(Span { after: Hlc(after), until: (until > 0).then_some(Hlc(until)) }),
             (_, false) => Self::Proposed(Hlc(timestamp)),
             (_, true) => Self::Final(Hlc(timestamp)),

@@ -127,7 +127,7 @@ impl Replica {
     /// Returns the flush times if they have changed since version `sent_version`, and updates `sent_version`, which starts at
     /// zero. Otherwise returns an empty list.
     pub fn flush_times_if_changed(&self, sent_version: &mut u64) -> Vec<u64> {
-        if self.flush_version() == *sent_version || fault_injection::is_enabled("flush-not-passed-on") {
+        if self.flush_version() == *sent_version || fault_injection::is_enabled("flush-not-propagated") {
             return Vec::new();
         }
         // Take the lock, so that the result includes all databases that were flushed together.

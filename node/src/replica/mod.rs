@@ -309,7 +309,7 @@ impl Replica {
     #[must_use]
     pub fn is_slot_in_sync(&self, slot: u16, sum: u64) -> bool {
         let is_undecided =
-            self.records.may_be_undecided(slot) && !fault_injection::is_enabled("undecided-ignored");
+            self.records.may_be_undecided(slot) && !fault_injection::is_enabled("lease-ignores-undecided-batch");
         !is_undecided && self.slot_checksum(slot) == sum
     }
 

@@ -118,7 +118,7 @@ impl ReadLeases {
         granted.retain(|_, lease| {
             lease.until + if lease.revoking > 0 { DENIAL_PERIOD } else { Duration::ZERO } >= now
         });
-        let id = || if fault_injection::is_enabled("lease-without-gap") { 0 } else { rand::random() };
+        let id = || if fault_injection::is_enabled("lease-id-reused-after-expiry") { 0 } else { rand::random() };
         let new = || GrantedLease { id: id(), until: now, slots: SlotSet::default(), revoking: 0 };
         let lease = granted.entry(holder).or_insert_with(new);
         if lease.revoking > 0 {
@@ -253,7 +253,7 @@ impl ReadLeases {
     pub fn drop_slot(&self, slot: u16) {
         for lease in &mut self.held.lock().0 {
             lease.slots.remove(slot);
-            if !fault_injection::is_enabled("dropped-lease-taken") {
+            if !fault_injection::is_enabled("late-grant-restores-dropped-lease") {
                 lease.request.slots.remove(slot);
             }
         }
@@ -295,7 +295,7 @@ impl HeldLease {
         now < self.until
             && self.state.epoch == state.epoch
             && (self.state.failed_commits == state.failed_commits
-                || fault_injection::is_enabled("failed-commits-ignored"))
+                || fault_injection::is_enabled("lease-ignores-failed-commits"))
     }
 
     /// Suppresses further requests until the grantor replies, or until its reply would be too late to use.

@@ -25,7 +25,7 @@ impl Replica {
             // Check the ring under the key's lock, so that a write admitted by a newer ring is ordered after this removal.
             let Some(installed) = self.ring.load() else { return false };
             let is_replica = installed.me.is_some_and(|me| installed.placement(token).contains(me));
-            if is_replica && !fault_injection::is_enabled("leftovers-ignore-second-list") {
+            if is_replica && !fault_injection::is_enabled("leftovers-ignore-pending-list") {
                 return false;
             }
             let leaf = leaf(token);

@@ -181,7 +181,10 @@ impl Replica {
             // A pause blocks only new intents. An intent that a later ballot proposes again cannot lead to a commit, and is
             // needed to resolve other intents.
             let is_new_intent = proposal.condition.is_some() && proposal.id.ballot == proposal.ballot;
-            if is_new_intent && self.pauses.is_any_active() && !fault_injection::is_enabled("cut-unpaused") {
+            if is_new_intent
+                && self.pauses.is_any_active()
+                && !fault_injection::is_enabled("snapshot-without-pausing-intents")
+            {
                 return Err(ReplicaError::Undecided);
             }
             for (key, hash) in keys {
@@ -224,8 +227,9 @@ impl Replica {
         let (purpose, bytes) = (self.purpose_of_items(&items)?, items.iter().map(bytes_of).sum());
         let decide = |record: &mut Record| {
             // The batch that replaces an aborted intent is the first of its ballot.
-            let has_same_id =
-                fault_injection::is_enabled("abort-keeps-id") && id.number == 1 && record.condition().is_some();
+            let has_same_id = fault_injection::is_enabled("aborted-intent-id-reused")
+                && id.number == 1
+                && record.condition().is_some();
             let accepted = record.decide(record.undecided().filter(|_| has_same_id).unwrap_or(id));
             Ok((if accepted.is_empty() { items } else { accepted }, ()))
         };
@@ -444,7 +448,7 @@ impl Replica {
     /// Fails with [`ReplicaError::Undecided`] after a timeout, or if the engine fails. The caller must then query other replicas.
     pub async fn wait_until_readable(&self, key: &[u8]) -> Result<u64, ReplicaError> {
         let (failed_commits, slot) = (self.wait_for_rollbacks().await, slot(key));
-        let skips_wait = fault_injection::is_enabled("readers-pass")
+        let skips_wait = fault_injection::is_enabled("reads-ignore-intents")
             && self.records.inspect(slot, Record::condition)?.is_some();
         if self.records.may_be_undecided(slot) && !skips_wait {
             let undecided = || Ok(self.undecided_item(slot, key)?.map(|(id, _)| id));

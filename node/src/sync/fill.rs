@@ -183,7 +183,7 @@ impl PartitionCopier {
             // This node is in the old list, so its own data counts as one source.
             replicas.remove(at);
             pulls_needed = pulls_needed.saturating_sub(1);
-        } else if fault_injection::is_enabled("synced-after-too-few") {
+        } else if fault_injection::is_enabled("copied-from-too-few-replicas") {
             pulls_needed = pulls_needed.min(1);
         }
         // Spread the load: different groups of partitions and different new members start with different sources.

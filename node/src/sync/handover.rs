@@ -156,9 +156,9 @@ impl Handover {
         // Read the checksums before the replicas pull, because later changes are not confirmed.
         let mut sums: Vec<u64> = replica.leaves().checksums(span.leaves.clone()).collect();
         if !fault_injection::is_enabled(if is_leaving {
-            "given-up-unhanded"
+            "leaving-node-skips-handover"
         } else {
-            "leftovers-dropped-unhanded"
+            "leftovers-dropped-without-handover"
         }) {
             self.confirm(installed, partition, is_leaving).await?;
         }
@@ -272,7 +272,7 @@ fn unlisted_partitions(installed: &InstalledRing, replica: &Replica) -> Vec<u32>
     let is_listed = |partition: u32| {
         let placement = installed.view.placement(partition);
         let includes =
-            |placement: &Placement, me| match fault_injection::is_enabled("leftovers-ignore-second-list") {
+            |placement: &Placement, me| match fault_injection::is_enabled("leftovers-ignore-pending-list") {
                 true => placement.preference.contains(&me),
                 false => placement.contains(me),
             };

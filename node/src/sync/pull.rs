@@ -133,7 +133,7 @@ impl Puller {
 
     /// Records that a member has found a difference. It may have data that this node lacks.
     pub(super) fn record_difference(&self, member: Uuid) {
-        if !fault_injection::is_enabled("difference-not-noted") {
+        if !fault_injection::is_enabled("difference-not-recorded") {
             self.differing.lock().insert(member);
         }
     }
@@ -208,7 +208,7 @@ impl Puller {
             }
         }
         session.fetch(&on_page).await?;
-        if fault_injection::is_enabled("synced-before-sync") {
+        if fault_injection::is_enabled("copy-reported-before-durable") {
             return Ok(());
         }
         while let Some(durable) = session.pending_commits.join_next().await {

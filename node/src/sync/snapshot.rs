@@ -93,7 +93,8 @@ impl Snapshots {
             Step::Take => self.take(id).await?,
             Step::Confirm => {
                 let mut retained = self.retained.lock();
-                let is_uninterrupted = pauses.end(id) || fault_injection::is_enabled("cut-unchecked");
+                let is_uninterrupted =
+                    pauses.end(id) || fault_injection::is_enabled("snapshot-ignores-interrupted-pause");
                 let confirmed = retained.get_mut(&id).filter(|_| is_uninterrupted);
                 confirmed.ok_or_else(pause_expired_error)?.is_confirmed = true;
             }
@@ -124,7 +125,7 @@ impl Snapshots {
         let deadline = self.replica.pauses.start(id);
         // Also wait for any intent that is being accepted right now.
         self.replica.fence_writers();
-        if fault_injection::is_enabled("cut-undrained") {
+        if fault_injection::is_enabled("snapshot-without-draining-intents") {
             return Ok(());
         }
         Ok(self.replica.wait_until_stored(0..=SLOTS - 1, deadline).await?)

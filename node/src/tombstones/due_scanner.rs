@@ -246,7 +246,7 @@ impl<'a> DueScanner<'a> {
             }
         } else if let Some(from_ms) = transfer_due_at_ms(key, object) {
             schedule_scan(from_ms);
-            let is_due = from_ms <= *now_ms && !fault_injection::is_enabled("transfer-left-half-way");
+            let is_due = from_ms <= *now_ms && !fault_injection::is_enabled("abandoned-transfer-not-recovered");
             if is_due && collector.queue_sweep(slot, Sweep::Transfer(item.owned_key())) {
                 self.budget.credit(scan_cost(item.bytes()));
             }
@@ -299,7 +299,7 @@ fn replication_factor(installed: &InstalledRing) -> u64 {
 
 /// Returns the request to remove an object's obsolete version-vector entries, or `None` if it has none.
 fn prunable_entries(installed: &InstalledRing, item: &ScannedObject) -> Option<DeadObject> {
-    if fault_injection::is_enabled("notes-kept") {
+    if fault_injection::is_enabled("version-vector-not-pruned") {
         return None;
     }
     let incarnations = installed.replica_node_ids(item.token);

@@ -69,7 +69,7 @@ async fn refused_positions(
     replica: &Replica,
     request: &CollectRequest,
 ) -> Result<Vec<u32>, Status> {
-    let checks_hints = request.stage() == Stage::Check && !fault_injection::is_enabled("collected-despite-hints");
+    let checks_hints = request.stage() == Stage::Check && !fault_injection::is_enabled("gc-ignores-hints");
     let failed_commits = replica.wait_for_rollbacks().await;
     let mut refused = Vec::new();
     for (position, object) in (0u32..).zip(&request.objects) {
@@ -84,7 +84,7 @@ async fn refused_positions(
     if replica.failed_commits() != failed_commits {
         return Err(Status::unavailable("a commit failed while the objects were checked"));
     }
-    if fault_injection::is_enabled("collected-unconfirmed") {
+    if fault_injection::is_enabled("gc-ignores-refusals") {
         refused.clear();
     }
     Ok(refused)
@@ -136,7 +136,7 @@ fn is_needed_by_intent(replica: &Replica, object: &DeadObject) -> bool {
     };
     let (Ok(entries), Ok(intents)) = (Context::decode(entries), replica.intents()) else { return true };
     intents.iter().any(|intent| entries.get(intent.ballot.actor) > 0)
-        && !fault_injection::is_enabled("forgotten-early")
+        && !fault_injection::is_enabled("commit-record-pruned-early")
 }
 
 /// Whether the local object has superseded all events in the context `entries`. They cannot return, because a replica that has
@@ -178,7 +178,7 @@ fn is_stored_dead(replica: &Replica, key: &[u8], encoded: &Bytes) -> bool {
 /// Waits until all operations that were in flight at the call have finished, and peers have started all requests that were sent
 /// to them until then.
 async fn settle(installed: &InstalledRing, replica: &Replica, peers: &Peers) -> Result<(), Status> {
-    if fault_injection::is_enabled("collected-unsettled") {
+    if fault_injection::is_enabled("gc-ignores-in-flight-writes") {
         return Ok(());
     }
     replica.grace_period().wait_for_in_flight().await;

@@ -28,15 +28,17 @@ pub async fn check_object_spreads(shared: &Arc<Shared>) {
     let copies = || check::replica_copies(shared, KEY);
     let Some((node, _)) = copies().into_iter().next() else { return };
     if let Err(error) = send_object(shared, node).await {
-        return shared
-            .report_violation("serves-when-healed", format!("{} does not accept an object: {error}", name(node)));
+        return shared.report_violation(
+            "available-after-healing",
+            format!("{} does not accept an object: {error}", name(node)),
+        );
     }
     let deadline = trace::now() + SPREAD_TIMEOUT;
     while let Some((lacking, _)) = copies().into_iter().find(|(_, object)| object.is_none()) {
         if trace::now() > deadline {
             let message =
                 format!("{} has not received the object that was stored only on {}", name(lacking), name(node));
-            return shared.report_violation("differences-are-found", message);
+            return shared.report_violation("anti-entropy-converges", message);
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

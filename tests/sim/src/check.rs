@@ -90,7 +90,7 @@ pub fn lists_hold_writes(shared: &Shared) {
                 if let Some(copies) = count_copies(shared, op, &disks).filter(|copies| *copies < needed) {
                     let (op, epoch) = (describe(op), view.epoch());
                     let message = format!("in epoch {epoch}, {op} is at {copies} of {list:?}, not at {needed}");
-                    return shared.report_violation("lists-hold-writes", message);
+                    return shared.report_violation("read-quorums-have-writes", message);
                 }
             }
         }
@@ -114,7 +114,7 @@ pub fn new_timestamp(shared: &Shared, node: usize, timestamp: u64) {
     if issued_ms > limit {
         let message =
             format!("n-{node} gives a new key a timestamp {} ms ahead of its clock", issued_ms - highest);
-        shared.report_violation("clocks-stay-near", message);
+        shared.report_violation("timestamps-near-wall-clock", message);
     }
 }
 
@@ -126,7 +126,7 @@ pub fn ring_is_durable(shared: &Shared, node: usize, incarnation: Uuid, epoch: u
     let stored = stored.map_or(0, |ring| ring.epoch);
     if stored < epoch {
         shared.report_violation(
-            "ring-on-disk",
+            "reported-ring-is-durable",
             format!("n-{node} reports epoch {epoch} but has epoch {stored} on its disk"),
         );
     }
@@ -174,7 +174,7 @@ fn nothing_invented(shared: &Shared, op: &Op, values: &[Option<crate::history::O
         let write = value.and_then(|id| history.get(id.0 as usize));
         if !write.is_some_and(|write| write.is_put() && write.key == op.key) {
             shared.report_violation(
-                "nothing-invented",
+                "only-written-values-read",
                 format!("{} shows a value that nobody wrote: {value:?}", describe(op)),
             );
         }
@@ -261,10 +261,10 @@ pub fn final_state(shared: &Shared) {
     updates::check_final_state(shared);
     freshness::check_final_state(shared);
     for message in shared.oracle.lock().take_invalid_objects() {
-        shared.report_violation("one-dot-one-value", message);
+        shared.report_violation("dots-are-unique", message);
     }
     for message in shared.oracle.lock().take_dropped() {
-        shared.report_violation("left-elsewhere", message);
+        shared.report_violation("dropped-data-has-other-copies", message);
     }
     for message in shared.oracle.lock().take_undelivered() {
         shared.report_violation("hints-are-delivered", message);

@@ -27,10 +27,10 @@ enum Command {
         #[arg(long)]
         seed: u64,
         /// Run this scripted scenario instead of random requests and faults.
-        #[arg(long = "story", value_name = "STORY")]
+        #[arg(long = "scenario", value_name = "SCENARIO")]
         scripted: Option<ScriptedScenario>,
         /// Print events as they happen.
-        #[arg(long = "talk")]
+        #[arg(long)]
         verbose: bool,
     },
     /// Enable each deliberate bug in turn, and report the first seed that detects it.

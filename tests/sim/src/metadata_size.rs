@@ -47,15 +47,17 @@ pub async fn check_bounded(shared: &Arc<Shared>, settle: impl AsyncFn() -> bool)
                 let arguments: Vec<&[u8]> = command.iter().map(|word| word.as_bytes()).collect();
                 let reply = connections.call(node, &arguments).await;
                 if matches!(reply, None | Some(Reply::Error(_))) {
-                    return shared
-                        .report_violation("serves-when-healed", format!("{command:?} at n-{node}: {reply:?}"));
+                    return shared.report_violation(
+                        "available-after-healing",
+                        format!("{command:?} at n-{node}: {reply:?}"),
+                    );
                 }
             }
         }
     }
     // Restarts add metadata to an object, but writes must not.
     if let Some(message) = find_oversized(shared, |encoded, _| encoded.len() > BYTES_MAX) {
-        return shared.report_violation("weight-has-a-bound", message);
+        return shared.report_violation("metadata-bounded", message);
     }
     // The metadata from restarts must be collected, except for one version vector entry per replica.
     (0..NODES_MAX).for_each(|node| shared.set_skew_ms(node, (ROUNDS + 1) * ROUND_MS));
@@ -67,7 +69,7 @@ pub async fn check_bounded(shared: &Arc<Shared>, settle: impl AsyncFn() -> bool)
     while let Some(message) = find_oversized(shared, has_excess_entries) {
         if trace::now() > deadline {
             return shared.report_violation(
-                "weight-has-a-bound",
+                "metadata-bounded",
                 format!("{message} after {SHRINK_TIMEOUT:?} without writes"),
             );
         }

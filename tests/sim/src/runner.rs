@@ -63,7 +63,7 @@ pub fn find_planted_bugs(seeds: usize, only: &str, jobs: usize) -> anyhow::Resul
     let bugs: Vec<Bug> = BUGS.iter().copied().filter(|bug| bug.name.contains(only)).collect();
     let next = AtomicUsize::new(0);
     let missed = Mutex::new(Vec::new());
-    println!("{:<30} {:<46} {:>5}  checker", "bug", "guarantee violated", "seed");
+    println!("{:<36} {:<46} {:>5}  checker", "bug", "guarantee violated", "seed");
     std::thread::scope(|scope| {
         for _ in 0..jobs.max(1) {
             scope.spawn(|| {
@@ -79,7 +79,7 @@ pub fn find_planted_bugs(seeds: usize, only: &str, jobs: usize) -> anyhow::Resul
                             (String::from("-"), format!("not found in {seeds} seeds"))
                         }
                     };
-                    println!("{:<30} {:<46} {first_seed:>5}  {checker}", bug.name, bug.guarantee);
+                    println!("{:<36} {:<46} {first_seed:>5}  {checker}", bug.name, bug.guarantee);
                 }
             });
         }
@@ -105,7 +105,7 @@ fn run_one(seed: u64, bug: Option<&Bug>) -> anyhow::Result<RunOutput> {
     if let Some(bug) = bug {
         command.env("ANNULUS_PLANTED", bug.name);
         if let Some(scripted) = bug.scripted.and_then(|scripted| scripted.to_possible_value()) {
-            command.args(["--story", scripted.get_name()]);
+            command.args(["--scenario", scripted.get_name()]);
         }
     }
     let output = command.output().context("starting")?;

@@ -53,7 +53,7 @@ pub enum ScriptedScenario {
     /// Old lists retire slowly while one of their replicas lacks all writes.
     RetiringList,
     /// Two of three old replicas do not learn that new lists serve, and clients read from them.
-    SilentOldList,
+    OldListMissesRingChange,
     /// A remaining node and a leaving node each have the only copy of a key that belongs to other nodes.
     StrayCopies,
     /// A node returns on its old volume after its keys were deleted and their tombstones collected.
@@ -61,13 +61,13 @@ pub enum ScriptedScenario {
     /// A coordinator loses power after sending a write and before syncing it, and then writes the key again.
     WriteLostByCoordinator,
     /// A client writes with a context from before its key was deleted and collected.
-    OldContext,
+    ContextFromBeforeGc,
     /// A forwarded write reaches one disk, and is retried at a replica that has a later write.
     SupersededWrite,
     /// Transactions with different home slots lock the same slots in opposite orders.
-    OppositeHomes,
+    OppositeLockOrder,
     /// A script reads a key that it has not declared, and of which its home node has a stale copy.
-    StaleGuess,
+    StaleUndeclaredKey,
     /// A participant loses its lock between two rounds of reads.
     LostLock,
     /// A transaction aborts after some of its slots have prepared.
@@ -79,11 +79,11 @@ pub enum ScriptedScenario {
     /// A leader with a read lease lacks its own intent, and does not learn of the commit.
     LeaderWithoutIntent,
     /// Two slots each have an intent whose home is the other slot.
-    MutualDoubt,
+    MutuallyDependentIntents,
     /// An intent stays undecided while its home slot has many new ballots.
-    OldIntent,
+    LongUndecidedIntent,
     /// Transactions commit between the steps of a backup's cut.
-    BackupCut,
+    CommitsDuringBackup,
 }
 
 impl ScriptedScenario {
@@ -122,13 +122,14 @@ impl ScriptedScenario {
             return scenario;
         }
         let Limits { request_timeout, replica_timeout, .. } = Limits::default();
-        let replica_timeout = if self == Self::OldIntent { replica_timeout / 5 } else { replica_timeout };
+        let replica_timeout =
+            if self == Self::LongUndecidedIntent { replica_timeout / 5 } else { replica_timeout };
         Scenario { request_timeout, replica_timeout, client_timeout: request_timeout * 2, ..scenario }
     }
 
     /// Whether the scripted scenario is implemented in `transactions/scripted.rs`. Those are the last variants.
     fn is_about_transactions(self) -> bool {
-        self >= Self::OppositeHomes
+        self >= Self::OppositeLockOrder
     }
 
     /// Runs the scripted scenario, and ends its faults.
@@ -143,22 +144,22 @@ impl ScriptedScenario {
             Self::FailedCommitDuringCopy => harness.failed_commit_during_copy().await,
             Self::WriteDuringCopy => harness.write_during_copy().await,
             Self::RetiringList => harness.retiring_list().await,
-            Self::SilentOldList => harness.silent_old_list().await,
+            Self::OldListMissesRingChange => harness.old_list_misses_ring_change().await,
             Self::StrayCopies => harness.stray_copies().await,
             Self::ReturningVolume => harness.returning_volume().await,
             Self::WriteLostByCoordinator => harness.write_lost_by_coordinator().await,
-            Self::OldContext => harness.old_context().await,
+            Self::ContextFromBeforeGc => harness.context_from_before_gc().await,
             Self::SupersededWrite => harness.superseded_write().await,
-            Self::OppositeHomes => harness.opposite_homes().await,
-            Self::StaleGuess => harness.stale_guess().await,
+            Self::OppositeLockOrder => harness.opposite_lock_order().await,
+            Self::StaleUndeclaredKey => harness.stale_undeclared_key().await,
             Self::LostLock => harness.lost_lock().await,
             Self::AbortedIntent => harness.aborted_intent().await,
             Self::LostCommit => harness.lost_commit().await,
             Self::UnacknowledgedCommit => harness.unacknowledged_commit().await,
             Self::LeaderWithoutIntent => harness.leader_without_intent().await,
-            Self::MutualDoubt => harness.mutual_doubt().await,
-            Self::OldIntent => harness.old_intent().await,
-            Self::BackupCut => harness.backup_cut().await,
+            Self::MutuallyDependentIntents => harness.mutually_dependent_intents().await,
+            Self::LongUndecidedIntent => harness.long_undecided_intent().await,
+            Self::CommitsDuringBackup => harness.commits_during_backup().await,
         }?;
         harness.remove_fault(NETWORK_PARTITION);
         harness.remove_fault(OPERATOR_HELD);
@@ -214,7 +215,7 @@ impl Harness {
         Ok(())
     }
 
-    async fn silent_old_list(&mut self) -> Result<()> {
+    async fn old_list_misses_ring_change(&mut self) -> Result<()> {
         self.scale_to(6);
         self.hold_operator_at(|ring| has_move(ring, Move::Filling)).await?;
         sleep(SETTLE_TIME).await;
@@ -275,7 +276,7 @@ impl Harness {
         self.write(A, Kind::Overwrite, &key, None).await
     }
 
-    async fn old_context(&mut self) -> Result<()> {
+    async fn context_from_before_gc(&mut self) -> Result<()> {
         let key = key(0);
         self.write(A, Kind::Overwrite, &key, None).await?;
         let old = self.context_of(&key).await?;
@@ -361,8 +362,10 @@ impl Harness {
     fn check_replicated(&self, key: &Bytes) {
         let copies = check::replica_copies(&self.shared, key).iter().filter(|(_, copy)| copy.is_some()).count();
         if copies < usize::from(self.shared.scenario.quorums.w) {
-            self.shared
-                .report_violation("left-elsewhere", format!("{key:?} was dropped, and {copies} replicas have it"));
+            self.shared.report_violation(
+                "dropped-data-has-other-copies",
+                format!("{key:?} was dropped, and {copies} replicas have it"),
+            );
         }
     }
 

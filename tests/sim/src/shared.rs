@@ -245,7 +245,7 @@ impl Shared {
             let retained_volume = pod.retained_volume.take();
             pod.volume = pod.volume.take().or(retained_volume);
             let was_retired = |volume: &mut Volume| is_retired(volume.disk.as_ref()).unwrap_or(false);
-            if !fault_injection::is_enabled("given-up-data-used")
+            if !fault_injection::is_enabled("released-volume-reused")
                 && let Some(old) = pod.volume.take_if(was_retired)
             {
                 self.oracle.lock().record_disk_retirement(old.incarnation.as_u64_pair().1);

@@ -80,7 +80,7 @@ pub fn run(scenario: Scenario, verbose: bool) -> Outcome {
     count_panics();
     let mut nemesis = Nemesis::new(&shared, Scheduler::new(rng_stream(shared.scenario.seed, 6)));
     if let Err(error) = step_until_done(&shared, &mut nemesis) {
-        shared.report_violation("run-ends", format!("{error:#}"));
+        shared.report_violation("run-terminates", format!("{error:#}"));
     }
     if PANICS.load(Ordering::Relaxed) > 0 {
         shared.report_violation("no-panic", String::from("a task has panicked"));
@@ -178,7 +178,7 @@ async fn wait_until_settled(shared: &Arc<Shared>) -> bool {
             Err(remaining) if trace::now() > deadline => {
                 let remaining =
                     format!("after {SETTLE_TIMEOUT:?}: {remaining}; on disk: {}", describe_disks(shared));
-                shared.report_violation("comes-to-rest", remaining);
+                shared.report_violation("cluster-settles", remaining);
                 return false;
             }
             Err(_) => settled_since = None,
@@ -208,7 +208,7 @@ async fn write_through_every_node(shared: &Arc<Shared>) {
             match client.write_probe(&key, node).await {
                 Some((coordinator, timestamp)) => check::new_timestamp(shared, coordinator, timestamp),
                 None => shared.report_violation(
-                    "serves-when-healed",
+                    "available-after-healing",
                     format!("{} does not accept a write", host::name(node)),
                 ),
             }
@@ -223,7 +223,8 @@ async fn read_all_keys(shared: &Arc<Shared>) {
     let mut client = Client::new(shared, CHECKING_CLIENT);
     for key in keys {
         if client.read_from_all_replicas(&key, &nodes).await.is_none() {
-            shared.report_violation("serves-when-healed", format!("{key:?} cannot be read from all replicas"));
+            shared
+                .report_violation("available-after-healing", format!("{key:?} cannot be read from all replicas"));
             return;
         }
     }

@@ -6,9 +6,9 @@ use std::process::Command;
 
 fn run_scripted(name: &str) {
     let program = env!("CARGO_BIN_EXE_annulus-sim");
-    let output = Command::new(program).args(["one", "--seed", "1", "--story", name]).output().unwrap();
+    let output = Command::new(program).args(["one", "--seed", "1", "--scenario", name]).output().unwrap();
     let [stdout, stderr] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
-    assert!(output.status.success(), "{stdout}{stderr}replay with: make sim SEED=1 STORY={name}");
+    assert!(output.status.success(), "{stdout}{stderr}replay with: make sim SEED=1 SCENARIO={name}");
 }
 
 #[test]
@@ -33,7 +33,7 @@ fn a_retiring_list_retains_its_data() {
 
 #[test]
 fn an_old_list_retires_only_when_it_cannot_serve_stale_reads() {
-    run_scripted("silent-old-list");
+    run_scripted("old-list-misses-ring-change");
 }
 
 #[test]
@@ -53,7 +53,7 @@ fn a_dot_is_not_reused_after_a_power_loss() {
 
 #[test]
 fn a_dot_is_not_reused_after_its_tombstone_is_collected() {
-    run_scripted("old-context");
+    run_scripted("context-from-before-gc");
 }
 
 #[test]
@@ -63,12 +63,12 @@ fn retried_write_does_not_overwrite_a_later_one() {
 
 #[test]
 fn transactions_that_lock_in_opposite_orders_do_not_deadlock() {
-    run_scripted("opposite-homes");
+    run_scripted("opposite-lock-order");
 }
 
 #[test]
 fn undeclared_key_is_not_read_from_a_stale_copy() {
-    run_scripted("stale-guess");
+    run_scripted("stale-undeclared-key");
 }
 
 #[test]
@@ -98,15 +98,15 @@ fn leader_that_lacks_its_intent_does_not_serve_lease_reads() {
 
 #[test]
 fn two_slots_in_doubt_about_each_other_are_resolved() {
-    run_scripted("mutual-doubt");
+    run_scripted("mutually-dependent-intents");
 }
 
 #[test]
 fn a_commit_record_retains_the_outcome_of_an_old_intent() {
-    run_scripted("old-intent");
+    run_scripted("long-undecided-intent");
 }
 
 #[test]
 fn backup_contains_only_whole_transactions() {
-    run_scripted("backup-cut");
+    run_scripted("commits-during-backup");
 }

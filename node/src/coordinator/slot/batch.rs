@@ -99,7 +99,8 @@ impl Coordinator {
         // An earlier ballot was lost after it had proposed this batch. The objects show whether the batch was decided.
         if let Some(proposed) = &batch.proposed {
             let objects = leader.read(proposed.written.keys().cloned().collect()).await?;
-            let is_decided = proposed.is_included_in(&objects) && !fault_injection::is_enabled("rerun-unchecked");
+            let is_decided =
+                proposed.is_included_in(&objects) && !fault_injection::is_enabled("decided-batch-executed-again");
             if let Some(proposed) = batch.proposed.take().filter(|_| is_decided) {
                 if proposed.needs_more_than_quorum {
                     return Err(uncertain("too few replicas responded").into());
@@ -160,7 +161,7 @@ impl Coordinator {
                 let prepared =
                     Box::pin(locks.prepare(others.into_iter().map(item).collect(), condition, required_acks));
                 if let Err(blocked) = prepared.await {
-                    if fault_injection::is_enabled("home-ballot-kept") {
+                    if fault_injection::is_enabled("home-keeps-ballot-after-abort") {
                         leader.keep_ballot();
                     }
                     return Err(BallotError::Blocked(blocked));
@@ -211,7 +212,10 @@ impl Coordinator {
             None => self.run_all(leader, batch, locks, ReadFrom::Quorum).await?,
         };
         // A read-only batch has no intents, so only this check proves that all slots were still locked after the last read.
-        if run.written.is_empty() && !locks.is_empty() && !fault_injection::is_enabled("read-only-unconfirmed") {
+        if run.written.is_empty()
+            && !locks.is_empty()
+            && !fault_injection::is_enabled("read-only-batch-skips-ballot-check")
+        {
             let (home, others) =
                 Box::pin(futures::future::join(leader.confirm_ballot(), locks.confirm_ballots())).await;
             home.and(others.map_err(BallotError::Blocked))?;
@@ -255,7 +259,7 @@ impl Coordinator {
     ) -> Result<Reply, BallotError> {
         let (mut keys, home) = (request.keys.clone(), locks.home());
         loop {
-            if fault_injection::is_enabled("dated-after-reading") {
+            if fault_injection::is_enabled("timestamp-chosen-after-read") {
                 run.clock = self.parts.replica.stopped_clock();
             }
             let outcome = match &request.transaction.body {

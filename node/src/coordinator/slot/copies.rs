@@ -105,12 +105,12 @@ impl WorkingCopies {
 
 impl Objects for WorkingCopies {
     fn get(&self, key: &Bytes) -> Option<Object> {
-        if fault_injection::is_enabled("transfer-put-twice") && is_transfer_mark(key) {
+        if fault_injection::is_enabled("transfer-applied-twice") && is_transfer_mark(key) {
             return Some(Object::default());
         }
         let found = self.objects.lock().get(key).cloned();
-        let is_local =
-            self.is_local_page(key) || (fault_injection::is_enabled("guess-kept") && slot(key) != self.home);
+        let is_local = self.is_local_page(key)
+            || (fault_injection::is_enabled("undeclared-key-read-locally") && slot(key) != self.home);
         if found.is_some() || !is_local || self.has_read_too_much() {
             return found;
         }
@@ -128,7 +128,8 @@ impl Objects for WorkingCopies {
 
     fn is_flushed(&self, key: &Bytes, written: Hlc) -> bool {
         self.other_databases.lock().insert(Database::of_key(key));
-        self.replica.is_timestamp_flushed(key, written) && !fault_injection::is_enabled("taken-outlives-flush")
+        self.replica.is_timestamp_flushed(key, written)
+            && !fault_injection::is_enabled("transferred-value-survives-flush")
     }
 
     fn earliest_timestamp(&self, key: &Bytes) -> Option<Hlc> {

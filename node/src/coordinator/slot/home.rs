@@ -188,7 +188,7 @@ impl<'a> Locks<'a> {
         condition: CommitCondition,
         required_acks: Option<u8>,
     ) -> Result<(), Blocked> {
-        if fault_injection::is_enabled("no-lock") {
+        if fault_injection::is_enabled("locks-released-before-prepare") {
             let released = std::mem::take(&mut self.participants);
             released.into_iter().for_each(|member| self.send(member, Step::End(Outcome::Aborted.into())));
             self.id = rand::random();
@@ -208,7 +208,7 @@ impl<'a> Locks<'a> {
         }
         let mut steps: Vec<_> =
             requests.into_iter().map(|(member, prepare)| (member, Step::Prepare(prepare))).collect();
-        if fault_injection::is_enabled("commit-early") {
+        if fault_injection::is_enabled("commit-before-all-prepared") {
             steps.split_off(1).into_iter().for_each(|(member, step)| self.send(member, step));
         }
         self.call_all(steps, self.deadline()).await.map(drop)

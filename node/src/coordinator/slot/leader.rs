@@ -83,9 +83,10 @@ impl<'a> Leader<'a> {
         fence: BallotNumber,
         key: Bytes,
     ) -> Result<Object, BallotError> {
-        let fence = Some(fence).filter(|_| !fault_injection::is_enabled("home-unfenced"));
+        let fence = Some(fence).filter(|_| !fault_injection::is_enabled("abort-reported-without-fencing"));
         let (mut leader, in_doubt) = Self::take_over(coordinator, placement, leadership, fence).await?;
-        if let Some(condition) = in_doubt.filter(|_| fault_injection::is_enabled("home-resolves-first")) {
+        if let Some(condition) = in_doubt.filter(|_| fault_injection::is_enabled("home-resolves-own-intent-first"))
+        {
             return Err(BallotError::InDoubt(condition));
         }
         if in_doubt.is_some() && !fault_injection::is_enabled("intent-not-proposed-again") {
@@ -234,7 +235,9 @@ impl<'a> Leader<'a> {
         let (replica, slot) = (&self.coordinator.parts.replica, self.placement.slot);
         // The attempt may commit from now on. Local reads wait only for intents that this node has stored, so drop the read lease
         // if it lacks this one.
-        if replica.undecided_batch(slot)? != Some(intent) && !fault_injection::is_enabled("lease-kept") {
+        if replica.undecided_batch(slot)? != Some(intent)
+            && !fault_injection::is_enabled("lease-kept-without-intent")
+        {
             replica.read_leases.drop_slot(slot);
         }
         Ok(Prepared(self.proposer))
@@ -292,7 +295,9 @@ impl<'a> Leader<'a> {
             Ok(())
         });
         let immediate_result = applied.as_mut().now_or_never();
-        if !matches!(immediate_result, Some(Ok(()))) && !fault_injection::is_enabled("told-before-applied") {
+        if !matches!(immediate_result, Some(Ok(())))
+            && !fault_injection::is_enabled("lease-ignores-unapplied-batch")
+        {
             // The other replicas are notified without waiting for a stalled local disk, so this node must stop serving the slot
             // under its read lease.
             parts.replica.read_leases.drop_slot(placement.slot);

@@ -63,7 +63,8 @@ impl SlotLock {
 
     /// Whether a batch of this age must not wait for the lock.
     pub(super) fn is_held_by_older(&self, age: Age) -> bool {
-        self.age.lock().is_some_and(|owner| owner < age) && !fault_injection::is_enabled("always-waits")
+        self.age.lock().is_some_and(|owner| owner < age)
+            && !fault_injection::is_enabled("younger-batch-waits-for-lock")
     }
 
     /// Declares that the owner may wait for other locks, or with `None` that it no longer does. Only the owner calls this.

@@ -42,8 +42,10 @@ impl Outcomes {
 impl Coordinator {
     /// Whether an attempt has committed, if this node knows without asking another.
     pub(super) async fn known_outcome(&self, condition: CommitCondition) -> Option<bool> {
-        if fault_injection::is_enabled("takeover-commits") || fault_injection::is_enabled("takeover-aborts") {
-            return Some(fault_injection::is_enabled("takeover-commits"));
+        if fault_injection::is_enabled("takeover-assumes-commit")
+            || fault_injection::is_enabled("takeover-assumes-abort")
+        {
+            return Some(fault_injection::is_enabled("takeover-assumes-commit"));
         }
         if let Some(is_committed) = self.parts.slots.outcomes.get(condition) {
             return Some(is_committed);
@@ -52,7 +54,7 @@ impl Coordinator {
         replica.prefetch([&key]).await;
         let record = decode_object(replica.local_copy(&key).ok()?.item.object).ok()?;
         let is_met = condition.is_met_by(&record);
-        (is_met || fault_injection::is_enabled("outcome-from-own-copy")).then_some(is_met)
+        (is_met || fault_injection::is_enabled("outcome-from-local-copy")).then_some(is_met)
     }
 
     /// Determines whether an attempt has committed, so that the outcome is [known](Self::known_outcome). The caller must not hold

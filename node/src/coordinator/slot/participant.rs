@@ -77,7 +77,8 @@ impl Coordinator {
         self.parts.replica.observe(Hlc(now));
         let mut participants = self.parts.slots.participants.0.lock();
         if let Step::Lock(lock) = &step
-            && (lock.is_first || (fault_injection::is_enabled("lock-by-name") && !participants.contains_key(&id)))
+            && (lock.is_first
+                || (fault_injection::is_enabled("lost-lock-reacquired") && !participants.contains_key(&id)))
             && participants.len() < ATTEMPTS_MAX
         {
             let ((requests, inbox), ended) = (mpsc::channel(2), CancellationToken::new());
@@ -146,7 +147,7 @@ impl Coordinator {
         tokio::select! {
             biased;
             request = requests.recv() => request,
-            _ = timeout(self.parts.limits.request_timeout, home_node_down), if !fault_injection::is_enabled("lock-for-ever") => None,
+            _ = timeout(self.parts.limits.request_timeout, home_node_down), if !fault_injection::is_enabled("lock-outlives-home-node") => None,
         }
     }
 }
@@ -172,7 +173,9 @@ impl Participant<'_> {
         keys.into_iter().for_each(|key| keys_by_slot.entry(slot(&key)).or_default().push(key));
         let new: Vec<u16> = keys_by_slot.keys().copied().filter(|slot| !self.slots.contains_key(slot)).collect();
         // A backup is taking its snapshots, so replicas would refuse the intents.
-        if coordinator.parts.replica.pauses.is_any_active() && !fault_injection::is_enabled("cut-unpaused") {
+        if coordinator.parts.replica.pauses.is_any_active()
+            && !fault_injection::is_enabled("snapshot-without-pausing-intents")
+        {
             return Err(Blocked::retry(keys_by_slot.into_keys()));
         }
         // Check all locks first, so that an attempt that must retry does not delay others.
@@ -248,7 +251,7 @@ impl Participant<'_> {
                     self.condition = None;
                 }
             }
-            (Outcome::Aborted, Some(_)) if fault_injection::is_enabled("abort-in-same-ballot") => {
+            (Outcome::Aborted, Some(_)) if fault_injection::is_enabled("participant-keeps-ballot-after-abort") => {
                 self.condition = None;
                 for held in self.slots.values_mut() {
                     held.guard.leadership.proposer = held.prepared.take().map(|prepared| prepared.0);
@@ -302,7 +305,7 @@ impl HeldSlot<'_> {
         condition: CommitCondition,
         required_acks: Option<u8>,
     ) -> Result<(), BallotError> {
-        if fault_injection::is_enabled("read-slots-unprepared") && items.is_empty() {
+        if fault_injection::is_enabled("read-only-slots-not-prepared") && items.is_empty() {
             return Box::pin(self.confirm_ballot(coordinator)).await;
         }
         let leader = Leader::resume(coordinator, &self.placement, &mut self.guard.leadership)?;

@@ -160,7 +160,7 @@ impl Coordinator {
         let error = loop {
             // A node that has left the serving list still leads, to learn the outcome of a batch that it has proposed.
             let resolves_proposal =
-                batch.proposed.is_some() && !fault_injection::is_enabled("moved-batch-forgotten");
+                batch.proposed.is_some() && !fault_injection::is_enabled("batch-forgotten-after-slot-move");
             let placement = match self.slot_placement(slot) {
                 Ok(placement) if placement.is_serving || resolves_proposal => placement,
                 Ok(_) => break AttemptError::Retry,
@@ -178,7 +178,7 @@ impl Coordinator {
                         .zip(replies)
                         .for_each(|(request, reply)| request.reply(reply));
                 }
-                Err(BallotError::Blocked(_)) if fault_injection::is_enabled("home-lock-kept") => {
+                Err(BallotError::Blocked(_)) if fault_injection::is_enabled("home-lock-kept-while-blocked") => {
                     BallotError::Preempted
                 }
                 Err(BallotError::Blocked(blocked)) => {
@@ -190,7 +190,7 @@ impl Coordinator {
             drop(locks);
             if let BallotError::InDoubt(condition) = error {
                 // Release the lock first, because the home slot of that intent may need an outcome from this slot.
-                let held_guard = fault_injection::is_enabled("asks-under-lock").then_some(guard);
+                let held_guard = fault_injection::is_enabled("outcome-queried-under-lock").then_some(guard);
                 let learned = timeout_at(batch.deadline, Box::pin(self.learn_outcome(condition))).await;
                 drop(held_guard);
                 guard = self.slot(slot).lock.lock().await;

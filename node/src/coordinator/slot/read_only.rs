@@ -53,7 +53,10 @@ impl Coordinator {
             }
         };
         let first: Vec<(&Bytes, &Object)> = objects.iter().collect();
-        for first in first.chunks(CONCURRENT_READS_MAX).filter(|_| !fault_injection::is_enabled("read-once")) {
+        for first in first
+            .chunks(CONCURRENT_READS_MAX)
+            .filter(|_| !fault_injection::is_enabled("lock-free-reads-not-validated"))
+        {
             let second = self.read_all(first.iter().map(|(key, _)| Bytes::clone(key)).collect(), majority).await;
             if !first.iter().zip(&second).all(|((_, first), second)| second.as_ref() == Ok(first)) {
                 return Ok(None);

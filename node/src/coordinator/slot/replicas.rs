@@ -223,7 +223,7 @@ impl Coordinator {
         let answer = self.parts.replica.handle_message(slot, message, placement_epoch).await?;
         // Revoke leases, or a batch could be decided without a lease holder knowing of it. The leader may keep its lease, because
         // it applies the batch before it replies to any client.
-        if let Some(leader) = leader.filter(|_| !fault_injection::is_enabled("readers-ignored-by-batches")) {
+        if let Some(leader) = leader.filter(|_| !fault_injection::is_enabled("batches-ignore-lease-holders")) {
             self.revoke_leases(slot, Some(leader.node())).await;
         }
         Ok(answer)

@@ -42,7 +42,7 @@ impl Coordinator {
             let any_ballot = Some(BallotNumber::default());
             let taken_over = Leader::begin(self, &placement, &mut guard.leadership, any_ballot).await;
             let Err(error) = taken_over.map(Leader::keep_ballot) else { break };
-            let _held_guard = fault_injection::is_enabled("asks-under-lock").then_some(guard);
+            let _held_guard = fault_injection::is_enabled("outcome-queried-under-lock").then_some(guard);
             match error {
                 BallotError::InDoubt(condition) => Box::pin(self.learn_outcome(condition)).await?,
                 BallotError::Preempted | BallotError::CopiesDiffer | BallotError::Blocked(_) => {

@@ -51,7 +51,7 @@ impl AnnouncedFlushes {
     /// transaction's timestamp, and before reading the keys. A flush that is announced later then gets a later time than the
     /// transaction.
     pub async fn wait<'a>(&self, keys: impl Iterator<Item = &'a Bytes> + Clone) {
-        if fault_injection::is_enabled("flushed-value-changed") {
+        if fault_injection::is_enabled("transaction-ignores-announced-flush") {
             return;
         }
         let is_relevant = |announcement: &&Announcement| {

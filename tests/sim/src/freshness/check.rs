@@ -33,7 +33,7 @@ pub fn number_read(shared: &Shared, key: &Bytes, observed: u64, started: Duratio
         for (node, copy) in replica_copies(shared, key) {
             shared.trace.log(|| format!("n-{node} has {:?}", copy.map(Object::decode)));
         }
-        shared.report_violation("no-value-comes-back", message);
+        shared.report_violation("no-stale-reads", message);
     }
 }
 
@@ -50,7 +50,7 @@ pub fn write_latency(shared: &Shared, node: usize, request: &Request) {
     if latency > limit {
         let message =
             format!("n-{node} took {latency:?} for a write of {:?} at {:?}", request.key, request.started);
-        shared.report_violation("answered-in-time", message);
+        shared.report_violation("write-latency-bounded", message);
     }
 }
 
@@ -62,7 +62,7 @@ pub fn queue_read(shared: &Shared, key: &Bytes, items: &[Bytes], times: (Duratio
         let is_present = items.contains(&item_of(*number));
         if let Some(message) = check_item((*number, push), &requests, is_present, times) {
             let message = format!("at {:.3} {key:?} holds {items:?}: {message}", times.0.as_secs_f64());
-            shared.report_violation("no-value-comes-back", message);
+            shared.report_violation("no-stale-reads", message);
         }
     }
 }
@@ -70,7 +70,7 @@ pub fn queue_read(shared: &Shared, key: &Bytes, items: &[Bytes], times: (Duratio
 /// Checks the final contents of all lists.
 pub fn check_final_state(shared: &Shared) {
     if let Some(message) = find_misplaced_item(&shared.freshness_history.lock()) {
-        shared.report_violation("in-one-list", message);
+        shared.report_violation("item-in-exactly-one-list", message);
     }
 }
 

@@ -107,8 +107,10 @@ impl Client {
             && let Some(Reply::Array(values)) = self.connections.call(node, &[b"MGET", a, b]).await
             && values.first() != values.last()
         {
-            self.shared
-                .report_violation("one-step", format!("after two acknowledged MSET, pair-{tag} holds {values:?}"));
+            self.shared.report_violation(
+                "single-slot-atomicity",
+                format!("after two acknowledged MSET, pair-{tag} holds {values:?}"),
+            );
         }
     }
 
@@ -313,7 +315,7 @@ async fn read_once(shared: &Arc<Shared>) {
         }
         if read.is_none() {
             return shared
-                .report_violation("serves-when-healed", format!("{key:?} cannot be read from all replicas"));
+                .report_violation("available-after-healing", format!("{key:?} cannot be read from all replicas"));
         }
     }
 }

@@ -67,7 +67,7 @@ impl History<'_> {
                     self.versions[list] = read;
                 } else if !known.starts_with(read) {
                     let message = format!("list {list} was read as {known:?}, and otherwise by {transaction:?}");
-                    return Err(("one-version-order", message));
+                    return Err(("consistent-version-order", message));
                 }
             }
         }
@@ -80,7 +80,10 @@ impl History<'_> {
             for (index, id) in version.iter().enumerate() {
                 let writer = self.transactions.get(id).filter(|writer| writer.appends().any(|to| to == list));
                 let Some(writer) = writer else {
-                    return Err(("nothing-invented", format!("no transaction has appended {id} to list {list}")));
+                    return Err((
+                        "only-written-values-read",
+                        format!("no transaction has appended {id} to list {list}"),
+                    ));
                 };
                 if version[..index].contains(id) {
                     return Err(("at-most-once", format!("list {list} is {version:?} after {writer:?}")));

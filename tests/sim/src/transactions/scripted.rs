@@ -48,7 +48,7 @@ struct Fixture<'a> {
 }
 
 impl Harness {
-    pub(crate) async fn opposite_homes(&self) -> Result<()> {
+    pub(crate) async fn opposite_lock_order(&self) -> Result<()> {
         let fixture = Fixture::with_ballots(self).await?;
         let client = async |first: usize| {
             let mut lists = [HOME, REMOTE, HOME_2, REMOTE_2];
@@ -61,7 +61,7 @@ impl Harness {
         Ok(())
     }
 
-    pub(crate) async fn stale_guess(&self) -> Result<()> {
+    pub(crate) async fn stale_undeclared_key(&self) -> Result<()> {
         let fixture @ Fixture { home, .. } = Fixture::with_ballots(self).await?;
         fixture.crash(home[0]).await;
         sleep(SETTLE_TIME).await;
@@ -194,9 +194,9 @@ impl Harness {
         Ok(())
     }
 
-    pub(crate) async fn mutual_doubt(&self) -> Result<()> {
+    pub(crate) async fn mutually_dependent_intents(&self) -> Result<()> {
         // Both leaders regain a quorum at the same time, and their requests for the outcomes cross.
-        let fixture @ Fixture { home, remote, .. } = Fixture::in_mutual_doubt(self).await?;
+        let fixture @ Fixture { home, remote, .. } = Fixture::with_mutually_dependent_intents(self).await?;
         join!(fixture.crash(home[1]), fixture.crash(home[2]));
         sleep(SETTLE_TIME).await;
         fixture.slow_down(&[home[0], remote[0]], &[home[0], remote[0]], ms(300));
@@ -207,7 +207,7 @@ impl Harness {
         fixture.heal().await;
         // One leader reports an abort, and fails before it has resolved its own intent. Then the replica that has the commit
         // returns.
-        let fixture @ Fixture { home, remote, .. } = Fixture::in_mutual_doubt(self).await?;
+        let fixture @ Fixture { home, remote, .. } = Fixture::with_mutually_dependent_intents(self).await?;
         let restart = async {
             sleep(SETTLE_TIME).await;
             fixture.start(remote[2]);
@@ -222,7 +222,7 @@ impl Harness {
         Ok(())
     }
 
-    pub(crate) async fn old_intent(&self) -> Result<()> {
+    pub(crate) async fn long_undecided_intent(&self) -> Result<()> {
         let fixture @ Fixture { home, remote, .. } = Fixture::with_ballots(self).await?;
         fixture.slow_down(&home[..1], &home, LINK_DELAY);
         let interrupt = async {
@@ -247,7 +247,7 @@ impl Harness {
         Ok(())
     }
 
-    pub(crate) async fn backup_cut(&self) -> Result<()> {
+    pub(crate) async fn commits_during_backup(&self) -> Result<()> {
         let steps = [append(HOME), append(REMOTE)];
         // A transaction is prepared before the pause.
         let fixture @ Fixture { home, remote, .. } = Fixture::new(self)?;
@@ -322,7 +322,7 @@ impl<'a> Fixture<'a> {
     /// Returns a fixture in which all replicas of [`HOME`] have an intent whose home slot is that of [`REMOTE`]. Only the first
     /// replica of [`REMOTE`] is up, and it has an older intent whose home slot is that of [`HOME`]. The second replica has the
     /// commit of the newer intent.
-    async fn in_mutual_doubt(harness: &'a Harness) -> Result<Self> {
+    async fn with_mutually_dependent_intents(harness: &'a Harness) -> Result<Self> {
         let fixture @ Self { home, remote, .. } = Self::with_ballots(harness).await?;
         fixture.slow_down(&remote, &remote, ms(30));
         let crash_leaders = async {
@@ -467,7 +467,7 @@ impl Fixture<'_> {
         let found = [has_list(self.home, HOME).await?, has_list(self.remote, REMOTE).await?];
         if found[0] != found[1] {
             let message = format!("group {}: lists {HOME} and {REMOTE} are in the cut: {found:?}", self.group);
-            self.harness.shared.report_violation("whole-in-backup", message);
+            self.harness.shared.report_violation("backup-has-whole-transactions", message);
         }
         Ok(())
     }

@@ -28,7 +28,10 @@ pub fn read(shared: &Shared, key: &Bytes, contents: &Contents, started: Duration
         Contents::Fields(_) | Contents::Items(_) => None,
     };
     if let Some(message) = message {
-        shared.report_violation("changes-are-read", format!("a read of {key:?} at {started:?}: {message}"));
+        shared.report_violation(
+            "reads-see-acknowledged-updates",
+            format!("a read of {key:?} at {started:?}: {message}"),
+        );
     }
 }
 
@@ -38,11 +41,12 @@ pub fn balance(shared: &Shared, key: &Bytes, balances: &[Bytes], started: Durati
     let number = |text: &Bytes| std::str::from_utf8(text).ok()?.parse::<i64>().ok();
     let numbers: Vec<Option<i64>> = balances.iter().map(number).collect();
     let [Some(target), Some(source)] = numbers[..] else {
-        return shared.report_violation("one-step", format!("{key:?} and the other key hold {balances:?}"));
+        return shared
+            .report_violation("single-slot-atomicity", format!("{key:?} and the other key hold {balances:?}"));
     };
     if target + source != 0 {
         shared.report_violation(
-            "one-step",
+            "single-slot-atomicity",
             format!("a transaction at {started:?} has seen half of another: {balances:?} at {key:?}"),
         );
     }
@@ -86,7 +90,7 @@ pub fn check_final_state(shared: &Shared) {
                     let of_element: Vec<&Update> = of_element.into_iter().map(|(_, update)| update).collect();
                     let message =
                         format!("{key:?} {element:?} holds {final_value:?}; {}", describe_all(&of_element));
-                    shared.report_violation("answers-in-order", message);
+                    shared.report_violation("updates-linearizable", message);
                 }
                 None => undecided += 1,
             }

@@ -262,7 +262,10 @@ pub async fn read_all_keys(shared: &Arc<Shared>) {
         match contents {
             Some(contents) => drop(shared.final_contents.lock().insert(key, contents)),
             None => {
-                shared.report_violation("serves-when-healed", format!("{key:?} cannot be read from all replicas"));
+                shared.report_violation(
+                    "available-after-healing",
+                    format!("{key:?} cannot be read from all replicas"),
+                );
                 return;
             }
         }
