@@ -205,7 +205,7 @@ mod tests {
         ];
         for (field, expected) in cases {
             let error = api_error(422, "StatefulSet", &[(&format!("{template}{field}"), "invalid value")]);
-            assert_eq!(rejection_message(&error).unwrap(), format!("{expected}: must not be so"));
+            assert_eq!(rejection_message(&error).unwrap(), format!("{expected}: invalid value"));
         }
         let labels = api_error(422, "StatefulSet", &[("spec.template.labels", "no")]);
         assert_eq!(rejection_message(&labels).unwrap(), "spec.podTemplate.labels: no");

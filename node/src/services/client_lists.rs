@@ -45,6 +45,9 @@ impl ClientLists {
     pub(crate) fn handle_list_clients(&self, asked: &ListClients) -> reply::Result {
         let is_cluster_client = asked.client.parse().is_ok_and(|client| self.broker.is_cluster_client(client));
         let member = self.ring.with_current(|installed| installed.me).flatten().map_or(0, |me| me.0);
-        reply::Result::Clients(ClientList { lines: self.broker.list_clients(&asked.filter, member), is_cluster_client })
+        reply::Result::Clients(ClientList {
+            lines: self.broker.list_clients(&asked.filter, member),
+            is_cluster_client,
+        })
     }
 }

@@ -53,11 +53,26 @@ struct Entry {
     client: String,
 }
 
+/// Returns the index of the first argument that may contain a password. Commands that fail are logged too, so this includes
+/// those that Annulus rejects.
+fn first_secret(spec: &Spec, arguments: &[Bytes]) -> Option<usize> {
+    let find = |names: &[&str]| {
+        arguments.iter().position(|word| names.iter().any(|name| word.eq_ignore_ascii_case(name.as_bytes())))
+    };
+    match spec.id {
+        Id::Auth | Id::Hello => Some(1),
+        Id::Acl => find(&["setuser"]).map(|index| index + 1),
+        Id::Config => find(&["requirepass", "masterauth", "primaryauth"]).map(|index| index + 1),
+        _ => None,
+    }
+}
+
 /// Returns a command as it is logged: with its arguments truncated in number and length, and with secrets redacted.
 fn loggable_arguments(spec: &Spec, arguments: &[Bytes]) -> Vec<Bytes> {
-    if matches!(spec.id, Id::Auth | Id::Hello) {
-        let hidden = arguments.iter().skip(1).take(ARGUMENTS_MAX).map(|_| Bytes::from_static(b"(redacted)"));
-        return std::iter::once(Bytes::copy_from_slice(&arguments[0])).chain(hidden).collect();
+    if let Some(first) = first_secret(spec, arguments).filter(|&first| first < arguments.len()) {
+        let mut logged = loggable_arguments(spec, &arguments[..first]);
+        logged.extend(arguments[first..].iter().take(ARGUMENTS_MAX).map(|_| Bytes::from_static(b"(redacted)")));
+        return logged;
     }
     let truncate = |argument: &Bytes| match argument.len().checked_sub(ARGUMENT_BYTES_MAX) {
         // A slice would retain the whole request.
@@ -174,6 +189,9 @@ mod tests {
     fn long_commands_are_truncated_and_passwords_are_redacted() {
         assert_eq!(logged("SET a b"), "SET a b");
         assert_eq!(logged("AUTH someone secret"), "AUTH (redacted) (redacted)");
+        assert_eq!(logged("ACL SETUSER someone >secret"), "ACL SETUSER (redacted) (redacted)");
+        assert_eq!(logged("CONFIG SET requirepass secret"), "CONFIG SET requirepass (redacted)");
+        assert_eq!(logged("CONFIG GET requirepass"), "CONFIG GET requirepass");
         let (bytes, more) = ("x".repeat(128), "x".repeat(130));
         assert_eq!(logged(&format!("SET {bytes} {more}")), format!("SET {bytes} {bytes}... (2 more bytes)"));
         let many: Vec<String> = (1..=40).map(|number| number.to_string()).collect();
