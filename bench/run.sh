@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs the benchmarks of docs/performance.md and redraws its charts. A benchmark that fails does not stop the others.
 #
-#   bench/run.sh ANNULUS_BENCH
+#   bench/run.sh PROGRAM    PROGRAM is the path of the annulus-bench binary
 set -euo pipefail
 
 program=$1 failed=()

@@ -1,7 +1,9 @@
 #!/usr/bin/env python3
-"""The components of Annulus's programs as CycloneDX: crates as locked, and the shared libraries that images have, too.
+"""Prints a software bill of materials (SBOM) for Annulus's binaries, in CycloneDX JSON format.
 
-components.py VERSION PROGRAM...
+It lists the linked crates at their versions in Cargo.lock, the Rust standard library, and the shared libraries.
+
+Usage: components.py VERSION BINARY_PATH...
 """
 
 import json
@@ -17,10 +19,11 @@ def run(*command: str) -> str:
 
 
 def crates(programs: list[str]) -> list[dict]:
+    """Returns a component for each third-party crate that the named Cargo packages depend on."""
     with open("Cargo.lock", "rb") as file:
-        checksums = {(one["name"], one["version"]): one.get("checksum") for one in tomllib.load(file)["package"]}
+        checksums = {(entry["name"], entry["version"]): entry.get("checksum") for entry in tomllib.load(file)["package"]}
     packages = [argument for program in programs for argument in ("--package", program)]
-    # Without a tree: one line for each crate that is linked, those of build scripts left out.
+    # Prints a flat list with one "NAME vVERSION|LICENCE" line per dependency. Build and dev dependencies are excluded.
     lines = run("cargo", "tree", "--locked", *packages, "--edges", "normal", "--prefix", "none", "--format", "{p}|{l}")
     found = {}
     for line in lines.splitlines():
@@ -29,24 +32,24 @@ def crates(programs: list[str]) -> list[dict]:
         package, licence = line.removesuffix(" (*)").split("|")
         name, version = package.split()[:2]
         version = version.removeprefix("v")
-        one = {"type": "library", "name": name, "version": version, "purl": f"pkg:cargo/{name}@{version}"}
+        component = {"type": "library", "name": name, "version": version, "purl": f"pkg:cargo/{name}@{version}"}
         if licence:
-            # Old crates have a slash where SPDX has OR.
-            one["licenses"] = [{"expression": licence.replace("/", " OR ")}]
-        # The crates of this repository have none: they are what the components are of.
+            # Old crates write "MIT/Apache-2.0" for the SPDX expression "MIT OR Apache-2.0".
+            component["licenses"] = [{"expression": licence.replace("/", " OR ")}]
+        # Skip Annulus's own crates, which have no checksum in Cargo.lock.
         if checksum := checksums.get((name, version)):
-            one["hashes"] = [{"alg": "SHA-256", "content": checksum}]
-            found[name, version] = one
+            component["hashes"] = [{"alg": "SHA-256", "content": checksum}]
+            found[name, version] = component
     return [found[key] for key in sorted(found)]
 
 
 def shared_libraries(programs: list[str]) -> list[dict]:
-    """By the Debian packages that they come from."""
+    """Returns a component for each Debian package that provides a shared library of the binaries at these paths."""
     paths = {word for program in programs for word in run("ldd", program).split() if word.startswith("/")}
-    system = platform.freedesktop_os_release()["ID"]
+    distribution = platform.freedesktop_os_release()["ID"]
     found = {}
     for path in paths:
-        # Where /lib is a link to /usr/lib, a package may have the file under either name.
+        # If /lib is a symlink to /usr/lib, dpkg may know the file under either path.
         names = {path, path.removeprefix("/usr"), str(Path(path).resolve()), str(Path(path).resolve()).removeprefix("/usr")}
         for name in names:
             owner = subprocess.run(["dpkg-query", "--search", name], capture_output=True, text=True, check=False)
@@ -54,7 +57,7 @@ def shared_libraries(programs: list[str]) -> list[dict]:
                 package = owner.stdout.split(": ")[0]
                 version = run("dpkg-query", "--show", "--showformat=${Version}", package)
                 package = package.split(":")[0]
-                purl = f"pkg:deb/{system}/{package}@{version}"
+                purl = f"pkg:deb/{distribution}/{package}@{version}"
                 found[package] = {"type": "library", "name": package, "version": version, "purl": purl}
                 break
         else:
@@ -64,19 +67,19 @@ def shared_libraries(programs: list[str]) -> list[dict]:
 
 def main() -> None:
     version, paths = sys.argv[1], sys.argv[2:]
-    rust = run("rustc", "--version").split()[1]
-    toolchain = {"type": "library", "name": "rust-std", "version": rust, "licenses": [{"expression": "MIT OR Apache-2.0"}]}
+    rust_version = run("rustc", "--version").split()[1]
+    toolchain = {"type": "library", "name": "rust-std", "version": rust_version, "licenses": [{"expression": "MIT OR Apache-2.0"}]}
     components = [*crates([Path(path).name for path in paths]), toolchain, *shared_libraries(paths)]
-    for one in components:
-        one["bom-ref"] = one.get("purl", one["name"])
-    about = {
+    for component in components:
+        component["bom-ref"] = component.get("purl", component["name"])
+    sbom = {
         "bomFormat": "CycloneDX",
         "specVersion": "1.5",
         "version": 1,
         "metadata": {"component": {"type": "application", "name": "annulus", "version": version, "bom-ref": "annulus"}},
         "components": components,
     }
-    print(json.dumps(about, indent=1))
+    print(json.dumps(sbom, indent=1))
 
 
 if __name__ == "__main__":

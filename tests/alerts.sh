@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Checks that the chart accepts numeric names and empty values, and that its Prometheus alerts are valid and fire as alerts.yaml
-# expects. Needs helm.
+# Checks the Helm chart: it accepts numeric names and empty values, it renders the sidecar's admission policy correctly, and its
+# Prometheus alerts are valid and fire as the unit tests in tests/alerts.yaml expect. Needs helm.
 set -euo pipefail
 cd "${BASH_SOURCE[0]%/*}"
 work=$(mktemp -d)
@@ -9,22 +9,26 @@ trap 'rm -rf "$work"' EXIT
 helm template 12 ../charts/annulus --namespace 34 --set monitoring.podMonitors=true,monitoring.alerts=true \
   --set-string 'watchNamespaces={56,78},serviceAccount.name=90' >"$work/numbers.yaml"
 if grep -nE '(name|namespace|instance|serviceAccountName): [0-9]+$' "$work/numbers.yaml"; then exit 1; fi
-# An empty value must select the operator's default. An empty variable is not a number, so the operator would not start.
+# An empty chart value must omit its environment variable, so that the operator uses its default. The operator would fail to parse
+# an empty variable as a number, and would not start.
 printf '%s:\n' watchNamespaces watchNamespace resyncSeconds nodeTimeoutMs log crds sidecar monitoring rbac serviceAccount |
   helm template annulus ../charts/annulus --show-only templates/deployment.yaml --values - >"$work/empty.yaml"
 if grep -nE 'RESYNC|TIMEOUT|LOG' "$work/empty.yaml"; then exit 1; fi
-# Argo CD reports fields that the API server fills in as a permanent difference.
+# Renders the admission policy that injects the sidecar.
 policy() { helm template annulus ../charts/annulus --show-only templates/sidecar.yaml --api-versions admissionregistration.k8s.io/v1/MutatingAdmissionPolicy "$@"; }
+# With only a CPU limit, the sidecar's CPU request defaults to that limit.
 policy --set 'sidecar.resources.limits.cpu=1' >"$work/policy.yaml"
 grep -qF 'requests: {"cpu": variables.cpu, }, limits: {"cpu":"1"}' "$work/policy.yaml"
 grep -qF "sidecar-cpu'].orValue('1')" "$work/policy.yaml"
+# The policy must spell out the fields that the API server would fill in. Otherwise Argo CD reports a permanent difference.
 for default in 'matchPolicy: Equivalent' 'namespaceSelector: {}' 'scope: "\*"'; do grep -q "$default" "$work/policy.yaml"; done
+# Without any settings, the sidecar gets the default resources.
 policy >"$work/policy.yaml"
 grep -qF 'requests: {"cpu": variables.cpu, "memory":"32Mi"}, limits: {"memory":"128Mi"}' "$work/policy.yaml"
 grep -qF "sidecar-cpu'].orValue('10m')" "$work/policy.yaml"
 promtool=$(command -v promtool || true)
 if [[ -z $promtool ]]; then
-  # Do not install the package, because that would start a server.
+  # Unpack the package instead of installing it, which would start a Prometheus server.
   (cd "$work" && chmod 755 . && apt-get -qq download prometheus && dpkg -x prometheus_*.deb .)
   promtool=$work/usr/bin/promtool
 fi

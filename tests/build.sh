@@ -1,18 +1,20 @@
 #!/usr/bin/env bash
-# Compiles the binaries for a demo or a test. If they will run on the local Kubernetes, builds that in parallel.
+# Compiles the binaries for a demo or a test. If they will run on the local Kubernetes cluster of tests/cluster/, also builds
+# that cluster's components, in parallel.
 #
 #   build.sh ARGUMENT...    arguments for cargo, for example: build.sh build --bin annulus-node
 set -euo pipefail
-folder=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
+script_dir=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/annulus/target}
-cd "$folder/.."
-eval "$("$folder/cluster/target.sh")"
-tools=
+cd "$script_dir/.."
+# Sets ANNULUS_TARGET to the kind of Kubernetes cluster that will be used.
+eval "$("$script_dir/cluster/target.sh")"
+tools_pid=
 if [[ $ANNULUS_TARGET == local ]]; then
-  "$folder/cluster/tools.sh" &
-  tools=$!
+  "$script_dir/cluster/tools.sh" &
+  tools_pid=$!
 fi
 [[ -d $CARGO_TARGET_DIR/debug/deps ]] || echo "compiling Annulus: the first build takes about 10 minutes on two cores" >&2
 # All packages are selected, so that shared crates have the same features in each build.
 cargo "$@" --workspace --locked
-[[ -z $tools ]] || wait "$tools"
+[[ -z $tools_pid ]] || wait "$tools_pid"

@@ -1,23 +1,27 @@
 #!/usr/bin/env bash
 # Runs the end-to-end tests on a real Kubernetes, and the operator tests that need only its API server.
 #
-#   e2e.sh         all; ONLY=NAME runs those whose names contain NAME
+#   e2e.sh         all tests; with ONLY=NAME, only the tests whose names contain NAME
 #   e2e.sh life    the lifecycle and admission tests, on one host
 #
 # KEEP=1 leaves the cluster up.
+#
+# install.sh starts the cluster, installs the operator, and prints two variables that this script uses. IN is a command prefix,
+# possibly empty, that runs a command in the cluster's network. ANNULUS_TARGET is "local" if cluster/up.sh started the cluster.
 set -euo pipefail
-folder=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
+tests_dir=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/annulus/target}
-cd "$folder/.."
+cd "$tests_dir/.."
 result=0
 
-# run TEST [NAME]: runs the tests sequentially, because two cores can sustain only one cluster under load.
+# run TARGET [FILTER]: runs the tests of a Cargo test target sequentially, because two cores can sustain only one cluster under load.
 run() {
   $IN cargo test --workspace --locked --offline --test "$1" -- --ignored --nocapture --test-threads=1 ${2:+"$2"} || result=$?
 }
 
-# These tests run their own operators, which crash or get generated specs, so the installed operator is stopped meanwhile.
-on_the_api_server_alone() {
+# These tests run their own operators, to crash them or to feed them generated specs. The installed operator would interfere, so it is
+# stopped meanwhile.
+run_operator_tests() {
   local installed=(--namespace annulus-system -l app.kubernetes.io/name=annulus-operator) replicas
   replicas=$($IN kubectl get deployment "${installed[@]}" -o 'jsonpath={.items[0].spec.replicas}')
   $IN kubectl scale deployment "${installed[@]}" --replicas=0
@@ -29,22 +33,22 @@ on_the_api_server_alone() {
 
 # Build outside the cluster's network, which cannot reach a package registry.
 if [[ ${1-} == life ]]; then
-  "$folder/build.sh" test --no-run --test e2e
-  settings=$("$folder/install.sh")
-  eval "$settings"
+  "$tests_dir/build.sh" test --no-run --test e2e
+  cluster_variables=$("$tests_dir/install.sh")
+  eval "$cluster_variables"
   run e2e admission::
   run e2e life::
 else
-  "$folder/build.sh" test --no-run --test e2e --test operator
-  "$folder/build.sh" build --bin kubectl-annulus
+  "$tests_dir/build.sh" test --no-run --test e2e --test operator
+  "$tests_dir/build.sh" build --bin kubectl-annulus
   # Three hosts in three zones.
-  settings=$(NODES=3 "$folder/install.sh")
-  eval "$settings"
+  cluster_variables=$(NODES=3 "$tests_dir/install.sh")
+  eval "$cluster_variables"
   $IN helm test annulus --namespace annulus-system
-  on_the_api_server_alone
+  run_operator_tests
   run e2e "${ONLY-}"
 fi
 if [[ -z ${KEEP-} && $ANNULUS_TARGET == local ]]; then
-  "$folder/cluster/down.sh"
+  "$tests_dir/cluster/down.sh"
 fi
 exit "$result"

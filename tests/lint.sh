@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# Reports Clippy's warnings.
+# Prints Clippy's warnings, and fails if there are any.
 set -euo pipefail
 cd "${BASH_SOURCE[0]%/*}/.."
 log=$(mktemp)
 trap 'rm -f "$log"' EXIT
-code=0
+exit_code=0
 
-# This is the test build, which uses Clippy as its compiler (see the Makefile). Warnings do not fail the build, so that the tests
-# can still run. Cargo replays them on every build.
+# Build the tests with rustc.sh, which runs Clippy as the compiler, so that linting and testing share one build. Warnings do not fail
+# that build, because the tests should still run. Search its output instead: Cargo repeats the warnings even if nothing is recompiled.
 export RUSTC_WORKSPACE_WRAPPER=$PWD/tests/rustc.sh
-cargo test --workspace --locked --no-run 2>&1 | tee "$log" || code=1
-! grep -Eq '^warning: .* generated [0-9]+ warning' "$log" || code=1
-exit "$code"
+cargo test --workspace --locked --no-run 2>&1 | tee "$log" || exit_code=1
+! grep -Eq '^warning: .* generated [0-9]+ warning' "$log" || exit_code=1
+exit "$exit_code"

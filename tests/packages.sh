@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Installs the Debian packages that are missing on this machine.
 #
-#   packages.sh WHAT=PACKAGE...    WHAT: a command, or the path of a file; A|B if either will do
+#   packages.sh REQUIREMENT=PACKAGE...
 #
+# Installs each PACKAGE whose REQUIREMENT is missing. A REQUIREMENT is a command or an absolute path. A|B accepts either A or B.
 # Safe to run concurrently: the second run waits for the first.
 set -euo pipefail
 PATH=$PATH:/usr/sbin:/sbin
@@ -13,10 +14,10 @@ die() {
   exit 1
 }
 
-is_there() {
-  local one
-  for one in ${1//|/ }; do
-    if [[ $one == /* ]]; then [[ -e $one ]]; else command -v "$one" >/dev/null; fi && return
+is_installed() {
+  local alternative
+  for alternative in ${1//|/ }; do
+    if [[ $alternative == /* ]]; then [[ -e $alternative ]]; else command -v "$alternative" >/dev/null; fi && return
   done
   return 1
 }
@@ -24,19 +25,20 @@ is_there() {
 missing_packages() {
   local entry
   for entry; do
-    is_there "${entry%=*}" || echo "${entry#*=}"
+    is_installed "${entry%=*}" || echo "${entry#*=}"
   done | sort -u
 }
 
-# Some packages start a daemon under systemd. The tests start their own, so the packaged one must not run now or after a reboot.
+# Some packages start a daemon under systemd. The tests start their own daemons, so the packaged daemon must not run.
+# A policy-rc.d that exits with 101 keeps it from starting now, and `systemctl disable` keeps it from starting after a reboot.
 install_packages() {
-  local forbids=/usr/sbin/policy-rc.d unit
+  local policy_script=/usr/sbin/policy-rc.d unit
   printf 'installing %s\n' "$*" >&2
-  if [[ -d /run/systemd/system && ! -e $forbids ]]; then
-    printf '#!/bin/sh\nexit 101\n' >"$forbids"
-    chmod +x "$forbids"
-    # shellcheck disable=SC2064 # the path as it is now
-    trap "rm -f $forbids" EXIT
+  if [[ -d /run/systemd/system && ! -e $policy_script ]]; then
+    printf '#!/bin/sh\nexit 101\n' >"$policy_script"
+    chmod +x "$policy_script"
+    # shellcheck disable=SC2064 # expand the local variable now, not when the trap runs
+    trap "rm -f $policy_script" EXIT
   fi
   {
     apt-get update --quiet
@@ -56,6 +58,7 @@ install_packages() {
 mkdir -p "${log%/*}"
 exec 8>"$log.lock"
 flock 8
+# Check again, because a concurrent run may have installed the packages while this run waited for the lock.
 missing=$(missing_packages "$@")
 [[ -n $missing ]] || exit 0
 ((EUID == 0)) && command -v apt-get >/dev/null ||

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs a ring on loopback, with sample data and a client that reads and writes. Press Ctrl+C to stop it. A new ring has three
-# nodes, and a restarted one keeps the size that it was scaled to.
+# nodes, and a restarted ring keeps the size that it was scaled to.
 #   PORT=7001    the first node's RESP port
 set -euo pipefail
 cd "${BASH_SOURCE[0]%/*}/.."
@@ -8,6 +8,7 @@ cache=${XDG_CACHE_HOME:-$HOME/.cache}/annulus
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$cache/target}
 
 [[ $(uname) == Linux ]] || { echo "make try needs Linux; on another system, run it in a virtual machine" >&2; exit 1; }
+# Each argument is COMMAND=PACKAGE: the Debian package is installed if the command is missing.
 tests/packages.sh cc=gcc redis-cli=redis-tools || echo "redis-cli is not available; any other Redis client works too" >&2
 [[ -x $CARGO_TARGET_DIR/try/annulus-node ]] || echo "building the node: the first build takes about 3 minutes on two cores" >&2
 cargo build --locked --profile try --package annulus-node --no-default-features

@@ -1,4 +1,7 @@
 //! Compares Annulus with Redis Cluster and etcd, in one run and on one disk.
+//!
+//! A *system* is a running store together with the way its clients use it, so one ring may be measured as several systems. The
+//! *atomic* workloads are locks, transactions and read-modify-write commands.
 
 use crate::keys::KeySpace;
 use crate::load::{self, Distribution, Mix, Outcome, RunSettings, Workload, WriteCommand};
@@ -9,7 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Port of Annulus' first node.
+/// Port of the first node of the default ring, which has three nodes.
 const PORT: u16 = 17101;
 /// Port of the first node of the ring with a read quorum of 1.
 const READ_ONE_PORT: u16 = 17111;
@@ -23,8 +26,9 @@ const INSECURE_PORT: u16 = 17121;
 const LARGE_PORT: u16 = 17141;
 /// Name of the twelve-node ring.
 const LARGE: &str = "Annulus, 12 nodes";
-/// Names of the default ring and the twelve-node ring when they are used by non-cluster clients.
+/// Name of the default ring when it is used by non-cluster clients.
 const ANY_NODE: &str = "Annulus, any node";
+/// Name of the twelve-node ring when it is used by non-cluster clients.
 const LARGE_ANY_NODE: &str = "Annulus, 12 nodes, any node";
 
 /// Arguments of `compare`.
@@ -79,6 +83,7 @@ pub struct Arguments {
 /// Returns all workloads.
 fn workloads() -> Vec<Workload> {
     use Distribution::{Uniform, Zipfian};
+    // The last argument is the pipeline depth. A depth of 1 means no pipelining.
     let load = |mix, distribution, pipeline_depth| Workload { mix, distribution, pipeline_depth };
     let mut loads = vec![
         load(Mix::Put, Uniform, 1),
@@ -116,7 +121,7 @@ pub async fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let is_selected = |load: &Workload| arguments.only.is_empty() || arguments.only.contains(&load.name());
     let loads: Vec<Workload> = workloads().into_iter().filter(is_selected).collect();
     report::print_setup(arguments.clients, arguments.keys, arguments.value_bytes)?;
-    // Under a profiler, omit the second ring, so that the profiled ring is under load all the time.
+    // `--pids` means that a profiler is attached. Omit the r = 1 ring then, so that the profiled ring is under load all the time.
     let with_read_one = arguments.pids.is_none() && loads.iter().any(|load| load.mix == Mix::Get);
     let mut systems = start(arguments, data_dir.path(), &keys, with_read_one)?;
     for system in &systems {
@@ -130,9 +135,9 @@ pub async fn run(arguments: &Arguments) -> anyhow::Result<()> {
     if arguments.any_node {
         let non_cluster =
             |(ring, name)| Some(systems.iter().find(|system| system.name == ring)?.with_non_cluster_clients(name));
-        let others: Vec<System> =
+        let variants: Vec<System> =
             [(ANNULUS, ANY_NODE), (LARGE, LARGE_ANY_NODE)].into_iter().filter_map(non_cluster).collect();
-        systems.extend(others);
+        systems.extend(variants);
     }
     let mut rows = Vec::new();
     for &load in &loads {
@@ -174,17 +179,18 @@ async fn measure_with_node_down(
     settings: RunSettings,
     rounds: usize,
 ) -> anyhow::Result<Vec<Row>> {
-    let (mut remaining, mut paused) = (Vec::new(), Vec::new());
+    // The processes resume when `paused` is dropped.
+    let (mut degraded_systems, mut paused) = (Vec::new(), Vec::new());
     for system in systems.iter().filter(|system| [ANNULUS, systems::REDIS].contains(&system.name)) {
-        let (others, process) =
+        let (degraded, process) =
             system.pause_first_server(keys).with_context(|| format!("pausing a node of {}", system.name))?;
-        remaining.push(others);
+        degraded_systems.push(degraded);
         paused.push(process);
     }
-    add_pipelined_wait(&mut remaining);
+    add_pipelined_wait(&mut degraded_systems);
     let mut rows = Vec::new();
     for &load in loads.iter().filter(|load| load.mix.is_atomic()) {
-        measure_alternately(&remaining, keys, load, settings, rounds, &mut rows).await?;
+        measure_alternately(&degraded_systems, keys, load, settings, rounds, &mut rows).await?;
     }
     println!("\nWith one node of each system paused:");
     report::print_table(&rows);
@@ -229,7 +235,7 @@ fn start(
     Ok(started)
 }
 
-/// Measures one workload on all systems alternately, and appends each system's median result to `rows`.
+/// Measures one workload `rounds` times, on each system in turn, and appends each system's median result to `rows`.
 async fn measure_alternately(
     systems: &[System],
     keys: &Arc<KeySpace>,
@@ -241,11 +247,12 @@ async fn measure_alternately(
     let mut outcomes: Vec<Vec<Outcome>> = vec![Vec::new(); systems.len()];
     for _ in 0..rounds {
         for (system, outcomes) in systems.iter().zip(&mut outcomes) {
-            // Skip combinations that are redundant or unsupported. Reads send no `WAIT`, and pipelines always include it. The read
-            // quorum affects only reads. etcd has neither pipelining nor scripts.
+            // Both Redis variants behave the same here: reads send no `WAIT`, and pipelined workloads always pipeline their `WAIT`.
             let is_duplicate =
                 system.name == systems::REDIS_PIPELINED_WAIT && (load.mix == Mix::Get || load.pipeline_depth > 1);
+            // The read quorum affects only reads.
             let is_irrelevant = system.name == READ_ONE && load.mix != Mix::Get;
+            // etcd has neither pipelining nor scripts.
             let is_unsupported = system.name == "etcd" && (load.pipeline_depth > 1 || load.mix.is_atomic());
             let is_non_cluster = [ANY_NODE, LARGE_ANY_NODE].contains(&system.name);
             if is_duplicate || is_irrelevant || is_unsupported || (is_non_cluster && load.mix.is_atomic()) {

@@ -1,5 +1,7 @@
-//! Measures how one misbehaving client affects the throughput and errors of well-behaved clients, and the node's memory. A
-//! redis-server gets the same load in the same run.
+//! Measures how one misbehaving client affects the throughput and errors of well-behaved clients, and the nodes' memory. For
+//! comparison, a redis-server gets the same load in the same run.
+//!
+//! The misbehaving client first sends a *burst* of requests. It then repeats a `Step`, which may only keep its connections open.
 
 use crate::process::peak_resident_bytes;
 use crate::report::median;
@@ -29,9 +31,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(120);
 const CLIENTS: usize = 8;
 /// Interval between two steps of the misbehaving client.
 const STEP_INTERVAL: Duration = Duration::from_millis(100);
-/// Number of connections of a client that opens many.
+/// Number of connections that a misbehaving client opens in `NeverReading`, `ReplyQueues` and `BusyClients`.
 const CONNECTIONS: usize = 200;
 const MIB: usize = 1 << 20;
+/// The key of the 100 KB value that well-behaved clients read.
+const MEDIUM_KEY: &str = "page";
 
 /// Arguments of `isolation`.
 #[derive(clap::Args)]
@@ -75,7 +79,7 @@ type Step = Box<dyn FnMut() -> anyhow::Result<()>>;
 /// A server under test.
 struct Target {
     address: String,
-    /// A key of 1 MiB, of which the first node of a ring has no replica.
+    /// A key with a value of 1 MiB. In a ring, the first node has no replica of this key, so it must fetch the value from other nodes.
     large_key: String,
     /// The ACL file through which the operator passes users to the nodes. `None` for Redis.
     users_file: Option<PathBuf>,
@@ -86,16 +90,16 @@ struct Target {
 struct Measurements {
     /// Operations per second without the misbehaving client.
     baseline: Vec<f64>,
-    /// Relative throughput while that client sends its burst of requests.
+    /// Throughput relative to `baseline` while the misbehaving client sends its burst.
     during: Vec<f64>,
-    /// Relative throughput afterwards, while its connections stay open.
+    /// Throughput relative to `baseline` after the burst, while the misbehaving client's connections stay open.
     after: Vec<f64>,
     errors: u64,
     /// The slowest request of a well-behaved client in any measurement.
     slowest: Duration,
 }
 
-/// Runs each misbehaving client against a new ring of four nodes and a new redis-server alternately, and prints a table.
+/// For each misbehaving client, starts a ring of four nodes and a redis-server, and measures them alternately. Prints a table.
 ///
 /// # Errors
 /// Fails if a server cannot be started, or a check of `--strict` fails.
@@ -163,9 +167,9 @@ impl Measurements {
     ) -> anyhow::Result<(f64, T)> {
         let mut connections =
             (0..CLIENTS).map(|_| connect(&target.address)).collect::<anyhow::Result<Vec<_>>>()?;
-        // As in a pool, the connections have been used before.
+        // Warm up each connection, so that it behaves like one from a connection pool.
         for connection in &mut connections {
-            if let Err(error) = cmd("GET").arg("page").exec(connection) {
+            if let Err(error) = cmd("GET").arg(MEDIUM_KEY).exec(connection) {
                 eprintln!("new client: {error}");
                 self.errors += 1;
             }
@@ -220,10 +224,11 @@ fn start_ring(directory: &Path, memory_bytes: usize) -> anyhow::Result<(Ring, Ta
     let ring = Ring::supervise(directory, &command)?;
     let address = ring.status()?.nodes.first().context("the ring has no nodes")?.resp.clone();
     let large_key = find_remote_key(&mut connect(&address)?)?;
-    Ok((ring, Target::filled(address, large_key, Some(users_file))?))
+    Ok((ring, Target::populate(address, large_key, Some(users_file))?))
 }
 
-/// Starts a redis-server that syncs each write, and gives its clients as much memory as a node does.
+/// Starts a redis-server that syncs each write, and limits its client buffers to about the share of `memory_bytes` that a node
+/// gives them.
 fn start_redis(directory: &Path, memory_bytes: usize) -> anyhow::Result<(Process, Target)> {
     let mut command = Command::new("redis-server");
     command.args(["--port", &REDIS_PORT.to_string(), "--bind", "127.0.0.1"]).arg("--dir").arg(directory);
@@ -233,15 +238,15 @@ fn start_redis(directory: &Path, memory_bytes: usize) -> anyhow::Result<(Process
     let (mut redis, address) =
         (Process::start(&command, &directory.join("redis.log"))?, format!("127.0.0.1:{REDIS_PORT}"));
     redis.wait_until_ready("Redis", || Ok(cmd("PING").exec(&mut connect(&address)?)?))?;
-    Ok((redis, Target::filled(address, String::from("large"), None)?))
+    Ok((redis, Target::populate(address, String::from("large"), None)?))
 }
 
 impl Target {
     /// Stores the values that clients read.
-    fn filled(address: String, large_key: String, users_file: Option<PathBuf>) -> anyhow::Result<Self> {
+    fn populate(address: String, large_key: String, users_file: Option<PathBuf>) -> anyhow::Result<Self> {
         let mut connection = connect(&address)?;
         cmd("SET").arg(&large_key).arg(vec![b'x'; MIB]).exec(&mut connection)?;
-        cmd("SET").arg("page").arg(vec![b'x'; 100_000]).exec(&mut connection)?;
+        cmd("SET").arg(MEDIUM_KEY).arg(vec![b'x'; 100_000]).exec(&mut connection)?;
         Ok(Self { address, large_key, users_file })
     }
 }
@@ -273,7 +278,7 @@ fn run_client(client: usize, mut connection: Connection, stop: &AtomicBool) -> (
         match iteration % 8 {
             0 => request.set(key(0), &[b'x'; 100]),
             1 => request.incr(format!("counter:{client}"), 1),
-            2 => request.get("page"),
+            2 => request.get(MEDIUM_KEY),
             _ => (0..4).fold(&mut request, |request, offset| request.get(key(offset))),
         };
         let sent = Instant::now();
@@ -292,13 +297,13 @@ fn run_client(client: usize, mut connection: Connection, stop: &AtomicBool) -> (
 }
 
 impl Misbehaviour {
-    /// Sends the burst of requests.
+    /// Sends the burst of requests, and returns the step to repeat afterwards.
     fn start(self, target: &Target, arguments: &Arguments, round: usize) -> anyhow::Result<Step> {
         let get = format!("GET {}\r\n", target.large_key);
         Ok(match self {
             Self::SlowReader => {
                 let mut connection = send(target, "GET small\r\n")?;
-                connection.read_exact(&mut [0; 5])?;
+                connection.read_exact(&mut [0; "$-1\r\n".len()])?;
                 connection.write_all(get.repeat(1000).as_bytes())?;
                 Box::new(move || {
                     // Ignore errors, because the server may disconnect this client.
@@ -344,8 +349,8 @@ fn send(target: &Target, requests: &str) -> anyhow::Result<TcpStream> {
     Ok(connection)
 }
 
-/// Sends waves of requests, one on each of many connections. A wave starts when each connection has read a one-line reply to the
-/// previous one.
+/// Sends requests in waves, while `continues(wave)` is true. A wave is one `request(wave, connection_number)` on each of
+/// `CONNECTIONS` connections. The next wave starts when every connection has read its reply, which must be a single line.
 fn send_waves(
     target: &Target,
     continues: impl Fn(usize) -> bool,
@@ -366,10 +371,12 @@ fn send_waves(
     Ok(())
 }
 
-/// Returns a step that replaces the ACL file on every tenth call, by renaming, as the kubelet does.
+/// Returns a step that replaces the ACL file on every tenth call, which is about once a second. It renames a new file into place, as
+/// the kubelet does.
 fn change_users(path: PathBuf) -> Step {
-    let unknown: String = (0..446).map(|number| format!(" +{number}")).collect();
-    let rules = format!("{}{unknown}", " +@set".repeat(340));
+    // About 4,000 characters of rules: 340 valid rules, and 446 that name unknown commands.
+    let unknown_commands: String = (0..446).map(|number| format!(" +{number}")).collect();
+    let rules = format!("{}{unknown_commands}", " +@set".repeat(340));
     let mut steps = 0;
     Box::new(move || {
         if steps % 10 == 0 {

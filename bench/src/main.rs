@@ -1,6 +1,6 @@
 //! Benchmarks of Annulus, each measured against its baseline in the same run.
 //!
-//! The systems run alternately (A B A B) on the same machine, so that a noisy neighbour or a throttled disk affects all of them.
+//! Annulus and the baseline run alternately on one machine, so that a noisy neighbour or a throttled disk affects both.
 //! Compare the ratios: the absolute numbers depend on the machine.
 
 mod commands;

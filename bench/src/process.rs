@@ -16,7 +16,7 @@ pub fn cpu_time(pids: &[u32]) -> anyhow::Result<Duration> {
     pids.iter().map(|pid| read_cpu_time(&pid.to_string())).sum()
 }
 
-/// Waits until these processes use less than a tenth of a core. Returns `false` if they are still busy after the timeout.
+/// Waits until these processes together use less than a tenth of a core. Returns `false` if they are still busy after the timeout.
 ///
 /// # Errors
 /// Fails if one of the processes has exited.
@@ -69,6 +69,7 @@ fn read_cpu_time(pid: &str) -> anyhow::Result<Duration> {
     // The command name may contain any character, so count the fields from its closing parenthesis.
     let fields = stat.rsplit_once(')').map(|(_, fields)| fields).context("reading the CPU time")?;
     let ticks = |at: usize| fields.split_whitespace().nth(at).and_then(|field| field.parse::<u32>().ok());
-    let (user, system) = ticks(11).zip(ticks(12)).context("reading the CPU time")?;
+    let (user_index, system_index) = (11, 12);
+    let (user, system) = ticks(user_index).zip(ticks(system_index)).context("reading the CPU time")?;
     Ok(TICK * (user + system))
 }

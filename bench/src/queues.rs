@@ -1,4 +1,4 @@
-//! Compares job queue and cache workloads with Redis: many blocked workers, a large consumer group, and `FLUSHDB`.
+//! Compares Annulus with Redis Cluster on job queue and cache workloads: many blocked workers, a large consumer group, and `FLUSHDB`.
 
 use crate::keys::KeySpace;
 use crate::load;
@@ -21,6 +21,11 @@ const GROUP: &str = "workers";
 const STOP_JOB: &str = "last";
 /// Number of jobs to measure in the large consumer group.
 const MEASURED_JOBS: usize = 500;
+
+/// Size of the values that `FLUSHDB` deletes.
+const VALUE_BYTES: usize = 100;
+/// Number of replicas of each Redis primary.
+const REDIS_REPLICAS: u16 = 1;
 
 /// A reply of `XREADGROUP`: each stream with its entries, and each entry with its ID and fields.
 type Entries = Vec<(String, Vec<(String, Vec<String>)>)>;
@@ -51,10 +56,13 @@ pub struct Arguments {
 /// Fails if a system cannot be started, or a request fails.
 pub async fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let data_dir = tempfile::tempdir().context("creating a directory for the data")?;
-    let keys = KeySpace::new(arguments.keys, 100);
+    let keys = KeySpace::new(arguments.keys, VALUE_BYTES);
     let (directory, name) = (data_dir.path().join("annulus"), "Annulus");
     let annulus = Annulus { directory, nodes: 3, port: PORT, r: 2, n: 3, insecure: false, name };
-    let systems = [annulus.start(&keys)?, systems::redis_cluster(data_dir.path(), &keys, 1, FsyncPolicy::Always)?];
+    let systems = [
+        annulus.start(&keys)?,
+        systems::redis_cluster(data_dir.path(), &keys, REDIS_REPLICAS, FsyncPolicy::Always)?,
+    ];
     println!(
         "{:<14} {:>24} {:>34} {:>20}",
         "",
@@ -68,34 +76,37 @@ pub async fn run(arguments: &Arguments) -> anyhow::Result<()> {
             let Target::Resp(target) = &system.target else {
                 bail!("{} does not use the Redis protocol", system.name)
             };
-            let jobs = time_blocked_workers(target, 2 * round, arguments)?;
-            let job = time_large_group(target, 2 * round + 1, arguments.consumers)?;
-            measurements.push([jobs, job, flush(system, target, &keys).await?]);
+            // Each stream gets its own key, which is identified by its number in `KeySpace`.
+            let (workers_key, group_key) = (2 * round, 2 * round + 1);
+            let all_jobs = time_blocked_workers(target, workers_key, arguments)?;
+            let one_job = time_large_group(target, group_key, arguments.consumers)?;
+            measurements.push([all_jobs, one_job, time_flush(system, target, &keys).await?]);
         }
     }
     for (system, measurements) in systems.iter().zip(measurements) {
-        let [jobs, job, flush] = [0, 1, 2]
-            .map(|at| median(measurements.iter().map(|measurement| measurement[at].as_secs_f64()).collect()));
-        println!("{:<14} {jobs:>22.2} s {:>31.2} ms {flush:>18.2} s", system.name, job * 1000.0);
+        let [all_jobs, one_job, flush] = [0, 1, 2].map(|column| {
+            median(measurements.iter().map(|measurement| measurement[column].as_secs_f64()).collect())
+        });
+        println!("{:<14} {all_jobs:>22.2} s {:>31.2} ms {flush:>18.2} s", system.name, one_job * 1000.0);
     }
     Ok(())
 }
 
 /// Connects to the node that owns a key.
-fn connect(target: &RespTarget, key: u32) -> anyhow::Result<Connection> {
-    let node = target.node_by_key.get(key as usize).copied().unwrap_or(0);
+fn connect(target: &RespTarget, key_number: u32) -> anyhow::Result<Connection> {
+    let node = target.node_by_key.get(key_number as usize).copied().unwrap_or(0);
     let connection = systems::connect(&target.addresses[usize::from(node)])?;
     connection.set_read_timeout(Some(REPLY_TIMEOUT))?;
     Ok(connection)
 }
 
 /// Measures how long blocked workers take to complete all jobs.
-fn time_blocked_workers(target: &RespTarget, key: u32, arguments: &Arguments) -> anyhow::Result<Duration> {
-    let (stream, done) = (KeySpace::key(key), Arc::new(AtomicUsize::new(0)));
-    let mut producer = connect(target, key)?;
+fn time_blocked_workers(target: &RespTarget, key_number: u32, arguments: &Arguments) -> anyhow::Result<Duration> {
+    let (stream, done) = (KeySpace::key(key_number), Arc::new(AtomicUsize::new(0)));
+    let mut producer = connect(target, key_number)?;
     cmd("XGROUP").arg("CREATE").arg(&stream).arg(GROUP).arg("$").arg("MKSTREAM").exec(&mut producer)?;
     let start = |worker: usize| {
-        let (mut connection, stream, done) = (connect(target, key)?, stream.clone(), done.clone());
+        let (mut connection, stream, done) = (connect(target, key_number)?, stream.clone(), done.clone());
         Ok(thread::spawn(move || {
             while take_job(&mut connection, &stream, &worker.to_string())? != STOP_JOB {
                 done.fetch_add(1, Ordering::Relaxed);
@@ -128,8 +139,8 @@ fn time_blocked_workers(target: &RespTarget, key: u32, arguments: &Arguments) ->
 }
 
 /// Measures the mean time to add, read and acknowledge one job in a group with many consumers.
-fn time_large_group(target: &RespTarget, key: u32, consumers: usize) -> anyhow::Result<Duration> {
-    let (stream, mut connection) = (KeySpace::key(key), connect(target, key)?);
+fn time_large_group(target: &RespTarget, key_number: u32, consumers: usize) -> anyhow::Result<Duration> {
+    let (stream, mut connection) = (KeySpace::key(key_number), connect(target, key_number)?);
     cmd("XGROUP").arg("CREATE").arg(&stream).arg(GROUP).arg("$").arg("MKSTREAM").exec(&mut connection)?;
     let names: Vec<String> = (0..consumers).map(|consumer| format!("consumer-{consumer}")).collect();
     for names in names.chunks(100) {
@@ -162,8 +173,8 @@ fn take_job(connection: &mut Connection, stream: &str, consumer: &str) -> anyhow
     fields.pop().context("a job without fields")
 }
 
-/// Loads the keys, and measures how long a flush takes. Like a cluster client, it sends `FLUSHDB` to every node that owns slots.
-async fn flush(system: &System, target: &RespTarget, keys: &Arc<KeySpace>) -> anyhow::Result<Duration> {
+/// Loads the keys, and measures how long `FLUSHDB` takes. Like a cluster client, sends the command to every node that owns slots.
+async fn time_flush(system: &System, target: &RespTarget, keys: &Arc<KeySpace>) -> anyhow::Result<Duration> {
     load::fill(system, keys).await?;
     let started = Instant::now();
     for address in &target.addresses {

@@ -12,10 +12,11 @@ use std::time::{Duration, Instant};
 
 /// Port of the first node.
 const PORT: u16 = 17301;
+const REPLICATION_FACTOR: u8 = 3;
 const MIB: f64 = (1 << 20) as f64;
 /// Number of keys that one `DEL` deletes.
 const KEYS: usize = 30;
-/// Time within which all nodes collect the tombstones.
+/// Time within which all nodes garbage-collect the tombstones of deleted keys.
 const TOMBSTONE_GC_TIME: Duration = Duration::from_secs(10);
 /// Time for the nodes to finish their background work after a start or a write.
 const SETTLE_TIME: Duration = Duration::from_secs(8);
@@ -40,7 +41,7 @@ pub struct Arguments {
 /// Runs a ring of each size and prints the resource use of its nodes.
 ///
 /// # Errors
-/// Fails if a ring does not settle.
+/// Fails if a ring does not become ready, or does not finish rebalancing.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     println!(
         "nodes  ready s  CPU s   idle: % of a core, each     all  MiB each   {KEYS} deletions: CPU ms of all"
@@ -48,26 +49,27 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     for &nodes in &arguments.nodes {
         let data_dir = tempfile::tempdir().context("creating a directory for the data")?;
         let started = Instant::now();
-        let size = (nodes, 3);
+        let insecure = false;
         let ring = Ring::start(
             data_dir.path().to_owned(),
-            size,
+            (nodes, REPLICATION_FACTOR),
             PORT,
             arguments.partitions,
             COPY_BYTES_PER_SECOND,
-            false,
+            insecure,
         )?;
-        let (ready, pids) = (started.elapsed().as_secs_f64(), pids(&ring)?);
+        let (ready_seconds, pids) = (started.elapsed().as_secs_f64(), pids(&ring)?);
         let startup_cpu = cpu_time(&pids)?.as_secs_f64();
         std::thread::sleep(SETTLE_TIME);
-        let idle = cores_used(&pids, Duration::from_secs_f64(arguments.seconds), || Ok(()))?;
-        let deleting = deletion_cpu_seconds(&ring, &pids)? - idle * TOMBSTONE_GC_TIME.as_secs_f64();
+        let idle_cores = cores_used(&pids, Duration::from_secs_f64(arguments.seconds), || Ok(()))?;
+        let extra_deletion_cpu =
+            deletion_cpu_seconds(&ring, &pids)? - idle_cores * TOMBSTONE_GC_TIME.as_secs_f64();
         println!(
-            "{nodes:>5} {ready:>8.1} {startup_cpu:>6.1} {:>25.2} {:>8.1} {:>9.0} {:>27.0}",
-            100.0 * idle / nodes as f64,
-            100.0 * idle,
+            "{nodes:>5} {ready_seconds:>8.1} {startup_cpu:>6.1} {:>25.2} {:>8.1} {:>9.0} {:>27.0}",
+            100.0 * idle_cores / nodes as f64,
+            100.0 * idle_cores,
             resident_bytes(&pids)? as f64 / MIB / nodes as f64,
-            deleting.max(0.0) * 1000.0,
+            extra_deletion_cpu.max(0.0) * 1000.0,
         );
         if arguments.change {
             kill_and_add_node(&ring, nodes)?;
@@ -80,7 +82,7 @@ fn pids(ring: &Ring) -> anyhow::Result<Vec<u32>> {
     Ok(ring.status()?.nodes.iter().filter_map(|node| node.pid).collect())
 }
 
-/// Runs `action`, and returns the mean number of cores that the processes use during `window`, counted from its start.
+/// Runs `action`, and returns the mean number of cores that the processes use during `window`, which starts when `action` does.
 fn cores_used(pids: &[u32], window: Duration, action: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<f64> {
     let (before, started) = (cpu_time(pids)?, Instant::now());
     action()?;
@@ -88,7 +90,8 @@ fn cores_used(pids: &[u32], window: Duration, action: impl FnOnce() -> anyhow::R
     Ok((cpu_time(pids)? - before).as_secs_f64() / started.elapsed().as_secs_f64())
 }
 
-/// Writes some keys through the first node, and reads them through the last. Returns the first connection and the keys.
+/// Writes some keys through the first node, and reads them through the last node. Returns the connection to the first node, and
+/// the keys.
 fn write_and_read(ring: &Ring) -> anyhow::Result<(redis::Connection, Vec<String>)> {
     let status = ring.status()?;
     let connect_to = |node: Option<&NodeStatus>| -> anyhow::Result<redis::Connection> {
@@ -115,24 +118,24 @@ fn deletion_cpu_seconds(ring: &Ring, pids: &[u32]) -> anyhow::Result<f64> {
     Ok(cores_used(pids, TOMBSTONE_GC_TIME, delete)? * TOMBSTONE_GC_TIME.as_secs_f64())
 }
 
-/// Kills a node, waits for its restart, and then adds a node.
+/// Kills a node, waits until the ring's supervisor (`annulus-node dev`) has restarted it, and then adds a node.
 fn kill_and_add_node(ring: &Ring, nodes: usize) -> anyhow::Result<()> {
-    let before = ring.status()?.nodes.pop().and_then(|node| node.pid).context("the last node has no process")?;
-    let (killed, used) = (Instant::now(), cpu_time(&pids(ring)?)?);
-    kill(Pid::from_raw(i32::try_from(before)?), Signal::SIGKILL)?;
+    let old_pid = ring.status()?.nodes.pop().and_then(|node| node.pid).context("the last node has no process")?;
+    let (killed_at, cpu_before) = (Instant::now(), cpu_time(&pids(ring)?)?);
+    kill(Pid::from_raw(i32::try_from(old_pid)?), Signal::SIGKILL)?;
     wait_until_ready("the killed node", || {
-        let is_back = |node: &NodeStatus| node.answers && node.pid != Some(before);
+        let is_back = |node: &NodeStatus| node.answers && node.pid != Some(old_pid);
         ensure!(ring.status()?.nodes.last().is_some_and(is_back), "the node has not restarted");
         Ok(())
     })?;
-    println!("      node killed: restarted after {:.1} s", killed.elapsed().as_secs_f64());
-    let added = ring.scale((nodes + 1, 3))?;
-    let all = cpu_time(&pids(ring)?)?.saturating_sub(used);
+    println!("      node killed: restarted after {:.1} s", killed_at.elapsed().as_secs_f64());
+    let rebalance = ring.scale((nodes + 1, REPLICATION_FACTOR))?;
+    let total_cpu = cpu_time(&pids(ring)?)?.saturating_sub(cpu_before);
     write_and_read(ring)?;
     println!(
         "      node added: settled after {:.1} s; total CPU time of both changes {:.1} s",
-        added.seconds,
-        all.as_secs_f64()
+        rebalance.seconds,
+        total_cpu.as_secs_f64()
     );
     Ok(())
 }

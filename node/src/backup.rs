@@ -1,5 +1,5 @@
-//! `annulus-node backup`, `restore` and `backups`: command-line tools that connect to a cluster without being members (see
-//! `guest.rs`).
+//! The command-line tools `annulus-node backup`, `restore` and `backups`. The first two connect to a cluster as a *guest*: a peer that
+//! reads and writes through the replicas as a node does, but is not a member of the ring and stores no data.
 
 use crate::serve::stop_signal;
 use annulus_backup::{
@@ -20,7 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use uuid::Uuid;
 
-/// Maximum length of the report's message in bytes, so that the report fits in a Kubernetes termination message.
+/// Maximum length of the message in a command's final JSON report, in bytes. The report must fit in a Kubernetes termination
+/// message.
 const MESSAGE_BYTES_MAX: usize = 3000;
 
 /// Flags of `backup`.
@@ -139,6 +140,7 @@ impl Backup {
             run,
             keep: Retention { newest: keep.map(count), days: keep_days.map(count) },
             after_loss,
+            // After a data loss: when the loss was detected, and the name of the last earlier backup, which is always retained.
             lost_at: environment().remove("ANNULUS_LOST_AT"),
             before_loss: environment().remove("ANNULUS_BEFORE_LOSS"),
             bytes_per_second: limit,
@@ -148,6 +150,7 @@ impl Backup {
         guest
             .run_with_progress(async |progress| {
                 let location = Location::open(&to, &environment())?;
+                // The public key to encrypt with, if any. "Recipient" and "identity" are the terms of the `age` encryption format.
                 options.recipient = Recipient::from_environment(&environment())?;
                 let cluster = guest.join(Limits::default()).await?;
                 let manifest = create(cluster, &location, &options, progress).await?;
@@ -169,6 +172,7 @@ impl Restore {
         guest
             .run_with_progress(async |progress| {
                 let location = Location::open(&from, &environment())?;
+                // The private key to decrypt with, if any.
                 let identity = Identity::from_environment(&environment())?;
                 let options =
                     RestoreOptions { keys, only_missing, wait_max, identity, may_replace, run: run_id(), follow };
@@ -217,7 +221,8 @@ pub fn environment() -> BTreeMap<String, String> {
         .collect()
 }
 
-/// Returns the run ID. All pods of a Job share the Job's UID, and all manual runs share the empty ID.
+/// Returns the run ID, by which a retry recognizes the incomplete restore that it may resume. In a Kubernetes Job, the ID is the
+/// Job's UID, so all of its pods share it. Otherwise the ID is empty.
 pub fn run_id() -> String {
     environment().remove("ANNULUS_JOB_UID").unwrap_or_default()
 }
@@ -271,6 +276,7 @@ impl GuestArguments {
     /// Connects to the cluster. Retries until a node responds or `--wait` expires.
     pub async fn join(&self, limits: Limits) -> Result<Arc<Guest>, Error> {
         let tls = self.peer_tls.clone().zip(self.cluster);
+        // A guest serves no clients, so it has no certificate for them (`None`).
         let tls = tls.map(|(directory, cluster)| Tls::open(directory, None, &cluster.to_string())).transpose();
         let tls = tls.map_err(|error| Error::Invalid(format!("reading the credentials: {error}")))?;
         let deadline = tokio::time::Instant::now() + Duration::from_secs(self.wait);

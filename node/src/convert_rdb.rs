@@ -1,4 +1,4 @@
-//! `annulus-node convert-rdb`: converts a Redis RDB file to commands, for migration from Redis.
+//! `annulus-node convert-rdb`: converts a Redis RDB file to the Redis commands that recreate its data, for migration from Redis.
 
 use annulus_node::storage::now_ms;
 use annulus_redis::rdb::{ConversionStats, convert};
@@ -6,6 +6,9 @@ use anyhow::Context;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read};
 use std::path::PathBuf;
+
+/// Size of the input buffer and of the output buffer.
+const BUFFER_BYTES: usize = 1 << 20;
 
 /// Flags of `convert-rdb`.
 #[derive(clap::Args)]
@@ -24,15 +27,15 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
         Some("-") => Box::new(io::stdin().lock()),
         _ => Box::new(File::open(path).with_context(|| format!("opening {}", path.display()))?),
     };
-    let converted = convert(
-        BufReader::with_capacity(1 << 20, input),
-        BufWriter::with_capacity(1 << 20, io::stdout().lock()),
+    let result = convert(
+        BufReader::with_capacity(BUFFER_BYTES, input),
+        BufWriter::with_capacity(BUFFER_BYTES, io::stdout().lock()),
         arguments.replace,
         now_ms(),
-        |key, loss| eprintln!("key {:?}: {loss}", String::from_utf8_lossy(key)),
+        |key, warning| eprintln!("key {:?}: {warning}", String::from_utf8_lossy(key)),
     );
-    let converted = converted.with_context(|| format!("reading {}", path.display()))?;
-    let ConversionStats { keys, lost_expiries, expired, unsupported, libraries } = converted;
+    let stats = result.with_context(|| format!("reading {}", path.display()))?;
+    let ConversionStats { keys, lost_expiries, expired, unsupported, libraries } = stats;
     eprintln!(
         "{keys} keys converted, of which {lost_expiries} lost the expiry of their fields or members; skipped: \
          {expired} expired keys, {unsupported} that cannot be stored. {libraries} function libraries converted"

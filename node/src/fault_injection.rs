@@ -1,11 +1,11 @@
-//! Deliberate bugs that test the simulation itself: a checker that has never found a bug proves little.
+//! Deliberate bugs for testing the deterministic simulation in `tests/sim`, whose checkers must detect each of them.
 //!
 //! Without the feature `planted`, which no shipped build enables, [`is_enabled`] is `false` at compile time and the bugs are
 //! compiled out.
 
 use dynamo::object::{Change, Object};
 
-/// The bug that is enabled for the whole process.
+/// The name of the bug that is enabled for the whole process.
 #[cfg(feature = "planted")]
 static BUG: std::sync::LazyLock<Option<String>> =
     std::sync::LazyLock::new(|| std::env::var("ANNULUS_PLANTED").ok());
@@ -24,18 +24,20 @@ pub const fn is_enabled(_bug: &str) -> bool {
     false
 }
 
-/// Returns the incorrect change that an injected bug applies to the result of a merge, if there is one.
+/// Called after this replica has merged another replica's copy of a key (`remote`) with its own (`local`). Returns the incorrect
+/// change that the enabled bug applies to the merged object, if there is one.
 #[cfg(feature = "planted")]
 #[must_use]
 pub fn after_merge(local: &Object, remote: &Object) -> Option<Change> {
-    let number = |object: &Object| {
+    // The integer value of a key that a transaction, such as `INCR`, has written.
+    let counter_value = |object: &Object| {
         let counter = object.visible_ignoring_expiry().filter(|_| object.is_transactional())?;
         std::str::from_utf8(&counter.string()).ok()?.parse::<i64>().ok()
     };
     if is_enabled("merge-sums-counters") {
         // Treats the other replica's whole count as new increments.
-        let (before, by) = (number(local)?, number(remote)?);
-        return (before != by).then_some(Change::Increment { by });
+        let (local_count, remote_count) = (counter_value(local)?, counter_value(remote)?);
+        return (local_count != remote_count).then_some(Change::Increment { by: remote_count });
     }
     None
 }
@@ -43,6 +45,6 @@ pub fn after_merge(local: &Object, remote: &Object) -> Option<Change> {
 /// Returns `None`: no bug can alter a merge in this build.
 #[cfg(not(feature = "planted"))]
 #[must_use]
-pub const fn after_merge(_mine: &Object, _theirs: &Object) -> Option<Change> {
+pub const fn after_merge(_local: &Object, _remote: &Object) -> Option<Change> {
     None
 }

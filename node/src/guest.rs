@@ -1,8 +1,8 @@
 //! Connects backups, restores and live migrations to a ring as a *guest*: a process that has a node's certificate but is not a
 //! member. A guest coordinates requests as a node does, by querying the replicas, but stores no data.
 //!
-//! Tombstone collection waits only for members. A guest therefore sends no read repairs or hints to members: a late one could
-//! resurrect a deleted key.
+//! A guest sends no read repairs or hints to members. Tombstone collection waits only for the in-flight operations of members, so
+//! a late repair or hint from a guest could resurrect a deleted key.
 
 use crate::config::Limits;
 use crate::dispatcher::Dispatcher;
@@ -38,7 +38,9 @@ const RING_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A guest of a ring. Dropping it closes its connections.
 pub struct Guest {
+    /// Executes requests. Its `parts` are the components that a node also has, such as the ring and the peer connections.
     dispatcher: Arc<Dispatcher>,
+    /// Cancels the background tasks when dropped.
     _background: DropGuard,
 }
 
@@ -87,6 +89,7 @@ impl Guest {
     ) -> Result<Self, GuestError> {
         let identity = Identity {
             cluster: from_json(&ring.document)?.cluster,
+            // An incarnation is the ID of a node's data directory. A guest has no directory, so it takes a random ID.
             incarnation: Uuid::new_v4(),
             name: String::from("guest"),
         };
@@ -96,7 +99,9 @@ impl Guest {
         let resources = Resources::open(Arc::new(MemoryEngine::new()), &limits, tls.clone())?;
         let dispatcher = Dispatcher::new(node::assemble(identity, limits, connector, resources, &background)?);
         let parts = &dispatcher.parts;
+        // `fence_writers` waits for local writes that started under the previous ring.
         parts.ring.install(ring, || parts.replica.fence_writers()).await?;
+        // Keep a connection to each member of the current ring.
         tokio::spawn(parts.peers.clone().follow_ring());
         tokio::spawn(background.clone().run_until_cancelled_owned(poll_rings(parts.clone())));
         if let Some(tls) = tls {
@@ -112,6 +117,7 @@ impl Guest {
     }
 }
 
+/// The interface through which a backup reads the cluster.
 #[tonic::async_trait]
 impl Cluster for Guest {
     fn ring(&self) -> Option<Arc<RingView>> {
@@ -120,6 +126,7 @@ impl Cluster for Guest {
 
     async fn member_status(&self, member: MemberIndex) -> Result<MemberStatus, String> {
         let status = fetch_status(&self.dispatcher.parts, member).await.map_err(|error| error.to_string())?;
+        // The epoch is the version of the member's ring, and starts at 1.
         if status.epoch == 0 {
             return Err(String::from("it has no ring"));
         }
@@ -176,6 +183,7 @@ impl Cluster for Guest {
     }
 }
 
+/// Reads the data that a member exports, one page of keys and objects at a time.
 #[tonic::async_trait]
 impl Pages for ExportReader {
     async fn next_page(&mut self) -> Result<Option<Vec<(Bytes, Bytes)>>, String> {
@@ -192,6 +200,7 @@ async fn poll_rings(parts: Arc<NodeParts>) {
     loop {
         tokio::time::sleep(RING_POLL_INTERVAL).await;
         let Some(installed) = parts.ring.load() else { continue };
+        // A member is `gone` if its data has been destroyed.
         let members = installed.view.ring().members.iter().filter(|member| !member.gone);
         for member in members {
             // Members exchange rings, so one response is enough.
@@ -204,7 +213,7 @@ async fn poll_rings(parts: Arc<NodeParts>) {
 
 /// Returns a member's status. If the member has a newer ring, installs that ring.
 async fn fetch_status(parts: &NodeParts, member: MemberIndex) -> Result<NodeStatus, CallError> {
-    let (channel, _) = parts.peers.bulk_channel(member).await?;
+    let (channel, _incarnation) = parts.peers.bulk_channel(member).await?;
     let mut client = ControlClient::new(channel).max_decoding_message_size(crate::control::RING_BYTES_MAX);
     let status = call(CALL_TIMEOUT, client.status(StatusRequest {})).await?;
     if parts.ring.load().is_some_and(|installed| status.epoch > installed.view.epoch())

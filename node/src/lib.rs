@@ -1,10 +1,12 @@
-//! A node of an Annulus ring.
+//! A node of an Annulus ring. [`node::run`] assembles its components.
 //!
-//! Redis clients connect to `annulus_redis::serve`, and other clients to [`server`]. The [`dispatcher`] passes their reads,
-//! writes and transactions to the [`coordinator`], and other requests, such as Pub/Sub, to the [`services`]. The coordinator
-//! executes requests on this node's [`replica`] store and, through [`peers`], on those of other members. Writes end in
-//! [`storage`]. [`sync`] moves data to the nodes that the ring in [`ring_state`] assigns it to, and repairs replicas.
-//! [`tombstones`] garbage-collects deleted and expired keys. [`node::run`] assembles all of them.
+//! Redis clients connect to `annulus_redis::serve`, and gRPC and HTTP clients to [`server`]. The [`dispatcher`] passes reads,
+//! writes and transactions to the [`coordinator`]. It passes other requests, such as Pub/Sub, to the [`services`]. The coordinator
+//! executes each request on the key's replicas: locally through [`replica`], and on other nodes through [`peers`]. A replica keeps
+//! its data in [`storage`].
+//!
+//! [`ring_state`] holds the current ring, which assigns partitions to nodes. [`sync`] moves data to the assigned nodes, and repairs
+//! replicas. [`tombstones`] garbage-collects deleted and expired keys.
 #![forbid(unsafe_code)]
 
 pub mod control;

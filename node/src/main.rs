@@ -82,17 +82,18 @@ fn main() -> anyhow::Result<()> {
     }
 }
 
-/// At level INFO, lsm-tree logs each tree that it opens or compacts.
+/// Logs at level INFO, except for the lsm-tree crate, which at that level logs each tree that it opens or compacts.
 fn default_log_filter() -> Targets {
     Targets::new().with_default(Level::INFO).with_target("lsm_tree", Level::WARN)
 }
 
-/// Memory that each runtime thread requires, because the allocator reserves some per thread. This limits the number of threads of
-/// a small container on a large host.
+/// Memory to allow for each runtime thread, because the allocator reserves memory per thread. A container with too little memory
+/// for two threads uses a single thread, even on a host with many CPUs.
 const MEMORY_BYTES_PER_THREAD: u64 = 64 << 20;
 
-/// Builds the runtime. The number of threads is `TOKIO_WORKER_THREADS` if it is set, otherwise `threads`, otherwise the number of
-/// CPUs. A single thread does not need the work-stealing scheduler.
+/// Builds the runtime. The desired number of threads is the first of these that is set: `TOKIO_WORKER_THREADS`, `threads`, or the
+/// number of CPUs limited by the available memory. If the desired number is 1, the runtime has no work-stealing scheduler.
+/// Otherwise Tokio chooses the number of threads itself: `TOKIO_WORKER_THREADS`, or by default the number of CPUs.
 fn build_runtime(threads: Option<usize>) -> std::io::Result<tokio::runtime::Runtime> {
     let configured = std::env::var("TOKIO_WORKER_THREADS").ok().and_then(|text| text.parse().ok());
     let threads = configured.or(threads).unwrap_or_else(|| {
@@ -106,7 +107,7 @@ fn build_runtime(threads: Option<usize>) -> std::io::Result<tokio::runtime::Runt
 }
 
 #[test]
-fn the_command_line_accepts_what_releases_did() {
+fn command_line_is_compatible_with_earlier_releases() {
     released::check_compatibility(<Arguments as clap::CommandFactory>::command());
 }
 

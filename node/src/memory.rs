@@ -13,11 +13,11 @@ const MEBIBYTE: u64 = 1 << 20;
 pub const MEMORY_BYTES_MIN: u64 = 256 * MEBIBYTE;
 /// Memory use of an idle node, in bytes.
 const IDLE_BYTES: u64 = 48 * MEBIBYTE;
-/// Percentage of the remaining memory that is divided into budgets.
+/// Percentage of the memory beyond `IDLE_BYTES` that is divided into budgets. The rest is headroom.
 const BUDGETED_PERCENT: u64 = 65;
-/// Memory per connection in bytes: its idle footprint, plus the amount that it may always buffer regardless of other connections.
+/// Memory per connection in bytes: its idle footprint, plus a buffer allowance that other connections cannot take away.
 const CONNECTION_BYTES: u64 = 16 << 10;
-/// Without a memory limit, the machine's memory is divided by this number, because other processes run there too.
+/// Without a memory limit, a node uses the machine's memory divided by this number, because other processes need memory too.
 const MACHINE_MEMORY_DIVISOR: u64 = 4;
 /// Assumed memory of the machine if it cannot be determined, in bytes.
 const MACHINE_BYTES_DEFAULT: u64 = 4096 * MEBIBYTE;
@@ -27,13 +27,13 @@ const HUGE_PAGES_MEMORY_BYTES_MIN: u64 = 2048 * MEBIBYTE;
 /// Memory budgets of a node, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryBudgets {
-    /// Cache for the blocks of the engine's tables.
+    /// Cache for the blocks of the storage engine's tables.
     pub block_cache: u64,
-    /// Cache for recently read or written objects.
+    /// Cache for recently read or written objects. An *object* is a key's value with its version metadata.
     pub object_cache: u64,
     /// Memtables: new objects that the engine has not yet flushed to tables.
     pub write_buffers: u64,
-    /// Writes that wait for the committer.
+    /// Writes that are queued for the next group commit.
     pub commit_queue: u64,
     /// In-flight requests to other nodes. Incoming requests from other nodes use about as much again, and are not tracked.
     pub peers: u64,
@@ -42,7 +42,8 @@ pub struct MemoryBudgets {
 }
 
 impl MemoryBudgets {
-    /// Divides `memory_bytes`. Buffers and queues are capped at the size that is useful, and the caches get the rest.
+    /// Divides `memory_bytes`. Each buffer and queue gets a percentage, up to a size beyond which more does not help. The caches
+    /// get the rest.
     #[must_use]
     pub fn new(memory_bytes: u64) -> Self {
         let budgeted = memory_bytes.max(MEMORY_BYTES_MIN).saturating_sub(IDLE_BYTES) / 100 * BUDGETED_PERCENT;
@@ -51,13 +52,14 @@ impl MemoryBudgets {
         let commit_queue = share(10, 64);
         let peers = share(10, 256);
         let clients = share(22, 8192);
+        // `peers` counts twice: once for outgoing requests, and once for incoming requests.
         let caches = budgeted - write_buffers - commit_queue - 2 * peers - clients;
         let block_cache = caches / 3;
         Self { block_cache, object_cache: caches - block_cache, write_buffers, commit_queue, peers, clients }
     }
 
-    /// Returns the size at which the engine flushes a memtable. Up to five memtables of objects may exist at a time, plus some
-    /// for other keyspaces.
+    /// Returns the size at which the engine flushes a memtable. Up to five memtables of objects may exist at a time. The last sixth
+    /// of the budget is for the memtables of the engine's other keyspaces (column families).
     #[must_use]
     pub fn memtable_bytes(&self) -> u64 {
         self.write_buffers / 6
@@ -70,8 +72,8 @@ impl MemoryBudgets {
     }
 }
 
-/// Returns the memory that this process may use, in bytes: the lowest limit of its cgroups or, without a limit, a fraction of the
-/// machine's memory.
+/// Returns the memory that this process may use, in bytes: the lowest limit of its cgroups. If they have no limit, returns a
+/// quarter of the machine's memory.
 #[must_use]
 pub fn available_bytes() -> u64 {
     available_bytes_in(Path::new("/"))
@@ -80,7 +82,8 @@ pub fn available_bytes() -> u64 {
 /// Turns transparent huge pages off for the process if it has little memory.
 ///
 /// The allocator keeps separate pages for each thread and size class, and most stay nearly empty. Huge pages make them fully
-/// resident, which wastes 40 to 100 MiB, including the disk reader threads. A small node needs that memory for the page cache.
+/// resident. Over all threads, including those that read from disk, this wastes 40 to 100 MiB. A small node needs that memory for
+/// the kernel's page cache.
 pub fn limit_huge_pages(memory_bytes: u64) {
     if memory_bytes < HUGE_PAGES_MEMORY_BYTES_MIN {
         #[cfg(target_os = "linux")]
@@ -113,6 +116,7 @@ fn cgroup_limits(root: &Path) -> Vec<u64> {
         let mut fields = line.splitn(3, ':').skip(1);
         let (Some(controllers), Some(group)) = (fields.next(), fields.next()) else { continue };
         let (mount, files): (&str, &[&str]) = match controllers {
+            // With cgroup v2, the list of controllers is empty.
             "" => ("sys/fs/cgroup", &["memory.max", "memory.high"]),
             _ if controllers.split(',').any(|name| name == "memory") => {
                 ("sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
@@ -121,14 +125,14 @@ fn cgroup_limits(root: &Path) -> Vec<u64> {
         };
         let parts = Path::new(group).components().filter(|part| matches!(part, Component::Normal(_)));
         let mut directory = root.join(mount);
-        let mut add = |directory: &Path| {
+        let mut add_limits = |directory: &Path| {
             let read = |file: &&str| read_to_string(directory.join(file)).ok()?.trim().parse::<u64>().ok();
             limits.extend(files.iter().filter_map(read));
         };
-        add(&directory);
+        add_limits(&directory);
         for part in parts {
             directory.push(part);
-            add(&directory);
+            add_limits(&directory);
         }
     }
     limits
@@ -152,9 +156,9 @@ mod tests {
         #[test]
         fn budgets_fit_in_memory_and_grow_with_it(
             bytes in MEMORY_BYTES_MIN..1 << 42,
-            more in 0..1u64 << 40,
+            extra_bytes in 0..1u64 << 40,
         ) {
-            let (less, more) = (MemoryBudgets::new(bytes), MemoryBudgets::new(bytes + more));
+            let (less, more) = (MemoryBudgets::new(bytes), MemoryBudgets::new(bytes + extra_bytes));
             prop_assert!(sum(&less) + IDLE_BYTES < bytes / 100 * 80, "{less:?}");
             // Rounding may take a few bytes from any budget.
             let grown = as_array(&less).into_iter().zip(as_array(&more)).all(|(less, more)| less <= more + 1000);
@@ -172,8 +176,9 @@ mod tests {
         assert!(sum(&MemoryBudgets::new(u64::MAX)) < u64::MAX);
     }
 
-    /// Returns the available memory in MiB, with these files in a temporary directory as the root file system.
-    fn available(files: &[(&str, &str)]) -> u64 {
+    /// Returns the available memory in MiB, on a simulated 16 GiB machine whose root file system contains these `(path, text)`
+    /// files.
+    fn available_mib(files: &[(&str, &str)]) -> u64 {
         let root = tempfile::tempdir().unwrap();
         let machine = ("proc/meminfo", "MemTotal:       16777216 kB\nMemFree:        1 kB\n");
         for (path, text) in files.iter().chain([&machine]) {
@@ -188,15 +193,21 @@ mod tests {
     fn lowest_cgroup_limit_applies() {
         let version_2 = ("proc/self/cgroup", "0::/a/b\n");
         let (outer, inner) = ("sys/fs/cgroup/a/memory.max", "sys/fs/cgroup/a/b/memory.max");
-        assert_eq!(available(&[version_2, (outer, "314572800\n"), (inner, "max\n")]), 300);
-        assert_eq!(available(&[version_2, (outer, "max\n"), (inner, "629145600\n")]), 600);
+        assert_eq!(available_mib(&[version_2, (outer, "314572800\n"), (inner, "max\n")]), 300);
+        assert_eq!(available_mib(&[version_2, (outer, "max\n"), (inner, "629145600\n")]), 600);
         assert_eq!(
-            available(&[version_2, (inner, "629145600\n"), ("sys/fs/cgroup/a/b/memory.high", "1048576\n")]),
+            available_mib(&[version_2, (inner, "629145600\n"), ("sys/fs/cgroup/a/b/memory.high", "1048576\n")]),
             1
         );
         // A container sees its own cgroup as the root.
-        assert_eq!(available(&[("proc/self/cgroup", "0::/\n"), ("sys/fs/cgroup/memory.max", "314572800\n")]), 300);
-        assert_eq!(available(&[("proc/self/cgroup", "0::/../x\n"), ("sys/fs/cgroup/x/memory.max", "1048576")]), 1);
+        assert_eq!(
+            available_mib(&[("proc/self/cgroup", "0::/\n"), ("sys/fs/cgroup/memory.max", "314572800\n")]),
+            300
+        );
+        assert_eq!(
+            available_mib(&[("proc/self/cgroup", "0::/../x\n"), ("sys/fs/cgroup/x/memory.max", "1048576")]),
+            1
+        );
     }
 
     #[test]
@@ -205,10 +216,10 @@ mod tests {
         let unlimited = "9223372036854771712\n";
         let (top, own) =
             ("sys/fs/cgroup/memory/memory.limit_in_bytes", "sys/fs/cgroup/memory/pods/one/memory.limit_in_bytes");
-        assert_eq!(available(&[groups, (top, unlimited), (own, "314572800\n")]), 300);
+        assert_eq!(available_mib(&[groups, (top, unlimited), (own, "314572800\n")]), 300);
         // The cgroup's path is the one on the host, which does not exist in the container.
-        assert_eq!(available(&[groups, (top, "314572800\n")]), 300);
-        assert_eq!(available(&[groups, (top, unlimited)]), 4096);
-        assert_eq!(available(&[]), 4096);
+        assert_eq!(available_mib(&[groups, (top, "314572800\n")]), 300);
+        assert_eq!(available_mib(&[groups, (top, unlimited)]), 4096);
+        assert_eq!(available_mib(&[]), 4096);
     }
 }

@@ -86,17 +86,17 @@ pub enum Caller {
     /// The connection is unencrypted, so the caller is unknown.
     #[default]
     Unknown,
-    /// The caller's certificate gives it this role in the cluster.
-    Member(Role),
+    /// The caller has presented a certificate for this role: node or operator.
+    Authenticated(Role),
 }
 
 impl Caller {
-    /// Returns whether the caller may act in this role.
+    /// Returns whether the caller may act in this role. On an unencrypted connection, it may act in any role.
     #[must_use]
     pub fn has_role(self, role: Role) -> bool {
         match self {
             Self::Unknown => true,
-            Self::Member(own) => own == role,
+            Self::Authenticated(certified) => certified == role,
         }
     }
 }
@@ -114,7 +114,7 @@ impl BoxedIo {
 
     /// Erases the type of a stream whose caller has presented a certificate for `role`.
     pub fn authenticated(io: impl Io, addresses: Endpoints, role: Role) -> Self {
-        Self { caller: Caller::Member(role), ..Self::with_addresses(io, addresses) }
+        Self { caller: Caller::Authenticated(role), ..Self::with_addresses(io, addresses) }
     }
 
     /// Returns the local and remote addresses.
@@ -208,14 +208,14 @@ pub fn with_timeout(timeout: Duration, connect: Connector) -> Connector {
     })
 }
 
-/// Closes the connection to a vanished host within two minutes. Otherwise a client that is blocked on that connection would pop a
-/// job, which would be lost.
+/// Closes the connection to a vanished host within two minutes. Otherwise a `BLPOP` that is still blocked on that connection would pop
+/// an element that no client receives.
 const KEEPALIVE: TcpKeepalive =
     TcpKeepalive::new().with_time(Duration::from_secs(60)).with_interval(Duration::from_secs(20)).with_retries(3);
 
-/// Maximum number of unsent bytes in the kernel for one connection. By default the kernel buffers 4 MiB for a client that does
-/// not read: the node would fetch all that data, and its container would be charged for it. Bytes in flight do not count, so
-/// throughput is not limited.
+/// Maximum number of unsent bytes in the kernel for one connection. By default, the kernel buffers 4 MiB of replies for a client that
+/// does not read them. The node would do the work for all those replies, and the buffer would count against its container's memory.
+/// Bytes that are sent but not yet acknowledged do not count, so this does not limit throughput.
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 256 << 10;
 
@@ -228,8 +228,8 @@ fn configure(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)
 }
 
-/// Listens on TCP and returns the local address and the stream of connections, which have `TCP_NODELAY` set. `[::]` includes all
-/// IPv4 addresses.
+/// Listens on TCP and returns the local address and the stream of connections, which have `TCP_NODELAY` set. A listener on `[::]`
+/// also accepts IPv4 clients.
 ///
 /// # Errors
 /// Fails if the address cannot be bound.
@@ -262,7 +262,8 @@ pub async fn tcp_incoming(address: SocketAddr) -> io::Result<(SocketAddr, Incomi
     Ok((local, Box::pin(incoming)))
 }
 
-/// Maximum size of an HTTP/2 frame from a peer. With the default of 16 KiB, each page of a partition would need dozens of frames.
+/// Maximum size of an HTTP/2 frame from a peer. With the default of 16 KiB, each message that copies part of a partition would
+/// need dozens of frames.
 const FRAME_BYTES_MAX: u32 = 1 << 20;
 
 /// Opens a gRPC channel to a peer through `connector`, and connects immediately.
@@ -334,14 +335,14 @@ mod tests {
         let (address, mut incoming) = tcp_incoming("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let _client = TcpStream::connect(address).await.unwrap();
         let _accepted = futures::StreamExt::next(&mut incoming).await.unwrap().unwrap();
-        // The columns are the local and remote address, the state, the queue lengths, and the active timer. Timer 2 is keepalive.
+        // Column 1 is the local address, column 3 the state (01 is established), and column 5 the active timer (02 is keepalive).
         let sockets = std::fs::read_to_string("/proc/self/net/tcp").unwrap();
-        let own = format!(":{:04X}", address.port());
-        let timer = |line: &str| {
+        let local_port = format!(":{:04X}", address.port());
+        let has_keepalive_timer = |line: &str| {
             let fields: Vec<&str> = line.split_whitespace().collect();
-            (fields[1].ends_with(&own) && fields[3] == "01").then(|| fields[5].starts_with("02:"))
+            (fields[1].ends_with(&local_port) && fields[3] == "01").then(|| fields[5].starts_with("02:"))
         };
-        assert_eq!(sockets.lines().skip(1).find_map(timer), Some(true), "{sockets}");
+        assert_eq!(sockets.lines().skip(1).find_map(has_keepalive_timer), Some(true), "{sockets}");
     }
 
     #[tokio::test]

@@ -1,4 +1,6 @@
 //! Assembles a node from its components, starts its servers, and shuts it down.
+//!
+//! `NodeParts` holds the components. The `Dispatcher` passes the requests of clients and peers to them.
 
 use crate::config::{ClientTls, Limits};
 use crate::control::{ControlService, RING_BYTES_MAX, check_role};
@@ -42,21 +44,22 @@ const LEAVING_DRAIN_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long connections may take to finish their in-flight requests during shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long a stopping node waits for in-flight requests from peers, and then again for its own in-flight work.
+/// Timeout for each of the two waits in `drain_peers`: for the requests of peers, and for this node's own in-flight work.
 const PEER_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for connecting to a member. If it expires, the member is down or its address has changed.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum size of the cache of hash slots' transaction records. A node with little memory uses less.
-const RECORD_CACHE_BYTES: usize = 16 << 20;
+/// Maximum size of the cache for `Keyspace::Slots`, which holds the CASPaxos state of each hash slot. A node with little memory
+/// uses a smaller cache.
+const SLOT_CACHE_BYTES_MAX: usize = 16 << 20;
 
 /// The identity of a node.
 #[derive(Clone, Debug)]
 pub struct Identity {
     /// UID of the cluster.
     pub cluster: Uuid,
-    /// Identity of the data directory.
+    /// Identifies the data directory, and the node as a ring member. A node that loses its data gets a new incarnation.
     pub incarnation: Uuid,
     /// Human-readable name.
     pub name: String,
@@ -78,9 +81,9 @@ pub struct Listeners {
 pub struct Resources {
     /// Storage engine.
     pub engine: Arc<dyn Engine>,
-    /// The commit queue in front of the engine. Its callback removes committed objects from `overlays`.
+    /// The group commit queue in front of the engine. After each commit, it removes the committed writes from `overlays`.
     pub committer: Committer,
-    /// Objects that are written but not yet committed, which reads must already see.
+    /// In-memory layers over the engine: a read cache, and the writes that are queued but not yet committed, which reads must see.
     pub overlays: Overlays,
     /// Source of unique IDs for new actors, the writers in version vectors.
     pub actor_ids: ActorIds,
@@ -98,9 +101,9 @@ impl Resources {
     /// Fails if the engine cannot be written or the committer cannot be started.
     pub fn open(engine: Arc<dyn Engine>, limits: &Limits, tls: Option<Arc<Tls>>) -> Result<Self, NodeError> {
         let overlays = overlays(limits);
-        let callback = overlays.clone();
+        let committer_overlays = overlays.clone();
         let committer = Committer::start(engine.clone(), limits, move |changes, stored| {
-            callback.committed(changes, stored.is_ok());
+            committer_overlays.committed(changes, stored.is_ok());
         });
         let committer = committer.map_err(|error| NodeError::Server("committer", error.to_string()))?;
         let actor_ids = ActorIds::open(engine.clone(), rand::random())?;
@@ -129,21 +132,21 @@ pub enum NodeError {
     Server(&'static str, String),
 }
 
-/// Creates the overlays of the keyspaces. The committer's callback must call [their callback](Overlays::committed).
+/// Creates the overlays of the keyspaces. The committer must call [`Overlays::committed`] after each commit.
 #[must_use]
 pub fn overlays(limits: &Limits) -> Overlays {
     let object_cache_bytes_max = limits.object_cache_bytes_max;
     Overlays {
         data: Overlay::new(Keyspace::Data, object_cache_bytes_max),
-        hints: Overlay::new(Keyspace::Hints, 0),
-        slots: Overlay::new(Keyspace::Slots, (object_cache_bytes_max / 8).min(RECORD_CACHE_BYTES)),
+        hints: Overlay::new(Keyspace::Hints, /* cache_bytes */ 0),
+        slots: Overlay::new(Keyspace::Slots, (object_cache_bytes_max / 8).min(SLOT_CACHE_BYTES_MAX)),
     }
 }
 
-/// Runs a node until `shutdown` is cancelled. It then finishes in-flight client requests, flushes all queued writes to disk, and
-/// returns.
+/// Runs a node until `shutdown` is cancelled. The node then finishes in-flight client requests and flushes all queued writes to
+/// disk.
 ///
-/// `ring` is an initial ring document, such as the mounted `ConfigMap`. It is used if it is newer than the stored one.
+/// `ring` is an initial ring, for example from the mounted `ConfigMap`. It is used if it is newer than the ring on disk.
 ///
 /// # Errors
 /// Fails with [`NodeError`] if a component cannot be started or a server fails.
@@ -161,29 +164,33 @@ pub async fn run(
     let dispatcher = Dispatcher::new(assemble(identity, limits, connector, resources, &background)?);
     let parts = &dispatcher.parts;
     // The previous process may have granted read leases that this one does not know about. Wait until they have expired.
+    // Epoch 0 means that the node has never had a ring. The injected fault exists only in tests.
     if parts.ring.epoch() > 0 && !fault_injection::is_enabled("restart-skips-lease-wait") {
         tokio::time::sleep(READ_LEASE_TERM).await;
     }
     if let Some(ring) = ring {
+        // `fence_writers` waits until the writes that were admitted under the previous ring are in the commit queue.
         let fence = || parts.replica.fence_writers();
         if let Err(error) = parts.ring.install(ring, fence).await {
             tracing::warn!(%error, "cannot install the ring document given at startup");
         }
     }
     let mut tasks = start_background(&dispatcher, &background);
-    // Unlike the other tasks, this one is not cancelled at an arbitrary await point: it first finishes its current transaction.
+    // Sweeps are transactions that delete garbage, such as expired hash fields. Unlike the tasks of `start_background`,
+    // `run_sweeps` is not cancelled at an arbitrary await point: it first finishes the transactions that it has started.
     tasks.spawn(run_sweeps(dispatcher.clone(), parts.collector.clone(), background.clone()));
     tasks.spawn(parts.evictor.clone().run(dispatcher.clone(), background.clone()));
     let served = serve(&dispatcher, listeners, &shutdown).await;
     background.cancel();
-    let drained = join_tasks(tasks).await;
+    let have_tasks_finished = join_tasks(tasks).await;
     committer.close().await;
-    if drained && served.is_ok() {
+    if have_tasks_finished && served.is_ok() {
         save_counters(parts);
     }
     served
 }
 
+/// Creates the node's components. Cancelling `background` closes the connections to peers.
 pub(crate) fn assemble(
     identity: Identity,
     limits: Limits,
@@ -201,8 +208,8 @@ pub(crate) fn assemble(
     let ring =
         RingState::open(identity.cluster, identity.incarnation, engine.as_ref(), committer.clone(), tls.clone());
     let ring = Arc::new(ring?);
-    let parts = replica::ReplicaParts { engine, committer, overlays, ring: ring.clone(), actor_ids, wall };
-    let replica = Arc::new(Replica::open(parts, &limits)?);
+    let replica_parts = replica::ReplicaParts { engine, committer, overlays, ring: ring.clone(), actor_ids, wall };
+    let replica = Arc::new(Replica::open(replica_parts, &limits)?);
     let peers = Peers::new(ring.clone(), replica.clone(), connector, limits.clone(), background.child_token());
     let puller = Puller::new(ring.clone(), replica.clone(), peers.clone());
     let copier = PartitionCopier::open(puller.clone())?;
@@ -245,16 +252,19 @@ fn start_background(dispatcher: &Arc<Dispatcher>, stop: &CancellationToken) -> J
         start(tls.clone().reload_periodically().boxed());
     }
     start(peers.clone().follow_ring().boxed());
+    // The engine needs the size of the live data to decide when to reclaim space.
     start(dispatcher.parts.replica.clone().run_live_data_reporter(limits.disk_reserve_bytes).boxed());
     start(dispatcher.parts.replica.clone().run_checkpointer(limits.disk_reserve_bytes).boxed());
     start(copier.clone().run().boxed());
     start(anti_entropy.clone().run().boxed());
+    // Hands over the data of key ranges that this node no longer replicates.
     start(Handover::new(puller.clone()).run().boxed());
     start(collector.clone().run().boxed());
     start(HintedHandoff { interval: limits.hint_delivery_interval, puller: puller.clone() }.run().boxed());
     start(coordinator::recover_pending_transactions(dispatcher.parts.coordinator.clone()).boxed());
     start(dispatcher.keyspace_events.clone().publish_removed_keys().boxed());
     start(dispatcher.keyspace_events.clone().announce_periodically(dispatcher.clone()).boxed());
+    // Exchanges the invalidations for `CLIENT TRACKING` with the other nodes.
     start(dispatcher.tracking.clone().exchange_changes().boxed());
     start(dispatcher.wait_queues.clone().wake_blocked_clients().boxed());
     tasks
@@ -267,6 +277,7 @@ fn require_node_role(request: Request<()>) -> Result<Request<()>, Status> {
 }
 
 /// Adds TLS to the peer and client ports. The HTTP port stays unencrypted, because it exposes no secrets.
+/// The byte strings are the replies to plaintext clients if `mode` requires TLS.
 fn add_tls(listeners: Listeners, tls: &Arc<Tls>, mode: ClientTls) -> Listeners {
     Listeners {
         resp: tls.accept_clients(listeners.resp, mode, b"-ERR this server speaks TLS only\r\n"),
@@ -276,6 +287,7 @@ fn add_tls(listeners: Listeners, tls: &Arc<Tls>, mode: ClientTls) -> Listeners {
     }
 }
 
+/// Creates the gRPC service through which the operator queries the node and sends it rings.
 fn control_service(dispatcher: &Dispatcher) -> ControlService {
     ControlService::new(&dispatcher.parts, dispatcher.statistics.clone(), dispatcher.key_counter.clone())
 }
@@ -312,7 +324,8 @@ async fn serve(
     let store = dispatcher.clone();
     let metrics = server::Metrics::new(client_metrics.clone(), registry);
     let clients_done = CancellationToken::new();
-    let service = PeerService::new(parts.peers.clone(), store.clone());
+    // The peer port has two protocols: a long-lived request stream from each peer, and gRPC for bulk transfers and the operator.
+    let peer_streams = PeerService::new(parts.peers.clone(), store.clone());
     let peer_api = PeerServer::new(BulkService::new(parts))
         .max_decoding_message_size(FRAME_BYTES_MAX)
         .max_encoding_message_size(FRAME_BYTES_MAX);
@@ -321,49 +334,50 @@ async fn serve(
         .initial_connection_window_size(Some(16 << 20))
         .add_service(InterceptedService::new(peer_api, require_node_role))
         .add_service(ControlServer::new(control_service(dispatcher)).max_decoding_message_size(RING_BYTES_MAX));
-    let peer = split_protocols(peer, service.clone(), clients_done.clone());
-    let peers = peer_router.serve_with_incoming_shutdown(peer, clients_done.clone().cancelled_owned());
-    let mut peers = tokio::spawn(peers);
+    let peer_grpc = split_protocols(peer, peer_streams.clone(), clients_done.clone());
+    let peer_server = peer_router.serve_with_incoming_shutdown(peer_grpc, clients_done.clone().cancelled_owned());
+    let mut peer_server = tokio::spawn(peer_server);
     let web = server::http::serve(http, store.clone(), acl.clone(), metrics.clone(), clients_done.clone());
     let web = tokio::spawn(web);
-    let stop = CancellationToken::new();
-    tokio::spawn(drain_clients(parts.clone(), client_metrics.clone(), shutdown.clone(), stop.clone()));
-    let rpc = server::grpc::serve(grpc, store.clone(), acl.clone(), metrics, stop.clone());
-    let mut rpc = tokio::spawn(rpc);
+    let stop_clients = CancellationToken::new();
+    tokio::spawn(drain_clients(parts.clone(), client_metrics.clone(), shutdown.clone(), stop_clients.clone()));
+    let grpc_server = server::grpc::serve(grpc, store.clone(), acl.clone(), metrics, stop_clients.clone());
+    let mut grpc_server = tokio::spawn(grpc_server);
     let resp = resp.map_ok(|io| {
         let addresses = io.addresses();
         (io, addresses)
     });
-    let clients = annulus_redis::serve(resp, store, acl, client_metrics, stop.clone());
+    let resp_server = annulus_redis::serve(resp, store, acl, client_metrics, stop_clients.clone());
     let result = tokio::select! {
-        () = clients => Ok(()),
+        () = resp_server => Ok(()),
         () = wait_for_storage_failure(parts) => Err(NodeError::Broken),
-        reason = wait_for_unexpected_exit(&mut rpc, &stop) => Err(NodeError::Server("gRPC", reason)),
-        outcome = &mut peers => Err(NodeError::Server("peer", format!("{outcome:?}"))),
+        reason = wait_for_unexpected_exit(&mut grpc_server, &stop_clients) => Err(NodeError::Server("gRPC", reason)),
+        outcome = &mut peer_server => Err(NodeError::Server("peer", format!("{outcome:?}"))),
     };
     shutdown.cancel();
-    stop.cancel();
-    if !rpc.is_finished() {
-        let _ = tokio::time::timeout(DRAIN_TIMEOUT, rpc).await;
+    stop_clients.cancel();
+    if !grpc_server.is_finished() {
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, grpc_server).await;
     }
-    // Keep serving peers until the last client is done, because this node's own requests may depend on them.
-    drain_peers(parts, &service).await;
+    // Disconnect from the peers only after the last client is done, because the clients' requests may depend on the peers.
+    drain_peers(parts, &peer_streams).await;
     clients_done.cancel();
     let _ = tokio::time::timeout(Duration::from_secs(1), web).await;
     result
 }
 
-/// Stops the client servers after `shutdown` is cancelled. A node that is no longer in any preference list first keeps serving
-/// its clients for a while, because their slot maps still include it and are refreshed only about every ten seconds.
+/// Cancels `stop_clients` after `shutdown` is cancelled. A node that is no longer a replica of any key first keeps serving its
+/// clients for up to `LEAVING_DRAIN_TIMEOUT`. Their slot maps still include the node, and are refreshed only about every ten seconds.
 async fn drain_clients(
     parts: Arc<NodeParts>,
     client_metrics: Arc<FrontEndMetrics>,
     shutdown: CancellationToken,
-    stop: CancellationToken,
+    stop_clients: CancellationToken,
 ) {
     shutdown.cancelled().await;
     let has_left = parts.ring.load().is_some_and(|installed| {
         let ring = installed.view.ring();
+        // `me` is this node's index in the ring, or `None` if it is not a member.
         installed.me.is_none_or(|me| ring.listed_partitions(me) == 0)
     });
     if has_left {
@@ -374,25 +388,26 @@ async fn drain_clients(
         };
         let _ = tokio::time::timeout(LEAVING_DRAIN_TIMEOUT, all_disconnected).await;
     }
-    stop.cancel();
+    stop_clients.cancel();
 }
 
 /// Makes the other nodes stop sending requests to this one, and waits for in-flight work. That includes work that continues after
 /// the reply, such as notifying a hash slot's replicas that a transaction is decided.
 async fn drain_peers(parts: &NodeParts, service: &PeerService) {
-    // Writes on other nodes wait for a node that holds a read lease, and could not reach it after it has left. Let the leases
-    // expire first.
+    // Let this node's read leases expire first. While it holds a lease, writes on other nodes must reach it, which is impossible
+    // after it has announced its shutdown.
     if parts.replica.read_leases.holds_any(Instant::now()) {
         tokio::time::sleep(READ_LEASE_TERM).await;
     }
     parts.peers.announce_shutdown();
     // Nodes of version 0.3.0 and earlier do not close their streams, so this needs a timeout.
     let _ = tokio::time::timeout(PEER_DRAIN_TIMEOUT, service.wait_until_closed()).await;
+    // `grace_period` tracks this node's own in-flight operations.
     let _ = tokio::time::timeout(PEER_DRAIN_TIMEOUT, parts.replica.grace_period().wait_for_in_flight()).await;
 }
 
-/// Returns if a server exits unexpectedly, and never after `shutdown` is cancelled. A server without connections exits
-/// immediately on shutdown, which must not interrupt the other servers while they are still answering clients.
+/// Returns the outcome of `server` if it exits before `shutdown` is cancelled. Otherwise never returns: an idle server exits
+/// immediately on shutdown, and its exit must not interrupt the other servers while they are still answering clients.
 async fn wait_for_unexpected_exit<T: std::fmt::Debug>(
     server: &mut JoinHandle<T>,
     shutdown: &CancellationToken,
@@ -404,7 +419,7 @@ async fn wait_for_unexpected_exit<T: std::fmt::Debug>(
     format!("{outcome:?}")
 }
 
-/// Returns when storage has failed permanently. Only reopening it helps, so the node exits and is restarted.
+/// Returns when storage has failed permanently. Only reopening the engine helps, so the node exits and is restarted.
 async fn wait_for_storage_failure(parts: &NodeParts) {
     while !parts.replica.committer().is_broken() {
         tokio::time::sleep(Duration::from_millis(500)).await;
@@ -417,6 +432,7 @@ async fn join_tasks(mut tasks: JoinSet<()>) -> bool {
     tokio::time::timeout(Duration::from_secs(5), all).await.is_ok()
 }
 
+/// Saves the node's key and byte counters, so that the next start does not have to replay the log of their changes.
 fn save_counters(parts: &NodeParts) {
     if let Err(error) = parts.replica.save_counters() {
         tracing::warn!(%error, "cannot save a checkpoint of the counters; the next start replays their log");

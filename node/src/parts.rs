@@ -1,4 +1,4 @@
-//! The components of a node, from which each service takes those that it needs.
+//! The components of a node, collected in one struct so that the node's services can share them.
 
 use crate::config::Limits;
 use crate::coordinator::Coordinator;
@@ -23,23 +23,23 @@ pub(crate) struct NodeParts {
     pub limits: Arc<Limits>,
     /// The current ring.
     pub ring: Arc<RingState>,
-    /// Objects and hints of this node.
+    /// This node's local data: its replicas of keys, and the hints that it stores for other nodes.
     pub replica: Arc<Replica>,
-    /// The other members.
+    /// Connections to the other members of the ring.
     pub peers: Arc<Peers>,
-    /// Transfers data to and from other members.
+    /// Pulls data from other members, and serves their pulls.
     pub puller: Arc<Puller>,
     /// Snapshots that backups read.
     pub snapshots: Arc<Snapshots>,
-    /// Partitions that are being copied to this node.
+    /// Copies the partitions (ranges of the ring) of which this node is becoming a replica.
     pub copier: Arc<PartitionCopier>,
     /// Finds and repairs differences between replicas.
     pub anti_entropy: Arc<AntiEntropy>,
-    /// Removes deleted and expired keys from all replicas.
+    /// The garbage collector, which removes tombstones and expired keys from all replicas.
     pub collector: Arc<Collector>,
-    /// In cache mode, evicts keys before the disk fills.
+    /// Evicts keys before the disk fills, if the cluster is configured as a cache.
     pub evictor: Arc<Evictor>,
-    /// Subscriptions of the clients of this node.
+    /// The Pub/Sub subscriptions of this node's clients.
     pub broker: Arc<Broker>,
     /// Executes reads, writes and transactions on quorums of replicas.
     pub coordinator: Coordinator,

@@ -1,4 +1,8 @@
-//! The node's current ring. Each epoch is installed once, and is persisted before it takes effect.
+//! The node's current ring. The operator publishes the ring as signed *documents*, numbered by *epoch*. The node installs each epoch at
+//! most once, and persists the document before it takes effect.
+//!
+//! A node's *incarnation* is the UUID of its data directory, and identifies the node as a member. A node that is leaving the ring and
+//! is no longer a replica of any partition is *released*. It may then *retire*: permanently give up its data, so that it can be removed.
 
 use crate::fault_injection;
 use crate::storage::{Change, Committer, Engine, EngineError, Keyspace, StorageError};
@@ -21,11 +25,11 @@ use uuid::Uuid;
 /// Key of the current ring document in the node's metadata keyspace.
 pub const RING_KEY: &[u8] = b"ring";
 
-/// Key of the operator's signature of that document, also in the metadata keyspace.
+/// Key of the operator's signature of the ring document, also in the metadata keyspace.
 const RING_SIGNATURE_KEY: &[u8] = b"ring-signature";
 
-/// Maximum increase of the epoch from one ring to the next, enough for one epoch per second for a hundred years. It prevents a
-/// single document from exhausting the epochs, after which no ring could be published.
+/// Maximum increase of the epoch from one ring to the next, enough for one epoch per second for a hundred years. Without a
+/// limit, a single document could set the epoch to `u64::MAX`, and no later ring could be published.
 const EPOCH_STEP_MAX: u64 = 1 << 32;
 
 /// How long a request waits for this node to receive a newer ring that another node already has.
@@ -35,8 +39,8 @@ const RING_WAIT_MAX: Duration = Duration::from_secs(2);
 /// its data must not be used after the process exits. See [`RingState::retire`].
 const RETIRED_KEY: &[u8] = b"retired";
 
-/// Returns whether the node that used this engine has retired. If so, the data must be deleted, and a node that starts on the
-/// directory is a new incarnation.
+/// Returns whether the node that used this engine has retired. If so, the data must be deleted, and the next node that starts
+/// on the directory gets a new incarnation.
 ///
 /// # Errors
 /// Fails if the engine cannot be read.
@@ -80,7 +84,7 @@ pub struct InstalledRing {
     pub document: SignedRing,
     /// This node's index in the ring, or `None` if it is not a member.
     pub me: Option<MemberIndex>,
-    /// For each other member, the partitions that both it and this node must store, in ascending order.
+    /// For each other member, the partitions that both this node and that member must store, in ascending order.
     shared: BTreeMap<MemberIndex, Vec<u32>>,
 }
 
@@ -92,14 +96,14 @@ impl InstalledRing {
         Some(Self { view: Arc::new(RingView::new(ring)?), document, me, shared })
     }
 
-    /// Returns the preference lists of a token's partition. They always exist, because a ring is installed only if each partition
-    /// has a list.
+    /// Returns the replicas of a token's partition: its preference list, and a second list while the partition moves. This cannot
+    /// fail, because a ring is installed only if each partition has a list.
     #[must_use]
     pub fn placement(&self, token: Token) -> &Placement {
         &self.view.ring().partitions[self.view.partition(token) as usize]
     }
 
-    /// Returns the incarnations of the replicas of a token's partition, as the low 64 bits of their UUIDs.
+    /// Returns the node IDs of the replicas of a token's partition. A node ID is the low 64 bits of the node's incarnation.
     #[must_use]
     pub fn replica_node_ids(&self, token: Token) -> Vec<u64> {
         let members = self.placement(token).replicas().into_iter().filter_map(|index| self.view.member(index));
@@ -124,10 +128,11 @@ impl InstalledRing {
     }
 }
 
-/// Returns, for each other member, the partitions that both it and `me` must store. Takes one pass over the ring.
+/// Returns, for each other member, the partitions that both `me` and that member must store. Takes one pass over the ring.
 fn shared_partitions(ring: &Ring, me: MemberIndex) -> BTreeMap<MemberIndex, Vec<u32>> {
     let mut shared: BTreeMap<MemberIndex, Vec<u32>> = BTreeMap::new();
     for (partition, placement) in (0u32..).zip(&ring.partitions) {
+        // The replicas that take part in anti-entropy. This excludes a new replica that is still copying the partition.
         let replicas = participants(placement);
         if replicas.contains(&me) {
             let others = replicas.into_iter().filter(|&member| member != me);
@@ -143,7 +148,7 @@ pub enum InstallError {
     /// The text is not a ring document.
     #[error(transparent)]
     Document(#[from] DocumentError),
-    /// It belongs to another cluster.
+    /// The document belongs to another cluster.
     #[error("the ring belongs to cluster {theirs}, this node to cluster {ours}")]
     OtherCluster {
         /// This node's cluster.
@@ -151,10 +156,10 @@ pub enum InstallError {
         /// The document's cluster.
         theirs: Uuid,
     },
-    /// The operator has not signed it.
+    /// The operator has not signed the document.
     #[error("the ring is not signed by this cluster's operator")]
     Signature,
-    /// Its epoch is too far ahead.
+    /// The document's epoch is too far ahead.
     #[error("the ring's epoch {epoch} is more than {EPOCH_STEP_MAX} above the current epoch {current}")]
     Epoch {
         /// The document's epoch.
@@ -162,7 +167,7 @@ pub enum InstallError {
         /// The current epoch.
         current: u64,
     },
-    /// It could not be persisted.
+    /// The document could not be persisted.
     #[error("cannot store the ring: {0}")]
     Storage(#[from] StorageError),
 }
@@ -173,11 +178,14 @@ pub struct RingState {
     incarnation: Uuid,
     installed: ArcSwapOption<InstalledRing>,
     epoch: watch::Sender<u64>,
-    /// When the current ring was installed, or `None` if that was before this process started.
+    /// When the current ring was installed, or `None` if this process has not installed a ring yet.
     installed_at: parking_lot::Mutex<Option<Instant>>,
     retired: AtomicBool,
+    /// Serializes `install` and `retire`.
     installing: Mutex<()>,
+    /// The queue through which all writes are committed to disk.
     committer: Committer,
+    /// Has the keys that verify ring signatures. Without TLS, signatures are not checked.
     tls: Option<Arc<Tls>>,
 }
 
@@ -228,7 +236,7 @@ impl RingState {
         self.incarnation
     }
 
-    /// Returns a short ID of this node, which other nodes use where a UUID would be too long.
+    /// Returns the low 64 bits of this node's incarnation. Other nodes use this short ID where a UUID would be too long.
     #[must_use]
     pub fn node_id(&self) -> u64 {
         self.incarnation.as_u64_pair().1
@@ -240,7 +248,7 @@ impl RingState {
         self.installed.load_full()
     }
 
-    /// Calls `read` with the current ring, which it should borrow only briefly. Returns `None` if there is no ring.
+    /// Calls `read` with the current ring. `read` should return quickly. Returns `None` if there is no ring.
     pub fn with_current<T>(&self, read: impl FnOnce(&InstalledRing) -> T) -> Option<T> {
         self.installed.load().as_deref().map(read)
     }
@@ -257,8 +265,8 @@ impl RingState {
         self.epoch.subscribe()
     }
 
-    /// Waits up to `RING_WAIT_MAX` for a ring of at least `epoch`, which another node already has. Returns whether it has
-    /// arrived.
+    /// Waits up to `RING_WAIT_MAX` for a ring of at least `epoch`, which another node already has. Returns whether such a
+    /// ring has arrived.
     pub async fn wait_for_epoch(&self, epoch: u64) -> bool {
         let mut watch = self.epoch.subscribe();
         tokio::time::timeout(RING_WAIT_MAX, watch.wait_for(|installed| *installed >= epoch)).await.is_ok()
@@ -274,8 +282,8 @@ impl RingState {
 
     /// Installs a document if it is newer than the current ring. Returns the resulting epoch.
     ///
-    /// `fence_writers` must return only when every write that was admitted under the old ring is in the commit queue, so that a
-    /// snapshot taken after the queue has drained contains all of them.
+    /// `fence_writers` is called once the new ring is in effect. It must block until every write that was admitted under the old ring
+    /// is in the commit queue. A snapshot that is taken after the queue has drained then contains all of those writes.
     ///
     /// # Errors
     /// Fails with [`InstallError`], and the previous ring stays in effect.
@@ -302,14 +310,16 @@ impl RingState {
             return Ok(current);
         };
         let is_needed = installed.me.is_some_and(|me| !installed.view.ring().is_released(me));
+        // Test builds can enable a deliberate bug here, to prove that the simulator detects it.
         if !fault_injection::is_enabled("ring-not-persisted") {
-            self.persist(&installed.document, is_needed && self.is_retired()).await?;
+            let cancels_retirement = is_needed && self.is_retired();
+            self.persist(&installed.document, cancels_retirement).await?;
         }
         if is_needed {
             self.retired.store(false, Ordering::Release);
         }
         {
-            // Update both under the lock, so that no task sees the new ring with the installation time of the previous one.
+            // Update the ring and its time under one lock, so that no task sees the new ring with the installation time of the previous one.
             let mut installed_at = self.installed_at.lock();
             self.installed.store(Some(Arc::new(installed)));
             *installed_at = Some(Instant::now());
@@ -320,9 +330,10 @@ impl RingState {
         Ok(epoch)
     }
 
-    /// Retires this node, provided that its ring is still at `epoch`, it is leaving, and it is in no preference list. Once
-    /// [`is_retired`](Self::is_retired) returns `true`, this is durable: a node that starts on the data directory is a new, empty
-    /// incarnation. A ring that needs this node again before its process exits cancels the retirement.
+    /// Retires this node if the current ring has this `epoch` and has released the node. Otherwise does nothing.
+    ///
+    /// Once [`is_retired`](Self::is_retired) returns `true`, the retirement is durable: after a restart, the node has no data and a
+    /// new incarnation. Until the process exits, a later ring that needs this node again cancels the retirement.
     ///
     /// # Errors
     /// Fails with [`StorageError`], and the node is not retired.
@@ -356,6 +367,7 @@ impl RingState {
     }
 
     async fn commit(&self, changes: Vec<Change>) -> Result<(), StorageError> {
+        // Maintenance writes are accepted even while the commit queue is full of data.
         let reservation = self.committer.reserve_maintenance().await;
         self.committer.submit(changes, reservation).await
     }
@@ -368,7 +380,8 @@ mod tests {
     use dynamo::ring::{PendingReplicas, Phase};
     use dynamo::token::{HashKey, PartitionCount};
 
-    /// Returns a ring with seven members and three replicas, in which some partitions are filling and some are retiring.
+    /// Returns a ring with seven members and three replicas, in which every third partition is moving. In some, the new
+    /// replicas are still copying the data (`Filling`). In the others, the old replicas are about to be dropped (`Retiring`).
     fn ring() -> Ring {
         let members = (0..7).map(|number: u128| DesiredMember {
             incarnation: Uuid::from_u128(number + 1),

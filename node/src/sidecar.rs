@@ -1,4 +1,4 @@
-//! `annulus-node sidecar`: a proxy to the store on localhost.
+//! `annulus-node sidecar`: a proxy that listens on localhost in an application's pod, and forwards its commands to the cluster.
 
 use crate::serve::stop_signal;
 use annulus_node::net;
@@ -22,19 +22,25 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
         stop_signal.await;
         on_signal.cancel();
     });
-    let (port, http) = (arguments.port, arguments.http);
+    let (port, http_address) = (arguments.port, arguments.http);
     let sidecar = Sidecar::listen(arguments).await?;
-    let (address, probes) =
-        net::tcp_incoming(http).await.with_context(|| format!("listening on {http} for probes"))?;
-    tokio::spawn(http::serve_routes(probes, pages(sidecar.metrics()), HTTP_CONNECTIONS_MAX, stop.clone()));
-    tracing::info!(port, http = %address, "the store is available on localhost");
+    let (bound_address, http_connections) = net::tcp_incoming(http_address)
+        .await
+        .with_context(|| format!("listening on {http_address} for probes"))?;
+    tokio::spawn(http::serve_routes(
+        http_connections,
+        routes(sidecar.metrics()),
+        HTTP_CONNECTIONS_MAX,
+        stop.clone(),
+    ));
+    tracing::info!(port, http = %bound_address, "the store is available on localhost");
     sidecar.serve(stop).await;
     Ok(())
 }
 
-/// Returns the HTTP routes. `/healthz` reports only that the sidecar is listening, because an outage of the store must not
+/// Returns the HTTP routes. `/healthz` reports only that the sidecar is listening, because an outage of the cluster must not
 /// terminate the application's pods.
-fn pages(registry: Registry) -> Router {
+fn routes(registry: Registry) -> Router {
     let registry = Arc::new(registry);
     let metrics = move || {
         let mut text = String::new();

@@ -1,7 +1,9 @@
 //! Opens a data directory. Data that is corrupt or belongs to another cluster is left unchanged, and the reason is reported.
 //!
-//! Volumes outlive the clusters that they were created for, so another cluster's data can be adopted with a ring that continues
-//! the stored one. See `docs/operator.md`.
+//! A volume can outlive its cluster. A new cluster can *adopt* the data by sending a ring that *continues* the ring on the volume:
+//! both rings have the same hash key, the random seed with which a cluster hashes its keys. See `docs/operator.md`.
+//!
+//! An *incarnation* is the UUID that identifies a data directory, and its node as a ring member. Discarding the data changes it.
 
 use crate::ring_state::{self, is_retired};
 use crate::storage::{
@@ -14,9 +16,9 @@ use uuid::Uuid;
 
 /// An opened data directory.
 pub enum Volume {
-    /// It is empty, or its data belongs to this cluster.
+    /// The directory is empty, or its data belongs to this cluster.
     Usable(DataDirectory, FjallEngine),
-    /// Its data cannot be used. Nothing in it was changed.
+    /// The data cannot be used, and was left unchanged.
     Unusable(Box<Unusable>),
 }
 
@@ -32,7 +34,7 @@ pub struct Unusable {
 /// Why data is unusable, and which cluster it belongs to.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// The reason.
+    /// The reason, as the node reports it in its status.
     pub reason: Reason,
     /// A human-readable description of the reason.
     pub message: String,
@@ -56,7 +58,8 @@ pub enum VolumeError {
 }
 
 impl Volume {
-    /// Opens or creates a data directory for a node of `cluster`. The data of a node that has retired from its ring is deleted.
+    /// Opens or creates a data directory for a node of `cluster`. Deletes the data if the node had *retired*: it was leaving the
+    /// ring, and had reported that it could be removed.
     ///
     /// # Errors
     /// Fails with [`VolumeError`] if a restart may help. A permanent problem makes the volume [unusable](Volume::Unusable)
@@ -74,8 +77,8 @@ impl Volume {
         if stored_cluster.is_none() {
             directory.bind_cluster(cluster)?;
         } else if FjallEngine::is_missing_or_empty(&directory.data()) {
-            // The data was deleted externally. Start a new incarnation, so that the empty node is not mistaken for the one that
-            // had the data.
+            // The data was deleted externally. `reset` starts a new incarnation, so that the empty node is not mistaken for the
+            // member that had the data.
             let before = directory.incarnation();
             directory.reset()?;
             tracing::warn!(%before, now = %directory.incarnation(), "the data is missing; this node starts as a new member");
@@ -104,8 +107,8 @@ impl Volume {
                 let (directory, engine) = (Some(directory), Some(engine));
                 return Ok(Self::Unusable(Box::new(Unusable { report, directory, engine })));
             }
-            // Either the directory was created for a cluster that never had a ring, or the process crashed between the two steps
-            // of `adopt`.
+            // Either the directory was created for a cluster that never had a ring, or the process crashed in `adopt` after it
+            // had stored the new ring.
             directory.bind_cluster(cluster)?;
         }
         if !is_retired(&engine)? {
@@ -126,8 +129,8 @@ impl Volume {
 }
 
 impl Report {
-    /// Checks that the data can be adopted with `ring`, which must continue the stored ring. That is the case if they have the
-    /// same hash key, because a cluster's hash key is unique and never changes.
+    /// Checks that the data can be adopted with `ring`, which must belong to `cluster` and continue the stored ring.
+    /// Comparing the hash keys is sufficient, because a cluster's hash key is unique and never changes.
     ///
     /// # Errors
     /// Fails with a human-readable reason.
@@ -151,10 +154,10 @@ impl Unusable {
     /// reopened.
     ///
     /// # Errors
-    /// Fails with [`VolumeError`]. If only the first step succeeded, the next [`Volume::open`] completes the adoption.
+    /// Fails with [`VolumeError`]. If the ring was already stored, the next [`Volume::open`] completes the adoption.
     pub fn adopt(self, cluster: Uuid, ring: &SignedRing) -> Result<(), VolumeError> {
         let (Some(directory), Some(engine)) = (self.directory, self.engine) else { return Ok(()) };
-        // Store the ring first: after a crash between the two steps, it shows which cluster the data belongs to.
+        // Store the ring first: after a crash before `bind_cluster`, the ring shows which cluster the data belongs to.
         ring_state::write_ring(&engine, ring)?;
         directory.bind_cluster(cluster)?;
         tracing::info!(before = ?self.report.cluster, now = %cluster, "adopted the data of another cluster");
@@ -167,8 +170,9 @@ fn parse_ring(signed: &SignedRing) -> Option<Ring> {
 }
 
 fn is_empty(engine: &dyn Engine) -> Result<bool, EngineError> {
+    let (items_max, bytes_max) = (1, 1);
     for space in [Keyspace::Data, Keyspace::Hints, Keyspace::Slots] {
-        if !engine.scan(space, &ScanRange::everything(), 1, 1)?.items.is_empty() {
+        if !engine.scan(space, &ScanRange::everything(), items_max, bytes_max)?.items.is_empty() {
             return Ok(false);
         }
     }
@@ -183,6 +187,9 @@ mod tests {
     use dynamo::moves::{DesiredMember, DesiredRing, create};
     use dynamo::ring::{Quorums, to_json};
     use dynamo::token::HashKey;
+
+    const STORED_HASH_KEY: u8 = 7;
+    const OTHER_HASH_KEY: u8 = 8;
 
     fn ring(cluster: Uuid, incarnation: Uuid, hash_key: u8) -> SignedRing {
         let members = vec![DesiredMember { incarnation, name: "demo-0".to_owned(), ..DesiredMember::default() }];
@@ -214,7 +221,7 @@ mod tests {
     /// Creates a data directory with a ring and one key of `cluster`. Returns its incarnation.
     fn populate(path: &Path, cluster: Uuid) -> Uuid {
         let (directory, engine) = open_usable(path, cluster);
-        ring_state::write_ring(&engine, &ring(cluster, directory.incarnation(), 7)).unwrap();
+        ring_state::write_ring(&engine, &ring(cluster, directory.incarnation(), STORED_HASH_KEY)).unwrap();
         engine
             .commit(&[Change::Put { space: Keyspace::Data, key: KEY, value: Bytes::from_static(b"v") }])
             .unwrap();
@@ -222,27 +229,33 @@ mod tests {
     }
 
     #[test]
-    fn data_of_another_cluster_is_adopted_only_with_a_ring_that_continues_its_own() {
+    fn data_of_another_cluster_is_adopted_only_with_a_ring_that_continues_the_stored_ring() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let (old, new) = (Uuid::new_v4(), Uuid::new_v4());
-        let incarnation = populate(temp_dir.path(), old);
-        let unusable = open_unusable(temp_dir.path(), new);
+        let (old_cluster, new_cluster) = (Uuid::new_v4(), Uuid::new_v4());
+        let incarnation = populate(temp_dir.path(), old_cluster);
+        let unusable = open_unusable(temp_dir.path(), new_cluster);
         let report = &unusable.report;
         assert_eq!(
             (report.reason, report.incarnation, report.cluster),
-            (Reason::OtherCluster, Some(incarnation), Some(old))
+            (Reason::OtherCluster, Some(incarnation), Some(old_cluster))
         );
-        assert!(report.check(new, &ring(new, incarnation, 8)).is_err(), "the ring is unrelated to the data");
-        assert!(report.check(new, &ring(old, incarnation, 7)).is_err(), "the ring belongs to another cluster");
-        let continuation = ring(new, incarnation, 7);
-        report.check(new, &continuation).unwrap();
-        unusable.adopt(new, &continuation).unwrap();
-        let (directory, engine) = open_usable(temp_dir.path(), new);
+        assert!(
+            report.check(new_cluster, &ring(new_cluster, incarnation, OTHER_HASH_KEY)).is_err(),
+            "the ring is unrelated to the data"
+        );
+        assert!(
+            report.check(new_cluster, &ring(old_cluster, incarnation, STORED_HASH_KEY)).is_err(),
+            "the ring belongs to another cluster"
+        );
+        let continuation = ring(new_cluster, incarnation, STORED_HASH_KEY);
+        report.check(new_cluster, &continuation).unwrap();
+        unusable.adopt(new_cluster, &continuation).unwrap();
+        let (directory, engine) = open_usable(temp_dir.path(), new_cluster);
         assert_eq!(directory.incarnation(), incarnation);
         assert!(engine.get(Keyspace::Data, &KEY).unwrap().is_some());
         drop((directory, engine));
         assert_eq!(
-            open_unusable(temp_dir.path(), old).report.reason,
+            open_unusable(temp_dir.path(), old_cluster).report.reason,
             Reason::OtherCluster,
             "the data no longer belongs to the old cluster"
         );
@@ -261,12 +274,16 @@ mod tests {
     #[test]
     fn interrupted_adoption_is_completed_on_open() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let (old, new) = (Uuid::new_v4(), Uuid::new_v4());
-        let incarnation = populate(temp_dir.path(), old);
-        let unusable = open_unusable(temp_dir.path(), new);
-        ring_state::write_ring(unusable.engine.as_ref().unwrap(), &ring(new, incarnation, 7)).unwrap();
+        let (old_cluster, new_cluster) = (Uuid::new_v4(), Uuid::new_v4());
+        let incarnation = populate(temp_dir.path(), old_cluster);
+        let unusable = open_unusable(temp_dir.path(), new_cluster);
+        ring_state::write_ring(
+            unusable.engine.as_ref().unwrap(),
+            &ring(new_cluster, incarnation, STORED_HASH_KEY),
+        )
+        .unwrap();
         drop(unusable);
-        assert_eq!(open_usable(temp_dir.path(), new).0.cluster().unwrap(), Some(new));
+        assert_eq!(open_usable(temp_dir.path(), new_cluster).0.cluster().unwrap(), Some(new_cluster));
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Tests of nodes and their components on real disks and sockets. They form one binary, so that they are linked once and run in
-//! parallel.
+//! Tests of nodes and their components on real disks and sockets. All modules form one test binary, so that it is linked
+//! only once and their tests run in parallel.
 
 mod counting;
 mod front_ends;

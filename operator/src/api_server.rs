@@ -53,22 +53,22 @@ impl LastResponseTime {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
-    /// Returns the time since the last response.
+    /// Returns the time since the last successful response.
     #[must_use]
     pub fn age(&self) -> Duration {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
     }
 
-    /// Waits until there has been no response for `time`.
-    pub async fn wait_for_silence(&self, time: Duration) {
-        while let Some(remaining) = time.checked_sub(self.age()).filter(|remaining| !remaining.is_zero()) {
+    /// Waits until there has been no successful response for `duration`.
+    pub async fn wait_for_silence(&self, duration: Duration) {
+        while let Some(remaining) = duration.checked_sub(self.age()).filter(|remaining| !remaining.is_zero()) {
             tokio::time::sleep(remaining).await;
         }
     }
 }
 
-/// Returns a client whose requests fail after `timeout`. For a watch, the timeout covers only the response headers; the watcher
-/// itself detects a stalled stream.
+/// Returns a client whose requests fail after `timeout`. For a watch, the timeout covers only the response headers; kube's
+/// watcher detects a stalled stream.
 ///
 /// # Errors
 /// Fails if the configuration is invalid.
@@ -131,8 +131,8 @@ where
     }
 }
 
-/// Returns a readable message for an error: the API server's own message without the enclosing `Status` object, or the root
-/// cause.
+/// Returns a readable message for an error. If the API server returned the error, that is the message of its `Status` object.
+/// Otherwise it is the error's root cause.
 #[must_use]
 pub fn describe_error(error: &kube::Error) -> String {
     if let kube::Error::Api(status) = error {
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn explain_extracts_the_message_from_a_status() {
+    fn describe_error_extracts_the_message_from_a_status() {
         let status = Status::failure("pods \"demo-0\" is forbidden", "Forbidden").with_code(403);
         assert_eq!(describe_error(&kube::Error::Api(status.boxed())), "pods \"demo-0\" is forbidden");
         let without_message = Status::failure("", "Timeout").with_code(504);

@@ -1,4 +1,4 @@
-//! Kubernetes Events. They report the changes that matter to an administrator, not every epoch.
+//! Kubernetes Events. They report the changes that matter to an administrator, not every new version (*epoch*) of the ring.
 
 use crate::crd::{JobPhase, JobStatus};
 use crate::jobs::JobReport;
@@ -7,13 +7,14 @@ use dynamo::ring::{MemberState, Ring};
 use kube::runtime::events::{Event, EventType};
 use uuid::Uuid;
 
-/// Returns the Events for a completed action.
+/// Returns the Events for a completed action. `observed` is the state of the cluster before the action.
 #[must_use]
 pub fn for_action(action: &Action, observed: &Observed, cluster: &str) -> Vec<Event> {
     match action {
         Action::ApplyObjects { replicas, .. } => {
-            let found = observed.workload.as_ref().map(|workload| workload.replicas);
-            found
+            // If the StatefulSet had fewer replicas, someone had scaled it in directly, and applying it has reverted that.
+            let found_replicas = observed.workload.as_ref().map(|stateful_set| stateful_set.replicas);
+            found_replicas
                 .filter(|found| found < replicas)
                 .map(|found| scaling_reverted(cluster, found, *replicas))
                 .into_iter()
@@ -23,6 +24,7 @@ pub fn for_action(action: &Action, observed: &Observed, cluster: &str) -> Vec<Ev
             Scaling::Grow => normal("Scaling", format!("scaling the StatefulSet to {replicas} pods")),
             Scaling::PutBack { found } => scaling_reverted(cluster, *found, *replicas),
             Scaling::Shrink { proofs, .. } => {
+                // There is one proof for each ring member that is removed. It shows that the member stores no data any more.
                 let pods: Vec<&str> = proofs.iter().map(annulus_planner::Proof::pod).collect();
                 let note = match pods.as_slice() {
                     [] => format!(
@@ -84,15 +86,15 @@ pub fn for_action(action: &Action, observed: &Observed, cluster: &str) -> Vec<Ev
 pub fn for_jobs(before: &JobReport, after: &JobReport) -> Vec<Event> {
     let failure_message =
         |job: &JobStatus| job.message.clone().unwrap_or_else(|| "no reason was reported".to_owned());
-    let backup = |report: &JobReport| report.backup.clone().unwrap_or_default();
-    let (previous, backup) = (backup(before), backup(after));
+    let backup_status = |report: &JobReport| report.backup.clone().unwrap_or_default();
+    let (old, new) = (backup_status(before), backup_status(after));
     let mut events = Vec::new();
-    if let Some(done) = backup.last_success.filter(|done| previous.last_success.as_ref() != Some(done)) {
+    if let Some(done) = new.last_success.filter(|done| old.last_success.as_ref() != Some(done)) {
         let (name, keys) = (done.name.unwrap_or_default(), done.keys.unwrap_or(0));
         let detail = done.message.map(|detail| format!("; {detail}")).unwrap_or_default();
         events.push(normal("BackupCompleted", format!("backup {name} is complete: {keys} keys{detail}")));
     }
-    if let Some(failed) = backup.last_failure.filter(|failed| previous.last_failure.as_ref() != Some(failed)) {
+    if let Some(failed) = new.last_failure.filter(|failed| old.last_failure.as_ref() != Some(failed)) {
         events.push(warning(
             "BackupFailed",
             format!("the backup of Job {} failed: {}", failed.job, failure_message(&failed)),
@@ -117,7 +119,9 @@ pub fn for_jobs(before: &JobReport, after: &JobReport) -> Vec<Event> {
     events
 }
 
+/// Returns the Event for adopting the volumes of an earlier cluster of the same name, whose UID is `from`.
 fn adoption_event(cluster: &str, ring: &Ring, from: Uuid, observed: &Observed) -> Event {
+    // `standby` is the status of a node that cannot use its data. Here, the data still has the UID of the earlier cluster.
     let is_adopted = |pod: &&Pod| pod.standby().is_some_and(|standby| standby.belongs_to(ring));
     let pods: Vec<&str> = observed.pods.iter().filter(is_adopted).map(|pod| pod.name.as_str()).collect();
     let note = format!(
@@ -128,10 +132,12 @@ fn adoption_event(cluster: &str, ring: &Ring, from: Uuid, observed: &Observed) -
     normal("VolumesAdopted", note)
 }
 
-fn rebalance_events(ring: &Ring, retargeted: bool, observed: &Observed) -> Vec<Event> {
+/// Returns the Event for a newly published `ring` that starts or finishes a rebalance. During a rebalance, `ring.target` is the
+/// placement to reach.
+fn rebalance_events(ring: &Ring, has_new_target: bool, observed: &Observed) -> Vec<Event> {
     let staying_members = |ring: &Ring| ring.members.iter().filter(|m| m.state != MemberState::Leaving).count();
     let before = observed.ring();
-    if retargeted && let Some(target) = &ring.target {
+    if has_new_target && let Some(target) = &ring.target {
         let from = before.map_or(0, staying_members);
         let note =
             format!("from {from} to {} members, {} replica moves", staying_members(ring), target.replica_moves);

@@ -110,11 +110,11 @@ async fn main() -> anyhow::Result<()> {
         }
         Command::Check(scope) => {
             let client = Client::try_default().await.context("cannot connect to the API server")?;
-            let count = check::check(client, &scope.namespaces()).await?;
-            anstream::println!("the API server serves KeyValueClusters and lists {count}");
+            let cluster_count = check::check(client, &scope.namespaces()).await?;
+            anstream::println!("the API server serves KeyValueClusters and lists {cluster_count}");
             Ok(())
         }
-        Command::Run(run) => run_operator(*run).await,
+        Command::Run(options) => run_operator(*options).await,
     }
 }
 
@@ -123,17 +123,19 @@ fn non_empty(text: Option<String>) -> Option<String> {
     text.filter(|text| !text.is_empty())
 }
 
-async fn run_operator(run: Run) -> anyhow::Result<()> {
-    init_logging(run.log_format);
+async fn run_operator(options: Run) -> anyhow::Result<()> {
+    init_logging(options.log_format);
     let stopped = shutdown_signal()?;
 
     let config = Config::infer().await.context("cannot determine how to reach the API server")?;
     let state = HttpState::default();
+    // Readiness and leader election depend on the time of the last response to `lease_client`. That of `client` is not used.
     let client = api_server::client(config.clone(), REQUEST_TIMEOUT, &LastResponseTime::default());
     let client = client.context("cannot connect to the API server")?;
     let lease_client = api_server::client(config, LEASE_REQUEST_TIMEOUT, &state.last_response_time);
     let lease_client = lease_client.context("cannot connect to the API server")?;
-    let listener = http::listen(run.http).await.with_context(|| format!("cannot listen on {}", run.http))?;
+    let listener =
+        http::listen(options.http).await.with_context(|| format!("cannot listen on {}", options.http))?;
     let serving = tokio::spawn(http::serve(listener, state.clone(), stopped.clone()));
     let version = tokio::select! {
         version = wait_for_api_server(&client) => version,
@@ -142,13 +144,13 @@ async fn run_operator(run: Run) -> anyhow::Result<()> {
     tracing::info!(version = annulus_version::full(), kubernetes = version.git_version, "operator started");
     state.ready.store(true, Ordering::Relaxed);
 
-    run_as_leader(run, client, lease_client, &state, stopped).await?;
+    run_as_leader(options, client, lease_client, &state, stopped).await?;
     serving.await.context("the HTTP server failed")?;
     tracing::info!("operator stopped");
     Ok(())
 }
 
-/// Waits until the API server responds, and returns its version. Exiting instead would only add the kubelet's restart backoff.
+/// Waits until the API server responds, and returns its version. Retrying here avoids the kubelet's restart backoff.
 async fn wait_for_api_server(client: &Client) -> Info {
     loop {
         match client.apiserver_version().await {
@@ -159,48 +161,50 @@ async fn wait_for_api_server(client: &Client) -> Info {
     }
 }
 
-/// Runs leader election and, after acquiring the lease, reconciles clusters until `stopped` completes.
+/// Runs leader election and, after acquiring the lease, reconciles clusters until `stopped` completes. Fails if the
+/// lease is lost or cannot be acquired.
 async fn run_as_leader(
-    run: Run,
+    options: Run,
     client: Client,
     lease_client: Client,
     state: &HttpState,
     stopped: ShutdownSignal,
 ) -> anyhow::Result<()> {
     let own_namespace = client.default_namespace().to_owned();
-    let namespace = non_empty(run.lease_namespace).unwrap_or_else(|| own_namespace.clone());
+    let namespace = non_empty(options.lease_namespace).unwrap_or_else(|| own_namespace.clone());
     let identity = non_empty(std::env::var("POD_NAME").ok());
     let identity = identity.unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
     let (metrics, last_response_time) = (&state.metrics, state.last_response_time.clone());
-    let leadership = Leadership::start(lease_client, last_response_time, &namespace, &run.lease_name, &identity);
+    let leadership =
+        Leadership::start(lease_client, last_response_time, &namespace, &options.lease_name, &identity);
     let mut leadership = leadership.await.context("cannot read or create the lease")?;
-    tracing::info!(lease = run.lease_name, namespace, identity, "waiting for the lease");
-    let (won, mut lost) = tokio::select! {
-        won = leadership.acquire() => (won, !won),
+    tracing::info!(lease = options.lease_name, namespace, identity, "waiting for the lease");
+    let (is_leader, mut has_lease_failed) = tokio::select! {
+        acquired = leadership.acquire() => (acquired, !acquired),
         () = stopped.clone() => (false, false),
     };
-    if won {
+    if is_leader {
         tracing::info!("became the leader");
         metrics.set_leader(true);
         let defaults = Defaults {
-            node_image: non_empty(run.node_image),
+            node_image: non_empty(options.node_image),
             operator_namespace: own_namespace,
-            user: Some(run.node_user).filter(|user| *user > 0),
+            user: Some(options.node_user).filter(|user| *user > 0),
         };
-        let timeout = Duration::from_millis(run.node_timeout_ms);
-        let mut operator = Operator::new(client, timeout, defaults, metrics.clone());
-        operator.resync_interval = Duration::from_secs(run.resync_seconds);
-        operator.namespaces = run.scope.namespaces();
+        let node_timeout = Duration::from_millis(options.node_timeout_ms);
+        let mut operator = Operator::new(client, node_timeout, defaults, metrics.clone());
+        operator.resync_interval = Duration::from_secs(options.resync_seconds);
+        operator.namespaces = options.scope.namespaces();
         let controller = Arc::new(operator).run(stopped);
         // If the lease is lost, cancel running reconciliations immediately, because another operator may now be the leader.
-        lost = tokio::select! {
+        has_lease_failed = tokio::select! {
             () = controller => false,
             () = leadership.wait_until_lost() => true,
         };
         metrics.set_leader(false);
     }
     leadership.release().await;
-    if lost {
+    if has_lease_failed {
         anyhow::bail!("the lease was lost or cannot be acquired; exiting to restart");
     }
     Ok(())
@@ -235,6 +239,7 @@ fn init_logging(format: LogFormat) {
     }
 }
 
+/// Checks that the command lines of earlier releases still work.
 #[test]
 fn the_command_line_accepts_what_releases_did() {
     released::check_compatibility(<Cli as clap::CommandFactory>::command());

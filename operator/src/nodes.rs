@@ -1,4 +1,7 @@
 //! The operator's gRPC client for nodes, and its credentials.
+//!
+//! The operator reads each node's status, and distributes the *ring*: a signed JSON document that lists the members and their
+//! partitions. A `Bundle` is a set of credential files: a certificate, its key, the trusted CAs and the public keys for rings.
 
 use crate::build::PEER_PORT;
 use annulus_pki::{Authority, Bundle, Identity, PkiError, RingKeys, RingSigner, Role, Subject, UnixTime};
@@ -20,11 +23,11 @@ use tower::service_fn;
 pub struct Credentials {
     /// TLS configuration with the operator's certificate.
     pub client: Arc<ClientConfig>,
-    /// TLS configuration for status requests, which also works during a CA rotation.
+    /// TLS configuration for status requests. It has the nodes' certificate during a CA rotation, and the operator's otherwise.
     pub status_tls: Arc<ClientConfig>,
     /// Whether the nodes' certificates are still from the previous CA.
     pub is_rotating_ca: bool,
-    /// The nodes' credentials.
+    /// The credentials that all nodes share.
     pub node_bundle: Bundle,
     /// The key that signs new rings.
     pub signer: RingSigner,
@@ -35,7 +38,8 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Issues the operator a certificate that is valid for one day, for connecting to nodes that have the bundle `node_bundle`.
+    /// Creates the credentials for connecting to nodes that use `node_bundle`. The CA `authority` issues the operator a certificate
+    /// that is valid for one day.
     ///
     /// # Errors
     /// Fails with [`PkiError`] if the keys are invalid.
@@ -47,17 +51,18 @@ impl Credentials {
         now: UnixTime,
     ) -> Result<Self, PkiError> {
         let subject = Subject { role: Role::Operator, dns_names: Vec::new(), addresses: Vec::new() };
-        let own_bundle = Bundle {
-            // Nodes may still have certificates from the previous CA.
+        let operator_bundle = Bundle {
+            // Trust the same CAs as the nodes, which may still have certificates from the previous CA.
             authorities: node_bundle.authorities.clone(),
             ..Bundle::issue(authority, &signer, &subject, now, OPERATOR_CERTIFICATE_VALIDITY)?
         };
-        let client =
+        let tls_config =
             |bundle| Ok::<_, PkiError>(Arc::new(Identity::new(cluster, bundle, now)?.mtls_client_config()?));
         let is_rotating_ca = !is_issued_by(cluster, authority, node_bundle, now);
-        // Nodes that do not trust the new CA yet still accept each other, so use their certificate for status requests.
-        let status_tls = client(if is_rotating_ca { node_bundle } else { &own_bundle })?;
-        let (client, ring_keys) = (client(&own_bundle)?, RingKeys::parse(&node_bundle.ring_keys)?);
+        // During a rotation, a node may not trust the new CA yet, and would reject the operator's certificate. It still accepts the
+        // nodes' own certificate, so use that one for status requests.
+        let status_tls = tls_config(if is_rotating_ca { node_bundle } else { &operator_bundle })?;
+        let (client, ring_keys) = (tls_config(&operator_bundle)?, RingKeys::parse(&node_bundle.ring_keys)?);
         let node_bundle = node_bundle.clone();
         Ok(Self { client, status_tls, is_rotating_ca, node_bundle, signer, ring_keys, trusts_node_rings: false })
     }
@@ -70,7 +75,7 @@ pub fn is_issued_by(cluster: &str, authority: &Authority, bundle: &Bundle, now: 
     Identity::new(cluster, &with_this_ca_only, now).is_ok()
 }
 
-/// A request to a node failed. If it was sending a ring, the node may or may not have installed it.
+/// A request to a node failed. If the request carried a ring, the node may or may not have installed the ring.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     /// The connection failed.
@@ -129,7 +134,8 @@ impl NodeClient {
         .await
     }
 
-    /// Returns the node's ring document, which is empty if it has none. It is not verified: see [`trusts`](Self::trusts).
+    /// Returns the node's ring document, which is empty if the node has no ring. The signature is not checked: see
+    /// [`trusts`](Self::trusts).
     ///
     /// # Errors
     /// Fails in the same cases as [`status`](Self::status).
@@ -183,10 +189,10 @@ impl NodeClient {
     async fn connect(
         &self,
         address: SocketAddr,
-        identity: &Arc<ClientConfig>,
+        tls_config: &Arc<ClientConfig>,
     ) -> Result<ControlClient<Channel>, NodeError> {
         let failed = |source| NodeError::Connect { address, source };
-        let tls = TlsConnector::from(identity.clone());
+        let tls = TlsConnector::from(tls_config.clone());
         let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(failed)?;
         let endpoint = endpoint.connect_timeout(self.timeout);
         let connect = service_fn(move |_: Uri| {
@@ -194,7 +200,7 @@ impl NodeClient {
             async move {
                 let stream = TcpStream::connect(address).await?;
                 stream.set_nodelay(true)?;
-                // Nodes are authenticated by the role in their certificate, not by this name.
+                // Nodes are authenticated by the role in their certificate, not by the server name that rustls requires here.
                 tls.connect(ServerName::from(address.ip()), stream).await.map(TokioIo::new)
             }
         });

@@ -1,3 +1,5 @@
+// Tests of the linearizability checker itself, on handwritten and random histories.
+
 package main
 
 import (
@@ -12,12 +14,14 @@ import (
 )
 
 var (
-	strict  = checker{timeout: time.Minute}
+	// strict accepts only linearizable histories.
+	strict = checker{timeout: time.Minute}
+	// lenient also tolerates a torn MGET: one that sees an unacknowledged MSET on only one of its two keys.
 	lenient = checker{[]anomaly{tornMGET}, time.Minute}
 )
 
-// parse reads operations such as "1-4 SET 5 OK; 2-3 GET nil": call and return, command, argument if any, and reply.
-// The reply "?" is an unknown outcome, and "!" a refusal.
+// parse reads operations such as "1-4 SET 5 OK; 2-3 GET nil": call and return times, command, argument if any, and reply.
+// The reply "?" is an unknown outcome, and "!" an error that guarantees that the operation had no effect.
 func parse(text string) history {
 	var h history
 	for line := range strings.SplitSeq(text, ";") {
@@ -38,6 +42,11 @@ func parse(text string) history {
 
 const legal = "legal"
 
+// examples are histories with their expected verdicts. Most are on a single key. UNLOCK deletes the key if it has the given value.
+// MSET writes one value to a pair of keys, and MGET's reply has two values only if the keys differ.
+//
+// APPEND, READ, TRANSFER and AUDIT are transactions on several keys. Their argument is "exec" (MULTI and EXEC) or "watch" (with
+// WATCH), followed by steps of the form /COMMAND:KEY:ARGUMENT. Their reply has one part for each step.
 var examples = []struct{ name, want, history string }{
 	{"read follows write", legal, "1-2 SET 5 OK; 3-4 GET 5; 5-6 DEL 1; 7-8 GET nil"},
 	{"concurrent writes have either order", legal, "1-4 SET 5 OK; 2-3 SET 6 OK; 5-6 GET 5"},
@@ -119,6 +128,7 @@ func TestExamples(t *testing.T) {
 	}
 }
 
+// An excerpt is a shortened history that still proves a violation. Its first operation, unknownStart, allows any initial value.
 func TestExcerptOmitsUnrelatedOperations(t *testing.T) {
 	h := parse("1-2 INCR 1; 3-4 INCR 2; 5-6 GET 2; 7-8 INCR 3; 9-10 GET 3; 11-12 GET nil; 13-14 INCR 4")
 	want := append(history{{command: unknownStart, call: -2, ret: -1}}, parse("9-10 GET 3; 11-12 GET nil")...)
@@ -127,7 +137,7 @@ func TestExcerptOmitsUnrelatedOperations(t *testing.T) {
 	}
 }
 
-// randomLegalHistory executes random commands one by one, then widens their intervals and hides some replies.
+// randomLegalHistory executes random commands one by one, then widens their time intervals and marks some writes as unknown.
 func randomLegalHistory(random *rand.Rand, commands []command) history {
 	var h history
 	value := absent
@@ -150,6 +160,8 @@ func randomLegalHistory(random *rand.Rand, commands []command) history {
 	return h
 }
 
+// The reductions are the ways in which excerpt shortens a history: it drops the end, the beginning, or an operation that no
+// other operation depends on.
 func TestReductionsKeepLegalHistoriesLegal(t *testing.T) {
 	for seed := range uint64(300) {
 		h := randomLegalHistory(rand.New(rand.NewPCG(seed, 0)), workloads[seed%2].commands)
@@ -187,7 +199,8 @@ func TestErrorsHaveTheDocumentedOutcomes(t *testing.T) {
 	}
 }
 
-func TestRunWithoutEvidenceFails(t *testing.T) {
+// Each case modifies the results of a passing run. Its map key is part of the expected error, or "" if the run must still pass.
+func TestRunFailsOnViolationsOrInsufficientEvidence(t *testing.T) {
 	for want, mutate := range map[string]func(*scenario, *report, *tally){
 		"":             func(*scenario, *report, *tally) {},
 		"too few":      func(_ *scenario, _ *report, t *tally) { t.writes = 3 },
@@ -230,8 +243,9 @@ func TestManyUnknownTransactionsDoNotTimeOut(t *testing.T) {
 	}
 }
 
+// filter generates the iptables rules that cut one node off from its peers.
 func TestFilterPassesOnlyConnectionsBetweenOtherNodes(t *testing.T) {
-	// Port 0x2329 is the peer port of node 0.
+	// The table has the format of /proc/net/tcp. Port 0x2329 (9001) is the peer port of node 0, and 0x232A that of node 1.
 	table := `sl local_address rem_address st tx_queue:rx_queue tr:when retrnsmt uid timeout inode
 0: 0100007F:8001 0100007F:232A 01 0:0 0:0 0 0 0 11
 1: 0100007F:8002 0100007F:2329 01 0:0 0:0 0 0 0 12
@@ -244,7 +258,8 @@ func TestFilterPassesOnlyConnectionsBetweenOtherNodes(t *testing.T) {
 -A INPUT -p tcp --sport 9001:9006 --dport 1:65535 -j DROP
 COMMIT
 `
-	if got := filter(table, []string{"11", "12"}, 0, 6); got != want {
+	allowedInodes, isolatedNode, nodeCount := []string{"11", "12"}, 0, 6
+	if got := filter(table, allowedInodes, isolatedNode, nodeCount); got != want {
 		t.Errorf("got\n%s", got)
 	}
 }

@@ -1,3 +1,6 @@
+// This file sends the operations of a linearizability test to a node, and records their outcomes. An operation is acknowledged
+// (it took effect), refused (it must have no effect), or unknown (it may take effect at any later time, or never).
+
 package main
 
 import (
@@ -11,9 +14,11 @@ import (
 	"github.com/redis/go-redis/v9/maintnotifications"
 )
 
-// replyTimeout is longer than any fault: a late acknowledgement constrains a history more than a timeout does.
+// replyTimeout is longer than any injected fault, so that clients get late replies instead of timing out. A reply lets the checker
+// verify more than an unknown outcome does.
 const replyTimeout = 15 * time.Second
 
+// unlockScript deletes a lock only if it still has the caller's value.
 const unlockScript = `if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0`
 
 // client is one connection to one node. It never sends a command twice.
@@ -64,7 +69,8 @@ func (c *client) close() {
 	}
 }
 
-// execute sends op on the open connection and fills in its result. The error is a reply that the documentation does not allow.
+// execute sends op on the open connection, and returns op with its call time, return time, outcome and reply. It returns an error
+// only if the node sends an error reply that the documentation does not allow.
 func (c *client) execute(key string, op operation, now func() time.Duration) (operation, error) {
 	op.node, op.call = c.node, now()
 	reply, err := c.send(context.Background(), key, op)
@@ -75,6 +81,7 @@ func (c *client) execute(key string, op operation, now func() time.Duration) (op
 		op.reply = text(op.command, reply)
 		return op, nil
 	case errors.Is(err, redis.TxFailedErr), errors.Is(err, errNotSent):
+		// A watched key has changed, or the transaction failed before its EXEC was sent.
 		op.outcome, op.reply, err = refused, err.Error(), nil
 	case errors.As(err, &serverError):
 		op.reply = err.Error()
@@ -83,6 +90,7 @@ func (c *client) execute(key string, op operation, now func() time.Duration) (op
 		op.outcome, op.reply, err = unknown, err.Error(), nil
 		c.close()
 	}
+	// A failed read never has an effect, whatever the error.
 	if op.command.isRead() {
 		op.outcome = refused
 	}
@@ -91,12 +99,14 @@ func (c *client) execute(key string, op operation, now func() time.Duration) (op
 
 func (c *client) send(ctx context.Context, key string, op operation) (any, error) {
 	if op.command.isTransaction() {
+		// For a transaction, key names a group of keys, and op.argument describes the steps.
 		replies, err := c.transact(ctx, key, op.argument)
 		return transactionText(replies), err
 	}
 	return c.redis.Do(ctx, request(key, op)...).Result()
 }
 
+// request returns the Redis command for op.
 func request(key string, op operation) []any {
 	switch op.command {
 	case set, rpush, incrBy:
@@ -115,7 +125,8 @@ func request(key string, op operation) []any {
 	return []any{op.command.String(), key}
 }
 
-// text converts a reply for the model. An MGET with two equal values becomes that value.
+// text converts a reply to the string that Porcupine's model of a key expects. The model treats the two keys of an MSET as one
+// register, so an MGET that returns two equal values becomes that single value.
 func text(c command, reply any) string {
 	if c == setNX {
 		if reply == nil {
@@ -139,7 +150,7 @@ func text(c command, reply any) string {
 	return fmt.Sprint(reply)
 }
 
-// outcomeOf follows the table of errors in docs/redis.md.
+// outcomeOf returns the outcome that an error reply implies, according to the table of errors in docs/redis.md.
 func outcomeOf(c command, message string) (outcome, error) {
 	switch prefix, _, _ := strings.Cut(message, " "); prefix {
 	case "UNCERTAIN", "IOERR":
@@ -150,7 +161,7 @@ func outcomeOf(c command, message string) (outcome, error) {
 		}
 		return refused, nil
 	case "LOADING", "OVERLOADED", "TRYAGAIN", "DISKFULL":
-		if c == mset { // The other key may have been written.
+		if c == mset { // One of its two keys may have been written.
 			return unknown, nil
 		}
 		return refused, nil

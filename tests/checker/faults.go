@@ -20,10 +20,10 @@ const (
 	scale     fault = "scale"
 )
 
-// requiredFaults are the faults of the shortest run. It scales twice, and so both out and in.
+// requiredFaults are injected even in the shortest run. scale is listed twice, so that the ring both grows and shrinks.
 var requiredFaults = []fault{pause, pause, pause, pause, kill, partition, scale, scale}
 
-// randomFaults are drawn with equal probability after them. Scaling is rare, because it takes the longest.
+// randomFaults is the pool from which further faults are drawn, after requiredFaults. Scaling is rare, because it takes the longest.
 var randomFaults = slices.Concat(slices.Repeat([]fault{pause, pause, pause, kill, partition}, 3), []fault{scale})
 
 // event is an entry of the fault timeline.
@@ -43,11 +43,13 @@ func inject(ctx context.Context, f fault, s system, now func() time.Duration) (s
 	if f == pause {
 		return description, pauseProcess(ctx, s.pid(node))
 	}
+	// The other faults apply only to an Annulus ring, not to the redis-server that serves as a control.
 	r := s.(*ring)
 	switch f {
 	case kill:
-		// The supervisor restarts the node as soon as it resumes.
-		err := suspend(r.command.Process.Pid, func() error {
+		// The supervisor process restarts any node that dies. Suspend the supervisor to keep the node down for a while.
+		supervisorPid := r.command.Process.Pid
+		err := suspend(supervisorPid, func() error {
 			err := syscall.Kill(r.pid(node), syscall.SIGKILL)
 			sleep(ctx, randomDuration(0, 3*time.Second))
 			return err
@@ -55,15 +57,18 @@ func inject(ctx context.Context, f fault, s system, now func() time.Duration) (s
 		if err != nil {
 			return description, err
 		}
-		killed := r.pid(node)
-		return description, await(ctx, "a restart after the "+description, func() bool { return syscall.Kill(killed, 0) != nil })
+		killedPid := r.pid(node)
+		// Signal 0 fails once the supervisor has reaped the killed process.
+		isReaped := func() bool { return syscall.Kill(killedPid, 0) != nil }
+		return description, await(ctx, "a restart after the "+description, isReaped)
 	case partition:
 		return description, isolate(ctx, r, node, randomDuration(500*time.Millisecond, 5*time.Second))
 	}
 	return scaleRing(ctx, r, now)
 }
 
-// scaleRing adds or removes a node. Meanwhile it pauses one of the nodes that stay.
+// scaleRing adds or removes a node at random if the ring has its initial size, ringSize. Otherwise it restores that size.
+// Meanwhile it pauses one of the nodes that stay. It returns once the rebalancing is complete.
 func scaleRing(ctx context.Context, r *ring, now func() time.Duration) (string, error) {
 	nodes := ringSize
 	if r.size() == ringSize {

@@ -16,22 +16,24 @@ const (
 	jitterMax = 3 * time.Millisecond
 )
 
-// load is a client for each workload and node. All send a burst at the same ticks, so requests race even at a low rate.
+// load runs one client for each pair of a workload and a node. A tick occurs once per interval, and all clients send a burst
+// of operations at each tick, so requests race even at a low rate.
 type load struct {
 	start    time.Time
 	interval time.Duration
-	series   []*keySeries
+	series   []*keySeries // one for each workload: it chooses the keys and operations
 	clients  sync.WaitGroup
 	report   *report
 }
 
 func startLoad(ctx context.Context, s scenario, r *report) *load {
 	averageBurst := float64(1+burstMax) / 2
-	perTick := float64(len(s.workloads)*s.system.size()) * averageBurst
-	l := &load{start: time.Now(), interval: time.Duration(perTick / s.rate * float64(time.Second)), report: r}
+	operationsPerTick := float64(len(s.workloads)*s.system.size()) * averageBurst
+	l := &load{start: time.Now(), interval: time.Duration(operationsPerTick / s.rate * float64(time.Second)), report: r}
 	for _, w := range s.workloads {
 		series := &keySeries{workload: w}
 		l.series = append(l.series, series)
+		// This includes a node that exists only after scaling out. Its client is idle while it cannot connect.
 		for node := range s.system.sizeMax() {
 			l.clients.Go(func() { l.runClient(ctx, s.client(node), series) })
 		}
@@ -41,34 +43,36 @@ func startLoad(ctx context.Context, s scenario, r *report) *load {
 
 func (l *load) now() time.Duration { return time.Since(l.start) }
 
-// awaitTick sleeps until a random time within spread after the next tick. It returns false if the run was stopped.
-func (l *load) awaitTick(ctx context.Context, spread time.Duration) bool {
-	return sleep(ctx, l.interval-l.now()%l.interval+rand.N(spread))
+// awaitTick sleeps until the next tick, plus a random delay of less than delayMax. It returns false if the run was stopped.
+func (l *load) awaitTick(ctx context.Context, delayMax time.Duration) bool {
+	return sleep(ctx, l.interval-l.now()%l.interval+rand.N(delayMax))
 }
 
-func (l *load) runClient(ctx context.Context, c *client, s *keySeries) {
+func (l *load) runClient(ctx context.Context, c *client, series *keySeries) {
 	defer c.close()
 	for l.awaitTick(ctx, jitterMax) {
 		for left := 1 + rand.IntN(burstMax); left > 0 && c.connect() == nil; left-- {
-			key, op := s.start(c.node)
+			key, op := series.start(c.node)
 			op, err := c.execute(key.name, op, l.now)
 			if err != nil {
 				l.report.fail(fmt.Errorf("%s at node-%d: %w", key.name, c.node, err))
 			}
-			s.finish(key, op)
+			series.finish(key, op)
 		}
 	}
 }
 
-// readRetired reads each retired key at every node, and returns these keys. This exposes writes that were lost or applied late.
-func (l *load) readRetired(ctx context.Context, s scenario, hasStopped bool) ([]*key, error) {
+// readRetired reads each newly retired key at every node, and returns the keys. A key is retired when the clients have
+// finished with it. The final reads expose writes that were lost or applied late. Set clientsHaveStopped to include the keys
+// that were still in use.
+func (l *load) readRetired(ctx context.Context, s scenario, clientsHaveStopped bool) ([]*key, error) {
 	var (
 		keys    []*key
 		readers sync.WaitGroup
 	)
 	failures := make([]error, len(l.series)*s.system.size())
 	for i, series := range l.series {
-		retired := series.takeRetired(hasStopped)
+		retired := series.takeRetired(clientsHaveStopped)
 		keys = append(keys, retired...)
 		for node := range s.system.size() {
 			readers.Go(func() { failures[node*len(l.series)+i] = l.readAll(ctx, s.client(node), series, retired) })
@@ -78,22 +82,25 @@ func (l *load) readRetired(ctx context.Context, s scenario, hasStopped bool) ([]
 	return keys, errors.Join(failures...)
 }
 
-func (l *load) readAll(ctx context.Context, c *client, s *keySeries, keys []*key) error {
+// readAll adds a final read to the history of each key. It retries each read until the node acknowledges it.
+func (l *load) readAll(ctx context.Context, c *client, series *keySeries, keys []*key) error {
 	defer c.close()
+	const noValue = 0
+	readCommand := series.workload.commands[0]
 	for _, key := range keys {
 		op := operation{outcome: refused, reply: "no connection"}
 		err := await(ctx, fmt.Sprintf("a final read of %s at node-%d", key.name, c.node), func() bool {
 			if c.connect() == nil {
 				var err error
-				op, err = c.execute(key.name, newOperation(s.workload.commands[0], 0), l.now)
-				l.report.fail(err)
+				op, err = c.execute(key.name, newOperation(readCommand, noValue), l.now)
+				l.report.fail(err) // ignores nil
 			}
 			return op.outcome == acknowledged
 		})
 		if err != nil {
 			return fmt.Errorf("%w: %s", err, op.reply)
 		}
-		s.addFinalRead(key, op)
+		series.addFinalRead(key, op)
 	}
 	return nil
 }
@@ -113,7 +120,7 @@ const (
 	pollInterval = 100 * time.Millisecond
 )
 
-// await polls until isDone.
+// await polls until isDone returns true, and fails after awaitTimeout. The error message quotes condition.
 func await(ctx context.Context, condition string, isDone func() bool) error {
 	for start := time.Now(); !isDone(); {
 		if time.Since(start) > awaitTimeout {

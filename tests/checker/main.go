@@ -1,5 +1,5 @@
 // The checker runs clients against real Annulus nodes under faults, and checks the history of each key with Porcupine.
-// See README.md.
+// It re-executes itself in a sandbox: new network, process and mount namespaces, which confine the faults. See README.md.
 package main
 
 import (
@@ -18,6 +18,7 @@ import (
 	"github.com/redis/go-redis/v9/logging"
 )
 
+// checkTimeout limits how long Porcupine may take to check one history.
 const checkTimeout = 30 * time.Second
 
 type options struct {
@@ -49,27 +50,32 @@ func parseFlags(arguments []string) (options, error) {
 	minutes := flags.Float64("minutes", 0, "minimum duration of the scenario annulus; each kind of fault is injected in any case")
 	rate := flags.Float64("rate", 200, "operations per second of all clients together")
 	consistency := flags.String("consistency", "", "arguments of ANNULUS CONSISTENCY for the scenario annulus, such as \"2 2 STRICT\"")
-	names := flags.String("scenarios", "redis,weak,annulus", "scenarios to run")
+	scenarioNames := flags.String("scenarios", "redis,weak,annulus", "scenarios to run")
 	workloadNames := flags.String("workloads", "register,mixed,list,lock,pair,append,bank", "workloads of the scenario annulus")
 	faultNames := flags.String("faults", "pause,kill,partition,scale", "faults of the scenario annulus")
 	anomalyNames := flags.String("tolerate", "torn-mget", "anomalies that are counted, but do not fail the run; may be empty")
 	_ = flags.Parse(arguments) // It exits after an error.
 
-	chosen, workloadError := choose(*workloadNames, workloads, func(w workload) string { return w.name })
+	chosenWorkloads, workloadError := choose(*workloadNames, workloads, func(w workload) string { return w.name })
+	// requiredFaults lists the faults that even the shortest run injects.
 	faults, faultError := choose(*faultNames, requiredFaults, func(f fault) string { return string(f) })
+	// A torn MGET returns the values of different MSETs, which is allowed while one of the MSETs is unacknowledged.
 	tolerated, anomalyError := choose(*anomalyNames, []anomaly{tornMGET}, func(a anomaly) string { return string(a) })
 	strict, lenient := checker{timeout: checkTimeout}, checker{tolerated, checkTimeout}
-	scenarios, scenarioError := choose(*names, []scenario{
+	scenarios, scenarioError := choose(*scenarioNames, []scenario{
+		// A control: a single Redis server must pass, with no anomaly tolerated.
 		{
 			name: "redis", system: &redisServer{}, workloads: workloads, faults: []fault{pause, pause},
 			duration: 5 * time.Second, rate: 2000, checker: strict,
 		},
+		// A control: with r = w = 1, the checker must find a violation in the first workload, "register".
 		{
 			name: "weak", system: &ring{program: *node}, workloads: workloads[:1], faults: []fault{partition},
 			duration: 2 * time.Minute, rate: 200, checker: lenient, consistency: "1 1 STRICT", expectsViolation: true,
 		},
+		// The actual test.
 		{
-			name: "annulus", system: &ring{program: *node}, workloads: chosen, faults: faults,
+			name: "annulus", system: &ring{program: *node}, workloads: chosenWorkloads, faults: faults,
 			duration: time.Duration(*minutes * float64(time.Minute)), rate: *rate, checker: lenient, consistency: *consistency,
 		},
 	}, func(s scenario) string { return s.name })
@@ -78,7 +84,7 @@ func parseFlags(arguments []string) (options, error) {
 	case err != nil:
 	case flags.NArg() > 0:
 		err = fmt.Errorf("unexpected argument %q", flags.Arg(0))
-	case len(scenarios) == 0 || len(chosen) == 0 || len(faults) == 0:
+	case len(scenarios) == 0 || len(chosenWorkloads) == 0 || len(faults) == 0:
 		err = errors.New("a run needs at least one scenario, one workload and one fault")
 	case !(1 <= *rate && *rate <= 100_000):
 		err = errors.New("-rate must be between 1 and 100000")

@@ -20,8 +20,8 @@ const sandboxVariable = "ANNULUS_CHECKER_SANDBOX"
 
 func isInSandbox() bool { return os.Getpid() == 1 && os.Getenv(sandboxVariable) != "" }
 
-// runInSandbox runs this program again in new network, process and mount namespaces, and returns its exit code. There, signals
-// and packet filters reach only the run's own processes, and the kernel kills them all when the program exits.
+// runInSandbox runs this program again in new network, process and mount namespaces, and returns its exit code. Inside them,
+// signals and packet filters reach only this test's processes, and the kernel kills all of those when the program exits.
 func runInSandbox() (int, error) {
 	runtime.LockOSThread() // Pdeathsig is tied to the thread.
 	child := exec.Command("/proc/self/exe", os.Args[1:]...)
@@ -49,29 +49,32 @@ func prepareSandbox() error {
 	return execute("", "ip", "link", "set", "lo", "up")
 }
 
-// isolate drops all packets between a node and its peers for a time. Clients still reach the node.
+// isolate drops all packets between a node and its peers for the given duration. Clients still reach the node.
 //
-// All nodes have the same address, so a connection is identified by the process that opened it. The filter drops all peer
-// traffic except for the connections between other nodes, and is updated when these open new ones.
+// All nodes have the same IP address, so a connection is identified by the process that opened it. The packet filter drops all
+// traffic on the peer ports, except on the connections that the other nodes and the ring's supervisor (`annulus-node dev`) have
+// opened to nodes that are not isolated. The filter is updated when they open new connections.
 func isolate(ctx context.Context, r *ring, node int, duration time.Duration) (err error) {
-	defer func() { err = errors.Join(err, execute("*filter\nCOMMIT\n", "iptables-restore")) }()
-	installed := ""
+	const noRules = "*filter\nCOMMIT\n"
+	defer func() { err = errors.Join(err, execute(noRules, "iptables-restore")) }()
+	installedRules := ""
 	for end := time.Now().Add(duration); time.Now().Before(end); {
 		table, err := os.ReadFile("/proc/net/tcp")
 		if err != nil {
 			return err
 		}
-		allowed := socketsOf(r.command.Process.Pid)
+		supervisorPid := r.command.Process.Pid
+		allowed := socketsOf(supervisorPid)
 		for other := range r.size() {
 			if other != node {
 				allowed = append(allowed, socketsOf(r.pid(other))...)
 			}
 		}
-		if rules := filter(string(table), allowed, node, r.sizeMax()); rules != installed {
+		if rules := filter(string(table), allowed, node, r.sizeMax()); rules != installedRules {
 			if err := execute(rules, "iptables-restore"); err != nil {
 				return err
 			}
-			installed = rules
+			installedRules = rules
 		}
 		if !sleep(ctx, pollInterval) {
 			break
@@ -85,7 +88,7 @@ func socketsOf(pid int) []string {
 	var inodes []string
 	descriptors, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fd/*", pid))
 	for _, descriptor := range descriptors {
-		target, _ := os.Readlink(descriptor) // It may have been closed.
+		target, _ := os.Readlink(descriptor) // The descriptor may have been closed since Glob.
 		if inode, isSocket := strings.CutPrefix(target, "socket:["); isSocket {
 			inodes = append(inodes, strings.TrimSuffix(inode, "]"))
 		}
@@ -93,8 +96,8 @@ func socketsOf(pid int) []string {
 	return inodes
 }
 
-// filter returns rules that drop all peer traffic but that of the allowed sockets with nodes other than the isolated one.
-// table is the content of /proc/net/tcp.
+// filter returns iptables rules that drop all traffic on the peer ports, where node i listens on peerPort+i. A connection is
+// exempt if its socket's inode is in allowed and it does not lead to the isolated node. table is the content of /proc/net/tcp.
 func filter(table string, allowed []string, isolated, nodes int) string {
 	port := func(address string) int {
 		_, hex, _ := strings.Cut(address, ":")
@@ -102,29 +105,29 @@ func filter(table string, allowed []string, isolated, nodes int) string {
 		return int(port)
 	}
 	var rules []string
-	rule := func(from, to any, target string) {
+	addRules := func(from, to any, target string) {
 		rules = append(rules, fmt.Sprintf("-A INPUT -p tcp --sport %v --dport %v -j %s\n", from, to, target),
 			fmt.Sprintf("-A INPUT -p tcp --sport %v --dport %v -j %s\n", to, from, target))
 	}
 	for line := range strings.Lines(table) {
-		fields := strings.Fields(line)
+		fields := strings.Fields(line) // 1: local address, 2: remote address, 9: inode
 		if len(fields) < 10 || !slices.Contains(allowed, fields[9]) {
 			continue
 		}
 		local, remote := port(fields[1]), port(fields[2])
 		if peer := remote - peerPort; 0 <= peer && peer < nodes && peer != isolated {
-			rule(local, remote, "ACCEPT")
+			addRules(local, remote, "ACCEPT")
 		}
 	}
 	slices.Sort(rules)
-	rule("1:65535", fmt.Sprintf("%d:%d", peerPort, peerPort+nodes-1), "DROP")
+	addRules("1:65535", fmt.Sprintf("%d:%d", peerPort, peerPort+nodes-1), "DROP")
 	return "*filter\n" + strings.Join(rules, "") + "COMMIT\n"
 }
 
-// execute runs a program to its end.
-func execute(input, program string, arguments ...string) error {
+// execute runs a program with stdin as its standard input, and waits for it to exit.
+func execute(stdin, program string, arguments ...string) error {
 	command := exec.Command(program, arguments...)
-	command.Stdin = strings.NewReader(input)
+	command.Stdin = strings.NewReader(stdin)
 	if output, err := command.CombinedOutput(); err != nil {
 		return fmt.Errorf("%s: %w: %s", program, err, output)
 	}

@@ -1,3 +1,7 @@
+// This file checks the history of each key for linearizability, and reports the results of a scenario: one test run, in which several
+// workloads run while faults are injected. A finding is a violation, a check that timed out (inconclusive), or an anomaly that the
+// scenario tolerates. An excerpt is a shortened history that still shows the finding.
+
 package main
 
 import (
@@ -16,11 +20,11 @@ import (
 const (
 	// savedMax limits the histories that are saved and printed, for each workload and kind of finding. All are counted.
 	savedMax = 5
-	// failuresMax limits the other failures that are retained.
+	// failuresMax limits the retained errors that are not findings, such as unexpected replies.
 	failuresMax = 20
 	// acknowledgedMin is the number of reads, and of writes, that each workload needs for its result to count.
 	acknowledgedMin = 50
-	// faultLookback is how long before an excerpt a fault may have ended to be printed with it.
+	// faultLookback selects the faults to print with an excerpt: it includes those that ended up to this long before the excerpt.
 	faultLookback = 5 * time.Second
 )
 
@@ -31,8 +35,10 @@ const (
 
 // tally counts what happened in one workload.
 type tally struct {
+	// reads and writes count acknowledged operations. unknown counts failed operations that may have taken effect, and refused
+	// counts those that must have had no effect.
 	keys, reads, writes, unknown, refused int
-	// findings counts keys by violation, inconclusive or anomaly.
+	// findings is the number of keys with each kind of finding.
 	findings map[string]int
 }
 
@@ -72,7 +78,7 @@ func (r *report) addFault(f fault, e event) {
 	r.timeline = append(r.timeline, e)
 }
 
-// addKey checks the complete history of a key.
+// addKey checks the complete history of a key, and records the findings.
 func (r *report) addKey(k *key) {
 	t := r.tallies[k.workload.name]
 	t.keys++
@@ -106,14 +112,16 @@ func (r *report) addKey(k *key) {
 	}
 }
 
-// save writes a history and its visualization, and prints an excerpt unless the finding is tolerated.
+// save writes a history and its visualization, and prints an excerpt unless the finding is a tolerated anomaly. v.evidence is the
+// illegal or inconclusive part of the history. For an anomaly, it is the whole history.
 func (r *report) save(k *key, finding string, v verdict) error {
-	short, path := v.evidence, filepath.Join(r.directory, finding+"-"+k.name)
+	shown, path := v.evidence, filepath.Join(r.directory, finding+"-"+k.name)
 	if finding != inconclusive {
-		short = excerpt(v.evidence).withSourceWrites(k.history)
+		// Shorten the history, and then add back the writes whose values it reads.
+		shown = excerpt(v.evidence).withSourceWrites(k.history)
 	}
-	text := fmt.Sprintf("%s: key %s (%s.txt)\n%s  faults:\n", finding, k.name, path, short)
-	for _, e := range r.faultsNear(short) {
+	text := fmt.Sprintf("%s: key %s (%s.txt)\n%s  faults:\n", finding, k.name, path, shown)
+	for _, e := range r.faultsNear(shown) {
 		text += e.String()
 	}
 	if strings.HasSuffix(text, "faults:\n") {
@@ -126,11 +134,13 @@ func (r *report) save(k *key, finding string, v verdict) error {
 	return errors.Join(os.WriteFile(path+".txt", []byte(text), 0o644), r.visualize(v.evidence, path+".html"))
 }
 
+// faultsNear returns the faults that overlap h, or that ended at most faultLookback before it.
 func (r *report) faultsNear(h history) []event {
+	// unknownStart is not a real operation: it stands for the operations that an excerpt omits.
 	h = h.without(func(op operation) bool { return op.command == unknownStart })
-	first := h.times(func(op operation) time.Duration { return op.call })[0]
-	last := slices.Max(h.times(func(op operation) time.Duration { return op.ret }))
-	return slices.DeleteFunc(slices.Clone(r.timeline), func(e event) bool { return e.end < first-faultLookback || e.start > last })
+	firstCall := h.times(func(op operation) time.Duration { return op.call })[0]
+	lastReturn := slices.Max(h.times(func(op operation) time.Duration { return op.ret }))
+	return slices.DeleteFunc(slices.Clone(r.timeline), func(e event) bool { return e.end < firstCall-faultLookback || e.start > lastReturn })
 }
 
 func (r *report) visualize(h history, path string) error {
@@ -160,6 +170,7 @@ func (r *report) total(finding string) int {
 }
 
 func (r *report) print(s scenario) {
+	// tornMGET is the anomaly in which an MGET sees only part of an MSET.
 	const row = "%-9v %7v %8v %8v %8v %8v %10v %13v %10v\n"
 	fmt.Printf(row, "workload", "keys", "reads", "writes", "unknown", "refused", tornMGET, inconclusive, violation)
 	for _, w := range s.workloads {

@@ -12,12 +12,13 @@ import (
 )
 
 const (
-	// faultDelayMax is how long after a tick a fault starts at the latest, so that it hits requests in flight.
+	// faultDelayMax is the maximum delay between a tick and the start of a fault. A tick is a moment at which all clients send
+	// requests, so a fault that starts soon afterwards hits requests in flight.
 	faultDelayMax    = 15 * time.Millisecond
 	progressInterval = time.Minute
 )
 
-// scenario is one system under one load and its faults.
+// scenario is one test run: the servers under test (system), the clients' workloads, and the faults to inject.
 type scenario struct {
 	name      string
 	system    system
@@ -25,11 +26,12 @@ type scenario struct {
 	// faults are each injected once, in random order. More of the same kinds follow until duration is over.
 	faults   []fault
 	duration time.Duration
-	// rate is the number of operations per second of all clients together, without the final reads.
-	rate        float64
+	// rate is the number of operations per second of all clients together, not counting the reads of checkFinishedKeys.
+	rate float64
+	// consistency holds the arguments of ANNULUS CONSISTENCY. It is empty for the default.
 	consistency string
 	checker     checker
-	// expectsViolation makes it a control that ends, and passes, at the first violation.
+	// expectsViolation marks a negative control, which tests the checker: it stops and passes at the first linearizability violation.
 	expectsViolation bool
 }
 
@@ -46,6 +48,7 @@ func (s scenario) run(ctx context.Context, directory string) error {
 	if err := s.system.start(data); err != nil {
 		return err
 	}
+	// r.fail records an error as a failure of the run, and ignores nil.
 	r := newReport(s, directory)
 	if err := s.runLoadAndFaults(ctx, r); ctx.Err() != nil {
 		r.fail(errors.New("interrupted"))
@@ -81,17 +84,19 @@ func (s scenario) runLoadAndFaults(ctx context.Context, r *report) error {
 	if err != nil {
 		return err
 	}
-	return s.checkRetired(ctx, l, r, true)
+	const hasStopped = true
+	return s.checkFinishedKeys(ctx, l, r, hasStopped)
 }
 
 func (s scenario) injectFaults(ctx context.Context, l *load, r *report) error {
-	round, nextProgress := slices.Clone(s.faults), progressInterval
-	rand.Shuffle(len(round), func(a, b int) { round[a], round[b] = round[b], round[a] })
-	later := slices.DeleteFunc(slices.Clone(randomFaults), func(f fault) bool { return !slices.Contains(round, f) })
-	for i := 0; i < len(round) || l.now() < s.duration; i++ {
-		f := pick(later)
-		if i < len(round) {
-			f = round[i]
+	initial, nextProgress := slices.Clone(s.faults), progressInterval
+	rand.Shuffle(len(initial), func(a, b int) { initial[a], initial[b] = initial[b], initial[a] })
+	// After the initial faults, draw from the weighted list randomFaults, restricted to the kinds in this scenario.
+	repeatable := slices.DeleteFunc(slices.Clone(randomFaults), func(f fault) bool { return !slices.Contains(initial, f) })
+	for i := 0; i < len(initial) || l.now() < s.duration; i++ {
+		f := pick(repeatable)
+		if i < len(initial) {
+			f = initial[i]
 		}
 		if !sleep(ctx, randomDuration(0, time.Second)) || !l.awaitTick(ctx, faultDelayMax) {
 			return ctx.Err()
@@ -105,7 +110,8 @@ func (s scenario) injectFaults(ctx context.Context, l *load, r *report) error {
 		if err := s.system.awaitHealthy(ctx); err != nil {
 			return fmt.Errorf("after the %s: %w", description, err)
 		}
-		if err := s.checkRetired(ctx, l, r, false); err != nil || s.expectsViolation && r.total(violation) > 0 {
+		const hasStopped = false
+		if err := s.checkFinishedKeys(ctx, l, r, hasStopped); err != nil || s.expectsViolation && r.total(violation) > 0 {
 			return err
 		}
 		if l.now() > nextProgress {
@@ -116,7 +122,9 @@ func (s scenario) injectFaults(ctx context.Context, l *load, r *report) error {
 	return nil
 }
 
-func (s scenario) checkRetired(ctx context.Context, l *load, r *report, hasStopped bool) error {
+// checkFinishedKeys reads each retired key once more at every node, and checks the key's history. A workload uses one key for a
+// number of operations, and retires it when they have all returned. If the load hasStopped, the keys still in use are checked too.
+func (s scenario) checkFinishedKeys(ctx context.Context, l *load, r *report, hasStopped bool) error {
 	keys, err := l.readRetired(ctx, s, hasStopped)
 	for _, key := range keys {
 		r.addKey(key)

@@ -12,10 +12,11 @@ import (
 	"github.com/redis/go-redis/v9"
 )
 
-// A transaction is one operation on a group of keys in random slots. The model treats the group as one object, and a history of
-// it is linearizable exactly if its transactions are strictly serializable.
+// A transaction is one operation on a group of keys in random slots. The Porcupine model treats the group as one object. The group's
+// history is then linearizable if and only if its transactions are strictly serializable.
 //
-// The operation's argument is its form and its steps, such as "exec/RPUSH:2:100/LRANGE:0:". Its reply has a part for each step.
+// A transaction is encoded in operation.argument, for example as "exec/RPUSH:2:100/LRANGE:0:". The first part is the form (see below).
+// Each other part is a step, as COMMAND:KEY_INDEX:ARGUMENT. operation.reply joins the replies to the steps with stepSeparator.
 const (
 	groupSize     = 4
 	stepSeparator = "/"
@@ -23,12 +24,13 @@ const (
 
 // The forms in which a transaction is sent.
 const (
-	byExec   = "exec"   // MULTI and EXEC
-	byWatch  = "watch"  // WATCH and the reads, then the writes between MULTI and EXEC
-	byScript = "script" // EVAL
+	formExec   = "exec"   // MULTI and EXEC
+	formWatch  = "watch"  // WATCH and the reads, then the writes between MULTI and EXEC
+	formScript = "script" // EVAL
 )
 
-// stepsScript executes one command on each key. Each has three arguments: its name, and its own arguments or empty strings.
+// stepsScript executes one command on each key. ARGV has three entries per key: the command's name, and its two arguments after the
+// key. Unused arguments are empty strings.
 const stepsScript = `local replies = {}
 for i, key in ipairs(KEYS) do
 	local command = {ARGV[3 * i - 2], key}
@@ -39,14 +41,19 @@ for i, key in ipairs(KEYS) do
 end
 return replies`
 
-// step is one command of a transaction, on the key with this index in the group.
+// step is one command of a transaction, on one key of the group.
 type step struct {
 	command  command
-	key      int
+	keyIndex int
 	argument string
 }
 
-// drawTransaction returns the argument of a random transaction. The value is unique in its group. No key is in two steps.
+// drawTransaction returns a random encoded transaction of kind c. No key is in two steps, and value must be unique within the group.
+//
+//   - readLists reads all keys with LRANGE.
+//   - audit reads all keys with GET.
+//   - transfer subtracts value from one counter and adds it to another.
+//   - appendLists appends value to one list, and appends to or reads some of the other lists.
 func drawTransaction(c command, value int) string {
 	keys := rand.Perm(groupSize)
 	var steps []step
@@ -63,9 +70,9 @@ func drawTransaction(c command, value int) string {
 			steps = append(steps, pick([]step{{rpush, key, strconv.Itoa(value)}, {lrange, key, ""}}))
 		}
 	}
-	words := []string{pick([]string{byExec, byExec, byWatch, byScript, byScript})}
+	words := []string{pick([]string{formExec, formExec, formWatch, formScript, formScript})}
 	for _, s := range steps {
-		words = append(words, fmt.Sprintf("%s:%d:%s", s.command, s.key, s.argument))
+		words = append(words, fmt.Sprintf("%s:%d:%s", s.command, s.keyIndex, s.argument))
 	}
 	return strings.Join(words, stepSeparator)
 }
@@ -80,7 +87,8 @@ func parseTransaction(argument string) (form string, steps []step) {
 	return words[0], steps
 }
 
-// applyTransaction applies all steps at one instant. The state is the values of the group's keys, or one value that all have.
+// applyTransaction applies all steps at one instant. It returns the next state, and whether Redis could have given op's reply.
+// A state joins the values of the group's keys with stepSeparator. A state with a single value means that all keys have that value.
 func applyTransaction(state string, op operation) (string, bool) {
 	values := strings.Split(state, stepSeparator)
 	if len(values) == 1 {
@@ -94,22 +102,22 @@ func applyTransaction(state string, op operation) (string, bool) {
 		}
 	}
 	for i, s := range steps {
-		next, isLegal := apply(values[s.key], operation{command: s.command, argument: s.argument, outcome: op.outcome, reply: replies[i]})
+		next, isLegal := apply(values[s.keyIndex], operation{command: s.command, argument: s.argument, outcome: op.outcome, reply: replies[i]})
 		if !isLegal {
 			return state, false
 		}
-		values[s.key] = next
+		values[s.keyIndex] = next
 	}
 	return strings.Join(values, stepSeparator), true
 }
 
-func (s step) name(group string) string { return fmt.Sprintf("%s-%d", group, s.key) }
+func (s step) keyName(group string) string { return fmt.Sprintf("%s-%d", group, s.keyIndex) }
 
 func (s step) request(group string) []any {
-	return request(s.name(group), operation{command: s.command, argument: s.argument})
+	return request(s.keyName(group), operation{command: s.command, argument: s.argument})
 }
 
-// errNotSent is a failure before EXEC was sent.
+// errNotSent marks a failure before EXEC was sent, so the transaction has had no effect.
 var errNotSent = errors.New("EXEC was not sent")
 
 // transact sends a transaction, and returns the replies to its steps.
@@ -122,31 +130,33 @@ func (c *client) transact(ctx context.Context, group, argument string) ([]any, e
 	)
 	for _, s := range steps {
 		words := s.request(group)
-		keys, requests = append(keys, s.name(group)), append(requests, words)
+		keys, requests = append(keys, s.keyName(group)), append(requests, words)
+		// For stepsScript: omit the key (words[1]), and pad to three entries.
 		arguments = append(arguments, slices.Concat(words[:1], words[2:], []any{"", ""})[:3]...)
 	}
 	switch form {
-	case byScript:
+	case formScript:
 		return c.redis.Eval(ctx, stepsScript, keys, arguments...).Slice()
-	case byExec:
+	case formExec:
 		return multiExec(ctx, c.redis.TxPipeline(), requests)
 	}
+	// The remaining form is formWatch.
 	var replies []any
-	isSent := false
+	isExecSent := false
 	err := c.redis.Watch(ctx, func(tx *redis.Tx) (err error) {
-		replies, isSent, err = readThenWrite(ctx, tx, group, steps)
+		replies, isExecSent, err = readThenWrite(ctx, tx, group, steps)
 		return err
 	}, keys...)
-	if err != nil && !isSent {
+	if err != nil && !isExecSent {
 		err = fmt.Errorf("%w: %w", errNotSent, err)
 	}
 	return replies, err
 }
 
 // readThenWrite reads watched keys one by one, and then writes in one transaction. INCRBY becomes GET and SET.
-func readThenWrite(ctx context.Context, tx *redis.Tx, group string, steps []step) (replies []any, isSent bool, err error) {
+func readThenWrite(ctx context.Context, tx *redis.Tx, group string, steps []step) (replies []any, isExecSent bool, err error) {
 	replies = make([]any, len(steps))
-	// PING keeps a transaction without writes from being empty, which go-redis would not send.
+	// Steps that only read become PING. Otherwise a read-only transaction would be empty, and go-redis would not send it.
 	requests := slices.Repeat([][]any{{"PING"}}, len(steps))
 	for i, s := range steps {
 		switch s.command {
@@ -154,9 +164,9 @@ func readThenWrite(ctx context.Context, tx *redis.Tx, group string, steps []step
 			requests[i] = s.request(group)
 		case incrBy:
 			var balance int
-			balance, err = tx.Get(ctx, s.name(group)).Int()
+			balance, err = tx.Get(ctx, s.keyName(group)).Int()
 			amount, _ := strconv.Atoi(s.argument)
-			replies[i], requests[i] = balance+amount, []any{"SET", s.name(group), balance + amount}
+			replies[i], requests[i] = balance+amount, []any{"SET", s.keyName(group), balance + amount}
 		default:
 			read := redis.NewCmd(ctx, s.request(group)...)
 			err = tx.Process(ctx, read)
@@ -196,10 +206,11 @@ func multiExec(ctx context.Context, pipeline redis.Pipeliner, requests [][]any) 
 	return replies, err
 }
 
-// transactionText converts the replies to the steps for the model.
+// transactionText encodes the steps' replies as operation.reply. A missing key or an empty list is written as "nil".
 func transactionText(replies []any) string {
 	var parts []string
 	for _, reply := range replies {
+		// text treats all commands that a step can have alike, so lrange stands for any of them.
 		parts = append(parts, text(lrange, reply))
 		if parts[len(parts)-1] == absent {
 			parts[len(parts)-1] = "nil"

@@ -11,7 +11,8 @@ import (
 // workload is a mix of commands on a series of keys.
 type workload struct {
 	name string
-	// commands are drawn with equal probability. The first is the read.
+	// commands are drawn with equal probability. The first must be a read, because it is also used for the final
+	// reads that follow all other operations on a key.
 	commands []command
 }
 
@@ -21,13 +22,15 @@ var workloads = []workload{
 	{"list", []command{lrange, rpush}},
 	{"lock", []command{get, setNX, setNX}},
 	{"pair", []command{mget, mset}},
+	// These two run transactions over several hash slots. audit reads all accounts, and transfer moves an amount between two.
 	{"append", []command{readLists, appendLists, appendLists}},
 	{"bank", []command{audit, transfer, transfer}},
 }
 
-// keyLengths are the numbers of operations after which a key is retired. Short histories expose races on new keys, before
-// a later write hides their result. Long ones test longer sequences of operations.
-var keyLengths = []int{2, 3, 3, 4, 6, 6, 12, 24, 56}
+// historyLengths are the possible numbers of operations on one key. After that many, the key is retired, and the clients
+// move on to a new key. Short histories expose races on new keys, before a later write hides their result. Long histories
+// test longer sequences of operations.
+var historyLengths = []int{2, 3, 3, 4, 6, 6, 12, 24, 56}
 
 // valueStep keeps written values so far apart that INCR cannot reach one from another.
 const valueStep = 100
@@ -36,8 +39,8 @@ const valueStep = 100
 type key struct {
 	name     string
 	workload workload
-	length   int
-	started  int
+	length   int // number of operations after which the key is retired
+	started  int // number of operations that have started
 	history  history
 }
 
@@ -46,21 +49,22 @@ type keySeries struct {
 	workload workload
 	mutex    sync.Mutex
 	current  *key
-	keys     int
+	keyCount int
 	// retired are the keys whose operations have all returned.
 	retired []*key
 	// locks are the lock values that clients may hold on the current key, by node.
 	locks map[int]string
 }
 
-// start chooses the next operation of the client at a node.
+// start chooses the next operation of the client at a node. A client that may hold the lock releases it, with DEL or with
+// unlock, a compare-and-delete script.
 func (s *keySeries) start(node int) (*key, operation) {
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
 	if s.current == nil || s.current.started == s.current.length {
-		s.keys++
-		name := fmt.Sprintf("%s-%d", s.workload.name, s.keys)
-		s.current = &key{name: name, workload: s.workload, length: pick(keyLengths)}
+		s.keyCount++
+		name := fmt.Sprintf("%s-%d", s.workload.name, s.keyCount)
+		s.current = &key{name: name, workload: s.workload, length: pick(historyLengths)}
 		s.locks = map[int]string{}
 	}
 	s.current.started++
@@ -72,11 +76,11 @@ func (s *keySeries) start(node int) (*key, operation) {
 	return s.current, op
 }
 
-// newOperation returns an operation that writes value, if it writes one.
+// newOperation returns an operation for a command. Commands that write no value ignore value.
 func newOperation(c command, value int) operation {
 	switch {
 	case c.isTransaction():
-		return operation{command: c, argument: drawTransaction(c, value)}
+		return operation{command: c, argument: drawTransaction(c, value)} // random steps, encoded as text
 	case slices.Contains([]command{set, setNX, rpush, mset}, c):
 		return operation{command: c, argument: strconv.Itoa(value)}
 	}
@@ -102,12 +106,13 @@ func (s *keySeries) addFinalRead(k *key, op operation) {
 	k.history = append(k.history, op)
 }
 
-// takeRetired returns the keys that were retired since the last call. Once the clients have stopped, it adds the current key.
-func (s *keySeries) takeRetired(hasStopped bool) []*key {
+// takeRetired returns the keys that were retired since the last call. If the clients have stopped, it includes the
+// current key.
+func (s *keySeries) takeRetired(clientsHaveStopped bool) []*key {
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
 	keys := s.retired
-	if hasStopped && s.current != nil && len(s.current.history) < s.current.length {
+	if clientsHaveStopped && s.current != nil && len(s.current.history) < s.current.length {
 		keys = append(keys, s.current)
 	}
 	s.retired = nil

@@ -7,17 +7,18 @@
 #   target.sh                   only selects the cluster
 #   target.sh --up [--nodes K]  also starts it, unless it is an existing context
 #
-# The first matching rule applies:
-#   CONTEXT=NAME                   that context's cluster         ANNULUS_TARGET=context
-#   Docker and kind are available  a kind cluster named annulus   ANNULUS_TARGET=kind
-#   otherwise                      the cluster of up.sh           ANNULUS_TARGET=local
-# ANNULUS_TARGET=kind or ANNULUS_TARGET=local also selects a cluster. KUBECONFIG only sets where the context is looked up. The
-# tests replace and delete resources, so an existing cluster is never used unless it is named.
+# ANNULUS_TARGET (context, kind or local) selects the cluster. If it is not set, the first matching rule applies:
+#   CONTEXT=NAME                   that context's cluster                    ANNULUS_TARGET=context
+#   Docker and kind are available  a kind cluster named annulus              ANNULUS_TARGET=kind
+#   otherwise                      the cluster that up.sh runs on this host  ANNULUS_TARGET=local
+# KUBECONFIG selects no cluster: it is only used to look up CONTEXT. The tests replace and delete resources, so an existing cluster
+# is never used unless CONTEXT names it.
 #
 # Prints ANNULUS_TARGET, KUBECONFIG, KIND_CLUSTER (kind only) and IN. IN is the prefix for commands that access the cluster, and
-# is empty if none is needed.
+# is empty if no prefix is needed.
 set -euo pipefail
 folder=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
+# Defines die, say, $cache, and the local cluster's name ($cluster), run directory ($run) and binary directory ($bin).
 # shellcheck source=parts/settings.sh
 source "$folder/parts/settings.sh"
 kind_cluster=${KIND_CLUSTER:-annulus}
@@ -34,7 +35,7 @@ main() {
       *) die "unknown argument $1. Usage: target.sh [--up [--nodes K]]" ;;
     esac
   done
-  target=$(decide)
+  target=$(select_target)
   [[ $target != context || -n ${CONTEXT-} ]] || die "ANNULUS_TARGET=context needs CONTEXT=NAME"
   case $target in
     context | kind | local) "target_$target" "$up" "$nodes" ;;
@@ -42,7 +43,7 @@ main() {
   esac
 }
 
-decide() {
+select_target() {
   if [[ -n ${ANNULUS_TARGET-} ]]; then
     echo "$ANNULUS_TARGET"
   elif [[ -n ${CONTEXT-} ]]; then
@@ -54,34 +55,35 @@ decide() {
   fi
 }
 
-# Write a kubeconfig with only that context, so that no program can select another.
+# Writes a kubeconfig that contains only $CONTEXT, so that no program can select another context.
 target_context() {
-  local file=$cache/context.conf
+  local up=$1 file=$cache/context.conf
   mkdir -p "$cache"
   # KUBECONFIG may point to this same file.
-  (umask 077 && kubectl_of_host config view --raw --flatten --minify --context="$CONTEXT" >"$file.new") ||
+  (umask 077 && host_kubectl config view --raw --flatten --minify --context="$CONTEXT" >"$file.new") ||
     die "there is no context $CONTEXT"
   mv "$file.new" "$file"
-  if [[ $1 == true ]]; then
+  if [[ $up == true ]]; then
     say "using the existing cluster of context $CONTEXT"
-    KUBECONFIG=$file kubectl_of_host version >/dev/null || die "the cluster of context $CONTEXT is not responding"
+    KUBECONFIG=$file host_kubectl version >/dev/null || die "the cluster of context $CONTEXT is not responding"
   fi
-  print ANNULUS_TARGET=context "KUBECONFIG=$file" IN=
+  print_exports ANNULUS_TARGET=context "KUBECONFIG=$file" IN=
 }
 
 target_kind() {
-  local file=$cache/kind-$kind_cluster.conf
+  local up=$1 nodes=$2 file=$cache/kind-$kind_cluster.conf
   mkdir -p "$cache"
-  [[ $1 == false ]] || say "using the kind cluster $kind_cluster"
-  if [[ $1 == true ]] && ! kind get clusters 2>/dev/null | grep -qx "$kind_cluster"; then
-    kind_nodes "$2" | kind create cluster --name "$kind_cluster" --config=- --wait 120s >&2
+  [[ $up == false ]] || say "using the kind cluster $kind_cluster"
+  if [[ $up == true ]] && ! kind get clusters 2>/dev/null | grep -qx "$kind_cluster"; then
+    kind_config "$nodes" | kind create cluster --name "$kind_cluster" --config=- --wait 120s >&2
   fi
-  [[ $1 == false ]] || (umask 077 && kind get kubeconfig --name "$kind_cluster" >"$file")
-  print ANNULUS_TARGET=kind "KUBECONFIG=$file" "KIND_CLUSTER=$kind_cluster" IN=
+  [[ $up == false ]] || (umask 077 && kind get kubeconfig --name "$kind_cluster" >"$file")
+  print_exports ANNULUS_TARGET=kind "KUBECONFIG=$file" "KIND_CLUSTER=$kind_cluster" IN=
 }
 
-# One node, or a control plane and K workers in the zones a, b, c and so on, as with up.sh.
-kind_nodes() {
+# Prints the kind configuration for $1 nodes. A single node is also the control plane. Otherwise, the nodes are workers in the zones
+# a, b, c and so on, as with up.sh, and the control plane is an additional node.
+kind_config() {
   local number zones=abcdefghi
   printf 'kind: Cluster\napiVersion: kind.x-k8s.io/v1alpha4\nnodes:\n- role: control-plane\n'
   (($1 > 1)) || return 0
@@ -91,16 +93,18 @@ kind_nodes() {
 }
 
 target_local() {
-  if [[ $1 == true ]]; then
+  local up=$1 nodes=$2
+  if [[ $up == true ]]; then
     say "using the local cluster $cluster"
-    "$folder/up.sh" --nodes "$2" >&2
+    "$folder/up.sh" --nodes "$nodes" >&2
   fi
-  print ANNULUS_TARGET=local "KUBECONFIG=$run/admin.conf" "IN=$folder/in-cluster.sh"
+  print_exports ANNULUS_TARGET=local "KUBECONFIG=$run/admin.conf" "IN=$folder/in-cluster.sh"
 }
 
-kubectl_of_host() { PATH=$PATH:$bin command kubectl "$@"; }
+# Bypasses the kubectl function of settings.sh, which always accesses the local cluster.
+host_kubectl() { PATH=$PATH:$bin command kubectl "$@"; }
 
-print() {
+print_exports() {
   local assignment
   for assignment; do
     printf 'export %s=%q\n' "${assignment%%=*}" "${assignment#*=}"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs BullMQ's own tests against a three-node ring: with the prefix {bull}, which puts all keys into one hash slot, and with the
-# default prefix. Fails if a test passes only with {bull}.
+# Runs BullMQ's own tests twice against a three-node ring. The first run uses the key prefix {bull}, a hash tag that puts all keys
+# into one hash slot. The second run uses the default prefix, bull. Fails if a test passes only with {bull}.
 #
 #   bullmq.sh install             fetches the tests from BULLMQ_REPOSITORY, and installs their dependencies
 #   bullmq.sh [FILE...]           runs all test files, or the given ones, against the binary ANNULUS_NODE
@@ -25,15 +25,16 @@ if [ "${1:-}" = install ]; then
   exec touch "installed-$version"
 fi
 
-# ring PREFIX NAME [ARGUMENT...]: runs tests against a new ring, and reports to NAME.json and NAME.log.
+# Internal subcommand, which `run` below invokes: bullmq.sh ring PREFIX NAME [VITEST_ARGUMENT...]
+# Runs the tests with the key prefix PREFIX against a new ring, and writes the results to NAME.json and NAME.log.
 if [ "${1:-}" = ring ]; then
   ip link set lo up
   work=$(mktemp -d)
   "$ANNULUS_NODE" dev --nodes 3 --resp-port 6379 --dir "$work/ring" >"$work/ring.log" 2>&1 &
-  ring=$!
-  trap 'kill "$ring" 2>/dev/null || true; wait "$ring" || true; rm -rf "$work"' EXIT
+  ring_pid=$!
+  trap 'kill "$ring_pid" 2>/dev/null || true; wait "$ring_pid" || true; rm -rf "$work"' EXIT
   until grep -qs '^ready' "$work/ring.log"; do
-    kill -0 "$ring" 2>/dev/null || { cat "$work/ring.log" >&2; exit 1; }
+    kill -0 "$ring_pid" 2>/dev/null || { cat "$work/ring.log" >&2; exit 1; }
     sleep 0.1
   done
   cd "$source"
@@ -44,10 +45,10 @@ if [ "${1:-}" = ring ]; then
   exit
 fi
 
-# Some tests always connect to port 6379, so run them in a separate network namespace.
+# run PREFIX NAME [VITEST_ARGUMENT...]: runs the `ring` subcommand in a new network namespace, because some tests hard-code port 6379.
 run() { unshare --map-root-user --net "$0" ring "$@"; }
 
-# Prints the names of the tests that have passed in any of these runs.
+# passed NAME...: prints the tests that passed in any of the named runs.
 passed() {
   (cd "$source" && node -e 'for (const name of process.argv.slice(1))
     for (const test of require("./" + name + ".json").testResults.flatMap((file) => file.assertionResults))
@@ -61,9 +62,9 @@ default=$(passed default)
 echo "bullmq: $(grep -c . <<<"$tagged") tests passed with {bull}, $(grep -c . <<<"$default") with the default prefix; see $source/*.log"
 [ -n "$tagged" ]
 missing=$(comm -23 <(echo "$tagged") <(echo "$default"))
-# A test that times out leaves requests in flight, which can delay the tests after it.
+# Rerun the tests that passed only with {bull}. They may have been delayed by requests that an earlier, timed-out test left in flight.
 if [ -n "$missing" ]; then
-  # shellcheck disable=SC2001,SC2016 # It escapes the characters that are special in a regular expression.
+  # shellcheck disable=SC2001,SC2016 # sed escapes the characters that are special in a regular expression.
   run bull again "$@" -t "$(sed 's/[][\.*+?^$(){}|]/\\&/g' <<<"$missing" | paste -sd '|')"
   default=$(passed default again)
   missing=$(comm -23 <(echo "$tagged") <(echo "$default"))

@@ -1,9 +1,12 @@
 # shellcheck shell=bash
-# Runs a ring of processes on this machine. Sourced by run.sh.
+# Runs a ring of three node processes on this machine. Sourced by run.sh, which defines:
+#   $target      Cargo's target directory
+#   $scripts     a temporary directory
+#   offer NAME   saves standard input as the script $scripts/NAME, which the client tests call to disrupt the ring
 node=$target/debug/annulus-node
 [ -x "$node" ] || { echo "build annulus-node first: cargo build --workspace --bin annulus-node" >&2; exit 1; }
 export ANNULUS_HOST=127.0.0.1 ANNULUS_PORT=${ANNULUS_PORT:-17600}
-# As on Kubernetes, clients must authenticate, and read their credentials from this variable.
+# As on Kubernetes, clients must authenticate. They read their credentials from REDIS_URL.
 export REDIS_URL=redis://default:swordfish@$ANNULUS_HOST:$ANNULUS_PORT
 export ANNULUS_CA=$scripts/ring/tls/ca.crt
 echo 'user default on >swordfish allkeys allchannels +@all' >"$scripts/users.acl"
@@ -18,13 +21,14 @@ for _ in $(seq 300); do
 done
 export ANNULUS_NODES="127.0.0.1:$ANNULUS_PORT 127.0.0.1:$((ANNULUS_PORT + 1)) 127.0.0.1:$((ANNULUS_PORT + 2))"
 
-# Kills nodes 1 and 2 alternately. The supervisor restarts them.
+# Each call kills one node, alternating between nodes 1 and 2. The supervisor restarts the node.
 offer kill <<KILL
 which=\$(cat "$scripts/which" 2>/dev/null || echo 1)
 echo \$((3 - which)) >"$scripts/which"
 "$node" dev status --json --dir "$ring" | python3 -c 'import json, os, signal, sys
 os.kill(json.load(sys.stdin)["nodes"][int(sys.argv[1])]["pid"], signal.SIGKILL)' "\$which"
 KILL
+# Scales the ring to the number of nodes in the first argument.
 offer scale <<SCALE
 timeout 120 "$node" dev scale "\$1" --dir "$ring" >/dev/null
 SCALE

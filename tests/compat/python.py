@@ -1,4 +1,8 @@
-"""redis-py against a ring: one connection, a pool, the cluster client, both protocols, while the ring changes and nodes die."""
+"""Tests redis-py's standalone and cluster clients with RESP2 and RESP3, also while the ring is scaled and nodes are killed.
+
+run.sh sets the environment variables. Three of them are shell commands that disrupt the ring: ANNULUS_RESIZE scales it to five nodes
+and back to three, ANNULUS_KILL kills a node, and ANNULUS_TROUBLE kills nodes while the ring is scaled.
+"""
 
 import os
 import subprocess
@@ -17,7 +21,7 @@ LOGIN = {key: value for key, value in redis.connection.parse_url(URL).items() if
 NODES = [address.rsplit(":", 1) for address in os.environ["ANNULUS_NODES"].split()]
 
 
-def plain(client):
+def check_commands(client):
     client.delete("py:s", "py:n", "py:set", "py:h", "py:lock", "py:f")
     assert client.set("py:s", "v", ex=100) is True
     assert client.get("py:s") == b"v"
@@ -51,83 +55,83 @@ def plain(client):
     assert "annulus_version" in client.info() if not isinstance(client, RedisCluster) else True
 
 
-def keeps_copies():
-    """Client-side caching: what another client writes is soon read."""
-    keeper, writer = redis.Redis.from_url(URL, protocol=3, cache_config=CacheConfig()), redis.Redis.from_url(URL)
+def check_client_side_cache():
+    """A client with a local cache soon reads the value that another client has written."""
+    caching_client, writer = redis.Redis.from_url(URL, protocol=3, cache_config=CacheConfig()), redis.Redis.from_url(URL)
     for value in b"1", b"2", b"3":
-        writer.set("py:copy", value)
-        until = time.time() + 20
-        while keeper.get("py:copy") != value:
-            assert time.time() < until, "an old copy is kept"
+        writer.set("py:cached", value)
+        deadline = time.time() + 20
+        while caching_client.get("py:cached") != value:
+            assert time.time() < deadline, "the cached value is stale"
             time.sleep(0.01)
-    assert keeper.get_cache().size > 0, "nothing is kept"
+    assert caching_client.get_cache().size > 0, "nothing is cached"
 
 
-def threads(make):
-    """No increment is lost, whatever node takes it."""
-    make().delete("py:total")
+def check_concurrent_increments(connect):
+    """No increment is lost, whichever node receives it."""
+    connect().delete("py:total")
 
     def add():
-        client = make()
+        client = connect()
         for _ in range(100):
             client.incr("py:total")
 
     workers = [threading.Thread(target=add) for _ in range(6)]
     [worker.start() for worker in workers]
     [worker.join() for worker in workers]
-    assert int(make().get("py:total")) == 600, make().get("py:total")
+    assert int(connect().get("py:total")) == 600, connect().get("py:total")
 
 
-def through(name, what, client):
-    """Writes number after number while the script ANNULUS_<what> runs. What was acknowledged has to be there after."""
-    written, failed, number, pause = [], 0, 0, 0.0
-    began = last = time.time()
-    script = subprocess.Popen(os.environ[f"ANNULUS_{what}"], shell=True)
-    while script.poll() is None or time.time() < began + 6:
+def check_writes_during(disruption, client_name, client):
+    """Writes keys while the command in ANNULUS_<disruption> runs, and then checks that every acknowledged write can be read."""
+    written, failed, number, longest_pause = [], 0, 0, 0.0
+    started = last_success = time.time()
+    script = subprocess.Popen(os.environ[f"ANNULUS_{disruption}"], shell=True)
+    while script.poll() is None or time.time() < started + 6:
         number += 1
         try:
-            client.set(f"py:{name}:{what}:{number}", number)
+            client.set(f"py:{client_name}:{disruption}:{number}", number)
             written.append(number)
-            pause, last = max(pause, time.time() - last), time.time()
+            longest_pause, last_success = max(longest_pause, time.time() - last_success), time.time()
         except (redis.RedisError, OSError) as error:
             failed += 1
-            print(f"redis-py {name}: {error!r}")
+            print(f"redis-py {client_name}: {error!r}")
             time.sleep(0.05)
-    assert script.returncode == 0, f"the script {what} failed"
+    assert script.returncode == 0, f"the script {disruption} failed"
     for number in written:
         for attempt in range(100):
             try:
-                got = client.get(f"py:{name}:{what}:{number}")
+                got = client.get(f"py:{client_name}:{disruption}:{number}")
                 assert got == str(number).encode(), f"{number} is {got}"
                 break
             except (redis.RedisError, OSError):
                 time.sleep(0.1)
         else:
             raise AssertionError(f"{number} cannot be read")
-    print(f"redis-py {name}, {what}: {len(written)} written, {failed} failed, longest pause {pause:.1f} s")
-    assert len(written) >= 60, "too few"
-    assert what != "RESIZE" or failed == 0, "failures while nobody died"
+    print(f"redis-py {client_name}, {disruption}: {len(written)} written, {failed} failed, longest pause {longest_pause:.1f} s")
+    assert len(written) >= 60, "too few writes succeeded"
+    assert disruption != "RESIZE" or failed == 0, "writes failed although no node was killed"
 
 
 def main():
     retry = {"retry": Retry(ExponentialBackoff(cap=0.5), 20), "retry_on_error": [redis.ConnectionError, redis.TimeoutError]}
     for protocol in (2, 3):
-        plain(redis.Redis.from_url(URL, protocol=protocol))
-        plain(RedisCluster.from_url(URL, protocol=protocol))
-        print(f"redis-py {redis.__version__}, RESP{protocol}: plain and cluster")
-    keeps_copies()
-    print("redis-py: copies are forgotten")
+        check_commands(redis.Redis.from_url(URL, protocol=protocol))
+        check_commands(RedisCluster.from_url(URL, protocol=protocol))
+        print(f"redis-py {redis.__version__}, RESP{protocol}: standalone and cluster")
+    check_client_side_cache()
+    print("redis-py: cached values are invalidated")
     counter = iter(range(10**6))
-    threads(lambda: redis.Redis(*NODES[next(counter) % 3], **LOGIN))
-    threads(lambda: RedisCluster.from_url(URL))
+    check_concurrent_increments(lambda: redis.Redis(*NODES[next(counter) % 3], **LOGIN))
+    check_concurrent_increments(lambda: RedisCluster.from_url(URL))
     print("redis-py: no increment lost")
     cluster = RedisCluster.from_url(URL, socket_timeout=2)
-    through("cluster", "RESIZE", cluster)
-    through("cluster", "TROUBLE", cluster)
+    check_writes_during("RESIZE", "cluster", cluster)
+    check_writes_during("TROUBLE", "cluster", cluster)
     cluster = RedisCluster.from_url(URL, load_balancing_strategy=LoadBalancingStrategy.ROUND_ROBIN)
     cluster.set("py:r", "x")
     assert all(cluster.get("py:r") == b"x" for _ in range(20))
-    through("plain", "KILL", redis.Redis.from_url(URL, socket_timeout=2, **retry))
+    check_writes_during("KILL", "standalone", redis.Redis.from_url(URL, socket_timeout=2, **retry))
 
 
 sys.exit(main())

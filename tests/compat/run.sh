@@ -3,9 +3,9 @@
 # back, and nodes are killed. Libraries are installed outside the checkout. A language whose registry or tools are missing is
 # skipped with a message.
 #
-#   ONLY=go            one language
-#   WHERE=sidecar      through a sidecar; ONLY=sidecar measures its overhead
-#   WHERE=kubernetes   against a cluster that the operator runs, instead of processes on loopback; KEEP=1 leaves it up
+#   ONLY=go            run only the check with this name
+#   WHERE=sidecar      through a sidecar; with ONLY=sidecar as well, only measure the sidecar's overhead
+#   WHERE=kubernetes   against a cluster that the operator runs, instead of processes on loopback; KEEP=1 keeps that cluster
 set -euo pipefail
 
 here=$(cd "$(dirname "$0")" && pwd)
@@ -14,14 +14,18 @@ target=${CARGO_TARGET_DIR:-$here/../../target}
 only=${ONLY:-}
 where=${WHERE:-loopback}
 scripts=$(mktemp -d)
+# Where the JavaScript tests find their libraries.
 export ANNULUS_MODULES="$cache/javascript"
 mkdir -p "$cache"
+# A command prefix that runs a client inside the Kubernetes cluster's network. Only kubernetes.sh sets it.
 IN=
 
-# offer NAME: creates a script from standard input, which the clients call through the environment variables below.
+# offer NAME: saves standard input as the executable script $scripts/NAME. The files that are sourced below start the ring, and use
+# this function to define two scripts: `kill` kills one of two nodes alternately, and `scale N` scales the ring to N nodes.
 offer() { (echo '#!/usr/bin/env bash'; echo 'set -euo pipefail'; cat) >"$scripts/$1" && chmod +x "$scripts/$1"; }
 
-# The disruptions that clients must survive. They use `kill`, which kills a different node than the last time, and `scale`.
+# The disruptions that clients must survive, as shell commands that the client tests run. ANNULUS_TROUBLE kills a node during
+# each of two scaling operations.
 export ANNULUS_KILL="$scripts/kill"
 export ANNULUS_RESIZE="$scripts/scale 5 && $scripts/scale 3"
 export ANNULUS_TROUBLE="($scripts/scale 5 & sleep 1; $scripts/kill; wait \$!) && sleep 2 && ($scripts/scale 3 & sleep 1; $scripts/kill; wait \$!)"
@@ -34,7 +38,7 @@ kubernetes) source "$here/kubernetes.sh" ;;
 esac
 
 passed=0 failed=0 skipped=0
-# Arguments: name, install command, test command.
+# check NAME INSTALL RUN: runs the test command RUN. If the command INSTALL fails, the test is skipped instead.
 check() {
   local name=$1 install=$2 run=$3
   if [ -n "$only" ] && [ "$only" != "$name" ]; then return; fi
@@ -62,7 +66,9 @@ check java "rm -rf '$cache/java-src' && cp -r '$here/java' '$cache/java-src' && 
   "java -cp '$cache/java-src/target/classes:$cache/java-src/target/dependency/*' Compat"
 check rust "CARGO_TARGET_DIR='$target' cargo build --locked -q --manifest-path '$here/rust/Cargo.toml'" \
   "'$target/debug/annulus-compat'"
-# Only non-cluster clients work through a sidecar.
+
+# documented.sh runs the examples under the given headings of docs/connect.md, by default all. Through a sidecar, it runs only those
+# with non-cluster clients, because cluster clients do not work there.
 headings=
 if [ "$where" = sidecar ]; then
   check sidecar true "python3 '$here/sidecar.py'"
@@ -72,36 +78,39 @@ check documented "[ -x '$cache/python/bin/python' ] && [ -d '$cache/javascript/n
   $here/../packages.sh /usr/share/doc/ruby-redis=ruby-redis /usr/share/doc/php-redis=php-redis" \
   "$here/documented.sh $headings"
 
-# Popular libraries on top of Redis, used as in their quick starts: caches, sessions, locks, rate limits and queues.
-uses=$here/applications
+# Popular libraries on top of Redis, used as in their quick starts: caches, sessions, locks, rate limits and queues. These
+# checks are named LANGUAGE-uses.
+applications=$here/applications
 if [ "$where" != kubernetes ]; then
-  # The ring is scaled meanwhile. No node is killed, because subscribers could then miss a message, as with Redis.
-  while [ ! -e "$scripts/settle" ] && eval "$ANNULUS_RESIZE"; do sleep 1; done >/dev/null 2>&1 &
+  # Scale the ring up and down during these checks, until the file stop-resizing exists.
+  # No node is killed, because subscribers could then miss a message, as with Redis.
+  while [ ! -e "$scripts/stop-resizing" ] && eval "$ANNULUS_RESIZE"; do sleep 1; done >/dev/null 2>&1 &
   resizing=$!
 fi
-check python-uses "[ -x '$cache/python-uses/bin/python' ] || python3 -m venv '$cache/python-uses'; '$cache/python-uses/bin/pip' install -q -r '$uses/python.txt'" \
-  "'$cache/python-uses/bin/python' -W ignore '$uses/python.py'"
+check python-uses "[ -x '$cache/python-uses/bin/python' ] || python3 -m venv '$cache/python-uses'; '$cache/python-uses/bin/pip' install -q -r '$applications/python.txt'" \
+  "'$cache/python-uses/bin/python' -W ignore '$applications/python.py'"
 check javascript-uses "mkdir -p '$cache/javascript' && cd '$cache/javascript' && npm install --no-audit --no-fund --prefix . ioredis@5 redis@5 \
   @keyv/redis @socket.io/redis-adapter bee-queue bottleneck bull bullmq cache-manager connect-redis express express-rate-limit express-session keyv rate-limit-redis \
   rate-limiter-flexible redis-semaphore redlock@5.0.0-beta.2 socket.io socket.io-client unstorage" \
-  "node '$uses/javascript.mjs'"
-check go-uses "rm -rf '$cache/go-uses-src' && cp -r '$uses/go' '$cache/go-uses-src' && cd '$cache/go-uses-src' && go mod tidy && go build -o '$cache/go-uses' ." \
+  "node '$applications/javascript.mjs'"
+check go-uses "rm -rf '$cache/go-uses-src' && cp -r '$applications/go' '$cache/go-uses-src' && cd '$cache/go-uses-src' && go mod tidy && go build -o '$cache/go-uses' ." \
   "'$cache/go-uses'"
 check go-vet "[ -x '$cache/go' ] && [ -x '$cache/go-uses' ]" \
   "bash -c 'cd $cache/go-src && go vet . && cd $cache/go-uses-src && go vet .'"
-check java-uses "rm -rf '$cache/java-uses' && cp -r '$uses/java' '$cache/java-uses' && cd '$cache/java-uses' && mvn -q -B package dependency:copy-dependencies" \
+check java-uses "rm -rf '$cache/java-uses' && cp -r '$applications/java' '$cache/java-uses' && cd '$cache/java-uses' && mvn -q -B package dependency:copy-dependencies" \
   "java -cp '$cache/java-uses/target/classes:$cache/java-uses/target/dependency/*' Uses"
 check ruby-uses "$here/../packages.sh /usr/share/doc/ruby-sidekiq=ruby-sidekiq /usr/share/doc/ruby-sidekiq-cron=ruby-sidekiq-cron \
   /usr/share/doc/ruby-rack-attack=ruby-rack-attack /usr/share/doc/ruby-activesupport=ruby-activesupport /usr/share/doc/ruby-redis-rack=ruby-redis-rack /usr/share/doc/ruby-redis-namespace=ruby-redis-namespace" \
-  "ruby -W0 '$uses/ruby.rb'"
+  "ruby -W0 '$applications/ruby.rb'"
 check php-uses "$here/../packages.sh /usr/share/doc/php-illuminate-cache=php-illuminate-cache /usr/share/doc/php-symfony-cache=php-symfony-cache \
   /usr/share/doc/php-redis=php-redis /usr/share/doc/php-predis=php-predis /usr/share/doc/php-illuminate-queue=php-illuminate-queue \
   /usr/share/doc/php-illuminate-redis=php-illuminate-redis /usr/share/doc/php-illuminate-session=php-illuminate-session /usr/share/doc/php-symfony-lock=php-symfony-lock \
   /usr/share/doc/php-symfony-rate-limiter=php-symfony-rate-limiter /usr/share/doc/php-symfony-redis-messenger=php-symfony-redis-messenger" \
-  "php -d error_reporting=0 '$uses/php.php'"
+  "php -d error_reporting=0 '$applications/php.php'"
 
-if [ "$where" != kubernetes ]; then touch "$scripts/settle" && wait "$resizing" || true; fi
+if [ "$where" != kubernetes ]; then touch "$scripts/stop-resizing" && wait "$resizing" || true; fi
 
+# Migration from Redis. RIOT is one of the migration tools that are tested.
 export ANNULUS_RIOT="$cache/riot/target/dependency"
 check from-redis "$here/../packages.sh redis-server=redis-server && [ -x '$cache/python/bin/python' ] && mkdir -p '$cache/riot' && \
   cp '$here/riot/pom.xml' '$cache/riot' && cd '$cache/riot' && mvn -q -B dependency:copy-dependencies" \

@@ -1,4 +1,7 @@
-"""valkey-glide against a ring: one node, and the cluster client, which sends what concerns all keys to every master, while the ring changes."""
+"""Tests the valkey-glide client library against a ring, with its standalone client and its cluster client.
+
+The cluster client sends commands such as FUNCTION LOAD, PUBSUB and FLUSHALL to every node. It is also tested during scaling.
+"""
 
 import asyncio
 import importlib.metadata
@@ -7,18 +10,19 @@ import os
 import glide
 from redis.connection import parse_url
 
-LOGIN = parse_url(os.environ["REDIS_URL"])
+URL_PARTS = parse_url(os.environ["REDIS_URL"])
 NODES = [glide.NodeAddress(host, int(port)) for host, port in (node.rsplit(":", 1) for node in os.environ["ANNULUS_NODES"].split())]
-ONE = [glide.NodeAddress(LOGIN["host"], LOGIN["port"])]
-SETTINGS = {"credentials": glide.ServerCredentials(LOGIN["password"], LOGIN["username"]), "request_timeout": 5000}
+STANDALONE_NODE = [glide.NodeAddress(URL_PARTS["host"], URL_PARTS["port"])]
+SETTINGS = {"credentials": glide.ServerCredentials(URL_PARTS["password"], URL_PARTS["username"]), "request_timeout": 5000}
 MODES = glide.GlideClusterClientConfiguration.PubSubChannelModes
 
 
-def library(answer):
+def function_library(answer):
+    """Returns the source of a Redis function library, whose only function returns `answer`."""
     return f"#!lua name=glide\nredis.register_function('answer', function() return {answer} end)"
 
 
-async def plain(client):
+async def check_basic_commands(client):
     await client.delete(["glide:s", "glide:set", "glide:h"])
     assert await client.set("glide:s", "v", expiry=glide.ExpirySet(glide.ExpiryType.SEC, 100)) == "OK"
     assert await client.get("glide:s") == b"v" and 95 <= await client.ttl("glide:s") <= 100
@@ -31,11 +35,11 @@ async def plain(client):
     assert (await client.exec(batch, raise_on_error=True))[1::2] == [str(number).encode() for number in range(300)]
 
 
-async def functions(client):
-    """Each is sent to every master, and has to succeed at all of them."""
+async def check_functions(client):
+    """The cluster client sends each FUNCTION command that changes a library to every node, and all nodes must report success."""
     assert await client.function_flush() == "OK"
-    assert await client.function_load(library(1)) == b"glide"
-    assert await client.function_load(library(2), replace=True) == b"glide"
+    assert await client.function_load(function_library(1)) == b"glide"
+    assert await client.function_load(function_library(2), replace=True) == b"glide"
     dump = await client.function_dump()
     assert await client.function_delete("glide") == "OK"
     assert await client.function_restore(dump) == "OK"
@@ -43,14 +47,14 @@ async def functions(client):
     for key in range(30):
         assert await client.fcall("answer", [f"glide:{key}"]) == 2
     try:
-        await client.function_load(library(3))
-        raise AssertionError("it was there")
+        await client.function_load(function_library(3))
+        raise AssertionError("loading an existing library succeeded without REPLACE")
     except glide.RequestError as error:
         assert "already exists" in str(error), error
 
 
-async def messages(client):
-    """Counts are added up."""
+async def check_pubsub(client):
+    """The cluster client sums the PUBSUB replies of all nodes, so each subscription must be counted by only one node."""
     subscriptions = glide.GlideClusterClientConfiguration.PubSubSubscriptions({MODES.Exact: {"glide:news"}, MODES.Pattern: {"glide:*"}}, None, None)
     listener = await glide.GlideClusterClient.create(
         glide.GlideClusterClientConfiguration(NODES, pubsub_subscriptions=subscriptions, **SETTINGS)
@@ -62,37 +66,38 @@ async def messages(client):
     assert await client.pubsub_numsub(["glide:news"]) == {b"glide:news": 1}
     assert await client.pubsub_channels("glide:*") == [b"glide:news"] and await client.pubsub_numpat() == 1
     await client.publish("hello", "glide:news")
-    told = [await listener.get_pubsub_message() for _ in range(2)]
-    assert all(message.message == b"hello" for message in told), told
+    # The message arrives twice: for the channel subscription and for the pattern subscription.
+    received = [await listener.get_pubsub_message() for _ in range(2)]
+    assert all(message.message == b"hello" for message in received), received
     await listener.close()
 
 
-async def through_changes(client):
-    """Writes number after number while nodes come and go."""
-    changes, number = await asyncio.create_subprocess_shell(os.environ["ANNULUS_RESIZE"]), 0
-    ended = asyncio.create_task(changes.wait())
-    while not ended.done():
+async def check_writes_during_scaling(client):
+    """Writes new keys while the shell command in ANNULUS_RESIZE scales the ring out and in, and then reads them all back."""
+    scaling, number = await asyncio.create_subprocess_shell(os.environ["ANNULUS_RESIZE"]), 0
+    scaling_exit = asyncio.create_task(scaling.wait())
+    while not scaling_exit.done():
         await client.set(f"glide:c{number}", str(number))
         number += 1
-    assert ended.result() == 0, "the ring was not resized"
-    assert number >= 60, "too few"
-    for at in range(number):
-        assert await client.get(f"glide:c{at}") == str(at).encode()
+    assert scaling_exit.result() == 0, "the ring was not resized"
+    assert number >= 60, "too few keys were written during scaling"
+    for index in range(number):
+        assert await client.get(f"glide:c{index}") == str(index).encode()
     print(f"valkey-glide: {number} written while the ring changed, none failed")
 
 
 async def main():
     for protocol in (glide.ProtocolVersion.RESP2, glide.ProtocolVersion.RESP3):
-        one = await glide.GlideClient.create(glide.GlideClientConfiguration(ONE, protocol=protocol, **SETTINGS))
+        standalone = await glide.GlideClient.create(glide.GlideClientConfiguration(STANDALONE_NODE, protocol=protocol, **SETTINGS))
         cluster = await glide.GlideClusterClient.create(glide.GlideClusterClientConfiguration(NODES, protocol=protocol, **SETTINGS))
-        for client in one, cluster:
-            await plain(client)
-            await functions(client)
+        for client in standalone, cluster:
+            await check_basic_commands(client)
+            await check_functions(client)
         print(f"valkey-glide {importlib.metadata.version('valkey-glide')}, {protocol.name}: plain and cluster, with functions")
-    await messages(cluster)
+    await check_pubsub(cluster)
     assert await cluster.flushall() == "OK" and await cluster.dbsize() == 0
     print("valkey-glide: subscribers are counted once, and a flush leaves no key")
-    await through_changes(cluster)
+    await check_writes_during_scaling(cluster)
 
 
 asyncio.run(main())

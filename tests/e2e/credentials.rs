@@ -1,4 +1,7 @@
 //! Certificates as clients see them, and their renewal under load.
+//!
+//! Each test creates a `KeyValueCluster` named `kv`, and controls it through the handle `kvc`. The Secret `kv-authority` holds the
+//! CA's keys, and the Secret `kv-peers` holds the nodes' certificate.
 
 use crate::harness::{Failures, WAIT_TIMEOUT, clean_up, cluster, kill_operator, load, verify};
 use annulus_pki::{Authority, Role, Subject, UnixTime};
@@ -16,8 +19,11 @@ use tokio_rustls::TlsConnector;
 /// Timeout for a complete CA rotation. The kubelet refreshes a mounted Secret only about once a minute.
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The part of cert-manager that the operator sees: its CRD.
-const CERT_MANAGER: &str = "apiVersion: apiextensions.k8s.io/v1
+/// Empty standard input for `kubectl_ok`, which runs `kubectl` and returns its output.
+const NO_STDIN: &str = "";
+
+/// The CRD of cert-manager. The tests do not run cert-manager itself.
+const CERT_MANAGER_CRD: &str = "apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata: {name: certificates.cert-manager.io}
 spec:
@@ -34,16 +40,18 @@ spec:
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
 async fn certificates_and_their_authority_are_renewed_under_load_without_a_restart() -> anyhow::Result<()> {
-    let kvc = cluster("credentials", 3, "").await?;
+    let (nodes, extra_spec) = (3, "");
+    let kvc = cluster("credentials", nodes, extra_spec).await?;
+    // Reads and writes run in the background until `verify` stops them and checks that no write was lost.
     let (addresses, workload) = load(&kvc).await?;
     let uids_before = pod_uids(&kvc).await?;
 
-    // The operator recreates the Secret, with a new certificate from the same CA.
-    let before = certificates(&kvc, &ca_bundle(&kvc).await?).await?;
-    kubectl_ok(&["-n", &kvc.namespace, "delete", "secret", "kv-peers"], "").await?;
+    // Delete the nodes' Secret. The operator recreates it with a new certificate from the same CA.
+    let before = presented_certificates(&kvc, &ca_bundle(&kvc).await?).await?;
+    kubectl_ok(&["-n", &kvc.namespace, "delete", "secret", "kv-peers"], NO_STDIN).await?;
     let started = Instant::now();
     loop {
-        let now = certificates(&kvc, &ca_bundle(&kvc).await?).await?;
+        let now = presented_certificates(&kvc, &ca_bundle(&kvc).await?).await?;
         if now.iter().zip(&before).all(|(now, before)| now != before) {
             break;
         }
@@ -52,11 +60,12 @@ async fn certificates_and_their_authority_are_renewed_under_load_without_a_resta
     }
     println!("all nodes have the new certificate after {:.0} s", started.elapsed().as_secs_f64());
 
-    // The CA is rotated in several steps. Kill the operator at each step.
-    let first = ca_bundle(&kvc).await?;
-    kubectl_ok(&["-n", &kvc.namespace, "delete", "secret", "kv-authority"], "").await?;
+    // Delete the CA's Secret, so that the operator rotates the CA. Each step of the rotation changes the nodes' Secret. Kill the
+    // operator after each step.
+    let old_ca = ca_bundle(&kvc).await?;
+    kubectl_ok(&["-n", &kvc.namespace, "delete", "secret", "kv-authority"], NO_STDIN).await?;
     let (started, mut secret, mut steps) = (Instant::now(), peer_secret(&kvc).await?, 0);
-    while ca_bundle(&kvc).await?.contains(first.trim()) {
+    while ca_bundle(&kvc).await?.contains(old_ca.trim()) {
         ensure!(started.elapsed() < ROTATION_TIMEOUT, "the old CA is still trusted after {steps} steps");
         let now = peer_secret(&kvc).await?;
         if now != secret {
@@ -67,7 +76,7 @@ async fn certificates_and_their_authority_are_renewed_under_load_without_a_resta
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     // The new CA alone must be enough to verify all nodes.
-    certificates(&kvc, &ca_bundle(&kvc).await?).await?;
+    presented_certificates(&kvc, &ca_bundle(&kvc).await?).await?;
     println!("the CA was rotated after {:.0} s", started.elapsed().as_secs_f64());
 
     kvc.scale(4).await?;
@@ -80,27 +89,28 @@ async fn certificates_and_their_authority_are_renewed_under_load_without_a_resta
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
 async fn nodes_present_the_issuers_certificate_to_clients() -> anyhow::Result<()> {
-    kubectl_ok(&["apply", "-f", "-"], CERT_MANAGER).await?;
-    let kvc = cluster("issuer", 1, "replicationFactor: 1\ntls: {issuerRef: {name: company}}").await?;
-    certificates(&kvc, &ca_bundle(&kvc).await?)
+    kubectl_ok(&["apply", "-f", "-"], CERT_MANAGER_CRD).await?;
+    let (nodes, extra_spec) = (1, "replicationFactor: 1\ntls: {issuerRef: {name: company}}");
+    let kvc = cluster("issuer", nodes, extra_spec).await?;
+    presented_certificates(&kvc, &ca_bundle(&kvc).await?)
         .await
         .context("nodes must present the cluster's own certificate until the new one is issued")?;
     let get_certificate =
         ["-n", &kvc.namespace, "get", "certificate", "kv-clients", "-o", "jsonpath={.spec.secretName}"];
-    let secret = kubectl_ok(&get_certificate, "").await?;
+    let secret = kubectl_ok(&get_certificate, NO_STDIN).await?;
 
     // Issue the certificate as cert-manager would.
-    let (company, now) = (Authority::create("company", UnixTime::now())?, UnixTime::now());
+    let (company_ca, now) = (Authority::create("company", UnixTime::now())?, UnixTime::now());
     let dns_names = vec![format!("*.kv-nodes.{}.svc", kvc.namespace)];
     let subject = Subject { role: Role::Node, dns_names, addresses: Vec::new() };
-    let issued = company.issue(&subject, now, Duration::from_secs(24 * 3600))?;
+    let issued = company_ca.issue(&subject, now, Duration::from_secs(24 * 3600))?;
     let manifest = serde_json::json!({
         "apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/tls", "metadata": {"name": secret},
         "stringData": {"tls.crt": issued.certificate, "tls.key": issued.key},
     });
     kubectl_ok(&["-n", &kvc.namespace, "apply", "-f", "-"], &manifest.to_string()).await?;
     let started = Instant::now();
-    while certificates(&kvc, company.certificate()).await.is_err() {
+    while presented_certificates(&kvc, company_ca.certificate()).await.is_err() {
         ensure!(started.elapsed() < WAIT_TIMEOUT, "the nodes do not present the issued certificate");
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
@@ -114,10 +124,10 @@ async fn nodes_present_the_issuers_certificate_to_clients() -> anyhow::Result<()
     kvc.wait_until("valid certificates", WAIT_TIMEOUT, has_valid_certificates).await?;
 
     kvc.patch(r#"{"spec": {"tls": {"issuerRef": null}}}"#).await?;
-    kvc.wait_until_settled(1, WAIT_TIMEOUT).await?;
-    ensure!(kubectl_ok(&get_certificate, "").await.is_err(), "the Certificate resource still exists");
+    kvc.wait_until_settled(nodes, WAIT_TIMEOUT).await?;
+    ensure!(kubectl_ok(&get_certificate, NO_STDIN).await.is_err(), "the Certificate resource still exists");
     clean_up(&kvc).await?;
-    kubectl_ok(&["delete", "-f", "-"], CERT_MANAGER).await.map(drop)
+    kubectl_ok(&["delete", "-f", "-"], CERT_MANAGER_CRD).await.map(drop)
 }
 
 /// Returns the UIDs of the pods.
@@ -127,17 +137,18 @@ async fn pod_uids(kvc: &Kvc) -> anyhow::Result<Vec<Option<String>>> {
 
 /// Returns the contents of the Secret that the nodes mount.
 async fn peer_secret(kvc: &Kvc) -> anyhow::Result<String> {
-    kubectl_ok(&["-n", &kvc.namespace, "get", "secret", "kv-peers", "-o", "jsonpath={.data}"], "").await
+    kubectl_ok(&["-n", &kvc.namespace, "get", "secret", "kv-peers", "-o", "jsonpath={.data}"], NO_STDIN).await
 }
 
 /// Returns the CA certificates with which clients verify the nodes.
 async fn ca_bundle(kvc: &Kvc) -> anyhow::Result<String> {
     let read = ["-n", &kvc.namespace, "get", "configmap", "kv-ca", "-o", r"jsonpath={.data.ca\.crt}"];
-    kubectl_ok(&read, "").await
+    kubectl_ok(&read, NO_STDIN).await
 }
 
-/// Returns the certificate that each node presents to a client that trusts these CAs.
-async fn certificates(kvc: &Kvc, authorities: &str) -> anyhow::Result<Vec<Vec<u8>>> {
+/// Returns the certificate that each node presents to a client that trusts `authorities`, a PEM bundle. Fails if any node cannot be
+/// verified.
+async fn presented_certificates(kvc: &Kvc, authorities: &str) -> anyhow::Result<Vec<Vec<u8>>> {
     let mut roots = RootCertStore::empty();
     for authority in CertificateDer::pem_slice_iter(authorities.as_bytes()) {
         roots.add(authority?)?;
@@ -151,7 +162,7 @@ async fn certificates(kvc: &Kvc, authorities: &str) -> anyhow::Result<Vec<Vec<u8
         let (name, ip) = name.zip(ip).context("a pod without an address")?;
         let name = ServerName::try_from(format!("{name}.kv-nodes.{}.svc", kvc.namespace))?;
         let mut stream = client.connect(name, TcpStream::connect(format!("{ip}:6379")).await?).await?;
-        // Any reply suffices, and the client has not authenticated.
+        // Check that the connection works. QUIT needs no authentication.
         stream.write_all(b"QUIT\r\n").await?;
         let mut reply = [0; 5];
         stream.read_exact(&mut reply).await?;

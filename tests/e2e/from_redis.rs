@@ -1,4 +1,5 @@
 //! Live migration: a new cluster copies a running Redis, to which applications keep writing until the cutover.
+//! `Kvc` is a handle to the `KeyValueCluster` under test.
 
 use crate::backups::{TYPED_KEYS, execute, read_typed_keys, run_plugin};
 use crate::harness::{WAIT_TIMEOUT, clean_up, fresh_namespace, manifest};
@@ -11,40 +12,53 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use redis::cmd;
 use std::time::Instant;
 
+const REPLICAS: i32 = 3;
+/// Number of string keys in the source.
 const KEYS: usize = 5_000;
+/// The password of the source's user `copy`, with which the cluster logs in.
+const SOURCE_PASSWORD: &str = "swordfish";
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
 async fn cluster_copies_a_running_redis_and_admits_clients_after_cutover() -> anyhow::Result<()> {
-    let (kvc, source) = start_source("from-redis", "swordfish").await?;
-    let mut old = connect(&format!("127.0.0.1:{}", source.port)).await?;
-    for (write, _) in TYPED_KEYS {
-        execute(&mut old, write).await?;
+    let (kvc, source) = start_source("from-redis", SOURCE_PASSWORD).await?;
+    let mut source_client = connect(&format!("127.0.0.1:{}", source.port)).await?;
+    // Each entry has the commands that write and read one key of another data type, such as a hash or a list.
+    for (write, _read) in TYPED_KEYS {
+        execute(&mut source_client, write).await?;
     }
     let mut keys = redis::pipe();
     for number in 0..KEYS {
         keys.set(format!("key:{number}"), number).ignore();
     }
-    keys.exec_async(&mut old).await?;
+    keys.exec_async(&mut source_client).await?;
 
     let started = Instant::now();
     create_cluster(&kvc, &source).await?;
     kvc.wait_until("equal to the source", WAIT_TIMEOUT, status_contains("all keys are equal")).await?;
     println!("all keys are equal after {:.0} s", started.elapsed().as_secs_f64());
 
-    execute(&mut old, "SET key:1 newer").await?;
-    execute(&mut old, "DEL key:2").await?;
+    execute(&mut source_client, "SET key:1 newer").await?;
+    execute(&mut source_client, "DEL key:2").await?;
     let started = Instant::now();
-    cmd("SET").arg(&["annulus:switch", "1"]).exec_async(&mut old).await?;
-    kvc.wait_until_settled(3, WAIT_TIMEOUT).await?;
+    // Setting this key on the source triggers the cutover.
+    cmd("SET").arg(&["annulus:switch", "1"]).exec_async(&mut source_client).await?;
+    kvc.wait_until_settled(REPLICAS, WAIT_TIMEOUT).await?;
     println!("clients are admitted {:.0} s after the cutover", started.elapsed().as_secs_f64());
-    let mut new = connect(&kvc.address_with_credentials(None).await?).await?;
-    ensure!(read_typed_keys(&mut new).await? == read_typed_keys(&mut old).await?, "items differ");
+    // `None` selects the address of the cluster's Service.
+    let mut cluster_client = connect(&kvc.address_with_credentials(None).await?).await?;
+    ensure!(
+        read_typed_keys(&mut cluster_client).await? == read_typed_keys(&mut source_client).await?,
+        "items differ"
+    );
     for key in ["key:1", "key:2", "key:3", "key:4999"] {
         let read = format!("GET {key}");
-        ensure!(execute(&mut new, &read).await? == execute(&mut old, &read).await?, "{key} differs");
+        ensure!(
+            execute(&mut cluster_client, &read).await? == execute(&mut source_client, &read).await?,
+            "{key} differs"
+        );
     }
-    let count = execute(&mut new, "DBSIZE").await?;
+    let count = execute(&mut cluster_client, "DBSIZE").await?;
     ensure!(count == format!("int({})", KEYS - 1 + TYPED_KEYS.len()), "{count} keys");
     clean_up(&kvc).await
 }
@@ -62,26 +76,26 @@ async fn wrong_source_password_is_reported_until_corrected() -> anyhow::Result<(
         conditions.any(|condition| failed(condition) && condition.status == "False")
     };
     let failed_cluster = kvc.wait_until("reporting the problem", WAIT_TIMEOUT, is_reported).await?;
-    let message = run_plugin(&kvc, &["status", "kv"]).await?;
+    let message = run_plugin(&kvc, &["status", "kv"]).await?; // kubectl annulus status kv
     println!("{message}");
     ensure!(message.contains("WRONGPASS"), "the status does not name the error: {message}");
 
-    // Follow the documented procedure.
-    kvc.apply(&login_secret("swordfish")).await?;
+    // As docs/troubleshooting.md describes, correct the Secret and delete the Job that copies the data.
+    kvc.apply(&login_secret(SOURCE_PASSWORD)).await?;
     let restore = failed_cluster.status.and_then(|status| status.restore).context("the status has no restore")?;
     kubectl_ok(&["-n", &kvc.namespace, "delete", "job", &restore.job.job], "").await?;
     kvc.wait_until("equal to the source", WAIT_TIMEOUT, status_contains("all keys are equal")).await?;
     clean_up(&kvc).await
 }
 
-/// Starts a Redis on this machine, and creates a namespace with a Secret for it.
-async fn start_source(namespace: &str, password: &str) -> anyhow::Result<(Kvc, RedisServer)> {
+/// Starts a Redis on this machine, and creates a namespace with a Secret that has `password_in_secret` as the Redis password.
+async fn start_source(namespace: &str, password_in_secret: &str) -> anyhow::Result<(Kvc, RedisServer)> {
     fresh_namespace(namespace).await?;
     let kvc = Kvc::new(kube::Client::try_default().await?, namespace, "kv");
-    kvc.apply(&login_secret(password)).await?;
+    kvc.apply(&login_secret(password_in_secret)).await?;
     let source = RedisServer::start(&["--bind", "0.0.0.0", "--protected-mode", "no"])?;
     let mut client = connect(&format!("127.0.0.1:{}", source.port)).await?;
-    execute(&mut client, "ACL SETUSER copy on >swordfish ~* &* +@all").await?;
+    execute(&mut client, &format!("ACL SETUSER copy on >{SOURCE_PASSWORD} ~* &* +@all")).await?;
     Ok((kvc, source))
 }
 
@@ -92,14 +106,15 @@ fn login_secret(password: &str) -> String {
 
 /// Creates a cluster that copies its data from `source`.
 async fn create_cluster(kvc: &Kvc, source: &RedisServer) -> anyhow::Result<()> {
-    // The kubelet runs on this machine, so a host's address is this machine's.
+    // The kubelet runs on this machine, so pods reach the source at the address of a Kubernetes node.
     let address = "jsonpath={.items[0].status.addresses[?(@.type=='InternalIP')].address}";
     let host = kubectl_ok(&["get", "nodes", "-o", address], "").await?;
     let restore = format!("restore: {{from: 'redis://{host}:{}', secretName: old}}", source.port);
-    kvc.apply(&manifest("kv", &format!("replicas: 3\npartitions: 64\nstorage: {{size: 1Gi}}\n{restore}"))).await
+    kvc.apply(&manifest("kv", &format!("replicas: {REPLICAS}\npartitions: 64\nstorage: {{size: 1Gi}}\n{restore}")))
+        .await
 }
 
 /// Returns a check that a cluster's status contains this text.
-fn status_contains(words: &str) -> impl Fn(&KeyValueCluster) -> bool {
-    move |cluster| serde_json::to_string(&cluster.status).is_ok_and(|status| status.contains(words))
+fn status_contains(text: &str) -> impl Fn(&KeyValueCluster) -> bool {
+    move |cluster| serde_json::to_string(&cluster.status).is_ok_and(|status| status.contains(text))
 }

@@ -1,8 +1,10 @@
 //! Runs all cluster operations in sequence under one workload, and measures their effect on request latency, both while
 //! partitions move and while pods start and stop.
 //!
-//! There are two baselines. A second cluster that is created and deleted shows the cost of only starting and stopping pods on
-//! this machine. A probe measures the machine's own sync and wake-up latencies at the same time.
+//! Two baselines separate that effect from noise. Creating and deleting a second cluster shows how much merely starting and
+//! stopping pods slows this machine. A `Probe` measures the machine's own disk sync and thread wake-up latencies throughout.
+//!
+//! A `Kvc` is a handle to a `KeyValueCluster`. A *host* is a Kubernetes node, and a *node* is an Annulus server.
 
 use crate::harness::{Failures, WAIT_TIMEOUT, clean_up, cluster, load_with_shape, verify};
 use crate::hosts;
@@ -18,11 +20,12 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// How long the idle cluster is measured. This is close to the duration of the shorter operations, so that occasional noise on
-/// the machine affects both alike.
+/// the machine affects idle periods and operations alike.
 const IDLE_PERIOD: Duration = Duration::from_secs(20);
 /// Enough data that moving it takes longer than starting the pods.
 const SHAPE: Shape = Shape { writers: 8, keys: 20_000, value_bytes: 1_000 };
-const ZONES: &str = "zones: {topologyKey: topology.kubernetes.io/zone}\nreplaceAfter: 10s";
+/// Extra YAML for the cluster's spec.
+const ZONES_SPEC: &str = "zones: {topologyKey: topology.kubernetes.io/zone}\nreplaceAfter: 10s";
 
 /// Interval between checks for moving partitions.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -31,10 +34,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 struct Row {
     name: &'static str,
     seconds: f64,
+    /// The idle period before the operation.
     before: Period,
     during: Period,
     retries: u64,
     failed: u64,
+    /// The bytes moved, divided by the minimum that had to move. `-` if nothing had to move.
     moved: String,
 }
 
@@ -59,13 +64,15 @@ struct Period {
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
 async fn no_operation_fails_a_request_under_load() -> anyhow::Result<()> {
-    let kvc = cluster("operations", 3, ZONES).await?;
+    let initial_nodes = 3;
+    let kvc = cluster("operations", initial_nodes, ZONES_SPEC).await?;
     check_zone_spread(&kvc).await?;
     let (addresses, workload) = load_with_shape(&kvc, SHAPE).await?;
     let observer = Observer {
         counters: workload.counters.clone(),
         probe: Probe::start(env!("CARGO_TARGET_TMPDIR").as_ref())?,
     };
+    // The name of each operation, its patch, and the resulting number of nodes.
     let operations: [(&'static str, &str, i32); 7] = [
         ("scale out 3 -> 5", r#"{"spec":{"replicas":5}}"#, 5),
         ("n 3 -> 5", r#"{"spec":{"replicationFactor":5}}"#, 5),
@@ -85,7 +92,7 @@ async fn no_operation_fails_a_request_under_load() -> anyhow::Result<()> {
     }
     let mut neighbour = None;
     let start_neighbour = async {
-        neighbour = Some(cluster("beside", 3, ZONES).await?);
+        neighbour = Some(cluster("beside", initial_nodes, ZONES_SPEC).await?);
         Ok(())
     };
     rows.push(measure_operation(&kvc, &observer, "another cluster starts", start_neighbour).await?);
@@ -105,13 +112,14 @@ async fn no_operation_fails_a_request_under_load() -> anyhow::Result<()> {
     clean_up(&kvc).await
 }
 
-/// Measures the loss of a host, whose node is recreated on another. The host is started again after the measurement.
+/// Measures the loss of a host, until its nodes have been recreated on other hosts. Also returns the idle period that follows.
+/// The host is then started again.
 async fn measure_host_loss(kvc: &Kvc, observer: &Observer) -> anyhow::Result<(Row, Period)> {
-    let (host, lost) = hosts::most_crowded(kvc).await?;
-    let before = kvc.ring().await?;
+    let (host, lost_pods) = hosts::most_crowded(kvc).await?;
+    let ring_before = kvc.ring().await?;
     let replacement = async {
         hosts::lose(&host).await?;
-        hosts::wait_until_replaced(kvc, &lost, &before).await?;
+        hosts::wait_until_replaced(kvc, &lost_pods, &ring_before).await?;
         kvc.wait_until_settled(3, WAIT_TIMEOUT).await.map(drop)
     };
     let row = measure_operation(kvc, observer, "a host is lost", replacement).await;
@@ -131,12 +139,14 @@ async fn measure_operation(
     let counters = &observer.counters;
     let read = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed);
     let (retries, failed) = (read(&counters.retries), read(&counters.failed));
-    let last = async || anyhow::Ok(kvc.get().await?.status.and_then(|status| status.last_rebalance));
-    let earlier = last().await?.map(|last| last.target_epoch);
+    let last_rebalance = async || anyhow::Ok(kvc.get().await?.status.and_then(|status| status.last_rebalance));
+    // A rebalance is identified by its `target_epoch`.
+    let previous_epoch = last_rebalance().await?.map(|last| last.target_epoch);
     let started = Instant::now();
     println!("{name} ...");
     let during = Period::measure(kvc, observer, operation).await?;
-    let moved = last().await?.filter(|last| Some(last.target_epoch) != earlier && last.bytes_minimum > 0);
+    let moved =
+        last_rebalance().await?.filter(|last| Some(last.target_epoch) != previous_epoch && last.bytes_minimum > 0);
     Ok(Row {
         name,
         seconds: started.elapsed().as_secs_f64(),
@@ -152,6 +162,7 @@ async fn measure_operation(
 
 /// Measures an idle period. Polling also loads the machine, so the cluster is polled as often as during an operation.
 async fn measure_idle(kvc: &Kvc, observer: &Observer) -> anyhow::Result<Period> {
+    // Discard earlier samples.
     drop((observer.counters.take_latencies(), observer.probe.take()));
     let deadline = Instant::now() + IDLE_PERIOD;
     let over = kvc.wait_until("past the idle period", WAIT_TIMEOUT, |_| Instant::now() >= deadline);
@@ -168,7 +179,7 @@ impl Period {
         let (mut during, mut operation) = (Self::default(), pin!(operation));
         loop {
             let result = tokio::time::timeout(POLL_INTERVAL, &mut operation).await;
-            during.take(observer, is_rebalancing(kvc).await?);
+            during.add_samples(observer, is_rebalancing(kvc).await?);
             if let Ok(result) = result {
                 return result.map(|()| during);
             }
@@ -176,7 +187,7 @@ impl Period {
     }
 
     /// Adds the samples since the last call.
-    fn take(&mut self, observer: &Observer, is_moving: bool) {
+    fn add_samples(&mut self, observer: &Observer, is_moving: bool) {
         let recent = observer.counters.take_latencies();
         self.machine.add(&observer.probe.take());
         self.all.add(&recent);
@@ -189,7 +200,8 @@ async fn is_rebalancing(kvc: &Kvc) -> anyhow::Result<bool> {
     Ok(kvc.ring().await?.partitions.iter().any(|placement| placement.pending.is_some()))
 }
 
-/// Checks that no two replicas of a key share a zone or, with fewer zones than replicas, that every zone has one.
+/// Checks that the replicas of each partition are in different zones. If there are fewer zones than replicas, checks instead that
+/// every zone has a replica.
 async fn check_zone_spread(kvc: &Kvc) -> anyhow::Result<()> {
     let ring = kvc.ring().await?;
     let zone = |index| ring.member(index).and_then(|member| member.zone.clone());
@@ -208,14 +220,15 @@ async fn check_zone_spread(kvc: &Kvc) -> anyhow::Result<()> {
 }
 
 /// Prints a table with the 99th percentiles of each period in milliseconds, for the requests and for the machine's baseline.
-fn print(rows: &[Row], after: &Period) {
+/// The idle period after each operation is the next row's `before`, or `last_idle` for the last row.
+fn print(rows: &[Row], last_idle: &Period) {
     println!(
         "| operation | seconds | requests | retries | failed | moved / min | p50 | p99 before | during | moving | stable | after \
          | sync before | during | after | wake before | during | after |"
     );
     println!("|{}", "---|".repeat(18));
     let befores = rows.iter().map(|row| &row.before);
-    for (row, after) in rows.iter().zip(befores.skip(1).chain([after])) {
+    for (row, after) in rows.iter().zip(befores.skip(1).chain([last_idle])) {
         let Row { name, seconds, before, during, retries, failed, moved } = row;
         let p99 = |latencies: &Latencies| match latencies.count() {
             0 => "-".to_owned(),

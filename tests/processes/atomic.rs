@@ -1,8 +1,8 @@
-//! Transactions and scripts on keys in different hash slots behave as on a single Redis server, for a client that is unaware of
-//! slots.
+//! Tests that transactions and scripts on keys in different hash slots behave as on a single Redis server. The clients are not
+//! cluster-aware.
 //!
-//! Each test saturates the CPU, so `make unit` runs them one at a time. With several at once, a node may not be scheduled for a
-//! second, so that its peers consider it down and correctly fail its transactions with `UNCERTAIN`.
+//! Each test saturates the CPU, so `make unit` runs the tests one at a time. Otherwise a node may get no CPU time for a second. Its
+//! peers would then consider it down, and correctly fail its transactions with the error `UNCERTAIN`.
 
 use crate::backup::{connect, report, run_tool, set_all};
 use annulus_tests::ring::{Ring, signal};
@@ -20,13 +20,14 @@ const BALANCE: i64 = 1000;
 const TRANSFER: &str = "redis.call('DECRBY', KEYS[1], ARGV[1]) redis.call('INCRBY', KEYS[2], ARGV[1])";
 const INCREMENT_ALL: &str = "for _, key in ipairs(KEYS) do redis.call('INCR', key) end return 1";
 
+/// Starts a ring of node processes, and connects to node 0.
 fn start() -> anyhow::Result<(Ring, Connection)> {
     let ring = Ring::start(&["--nodes", &NODES.to_string(), "--partitions", "64"])?;
     let connection = connect(&ring, 0)?;
     Ok((ring, connection))
 }
 
-fn names(prefix: &str, count: usize) -> Vec<String> {
+fn numbered_names(prefix: &str, count: usize) -> Vec<String> {
     (0..count).map(|number| format!("{prefix}:{number}")).collect()
 }
 
@@ -40,7 +41,7 @@ fn eval(script: &str, keys: &[String]) -> redis::Cmd {
     eval
 }
 
-/// Runs clients concurrently, each with its number and a connection, and returns their results.
+/// Runs `count` clients concurrently, and returns their results. `client` receives the client's number and its connection.
 fn run_clients<T: Send>(
     ring: &Ring,
     count: u16,
@@ -56,7 +57,7 @@ fn run_clients<T: Send>(
     })
 }
 
-/// Runs `work` while clients repeat `step` in the background.
+/// Runs `work` while `count` clients repeat `step` in the background.
 fn with_background_clients<T>(
     ring: &Ring,
     count: u16,
@@ -84,13 +85,13 @@ fn pick_two(accounts: &[String]) -> [String; 2] {
     [0, 1].map(|index| accounts[chosen.index(index)].clone())
 }
 
-/// Transfers between two random accounts: even clients with `MULTI`, and odd ones with a script.
+/// Moves a random amount between two random accounts. Even-numbered clients use `MULTI`, and odd-numbered clients use a script.
 fn transfer(client: u16, connection: &mut Connection, accounts: &[String]) -> redis::RedisResult<()> {
-    let (both, amount) = (pick_two(accounts), rand::random_range(1..100));
+    let (pair, amount) = (pick_two(accounts), rand::random_range(1..100));
     if client.is_multiple_of(2) {
-        pipe().atomic().decr(&both[0], amount).incr(&both[1], amount).exec(connection)
+        pipe().atomic().decr(&pair[0], amount).incr(&pair[1], amount).exec(connection)
     } else {
-        eval(TRANSFER, &both).arg(amount).exec(connection)
+        eval(TRANSFER, &pair).arg(amount).exec(connection)
     }
 }
 
@@ -101,6 +102,7 @@ fn read_atomically(connection: &mut Connection, keys: &[String]) -> anyhow::Resu
     Ok(reads.query(connection)?)
 }
 
+/// Checks that the sum of the balances is unchanged, and returns the balances.
 fn check_total(connection: &mut Connection, accounts: &[String]) -> anyhow::Result<Vec<Option<i64>>> {
     let balances = read_atomically(connection, accounts)?;
     let total: i64 = balances.iter().flatten().sum();
@@ -123,6 +125,7 @@ fn only_one_of_two_watching_clients_gets_the_last_item() -> anyhow::Result<()> {
                 pipe().atomic().rpush(&orders, "x").decr(&stock, 1).query(connection)?;
             Ok(reply)
         })?;
+        // Exactly one `EXEC` succeeds, and returns one order and no stock.
         ensure!(committed.iter().flatten().eq(&[(1, 0)]), "round {round}: {committed:?}");
         ensure!((connection.get(&stock)?, connection.llen(&orders)?) == (0, 1), "round {round}");
     }
@@ -132,14 +135,14 @@ fn only_one_of_two_watching_clients_gets_the_last_item() -> anyhow::Result<()> {
 #[test]
 fn transfers_with_watch_preserve_the_total() -> anyhow::Result<()> {
     let (ring, mut connection) = start()?;
-    let accounts = names("account", ACCOUNTS);
+    let accounts = numbered_names("account", ACCOUNTS);
     set_each(&mut connection, &accounts, BALANCE)?;
     run_clients(&ring, 6, |_, connection| {
         for _ in 0..30 {
-            let (both, amount) = (pick_two(&accounts), rand::random_range(1..100));
-            redis::transaction(connection, &both, |connection, writes| {
-                let (from, to): (i64, i64) = (connection.get(&both[0])?, connection.get(&both[1])?);
-                writes.set(&both[0], from - amount).set(&both[1], to + amount).query::<Option<()>>(connection)
+            let (pair, amount) = (pick_two(&accounts), rand::random_range(1..100));
+            redis::transaction(connection, &pair, |connection, writes| {
+                let (from, to): (i64, i64) = (connection.get(&pair[0])?, connection.get(&pair[1])?);
+                writes.set(&pair[0], from - amount).set(&pair[1], to + amount).query::<Option<()>>(connection)
             })?;
         }
         Ok(())
@@ -150,7 +153,7 @@ fn transfers_with_watch_preserve_the_total() -> anyhow::Result<()> {
 #[test]
 fn a_transaction_that_reads_never_sees_a_partial_transfer() -> anyhow::Result<()> {
     let (ring, mut connection) = start()?;
-    let accounts = names("account", ACCOUNTS);
+    let accounts = numbered_names("account", ACCOUNTS);
     set_each(&mut connection, &accounts, BALANCE)?;
     let transfers = |client, connection: &mut Connection| Ok(transfer(client, connection, &accounts)?);
     with_background_clients(&ring, 4, transfers, || {
@@ -166,7 +169,7 @@ fn a_transaction_that_reads_never_sees_a_partial_transfer() -> anyhow::Result<()
 fn scripts_that_increment_the_same_keys_in_opposite_orders_both_succeed() -> anyhow::Result<()> {
     let (ring, mut connection) = start()?;
     for round in 0..5 {
-        let keys = names(&format!("counter:{round}"), 100);
+        let keys = numbered_names(&format!("counter:{round}"), 100);
         let (orders, together) = ([keys.clone(), keys.iter().rev().cloned().collect()], Barrier::new(2));
         run_clients(&ring, 2, |client, connection| {
             together.wait();
@@ -179,12 +182,13 @@ fn scripts_that_increment_the_same_keys_in_opposite_orders_both_succeed() -> any
 }
 
 #[test]
-fn a_script_succeeds_although_a_key_expires_while_it_is_stored() -> anyhow::Result<()> {
+fn a_script_succeeds_although_a_key_expires_during_its_commit() -> anyhow::Result<()> {
     let (_ring, mut connection) = start()?;
     for lifetime_ms in [25, 50, 100, 200, 400] {
-        let (others, short) = (names(&format!("other:{lifetime_ms}"), 300), format!("short:{lifetime_ms}"));
-        let _: () = connection.pset_ex(&short, 1, lifetime_ms)?;
-        let reply: i64 = eval(INCREMENT_ALL, &[&others[..], &[short]].concat()).query(&mut connection)?;
+        let (others, expiring) =
+            (numbered_names(&format!("other:{lifetime_ms}"), 300), format!("short:{lifetime_ms}"));
+        let _: () = connection.pset_ex(&expiring, 1, lifetime_ms)?;
+        let reply: i64 = eval(INCREMENT_ALL, &[&others[..], &[expiring]].concat()).query(&mut connection)?;
         let counters: Vec<i64> = connection.mget(&others)?;
         ensure!(reply == 1 && counters == [1; 300], "{reply}, {counters:?}");
     }
@@ -198,14 +202,14 @@ fn scan_in_a_script_returns_about_count_keys() -> anyhow::Result<()> {
         for index, key in ipairs(page[2]) do lifetimes[index] = redis.call('TTL', key) end
         return {page[1], lifetimes}";
     let (_ring, mut connection) = start()?;
-    set_each(&mut connection, &names("key", 20_000), 1)?;
+    set_each(&mut connection, &numbered_names("key", 20_000), 1)?;
     let (cursor, lifetimes): (u64, Vec<i64>) = eval(SCRIPT, &[]).query(&mut connection)?;
     ensure!(cursor != 0 && (50..=200).contains(&lifetimes.len()), "{} keys, cursor {cursor}", lifetimes.len());
     ensure!(lifetimes.iter().all(|lifetime| *lifetime == -1), "{lifetimes:?}");
     Ok(())
 }
 
-/// Its duration is measured by `annulus-bench transactions`.
+/// Checks only atomicity. `annulus-bench transactions` measures how long such a script takes.
 #[test]
 fn a_script_deletes_thousands_of_keys_at_once() -> anyhow::Result<()> {
     const SCRIPT: &str = "
@@ -213,11 +217,11 @@ fn a_script_deletes_thousands_of_keys_at_once() -> anyhow::Result<()> {
         for _, key in ipairs(KEYS) do deleted = deleted + redis.call('DEL', key) end
         return deleted";
     let (ring, mut connection) = start()?;
-    let keys = names("cached", 3000);
+    let keys = numbered_names("cached", 3000);
     set_each(&mut connection, &keys, 1)?;
-    let some: Vec<String> = keys.iter().step_by(300).cloned().collect();
+    let sampled: Vec<String> = keys.iter().step_by(300).cloned().collect();
     let all_or_none = |_, connection: &mut Connection| {
-        let values = read_atomically(connection, &some)?;
+        let values = read_atomically(connection, &sampled)?;
         ensure!(values.iter().all(|value| *value == values[0]), "some keys are deleted: {values:?}");
         std::thread::sleep(Duration::from_millis(20));
         Ok(())
@@ -228,11 +232,12 @@ fn a_script_deletes_thousands_of_keys_at_once() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Models a large pipeline of redis-py, which uses `MULTI` by default.
+/// Models a large pipeline of redis-py, which uses `MULTI` by default. Its 20 MiB are too much for one atomic transaction, so it is
+/// executed one hash slot at a time.
 #[test]
 fn exec_without_watch_succeeds_beyond_the_limits_of_a_transaction() -> anyhow::Result<()> {
     let (_ring, mut connection) = start()?;
-    let (keys, value) = (names("large", 40), vec![b'x'; 512 << 10]);
+    let (keys, value) = (numbered_names("large", 40), vec![b'x'; 512 << 10]);
     let mut writes = pipe();
     keys.iter().fold(writes.atomic(), |writes, key| writes.set(key, &value).ignore().incr("written", 1));
     let counts: Vec<usize> = writes.query(&mut connection)?;
@@ -249,9 +254,9 @@ fn a_backup_during_transfers_restores_to_the_right_total() -> anyhow::Result<()>
     let (ring, mut connection) = start()?;
     let directory = tempfile::tempdir()?;
     let url = format!("file://{}", directory.path().display());
-    let (accounts, queues) = (names("account", 40), names("queue", 3));
+    let (accounts, queues) = (numbered_names("account", 40), numbered_names("queue", 3));
     set_each(&mut connection, &accounts, BALANCE)?;
-    let _: () = connection.rpush(&queues[0], names("job", JOBS))?;
+    let _: () = connection.rpush(&queues[0], numbered_names("job", JOBS))?;
     let (committed, is_paused) = (AtomicUsize::new(0), AtomicBool::new(false));
     let step = |client, connection: &mut Connection| {
         let done = match client {
@@ -259,9 +264,10 @@ fn a_backup_during_transfers_restores_to_the_right_total() -> anyhow::Result<()>
             _ => transfer(client, connection, &accounts),
         };
         committed.fetch_add(usize::from(done.is_ok()), Relaxed);
-        // A backup causes no errors, but a paused node may.
+        // A backup must cause no errors. Errors are tolerated only once a node has been paused.
         Ok(done.or_else(|error| if is_paused.load(Relaxed) { Ok(()) } else { Err(error) })?)
     };
+    // `run_tool` runs an `annulus-node` subcommand, and `report` parses its JSON report, whose `message` describes any problem.
     let back_up = |name: &str| {
         let before = committed.load(Relaxed);
         let output = run_tool(&ring, &["backup", "--to", &url, "--name", name])?;
@@ -279,10 +285,10 @@ fn a_backup_during_transfers_restores_to_the_right_total() -> anyhow::Result<()>
         signal(node, Signal::SIGCONT).and(result)
     })?;
 
-    let (other, mut connection) = start()?;
+    let (target_ring, mut connection) = start()?;
     for name in backups {
         cmd("FLUSHALL").exec(&mut connection)?;
-        let restored = run_tool(&other, &["restore", "--from", &format!("{url}/{name}")])?;
+        let restored = run_tool(&target_ring, &["restore", "--from", &format!("{url}/{name}")])?;
         ensure!(restored.status.success() && report(&restored)?["skipped"] == 0, "{restored:?}");
         check_total(&mut connection, &accounts)?;
         let lengths = queues.iter().map(|queue| connection.llen(queue)).collect::<Result<Vec<usize>, _>>()?;

@@ -1,4 +1,5 @@
-//! `annulus-node dev`: a ring of real processes on loopback, with scaling and faults under load.
+//! Tests scaling and faults under load, on a ring of real processes on loopback. The ring is run by `annulus-node dev`, a supervisor
+//! process that restarts any node that exits.
 
 use annulus_tests::kvc::sibling_binary;
 use annulus_tests::ring::{Ring, signal, supervise};
@@ -8,22 +9,26 @@ use std::process::Command;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-const SHAPE: Shape = Shape { writers: 4, keys: 2_000, value_bytes: 1_000 };
+const WORKLOAD_SIZE: Shape = Shape { writers: 4, keys: 2_000, value_bytes: 1_000 };
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
-async fn under_load(ring: &Ring) -> anyhow::Result<(Vec<String>, Workload)> {
+/// Writes every key once, and then starts background reads and writes through the first three nodes. Returns their addresses too.
+async fn start_workload(ring: &Ring) -> anyhow::Result<(Vec<String>, Workload)> {
     let addresses: Vec<String> = (0..3).map(|node| ring.address(node)).collect();
-    let ledgers = workload::load(&addresses, SHAPE).await?;
-    let workload = Workload::start(&addresses, SHAPE, ledgers, Duration::from_millis(2)).await?;
+    // A ledger records the writes that were sent and acknowledged.
+    let ledgers = workload::load(&addresses, WORKLOAD_SIZE).await?;
+    let request_interval = Duration::from_millis(2);
+    let workload = Workload::start(&addresses, WORKLOAD_SIZE, ledgers, request_interval).await?;
     Ok((addresses, workload))
 }
 
-async fn verify(addresses: &[String], workload: Workload, failures_allowed: bool) -> anyhow::Result<()> {
+/// Stops the workload, and checks that no acknowledged write was lost and no read was wrong.
+async fn stop_and_verify(addresses: &[String], workload: Workload, failures_allowed: bool) -> anyhow::Result<()> {
     let counters = workload.counters.clone();
     let ledger = workload.stop().await?;
     let tally = workload::verify(addresses, &ledger).await?;
     println!("{tally:?} {counters:?}");
-    ensure!(tally.acknowledged as usize >= SHAPE.keys, "{tally:?}");
+    ensure!(tally.acknowledged as usize >= WORKLOAD_SIZE.keys, "{tally:?}");
     ensure!(tally.lost == 0 && tally.wrong == 0, "{tally:?}");
     ensure!(counters.bad_reads.load(Ordering::Relaxed) == 0, "{counters:?}");
     ensure!(failures_allowed || counters.failed.load(Ordering::Relaxed) == 0, "{counters:?}");
@@ -33,31 +38,33 @@ async fn verify(addresses: &[String], workload: Workload, failures_allowed: bool
 #[tokio::test(flavor = "multi_thread")]
 async fn scaling_out_and_in_under_load_loses_nothing() -> anyhow::Result<()> {
     let mut ring = Ring::start(&["--nodes", "3", "--partitions", "256"])?;
-    let (addresses, workload) = under_load(&ring).await?;
+    let (addresses, workload) = start_workload(&ring).await?;
     for nodes in [5, 3, 4] {
         ring.scale(nodes)?;
         let status = ring.status()?;
         println!("{} bytes moved, at least {}", status["bytes_moved"], status["bytes_minimum"]);
         ensure!(status["nodes"].as_array().is_some_and(|running| running.len() == nodes), "{status}");
     }
-    verify(&addresses, workload, false).await?;
+    let failures_allowed = false;
+    stop_and_verify(&addresses, workload, failures_allowed).await?;
     ring.stop()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_node_loses_nothing_and_catches_up() -> anyhow::Result<()> {
     let mut ring = Ring::start(&["--nodes", "3", "--partitions", "256"])?;
-    let (addresses, workload) = under_load(&ring).await?;
+    let (addresses, workload) = start_workload(&ring).await?;
     for node in [2, 1] {
         signal(ring.pid_of(node)?, nix::sys::signal::Signal::SIGKILL)?;
         tokio::time::sleep(Duration::from_secs(4)).await;
     }
-    let drained = Instant::now();
+    let started = Instant::now();
     while ring.status()?["nodes"].as_array().is_some_and(|nodes| nodes.iter().any(|node| node["hints"] != 0)) {
-        ensure!(drained.elapsed() < WAIT_TIMEOUT, "hints are not delivered: {}", ring.status()?);
+        ensure!(started.elapsed() < WAIT_TIMEOUT, "hints are not delivered: {}", ring.status()?);
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
-    verify(&addresses, workload, true).await?;
+    let failures_allowed = true;
+    stop_and_verify(&addresses, workload, failures_allowed).await?;
     ring.stop()
 }
 
@@ -78,39 +85,42 @@ fn binaries_exit_quietly_when_stdout_is_closed() -> anyhow::Result<()> {
 
 /// Some keys permanently lose two of their three replicas, and therefore their quorum.
 #[tokio::test(flavor = "multi_thread")]
-async fn two_nodes_that_lose_their_disks_at_once_are_filled_from_who_is_left() -> anyhow::Result<()> {
+async fn two_nodes_that_lose_their_disks_at_once_are_rebuilt_from_the_survivors() -> anyhow::Result<()> {
     let mut ring = Ring::start(&["--nodes", "3", "--partitions", "256"])?;
     ring.scale(4)?;
-    let (addresses, workload) = under_load(&ring).await?;
+    let (addresses, workload) = start_workload(&ring).await?;
     let ledger = workload.stop().await?;
     // Let the acknowledged writes reach the third replica too.
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let epoch = ring.status()?["epoch"].as_u64();
+    let epoch_before = ring.status()?["epoch"].as_u64();
     for node in [2, 3] {
         signal(ring.pid_of(node)?, nix::sys::signal::Signal::SIGKILL)?;
         let path = |name: &str| ring.dir.path().join(format!("{name}-{node}"));
         std::fs::rename(path("node"), path("lost"))?;
     }
-    let lost = Instant::now();
-    let settled = |status: &serde_json::Value| status["settled"] == true && status["epoch"].as_u64() > epoch;
-    while !settled(&ring.status()?) {
-        ensure!(lost.elapsed() < WAIT_TIMEOUT, "the nodes were not rebuilt: {}", ring.status()?);
+    let lost_at = Instant::now();
+    // The epoch is the version of the ring. A ring is settled when no data is left to move.
+    let is_rebuilt =
+        |status: &serde_json::Value| status["settled"] == true && status["epoch"].as_u64() > epoch_before;
+    while !is_rebuilt(&ring.status()?) {
+        ensure!(lost_at.elapsed() < WAIT_TIMEOUT, "the nodes were not rebuilt: {}", ring.status()?);
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
     let tally = workload::verify(&addresses, &ledger).await?;
-    ensure!(tally.lost == 0 && tally.wrong == 0 && tally.acknowledged as usize >= SHAPE.keys, "{tally:?}");
+    ensure!(tally.lost == 0 && tally.wrong == 0 && tally.acknowledged as usize >= WORKLOAD_SIZE.keys, "{tally:?}");
     ring.stop()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restarted_ring_retains_its_data() -> anyhow::Result<()> {
     let mut ring = Ring::start(&["--nodes", "3", "--partitions", "256"])?;
-    let (addresses, workload) = under_load(&ring).await?;
+    let (addresses, workload) = start_workload(&ring).await?;
     let ledger = workload.stop().await?;
     ring.stop()?;
+    // Restart the ring on the same directory, without extra environment variables or flags.
     ring.supervisor = supervise(ring.dir.path(), ring.resp_port, &[], &[])?;
     let tally = workload::verify(&addresses, &ledger).await?;
-    ensure!(tally.lost == 0 && tally.wrong == 0 && tally.acknowledged as usize >= SHAPE.keys, "{tally:?}");
+    ensure!(tally.lost == 0 && tally.wrong == 0 && tally.acknowledged as usize >= WORKLOAD_SIZE.keys, "{tally:?}");
     let log = std::fs::read_to_string(ring.dir.path().join("node-0.log"))?;
     ensure!(log.contains("DEBUG annulus_node::ring_state"), "nodes ignore RUST_LOG");
     ring.stop()
@@ -122,20 +132,20 @@ async fn scan_on_a_restarted_node_returns_keys_written_while_it_was_down() -> an
     const KEYS: usize = 2_000;
     let mut ring = Ring::start(&["--nodes", "3", "--partitions", "256"])?;
     let connect = |node| anyhow::Ok(redis::Client::open(format!("redis://{}/", ring.address(node)))?);
-    let down = ring.pid_of(2)?;
-    signal(down, SIGSTOP)?;
-    let mut other = connect(0)?.get_connection()?;
+    let down_pid = ring.pid_of(2)?;
+    signal(down_pid, SIGSTOP)?;
+    let mut writer = connect(0)?.get_connection()?;
     for numbers in (0..KEYS).collect::<Vec<_>>().chunks(100) {
         let mut pipe = redis::pipe();
         for number in numbers {
             pipe.set(format!("walked-{number}"), "x");
         }
-        pipe.exec(&mut other)?;
+        pipe.exec(&mut writer)?;
     }
-    // The writes sent to the node are lost with it, and it returns before anti-entropy starts.
-    signal(down, SIGKILL)?;
+    // Killing the paused node discards the writes that were sent to it. The scan below runs before anti-entropy can repair it.
+    signal(down_pid, SIGKILL)?;
     let resumed_at = Instant::now();
-    let mut returned = loop {
+    let mut restarted = loop {
         let connected = connect(2)?.get_connection().and_then(|mut connection| {
             redis::cmd("GET").arg("walked-0").query::<Option<String>>(&mut connection).map(|_| connection)
         });
@@ -146,7 +156,7 @@ async fn scan_on_a_restarted_node_returns_keys_written_while_it_was_down() -> an
         tokio::time::sleep(Duration::from_millis(5)).await;
     };
     let mut scan = redis::cmd("SCAN");
-    let found = scan.cursor_arg(0).arg("COUNT").arg(1000).clone().iter::<String>(&mut returned)?;
+    let found = scan.cursor_arg(0).arg("COUNT").arg(1000).clone().iter::<String>(&mut restarted)?;
     let found: std::collections::BTreeSet<String> = found.collect::<Result<_, _>>()?;
     ensure!(found.len() == KEYS, "{} of {KEYS} keys were returned", found.len());
     ring.stop()
@@ -164,15 +174,15 @@ fn try_lock(connection: &mut redis::Connection, lock: &str, owner: &str) -> redi
     Ok(set?.is_some())
 }
 
-/// Releases a lock if this owner still holds it, as client libraries do. Returns whether it did.
+/// Releases a lock if `owner` still holds it, as client libraries do. Returns whether the lock was released.
 fn unlock(connection: &mut redis::Connection, lock: &str, owner: &str) -> redis::RedisResult<bool> {
     const SCRIPT: &str =
         "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end return 0";
     redis::cmd("EVAL").arg(SCRIPT).arg(1).arg(lock).arg(owner).query(connection)
 }
 
-/// Retries a command that may fail during a failover. A failed command may have been executed, which `was_applied` checks
-/// before each retry.
+/// Executes a command, with up to five retries because it may fail during a failover. A failed command may still have been executed.
+/// Before each retry, `was_applied` therefore checks for its effect, and returns `Some(result)` if no retry is needed.
 fn execute_once<T>(
     connection: &mut redis::Connection,
     mut command: impl FnMut(&mut redis::Connection) -> redis::RedisResult<T>,
@@ -196,7 +206,7 @@ fn owner(connection: &mut redis::Connection, lock: &str) -> redis::RedisResult<O
     redis::cmd("GET").arg(lock).query(connection)
 }
 
-/// Tries to acquire a lock that this owner does not hold, with retries.
+/// Like [`try_lock`], but retries after errors. The owner `name` must not hold the lock already.
 fn try_lock_with_retry(connection: &mut redis::Connection, lock: &str, name: &str) -> redis::RedisResult<bool> {
     let is_owner = |connection: &mut redis::Connection| {
         Ok(owner(connection, lock)?.is_some_and(|owner| owner == name).then_some(true))
@@ -211,7 +221,7 @@ async fn locks_and_transactions_stay_available_while_any_node_is_paused() -> any
     let mut ring = Ring::start(&["--nodes", "3", "--partitions", "256"])?;
     let connect =
         |node| anyhow::Ok(redis::Client::open(format!("redis://{}/", ring.address(node)))?.get_connection()?);
-    // A large key that a transaction accesses many times is held in memory only once.
+    // First, check that a transaction can access a large key many times. The key is held in memory only once.
     let mut connection = connect(0)?;
     redis::cmd("HSET").arg("large").arg("field").arg("x".repeat(100_000)).exec(&mut connection)?;
     let mut transaction = redis::pipe();
@@ -227,12 +237,12 @@ async fn locks_and_transactions_stay_available_while_any_node_is_paused() -> any
         for lock in &locks {
             ensure!(try_lock_with_retry(&mut one, lock, "before")?, "{lock} was not free");
         }
-        let stopped = ring.pid_of(usize::from(down))?;
-        signal(stopped, SIGSTOP)?;
+        let paused_pid = ring.pid_of(usize::from(down))?;
+        signal(paused_pid, SIGSTOP)?;
         let started = Instant::now();
-        // A failed release may have been executed, so retry until the lock is known to be free.
-        for (lock, connection) in locks.iter().flat_map(|lock| [(lock, 0), (lock, 1)]) {
-            let connection = if connection == 0 { &mut one } else { &mut other };
+        // Release each lock through both running nodes. Retry after errors, and ignore the result: the lock may already be free.
+        for (lock, index) in locks.iter().flat_map(|lock| [(lock, 0), (lock, 1)]) {
+            let connection = if index == 0 { &mut one } else { &mut other };
             while let Err(error) = unlock(connection, lock, "before") {
                 ensure!(started.elapsed() < FAILOVER_TIMEOUT, "{lock} cannot be released: {error}");
             }
@@ -242,26 +252,26 @@ async fn locks_and_transactions_stay_available_while_any_node_is_paused() -> any
             let taken =
                 [try_lock_with_retry(&mut one, lock, "one")?, try_lock_with_retry(&mut other, lock, "other")?];
             ensure!(taken == [true, false], "{lock} has the wrong acquisition results: {taken:?}");
-            let count = format!("{{{lock}}}:count");
+            let counter = format!("{{{lock}}}:count");
             let expected = (i64::from(down) + 1, String::from("one"));
-            let step = |connection: &mut redis::Connection| {
-                redis::pipe().atomic().incr(&count, 1).get(lock).query::<(i64, String)>(connection)
+            let increment = |connection: &mut redis::Connection| {
+                redis::pipe().atomic().incr(&counter, 1).get(lock).query::<(i64, String)>(connection)
             };
-            let is_counted = |connection: &mut redis::Connection| {
+            let was_incremented = |connection: &mut redis::Connection| {
                 let stored =
-                    redis::pipe().atomic().get(&count).get(lock).query::<(Option<i64>, String)>(connection)?;
+                    redis::pipe().atomic().get(&counter).get(lock).query::<(Option<i64>, String)>(connection)?;
                 Ok((stored.0 == Some(expected.0)).then_some((expected.0, stored.1)))
             };
-            let counted = execute_once(&mut other, step, is_counted)?;
-            ensure!(counted == expected, "{counted:?}");
+            let actual = execute_once(&mut other, increment, was_incremented)?;
+            ensure!(actual == expected, "{actual:?}");
         }
-        signal(stopped, SIGCONT)?;
-        // The resumed node is unaware of what it has missed, and still considers itself the leader.
-        let mut returned = connect(down)?;
+        signal(paused_pid, SIGCONT)?;
+        // The resumed node is unaware of what it has missed, and still considers itself the leader of its slots.
+        let mut resumed = connect(down)?;
         let resumed_at = Instant::now();
         for lock in &locks {
             let taken = loop {
-                match try_lock(&mut returned, lock, "returned") {
+                match try_lock(&mut resumed, lock, "returned") {
                     Ok(taken) => break taken,
                     Err(error) => {
                         ensure!(resumed_at.elapsed() < FAILOVER_TIMEOUT, "{lock} cannot be requested: {error}")
@@ -271,7 +281,7 @@ async fn locks_and_transactions_stay_available_while_any_node_is_paused() -> any
             ensure!(!taken, "{lock} was granted twice");
             let is_free =
                 |connection: &mut redis::Connection| Ok(owner(connection, lock)?.is_none().then_some(true));
-            let released = execute_once(&mut returned, |connection| unlock(connection, lock, "one"), is_free)?;
+            let released = execute_once(&mut resumed, |connection| unlock(connection, lock, "one"), is_free)?;
             ensure!(released, "{lock} was not held by its owner");
         }
     }
@@ -309,7 +319,7 @@ async fn briefly_paused_node_fails_no_request_after_resuming() -> anyhow::Result
 async fn removed_node_keeps_serving_until_clients_refresh_their_slot_maps() -> anyhow::Result<()> {
     let mut ring = Ring::start(&["--nodes", "3", "--partitions", "256"])?;
     ring.scale(4)?;
-    let mut leaver = redis::Client::open(format!("redis://{}/", ring.address(3)))?.get_connection()?;
+    let mut removed = redis::Client::open(format!("redis://{}/", ring.address(3)))?.get_connection()?;
     let mut other = redis::Client::open(format!("redis://{}/", ring.address(0)))?.get_connection()?;
     redis::cmd("SET").arg("kept").arg("x").query::<()>(&mut other)?;
     let port = ring.resp_port + 3;
@@ -321,21 +331,22 @@ async fn removed_node_keeps_serving_until_clients_refresh_their_slot_maps() -> a
     let left_at = std::thread::scope(|scope| {
         let scaled = scope.spawn(|| ring.scale(3));
         let started = Instant::now();
-        let mut left = None;
-        while left.is_none_or(|left: Instant| left.elapsed() < Duration::from_secs(8)) {
+        let mut left_at = None;
+        // The removed node must keep serving for at least 8 seconds after it has disappeared from the slot map.
+        while left_at.is_none_or(|at: Instant| at.elapsed() < Duration::from_secs(8)) {
             ensure!(started.elapsed() < WAIT_TIMEOUT, "the node does not leave");
-            let value = redis::cmd("GET").arg("kept").query::<String>(&mut leaver);
-            let after = left.map(|left: Instant| left.elapsed());
+            let value = redis::cmd("GET").arg("kept").query::<String>(&mut removed);
+            let after = left_at.map(|at: Instant| at.elapsed());
             ensure!(value.as_deref() == Ok("x"), "{after:?} after the node left: {value:?}");
             let slots: redis::Value = redis::cmd("CLUSTER").arg("SLOTS").query(&mut other)?;
-            if left.is_none() && !format!("{slots:?}").contains(&format!("int({port})")) {
-                left = Some(Instant::now());
+            if left_at.is_none() && !format!("{slots:?}").contains(&format!("int({port})")) {
+                left_at = Some(Instant::now());
             }
             std::thread::sleep(Duration::from_millis(20));
         }
-        drop(leaver);
+        drop(removed);
         scaled.join().map_err(|_| anyhow::anyhow!("scaling panicked"))??;
-        Ok(left)
+        Ok(left_at)
     })?;
     ensure!(left_at.is_some(), "the node never left");
     ring.stop()

@@ -1,5 +1,5 @@
 //! Rings whose disks are all full: scaling out, deleting, flushing and expiry each free space, so that writes resume.
-//! A cache evicts keys before its disks fill.
+//! In cache mode, nodes instead evict keys before their disks fill.
 
 use annulus_tests::capacity::{Filler, Metrics, disk_use, eventually};
 use annulus_tests::ring::{Ring, free_ports, supervise};
@@ -9,11 +9,13 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 const DISK_BYTES: u64 = 256 << 20;
-/// The smallest node, with a reserve to match its disk.
+/// Gives each node the minimum memory (256 MiB), and lowers the disk space that it keeps free to 32 MiB, to suit its small disk.
 const ENVIRONMENT: [(&str, &str); 2] =
     [("ANNULUS_MEMORY_BYTES", "268435456"), ("ANNULUS_DISK_RESERVE_BYTES", "33554432")];
-/// The tables of a node without data are smaller than this.
+/// A node without data uses less disk space than this, not counting its write-ahead log.
 const EMPTY_BYTES: u64 = 12 << 20;
+/// The HTTP port of node i is the RESP port of node 0, plus this offset, plus i.
+const HTTP_PORT_OFFSET: u16 = 3000;
 const TIMEOUT: Duration = Duration::from_secs(240);
 
 /// A file system of a fixed size, which is unmounted when dropped.
@@ -37,6 +39,7 @@ impl Drop for Disk {
 
 /// Three nodes, each on its own disk.
 struct SmallRing {
+    /// The client. It remembers the keys whose writes were acknowledged: `verify` reads them back, and `forget` clears the list.
     filler: Filler,
     disks: Vec<Disk>,
     ring: Ring,
@@ -52,6 +55,7 @@ impl SmallRing {
         let (dir, resp_port) = (tempfile::tempdir()?, free_ports()?);
         let disks = (0..3).map(|node| Disk::mount(dir.path().join(format!("node-{node}")), sizes[node]));
         let disks = disks.collect::<anyhow::Result<_>>()?;
+        // Run `annulus-node dev`, which starts the nodes.
         let supervisor = supervise(dir.path(), resp_port, &ENVIRONMENT, &[&["--nodes", "3"], flags].concat())?;
         let ring = Ring { supervisor, dir, resp_port };
         Ok(Self { filler: Filler::connect(&ring.address(0))?, disks, ring })
@@ -66,12 +70,14 @@ impl SmallRing {
         Ok((ring, bytes))
     }
 
-    /// Waits until each node's tables fit within the limit that `bytes_max` computes from its metrics.
+    /// Waits until each node's disk usage, without its write-ahead log, is at most `bytes_max` of that node's metrics.
     fn wait_until_freed(&self, bytes_max: impl Fn(&Metrics) -> anyhow::Result<u64>) -> anyhow::Result<()> {
         for (node, disk) in (0..).zip(&self.disks) {
             eventually(TIMEOUT, || {
-                let metrics = Metrics::read(&format!("127.0.0.1:{}", self.ring.resp_port + 3000 + node))?;
-                let (table_bytes, bytes_max) = (disk_use(&disk.0).0, bytes_max(&metrics)?);
+                let metrics =
+                    Metrics::read(&format!("127.0.0.1:{}", self.ring.resp_port + HTTP_PORT_OFFSET + node))?;
+                let (table_bytes, _log_bytes) = disk_use(&disk.0);
+                let bytes_max = bytes_max(&metrics)?;
                 ensure!(
                     table_bytes <= bytes_max,
                     "node {node} uses {table_bytes} bytes, not {bytes_max}: {metrics:?}"
@@ -103,6 +109,7 @@ fn scaling_out_frees_the_old_nodes_and_writes_resume() -> anyhow::Result<()> {
     ring.wait_until_freed(|metrics| {
         let live_bytes = metrics.get("annulus_stored_bytes")?;
         ensure!(live_bytes < bytes * 2 / 3, "{live_bytes} of {bytes} bytes are still stored");
+        // Allow 30% of storage overhead, plus a constant.
         Ok(live_bytes * 13 / 10 + EMPTY_BYTES / 2)
     })?;
     ring.filler.write(bytes / 3, TIMEOUT)?;
@@ -128,16 +135,16 @@ fn flushall_frees_the_disks_and_writes_resume() -> anyhow::Result<()> {
 fn expiry_frees_the_disks_and_writes_resume() -> anyhow::Result<()> {
     let mut ring = SmallRing::start()?;
     // All keys expire at the same time. If the disks are not full by then, retry with twice the TTL.
-    let mut lifetime = Duration::from_secs(25);
+    let mut ttl = Duration::from_secs(25);
     loop {
-        let expires_at = SystemTime::UNIX_EPOCH.elapsed()? + lifetime;
+        let expires_at = SystemTime::UNIX_EPOCH.elapsed()? + ttl;
         ring.filler.expires_at_ms = Some(expires_at.as_millis().try_into()?);
-        if ring.filler.fill(lifetime)? {
+        if ring.filler.fill(ttl)? {
             break;
         }
         ring.filler.forget();
-        lifetime *= 2;
-        ensure!(lifetime < TIMEOUT, "the disks did not fill up");
+        ttl *= 2;
+        ensure!(ttl < TIMEOUT, "the disks did not fill up");
     }
     let bytes = ring.filler.bytes();
     ring.filler.expires_at_ms = None;
@@ -147,7 +154,8 @@ fn expiry_frees_the_disks_and_writes_resume() -> anyhow::Result<()> {
 
 #[test]
 fn a_cache_accepts_writes_of_five_times_its_disk_size() -> anyhow::Result<()> {
-    // The client's node never runs short of space, so it must slow down for the sake of the others.
+    // The client's node has a larger disk and never runs short of space. It must still delay writes, so that the two other nodes
+    // can evict fast enough.
     let mut ring =
         SmallRing::with_disks([4 * DISK_BYTES, DISK_BYTES, DISK_BYTES], &["--eviction", "allkeys-lrm"])?;
     for _ in 0..5 {
@@ -158,7 +166,7 @@ fn a_cache_accepts_writes_of_five_times_its_disk_size() -> anyhow::Result<()> {
     ring.filler.write(DISK_BYTES / 50, TIMEOUT)?;
     ring.filler.verify()?;
     for node in 0..3 {
-        let metrics = Metrics::read(&format!("127.0.0.1:{}", ring.ring.resp_port + 3000 + node))?;
+        let metrics = Metrics::read(&format!("127.0.0.1:{}", ring.ring.resp_port + HTTP_PORT_OFFSET + node))?;
         ensure!(metrics.get("annulus_stored_bytes")? > DISK_BYTES / 5, "too much was evicted: {metrics:?}");
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Redis functions, loaded and called on every node of a ring.
+//! Redis functions, loaded and called on every node of a `Ring`: a cluster of local processes.
 
 use annulus_tests::ring::Ring;
 use anyhow::ensure;
@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 const NODES: u16 = 5;
-const VERSIONS: u64 = 60;
+/// The library is loaded once for each version from 1 to this number.
+const LAST_VERSION: u64 = 60;
 /// Maximum number of attempts for a command that fails because too few nodes respond in time, as on a busy machine.
 const ATTEMPTS_MAX: usize = 20;
 
@@ -28,11 +29,12 @@ fn query_with_retry<T: FromRedisValue>(command: &Cmd, connection: &mut Connectio
     Ok(command.query(connection)?)
 }
 
-/// A library is replaced repeatedly, each time through a different node, while all nodes call it.
+/// A library is replaced repeatedly, each time through the next node, while a client of each node calls its function. The function
+/// returns the library's version.
 #[test]
 fn no_node_runs_old_code_after_a_library_is_replaced() -> anyhow::Result<()> {
     let mut ring = Ring::start(&["--nodes", &NODES.to_string()])?;
-    let replaced = AtomicU64::new(0);
+    let loaded_version = AtomicU64::new(0);
     let load = |version: u64| -> anyhow::Result<()> {
         let code = format!(
             "#!lua name=versions\n\
@@ -40,30 +42,30 @@ fn no_node_runs_old_code_after_a_library_is_replaced() -> anyhow::Result<()> {
         );
         let mut connection = connect(&ring, u16::try_from(version % u64::from(NODES))?)?;
         let _: String = query_with_retry(cmd("FUNCTION").arg(&["LOAD", "REPLACE", &code]), &mut connection)?;
-        replaced.store(version, SeqCst);
+        loaded_version.store(version, SeqCst);
         Ok(())
     };
     load(1)?;
-    let call = |node: u16| -> anyhow::Result<()> {
+    let call_repeatedly = |node: u16| -> anyhow::Result<()> {
         let (mut connection, mut newest) = (connect(&ring, node)?, 0);
         for calls in 0.. {
-            // Stop after one call that follows the last replacement.
-            if newest == VERSIONS {
+            // `newest` was read before the previous call, so that call has checked the last version.
+            if newest == LAST_VERSION {
                 break;
             }
-            newest = replaced.load(SeqCst);
+            newest = loaded_version.load(SeqCst);
             // Use many hash slots, so that every node executes some calls.
             let key = format!("calls:{node}:{}", calls % 50);
-            let ran: u64 = query_with_retry(cmd("FCALL").arg("version").arg(1).arg(key), &mut connection)?;
-            ensure!(ran >= newest, "node {node} ran version {ran} after version {newest} was loaded");
+            let executed: u64 = query_with_retry(cmd("FCALL").arg("version").arg(1).arg(key), &mut connection)?;
+            ensure!(executed >= newest, "node {node} ran version {executed} after version {newest} was loaded");
         }
         Ok(())
     };
     std::thread::scope(|scope| {
-        let callers: Vec<_> = (0..NODES).map(|node| scope.spawn(move || call(node))).collect();
-        let loaded = (2..=VERSIONS).try_for_each(load);
-        // The callers stop only at the last version, even if loading failed.
-        replaced.store(VERSIONS, SeqCst);
+        let callers: Vec<_> = (0..NODES).map(|node| scope.spawn(move || call_repeatedly(node))).collect();
+        let loaded = (2..=LAST_VERSION).try_for_each(load);
+        // The callers run until they see the last version, so store it even if loading failed.
+        loaded_version.store(LAST_VERSION, SeqCst);
         loaded?;
         callers.into_iter().try_for_each(|caller| caller.join().expect("a caller panicked"))
     })?;

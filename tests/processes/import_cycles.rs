@@ -1,6 +1,6 @@
 //! Checks that the source files of each shipped crate have no import cycles.
 //!
-//! Imports are found in the text, as paths that start with `crate::` or `super::`. Test code does not count, nor do imports
+//! Imports are found in the text, as paths that start with `crate::` or `super::`. Test code is ignored, and so are imports
 //! between a module and its own ancestors or descendants.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,13 +60,15 @@ fn import_graph(src: &Path) -> anyhow::Result<Graph> {
                     let base = src.join(child.join("/"));
                     pending.extend([(child.clone(), base.with_extension("rs")), (child, base.join("mod.rs"))]);
                 }
+                // The start of a path. The token `/` stands for `::`.
                 [before, "crate" | "super", "/"] if before != "/" => {
-                    expand(&tokens[index + 1..], module.clone(), paths);
+                    expand_use_tree(&tokens[index + 1..], module.clone(), paths);
                 }
                 _ => {}
             }
         }
     }
+    // The keys are sorted, so the last module that is a prefix of the path is the innermost one.
     let resolve = |path: &ItemPath| imports.keys().rfind(|module| path.starts_with(module)).cloned();
     let edges = imports.iter().map(|(module, paths)| {
         let is_unrelated = |target: &ItemPath| !target.starts_with(module) && !module.starts_with(target);
@@ -88,18 +90,20 @@ fn tokenize(text: &str) -> Vec<String> {
                 }
             }
         }
+        // A top-level item ends at an unindented line that ends with `;` or `}`.
         is_test &= line.starts_with(' ') || !line.ends_with([';', '}']);
     }
     code.split_whitespace().map(str::to_owned).collect()
 }
 
-/// Adds every path in the `use` tree at the start of `tokens`, relative to `prefix`, to `paths`. Returns the remaining tokens.
-fn expand<'a>(mut tokens: &'a [String], mut prefix: ItemPath, paths: &mut Vec<ItemPath>) -> &'a [String] {
+/// Parses the `use` tree at the start of `tokens`. Resolves each of its paths relative to `prefix`, and adds the result to `paths`.
+/// Returns the remaining tokens.
+fn expand_use_tree<'a>(mut tokens: &'a [String], mut prefix: ItemPath, paths: &mut Vec<ItemPath>) -> &'a [String] {
     match tokens[0].as_str() {
         "}" => return tokens,
         "{" => {
             while tokens[0] != "}" {
-                tokens = expand(&tokens[1..], prefix.clone(), paths);
+                tokens = expand_use_tree(&tokens[1..], prefix.clone(), paths);
                 if tokens[0] == "as" {
                     tokens = &tokens[2..];
                 }
@@ -111,7 +115,7 @@ fn expand<'a>(mut tokens: &'a [String], mut prefix: ItemPath, paths: &mut Vec<It
         name => prefix.push(name.to_owned()),
     }
     if tokens[1] == "/" {
-        return expand(&tokens[2..], prefix, paths);
+        return expand_use_tree(&tokens[2..], prefix, paths);
     }
     paths.push(prefix);
     &tokens[1..]

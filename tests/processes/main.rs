@@ -1,22 +1,22 @@
-//! Tests of rings of real processes, of compatibility with releases, and of the documentation. They form one binary, so that they
-//! are linked once and run in parallel.
+//! Tests that run Annulus nodes as real processes, and checks of the source structure, the documentation and compatibility with
+//! earlier releases. All modules form one test binary, so that they are linked once and run in parallel.
 
 mod architecture;
-mod atomic;
+mod atomic; // Transactions and scripts across hash slots.
 mod backup;
-mod dev;
-mod follow;
+mod dev; // The `annulus-node dev` command, which runs a local ring.
+mod follow; // A standby cluster, which continuously restores another cluster's backups.
 mod from_redis;
 mod full_disk;
 mod functions;
 mod import_cycles;
-mod late;
+mod late; // Requests that a paused node executes late.
 mod memory;
-mod messages;
-mod reference;
+mod messages; // Pub/sub and cache invalidation messages.
+mod reference; // The pages in `docs/reference`, and links in the documentation.
 #[path = "../released/mod.rs"]
 mod released;
 mod restart;
 mod sidecar;
 mod version;
-mod waiting;
+mod waiting; // Clients in blocking commands.

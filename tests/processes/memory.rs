@@ -1,4 +1,4 @@
-//! Real node processes under load: their memory stays within bounds.
+//! Tests that the memory of real node processes stays bounded under load.
 
 use annulus_tests::ring::{Ring, signal};
 use anyhow::{Context, ensure};
@@ -11,14 +11,14 @@ use tokio::task::JoinSet;
 
 const MEBIBYTE: u64 = 1 << 20;
 /// The container memory limit of a small node.
-const SMALL_BYTES: u64 = 300 * MEBIBYTE;
+const SMALL_NODE_BYTES: u64 = 300 * MEBIBYTE;
 /// Memory that the kernel may also charge to the container: socket buffers and dirty file pages.
 const KERNEL_BYTES: u64 = 30 * MEBIBYTE;
-/// How long reads may keep failing after the other nodes resume. Recovery takes a few seconds, but would take minutes if each
-/// failing read were slow.
+/// How long a node's reads may keep failing after its paused peers resume. Recovery normally takes a few seconds. It would take
+/// minutes if each queued read were slow to fail.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The nodes of a ring. The tests measure the first.
+/// The nodes of a ring. Most tests measure only the first node.
 struct Nodes {
     ring: Ring,
     pids: Vec<i32>,
@@ -36,9 +36,9 @@ impl Nodes {
         Ok(Self { ring, pids })
     }
 
-    /// Sends a signal to the other nodes.
-    fn signal_others(&self, with: Signal) -> anyhow::Result<()> {
-        self.pids[1..].iter().try_for_each(|pid| signal(*pid, with))
+    /// Sends a signal to all nodes except the first.
+    fn signal_others(&self, kind: Signal) -> anyhow::Result<()> {
+        self.pids[1..].iter().try_for_each(|pid| signal(*pid, kind))
     }
 
     /// Returns the first node's current resident memory, in bytes.
@@ -61,7 +61,7 @@ async fn node_stays_within_its_memory_limit() -> anyhow::Result<()> {
     const WRITES: usize = 18_000;
     const CONNECTIONS: usize = 32;
     const PIPELINE_DEPTH: usize = 8;
-    let nodes = Nodes::start(SMALL_BYTES)?;
+    let nodes = Nodes::start(SMALL_NODE_BYTES)?;
     let write = async |(connection, address): (usize, String)| {
         let value = "x".repeat(10 << 10);
         let mut stream = TcpStream::connect(address).await?;
@@ -69,7 +69,7 @@ async fn node_stays_within_its_memory_limit() -> anyhow::Result<()> {
             let keys = (first..WRITES).step_by(CONNECTIONS).take(PIPELINE_DEPTH);
             let set = |key| format!("*3\r\n$3\r\nSET\r\n$8\r\n{key:08}\r\n${}\r\n{value}\r\n", value.len());
             let sets: Vec<String> = keys.map(set).collect();
-            expect(&mut stream, sets.concat().as_bytes(), "+OK\r\n".repeat(sets.len()).as_bytes()).await?;
+            expect_reply(&mut stream, sets.concat().as_bytes(), "+OK\r\n".repeat(sets.len()).as_bytes()).await?;
         }
         anyhow::Ok(())
     };
@@ -83,16 +83,16 @@ async fn node_stays_within_its_memory_limit() -> anyhow::Result<()> {
         println!("{} MiB at most", peak / MEBIBYTE);
         let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
         ensure!(!status.contains("THP_enabled:\t1"), "a small node uses transparent huge pages");
-        ensure!(peak < SMALL_BYTES - KERNEL_BYTES, "{} MiB", peak / MEBIBYTE);
+        ensure!(peak < SMALL_NODE_BYTES - KERNEL_BYTES, "{} MiB", peak / MEBIBYTE);
     }
     Ok(())
 }
 
-/// A hash slot's leader remembers the keys of its last transaction, which must not keep the whole request in memory.
+/// A hash slot's leader remembers the keys of its last transaction. Those keys must not keep the whole request's buffer alive.
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_of_transactions_are_not_retained() -> anyhow::Result<()> {
     const REQUESTS: u64 = 450;
-    let nodes = Nodes::start(SMALL_BYTES)?;
+    let nodes = Nodes::start(SMALL_NODE_BYTES)?;
     let before = nodes.resident()?;
     let mut connection = redis::Client::open(format!("redis://{}", nodes.ring.address(0)))?.get_connection()?;
     let (script, argument) = ("return redis.call('incr', KEYS[1])", vec![b'x'; 1 << 20]);
@@ -106,7 +106,7 @@ async fn requests_of_transactions_are_not_retained() -> anyhow::Result<()> {
 }
 
 /// Sends a command, and fails as soon as the response deviates from `reply`.
-async fn expect(connection: &mut TcpStream, command: &[u8], reply: &[u8]) -> anyhow::Result<()> {
+async fn expect_reply(connection: &mut TcpStream, command: &[u8], reply: &[u8]) -> anyhow::Result<()> {
     connection.write_all(command).await?;
     let mut read = Vec::with_capacity(reply.len());
     while read.len() < reply.len() {
@@ -132,25 +132,26 @@ fn find_remote_key(ring: &Ring) -> anyhow::Result<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slow_reader_of_large_remote_values_stays_within_the_bound() -> anyhow::Result<()> {
+async fn memory_is_bounded_with_a_slow_reader_of_large_remote_values() -> anyhow::Result<()> {
     let memory_bytes = (1024 * MEBIBYTE).to_string();
     let ring =
         Ring::start_with_env(&[("ANNULUS_MEMORY_BYTES", &memory_bytes)], &["--nodes", "4", "--partitions", "16"])?;
     let (key, pid) = (find_remote_key(&ring)?, ring.pid_of(0)?);
     let value = format!("$1048576\r\n{}\r\n", "x".repeat(1 << 20));
-    let mut other = TcpStream::connect(ring.address(0)).await?;
+    let mut prompt_client = TcpStream::connect(ring.address(0)).await?;
     let set = format!("*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n{value}", key.len());
-    expect(&mut other, set.as_bytes(), b"+OK\r\n").await?;
+    expect_reply(&mut prompt_client, set.as_bytes(), b"+OK\r\n").await?;
     let before = memory_of(pid, "VmRSS:")?;
 
-    let (mut slow, get) = (TcpStream::connect(ring.address(0)).await?, format!("GET {key}\r\n"));
-    expect(&mut slow, b"GET small\r\n", b"$-1\r\n").await?;
-    slow.write_all(get.repeat(1000).as_bytes()).await?;
+    let (mut slow_client, get) = (TcpStream::connect(ring.address(0)).await?, format!("GET {key}\r\n"));
+    // Start with a short reply, so that the node underestimates the size of this connection's replies.
+    expect_reply(&mut slow_client, b"GET small\r\n", b"$-1\r\n").await?;
+    slow_client.write_all(get.repeat(1000).as_bytes()).await?;
     let mut reply = vec![0; value.len()];
     for _ in 0..10 {
-        slow.read_exact(&mut reply).await?;
+        slow_client.read_exact(&mut reply).await?;
         ensure!(reply == value.as_bytes(), "the slow client got a wrong reply");
-        expect(&mut other, get.as_bytes(), value.as_bytes()).await?;
+        expect_reply(&mut prompt_client, get.as_bytes(), value.as_bytes()).await?;
     }
     let grown = memory_of(pid, "VmHWM:")?.saturating_sub(before) / MEBIBYTE;
     println!("{grown} MiB more with the slow client");
@@ -170,9 +171,10 @@ async fn connect_stalled_readers(address: &str) -> anyhow::Result<Vec<TcpStream>
     Ok(stalled_readers)
 }
 
-async fn peak_resident(nodes: &Nodes, during: Duration) -> anyhow::Result<u64> {
+/// Samples the first node's resident memory for `duration`, and returns the highest value in bytes.
+async fn peak_resident(nodes: &Nodes, duration: Duration) -> anyhow::Result<u64> {
     let (started, mut peak) = (Instant::now(), 0);
-    while started.elapsed() < during {
+    while started.elapsed() < duration {
         peak = peak.max(nodes.resident()?);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -180,8 +182,8 @@ async fn peak_resident(nodes: &Nodes, during: Duration) -> anyhow::Result<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_connections_and_clients_that_never_read_stay_within_the_bound() -> anyhow::Result<()> {
-    let nodes = Nodes::start(4 << 30)?;
+async fn memory_is_bounded_with_many_connections_and_clients_that_never_read() -> anyhow::Result<()> {
+    let nodes = Nodes::start(4096 * MEBIBYTE)?;
     let address = nodes.ring.address(0);
     let before = nodes.resident()?;
     // Open 9,000 connections, each with a partial command. This process and the node are limited to 20,000 descriptors each.
@@ -195,14 +197,14 @@ async fn many_connections_and_clients_that_never_read_stay_within_the_bound() ->
     println!("{} MiB at first, {} MiB with 9,000 connections", before / MEBIBYTE, with_idle / MEBIBYTE);
     ensure!(with_idle < before + 256 * MEBIBYTE, "{} MiB", with_idle / MEBIBYTE);
     let mut connection = TcpStream::connect(&address).await?;
-    expect(&mut connection, b"PING\r\n", b"+PONG\r\n").await?;
+    expect_reply(&mut connection, b"PING\r\n", b"+PONG\r\n").await?;
 
     let value = vec![b'x'; 1 << 20];
     let mut set = format!("*3\r\n$3\r\nSET\r\n$5\r\nlarge\r\n${}\r\n", value.len()).into_bytes();
     set.extend_from_slice(&value);
     set.extend_from_slice(b"\r\n");
-    expect(&mut connection, &set, b"+OK\r\n").await?;
-    let holding = connect_stalled_readers(&address).await?;
+    expect_reply(&mut connection, &set, b"+OK\r\n").await?;
+    let stalled_readers = connect_stalled_readers(&address).await?;
     let with_stalled_readers = peak_resident(&nodes, Duration::from_secs(10)).await?;
     println!("{} MiB with 200 clients that never read", with_stalled_readers / MEBIBYTE);
     ensure!(with_stalled_readers < with_idle + 900 * MEBIBYTE, "{} MiB", with_stalled_readers / MEBIBYTE);
@@ -212,24 +214,24 @@ async fn many_connections_and_clients_that_never_read_stay_within_the_bound() ->
     reply.extend_from_slice(&value);
     reply.extend_from_slice(b"\r\n");
     for _ in 0..20 {
-        expect(&mut connection, b"GET large\r\n", &reply).await?;
+        expect_reply(&mut connection, b"GET large\r\n", &reply).await?;
     }
     println!("20 reads of a mebibyte meanwhile in {:?}", started.elapsed());
-    drop(holding);
+    drop(stalled_readers);
 
     // While the other nodes are paused, hundreds of thousands of reads fail. They must not prevent the node from reconnecting to
     // its peers afterwards.
     nodes.signal_others(Signal::SIGSTOP)?;
-    let failing = connect_stalled_readers(&address).await?;
+    let failing_readers = connect_stalled_readers(&address).await?;
     tokio::time::sleep(Duration::from_secs(3)).await;
     nodes.signal_others(Signal::SIGCONT)?;
     let started = Instant::now();
-    while let Err(error) = expect(&mut connection, b"GET large\r\n", &reply).await {
+    while let Err(error) = expect_reply(&mut connection, b"GET large\r\n", &reply).await {
         ensure!(started.elapsed() < RECOVERY_TIMEOUT, "reads did not recover: {error:#}");
         tokio::time::sleep(Duration::from_millis(200)).await;
         connection = TcpStream::connect(&address).await?;
     }
     println!("served again after {:?}", started.elapsed());
-    drop((failing, idle));
+    drop((failing_readers, idle));
     Ok(())
 }

@@ -9,8 +9,10 @@ use std::path::Path;
 use std::process::Command;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// In a local ring, a node's HTTP port is its RESP port plus this offset.
+const HTTP_PORT_OFFSET: u16 = 3000;
 
-/// Checks the output of `--version`, and returns the commit in it.
+/// Runs a binary of this workspace with `--version`, checks the output, and returns the commit in it.
 fn commit_of(program: &str) -> anyhow::Result<String> {
     let output = String::from_utf8(Command::new(sibling_binary(program)?).arg("--version").output()?.stdout)?;
     let prefix = format!("{program} {VERSION} (");
@@ -32,15 +34,16 @@ fn binaries_print_their_version_and_commit() -> anyhow::Result<()> {
 #[test]
 fn node_reports_its_version_and_commit_in_info_and_metrics() -> anyhow::Result<()> {
     let commit = commit_of("annulus-node")?;
+    // Starts a ring of local processes, with no additional flags.
     let ring = Ring::start(&[])?;
     let mut address: SocketAddr = ring.address(0).parse()?;
     let mut connection = redis::Client::open(format!("redis://{address}/"))?.get_connection()?;
     let info: String = redis::cmd("INFO").arg("server").query(&mut connection)?;
     ensure!(info.contains(&format!("\nannulus_version:{VERSION}\r\nannulus_commit:{commit}\r\n")), "{info}");
-    // Clients choose their features by this field, so it is the version of Redis.
+    // `redis_version` reports a Redis version, not the Annulus version, because clients use it to choose their features.
     ensure!(info.contains("\nredis_version:7."), "{info}");
 
-    address.set_port(address.port() + 3000);
+    address.set_port(address.port() + HTTP_PORT_OFFSET);
     let series = format!(r#"annulus_build_info{{version="{VERSION}",commit="{commit}"}}"#);
     ensure!(Metrics::read(&address.to_string())?.get(&series)? == 1);
     Ok(())
@@ -49,7 +52,7 @@ fn node_reports_its_version_and_commit_in_info_and_metrics() -> anyhow::Result<(
 #[test]
 fn operator_exports_build_info() -> anyhow::Result<()> {
     let text = annulus_operator::metrics::Metrics::default().text()?;
-    // Only the operator's binary knows the commit, and this test uses its library.
+    // The commit is `unknown` here: it is compiled only into the operator's binary, and this test calls the library.
     let sample = format!(r#"annulus_operator_build_info{{version="{VERSION}",commit="unknown"}} 1"#);
     ensure!(text.lines().any(|line| line == sample), "{text}");
     Ok(())

@@ -1,4 +1,5 @@
-//! Blocked clients while a node is killed. The order in which they are served is tested on a paused clock, in `node/tests/multi_node/blocked.rs`.
+//! Tests that clients blocked in `BLPOP` are still served after another node is killed. Each node of the `Ring` is a real process,
+//! and is restarted when it exits. `node/tests/multi_node/blocked.rs` tests the order in which blocked clients are served.
 
 use annulus_tests::ring::{Ring, signal};
 use anyhow::ensure;
@@ -27,7 +28,8 @@ fn wait_until_blocked(address: &str, id: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Blocks clients on a key one after another. Returns a channel with each client's index and the element that it receives.
+/// Starts one client on each of `nodes`, in order, and blocks it in `BLPOP` on `key`. Returns a channel that delivers each client's
+/// index and the element that it pops, or `None` if the command fails.
 fn block_clients(ring: &Ring, key: &str, nodes: &[u16]) -> anyhow::Result<Receiver<(usize, Option<String>)>> {
     let (sender, receiver) = channel();
     for (client, &node) in nodes.iter().enumerate() {
@@ -42,18 +44,20 @@ fn block_clients(ring: &Ring, key: &str, nodes: &[u16]) -> anyhow::Result<Receiv
     Ok(receiver)
 }
 
-/// Kills a node, and waits until the others have detected that or it has restarted. Before then, a write may be forwarded to it
-/// and fail.
+/// Kills a node, and waits until the other nodes have detected the failure or the node has restarted. Until then, a write may be
+/// forwarded to the killed node and fail.
 fn kill_and_await_detection(ring: &Ring, killed: u16) -> anyhow::Result<()> {
     let (pid, started) = (ring.pid_of(killed.into())?, Instant::now());
     signal(pid, SIGKILL)?;
-    let is_back = || {
+    let has_restarted = || {
         let node = &ring.status()?["nodes"][usize::from(killed)];
         anyhow::Ok(node["pid"] != pid && node["answers"] == true)
     };
     for node in (0..NODES).filter(|&node| node != killed) {
         let mut watcher = connect(&ring.address(node))?;
-        while !cmd("CLUSTER").arg("NODES").query::<String>(&mut watcher)?.contains("disconnected") && !is_back()? {
+        while !cmd("CLUSTER").arg("NODES").query::<String>(&mut watcher)?.contains("disconnected")
+            && !has_restarted()?
+        {
             ensure!(started.elapsed() < TIMEOUT, "node {node} does not notice that node {killed} is down");
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -64,11 +68,12 @@ fn kill_and_await_detection(ring: &Ring, killed: u16) -> anyhow::Result<()> {
 #[test]
 fn blocked_clients_are_served_after_a_node_crash() -> anyhow::Result<()> {
     let ring = Ring::start(&["--nodes", &NODES.to_string()])?;
-    // Enough keys that each node has the wait queues of some.
+    // One replica of each key keeps the queue of its blocked clients. Use enough keys that the killed node keeps some of the queues.
     let keys: Vec<String> = (0..12).map(|key| format!("queue:{key}")).collect();
+    let (client_nodes, killed_node) = ([0, 1], 2);
     let receivers =
-        keys.iter().map(|key| block_clients(&ring, key, &[0, 1])).collect::<anyhow::Result<Vec<_>>>()?;
-    kill_and_await_detection(&ring, 2)?;
+        keys.iter().map(|key| block_clients(&ring, key, &client_nodes)).collect::<anyhow::Result<Vec<_>>>()?;
+    kill_and_await_detection(&ring, killed_node)?;
     let mut pusher = connect(&ring.address(0))?;
     for (key, receiver) in keys.iter().zip(&receivers) {
         cmd("RPUSH").arg(key).arg("one").arg("other").exec(&mut pusher)?;

@@ -1,4 +1,7 @@
 //! Checks that the current version can open data directories written by earlier releases.
+//!
+//! Each release has a directory of fixtures, which the ignored test `record` creates. Its *archive* holds the data directories of a
+//! three-node ring. The other tests start the current version on these archives.
 
 use super::contents::{self, Phase};
 use super::ring::{self, Client, NODES, Ring, USERS};
@@ -12,17 +15,20 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// The ACL file of the test rings.
+/// The text of the test rings' ACL file, whose name is [`USERS`].
 const USERS_TEXT: &str = "user default on >swordfish allkeys allchannels +@all\n\
                           user reader on >letmein ~text:* +@read\n";
 const ARCHIVE: &str = "data.tar.gz";
-/// File with the ring's data, and with the transactions that were in flight.
+/// File with a text dump of the archived keys, followed by the transactions that were in flight when the nodes were killed.
 const CONTENTS: &str = "contents.txt";
+/// File with the Redis commands that the release accepted.
 const COMMANDS: &str = "commands.txt";
 /// Separates the data from the transactions in [`CONTENTS`].
 const IN_FLIGHT_MARKER: &str = "@under-way\n";
+/// Distance from a node's RESP port to its HTTP port.
+const HTTP_PORT_OFFSET: u16 = 3000;
 
-// The name of each version's directory.
+// Each release's commit ID, which is the name of its directory.
 const V0_1_0: &str = "778fd02";
 const V0_2_0: &str = "5a736ee";
 const V0_3_0: &str = "f66ac0f";
@@ -34,37 +40,39 @@ fn release_directory(release: &str) -> PathBuf {
     Path::new("released").join(release)
 }
 
-/// Creates an archive with the binary of a release. Of its three nodes, one has shut down gracefully. The other two were killed
-/// with undelivered hints for it, and with transactions in flight.
+/// Creates the fixtures of a release by running its node binary. In the archive, node 2 has shut down gracefully. Nodes 0 and 1 were
+/// killed while they had undelivered hints for node 2, and transactions in flight.
 #[test]
 #[ignore = "writes an archive: see README.md"]
 fn record() -> anyhow::Result<()> {
     let variable = |name| std::env::var(name).with_context(|| format!("{name} is not set; see README.md"));
-    let (release, program) = (variable("RELEASE")?, PathBuf::from(variable("PROGRAM")?));
+    let (release, binary) = (variable("RELEASE")?, PathBuf::from(variable("PROGRAM")?));
     let directory = release_directory(&release);
     std::fs::create_dir_all(&directory)?;
-    let ring_in = |dir: &Path| {
+    let start_ring_in = |dir: &Path| {
         std::fs::create_dir(dir)?;
         std::fs::write(dir.join(USERS), USERS_TEXT)?;
-        Ring::start(&program, dir)
+        Ring::start(&binary, dir)
     };
     let temp_dir = tempfile::tempdir()?;
-    let ring = ring_in(&temp_dir.path().join("commands"))?;
+    let ring = start_ring_in(&temp_dir.path().join("commands"))?;
     std::fs::write(directory.join(COMMANDS), commands::accepted(&ring)?)?;
+    // With `WRITE_RELEASED` set, this adds the release's metrics, HTTP paths and settings to `interface/nodes.txt`.
     list::check_compatibility("nodes", &interface::node_interface(&ring)?);
     ring.stop()?;
 
     let dir = temp_dir.path().join("ring");
-    let ring = ring_in(&dir)?;
+    let ring = start_ring_in(&dir)?;
+    // Each phase runs one section of the commands in `written.txt`.
     let refused = contents::write(&ring, Phase::AllUp)?;
     println!("{release} refused:\n{}", refused.join("\n"));
-    fill_tables(&ring)?;
+    force_flush(&ring)?;
     ring.stop()?;
 
-    let ring = Ring::start(&program, &dir)?;
+    let ring = Ring::start(&binary, &dir)?;
     let pids = (0..usize::from(NODES)).map(|node| ring.pid_of(node)).collect::<anyhow::Result<Vec<_>>>()?;
     let supervisor = ring.supervisor()?;
-    // Stop the supervisor, which would restart the nodes.
+    // Pause the ring's supervisor process, which would otherwise restart the nodes.
     kill(supervisor, Signal::SIGSTOP)?;
     kill(pids[2], Signal::SIGTERM)?;
     ring::wait_for_exit(pids[2])?;
@@ -79,6 +87,7 @@ fn record() -> anyhow::Result<()> {
         }
         Ok(())
     })?;
+    // Wait for the killed supervisor to exit.
     ring.reap()?;
     std::fs::write(directory.join(CONTENTS), format!("{released_data}{IN_FLIGHT_MARKER}{in_flight}"))?;
     let archive = directory.join(ARCHIVE);
@@ -96,8 +105,8 @@ fn record() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Writes enough to fill the memtables and journals, so that the earlier data is flushed to tables.
-fn fill_tables(ring: &Ring) -> anyhow::Result<()> {
+/// Writes enough to fill the memtables and journals, so that the storage engine flushes the earlier data to its table files.
+fn force_flush(ring: &Ring) -> anyhow::Result<()> {
     let mut client = ring.client(0)?;
     for number in 0..80 {
         let filler = format!("filler:{number}");
@@ -110,7 +119,7 @@ fn fill_tables(ring: &Ring) -> anyhow::Result<()> {
 }
 
 /// Opens an archive with the current version, and checks its data.
-fn open(release: &str) -> anyhow::Result<()> {
+fn check_archive(release: &str) -> anyhow::Result<()> {
     let temp_dir = tempfile::tempdir()?;
     let directory = release_directory(release);
     unpack(&directory.join(ARCHIVE), temp_dir.path())?;
@@ -118,16 +127,18 @@ fn open(release: &str) -> anyhow::Result<()> {
     let (released_data, in_flight) =
         expected.split_once(IN_FLIGHT_MARKER).context("the file has no section for in-flight transactions")?;
     let ring = Ring::start(&sibling_binary("annulus-node")?, temp_dir.path())?;
+    // Wait until all nodes respond and have delivered their hints.
     ring.settle()?;
     for node in 0..NODES {
         let mut client = ring.client(node)?;
-        // Read only this node's local copies.
+        // With r = 1, reads return this node's local copies.
         client.execute_inline("ANNULUS CONSISTENCY 1 2 SLOPPY")?;
         wait_for_data(&mut client, released_data, &format!("node {node} has different data"))?;
         client.execute_inline("ANNULUS CONSISTENCY DEFAULT")?;
         in_flight::check(&mut client, in_flight)?;
     }
     check_users(&ring)?;
+    // The node must still offer all metrics, HTTP paths and settings that `interface/nodes.txt` lists.
     list::check_compatibility("nodes", &interface::node_interface(&ring)?);
     // All the data must still be writable.
     for phase in [Phase::AllUp, Phase::OneDown] {
@@ -138,30 +149,31 @@ fn open(release: &str) -> anyhow::Result<()> {
         let logs =
             (0..NODES).map(|node| std::fs::read_to_string(temp_dir.path().join(format!("node-{node}.log"))));
         let logs = logs.collect::<Result<String, _>>()?;
+        // A node logs this message when it recovers interrupted transactions.
         ensure!(logs.contains("recovering an undecided batch"), "no transaction was in flight");
     }
     commands::check(&ring, &directory.join(COMMANDS))?;
     ring.stop()
 }
 
-/// Raises the data level of an archive, and compares each node's data after its store has been split and reopened.
-fn split(release: &str) -> anyhow::Result<()> {
-    let (temp_dir, program) = (tempfile::tempdir()?, sibling_binary("annulus-node")?);
+/// Opens an archive at data level 5, at which each node splits its store into 16 shards. Checks the data after a restart.
+fn check_sharding(release: &str) -> anyhow::Result<()> {
+    let (temp_dir, binary) = (tempfile::tempdir()?, sibling_binary("annulus-node")?);
     unpack(&release_directory(release).join(ARCHIVE), temp_dir.path())?;
     let expected = std::fs::read_to_string(release_directory(release).join(CONTENTS))?;
     let (released_data, _) =
         expected.split_once(IN_FLIGHT_MARKER).context("the file has no section for in-flight transactions")?;
-    let ring = Ring::start_with(&program, temp_dir.path(), &["--data-level", "5"])?;
+    let ring = Ring::start_with(&binary, temp_dir.path(), &["--data-level", "5"])?;
     for node in 0..NODES {
         eventually(ring::WAIT_TIMEOUT, || {
-            let shards =
-                Metrics::read(&format!("127.0.0.1:{}", ring.port(node) + 3000))?.get("annulus_storage_shards")?;
+            let shards = Metrics::read(&format!("127.0.0.1:{}", ring.port(node) + HTTP_PORT_OFFSET))?
+                .get("annulus_storage_shards")?;
             ensure!(shards == 16, "node {node} has {shards} shards");
             Ok(())
         })?;
     }
     ring.stop()?;
-    let ring = Ring::start(&program, temp_dir.path())?;
+    let ring = Ring::start(&binary, temp_dir.path())?;
     ring.settle()?;
     for node in 0..NODES {
         let mut client = ring.client(node)?;
@@ -171,8 +183,8 @@ fn split(release: &str) -> anyhow::Result<()> {
     ring.stop()
 }
 
-/// Waits until a node has the release's data locally. It gets the transactions that it missed while it was down from the other
-/// nodes.
+/// Waits until `client` reads exactly `released_data`. This can take a while on node 2, which must first catch up on the
+/// transactions that it missed while it was down.
 fn wait_for_data(client: &mut Client, released_data: &str, message: &str) -> anyhow::Result<()> {
     let started = Instant::now();
     loop {
@@ -184,9 +196,10 @@ fn wait_for_data(client: &mut Client, released_data: &str, message: &str) -> any
     }
 }
 
-/// Whether a command is expected to fail when it runs a second time: stream IDs must increase, the consumer group exists, a
-/// counter is at its maximum, or a key was renamed. Commands that need a higher data level also fail, because the level is never
-/// raised automatically.
+/// Whether a command of `written.txt` is expected to fail on an opened archive.
+///
+/// Four commands cannot run twice: `XADD` repeats an ID, `XGROUP CREATE` repeats a group, `INCRBY` overflows, and `RENAME` has no
+/// source key. Commands that need a higher data level than the archive's also fail, because the level is never raised automatically.
 fn is_expected_failure(line: &str) -> bool {
     ["XADD ", "XGROUP CREATE ", "INCRBY count:largest ", "RENAME "].iter().any(|name| line.starts_with(name))
         || line.contains("needs spec.dataLevel")
@@ -219,31 +232,31 @@ fn check_users(ring: &Ring) -> anyhow::Result<()> {
 
 #[test]
 fn data_of_version_0_1_0_is_intact() -> anyhow::Result<()> {
-    open(V0_1_0)
+    check_archive(V0_1_0)
 }
 
 #[test]
 fn data_of_version_0_2_0_is_intact() -> anyhow::Result<()> {
-    open(V0_2_0)
+    check_archive(V0_2_0)
 }
 
 #[test]
 fn data_of_version_0_3_0_is_intact() -> anyhow::Result<()> {
-    open(V0_3_0)
+    check_archive(V0_3_0)
 }
 
 #[test]
 fn data_of_version_0_4_0_is_intact() -> anyhow::Result<()> {
-    open(V0_4_0)
+    check_archive(V0_4_0)
 }
 
 #[test]
 fn data_of_version_0_5_0_is_intact() -> anyhow::Result<()> {
-    open(V0_5_0)
+    check_archive(V0_5_0)
 }
 
 #[test]
 fn stores_of_every_release_are_split_at_level_5() -> anyhow::Result<()> {
     let releases = [V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0];
-    releases.into_iter().try_for_each(|release| split(release).context(release))
+    releases.into_iter().try_for_each(|release| check_sharding(release).context(release))
 }

@@ -1,5 +1,9 @@
 //! Checks the interfaces that users' programs depend on: the resource's fields and objects, chart values, gRPC calls, and the
 //! responses of a running node. Command lines are checked by each binary's own tests.
+//!
+//! Each test describes the current interface as a set of text lines. `list::check_compatibility(NAME, lines)` compares them with
+//! `interface/NAME.txt`, which lists what earlier releases offered. It fails if a released line is missing, or if an existing item
+//! has a new required input, which is written as `ITEM needs INPUT`.
 
 use super::contents::format_reply;
 use super::list;
@@ -14,12 +18,13 @@ use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-/// Sample values for integer fields: the bounds of the bounded fields, and values in between.
-const NUMBERS: [i64; 14] = [0, 1, 3, 10, 15, 100, 500, 1_000, 3_600, 16_384, 65_535, 65_536, 1 << 31, 1 << 40];
-const GRPC: &str = include_str!("../../crates/proto/proto/annulus/v1/keyvalue.proto");
-const CHART: &str = include_str!("../../charts/annulus/values.schema.json");
-const CONDITIONS: &str = include_str!("../../docs/reference/status.md");
-const EVENTS: &str = include_str!("../../operator/src/events.rs");
+/// Sample values for integer fields: the minimums and maximums in the schema, and values in between.
+const SAMPLE_INTEGERS: [i64; 14] =
+    [0, 1, 3, 10, 15, 100, 500, 1_000, 3_600, 16_384, 65_535, 65_536, 1 << 31, 1 << 40];
+const GRPC_PROTO: &str = include_str!("../../crates/proto/proto/annulus/v1/keyvalue.proto");
+const CHART_SCHEMA: &str = include_str!("../../charts/annulus/values.schema.json");
+const STATUS_REFERENCE: &str = include_str!("../../docs/reference/status.md");
+const EVENTS_SOURCE: &str = include_str!("../../operator/src/events.rs");
 
 #[test]
 fn crd_retains_all_released_fields() -> anyhow::Result<()> {
@@ -35,17 +40,17 @@ fn crd_retains_all_released_fields() -> anyhow::Result<()> {
         lines.insert(format!("column {}: {}", column["name"], column["jsonPath"]).replace('"', ""));
     }
     for part in ["spec", "status"] {
-        fields(&mut lines, part, &version["schema"]["openAPIV3Schema"]["properties"][part]);
+        add_crd_fields(&mut lines, part, &version["schema"]["openAPIV3Schema"]["properties"][part]);
     }
     list::check_compatibility("resource", &lines);
     Ok(())
 }
 
-/// Lists a field and its subfields. Fields of Kubernetes' own types, which have no description here, are skipped.
-fn fields(lines: &mut BTreeSet<String>, path: &str, schema: &Value) {
-    // A field that also accepts an integer still accepts a string.
-    let takes_both = schema["x-kubernetes-int-or-string"] == true;
-    let kind = if takes_both { "string" } else { schema["type"].as_str().unwrap_or("any") };
+/// Adds lines for a field and its subfields. Skips subfields without a description, which belong to Kubernetes' own types.
+fn add_crd_fields(lines: &mut BTreeSet<String>, path: &str, schema: &Value) {
+    // List an int-or-string field as a string, so that widening a string field to int-or-string counts as compatible.
+    let is_int_or_string = schema["x-kubernetes-int-or-string"] == true;
+    let kind = if is_int_or_string { "string" } else { schema["type"].as_str().unwrap_or("any") };
     lines.insert(format!("{path} {kind}"));
     let values = schema["enum"].as_array().into_iter().flatten().filter_map(Value::as_str);
     lines.extend(values.map(|value| format!("{path} = {value}")));
@@ -56,7 +61,7 @@ fn fields(lines: &mut BTreeSet<String>, path: &str, schema: &Value) {
             minimum.is_none_or(|minimum| **number as f64 >= minimum)
                 && maximum.is_none_or(|maximum| **number as f64 <= maximum)
         };
-        lines.extend(NUMBERS.iter().filter(accepted).map(|number| format!("{path} = {number}")));
+        lines.extend(SAMPLE_INTEGERS.iter().filter(accepted).map(|number| format!("{path} = {number}")));
     }
     for name in schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str) {
         // Required status fields do not affect users, because only the operator writes them.
@@ -66,7 +71,7 @@ fn fields(lines: &mut BTreeSet<String>, path: &str, schema: &Value) {
     }
     for (name, field) in schema["properties"].as_object().into_iter().flatten() {
         if field.get("description").is_some() {
-            fields(lines, &format!("{path}.{name}"), field);
+            add_crd_fields(lines, &format!("{path}.{name}"), field);
         }
     }
 }
@@ -101,16 +106,18 @@ fn cluster_objects_retain_their_released_names() -> anyhow::Result<()> {
     for (kind, object) in &objects {
         let title = format!("{kind} {}", object["metadata"]["name"].as_str().unwrap_or("demo-0"));
         lines.insert(title.clone());
-        let named = |list: &Value, key: &str| -> Vec<String> {
+        let name_value_pairs = |list: &Value, key: &str| -> Vec<String> {
             let items = list.as_array().into_iter().flatten();
             items.map(|item| format!("{}={}", item["name"], item[key]).replace('"', "")).collect()
         };
         for (label, value) in object["metadata"]["labels"].as_object().into_iter().flatten() {
             lines.insert(format!("{title} label {label}={value}").replace('"', ""));
         }
-        lines.extend(named(&object["spec"]["ports"], "port").iter().map(|port| format!("{title} port {port}")));
+        lines.extend(
+            name_value_pairs(&object["spec"]["ports"], "port").iter().map(|port| format!("{title} port {port}")),
+        );
         for container in object["spec"]["containers"].as_array().into_iter().flatten() {
-            let ports = named(&container["ports"], "containerPort");
+            let ports = name_value_pairs(&container["ports"], "containerPort");
             lines.extend(ports.iter().map(|port| format!("{title} container {} port {port}", container["name"])));
         }
         lines.extend(
@@ -125,27 +132,31 @@ fn stateful_set_pod(stateful_set: &Value) -> Value {
     stateful_set["spec"]["template"].clone()
 }
 
-/// Conditions, their reasons, waiting reasons and Events, on which scripts and alerts depend.
+/// Scripts and alerts depend on the names of conditions, of the reasons in the status, and of Events.
 #[test]
 fn conditions_and_reasons_retain_their_released_names() {
     let is_code = |word: &&str| word.starts_with(char::is_uppercase) && word.chars().all(char::is_alphanumeric);
-    let rows = CONDITIONS.lines().filter(|line| line.starts_with('|'));
+    // Take the names between backticks in the tables of the reference page.
+    let rows = STATUS_REFERENCE.lines().filter(|line| line.starts_with('|'));
     let codes = rows.flat_map(|row| row.split('`').skip(1).step_by(2)).filter(is_code).map(str::to_owned);
-    let events = ["normal(\"", "warning(\""].into_iter().flat_map(|call| EVENTS.split(call).skip(1));
-    let events = events.filter_map(|rest| rest.split('"').next()).map(|reason| format!("Event {reason}"));
+    // Take the first argument of each `normal(…)` or `warning(…)` call in the operator's source.
+    let events = ["normal(", "warning("].into_iter().flat_map(|call| EVENTS_SOURCE.split(call).skip(1));
+    let reasons = events.filter_map(|arguments| arguments.trim_start().strip_prefix('"')?.split('"').next());
+    let events = reasons.map(|reason| format!("Event {reason}"));
     list::check_compatibility("conditions", &codes.chain(events).collect());
 }
 
 #[test]
 fn chart_accepts_all_released_values() -> anyhow::Result<()> {
-    let schema: Value = serde_json::from_str(CHART)?;
+    let schema: Value = serde_json::from_str(CHART_SCHEMA)?;
     let mut lines = BTreeSet::new();
-    values(&mut lines, "", &schema, &schema);
+    add_chart_values(&mut lines, "", &schema, &schema);
     list::check_compatibility("chart", &lines);
     Ok(())
 }
 
-fn values(lines: &mut BTreeSet<String>, path: &str, schema: &Value, root: &Value) {
+/// Adds lines for the Helm values below `path`. `root` is the whole schema, against which `$ref` is resolved.
+fn add_chart_values(lines: &mut BTreeSet<String>, path: &str, schema: &Value, root: &Value) {
     let definition = schema["$ref"].as_str().and_then(|reference| root.pointer(reference.trim_start_matches('#')));
     let schema = definition.unwrap_or(schema);
     for (name, field) in schema["properties"].as_object().into_iter().flatten() {
@@ -153,7 +164,7 @@ fn values(lines: &mut BTreeSet<String>, path: &str, schema: &Value, root: &Value
         lines.insert(path.clone());
         let allowed = field["enum"].as_array().into_iter().flatten();
         lines.extend(allowed.map(|value| format!("{path} = {value}")));
-        values(lines, &format!("{path}."), field, root);
+        add_chart_values(lines, &format!("{path}."), field, root);
     }
     for name in schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str) {
         lines.insert(format!("{} needs {name}", path.trim_end_matches('.')));
@@ -164,7 +175,7 @@ fn values(lines: &mut BTreeSet<String>, path: &str, schema: &Value, root: &Value
 #[test]
 fn grpc_api_retains_all_released_calls_and_fields() {
     let (mut lines, mut enclosing) = (BTreeSet::new(), Vec::new());
-    for line in GRPC.lines().filter_map(|line| line.split("//").next()).map(str::trim) {
+    for line in GRPC_PROTO.lines().filter_map(|line| line.split("//").next()).map(str::trim) {
         let mut words = line.split_whitespace();
         match (words.next(), words.next()) {
             (Some("service" | "message" | "enum"), Some(name)) => enclosing.push(name),
@@ -183,11 +194,11 @@ fn grpc_api_retains_all_released_calls_and_fields() {
     list::check_compatibility("grpc", &lines);
 }
 
-/// Lists the interface of a running node: metrics, HTTP paths, commands, settings and `INFO` fields.
+/// Lists the interface of node 0 of a running test cluster: metrics, HTTP paths, commands, settings and `INFO` fields.
 pub fn node_interface(ring: &Ring) -> anyhow::Result<BTreeSet<String>> {
     let mut lines = BTreeSet::new();
     for path in ["/metrics", "/healthz", "/readyz", "/ui", "/ui/ring.json"] {
-        let response = get(ring, path)?;
+        let response = http_get(ring, path)?;
         lines.extend(response.starts_with("HTTP/1.1 200 ").then(|| format!("GET {path}")));
         let metrics = response.lines().filter_map(|line| line.strip_prefix("# TYPE "));
         lines.extend(metrics.map(|metric| format!("metric {metric}")));
@@ -208,17 +219,20 @@ pub fn node_interface(ring: &Ring) -> anyhow::Result<BTreeSet<String>> {
     let fields = information.lines().filter_map(|line| line.split_once(':')).map(|(name, _)| name);
     let per_command = ["cmdstat_", "errorstat_", "latency_"];
     let fields = fields.filter(|name| !per_command.iter().any(|prefix| name.starts_with(prefix)));
-    // A database is listed only while it has keys, and only database 0 has keys in every ring.
+    // `INFO` lists a database only while it has keys. Keep only `db0`, which has keys in every test cluster.
     let fields = fields.filter(|name| *name == "db0" || !name.starts_with("db"));
     lines.extend(fields.map(|name| format!("INFO {name}")));
     Ok(lines)
 }
 
-fn get(ring: &Ring, path: &str) -> anyhow::Result<String> {
-    let mut connection = TcpStream::connect(("127.0.0.1", ring.port(0) + 3000))?;
-    // The user and password of the test rings.
-    let user = "Authorization: Basic ZGVmYXVsdDpzd29yZGZpc2g=";
-    write!(connection, "GET {path} HTTP/1.1\r\nHost: localhost\r\n{user}\r\nConnection: close\r\n\r\n")?;
+/// Requests a path from node 0, and returns the whole HTTP response.
+fn http_get(ring: &Ring, path: &str) -> anyhow::Result<String> {
+    // A node's HTTP port is 3000 above its Redis port.
+    let http_port = ring.port(0) + 3000;
+    let mut connection = TcpStream::connect(("127.0.0.1", http_port))?;
+    // The credentials of the test clusters: `default:swordfish`.
+    let authorization = "Authorization: Basic ZGVmYXVsdDpzd29yZGZpc2g=";
+    write!(connection, "GET {path} HTTP/1.1\r\nHost: localhost\r\n{authorization}\r\nConnection: close\r\n\r\n")?;
     let mut response = String::new();
     connection.read_to_string(&mut response)?;
     Ok(response)

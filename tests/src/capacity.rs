@@ -1,4 +1,5 @@
-//! A client that fills the disks of a ring, and the disk metrics of a node.
+//! Helpers for tests of full disks: a client that fills the disks of a ring, and readers for a node's metrics and disk usage.
+//! A *journal* is a write-ahead log file of the storage engine.
 
 use anyhow::{Context, bail, ensure};
 use rand::rngs::SmallRng;
@@ -12,11 +13,12 @@ use std::time::{Duration, Instant};
 /// Size of each value. Values do not compress.
 pub const VALUE_BYTES: usize = 16_000;
 /// Commands in one pipeline.
-const PIPELINE: usize = 32;
-/// One item in this many is a hash, so that transactions run on most partitions and some values are stored as pages.
+const PIPELINE_DEPTH: usize = 32;
+/// One item in this many is a hash, so that most partitions run transactions (`HSET` is one), and some values use the
+/// storage format of large collections.
 const HASH_EVERY: u64 = 16;
-/// The disks count as full once every write has been refused for this long, because a node accepts more writes after it deletes a
-/// journal.
+/// The disks count as full once every write has been refused for this long. A shorter refusal may be temporary: a node frees
+/// space when it deletes a journal.
 const FULL_AFTER: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -24,12 +26,13 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Writes numbered items, and remembers which writes were acknowledged.
 pub struct Filler {
     connection: Connection,
-    /// Items below this number have been attempted.
-    next: u64,
+    /// The number of the next item to write. Writes of all lower numbers have been attempted.
+    next_item: u64,
+    /// The numbers of the items whose writes were acknowledged.
     acknowledged: Vec<u64>,
     /// Acknowledged bytes when the first write was refused.
     pub bytes_at_first_refusal: Option<u64>,
-    /// When new items expire, in milliseconds since 1970. Such items are all strings.
+    /// If set, new items expire at this Unix time in milliseconds, and are all written as strings.
     pub expires_at_ms: Option<u64>,
 }
 
@@ -59,7 +62,7 @@ impl Filler {
         connection.set_read_timeout(Some(REPLY_TIMEOUT))?;
         Ok(Self {
             connection,
-            next: 0,
+            next_item: 0,
             acknowledged: Vec::new(),
             bytes_at_first_refusal: None,
             expires_at_ms: None,
@@ -79,7 +82,8 @@ impl Filler {
     pub fn fill(&mut self, timeout: Duration) -> anyhow::Result<bool> {
         let (started, mut accepted_at) = (Instant::now(), Instant::now());
         while started.elapsed() < timeout {
-            if !self.write_pipeline()? {
+            let is_all_refused = self.write_pipeline()?;
+            if !is_all_refused {
                 accepted_at = Instant::now();
             } else if accepted_at.elapsed() > FULL_AFTER {
                 return Ok(true);
@@ -101,17 +105,17 @@ impl Filler {
         Ok(())
     }
 
-    /// Writes one pipeline of new items. Returns whether the disks refused all of it.
+    /// Writes one pipeline of new items. Returns `true` if no write succeeded and at least one failed with `DISKFULL`.
     fn write_pipeline(&mut self) -> anyhow::Result<bool> {
-        let numbers = self.next..self.next + PIPELINE as u64;
-        self.next = numbers.end;
+        let numbers = self.next_item..self.next_item + PIPELINE_DEPTH as u64;
+        self.next_item = numbers.end;
         let write = |number: u64| match self.expires_at_ms {
             Some(at_ms) => redis::cmd("SET").arg(key(number)).arg(value(number)).arg("PXAT").arg(at_ms).clone(),
             None if number.is_multiple_of(HASH_EVERY) => Cmd::hset(key(number), "field", value(number)),
             None => Cmd::set(key(number), value(number)),
         };
         let replies = self.pipeline(&numbers.clone().map(write).collect::<Vec<_>>())?;
-        let before = self.acknowledged.len();
+        let count_before = self.acknowledged.len();
         let accepted = numbers.zip(&replies).filter(|(_, reply)| !matches!(reply, Value::ServerError(_)));
         self.acknowledged.extend(accepted.map(|(number, _)| number));
         if !replies.iter().any(is_disk_full) {
@@ -119,18 +123,18 @@ impl Filler {
         }
         self.bytes_at_first_refusal = self.bytes_at_first_refusal.or(Some(self.bytes()));
         std::thread::sleep(RETRY_INTERVAL);
-        Ok(self.acknowledged.len() == before)
+        Ok(self.acknowledged.len() == count_before)
     }
 
-    /// Deletes every item that was attempted, with `DEL` and `UNLINK` in turn.
+    /// Deletes every item whose write was attempted. Uses `UNLINK` for every third item, and `DEL` for the rest.
     ///
     /// # Errors
     /// Fails if a deletion is refused with `DISKFULL`, or keeps failing.
     pub fn delete_all(&mut self) -> anyhow::Result<()> {
         let delete =
             |number: u64| redis::cmd(["DEL", "UNLINK", "DEL"][number as usize % 3]).arg(key(number)).clone();
-        for commands in (0..self.next).map(delete).collect::<Vec<_>>().chunks(PIPELINE) {
-            self.pipeline_without_errors(commands)?;
+        for commands in (0..self.next_item).map(delete).collect::<Vec<_>>().chunks(PIPELINE_DEPTH) {
+            self.pipeline_with_retries(commands)?;
         }
         self.forget();
         Ok(())
@@ -141,7 +145,7 @@ impl Filler {
     /// # Errors
     /// Fails if it is refused with `DISKFULL`, or keeps failing.
     pub fn execute(&mut self, command: &Cmd) -> anyhow::Result<Value> {
-        self.pipeline_without_errors(std::slice::from_ref(command))?.pop().context("no reply")
+        self.pipeline_with_retries(std::slice::from_ref(command))?.pop().context("no reply")
     }
 
     /// Forgets the acknowledged items, after they were flushed or have expired.
@@ -158,8 +162,8 @@ impl Filler {
             true => Cmd::hget(key(number), "field"),
             false => Cmd::get(key(number)),
         };
-        for numbers in self.acknowledged.clone().chunks(PIPELINE) {
-            let replies = self.pipeline_without_errors(&numbers.iter().map(read).collect::<Vec<_>>())?;
+        for numbers in self.acknowledged.clone().chunks(PIPELINE_DEPTH) {
+            let replies = self.pipeline_with_retries(&numbers.iter().map(read).collect::<Vec<_>>())?;
             for (&number, reply) in numbers.iter().zip(replies) {
                 ensure!(reply == Value::BulkString(value(number)), "{} is lost", key(number));
             }
@@ -167,8 +171,9 @@ impl Filler {
         Ok(())
     }
 
-    /// Sends idempotent commands, and retries them after errors that a busy machine causes.
-    fn pipeline_without_errors(&mut self, commands: &[Cmd]) -> anyhow::Result<Vec<Value>> {
+    /// Sends idempotent commands, and retries them for up to `REPLY_TIMEOUT` after error replies, which a busy machine can cause.
+    /// Fails immediately on `DISKFULL`.
+    fn pipeline_with_retries(&mut self, commands: &[Cmd]) -> anyhow::Result<Vec<Value>> {
         let started = Instant::now();
         loop {
             let replies = self.pipeline(commands)?;
@@ -189,7 +194,7 @@ impl Filler {
     }
 }
 
-/// The metrics of a node that have integer values.
+/// A node's integer-valued metrics, by name.
 #[derive(Debug)]
 pub struct Metrics(BTreeMap<String, u64>);
 
@@ -199,11 +204,11 @@ impl Metrics {
     /// # Errors
     /// Fails if the node does not respond.
     pub fn read(address: &str) -> anyhow::Result<Self> {
-        let (mut connection, mut page) = (TcpStream::connect(address)?, String::new());
+        let (mut connection, mut response) = (TcpStream::connect(address)?, String::new());
         connection.set_read_timeout(Some(REPLY_TIMEOUT))?;
         connection.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
-        connection.read_to_string(&mut page)?;
-        let samples = page.lines().filter_map(|line| line.split_once(' '));
+        connection.read_to_string(&mut response)?;
+        let samples = response.lines().filter_map(|line| line.split_once(' '));
         Ok(Self(samples.filter_map(|(name, value)| Some((name.to_owned(), value.parse().ok()?))).collect()))
     }
 
@@ -230,7 +235,7 @@ pub fn eventually<T>(timeout: Duration, mut check: impl FnMut() -> anyhow::Resul
     }
 }
 
-/// Returns the disk usage of a directory tree, in bytes: of all files except journals, and of the journals.
+/// Returns the disk usage of a directory tree, in bytes, as a pair: (all files except journals, journals).
 #[must_use]
 pub fn disk_use(directory: &std::path::Path) -> (u64, u64) {
     use std::os::unix::fs::MetadataExt;

@@ -4,8 +4,9 @@ use hdrhistogram::Histogram;
 use std::sync::Mutex;
 use std::time::Duration;
 
-/// The highest latency that is recorded exactly. It exceeds the total time of all attempts of a request.
+/// Upper bound of the histograms; higher latencies are clamped. It exceeds the time that a test request takes with all its retries.
 const LATENCY_MICROS_MAX: u64 = 60_000_000;
+const SIGNIFICANT_DIGITS: u8 = 3;
 
 /// A latency histogram for one kind of operation.
 #[derive(Debug)]
@@ -13,8 +14,8 @@ pub struct Latencies(Histogram<u64>);
 
 impl Default for Latencies {
     fn default() -> Self {
-        let bounds = Histogram::new_with_bounds(1, LATENCY_MICROS_MAX, 3);
-        Self(bounds.unwrap_or_else(|_| unreachable!("these bounds and this precision are valid")))
+        let histogram = Histogram::new_with_bounds(1, LATENCY_MICROS_MAX, SIGNIFICANT_DIGITS);
+        Self(histogram.unwrap_or_else(|_| unreachable!("these bounds and this precision are valid")))
     }
 }
 
@@ -32,7 +33,7 @@ impl Latencies {
 
     /// Merges another histogram into this one.
     pub fn add(&mut self, other: &Self) {
-        // This cannot fail, because both have the same bounds.
+        // This cannot fail, because both histograms have the same bounds.
         let _ = self.0.add(&other.0);
     }
 

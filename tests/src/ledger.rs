@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// The versions of one key. Each value contains its key and version, so any value that is read identifies its write.
+/// The versions of one key, numbered from 1. Each value contains its key and version, so any value that is read identifies its write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Versions {
     /// Highest version that was sent.
@@ -28,7 +28,7 @@ pub enum Verdict {
     Wrong,
 }
 
-/// Counts over all keys.
+/// The totals from reading back and checking all keys of a ledger.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     /// Keys with an acknowledged version.
@@ -58,7 +58,8 @@ impl Ledger {
         self.keys.iter().filter(|(_, versions)| versions.acknowledged > 0).map(|(key, _)| key.as_str())
     }
 
-    /// Checks a value from a read that started after all recorded acknowledgements.
+    /// Checks the result of a read, which is `None` if the key was missing. The read must have started after all recorded
+    /// acknowledgements.
     #[must_use]
     pub fn judge(&self, key: &str, read: Option<&[u8]>) -> Verdict {
         let versions = self.keys.get(key).copied().unwrap_or_default();
@@ -79,10 +80,11 @@ impl Ledger {
     }
 }
 
-/// Returns a value of `length` bytes for a key and version. Every byte depends on both.
+/// Returns the value for a key and version: `key#version#`, padded to `length` with pseudo-random bytes that depend on both.
 #[must_use]
 pub fn value(key: &str, version: u64, length: usize) -> Vec<u8> {
     let mut value = format!("{key}#{version}#").into_bytes();
+    // Hash the version and the key (FNV-1a), and use the hash to seed a linear congruential generator.
     let mut state = version.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ key.len() as u64;
     for byte in key.bytes() {
         state = (state ^ u64::from(byte)).wrapping_mul(0x0100_0000_01B3);
@@ -108,19 +110,20 @@ mod tests {
 
     #[test]
     fn acknowledged_versions_must_be_read_back() {
+        const LENGTH: usize = 100;
         let mut ledger = Ledger::default();
         let first = ledger.attempt("k");
         ledger.acknowledge("k", first);
         let second = ledger.attempt("k");
-        assert_eq!(ledger.judge("k", Some(&value("k", first, 100))), Verdict::Good);
-        assert_eq!(ledger.judge("k", Some(&value("k", second, 100))), Verdict::Good, "sent, not acknowledged");
+        assert_eq!(ledger.judge("k", Some(&value("k", first, LENGTH))), Verdict::Good);
+        assert_eq!(ledger.judge("k", Some(&value("k", second, LENGTH))), Verdict::Good, "sent, not acknowledged");
         ledger.acknowledge("k", second);
-        assert_eq!(ledger.judge("k", Some(&value("k", first, 100))), Verdict::Lost);
+        assert_eq!(ledger.judge("k", Some(&value("k", first, LENGTH))), Verdict::Lost);
         assert_eq!(ledger.judge("k", None), Verdict::Lost);
-        assert_eq!(ledger.judge("k", Some(&value("k", 3, 100))), Verdict::Wrong, "never sent");
-        assert_eq!(ledger.judge("k", Some(&value("j", second, 100))), Verdict::Wrong);
-        let mut torn = value("k", second, 100);
-        torn[99] ^= 1;
+        assert_eq!(ledger.judge("k", Some(&value("k", 3, LENGTH))), Verdict::Wrong, "never sent");
+        assert_eq!(ledger.judge("k", Some(&value("j", second, LENGTH))), Verdict::Wrong);
+        let mut torn = value("k", second, LENGTH);
+        torn[LENGTH - 1] ^= 1;
         assert_eq!(ledger.judge("k", Some(&torn)), Verdict::Wrong);
     }
 }

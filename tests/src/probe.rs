@@ -1,4 +1,5 @@
-//! Measures the machine's baseline latencies while requests run: syncing a write to the disk, and waking up a thread.
+//! Measures two latencies of the machine itself while a test runs: syncing a write to the disk, and waking up a thread. They are
+//! reported next to the request latencies, as a baseline.
 
 use crate::latencies::{Latencies, RecentLatencies};
 use anyhow::Context;
@@ -12,12 +13,12 @@ use std::time::{Duration, Instant};
 
 /// Interval between samples of each kind.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
-/// Size of each write, about that of a request.
+/// Size of each write, which is about the size of a request.
 const WRITE_BYTES: usize = 1_000;
 /// File size at which writing wraps around to the start.
 const FILE_BYTES_MAX: usize = 16 << 20;
 
-/// Measures until dropped.
+/// Two background threads that take samples until the probe is dropped.
 pub struct Probe {
     stop: Arc<AtomicBool>,
     sync: Arc<RecentLatencies>,
@@ -25,7 +26,7 @@ pub struct Probe {
     threads: Vec<JoinHandle<()>>,
 }
 
-/// The samples from one period.
+/// The samples between two calls of [`Probe::take`].
 #[derive(Debug, Default)]
 pub struct ProbeSamples {
     /// Latency of appending to a file and syncing it.
@@ -35,7 +36,7 @@ pub struct ProbeSamples {
 }
 
 impl ProbeSamples {
-    /// Merges the samples of another period.
+    /// Adds the samples of `other` to these.
     pub fn add(&mut self, other: &Self) {
         self.sync.add(&other.sync);
         self.wake.add(&other.wake);

@@ -16,18 +16,19 @@ pub struct RedisServer {
 }
 
 impl RedisServer {
-    /// Starts a server with additional settings.
+    /// Starts a server with `settings` as additional command-line arguments.
     ///
     /// # Errors
     /// Fails if redis-server is not installed, or does not respond.
     pub fn start(settings: &[&str]) -> anyhow::Result<Self> {
-        // The cluster bus uses the port plus 10,000. Both must be below the ephemeral ports, which start at 32,768.
+        // In cluster mode, Redis also listens on its port plus 10,000. Both ports must be below the ephemeral
+        // ports, which start at 32,768.
         let mut ports = std::iter::repeat_with(|| rand::random_range(16_000..20_000_u16));
         let is_free =
             |port: &u16| [0, 10_000].iter().all(|offset| TcpListener::bind(("127.0.0.1", port + offset)).is_ok());
         let port = ports.find(is_free).context("no port is free")?;
         let (dir, settings) = (tempfile::tempdir()?, settings.iter().map(ToString::to_string).collect::<Vec<_>>());
-        let process = run(port, &dir, &settings)?;
+        let process = spawn_and_wait(port, &dir, &settings)?;
         Ok(Self { process, dir, settings, port })
     }
 
@@ -53,7 +54,7 @@ impl RedisServer {
         // `SHUTDOWN` has no reply.
         let _ = cmd("SHUTDOWN").arg("SAVE").exec(&mut self.connect()?);
         ensure!(self.process.wait()?.success(), "redis-server did not shut down cleanly");
-        self.process = run(self.port, &self.dir, &self.settings)?;
+        self.process = spawn_and_wait(self.port, &self.dir, &self.settings)?;
         Ok(())
     }
 }
@@ -65,7 +66,8 @@ impl Drop for RedisServer {
     }
 }
 
-fn run(port: u16, dir: &tempfile::TempDir, settings: &[String]) -> anyhow::Result<Child> {
+/// Starts the process, and waits up to 30 seconds until it responds to `PING`.
+fn spawn_and_wait(port: u16, dir: &tempfile::TempDir, settings: &[String]) -> anyhow::Result<Child> {
     let mut process = Command::new(std::env::var("REDIS_SERVER").as_deref().unwrap_or("redis-server"))
         .args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", "", "--dir"])
         .arg(dir.path())

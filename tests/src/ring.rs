@@ -1,4 +1,5 @@
-//! A ring of `annulus-node dev`: real processes on loopback.
+//! Runs a ring of real node processes on loopback, for tests. The nodes are children of `annulus-node dev`, the *supervisor*.
+//! [`sibling_binary`] finds that executable in the target directory of the running test.
 
 use crate::kvc::sibling_binary;
 use anyhow::{Context, bail, ensure};
@@ -9,13 +10,13 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// A running ring. Dropping it stops it with SIGTERM.
+/// A running ring. When it is dropped, its supervisor is stopped with SIGTERM.
 pub struct Ring {
     /// The process that supervises the nodes.
     pub supervisor: Child,
     /// The data directory.
     pub dir: tempfile::TempDir,
-    /// RESP port of node 0. The other nodes use the following ports.
+    /// RESP port of node 0. Node i uses this port + i.
     pub resp_port: u16,
 }
 
@@ -99,27 +100,28 @@ impl Drop for Ring {
     }
 }
 
-/// Returns the RESP port for a new ring's first node. Ten ports from it are free, as are those 1,000, 2,000 and 3,000 higher.
-/// Rings in one process get different ports, even before they bind them.
+/// Finds free ports for a ring of up to ten nodes, and returns the RESP port of its first node. Each node needs a RESP port, and the
+/// gRPC, peer and HTTP ports that are 1,000, 2,000 and 3,000 higher. Successive calls in one process return different ports, even if
+/// the earlier ports are not bound yet.
 ///
 /// # Errors
 /// Fails if no such ports are free.
 pub fn free_ports() -> anyhow::Result<u16> {
-    const RINGS: u32 = 100;
+    const PORT_RANGES: u32 = 100;
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
-    for _ in 0..RINGS {
+    for _ in 0..PORT_RANGES {
         // Concurrent processes start their search at different offsets.
-        let ring = (std::process::id() * 8 + NEXT.fetch_add(1, Ordering::Relaxed)) % RINGS;
-        let first = 21_000 + 10 * u16::try_from(ring)?;
-        if (first..first + 10).all(|port| [0, 1000, 2000, 3000].iter().all(|kind| is_free(port + kind))) {
+        let range = (std::process::id() * 8 + NEXT.fetch_add(1, Ordering::Relaxed)) % PORT_RANGES;
+        let first = 21_000 + 10 * u16::try_from(range)?;
+        if (first..first + 10).all(|port| [0, 1000, 2000, 3000].iter().all(|offset| is_free(port + offset))) {
             return Ok(first);
         }
     }
     bail!("no ports are free")
 }
 
-/// Starts the ring in a directory, and waits until it is ready.
+/// Starts a supervisor on a new or existing data directory, and returns its process once the ring is ready.
 ///
 /// # Errors
 /// Fails if the ring cannot be started.

@@ -1,4 +1,7 @@
 //! Benchmarks with data several times larger than memory: compares one node with Kvrocks, or scales out a ring on slow disks.
+//!
+//! Servers run in a cgroup that limits their memory, page cache included. `Disk::Network` simulates a network volume by adding 1 ms
+//! to each read that misses the page cache. A `Load` is a group of clients that send `GET`s or `SET`s for random keys.
 
 mod cgroup;
 mod clients;
@@ -16,10 +19,11 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
+/// The port of Kvrocks, or of node 0. Node i listens on `PORT + i`.
 const PORT: u16 = 17601;
 const CLIENTS: usize = 64;
-/// Clients that read only keys which stay in the caches.
-const CACHED: Load = Load { clients: 4, keys: 2000, writes: false };
+/// Clients that read so few keys that all of them stay cached.
+const CACHED_READS: Load = Load { clients: 4, keys: 2000, writes: false };
 
 /// Arguments of `large`.
 #[derive(clap::Args)]
@@ -66,7 +70,7 @@ struct Server<'a> {
 /// # Errors
 /// Fails if a server cannot be run, or a request fails.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    ensure!(arguments.rounds > 0 && arguments.keys >= CACHED.keys, "too few rounds or keys");
+    ensure!(arguments.rounds > 0 && arguments.keys >= CACHED_READS.keys, "too few rounds or keys");
     if arguments.scale {
         return scale(arguments);
     }
@@ -98,8 +102,9 @@ impl Server<'_> {
             measurements.push((name, metric));
         };
         let [reads, writes] = [false, true].map(|writes| Load { clients: CLIENTS, keys, writes });
-        // Kvrocks is loaded without syncs, to save time.
-        let (mut server, started) = (self.start(Disk::Local, false)?, Instant::now());
+        // Kvrocks is filled without syncing its writes, to save time. Annulus always syncs.
+        let (with_sync, without_sync) = (true, false);
+        let (mut server, started) = (self.start(Disk::Local, without_sync)?, Instant::now());
         clients::fill(&address(0), keys)?;
         record("keys loaded a second", f64::from(keys) / started.elapsed().as_secs_f64());
         let data_bytes = f64::from(keys) * (KeySpace::key(0).len() + VALUE_BYTES) as f64;
@@ -107,35 +112,48 @@ impl Server<'_> {
         record("peak resident memory while loading, MiB", self.cgroup.peak_memory_mib()?);
         if self.system == System::Kvrocks {
             drop(server);
-            server = self.start(Disk::Local, true)?;
+            server = self.start(Disk::Local, with_sync)?;
         }
-        self.load(writes)?;
+        // Crash the server right after a burst of writes, and measure its recovery.
+        self.run_load(writes)?;
         self.cgroup.kill()?;
         drop(server);
         let started = Instant::now();
-        let server = self.start(Disk::Local, true)?;
+        let server = self.start(Disk::Local, with_sync)?;
         record("serving again after `kill -9`, s", started.elapsed().as_secs_f64());
         self.wait_until_idle()?;
-        record("random `GET`s a second, local disk", self.median(|| Ok(self.load(reads)?.rate()))?);
-        record("server CPU for each, µs", self.median(|| self.cpu_micros(reads))?);
+        record("random `GET`s a second, local disk", self.median_of_rounds(|| Ok(self.run_load(reads)?.rate()))?);
+        record("server CPU for each, µs", self.median_of_rounds(|| self.cpu_micros_per_request(reads))?);
         drop(server);
-        let _server = self.start(Disk::Network, true)?;
+        let _server = self.start(Disk::Network, with_sync)?;
         self.wait_until_idle()?;
-        record("random `GET`s a second, network volume", self.median(|| Ok(self.load(reads)?.rate()))?);
-        self.load(CACHED)?;
-        record("median latency of cached `GET`s, ms", self.median(|| Ok(self.load(CACHED)?.latency_ms(0.5)))?);
-        let cached_latency_with = |clients| {
+        record(
+            "random `GET`s a second, network volume",
+            self.median_of_rounds(|| Ok(self.run_load(reads)?.rate()))?,
+        );
+        // Warm up the caches.
+        self.run_load(CACHED_READS)?;
+        record(
+            "median latency of cached `GET`s, ms",
+            self.median_of_rounds(|| Ok(self.run_load(CACHED_READS)?.latency_ms(0.5)))?,
+        );
+        let cached_latency_beside_random_reads = |clients| {
             let random = Load { clients, ..reads };
-            self.median(|| Ok(join(|| self.load(CACHED), || self.load(random))?.0.latency_ms(0.5)))
+            self.median_of_rounds(|| {
+                Ok(join(|| self.run_load(CACHED_READS), || self.run_load(random))?.0.latency_ms(0.5))
+            })
         };
-        record("the same, beside random `GET`s of 8 clients", cached_latency_with(8)?);
-        record("the same, beside random `GET`s of 64 clients", cached_latency_with(CLIENTS)?);
-        record("`SET`s of existing keys a second, network volume", self.median(|| Ok(self.load(writes)?.rate()))?);
+        record("the same, beside random `GET`s of 8 clients", cached_latency_beside_random_reads(8)?);
+        record("the same, beside random `GET`s of 64 clients", cached_latency_beside_random_reads(CLIENTS)?);
+        record(
+            "`SET`s of existing keys a second, network volume",
+            self.median_of_rounds(|| Ok(self.run_load(writes)?.rate()))?,
+        );
         record("peak resident memory on the network volume, MiB", self.cgroup.peak_memory_mib()?);
         Ok(measurements)
     }
 
-    /// Returns once the server answers a read.
+    /// Starts the server, and waits until it answers a read. `syncs` sets whether Kvrocks syncs each write.
     fn start(&self, disk: Disk, syncs: bool) -> anyhow::Result<Process> {
         let (mut command, data) = (self.cgroup.command(disk), self.directory.join("data"));
         if self.system == System::Annulus {
@@ -158,20 +176,21 @@ impl Server<'_> {
         wait_until_idle(&self.cgroup.pids()?, Duration::from_secs(120)).map(drop)
     }
 
-    fn load(&self, load: Load) -> anyhow::Result<Outcome> {
+    /// Runs the clients for `--seconds`. Fails if any request fails.
+    fn run_load(&self, load: Load) -> anyhow::Result<Outcome> {
         let deadline = Instant::now() + Duration::from_secs_f64(self.arguments.seconds);
         let outcome = load.run(&[address(0)], &|| Instant::now() >= deadline)?;
         ensure!(outcome.errors.is_empty(), "{:?}: {}", self.system, outcome.errors[0]);
         Ok(outcome)
     }
 
-    fn cpu_micros(&self, load: Load) -> anyhow::Result<f64> {
+    fn cpu_micros_per_request(&self, load: Load) -> anyhow::Result<f64> {
         let pids = self.cgroup.pids()?;
-        let (before, requests) = (cpu_time(&pids)?, self.load(load)?.requests());
+        let (before, requests) = (cpu_time(&pids)?, self.run_load(load)?.requests());
         Ok(cpu_time(&pids)?.saturating_sub(before).as_secs_f64() * 1e6 / requests.max(1) as f64)
     }
 
-    fn median(&self, measure: impl Fn() -> anyhow::Result<f64>) -> anyhow::Result<f64> {
+    fn median_of_rounds(&self, measure: impl Fn() -> anyhow::Result<f64>) -> anyhow::Result<f64> {
         Ok(median((0..self.arguments.rounds).map(|_| measure()).collect::<anyhow::Result<_>>()?))
     }
 }
@@ -184,7 +203,7 @@ fn scale(arguments: &Arguments) -> anyhow::Result<()> {
     let start = |disk| {
         let mut command = cgroup.command(disk);
         add_ring_arguments(&mut command, arguments, &data)?;
-        // Remove the status of the previous ring, which would be mistaken for this one's.
+        // Remove the status file that an earlier start has left, so that it is not mistaken for the new ring's status.
         let _ = std::fs::remove_file(data.join("status.json"));
         Ring::supervise(data.clone(), &command)
     };
@@ -194,8 +213,9 @@ fn scale(arguments: &Arguments) -> anyhow::Result<()> {
     if !is_loaded {
         clients::fill(&address(0), arguments.keys)?;
     }
+    let replication_factor = 3;
     if ring.status()?.nodes.len() != 3 {
-        ring.scale((3, 3))?;
+        ring.scale((3, replication_factor))?;
     }
     ring.wait_until_idle()?;
     drop(ring);
@@ -203,17 +223,23 @@ fn scale(arguments: &Arguments) -> anyhow::Result<()> {
     let (ring, is_scaled) = (start(Disk::Network)?, AtomicBool::new(false));
     let addresses = [0, 1, 2].map(address);
     let warm_until = Instant::now() + Duration::from_secs_f64(arguments.seconds);
-    CACHED.run(&addresses, &|| Instant::now() >= warm_until)?;
-    let load = |load: Load| load.run(&addresses, &|| is_scaled.load(Relaxed));
-    let random = |writes| load(Load { clients: 4, keys: arguments.keys, writes });
-    let change = || {
-        let change = ring.scale((5, 3));
+    CACHED_READS.run(&addresses, &|| Instant::now() >= warm_until)?;
+    let run_until_scaled = |load: Load| load.run(&addresses, &|| is_scaled.load(Relaxed));
+    let [random_reads, random_writes] =
+        [false, true].map(|writes| Load { clients: 4, keys: arguments.keys, writes });
+    let scale_out = || {
+        let rebalance = ring.scale((5, replication_factor));
         is_scaled.store(true, Relaxed);
-        change
+        rebalance
     };
-    let (change, (cached, (reads, writes))) =
-        join(change, || join(|| load(CACHED), || join(|| random(false), || random(true))))?;
-    let (seconds, moved_mb, peak_mib) = (change.seconds, change.moved / 1_000_000, cgroup.peak_memory_mib()?);
+    let (rebalance, (cached, (reads, writes))) = join(scale_out, || {
+        join(
+            || run_until_scaled(CACHED_READS),
+            || join(|| run_until_scaled(random_reads), || run_until_scaled(random_writes)),
+        )
+    })?;
+    let (seconds, moved_mb, peak_mib) =
+        (rebalance.seconds, rebalance.moved / 1_000_000, cgroup.peak_memory_mib()?);
     println!("3 → 5 nodes in {seconds:.0} s, {moved_mb} MB moved, peak resident memory {peak_mib} MiB\n");
     println!("| | a second | median, ms | 99th percentile, ms | failed clients |\n|---|---:|---:|---:|---:|");
     let outcomes = [("cached `GET`s", cached), ("random `GET`s", reads), ("random `SET`s", writes)];

@@ -1,5 +1,5 @@
-//! Clients for atomic operations: locks, transactions and read-modify-write commands. Like a cluster client, each has a connection to
-//! every node, and uses the node that owns the key.
+//! Benchmark clients for atomic operations: locks, transactions and read-modify-write commands. Like a Redis Cluster client, each
+//! has a connection to every node, and sends a command to the node that owns its key. `Mix` selects the operation.
 
 use super::resp::wait_command;
 use super::{MEASURING, Mix, RequestGenerator, STOPPED, Shared, Stats, WriteCommand};
@@ -30,8 +30,8 @@ pub(super) fn start(
         connection.set_read_timeout(Some(REPLY_TIMEOUT))?;
         Ok(connection)
     };
-    let all = || target.addresses.iter().map(connect).collect::<anyhow::Result<Vec<_>>>();
-    let connections = (0..clients).map(|_| all()).collect::<anyhow::Result<Vec<_>>>()?;
+    let connect_to_all_nodes = || target.addresses.iter().map(connect).collect::<anyhow::Result<Vec<_>>>();
+    let connections = (0..clients).map(|_| connect_to_all_nodes()).collect::<anyhow::Result<Vec<_>>>()?;
     let start = |(client, connections)| {
         let generator = RequestGenerator::new(shared.keys.clone(), shared.workload, client, Some(target));
         let (shared, target) = (shared.clone(), target.clone());
@@ -40,6 +40,7 @@ pub(super) fn start(
     Ok(connections.into_iter().enumerate().map(start).collect())
 }
 
+/// Sends one operation at a time until the phase is `STOPPED`. Operations that complete during the warm-up are not recorded.
 fn run_client(
     shared: &Shared,
     target: &RespTarget,
@@ -47,23 +48,29 @@ fn run_client(
     mut generator: RequestGenerator,
     mut connections: Vec<Connection>,
 ) -> anyhow::Result<()> {
-    let (mut stats, mut batch) = (Stats::new()?, Vec::new());
+    let (mut stats, mut key_numbers) = (Stats::new()?, Vec::new());
     for number in 0_u64.. {
-        generator.next_batch(&mut batch);
-        let node = target.node_by_key.get(batch[0] as usize).copied().unwrap_or(0);
+        // The generator chooses the keys for a whole pipeline. Only the first key is used.
+        generator.next_batch(&mut key_numbers);
+        let node = target.node_by_key.get(key_numbers[0] as usize).copied().unwrap_or(0);
         let connection = &mut connections[usize::from(node)];
         // A unique key in the same hash slot as the chosen key.
-        let name = format!("{{{}}}:{client}:{number}", KeySpace::key(batch[0]));
+        let unique_key = format!("{{{}}}:{client}:{number}", KeySpace::key(key_numbers[0]));
         let sent_at = Instant::now();
         let result = match shared.workload.mix {
             Mix::WriteCommand(command) => {
-                let key = KeySpace::key(batch[0]);
-                send_and_wait(connection, build_command(command, &key, &name, number), target.wait, |_| true)
+                let shared_key = KeySpace::key(key_numbers[0]);
+                send_and_wait(
+                    connection,
+                    build_command(command, &shared_key, &unique_key, number),
+                    target.wait,
+                    |_| true,
+                )
             }
-            mix => execute(connection, mix, &name, target.wait),
+            mix => run_lock_or_multi(connection, mix, &unique_key, target.wait),
         };
         match shared.phase.load(Ordering::Relaxed) {
-            MEASURING => stats.record(1, sent_at, result),
+            MEASURING => stats.record(/* operations */ 1, sent_at, result),
             STOPPED => break,
             _ => {}
         }
@@ -72,37 +79,38 @@ fn run_client(
     Ok(())
 }
 
-/// Builds a write command. `SET` and `SET NX` use the unique key `unique_key`, so that `NX` succeeds. The others use keys that all clients
-/// share.
-fn build_command(command: WriteCommand, key: &str, unique_key: &str, number: u64) -> Pipeline {
+/// Builds a write command. `SET` and `SET NX` use `unique_key`, so that `NX` succeeds. The other commands use `shared_key` or a key
+/// derived from it, which other clients write too. `number` is the sequence number of the operation.
+fn build_command(command: WriteCommand, shared_key: &str, unique_key: &str, number: u64) -> Pipeline {
     let mut pipe = redis::pipe();
-    // Keep the collections small.
+    // Keep the hashes, sets and sorted sets small.
     let element = number % 100;
     match command {
         WriteCommand::Set => pipe.cmd("SET").arg(unique_key).arg("1").arg("PX").arg(LOCK_TTL_MS),
         WriteCommand::SetNx => pipe.cmd("SET").arg(unique_key).arg("1").arg("NX").arg("PX").arg(LOCK_TTL_MS),
-        WriteCommand::Incr => pipe.cmd("INCR").arg(format!("{{{key}}}:number")),
-        WriteCommand::Expire => pipe.cmd("EXPIRE").arg(key).arg(1_000_000 + number),
-        WriteCommand::Hset => pipe.cmd("HSET").arg(format!("{{{key}}}:hash")).arg(element).arg(number),
-        WriteCommand::Sadd => pipe.cmd("SADD").arg(format!("{{{key}}}:set")).arg(element),
-        WriteCommand::Zadd => pipe.cmd("ZADD").arg(format!("{{{key}}}:ranking")).arg(number).arg(element),
-        WriteCommand::Lpush => pipe.cmd("LPUSH").arg(format!("{{{key}}}:list")).arg(number),
+        WriteCommand::Incr => pipe.cmd("INCR").arg(format!("{{{shared_key}}}:number")),
+        WriteCommand::Expire => pipe.cmd("EXPIRE").arg(shared_key).arg(1_000_000 + number),
+        WriteCommand::Hset => pipe.cmd("HSET").arg(format!("{{{shared_key}}}:hash")).arg(element).arg(number),
+        WriteCommand::Sadd => pipe.cmd("SADD").arg(format!("{{{shared_key}}}:set")).arg(element),
+        WriteCommand::Zadd => pipe.cmd("ZADD").arg(format!("{{{shared_key}}}:ranking")).arg(number).arg(element),
+        WriteCommand::Lpush => pipe.cmd("LPUSH").arg(format!("{{{shared_key}}}:list")).arg(number),
     };
     pipe
 }
 
-fn execute(connection: &mut Connection, mix: Mix, name: &str, wait: WaitMode) -> Result<(), String> {
+/// Runs a transaction for `Mix::Multi`. Otherwise acquires a lock, and also releases it for `Mix::LockAndRelease`.
+fn run_lock_or_multi(connection: &mut Connection, mix: Mix, key: &str, wait: WaitMode) -> Result<(), String> {
     let mut pipe = redis::pipe();
     if mix == Mix::Multi {
-        pipe.cmd("MULTI").cmd("SET").arg(name).arg("1").arg("PX").arg(LOCK_TTL_MS);
-        pipe.cmd("INCR").arg(name).cmd("EXEC");
+        pipe.cmd("MULTI").cmd("SET").arg(key).arg("1").arg("PX").arg(LOCK_TTL_MS);
+        pipe.cmd("INCR").arg(key).cmd("EXEC");
         return send_and_wait(connection, pipe, wait, is_success);
     }
-    pipe.cmd("SET").arg(name).arg("token").arg("NX").arg("PX").arg(LOCK_TTL_MS);
+    pipe.cmd("SET").arg(key).arg("token").arg("NX").arg("PX").arg(LOCK_TTL_MS);
     send_and_wait(connection, pipe, wait, is_success)?;
     if mix == Mix::LockAndRelease {
         let mut pipe = redis::pipe();
-        pipe.cmd("EVAL").arg(RELEASE_SCRIPT).arg(1).arg(name).arg("token");
+        pipe.cmd("EVAL").arg(RELEASE_SCRIPT).arg(1).arg(key).arg("token");
         send_and_wait(connection, pipe, wait, is_success)?;
     }
     Ok(())
@@ -113,26 +121,26 @@ fn is_success(reply: &Value) -> bool {
     !matches!(reply, Value::Nil | Value::Int(0))
 }
 
-/// Sends a pipeline, and waits for replication as `wait` specifies. Fails if `expected` rejects a reply.
+/// Sends a pipeline, and a Redis `WAIT` if `wait` requires one. Fails if `is_expected` rejects a reply.
 fn send_and_wait(
     connection: &mut Connection,
     mut commands: Pipeline,
     wait: WaitMode,
-    expected: fn(&Value) -> bool,
+    is_expected: fn(&Value) -> bool,
 ) -> Result<(), String> {
     if wait == WaitMode::Pipelined {
         commands.add_command(wait_command());
     }
-    query(connection, &commands, expected)?;
+    query(connection, &commands, is_expected)?;
     if wait == WaitMode::AfterReply {
         query(connection, redis::pipe().add_command(wait_command()), is_success)?;
     }
     Ok(())
 }
 
-fn query(connection: &mut Connection, commands: &Pipeline, expected: fn(&Value) -> bool) -> Result<(), String> {
+fn query(connection: &mut Connection, commands: &Pipeline, is_expected: fn(&Value) -> bool) -> Result<(), String> {
     let replies: Vec<Value> = commands.query(connection).map_err(|error| error.to_string())?;
-    match replies.iter().find(|reply| !expected(reply)) {
+    match replies.iter().find(|reply| !is_expected(reply)) {
         Some(reply) => Err(format!("unexpected reply {reply:?}")),
         None => Ok(()),
     }

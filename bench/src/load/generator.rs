@@ -12,16 +12,17 @@ pub struct RequestGenerator {
     keys: Arc<KeySpace>,
     workload: Workload,
     random: SmallRng,
-    /// The node of each key. Empty for etcd, where every member has every key.
-    nodes: Arc<[u8]>,
+    /// For each key number, the index of the node that serves the key. Empty for etcd, where every member has every key.
+    node_by_key: Arc<[u8]>,
 }
 
 impl RequestGenerator {
-    /// Creates a generator that is seeded by the client's number, so that every system gets the same requests.
+    /// Creates a generator that is seeded by the client's number, so that every benchmarked system gets the same requests.
+    /// `target` describes a system that speaks the Redis protocol, and is `None` for etcd.
     #[must_use]
     pub fn new(keys: Arc<KeySpace>, workload: Workload, client: usize, target: Option<&RespTarget>) -> Self {
-        let nodes = target.map(|target| target.node_by_key.clone()).unwrap_or_default();
-        Self { keys, workload, random: SmallRng::seed_from_u64(1000 + client as u64), nodes }
+        let node_by_key = target.map(|target| target.node_by_key.clone()).unwrap_or_default();
+        Self { keys, workload, random: SmallRng::seed_from_u64(1000 + client as u64), node_by_key }
     }
 
     /// Chooses whether the next operation is a write.
@@ -33,15 +34,15 @@ impl RequestGenerator {
         }
     }
 
-    /// Fills `next_batch` with the keys of the next pipeline. They all belong to one node, because cluster clients group pipelined commands
-    /// by node.
+    /// Fills `batch` with the key numbers of the next pipeline. The keys all belong to one node, because cluster clients group
+    /// pipelined commands by node.
     pub fn next_batch(&mut self, batch: &mut Vec<u32>) {
         batch.clear();
-        let first = self.key();
+        let first = self.random_key();
         batch.push(first);
         while batch.len() < self.workload.pipeline_depth {
-            let key = self.key();
-            let node = |key: u32| self.nodes.get(key as usize);
+            let key = self.random_key();
+            let node = |key: u32| self.node_by_key.get(key as usize);
             if node(key) == node(first) {
                 batch.push(key);
             }
@@ -54,7 +55,7 @@ impl RequestGenerator {
         self.keys.value(number)
     }
 
-    fn key(&mut self) -> u32 {
+    fn random_key(&mut self) -> u32 {
         match self.workload.distribution {
             Distribution::Uniform => self.random.random_range(0..self.keys.count() as u32),
             Distribution::Zipfian => self.keys.zipfian_key(self.random.random()),
@@ -66,11 +67,14 @@ impl RequestGenerator {
 mod tests {
     use super::*;
 
+    /// Draws 100,000 times from 1000 keys. Returns how often each key was drawn, in descending order.
     fn key_frequencies(distribution: Distribution) -> Vec<usize> {
-        let keys = KeySpace::new(1000, 10);
+        let (key_count, value_bytes) = (1000, 10);
+        let keys = KeySpace::new(key_count, value_bytes);
         let workload = Workload { mix: Mix::Get, distribution, pipeline_depth: 1 };
-        let mut generator = RequestGenerator::new(keys, workload, 0, None);
-        let (mut counts, mut batch) = (vec![0; 1000], Vec::new());
+        let (client, target) = (0, None);
+        let mut generator = RequestGenerator::new(keys, workload, client, target);
+        let (mut counts, mut batch) = (vec![0; key_count], Vec::new());
         for _ in 0..100_000 {
             generator.next_batch(&mut batch);
             counts[batch[0] as usize] += 1;
@@ -84,7 +88,7 @@ mod tests {
         let uniform = key_frequencies(Distribution::Uniform);
         assert!(uniform[0] < 200 && uniform[999] > 30, "{} {}", uniform[0], uniform[999]);
         let zipfian = key_frequencies(Distribution::Zipfian);
-        // 1 / Σ k^-0.99 over 1000 keys is 0.13.
+        // With the Zipf exponent 0.99, the most popular of 1000 keys has the probability 1 / Σ k^-0.99 = 0.13.
         assert!((11_000..15_000).contains(&zipfian[0]), "{}", zipfian[0]);
         let ratio = zipfian[0] as f64 / zipfian[1] as f64;
         assert!((1.8..2.2).contains(&ratio), "2^0.99, not {ratio}");

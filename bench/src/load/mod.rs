@@ -1,5 +1,5 @@
-//! The load generator, or driver. It runs the same closed-loop clients against every system: each waits for a reply before it sends
-//! its next request.
+//! The load generator, called the *driver*. It runs the same clients against every system under test. The clients are closed-loop:
+//! each client waits for a reply before it sends its next request.
 
 mod atomic;
 mod etcd;
@@ -59,7 +59,7 @@ pub enum WriteCommand {
 }
 
 impl WriteCommand {
-    /// All commands, in the order of the table's rows.
+    /// All commands, in the order in which the results list them.
     pub const ALL: [Self; 8] =
         [Self::Set, Self::SetNx, Self::Incr, Self::Expire, Self::Hset, Self::Sadd, Self::Zadd, Self::Lpush];
 
@@ -97,7 +97,7 @@ pub enum Distribution {
 /// The requests that clients send in one measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Workload {
-    /// Reads, writes or both.
+    /// The kinds of operations.
     pub mix: Mix,
     /// How keys are chosen.
     pub distribution: Distribution,
@@ -106,7 +106,7 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// Returns the name that tables and `--only` use.
+    /// Returns the name that identifies the workload in the results and in the flag `--only`.
     #[must_use]
     pub fn name(&self) -> String {
         let mix = match self.mix {
@@ -175,7 +175,8 @@ impl Outcome {
         self.driver_seconds * 1e6 / self.operations.max(1) as f64
     }
 
-    /// Returns the round with the median rate, with the errors of all rounds. Returns `None` if there are no rounds.
+    /// Combines `rounds`, the outcomes of repeating one measurement. Returns the outcome with the median rate, except that its
+    /// error fields cover all rounds. Returns `None` if `rounds` is empty.
     #[must_use]
     pub fn median(mut rounds: Vec<Self>) -> Option<Self> {
         let errors = rounds.iter().map(|round| round.errors).sum();
@@ -186,9 +187,15 @@ impl Outcome {
     }
 }
 
+// The values of `Shared::phase`.
 const WARMING: u8 = 0;
 const MEASURING: u8 = 1;
 const STOPPED: u8 = 2;
+
+/// The highest latency that the histogram can record, in microseconds.
+const LATENCY_MICROS_MAX: u64 = 60_000_000;
+/// The precision of the latency histogram.
+const SIGNIFICANT_DIGITS: u8 = 3;
 
 /// The state that all clients of a measurement share.
 struct Shared {
@@ -212,19 +219,19 @@ impl Stats {
             operations: 0,
             errors: 0,
             first_error: None,
-            latency: Histogram::new_with_bounds(1, 60_000_000, 3)?,
+            latency: Histogram::new_with_bounds(1, LATENCY_MICROS_MAX, SIGNIFICANT_DIGITS)?,
         })
     }
 
-    /// Records a batch of operations that completed during the measurement.
-    fn record(&mut self, batch: u64, sent_at: Instant, result: Result<(), String>) {
+    /// Records `count` operations that were sent together, and completed during the measurement.
+    fn record(&mut self, count: u64, sent_at: Instant, result: Result<(), String>) {
         match result {
             Ok(()) => {
-                self.operations += batch;
+                self.operations += count;
                 self.latency.saturating_record(u64::try_from(sent_at.elapsed().as_micros()).unwrap_or(u64::MAX));
             }
             Err(error) => {
-                self.errors += batch;
+                self.errors += count;
                 self.first_error.get_or_insert(error);
             }
         }

@@ -1,4 +1,4 @@
-//! Background clients that record their latencies and failures while data moves.
+//! Background clients that record their latencies and failures while a cluster rebalances its data.
 
 use crate::keys::KeySpace;
 use crate::systems::connect;
@@ -35,7 +35,9 @@ struct Stats {
 
 impl Stats {
     fn new() -> anyhow::Result<Self> {
-        Ok(Self { latency: Histogram::new_with_bounds(1, 60_000_000, 3)?, failed: 0, first_failure: None })
+        let (micros_min, micros_max, significant_digits) = (1, 60_000_000, 3);
+        let latency = Histogram::new_with_bounds(micros_min, micros_max, significant_digits)?;
+        Ok(Self { latency, failed: 0, first_failure: None })
     }
 
     /// Returns the 99th percentile in milliseconds.
@@ -44,10 +46,10 @@ impl Stats {
     }
 }
 
-/// The clients' statistics before, during and after a change.
+/// The clients' statistics before, during and after a change to the cluster, such as adding nodes.
 pub(super) struct ClientImpact([Stats; 3]);
 
-/// The column headings for a printed [`ClientImpact`].
+/// The column headings for a printed [`ClientImpact`]. `mean` is the mean of the p99 latencies before and after the change.
 pub(super) const P99_HEADINGS: &str = "p99 ms before  during   after  during/mean  failed";
 
 impl ClientImpact {
@@ -58,13 +60,14 @@ impl ClientImpact {
         change: impl FnOnce() -> anyhow::Result<T>,
     ) -> anyhow::Result<(T, Self)> {
         let wait = || std::thread::sleep(Duration::from_secs_f64(seconds));
-        clients.take()?;
+        // Discard the statistics so far.
+        clients.take_stats()?;
         wait();
-        let before = clients.take()?;
-        let change = change()?;
-        let during = clients.take()?;
+        let before = clients.take_stats()?;
+        let result = change()?;
+        let during = clients.take_stats()?;
         wait();
-        Ok((change, Self([before, during, clients.take()?])))
+        Ok((result, Self([before, during, clients.take_stats()?])))
     }
 
     /// # Errors
@@ -102,7 +105,7 @@ impl Clients {
     }
 
     /// Returns the statistics since the last call, and resets them.
-    fn take(&self) -> anyhow::Result<Stats> {
+    fn take_stats(&self) -> anyhow::Result<Stats> {
         Ok(std::mem::replace(&mut *self.shared.stats.lock(), Stats::new()?))
     }
 }
@@ -119,10 +122,11 @@ impl Drop for Clients {
 fn run_client(shared: &Shared, keys: &KeySpace, number: usize, mut connection: redis::Connection) {
     let mut position = number as u64;
     while !shared.stop.load(Ordering::Relaxed) {
-        // The stride is prime, so it visits every key for the usual key counts.
+        // The stride is prime, so the client visits every key unless the number of keys is a multiple of the stride.
         position = position.wrapping_add(1_000_003);
         let key = KeySpace::key(u32::try_from(position % keys.count() as u64).unwrap_or(0));
         let sent_at = Instant::now();
+        // `Ok(false)` means that a `GET` did not find its key.
         let result = match position % 2 {
             0 => {
                 redis::cmd("GET").arg(&key).query::<Option<Vec<u8>>>(&mut connection).map(|value| value.is_some())

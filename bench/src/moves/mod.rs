@@ -1,5 +1,5 @@
-//! Measures the cost of rebalancing: the bytes moved relative to the minimum, the transfer rate relative to its limit, and the effect
-//! on clients.
+//! Measures the cost of rebalancing: the bytes moved relative to the theoretical minimum, the transfer rate relative to
+//! `--max-bytes-per-second`, and the effect on clients.
 
 mod clients;
 
@@ -51,38 +51,44 @@ fn parse_size(text: &str) -> anyhow::Result<(usize, u8)> {
     Ok((nodes.parse()?, n.parse()?))
 }
 
-/// Scales a ring while clients read and write, and prints the measurements of each change.
+/// Scales a ring while clients read and write, and prints the measurements of each rebalance.
 ///
 /// # Errors
-/// Fails if the ring does not settle, or a request fails.
+/// Fails if the ring does not start, a rebalance does not finish, or a request fails.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let data_dir = tempfile::tempdir().context("creating a directory for the data")?;
     let keys = KeySpace::new(arguments.keys, arguments.value_bytes);
-    let (&first, changes) = arguments.sizes.split_first().context("--sizes is empty")?;
+    let (&initial_size, later_sizes) = arguments.sizes.split_first().context("--sizes is empty")?;
     let limit = arguments.max_bytes_per_second;
-    let ring =
-        Ring::start(data_dir.path().to_owned(), first, PORT, arguments.partitions, limit, arguments.insecure)?;
+    let ring = Ring::start(
+        data_dir.path().to_owned(),
+        initial_size,
+        PORT,
+        arguments.partitions,
+        limit,
+        arguments.insecure,
+    )?;
     fill(&ring, &keys)?;
-    // No change removes the first three nodes.
+    // Clients connect only to the first three nodes, which the default `--sizes` never remove. `resp` is a node's Redis address.
     let addresses: Vec<String> = ring.status()?.nodes.iter().take(3).map(|node| node.resp.clone()).collect();
     let clients = Clients::start(&addresses, &keys, arguments.clients)?;
     println!("nodes/n       moved MiB  moved/min  seconds   MiB/s  of limit  {P99_HEADINGS}");
-    let mut before = first;
-    for &size in changes {
-        let (change, impact) = ClientImpact::measure(&clients, arguments.seconds, || ring.scale(size))?;
+    let (mut old_nodes, mut old_n) = initial_size;
+    for &(nodes, n) in later_sizes {
+        let (rebalance, impact) = ClientImpact::measure(&clients, arguments.seconds, || ring.scale((nodes, n)))?;
         // In a scale-out, only the new nodes receive data. Otherwise all remaining nodes do.
-        let receivers = if size.0 > before.0 { size.0 - before.0 } else { size.0 };
+        let receivers = if nodes > old_nodes { nodes - old_nodes } else { nodes };
         println!(
             "{:<12} {:>10.1} {:>10.3} {:>8.1} {:>7.1} {:>7.0} %  {impact}",
-            format!("{}/{} -> {}/{}", before.0, before.1, size.0, size.1),
-            change.moved as f64 / MIB,
-            if change.moved == 0 { 1.0 } else { change.moved as f64 / change.minimum as f64 },
-            change.seconds,
-            change.rate() / MIB,
-            100.0 * change.rate() / (receivers as f64 * limit as f64),
+            format!("{old_nodes}/{old_n} -> {nodes}/{n}"),
+            rebalance.moved as f64 / MIB,
+            if rebalance.moved == 0 { 1.0 } else { rebalance.moved as f64 / rebalance.minimum as f64 },
+            rebalance.seconds,
+            rebalance.rate() / MIB,
+            100.0 * rebalance.rate() / (receivers as f64 * limit as f64),
         );
         impact.ensure_nothing_failed()?;
-        before = size;
+        (old_nodes, old_n) = (nodes, n);
     }
     Ok(())
 }
@@ -98,9 +104,9 @@ fn fill(ring: &Ring, keys: &KeySpace) -> anyhow::Result<()> {
         for &key in batch {
             pipeline.set(KeySpace::key(key), keys.value(u64::from(key))).ignore();
         }
-        // The nodes share one disk, and refuse writes when it falls behind, so retry.
+        // The nodes share one disk, and refuse writes when that disk falls behind. `wait_until_ready` retries the pipeline.
         wait_until_ready("the ring to accept writes", || Ok(pipeline.query::<()>(&mut connection)?))?;
     }
-    // Let flushes and compactions finish, so that they do not affect the measurements.
+    // Let memtable flushes and compactions finish, so that they do not affect the measurements.
     ring.wait_until_idle()
 }

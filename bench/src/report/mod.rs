@@ -1,4 +1,5 @@
-//! Prints the results as tables, and draws them as charts.
+//! Prints benchmark results as tables, and draws them as charts. A *system* is a store under test, and the *driver* is the process
+//! that generates the load.
 
 mod chart;
 
@@ -8,15 +9,15 @@ use crate::load::{Outcome, Workload};
 
 /// The result of one workload on one system.
 pub struct Row {
-    /// The system.
+    /// The name of the system.
     pub system: &'static str,
     /// The workload.
     pub load: Workload,
-    /// Its result.
+    /// The measurements.
     pub outcome: Outcome,
 }
 
-/// Returns the median, or the higher of the two middle values. Returns NaN if there are no values.
+/// Returns the median. For an even number of values, that is the higher of the two middle values. Returns NaN if there are no values.
 pub fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
@@ -48,14 +49,14 @@ pub fn print_table(rows: &[Row]) {
     );
     println!("|---|---|---:|---:|---:|---:|---:|---:|---:|---:|");
     for Row { system, load, outcome } in rows {
-        let latency = |quantile| outcome.latency.value_at_quantile(quantile) as f64 / 1000.0;
+        let latency_ms = |quantile| outcome.latency.value_at_quantile(quantile) as f64 / 1000.0;
         println!(
             "| {} | {system} | {:.0} | {:.2} | {:.2} | {:.2} | {} | {:.1} | {:.1} | {} |",
             load.name(),
             outcome.rate(),
-            latency(0.5),
-            latency(0.99),
-            latency(0.999),
+            latency_ms(0.5),
+            latency_ms(0.99),
+            latency_ms(0.999),
             outcome.errors,
             outcome.server_micros(),
             outcome.driver_micros(),
@@ -89,15 +90,18 @@ pub fn print_ratios(rows: &[Row]) {
     }
 }
 
-/// Prints the throughput per CPU of a larger ring relative to the default ring. Each pair has the names of the default and the larger
-/// ring.
+/// Prints the throughput per CPU of a larger ring relative to the default three-node ring. Each pair holds two system names: first the
+/// default ring, then the larger ring.
 pub fn print_scaling_efficiency(rows: &[Row], pairs: [(&str, &str); 2]) {
-    for (default_ring, larger) in pairs {
-        for row in rows.iter().filter(|row| row.system == larger) {
-            if let Some(other) = rows.iter().find(|other| other.load == row.load && other.system == default_ring) {
-                let ratio = other.outcome.server_micros() / row.outcome.server_micros();
+    for (default_ring, larger_ring) in pairs {
+        for row in rows.iter().filter(|row| row.system == larger_ring) {
+            if let Some(baseline) =
+                rows.iter().find(|baseline| baseline.load == row.load && baseline.system == default_ring)
+            {
+                // `server_micros` is the servers' CPU time per operation, the inverse of the throughput per CPU.
+                let ratio = baseline.outcome.server_micros() / row.outcome.server_micros();
                 println!(
-                    "\n{}: {larger} has {ratio:.2} times the throughput per CPU of {default_ring}",
+                    "\n{}: {larger_ring} has {ratio:.2} times the throughput per CPU of {default_ring}",
                     row.load.name()
                 );
             }

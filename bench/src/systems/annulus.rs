@@ -21,12 +21,14 @@ pub struct Annulus {
     pub n: u8,
     /// Disables TLS between nodes.
     pub insecure: bool,
-    /// Name in tables.
+    /// The system's name in the tables of results.
     pub name: &'static str,
 }
 
+/// The file `status.json`, which `annulus-node dev` writes.
 #[derive(serde::Deserialize)]
 struct Status {
+    /// Whether the ring has reached the requested size.
     settled: bool,
     nodes: Vec<NodeStatus>,
 }
@@ -34,15 +36,18 @@ struct Status {
 #[derive(serde::Deserialize)]
 struct NodeStatus {
     pid: Option<u32>,
+    /// The address for Redis clients.
     resp: String,
+    /// Whether the node responds.
     answers: bool,
 }
 
 impl Annulus {
-    /// Starts the ring. It serves any data that the directory already contains.
+    /// Starts the ring, which serves any data that the directory already contains. `keys` are the benchmark's keys; the node of each
+    /// is looked up in advance.
     ///
     /// # Errors
-    /// Fails if the ring does not settle.
+    /// Fails if the ring does not become ready.
     pub fn start(&self, keys: &KeySpace) -> anyhow::Result<System> {
         std::fs::create_dir_all(&self.directory)?;
         // Remove the status of a previous ring, which would be mistaken for this one's.
@@ -61,11 +66,13 @@ impl Annulus {
         let target = supervisor.wait_until_ready("Annulus to serve", || {
             let mut connection = connect(&seed.resp)?;
             redis::cmd("SET").arg("ready").arg("1").query::<()>(&mut connection)?;
+            // Fetch the slot map. Clients send no `WAIT`, because an acknowledged write is already replicated.
             discover_target(&seed.resp, keys, WaitMode::No)
         })?;
         Ok(System { name: self.name, target: Target::Resp(target), servers, _processes: vec![supervisor] })
     }
 
+    /// Reads the ring's status. Fails unless the ring is ready.
     fn status(&self) -> anyhow::Result<Status> {
         let status: Status = serde_json::from_slice(&std::fs::read(self.directory.join("status.json"))?)?;
         if !status.settled || status.nodes.len() != self.nodes || !status.nodes.iter().all(|node| node.answers) {

@@ -1,5 +1,10 @@
 //! Takes a backup: reads the hash slots in order, in ranges called *spans*, and writes their keys to files. Checkpoints in
-//! `unfinished.json` let an interrupted backup resume. When the backup is complete, obsolete ones are deleted.
+//! `unfinished.json` let an interrupted backup resume. When the backup is complete, obsolete backups are deleted.
+//!
+//! Each start or resumption is an *attempt*. Clients keep writing during a backup, so it needs one of two safeguards:
+//! * From data level 5 on, it reads from a *cut*: one snapshot per node, which together contain no partial transaction.
+//! * Below that level, it reads live data under a *registration*. While a backup is registered, the nodes retain the data that
+//!   commands such as `RENAME` move between hash slots, so that the backup cannot miss that data.
 
 use crate::cluster::Cluster;
 use crate::cut::{self, NO_CUT_WARNING};
@@ -24,16 +29,18 @@ use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
-/// Read-ahead limits: the number of spans of hash slots, and the number of pieces (batches of encoded keys) buffered for each span.
+/// Maximum number of spans that are read concurrently, ahead of the writer.
 const SPANS_AHEAD: usize = 4;
+/// Maximum number of pieces (batches of encoded keys) that are buffered for each span.
 const PIECES_AHEAD: usize = 4;
 /// Maximum number of consecutive attempts without progress, for example when replicas fail in the middle of a hash slot.
 const ATTEMPTS_MAX: u32 = 20;
 /// Up to this attempt, a backup that has lost its snapshots restarts with a new cut. Later attempts continue without a cut, so
 /// that the backup eventually completes.
 const NEW_CUT_ATTEMPT_MAX: u32 = 5;
-/// A backup whose directory has not been written to for this long is abandoned, because a running one completes a file every few
-/// minutes. It is deleted instead of resumed. The limit is below a day, so that the next nightly backup can reclaim the space.
+/// A backup counts as abandoned if its directory has not been written to for this long. (A running backup completes a file every
+/// few minutes.) An abandoned backup is deleted instead of resumed. The limit is below a day, so that the next nightly backup can
+/// reclaim the space.
 const IDLE_MS_MAX: u64 = 12 * 3_600_000;
 
 /// Options for taking a backup.
@@ -41,8 +48,8 @@ const IDLE_MS_MAX: u64 = 12 * 3_600_000;
 pub struct Options {
     /// The backup's name, or `None` to use the current time.
     pub name: Option<String>,
-    /// Run ID, such as a Job's UID. A complete backup with the same name is a success if it has this run ID, and otherwise a name
-    /// conflict.
+    /// Run ID, such as a Job's UID. If a complete backup with the same name and run ID exists, `create` returns it, so that a
+    /// retried Job succeeds. If that backup has another run ID or none, `create` fails.
     pub run: Option<String>,
     /// Which older backups are retained when this one is complete.
     pub keep: Retention,
@@ -50,10 +57,10 @@ pub struct Options {
     pub after_loss: bool,
     /// When the loss was detected (RFC 3339), if that is known.
     pub lost_at: Option<String>,
-    /// The name of the last backup from before the latest data loss, which is always retained. The manifests identify it only if
-    /// a backup was taken before the loss was confirmed.
+    /// The name of the last backup from before the latest data loss. That backup is always retained. The caller must name it,
+    /// because the manifests reveal a loss only if some backup was taken with `after_loss` set.
     pub before_loss: Option<String>,
-    /// Maximum read rate from all members together. `None` uses the ring's rate limit for copying.
+    /// Maximum read rate from all members together. `None` uses the ring's rate limit for copying data between nodes.
     pub bytes_per_second: Option<u64>,
     /// How long to wait for unreachable members.
     pub wait_max: Duration,
@@ -98,10 +105,11 @@ pub async fn create(
     let now_ms = cluster.now_ms();
     let name = options.name.clone().unwrap_or_else(|| default_name(now_ms));
     check_name(&name)?;
-    let ring = cluster.ring().ok_or_else(no_ring_error)?;
-    let id = ring.ring().cluster;
-    let data = data_id(ring.ring());
-    let taken_over = Promotion::find(destination, [data, id]).await?;
+    let view = cluster.ring().ok_or_else(no_ring_error)?;
+    let cluster_uid = view.ring().cluster;
+    let data = data_id(view.ring());
+    // Report whether a disaster-recovery standby has been promoted to replace this cluster. The backup continues either way.
+    let taken_over = Promotion::find(destination, [data, cluster_uid]).await?;
     progress.update(|report| (report.name, report.taken_over) = (name.clone(), taken_over));
     let directory = destination.child(&name);
     if let Some(existing) = Manifest::read(&directory).await? {
@@ -118,12 +126,13 @@ pub async fn create(
     }
     let attempt = interrupted.as_ref().map_or(0, |interrupted| interrupted.attempt + 1);
     let encrypted_for = options.recipient.map(|recipient| recipient.to_string());
-    let interrupted =
-        interrupted.filter(|interrupted| interrupted.cluster == id && interrupted.encrypted_for == encrypted_for);
+    let interrupted = interrupted
+        .filter(|interrupted| interrupted.cluster == cluster_uid && interrupted.encrypted_for == encrypted_for);
     let interrupted = if is_abandoned(&directory, now_ms).await? { None } else { interrupted };
     let reader = Arc::new(Reader::new(cluster.clone(), options.bytes_per_second, options.wait_max));
-    let bytes = reader.wait_for_replicas(progress).await?;
+    let cluster_bytes = reader.wait_for_replicas(progress).await?;
     let manifest = match interrupted {
+        // A registered backup can resume only if its registration has not lapsed.
         Some(interrupted)
             if interrupted.registration.is_none()
                 || registration::renew(&*cluster, interrupted.registration).await? =>
@@ -131,25 +140,26 @@ pub async fn create(
             interrupted
         }
         _ => {
-            let number = if cut::is_needed(&*cluster) { None } else { registration::register(&*cluster).await };
-            Manifest { encrypted_for, registration: number, ..Manifest::new(&name, id, now_ms) }
+            let registration =
+                if cut::is_needed(&*cluster) { None } else { registration::register(&*cluster).await };
+            Manifest { encrypted_for, registration, ..Manifest::new(&name, cluster_uid, now_ms) }
         }
     };
     let after_loss = options.after_loss || manifest.after_loss;
     let (run, lost_at) = (options.run.clone(), options.lost_at.clone().or(manifest.lost_at.clone()));
     let manifest = Manifest { data, attempt, run, name: name.clone(), after_loss, lost_at, ..manifest };
     tracing::info!(name, first_slot = manifest.next_slot, "starting a backup");
-    if let Err(error) = remove_abandoned(destination, id, now_ms).await {
+    if let Err(error) = remove_abandoned(destination, cluster_uid, now_ms).await {
         tracing::warn!(%error, "cannot remove earlier incomplete backups");
     }
     progress.update(|report| (report.phase, report.message) = (Phase::Running, String::new()));
-    let number = manifest.registration;
-    let written = match write_all(&reader, &directory, manifest, options, bytes, progress).await {
+    let registration_id = manifest.registration;
+    let written = match write_all(&reader, &directory, manifest, options, cluster_bytes, progress).await {
         Err(error) if error.is_out_of_space() => Err(discard_for_lack_of_space(&directory, &error).await),
-        // After any other error, a later attempt may resume the backup, so nothing is released.
+        // After any other error, a later attempt may resume the backup, so return without releasing its registration or snapshots.
         written => Ok(written?),
     };
-    registration::unregister(&*cluster, number).await;
+    registration::unregister(&*cluster, registration_id).await;
     if let Some(snapshots) = reader.snapshots() {
         snapshots.release(&*cluster).await;
     }
@@ -173,7 +183,8 @@ fn consistency_warning(cluster: &dyn Cluster, manifest: &Manifest) -> Option<&'s
     }
 }
 
-/// Points the reader at the backup's cut. If there is no cut yet, or its snapshots are lost, the backup restarts with a new one.
+/// Points the reader at the backup's cut. If there is no cut yet, or its snapshots are lost, the backup restarts with a new cut.
+/// See `NEW_CUT_ATTEMPT_MAX` for the limit on restarts. A backup that has already written slots without a cut continues without one.
 async fn prepare_cut(reader: &Reader, manifest: Manifest) -> Result<Manifest, Error> {
     let started_without_cut = manifest.cut.is_none() && manifest.next_slot > 0;
     if !cut::is_needed(&*reader.cluster) || started_without_cut {
@@ -196,8 +207,8 @@ async fn prepare_cut(reader: &Reader, manifest: Manifest) -> Result<Manifest, Er
     })
 }
 
-/// Returns an ID of the cluster's data. It is derived from the hash key, which is random for each cluster and stays with its
-/// volumes.
+/// Returns an ID of the cluster's data. Unlike the cluster's UID, it stays the same when a new cluster adopts the volumes. It is
+/// derived from the ring's hash key, a random value that is chosen when the ring is created.
 fn data_id(ring: &Ring) -> Uuid {
     let mut id = [0; 16];
     id.copy_from_slice(&digest(&SHA256, &ring.hash_key.0).as_ref()[..16]);
@@ -225,8 +236,8 @@ async fn remove_abandoned(destination: &Location, cluster: Uuid, now_ms: u64) ->
     Ok(())
 }
 
-/// Deletes a backup that ran out of space, and returns the error to report. The next backup has a different name and cannot
-/// resume this one, but needs its space.
+/// Deletes a backup that ran out of space, and returns the error to report. Keeping it would only waste space: the next
+/// backup has a different name, and so cannot resume it.
 async fn discard_for_lack_of_space(directory: &Location, error: &Error) -> Error {
     let cleanup = match directory.remove_backup().await {
         Ok(()) => String::from("the partial backup was removed"),
@@ -238,24 +249,25 @@ async fn discard_for_lack_of_space(directory: &Location, error: &Error) -> Error
     ))
 }
 
-/// Reads and writes the remaining hash slots, and completes the backup. `bytes` is the size of the cluster's data.
+/// Reads and writes the remaining hash slots, and completes the backup. `cluster_bytes`, the size of the cluster's data, determines
+/// the number of slots in a span.
 async fn write_all(
     reader: &Arc<Reader>,
     directory: &Location,
     manifest: Manifest,
     options: &Options,
-    bytes: u64,
+    cluster_bytes: u64,
     progress: &Progress,
 ) -> Result<Manifest, Error> {
-    let span_slots = manifest.span_slots.max(span_slots(bytes));
+    let span_slots = manifest.span_slots.max(span_slots(cluster_bytes));
     let manifest = prepare_cut(reader, Manifest { span_slots, ..manifest }).await?;
     manifest.write_unfinished(directory).await?;
     let checkpointed_files = manifest.files.len();
     let (directory, file_bytes, recipient) = (directory.clone(), options.file_bytes, options.recipient);
     let mut writer = Writer { directory, manifest, open: None, checkpointed_files, file_bytes, recipient };
-    let number = writer.manifest.registration;
-    let work = cut::renew_during(reader, write_slots_with_retries(reader, &mut writer, bytes, progress));
-    writer.manifest.registration = registration::renew_during(&*reader.cluster, number, work).await?;
+    let registration_id = writer.manifest.registration;
+    let work = cut::renew_during(reader, write_slots_with_retries(reader, &mut writer, cluster_bytes, progress));
+    writer.manifest.registration = registration::renew_during(&*reader.cluster, registration_id, work).await?;
     writer.finish(reader.cluster.now_ms()).await
 }
 
@@ -264,11 +276,11 @@ async fn write_all(
 async fn write_slots_with_retries(
     reader: &Arc<Reader>,
     writer: &mut Writer,
-    bytes: u64,
+    cluster_bytes: u64,
     progress: &Progress,
 ) -> Result<(), Error> {
     let (mut attempts, mut resumed_at) = (0, writer.manifest.next_slot);
-    while let Err(error) = write_slots(reader, writer, bytes, progress).await {
+    while let Err(error) = write_slots(reader, writer, cluster_bytes, progress).await {
         writer.abort().await;
         if error.is_permanent() {
             return Err(error);
@@ -300,8 +312,9 @@ fn check_name(name: &str) -> Result<(), Error> {
     )))
 }
 
-/// Deletes the leftover files and old backups that a complete backup makes obsolete, and no other files. Returns a message about
-/// backups that were retained beyond `keep`. An error lists what could not be deleted; the new backup is valid either way.
+/// Cleans up after the backup `newest` is complete. Deletes only the files that its earlier attempts left behind, and the old
+/// backups that `options.keep` does not retain. Returns a warning if old backups were spared or unreadable. An error lists what
+/// could not be deleted; the new backup is valid either way.
 async fn remove_obsolete(
     destination: &Location,
     newest: &Manifest,
@@ -312,8 +325,10 @@ async fn remove_obsolete(
     let files = directory.files().await;
     let files = files.map_err(|error| format!("the backup is complete, but cleanup failed: {error}"))?;
     let files = files.iter().filter(|name| is_backup_file(name) && !newest.lists_file(name));
+    // Each deletion is a pair of a location and `is_backup`, which is false for a single file.
     let files: Vec<_> = files.map(|name| (directory.child(name), false)).collect();
     let not_removed = |error: Error| format!("the backup is complete, but old backups were not removed: {error}");
+    // The default policy retains every backup, so there is no need to list them.
     let listing =
         if keep == Retention::default() { Ok(Listing::default()) } else { Listing::read(destination).await };
     let Listing { mut backups, unreadable } = listing.map_err(not_removed)?;
@@ -357,20 +372,20 @@ async fn mark_before_loss(destination: &Location, backup: &Manifest) -> Result<M
     Ok(marked)
 }
 
-/// Reads the remaining hash slots, several spans ahead of the writer. After a failure it does not read ahead: a node aborts an
-/// export that is idle for long, for example behind a slow object store, and the failure would repeat.
+/// Reads the remaining hash slots, several spans ahead of the writer. Only the first attempt reads ahead, because read-ahead
+/// may be what made it fail: if the object store is slow, the streams of later spans sit idle, and nodes abort idle streams.
 async fn write_slots(
     reader: &Arc<Reader>,
     writer: &mut Writer,
-    bytes: u64,
+    cluster_bytes: u64,
     progress: &Progress,
 ) -> Result<(), Error> {
-    let span = span_slots(bytes);
+    let slots_per_span = span_slots(cluster_bytes);
     let spans_max = if writer.manifest.attempt == 0 { SPANS_AHEAD } else { 1 };
     let (mut ahead, mut next) = (VecDeque::new(), writer.manifest.next_slot);
     loop {
         while ahead.len() < spans_max && next < SLOTS {
-            let last = next.saturating_add(span - 1).min(SLOTS - 1);
+            let last = next.saturating_add(slots_per_span - 1).min(SLOTS - 1);
             let (sender, pieces) = mpsc::channel(PIECES_AHEAD);
             let reading = tokio::spawn(reader.clone().read(next..=last, writer.manifest.registration, sender));
             ahead.push_back((last, pieces, AbortOnDropHandle::new(reading)));
@@ -392,7 +407,7 @@ struct Writer {
     /// Lists the complete files.
     manifest: Manifest,
     open: Option<DataFileWriter>,
-    /// Number of files recorded in `unfinished.json`, after which another attempt would resume.
+    /// Number of files recorded in `unfinished.json`. Another attempt would resume after these files.
     checkpointed_files: usize,
     file_bytes: u64,
     recipient: Option<Recipient>,
@@ -400,7 +415,7 @@ struct Writer {
 
 impl Writer {
     async fn write(&mut self, piece: Piece) -> Result<(), Error> {
-        // An empty piece only signals that all earlier pieces have been written.
+        // The reader may send a piece without keys. Do not create a file for it.
         if piece.is_empty() {
             return Ok(());
         }
@@ -431,18 +446,19 @@ impl Writer {
     }
 
     /// Records that all hash slots before `next` have been written. A backup can resume only at a slot boundary, so the open file
-    /// is closed here if it is half full. It is also closed if the previous file filled up in the middle of a slot, so that both
-    /// can be recorded.
+    /// is closed here if it is half full. It is also closed if the previous file filled up in the middle of a slot, because that
+    /// file can be checkpointed only together with the rest of the slot.
     async fn finish_slots(&mut self, next: u16) -> Result<(), Error> {
-        let has_unrecorded_files = self.checkpointed_files < self.manifest.files.len();
+        let has_files_to_checkpoint = self.checkpointed_files < self.manifest.files.len();
         let is_half_full = self.open.as_ref().is_some_and(|open| open.bytes() >= self.file_bytes / 2);
-        if is_half_full || has_unrecorded_files || next == SLOTS {
+        if is_half_full || has_files_to_checkpoint || next == SLOTS {
             self.close_file().await?;
         }
         if self.open.is_none() {
             self.manifest.next_slot = next;
             if self.checkpointed_files < self.manifest.files.len() {
-                self.read_checkpoint().await?;
+                // Fails if another process has taken over the backup.
+                self.read_own_checkpoint().await?;
                 self.manifest.write_unfinished(&self.directory).await?;
                 self.checkpointed_files = self.manifest.files.len();
             }
@@ -450,9 +466,9 @@ impl Writer {
         Ok(())
     }
 
-    /// Reads the recorded progress of this backup. Fails if another process has resumed it, for example because this one appeared
-    /// to be dead.
-    async fn read_checkpoint(&self) -> Result<Manifest, Error> {
+    /// Reads `unfinished.json`, and checks that this process still owns the backup. Another process may have resumed the backup,
+    /// for example because this process appeared to be dead.
+    async fn read_own_checkpoint(&self) -> Result<Manifest, Error> {
         let checkpoint = Manifest::read_unfinished(&self.directory).await?;
         let is_own = |checkpoint: &Manifest| {
             (&checkpoint.run, checkpoint.attempt) == (&self.manifest.run, self.manifest.attempt)
@@ -469,12 +485,12 @@ impl Writer {
         }
     }
 
-    /// Rolls back to the last recorded resume point, and starts a new attempt.
+    /// Rolls back to the last checkpoint, and starts a new attempt.
     async fn roll_back(&mut self, reader: &Reader) -> Result<(), Error> {
-        let checkpoint = self.read_checkpoint().await?;
+        let checkpoint = self.read_own_checkpoint().await?;
         let manifest = prepare_cut(reader, Manifest { attempt: checkpoint.attempt + 1, ..checkpoint }).await?;
         // Taking a cut may take minutes, during which another process may have resumed the backup.
-        self.read_checkpoint().await?;
+        self.read_own_checkpoint().await?;
         self.manifest = manifest;
         self.checkpointed_files = self.manifest.files.len();
         self.manifest.write_unfinished(&self.directory).await
@@ -489,7 +505,7 @@ impl Writer {
     }
 
     async fn finish(mut self, now_ms: u64) -> Result<Manifest, Error> {
-        self.read_checkpoint().await?;
+        self.read_own_checkpoint().await?;
         self.manifest.finished_at = rfc3339(now_ms);
         self.manifest.write(&self.directory).await?;
         Ok(self.manifest)

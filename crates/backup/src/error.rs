@@ -14,7 +14,8 @@ pub enum Error {
     /// The operation is invalid, and a retry would fail too.
     #[error("{0}")]
     Invalid(String),
-    /// The credentials or the encryption key in the environment do not work. A process with newer ones may succeed.
+    /// The credentials or the encryption key in the environment do not work. A process that is started with updated values may
+    /// succeed.
     #[error("{0}")]
     Credentials(String),
     /// A file is corrupt or missing.
@@ -28,7 +29,8 @@ pub enum Error {
     /// A request to the file system or object store failed.
     #[error("{}", describe(.0))]
     Store(#[from] object_store::Error),
-    /// The upload of a file failed, and the file does not exist. It can be written again, whichever error the store returned.
+    /// The upload of a file failed, and the file does not exist. Unlike [`Error::Store`], this error is transient
+    /// whatever its cause, unless the destination is out of space.
     #[error("a file could not be written: {}", describe(.0))]
     Upload(object_store::Error),
     /// A request to the cluster failed.
@@ -48,7 +50,7 @@ impl Error {
         }
     }
 
-    /// Returns whether the destination is out of space.
+    /// Returns whether the destination is out of space. A read-only file system also counts as out of space.
     pub(crate) fn is_out_of_space(&self) -> bool {
         matches!(self, Self::Store(error) | Self::Upload(error) if is_out_of_space(error))
     }
@@ -67,9 +69,9 @@ pub(crate) fn is_permanent(error: &object_store::Error) -> bool {
         | Store::InvalidPath { .. } => true,
         error => {
             let text = error.to_string();
-            let is_bad =
+            let is_bad_request =
                 text.contains("400 Bad Request") && !TRANSIENT_400_CODES.iter().any(|code| text.contains(code));
-            is_bad || text.contains("AccessDenied") || is_out_of_space(error)
+            is_bad_request || text.contains("AccessDenied") || is_out_of_space(error)
         }
     }
 }
@@ -89,18 +91,19 @@ fn causes(error: &object_store::Error) -> impl Iterator<Item = &(dyn std::error:
 /// Returns a human-readable message for an error from an object store, without XML, JSON or the client's retry statistics.
 pub(crate) fn describe(error: &object_store::Error) -> String {
     let text = error.to_string();
-    let cause = || causes(error).last().map_or_else(|| text.clone(), ToString::to_string);
+    let root_cause = || causes(error).last().map_or_else(|| text.clone(), ToString::to_string);
     // The text looks like `… Error performing PUT http://…/file?partNumber=1 in 3ms, after 2 retries, … - Server returned non-2xx
     // status code: 403 Forbidden: <?xml …`.
     let Some((request, response)) =
         text.split_once("Error performing ").and_then(|(_, request)| request.split_once(" - "))
     else {
-        return cause();
+        return root_cause();
     };
     let mut words = request.split(['?', ' ']);
     let (method, url) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+    // The request failed in transit, so there is no status or body.
     if response.starts_with("HTTP error") {
-        return format!("{method} {url}: {}", cause());
+        return format!("{method} {url}: {}", root_cause());
     }
     let response = response.trim_start_matches("Server returned non-2xx status code: ");
     let (status, body) = response.split_at(response.find(['<', '{']).unwrap_or(response.len()));
@@ -163,17 +166,18 @@ mod tests {
     }
 
     #[test]
-    fn only_permanent_errors_are_final() {
-        let bad = |code| {
+    fn errors_are_classified_as_permanent_or_transient() {
+        const ENOSPC: i32 = 28;
+        let bad_request = |code| {
             store_error(&format!("Server returned non-2xx status code: 400 Bad Request: <Code>{code}</Code>"))
         };
-        assert!(is_permanent(&bad("InvalidRequest")) && !is_permanent(&bad("RequestTimeout")));
-        let full = io::Error::from_raw_os_error(28);
+        assert!(is_permanent(&bad_request("InvalidRequest")) && !is_permanent(&bad_request("RequestTimeout")));
+        let full = io::Error::from_raw_os_error(ENOSPC);
         let full = Error::Upload(object_store::Error::Generic { store: "file", source: Box::new(full) });
         assert!(
             full.is_permanent() && full.is_out_of_space() && full.to_string().contains("No space left on device")
         );
-        let gone = || object_store::Error::NotFound { path: String::new(), source: "NoSuchUpload".into() };
-        assert!(!Error::Upload(gone()).is_permanent() && Error::Store(gone()).is_permanent());
+        let not_found = || object_store::Error::NotFound { path: String::new(), source: "NoSuchUpload".into() };
+        assert!(!Error::Upload(not_found()).is_permanent() && Error::Store(not_found()).is_permanent());
     }
 }

@@ -18,9 +18,9 @@ use std::io::{self, BufRead, Read, Write};
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
-/// Maximum number of bytes that are compressed into one part.
+/// Maximum number of bytes that are compressed into one part. Most parts are smaller, because each write ends a part.
 const PART_BYTES: usize = 4 << 20;
-/// Maximum decompressed size of a part when reading. It is many times the size that is written.
+/// Maximum decompressed size of a part that the reader accepts. It is far above `PART_BYTES`.
 const PART_BYTES_MAX: u64 = 256 << 20;
 
 /// A file of a backup: an RDB file, compressed with gzip, and encrypted with age if the backup is encrypted.
@@ -29,7 +29,7 @@ const PART_BYTES_MAX: u64 = 256 << 20;
 pub struct DataFile {
     /// File name within the backup's directory.
     pub name: String,
-    /// Number of keys, counted in the same way as in the manifest.
+    /// Number of keys, excluding those that exist only to hold a value in transit between hash slots.
     pub keys: u64,
     /// Size in bytes.
     pub bytes: u64,
@@ -40,7 +40,9 @@ pub struct DataFile {
 /// A file that is being written.
 pub(crate) struct DataFileWriter {
     upload: Upload,
+    /// Computes the RDB checksum, and produces the RDB trailer.
     rdb: FileWriter,
+    /// `None` once the header has been written, at the start of the first part.
     rdb_header: Option<Bytes>,
     encryptor: Option<Encryptor>,
     sha: Context,
@@ -48,7 +50,7 @@ pub(crate) struct DataFileWriter {
 }
 
 impl DataFileWriter {
-    /// Creates a file in `directory`.
+    /// Creates a file in `directory`. If there is a `recipient` (an age public key), the file is encrypted for it.
     pub(crate) async fn create(
         directory: &Location,
         name: String,
@@ -58,10 +60,10 @@ impl DataFileWriter {
         let upload = directory.child(&name).upload().await?;
         let (rdb, rdb_header) = FileWriter::begin();
         let file = DataFile { name, ..DataFile::default() };
-        let (encryptor, header) = encrypting.unzip();
+        let (encryptor, age_header) = encrypting.unzip();
         let mut writer =
             Self { upload, rdb, rdb_header: Some(rdb_header), encryptor, sha: Context::new(&SHA256), file };
-        writer.put(header.unwrap_or_default()).await?;
+        writer.put(age_header.unwrap_or_default()).await?;
         Ok(writer)
     }
 
@@ -75,7 +77,7 @@ impl DataFileWriter {
         self.file.keys
     }
 
-    /// Appends some keys.
+    /// Appends a `Piece`: some keys and their values, already in RDB format.
     pub(crate) async fn write(&mut self, piece: Piece) -> Result<(), Error> {
         self.file.keys += piece.keys();
         let piece = piece.into_bytes();
@@ -83,7 +85,7 @@ impl DataFileWriter {
         self.append(piece).await
     }
 
-    /// Compresses and appends `bytes`. A large collection becomes several parts.
+    /// Compresses and appends `bytes`. More than `PART_BYTES`, as for a large collection, become several parts.
     async fn append(&mut self, bytes: Bytes) -> Result<(), Error> {
         for part in bytes.chunks(PART_BYTES) {
             let compressed = compress(&[&self.rdb_header.take().unwrap_or_default(), part]);
@@ -96,17 +98,19 @@ impl DataFileWriter {
         Ok(())
     }
 
+    /// Uploads bytes that are in their final form, and adds them to the size and the SHA-256.
     async fn put(&mut self, stored: Bytes) -> Result<(), Error> {
         self.sha.update(&stored);
         self.file.bytes += stored.len() as u64;
         self.upload.put(stored).await
     }
 
-    /// Completes the file, which makes it visible in the store.
+    /// Completes the file, which makes it visible in the object store.
     pub(crate) async fn finish(mut self) -> Result<DataFile, Error> {
-        let (rdb, _) = FileWriter::begin();
-        let last = std::mem::replace(&mut self.rdb, rdb).end();
-        self.append(last).await?;
+        // `end` consumes the RDB writer, but `append` needs all of `self`.
+        let (placeholder, _) = FileWriter::begin();
+        let trailer = std::mem::replace(&mut self.rdb, placeholder).end();
+        self.append(trailer).await?;
         if let Some(encryptor) = self.encryptor.take() {
             self.put(encryptor.finish()?).await?;
         }
@@ -122,11 +126,11 @@ impl DataFileWriter {
     }
 }
 
-/// Compresses the slices into one gzip member. A gzip file may consist of several members.
-fn compress(parts: &[&[u8]]) -> Bytes {
+/// Compresses the slices into one part.
+fn compress(slices: &[&[u8]]) -> Bytes {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
     // Writing to memory cannot fail.
-    let written = parts.iter().try_for_each(|part| encoder.write_all(part));
+    let written = slices.iter().try_for_each(|slice| encoder.write_all(slice));
     written.and_then(|()| encoder.finish()).unwrap_or_default().into()
 }
 
@@ -137,12 +141,13 @@ fn hex(bytes: &[u8]) -> String {
     })
 }
 
-/// The error that interrupted a download, if there was one. The code that parses the file sees only that it ends too early.
+/// The error that interrupted a download, if there was one. It is kept here because the parser cannot tell a failed
+/// download from a corrupt file.
 #[derive(Clone, Default)]
 pub(crate) struct DownloadError(Arc<Mutex<Option<Error>>>);
 
 impl DownloadError {
-    /// Returns the download's error. If there was none, or the file is missing, reports the file as corrupt.
+    /// Takes the download's error. Returns `Error::Corrupt` instead if the download did not fail, or if the file does not exist.
     pub(crate) fn or_corrupt(&self, location: &Location, why: String) -> Error {
         match self.0.lock().take() {
             None | Some(Error::Store(object_store::Error::NotFound { .. })) => {
@@ -155,29 +160,31 @@ impl DownloadError {
 
 /// A file that is being downloaded, as a blocking reader.
 pub(crate) struct Download {
-    parts: mpsc::Receiver<Result<Bytes, Error>>,
-    part: Bytes,
-    /// Checksum of all bytes received so far. `bytes` is their number.
+    chunks: mpsc::Receiver<Result<Bytes, Error>>,
+    /// The unread rest of the current chunk.
+    chunk: Bytes,
+    /// SHA-256 of the bytes received so far.
     sha: Context,
+    /// Number of bytes received so far.
     bytes: u64,
     failure: DownloadError,
 }
 
 impl Download {
-    /// Starts to download a file, a few MiB ahead of the reading thread. The download stops when the result is dropped.
-    pub(crate) fn start(parts: impl Stream<Item = Result<Bytes, Error>> + Send + 'static) -> Self {
+    /// Starts to download a file, a few MiB ahead of the reading thread. The download stops when `Self` is dropped.
+    pub(crate) fn start(chunks: impl Stream<Item = Result<Bytes, Error>> + Send + 'static) -> Self {
         let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(async move {
-            let mut parts = std::pin::pin!(parts);
-            while let Some(part) = parts.next().await {
-                let is_last = part.is_err();
-                if sender.send(part).await.is_err() || is_last {
+            let mut chunks = std::pin::pin!(chunks);
+            while let Some(chunk) = chunks.next().await {
+                let is_last = chunk.is_err();
+                if sender.send(chunk).await.is_err() || is_last {
                     return;
                 }
             }
         });
-        let (part, failure) = (Bytes::new(), DownloadError::default());
-        Self { parts: receiver, part, sha: Context::new(&SHA256), bytes: 0, failure }
+        let (chunk, failure) = (Bytes::new(), DownloadError::default());
+        Self { chunks: receiver, chunk, sha: Context::new(&SHA256), bytes: 0, failure }
     }
 
     /// Returns a handle to the download's error.
@@ -185,7 +192,7 @@ impl Download {
         self.failure.clone()
     }
 
-    /// Checks the size and checksum against the manifest. The whole file must have been read.
+    /// Checks the size and checksum against `file`, the entry in the backup's manifest. The whole file must have been read.
     pub(crate) fn check(self, file: &DataFile) -> Result<(), String> {
         if self.bytes != file.bytes {
             return Err(format!("it has {} bytes instead of {}", self.bytes, file.bytes));
@@ -199,22 +206,22 @@ impl Download {
 
 impl BufRead for Download {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        if self.part.is_empty()
-            && let Some(part) = self.parts.blocking_recv()
+        if self.chunk.is_empty()
+            && let Some(chunk) = self.chunks.blocking_recv()
         {
-            self.part = part.map_err(|error| {
+            self.chunk = chunk.map_err(|error| {
                 let text = error.to_string();
                 *self.failure.0.lock() = Some(error);
                 io::Error::other(text)
             })?;
-            self.sha.update(&self.part);
-            self.bytes += self.part.len() as u64;
+            self.sha.update(&self.chunk);
+            self.bytes += self.chunk.len() as u64;
         }
-        Ok(&self.part)
+        Ok(&self.chunk)
     }
 
     fn consume(&mut self, bytes: usize) {
-        self.part.advance(bytes);
+        self.chunk.advance(bytes);
     }
 }
 
@@ -226,8 +233,8 @@ impl Read for Download {
     }
 }
 
-/// Passes the decrypted and decompressed contents of a backup file to `read`, and then verifies the whole file against the
-/// manifest.
+/// Passes the decrypted and decompressed contents of a backup file to `read`, and then verifies the whole file against `file`, its
+/// entry in the backup's manifest. `identity` is the age private key, if the backup is encrypted.
 pub(crate) fn read_verified<T>(
     mut download: Download,
     identity: Option<&Identity>,
@@ -284,7 +291,7 @@ mod tests {
         let location = Location::open("file:///nowhere", &std::collections::BTreeMap::new()).unwrap();
         let (path, source) = (String::new, || "refused".into());
         for (error, is_corrupt) in [
-            (Error::Cluster(String::from("away")), false),
+            (Error::Cluster(String::from("unreachable")), false),
             (object_store::Error::PermissionDenied { path: path(), source: source() }.into(), false),
             (object_store::Error::NotFound { path: path(), source: source() }.into(), true),
         ] {
@@ -294,6 +301,7 @@ mod tests {
             assert!(read.is_err());
             let error = failure.or_corrupt(&location, String::new());
             assert_eq!(matches!(error, Error::Corrupt { .. }), is_corrupt, "{error}");
+            // The first call has taken the error.
             assert!(matches!(failure.or_corrupt(&location, String::new()), Error::Corrupt { .. }));
         }
     }
@@ -308,9 +316,9 @@ mod tests {
             let mut corrupt = whole.clone();
             corrupt[at] ^= 0x10;
             let mut input = Decompressor::new(&corrupt[..]);
-            let mut rdb_header = [0; 10];
-            input.read_exact(&mut rdb_header).unwrap();
-            assert_eq!(&rdb_header, b"first part");
+            let mut first_part = [0; 10];
+            input.read_exact(&mut first_part).unwrap();
+            assert_eq!(&first_part, b"first part");
             let mut rest = Vec::new();
             assert!(input.read_to_end(&mut rest).is_err() || rest == [7; 100_000], "{at}");
         }

@@ -1,4 +1,5 @@
-//! The manifest, which describes a backup. It is written last, so a backup without one is incomplete.
+//! The manifest, which describes a backup. It is written last, so a backup without one is incomplete. Until then, the
+//! backup records its progress in an *unfinished* manifest under another file name.
 
 use crate::encryption::Identity;
 use crate::file::{DataFile, Download, read_verified};
@@ -13,7 +14,7 @@ use uuid::Uuid;
 
 /// The `format` field of a manifest. The number changes when older versions cannot read the files.
 const FORMAT: &str = "annulus backup 1";
-/// Prefix of every version's `format`. A `manifest.json` without it belongs to other software.
+/// Prefix of every version's `format`. A `manifest.json` without this prefix belongs to other software.
 const FORMAT_PREFIX: &str = "annulus backup";
 /// Tolerated clock skew. A backup that started further in the future than this was timestamped by an incorrect clock.
 const CLOCK_SKEW_MS_MAX: u64 = 3_600_000;
@@ -30,8 +31,8 @@ pub struct Manifest {
     pub name: String,
     /// UID of the cluster.
     pub cluster: Uuid,
-    /// ID of the cluster's data. It stays the same if a cluster with another UID adopts the volumes. Earlier versions did not
-    /// record it.
+    /// ID of the cluster's data. Unlike `cluster`, it stays the same if a new cluster adopts the volumes. Nil in manifests of
+    /// earlier versions.
     #[serde(default)]
     pub data: Uuid,
     /// ID of the run that took the backup, such as a Job's UID. A retry of that run treats the backup as done.
@@ -41,15 +42,16 @@ pub struct Manifest {
     /// still complete.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub attempt: u32,
-    /// The number under which the backup was registered with the cluster, so that the nodes retained data that clients moved
-    /// between hash slots. `None` if it was not registered throughout, as with earlier versions.
+    /// The number under which the backup was registered with the cluster. While a backup is registered, nodes retain a copy of data
+    /// that clients move between hash slots, so that the backup cannot miss that data. `None` unless the backup was registered for
+    /// its whole duration; earlier versions never registered, and a backup with a `cut` does not need to.
     #[serde(default, skip_serializing_if = "Option::is_none", rename = "number")]
     pub registration: Option<u64>,
-    /// The consistent cut that the backup is read from. `None` if its hash slots are from different points in time, as below data
-    /// level 5.
+    /// The snapshots that the backup is read from: one for each node, which together contain each transaction entirely or not at
+    /// all. `None` if the hash slots are read at different times instead, as they are below data level 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cut: Option<Cut>,
-    /// Start time (RFC 3339). The backup contains every write that was acknowledged before it.
+    /// Start time (RFC 3339). The backup contains every write that was acknowledged before this time.
     #[serde(rename = "beganAt")]
     pub started_at: String,
     /// Completion time, or empty if the backup is incomplete.
@@ -58,19 +60,20 @@ pub struct Manifest {
     /// The public key that the backup is encrypted for, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encrypted_for: Option<String>,
-    /// Whether the backup was taken during an unconfirmed data loss, so that it lacks data that earlier backups have.
+    /// Whether the backup was taken after the cluster had lost data, and before an administrator confirmed the loss. Such a backup
+    /// lacks data that earlier backups have.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub after_loss: bool,
-    /// When that loss was detected, by the operator's clock. Older backups of this cluster that completed after this time were
-    /// also taken after the loss, although earlier versions did not mark them.
+    /// If `after_loss` is set: when the loss was detected, by the operator's clock. Earlier versions did not set `after_loss`, so an
+    /// older backup of this cluster also counts as taken after the loss if it completed after this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_at: Option<String>,
-    /// Whether it is the last backup from before a loss. A later backup sets this, so that retention still recognizes it after the backups
-    /// that were taken during the loss are deleted.
+    /// Whether this is the last backup from before a data loss. A later backup job sets the flag, so that retention still recognizes
+    /// this backup after all `after_loss` backups are deleted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub before_loss: bool,
-    /// Number of keys, excluding those that exist only to hold [moved data](annulus_redis::dataset::MovedValues). Retention compares
-    /// this number between backups to detect data loss.
+    /// Number of keys, excluding the keys that only hold [data in transit](annulus_redis::dataset::MovedValues) between hash slots.
+    /// Retention compares this number between backups to detect data loss.
     pub keys: u64,
     /// Total size of the files, in bytes.
     pub bytes: u64,
@@ -78,7 +81,8 @@ pub struct Manifest {
     pub next_slot: u16,
     /// The files, in hash slot order.
     pub files: Vec<DataFile>,
-    /// Maximum number of hash slots by which keys in the files can be out of order. Earlier versions did not record it.
+    /// Keys in the files are only roughly in hash slot order: a key can be out of order by at most this many slots. Earlier versions
+    /// did not record this number, so it defaults to the largest possible value.
     #[serde(default = "span_slots_max")]
     pub span_slots: u16,
 }
@@ -102,7 +106,7 @@ impl Manifest {
     /// Reads the manifest of the complete backup in `directory`, if there is one.
     ///
     /// # Errors
-    /// Fails with [`Error`], which is [`Error::Invalid`] if a later version wrote the manifest.
+    /// Fails if the manifest cannot be read or parsed. The error is [`Error::Invalid`] if the manifest has a newer format.
     pub async fn read(directory: &Location) -> Result<Option<Self>, Error> {
         Self::read_file(directory, MANIFEST).await
     }
@@ -182,17 +186,17 @@ pub(crate) async fn list_unfinished(directory: &Location) -> Result<Vec<Manifest
     Ok(Listing::read_with(directory, read).await?.backups)
 }
 
-/// The backups in a directory. Tolerates unreadable manifests, so that one cannot stop unattended jobs.
+/// The backups in a directory. Unreadable manifests are listed separately, so that a single bad manifest cannot stop unattended jobs.
 #[derive(Default)]
 pub(crate) struct Listing {
-    /// Newest first, each with the current name of its subdirectory.
+    /// Newest first. Each `name` is replaced by the name of the backup's subdirectory, which may have been renamed.
     pub(crate) backups: Vec<Manifest>,
     /// The names of backups whose manifests are corrupt, inaccessible or in a newer format, with the reasons.
     pub(crate) unreadable: Vec<(String, Error)>,
 }
 
 impl Listing {
-    /// Lists the finished backups. Fails if there are unreadable manifests and no others.
+    /// Lists the complete backups. Fails if there are manifests, but none is readable.
     pub(crate) async fn read(directory: &Location) -> Result<Self, Error> {
         let mut listing =
             Self::read_with(directory, |location| async move { Manifest::read(&location).await }).await?;
@@ -222,7 +226,7 @@ impl Listing {
         Ok(listing)
     }
 
-    /// Describes an unreadable backup that may be newer than all readable ones, judging by when its files were written.
+    /// Returns a warning if an unreadable backup may be newer than all readable backups, judging by when its files were written.
     pub(crate) async fn newer_unreadable(&self, directory: &Location) -> Result<Option<String>, Error> {
         let newest = self.backups.first().map(|newest| newest.started_at.as_str()).unwrap_or_default();
         for (name, error) in &self.unreadable {
@@ -234,7 +238,8 @@ impl Listing {
     }
 }
 
-/// Reads and verifies all files of a backup, and decrypts them if `identity` is given. Returns an error for each corrupt file.
+/// Reads and verifies all files of a backup, and returns an error for each corrupt file. `identity` is the private key of an encrypted
+/// backup. Without it, encrypted files are checked only against their checksums.
 ///
 /// # Errors
 /// Fails with [`Error`] if a file cannot be downloaded.
@@ -248,20 +253,21 @@ pub async fn verify(
     for file in &manifest.files {
         let location = directory.child(&file.name);
         let mut download = Download::start(location.download_parts(file.bytes));
-        let failure = download.failure();
+        let download_error = download.failure();
         let (expected, identity) = (file.clone(), identity.cloned());
         let read = tokio::task::spawn_blocking(move || {
-            let skip = |from: &mut dyn Read| {
+            let discard = |from: &mut dyn Read| {
                 std::io::copy(from, &mut std::io::sink()).map(drop).map_err(|error| error.to_string())
             };
             if lacks_key {
-                skip(&mut download)?;
+                discard(&mut download)?;
                 return download.check(&expected);
             }
-            read_verified(download, identity.as_ref(), &expected, skip)
+            read_verified(download, identity.as_ref(), &expected, discard)
         });
         if let Err(why) = read.await.map_err(|error| Error::Cluster(error.to_string()))? {
-            match failure.or_corrupt(&location, why) {
+            // If the download itself did not fail, the file is corrupt.
+            match download_error.or_corrupt(&location, why) {
                 error @ Error::Corrupt { .. } => corrupt.push(error),
                 error => return Err(error),
             }

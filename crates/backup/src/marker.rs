@@ -1,5 +1,7 @@
-//! The restore marker: a record in the cluster that describes the restore or live migration that is loading its data, or has
-//! loaded it.
+//! The restore marker: a record, stored in the cluster, of the latest restore or live migration into that cluster.
+//!
+//! To *synchronize* a non-empty cluster with a backup is to add, replace and delete keys until the cluster matches the backup.
+//! A *standby* is a cluster that is synchronized again and again with the latest backup of another cluster.
 
 use crate::loader::with_retries;
 use crate::manifest::rfc3339;
@@ -21,23 +23,24 @@ pub struct RestoreMarker {
     pub from: String,
     /// Name of the backup, or empty for an RDB file.
     pub(crate) name: String,
-    /// Distinguishes the source from a later one at the same location. Earlier versions did not record it.
+    /// Detects that the source has been replaced at the same URL: the finish time of a backup, or the size of an RDB file. Empty in
+    /// markers of earlier releases.
     #[serde(default)]
     pub(crate) version: String,
     /// Number of files that have been restored. It is zero while a non-empty cluster is being synchronized with a backup.
     pub(crate) files: usize,
     /// Whether the restore or migration is complete.
     pub is_done: bool,
-    /// Start time.
+    /// When the restore or migration started (RFC 3339).
     #[serde(rename = "at")]
     pub started_at: String,
-    /// ID of the run whose attempts may resume it.
+    /// ID of the run that wrote the marker, such as the UID of a Kubernetes Job. A retry with the same ID may resume the restore.
     #[serde(default)]
     pub run: String,
-    /// UID of the cluster. Another cluster may have adopted its volumes, including data that clients have written.
+    /// UID of the cluster that wrote the marker. It differs from the current UID if a new cluster has adopted the volumes.
     #[serde(default)]
     pub(crate) cluster: String,
-    /// Whether the cluster is being synchronized with a backup. Until that completes, it contains parts of other backups.
+    /// Whether the cluster is being synchronized with a backup. Meanwhile, the cluster may contain parts of other backups.
     #[serde(default, rename = "equalizes")]
     pub(crate) is_synchronizing: bool,
     /// For a standby, the last backup that it was synchronized with.
@@ -51,50 +54,54 @@ pub struct RestoreMarker {
 pub(crate) struct StandbyState {
     /// UID of the cluster that took the backup.
     pub(crate) cluster: Uuid,
-    /// See [`Manifest::data`].
+    /// ID of that cluster's data. Unlike the UID, it stays the same when a new cluster adopts the volumes. Nil if the backup does not
+    /// record it.
     pub(crate) data: Uuid,
     /// Start time of the backup, or empty if the first synchronization is incomplete.
     #[serde(rename = "beganAt")]
     pub(crate) started_at: String,
     /// Number of keys in the backup.
     pub(crate) keys: u64,
-    /// Whether the standby still matches this backup. It does not once synchronization with the next one has started.
+    /// Whether the standby still matches this backup. Becomes `false` when synchronization with the next backup starts.
     #[serde(rename = "isWhole")]
     pub(crate) is_in_sync: bool,
 }
 
 impl StandbyState {
+    /// Returns the state of a standby that matches this backup.
     pub(crate) fn of(manifest: &Manifest) -> Self {
         let Manifest { cluster, data, started_at, keys, .. } = manifest;
         Self { cluster: *cluster, data: *data, started_at: started_at.clone(), keys: *keys, is_in_sync: true }
     }
 
-    /// Returns the state of a standby of this backup's cluster before its first synchronization is complete.
+    /// Returns the state of a new standby, which follows the cluster that took this backup but has not been synchronized yet.
     pub(crate) fn unsynchronized(manifest: &Manifest) -> Self {
         Self { cluster: manifest.cluster, data: manifest.data, ..Self::default() }
     }
 
-    /// Returns whether a backup is from the same cluster, or from one that has adopted its volumes.
+    /// Returns whether a backup is from the cluster that the standby follows, or from a cluster that has adopted that cluster's
+    /// volumes.
     pub(crate) fn is_same_cluster(&self, manifest: &Manifest) -> bool {
         manifest.cluster == self.cluster || !self.data.is_nil() && manifest.data == self.data
     }
 
-    /// Returns the recovery point: once the current synchronization is complete, the standby has every write that was
-    /// acknowledged before it.
+    /// Returns the recovery point: the start time of the backup. Once any synchronization in progress is complete, the standby has
+    /// every write that was acknowledged before that time.
     pub(crate) fn recovery_point(&self) -> Option<String> {
         (!self.started_at.is_empty()).then(|| self.started_at.clone())
     }
 }
 
 impl RestoreMarker {
-    /// Creates the marker for a load that starts now. The fields that describe a backup are left empty.
+    /// Creates the marker for a restore or migration that starts now. The fields that describe a backup are left empty.
     #[must_use]
     pub fn new(from: String, run: String, now_ms: u64) -> Self {
         Self { from, run, started_at: rfc3339(now_ms), ..Self::default() }
     }
 }
 
-/// Reads the cluster's restore marker. An incomplete marker of another cluster is ignored.
+/// Reads the cluster's restore marker. The marker of an incomplete restore is ignored if it came with the volumes of another cluster.
+/// That restore must not be resumed, because clients may have written data since.
 ///
 /// # Errors
 /// Fails with [`Error::Cluster`] if the read keeps failing for minutes.
@@ -102,11 +109,11 @@ pub async fn read_marker(store: &dyn KeyValue) -> Result<Option<RestoreMarker>, 
     let read = || async { Ok(dataset::metadata(store, MARKER_NAME).await?) };
     let text = with_retries(read).await?.map_err(Error::Cluster)?;
     let marker: Option<RestoreMarker> = text.and_then(|text| serde_json::from_slice(&text).ok());
-    // Earlier versions did not record the cluster.
-    let is_own = |marker: &RestoreMarker| {
+    // `cluster` is empty in markers of earlier releases.
+    let applies_here = |marker: &RestoreMarker| {
         marker.is_done || marker.cluster.is_empty() || marker.cluster == cluster_uid(store)
     };
-    Ok(marker.filter(is_own))
+    Ok(marker.filter(applies_here))
 }
 
 /// Returns the cluster's UID, or an empty string if it has no ring.

@@ -1,4 +1,7 @@
-//! Merges the exports of the same hash slots from several replicas, key by key, in ring order.
+//! Merges the exports of the same hash slots from several replicas, key by key.
+//!
+//! An *export* is a replica's snapshot of some slots, sorted by token and then by key. It is fetched in *pages*, each a list of keys
+//! with their encoded objects. An *object* is the replicated state of a key: its values and version vector.
 
 use crate::cluster::Pages;
 use crate::rate_limiter::RateLimiter;
@@ -19,35 +22,36 @@ pub(crate) struct MergedExports {
 /// The export of one replica.
 struct Export {
     pages: Box<dyn Pages>,
+    /// The rest of the current page.
     items: IntoIter<(Bytes, Bytes)>,
     /// The next item: its token, key and object.
     next: Option<(Token, Bytes, Bytes)>,
 }
 
 impl MergedExports {
-    /// `pages` has one export of the same slots from each replica.
-    pub(crate) fn new(view: Arc<RingView>, pages: Vec<Box<dyn Pages>>, limiter: Arc<RateLimiter>) -> Self {
+    /// `sources` has one element for each replica, from which its export is fetched.
+    pub(crate) fn new(view: Arc<RingView>, sources: Vec<Box<dyn Pages>>, limiter: Arc<RateLimiter>) -> Self {
         let export = |pages| Export { pages, items: Vec::new().into_iter(), next: None };
-        Self { view, exports: pages.into_iter().map(export).collect(), limiter }
+        Self { view, exports: sources.into_iter().map(export).collect(), limiter }
     }
 
-    /// Returns the next stored key and its merged object, or `None` at the end.
+    /// Returns the next key, in its stored form, and the merge of its objects from all replicas. Returns `None` at the end.
     pub(crate) async fn next(&mut self) -> Result<Option<(Bytes, Object)>, String> {
         for export in &mut self.exports {
             export.advance(&self.view, &self.limiter).await?;
         }
         let position = |export: &Export| export.next.as_ref().map(|(token, key, _)| (*token, key.clone()));
         let Some((token, key)) = self.exports.iter().filter_map(position).min() else { return Ok(None) };
-        let mut found: Vec<Bytes> = Vec::with_capacity(self.exports.len());
+        let mut distinct_objects: Vec<Bytes> = Vec::with_capacity(self.exports.len());
         for export in &mut self.exports {
             if let Some((_, _, object)) = export.next.take_if(|next| next.0 == token && next.1 == key)
-                && !found.contains(&object)
+                && !distinct_objects.contains(&object)
             {
-                found.push(object);
+                distinct_objects.push(object);
             }
         }
         let mut merged: Option<Object> = None;
-        for object in found {
+        for object in distinct_objects {
             let object =
                 Object::decode(object).map_err(|error| format!("the object of a key is corrupt: {error}"))?;
             merged = Some(merged.map_or_else(|| object.clone(), |merged| merged.merge(&object)));
@@ -60,7 +64,7 @@ impl MergedExports {
         keys.sort_by_cached_key(|key| (self.view.token(key), key.clone()));
         for export in &mut self.exports {
             let found = export.pages.get(keys.clone()).await?;
-            export.take(found, &self.limiter).await;
+            export.set_page(found, &self.limiter).await;
         }
         Ok(())
     }
@@ -75,12 +79,13 @@ impl Export {
                 return Ok(());
             }
             let Some(page) = self.pages.next_page().await? else { return Ok(()) };
-            self.take(page, limiter).await;
+            self.set_page(page, limiter).await;
         }
         Ok(())
     }
 
-    async fn take(&mut self, items: Vec<(Bytes, Bytes)>, limiter: &RateLimiter) {
+    /// Makes `items` the current page, after waiting until the rate limit allows for their size.
+    async fn set_page(&mut self, items: Vec<(Bytes, Bytes)>, limiter: &RateLimiter) {
         limiter.take(items.iter().map(|(key, object)| (key.len() + object.len()) as u64).sum()).await;
         self.items = items.into_iter();
     }

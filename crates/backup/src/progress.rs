@@ -1,4 +1,6 @@
 //! Progress reports of a backup or restore, for users and for the operator.
+//!
+//! A *standby* is a cluster that keeps restoring the newest backup of another cluster, until it is promoted to replace that cluster.
 
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -23,14 +25,14 @@ pub struct Report {
     pub keys_total: Option<u64>,
     /// Number of bytes written, after compression.
     pub bytes: u64,
-    /// Number of existing keys that were left unchanged.
+    /// Number of keys that a restore left unchanged, because the cluster already had them.
     pub kept: u64,
-    /// Number of keys that could not be written. The log lists them.
+    /// Number of keys that could not be written. The log lists the first ones.
     pub skipped: u64,
-    /// Whether the backup was taken during an unconfirmed data loss.
+    /// Whether the backup was taken after its cluster had lost data, and before an administrator confirmed the loss.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub after_loss: bool,
-    /// Describes the standby that was promoted to replace the cluster being backed up, if there is one.
+    /// Set during a backup if a standby has replaced this cluster. The text describes the promotion.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub taken_over: Option<String>,
     /// For a standby, the start time of the last backup that it was synchronized with.
@@ -64,7 +66,7 @@ impl Progress {
     #[must_use]
     pub fn report(&self) -> Report {
         let report = self.0.lock().clone();
-        // Clients write meanwhile, so the count may exceed the total, which is then meaningless.
+        // Clients may add keys during a backup, so `keys` can exceed `keys_total`. Omit the total in that case.
         let keys_total = report.keys_total.filter(|total| *total >= report.keys);
         Report { keys_total, ..report }
     }

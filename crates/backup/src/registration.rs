@@ -1,4 +1,8 @@
-//! Registers a running backup with the cluster, which then retains the data that clients move from one hash slot to another.
+//! Registers a running backup with the cluster. Used below data level 5, where a backup is not a point-in-time snapshot.
+//!
+//! A backup reads one hash slot at a time. It could therefore miss a value that a command such as `RENAME` moves from an unread slot
+//! to a slot that was already read. While a backup is registered, the nodes retain a copy of each moved value in its old slot. A
+//! registration is identified by a number, and expires unless it is renewed. A `number` of `None` means that there is no registration.
 
 use crate::Error;
 use crate::cluster::Cluster;
@@ -6,28 +10,28 @@ use crate::reader::POLL_INTERVAL;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How long these requests are retried. A readable cluster that fails them for longer accepts no writes, for example because its
-/// disks are full.
+/// How long a request to register or renew is retried. If it still fails while the cluster serves reads, the cluster accepts no
+/// writes, for example because its disks are full.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 const RENEW_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The message for a backup that is not registered when it completes.
+/// The warning for a backup that could not be registered, or whose registration ended before the backup completed.
 pub(crate) const UNREGISTERED_WARNING: &str = "data that clients moved to another hash slot during the backup may be missing from it: the nodes accepted no writes, or had no space to retain that data";
 
-/// Registers a backup, and returns its number. Returns `None` on failure, because an unregistered backup is better than none.
+/// Registers a backup, and returns its number. On failure, returns `None` instead of an error, so that the backup still runs.
 pub(crate) async fn register(cluster: &dyn Cluster) -> Option<u64> {
     let registered = retry(|| cluster.begin_backup()).await;
     registered.inspect_err(|error| tracing::warn!(%error, "{UNREGISTERED_WARNING}")).ok()
 }
 
-/// Renews a backup's registration. Returns whether all moved data has been retained so far.
+/// Renews a backup's registration. Returns whether it is still registered, which means that all moved data has been retained so far.
 pub(crate) async fn renew(cluster: &dyn Cluster, number: Option<u64>) -> Result<bool, Error> {
     let Some(number) = number else { return Ok(false) };
     retry(|| cluster.renew_backup(number)).await
 }
 
-/// Runs `work`, and periodically renews the registration meanwhile. Returns the backup's number if all moved data was retained
-/// until the end.
+/// Runs `work`, and periodically renews the registration meanwhile. Returns `number` if the backup is still registered at the
+/// end, and otherwise `None`.
 pub(crate) async fn renew_during(
     cluster: &dyn Cluster,
     number: Option<u64>,
@@ -43,11 +47,12 @@ pub(crate) async fn renew_during(
         done = work => done?,
         never = renewing => never,
     }
-    let is_intact = renew(cluster, number).await?;
-    Ok(number.filter(|_| is_intact))
+    let is_still_registered = renew(cluster, number).await?;
+    Ok(number.filter(|_| is_still_registered))
 }
 
-/// Tells the nodes to delete the retained data. If that fails, they delete it later.
+/// Ends the registration, so that the nodes delete the retained data. If this request fails, they delete the data when the
+/// registration expires.
 pub(crate) async fn unregister(cluster: &dyn Cluster, number: Option<u64>) {
     if let Some(number) = number
         && let Err(error) = cluster.end_backup(number).await

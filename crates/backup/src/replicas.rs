@@ -1,9 +1,11 @@
 //! Chooses the replicas from which a hash slot is read, so that together they have every write that was acknowledged before the
 //! backup started.
 //!
-//! A write is acknowledged when w of the n replicas have it, where a hint on another member counts for an unreachable replica. A
-//! replica with such undelivered hints is therefore not read. A member that has not reported its hints may have the only other
-//! copy of a write, so one more replica is read for each such member.
+//! A write is acknowledged when w copies are stored. If a replica is unreachable, its copy may be a hint on another member, and the
+//! replica is the hint's *target*. A replica is therefore not read while any member has undelivered hints for it. A member that has
+//! not responded may hold a hint that the backup does not know about, so one more replica is read for each such member.
+//!
+//! Members are identified by a UUID, their *incarnation*. A member is *gone* if its data is known to be destroyed.
 
 use crate::cluster::MemberStatus;
 use dynamo::preference::MemberIndex;
@@ -12,15 +14,17 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
-/// For each member, the members for which it has stored hints since before the backup started. A member without an entry has not
+/// Maps each member to the targets of its undelivered hints from before the backup started. A member without an entry has not
 /// responded yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PendingHints(BTreeMap<Uuid, BTreeSet<Uuid>>);
 
-/// The replicas that can be read, starting with the partition's owner, and how many of them must be read.
+/// The replicas of a partition that a backup can read, and how many it must read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ReplicaChoice {
+    /// The readable replicas, in the order of the preference list.
     pub(crate) replicas: Vec<MemberIndex>,
+    /// How many of `replicas` must be read.
     pub(crate) needed: usize,
 }
 
@@ -28,8 +32,8 @@ impl PendingHints {
     /// Records a status that a member reported after the backup started.
     pub(crate) fn record(&mut self, member: Uuid, status: &MemberStatus) {
         match self.0.get_mut(&member) {
-            // Hints for any new target were written after the backup started, so they are ignored.
-            Some(hinted) => hinted.retain(|target| status.hint_targets.contains(target)),
+            // Only remove targets. A target that the member's first status did not list has no hints from before the backup.
+            Some(targets) => targets.retain(|target| status.hint_targets.contains(target)),
             None => drop(self.0.insert(member, status.hint_targets.clone())),
         }
     }
@@ -42,21 +46,24 @@ impl PendingHints {
     /// Chooses the replicas to read a partition from.
     pub(crate) fn choose(&self, ring: &Ring, placement: &Placement) -> ReplicaChoice {
         let list = &placement.preference;
-        let is_behind = |member: &Member| self.0.values().any(|hinted| hinted.contains(&member.incarnation));
-        let may_be_read =
-            |index: &&MemberIndex| ring.member(**index).is_some_and(|member| !member.gone && !is_behind(member));
-        let unresponsive = |member: &&Member| {
+        let awaits_hints = |member: &Member| self.0.values().any(|targets| targets.contains(&member.incarnation));
+        let may_be_read = |index: &&MemberIndex| {
+            ring.member(**index).is_some_and(|member| !member.gone && !awaits_hints(member))
+        };
+        // Hints exist only with a sloppy quorum, and only on members that are not replicas of the partition.
+        let may_hold_unknown_hints = |member: &&Member| {
             ring.quorums.sloppy
                 && !member.gone
                 && !list.contains(&member.index)
                 && !self.0.contains_key(&member.incarnation)
         };
-        let unresponsive = ring.members.iter().filter(unresponsive).count();
-        // A transaction is stored on a majority of the replicas, and never as a hint.
+        let extra_reads = ring.members.iter().filter(may_hold_unknown_hints).count();
+        // A transaction is stored on a majority of the replicas, and never as a hint. This many replicas overlap with every majority.
         let transaction_quorum = list.len() - list.len() / 2;
+        let (read_quorum, _) = ring.quorums.for_list(list.len());
         ReplicaChoice {
             replicas: list.iter().filter(may_be_read).copied().collect(),
-            needed: (ring.quorums.for_list(list.len()).0 + unresponsive).max(transaction_quorum),
+            needed: (read_quorum + extra_reads).max(transaction_quorum),
         }
     }
 }
@@ -121,9 +128,13 @@ mod tests {
         assert_eq!(
             hints.choose(&ring, &placement(&[0, 1, 2])).needed,
             3,
-            "node 3 may store a hint for any of them"
+            "node 3 may store a hint for any replica"
         );
-        assert_eq!(hints.choose(&ring, &placement(&[1, 2, 3])).needed, 2, "a replica stores no hints for another");
+        assert_eq!(
+            hints.choose(&ring, &placement(&[1, 2, 3])).needed,
+            2,
+            "node 3 is a replica, so it has no hints for this partition"
+        );
         let strict = Ring { quorums: Quorums { sloppy: false, ..MAJORITIES }, ..ring };
         assert_eq!(hints.choose(&strict, &placement(&[0, 1, 2])).needed, 2);
     }
@@ -132,18 +143,20 @@ mod tests {
     fn majority_is_read_for_transactions_even_if_r_is_one() {
         let ring = ring(5, Quorums { n: 5, r: 1, w: 5, sloppy: false });
         let choice = PendingHints::default().choose(&ring, &placement(&[0, 1, 2, 3, 4]));
-        assert_eq!(choice.needed, 3, "a majority of five has three, so two may lack it");
+        assert_eq!(choice.needed, 3, "two of the five replicas may lack a transaction");
     }
 
-    /// Covers every way to acknowledge a write: each copy is on a replica, or is a hint on any other member.
+    /// Covers every way to acknowledge a write: each copy is on a replica, or is a hint on a member that is not a replica.
     #[test]
     fn acknowledged_write_is_always_on_a_replica_that_is_read() {
         let (ring, list) = (ring(5, MAJORITIES), [0, 1, 2]);
         for down in 0..5u16 {
             for (first, second) in [(0, 1), (0, 2), (1, 2)] {
-                // Where the copies for these two replicas are: on the replica itself, or as a hint on node 3 or 4.
-                for positions in (0..9).map(|both| [both / 3, both % 3]) {
-                    let copies = [first, second].into_iter().zip(positions);
+                // The copy for each of these two replicas is in one of three locations: on the replica itself, or as a hint on node 3
+                // or node 4. Try all nine combinations.
+                for locations in (0..9).map(|combination| [combination / 3, combination % 3]) {
+                    let copies = [first, second].into_iter().zip(locations);
+                    // Pairs of a replica and the node that stores the copy for it.
                     let copies: Vec<(u16, u16)> =
                         copies.map(|(replica, location)| (replica, [replica, 3, 4][location])).collect();
                     if copies[0].1 == copies[1].1 {
@@ -151,7 +164,9 @@ mod tests {
                     }
                     let mut hints = PendingHints::default();
                     for member in (0..5).filter(|&member| member != down) {
-                        let stored_hints = copies.iter().filter(|(replica, at)| *at == member && replica != at);
+                        let stored_hints = copies
+                            .iter()
+                            .filter(|(replica, stored_on)| *stored_on == member && replica != stored_on);
                         let targets: Vec<u16> = stored_hints.map(|(replica, _)| *replica).collect();
                         hints.record(id(member), &hint_targets(&targets));
                     }
@@ -160,7 +175,7 @@ mod tests {
                     if readable.len() < choice.needed {
                         continue;
                     }
-                    // The write must be found whichever of them are read.
+                    // The write must be found whichever of the readable replicas are read.
                     let lacking =
                         readable.iter().filter(|replica| !copies.contains(&(replica.0, replica.0))).count();
                     assert!(lacking < choice.needed, "{copies:?} are lost without {down}: {choice:?}");

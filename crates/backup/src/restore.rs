@@ -1,4 +1,12 @@
 //! Restores a backup or a Redis RDB file into a cluster.
+//!
+//! * A *full* restore loads all keys. It records its source and progress in the *marker*, a hidden record in the cluster, so that it
+//!   can be resumed. A *selective* restore loads only some keys, and has no marker.
+//! * A *standby* is a cluster without clients that *follows* another cluster: it restores each new backup of that cluster. It is
+//!   *promoted* when it stops following and may serve clients.
+//!
+//! `store` reads and writes the keys of the cluster, and `cluster` queries its members. `from` is the source's URL and parsed
+//! location.
 
 use crate::cluster::Cluster;
 use crate::encryption::Identity;
@@ -32,9 +40,11 @@ pub struct RestoreOptions {
     pub wait_max: Duration,
     /// Private key for an encrypted backup.
     pub identity: Option<Identity>,
-    /// Asserts that no client has been admitted yet, so the data of another, incomplete restore may be deleted.
+    /// The caller asserts that no client has had access to the cluster yet. The data of another incomplete restore may then be
+    /// deleted.
     pub may_replace: bool,
-    /// Run ID. Only the same run may resume an incomplete restore, because otherwise clients may have been admitted since.
+    /// An ID that all retries of this restore share. Without `may_replace`, an incomplete restore is resumed only if its ID is the
+    /// same. Otherwise clients may have written to the cluster in the meantime.
     pub run: String,
     /// Run as a standby: restore each newer backup of the same cluster until interrupted. A restore without this option promotes
     /// the standby.
@@ -59,11 +69,11 @@ struct PreparedRestore {
 /// Restores from `from`, which is a backup, a file that ends in `.rdb`, or a backup directory. For a directory or `…/latest`, the
 /// latest backup is restored.
 ///
-/// Unless keys are selected, the cluster must be empty or contain only data from an earlier attempt of this restore. With
-/// [`may_replace`](RestoreOptions::may_replace), it may also contain data from another incomplete restore,
-/// which is replaced. Keys that cannot be stored are logged and counted, and expired keys are skipped.
+/// For a full restore, the cluster must be empty or contain only data from an earlier attempt of this restore. With
+/// [`may_replace`](RestoreOptions::may_replace), it may also contain data from another incomplete restore, which is replaced. Keys
+/// that cannot be stored are logged and counted, and expired keys are skipped.
 ///
-/// A [standby](RestoreOptions::follow) is synchronized with the newest backup, regardless of its contents, and is then promoted.
+/// If the cluster is a [standby](RestoreOptions::follow), it need not be empty. It is synchronized with the backup and then promoted.
 ///
 /// # Errors
 /// Fails with [`Error`]. Running the same restore again resumes it.
@@ -78,18 +88,20 @@ pub async fn restore(
         return follow(&cluster, &store, from, options, progress).await;
     }
     let Some(mut marker) = catch_up(&cluster, &store, from, options, progress).await? else { return Ok(()) };
+    let (url, location) = from;
     if let Some(standby) = &marker.standby {
-        Promotion::record(from.1, standby, &*store, progress).await;
+        // Write a file next to the backups, from which the original cluster learns that this standby has replaced it.
+        Promotion::record(location, standby, &*store, progress).await;
     }
-    // The URL may now name the standby's last backup instead of its directory. Record this URL, so that a repeated restore finds
-    // that it is done.
-    from.0.clone_into(&mut marker.from);
+    // A standby may follow a directory, but be promoted with the URL of one backup. Record the current URL, so that a repetition of
+    // this restore finds that it is done.
+    url.clone_into(&mut marker.from);
     marker.is_done = true;
     write_marker(&*store, &marker).await
 }
 
 /// Restores the newest backup in a directory, and then each newer one when it is complete, until the process is interrupted.
-/// Fails if it cannot start, or if the store rejects its credentials.
+/// Fails if it cannot start, or if the object store rejects the credentials.
 async fn follow(
     cluster: &Arc<dyn Cluster>,
     store: &Arc<dyn KeyValue>,
@@ -109,7 +121,8 @@ async fn follow(
             Ok(Some(_)) => has_started = true,
             Ok(None) => return Err(Error::Invalid(progress.report().message)),
             Err(error) if error.is_permanent() && !has_started => return Err(error),
-            // The credentials may have been rotated. Only a new pod reads the Secret again, so this one exits with a retryable error.
+            // The credentials may have been rotated, and only a new pod reads their Secret again. Exit with `Error::Cluster`, which
+            // counts as retryable.
             Err(error @ (Error::Store(_) | Error::Credentials(_))) if error.is_permanent() => {
                 return Err(Error::Cluster(error.to_string()));
             }
@@ -122,8 +135,8 @@ async fn follow(
     }
 }
 
-/// Restores the data that the cluster lacks. Returns the marker to complete before clients are admitted, or `None` if there is
-/// none to write.
+/// Restores the data that the cluster lacks. Returns the marker, which the caller must store as done before clients get access.
+/// Returns `None` if there is no marker to store: the restore is selective, or was already done.
 async fn catch_up(
     cluster: &Arc<dyn Cluster>,
     store: &Arc<dyn KeyValue>,
@@ -131,6 +144,7 @@ async fn catch_up(
     options: &RestoreOptions,
     progress: &Progress,
 ) -> Result<Option<RestoreMarker>, Error> {
+    let (url, location) = from;
     let is_full = options.is_full();
     let previous = if is_full { read_marker(&**store).await? } else { None };
     let resumable = previous
@@ -138,26 +152,27 @@ async fn catch_up(
         .filter(|previous| !previous.is_done && (previous.run == options.run || options.may_replace));
     let standby = resumable.and_then(|resumable| resumable.standby.as_ref());
     progress.update(|report| report.up_to = standby.and_then(StandbyState::recovery_point));
-    // A standby is compared with the backup, which does not need all of its nodes. Any other cluster must be provably empty,
-    // which does.
+    // Checking that a cluster is empty requires all members. A standby skips that check: its keys are compared with the backup, which
+    // works while a member is down.
     if standby.is_none() {
         wait_for_all_members(&**cluster, options.wait_max, progress).await?;
     }
     let now_ms = cluster.now_ms();
-    if let Some(done) = previous.as_ref().filter(|previous| previous.from == from.0 && previous.is_done)
+    if let Some(done) = previous.as_ref().filter(|previous| previous.from == url && previous.is_done)
         && dataset::has_keys(&**store).await.map_err(cluster_error)?
     {
         let why = format!("already restored at {}; nothing was written", done.started_at);
         progress.update(|report| (report.name, report.message) = (done.name.clone(), why));
         return Ok(None);
     }
-    let source = match options.follow || standby.is_some() && !from.1.name().ends_with(".rdb") {
+    let source = match options.follow || standby.is_some() && !location.name().ends_with(".rdb") {
         true => next_source(from, resumable, options.follow, now_ms, progress).await?,
         false => Some(find_or_resume(from, resumable, options, now_ms).await?),
     };
+    // `next_source` returns `None` if the standby is up to date.
     let Some(source) = source else { return Ok(resumable.cloned()) };
     let PreparedRestore { source, mut marker, has_extra_keys } =
-        prepare(&**store, from.0, source, (previous.as_ref(), resumable), options, progress).await?;
+        prepare(&**store, url, source, (previous.as_ref(), resumable), options, progress).await?;
     report_start(&source, &marker, is_full, progress);
     let loader = Loader {
         store: store.clone(),
@@ -199,6 +214,7 @@ async fn find_or_resume(
     now_ms: u64,
 ) -> Result<Source, Error> {
     let resumable = incomplete.filter(|incomplete| incomplete.from == url);
+    // The second argument of `find` names the backup to resume. An empty name lets `find` choose.
     let found = find(directory, resumable.map_or("", |resumable| &resumable.name), now_ms).await;
     match found {
         // The backup that the restore had started with is gone, but there may be another.
@@ -218,7 +234,7 @@ async fn prepare(
     progress: &Progress,
 ) -> Result<PreparedRestore, Error> {
     if let Source::Backup(_, manifest) = &source {
-        check_key(manifest, options.identity.as_ref())?;
+        check_decryption_key(manifest, options.identity.as_ref())?;
     }
     let is_same_restore = |resumable: &&RestoreMarker| {
         resumable.from == url
@@ -235,18 +251,18 @@ async fn prepare(
     if let Source::Backup(_, manifest) = &source
         && (options.follow || standby.is_some())
     {
-        let before = standby.filter(|standby| standby.is_same_cluster(manifest)).cloned();
-        marker.standby = Some(before.unwrap_or_else(|| StandbyState::unsynchronized(manifest)));
+        let previous_state = standby.filter(|standby| standby.is_same_cluster(manifest)).cloned();
+        marker.standby = Some(previous_state.unwrap_or_else(|| StandbyState::unsynchronized(manifest)));
     }
     let may_have_keys = standby.is_some() || resumable.is_some_and(|resumable| resumable.is_synchronizing);
     if !options.is_full() || !may_have_keys && !dataset::has_keys(store).await.map_err(cluster_error)? {
         return Ok(PreparedRestore { source, marker, has_extra_keys: false });
     }
-    // Only `may_replace` guarantees that no client was admitted, so that all keys may be deleted.
+    // The cluster has keys. They may be deleted only with `may_replace`, which guarantees that no client has written them.
     if let Some(resumable) = resumable.filter(|_| options.may_replace) {
         let is_backup = matches!(source, Source::Backup(..));
         if !is_backup {
-            // Record first that no previously restored data is complete any more.
+            // Update the marker before deleting, so that a retry does not assume that the files restored so far are still there.
             write_marker(store, &RestoreMarker { is_synchronizing: true, standby: None, ..resumable.clone() })
                 .await?;
             clear_cluster(store, &resumable.from, progress).await?;
@@ -263,8 +279,8 @@ async fn prepare(
     }))
 }
 
-/// Deletes all keys. The keys of a Redis RDB file are in arbitrary order, so they cannot be compared slot by slot to find those
-/// that it lacks.
+/// Deletes all keys before a Redis RDB file is restored. A backup is sorted by hash slot, so it can instead be compared with the
+/// cluster to find the extra keys. An RDB file is unsorted. `from` is the URL of the restore whose keys are deleted.
 async fn clear_cluster(store: &dyn KeyValue, from: &str, progress: &Progress) -> Result<(), Error> {
     tracing::warn!(from, "removing an earlier incomplete restore");
     progress.update(|report| report.message = format!("removing the incomplete restore of {from}"));
@@ -306,11 +322,16 @@ async fn load_files(
     };
     for file in files.into_iter().skip(marker.files) {
         let bytes = file.bytes;
+        // Keys are written without comparing them with the cluster's keys.
+        let sync_state = None;
         match source {
             Source::Backup(directory, _) => {
-                loader.restore_file(&directory.child(&file.name), bytes, Some(file), None).await?;
+                loader.restore_file(&directory.child(&file.name), bytes, Some(file), sync_state).await?;
             }
-            Source::Rdb(location, _) => loader.restore_file(location, bytes, None, None).await?,
+            Source::Rdb(location, _) => {
+                let manifest_entry = None;
+                loader.restore_file(location, bytes, manifest_entry, sync_state).await?;
+            }
         }
         loader.progress.update(|report| report.bytes += bytes);
         marker.files += 1;
@@ -321,8 +342,8 @@ async fn load_files(
     Ok(())
 }
 
-/// Synchronizes a non-empty cluster with a backup. After an interruption, the comparison with this or any other backup restarts
-/// from the beginning.
+/// Makes a non-empty cluster equal to a backup: writes the keys that differ, and deletes the keys that the backup lacks. An
+/// interrupted synchronization cannot be resumed; the next one starts from the first file.
 async fn synchronize(
     loader: &Loader,
     (directory, manifest): (&Location, &Manifest),
@@ -334,6 +355,7 @@ async fn synchronize(
     }
     marker.is_synchronizing = true;
     write_marker(&*loader.store, marker).await?;
+    // `span_slots` is the most hash slots by which keys in the files can be out of order.
     let mut sync = SyncState::new(existing, manifest.span_slots);
     for file in &manifest.files {
         let location = directory.child(&file.name);
@@ -363,7 +385,7 @@ fn no_match_message(source: &Source, options: &RestoreOptions) -> String {
 }
 
 /// Checks that the backup can be decrypted.
-fn check_key(manifest: &Manifest, identity: Option<&Identity>) -> Result<(), Error> {
+fn check_decryption_key(manifest: &Manifest, identity: Option<&Identity>) -> Result<(), Error> {
     let Some(key) = &manifest.encrypted_for else { return Ok(()) };
     let found = identity.map(|identity| identity.recipient().to_string());
     if found.as_ref() == Some(key) {
@@ -376,7 +398,7 @@ fn check_key(manifest: &Manifest, identity: Option<&Identity>) -> Result<(), Err
     )))
 }
 
-/// Waits until all members respond. An unreachable member may have keys, so that the cluster only appears to be empty.
+/// Waits until all members respond. Otherwise the cluster could appear empty although an unreachable member has keys.
 ///
 /// # Errors
 /// Fails with [`Error::Cluster`] if a member is unreachable for longer than `wait_max`.
@@ -388,6 +410,7 @@ pub async fn wait_for_all_members(
     let deadline = Instant::now() + wait_max;
     loop {
         let ring = cluster.ring().ok_or_else(|| Error::Cluster(String::from("the cluster has no ring")))?;
+        // A member is `gone` if its data is known to be destroyed.
         let members = ring.ring().members.iter().filter(|member| !member.gone);
         let requests =
             members.map(|member| async move { (&member.name, cluster.member_status(member.index).await) });

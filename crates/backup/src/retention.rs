@@ -1,4 +1,8 @@
-//! Retention of older backups, and the choice of the latest one. These are pure functions of the manifests.
+//! Decides which older backups to delete, and which backup a restore of `latest` uses. These are pure functions of the manifests.
+//!
+//! A *data loss* means that a cluster has lost all replicas of some data. The loss is *unconfirmed* from its detection until an
+//! administrator acknowledges it, and backups taken in that period are marked `after_loss`. The last backup from before the loss is
+//! marked `before_loss`.
 
 use crate::Manifest;
 use std::collections::BTreeSet;
@@ -8,7 +12,7 @@ use std::collections::BTreeSet;
 pub struct Retention {
     /// Retain this many of the newest backups.
     pub newest: Option<usize>,
-    /// Retain the last backup of each day, for this many days that have a backup.
+    /// Retain the last backup of each of this many most recent days. Days without a backup do not count.
     pub days: Option<usize>,
 }
 
@@ -17,21 +21,23 @@ pub struct Retention {
 pub(crate) struct RetentionPlan<'a> {
     /// Backups that can be deleted.
     pub(crate) obsolete: Vec<&'a Manifest>,
-    /// Backups that the policy does not cover, but that are retained because they may contain data that newer ones lack.
+    /// Backups that the policy alone would delete. They are retained because they may contain data that newer backups lack.
     pub(crate) spared: Vec<&'a Manifest>,
     /// The last backup from before the latest data loss. It is always retained.
     pub(crate) before_loss: Option<&'a Manifest>,
 }
 
 impl Retention {
-    /// Determines which backups in a directory can be deleted after the backup `completed`. `all` is sorted newest first. Backups
-    /// of other clusters are retained, because a cluster that is recreated under the same name starts without their data. Backups
-    /// that started after `completed`, possibly by a clock that was ahead, are also retained, and do not count against the policy.
+    /// Determines which backups can be deleted now that the backup `completed` has finished. `all` is the content of the backup
+    /// directory, newest first. Two kinds of backups are retained, and do not count against the policy:
+    /// * Backups of other clusters. A cluster that is recreated under the same name does not have its predecessor's data.
+    /// * Backups with a later start time than `completed`, which may come from a clock that was ahead.
     ///
-    /// After an undetected data loss, newer backups are worth less than older ones. The backup that a restore of the latest would
-    /// choose is therefore retained, and so is the newest one with more than twice as many keys as `completed`. While a detected loss
-    /// is unconfirmed, all backups from before it are retained, because an earlier one may have more data. After the confirmation,
-    /// only the last of them is retained.
+    /// Newer backups may lack data that was lost, so these backups are spared too:
+    /// * The backup that [`latest`] chooses.
+    /// * The newest backup with more than twice as many keys as `completed`, in case a loss has gone undetected.
+    /// * While a loss is unconfirmed, all backups that are not marked `after_loss`, because an earlier backup may have more data.
+    /// * After the confirmation, the last backup from before the loss.
     pub(crate) fn plan<'a>(self, all: &'a [Manifest], completed: &'a Manifest) -> RetentionPlan<'a> {
         if self == Self::default() {
             return RetentionPlan::default();
@@ -43,13 +49,15 @@ impl Retention {
         };
         let candidates: Vec<&Manifest> = std::iter::once(completed).chain(all.iter().filter(is_older)).collect();
         let larger = candidates.iter().copied().filter(|backup| backup.keys > completed.keys.saturating_mul(2));
-        let loss = candidates.iter().position(|backup| backup.after_loss || backup.before_loss);
-        let before_loss =
-            loss.and_then(|index| latest(candidates[index..].iter().copied())).filter(|last| !last.after_loss);
+        let loss_index = candidates.iter().position(|backup| backup.after_loss || backup.before_loss);
+        let before_loss = loss_index
+            .and_then(|index| latest(candidates[index..].iter().copied()))
+            .filter(|last| !last.after_loss);
         let spared = [latest(candidates.iter().copied()), latest(larger), before_loss];
         let (mut days, mut plan) = (BTreeSet::new(), RetentionPlan { before_loss, ..RetentionPlan::default() });
         for (index, backup) in candidates.into_iter().enumerate() {
-            let is_last_of_day = days.insert(backup.started_at.get(..10)) && days.len() <= self.days.unwrap_or(0);
+            let date = backup.started_at.get(.."YYYY-MM-DD".len());
+            let is_last_of_day = days.insert(date) && days.len() <= self.days.unwrap_or(0);
             if index < self.newest.unwrap_or(1).max(1) || is_last_of_day {
                 continue;
             }
@@ -62,16 +70,17 @@ impl Retention {
     }
 }
 
-/// Returns the backup that a restore of the latest chooses from `all`, which is sorted newest first. A backup taken after a data
-/// loss is chosen only if there is no other.
+/// Returns the backup that a restore of `latest` uses: the newest one that was not taken during an unconfirmed data loss. If all
+/// were, returns the newest. `all` is sorted newest first.
 pub(crate) fn latest<'a>(all: impl Iterator<Item = &'a Manifest> + Clone) -> Option<&'a Manifest> {
+    // Earlier versions did not set `after_loss`. Their backups are recognized by the time of the loss, which a newer backup records.
     let is_unmarked_after_loss = |backup: &Manifest, newer: &Manifest| {
         let lost_at = newer.lost_at.as_ref().filter(|_| newer.cluster == backup.cluster);
         newer.started_at > backup.started_at && lost_at.is_some_and(|lost_at| backup.finished_at > *lost_at)
     };
-    let is_before_loss =
+    let is_unaffected_by_loss =
         |backup: &&Manifest| !backup.after_loss && !all.clone().any(|newer| is_unmarked_after_loss(backup, newer));
-    all.clone().find(is_before_loss).or_else(|| all.clone().next())
+    all.clone().find(is_unaffected_by_loss).or_else(|| all.clone().next())
 }
 
 #[cfg(test)]
@@ -99,12 +108,13 @@ mod tests {
     fn retention_spares_backups_with_data_that_newer_ones_may_lack() {
         let keep = |newest, days| Retention { newest, days };
         let (two, daily) = (keep(Some(2), None), keep(None, Some(3)));
-        for (why, keep, all, obsolete, spared) in [
+        // In each case, the first backup is the one that has just completed.
+        for (why, policy, all, obsolete, spared) in [
             ("no policy", keep(None, None), "09.03=5 08.03=5 07.03=5", "", ""),
             ("newest", two, "09.03=5 08.03=5 07.03=5 06.03=5", "07.03=5 06.03=5", ""),
-            ("half is no loss", two, "09.03=5 08.03=5 07.03=10 06.03=5", "07.03=10 06.03=5", ""),
-            ("less may be a loss", two, "09.03=5 08.03=5 07.03=11 06.03=12", "06.03=12", "07.03=11"),
-            ("last with keys", two, "09.03=0 08.03=0 07.03=0 06.03=1", "07.03=0", "06.03=1"),
+            ("half the keys", two, "09.03=5 08.03=5 07.03=10 06.03=5", "07.03=10 06.03=5", ""),
+            ("under half the keys", two, "09.03=5 08.03=5 07.03=11 06.03=12", "06.03=12", "07.03=11"),
+            ("last non-empty", two, "09.03=0 08.03=0 07.03=0 06.03=1", "07.03=0", "06.03=1"),
             ("unconfirmed loss", two, "09.03=9! 08.03=9! 07.03=9! 06.03=9 05.03=9", "07.03=9!", "06.03=9 05.03=9"),
             ("taken during a loss", two, "09.03=0 08.03=9! 07.03=9! 06.03=9", "07.03=9!", "06.03=9"),
             ("confirmed loss", two, "09.03=9 08.03=9! 07.03=9 06.03=9", "06.03=9", "07.03=9"),
@@ -126,7 +136,7 @@ mod tests {
             ("later timestamps", two, "05.03=5 07.03=5 04.03=5 03.03=5", "03.03=5", ""),
         ] {
             let all = backups(all);
-            let plan = keep.plan(&all, &all[0]);
+            let plan = policy.plan(&all, &all[0]);
             let names = |all: &[&Manifest]| {
                 let marked =
                     |backup: &&Manifest| format!("{}{}", backup.name, if backup.after_loss { "!" } else { "" });

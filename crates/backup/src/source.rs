@@ -13,6 +13,7 @@ pub(crate) enum Source {
 }
 
 impl Source {
+    /// Returns the name of a backup, or an empty string for an RDB file.
     pub(crate) fn name(&self) -> &str {
         match self {
             Self::Backup(_, manifest) => &manifest.name,
@@ -20,6 +21,7 @@ impl Source {
         }
     }
 
+    /// Returns a string that distinguishes this source from a later one at the same location.
     pub(crate) fn version(&self) -> String {
         match self {
             Self::Backup(_, manifest) => manifest.finished_at.clone(),
@@ -29,49 +31,54 @@ impl Source {
 }
 
 impl RestoreMarker {
-    /// Returns whether the marker refers to `source`, so that its restore can be resumed.
+    /// Returns whether this marker, which records the progress of a restore, refers to `source`. Only then can the restore be resumed
+    /// from `source`. Markers of earlier releases have an empty `version`.
     pub(crate) fn refers_to(&self, source: &Source) -> bool {
         self.name == source.name() && (self.version.is_empty() || self.version == source.version())
     }
 }
 
-/// Returns the directory that contains the backups: `directory` itself, or its parent if it ends in `latest`.
+/// Returns the directory that contains the backups: the parent of `directory` if `directory` ends in `latest`, and otherwise
+/// `directory` itself.
 pub(crate) fn backup_directory(directory: &Location) -> Location {
     let parent = if directory.name() == "latest" { directory.parent() } else { None };
     parent.unwrap_or_else(|| directory.clone())
 }
 
-/// Finds the source at `directory`. If an earlier restore from there was interrupted, `incomplete` is the name of its backup.
-/// Otherwise it is empty.
-pub(crate) async fn find(directory: &Location, incomplete: &str, now_ms: u64) -> Result<Source, Error> {
-    let missing = |kind| Error::Invalid(format!("there is no {kind} at {}", directory.path()));
-    if directory.name().ends_with(".rdb") {
-        let bytes = directory.size().await?.ok_or_else(|| missing("file"))?;
-        return Ok(Source::Rdb(directory.clone(), bytes));
+/// Finds the source at `location`, which is an RDB file, a backup, or a directory of backups.
+///
+/// In a directory of backups, chooses the backup named `resumed_name`, from which an interrupted restore was reading. If
+/// `resumed_name` is empty, chooses the latest backup, and prefers one that was not taken after a data loss.
+pub(crate) async fn find(location: &Location, resumed_name: &str, now_ms: u64) -> Result<Source, Error> {
+    let missing = |kind| Error::Invalid(format!("there is no {kind} at {}", location.path()));
+    if location.name().ends_with(".rdb") {
+        let bytes = location.size().await?.ok_or_else(|| missing("file"))?;
+        return Ok(Source::Rdb(location.clone(), bytes));
     }
-    if let Some(manifest) = Manifest::read(directory).await? {
-        return Ok(Source::Backup(directory.clone(), Box::new(manifest)));
+    if let Some(manifest) = Manifest::read(location).await? {
+        return Ok(Source::Backup(location.clone(), Box::new(manifest)));
     }
-    let parent = backup_directory(directory);
-    let found = backups(&parent).await?;
-    if !incomplete.is_empty() {
-        let chosen = found.into_iter().find(|backup| backup.name == incomplete);
+    let parent = backup_directory(location);
+    let newest_first = backups(&parent).await?;
+    if !resumed_name.is_empty() {
+        let chosen = newest_first.into_iter().find(|backup| backup.name == resumed_name);
         return chosen
-            .map(|chosen| Source::Backup(parent.child(incomplete), Box::new(chosen)))
+            .map(|chosen| Source::Backup(parent.child(resumed_name), Box::new(chosen)))
             .ok_or_else(|| missing("complete backup"));
     }
-    let plausible = found.iter().filter(|backup| !backup.is_dated_in_future(now_ms));
-    let chosen =
-        latest(plausible.clone()).or_else(|| latest(found.iter())).ok_or_else(|| missing("complete backup"))?;
+    let not_in_future = newest_first.iter().filter(|backup| !backup.is_dated_in_future(now_ms));
+    let chosen = latest(not_in_future.clone())
+        .or_else(|| latest(newest_first.iter()))
+        .ok_or_else(|| missing("complete backup"))?;
     if chosen.keys == 0
-        && let Some(other) = latest(plausible.filter(|other| other.keys > 0))
+        && let Some(other) = latest(not_in_future.filter(|other| other.keys > 0))
     {
         return Err(Error::Invalid(format!(
             "the latest backup, {} from {}, holds no keys, but {} from {} has {}; specify a backup by name instead of the latest",
             chosen.name, chosen.started_at, other.name, other.started_at, other.keys
         )));
     }
-    for newer in found.iter().take_while(|newer| *newer != chosen) {
+    for newer in newest_first.iter().take_while(|newer| *newer != chosen) {
         let why = if newer.is_dated_in_future(now_ms) {
             "its timestamp is in the future"
         } else {
@@ -92,14 +99,17 @@ mod tests {
         let location = tempfile::tempdir().unwrap();
         let url = format!("file://{}", location.path().display());
         let directory = Location::open(&url, &std::collections::BTreeMap::new()).unwrap();
-        let latest = async || find(&directory, "", NOW_MS).await.map(|found| found.name().to_owned()).unwrap();
-        for (name, minutes, expected) in [
+        let resumed_name = "";
+        let latest =
+            async || find(&directory, resumed_name, NOW_MS).await.map(|found| found.name().to_owned()).unwrap();
+        // Each step adds a backup. A date that is slightly in the future is tolerated as clock skew.
+        for (name, minutes_from_now, expected) in [
             ("ahead", 100_000, "ahead"),
             ("old", -900, "old"),
             ("new", -90, "new"),
             ("by-another-clock", 2, "by-another-clock"),
         ] {
-            let started_ms = NOW_MS.saturating_add_signed(minutes * 60_000);
+            let started_ms = NOW_MS.saturating_add_signed(minutes_from_now * 60_000);
             let manifest = Manifest { keys: 1, ..Manifest::new(name, uuid::Uuid::nil(), started_ms) };
             manifest.write(&directory.child(name)).await.unwrap();
             assert_eq!(latest().await, expected);

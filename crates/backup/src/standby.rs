@@ -1,7 +1,7 @@
-//! Chooses the backups that a standby cluster restores, and records its promotion. A standby continuously restores the backups
-//! of another cluster, the primary.
+//! Chooses the backups that a standby cluster restores, and records its promotion. A *standby* continuously restores the backups
+//! of another cluster, the *primary*, until it is *promoted* to replace that cluster.
 //!
-//! The standby is synchronized with one backup after another. Nothing is merged: keys that a backup lacks are deleted.
+//! *Synchronizing* with a backup makes the standby equal to it. Nothing is merged: keys that the backup lacks are deleted.
 
 use crate::manifest::{Listing, rfc3339};
 use crate::marker::{RestoreMarker, StandbyState, cluster_uid};
@@ -13,8 +13,11 @@ use annulus_redis::store::KeyValue;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-/// Returns the next backup to synchronize the standby with, or `None` if it is up to date. `marker` is the cluster's restore
-/// marker. If `can_wait` is set, the lack of a usable backup is a transient error, because one may appear later.
+/// Returns the next backup to synchronize the standby with, or `None` if the standby is up to date.
+///
+/// `directory` is the location that `url` names: either one backup, or a directory of backups. `marker` is the record that the
+/// standby keeps of its last restore. If `can_wait` is set, the lack of a usable backup is reported as `Error::Cluster`, which is
+/// transient, because a backup may appear later.
 pub(crate) async fn next_source(
     (url, directory): (&str, &Location),
     marker: Option<&RestoreMarker>,
@@ -32,11 +35,11 @@ pub(crate) async fn next_source(
     }
     let parent = backup_directory(directory);
     let listing = Listing::read(&parent).await?;
-    let unreadable = listing.newer_unreadable(&parent).await?;
+    let unreadable_warning = listing.newer_unreadable(&parent).await?;
     let found = listing.backups;
     let source = |backup: &Manifest| Some(Source::Backup(parent.child(&backup.name), Box::new(backup.clone())));
-    // Ignore the standby's history only if the URL has changed and the new directory has no backups of the same primary. The
-    // original URL may have been mistyped.
+    // Start over, as a new standby, if the URL has changed and the new directory has no backups of the previous primary. This lets
+    // an administrator correct a mistyped URL.
     let is_same_primary = |standby: &&StandbyState| {
         marker.is_some_and(|marker| marker.from == url)
             || found.iter().any(|backup| standby.is_same_cluster(backup))
@@ -44,7 +47,7 @@ pub(crate) async fn next_source(
     let standby = standby.filter(is_same_primary);
     let is_in_sync = standby.is_some_and(|standby| standby.is_in_sync);
     let Choice { backup, skip_reason } = choose(&found, standby, now_ms);
-    let skip_reason = skip_reason.or(unreadable);
+    let skip_reason = skip_reason.or(unreadable_warning);
     progress.update(|report| {
         (report.phase, report.message) = match &skip_reason {
             Some(why) => (Phase::Waiting, why.clone()),
@@ -72,29 +75,33 @@ struct Choice<'a> {
 }
 
 /// Chooses among the backups of a directory, which are sorted newest first. Once a backup has been restored, only later backups
-/// of the same cluster qualify. One with less than half as many keys is skipped, because the primary may have lost them.
+/// of the same cluster qualify. A backup with fewer than half the keys of the restored one is skipped, because the primary may
+/// have lost data. So is a backup that is marked as taken after a data loss.
 fn choose<'a>(all: &'a [Manifest], standby: Option<&StandbyState>, now_ms: u64) -> Choice<'a> {
     let plausible = all.iter().filter(|backup| !backup.is_dated_in_future(now_ms));
     let Some(standby) = standby else { return Choice { backup: latest(plausible), skip_reason: None } };
     let candidates: Vec<&Manifest> = plausible.filter(|backup| standby.is_same_cluster(backup)).collect();
+    // If a synchronization was interrupted, the standby no longer matches its last backup, so that backup qualifies again.
     let is_next = |backup: &&Manifest| match standby.is_in_sync {
         true => backup.started_at > standby.started_at,
         false => backup.started_at >= standby.started_at,
     };
     let skip_message = |Manifest { name, started_at, keys, .. }: &Manifest, why| {
-        let before = standby.keys;
+        let previous_keys = standby.keys;
         format!(
-            "backup {name} from {started_at} is skipped because {why}: it has {keys} keys, and the previous one had {before}. To apply it anyway, specify this backup instead of its parent directory"
+            "backup {name} from {started_at} is skipped because {why}: it has {keys} keys, and the previous one had {previous_keys}. To apply it anyway, specify this backup instead of its parent directory"
         )
     };
-    let (mut skip_reason, mut from) = (None, 0);
-    while let Some(backup) = latest(candidates[from..].iter().copied()).filter(is_next) {
-        if has_enough_keys(backup, standby) {
+    let (mut skip_reason, mut first_untried) = (None, 0);
+    // `latest` returns the newest backup, but prefers backups from before a data loss.
+    while let Some(backup) = latest(candidates[first_untried..].iter().copied()).filter(is_next) {
+        if seems_complete(backup, standby) {
             return Choice { backup: Some(backup), skip_reason };
         }
         skip_reason.get_or_insert_with(|| skip_message(backup, "it may lack data"));
-        from = candidates.iter().position(|other| other == &backup).map_or(candidates.len(), |at| at + 1);
+        first_untried = candidates.iter().position(|other| other == &backup).map_or(candidates.len(), |at| at + 1);
     }
+    // No backup qualifies. If a newer one exists, explain why it was skipped.
     let newest = candidates.first().copied().filter(is_next);
     let after_loss = newest.map(|newest| skip_message(newest, "its cluster had lost data"));
     let foreign = all.iter().find(|backup| !standby.is_same_cluster(backup) && is_next(backup));
@@ -105,11 +112,11 @@ fn choose<'a>(all: &'a [Manifest], standby: Option<&StandbyState>, now_ms: u64) 
     Choice { backup: None, skip_reason: skip_reason.or(after_loss).or(foreign) }
 }
 
-fn has_enough_keys(backup: &Manifest, standby: &StandbyState) -> bool {
+fn seems_complete(backup: &Manifest, standby: &StandbyState) -> bool {
     !backup.after_loss && backup.keys.saturating_mul(2) >= standby.keys
 }
 
-/// The record that a promoted standby writes next to the primary's backups.
+/// The record that a promoted standby writes next to the primary's backups. The primary finds it when it takes its next backup.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Promotion {
     /// UID of the promoted cluster.
@@ -119,7 +126,8 @@ pub(crate) struct Promotion {
 }
 
 impl Promotion {
-    /// Returns the record's path in the backup directory `parent`. `id` is the primary's data ID or UID.
+    /// Returns the record's path in the backup directory `parent`. `id` is the primary's data ID, which stays the same when a
+    /// new cluster adopts the volumes. If the backups record no data ID, `id` is the primary's cluster UID.
     fn path(parent: &Location, id: Uuid) -> Location {
         parent.child(&format!("taken-over-{id}.json"))
     }
@@ -149,7 +157,7 @@ impl Promotion {
         }
     }
 
-    /// Looks for a record under each of `ids`, and returns a human-readable description of it.
+    /// Looks for a record under each of `ids`, a cluster's data ID and its UID. Returns a description of the first record found.
     pub(crate) async fn find(parent: &Location, ids: [Uuid; 2]) -> Result<Option<String>, Error> {
         for location in ids.map(|id| Self::path(parent, id)) {
             let Some(text) = location.read().await? else { continue };

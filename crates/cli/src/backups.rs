@@ -1,5 +1,6 @@
-//! The backup and restore commands. They send a request to the operator in an annotation of the resource, and read the result
-//! from its status.
+//! The backup and restore commands of the kubectl plugin. Each command writes a request into an annotation of the `KeyValueCluster`.
+//! The operator runs the request as a Job, and reports on the Job in `status.request.job`. Below, `job` is that JSON object, and its
+//! own field `job` is the Job's name.
 
 use crate::cluster::Kubernetes;
 use anyhow::{Context, bail, ensure};
@@ -23,14 +24,15 @@ pub async fn backup(kubernetes: &Kubernetes, cluster: &str, name: Option<&str>) 
     Ok(format!("backup {} is complete: {}{message}", string_field(&job, "name"), format_totals(&job)))
 }
 
-/// Lists the backups in the directory `at`, which defaults to the cluster's backup destination.
+/// Lists the backups at `directory_url`, which defaults to the cluster's backup destination. `secret_name` is the Secret with the
+/// credentials for that storage.
 pub async fn list(
     kubernetes: &Kubernetes,
     cluster: &str,
-    at: Option<&str>,
+    directory_url: Option<&str>,
     secret_name: Option<&str>,
 ) -> anyhow::Result<String> {
-    let command = json!({"backups": {"at": at, "secretName": secret_name}});
+    let command = json!({"backups": {"at": directory_url, "secretName": secret_name}});
     let job = run_request(kubernetes, cluster, &command).await?;
     let pods: Api<Pod> = Api::namespaced(kubernetes.client().clone(), kubernetes.namespace());
     let selector = format!("batch.kubernetes.io/job-name={}", string_field(&job, "job"));
@@ -69,12 +71,12 @@ pub async fn restore(
         count_clause("kept", "already existed and were left unchanged"),
         count_clause("skipped", "could not be restored"),
     );
-    // Print the name of the backup that `latest` resolved to.
+    // Prefer the name that the Job reports, because `from` may be just a directory or end in `latest`.
     let name = Some(string_field(&job, "name")).filter(|name| !name.is_empty()).unwrap_or_else(|| from.to_owned());
     Ok(format!("restored from {name}: {}{kept}{skipped}", format_totals(&job)))
 }
 
-/// Sends a request to the operator, and prints its progress until it finishes. Returns the final status of its Job.
+/// Sends a request to the operator, and prints the Job's progress until the Job finishes. Returns the Job's final status.
 async fn run_request(kubernetes: &Kubernetes, cluster: &str, command: &Value) -> anyhow::Result<Value> {
     let resource = kubernetes.resource(cluster).await?;
     ensure!(
@@ -82,9 +84,12 @@ async fn run_request(kubernetes: &Kubernetes, cluster: &str, command: &Value) ->
         "kvc/{cluster} is paused, so the operator will not act; remove spec.paused first"
     );
     if let Some(job) = running_job(&resource) {
-        let delete =
+        // This `with_context` adds `--context` to a kubectl command. It is unrelated to the method of `anyhow`.
+        let delete_command =
             kubernetes.with_context(&format!("kubectl delete --namespace {} {job}", kubernetes.namespace()));
-        bail!("{job} of an earlier request is still running; wait for it to finish, or cancel it with {delete}");
+        bail!(
+            "{job} of an earlier request is still running; wait for it to finish, or cancel it with {delete_command}"
+        );
     }
     let id = format!("{:x}", SystemTime::now().duration_since(UNIX_EPOCH)?.as_nanos());
     kubernetes.annotate(cluster, REQUEST_ANNOTATION, &json!({"id": id, "command": command}).to_string()).await?;
@@ -94,6 +99,7 @@ async fn run_request(kubernetes: &Kubernetes, cluster: &str, command: &Value) ->
         let resource = kubernetes.resource(cluster).await?;
         let request = &resource.data["status"]["request"];
         if request["id"] != id.as_str() {
+            // The operator has not picked up this request.
             let replaced = request_id(&resource).is_some_and(|current| current != id);
             ensure!(!replaced, "another request has replaced this one; see kubectl get jobs");
             ensure!(
@@ -117,7 +123,7 @@ async fn run_request(kubernetes: &Kubernetes, cluster: &str, command: &Value) ->
     }
 }
 
-/// Returns the Job of the previous request, if it is still in progress.
+/// Returns `job/NAME` for the Job of the previous request, if that Job is still in progress.
 fn running_job(resource: &DynamicObject) -> Option<String> {
     let job = &resource.data["status"]["request"]["job"];
     let is_running = matches!(job["phase"].as_str(), Some("Waiting" | "Running"));

@@ -1,4 +1,6 @@
-//! Formats a resource or a ring as human-readable text. Performs no I/O.
+//! Formats a `KeyValueCluster` or a ring as human-readable text. Performs no I/O.
+//!
+//! A ring's *epoch* is its version number. Each partition has a *preference list*: its replicas, starting with its *owner*.
 
 use anyhow::Context;
 use dynamo::moves;
@@ -48,7 +50,7 @@ pub fn status(resource: &DynamicObject) -> String {
     text
 }
 
-/// Formats the ring's members, with the number of partitions that each one owns and stores.
+/// Formats the ring's members, with the number of partitions that each one owns, and the number of which it holds a replica.
 pub fn ring(ring: &Ring) -> String {
     let quorums = &ring.quorums;
     let mut text = format!(
@@ -80,7 +82,9 @@ pub fn ring(ring: &Ring) -> String {
     text
 }
 
-/// Formats the partitions that are moving.
+/// Formats the partitions that are moving, each as `old replicas -> new replicas`. In the *filling* phase, the old replicas serve
+/// reads while the new ones copy the data. In the *retiring* phase, the new replicas serve reads. `pending.list` is whichever list
+/// does not serve reads.
 pub fn moves(ring: &Ring) -> String {
     let progress = moves::progress(ring);
     let mut text = format!(
@@ -89,21 +93,22 @@ pub fn moves(ring: &Ring) -> String {
     );
     for (partition, placement) in ring.partitions.iter().enumerate() {
         let Some(pending) = &placement.pending else { continue };
-        let (serving, other) = (member_names(ring, &placement.preference), member_names(ring, &pending.list));
+        let (serving, not_serving) =
+            (member_names(ring, &placement.preference), member_names(ring, &pending.list));
         let since = placement.epoch;
         let _ = match pending.phase {
             Phase::Filling => {
-                write!(text, "\n{partition:>6}  filling   {serving}  ->  {other}  since epoch {since}")
+                write!(text, "\n{partition:>6}  filling   {serving}  ->  {not_serving}  since epoch {since}")
             }
             Phase::Retiring => {
-                write!(text, "\n{partition:>6}  retiring  {other}  ->  {serving}  since epoch {since}")
+                write!(text, "\n{partition:>6}  retiring  {not_serving}  ->  {serving}  since epoch {since}")
             }
         };
     }
     text
 }
 
-/// Formats the placement of a key.
+/// Formats where a key is stored: its hash slot, token, partition, replicas and fallbacks.
 pub fn key_placement(ring: Ring, key: &str) -> anyhow::Result<String> {
     let view = RingView::new(ring).context("the ring document is corrupt")?;
     let token = view.token(key.as_bytes());
@@ -129,6 +134,7 @@ fn member_names(ring: &Ring, list: &[MemberIndex]) -> String {
     if names.is_empty() { String::from("-") } else { names.join(", ") }
 }
 
+/// Formats a JSON value, without quotes if it is a string.
 fn unquoted(value: &serde_json::Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
@@ -145,7 +151,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn status_shows_rebalance_progress_and_waits() {
+    fn status_shows_rebalance_progress_and_waiting_reasons() {
         let resource: DynamicObject = serde_json::from_value(json!({
             "apiVersion": "annulus.dev/v1alpha1", "kind": "KeyValueCluster", "metadata": {"name": "demo"},
             "spec": {"replicas": 5},

@@ -1,5 +1,11 @@
-//! Synchronizes a cluster with a source, and keeps it in sync while the source changes. At *cutover*, which an administrator
-//! requests after stopping the applications, the last changes are copied and the migration finishes.
+//! Migrates the keys of a running Redis, the *source*, to an Annulus cluster, the *target*, and keeps them in sync.
+//!
+//! A *pass* scans all keys. The *initial load* is a pass that copies them into an empty cluster. Every other pass is a *full
+//! comparison*, which also deletes the keys that the source lacks. Meanwhile, each key that the source reports as changed is copied,
+//! and later *verified*: compared with the source again.
+//!
+//! An administrator requests the *cutover* by stopping the applications and setting `CUTOVER_KEY` on the source. The last changes
+//! are then copied, and the migration finishes.
 
 use super::changes::ChangeQueue;
 use super::key_queue::KeyQueue;
@@ -13,12 +19,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Size limit in bytes for each of the queues of changed keys and of keys to verify. If a queue overflows, all keys are compared.
+/// Size limit in bytes for each of the two key queues, `changes` and `unverified`. An overflow triggers a full comparison.
 pub const QUEUE_BYTES_MAX: usize = 64 << 20;
-/// Delay when there is no work, and delay after a batch that the cluster failed to write.
+/// Delay when there is no work.
 const IDLE_DELAY: Duration = Duration::from_millis(20);
+/// Delay after a request to the cluster has failed.
 const FAILURE_BACKOFF: Duration = Duration::from_millis(500);
-/// Time after its last copy at which a key is verified.
+/// Delay between copying a key and verifying it.
 const VERIFY_DELAY: Duration = Duration::from_secs(1);
 /// If writing a collection takes longer than `SLOW_WRITE`, its next copy is delayed by `THROTTLE_FACTOR` times that duration.
 /// Otherwise, a collection that changes constantly would starve the other keys.
@@ -34,7 +41,8 @@ const MISMATCHED_KEYS_MAX: usize = 10_000;
 const COMPARISON_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval between checks for the cutover key.
 const CUTOVER_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum number of keys that are logged by name, for each kind of data loss. Further keys are only counted.
+/// Maximum number of keys that are logged by name, separately for skipped keys and for keys whose fields lost their expiry.
+/// Further keys are only counted.
 const LOGGED_KEYS_MAX: u64 = 1000;
 
 /// A scan over all keys.
@@ -47,11 +55,13 @@ enum Pass {
 
 /// The state of a migration. It outlives connections to the source.
 pub struct Copier {
+    /// The target cluster.
     store: Arc<dyn KeyValue>,
+    /// Keys that must be copied or deleted, mostly because the source has reported a change.
     changes: ChangeQueue,
     progress: Progress,
-    /// Keys that were copied after a change, and have not been verified yet.
-    copied: KeyQueue,
+    /// Keys that were copied after the initial load, and have not been verified yet.
+    unverified: KeyQueue,
     /// For each key, how often it has failed verification without having changed.
     mismatches: HashMap<Key, u32>,
     pass: Option<Pass>,
@@ -69,33 +79,33 @@ pub struct Copier {
     keys_with_lost_expiries: u64,
     /// Large collections, each with the time before which it is not copied again.
     throttled: HashMap<Key, Instant>,
-    /// Whether a key has differed or failed to be written since this flag was reset.
-    differed: bool,
-    /// Why the last write to the cluster failed.
+    /// Whether a key has differed or failed to be written in the current iteration of the loop in `run`.
+    found_difference: bool,
+    /// Why the last write to the cluster, or scan of it, failed.
     failure: Option<String>,
     /// Whether changes on the source may have been missed.
     missed_changes: bool,
-    /// Whether the first pass may delete most of the cluster's keys if the source lacks them.
+    /// Disables `check_source_data_loss` until the passes at the start of the migration are complete. Those passes may then delete
+    /// most of the cluster's keys, if the source lacks them.
     pub may_shrink: bool,
 }
 
 impl Copier {
-    /// `is_empty` means that the cluster has no keys. With `once`, the migration finishes as soon as all keys are in
-    /// sync.
+    /// `is_cluster_empty` makes the first pass an initial load. With `once`, the migration finishes as soon as all keys are in sync.
     pub fn new(
         store: Arc<dyn KeyValue>,
         changes: ChangeQueue,
         progress: Progress,
-        is_empty: bool,
+        is_cluster_empty: bool,
         once: bool,
     ) -> Self {
         Self {
             store,
             changes,
             progress,
-            copied: KeyQueue::new(QUEUE_BYTES_MAX),
+            unverified: KeyQueue::new(QUEUE_BYTES_MAX),
             mismatches: HashMap::new(),
-            pass: Some(Pass::Source { cursor: Cursor::default(), compare: !is_empty }),
+            pass: Some(Pass::Source { cursor: Cursor::default(), compare: !is_cluster_empty }),
             pass_started: Instant::now(),
             needs_another_pass: false,
             cutover_offsets: None,
@@ -104,7 +114,7 @@ impl Copier {
             scanned_keys: 0,
             keys_with_lost_expiries: 0,
             throttled: HashMap::new(),
-            differed: false,
+            found_difference: false,
             failure: None,
             missed_changes: false,
             may_shrink: false,
@@ -116,9 +126,9 @@ impl Copier {
     pub async fn run(&mut self, source: &mut Source, missed_changes: bool) -> Result<(), SourceError> {
         self.cutover_offsets = None;
         self.missed_changes |= missed_changes;
-        let total = source.count().await?;
+        let source_keys = source.count().await?;
         if self.missed_changes && !self.may_shrink {
-            self.check_loss(total).await?;
+            self.check_source_data_loss(source_keys).await?;
         }
         if std::mem::take(&mut self.missed_changes) || self.pass.is_some() {
             // Restart the pass, because a source that has restarted lists its keys in a different order.
@@ -126,13 +136,14 @@ impl Copier {
                 matches!(self.pass, Some(Pass::Source { compare: false, .. })) && self.scanned_keys == 0;
             self.start_pass(!is_initial_load);
         }
-        self.progress.update(|report| report.keys_total = Some(total));
+        self.progress.update(|report| report.keys_total = Some(source_keys));
         loop {
+            // Fails if the source has stopped reporting changes.
             source.check()?;
-            // Once the cutover offsets are reached, only expirations may change the source.
+            // The applications are stopped, so after the cutover offsets, the only changes on the source are expirations.
             let reached_cutover =
                 self.cutover_offsets.as_ref().is_some_and(|offsets| source.has_received(offsets));
-            self.differed = false;
+            self.found_difference = false;
             let (mut busy, is_drained) = self.copy_changed(source).await?;
             // The last step of a pass may queue keys for deletion, so the migration cannot finish in the same iteration.
             let is_scanning = self.advance_pass(source).await?;
@@ -143,15 +154,16 @@ impl Copier {
             let is_comparison_due = self.cutover_offsets.is_none()
                 && source.may_miss_all_changes()
                 && self.pass_started.elapsed() >= COMPARISON_INTERVAL;
-            if self.changes.lock().take_overflow() | self.copied.take_overflow() | is_comparison_due {
+            if self.changes.lock().take_overflow() | self.unverified.take_overflow() | is_comparison_due {
                 self.needs_another_pass = true;
             }
             if self.pass.is_none() && self.needs_another_pass {
-                self.start_pass(true);
+                self.start_pass(/* compare */ true);
             }
-            // After the first complete pass, the cluster mirrors the source, so the data loss check applies again.
+            // Once no pass remains, the cluster mirrors the source, so `check_source_data_loss` applies again.
             self.may_shrink &= self.pass.is_some();
-            let is_in_sync = self.copied.is_empty() && !self.differed || self.once && self.failure.is_none();
+            let is_in_sync =
+                self.unverified.is_empty() && !self.found_difference || self.once && self.failure.is_none();
             if reached_cutover && is_drained && !is_scanning && self.pass.is_none() && is_in_sync {
                 return Ok(());
             }
@@ -165,15 +177,15 @@ impl Copier {
         }
     }
 
-    /// Fails if the source appears to have lost its data, for example in a restart, because the cluster then has the only copy.
-    /// Deletions that happen while the source is connected are replicated normally.
-    async fn check_loss(&self, total: u64) -> Result<(), SourceError> {
-        let is_lost = dataset::has_more_keys_than(&*self.store, total.saturating_mul(2)).await;
+    /// Fails if the source appears to have lost its data, for example in a restart. The cluster then has the only copy, which a full
+    /// comparison would delete. Deletions that happen while the source is connected are replicated normally.
+    async fn check_source_data_loss(&self, source_keys: u64) -> Result<(), SourceError> {
+        let is_lost = dataset::has_more_keys_than(&*self.store, source_keys.saturating_mul(2)).await;
         if !is_lost.map_err(|error| SourceError::Transient(error.to_string()))? {
             return Ok(());
         }
         Err(SourceError::Transient(format!(
-            "it has {total} keys, and the cluster has more than twice as many: it may have lost its data. Nothing is deleted; the copy resumes when the keys are back. To keep only the source's current keys, restart with --anew, or delete the Job"
+            "it has {source_keys} keys, and the cluster has more than twice as many: it may have lost its data. Nothing is deleted; the copy resumes when the keys are back. To keep only the source's current keys, restart with --anew, or delete the Job"
         )))
     }
 
@@ -189,7 +201,7 @@ impl Copier {
             self.mismatches.remove(key);
         }
         let busy = !changed.is_empty();
-        self.copy(source, changed, false).await?;
+        self.copy(source, changed, /* compare */ false).await?;
         Ok((busy, is_drained))
     }
 
@@ -197,12 +209,12 @@ impl Copier {
     async fn verify_copied(&mut self, source: &mut Source) -> Result<bool, SourceError> {
         let now = Instant::now();
         let delay = if self.is_finishing() { Duration::ZERO } else { VERIFY_DELAY };
-        let copied = self.copied.take(source.batch_size(), now.checked_sub(delay).unwrap_or(now));
+        let copied = self.unverified.take(source.batch_size(), now.checked_sub(delay).unwrap_or(now));
         let (throttled, copied): (Vec<_>, Vec<_>) =
             copied.into_iter().partition(|key| self.is_throttled(key, now));
-        throttled.into_iter().for_each(|key| self.copied.add(key, now));
+        throttled.into_iter().for_each(|key| self.unverified.add(key, now));
         let busy = !copied.is_empty();
-        self.copy(source, copied, true).await?;
+        self.copy(source, copied, /* compare */ true).await?;
         Ok(busy)
     }
 
@@ -224,13 +236,13 @@ impl Copier {
         self.needs_another_pass = !compare;
     }
 
-    /// Advances the current pass by one page. Returns whether a pass was in progress.
+    /// Advances the current pass by one `SCAN` reply. Returns whether a pass was in progress.
     async fn advance_pass(&mut self, source: &mut Source) -> Result<bool, SourceError> {
         match self.pass.take() {
             None => return Ok(false),
             Some(Pass::Source { mut cursor, compare }) => {
                 let page = source.scan(&mut cursor).await;
-                // Put the pass back before checking for an error, so that it is not lost with the connection.
+                // Put the pass back before checking for an error, so that the pass is not forgotten if the connection has failed.
                 self.pass = Some(Pass::Source { cursor, compare });
                 match page? {
                     None if compare => self.pass = Some(Pass::Target { position: 0 }),
@@ -249,6 +261,7 @@ impl Copier {
                     Err(error) => self.failure = Some(error.to_string()),
                     Ok(page) => {
                         let missing = source.missing(page.keys).await?;
+                        // Copying a key that the source lacks deletes it from the cluster.
                         let (mut changes, now) = (self.changes.lock(), Instant::now());
                         missing.into_iter().for_each(|key| changes.add(key, now));
                         self.pass = page.next.map(|position| Pass::Target { position });
@@ -259,13 +272,14 @@ impl Copier {
         Ok(true)
     }
 
-    /// Synchronizes `keys`. Keys that fail are queued again.
+    /// Synchronizes `keys`. With `compare`, keys that already match are not written. Keys that fail are queued again.
     async fn copy(&mut self, source: &mut Source, mut keys: Vec<Key>, compare: bool) -> Result<(), SourceError> {
         keys.retain(|key| key.name != CUTOVER_KEY);
         if !keys.is_empty() {
             self.failure = None;
         }
         while !keys.is_empty() {
+            // A read has a size limit, and returns the keys that did not fit as `unread`.
             let (values, unread) = match source.read(keys.clone()).await {
                 Ok(read) => read,
                 Err(error) => {
@@ -289,7 +303,7 @@ impl Copier {
                 }
                 SyncOutcome::Changed { lost_expiries, duration } => {
                     self.log_lost_expiries(&key, lost_expiries);
-                    self.differed = true;
+                    self.found_difference = true;
                     if duration > SLOW_WRITE {
                         let now = Instant::now();
                         self.throttled.retain(|_, until| *until > now);
@@ -302,15 +316,17 @@ impl Copier {
                 SyncOutcome::Refused(why) => self.skip(&key, &why),
                 SyncOutcome::Failed(why) => {
                     self.failure = Some(why);
-                    self.differed = true;
+                    self.found_difference = true;
                     self.changes.lock().add(key, Instant::now());
                 }
             }
         }
     }
 
-    fn verify_later(&mut self, key: Key, differed: bool) {
-        if differed && self.mismatches.len() < MISMATCHED_KEYS_MAX {
+    /// Queues a key for verification. `is_mismatch` means that the key was copied because a comparison found it different. A key
+    /// with too many mismatches is skipped instead.
+    fn verify_later(&mut self, key: Key, is_mismatch: bool) {
+        if is_mismatch && self.mismatches.len() < MISMATCHED_KEYS_MAX {
             let count = self.mismatches.entry(key.clone()).or_default();
             *count += 1;
             if *count > MISMATCHES_MAX {
@@ -318,7 +334,7 @@ impl Copier {
                 return self.skip(&key, "it still differs after being copied");
             }
         }
-        self.copied.add(key, Instant::now());
+        self.unverified.add(key, Instant::now());
     }
 
     fn skip(&self, key: &Key, why: &str) {
@@ -337,7 +353,7 @@ impl Copier {
         }
     }
 
-    /// Checks whether an administrator has requested the cutover. With `once`, it counts as requested from the start.
+    /// Checks whether an administrator has requested the cutover. With `once`, the cutover counts as requested from the start.
     async fn poll_cutover(&mut self, source: &mut Source) -> Result<(), SourceError> {
         if self.cutover_offsets.is_none()
             && (self.once || self.cutover_checked_at.elapsed() >= CUTOVER_POLL_INTERVAL)
@@ -364,7 +380,7 @@ impl Copier {
             Some(Pass::Source { compare: false, .. }) => String::from("copying"),
             Some(_) => String::from("comparing all keys"),
             None if self.cutover_offsets.is_some() => {
-                format!("finishing; {} keys left to compare", self.copied.len())
+                format!("finishing; {} keys left to compare", self.unverified.len())
             }
             None if age > LAG_THRESHOLD => {
                 String::from("all keys were compared, but they change faster than they are copied")

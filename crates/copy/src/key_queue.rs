@@ -1,4 +1,4 @@
-//! A bounded FIFO queue of keys without duplicates.
+//! A bounded FIFO queue of keys without duplicates, used during a live migration from Redis.
 
 use annulus_redis::dataset::Key;
 use std::collections::{HashSet, VecDeque};
@@ -35,7 +35,7 @@ impl KeyQueue {
         }
     }
 
-    /// Drops all keys and marks the queue as overflowed, which means that any key may need processing.
+    /// Drops all keys and marks the queue as overflowed, which tells the consumer that any key may have been queued.
     pub fn overflow(&mut self) {
         *self = Self { overflowed: true, ..Self::new(self.bytes_max) };
     }
@@ -45,9 +45,9 @@ impl KeyQueue {
         std::mem::take(&mut self.overflowed)
     }
 
-    /// Removes and returns up to `keys_max` keys that were queued no later than `before`, oldest first.
-    pub fn take(&mut self, keys_max: usize, before: Instant) -> Vec<Key> {
-        let due = self.queue.iter().take(keys_max).take_while(|(queued_at, _)| *queued_at <= before).count();
+    /// Removes and returns up to `keys_max` keys that were queued no later than `queued_by`, oldest first.
+    pub fn take(&mut self, keys_max: usize, queued_by: Instant) -> Vec<Key> {
+        let due = self.queue.iter().take(keys_max).take_while(|(queued_at, _)| *queued_at <= queued_by).count();
         let keys: Vec<Key> = self.queue.drain(..due).map(|(_, key)| key).collect();
         for key in &keys {
             self.keys.remove(key);
@@ -61,7 +61,7 @@ impl KeyQueue {
         self.queue.len()
     }
 
-    /// Returns whether there are no keys and no pending overflow.
+    /// Returns whether there are no keys and no overflow that `take_overflow` has yet to report.
     pub fn is_empty(&self) -> bool {
         self.queue.is_empty() && !self.overflowed
     }
@@ -81,6 +81,9 @@ mod tests {
     use super::*;
     use bytes::Bytes;
 
+    /// A `keys_max` that exceeds the length of every queue in these tests.
+    const NO_LIMIT: usize = 9;
+
     fn key(name: &'static str) -> Key {
         Key { database: 0, name: Bytes::from_static(name.as_bytes()) }
     }
@@ -94,9 +97,9 @@ mod tests {
         }
         assert_eq!((queue.len(), queue.age(at(5))), (3, Duration::from_secs(4)));
         assert_eq!(queue.take(1, at(5)), [key("a")]);
-        assert_eq!(queue.take(9, at(3)), [key("b")], "c was queued after that time");
+        assert_eq!(queue.take(NO_LIMIT, at(3)), [key("b")], "c was queued after second 3");
         queue.add(key("a"), at(6));
-        assert_eq!(queue.take(9, at(6)), [key("c"), key("a")]);
+        assert_eq!(queue.take(NO_LIMIT, at(6)), [key("c"), key("a")]);
         assert!(queue.is_empty() && queue.bytes == 0);
     }
 
@@ -109,6 +112,6 @@ mod tests {
         assert_eq!((queue.len(), queue.is_empty()), (0, false));
         assert!(queue.take_overflow() && !queue.take_overflow() && queue.is_empty());
         queue.add(key("d"), now);
-        assert_eq!(queue.take(9, now), [key("d")]);
+        assert_eq!(queue.take(NO_LIMIT, now), [key("d")]);
     }
 }

@@ -1,5 +1,5 @@
-//! A connection to a Redis server. It carries requests and replies, or the replication stream, whose commands are parsed like
-//! replies.
+//! A connection to a server of the *source*: the Redis deployment from which data is migrated. A connection carries either requests
+//! and replies, or the replication stream. The commands in that stream are parsed like replies.
 
 use annulus_redis::protocol::encode_request;
 use anyhow::Context;
@@ -24,11 +24,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for one reply. `DUMP` of a collection of several gigabytes takes many seconds.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(120);
 /// A server is considered down if its host has not responded for this long.
-const LOST_TIMEOUT: Duration = Duration::from_secs(30);
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum length of a line in a reply, in bytes.
 const LINE_BYTES_MAX: u64 = 64 << 10;
-/// Prefixes of permanent errors.
-const FINAL: [&str; 6] =
+/// Prefixes of the error replies that a retry would get too.
+const PERMANENT_ERROR_PREFIXES: [&str; 6] =
     ["NOPERM", "NOAUTH", "WRONGPASS", "ERR AUTH", "ERR invalid password", "ERR unknown command"];
 
 /// Error from a request to the source.
@@ -53,6 +53,7 @@ pub struct Address {
 pub struct SourceConfig {
     /// The server that is contacted first.
     pub address: Address,
+    /// The arguments of `AUTH`: an optional user name, and the password. Empty if there is no password.
     login: Vec<String>,
     tls: Option<Arc<ClientConfig>>,
 }
@@ -60,10 +61,13 @@ pub struct SourceConfig {
 /// A reply, or a command in the replication stream.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
+    /// A null bulk string or null array.
     Nothing,
+    /// A simple string, such as `+OK`.
     Word(String),
     Error(String),
     Number(i64),
+    /// A bulk string.
     String(Bytes),
     Array(Vec<Reply>),
 }
@@ -77,7 +81,7 @@ pub struct Requests {
 
 /// The read half of a connection, with a RESP parser.
 pub struct Incoming<R> {
-    from: BufReader<R>,
+    reader: BufReader<R>,
     /// Number of bytes read so far.
     pub bytes: u64,
 }
@@ -88,7 +92,7 @@ type Stream = Either<TcpStream, TlsStream<TcpStream>>;
 /// An authenticated connection.
 pub struct Link {
     incoming: Incoming<ReadHalf<Stream>>,
-    to: WriteHalf<Stream>,
+    writer: WriteHalf<Stream>,
 }
 
 /// The write half of a connection whose read half is used separately.
@@ -104,18 +108,19 @@ impl SourceConfig {
             Some((login, _)) => login.split_once(':').unwrap_or((login, "")),
             None => ("", ""),
         };
-        let given = |text: &str, variable: &str| {
-            let decoded = Some(decode(text)).filter(|text| !text.is_empty());
+        let from_url_or_env = |text: &str, variable: &str| {
+            let decoded = Some(percent_decode(text)).filter(|text| !text.is_empty());
             decoded.or_else(|| environment.get(variable).cloned()).filter(|text| !text.is_empty())
         };
-        let (user, password) = (given(user, "REDIS_USERNAME"), given(password, "REDIS_PASSWORD"));
+        let (user, password) =
+            (from_url_or_env(user, "REDIS_USERNAME"), from_url_or_env(password, "REDIS_PASSWORD"));
         let login = password.map(|password| user.into_iter().chain([password]).collect());
         let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']').to_owned();
         anyhow::ensure!(!host.is_empty(), "it has no host");
         anyhow::ensure!(uri.path().len() < 2, "it specifies a database, but all of them are copied");
         let tls = match uri.scheme_str() {
             Some("redis") => None,
-            Some("rediss") => Some(Arc::new(trust(environment)?)),
+            Some("rediss") => Some(Arc::new(tls_config(environment)?)),
             _ => anyhow::bail!("it must start with redis:// or rediss://"),
         };
         let address = Address { host, port: uri.port_u16().unwrap_or(6379) };
@@ -125,7 +130,7 @@ impl SourceConfig {
 
 /// Returns a TLS configuration that trusts the public CAs and those in `REDIS_CA`. `REDIS_CERT` and `REDIS_KEY` set an optional
 /// client certificate.
-fn trust(environment: &BTreeMap<String, String>) -> anyhow::Result<ClientConfig> {
+fn tls_config(environment: &BTreeMap<String, String>) -> anyhow::Result<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(annulus_backup::PUBLIC_ROOT_CERTIFICATES.iter().cloned());
     let certificates = |variable: &str| {
@@ -145,7 +150,7 @@ fn trust(environment: &BTreeMap<String, String>) -> anyhow::Result<ClientConfig>
 }
 
 /// Percent-decodes a component of a URL.
-fn decode(text: &str) -> String {
+fn percent_decode(text: &str) -> String {
     let mut parts = text.split('%');
     let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
     for part in parts {
@@ -175,10 +180,10 @@ impl Requests {
 }
 
 impl Reply {
-    /// Converts an error reply to a `SourceError`, and returns any other reply.
+    /// Converts an error reply to a `SourceError`. Returns any other reply unchanged.
     pub fn or_refused(self) -> Result<Self, SourceError> {
         match self {
-            Self::Error(error) if FINAL.iter().any(|prefix| error.starts_with(prefix)) => {
+            Self::Error(error) if PERMANENT_ERROR_PREFIXES.iter().any(|prefix| error.starts_with(prefix)) => {
                 Err(SourceError::Refused(error))
             }
             Self::Error(error) => Err(SourceError::Transient(error)),
@@ -204,16 +209,16 @@ impl Reply {
 
 impl<R: AsyncRead + Send + Unpin> Incoming<R> {
     /// Wraps a stream from which nothing has been read yet.
-    pub fn new(from: R) -> Self {
-        Self { from: BufReader::with_capacity(64 << 10, from), bytes: 0 }
+    pub fn new(reader: R) -> Self {
+        Self { reader: BufReader::with_capacity(64 << 10, reader), bytes: 0 }
     }
 
     /// Reads the next reply. Strings longer than `string_bytes_max` are skipped and returned as empty.
     pub async fn next(&mut self, string_bytes_max: u64) -> io::Result<Reply> {
-        let damaged = || io::Error::new(ErrorKind::InvalidData, "the response is not in the Redis protocol");
+        let malformed = || io::Error::new(ErrorKind::InvalidData, "the response is not in the Redis protocol");
         let line = loop {
             let mut line = Vec::new();
-            self.bytes += (&mut self.from).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).await? as u64;
+            self.bytes += (&mut self.reader).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).await? as u64;
             if line.pop() != Some(b'\n') {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
@@ -222,14 +227,14 @@ impl<R: AsyncRead + Send + Unpin> Incoming<R> {
                 break String::from_utf8_lossy(line.trim_ascii()).into_owned();
             }
         };
-        let (kind, rest) = line.split_at_checked(1).ok_or_else(damaged)?;
-        let number = || rest.parse::<i64>().map_err(|_| damaged());
+        let (kind, rest) = line.split_at_checked(1).ok_or_else(malformed)?;
+        let number = || rest.parse::<i64>().map_err(|_| malformed());
         Ok(match kind {
             "+" => Reply::Word(rest.to_owned()),
             "-" => Reply::Error(rest.to_owned()),
             ":" => Reply::Number(number()?),
             "$" | "*" if number()? < 0 => Reply::Nothing,
-            "$" => Reply::String(self.string(number()?.unsigned_abs(), string_bytes_max).await?),
+            "$" => Reply::String(self.read_bulk_string(number()?.unsigned_abs(), string_bytes_max).await?),
             "*" => {
                 let mut elements = Vec::new();
                 for _ in 0..number()? {
@@ -237,19 +242,19 @@ impl<R: AsyncRead + Send + Unpin> Incoming<R> {
                 }
                 Reply::Array(elements)
             }
-            _ => return Err(damaged()),
+            _ => return Err(malformed()),
         })
     }
 
-    async fn string(&mut self, length: u64, bytes_max: u64) -> io::Result<Bytes> {
+    async fn read_bulk_string(&mut self, length: u64, bytes_max: u64) -> io::Result<Bytes> {
         let mut string = Vec::new();
-        let mut from = (&mut self.from).take(length);
+        let mut body = (&mut self.reader).take(length);
         let read = match length <= bytes_max {
-            true => from.read_to_end(&mut string).await? as u64,
-            false => tokio::io::copy_buf(&mut from, &mut tokio::io::sink()).await?,
+            true => body.read_to_end(&mut string).await? as u64,
+            false => tokio::io::copy_buf(&mut body, &mut tokio::io::sink()).await?,
         };
-        let mut end = [0; 2];
-        self.from.read_exact(&mut end).await?;
+        let mut crlf = [0; 2];
+        self.reader.read_exact(&mut crlf).await?;
         self.bytes += read + 2;
         if read < length { Err(ErrorKind::UnexpectedEof.into()) } else { Ok(string.into()) }
     }
@@ -257,31 +262,32 @@ impl<R: AsyncRead + Send + Unpin> Incoming<R> {
 
 impl Link {
     /// Connects and authenticates.
-    pub async fn open(access: &SourceConfig, address: &Address) -> Result<Self, SourceError> {
-        let lost = |error: String| SourceError::Transient(format!("{address}: {error}"));
+    pub async fn open(config: &SourceConfig, address: &Address) -> Result<Self, SourceError> {
+        let transient = |error: String| SourceError::Transient(format!("{address}: {error}"));
         let connecting = async {
             let stream = TcpStream::connect((address.host.as_str(), address.port)).await?;
             stream.set_nodelay(true)?;
-            let keepalive = TcpKeepalive::new().with_time(LOST_TIMEOUT / 3).with_interval(LOST_TIMEOUT / 3);
+            let keepalive =
+                TcpKeepalive::new().with_time(UNRESPONSIVE_TIMEOUT / 3).with_interval(UNRESPONSIVE_TIMEOUT / 3);
             SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
-            SockRef::from(&stream).set_tcp_user_timeout(Some(LOST_TIMEOUT))?;
-            let Some(tls) = access.tls.clone() else { return Ok(Either::Left(stream)) };
+            SockRef::from(&stream).set_tcp_user_timeout(Some(UNRESPONSIVE_TIMEOUT))?;
+            let Some(tls) = config.tls.clone() else { return Ok(Either::Left(stream)) };
             let name = ServerName::try_from(address.host.clone()).map_err(io::Error::other)?;
             Ok(Either::Right(TlsConnector::from(tls).connect(name, stream).await?))
         };
         let connected: io::Result<Stream> = timeout(CONNECT_TIMEOUT, connecting)
             .await
             .unwrap_or_else(|_| Err(io::Error::new(ErrorKind::TimedOut, "no response")));
-        let (from, to) = split(connected.map_err(|error| lost(error.to_string()))?);
-        let mut link = Self { incoming: Incoming::new(from), to };
-        if !access.login.is_empty() {
-            let words = std::iter::once("AUTH").chain(access.login.iter().map(String::as_str));
+        let (reader, writer) = split(connected.map_err(|error| transient(error.to_string()))?);
+        let mut link = Self { incoming: Incoming::new(reader), writer };
+        if !config.login.is_empty() {
+            let words = std::iter::once("AUTH").chain(config.login.iter().map(String::as_str));
             link.request(&words.map(str::as_bytes).collect::<Vec<_>>()).await?;
         }
         Ok(link)
     }
 
-    /// Sends a request and returns its reply. An error reply becomes an error.
+    /// Sends a request and returns its reply. An error reply becomes a `SourceError`.
     pub async fn request(&mut self, words: &[&[u8]]) -> Result<Reply, SourceError> {
         let mut requests = Requests::default();
         requests.add(words);
@@ -291,22 +297,22 @@ impl Link {
 
     /// Sends a pipeline of requests, and returns their replies.
     pub async fn request_all(&mut self, requests: &Requests) -> Result<Vec<Reply>, SourceError> {
-        let lost =
+        let transient =
             |error: io::Error| SourceError::Transient(format!("the connection to the source has failed: {error}"));
-        self.to.write_all(&requests.bytes).await.map_err(lost)?;
-        self.to.flush().await.map_err(lost)?;
+        self.writer.write_all(&requests.bytes).await.map_err(transient)?;
+        self.writer.flush().await.map_err(transient)?;
         let mut replies = Vec::with_capacity(requests.count);
         for _ in 0..requests.count {
             let reply = timeout(REPLY_TIMEOUT, self.incoming.next(u64::MAX)).await;
             let reply = reply.unwrap_or_else(|_| Err(io::Error::new(ErrorKind::TimedOut, "no response")));
-            replies.push(reply.map_err(lost)?);
+            replies.push(reply.map_err(transient)?);
         }
         Ok(replies)
     }
 
     /// Splits the connection into its read and write halves.
     pub fn split(self) -> (Incoming<impl AsyncRead + Send + Unpin>, Outgoing) {
-        (self.incoming, Outgoing(self.to))
+        (self.incoming, Outgoing(self.writer))
     }
 }
 
@@ -334,7 +340,7 @@ mod tests {
     #[tokio::test]
     async fn replies_and_commands_are_parsed_and_their_bytes_counted() -> io::Result<()> {
         let stream = b"\n+OK\r\n*2\r\n$3\r\nDEL\r\n$1\r\na\r\n$-1\r\n:-7\r\n-ERR no\r\n*2\r\n*0\r\n$6\r\n\r\n\r\n\r\n\r\n$2\r\nab";
-        let mut incoming = Incoming::new(&stream[..]);
+        let (mut incoming, string_bytes_max) = (Incoming::new(&stream[..]), 5);
         let string = |text: &'static str| Reply::String(Bytes::from_static(text.as_bytes()));
         for expected in [
             Reply::Word(String::from("OK")),
@@ -342,14 +348,18 @@ mod tests {
             Reply::Nothing,
             Reply::Number(-7),
             Reply::Error(String::from("ERR no")),
-            // The last string exceeds the limit, so it is skipped.
+            // The last string exceeds `string_bytes_max`, so it is skipped.
             Reply::Array(vec![Reply::Array(Vec::new()), string("")]),
         ] {
-            assert_eq!(incoming.next(5).await?, expected);
+            assert_eq!(incoming.next(string_bytes_max).await?, expected);
         }
+        // The last 6 bytes are an incomplete string, which has not been read yet.
         assert_eq!(incoming.bytes, stream.len() as u64 - 6);
-        assert_eq!(incoming.next(5).await.map_err(|error| error.kind()), Err(ErrorKind::UnexpectedEof));
-        assert!(Incoming::new(&b"PING\r\n"[..]).next(5).await.is_err());
+        assert_eq!(
+            incoming.next(string_bytes_max).await.map_err(|error| error.kind()),
+            Err(ErrorKind::UnexpectedEof)
+        );
+        assert!(Incoming::new(&b"PING\r\n"[..]).next(string_bytes_max).await.is_err());
         Ok(())
     }
 
@@ -357,14 +367,14 @@ mod tests {
     fn address_comes_from_the_url_and_missing_credentials_from_the_environment() {
         let environment = |password: &str| BTreeMap::from([(String::from("REDIS_PASSWORD"), password.to_owned())]);
         let read = |url: &str| {
-            let access = SourceConfig::parse(url, &environment("secret")).map_err(|error| error.to_string())?;
-            Ok::<_, String>(format!("{} {}", access.address, access.login.join(" ")))
+            let config = SourceConfig::parse(url, &environment("secret")).map_err(|error| error.to_string())?;
+            Ok::<_, String>(format!("{} {}", config.address, config.login.join(" ")))
         };
         assert_eq!(read("redis://old").as_deref(), Ok("old:6379 secret"));
         assert_eq!(read("redis://me@old:7000/").as_deref(), Ok("old:7000 me secret"));
         assert_eq!(read("redis://me:p%40ss@[::1]:7000").as_deref(), Ok("::1:7000 me p@ss"));
         assert!(read("http://old").is_err_and(|error| error.contains("redis://")));
         assert!(read("redis://old/3").is_err_and(|error| error.contains("all of them")));
-        assert!(SourceConfig::parse("redis://old", &BTreeMap::new()).is_ok_and(|access| access.login.is_empty()));
+        assert!(SourceConfig::parse("redis://old", &BTreeMap::new()).is_ok_and(|config| config.login.is_empty()));
     }
 }

@@ -1,4 +1,7 @@
-//! The source of a migration: one server, or all primaries of a Redis Cluster.
+//! The source of a live migration into Annulus: one Redis server, or all primaries of a Redis Cluster.
+//!
+//! Each server reports its changed keys through a [`ChangeFeed`]: its replication stream if possible, and otherwise keyspace
+//! notifications, which may miss changes. Values are read separately with `DUMP`, in *batches*: one call of [`Source::read`] each.
 
 use super::changes::{ChangeFeed, ChangeQueue, StreamPosition, replication_info};
 use super::link::{Address, Link, Reply, Requests, SourceConfig, SourceError};
@@ -11,16 +14,21 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-/// Maximum number of keys in a batch, and its approximate size in bytes.
+/// Maximum number of keys in a batch.
 pub const BATCH_KEYS_MAX: usize = 512;
+/// Number of keys in the first batch, when their sizes are not known yet.
+const FIRST_BATCH_KEYS: usize = 32;
+/// Approximate maximum size of a batch, in bytes.
 const BATCH_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of keys in one pipeline of `DUMP` commands, which blocks the server's other clients.
 const PIPELINE_KEYS_MAX: usize = 64;
 /// Number of keys in the first pipeline, when their sizes are not known yet.
 const FIRST_PIPELINE_KEYS: usize = 8;
-/// Maximum number of databases that are probed. Higher ones are found only if the server lists them in `INFO`.
+/// Maximum number of databases that are probed with `SELECT`. Databases with higher numbers are found only if the server lists
+/// them in `INFO`.
 const DATABASES_MAX: u64 = 1000;
-/// The cutover key. While it exists, a migration finishes as soon as all keys are in sync. It is never copied.
+/// The key that an administrator sets on the source to end a migration. While this key exists, the migration finishes as soon as all
+/// other keys are in sync. This key is never copied.
 pub const CUTOVER_KEY: &str = "annulus:switch";
 
 /// Connections to all servers of a source.
@@ -35,15 +43,16 @@ pub struct Source {
 /// The state that is needed to reconnect to a source and resume.
 #[derive(Default)]
 pub struct ResumeState {
-    /// The positions in its replication streams.
+    /// The position in the replication stream of each server that has a stream.
     positions: Vec<Arc<StreamPosition>>,
+    /// All servers of the source. They are tried if the configured server is unreachable.
     addresses: Vec<Address>,
 }
 
 /// The result of reading keys from a server.
 struct ReadKeys {
     found: Vec<(Key, SourceValue)>,
-    /// Keys that were not read.
+    /// Keys that were not read because `BATCH_BYTES_MAX` was reached.
     unread: Vec<Key>,
     /// Number of bytes read.
     bytes: usize,
@@ -51,6 +60,7 @@ struct ReadKeys {
 
 struct Server {
     address: Address,
+    /// The connection for commands.
     link: Link,
     /// The connection's selected database.
     database: u64,
@@ -65,7 +75,7 @@ pub enum SourceValue {
         value: Value,
         /// Expiry time, in milliseconds since the Unix epoch.
         expires_at_ms: Option<u64>,
-        /// Number of fields whose expiry is lost in the migration.
+        /// Number of members whose own expiry time is lost, because Annulus supports such times only for hash fields.
         lost_expiries: u64,
     },
     /// A value that Annulus cannot store, with the reason.
@@ -82,18 +92,19 @@ pub struct Cursor {
 }
 
 impl Source {
-    /// Connects to all servers, and starts to follow their changes. Also returns whether no change has been missed since `resume_state`.
+    /// Connects to all servers, and starts to follow their changes. Also returns `true` if every server has resumed its replication
+    /// stream at the position in `previous`, so that no change was missed.
     pub async fn open(
-        access: &SourceConfig,
+        config: &SourceConfig,
         changes: &ChangeQueue,
-        known: &ResumeState,
+        previous: &ResumeState,
     ) -> Result<(Self, bool), SourceError> {
-        let (mut first, queried) = connect_to_any(access, known).await?;
+        let (mut first_link, queried) = connect_to_any(config, previous).await?;
         let (mut addresses, mut slots) = (Vec::new(), Vec::new());
-        for range in cluster_slots(&mut first).await? {
+        for range in cluster_slots(&mut first_link).await? {
             let (range, address) = parse_slot_range(range, &queried)
                 .ok_or_else(|| SourceError::Transient(String::from("CLUSTER SLOTS lists no primary")))?;
-            let server = addresses.iter().position(|known| *known == address).unwrap_or(addresses.len());
+            let server = addresses.iter().position(|listed| *listed == address).unwrap_or(addresses.len());
             if server == addresses.len() {
                 addresses.push(address);
             }
@@ -104,9 +115,9 @@ impl Source {
         }
         let (mut servers, mut all_resumed) = (Vec::new(), true);
         for address in addresses {
-            let mut link = Link::open(access, &address).await?;
+            let mut link = Link::open(config, &address).await?;
             let (feed, missed_nothing) =
-                ChangeFeed::start(access, &address, &mut link, changes, &known.positions).await?;
+                ChangeFeed::start(config, &address, &mut link, changes, &previous.positions).await?;
             all_resumed &= missed_nothing;
             servers.push(Server { address, link, database: 0, feed });
         }
@@ -126,7 +137,7 @@ impl Source {
         self.servers.iter().all(|server| server.feed.position().is_some())
     }
 
-    /// Returns whether some server may not report changes at all.
+    /// Returns whether some server has neither a replication stream nor keyspace notifications that are known to work.
     pub fn may_miss_all_changes(&self) -> bool {
         self.servers.iter().any(|server| server.feed.may_miss_all_changes())
     }
@@ -139,12 +150,13 @@ impl Source {
         }
     }
 
-    /// Returns the current replication offset of each server.
+    /// Returns the current replication offset of each server, or zero for a server without a replication stream.
     pub async fn offsets(&mut self) -> Result<Vec<u64>, SourceError> {
         let mut offsets = Vec::new();
         for server in &mut self.servers {
             offsets.push(if server.feed.position().is_some() {
-                replication_info(&mut server.link).await?.1
+                let (_replication_id, offset) = replication_info(&mut server.link).await?;
+                offset
             } else {
                 0
             });
@@ -203,17 +215,15 @@ impl Source {
         }
     }
 
-    /// Returns the number of keys for the next batch, chosen to limit memory use on both sides.
+    /// Returns the number of keys for the next batch, chosen to limit memory use both here and on the source.
     pub fn batch_size(&self) -> usize {
         let (keys, bytes) = self.last_batch;
-        (BATCH_BYTES_MAX * keys / bytes.max(1)).clamp(1, BATCH_KEYS_MAX).min(if keys == 0 {
-            32
-        } else {
-            BATCH_KEYS_MAX
-        })
+        let keys_max = if keys == 0 { FIRST_BATCH_KEYS } else { BATCH_KEYS_MAX };
+        (BATCH_BYTES_MAX * keys / bytes.max(1)).clamp(1, BATCH_KEYS_MAX).min(keys_max)
     }
 
-    /// Reads the current values of `keys`. Also returns the keys that were not read because the size limit was reached.
+    /// Reads the current values of `keys`. Also returns the keys that were not read because a server had already returned
+    /// `BATCH_BYTES_MAX` bytes.
     pub async fn read(&mut self, keys: Vec<Key>) -> Result<(Vec<(Key, SourceValue)>, Vec<Key>), SourceError> {
         let parts = self.by_server(keys);
         let read = self.servers.iter_mut().zip(parts).map(|(server, keys)| server.read(keys));
@@ -289,14 +299,14 @@ impl Server {
         Ok(reply.lines().filter_map(database).collect())
     }
 
-    /// Reads the values of `keys`, until their total size reaches the limit.
+    /// Reads the values of `keys`, until their total size reaches `BATCH_BYTES_MAX`.
     async fn read(&mut self, mut keys: Vec<Key>) -> Result<ReadKeys, SourceError> {
-        let (mut all, mut bytes, mut count) = (Vec::with_capacity(keys.len()), 0, FIRST_PIPELINE_KEYS);
+        let (mut all, mut bytes, mut pipeline_keys) = (Vec::with_capacity(keys.len()), 0, FIRST_PIPELINE_KEYS);
         while let Some(first) = keys.first()
             && bytes < BATCH_BYTES_MAX
         {
             let same_database = keys.iter().take_while(|key| key.database == first.database).count();
-            let unread = keys.split_off(same_database.min(count));
+            let unread = keys.split_off(same_database.min(pipeline_keys));
             let keys = std::mem::replace(&mut keys, unread);
             if !self.select(keys[0].database).await? {
                 all.extend(keys.into_iter().map(|key| (key, SourceValue::Missing)));
@@ -316,8 +326,8 @@ impl Server {
                 bytes += if let Reply::String(payload) = &payload { payload.len() } else { 0 };
                 all.push((key, parse_value(&ttl, &payload, now_ms)));
             }
-            // Limit the pipeline's size, because the server buffers all replies until they are sent.
-            count = (BATCH_BYTES_MAX * all.len() / bytes.max(1)).clamp(1, PIPELINE_KEYS_MAX);
+            // Limit the pipeline's size, because the server buffers all of the pipeline's replies in memory.
+            pipeline_keys = (BATCH_BYTES_MAX * all.len() / bytes.max(1)).clamp(1, PIPELINE_KEYS_MAX);
         }
         Ok(ReadKeys { found: all, unread: keys, bytes })
     }
@@ -341,16 +351,16 @@ impl Server {
     }
 }
 
-/// Connects to the configured server or, if it is unreachable, to another known one.
-async fn connect_to_any(access: &SourceConfig, known: &ResumeState) -> Result<(Link, Address), SourceError> {
-    let configured = Link::open(access, &access.address).await;
-    let Err(SourceError::Transient(_)) = &configured else { return Ok((configured?, access.address.clone())) };
-    for address in &known.addresses {
-        if let Ok(link) = Link::open(access, address).await {
+/// Connects to the configured server. If that server is unreachable, tries the servers in `previous`.
+async fn connect_to_any(config: &SourceConfig, previous: &ResumeState) -> Result<(Link, Address), SourceError> {
+    let configured = Link::open(config, &config.address).await;
+    let Err(SourceError::Transient(_)) = &configured else { return Ok((configured?, config.address.clone())) };
+    for address in &previous.addresses {
+        if let Ok(link) = Link::open(config, address).await {
             return Ok((link, address.clone()));
         }
     }
-    configured.map(|link| (link, access.address.clone()))
+    configured.map(|link| (link, config.address.clone()))
 }
 
 /// Returns the reply to `CLUSTER SLOTS`, which is empty for a standalone server.
@@ -377,7 +387,7 @@ fn parse_time_ms(time: Reply) -> u64 {
 fn parse_value(ttl: &Reply, payload: &Reply, now_ms: u64) -> SourceValue {
     let (Reply::Number(ttl_ms), Reply::String(payload)) = (ttl, payload) else { return SourceValue::Missing };
     match rdb::restore_at(payload, now_ms) {
-        // The key did not exist yet when `PTTL` ran.
+        // `PTTL` returned -2: the key did not exist yet, and was created before `DUMP` ran.
         _ if *ttl_ms == -2 => SourceValue::Missing,
         Ok((value, _)) if value.is_empty_collection() => SourceValue::Missing,
         Ok((value, lost_expiries)) => {
@@ -388,8 +398,8 @@ fn parse_value(ttl: &Reply, payload: &Reply, now_ms: u64) -> SourceValue {
     }
 }
 
-/// Parses an element of the reply to `CLUSTER SLOTS` into a slot range and its primary. An unknown host name means the server
-/// that was queried.
+/// Parses an element of the reply to `CLUSTER SLOTS` into a slot range and its primary. If the host is empty or `?`, the primary
+/// is on the host that was queried.
 fn parse_slot_range(range: Reply, queried: &Address) -> Option<(RangeInclusive<u64>, Address)> {
     let range = range.elements();
     let [Reply::Number(first), Reply::Number(last), Reply::Array(primary), ..] = &range[..] else { return None };
@@ -410,14 +420,16 @@ mod tests {
     use tokio::io::AsyncWriteExt;
     use tokio::net::{TcpListener, TcpStream};
 
-    /// Mocks a server that has three databases with one key each, and replies to `INFO` with `reply`.
-    async fn serve_mock(mut stream: TcpStream, reply: &'static str) -> std::io::Result<()> {
+    /// Mocks a server that has three databases with one key each, and replies to `INFO` with `info`.
+    async fn serve_mock(mut stream: TcpStream, info: &'static str) -> std::io::Result<()> {
         let (from, mut to) = stream.split();
         let (mut from, mut database) = (Incoming::new(from), 0);
+        let string_bytes_max = 100;
         loop {
-            let command: Vec<String> = from.next(100).await?.elements().iter().map(Reply::text).collect();
+            let command: Vec<String> =
+                from.next(string_bytes_max).await?.elements().iter().map(Reply::text).collect();
             let response = match command[0].as_str() {
-                "INFO" => format!("${}\r\n{reply}\r\n", reply.len()),
+                "INFO" => format!("${}\r\n{info}\r\n", info.len()),
                 "SELECT" if "012".contains(&command[1]) => {
                     database = command[1].parse().unwrap_or(0);
                     String::from("+OK\r\n")
@@ -431,16 +443,18 @@ mod tests {
     }
 
     /// Scans a mock server, and returns its keys, each with its database.
-    async fn scan_mock(reply: &'static str) -> Result<Vec<String>, SourceError> {
+    async fn scan_mock(info: &'static str) -> Result<Vec<String>, SourceError> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("redis://{}", listener.local_addr().unwrap());
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                tokio::spawn(serve_mock(stream, reply));
+                tokio::spawn(serve_mock(stream, info));
             }
         });
-        let (access, changes) = (SourceConfig::parse(&url, &BTreeMap::new()), Mutex::new(KeyQueue::new(1000)));
-        let (mut source, _) = Source::open(&access.unwrap(), &Arc::new(changes), &ResumeState::default()).await?;
+        let queue_bytes_max = 1000;
+        let (config, changes) =
+            (SourceConfig::parse(&url, &BTreeMap::new()), Mutex::new(KeyQueue::new(queue_bytes_max)));
+        let (mut source, _) = Source::open(&config.unwrap(), &Arc::new(changes), &ResumeState::default()).await?;
         let (mut cursor, mut keys) = (Cursor::default(), Vec::new());
         while let Some(page) = source.scan(&mut cursor).await? {
             let name = |key: Key| format!("{}/{}", key.database, String::from_utf8_lossy(&key.name));

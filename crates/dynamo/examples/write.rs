@@ -1,6 +1,8 @@
-//! Walks through one write, with three in-memory replicas and a leader that has them decide a key's value. The protocol is that
-//! of `dynamo::transaction`. On a node, `node/src/coordinator/slot/` sends the messages and `node/src/replica/transaction.rs`
-//! responds to them.
+//! Walks through one write with the `CASPaxos` protocol of `dynamo::transaction`: a leader and three in-memory replicas.
+//!
+//! The leader becomes the leader in a prepare round, reads the key, and proposes a *batch*: the writes that one Paxos round decides.
+//! A key's `Object` is its value with a version vector. In a real node, `node/src/coordinator/slot/` sends the messages and
+//! `node/src/replica/transaction.rs` responds to them.
 //!
 //! `cargo run -p dynamo --example write`
 
@@ -12,17 +14,18 @@ use dynamo::transaction::{
     AcceptQuorum, Answer, BallotNumber, Item, LocalCopy, Message, Proposer, Record, Rejection, ReplicaLists, Step,
 };
 
-/// A replica's acceptor state for the hash slot, and its copy of the key.
 #[derive(Default)]
 struct Replica {
+    /// The Paxos acceptor state for the key's hash slot.
     record: Record,
+    /// This replica's copy of the key.
     object: Object,
 }
 
 impl Replica {
     /// Responds to the leader. A real node syncs its changes to disk before it responds.
     fn answer(&mut self, message: Message) -> Answer {
-        let decided = match message {
+        let decided_writes = match message {
             Message::Prepare(ballot) => match self.record.promise(ballot) {
                 Ok(()) => {
                     return Answer::Promised(
@@ -33,6 +36,7 @@ impl Replica {
             },
             Message::Read { .. } => return Answer::Objects(vec![Some(self.object.encode())]),
             Message::Accept(proposal) | Message::AcceptIfCopiesMatch(proposal, _) => {
+                // Accepting a proposal returns the writes of the previous batch, if they still have to be applied.
                 match self.record.accept(proposal) {
                     Ok(decided) => decided,
                     Err(Rejection::Promised(ballot)) => return Answer::Refused(ballot),
@@ -41,47 +45,57 @@ impl Replica {
             }
             Message::Decided(batch) => self.record.decide(batch),
         };
-        let objects = decided.into_iter().filter_map(|item| Object::decode(item.object).ok());
+        let objects = decided_writes.into_iter().filter_map(|item| Object::decode(item.object).ok());
         self.object = objects.fold(self.object.clone(), |all, object| all.merge(&object));
         Answer::Accepted
     }
 }
 
-/// Sends the leader's messages, and returns the step that results once a quorum has responded. Later responses have no effect.
-fn run_round(step: &str, leader: &mut Proposer, replicas: &mut [Replica]) -> Step {
-    let (round, mut next) = (leader.round(), Step::Waiting);
+/// Sends the leader's messages to the replicas, and returns the round's result: the `Step` that the leader reports once a quorum has
+/// responded. Later responses have no effect.
+fn run_round(phase: &str, leader: &mut Proposer, replicas: &mut [Replica]) -> Step {
+    let (round, mut result) = (leader.round(), Step::Waiting);
     for (member, message) in leader.messages() {
         let answer = replicas[usize::from(member.0)].answer(message);
-        println!("{step:<8} replica {member} answers {answer:?}");
+        println!("{phase:<8} replica {member} answers {answer:?}");
         match leader.on_reply(round, member, Some(answer)) {
             Step::Waiting => {}
-            enough => next = enough,
+            step => result = step,
         }
     }
-    next
+    result
 }
 
-/// Prints each step.
+/// Performs the write, and prints each response.
 pub fn main() {
     let key = Bytes::from_static(b"greeting");
     let mut replicas = [Replica::default(), Replica::default(), Replica::default()];
     let members: Vec<MemberIndex> = (0..3).map(MemberIndex).collect();
+    // Reads and proposals both need two of the three replicas. `placement_epoch` is the version of this replica list.
     let accepting = vec![AcceptQuorum { list: members.clone(), required: 2, preferred: 2 }];
     let lists = ReplicaLists { placement_epoch: 1, reading: (members, 2), accepting };
 
-    let ballot = BallotNumber::above(BallotNumber::default(), Actor::for_transactions(7, 1));
-    let mut leader = Proposer::take_over(lists, ballot, false);
+    // An actor is a writer's ID in version vectors: the ID of its node, and a number that the node never reuses.
+    let (node_id, unique_number) = (7, 1);
+    let ballot = BallotNumber::above(BallotNumber::default(), Actor::for_transactions(node_id, unique_number));
+    let force_accept_round = false;
+    let mut leader = Proposer::take_over(lists, ballot, force_accept_round);
     assert_eq!(run_round("prepare", &mut leader, &mut replicas), Step::TookOver);
 
+    // The leader's own copy of the key is empty. The replicas in this example ignore its hash.
     leader.read(vec![LocalCopy { item: Item { key: key.clone(), object: Bytes::new() }, hash: 0 }]);
     let Step::Read(found) = run_round("read", &mut leader, &mut replicas) else {
         unreachable!("two of three answer")
     };
 
+    let now_ms = 1;
     let payload = Payload::Bytes(Bytes::from_static(b"hello"));
-    let value = Value { timestamp: Hlc::from_wall(1), expires_at_ms: None, payload };
-    let written = found[0].1.overwrite(ballot.actor, value);
-    leader.propose(vec![Item { key, object: written.encode() }], Vec::new(), 0);
+    let value = Value { timestamp: Hlc::from_wall(now_ms), expires_at_ms: None, payload };
+    let (_, current) = &found[0];
+    let written = current.overwrite(ballot.actor, value);
+    // There is no previous batch, and no acknowledgements are required beyond the quorum.
+    let (previous_writes, required_acks) = (Vec::new(), 0);
+    leader.propose(vec![Item { key, object: written.encode() }], previous_writes, required_acks);
     let Step::Decided(batch, _) = run_round("accept", &mut leader, &mut replicas) else {
         unreachable!("all accept")
     };
@@ -90,7 +104,7 @@ pub fn main() {
         replica.answer(Message::Decided(batch));
         println!(
             "decided  replica {member} holds {:?}",
-            replica.object.visible(1).map(|visible| visible.string())
+            replica.object.visible(now_ms).map(|visible| visible.string())
         );
         assert_eq!(replica.object, written);
     }

@@ -1,9 +1,11 @@
 //! The algorithms of Annulus, as pure functions and state machines.
 //!
-//! The crate implements a ring of partitions modelled on Dynamo (`DeCandia` et al., SOSP 2007): tokens and partitions, preference
-//! lists, the claim algorithm that assigns partitions to members with minimal movement, the transitions from one placement to the
-//! next, quorum counting, and objects that keep concurrent values as siblings. It performs no I/O and uses no clock, environment
-//! variable or entropy source: time and randomness are arguments, and changes are return values.
+//! The design follows Dynamo (`DeCandia` et al., SOSP 2007). [`token`] maps keys to partitions, and [`claim`] assigns partitions to
+//! nodes with minimal data movement. [`preference`] derives each partition's replicas, and [`moves`] changes them step by step.
+//! [`quorum`] counts responses, [`object`] keeps concurrent values as siblings, and [`transaction`] implements `CASPaxos`.
+//!
+//! The crate performs no I/O and uses no clock, environment variable or entropy source. Time and randomness are arguments, and
+//! changes are return values.
 #![forbid(unsafe_code)]
 
 pub mod anti_entropy;

@@ -1,10 +1,11 @@
-//! Partition moves: transitions from the current preference lists to the desired ones, one published epoch at a time.
+//! Partition moves: transitions from the current preference lists to the desired ones. The operator publishes each step as a new
+//! version of the ring *document*, whose version number is the *epoch*.
 //!
 //! A partition moves from list A to list B in three steps, modelled on Raft's joint configurations and Riak's handoff: *filling*
 //! (writes go to both lists, reads use A, and the new members of B copy the data), *retiring* (reads use B, and writes still go
-//! to both), and *done*. [`advance`] compares the ring document with the desired ring and the nodes' reports, and returns either
-//! the next document or the reasons to wait. It is stateless, so the desired ring may change at any time: each step starts from
-//! the current lists.
+//! to both), and *done*. [`advance`] compares the document with the desired ring and the nodes' reports, and returns either the next
+//! document or the reasons to wait. [`advance`] is stateless, so the desired ring may change at any time: each step starts from the
+//! current lists.
 
 mod advance;
 mod membership;
@@ -25,7 +26,7 @@ use uuid::Uuid;
 /// The desired state of the ring: which members should store the data, and with how many replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DesiredRing {
-    /// Number of partitions Q. An existing ring with fewer partitions is split once no move is in progress. Partitions are never
+    /// Number of partitions. An existing ring with fewer partitions is split once no move is in progress. Partitions are never
     /// merged.
     pub partitions: PartitionCount,
     /// Data level. A ring that already has a higher level keeps it.
@@ -36,17 +37,18 @@ pub struct DesiredRing {
     pub members: Vec<DesiredMember>,
     /// Maximum rate at which each node sends, and receives, copied data, in bytes per second.
     pub copy_bytes_per_second: u64,
-    /// The policy for client writes, if the data level supports it.
+    /// Whether client writes are refused, and how keys are evicted. Ignored below data level 5.
     pub policy: Policy,
-    /// Incarnations that no longer exist: their pod was removed after the node proved that this was safe, or their volume was
-    /// destroyed. They are removed from the document as soon as they are in no list.
+    /// The [incarnations](DesiredMember::incarnation) of members that no longer exist: either the pod was removed after
+    /// [`check_removable`] allowed it, or the volume was destroyed. Such a member is removed from the document as soon as it is in no
+    /// preference list.
     pub gone: BTreeSet<Uuid>,
 }
 
 /// One member that should hold data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DesiredMember {
-    /// Identity of its data directory, as the node itself reported it.
+    /// The *incarnation*: the identity of the member's data directory, as the node itself reported it.
     pub incarnation: Uuid,
     /// Human-readable name.
     pub name: String,
@@ -56,7 +58,7 @@ pub struct DesiredMember {
     pub client_address: String,
     /// Failure domain, if known.
     pub zone: Option<String>,
-    /// Share of the ring relative to the others.
+    /// Share of the ring relative to the other members.
     pub weight: u32,
 }
 
@@ -83,12 +85,12 @@ impl Default for DesiredMember {
     }
 }
 
-/// The current status report of one node. There is none for a node that did not respond.
+/// The current status report of one node. A node that did not respond has no report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// Epoch that the node has installed.
     pub epoch: u64,
-    /// Moves for which the node has finished copying, as (partition, placement epoch of the filling step).
+    /// Moves for which the node has finished copying, as (partition, epoch in which the partition started filling).
     pub synced: BTreeSet<(u32, u64)>,
     /// Members that the node cannot reach now.
     pub unreachable: BTreeSet<Uuid>,
@@ -97,7 +99,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// Returns whether the node has finished copying for the move of this partition that started in this epoch.
+    /// Returns whether the node has finished copying `partition` for the move that started filling in `placement_epoch`.
     fn has_synced(&self, partition: usize, placement_epoch: u64) -> bool {
         u32::try_from(partition).is_ok_and(|partition| self.synced.contains(&(partition, placement_epoch)))
     }
@@ -127,7 +129,7 @@ pub enum Step {
 pub struct Change {
     /// Number of members that started to leave.
     pub leaving: usize,
-    /// Whether a new target was set.
+    /// Whether the target was recomputed: the assignment of partitions to owners that the moves work towards.
     pub retargeted: bool,
     /// Whether every partition was split.
     pub split: bool,
@@ -162,14 +164,14 @@ pub enum Reason {
         /// The copy error that the member reports, if any.
         error: Option<String>,
     },
-    /// The member has not yet installed the epoch that retires old lists.
+    /// The member has not yet installed the epoch in which reads switched to the new lists.
     Acknowledging {
         /// Name of the member.
         member: String,
         /// The epoch that the member must install.
         epoch: u64,
     },
-    /// Too few members of the old lists respond to prove that no read still uses those lists.
+    /// Reads might still use the old lists, because too few members of those lists have confirmed the switch to the new lists.
     OldListsUnreachable {
         /// Number of partitions that are blocked.
         partitions: usize,
@@ -210,10 +212,10 @@ pub enum MoveError {
     /// The replication factor is zero.
     #[error("the replication factor is zero; it must be at least 1")]
     NoReplicas,
-    /// There are fewer members than replicas of each item.
+    /// There are fewer members than replicas of each key.
     #[error("{members} members cannot hold {n} replicas of each key; at least {n} are needed")]
     TooFewMembers {
-        /// Desired members.
+        /// Number of desired members.
         members: usize,
         /// Replication factor.
         n: u8,
@@ -221,7 +223,7 @@ pub enum MoveError {
     /// Two desired members have the same incarnation.
     #[error("incarnation {0} is requested twice")]
     DuplicateIncarnation(Uuid),
-    /// The document is full: indices are 16 bits wide.
+    /// The document is full: member indices are 16 bits wide.
     #[error("the ring has no free index for another member")]
     NoFreeIndex,
 }

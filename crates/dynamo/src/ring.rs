@@ -2,6 +2,10 @@
 //!
 //! The document is small, self-contained, and versioned by its [epoch](Ring::epoch). The operator publishes it, and nodes persist
 //! it and forward it to each other. The highest epoch wins.
+//!
+//! The key space is divided into equal *partitions*. Each has a *serving list*: the preference list of the members that replicate it.
+//! While a partition moves, it also has a *pending list*. At first the pending list is the new one, which is *filling* (copying the
+//! data). Then the lists swap roles, and the pending list is the old one, which is *retiring*.
 
 mod document;
 mod view;
@@ -14,24 +18,24 @@ use crate::token::{HashKey, PartitionCount};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-/// Default limit on the rate at which a node sends, and receives, copied data, in bytes per second.
+/// Default for [`Ring::copy_bytes_per_second`].
 pub const COPY_BYTES_PER_SECOND: u64 = 64 << 20;
 
 /// The data level that every release can read. Documents at this level omit the level field.
 pub const DATA_LEVEL_1: u32 = 1;
 
-/// The data level from which hash fields can expire individually. The preceding level added collections that span several keys.
+/// The data level from which hash fields can expire individually. Level 2 added collections that are stored under several keys.
 pub const DATA_LEVEL_3: u32 = 3;
 
-/// The data level from which nodes store internal keys that earlier releases would misread, such as those of commands in flight
-/// between hash slots, and prune [obsolete](crate::object::Object::prunable_entries) version vector entries.
+/// The data level from which nodes prune [obsolete](crate::object::Object::prunable_entries) version vector entries. Nodes also store
+/// new kinds of internal keys that earlier releases would misread, such as the state of a `RENAME` across hash slots.
 pub const DATA_LEVEL_4: u32 = 4;
 
-/// The data level from which nodes split their stores into shards. Until the next release, other new formats may use it too.
+/// The data level from which nodes split their stores into shards. It is not released yet, so other new formats may still join it.
 pub const DATA_LEVEL_5: u32 = 5;
 
 /// The data level from which a plain write keeps [one timestamp](crate::timestamping) across all retries. Earlier releases would assign
-/// a new one.
+/// a new timestamp to each retry.
 pub const DATA_LEVEL_SINGLE_TIMESTAMP: u32 = DATA_LEVEL_5;
 
 /// The data level from which transactions across hash slots are [atomic](crate::transaction#several-slots).
@@ -40,7 +44,7 @@ pub const DATA_LEVEL_ATOMIC: u32 = DATA_LEVEL_5;
 /// The level from which a document may have a [`Policy`]. Earlier releases reject unknown fields.
 pub const DATA_LEVEL_POLICY: u32 = DATA_LEVEL_5;
 
-/// The level from which small hashes record the order in which their fields were added. Earlier releases would not update it.
+/// The level from which small hashes record the insertion order of their fields. Earlier releases would not update that order.
 pub const DATA_LEVEL_FIELD_ORDER: u32 = DATA_LEVEL_5;
 
 /// The highest data level that this release can read.
@@ -55,12 +59,12 @@ pub struct Ring {
     pub epoch: u64,
     /// The data level, which restricts nodes to formats that every member can read: see [`DATA_LEVEL_MAX`]. It never decreases.
     pub level: u32,
-    /// The data level at which the ring was created, which selects the defaults that differ between releases. `None` below
-    /// [`DATA_LEVEL_ATOMIC`].
+    /// The data level at which the ring was created, or `None` if that was below [`DATA_LEVEL_ATOMIC`]. It lets an upgraded cluster
+    /// keep its old default settings.
     pub created_at_level: Option<u32>,
     /// Replication factor and default quorums.
     pub quorums: Quorums,
-    /// Maximum rate at which each node sends, and receives, copied data, in bytes per second.
+    /// Maximum rate at which each node copies partition data. The limit applies separately to sending and to receiving.
     pub copy_bytes_per_second: u64,
     /// The policy for client writes.
     pub policy: Policy,
@@ -68,7 +72,7 @@ pub struct Ring {
     pub hash_key: HashKey,
     /// All members, including leaving ones, by ascending [`Member::index`].
     pub members: Vec<Member>,
-    /// The placement of each of the Q partitions. The length is a power of two, 16 ≤ Q ≤ 16384.
+    /// The placement of each partition. The number of partitions is a power of two between 16 and 16384.
     pub partitions: Vec<Placement>,
     /// The target placement, while a rebalance is in progress.
     pub target: Option<Target>,
@@ -91,7 +95,7 @@ pub struct Quorums {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Policy {
-    /// Whether client writes are refused, as in a standby cluster. Restores still write.
+    /// Whether client writes are refused, as in a standby cluster, which only restores another cluster's backups. Restores may write.
     #[serde(default, skip_serializing_if = "document::is_false")]
     pub read_only: bool,
     /// How nodes free space for writes. `None`: writes are refused when the disks are full.
@@ -107,7 +111,7 @@ pub struct Eviction {
     pub order: EvictionOrder,
     /// The maximum share of a node's usable disk space that live data may occupy.
     pub threshold_percent: u8,
-    /// The size of a volume, for file systems that are larger because volumes share them.
+    /// The size of a node's volume. It caps the usable disk space, because several volumes may share a larger file system.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume_bytes: Option<u64>,
 }
@@ -131,7 +135,7 @@ impl Policy {
 }
 
 impl Eviction {
-    /// The default threshold. The remaining space is for garbage, which keeps compaction cheap.
+    /// The default threshold. The remaining space lets garbage accumulate, so that compaction has to run less often.
     pub const THRESHOLD_PERCENT_DEFAULT: u8 = 70;
     /// The highest threshold. Beyond it, compaction would rewrite each byte many times to keep up.
     pub const THRESHOLD_PERCENT_MAX: u8 = 80;
@@ -192,10 +196,11 @@ impl Default for Member {
 }
 
 impl Quorums {
-    /// Returns the read and write quorum for a list of this length.
+    /// Returns the read and write quorum for a preference list of this length.
     ///
-    /// While n changes, some lists have the old length and others the new one. Each quorum keeps its offset from a majority. If
-    /// `r + w > n`, the returned quorums overlap too, so that reads still see the last write.
+    /// While n changes, some lists have the old length and others the new one. A quorum that is k more (or less) than a majority
+    /// of n becomes k more (or less) than a majority of the list. If `r + w > n`, the read quorum is raised if necessary to overlap
+    /// the write quorum, so that reads still see the last write.
     ///
     /// ```
     /// # use dynamo::ring::Quorums;
@@ -213,8 +218,8 @@ impl Quorums {
         let majority = |members: usize| members / 2 + 1;
         let scaled = |number: usize| (majority(members) + number).saturating_sub(majority(n)).clamp(1, members);
         let (reading, writing) = (scaled(r), scaled(w));
-        let overlapping = if r + w > n { members + 1 - writing } else { 1 };
-        (reading.max(overlapping), writing)
+        let reading_min = if r + w > n { members + 1 - writing } else { 1 };
+        (reading.max(reading_min), writing)
     }
 
     /// Returns the smallest read and write quorum that any operation uses on a list of this length. Transactions need only a
@@ -259,23 +264,23 @@ pub struct Member {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MemberState {
-    /// Desired, but not yet in any serving preference list.
+    /// Added to the ring, but not yet in any serving list.
     Joining,
-    /// Desired and serving.
+    /// Serving, and meant to stay in the ring.
     Active,
-    /// No longer desired. The member serves its remaining partitions until they have moved.
+    /// Being removed from the ring. The member serves its remaining partitions until they have moved.
     Leaving,
 }
 
 /// The replicas of one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placement {
-    /// The serving preference list, in clockwise order. Its first member owns the partition.
+    /// The serving list, in clockwise order. Its first member is the partition's *owner*.
     pub preference: Vec<MemberIndex>,
     /// The pending list, while the partition moves.
     pub pending: Option<PendingReplicas>,
-    /// The placement epoch: the ring epoch in which either list last changed. Two documents of a ring agree about a partition if
-    /// and only if this number is equal. During a move, it identifies the step.
+    /// The placement epoch: the ring epoch in which either list last changed. Two versions of the ring document agree about a
+    /// partition if and only if this number is equal in both. Each phase of a move therefore has its own placement epoch.
     pub epoch: u64,
 }
 
@@ -306,14 +311,14 @@ pub struct Target {
     pub owners: Vec<MemberIndex>,
     /// The epoch in which this target was set, which identifies the rebalance.
     pub epoch: u64,
-    /// Number of replica moves needed to reach the target when it was set. Each is one partition copied to one new replica.
+    /// Total number of replica moves in the rebalance, as counted when the target was set. A move copies one partition to one member.
     pub replica_moves: u32,
-    /// Lower bound on the replica moves for any equally balanced placement.
+    /// Lower bound on the number of replica moves needed to reach any placement that is as well balanced as the target.
     pub replica_moves_min: u32,
 }
 
 impl Ring {
-    /// Number of partitions Q.
+    /// Returns the number of partitions, or `None` if it is invalid.
     #[must_use]
     pub fn partition_count(&self) -> Option<PartitionCount> {
         u32::try_from(self.partitions.len()).ok().and_then(|count| PartitionCount::new(count).ok())
@@ -379,8 +384,8 @@ impl Placement {
             || self.pending.as_ref().is_some_and(|pending| pending.list.contains(&index))
     }
 
-    /// Returns whether the member is in the serving or the retiring list, and so is expected to have the partition's data. A
-    /// member that is still filling is not.
+    /// Returns whether the member is in the serving or the retiring list, and so is expected to have the partition's data.
+    /// Returns `false` for a member that is only in a filling list.
     #[must_use]
     pub fn serves(&self, index: MemberIndex) -> bool {
         let is_retiring =
@@ -400,9 +405,9 @@ impl Placement {
 
     /// Returns whether this member must report the partition as synced before the filling list may serve reads.
     ///
-    /// A new member must copy the partition. If the list shrinks, the remaining members must also sync with the others, because
-    /// too few of the w members that have a write might remain. This is unnecessary if each departing member is replaced: every
-    /// new member has copied from enough of the old list to have the write.
+    /// A member that is new to the partition must always sync, to copy the data. A member of both lists must sync only if the new list
+    /// is shorter: a write is on w members of the old list, and too few of those might remain. If the list does not shrink, each
+    /// departing member is replaced by a new one, which copies from enough old members to get every write.
     #[must_use]
     pub fn must_sync(&self, index: MemberIndex) -> bool {
         let filling = self.pending.as_ref().filter(|pending| pending.phase == Phase::Filling);

@@ -1,44 +1,45 @@
-//! Transactions on a hash slot: operations that atomically read and write several of its keys on a majority of its replicas, and
-//! that depend on no particular node.
+//! Transactions on a hash slot. A transaction atomically reads and writes several keys of the slot. It needs a majority of the slot's
+//! replicas, but no particular one.
 //!
 //! Each slot is one `CASPaxos` register (Rystsov, "`CASPaxos`: Replicated State Machines without logs", 2018). The register holds
-//! only the last [batch](Proposal::items): whole objects, which are merged into the data once the batch is decided.
+//! only the last [batch](Proposal::items): the writes that one Paxos round decides. Each write is a whole *object*, which is a key's
+//! value with its version vector. Once a batch is decided, each replica merges its objects into the stored keys.
 //!
 //! 1. *Prepare.* Any replica can take over as the leader. It chooses an unused [`BallotNumber`], and has a quorum of replicas
-//!    promise to accept nothing from a lower ballot. It then re-proposes the latest batch that any of them has accepted, unless
-//!    all of them have accepted it in the same proposal.
-//! 2. *Accept.* For each batch, the leader reads the keys from a quorum, executes the program in memory, and proposes its writes.
-//!    A read-only program needs no proposal, because the read has shown that no higher ballot was promised. The leader keeps its
-//!    ballot for subsequent transactions.
-//! 3. *Decided.* Replicas store the batch apart from the data until they learn that it is decided, at the latest from the next
-//!    proposal. Until then, a read of one of its keys [waits](Record::undecided_item).
+//!    promise to accept nothing from a lower ballot. It then re-proposes the latest batch that any of those replicas has accepted,
+//!    unless their responses show that the batch is already decided.
+//! 2. *Accept.* For each batch, the leader reads the keys from a quorum, executes the transactions in memory, and proposes their
+//!    writes. A read-only transaction needs no proposal, because the read has shown that no higher ballot was promised. The leader
+//!    keeps its ballot for subsequent batches.
+//! 3. *Decided.* A replica keeps an accepted batch separate from the stored keys until it learns that the batch is decided, at the
+//!    latest from the next proposal. Until then, a read of one of the batch's keys [waits](Record::undecided_item).
 //!
-//! The read costs a round trip, which is skipped [where possible](ReplicaLists::allows_local_copies): the leader executes the program on
-//! its local copies, and replicas accept the batch only if their copies match. The leader accepts such a batch only after another
-//! replica has. Otherwise a leader with stale copies could accept a wrong batch alone, and after its crash the next leader would
-//! complete that batch. If too many replicas differ, the ballot ends, and the next ballot reads from a quorum.
+//! The quorum read costs a round trip, so it is skipped [where possible](ReplicaLists::allows_local_copies). The leader then executes
+//! the transactions on its local copies, and replicas accept the batch only if their copies match. The leader accepts such a batch
+//! only after another replica has accepted it. Otherwise a leader with stale copies could accept a wrong batch alone and crash, and
+//! the next leader would complete that batch. If too many replicas differ, the ballot ends, and the next ballot reads from a quorum.
 //!
 //! A leader that loses its ballot after proposing a batch cannot know whether the batch will be decided. It takes over again,
-//! completes any batch that it finds, and reads the keys. Their version vectors show whether the batch was applied, however many
-//! batches followed it, because garbage collection waits for transactions in progress before it prunes an entry. If it was not
-//! applied, it never will be, and its transactions are executed again.
+//! completes any batch that it finds, and reads the keys. Their version vectors show whether its own batch was applied. This holds
+//! however many batches have followed, because garbage collection waits for running transactions before it prunes a version vector.
+//! A batch that was not applied by then never will be, so the leader executes its transactions again.
 //!
-//! A proposal may displace an accepted batch that is neither the proposed batch nor its predecessor. There are two cases. Either
-//! the displaced batch was never decided, and no longer can be. Or it was decided and followed by another, and a quorum merged it
-//! into the data in the commit that accepted its successor. The replica cannot distinguish these cases, so it first
-//! [reads](Proposer::for_catch_up) the keys of the displaced batch from a quorum. Otherwise a plain read whose quorum includes no
-//! other replica with that batch could miss a write that was acknowledged before the read started.
+//! A replica that has missed messages may still hold an accepted batch B when it receives a proposal that is neither B nor the
+//! successor of B. Either B was never decided, and no longer can be. Or B was decided, and a quorum merged it into the stored keys
+//! when it accepted B's successor. The replica cannot distinguish these cases, so it [reads](Proposer::for_catch_up) the keys of B
+//! from a quorum before it discards B. Otherwise a later plain read could miss B's acknowledged writes, if this replica is the only
+//! one in that read's quorum that accepted B.
 //!
-//! While a slot's partition moves, reads use the serving list, and a batch needs a quorum of each list. Records are never copied.
-//! Before a new list serves, both lists must therefore decide one batch for each slot that has ever had one: see
-//! [`Record::is_decided_since`].
+//! While a slot's partition moves to other nodes, it has two lists of replicas: the *serving* list and a *pending* list. Reads use the
+//! serving list, and a batch needs a quorum of each list. Acceptor state is never copied between nodes. Before a new list may serve,
+//! each slot that has ever had a batch must therefore decide another batch on both lists: see [`Record::is_decided_since`].
 //!
 //! # Several slots
 //!
-//! A transaction across several slots executes in a batch of one of them, its *home slot*, and uses two-phase commit. Each other
-//! slot accepts its part as an *intent*: a batch with a [`CommitCondition`]. The home slot then decides a batch that also writes
-//! its *commit record*, a hidden key, which satisfies the condition. An intent is decided only when its condition is known to be
-//! satisfied.
+//! A transaction across several slots uses two-phase commit, coordinated by one of them, its *home slot*. First, each other slot
+//! accepts its share of the writes as an *intent*: a batch with a [`CommitCondition`]. The home slot then decides a batch with its own
+//! writes and an update of its *commit record*, a hidden key. That update satisfies the condition. An intent is decided only when its
+//! condition is known to be satisfied.
 //!
 //! * After an intent, a leader proposes nothing until the intent is committed. To abort, it abandons its ballot.
 //! * On an abort, the leader of the home slot abandons its ballot too, so that no later commit can satisfy the condition.
@@ -64,7 +65,8 @@ use bytes::Bytes;
 pub struct BallotNumber {
     /// Higher than the counter of every ballot that the leader knows of.
     pub counter: u64,
-    /// The actor for all writes in this ballot. It has a new birth, so that no ballot is ever used twice.
+    /// The writer ID that version vectors record for all writes in this ballot. A leader creates a new actor for each ballot, so
+    /// that no ballot is ever used twice.
     pub actor: Actor,
 }
 
@@ -107,14 +109,14 @@ impl Item {
     }
 }
 
-/// The condition of an intent: that a particular attempt of a cross-slot transaction commits.
+/// The condition under which an intent commits. It identifies one execution of a cross-slot transaction: a retry has a new condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommitCondition {
     /// The home slot.
     pub home: u16,
-    /// The only ballot of the home slot in which the attempt can commit.
+    /// The only ballot of the home slot in which this execution can commit.
     pub ballot: BallotNumber,
-    /// The counter of that ballot's actor in the commit record after the commit.
+    /// The commit raises the entry for `ballot.actor` in the commit record's version vector to this value.
     pub counter: u64,
 }
 
@@ -133,7 +135,7 @@ pub struct Proposal {
     pub ballot: BallotNumber,
     /// The proposal's sequence number in this ballot.
     pub number: u64,
-    /// The placement epoch of the lists that must accept the proposal.
+    /// The version of the replica lists that must accept the proposal: the ring epoch in which they last changed.
     pub placement_epoch: u64,
     /// The batch's ID, which stays the same when another leader re-proposes it.
     pub id: BatchId,
@@ -141,7 +143,8 @@ pub struct Proposal {
     pub items: Vec<Item>,
     /// The previous decided batch.
     pub previous_batch: Option<BatchId>,
-    /// The keys of the previous batch. For replicas that have not accepted that batch, their current objects are included.
+    /// The keys of the previous batch. If the recipient may not have accepted that batch, each item also has the key's current
+    /// object.
     pub previous_writes: Vec<Item>,
     /// If set, the batch is an intent: acceptance by a quorum does not decide it.
     pub condition: Option<CommitCondition>,

@@ -1,8 +1,8 @@
-//! The wait queue of the clients that are blocked on one key, ordered by when they started to wait.
+//! The wait queue of the clients that are blocked on one key, for example in `BLPOP`, ordered by when they started to wait.
 //!
-//! One replica of the key maintains the queue. It wakes as many clients as the key has items, longest-waiting first.
-//! Each woken client has a short time to take an item, and does so after the clients ahead of it. If a woken client
-//! finds nothing because another client was faster, it re-enters the queue at the same position.
+//! One replica of the key maintains the queue. It wakes as many clients as the key has items, longest-waiting first. A woken client
+//! then has a short time to *arrive*: to submit its request to take an item. It must wait for the woken clients ahead of it to arrive
+//! first. If it finds nothing because another client was faster, it re-enters the queue at the same position.
 
 use std::collections::BTreeMap;
 
@@ -14,17 +14,19 @@ pub const WAKEUP_TIMEOUT_MS: u64 = 100;
 /// A wait queue of blocked clients. `T` identifies a client.
 #[derive(Debug)]
 pub struct WaitQueue<T> {
-    /// Ordered by when the client started to wait, in milliseconds since 1970.
+    /// The key is the position in the queue: `since_ms`, the Unix time at which the client started to wait, and the client.
     waiting: BTreeMap<(u64, T), Waiter>,
-    /// Hash of an object for which a client was woken but found nothing to take. No client is woken for that object again.
+    /// The hash of the key's stored state (its *object*) for which a client was woken but found nothing to take. No client is woken
+    /// while the key has this hash.
     unusable_hash: Option<u64>,
-    /// Whether a client may have been woken and not left yet. `is_empty_at` recomputes it.
+    /// Set when a client is woken. It stays set after that client has left, until `is_empty_at` recomputes it.
     has_woken: bool,
     wakeup_timeout_ms: u64,
 }
 
 #[derive(Debug, Default)]
 struct Waiter {
+    /// When the client last entered the queue or renewed its entry.
     entered_ms: u64,
     woken_ms: Option<u64>,
     /// Hash of the key's object when the client was woken.
@@ -35,8 +37,9 @@ struct Waiter {
 
 impl Waiter {
     fn is_expired(&self, now_ms: u64, wakeup_timeout_ms: u64) -> bool {
-        let woken = self.woken_ms.is_some_and(|woken_ms| now_ms.saturating_sub(woken_ms) >= wakeup_timeout_ms);
-        woken || now_ms.saturating_sub(self.entered_ms) >= ENTRY_TTL_MS
+        let has_missed_wakeup =
+            self.woken_ms.is_some_and(|woken_ms| now_ms.saturating_sub(woken_ms) >= wakeup_timeout_ms);
+        has_missed_wakeup || now_ms.saturating_sub(self.entered_ms) >= ENTRY_TTL_MS
     }
 }
 
@@ -55,10 +58,11 @@ impl<T> WaitQueue<T> {
 }
 
 impl<T: Ord + Clone> WaitQueue<T> {
-    /// Adds a client to the queue, or renews its entry.
+    /// Adds a client that has been waiting since `since_ms`, or renews its entry.
     pub fn enter(&mut self, since_ms: u64, client: T, now_ms: u64) {
-        let before = self.waiting.insert((since_ms, client), Waiter { entered_ms: now_ms, ..Waiter::default() });
-        self.unusable_hash = before.and_then(|before| before.woken_for_hash).or(self.unusable_hash);
+        let previous = self.waiting.insert((since_ms, client), Waiter { entered_ms: now_ms, ..Waiter::default() });
+        // A woken client re-enters only if it found nothing to take.
+        self.unusable_hash = previous.and_then(|previous| previous.woken_for_hash).or(self.unusable_hash);
     }
 
     /// Removes a client that has taken an item or stopped waiting.
@@ -72,18 +76,18 @@ impl<T: Ord + Clone> WaitQueue<T> {
         if items == 0 || self.unusable_hash == Some(object_hash) {
             return Vec::new();
         }
-        let (mut left, mut woken, mut expired) = (items, Vec::new(), Vec::new());
-        for (position, waiting) in &mut self.waiting {
-            if left == 0 {
+        let (mut items_left, mut woken, mut expired) = (items, Vec::new(), Vec::new());
+        for (position, waiter) in &mut self.waiting {
+            if items_left == 0 {
                 break;
             }
-            if waiting.is_expired(now_ms, self.wakeup_timeout_ms) {
+            if waiter.is_expired(now_ms, self.wakeup_timeout_ms) {
                 expired.push(position.clone());
                 continue;
             }
-            left -= 1;
-            if waiting.woken_ms.is_none() {
-                (waiting.woken_ms, waiting.woken_for_hash) = (Some(now_ms), Some(object_hash));
+            items_left -= 1;
+            if waiter.woken_ms.is_none() {
+                (waiter.woken_ms, waiter.woken_for_hash) = (Some(now_ms), Some(object_hash));
                 woken.push(position.1.clone());
             }
         }
@@ -99,7 +103,7 @@ impl<T: Ord + Clone> WaitQueue<T> {
     pub fn has_active_wakeup(&self, now_ms: u64) -> bool {
         self.waiting
             .values()
-            .any(|waiting| waiting.woken_ms.is_some() && !waiting.is_expired(now_ms, self.wakeup_timeout_ms))
+            .any(|waiter| waiter.woken_ms.is_some() && !waiter.is_expired(now_ms, self.wakeup_timeout_ms))
     }
 
     /// Returns whether a woken client must wait before it takes an item, because a client ahead of it was woken too and has not
@@ -107,26 +111,24 @@ impl<T: Ord + Clone> WaitQueue<T> {
     #[must_use]
     pub fn must_wait(&self, since_ms: u64, client: T, now_ms: u64) -> bool {
         let position = (since_ms, client);
-        let is_awaited = |waiting: &Waiter| {
-            waiting.woken_ms.is_some()
-                && !waiting.has_arrived
-                && !waiting.is_expired(now_ms, self.wakeup_timeout_ms)
+        let is_awaited = |waiter: &Waiter| {
+            waiter.woken_ms.is_some() && !waiter.has_arrived && !waiter.is_expired(now_ms, self.wakeup_timeout_ms)
         };
-        self.waiting.get(&position).is_some_and(|waiting| waiting.woken_ms.is_some())
-            && self.waiting.range(..position).any(|(_, waiting)| is_awaited(waiting))
+        self.waiting.get(&position).is_some_and(|waiter| waiter.woken_ms.is_some())
+            && self.waiting.range(..position).any(|(_, waiter)| is_awaited(waiter))
     }
 
     /// Records that a woken client has arrived to take an item, so that the clients behind it may proceed.
     pub fn mark_arrived(&mut self, since_ms: u64, client: T) {
-        if let Some(waiting) = self.waiting.get_mut(&(since_ms, client)) {
-            waiting.has_arrived = true;
+        if let Some(waiter) = self.waiting.get_mut(&(since_ms, client)) {
+            waiter.has_arrived = true;
         }
     }
 
     /// Removes the clients that have timed out, and returns whether the queue is then empty.
     pub fn is_empty_at(&mut self, now_ms: u64) -> bool {
-        self.waiting.retain(|_, waiting| !waiting.is_expired(now_ms, self.wakeup_timeout_ms));
-        self.has_woken = self.waiting.values().any(|waiting| waiting.woken_ms.is_some());
+        self.waiting.retain(|_, waiter| !waiter.is_expired(now_ms, self.wakeup_timeout_ms));
+        self.has_woken = self.waiting.values().any(|waiter| waiter.woken_ms.is_some());
         self.waiting.is_empty()
     }
 
@@ -136,7 +138,7 @@ impl<T: Ord + Clone> WaitQueue<T> {
         self.waiting.is_empty()
     }
 
-    /// Returns whether a client may have been woken and not left yet.
+    /// Returns whether the queue may contain a woken client. The result can be a false positive until the next `is_empty_at`.
     #[must_use]
     pub fn has_woken(&self) -> bool {
         self.has_woken
@@ -145,6 +147,7 @@ impl<T: Ord + Clone> WaitQueue<T> {
 
 #[cfg(test)]
 mod tests {
+    // The calls are `enter(since_ms, client, now_ms)`, `wake(items, object_hash, now_ms)` and `must_wait(since_ms, client, now_ms)`.
     use super::*;
 
     #[test]
@@ -159,10 +162,10 @@ mod tests {
         assert_eq!(queue.wake(2, 2, 33), ["b"]);
         queue.leave(10, "a");
         assert!(queue.wake(1, 3, 34).is_empty(), "a took one item, and the other is reserved for b");
-        // Another client was faster than b, which keeps its position.
+        // Another client takes the item before b does. Client b re-enters at its old position.
         queue.enter(20, "b", 40);
         assert_eq!(queue.wake(1, 4, 41), ["b"]);
-        // The key holds nothing that these clients can take.
+        // Client b finds nothing in the object with hash 4, so no client is woken until the hash changes.
         queue.enter(20, "b", 50);
         assert!(queue.wake(1, 4, 51).is_empty());
         assert_eq!(queue.wake(1, 5, 52), ["b"]);

@@ -1,8 +1,11 @@
-//! Tests objects against an oracle. Several replicas and clients put, get, exchange and lose state in random order. Every object
-//! must hold exactly the writes that are concurrent in the explicit causal history.
+//! Tests objects (dotted version vector sets) against an oracle. Replicas and clients put, get, exchange and lose state in random
+//! order. Every object must hold exactly its *siblings*: the known writes that no other known write has replaced.
 //!
-//! The oracle does not use dots, counters or contexts. For every write, it records the set of writes that the client had seen.
-//! For every replica, it records the set of known writes, whose maximal elements are the siblings.
+//! An object identifies a write by a *dot*: an actor and a counter. An *actor* is a node's ID (`incarnation`) plus a `birth` number,
+//! which the node renews after it loses state. A *context* is the version vector that a client reads and passes to its next write.
+//!
+//! The oracle uses none of these. For every write, it records the set of writes that the client had seen. For every replica, it
+//! records the set of known writes, whose maximal elements are the siblings.
 
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -12,6 +15,10 @@ use std::collections::BTreeSet;
 
 const REPLICAS: usize = 4;
 const CLIENTS: usize = 3;
+/// The node ID of the fallback. Each replica's node ID is its index.
+const FALLBACK_INCARNATION: u64 = 99;
+/// Maximum number of version vector entries that one step prunes.
+const PRUNED_ENTRIES_MAX: usize = 5;
 
 /// Writes are numbered in the order in which they happen. The number is also the written value.
 type Event = u64;
@@ -37,15 +44,15 @@ enum Step {
     /// An object that was sent arrives.
     Arrive { message: usize, replica: usize },
     /// A fallback coordinates a write for a key for which it has no state, and sends the result.
-    PutElsewhere { client: usize },
+    PutAtFallback { client: usize },
     /// A replica restarts from its last saved state, and loses all later changes.
     Restart { replica: usize },
     /// A replica makes its current state durable.
     Save { replica: usize },
     /// A replica drops the partition. Its earlier writes may come back from other replicas.
     Wipe { replica: usize },
-    /// The leader coordinates the pruning of its obsolete version vector entries. The removal reaches only the replicas whose
-    /// bits are set.
+    /// The replica `leader` prunes its obsolete version vector entries. The pruning reaches only the replicas whose bits are set
+    /// in `reached`.
     Prune { leader: usize, reached: u8 },
 }
 
@@ -60,7 +67,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => replica.clone().prop_map(|replica| Step::Overwrite { replica }),
         4 => replica.clone().prop_map(|replica| Step::Send { replica }),
         5 => (any::<usize>(), replica.clone()).prop_map(|(message, replica)| Step::Arrive { message, replica }),
-        1 => client.prop_map(|client| Step::PutElsewhere { client }),
+        1 => client.prop_map(|client| Step::PutAtFallback { client }),
         1 => replica.clone().prop_map(|replica| Step::Restart { replica }),
         1 => replica.clone().prop_map(|replica| Step::Save { replica }),
         1 => replica.clone().prop_map(|replica| Step::Wipe { replica }),
@@ -70,16 +77,16 @@ fn step() -> impl Strategy<Value = Step> {
 
 /// An object, and the events that this copy knows according to the oracle.
 #[derive(Clone, Default)]
-struct Copy {
+struct TrackedObject {
     object: Object,
     known: History,
 }
 
 #[derive(Clone, Default)]
 struct Replica {
-    now: Copy,
-    saved: Copy,
-    /// Births below this one belong to a state that was partly lost.
+    current: TrackedObject,
+    saved: TrackedObject,
+    /// The replica must not reuse an actor with a lower birth number, because it may have lost some of that actor's writes.
     birth_floor: u64,
 }
 
@@ -93,10 +100,10 @@ struct Client {
 struct World {
     replicas: [Replica; REPLICAS],
     clients: [Client; CLIENTS],
-    network: Vec<Copy>,
+    network: Vec<TrackedObject>,
     /// For each event, the events that its client had seen. These sets are transitively closed.
     past: Vec<History>,
-    actor_ids: u64,
+    last_birth: u64,
 }
 
 impl World {
@@ -106,7 +113,7 @@ impl World {
         known.difference(&replaced).copied().collect()
     }
 
-    fn check(&self, copy: &Copy) {
+    fn check(&self, copy: &TrackedObject) {
         let found: Vec<Event> = copy.object.siblings().map(|(_, value)| event_of(value)).collect();
         let expected = self.siblings(&copy.known);
         assert_eq!(found.iter().copied().collect::<History>(), expected);
@@ -120,37 +127,37 @@ impl World {
         assert_eq!(Object::decode(encoded), Ok(copy.object.clone()));
     }
 
-    fn birth(&mut self) -> u64 {
-        self.actor_ids += 1;
-        self.actor_ids
+    fn next_birth(&mut self) -> u64 {
+        self.last_birth += 1;
+        self.last_birth
     }
 
-    /// Returns the replica's existing actor if its state is complete, and a new actor otherwise.
+    /// Returns the replica's existing actor if it may be reused, and a new actor otherwise.
     fn actor(&mut self, replica: usize) -> Actor {
         let incarnation = replica as u64;
-        let Replica { now, birth_floor, .. } = &self.replicas[replica];
-        let own = now.object.own_actor(incarnation, |actor| actor.birth >= *birth_floor);
-        own.unwrap_or_else(|| Actor { incarnation, birth: self.birth() })
+        let Replica { current, birth_floor, .. } = &self.replicas[replica];
+        let own = current.object.own_actor(incarnation, |actor| actor.birth >= *birth_floor);
+        own.unwrap_or_else(|| Actor { incarnation, birth: self.next_birth() })
     }
 
-    /// Models the protocol of `dynamo::collect` for live objects.
+    /// Models how `dynamo::collect` prunes version vector entries: only once every replica has replaced the writes of those entries.
     fn prune(&mut self, leader: usize, reached: u8) {
         let is_replica = |incarnation| incarnation < REPLICAS as u64;
-        let prunable = self.replicas[leader].now.object.prunable_entries(is_replica, 5);
-        if !self.replicas.iter().all(|replica| replica.now.object.has_replaced(&prunable)) {
+        let prunable = self.replicas[leader].current.object.prunable_entries(is_replica, PRUNED_ENTRIES_MAX);
+        if !self.replicas.iter().all(|replica| replica.current.object.has_replaced(&prunable)) {
             return;
         }
-        // By now, all messages in flight have arrived, and contained nothing new.
+        // The real protocol waits until all messages in flight have arrived. Model that by discarding them.
         self.network.clear();
         for (at, replica) in self.replicas.iter_mut().enumerate() {
-            replica.saved = replica.now.clone();
+            replica.saved = replica.current.clone();
             if reached >> at & 1 == 1 {
-                replica.now.object = replica.now.object.pruned(&prunable, is_replica);
+                replica.current.object = replica.current.object.pruned(&prunable, is_replica);
             }
         }
     }
 
-    fn put(&mut self, copy: &mut Copy, actor: Actor, client: &Client) {
+    fn put(&mut self, copy: &mut TrackedObject, actor: Actor, client: &Client) {
         let event = self.past.len() as Event;
         self.past.push(client.seen.clone());
         copy.object = copy.object.put(actor, &client.context, value_of(event));
@@ -160,12 +167,12 @@ impl World {
 
     fn put_at(&mut self, replica: usize, client: &Client) {
         let actor = self.actor(replica);
-        let mut copy = std::mem::take(&mut self.replicas[replica].now);
+        let mut copy = std::mem::take(&mut self.replicas[replica].current);
         self.put(&mut copy, actor, client);
-        self.replicas[replica].now = copy;
+        self.replicas[replica].current = copy;
     }
 
-    fn take(&mut self, step: Step) {
+    fn apply(&mut self, step: Step) {
         match step {
             Step::Get { client, replica } => self.clients[client] = self.read(replica),
             Step::GetMore { client, replica } => {
@@ -178,49 +185,49 @@ impl World {
             Step::PutBlind { replica } => self.put_at(replica, &Client::default()),
             Step::Overwrite { replica } => {
                 let everything = self.read(replica);
-                let by_context = self.replicas[replica].now.object.clone();
+                let before = self.replicas[replica].current.object.clone();
                 self.put_at(replica, &everything);
-                let after = &self.replicas[replica].now.object;
+                let after = &self.replicas[replica].current.object;
                 let Some((dot, value)) = after.siblings().next() else { panic!("nothing was written") };
-                assert_eq!(by_context.overwrite(dot.actor, value.clone()), *after);
+                assert_eq!(before.overwrite(dot.actor, value.clone()), *after);
                 assert_eq!(after.sibling_count(), 1);
             }
-            Step::Send { replica } => self.network.push(self.replicas[replica].now.clone()),
+            Step::Send { replica } => self.network.push(self.replicas[replica].current.clone()),
             Step::Arrive { message, replica } => {
                 if let Some(sent) = self.network.len().checked_sub(1).map(|last| message % (last + 1)) {
                     let sent = self.network[sent].clone();
-                    receive(&mut self.replicas[replica].now, &sent);
+                    receive(&mut self.replicas[replica].current, &sent);
                 }
             }
-            Step::PutElsewhere { client } => {
-                let actor = Actor { incarnation: 99, birth: self.birth() };
-                let mut copy = Copy::default();
+            Step::PutAtFallback { client } => {
+                let actor = Actor { incarnation: FALLBACK_INCARNATION, birth: self.next_birth() };
+                let mut copy = TrackedObject::default();
                 self.put(&mut copy, actor, &self.clients[client].clone());
                 self.network.push(copy);
             }
             Step::Restart { replica } => {
-                let floor = self.actor_ids + 1;
+                let floor = self.last_birth + 1;
                 let replica = &mut self.replicas[replica];
-                replica.now = replica.saved.clone();
+                replica.current = replica.saved.clone();
                 replica.birth_floor = floor;
             }
-            Step::Save { replica } => self.replicas[replica].saved = self.replicas[replica].now.clone(),
+            Step::Save { replica } => self.replicas[replica].saved = self.replicas[replica].current.clone(),
             Step::Prune { leader, reached } => self.prune(leader, reached),
             Step::Wipe { replica } => {
-                self.replicas[replica] = Replica { birth_floor: self.actor_ids + 1, ..Replica::default() };
+                self.replicas[replica] = Replica { birth_floor: self.last_birth + 1, ..Replica::default() };
             }
         }
     }
 
     fn read(&self, replica: usize) -> Client {
-        let Copy { object, known } = &self.replicas[replica].now;
+        let TrackedObject { object, known } = &self.replicas[replica].current;
         let context = object.context();
         assert_eq!(Context::decode(&context.encode()), Ok(context.clone()));
         Client { context, seen: known.clone() }
     }
 }
 
-fn receive(copy: &mut Copy, sent: &Copy) {
+fn receive(copy: &mut TrackedObject, sent: &TrackedObject) {
     copy.object = copy.object.merge(&sent.object);
     copy.known.extend(&sent.known);
 }
@@ -241,30 +248,30 @@ fn event_of(value: &Value) -> Event {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1500))]
 
-    /// After every step, each replica and message holds exactly the maximal elements of its history. After all remaining copies
-    /// are merged, the result is the same in any order.
+    /// After every step, each replica and message holds exactly the maximal elements of its history. Merging all remaining
+    /// copies gives the same result in either order.
     #[test]
     fn siblings_are_the_maximal_elements_of_the_history(steps in prop::collection::vec(step(), 1..120)) {
         let mut world = World::default();
         for step in steps {
-            world.take(step);
+            world.apply(step);
             for replica in &world.replicas {
-                world.check(&replica.now);
+                world.check(&replica.current);
             }
             if let Some(sent) = world.network.last() {
                 world.check(sent);
             }
         }
-        let forward = world.replicas.iter().map(|replica| &replica.now).chain(&world.network);
-        let mut all = Copy::default();
+        let forward = world.replicas.iter().map(|replica| &replica.current).chain(&world.network);
+        let mut all = TrackedObject::default();
         forward.clone().for_each(|copy| receive(&mut all, copy));
-        let mut backward = Copy::default();
+        let mut backward = TrackedObject::default();
         forward.collect::<Vec<_>>().into_iter().rev().for_each(|copy| receive(&mut backward, copy));
         world.check(&all);
         prop_assert_eq!(&all.object, &backward.object);
         prop_assert_eq!(all.object.encode(), backward.object.encode());
         for replica in &world.replicas {
-            prop_assert_eq!(all.object.merge(&replica.now.object), all.object.clone());
+            prop_assert_eq!(all.object.merge(&replica.current.object), all.object.clone());
         }
     }
 
@@ -273,17 +280,17 @@ proptest! {
     fn the_last_writer_is_the_newest_sibling(steps in prop::collection::vec(step(), 1..60), now_ms in 0u64..60) {
         let mut world = World::default();
         for step in steps {
-            world.take(step);
+            world.apply(step);
         }
-        for Replica { now, .. } in &world.replicas {
-            let newest = world.siblings(&now.known).last().copied();
+        for Replica { current, .. } in &world.replicas {
+            let newest = world.siblings(&current.known).last().copied();
             let expected = newest.map(value_of).filter(|value| {
                 value.payload != Payload::Tombstone && value.expires_at_ms.is_none_or(|at| at > now_ms)
             });
-            let visible = now.object.visible(now_ms);
+            let visible = current.object.visible(now_ms);
             let shown = visible.map(|visible| (Payload::Bytes(visible.string()), visible.expires_at_ms));
             prop_assert_eq!(shown, expected.map(|value| (value.payload, value.expires_at_ms)));
-            prop_assert_eq!(now.object.max_timestamp(), newest.map(Hlc));
+            prop_assert_eq!(current.object.max_timestamp(), newest.map(Hlc));
         }
     }
 }

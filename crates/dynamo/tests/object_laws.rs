@@ -1,11 +1,14 @@
-//! Laws that hold for arbitrary objects: merging is a join, and objects are equal exactly if their encodings are.
+//! Property tests for `Object`, the state of one key: its concurrent values (*siblings*) and a version vector (its *context*).
+//!
+//! An *actor* is a writer's ID in version vectors. It consists of a node's ID (`incarnation`) and a number that the node never reuses
+//! (`birth`). A *dot* identifies one write, by its actor and a counter. A context *covers* a dot if it includes that write.
 
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Context, Object, Payload, Value};
 use proptest::prelude::*;
 
-/// Few actors and small counters, so that objects often overlap.
+/// Generates one of only six actors, so that random objects often share actors.
 fn actor() -> impl Strategy<Value = Actor> {
     (0u64..3, 1u64..3).prop_map(|(incarnation, birth)| Actor { incarnation, birth })
 }
@@ -27,8 +30,8 @@ fn value() -> impl Strategy<Value = Value> {
     })
 }
 
-/// Applies arbitrary puts with arbitrary actors and contexts. This includes states that no correct run produces, such as a dot
-/// with two values, or contexts that cover nonexistent events.
+/// Generates an object by applying puts with arbitrary actors and contexts. The results include states that no correct run produces,
+/// such as a dot with two values, or a context that covers writes that never happened.
 fn object() -> impl Strategy<Value = Object> {
     prop::collection::vec((actor(), context(), value()), 0..8).prop_map(|puts| {
         puts.into_iter()
@@ -49,7 +52,7 @@ proptest! {
     }
 
     #[test]
-    fn objects_are_equal_exactly_if_their_encodings_are(a in object(), b in object()) {
+    fn objects_are_equal_if_and_only_if_their_encodings_are_equal(a in object(), b in object()) {
         prop_assert_eq!(a == b, a.encode() == b.encode());
     }
 
@@ -58,15 +61,16 @@ proptest! {
         object in object(), actor in actor(), context in context(), value in value()
     ) {
         let after = object.put(actor, &context, value.clone());
-        for (dot, before) in object.siblings() {
-            let kept = after.siblings().any(|(kept, value)| kept == dot && value == before);
-            prop_assert_eq!(kept, !context.covers(dot));
+        for (dot, old_value) in object.siblings() {
+            let is_kept = after.siblings().any(|(other_dot, value)| other_dot == dot && value == old_value);
+            prop_assert_eq!(is_kept, !context.covers(dot));
         }
         let dot_counter = object.context().get(actor).max(context.get(actor)) + 1;
         let (written, _): (Vec<_>, Vec<_>) = after.siblings().partition(|(dot, _)| !object.context().covers(*dot));
         prop_assert_eq!(written.len(), 1);
-        prop_assert_eq!((written[0].0.actor, written[0].0.counter), (actor, dot_counter));
-        prop_assert_eq!(written[0].1, &value);
+        let (new_dot, new_value) = written[0];
+        prop_assert_eq!((new_dot.actor, new_dot.counter), (actor, dot_counter));
+        prop_assert_eq!(new_value, &value);
     }
 
     #[test]
@@ -81,8 +85,9 @@ proptest! {
         }
     }
 
+    /// A value is live if it is neither a tombstone nor expired. `visible` returns the value that clients see.
     #[test]
-    fn object_is_live_exactly_if_a_sibling_is(object in object(), now_ms in 0u64..5) {
+    fn object_is_live_if_and_only_if_it_has_a_live_sibling(object in object(), now_ms in 0u64..5) {
         let values = || object.siblings().map(|(_, value)| value);
         prop_assert_eq!(object.is_live_at(now_ms), values().any(|value| value.is_live_at(now_ms)));
         if object.visible(now_ms).is_some() {

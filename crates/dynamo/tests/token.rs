@@ -1,12 +1,15 @@
-//! Tests tokens against published test vectors and naive implementations of the definitions.
+//! Tests tokens against published test vectors and naive implementations.
+//!
+//! A *token* is a key's 64-bit position on the ring. Its top 14 bits are the key's hash slot, and its low 50 bits are a keyed hash.
+//! A *partition* is one of the equal ranges into which the tokens are divided.
 
 use dynamo::token::{
     HashKey, PartitionCount, PartitionCountError, SLOTS, Token, first_token, last_token, partition, slot,
 };
 use proptest::prelude::*;
 
-/// Outputs of SipHash-1-3 for the messages "", 00, 00 01, 00 01 02 … under the reference key, as in the tests of the
-/// Rust standard library, whose hasher this is.
+/// Outputs of SipHash-1-3 for the messages "", 00, 00 01, 00 01 02 … under [`reference_key`]. They are taken from the tests
+/// of the Rust standard library, which uses the same hash function.
 const SIPHASH_1_3: [u64; 64] = [
     0xabac_0158_050f_c4dc,
     0xc9f4_9bf3_7d57_ca93,
@@ -116,11 +119,11 @@ fn hash_tags_follow_the_redis_specification() {
 
 #[test]
 fn the_low_bits_of_a_token_are_siphash_1_3() {
-    let low = (1_u64 << 50) - 1;
+    let low_bits = (1_u64 << 50) - 1;
     for (length, output) in SIPHASH_1_3.into_iter().enumerate() {
         let message: Vec<u8> = (0..length).map(|byte| byte as u8).collect();
         let token = Token::of(&reference_key(), &message);
-        assert_eq!(token.0 & low, output & low, "of {length} bytes");
+        assert_eq!(token.0 & low_bits, output & low_bits, "of {length} bytes");
         assert_eq!(token.slot(), slot(&message));
     }
 }
@@ -133,7 +136,7 @@ fn keys_with_same_tag_share_a_slot_but_not_a_token() {
 }
 
 #[test]
-fn a_partition_count_is_a_power_of_two_in_bounds() {
+fn a_partition_count_is_a_power_of_two_from_16_to_16384() {
     for count in [16, 32, 1024, 16384] {
         assert_eq!(PartitionCount::new(count).map(PartitionCount::get), Ok(count));
     }
@@ -148,12 +151,14 @@ fn a_hash_key_is_written_as_hexadecimal_digits() {
     assert_eq!(serde_json::to_string(&reference_key()).unwrap(), text);
     assert_eq!(serde_json::from_str::<HashKey>(text).unwrap(), reference_key());
     assert_eq!(serde_json::from_str::<HashKey>(&text.to_uppercase()).unwrap(), reference_key());
-    let signed = "+00102030405060708090a0b0c0d0e0f";
-    assert_eq!(signed.len(), 32);
-    for wrong in ["", "00", signed, "000102030405060708090a0b0c0d0e0g", "000102030405060708090a0b0c0d0e0f00"] {
+    let with_plus_sign = "+00102030405060708090a0b0c0d0e0f";
+    assert_eq!(with_plus_sign.len(), 32);
+    for wrong in
+        ["", "00", with_plus_sign, "000102030405060708090a0b0c0d0e0g", "000102030405060708090a0b0c0d0e0f00"]
+    {
         assert!(wrong.parse::<HashKey>().is_err(), "{wrong:?}");
     }
-    assert_eq!(format!("{:?}", reference_key()), "HashKey(..)", "logs do not show it");
+    assert_eq!(format!("{:?}", reference_key()), "HashKey(..)", "logs must not reveal the hash key");
 }
 
 proptest! {
@@ -174,7 +179,7 @@ proptest! {
     }
 
     #[test]
-    fn partitions_are_equal_arcs_without_gaps(token in any::<u64>(), bits in 4_u32..=14) {
+    fn partitions_are_equal_ranges_without_gaps(token in any::<u64>(), bits in 4_u32..=14) {
         let count = PartitionCount::new(1 << bits).unwrap();
         let p = partition(Token(token), count);
         prop_assert!(p < count.get());

@@ -1,4 +1,7 @@
-//! The minimal interface that a node needs from a storage engine.
+//! The minimal interface that a node needs from a storage engine. The production engine uses fjall, an LSM-tree library.
+//!
+//! A key's *token* is its 64-bit position on the ring. The engine may split [`Keyspace::Data`] by token into *shards*, each of which
+//! is a separate LSM tree.
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -15,9 +18,10 @@ pub enum Keyspace {
     Data,
     /// Hints: objects stored on behalf of other members.
     Hints,
-    /// The node's own metadata, such as its ring, the progress of partition moves, and the actor IDs that it has reserved.
+    /// The node's own metadata, such as its ring, the progress of partition moves, and the writer IDs that it has reserved for
+    /// version vectors.
     Meta,
-    /// The transaction record of each hash slot, keyed by slot number (2 bytes, big endian).
+    /// The Paxos acceptor state of each hash slot, keyed by slot number (2 bytes, big endian).
     Slots,
 }
 
@@ -143,8 +147,9 @@ pub struct Page {
 /// A visitor that receives the key and the value of each item.
 pub type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
-/// Page limits for the default implementation of `Engine::visit`.
+/// Number of items that the default implementation of `Engine::visit` scans at a time.
 const VISIT_ITEMS: usize = 64;
+/// Number of bytes that the default implementation of `Engine::visit` scans at a time.
 const VISIT_BYTES: usize = 64 << 10;
 
 /// Free and total disk space.
@@ -159,15 +164,15 @@ pub struct DiskSpace {
 /// An engine's disk usage, as measured about a second ago.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskUsage {
-    /// Size of all tables, including those that a compaction is writing or has replaced.
+    /// Size of all SST files, including those that a compaction is writing or has replaced.
     pub table_bytes: u64,
-    /// Size of all journals.
+    /// Size of all journals (write-ahead logs).
     pub journal_bytes: u64,
-    /// Estimated space that deleted and overwritten entries occupy in tables.
+    /// Estimated space that deleted and overwritten entries occupy in SST files.
     pub garbage_bytes: u64,
     /// Free bytes that new writes must leave for compaction and deletions.
     pub reserved_bytes: u64,
-    /// Number of complete shards. Zero means that the data is still in one unsharded tree.
+    /// Number of shards that have received all their keys. Zero means that the data is still in one unsharded tree.
     pub shards: u64,
     /// Number of full compactions since the engine was opened.
     pub full_compactions: u64,
@@ -191,7 +196,7 @@ pub struct LiveDataReport<'a> {
     pub hints: LiveData,
     /// The node refuses writes when [`Engine::disk`] reports fewer free bytes than this.
     pub reserve_bytes: u64,
-    /// Whether the store may be split into shards. Versions before 0.6.0 cannot open a split store.
+    /// Whether the engine may split the data into shards. Versions before 0.6.0 cannot open sharded data.
     pub may_split: bool,
 }
 
@@ -206,8 +211,8 @@ pub enum EngineError {
         /// The underlying error message.
         reason: String,
     },
-    /// Acknowledged data is missing or corrupt. The remaining data was neither opened nor changed, and must not be served as if
-    /// it were complete. The node can stay up, report the corruption, and discard the data once other replicas have all of it.
+    /// Acknowledged data is missing or corrupt. The engine did not open, and changed nothing. The remaining data must not be served
+    /// as if it were complete. The node can stay up, report the corruption, and discard its data once other replicas have all of it.
     #[error("the stored data is corrupt: {0}")]
     Corrupt(String),
     /// A key is empty or longer than [`KEY_BYTES_MAX`]. Nothing was written.
@@ -343,8 +348,8 @@ pub trait RangeSnapshot: Send + Sync {
     /// [`EngineError::Read`].
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
-    /// Passes the items to `visitor` in key order until it returns `Break`. Starts after the key `after`, or at the beginning if
-    /// that is `None`.
+    /// Passes the items to `visitor` in key order until it returns `Break`. Starts after the key `after`. If `after` is `None`,
+    /// starts at the first key.
     ///
     /// # Errors
     /// [`EngineError::Read`].

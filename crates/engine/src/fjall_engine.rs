@@ -1,4 +1,8 @@
 //! The on-disk engine, built on fjall, a log-structured merge tree (LSM tree).
+//!
+//! A store has one LSM tree for each [`Keyspace`]. User data starts in a single *unsharded* tree. Once the node allows it, the *split*
+//! moves that data, in the background, into `SHARDS` trees by token range: the *shards*. Versions before 0.6.0 cannot read a split
+//! store.
 
 use crate::accounting::Accounting;
 use crate::compaction::{self, Compactions};
@@ -26,7 +30,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-/// Maximum number of threads for the full scan at startup.
+/// Maximum number of threads with which the node scans all keys at startup.
 const SCAN_THREADS_MAX: usize = 8;
 /// Minimum write buffer size, regardless of the options.
 const WRITE_BUFFER_BYTES_MIN: u64 = 1 << 20;
@@ -43,8 +47,8 @@ pub struct FjallOptions {
     /// Write buffer size, in bytes. Flushing starts when all memtables together reach three times this size, and commits stall at
     /// five times.
     pub write_buffer_bytes: u64,
-    /// Maximum total size of sealed journals, in bytes. Above it, all memtables are flushed so that the journals can be deleted.
-    /// Small stores use a lower limit.
+    /// Maximum total size of sealed journals (write-ahead log files that are no longer appended to), in bytes. Above it, all memtables
+    /// are flushed so that the journals can be deleted. Small stores use a lower limit.
     pub journal_bytes_max: u64,
 }
 
@@ -54,8 +58,8 @@ impl Default for FjallOptions {
     }
 }
 
-/// A callback that runs before a store switches to a layout that versions before 0.6.0 cannot read. If it fails, the store is not
-/// split and the engine is marked as broken.
+/// A callback that runs before a store is split into shards. If the callback fails, the store is not split and the engine is marked as
+/// broken.
 pub type BeforeSplit = Box<dyn FnOnce() -> io::Result<()> + Send>;
 
 /// A store in a directory. All its trees share one journal (write-ahead log), and a commit is one write to that journal and one
@@ -64,13 +68,15 @@ pub type BeforeSplit = Box<dyn FnOnce() -> io::Result<()> + Send>;
 /// The engine works around these properties of fjall 3.1:
 /// * After a failed write, fjall rejects all further writes. The node therefore checks [`Engine::health`] and keeps the disk from
 ///   filling up.
-/// * It panics on keys that it cannot store, so they are rejected here.
+/// * It panics on keys that it cannot store, so this engine rejects such keys first.
 /// * It silently truncates corrupt journals and recreates missing files: see `inspection`.
 /// * It compacts until the disk is full, and never compacts to free space: see `compaction` and `reclaim`.
 pub struct FjallEngine {
     store: Arc<Store>,
+    /// Divides the free disk space among writes, deletions and compaction.
     accounting: Arc<Accounting>,
     compactions: Arc<Compactions>,
+    /// Whether the warning that the disk is too full for the split has been logged.
     has_reported_missing_space: AtomicBool,
     /// `None` once the split has started, or if the store is read-only.
     before_split: Mutex<Option<BeforeSplit>>,
@@ -99,14 +105,18 @@ impl FjallEngine {
         if Self::is_missing_or_empty(directory) {
             open::create(directory).map_err(|error| OpenError::Io(format!("creating the database: {error}")))?;
         }
-        if let Some(torn) = inspection::inspect(directory)? {
-            tracing::warn!(journal_bytes_left = torn.offset, "discarding an incomplete last commit");
-            torn.discard().map_err(|error| OpenError::Io(format!("truncating a journal: {error}")))?;
+        if let Some(torn_commit) = inspection::inspect(directory)? {
+            tracing::warn!(journal_bytes_left = torn_commit.offset, "discarding an incomplete last commit");
+            torn_commit.discard().map_err(|error| OpenError::Io(format!("truncating a journal: {error}")))?;
         }
         let tables = TableFiles::measure(directory, &inspection::read_shard_keyspaces(directory))?;
+        // Orphans are tables that no manifest lists. They count as free space, because fjall deletes them when it opens the store.
         let free = free_bytes(directory).map_err(io_error)? + tables.orphan_bytes;
+        // `Some(needed)` if the disk has too little space for a compaction. The store is then opened read-only.
         let read_only_below_bytes = Some(tables.compaction_bytes + HEADROOM_BYTES).filter(|needed| free < *needed);
-        update_ballast_file(directory, read_only_below_bytes.is_none());
+        let is_read_only = read_only_below_bytes.is_some();
+        // The ballast file reserves a little space. On a full disk it is deleted, so that the writes at startup succeed.
+        update_ballast_file(directory, !is_read_only);
         let write_buffer_bytes = match read_only_below_bytes {
             Some(needed) => {
                 tracing::warn!(free, needed, "no disk space for compaction: the data is read-only");
@@ -115,9 +125,10 @@ impl FjallEngine {
             None => options.write_buffer_bytes.max(WRITE_BUFFER_BYTES_MIN),
         };
         let lifecycle = Lifecycle::new(directory);
-        let opened = open::open(directory, options.cache_bytes, &lifecycle, read_only_below_bytes.is_some())?;
+        let opened = open::open(directory, options.cache_bytes, &lifecycle, is_read_only)?;
         let newest_journal = inspection::list_journals(directory)?.last().copied().unwrap_or_default();
         corruption::remove_marker(directory).map_err(io_error)?;
+        // Records the last synced commit, so that the next start can detect a truncated or missing journal.
         let last_sync = LastSync::open(directory, newest_journal);
         let store = Arc::new(Store::new(opened, directory.to_owned(), lifecycle, last_sync, write_buffer_bytes));
         let engine = Self {
@@ -131,7 +142,7 @@ impl FjallEngine {
         Ok(engine)
     }
 
-    /// Starts the background threads.
+    /// Starts the background threads. A read-only store gets no compaction threads, and is never split.
     fn start(&self, options: &FjallOptions, read_only_below_bytes: Option<u64>) -> Result<(), fjall::Error> {
         let (store, compactions) = (&self.store, self.compactions.clone());
         self.accounting.measure(store, &compactions)?;
@@ -166,11 +177,13 @@ impl FjallEngine {
         }
     }
 
-    /// Starts the split if the disk has space for it, or resumes it. Does nothing if this process has already done so.
+    /// Resumes an interrupted split, or starts a new split if the disk has enough space. Does nothing if this process has already
+    /// started the split. `live` has the amount of live data in each shard.
     fn start_split(&self, live: &[LiveData]) {
         let mut before_split = self.before_split.lock();
         let missing_bytes = split::missing_bytes(live, &self.accounting.latest());
-        if before_split.is_some() && self.store.shards.get().is_none() && missing_bytes > 0 {
+        let is_new_split = before_split.is_some() && self.store.shards.get().is_none();
+        if is_new_split && missing_bytes > 0 {
             if !self.has_reported_missing_space.swap(true, Relaxed) {
                 tracing::warn!(
                     missing_bytes,
@@ -264,8 +277,9 @@ impl Engine for FjallEngine {
             items: live.iter().map(|live| live.items).sum(),
             bytes: live.iter().map(|live| live.bytes).sum(),
         };
-        // During the split, the amount of live data is unknown for the unsharded tree and for the shard that is being filled.
+        // The tree of `Keyspace::Data` is the unsharded tree. Its amount of live data is known only until the split starts.
         *store.tree(Keyspace::Data).live.lock() = store.shards.get().is_none().then_some(total);
+        // A shard's amount is known only once the split has moved all of the shard's keys.
         for (tree, live) in store.shards.get().into_iter().flatten().zip(live).take(complete_shards) {
             *tree.live.lock() = Some(live);
         }
@@ -297,7 +311,7 @@ mod tests {
     fn open_succeeds_after_crash_during_store_creation() {
         let temp_dir = tempfile::tempdir().unwrap();
         let directory = temp_dir.path().join("data");
-        // fjall creates this file first, and fails if it already exists.
+        // A store is created in `data.new` and then renamed. fjall writes `0.jnl` first, and fails if that file already exists.
         let partial = temp_dir.path().join("data.new");
         fs::create_dir(&partial).unwrap();
         fs::write(partial.join("0.jnl"), [0; 4096]).unwrap();

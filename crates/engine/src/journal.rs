@@ -1,9 +1,8 @@
-//! Parses a fjall journal (write-ahead log), and distinguishes a torn last commit from corruption.
+//! Parses a journal (write-ahead log) of fjall, the LSM engine, and distinguishes a torn last commit from corruption.
 //!
-//! fjall truncates a journal at the first offset that it cannot parse. That is correct for a last commit that was interrupted by
-//! a power failure, but otherwise it loses all later commits. The two cases are distinguishable: each commit is synced before the
-//! next is written, so only the last can be incomplete. A complete commit after an unreadable region therefore proves that
-//! acknowledged data is missing.
+//! fjall truncates a journal at the first offset that it cannot parse. That is correct if a power failure tore the last commit.
+//! After corruption, however, it loses all later commits. Each commit is synced before the next is written, so only the last can
+//! be torn. A complete commit after an unreadable region therefore proves that acknowledged data is missing.
 //!
 //! A journal is a sequence of commits, followed by preallocated zeros. A commit consists of a start marker (tag, number of items,
 //! sequence number), its items, and an end marker (tag, XXH3 of the encoded items, magic). Numbers are little endian.
@@ -13,13 +12,23 @@ use xxhash_rust::xxh3::Xxh3;
 
 /// Size of each read buffer. Parsing a journal uses three such buffers.
 const READ_BYTES: usize = 1 << 20;
+/// The first byte of a start marker.
+const TAG_START: u8 = 1;
+/// The first byte of an item that writes a key.
+const TAG_WRITE: u8 = 2;
+/// The first byte of an end marker.
+const TAG_END: u8 = 3;
+/// The first byte of an item that clears a keyspace.
+const TAG_CLEAR: u8 = 4;
+/// Length of a start marker (1 + 4 + 8 bytes), and also of an end marker (1 + 8 + 4 bytes).
+const MARKER_BYTES: usize = 13;
 /// Length of a start marker plus the tag of the first item.
-const START_BYTES: usize = 1 + 4 + 8 + 1;
-/// The sequence numbers of consecutive commits differ by less than this. The check rules out nearly all bytes that only resemble
-/// a commit.
+const START_BYTES: usize = MARKER_BYTES + 1;
+/// The sequence numbers of consecutive commits differ by less than this. Checking that rules out nearly all data that resembles a
+/// start marker by accident.
 const SEQNO_STEP_MAX: u64 = 1 << 32;
 /// Maximum number of bytes to parse in failed attempts to find a complete commit. Beyond it, the journal counts as corrupt. Only
-/// data that is crafted to resemble many commits comes close.
+/// data that is crafted to resemble many commits comes close to this limit.
 const SEARCH_BYTES_MAX: u64 = 8 << 30;
 
 /// The result of parsing a journal.
@@ -27,7 +36,7 @@ const SEARCH_BYTES_MAX: u64 = 8 << 30;
 pub(super) struct ParsedJournal {
     /// Length of the valid prefix, which consists of complete commits.
     pub(super) valid_bytes: u64,
-    /// Sequence number of the last commit in the valid prefix or, if that is empty, of the last commit before this journal.
+    /// Sequence number of the last commit in the valid prefix. If the prefix is empty, this is the `previous_seqno` argument.
     pub(super) last_seqno: Option<u64>,
     /// The contents after the valid prefix.
     pub(super) tail: Tail,
@@ -69,18 +78,18 @@ struct Commit {
 
 /// Parses the commit at the current position. Returns `None` unless it is complete and valid.
 fn read_commit(reader: &mut impl BufRead) -> io::Result<Option<Commit>> {
-    let Some([1, start @ ..]) = read_array::<13>(reader)? else { return Ok(None) };
+    let Some([TAG_START, start @ ..]) = read_array::<MARKER_BYTES>(reader)? else { return Ok(None) };
     let (items, seqno) = (read_le(&start[..4]), read_le(&start[4..]));
-    let (mut bytes, mut hash) = (13, Xxh3::new());
+    let (mut bytes, mut hash) = (MARKER_BYTES as u64, Xxh3::new());
     for _ in 0..items {
         let Some(item_bytes) = read_item(reader, &mut hash)? else { return Ok(None) };
         bytes += item_bytes;
     }
-    let end = read_array::<13>(reader)?;
+    let end = read_array::<MARKER_BYTES>(reader)?;
     let is_complete = end.is_some_and(|end| {
-        end[0] == 3 && read_le(&end[1..9]) == hash.digest() && end[9..] == *b"FJL\x03" && items > 0
+        end[0] == TAG_END && read_le(&end[1..9]) == hash.digest() && end[9..] == *b"FJL\x03" && items > 0
     });
-    Ok(is_complete.then_some(Commit { seqno, bytes: bytes + 13 }))
+    Ok(is_complete.then_some(Commit { seqno, bytes: bytes + MARKER_BYTES as u64 }))
 }
 
 /// Parses the item at the current position, and returns its length. Returns `None` if there is no complete item.
@@ -88,16 +97,16 @@ fn read_item(reader: &mut impl BufRead, hash: &mut Xxh3) -> io::Result<Option<u6
     let Some([tag]) = read_array::<1>(reader)? else { return Ok(None) };
     hash.update(&[tag]);
     match tag {
-        // A write. Its header has the value type, the compression type, the keyspace ID, and three lengths: key, value and encoded
-        // value.
-        2 => {
+        // The header has the value type (1 byte), the compression type (1), the keyspace ID (8), and the lengths of the key (2),
+        // the value (4) and the encoded value (4). The key and the encoded value follow.
+        TAG_WRITE => {
             let Some(header) = read_array::<20>(reader)? else { return Ok(None) };
             hash.update(&header);
-            let bytes = read_le(&header[10..12]) + read_le(&header[16..20]);
-            Ok(hash_bytes(reader, hash, bytes)?.then_some(21 + bytes))
+            let payload_bytes = read_le(&header[10..12]) + read_le(&header[16..20]);
+            Ok(hash_bytes(reader, hash, payload_bytes)?.then_some(1 + 20 + payload_bytes))
         }
-        // A keyspace was cleared.
-        4 => Ok(hash_bytes(reader, hash, 8)?.then_some(9)),
+        // Only the keyspace ID (8 bytes) follows the tag.
+        TAG_CLEAR => Ok(hash_bytes(reader, hash, 8)?.then_some(1 + 8)),
         _ => Ok(None),
     }
 }
@@ -118,7 +127,7 @@ fn hash_bytes(reader: &mut impl BufRead, hash: &mut Xxh3, mut bytes: u64) -> io:
 }
 
 /// Searches for a complete commit, starting at `from`, the end of the valid prefix.
-fn read_tail<R: Read + Seek>(reader: &mut BufReader<R>, from: u64, last: Option<u64>) -> io::Result<Tail> {
+fn read_tail<R: Read + Seek>(reader: &mut BufReader<R>, from: u64, last_seqno: Option<u64>) -> io::Result<Tail> {
     let (zeros, mut window) = (vec![0; READ_BYTES], vec![0; READ_BYTES]);
     let (mut offset, mut tail, mut searched_bytes) = (from, Tail::Zeros, 0);
     loop {
@@ -128,7 +137,7 @@ fn read_tail<R: Read + Seek>(reader: &mut BufReader<R>, from: u64, last: Option<
         if window[..length] != zeros[..length] {
             tail = Tail::Torn;
             let starts = window[..length].windows(START_BYTES).enumerate();
-            for (index, _) in starts.filter(|(_, bytes)| may_start_commit(bytes, last.unwrap_or(0))) {
+            for (index, _) in starts.filter(|(_, bytes)| may_start_commit(bytes, last_seqno.unwrap_or(0))) {
                 let start = offset + index as u64;
                 reader.seek(SeekFrom::Start(start))?;
                 let is_complete = read_commit(reader)?.is_some();
@@ -141,13 +150,16 @@ fn read_tail<R: Read + Seek>(reader: &mut BufReader<R>, from: u64, last: Option<
         if length < window.len() {
             return Ok(tail);
         }
+        // Overlap the windows, so that a start marker that spans two of them is found.
         offset += (length - (START_BYTES - 1)) as u64;
     }
 }
 
 /// Returns whether these bytes could start a commit whose sequence number is close to `near`.
 fn may_start_commit(bytes: &[u8], near: u64) -> bool {
-    bytes[0] == 1 && matches!(bytes[13], 2 | 4) && read_le(&bytes[5..13]).abs_diff(near) < SEQNO_STEP_MAX
+    bytes[0] == TAG_START
+        && matches!(bytes[MARKER_BYTES], TAG_WRITE | TAG_CLEAR)
+        && read_le(&bytes[5..MARKER_BYTES]).abs_diff(near) < SEQNO_STEP_MAX
 }
 
 fn read_up_to(reader: &mut impl Read, buffer: &mut [u8]) -> io::Result<usize> {
@@ -180,16 +192,16 @@ mod tests {
 
     /// Encodes a commit with one value, which repeats the low byte of `seqno`.
     fn commit(seqno: u64, value_bytes: u32) -> Vec<u8> {
-        let mut item = vec![2, 0, 0];
+        let mut item = vec![TAG_WRITE, 0, 0];
         item.extend(1u64.to_le_bytes());
         item.extend(3u16.to_le_bytes());
         item.extend([value_bytes.to_le_bytes(), value_bytes.to_le_bytes()].concat());
         item.extend(b"key");
         item.extend(vec![seqno as u8; value_bytes as usize]);
-        let mut bytes = vec![1, 1, 0, 0, 0];
+        let mut bytes = vec![TAG_START, 1, 0, 0, 0];
         bytes.extend(seqno.to_le_bytes());
         bytes.extend(&item);
-        bytes.push(3);
+        bytes.push(TAG_END);
         bytes.extend(xxhash_rust::xxh3::xxh3_64(&item).to_le_bytes());
         bytes.extend(b"FJL\x03");
         bytes
@@ -199,7 +211,7 @@ mod tests {
         read_journal(Cursor::new(bytes), None).unwrap()
     }
 
-    /// Returns a journal with the commits 10, 20, …, and the end offset of each.
+    /// Returns a journal whose commits have the sequence numbers 10, 20, …, and the end offset of each commit.
     fn journal(commits: u64, value_bytes: u32) -> (Vec<u8>, Vec<usize>) {
         let mut bytes = Vec::new();
         let ends = (1..=commits).map(|number| {
@@ -231,7 +243,7 @@ mod tests {
                 assert_eq!(read(&truncated), torn, "truncated at {length}, followed by {zeros} zeros");
             }
         }
-        // Pages reach the disk in any order, so the first page or one in the middle may be missing.
+        // Disk pages are written in any order, so the start or the middle of the commit may be missing.
         for hole in [ends[1]..ends[1] + 4096, ends[1] + 100..ends[1] + 200] {
             let mut holed = bytes.clone();
             holed[hole].fill(0);
@@ -271,8 +283,8 @@ mod tests {
     fn out_of_order_commit_is_detected() {
         let (bytes, ends) = journal(3, 100);
         let offset = ends[1] as u64;
-        // Three cases: a page from an older journal, and a sequence number (which no checksum covers) that is too low or too
-        // high.
+        // `older`: a stale commit has replaced the last one. `lower`: the last commit's sequence number is corrupted to 9.
+        // `higher`: the second commit's sequence number is corrupted to 276. No checksum covers sequence numbers.
         let mut older = bytes.clone();
         older[ends[1]..].copy_from_slice(&commit(15, 100));
         let (mut lower, mut higher) = (bytes.clone(), bytes.clone());
@@ -287,7 +299,7 @@ mod tests {
 
     /// For any input, the valid prefix is a valid journal by itself, and memory usage is bounded.
     #[test]
-    fn any_journal_is_read() {
+    fn any_journal_parses_with_bounded_memory() {
         let (bytes, ends) = journal(40, 60);
         annulus_fuzz::fuzz("journals", |rng| {
             let corrupt = annulus_fuzz::mutate(rng, &bytes, &bytes[ends[3]..ends[5]]);

@@ -1,8 +1,9 @@
-//! Maps each key of [`Keyspace::Data`](crate::Keyspace::Data) to the tree that stores it.
+//! Maps each key of [`Keyspace::Data`](crate::Keyspace::Data) to the LSM tree that stores it. A key starts with its *token*, its
+//! 64-bit position on the ring, in big-endian order.
 //!
-//! A store starts with one *unsharded* tree, which every version can open. At data level 5 it is split into [`SHARDS`] trees, the
-//! *shards*, chosen by the top bits of a key's token. The split advances in key order, so one key, the [`SplitBoundary`],
-//! describes the layout at any moment.
+//! A store starts with one *unsharded* tree, which every release can open. At data level 5, that tree is split into [`SHARDS`]
+//! trees, the *shards*. The top bits of a key's token choose its shard. The split moves the keys in key order, so one key, the
+//! [`SplitBoundary`], describes the layout at any moment.
 
 use crate::engine::ScanRange;
 use bytes::Bytes;
@@ -48,23 +49,26 @@ impl SplitBoundary {
 
     /// Divides a range among the trees that store it, in key order. `None` stands for the unsharded tree.
     ///
-    /// Each part lies within the keys that its tree is responsible for. A tree may contain other keys, which must not be read.
+    /// Each part covers only keys that [`shard_of`](Self::shard_of) assigns to its tree. A tree may also contain other keys,
+    /// which must not be read.
     pub(super) fn divide(&self, range: &ScanRange) -> impl Iterator<Item = (Option<usize>, ScanRange)> {
         let boundary = match self {
             Self::At(boundary) => Some(boundary),
             Self::End => None,
         };
-        let part = |first: &Bytes, ends: [Option<&Bytes>; 2]| ScanRange {
+        // Intersects `range` with the keys from `first` up to the lowest of `ends`. An end of `None` is unbounded.
+        let intersect = |first: &Bytes, ends: [Option<&Bytes>; 2]| ScanRange {
             first: first.max(&range.first).clone(),
             until: ends.into_iter().chain([range.until.as_ref()]).flatten().min().cloned(),
             after: range.after.clone(),
         };
         let shards = shard(&range.first)..=range.until.as_deref().map_or(SHARDS - 1, shard);
         let in_shards = shards.map(move |shard| {
-            let next = (shard + 1 < SHARDS).then(|| first_key(shard + 1));
-            (Some(shard), part(&first_key(shard), [next.as_ref(), boundary]))
+            let next_shard_start = (shard + 1 < SHARDS).then(|| first_key(shard + 1));
+            (Some(shard), intersect(&first_key(shard), [next_shard_start.as_ref(), boundary]))
         });
-        let in_unsharded_tree = boundary.map(|boundary| (None, part(boundary, [None, None])));
+        let in_unsharded_tree = boundary.map(|boundary| (None, intersect(boundary, [None, None])));
+        // An empty part has no bounds.
         in_shards.chain(in_unsharded_tree).filter(|(_, part)| part.bounds().is_some())
     }
 
@@ -92,7 +96,7 @@ pub(super) fn token_range(shard: usize) -> RangeInclusive<u64> {
     first..=first | u64::MAX >> SHARD_BITS
 }
 
-/// Returns a key outside a shard's range. Reads never look for that key in the shard.
+/// Returns a key outside a shard's range. It can be written to the shard as a marker, because reads never look for it there.
 pub(super) fn out_of_range_key(shard: usize) -> &'static [u8] {
     if shard == 0 { &[u8::MAX] } else { &[0] }
 }
@@ -121,16 +125,16 @@ mod tests {
 
     #[test]
     fn divided_range_has_each_key_once_in_the_tree_that_stores_it() {
-        let optional = || keys().into_iter().map(Some).chain([None]);
+        let keys_and_none = || keys().into_iter().map(Some).chain([None]);
         let boundaries =
             keys().into_iter().map(SplitBoundary::At).chain([SplitBoundary::START, SplitBoundary::End]);
         let contains = |range: &ScanRange, key| range.bounds().is_some_and(|bounds| bounds.contains(&key));
         let all = keys();
         for boundary in boundaries {
             assert_eq!(SplitBoundary::decode(&boundary.encode()).as_ref(), Some(&boundary));
-            for first in optional() {
+            for first in keys_and_none() {
                 for (until, after) in
-                    optional().flat_map(|until| optional().map(move |after| (until.clone(), after)))
+                    keys_and_none().flat_map(|until| keys_and_none().map(move |after| (until.clone(), after)))
                 {
                     let range = ScanRange { first: first.clone().unwrap_or_default(), until, after };
                     let found: Vec<_> = boundary

@@ -1,7 +1,8 @@
-//! Parses fjall's manifests. Each keyspace has one, which lists its tables.
+//! Parses the manifests of fjall, the LSM engine. Each keyspace (column family) has a manifest, which lists its tables (`SSTables`).
 //!
-//! In a keyspace's directory, the file `current` contains the number and the checksum of the newest manifest. The manifest, for
-//! example `v7`, contains the checksum of each table file. fjall 3 writes these checksums but never verifies them.
+//! In a keyspace's directory, the file `current` contains the number and the checksum of the newest manifest. Manifest 7, for
+//! example, is the file `v7`. It contains the checksum of each table file.
+//! fjall 3 writes these checksums but never verifies them.
 
 use super::corruption::{OpenError, read_error};
 use bytes::Buf;
@@ -14,6 +15,8 @@ use xxhash_rust::xxh3::xxh3_128;
 /// A manifest is an archive: named sections, then a table of contents (TOC), then the trailer. The trailer's fields are the magic
 /// number (4 bytes), the version (1), the checksum type (1), and the TOC's checksum (16), offset (8) and length (8).
 const TRAILER_BYTES: usize = 4 + 1 + 1 + 16 + 8 + 8;
+/// Position of the TOC's offset within the trailer.
+const TOC_OFFSET_POSITION: usize = 4 + 1 + 1 + 16;
 
 /// A table file, as listed in a manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,33 +50,35 @@ pub(super) fn read_tables(keyspace: &Path) -> Result<Vec<Table>, OpenError> {
 }
 
 fn decode(manifest: &[u8]) -> Option<Vec<Table>> {
-    let trailer = manifest.len().checked_sub(TRAILER_BYTES)?;
-    let toc_offset = usize::try_from((&manifest[trailer + 22..]).try_get_u64_le().ok()?).ok()?;
-    let mut tables = find_section(manifest.get(toc_offset..)?.strip_prefix(b"TOC!")?, manifest, b"tables")?;
-    let mut found = Vec::new();
-    for level in 0..tables.try_get_u8().ok()? {
-        for _run in 0..tables.try_get_u8().ok()? {
-            for _table in 0..tables.try_get_u32_le().ok()? {
-                let id = tables.try_get_u64_le().ok()?;
-                let _checksum_type = tables.try_get_u8().ok()?;
-                let checksum = tables.try_get_u128_le().ok()?;
-                let _first_seqno = tables.try_get_u64_le().ok()?;
-                found.push(Table { id, level, checksum });
+    let trailer_start = manifest.len().checked_sub(TRAILER_BYTES)?;
+    let toc_offset =
+        usize::try_from((&manifest[trailer_start + TOC_OFFSET_POSITION..]).try_get_u64_le().ok()?).ok()?;
+    // The section nests levels, sorted runs and tables. Each list starts with its length.
+    let mut section = find_section(manifest.get(toc_offset..)?.strip_prefix(b"TOC!")?, manifest, b"tables")?;
+    let mut tables = Vec::new();
+    for level in 0..section.try_get_u8().ok()? {
+        for _run in 0..section.try_get_u8().ok()? {
+            for _table in 0..section.try_get_u32_le().ok()? {
+                let id = section.try_get_u64_le().ok()?;
+                let _checksum_type = section.try_get_u8().ok()?;
+                let checksum = section.try_get_u128_le().ok()?;
+                let _first_seqno = section.try_get_u64_le().ok()?;
+                tables.push(Table { id, level, checksum });
             }
         }
     }
-    Some(found)
+    Some(tables)
 }
 
 /// Looks up `name` in an archive's table of contents, and returns that section.
 fn find_section<'a>(mut toc: &[u8], archive: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     for _ in 0..toc.try_get_u32_le().ok()? {
-        let from = usize::try_from(toc.try_get_u64_le().ok()?).ok()?;
+        let offset = usize::try_from(toc.try_get_u64_le().ok()?).ok()?;
         let length = usize::try_from(toc.try_get_u64_le().ok()?).ok()?;
         let name_bytes = usize::from(toc.try_get_u16_le().ok()?);
         let (section_name, remaining) = toc.split_at_checked(name_bytes)?;
         if section_name == name {
-            return archive.get(from..from.checked_add(length)?);
+            return archive.get(offset..offset.checked_add(length)?);
         }
         toc = remaining;
     }

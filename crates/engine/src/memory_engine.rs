@@ -1,13 +1,16 @@
-//! An in-memory engine for tests and simulation. Like a disk, it outlives the node that uses it.
+//! An in-memory storage engine for tests and simulation. A test can restart a node with the same engine, so that the data survives as
+//! it would on a disk.
 
 use super::engine::{Change, DiskSpace, Engine, EngineError, Keyspace, Page, ScanRange, check_keys};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 
-/// The contents of an in-memory engine.
+const KEYSPACE_COUNT: usize = Keyspace::ALL.len();
+
+/// The contents of an in-memory engine: one sorted map for each keyspace, the equivalent of a column family.
 #[derive(Clone, Debug, Default)]
-pub struct MemoryKeyspaces([BTreeMap<Bytes, Bytes>; 4]);
+pub struct MemoryKeyspaces([BTreeMap<Bytes, Bytes>; KEYSPACE_COUNT]);
 
 impl MemoryKeyspaces {
     /// Returns the contents of a keyspace.
@@ -30,7 +33,8 @@ impl MemoryKeyspaces {
         }
     }
 
-    /// Scans a range as specified by [`Engine::scan`].
+    /// Returns the first items of a range, and at least one if the range is not empty. Stops once the page has reached `items_max`
+    /// items or `bytes_max` bytes. See [`Engine::scan`].
     #[must_use]
     pub fn scan(&self, space: Keyspace, range: &ScanRange, items_max: usize, bytes_max: usize) -> Page {
         let mut page = Page::default();
@@ -48,7 +52,8 @@ impl MemoryKeyspaces {
     }
 }
 
-/// An in-memory engine with fault injection: a full disk, failed commits, and a broken engine.
+/// An in-memory engine with fault injection: a full disk, failed commits, and a *broken* state. A broken engine rejects
+/// all commits, as a real engine does after a disk error until it is reopened.
 #[derive(Debug)]
 pub struct MemoryEngine(Mutex<State>);
 
@@ -56,10 +61,10 @@ pub struct MemoryEngine(Mutex<State>);
 struct State {
     spaces: MemoryKeyspaces,
     disk: DiskSpace,
-    failures_left: u32,
+    commits_to_fail: u32,
     broken: bool,
     commits: u64,
-    scanned: [ScanStats; 4],
+    scanned: [ScanStats; KEYSPACE_COUNT],
 }
 
 /// Scan statistics of a keyspace. Reads of single keys are not counted.
@@ -85,7 +90,7 @@ impl MemoryEngine {
         Self(Mutex::new(State {
             spaces: MemoryKeyspaces::default(),
             disk,
-            failures_left: 0,
+            commits_to_fail: 0,
             broken: false,
             commits: 0,
             scanned: Default::default(),
@@ -99,10 +104,10 @@ impl MemoryEngine {
 
     /// Makes the next `commits` commits fail without writing anything.
     pub fn fail_commits(&self, commits: u32) {
-        self.0.lock().failures_left = commits;
+        self.0.lock().commits_to_fail = commits;
     }
 
-    /// Marks the engine as broken, or simulates reopening it. Committed data is preserved.
+    /// With `true`, marks the engine as broken. With `false`, simulates reopening it. Committed data is preserved.
     pub fn set_broken(&self, broken: bool) {
         self.0.lock().broken = broken;
     }
@@ -138,13 +143,14 @@ impl Engine for MemoryEngine {
     }
 
     fn commit(&self, changes: &[Change]) -> Result<(), EngineError> {
+        // Reject the keys that the real engine cannot store.
         check_keys(changes)?;
         let mut state = self.0.lock();
         if state.broken {
             return Err(EngineError::Broken("injected failure: broken engine".to_owned()));
         }
-        if state.failures_left > 0 {
-            state.failures_left -= 1;
+        if state.commits_to_fail > 0 {
+            state.commits_to_fail -= 1;
             return Err(EngineError::Commit("injected commit failure".to_owned()));
         }
         state.spaces.apply(changes);

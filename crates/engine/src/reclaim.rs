@@ -1,4 +1,5 @@
-//! Chooses the tree for the next full compaction, which is the only way to make fjall free disk space on demand.
+//! Chooses which of the store's LSM trees to compact fully next. A full compaction is the only way to make fjall, the LSM library,
+//! free disk space on demand.
 //!
 //! Leveled compaction considers only the sizes of levels. Tombstones are small, so they stay in the upper levels, and the values
 //! that they delete stay on disk. Deleted and overwritten entries that still occupy space are called *garbage*.
@@ -8,11 +9,11 @@ use std::time::Duration;
 /// A tree is compacted immediately once a third of it is garbage. Each byte freed then costs at most two bytes
 /// rewritten.
 const IMMEDIATE_DIVISOR: u64 = 3;
-/// A tree is also compacted once a sixth of it has been garbage for [`GARBAGE_DELAY`]. An idle tree therefore occupies at most 1.2
-/// times the size of its live data.
+/// A tree is *wasteful* if at least a sixth of it is garbage. It is compacted once it has been wasteful for [`GARBAGE_DELAY`]. An idle
+/// tree therefore occupies at most 1.2 times the size of its live data.
 const DELAYED_DIVISOR: u64 = 6;
 const GARBAGE_DELAY: Duration = Duration::from_secs(60);
-/// Replaces `IMMEDIATE_DIVISOR` while the store has more garbage than space for new writes.
+/// Replaces `IMMEDIATE_DIVISOR` while the garbage of all trees exceeds `FreeSpace::writable_bytes`.
 const URGENT_DIVISOR: u64 = 128;
 /// Minimum amount of garbage that justifies a compaction.
 const GARBAGE_BYTES_MIN: u64 = 256 << 10;
@@ -28,7 +29,7 @@ pub(super) struct Candidate {
     pub(super) id: u64,
     pub(super) disk_bytes: u64,
     pub(super) garbage_bytes: u64,
-    /// Free space that the compaction needs.
+    /// Free space that the compaction needs for its output: about the size of the tree's live data.
     pub(super) needed_bytes: u64,
     /// How long the tree has been [wasteful](Candidate::is_wasteful).
     pub(super) wasteful_for: Duration,
@@ -42,9 +43,9 @@ pub(super) struct Candidate {
 pub(super) struct FreeSpace {
     /// The total space that a compaction could use.
     pub(super) available_bytes: u64,
-    /// The part that is reserved for compaction.
+    /// The part of `available_bytes` that is reserved for compaction.
     pub(super) reserved_bytes: u64,
-    /// The part that clients may still fill.
+    /// The part of `available_bytes` that clients may still fill.
     pub(super) writable_bytes: u64,
 }
 
@@ -53,22 +54,24 @@ pub(super) struct FreeSpace {
 pub(super) struct FullCompaction {
     pub(super) id: u64,
     pub(super) needed_bytes: u64,
-    /// Whether the disk is filling up. An urgent compaction is not rate-limited.
+    /// Whether the garbage of all trees exceeds the space that clients may still fill. An urgent compaction is not
+    /// rate-limited.
     pub(super) is_urgent: bool,
 }
 
 impl Candidate {
     /// Returns whether the tree has enough garbage to be compacted after `GARBAGE_DELAY`.
     pub(super) fn is_wasteful(&self) -> bool {
-        self.has_garbage(DELAYED_DIVISOR)
+        self.has_garbage_fraction(DELAYED_DIVISOR)
     }
 
-    /// Returns whether a full compaction is expected to finish before it stalls commits.
+    /// Returns whether a full compaction is expected to finish before the tree receives `ABSORBED_BYTES_MAX` of writes.
     fn can_absorb_writes(&self) -> bool {
         self.write_bytes_per_second * self.needed_bytes as f64 / COMPACTION_BYTES_PER_SECOND <= ABSORBED_BYTES_MAX
     }
 
-    fn has_garbage(&self, divisor: u64) -> bool {
+    /// Returns whether at least 1/`divisor` of the tree, and at least `GARBAGE_BYTES_MIN`, is garbage.
+    fn has_garbage_fraction(&self, divisor: u64) -> bool {
         self.garbage_bytes >= GARBAGE_BYTES_MIN.max(self.disk_bytes / divisor)
     }
 }
@@ -77,7 +80,7 @@ impl Candidate {
 pub(super) fn choose(candidates: &[Candidate], free: FreeSpace) -> Option<FullCompaction> {
     let is_urgent = candidates.iter().map(|tree| tree.garbage_bytes).sum::<u64>() > free.writable_bytes;
     let is_due = |tree: &&Candidate| {
-        tree.has_garbage(if is_urgent { URGENT_DIVISOR } else { IMMEDIATE_DIVISOR })
+        tree.has_garbage_fraction(if is_urgent { URGENT_DIVISOR } else { IMMEDIATE_DIVISOR })
             || tree.is_wasteful() && tree.wasteful_for >= GARBAGE_DELAY
             || tree.needs_rewrite
     };
@@ -88,6 +91,7 @@ pub(super) fn choose(candidates: &[Candidate], free: FreeSpace) -> Option<FullCo
     };
     let eligible = candidates.iter().filter(is_due).filter(|tree| tree.needed_bytes <= bytes_max);
     let eligible = eligible.filter(|tree| free.writable_bytes == 0 || tree.can_absorb_writes());
+    // Compare the garbage ratios in fixed-point arithmetic.
     let best =
         eligible.max_by_key(|tree| (u128::from(tree.garbage_bytes) << 32) / u128::from(tree.disk_bytes.max(1)))?;
     Some(FullCompaction { id: best.id, needed_bytes: best.needed_bytes, is_urgent })
@@ -110,6 +114,7 @@ mod tests {
         }
     }
 
+    /// Returns the ID of the chosen tree, and whether its compaction is urgent.
     fn chosen(candidates: &[Candidate], reserved_mib: u64, writable_mib: u64) -> Option<(u64, bool)> {
         let (reserved_bytes, writable_bytes) = (reserved_mib * MIB, writable_mib * MIB);
         let available_bytes = reserved_bytes + writable_bytes + 128 * MIB;
@@ -121,9 +126,9 @@ mod tests {
     fn one_third_garbage_is_reclaimed_immediately_and_one_sixth_after_a_delay() {
         assert_eq!(chosen(&[tree(1, 300, 99)], 300, 1000), None);
         assert_eq!(chosen(&[tree(1, 300, 100), tree(2, 100, 50), tree(3, 900, 310)], 900, 1000), Some((2, false)));
-        let waited = |garbage_mib| Candidate { wasteful_for: GARBAGE_DELAY, ..tree(1, 300, garbage_mib) };
-        assert_eq!(chosen(&[waited(50)], 300, 1000), Some((1, false)));
-        assert_eq!(chosen(&[waited(49)], 300, 1000), None);
+        let after_delay = |garbage_mib| Candidate { wasteful_for: GARBAGE_DELAY, ..tree(1, 300, garbage_mib) };
+        assert_eq!(chosen(&[after_delay(50)], 300, 1000), Some((1, false)));
+        assert_eq!(chosen(&[after_delay(49)], 300, 1000), None);
     }
 
     #[test]
@@ -136,10 +141,11 @@ mod tests {
 
     #[test]
     fn a_large_tree_under_heavy_writes_is_compacted_only_when_the_disk_is_full() {
-        let written = |write_bytes_per_second| [Candidate { write_bytes_per_second, ..tree(1, 100_000, 50_000) }];
-        assert_eq!(chosen(&written(300e3), 100_000, 100_000), Some((1, false)));
-        assert_eq!(chosen(&written(5e6), 100_000, 100_000), None);
-        assert_eq!(chosen(&written(5e6), 100_000, 0), Some((1, true)));
+        let with_write_rate =
+            |write_bytes_per_second| [Candidate { write_bytes_per_second, ..tree(1, 100_000, 50_000) }];
+        assert_eq!(chosen(&with_write_rate(300e3), 100_000, 100_000), Some((1, false)));
+        assert_eq!(chosen(&with_write_rate(5e6), 100_000, 100_000), None);
+        assert_eq!(chosen(&with_write_rate(5e6), 100_000, 0), Some((1, true)));
     }
 
     #[test]

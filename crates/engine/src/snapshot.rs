@@ -1,7 +1,8 @@
 //! Long-lived snapshots of a key range, which may be read for hours.
 //!
-//! While a fjall snapshot is open, every flushed memtable stays in memory. A [`PinnedRange`] therefore does not hold a fjall
-//! snapshot. Instead, it pins only the memtables and tables that its trees had when it was created.
+//! The store consists of several LSM trees, which the fjall library manages. While one of fjall's own snapshots is open, every
+//! flushed memtable stays in memory. A [`PinnedRange`] therefore does not hold a fjall snapshot. Instead, it pins the current
+//! *version* of each tree in its range: the memtables and tables that the tree has when the `PinnedRange` is created.
 
 use crate::engine::{EngineError, Keyspace, RangeSnapshot, ScanRange, Visitor};
 use crate::layout::SplitBoundary;
@@ -23,14 +24,17 @@ pub(super) struct PinnedRange {
     /// Parts of the range in key order, each with the tree that stores it.
     parts: Vec<(ScanRange, PinnedTree)>,
     store: Arc<Store>,
+    /// Registers the snapshot's sequence number with the store, which postpones full compactions until the snapshot is dropped.
     _pin: Arc<SeqNo>,
 }
 
 impl PinnedRange {
     pub(super) fn new(store: &Arc<Store>, space: Keyspace, range: &ScanRange) -> Self {
-        // Holding the view keeps its tree versions alive until they are pinned.
+        // The view is a short-lived snapshot as of the latest commit. It keeps the tree versions alive until they are pinned below.
         let view = store.view();
         let (seqno, unsplit) = (view.seqno(), SplitBoundary::START);
+        // The `Data` keyspace is split, in key order, from one tree into several (*shards*). The boundary is how far that split has
+        // advanced. Every other keyspace stays in one tree, for which `shard` is `None`.
         let boundary = if space == Keyspace::Data { &view.boundary } else { &unsplit };
         let pin_tree = |(shard, part): (Option<usize>, ScanRange)| {
             let tree = &store.tree_for_shard(space, shard).keyspace.tree;
@@ -59,6 +63,7 @@ impl RangeSnapshot for PinnedRange {
         Ok(entry.map(|entry| Bytes::copy_from_slice(&entry.value)))
     }
 
+    /// Visits the entries in key order, starting after the key `after` if it is given.
     fn visit(&self, after: Option<&Bytes>, visitor: &mut Visitor<'_>) -> Result<(), EngineError> {
         for (part, read) in &self.parts {
             let rest = ScanRange { after: after.or(part.after.as_ref()).cloned(), ..part.clone() };

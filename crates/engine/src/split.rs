@@ -1,9 +1,10 @@
-//! Splits the unsharded tree into shards, in place and while the store serves reads and writes.
+//! Splits the store's single *unsharded* LSM tree into *shards*, one tree for each range of keys, while it serves reads and writes.
 //!
-//! Each step commits one page of entries to the shards together with the new [`SplitBoundary`], so a crash loses nothing and the
-//! next start resumes there. Tables of the unsharded tree are dropped as soon as the boundary has passed them, so the split frees
-//! space as it proceeds. Dropping tables can resurrect deleted entries in the unsharded tree. That is harmless, because keys below
-//! the boundary are never read from that tree.
+//! The split advances in key order: keys below the [`SplitBoundary`] are in the shards. Each step commits one *page*, a run of
+//! consecutive entries, to the shards together with the new boundary. A crash therefore loses nothing, and the split resumes at the
+//! boundary. Tables (SST files) of the unsharded tree are dropped once the boundary has passed them, so the split frees space as it
+//! proceeds. Dropping tables can resurrect deleted entries in the unsharded tree. That is harmless, because keys below the boundary
+//! are never read from that tree.
 
 use crate::accounting::Measurement;
 use crate::compaction::{Compactions, wait_for_recovery};
@@ -20,32 +21,35 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Limits on the page that one step moves.
+/// A page ends once its keys and values reach this size.
 const PAGE_BYTES_MAX: usize = 1 << 20;
+/// Maximum number of entries in a page.
 const PAGE_ITEMS_MAX: usize = 4096;
 /// Number of steps between attempts to drop tables of the unsharded tree.
 const STEPS_PER_DROP: u32 = 8;
-/// Free space that a step leaves for flushes and small records, in addition to the space for compactions.
+/// Free space that a step leaves for flushes and other small writes, in addition to the space for compactions.
 const FREE_BYTES_MIN: u64 = 2 * HEADROOM_BYTES;
-const FULL_DISK_INTERVAL: Duration = Duration::from_secs(1);
-/// A shard above this size is rewritten once it is complete. Entries that arrive in key order reach the last level without a
-/// compaction, and such tables keep their indexes and filters in memory.
+/// Delay before retrying a step or a flush that was not possible, for example because the disk is full.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// A shard above this size is fully compacted once all its keys have been moved. The split writes in key order, so its tables reach
+/// the last LSM level without being rewritten. Such tables keep their indexes and filters in memory.
 const REWRITE_ABOVE_BYTES: u64 = 256 << 20;
 
 /// Returns how much more free space the split needs, given the live data of each future shard.
 ///
-/// Once the garbage is reclaimed, there must be space to compact the largest shard. Otherwise the split store would reject
-/// writes, and could not reclaim the space of data that moves to other nodes either.
+/// There must be enough space to compact the largest shard. Garbage counts as free space, because compactions reclaim it. With less
+/// space, the store would reject writes after the split, and could not even reclaim the space of data that moves to other nodes.
 pub(super) fn missing_bytes(shards: &[LiveData], measured: &Measurement) -> u64 {
     let (largest, total) =
         shards.iter().fold((0, 0), |(largest, total), live| (live.bytes.max(largest), total + live.bytes));
     let live_table_bytes = measured.usage.table_bytes.saturating_sub(measured.usage.garbage_bytes);
-    let shard_bytes = u128::from(live_table_bytes) * u128::from(largest) / u128::from(total.max(1));
-    let needed_bytes = u64::try_from(shard_bytes).unwrap_or(live_table_bytes) + HEADROOM_BYTES;
+    // Estimate the largest shard's size on disk from its share of the live data.
+    let largest_shard_bytes = u128::from(live_table_bytes) * u128::from(largest) / u128::from(total.max(1));
+    let needed_bytes = u64::try_from(largest_shard_bytes).unwrap_or(live_table_bytes) + HEADROOM_BYTES;
     needed_bytes.saturating_sub(measured.available_bytes + measured.usage.garbage_bytes)
 }
 
-/// The main loop of the split thread. It works at most half of the time, and exits when the unsharded tree is empty.
+/// The main loop of the split thread. It sleeps after each step for as long as the step took, and exits when the unsharded tree is empty.
 pub(super) fn run(store: &Store, compactions: &Compactions) -> Result<(), fjall::Error> {
     create_shards(store)?;
     let mut steps = 0;
@@ -55,17 +59,18 @@ pub(super) fn run(store: &Store, compactions: &Compactions) -> Result<(), fjall:
         }
         if !has_space(store, compactions)? {
             drop_moved_tables(store)?;
-            thread::park_timeout(FULL_DISK_INTERVAL);
+            thread::park_timeout(RETRY_INTERVAL);
             continue;
         }
-        let (started, complete_before) = (Instant::now(), store.view().boundary.complete_shards());
-        // Retry after a delay. If the error is fatal, it has marked the store as broken, which ends the loop.
+        let (started, first_incomplete_shard) = (Instant::now(), store.view().boundary.complete_shards());
+        // After an error, retry with a delay. A fatal error marks the store as broken, so that `is_running` ends the loop.
         if let Err(error) = move_next_page(store) {
             tracing::warn!(%error, "cannot move data into shards");
-            thread::park_timeout(FULL_DISK_INTERVAL);
+            thread::park_timeout(RETRY_INTERVAL);
         }
-        for shard in complete_before..store.view().boundary.complete_shards() {
-            finish_shard(store, shard, steps > 0);
+        for shard in first_incomplete_shard..store.view().boundary.complete_shards() {
+            let log_progress = steps > 0;
+            finish_shard(store, shard, log_progress);
         }
         steps += 1;
         if steps % STEPS_PER_DROP == 0 {
@@ -73,10 +78,11 @@ pub(super) fn run(store: &Store, compactions: &Compactions) -> Result<(), fjall:
         }
         thread::park_timeout(started.elapsed());
     }
-    // Recovery may have replayed journal entries into the unsharded tree.
+    // At startup, fjall may have replayed journal entries into the unsharded tree, `store.tree(Keyspace::Data)`. Flush them into
+    // tables, so that they are dropped too.
     wait_for_recovery(store);
     while store.lifecycle.is_running() && !store.flush(store.tree(Keyspace::Data))? {
-        thread::park_timeout(FULL_DISK_INTERVAL);
+        thread::park_timeout(RETRY_INTERVAL);
     }
     drop_moved_tables(store)
 }
@@ -108,13 +114,15 @@ fn finish_shard(store: &Store, shard: usize, log_progress: bool) {
     }
 }
 
-/// Moves the next page. It is read without the writer lock, so the changes committed meanwhile are applied on top of it.
+/// Moves the next page to the shards. The page is read without the writer lock. Commits during that read are recorded in
+/// `concurrent_changes`, and applied on top of the page.
 fn move_next_page(store: &Store) -> Result<(), EngineError> {
     store.lock_for_commit()?.concurrent_changes = Some(Vec::new());
     let page = read_page(store);
     let mut writer = store.lock_for_commit()?;
     let concurrent_changes = writer.concurrent_changes.take().unwrap_or_default();
     let (mut changes, boundary) = page?;
+    // `shard_of` returns `Some` only for keys below the boundary.
     changes.extend(concurrent_changes.into_iter().filter(|change| boundary.shard_of(change.key()).is_some()));
     changes.push(Change::Put {
         space: Keyspace::Meta,
@@ -160,6 +168,7 @@ fn drop_moved_tables(store: &Store) -> Result<(), fjall::Error> {
         SplitBoundary::At(key) => tree.drop_range::<&Bytes, _>(..key)?,
         SplitBoundary::End => tree.drop_range::<&Bytes, _>(..)?,
     }
+    // Make fjall free the disk space of the dropped tables.
     store.release_obsolete().map(drop)
 }
 
@@ -178,6 +187,7 @@ mod tests {
             measured.available_bytes = available_gb * GB + HEADROOM_BYTES;
             missing_bytes(&shards, &measured) / GB
         };
+        // The arguments, in GB: one shard (the other 15 have 10 each), all tables, their garbage, and the free disk space.
         assert_eq!(missing_gb(10, 160, 0, 10), 0);
         assert_eq!(missing_gb(10, 160, 0, 1), 9);
         assert_eq!(missing_gb(10, 80, 0, 5), 0, "compressed data");

@@ -1,4 +1,8 @@
-//! The trees of an open store, and the reads, writes and flushes that the engine and its background threads share.
+//! The LSM trees of an open store, and the reads, writes and flushes that the engine and its background threads share.
+//!
+//! The trees are in one database of fjall, an LSM library that calls a tree a keyspace and its write-ahead log a journal. Each
+//! [`Keyspace`] has one tree. The tree of [`Keyspace::Data`] is the *unsharded tree*. At data level 5, a background task, the
+//! *split*, moves its entries in key order to 16 other trees, the *shards*. Keys below the [`SplitBoundary`] have been moved.
 
 use crate::corruption::{self, is_corruption};
 use crate::engine::{Change, EngineError, Keyspace, ScanRange};
@@ -14,14 +18,14 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-/// Memory limits, in multiples of the write buffer size. When the active memtables exceed the first, the largest is flushed. When
-/// all memtables exceed the second, commits stall.
+/// When the active memtables together exceed this multiple of `write_buffer_bytes`, the largest memtable is flushed.
 const FLUSH_ABOVE_BUFFERS: u64 = 3;
+/// When the active and the flushing memtables together exceed this multiple of `write_buffer_bytes`, commits stall.
 const STALL_ABOVE_BUFFERS: u64 = 5;
-/// Commits also stall while any memtable exceeds this size. Even after the largest batch, the memtable then stays below the size
-/// at which fjall would flush it.
+/// Commits also stall while any memtable exceeds this size. The limit leaves space for the largest commit below 64 MiB, at
+/// which fjall would flush the memtable itself.
 const STALL_ABOVE_BYTES: u64 = 46 << 20;
-/// A tree with this many runs in level 0 is not flushed. At 30, fjall would block a commit that holds the writer lock.
+/// A tree with this many runs in level 0 is not flushed. At 30 runs, fjall would block a commit that holds the writer lock.
 const LEVEL_0_RUNS_MAX: usize = 27;
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// How long background work waits for the writer lock. After a timeout, the work is retried later.
@@ -30,7 +34,9 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// An open store.
 pub(super) struct Store {
     pub(super) directory: PathBuf,
+    /// The background threads, and whether the store is running, closed or broken.
     pub(super) lifecycle: Arc<Lifecycle>,
+    /// Records the last synced commit in a file, so that the next start can detect a truncated or missing journal.
     pub(super) last_sync: LastSync,
     /// The write buffer size, on which the memory limits are based. With `u64::MAX`, nothing is flushed and commits never stall.
     pub(super) write_buffer_bytes: u64,
@@ -38,12 +44,14 @@ pub(super) struct Store {
     pub(super) committed_bytes: AtomicU64,
     /// Total size of the memtables that are being flushed.
     flushing_bytes: AtomicU64,
+    /// The writer lock, which serializes commits.
     writer: Mutex<Writer>,
     view: RwLock<Arc<View>>,
-    /// The sequence numbers of open range snapshots (see `snapshot`).
+    /// The sequence numbers of open `RangeSnapshot`s, which are point-in-time snapshots of a key range.
     pins: Mutex<Vec<Weak<SeqNo>>>,
+    /// The tree of each [`Keyspace`].
     spaces: [Tree; 4],
-    /// The shards. Set before the split moves its first key.
+    /// Set before the split moves its first key.
     pub(super) shards: OnceLock<Vec<Tree>>,
     pub(super) database: Database,
 }
@@ -52,14 +60,14 @@ pub(super) struct Store {
 /// commit.
 #[derive(Default)]
 pub(super) struct Writer {
-    /// The changes committed to the unsharded tree while the split is reading a page. `None` at other times.
+    /// The changes committed to the unsharded tree while the split is reading the next entries to move. `None` at other times.
     pub(super) concurrent_changes: Option<Vec<Change>>,
 }
 
 /// A consistent view of the store as of one commit.
 ///
-/// Its snapshot is taken under the writer lock. Otherwise it could include a commit that is still being written, because fjall
-/// advances the visible sequence number whenever it installs a flush or a compaction.
+/// The snapshot is taken under the writer lock. Without the lock, it could include a commit that is still being written, because
+/// fjall advances the visible sequence number whenever it installs the result of a flush or a compaction.
 pub(super) struct View {
     snapshot: Snapshot,
     pub(super) boundary: SplitBoundary,
@@ -129,6 +137,7 @@ impl Store {
         self.tree_for_shard(space, boundary.shard_of(key).filter(|_| space == Keyspace::Data))
     }
 
+    /// Returns the shard with this number, or the tree of `space` if `shard` is `None`.
     pub(super) fn tree_for_shard(&self, space: Keyspace, shard: Option<usize>) -> &Tree {
         shard.zip(self.shards.get()).map_or(self.tree(space), |(shard, shards)| &shards[shard])
     }
@@ -148,7 +157,7 @@ impl Store {
         value.map_err(|error| self.handle_read_error(&error))
     }
 
-    /// Records that a range snapshot reads the store as of this sequence number, until the result is dropped.
+    /// Records that a range snapshot reads the store as of this sequence number, until the returned `Arc` is dropped.
     pub(super) fn pin(&self, seqno: SeqNo) -> Arc<SeqNo> {
         let (pin, mut pins) = (Arc::new(seqno), self.pins.lock());
         pins.retain(|pin| pin.strong_count() > 0);
@@ -161,7 +170,7 @@ impl Store {
         self.pins.lock().iter().filter_map(Weak::upgrade).any(|pin| *pin < seqno)
     }
 
-    /// Passes the entries of a range in a view to `visitor`, in key order, until it returns `Break`.
+    /// Passes the entries of a range in a view to `visitor`, in key order, until `visitor` returns `Break`.
     pub(super) fn visit_view(
         &self,
         view: &View,
@@ -169,10 +178,11 @@ impl Store {
         range: &ScanRange,
         mut visitor: impl FnMut(UserKey, UserValue) -> ControlFlow<()>,
     ) -> Result<(), EngineError> {
+        // Only `Keyspace::Data` has shards.
         let unsplit = SplitBoundary::START;
         let boundary = if space == Keyspace::Data { &view.boundary } else { &unsplit };
-        for (shard, part) in boundary.divide(range) {
-            let Some(bounds) = part.bounds() else { continue };
+        for (shard, subrange) in boundary.divide(range) {
+            let Some(bounds) = subrange.bounds() else { continue };
             for entry in
                 view.snapshot.range::<&bytes::Bytes, _>(&self.tree_for_shard(space, shard).keyspace, bounds)
             {
@@ -202,6 +212,7 @@ impl Store {
         while self.memtable_bytes() > self.write_buffer_bytes.saturating_mul(STALL_ABOVE_BUFFERS)
             || self.largest_memtable_bytes() > STALL_ABOVE_BYTES && self.write_buffer_bytes < u64::MAX
         {
+            // Stop waiting if the store is closed or broken.
             self.lifecycle.check()?;
             self.lifecycle.wake_maintenance();
             std::thread::sleep(MEMORY_POLL_INTERVAL);
@@ -254,13 +265,15 @@ impl Store {
         let (journal, seqno) = (self.last_sync.journal(), self.database.seqno());
         batch.durability(Some(PersistMode::SyncData)).commit()?;
         *self.view.write() = Arc::new(View { snapshot: self.database.snapshot(), boundary });
+        // `measure_memtable` updates the tree's `memtable_bytes`, and returns the ID of the active memtable unless it is empty.
         let memtables: Vec<_> =
             written.iter().filter_map(|tree| Some((tree.id(), tree.measure_memtable()?))).collect();
         self.last_sync.record(journal, seqno, memtables);
         Ok(())
     }
 
-    /// Commits a [marker](Tree::add_marker) to each of these trees. Returns `false` if the writer lock was not available.
+    /// Commits a [marker](Tree::add_marker), a dummy entry that no read returns, to each of these trees. Returns `false` if the
+    /// writer lock was not available.
     pub(super) fn commit_markers(&self, trees: &[&Tree]) -> Result<bool, fjall::Error> {
         let Some(writer) = self.writer.try_lock_for(LOCK_TIMEOUT) else { return Ok(false) };
         let mut batch = OwnedWriteBatch::with_capacity(self.database.clone(), trees.len());
@@ -297,7 +310,8 @@ impl Store {
     /// Returns the tree to flush now, if any. All trees share one memory budget, and flushing the largest memtable creates the
     /// fewest tables.
     pub(super) fn next_flush(&self) -> Option<&Tree> {
-        // Flushing tiny memtables does not help while a large one waits for its tree to be compacted.
+        // The largest memtable may have to wait for a compaction of its tree. Flushing memtables of at most `bytes_min` in the
+        // meantime would free too little memory.
         let (is_over_budget, bytes_min) = (self.is_over_budget(), self.largest_memtable_bytes() / 16);
         // During a full compaction, level 0 can take only a few more tables.
         let is_worth_flushing =
@@ -326,9 +340,9 @@ impl Store {
         Ok(true)
     }
 
-    /// Makes fjall raise the [watermark](Store::gc_watermark), free replaced tables and flushed memtables, start a new journal if
-    /// one is due, and delete flushed journals. fjall does this only when it flushes a keyspace itself, so this function triggers
-    /// a flush of [`Keyspace::Meta`]. Returns `false` if that is not possible now.
+    /// Makes fjall clean up: raise the [watermark](Store::gc_watermark), free replaced tables and flushed memtables, start a new
+    /// journal if one is due, and delete flushed journals. fjall cleans up only when it flushes a tree itself, so this function
+    /// triggers a flush of [`Keyspace::Meta`]. Returns `false` if that flush is not possible now.
     pub(super) fn release_obsolete(&self) -> Result<bool, fjall::Error> {
         let meta = self.tree(Keyspace::Meta);
         if !accepts_flush(meta) || !self.commit_markers(&[meta])? {

@@ -1,4 +1,8 @@
-//! Tests of space reclamation, shards and the split. They measure the actual files on disk.
+//! Tests of space reclamation and of the *split*, which moves all data from one LSM tree, the *unsharded tree*, to 16 trees, the
+//! *shards*. The tests measure the actual files on disk.
+//!
+//! The engine is built on fjall, an LSM library that calls a tree a keyspace and its write-ahead log a journal. The engine acts on
+//! the reports of `report_live_data`: it estimates garbage from the size of the live data, and starts the split if a report allows it.
 
 use crate::inspection::list_journals;
 use crate::layout::{SHARDS, SplitBoundary};
@@ -15,6 +19,9 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
+/// Values for the `may_split` argument of `Model::new`.
+const SHARDED: bool = true;
+const UNSHARDED: bool = false;
 
 /// An engine and the data that it must contain.
 struct Model {
@@ -28,6 +35,7 @@ fn hash(number: u64) -> u64 {
     xxhash_rust::xxh3::xxh3_64(&number.to_be_bytes())
 }
 
+/// Returns a key that starts with a *token*: an 8-byte hash, whose top bits select the shard.
 fn key(number: u64) -> Bytes {
     [hash(number).to_be_bytes(), number.to_be_bytes()].concat().into()
 }
@@ -50,6 +58,7 @@ fn directory_bytes(directory: &Path) -> u64 {
 }
 
 impl Model {
+    /// Opens an empty engine. With `may_split`, also waits until it is split.
     fn new(temp_dir: &Path, may_split: bool) -> Self {
         let directory = temp_dir.join("data");
         let model = Self { engine: open(&directory).unwrap(), data: BTreeMap::new(), may_split, directory };
@@ -84,7 +93,7 @@ impl Model {
         changes.chunks(256).for_each(|changes| self.engine.commit(changes).unwrap());
     }
 
-    fn live(&self, tokens: RangeInclusive<u64>) -> LiveData {
+    fn live_data(&self, tokens: RangeInclusive<u64>) -> LiveData {
         let range = ScanRange::tokens(*tokens.start(), *tokens.end());
         let entries = self.data.range::<Bytes, _>(range.bounds().unwrap());
         entries.fold(LiveData::default(), |live, (key, value)| LiveData {
@@ -94,7 +103,7 @@ impl Model {
     }
 
     fn report_live_data(&self) {
-        let data = |tokens| self.live(tokens);
+        let data = |tokens| self.live_data(tokens);
         self.engine.report_live_data(&LiveDataReport {
             data: &data,
             hints: LiveData::default(),
@@ -107,6 +116,7 @@ impl Model {
         directory_bytes(&self.directory.join("keyspaces"))
     }
 
+    /// Polls `condition`, and reports the live data to the engine between polls, as a node does.
     fn wait_until(&self, description: &str, condition: impl Fn(&Self) -> bool) {
         let started = Instant::now();
         while !condition(self) {
@@ -120,13 +130,14 @@ impl Model {
         }
     }
 
+    /// Checks that reads of these keys, and a scan of all keys, match `self.data`.
     fn verify(&self, numbers: Range<u64>) {
         for key in numbers.map(key) {
             assert!(self.engine.get(Keyspace::Data, &key).unwrap().as_ref() == self.data.get(&key), "{key:?}");
         }
-        let page = self.engine.scan(Keyspace::Data, &ScanRange::everything(), usize::MAX, usize::MAX).unwrap();
+        let scanned = self.engine.scan(Keyspace::Data, &ScanRange::everything(), usize::MAX, usize::MAX).unwrap();
         assert!(
-            page.items.iter().map(|(key, value)| (key, value)).eq(&self.data),
+            scanned.items.iter().map(|(key, value)| (key, value)).eq(&self.data),
             "the scan does not match the model"
         );
     }
@@ -139,7 +150,7 @@ fn deleted_data_is_reclaimed_and_does_not_reappear() {
         let mut model = Model::new(temp_dir.path(), may_split);
         model.write(0..6000, |number| Some(random_bytes(number, 4000)));
         model.write((0..6000).filter(|number| number % 4 > 0), |_| None);
-        let live_bytes = model.live(0..=u64::MAX).bytes;
+        let live_bytes = model.live_data(0..=u64::MAX).bytes;
         model.wait_until("three quarters are freed", |model| model.table_bytes() < live_bytes * 3 / 2);
         let mut model = model.reopen();
         model.verify(0..6000);
@@ -153,11 +164,11 @@ fn deleted_data_is_reclaimed_and_does_not_reappear() {
 #[test]
 fn compression_does_not_hide_garbage() {
     let temp_dir = tempfile::tempdir().unwrap();
-    let mut model = Model::new(temp_dir.path(), true);
+    let mut model = Model::new(temp_dir.path(), SHARDED);
     model.write(0..4000, |number| Some(random_bytes(number, 4000).repeat(4).into()));
     let bytes_before = model.table_bytes();
     model.write((0..4000).filter(|number| number % 3 > 0), |_| None);
-    assert!(bytes_before < model.live(0..=u64::MAX).bytes, "the tables are smaller than the remaining data");
+    assert!(bytes_before < model.live_data(0..=u64::MAX).bytes, "the tables are smaller than the remaining data");
     model.wait_until("the deleted values are freed", |model| model.table_bytes() < bytes_before / 2);
     model.verify(0..4000);
 }
@@ -166,7 +177,7 @@ fn compression_does_not_hide_garbage() {
 fn tree_without_garbage_reports_none() {
     for (keys, value_bytes) in [(60_000, 20), (6000, 1000), (300, 20_000)] {
         let temp_dir = tempfile::tempdir().unwrap();
-        let mut model = Model::new(temp_dir.path(), false);
+        let mut model = Model::new(temp_dir.path(), UNSHARDED);
         model.write(0..keys, |number| Some(random_bytes(number, value_bytes)));
         let (store, tree) = (model.engine.store(), model.engine.store().tree(Keyspace::Data));
         assert!(store.flush(tree).unwrap());
@@ -179,7 +190,7 @@ fn tree_without_garbage_reports_none() {
 #[test]
 fn space_of_delivered_hints_is_reclaimed() {
     let temp_dir = tempfile::tempdir().unwrap();
-    let model = Model::new(temp_dir.path(), false);
+    let model = Model::new(temp_dir.path(), UNSHARDED);
     for number in 0..100 {
         let put = Change::Put { space: Keyspace::Hints, key: key(number), value: random_bytes(number, 100_000) };
         model.engine.commit(&[put]).unwrap();
@@ -193,20 +204,20 @@ fn space_of_delivered_hints_is_reclaimed() {
 #[test]
 fn a_snapshot_survives_the_split_and_holds_its_space_until_it_is_dropped() {
     let temp_dir = tempfile::tempdir().unwrap();
-    let mut model = Model::new(temp_dir.path(), false);
+    let mut model = Model::new(temp_dir.path(), UNSHARDED);
     model.write(0..3000, |number| Some(random_bytes(number, 4000)));
-    let (snapshot, before) =
+    let (snapshot, snapshot_data) =
         (model.engine.snapshot(Keyspace::Data, &ScanRange::everything()).unwrap(), model.data.clone());
     model.may_split = true;
     model.wait_until("the store is split", Model::is_split);
     model.write(0..3000, |_| None);
     model.wait_until("garbage is reported", |model| model.engine.usage().garbage_bytes > 0);
-    let mut expected = before.iter();
+    let mut expected = snapshot_data.iter();
     let mut compare = |key: &[u8], value: &[u8]| {
         assert!(expected.next().is_some_and(|entry| (&entry.0[..], &entry.1[..]) == (key, value)));
         ControlFlow::Continue(())
     };
-    snapshot.visit(None, &mut compare).unwrap();
+    snapshot.visit(/* after */ None, &mut compare).unwrap();
     assert!(expected.next().is_none() && snapshot.get(&key(7)).unwrap() == Some(random_bytes(7, 4000)));
     drop(snapshot);
     model.wait_until("the space is freed", |model| model.table_bytes() < 5 << 20);
@@ -215,12 +226,13 @@ fn a_snapshot_survives_the_split_and_holds_its_space_until_it_is_dropped() {
 #[test]
 fn a_snapshot_does_not_retain_later_memtables() {
     let temp_dir = tempfile::tempdir().unwrap();
-    let mut model = Model::new(temp_dir.path(), true);
+    let mut model = Model::new(temp_dir.path(), SHARDED);
     model.write(0..100, |number| Some(random_bytes(number, 4000)));
     let snapshot = model.engine.snapshot(Keyspace::Data, &ScanRange::everything()).unwrap();
     model.write(0..5000, |number| Some(random_bytes(number + 1, 4000)));
     model.wait_until("the flushed memtables are freed", |model| {
         let store = model.engine.store();
+        // Makes fjall free the memtables that it no longer needs.
         store.release_obsolete().unwrap();
         let bytes = |tree: &crate::tree::Tree| tree.keyspace.tree.get_version_history_lock().memtable_size_sum();
         store.trees().map(bytes).sum::<u64>() < 8 << 20
@@ -235,19 +247,20 @@ fn a_snapshot_does_not_retain_later_memtables() {
 fn the_split_preserves_concurrent_writes_and_resumes_after_restarts() {
     const KEYS: u64 = 4000;
     let temp_dir = tempfile::tempdir().unwrap();
-    let mut model = Model::new(temp_dir.path(), false);
+    let mut model = Model::new(temp_dir.path(), UNSHARDED);
     model.write(0..KEYS, |number| Some(random_bytes(number, 10_000)));
     model.may_split = true;
     let (mut pass, mut restarts) = (0, 0);
     while !model.is_split() {
         model.report_live_data();
         pass += 1;
-        // Write small values to only half of the keys. The others keep their large values, so that the split still takes many
-        // steps.
+        // Overwrite or delete keys only in the lower half of the key numbers. The upper half keeps its large values, so that the
+        // split still takes many steps.
         let numbers: Vec<u64> = (0..50).map(|index| hash(pass * 50 + index) % (KEYS / 2)).collect();
         model.write(numbers, |number| {
             (!hash(number + pass).is_multiple_of(3)).then(|| random_bytes(number + pass, 100))
         });
+        // Restart once for every four shards that the split has completed.
         if model.engine.store().view().boundary.complete_shards() > 4 * restarts + 1 {
             (model, restarts) = (model.reopen(), restarts + 1);
             model.verify(0..KEYS);
@@ -255,6 +268,7 @@ fn the_split_preserves_concurrent_writes_and_resumes_after_restarts() {
     }
     assert!(restarts > 0);
     model.verify(0..KEYS);
+    // fjall's keyspace 1 is the unsharded tree.
     let is_empty = |model: &Model| directory_bytes(&model.directory.join("keyspaces/1/tables")) == 0;
     model.report_live_data();
     model.wait_until("the unsharded tree is empty", is_empty);
@@ -264,7 +278,7 @@ fn the_split_preserves_concurrent_writes_and_resumes_after_restarts() {
 #[test]
 fn reads_never_miss_a_key_that_the_split_is_moving() {
     let temp_dir = tempfile::tempdir().unwrap();
-    let mut model = Model::new(temp_dir.path(), false);
+    let mut model = Model::new(temp_dir.path(), UNSHARDED);
     model.write(0..2000, |number| Some(random_bytes(number, 10_000)));
     model.may_split = true;
     model.report_live_data();
@@ -274,9 +288,9 @@ fn reads_never_miss_a_key_that_the_split_is_moving() {
 }
 
 #[test]
-fn split_does_not_start_if_its_callback_fails() {
+fn split_does_not_start_if_the_before_split_callback_fails() {
     let temp_dir = tempfile::tempdir().unwrap();
-    let mut model = Model::new(temp_dir.path(), false);
+    let mut model = Model::new(temp_dir.path(), UNSHARDED);
     model.engine = model.engine.before_split(Box::new(|| Err(std::io::Error::other("refused"))));
     model.may_split = true;
     model.wait_until("the failure is reported", |model| model.engine.health().is_err());
@@ -286,8 +300,9 @@ fn split_does_not_start_if_its_callback_fails() {
 #[test]
 fn a_missing_shard_is_reported_as_corruption() {
     let temp_dir = tempfile::tempdir().unwrap();
-    let mut model = Model::new(temp_dir.path(), true);
+    let mut model = Model::new(temp_dir.path(), SHARDED);
     model.write(0..100, |number| Some(random_bytes(number, 100)));
+    // fjall's keyspace 9 is one of the shards.
     let (shard, moved) = (model.directory.join("keyspaces/9"), temp_dir.path().join("aside"));
     drop(model.engine);
     fs::rename(&shard, &moved).unwrap();
@@ -297,17 +312,18 @@ fn a_missing_shard_is_reported_as_corruption() {
     model.verify(0..100);
     drop(model.engine);
     fs::remove_dir_all(&shard).unwrap();
+    // The file `shards` lists the shards that must exist.
     fs::remove_file(model.directory.join("shards")).unwrap();
     assert!(
         matches!(open(&model.directory), Err(EngineError::Corrupt(_))),
-        "not detected without the list of shards"
+        "the missing shard must be detected even without the list of shards"
     );
 }
 
 #[test]
-fn scans_never_see_part_of_a_commit_while_tables_are_installed() {
+fn scans_never_see_part_of_a_commit_while_shards_are_flushed() {
     let temp_dir = tempfile::tempdir().unwrap();
-    let (model, is_done) = (Model::new(temp_dir.path(), true), AtomicBool::new(false));
+    let (model, is_done) = (Model::new(temp_dir.path(), SHARDED), AtomicBool::new(false));
     let (engine, store) = (&model.engine, model.engine.store());
     std::thread::scope(|threads| {
         threads.spawn(|| {
@@ -329,8 +345,10 @@ fn scans_never_see_part_of_a_commit_while_tables_are_installed() {
     });
 }
 
+/// fjall deletes a journal only when each tree's tables contain an entry at least as new as that tree's entries in the journal.
+/// Compaction can drop all such entries if the last writes to a tree were deletions.
 #[test]
-fn journals_are_deleted_even_if_idle_trees_last_received_deletions() {
+fn journals_are_deleted_even_if_the_last_writes_to_a_tree_were_deletions() {
     for may_split in [false, true] {
         let temp_dir = tempfile::tempdir().unwrap();
         let mut model = Model::new(temp_dir.path(), may_split);

@@ -1,4 +1,7 @@
 //! One LSM tree of a store: how it is created, compacted and measured.
+//!
+//! fjall, the storage library, calls an LSM tree a `fjall::Keyspace`. A store has one tree for each of its own [`Keyspace`]s: data,
+//! hints and so on. At data level 5, the data moves from its single *unsharded* tree into [`SHARDS`] trees, the *shards*.
 
 use crate::engine::{Keyspace, LiveData};
 use crate::headroom::leveled_output_bytes;
@@ -14,36 +17,41 @@ use std::fs::{self, File};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// Minimum and maximum target size of a table. Small tables need less free space to compact, but fjall's cost of choosing and
-/// installing a compaction grows quadratically with their number.
-const TABLE_BYTES: (u64, u64) = (16 << 20, 64 << 20);
-/// Target maximum number of tables in a tree. The table size grows, within `TABLE_BYTES`, to stay below it.
+/// Minimum target size of a table. Small tables need less free space to compact, but fjall's cost of choosing and installing a
+/// compaction grows quadratically with their number.
+const TABLE_BYTES_MIN: u64 = 16 << 20;
+/// Maximum target size of a table.
+const TABLE_BYTES_MAX: u64 = 64 << 20;
+/// Target maximum number of tables in a tree. As a tree grows, its table size is raised to stay within this number.
 const TABLES_MAX: u64 = 1000;
-/// Number of level 0 tables that triggers a shard's compaction: the first value when disk space is short, the second otherwise.
-/// Each such compaction rewrites the next level, so a higher threshold reduces write amplification.
-const SHARD_LEVEL_0_TABLES: (u8, u8) = (8, 16);
-/// Number of runs in level 0 at which a tree's compaction counts as behind: the first value for a shard, the second for any other
-/// tree.
-const LEVEL_0_RUNS_BEHIND: (usize, usize) = (20, 12);
-/// Memtable size at which fjall flushes a keyspace by itself. In stores created by versions 0.1.0 and 0.2.0, it is 16 MiB for all
-/// keyspaces except the data.
+/// Number of level 0 tables that triggers a shard's compaction. Each such compaction rewrites the next level, so a high threshold
+/// reduces write amplification.
+const SHARD_LEVEL_0_TABLES: u8 = 16;
+/// Replaces `SHARD_LEVEL_0_TABLES` when disk space is short.
+const SHARD_LEVEL_0_TABLES_LOW_SPACE: u8 = 8;
+/// Number of runs in level 0 at which a shard's compaction counts as having fallen behind.
+const BACKLOG_RUNS_SHARD: usize = 20;
+/// Replaces `BACKLOG_RUNS_SHARD` for trees that are not shards.
+const BACKLOG_RUNS_OTHER: usize = 12;
+/// Memtable size at which fjall flushes a tree by itself. Stores created by releases 0.1.0 and 0.2.0 use 16 MiB instead, except for
+/// the data tree.
 const FJALL_MEMTABLE_BYTES: u64 = 64 << 20;
-/// Memtable sizes at which the store flushes, before fjall would: for the unsharded tree, for a shard, and for any other tree.
+// Memtable sizes at which the store flushes each kind of tree, before fjall would.
 const FLUSH_BYTES_UNSHARDED: u64 = 32 << 20;
-const FLUSH_BYTES_SHARD: u64 = TABLE_BYTES.0;
+const FLUSH_BYTES_SHARD: u64 = TABLE_BYTES_MIN;
 const FLUSH_BYTES_OTHER: u64 = 8 << 20;
 /// A key that no keyspace contains.
 const UNUSED_KEY: &[u8] = &[0];
 /// Upper estimates of the encoding overhead for each entry and each block of a table.
 const ENTRY_OVERHEAD_BYTES: u64 = 10;
 const BLOCK_OVERHEAD_BYTES: u64 = 48;
-/// Lower bound of an entry's size: its token and its header.
+/// Lower bound of an entry's size: the 8-byte token (key hash) at the start of its key, and the entry's header.
 const ENTRY_BYTES_MIN: u64 = 16;
 
-/// A fjall keyspace, with the state that the maintenance thread needs for it.
+/// An LSM tree, with the state that the maintenance thread needs for it.
 pub(super) struct Tree {
     pub(super) keyspace: fjall::Keyspace,
-    /// The shard number, or `None` for the tree of a [`Keyspace`].
+    /// The shard number, or `None` if the tree is not a shard.
     shard: Option<usize>,
     /// Memtable size above which the tree is flushed.
     pub(super) flush_bytes: u64,
@@ -52,7 +60,8 @@ pub(super) struct Tree {
     /// Bytes added to memtables since the store was opened.
     pub(super) written_bytes: AtomicU64,
     pub(super) is_compacting_fully: AtomicBool,
-    /// The live data that the node last reported. While it is unknown (`None`), the tree is never fully compacted.
+    /// The number and size of the tree's live keys and values, as last reported by the node. While this is `None`, the tree is never
+    /// fully compacted.
     pub(super) live: Mutex<Option<LiveData>>,
     /// Requests a full compaction even if the tree has no garbage.
     pub(super) needs_rewrite: AtomicBool,
@@ -70,9 +79,10 @@ pub(super) struct LeveledParams {
 impl LeveledParams {
     /// Uses the higher level 0 threshold if the disk has space for that many tables in every shard.
     fn new(shard_bytes: u64, available_bytes: u64) -> Self {
-        let (table_bytes, (low, high)) = (table_bytes(shard_bytes), SHARD_LEVEL_0_TABLES);
-        let has_space = available_bytes / SHARDS as u64 >= u64::from(high) * table_bytes;
-        Self { level_0_tables: if has_space { high } else { low }, table_bytes }
+        let table_bytes = table_bytes(shard_bytes);
+        let has_space = available_bytes / SHARDS as u64 >= u64::from(SHARD_LEVEL_0_TABLES) * table_bytes;
+        let level_0_tables = if has_space { SHARD_LEVEL_0_TABLES } else { SHARD_LEVEL_0_TABLES_LOW_SPACE };
+        Self { level_0_tables, table_bytes }
     }
 }
 
@@ -81,7 +91,7 @@ impl Tree {
     pub(super) fn open_keyspace(database: &Database, space: Keyspace) -> Result<Self, fjall::Error> {
         let options = || {
             KeyspaceCreateOptions::default()
-                .compaction_strategy(Arc::new(Leveled::default().with_table_target_size(TABLE_BYTES.0)))
+                .compaction_strategy(Arc::new(Leveled::default().with_table_target_size(TABLE_BYTES_MIN)))
                 .max_memtable_size(FJALL_MEMTABLE_BYTES)
         };
         let flush_bytes = if space == Keyspace::Data { FLUSH_BYTES_UNSHARDED } else { FLUSH_BYTES_OTHER };
@@ -91,7 +101,7 @@ impl Tree {
     /// Opens or creates a shard.
     pub(super) fn open_shard(database: &Database, shard: usize) -> Result<Self, fjall::Error> {
         // A keyspace's options cannot be changed after it is created. These thresholds are never reached, so fjall never flushes
-        // or compacts a shard by itself, and later versions can change the policy.
+        // or compacts a shard by itself, and later releases can change the policy.
         let disabled_strategy = Leveled::default().with_l0_threshold(u8::MAX).with_table_target_size(1 << 40);
         let options = || {
             KeyspaceCreateOptions::default()
@@ -99,8 +109,8 @@ impl Tree {
                 .max_memtable_size(u64::MAX)
                 // Compress all levels, so that no compaction of a shard writes more than it reads.
                 .data_block_compression_policy(CompressionPolicy::all(CompressionType::Lz4))
-                // Partition indexes and filters below level 0, where they are not pinned. Otherwise a block cache miss would load
-                // a table's whole index or filter.
+                // Use partitioned indexes and filters except in level 0, where they are pinned in memory. Without partitioning, a
+                // block cache miss would load a table's whole index or filter. The arrays mean [level 0, all other levels].
                 .index_block_partitioning_policy(PartitioningPolicy::new([false, true]))
                 .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))
         };
@@ -139,7 +149,7 @@ impl Tree {
         self.keyspace.tree.version_free_list_len() > 0
     }
 
-    /// Records the size of the active memtable. Returns its ID, unless it is empty.
+    /// Updates `memtable_bytes` and `written_bytes`. Returns the ID of the active memtable, or `None` if that memtable is empty.
     pub(super) fn measure_memtable(&self) -> Option<u64> {
         let memtable = self.keyspace.tree.active_memtable();
         let bytes_before = self.memtable_bytes.swap(memtable.size(), Ordering::Relaxed);
@@ -149,9 +159,11 @@ impl Tree {
 
     /// Adds a *marker* to a batch: a dummy entry that no read returns, and that raises the tree's highest sequence number.
     ///
-    /// fjall deletes a journal only when the tables of each tree contain an entry at least as new as that tree's entries in the
-    /// journal. If compaction drops all such entries, the journal is never deleted. A shard's marker is a value, so it survives
-    /// compaction. Other trees get a tombstone, because versions before 0.6.0 would read a value as data.
+    /// fjall deletes a journal only after every tree has flushed its writes in that journal. It judges this by the highest sequence
+    /// number in the tree's tables. If compaction drops the newest entries, that number falls, and the journal would never be deleted.
+    ///
+    /// A shard's marker is a value, so it survives compaction. Its key is outside the shard's range, so reads never look for it.
+    /// Other trees get a tombstone, because releases before 0.6.0 would read a value as data.
     pub(super) fn add_marker(&self, batch: &mut OwnedWriteBatch) {
         match self.shard {
             Some(shard) => batch.insert(&self.keyspace, out_of_range_key(shard), []),
@@ -161,7 +173,7 @@ impl Tree {
 
     /// Returns whether compaction has fallen behind flushes.
     pub(super) fn is_behind(&self) -> bool {
-        let runs = if self.is_shard() { LEVEL_0_RUNS_BEHIND.0 } else { LEVEL_0_RUNS_BEHIND.1 };
+        let runs = if self.is_shard() { BACKLOG_RUNS_SHARD } else { BACKLOG_RUNS_OTHER };
         self.keyspace.tree.l0_run_count() >= runs
     }
 
@@ -170,7 +182,7 @@ impl Tree {
         LeveledParams::new(self.keyspace.disk_space(), available_bytes)
     }
 
-    /// Runs the next leveled compaction, if one is due. `params` applies only to shards.
+    /// Runs the next leveled compaction, if one is due. `params` applies only to shards. No open snapshot is older than `watermark`.
     pub(super) fn compact_leveled(&self, params: LeveledParams, watermark: SeqNo) -> Result<(), LsmError> {
         if !self.is_shard() {
             return self.keyspace.tree.compact(self.keyspace.config.compaction_strategy.clone(), watermark);
@@ -199,7 +211,7 @@ impl Tree {
 
     /// Returns an upper estimate of the bytes that a full compaction writes.
     pub(super) fn full_compaction_bytes(&self) -> u64 {
-        // The index has one key for each 4 KiB block, which adds 25% if keys are 1 KiB long.
+        // Add 25% for the index. It has one key for each 4 KiB block, so that is enough for keys of up to 1 KiB.
         let live =
             self.live.lock().map(|live| live.bytes + live.bytes / 4 + live.items * 2 * ENTRY_OVERHEAD_BYTES);
         self.keyspace.disk_space().min(live.unwrap_or(u64::MAX))
@@ -224,15 +236,17 @@ impl Tree {
         }
         let stored_bytes: u64 = current.values().sum();
         *cached = current;
+        // Two lower bounds on the garbage: one from the surplus of bytes, and one from the surplus of entries.
         let by_bytes = stored_bytes.saturating_sub(overhead_bytes + live.bytes);
         let by_entries = entries.saturating_sub(live.items) * ENTRY_BYTES_MIN;
         let garbage = u128::from(by_bytes.max(by_entries).min(stored_bytes));
+        // Scale by the compression ratio.
         let on_disk = (garbage * u128::from(disk_bytes)).checked_div(stored_bytes.into()).unwrap_or(0);
         u64::try_from(on_disk).unwrap_or(disk_bytes)
     }
 
-    /// Returns the size of the table files, from ID `first_table` on, that are not in the current version. These are the output
-    /// of a running compaction, and replaced tables that await deletion.
+    /// Returns the total size of the table files that are not in the current version: the output of a running compaction, and replaced
+    /// tables that await deletion. Ignores tables with IDs below `first_table`.
     pub(super) fn transient_bytes(&self, first_table: u64) -> u64 {
         let version = self.keyspace.tree.current_version();
         let mut current: Vec<u64> = version.iter_tables().map(Table::id).collect();
@@ -252,7 +266,7 @@ pub(super) fn shard_name(shard: usize) -> String {
 }
 
 fn table_bytes(tree_bytes: u64) -> u64 {
-    (tree_bytes / TABLES_MAX).clamp(TABLE_BYTES.0, TABLE_BYTES.1)
+    (tree_bytes / TABLES_MAX).clamp(TABLE_BYTES_MIN, TABLE_BYTES_MAX)
 }
 
 /// Reads the size of a table's data blocks before compression, which lsm-tree stores but does not expose.

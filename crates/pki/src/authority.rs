@@ -1,4 +1,4 @@
-//! A cluster's certificate authority (CA), which issues certificates for the members and the operator.
+//! A cluster's certificate authority (CA), which issues certificates for the cluster's nodes and for the operator.
 
 use crate::PkiError;
 use crate::verifier::{Role, role_uri};
@@ -19,14 +19,14 @@ const CLOCK_SKEW_MAX: Duration = Duration::from_secs(3600);
 /// A certificate authority and its private key (ECDSA P-256).
 pub struct Authority {
     certificate: String,
-    cluster: String,
+    cluster_uid: String,
     issuer: Issuer<'static, KeyPair>,
 }
 
 /// The subject of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Subject {
-    /// The subject's role in the cluster.
+    /// The subject's role in the cluster. The certificate states it in a URI, `annulus://CLUSTER_UID/ROLE`.
     pub role: Role,
     /// DNS names that clients use to reach the subject. A leading `*.` is a wildcard for one label.
     pub dns_names: Vec<String>,
@@ -48,21 +48,21 @@ impl Authority {
     ///
     /// # Errors
     /// Fails with [`PkiError::Issue`] if the random number generator fails.
-    pub fn create(cluster: &str, now: UnixTime) -> Result<Self, PkiError> {
+    pub fn create(cluster_uid: &str, now: UnixTime) -> Result<Self, PkiError> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-        let mut parameters = authority_parameters(cluster);
+        let mut parameters = authority_parameters(cluster_uid);
         set_validity(&mut parameters, now, AUTHORITY_VALIDITY);
         let certificate = parameters.self_signed(&key)?.pem();
-        Ok(Self { certificate, cluster: cluster.to_owned(), issuer: Issuer::new(parameters, key) })
+        Ok(Self { certificate, cluster_uid: cluster_uid.to_owned(), issuer: Issuer::new(parameters, key) })
     }
 
     /// Loads a CA from the output of [`Authority::certificate`] and [`Authority::key`].
     ///
     /// # Errors
     /// Fails with [`PkiError::Issue`] if the key cannot be parsed.
-    pub fn load(cluster: &str, certificate: &str, key: &str) -> Result<Self, PkiError> {
-        let issuer = Issuer::new(authority_parameters(cluster), KeyPair::from_pem(key)?);
-        Ok(Self { certificate: certificate.to_owned(), cluster: cluster.to_owned(), issuer })
+    pub fn load(cluster_uid: &str, certificate: &str, key: &str) -> Result<Self, PkiError> {
+        let issuer = Issuer::new(authority_parameters(cluster_uid), KeyPair::from_pem(key)?);
+        Ok(Self { certificate: certificate.to_owned(), cluster_uid: cluster_uid.to_owned(), issuer })
     }
 
     /// Returns the CA certificate in PEM format.
@@ -91,7 +91,7 @@ impl Authority {
         let mut parameters = CertificateParams::default();
         parameters.distinguished_name = DistinguishedName::new();
         parameters.distinguished_name.push(DnType::CommonName, format!("annulus {}", subject.role));
-        let uri = SanType::URI(Ia5String::try_from(role_uri(&self.cluster, subject.role))?);
+        let uri = SanType::URI(Ia5String::try_from(role_uri(&self.cluster_uid, subject.role))?);
         parameters.subject_alt_names.push(uri);
         for name in &subject.dns_names {
             parameters.subject_alt_names.push(SanType::DnsName(Ia5String::try_from(name.as_str())?));
@@ -107,12 +107,13 @@ impl Authority {
     }
 }
 
-/// Returns the parameters of a cluster's CA certificate, except its validity. They are identical each time the CA is loaded.
-fn authority_parameters(cluster: &str) -> CertificateParams {
+/// Returns the parameters of a cluster's CA certificate, except its validity period. They depend only on the UID, so
+/// `Authority::load` can rebuild them without parsing the certificate.
+fn authority_parameters(cluster_uid: &str) -> CertificateParams {
     let mut parameters = CertificateParams::default();
     parameters.distinguished_name = DistinguishedName::new();
-    parameters.distinguished_name.push(DnType::CommonName, format!("annulus cluster {cluster}"));
-    // Path length 0: the CA issues only end-entity certificates, so no member can act as a CA.
+    parameters.distinguished_name.push(DnType::CommonName, format!("annulus cluster {cluster_uid}"));
+    // Path length 0: the CA issues only end-entity certificates, so no node can act as a CA.
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     parameters

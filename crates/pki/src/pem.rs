@@ -21,7 +21,7 @@ pub(crate) fn parse_private_key(text: &str) -> Result<PrivateKeyDer<'static>, Pk
     PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| unreadable("tls.key", &error))
 }
 
-/// Parses certificates in PEM format. Fails if there are none.
+/// Parses certificates in PEM format. Fails if there are none. `file` is the name to report in errors.
 pub(crate) fn parse_certificates(
     file: &'static str,
     text: &str,

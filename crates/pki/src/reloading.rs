@@ -1,4 +1,7 @@
-//! Reloads credentials at run time.
+//! Reloads a node's credentials at run time.
+//!
+//! A [`Bundle`] is the contents of the credential files: the node's certificate and private key, the trusted CAs, and the *ring
+//! keys*. The operator signs each version of the ring (the cluster's membership and placement), and the ring keys verify it.
 
 use crate::{Bundle, Identity, PkiError, RingKeys};
 use arc_swap::ArcSwap;
@@ -7,7 +10,7 @@ use rustls::{ClientConfig, ServerConfig};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// The TLS configurations and ring keys that a node derives from its [`Bundle`]. They are replaced atomically, so that no
+/// The TLS configurations and ring keys that a node derives from its [`Bundle`]. All fields are replaced together, so that no
 /// connection mixes old and new credentials.
 pub struct Credentials {
     bundle: Bundle,
@@ -55,7 +58,7 @@ pub struct ReloadableCredentials {
 }
 
 impl ReloadableCredentials {
-    /// Loads the initial credentials of a member of this cluster from a directory.
+    /// Loads the initial credentials from a directory. Their certificate must belong to the cluster named `cluster`.
     ///
     /// # Errors
     /// Fails with a [`PkiError`] if the files are unreadable or invalid.

@@ -1,4 +1,7 @@
 //! Signatures of ring documents: Ed25519 over the exact bytes that nodes store and forward.
+//!
+//! A *ring document* lists a cluster's members and the partitions that they store. The operator signs it, and nodes verify it with
+//! the public keys in their `ring.pub` file. (The `ring` crate imported below is an unrelated cryptography library.)
 
 use crate::PkiError;
 use base64::Engine;
@@ -9,14 +12,14 @@ use ring::signature::{ED25519, UnparsedPublicKey};
 /// Length of a public key.
 const PUBLIC_KEY_BYTES: usize = 32;
 
-/// Signs rings. Only the operator has one.
+/// Signs ring documents. Only the operator has the private key.
 pub struct RingSigner(KeyPair);
 
 impl RingSigner {
     /// Creates a signer with a new key.
     ///
     /// # Errors
-    /// Fails with [`PkiError::Issue`] if the random number generator fails.
+    /// Fails with [`PkiError::Issue`] (cannot issue credentials) if the random number generator fails.
     pub fn create() -> Result<Self, PkiError> {
         Ok(Self(KeyPair::generate_for(&PKCS_ED25519)?))
     }
@@ -50,7 +53,7 @@ impl RingSigner {
     }
 }
 
-/// The public keys that are trusted to sign rings.
+/// The public keys that are trusted to sign ring documents.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RingKeys(Vec<Vec<u8>>);
 

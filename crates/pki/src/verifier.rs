@@ -1,4 +1,5 @@
-//! Verifies peers: a certificate must be issued by the cluster's CA, and name this cluster and an accepted role.
+//! Verifies the TLS certificates of nodes and of the operator. A certificate must be issued by the cluster's CA, and must name
+//! this cluster and an accepted [`Role`].
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
@@ -51,11 +52,14 @@ pub(crate) fn certificate_role(cluster: &str, certificate: &CertificateDer<'_>) 
     }
 }
 
-/// Verifies both sides of mutual TLS between members, which use one certificate as server and as client. Host names are not
-/// checked, because all nodes share a certificate. The ring and the first frame of a stream identify the intended node.
+/// Verifies both sides of mutual TLS. A server must be a node, and a client may be a node or the operator.
+///
+/// Host names are not checked, because all nodes share one certificate. Instead, the first frame of a stream between two nodes
+/// names the intended recipient by its ID in the ring.
 #[derive(Debug)]
 pub(crate) struct MemberVerifier {
     cluster: String,
+    /// Checks the chain of trust. A client verifier also works for servers, because a node uses one certificate for both sides.
     chain_verifier: Arc<dyn ClientCertVerifier>,
 }
 
@@ -117,8 +121,8 @@ impl ServerCertVerifier for MemberVerifier {
         &self,
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
+        _server_name: &ServerName<'_>,
+        _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         self.verify(certificate, intermediates, now, &[Role::Node]).map(|()| ServerCertVerified::assertion())

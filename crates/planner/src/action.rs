@@ -1,4 +1,8 @@
-//! The actions that a plan can contain.
+//! The actions that the planner can tell the operator to take.
+//!
+//! The *ring document* lists the members and the replicas of each partition, and is published in a `ConfigMap`. A member is
+//! identified by its *incarnation*, the ID of its data directory. It is removed only with a [`Proof`]: its own report that it is
+//! in no preference list, and has no data and no hints left.
 
 use crate::proof::Proof;
 use dynamo::moves::Change;
@@ -9,7 +13,7 @@ use uuid::Uuid;
 /// A single change to the cluster.
 #[derive(Clone, Debug)]
 pub enum Action {
-    /// Apply all objects that are built from the spec alone, including the `StatefulSet`.
+    /// Apply all Kubernetes objects that are built from the spec alone, including the `StatefulSet`.
     ApplyObjects {
         /// Replica count of the `StatefulSet`: the current count, or the required count if there is no `StatefulSet`.
         replicas: u32,
@@ -27,8 +31,7 @@ pub enum Action {
     },
     /// Make Kubernetes retry the creation of pods that it has refused.
     RetryPods,
-    /// Retain the volume claims of a `StatefulSet` left by an earlier cluster of the same name, so that they survive its
-    /// deletion.
+    /// Make the volume claims survive the deletion of a `StatefulSet` that an earlier cluster of the same name has left behind.
     KeepClaims {
         /// UID of the `StatefulSet`.
         uid: String,
@@ -130,7 +133,7 @@ impl Action {
         matches!(self, Self::KeepClaims { .. } | Self::DeleteWorkload { .. })
     }
 
-    /// Short name for logs, events and the decision table.
+    /// Short name for logs, events and `operator/tests/operator/decisions.md`.
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
@@ -154,11 +157,11 @@ impl Action {
     }
 }
 
-/// The outcome of determining the current ring.
+/// The result of looking for the current ring, which may have to be recovered from the nodes if the `ConfigMap` is unusable.
 pub(super) enum Recovery<'a> {
-    /// This ring is published.
+    /// The `ConfigMap` holds the current ring.
     Known(&'a Ring),
-    /// This action must write the ring first.
+    /// The `ConfigMap` must first be created or restored, by this action.
     Act(Action),
     /// The current ring is not certain yet. Contains the newest ring seen so far.
     Wait(Option<&'a Ring>),

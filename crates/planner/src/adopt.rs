@@ -1,9 +1,10 @@
-//! Adopts the volumes of an earlier cluster of the same name, which was deleted and recreated, or lost with its Kubernetes
-//! cluster.
+//! Adopts the retained volumes of an earlier `KeyValueCluster` with the same name, which was deleted or was lost together with
+//! its Kubernetes cluster.
 //!
-//! The volumes contain everything required: each node's identity and data, and the ring with its hash key. A volume belongs to
-//! the newest ring that lists its incarnation. That ring continues under this cluster's UID. Nodes that run on copies of the same
-//! volumes have a different cluster UID, so they can never join this cluster.
+//! Each volume contains a node's data, its *incarnation* (the UUID of its data directory) and a copy of the ring. A node that
+//! cannot use its volume, for example because the data has another cluster's UID, is in *standby*: it serves no requests, and
+//! reports what the volume contains. The operator takes the reported ring with the highest epoch (version), and republishes it
+//! under this cluster's UID. Nodes that run elsewhere on copies of the volumes have another UID, so they cannot join this cluster.
 
 use super::action::Recovery;
 use super::desired_ring::standby_reason;
@@ -17,14 +18,15 @@ use uuid::Uuid;
 /// Exclusive upper bound on member ordinals: no spec can request more nodes.
 const ORDINALS_MAX: u32 = 500;
 
-/// Decides how to adopt the ring on retained volumes. Returns `None` if there is no ring to adopt.
+/// Decides how to adopt the ring on retained volumes. Returns `None` if there is no ring to adopt. If the adoption must wait, adds
+/// the reasons to `waiting`, and returns `Recovery::Wait` with the newest ring, or with no ring if some volume is foreign to it.
 pub(super) fn adopt<'a>(
     desired: &Desired,
     observed: &'a Observed,
     waiting: &mut Vec<Reason>,
 ) -> Option<Recovery<'a>> {
     if observed.pods.iter().filter_map(Pod::serving).any(|node| node.status.epoch > 0) {
-        // This cluster already has its own ring, even if its signature cannot be verified.
+        // A node serves with a ring (epoch 0 means none), so this cluster has its own, even if the ring's signature is unverifiable.
         return None;
     }
     let standbys = || observed.pods.iter().filter_map(|pod| Some((pod, pod.standby()?)));
@@ -32,7 +34,8 @@ pub(super) fn adopt<'a>(
     let ordinals: Option<Vec<u32>> = newest.members.iter().map(|member| desired.ordinal(&member.name)).collect();
     let has_matching_names =
         ordinals.is_some_and(|ordinals| ordinals.iter().all(|ordinal| *ordinal < ORDINALS_MAX));
-    // A corrupt volume does not count as foreign, because no other ring could use its data.
+    // A volume is foreign if it does not belong to the newest ring. A corrupt volume is exempt, because no other ring could use its
+    // data. If the ring's members are not named like this cluster's pods, all volumes are foreign.
     let is_foreign = |standby: &Standby| {
         !has_matching_names || (standby.reason != standby::Reason::Corrupt && !standby.belongs_to(newest))
     };
@@ -61,7 +64,7 @@ pub(super) fn adopt<'a>(
     Some(Recovery::Act(Action::AdoptRing { ring, from: newest.cluster }))
 }
 
-/// Deletes the `StatefulSet` of an earlier cluster and its pods, as soon as that would not delete any volume claim.
+/// Deletes the `StatefulSet` of an earlier cluster and its pods, but first ensures that no volume claim is deleted with them.
 pub(super) fn delete_orphaned_workload(orphaned: &OrphanedWorkload, waiting: &mut Vec<Reason>) -> Option<Action> {
     let OrphanedWorkload { uid, deletes_claims, owned_claims } = orphaned;
     if *deletes_claims {
@@ -74,33 +77,35 @@ pub(super) fn delete_orphaned_workload(orphaned: &OrphanedWorkload, waiting: &mu
     Some(Action::DeleteWorkload { uid: uid.clone() })
 }
 
-/// Returns a reason for each pod that has not reported the contents of its volume. Every member's pod must report, even beyond
-/// the desired replica count.
+/// Returns a reason for each pod that has not reported the contents of its volume. Every member's pod must report, even if its
+/// ordinal is beyond `spec.replicas`.
 fn unreported_pods(desired: &Desired, observed: &Observed, ring: &Ring) -> Vec<Reason> {
-    let needed = workload::required_replicas(desired, Some(ring), &BTreeSet::new());
-    // A corrupt volume may have held this cluster's own ring.
-    let is_own =
+    let members_without_pod = BTreeSet::new();
+    let pod_count = workload::required_replicas(desired, Some(ring), &members_without_pod);
+    // A corrupt volume with this cluster's UID counts as unreported, because it may have held this cluster's own ring.
+    let is_own_corrupt_volume =
         |standby: &Standby| standby.reason == standby::Reason::Corrupt && standby.cluster == Some(desired.cluster);
     let has_reported = |pod: &Pod| {
-        !pod.terminating && (pod.serving().is_some() || pod.standby().is_some_and(|standby| !is_own(standby)))
+        !pod.terminating
+            && (pod.serving().is_some() || pod.standby().is_some_and(|standby| !is_own_corrupt_volume(standby)))
     };
     let is_accounted_for = |pod: &Pod| has_reported(pod) || observed.is_volume_lost(desired, pod);
-    let ordinals: BTreeSet<u32> = (0..needed).chain(observed.pods.iter().map(|pod| pod.ordinal)).collect();
+    let ordinals: BTreeSet<u32> = (0..pod_count).chain(observed.pods.iter().map(|pod| pod.ordinal)).collect();
     let unreported = ordinals.into_iter().filter(|ordinal| !observed.pod(*ordinal).is_some_and(is_accounted_for));
     unreported.map(|ordinal| Reason::AdoptionNeeds { pod: desired.pod(ordinal) }).collect()
 }
 
-/// Returns a reason to wait if all replicas of some write may be on missing volumes. Only an administrator can decide to continue
-/// without them.
+/// Returns a reason to wait if all replicas of some write may be on missing volumes. `present` has the incarnations of the
+/// volumes that were found. A missing volume stops blocking the adoption only when an administrator abandons its data.
 fn missing_volumes(observed: &Observed, ring: &Ring, present: &BTreeSet<Uuid>) -> Option<Reason> {
     let is_present = |member: &Member| present.contains(&member.incarnation);
     let at_risk = partitions_at_risk(ring, is_present);
-    let needed = |member: &&Member| {
+    let blocks_adoption = |member: &&Member| {
         !is_present(member)
             && !observed.abandoned.contains(&member.incarnation)
             && at_risk.iter().any(|placement| placement.preference.contains(&member.index))
     };
-    let missing: Vec<&Member> = ring.members.iter().filter(needed).collect();
+    let missing: Vec<&Member> = ring.members.iter().filter(blocks_adoption).collect();
     (!missing.is_empty()).then(|| Reason::VolumesMissing {
         members: missing.iter().map(|member| member.name.clone()).collect(),
         incarnations: missing.iter().map(|member| member.incarnation).collect(),
@@ -116,12 +121,12 @@ fn adopted_ring(desired: &Desired, observed: &Observed, ring: &Ring) -> Ring {
             |pod: &&Pod| pod.standby().and_then(|standby| standby.incarnation) == Some(member.incarnation);
         observed.pods.iter().find(has_volume)
     };
-    // Maps the new pod name of each moved member to its previous name.
-    let moved: BTreeMap<&str, &str> = ring
+    // Maps the new name of each renamed member to its old name.
+    let old_names: BTreeMap<&str, &str> = ring
         .members
         .iter()
         .filter_map(|member| Some((pod_of(member)?.name.as_str(), member.name.as_str())))
-        .filter(|(now, before)| now != before)
+        .filter(|(new_name, old_name)| new_name != old_name)
         .collect();
     let mut next = ring.clone();
     next.cluster = desired.cluster;
@@ -129,9 +134,10 @@ fn adopted_ring(desired: &Desired, observed: &Observed, ring: &Ring) -> Ring {
     for member in &mut next.members {
         let mut name = pod_of(member).map_or(member.name.clone(), |pod| pod.name.clone());
         if pod_of(member).is_none() {
-            // A member whose volume is lost gets a name that no other member uses, so that the pod of that name replaces it.
-            for _ in 0..moved.len() {
-                name = moved.get(name.as_str()).map_or(name, |before| (*before).to_owned());
+            // This member's volume is lost, and a renamed member may have taken its name. Follow the renames back to a name that
+            // is free. The pod with that name later replaces this member.
+            for _ in 0..old_names.len() {
+                name = old_names.get(name.as_str()).map_or(name, |old_name| (*old_name).to_owned());
             }
         }
         if let Some(pod) = observed.pods.iter().find(|pod| pod.name == name) {

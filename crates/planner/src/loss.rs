@@ -1,8 +1,10 @@
-//! Detects data loss: partitions without any remaining copy, and partitions whose only copy may be on a released volume.
+//! Detects data loss: partitions without any remaining copy, and partitions whose only copy may be on a *released* volume, a
+//! `PersistentVolume` whose claim was deleted.
 //!
-//! Members whose volumes are gone are soon dropped from the ring. The loss is therefore recorded in the status before the ring
-//! changes, and is reported until an administrator confirms it. A *released* volume is a `PersistentVolume` whose claim was
-//! deleted. If it may have the last copy of some data, its member is not replaced: afterwards, the ring would reject the volume.
+//! A member is identified by its *incarnation*, the ID of its data directory, and is *gone* once its pod no longer has that
+//! directory. The `gone` parameters list the members that are observed to be gone; `member.gone` is set once the ring records it.
+//! Gone members are soon dropped from the ring, so a loss is recorded in the `KeyValueCluster` status before the ring changes. It
+//! is reported until an administrator confirms it. An *abandoned* member is one whose data an administrator has given up.
 
 use super::{Desired, Observed, Plan, Reason, desired_ring};
 use dynamo::preference::MemberIndex;
@@ -40,7 +42,8 @@ impl Loss {
         Reason::DataLost { cluster, namespace, loss: self, backup: backup.cloned().map(Box::new) }
     }
 
-    /// Merges two losses. If they share a member, they may concern the same partitions, so the counts are not added.
+    /// Merges two losses, and adds their partition counts. If the losses share a member, they may concern the same partitions, so
+    /// the larger count is used instead.
     fn merge(&self, other: &Self, partitions_max: usize) -> Self {
         let is_known = |incarnation: &Uuid| self.incarnations.contains(incarnation);
         let mut merged = self.clone();
@@ -59,7 +62,7 @@ impl Loss {
 }
 
 impl Plan {
-    /// Returns the unconfirmed loss for the status, both previously recorded and found by this plan.
+    /// Returns the unconfirmed loss to write to the status. If this plan found a loss, that loss already includes the recorded one.
     #[must_use]
     pub fn loss<'a>(&'a self, observed: &'a Observed) -> Option<&'a Loss> {
         let found = self.waiting.iter().find_map(|reason| match reason {
@@ -70,7 +73,7 @@ impl Plan {
     }
 }
 
-/// Returns the recorded loss, unless all its members are back.
+/// Returns the loss that the status records, unless all its members are serving again.
 pub(super) fn recorded(observed: &Observed) -> Option<&Loss> {
     let has_returned = |incarnation: &Uuid| {
         let member = observed.ring().and_then(|ring| ring.member_by_incarnation(*incarnation));
@@ -97,12 +100,14 @@ pub(super) fn unrecorded(
         let stored_on = placement.replicas().into_iter().filter_map(|index| ring.member(index));
         let (lost, remaining): (Vec<&Member>, Vec<&Member>) =
             stored_on.partition(|member| member.gone || gone.contains(&member.incarnation));
-        // A replica that is being filled has the whole partition once it reports the partition as synced.
-        let is_filled = |member: &Member| {
+        // A new replica has the whole partition once it reports that it has finished copying. `placement.epoch` identifies the
+        // current step of the move, so that a report about an earlier move does not count.
+        let has_finished_copying = |member: &Member| {
             let report = reports.get(&member.incarnation);
             report.is_some_and(|report| report.synced.contains(&(partition, placement.epoch)))
         };
-        let has_full_copy = |member: &&Member| placement.serves(member.index) || is_filled(member);
+        // `serves` is true for every replica except one that is still receiving its copy.
+        let has_full_copy = |member: &&Member| placement.serves(member.index) || has_finished_copying(member);
         if remaining.iter().any(has_full_copy)
             || !lost.iter().any(|member| is_newly_gone(member) && !is_abandoned(member))
         {
@@ -121,8 +126,10 @@ pub(super) fn unrecorded(
     (!loss.incarnations.iter().all(is_recorded)).then(|| previous.merge(&loss, ring.partitions.len()))
 }
 
-/// Returns the members that must not be replaced yet: they are gone, their released volumes still exist, and so few other
-/// replicas respond that some writes may exist only on those volumes.
+/// Returns the gone members that must not be replaced yet, and adds the reason to `waiting`.
+///
+/// Such a member has a released volume, and so few other replicas respond that some writes may exist only on released volumes.
+/// Once the member is replaced, the ring would reject its volume.
 pub(super) fn members_to_await(
     desired: &Desired,
     observed: &Observed,
@@ -131,18 +138,19 @@ pub(super) fn members_to_await(
     waiting: &mut Vec<Reason>,
 ) -> BTreeSet<Uuid> {
     let released_volume = |member: &Member| {
-        let deleted = !member.gone && gone.contains(&member.incarnation);
+        let is_newly_gone = !member.gone && gone.contains(&member.incarnation);
         let is_abandoned = observed.abandoned.contains(&member.incarnation);
-        observed.released.get(&desired.ordinal(&member.name)?).filter(|_| deleted && !is_abandoned)
+        observed.released.get(&desired.ordinal(&member.name)?).filter(|_| is_newly_gone && !is_abandoned)
     };
     let released: Vec<(&Member, &String)> =
-        ring.members.iter().filter_map(|m| Some((m, released_volume(m)?))).collect();
+        ring.members.iter().filter_map(|member| Some((member, released_volume(member)?))).collect();
     if released.is_empty() {
         return BTreeSet::new();
     }
     let at_risk = partitions_at_risk(ring, |member| has_safe_copy(observed, member));
-    let needed = |(member, _): &(&Member, &String)| at_risk.iter().any(|placement| placement.serves(member.index));
-    let needed: Vec<(&Member, &String)> = released.into_iter().filter(needed).collect();
+    let is_needed =
+        |(member, _): &(&Member, &String)| at_risk.iter().any(|placement| placement.serves(member.index));
+    let needed: Vec<(&Member, &String)> = released.into_iter().filter(is_needed).collect();
     if !needed.is_empty() {
         waiting.push(Reason::VolumesReleased {
             namespace: desired.namespace.clone(),
@@ -160,8 +168,8 @@ pub(super) fn partitions_at_risk(ring: &Ring, is_present: impl Fn(&Member) -> bo
     let present: BTreeSet<MemberIndex> =
         ring.members.iter().filter(|member| is_present(member)).map(|member| member.index).collect();
     let is_at_risk = |placement: &&Placement| {
-        let (_, copies) = ring.quorums.min_for_list(placement.preference.len());
-        placement.preference.iter().filter(|index| !present.contains(index)).count() >= copies
+        let (_, write_quorum) = ring.quorums.min_for_list(placement.preference.len());
+        placement.preference.iter().filter(|index| !present.contains(index)).count() >= write_quorum
     };
     ring.partitions.iter().filter(is_at_risk).collect()
 }

@@ -1,5 +1,7 @@
-//! Adapts the planner to rings without Kubernetes: on one machine, in the simulation and in the fault injection tests. Processes
-//! stand in for pods, and directories for volumes.
+//! Adapts the planner to rings that run without Kubernetes: `annulus-node dev`, the simulation and the fault injection tests.
+//!
+//! The planner is the operator's decision logic: it compares a [`Desired`] with an [`Observed`] state, and chooses an [`Action`].
+//! Here, processes stand in for pods, directories for volumes, and [`Processes`] for the `StatefulSet` and the ring's `ConfigMap`.
 
 use super::{Action, Desired, ObjectsState, Observation, Observed, Pod, StoredRing, Volume, Workload};
 use annulus_proto::v1::NodeStatus;
@@ -16,7 +18,7 @@ const VOLUME_BYTES: u128 = u128::MAX;
 pub struct Processes {
     /// Number of nodes. The nodes with ordinals below this number should be running.
     pub count: u32,
-    /// Incarnations that were removed with a proof.
+    /// Incarnations (data directory IDs) of the nodes that were removed after they had handed over all their data.
     pub decommissioned: BTreeSet<Uuid>,
     /// The most recently published ring.
     pub ring: Option<Box<Ring>>,
@@ -25,7 +27,7 @@ pub struct Processes {
 /// A node that should be running.
 #[derive(Clone, Debug)]
 pub struct Process {
-    /// Its ordinal.
+    /// Its index, like the ordinal of a `StatefulSet` pod.
     pub ordinal: u32,
     /// The `host:port` at which other nodes reach it.
     pub peer_address: String,
@@ -36,8 +38,8 @@ pub struct Process {
 }
 
 impl Desired {
-    /// Returns the desired state for `replicas` nodes named `NAME-ORDINAL`, without zones. The directories of removed nodes are
-    /// retained.
+    /// Returns the desired state for a ring of `replicas` nodes, named `NAME-ORDINAL`, without zones. The directories of removed
+    /// nodes are retained.
     #[must_use]
     pub fn for_processes(
         cluster: Uuid,
@@ -53,6 +55,7 @@ impl Desired {
             namespace: String::new(),
             replicas,
             partitions,
+            // A new ring gets the highest data level that its members support. An existing ring keeps its level.
             level: None,
             quorums,
             copy_bytes_per_second,
@@ -62,6 +65,7 @@ impl Desired {
             replace_after_seconds: 0,
             delete_on_scale_in: false,
             volume_bytes: VOLUME_BYTES,
+            // Zero disables automatic volume growth.
             volume_bytes_max: 0,
             records_losses: false,
             paused: false,
@@ -70,7 +74,7 @@ impl Desired {
 }
 
 impl Processes {
-    /// Builds the observed state from the given nodes and the ordinals that have a directory.
+    /// Builds the observed state from the given nodes. `directories` lists the ordinals for which a data directory exists.
     pub fn observed(
         &self,
         desired: &Desired,
@@ -88,9 +92,10 @@ impl Processes {
             actual_bytes: VOLUME_BYTES,
             stranded: None,
         };
-        let stored =
+        let to_stored_ring =
             |ring: &Ring| StoredRing::Valid { ring: Box::new(ring.clone()), resource_version: String::new() };
         Observed {
+            // There are no Kubernetes objects that could be out of date.
             objects: ObjectsState::Current,
             workload: Some(Workload {
                 replicas: self.count,
@@ -100,7 +105,7 @@ impl Processes {
             }),
             pods: nodes.into_iter().map(|node| node.into_pod(desired)).collect(),
             volumes: directories.into_iter().map(volume).collect(),
-            stored: self.ring.as_deref().map_or(StoredRing::Missing, stored),
+            stored: self.ring.as_deref().map_or(StoredRing::Missing, to_stored_ring),
             known_epoch: self.ring.as_ref().map_or(0, |ring| ring.epoch),
             published_recently: false,
             ..Observed::default()

@@ -1,5 +1,10 @@
-//! Determines the current ring. A new ring is created only after every node that might hold a ring has confirmed that it has
-//! none. A lost `ConfigMap` is restored from the ring with the highest epoch that the nodes hold.
+//! Determines the current ring. The operator stores the ring in a `ConfigMap`, and each node keeps a copy. A ring's *epoch* is its
+//! version number. `Observed::known_epoch` is the epoch that the cluster's status records, and 0 means that there is no ring.
+//!
+//! A lost `ConfigMap` is restored from the nodes' copy with the highest epoch. A new ring is created only after every node that
+//! might hold a ring has confirmed that it has none. Until then, `waiting` collects the reasons, which are shown in the status.
+//!
+//! A `Standby` is a node that responds but cannot use its data. It is unrelated to a standby cluster.
 
 use super::action::Recovery;
 use super::{
@@ -11,7 +16,7 @@ use dynamo::ring::{DATA_LEVEL_1, Ring};
 use dynamo::token::HashKey;
 use std::collections::BTreeSet;
 
-/// Returns the current ring, or the next step towards one.
+/// Returns the current ring, or the next step towards one. `new_hash_key` is the secret for hashing keys, if a ring is created.
 pub(super) fn current_ring<'a>(
     desired: &Desired,
     observed: &'a Observed,
@@ -31,12 +36,13 @@ pub(super) fn current_ring<'a>(
     }
     match newest {
         Some((from, node_ring)) => restore(desired, observed, from, node_ring, waiting),
+        // Take over the volumes of an earlier cluster of the same name, if there are any. Otherwise create a ring.
         None => adopt::adopt(desired, observed, waiting)
             .unwrap_or_else(|| create_first_ring(desired, observed, new_hash_key, waiting)),
     }
 }
 
-/// Returns the newest ring of this cluster that was fetched from a node, with the name of its pod.
+/// Returns the newest ring of this cluster that was fetched from a node, with the name of that node's pod.
 fn newest_node_ring<'a>(desired: &Desired, observed: &'a Observed) -> Option<(&'a str, &'a Ring)> {
     observed
         .pods
@@ -46,38 +52,41 @@ fn newest_node_ring<'a>(desired: &Desired, observed: &'a Observed) -> Option<(&'
         .max_by_key(|(_, node_ring)| node_ring.epoch)
 }
 
-/// Restores the newest ring, once every node that could hold a newer one has responded.
+/// Restores `candidate`, the newest ring found so far, once every node that could hold a newer ring has responded. `from` says
+/// where `candidate` was found.
 fn restore<'a>(
     desired: &Desired,
     observed: &Observed,
     from: &str,
-    node_ring: &'a Ring,
+    candidate: &'a Ring,
     waiting: &mut Vec<Reason>,
 ) -> Recovery<'a> {
     let mut unreported: BTreeSet<&str> =
         observed.pods.iter().filter(|pod| !has_reported_ring(pod)).map(|pod| pod.name.as_str()).collect();
-    // A pod that reports a different incarnation than its member's proves that the member's volume is gone.
+    // Match members to pods by name, not by incarnation (the ID of a data directory). If the pod reports another incarnation, the
+    // member's volume is gone, and so is any ring on it.
     let has_responded = |name: &str| {
-        let is_conclusive = |pod: &Pod| pod.serving().is_some() || pod.standby().is_some_and(holds_no_ring);
+        let is_conclusive = |pod: &Pod| pod.serving().is_some() || pod.standby().is_some_and(can_be_ignored);
         observed.pods.iter().any(|pod| pod.name == name && is_conclusive(pod))
     };
-    // Skip members that were removed with a proof. All remaining members had installed the same ring at that time, so a removed
-    // member cannot hold a newer one.
+    // Skip members that a scale-in has decommissioned. Their pods were removed only after all remaining members had installed the
+    // latest ring, so they cannot hold a newer ring than the remaining members.
     let is_removed =
         |incarnation| observed.workload.as_ref().is_some_and(|w| w.decommissioned.contains(incarnation));
-    let members = node_ring.members.iter().filter(|member| !is_removed(&member.incarnation));
+    let members = candidate.members.iter().filter(|member| !is_removed(&member.incarnation));
     unreported.extend(members.map(|member| member.name.as_str()).filter(|name| !has_responded(name)));
-    // A permanently unreachable node will never respond. If only that node holds a newer ring, no other node has acted on it.
+    // Do not wait for a node whose volume is lost. A newer ring that only this node held can be ignored, because no other node has
+    // acted on that ring.
     unreported.retain(|name| {
         !observed.pods.iter().any(|pod| pod.name == *name && observed.is_volume_lost(desired, pod))
     });
     if !unreported.is_empty() {
         waiting.extend(unreported.into_iter().map(|member| Reason::RestoreNeeds { member: member.to_owned() }));
-        return Recovery::Wait(Some(node_ring));
+        return Recovery::Wait(Some(candidate));
     }
-    let mut ring = node_ring.clone();
+    let mut ring = candidate.clone();
     if observed.known_epoch > ring.epoch {
-        // The newer ring reached no node, so no node acts on it. Skip its epoch, so that no epoch identifies two rings.
+        // The ring of `known_epoch` reached no node, so it can be dropped. Skip its epoch, so that no epoch identifies two rings.
         ring.epoch = observed.known_epoch + 1;
     }
     Recovery::Act(Action::RestoreRing { ring: Box::new(ring), from: from.to_owned() })
@@ -87,14 +96,15 @@ fn restore<'a>(
 fn has_reported_ring(pod: &Pod) -> bool {
     match &pod.node {
         Observation::Serving(node) => node.status.epoch == 0 || node.ring.is_some(),
-        Observation::Standby(standby) => holds_no_ring(standby),
+        Observation::Standby(standby) => can_be_ignored(standby),
         Observation::Unreachable(_) => false,
     }
 }
 
-/// Whether a non-serving node can be ignored when searching for this cluster's newest ring. Either it has not received a ring of
-/// this cluster yet, or its data is corrupt. If only a corrupt node holds a newer ring, no other node has acted on it.
-fn holds_no_ring(standby: &Standby) -> bool {
+/// Whether a non-serving node can be ignored when searching for this cluster's newest ring. That is the case if the node has
+/// not received a ring of this cluster yet, or if its data is corrupt. A newer ring that only a corrupt node holds does not matter,
+/// because no other node has acted on that ring.
+fn can_be_ignored(standby: &Standby) -> bool {
     matches!(standby.reason, standby::Reason::OtherCluster | standby::Reason::Corrupt)
 }
 
@@ -109,12 +119,15 @@ fn create_first_ring<'a>(
     let mut members = Vec::new();
     for ordinal in 0..desired.replicas {
         match founding_member(desired, observed, ordinal) {
-            Ok((pod, node)) => members.push(desired_ring::desired_member(desired, pod, node, None)),
+            Ok((pod, node)) => {
+                let previous_member = None;
+                members.push(desired_ring::desired_member(desired, pod, node, previous_member));
+            }
             Err(reason) => waiting.push(reason),
         }
     }
     if waiting.len() == reasons_before {
-        // Check the remaining volumes only now, because a pod that has not responded may yet reveal which cluster they belong to.
+        // Check the surplus volumes only once all pods have responded, because a response may reveal which cluster owns them.
         waiting.extend(unchecked_volumes(desired, observed));
     }
     if waiting.len() > reasons_before {
@@ -135,7 +148,7 @@ fn create_first_ring<'a>(
         .map(desired_ring::supported_level)
         .min()
         .unwrap_or(DATA_LEVEL_1);
-    // A higher desired level is set later, when all members can read it.
+    // Cap the data level at what all nodes support. A higher desired level is set later, when all members can read it.
     let level = desired.level.map_or(supported, |level| level.min(supported));
     let wanted_ring = desired_ring::with_members(desired, members, level);
     match moves::create(desired.cluster, new_hash_key, &wanted_ring) {
@@ -147,7 +160,7 @@ fn create_first_ring<'a>(
     }
 }
 
-/// Returns the pod for a member of the first ring, and its status, which must show that it has no ring.
+/// Returns the pod with this ordinal and its node's status, if the node may join the first ring. The node must not have a ring.
 fn founding_member<'a>(
     desired: &Desired,
     observed: &'a Observed,
@@ -179,8 +192,8 @@ fn founding_member<'a>(
     Ok((pod, node))
 }
 
-/// Returns a reason for each volume beyond the desired replica count that may contain a ring of this cluster, or of an earlier
-/// cluster of the same name.
+/// Returns a reason for each surplus volume that may contain a ring, either of this cluster or of an earlier one of the same name.
+/// A volume is surplus if its ordinal is beyond the desired replica count.
 fn unchecked_volumes(desired: &Desired, observed: &Observed) -> Vec<Reason> {
     let is_empty =
         |ordinal| observed.pod(ordinal).and_then(Pod::serving).is_some_and(|node| node.status.epoch == 0);

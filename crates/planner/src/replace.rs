@@ -1,9 +1,11 @@
-//! Replaces a node whose volume is unusable: permanently unreachable from every host, or corrupt.
+//! Replaces a node whose volume is unusable: corrupt, or *stranded* (permanently unreachable from every host).
 //!
-//! A node is never replaced merely because it does not respond. An unreachable volume is abandoned after `spec.replaceAfter`, if
-//! each of its partitions has another replica that responds. A corrupt volume may turn out to be intact, so it is abandoned only
-//! when the other nodes are certain to have all its data. In all other cases an administrator decides. The pod is then recreated
-//! with an empty volume, as a new incarnation that is rebuilt from the other replicas.
+//! A node is never replaced merely because it does not respond. A stranded volume is replaced after `spec.replaceAfter`, if each of
+//! its partitions has another replica that responds. A corrupt volume may turn out to be intact, so it is replaced only when the
+//! other nodes are certain to have all its data. Any other unusable volume is kept until an administrator *abandons* its data.
+//!
+//! An *incarnation* is the ID of a node's data directory, and identifies a ring member. The pod is recreated with an empty volume,
+//! so it joins as a new incarnation and is rebuilt from the other replicas. A member is *gone* if its data is known to be destroyed.
 
 use super::{Action, Desired, Observed, Pod, Reason, Standby, Volume};
 use annulus_proto::v1::standby;
@@ -11,7 +13,8 @@ use dynamo::ring::{Member, Placement, Ring};
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
-/// Replaces the first volume that is due, and reports what the others wait for.
+/// Returns the action that replaces the first volume that may be replaced now. For each unusable volume that must be kept, adds the
+/// reason to `waiting`. `gone` lists the incarnations that were found to be gone, even if the ring does not record that yet.
 pub(super) fn replace_next(
     desired: &Desired,
     observed: &Observed,
@@ -27,9 +30,11 @@ pub(super) fn replace_next(
         };
         let is_gone = |member: &&Member| member.gone || gone.contains(&member.incarnation);
         let members: Vec<&Member> = members_on_volume(ring, pod).filter(|member| !is_gone(member)).collect();
+        // A node that runs but cannot use its data reports a `Standby` status with the reason.
         let corrupt = pod.standby().filter(|standby| standby.reason == standby::Reason::Corrupt);
         let (why, blocker) = match (&volume.stranded, corrupt) {
-            // Do not replace a pod that Kubernetes reports as ready: it may have missed just one status request.
+            // An administrator has abandoned the data. Still keep a pod that Kubernetes reports as ready: its node may have missed
+            // just one status request.
             _ if !pod.ready && members.iter().any(|member| observed.abandoned.contains(&member.incarnation)) => {
                 ("an administrator accepted the loss of its data".to_owned(), None)
             }
@@ -50,7 +55,7 @@ pub(super) fn replace_next(
     action
 }
 
-/// Replaces a corrupt volume that an administrator has abandoned. Used while the ring is unknown.
+/// Replaces a corrupt volume whose data an administrator has abandoned. Used instead of `replace_next` while the ring is unknown.
 pub(super) fn replace_abandoned(observed: &Observed) -> Option<Action> {
     observed.volumes.iter().find_map(|volume| {
         let pod = observed.pod(volume.ordinal).filter(|pod| !pod.terminating)?;
@@ -60,8 +65,8 @@ pub(super) fn replace_abandoned(observed: &Observed) -> Option<Action> {
     })
 }
 
-/// Returns the members whose data is on a pod's volume: the incarnation that the pod reports, or else all members with the pod's
-/// name.
+/// Returns the members whose data is on a pod's volume. If the pod's node reports an incarnation, that is the only member.
+/// Otherwise, returns all members with the pod's name.
 fn members_on_volume<'a>(ring: &'a Ring, pod: &'a Pod) -> impl Iterator<Item = &'a Member> {
     let reported = pod.standby().and_then(|standby| standby.incarnation);
     ring.members
@@ -80,7 +85,7 @@ pub(super) fn replace_volume(volume: &Volume, pod: &Pod, why: String) -> Action 
     }
 }
 
-/// Returns the reason why an unreachable volume cannot be replaced yet, if any.
+/// Returns the reason why a stranded volume cannot be replaced yet, if any.
 fn stranded_volume_blocker(
     desired: &Desired,
     observed: &Observed,
@@ -96,8 +101,8 @@ fn stranded_volume_blocker(
         why: why.to_owned(),
         seconds_left,
     };
-    // The delay has not started: a pod that still has a host is not yet waiting for the volume.
-    let Some(seconds) = pod.unscheduled_seconds else {
+    // `spec.replaceAfter` counts from when the pod becomes unschedulable, so it has not started while the pod has a host.
+    let Some(unscheduled_seconds) = pod.unscheduled_seconds else {
         return Some(stranded(desired.replace_after_seconds));
     };
     let has_last_copy = |member: &&&Member| last_copy_partitions(observed, ring, member) > 0;
@@ -106,12 +111,15 @@ fn stranded_volume_blocker(
         partitions: last_copy_partitions(observed, ring, member),
         incarnation: member.incarnation,
     });
-    // If no node is serving, report a last copy immediately instead of after the delay.
-    let is_due =
-        seconds >= desired.replace_after_seconds || !observed.pods.iter().any(|pod| pod.serving().is_some());
+    // Report that the volume has the last copy of some partitions once `spec.replaceAfter` has passed, or immediately if no node is
+    // serving.
+    let should_report_last_copy = unscheduled_seconds >= desired.replace_after_seconds
+        || !observed.pods.iter().any(|pod| pod.serving().is_some());
     match last_copy {
-        Some(last_copy) if is_due => Some(last_copy),
-        _ if seconds < desired.replace_after_seconds => Some(stranded(desired.replace_after_seconds - seconds)),
+        Some(last_copy) if should_report_last_copy => Some(last_copy),
+        _ if unscheduled_seconds < desired.replace_after_seconds => {
+            Some(stranded(desired.replace_after_seconds - unscheduled_seconds))
+        }
         _ => None,
     }
 }
@@ -129,7 +137,7 @@ fn last_copy_partitions(observed: &Observed, ring: &Ring, member: &Member) -> us
         .count()
 }
 
-/// Returns the reason why a corrupt volume cannot be replaced yet: any sign that it may have the only copy of a write.
+/// Returns the reason why a corrupt volume cannot be replaced yet, if there is any sign that it has the only copy of a write.
 fn corrupt_volume_blocker(
     observed: &Observed,
     ring: &Ring,
@@ -147,14 +155,15 @@ fn corrupt_volume_blocker(
     })
 }
 
-/// Returns the unmet precondition for discarding this member's data without loss, as a clause for the status message.
+/// Checks whether the data of `replaced` can be discarded without loss. If not, returns the first precondition that does not hold
+/// yet, as a clause for the status message, such as "demo-1 responds".
 pub(super) fn unmet_precondition(
     observed: &Observed,
     ring: &Ring,
     gone: &BTreeSet<Uuid>,
     replaced: &Member,
 ) -> Option<String> {
-    let others = || ring.members.iter().filter(|member| member.index != replaced.index);
+    let other_members = || ring.members.iter().filter(|member| member.index != replaced.index);
     let is_gone = |member: &Member| member.gone || gone.contains(&member.incarnation);
     let placements: Vec<&Placement> =
         ring.partitions.iter().filter(|placement| placement.contains(replaced.index)).collect();
@@ -164,32 +173,34 @@ pub(super) fn unmet_precondition(
             "another node has a replica of its {unreplicated} partitions, which currently have no other"
         ));
     }
-    // All members must respond, because even one that stores none of these partitions may have hints for their replicas. A
-    // terminating pod does not count, because it may lose its volume.
+    // All other members must respond, because any member may store hints for the remaining replicas of these partitions. A
+    // terminating pod counts as unavailable, because it may lose its volume.
     let is_available = |member: &Member| {
         let pods = observed.pods.iter().filter(|pod| !pod.terminating);
         pods.filter_map(Pod::serving).any(|node| node.incarnation == member.incarnation)
     };
-    if let Some(unresponsive) = others().find(|member| !is_gone(member) && !is_available(member)) {
+    if let Some(unresponsive) = other_members().find(|member| !is_gone(member) && !is_available(member)) {
         return Some(format!("{} responds", unresponsive.name));
     }
     let shares_partitions = |member: &&Member| placements.iter().any(|placement| placement.contains(member.index));
-    if let Some(lost) = others().filter(shares_partitions).find(|member| is_gone(member)) {
+    if let Some(lost) = other_members().filter(shares_partitions).find(|member| is_gone(member)) {
         return Some(format!("the lost data of {} has been rebuilt", lost.name));
     }
-    let is_filling = |member: &&Member| {
+    let is_still_copying = |member: &&Member| {
         placements.iter().any(|placement| placement.contains(member.index) && !placement.serves(member.index))
     };
-    if let Some(filling) = others().find(is_filling) {
-        return Some(format!("{} has copied its partitions", filling.name));
+    if let Some(copying) = other_members().find(is_still_copying) {
+        return Some(format!("{} has copied its partitions", copying.name));
     }
     let has_pending_hints = |pod: &&Pod| {
         let status = pod.serving().map(|node| &node.status);
         // Hints for the replaced member do not matter: they will be delivered to the new replicas of its partitions.
-        let for_others = |target: &[u8]| target != replaced.incarnation.as_bytes();
+        let is_other_member = |target: &[u8]| target != replaced.incarnation.as_bytes();
+        // If a node has hints but does not list their targets, assume that they are for other members.
         status.is_some_and(|status| {
             status.hints > 0
-                && (status.hint_targets.is_empty() || status.hint_targets.iter().any(|target| for_others(target)))
+                && (status.hint_targets.is_empty()
+                    || status.hint_targets.iter().any(|target| is_other_member(target)))
         })
     };
     observed.pods.iter().find(has_pending_hints).map(|pod| format!("{} has delivered its hints", pod.name))

@@ -1,19 +1,19 @@
-//! Deletes and expands volumes. A volume is deleted only after scaling in with a proof, and only if the spec says so. It is never
-//! shrunk.
+//! Deletes and expands volumes. A volume is never shrunk. It is deleted only if the spec says so, and only after a scale-in has
+//! *decommissioned* its member: the node proved that it holds no data, and its pod was then removed.
 
 use super::{Action, Desired, Observed, Reason, Volume, Workload};
 use dynamo::ring::{MemberState, Ring};
 
-/// Space that counts as used in addition to a node's files. It matters for small volumes, where a node keeps a large fraction
-/// free.
+/// Bytes that are added to a node's disk use before it is compared with the growth threshold. A node rejects writes before its
+/// volume is full, and on a small volume the space that it keeps free is a large fraction.
 const RESERVE_BYTES: u64 = 256 << 20;
 /// Volumes grow by half when a node has used this percentage of its volume.
 const GROWTH_THRESHOLD_PERCENT: u64 = 75;
-/// Providers allocate whole gibibytes.
+/// Storage providers allocate whole gibibytes.
 const GROWTH_UNIT_BYTES: u128 = 1 << 30;
 
-/// Deletes the volume of a member that was removed with a proof, once its pod is gone. Also reports pods and volumes that are
-/// still terminating.
+/// Deletes the volume of a decommissioned member, once its pod is gone. Adds pods and volumes that are still terminating to
+/// `waiting`, which is shown in the cluster's status. `workload` is the `StatefulSet`.
 pub(super) fn delete_unused(
     desired: &Desired,
     observed: &Observed,
@@ -25,6 +25,7 @@ pub(super) fn delete_unused(
         let is_removed =
             member.state == MemberState::Leaving && workload.decommissioned.contains(&member.incarnation);
         let ordinal = desired.ordinal(&member.name).filter(|ordinal| *ordinal >= workload.replicas);
+        // Skip the member if any partition still lists it as a replica.
         let (true, Some(ordinal)) = (is_removed && ring.listed_partitions(member.index) == 0, ordinal) else {
             continue;
         };
@@ -49,8 +50,9 @@ pub(super) fn delete_unused(
     None
 }
 
-/// Requests the desired size for a volume that is smaller. Also lowers a larger request that has not been fulfilled, which
-/// cancels an expansion that cannot succeed. Kubernetes allows this as long as the desired size exceeds the volume's actual size.
+/// Sets the requested size (`Volume::bytes`) of one volume to the target size. This usually raises the request. It also lowers an
+/// unfulfilled request that exceeds the target, to cancel an expansion that cannot succeed. Kubernetes allows lowering a request
+/// as long as it stays above the volume's actual size.
 pub(super) fn expand(desired: &Desired, observed: &Observed) -> Option<Action> {
     let target = target_bytes(desired, observed);
     observed
@@ -64,9 +66,9 @@ pub(super) fn expand(desired: &Desired, observed: &Observed) -> Option<Action> {
         .map(|volume| Action::GrowVolume { name: volume.name.clone(), bytes: target })
 }
 
-/// Returns the size that all volumes should have. With automatic expansion, that is the largest size that any volume needs, up to
-/// the maximum. A new node receives as much data as the others, and cannot grow in steps, because some providers allow only one
-/// expansion in several hours.
+/// Returns the size that all volumes should have. With automatic expansion (`volume_bytes_max > 0`), that is the largest size that
+/// any volume needs, up to `volume_bytes_max`. A new node gets this size at once, because it receives as much data as the existing
+/// nodes. Its volume could not grow step by step: some providers allow only one expansion in several hours.
 fn target_bytes(desired: &Desired, observed: &Observed) -> u128 {
     let needed = |volume: &Volume| {
         let disk = observed.pod(volume.ordinal).and_then(|pod| observed.disk_use(pod));

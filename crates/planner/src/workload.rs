@@ -1,4 +1,9 @@
-//! Decides the number of pods. It is raised immediately when more are needed, and lowered only with a removal proof.
+//! Decides the number of pods of the `StatefulSet` (the [`Workload`]). The number is raised as soon as more pods are needed.
+//! A ring member's pod is removed only with a [`Proof`]: the node's own report that it holds no data and no undelivered hints.
+//!
+//! Members are identified by their *incarnation*, the ID of their data directory. `Workload::decommissioned` lists the members whose
+//! pods were removed with a proof. `gone` lists the members whose removal is complete or whose data directory is lost.
+//! `waiting` collects the reasons why the operator cannot proceed, which are shown in the cluster's status.
 
 use super::{Action, Desired, Observed, Pod, Proof, Reason, Scaling, Workload, prove};
 use dynamo::moves::RemovalBlocker;
@@ -16,14 +21,14 @@ pub(super) fn required_replicas(desired: &Desired, ring: Option<&Ring>, without_
         .fold(desired.replicas, u32::max)
 }
 
-/// Raises the number of pods to the required count, which also reverts an external decrease.
+/// Raises the number of pods to the required count, which also reverts a scale-in that bypassed the operator.
 pub(super) fn scale_out(
     desired: &Desired,
     workload: &Workload,
     ring: Option<&Ring>,
     gone: &BTreeSet<Uuid>,
 ) -> Option<Action> {
-    // Members that were removed with a proof need no pod, even if theirs is still terminating.
+    // Members that were removed with a proof need no pod, even if their old pod is still terminating.
     let without_pod: BTreeSet<Uuid> = gone.union(&workload.decommissioned).copied().collect();
     let required = required_replicas(desired, ring, &without_pod);
     if workload.replicas >= required {
@@ -37,6 +42,7 @@ pub(super) fn scale_out(
     let decommissioned =
         decommissioned.filter(|incarnation| ordinal_of(incarnation).is_some_and(|o| o >= required)).collect();
     let why = match workload.replicas_written {
+        // The count differs from the one that the operator last wrote, so someone else has changed it.
         Some(written) if written != workload.replicas && written >= required => {
             Scaling::PutBack { found: workload.replicas }
         }
@@ -45,7 +51,7 @@ pub(super) fn scale_out(
     Some(Action::ScaleWorkload { replicas: required, decommissioned, why })
 }
 
-/// Interval at which the operator makes Kubernetes retry a refused pod, because Kubernetes itself backs off exponentially.
+/// Interval at which the operator makes Kubernetes retry creating a pod. Kubernetes' own retries back off exponentially.
 const RETRY_INTERVAL_SECONDS: u64 = 10;
 
 /// Reports why Kubernetes refuses to create the missing pods, and makes it retry, since a quota may have been raised.
@@ -61,7 +67,7 @@ pub(super) fn retry_refused_pods(
     due.then_some(Action::RetryPods)
 }
 
-/// Removes surplus pods, from the highest ordinal down to the first one that cannot be proven safe to remove.
+/// Removes surplus pods, starting at the highest ordinal. Stops at the first pod that cannot be proven safe to remove.
 pub(super) fn scale_in(
     desired: &Desired,
     observed: &Observed,
@@ -104,7 +110,7 @@ pub(super) fn scale_in(
     Some(Action::ScaleWorkload { replicas, decommissioned, why })
 }
 
-/// Checks that the pod with this ordinal may be removed. Returns its member's proof, or `None` if it is not a member.
+/// Checks that the pod with this ordinal may be removed. Returns its member's proof, or `None` if no member needs one.
 fn check_removal(
     desired: &Desired,
     observed: &Observed,
@@ -116,6 +122,7 @@ fn check_removal(
     let node = observed.pod(ordinal).and_then(Pod::serving);
     let mut proof = None;
     for member in ring.members.iter().filter(|member| member.name == name) {
+        // A member in `gone` needs no proof once no partition lists it as a replica.
         if gone.contains(&member.incarnation) && ring.listed_partitions(member.index) == 0 {
             continue;
         }
@@ -125,11 +132,12 @@ fn check_removal(
     if proof.is_none()
         && let Some(node) = node
     {
-        // No member has this name, but the volume may belong to a member, and even a former member may have undelivered hints.
+        // No proof is needed under this pod's name, but the pod may be running on the volume of another member.
         if let Some(member) = ring.member_by_incarnation(node.incarnation) {
             let namespace = desired.namespace.clone();
             return Err(Reason::VolumesSwapped { namespace, pod: name, member: member.name.clone() });
         }
+        // Even a former member may have undelivered hints.
         let hints = node.status.hints;
         if hints > 0 && node.cluster == Some(ring.cluster) {
             return Err(Reason::NoProof { pod: name, why: RemovalBlocker::Hints { hints } });
@@ -138,7 +146,7 @@ fn check_removal(
     Ok(proof)
 }
 
-/// Returns a reason for each remaining member that has not reported the published ring's epoch.
+/// Returns a reason for each remaining member that has not confirmed that it has the current version (epoch) of the ring.
 fn lagging_members(observed: &Observed, workload: &Workload, ring: &Ring, gone: &BTreeSet<Uuid>) -> Vec<Reason> {
     let is_current =
         |incarnation| observed.serving_node(incarnation).is_some_and(|node| node.status.epoch >= ring.epoch);

@@ -1,4 +1,4 @@
-//! Conversions between messages and the types of `dynamo`.
+//! Conversions between protobuf messages and the types of `dynamo`, the crate with the replication algorithms.
 
 use crate::v1;
 use bytes::Bytes;
@@ -14,10 +14,10 @@ pub struct FieldError {
     length: usize,
 }
 
-/// Decodes a UUID field.
+/// Decodes a UUID field. `field` is its name, for the error message.
 ///
 /// # Errors
-/// Fails with [`FieldError`] if it is not 16 bytes long.
+/// Fails with [`FieldError`] if `bytes` is not 16 bytes long.
 pub fn uuid_from(field: &'static str, bytes: &[u8]) -> Result<Uuid, FieldError> {
     Uuid::from_slice(bytes).map_err(|_| FieldError { field, length: bytes.len() })
 }
@@ -35,13 +35,15 @@ impl From<FieldError> for Status {
 }
 
 impl v1::SignedRing {
-    /// Wraps a document without a signature. Only nodes without credentials accept it.
+    /// Wraps a ring document (the members and their partitions) without the operator's signature. Only nodes that run without
+    /// cluster credentials accept an unsigned ring.
     pub fn unsigned(document: impl Into<Bytes>) -> Self {
         Self { document: document.into(), signature: Bytes::new() }
     }
 }
 
-/// Extracts the part of a node's status that partition moves depend on.
+/// Extracts the part of a node's status that rebalancing depends on. `epoch` is the version of the node's ring. `synced` lists the
+/// partitions that the node has copied, each with the ring version in which its replicas last changed.
 #[must_use]
 pub fn report(status: &v1::NodeStatus) -> Report {
     Report {
@@ -52,10 +54,11 @@ pub fn report(status: &v1::NodeStatus) -> Report {
     }
 }
 
-/// Extracts the part of a node's status that proves whether the node can be removed.
+/// Extracts the part of a node's status that shows whether the node can be removed without losing data.
 ///
 /// # Errors
-/// Fails with [`FieldError`] if the status has no valid cluster or incarnation. Such a status proves nothing.
+/// Fails with [`FieldError`] if the status lacks a valid cluster ID or *incarnation* (the ID of the node's data directory). Such a
+/// status cannot be attributed to a node, so it must not permit a removal.
 pub fn removal_report(status: &v1::NodeStatus) -> Result<RemovalReport, FieldError> {
     Ok(RemovalReport {
         cluster: uuid_from("cluster", &status.cluster)?,

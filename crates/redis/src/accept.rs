@@ -1,4 +1,4 @@
-//! Accepts connections, and drains them at shutdown.
+//! Accepts Redis protocol (RESP) connections, and drains them at shutdown.
 
 use crate::clients::metrics::FrontEndMetrics;
 use crate::clients::{ClientIo, Endpoints};
@@ -29,23 +29,23 @@ use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
-/// How long a client may take to read its last reply and to close the connection.
+/// When the server closes a connection, how long the client may take to read the last reply and to close its side.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// At shutdown, how long the server waits for a client's next request, so that it can close the connection right after the reply.
 /// Closing at any other moment could lose a request that is in transit.
 const NEXT_REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
-/// How long a client may take to read its last replies at shutdown.
+/// At shutdown, the time that is added to the request timeout so that clients can read their last replies.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval at which connections of revoked users are closed and traffic rates are sampled.
+/// Interval of periodic work, such as sampling traffic rates and closing the connections of removed or changed users.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of concurrent keyspace scans. Each connection runs at most one, and any beyond this limit wait.
+/// Maximum number of concurrent keyspace scans. Each connection runs at most one scan. Scans beyond this limit wait.
 const SCANS_MAX: usize = 16;
 
 /// Serves RESP on each connection from `incoming`, until `shutdown` is cancelled or `incoming` ends.
 ///
-/// At shutdown the server stops accepting connections, and closes each one after its next reply. After a short wait it stops
-/// reading commands, executes and answers those already received, and closes the remaining connections. Connections that exceed
-/// the drain timeout are aborted.
+/// At shutdown the server stops accepting connections, and closes each one after its next reply. After
+/// `NEXT_REQUEST_TIMEOUT` it stops reading commands, answers the commands already received, and closes the remaining connections.
+/// It aborts connections that are still open after the request timeout plus `REPLY_TIMEOUT`.
 ///
 /// Errors from `incoming` are logged and skipped. The listener is responsible for backing off when it runs out of file
 /// descriptors.
@@ -77,6 +77,7 @@ pub async fn serve<I, IO>(
         metrics,
         slots: SlotsCache::default(),
     });
+    // The broker is the node's pub/sub hub. Let it list this server's clients.
     server.broker.client_lister.get_or_init(|| Box::new(ServerClientLister(Arc::downgrade(&server))));
     // A received request gets the full request timeout, and the client then needs time to read the reply.
     let drain_timeout = server.store.limits().request_timeout + REPLY_TIMEOUT;
@@ -91,6 +92,7 @@ pub async fn serve<I, IO>(
             Some(_) = connections.join_next(), if !connections.is_empty() => continue,
             _ = maintenance.tick() => {
                 server.metrics.update_rates();
+                // Forget the addresses of cluster-aware clients that disconnected long ago.
                 server.broker.expire_cluster_clients(|| server.clients.addresses());
                 if server.acl.is_configured() {
                     server.disconnect_revoked();
@@ -119,32 +121,33 @@ pub async fn serve<I, IO>(
 fn accept<IO: ClientIo>(server: &Arc<Server>, connections: &mut JoinSet<()>, mut io: IO, endpoints: Endpoints) {
     let Some((permit, abort_registration)) = server.metrics.limiter.try_acquire() else {
         server.metrics.rejected_connections.fetch_add(1, Relaxed);
-        // The number of connections that are being rejected is bounded too. Beyond that, they are closed without a reply.
+        // Sending the error takes a task. To bound the number of tasks, close without a reply at twice `connections_max`.
         if connections.len() < server.store.limits().connections_max.saturating_mul(2) {
             connections.spawn(close(io, b"-ERR max number of clients reached\r\n"));
         }
         return;
     };
     server.metrics.accepted.fetch_add(1, Relaxed);
-    let entry = server.clients.register(endpoints, permit, server.store.now_ms());
+    let registration = server.clients.register(endpoints, permit, server.store.now_ms());
     let server = server.clone();
     let serving = async move {
         server.metrics.connections.fetch_add(1, Relaxed);
         let open = OpenConnection(server.metrics.clone());
-        match connection::serve(&mut io, &server, &entry.client).await {
-            // Tell the sidecar not to fail this connection over to another node.
-            Ok(()) if entry.client.is_killed() && io.is_sidecar() => close(io, KILLED).await,
-            // Skip the TLS shutdown: other proxies recognize a killed connection by the missing `close_notify`.
-            Ok(()) if entry.client.is_killed() => drop(io.flush().await),
+        match connection::serve(&mut io, &server, &registration.client).await {
+            // After `CLIENT KILL`, tell a sidecar not to fail this connection over to another node.
+            Ok(()) if registration.client.is_killed() && io.is_sidecar() => close(io, KILLED).await,
+            // For other clients, skip the TLS shutdown: proxies recognize a killed connection by the missing `close_notify`.
+            Ok(()) if registration.client.is_killed() => drop(io.flush().await),
             Ok(()) => close(io, b"").await,
             Err(error) => match error.get_ref().and_then(|reason| reason.downcast_ref::<Stall>()) {
+                // A `Stall` means that the client made no progress in time, or was evicted to free its memory.
                 Some(stall) if *stall != Stall::Unauthenticated => {
-                    server.metrics.audit.stalled(entry.client.endpoints.remote, stall);
+                    server.metrics.audit.stalled(registration.client.endpoints.remote, stall);
                 }
-                _ => tracing::debug!(client = entry.client.id, %error, "RESP connection failed"),
+                _ => tracing::debug!(client = registration.client.id, %error, "RESP connection failed"),
             },
         }
-        drop((open, entry));
+        drop((open, registration));
     };
     connections.spawn(Abortable::new(serving, abort_registration).map(drop));
 }

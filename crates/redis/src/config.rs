@@ -68,13 +68,14 @@ pub struct Limits {
 pub struct RedisSettings {
     /// The users who may connect, as a Redis ACL file. With `None`, all clients have all permissions.
     pub acl_file: Option<PathBuf>,
-    /// A file of users that the operator provides in addition to those of the ACL file. It need not exist yet.
+    /// A second ACL file, in which the Kubernetes operator defines the `KeyValueUser`s. It need not exist yet.
     pub operator_users_file: Option<PathBuf>,
     /// A file of public keys that verify Kubernetes `ServiceAccount` tokens used as passwords. It need not exist yet.
     pub token_keys: Option<PathBuf>,
     /// Whether unauthenticated clients have all permissions even though users are configured.
     pub login_optional: bool,
-    /// How transactions over several hash slots execute. `None`: atomically if the ring was created at data level 5 or later.
+    /// How transactions over several hash slots execute. `None` means `Atomic` if the ring was created at data level 5 or later, and
+    /// `Batch` otherwise.
     pub cross_slot_transactions: Option<CrossSlotTransactions>,
     /// Whether clients may or must use TLS, for both RESP and gRPC.
     pub tls: ClientTls,

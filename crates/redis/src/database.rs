@@ -1,7 +1,7 @@
 //! The databases that `SELECT` chooses from, encoded in the stored keys.
 //!
 //! Keys of database 0 are stored unchanged, so clients that use no other database are unaffected. Keys of other databases are
-//! prefixed with [`PREFIX`] and the database number. They stay in the hash slot that a client expects, so that keys with the same
+//! prefixed with [`PREFIX`] and the database number. The prefix normally does not change a key's hash slot, so keys with the same
 //! hash tag can be changed together in any database.
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -9,10 +9,10 @@ use dynamo::token::hash_tag;
 
 /// The prefix of stored keys in databases other than 0. It also escapes keys of database 0 that happen to start with it.
 const PREFIX: [u8; 4] = [0xff, 0xdb, 0x00, 0xdb];
-/// The byte after the prefix is the database number. This bit in it means that the key is wrapped in braces.
+/// A flag in the database number, the byte after the prefix. It means that braces were added around the key to preserve its slot.
 const IN_BRACES: u8 = 0x80;
 
-/// A database.
+/// A database number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Database(u8);
 
@@ -21,9 +21,9 @@ impl Database {
     pub const COUNT: u8 = 16;
     /// The internal database for scripts, invisible to clients.
     pub const SCRIPTS: Self = Self(Self::COUNT);
-    /// The internal database for the pages of large collections, invisible to clients.
+    /// The internal database for the *pages* into which large collections are split, invisible to clients.
     pub const PAGES: Self = Self(Self::COUNT + 1);
-    /// The internal database for data in transit between hash slots, invisible to clients.
+    /// The internal database for values that a command such as `RENAME` is moving between hash slots, invisible to clients.
     pub const TRANSFERS: Self = Self(Self::COUNT + 2);
 
     /// Returns all databases, including the internal ones, in numeric order.
@@ -37,7 +37,7 @@ impl Database {
         number.try_into().ok().filter(|&number| number < Self::COUNT).map(Self)
     }
 
-    /// Whether clients can select this database. The others are internal.
+    /// Whether clients can select this database, which means that it is not internal.
     #[must_use]
     pub fn is_client_database(self) -> bool {
         self.0 < Self::COUNT
@@ -61,17 +61,17 @@ impl Database {
         if self.0 == 0 && !key.starts_with(&PREFIX) {
             return key.clone();
         }
-        // A key without a hash tag is wrapped in braces, which keeps it in its slot. That is impossible if it contains a closing
-        // brace, so such a key gets an unrelated slot.
-        let braces = hash_tag(key).is_none() && !key.is_empty() && !key.contains(&b'}');
+        // Wrap a key that has no hash tag in braces, so that the whole key becomes the tag and the prefix does not change its slot.
+        // That does not work for a key that is empty or contains `}`. Such a key gets an unrelated slot.
+        let needs_braces = hash_tag(key).is_none() && !key.is_empty() && !key.contains(&b'}');
         let mut stored = BytesMut::with_capacity(key.len() + PREFIX.len() + 3);
         stored.put_slice(&PREFIX);
-        stored.put_u8(self.0 | if braces { IN_BRACES } else { 0 });
-        if braces {
+        stored.put_u8(self.0 | if needs_braces { IN_BRACES } else { 0 });
+        if needs_braces {
             stored.put_u8(b'{');
         }
         stored.put_slice(key);
-        if braces {
+        if needs_braces {
             stored.put_u8(b'}');
         }
         stored.freeze()
@@ -84,6 +84,7 @@ impl Database {
             None => (Self(0), stored.clone()),
             Some(&byte) if byte & IN_BRACES == 0 => (Self(byte), stored.slice(PREFIX.len() + 1..)),
             Some(&byte) => {
+                // Strip the braces. The `min` and `max` calls keep the range valid if the key is truncated.
                 let last = stored.len().saturating_sub(1).max(PREFIX.len() + 2);
                 (
                     Self(byte & !IN_BRACES),
@@ -94,7 +95,7 @@ impl Database {
     }
 }
 
-/// Whether a stored key belongs to a database other than 0.
+/// Whether a stored key belongs to a database other than 0. Also true for an escaped key of database 0: see `PREFIX`.
 #[must_use]
 pub fn is_in_other_database(stored: &[u8]) -> bool {
     stored.starts_with(&PREFIX)
@@ -110,12 +111,12 @@ mod tests {
         let prefixed = [&PREFIX[..], b"x"].concat();
         for key in [&b"foo"[..], b"", b"{foo}bar", b"a{b", b"{}x", b"}", b"a}b{c}", &prefixed, &PREFIX] {
             let key = Bytes::copy_from_slice(key);
-            let mut all = std::collections::HashSet::new();
+            let mut stored_forms = std::collections::HashSet::new();
             for number in 0..Database::COUNT {
                 let database = Database::from_number(number).unwrap();
                 let stored = database.stored_key(&key);
                 assert_eq!(Database::decode_key(&stored), (database, key.clone()));
-                assert!(all.insert(stored.clone()), "{key:?} is the same in two databases");
+                assert!(stored_forms.insert(stored.clone()), "{key:?} is the same in two databases");
                 let changes_slot = key.is_empty() || (hash_tag(&key).is_none() && key.contains(&b'}'));
                 assert!(changes_slot || slot(&stored) == slot(&key), "{key:?} in {number}");
             }

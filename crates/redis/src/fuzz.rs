@@ -1,4 +1,7 @@
 //! Fuzz tests for the parsers of untrusted input: client requests, RDB files from other servers, and the ACL file.
+//!
+//! `fuzz` runs a closure repeatedly with new seeds. `mutate` and `mutate_text` corrupt their second argument at random, and may append
+//! a suffix of their third. `with_memory_limit` panics if its closure allocates more than the given number of bytes.
 
 use crate::commands::sets::CollectionScan;
 use crate::config::Limits;
@@ -23,7 +26,7 @@ fn limits() -> Limits {
 /// Maximum length of an unterminated line.
 const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// Parses a stream that arrives in these reads, and checks that memory use stays bounded.
+/// Parses a stream that arrives in the chunks `reads`, and checks that memory use stays bounded.
 fn parse(reads: &[&[u8]], authenticated: bool) -> (Vec<Request>, Option<ProtocolError>) {
     let mut parser = RequestParser::new(&limits());
     parser.authenticated = authenticated;
@@ -32,7 +35,7 @@ fn parse(reads: &[&[u8]], authenticated: bool) -> (Vec<Request>, Option<Protocol
     for read in reads {
         input.extend_from_slice(read);
         loop {
-            // Allows for the argument ranges, and for the words of one inline command.
+            // The parser may allocate the position of each argument, and a copy of the words of one inline command.
             let memory_limit = 64 * input.len() + 4096;
             match with_memory_limit(memory_limit, || parser.next(&mut input)) {
                 Ok(Some(request)) => requests.push(request),
@@ -48,7 +51,8 @@ fn parse(reads: &[&[u8]], authenticated: bool) -> (Vec<Request>, Option<Protocol
     (requests, None)
 }
 
-fn command(rng: &mut FuzzRng) -> Vec<u8> {
+/// Returns a random request: usually a RESP array, and sometimes an inline command.
+fn random_request(rng: &mut FuzzRng) -> Vec<u8> {
     let words = 1 + rng.below(6);
     if rng.one_in(5) {
         let mut line = Vec::new();
@@ -89,7 +93,7 @@ const BOMBS: [&[u8]; 12] = [
 #[test]
 fn any_split_of_any_stream_parses_identically_in_bounded_memory() {
     fuzz("requests", |rng| {
-        let valid: Vec<u8> = (0..1 + rng.below(5)).flat_map(|_| command(rng)).collect();
+        let valid: Vec<u8> = (0..1 + rng.below(5)).flat_map(|_| random_request(rng)).collect();
         let mut bytes = match rng.below(4) {
             0 => valid,
             _ => {
@@ -148,8 +152,10 @@ fn argument_parsers_survive_any_input() {
         let words: [&[u8]; 7] = [b"MATCH", b"count", b"NOVALUES", b"*", b"10", b"0", b""];
         let mut words: Vec<Bytes> =
             (0..1 + rng.below(5)).map(|_| Bytes::from_static(rng.pick::<&[u8]>(&words))).collect();
+        // The first argument of `HSCAN` or `SSCAN` after the key is the cursor.
         words[0] = Bytes::from(number);
-        if let Ok(scan) = CollectionScan::parse(&words, rng.one_in(2)) {
+        let is_hash = rng.one_in(2);
+        if let Ok(scan) = CollectionScan::parse(&words, is_hash) {
             let _ = scan.matches(&text);
         }
     });
@@ -159,7 +165,7 @@ fn argument_parsers_survive_any_input() {
 fn acl_file_parser_survives_any_input() {
     let valid = "user default off\nuser app on >secret ~app:* +@all -@dangerous\n# about\n\
                 user reader on #9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08 allkeys +@read +get\n";
-    // The first call builds the table of categories, which must not count towards the memory bound of an input.
+    // The first call builds the table of ACL categories. Make that call here, so that the table does not count towards `memory_limit`.
     acl_file::parse(valid).unwrap();
     fuzz("files of users", |rng| {
         let text = mutate_text(rng, valid, "user x on nopass ~* &* -@ é +é");
@@ -180,9 +186,9 @@ fn rdb_parser_survives_any_input() {
         fields.iter().zip(5..).map(|(field, at_ms)| Field { expires_at_ms: Some(at_ms), ..field.clone() });
     let expiring = expiring.collect();
     let scored: Vec<(Bytes, f64)> = names.iter().cloned().zip([1.0, -0.5, f64::INFINITY]).collect();
-    let log = "HYLL\x01\0\0\0\0\0\0\0\0\0\0\0\x7f\x7f";
+    let hyperloglog = "HYLL\x01\0\0\0\0\0\0\0\0\0\0\0\x7f\x7f";
     let values = [
-        Value::String(text(log)),
+        Value::String(text(hyperloglog)),
         Value::List(names.to_vec()),
         Value::Set(names.to_vec()),
         Value::Hash(fields),
@@ -193,19 +199,23 @@ fn rdb_parser_survives_any_input() {
         let mut bytes = rng.pick(&["REDIS0009", "REDIS0014", "VALKEY080"]).as_bytes().to_vec();
         for _ in 0..1 + rng.below(4) {
             let value = rng.pick(&values);
+            // A piece is a section of an RDB file.
             let mut piece = Piece::default();
-            piece.push(0, b"key", value, (rng.one_in(3)).then_some(5));
+            let (database, expires_at_ms) = (0, rng.one_in(3).then_some(5));
+            piece.push(database, b"key", value, expires_at_ms);
             let at = bytes.len();
             bytes.extend(piece.into_bytes());
-            // Label the value's bytes with a random type.
+            // Half of the time, replace the piece with a record that has the same value but a random type byte.
             if rng.one_in(2) {
                 bytes.truncate(at);
                 let dumped = dump(value);
                 bytes.push(u8::try_from(rng.below(256)).unwrap_or_default());
                 bytes.extend_from_slice(b"\x03key");
+                // Omit the type byte of the `DUMP` payload, and its 10-byte footer.
                 bytes.extend_from_slice(&dumped[1..dumped.len() - 10]);
             }
         }
+        // The end-of-file marker, and a zero checksum, which means that there is none.
         bytes.extend([0xff, 0, 0, 0, 0, 0, 0, 0, 0]);
         let bytes = mutate(rng, &bytes, b"\x81\xff\xff\xff\xff\xff\xff\xff\xff\xc3\x02\xfa\x16\x13\x1b");
         // The registers of a `HyperLogLog` use more memory than their run-length encoding.

@@ -2,11 +2,12 @@
 
 /// Whether the whole text matches the pattern. Supports `*`, `?`, `[abc]`, `[a-z]`, `[^a]`, and `\` to escape a character.
 ///
-/// The worst-case time is proportional to the product of both lengths, because only the last `*` is ever backtracked to.
+/// The worst-case time is proportional to `pattern.len() * text.len()`, because a mismatch backtracks only to the most recent `*`.
 #[must_use]
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     let (mut pattern_index, mut text_index) = (0, 0);
-    // Where to resume after a mismatch: in the pattern after the last star, and one byte further in the text.
+    // For the most recent `*`: the pattern index after it, and the text index at which its match ends. After a mismatch, the `*`
+    // absorbs one more byte, and matching resumes there.
     let mut star: Option<(usize, usize)> = None;
     while text_index < text.len() {
         if pattern.get(pattern_index) == Some(&b'*') {
@@ -26,7 +27,8 @@ pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     pattern[pattern_index..].iter().all(|&byte| byte == b'*')
 }
 
-/// Returns the length of the pattern's first element if it matches `byte`, or else `None`.
+/// Matches `byte` against the pattern's first element: a literal, an escape, `?` or a class. On a match, returns the length of
+/// that element in the pattern.
 fn match_element(pattern: &[u8], byte: u8) -> Option<usize> {
     match pattern {
         [] => None,
@@ -40,8 +42,8 @@ fn match_element(pattern: &[u8], byte: u8) -> Option<usize> {
     }
 }
 
-/// Returns whether a byte is in a character class, and the length of the class including its closing bracket. An unclosed class
-/// extends to the end of the pattern, as in Redis.
+/// Returns whether a byte is in a character class, and the length of the class including its `]`. `class` starts after the `[`.
+/// An unclosed class extends to the end of the pattern, as in Redis.
 fn match_class(class: &[u8], byte: u8) -> (bool, usize) {
     let negated = class.first() == Some(&b'^');
     let mut index = usize::from(negated);

@@ -1,5 +1,10 @@
-//! The interface between the front ends and the store: the operations that RESP and gRPC use, and the programs that the store
-//! runs in transactions.
+//! The interface between the *front ends* (the RESP and gRPC servers) and the replicated store.
+//!
+//! * An [`Object`] is all that is stored for a key: its concurrent values (*siblings*) and its version vector (*causal context*).
+//!   An [`Actor`] is the ID under which a writer appears in version vectors.
+//! * A *program* is the encoded work of one transaction, such as a command, an `EXEC` or a script. The store treats it as opaque
+//!   bytes, and passes it to a [`ProgramRunner`].
+//! * The *stored form* of a key also encodes the number of its database.
 
 use crate::broker::events::KeyEvent;
 use crate::broker::{Broker, Message, NameFilter, Subscription};
@@ -19,14 +24,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use uuid::Uuid;
 
-/// The store as a front end sees it. Any node serves any key. A node implements it with its `Dispatcher`. Inside a program,
-/// `SnapshotStore` implements it on the objects that were read for the program.
+/// The store as a front end sees it. Any node serves any key. A node's `Dispatcher` implements this trait on the cluster.
+/// `SnapshotStore` implements it for the commands inside a program, on the objects that were read for that program.
 #[async_trait]
 pub trait KeyValue: Send + Sync + 'static {
     /// Returns all concurrent values of a key, merged from r replicas. A missing key is an empty object.
     async fn get(&self, key: Bytes, options: Consistency) -> Result<Object, RequestError>;
 
-    /// Reads a key without waiting, if this node may serve it from its local copy. With `None`, use [`get`](KeyValue::get).
+    /// Reads a key without waiting, if this node may serve it from its local copy. Otherwise returns `None`, and the caller
+    /// must use [`get`](KeyValue::get).
     fn try_get(&self, _key: &Bytes, _options: Consistency) -> Option<Object> {
         None
     }
@@ -39,8 +45,8 @@ pub trait KeyValue: Send + Sync + 'static {
     /// Writes a value, or deletes the key if the payload is [`Payload::Tombstone`].
     async fn put(&self, key: Bytes, write: Write, options: Consistency) -> Result<Written, RequestError>;
 
-    /// Writes distinct keys, and returns a result for each, in order. If commands race, the keys of one hash slot all end up with
-    /// the values of the same command.
+    /// Writes distinct keys, and returns a result for each, in order. If concurrent calls write the same keys, one call wins
+    /// for all those keys that share a hash slot.
     async fn put_all(
         &self,
         writes: Vec<(Bytes, Write)>,
@@ -50,19 +56,22 @@ pub trait KeyValue: Send + Sync + 'static {
         stream::iter(puts).buffered(OPERATIONS_MAX).collect().await
     }
 
-    /// Makes all nodes hide the current contents of one database, or of all. Returns `false` if keys may remain, which the caller
-    /// has to delete one by one.
+    /// Makes all nodes hide the current contents of one database, or of all databases if it is `None`. Returns `false` if keys
+    /// may remain. The caller then has to delete them one by one.
     async fn flush(&self, _database: Option<Database>) -> Result<bool, RequestError> {
         Ok(false)
     }
 
-    /// Applies a change as a [transaction](KeyValue::transact) on one key. With [`Outcome::Refused`], nothing was written.
+    /// Applies a read-modify-write operation, such as an increment, as a [transaction](KeyValue::transact) on one key.
+    /// With [`Outcome::Refused`], nothing was written.
     async fn change(&self, key: Bytes, change: Change, options: Consistency) -> Result<Outcome, RequestError>;
 
     /// Reads keys, runs a program over them and stores its writes, atomically and in isolation from other transactions. It needs a majority
     /// of the replicas of each hash slot. Returns the program's reply.
     ///
-    /// The leader of the first key's slot executes it, and the program may ask for more keys. Below data level 5, all must be in that slot.
+    /// The leader of the first key's slot runs the program, which may ask for more keys. Below data level 5, all keys must be in
+    /// that slot.
+    ///
     /// After [`RequestError::Uncertain`] and [`RequestError::Storage`] the outcome is unknown. After other errors nothing was written.
     async fn transact(
         &self,
@@ -71,7 +80,8 @@ pub trait KeyValue: Send + Sync + 'static {
         options: Consistency,
     ) -> Result<Bytes, RequestError>;
 
-    /// Like [`transact`](KeyValue::transact), for a program over several slots that is expected to write nothing. It may take no locks.
+    /// Like [`transact`](KeyValue::transact), for a program over several slots that is expected to write nothing.
+    /// The store may first try to run it without locking the slots.
     async fn read_atomically(
         &self,
         keys: Vec<Bytes>,
@@ -81,8 +91,8 @@ pub trait KeyValue: Send + Sync + 'static {
         self.transact(keys, program, options).await
     }
 
-    /// Adds a blocked client to the wait queues for [items](crate::available_items) in some keys. Returns a future that completes
-    /// when the client is woken, or `None` if no node maintains a queue and the client has to poll.
+    /// Adds a blocked client, as in `BLPOP`, to the wait queue of each awaited key. Returns a future that completes when the client
+    /// is woken. Returns `None` if no node maintains a queue, so that the client has to poll.
     fn join_wait_queues(
         &self,
         _awaited: &[AwaitedKey],
@@ -101,12 +111,14 @@ pub trait KeyValue: Send + Sync + 'static {
     /// does not wait for delivery.
     fn publish_keyspace_events(&self, _events: &[KeyEvent]) {}
 
-    /// Announces this node's keyspace event subscriptions, its use of broadcast tracking, and the enabled event classes to all
-    /// reachable nodes. Returns once they have received them.
+    /// Tells all reachable nodes which keyspace events this node's clients subscribe to, whether any client uses
+    /// `CLIENT TRACKING … BCAST`, and which event classes are enabled. Returns once those nodes have received the announcement.
     async fn announce_listeners(&self) {}
 
-    /// Returns the channels or patterns that have subscribers on any reachable node, each with its number of subscribers. If
-    /// `client` is the address of a cluster client, which queries every node and adds up the results, only this node is counted.
+    /// Returns the channels or patterns that have subscribers on any reachable node, each with its number of subscribers.
+    ///
+    /// `client` is the address of the client that asks. A cluster-aware client queries every node and adds up the results, so for
+    /// such a client, only this node's subscribers are counted.
     async fn subscribers(
         &self,
         subscription: Subscription,
@@ -114,16 +126,17 @@ pub trait KeyValue: Send + Sync + 'static {
         client: Option<IpAddr>,
     ) -> BTreeMap<Bytes, u64>;
 
-    /// The [`CLIENT LIST`](Broker::list_clients) of every other reachable node. Empty if the client with this address queries
-    /// all nodes itself.
+    /// Returns the [`CLIENT LIST`](Broker::list_clients) of every other reachable node. Returns nothing if `client` is the address
+    /// of a cluster-aware client, which queries every node itself.
     async fn clients_of_other_nodes(&self, _filter: &[Bytes], _client: Option<IpAddr>) -> Vec<String> {
         Vec::new()
     }
 
-    /// Returns the broker with the subscriptions of this node's clients.
+    /// Returns the Pub/Sub broker, which holds the subscriptions of this node's clients.
     fn broker(&self) -> Arc<Broker>;
 
-    /// Whether [tracking clients](Broker::has_tracking_clients) are notified of all changed keys, whichever node changed them.
+    /// Whether clients that use [`CLIENT TRACKING`](Broker::has_tracking_clients) are notified of all changed keys, whichever node
+    /// changed them.
     fn tracks_all_changes(&self) -> bool {
         false
     }
@@ -139,8 +152,8 @@ pub trait KeyValue: Send + Sync + 'static {
         None
     }
 
-    /// Returns the number of keys in database 0 across the cluster, summed from each owner's count for its partitions. Tombstones
-    /// are excluded, and expired keys count until they are garbage-collected.
+    /// Returns the number of keys in database 0 across the cluster, as counted by the first responding replica of each partition.
+    /// Tombstones are excluded, and expired keys count until they are garbage-collected.
     async fn key_count(&self) -> Result<u64, RequestError>;
 
     /// Returns this node's current ring, or `None` until it has received one.
@@ -151,12 +164,12 @@ pub trait KeyValue: Send + Sync + 'static {
         self.ring().map_or(DATA_LEVEL_1, |view| view.ring().level)
     }
 
-    /// Returns the ring's policy for client writes. Front ends enforce it.
+    /// Returns the ring's policy for client writes, such as read-only mode and eviction. Front ends enforce it.
     fn policy(&self) -> Policy {
         self.ring().map(|view| view.ring().policy).unwrap_or_default()
     }
 
-    /// Returns the backpressure delay for a client's write, if eviction is falling behind. The wait is bounded.
+    /// If key eviction is falling behind, returns a future that a client's write must await first. The wait is bounded.
     fn write_delay(&self) -> Option<BoxFuture<'static, ()>> {
         None
     }
@@ -186,8 +199,8 @@ pub trait KeyValue: Send + Sync + 'static {
 pub struct AwaitedKey {
     /// The key in its stored form.
     pub key: Bytes,
-    /// Empty for elements of a list or members of a sorted set. Otherwise it describes new stream entries (see
-    /// [`available_items`](crate::available_items)) or a [slot lock](AwaitedKey::is_slot_lock).
+    /// Empty if the client waits for any element of a list or sorted set. Otherwise it encodes either which stream entries the
+    /// client waits for (see [`available_items`](crate::available_items)), or a [slot lock](AwaitedKey::is_slot_lock).
     pub condition: Bytes,
 }
 
@@ -195,13 +208,14 @@ pub struct AwaitedKey {
 const SLOT_LOCK: &[u8] = &[3];
 
 impl AwaitedKey {
-    /// Returns the wait for the lock of a hash slot.
+    /// Returns the `AwaitedKey` with which a client waits for the lock of a hash slot.
     pub(crate) fn slot_lock(slot: u16) -> Self {
+        // The key only names the queue. `PageKey` provides a key in this slot that is invisible to clients.
         Self { key: PageKey { slot, tree: 0, number: 0 }.stored_key(), condition: Bytes::from_static(SLOT_LOCK) }
     }
 
-    /// Whether this is a wait for a slot lock: temporary exclusive use of a hash slot. The lock is advisory, and excludes only
-    /// others that wait for it too.
+    /// Whether this is a wait for a slot lock: temporary exclusive use of a hash slot. The lock is advisory: it does not stop
+    /// commands that do not ask for it.
     #[must_use]
     pub fn is_slot_lock(&self) -> bool {
         self.condition == SLOT_LOCK
@@ -227,8 +241,8 @@ pub struct Consistency {
     pub write: Option<u8>,
     /// Forbids fallbacks for unreachable replicas (a strict quorum). `false` uses the cluster's setting.
     pub strict: bool,
-    /// The queue position, in a transaction for a client that was [woken](KeyValue::join_wait_queues). Woken clients that are
-    /// ahead of it in the queue pop first.
+    /// Set if this transaction retries the command of a blocked client that was [woken](KeyValue::join_wait_queues). Among woken
+    /// clients, the one with the earliest position pops first.
     pub wait_position: Option<WaitPosition>,
 }
 
@@ -276,8 +290,8 @@ pub enum Causality {
 pub struct Written {
     /// Timestamp the write was given.
     pub timestamp: Hlc,
-    /// The causal context after the write, at the coordinating replica. If the write had to go through a transaction, the context
-    /// is empty and the timestamp is zero, and the caller has to read the object to get them.
+    /// The causal context after the write, at the coordinating replica. If the write ran as a transaction, the context is empty
+    /// and the timestamp is zero. The caller then has to read the object to get both.
     pub context: Context,
     /// Whether the coordinating replica had a live value before.
     pub existed: bool,
@@ -299,7 +313,7 @@ pub struct Overview {
     pub incarnation: Uuid,
     /// The node's name, such as the name of its pod.
     pub name: String,
-    /// The epoch of its ring, or zero if it has none.
+    /// The epoch (version) of its ring, or zero if it has none.
     pub epoch: u64,
     /// Number of keys stored on this node, excluding tombstones.
     pub keys: u64,
@@ -367,8 +381,8 @@ pub enum RequestError {
         /// The limit.
         bytes_max: usize,
     },
-    /// The key has the maximum number of concurrent values. Nothing was written. Read and merge them, and put the result with the
-    /// context.
+    /// The key has the maximum number of concurrent values. Nothing was written. The client must read and merge the values, and
+    /// write the result with the causal context of that read.
     #[error(
         "the key has {siblings} concurrent values, the maximum; get them, merge them and put the result with the context"
     )]
@@ -393,12 +407,13 @@ pub enum RequestError {
 /// Maximum number of bytes that a transaction writes, because all its writes go into one message.
 pub const WRITTEN_BYTES_MAX: usize = 16 << 20;
 
-/// Maximum total size of a transaction's keys before it runs, in bytes.
+/// Maximum total size of the objects that are read for a transaction, in bytes.
 pub const READ_SET_BYTES_MAX: usize = 32 << 20;
 
 const COMMIT_RECORD: &[u8] = b"commit";
 
-/// The hidden key that a home slot writes to commit a transaction over several slots. It is never deleted or flushed.
+/// The hidden key that a home slot writes to commit a transaction over several slots. It is kept in the internal database
+/// for scripts, and is never deleted or flushed.
 #[must_use]
 pub fn commit_record(slot: u16) -> Bytes {
     Database::SCRIPTS.stored_key(&key_in_slot(slot, COMMIT_RECORD))
@@ -420,13 +435,16 @@ pub trait Objects: Send + Sync {
         false
     }
 
-    /// Returns the earliest timestamp to which a transaction's write to this key may be [backdated](Object::backdated). `None`
-    /// disables backdating.
+    /// Returns the earliest timestamp to which a transaction's write to this key may be *backdated*. `None` disables backdating.
+    ///
+    /// A [backdated](Object::backdated) write gets a timestamp just after the value that the transaction read, so that a plain
+    /// write that the transaction did not see still wins.
     fn earliest_timestamp(&self, _key: &Bytes) -> Option<Hlc> {
         None
     }
 
-    /// Returns the actor that writes a key, if it differs from that of the [`Snapshot`]. Each hash slot has its own actor.
+    /// Returns the actor that writes a key, if it differs from the actor in [`Snapshot::write_context`].
+    /// Each hash slot has its own actor.
     fn actor_of(&self, _key: &Bytes) -> Option<Actor> {
         None
     }
@@ -457,7 +475,7 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Returns a transaction's writes, [backdated](Object::backdated) where the store requests that.
+    /// Returns a transaction's writes, [backdated](Object::backdated) for each key that has an `earliest_timestamp`.
     pub(crate) fn backdated(&self, mut writes: Vec<(Bytes, Object)>) -> Vec<(Bytes, Object)> {
         for (key, object) in &mut writes {
             if let Some(earliest) = self.objects.earliest_timestamp(key) {
@@ -485,7 +503,7 @@ impl Snapshot {
     }
 }
 
-/// Returns an actor for a program whose writes are not stored directly.
+/// Returns a throwaway actor, for running a program whose resulting objects are not stored as they are.
 #[must_use]
 pub fn placeholder_actor() -> Actor {
     Actor { incarnation: 0, birth: rand::random() }
@@ -501,8 +519,8 @@ pub enum ProgramOutcome {
         /// Each changed key once, with its complete new object. Empty if the program only read.
         writes: Vec<(Bytes, Object)>,
     },
-    /// The program needs keys that are not in the snapshot. It has to be rerun from the start with at least the first of them.
-    /// The others are speculative.
+    /// The program needs keys that are not in the snapshot. It has to be rerun from the start with at least the first listed key.
+    /// The remaining keys are guesses at what it will need next.
     NeedsKeys(Vec<Bytes>),
 }
 
@@ -514,7 +532,7 @@ pub fn read_set_too_large() -> RequestError {
 
 /// Runs programs.
 pub trait ProgramRunner: Send + Sync + 'static {
-    /// Runs a program on a snapshot. It has no side effects, so it can be rerun or abandoned.
+    /// Runs a program on a snapshot. A run has no side effects, so it can be repeated or abandoned.
     fn run(&self, program: &Bytes, snapshot: &Snapshot) -> ProgramOutcome;
 }
 

@@ -1,5 +1,5 @@
-//! The sidecar's configuration: the store's address, the credentials, and the trusted CAs. The files are read for each
-//! connection, so that changes need no restart.
+//! The sidecar's configuration: the address of the Annulus cluster, the credentials, and the trusted CAs. Each is a file in a
+//! mounted directory. The files are read for each connection, so that changes need no restart.
 
 use annulus_redis::service_account_name;
 use anyhow::Context;
@@ -10,22 +10,22 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Port of the store if none is configured.
+/// Port of the cluster if none is configured.
 const DEFAULT_PORT: &str = "6379";
 
 /// Reads the sidecar's configuration from a directory.
 pub struct Credentials {
     directory: PathBuf,
     addresses: Vec<String>,
-    /// The cached TLS configuration, with the contents of `ca.crt` that it was built from. It holds the sessions that can be
-    /// resumed.
+    /// The contents of `ca.crt`, and the TLS configuration that was built from them. Reusing the configuration lets connections
+    /// resume TLS sessions.
     tls_cache: Mutex<Option<(String, Arc<ClientConfig>)>>,
-    /// The last configuration that worked, with at most one login. It is a fallback, because the files may be missing briefly, or
-    /// be updated at a different time than the nodes.
+    /// The last settings that worked, with only the accepted login, if any. They are needed because the files may be missing
+    /// briefly, or may get a new password before or after the nodes do.
     last_good: Mutex<Option<ConnectSettings>>,
 }
 
-/// The settings for connecting to the store.
+/// The settings for connecting to the cluster.
 #[derive(Clone)]
 pub struct ConnectSettings {
     /// Addresses, as `host:port`.
@@ -48,10 +48,11 @@ impl Credentials {
         Self { directory, addresses, tls_cache: Mutex::default(), last_good: Mutex::default() }
     }
 
-    /// Returns the configuration in the files, with the last one that worked as a fallback.
+    /// Returns the settings in the files, plus the last login that worked. If the files cannot be read, returns the last settings
+    /// that worked.
     ///
     /// # Errors
-    /// Fails if a file is missing or unreadable, and no configuration has worked yet.
+    /// Fails if a file is missing or unreadable, and no settings have worked yet.
     pub fn settings(&self) -> anyhow::Result<ConnectSettings> {
         let (current, last_good) = (self.read(), self.last_good.lock().clone());
         let Some(last_good) = last_good else { return current };
@@ -66,7 +67,7 @@ impl Credentials {
         Ok(settings)
     }
 
-    /// Records that a node has accepted `login`. `None` means that it requires no authentication.
+    /// Records that a node has accepted `login`. `None` means that the node requires no authentication.
     pub fn record_success(&self, settings: &ConnectSettings, login: Option<&Login>) {
         *self.last_good.lock() =
             Some(ConnectSettings { logins: login.cloned().into_iter().collect(), ..settings.clone() });

@@ -1,4 +1,5 @@
-//! Opens connections to nodes, and pools those that applications have released.
+//! The sidecar's connections to the *store*, the Annulus cluster. Each connection from an application uses one connection to a
+//! node, which returns to the pool when the application disconnects.
 
 use super::credentials::{ConnectSettings, Credentials, Login};
 use super::session::ReplayBudget;
@@ -26,16 +27,17 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Number of consecutive failed attempts after which the store is considered down.
 const OUTAGE_ATTEMPTS_MIN: u32 = 3;
-/// Initial and maximum backoff between attempts while the store is down. It doubles with each attempt.
+/// Initial backoff between attempts while the store is down. It doubles with each attempt, up to `BACKOFF_MAX`.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// How long a node that has failed is used only as a last resort.
 const AVOID_DURATION: Duration = Duration::from_secs(10);
-/// Maximum number of pooled connections, and their maximum idle time.
+/// Maximum number of pooled connections.
 const IDLE_CONNECTIONS_MAX: usize = 32;
+/// A pooled connection is closed after it has been unused for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// A connection is replaced after a random time between this and twice as long. Otherwise, all connections would stay on the
-/// nodes that they failed over to during a rolling restart.
+/// Each connection is replaced after a random lifetime of one to two times `LIFETIME_MIN`. Otherwise, all connections would stay
+/// on the nodes that they failed over to during a rolling restart.
 const LIFETIME_MIN: Duration = Duration::from_secs(300);
 /// Maximum size of the unanswered requests that are buffered for all applications together, in bytes.
 const REPLAY_BUDGET_BYTES: usize = 32 << 20;
@@ -51,6 +53,7 @@ const REPLY_BYTES_MAX: usize = 4096;
 pub struct NodeConnection {
     pub stream: TlsStream<TcpStream>,
     address: SocketAddr,
+    /// The user name and password that the node accepted. `None` if it needs no authentication.
     login: Option<Login>,
     /// When the connection should be replaced by a new one, possibly to another node.
     pub expires_at: Instant,
@@ -60,7 +63,7 @@ pub struct NodeConnection {
 impl NodeConnection {
     /// Returns whether a pooled connection is still usable.
     fn is_usable(&mut self) -> bool {
-        // The node sends nothing without a request, unless it closes the connection.
+        // No request is in flight, so a read completes immediately only if the connection has been closed.
         let is_open = self.stream.read(&mut [0]).now_or_never().is_none();
         is_open && self.expires_at > Instant::now() && self.idle_since.elapsed() < IDLE_TIMEOUT
     }
@@ -68,18 +71,20 @@ impl NodeConnection {
 
 /// The connection pool for the store's nodes.
 pub struct ConnectionPool {
+    /// The source of the store's addresses, the logins to try, and the TLS configuration.
     credentials: Credentials,
-    /// Memory budget for unanswered requests.
+    /// Memory budget for unanswered requests, which are kept so that they can be replayed on another node.
     pub budget: Arc<ReplayBudget>,
+    /// Number of connection attempts so far. Used to choose addresses round-robin.
     attempts: AtomicUsize,
     idle: Mutex<Vec<NodeConnection>>,
     /// Nodes that have failed, each with the time until which other nodes are preferred.
     avoided: Mutex<HashMap<SocketAddr, Instant>>,
-    /// For each node, the shared TLS configuration and the node's own copy of it. All nodes have the same server name but cannot
-    /// resume each other's sessions, so each needs its own session cache.
+    /// For each node, `[shared, own]`: the shared TLS configuration, and a copy of it with a separate session cache. The nodes need
+    /// separate caches because they have the same server name but cannot resume each other's sessions.
     tls: Mutex<HashMap<SocketAddr, [Arc<ClientConfig>; 2]>>,
     outage: Mutex<Outage>,
-    /// While the store is down, only the connection that holds this lock attempts to connect.
+    /// While the store is down, only the task that holds this lock attempts to connect.
     retry_lock: tokio::sync::Mutex<()>,
 }
 
@@ -121,7 +126,7 @@ impl ConnectionPool {
             let mut retry_lock = None;
             if self.outage.lock().backoff().is_some() {
                 retry_lock = Some(self.retry_lock.lock().await);
-                // The store may have recovered meanwhile. In that case, all waiting connections proceed concurrently.
+                // The store may have recovered meanwhile. In that case, all waiting tasks proceed concurrently.
                 let backoff = self.outage.lock().backoff();
                 match backoff {
                     Some(backoff) => tokio::time::sleep(backoff).await,
@@ -131,7 +136,8 @@ impl ConnectionPool {
             match self.try_connect().await {
                 Ok(node) => {
                     let outage = std::mem::take(&mut *self.outage.lock());
-                    if outage.backoff > BACKOFF_MIN {
+                    let was_outage_logged = outage.backoff > BACKOFF_MIN;
+                    if was_outage_logged {
                         tracing::info!("the store is available again");
                     }
                     return node;
@@ -158,7 +164,7 @@ impl ConnectionPool {
         outage.reason = reason;
     }
 
-    /// Prefers other nodes for a while, and drops the pooled connections to this one.
+    /// Avoids this connection's node for `AVOID_DURATION`, and drops the pooled connections to that node.
     pub fn avoid(&self, node: &NodeConnection) {
         self.idle.lock().retain(|idle| idle.address != node.address);
         self.avoid_address(node.address);
@@ -170,8 +176,8 @@ impl ConnectionPool {
         avoided.insert(address, now + AVOID_DURATION);
     }
 
-    /// Returns a connection to the pool after its application has disconnected. Opening a connection costs a node more than
-    /// executing most requests.
+    /// Puts a connection into the pool after its application has disconnected. Reuse is worthwhile because opening a connection
+    /// costs a node more than executing most requests.
     pub async fn release(&self, mut node: NodeConnection) {
         let Ok(settings) = self.credentials.settings() else { return };
         let reset = async {
@@ -191,7 +197,7 @@ impl ConnectionPool {
         }
     }
 
-    /// Closes pooled connections that have been idle for too long.
+    /// Drops the pooled connections that are closed, expired, or idle for too long.
     pub fn close_idle(&self) {
         self.idle.lock().retain_mut(NodeConnection::is_usable);
     }
@@ -215,16 +221,16 @@ impl ConnectionPool {
         connected.with_context(|| name.to_owned())
     }
 
-    /// Returns the next address to try, with the name that resolved to it. Nodes that have failed come last.
+    /// Resolves `names`, each a `host:port`, and returns the next address to try with its name. Nodes that have failed come last.
     async fn choose_address<'a>(&self, names: &'a [String]) -> anyhow::Result<(&'a str, SocketAddr)> {
         let attempt = self.attempts.fetch_add(1, Relaxed);
-        let mut fallback = Err(anyhow::anyhow!("the name does not resolve to an address"));
+        let mut last_resort = Err(anyhow::anyhow!("the name does not resolve to an address"));
         for offset in 0..names.len() {
             let name = names[(attempt + offset) % names.len()].as_str();
             let resolved: Vec<_> = match lookup_host(name).await {
                 Ok(resolved) => resolved.collect(),
                 Err(error) => {
-                    fallback = fallback.or(Err(error).with_context(|| name.to_owned()));
+                    last_resort = last_resort.or(Err(error).with_context(|| name.to_owned()));
                     continue;
                 }
             };
@@ -233,26 +239,27 @@ impl ConnectionPool {
                 if self.avoided.lock().get(&address).is_none_or(|until| *until <= Instant::now()) {
                     return Ok((name, address));
                 }
-                fallback = fallback.or(Ok((name, address)));
+                last_resort = last_resort.or(Ok((name, address)));
             }
         }
-        fallback
+        last_resort
     }
 
-    /// Returns the TLS configuration with the session cache for one node.
-    fn tls_for(&self, address: SocketAddr, tls: &Arc<ClientConfig>) -> Arc<ClientConfig> {
+    /// Returns a copy of the `shared` TLS configuration with this node's session cache.
+    fn tls_for(&self, address: SocketAddr, shared: &Arc<ClientConfig>) -> Arc<ClientConfig> {
         let mut nodes = self.tls.lock();
         if nodes.len() >= TLS_CACHE_NODES_MAX {
             nodes.clear();
         }
-        let new = || {
-            let mut node_config = (**tls).clone();
+        let new_entry = || {
+            let mut node_config = (**shared).clone();
             node_config.resumption = Resumption::in_memory_sessions(TLS_SESSIONS_PER_NODE);
-            [tls.clone(), Arc::new(node_config)]
+            [shared.clone(), Arc::new(node_config)]
         };
-        let node = nodes.entry(address).or_insert_with(new);
-        if !Arc::ptr_eq(&node[0], tls) {
-            *node = new();
+        let node = nodes.entry(address).or_insert_with(new_entry);
+        // The shared configuration is replaced when the trusted CAs change.
+        if !Arc::ptr_eq(&node[0], shared) {
+            *node = new_entry();
         }
         node[1].clone()
     }
@@ -280,8 +287,8 @@ impl ConnectionPool {
     }
 }
 
-/// Tries each login in turn, and returns the first that is accepted. One may be rejected because it is an old password from
-/// before the cluster's users changed. Returns `None` if the cluster needs no authentication.
+/// Tries each login in turn, and returns the first that the node accepts. A login may be outdated if the cluster's users have
+/// changed. Returns `None` if no login is accepted but `PING` succeeds, which means that the cluster needs no authentication.
 async fn log_in(node: &mut TlsStream<TcpStream>, logins: &[Login]) -> anyhow::Result<Option<Login>> {
     let requests =
         logins.iter().map(|login| (Some(login), encode_request(&["AUTH", &login.user, &login.password])));

@@ -1,4 +1,7 @@
-//! Relays one application connection to a node, and fails over to another node when that connection closes.
+//! Relays one application connection to a node, and fails over to another node when the node connection closes.
+//!
+//! The connection's `Session` parses the traffic in both directions. It records the unanswered requests and the *setup requests*,
+//! such as `AUTH` and `SELECT`, so that they can be replayed on the next node.
 
 use super::pool::{ConnectionPool, NodeConnection};
 use super::session::{Disconnect, Recovery, ReplayBudget, Session};
@@ -10,9 +13,9 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy, sink, split};
 use tokio::net::{TcpStream, tcp};
 
-/// How long a request waits for a usable node. Nodes also respond within this time.
+/// How long a request waits for a usable node. Also limits replaying the setup requests, and writing error replies.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a request waits for a usable node if the previous request has timed out waiting.
+/// How long a request waits for a usable node if the previous request found none in time.
 const REPEATED_NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of request bytes that are read and rejected in one batch.
 const REJECTED_BYTES_MAX: usize = 1 << 20;
@@ -23,18 +26,19 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Size of the read buffers, in bytes.
 const READ_BYTES: usize = 8 << 10;
 
-/// Serves a connection until the application closes it, or until its node closes it and failover is not possible. Returns whether
-/// a node was available for all of its requests.
+/// Serves an application connection. Stops when the application closes it, or when the node connection ends and failover is not
+/// possible. Returns whether a node was available for every request.
 pub async fn serve(mut application: TcpStream, pool: &ConnectionPool) -> bool {
     let _ = application.set_nodelay(true);
     let session = Mutex::new(Session::new(&pool.budget, Instant::now()));
     let (mut all_served, mut timeout) = (true, NODE_TIMEOUT);
-    // Connect to a node only when the application has sent a request.
+    // Connect to a node only when a request is unanswered, or the application has sent a new one.
     while session.lock().is_waiting() || matches!(application.peek(&mut [0]).await, Ok(1..)) {
-        let mut reason = None;
-        let Ok(mut node) = tokio::time::timeout(timeout, connect(pool, &session, &mut reason)).await else {
+        let mut setup_error = None;
+        let Ok(mut node) = tokio::time::timeout(timeout, connect(pool, &session, &mut setup_error)).await else {
             (all_served, timeout) = (false, REPEATED_NODE_TIMEOUT);
-            if reject_requests(&mut application, &session, &reason.unwrap_or_else(|| pool.last_error())).await {
+            if reject_requests(&mut application, &session, &setup_error.unwrap_or_else(|| pool.last_error())).await
+            {
                 continue;
             }
             break;
@@ -47,17 +51,18 @@ pub async fn serve(mut application: TcpStream, pool: &ConnectionPool) -> bool {
                 return all_served;
             }
             StopReason::ApplicationClosed => Recovery::Close,
-            StopReason::NodeClosed(end) => {
-                if end == Disconnect::Abrupt {
+            StopReason::NodeClosed(disconnect) => {
+                if disconnect == Disconnect::Abrupt {
                     pool.avoid(&node);
                 }
                 tokio::time::sleep(FAILOVER_DELAY).await;
-                session.lock().on_disconnect(end)
+                session.lock().on_disconnect(disconnect)
             }
             StopReason::Expired => Recovery::Replay,
         };
         let is_usable = match recovery {
             Recovery::Replay => true,
+            // The unanswered requests were not executed, but were too large to buffer for a replay.
             Recovery::Reject => {
                 reject_requests(&mut application, &session, "a node stopped before it replied").await
             }
@@ -74,41 +79,46 @@ pub async fn serve(mut application: TcpStream, pool: &ConnectionPool) -> bool {
     all_served
 }
 
-/// Replies to every pending request with an error, so that a client library that ignores an error for its first request also gets
-/// one for the next. Returns whether the connection is still usable.
+/// Replies with an error to every request that has arrived, not only to the first: a client library may ignore an error for its
+/// first request. Returns whether the application connection is still usable.
 async fn reject_requests(application: &mut TcpStream, session: &Mutex<Session>, reason: &str) -> bool {
     let mut buffer = vec![0; READ_BYTES];
     for _ in 0..REJECTED_BYTES_MAX / READ_BYTES {
         let Ok(bytes @ 1..) = application.try_read(&mut buffer) else { break };
         session.lock().record_requests(&buffer[..bytes], Instant::now());
     }
-    let rejected = session.lock().reject_unanswered();
+    // `None` if the connection cannot continue. The application then gets a single error.
+    let rejected_count = session.lock().reject_unanswered();
     let reason = reason.replace(['\r', '\n'], " ");
     let error_reply = format!("-CLUSTERDOWN the store is unavailable; nothing was written: {reason}\r\n");
     let written = async {
-        for _ in 0..rejected.unwrap_or(1) {
+        for _ in 0..rejected_count.unwrap_or(1) {
             application.write_all(error_reply.as_bytes()).await?;
         }
         io::Result::Ok(())
     };
     let written = tokio::time::timeout(NODE_TIMEOUT, written).await;
-    matches!(written, Ok(Ok(()))) && rejected.is_some()
+    matches!(written, Ok(Ok(()))) && rejected_count.is_some()
 }
 
-/// Connects to a node, and restores the connection state that the application had set up on the previous one. Retries until it
-/// succeeds, and stores the last rejection in `reason`.
-async fn connect(pool: &ConnectionPool, session: &Mutex<Session>, reason: &mut Option<String>) -> NodeConnection {
+/// Connects to a node, and replays the setup requests on it. Retries until it succeeds, and stores the last error of a replay in
+/// `setup_error`.
+async fn connect(
+    pool: &ConnectionPool,
+    session: &Mutex<Session>,
+    setup_error: &mut Option<String>,
+) -> NodeConnection {
     loop {
         let mut node = pool.connect().await;
         match replay_setup(&mut node, session).await {
             Ok(()) => return node,
-            Err(error) => *reason = Some(format!("{error:#}")),
+            Err(error) => *setup_error = Some(format!("{error:#}")),
         }
         tokio::time::sleep(FAILOVER_DELAY).await;
     }
 }
 
-/// Replays on `node` the commands that set up the application's connection state on the previous node.
+/// Sends `node` the setup requests that the previous node had accepted, and fails unless `node` accepts them too.
 async fn replay_setup(node: &mut NodeConnection, session: &Mutex<Session>) -> anyhow::Result<()> {
     let setup_requests = session.lock().setup_requests();
     if setup_requests.is_empty() {
@@ -117,6 +127,7 @@ async fn replay_setup(node: &mut NodeConnection, session: &Mutex<Session>) -> an
     let replay = async {
         node.stream.write_all(&setup_requests).await?;
         node.stream.flush().await?;
+        // A temporary session parses the replies, and retains only the setup requests that succeed.
         let (mut replayed, mut buffer) = (Session::new(&ReplayBudget::new(usize::MAX), Instant::now()), [0; 1024]);
         replayed.record_requests(&setup_requests, Instant::now());
         while replayed.is_waiting() {
@@ -173,7 +184,7 @@ async fn relay(
 }
 
 /// Sends the node the requests that the previous node did not answer, and then the application's new requests. Sets
-/// `is_input_closed` when the application has stopped sending.
+/// `is_input_closed` when the application has stopped sending while replies are outstanding. Returns `None` in that case.
 async fn forward_requests(
     mut application: tcp::ReadHalf<'_>,
     mut node: impl AsyncWrite + Unpin,
@@ -183,7 +194,7 @@ async fn forward_requests(
 ) -> io::Result<Option<StopReason>> {
     let mut buffer = session.lock().unanswered_requests(Instant::now());
     loop {
-        let transfer = async {
+        let send_then_read = async {
             node.write_all(&buffer).await?;
             node.flush().await?;
             buffer.clear();
@@ -192,7 +203,7 @@ async fn forward_requests(
             io::Result::Ok(application.read_buf(&mut buffer).await.unwrap_or(0))
         };
         let bytes = tokio::select! {
-            bytes = transfer => bytes?,
+            bytes = send_then_read => bytes?,
             () = wait_until_unresponsive(session) => return Ok(Some(StopReason::NodeClosed(Disconnect::Abrupt))),
         };
         if bytes == 0 {
@@ -201,6 +212,7 @@ async fn forward_requests(
         let (mut session, now) = (session.lock(), Instant::now());
         let may_switch_node = expires_at <= now && session.is_idle();
         session.record_requests(&buffer, now);
+        // Switch nodes only if the session could fail over now. It cannot inside a transaction, for example.
         if may_switch_node && session.on_disconnect(Disconnect::Graceful) == Recovery::Replay {
             return Ok(Some(StopReason::Expired));
         }
@@ -209,7 +221,7 @@ async fn forward_requests(
         return Ok(Some(StopReason::Reusable));
     }
     is_input_closed.store(true, Relaxed);
-    // The node answers the requests that it has received, and then closes the connection.
+    // Half-close the node connection. The node answers the requests that it has received, and then closes its end.
     node.shutdown().await?;
     Ok(None)
 }
@@ -241,8 +253,8 @@ async fn forward_replies(
             // This includes a connection that was closed without a TLS `close_notify`.
             Err(_) => return StopReason::NodeClosed(Disconnect::Abrupt),
         };
-        let bytes = session.lock().record_replies(&buffer[..bytes], Instant::now());
-        if application.write_all(&buffer[..bytes]).await.is_err() {
+        let bytes_to_forward = session.lock().record_replies(&buffer[..bytes], Instant::now());
+        if application.write_all(&buffer[..bytes_to_forward]).await.is_err() {
             return StopReason::ApplicationClosed;
         }
         session.lock().record_forwarded(Instant::now());
@@ -255,11 +267,11 @@ mod tests {
     use std::net::Ipv4Addr;
     use tokio::net::TcpListener;
 
-    /// Otherwise, connections would stay on the nodes that they failed over to during a rolling restart.
+    /// If node connections never expired, applications would stay on the nodes that they failed over to during a rolling restart.
     #[tokio::test]
-    async fn request_on_old_connection_moves_to_another_node_unless_a_transaction_is_open() {
+    async fn request_on_expired_connection_moves_to_another_node_unless_a_transaction_is_open() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        for (first, reply, moves) in
+        for (first, reply, should_move) in
             [("*1\r\n$4\r\nPING\r\n", "+PONG\r\n", true), ("*1\r\n$5\r\nMULTI\r\n", "+OK\r\n", false)]
         {
             let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
@@ -285,7 +297,7 @@ mod tests {
                 stop_reason = relayed => matches!(stop_reason, StopReason::Expired),
                 () = exchange => false,
             };
-            assert_eq!(has_moved, moves, "{first}");
+            assert_eq!(has_moved, should_move, "{first}");
             let unanswered = session.lock().unanswered_requests(now);
             assert_eq!(unanswered, second.as_bytes());
         }

@@ -1,4 +1,7 @@
 //! Forwards a write to a replica of its key, or a transaction to the leader of its hash slot.
+//!
+//! A *member* is a node in the ring. Requests carry the *placement epoch*: the version of the ring in which the key's replicas last
+//! changed. A member that knows of a later change replies with `StaleEpoch`.
 
 use super::attempt::{AttemptError, forward_timeout};
 use super::timestamps::{TimestampFields, Timestamps};
@@ -13,12 +16,14 @@ use dynamo::timestamping::TimestampMode;
 use std::time::Duration;
 
 impl Coordinator {
-    /// Forwards a request to `members`, one at a time, starting with the reachable ones. It waits for a member that has only just
-    /// disconnected. Returns `None` if no member has responded.
+    /// Forwards a request to `members`, one at a time. Tries the connected members first, and then waits for members that are
+    /// expected to reconnect shortly. Returns `None` if no member has responded.
     ///
-    /// A member that fails after it was sent the request may have executed it, or may do so later. The next member is therefore
-    /// tried only if the request is `repeatable`: a plain write, whose timestamp keeps it from taking effect twice. `timeout`
-    /// applies to requests that are not repeatable. The result is boxed to keep the futures of local requests small.
+    /// A member that fails after it was sent the request may have executed it, or may do so later. After such a failure, the next
+    /// member is tried only for a repeatable request: a plain write, whose timestamp keeps it from taking effect twice. For such a
+    /// request, `repeatable` tracks the timestamp across attempts, and `forward_timeout` replaces `timeout`.
+    ///
+    /// The member's reply, `Coordinated`, is boxed to keep the caller's future small even for requests that are not forwarded.
     pub(super) async fn forward(
         &self,
         installed: &InstalledRing,
@@ -46,6 +51,7 @@ impl Coordinator {
             let is_uncertain = is_outcome_unknown(&response);
             may_have_executed |= is_uncertain;
             match repeatable {
+                // The attempt has ended, so it cannot be applied later.
                 Some(timestamps) if !is_uncertain => timestamps.record_not_applied(),
                 None if is_uncertain => {
                     let reason = match response {
@@ -58,6 +64,7 @@ impl Coordinator {
             }
             match response {
                 Ok(reply::Result::Coordinated(coordinated)) => {
+                    // If this node's clock is behind, a retried write may have lost to an earlier write. `check_skew` then fails.
                     repeatable.map_or(Ok(()), |timestamps| {
                         timestamps.check_skew(&self.parts.replica, Hlc(coordinated.now))
                     })?;
@@ -78,6 +85,7 @@ impl Coordinator {
             }
         }
         let Some(last_error) = last_error.map(AttemptError::from) else { return Ok(None) };
+        // `after_unknown_outcome` replaces an error that would imply that nothing was executed.
         Err(if may_have_executed { last_error.after_unknown_outcome() } else { last_error })
     }
 }
@@ -96,6 +104,7 @@ fn is_outcome_unknown(response: &PeerResult) -> bool {
     }
 }
 
+/// Sets the fields that tell the receiver which timestamp it may give a write (`Coordinate`) or a transaction (`Transact`).
 fn set_timestamp_mode(request: &mut Operation, timestamp_mode: TimestampMode) {
     if let Operation::Coordinate(Coordinate { after, until, timestamp, is_final, .. })
     | Operation::Transact(Transact { after, until, timestamp, is_final, .. }) = request
@@ -111,6 +120,7 @@ pub(super) fn unreachable_error(installed: &InstalledRing, members: &[MemberInde
     RequestError::Unavailable { got: 0, need: 1, missing: format!("{} (unreachable)", names.join(", ")) }
 }
 
+/// Converts a peer's failure reply to an error.
 pub(super) fn error_from_failure(failure: Failure) -> RequestError {
     match failure::Code::try_from(failure.code) {
         Ok(failure::Code::Overloaded) => {
@@ -123,6 +133,7 @@ pub(super) fn error_from_failure(failure: Failure) -> RequestError {
     }
 }
 
+/// Returns the code with which this node reports an error to the peer that forwarded the request.
 pub(super) fn failure_code(error: &RequestError) -> failure::Code {
     match error {
         RequestError::Unavailable { .. } | RequestError::Uncertain(_) | RequestError::TimedOut(_) => {

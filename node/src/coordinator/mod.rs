@@ -1,9 +1,11 @@
 //! Coordinates reads and writes across the replicas of a key.
 //!
-//! Any node accepts any request. A write is coordinated by a replica of the key: this node if it is one, and otherwise the first
-//! reachable replica (`forward`). A read queries replicas until r have responded, counting this node (`get`), unless this node
-//! has a read lease (`read_leases`). Atomic read-modify-write commands, such as `INCR`, go to the leader of the key's hash slot
-//! (`slot`).
+//! Any node accepts any request. The submodules in parentheses implement each case:
+//!
+//! * A plain write is coordinated by this node if it is a replica of the key (`put`). Otherwise it is forwarded to the first
+//!   reachable replica (`forward`).
+//! * A read queries replicas until r have responded (`get`). With a read lease, it reads only the local copy (`read_leases`).
+//! * An atomic read-modify-write command, such as `INCR`, goes to the leader of the key's hash slot (`slot`).
 
 mod attempt;
 mod flush;
@@ -31,7 +33,7 @@ use slot::Slots;
 use std::future::Future;
 use std::sync::Arc;
 
-/// Executes quorum reads, writes and transactions, and responds to those of other nodes.
+/// Executes quorum reads, writes and transactions, and handles the requests of other nodes' coordinators.
 #[derive(Clone)]
 pub(crate) struct Coordinator {
     pub(crate) parts: Arc<CoordinatorParts>,
@@ -41,9 +43,10 @@ pub(crate) struct Coordinator {
 pub(crate) struct CoordinatorParts {
     limits: Arc<Limits>,
     ring: Arc<RingState>,
+    /// This node's local copy of the data.
     replica: Arc<Replica>,
     peers: Arc<Peers>,
-    /// Executes transaction programs.
+    /// Executes *programs*: the encoded commands or script of a transaction.
     pub programs: Arc<dyn ProgramRunner>,
     /// Leader state for each hash slot.
     slots: Slots,
@@ -62,6 +65,7 @@ impl Coordinator {
         }
     }
 
+    /// Returns the ring that this node currently uses.
     fn installed(&self) -> Result<Arc<InstalledRing>, RequestError> {
         self.parts.ring.load().ok_or(RequestError::NoRing)
     }
@@ -102,6 +106,7 @@ impl From<ReplicaError> for RequestError {
         match error {
             ReplicaError::TooManySiblings { siblings } => Self::TooManySiblings { siblings },
             ReplicaError::Storage(error) => error.into(),
+            // The key has an undecided transaction, so the one replica that was asked cannot respond.
             ReplicaError::Undecided => Self::Unavailable { got: 0, need: 1, missing: error.to_string() },
             other => Self::Storage(other.to_string()),
         }

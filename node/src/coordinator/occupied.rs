@@ -12,22 +12,27 @@ use uuid::Uuid;
 
 impl Coordinator {
     /// Returns, for each hash slot, whether it may contain keys. A slot counts as empty only if at least a read quorum of its
-    /// replicas responds, and all report it as empty.
+    /// replicas responds, and all that respond report it as empty. Returns `None` if this node has not received a ring yet.
     pub(crate) async fn find_occupied_slots(&self) -> Option<Vec<bool>> {
-        let installed = self.parts.ring.load()?;
+        let installed_ring = self.parts.ring.load()?;
         let peers = self.parts.peers.all();
         // Version 0.4.0 and earlier do not report their occupied slots.
         let queried = peers.iter().filter(|peer| peer.is_up() && peer.hello().supports_occupied_slots);
-        let mut bitmaps: HashMap<Uuid, Bytes> =
+        // Each node reports one bit for each slot. Nodes are identified by their *incarnation*, the ID of their data directory.
+        let mut bitmaps_by_node: HashMap<Uuid, Bytes> =
             join_all(queried.map(|peer| self.request_occupied_slots(peer))).await.into_iter().flatten().collect();
-        bitmaps.insert(self.parts.ring.incarnation(), self.parts.replica.occupied_slots());
-        let (view, ring) = (&installed.view, installed.view.ring());
+        bitmaps_by_node.insert(self.parts.ring.incarnation(), self.parts.replica.occupied_slots());
+        let (view, ring) = (&installed_ring.view, installed_ring.view.ring());
         let mut occupied = vec![true; usize::from(SLOTS)];
+        // A partition is a range of slots. `placement.preference` is its preference list: the nodes that store it.
         for (partition, placement) in (0..).zip(&ring.partitions) {
             let replicas = placement.preference.iter().filter_map(|&replica| view.member(replica));
-            let bitmaps: Vec<&Bytes> = replicas.filter_map(|replica| bitmaps.get(&replica.incarnation)).collect();
-            if bitmaps.len() >= ring.quorums.for_list(placement.preference.len()).0.max(1) {
-                for slot in slots(partition, view.count()) {
+            let bitmaps: Vec<&Bytes> =
+                replicas.filter_map(|replica| bitmaps_by_node.get(&replica.incarnation)).collect();
+            let (read_quorum, _) = ring.quorums.for_list(placement.preference.len());
+            if bitmaps.len() >= read_quorum.max(1) {
+                let partition_count = view.count();
+                for slot in slots(partition, partition_count) {
                     let has_keys =
                         |bits: &&Bytes| bits.get(slot / 8).is_none_or(|byte| byte >> (slot % 8) & 1 > 0);
                     occupied[slot] = bitmaps.iter().any(has_keys);
@@ -38,7 +43,9 @@ impl Coordinator {
     }
 
     async fn request_occupied_slots(&self, peer: &Arc<Peer>) -> Option<(Uuid, Bytes)> {
-        let request = peer.request(Bytes::new(), 0, Operation::OccupiedSlots(OccupiedSlots {}));
+        // The request is not about any one key or partition.
+        let (no_key, no_placement_epoch) = (Bytes::new(), 0);
+        let request = peer.request(no_key, no_placement_epoch, Operation::OccupiedSlots(OccupiedSlots {}));
         match tokio::time::timeout(self.parts.limits.replica_timeout, request).await {
             Ok(Ok(reply::Result::OccupiedSlots(bits))) => Some((peer.incarnation(), bits)),
             _ => None,

@@ -1,8 +1,11 @@
-//! Replicates one object to the replicas of its key, using fallbacks for those that are unreachable.
+//! Replicates one *object*, the stored state of a key, to the key's replicas. Uses fallbacks for replicas that are unreachable.
 //!
 //! Each response is passed to the [`Replication`], which counts it in the [`WriteQuorum`], immediately sends any follow-up
-//! messages, and wakes the client's task when the quorum is decided. No task has to wait for individual responses, or for those
-//! that arrive after the reply to the client.
+//! messages, and wakes the client's task when the quorum is decided. No task has to wait for individual or late responses.
+//!
+//! A *member* is a node in the ring. While a partition moves, it has a current and a *pending* preference list of members, and a
+//! write needs a quorum in both. The *placement epoch* is the version of the ring in which these lists last changed. Requests carry
+//! it, so that a replica can detect an outdated ring. An *incarnation* is a member's unique ID.
 
 use super::{Consistency, Coordinator, RequestError};
 use crate::fault_injection;
@@ -26,7 +29,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
-/// How long a write that is otherwise complete waits for nodes with a read lease on its key, before it has the leases revoked.
+/// How long a write that is otherwise complete waits for nodes with a read lease on its key, before it asks to revoke the leases.
 const LEASE_HOLDER_TIMEOUT: Duration = Duration::from_millis(5);
 /// Delay before an object is sent again to a replica that has missed it and is not confirmed to be down.
 const RESEND_DELAY: Duration = Duration::from_millis(20);
@@ -34,19 +37,21 @@ const RESEND_DELAY: Duration = Duration::from_millis(20);
 /// The replication of one object. It lives until its last message has completed.
 pub(super) struct Replication {
     coordinator: Coordinator,
-    /// A token instead of a partition number, which changes when the partition count grows.
+    /// The key's position on the ring. Unlike the key's partition number, it does not change when the partition count grows.
     token: Token,
     key: Bytes,
     object: Bytes,
-    options: Consistency,
-    /// This node's index in the ring that the write started with, if it stored the object before sending it.
-    me: Option<MemberIndex>,
+    consistency: Consistency,
+    /// This node's index in the ring at the start of the write. Set only if the caller has already submitted a local copy.
+    local_copy_member: Option<MemberIndex>,
     started: Instant,
     state: Mutex<State>,
+    /// Keeps garbage collection from removing a tombstone while this possibly older object is in flight.
     _operation: OperationGuard,
 }
 
 struct State {
+    /// The version of the ring that the write currently uses.
     installed: Arc<InstalledRing>,
     quorum: WriteQuorum,
     /// Members that have been sent the object.
@@ -55,10 +60,11 @@ struct State {
     hinted: Vec<MemberIndex>,
     /// Number of fallbacks used so far.
     fallbacks_used: usize,
+    /// Members whose request has failed, with the reason.
     failures: Vec<(MemberIndex, String)>,
     /// Members that cannot store the object, for example because their disk is full.
     refused: Vec<MemberIndex>,
-    /// The latest timestamp that a replica has reported as coming from a clock that is ahead.
+    /// See [`Replication::future_timestamp`].
     future_timestamp: Hlc,
     /// Number of outstanding responses and background tasks.
     outstanding: usize,
@@ -78,7 +84,7 @@ enum Event {
     HintFailed { target: MemberIndex },
     /// A task has finished that does not count toward the quorum, such as storing a hint locally when no fallback is left.
     NothingToCount,
-    /// The member has a ring with this epoch, in which the preference lists have changed.
+    /// The member has a newer ring, with version `epoch`, in which the key's preference lists have changed.
     RingChanged { member: MemberIndex, epoch: u64 },
     /// The newer ring is installed, or the wait for it has timed out.
     RingInstalled,
@@ -86,26 +92,26 @@ enum Event {
     Failed { member: MemberIndex, reason: String },
     /// The member's storage has rejected the object, or has failed.
     Refused { member: MemberIndex, reason: String },
-    /// The stream to the member has closed.
-    Lost(MemberIndex),
+    /// The stream to the member closed before the member responded.
+    StreamClosed(MemberIndex),
 }
 
 impl Replication {
-    /// Starts to replicate an object, which must have been created after `operation` started. `durable` tracks the commit of the
-    /// local copy, if there is one.
+    /// Starts to replicate an object. The caller must have acquired the `operation` guard before it created the object.
+    /// `local_commit` tracks the commit of the local copy, if there is one.
     pub(super) fn start(
         coordinator: &Coordinator,
         installed: Arc<InstalledRing>,
         key: Bytes,
         object: Bytes,
-        options: Consistency,
-        durable: Option<Submitted>,
+        consistency: Consistency,
+        local_commit: Option<Submitted>,
         operation: OperationGuard,
     ) -> Arc<Self> {
         let token = installed.view.token(&key);
-        let me = installed.me.filter(|_| durable.is_some());
+        let local_copy_member = installed.me.filter(|_| local_commit.is_some());
         let state = State {
-            quorum: write_quorum(&installed, token, options),
+            quorum: write_quorum(&installed, token, consistency),
             installed,
             sent: Vec::with_capacity(4),
             hinted: Vec::new(),
@@ -121,29 +127,29 @@ impl Replication {
             token,
             key,
             object,
-            options,
-            me,
+            consistency,
+            local_copy_member,
             started: Instant::now(),
             state: Mutex::new(state),
             _operation: operation,
         });
         {
             let mut state = replication.state.lock();
-            if let Some(me) = me {
+            if let Some(me) = local_copy_member {
                 state.sent.push(me);
                 state.outstanding += 1;
             }
             replication.send_to_replicas(&mut state);
         }
-        if let Some(durable) = durable {
+        if let Some(local_commit) = local_commit {
             // The result for the local copy arrives through `impl CommitListener`, below.
-            durable.add_listener(replication.clone());
+            local_commit.add_listener(replication.clone());
         }
         replication
     }
 
-    /// Writes an object that was read back to the replicas of its key, so that later reads find it on any majority. Must be
-    /// called while the operation that read it is still running.
+    /// Replicates an object that a read has found, so that later reads find it on any majority. The read must still hold its own
+    /// `OperationGuard` when it calls this function.
     pub(super) fn write_back(
         coordinator: &Coordinator,
         installed: &Arc<InstalledRing>,
@@ -151,14 +157,15 @@ impl Replication {
         object: Bytes,
     ) -> Arc<Self> {
         let replicas = installed.placement(installed.view.token(key)).preference.len();
-        let options =
+        let consistency =
             Consistency { write: u8::try_from(replicas / 2 + 1).ok(), strict: true, ..Consistency::default() };
         let operation = coordinator.parts.replica.grace_period_guard();
-        Self::start(coordinator, installed.clone(), key.clone(), object, options, None, operation)
+        let local_commit = None;
+        Self::start(coordinator, installed.clone(), key.clone(), object, consistency, local_commit, operation)
     }
 
-    /// Waits until a majority has the object. If a replica's storage rejects it, the failure is ignored, so that the value stays
-    /// readable.
+    /// Waits until a majority has the object. Succeeds without a majority if a replica's storage has rejected the object, so that
+    /// the value stays readable when disks are full.
     pub(super) async fn wait_for_write_back(self: &Arc<Self>) -> Result<(), RequestError> {
         let stored = self.wait_for_quorum().await;
         stored.or_else(|error| if self.state.lock().refused.is_empty() { Err(error) } else { Ok(()) })
@@ -169,13 +176,14 @@ impl Replication {
         let limits = &self.coordinator.parts.limits;
         let (deadline, timed_out) =
             (self.started + limits.request_timeout, RequestError::TimedOut(limits.request_timeout));
-        match timeout_at(self.started + limits.replica_timeout, self.outcome()).await {
+        match timeout_at(self.started + limits.replica_timeout, self.wait_for_outcome()).await {
             Ok(decided) => decided?,
             Err(_) => {
                 self.request_hints_for_missing();
-                timeout_at(deadline, self.outcome()).await.map_err(|_| timed_out.clone())??;
+                timeout_at(deadline, self.wait_for_outcome()).await.map_err(|_| timed_out.clone())??;
             }
         }
+        // The argument lists the members that are confirmed to be down. A quorum without hints needs no such confirmation.
         if self.state.lock().quorum.may_rely_on_hints(&[]) {
             return Ok(());
         }
@@ -183,8 +191,8 @@ impl Replication {
         timeout_at(deadline, Box::pin(self.confirm_outage())).await.map_err(|_| timed_out)
     }
 
-    /// Waits until the replicas that hints substitute for are confirmed to be down, or until enough of them have the object after
-    /// all.
+    /// Waits until it is safe to acknowledge a write whose quorum includes hints: either the replicas that lack the object are
+    /// confirmed to be down, or enough replicas have stored it after a resend.
     async fn confirm_outage(self: &Arc<Self>) {
         let peers = &self.coordinator.parts.peers;
         loop {
@@ -216,19 +224,19 @@ impl Replication {
         }
     }
 
-    /// Returns the key's latest timestamp that, according to a replica, came from a clock that is
-    /// [ahead](crate::replica::Replica::future_timestamp).
+    /// Returns the latest timestamp of the key that a replica has reported as possibly
+    /// [ahead of the wall clock](crate::replica::Replica::future_timestamp). Returns zero if no replica has reported one.
     pub(super) fn future_timestamp(&self) -> Hlc {
         self.state.lock().future_timestamp
     }
 
     /// Waits until the quorum is complete or can no longer be reached.
-    async fn outcome(&self) -> Result<(), RequestError> {
+    async fn wait_for_outcome(&self) -> Result<(), RequestError> {
         poll_fn(|cx| {
             let mut state = self.state.lock();
             match state.quorum.progress() {
                 Progress::Done => Poll::Ready(Ok(())),
-                _ if state.outstanding == 0 => Poll::Ready(Err(state.unavailable())),
+                _ if state.outstanding == 0 => Poll::Ready(Err(state.unavailable_error())),
                 _ => {
                     state.waker = Some(cx.waker().clone());
                     Poll::Pending
@@ -272,7 +280,7 @@ impl Replication {
                 state.refused.push(member);
                 self.record_failure(&mut state, member, reason);
             }
-            Event::Lost(member) => {
+            Event::StreamClosed(member) => {
                 let is_first_failure = state.failures.iter().all(|(failed, _)| *failed != member);
                 self.record_failure(&mut state, member, PeerError::Lost.to_string());
                 if is_first_failure {
@@ -295,12 +303,13 @@ impl Replication {
         }
     }
 
-    /// Makes a member's copy count only once its lease holders also have the object. If this node stored the object before
-    /// sending it, it need not wait for itself.
+    /// Makes a member's copy count toward the quorum only once the nodes with a read lease from that member also have the object.
+    /// This node is exempt as a lease holder if it submitted its local copy before sending the object.
     fn require_lease_holders(&self, state: &mut State, member: MemberIndex, lease_holders: &[NodeId]) {
         let State { installed, quorum, .. } = state;
-        let own_id = self.me.map(|_| self.coordinator.parts.ring.node_id());
+        let own_id = self.local_copy_member.map(|_| self.coordinator.parts.ring.node_id());
         for &holder in lease_holders.iter().filter(|&&holder| Some(holder) != own_id) {
+            // A `NodeId` is the low 64 bits of an incarnation.
             let is_holder = |index: &MemberIndex| {
                 installed.view.member(*index).is_some_and(|member| member.incarnation.as_u64_pair().1 == holder)
             };
@@ -311,7 +320,7 @@ impl Replication {
         }
     }
 
-    /// Asks a member to revoke its read leases if their holders delay the write.
+    /// Asks a member to revoke the read leases that it has granted, if the lease holders delay the write.
     fn revoke_leases_if_slow(self: &Arc<Self>, state: &mut State, member: MemberIndex) {
         let (replication, parts) = (self.clone(), self.coordinator.parts.clone());
         let (is_local, peer) = (state.installed.me == Some(member), parts.peers.by_index(member));
@@ -327,18 +336,21 @@ impl Replication {
                     // The quorum may have been completed by hints, in which case the lease holder is down.
                     quorum.is_blocked_by_leases() || quorum.progress() == Progress::Done
                 };
-                // While the write still waits for another copy, the lease holder causes no delay. After that, it gets one more
-                // interval.
+                // The lease holder causes no delay while the write also waits for another replica. Once only the lease holder is
+                // missing, give it one more `LEASE_HOLDER_TIMEOUT`.
                 if !is_blocked || !std::mem::replace(&mut has_waited, true) {
                     continue;
                 }
                 if is_local {
-                    replication.coordinator.revoke_leases(replication.token.slot(), None).await;
+                    let exempt_holder = None;
+                    replication.coordinator.revoke_leases(replication.token.slot(), exempt_holder).await;
                     return Event::LeasesRevoked(member);
                 }
                 let Some(peer) = &peer else { return Event::NothingToCount };
-                let revoked =
-                    peer.request(replication.key.clone(), 0, Operation::RevokeLeases(RevokeLeases {})).await;
+                let ignored_epoch = 0;
+                let revoked = peer
+                    .request(replication.key.clone(), ignored_epoch, Operation::RevokeLeases(RevokeLeases {}))
+                    .await;
                 if matches!(revoked, Ok(reply::Result::Stored(_))) {
                     return Event::LeasesRevoked(member);
                 }
@@ -372,7 +384,7 @@ impl Replication {
     fn follow_ring(self: &Arc<Self>, state: &mut State) {
         let Some(installed) = self.coordinator.parts.ring.load() else { return };
         if installed.view.epoch() > state.installed.view.epoch() {
-            state.quorum = state.quorum.replace_lists(&write_lists(&installed, self.token, self.options));
+            state.quorum = state.quorum.replace_lists(&write_lists(&installed, self.token, self.consistency));
             state.fallbacks_used = 0;
             state.installed = installed;
         }
@@ -394,7 +406,7 @@ impl Replication {
 
     fn send(self: &Arc<Self>, state: &mut State, member: MemberIndex, placement_epoch: u64) {
         if state.installed.me == Some(member) {
-            // This node became a replica while the write was in flight.
+            // The caller submitted no local copy: for example, this is a write-back, or this node has only just become a replica.
             return self.store_locally(state, member, placement_epoch);
         }
         let Some(peer) = self.coordinator.parts.peers.by_index(member) else {
@@ -406,7 +418,7 @@ impl Replication {
             return self.record_failure(state, member, error.to_string());
         }
         state.outstanding += 1;
-        // The peer appears to be down. It was sent the object in case it is up after all, but the write does not wait for it.
+        // If the peer appears to be down, request a hint without waiting. The object was sent anyway, in case the peer is up.
         if !peer.is_up() {
             self.request_hint(state, member);
         }
@@ -439,14 +451,14 @@ impl Replication {
         }
     }
 
-    /// Asks the next fallback to store a hint for a member. If no fallback is left, this node stores the hint. That hint updates
-    /// the member later, but counts toward the quorum only if this node is not a replica itself.
+    /// Asks the next fallback to store a hint for a member. The fallback may be this node. If no fallback is left, this node
+    /// stores a hint that updates the member later but does not count toward the quorum.
     fn request_hint(self: &Arc<Self>, state: &mut State, target: MemberIndex) {
         if state.hinted.contains(&target) || state.quorum.has(target) {
             return;
         }
         state.hinted.push(target);
-        // From now on, fallbacks may substitute for the member, even if the first one does not respond.
+        // From now on, fallbacks may substitute for the member, even if the first fallback does not respond.
         state.quorum.add_result(target, Outcome::Failed);
         let installed = state.installed.clone();
         let Some(member) = installed.view.member(target) else { return };
@@ -475,10 +487,12 @@ impl Replication {
                 return;
             }
         }
-        self.store_hint_locally(state, target, None, incarnation);
+        let as_fallback = None;
+        self.store_hint_locally(state, target, as_fallback, incarnation);
     }
 
-    /// Stores a hint on this node. It counts toward the quorum only if `as_fallback`, the index of this node, is set.
+    /// Stores a hint on this node for `target`, which has this `incarnation`. If this node acts as a fallback, `as_fallback` is its
+    /// index, and the hint counts toward the quorum.
     fn store_hint_locally(
         self: &Arc<Self>,
         state: &mut State,
@@ -505,7 +519,7 @@ impl Replication {
 }
 
 impl State {
-    fn unavailable(&self) -> RequestError {
+    fn unavailable_error(&self) -> RequestError {
         let missing: Vec<String> = self
             .quorum
             .missing()
@@ -536,7 +550,7 @@ impl Event {
                 _ => Self::Failed { member, reason: failure.message },
             },
             Ok(_) => Self::Failed { member, reason: PeerError::Protocol.to_string() },
-            Err(PeerError::Lost) => Self::Lost(member),
+            Err(PeerError::Lost) => Self::StreamClosed(member),
             Err(error) => Self::Failed { member, reason: error.to_string() },
         }
     }
@@ -544,7 +558,7 @@ impl Event {
 
 impl CommitListener for Replication {
     fn on_outcome(self: Arc<Self>, outcome: Result<(), StorageError>) {
-        let Some(member) = self.me else { return };
+        let Some(member) = self.local_copy_member else { return };
         self.on_event(match outcome {
             Ok(()) => self.local_stored_event(member),
             Err(error) => Event::Refused { member, reason: error.to_string() },
@@ -553,16 +567,17 @@ impl CommitListener for Replication {
 }
 
 /// Returns the current and any pending preference list of a token's partition, each with its write quorum.
-fn write_lists(installed: &InstalledRing, token: Token, options: Consistency) -> Vec<(&[MemberIndex], usize)> {
+fn write_lists(installed: &InstalledRing, token: Token, consistency: Consistency) -> Vec<(&[MemberIndex], usize)> {
     let (placement, quorums) = (installed.placement(token), &installed.view.ring().quorums);
-    let w = |list: &[MemberIndex]| options.write.map_or_else(|| quorums.for_list(list.len()).1, usize::from);
+    // `for_list` returns (r, w) for a list of this length.
+    let w = |list: &[MemberIndex]| consistency.write.map_or_else(|| quorums.for_list(list.len()).1, usize::from);
     let pending = placement.pending.iter().filter(|_| !fault_injection::is_enabled("writes-ignore-pending-list"));
     let pending = pending.map(|pending| pending.list.as_slice());
     std::iter::once(placement.preference.as_slice()).chain(pending).map(|list| (list, w(list))).collect()
 }
 
-fn write_quorum(installed: &InstalledRing, token: Token, options: Consistency) -> WriteQuorum {
-    let strict = options.strict && !fault_injection::is_enabled("strict-ignored-by-writes");
+fn write_quorum(installed: &InstalledRing, token: Token, consistency: Consistency) -> WriteQuorum {
+    let strict = consistency.strict && !fault_injection::is_enabled("strict-ignored-by-writes");
     let sloppy = installed.view.ring().quorums.sloppy && !strict;
-    WriteQuorum::new(&write_lists(installed, token, options), sloppy)
+    WriteQuorum::new(&write_lists(installed, token, consistency), sloppy)
 }

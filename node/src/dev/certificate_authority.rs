@@ -1,4 +1,7 @@
-//! Issues the nodes' certificates and signs the ring documents of a dev ring, as the operator does on Kubernetes.
+//! Issues certificates and signs the ring for a *dev ring*: the local cluster that `annulus-node dev` runs without Kubernetes.
+//!
+//! That command's process, the *supervisor*, starts the nodes and takes the role of the operator. `Directory` is the directory that
+//! has all files of the dev ring.
 
 use super::files::{Directory, Settings};
 use annulus_node::net::{self, Connector};
@@ -16,8 +19,10 @@ use std::time::Duration;
 /// Certificates are never renewed, so their lifetime is longer than any dev ring is expected to run.
 const VALIDITY: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Certificate authority and ring signer of a dev ring. Each start issues new certificates, because the nodes start and stop with
-/// their supervisor. The ring signing key is persisted, because nodes store their signed ring and serve it to backup tools.
+/// The certificate authority of a dev ring, and the key that signs its ring document (the members and their partitions).
+///
+/// The supervisor issues new certificates each time it starts, which is safe because the nodes start and stop with it. The signing
+/// key must survive restarts, because nodes store the signed ring and serve it to backup tools.
 pub struct Authority {
     /// Opens connections to the nodes.
     pub connector: Connector,
@@ -25,7 +30,7 @@ pub struct Authority {
     signer: Option<RingSigner>,
 }
 
-/// Loads the directory's ring signing key, or creates it.
+/// Loads the ring signing key from the directory. If the key is missing or unreadable, creates and saves a new one.
 fn load_or_create_signer(directory: &Directory) -> anyhow::Result<RingSigner> {
     let path = directory.root().join("ring.key");
     let stored = std::fs::read_to_string(&path).ok().and_then(|key| RingSigner::load(&key).ok());
@@ -39,7 +44,7 @@ fn load_or_create_signer(directory: &Directory) -> anyhow::Result<RingSigner> {
 }
 
 impl Authority {
-    /// Creates the keys, and writes the credentials of the nodes.
+    /// Creates a certificate authority, and writes the TLS credentials that all nodes share. With `settings.insecure`, creates nothing.
     pub fn create(directory: &Directory, settings: &Settings) -> anyhow::Result<Self> {
         let connector = net::tcp_connector();
         if settings.insecure {
@@ -54,8 +59,8 @@ impl Authority {
             Bundle::issue(&authority, &signer, &subject, now, VALIDITY)
         };
         issue(Role::Node)?.write(&directory.credentials())?;
-        let client = Arc::new(Identity::new(&cluster, &issue(Role::Operator)?, now)?.mtls_client_config()?);
-        let connector = tls::connector(move || client.clone(), connector);
+        let client_config = Arc::new(Identity::new(&cluster, &issue(Role::Operator)?, now)?.mtls_client_config()?);
+        let connector = tls::connector(move || client_config.clone(), connector);
         Ok(Self { connector, signer: Some(signer) })
     }
 

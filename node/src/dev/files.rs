@@ -1,4 +1,7 @@
-//! The files in the directory of a dev ring.
+//! The files in the directory of a *dev ring*, which `annulus-node dev` runs as local processes.
+//!
+//! The *supervisor* is the process that starts the nodes and acts as their operator. `dev scale` and `dev status` communicate with
+//! it through these files.
 
 use annulus_proto::v1::SignedRing;
 use anyhow::{Context, bail};
@@ -12,16 +15,17 @@ use uuid::Uuid;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Settings {
     pub cluster: Uuid,
+    /// RESP port of node 0. All other ports are derived from it.
     pub resp_port: u16,
     pub partitions: u32,
-    /// Initial replication factor. `r` and `w` are its quorums.
+    /// Initial replication factor. `r` and `w` are the read and write quorums.
     pub n: u8,
     pub r: u8,
     pub w: u8,
     /// Rate limit for copying data between nodes, for each node and direction.
     #[serde(skip)]
     pub copy_bytes_per_second: u64,
-    /// ACL file with the users for clients.
+    /// Redis ACL file with the users as which clients can log in.
     #[serde(default)]
     pub acl_file: Option<PathBuf>,
     /// Whether TLS is disabled.
@@ -30,7 +34,7 @@ pub struct Settings {
     /// The data level that is requested.
     #[serde(skip)]
     pub data_level: Option<u32>,
-    /// Which keys are evicted, if any.
+    /// The eviction policy, or `None` if keys are never evicted.
     #[serde(skip)]
     pub eviction: Option<dynamo::ring::EvictionOrder>,
 }
@@ -48,10 +52,13 @@ pub struct RequestedSize {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Status {
     pub pid: u32,
+    /// Whether the ring has reached the requested size and replication factor, and rebalancing has finished.
     pub settled: bool,
     #[serde(rename = "wish")]
     pub requested: Option<RequestedSize>,
+    /// Version of the current ring.
     pub epoch: u64,
+    /// Number of partitions that still have to move.
     pub partitions_left: usize,
     /// Number of moving partitions whose new replicas are still copying the data.
     pub filling: usize,
@@ -60,7 +67,7 @@ pub struct Status {
     pub bytes_moved: u64,
     /// Estimate of the minimum number of bytes that the current rebalancing must move, for comparison with `bytes_moved`.
     pub bytes_minimum: u64,
-    /// The reasons why the planner is waiting, as messages for the user.
+    /// The reasons why the supervisor cannot take its next step yet, as messages for the user.
     pub waiting: Vec<String>,
     pub nodes: Vec<NodeSummary>,
 }
@@ -70,16 +77,18 @@ pub struct Status {
 pub struct NodeSummary {
     pub name: String,
     pub pid: Option<u32>,
+    /// The address of the RESP port. `grpc` and `http` are the addresses of those ports.
     pub resp: String,
     pub grpc: String,
     pub http: String,
     #[serde(rename = "answers")]
     pub is_responding: bool,
+    /// Version of the ring that the node has installed.
     pub epoch: u64,
     pub keys: u64,
     pub bytes: u64,
     pub hints: u64,
-    /// Number of partitions that have this node in their current or pending preference list.
+    /// Number of partitions for which this node is a replica, including those that are moving to or from it.
     pub listed_partitions: u32,
 }
 
@@ -132,6 +141,7 @@ impl Directory {
         Ok(file)
     }
 
+    /// Returns the data directory of a node.
     pub fn node(&self, ordinal: u32) -> PathBuf {
         self.root.join(format!("node-{ordinal}"))
     }
@@ -183,6 +193,7 @@ impl Directory {
         self.replace("wish.json", &serde_json::to_vec(&requested)?)
     }
 
+    /// Returns the JSON of the last published ring, or `None` if there is none yet.
     pub fn ring(&self) -> anyhow::Result<Option<Vec<u8>>> {
         match fs::read(self.ring_file()) {
             Ok(json) => Ok(Some(json)),

@@ -1,8 +1,8 @@
 //! `annulus-node dev`: a ring of real nodes on this machine, each in its own process, without Kubernetes.
 //!
-//! The supervisor takes the role of the operator and uses the same planner: it monitors the nodes, publishes rings, and starts
-//! and stops processes. The desired size and the latest status are files in the ring's directory, so that `dev scale` and `dev
-//! status` can run as separate processes.
+//! This process is the *supervisor*, which takes the role of the operator and shares its decision logic. It monitors the nodes,
+//! sends them new versions of the ring, and starts and stops their processes. The requested size and the latest status are files in
+//! the ring's directory, so that `dev scale` and `dev status` can run as separate processes.
 
 mod certificate_authority;
 mod files;
@@ -122,6 +122,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     }
 }
 
+/// Prepares the ring's directory and settings, and runs the supervisor.
 async fn supervise(run: Run) -> anyhow::Result<()> {
     if run.flush_allowed {
         tracing::warn!("--flush-allowed has no effect: FLUSHALL is controlled by user ACLs, see --acl-file");
@@ -150,7 +151,9 @@ async fn supervise(run: Run) -> anyhow::Result<()> {
         data_level: run.data_level,
         eviction: run.eviction.map(|name| serde_json::from_value(name.into())).transpose()?,
     };
+    // An existing ring keeps its cluster ID, partition count and replication factor, whatever the flags say.
     let settings = directory.load_or_store_settings(settings)?;
+    // The size that an earlier run or `dev scale` requested, if any.
     let stored = directory.requested_size();
     let n = stored.map_or(settings.n, |requested| requested.n);
     let nodes = run.nodes.or(stored.map(|requested| requested.nodes)).unwrap_or(usize::from(n));

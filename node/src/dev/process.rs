@@ -1,4 +1,5 @@
-//! Starts, monitors and stops the process of one node.
+//! Starts, monitors and stops the process of one node for `annulus-node dev`, which runs a ring on this machine. The `dev` process
+//! is the *supervisor*: it takes the role of the operator. `Directory` has the paths of the ring's files.
 
 use super::files::{Directory, Ports, Settings};
 use annulus_node::memory::available_bytes;
@@ -15,10 +16,11 @@ use std::time::Duration;
 use tokio::process::{Child, Command};
 use tonic::transport::Channel;
 
-/// Timeout for calls to a node, and an additional allowance for each node that shares the CPUs. The ring is created only after
-/// all nodes have responded, so the timeout must grow with their number.
+/// Base timeout for calls to a node.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Added to `CALL_TIMEOUT` for each node, because the nodes share the CPUs and the ring is created only after all have responded.
 const CALL_TIMEOUT_PER_NODE: Duration = Duration::from_millis(200);
+/// How long a node may take to exit after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// A node of the ring.
@@ -67,7 +69,8 @@ impl Node {
         call(self.call_timeout, self.client.clone().status(StatusRequest {})).await.ok()
     }
 
-    /// Sends a ring to the node. A node that does not respond gets the ring from its peers, or from the ring file when it starts.
+    /// Sends a ring to the node. A node that does not respond is ignored: it gets the ring from its peers, or reads it from
+    /// `--ring-file` when it starts.
     pub async fn install(&self, ring: SignedRing) {
         let request = InstallRingRequest { ring: Some(ring) };
         let _ = call(self.call_timeout, self.client.clone().install_ring(request)).await;
@@ -105,6 +108,7 @@ fn spawn(directory: &Directory, settings: &Settings, ordinal: u32, ports: Ports)
         .args(["--peer", &ports.peer.to_string(), "--http", &ports.http.to_string()])
         .args(credentials.iter().flat_map(|path| [OsStr::new("--peer-tls"), path.as_os_str()]))
         .args(settings.acl_file.iter().flat_map(|path| [OsStr::new("--acl-file"), path.as_os_str()]))
+        // With `--end-with-stdin`, the node exits when this pipe closes, so it cannot outlive the supervisor.
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .stderr(log)
@@ -114,12 +118,13 @@ fn spawn(directory: &Directory, settings: &Settings, ordinal: u32, ports: Ports)
         .with_context(|| format!("starting {}", name(ordinal)))
 }
 
+/// Returns the number of nodes that the user has requested, or 1 if that number cannot be read.
 fn requested_node_count(directory: &Directory) -> u32 {
     directory.requested_size().map_or(1, |requested| u32::try_from(requested.nodes.max(1)).unwrap_or(u32::MAX))
 }
 
-/// Returns a node's share of the CPUs, at least one: more threads would only add context switches. `TOKIO_WORKER_THREADS` takes
-/// precedence.
+/// Returns a node's number of worker threads, at least one. It is `TOKIO_WORKER_THREADS` if that is set. Otherwise it is the node's
+/// share of the CPUs, because more threads would only add context switches.
 fn worker_threads(directory: &Directory) -> usize {
     let configured = std::env::var("TOKIO_WORKER_THREADS").ok().and_then(|text| text.parse().ok());
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);

@@ -1,5 +1,5 @@
-//! `dev --sample-load`: sample keys for a demo ring, and reads and writes that continue while it is scaled or its nodes are
-//! killed.
+//! Implements `annulus-node dev --sample-load`: fills a local demo ring with sample keys, and then keeps reading and writing them
+//! while the user scales the ring or kills its nodes.
 
 use super::files::Settings;
 use anyhow::ensure;
@@ -10,11 +10,13 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
+/// The ordinal of the node that receives the initial load.
+const FIRST_NODE: u32 = 0;
 const KEY_COUNT: usize = 20_000;
 /// Number of pipelined writes in each batch.
 const BATCH_SIZE: usize = 500;
 const VALUE_BYTES: usize = 500;
-/// Delay after each pair of a write and a read.
+/// Delay between iterations of the continuous load. Each iteration is one write and one read.
 const REQUEST_DELAY: Duration = Duration::from_millis(5);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -27,8 +29,8 @@ pub async fn run(dir: PathBuf, settings: Settings) {
 
 async fn generate_load(dir: &Path, settings: &Settings) -> anyhow::Result<()> {
     let mut client = loop {
-        // Until there is a ring, a node accepts no writes.
-        if let Ok(mut client) = Client::connect(settings.ports(0)?.resp).await
+        // A node rejects writes until it has joined the ring, so retry writing the first key.
+        if let Ok(mut client) = Client::connect(settings.ports(FIRST_NODE)?.resp).await
             && client.write(0..1).await.is_ok()
         {
             break client;
@@ -40,7 +42,7 @@ async fn generate_load(dir: &Path, settings: &Settings) -> anyhow::Result<()> {
     }
     print_introduction(dir, settings)?;
     let mut number = 0;
-    // If its node is stopped or removed, the client fails over to the next one.
+    // After an error, for example because the node was stopped, fail over to the next of the first n (replication factor) nodes.
     for node in (0..u32::from(settings.n)).cycle() {
         if let Ok(mut client) = Client::connect(settings.ports(node)?.resp).await {
             while client.write(number..number + 1).await.is_ok() && client.read(number / 2).await.is_ok() {
@@ -54,8 +56,8 @@ async fn generate_load(dir: &Path, settings: &Settings) -> anyhow::Result<()> {
 }
 
 fn print_introduction(dir: &Path, settings: &Settings) -> anyhow::Result<()> {
-    let (first, last) = (settings.ports(0)?, settings.ports(u32::from(settings.n) - 1)?);
-    // The ring keeps running if standard output is closed.
+    let (first, last) = (settings.ports(FIRST_NODE)?, settings.ports(u32::from(settings.n) - 1)?);
+    // Ignore errors, so that the load continues if standard output is closed.
     let _ = writeln!(
         std::io::stdout(),
         "\n{KEY_COUNT} keys were written, and a client keeps reading and writing. Ring status: http://{}/ui\n\n\
@@ -84,6 +86,7 @@ impl Client {
         Ok(Self { stream: BufReader::new(TcpStream::connect(address).await?) })
     }
 
+    /// Sets the key `sample:N` for each N in `numbers`, in one pipeline.
     async fn write(&mut self, numbers: std::ops::Range<usize>) -> anyhow::Result<()> {
         let value = "x".repeat(VALUE_BYTES);
         let commands: String = numbers.clone().map(|number| format!("SET sample:{number} {value}\r\n")).collect();
@@ -99,6 +102,7 @@ impl Client {
         self.stream.write_all(format!("GET sample:{number}\r\n").as_bytes()).await?;
         let reply = self.next_line().await?;
         ensure!(reply.starts_with('$'), "a read of the sample load failed: {reply}");
+        // Unless the reply is null, skip the line with the value.
         if reply != "$-1" {
             self.next_line().await?;
         }

@@ -1,5 +1,8 @@
-//! The node's entry point for requests. It passes each one to the coordinator or to a service. This file handles requests from
-//! clients, and `peer_requests` handles requests from other nodes.
+//! The node's entry point for requests. Reads, writes and transactions go to the [`Coordinator`], which runs the quorum protocols.
+//! Other requests go to a *service*, such as Pub/Sub or client tracking. This file handles requests from clients, and `peer_requests`
+//! handles requests from other nodes.
+//!
+//! A `program` is an encoded list of commands, which may include scripts, that executes as one transaction.
 
 mod peer_requests;
 
@@ -24,14 +27,18 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// Implements [`KeyValue`] for the front ends, and handles the requests of peers, by delegation.
+/// Implements [`KeyValue`], the store behind the RESP and gRPC servers, and handles the requests of peers.
 pub struct Dispatcher {
+    /// The node's shared components, such as its ring and its local replica.
     pub(crate) parts: Arc<NodeParts>,
     coordinator: Coordinator,
     pubsub: Arc<PubSub>,
+    /// Collects `CLIENT LIST` from the other nodes.
     client_lists: ClientLists,
     pub(crate) keyspace_events: Arc<KeyspaceEvents>,
+    /// Implements `CLIENT TRACKING` across nodes.
     pub(crate) tracking: Arc<Tracking>,
+    /// Wakes the clients that are blocked in commands such as `BLPOP`.
     pub(crate) wait_queues: Arc<WaitQueues>,
     pub(crate) key_counter: Arc<KeyCounter>,
     pub(crate) statistics: Arc<Statistics>,
@@ -74,7 +81,9 @@ impl KeyValue for Dispatcher {
     }
 
     async fn put(&self, key: Bytes, write: Write, options: Consistency) -> Result<Written, RequestError> {
-        self.coordinator.write(&key, &write, options, None).await
+        // Only the writes of a multi-key command share a timestamp.
+        let shared_timestamp = None;
+        self.coordinator.write(&key, &write, options, shared_timestamp).await
     }
 
     async fn put_all(
@@ -106,6 +115,7 @@ impl KeyValue for Dispatcher {
     ) -> Result<Bytes, RequestError> {
         match self.coordinator.with_timeout(self.coordinator.run_without_locks(&keys, &program)).await? {
             Some(reply) => Ok(reply),
+            // The keys changed during the read, or the program writes or reads too much.
             None => self.transact(keys, program, options).await,
         }
     }
@@ -127,6 +137,7 @@ impl KeyValue for Dispatcher {
     }
 
     async fn announce_listeners(&self) {
+        // Tell the other nodes which keyspace events and tracking invalidations this node's clients need.
         futures::join!(self.keyspace_events.announce(self), self.tracking.subscribe_to_changes());
     }
 

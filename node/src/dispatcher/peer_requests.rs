@@ -1,4 +1,5 @@
-//! Passes each request from a peer's stream to the component that handles it.
+//! Routes each request from another node to the component that handles it. The `Request` message in the `.proto` file documents
+//! each operation. The reply `Stored` acknowledges a write, and also serves as the plain "OK" of operations without a result.
 
 use super::Dispatcher;
 use crate::fault_injection;
@@ -17,6 +18,7 @@ impl RequestHandler for Dispatcher {
     fn reply_to_write(&self, outcome: Result<(), StorageError>, ack: Stored) -> reply::Result {
         match outcome {
             Ok(()) => reply::Result::Stored(ack),
+            // A deliberate bug that only test builds can enable, to check that the tests detect it.
             Err(_) if fault_injection::is_enabled("failed-commit-acknowledged") => {
                 reply::Result::Stored(Stored::default())
             }
@@ -26,23 +28,24 @@ impl RequestHandler for Dispatcher {
 }
 
 impl Dispatcher {
-    /// Executes a request. The `Err` variant also holds a reply for the peer.
+    /// Executes a request. `reply::Result` is the Protobuf body of a reply, so `Err` holds the error reply for the peer.
     async fn execute(&self, request: Request) -> Result<Handled, reply::Result> {
+        // `placement_epoch` is the version of the key's replica list that the sender used.
         let Request { key, placement_epoch, supports_lease_holders, operation, .. } = request;
-        let (coordinator, installed) = (&self.coordinator, self.parts.ring.load());
-        let installed = &installed.ok_or_else(|| failure_reply(failure::Code::NotAReplica, "no ring yet"))?;
+        let (coordinator, ring) = (&self.coordinator, self.parts.ring.load());
+        let ring = &ring.ok_or_else(|| failure_reply(failure::Code::NotAReplica, "no ring yet"))?;
         coordinator.check_key(&key).map_err(invalid_request)?;
-        let token = installed.view.token(&key);
+        let token = ring.view.token(&key);
         let (replica, error_reply) = (&self.parts.replica, |error| coordinator.error_reply(error));
         // Long-running operations are boxed to keep this future small.
         let response = match operation {
             Some(Operation::Store(object)) => {
-                return coordinator
-                    .handle_store(token, &key, object, placement_epoch, supports_lease_holders)
-                    .await;
+                let store = coordinator.handle_store(token, &key, object, placement_epoch, supports_lease_holders);
+                return store.await;
             }
             Some(Operation::RevokeLeases(_)) => {
-                Box::pin(coordinator.revoke_leases(token.slot(), None)).await;
+                let exempt_holder = None;
+                Box::pin(coordinator.revoke_leases(token.slot(), exempt_holder)).await;
                 Ok(reply::Result::Stored(Stored::default()))
             }
             Some(Operation::DropLease(slot)) => {
@@ -52,20 +55,23 @@ impl Dispatcher {
             Some(Operation::GrantLease(message)) => {
                 Ok(reply::Result::Lease(coordinator.grant_lease(&message).await))
             }
-            Some(Operation::Read(read)) => coordinator.handle_read(installed, &read).await.map_err(error_reply),
+            Some(Operation::Read(read)) => coordinator.handle_read(ring, &read).await.map_err(error_reply),
             Some(Operation::Paxos(paxos)) => {
                 return Box::pin(coordinator.handle_paxos(&paxos, placement_epoch)).await;
             }
-            Some(Operation::Hint(hint)) => return coordinator.handle_hint(installed, token, &key, hint).await,
+            Some(Operation::Hint(hint)) => return coordinator.handle_hint(ring, token, &key, hint).await,
             Some(Operation::ReadHint(hint)) => coordinator.handle_read_hint(token, &key, &hint.incarnation).await,
             Some(Operation::RecoverPartition(partition)) => {
-                Box::pin(coordinator.handle_recover_partition(installed, partition, placement_epoch)).await
+                Box::pin(coordinator.handle_recover_partition(ring, partition, placement_epoch)).await
             }
+            // A plain write, forwarded by a node that is not a replica of the key.
             Some(Operation::Coordinate(message)) => {
-                Box::pin(coordinator.handle_coordinate(installed, &key, message)).await
+                Box::pin(coordinator.handle_coordinate(ring, &key, message)).await
             }
-            Some(Operation::Transact(message)) => Box::pin(coordinator.handle_transact(installed, message)).await,
+            Some(Operation::Transact(message)) => Box::pin(coordinator.handle_transact(ring, message)).await,
+            // One step of a cross-slot transaction, in which this node participates.
             Some(Operation::Attempt(attempt)) => coordinator.handle_attempt(attempt).await,
+            // Asks whether a cross-slot transaction has committed.
             Some(Operation::Outcome(condition)) => Box::pin(coordinator.handle_outcome(condition)).await,
             Some(Operation::Publish(message)) => Ok(self.pubsub.handle_publish(&message)),
             Some(Operation::Expired(expired)) => Ok(self.keyspace_events.deliver_expired(&expired)),
@@ -75,6 +81,7 @@ impl Dispatcher {
                 self.parts.evictor.backpressure().handle_request();
                 Ok(reply::Result::Stored(Stored::default()))
             }
+            // A client of a blocking command, such as `BLPOP`, starts or stops waiting.
             Some(Operation::Wait(wait)) => self
                 .wait_queues
                 .handle_wait(&wait)
@@ -83,6 +90,7 @@ impl Dispatcher {
                 replica.wait_queues.wake_client(number);
                 Ok(reply::Result::Stored(Stored::default()))
             }
+            // The sender subscribes for `CLIENT TRACKING`. It identifies itself by its incarnation, the ID of its data directory.
             Some(Operation::SubscribeToChanges(node)) => {
                 Ok(self.tracking.handle_subscribe(uuid_from("incarnation", &node).map_err(invalid_request)?))
             }
@@ -92,6 +100,7 @@ impl Dispatcher {
             }
             Some(Operation::OccupiedSlots(_)) => Ok(reply::Result::OccupiedSlots(replica.occupied_slots())),
             Some(Operation::GetStatistics(query)) => Ok(Box::pin(self.statistics.handle_request(&query)).await),
+            // The first of the two steps of `FLUSHDB` and `FLUSHALL`: transactions must wait for the flush.
             Some(Operation::AnnounceFlush(announced)) => Ok(coordinator.handle_announce_flush(announced)),
             Some(Operation::Flush(flush)) => Ok(Box::pin(coordinator.handle_flush(&flush)).await),
             None => Err(failure_reply(failure::Code::Invalid, "no operation")),

@@ -1,5 +1,9 @@
 //! The client side of the stream to one peer. It connects, sends queued requests in batches, dispatches replies, and detects
 //! timeouts.
+//!
+//! The *stream* is a long-lived connection that carries requests, replies, heartbeats and ring updates in *frames*. Each end first
+//! sends a handshake (`Hello`). Bulk transfers use a separate gRPC connection. A peer is identified by its *incarnation*, the UUID of
+//! its data directory. The ring's *epoch* is its version number.
 
 use super::Peers;
 use super::frames::{FrameError, FrameReader, FrameWriter, handshake_frame, ring_frame};
@@ -23,25 +27,25 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use uuid::Uuid;
 
-/// How long a peer may take to send its handshake after accepting a connection. It may be opening many connections concurrently.
+/// How long a peer may take to send its handshake after accepting a connection. The peer may be busy opening many connections.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for opening a connection for bulk calls.
+/// Timeout for opening the gRPC connection for bulk transfers.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long requests wait for the first connection to a peer, when that peer or this node has only just started or joined.
 const FIRST_CONNECT_WAIT_MAX: Duration = Duration::from_secs(2);
-/// How long requests wait for a peer to reconnect. This node may have been paused, so that all its peers closed their streams. In
-/// that case it reconnects quickly.
+/// How long requests wait for a new stream after the previous stream has closed. The peer is not necessarily down: if this node
+/// was paused, all its peers have closed their streams, and reconnecting is quick.
 const RECONNECT_WAIT_MAX: Duration = Duration::from_secs(1);
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// Maximum number of keyspace events that the peer has not acknowledged yet. Further events are dropped.
+/// Maximum number of keyspace events (Redis notifications) that the peer has not acknowledged yet. Further events are dropped.
 const EVENTS_MAX: u32 = 10_000;
-/// Maximum total size of the large replies in flight from one peer. Its other replies queue behind at most this many bytes, or
-/// behind a single larger reply.
+/// Maximum total size of the large replies in flight from one peer. This bounds how long they delay the peer's other replies.
+/// A single reply may exceed the limit, but is then the only large reply in flight.
 const LARGE_REPLY_BYTES_MAX: u32 = 2 << 20;
 /// Maximum number of requests in one frame.
 const BATCH_REQUESTS_MAX: usize = 512;
-/// Maximum size of one frame, which the last request may exceed.
+/// Size at which no more requests are added to a frame. The last request may take the frame beyond this size.
 pub(super) const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// The reason why a request to a peer got no reply.
@@ -74,9 +78,11 @@ pub struct Peer {
     /// One permit for each byte of large replies in flight.
     large_reply_permits: Arc<Semaphore>,
     pub(super) pending: PendingRequests,
-    /// A separate connection for pages and digests, so that bulk transfers do not delay requests.
+    /// The gRPC connection for bulk transfers, such as anti-entropy. It is separate from the stream, so that they do not delay
+    /// requests.
     bulk: OnceCell<Channel>,
-    up: AtomicBool,
+    /// Whether a stream is open and its handshake is complete.
+    has_stream: AtomicBool,
     /// The peer's handshake on the most recent stream.
     hello: parking_lot::Mutex<Hello>,
     /// Whether the peer is shutting down. It replies to outstanding requests, and is sent no new ones.
@@ -84,6 +90,7 @@ pub struct Peer {
     pub(super) health: PeerHealth,
     /// The time until which requests wait for a stream, if there is none.
     connect_deadline: parking_lot::Mutex<Instant>,
+    /// State shared with the probes that confirm an outage of the peer. A probe can request an immediate reconnect.
     pub(super) probe: Probe,
     closed: CancellationToken,
 }
@@ -108,7 +115,7 @@ impl Peer {
             large_reply_permits: Arc::new(Semaphore::new(LARGE_REPLY_BYTES_MAX as usize)),
             pending: PendingRequests::default(),
             bulk: OnceCell::new(),
-            up: AtomicBool::new(false),
+            has_stream: AtomicBool::new(false),
             hello: parking_lot::Mutex::default(),
             leaving: AtomicBool::new(false),
             health: PeerHealth::new(),
@@ -122,9 +129,9 @@ impl Peer {
     /// Reserves capacity for this many keyspace events. Hold the permit until all of them are acknowledged. Returns `None` if the
     /// peer is not keeping up.
     #[must_use]
-    pub fn reserve_events(&self, messages: usize) -> Option<Arc<OwnedSemaphorePermit>> {
+    pub fn reserve_events(&self, count: usize) -> Option<Arc<OwnedSemaphorePermit>> {
         // Cap the count, so that the events of one large command can still be sent together.
-        let permits = u32::try_from(messages).map_or(EVENTS_MAX, |messages| messages.min(EVENTS_MAX));
+        let permits = u32::try_from(count).map_or(EVENTS_MAX, |count| count.min(EVENTS_MAX));
         self.event_permits.clone().try_acquire_many_owned(permits).ok().map(Arc::new)
     }
 
@@ -134,7 +141,7 @@ impl Peer {
         self.large_reply_permits.clone().acquire_many_owned(permits).await.ok()
     }
 
-    /// Returns the identity of the peer's data directory.
+    /// Returns the UUID of the peer's data directory.
     #[must_use]
     pub fn incarnation(&self) -> Uuid {
         self.incarnation
@@ -165,11 +172,11 @@ impl Peer {
         self.is_connected() && self.health.is_alive()
     }
 
-    /// Whether there is a stream to the peer that accepts requests. A suspected peer can still be sent requests, but may not
-    /// reply.
+    /// Whether there is a stream to the peer that accepts requests. Unlike [`Self::is_up`], this is also true for a peer that
+    /// the failure detector suspects, and that may therefore not reply.
     #[must_use]
     pub fn is_connected(&self) -> bool {
-        self.up.load(Ordering::Acquire) && !self.leaving.load(Ordering::Acquire)
+        self.has_stream.load(Ordering::Acquire) && !self.leaving.load(Ordering::Acquire)
     }
 
     /// Returns the peer's capabilities, from its handshake on the most recent stream.
@@ -194,16 +201,20 @@ impl Peer {
 
     /// Sends a no-op request, and waits for the reply.
     pub(super) async fn ping(self: &Arc<Self>) -> PeerResult {
-        self.request(Bytes::new(), 0, Operation::Read(Read::default())).await
+        // A read of no keys.
+        let (no_key, no_placement_epoch) = (Bytes::new(), 0);
+        self.request(no_key, no_placement_epoch, Operation::Read(Read::default())).await
     }
 
     /// Whether there is no stream to the peer, but one is expected shortly. Requests then wait for it.
     #[must_use]
     pub fn is_connecting(&self) -> bool {
-        !self.up.load(Ordering::Acquire) && Instant::now() < *self.connect_deadline.lock()
+        !self.has_stream.load(Ordering::Acquire) && Instant::now() < *self.connect_deadline.lock()
     }
 
-    /// Sends a request and waits for its reply. `placement_epoch` identifies the preference lists that the request is based on.
+    /// Sends a request and waits for its reply. `placement_epoch` is the ring epoch in which the key's preference lists last
+    /// changed, as far as this node knows.
+    ///
     /// The caller must apply a timeout, because a peer may keep the stream alive without ever replying.
     ///
     /// # Errors
@@ -230,7 +241,9 @@ impl Peer {
         if !self.is_connected() && !self.is_connecting() {
             return Err(PeerError::Down);
         }
+        // A *prompt* reply is one that a healthy peer sends quickly, because it does not have to wait for other nodes.
         let is_prompt = has_prompt_reply(&operation);
+        // The ID is assigned below, by `register`.
         let request =
             Request { id: 0, key, placement_epoch, supports_lease_holders: true, operation: Some(operation) };
         let reservation = self.outstanding_bytes.reserve(request_bytes(&request)).ok_or(PeerError::Overloaded)?;
@@ -258,7 +271,7 @@ impl Peer {
         on_reply(reply.result.ok_or(PeerError::Protocol));
     }
 
-    /// Returns the connection for bulk calls. It is opened on first use, and reconnects automatically.
+    /// Returns the gRPC connection for bulk transfers. It is opened on first use, and reconnects automatically.
     ///
     /// # Errors
     /// Fails if the peer cannot be connected to.
@@ -284,6 +297,7 @@ impl Peer {
     }
 }
 
+/// Estimates the encoded size of a request. The literals are rough allowances for fixed-size fields.
 fn request_bytes(request: &Request) -> usize {
     let bytes = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
     let operation = match &request.operation {
@@ -314,14 +328,14 @@ pub(super) async fn run(peer: Arc<Peer>, peers: Arc<Peers>, mut queue_rx: mpsc::
 async fn maintain_stream(peer: &Arc<Peer>, peers: &Arc<Peers>, queue_rx: &mut mpsc::Receiver<Request>) {
     let mut backoff = BACKOFF_MIN;
     loop {
-        let result = run_session(peer, peers, queue_rx).await;
-        if peer.up.load(Ordering::Acquire) {
+        let result = run_stream(peer, peers, queue_rx).await;
+        if peer.has_stream.load(Ordering::Acquire) {
             tracing::info!(peer = peer.name, "peer is unreachable");
             *peer.connect_deadline.lock() = Instant::now() + RECONNECT_WAIT_MAX;
-            peer.up.store(false, Ordering::Release);
+            peer.has_stream.store(false, Ordering::Release);
             peer.leaving.store(false, Ordering::Release);
-            // After a graceful shutdown, any remaining requests were never sent.
-            let has_shut_down = matches!(result, Err(SessionError::ShutDown));
+            // A peer that shut down gracefully has replied to everything that it was sent, so the remaining requests were never sent.
+            let has_shut_down = matches!(result, Err(StreamError::ShutDown));
             peer.fail_all(queue_rx, if has_shut_down { &PeerError::Down } else { &PeerError::Lost });
             backoff = BACKOFF_MIN;
         }
@@ -338,7 +352,7 @@ async fn maintain_stream(peer: &Arc<Peer>, peers: &Arc<Peers>, queue_rx: &mut mp
 
 /// The reason why a stream ended.
 #[derive(Debug, thiserror::Error)]
-enum SessionError {
+enum StreamError {
     #[error("connecting: {0}")]
     Connect(std::io::Error),
     #[error(transparent)]
@@ -358,7 +372,7 @@ enum SessionError {
 /// An open stream.
 struct Stream {
     incoming: FrameReader<ReadHalf<BoxedIo>>,
-    frames: FrameWriter<WriteHalf<BoxedIo>>,
+    outgoing: FrameWriter<WriteHalf<BoxedIo>>,
     /// The peer's handshake.
     hello: Hello,
     /// Signals new ring epochs that have not been announced to the peer yet.
@@ -366,33 +380,34 @@ struct Stream {
 }
 
 /// Runs one stream, from connecting until it closes.
-async fn run_session(
+async fn run_stream(
     peer: &Arc<Peer>,
     peers: &Arc<Peers>,
     queue_rx: &mut mpsc::Receiver<Request>,
-) -> Result<(), SessionError> {
-    let Stream { mut incoming, frames, hello, epochs } = open_or_fail_queued(peer, peers, queue_rx).await?;
-    let idle = IdleMode::for_peer(hello.supports_slow_heartbeats);
+) -> Result<(), StreamError> {
+    let Stream { mut incoming, outgoing, hello, epochs } = open_or_fail_queued(peer, peers, queue_rx).await?;
+    let idle_mode = IdleMode::for_peer(hello.supports_slow_heartbeats);
     *peer.hello.lock() = hello;
-    peer.health.record_connect(idle);
+    peer.health.record_connect(idle_mode);
     peer.probe.record_response();
-    peer.up.store(true, Ordering::Release);
+    peer.has_stream.store(true, Ordering::Release);
     tracing::info!(peer = peer.name, "peer is reachable");
+    // Tells `send_frames` that the peer has asked for this node's ring.
     let (ring_wanted_tx, ring_wanted) = mpsc::channel(1);
-    // Run both directions in one task. A queued request wakes the task, so the receiving side also learns that a reply is
-    // outstanding.
+    // Run both directions in one task. A queued request then also wakes `receive_frames`, whose timeout depends on
+    // whether a reply is outstanding.
     tokio::select! {
-        ended = send(peer, peers, queue_rx, frames, idle, epochs, ring_wanted) => ended,
-        ended = receive(peer, peers, &mut incoming, idle, &ring_wanted_tx) => ended,
+        ended = send_frames(peer, peers, queue_rx, outgoing, idle_mode, epochs, ring_wanted) => ended,
+        ended = receive_frames(peer, peers, &mut incoming, idle_mode, &ring_wanted_tx) => ended,
     }
 }
 
-/// Opens a stream. Requests wait for it only as long as the peer is expected.
+/// Opens a stream. If it is not open by `connect_deadline`, fails the queued requests and continues to connect.
 async fn open_or_fail_queued(
     peer: &Peer,
     peers: &Peers,
     queue_rx: &mut mpsc::Receiver<Request>,
-) -> Result<Stream, SessionError> {
+) -> Result<Stream, StreamError> {
     let opening = peer.probe.connect_with_restarts(|| open(peer, peers));
     tokio::pin!(opening);
     let connect_deadline = *peer.connect_deadline.lock();
@@ -405,40 +420,41 @@ async fn open_or_fail_queued(
     }
 }
 
-async fn open(peer: &Peer, peers: &Peers) -> Result<Stream, SessionError> {
-    let io = (peers.connector)(peer.address.clone()).await.map_err(SessionError::Connect)?;
+async fn open(peer: &Peer, peers: &Peers) -> Result<Stream, StreamError> {
+    let io = (peers.connector)(peer.address.clone()).await.map_err(StreamError::Connect)?;
     let result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake(peer, peers, io)).await;
-    result.map_err(|_| SessionError::Silent)?
+    result.map_err(|_| StreamError::Silent)?
 }
 
-async fn handshake(peer: &Peer, peers: &Peers, io: BoxedIo) -> Result<Stream, SessionError> {
+async fn handshake(peer: &Peer, peers: &Peers, io: BoxedIo) -> Result<Stream, StreamError> {
     let (reader, writer) = tokio::io::split(io);
-    let (mut incoming, mut frames) = (FrameReader::new(reader), FrameWriter::new(writer));
+    let (mut incoming, mut outgoing) = (FrameReader::new(reader), FrameWriter::new(writer));
     let epochs = peers.ring.watch();
-    frames.write_preface();
-    frames.add(&handshake_frame(&peers.ring, peer.incarnation))?;
-    frames.flush().await?;
+    outgoing.write_preface();
+    outgoing.add(&handshake_frame(&peers.ring, peer.incarnation))?;
+    outgoing.flush().await?;
     // Check the peer's incarnation against the ring. A node with a different data directory does not have the member's data.
-    let first = incoming.next().await?.ok_or(SessionError::Ended)?;
-    let hello = first.hello.ok_or(SessionError::NoHello)?;
-    let incarnation = uuid_from("incarnation", &hello.incarnation).map_err(|_| SessionError::NoHello)?;
+    let first = incoming.next().await?.ok_or(StreamError::Ended)?;
+    let hello = first.hello.ok_or(StreamError::NoHello)?;
+    let incarnation = uuid_from("incarnation", &hello.incarnation).map_err(|_| StreamError::NoHello)?;
     if incarnation != peer.incarnation {
-        return Err(SessionError::OtherIncarnation(incarnation));
+        return Err(StreamError::OtherIncarnation(incarnation));
     }
+    // `flushed` reports when databases were emptied by `FLUSHDB` or `FLUSHALL`.
     peers.record_flushes(&first.flushed).await;
-    Ok(Stream { incoming, frames, hello, epochs })
+    Ok(Stream { incoming, outgoing, hello, epochs })
 }
 
-async fn send<W: AsyncWrite + Unpin>(
+async fn send_frames<W: AsyncWrite + Unpin>(
     peer: &Peer,
     peers: &Peers,
     queue_rx: &mut mpsc::Receiver<Request>,
-    mut frames: FrameWriter<W>,
-    idle: IdleMode,
+    mut outgoing: FrameWriter<W>,
+    idle_mode: IdleMode,
     mut epochs: watch::Receiver<u64>,
     mut ring_wanted: mpsc::Receiver<()>,
-) -> Result<(), SessionError> {
-    let mut heartbeats = peers.ticker.ticks(HEARTBEAT_INTERVAL, idle.heartbeat_interval());
+) -> Result<(), StreamError> {
+    let mut heartbeats = peers.ticker.ticks(HEARTBEAT_INTERVAL, idle_mode.heartbeat_interval());
     let mut batch: Vec<Request> = Vec::new();
     loop {
         let mut frame = Frame::default();
@@ -446,7 +462,7 @@ async fn send<W: AsyncWrite + Unpin>(
             biased;
             Some(()) = ring_wanted.recv() => frame = ring_frame(&peers.ring),
             request = queue_rx.recv() => {
-                let Some(request) = request else { return Err(SessionError::Ended) };
+                let Some(request) = request else { return Err(StreamError::Ended) };
                 batch.push(request);
                 // Yield, so that other tasks on this thread can add requests. A larger batch costs less per request.
                 tokio::task::yield_now().await;
@@ -462,33 +478,34 @@ async fn send<W: AsyncWrite + Unpin>(
             }
             // Announce a new epoch immediately, so that a peer with an older ring requests the new one.
             Ok(()) = epochs.changed() => {}
+            // An empty frame is a heartbeat. While a reply is outstanding, heartbeats are sent every `HEARTBEAT_INTERVAL`.
             () = heartbeats.next(|| peer.health.outstanding_since().is_some()) => {}
         }
         frame.epoch = frame.epoch.max(peers.ring.epoch());
-        frames.add(&frame)?;
+        outgoing.add(&frame)?;
         // Requests that queue up while the socket is full go out as one batch.
-        frames.flush().await?;
+        outgoing.flush().await?;
     }
 }
 
-async fn receive<R: AsyncRead + Unpin>(
+async fn receive_frames<R: AsyncRead + Unpin>(
     peer: &Peer,
     peers: &Arc<Peers>,
     incoming: &mut FrameReader<R>,
-    idle: IdleMode,
+    idle_mode: IdleMode,
     ring_wanted: &mpsc::Sender<()>,
-) -> Result<(), SessionError> {
-    let mut idle = IdleTimeout::new(idle);
+) -> Result<(), StreamError> {
+    let mut idle_timeout = IdleTimeout::new(idle_mode);
     loop {
         let frame = tokio::select! {
             biased;
-            frame = incoming.next() => frame?.ok_or(SessionError::Ended)?,
-            () = idle.expired(|| peer.health.outstanding_since()) => return Err(SessionError::Silent),
+            frame = incoming.next() => frame?.ok_or(StreamError::Ended)?,
+            () = idle_timeout.expired(|| peer.health.outstanding_since()) => return Err(StreamError::Silent),
         };
-        idle.record_message();
+        idle_timeout.record_message();
         peer.health.record_message();
-        // A full channel means that the ring is already about to be sent.
         if frame.ring_wanted {
+            // If the channel is full, the ring is already about to be sent.
             let _ = ring_wanted.try_send(());
         }
         if let Some(ring) = frame.ring {
@@ -500,7 +517,7 @@ async fn receive<R: AsyncRead + Unpin>(
         peers.record_flushes(&frame.flushed).await;
         frame.replies.into_iter().for_each(|reply| peer.dispatch_reply(reply));
         if frame.leaving && peer.pending.len() == 0 {
-            return Err(SessionError::ShutDown);
+            return Err(StreamError::ShutDown);
         }
     }
 }

@@ -1,7 +1,8 @@
-//! Framing on a byte stream. Each frame is a four-byte big-endian length, followed by a [`Frame`] in protobuf.
+//! Framing on a *peer stream*, the connection between two nodes. Each frame is a four-byte big-endian length, followed by a
+//! [`Frame`] in protobuf. A frame's `epoch` is the version of the sender's ring.
 //!
-//! A peer stream shares its port with gRPC, and is recognized by its first bytes. It does not use HTTP/2, whose flow control,
-//! streams and framing it does not need, and which would cost more than all other processing of a small message.
+//! A peer stream shares its port with gRPC, and is recognized by its first bytes. It does not use HTTP/2: it needs none of HTTP/2's
+//! flow control, streams and framing, and they would cost more than all other processing of a small message.
 
 use crate::ring_state::{InstalledRing, RingState};
 use annulus_proto::uuid_bytes;
@@ -28,10 +29,10 @@ const READ_BYTES: usize = 64 << 10;
 const RESERVE_BYTES_MAX: usize = 1 << 20;
 /// Frames are combined into one write up to this many bytes.
 const WRITE_BYTES_MAX: usize = 1 << 20;
-/// A buffer that has grown beyond this many bytes is freed.
+/// A write buffer that has grown beyond this many bytes is freed after the next flush.
 const RETAINED_BYTES_MAX: usize = 4 << 20;
-/// Timeout for writing replies to a peer that does not read them. TCP takes many minutes to detect a vanished host, and the
-/// host's requests would stay in flight for that long.
+/// Timeout for writing replies to a peer that does not read them. Without it, the requests of a vanished host would stay in flight
+/// until TCP detects the failure, which takes many minutes.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The reason why a frame could not be read or written. The stream is unusable afterwards.
@@ -51,7 +52,8 @@ pub(super) enum FrameError {
     Decode(#[from] prost::DecodeError),
 }
 
-/// Returns the handshake, the first message in each direction. It identifies the sender and the intended recipient.
+/// Returns the handshake, the first message in each direction. It identifies the sender and the intended `receiver` by
+/// their *incarnations*, the IDs of their data directories. The `supports_…` flags announce features that older releases lack.
 pub(super) fn handshake_frame(ring: &RingState, receiver: Uuid) -> Frame {
     let hello = Hello {
         cluster: uuid_bytes(ring.cluster()),
@@ -74,7 +76,8 @@ pub(super) fn handshake_frame(ring: &RingState, receiver: Uuid) -> Frame {
 
 /// Returns a frame with the current ring, if there is one.
 pub(super) fn ring_frame(ring: &RingState) -> Frame {
-    // Use the epoch of this exact document, because the receiver ignores a ring unless its frame has a newer epoch.
+    // Take the epoch from the ring that is sent, not from `ring.epoch()`, which could change concurrently. The receiver ignores
+    // the ring unless the frame's epoch is newer than its own.
     let frame = |installed: Arc<InstalledRing>| Frame {
         epoch: installed.view.epoch(),
         ring: Some(installed.document.clone()),
@@ -139,12 +142,12 @@ pub(super) struct FrameWriter<W> {
 }
 
 impl<W: AsyncWrite + Unpin> FrameWriter<W> {
-    /// Creates a writer. The preface has either been received, or must be sent with `write_preface`.
+    /// Creates a writer. The side that opened the connection must call `write_preface` first.
     pub(super) fn new(io: W) -> Self {
         Self { io, buffer: BytesMut::new() }
     }
 
-    /// Writes the preface before the first frame.
+    /// Appends the preface to the write buffer. Call it before adding the first frame.
     pub(super) fn write_preface(&mut self) {
         self.buffer.extend_from_slice(&PREFACE);
     }
@@ -193,21 +196,21 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
         self.add(&frame)
     }
 
-    /// Writes reply frames until the channel closes, combining those that have queued up. `flushed` returns the database flush
-    /// times to send with each frame.
+    /// Writes reply frames until the channel closes, and combines queued frames into one write. `database_flush_times` is called
+    /// for each frame. It returns the times of the last `FLUSHDB` or `FLUSHALL` of each database, or nothing if the peer has them.
     ///
     /// # Errors
     /// Fails with a [`FrameError`] if a frame cannot be written.
     pub(super) async fn write_all(
         mut self,
         mut frames: mpsc::Receiver<Frame>,
-        mut flushed: impl FnMut() -> Vec<u64>,
+        mut database_flush_times: impl FnMut() -> Vec<u64>,
     ) -> Result<(), FrameError> {
         while let Some(frame) = frames.recv().await {
-            self.add_replies(Frame { flushed: flushed(), ..frame })?;
+            self.add_replies(Frame { flushed: database_flush_times(), ..frame })?;
             while self.buffer.len() < WRITE_BYTES_MAX {
                 let Ok(frame) = frames.try_recv() else { break };
-                self.add_replies(Frame { flushed: flushed(), ..frame })?;
+                self.add_replies(Frame { flushed: database_flush_times(), ..frame })?;
             }
             let written = tokio::time::timeout(WRITE_TIMEOUT, self.flush()).await;
             written.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
@@ -222,6 +225,7 @@ mod tests {
     use annulus_proto::v1::{Reply, reply};
     use bytes::Bytes;
 
+    /// Returns a frame with one reply, whose payload has this many bytes.
     fn frame(id: u64, bytes: usize) -> Frame {
         let result = Some(reply::Result::PaxosAnswer(Bytes::from(vec![7; bytes])));
         Frame { epoch: id, replies: vec![Reply { id, result }], ..Frame::default() }

@@ -1,4 +1,4 @@
-//! Outstanding requests to a peer.
+//! Tracks the requests that were sent to a peer and are *pending*: still waiting for their replies.
 
 use super::PeerError;
 use annulus_proto::v1::{Request, reply, request::Operation};
@@ -11,7 +11,8 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 /// A peer's reply, or the reason why there is none.
 pub type PeerResult = Result<reply::Result, PeerError>;
 
-/// Whether a healthy peer replies quickly to this operation. The other operations wait for further nodes.
+/// Whether a healthy peer replies quickly to this operation. For the operations listed here, the peer itself has to wait for other
+/// nodes.
 pub(super) fn has_prompt_reply(operation: &Operation) -> bool {
     !matches!(
         operation,
@@ -28,17 +29,19 @@ pub(super) fn has_prompt_reply(operation: &Operation) -> bool {
 pub(super) struct Pending {
     /// Whether a healthy peer replies quickly: see [`has_prompt_reply`].
     pub(super) is_prompt: bool,
-    /// Called once, with the reply or with an error when the stream closes.
+    /// Called once: with the reply, or with an error if the gRPC stream to the peer closes first.
     pub(super) on_reply: Box<dyn FnOnce(PeerResult) + Send>,
     pub(super) _reservation: Reservation,
 }
 
-/// Tracks the size of the outstanding requests to one peer. The sender keeps each request in memory until its reply arrives, and
+/// Tracks the size of the pending requests to one peer. The sender keeps each request in memory until its reply arrives, and
 /// the peer may too.
 pub(super) struct OutstandingBytes {
-    own: AtomicUsize,
+    /// The bytes for this peer.
+    peer: AtomicUsize,
     /// The total for all peers.
     total: Arc<AtomicUsize>,
+    /// The limit on `total`.
     bytes_max: usize,
 }
 
@@ -49,20 +52,21 @@ pub(super) struct Reservation {
 }
 
 impl OutstandingBytes {
-    /// Creates the counter for a peer with no outstanding requests. `bytes_max` is the limit for all peers together.
+    /// Creates the counter for a peer with no pending requests. `bytes_max` is the limit for all peers together.
     pub(super) fn new(total: Arc<AtomicUsize>, bytes_max: usize) -> Arc<Self> {
-        Arc::new(Self { own: AtomicUsize::new(0), total, bytes_max })
+        Arc::new(Self { peer: AtomicUsize::new(0), total, bytes_max })
     }
 
-    /// Reserves the bytes of a request, or returns `None` if they exceed the limit. A peer may use only as many bytes as remain
-    /// free, so that a slow peer cannot starve the others. A peer with no outstanding requests may be sent a request of any size.
+    /// Reserves the bytes of a request, or returns `None` if they exceed the limit. This peer's bytes, including the request,
+    /// must not exceed the bytes that are still free. A slow peer therefore gets at most about half of `bytes_max`, and cannot starve
+    /// the other peers. A peer with no pending requests may be sent a request of any size.
     pub(super) fn reserve(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
-        let own = self.own.load(Relaxed);
+        let peer_bytes = self.peer.load(Relaxed);
         let free = self.bytes_max.saturating_sub(self.total.load(Relaxed));
-        if own > 0 && own + bytes > free {
+        if peer_bytes > 0 && peer_bytes + bytes > free {
             return None;
         }
-        self.own.fetch_add(bytes, Relaxed);
+        self.peer.fetch_add(bytes, Relaxed);
         self.total.fetch_add(bytes, Relaxed);
         Some(Reservation { counter: self.clone(), bytes })
     }
@@ -70,12 +74,12 @@ impl OutstandingBytes {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.counter.own.fetch_sub(self.bytes, Relaxed);
+        self.counter.peer.fetch_sub(self.bytes, Relaxed);
         self.counter.total.fetch_sub(self.bytes, Relaxed);
     }
 }
 
-/// Outstanding requests, by ID.
+/// Pending requests, by ID.
 #[derive(Default)]
 pub(super) struct PendingRequests {
     inner: Mutex<Inner>,
@@ -88,7 +92,7 @@ struct Inner {
 }
 
 impl PendingRequests {
-    /// Registers a request and returns its ID, or `None` if `requests_max` requests are already outstanding.
+    /// Registers a request and returns its ID, or `None` if `requests_max` requests are already pending.
     pub(super) fn register(&self, pending: Pending, requests_max: usize) -> Option<u64> {
         let mut inner = self.inner.lock();
         if inner.waiting.len() >= requests_max {
@@ -111,12 +115,12 @@ impl PendingRequests {
         requests.retain(|request| inner.waiting.contains_key(&request.id));
     }
 
-    /// Removes and returns all requests, when none of them can get a reply any more.
+    /// Removes and returns all requests. Call it when none of them can get a reply any more.
     pub(super) fn take_all(&self) -> impl Iterator<Item = Pending> + use<> {
         std::mem::take(&mut self.inner.lock().waiting).into_values()
     }
 
-    /// Returns the number of outstanding requests.
+    /// Returns the number of pending requests.
     pub(super) fn len(&self) -> usize {
         self.inner.lock().waiting.len()
     }
@@ -130,12 +134,12 @@ mod tests {
     fn slow_peer_leaves_queue_capacity_for_other_peers() {
         let total = Arc::default();
         let [slow, quick, idle] = [(); 3].map(|()| OutstandingBytes::new(Arc::clone(&total), 1000));
-        let reserved: Vec<_> = std::iter::from_fn(|| slow.reserve(100)).collect();
-        assert_eq!(reserved.len(), 5);
-        let more: Vec<_> = std::iter::from_fn(|| quick.reserve(100)).collect();
-        assert_eq!(more.len(), 3);
+        let slow_reservations: Vec<_> = std::iter::from_fn(|| slow.reserve(100)).collect();
+        assert_eq!(slow_reservations.len(), 5);
+        let quick_reservations: Vec<_> = std::iter::from_fn(|| quick.reserve(100)).collect();
+        assert_eq!(quick_reservations.len(), 3);
         assert!(idle.reserve(5000).is_some(), "an idle peer accepts a request above the limit");
-        drop((reserved, more));
+        drop((slow_reservations, quick_reservations));
         assert_eq!(total.load(Relaxed), 0);
     }
 }

@@ -1,4 +1,6 @@
-//! The state that a peer's connection task shares with the probes of [`outage`](super::outage).
+//! The state of *probes*, which check whether an unresponsive peer is really down before a fallback substitutes for it.
+//!
+//! [`outage`](super::outage) runs the probes. It shares this state with the task that maintains the connection to the peer.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use tokio::sync::Notify;
@@ -11,25 +13,27 @@ pub enum Outage {
     Confirmed,
     /// This node cannot reach any other peer either.
     Isolated,
-    /// The peer responds, or may be about to.
+    /// The peer has responded, or the probe was inconclusive because this node was paused during it.
     Unconfirmed,
 }
 
-/// The probe state of one peer. A probe uses the peer's regular stream, because the peer would close that stream if a second one
-/// were opened.
+/// The probe state of one peer. A probe does not open a connection of its own, because the peer would then close this node's
+/// regular connection.
 #[derive(Default)]
 pub(super) struct Probe {
-    /// Whether a probe has found the peer down, and it has not responded since.
+    /// Whether a probe has found the peer down, and the peer has not responded since.
     pub(super) is_confirmed: AtomicBool,
     /// When the last probe ended, and its result. Locked during a probe.
     pub(super) last: tokio::sync::Mutex<Option<(Instant, Outage)>>,
-    /// Requests a new connection attempt. The current one may have started while this node was partitioned.
+    /// Requests a new connection attempt. The failure of an attempt in progress would prove nothing, because that attempt may have
+    /// started while this node itself was cut off from the network.
     pub(super) reconnect: Notify,
     /// The start time of the last failed connection attempt.
     pub(super) failed_attempt: parking_lot::Mutex<Option<Instant>>,
 }
 
 impl Probe {
+    /// Records that the peer has responded, which ends a confirmed outage.
     pub(super) fn record_response(&self) {
         self.is_confirmed.store(false, Relaxed);
     }

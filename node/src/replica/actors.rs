@@ -1,9 +1,10 @@
-//! Chooses the actor for each write, so that no *dot* is ever issued twice (Riak's bug kv679). A dot identifies a write in a
-//! version vector: it is an actor ID and a counter.
+//! Chooses the *actor* for each write: the writer's ID in the key's version vector. The actor and its counter form a *dot*, which
+//! identifies the write. No dot may ever be issued twice (Riak's bug kv679).
 //!
-//! An actor ID consists of the node's incarnation and a unique number, its *birth*. A node starts a new actor for any key whose
-//! local state it cannot trust: the key is missing, was last written before the process started, or has been dropped since.
-//! Otherwise a node that crashed after sending a write but before syncing it would reuse that write's dot for a different write.
+//! An actor consists of the node's *incarnation*, which identifies its data directory, and a unique number, the *birth*. A node starts
+//! a new actor for any key whose local state it cannot trust: the key is missing, was last written before the process started, or
+//! may have been dropped since. Otherwise a node that crashed after sending a write but before syncing it would reuse that write's
+//! dot for a different write. The `fault_injection` branches plant such bugs, to check that tests detect them.
 
 use crate::fault_injection;
 use crate::storage::{ActorIds, Committer, EngineError};
@@ -14,15 +15,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// The actors of this node.
 pub(super) struct Actors {
     incarnation: u64,
+    /// Issues births. Within one process, each is higher than the previous one.
     actor_ids: ActorIds,
-    /// For each hash slot, the lowest birth that may be reused. The local state of older actors may have been dropped at some
-    /// point.
+    /// For each hash slot, the lowest birth whose actor may be reused. For older actors, the node may have forgotten the counter.
     slot_floors: Vec<AtomicU64>,
-    /// The lowest birth that may be reused in any slot. It is raised after a failed commit, which may roll back dots that peers
-    /// have already received. It is also raised when births become monotonic.
+    /// Like `slot_floors`, but for all slots. It is raised after a failed commit, which may roll back dots that peers have already
+    /// received. [`Self::enable_monotonic`] also raises it.
     floor: AtomicU64,
     /// The number of failed commits that `floor` accounts for.
     failed_commits: AtomicU64,
+    /// Commits writes to disk, in batches. It is used here only for its count of failed commits.
     committer: Committer,
 }
 
@@ -39,8 +41,8 @@ impl Actors {
         }
     }
 
-    /// Switches to births that increase across restarts. All members must support them. Returns `false` if it had already
-    /// switched.
+    /// Switches to births that increase across restarts. All members of the ring must support such births. Returns `false` if
+    /// this node had already switched.
     ///
     /// # Errors
     /// Fails if the engine fails.
@@ -71,24 +73,24 @@ impl Actors {
         object.own_actor(self.incarnation, is_trusted)
     }
 
-    /// Returns a new actor for the transactions of one ballot.
+    /// Returns a new actor for the transactions of one Paxos ballot.
     pub(super) fn new_transaction_actor(&self) -> Actor {
         Actor::for_transactions(self.incarnation, self.actor_ids.next())
     }
 
-    /// Returns whether an actor of this node may be reused: a local object that contains the actor also has the actor's latest
-    /// dot.
+    /// Returns whether an actor of this node may be reused. That is safe only if every local object that contains the actor is known
+    /// to have the actor's latest dot for its key.
     fn is_trusted(&self, token: Token, actor: Actor) -> bool {
         let floor = self.slot_floors.get(usize::from(token.slot()));
         let floor = floor.map_or(0, |floor| floor.load(Ordering::Acquire)).max(self.floor());
         actor.birth >= floor && self.actor_ids.is_from_this_process(actor.birth)
     }
 
-    /// Retires an actor of this node if an incoming object has dots from it that the local copy lacks.
+    /// Stops reusing an actor of this node if an incoming object has dots from that actor that the local copy lacks.
     ///
     /// When a key is dropped after a partition move, or its tombstone is collected, the node forgets its actor's counter. A
-    /// replica that missed the removal, or a client with an old context, may bring the actor back with an outdated counter, so
-    /// reusing it could repeat a dot. All other existing actors of the hash slot are retired too, which is harmless.
+    /// replica that missed the removal, or a client with an old version vector, may bring the actor back with an outdated counter.
+    /// Reusing the actor could then repeat a dot. The slot's other actors are invalidated too, which is harmless.
     pub(super) fn invalidate_actor(&self, token: Token, local: Option<&Object>, incoming: &Object) {
         let Some(incoming_actor) = self.trusted_actor(token, incoming) else { return };
         let local_actor = local.and_then(|local| self.trusted_actor(token, local));
@@ -101,8 +103,8 @@ impl Actors {
         }
     }
 
-    /// Returns the lowest birth that may be reused in any slot. A failed commit retires all existing actors, because peers may
-    /// have received dots that were rolled back here.
+    /// Returns the floor for all slots. If a commit has failed since the last call, first raises the floor above all existing actors,
+    /// because peers may have received dots that were rolled back here.
     fn floor(&self) -> u64 {
         let failed = self.committer.failed_batches();
         if failed != self.failed_commits.load(Ordering::Acquire) {

@@ -1,4 +1,7 @@
-//! Collects the keys that change on this node, for nodes whose clients use client-side caching in broadcast mode.
+//! Collects the keys that change on this node, for client-side caching in broadcast mode (`CLIENT TRACKING ON BCAST`).
+//!
+//! A node that has such clients subscribes here. At a fixed interval, the tracking service calls [`ChangeTracker::rotate`] and sends
+//! each subscriber a *report* of the changed keys. The subscriber then sends invalidations to its clients.
 
 use annulus_redis::database::Database;
 use bytes::Bytes;
@@ -18,7 +21,7 @@ const KEY_OVERHEAD_BYTES: usize = 64;
 /// The keys that have changed recently. They are collected only while a node is subscribed.
 #[derive(Default)]
 pub struct ChangeTracker {
-    /// The nodes that receive reports, by incarnation.
+    /// The nodes that receive reports, by node ID.
     subscribers: Mutex<BTreeMap<Uuid, Subscriber>>,
     /// Whether there are any subscribers. Lets writes skip the locks, since writes are frequent and subscribers are rare.
     has_subscribers: AtomicBool,
@@ -30,15 +33,16 @@ pub struct ChangeTracker {
 struct Subscriber {
     /// When the subscription expires, in Unix milliseconds.
     until_ms: u64,
-    /// Whether a report to this node may have been lost, and no full invalidation has been sent since.
+    /// Whether a report to this node may have been lost, and no later report has said that any key may have changed.
     has_gap: bool,
 }
 
-/// A set of changed keys, named as clients see them.
+/// A set of changed keys, without the database prefix that they have in storage.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ChangedKeys {
     /// The keys that have changed.
     pub keys: HashSet<Bytes>,
+    /// The memory that `keys` uses.
     bytes: usize,
     /// Set if any key may have changed, for example because there were too many to list.
     pub any: bool,
@@ -64,7 +68,7 @@ impl ChangeTracker {
         self.subscribers.lock().get_mut(&node).is_some_and(|subscriber| take(&mut subscriber.has_gap))
     }
 
-    /// Records that a key has changed.
+    /// Records that a key has changed. `stored_key` includes the database prefix. Keys of internal databases are ignored.
     pub fn record(&self, stored_key: &[u8]) {
         if !self.has_subscribers.load(Ordering::SeqCst) || !Database::of_key(stored_key).is_client_database() {
             return;
@@ -88,8 +92,10 @@ impl ChangeTracker {
         }
     }
 
-    /// Starts a new interval. Returns the subscribers, and the keys that changed in the interval before the one that just ended.
-    /// The delay ensures that reads which preceded a change are answered before the invalidation is sent.
+    /// Starts a new interval. Returns the subscribers, and the changed keys that are due to be reported.
+    ///
+    /// Keys are reported one interval late. A read that preceded a change is then answered before the invalidation is sent.
+    /// Otherwise the client could cache the old value after it had processed the invalidation.
     pub fn rotate(&self, now_ms: u64) -> (Vec<Uuid>, ChangedKeys) {
         let mut subscribers = self.subscribers.lock();
         subscribers.retain(|_, subscriber| subscriber.until_ms > now_ms);
@@ -110,9 +116,9 @@ mod tests {
         let (changes, node) = (ChangeTracker::default(), Uuid::from_u128(1));
         changes.record(b"before");
         changes.subscribe(node, 1000);
-        let other = Database::from_number(3).unwrap().stored_key(&Bytes::from_static(b"b"));
-        let scripts = Database::SCRIPTS.stored_key(&Bytes::from_static(b"s"));
-        [&b"a"[..], b"a", &other, &scripts].into_iter().for_each(|key| changes.record(key));
+        let key_in_database_3 = Database::from_number(3).unwrap().stored_key(&Bytes::from_static(b"b"));
+        let internal_key = Database::SCRIPTS.stored_key(&Bytes::from_static(b"s"));
+        [&b"a"[..], b"a", &key_in_database_3, &internal_key].into_iter().for_each(|key| changes.record(key));
         assert_eq!(changes.rotate(1500), (vec![node], ChangedKeys::default()));
         changes.record(b"c");
         let reported = |report: (Vec<Uuid>, ChangedKeys)| {
@@ -128,10 +134,11 @@ mod tests {
     #[test]
     fn too_many_changed_keys_are_reported_as_any_key() {
         let changes = ChangeTracker::default();
-        changes.subscribe(Uuid::nil(), 0);
+        let now_ms = 0;
+        changes.subscribe(Uuid::nil(), now_ms);
         (0..=BYTES_MAX / KEY_OVERHEAD_BYTES).for_each(|number: usize| changes.record(&number.to_be_bytes()));
-        changes.rotate(0);
-        let (_, changed) = changes.rotate(0);
+        changes.rotate(now_ms);
+        let (_, changed) = changes.rotate(now_ms);
         assert!(changed.any && changed.keys.is_empty());
     }
 }

@@ -1,11 +1,10 @@
-//! Restores the counters and the anti-entropy checksums at startup, without scanning the objects.
+//! Restores the counters (of keys and bytes) and the anti-entropy checksums at startup, without scanning the objects.
 //! A *checkpoint* contains their values as of one record of the change log. For each later commit, the [`ledger`] logs a record
-//! of how it changes them, and startup replays those records. A background task periodically *folds* the log: it applies the
-//! records to the checkpoint and deletes them. A clean shutdown does the same.
+//! of how the values change, and startup replays those records. A background task periodically *folds* the log: it applies the
+//! records to the checkpoint and then deletes the records. A clean shutdown also writes a checkpoint and deletes the records.
 //!
-//! The checkpoint is valid only together with its *header*, under the key `sums`. Version 0.5.0 and earlier store their own
-//! counters under that key, and delete it at every start. So after a rollback to such a version, which does not log its writes,
-//! the objects are recounted.
+//! The checkpoint is valid only together with its *header*, under the key `sums`. Version 0.5.0 and earlier do not log their writes.
+//! They store their own counters under `sums`, and delete that key at every start, so a rollback invalidates the checkpoint.
 //!
 //! ```text
 //! header = version:u8 (4)  first_record:u64  cleared_until:u64*  crc32:u32      little endian
@@ -23,33 +22,39 @@ use std::time::Duration;
 const HEADER_KEY: &[u8] = b"sums";
 const CHECKPOINT_KEY: &[u8] = b"sums-checkpoint";
 const VERSION: u8 = 4;
-/// The log is folded once it reaches either of these limits, which bound the replay at startup. A checkpoint takes 1.3 MB.
+/// Number of records at which the log is folded. It bounds the replay at startup.
 const RECORDS_MAX: u64 = 8192;
+/// Size at which the log is folded even if it has fewer records. For comparison, a checkpoint takes 1.3 MB.
 const LOG_BYTES_MAX: u64 = 8 << 20;
-const FOLD_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between checks of whether the log must be folded.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum free disk space for writing a checkpoint, except at a clean shutdown.
 const FREE_BYTES_MIN: u64 = 16 << 20;
+/// A record number beyond every record, for replaying the whole log.
+const END_OF_LOG: u64 = u64::MAX;
 
 /// The counters and checksums as of one record of the log.
 struct Checkpoint {
     counters: Counters,
+    /// The checksums: one for each leaf of the anti-entropy hash tree.
     leaves: Leaves,
     /// The first record that the checkpoint does not include.
     first_record: u64,
     /// For each database, the time of the last `FLUSHDB` whose keys have all been removed from the disk. Empty if unknown.
     cleared_until: Vec<u64>,
-    /// Keys of the records before `first_record` that are still stored.
+    /// Keys of the records before `first_record` that have yet to be deleted.
     folded: Vec<Bytes>,
 }
 
-/// Restores the counters and checksums, or recomputes them, and enables the change log.
+/// Restores the counters and checksums from the checkpoint, or recomputes them if there is none. Enables the change log, unless
+/// the disk is too full to store a first checkpoint. `flushed` holds the time of each database's last `FLUSHDB`.
 pub(super) fn restore(
     engine: &dyn Engine,
     log: &ChangeLog,
     flushed: &FlushTimes,
     now: Hlc,
 ) -> Result<(Counters, Leaves), EngineError> {
-    let checkpoint = match Checkpoint::load(engine, u64::MAX)? {
+    let checkpoint = match Checkpoint::load(engine, END_OF_LOG)? {
         Some(checkpoint) => {
             log.start(checkpoint.first_record);
             checkpoint.schedule_hidden_key_scans(flushed, now);
@@ -68,15 +73,17 @@ fn first_checkpoint(
     now: Hlc,
 ) -> Result<Checkpoint, EngineError> {
     let header = engine.get(Keyspace::Meta, HEADER_KEY)?;
-    let saved = header.clone().and_then(counters_codec::decode);
-    let (is_saved, folded) = (saved.is_some(), record_keys(engine, 0)?);
-    let (counters, leaves) = saved.map_or_else(|| recount::count_all(engine, flushed.time_of_db0()), Ok)?;
+    let legacy_counters = header.clone().and_then(counters_codec::decode);
+    let (has_legacy_counters, folded) = (legacy_counters.is_some(), record_keys_from(engine, 0)?);
+    let (counters, leaves) =
+        legacy_counters.map_or_else(|| recount::count_all(engine, flushed.time_of_db0()), Ok)?;
     // Version 0.5.0 and earlier save their counters only if all flushed keys have been removed.
-    let cleared_until = if is_saved { flushed.times() } else { Vec::new() };
+    let cleared_until = if has_legacy_counters { flushed.times() } else { Vec::new() };
     let first_record = folded.last().and_then(|key| ChangeLog::number(key)).unwrap_or(0) + 1;
     let checkpoint = Checkpoint { counters, leaves, first_record, cleared_until, folded };
-    match is_saved {
+    match has_legacy_counters {
         true => checkpoint.schedule_hidden_key_scans(flushed, now),
+        // It is unknown which flushed keys have been removed, so the list of `cleared_until` times is empty.
         false => flushed.mark_slots_with_hidden_keys(&checkpoint.counters, &[]),
     }
     if engine.disk().is_ok_and(|disk| disk.bytes_free >= FREE_BYTES_MIN) {
@@ -89,33 +96,34 @@ fn first_checkpoint(
 }
 
 impl Replica {
-    /// Runs until the node stops, and folds the change log into the checkpoint whenever the log is large or the keys of a flush
-    /// have all been removed.
+    /// Folds the change log into the checkpoint whenever the log is large, or all keys of a `FLUSHDB` have been removed from the
+    /// disk. Returns only if the log is disabled. `reserve_bytes` is the free disk space below which the node rejects writes.
     pub async fn run_checkpointer(self: Arc<Self>, reserve_bytes: u64) {
         let log = self.committer().change_log();
         let header = self.reader().run(Work::Scan, |engine| Header::load(engine).ok().flatten()).await;
-        let (Some(mut folded), mut bytes_at_last_fold) = (header, 0) else { return };
+        let (Some(mut last_fold), mut bytes_at_last_fold) = (header, 0) else { return };
         // Fold the log even on a full disk: deletions keep growing it, and folding frees more space than it uses.
         let has_space = || {
             let is_enough = |disk: DiskSpace| disk.bytes_free >= reserve_bytes / 4 + FREE_BYTES_MIN;
             self.committer().has_disk_space() || self.engine().disk_for_deletions().is_ok_and(is_enough)
         };
         loop {
-            tokio::time::sleep(FOLD_INTERVAL).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             let (Some(end), bytes) = (log.next_number(), log.bytes()) else { return };
             let time = |times: &[u64], database: usize| times.get(database).copied().unwrap_or(0);
             let is_newer =
-                |cleared: &Vec<u64>| (0..cleared.len()).any(|at| cleared[at] > time(&folded.cleared_until, at));
-            let cleared_until = (self.flush_version() > 0).then(|| self.flushed.cleared_until()).flatten();
-            let is_due = end.saturating_sub(folded.first_record) >= RECORDS_MAX
+                |cleared: &Vec<u64>| (0..cleared.len()).any(|at| cleared[at] > time(&last_fold.cleared_until, at));
+            let was_ever_flushed = self.flush_version() > 0;
+            let cleared_until = was_ever_flushed.then(|| self.flushed.cleared_until()).flatten();
+            let is_due = end.saturating_sub(last_fold.first_record) >= RECORDS_MAX
                 || bytes - bytes_at_last_fold >= LOG_BYTES_MAX
                 || cleared_until.as_ref().is_some_and(is_newer);
             if is_due && has_space() {
                 if let Err(error) = self.fold_log(end).await {
                     tracing::warn!(%error, "cannot save a checkpoint of the counters");
                 }
-                folded =
-                    Header { first_record: end, cleared_until: cleared_until.unwrap_or(folded.cleared_until) };
+                last_fold =
+                    Header { first_record: end, cleared_until: cleared_until.unwrap_or(last_fold.cleared_until) };
                 bytes_at_last_fold = bytes;
             }
         }
@@ -143,24 +151,24 @@ impl Replica {
         Ok(())
     }
 
-    /// Saves the in-memory counters as a checkpoint, which spares the garbage collector most scans after the next start. Call it
-    /// only when the committer is closed and nothing else writes. Returns whether they were saved; if not, the log remains valid.
+    /// Saves the in-memory counters as a checkpoint, which spares the garbage collector most scans after the next start. Call this
+    /// only at shutdown, when nothing writes any more. Returns whether the counters were saved; if not, the log remains valid.
     ///
     /// # Errors
     /// Fails if the engine fails. Nothing is saved in that case.
     pub fn save_counters(&self) -> Result<bool, EngineError> {
         let (engine, counts) = (self.engine().as_ref(), counters_codec::encode(&self.counters, &self.leaves));
-        // A write is counted and becomes pending under the same lock. So if no write is pending, the counters match the engine's
-        // contents.
+        // The overlay holds the writes that are not committed yet. A write is counted and added to the overlay under one lock. So
+        // if no write is pending there and no commit has failed, the counters match the engine's contents.
         if self.failed_commits() > 0 || self.objects.overlay.has_pending() {
             return Ok(false);
         }
-        let folded = record_keys(engine, Header::load(engine)?.map_or(0, |header| header.first_record))?;
+        let folded = record_keys_from(engine, Header::load(engine)?.map_or(0, |header| header.first_record))?;
         let after_folded = folded.last().and_then(|key| ChangeLog::number(key)).unwrap_or(0) + 1;
         let first_record = self.committer().change_log().next_number().unwrap_or(after_folded);
         let cleared_until = match self.flushed.cleared_until() {
             Some(cleared_until) => cleared_until,
-            None => Checkpoint::load(engine, u64::MAX)?.map(|logged| logged.cleared_until).unwrap_or_default(),
+            None => Checkpoint::load(engine, END_OF_LOG)?.map(|logged| logged.cleared_until).unwrap_or_default(),
         };
         let header = Header { first_record, cleared_until };
         engine.commit(&changes(&header, counts, &folded))?;
@@ -169,7 +177,8 @@ impl Replica {
 }
 
 impl Checkpoint {
-    /// Loads the stored checkpoint and replays the records before `end`. Returns `None` if it is missing or cannot be decoded.
+    /// Loads the stored checkpoint and replays the records before `end`. Returns `None` if the checkpoint is missing, or
+    /// if it or a record cannot be decoded.
     fn load(engine: &dyn Engine, end: u64) -> Result<Option<Self>, EngineError> {
         let Some(Header { first_record, cleared_until }) = Header::load(engine)? else { return Ok(None) };
         let counts = engine.get(Keyspace::Meta, CHECKPOINT_KEY)?.and_then(counters_codec::decode);
@@ -202,7 +211,8 @@ impl Checkpoint {
         Some(self)
     }
 
-    /// Schedules a scan of the slots that may still contain flushed keys.
+    /// Schedules a scan of the hash slots that may still contain *hidden* keys: keys that were flushed, but are still on disk. If
+    /// there is no such slot, records that all counted keys of database 0 were written after its last `FLUSHDB`.
     fn schedule_hidden_key_scans(&self, flushed: &FlushTimes, now: Hlc) {
         flushed.mark_slots_with_hidden_keys(&self.counters, &self.cleared_until);
         if !flushed.has_marked_slots() {
@@ -255,7 +265,8 @@ fn remove(key: Bytes) -> Change {
     Change::Remove { space: Keyspace::Meta, key }
 }
 
-fn record_keys(engine: &dyn Engine, first: u64) -> Result<Vec<Bytes>, EngineError> {
+/// Returns the keys of the stored log records whose numbers are at least `first`.
+fn record_keys_from(engine: &dyn Engine, first: u64) -> Result<Vec<Bytes>, EngineError> {
     let mut keys = Vec::new();
     engine.visit(Keyspace::Meta, &ChangeLog::range(first), &mut |key, _| {
         keys.push(Bytes::copy_from_slice(key));

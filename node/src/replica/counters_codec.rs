@@ -1,31 +1,34 @@
-//! Encodes the counters and anti-entropy checksums. This is the body of a [checkpoint](super::checkpoint), and the format that
-//! version 0.5.0 saves at a clean shutdown.
+//! Encodes a node's [`Counters`] (the number and size of the objects in each hash slot) and [`Leaves`] (the anti-entropy checksum of
+//! each token range). A [checkpoint](super::checkpoint) stores this encoding, so that a node can start without scanning its data.
+//! Version 0.5.0 saves the same encoding at a clean shutdown.
 
 use super::{Counters, Leaves};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-const VERSION: u8 = 3;
+/// The current format.
+const FORMAT: u8 = 3;
 /// The format that versions 0.2.0 to 0.4.0 save, which has no per-database counters.
-const PREVIOUS_VERSION: u8 = 2;
+const PREVIOUS_FORMAT: u8 = 2;
 
 pub(super) fn encode(counters: &Counters, leaves: &Leaves) -> Bytes {
     let mut bytes = BytesMut::new();
-    bytes.put_u8(VERSION);
+    bytes.put_u8(FORMAT);
     leaves.encode(&mut bytes);
     counters.encode(&mut bytes);
-    let checksum = crc32fast::hash(&bytes);
-    bytes.put_u32_le(checksum);
+    let crc = crc32fast::hash(&bytes);
+    bytes.put_u32_le(crc);
     bytes.freeze()
 }
 
 pub(super) fn decode(mut bytes: Bytes) -> Option<(Counters, Leaves)> {
-    let checksum = bytes.split_off(bytes.len().checked_sub(4)?).get_u32_le();
-    if checksum != crc32fast::hash(&bytes) {
+    let crc = bytes.split_off(bytes.len().checked_sub(4)?).get_u32_le();
+    if crc != crc32fast::hash(&bytes) {
         return None;
     }
-    let version = bytes.try_get_u8().ok().filter(|version| [VERSION, PREVIOUS_VERSION].contains(version))?;
+    let format = bytes.try_get_u8().ok().filter(|format| [FORMAT, PREVIOUS_FORMAT].contains(format))?;
     let leaves = Leaves::decode(&mut bytes)?;
-    let counters = Counters::decode(&mut bytes, version == VERSION)?;
+    let has_database_counters = format == FORMAT;
+    let counters = Counters::decode(&mut bytes, has_database_counters)?;
     bytes.is_empty().then_some((counters, leaves))
 }
 
@@ -38,6 +41,10 @@ mod tests {
     use dynamo::object::{Actor, Object, Payload, Value};
     use dynamo::token::Token;
 
+    /// The writer and the encoded size of every test object. Both are arbitrary.
+    const WRITER: Actor = Actor { incarnation: 1, birth: 1 };
+    const OBJECT_BYTES: usize = 100;
+
     fn sample_counters() -> (Counters, Leaves) {
         let (counters, leaves) = (Counters::default(), Leaves::default());
         for number in 0..1000u64 {
@@ -46,34 +53,36 @@ mod tests {
             let payload =
                 if number % 5 == 0 { Payload::Tombstone } else { Payload::Bytes(Bytes::from_static(b"v")) };
             let value = Value { timestamp: Hlc::from_wall(number), expires_at_ms, payload };
-            let object = Object::default().overwrite(Actor { incarnation: 1, birth: 1 }, value);
-            counters.replace(token, ObjectStats::default(), ObjectStats::of(b"key", &object, 100));
+            let object = Object::default().overwrite(WRITER, value);
+            // Account for a new key: there is no old object to replace.
+            counters.replace(token, ObjectStats::default(), ObjectStats::of(b"key", &object, OBJECT_BYTES));
             leaves.replace(&storage_key(token, b"key"), None, Some(&object.encode()));
         }
         (counters, leaves)
     }
 
-    /// The previous format has no per-database counters.
     #[test]
     fn previous_format_is_accepted_only_if_all_keys_are_in_database_0() {
         let (counters, leaves) = sample_counters();
-        let earlier = |counters: &Counters| {
+        // Converts to the previous format by cutting off the CRC (4 bytes) and the per-database counters (8 bytes each). Returns the
+        // number of keys in each database after decoding.
+        let via_previous_format = |counters: &Counters| {
             let encoded = encode(counters, &leaves);
             let mut bytes =
                 BytesMut::from(&encoded[..encoded.len() - 4 - 8 * counters.by_database(&counters.total()).len()]);
-            bytes[0] = PREVIOUS_VERSION;
-            let checksum = crc32fast::hash(&bytes);
-            bytes.put_u32_le(checksum);
+            bytes[0] = PREVIOUS_FORMAT;
+            let crc = crc32fast::hash(&bytes);
+            bytes.put_u32_le(crc);
             decode(bytes.freeze()).map(|(counters, _)| counters.by_database(&counters.total()))
         };
-        assert_eq!(earlier(&counters), Some(counters.by_database(&counters.total())));
+        assert_eq!(via_previous_format(&counters), Some(counters.by_database(&counters.total())));
         let value =
             Value { timestamp: Hlc::from_wall(1), expires_at_ms: None, payload: Payload::Bytes(Bytes::new()) };
-        let object = Object::default().overwrite(Actor { incarnation: 1, birth: 1 }, value);
+        let object = Object::default().overwrite(WRITER, value);
         let stored = Database::from_number(9).unwrap().stored_key(&Bytes::from_static(b"key"));
-        counters.replace(Token(7), ObjectStats::default(), ObjectStats::of(&stored, &object, 100));
+        counters.replace(Token(7), ObjectStats::default(), ObjectStats::of(&stored, &object, OBJECT_BYTES));
         assert_eq!(
-            (counters.by_database(&counters.total())[9], earlier(&counters)),
+            (counters.by_database(&counters.total())[9], via_previous_format(&counters)),
             (1, None),
             "the objects must be recounted"
         );
@@ -83,12 +92,13 @@ mod tests {
     fn counters_round_trip_and_corrupt_encodings_are_rejected() {
         let (counters, leaves) = sample_counters();
         let encoded = encode(&counters, &leaves);
-        let (again, sums) = decode(encoded.clone()).unwrap();
-        assert_eq!(encode(&again, &sums), encoded);
-        assert_eq!(again.total(), counters.total());
-        assert!(again.total().items == 1000 && again.dead(0..16384) == counters.dead(0..16384));
-        for cut in [0, 3, 4, 5, encoded.len() / 2, encoded.len() - 1] {
-            assert!(decode(encoded.slice(..cut)).is_none(), "{cut}");
+        let (decoded, decoded_leaves) = decode(encoded.clone()).unwrap();
+        assert_eq!(encode(&decoded, &decoded_leaves), encoded);
+        assert_eq!(decoded.total(), counters.total());
+        // `dead` counts the tombstones in a range of hash slots.
+        assert!(decoded.total().items == 1000 && decoded.dead(0..16384) == counters.dead(0..16384));
+        for length in [0, 3, 4, 5, encoded.len() / 2, encoded.len() - 1] {
+            assert!(decode(encoded.slice(..length)).is_none(), "{length}");
         }
         for at in [0, 1, 77_777, encoded.len() - 1] {
             let mut corrupt = encoded.to_vec();

@@ -1,5 +1,7 @@
-//! Manages disk space. Reports the amount of live data to the engine, so that it can reclaim the rest, and classifies writes,
-//! because a full disk accepts only some kinds.
+//! Manages disk space. Reports the amount of live data to the storage engine, so that it can reclaim the rest.
+//!
+//! Also classifies writes by [`Purpose`]. A full disk rejects `Data`, but keeps a reserve for `Rebalancing` and `Deletion`.
+//! The purpose matters only while the disk is full, so writes are not inspected until then.
 
 use super::{Replica, ReplicaError};
 use crate::storage::{LiveData, LiveDataReport, Purpose};
@@ -15,18 +17,20 @@ use std::time::Duration;
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Replica {
-    /// Reports live data and the data level to the engine for as long as the node runs.
+    /// Reports live data to the engine for as long as the node runs. The node rejects new data when fewer than `reserve_bytes`
+    /// are free.
     pub async fn run_live_data_reporter(self: Arc<Self>, reserve_bytes: u64) {
-        let data = |tokens: RangeInclusive<u64>| {
+        let live_data_in = |tokens: RangeInclusive<u64>| {
             let [first, last] = [tokens.start(), tokens.end()].map(|&token| usize::from(Token(token).slot()));
             let sum = self.counters.of_slots(first..last + 1);
             LiveData { items: sum.items, bytes: sum.bytes + sum.items * size_of::<Token>() as u64 }
         };
         loop {
             let (items, bytes) = self.hints.usage();
+            // Whether the engine may split its store into shards, which versions before 0.6.0 cannot open.
             let may_split = self.data_level() >= DATA_LEVEL_5;
             self.engine().report_live_data(&LiveDataReport {
-                data: &data,
+                data: &live_data_in,
                 hints: LiveData { items, bytes },
                 reserve_bytes,
                 may_split,
@@ -35,27 +39,29 @@ impl Replica {
         }
     }
 
-    /// Classifies the write of an object. A deleted, expired or flushed object counts as a deletion, because the garbage
-    /// collector removes a key only when all replicas have the same object.
-    pub(super) fn purpose_of_object(&self, key: &[u8], object: &Object, otherwise: Purpose) -> Purpose {
+    /// Classifies the write of an object. Writing a deleted, expired or flushed object counts as a deletion, because the garbage
+    /// collector removes a key only when all replicas have the same object. Any other object gets `default_purpose`.
+    pub(super) fn purpose_of_object(&self, key: &[u8], object: &Object, default_purpose: Purpose) -> Purpose {
         if !self.committer().has_disk_space() && self.is_dead_or_flushed(key, object) {
             Purpose::Deletion
         } else {
-            otherwise
+            default_purpose
         }
     }
 
-    /// Classifies the write that accepts a proposal.
+    /// Classifies the write that accepts a Paxos proposal. A proposal contains the writes of a batch of transactions (`items`), and
+    /// may repeat the writes of the slot's previous batch (`previous_writes`).
     pub(super) fn purpose_of_proposal(&self, proposal: &Proposal) -> Result<Purpose, ReplicaError> {
         if self.committer().has_disk_space() {
             return Ok(Purpose::Data);
         }
-        let is_recovery = proposal.id.ballot != proposal.ballot;
+        // Whether the batch was first proposed in an earlier ballot.
+        let is_reproposed = proposal.id.ballot != proposal.ballot;
         Ok(match (self.adds_data(&proposal.items)?, self.adds_data(&proposal.previous_writes)?) {
             (false, false) => Purpose::Deletion,
-            (true, _) if !is_recovery => Purpose::Data,
-            // Until the earlier batch is stored, no key of the slot can be deleted or moved, so it may use the reserve for
-            // rebalancing.
+            (true, _) if !is_reproposed => Purpose::Data,
+            // The data belongs to a re-proposed batch or to the previous batch. No key of the slot can be deleted or moved until that
+            // batch is stored, so the write may use the reserve for rebalancing.
             _ => Purpose::Rebalancing,
         })
     }
@@ -69,10 +75,11 @@ impl Replica {
         })
     }
 
-    /// Returns whether the items contain new live objects whose total size is at least that of the objects that they replace.
+    /// Returns whether the items write live objects without shrinking the stored data. Items that equal the local copy are ignored.
     fn adds_data(&self, items: &[Item]) -> Result<bool, ReplicaError> {
         let (mut added_bytes, mut replaced_bytes) = (0, 0);
-        // Commit records are exempt: they are small, and cross-slot deletions need them.
+        // Skip commit records, the internal keys that record the commit of cross-slot transactions. They are small, and cross-slot
+        // deletions need them.
         for Item { key, object } in
             items.iter().filter(|item| !item.object.is_empty() && !is_commit_record(&item.key))
         {

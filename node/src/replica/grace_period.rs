@@ -1,8 +1,10 @@
 //! Grace periods: waits until all operations that were in flight at a given moment have finished.
 //!
-//! An operation reads objects from a replica and passes them on: to a peer, into a hint, or back into a replica. A tombstone is
-//! removed only after all operations that may have read an older value have finished; see `dynamo::collect`. As in sleepable
-//! read-copy-update (SRCU), there are two alternating counters: new operations use one while the other drains.
+//! Tombstone garbage collection (`dynamo::collect`) needs this. An *operation* is any work that reads stored values and passes them
+//! on: to a peer, into a hint, or back into storage. If a tombstone were removed while an operation still held an older value, that
+//! value could resurrect the key.
+//!
+//! As in sleepable read-copy-update (SRCU), there are two alternating counters: new operations use one while the other drains.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
@@ -13,7 +15,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Tracks in-flight operations.
 #[derive(Debug, Default)]
 pub struct GracePeriod {
+    /// Number of times that the counters were switched. Its parity is the index of the active counter, which new operations use.
     generation: AtomicU64,
+    /// The two counters of in-flight operations.
     in_flight: [AtomicUsize; 2],
 }
 
@@ -25,7 +29,7 @@ pub struct OperationGuard {
 }
 
 impl GracePeriod {
-    /// Registers an operation. Call it before reading the first object, and hold the guard until the last object has been
+    /// Registers an operation. Call it before reading the first value, and hold the guard until the last value has been
     /// delivered.
     #[must_use]
     pub fn enter(self: &Arc<Self>) -> OperationGuard {
@@ -33,7 +37,7 @@ impl GracePeriod {
             let generation = self.generation.load(SeqCst);
             let parity = parity(generation);
             self.in_flight[parity].fetch_add(1, SeqCst);
-            // Retry if the counters were switched in between, because a waiter may have missed this increment.
+            // Retry if the generation has changed since it was loaded, because a waiter may have missed this increment.
             if self.generation.load(SeqCst) == generation {
                 return OperationGuard { grace_period: self.clone(), parity };
             }
@@ -44,12 +48,11 @@ impl GracePeriod {
     /// Waits until all operations that are in flight at the time of the call have finished. Does not wait for operations that
     /// start later.
     pub async fn wait_for_in_flight(&self) {
-        // Two switches are needed: the first waits for the inactive counter to drain, and the second for the counter that was
-        // active at the call.
-        let until = self.generation.load(SeqCst) + 2;
+        // Each switch first waits for the inactive counter to drain. Two switches are needed to drain both counters.
+        let target_generation = self.generation.load(SeqCst) + 2;
         loop {
             let generation = self.generation.load(SeqCst);
-            if generation >= until {
+            if generation >= target_generation {
                 return;
             }
             if self.in_flight[parity(generation + 1)].load(SeqCst) == 0 {
@@ -64,7 +67,7 @@ impl GracePeriod {
 
 impl Clone for OperationGuard {
     fn clone(&self) -> Self {
-        // The counter cannot drain in between, because `self` is still counted in it.
+        // Unlike in `enter`, no retry is needed: the counter cannot reach zero while `self` is counted in it.
         self.grace_period.in_flight[self.parity].fetch_add(1, SeqCst);
         Self { grace_period: self.grace_period.clone(), parity: self.parity }
     }
@@ -90,17 +93,17 @@ mod tests {
         let grace_period: Arc<GracePeriod> = Arc::default();
         grace_period.wait_for_in_flight().await;
         for _ in 0..5 {
-            let before = grace_period.enter();
-            let copy = before.clone();
-            let mut passed = Box::pin(grace_period.wait_for_in_flight());
-            assert!(passed.as_mut().now_or_never().is_none());
-            let after = grace_period.enter();
-            drop(before);
+            let earlier = grace_period.enter();
+            let earlier_clone = earlier.clone();
+            let mut wait = Box::pin(grace_period.wait_for_in_flight());
+            assert!(wait.as_mut().now_or_never().is_none());
+            let later = grace_period.enter();
+            drop(earlier);
             tokio::time::sleep(POLL_INTERVAL * 3).await;
-            assert!(passed.as_mut().now_or_never().is_none(), "a clone of the guard is still alive");
-            drop(copy);
-            tokio::time::timeout(POLL_INTERVAL * 10, passed).await.expect("later operations are not waited for");
-            drop(after);
+            assert!(wait.as_mut().now_or_never().is_none(), "a clone of the guard is still alive");
+            drop(earlier_clone);
+            tokio::time::timeout(POLL_INTERVAL * 10, wait).await.expect("later operations are not waited for");
+            drop(later);
         }
     }
 

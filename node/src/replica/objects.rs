@@ -1,12 +1,12 @@
-//! The objects of one keyspace, with atomic read-modify-write per key. The only I/O under a lock is a write's read of an uncached
-//! object, which callers avoid with a [prefetch](Objects::prefetch).
+//! The objects (stored values) of one keyspace of the storage engine, with atomic read-modify-write per key.
 //!
-//! A change is computed, added to an overlay of pending writes, and queued for the committer, all under the lock of its key's
-//! shard. The commit order therefore matches the order of the changes, and the next change of the key builds on the pending
-//! value. The overlay entry is removed once the engine has applied the commit.
+//! A change is computed, added to an *overlay* of pending writes, and queued for the *committer*, the thread that does group commit.
+//! All three steps hold the lock of the key's shard. The commit order therefore matches the order of the changes, and the next change
+//! of the key builds on the pending value. The overlay entry is removed once the engine has applied the commit.
 //!
-//! Recently read or committed objects are cached under the same locks. Every write reads the old object first, on every replica,
-//! and a lookup in the engine takes longer than all the rest of the write.
+//! Recently read or committed objects are cached under the same locks, because every write first reads the old object, and a lookup
+//! in the engine takes longer than the rest of the write. That lookup is the only I/O under a lock; a [prefetch](Objects::prefetch)
+//! avoids it.
 
 mod record;
 
@@ -43,24 +43,25 @@ pub struct Overlay {
 }
 
 /// A callback for writes that a failed commit has rolled back. It runs under the shard's lock, and receives the key and the value
-/// that was rolled back. It must read the engine to find the key's current value, because the failed commit may have been written
-/// anyway.
+/// that was rolled back (`None` for a removal). It must read the engine to find the key's current value, because the failed commit
+/// may have been written anyway.
 pub type RollbackCallback = Box<dyn Fn(&Bytes, Option<&Bytes>) + Send + Sync>;
 
-/// One lock shard of an overlay. A fast hash function is sufficient, because each key contains its token, which is already a
-/// keyed hash.
+/// One lock shard of an overlay. A fast hash function is sufficient, because each key contains its *token*: its position on
+/// the ring, which is already a keyed hash.
 struct Shard {
+    /// The newest uncommitted value of each key. `None` is a removal.
     pending: HashMap<Bytes, Option<Hashed>, FxBuildHasher>,
     /// Committed values. An entry is valid only while its key has no pending write.
     cache: Cache<Bytes, Cached, ByteWeighter, FxBuildHasher>,
-    /// Maximum size of a cached object, in bytes.
+    /// Maximum size of an object whose value is cached, in bytes.
     cached_bytes_max: usize,
     /// Number of changes whose commit has finished, successfully or not.
-    committed: u64,
+    finished_changes: u64,
 }
 
-/// A value with its precomputed hash, so that comparisons and checksum updates do not have to read the value, which may not be in
-/// the CPU cache.
+/// A value with its precomputed hash, so that comparing replicas and updating anti-entropy checksums need not read the value,
+/// which may not be in the CPU cache.
 #[derive(Clone, Debug, Default)]
 pub struct Hashed {
     /// The value.
@@ -75,7 +76,7 @@ impl Hashed {
     }
 }
 
-/// A cache entry: the object's hash, and its value unless that is too large.
+/// A cache entry: the object's hash and value. The value is `None` if it is too large to cache.
 #[derive(Clone, Debug)]
 struct Cached {
     value: Option<Bytes>,
@@ -114,17 +115,18 @@ impl Weighter<Bytes, Cached> for ByteWeighter {
 
 impl Shard {
     fn new(cache_bytes: usize) -> Self {
+        let estimated_items = cache_bytes / 1024;
         let cache = Cache::with(
-            cache_bytes / 1024,
+            estimated_items,
             cache_bytes as u64,
             ByteWeighter,
             FxBuildHasher,
             DefaultLifecycle::default(),
         );
-        Self { pending: HashMap::default(), cache, cached_bytes_max: cache_bytes / 4, committed: 0 }
+        Self { pending: HashMap::default(), cache, cached_bytes_max: cache_bytes / 4, finished_changes: 0 }
     }
 
-    /// Returns the newest value of a key. The outer `None` means that it must be read from the engine.
+    /// Returns the newest value of a key. `None` means that the engine must be read, and `Some(None)` that a removal is pending.
     fn get(&self, key: &[u8]) -> Option<Option<Hashed>> {
         let cached = || {
             let Cached { value, hash } = self.cache.get(key)?;
@@ -133,8 +135,7 @@ impl Shard {
         self.pending.get(key).cloned().or_else(cached)
     }
 
-    /// Returns the hash of a key's newest value, without reading the value. The outer `None` means that it must be read from the
-    /// engine.
+    /// Returns the hash of a key's newest value, without reading the value. `None` and `Some(None)` are as for `get`.
     fn hash(&self, key: &[u8]) -> Option<Option<u64>> {
         let pending = self.pending.get(key).map(|hashed| hashed.as_ref().map(|hashed| hashed.hash));
         pending.or_else(|| self.cache.get(key).map(|cached| Some(cached.hash)))
@@ -151,9 +152,9 @@ impl Shard {
         }
     }
 
-    /// Caches a committed value. For a large value, only the hash is cached, because computing it takes longer than reading the
-    /// value from the engine. Other values are cached without copying, and only if they are [`in_one_allocation`] with their key.
-    /// A slice of a larger buffer, such as a page copied from another node, would retain that buffer.
+    /// Caches a committed value. For a large value, only the hash is cached, because hashing the value takes longer than reading
+    /// it from the engine. A smaller value is cached without copying, but only if it is [`in_one_allocation`] with its key. Otherwise
+    /// it may be a slice of a larger buffer, such as a batch of objects from another node, and would retain that buffer.
     fn cache(&mut self, key: Bytes, Hashed { value, hash }: Hashed) {
         if charged_bytes(&key, &value) > self.cached_bytes_max {
             self.cache.insert(Bytes::copy_from_slice(&key), Cached { value: None, hash });
@@ -173,7 +174,7 @@ impl Overlay {
         Arc::new(Self { space, shards, rollback_callback: OnceLock::new() })
     }
 
-    /// Registers the callback for rolled-back writes, with which counters are corrected. Only the first call has an effect.
+    /// Registers the callback for rolled-back writes, which corrects the owner's counters. Only the first call has an effect.
     pub fn on_rollback(&self, callback: RollbackCallback) {
         let _ = self.rollback_callback.set(callback);
     }
@@ -190,16 +191,16 @@ impl Overlay {
                 continue;
             }
             let mut shard = self.shard(key).lock();
-            shard.committed += 1;
-            let newest = shard.is_newest(key, value);
-            let pending = if newest { shard.pending.remove_entry(key) } else { None };
+            shard.finished_changes += 1;
+            let is_newest = shard.is_newest(key, value);
+            let pending = if is_newest { shard.pending.remove_entry(key) } else { None };
             match pending {
                 // Only the newest change of a key is worth caching, because a replaced one is never read again.
                 Some((key, Some(hashed))) if is_committed => shard.cache(key, hashed),
                 // The committed value is unknown until it is read from the engine.
                 _ => drop(shard.cache.remove(key)),
             }
-            if let Some(callback) = self.rollback_callback.get().filter(|_| newest && !is_committed) {
+            if let Some(callback) = self.rollback_callback.get().filter(|_| is_newest && !is_committed) {
                 callback(key, value);
             }
         }
@@ -225,13 +226,14 @@ impl Overlay {
     /// Returns the index of a key's shard.
     fn shard_index(&self, key: &[u8]) -> usize {
         // Data keys start with an 8-byte token, and hint keys with a 16-byte UUID followed by the token. The token's last byte
-        // selects the shard, because its low bits are uniformly distributed.
-        let at = match self.space {
+        // selects the shard, because the low bits are uniformly distributed. Slot keys are a 2-byte slot number, whose last byte
+        // is used likewise.
+        let byte_index = match self.space {
             Keyspace::Data | Keyspace::Meta => 7,
             Keyspace::Hints => 23,
             Keyspace::Slots => 1,
         };
-        let byte = key.get(at).copied().unwrap_or(0);
+        let byte = key.get(byte_index).copied().unwrap_or(0);
         usize::from(byte) % SHARDS
     }
 }
@@ -252,11 +254,12 @@ impl Objects {
         Self { reader, committer, overlay, ledger: None }
     }
 
-    /// Attaches a ledger that accounts for each change.
+    /// Attaches a ledger, which updates the node's counters and anti-entropy checksums for each change.
     pub(super) fn with_ledger(self, ledger: Ledger) -> Self {
         Self { ledger: Some(ledger), ..self }
     }
 
+    /// Reports a change to the ledger, if any. The ledger appends a crash recovery entry to `log`, to be committed with the change.
     fn account(&self, key: &[u8], before: Option<&Hashed>, after: Option<&Hashed>, log: &mut Vec<u8>) {
         if let Some(ledger) = &self.ledger {
             ledger.record(key, before, after, log);
@@ -269,17 +272,18 @@ impl Objects {
     /// Fails if the engine cannot be read.
     pub fn read(&self, key: &[u8]) -> Result<Option<Hashed>, EngineError> {
         let shard = self.overlay.shard(key);
-        let (committed, hash, cached_bytes_max) = {
+        let (finished_before, hash, cached_bytes_max) = {
             let shard = shard.lock();
             if let Some(hashed) = shard.get(key) {
                 return Ok(hashed);
             }
-            (shard.committed, shard.hash(key).flatten(), shard.cached_bytes_max)
+            (shard.finished_changes, shard.hash(key).flatten(), shard.cached_bytes_max)
         };
         let Some(value) = self.reader.get(self.overlay.space, key)? else { return Ok(None) };
-        // Checks that the key cannot have changed since it was read from the engine.
-        let is_same = |shard: &Shard| shard.committed == committed && !shard.pending.contains_key(key);
-        if let Some(hash) = hash.filter(|_| is_same(&shard.lock())) {
+        // Whether the key is certain not to have changed since the lock was released above.
+        let is_unchanged =
+            |shard: &Shard| shard.finished_changes == finished_before && !shard.pending.contains_key(key);
+        if let Some(hash) = hash.filter(|_| is_unchanged(&shard.lock())) {
             return Ok(Some(Hashed { value, hash }));
         }
         let (key, value) = match charged_bytes(key, &value) > cached_bytes_max {
@@ -288,7 +292,7 @@ impl Objects {
         };
         let found = Hashed::new(&key, value);
         let mut shard = shard.lock();
-        if is_same(&shard) {
+        if is_unchanged(&shard) {
             shard.cache(key, found.clone());
         }
         Ok(Some(found))
@@ -301,7 +305,7 @@ impl Objects {
     }
 
     /// If reads are currently slow, reads the keys on other threads to cache their objects. For missing and very large objects,
-    /// this warms only the block cache and the page cache. Errors are ignored, and left to the read that follows.
+    /// this warms only the block cache and the page cache. Errors are ignored; the caller's own read will report them.
     pub fn prefetch(&self, keys: impl IntoIterator<Item = Bytes>) -> Prefetch {
         if !self.reader.is_slow() {
             return None.into();
@@ -313,8 +317,8 @@ impl Objects {
         let objects = self.clone();
         let fetch_all = async move {
             let fetches = missing.chunks(missing.len().div_ceil(PREFETCH_THREADS_MAX)).map(|keys| {
-                let (cached, keys) = (objects.clone(), keys.to_vec());
-                objects.reader.run(Work::Lookup, move |_| keys.iter().for_each(|key| drop(cached.read(key))))
+                let (handle, keys) = (objects.clone(), keys.to_vec());
+                objects.reader.run(Work::Lookup, move |_| keys.iter().for_each(|key| drop(handle.read(key))))
             });
             join_all(fetches.collect::<Vec<_>>()).await;
         };
@@ -345,12 +349,14 @@ impl Objects {
         Ok(self.reader.get(self.overlay.space, key)?.map(hashed))
     }
 
-    /// Atomically updates one key. `decide` receives the newest value, and returns the value to store, or `None` to leave it
-    /// unchanged. Returns the result of `decide`, and a future that resolves when the value is durable; until then it may be
-    /// lost. There is no future if the value is unchanged and already durable.
+    /// Atomically updates one key. `reservation` is space in the commit queue. `decide` receives the newest value, and returns a pair:
+    /// the value to store (`None` for no change), and a result for the caller.
     ///
-    /// `decide` runs under the lock of the key's shard, so any condition that it checks, such as the ring's epoch, holds at the
-    /// write's position in the commit queue. [`Self::update_with`] in `objects/record.rs` queues the write.
+    /// Returns that result, and a future that resolves when the value is durable. Until then, the value may be lost. There is no
+    /// future if the value is unchanged and already durable.
+    ///
+    /// `decide` runs under the lock of the key's shard, so any condition that it checks, such as the version of the ring, holds at
+    /// the write's position in the commit queue.
     ///
     /// # Errors
     /// Fails if the engine cannot be read or `decide` fails. Nothing is changed in that case.
@@ -360,6 +366,7 @@ impl Objects {
         reservation: Reservation,
         decide: impl FnOnce(Option<Bytes>) -> Result<(Option<Bytes>, R), E>,
     ) -> Result<(R, Option<Submitted>), E> {
+        // `update_with` atomically writes one key (the `record`), and merges further objects. Here, there are no further objects.
         let decide =
             |current| decide(current).map(|(record, result)| RecordChange { record, objects: Vec::new(), result });
         self.update_with(key, self, reservation, decide, |_, _, _| Ok(None))
@@ -380,7 +387,8 @@ impl Objects {
         let Some(current) = current.filter(|current| decide(&current.value)) else { return Ok(None) };
         let mut log = Vec::new();
         self.account(key, Some(&current), None, &mut log);
-        // The copy identifies this removal. Remove the old entry first, because `insert` would retain its key.
+        // `is_newest` recognizes this removal by the address of its key, so copy the key. Remove any pending entry before inserting,
+        // because `insert` would keep that entry's key instead of the copy.
         let key = Bytes::copy_from_slice(key);
         let change = Change::Remove { space: self.overlay.space, key: key.clone() };
         shard.pending.remove(&key);
@@ -396,6 +404,7 @@ mod tests {
     use crate::storage::{Engine, MemoryEngine};
     use std::time::Duration;
 
+    /// The simulated duration of each commit.
     const COMMIT_TIME: Duration = Duration::from_millis(5);
 
     fn key(number: u64) -> Bytes {
@@ -416,6 +425,7 @@ mod tests {
         (Objects::new(Reader::new(engine.clone(), cache_bytes).unwrap(), committer, overlay), engine)
     }
 
+    /// Queues a write. Awaiting the result as well waits until the write is durable.
     async fn put(objects: &Objects, number: u64, value: &'static [u8]) -> Submitted {
         let reservation = objects.committer.reserve(100).await.unwrap();
         let decide = |_| Ok::<_, EngineError>((Some(Bytes::from_static(value)), ()));

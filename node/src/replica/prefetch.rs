@@ -1,7 +1,9 @@
-//! Prefetches objects and transaction records into the caches, before a runtime thread reads them under locks.
+//! Loads data into the caches on background threads, so that an async runtime thread does not block on the disk while it holds
+//! locks. The data is *objects* (the stored state of a key) and *transaction records* (the Paxos acceptor state of a hash slot).
 //!
-//! This is only an optimization: an object that is evicted again is read inline. `storage/reader.rs` decides when prefetching is
-//! needed.
+//! This is only an optimization: data that is evicted before its use is read on the runtime thread. Prefetching is skipped while
+//! reads are fast, which `Reader::is_slow` decides from recent latencies. The returned `Prefetch` is a future that resolves when
+//! the data is cached.
 
 use super::objects::Prefetch;
 use super::storage_key::with_storage_key;
@@ -16,8 +18,8 @@ use tokio::sync::{Mutex, MutexGuard};
 /// Number of message queues. Several hash slots share each queue.
 const QUEUES: usize = 1024;
 
-/// Preserves the order of a hash slot's messages while some of them wait for the disk. If a decision overtook its proposal, the
-/// batch would remain undecided.
+/// Preserves the order of a hash slot's Paxos messages while some of them wait for the disk. If a decision overtook its proposal,
+/// the proposal would remain undecided on this replica. Each queue is a mutex, which tokio grants in FIFO order.
 pub(super) struct MessageQueues(Vec<Mutex<()>>);
 
 impl Default for MessageQueues {
@@ -27,7 +29,7 @@ impl Default for MessageQueues {
 }
 
 impl Replica {
-    /// Returns the reader, which runs reads on other threads.
+    /// Returns the `Reader`, which runs disk reads on background threads.
     #[must_use]
     pub fn reader(&self) -> &Reader {
         &self.objects.reader
@@ -50,7 +52,7 @@ impl Replica {
         self.objects.prefetch(local_keys)
     }
 
-    /// Prefetches objects by their storage keys.
+    /// Prefetches objects by their storage keys. A storage key is the key prefixed with its token (its position on the ring).
     pub fn prefetch_stored(&self, storage_keys: impl IntoIterator<Item = Bytes>) -> Prefetch {
         self.objects.prefetch(storage_keys)
     }
@@ -60,8 +62,8 @@ impl Replica {
         self.records.objects.prefetch(std::iter::once(slot).map(slot_key))
     }
 
-    /// Prefetches the record and the objects that are needed to answer a leader's message. Later messages for the slot wait until
-    /// the guard is dropped.
+    /// Prefetches the record and the objects that are needed to answer a Paxos message from the slot's leader. Later messages
+    /// for the slot wait until the returned guard is dropped. Returns `None` if reads are fast and no earlier message is waiting.
     pub(super) async fn prefetch_for(&self, slot: u16, message: &Message) -> Option<MutexGuard<'_, ()>> {
         let queue = &self.message_queues.0[usize::from(slot) % QUEUES];
         if !self.reader().is_slow() && queue.try_lock().is_ok() {
@@ -70,13 +72,15 @@ impl Replica {
         let guard = queue.lock().await;
         self.prefetch_record(slot).await;
         let mut keys = Vec::new();
-        if let Message::Read { keys: read, .. } | Message::AcceptIfCopiesMatch(_, read) = message {
-            keys.extend(read.iter().map(|(key, _)| key.clone()));
+        if let Message::Read { keys: read_keys, .. } | Message::AcceptIfCopiesMatch(_, read_keys) = message {
+            keys.extend(read_keys.iter().map(|(key, _)| key.clone()));
         }
         if let Message::Accept(proposal) | Message::AcceptIfCopiesMatch(proposal, _) = message {
+            // A proposal carries its own writes (`items`) and those of the previous proposal, which this replica may have missed.
             keys.extend(proposal.items.iter().chain(&proposal.previous_writes).map(|item| item.key.clone()));
         }
-        // A promise includes the last batch, and any message may decide that batch.
+        // The last *batch* is the set of writes in the last accepted proposal. Its keys are needed in two cases: the reply to
+        // `Prepare` includes the batch, and any message may decide the batch if it is still undecided.
         if matches!(message, Message::Prepare(_)) || self.records.may_be_undecided(slot) {
             keys.extend(self.keys_of_last_batch(slot));
         }

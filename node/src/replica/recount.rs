@@ -1,5 +1,7 @@
-//! Recomputes the counters and checksums from the engine: for all keys at a start without a checkpoint, and for the affected keys
-//! after a failed commit.
+//! Recomputes a node's in-memory summaries of its data from the storage engine: the [`Counters`] of keys and bytes in each hash
+//! slot, and the [`Leaves`], the checksums of small token ranges that anti-entropy compares.
+//!
+//! All keys are recounted at startup if there is no saved copy of the summaries. After a failed commit, only its keys are.
 
 use super::{Counters, Leaves, ObjectStats, Overlay, token_and_key};
 use crate::storage::{Engine, EngineError, Keyspace, ScanRange};
@@ -9,21 +11,21 @@ use dynamo::hlc::Hlc;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-/// Computes the counters and checksums in one full scan, with the number of threads that the engine recommends. `flushed` is the
-/// flush time of database 0.
+/// Computes the counters and checksums in one full scan, with the number of threads that the engine recommends. `db0_flushed_at`
+/// is the time of the last `FLUSHDB` or `FLUSHALL` of database 0.
 ///
 /// # Errors
 /// Fails if the engine cannot be read.
-pub(super) fn count_all(engine: &dyn Engine, flushed: Hlc) -> Result<(Counters, Leaves), EngineError> {
-    let (counters, leaves) = (Counters::flushed_at(flushed), Leaves::default());
-    let ranges = ranges(engine.scan_concurrency());
+pub(super) fn count_all(engine: &dyn Engine, db0_flushed_at: Hlc) -> Result<(Counters, Leaves), EngineError> {
+    let (counters, leaves) = (Counters::flushed_at(db0_flushed_at), Leaves::default());
+    let ranges = token_ranges(engine.scan_concurrency());
     let count_one = |(first, last)| count_range(engine, first, last, &counters, &leaves);
-    let (&first_range, others) = ranges.split_first().unwrap_or((&(0, u64::MAX), &[]));
+    let (&first_range, other_ranges) = ranges.split_first().unwrap_or((&(0, u64::MAX), &[]));
     std::thread::scope(|threads| {
-        let others: Vec<_> = others.iter().map(|&range| threads.spawn(move || count_one(range))).collect();
+        let workers: Vec<_> = other_ranges.iter().map(|&range| threads.spawn(move || count_one(range))).collect();
         let mut outcome = count_one(first_range);
-        for other in others {
-            let counted = other.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        for worker in workers {
+            let counted = worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
             outcome = outcome.and(counted);
         }
         outcome
@@ -32,7 +34,7 @@ pub(super) fn count_all(engine: &dyn Engine, flushed: Hlc) -> Result<(Counters, 
 }
 
 /// Divides the token space into `count` inclusive ranges.
-fn ranges(count: usize) -> Vec<(u64, u64)> {
+fn token_ranges(count: usize) -> Vec<(u64, u64)> {
     let count = count.max(1) as u64;
     let first = |range: u64| range * (u64::MAX / count);
     (0..count)
@@ -50,19 +52,22 @@ fn count_range(
     engine.visit(Keyspace::Data, &ScanRange::tokens(first_token, last_token), &mut |storage_key, value| {
         if let Some((token, key)) = token_and_key(storage_key) {
             let value = Bytes::copy_from_slice(value);
+            // Count the object as new: `replace` takes its state before and after a change.
             counters.replace(token, ObjectStats::default(), ObjectStats::of_stored(key, Some(&value)));
             leaves.replace(storage_key, None, Some(&value));
-            // The page may be an orphan of a deleted collection, which is not recorded on disk. So schedule a garbage collection
-            // scan.
+            // Large collections are stored as several objects, called pages. Nothing on disk shows whether a page was left behind
+            // by a deleted collection, so let garbage collection check the slot.
             if is_page(key) {
-                counters.schedule_scan(token.slot().into(), 0);
+                let immediately_ms = 0;
+                counters.schedule_scan(token.slot().into(), immediately_ms);
             }
         }
         ControlFlow::Continue(())
     })
 }
 
-/// Registers a callback that recounts a key whenever a failed commit rolls back its newest value.
+/// Registers a callback that recounts a key whenever a failed commit rolls back its newest value. The `overlay` holds
+/// the writes that are not durable yet, which the counters and checksums already include.
 pub(super) fn recount_on_rollback(
     overlay: &Overlay,
     engine: &Arc<dyn Engine>,
@@ -70,14 +75,14 @@ pub(super) fn recount_on_rollback(
     leaves: &Arc<Leaves>,
 ) {
     let (engine, counters, leaves) = (engine.clone(), counters.clone(), leaves.clone());
-    overlay.on_rollback(Box::new(move |storage_key, counted| {
+    overlay.on_rollback(Box::new(move |storage_key, rolled_back| {
         let Some((token, key)) = token_and_key(storage_key) else { return };
         // If the engine cannot be read, it will be reopened, and the counters are rebuilt then.
         let Ok(actual) = engine.get(Keyspace::Data, storage_key) else { return };
-        leaves.replace(storage_key, counted, actual.as_ref());
+        leaves.replace(storage_key, rolled_back, actual.as_ref());
         counters.replace(
             token,
-            ObjectStats::of_stored(key, counted),
+            ObjectStats::of_stored(key, rolled_back),
             ObjectStats::of_stored(key, actual.as_ref()),
         );
     }));
@@ -92,9 +97,9 @@ mod tests {
     use dynamo::token::SLOTS;
 
     #[test]
-    fn parts_cover_every_token_exactly_once() {
+    fn ranges_cover_every_token_exactly_once() {
         for count in [0, 1, 2, 3, 7, 64] {
-            let ranges = ranges(count);
+            let ranges = token_ranges(count);
             assert_eq!(ranges.len(), count.max(1));
             assert_eq!((ranges[0].0, ranges[ranges.len() - 1].1), (0, u64::MAX));
             assert!(ranges.windows(2).all(|pair| pair[0].1 + 1 == pair[1].0));
@@ -106,6 +111,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let disk = FjallEngine::open(directory.path(), &FjallOptions::default()).unwrap();
         let memory = MemoryEngine::new();
+        // Any writer ID will do for the version vectors.
         let actor = Actor { incarnation: 1, birth: 1 };
         let changes: Vec<crate::storage::Change> = (0..10_000u64)
             .map(|number| {
@@ -122,12 +128,16 @@ mod tests {
         disk.commit(&changes).unwrap();
         memory.commit(&changes).unwrap();
         assert!(disk.scan_concurrency() >= 1);
+        // The timestamps are 0 to 9999, so 6000 keys are newer than this flush.
         let flushed = Hlc::from_wall(3999);
-        let ((many, many_leaves), (one, one_leaves)) =
+        let ((parallel, parallel_leaves), (sequential, sequential_leaves)) =
             (count_all(&disk, flushed).unwrap(), count_all(&memory, flushed).unwrap());
-        assert_eq!(one.total().items, 10_000);
-        let since_flush = |slot: u16| many.keys_since_flush(slot.into()).unwrap();
+        assert_eq!(sequential.total().items, 10_000);
+        let since_flush = |slot: u16| parallel.keys_since_flush(slot.into()).unwrap();
         assert_eq!((0..SLOTS).map(since_flush).sum::<u64>(), 6000);
-        assert_eq!(counters_codec::encode(&many, &many_leaves), counters_codec::encode(&one, &one_leaves));
+        assert_eq!(
+            counters_codec::encode(&parallel, &parallel_leaves),
+            counters_codec::encode(&sequential, &sequential_leaves)
+        );
     }
 }

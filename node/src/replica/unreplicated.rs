@@ -1,19 +1,20 @@
 //! Tracks writes that this node has stored as their coordinator, but that may not have reached a quorum yet.
 //!
-//! A read lease does not cover them: if this node returned such a value and then failed, the other replicas would return the
-//! older value.
+//! This node must not return such a write from a local read, even under a read lease. If it did and then failed, a later read from
+//! the other replicas would return the older value.
 
 use super::Replica;
 use dynamo::token::Token;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 
-/// Number of counters. Several keys share each counter, and a collision costs a read one round trip.
+/// Number of counters. Several keys share each counter. A collision only makes a read use a quorum instead of the lease.
 const COUNTERS: usize = 1 << 14;
 
+/// Counts the unreplicated writes, indexed by the key's token (its hash on the ring) modulo [`COUNTERS`].
 pub(super) struct Unreplicated(Vec<AtomicU32>);
 
-/// A guard for a write that may not have reached a quorum. Dropping it without calling [`end`](UnreplicatedWrite::end) gives up
-/// the read lease for its hash slot.
+/// A guard for a write that may not have reached a quorum. If the guard is dropped without a call to
+/// [`end`](UnreplicatedWrite::end), the write may stay unreplicated, so this node gives up its read lease on the key's hash slot.
 pub struct UnreplicatedWrite<'a> {
     replica: &'a Replica,
     token: Token,

@@ -1,5 +1,11 @@
-//! Local writes: merges objects from other replicas, and coordinates client writes, which replace the values that they have seen.
-//! Also computes the results of transactions, which are stored only once they are decided.
+//! Local writes: merges objects from other replicas, coordinates plain writes, and computes the results of transactions.
+//!
+//! * An *object* is a key's version vector together with its concurrent values, the *siblings*. Each value is identified by a
+//!   *dot*: an *actor* (the writer's ID in the version vector) and that actor's counter.
+//! * A slot's leader proposes transactions in *batches*. A batch is *undecided* until CASPaxos has chosen it.
+//! * A *token* is a key's position on the ring. A *placement epoch* is the version of a token's replica list. `admit` rejects a
+//!   request whose placement epoch differs from this node's.
+//! * A *flush* is `FLUSHDB` or `FLUSHALL`. It hides all earlier values until they are garbage-collected.
 
 use super::{PLACEHOLDER_TOKEN, Replica, ReplicaError, storage_key};
 use crate::fault_injection;
@@ -15,6 +21,10 @@ use std::sync::atomic::Ordering;
 /// Maximum size of an object with siblings. It is half the limit for a message between nodes, because two coordinators may each
 /// add a sibling concurrently.
 const SIBLINGS_BYTES_MAX: usize = 32 << 20;
+
+/// The wall time to pass to a *stopped clock*: a copy of the node's hybrid logical clock that a transaction takes before it reads.
+/// Zero keeps that clock from advancing with real time.
+const STOPPED_WALL_MS: u64 = 0;
 
 /// The result of coordinating a write.
 pub struct CoordinatedWrite {
@@ -35,14 +45,15 @@ pub enum OnTransactionalKey {
     Overwrite,
     /// Reject the write.
     Reject {
-        /// The number of failed commits when the caller checked that no undecided batch writes the key. Another failure
-        /// invalidates that check.
+        /// The number of local disk commits that had failed when the caller checked that no undecided batch writes the key. A
+        /// further failure rolls back local data, and so invalidates that check.
         failed_commits: u64,
     },
 }
 
 impl Replica {
-    /// Merges another replica's object into the local copy. Returns `None` if it contains nothing new.
+    /// Merges another replica's object into the local copy. Returns a future that resolves when the result is durable, or `None`
+    /// if `incoming` contains nothing new.
     ///
     /// # Errors
     /// [`ReplicaError`]. Nothing is stored in that case.
@@ -57,8 +68,8 @@ impl Replica {
         self.merge_for(Purpose::Data, token, key, incoming, placement_epoch).await
     }
 
-    /// Like [`Replica::merge`], but `purpose` determines whether a full disk accepts a live object. The caller must
-    /// [prefetch](Replica::prefetch) the key.
+    /// Like [`Replica::merge`], with a `purpose` that determines whether the write is accepted while the disk is full. A deleted,
+    /// expired or flushed object always counts as a deletion. The caller must [prefetch](Replica::prefetch) the key.
     ///
     /// # Errors
     /// [`ReplicaError`]. Nothing is stored in that case.
@@ -78,11 +89,14 @@ impl Replica {
             let Some(encoded) = self.merged(token, key, current, incoming, &object)? else {
                 return Ok((None, ()));
             };
+            // Schedule garbage collection if a flush hides the object.
             self.mark_if_hidden(token.slot(), key, &object);
             Ok::<_, ReplicaError>((Some(encoded), ()))
         })?;
+        // Advance the clock past the object's timestamps.
         self.observe_object(&object);
         if submitted.is_some() {
+            // Invalidate client-side caches.
             self.change_tracker.record(key);
         }
         Ok(submitted)
@@ -105,8 +119,8 @@ impl Replica {
         }
     }
 
-    /// Returns the encoded result of merging another replica's object with the local copy, or `None` if it contains nothing new.
-    /// Call it under the key's lock.
+    /// Returns the encoded result of merging another replica's object with the local copy, `current`. Returns `None` if the other
+    /// object contains nothing new. `incoming` is that object's encoding, and `object` its decoded form. Hold the key's lock.
     pub(super) fn merged(
         &self,
         token: Token,
@@ -115,6 +129,8 @@ impl Replica {
         incoming: Bytes,
         object: &Object,
     ) -> Result<Option<Bytes>, CodecError> {
+        // `invalidate_actor` stops this node from reusing one of its actors if `object` has dots of that actor that the local copy
+        // lacks. Reusing the actor could repeat a dot.
         let Some(current) = current else {
             self.actors.invalidate_actor(token, None, object);
             return Ok(Some(incoming));
@@ -125,6 +141,7 @@ impl Replica {
         let local = Object::decode(current)?;
         self.actors.invalidate_actor(token, Some(&local), object);
         let mut merged = local.merge(object);
+        // The next two blocks are deliberate bugs that tests can enable, to verify that they detect them.
         if fault_injection::is_enabled("merge-drops-sibling") && local.max_timestamp() < object.max_timestamp() {
             merged = object.clone();
         }
@@ -137,6 +154,7 @@ impl Replica {
             let changed = merged.change(&change, context);
             merged = changed.0.unwrap_or(merged);
         }
+        // The merge may have restored version vector entries that were recently pruned, so prune them again.
         merged = self.recently_pruned.reapply(key, merged);
         if merged == local {
             return Ok(None);
@@ -147,8 +165,9 @@ impl Replica {
     /// Coordinates a client's write on a replica of the key: assigns a dot, discards the values that the write replaces, and
     /// queues the result. The [`Submitted`] resolves when the local copy is durable.
     ///
-    /// If the write is superseded, the object is stored again unchanged, because a quorum must have the newer value before the
-    /// write is acknowledged.
+    /// `mode` says whether the write already has a timestamp, or this node assigns one. The write is *superseded* if the key has a
+    /// value with a later timestamp. The object is then stored again unchanged, because a quorum must have that later value before
+    /// the write is acknowledged.
     ///
     /// # Errors
     /// [`ReplicaError`]. Nothing is stored in that case.
@@ -163,9 +182,9 @@ impl Replica {
     ) -> Result<(CoordinatedWrite, Submitted), ReplicaError> {
         let purpose = if write.payload == Payload::Tombstone { Purpose::Deletion } else { Purpose::Data };
         let reservation = self.committer().reserve_for(purpose, write_bytes(key, write)).await?;
-        // A write that ignores an undecided batch needs a later timestamp than the batch, so that it wins even if the batch is
-        // decided afterwards.
-        let undecided = match on_transactional {
+        // With `Overwrite`, an undecided batch may also write the key. This write needs a later timestamp than the batch, so that it
+        // wins even if the batch is decided afterwards.
+        let undecided_timestamp = match on_transactional {
             OnTransactionalKey::Overwrite => self.undecided_timestamp(token, key)?,
             OnTransactionalKey::Reject { .. } => None,
         };
@@ -180,12 +199,12 @@ impl Replica {
                     return Err(ReplicaError::Undecided);
                 }
             }
-            let result = self.apply_write(token, key, before.as_ref(), undecided, write, mode)?;
+            let result = self.apply_write(token, key, before.as_ref(), undecided_timestamp, write, mode)?;
             self.mark_if_hidden(token.slot(), key, &result.object);
             Ok::<_, ReplicaError>((Some(result.encoded.clone()), result))
         })?;
         self.change_tracker.record(key);
-        // The closure always stores a value, so `durable` is never `None`.
+        // The closure always stores a value, so `durable` is never `None`, and this error cannot occur.
         Ok((written, durable.ok_or(ReplicaError::RingChanged)?))
     }
 
@@ -200,10 +219,12 @@ impl Replica {
         write: &Write,
         mode: TimestampMode,
     ) -> Result<CoordinatedWrite, ReplicaError> {
-        self.apply_write(PLACEHOLDER_TOKEN, key, None, None, write, mode)
+        // The token does not matter, because a write without a stored object always gets a new actor.
+        let (stored, undecided_timestamp) = (None, None);
+        self.apply_write(PLACEHOLDER_TOKEN, key, stored, undecided_timestamp, write, mode)
     }
 
-    /// Returns a new actor for the transactions of one ballot. Plain writes never reuse it.
+    /// Returns a new actor for the transactions of one Paxos ballot. Plain writes never use that actor.
     #[must_use]
     pub fn transaction_actor(&self) -> Actor {
         self.actors.new_transaction_actor()
@@ -213,12 +234,15 @@ impl Replica {
     /// and is later than `newest`, the newest timestamp among the transaction's keys.
     #[must_use]
     pub fn transaction_write_context(&self, actor: Actor, clock: &mut Clock, newest: Option<Hlc>) -> WriteContext {
-        let timestamp = clock.next_after(0, newest.unwrap_or_default());
+        let timestamp = clock.next_after(STOPPED_WALL_MS, newest.unwrap_or_default());
         WriteContext { actor, timestamp, now_ms: self.now_ms(), level: self.data_level() }
     }
 
     /// Computes the result of a change in a transaction, using a [stopped clock](Replica::stopped_clock), without storing it.
-    /// Rejects the change if the object would become too large. The result is backdated, but not before `earliest`.
+    /// Rejects the change if the object would become too large.
+    ///
+    /// If `earliest` is set, the result is *backdated*: its timestamp is moved to just after that of `before`, but not before
+    /// `earliest`. A concurrent plain write that the transaction did not see then wins over the result.
     ///
     /// # Errors
     /// [`ReplicaError::TimestampRejected`].
@@ -233,14 +257,17 @@ impl Replica {
     ) -> Result<(Option<Object>, Outcome), ReplicaError> {
         let now_ms = self.now_ms();
         let Some(assigned) = self.timestamp_for_change(key, before, clock, mode)? else {
+            // The change is a plain write that a later value supersedes. Report success, and store nothing.
             let existed = before.visible(now_ms).is_some();
             return Ok((None, Outcome::Replaced { done: true, existed, before: None }));
         };
-        // An actor derives its first event counter from the change's timestamp, so that timestamp must never decrease.
-        let timestamp = if mode.timestamp().is_some() { clock.next_after(0, assigned) } else { assigned };
+        // A transaction's actor starts its counter for a key at the change's timestamp, so these timestamps must never decrease. A
+        // plain write that runs as a transaction brings its own timestamp, which may be old, so take a new one from the clock.
+        let timestamp =
+            if mode.timestamp().is_some() { clock.next_after(STOPPED_WALL_MS, assigned) } else { assigned };
         let (object, outcome) =
             before.change(change, WriteContext { actor, timestamp, now_ms, level: self.data_level() });
-        // A plain write keeps its own timestamp.
+        // Backdate such a plain write to its own timestamp.
         let earliest = mode.timestamp().map(|_| assigned).or(earliest);
         let object = object.map(|object| match earliest {
             Some(earliest) => object.backdated(actor, before, earliest),
@@ -252,24 +279,27 @@ impl Replica {
         })
     }
 
+    /// Computes the object that results from a plain write, without storing it.
     fn apply_write(
         &self,
         token: Token,
         key: &[u8],
         stored: Option<&Object>,
-        undecided: Option<Hlc>,
+        undecided_timestamp: Option<Hlc>,
         write: &Write,
         mode: TimestampMode,
     ) -> Result<CoordinatedWrite, ReplicaError> {
         let empty = Object::default();
         let before = stored.unwrap_or(&empty);
         let existed = before.visible(self.now_ms()).is_some() && !self.is_flushed(key, before);
-        let assigned = self.timestamp_for_write(key, before, undecided, mode)?;
+        let assigned = self.timestamp_for_write(key, before, undecided_timestamp, mode)?;
         let timestamp = assigned.or(mode.timestamp()).unwrap_or_default();
-        // If a flush has superseded the write, there may be no object. In that case the value is stored, and the flush hides it.
+        // `assigned` is `None` if the write is superseded, so return the object unchanged. There may be no object if a flush
+        // superseded the write. In that case, continue and create the value, which the flush hides.
         if assigned.is_none() && stored.is_some() {
             return Ok(CoordinatedWrite { object: before.clone(), encoded: before.encode(), timestamp, existed });
         }
+        // Advance the clock past the write's timestamp.
         self.observe(timestamp);
         let value = Value { timestamp, expires_at_ms: write.expires_at_ms, payload: write.payload.clone() };
         let actor = self.actors.actor_for_write(token, stored);
@@ -289,9 +319,10 @@ impl Replica {
 
 /// Returns the approximate size of a write in the commit queue.
 fn write_bytes(key: &[u8], write: &Write) -> usize {
+    const OVERHEAD_BYTES: usize = 128;
     let payload = match &write.payload {
         Payload::Bytes(bytes) => bytes.len(),
         Payload::Tombstone => 0,
     };
-    key.len() + payload + 128
+    key.len() + payload + OVERHEAD_BYTES
 }

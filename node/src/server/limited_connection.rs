@@ -13,8 +13,8 @@ use tokio::time::{Sleep, sleep};
 
 /// Connection state that is available to each request.
 pub(super) trait ClientState: Unpin {
-    /// Returns whether the connection must close because other clients need its memory. If not, its task is woken when that
-    /// changes.
+    /// Returns whether the connection is *evicted*: it must close because other clients need the memory that it uses. If it is
+    /// not evicted yet, the calling task is woken on eviction.
     fn is_evicted(&self, _: &Context<'_>) -> bool {
         false
     }
@@ -22,31 +22,35 @@ pub(super) trait ClientState: Unpin {
 
 impl ClientState for () {}
 
-/// A connection that is closed when its slot in the limiter or its memory is needed, or if it does not authenticate in time.
+/// A connection that fails its reads and writes, so that the server closes it, in three cases:
+///
+/// * It does not authenticate in time.
+/// * It has not authenticated yet, and the limiter gives its permit to a newer connection.
+/// * It is evicted, because other clients need its memory.
 pub(super) struct LimitedConnection<T> {
     io: BoxedIo,
     permit: Arc<ConnectionPermit>,
     /// Connection state that is available to each request.
     pub(super) client: T,
-    /// The authentication deadline, or `None` after authentication.
+    /// The authentication deadline, or `None` after authentication. The limiter aborts this timer to take the permit away.
     login_deadline: Option<Pin<Box<Abortable<Sleep>>>>,
 }
 
 impl<T: ClientState> LimitedConnection<T> {
-    /// Acquires a slot for a connection. If there is none, closes the connection and returns `None`.
+    /// Acquires a permit for a connection. If authenticated connections hold all permits, closes the connection and returns `None`.
     pub(super) fn new(
         io: BoxedIo,
         limiter: &Arc<ConnectionLimiter>,
         login_timeout: Duration,
-        client: impl FnOnce(&BoxedIo, &Arc<ConnectionPermit>) -> T,
+        create_state: impl FnOnce(&BoxedIo, &Arc<ConnectionPermit>) -> T,
     ) -> Option<Self> {
-        let (permit, registration) = limiter.try_acquire()?;
+        let (permit, abort_registration) = limiter.try_acquire()?;
         let permit = Arc::new(permit);
-        let login_deadline = Some(Box::pin(Abortable::new(sleep(login_timeout), registration)));
-        Some(Self { client: client(&io, &permit), io, permit, login_deadline })
+        let login_deadline = Some(Box::pin(Abortable::new(sleep(login_timeout), abort_registration)));
+        Some(Self { client: create_state(&io, &permit), io, permit, login_deadline })
     }
 
-    fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+    fn fail_if_must_close(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         if self.client.is_evicted(cx) {
             return Err(io::Error::new(io::ErrorKind::OutOfMemory, "the client was evicted"));
         }
@@ -63,14 +67,14 @@ impl<T: ClientState> LimitedConnection<T> {
 
 impl<T: ClientState> AsyncRead for LimitedConnection<T> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        self.check(cx)?;
+        self.fail_if_must_close(cx)?;
         Pin::new(&mut self.io).poll_read(cx, buf)
     }
 }
 
 impl<T: ClientState> AsyncWrite for LimitedConnection<T> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        self.check(cx)?;
+        self.fail_if_must_close(cx)?;
         Pin::new(&mut self.io).poll_write(cx, buf)
     }
 
@@ -87,7 +91,7 @@ impl<T: ClientState> AsyncWrite for LimitedConnection<T> {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.check(cx)?;
+        self.fail_if_must_close(cx)?;
         Pin::new(&mut self.io).poll_write_vectored(cx, bufs)
     }
 

@@ -1,4 +1,4 @@
-//! The node's Prometheus metrics, including those of its front ends.
+//! The node's Prometheus metrics, including those of its *front ends*: the RESP and gRPC servers for clients.
 
 use annulus_redis::clients::metrics::FrontEndMetrics;
 use prometheus_client::registry::Registry;
@@ -13,7 +13,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Adds the front ends' metrics to those already in `registry`.
+    /// Adds the front ends' metrics to the metrics that are already in `registry`.
     #[must_use]
     pub fn new(client_metrics: Arc<FrontEndMetrics>, mut registry: Registry) -> Self {
         registry.register_collector(Box::new(client_metrics.clone()));

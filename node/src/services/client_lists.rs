@@ -13,6 +13,7 @@ use std::sync::Arc;
 pub(crate) struct ClientLists {
     ring: Arc<RingState>,
     peers: Arc<Peers>,
+    /// Provides access to this node's client connections.
     broker: Arc<Broker>,
 }
 
@@ -21,14 +22,18 @@ impl ClientLists {
         Self { ring: parts.ring.clone(), peers: parts.peers.clone(), broker: parts.broker.clone() }
     }
 
-    /// Returns the CLIENT LIST of each peer that responds in time. Empty for a cluster client, which queries every node itself.
+    /// Returns the `CLIENT LIST` output of each peer that responds in time. `filter` holds the command's arguments, and `client` is
+    /// the address of its sender.
+    ///
+    /// Returns nothing for a *cluster client*: one that has requested the cluster topology from this node or from a peer. Such a
+    /// client queries every node itself.
     pub(crate) async fn list_peer_clients(&self, filter: &[Bytes], client: Option<IpAddr>) -> Vec<String> {
         if client.is_some_and(|client| self.broker.is_cluster_client(client)) {
             return Vec::new();
         }
         let client = client.map_or_else(String::new, |client| client.to_string());
         let request = Operation::ListClients(ListClients { filter: filter.to_vec(), client });
-        // Version 0.5.0 and earlier do not list their clients.
+        // Skip peers whose handshake (`hello`) shows that they do not support this request: version 0.5.0 and earlier.
         let responses = self.peers.broadcast_to(&request, |peer| peer.hello().supports_list_clients).await;
         let mut lists = Vec::new();
         for response in responses {
@@ -42,11 +47,12 @@ impl ClientLists {
     }
 
     /// Lists this node's client connections for a peer.
-    pub(crate) fn handle_list_clients(&self, asked: &ListClients) -> reply::Result {
-        let is_cluster_client = asked.client.parse().is_ok_and(|client| self.broker.is_cluster_client(client));
-        let member = self.ring.with_current(|installed| installed.me).flatten().map_or(0, |me| me.0);
+    pub(crate) fn handle_list_clients(&self, request: &ListClients) -> reply::Result {
+        let is_cluster_client = request.client.parse().is_ok_and(|client| self.broker.is_cluster_client(client));
+        // This node's index in the ring offsets the listed client IDs, so that they differ from those of other nodes.
+        let member_index = self.ring.with_current(|installed| installed.me).flatten().map_or(0, |me| me.0);
         reply::Result::Clients(ClientList {
-            lines: self.broker.list_clients(&asked.filter, member),
+            lines: self.broker.list_clients(&request.filter, member_index),
             is_cluster_client,
         })
     }

@@ -1,5 +1,7 @@
-//! The services of a node other than reads, writes and transactions. Each is one type, which holds only the components that it
-//! uses. Most both send requests to peers and handle the peers' requests (`handle_*`).
+//! A node's services other than reads, writes and transactions, such as Pub/Sub, `DBSIZE` and `CLIENT LIST`.
+//!
+//! Each service is one struct, which holds only the parts of the node that it uses. Most services have two sides: they send requests
+//! to other nodes, and they answer such requests in their `handle_*` methods.
 
 mod bulk;
 mod client_lists;

@@ -25,15 +25,18 @@ pub trait ClusterStatistics: KeyValue {
     async fn node_statistics(&self) -> Vec<NodeStatistics>;
 }
 
-/// Reports the statistics of this node, and collects those of the other nodes.
+/// The components of this node from which its statistics are read.
 pub(crate) struct Statistics {
     name: String,
     started: Instant,
     ring: Arc<RingState>,
     replica: Arc<Replica>,
     peers: Arc<Peers>,
+    /// Copies partitions to this node during a rebalance.
     copier: Arc<PartitionCopier>,
+    /// Garbage-collects deleted and expired keys.
     collector: Arc<Collector>,
+    /// Evicts keys in cache mode.
     evictor: Arc<Evictor>,
     key_counter: Arc<KeyCounter>,
 }
@@ -66,7 +69,9 @@ impl Statistics {
     fn local_statistics(&self) -> NodeStatistics {
         let Overview { incarnation, bytes, hints, moved_bytes, disk_bytes_free, disk_bytes_total, .. } =
             self.overview();
+        // The incarnation is the UUID of this node's data directory, and identifies the node in the ring.
         let (incarnation, keys) = (uuid_bytes(incarnation), self.key_counter.keys_owned());
+        // Only `handle_request` fills in this field.
         let keys_including_unreachable = None;
         NodeStatistics {
             incarnation,
@@ -81,6 +86,9 @@ impl Statistics {
     }
 
     /// Returns this node's statistics in reply to a peer's `GetStatistics` request.
+    ///
+    /// The request lists the members that the peer cannot reach. `keys_including_unreachable` counts the keys for which this node
+    /// is the first reachable replica, so that the sum over the reachable nodes counts each key once.
     pub(crate) async fn handle_request(&self, request: &GetStatistics) -> reply::Result {
         let down =
             request.unreachable.iter().filter_map(|&member| u16::try_from(member).ok().map(MemberIndex)).collect();
@@ -88,9 +96,9 @@ impl Statistics {
         reply::Result::Statistics(NodeStatistics { keys_including_unreachable, ..self.local_statistics() })
     }
 
-    /// Returns the statistics for `INFO`. The metrics, the ring's web page and the status for the operator also use them.
+    /// Returns the statistics for `INFO`. The metrics, the ring's web page and the status that the operator polls also use them.
     pub(crate) fn overview(&self) -> Overview {
-        let installed = self.ring.load();
+        let installed_ring = self.ring.load();
         let stored = self.replica.counters().total();
         let (hints, hint_bytes) = self.replica.hints.usage();
         let copy_progress = self.copier.progress();
@@ -99,7 +107,7 @@ impl Statistics {
         Overview {
             incarnation: self.ring.incarnation(),
             name: self.name.clone(),
-            epoch: installed.as_ref().map_or(0, |installed| installed.view.epoch()),
+            epoch: installed_ring.as_ref().map_or(0, |ring| ring.view.epoch()),
             keys: stored.live,
             databases: self.replica.keys_by_database(&stored),
             bytes: stored.bytes,
@@ -109,15 +117,16 @@ impl Statistics {
             moved_bytes: copy_progress.moved_since_start,
             expired: self.collector.stats().expired,
             evicted: self.evictor.evicted(),
-            ready: installed.is_some_and(|installed| installed.me.is_some()) && self.has_enough_peers(),
+            // `me` is `None` unless this node is a member of the ring.
+            ready: installed_ring.is_some_and(|ring| ring.me.is_some()) && self.has_enough_peers(),
             unreachable: down.map(|peer| peer.name().to_owned()).collect(),
             disk_bytes_free: disk.bytes_free,
             disk_bytes_total: disk.bytes_total,
         }
     }
 
-    /// Whether this node has connected to half of its peers, or has stopped waiting for them. Until then, it is not ready for
-    /// clients.
+    /// Whether this node has connected to at least half of its peers, or `STARTUP_PEER_WAIT_MAX` has passed since it started. Until
+    /// then, it is not ready for clients.
     fn has_enough_peers(&self) -> bool {
         let peers = self.peers.all();
         let connected = peers.iter().filter(|peer| peer.is_up()).count();

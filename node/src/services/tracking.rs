@@ -1,8 +1,10 @@
-//! `CLIENT TRACKING ON BCAST` across nodes: every replica reports its changed keys to the nodes that have such clients.
+//! Implements `CLIENT TRACKING ON BCAST` across nodes. A node with tracking clients subscribes to all nodes, including itself, and
+//! each node periodically sends its subscribers a *report* of the keys that have changed on it. Nodes are identified by their
+//! *incarnation*, the UUID of their data directory.
 //!
-//! A write is on w replicas, so a node may safely miss the reports from fewer than w of them. After any larger gap, it
-//! invalidates its clients' entire caches. The sender detects a lost report, and the receiver detects that it has lost contact,
-//! as in a pause or a network partition.
+//! A write is stored on w replicas (the write quorum), so a subscriber may safely miss the reports of up to w − 1 of them. If it may
+//! have missed a change (a *gap*), it invalidates its clients' entire caches. Gaps are detected in two ways: the sender notices that
+//! a report was not acknowledged, or the subscriber loses contact with w replicas of a partition, as in a pause or network failure.
 
 use crate::parts::NodeParts;
 use crate::peers::{Peer, PeerResult, Peers, failure_reply};
@@ -21,21 +23,27 @@ use uuid::Uuid;
 
 /// Interval between reports, and between renewals of a subscription. A change is reported after one to two intervals.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
-/// A peer that has not confirmed a renewal for this long is out of contact. The subscription itself lasts longer.
+/// A peer that has not confirmed a renewal for this long is out of contact. This is shorter than the lifetime of a subscription.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of the keys in one report, in bytes.
 const REPORT_BYTES_MAX: usize = 1 << 20;
+/// The key to pass to `Peer::send` for a request that is not about one key.
+const NO_KEY: Bytes = Bytes::new();
+/// The epoch to pass to `Peer::send` for a request that the peer may execute with any version of the ring.
+const ANY_EPOCH: u64 = 0;
 
 /// Exchanges changed keys with the other nodes, to invalidate the caches of tracking clients.
 pub(crate) struct Tracking {
     ring: Arc<RingState>,
     replica: Arc<Replica>,
     peers: Arc<Peers>,
+    /// Delivers pub/sub and invalidation messages to this node's clients.
     broker: Arc<Broker>,
 }
 
 /// This node's subscriptions to the changes of its peers.
 struct Subscriptions {
+    /// When this node started to subscribe.
     since: Instant,
     /// For each peer, the send time of the last renewal that it confirmed.
     confirmed: Arc<Mutex<HashMap<Uuid, Instant>>>,
@@ -53,7 +61,7 @@ impl Tracking {
         }
     }
 
-    /// Reports the keys that change on this node, and subscribes to those of other nodes while clients need them.
+    /// Reports the keys that change on this node, and subscribes to the changes of other nodes while it has tracking clients.
     pub(crate) async fn exchange_changes(self: Arc<Self>) {
         let (broker, mut subscriptions) = (&self.broker, None);
         let mut interval = tokio::time::interval(REPORT_INTERVAL);
@@ -70,6 +78,7 @@ impl Tracking {
             }
             if is_tick {
                 if subscriptions.as_mut().is_some_and(|subscriptions| subscriptions.check_for_gap(&self)) {
+                    // `None` invalidates all keys.
                     broker.invalidate(None);
                 }
                 self.report_changes();
@@ -86,7 +95,8 @@ impl Tracking {
         }
     }
 
-    /// Starts or renews the subscription of another node. It is not confirmed while reports cannot be delivered to that node.
+    /// Starts or renews the subscription of another node. Replies with a failure if a report to that node was lost, so that the node
+    /// counts this one as out of contact. `Stored` is the generic reply for success.
     pub(crate) fn handle_subscribe(&self, node: Uuid) -> reply::Result {
         match self.replica.change_tracker.subscribe(node, self.replica.now_ms()) {
             true => reply::Result::Stored(Stored::default()),
@@ -100,7 +110,8 @@ impl Tracking {
     }
 
     fn report_changes(&self) {
-        let (nodes, changed) = self.replica.change_tracker.rotate(self.replica.now_ms());
+        // `rotate` starts a new interval, and returns the changes that are due. `any` means that any key may have changed.
+        let (subscribers, changed) = self.replica.change_tracker.rotate(self.replica.now_ms());
         let mut messages = vec![Changed { keys: Vec::new(), any: changed.any }];
         let mut bytes = 0;
         for key in changed.keys {
@@ -115,7 +126,7 @@ impl Tracking {
         }
         messages.retain(|message| message.any || !message.keys.is_empty());
         let invalidate_all = [Changed { keys: Vec::new(), any: true }];
-        for node in nodes {
+        for node in subscribers {
             let messages =
                 if self.replica.change_tracker.take_gap(node) { &invalidate_all[..] } else { &messages };
             match self.peers.by_incarnation(node) {
@@ -130,7 +141,7 @@ impl Tracking {
 
     fn send_changes(&self, peer: &Arc<Peer>, message: &Changed) {
         let (replica, node) = (self.replica.clone(), peer.incarnation());
-        let sent = peer.send(Bytes::new(), 0, Operation::Changed(message.clone()), move |response| {
+        let sent = peer.send(NO_KEY, ANY_EPOCH, Operation::Changed(message.clone()), move |response| {
             if !is_confirmed(&response) {
                 replica.change_tracker.mark_gap(node);
             }
@@ -162,7 +173,7 @@ impl Subscriptions {
         for peer in tracking.peers.all().iter().filter(|peer| supports_tracking(peer)) {
             let (confirmed, node) = (self.confirmed.clone(), peer.incarnation());
             let _ =
-                peer.send(Bytes::new(), 0, Operation::SubscribeToChanges(uuid_bytes(own_id)), move |response| {
+                peer.send(NO_KEY, ANY_EPOCH, Operation::SubscribeToChanges(uuid_bytes(own_id)), move |response| {
                     if is_confirmed(&response) {
                         confirmed.lock().insert(node, now);
                     }
@@ -180,9 +191,11 @@ impl Subscriptions {
         let out_of_contact: Vec<_> = out_of_contact.map(|peer| peer.index).collect();
         let has_gap = self.since.elapsed() >= CONTACT_TIMEOUT
             && ring.partitions.iter().any(|placement| {
-                let (list, (_, w)) = (&placement.preference, ring.quorums.for_list(placement.preference.len()));
-                list.iter().filter(|member| out_of_contact.contains(member)).count() >= w.max(1)
+                let (replicas, (_, w)) =
+                    (&placement.preference, ring.quorums.for_list(placement.preference.len()));
+                replicas.iter().filter(|member| out_of_contact.contains(member)).count() >= w.max(1)
             });
+        // A gap at the previous check counts too, because it may have continued for part of the interval since then.
         std::mem::replace(&mut self.had_gap, has_gap) || has_gap
     }
 }

@@ -1,5 +1,9 @@
-//! Wait queues for blocked clients of any node. The first reachable replica of a key maintains its queue. That replica
-//! also leads the key's transactions, so it is the first to know when items are added or removed.
+//! Wait queues for clients that are blocked in commands such as `BLPOP`, on any node. The first reachable replica of a key is the
+//! *owner* of the key's queue. The owner also leads the key's transactions, so it is the first to know when items are added or
+//! removed.
+//!
+//! Clients also queue here for a *slot lock*: an advisory lock on a hash slot. A client is identified by its number and by its
+//! node's *incarnation*, the UUID of that node's data directory.
 
 use crate::coordinator::{Coordinator, preference_list};
 use crate::parts::NodeParts;
@@ -20,7 +24,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use uuid::Uuid;
 
-/// Adds blocked clients to the wait queues of their keys, and wakes them in order.
+/// The `placement_epoch` of peer requests that do not depend on a particular version of the preference lists.
+const NO_PLACEMENT_EPOCH: u64 = 0;
+
+/// Adds blocked clients to the wait queues of their keys, and wakes them in order. The queues that this node owns are stored in
+/// `replica.wait_queues`.
 pub(crate) struct WaitQueues {
     ring: Arc<RingState>,
     replica: Arc<Replica>,
@@ -42,8 +50,10 @@ impl WaitQueues {
     pub(crate) async fn wake_blocked_clients(self: Arc<Self>) {
         let replica = &self.replica;
         loop {
+            // `next_due` waits until some queues may have a client to wake.
             for awaited in replica.wait_queues.next_due(|| replica.now_ms()).await {
                 let now_ms = replica.now_ms();
+                // `version` changes with the key's value, so that clients are not woken again for a value that they could not use.
                 let (available, version) = if awaited.is_slot_lock() {
                     // Only one client at a time can hold the lock of a hash slot.
                     (usize::from(!replica.wait_queues.is_slot_lock_held(&awaited, now_ms)), now_ms)
@@ -67,25 +77,28 @@ impl WaitQueues {
         if node == self.ring.incarnation() {
             self.replica.wait_queues.wake_client(number);
         } else if let Some(peer) = self.peers.by_incarnation(node) {
-            let _ = peer.send(Bytes::new(), 0, Operation::WakeClient(number), drop);
+            let (no_key, on_reply) = (Bytes::new(), drop);
+            let _ = peer.send(no_key, NO_PLACEMENT_EPOCH, Operation::WakeClient(number), on_reply);
         }
     }
 
-    /// Adds a client to wait queues, and returns a future that completes when the client is woken. Returns `None` if no node can
-    /// maintain one of the queues.
+    /// Adds a client to wait queues, and returns a future that completes when the client is woken. Returns `None` if any of the
+    /// queues has no usable owner.
     pub(crate) fn join(&self, awaited: &[AwaitedKey], position: WaitPosition) -> Option<BoxFuture<'static, ()>> {
         let woken = self.replica.wait_queues.register_client(position.number);
-        self.notify_queue_owners(awaited, position, false).then(|| woken.map(drop).boxed())
+        let is_leaving = false;
+        self.notify_queue_owners(awaited, position, is_leaving).then(|| woken.map(drop).boxed())
     }
 
     /// Removes a client from its wait queues.
     pub(crate) fn leave(&self, awaited: &[AwaitedKey], position: WaitPosition) {
         self.replica.wait_queues.unregister_client(position.number);
-        self.notify_queue_owners(awaited, position, true);
+        let is_leaving = true;
+        self.notify_queue_owners(awaited, position, is_leaving);
     }
 
-    /// Notifies the nodes that maintain the queues that a client is waiting or, with `is_leaving`, has stopped waiting. Returns
-    /// whether every queue has such a node.
+    /// Notifies the owner of each queue that a client is waiting or, with `is_leaving`, has stopped waiting. Returns whether all the
+    /// notifications could be sent.
     fn notify_queue_owners(&self, awaited: &[AwaitedKey], position: WaitPosition, is_leaving: bool) -> bool {
         let Some(installed) = self.ring.load() else { return false };
         let peer = |member: MemberIndex| self.peers.by_index(member).filter(|peer| peer.is_up());
@@ -101,21 +114,23 @@ impl WaitQueues {
         by_owner.into_iter().all(|(owner, keys)| {
             let wait = Wait { keys, since_ms, node: node.clone(), number, is_leaving };
             match peer(owner) {
+                // The owner is this node.
                 None => self.handle_wait(&wait).is_some(),
-                // Version 0.3.0 and earlier have no wait queues, and version 0.4.0 has no slot locks.
+                // Version 0.3.0 and earlier have no wait queues, and version 0.4.0 has no slot locks. `hello` is the peer's
+                // handshake.
                 Some(peer)
                     if !peer.hello().supports_wait_queues
                         || (is_slot_lock && !peer.hello().supports_slot_locks) =>
                 {
                     false
                 }
-                Some(peer) => peer.send(Bytes::new(), 0, Operation::Wait(wait), drop).is_ok(),
+                Some(peer) => peer.send(Bytes::new(), NO_PLACEMENT_EPOCH, Operation::Wait(wait), drop).is_ok(),
             }
         })
     }
 
-    /// Updates this node's wait queues for a local or remote client. If another replica leads a slot in place of this node, the
-    /// update is forwarded to it.
+    /// Updates this node's wait queues for a local or remote client. While this node's disk is full, the next replica leads its slots,
+    /// so updates for their keys are forwarded to that replica. Returns `None` if the request has an invalid node ID.
     pub(crate) fn handle_wait(&self, wait: &Wait) -> Option<reply::Result> {
         let Wait { keys, since_ms, node, number, is_leaving } = wait;
         let awaited = keys.iter().cloned().map(|wait::Key { key, condition }| AwaitedKey { key, condition });
@@ -139,6 +154,6 @@ impl WaitQueues {
             next.and_then(|next| self.peers.by_index(next)).filter(|next| next.hello().supports_wait_queues);
         let AwaitedKey { key, condition } = awaited.clone();
         let wait = || Wait { keys: vec![wait::Key { key, condition }], ..wait.clone() };
-        next.is_some_and(|next| next.send(Bytes::new(), 0, Operation::Wait(wait()), drop).is_ok())
+        next.is_some_and(|next| next.send(Bytes::new(), NO_PLACEMENT_EPOCH, Operation::Wait(wait()), drop).is_ok())
     }
 }

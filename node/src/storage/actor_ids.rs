@@ -1,5 +1,6 @@
-//! Allocates *births*: the numbers that distinguish the actors of one data directory. An actor ID consists of an incarnation and
-//! a birth.
+//! Allocates the IDs of *actors*, the writers in version vectors. A node starts a new actor whenever it cannot trust its local
+//! state of a key. An actor ID consists of the node's *incarnation*, which identifies its data directory, and a *birth*: a number
+//! that is unique within that directory. The high bits of a birth are its *series*, and the low bits are a counter.
 
 use annulus_engine::{Change, Engine, EngineError, Keyspace};
 use bytes::Bytes;
@@ -10,32 +11,39 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Number of low bits of a birth that hold its counter within a series.
 const COUNTER_BITS: u32 = 31;
 
-const SERIES_KEY: &[u8] = b"births";
+/// Prefix of the keys that record each reserved series, except monotonic series.
+const SERIES_KEY_PREFIX: &[u8] = b"births";
 
-/// The first monotonic series. The most recently reserved monotonic series is stored under `MONOTONIC_SERIES_KEY`.
+/// The first *monotonic* series. Such series are derived from the clock, and lower series from a random number.
 const MONOTONIC_SERIES_MIN: u64 = (1 << 32) + 1;
+/// The key under which the most recently reserved monotonic series is stored.
 const MONOTONIC_SERIES_KEY: &[u8] = b"growing-births";
-/// Upper limit for the clock's seconds, reached in the year 2104. It leaves series for many more starts, even if a clock is far
-/// ahead.
+/// Upper limit for the Unix time from which a monotonic series is derived, reached at the end of 2103. Even if a clock is far
+/// ahead, about 2²⁶ series remain for later process starts.
 const SECONDS_MAX: u64 = (1 << 32) - (1 << 26);
 
 /// Allocates births: 64-bit numbers that increase while the process runs, and are never issued twice.
 ///
-/// A birth consists of a series (33 bits) and a counter (31 bits). Every start reserves an unused series: the first free one at
-/// or above a random 32-bit number. The reservation is durable before the first birth is issued, so births do not repeat across
-/// restarts and crashes. If a volume is rolled back to an older copy, the reservations made since are lost, and a start reuses
-/// each of them with a probability of only 2⁻³². When a series is exhausted, the next free one is reserved.
+/// A birth consists of a series (33 bits) and a counter (31 bits). At startup, the process reserves the first unused series
+/// above a random 32-bit number. The reservation is durable before the first birth is issued, so births do not repeat across
+/// restarts and crashes. When a series is exhausted, the next unused series is reserved.
 ///
-/// Once all nodes support it, births also [increase](ActorIds::enable_monotonic) across restarts. Such a *monotonic* series is
-/// 2³² plus the Unix time in seconds, or the previous series plus one if that is higher.
+/// Rolling a volume back to an older copy loses the later reservations. A new process then picks a given lost series with a
+/// probability of only 2⁻³².
+///
+/// After [`enable_monotonic`](ActorIds::enable_monotonic), births also increase across restarts. A node calls it once all nodes
+/// support monotonic series. The series is then `MONOTONIC_SERIES_MIN` plus the Unix time in seconds, but always higher than the
+/// previous monotonic series.
 pub struct ActorIds {
     engine: Arc<dyn Engine>,
+    /// `COUNTER_BITS`, or fewer in tests.
     counter_bits: u32,
+    /// The next birth to issue.
     next: AtomicU64,
-    /// The current series, which is the last element of `series`.
+    /// The current series, which is the last element of `used_series`.
     current_series: AtomicU64,
     /// The series that this process has used, in order.
-    series: Mutex<Vec<u64>>,
+    used_series: Mutex<Vec<u64>>,
 }
 
 impl ActorIds {
@@ -55,7 +63,7 @@ impl ActorIds {
             counter_bits,
             next: AtomicU64::new(series << counter_bits),
             current_series: AtomicU64::new(series),
-            series: Mutex::new(vec![series]),
+            used_series: Mutex::new(vec![series]),
         })
     }
 
@@ -74,18 +82,18 @@ impl ActorIds {
     }
 
     /// Switches to a monotonic series: until the process exits, births are higher than any that was ever issued for this data
-    /// directory. Returns `false` if it had already switched.
+    /// directory. Returns `false` if this process had already switched.
     ///
     /// # Errors
     /// Fails if the engine fails. The current series then stays in use.
     pub fn enable_monotonic(&self, now_ms: u64) -> Result<bool, EngineError> {
-        let mut series = self.series.lock();
-        if series.last().is_some_and(|&last| last >= MONOTONIC_SERIES_MIN) {
+        let mut used_series = self.used_series.lock();
+        if used_series.last().is_some_and(|&last| last >= MONOTONIC_SERIES_MIN) {
             return Ok(false);
         }
         let monotonic =
             reserve_series(self.engine.as_ref(), MONOTONIC_SERIES_MIN + (now_ms / 1000).min(SECONDS_MAX))?;
-        self.switch_to(monotonic, &mut series);
+        self.switch_to(monotonic, &mut used_series);
         Ok(true)
     }
 
@@ -95,26 +103,27 @@ impl ActorIds {
         let series = birth >> self.counter_bits;
         let is_issued = birth < self.next.load(Ordering::Acquire);
         is_issued
-            && (series == self.current_series.load(Ordering::Acquire) || self.series.lock().contains(&series))
+            && (series == self.current_series.load(Ordering::Acquire) || self.used_series.lock().contains(&series))
     }
 
     /// Reserves the next series after the exhausted series `current`, unless another caller already has.
     fn reserve_series_after(&self, current: u64) {
-        let mut series = self.series.lock();
-        if series.last() != Some(&current) {
+        let mut used_series = self.used_series.lock();
+        if used_series.last() != Some(&current) {
             return;
         }
         let next_series = reserve_series(self.engine.as_ref(), current + 1).unwrap_or_else(|error| {
-            // Continuing is safe: the engine rejects commits, so no object with such a birth will be stored either.
+            // Continuing is safe: the engine is rejecting commits, so it will not store any object with a birth from the
+            // unreserved series.
             tracing::warn!(%error, "cannot reserve actor identifiers");
             current + 1
         });
-        self.switch_to(next_series, &mut series);
+        self.switch_to(next_series, &mut used_series);
     }
 
-    fn switch_to(&self, next_series: u64, series: &mut Vec<u64>) {
-        series.push(next_series);
-        // Use the maximum, so that numbers drawn concurrently are not issued again.
+    fn switch_to(&self, next_series: u64, used_series: &mut Vec<u64>) {
+        used_series.push(next_series);
+        // Use the maximum, so that births that other threads have taken meanwhile are not issued again.
         self.next.fetch_max(next_series << self.counter_bits, Ordering::AcqRel);
         self.current_series.store(next_series, Ordering::Release);
     }
@@ -143,7 +152,7 @@ fn reserve_series(engine: &dyn Engine, from: u64) -> Result<u64, EngineError> {
 }
 
 fn series_key(series: u64) -> Bytes {
-    let mut key = SERIES_KEY.to_vec();
+    let mut key = SERIES_KEY_PREFIX.to_vec();
     key.extend_from_slice(&series.to_be_bytes());
     Bytes::from(key)
 }
@@ -171,18 +180,20 @@ mod tests {
     #[test]
     fn exhausted_series_is_followed_by_an_unused_one() {
         let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
-        let other = ActorIds::open_with(engine.clone(), 10, 4).unwrap();
-        let actor_ids = ActorIds::open_with(engine.clone(), 9, 4).unwrap();
+        let counter_bits = 4;
+        // `other` reserves series 11 and `actor_ids` series 10, so `actor_ids` must skip 11.
+        let other = ActorIds::open_with(engine.clone(), 10, counter_bits).unwrap();
+        let actor_ids = ActorIds::open_with(engine.clone(), 9, counter_bits).unwrap();
         let mut last = 0;
         for _ in 0..100 {
             let birth = actor_ids.next();
             assert!(birth > last, "{birth} after {last}");
             assert!(actor_ids.is_from_this_process(birth) && !other.is_from_this_process(birth));
-            assert_ne!(birth >> 4, 11, "the other process has reserved this series");
+            assert_ne!(birth >> counter_bits, 11, "the other process has reserved this series");
             last = birth;
         }
-        assert!(!actor_ids.is_from_this_process(11 << 4));
-        let later = ActorIds::open_with(engine, 9, 4).unwrap();
+        assert!(!actor_ids.is_from_this_process(11 << counter_bits));
+        let later = ActorIds::open_with(engine, 9, counter_bits).unwrap();
         assert!(later.next() > last, "every series used is recorded");
     }
 
@@ -195,11 +206,11 @@ mod tests {
             .enumerate()
         {
             let actor_ids = ActorIds::open(engine.clone(), u32::MAX - start as u32).unwrap();
-            let random = actor_ids.next();
+            let random_birth = actor_ids.next();
             assert!(actor_ids.enable_monotonic(now_ms).unwrap() && !actor_ids.enable_monotonic(now_ms).unwrap());
             let birth = actor_ids.next();
-            assert!(birth > last.max(random), "{birth} at start {start}");
-            assert!(actor_ids.is_from_this_process(birth) && actor_ids.is_from_this_process(random));
+            assert!(birth > last.max(random_birth), "{birth} at start {start}");
+            assert!(actor_ids.is_from_this_process(birth) && actor_ids.is_from_this_process(random_birth));
             assert!(!actor_ids.is_from_this_process(last));
             last = actor_ids.next();
         }
@@ -211,7 +222,8 @@ mod tests {
 
     #[test]
     fn concurrent_threads_get_unique_births_across_series() {
-        let actor_ids = ActorIds::open_with(Arc::new(MemoryEngine::new()), 3, 6).unwrap();
+        let (random, counter_bits) = (3, 6);
+        let actor_ids = ActorIds::open_with(Arc::new(MemoryEngine::new()), random, counter_bits).unwrap();
         let drawn: Vec<u64> = std::thread::scope(|scope| {
             let draw = || (0..5_000).map(|_| actor_ids.next()).collect::<Vec<_>>();
             let threads: Vec<_> = (0..4).map(|_| scope.spawn(draw)).collect();
@@ -222,13 +234,13 @@ mod tests {
     }
 
     #[test]
-    fn births_survive_corrupt_series_records() {
+    fn births_are_unique_despite_corrupt_series_records() {
         annulus_fuzz::fuzz("births", |rng| {
             let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
             let random = rng.number() as u32;
             for _ in 0..rng.below(6) {
-                let near = series_key(u64::from(random) + rng.below(3) as u64);
-                let key = Bytes::from(annulus_fuzz::mutate(rng, &near, b"births"));
+                let nearby_key = series_key(u64::from(random) + rng.below(3) as u64);
+                let key = Bytes::from(annulus_fuzz::mutate(rng, &nearby_key, b"births"));
                 let value = rng.bytes(3).into();
                 if !key.is_empty() {
                     engine.commit(&[Change::Put { space: Keyspace::Meta, key, value }]).unwrap();

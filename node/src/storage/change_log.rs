@@ -1,6 +1,8 @@
-//! The keys of the change log. The log has one record per commit, which describes how the commit changes the node's counters and
-//! checksums. Each record is committed atomically with the changes that it describes. `replica/ledger.rs` encodes the records,
-//! and `replica/checkpoint.rs` replays them.
+//! Numbers the records of the change log, and builds their storage keys. At startup, the log restores the node's object counters and
+//! anti-entropy checksums without a scan of the data.
+//!
+//! The log has one record for each commit, which describes how the commit changes those counters and checksums. The record is written
+//! atomically with the commit. `replica/ledger.rs` encodes the records, and `replica/checkpoint.rs` replays them.
 
 use annulus_engine::{Change, Keyspace, ScanRange};
 use bytes::Bytes;
@@ -8,16 +10,16 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 const PREFIX: &[u8] = b"sums-log/";
 
-/// Assigns consecutive numbers to the log records of a committer.
+/// Assigns consecutive numbers to log records.
 #[derive(Debug, Default)]
 pub struct ChangeLog {
     /// Zero while the log is disabled.
     next_number: AtomicU64,
-    bytes: AtomicU64,
+    written_bytes: AtomicU64,
 }
 
 impl ChangeLog {
-    /// Enables the log. The next record gets `number`, or 1 if that is zero.
+    /// Enables the log. The next record gets `number`, or 1 if `number` is zero.
     pub fn start(&self, number: u64) {
         self.next_number.store(number.max(1), SeqCst);
     }
@@ -36,15 +38,16 @@ impl ChangeLog {
     /// Returns the total size of the records written since the node started.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.bytes.load(SeqCst)
+        self.written_bytes.load(SeqCst)
     }
 
-    /// Returns the change that stores `entries` as the next record, or `None` if there are no entries or the log is disabled.
-    pub(super) fn record(&self, entries: Vec<u8>) -> Option<Change> {
-        let next = |number| (number > 0 && !entries.is_empty()).then_some(number + 1);
+    /// Allocates the next number, and returns the engine write that stores `content` as that record. Returns `None` if `content`
+    /// is empty or the log is disabled.
+    pub(super) fn record(&self, content: Vec<u8>) -> Option<Change> {
+        let next = |number| (number > 0 && !content.is_empty()).then_some(number + 1);
         let key = Self::key(self.next_number.fetch_update(SeqCst, SeqCst, next).ok()?);
-        self.bytes.fetch_add(entries.len() as u64, SeqCst);
-        Some(Change::Put { space: Keyspace::Meta, key, value: entries.into() })
+        self.written_bytes.fetch_add(content.len() as u64, SeqCst);
+        Some(Change::Put { space: Keyspace::Meta, key, value: content.into() })
     }
 
     /// Returns the key range in [`Keyspace::Meta`] of the records from number `first` on.

@@ -6,18 +6,24 @@ use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
-/// The format that every release can read.
+/// The contents of the `format` file for data that every release can read.
 const FORMAT: &str = "annulus data 1";
-/// The format of a sharded store. Version 0.5.0 and earlier reject it, because they would not find the data in the shards.
+/// The contents of the `format` file once the storage engine has split its data into shards. Version 0.5.0 and earlier reject this
+/// format, because they would not find the data in the shards.
 const FORMAT_SHARDED: &str = "annulus data 2";
 /// Discarded data is moved to this directory before it is deleted.
 const TRASH_DIRECTORY: &str = "given-up";
 
 /// A data directory, which this process locks exclusively until the value is dropped.
 ///
-/// It contains `lock`, `format`, `incarnation`, `cluster` and `data`. `incarnation` is a UUID that identifies the contents of
-/// `data`, and changes only when they are discarded. `cluster` is the UID of the cluster that the directory has belonged to since
-/// its first start. `data` is the storage engine's directory.
+/// It contains:
+///
+/// * `data`: the storage engine's directory.
+/// * `incarnation`: a UUID that identifies the contents of `data`, and changes only when they are discarded. Other nodes treat a
+///   node with a new incarnation as a new member.
+/// * `cluster`: the UID of the cluster that the directory belongs to.
+/// * `format`: the version of the directory's layout.
+/// * `lock`: the file that is locked.
 #[derive(Debug)]
 pub struct DataDirectory {
     directory: PathBuf,
@@ -26,7 +32,7 @@ pub struct DataDirectory {
     _lock: File,
 }
 
-/// An error that makes a data directory unusable. Its data was not changed, unless the method that failed says otherwise.
+/// An error that makes a data directory unusable. The data is unchanged, unless the failed method documents otherwise.
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
     /// A file cannot be read or written.
@@ -78,7 +84,7 @@ impl DataDirectory {
         let path = directory.join("incarnation");
         let incarnation = match read(&path)? {
             Some(text) => Uuid::parse_str(&text).map_err(|_| DirectoryError::Corrupt { path })?,
-            // Existing data must not get a new incarnation, because its dots would then belong to another actor.
+            // Existing data must keep its incarnation, because its version vectors identify this node's writes by that UUID.
             None if directory.join("data").exists() => return Err(DirectoryError::Corrupt { path }),
             None => new_incarnation(&path)?,
         };
@@ -88,13 +94,13 @@ impl DataDirectory {
 
     /// Discards the data and assigns a new incarnation. The data must not be open.
     ///
-    /// If this is interrupted, the data is either intact, and must be discarded again, or completely gone.
+    /// An interruption never leaves part of the data. If the data is still there afterwards, call this method again.
     ///
     /// # Errors
     /// [`DirectoryError`]. The new incarnation may already have been stored.
     pub fn reset(&mut self) -> Result<(), DirectoryError> {
-        // Change the incarnation first. Old data under an incarnation that no other node knows is safe, but a known incarnation
-        // must never continue with less data.
+        // Change the incarnation before removing the data. A crash in between leaves the old data with a new incarnation, which is
+        // safe. In the opposite order, other nodes would still rely on the old incarnation for data that it no longer has.
         self.incarnation = new_incarnation(&self.directory.join("incarnation"))?;
         let (data, trash) = (self.data(), self.directory.join(TRASH_DIRECTORY));
         remove(&trash)?;
@@ -106,15 +112,16 @@ impl DataDirectory {
         write_durably(&self.directory.join("format"), FORMAT)
     }
 
-    /// Returns a callback for the engine that updates the `format` file, so that version 0.5.0 and earlier reject the directory.
+    /// Returns the callback that the engine runs before it splits its data into shards. The callback updates the `format` file, so
+    /// that version 0.5.0 and earlier reject the directory.
     #[must_use]
     pub fn before_split(&self) -> BeforeSplit {
         let path = self.directory.join("format");
-        let mark = move || match read(&path)? {
+        let mark_sharded = move || match read(&path)? {
             Some(found) if found == FORMAT_SHARDED => Ok(()),
             _ => write_durably(&path, FORMAT_SHARDED),
         };
-        Box::new(move || mark().map_err(std::io::Error::other))
+        Box::new(move || mark_sharded().map_err(std::io::Error::other))
     }
 
     /// Returns the incarnation, which identifies the data in the directory.
@@ -223,6 +230,7 @@ mod tests {
         assert_eq!((directory.incarnation(), directory.cluster().unwrap()), (incarnation, Some(cluster)));
     }
 
+    /// A directory is renewed by `reset`.
     #[test]
     fn renewed_directory_is_empty_and_has_a_new_incarnation() {
         let temp = tempfile::tempdir().unwrap();
@@ -232,7 +240,7 @@ mod tests {
         let before = directory.incarnation();
         fs::create_dir(directory.data()).unwrap();
         fs::write(directory.data().join("values"), "old").unwrap();
-        // Simulate the leftovers of an interrupted earlier attempt.
+        // Simulate the leftovers of an interrupted earlier reset.
         fs::create_dir(temp.path().join(TRASH_DIRECTORY)).unwrap();
         directory.reset().unwrap();
         let after = directory.incarnation();
@@ -264,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_split_store_has_a_new_format_until_the_directory_is_renewed() {
+    fn format_is_sharded_after_a_split_until_the_directory_is_reset() {
         let temp = tempfile::tempdir().unwrap();
         let format = || read(&temp.path().join("format")).unwrap().unwrap();
         DataDirectory::open(temp.path()).unwrap().before_split()().unwrap();

@@ -1,8 +1,9 @@
 //! Keeps runtime threads from blocking on the disk.
 //!
 //! Scans always run on other threads. For a single key, switching threads costs more than a read from the page cache, and the
-//! engine cannot tell in advance whether a read needs the disk. So reads are timed, and run inline while nearly all of them are
-//! fast. Otherwise requests *prefetch* their keys on other threads, which warms the caches for the inline read that follows.
+//! storage engine cannot tell in advance whether a read needs the disk. Single keys are therefore read on the calling thread, and
+//! a *score* tracks how many of these reads were slow recently. While the score is high, requests first *prefetch* their keys on
+//! other threads, so that the read on the calling thread finds them in a cache.
 
 use annulus_engine::{Engine, EngineError, Keyspace, Page, ScanRange};
 use bytes::Bytes;
@@ -17,7 +18,8 @@ const SLOW_READ: Duration = Duration::from_micros(200);
 /// A slow read adds this to the score, and a fast read subtracts 1. The score therefore rises if more than about 3% of reads are
 /// slow.
 const SLOW_READ_SCORE: u32 = 32;
-/// Keys are prefetched while the score is at least this. One slow read is not enough, because its thread may have been preempted.
+/// Keys are prefetched while the score is at least this. One slow read does not reach it, because that read may only have been
+/// preempted.
 const PREFETCH_SCORE: u32 = 48;
 const SCORE_MAX: u32 = 512;
 
@@ -26,15 +28,16 @@ const SCORE_MAX: u32 = 512;
 pub enum Work {
     /// Reads of single keys.
     Lookup,
-    /// Transactions that read pages of collections while they run. Each of their threads keeps a Lua interpreter.
+    /// Transactions that load parts of large collections while they run. Each thread of this pool keeps a Lua interpreter.
     Transaction,
     /// Reads of key ranges.
     Scan,
 }
 
-/// Minimum and maximum size of the lookup thread pool. Each thread uses up to 2 MiB, so the pool scales with memory: one thread
-/// per MiB of object cache.
-const LOOKUP_THREADS: (usize, usize) = (8, 64);
+/// Minimum size of the lookup thread pool. Each thread uses up to 2 MiB, so the pool scales with the node's memory: it has one
+/// thread per MiB of the cache for stored values (`object_cache_bytes`), up to `LOOKUP_THREADS_MAX`.
+const LOOKUP_THREADS_MIN: usize = 8;
+const LOOKUP_THREADS_MAX: usize = 64;
 /// Maximum number of threads for each other kind of [`Work`].
 const OTHER_THREADS_MAX: usize = 4;
 
@@ -45,7 +48,8 @@ pub struct Reader(Arc<Shared>);
 struct Shared {
     engine: Arc<dyn Engine>,
     score: AtomicU32,
-    /// One runtime for each kind of work, used only for its blocking pool. `None` if the engine is simulated.
+    /// One runtime for each kind of [`Work`], in the order of its variants. Only the blocking pools are used. `None` in simulation
+    /// tests, where the engine only reports how long a read would take.
     pools: Option<Vec<Runtime>>,
 }
 
@@ -62,7 +66,7 @@ impl Reader {
     /// # Errors
     /// Fails if a thread pool cannot be created.
     pub fn new(engine: Arc<dyn Engine>, object_cache_bytes: usize) -> Result<Self, EngineError> {
-        let lookups = (object_cache_bytes >> 20).clamp(LOOKUP_THREADS.0, LOOKUP_THREADS.1);
+        let lookups = (object_cache_bytes >> 20).clamp(LOOKUP_THREADS_MIN, LOOKUP_THREADS_MAX);
         let threads_max = [lookups, OTHER_THREADS_MAX, OTHER_THREADS_MAX];
         let pool =
             |threads| Builder::new_current_thread().max_blocking_threads(threads).thread_name("reader").build();
@@ -124,7 +128,7 @@ impl Reader {
         }
     }
 
-    /// Runs [`Engine::scan`] on another thread.
+    /// Runs [`Engine::scan`] on another thread, and returns one page of results.
     ///
     /// # Errors
     /// Fails if the engine cannot be read.

@@ -1,8 +1,8 @@
 //! Anti-entropy (Dynamo §4.7): each replica continuously pulls the data that it lacks from the other replicas of its partitions.
 //!
-//! Two replicas that were equal stay equal until one of them changes. The changed one then compares itself with the other, which
-//! costs one checksum, and the comparison also tells the other about the difference. Equal replicas that do not change therefore
-//! skip their comparisons.
+//! In each *pass*, a node compares one checksum with each *neighbour* (a member that shares partitions with it), and pulls if the
+//! checksums differ. It skips a neighbour if they last matched and its own checksum has not changed since. If the neighbour's data
+//! has changed, the neighbour starts a comparison itself, and its request tells this node about the difference.
 //!
 //! A node that was down starts to pull as soon as it returns. Other nodes do not pull from it while it catches up, because its
 //! data is old.
@@ -35,7 +35,7 @@ pub struct AntiEntropy {
     stats: Mutex<AntiEntropyStats>,
 }
 
-/// When a member was last found to be equal to this node, and the checksum that both had then.
+/// The last comparison in which a neighbour's checksum matched this node's.
 struct LastMatch {
     checksum: u64,
     at: Instant,
@@ -44,7 +44,8 @@ struct LastMatch {
 /// The result of a comparison.
 enum Comparison {
     Equal,
-    /// The checksums differed, but the pull found nothing new. The difference was only in-flight writes.
+    /// The checksums differed, but the pull found nothing new. This is attributed to in-flight writes, although the neighbour may
+    /// also lack data that this node has.
     InFlightWrites,
     /// This node lacked data, or the comparison failed.
     StaleOrFailed,
@@ -80,8 +81,9 @@ impl AntiEntropy {
         loop {
             tokio::time::sleep(interval).await;
             let started = Instant::now();
-            // Under load, some writes are always in flight. Back off, because searching for them would only add to the load.
-            interval = if self.run_pass(&mut last_matches).await {
+            let has_in_flight_writes = self.run_pass(&mut last_matches).await;
+            // Under load, some writes are always in flight. Back off, because searching for these writes only adds to the load.
+            interval = if has_in_flight_writes {
                 (interval * 2).min(INTERVAL_MAX.max(self.interval))
             } else {
                 self.interval
@@ -94,24 +96,29 @@ impl AntiEntropy {
     }
 
     /// Pulls once from every neighbour whose data may differ. Returns whether any of them differed only by in-flight writes.
+    /// `last_matches` is keyed by the neighbour's *incarnation*, the UUID of its data directory.
     async fn run_pass(&self, last_matches: &mut BTreeMap<Uuid, LastMatch>) -> bool {
-        let Some(installed) = self.puller.ring.load() else { return false };
+        let Some(ring) = self.puller.ring.load() else { return false };
+        // The neighbours whose own comparisons with this node have found a difference since the last pass.
         let differing = self.puller.take_differing();
-        last_matches.retain(|member, last| !differing.contains(member) && last.at.elapsed() < RECHECK_INTERVAL);
+        last_matches.retain(|id, last| !differing.contains(id) && last.at.elapsed() < RECHECK_INTERVAL);
         let mut has_in_flight_writes = false;
-        for (member, partitions) in installed.neighbours() {
+        for (member, partitions) in ring.neighbours() {
             let peer = self.puller.peers.by_index(member).filter(|peer| peer.is_up());
-            let Some(peer) = peer.map(|peer| peer.incarnation()).filter(|&peer| !self.puller.is_catching_up(peer))
+            let Some(incarnation) =
+                peer.map(|peer| peer.incarnation()).filter(|&id| !self.puller.is_catching_up(id))
             else {
                 continue;
             };
-            let checksum = combined_checksum(&self.puller.replica, &installed.view, partitions);
-            if last_matches.get(&peer).is_some_and(|last| last.checksum == checksum) {
+            let checksum = combined_checksum(&self.puller.replica, &ring.view, partitions);
+            if last_matches.get(&incarnation).is_some_and(|last| last.checksum == checksum) {
                 continue;
             }
-            last_matches.remove(&peer);
-            match self.sync_with(&installed, partitions, checksum, member).await {
-                Comparison::Equal => drop(last_matches.insert(peer, LastMatch { checksum, at: Instant::now() })),
+            last_matches.remove(&incarnation);
+            match self.sync_with(&ring, partitions, checksum, member).await {
+                Comparison::Equal => {
+                    last_matches.insert(incarnation, LastMatch { checksum, at: Instant::now() });
+                }
                 Comparison::InFlightWrites => has_in_flight_writes = true,
                 Comparison::StaleOrFailed => {}
             }
@@ -119,18 +126,18 @@ impl AntiEntropy {
         has_in_flight_writes
     }
 
-    /// Pulls the data that a member has and this node lacks. `checksum` covers the local data.
+    /// Pulls the data that a member has and this node lacks. `checksum` covers this node's data in `partitions`.
     async fn sync_with(
         &self,
-        installed: &InstalledRing,
+        ring: &InstalledRing,
         partitions: &[u32],
         checksum: u64,
         member: MemberIndex,
     ) -> Comparison {
         let pulled = Mutex::new(Pulled::default());
-        let outcome = self.compare_and_pull(installed, partitions, checksum, member, &pulled).await;
+        let outcome = self.compare_and_pull(ring, partitions, checksum, member, &pulled).await;
         let pulled = pulled.into_inner();
-        let name = installed.name(member);
+        let name = ring.name(member);
         if let Err(error) = &outcome {
             tracing::debug!(peer = name, %error, "anti-entropy failed");
         }
@@ -151,17 +158,19 @@ impl AntiEntropy {
     /// Compares checksums with a member, and pulls if they differ. Returns whether they were equal.
     async fn compare_and_pull(
         &self,
-        installed: &InstalledRing,
+        ring: &InstalledRing,
         partitions: &[u32],
         checksum: u64,
         member: MemberIndex,
         pulled: &Mutex<Pulled>,
     ) -> Result<bool, PullError> {
-        let view = &installed.view;
+        let view = &ring.view;
         if self.puller.is_equal(view, checksum, member).await? {
             return Ok(true);
         }
+        // A span is a range of Merkle tree leaves.
         let spans = partitions.iter().map(|&partition| Span::of_partition(view, partition)).collect();
+        // `Purpose::Data` marks the writes as new data, which a full disk rejects.
         self.puller.pull(view, spans, member, Purpose::Data, |more| *pulled.lock() += more).await?;
         Ok(false)
     }

@@ -1,6 +1,8 @@
-//! Copies partitions to a new replica (*filling*). The node pulls each partition from enough replicas that every write quorum (w)
-//! of the old list includes one of them, and then reports the partition as synced. When a list gets shorter, the remaining
-//! members also pull.
+//! Copies partitions to a new replica. While a partition moves from an old to a new preference list, it is *filling* until the
+//! members of the new list have copied it. The ring document assigns these moves, and each version of it has a number, its *epoch*.
+//!
+//! A new replica pulls each partition from enough replicas that every write quorum (w) of the old list includes one of them. It then
+//! reports the partition as synced. If the new list is shorter than the old one, the members that stay in it also pull.
 //!
 //! Progress is not persisted. A restarted node pulls again, which transfers only the data that still differs.
 
@@ -21,15 +23,17 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Maximum number of partitions with the same sources that are pulled as a group, and maximum number of concurrent groups.
+/// Maximum number of partitions with the same sources that are pulled as a group.
 const GROUP_PARTITIONS_MAX: usize = 16;
+/// Maximum number of groups that are pulled concurrently.
 const GROUPS_MAX: usize = 8;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// After this long without progress, the status names the member that copying waits for.
 const STALL_THRESHOLD: Duration = Duration::from_secs(5);
-/// How long a replica may take to recover the transactions of a partition, which makes the last transaction of each of its hash
-/// slots known to a quorum of the new replicas.
+/// How long an old replica may take to *recover* a partition: to make the last transaction of each of the partition's hash slots
+/// known to a quorum of the new list.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
+/// The key under which the counters of moved data are persisted.
 const MOVED_KEY: &[u8] = b"moved";
 
 /// A partition, and the epoch in which it started filling.
@@ -49,8 +53,9 @@ struct State {
     waiting_for: BTreeMap<u32, MemberIndex>,
     /// When data last arrived, a group last completed, or copying started.
     progress_at: Option<Instant>,
-    /// The data moved for the latest rebalancing target.
+    /// Bytes and items received in the latest rebalance.
     moved: Moved,
+    /// Bytes received since the process started.
     moved_since_start: u64,
     last_error: Option<String>,
 }
@@ -62,7 +67,7 @@ pub struct CopyProgress {
     pub synced: BTreeSet<Move>,
     /// Number of partitions that are being copied or are queued.
     pub copying: usize,
-    /// The data moved for the latest rebalancing target.
+    /// Bytes and items received in the latest rebalance.
     pub moved: Moved,
     /// Bytes received by moves since the process started.
     pub moved_since_start: u64,
@@ -72,20 +77,22 @@ pub struct CopyProgress {
 
 /// Partitions that are pulled together.
 struct Group {
+    /// The ring as it was when the group was formed.
     installed: Arc<InstalledRing>,
     moves: Vec<Move>,
     sources: Sources,
 }
 
-/// The members to pull from, in order, until `pulls_needed` of them have succeeded.
+/// The members to pull a partition from.
 #[derive(PartialEq, Eq)]
 struct Sources {
+    /// The old list without this node. Its members are tried in order, until `pulls_needed` pulls have succeeded.
     replicas: Vec<MemberIndex>,
     pulls_needed: usize,
     /// Number of replicas that must recover the partition's transactions.
     recoveries_needed: usize,
-    /// Additional members, which must all be pulled from. They are used if too many replicas have lost their data for the
-    /// remaining ones to have every write.
+    /// Additional members, which must all be pulled from. Empty unless so many old replicas have lost their data that a write may be
+    /// missing from all the remaining ones.
     extra: Vec<MemberIndex>,
 }
 
@@ -172,7 +179,8 @@ impl PartitionCopier {
     fn sources(&self, installed: &InstalledRing, partition: u32) -> Sources {
         let placement = installed.view.placement(partition);
         let mut replicas = placement.map(|placement| placement.preference.clone()).unwrap_or_default();
-        let w = installed.view.ring().quorums.for_list(replicas.len()).1;
+        let (_, w) = installed.view.ring().quorums.for_list(replicas.len());
+        // A member is *gone* if its data has been destroyed.
         let gone = replicas.iter().filter(|&&source| installed.view.ring().is_gone(source)).count();
         // A transaction's writes are on a majority, regardless of w.
         let majority = replicas.len() / 2 + 1;
@@ -191,14 +199,17 @@ impl PartitionCopier {
         let offset = partition as usize / GROUP_PARTITIONS_MAX + installed.me.map_or(0, |me| usize::from(me.0));
         let offset = offset % replicas.len().max(1);
         replicas.rotate_left(offset);
+        // Try reachable members first.
         replicas.sort_by_key(|&source| !self.puller.peers.by_index(source).is_some_and(|peer| peer.is_up()));
         let recoveries_needed = recoveries_needed.min(replicas.len());
         Sources { replicas, pulls_needed, recoveries_needed, extra }
     }
 
-    /// Returns the members that may have copied a partition before its replicas were lost: the other new replicas, and members
-    /// that an abandoned move may have made replicas. All new replicas are included, because reads must not use the new list
-    /// until all its members have the same data. Any other member that is down hands over its data when it returns.
+    /// Returns the members outside the old list that may have copied a partition before its old replicas lost their data.
+    ///
+    /// The other members of the new list are included even if they are down, because reads must not use that list until all its
+    /// members have the same data. Members of neither list may have data from an abandoned move. They are included only if they are
+    /// available; otherwise they hand over their data when they return.
     fn extra_sources(&self, installed: &InstalledRing, placement: Option<&Placement>) -> Vec<MemberIndex> {
         let is_available = |member: &Member| {
             let peer = self.puller.peers.by_incarnation(member.incarnation);
@@ -242,6 +253,7 @@ impl PartitionCopier {
         }
         let pull = |source| async move {
             self.state.lock().waiting_for.insert(first, source);
+            // A span is a range of a partition's Merkle tree. These spans cover whole partitions.
             let spans =
                 moves.iter().map(|(partition, _)| Span::of_partition(&installed.view, *partition)).collect();
             let pulled = self
@@ -253,18 +265,20 @@ impl PartitionCopier {
         for (members, needed) in [(replicas, *pulls_needed), (extra, extra.len())] {
             request_from_enough(members, needed, pull).await.map_err(|why| format!("partition {first}: {why}"))?;
         }
-        // Transaction records are not copied. Instead, the old replicas ensure that a quorum of the new list also knows the last
-        // transaction of each hash slot. Enough of them are asked that every quorum includes one.
+        // The Paxos state of the hash slots is not copied. Instead, the old replicas make the last transaction of each slot known to
+        // a quorum of the new list. Every majority of the old list includes one of the `recoveries_needed` replicas that are asked.
         let recovered =
             request_from_enough(replicas, *recoveries_needed, |source| self.request_recovery(moves, source));
         recovered.await.map_err(|why| format!("transactions: {why}"))?;
         self.persist_moved().await.map_err(|error| format!("partition {first}: {error}"))
     }
 
+    /// Asks `source` to recover the transactions of each partition: see [`RECOVERY_TIMEOUT`].
     async fn request_recovery(&self, moves: &[Move], source: MemberIndex) -> Result<(), String> {
         let peer = self.puller.peers.by_index(source).ok_or("a replica is not a peer of this node")?;
         for &(partition, placement_epoch) in moves {
-            let response = peer.request(Bytes::new(), placement_epoch, Operation::RecoverPartition(partition));
+            let no_key = Bytes::new();
+            let response = peer.request(no_key, placement_epoch, Operation::RecoverPartition(partition));
             match tokio::time::timeout(RECOVERY_TIMEOUT, response).await {
                 Ok(Ok(reply::Result::Stored(_))) => {}
                 Ok(Ok(reply::Result::Failure(failure))) => return Err(failure.message),
@@ -276,7 +290,7 @@ impl PartitionCopier {
         Ok(())
     }
 
-    /// Adds pulled data to the counters for the current rebalancing target.
+    /// Adds pulled data to the counters. `moved` is reset when a new rebalance starts, which gives the ring a new `target`.
     fn record_pulled(&self, pulled: Pulled) {
         let installed = self.puller.ring.load();
         let target = installed.as_ref().and_then(|installed| installed.view.ring().target.as_ref());

@@ -1,13 +1,12 @@
-//! Hands over *unlisted* data: local data of partitions whose preference lists do not include this node, for example after a
-//! move. The current replicas are asked to pull the data. It is then deleted locally, unless it has changed since they confirmed
-//! it.
+//! Hands over *unlisted* data: local data of partitions whose preference lists do not include this node, for example after a move.
+//! This node asks the current replicas to pull the data. When they confirm that they have it, this node deletes what has not changed
+//! since. A partition has two lists while it moves: the old one and the new one.
 //!
-//! The new replicas have copied a partition from enough of the old ones to get every write that was on w of them. But a write
-//! whose quorum included a hint is on fewer members of the old list. The leftover data here may therefore be one of the copies
-//! that the client was promised.
+//! The data cannot simply be deleted. The move copies every write that was on w of the old replicas. But if a hint counted towards a
+//! write's quorum, fewer old replicas have that write. The local copy may then be one of the w copies that the client was promised.
 //!
-//! A node that is leaving the ring deletes nothing: once all its data is confirmed, it releases its whole data directory. Until
-//! then, other nodes may copy from it, and it may be added back.
+//! A node that is leaving the ring deletes nothing, because other nodes may still copy from it, and it may be added back. Once all
+//! its data is confirmed, it *releases* its data directory: it marks the directory as no longer needed.
 
 use super::pull::Puller;
 use super::span::Span;
@@ -28,30 +27,34 @@ use std::time::Duration;
 
 /// Maximum number of partitions that are handed over concurrently.
 const CONCURRENCY_MAX: usize = 16;
-/// Maximum number of items, and of bytes, that are deleted in one batch.
+/// Maximum number of items that are scanned and deleted at a time.
 const PAGE_ITEMS_MAX: usize = 128;
+/// Maximum size of the items that are scanned and deleted at a time.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 /// While more than this percentage of the disk is free, unlisted data is left in place until all copying has finished.
 const DEFER_FREE_PERCENT: u64 = 10;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Timeout of the `Take` RPC, which asks a replica to pull a partition from this node.
 const TAKE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The task that hands over the local data of partitions that this node does not replicate.
 pub struct Handover {
+    /// Used only for its handles to the ring, the peers and the local replica store.
     puller: Arc<Puller>,
-    /// The confirmed partitions of a leaving node, as (partition count, partition, placement epoch). While a partition's lists do
-    /// not change, it receives no writes here. A confirmation no longer counts once one of the replicas has lost its data.
+    /// If this node is leaving, the partitions whose replicas have confirmed its data, as (partition count, partition, placement
+    /// epoch). The *placement epoch* is the ring epoch in which the partition's lists last changed. Until they change again, the
+    /// partition receives no writes here, so the confirmation stays valid. It is ignored once a replica has lost its data.
     confirmed: BTreeSet<(u32, u32, u64)>,
     last_failure: LastFailure,
 }
 
-/// The error of the last handover attempt. It is retried every second and usually fails for the same reason, which is logged only
-/// once.
+/// The reason why the last handover attempt failed. Handover is retried every second and usually fails for the same reason, so
+/// each reason is logged only once.
 #[derive(Default)]
 struct LastFailure(Option<String>);
 
 impl LastFailure {
-    /// Whether an attempt has failed for a different reason than the previous one.
+    /// Records the result of an attempt. Returns whether it failed for a different reason than the previous attempt.
     fn should_log(&mut self, error: Option<&HandoverError>) -> bool {
         let reason = error.map(|error| match error {
             HandoverError::TooFewConfirmed { reason, .. } => reason.clone(),
@@ -131,13 +134,14 @@ impl Handover {
         }
     }
 
-    /// Releases the data directory, unless it contains hints. They would be lost, because a released directory is wiped when the
-    /// node restarts on it.
+    /// Releases the data directory (`RingState::retire`), unless it contains hints. The hints would be lost, because a released
+    /// directory is wiped when the node restarts on it.
     async fn release(&self, installed: &InstalledRing) {
         let Puller { replica, ring, .. } = &*self.puller;
         // Hints that were accepted under an earlier ring may not have reached the disk yet.
         replica.grace_period().wait_for_in_flight().await;
-        if replica.hints.usage().0 == 0
+        let (hint_count, _) = replica.hints.usage();
+        if hint_count == 0
             && let Err(error) = ring.retire(installed.view.epoch()).await
         {
             tracing::warn!(%error, "cannot release the data directory yet");
@@ -153,26 +157,27 @@ impl Handover {
     ) -> Result<(), HandoverError> {
         let replica = &self.puller.replica;
         let span = Span::of_partition(&installed.view, partition);
-        // Read the checksums before the replicas pull, because later changes are not confirmed.
-        let mut sums: Vec<u64> = replica.leaves().checksums(span.leaves.clone()).collect();
+        // A *leaf* is a small token range with a checksum of its data, as in a Merkle tree. `span` lists the partition's leaves. Read
+        // their checksums before the replicas pull. `remove_leftover` then skips every leaf that has changed since.
+        let mut checksums: Vec<u64> = replica.leaves().checksums(span.leaves.clone()).collect();
         if !fault_injection::is_enabled(if is_leaving {
             "leaving-node-skips-handover"
         } else {
             "leftovers-dropped-without-handover"
         }) {
-            self.confirm(installed, partition, is_leaving).await?;
+            self.replicate_and_confirm(installed, partition, is_leaving).await?;
         }
         if is_leaving {
             return Ok(());
         }
-        let (first, last) = (leaf_tokens(span.leaves.start).0, leaf_tokens(span.leaves.end - 1).1);
-        let mut range = ScanRange::tokens(first, last);
+        let (first_token, last_token) = (leaf_tokens(span.leaves.start).0, leaf_tokens(span.leaves.end - 1).1);
+        let mut range = ScanRange::tokens(first_token, last_token);
         loop {
             let page = replica.reader().scan(Keyspace::Data, range.clone(), PAGE_ITEMS_MAX, PAGE_BYTES_MAX).await;
             let (page, mut removals) = (page.map_err(ReplicaError::from)?, Vec::new());
             replica.prefetch_stored(page.items.iter().map(|(key, _)| key.clone())).await;
             for (storage_key, _) in &page.items {
-                removals.extend(replica.remove_leftover(storage_key, span.leaves.start, &mut sums).await?);
+                removals.extend(replica.remove_leftover(storage_key, span.leaves.start, &mut checksums).await?);
             }
             for removal in removals {
                 removal.await?;
@@ -186,10 +191,10 @@ impl Handover {
         }
     }
 
-    /// Waits until at least w replicas have this node's data of a partition. Unless this node is leaving, so must every other
-    /// replica that is reachable and has disk space. Waiting for a full replica could deadlock, because it may be waiting for
-    /// this node in the same way.
-    async fn confirm(
+    /// Asks the reachable replicas of a partition to pull this node's data, and fails unless enough of them confirm. If this node is
+    /// leaving, w confirmations are enough. Otherwise every reachable replica must confirm too, unless its disk is full. Waiting for
+    /// a full replica could deadlock: that replica may itself be waiting for this node to accept its unlisted data.
+    async fn replicate_and_confirm(
         &self,
         installed: &InstalledRing,
         partition: u32,
@@ -197,7 +202,8 @@ impl Handover {
     ) -> Result<(), HandoverError> {
         let replicas = installed.view.placement(partition).map(|placement| placement.preference.clone());
         let replicas = replicas.unwrap_or_default();
-        let w = installed.view.ring().quorums.for_list(replicas.len()).1.min(replicas.len());
+        let (_, write_quorum) = installed.view.ring().quorums.for_list(replicas.len());
+        let w = write_quorum.min(replicas.len());
         let is_reachable = |&&member: &&MemberIndex| {
             let peer = self.puller.peers.by_index(member);
             !installed.view.ring().is_gone(member) && peer.is_some_and(|peer| peer.is_up())
@@ -226,6 +232,7 @@ impl Handover {
     ) -> Result<(), CallError> {
         let ring = &self.puller.ring;
         let (mut client, incarnation) = self.puller.peers.client(member).await?;
+        // An incarnation is the ID of a node's data directory. `incarnation` identifies the receiver.
         let [cluster, incarnation, sender] = [ring.cluster(), incarnation, ring.incarnation()].map(uuid_bytes);
         let placement_epoch = installed.view.placement_epoch_of(partition);
         let request = TakeRequest { cluster, incarnation, sender, partition, placement_epoch };
@@ -246,10 +253,11 @@ fn has_lost_replicas(installed: &InstalledRing, partition: u32) -> bool {
     placement.is_some_and(|placement| placement.preference.iter().any(is_gone))
 }
 
-/// Whether partitions are being copied to or from this node. Deleting costs a source as much CPU as copying does, and would slow
-/// down the new replicas.
+/// Whether partitions are being copied to or from this node. Handover is deferred meanwhile: deleting data costs this node as much
+/// CPU as sending it, and would slow down the copying.
 fn is_copying(installed: &InstalledRing) -> bool {
     let is_involved = |placement: &Placement| {
+        // `pending` is the second list of a moving partition. It is *filling* while its members copy the data.
         let is_filling = placement.pending.as_ref().is_some_and(|pending| pending.phase == Phase::Filling);
         is_filling && installed.me.is_some_and(|me| placement.contains(me))
     };
@@ -266,7 +274,7 @@ pub(crate) fn handover_backlog(installed: &InstalledRing, ring: &RingState, repl
     if ring.is_retired() { 0 } else { unlisted_partitions(installed, replica).len() }
 }
 
-/// Returns the partitions that have local data, although this node is in neither of their lists.
+/// Returns the partitions that have local data, although none of their preference lists includes this node.
 fn unlisted_partitions(installed: &InstalledRing, replica: &Replica) -> Vec<u32> {
     let counters = replica.counters();
     let is_listed = |partition: u32| {
@@ -291,16 +299,16 @@ mod tests {
     #[test]
     fn failure_is_logged_once_and_again_when_its_reason_changes() {
         let mut last = LastFailure::default();
-        let mut fails = |confirmed: usize, reason: &str| {
+        let mut logs_failure = |confirmed: usize, reason: &str| {
             last.should_log(Some(&HandoverError::TooFewConfirmed {
                 confirmed,
                 needed: 2,
                 reason: reason.to_owned(),
             }))
         };
-        assert!(fails(0, "the lists have changed"));
-        assert!(!fails(1, "the lists have changed"));
-        assert!(fails(1, "not connected"));
+        assert!(logs_failure(0, "the lists have changed"));
+        assert!(!logs_failure(1, "the lists have changed"));
+        assert!(logs_failure(1, "not connected"));
         assert!(!last.should_log(None), "the handover has succeeded");
         assert!(last.should_log(Some(&HandoverError::TooFewConfirmed {
             confirmed: 1,

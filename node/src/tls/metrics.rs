@@ -9,10 +9,10 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use std::fmt;
 use std::time::Duration;
 
-/// Certificates are renewed ten days before they expire, so less remaining time than this means that renewal has failed.
+/// The operator renews certificates ten days before they expire. If one expires within this period, its renewal has failed.
 const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Omits all keys.
+/// Prints no fields, so that private keys cannot appear in logs.
 impl fmt::Debug for Tls {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("Tls")
@@ -24,8 +24,12 @@ impl Collector for Tls {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
         let in_a_week =
             UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs()) + EXPIRY_WARNING_PERIOD);
-        let clients = self.clients.as_ref().is_some_and(|certificate| certificate.check(in_a_week).is_err());
-        let expiring = [self.credentials().identity.check(in_a_week).is_err(), clients];
+        // `self.clients` is the optional, separate certificate that this node presents to clients.
+        let expiring_for_clients =
+            self.clients.as_ref().is_some_and(|certificate| certificate.check(in_a_week).is_err());
+        let expiring_for_nodes = self.credentials().identity.check(in_a_week).is_err();
+        // In the same order as `reload_statuses`, which has one entry for each of the two certificates.
+        let expiring = [expiring_for_nodes, expiring_for_clients];
         let stale = self.reload_statuses.each_ref().map(|status| status.error.lock().is_some());
         let gauges = [
             ("annulus_certificate_expiring", "1 if the certificate in use expires within a week", expiring),

@@ -1,4 +1,7 @@
-//! TLS: mutual between the members of a cluster, and offered to clients on their usual ports.
+//! Mutual TLS on the *peer port*, which other nodes and the operator connect to, and server-side TLS on the client ports.
+//!
+//! A certificate for the peer port specifies the *role* of its holder: node or operator. Clients use the same ports with and without
+//! TLS.
 //!
 //! Connections are wrapped where they are opened and accepted, so the protocols on top are unaware of TLS.
 
@@ -30,11 +33,11 @@ use tokio_stream::wrappers::ReceiverStream;
 
 /// Timeout for a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent handshakes on the peer port. Beyond that, the oldest is aborted, because legitimate handshakes
-/// take only milliseconds.
+/// Maximum number of concurrent handshakes on the peer port. A new connection beyond this limit aborts the oldest handshake,
+/// which is unlikely to be legitimate: a legitimate handshake takes only milliseconds.
 const INCOMING_HANDSHAKES_MAX: usize = 256;
-/// Maximum number of concurrent outgoing handshakes. Each uses CPU time at both ends, so without a limit, all of them could time
-/// out when many members start together.
+/// Maximum number of concurrent outgoing handshakes. A handshake uses CPU time at both ends. Without a limit, all handshakes
+/// could time out when many nodes start together.
 const OUTGOING_HANDSHAKES_MAX: usize = 4;
 /// Interval between checks of the credentials directory for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
@@ -44,18 +47,19 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 pub struct CustomCertificate {
     /// Directory that contains the certificate.
     pub directory: PathBuf,
-    /// The server names for which it is presented, such as `*.example.com`. Clients that request another name get the node's own
-    /// certificate. If this is empty, it is presented for all names.
+    /// The server names for which the certificate is presented, such as `*.example.com`. Clients that request another name get the
+    /// node's own certificate. An empty list matches all names.
     pub names: Vec<String>,
 }
 
 /// This node's credentials and their reload status.
 pub struct Tls {
     credentials: ReloadableCredentials,
-    /// The certificate that clients get instead of this node's own, once a valid one has been loaded.
+    /// The [`CustomCertificate`], if one is configured. Until it has been loaded successfully, clients get the node's own certificate.
     clients: Option<ServerCertificate>,
-    /// See [`CustomCertificate`].
-    names: Arc<[String]>,
+    /// The server names for which the custom certificate is presented.
+    custom_names: Arc<[String]>,
+    /// For the node's own certificate and for the custom certificate, in that order.
     reload_statuses: [ReloadStatus; 2],
     /// Number of connections to the peer port whose handshake failed.
     refused_connections: Counter,
@@ -75,40 +79,40 @@ impl ReloadStatus {
     }
 
     fn record(&self, reloaded: Result<bool, PkiError>) {
-        let Self { audience, error: previous } = self;
+        let Self { audience, error: previous_error } = self;
         let error = reloaded.as_ref().err().map(ToString::to_string);
         if reloaded.is_ok_and(|changed| changed) {
             tracing::info!(shown_to = audience, "new certificate in use");
         }
-        let mut previous = previous.lock();
-        if let Some(error) = error.as_ref().filter(|_| previous.is_none()) {
+        let mut previous_error = previous_error.lock();
+        if let Some(error) = error.as_ref().filter(|_| previous_error.is_none()) {
             tracing::warn!(
                 shown_to = audience,
                 error,
                 "the new certificate cannot be used; keeping the previous one"
             );
         }
-        *previous = error;
+        *previous_error = error;
     }
 }
 
 impl Tls {
-    /// Reads this member's credentials from `directory`, and the certificate for clients if one is configured.
+    /// Reads this node's credentials from `directory`, and the custom certificate if one is configured.
     ///
     /// # Errors
-    /// Fails with [`PkiError`] if the member's credentials are unusable. An unusable certificate for clients is not an error:
-    /// clients get the member's own instead.
+    /// Fails with [`PkiError`] if the node's credentials are unusable. An unusable custom certificate is not an error: clients
+    /// get the node's own certificate instead.
     pub fn open(
         directory: PathBuf,
-        clients: Option<CustomCertificate>,
+        custom: Option<CustomCertificate>,
         cluster: &str,
     ) -> Result<Arc<Self>, PkiError> {
         let credentials = ReloadableCredentials::open(directory, cluster, UnixTime::now())?;
-        let (client_directory, names) = clients.map(|clients| (clients.directory, clients.names)).unzip();
+        let (custom_directory, names) = custom.map(|custom| (custom.directory, custom.names)).unzip();
         let tls = Self {
             credentials,
-            clients: client_directory.map(ServerCertificate::new),
-            names: names.unwrap_or_default().into(),
+            clients: custom_directory.map(ServerCertificate::new),
+            custom_names: names.unwrap_or_default().into(),
             reload_statuses: ["nodes", "clients"].map(ReloadStatus::new),
             refused_connections: Counter::default(),
         };
@@ -124,7 +128,7 @@ impl Tls {
         }
     }
 
-    /// Returns why a configured certificate is not in use, if that is the case.
+    /// Returns why the last reload of a certificate failed, or `None` if all reloads succeeded.
     #[must_use]
     pub fn error(&self) -> Option<String> {
         let errors = self.reload_statuses.iter().filter_map(|ReloadStatus { audience, error }| {
@@ -139,7 +143,7 @@ impl Tls {
         self.credentials().fingerprint()
     }
 
-    /// Returns the public keys that verify ring signatures.
+    /// Returns the public keys that verify the operator's signature on a ring.
     #[must_use]
     pub fn ring_keys(&self) -> RingKeys {
         self.credentials.current().ring_keys.clone()
@@ -160,7 +164,7 @@ impl Tls {
         connector(move || tls.credentials.current().mtls_client_config.clone(), connect)
     }
 
-    /// Yields the authenticated connections of other members, each with its role, until the returned stream is dropped.
+    /// Yields the authenticated connections to the peer port, each with the role of its certificate, until the returned stream is dropped.
     #[must_use]
     pub fn accept_members(self: &Arc<Self>, mut incoming: Incoming) -> Incoming {
         let tls = self.clone();
@@ -198,7 +202,7 @@ impl Tls {
         Box::pin(ReceiverStream::new(receiver))
     }
 
-    /// Accepts peers with a certificate of this cluster.
+    /// Performs the handshake on the peer port. Returns `None` unless the peer has a certificate of this cluster with a role.
     async fn accept_member(&self, io: BoxedIo) -> Option<io::Result<BoxedIo>> {
         let (credentials, addresses) = (self.credentials.current(), io.addresses());
         let acceptor = TlsAcceptor::from(credentials.mtls_server_config.clone());
@@ -216,7 +220,8 @@ impl Tls {
         None
     }
 
-    /// Uses TLS with clients that start a handshake. If TLS is required, other clients are sent `refusal` and disconnected.
+    /// Uses TLS with clients that start a handshake, unless `mode` disables TLS. If `mode` requires TLS, plaintext clients are sent
+    /// `refusal` and disconnected.
     #[must_use]
     pub fn accept_clients(
         self: &Arc<Self>,
@@ -230,20 +235,21 @@ impl Tls {
             ClientTls::Optional => None,
             ClientTls::Required => Some(refusal),
         };
-        let detect = move |io: BoxedIo| {
+        let detect_tls = move |io: BoxedIo| {
             let addresses = io.addresses();
             BoxedIo::with_addresses(ClientStream::new(io, tls.clone(), refusal), addresses)
         };
-        Box::pin(incoming.map(move |accepted| accepted.map(&detect)))
+        Box::pin(incoming.map(move |accepted| accepted.map(&detect_tls)))
     }
 
     /// Starts the handshake with a client.
     fn accept_client(&self, io: BoxedIo) -> client_stream::Handshake {
         let custom = self.clients.as_ref().and_then(ServerCertificate::configuration);
-        let (own, names) = (self.credentials().tls_server_config.clone(), self.names.clone());
+        let (own, names) = (self.credentials().tls_server_config.clone(), self.custom_names.clone());
         let accepting = async move {
             let handshake = LazyConfigAcceptor::new(Acceptor::default(), io).await?;
             let hello = handshake.client_hello();
+            // A sidecar trusts only the cluster's CA, so it always gets the node's own certificate.
             let needs_own =
                 hello.alpn().is_some_and(|mut protocols| protocols.any(|name| name == SIDECAR_PROTOCOL))
                     || hello.server_name().is_some_and(|name| {
@@ -265,19 +271,22 @@ fn matches_host(pattern: &str, host: &str) -> bool {
     pattern.trim_start_matches('*').eq_ignore_ascii_case(host)
 }
 
-/// Returns a connector that opens TLS connections to nodes, with the configuration that `client` returns.
+/// Returns a connector that opens TLS connections to nodes, with the configuration that `client_config` returns.
 #[must_use]
-pub fn connector(client: impl Fn() -> Arc<ClientConfig> + Send + Sync + 'static, connect: Connector) -> Connector {
+pub fn connector(
+    client_config: impl Fn() -> Arc<ClientConfig> + Send + Sync + 'static,
+    connect: Connector,
+) -> Connector {
     let permits = Arc::new(Semaphore::new(OUTGOING_HANDSHAKES_MAX));
     Arc::new(move |address: String| {
-        let (connect, client, permits) = (connect.clone(), client(), permits.clone());
+        let (connect, config, permits) = (connect.clone(), client_config(), permits.clone());
         Box::pin(async move {
+            // Connect before taking a permit, so that an unreachable host does not occupy a permit.
             let mut io = connect(address.clone()).await?;
             let permit = match permits.try_acquire() {
                 Ok(permit) => permit,
                 Err(_) => {
-                    // Connecting first keeps an unreachable host from occupying a permit. Close the connection while waiting, so
-                    // that a reachable host is not left with an idle one.
+                    // Close the connection while waiting for a permit, so that the other node is not left with an idle connection.
                     drop(io);
                     let permit = permits.acquire().await.map_err(io::Error::other)?;
                     io = connect(address).await?;
@@ -285,9 +294,9 @@ pub fn connector(client: impl Fn() -> Arc<ClientConfig> + Send + Sync + 'static,
                 }
             };
             let addresses = io.addresses();
-            // Nodes are identified by their role, not by a host name.
+            // The name is a placeholder: a node is verified by the role in its certificate, not by its host name.
             let name = ServerName::from(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
-            let handshake = TlsConnector::from(client).connect(name, io);
+            let handshake = TlsConnector::from(config).connect(name, io);
             let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await??;
             drop(permit);
             Ok(BoxedIo::with_addresses(stream, addresses))

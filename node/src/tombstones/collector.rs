@@ -1,4 +1,8 @@
-//! The state that the garbage collector's loops share, and the hash slots that this node is responsible for.
+//! The state that the garbage collector's background tasks share, and the hash slots whose garbage this node collects.
+//!
+//! Scans of those slots find two kinds of work. A *removal* erases a tombstone or an expired key from all replicas. A *sweep* is a
+//! transaction that deletes expired hash fields or unused *pages* (the separately stored B+tree nodes of a large collection), or
+//! finishes an interrupted *cross-slot move* (a command such as `RENAME`, below data level 5).
 
 use super::expiry::{DeadKey, DeadKeyQueue, Expiry, Watermarks};
 use super::leader::Leader;
@@ -22,30 +26,38 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use tonic::Status;
 
+/// A due time for `schedule_scan` that has always passed.
+pub(super) const DUE_IMMEDIATELY: u64 = 0;
+
 /// The garbage collector of a node.
 pub struct Collector {
     pub(super) ring: Arc<RingState>,
     pub(super) replica: Arc<Replica>,
+    /// Runs the protocol that removes objects from all replicas. It is unrelated to the Paxos leader of a slot.
     pub(super) leader: Leader,
     pub(super) stats: Mutex<CollectorStats>,
     pub(super) removals: Removals,
     /// Sweeps of unused pages and expired hash fields.
     pub(crate) collection_sweeps: SweepQueue,
-    /// Sweeps of moves between slots. Clients wait for these, so they have their own queue.
+    /// Sweeps of cross-slot moves. They have their own queue because clients wait for them.
     pub(crate) move_sweeps: SweepQueue,
     /// Slots with unused pages for which no sweep is queued.
     pub(super) unswept: SlotSet,
-    /// Slots that may have pending work that is recorded only in the collector's memory.
+    /// Slots whose pending work may be recorded only in memory. They are scanned again after a restart.
     pub(super) tracked: SlotSet,
+    /// Expired and deleted keys whose keyspace events have not been published yet.
     pub(super) dead_keys: DeadKeyQueue,
-    /// The expiries that this node has announced.
+    /// For each slot, the latest expiry for which this node has published an `expired` event.
     pub(super) announced_expiries: Watermarks,
-    /// The expiries that have been delivered to this node's subscribers, whichever node announced them.
+    /// For each slot, the latest expiry that was delivered to this node's subscribers, whichever node published the event.
     delivered_expiries: Watermarks,
-    /// No backup with a lower number is running or will ever run.
+    /// Backups are numbered. All backups with numbers below this value have ended, so data retained for them can be deleted.
     pub(super) backups_ended_below: AtomicU64,
+    /// Minimum interval between rounds of garbage collection.
     pub(super) interval: Duration,
+    /// An object's version vector is pruned when it has more obsolete entries than this.
     pub(super) obsolete_entries_max: usize,
+    /// Memory limit for the schedule of keys that expire soon.
     pub(super) schedule_bytes_max: usize,
     disk_reserve_bytes: u64,
 }
@@ -55,7 +67,7 @@ pub struct Collector {
 pub struct CollectorStats {
     /// Number of objects in this node's partitions that were removed from all replicas.
     pub collected: u64,
-    /// Number of keys in this node's partitions that it has found to be expired.
+    /// Number of keys in this node's partitions that the collector has found to be expired.
     pub expired: u64,
     /// Number of failed attempts to remove objects.
     pub failed: u64,
@@ -88,10 +100,11 @@ impl Collector {
         })
     }
 
-    /// Handles a request from the member that leads a GC attempt.
+    /// Executes one stage of the removal protocol, at the request of the member that runs it.
     ///
     /// # Errors
-    /// Fails in the same cases as `handlers::handle_stage`.
+    /// Fails if the request is malformed or is for another cluster, node or ring epoch, or if work that the stage must wait for does
+    /// not finish.
     pub async fn handle_request(&self, request: &CollectRequest) -> Result<CollectReply, Status> {
         self.leader.handle_request(request).await
     }
@@ -117,7 +130,8 @@ impl Collector {
         self.stats.lock().clone()
     }
 
-    /// Queues a sweep. Returns false if it is already queued, or if the queue is full and a later scan must find it again.
+    /// Queues a sweep. Returns false if it is already queued or the queue is full. If the queue is full, a later scan finds the
+    /// sweep again.
     pub(super) fn queue_sweep(&self, slot: u16, sweep: Sweep) -> bool {
         self.tracked.insert(slot);
         let queue = if sweep.is_for_move() { &self.move_sweeps } else { &self.collection_sweeps };
@@ -131,7 +145,7 @@ impl Collector {
     pub(super) fn retry_later(&self, slot: u16, sweep: &Sweep) {
         match sweep {
             Sweep::Pages(_) | Sweep::Unused { .. } => self.mark_unswept(slot),
-            _ => self.replica.counters().schedule_scan(slot.into(), 0),
+            _ => self.replica.counters().schedule_scan(slot.into(), DUE_IMMEDIATELY),
         }
     }
 
@@ -148,7 +162,7 @@ impl Collector {
     }
 
     /// Returns the slots for which this node is the first reachable replica. Nodes of version 0.4.0 and earlier are skipped,
-    /// because they do not finish interrupted moves.
+    /// because they do not finish interrupted cross-slot moves.
     pub(super) fn owned_slots(&self, installed: &InstalledRing) -> OwnedSlots {
         let is_up = |member: &MemberIndex| {
             let peer = || self.leader.peers.by_index(*member);
@@ -175,7 +189,7 @@ impl OwnedSlots {
     }
 }
 
-/// Whether the partition of a slot is moving to other replicas. Nothing is removed from it during the move.
+/// Whether the partition of a slot is being rebalanced to other replicas. Nothing is removed from the partition meanwhile.
 pub(super) fn is_moving(installed: &InstalledRing, slot: u16) -> bool {
     installed.placement(slot_token(slot)).pending.is_some()
 }

@@ -1,5 +1,11 @@
-//! Handles requests from the member that leads a *GC attempt*, one run of the protocol that removes objects from all
-//! replicas. See `dynamo::collect`.
+//! Handles requests from the member that leads a *GC attempt*: one run of the protocol that removes dead objects from all replicas.
+//! An *object* is a key's stored state: its values and version vector. A request may instead name a live object, with obsolete
+//! version-vector entries to prune (`context_to_prune`). See `dynamo::collect` for why the protocol is safe.
+//!
+//! The stages are `Confirm` (check the objects), `Settle` (wait for operations in flight), `Check` (check again, including hints)
+//! and `Remove`. Each reply lists the positions in the request of the objects that this node refuses to have removed.
+//!
+//! `fault_injection::is_enabled` turns on deliberate bugs, to prove that tests detect them. It is false in production builds.
 
 use crate::fault_injection;
 use crate::peers::{Peers, read_error_status};
@@ -21,16 +27,16 @@ use tonic::Status;
 pub(super) const OBJECTS_MAX: usize = 1024;
 /// Number of lookups between yields to other tasks.
 const LOOKUPS_PER_YIELD: u32 = 128;
-/// How long a peer may take to start the requests that it was sent.
+/// How long `settle` waits for a peer to answer its ping.
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Executes one stage of a GC attempt on this node. `accept_delegated` is awaited only for the stage `Lead`, in which another
-/// member delegates the removal of its objects.
+/// Executes one stage of a GC attempt on this node. The pseudo-stage `Lead` instead asks this node to lead an attempt for
+/// the request's objects. `accept_delegated` does that, and is awaited only for `Lead`.
 ///
 /// # Errors
-/// Fails with `FAILED_PRECONDITION` for another cluster, incarnation or epoch, `INVALID_ARGUMENT` for a malformed request, and
-/// `UNAVAILABLE` if work that it must wait for does not finish. Nothing is removed after a failure, except possibly some objects
-/// in the last stage.
+/// Fails with `FAILED_PRECONDITION` if the request has the wrong cluster, ring epoch or incarnation (the ID of this node's data
+/// directory). Fails with `INVALID_ARGUMENT` for a malformed request, and with `UNAVAILABLE` if work that it must wait for does not
+/// finish. A failed stage removes nothing, except that `Remove` may have removed some of the objects.
 pub(super) async fn handle_stage(
     ring: &RingState,
     replica: &Replica,
@@ -62,15 +68,16 @@ pub(super) async fn handle_stage(
     Ok(CollectReply { refused })
 }
 
-/// Returns the positions of the objects that this node cannot confirm as removable. The local state of the confirmed ones is
-/// durable.
+/// Returns the positions of the objects that this node cannot confirm as removable. Before it returns, the local copies of
+/// all other objects are durable.
 async fn refused_positions(
     installed: &InstalledRing,
     replica: &Replica,
     request: &CollectRequest,
 ) -> Result<Vec<u32>, Status> {
     let checks_hints = request.stage() == Stage::Check && !fault_injection::is_enabled("gc-ignores-hints");
-    let failed_commits = replica.wait_for_rollbacks().await;
+    // Waits until earlier failed commits are rolled back, and returns their count.
+    let failed_commits_before = replica.wait_for_rollbacks().await;
     let mut refused = Vec::new();
     for (position, object) in (0u32..).zip(&request.objects) {
         yield_periodically(position).await;
@@ -79,9 +86,9 @@ async fn refused_positions(
             refused.push(position);
         }
     }
-    // The reads may have seen queued writes. After the barrier these are durable, unless a commit has failed.
+    // The checks above may have read writes that were still queued. The barrier makes those writes durable, unless a commit fails.
     replica.committer().barrier().await?;
-    if replica.failed_commits() != failed_commits {
+    if replica.failed_commits() != failed_commits_before {
         return Err(Status::unavailable("a commit failed while the objects were checked"));
     }
     if fault_injection::is_enabled("gc-ignores-refusals") {
@@ -105,11 +112,11 @@ fn can_confirm(installed: &InstalledRing, replica: &Replica, object: &DeadObject
         return Ok(false);
     }
     let storage_key = storage_key(token, &object.key);
-    // An undecided batch from before the key was deleted or expired would resurrect it. Likewise, a batch could restore a value
-    // that the version-vector entries supersede.
+    // This node may have accepted a Paxos proposal that writes the key and is still undecided. If it is decided later, it could
+    // resurrect the key, or restore a value of the version-vector entries that are being pruned.
     let may_resurrect = match (replica.undecided_object(token, &object.key), &object.context_to_prune) {
         (Ok(None), _) => false,
-        (Ok(Some(written)), Some(entries)) => !has_replaced(&written, entries),
+        (Ok(Some(proposed)), Some(entries)) => !has_replaced(&proposed, entries),
         _ => true,
     };
     if may_resurrect || is_needed_by_intent(replica, object) {
@@ -121,15 +128,16 @@ fn can_confirm(installed: &InstalledRing, replica: &Replica, object: &DeadObject
         (Some(local), None) => {
             is_replica
                 && has_same_hash(object, &storage_key, &local)
-                && is_stored_dead(replica, &object.key, &local)
+                && is_removable_or_flushed(replica, &object.key, &local)
         }
         (Some(local), Some(entries)) => is_replica && has_replaced(&local, entries),
         (None, _) => !is_replica,
     })
 }
 
-/// Whether the request prunes version-vector entries of a commit record that a local intent (the prepared writes of a
-/// cross-slot transaction) still needs. Without them, the transaction would appear aborted.
+/// Whether the request would prune version-vector entries that a local *intent* (the prepared writes of a cross-slot transaction)
+/// still needs. Such a transaction commits by writing a hidden key in its home slot, the *commit record*. The record's entry for
+/// the transaction's writer (`ballot.actor`) proves the commit. Without that entry, the transaction would appear aborted.
 fn is_needed_by_intent(replica: &Replica, object: &DeadObject) -> bool {
     let Some(entries) = object.context_to_prune.as_ref().filter(|_| is_commit_record(&object.key)) else {
         return false;
@@ -139,8 +147,8 @@ fn is_needed_by_intent(replica: &Replica, object: &DeadObject) -> bool {
         && !fault_injection::is_enabled("commit-record-pruned-early")
 }
 
-/// Whether the local object has superseded all events in the context `entries`. They cannot return, because a replica that has
-/// seen an event ignores later copies of it.
+/// Whether the encoded object `local` has seen and overwritten all writes in the encoded version vector `entries`. Those writes
+/// cannot reappear, because a replica ignores further copies of a write that it has seen.
 fn has_replaced(local: &Bytes, entries: &Bytes) -> bool {
     let entries = Context::decode(entries);
     entries.is_ok_and(|entries| Object::decode(local.clone()).is_ok_and(|local| local.has_replaced(&entries)))
@@ -150,16 +158,17 @@ fn has_same_hash(object: &DeadObject, storage_key: &[u8], local: &[u8]) -> bool 
     item_hash(storage_key, local) == object.hash
 }
 
-/// Whether an object is deleted or expired, and will stay so. An object with a future timestamp is retained until that time.
-/// Otherwise a replica that removed it would give the next write an earlier timestamp, and that write would lose to the object on
-/// other replicas.
+/// Whether an object is deleted or expired, and will stay so. An object with a future timestamp is not dead before that time. If
+/// a replica removed it earlier, the replica would give the key's next write a lower timestamp, and that write would lose to the
+/// copies of the object on other replicas.
 pub(super) fn is_dead(object: &Object, now_ms: u64) -> bool {
     let is_past = object.max_timestamp().is_none_or(|newest| newest < Hlc::from_wall(now_ms));
     is_past && !object.is_empty() && !object.is_live_at(now_ms)
 }
 
-/// Whether an object is dead, and older than the lifetime of a write. Until then, a retried write or a backdated transaction
-/// could get an earlier timestamp: see `dynamo::timestamping`.
+/// Whether an object is dead, and older than the *write lifetime*: how long after its timestamp a write may still be stored. A
+/// younger object must stay, because a write with an earlier timestamp may still arrive. That can be a retried write, or the
+/// result of a transaction, which is timestamped just after the value that it read. See `dynamo::timestamping`.
 pub(super) fn is_removable(replica: &Replica, object: &Object, now_ms: u64) -> bool {
     is_dead(object, now_ms) && age(object, now_ms) > replica.write_lifetime()
 }
@@ -169,14 +178,14 @@ pub(super) fn age(object: &Object, now_ms: u64) -> Duration {
     Duration::from_millis(now_ms.saturating_sub(object.max_timestamp().map_or(0, Hlc::millis)))
 }
 
-/// Whether a stored object is removable, or hidden by a flush.
-fn is_stored_dead(replica: &Replica, key: &[u8], encoded: &Bytes) -> bool {
+/// Whether an encoded object is removable, or was deleted by `FLUSHDB` or `FLUSHALL`.
+fn is_removable_or_flushed(replica: &Replica, key: &[u8], encoded: &Bytes) -> bool {
     let object = Object::decode(encoded.clone());
     object.is_ok_and(|object| replica.is_flushed(key, &object) || is_removable(replica, &object, replica.now_ms()))
 }
 
-/// Waits until all operations that were in flight at the call have finished, and peers have started all requests that were sent
-/// to them until then.
+/// Waits for the operations that are currently in flight on this node. Then waits until every peer has started all requests that
+/// this node has sent it.
 async fn settle(installed: &InstalledRing, replica: &Replica, peers: &Peers) -> Result<(), Status> {
     if fault_injection::is_enabled("gc-ignores-in-flight-writes") {
         return Ok(());
@@ -189,8 +198,10 @@ async fn settle(installed: &InstalledRing, replica: &Replica, peers: &Peers) -> 
         let unavailable = |reason: String| Status::unavailable(format!("{}: {reason}", member.name));
         let peer = peers.by_incarnation(member.incarnation).filter(|peer| peer.is_up());
         let peer = peer.ok_or_else(|| unavailable(String::from("not connected")))?;
-        // The ping is an empty read with the newest epoch, so that requests that wait for a ring on the peer have started too.
-        let ping = peer.request(Bytes::new(), installed.view.epoch(), Operation::Read(Read::default()));
+        // The ping is an empty read. A peer holds back requests from a ring epoch that it does not have yet. The ping carries the
+        // newest epoch, so that it cannot overtake those requests.
+        let no_key = Bytes::new();
+        let ping = peer.request(no_key, installed.view.epoch(), Operation::Read(Read::default()));
         let reply = tokio::time::timeout(PING_TIMEOUT, ping).await;
         let reply = reply.map_err(|elapsed| unavailable(elapsed.to_string()))?;
         reply.map(drop).map_err(|error| unavailable(error.to_string()))
@@ -198,6 +209,7 @@ async fn settle(installed: &InstalledRing, replica: &Replica, peers: &Peers) -> 
     futures::future::try_join_all(pings).await.map(drop)
 }
 
+/// Executes the `Remove` stage. Returns the positions of the dead objects that this replica could not remove.
 async fn remove(installed: &InstalledRing, replica: &Replica, objects: &[DeadObject]) -> Result<Vec<u32>, Status> {
     let (mut refused, mut removals) = (Vec::new(), Vec::new());
     for (position, object) in (0u32..).zip(objects) {
@@ -210,15 +222,15 @@ async fn remove(installed: &InstalledRing, replica: &Replica, objects: &[DeadObj
         let storage_key = storage_key(token, &object.key);
         if let Some(entries) = &object.context_to_prune {
             let entries = Context::decode(entries).map_err(|error| Status::invalid_argument(error.to_string()))?;
-            let incarnations = installed.replica_node_ids(token);
+            let replica_ids = installed.replica_node_ids(token);
             removals.extend(
-                replica.prune_version_vector(&storage_key, installed.view.epoch(), entries, incarnations).await?,
+                replica.prune_version_vector(&storage_key, installed.view.epoch(), entries, replica_ids).await?,
             );
             continue;
         }
         let may_remove = |current: &Bytes| {
             let is_unchanged = placement.pending.is_none() && has_same_hash(object, &storage_key, current);
-            is_unchanged && is_stored_dead(replica, &object.key, current)
+            is_unchanged && is_removable_or_flushed(replica, &object.key, current)
         };
         match replica.remove_garbage(&storage_key, installed.view.epoch(), may_remove).await? {
             Some(removal) => removals.push(removal),

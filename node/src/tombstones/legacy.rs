@@ -1,5 +1,5 @@
-//! Keyspace events for deletions, while the ring has nodes of version 0.4.0 or earlier. Commands then publish no events of their
-//! own, so the collector reports the tombstones that it finds.
+//! Keyspace notifications for deletions, while the ring has nodes of version 0.4.0 or earlier. In such a ring, commands do not
+//! publish events. The garbage collector (`Collector`) instead publishes an event for each new tombstone that its scans find.
 
 use super::collector::Collector;
 use super::expiry::{DeadKey, EVENT_AGE_MAX_MS};
@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 pub(super) struct DeletionEvents<'a> {
     collector: &'a Collector,
     started_ms: u64,
-    /// For each slot, the time up to which deletion events have been published.
+    /// For each hash slot, the time up to which deletion events have been published. It defaults to `started_ms`.
     deletions_announced_ms: BTreeMap<u16, u64>,
 }
 
@@ -21,24 +21,25 @@ impl<'a> DeletionEvents<'a> {
         Self { collector, started_ms: collector.replica.now_ms(), deletions_announced_ms: BTreeMap::new() }
     }
 
-    /// Returns the time after which deletions in a slot need an event from the collector. Returns `None` if no reachable node
-    /// runs such a version.
+    /// Call before scanning a slot. Returns the `after_ms` for `announce_deletion`: the time of the slot's previous scan, but at most
+    /// `EVENT_AGE_MAX_MS` ago. Returns `None` if no reachable node runs version 0.4.0 or earlier.
     pub fn deletions_to_announce(&mut self, slot: u16, now_ms: u64) -> Option<u64> {
         let announced_ms = self.deletions_announced_ms.insert(slot, now_ms).unwrap_or(self.started_ms);
-        let is_needed = !self
+        let has_old_peer = !self
             .collector
             .leader
             .peers
             .all()
             .iter()
             .all(|peer| !peer.is_up() || peer.hello().supports_keyspace_events);
-        is_needed.then(|| announced_ms.max(now_ms.saturating_sub(EVENT_AGE_MAX_MS)))
+        has_old_peer.then(|| announced_ms.max(now_ms.saturating_sub(EVENT_AGE_MAX_MS)))
     }
 
-    /// Queues the event for a deleted key, if it was deleted after `after_ms`.
+    /// Queues the event for a key that was deleted after `after_ms`. Does nothing if `after_ms` is `None`.
     pub fn announce_deletion(&self, item: &ScannedObject, after_ms: Option<u64>, now_ms: u64) {
         let deleted_ms = item.object.max_timestamp().map_or(0, Hlc::millis);
         if after_ms.is_some_and(|after_ms| deleted_ms > after_ms) && is_dead(&item.object, now_ms) {
+            // Without an expiry time, the event reports a deletion.
             self.collector.dead_keys.push(DeadKey { key: item.owned_key(), expired_at_ms: None });
         }
     }

@@ -1,17 +1,18 @@
 //! Garbage collection of deleted and expired data. The first reachable replica of a hash slot collects its garbage, in three
-//! loops. Only the last loop needs every member of the ring, and the other two never wait for it:
+//! loops. Only `remove` needs every member of the ring, and the other two loops never wait for it:
 //!
-//! * `due_scanner` scans the slots in which work is due, and expires keys. Its schedule is in `expiry`.
-//! * `sweep` runs transactions that delete unused pages and expired hash fields, and finish interrupted moves between slots.
-//! * `remove` removes tombstones, expired keys and flushed keys from all replicas.
+//! * `due_scanner` scans each slot when its next scan is due, and expires keys. `expiry` holds the keys that expire soon.
+//! * `sweep` runs transactions that delete expired hash fields and unused *pages* (the separately stored B+tree nodes of large
+//!   collections). It also finishes commands such as `RENAME` that were interrupted while moving a value between slots.
+//! * `remove` removes tombstones, expired keys and the keys hidden by `FLUSHDB` or `FLUSHALL` from all replicas.
 //!
-//! `leader` and `handlers` are the two sides of the removal protocol, and `dynamo::collect` explains why it never resurrects a
-//! deleted value.
+//! `leader` sends the requests of the removal protocol, and `handlers` responds to them. `dynamo::collect` explains why the protocol
+//! never resurrects a deleted value.
 //!
-//! The queues between the loops (`sweep_queue` and `remove_queue`) are bounded. When one is full, the slot is marked, and is
-//! scanned again once the queue has capacity.
+//! The queues between the loops (`sweep_queue` and `remove_queue`) are bounded. If work does not fit, its slot is scanned again once
+//! the queue has capacity.
 //!
-//! In a cache, `evict` deletes live keys before the disk fills, and `backpressure` delays writers that outpace it.
+//! In cache mode, `evict` deletes live keys before the disk fills, and `backpressure` delays writes while eviction is behind.
 
 mod backpressure;
 mod collector;
@@ -34,23 +35,26 @@ pub use evict::Evictor;
 pub use expiry::DeadKey;
 pub use sweep::run_sweeps;
 
+use collector::DUE_IMMEDIATELY;
 use due_scanner::DueScanner;
 use remove::Remover;
 use std::sync::Arc;
 
 impl Collector {
-    /// Collects until the future is dropped.
+    /// Collects garbage until the future is dropped. The sweep loop is started separately, with [`run_sweeps`].
     pub async fn run(self: Arc<Self>) {
         let _on_stop = RescanAfterRestart(&self);
         tokio::join!(
             DueScanner::new(&self).run(),
             Remover::new(&self).run(),
+            // Combines small removals that nodes delegate to this one.
             self.leader.run_delegated(self.interval),
             self.run_housekeeping()
         );
     }
 
-    /// Periodically clears the replica's records of removed version-vector entries and flushed keys.
+    /// Periodically drops bookkeeping that the replica no longer needs: its list of recently pruned version-vector entries, and its
+    /// marks on the slots that contained flushed keys.
     async fn run_housekeeping(&self) {
         loop {
             tokio::time::sleep(self.interval).await;
@@ -62,14 +66,14 @@ impl Collector {
     }
 }
 
-/// Marks slots with pending work as due when the collector stops. A clean shutdown saves due times, but not the collector's
-/// queues.
+/// When the collector stops, schedules an immediate scan of each slot that may have pending work. A clean shutdown saves the time
+/// of each slot's next scan, but not the collector's queues.
 struct RescanAfterRestart<'a>(&'a Collector);
 
 impl Drop for RescanAfterRestart<'_> {
     fn drop(&mut self) {
         for slot in self.0.tracked.snapshot() {
-            self.0.replica.counters().schedule_scan(slot.into(), 0);
+            self.0.replica.counters().schedule_scan(slot.into(), DUE_IMMEDIATELY);
         }
     }
 }

@@ -1,6 +1,10 @@
-//! Collects the [sweeps](super::sweep) that a scan finds in a hash slot: pages of deleted collections, expired hash fields, and
-//! data that was moved to another slot but retained for backups. A large collection is stored as a tree of *pages*, each of
-//! which is a separate object.
+//! Turns the garbage that a scan finds in a hash slot into [sweeps](super::sweep): the transactions that delete it. The garbage is:
+//!
+//! * Unused pages. A large collection is stored as a tree of *pages*, each of which is a separate object. All its pages become
+//!   *orphans* when no key refers to the collection. A *free list* is a page that lists a collection's unused pages.
+//! * Expired hash fields.
+//! * Retained moves. A *move* is a command, such as `RENAME`, that takes a value to another slot. The source slot retains the value
+//!   and a record of the move until the backups that were running have ended, because they could otherwise miss the value.
 
 use super::collector::{Collector, is_moving};
 use super::scan::{Budget, ScannedObject, scan_cost};
@@ -16,31 +20,35 @@ use dynamo::object::Object;
 use dynamo::ring::RingView;
 use std::collections::BTreeMap;
 
-/// Maximum memory for the sweeps that one scan finds, and the overhead of each sweep beyond its key and page numbers.
+/// Maximum memory for the sweeps that one scan finds.
 const FOUND_BYTES_MAX: usize = 4 << 20;
+/// Memory of each sweep in addition to its key and page numbers.
 const SWEEP_OVERHEAD_BYTES: usize = 256;
 /// Maximum number of live collections that a scan caches. The cache saves two lookups for each of their pages.
 const LIVE_MAX: usize = 65_536;
 /// Maximum number of a slot's retained moves that one sweep deletes.
 const RETAINED_MOVES_MAX: usize = 16_384;
-/// Maximum number of bytes that a slot retains for backups, which load them into memory, and the overhead of each move.
+/// Maximum number of bytes that a slot retains for backups. A backup loads all of them into memory.
 const RETAINED_BYTES_MAX: usize = 64 << 20;
+/// Bytes that each move counts towards `RETAINED_BYTES_MAX`, in addition to its value.
 const MOVE_OVERHEAD_BYTES: usize = 256;
-/// Nothing is retained once the free space above the reserve is below both 1/`FREE_SPACE_DIVISOR` of the disk and
-/// `FREE_BYTES_MIN`.
+/// Moves are retained only while at least 1/`FREE_SPACE_DIVISOR` of the disk is free, not counting the reserved space.
 const FREE_SPACE_DIVISOR: u64 = 10;
+/// On a large disk, this much free space suffices instead.
 const FREE_BYTES_MIN: u64 = 2 << 30;
 
 /// The finished moves that a slot retains for backups.
 #[derive(Default)]
 pub(super) struct RetainedMoves {
+    /// The keys of the records that no backup needs any more.
     obsolete: Vec<Bytes>,
+    /// Whether a backup that may still be running needs any of the moves.
     is_any_needed: bool,
     bytes: usize,
 }
 
 impl RetainedMoves {
-    /// Adds the record of a move.
+    /// Adds a move, given the key of its record. `is_needed` means that its backup may still be running.
     pub fn add(&mut self, record: Bytes, is_needed: bool) {
         self.is_any_needed |= is_needed;
         self.bytes += MOVE_OVERHEAD_BYTES;
@@ -49,15 +57,18 @@ impl RetainedMoves {
         }
     }
 
-    /// Counts an object if it holds moved data.
+    /// Adds an object's size to the retained bytes, if the object holds a moved value.
     pub fn count(&mut self, item: &ScannedObject) {
         if MovedValues::is_moved_value(&item.key) {
             self.bytes += item.bytes();
         }
     }
 
-    /// Returns the sweeps for these moves. `page_bytes` is the size of the pages of moved collections. `available_disk` returns
-    /// the disk space without the reserve: if that were used up, retained data could not even be deleted.
+    /// Returns a sweep that deletes the obsolete moves, and a sweep that checks which backups have ended, each only if needed. With
+    /// `has_space: false`, the second sweep expires all backups, so that nothing is retained for them any more.
+    ///
+    /// `page_bytes` is the size of the pages of moved collections. `available_disk` must exclude the disk's reserved space, because
+    /// deleting the retained data needs that space.
     pub fn sweeps<F: FnOnce() -> Option<DiskSpace>>(
         self,
         page_bytes: usize,
@@ -65,7 +76,7 @@ impl RetainedMoves {
     ) -> impl Iterator<Item = Sweep> + use<F> {
         let has_free_space =
             |disk: DiskSpace| disk.bytes_free >= FREE_BYTES_MIN.min(disk.bytes_total / FREE_SPACE_DIVISOR);
-        // Ignore the limit if the data of earlier backups is about to be deleted.
+        // Ignore the limit while `bytes` includes obsolete moves, which are about to be deleted.
         let is_within_limit = self.bytes + page_bytes <= RETAINED_BYTES_MAX || !self.obsolete.is_empty();
         let backups = self
             .is_any_needed
@@ -78,24 +89,26 @@ impl RetainedMoves {
 /// The garbage in the collections of a slot.
 #[derive(Default)]
 pub(super) struct Pages {
-    /// The collections that a key refers to, each with whether that key holds moved data.
+    /// The collections that a key refers to, by ID (`PageKey::tree`). The value is true if that key holds a moved value.
     live: BTreeMap<u64, bool>,
     /// The collections that no key refers to, as far as this node knows.
     orphans: BTreeMap<u64, Orphans>,
-    /// Pages that list unused pages, each with the length of its list.
-    unused: Vec<(Bytes, usize)>,
-    /// Hashes with expired fields, each with its size and whether it has pages.
+    /// The key of each free list, and the approximate number of pages that it lists.
+    free_lists: Vec<(Bytes, usize)>,
+    /// Hashes with expired fields, as (key, size in bytes, whether the hash has pages).
     fields: Vec<(Bytes, usize, bool)>,
+    /// Memory used so far, which counts towards `FOUND_BYTES_MAX`.
     found_bytes: usize,
     /// Whether unused pages were left out for lack of memory.
     is_partial: bool,
-    /// The size of all pages, and of the pages of moved collections.
+    /// The size of all pages.
     bytes: usize,
+    /// The size of the pages of moved collections.
     pub moved_bytes: usize,
 }
 
 impl Pages {
-    /// Inspects an object, which may be a page.
+    /// Records a scanned object if it is a page. Ignores other objects.
     pub fn add(&mut self, replica: &Replica, view: &RingView, item: &ScannedObject) -> Result<(), EngineError> {
         let is_live_page = is_page(&item.key) && item.object.visible_ignoring_expiry().is_some();
         let Some(page) = is_live_page.then(|| PageKey::from_stored(&item.key)).flatten() else { return Ok(()) };
@@ -106,16 +119,16 @@ impl Pages {
         if self.live.get(&page.tree) == Some(&true) {
             self.moved_bytes += item.bytes();
         }
-        let has_space = self.found_bytes < FOUND_BYTES_MAX;
+        let has_memory = self.found_bytes < FOUND_BYTES_MAX;
         if page.is_free_list() {
-            self.is_partial |= !has_space;
-            if has_space {
+            self.is_partial |= !has_memory;
+            if has_memory {
                 self.found_bytes += SWEEP_OVERHEAD_BYTES;
-                self.unused.push((item.owned_key(), item.bytes() / size_of::<u64>()));
+                self.free_lists.push((item.owned_key(), item.bytes() / size_of::<u64>()));
             }
         } else if let Some(orphans) = self.orphans.get_mut(&page.tree) {
             // Include at least one page of each collection, so that every scan makes progress.
-            if has_space || orphans.pages.is_empty() {
+            if has_memory || orphans.pages.is_empty() {
                 self.found_bytes += size_of::<(u64, usize)>();
                 orphans.pages.push((page.number, item.bytes()));
             } else {
@@ -125,7 +138,7 @@ impl Pages {
         Ok(())
     }
 
-    /// Adds a hash with expired fields. If the memory limit is reached, it is skipped and its slot stays due.
+    /// Adds a hash with expired fields. If the memory limit is reached, the hash is left for a later scan.
     pub fn add_expired_fields(&mut self, hash: &ScannedObject) {
         if self.found_bytes < FOUND_BYTES_MAX {
             self.found_bytes += SWEEP_OVERHEAD_BYTES + hash.key.len();
@@ -137,21 +150,21 @@ impl Pages {
         }
     }
 
-    /// Determines whether a key refers to the collection that a page belongs to.
+    /// Adds the collection of `page` to `live` if a key refers to it, and otherwise to `orphans` if there is memory.
     fn classify(&mut self, replica: &Replica, view: &RingView, page: PageKey) -> Result<(), EngineError> {
         let read = |key: &Bytes| {
             let stored = replica.stored(&storage_key(view.token(key), key))?;
             Ok::<_, EngineError>(stored.and_then(|stored| Object::decode(stored).ok()).unwrap_or_default())
         };
+        // Page 0 contains the key under which the collection was stored.
         let first = PageKey { number: 0, ..page };
         let key = read(&first.stored_key())?
             .visible_ignoring_expiry()
             .map(|visible| Bytes::copy_from_slice(&visible.string()));
         let object = key.as_ref().map(read).transpose()?.unwrap_or_default();
-        // An expired collection still counts as live. Its key is first removed like any other, by the clocks of all replicas, and
-        // only then are its pages swept.
-        if object.visible_ignoring_expiry().is_some()
-            && referenced_collections(&object).any(|named| named == page.tree)
+        // An expired collection still counts as live. Its key must first be garbage-collected like any other expired key, which
+        // requires it to be expired by the clocks of all replicas. Only then are its pages swept.
+        if object.visible_ignoring_expiry().is_some() && referenced_collections(&object).any(|id| id == page.tree)
         {
             if self.live.len() >= LIVE_MAX {
                 self.live.clear();
@@ -168,30 +181,32 @@ impl Pages {
         Ok(())
     }
 
-    /// Queues the sweeps, and credits the budget for those that are new.
+    /// Queues the sweeps. Each newly queued sweep increases `budget`, which limits how much more the scanner may read in this pass.
+    /// Queues nothing while the slot's partition is being rebalanced.
     pub fn queue_sweeps(self, collector: &Collector, installed: &InstalledRing, slot: u16, budget: &mut Budget) {
-        let is_moving = is_moving(installed, slot);
-        if self.is_partial || (is_moving && !(self.orphans.is_empty() && self.unused.is_empty())) {
+        let is_rebalancing = is_moving(installed, slot);
+        if self.is_partial || (is_rebalancing && !(self.orphans.is_empty() && self.free_lists.is_empty())) {
+            // Have a later scan find the pages that are left out.
             collector.mark_unswept(slot);
         }
-        if is_moving {
+        if is_rebalancing {
             return;
         }
-        // An estimate, because only the transaction itself knows which pages it must read.
+        // Estimate how many bytes of pages a sweep reads. Only the sweep's transaction knows the exact pages.
         let page_bytes = self.bytes.min(STEP_BYTES_MAX / 8);
         let orphans = self.orphans.into_values().filter(|orphans| !orphans.pages.is_empty()).map(|orphans| {
             (orphans.pages.iter().map(|(_, bytes)| scan_cost(*bytes)).sum(), Sweep::Pages(orphans))
         });
         let unused = self
-            .unused
+            .free_lists
             .into_iter()
             .map(|(list, pages)| (pages as i64, Sweep::Unused { list, pages, read_bytes: page_bytes }));
         let fields = self.fields.into_iter().map(|(key, bytes, has_pages)| {
             (scan_cost(bytes), Sweep::Fields { key, read_bytes: bytes + if has_pages { page_bytes } else { 0 } })
         });
-        for (units, sweep) in orphans.chain(unused).chain(fields) {
+        for (scan_units, sweep) in orphans.chain(unused).chain(fields) {
             if collector.queue_sweep(slot, sweep) {
-                budget.credit(units);
+                budget.credit(scan_units);
             }
         }
     }
@@ -205,9 +220,10 @@ mod tests {
     fn data_retained_for_backups_is_bounded_and_does_not_fill_the_disk() {
         let has_space = |moves, bytes_free| {
             let mut retained = RetainedMoves::default();
-            (0..moves).for_each(|_| retained.add(Bytes::new(), true));
+            let (is_needed, page_bytes) = (true, 0);
+            (0..moves).for_each(|_| retained.add(Bytes::new(), is_needed));
             let sweeps: Vec<_> =
-                retained.sweeps(0, || Some(DiskSpace { bytes_free, bytes_total: 1 << 30 })).collect();
+                retained.sweeps(page_bytes, || Some(DiskSpace { bytes_free, bytes_total: 1 << 30 })).collect();
             sweeps == [Sweep::Backups { has_space: true }]
         };
         assert!(has_space(100_000, 200 << 20));

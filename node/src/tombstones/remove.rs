@@ -1,7 +1,10 @@
-//! The loop that removes tombstones, expired keys and flushed keys from all replicas, in batches called *waves*.
+//! The loop that removes *garbage* (tombstones, expired keys and keys hidden by `FLUSHDB` or `FLUSHALL`) from all replicas.
 //!
-//! Removal requires that every member of the ring is reachable, and that the partition is not moving. Until then, this loop only
-//! counts the expired keys, so that `DBSIZE` can exclude them.
+//! Each *pass* of the loop takes the queued garbage, scans hash slots for more, and removes it in batches called *waves*. Scan cost
+//! is measured in *units*. A pass has a [`Budget`] of units, and earns more by finding garbage. A *marked* slot awaits a scan.
+//!
+//! Removal requires that every member of the ring is reachable, and that the slot's partition is not moving. Otherwise the slot is
+//! *blocked*: this loop only counts its expired keys, so that `DBSIZE` can exclude them.
 
 use super::collector::{Collector, is_moving};
 use super::expiry::Expiry;
@@ -22,27 +25,32 @@ use std::mem::take;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Maximum number of objects in a wave, and maximum size of their keys. A wave runs concurrent GC attempts, because an attempt
-/// spends most of its time in grace periods, which they can share.
+/// Maximum number of objects in a wave. One run of the removal protocol handles at most `OBJECTS_MAX` objects, but spends most of
+/// its time waiting for in-flight writes. A wave therefore starts several runs concurrently.
 const WAVE_OBJECTS_MAX: usize = 16 * OBJECTS_MAX;
+/// Maximum total size of the keys in a wave.
 const WAVE_KEY_BYTES_MAX: usize = 2 << 20;
-/// Maximum scan cost of a wave (about 128 MiB), so that large values are freed soon after they are found.
+/// Maximum scan cost of a wave (about 128 MiB of objects), so that large values are freed soon after they are found.
 const WAVE_UNITS_MAX: i64 = 65_536;
-/// Waves grow while they take less than the first of these times, and shrink when they take more than the second. Small waves
-/// cannot keep up with busy clients, because each stage queues at every replica. But every replica reads each object three times,
-/// so on a slow disk or CPU the largest wave would stall the replicas and time out, and all its work would be repeated.
-const WAVE_DURATION: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(22));
+/// The wave size grows after a wave that is faster than this. Small waves cannot keep up with busy clients, because each stage of
+/// the removal protocol waits in a queue at every replica.
+const FAST_WAVE_DURATION: Duration = Duration::from_secs(10);
+/// The wave size shrinks after a wave that is slower than this. Every replica reads each object three times. With a slow disk or
+/// CPU, the largest wave would stall the replicas and time out, and all its work would be repeated.
+const SLOW_WAVE_DURATION: Duration = Duration::from_secs(22);
 
 pub(super) struct Remover<'a> {
+    /// The state that all garbage collection loops of this node share.
     collector: &'a Collector,
     budget: Budget,
     /// The objects that this pass has taken from the queue.
     queued: BTreeMap<Bytes, DeadObject>,
     wave: Wave,
     /// The number of objects at which a wave is full.
-    wave_objects: usize,
+    wave_size_limit: usize,
+    /// Publishes keyspace events for deleted keys, while the ring has nodes that are too old to publish them.
     deletion_events: DeletionEvents<'a>,
-    /// Slots with dead objects that were too recent to be removed, and when to scan them again.
+    /// Slots with garbage that was too recent to be removed, and when to scan them again.
     postponed: BTreeMap<u16, Instant>,
 }
 
@@ -64,13 +72,13 @@ impl Wave {
     }
 }
 
-/// Returns the size of the next wave. The previous one had `objects` objects, and `duration` is its duration, or `None` if it
-/// failed.
-fn next_wave_objects(current: usize, objects: usize, duration: Option<Duration>) -> usize {
+/// Returns the object limit for the next wave, given the `current` limit. The last wave had `objects` objects and took `duration`,
+/// which is `None` if the wave failed.
+fn next_wave_size_limit(current: usize, objects: usize, duration: Option<Duration>) -> usize {
     let next = match duration {
-        Some(duration) if duration < WAVE_DURATION.0 => current.max(2 * objects),
-        Some(duration) if duration < WAVE_DURATION.1 => current,
-        // A small wave may be slow only because it waits for those of other nodes.
+        Some(duration) if duration < FAST_WAVE_DURATION => current.max(2 * objects),
+        Some(duration) if duration < SLOW_WAVE_DURATION => current,
+        // Do not shrink after a small, slow wave: it may have been waiting to be combined with the waves of other nodes.
         Some(_) if objects < OBJECTS_MAX => current,
         _ => current / 2,
     };
@@ -94,7 +102,7 @@ impl<'a> Remover<'a> {
             budget,
             queued: BTreeMap::new(),
             wave,
-            wave_objects: 4 * OBJECTS_MAX,
+            wave_size_limit: 4 * OBJECTS_MAX,
             deletion_events: DeletionEvents::new(collector),
             postponed: BTreeMap::new(),
         }
@@ -113,6 +121,7 @@ impl<'a> Remover<'a> {
                 PassError::Engine(_) => tracing::warn!(%error, "tombstone scan failed"),
                 PassError::Collect(_) => tracing::debug!(%error, "tombstone collection failed"),
             }
+            // Take back the budget that the failed wave had earned.
             self.budget.credit(-wave.total_units);
             queued.values().chain(&wave.objects).for_each(|object| removals.retry_later(object));
             let mut stats = stats.lock();
@@ -134,11 +143,13 @@ impl<'a> Remover<'a> {
         self.postponed.retain(|&slot, until| *until > now && is_removable(slot));
         slots.retain(|slot| !self.postponed.contains_key(slot));
         for object in self.queued.values().cloned().collect::<Vec<_>>() {
-            self.add(installed, object, 0).await?;
+            // A queued object was found without a scan.
+            let scan_units = 0;
+            self.add_to_wave(installed, object, scan_units).await?;
         }
         self.budget.start_pass(&mut slots);
         let checksums: Vec<u64> = slots.iter().map(|&slot| replica.slot_checksum(slot)).collect();
-        // The scans must see the writes that these checksums include.
+        // The checksums include writes that are not committed yet. Wait for those writes, so that the scans see them.
         if !slots.is_empty() && replica.committer().barrier().await.is_err() {
             slots.clear();
         }
@@ -147,15 +158,18 @@ impl<'a> Remover<'a> {
                 break;
             }
             removals.marked.remove(slot);
-            let scanned = self.scan(installed, slot, (!is_removable(slot)).then_some(checksum)).await;
+            let blocked_checksum = (!is_removable(slot)).then_some(checksum);
+            let scanned = self.scan(installed, slot, blocked_checksum).await;
             scanned.inspect_err(|_| removals.marked.insert(slot))?;
         }
         self.remove_wave(installed).await?;
-        let has_garbage = !removals.blocked.lock().is_empty();
-        if has_garbage { Ok(reachability?) } else { Ok(()) }
+        // An unreachable member is an error only if some slot is blocked.
+        let has_blocked_slots = !removals.blocked.lock().is_empty();
+        if has_blocked_slots { Ok(reachability?) } else { Ok(()) }
     }
 
-    /// Returns this node's slots with garbage, except blocked slots that have not changed since their last scan.
+    /// Returns the slots with garbage that this node is responsible for. A blocked slot is omitted if it has not changed since its
+    /// last scan.
     fn slots_to_scan(&self, installed: &InstalledRing, is_removable: impl Fn(u16) -> bool) -> Vec<u16> {
         let Collector { replica, removals, .. } = self.collector;
         let owned = self.collector.owned_slots(installed);
@@ -171,13 +185,13 @@ impl<'a> Remover<'a> {
         slots.retain(|&slot| owned.contains(slot));
         let changed = blocked.iter().filter(|&(&slot, blocked)| blocked.checksum != replica.slot_checksum(slot));
         slots.extend(changed.map(|(&slot, _)| slot));
-        let dead = replica.counters().dead_slots(&owned.0).into_iter();
-        slots.extend(dead.filter(|&slot| !blocked.contains_key(&slot) && !is_moving(installed, slot)));
+        let with_tombstones = replica.counters().dead_slots(&owned.0).into_iter();
+        slots.extend(with_tombstones.filter(|&slot| !blocked.contains_key(&slot) && !is_moving(installed, slot)));
         slots.into_iter().collect()
     }
 
-    /// Adds the garbage of a slot to the wave. If `blocked_checksum` is set, the slot is blocked and has this checksum, and its
-    /// garbage is only counted.
+    /// Adds the garbage of a slot to the wave. For a blocked slot, `blocked_checksum` is its current checksum, and the scan only
+    /// counts its expired keys.
     async fn scan(
         &mut self,
         installed: &InstalledRing,
@@ -187,6 +201,7 @@ impl<'a> Remover<'a> {
         let Collector { replica, removals, announced_expiries, .. } = self.collector;
         let (now_ms, flushes) = (replica.now_ms(), replica.last_flush_version(Database::default()));
         let deleted_after_ms = self.deletion_events.deletions_to_announce(slot, now_ms);
+        // Large collections are stored as several objects, called pages. `pages` finds the unused ones for another loop to delete.
         let (mut reader, mut pages, mut expired) =
             (SlotReader::new(replica, slot, &mut self.budget), Pages::default(), 0);
         while let Some(batch) = reader.next_batch(&mut self.budget).await? {
@@ -194,16 +209,19 @@ impl<'a> Remover<'a> {
                 let is_flushed = replica.is_flushed(&item.key, &item.object);
                 match item.object.dead_from_ms().filter(|&at_ms| at_ms <= now_ms) {
                     _ if is_flushed => {}
+                    // The object is still live.
                     None => {
                         pages.add(replica, &installed.view, item)?;
                         continue;
                     }
+                    // The key was deleted rather than expired.
                     Some(0) => self.deletion_events.announce_deletion(item, deleted_after_ms, now_ms),
                     Some(at_ms) => {
                         expired += u64::from(
                             !is_in_other_database(&item.key) && item.object.visible_ignoring_expiry().is_some(),
                         );
-                        // Skip the key until its `expired` event is published, which also queues it.
+                        // Skip the key if its `expired` keyspace event is still unpublished. The loop that publishes the event
+                        // also queues the key, or marks its slot.
                         if announced_expiries.is_new(Expiry { at_ms, token: item.token }, now_ms) {
                             continue;
                         }
@@ -211,18 +229,22 @@ impl<'a> Remover<'a> {
                 }
                 match blocked_checksum {
                     Some(_) => {}
-                    // A duplicate would be refused, which would cause another scan.
+                    // Already added from the queue. The replicas would refuse a duplicate, which would cause another scan.
                     None if self.queued.get(&item.key).is_some_and(|queued| *queued == item.removal_request()) => {
                     }
                     None if is_flushed || handlers::is_removable(replica, &item.object, now_ms) => {
-                        self.add(installed, item.removal_request(), scan_cost(item.bytes())).await?;
+                        self.add_to_wave(installed, item.removal_request(), scan_cost(item.bytes())).await?;
                     }
+                    // Too recent: a delayed older write may still arrive, until `write_lifetime` has passed.
                     None => {
                         removals.marked.insert(slot);
                         let remaining =
                             replica.write_lifetime().saturating_sub(handlers::age(&item.object, now_ms));
                         let until = Instant::now() + remaining;
-                        self.postponed.entry(slot).and_modify(|first| *first = until.min(*first)).or_insert(until);
+                        self.postponed
+                            .entry(slot)
+                            .and_modify(|earliest| *earliest = until.min(*earliest))
+                            .or_insert(until);
                     }
                 }
             }
@@ -235,7 +257,7 @@ impl<'a> Remover<'a> {
     }
 
     /// Adds an object to the wave, and removes the wave's objects if it is full. `units` is the scan cost of the object.
-    async fn add(
+    async fn add_to_wave(
         &mut self,
         installed: &InstalledRing,
         object: DeadObject,
@@ -246,7 +268,7 @@ impl<'a> Remover<'a> {
         self.wave.total_units += units;
         self.wave.objects.push(object);
         self.wave.units.push(units);
-        if self.wave.is_full(self.wave_objects) { self.remove_wave(installed).await } else { Ok(()) }
+        if self.wave.is_full(self.wave_size_limit) { self.remove_wave(installed).await } else { Ok(()) }
     }
 
     /// Removes the objects of the wave from all replicas. After an error they are still in the wave.
@@ -255,16 +277,18 @@ impl<'a> Remover<'a> {
         if self.wave.objects.is_empty() {
             return Ok(());
         }
-        // Delegating saves messages but takes seconds, so a full wave, which has more garbage behind it, does not wait.
-        let (may_wait, started) = (!self.wave.is_full(self.wave_objects), Instant::now());
+        // With `may_wait`, a small wave may wait to be combined with the waves of other nodes. That saves messages, but takes
+        // seconds. A full wave does not wait, because more garbage is likely to follow.
+        let (may_wait, started) = (!self.wave.is_full(self.wave_size_limit), Instant::now());
         let removed = leader.remove(installed, &self.wave.objects, may_wait).await;
         let duration = removed.is_ok().then(|| started.elapsed());
-        self.wave_objects = next_wave_objects(self.wave_objects, self.wave.objects.len(), duration);
+        self.wave_size_limit = next_wave_size_limit(self.wave_size_limit, self.wave.objects.len(), duration);
         let removed = removed?;
         let Wave { objects, units, .. } = take(&mut self.wave);
         let mut collected = 0;
         for ((object, units), is_removed) in objects.iter().zip(units).zip(removed) {
             if is_removed {
+                // An entry with `context_to_prune` only trims the version vector of a live object, so it does not count.
                 collected += u64::from(object.context_to_prune.is_none());
             } else {
                 // Garbage that was not removed earns no scan budget.
@@ -286,7 +310,7 @@ mod tests {
     #[test]
     fn waves_grow_while_they_are_fast_and_shrink_when_they_are_slow_or_fail() {
         let next = |current, objects, seconds: Option<u64>| {
-            next_wave_objects(current, objects, seconds.map(Duration::from_secs))
+            next_wave_size_limit(current, objects, seconds.map(Duration::from_secs))
         };
         assert_eq!([1, 15, 25].map(|seconds| next(4096, 4096, Some(seconds))), [8192, 4096, 2048]);
         assert_eq!(

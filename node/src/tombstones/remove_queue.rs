@@ -1,4 +1,8 @@
-//! The objects and hash slots that wait for [removal](super::remove).
+//! The garbage that waits for the [removal loop](super::remove): tombstones, expired keys, and keys that `FLUSHDB` or `FLUSHALL` has
+//! hidden.
+//!
+//! Garbage is either *queued* object by object, or its hash slot is *marked* to be scanned. A `DeadObject` with a `context_to_prune`
+//! is a special case: the key is live, and only obsolete entries of its version vector are removed.
 
 use super::leader::object_bytes;
 use super::scan::SlotSet;
@@ -9,27 +13,32 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use tokio::sync::Notify;
 
-/// Maximum memory for objects that are queued for removal, and the overhead of each beyond its key.
+/// Maximum memory for objects that are queued for removal.
 const QUEUE_BYTES_MAX: usize = 8 << 20;
+/// Memory that each queued object uses in addition to its key and version-vector entries.
 const QUEUED_OVERHEAD_BYTES: usize = 160;
 
-/// The work that waits for the `Remover`.
+/// The work that waits for the removal loop.
 #[derive(Default)]
 pub(super) struct Removals {
-    /// Objects that can be removed without a scan, by key, and their memory usage.
+    /// Objects that can be removed without a scan, by key. The `usize` is their total memory usage in bytes.
     pub queue: Mutex<(BTreeMap<Bytes, DeadObject>, usize)>,
-    /// Slots with expired or flushed keys that are not queued. Tombstones need no mark, because the replica counts them.
+    /// Slots to scan, because they have expired or flushed keys that are not queued. Tombstones need no mark: the node counts the
+    /// tombstones of each slot, and scans the slots that have any.
     pub marked: SlotSet,
+    /// Slots whose garbage cannot be removed yet, because a node is unreachable or the slot is moving to other nodes.
     pub blocked: Mutex<BTreeMap<u16, Blocked>>,
+    /// Wakes the removal loop.
     pub next_pass: Notify,
 }
 
 /// The state of a slot whose garbage cannot be removed yet, as of its last scan.
 pub(super) struct Blocked {
-    /// The slot's checksum. The slot is scanned again when it changes.
+    /// The checksum of the slot's data. When the checksum changes, the slot is scanned again.
     pub checksum: u64,
+    /// Identifies the last flush of database 0 before the scan. A later flush invalidates `expired`.
     pub flushes: u64,
-    /// Number of expired keys of database 0.
+    /// Number of expired keys of database 0, which `DBSIZE` must exclude.
     pub expired: u64,
 }
 
@@ -49,15 +58,18 @@ impl Removals {
         self.next_pass.notify_one();
     }
 
-    /// Returns the number of expired keys in the selected blocked slots. Counts from before the latest flush are excluded.
-    pub fn expired_keys(&self, flushes: u64, is_selected: impl Fn(u16) -> bool) -> u64 {
+    /// Returns the number of expired keys in the blocked slots that `is_selected` accepts. `last_flush` identifies the latest flush
+    /// of database 0. Slots that were scanned before that flush are skipped.
+    pub fn expired_keys(&self, last_flush: u64, is_selected: impl Fn(u16) -> bool) -> u64 {
         let blocked = self.blocked.lock();
-        let selected = blocked.iter().filter(|(slot, blocked)| blocked.flushes == flushes && is_selected(**slot));
+        let selected =
+            blocked.iter().filter(|(slot, blocked)| blocked.flushes == last_flush && is_selected(**slot));
         selected.map(|(_, blocked)| blocked.expired).sum()
     }
 
+    /// Marks the object's slot, so that a later scan finds the object again.
     pub fn retry_later(&self, object: &DeadObject) {
-        // A slot with obsolete version-vector entries needs no mark, because it becomes due again anyway.
+        // Obsolete version-vector entries need no mark, because the scan that found them has already scheduled another scan.
         if object.context_to_prune.is_none() {
             self.marked.insert(slot(&object.key));
         }

@@ -1,4 +1,9 @@
-//! The kinds of [sweeps](super::sweep), and the queue in which they wait.
+//! The kinds of [sweeps](super::sweep), and the queue in which they wait. A *sweep* is garbage collection that needs transactions.
+//!
+//! A large collection is stored as *pages*, each under its own hidden key. Page zero holds the name of the collection's key.
+//!
+//! Below data level 5, commands such as RENAME move a value between hash slots in several steps. A hidden *record* tracks each such
+//! *transfer*. A finished transfer retains its record and a copy of the value until the backups that were running have ended.
 
 use annulus_redis::collections::PageKey;
 use annulus_redis::store::READ_SET_BYTES_MAX;
@@ -7,52 +12,60 @@ use parking_lot::Mutex;
 use std::collections::{BTreeSet, VecDeque};
 use tokio::sync::Notify;
 
-/// Maximum number and total size of the pages that one transaction deletes. It must read them first. The size also roughly bounds
-/// the reads of all concurrent sweeps of collections.
+/// Maximum number of pages that one transaction (a *step*) deletes.
 pub(super) const STEP_PAGES_MAX: usize = 512;
+/// Maximum total size of the pages of one step, which must read them before it deletes them. All concurrent sweeps of collections
+/// together also read roughly this much at most.
 pub(super) const STEP_BYTES_MAX: usize = READ_SET_BYTES_MAX / 2;
-/// Maximum memory of a queue, and the overhead of each sweep beyond its keys and page numbers.
+/// Maximum memory of a queue.
 const QUEUE_BYTES_MAX: usize = 4 << 20;
+/// Memory of each queued sweep, in addition to its keys and page numbers.
 const QUEUED_OVERHEAD_BYTES: usize = 256;
 
-/// A unit of garbage collection work that needs transactions.
+/// A unit of garbage collection work. `read_bytes` estimates how much each of its transactions reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Sweep {
-    /// Delete the pages of a collection that no key refers to.
+    /// Delete the pages of an orphaned collection.
     Pages(Orphans),
-    /// Delete the unused pages that are listed in the page `list`. `pages` is their approximate number.
+    /// Delete the pages on a collection's free list. `list` is the key of the page that holds the list, and `pages` is the list's
+    /// approximate length.
     Unused { list: Bytes, pages: usize, read_bytes: usize },
     /// Delete expired fields of a hash.
     Fields { key: Bytes, read_bytes: usize },
-    /// Finish an interrupted move between hash slots, given the key of its record.
+    /// Finish an interrupted transfer, given the key of its record.
     Transfer(Bytes),
-    /// Delete finished moves that were retained for backups that have now ended, given the keys of their records.
+    /// Delete what finished transfers have retained, now that their backups have ended. Contains the keys of their records.
     RetainedMoves(Vec<Bytes>),
-    /// Determine which backups have ended. If `has_space` is false, data is no longer retained for any backup.
+    /// Determine which backups have ended. If `has_space` is false, there is no room to retain more data, so all backups count as
+    /// ended.
     Backups { has_space: bool },
 }
 
-/// Pages of a collection that no key refers to.
+/// The pages of an orphaned collection: its key has been deleted or overwritten.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Orphans {
-    /// Page zero, which holds the collection's key.
+    /// The ID of page zero.
     pub first: PageKey,
-    /// The collection's key, and the size of that key's current object.
+    /// The key that the collection belonged to, or `None` if page zero is missing.
     pub key: Option<Bytes>,
+    /// The size of what is now stored under `key`.
     pub key_bytes: usize,
-    /// The number and the size of each page.
+    /// The page number and size in bytes of each page.
     pub pages: Vec<(u64, usize)>,
-    /// Whether the collection has more pages.
+    /// Whether the collection has further pages that are not in `pages`.
     pub is_partial: bool,
 }
 
-/// Identifies the sweeps of a slot that do the same work.
+/// Detects duplicates: two sweeps with the same ID do the same work.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum SweepId {
     Pages(PageKey),
     Key(Bytes),
+    /// Contains the hash slot.
     RetainedMoves(u16),
-    Backups { has_space: bool },
+    Backups {
+        has_space: bool,
+    },
 }
 
 impl Sweep {
@@ -85,21 +98,24 @@ impl Sweep {
 }
 
 impl Orphans {
-    /// Returns the pages that each transaction deletes, with their total size. Page zero is deleted last.
+    /// Splits the pages into steps. Returns the keys of each step's pages, and their total size.
+    ///
+    /// Page zero comes last. If `is_partial` is set, page zero is left for a later sweep, unless it is the only page in `pages`.
     pub(super) fn steps(&self) -> impl Iterator<Item = (Vec<Bytes>, usize)> {
-        let others = self.pages.iter().filter(|(number, _)| *number > 0);
-        let zero =
+        let other_pages = self.pages.iter().filter(|(number, _)| *number > 0);
+        let page_zero =
             self.pages.iter().filter(|(number, _)| *number == 0 && (!self.is_partial || self.pages.len() == 1));
-        let mut remaining = others.chain(zero).copied().collect::<Vec<_>>().into_iter().peekable();
-        let stored = |number| PageKey { number, ..self.first }.stored_key();
+        let mut remaining = other_pages.chain(page_zero).copied().collect::<Vec<_>>().into_iter().peekable();
+        let page_key = |number| PageKey { number, ..self.first }.stored_key();
         std::iter::from_fn(move || {
             let (number, mut bytes) = remaining.next()?;
-            let mut step = vec![stored(number)];
+            let mut step = vec![page_key(number)];
             while step.len() < STEP_PAGES_MAX
-                && let Some((number, more)) = remaining.next_if(|(_, more)| bytes + more <= STEP_BYTES_MAX)
+                && let Some((number, page_bytes)) =
+                    remaining.next_if(|(_, page_bytes)| bytes + page_bytes <= STEP_BYTES_MAX)
             {
-                bytes += more;
-                step.push(stored(number));
+                bytes += page_bytes;
+                step.push(page_key(number));
             }
             Some((step, bytes))
         })
@@ -115,6 +131,7 @@ pub(crate) struct SweepQueue {
 
 #[derive(Default)]
 struct Queued {
+    /// Each sweep with its hash slot.
     sweeps: VecDeque<(u16, Sweep)>,
     /// The sweeps that are queued or running.
     pending: BTreeSet<SweepId>,
@@ -142,7 +159,8 @@ impl SweepQueue {
         self.state.lock().bytes >= QUEUE_BYTES_MAX / 2
     }
 
-    /// Waits for the next sweep, and returns it with its slot. It counts as queued until it is [finished](Self::finish).
+    /// Waits for the next sweep, and returns it with its slot. Until the sweep is [finished](Self::finish), it still counts
+    /// towards the memory limit, and its duplicates are rejected.
     pub(crate) async fn next(&self) -> (u16, Sweep) {
         loop {
             if let Some(next) = self.state.lock().sweeps.pop_front() {
@@ -163,9 +181,13 @@ impl SweepQueue {
 mod tests {
     use super::*;
 
-    fn orphans(tree: u64, count: u64, bytes: usize) -> Orphans {
-        let (first, pages) =
-            (PageKey { slot: 1, tree, number: 0 }, (0..count).map(|number| (number, bytes)).collect());
+    const SLOT: u16 = 1;
+
+    fn orphans(collection_id: u64, page_count: u64, page_bytes: usize) -> Orphans {
+        let (first, pages) = (
+            PageKey { slot: SLOT, tree: collection_id, number: 0 },
+            (0..page_count).map(|number| (number, page_bytes)).collect(),
+        );
         Orphans { first, key: None, key_bytes: 0, pages, is_partial: false }
     }
 
@@ -188,12 +210,12 @@ mod tests {
     #[tokio::test]
     async fn queue_is_bounded_and_rejects_duplicates_of_running_sweeps() {
         let queue = SweepQueue::default();
-        let push = |tree| queue.push(1, Sweep::Pages(orphans(tree, 3, 4096))).ok();
+        let push = |collection_id| queue.push(SLOT, Sweep::Pages(orphans(collection_id, 3, 4096))).ok();
         assert_eq!([push(0), push(0)], [Some(true), Some(false)]);
         let (slot, running) = queue.next().await;
         assert_eq!(push(0), Some(false));
         queue.finish(slot, &running);
-        let accepted = (0..).take_while(|&tree| push(tree) == Some(true)).count();
+        let accepted = (0..).take_while(|&collection_id| push(collection_id) == Some(true)).count();
         assert_eq!(accepted, QUEUE_BYTES_MAX.div_ceil(running.queued_bytes()));
     }
 }

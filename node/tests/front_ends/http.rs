@@ -1,4 +1,6 @@
-//! HTTP: metrics, health, and the ring page.
+//! Tests the HTTP server: metrics, health, and the ring page.
+//!
+//! `MemoryStore` stands in for a node. Its ring is at epoch 7, and has 64 partitions on three members, of which the first is `demo-0`.
 
 use super::memory::{MemoryStore, acl_file, is_closed};
 use super::metrics;
@@ -20,11 +22,11 @@ async fn fetch(address: SocketAddr, path: &str) -> String {
     fetch_as(address, path, "").await
 }
 
-/// Fetches `path` as `user`, which is `user:password`, or empty for no authentication.
-async fn fetch_as(address: SocketAddr, path: &str, user: &str) -> String {
-    let authorization = match user {
+/// Fetches `path` with basic authentication. `credentials` is `user:password`; if it is empty, no authentication is sent.
+async fn fetch_as(address: SocketAddr, path: &str, credentials: &str) -> String {
+    let authorization = match credentials {
         "" => String::new(),
-        user => format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode(user)),
+        credentials => format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode(credentials)),
     };
     let mut connection = TcpStream::connect(address).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n{authorization}Connection: close\r\n\r\n");
@@ -34,6 +36,7 @@ async fn fetch_as(address: SocketAddr, path: &str, user: &str) -> String {
     response
 }
 
+/// Starts the HTTP server on a free port, with the users from the ACL file in the store's limits, if there is one.
 async fn serve(store: &MemoryStore, shutdown: &CancellationToken) -> (SocketAddr, JoinHandle<()>) {
     let (address, incoming) = annulus_node::net::tcp_incoming(([127, 0, 0, 1], 0).into()).await.unwrap();
     let (acl, metrics) = (Arc::new(Acl::open(&store.limits.redis)), metrics(store));
@@ -59,6 +62,7 @@ async fn ui_requires_authentication_but_probes_and_metrics_do_not() {
         }
         assert!(fetch_as(address, path, "app:secret").await.starts_with("HTTP/1.1 200 OK\r\n"), "{path}");
     }
+    // Three wrong credentials on each of two paths. A request without credentials is not a failed login.
     assert!(fetch(address, "/metrics").await.contains("\nannulus_logins_failed_total 6\n"));
 }
 
@@ -83,6 +87,7 @@ async fn all_endpoints_respond() {
     let ring: serde_json::Value = serde_json::from_str(ring).unwrap();
     assert_eq!(ring["epoch"], 7);
     assert_eq!((&ring["partitions"], &ring["members"][0]["figures"]["keys"]), (&64.into(), &0.into()));
+    // The member is the first replica of a third of the partitions ("owned"), and stores all of them ("held").
     assert_eq!((&ring["members"][0]["owned"], &ring["members"][0]["held"]), (&22.into(), &64.into()));
     store.ring_missing.store(true, SeqCst);
     let unready = fetch(address, "/readyz").await;
@@ -95,7 +100,7 @@ async fn all_endpoints_respond() {
     tokio::time::timeout(Duration::from_secs(5), server).await.unwrap().unwrap();
 }
 
-/// Half-open connections and incomplete requests must not block the kubelet's probes.
+/// Idle connections and incomplete requests must not block the kubelet's probes.
 #[tokio::test]
 async fn oldest_connection_is_closed_at_the_limit() {
     let store = MemoryStore::new(Limits { http_connections_max: 16, ..Limits::default() });

@@ -1,4 +1,8 @@
 //! Transactions over several hash slots on five nodes with default settings, in virtual time.
+//!
+//! The leader of one of the slots, the *home slot*, executes the transaction. Each other slot first stores its writes as an
+//! *intent*: a Paxos proposal that takes effect only if the transaction commits. The home slot then commits by writing its *commit
+//! record*, a hidden key. An *actor* identifies a writer in version vectors and ballots.
 
 use super::cluster::with_value;
 use super::virtual_time::{VirtualRing, query};
@@ -22,13 +26,18 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const NODES: usize = 5;
+const PARTITIONS: u32 = 64;
+/// Arbitrary IDs for the objects and ballots that tests write directly to the disks.
+const PRELOAD_ACTOR: u64 = 1;
+const PRELOAD_NODE_ID: u64 = 9;
 
 async fn start_ring() -> VirtualRing {
-    let mut ring = VirtualRing::with(NODES, 64);
+    let mut ring = VirtualRing::with(NODES, PARTITIONS);
     ring.start().await;
     ring
 }
 
+/// Returns the nodes that store `key`, starting with the leader of its slot.
 fn replicas(ring: &VirtualRing, key: &str) -> Vec<usize> {
     let partition = ring.view.partition(ring.view.token(key.as_bytes()));
     ring.view.placement(partition).unwrap().preference.iter().map(|member| member.0.into()).collect()
@@ -47,8 +56,8 @@ async fn increment_all(mut client: MultiplexedConnection, keys: Vec<String>) -> 
     cmd("EXEC").query_async(&mut client).await
 }
 
-/// Reads each key with a plain `GET`.
-async fn counters(ring: &VirtualRing, node: usize, keys: &[String]) -> Vec<u64> {
+/// Reads the keys through `node` with `MGET`, which is not a transaction. A missing key counts as 0.
+async fn read_counters(ring: &VirtualRing, node: usize, keys: &[String]) -> Vec<u64> {
     let values: Vec<Option<u64>> = cmd("MGET").arg(keys).query_async(&mut ring.client(node).await).await.unwrap();
     values.into_iter().map(Option::unwrap_or_default).collect()
 }
@@ -63,12 +72,13 @@ async fn a_leader_that_is_cut_off_at_any_step_leaves_all_writes_or_none() {
     for (victim, steps) in (0..2).flat_map(|victim| (1..15).map(move |steps| (victim, steps))) {
         let before = increment_all(ring.client(4).await, keys.clone()).await.unwrap()[0];
         let transaction = tokio::spawn(increment_all(ring.client(4).await, keys.clone()));
+        // A step is one message delay. Isolate the victim halfway between two steps.
         sleep(Duration::from_millis(steps * LATENCY_MS + LATENCY_MS / 2)).await;
         ring.isolated.send_replace(Some(victim));
         let reply = transaction.await.unwrap();
         // The remaining replicas resolve the intent on their own.
         sleep(Duration::from_secs(6)).await;
-        let after = counters(&ring, 3, &keys).await;
+        let after = read_counters(&ring, 3, &keys).await;
         assert_eq!(after[0], after[1], "node {victim} after {steps} steps: {reply:?}");
         match (reply, after[0] - before) {
             (Ok(replies), 1) => assert_eq!(replies, after),
@@ -78,17 +88,23 @@ async fn a_leader_that_is_cut_off_at_any_step_leaves_all_writes_or_none() {
         }
         ring.isolated.send_replace(None);
         sleep(Duration::from_secs(2)).await;
-        assert_eq!(counters(&ring, victim, &keys).await, after, "node {victim} has returned after {steps} steps");
+        assert_eq!(
+            read_counters(&ring, victim, &keys).await,
+            after,
+            "node {victim} has returned after {steps} steps"
+        );
     }
     assert!(unknown_and_committed > 0 && unknown_and_aborted > 0, "the steps do not span the commit");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_home_node_that_is_cut_off_does_not_hold_other_slots_until_the_request_times_out() {
+async fn other_slots_are_unlocked_before_the_request_timeout_if_the_home_leader_is_cut_off() {
     let ring = start_ring().await;
     let mut keys = vec![key_led_by(&ring, 0), key_led_by(&ring, 1)];
+    // The lowest slot becomes the home slot.
     keys.sort_by_key(|key| slot(key.as_bytes()));
     let (home, participant) = (replicas(&ring, &keys[0])[0], replicas(&ring, &keys[1])[0]);
+    // Hold back messages from `participant` to `home`, so that the transaction locks the other slot but cannot continue.
     ring.network.cut.send_replace(vec![[participant, home]]);
     tokio::spawn(increment_all(ring.client(home).await, keys.clone()));
     sleep(Duration::from_millis(20)).await;
@@ -117,7 +133,7 @@ async fn transactions_with_different_home_slots_on_the_same_keys_all_commit() {
         }
     };
     join_all((0..NODES).map(run)).await;
-    assert_eq!(counters(&ring, 0, &keys).await, [ROUNDS * NODES as u64; NODES]);
+    assert_eq!(read_counters(&ring, 0, &keys).await, [ROUNDS * NODES as u64; NODES]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -125,12 +141,12 @@ async fn a_script_that_needs_another_slot_only_in_its_first_execution_commits() 
     let ring = start_ring().await;
     let (key, other) = (key_led_by(&ring, 0), key_led_by(&ring, 1));
     let mut client = ring.client(0).await;
-    // Prepare the slot's ballot, so that the first execution reads the leader's local copies.
+    // Have the leader complete the Paxos prepare phase, so that the script's first execution reads only the leader's copies.
     client.incr::<_, _, ()>(&key, 1).await.unwrap();
-    // A plain write that only the other replicas have makes the leader execute again.
+    // Store a key on the other two replicas only. The leader then finds that its copies are stale, and executes the script again.
     let newer = format!("{{{key}}}newer");
     let [_, second, third] = replicas(&ring, &key)[..] else { unreachable!() };
-    let object = with_value(&Object::default(), 1, ring.now_ms(), b"1").encode();
+    let object = with_value(&Object::default(), PRELOAD_ACTOR, ring.now_ms(), b"1").encode();
     let put = [Change::Put {
         space: Keyspace::Data,
         key: storage_key(ring.view.token(newer.as_bytes()), newer.as_bytes()),
@@ -144,17 +160,19 @@ async fn a_script_that_needs_another_slot_only_in_its_first_execution_commits() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn script_does_not_fail_on_an_unavailable_slot_that_it_only_guessed() {
+async fn script_succeeds_if_only_its_speculative_execution_needs_an_unavailable_slot() {
     let ring = start_ring().await;
-    let down = |key: &String| replicas(&ring, key).into_iter().filter(|&node| node >= 3).count();
+    // Nodes 3 and 4 are cut off below.
+    let replicas_down = |key: &String| replicas(&ring, key).into_iter().filter(|&node| node >= 3).count();
     let keys = || (0..).map(|number| format!("key{number}"));
-    let [home, flag] = keys().filter(|key| down(key) == 0).take(2).collect::<Vec<_>>().try_into().unwrap();
-    let unavailable = keys().find(|key| down(key) == 2).unwrap();
+    let [home, flag] =
+        keys().filter(|key| replicas_down(key) == 0).take(2).collect::<Vec<_>>().try_into().unwrap();
+    let unavailable = keys().find(|key| replicas_down(key) == 2).unwrap();
     let mut client = ring.client(0).await;
     client.set::<_, _, ()>(&flag, 1).await.unwrap();
     ring.network.cut.send_replace((0..3).flat_map(|up| [[up, 3], [3, up], [up, 4], [4, up]]).collect());
     sleep(Duration::from_secs(3)).await;
-    // The first execution assumes that the flag does not exist.
+    // The first execution is speculative: it has not read `flag` yet and assumes that it is missing, so it accesses `unavailable`.
     let script = "if not redis.call('GET', ARGV[1]) then redis.call('INCR', ARGV[2]) end
         return redis.call('INCR', KEYS[1])";
     let mut eval = cmd("EVAL");
@@ -178,12 +196,13 @@ async fn large_exec_publishes_an_event_for_each_command() {
     assert_eq!(events.count().await, keys.len());
 }
 
-/// Stores an undecided intent that writes `key` on the key's replicas. Its slot is also the home slot of another attempt, in the
-/// first ballot.
+/// Stores an undecided intent on the replicas of `key`. The intent sets the key to 1 if the transaction in `condition` commits.
+/// It uses ballot 2, because the caller uses ballot 1 of the same slot for a transaction that has this slot as its home slot.
 fn preload_intent(ring: &VirtualRing, key: &str, condition: CommitCondition) {
-    let ballot = BallotNumber { counter: 2, actor: Actor::for_transactions(9, 2) };
-    let item =
-        Item { key: Bytes::from(key.to_owned()), object: with_value(&Object::default(), 1, 1, b"1").encode() };
+    let (actor_number, written_at_ms) = (2, 1);
+    let ballot = BallotNumber { counter: 2, actor: Actor::for_transactions(PRELOAD_NODE_ID, actor_number) };
+    let object = with_value(&Object::default(), PRELOAD_ACTOR, written_at_ms, b"1").encode();
+    let item = Item { key: Bytes::from(key.to_owned()), object };
     let intent = Proposal {
         ballot,
         number: 1,
@@ -196,40 +215,43 @@ fn preload_intent(ring: &VirtualRing, key: &str, condition: CommitCondition) {
     };
     let mut record = Record::default();
     record.accept(intent).unwrap();
-    let stored = Bytes::copy_from_slice(&slot(key.as_bytes()).to_be_bytes());
-    let change = [Change::Put { space: Keyspace::Slots, key: stored, value: record.encode() }];
+    let slot_key = Bytes::copy_from_slice(&slot(key.as_bytes()).to_be_bytes());
+    let change = [Change::Put { space: Keyspace::Slots, key: slot_key, value: record.encode() }];
     replicas(ring, key).into_iter().for_each(|node| ring.engines[node].commit(&change).unwrap());
 }
 
+/// Each slot has an intent whose home slot is the other slot.
 #[tokio::test(start_paused = true)]
 async fn two_slots_in_doubt_about_each_other_are_both_resolved() {
-    let ballot = BallotNumber { counter: 1, actor: Actor::for_transactions(9, 1) };
+    let actor_number = 1;
+    let ballot = BallotNumber { counter: 1, actor: Actor::for_transactions(PRELOAD_NODE_ID, actor_number) };
     let value = Value { timestamp: Hlc(7), expires_at_ms: None, payload: Payload::Bytes(Bytes::new()) };
-    let committed = Object::default().overwrite(ballot.actor, value);
+    let record_after_commit = Object::default().overwrite(ballot.actor, value);
     for has_first_committed in [false, true] {
-        let mut ring = VirtualRing::with(NODES, 64);
+        let mut ring = VirtualRing::with(NODES, PARTITIONS);
         let keys = [key_led_by(&ring, 0), key_led_by(&ring, 1)];
         let slots = keys.each_ref().map(|key| slot(key.as_bytes()));
         for (key, home) in [(&keys[0], slots[1]), (&keys[1], slots[0])] {
             preload_intent(
                 &ring,
                 key,
-                CommitCondition { home, ballot, counter: committed.counter_of(ballot.actor) },
+                CommitCondition { home, ballot, counter: record_after_commit.counter_of(ballot.actor) },
             );
         }
-        ring.preload(has_first_committed.then(|| commit_record(slots[1])), &committed);
+        ring.preload(has_first_committed.then(|| commit_record(slots[1])), &record_after_commit);
         ring.start().await;
-        assert_eq!(counters(&ring, 2, &keys).await, [u64::from(has_first_committed), 0]);
+        assert_eq!(read_counters(&ring, 2, &keys).await, [u64::from(has_first_committed), 0]);
         increment_all(ring.client(2).await, keys.to_vec()).await.unwrap();
         ring.stop().await;
     }
 }
 
+/// A large list is stored as several objects, its *pages*. The list is outside the script's home slot.
 #[tokio::test(start_paused = true)]
-async fn pages_of_another_slot_that_return_to_the_same_content_lose_no_write() {
+async fn no_write_is_lost_when_a_list_page_returns_to_its_earlier_content() {
     let ring = start_ring().await;
-    let (home, list) = (key_led_by(&ring, 0), (1..NODES).map(|node| key_led_by(&ring, node)));
-    let list = list.into_iter().find(|key| replicas(&ring, key).contains(&0)).unwrap();
+    let (home, candidates) = (key_led_by(&ring, 0), (1..NODES).map(|node| key_led_by(&ring, node)));
+    let list = candidates.into_iter().find(|key| replicas(&ring, key).contains(&0)).unwrap();
     let mut client = ring.client(0).await;
     let elements: Vec<String> = (0..2000).map(|number| format!("element {number}")).collect();
     client.rpush::<_, _, ()>(&list, &elements).await.unwrap();
@@ -251,20 +273,21 @@ async fn a_transaction_reads_up_to_its_limit_however_the_bytes_are_spread_over_s
     for key in &large {
         client.setrange::<_, _, ()>(key, 7 << 20, "x").await.unwrap();
     }
-    let total = |large: &[String]| {
+    // The script adds up the lengths of the `large` keys and of 50 missing keys, named 0 to 49.
+    let total_length = |large: &[String]| {
         let script =
             "local sum = 0 for _, key in ipairs(KEYS) do sum = sum + redis.call('STRLEN', key) end return sum";
         let mut command = cmd("EVAL");
         command.arg(script).arg(large.len() + 50).arg(large).arg((0..50).collect::<Vec<_>>());
         command
     };
-    assert_eq!(total(&large[..4]).query_async(&mut client).await, Ok(4 * ((7 << 20) + 1)));
-    let refused = total(&large).exec_async(&mut client).await.unwrap_err();
+    assert_eq!(total_length(&large[..4]).query_async(&mut client).await, Ok(4 * ((7 << 20) + 1)));
+    let refused = total_length(&large).exec_async(&mut client).await.unwrap_err();
     assert!(refused.to_string().contains("hold more than"), "{refused}");
     assert_eq!(client.incr(0, 1).await, Ok(1), "the locks are released");
 }
 
-/// This does not use a script, whose time limits are in real time, because the result would then depend on the CPU's speed.
+/// Uses `MSETNX` instead of a script. Scripts have time limits in real time, so the result would depend on the CPU's speed.
 #[tokio::test(start_paused = true)]
 async fn a_transaction_over_thousands_of_slots_may_take_longer_than_the_request_timeout() {
     let ring = start_ring().await;
@@ -274,9 +297,10 @@ async fn a_transaction_over_thousands_of_slots_may_take_longer_than_the_request_
     assert_eq!(cmd("MSETNX").arg(key_led_by(&ring, 0)).arg(1).arg(items).query_async(&mut client).await, Ok(true));
     assert!(started.elapsed() > ring.limits.request_timeout, "it took only {:?}", started.elapsed());
     ring.network.latency_ms.store(0, Relaxed);
-    assert_eq!(counters(&ring, 2, &["1", "2500", "5000"].map(String::from)).await, [1; 3]);
+    assert_eq!(read_counters(&ring, 2, &["1", "2500", "5000"].map(String::from)).await, [1; 3]);
 }
 
+/// Leaves 64 MiB free on the nodes' disks, which is less than the `disk_reserve_bytes` that the callers set.
 async fn fill_disks(ring: &VirtualRing, nodes: &[usize]) {
     nodes
         .iter()
@@ -288,7 +312,7 @@ async fn fill_disks(ring: &VirtualRing, nodes: &[usize]) {
 
 #[tokio::test(start_paused = true)]
 async fn full_disks_refuse_a_transaction_as_a_whole_and_allow_deletions() {
-    let mut ring = VirtualRing::with(3, 64);
+    let mut ring = VirtualRing::with(3, PARTITIONS);
     ring.limits.disk_reserve_bytes = 128 << 20;
     ring.start().await;
     let keys: Vec<String> = (0..3).map(|node| key_led_by(&ring, node)).collect();
@@ -303,20 +327,22 @@ async fn full_disks_refuse_a_transaction_as_a_whole_and_allow_deletions() {
         let error =
             refused.clone().arg(&keys[deleted]).arg(&keys[appended]).exec_async(&mut client).await.unwrap_err();
         assert_eq!(error.code(), Some("DISKFULL"), "{error}");
-        assert_eq!(counters(&ring, 2, &keys).await, [3; 3]);
+        assert_eq!(read_counters(&ring, 2, &keys).await, [3; 3]);
     }
     assert_eq!(pipe().atomic().del(&keys).query_async(&mut client).await, Ok((3,)));
-    assert_eq!(counters(&ring, 1, &keys).await, [0; 3]);
+    assert_eq!(read_counters(&ring, 1, &keys).await, [0; 3]);
 }
 
-/// The new replica may decide the batch once the new preference list takes effect.
+/// The key's partition is moving, and only the replica that is being added has space to accept the write. The write may still
+/// commit once the move completes.
 #[tokio::test(start_paused = true)]
-async fn a_batch_that_only_a_new_replica_had_space_for_has_an_unknown_outcome() {
-    let mut ring = VirtualRing::with(NODES, 64);
+async fn outcome_is_unknown_if_only_a_new_replica_has_space_for_a_transaction() {
+    let mut ring = VirtualRing::with(NODES, PARTITIONS);
     ring.limits.disk_reserve_bytes = 128 << 20;
     let (serving, mut moving) = (replicas(&ring, "key"), ring.view.ring().clone());
     let placement = &mut moving.partitions[ring.view.partition(ring.view.token(b"key")) as usize];
     let new = (0..).map(MemberIndex).find(|member| !placement.contains(*member)).unwrap();
+    // `new` will replace the third replica. In the `Filling` phase, it receives writes but does not serve reads yet.
     placement.pending =
         Some(PendingReplicas { phase: Phase::Filling, list: [&placement.preference[..2], &[new]].concat() });
     ring.view = RingView::new(moving).unwrap();

@@ -1,4 +1,7 @@
-//! After a crash, a node restores its counts from the checkpoint and the change log, and they equal a recount.
+//! Tests that a node restores its key counts and anti-entropy checksums exactly after a crash, without scanning its objects.
+//!
+//! A *checkpoint* stores the counts and checksums, and the *change log* records how each later commit changes them. The node
+//! periodically *folds* the log: it applies the records to the checkpoint and deletes them. A *recount* scans all objects instead.
 
 use super::virtual_time::{VirtualRing, command};
 use crate::counting::open_replica;
@@ -12,7 +15,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// Returns the contents that a running node's disk would have after a power failure.
+const NODES: usize = 3;
+const PARTITIONS: u32 = 16;
+
+/// Returns the data and metadata that a running node's disk would have after a power failure, except for the stored ring.
 fn crash_image(engine: &MemoryEngine) -> Arc<MemoryEngine> {
     let image = Arc::new(MemoryEngine::new());
     for space in [Keyspace::Data, Keyspace::Meta] {
@@ -28,22 +34,29 @@ fn crash_image(engine: &MemoryEngine) -> Arc<MemoryEngine> {
     image
 }
 
-fn log_records(engine: &MemoryEngine) -> usize {
-    engine.scan(Keyspace::Meta, &ChangeLog::range(0), usize::MAX, usize::MAX).unwrap().items.len()
+fn log_record_count(engine: &MemoryEngine) -> usize {
+    let first_record = 0;
+    engine.scan(Keyspace::Meta, &ChangeLog::range(first_record), usize::MAX, usize::MAX).unwrap().items.len()
 }
 
+/// Opens two crash images of `engine`, one with its checkpoint and one without, and compares the results.
 async fn assert_restored_exactly(engine: &MemoryEngine, now_ms: u64) {
-    let [logged, rolled_back] = [crash_image(engine), crash_image(engine)];
-    // An earlier release deletes this key at startup.
-    rolled_back.commit(&[Change::Remove { space: Keyspace::Meta, key: Bytes::from_static(b"sums") }]).unwrap();
-    let [restored, recounted]: [Replica; 2] = [&logged, &rolled_back].map(|image| open_replica(image).0);
-    assert_eq!(logged.scan_stats(Keyspace::Data).scans, 0, "objects were read");
-    assert!(rolled_back.scan_stats(Keyspace::Data).scans > 0 && log_records(&rolled_back) == 0);
+    let [with_checkpoint, without_checkpoint] = [crash_image(engine), crash_image(engine)];
+    // Invalidate the checkpoint by deleting its header, as version 0.5.0 and earlier do at startup. This forces a recount.
+    without_checkpoint
+        .commit(&[Change::Remove { space: Keyspace::Meta, key: Bytes::from_static(b"sums") }])
+        .unwrap();
+    let [restored, recounted]: [Replica; 2] =
+        [&with_checkpoint, &without_checkpoint].map(|image| open_replica(image).0);
+    assert_eq!(with_checkpoint.scan_stats(Keyspace::Data).scans, 0, "objects were read");
+    assert!(without_checkpoint.scan_stats(Keyspace::Data).scans > 0 && log_record_count(&without_checkpoint) == 0);
+    // The leaves are those of the anti-entropy Merkle tree.
     assert!(restored.leaves().checksums(0..LEAVES).eq(recounted.leaves().checksums(0..LEAVES)));
     let (actual, expected) = (restored.counters(), recounted.counters());
     assert_eq!(actual.by_database(&actual.total()), expected.by_database(&expected.total()));
     for slot in 0..usize::from(SLOTS) {
         let slots = || slot..slot + 1;
+        // `of_slots` returns the totals of a range of hash slots, and `dead` counts its tombstones.
         assert_eq!(
             (actual.of_slots(slots()), actual.dead(slots())),
             (expected.of_slots(slots()), expected.dead(slots()))
@@ -52,9 +65,11 @@ async fn assert_restored_exactly(engine: &MemoryEngine, now_ms: u64) {
     let visible_keys = async |replica: &Replica| replica.count_visible_keys(0..usize::from(SLOTS)).await.unwrap();
     assert_eq!(visible_keys(&restored).await, visible_keys(&recounted).await);
     let hour_later = now_ms + 3_600_000;
+    // A slot is due if the garbage collector must scan it, for example for expired keys.
     let is_missed = |slot: &usize| expected.is_due(*slot, hour_later) && !actual.is_due(*slot, hour_later);
-    // After a flush, a recount marks all slots for scanning, so the two cannot be compared.
-    if recounted.flush_version() == 0 {
+    // After `FLUSHDB`, a recount marks all slots as due, so its result cannot be compared with the checkpoint.
+    let was_never_flushed = recounted.flush_version() == 0;
+    if was_never_flushed {
         assert_eq!((0..usize::from(SLOTS)).find(is_missed), None, "the collector would miss a slot");
     }
 }
@@ -73,7 +88,7 @@ fn random_command(random: &mut StdRng) -> String {
 
 #[tokio::test(start_paused = true)]
 async fn restored_counts_equal_a_recount() {
-    let mut ring = VirtualRing::with(3, 16);
+    let mut ring = VirtualRing::with(NODES, PARTITIONS);
     ring.start().await;
     let mut random = StdRng::seed_from_u64(1);
     for round in 0..8 {
@@ -87,13 +102,14 @@ async fn restored_counts_equal_a_recount() {
         if round >= 5 {
             command("FLUSHDB").exec_async(&mut client).await.unwrap();
         }
-        // Check once with writes in flight, and once after the collector has run.
+        // Check once with writes in flight, and once after the garbage collector has run.
         for delay_ms in [0, 8000] {
             sleep(Duration::from_millis(delay_ms)).await;
             assert_restored_exactly(&ring.engines[1], ring.now_ms()).await;
         }
         if round % 3 == 2 {
             drop(client);
+            // Cancel any injected failure that is still pending.
             ring.engines[1].fail_commits(0);
             ring.stop().await;
             ring.start().await;
@@ -104,14 +120,14 @@ async fn restored_counts_equal_a_recount() {
 
 #[tokio::test(start_paused = true)]
 async fn the_log_is_folded_into_the_checkpoint() {
-    let mut ring = VirtualRing::with(3, 16);
+    let mut ring = VirtualRing::with(NODES, PARTITIONS);
     ring.start().await;
     let mut client = ring.client(0).await;
     for number in 0..10_000 {
         command(&format!("SET {} value", number % 3000)).exec_async(&mut client).await.unwrap();
     }
-    assert!((1..2000).contains(&log_records(&ring.engines[0])), "{}", log_records(&ring.engines[0]));
+    assert!((1..2000).contains(&log_record_count(&ring.engines[0])), "{}", log_record_count(&ring.engines[0]));
     assert_restored_exactly(&ring.engines[0], ring.now_ms()).await;
     ring.stop().await;
-    assert_eq!(log_records(&ring.engines[0]), 0);
+    assert_eq!(log_record_count(&ring.engines[0]), 0);
 }

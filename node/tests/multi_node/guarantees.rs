@@ -1,5 +1,9 @@
 //! Regression tests for linearizability, on five nodes with default settings. Messages are held back on individual links, so that
 //! each history is deterministic.
+//!
+//! The nodes run in this process, on tokio's paused clock. In the tests, `a` (or `leader`), `b` and `c` are the replicas of the key
+//! `k`, and `x` and `y` are its fallbacks. `ring.isolated` cuts one node off from all others. `ring.stopped_clock` freezes one
+//! node's wall clock at a given time.
 
 use super::cluster::with_value;
 use super::virtual_time::{VirtualRing, command, query};
@@ -13,6 +17,11 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
+const NODES: usize = 5;
+const PARTITIONS: u32 = 64;
+/// The node ID that is recorded as the writer of objects that tests put directly into storage.
+const WRITER_ID: u64 = 1 << 63;
+
 /// A running ring, and the roles of its nodes for keys with the hash tag `{k}`.
 struct Scenario {
     ring: VirtualRing,
@@ -23,7 +32,7 @@ struct Scenario {
 
 impl Scenario {
     async fn start() -> Self {
-        let mut ring = VirtualRing::with(5, 64);
+        let mut ring = VirtualRing::with(NODES, PARTITIONS);
         ring.start().await;
         let partition = ring.view.partition(ring.view.token(b"k"));
         let list = &ring.view.placement(partition).unwrap().preference;
@@ -45,8 +54,8 @@ impl Scenario {
         reply
     }
 
-    /// Holds back messages on exactly these links, each given as sender and receiver.
-    fn cut(&self, links: &[[usize; 2]]) {
+    /// Holds back messages on exactly these links, each given as `[sender, receiver]`. All other links deliver their messages again.
+    fn set_held_links(&self, links: &[[usize; 2]]) {
         self.ring.network.cut.send_replace(links.to_vec());
     }
 
@@ -59,7 +68,7 @@ impl Scenario {
     }
 
     async fn assert_everywhere(&self, line: &str, reply: &str) {
-        for node in 0..5 {
+        for node in 0..NODES {
             assert_eq!(self.query(node, line).await, reply, "{line} at node {node}");
         }
     }
@@ -87,14 +96,14 @@ async fn a_read_waits_for_replicas_with_an_undecided_transaction() {
     let scenario = Scenario::start().await;
     let ([leader, b, c], [x, _]) = (scenario.replicas, scenario.fallbacks);
     assert_eq!(scenario.query(leader, "INCRBY k 1000").await, "1000");
-    scenario.cut(&[[b, leader], [c, leader]]);
+    scenario.set_held_links(&[[b, leader], [c, leader]]);
     let _increment = scenario.spawn_query(leader, "INCR k").await;
     scenario.ring.isolated.send_replace(Some(leader));
     assert_eq!(scenario.query(x, "GET k").await, "1001");
 }
 
-/// Isolates a node, which misses a write and marks its peers as down. It then reaches the last fallback half a second before any
-/// other node. Returns the reply to a command that it receives in between.
+/// Isolates `node`, so that it misses a write and marks its peers as down. Then reconnects it to the last fallback only, and sends it
+/// the command `line`. Asserts that the command waits until the remaining links are restored, and returns its reply.
 async fn reconnect_to_fallback_first(scenario: &Scenario, node: usize, line: &str) -> String {
     let ([a, b, c], [x, _]) = (scenario.replicas, scenario.fallbacks);
     scenario.query(a, "SET k old").await;
@@ -102,13 +111,13 @@ async fn reconnect_to_fallback_first(scenario: &Scenario, node: usize, line: &st
     let _unanswered = scenario.spawn_query(node, "GET {k}other").await;
     scenario.query(a, "SET k missed").await;
     sleep_ms(6000).await;
-    scenario.cut(&links_between(&[node], &[a, b, c, x]));
+    scenario.set_held_links(&links_between(&[node], &[a, b, c, x]));
     scenario.ring.isolated.send_replace(None);
     sleep_ms(500).await;
     let mut reply = scenario.spawn_query(node, line).await;
     let early = tokio::time::timeout(Duration::from_millis(500), &mut reply).await;
     assert!(early.is_err(), "{line} returns {early:?} without a majority, though all replicas are up");
-    scenario.cut(&[]);
+    scenario.set_held_links(&[]);
     reply.await.unwrap().unwrap()
 }
 
@@ -137,7 +146,7 @@ async fn fallbacks_stand_in_for_two_replicas_that_are_down() {
     let ([a, b, c], [x, y]) = (scenario.replicas, scenario.fallbacks);
     scenario.query(a, "SET k old").await;
     sleep_ms(20).await;
-    scenario.cut(&links_between(&[a, b], &[c, x, y]));
+    scenario.set_held_links(&links_between(&[a, b], &[c, x, y]));
     for node in [c, x, y] {
         assert_eq!(scenario.query(node, "GET k").await, "old");
     }
@@ -153,7 +162,7 @@ async fn a_retried_set_does_not_undo_an_increment() {
         let scenario = Scenario::start().await;
         let ([a, b, _], [x, _]) = (scenario.replicas, scenario.fallbacks);
         scenario.query(a, first).await;
-        scenario.cut(&[[a, x]]);
+        scenario.set_held_links(&[[a, x]]);
         let set = scenario.spawn_query(x, "SET k 100").await;
         sleep_ms(100).await;
         assert_eq!(scenario.query(b, "INCR k").await, "101");
@@ -167,63 +176,65 @@ async fn a_retried_delete_does_not_release_the_next_lock() {
     let scenario = Scenario::start().await;
     let [leader, b, c] = scenario.replicas;
     assert_eq!(scenario.query(b, "SET k first NX").await, "OK");
-    scenario.cut(&[[leader, b]]);
+    scenario.set_held_links(&[[leader, b]]);
     let release = scenario.spawn_query(b, "DEL k").await;
     sleep_ms(100).await;
     assert_eq!(scenario.query(c, "SET k second NX").await, "OK");
     sleep_ms(1200).await;
-    scenario.cut(&[]);
+    scenario.set_held_links(&[]);
     release.await.unwrap().unwrap();
     scenario.assert_everywhere("GET k", "second").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_set_that_arrives_late_does_not_undo_later_writes() {
-    for (later, left) in [("SET k later", "later"), ("INCR k", "101"), ("PEXPIRE k 1", "nil"), ("DEL k", "nil")] {
-        // With 60 seconds, it arrives after the tombstone has been collected.
+    for (later, expected) in
+        [("SET k later", "later"), ("INCR k", "101"), ("PEXPIRE k 1", "nil"), ("DEL k", "nil")]
+    {
+        // With a delay of 60 seconds, the `SET` arrives after any tombstone has been collected.
         for late_ms in [0, 60_000] {
             let scenario = Scenario::start().await;
             let ([a, b, _], [x, _]) = (scenario.replicas, scenario.fallbacks);
-            scenario.cut(&[[x, a]]);
+            scenario.set_held_links(&[[x, a]]);
             assert_eq!(scenario.query(x, "SET k 100").await, "OK");
             scenario.query(b, later).await;
             sleep_ms(late_ms).await;
-            scenario.cut(&[]);
+            scenario.set_held_links(&[]);
             sleep_ms(1000).await;
-            scenario.assert_everywhere("GET k", left).await;
+            scenario.assert_everywhere("GET k", expected).await;
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_set_in_flight_takes_effect_once_after_another_was_retried() {
+async fn a_set_in_flight_takes_effect_once_even_after_a_set_of_another_key_was_retried() {
     let scenario = Scenario::start().await;
     let ([a, b, c], [x, _]) = (scenario.replicas, scenario.fallbacks);
-    scenario.cut(&[[a, x]]);
+    scenario.set_held_links(&[[a, x]]);
     scenario.query(x, "SET {k}repeated value").await;
-    scenario.cut(&[[a, c], [b, a]]);
+    scenario.set_held_links(&[[a, c], [b, a]]);
     let first = scenario.spawn_query(a, "SET k A").await;
     assert_eq!(scenario.query(b, "GET k").await, "A");
     assert_eq!(scenario.query(b, "SET k B").await, "OK");
-    scenario.cut(&[[b, a]]);
+    scenario.set_held_links(&[[b, a]]);
     sleep_ms(20).await;
-    scenario.cut(&[]);
+    scenario.set_held_links(&[]);
     assert_eq!(first.await.unwrap().unwrap(), "OK");
     scenario.assert_everywhere("GET k", "B").await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_set_that_the_first_transactions_miss_takes_effect_after_them() {
+async fn a_set_missed_by_the_first_transactions_on_its_key_takes_effect_after_them() {
     for transaction in ["INCR k", "EVAL redis.call('INCR','k') 0", "EXPIRE k 1000", "GETDEL k"] {
         let scenario = Scenario::start().await;
         let [leader, b, c] = scenario.replicas;
         scenario.query(leader, "SET k 5").await;
         sleep_ms(20).await;
-        scenario.cut(&[[b, leader], [b, c]]);
+        scenario.set_held_links(&[[b, leader], [b, c]]);
         let set = scenario.spawn_query(b, "SET k 100").await;
         scenario.query(leader, transaction).await;
         assert_ne!(scenario.query(leader, "INCR k").await, "101");
-        scenario.cut(&[]);
+        scenario.set_held_links(&[]);
         assert_eq!(set.await.unwrap().unwrap(), "OK");
         scenario.assert_everywhere("GET k", "100").await;
     }
@@ -259,14 +270,14 @@ async fn a_lease_read_does_not_return_a_write_that_no_other_replica_has() {
 
 #[tokio::test(start_paused = true)]
 async fn a_value_that_was_read_once_is_read_at_the_lease_holder_too() {
-    // The first read finds the new value on one replica, or on all except the lease holder.
+    // If the first read can query the lease holder `a`, only `b` has the new value. Otherwise, both `b` and `c` have it.
     for is_lease_holder_queried in [true, false] {
         let scenario = Scenario::start().await;
         let ([a, b, c], [x, y]) = (scenario.replicas, scenario.fallbacks);
         scenario.query(a, "SET k old").await;
         scenario.take_lease().await;
         scenario.ring.network.latency_ms.store(5, Relaxed);
-        scenario.cut(&if is_lease_holder_queried {
+        scenario.set_held_links(&if is_lease_holder_queried {
             vec![[b, a], [b, c]]
         } else {
             links_between(&[a], &[b, c, x, y])
@@ -307,7 +318,7 @@ async fn a_retried_write_from_a_slow_clock_is_not_lost_if_acknowledged() {
     *scenario.ring.stopped_clock.lock().unwrap() = Some((x, scenario.ring.now_ms()));
     sleep_ms(1000).await;
     scenario.query(a, "SET k old").await;
-    scenario.cut(&[[x, a]]);
+    scenario.set_held_links(&[[x, a]]);
     let reply = scenario.spawn_query(x, "SET k new").await.await.unwrap();
     assert!(reply.is_err() || scenario.query(b, "GET k").await == "new");
 }
@@ -318,7 +329,7 @@ async fn a_write_from_a_slow_clock_wins_at_a_replica_that_missed_the_previous_on
     let ([a, b, c], [x, y]) = (scenario.replicas, scenario.fallbacks);
     *scenario.ring.stopped_clock.lock().unwrap() = Some((x, scenario.ring.now_ms()));
     sleep_ms(1000).await;
-    scenario.cut(&[[b, a], [y, a]]);
+    scenario.set_held_links(&[[b, a], [y, a]]);
     scenario.query(b, "SET k old").await;
     scenario.query(x, "SET k new").await;
     assert_eq!(scenario.query(c, "GET k").await, "new");
@@ -328,7 +339,8 @@ async fn a_write_from_a_slow_clock_wins_at_a_replica_that_missed_the_previous_on
 async fn a_value_that_a_transaction_has_read_is_not_lost_with_its_leader() {
     let scenario = Scenario::start().await;
     let [leader, b, _] = scenario.replicas;
-    let failed_write = with_value(&Object::default(), 1 << 63, scenario.ring.now_ms(), b"value").encode();
+    // Simulate a write that failed after reaching only the leader.
+    let failed_write = with_value(&Object::default(), WRITER_ID, scenario.ring.now_ms(), b"value").encode();
     let key = storage_key(scenario.ring.view.token(b"k"), b"k");
     scenario.ring.engines[leader]
         .commit(&[Change::Put { space: Keyspace::Data, key, value: failed_write }])
@@ -341,7 +353,8 @@ async fn a_value_that_a_transaction_has_read_is_not_lost_with_its_leader() {
 #[tokio::test(start_paused = true)]
 async fn a_counter_of_an_earlier_data_level_keeps_its_value_when_it_gets_an_expiry() {
     let scenario = Scenario::start().await;
-    let (actor, now_ms) = (Actor::for_transactions(1 << 63, 1), scenario.ring.now_ms());
+    // Store a counter on all nodes, as a transaction at data level 1 would have written it a minute ago.
+    let (actor, now_ms) = (Actor::for_transactions(WRITER_ID, 1), scenario.ring.now_ms());
     let context = WriteContext { actor, timestamp: Hlc::from_wall(now_ms - 60_000), now_ms, level: 1 };
     let (counter, _) = Object::default().change(&object::Change::Increment { by: 1000 }, context);
     scenario.ring.preload(["k"], &counter.unwrap());

@@ -1,4 +1,7 @@
-//! A joining node that copies partitions of many pages.
+//! Tests that a joining node copies its data.
+//!
+//! The ring is divided into *partitions*. The `preference` list of a partition names its current replicas. While the partition is in
+//! the phase `Filling`, its `pending` list names the future replicas, and the nodes that are new in that list copy the data.
 
 use super::cluster::{Cluster, wait_until, with_value};
 use annulus_node::config::Limits;
@@ -10,6 +13,7 @@ use dynamo::preference::MemberIndex;
 use dynamo::ring::{COPY_BYTES_PER_SECOND, MemberState, PendingReplicas, Phase, Quorums, Ring, RingView};
 use std::time::{Duration, Instant};
 
+/// Index of the joining node. Nodes 0 to 2 have the data.
 const JOINER: usize = 3;
 const PARTITIONS: u32 = 16;
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -17,7 +21,8 @@ const KEYS: u32 = 1600;
 const VALUE_BYTES: usize = 16 << 10;
 const WRITTEN_AT_MS: u64 = 1_700_000_000_000;
 
-/// Returns a ring in which three nodes store all partitions, and a fourth is being filled with them.
+/// Returns a ring in which three nodes store all partitions, and `JOINER` is about to replace the third replica of each partition.
+/// In `full_ring`, all four nodes are replicas of every partition.
 fn joining_ring(full_ring: &Ring) -> Ring {
     let mut ring = full_ring.clone();
     ring.epoch += 1;
@@ -38,9 +43,11 @@ fn key(number: u32) -> Bytes {
     Bytes::from(format!("key {number}"))
 }
 
+/// Returns the value of a key with its version metadata, encoded as a node stores it.
 fn object(number: u32) -> Bytes {
     let value = number.to_le_bytes().repeat(VALUE_BYTES / 4);
-    with_value(&Object::default(), 1, WRITTEN_AT_MS, &value).encode()
+    let writer_id = 1;
+    with_value(&Object::default(), writer_id, WRITTEN_AT_MS, &value).encode()
 }
 
 /// Returns a stopped cluster of three nodes with `keys` objects, and an empty fourth node that is joining.
@@ -53,13 +60,14 @@ fn cluster_with_joiner(keys: u32) -> Cluster {
     cluster
 }
 
-/// Lets the fourth node copy `keys` objects at the given rate limit, and verifies the result.
+/// Lets `JOINER` copy `keys` objects at the given rate limit, and verifies the result.
 async fn join_and_verify(keys: u32, copy_bytes_per_second: u64) {
     let mut cluster = cluster_with_joiner(keys);
     cluster.view = RingView::new(Ring { copy_bytes_per_second, ..cluster.view.ring().clone() }).unwrap();
     for node in 0..=JOINER {
         cluster.start(node, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
     }
+    // `synced` lists the partitions that the node has finished copying.
     wait_until("everything is copied and compared", TIMEOUT, async || {
         let status = cluster.control(JOINER).await.status(StatusRequest {}).await.unwrap().into_inner();
         status.synced.len() == PARTITIONS as usize
@@ -73,28 +81,31 @@ async fn join_and_verify(keys: u32, copy_bytes_per_second: u64) {
     cluster.stop().await;
 }
 
+/// Each partition holds about 1.6 MiB, so copying it takes several requests.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn partitions_of_many_pages_are_copied_completely() {
+async fn large_partitions_are_copied_completely() {
     join_and_verify(KEYS, COPY_BYTES_PER_SECOND).await;
 }
 
-/// Every replica that has the writes is lost. One other node copied all data earlier: either a new replica, or a node whose move
-/// was cancelled.
+/// The old replicas that had the data are lost, but one other node had already copied it. That node is either a future replica
+/// (node 3), or a node that was to become a replica before the ring changed again (node 6).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn copied_data_outlives_the_loss_of_its_sources() {
-    for (lost, source) in [(3, 3), (3, 6), (2, 6)] {
-        replace_all_replicas(lost, source).await;
+async fn data_is_recovered_from_an_earlier_copy_after_the_old_replicas_are_lost() {
+    for (lost_nodes, source) in [(3, 3), (3, 6), (2, 6)] {
+        replace_all_replicas(lost_nodes, source).await;
     }
 }
 
-/// Replaces nodes 0 to 2 with nodes 3 to 5. The first `lost` nodes are gone, and only `source` has the data.
-async fn replace_all_replicas(lost: usize, source: usize) {
-    let mut cluster = Cluster::with_replicas(3, 7, PARTITIONS);
+/// Replaces nodes 0 to 2 with nodes 3 to 5. The first `lost_nodes` nodes are permanently lost, and only the node `source`
+/// has the data.
+async fn replace_all_replicas(lost_nodes: usize, source: usize) {
+    let (replication_factor, nodes) = (3, 7);
+    let mut cluster = Cluster::with_replicas(replication_factor, nodes, PARTITIONS);
     let mut ring = cluster.view.ring().clone();
     ring.epoch += 1;
     ring.quorums = Quorums { r: 2, w: 2, ..ring.quorums };
     ring.members[..3].iter_mut().for_each(|member| member.state = MemberState::Leaving);
-    ring.members[..lost].iter_mut().for_each(|member| member.gone = true);
+    ring.members[..lost_nodes].iter_mut().for_each(|member| member.gone = true);
     for placement in &mut ring.partitions {
         let list = [3, 4, 5].map(MemberIndex).to_vec();
         placement.preference = [0, 1, 2].map(MemberIndex).to_vec();
@@ -102,7 +113,7 @@ async fn replace_all_replicas(lost: usize, source: usize) {
     }
     cluster.view = RingView::new(ring).unwrap();
     cluster.preload(source, (0..100).map(|number| (key(number), object(number))));
-    for node in lost..7 {
+    for node in lost_nodes..nodes {
         cluster.start(node, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
     }
     for node in 3..6 {
@@ -114,7 +125,7 @@ async fn replace_all_replicas(lost: usize, source: usize) {
         assert_eq!(
             cluster.engines[node].len(Keyspace::Data),
             100,
-            "node {node} lacks keys after {lost} nodes were lost"
+            "node {node} lacks keys after {lost_nodes} nodes were lost"
         );
     }
     cluster.stop().await;
@@ -124,6 +135,7 @@ async fn replace_all_replicas(lost: usize, source: usize) {
 async fn copying_respects_the_rate_limit_of_the_ring() {
     let bytes = u64::from(KEYS) / 10 * VALUE_BYTES as u64;
     let started = Instant::now();
-    join_and_verify(KEYS / 10, bytes / 2).await;
+    let bytes_per_second = bytes / 2;
+    join_and_verify(KEYS / 10, bytes_per_second).await;
     assert!(started.elapsed() >= Duration::from_millis(1500), "{bytes} bytes in {:?}", started.elapsed());
 }

@@ -1,4 +1,6 @@
-//! Large values share the stream between two nodes with all other requests.
+//! Tests that reads of large values do not delay other requests, although all traffic between two nodes shares one stream.
+//!
+//! A `VirtualRing` runs real nodes on tokio's paused clock, which starts at `START_MS`. Its `network` counts the bytes between nodes.
 
 use super::cluster::with_value;
 use super::virtual_time::{START_MS, VirtualRing, query};
@@ -12,19 +14,22 @@ use tokio::time::sleep;
 const MIB: usize = 1 << 20;
 const CLIENTS: usize = 60;
 
-/// Starts four nodes. Returns two keys of a hash slot that the first node does not store: one of 1 MiB, and a small one.
+/// Starts four nodes. Returns two keys of a hash slot for which node 0 is not a replica: one with a value of 1 MiB, and one
+/// with a small value.
 async fn start_ring() -> (VirtualRing, String, String) {
-    let mut ring = VirtualRing::with(4, 16);
+    let (nodes, partitions) = (4, 16);
+    let mut ring = VirtualRing::with(nodes, partitions);
     let is_elsewhere = |tag: &String| {
         let placement = ring.view.placement(ring.view.partition(ring.view.token(tag.as_bytes())));
         !placement.unwrap().preference.contains(&MemberIndex(0))
     };
     let tag = (0..).map(|number| format!("{{{number}}}")).find(is_elsewhere).unwrap();
     let (large, small) = (format!("{tag}large"), format!("{tag}small"));
-    ring.preload([&large], &with_value(&Object::default(), 1, START_MS, &vec![b'x'; MIB]));
-    ring.preload([&small], &with_value(&Object::default(), 1, START_MS, b"small"));
+    let writer_id = 1;
+    ring.preload([&large], &with_value(&Object::default(), writer_id, START_MS, &vec![b'x'; MIB]));
+    ring.preload([&small], &with_value(&Object::default(), writer_id, START_MS, b"small"));
     ring.start().await;
-    // Each link carries 64 KiB per millisecond.
+    // A link carries at most 64 KiB per latency period, so the latency also limits the bandwidth.
     ring.network.latency_ms.store(1, Relaxed);
     (ring, large, small)
 }
@@ -32,8 +37,8 @@ async fn start_ring() -> (VirtualRing, String, String) {
 #[tokio::test(start_paused = true)]
 async fn small_requests_overtake_a_burst_of_large_reads() {
     let (mut ring, large, small) = start_ring().await;
-    let mut other = ring.client(0).await;
-    assert_eq!(query::<String>(&mut other, &format!("GET {small}")).await, "small");
+    let mut small_client = ring.client(0).await;
+    assert_eq!(query::<String>(&mut small_client, &format!("GET {small}")).await, "small");
     let mut readers = Vec::new();
     for _ in 0..CLIENTS {
         let (mut client, get) = (ring.client(0).await, format!("GET {large}"));
@@ -43,9 +48,9 @@ async fn small_requests_overtake_a_burst_of_large_reads() {
     sleep(Duration::from_millis(50)).await;
     for (line, reply) in [(format!("GET {small}"), "small"), (format!("SET {small} new"), "OK")] {
         let before = ring.network.bytes.load(Relaxed);
-        assert_eq!(query::<String>(&mut other, &line).await, reply);
-        let passed_mib = (ring.network.bytes.load(Relaxed) - before) >> 20;
-        assert!(passed_mib <= 8, "{line} waited for {passed_mib} MiB");
+        assert_eq!(query::<String>(&mut small_client, &line).await, reply);
+        let transferred_mib = (ring.network.bytes.load(Relaxed) - before) >> 20;
+        assert!(transferred_mib <= 8, "{line} waited for {transferred_mib} MiB");
     }
     assert!(!readers.is_finished());
     assert_eq!(readers.await.unwrap(), [MIB; CLIENTS]);
@@ -55,9 +60,9 @@ async fn small_requests_overtake_a_burst_of_large_reads() {
 #[tokio::test(start_paused = true)]
 async fn large_values_are_not_fetched_for_reads_that_have_timed_out() {
     let (mut ring, large, small) = start_ring().await;
-    let mut other = ring.client(0).await;
-    assert_eq!(query::<String>(&mut other, &format!("GET {small}")).await, "small");
-    // The links need several times the request timeout for these reads.
+    let mut small_client = ring.client(0).await;
+    assert_eq!(query::<String>(&mut small_client, &format!("GET {small}")).await, "small");
+    // At this latency, transferring all the large values would take several times as long as the request timeout.
     ring.network.latency_ms.store(20, Relaxed);
     let mut sockets: Vec<_> = (0..CLIENTS).map(|_| ring.socket(0)).collect();
     for socket in &mut sockets {

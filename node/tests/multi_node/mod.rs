@@ -1,4 +1,5 @@
-//! Tests of whole nodes in one process, over loopback or in virtual time: replication, repair, transactions and rebalancing.
+//! Tests of replication, repair, transactions and rebalancing, with several complete nodes in one process. The nodes run either over
+//! loopback (see `cluster`), or over in-memory pipes on tokio's paused clock (see `virtual_time`).
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests may panic")]
 
 mod atomic;

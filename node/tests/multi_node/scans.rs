@@ -1,4 +1,4 @@
-//! Scanning and counting keys while a host hangs: it sends nothing, but its connections stay open.
+//! Tests scanning and counting keys while a replica appears to hang: it sends nothing, but its connections stay open.
 
 use super::cluster::{Cluster, wait_until};
 use crate::front_ends::memory::open_connection;
@@ -10,10 +10,11 @@ use std::time::Duration;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scans_query_other_replicas_instead_of_a_hung_one() {
     const KEYS: usize = 300;
-    let mut cluster = Cluster::with_replicas(3, 4, 32);
+    let (replication_factor, nodes, partitions) = (3, 4, 32);
+    let mut cluster = Cluster::with_replicas(replication_factor, nodes, partitions);
     let quorums = Quorums { n: 3, r: 2, w: 2, sloppy: true };
     cluster.view = RingView::new(Ring { quorums, ..cluster.view.ring().clone() }).unwrap();
-    for node in 0..4 {
+    for node in 0..nodes {
         cluster.start(node, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
     }
     let mut client =
@@ -25,15 +26,16 @@ async fn scans_query_other_replicas_instead_of_a_hung_one() {
         })
         .await;
     }
-    let count = async |client: &mut redis::aio::MultiplexedConnection| {
+    let dbsize = async |client: &mut redis::aio::MultiplexedConnection| {
         redis::cmd("DBSIZE").query_async::<usize>(client).await
     };
-    wait_until("all keys are counted", Duration::from_secs(60), async || count(&mut client).await == Ok(KEYS))
+    wait_until("all keys are counted", Duration::from_secs(60), async || dbsize(&mut client).await == Ok(KEYS))
         .await;
+    // Block all traffic between node 0, which serves the client, and node 3.
     *cluster.partitioned_pair.lock().unwrap() = Some([0, 3]);
     for _ in 0..3 {
         assert_eq!(client.keys::<_, Vec<String>>("*").await.unwrap().len(), KEYS);
-        assert_eq!(count(&mut client).await.unwrap(), KEYS);
+        assert_eq!(dbsize(&mut client).await.unwrap(), KEYS);
     }
     *cluster.partitioned_pair.lock().unwrap() = None;
     cluster.stop().await;

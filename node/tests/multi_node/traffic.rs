@@ -1,4 +1,5 @@
-//! Traffic between nodes, counted on a paused clock.
+//! Counts the messages and bytes that nodes send each other. A `VirtualRing` is a cluster of in-process nodes, which run on tokio's
+//! paused clock and are connected by in-memory pipes.
 
 use super::virtual_time::{VirtualRing, query};
 use annulus_node::config::Limits;
@@ -8,13 +9,16 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Starts a ring, and waits until its nodes are connected and anti-entropy has found their replicas equal.
-async fn start_ring(nodes: usize, partitions: u32) -> VirtualRing {
-    let mut ring = VirtualRing::with(nodes, partitions);
-    ring.limits.anti_entropy_interval = Limits::default().anti_entropy_interval;
-    ring.start().await;
+const PARTITIONS: u32 = 16;
+
+/// Starts a cluster, and waits until its nodes are connected and anti-entropy has found their replicas equal.
+async fn start_cluster(nodes: usize, partitions: u32) -> VirtualRing {
+    let mut cluster = VirtualRing::with(nodes, partitions);
+    // `VirtualRing` defaults to an interval of an hour. Use the production interval.
+    cluster.limits.anti_entropy_interval = Limits::default().anti_entropy_interval;
+    cluster.start().await;
     sleep(Duration::from_millis(10_100)).await;
-    ring
+    cluster
 }
 
 /// Traffic between the nodes.
@@ -38,7 +42,8 @@ impl Traffic {
     }
 }
 
-/// Installs the next ring on the first node, and checks that all have it a second later. Returns the document.
+/// Installs a ring document with the next epoch (version) on node 0, and checks that all nodes have it a second later. Returns the
+/// document as JSON.
 async fn propagate_ring(cluster: &VirtualRing) -> String {
     let ring = cluster.view.ring();
     let next = to_json(&Ring { epoch: ring.epoch + 1, ..ring.clone() });
@@ -71,30 +76,34 @@ async fn delete_keys(cluster: &VirtualRing, keys: usize) -> Traffic {
 #[tokio::test(start_paused = true)]
 async fn a_new_ring_is_sent_to_each_node_once() {
     const NODES: usize = 8;
-    let mut cluster = start_ring(NODES, 4096).await;
+    // Many partitions make the ring document so large that all other traffic is negligible.
+    let partitions = 4096;
+    let mut cluster = start_cluster(NODES, partitions).await;
     let before = Traffic::of(&cluster);
-    let ring = propagate_ring(&cluster).await;
-    let copies = Traffic::since(before, &cluster).bytes as usize / ring.len();
+    let document = propagate_ring(&cluster).await;
+    let copies = Traffic::since(before, &cluster).bytes as usize / document.len();
     cluster.stop().await;
     assert_eq!(copies, NODES - 1);
 }
 
-/// Otherwise each owner would query all members about its one or two keys.
+/// Each tombstone has an *owner*, the replica that is responsible for collecting it. Owners pass small batches to one node, which
+/// collects them together. Otherwise, each owner would query all members about only a few keys.
 #[tokio::test(start_paused = true)]
 async fn tombstones_of_several_owners_are_collected_together() {
-    let mut cluster = start_ring(6, 16).await;
+    let mut cluster = start_cluster(6, PARTITIONS).await;
     let Traffic { messages, .. } = delete_keys(&cluster, 30).await;
     cluster.stop().await;
     println!("{messages} messages");
-    // One round of garbage collection takes about 220 messages, and each owner's own round would take as many. The rest are the
-    // deletion and anti-entropy.
+    // One round of garbage collection takes about 220 messages, so a separate round for each of the six owners would exceed the
+    // limit. The remaining messages are for the deletion and for anti-entropy.
     assert!(messages < 1000, "{messages}");
 }
 
+/// Each node opens one stream to each other node.
 #[tokio::test(start_paused = true)]
-async fn an_idle_stream_carries_one_frame_each_way_in_four_seconds() {
+async fn an_idle_stream_carries_one_heartbeat_each_way_every_four_seconds() {
     const NODES: usize = 6;
-    let mut cluster = start_ring(NODES, 16).await;
+    let mut cluster = start_cluster(NODES, PARTITIONS).await;
     for _ in 0..2 {
         let before = Traffic::of(&cluster);
         sleep(Duration::from_secs(4)).await;
@@ -107,9 +116,10 @@ async fn an_idle_stream_carries_one_frame_each_way_in_four_seconds() {
 async fn without_read_leases_every_read_queries_another_node() {
     const READS: u64 = 100;
     for read_leases in [true, false] {
-        let mut cluster = VirtualRing::with(3, 16);
+        let mut cluster = VirtualRing::with(3, PARTITIONS);
         cluster.limits.read_leases = read_leases;
         cluster.start().await;
+        // Connect to the key's first replica, which is the only one that may hold a lease.
         let placement = cluster.view.placement(cluster.view.partition(cluster.view.token(b"key"))).unwrap();
         let mut client = cluster.client(placement.preference[0].0.into()).await;
         let mut remote_reads = 0;
@@ -119,6 +129,7 @@ async fn without_read_leases_every_read_queries_another_node() {
             remote_reads += u64::from(Traffic::since(before, &cluster).messages > 0);
             sleep(Duration::from_millis(1)).await;
         }
+        // With leases, only the first two reads query another node. The second of them triggers the request for a lease.
         assert_eq!(remote_reads, if read_leases { 2 } else { READS });
         cluster.stop().await;
     }
@@ -127,13 +138,15 @@ async fn without_read_leases_every_read_queries_another_node() {
 #[tokio::test(start_paused = true)]
 async fn a_transaction_on_an_idle_slot_of_a_busy_leader_takes_one_round_trip() {
     const LATENCY_MS: u64 = 20;
-    let mut cluster = VirtualRing::with(3, 16);
+    let mut cluster = VirtualRing::with(3, PARTITIONS);
     cluster.start().await;
+    // Connect to the key's first replica, which leads its hash slot.
     let placement = cluster.view.placement(cluster.view.partition(cluster.view.token(b"key"))).unwrap();
     let mut client = cluster.client(placement.preference[0].0.into()).await;
     let _: u64 = query(&mut client, "INCR key").await;
     cluster.network.latency_ms.store(LATENCY_MS, Ordering::Relaxed);
     sleep(Duration::from_secs(1)).await;
+    // A leader skips the quorum read before a proposal only if it has recently heard from another replica. This write ensures that.
     let () = query(&mut client, "SET other 1").await;
     sleep(Duration::from_millis(LATENCY_MS)).await;
     let started = Instant::now();
@@ -142,23 +155,23 @@ async fn a_transaction_on_an_idle_slot_of_a_busy_leader_takes_one_round_trip() {
     cluster.stop().await;
 }
 
-/// A node has about the same number of neighbours in both rings, so any additional traffic in the larger one grows with the
-/// ring's size.
+/// Shows which traffic grows with the size of the ring. In both rings, a node shares partitions with about the same number of
+/// other nodes, so the traffic between replicas should be similar.
 #[tokio::test(start_paused = true)]
 #[ignore = "prints measurements, and asserts nothing"]
 async fn traffic_per_node_in_rings_of_6_and_24() {
     const IDLE: Duration = Duration::from_secs(16);
     println!("for each node, messages and KiB: idle for {IDLE:?}, 100 deletions, a new ring");
     for (nodes, partitions) in [(6, 16), (24, 32)] {
-        let mut cluster = start_ring(nodes, partitions).await;
+        let mut cluster = start_cluster(nodes, partitions).await;
         let before = Traffic::of(&cluster);
         sleep(IDLE).await;
         let idle = Traffic::since(before, &cluster);
         let deletions = delete_keys(&cluster, 100).await;
         let before = Traffic::of(&cluster);
         propagate_ring(&cluster).await;
-        let ring = Traffic::since(before, &cluster);
-        let columns = [idle, deletions, ring].map(|Traffic { messages, bytes }| {
+        let new_ring = Traffic::since(before, &cluster);
+        let columns = [idle, deletions, new_ring].map(|Traffic { messages, bytes }| {
             format!("{:.0}, {:.1}", messages as f64 / nodes as f64, bytes as f64 / 1024.0 / nodes as f64)
         });
         println!("{nodes} nodes: {}", columns.join("; "));

@@ -1,4 +1,7 @@
-//! The size of a key's version vector, across restarts and with writes through any node.
+//! Tests the size of a key's version vector, across restarts and with writes through any node.
+//!
+//! A version vector has one entry for each *actor* that has written the key. An actor ID consists of a node's *incarnation*, which
+//! identifies its data directory, and a *birth*: a number that the node never issues twice.
 
 use super::cluster::{Cluster, incarnation, wait_until, wall_ms};
 use annulus_node::config::Limits;
@@ -11,15 +14,17 @@ use redis::aio::MultiplexedConnection;
 use std::time::Duration;
 
 const NODES: usize = 3;
+const PARTITIONS: u32 = 16;
+/// Interval of garbage collection and of anti-entropy.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// A few seconds are normally enough. The margin is for a heavily loaded machine.
+/// Timeout of each wait. A few seconds are normally enough, but the machine may be heavily loaded.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 fn limits() -> Limits {
     Limits { disk_reserve_bytes: 0, gc_interval: INTERVAL, anti_entropy_interval: INTERVAL, ..Limits::default() }
 }
 
-/// Returns a client that has completed a write. It has no response timeout.
+/// Waits until the node accepts a write, and returns the connection, which has no response timeout.
 async fn client(cluster: &Cluster, node: usize) -> MultiplexedConnection {
     let client = redis::Client::open(format!("redis://{}", cluster.client_address(node))).unwrap();
     let config = redis::AsyncConnectionConfig::new().set_response_timeout(None);
@@ -35,15 +40,15 @@ async fn client(cluster: &Cluster, node: usize) -> MultiplexedConnection {
     connection.unwrap()
 }
 
-fn stored(cluster: &Cluster, node: usize, key: &[u8]) -> Object {
+fn stored_object(cluster: &Cluster, node: usize, key: &[u8]) -> Object {
     cluster.stored(node, key).map(|object| Object::decode(object).unwrap()).unwrap_or_default()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restart_adds_one_actor_to_a_key_and_writes_add_none() {
     const RESTARTS: usize = 6;
-    let mut cluster = Cluster::new(1, 16);
-    // At this data level, actor IDs are random and version vector entries are never pruned.
+    let mut cluster = Cluster::new(1, PARTITIONS);
+    // Below data level 4, actor IDs are random and version vector entries are never pruned.
     let ring = Ring { level: DATA_LEVEL_4 - 1, ..cluster.view.ring().clone() };
     cluster.view = RingView::new(ring).unwrap();
     for _ in 0..RESTARTS {
@@ -58,23 +63,26 @@ async fn a_restart_adds_one_actor_to_a_key_and_writes_add_none() {
         drop(client);
         cluster.stop().await;
     }
-    assert_eq!(stored(&cluster, 0, b"key").context().iter().len(), RESTARTS);
+    let version_vector = stored_object(&cluster, 0, b"key").context();
+    assert_eq!(version_vector.iter().len(), RESTARTS);
 }
 
-/// Returns objects as earlier versions left them: a string with an actor for each write, and a counter with an actor for each
-/// ballot.
+/// Returns objects as earlier releases left them: a string with an actor for each write, and a counter with an actor for each
+/// Paxos ballot. Each has 999 actors and the value 999.
 fn bloated_objects() -> [Object; 2] {
     let actor =
         |birth| Actor { incarnation: incarnation(birth as usize % NODES).as_u64_pair().1, birth: birth << 50 };
-    let at = |birth| Hlc::from_wall(wall_ms() - 60_000 + birth);
+    let timestamp_of = |birth| Hlc::from_wall(wall_ms() - 60_000 + birth);
     let value = |birth: u64| {
         let payload = Payload::Bytes(Bytes::from(birth.to_string()));
-        Value { timestamp: at(birth), expires_at_ms: None, payload }
+        Value { timestamp: timestamp_of(birth), expires_at_ms: None, payload }
     };
     let string = (1..1000).fold(Object::default(), |object, birth| object.overwrite(actor(birth), value(birth)));
     let counter = (1..1000).fold(Object::default(), |object, birth| {
+        // The actor of a transaction has the bitwise complement of the incarnation.
         let actor = Actor { incarnation: !actor(birth).incarnation, birth };
-        let context = WriteContext { actor, timestamp: at(birth), now_ms: wall_ms(), level: DATA_LEVEL_4 - 1 };
+        let context =
+            WriteContext { actor, timestamp: timestamp_of(birth), now_ms: wall_ms(), level: DATA_LEVEL_4 - 1 };
         object.change(&Change::Increment { by: 1 }, context).0.unwrap()
     });
     [string, counter]
@@ -82,14 +90,14 @@ fn bloated_objects() -> [Object; 2] {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bloated_version_vectors_shrink_on_busy_and_idle_keys() {
-    let mut cluster = Cluster::new(NODES, 16);
-    // Each acknowledged write is on all nodes, so that the next one replaces it, whichever node receives it.
+    let mut cluster = Cluster::new(NODES, PARTITIONS);
+    // With w = n, every node has each acknowledged write. The next write then replaces it instead of becoming a concurrent sibling.
     let all = NODES as u8;
     let quorums = Quorums { n: all, r: all, w: all, sloppy: false };
     cluster.view = RingView::new(Ring { quorums, ..cluster.view.ring().clone() }).unwrap();
     let [string, counter] = bloated_objects();
     for node in 0..NODES {
-        let items = [("busy", &string), ("resting", &string), ("counter", &counter)];
+        let items = [("busy", &string), ("idle", &string), ("counter", &counter)];
         cluster.preload(node, items.map(|(key, object)| (Bytes::from(key), object.encode())));
     }
     for node in 0..NODES {
@@ -99,12 +107,12 @@ async fn bloated_version_vectors_shrink_on_busy_and_idle_keys() {
     for node in 0..NODES {
         clients.push(client(&cluster, node).await);
     }
-    // An increment that timed out may still have been applied.
+    // The counter is between `sum` and `sum_max`, because an increment that timed out may still have been applied.
     let (mut written, mut sum, mut sum_max) = (0, 999, 999);
     let are_small = |cluster: &Cluster| {
         let is_small =
             |node, key: &str| cluster.stored(node, key.as_bytes()).is_some_and(|object| object.len() < 700);
-        (0..NODES).all(|node| ["busy", "resting", "counter"].iter().all(|key| is_small(node, key)))
+        (0..NODES).all(|node| ["busy", "idle", "counter"].iter().all(|key| is_small(node, key)))
     };
     wait_until("all objects are small", TIMEOUT, async || {
         let mut are_acknowledged = true;
@@ -125,13 +133,13 @@ async fn bloated_version_vectors_shrink_on_busy_and_idle_keys() {
     .await;
     let mut values = Vec::new();
     wait_until("all keys are read", TIMEOUT, async || {
-        values = clients[0].mget::<_, Vec<i64>>(&["busy", "resting", "counter"]).await.unwrap_or_default();
+        values = clients[0].mget::<_, Vec<i64>>(&["busy", "idle", "counter"]).await.unwrap_or_default();
         !values.is_empty()
     })
     .await;
     assert_eq!(values[..2], [written, 999]);
     assert!((sum..=sum_max).contains(&values[2]), "{} after {sum}, of {sum_max} at most", values[2]);
-    let siblings = |node: usize| stored(&cluster, node, b"busy").sibling_count();
+    let siblings = |node: usize| stored_object(&cluster, node, b"busy").sibling_count();
     assert!((0..NODES).all(|node| siblings(node) == 1), "an overwritten value was resurrected");
     cluster.stop().await;
 }

@@ -30,13 +30,15 @@ use tonic::transport::Channel;
 
 /// The wall clock at the start of a test.
 pub const START_MS: u64 = 1_800_000_000_000;
+/// The virtual time that each commit to a node's storage takes.
 const COMMIT_TIME: Duration = Duration::from_millis(2);
 const PIPE_BYTES: usize = 64 << 10;
 
-/// Accepts connections for a node while it is running.
+/// A simulated listening port. While its node is running, it holds the channel through which new connections reach the node.
 type Port = Arc<Mutex<Option<mpsc::UnboundedSender<DuplexStream>>>>;
 
 pub struct VirtualRing {
+    /// The storage of each node.
     pub engines: Vec<Arc<MemoryEngine>>,
     pub limits: Limits,
     pub network: Arc<Network>,
@@ -44,6 +46,7 @@ pub struct VirtualRing {
     pub isolated: watch::Sender<Option<usize>>,
     /// A node whose wall clock is stopped, and the time that it shows.
     pub stopped_clock: Arc<Mutex<Option<(usize, u64)>>>,
+    /// The ring with which the nodes start.
     pub view: RingView,
     started: Instant,
     client_ports: Vec<Port>,
@@ -56,20 +59,23 @@ pub struct VirtualRing {
 pub struct Network {
     /// One-way latency, in milliseconds.
     pub latency_ms: AtomicU64,
-    /// Number of transmissions. Under light load, each frame is one transmission.
+    /// Number of chunks that were relayed between nodes. Under light load, each chunk is one frame of the peer protocol.
     pub messages: AtomicU64,
+    /// Number of bytes that were relayed between nodes.
     pub bytes: AtomicU64,
     /// The links on which messages are held back, each given as sender and receiver.
     pub cut: watch::Sender<Vec<[usize; 2]>>,
 }
 
 impl VirtualRing {
+    /// Creates a ring of three nodes, which are not started yet.
     pub fn new() -> Self {
         Self::with(3, DesiredRing::default().partitions.get())
     }
 
     pub fn with(nodes: usize, partitions: u32) -> Self {
         let member = |node: usize| DesiredMember {
+            // An incarnation is the UUID of a node's data directory. `CLUSTER` is the UUID of the test cluster.
             incarnation: incarnation(node),
             name: format!("node-{node}"),
             peer_address: format!("peer:{node}"),
@@ -181,31 +187,34 @@ impl VirtualRing {
     }
 
     fn resources(&self, node: usize, limits: &Limits) -> Resources {
+        // The overlays hold writes that are not committed yet, so they must be told the outcome of each commit.
         let (engine, overlays): (Arc<dyn Engine>, _) = (self.engines[node].clone(), node::overlays(limits));
-        let callback = overlays.clone();
-        let committer = Committer::inline(engine.clone(), limits, COMMIT_TIME, move |changes, stored| {
-            callback.committed(changes, stored.is_ok());
+        let overlays_to_notify = overlays.clone();
+        let committer = Committer::inline(engine.clone(), limits, COMMIT_TIME, move |changes, result| {
+            overlays_to_notify.committed(changes, result.is_ok());
         });
         let (started, stopped_clock) = (self.started, self.stopped_clock.clone());
         let wall = Arc::new(move || match *stopped_clock.lock().unwrap() {
             Some((stopped, at_ms)) if stopped == node => Duration::from_millis(at_ms),
             _ => Duration::from_millis(wall_ms(started)),
         });
+        // Issues the IDs under which this node's writes appear in version vectors.
         let actor_ids = ActorIds::open(engine.clone(), rand::random()).unwrap();
         Resources { engine, committer, overlays, actor_ids, wall, tls: None }
     }
 
+    /// Returns the function with which `node` connects to its peers. Each connection passes through a [`relay`] in each direction.
     fn connector(&self, node: usize) -> Connector {
         let (ports, isolated, network) =
             (self.peer_ports.clone(), self.isolated.subscribe(), self.network.clone());
         Arc::new(move |address: String| {
-            let other: usize = address.rsplit_once(':').unwrap().1.parse().unwrap();
-            let connected = connect(&ports[other]).map(|far| {
-                let (own, near) = duplex(PIPE_BYTES);
+            let peer: usize = address.rsplit_once(':').unwrap().1.parse().unwrap();
+            let connected = connect(&ports[peer]).map(|far| {
+                let (node_end, near) = duplex(PIPE_BYTES);
                 let ((from_near, to_near), (from_far, to_far)) = (split(near), split(far));
-                tokio::spawn(relay(from_near, to_far, [node, other], isolated.clone(), network.clone()));
-                tokio::spawn(relay(from_far, to_near, [other, node], isolated.clone(), network.clone()));
-                BoxedIo::new(own)
+                tokio::spawn(relay(from_near, to_far, [node, peer], isolated.clone(), network.clone()));
+                tokio::spawn(relay(from_far, to_near, [peer, node], isolated.clone(), network.clone()));
+                BoxedIo::new(node_end)
             });
             Box::pin(std::future::ready(connected))
         })
@@ -223,12 +232,13 @@ fn listen(port: &Port) -> Incoming {
 }
 
 fn connect(port: &Port) -> io::Result<DuplexStream> {
-    let (own, other) = duplex(PIPE_BYTES);
-    let accepted = port.lock().unwrap().as_ref().and_then(|port| port.send(other).ok());
-    accepted.map(|()| own).ok_or_else(|| io::ErrorKind::ConnectionRefused.into())
+    let (client_end, server_end) = duplex(PIPE_BYTES);
+    let accepted = port.lock().unwrap().as_ref().and_then(|port| port.send(server_end).ok());
+    accepted.map(|()| client_end).ok_or_else(|| io::ErrorKind::ConnectionRefused.into())
 }
 
-/// Copies one direction of a connection, and holds its bytes back while either end is isolated.
+/// Copies one direction of a connection. `ends` are the sending and the receiving node. Holds the bytes back while that link is cut or
+/// either node is isolated.
 async fn relay(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
@@ -260,7 +270,7 @@ pub fn command(line: &str) -> redis::Cmd {
     command
 }
 
-/// Runs the [`command`] of a line.
+/// Sends the [`command`] that `line` contains, and returns the reply. Panics on an error.
 pub async fn query<T: redis::FromRedisValue>(client: &mut MultiplexedConnection, line: &str) -> T {
     command(line).query_async(client).await.unwrap_or_else(|error| panic!("{line}: {error}"))
 }

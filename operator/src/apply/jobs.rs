@@ -1,4 +1,4 @@
-//! Creates and deletes backup and restore Jobs.
+//! Creates and deletes backup and restore Jobs, the backup `CronJob`, and the `NetworkPolicy` of the Jobs' pods.
 
 use super::{ActionExecutor, ApplyError, create_or_replace, record_rejection};
 use crate::build;
@@ -13,7 +13,7 @@ use kube::ResourceExt;
 pub struct AppliedJobs {
     /// Names of the created Jobs.
     pub created: Vec<String>,
-    /// Objects that the API server rejected. The other objects were written.
+    /// Objects that validation or an admission policy rejected. A rejection does not stop the remaining writes.
     pub rejections: Vec<Rejection>,
 }
 
@@ -21,17 +21,20 @@ impl ActionExecutor<'_> {
     /// Applies the plan for backups and restores.
     ///
     /// # Errors
-    /// Fails with an [`ApplyError`]. The writes before the failed one have been applied.
+    /// Fails at the first API error that is not a rejection. Earlier writes stay applied.
     pub async fn apply_jobs(&self, plan: &JobPlan) -> Result<AppliedJobs, ApplyError> {
-        let JobPlan { cron_job, remove_cron_job, network_policy, create, delete } = plan;
+        let JobPlan { cron_job, remove_cron_job, network_policy, create: jobs_to_create, delete: jobs_to_delete } =
+            plan;
         let mut applied = AppliedJobs::default();
         match network_policy {
             Some(Some(policy)) => {
                 drop(record_rejection(self.apply_object(policy).await, &mut applied.rejections)?)
             }
+            // The policy should not exist. `remove` deletes an object by name, if it belongs to the cluster.
             Some(None) => {
                 self.remove::<NetworkPolicy>(&build::jobs_network_policy_name(&self.cluster.name_any())).await?
             }
+            // The policy is not due to be written.
             None => {}
         }
         if let Some(cron_job) = cron_job {
@@ -40,10 +43,10 @@ impl ActionExecutor<'_> {
         if *remove_cron_job {
             self.remove::<CronJob>(&build::cron_job_name(&self.cluster.name_any())).await?;
         }
-        for (name, uid) in delete {
+        for (name, uid) in jobs_to_delete {
             self.delete::<Job>(name, uid).await?;
         }
-        for job in create {
+        for job in jobs_to_create {
             let name = job.name_any();
             let result = create_or_replace(&self.api(), job).await;
             let result = result.map_err(|source| ApplyError::Write { target: format!("Job {name}"), source });

@@ -1,4 +1,6 @@
-//! Publishes the ring, sends it to nodes, and performs the final check before nodes are removed.
+//! Publishes the ring in its `ConfigMap`, sends the ring to nodes, and performs the final check before nodes are removed.
+//!
+//! `self.snapshot` is the state of the cluster that the operator observed before it planned these actions.
 
 use super::{ActionExecutor, ApplyError, create_or_replace};
 use crate::build;
@@ -13,9 +15,10 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::ResourceExt;
 
 impl ActionExecutor<'_> {
-    /// Verifies that the name of the ring's `ConfigMap` is not taken by an unrelated object. A `ConfigMap` with this cluster's
-    /// ring is accepted whoever created it, because it may come from a backup. If an earlier cluster left one behind, returns its
-    /// resource version, so that it can be replaced.
+    /// Fails if an unrelated object has the name of the ring's `ConfigMap`. A `ConfigMap` that contains this cluster's ring counts
+    /// as related no matter who created it, because it may have been restored from a backup.
+    ///
+    /// If an earlier cluster with the same name left its `ConfigMap` behind, returns the resource version needed to replace it.
     pub(super) async fn check_ring_name_conflict(&self) -> Result<Option<String>, ApplyError> {
         if self.snapshot.observed.ring().is_some() {
             return Ok(None);
@@ -29,22 +32,24 @@ impl ActionExecutor<'_> {
         }
     }
 
-    /// Creates the ring's `ConfigMap`, or replaces it if it has not changed since it was observed.
+    /// Creates or replaces the ring's `ConfigMap`. Fails if the `ConfigMap` has changed since it was observed.
     pub(super) async fn publish(&self, ring: &Ring) -> Result<(), ApplyError> {
         let leftover_version = self.check_ring_name_conflict().await?;
-        let version = match &self.snapshot.observed.stored {
+        let expected_version = match &self.snapshot.observed.stored {
             StoredRing::Missing => leftover_version.as_deref(),
             StoredRing::Corrupt { resource_version, .. } | StoredRing::Valid { resource_version, .. } => {
                 Some(resource_version.as_str())
             }
         };
-        let config_map = build::ring_config_map(self.cluster, ring.epoch, &self.nodes.sign(ring)?, version);
+        let config_map =
+            build::ring_config_map(self.cluster, ring.epoch, &self.nodes.sign(ring)?, expected_version);
         let target = || format!("ring epoch {}", ring.epoch);
         create_or_replace(&self.api(), &config_map)
             .await
             .map_err(|source| ApplyError::Write { target: target(), source })
     }
 
+    /// Sends the signed ring to each pod whose name satisfies `is_recipient`. Failures are only logged.
     pub(super) async fn send_ring(&self, ring: &Ring, is_recipient: &(dyn Fn(&str) -> bool + Sync)) {
         let pods = self.snapshot.observed.pods.iter().filter(|pod| is_recipient(&pod.name));
         let pods: Vec<_> = pods.filter_map(|pod| Some((pod, pod.ip?))).collect();
@@ -67,16 +72,17 @@ impl ActionExecutor<'_> {
     }
 
     /// Verifies that neither the spec nor the ring has changed since planning, and that each leaving node still reports that it
-    /// has handed off all its data.
+    /// has handed off all its data. Each `Proof` records that one leaving node reported this during planning.
     pub(super) async fn recheck_proofs(&self, proofs: &[Proof]) -> Result<(), ApplyError> {
-        let read = |target: &'static str| move |source| ApplyError::Read { target: target.to_owned(), source };
+        let read_error =
+            |target: &'static str| move |source| ApplyError::Read { target: target.to_owned(), source };
         let name = self.cluster.name_any();
-        let cluster = self.api::<KeyValueCluster>().get(&name).await.map_err(read("the KeyValueCluster"))?;
+        let cluster = self.api::<KeyValueCluster>().get(&name).await.map_err(read_error("the KeyValueCluster"))?;
         if cluster.uid() != self.cluster.uid() || cluster.metadata.generation != self.cluster.metadata.generation {
             return Err(ApplyError::ConcurrentChange("the KeyValueCluster"));
         }
         let ring_name = build::ring_config_map_name(&name);
-        let config_map = self.api::<ConfigMap>().get(&ring_name).await.map_err(read("the ring"))?;
+        let config_map = self.api::<ConfigMap>().get(&ring_name).await.map_err(read_error("the ring"))?;
         let StoredRing::Valid { ring, resource_version } = &self.snapshot.observed.stored else {
             return Err(ApplyError::ConcurrentChange("the ring"));
         };
@@ -90,13 +96,14 @@ impl ActionExecutor<'_> {
         Ok(())
     }
 
+    /// Queries a leaving node again, and verifies that it is in no preference list and stores neither data nor hints.
     async fn recheck_proof(&self, ring: &Ring, proof: &Proof) -> Result<(), RemovalBlocker> {
         let pod = self.snapshot.observed.pods.iter().find(|pod| pod.name == proof.pod());
         let ip = pod.and_then(|pod| pod.ip).ok_or(RemovalBlocker::NoAnswer)?;
-        let Observation::Serving(answer) = query_node(self.nodes, ip).await else {
+        let Observation::Serving(node_status) = query_node(self.nodes, ip).await else {
             return Err(RemovalBlocker::NoAnswer);
         };
         let member = ring.member_by_incarnation(proof.incarnation()).ok_or(RemovalBlocker::OtherIncarnation)?;
-        prove(ring, member, Some(&answer)).map(|_| ())
+        prove(ring, member, Some(&node_status)).map(|_| ())
     }
 }

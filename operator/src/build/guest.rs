@@ -1,5 +1,5 @@
-//! Builds the pods of backups and restores. They are called guests, because they use the peer protocol without being ring
-//! members.
+//! Builds the pods of backups and restores. These pods are *guests*: they use the protocol between nodes, but are not members of
+//! the ring. In this file, a *node* is an Annulus server pod, and a *location* is where the backups are, such as a bucket or a PVC.
 
 use super::stateful_set::{
     CREDENTIALS_DIRECTORY, base_container, container_port, credentials_volume, default_resources, env_from_field,
@@ -21,32 +21,32 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt;
 use std::collections::BTreeMap;
 
-/// The label that identifies a guest pod's cluster, and admits the pod through the cluster's NetworkPolicy. Nodes do not have it.
-/// Guests lack the labels that select nodes, so that neither the operator nor the user's scheduling constraints mistake them for
-/// nodes.
+/// The label that identifies a guest pod's cluster, and admits the pod through the cluster's NetworkPolicy. Guests have
+/// this label instead of the nodes' selector labels, so that neither the operator nor the user's scheduling constraints mistake a
+/// guest for a node.
 pub const GUEST_OF_LABEL: &str = "annulus.dev/guest-of";
-/// The label of Jobs and their pods that names their task: `backup`, `restore` or `backups`.
+/// The label of Jobs and their pods that names their task: `backup`, `restore`, or `backups` (which lists the backups).
 pub const TASK_LABEL: &str = "annulus.dev/task";
 /// Port on which a guest reports its progress.
 pub const PROGRESS_PORT: u16 = 9090;
 
-/// Maximum number of seed nodes passed to a guest. It discovers the other nodes from them.
+/// Maximum number of seed nodes passed to a guest. The guest discovers the remaining nodes from the seeds.
 const SEED_NODES_MAX: i32 = 5;
 /// Name of the volume for a `pvc://` backup location.
 const CLAIM_VOLUME: &str = "annulus-backup";
 
 /// Environment variable with the name of the pod's Job.
 const JOB_NAME_ENV: &str = "ANNULUS_JOB_NAME";
-/// Environment variable with the Job's UID. It distinguishes a backup that this Job has completed from another with the same
-/// name.
+/// Environment variable with the Job's UID. A retried pod uses the UID to tell whether an existing backup with its name was completed
+/// by the same Job.
 const JOB_UID_ENV: &str = "ANNULUS_JOB_UID";
-/// Environment variable that allows a restore to delete the data of an unfinished earlier restore. It is not a flag, because
-/// older images would reject an unknown flag.
+/// Environment variable that allows a restore to delete the data of an unfinished earlier restore. It is not a command-line flag,
+/// because older images would reject an unknown flag.
 const RESTART_RESTORE_ENV: &str = "ANNULUS_RESTORE_ANEW";
 /// Environment variable that marks a backup as taken after data loss, so that a restore of `latest` skips it.
 const AFTER_LOSS_ENV: &str = "ANNULUS_AFTER_LOSS";
-/// Environment variable with the time of the data loss. It is needed because older releases do not mark the backups that they
-/// take after a loss.
+/// Environment variable with the time of the data loss. Older releases do not mark the backups that they take after a loss, so
+/// those backups are recognized by this time.
 const LOST_AT_ENV: &str = "ANNULUS_LOST_AT";
 /// Environment variable with the name of the last backup from before the latest data loss, which retention must not delete.
 const BEFORE_LOSS_ENV: &str = "ANNULUS_BEFORE_LOSS";
@@ -107,7 +107,8 @@ pub fn guest_labels(cluster: &KeyValueCluster, task: &Task) -> BTreeMap<String, 
 }
 
 /// Builds the pod for a task. It has the scheduling and security settings of node pods, except for the constraints that place
-/// nodes relative to each other. It has no sidecars, because they would keep the Job from completing.
+/// nodes relative to each other. It has no sidecars, because they would keep the Job from completing. `secret_name` is the Secret
+/// with the credentials for `location`.
 pub(super) fn guest_pod(
     cluster: &KeyValueCluster,
     defaults: &Defaults,
@@ -117,13 +118,14 @@ pub(super) fn guest_pod(
 ) -> PodTemplateSpec {
     let template = cluster.spec.pod_template.clone().unwrap_or_default();
     let mut mounts = template.volume_mounts.clone();
-    // Drop the mounts that refer to a node's built-in volumes.
+    // Keep only the mounts of the template's own volumes. A guest lacks a node's built-in volumes, such as the data volume.
     mounts.retain(|mount| template.volumes.iter().any(|volume| volume.name == mount.name));
-    mounts.push(mount("tls", CREDENTIALS_DIRECTORY, true));
+    let (read_only, writable) = (true, false);
+    mounts.push(mount("tls", CREDENTIALS_DIRECTORY, read_only));
     let mut volumes = template.volumes.clone();
     volumes.push(credentials_volume(guest_secret_name(&cluster.name_any())));
     if let Some(claim) = &location.claim {
-        mounts.push(mount(CLAIM_VOLUME, CLAIM_DIRECTORY, false));
+        mounts.push(mount(CLAIM_VOLUME, CLAIM_DIRECTORY, writable));
         volumes.push(Volume {
             name: CLAIM_VOLUME.to_owned(),
             persistent_volume_claim: Some(PersistentVolumeClaimVolumeSource {
@@ -137,14 +139,15 @@ pub(super) fn guest_pod(
     let mut container = container(cluster, defaults, &template, arguments, secret_name, mounts);
     let variable =
         |name: &str, value: String| EnvVar { name: name.to_owned(), value: Some(value), value_from: None };
-    let flag = |name| variable(name, "true".to_owned());
+    let set_to_true = |name| variable(name, "true".to_owned());
     let env = container.env.get_or_insert_default();
     match task {
         Task::Restore { keys: None, only_missing: false, .. } => {
-            env.extend(is_awaiting_restore(cluster).then(|| flag(RESTART_RESTORE_ENV)))
+            // Deleting data is safe only while clients are still blocked, waiting for the cluster's initial restore.
+            env.extend(is_awaiting_restore(cluster).then(|| set_to_true(RESTART_RESTORE_ENV)))
         }
         Task::Backup { .. } => {
-            env.extend(cluster.lost_data().map(|_| flag(AFTER_LOSS_ENV)));
+            env.extend(cluster.lost_data().map(|_| set_to_true(AFTER_LOSS_ENV)));
             env.extend(cluster.lost_at().map(|at| variable(LOST_AT_ENV, at.0.to_string())));
             let before_loss = cluster.status.as_ref().and_then(|status| status.backup_before_loss.clone());
             env.extend(before_loss.map(|name| variable(BEFORE_LOSS_ENV, name)));
@@ -169,7 +172,7 @@ pub(super) fn guest_pod(
     }
 }
 
-/// Builds the guest's container, with the location's Secret as its environment.
+/// Builds the guest's container, and adds the keys of the Secret `secret_name` to its environment.
 fn container(
     cluster: &KeyValueCluster,
     defaults: &Defaults,
@@ -208,8 +211,8 @@ pub fn marks_data_loss(job: &Job) -> bool {
     env.any(|variable| variable.name == AFTER_LOSS_ENV)
 }
 
-/// Returns the default requests of a node, capped at the nodes' limits. The limits are included because some namespaces require
-/// them.
+/// Returns a guest's resources. Its limits are those of the cluster's nodes, because some namespaces require limits. Its requests are
+/// a node's default requests, capped at those limits.
 fn resources(cluster: &KeyValueCluster) -> ResourceRequirements {
     let limits = cluster.spec.resources.as_ref().and_then(|resources| resources.limits.clone());
     let mut desired = default_resources();
@@ -225,6 +228,7 @@ fn resources(cluster: &KeyValueCluster) -> ResourceRequirements {
 
 fn arguments(cluster: &KeyValueCluster, task: &Task, location: &Location) -> Vec<String> {
     let url = &location.url;
+    // `copy` is the subcommand that migrates data from a running Redis server.
     let command = if location.is_redis_server() { "copy" } else { task.name() };
     let mut arguments = vec![command.to_owned()];
     match task {

@@ -1,5 +1,5 @@
-//! The `PodDisruptionBudget`. It allows the eviction of one node at a time, so that a quorum of two out of three survives any
-//! drain.
+//! A cluster's `PodDisruptionBudget`. It allows the eviction of one pod at a time, so that two of each key's three replicas stay
+//! available while hosts are drained.
 
 use super::{label_selector, metadata};
 use crate::crd::KeyValueCluster;
@@ -16,7 +16,7 @@ pub fn pod_disruption_budget(cluster: &KeyValueCluster) -> PodDisruptionBudget {
         spec: Some(PodDisruptionBudgetSpec {
             max_unavailable: Some(IntOrString::Int(1)),
             selector: Some(label_selector(&name)),
-            // An unhealthy pod may always be evicted: this does not reduce availability, and may fix the pod.
+            // An unhealthy pod may always be evicted. Evicting it does not reduce availability, and may fix it.
             unhealthy_pod_eviction_policy: Some("AlwaysAllow".to_owned()),
             ..PodDisruptionBudgetSpec::default()
         }),

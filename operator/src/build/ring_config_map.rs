@@ -1,4 +1,5 @@
-//! The durable copy of the ring document. Unlike the other objects, it is written with compare-and-swap.
+//! The `ConfigMap` with the durable copy of the *ring document*, which lists a cluster's members and the partitions that they store.
+//! Unlike the cluster's other Kubernetes objects, it is written with compare-and-swap.
 
 use super::metadata;
 use crate::crd::KeyValueCluster;
@@ -12,7 +13,7 @@ use std::collections::BTreeMap;
 pub const RING_KEY: &str = "ring.json";
 /// Key of the operator's signature of the document.
 pub const SIGNATURE_KEY: &str = "ring.sig";
-/// The annotation with the epoch. It is only informational.
+/// The annotation with the document's version, its *epoch*. The annotation is only informational.
 const EPOCH_ANNOTATION: &str = "annulus.dev/epoch";
 
 /// Returns the name of the ring's `ConfigMap`.
@@ -21,7 +22,7 @@ pub fn ring_config_map_name(cluster: &str) -> String {
     format!("{cluster}-ring")
 }
 
-/// Builds the ring's `ConfigMap`. `resource_version` is that of the `ConfigMap` to replace, or `None` to create one.
+/// Builds the ring's `ConfigMap`. To replace an existing `ConfigMap`, pass its `resource_version`. To create one, pass `None`.
 #[must_use]
 pub fn ring_config_map(
     cluster: &KeyValueCluster,
@@ -40,7 +41,7 @@ pub fn ring_config_map(
     }
 }
 
-/// Returns the ring document in a `ConfigMap` with its unverified signature, or `None` if there is no document.
+/// Returns the ring document and signature from a `ConfigMap`, or `None` if it has no document. Does not verify the signature.
 #[must_use]
 pub fn signed_ring(config_map: &ConfigMap) -> Option<SignedRing> {
     let document = config_map.data.as_ref()?.get(RING_KEY)?.clone();

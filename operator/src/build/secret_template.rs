@@ -1,4 +1,5 @@
-//! Adds the keys, labels and annotations of a `secretTemplate` to a Secret, and removes those that it no longer has.
+//! Adds the data keys, labels and annotations of a `secretTemplate` to the Secret that holds a user's credentials. Removes the entries
+//! that an earlier version of the template added and the current version lacks.
 
 use super::user_secret::percent_encode;
 use crate::crd::SecretTemplate;
@@ -9,10 +10,10 @@ use std::collections::BTreeMap;
 
 /// The annotation that lists the entries that a template has added.
 const TEMPLATED_ANNOTATION: &str = "annulus.dev/templated";
-/// The keys that `$(KEY)` may refer to.
+/// The Secret's keys whose values a template can insert with `$(KEY)`. `$(urlPassword)` inserts the percent-encoded password.
 const VARIABLES: [&str; 5] = ["host", "port", "user", "password", "REDIS_URL"];
 
-/// The names that a template has added.
+/// The names of the entries that a template has added. They are stored as JSON in `TEMPLATED_ANNOTATION`.
 #[derive(Serialize, Deserialize, Default, PartialEq)]
 struct Added {
     data: Vec<String>,
@@ -20,12 +21,13 @@ struct Added {
     annotations: Vec<String>,
 }
 
-/// Applies a template to a Secret that has the operator's own keys. Those, and the operator's labels and annotations, are never replaced.
+/// Applies a template to a Secret that the operator has already filled in. The template cannot replace the operator's own keys, labels
+/// or annotations.
 pub fn apply_template(secret: &mut Secret, template: Option<&SecretTemplate>) {
     let SecretTemplate { mut data, mut labels, mut annotations } = template.cloned().unwrap_or_default();
     data.retain(|key, _| !VARIABLES.contains(&key.as_str()) && !matches!(key.as_str(), "acl" | "ca.crt"));
-    for added in [&mut labels, &mut annotations] {
-        added.retain(|name, _| !name.starts_with("annulus.dev/") && name != "app.kubernetes.io/managed-by");
+    for entries in [&mut labels, &mut annotations] {
+        entries.retain(|name, _| !name.starts_with("annulus.dev/") && name != "app.kubernetes.io/managed-by");
     }
     let previous =
         secret.metadata.annotations.as_mut().and_then(|annotations| annotations.remove(TEMPLATED_ANNOTATION));
@@ -36,20 +38,21 @@ pub fn apply_template(secret: &mut Secret, template: Option<&SecretTemplate>) {
         annotations.insert(TEMPLATED_ANNOTATION.to_owned(), serde_json::to_string(&added).unwrap_or_default());
     }
     let data = data.into_iter().map(|(key, text)| (key, ByteString(expand(&text, secret).into_bytes()))).collect();
-    replace(&mut secret.data, &previous.data, data);
-    replace(&mut secret.metadata.labels, &previous.labels, labels);
-    replace(&mut secret.metadata.annotations, &previous.annotations, annotations);
+    replace_entries(&mut secret.data, &previous.data, data);
+    replace_entries(&mut secret.metadata.labels, &previous.labels, labels);
+    replace_entries(&mut secret.metadata.annotations, &previous.annotations, annotations);
 }
 
 /// Removes and adds entries. An empty map becomes `None`, which is how the API server returns it.
-fn replace<T>(map: &mut Option<BTreeMap<String, T>>, removed: &[String], added: BTreeMap<String, T>) {
+fn replace_entries<T>(map: &mut Option<BTreeMap<String, T>>, removed: &[String], added: BTreeMap<String, T>) {
     let mut entries = map.take().unwrap_or_default();
     entries.retain(|name, _| !removed.contains(name));
     entries.extend(added);
     *map = (!entries.is_empty()).then_some(entries);
 }
 
-/// Replaces variables in one pass, so that a password that looks like a variable is not expanded.
+/// Replaces variables in one pass, so that a password that looks like a variable is not expanded. Unknown variables are left
+/// unchanged.
 fn expand(template: &str, secret: &Secret) -> String {
     let read = |key: &str| Some(String::from_utf8_lossy(&secret.data.as_ref()?.get(key)?.0).into_owned());
     let value = |name: &str| match name {

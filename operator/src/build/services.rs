@@ -1,4 +1,9 @@
 //! The cluster's two Services: a headless one that gives each node a DNS name, and one for clients.
+//!
+//! Clients are blocked while a new cluster restores its data, and in two roles of disaster recovery:
+//!
+//! * A *standby* (`spec.restore.follow`) keeps restoring the backups of its *primary* cluster. Removing `follow` *promotes* it.
+//! * A primary is *fenced* once it finds that its standby has been promoted.
 
 use super::{metadata, selector};
 use crate::crd::{ClientService, JobPhase, KeyValueCluster, Restore, RestoreStatus};
@@ -36,44 +41,46 @@ pub fn nodes_service(cluster: &KeyValueCluster) -> Service {
 /// A label that no pod has. Adding it to the Service's selector blocks clients.
 const BLOCK_CLIENTS_LABEL: &str = "annulus.dev/opens-after-restore";
 
-/// Returns whether clients are blocked because the cluster's initial restore is incomplete. A cluster that has already served
-/// clients is not blocked for a restore.
+/// Returns whether clients are blocked because the cluster was created with `spec.restore`, and that restore is incomplete. Adding
+/// `spec.restore` to a running cluster does not block its clients.
 #[must_use]
 pub fn is_awaiting_restore(cluster: &KeyValueCluster) -> bool {
     let status = cluster.status.as_ref();
     match status.and_then(|status| status.restore.as_ref()) {
         Some(restore) => restore.clients_wait && restore.job.phase != JobPhase::Succeeded,
+        // The restore has no status yet. A cluster without a published ring is new.
         None => cluster.spec.restore.is_some() && status.is_none_or(|status| status.ring.is_none()),
     }
 }
 
-/// Returns whether direct connections to nodes must be blocked too. Writes to a standby would be deleted, and writes to a fenced
-/// primary would never reach the new primary.
+/// Returns whether even clients that bypass the Service must be blocked. This applies to a standby, whose next restore would delete
+/// their writes. It also applies to a fenced primary, whose writes would never reach the new primary.
 #[must_use]
 pub fn is_closed_to_clients(cluster: &KeyValueCluster) -> bool {
-    let wants_follow = cluster.spec.restore.as_ref().is_some_and(|restore| restore.follow);
+    let wants_standby = cluster.spec.restore.as_ref().is_some_and(|restore| restore.follow);
     // After `follow` is removed, the standby stays closed until it has finished restoring the last backup.
     let status = cluster.status.as_ref().and_then(|status| status.restore.as_ref());
-    let has_followed = status.is_some_and(RestoreStatus::may_have_followed);
-    promoted_standby(cluster).is_some() || (wants_follow || has_followed) && is_awaiting_restore(cluster)
+    let may_have_been_standby = status.is_some_and(RestoreStatus::may_have_followed);
+    promoted_standby(cluster).is_some() || (wants_standby || may_have_been_standby) && is_awaiting_restore(cluster)
 }
 
 /// Returns whether the cluster is a standby that has restored at least one backup.
 #[must_use]
 pub fn is_following(cluster: &KeyValueCluster) -> bool {
     let status = cluster.status.as_ref().and_then(|status| status.restore.as_ref());
-    let wants_follow = cluster.spec.restore.as_ref().is_some_and(|restore| restore.follow);
-    wants_follow && is_awaiting_restore(cluster) && status.is_some_and(|restore| restore.up_to.is_some())
+    let wants_standby = cluster.spec.restore.as_ref().is_some_and(|restore| restore.follow);
+    // `up_to` is the standby's recovery point.
+    wants_standby && is_awaiting_restore(cluster) && status.is_some_and(|restore| restore.up_to.is_some())
 }
 
-/// Returns the promoted standby that has replaced this cluster, if any. This cluster is then fenced, and blocks clients.
+/// Describes the promoted standby that has replaced this cluster, if the last backup found one. This cluster is then fenced.
 #[must_use]
 pub fn promoted_standby(cluster: &KeyValueCluster) -> Option<&String> {
     cluster.status.as_ref()?.backup.as_ref()?.last_success.as_ref()?.taken_over.as_ref()
 }
 
-/// Returns whether the spec requests a live migration or standby mode for a cluster that already accepts clients. Either would
-/// delete the clients' writes.
+/// Returns whether `spec.restore` would delete the writes of clients that the cluster already accepts. This is the case if it makes
+/// the cluster a standby, or if it requests a migration from a running Redis server and that migration has not completed.
 #[must_use]
 pub fn restore_would_delete_writes(cluster: &KeyValueCluster) -> bool {
     if cluster.spec.restore.as_ref().is_some_and(|restore| restore.follow) {
@@ -108,6 +115,7 @@ pub fn client_service(cluster: &KeyValueCluster) -> Service {
         let ClientService {
             type_,
             annotations,
+            // These DNS names are for the TLS certificate, not for the Service.
             names: _,
             load_balancer_class,
             load_balancer_source_ranges,

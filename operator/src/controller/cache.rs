@@ -1,4 +1,7 @@
 //! The in-memory state of each cluster: cached reads, and the timestamps that pace reconciliations.
+//!
+//! An idle cluster is reconciled once per *resync interval*. While an operation is in progress, the shorter *requeue interval*
+//! applies. The requeue interval is also the minimum time between publishing two *epochs* (versions) of the ring.
 
 use super::Operator;
 use crate::apply::ApplyError;
@@ -13,31 +16,33 @@ use kube::ResourceExt;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long objects that rarely change ([`StableObjects`]) are cached, in requeue intervals.
+/// How many requeue intervals the *stable objects* are cached for. These are the metadata of the cluster's Kubernetes objects and the
+/// zones of its hosts, which rarely change.
 const STABLE_CACHE_INTERVALS: u32 = 5;
 
 /// In-memory state of a cluster between reconciliations. It is used only for caching and pacing, so losing it is harmless.
 #[derive(Clone, Default)]
 pub(super) struct ClusterCache {
     pub last_publish: Option<LastPublish>,
+    /// When all of the cluster's Kubernetes objects were last applied.
     pub applied_at: Option<Instant>,
-    /// The template of the default user's Secret in the last reconcile.
+    /// The template of the default user's Secret in the last reconciliation.
     secret_template: Option<SecretTemplate>,
     /// The cached stable objects, and when they were read.
     pub stable: Option<(Instant, StableObjects)>,
-    /// The cached credentials, and when they were read.
+    /// The cached keys and certificates of the cluster, and when they were read.
     pub credentials: Option<(Instant, Arc<Credentials>)>,
     /// Fingerprint of the credentials that all nodes report using.
     credentials_in_use: Option<String>,
-    /// The users file that nodes report having loaded.
+    /// Which ACL users the nodes report having loaded.
     loaded_users: LoadedUsers,
     /// When each volume was first seen to be permanently unreachable.
     stranded_since: StrandedSince,
     /// Objects that the API server has rejected.
     pub rejections: Rejections,
-    /// When the credentials of backup and restore pods were last checked and the `CronJob` was reapplied.
+    /// When the credentials of *guests* (backup and restore pods) were last checked, and the backup `CronJob` was last reapplied.
     pub guests_checked_at: Option<Instant>,
-    /// Generation of the `StatefulSet` at which its pod template was last known to match the desired one.
+    /// The last generation of the `StatefulSet` that is known to have the desired pod template.
     pub checked_generation: Option<i64>,
     /// Set if the installed CRD is too old to have `status.lostData`, so that data loss cannot be recorded.
     pub crd_lacks_lost_data: bool,
@@ -94,6 +99,7 @@ pub(super) fn record_observations(
     operator.with_cache(cluster, |cache| cache.credentials_in_use = credentials::in_use(&snapshot.observed));
     operator.record_loaded_users(cluster, LoadedUsers::from_observed(&snapshot.observed));
     if snapshot.volumes_checked {
+        // This also updates `snapshot`: a pod counts as unscheduled for no longer than its volume has been unreachable.
         operator.with_cache(cluster, |cache| cache.stranded_since.record(&mut snapshot.observed, Instant::now()));
     }
 }
@@ -116,9 +122,9 @@ pub(super) async fn credentials(
     Ok(credentials)
 }
 
-/// Returns how long to delay a reconciliation, if a ring was published too recently to publish another. Such a reconciliation is
-/// usually triggered by the operator's own write, and would reread everything while the nodes are installing the new ring. A
-/// reconciliation for a new `generation` of the spec is never delayed.
+/// Returns how long to delay a reconciliation that comes less than `requeue_interval` after an epoch was published. Such a
+/// reconciliation is usually triggered by the operator's own write. It would reread everything while the nodes are still installing
+/// that epoch. A reconciliation for a new `generation` of the spec is never delayed.
 pub(super) fn publish_delay(
     last_publish: Option<LastPublish>,
     generation: Option<i64>,
@@ -128,7 +134,8 @@ pub(super) fn publish_delay(
     last_publish.filter(|last| last.generation == generation)?.remaining(requeue_interval, now)
 }
 
-/// Returns the requeue delay. `used_cache` is whether this reconciliation used cached stable objects.
+/// Returns the time until the next reconciliation. `is_busy` is whether an operation is in progress. `used_cache` is whether this
+/// reconciliation used cached stable objects.
 pub(super) fn requeue_delay(
     requeue_interval: Duration,
     resync_interval: Duration,
@@ -137,7 +144,7 @@ pub(super) fn requeue_delay(
 ) -> Duration {
     match is_busy {
         true => requeue_interval,
-        // The trigger may have been a change to a cached object, so reconcile again when the cache has expired.
+        // A change to a cached object may have triggered this reconciliation. To see it, reconcile again once the cache has expired.
         false if used_cache => (requeue_interval * STABLE_CACHE_INTERVALS).min(resync_interval),
         false => resync_interval,
     }
@@ -149,12 +156,12 @@ pub(super) fn cached_stable_objects(operator: &Operator, cluster: &KeyValueClust
     (read_at.elapsed() < operator.requeue_interval * STABLE_CACHE_INTERVALS).then_some(stable)
 }
 
-/// Adds the observations that depend on time: whether an epoch was just published, and whether the objects are due to be
-/// reapplied, which reverts manual edits.
+/// Adds two time-dependent facts to `snapshot`: whether an epoch was just published, and whether the Kubernetes objects are due to be
+/// reapplied. Reapplying them reverts manual edits.
 pub(super) fn add_timing(operator: &Operator, cluster: &KeyValueCluster, snapshot: &mut Snapshot) {
     let template = cluster.spec.auth.as_ref().and_then(|auth| auth.secret_template.clone());
     let (last_publish, applied_at) = operator.with_cache(cluster, |cache| {
-        // The Secret has no fingerprint, so a template change must be detected here.
+        // Force a reapply if the template has changed. Unlike other objects, the Secret has no hash annotation that would show this.
         if cache.secret_template != template {
             (cache.secret_template, cache.applied_at) = (template, None);
         }
@@ -176,30 +183,32 @@ mod tests {
     #[test]
     fn new_epoch_delays_the_next_reconcile_unless_the_spec_changed() {
         let (requeue_interval, now) = (REQUEUE_INTERVAL, Instant::now());
-        let ago = |ago| Some(LastPublish { at: now.checked_sub(ago).unwrap(), generation: Some(3) });
-        let same = |last_publish| publish_delay(last_publish, Some(3), requeue_interval, now);
-        assert_eq!(same(None), None, "none was published");
-        assert_eq!(same(ago(requeue_interval / 10)), Some(requeue_interval * 9 / 10));
-        assert_eq!(same(ago(requeue_interval)), None);
-        assert_eq!(same(ago(requeue_interval * 2)), None);
+        let (generation, new_generation) = (Some(3), Some(4));
+        let published_ago = |age| Some(LastPublish { at: now.checked_sub(age).unwrap(), generation });
+        let delay = |last_publish| publish_delay(last_publish, generation, requeue_interval, now);
+        assert_eq!(delay(None), None, "no epoch was published");
+        assert_eq!(delay(published_ago(requeue_interval / 10)), Some(requeue_interval * 9 / 10));
+        assert_eq!(delay(published_ago(requeue_interval)), None);
+        assert_eq!(delay(published_ago(requeue_interval * 2)), None);
         assert_eq!(
-            publish_delay(ago(requeue_interval / 10), Some(4), requeue_interval, now),
+            publish_delay(published_ago(requeue_interval / 10), new_generation, requeue_interval, now),
             None,
             "a spec change is reconciled immediately"
         );
         assert_eq!(
-            ago(requeue_interval / 10).unwrap().remaining(requeue_interval, now),
+            published_ago(requeue_interval / 10).unwrap().remaining(requeue_interval, now),
             Some(requeue_interval * 9 / 10),
-            "but nothing is published"
+            "even after a spec change, the next epoch must wait"
         );
     }
 
     #[test]
     fn reconcile_from_cache_is_followed_by_one_with_fresh_reads() {
         let (requeue_interval, resync_interval) = (REQUEUE_INTERVAL, Duration::from_secs(30));
-        assert_eq!(requeue_delay(requeue_interval, resync_interval, true, true), requeue_interval);
-        assert_eq!(requeue_delay(requeue_interval, resync_interval, false, false), resync_interval);
-        let next = requeue_delay(requeue_interval, resync_interval, false, true);
+        let (busy, idle, cached, fresh) = (true, false, true, false);
+        assert_eq!(requeue_delay(requeue_interval, resync_interval, busy, cached), requeue_interval);
+        assert_eq!(requeue_delay(requeue_interval, resync_interval, idle, fresh), resync_interval);
+        let next = requeue_delay(requeue_interval, resync_interval, idle, cached);
         assert!(next >= requeue_interval * STABLE_CACHE_INTERVALS, "the cache has expired by then");
         assert!(next < resync_interval);
     }

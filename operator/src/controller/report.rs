@@ -15,7 +15,8 @@ use kube::ResourceExt;
 use kube::runtime::events::Event;
 use std::time::Instant;
 
-/// Records a completed action in memory, and publishes its Events.
+/// Records a completed action in the operator's cache, and publishes its Events. `snapshot` is the state that was observed before the
+/// action, and `applied` is the action's result.
 pub(super) async fn record_action(
     operator: &Operator,
     cluster: &KeyValueCluster,
@@ -26,12 +27,14 @@ pub(super) async fn record_action(
     let now = Instant::now();
     let last_publish =
         applied.ring.is_some().then_some(LastPublish { at: now, generation: cluster.metadata.generation });
-    let applied_all = matches!(action, annulus_planner::Action::ApplyObjects { .. });
+    let has_applied_objects = matches!(action, annulus_planner::Action::ApplyObjects { .. });
     operator.with_cache(cluster, |cache| {
         cache.last_publish = last_publish.or(cache.last_publish);
-        if applied_all {
+        if has_applied_objects {
             cache.applied_at = Some(now);
+            // The `StatefulSet` generation at which the pod template is known to match the spec.
             cache.checked_generation = applied.generation.or(cache.checked_generation);
+            // Discard the cached copies of the objects that rarely change, so that they are read again.
             cache.stable = None;
         }
     });
@@ -48,7 +51,7 @@ pub(super) async fn record_action(
         );
         operator.publish_separate_event(cluster, &events::warning("StatefulSetPutBack", note)).await;
     }
-    for (object, editor) in snapshot.edited.iter().filter(|_| applied_all) {
+    for (object, editor) in snapshot.edited.iter().filter(|_| has_applied_objects) {
         let note = format!(
             "{object} was edited by {editor}, but the operator manages it for kvc/{}; the edit was reverted",
             cluster.name_any()
@@ -60,27 +63,29 @@ pub(super) async fn record_action(
     }
 }
 
-/// Writes the status if it has changed, and publishes warnings for problems that need manual action.
+/// Writes the status if it has changed, and publishes warnings for problems that need manual action. `jobs` is the status of
+/// backups and restores.
 pub(super) async fn report_status(
     operator: &Operator,
     cluster: &KeyValueCluster,
     snapshot: &Snapshot,
     plan: &Plan,
-    invalid: Option<&SpecError>,
+    spec_error: Option<&SpecError>,
     applied: &Result<Applied, ApplyError>,
     jobs: &JobReport,
 ) -> Result<(), ReconcileError> {
-    let failed = applied.as_ref().err();
+    let apply_error = applied.as_ref().err();
     let published_ring = applied.as_ref().ok().and_then(|applied| applied.ring.as_deref());
     let new_status = status(&StatusInput {
         cluster,
         observed: &snapshot.observed,
-        invalid,
+        invalid: spec_error,
         plan,
-        failed,
+        failed: apply_error,
         ring: published_ring.or(snapshot.observed.ring()),
         volume_size: snapshot.volume_size.as_ref(),
         volumes_in_use: &snapshot.volumes_in_use,
+        // Volumes that an earlier cluster with the same name left behind.
         left_volumes: &snapshot.leftover.names,
         is_rotating_ca: snapshot.is_rotating_ca,
         password_since: snapshot.stable.password_since(),
@@ -88,7 +93,7 @@ pub(super) async fn report_status(
     });
     let new_status = jobs.merged_into(new_status);
     operator.metrics.record_status(&labels(cluster), &new_status, &plan.waiting);
-    for event in new_warnings(cluster, plan, invalid, failed) {
+    for event in new_warnings(cluster, plan, spec_error, apply_error) {
         operator.publish_event(&operator.recorder, cluster, &event).await;
     }
     if cluster.status.as_ref() == Some(&new_status) {
@@ -101,26 +106,28 @@ pub(super) async fn report_status(
 fn new_warnings(
     cluster: &KeyValueCluster,
     plan: &Plan,
-    invalid: Option<&SpecError>,
-    failed: Option<&ApplyError>,
+    spec_error: Option<&SpecError>,
+    apply_error: Option<&ApplyError>,
 ) -> Vec<Event> {
     let previous = cluster.status.clone().unwrap_or_default();
-    let invalid = invalid.map(|invalid| ("SpecRefused", invalid.to_string()));
+    let spec_warning = spec_error.map(|error| ("SpecRefused", error.to_string()));
+    // A *foreign* object or PVC has a name that this cluster needs, but belongs to something else.
     let needs_manual_action = |error: &&ApplyError| match error {
         ApplyError::ForeignObject(foreign) => !foreign.is_being_deleted,
         ApplyError::ForeignClaims(_) | ApplyError::Credentials { .. } => true,
         _ => false,
     };
-    let foreign = failed.filter(needs_manual_action);
-    let foreign = foreign.map(|error| (error.code(), error.to_string()));
+    let apply_error = apply_error.filter(needs_manual_action);
+    let apply_warning = apply_error.map(|error| (error.code(), error.to_string()));
     let is_reported = |note: &str| previous.conditions.iter().any(|condition| condition.message == note);
-    let spec_and_ownership = invalid.into_iter().chain(foreign).filter(|(_, note)| !is_reported(note));
-    // A failed restore has its own Event.
-    let is_new = |reason: &&Reason| reason.needs_help() && !matches!(reason, Reason::RestoreFailed { .. });
-    let manual = plan.waiting.iter().filter(is_new);
-    let manual = manual.map(|reason| (reason.code(), reason.to_string()));
-    let manual = manual.filter(|(_, note)| !previous.waiting.contains(note));
-    spec_and_ownership.chain(manual).map(|(code, note)| events::warning(code, note)).collect()
+    let errors = spec_warning.into_iter().chain(apply_warning).filter(|(_, note)| !is_reported(note));
+    // `plan.waiting` lists why the operator cannot proceed, and `needs_help` selects the reasons that need manual action. A failed
+    // restore is skipped, because it has its own Event.
+    let needs_warning = |reason: &&Reason| reason.needs_help() && !matches!(reason, Reason::RestoreFailed { .. });
+    let blocked = plan.waiting.iter().filter(needs_warning);
+    let blocked = blocked.map(|reason| (reason.code(), reason.to_string()));
+    let blocked = blocked.filter(|(_, note)| !previous.waiting.contains(note));
+    errors.chain(blocked).map(|(code, note)| events::warning(code, note)).collect()
 }
 
 async fn write_status(
@@ -129,8 +136,9 @@ async fn write_status(
     status: &KeyValueClusterStatus,
 ) -> Result<(), kube::Error> {
     let written = apply_status(&operator.client, cluster, status).await?;
-    let is_stored = written.status.and_then(|status| status.lost_data).is_some();
-    if status.lost_data.is_some() && !is_stored {
+    // The API server drops fields that the installed CRD does not define.
+    let is_lost_data_stored = written.status.and_then(|status| status.lost_data).is_some();
+    if status.lost_data.is_some() && !is_lost_data_stored {
         tracing::warn!(
             cluster = cluster.name_any(),
             "the CRD is older than the operator, and lacks status.lostData"

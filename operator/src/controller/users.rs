@@ -1,4 +1,7 @@
-//! The loop that reconciles all [users](crate::users), independently of the cluster controller.
+//! The loop that reconciles all [`KeyValueUser`]s, independently of the controller for clusters.
+//!
+//! The users of a cluster are written to an ACL file, the *users file*, which the nodes load from a Secret. A *scope* is a namespace
+//! that the operator watches, or `None` for all namespaces.
 
 use super::Operator;
 use crate::api_server::describe_error;
@@ -19,8 +22,8 @@ use std::pin::pin;
 const CLUSTER_CONCURRENCY: usize = 16;
 /// Maximum number of watch events that are handled as one batch.
 const EVENTS_PER_BATCH_MAX: usize = 1000;
-/// Interval between checks of whether nodes have loaded a new users file, in requeue intervals.
-const NODE_POLL_INTERVALS: u32 = 10;
+/// How long to wait before checking again whether the nodes have loaded a new users file, as a multiple of `requeue_interval`.
+const POLL_DELAY_FACTOR: u32 = 10;
 
 /// Reconciles all users until `stop` completes.
 pub(super) async fn run(operator: &Operator, stop: impl Future<Output = ()>) {
@@ -31,7 +34,7 @@ pub(super) async fn run(operator: &Operator, stop: impl Future<Output = ()>) {
     let mut stop = pin!(stop);
     loop {
         let delay = if reconcile_users(operator).await {
-            operator.requeue_interval * NODE_POLL_INTERVALS
+            operator.requeue_interval * POLL_DELAY_FACTOR
         } else {
             operator.resync_interval
         };
@@ -44,7 +47,8 @@ pub(super) async fn run(operator: &Operator, stop: impl Future<Output = ()>) {
     }
 }
 
-/// Reconciles every user once. Returns whether another pass is needed soon.
+/// Reconciles every user once. Returns whether to reconcile again soon, for example because nodes have not loaded the current
+/// users file yet.
 pub async fn reconcile_users(operator: &Operator) -> bool {
     let (mut users, mut clusters, mut unlisted_namespaces) = (Vec::new(), Vec::new(), BTreeSet::new());
     for scope in operator.scopes() {
@@ -66,7 +70,7 @@ pub async fn reconcile_users(operator: &Operator) -> bool {
             }
         }
     }
-    // If the quota cannot fit all users, older ones take precedence.
+    // The size of the users file is limited. If not all users fit, the oldest take precedence.
     users.sort_by_key(ResourceExt::creation_timestamp);
     let mut by_cluster: BTreeMap<(String, String), Vec<KeyValueUser>> = BTreeMap::new();
     for user in users {
@@ -97,14 +101,15 @@ pub async fn reconcile_users(operator: &Operator) -> bool {
             })
         });
     }
-    let mut outcome = stream::iter(reconciles).buffer_unordered(CLUSTER_CONCURRENCY);
+    let mut outcomes = stream::iter(reconciles).buffer_unordered(CLUSTER_CONCURRENCY);
     let mut is_pending = false;
-    while let Some(outcome) = outcome.next().await {
+    while let Some(outcome) = outcomes.next().await {
         is_pending |= outcome.is_pending;
         for (user, readiness) in outcome.readiness {
             report_status(operator, &user, readiness.err().as_ref()).await;
         }
     }
+    // The remaining users refer to clusters that were not found. Report that, unless the cluster's namespace could not be listed.
     by_cluster.retain(|(namespace, _), _| !unlisted_namespaces.contains(namespace.as_str()));
     for user in by_cluster.into_values().flatten() {
         report_status(operator, &user, Some(&UserNotReady::missing(&user))).await;
@@ -112,16 +117,17 @@ pub async fn reconcile_users(operator: &Operator) -> bool {
     is_pending
 }
 
-/// Writes a user's status if it has changed, and publishes a warning for a problem that needs manual action.
+/// Writes a user's status if it has changed, and publishes a warning Event for a new problem that needs manual action.
 async fn report_status(operator: &Operator, user: &KeyValueUser, not_ready: Option<&UserNotReady>) {
     let new_status = status(user, not_ready, Timestamp::now());
     if user.status.as_ref() == Some(&new_status) {
         return;
     }
-    let previous = user.status.iter().flat_map(|status| &status.conditions).map(|condition| &condition.message);
+    let previous_messages =
+        user.status.iter().flat_map(|status| &status.conditions).map(|condition| &condition.message);
     if let Some(not_ready) = not_ready.filter(|not_ready| {
         !matches!(not_ready, UserNotReady::Pending | UserNotReady::Paused | UserNotReady::Terminating)
-    }) && previous.into_iter().all(|previous| *previous != not_ready.to_string())
+    }) && previous_messages.into_iter().all(|message| *message != not_ready.to_string())
     {
         operator.publish_separate_event(user, &events::warning(not_ready.code(), not_ready.to_string())).await;
     }

@@ -1,7 +1,7 @@
 //! The spec and status types of the `KeyValueCluster` and `KeyValueUser` resources (`annulus.dev/v1alpha1`).
 //!
 //! CEL rules reject invalid specs at admission, with messages that say how to fix them. [`crate::validate`] repeats the checks,
-//! because a rule does not apply to objects that were stored before it existed until they change.
+//! because an object that was stored before a rule was added is not checked against that rule until the object changes.
 
 mod backup;
 mod legacy;
@@ -52,7 +52,8 @@ pub fn user_definition() -> Value {
 fn generate_crd<T: CustomResourceExt>() -> Value {
     let mut definition = serde_json::to_value(T::crd()).unwrap_or_default();
     for_each_object(&mut definition, clean_schema);
-    // The status needs a default, because Flux and other tools treat a resource without a status as ready.
+    // The status needs a default, because Flux and other tools treat a resource without a status as ready. The value -1 matches
+    // no generation, so these tools wait for the operator.
     let status = "/spec/versions/0/schema/openAPIV3Schema/properties/status";
     if let Some(status) = definition.pointer_mut(status).and_then(Value::as_object_mut) {
         status.insert("default".to_owned(), json!({"observedGeneration": -1}));
@@ -60,14 +61,15 @@ fn generate_crd<T: CustomResourceExt>() -> Value {
     definition
 }
 
-/// Returns the CRD of `KeyValueCluster`, post-processed by `clean_schema`, `add_quantity_pattern` and `remove_description`.
+/// Returns the CRD of `KeyValueCluster`. Quantity fields get a pattern. A field of a built-in Kubernetes type keeps its own
+/// description, but the descriptions of its nested fields are removed.
 #[must_use]
 pub fn definition() -> Value {
     let mut definition = generate_crd::<KeyValueCluster>();
     let spec = "/spec/versions/0/schema/openAPIV3Schema/properties/spec/properties";
     let template = format!("{spec}/podTemplate/properties");
     for_each_object(&mut definition, add_quantity_pattern);
-    let built_in = BUILT_IN_FIELDS
+    let built_in = BUILT_IN_TEMPLATE_FIELDS
         .map(|field| format!("{template}/{field}"))
         .into_iter()
         .chain(["resources", "networkPolicyPeers"].map(|field| format!("{spec}/{field}")));
@@ -85,7 +87,7 @@ pub fn definition() -> Value {
 }
 
 /// Pod template fields that have built-in Kubernetes types.
-const BUILT_IN_FIELDS: [&str; 14] = [
+const BUILT_IN_TEMPLATE_FIELDS: [&str; 14] = [
     "affinity",
     "tolerations",
     "topologySpreadConstraints",
@@ -121,7 +123,7 @@ fn for_each_object(value: &mut Value, change: fn(&mut Map<String, Value>)) {
 }
 
 /// Adds a pattern to quantity fields, so that malformed values such as `4GB` are rejected at admission. Otherwise the API server
-/// would reject the generated objects later, without naming the field.
+/// would later reject the objects that the operator builds from the spec, without naming the field.
 fn add_quantity_pattern(fields: &mut Map<String, Value>) {
     for (name, field) in fields {
         let quantity = match name.as_str() {

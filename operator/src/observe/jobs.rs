@@ -37,15 +37,17 @@ pub struct ObservedJob {
     pub name: String,
     /// UID of the Job.
     pub uid: String,
-    /// The task: `backup`, `restore` or `backups`.
+    /// The task: `backup`, `restore` or `backups` (which lists the existing backups).
     pub task: String,
-    /// Whether this is a one-off Job from the spec, as opposed to a scheduled backup or a request.
+    /// Whether the cluster's spec asked for this single Job. False for a Job of the backup `CronJob` or of a `kubectl annulus`
+    /// command.
     pub is_one_off: bool,
     /// Progress of the Job.
     pub status: JobStatus,
-    /// Whether the Job marks its backup as taken after data loss.
+    /// Whether the Job flags its backup as taken after the cluster lost data, so that the backup is not mistaken for a complete one.
     pub marks_data_loss: bool,
-    /// Whether the host of its pod is lost. The Job then never finishes, and blocks later backups.
+    /// Whether its pod is stuck terminating, which indicates that the pod's host is unreachable. The Job then never finishes, and
+    /// blocks later backups.
     pub is_lost: bool,
     /// Whether its pod reported its progress in this reconcile. `None` if no pod is running.
     pub is_reachable: Option<bool>,
@@ -57,6 +59,7 @@ impl ObservedJob {
     pub fn just_created(name: String) -> Self {
         let status =
             JobStatus { job: name.clone(), message: Some("it has no pod yet".to_owned()), ..JobStatus::default() };
+        // Assume `marks_data_loss`: after a data loss, the operator aborts only backup Jobs that do not have it.
         Self { name, status, marks_data_loss: true, ..Self::default() }
     }
 }
@@ -66,9 +69,10 @@ impl ObservedJob {
 pub struct ObservedJobs {
     /// The Jobs.
     pub jobs: Vec<ObservedJob>,
-    /// Names of the Jobs, including deleted ones, with a pod that may still write to the cluster.
+    /// Names of the restore Jobs, including deleted ones, with a pod that may still write to the cluster.
     pub restoring: Vec<String>,
-    /// `Some` if the `CronJob` exists, with its fingerprint if it has one.
+    /// `Some` if the backup `CronJob` exists. The inner value is its fingerprint annotation, if any, with which the operator detects
+    /// that the `CronJob` is out of date.
     pub cron_job: Option<Option<String>>,
     /// Jobs that an earlier cluster with the same name left behind, by name and UID.
     pub leftover: Vec<(String, String)>,
@@ -89,18 +93,21 @@ pub async fn jobs(
     let cron_jobs: Api<CronJob> = Api::namespaced(client.clone(), &namespace);
     let pods: Api<Pod> = Api::namespaced(client.clone(), &namespace);
     let cluster_selector = ListParams::default().labels(&format!("{CLUSTER_LABEL}={name},{TASK_LABEL}"));
-    let guests = ListParams::default().labels(&format!("{CLUSTER_UID_LABEL}={uid},{GUEST_OF_LABEL}={name}"));
+    // Job pods are labelled as *guests*: pods that connect to the cluster's nodes but are not members of the ring.
+    let guest_selector =
+        ListParams::default().labels(&format!("{CLUSTER_UID_LABEL}={uid},{GUEST_OF_LABEL}={name}"));
     let cron_job_name = build::cron_job_name(&name);
     let (jobs, pods, cron_job) = tokio::try_join!(
         jobs.list(&cluster_selector),
-        pods.list(&guests),
+        pods.list(&guest_selector),
         cron_jobs.get_metadata_opt(&cron_job_name),
     )
     .map_err(read_error("Jobs and CronJobs"))?;
+    // Ignore a `CronJob` that has the expected name but belongs to someone else.
     let cron_job = cron_job.filter(|found| ownership::may_write(cluster, "CronJob", &found.metadata));
     let is_own = |job: &Job| job.labels().get(CLUSTER_UID_LABEL) == Some(&uid);
-    let (jobs, others): (Vec<Job>, Vec<Job>) = jobs.items.into_iter().partition(is_own);
-    let leftover = others.iter().filter(|job| ownership::is_leftover(cluster, &job.metadata));
+    let (jobs, foreign_jobs): (Vec<Job>, Vec<Job>) = jobs.items.into_iter().partition(is_own);
+    let leftover = foreign_jobs.iter().filter(|job| ownership::is_leftover(cluster, &job.metadata));
     let leftover = leftover.map(|job| (job.name_any(), job.uid().unwrap_or_default())).collect();
     let observed = jobs.iter().filter(|job| job.metadata.deletion_timestamp.is_none()).map(|job| {
         let pod = newest_pod(job, &pods.items);
@@ -110,6 +117,7 @@ pub async fn jobs(
                 Some(ip) => tokio::time::timeout(timeout, fetch_progress(ip)).await.ok().flatten(),
                 None => None,
             };
+            // Scheduled Jobs are controlled by the `CronJob`, and Jobs for `kubectl annulus` commands have a TTL.
             let is_one_off = ownership::controls(cluster, &job.metadata)
                 && job.spec.as_ref().is_some_and(|spec| spec.ttl_seconds_after_finished.is_none());
             ObservedJob {
@@ -157,7 +165,7 @@ async fn fetch_progress(ip: IpAddr) -> Option<JobStatus> {
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.ok()?;
     let request = http::Request::get("/progress").header(http::header::HOST, ip.to_string());
     let request = request.body(Empty::<Bytes>::new()).ok()?;
-    // The task exits when `sender` is dropped.
+    // The spawned task drives the connection, and exits when `sender` is dropped.
     tokio::spawn(connection);
     let response = sender.send_request(request).await.ok()?;
     let body = Limited::new(response.into_body(), PROGRESS_BYTES_MAX).collect().await.ok()?;

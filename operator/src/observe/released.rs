@@ -1,4 +1,7 @@
 //! Finds `PersistentVolumes` without a PVC: those retained after their PVC was deleted, and those reserved for a future PVC.
+//!
+//! An *incarnation* is the ID of a node's data directory, and identifies a member of the ring. A pod that gets an empty volume
+//! reports a new incarnation. If the pod's previous volume still exists, it can be bound again instead of rebuilding the node.
 
 use super::{ObserveError, read_error};
 use crate::crd::KeyValueCluster;
@@ -11,12 +14,13 @@ use kube::{Api, Client, ResourceExt};
 use std::collections::BTreeMap;
 use uuid::Uuid;
 
-/// Volumes without a PVC that belonged to a cluster or are reserved for it, with their pod ordinals, oldest first.
+/// Volumes without a PVC that belonged to a cluster or are reserved for it, with their pod ordinals, oldest first. Also includes
+/// `Bound` volumes with the `Retain` policy, because their PVC may have just been deleted.
 #[derive(Clone, Debug, Default)]
 pub struct UnclaimedVolumes(Vec<(u32, PersistentVolume)>);
 
-/// Returns the released volumes that pods used before, by ordinal. The search runs only if a pod reports a different incarnation
-/// than the ring has. It finds nothing if the operator may not list volumes.
+/// Finds the pods whose incarnation differs from the one in the ring, and returns the names of their previous volumes, by pod
+/// ordinal. Omits volumes that one of the `claims` uses. Finds nothing if the operator has no permission to list volumes.
 pub(super) async fn released(
     client: &Client,
     cluster: &KeyValueCluster,
@@ -25,18 +29,19 @@ pub(super) async fn released(
     claims: &[PersistentVolumeClaim],
 ) -> Result<BTreeMap<u32, String>, ObserveError> {
     let StoredRing::Valid { ring, .. } = stored else { return Ok(BTreeMap::new()) };
-    let lost = |pod: &Pod| {
+    let lost_member = |pod: &Pod| {
+        // A member is `gone` if its data is known to be destroyed.
         let mut members = ring.members.iter().filter(|member| member.name == pod.name && !member.gone);
-        let answer = pod.serving()?;
+        let node_status = pod.serving()?;
         members
-            .find(|member| member.incarnation != answer.incarnation)
+            .find(|member| member.incarnation != node_status.incarnation)
             .map(|member| (pod.ordinal, member.incarnation))
     };
-    let lost: Vec<(u32, Uuid)> = pods.iter().filter_map(lost).collect();
+    let lost: Vec<(u32, Uuid)> = pods.iter().filter_map(lost_member).collect();
     if lost.is_empty() {
         return Ok(BTreeMap::new());
     }
-    // Propagate a failure. Otherwise the planner would replace nodes whose volumes could still be rebound.
+    // Propagate a failure. With an empty result, the operator would replace nodes whose volumes could still be rebound.
     let unclaimed = unclaimed(client, cluster).await?;
     let found = lost
         .into_iter()
@@ -49,14 +54,14 @@ pub(super) async fn released(
 /// Volumes that an earlier cluster with the same name left behind.
 #[derive(Clone, Debug, Default)]
 pub struct LeftoverVolumes {
-    /// Volumes with that cluster's data, which this cluster did not adopt.
+    /// Volumes with the earlier cluster's data that the current cluster does not use.
     pub names: Vec<String>,
     /// The maximum size that the initial PVCs may request, if volumes are reserved for them.
     pub reserved_size: Option<Quantity>,
 }
 
-/// Returns the volumes that an earlier cluster left behind. It searches for them only while this cluster is being created. Later,
-/// it returns those in the status, and verifies them if `recheck` is true.
+/// Returns the volumes that an earlier cluster left behind. Searches for them only while `cluster` is being created. After
+/// that, returns the volumes listed in its status. With `recheck`, omits any that have since been deleted or bound again.
 pub(super) async fn leftover(
     client: &Client,
     cluster: &KeyValueCluster,
@@ -78,7 +83,7 @@ pub(super) async fn leftover(
     Ok(LeftoverVolumes { names, reserved_size: unclaimed.reserved_size(&cluster.spec.storage.size) })
 }
 
-/// Lists the cluster's volumes that have no PVC. Returns none if the operator may not list volumes.
+/// Lists the cluster's volumes that have no PVC. The list is empty if the operator has no permission to list volumes.
 ///
 /// # Errors
 /// Fails with [`ObserveError`] if the API server request fails for another reason.
@@ -100,7 +105,8 @@ pub async fn unclaimed(client: &Client, cluster: &KeyValueCluster) -> Result<Unc
 
 impl UnclaimedVolumes {
     fn from_volumes(namespace: &str, cluster: &str, volumes: Vec<PersistentVolume>) -> Self {
-        let found = volumes.into_iter().filter_map(|volume| Some((ordinal(namespace, cluster, &volume)?, volume)));
+        let found =
+            volumes.into_iter().filter_map(|volume| Some((pod_ordinal(namespace, cluster, &volume)?, volume)));
         let mut found: Vec<_> = found.collect();
         found.sort_by_key(|(_, volume)| {
             let since = volume.status.as_ref().and_then(|status| status.last_phase_transition_time.as_ref());
@@ -109,15 +115,15 @@ impl UnclaimedVolumes {
         Self(found)
     }
 
-    /// Returns the volume that the status records for a member, even if its pod has used other volumes since. Earlier releases
-    /// did not record volumes, so the fallback is the pod's newest volume.
-    fn volume_of_member(&self, cluster: &KeyValueCluster, ordinal: u32, member: Uuid) -> Option<String> {
-        let member = member.to_string();
+    /// Returns the volume that the cluster's status records for a member, even if the member's pod has used other volumes since.
+    /// Earlier versions of the operator did not record volumes, so without a record, returns the pod's newest volume.
+    fn volume_of_member(&self, cluster: &KeyValueCluster, ordinal: u32, incarnation: Uuid) -> Option<String> {
+        let incarnation = incarnation.to_string();
         let recorded = cluster
             .status
             .iter()
             .flat_map(|status| &status.volumes)
-            .find(|recorded| recorded.incarnation == member);
+            .find(|recorded| recorded.incarnation == incarnation);
         match recorded {
             Some(recorded) => self
                 .0
@@ -135,8 +141,8 @@ impl UnclaimedVolumes {
         names
     }
 
-    /// Returns the newest volume for each ordinal. Skips volumes that are only reserved for ordinals beyond `replicas`, because
-    /// they may never have held data.
+    /// Returns the newest volume for each ordinal. Skips a reserved volume if its ordinal is `replicas` or higher, because
+    /// such a volume may never have held data.
     #[must_use]
     pub fn newest(&self, replicas: u32) -> BTreeMap<u32, String> {
         let is_relevant = |(ordinal, volume): &&(u32, PersistentVolume)| {
@@ -160,6 +166,7 @@ impl UnclaimedVolumes {
 const RELEASED: &str = "Released";
 /// A volume stays in this phase for a moment after its PVC is deleted.
 const BOUND: &str = "Bound";
+/// An `Available` volume with a `claimRef` is reserved for the PVC that the `claimRef` names.
 const RESERVED: &str = "Available";
 
 fn has_phase(volume: &PersistentVolume, phase: &str) -> bool {
@@ -167,8 +174,8 @@ fn has_phase(volume: &PersistentVolume, phase: &str) -> bool {
 }
 
 /// Returns the ordinal of the pod whose PVC a volume is bound to, was bound to, or is reserved for. Returns `None` if the volume
-/// does not outlive the PVC.
-fn ordinal(namespace: &str, cluster: &str, volume: &PersistentVolume) -> Option<u32> {
+/// belongs to another cluster, is being deleted, or is neither retained nor reserved.
+fn pod_ordinal(namespace: &str, cluster: &str, volume: &PersistentVolume) -> Option<u32> {
     let spec = volume.spec.as_ref()?;
     let claim = spec.claim_ref.as_ref().filter(|claim| claim.namespace.as_deref() == Some(namespace))?;
     let is_retained = spec.persistent_volume_reclaim_policy.as_deref() == Some("Retain")
@@ -179,17 +186,18 @@ fn ordinal(namespace: &str, cluster: &str, volume: &PersistentVolume) -> Option<
         .filter(|_| (is_retained || has_phase(volume, RESERVED)) && volume.metadata.deletion_timestamp.is_none())
 }
 
-/// Returns the `PersistentVolume` of each responding node, by incarnation.
+/// Returns the `PersistentVolume` of each responding node, by incarnation. `pods` are the Kubernetes objects, and `observed`
+/// has the status that the node in each pod has reported.
 pub(super) fn in_use(
     pods: &[k8s_openapi::api::core::v1::Pod],
     observed: &[Pod],
     claims: &[PersistentVolumeClaim],
 ) -> BTreeMap<Uuid, String> {
     let volume = |pod: &Pod| {
-        let created = pods.iter().find(|created| created.name_any() == pod.name)?.creation_timestamp()?;
+        let pod_created_at = pods.iter().find(|object| object.name_any() == pod.name)?.creation_timestamp()?;
         let claim = claims.iter().find(|claim| claim.name_any() == format!("data-{}", pod.name))?;
         // A force-deleted node may still respond briefly after its PVC was recreated, so ignore a PVC that is newer than the pod.
-        let is_older_than_pod = claim.creation_timestamp().is_some_and(|claimed| claimed <= created);
+        let is_older_than_pod = claim.creation_timestamp().is_some_and(|created_at| created_at <= pod_created_at);
         Some((pod.serving()?.incarnation, claim.spec.as_ref()?.volume_name.clone().filter(|_| is_older_than_pod)?))
     };
     observed.iter().filter_map(volume).collect()
@@ -205,6 +213,7 @@ mod tests {
     use serde_json::{from_value, json};
     use uuid::Uuid;
 
+    /// Returns a volume that was created on day `day` of a month. Its size in GiB is also `day`.
     fn volume(name: &str, claim: &str, phase: &str, policy: &str, day: u32) -> PersistentVolume {
         let claim = json!({"namespace": "shop", "name": claim, "uid": "gone"});
         from_value(json!({
@@ -222,8 +231,8 @@ mod tests {
             volume("newest", "data-demo-0", "Released", "Retain", 3),
             volume("older", "data-demo-0", "Released", "Retain", 2),
             volume("in-use", "data-demo-1", "Bound", "Retain", 2),
-            volume("goes", "data-demo-2", "Released", "Delete", 2),
-            volume("of-another", "data-demo-two-3", "Released", "Retain", 2),
+            volume("to-be-deleted", "data-demo-2", "Released", "Delete", 2),
+            volume("of-another-cluster", "data-demo-two-3", "Released", "Retain", 2),
             volume("reserved", "data-demo-3", "Available", "Retain", 4),
         ];
         UnclaimedVolumes::from_volumes(namespace, "demo", volumes)
@@ -239,7 +248,7 @@ mod tests {
 
     #[test]
     fn leftover_volumes_stay_listed_until_bound_or_deleted() {
-        let known = ["older", "in-use", "goes", "reserved", "removed"].map(str::to_owned).to_vec();
+        let known = ["older", "in-use", "to-be-deleted", "reserved", "removed"].map(str::to_owned).to_vec();
         assert_eq!(
             unclaimed("shop").retain_unbound(known),
             ["older", "reserved"],
@@ -278,7 +287,7 @@ mod tests {
             Some("in-use"),
             "Kubernetes has yet to see that the claim is gone"
         );
-        assert_eq!(volume_for(recorded("goes")), None, "no remaining volume has the member's data");
+        assert_eq!(volume_for(recorded("to-be-deleted")), None, "no remaining volume has the member's data");
         assert_eq!(volume_for(json!([])).as_deref(), Some("newest"));
     }
 }

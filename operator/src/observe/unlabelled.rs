@@ -1,4 +1,4 @@
-//! Finds pods of a cluster that have lost its labels, and are therefore missing from a list by label selector.
+//! Finds a cluster's pods whose labels were removed or changed. The operator lists pods by label, so it would not see these pods.
 
 use super::{ObserveError, read_error};
 use crate::crd::KeyValueCluster;
@@ -12,27 +12,28 @@ use kube::{Api, Client, ResourceExt};
 /// Maximum number of missing pods that are looked up per reconciliation.
 const PODS_MAX: usize = 8;
 
-/// Returns the name and UID of each pod of the `StatefulSet` that lacks the cluster's labels. `found` are the pods that have
-/// them.
+/// Returns the name and UID of each pod of the `StatefulSet` that lacks the cluster's labels. `labelled` are the pods that were
+/// found by label.
 pub(super) async fn unlabelled(
     client: &Client,
     cluster: &KeyValueCluster,
     stateful_set: Option<&StatefulSet>,
-    found: &[Pod],
+    labelled: &[Pod],
 ) -> Result<Vec<(String, String)>, ObserveError> {
     let replicas = stateful_set.and_then(|set| set.spec.as_ref()?.replicas).unwrap_or(0);
     let names = (0..replicas).map(|ordinal| format!("{}-{ordinal}", cluster.name_any()));
-    let missing = names.filter(|name| !found.iter().any(|pod| pod.name_any() == *name)).take(PODS_MAX);
+    let missing = names.filter(|name| !labelled.iter().any(|pod| pod.name_any() == *name)).take(PODS_MAX);
     let pods: Api<Pod> = Api::namespaced(client.clone(), &cluster.namespace().unwrap_or_default());
     let pods = &pods;
-    let read = missing.map(|name| async move {
+    let lookups = missing.map(|name| async move {
         let by_name = ListParams::default().fields(&format!("metadata.name={name}"));
         pods.list(&by_name).await.map_err(read_error("pods"))
     });
-    let existing = try_join_all(read).await?.into_iter().flat_map(|list| list.items);
-    let uid = cluster.uid();
+    let existing = try_join_all(lookups).await?.into_iter().flat_map(|list| list.items);
+    let cluster_uid = cluster.uid();
     let is_unlabelled = |pod: &Pod| {
-        ownership::pod_cluster_uid(pod) == uid.as_ref()
+        // The cluster's UID is in the arguments of the pod's container, so it identifies the pod's cluster even without labels.
+        ownership::pod_cluster_uid(pod) == cluster_uid.as_ref()
             && pod.metadata.deletion_timestamp.is_none()
             && !ownership::has_labels(cluster, &pod.metadata)
     };

@@ -13,10 +13,11 @@ use kube::{Api, Client, ResourceExt};
 
 /// Maximum number of pods that are examined per reconciliation. Usually all pods fail for the same reason.
 const PODS_MAX: usize = 3;
+/// Maximum number of Events that are fetched for one object.
 const EVENTS_MAX: u32 = 20;
 
-/// Appends the latest warning Event to the message of each pod that is not running. It is the PVC's warning if the PVC is
-/// pending, and otherwise the pod's.
+/// Adds the latest warning Event to the reason why a node is unreachable (in `pod.node`), for pods that are not running. If a pod's
+/// PVC is pending, the PVC's warning is used. Otherwise the pod's own warning is used.
 pub(super) async fn append_warnings(
     client: &Client,
     namespace: &str,
@@ -24,9 +25,10 @@ pub(super) async fn append_warnings(
     claims: &[PersistentVolumeClaim],
 ) -> Result<(), ObserveError> {
     let events: Api<Event> = Api::namespaced(client.clone(), namespace);
-    let read = pods.iter_mut().filter_map(|pod| Some((event_subject_uid(pod, claims)?, pod))).take(PODS_MAX);
+    let failing_pods =
+        pods.iter_mut().filter_map(|pod| Some((event_subject_uid(pod, claims)?, pod))).take(PODS_MAX);
     let events = &events;
-    let read = read.map(|(uid, pod)| async move {
+    let lookups = failing_pods.map(|(uid, pod)| async move {
         let fields = format!("type=Warning,regarding.uid={uid}");
         let list = events.list(&ListParams::default().fields(&fields).limit(EVENTS_MAX)).await;
         let list = list.map_err(read_error("Events"))?;
@@ -37,7 +39,7 @@ pub(super) async fn append_warnings(
         }
         Ok::<_, ObserveError>(())
     });
-    try_join_all(read).await.map(drop)
+    try_join_all(lookups).await.map(drop)
 }
 
 /// Returns why Kubernetes refuses to create pods for a `StatefulSet`, if it does.
@@ -60,8 +62,9 @@ fn rejection_message(warning: &str) -> Option<String> {
     is_rejection.then(|| message.to_owned())
 }
 
-/// Returns the UID of the object whose warnings explain why a pod is not running. Returns `None` if the pod is running, or is
-/// already known to be unschedulable.
+/// Returns the UID of the object whose warnings explain why a pod is not running. Returns `None` if the pod is running or
+/// terminating, or if its node is serving. Also returns `None` for an unschedulable pod without a pending PVC, because the pod's
+/// status already has the reason.
 fn event_subject_uid(pod: &Pod, claims: &[PersistentVolumeClaim]) -> Option<String> {
     if pod.running || pod.terminating || pod.serving().is_some() {
         return None;
@@ -71,6 +74,7 @@ fn event_subject_uid(pod: &Pod, claims: &[PersistentVolumeClaim]) -> Option<Stri
         claim.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Pending")
     };
     let claim = claims.iter().filter(is_pending).find(|claim| claim.name_any() == name);
+    // `unscheduled_seconds` is set only while the pod is unschedulable.
     match (claim, pod.unscheduled_seconds) {
         (Some(claim), _) => claim.uid(),
         (None, None) => Some(pod.uid.clone()),
@@ -132,19 +136,22 @@ mod tests {
 
     #[test]
     fn pod_with_a_pending_pvc_is_explained_by_the_pvc() {
-        let event_subject_uid = |status: Value, phase: &str| {
-            let pod = from_value(json!({"metadata": {"name": "demo-0", "uid": "pod"}, "status": status})).unwrap();
+        let subject_uid = |pod_status: Value, claim_phase: &str| {
+            let pod =
+                from_value(json!({"metadata": {"name": "demo-0", "uid": "pod"}, "status": pod_status})).unwrap();
+            // Convert the Kubernetes pod to the planner's `Pod`.
             let pod = objects::pod("demo", &pod, &StableObjects::default(), Timestamp::UNIX_EPOCH).unwrap();
-            let claim = json!({"metadata": {"name": "data-demo-0", "uid": "claim"}, "status": {"phase": phase}});
+            let claim =
+                json!({"metadata": {"name": "data-demo-0", "uid": "claim"}, "status": {"phase": claim_phase}});
             event_subject_uid(&pod, &[from_value(claim).unwrap()])
         };
         let unscheduled = json!({"conditions": [{"type": "PodScheduled", "status": "False", "lastTransitionTime": "2026-01-01T00:00:00Z"}]});
-        let runs = json!({"containerStatuses": [{
+        let running = json!({"containerStatuses": [{
             "name": "node", "image": "", "imageID": "", "ready": true, "restartCount": 0, "state": {"running": {}},
         }]});
-        assert_eq!(event_subject_uid(unscheduled.clone(), "Pending").as_deref(), Some("claim"));
-        assert_eq!(event_subject_uid(unscheduled, "Bound"), None, "the pod's status already has the reason");
-        assert_eq!(event_subject_uid(json!({}), "Bound").as_deref(), Some("pod"));
-        assert_eq!(event_subject_uid(runs, "Bound"), None);
+        assert_eq!(subject_uid(unscheduled.clone(), "Pending").as_deref(), Some("claim"));
+        assert_eq!(subject_uid(unscheduled, "Bound"), None, "the pod's status already has the reason");
+        assert_eq!(subject_uid(json!({}), "Bound").as_deref(), Some("pod"));
+        assert_eq!(subject_uid(running, "Bound"), None);
     }
 }

@@ -1,12 +1,14 @@
-//! The disk use of the nodes. Every write changes it, so the status is updated only on significant changes.
+//! Reports the nodes' disk use in the status of the `KeyValueCluster`. Disk use changes with every write, so the status is updated
+//! only when the change is significant.
 
 use crate::crd::NodeDisk;
 use annulus_planner::{DiskUse, Observed, Pod};
 
-/// The smallest significant change, in bytes.
+/// A change of fewer bytes than this is never significant.
 const CHANGE_BYTES_MIN: i64 = 1 << 20;
 
-/// Returns the values to report. An unreachable node keeps its previous ones.
+/// Returns the disk use to report for each node: `previous` if nothing has changed significantly, and otherwise the current values.
+/// An unreachable node keeps its entry from `previous`.
 pub(super) fn disks(observed: &Observed, previous: Vec<NodeDisk>) -> Vec<NodeDisk> {
     let disk = |pod: &Pod| {
         let Some(DiskUse { live_bytes, used_bytes, capacity_bytes }) = observed.disk_use(pod) else {
@@ -17,17 +19,19 @@ pub(super) fn disks(observed: &Observed, previous: Vec<NodeDisk>) -> Vec<NodeDis
         Some(NodeDisk { node: pod.name.clone(), live_bytes, used_bytes, capacity_bytes })
     };
     let current: Vec<NodeDisk> = observed.pods.iter().filter_map(disk).collect();
-    let is_similar = current.len() == previous.len()
+    let are_all_similar = current.len() == previous.len()
         && current.iter().zip(&previous).all(|(current, previous)| is_similar(current, previous));
-    if is_similar { previous } else { current }
+    if are_all_similar { previous } else { current }
 }
 
-/// Returns the disk use of the fullest volume.
+/// Returns how full the fullest volume is, such as `73%`.
 pub(super) fn fullest(disks: &[NodeDisk]) -> Option<String> {
     let percent = |disk: &NodeDisk| i128::from(disk.used_bytes) * 100 / i128::from(disk.capacity_bytes.max(1));
     disks.iter().map(percent).max().map(|percent| format!("{percent}%"))
 }
 
+/// Returns whether no value has changed significantly. A change is significant if it reaches 1% of the capacity or 25% of the old
+/// value, and also reaches `CHANGE_BYTES_MIN`.
 fn is_similar(current: &NodeDisk, previous: &NodeDisk) -> bool {
     let values = |disk: &NodeDisk| [disk.live_bytes, disk.used_bytes, disk.capacity_bytes];
     let is_close = |(new, old): (i64, i64)| {

@@ -1,7 +1,10 @@
 //! Computes the progress of a rebalance, in partitions and bytes.
 //!
-//! The receiving nodes count the bytes moved. The minimum is an estimate: the number of replica moves that any plan needs, times
-//! the mean size of a partition's replica when the rebalance started.
+//! A rebalance lasts while the ring has a *target*: the placement that it works towards. The ring's version number (*epoch*) at
+//! which the target was set identifies the rebalance. A *replica move* copies one partition to one node.
+//!
+//! The receiving nodes count the bytes moved. `bytes_total` and `bytes_minimum` are estimates: the planned and the minimum number
+//! of replica moves, times the mean size of a partition's replica when the rebalance started.
 
 use super::{StatusInput, to_i32};
 use crate::crd::{KeyValueClusterStatus, LastRebalance, RebalanceStatus};
@@ -10,7 +13,7 @@ use dynamo::moves;
 use dynamo::ring::{MemberState, Ring, Target};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-/// Returns the rebalance in progress and the last finished one.
+/// Returns the rebalance in progress and the last finished one. `previous` is the status before this reconcile.
 pub(super) fn rebalance(
     input: &StatusInput<'_>,
     previous: &KeyValueClusterStatus,
@@ -22,7 +25,7 @@ pub(super) fn rebalance(
         (Some(target), running) => {
             let current = running.as_ref().filter(|running| running.target_epoch == to_i64(target.epoch));
             let last = match (current, running) {
-                // A new target has superseded the running rebalance, so record that one as finished.
+                // A new target has superseded the running rebalance, so record the running one as finished.
                 (None, Some(earlier)) => Some(finished_status(input, earlier)),
                 _ => previous.last_rebalance.clone(),
             };
@@ -31,8 +34,9 @@ pub(super) fn rebalance(
         (None, Some(finished)) => (None, Some(finished_status(input, finished))),
         (None, None) => {
             let last = previous.last_rebalance.clone().map(|mut last| {
-                // A node that responds late can still add the bytes that it has copied.
-                last.bytes_moved = last.bytes_moved.max(to_i64(moved(input.observed, to_u64(last.target_epoch))));
+                // Update the total, because some nodes may not have reported their bytes when the rebalance finished.
+                last.bytes_moved =
+                    last.bytes_moved.max(to_i64(bytes_copied(input.observed, to_u64(last.target_epoch))));
                 last
             });
             (None, last)
@@ -40,6 +44,7 @@ pub(super) fn rebalance(
     }
 }
 
+/// Returns the status of the rebalance towards `target`. `current` is its previous status, or `None` if it has just started.
 fn progress_status(
     input: &StatusInput<'_>,
     ring: &Ring,
@@ -47,27 +52,30 @@ fn progress_status(
     current: Option<&RebalanceStatus>,
 ) -> RebalanceStatus {
     let progress = moves::progress(ring);
-    let bytes_moved = moved(input.observed, target.epoch);
+    let bytes_moved = bytes_copied(input.observed, target.epoch);
     let started_at = current.and_then(|current| current.started_at.clone()).unwrap_or(Time(input.now));
     let from = current.map_or_else(|| members_before(input, ring), |current| current.from);
-    // Estimate only once. While n changes, the preference lists no longer match the replicas in which the bytes were counted.
+    // Estimate the sizes only at the start. Later, during a change of the replication factor, the preference lists would not match
+    // the replicas that the nodes' byte counts include.
     let (bytes_before, bytes_total, bytes_minimum) = current.map_or_else(
         || {
-            let lists = ring.partitions.iter().map(|placement| placement.preference.len() as u64);
-            // Extrapolate from the responding nodes, because some may be down.
+            let replica_counts = ring.partitions.iter().map(|placement| placement.preference.len() as u64);
+            // Some nodes may be down, so extrapolate from the replicas and bytes that the responding nodes serve.
             let served = input.observed.served(ring);
             let estimate = |replicas| to_i64(served.estimate_bytes(replicas));
             (
-                estimate(lists.sum()),
+                estimate(replica_counts.sum()),
                 estimate(target.replica_moves.into()),
                 estimate(target.replica_moves_min.into()),
             )
         },
         |current| (current.bytes_before, current.bytes_total, current.bytes_minimum),
     );
-    let done = target.replica_moves.saturating_sub(u32::try_from(progress.replica_moves_left).unwrap_or(u32::MAX));
+    let moves_done =
+        target.replica_moves.saturating_sub(u32::try_from(progress.replica_moves_left).unwrap_or(u32::MAX));
     RebalanceStatus {
         target_epoch: to_i64(target.epoch),
+        // A deprecated alias of `target_epoch`.
         since: to_i64(target.epoch),
         from,
         to: to_i32(ring.members.iter().filter(|member| member.state != MemberState::Leaving).count()),
@@ -75,7 +83,7 @@ fn progress_status(
         bytes_moved: to_i64(bytes_moved),
         bytes_total,
         bytes_minimum,
-        eta: eta(input.now.as_second() - started_at.0.as_second(), done, progress.replica_moves_left),
+        eta: eta(input.now.as_second() - started_at.0.as_second(), moves_done, progress.replica_moves_left),
         blocked_by: input.plan.waiting.iter().map(ToString::to_string).collect(),
         bytes_before,
         started_at: Some(started_at),
@@ -83,7 +91,7 @@ fn progress_status(
 }
 
 fn finished_status(input: &StatusInput<'_>, rebalance: &RebalanceStatus) -> LastRebalance {
-    let moved = to_i64(moved(input.observed, to_u64(rebalance.target_epoch)));
+    let moved = to_i64(bytes_copied(input.observed, to_u64(rebalance.target_epoch)));
     LastRebalance {
         target_epoch: rebalance.target_epoch,
         since: rebalance.target_epoch,
@@ -96,18 +104,18 @@ fn finished_status(input: &StatusInput<'_>, rebalance: &RebalanceStatus) -> Last
     }
 }
 
-/// Returns the number of members that held data before the target was set. It counts the non-leaving members of the previous ring
-/// or, if that ring was not observed, the non-joining members of this one.
+/// Returns the number of members that held data before the target was set. If this reconcile observed an earlier ring, counts that
+/// ring's members that are not leaving. Otherwise counts the members of `ring` that are not joining.
 fn members_before(input: &StatusInput<'_>, ring: &Ring) -> i32 {
     let staying_members = |ring: &Ring| ring.members.iter().filter(|m| m.state != MemberState::Leaving).count();
     let data_members = |ring: &Ring| ring.members.iter().filter(|m| m.state != MemberState::Joining).count();
-    let observed = input.observed.ring().filter(|observed| observed.epoch < ring.epoch);
-    to_i32(observed.map_or_else(|| data_members(ring), staying_members))
+    let earlier_ring = input.observed.ring().filter(|observed| observed.epoch < ring.epoch);
+    to_i32(earlier_ring.map_or_else(|| data_members(ring), staying_members))
 }
 
 /// Returns the bytes that nodes have copied for the target that was set in `target_epoch`.
-fn moved(observed: &Observed, target_epoch: u64) -> u64 {
-    let moved = |pod: &Pod| pod.serving().and_then(|answer| answer.status.moved);
+fn bytes_copied(observed: &Observed, target_epoch: u64) -> u64 {
+    let moved = |pod: &Pod| pod.serving().and_then(|node| node.status.moved);
     observed
         .pods
         .iter()
@@ -118,12 +126,12 @@ fn moved(observed: &Observed, target_epoch: u64) -> u64 {
 }
 
 /// Estimates the time remaining from the average rate so far.
-fn eta(elapsed_seconds: i64, done: u32, left: usize) -> Option<String> {
-    let left = i64::try_from(left).ok()?;
-    if done == 0 || elapsed_seconds <= 0 {
+fn eta(elapsed_seconds: i64, moves_done: u32, moves_left: usize) -> Option<String> {
+    let moves_left = i64::try_from(moves_left).ok()?;
+    if moves_done == 0 || elapsed_seconds <= 0 {
         return None;
     }
-    let seconds = elapsed_seconds.saturating_mul(left) / i64::from(done);
+    let seconds = elapsed_seconds.saturating_mul(moves_left) / i64::from(moves_done);
     Some(match (seconds / 3600, seconds / 60 % 60, seconds % 60) {
         (0, 0, s) => format!("{s}s"),
         (0, m, s) => format!("{m}m{s}s"),

@@ -1,4 +1,8 @@
 //! Builds the Redis ACL line for a `KeyValueUser`, if the cluster admits the user. Performs no I/O.
+//!
+//! A line has the form `user NAMESPACE.NAME on RULES... #PASSWORD_HASH [#PREVIOUS_PASSWORD_HASH]`. A cluster *admits* the users of
+//! its own namespace, and of the namespaces in `spec.auth.namespaces`. Each entry there is a `UserNamespace`, which may limit the
+//! namespace's users to a key prefix or to certain databases.
 
 use super::UserNotReady;
 use crate::build::{login_name, sha256};
@@ -6,14 +10,14 @@ use crate::crd::{KeyValueCluster, KeyValueUser, UserNamespace};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
-/// How long the previous password stays valid after a rotation. Nodes need up to two minutes to load the new one, and then
-/// applications have to restart.
+/// How long the previous password stays valid after a rotation. Nodes need up to two minutes to load the new password, and
+/// then applications have to restart.
 const OVERLAP_SECONDS: i64 = 300;
 /// The number of databases.
 const DATABASES: i32 = 16;
 /// Rules appended for users that are restricted to a key prefix. These commands affect all keys or other clients.
 const PREFIX_RESTRICTIONS: &str = "-@admin -flushall -flushdb -function -script|flush";
-/// Rules appended for users that are restricted only to databases, which they may flush.
+/// Rules appended for users that are restricted to certain databases, but not to a key prefix. These users may run `FLUSHDB`.
 const DATABASE_RESTRICTIONS: &str = "-@admin -flushall -function -script|flush";
 
 /// Returns a user's effective ACL rules in a cluster.
@@ -26,15 +30,15 @@ pub fn rules(cluster: &KeyValueCluster, user: &KeyValueUser) -> Result<String, U
     // Split on all whitespace and rejoin with spaces, so that a rule cannot inject another line.
     let mut rules: Vec<&str> = user.spec.rules.split_whitespace().collect();
     rules.iter().try_for_each(|rule| check_rule(&limits, rule))?;
-    let all_allowed = database_rule(&limits.databases);
+    let allowed_databases_rule = database_rule(&limits.databases);
     if !limits.databases.is_empty() && rules.iter().all(|rule| databases_of(rule).is_none()) {
-        rules.push(&all_allowed);
+        rules.push(&allowed_databases_rule);
     }
-    rules.extend(restrictions(&limits));
+    rules.extend(appended_rules(&limits));
     Ok(rules.join(" "))
 }
 
-/// The database that the URL of a user with these rules selects: the lowest that it may use.
+/// Returns the lowest database that `rules` allow. The user's connection URL selects this database.
 #[must_use]
 pub fn first_database(rules: &str) -> i32 {
     rules
@@ -45,7 +49,7 @@ pub fn first_database(rules: &str) -> i32 {
         .unwrap_or(0)
 }
 
-/// Returns the restrictions on a namespace's users, or `None` if the cluster does not admit the namespace.
+/// Returns the limits on a namespace's users, or `None` if the cluster does not admit the namespace.
 fn namespace_limits(cluster: &KeyValueCluster, namespace: &str) -> Option<UserNamespace> {
     if cluster.namespace().as_deref() == Some(namespace) {
         return Some(UserNamespace::default());
@@ -54,7 +58,7 @@ fn namespace_limits(cluster: &KeyValueCluster, namespace: &str) -> Option<UserNa
 }
 
 /// The rules that are appended for users with these limits.
-fn restrictions(limits: &UserNamespace) -> Option<&'static str> {
+fn appended_rules(limits: &UserNamespace) -> Option<&'static str> {
     match (limits.key_prefix.is_empty(), limits.databases.is_empty()) {
         (false, _) => Some(PREFIX_RESTRICTIONS),
         (true, false) => Some(DATABASE_RESTRICTIONS),
@@ -76,7 +80,8 @@ fn check_rule(limits: &UserNamespace, rule: &str) -> Result<(), UserNotReady> {
     }
 }
 
-/// Returns the databases that a rule allows, which replace those of earlier rules, or `None` if it is not a valid database rule.
+/// Returns the databases that a rule allows, or `None` if it is not a valid database rule. Each database rule overrides all
+/// earlier database rules.
 fn databases_of(rule: &str) -> Option<Vec<i32>> {
     match rule.to_ascii_lowercase().as_str() {
         "alldbs" => Some((0..DATABASES).collect()),
@@ -105,36 +110,36 @@ fn stays_within_prefix(prefix: &str, rule: &str) -> Option<bool> {
     Some(pattern.starts_with(prefix))
 }
 
-/// Builds a user's ACL line. `set_at` is when the password was set. `previous` is the line that nodes currently have, whose
-/// password stays valid during the overlap.
+/// Builds a user's ACL line. `set_at` is when the password was set. `previous_line` is the line that nodes currently
+/// have. Its password stays valid for `OVERLAP_SECONDS` after `set_at`.
 #[must_use]
 pub fn acl_line(
     user: &KeyValueUser,
     rules: &str,
     password: &str,
     set_at: Timestamp,
-    previous: Option<&str>,
+    previous_line: Option<&str>,
     now: Timestamp,
 ) -> String {
     let current = format!("user {} on {rules} #{}", login_name(user), sha256(password));
     let overlaps = now.as_second() - set_at.as_second() < OVERLAP_SECONDS;
     let mut old_hashes =
-        previous.filter(|_| overlaps).unwrap_or_default().split(' ').filter(|word| word.starts_with('#'));
+        previous_line.filter(|_| overlaps).unwrap_or_default().split(' ').filter(|word| word.starts_with('#'));
     match old_hashes.find(|hash| !current.ends_with(hash)) {
-        Some(old_hashes) => format!("{current} {old_hashes}"),
+        Some(old_hash) => format!("{current} {old_hash}"),
         None => current,
     }
 }
 
-/// Returns the ACL line `previous` with its rules replaced.
+/// Returns an ACL line with its rules replaced.
 #[must_use]
-pub fn with_rules(previous: &str, rules: &str) -> String {
-    let words = || previous.split(' ');
+pub fn with_rules(line: &str, rules: &str) -> String {
+    let words = || line.split(' ');
     let hashes: Vec<&str> = words().filter(|word| word.starts_with('#')).collect();
     format!("user {} on {rules} {}", words().nth(1).unwrap_or_default(), hashes.join(" "))
 }
 
-/// Returns an ACL line without the password that stays valid during the overlap.
+/// Returns an ACL line without the hash of the previous password.
 pub(super) fn without_previous_password(line: &str) -> &str {
     line.match_indices(" #").nth(1).map_or(line, |(end, _)| &line[..end])
 }
@@ -153,9 +158,9 @@ pub(super) fn namespace_of(line: &str) -> &str {
 #[must_use]
 pub fn is_permitted(cluster: &KeyValueCluster, line: &str) -> bool {
     namespace_limits(cluster, namespace_of(line)).is_some_and(|limits| {
-        let names_databases = rules_of(line).any(|rule| databases_of(rule).is_some());
-        restrictions(&limits).is_none_or(|appended| line.contains(appended))
-            && (names_databases || limits.databases.is_empty())
+        let has_database_rule = rules_of(line).any(|rule| databases_of(rule).is_some());
+        appended_rules(&limits).is_none_or(|appended| line.contains(appended))
+            && (has_database_rule || limits.databases.is_empty())
             && rules_of(line).all(|rule| check_rule(&limits, rule).is_ok())
     })
 }

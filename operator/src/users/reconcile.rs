@@ -1,4 +1,8 @@
-//! Reconciles the users of one cluster: writes their Secrets and the nodes' users file.
+//! Reconciles the `KeyValueUser`s of one cluster. Each user gets a Secret with its credentials, and one line in the *users file*, a
+//! Redis ACL file in the Secret that the cluster's nodes mount. A user's *login* is its name in that file, `NAMESPACE.NAME`.
+//!
+//! Each namespace has a quota of bytes in the file. After a password change, a line also accepts the previous password for a few
+//! minutes.
 
 use super::acl::{
     acl_line, first_database, has_same_access, is_permitted, namespace_of, rules, rules_of, with_rules,
@@ -29,7 +33,7 @@ pub(crate) struct UserReconciler<'a> {
     pub cluster: &'a KeyValueCluster,
     /// The users that the nodes report having loaded.
     pub loaded: LoadedUsers,
-    /// Namespaces whose users could not be listed.
+    /// Namespaces whose users could not be listed. Their existing lines are kept, if the cluster still permits them.
     pub unlisted_namespaces: &'a BTreeSet<&'a str>,
     pub now: Timestamp,
 }
@@ -37,26 +41,28 @@ pub(crate) struct UserReconciler<'a> {
 /// The result of reconciling a cluster's users.
 #[derive(Default)]
 pub(crate) struct UsersOutcome {
-    /// Each user with its readiness. Users that are not listed keep their status.
+    /// Each user with its readiness. Users that are omitted keep their status.
     pub readiness: Vec<(KeyValueUser, Result<(), UserNotReady>)>,
     /// Whether some nodes have not loaded the current file yet.
     pub is_pending: bool,
 }
 
 impl UserReconciler<'_> {
-    /// Ensures that each user has its Secret, and that the nodes' file contains exactly these users.
+    /// Ensures that each user has its Secret, and that the users file contains exactly these users.
     pub async fn reconcile(&self, users: Vec<KeyValueUser>) -> Result<UsersOutcome, kube::Error> {
         if self.cluster.spec.paused {
             let paused = |user: KeyValueUser| {
                 let not_ready = rules(self.cluster, &user).err().unwrap_or(UserNotReady::Paused);
                 (user, Err(not_ready))
             };
-            let changed = users.into_iter().filter(|user| !is_reported(user));
+            let changed = users.into_iter().filter(|user| !has_current_status(user));
             return Ok(UsersOutcome { readiness: changed.map(paused).collect(), is_pending: false });
         }
         let api = self.secrets(self.cluster);
-        let peers = api.get_opt(&build::peers_secret_name(&self.cluster.name_any())).await?;
-        let Some(mut peers) = peers.filter(|peers| ownership::controls(self.cluster, peers.meta())) else {
+        let nodes_secret = api.get_opt(&build::peers_secret_name(&self.cluster.name_any())).await?;
+        let Some(mut nodes_secret) =
+            nodes_secret.filter(|secret| ownership::controls(self.cluster, secret.meta()))
+        else {
             // The cluster is still being created.
             let is_pending = !users.is_empty();
             return Ok(UsersOutcome {
@@ -64,24 +70,28 @@ impl UserReconciler<'_> {
                 is_pending,
             });
         };
-        let (authorities, previous) = (text(&peers, build::CA_CERTIFICATE_KEY), text(&peers, build::USERS_KEY));
+        let (ca_certificates, old_file) =
+            (entry_text(&nodes_secret, build::CA_CERTIFICATE_KEY), entry_text(&nodes_secret, build::USERS_KEY));
         let login_of = |line: &str| line.split(' ').nth(1).unwrap_or_default().to_owned();
-        let previous: BTreeMap<String, String> =
-            previous.lines().map(|line| (login_of(line), line.to_owned())).collect();
-        let (file, results) = self.build_file(users, &authorities, &previous).await;
-        let fingerprint = build::sha256(&file);
-        let is_pending = !file.is_empty() && self.loaded.file_hash.as_ref() != Some(&fingerprint);
-        if file != text(&peers, build::USERS_KEY) {
-            peers.data.get_or_insert_default().insert(build::USERS_KEY.to_owned(), ByteString(file.into_bytes()));
-            create_or_replace(&api, &peers).await?;
-            self.refresh_pods(&fingerprint).await;
+        let old_lines: BTreeMap<String, String> =
+            old_file.lines().map(|line| (login_of(line), line.to_owned())).collect();
+        let (file, results) = self.build_file(users, &ca_certificates, &old_lines).await;
+        let file_hash = build::sha256(&file);
+        let is_pending = !file.is_empty() && self.loaded.file_hash.as_ref() != Some(&file_hash);
+        if file != entry_text(&nodes_secret, build::USERS_KEY) {
+            nodes_secret
+                .data
+                .get_or_insert_default()
+                .insert(build::USERS_KEY.to_owned(), ByteString(file.into_bytes()));
+            create_or_replace(&api, &nodes_secret).await?;
+            self.refresh_pods(&file_hash).await;
         }
         let readiness = |(user, not_ready, is_unchanged): (KeyValueUser, Option<UserNotReady>, bool)| {
             let readiness = match not_ready {
                 Some(not_ready) => Err(not_ready),
                 None if !is_pending => self.loaded.readiness(&user),
                 // Nodes have not loaded the new file yet, but only other users have changed, so keep this user's status.
-                None if is_unchanged && is_reported(&user) => return None,
+                None if is_unchanged && has_current_status(&user) => return None,
                 None => Err(UserNotReady::Pending),
             };
             Some((user, readiness))
@@ -89,16 +99,16 @@ impl UserReconciler<'_> {
         Ok(UsersOutcome { readiness: results.into_iter().filter_map(readiness).collect(), is_pending })
     }
 
-    /// Builds the nodes' file. `previous` holds its current lines, by login. Also returns, for each user, why it is not ready and
-    /// whether its line is unchanged.
+    /// Builds the users file. `old_lines` holds its current lines, by login. Also returns, for each user, why it is not ready and
+    /// whether its rules and password are unchanged.
     async fn build_file(
         &self,
         users: Vec<KeyValueUser>,
-        authorities: &str,
-        previous: &BTreeMap<String, String>,
+        ca_certificates: &str,
+        old_lines: &BTreeMap<String, String>,
     ) -> (String, Vec<(KeyValueUser, Option<UserNotReady>, bool)>) {
         let mut file = UserFile::new(self.cluster);
-        for (login, line) in previous {
+        for (login, line) in old_lines {
             if self.unlisted_namespaces.contains(namespace_of(line)) && is_permitted(self.cluster, line) {
                 file.set(login, line.clone());
             }
@@ -106,33 +116,34 @@ impl UserReconciler<'_> {
         let (mut results, mut growing) = (Vec::new(), Vec::new());
         for user in users {
             let login = build::login_name(&user);
-            let previous = previous.get(&login);
-            let line = self.ensure_user(&user, authorities, previous).await;
+            let old_line = old_lines.get(&login);
+            let line = self.ensure_user(&user, ca_certificates, old_line).await;
             let is_unchanged =
-                line.as_ref().is_ok_and(|line| previous.is_some_and(|previous| has_same_access(previous, line)));
+                line.as_ref().is_ok_and(|line| old_line.is_some_and(|old_line| has_same_access(old_line, line)));
             let (line, not_ready) = match line {
                 Ok(line) => (Some(line), None),
                 // The failure to access the Secret may be transient, so keep the existing password valid.
                 Err(not_ready @ UserNotReady::Failed { .. }) => {
                     let rules = rules(self.cluster, &user).ok();
-                    (previous.zip(rules).map(|(previous, rules)| with_rules(previous, &rules)), Some(not_ready))
+                    (old_line.zip(rules).map(|(old_line, rules)| with_rules(old_line, &rules)), Some(not_ready))
                 }
-                // This state can last indefinitely, so only the user's own current password stays valid.
+                // The password source may stay missing indefinitely, so keep only the current password valid. Drop even that if
+                // the line may be left over from a deleted user of the same name.
                 Err(not_ready @ UserNotReady::NoPassword { .. }) => {
-                    let own = previous.filter(|_| had_secret(&user)).map(|own| without_previous_password(own));
+                    let kept = old_line.filter(|_| had_secret(&user)).map(|line| without_previous_password(line));
                     let rules = rules(self.cluster, &user).ok();
-                    (own.zip(rules).map(|(own, rules)| with_rules(own, &rules)), Some(not_ready))
+                    (kept.zip(rules).map(|(kept, rules)| with_rules(kept, &rules)), Some(not_ready))
                 }
                 Err(not_ready) => (None, Some(not_ready)),
             };
-            match (line, previous) {
-                (Some(line), Some(previous)) if quota_bytes(&line) <= quota_bytes(previous) => {
+            match (line, old_line) {
+                (Some(line), Some(old_line)) if quota_bytes(&line) <= quota_bytes(old_line) => {
                     file.set(&login, line)
                 }
-                (Some(line), previous) => {
-                    // Keep the active rules, with the current password, in case the new rules do not fit.
-                    if let Some(previous) = previous.filter(|previous| is_permitted(self.cluster, previous)) {
-                        file.set(&login, with_rules(&line, &rules_of(previous).collect::<Vec<_>>().join(" ")));
+                (Some(line), old_line) => {
+                    // Keep the old rules, with the current password, in case the new rules do not fit in the quota.
+                    if let Some(old_line) = old_line.filter(|old_line| is_permitted(self.cluster, old_line)) {
+                        file.set(&login, with_rules(&line, &rules_of(old_line).collect::<Vec<_>>().join(" ")));
                     }
                     growing.push((results.len(), login, line));
                 }
@@ -140,10 +151,11 @@ impl UserReconciler<'_> {
             }
             results.push((user, not_ready, is_unchanged));
         }
-        // Add new and longer lines last, so that they cannot use the quota of active users.
+        // Add new and longer lines last, so that they cannot take the quota that existing lines use.
         for (index, login, line) in growing {
             if !file.try_set(&login, line) {
-                results[index].1.get_or_insert(UserNotReady::QuotaExceeded);
+                let (_, not_ready, _) = &mut results[index];
+                not_ready.get_or_insert(UserNotReady::QuotaExceeded);
             }
         }
         (file.into_text(), results)
@@ -153,8 +165,8 @@ impl UserReconciler<'_> {
     async fn ensure_user(
         &self,
         user: &KeyValueUser,
-        authorities: &str,
-        previous: Option<&String>,
+        ca_certificates: &str,
+        old_line: Option<&String>,
     ) -> Result<String, UserNotReady> {
         // Revoke the user as soon as its deletion starts, because a finalizer may retain the object indefinitely.
         if user.metadata.deletion_timestamp.is_some() {
@@ -168,19 +180,19 @@ impl UserReconciler<'_> {
         let is_controlled = |found: &Secret| ownership::controls(user, found.meta());
         if let Some(found) = found.as_ref().filter(|found| !is_controlled(found) && !is_orphan_of(user, found)) {
             let foreign = ownership::describe_foreign(user, "Secret", found.meta());
-            // The Secret of a deleted user with the same name will be garbage-collected.
+            // A Secret that belonged to a deleted user of the same name will be garbage-collected, so wait for that.
             return Err(if foreign.is_being_deleted {
                 UserNotReady::Pending
             } else {
                 UserNotReady::ForeignObject { secret, owner_description: foreign.owner_description }
             });
         }
-        let old_password = found.as_ref().map(|found| text(found, "password"));
+        let old_password = found.as_ref().map(|found| entry_text(found, "password"));
         let password = self.password(user, old_password.clone()).await?;
         let mut desired =
-            build::key_value_user_secret(self.cluster, user, &password, authorities, first_database(&rules));
+            build::key_value_user_secret(self.cluster, user, &password, ca_certificates, first_database(&rules));
         if let Some(found) = &found {
-            // Preserve labels and annotations that others have added.
+            // Preserve labels and annotations that other tools have added.
             desired = Secret { data: desired.data, ..found.clone() };
             if !is_controlled(found) {
                 desired.owner_references_mut().extend(user.controller_owner_ref(&()));
@@ -196,24 +208,25 @@ impl UserReconciler<'_> {
         let changed_at =
             desired.annotations().get(build::PASSWORD_SINCE_ANNOTATION).and_then(|at| at.parse().ok());
         let set_at = changed_at.or(desired.creation_timestamp().map(|time| time.0)).unwrap_or(self.now);
+        // A user that has never had a Secret must not inherit the password of a deleted user of the same name.
         Ok(acl_line(
             user,
             &rules,
             &password,
             set_at,
-            previous.filter(|_| had_secret(user)).map(String::as_str),
+            old_line.filter(|_| had_secret(user)).map(String::as_str),
             self.now,
         ))
     }
 
-    /// Returns the password from `spec.passwordFrom` if that is set. Otherwise, reuses the previous generated password or
-    /// generates one.
-    async fn password(&self, user: &KeyValueUser, previous: Option<String>) -> Result<String, UserNotReady> {
+    /// Returns the password from `spec.passwordFrom` if that is set. Otherwise, reuses `old_password` if it looks generated,
+    /// or else generates a password.
+    async fn password(&self, user: &KeyValueUser, old_password: Option<String>) -> Result<String, UserNotReady> {
         let Some(PasswordSource { secret_name: secret, key }) = user.spec.password_from.clone() else {
-            let is_ours = |password: &String| {
+            let looks_generated = |password: &String| {
                 !password.is_empty() && password.bytes().all(|byte| byte.is_ascii_alphanumeric())
             };
-            return Ok(previous.filter(is_ours).unwrap_or_else(generate_password));
+            return Ok(old_password.filter(looks_generated).unwrap_or_else(generate_password));
         };
         let found = self.secrets(user).get_opt(&secret).await;
         let found = found
@@ -223,11 +236,11 @@ impl UserReconciler<'_> {
     }
 
     /// Annotates the pods, so that they receive the new file within seconds. The kubelet refreshes a pod's Secret volumes when
-    /// the pod changes, and otherwise about once a minute, so errors can be ignored.
-    async fn refresh_pods(&self, file: &str) {
+    /// the pod changes. Errors are ignored, because the kubelet also refreshes the volumes about once a minute.
+    async fn refresh_pods(&self, file_hash: &str) {
         let pods: Api<Pod> = Api::namespaced(self.client.clone(), &self.cluster.namespace().unwrap_or_default());
         let cluster_selector = ListParams::default().labels(&build::selector_string(&self.cluster.name_any()));
-        let patch = Patch::Merge(json!({"metadata": {"annotations": {USERS_HASH_ANNOTATION: file}}}));
+        let patch = Patch::Merge(json!({"metadata": {"annotations": {USERS_HASH_ANNOTATION: file_hash}}}));
         let parameters = PatchParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PatchParams::default() };
         for pod in pods.list_metadata(&cluster_selector).await.into_iter().flatten() {
             if let Err(error) = pods.patch_metadata(&pod.name_any(), &parameters, &patch).await {
@@ -246,17 +259,17 @@ impl UserReconciler<'_> {
     }
 }
 
-/// Returns whether the operator wrote a Secret for this login and it has lost its owner, as after a restore from a backup.
+/// Returns whether `secret` was written for this user's login but has lost its owner reference, as after a restore from a backup.
 fn is_orphan_of(user: &KeyValueUser, secret: &Secret) -> bool {
     ownership::is_orphan(secret.meta())
         && secret.metadata.deletion_timestamp.is_none()
-        && text(secret, "user") == build::login_name(user)
+        && entry_text(secret, "user") == build::login_name(user)
 }
 
-/// Returns whether a user's status reflects its current spec.
-fn is_reported(user: &KeyValueUser) -> bool {
+/// Returns whether a user's status reflects its current spec. A status with the reason `Paused` does not.
+fn has_current_status(user: &KeyValueUser) -> bool {
     let is_paused = |status: &KeyValueUserStatus| {
-        status.conditions.iter().any(|found| found.reason == UserNotReady::Paused.code())
+        status.conditions.iter().any(|condition| condition.reason == UserNotReady::Paused.code())
     };
     user.status
         .as_ref()
@@ -264,7 +277,7 @@ fn is_reported(user: &KeyValueUser) -> bool {
 }
 
 /// Returns an entry of a Secret as a string, which is empty if the entry is missing.
-fn text(secret: &Secret, key: &str) -> String {
+fn entry_text(secret: &Secret, key: &str) -> String {
     let value = secret.data.as_ref().and_then(|data| data.get(key));
     value.map(|value| String::from_utf8_lossy(&value.0).into_owned()).unwrap_or_default()
 }

@@ -1,4 +1,7 @@
 //! Computes the status of a `KeyValueUser`. Performs no I/O.
+//!
+//! The operator turns each user into one line of the *users file*, a Redis ACL file that the cluster's nodes load. It also writes the
+//! user's credentials to a Secret.
 
 use crate::build::{key_value_user_secret_name, login_name};
 use crate::crd::{KeyValueUser, KeyValueUserStatus};
@@ -25,7 +28,7 @@ pub enum UserNotReady {
         /// Namespace of the user.
         namespace: String,
     },
-    /// A rule is not about keys, channels or commands. For example, it sets a password.
+    /// A rule is not about keys, channels, databases or commands. For example, it sets a password.
     #[error(
         "spec.rules must contain only rules for keys, channels, databases from 0 to 15, and commands; remove other rules, because the operator sets the password"
     )]
@@ -57,7 +60,7 @@ pub enum UserNotReady {
     NoPassword {
         /// Name of the Secret.
         secret: String,
-        /// The key.
+        /// The key within the Secret.
         key: String,
     },
     /// Nodes do not recognize one of the rules, or already have another user with this name.
@@ -70,7 +73,7 @@ pub enum UserNotReady {
     ForeignObject {
         /// Name of the Secret.
         secret: String,
-        /// Describes its owner, as a clause.
+        /// Describes the Secret's owner, as a clause of the error message.
         owner_description: String,
     },
     /// Reading or writing the user's Secret failed.
@@ -81,12 +84,12 @@ pub enum UserNotReady {
         /// The API server's error message.
         message: String,
     },
-    /// The rules exceed the namespace's quota.
+    /// The rules exceed the namespace's quota of bytes in the users file.
     #[error(
         "the rules of this namespace's users exceed its quota in the cluster; delete users or shorten their rules. Until then, the user keeps its previous rules, if any"
     )]
     QuotaExceeded,
-    /// Its cluster is paused.
+    /// The user's cluster is paused.
     #[error("the cluster is paused; the user will be created or updated once spec.paused is removed")]
     Paused,
     /// The user is being deleted.
@@ -103,11 +106,11 @@ impl UserNotReady {
     /// Returns the error for a user whose cluster does not exist, or whose namespace the cluster does not admit.
     #[must_use]
     pub fn missing(user: &KeyValueUser) -> Self {
-        let (cluster, own) = (&user.spec.cluster, user.namespace().unwrap_or_default());
-        match cluster.namespace.as_ref().filter(|namespace| **namespace != own) {
+        let (cluster, user_namespace) = (&user.spec.cluster, user.namespace().unwrap_or_default());
+        match cluster.namespace.as_ref().filter(|namespace| **namespace != user_namespace) {
             None => Self::NoCluster(cluster.name.clone()),
             Some(namespace) => {
-                Self::NotAllowed { cluster: format!("{namespace}/{}", cluster.name), namespace: own }
+                Self::NotAllowed { cluster: format!("{namespace}/{}", cluster.name), namespace: user_namespace }
             }
         }
     }
@@ -144,16 +147,16 @@ impl LoadedUsers {
     /// Collects the report from the nodes' statuses.
     #[must_use]
     pub fn from_observed(observed: &Observed) -> Self {
-        let statuses = || observed.pods.iter().filter_map(Pod::serving).map(|answer| &answer.status);
-        let first = statuses().next().map(|status| status.operator_users_hash.clone());
+        let statuses = || observed.pods.iter().filter_map(Pod::serving).map(|node| &node.status);
+        let first_hash = statuses().next().map(|status| status.operator_users_hash.clone());
         Self {
-            file_hash: first.filter(|first| statuses().all(|status| status.operator_users_hash == *first)),
+            file_hash: first_hash.filter(|hash| statuses().all(|status| status.operator_users_hash == *hash)),
             rejected: statuses().flat_map(|status| status.rejected_users.clone()).collect(),
         }
     }
 
-    /// Returns an error if nodes have rejected the user. Meaningful only once they have loaded the current users file, which the
-    /// caller checks with `file_hash`.
+    /// Returns an error if nodes have rejected the user. The caller must first check `file_hash`, because the result is
+    /// meaningful only once the nodes have loaded the current users file.
     pub(super) fn readiness(&self, user: &KeyValueUser) -> Result<(), UserNotReady> {
         self.rejected
             .get(&login_name(user))
@@ -173,6 +176,7 @@ pub fn status(user: &KeyValueUser, not_ready: Option<&UserNotReady>, now: Timest
         not_ready,
         None | Some(UserNotReady::Pending | UserNotReady::RejectedByNodes(_) | UserNotReady::QuotaExceeded)
     );
+    // In these two states the Secret is not written, but an existing one remains valid.
     let has_secret = has_secret
         || (had_secret(user) && matches!(not_ready, Some(UserNotReady::Paused | UserNotReady::NoPassword { .. })));
     KeyValueUserStatus {
@@ -189,8 +193,8 @@ pub fn status(user: &KeyValueUser, not_ready: Option<&UserNotReady>, now: Timest
     }
 }
 
-/// Returns whether the user's status names its Secret. If not, an ACL line with its login may belong to a deleted user with the
-/// same name, whose password must not stay valid.
+/// Returns whether the user's status names its Secret. If it does not, an existing ACL line with the user's login name may be left
+/// over from a deleted user of the same name. The password in that line must not stay valid.
 pub(super) fn had_secret(user: &KeyValueUser) -> bool {
     user.status.as_ref().is_some_and(|status| status.secret_name.is_some())
 }

@@ -1,4 +1,8 @@
 //! Tests backups and restores across reconciliations: each runs once, and the status reports it.
+//!
+//! The operator runs a Job for a new name in `spec.backup.now`, for `spec.restore`, and for a *request*: a command that
+//! `kubectl annulus` writes to an annotation. A cluster gets `status.ring` once it has been formed. If a cluster has `spec.restore`
+//! before then, that is its *initial restore*, and clients are blocked until it completes.
 
 use annulus_operator::build::{
     Defaults, JobPurpose, REQUEST_ANNOTATION, build, is_awaiting_restore, marks_data_loss,
@@ -31,6 +35,7 @@ pub fn defaults() -> Defaults {
     Defaults { node_image: Some("node:1".to_owned()), operator_namespace: "system".to_owned(), user: Some(65532) }
 }
 
+/// Returns the time `second` seconds after the start of the simulation, which is 2027-01-15T08:00:00Z.
 pub fn at(second: i64) -> Timestamp {
     Timestamp::from_second(1_800_000_000 + second).unwrap()
 }
@@ -39,6 +44,7 @@ pub fn arguments(template: &PodTemplateSpec) -> Vec<String> {
     template.spec.as_ref().unwrap().containers[0].args.clone().unwrap()
 }
 
+/// Returns the Job that the operator would create for this purpose.
 pub fn job(cluster: &KeyValueCluster, purpose: JobPurpose) -> Job {
     DesiredJobs::of(cluster, &defaults()).jobs[&purpose].clone()
 }
@@ -47,6 +53,7 @@ pub fn job(cluster: &KeyValueCluster, purpose: JobPurpose) -> Job {
 pub struct JobsWorld {
     pub cluster: KeyValueCluster,
     pub observed: ObservedJobs,
+    /// The simulated clock, as an argument for `at`.
     second: i64,
 }
 
@@ -65,23 +72,25 @@ impl JobsWorld {
         self.cluster.status.get_or_insert_default()
     }
 
-    /// Runs one reconciliation, without any state other than the objects.
+    /// Runs one reconciliation: plans, applies the plan to `observed`, and updates the status. Returns the plan.
     pub fn reconcile(&mut self) -> JobPlan {
         self.second += 1;
         if !may_have_jobs(&self.cluster) {
             return JobPlan::default();
         }
-        let asked = DesiredJobs::of(&self.cluster, &defaults());
+        let desired = DesiredJobs::of(&self.cluster, &defaults());
         let has_ring = self.status().ring.is_some();
-        let plan = plan(&self.cluster, &asked, &self.observed, has_ring, false);
-        let controlled = |job: &Job| job.spec.as_ref().unwrap().ttl_seconds_after_finished.is_none();
+        let is_resync_due = false;
+        let plan = plan(&self.cluster, &desired, &self.observed, has_ring, is_resync_due);
+        // A one-off Job comes from the spec. Unlike the Job of a request, it has no TTL.
+        let is_one_off = |job: &Job| job.spec.as_ref().unwrap().ttl_seconds_after_finished.is_none();
         for job in &plan.create {
             let task = job.labels()["annulus.dev/task"].clone();
             let created = ObservedJob::just_created(job.name_any());
             let marks_data_loss = marks_data_loss(job);
             self.observed.jobs.push(ObservedJob {
                 task,
-                is_one_off: controlled(job),
+                is_one_off: is_one_off(job),
                 uid: job.name_any(),
                 marks_data_loss,
                 ..created
@@ -90,12 +99,12 @@ impl JobsWorld {
         if let Some(cron_job) = &plan.cron_job {
             self.observed.cron_job = Some(cron_job.annotations().get("annulus.dev/built-from").cloned());
         }
-        let message = report(&self.cluster, &asked, &self.observed, at(self.second));
+        let job_report = report(&self.cluster, &desired, &self.observed, at(self.second));
         self.observed.jobs.retain(|job| !plan.delete.iter().any(|(name, _)| *name == job.name));
         if plan.remove_cron_job {
             self.observed.cron_job = None;
         }
-        let JobReport { backup, restore, request } = message;
+        let JobReport { backup, restore, request } = job_report;
         let status = self.status();
         (status.backup, status.restore, status.request) = (backup, restore, request);
         plan
@@ -112,6 +121,7 @@ impl JobsWorld {
         }
     }
 
+    /// Returns the names of the existing Jobs.
     pub fn names(&self) -> Vec<String> {
         self.observed.jobs.iter().map(|job| job.name.clone()).collect()
     }
@@ -135,21 +145,21 @@ fn new_backup_name_triggers_one_backup_even_if_its_job_is_deleted() {
     assert_eq!(world.reconcile().create.len(), 0, "the backup has already run");
     assert!(world.status().backup.as_ref().unwrap().last_success.is_some(), "the result stays in the status");
 
-    let names = |world: &mut JobsWorld, name: &str| {
+    let request_backup = |world: &mut JobsWorld, name: &str| {
         world.cluster.spec.backup.as_mut().unwrap().now = Some(name.to_owned());
         world.reconcile();
         world.names()
     };
-    let two = names(&mut world, "two");
+    let jobs_for_two = request_backup(&mut world, "two");
     world.finish_jobs(JobPhase::Failed, "no space");
     world.reconcile();
     assert_eq!(
         world.status().backup.as_ref().unwrap().last_failure.as_ref().unwrap().message.as_deref(),
         Some("no space")
     );
-    let one = names(&mut world, "one");
+    let jobs_for_one = request_backup(&mut world, "one");
     assert!(
-        two.len() == 1 && one.len() == 1 && one != two,
+        jobs_for_two.len() == 1 && jobs_for_one.len() == 1 && jobs_for_one != jobs_for_two,
         "each name change starts a backup, even with a reused name"
     );
 }
@@ -160,9 +170,9 @@ fn due_time_advances_only_after_a_successful_backup() {
     let mut world = JobsWorld::with_ring(&spec);
     assert!(world.reconcile().cron_job.is_some());
     assert!(world.reconcile().cron_job.is_none(), "the CronJob already exists");
-    let hour =
+    let due_hour =
         |world: &mut JobsWorld| world.status().backup.as_ref().unwrap().due.as_ref().unwrap().0.as_second() / 3600;
-    let first = hour(&mut world);
+    let first_due_hour = due_hour(&mut world);
     let started = Time(at(3600));
     let status = JobStatus { started_at: Some(started), ..JobStatus::default() };
     world.observed.jobs.push(ObservedJob {
@@ -173,10 +183,10 @@ fn due_time_advances_only_after_a_successful_backup() {
     });
     world.finish_jobs(JobPhase::Failed, "");
     world.reconcile();
-    assert_eq!(hour(&mut world), first, "a failed backup does not count");
+    assert_eq!(due_hour(&mut world), first_due_hour, "a failed backup does not count");
     world.observed.jobs[0].status.phase = JobPhase::Succeeded;
     world.reconcile();
-    assert_eq!(hour(&mut world), first + 1);
+    assert_eq!(due_hour(&mut world), first_due_hour + 1);
 
     world.cluster.spec.backup.as_mut().unwrap().keep = Some(3);
     assert!(world.reconcile().cron_job.is_some(), "the CronJob is updated with the spec");
@@ -215,6 +225,7 @@ fn clients_are_blocked_until_the_initial_restore_completes() {
     assert_eq!(world.reconcile().create.len(), 1);
     assert!(is_awaiting_restore(&world.cluster));
     let selector = build(&world.cluster, &defaults(), None).client_service.spec.unwrap().selector.unwrap();
+    // The Service blocks clients with an extra label in its selector, which no pod has.
     assert!(selector.len() > 3, "it selects no pod");
     world.finish_jobs(JobPhase::Succeeded, "");
     world.reconcile();
@@ -227,10 +238,11 @@ fn clients_are_blocked_until_the_initial_restore_completes() {
     assert!(!is_awaiting_restore(&world.cluster));
 }
 
-/// For example, because the operator lacks permission to read Jobs.
+/// A restore cannot start if, for example, the operator lacks permission to read Jobs.
 #[test]
 fn clients_are_blocked_even_if_the_restore_cannot_start() {
     let mut world = JobsWorld::new(&json!({"restore": {"from": "s3://backups/demo/latest"}}));
+    // Write the status without reconciling Jobs. `JobReport::previous` derives the state of the Jobs from the resource alone.
     let status = JobReport::previous(&world.cluster).merged_into(KeyValueClusterStatus::default());
     let ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
     world.cluster.status = Some(KeyValueClusterStatus { ring, ..status });
@@ -274,13 +286,14 @@ fn failed_restore_is_retried_after_spec_fix_or_job_deletion() {
     assert!(!is_awaiting_restore(&world.cluster) && world.status().restore.is_none());
 }
 
-/// Otherwise both would write to the cluster concurrently.
+/// Otherwise both restores would write to the cluster concurrently.
 #[test]
 fn restore_waits_for_the_pod_of_the_previous_restore() {
     let mut world = JobsWorld::new(&json!({"restore": {"from": "s3://backups/demo/damaged"}}));
     world.reconcile();
     world.status().ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
     world.reconcile();
+    // `restoring` lists the Jobs, even deleted ones, whose pods may still write to the cluster.
     world.observed.restoring = world.names();
     assert_eq!(world.reconcile().delete.len(), 0, "a restore is not blocked by its own pod");
     world.cluster.spec.restore.as_mut().unwrap().from = "s3://backups/demo/good".to_owned();
@@ -295,6 +308,7 @@ fn restore_waits_for_the_pod_of_the_previous_restore() {
 
 #[test]
 fn restore_may_delete_existing_keys_only_while_clients_are_blocked() {
+    // `ANNULUS_RESTORE_ANEW` allows a restore to delete the keys that an unfinished earlier restore has left.
     let may_delete_keys = |cluster: &KeyValueCluster, purpose| {
         let template = job(cluster, purpose).spec.unwrap().template.spec.unwrap();
         let mut env = template.containers[0].env.clone().unwrap().into_iter();
@@ -311,7 +325,8 @@ fn restore_may_delete_existing_keys_only_while_clients_are_blocked() {
     assert!(!may_delete_keys(&world.cluster, JobPurpose::Restore), "the cluster has already served clients");
 }
 
-/// Otherwise Kubernetes would wait forever for the pod, which would block its Job and all later scheduled backups.
+/// Otherwise Kubernetes would wait forever for the backup's pod. The Job would never finish, and would block all later scheduled
+/// backups.
 #[test]
 fn backup_on_a_lost_host_is_aborted() {
     let mut world = JobsWorld::with_ring(&json!({"backup": {"to": "s3://backups/demo", "now": "one"}}));
@@ -338,26 +353,27 @@ fn backup_on_a_lost_host_is_aborted() {
     assert_eq!(world.reconcile().delete.len(), 0);
 }
 
-/// Otherwise a backup of the remaining data would look complete.
+/// After the cluster has lost data, each backup is marked as taken after a loss. Otherwise a backup of the remaining data would look
+/// complete.
 #[test]
 fn backups_after_data_loss_are_marked_and_last_good_one_is_remembered() {
     let mut world = JobsWorld::with_ring(&json!({
-        "backup": {"to": "s3://backups/demo", "schedule": "0 3 * * *", "now": "whole", "keep": 2, "keepDays": 30},
+        "backup": {"to": "s3://backups/demo", "schedule": "0 3 * * *", "now": "complete", "keep": 2, "keepDays": 30},
     }));
     world.reconcile();
     world.finish_jobs(JobPhase::Succeeded, "");
-    world.observed.jobs[0].status.name = Some("whole".to_owned());
+    world.observed.jobs[0].status.name = Some("complete".to_owned());
     world.reconcile();
-    let now = |world: &mut JobsWorld, name: &str| {
+    let request_backup = |world: &mut JobsWorld, name: &str| {
         world.cluster.spec.backup.as_mut().unwrap().now = Some(name.to_owned());
         world.reconcile()
     };
-    now(&mut world, "under-way");
-    let lost = |world: &mut JobsWorld| {
+    request_backup(&mut world, "in-progress");
+    let report_loss = |world: &mut JobsWorld| {
         let last_backup = world.cluster.last_backup();
         report_data_loss(world, LostData { last_backup, ..LostData::default() });
     };
-    lost(&mut world);
+    report_loss(&mut world);
     let plan = world.reconcile();
     assert_eq!(plan.delete.len(), 1, "a backup that ran during the loss is incomplete");
     let template = plan.cron_job.unwrap().spec.unwrap().job_template.spec.unwrap().template;
@@ -369,30 +385,35 @@ fn backups_after_data_loss_are_marked_and_last_good_one_is_remembered() {
     let failure = world.status().backup.clone().unwrap().last_failure.unwrap();
     assert!(failure.message.unwrap().contains("data was lost while it ran"));
 
-    assert!(marks_data_loss(&now(&mut world, "rest").create[0]));
+    assert!(marks_data_loss(&request_backup(&mut world, "after-loss").create[0]));
     assert_eq!(world.reconcile().delete.len(), 0);
     world.finish_jobs(JobPhase::Succeeded, "");
-    let rest = world.observed.jobs.last_mut().unwrap();
-    (rest.status.name, rest.status.after_loss) = (Some("rest".to_owned()), true);
+    let marked = world.observed.jobs.last_mut().unwrap();
+    (marked.status.name, marked.status.after_loss) = (Some("after-loss".to_owned()), true);
     // Each reconciliation rewrites the status, which must keep the last backup from before the loss.
     for _ in 0..2 {
         world.reconcile();
-        lost(&mut world);
-        assert_eq!(world.cluster.last_backup().unwrap().name.as_deref(), Some("whole"));
+        report_loss(&mut world);
+        assert_eq!(world.cluster.last_backup().unwrap().name.as_deref(), Some("complete"));
     }
 
-    // The status reports a confirmed loss until the next reconciliation, but a backup requested right away is not marked.
+    // An administrator confirms the loss by listing the lost node's ID in this annotation. A backup that is requested afterwards is
+    // not marked, even though the status still reports the loss.
     world.cluster.annotations_mut().insert("annulus.dev/give-up".to_owned(), UID.to_owned());
-    world.status().backup_before_loss = Some("whole".to_owned());
-    let job = now(&mut world, "whole-again").create.remove(0);
+    world.status().backup_before_loss = Some("complete".to_owned());
+    let job = request_backup(&mut world, "after-confirmation").create.remove(0);
     assert!(!marks_data_loss(&job));
     let env = serde_json::to_value(&job.spec.unwrap().template.spec.unwrap().containers[0].env).unwrap();
-    assert!(env.as_array().unwrap().contains(&json!({"name": "ANNULUS_BEFORE_LOSS", "value": "whole"})), "{env}");
+    assert!(
+        env.as_array().unwrap().contains(&json!({"name": "ANNULUS_BEFORE_LOSS", "value": "complete"})),
+        "{env}"
+    );
 }
 
-/// An earlier release neither records the last backup before a loss nor marks later backups.
+/// An earlier release neither records the last backup before a loss nor marks later backups. The operator then compares the backup's
+/// finish time with the time of the loss, which is second 100 here.
 #[test]
-fn unmarked_backup_after_data_loss_is_not_taken_for_the_last_good_one() {
+fn unmarked_backup_after_data_loss_is_not_mistaken_for_the_last_good_backup() {
     for (second, expected) in [(99, Some("unmarked")), (101, None)] {
         let mut world = JobsWorld::with_ring(&json!({"backup": {"to": "s3://backups/demo"}}));
         let (name, finished_at) = (Some("unmarked".to_owned()), Some(Time(at(second))));
@@ -403,7 +424,7 @@ fn unmarked_backup_after_data_loss_is_not_taken_for_the_last_good_one() {
     }
 }
 
-/// Makes the status report data loss since second 100.
+/// Makes the status report that a node's data was lost at second 100. `UID` doubles as that node's ID, its incarnation.
 fn report_data_loss(world: &mut JobsWorld, lost: LostData) {
     let condition = json!({
         "type": "DataLost", "status": "True", "reason": "", "message": "", "lastTransitionTime": at(100).to_string(),
@@ -437,19 +458,19 @@ fn failed_restore_requires_manual_action() {
 }
 
 #[test]
-fn only_missing_restore_keeps_existing_keys() {
+fn restore_with_only_missing_option_keeps_existing_keys() {
     let mut world = JobsWorld::new(&json!({"restore": {"from": "s3://backups/demo/latest"}}));
-    let whole = job(&world.cluster, JobPurpose::Restore);
+    let full_restore = job(&world.cluster, JobPurpose::Restore);
     world.cluster.spec.restore.as_mut().unwrap().only_missing = true;
     let restore = json!({"from": "s3://backups/demo/latest", "keys": "*", "onlyMissing": true});
     world.set_request(&json!({"id": "a", "command": {"restore": restore}}));
-    let words =
+    let cases =
         [(JobPurpose::Restore, vec!["--only-missing"]), (JobPurpose::Request, vec!["--keys=*", "--only-missing"])];
-    for (purpose, words) in words {
+    for (purpose, flags) in cases {
         let job = job(&world.cluster, purpose);
-        assert_ne!(job.name_any(), whole.name_any(), "the Job must have a different name");
+        assert_ne!(job.name_any(), full_restore.name_any(), "the Job must have a different name");
         let template = job.spec.unwrap().template;
-        assert_eq!(arguments(&template)[2..2 + words.len()], words[..]);
+        assert_eq!(arguments(&template)[2..2 + flags.len()], flags[..]);
         let env = template.spec.unwrap().containers[0].env.clone().unwrap();
         assert!(
             env.iter().all(|variable| variable.name != "ANNULUS_RESTORE_ANEW"),
@@ -485,7 +506,7 @@ fn request_is_executed_once() {
 }
 
 #[test]
-fn secret_of_a_request_overrides_that_of_the_spec() {
+fn secret_in_a_request_overrides_the_secret_in_the_spec() {
     for command in [
         json!({"restore": {"from": "latest", "keys": "*", "secretName": "other"}}),
         json!({"backups": {"secretName": "other"}}),

@@ -1,6 +1,8 @@
 //! Tests disk use in the status, volumes that grow automatically, and the eviction policy.
+//!
+//! A `World` simulates a cluster in Kubernetes. From its `Desired` and `Observed` state, `plan` chooses the operator's next action.
 
-use crate::backups::cluster;
+use crate::backups::cluster as resource_with_spec;
 use crate::status::compute_status;
 use crate::world::World;
 use annulus_operator::validate::{SpecError, check_eviction, validate};
@@ -11,9 +13,11 @@ use serde_json::json;
 
 const GIB: u64 = 1 << 30;
 
-/// Three nodes with volumes of 10 GiB, where the first uses the given space and the others half of it.
+/// Three nodes with volumes of 10 GiB. The first node uses `used_bytes`, and the other two use half as much. On each node, half of the
+/// used space is live data.
 fn cluster_using(used_bytes: u64) -> (Desired, Observed) {
-    let mut world = World::new(3, 1);
+    let (replicas, seed) = (3, 1);
+    let mut world = World::new(replicas, seed);
     world.desired.volume_bytes = (10 * GIB).into();
     world.converge();
     let mut observed = world.observe();
@@ -21,10 +25,11 @@ fn cluster_using(used_bytes: u64) -> (Desired, Observed) {
         (volume.bytes, volume.actual_bytes) = ((10 * GIB).into(), (10 * GIB).into());
     }
     for pod in &mut observed.pods {
-        let Observation::Serving(answer) = &mut pod.node else { panic!("{pod:?}") };
+        let Observation::Serving(node) = &mut pod.node else { panic!("{pod:?}") };
         let used_bytes = if pod.ordinal == 0 { used_bytes } else { used_bytes / 2 };
-        (answer.status.disk_bytes_used, answer.status.bytes) = (used_bytes, used_bytes / 2);
-        answer.status.disk_bytes_total = 500 * GIB;
+        (node.status.disk_bytes_used, node.status.bytes) = (used_bytes, used_bytes / 2);
+        // The file system is larger than the volume, as when several volumes share it. The volume's size is then the capacity.
+        node.status.disk_bytes_total = 500 * GIB;
     }
     (world.desired, observed)
 }
@@ -39,32 +44,35 @@ fn next_expansion(desired: &Desired, observed: &Observed) -> Option<(String, u12
 
 #[test]
 fn status_reports_significant_changes_in_disk_use() {
-    let mut resource = cluster(&json!({}));
+    let mut resource = resource_with_spec(&json!({}));
+    let (spec_error, now_s) = (None, 100);
     let mut status_for =
-        |observed: &Observed| compute_status(observed, &Plan::default(), None, &mut resource, 100);
+        |observed: &Observed| compute_status(observed, &Plan::default(), spec_error, &mut resource, now_s);
     let first = status_for(&cluster_using(4 * GIB).1);
     let disk = json!({"node": "demo-0", "liveBytes": 2 * GIB, "usedBytes": 4 * GIB, "capacityBytes": 10 * GIB});
     assert_eq!((first.disk_use.as_deref(), json!(first.disks[0]), first.disks.len()), (Some("40%"), disk, 3));
+    // A change of 0.5% of the capacity is too small to be reported.
     assert_eq!(status_for(&cluster_using(4 * GIB + GIB / 20).1).disks, first.disks);
     let (_, mut observed) = cluster_using(5 * GIB);
     assert_eq!(status_for(&observed).disk_use.as_deref(), Some("50%"));
+    // An unreachable node keeps its last reported disk use.
     observed.pods[0].node = Observation::Unreachable("it is down".to_owned());
     assert_eq!(status_for(&observed).disk_use.as_deref(), Some("50%"));
 }
 
 #[test]
-fn all_volumes_grow_once_before_the_first_is_full() {
-    let up_to = |gibibytes: u128, (desired, observed): (Desired, Observed)| {
+fn all_volumes_grow_by_half_when_one_is_three_quarters_full() {
+    let with_max_gib = |gibibytes: u128, (desired, observed): (Desired, Observed)| {
         (Desired { volume_bytes_max: gibibytes << 30, ..desired }, observed)
     };
-    let size =
+    let next_gib =
         |(desired, observed): (Desired, Observed)| next_expansion(&desired, &observed).map(|(_, size)| size);
-    assert_eq!(size(cluster_using(9 * GIB)), None, "there is no maximum");
-    assert_eq!(size(up_to(100, cluster_using(7 * GIB))), None);
-    assert_eq!(size(up_to(12, cluster_using(8 * GIB))), Some(12));
-    assert_eq!(size(up_to(10, cluster_using(9 * GIB))), None);
+    assert_eq!(next_gib(cluster_using(9 * GIB)), None, "there is no maximum");
+    assert_eq!(next_gib(with_max_gib(100, cluster_using(7 * GIB))), None);
+    assert_eq!(next_gib(with_max_gib(12, cluster_using(8 * GIB))), Some(12));
+    assert_eq!(next_gib(with_max_gib(10, cluster_using(9 * GIB))), None);
 
-    let (desired, mut observed) = up_to(100, cluster_using(8 * GIB));
+    let (desired, mut observed) = with_max_gib(100, cluster_using(8 * GIB));
     for ordinal in 0..3 {
         assert_eq!(next_expansion(&desired, &observed), Some((observed.volumes[ordinal].name.clone(), 15)));
         observed.volumes[ordinal].bytes = (15 * GIB).into();
@@ -72,23 +80,26 @@ fn all_volumes_grow_once_before_the_first_is_full() {
     assert_eq!(next_expansion(&desired, &observed), None, "the expansion is in progress");
     observed.volumes.iter_mut().for_each(|volume| volume.actual_bytes = volume.bytes);
     assert_eq!(next_expansion(&desired, &observed), None);
-    if let Observation::Serving(answer) = &mut observed.pods[0].node {
-        answer.status.disk_bytes_total = 10 * GIB;
+    if let Observation::Serving(node) = &mut observed.pods[0].node {
+        node.status.disk_bytes_total = 10 * GIB;
     }
     assert_eq!(next_expansion(&desired, &observed), None, "the file system has yet to be resized");
 }
 
 #[test]
-fn the_eviction_policy_reaches_the_ring_from_data_level_5() {
+fn the_eviction_policy_is_published_in_the_ring_and_requires_data_level_5() {
     let spec = json!({"storage": {"size": "1Gi", "maxSize": "8Gi"}, "eviction": {"policy": "allkeys-lrm"}});
-    let (mut resource, mut world) = (cluster(&spec), World::at_level(DATA_LEVEL_POLICY));
+    let (mut resource, mut world) = (resource_with_spec(&spec), World::at_level(DATA_LEVEL_POLICY));
+    // The volumes have already grown beyond the size in the spec.
     resource.status.get_or_insert_default().volume_size = Some("2Gi".to_owned());
-    world.desired.policy = validate(&resource, Some("node:1")).unwrap().policy;
+    let default_image = Some("node:1");
+    world.desired.policy = validate(&resource, default_image).unwrap().policy;
     world.converge();
     let ring = from_json(to_json(world.ring().unwrap()).as_bytes()).unwrap();
     let eviction = ring.policy.eviction.unwrap();
     let found = (eviction.order, eviction.threshold_percent, eviction.volume_bytes);
-    assert_eq!(found, (EvictionOrder::AllkeysLrm, 70, Some(2 * GIB)));
+    let default_threshold_percent = 70;
+    assert_eq!(found, (EvictionOrder::AllkeysLrm, default_threshold_percent, Some(2 * GIB)));
     assert_eq!(check_eviction(&resource, Some(&ring)), Ok(()));
     assert_eq!(check_eviction(&resource, Some(&Ring { level: 4, ..ring })), Err(SpecError::EvictionLevel));
 }

@@ -1,5 +1,10 @@
-//! Checks the planner's decision table. Each row of `decisions.md` is a situation that is set up here, with the planner's
-//! decision.
+//! Checks that the table in `decisions.md` matches the *planner*, which chooses the operator's next action from the desired and the
+//! observed state. This file sets up the situation of each row.
+//!
+//! A `World` is a simulated Kubernetes cluster. Its `tick` runs one reconciliation, and then lets the pods and nodes make progress.
+//! Its `workload` is the `StatefulSet`, and its `ConfigMap` stores the ring. The ring's *epoch* is its version number, and its
+//! *partitions* are the key ranges that move between nodes. An *incarnation* is the UUID of a node's data directory, which identifies
+//! the node as a ring member. Pods and volumes are identified by their `StatefulSet` ordinal.
 
 use crate::world::World;
 use annulus_planner::{
@@ -10,13 +15,17 @@ use dynamo::ring::Quorums;
 use dynamo::token::{HashKey, PartitionCount};
 use uuid::Uuid;
 
-const PAGE: &str = include_str!("decisions.md");
+const DECISIONS_MD: &str = include_str!("decisions.md");
+/// Seed of each `World`'s random number generator.
+const SEED: u64 = 1;
+/// The hash key that the planner assigns if it creates a first ring.
+const NEW_HASH_KEY: HashKey = HashKey([0; 16]);
 
 type Situation = (Desired, Observed);
 
 /// A converged cluster with `replicas` nodes.
 fn converged(replicas: u32) -> World {
-    let mut world = World::new(replicas, 1);
+    let mut world = World::new(replicas, SEED);
     world.converge();
     world
 }
@@ -27,7 +36,7 @@ fn situation(world: &World) -> Situation {
 
 /// A new cluster whose pods are running, but which has no ring yet.
 fn without_ring(replicas: u32) -> World {
-    let mut world = World::new(replicas, 1);
+    let mut world = World::new(replicas, SEED);
     world.tick();
     world
 }
@@ -38,7 +47,7 @@ fn leaving() -> World {
     world.desired.replicas = 3;
     for _ in 0..1000 {
         let (desired, observed) = situation(&world);
-        let action = plan(&desired, &observed, HashKey([0; 16])).action;
+        let action = plan(&desired, &observed, NEW_HASH_KEY).action;
         if action.is_some_and(|action| action.code() == "ScaleWorkload/Shrink") {
             return world;
         }
@@ -47,10 +56,10 @@ fn leaving() -> World {
     panic!("the leaving members never became removable");
 }
 
-/// Two leaving members whose pods were removed after their proofs, but which are still in the ring.
-fn after_pod_removal(delete: bool) -> World {
+/// Two leaving members have reported that they can be removed. Their pods are gone, but the members are still in the ring.
+fn after_pod_removal(delete_volumes: bool) -> World {
     let mut world = leaving();
-    world.desired.delete_on_scale_in = delete;
+    world.desired.delete_on_scale_in = delete_volumes;
     world.tick();
     assert_eq!(world.actions.last(), Some(&"ScaleWorkload/Shrink"));
     world
@@ -64,16 +73,17 @@ fn pod(observed: &mut Observed, ordinal: u32) -> &mut Pod {
     observed.pods.iter_mut().find(|pod| pod.ordinal == ordinal).unwrap()
 }
 
-fn answer(observed: &mut Observed, ordinal: u32) -> &mut ServingNode {
+/// Returns the status that a pod's node has reported.
+fn serving_node(observed: &mut Observed, ordinal: u32) -> &mut ServingNode {
     match &mut pod(observed, ordinal).node {
-        Observation::Serving(answer) => answer,
+        Observation::Serving(node) => node,
         other => panic!("{other:?}"),
     }
 }
 
-/// Makes a pod's node report that it cannot use its data.
+/// Makes a pod's node report that it cannot use its data. Such a node is in *standby*: it reports its status, but serves nothing.
 fn make_unusable(observed: &mut Observed, ordinal: u32, reason: standby::Reason) {
-    let ServingNode { incarnation, .. } = *answer(observed, ordinal);
+    let ServingNode { incarnation, .. } = *serving_node(observed, ordinal);
     let (cluster, why) = (Some(Uuid::from_u128(99)), "its volume is unusable".to_owned());
     let standby = Standby { reason, why, incarnation: Some(incarnation), cluster, ..Standby::default() };
     pod(observed, ordinal).node = Observation::Standby(Box::new(standby));
@@ -94,7 +104,7 @@ fn with_desired(world: &World, change: impl FnOnce(&mut Desired)) -> Situation {
 fn first_ring_rows() -> Vec<(&'static str, Situation)> {
     vec![
         ("`spec.paused`", with_desired(&converged(3), |desired| desired.paused = true)),
-        ("objects are missing, or were built from another spec", situation(&World::new(3, 1))),
+        ("objects are missing, or were built from another spec", situation(&World::new(3, SEED))),
         ("no ring; every node reports that it has none", situation(&without_ring(3))),
         (
             "no ring; a node does not respond",
@@ -151,8 +161,8 @@ fn lost_ring_rows() -> Vec<(&'static str, Situation)> {
             "the `ConfigMap` is lost, and so is the key that signed the nodes' ring",
             with_observed(&lost, |observed| {
                 for ordinal in 0..3 {
-                    let answer = answer(observed, ordinal);
-                    (answer.ring, answer.has_unverified_ring) = (None, true);
+                    let node = serving_node(observed, ordinal);
+                    (node.ring, node.has_unverified_ring) = (None, true);
                 }
             }),
         ),
@@ -185,20 +195,22 @@ fn leftover_stateful_set(deletes_claims: bool, owned_claims: &[&str]) -> Situati
     })
 }
 
+/// Rows in which a recreated cluster finds the volumes of its predecessor, and may *adopt* their data.
 fn adoption_rows() -> Vec<(&'static str, Situation)> {
-    let mut fewer = converged(5);
-    fewer.recreate();
-    fewer.desired.replicas = 3;
-    fewer.tick();
-    let lacking = |ordinals: &[u32]| {
+    let mut fewer_replicas = converged(5);
+    fewer_replicas.recreate();
+    fewer_replicas.desired.replicas = 3;
+    fewer_replicas.tick();
+    let without_volumes = |ordinals: &[u32]| {
         let mut world = converged(3);
         world.recreate();
         ordinals.iter().for_each(|ordinal| world.lose_volume(*ordinal));
         world.tick();
         world
     };
-    let mut given_up = lacking(&[0, 1]);
-    given_up.given_up = given_up.destroyed.clone();
+    let mut abandoned = without_volumes(&[0, 1]);
+    // `given_up` lists the incarnations whose data an administrator has declared lost.
+    abandoned.given_up = abandoned.destroyed.clone();
     let mut adopted = recreated(3);
     adopted.tick();
     vec![
@@ -209,22 +221,22 @@ fn adoption_rows() -> Vec<(&'static str, Situation)> {
         }),
         (
             "its `StatefulSet` was left, and volume claims would be deleted with it",
-            leftover_stateful_set(true, &[]),
+            leftover_stateful_set(/* deletes_claims */ true, &[]),
         ),
         (
             "its `StatefulSet` was left, and still owns volume claims",
-            leftover_stateful_set(false, &["data-demo-0"]),
+            leftover_stateful_set(/* deletes_claims */ false, &["data-demo-0"]),
         ),
-        ("its `StatefulSet` was left", leftover_stateful_set(false, &[])),
+        ("its `StatefulSet` was left", leftover_stateful_set(/* deletes_claims */ false, &[])),
         ("all volumes are there", situation(&recreated(3))),
-        ("there were more nodes than the spec asks for", situation(&fewer)),
+        ("there were more nodes than the spec asks for", situation(&fewer_replicas)),
         (
             "a node has not yet reported the contents of its volume",
             with_observed(&recreated(3), |observed| make_unresponsive(observed, 1)),
         ),
-        ("one of three volumes is missing", situation(&lacking(&[1]))),
-        ("two of three volumes are missing", situation(&lacking(&[0, 1]))),
-        ("two of three volumes are missing, and an administrator has abandoned them", situation(&given_up)),
+        ("one of three volumes is missing", situation(&without_volumes(&[1]))),
+        ("two of three volumes are missing", situation(&without_volumes(&[0, 1]))),
+        ("two of three volumes are missing, and an administrator has abandoned them", situation(&abandoned)),
         ("a volume holds the data of yet another cluster", {
             with_observed(&recreated(3), |observed| {
                 if let Observation::Standby(standby) = &mut pod(observed, 1).node {
@@ -257,7 +269,7 @@ fn joining_rows() -> Vec<(&'static str, Situation)> {
         ),
         (
             "a new node is still deleting data from an earlier membership",
-            with_observed(&joined, |observed| answer(observed, 4).status.leftover_partitions = 3),
+            with_observed(&joined, |observed| serving_node(observed, 4).status.leftover_partitions = 3),
         ),
         (
             "a new node's volume holds another cluster's data",
@@ -266,15 +278,17 @@ fn joining_rows() -> Vec<(&'static str, Situation)> {
     ]
 }
 
-/// Three members and two that were just added to the ring. All nodes have this epoch, and no partition is moving yet.
-fn targeted() -> Situation {
+/// Three members and two that were just added to the ring. All nodes have installed that ring, and no partition is moving yet.
+fn members_just_added() -> Situation {
     let mut world = converged(3);
     world.desired.replicas = 5;
     while world.ring().unwrap().target.is_none() {
         world.tick();
     }
     let epoch = world.ring().unwrap().epoch;
-    with_observed(&world, |observed| (0..5).for_each(|ordinal| answer(observed, ordinal).status.epoch = epoch))
+    with_observed(&world, |observed| {
+        (0..5).for_each(|ordinal| serving_node(observed, ordinal).status.epoch = epoch)
+    })
 }
 
 /// Three members, and two joining members that are copying data.
@@ -291,12 +305,12 @@ fn until_moving(mut world: World) -> World {
     world
 }
 
-/// All nodes have the current ring, and none has synced any partition for it.
+/// All nodes have the current ring, and none has finished copying any partition that this ring moves.
 fn nothing_synced(world: &World) -> Situation {
     let epoch = world.ring().unwrap().epoch;
     with_observed(world, |observed| {
         for ordinal in 0..5 {
-            let status = &mut answer(observed, ordinal).status;
+            let status = &mut serving_node(observed, ordinal).status;
             status.synced.clear();
             status.epoch = epoch;
         }
@@ -308,18 +322,18 @@ fn moving_rows() -> Vec<(&'static str, Situation)> {
     joined.desired.replicas = 5;
     joined.tick();
     let moving = copying();
-    let (_, quiet) = nothing_synced(&moving);
+    let (_, observed_while_copying) = nothing_synced(&moving);
     vec![
         ("some members cannot reach the new nodes yet", {
-            let (desired, mut observed) = targeted();
+            let (desired, mut observed) = members_just_added();
             for newcomer in [3, 4] {
-                let unreachable = answer(&mut observed, newcomer).incarnation.as_bytes().to_vec();
-                answer(&mut observed, 0).status.unreachable.push(unreachable.into());
+                let unreachable = serving_node(&mut observed, newcomer).incarnation.as_bytes().to_vec();
+                serving_node(&mut observed, 0).status.unreachable.push(unreachable.into());
             }
             (desired, observed)
         }),
-        ("all members can reach the new nodes", targeted()),
-        ("new nodes are copying data", (moving.desired.clone(), quiet.clone())),
+        ("all members can reach the new nodes", members_just_added()),
+        ("new nodes are copying data", (moving.desired.clone(), observed_while_copying.clone())),
         (
             "`spec.replicas` is lowered while new nodes are copying data",
             (
@@ -328,7 +342,7 @@ fn moving_rows() -> Vec<(&'static str, Situation)> {
                     desired.replicas = 3;
                     desired
                 },
-                quiet,
+                observed_while_copying,
             ),
         ),
         (
@@ -337,12 +351,12 @@ fn moving_rows() -> Vec<(&'static str, Situation)> {
         ),
         (
             "a member does not respond; no change is pending",
-            with_observed(&converged(3), |o| make_unresponsive(o, 1)),
+            with_observed(&converged(3), |observed| make_unresponsive(observed, 1)),
         ),
         (
             "a member's pod responds with an empty volume",
             with_observed(&converged(3), |observed| {
-                let fresh = answer(observed, 1);
+                let fresh = serving_node(observed, 1);
                 fresh.incarnation = Uuid::from_u128(1234);
                 fresh.status.epoch = 0;
             }),
@@ -350,9 +364,9 @@ fn moving_rows() -> Vec<(&'static str, Situation)> {
         (
             "two pods run on each other's volumes",
             with_observed(&converged(3), |observed| {
-                let (one, two) = (answer(observed, 1).incarnation, answer(observed, 2).incarnation);
-                answer(observed, 1).incarnation = two;
-                answer(observed, 2).incarnation = one;
+                let (one, two) = (serving_node(observed, 1).incarnation, serving_node(observed, 2).incarnation);
+                serving_node(observed, 1).incarnation = two;
+                serving_node(observed, 2).incarnation = one;
             }),
         ),
         (
@@ -369,7 +383,8 @@ fn scale_in_rows() -> Vec<(&'static str, Situation)> {
     let world = leaving();
     let mut reverted = leaving();
     reverted.desired.replicas = 5;
-    let mut stopping = situation(&after_pod_removal(false));
+    let mut stopping = situation(&after_pod_removal(/* delete_volumes */ false));
+    // Add the two removed pods to the observed state again, as terminating.
     let leavers = situation(&leaving()).1.pods.into_iter().filter(|pod| pod.ordinal >= 3);
     stopping.1.pods.extend(leavers.map(|pod| Pod { terminating: true, ..pod }));
     let mut scaled_down = converged(3);
@@ -387,28 +402,31 @@ fn scale_in_rows() -> Vec<(&'static str, Situation)> {
         ("a leaving member does not respond", with_observed(&world, |observed| make_unresponsive(observed, 4))),
         (
             "a leaving member has undelivered hints",
-            with_observed(&world, |observed| answer(observed, 4).status.hints = 2),
+            with_observed(&world, |observed| serving_node(observed, 4).status.hints = 2),
         ),
         (
             "a leaving member reports that it is in a preference list",
-            with_observed(&world, |o| answer(o, 4).status.listed_partitions = 1),
+            with_observed(&world, |observed| serving_node(observed, 4).status.listed_partitions = 1),
         ),
         (
             "a leaving member has not handed off all partitions yet",
-            with_observed(&world, |o| answer(o, 4).status.leftover_partitions = 1),
+            with_observed(&world, |observed| serving_node(observed, 4).status.leftover_partitions = 1),
         ),
         (
             "a leaving member is at an older epoch",
-            with_observed(&world, |observed| answer(observed, 4).status.epoch -= 1),
+            with_observed(&world, |observed| serving_node(observed, 4).status.epoch -= 1),
         ),
         (
             "leaving members can be removed; a remaining member does not respond",
-            with_observed(&world, |o| make_unresponsive(o, 0)),
+            with_observed(&world, |observed| make_unresponsive(observed, 0)),
         ),
         ("scaling in is reverted while members are leaving", situation(&reverted)),
         ("removed pods are still terminating", stopping),
-        ("removed pods are gone; volumes are retained", situation(&after_pod_removal(false))),
-        ("removed pods are gone; volumes are to be deleted", situation(&after_pod_removal(true))),
+        ("removed pods are gone; volumes are retained", situation(&after_pod_removal(/* delete_volumes */ false))),
+        (
+            "removed pods are gone; volumes are to be deleted",
+            situation(&after_pod_removal(/* delete_volumes */ true)),
+        ),
         ("the `StatefulSet` was scaled down manually", situation(&scaled_down)),
         ("the `StatefulSet` was scaled up manually", situation(&scaled_up)),
     ]
@@ -416,7 +434,7 @@ fn scale_in_rows() -> Vec<(&'static str, Situation)> {
 
 /// A converged cluster with five members in three zones.
 fn zoned() -> World {
-    let mut world = World::new(5, 1);
+    let mut world = World::new(5, SEED);
     world.desired.zones = true;
     world.converge();
     world
@@ -424,7 +442,7 @@ fn zoned() -> World {
 
 /// Five members whose replication factor is being lowered from five to three.
 fn lowering_replication_factor() -> World {
-    let mut world = World::new(5, 1);
+    let mut world = World::new(5, SEED);
     world.desired.quorums = quorums(5, 3, 3);
     world.converge();
     world.desired.quorums = quorums(3, 2, 2);
@@ -437,13 +455,13 @@ fn quorums(n: u8, r: u8, w: u8) -> Quorums {
 
 fn placement_rows() -> Vec<(&'static str, Situation)> {
     let world = converged(5);
-    let more = |world: &World| with_desired(world, |desired| desired.quorums = quorums(5, 3, 3));
+    let raise_n = |world: &World| with_desired(world, |desired| desired.quorums = quorums(5, 3, 3));
     vec![
-        ("n is raised", more(&world)),
+        ("n is raised", raise_n(&world)),
         ("n is raised, and the data does not fit", {
             let mut small = converged(5);
             small.disk_bytes = 30_000;
-            more(&small)
+            raise_n(&small)
         }),
         ("n is lowered", with_desired(&world, |desired| desired.quorums = quorums(2, 1, 2))),
         (
@@ -477,8 +495,8 @@ fn all_lost() -> World {
     world
 }
 
-/// All PVCs were deleted, but their volumes were retained.
-fn released() -> World {
+/// All PVCs were deleted, but their volumes were retained. The world lists those volumes in `released`.
+fn claims_deleted_and_volumes_retained() -> World {
     let mut world = converged(3);
     world.release_volumes();
     world.tick();
@@ -486,8 +504,8 @@ fn released() -> World {
 }
 
 /// All PVCs were deleted while their pods are running. `n` is the replication factor.
-fn deleted(n: u8) -> Situation {
-    let mut world = World::new(3, 1);
+fn claims_deleted_with_replication_factor(n: u8) -> Situation {
+    let mut world = World::new(3, SEED);
     world.desired.quorums = quorums(n, n / 2 + 1, n / 2 + 1);
     world.converge();
     world.volumes.values_mut().for_each(|volume| volume.deleted = true);
@@ -497,7 +515,8 @@ fn deleted(n: u8) -> Situation {
 fn data_loss_rows() -> Vec<(&'static str, Situation)> {
     let mut reported = all_lost();
     let (desired, observed) = situation(&reported);
-    reported.loss = plan(&desired, &observed, HashKey([0; 16])).loss(&observed).cloned();
+    // Record the data loss that the planner detects in the status.
+    reported.loss = plan(&desired, &observed, NEW_HASH_KEY).loss(&observed).cloned();
     vec![
         ("all volumes are lost", situation(&all_lost())),
         ("all volumes are lost, and the status says so", situation(&reported)),
@@ -507,23 +526,29 @@ fn data_loss_rows() -> Vec<(&'static str, Situation)> {
             world.tick();
             situation(&world)
         }),
-        ("all volume claims were deleted, and their `PersistentVolumes` are left", situation(&released())),
-        ("volume claims were deleted while their pods run", deleted(3)),
+        (
+            "all volume claims were deleted, and their `PersistentVolumes` are left",
+            situation(&claims_deleted_and_volumes_retained()),
+        ),
+        ("volume claims were deleted while their pods run", claims_deleted_with_replication_factor(3)),
         ("volume claims were deleted, and the first pod to get a new volume is still terminating", {
-            let (desired, mut observed) = deleted(3);
+            let (desired, mut observed) = claims_deleted_with_replication_factor(3);
             observed.pods[0].terminating = true;
             (desired, observed)
         }),
-        ("volume claims were deleted while their pods run, and there is one replica", deleted(1)),
+        (
+            "volume claims were deleted while their pods run, and there is one replica",
+            claims_deleted_with_replication_factor(1),
+        ),
         ("`PersistentVolumes` of deleted claims remain, and an administrator has abandoned them", {
-            let mut world = released();
+            let mut world = claims_deleted_and_volumes_retained();
             world.given_up = world.released.values().map(|volume| volume.node.incarnation).collect();
             situation(&world)
         }),
     ]
 }
 
-/// Kubernetes refuses to create a pod. `retried_seconds` is the time since the last forced retry.
+/// Kubernetes refuses to create a pod. `retried_seconds` is the time since the operator last made Kubernetes retry, if ever.
 fn pod_rejected(retried_seconds: Option<u64>) -> Situation {
     with_observed(&converged(3), |observed| {
         observed.pods.remove(1);
@@ -534,7 +559,7 @@ fn pod_rejected(retried_seconds: Option<u64>) -> Situation {
 }
 
 fn restart_rows() -> Vec<(&'static str, Situation)> {
-    let outdated = |observed: &mut Observed| {
+    let change_pod_template = |observed: &mut Observed| {
         observed.objects = ObjectsState::Current;
         observed.workload.as_mut().unwrap().revision = "r2".to_owned();
     };
@@ -549,25 +574,25 @@ fn restart_rows() -> Vec<(&'static str, Situation)> {
                 observed.unlabelled.push((pod.name, pod.uid));
             })
         }),
-        ("pods have an outdated template, and the cluster is healthy", with_observed(&world, outdated)),
+        ("pods have an outdated template, and the cluster is healthy", with_observed(&world, change_pod_template)),
         (
             "pods have an outdated template; a node has undelivered hints",
             with_observed(&world, |observed| {
-                outdated(observed);
-                answer(observed, 0).status.hints = 1;
+                change_pod_template(observed);
+                serving_node(observed, 0).status.hints = 1;
             }),
         ),
         (
             "pods have an outdated template; a node cannot reach another",
             with_observed(&world, |observed| {
-                outdated(observed);
-                answer(observed, 0).status.unreachable = vec![vec![0; 16].into()];
+                change_pod_template(observed);
+                serving_node(observed, 0).status.unreachable = vec![vec![0; 16].into()];
             }),
         ),
         (
             "pods have an outdated template; one of them is not running",
             with_observed(&world, |observed| {
-                outdated(observed);
+                change_pod_template(observed);
                 make_unresponsive(observed, 0);
                 pod(observed, 0).ready = false;
                 pod(observed, 0).running = false;
@@ -579,10 +604,10 @@ fn restart_rows() -> Vec<(&'static str, Situation)> {
 fn volume_rows() -> Vec<(&'static str, Situation)> {
     let world = converged(3);
     vec![
-        ("a volume's Node is gone, for less than `spec.replaceAfter`", host_gone(3)),
-        ("a volume's Node is gone for longer", host_gone(30)),
+        ("a volume's Node is gone, for less than `spec.replaceAfter`", host_gone_for(3)),
+        ("a volume's Node is gone for longer", host_gone_for(30)),
         ("a volume's Node is gone, and it may hold the last replica of some data", {
-            let (desired, mut observed) = host_gone(30);
+            let (desired, mut observed) = host_gone_for(30);
             [0, 2].into_iter().for_each(|ordinal| make_unresponsive(&mut observed, ordinal));
             (desired, observed)
         }),
@@ -593,7 +618,7 @@ fn volume_rows() -> Vec<(&'static str, Situation)> {
         ),
         (
             "a node's data is corrupt; another has undelivered hints",
-            corrupt(|observed| answer(observed, 2).status.hints = 1),
+            corrupt(|observed| serving_node(observed, 2).status.hints = 1),
         ),
         ("a node's data is corrupt, and so is another's", {
             corrupt(|observed| make_unusable(observed, 2, standby::Reason::Corrupt))
@@ -623,23 +648,24 @@ fn corrupt(change: impl FnOnce(&mut Observed)) -> Situation {
     })
 }
 
-/// A member whose host has been gone for this number of reconciliations.
-fn host_gone(reconciles: usize) -> Situation {
+/// A member whose host has been gone for `seconds`, at one reconciliation per second. `spec.replaceAfter` is 20 seconds.
+fn host_gone_for(seconds: usize) -> Situation {
     let mut world = converged(3);
     world.lose_host(1);
-    for _ in 0..reconciles {
+    for _ in 0..seconds {
         world.tick();
         if world.actions.last() == Some(&"ReplaceVolume") {
             break;
         }
     }
+    // If the loop has replaced the volume, lose the new one too, so that the replacement is still to be decided.
     world.lose_host(1);
     world.tick();
-    with_observed(&world, |observed| pod(observed, 1).unscheduled_seconds = Some(reconciles as u64))
+    with_observed(&world, |observed| pod(observed, 1).unscheduled_seconds = Some(seconds as u64))
 }
 
 fn row(text: &str, (desired, observed): &Situation) -> String {
-    let plan = plan(desired, observed, HashKey([0; 16]));
+    let plan = plan(desired, observed, NEW_HASH_KEY);
     let action = plan.action.as_ref().map_or("—".to_owned(), |action| format!("`{}`", action.code()));
     let mut waiting: Vec<String> = plan.waiting.iter().map(|reason| format!("`{}`", reason.code())).collect();
     waiting.dedup();
@@ -648,7 +674,7 @@ fn row(text: &str, (desired, observed): &Situation) -> String {
 }
 
 fn table() -> String {
-    let parts = [
+    let sections = [
         ("A first ring", first_ring_rows()),
         ("A lost ring", lost_ring_rows()),
         ("Volumes of a deleted cluster of the same name", adoption_rows()),
@@ -659,7 +685,7 @@ fn table() -> String {
         ("Restarts and volumes", restart_rows().into_iter().chain(volume_rows()).collect()),
     ];
     let mut table = String::new();
-    for (title, rows) in parts {
+    for (title, rows) in sections {
         table.push_str(&format!("\n## {title}\n\n| situation | action | waits for |\n|---|---|---|\n"));
         table.extend(rows.iter().map(|(text, situation)| row(text, situation)));
     }
@@ -670,7 +696,7 @@ fn table() -> String {
 fn decision_table_matches_the_planner() {
     let table = table();
     assert!(
-        PAGE.ends_with(&table),
-        "decisions.md is out of date; after its introduction there has to be:\n{table}"
+        DECISIONS_MD.ends_with(&table),
+        "decisions.md is out of date; its introduction must be followed by:\n{table}"
     );
 }

@@ -1,5 +1,7 @@
-//! Integration tests of the operator's decisions, writes and status. Only `api_server` needs Kubernetes. They form one binary, so
-//! that the same libraries are not compiled into many.
+//! Integration tests of the operator's decisions, its writes to the Kubernetes API, and the status that it reports. Only
+//! `api_server` needs Kubernetes. `fake_api` is a fake API server, and `world` is an in-memory cluster for the other tests.
+//!
+//! All tests are in one binary, so that the libraries are linked only once.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 

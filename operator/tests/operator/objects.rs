@@ -1,4 +1,5 @@
-//! Tests the objects that are built from the example manifests.
+//! Tests the Kubernetes objects that the operator builds from the example manifests. The `PLAIN` example is a cluster named `demo`,
+//! with three nodes, 1Gi volumes and default settings. Most tests edit its text.
 
 use annulus_operator::build::{Defaults, DesiredObjects, build, client_tls, user_secret, with_replicas};
 use annulus_operator::crd::{ClientTls, KeyValueCluster, KeyValueClusterStatus, RingStatus};
@@ -11,6 +12,10 @@ use serde_json::json;
 use std::collections::BTreeSet;
 
 const UID: &str = "0b7b2b4e-6d3f-4f0a-9f57-0d8a5b0c1d2e";
+/// The last argument of `build` for a cluster that has no `StatefulSet` yet, and so no volume claim template.
+const NO_EXISTING_CLAIM_SIZE: Option<&Quantity> = None;
+/// The operator's default node image, for specs that name no image.
+const DEFAULT_IMAGE: Option<&str> = Some("node");
 
 fn cluster(yaml: &str) -> KeyValueCluster {
     let mut cluster: KeyValueCluster = serde_saphyr::from_str(yaml).unwrap();
@@ -27,15 +32,16 @@ fn defaults() -> Defaults {
     }
 }
 
+/// Builds the objects of a new cluster.
 fn built(yaml: &str) -> DesiredObjects {
-    build(&cluster(yaml), &defaults(), None)
+    build(&cluster(yaml), &defaults(), NO_EXISTING_CLAIM_SIZE)
 }
 
 fn pod(built: &DesiredObjects) -> PodSpec {
     built.stateful_set.spec.as_ref().unwrap().template.spec.clone().unwrap()
 }
 
-fn node(built: &DesiredObjects) -> Container {
+fn node_container(built: &DesiredObjects) -> Container {
     pod(built).containers.remove(0)
 }
 
@@ -47,8 +53,9 @@ const FIVE: &str = include_str!("../../../examples/five.yaml");
 #[test]
 fn example_stateful_set_matches_the_golden_file() {
     let path = "tests/operator/objects/stateful_set.yaml";
-    let stateful_set = with_replicas(built(PLAIN).stateful_set, 3, &BTreeSet::new());
-    // The fingerprint is only a hash of the other fields, so omit it.
+    let removed_members = BTreeSet::new();
+    let stateful_set = with_replicas(built(PLAIN).stateful_set, 3, &removed_members);
+    // Omit the annotation `built-from`. It is only a hash of the other fields, the *fingerprint*.
     let mut value = serde_json::to_value(&stateful_set).unwrap();
     value["metadata"]["annotations"].as_object_mut().unwrap().remove("annulus.dev/built-from").unwrap();
     let yaml = serde_saphyr::to_string(&value).unwrap();
@@ -73,7 +80,7 @@ fn pods_meet_the_restricted_security_standard() {
     assert_eq!(pod.automount_service_account_token, Some(false));
     let security = pod.security_context.unwrap();
     assert_eq!((security.run_as_non_root, security.run_as_user), (Some(true), Some(65532)));
-    let container = node(&built).security_context.unwrap();
+    let container = node_container(&built).security_context.unwrap();
     assert_eq!(container.allow_privilege_escalation, Some(false));
     assert_eq!(container.read_only_root_filesystem, Some(true));
     assert_eq!(container.capabilities.unwrap().drop, Some(vec!["ALL".to_owned()]));
@@ -82,7 +89,7 @@ fn pods_meet_the_restricted_security_standard() {
 #[test]
 fn fields_of_the_spec_reach_the_pods() {
     let built = built(PRODUCTION);
-    let arguments = node(&built).args.unwrap().join(" ");
+    let arguments = node_container(&built).args.unwrap().join(" ");
     assert!(arguments.contains(&format!("--cluster {UID}")));
     let template = &built.stateful_set.spec.as_ref().unwrap().template;
     assert_eq!(template.metadata.as_ref().unwrap().labels.as_ref().unwrap()["team"], "web");
@@ -108,6 +115,7 @@ fn network_policy_restricts_each_port_by_default() {
     let any_pod = json!([{"namespaceSelector": {}}]);
     let peers = json!([
         {"podSelector": {"matchLabels": {"annulus.dev/cluster": "demo"}}},
+        // Guests are peers that are not members of the ring, such as the pods of a backup Job.
         {"podSelector": {"matchLabels": {"annulus.dev/guest-of": "demo"}}},
         {
             "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "annulus-system"}},
@@ -129,7 +137,8 @@ fn network_policy_restricts_each_port_by_default() {
 #[test]
 fn larger_volume_size_does_not_change_the_claim_template() {
     let larger = cluster(&PLAIN.replace("1Gi", "2Gi"));
-    let built_now = build(&larger, &defaults(), Some(&Quantity("1Gi".to_owned())));
+    let existing_claim_size = Quantity("1Gi".to_owned());
+    let built_now = build(&larger, &defaults(), Some(&existing_claim_size));
     assert_eq!(built_now.stateful_set, built(PLAIN).stateful_set);
 }
 
@@ -137,15 +146,23 @@ fn larger_volume_size_does_not_change_the_claim_template() {
 fn fingerprint_changes_only_for_the_changed_object() {
     let plain = built(PLAIN).fingerprints();
     assert_eq!(plain, built(PLAIN).fingerprints());
-    let image = build(&cluster(PLAIN), &Defaults { node_image: Some("other".to_owned()), ..defaults() }, None);
-    let differ: Vec<_> = image.fingerprints().into_iter().filter(|(key, value)| plain[key] != *value).collect();
-    assert_eq!(differ.len(), 1);
-    assert_eq!(differ[0].0.0, "StatefulSet");
+    let other_image = build(
+        &cluster(PLAIN),
+        &Defaults { node_image: Some("other".to_owned()), ..defaults() },
+        NO_EXISTING_CLAIM_SIZE,
+    );
+    let changed: Vec<_> =
+        other_image.fingerprints().into_iter().filter(|(key, value)| plain[key] != *value).collect();
+    assert_eq!(changed.len(), 1);
+    let ((kind, _name), _fingerprint) = &changed[0];
+    assert_eq!(*kind, "StatefulSet");
 }
 
+/// The operator validates specs itself, and does not rely on the CEL rules of the CRD.
 #[test]
 fn validation_rejects_invalid_specs_without_cel() {
-    let rejection = |from: &str, to: &str| validate(&cluster(&PLAIN.replace(from, to)), Some("node")).unwrap_err();
+    let rejection =
+        |from: &str, to: &str| validate(&cluster(&PLAIN.replace(from, to)), DEFAULT_IMAGE).unwrap_err();
     let storage = "  storage:";
     assert!(matches!(
         rejection(storage, "  podTemplate: {env: [{name: ANNULUS_DATA_DIR, value: x}]}\n  storage:"),
@@ -168,16 +185,20 @@ fn validation_rejects_invalid_specs_without_cel() {
     assert!(quantity.starts_with("spec.podTemplate.sidecars[0].resources.requests.cpu must"), "{quantity}");
 }
 
-/// Limits that are too low for a new cluster must not stop the reconciliation of a running one.
+/// A volume size or memory limit that is too low for a new cluster must not stop the reconciliation of a running cluster.
 #[test]
 fn minimum_sizes_apply_only_to_new_clusters() {
     for (from, to) in [("1Gi", "511Mi"), ("  storage:", "  resources: {limits: {memory: 255Mi}}\n  storage:")] {
         let mut cluster = cluster(&PLAIN.replace(from, to));
-        let rejection = validate(&cluster, Some("node")).unwrap_err();
+        let rejection = validate(&cluster, DEFAULT_IMAGE).unwrap_err();
         assert!(matches!(rejection, SpecError::SizeTooSmall(_) | SpecError::MemoryTooSmall(_)), "{rejection}");
+        // A ring in the status marks the cluster as running.
         let ring = RingStatus { epoch: 3, partitions: 1024, members: 3 };
         cluster.status = Some(KeyValueClusterStatus { ring: Some(ring), ..KeyValueClusterStatus::default() });
-        assert_eq!((validate(&cluster, Some("node")).is_ok(), check_pods(&cluster, Some("node"))), (true, Ok(())));
+        assert_eq!(
+            (validate(&cluster, DEFAULT_IMAGE).is_ok(), check_pods(&cluster, DEFAULT_IMAGE)),
+            (true, Ok(()))
+        );
     }
 }
 
@@ -185,13 +206,13 @@ fn minimum_sizes_apply_only_to_new_clusters() {
 fn cross_slot_setting_is_passed_only_if_set_and_atomic_needs_level_5() {
     let with = |fields: &str| PLAIN.replace("  storage:", &format!("{fields}\n  storage:"));
     let flag = |fields: &str| {
-        let arguments = node(&built(&with(fields))).args.unwrap();
+        let arguments = node_container(&built(&with(fields))).args.unwrap();
         arguments.into_iter().skip_while(|argument| argument != "--cross-slot-transactions").nth(1)
     };
     assert_eq!(flag("  redis: {}"), None);
     assert_eq!(flag("  redis: {crossSlotTransactions: Batch}").as_deref(), Some("batch"));
     assert_eq!(flag("  redis: {crossSlotTransactions: Atomic}").as_deref(), Some("atomic"));
-    for (in_spec, in_status, rejection) in [
+    for (level_in_spec, level_in_status, rejected_level) in [
         (None, None, None),
         (None, Some(5), None),
         (Some(5), Some(4), None),
@@ -199,9 +220,10 @@ fn cross_slot_setting_is_passed_only_if_set_and_atomic_needs_level_5() {
         (None, Some(3), Some(3)),
     ] {
         let mut cluster = cluster(&with("  redis: {crossSlotTransactions: Atomic}"));
-        cluster.spec.data_level = in_spec;
-        cluster.status = Some(KeyValueClusterStatus { data_level: in_status, ..KeyValueClusterStatus::default() });
-        assert_eq!(validate(&cluster, Some("node")).err(), rejection.map(SpecError::AtomicBelowLevel));
+        cluster.spec.data_level = level_in_spec;
+        cluster.status =
+            Some(KeyValueClusterStatus { data_level: level_in_status, ..KeyValueClusterStatus::default() });
+        assert_eq!(validate(&cluster, DEFAULT_IMAGE).err(), rejected_level.map(SpecError::AtomicBelowLevel));
     }
 }
 
@@ -234,7 +256,7 @@ fn pod_template_and_service_settings_are_applied() {
         "unset fields keep their defaults"
     );
     assert!(pod.volumes.unwrap().iter().any(|volume| volume.name == "extra"));
-    assert!(node(&built).volume_mounts.unwrap().iter().any(|mount| mount.mount_path == "/extra"));
+    assert!(node_container(&built).volume_mounts.unwrap().iter().any(|mount| mount.mount_path == "/extra"));
     assert_eq!(pod.init_containers.unwrap()[0].name, "first");
     let service = &built.client_service;
     assert_eq!(service.metadata.annotations.as_ref().unwrap()["internal"], "true");
@@ -250,10 +272,10 @@ fn numeric_size_and_empty_storage_class_are_accepted() {
     assert_eq!((storage.size.as_str(), storage.storage_class_name.as_deref()), ("39696061952", Some("")));
 }
 
-/// The Secret's volume is required, so that no client is admitted before the users are loaded.
+/// The Secret's volume is not `optional`, so that no client is admitted before the users are loaded.
 #[test]
 fn users_come_from_a_secret() {
-    for (auth, name, key, is_generated, open) in [
+    for (auth, name, key, is_generated, is_login_optional) in [
         ("", "demo-user", "acl", true, false),
         ("  auth: {mode: None}\n", "demo-user", "acl", true, true),
         ("  auth: {secretName: people}\n", "people", "users.acl", false, false),
@@ -266,10 +288,10 @@ fn users_come_from_a_secret() {
         assert_eq!((users.secret_name.as_deref(), users.optional), (Some(name), None));
         let items = users.items.as_ref().unwrap();
         assert_eq!((items.len(), items[0].key.as_str()), (1, key), "only this key of the Secret is mounted");
-        let node = node(&built);
+        let node = node_container(&built);
         let arguments = node.args.unwrap().join(" ");
         assert!(arguments.contains("--acl-file /etc/annulus/users/users.acl"), "{arguments}");
-        assert_eq!(arguments.contains("--login-optional"), open, "{arguments}");
+        assert_eq!(arguments.contains("--login-optional"), is_login_optional, "{arguments}");
         let mounts = node.volume_mounts.unwrap();
         let mount = mounts.iter().find(|mount| mount.name == "users").unwrap();
         assert_eq!((mount.mount_path.as_str(), mount.read_only), ("/etc/annulus/users", Some(true)));
@@ -277,19 +299,19 @@ fn users_come_from_a_secret() {
 }
 
 #[test]
-fn disabling_read_leases_adds_a_flag_and_the_default_changes_no_pod() {
+fn only_disabling_read_leases_changes_the_pods() {
     let with =
         |value| built(&PLAIN.replace("spec:\n", &format!("spec:\n  consistency: {{readLeases: {value}}}\n")));
     assert_eq!(pod(&with(true)), pod(&built(PLAIN)));
-    let mut expected = node(&built(PLAIN)).args.unwrap();
+    let mut expected = node_container(&built(PLAIN)).args.unwrap();
     assert!(!expected.join(" ").contains("lease"));
     expected.push("--no-read-leases".to_owned());
-    assert_eq!(node(&with(false)).args.unwrap(), expected);
+    assert_eq!(node_container(&with(false)).args.unwrap(), expected);
 }
 
-/// The passwords of manually declared users are not sent in plaintext, unless the spec allows it.
+/// With a custom Secret of users (`auth.secretName`), TLS is required by default, so that passwords are not sent in plaintext.
 #[test]
-fn client_tls_is_required_for_declared_users_or_by_the_spec() {
+fn client_tls_follows_the_spec_and_defaults_to_required_for_custom_users() {
     for (spec, expected) in [
         ("", ClientTls::Optional),
         ("  auth: {secretName: people}\n", ClientTls::Required),
@@ -299,7 +321,7 @@ fn client_tls_is_required_for_declared_users_or_by_the_spec() {
     ] {
         let yaml = PLAIN.replace("spec:\n", &format!("spec:\n{spec}"));
         assert_eq!(client_tls(&cluster(&yaml)), expected, "{spec}");
-        let arguments = node(&built(&yaml)).args.unwrap().join(" ");
+        let arguments = node_container(&built(&yaml)).args.unwrap().join(" ");
         assert_eq!(arguments.contains("--require-client-tls"), expected == ClientTls::Required, "{spec}");
         let url = user_secret(&cluster(&yaml), "swordfish").string_data.unwrap().remove("REDIS_URL").unwrap();
         assert_eq!(url.starts_with("rediss://"), expected == ClientTls::Required, "{url}");
@@ -308,13 +330,13 @@ fn client_tls_is_required_for_declared_users_or_by_the_spec() {
 
 #[test]
 fn custom_client_facing_certificate_is_mounted_if_configured() {
-    assert!(!node(&built(PLAIN)).args.unwrap().contains(&"--client-tls".to_owned()));
+    assert!(!node_container(&built(PLAIN)).args.unwrap().contains(&"--client-tls".to_owned()));
     for (tls, secret) in [("{secretName: mine}", "mine"), ("{issuerRef: {name: company}}", "demo-clients")] {
         let built = built(&PLAIN.replace("spec:\n", &format!("spec:\n  tls: {tls}\n")));
         let volumes = pod(&built).volumes.unwrap();
         let mounted = volumes.iter().find(|volume| volume.name == "client-tls").unwrap().secret.as_ref().unwrap();
         assert_eq!((mounted.secret_name.as_deref(), mounted.optional), (Some(secret), Some(true)));
-        let node = node(&built);
+        let node = node_container(&built);
         assert!(node.args.unwrap().join(" ").contains("--client-tls /etc/annulus/client-tls"));
         let mounts = node.volume_mounts.unwrap();
         assert!(mounts.iter().any(|mount| mount.mount_path == "/etc/annulus/client-tls"));
@@ -342,7 +364,7 @@ fn certificate_is_requested_only_for_the_listed_dns_names() {
     let tls = "{issuerRef: {name: public}, dnsNames: [store.example.com, db.example.com]}";
     let built = built(&PLAIN.replace("spec:\n", &format!("spec:\n  tls: {tls}\n")));
     assert_eq!(built.certificate.as_ref().unwrap().spec.dns_names, ["store.example.com", "db.example.com"]);
-    let arguments = node(&built).args.unwrap().join(" ");
+    let arguments = node_container(&built).args.unwrap().join(" ");
     assert!(arguments.contains("--client-tls-names store.example.com,db.example.com"), "{arguments}");
 }
 
@@ -353,7 +375,7 @@ fn user_secret_has_connection_details_and_a_password_hash() {
     let data = secret.string_data.unwrap();
     let expected = [
         ("REDIS_URL", "redis://default:swordfish@demo.default.svc:6379"),
-        // sha256 of the password
+        // The hash is the SHA-256 of the password. `# overlap` makes nodes accept the previous password for a few more minutes.
         (
             "acl",
             "# overlap\nuser default on #b9f195c5cc7ef6afadbfbc42892ad47d3b24c6bc94bb510c4564a90a14e8b799 allkeys allchannels +@all\n",

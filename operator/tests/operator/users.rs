@@ -1,4 +1,7 @@
-//! Tests how `KeyValueUser`s are reconciled into Secrets, the nodes' users file and statuses. The tests simulate the nodes.
+//! Tests the reconciliation of `KeyValueUser`s, with a fake API server and simulated nodes.
+//!
+//! The operator writes a Secret and a status for each user. It also writes the *users file*, a Redis ACL file with one line per user,
+//! which the nodes load. The reason in a user's status is `Pending` until the nodes have loaded its line, and then `InForce`.
 
 use crate::fake_api::{ApiServer, UID, owner};
 use annulus_operator::build::{Defaults, sha256};
@@ -16,7 +19,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const API: &str = "/apis/annulus.dev/v1alpha1";
-const PEERS: &str = "/api/v1/namespaces/stores/secrets/demo-peers";
+/// The Secret that the nodes mount. It contains the users file.
+const NODES_SECRET: &str = "/api/v1/namespaces/stores/secrets/demo-peers";
 
 struct Fixture {
     server: ApiServer,
@@ -26,7 +30,8 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Creates the cluster `demo` in the namespace `stores`, which admits users from `team-a`.
+    /// Creates the cluster `demo` in the namespace `stores`, which also admits users from `team-a`, for keys that start with
+    /// `shop:`.
     fn new() -> Self {
         let server = ApiServer::default();
         let namespaces = json!([{"name": "team-a", "keyPrefix": "shop:"}]);
@@ -35,14 +40,14 @@ impl Fixture {
             "metadata": {"name": "demo", "namespace": "stores", "uid": UID}, "spec": {"auth": {"namespaces": namespaces}},
         });
         let metadata = json!({"name": "demo-peers", "resourceVersion": "1", "ownerReferences": [owner("KeyValueCluster", UID)]});
-        let authorities = ByteString(b"authorities".to_vec());
-        server.insert(PEERS, json!({"metadata": metadata, "data": {"ca.crt": authorities}}));
-        let (timeout, metrics) = (Duration::from_millis(100), Arc::new(Metrics::default()));
-        let operator = Operator::new(server.client(), timeout, Defaults::default(), metrics);
+        let ca_certificates = ByteString(b"authorities".to_vec());
+        server.insert(NODES_SECRET, json!({"metadata": metadata, "data": {"ca.crt": ca_certificates}}));
+        let (node_timeout, metrics) = (Duration::from_millis(100), Arc::new(Metrics::default()));
+        let operator = Operator::new(server.client(), node_timeout, Defaults::default(), metrics);
         Self { server, operator, cluster, users: Vec::new() }
     }
 
-    fn add(&mut self, namespace: &str, name: &str, rules: &str) {
+    fn add_user(&mut self, namespace: &str, name: &str, rules: &str) {
         self.users.push(json!({
             "apiVersion": "annulus.dev/v1alpha1", "kind": "KeyValueUser",
             "metadata": {"name": name, "namespace": namespace, "uid": format!("{namespace}/{name}"), "generation": 1},
@@ -50,7 +55,7 @@ impl Fixture {
         }));
     }
 
-    /// Reconciles all users, and returns the reason of each one's condition.
+    /// Reconciles all users, and returns the reason in each user's status, in the order in which the users were added.
     async fn reconcile(&mut self) -> Vec<String> {
         let list = |items: Value| json!({"kind": "List", "apiVersion": "v1", "metadata": {}, "items": items});
         self.server.insert(&format!("{API}/keyvalueclusters"), list(json!([self.cluster])));
@@ -72,15 +77,14 @@ impl Fixture {
         self.users.iter().map(reason).collect()
     }
 
-    /// Returns an entry of a Secret.
-    fn read(&self, path: &str, key: &str) -> String {
+    fn secret_entry(&self, path: &str, key: &str) -> String {
         let value = self.server.get(path)["data"][key].take();
         let value: Option<ByteString> = serde_json::from_value(value).unwrap();
         String::from_utf8(value.unwrap_or_default().0).unwrap()
     }
 
     fn password(&self, namespace: &str, name: &str) -> String {
-        self.read(&format!("/api/v1/namespaces/{namespace}/secrets/{name}-kvuser"), "password")
+        self.secret_entry(&format!("/api/v1/namespaces/{namespace}/secrets/{name}-kvuser"), "password")
     }
 
     fn has_secret(&self, namespace: &str, name: &str) -> bool {
@@ -91,9 +95,9 @@ impl Fixture {
             .any(|(_, written, secret)| *written == path && secret["metadata"]["name"] == format!("{name}-kvuser"))
     }
 
-    /// Simulates nodes loading the users file, and returns the file. They reject the rule `+nonsense`.
+    /// Simulates nodes loading the users file, and returns the file. The nodes reject the rule `+nonsense`.
     fn load_on_nodes(&self) -> String {
-        let file = self.read(PEERS, "users.acl");
+        let file = self.secret_entry(NODES_SECRET, "users.acl");
         let rejected = file.lines().filter(|line| line.contains("+nonsense"));
         let rejected = rejected.map(|line| (line.split(' ').nth(1).unwrap().to_owned(), "+nonsense".to_owned()));
         let loaded =
@@ -107,11 +111,11 @@ impl Fixture {
 #[tokio::test]
 async fn only_users_that_the_cluster_admits_get_permissions() {
     let mut fixture = Fixture::new();
-    fixture.add("stores", "admin", "~* &* +@all");
-    fixture.add("team-a", "shop", "~shop:* +@all");
-    fixture.add("team-a", "greedy", "~* +@all");
-    fixture.add("team-b", "shop", "~shop:* +@all");
-    fixture.add("stores", "lost", "~* +@all");
+    fixture.add_user("stores", "admin", "~* &* +@all");
+    fixture.add_user("team-a", "shop", "~shop:* +@all");
+    fixture.add_user("team-a", "greedy", "~* +@all");
+    fixture.add_user("team-b", "shop", "~shop:* +@all");
+    fixture.add_user("stores", "lost", "~* +@all");
     fixture.users[4]["spec"]["cluster"]["name"] = json!("gone");
     let rejected = ["RulesRefused", "NotAllowed", "NoCluster"];
     assert_eq!(fixture.reconcile().await, [&["Pending", "Pending"], &rejected[..]].concat());
@@ -133,7 +137,7 @@ async fn only_users_that_the_cluster_admits_get_permissions() {
     let secret = "/api/v1/namespaces/team-a/secrets/shop-kvuser";
     let url = format!("redis://team-a.shop:{shop}@demo.stores.svc:6379");
     assert_eq!(
-        [fixture.read(secret, "REDIS_URL"), fixture.read(secret, "ca.crt")],
+        [fixture.secret_entry(secret, "REDIS_URL"), fixture.secret_entry(secret, "ca.crt")],
         [url, "authorities".to_owned()]
     );
 
@@ -148,12 +152,12 @@ async fn only_users_that_the_cluster_admits_get_permissions() {
 #[tokio::test]
 async fn users_of_a_paused_cluster_are_not_changed() {
     let mut fixture = Fixture::new();
-    fixture.add("stores", "old", "~* +@all");
+    fixture.add_user("stores", "old", "~* +@all");
     fixture.reconcile().await;
     let file = fixture.load_on_nodes();
     fixture.reconcile().await;
     fixture.cluster["spec"]["paused"] = json!(true);
-    fixture.add("stores", "new", "~* +@all");
+    fixture.add_user("stores", "new", "~* +@all");
     assert_eq!(fixture.reconcile().await, ["InForce", "Paused"]);
     assert!(fixture.load_on_nodes() == file && !fixture.has_secret("stores", "new"));
     fixture.cluster["spec"]["paused"] = json!(false);
@@ -168,7 +172,7 @@ async fn a_namespace_is_limited_to_its_databases() {
     for (name, rules) in
         [("all", "~* +@all"), ("one", "~* +@all db=4"), ("more", "~* db=4,5"), ("any", "db=3 alldbs")]
     {
-        fixture.add("team-a", name, rules);
+        fixture.add_user("team-a", name, rules);
     }
     assert_eq!(fixture.reconcile().await, ["Pending", "Pending", "RulesRefused", "RulesRefused"]);
     let file = fixture.load_on_nodes();
@@ -178,39 +182,42 @@ async fn a_namespace_is_limited_to_its_databases() {
         "{file}"
     );
     assert!(lines[1].starts_with("user team-a.one on ~* +@all db=4 -@admin "), "{file}");
-    assert!(fixture.read("/api/v1/namespaces/team-a/secrets/one-kvuser", "REDIS_URL").ends_with(":6379/4"));
+    assert!(
+        fixture.secret_entry("/api/v1/namespaces/team-a/secrets/one-kvuser", "REDIS_URL").ends_with(":6379/4")
+    );
 
     fixture.cluster["spec"]["auth"]["namespaces"][0]["databases"] = json!([4]);
     let cluster: KeyValueCluster = serde_json::from_value(fixture.cluster.clone()).unwrap();
     assert!(!is_permitted(&cluster, lines[0]) && is_permitted(&cluster, lines[1]));
-    assert!(!is_permitted(&cluster, &lines[1].replace(" db=4", "")), "it has all databases");
+    assert!(!is_permitted(&cluster, &lines[1].replace(" db=4", "")), "a line without `db=` grants all databases");
 }
 
 #[tokio::test]
 async fn a_password_comes_from_the_users_own_secret() {
-    let (mut fixture, own) = (Fixture::new(), "/api/v1/namespaces/stores/secrets/own");
-    fixture.add("stores", "app", "~* +@all");
+    let (mut fixture, own_secret) = (Fixture::new(), "/api/v1/namespaces/stores/secrets/own");
+    fixture.add_user("stores", "app", "~* +@all");
     fixture.users[0]["spec"]["passwordFrom"] = json!({"secretName": "own"});
     assert_eq!(fixture.reconcile().await, ["NoPassword"]);
-    let set = |fixture: &Fixture, password: &str| {
-        fixture
-            .server
-            .insert(own, json!({"metadata": {"name": "own"}, "data": {"password": ByteString(password.into())}}));
+    let set_password = |fixture: &Fixture, password: &str| {
+        fixture.server.insert(
+            own_secret,
+            json!({"metadata": {"name": "own"}, "data": {"password": ByteString(password.into())}}),
+        );
     };
-    set(&fixture, "p@ss word");
+    set_password(&fixture, "p@ss word");
     fixture.reconcile().await;
     assert!(fixture.load_on_nodes().ends_with(&format!(" #{}\n", sha256("p@ss word"))));
-    let url = fixture.read("/api/v1/namespaces/stores/secrets/app-kvuser", "REDIS_URL");
+    let url = fixture.secret_entry("/api/v1/namespaces/stores/secrets/app-kvuser", "REDIS_URL");
     assert_eq!(url, "redis://stores.app:p%40ss%20word@demo.stores.svc:6379");
 
-    set(&fixture, "next");
+    set_password(&fixture, "next");
     fixture.reconcile().await;
     let file = fixture.load_on_nodes();
     assert!(
         file.ends_with(&format!(" #{} #{}\n", sha256("next"), sha256("p@ss word"))),
-        "both work for a while: {file}"
+        "both passwords work for a while: {file}"
     );
-    fixture.server.remove(own);
+    fixture.server.remove(own_secret);
     assert_eq!(fixture.reconcile().await, ["NoPassword"]);
     let only_current = file.replace(&format!(" #{}", sha256("p@ss word")), "");
     assert_eq!((fixture.load_on_nodes(), fixture.password("stores", "app")), (only_current, "next".to_owned()));
@@ -222,18 +229,18 @@ async fn a_password_comes_from_the_users_own_secret() {
 }
 
 #[tokio::test]
-async fn secret_template_adds_entries_and_removes_only_its_own() {
+async fn secret_template_adds_entries_and_removes_only_the_entries_that_it_added() {
     let (mut fixture, secret) = (Fixture::new(), "/api/v1/namespaces/stores/secrets/app-kvuser");
-    fixture.add("stores", "app", "~* +@all");
+    fixture.add_user("stores", "app", "~* +@all");
     fixture.users[0]["spec"]["secretTemplate"] = json!({
         "data": {"redis-password": "$(password)", "connection": "redis://$(user):$(urlPassword)@$(host):$(port)/1 $(other)", "user": "x"},
         "labels": {"team": "shop"}, "annotations": {"reload": "true"},
     });
     fixture.reconcile().await;
     let password = fixture.password("stores", "app");
-    assert_eq!(fixture.read(secret, "redis-password"), password);
+    assert_eq!(fixture.secret_entry(secret, "redis-password"), password);
     assert_eq!(
-        fixture.read(secret, "connection"),
+        fixture.secret_entry(secret, "connection"),
         format!("redis://stores.app:{password}@demo.stores.svc:6379/1 $(other)")
     );
     let mut found = fixture.server.get(secret);
@@ -261,13 +268,13 @@ async fn secret_template_adds_entries_and_removes_only_its_own() {
 #[tokio::test]
 async fn users_are_updated_and_deleted_independently() {
     let mut fixture = Fixture::new();
-    fixture.add("stores", "one", "~one:* +@all");
-    fixture.add("stores", "two", "~two:* +@all");
+    fixture.add_user("stores", "one", "~one:* +@all");
+    fixture.add_user("stores", "two", "~two:* +@all");
     fixture.reconcile().await;
     fixture.load_on_nodes();
     assert_eq!(fixture.reconcile().await, ["InForce", "InForce"]);
 
-    // Rotate a password: both are valid while applications restart.
+    // Deleting the Secret rotates the password. The old and the new password are both valid while applications restart.
     let (secret, first) = ("/api/v1/namespaces/stores/secrets/two-kvuser", fixture.password("stores", "two"));
     fixture.server.remove(secret);
     assert_eq!(fixture.reconcile().await, ["InForce", "Pending"], "the other user is unaffected");
@@ -275,6 +282,7 @@ async fn users_are_updated_and_deleted_independently() {
     assert_ne!(first, second);
     assert!(fixture.load_on_nodes().contains(&format!("#{} #{}\n", sha256(&second), sha256(&first))));
     assert_eq!(fixture.reconcile().await, ["InForce", "InForce"]);
+    // The old password is dropped once the new Secret is five minutes old.
     let mut aged = fixture.server.get(secret);
     aged["metadata"]["creationTimestamp"] = json!("2026-01-01T00:00:00Z");
     fixture.server.insert(secret, aged);
@@ -299,7 +307,7 @@ async fn users_are_updated_and_deleted_independently() {
 #[tokio::test]
 async fn foreign_secrets_and_users_of_unreadable_namespaces_are_left_unchanged() {
     let mut fixture = Fixture::new();
-    fixture.add("team-a", "shop", "~shop:* +@all");
+    fixture.add_user("team-a", "shop", "~shop:* +@all");
     let foreign = json!({"metadata": {"name": "shop-kvuser", "resourceVersion": "1"}, "data": {}});
     let secret = "/api/v1/namespaces/team-a/secrets/shop-kvuser";
     fixture.server.insert(secret, foreign.clone());
@@ -310,7 +318,7 @@ async fn foreign_secrets_and_users_of_unreadable_namespaces_are_left_unchanged()
     let file = fixture.load_on_nodes();
     assert!(file.starts_with("user team-a.shop "));
 
-    // One of two namespaces cannot be read.
+    // The operator watches two namespaces, and listing the users of `team-a` fails because the response is malformed.
     fixture.operator.namespaces = ["stores".to_owned(), "team-a".to_owned()].into();
     let list = json!({"kind": "List", "apiVersion": "v1", "metadata": {}, "items": [fixture.cluster]});
     fixture.server.insert(&format!("{API}/namespaces/stores/keyvalueclusters"), list);
@@ -332,9 +340,9 @@ async fn one_namespace_cannot_displace_the_users_of_another() {
     let mut fixture = Fixture::new();
     fixture.cluster["spec"]["auth"]["namespaces"].as_array_mut().unwrap().push(json!({"name": "team-b"}));
     for number in 0..66 {
-        fixture.add("team-a", &format!("user-{number}"), "~shop:* +@all");
+        fixture.add_user("team-a", &format!("user-{number}"), "~shop:* +@all");
     }
-    fixture.add("team-b", "web", &long_rules());
+    fixture.add_user("team-b", "web", &long_rules());
     fixture.reconcile().await;
     let before = fixture.load_on_nodes();
     for user in &mut fixture.users[..66] {
@@ -344,6 +352,7 @@ async fn one_namespace_cannot_displace_the_users_of_another() {
     fixture.reconcile().await;
     let (after, reasons) = (fixture.load_on_nodes(), fixture.reconcile().await);
     assert_eq!([&reasons[0], &reasons[65], &reasons[66]], ["InForce", "TooManyUsers", "InForce"]);
+    // The namespaces' quotas add up to 256 KiB.
     assert!(after.len() <= 256 << 10, "{} bytes", after.len());
     assert_eq!(after.lines().count(), 67, "no active user is dropped");
     let line_of = |file: &str, login: &str| file.lines().find(|line| line.contains(login)).unwrap().to_owned();
@@ -351,9 +360,9 @@ async fn one_namespace_cannot_displace_the_users_of_another() {
         assert_eq!(line_of(&after, login), line_of(&before, login));
     }
 
-    // The other namespace still has its share, and a rejected user can still rotate its password.
-    fixture.add("team-b", "new", &long_rules());
-    fixture.add("team-a", "new", &long_rules());
+    // `team-b` still has its share of the file. `user-65`, whose longer rules were rejected, can still rotate its password.
+    fixture.add_user("team-b", "new", &long_rules());
+    fixture.add_user("team-a", "new", &long_rules());
     fixture.server.remove("/api/v1/namespaces/team-a/secrets/user-65-kvuser");
     fixture.reconcile().await;
     let (file, reasons) = (fixture.load_on_nodes(), fixture.reconcile().await);
@@ -361,13 +370,13 @@ async fn one_namespace_cannot_displace_the_users_of_another() {
     assert!(line_of(&file, "team-a.user-65 ").contains(&sha256(&fixture.password("team-a", "user-65"))));
 }
 
-/// A restriction usually makes the rules longer.
+/// Each namespace has a quota of bytes in the users file, and restricting a user usually makes its line longer.
 #[tokio::test]
 async fn a_namespace_that_has_used_its_quota_can_still_restrict_a_user() {
     let mut fixture = Fixture::new();
-    fixture.add("team-a", "shop", "~shop:* +@all");
-    (0..50).for_each(|number| fixture.add("team-a", &format!("long-{number}"), &long_rules()));
-    (0..50).for_each(|number| fixture.add("team-a", &format!("short-{number}"), "~shop:* +@all"));
+    fixture.add_user("team-a", "shop", "~shop:* +@all");
+    (0..50).for_each(|number| fixture.add_user("team-a", &format!("long-{number}"), &long_rules()));
+    (0..50).for_each(|number| fixture.add_user("team-a", &format!("short-{number}"), "~shop:* +@all"));
     assert_eq!(fixture.reconcile().await.last().unwrap(), "TooManyUsers");
     let restricted = format!("~shop:orders:* +@all{}", " -@dangerous -@scripting -@pubsub -del -unlink".repeat(4));
     fixture.users[0]["spec"]["rules"] = json!(restricted);
@@ -381,7 +390,7 @@ async fn a_namespace_that_has_used_its_quota_can_still_restrict_a_user() {
 #[tokio::test]
 async fn a_user_is_revoked_when_its_deletion_starts() {
     let mut fixture = Fixture::new();
-    fixture.add("team-a", "shop", "~shop:* +@all");
+    fixture.add_user("team-a", "shop", "~shop:* +@all");
     fixture.reconcile().await;
     assert!(fixture.load_on_nodes().contains("team-a.shop"));
     fixture.users[0]["metadata"]["finalizers"] = json!(["example.com/hold"]);
@@ -394,7 +403,7 @@ async fn a_user_is_revoked_when_its_deletion_starts() {
 #[tokio::test]
 async fn a_secret_without_an_owner_is_adopted_with_its_password() {
     let mut fixture = Fixture::new();
-    fixture.add("team-a", "shop", "~shop:* +@all");
+    fixture.add_user("team-a", "shop", "~shop:* +@all");
     fixture.reconcile().await;
     let (file, password) = (fixture.load_on_nodes(), fixture.password("team-a", "shop"));
     let path = "/api/v1/namespaces/team-a/secrets/shop-kvuser";
@@ -409,7 +418,7 @@ async fn a_secret_without_an_owner_is_adopted_with_its_password() {
     assert_eq!(adopted["metadata"]["ownerReferences"][0]["uid"], "restored");
     assert_eq!(adopted["metadata"]["labels"], restored["metadata"]["labels"]);
 
-    // The Secret of another login is not adopted, even with the operator's label.
+    // A Secret that names a different user is not adopted, even if it has the operator's label.
     restored["data"]["user"] = json!(ByteString(b"team-b.shop".to_vec()));
     fixture.server.insert(path, restored.clone());
     assert_eq!(fixture.reconcile().await, ["ObjectNotOwned"]);
@@ -425,8 +434,9 @@ fn user(namespace: &str, rules: &str) -> KeyValueUser {
     .unwrap()
 }
 
+/// Returns a cluster in the namespace `stores` that admits two other namespaces: one without limits, and one with a key prefix.
 fn cluster() -> KeyValueCluster {
-    let namespaces = json!([{"name": "free"}, {"name": "kept", "keyPrefix": "shop:"}]);
+    let namespaces = json!([{"name": "unlimited"}, {"name": "prefixed", "keyPrefix": "shop:"}]);
     let cluster = json!({
         "apiVersion": "annulus.dev/v1alpha1", "kind": "KeyValueCluster",
         "metadata": {"name": "demo", "namespace": "stores"}, "spec": {"auth": {"namespaces": namespaces}},
@@ -434,40 +444,43 @@ fn cluster() -> KeyValueCluster {
     serde_json::from_value(cluster).unwrap()
 }
 
-fn rules_of(namespace: &str, text: &str) -> Result<String, UserNotReady> {
+/// Returns the rules that the operator writes for a user of `cluster()` in `namespace` who requests the rules `text`.
+fn effective_rules(namespace: &str, text: &str) -> Result<String, UserNotReady> {
     rules(&cluster(), &user(namespace, text))
 }
 
-/// This must hold even while a namespace's users or their Secrets cannot be read.
+/// `is_permitted` checks an existing line of the users file. Revocation therefore works even while a namespace's users or their
+/// Secrets cannot be read.
 #[test]
 fn no_user_keeps_permissions_that_the_cluster_has_revoked() {
+    // `#1` and `#2` stand for password hashes.
     let line_of = |namespace: &str, text: &str| format!("user {namespace}.shop on {text} #1 #2");
-    let kept = rules_of("kept", "~shop:* +@all").unwrap();
-    for (namespace, text) in [("stores", "~* +@all"), ("free", "~* +@all"), ("kept", &kept)] {
+    let effective = effective_rules("prefixed", "~shop:* +@all").unwrap();
+    for (namespace, text) in [("stores", "~* +@all"), ("unlimited", "~* +@all"), ("prefixed", &effective)] {
         assert!(is_permitted(&cluster(), &line_of(namespace, text)), "{namespace}");
     }
-    for (namespace, text) in [("other", "~* +@all"), ("kept", "~* +@all"), ("kept", "~shop:* +@all")] {
+    for (namespace, text) in [("other", "~* +@all"), ("prefixed", "~* +@all"), ("prefixed", "~shop:* +@all")] {
         assert!(!is_permitted(&cluster(), &line_of(namespace, text)), "{namespace} {text}");
     }
-    assert_eq!(with_rules(&line_of("free", "~* +@all"), "~a"), line_of("free", "~a"));
+    assert_eq!(with_rules(&line_of("unlimited", "~* +@all"), "~a"), line_of("unlimited", "~a"));
 }
 
 #[test]
 fn only_listed_namespaces_get_permissions() {
-    for namespace in ["stores", "free"] {
-        assert_eq!(rules_of(namespace, "allkeys\n +@all ").unwrap(), "allkeys +@all");
+    for namespace in ["stores", "unlimited"] {
+        assert_eq!(effective_rules(namespace, "allkeys\n +@all ").unwrap(), "allkeys +@all");
     }
-    assert!(matches!(rules_of("other", "~* +@all"), Err(UserNotReady::NotAllowed { .. })));
+    assert!(matches!(effective_rules("other", "~* +@all"), Err(UserNotReady::NotAllowed { .. })));
 }
 
 #[test]
 fn users_are_restricted_to_the_key_prefix_of_their_namespace() {
-    let kept = rules_of("kept", "~shop:* %R~shop:a %rw~shop: &shop:* resetkeys +@all").unwrap();
+    let effective = effective_rules("prefixed", "~shop:* %R~shop:a %rw~shop: &shop:* resetkeys +@all").unwrap();
     let expected =
         "~shop:* %R~shop:a %rw~shop: &shop:* resetkeys +@all -@admin -flushall -flushdb -function -script|flush";
-    assert_eq!(kept, expected);
+    assert_eq!(effective, expected);
     for rule in ["~*", "~", "~sho*", "~[s]hop:", "%R~*", "%W~x", "&*", "allkeys", "AllChannels"] {
-        assert!(matches!(rules_of("kept", rule), Err(UserNotReady::Prefix { .. })), "{rule}");
+        assert!(matches!(effective_rules("prefixed", rule), Err(UserNotReady::Prefix { .. })), "{rule}");
     }
 }
 
@@ -476,15 +489,16 @@ fn rules_may_cover_only_keys_channels_and_commands() {
     for rule in
         ["on", "off", "nopass", ">secret", "#12", "resetpass", "reset", "(~x)", "%R", "~x\nuser default nopass"]
     {
-        assert_eq!(rules_of("stores", rule), Err(UserNotReady::UnsupportedRule), "{rule}");
+        assert_eq!(effective_rules("stores", rule), Err(UserNotReady::UnsupportedRule), "{rule}");
     }
 }
 
+/// The overlap is the 300 seconds after a new password is set.
 #[test]
 fn previous_password_stays_valid_during_the_overlap() {
     let (user, at) = (user("a", ""), |second| Timestamp::from_second(second).unwrap());
-    let line_for = |password: &str, set_at, before: Option<&str>, now| {
-        acl_line(&user, "~* +@all", password, at(set_at), before, at(now))
+    let line_for = |password: &str, set_at, previous_line: Option<&str>, now| {
+        acl_line(&user, "~* +@all", password, at(set_at), previous_line, at(now))
     };
     let first = line_for("first", 0, None, 0);
     assert_eq!(first, format!("user a.shop on ~* +@all #{}", sha256("first")));
@@ -492,9 +506,9 @@ fn previous_password_stays_valid_during_the_overlap() {
     let second = line_for("second", 1000, Some(&first), 1000);
     assert_eq!(second, format!("user a.shop on ~* +@all #{} #{}", sha256("second"), sha256("first")));
     assert_eq!(line_for("second", 1000, Some(&second), 1299), second);
-    let alone = line_for("second", 1000, Some(&second), 1300);
-    assert_eq!(alone, format!("user a.shop on ~* +@all #{}", sha256("second")));
-    assert!(has_same_access(&second, &alone) && !has_same_access(&first, &second));
+    let second_only = line_for("second", 1000, Some(&second), 1300);
+    assert_eq!(second_only, format!("user a.shop on ~* +@all #{}", sha256("second")));
+    assert!(has_same_access(&second, &second_only) && !has_same_access(&first, &second));
     let third = line_for("third", 1100, Some(&second), 1100);
     assert!(third.ends_with(&format!("#{} #{}", sha256("third"), sha256("second"))), "{third}");
 }

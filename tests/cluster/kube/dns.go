@@ -10,11 +10,11 @@ import (
 	_ "github.com/coredns/coredns/plugin/template"
 )
 
-// runDNS is CoreDNS with the plugins that a cluster without a way out needs: it answers for the cluster's own names,
-// denies all others and forwards nothing.
+// runDNS runs CoreDNS for a cluster that has no access to outside networks. It resolves the cluster's own names,
+// returns NXDOMAIN for all other names, and forwards no queries.
 func runDNS() {
-	// The order is that in which plugins see a query: template answers
-	// whatever is no name of the cluster, at once and with NXDOMAIN.
+	// Plugins see a query in this order. The last one, template, returns
+	// NXDOMAIN immediately for any name outside the cluster.
 	dnsserver.Directives = []string{"health", "ready", "errors", "kubernetes", "template"}
 	coremain.Run()
 }

@@ -1,6 +1,7 @@
-// Command kube is all of the local cluster that is written in Go, in one file: Kubernetes' control plane, kubelet,
-// kube-proxy and kubectl, CoreDNS, Helm, and what makes volumes. Its name, or else its first argument, says which of
-// them it is. They share most of their libraries, which are compiled and linked once this way.
+// Command kube is a multi-call binary, like BusyBox, with all Go programs of the local test cluster: the Kubernetes
+// control plane, kubelet, kube-proxy, kubectl, CoreDNS, Helm and a volume provisioner. The binary's name selects the
+// program; if that name is "kube", the first argument does. The programs share most of their libraries, so a single
+// binary compiles and links those libraries only once.
 package main
 
 import (
@@ -52,6 +53,7 @@ func main() {
 	run()
 }
 
+// daemon returns a function that runs a Kubernetes component and exits with its status.
 func daemon(command func() *cobra.Command) func() {
 	return func() { os.Exit(cli.Run(command())) }
 }
@@ -63,7 +65,7 @@ func runKubectl() {
 	}
 }
 
-// As Helm's own main does it.
+// runHelm mirrors Helm's own main function.
 func runHelm() {
 	helmkube.ManagedFieldsManager = "helm"
 	command, err := helm.NewRootCmd(os.Stdout, os.Args[1:], helm.SetupLogging)

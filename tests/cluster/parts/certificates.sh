@@ -1,8 +1,11 @@
 # shellcheck shell=bash
-# Creates the cluster's CA, a certificate for each component, and their kubeconfig files. Components have the same identities as
-# in a real cluster, so the same authorization rules apply.
+# Creates the CA of the local Kubernetes cluster, a certificate for each component, and their kubeconfig files. Components have the
+# same identities as in a real cluster, so the same authorization rules apply.
+#
+# settings.sh defines $run (the cluster's state directory), $cluster (its name), $api_url, $api_service_ip (the ClusterIP of the
+# API server) and $node_network (the first three octets of the nodes' addresses).
 
-# issue NAME SUBJECT [SUBJECT_ALTERNATIVE_NAMES]: pki/NAME.crt and .key
+# issue NAME SUBJECT [SUBJECT_ALTERNATIVE_NAMES]: creates $run/pki/NAME.key and NAME.crt, signed by the CA.
 issue() {
   local path=$run/pki/$1
   openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj "$2" \
@@ -13,7 +16,7 @@ subjectAltName=$3}") 2>/dev/null
   rm "$path.csr"
 }
 
-# kubeconfig NAME FILE: writes a self-contained kubeconfig with the credentials pki/NAME.
+# kubeconfig NAME FILE: writes a self-contained kubeconfig with the key and certificate that were issued for NAME.
 kubeconfig() {
   cat >"$2" <<EOF
 apiVersion: v1
@@ -51,7 +54,8 @@ make_certificates() {
   done
 }
 
-# Node K's kubelet may modify only its own Node and the pods bound to it.
+# make_node_certificate NUMBER: creates the certificate and kubeconfig of a node's kubelet. With this identity, the kubelet may
+# modify only its own Node and the pods bound to that Node.
 make_node_certificate() {
   issue "node-$1" "/O=system:nodes/CN=system:node:node-$1"
   kubeconfig "node-$1" "$run/node-$1/kubelet.conf"

@@ -1,8 +1,15 @@
 # shellcheck shell=bash disable=SC2016,SC2317
-# The checks of selftest.sh. Each is a function that fails if the cluster lacks a feature.
+# The checks of selftest.sh. Each is a function that fails if the local Kubernetes cluster lacks a feature.
+#
+# Most checks use the StatefulSet `peers` from manifests/selftest.yaml. Each of its three pods serves its own name over HTTP on port
+# 8000, and appends "begun" to /data/life when it starts and "ended" on SIGTERM. The Service peers-any selects all three pods.
+# The caller sets $folder (tests/cluster), $run (the cluster's state directory) and $cgroup (the name of the cluster's cgroup).
+# in-cluster.sh runs a command in the cluster's network namespace.
 
 k() { "$folder/in-cluster.sh" kubectl --namespace=selftest "$@"; }
-sh_in() { k exec "$1" -- sh -ec "$2"; }
+
+# run_in_pod POD SCRIPT
+run_in_pod() { k exec "$1" -- sh -ec "$2"; }
 
 # fails COMMAND...: succeeds only if the command fails.
 fails() {
@@ -21,73 +28,81 @@ eventually() {
   done
 }
 
-# The tests replace and delete resources, so they must never pick up the cluster of the user's current context.
+# The tests replace and delete resources, so they must never pick up the cluster of the user's current context. target.sh,
+# which selects the cluster, may use an existing one only if CONTEXT names it.
 needs_context_for_existing() {
   [[ $(env -u ANNULUS_TARGET -u CONTEXT KUBECONFIG=/somewhere/config "$folder/target.sh") != *TARGET=context* ]]
   fails env -u CONTEXT ANNULUS_TARGET=context KUBECONFIG=/somewhere/config "$folder/target.sh"
 }
 
+# Waits until all pods of the StatefulSet are ready.
 three_ready() { k rollout status statefulset/peers --timeout=120s; }
 
-# page_of HOST PORT: fetches a page from inside the pod peers-0. Uses nc, because wget in Debian's static BusyBox always crashes.
-page_of() { sh_in peers-0 "printf 'GET / HTTP/1.0\r\n\r\n' | nc -w 5 $1 $2 | tail -n 1"; }
+# http_get HOST PORT: fetches a page from inside the pod peers-0. Uses nc, because wget in Debian's static BusyBox always crashes.
+http_get() { run_in_pod peers-0 "printf 'GET / HTTP/1.0\r\n\r\n' | nc -w 5 $1 $2 | tail -n 1"; }
 
 peers_resolve() {
   local index
   for index in 0 1 2; do
-    [[ $(page_of "peers-$index.peers" 8000) == "peers-$index" ]]
+    [[ $(http_get "peers-$index.peers" 8000) == "peers-$index" ]]
     "$folder/in-cluster.sh" getent hosts "peers-$index.peers.selftest.svc.cluster.local"
   done
   fails "$folder/in-cluster.sh" getent hosts nowhere.example
 }
 
-# This must also work when the Service picks a pod on the client's node, or the client itself.
+# The Service routes requests from peers-0 to all three pods, including peers-0 itself.
 service_reaches_all() {
   local round answered=
   for round in {1..24}; do
-    answered+="$(page_of peers-any 80) "
+    answered+="$(http_get peers-any 80) "
     [[ $answered != *peers-0* || $answered != *peers-1* || $answered != *peers-2* ]] || break
   done
   echo "after $round requests: $answered"
   [[ $answered == *peers-0* && $answered == *peers-1* && $answered == *peers-2* ]]
 }
 
+# The three pods run on three different nodes. Each node is in its own zone.
 spread_over_zones() { [[ $(k get pods -o 'jsonpath={.items[*].spec.nodeName}' | tr ' ' '\n' | sort -u | wc -l) == 3 ]]; }
 
+# kubectl logs returns a pod's output.
 logs_tell() { k logs peers-1 | grep -q '^serving as peers-1$'; }
 
-volume_is_theirs() { sh_in peers-0 'id -u | grep -qx 65532 && touch /data/mine && stat -c %g /data | grep -qx 65532'; }
+# The pod runs as user 65532 and can write to its volume, which belongs to its fsGroup, 65532.
+volume_is_theirs() { run_in_pod peers-0 'id -u | grep -qx 65532 && touch /data/mine && stat -c %g /data | grep -qx 65532'; }
 
 # A deleted pod shuts down gracefully, and its replacement gets the same volume.
 graceful_end() {
-  sh_in peers-2 'test "$(cat /data/life)" = begun'
+  run_in_pod peers-2 'test "$(cat /data/life)" = begun'
   k delete pod peers-2 --wait
   three_ready
-  sh_in peers-2 'tail -n 2 /data/life | tr "\n" " " | grep -q "ended begun"'
+  run_in_pod peers-2 'tail -n 2 /data/life | tr "\n" " " | grep -q "ended begun"'
 }
 
+# The kubelet restarts a container after all processes in its pod's cgroup are killed.
 crash_restarts() {
-  local before
-  before=$(k get pod peers-1 -o 'jsonpath={.status.containerStatuses[0].restartCount}')
+  local restart_count
+  restart_count=$(k get pod peers-1 -o 'jsonpath={.status.containerStatuses[0].restartCount}')
   "$folder/in-cluster.sh" bash -c "kill -KILL \$(cat \$(find /sys/fs/cgroup/*/$cgroup /sys/fs/cgroup/$cgroup -path \"*\$1*\" -name cgroup.procs 2>/dev/null) | sort -u)" \
     _ "$(k get pod peers-1 -o 'jsonpath={.metadata.uid}')"
-  k wait pod/peers-1 --for="jsonpath={.status.containerStatuses[0].restartCount}=$((before + 1))" --timeout=60s
+  k wait pod/peers-1 --for="jsonpath={.status.containerStatuses[0].restartCount}=$((restart_count + 1))" --timeout=60s
   three_ready
 }
 
+# Pod Security admission rejects a pod that does not meet the `restricted` standard.
 unrestricted_is_refused() { fails k run refused --image=localhost/shell:1 --restart=Never -- true; }
 
 budget_blocks_eviction() {
-  local budget
+  local response
   k scale statefulset/peers --replicas=3
   k wait pdb/peers --for='jsonpath={.status.disruptionsAllowed}=1' --timeout=60s
   k delete pod peers-0 --wait=false
-  budget=$(k create -f - --raw /api/v1/namespaces/selftest/pods/peers-1/eviction <<<'{"apiVersion":"policy/v1","kind":"Eviction","metadata":{"name":"peers-1"}}' 2>&1 || true)
-  grep -qi 'disruption budget' <<<"$budget"
+  response=$(k create -f - --raw /api/v1/namespaces/selftest/pods/peers-1/eviction <<<'{"apiVersion":"policy/v1","kind":"Eviction","metadata":{"name":"peers-1"}}' 2>&1 || true)
+  grep -qi 'disruption budget' <<<"$response"
   k wait pod/peers-0 --for=delete --timeout=30s || true
   three_ready
 }
 
+# The API server enforces the CEL validation rules of a CRD.
 cel_refuses() {
   k apply -f - <<'EOF'
 apiVersion: apiextensions.k8s.io/v1
@@ -113,10 +128,10 @@ spec:
 EOF
   k wait crd/probes.selftest.annulus.dev --for=condition=Established --timeout=30s
   local probe='{apiVersion: selftest.annulus.dev/v1, kind: Probe, metadata: {name: p}, spec: {replicas: 1, copies: 3}}'
-  eventually cel_message "$probe"
+  eventually is_rejected_with_cel_message "$probe"
 }
 
-cel_message() { fails k apply -f - <<<"$1" 2>&1 | tee /dev/stderr | grep 'more replicas, please'; }
+is_rejected_with_cel_message() { fails k apply -f - <<<"$1" 2>&1 | tee /dev/stderr | grep 'more replicas, please'; }
 
 scale_down() {
   k scale statefulset/peers --replicas=1
@@ -154,14 +169,14 @@ port_forwards() {
     printf "GET / HTTP/1.0\r\n\r\n" >&3 && grep -q peers-0 <&3'
 }
 
-# Neither the host's addresses nor external ones may be reachable from the cluster's network or from a pod, because that network
-# has no link to the host's.
+# The cluster's network has no link to the host's network. The host's addresses and external addresses must therefore be
+# unreachable, both from the cluster's network namespace and from a pod.
 no_way_out() {
   local address
   for address in $(hostname -I) 192.0.2.1; do
     [[ $address != *:* ]] || continue
     fails "$folder/in-cluster.sh" timeout 2 bash -c "exec 3<>/dev/tcp/$address/22"
-    fails sh_in peers-0 "nc -w 2 $address 22 </dev/null"
+    fails run_in_pod peers-0 "nc -w 2 $address 22 </dev/null"
   done
   "$folder/in-cluster.sh" ip -o link | tee /dev/stderr | fails grep -v ' lo: \| eth0: \|link-netns cni-'
 }
@@ -170,8 +185,8 @@ node_comes_back() {
   local node
   node=$(k get pod peers-0 -o 'jsonpath={.spec.nodeName}')
   "$folder/node.sh" crash "$node"
-  fails sh_in peers-0 true
+  fails run_in_pod peers-0 true
   "$folder/node.sh" start "$node"
-  eventually sh_in peers-0 'test "$(grep -c begun /data/life)" -gt 1'
+  eventually run_in_pod peers-0 'test "$(grep -c begun /data/life)" -gt 1'
   eventually three_ready
 }

@@ -1,11 +1,11 @@
 # shellcheck shell=bash
-# Manages the cluster's processes. Each runs in the cluster's network namespace and cgroup, and is identified by its PID and start
-# time.
+# Manages the processes of the local Kubernetes test cluster. Each runs in the cluster's network namespace ($netns) and below its
+# cgroup ($cgroup). Its PID and start time are recorded in $run/pids/NAME. These variables come from settings.sh.
 #
-# The cgroup also covers unrecorded processes: containers, and leftovers of a crashed up.sh. The records and the cgroup belong
-# only to this cluster, so processes are never killed by name.
+# The cgroup also contains processes without a PID file: containers, and leftovers of a crashed up.sh. Processes are killed by PID
+# file or by cgroup, never by name, so that nothing outside this cluster is affected.
 
-# All hierarchies with cgroup v1, or the single hierarchy with cgroup v2.
+# Prints the mount point of each cgroup hierarchy. There are several with cgroup v1, and one with cgroup v2.
 cgroup_hierarchies() {
   if [[ -e /sys/fs/cgroup/cgroup.controllers ]]; then
     echo /sys/fs/cgroup
@@ -14,8 +14,8 @@ cgroup_hierarchies() {
   fi
 }
 
-# The hierarchy that is used to list processes. Any of them would work.
-cgroup_of_record() {
+# Prints the one hierarchy in which processes are placed and listed. Any hierarchy would work.
+tracking_hierarchy() {
   local hierarchy
   for hierarchy in /sys/fs/cgroup/pids /sys/fs/cgroup/freezer /sys/fs/cgroup/systemd; do
     [[ ! -e /sys/fs/cgroup/cgroup.controllers && -e $hierarchy/cgroup.procs ]] || continue
@@ -45,7 +45,7 @@ make_cgroup() {
   done < <(cgroup_hierarchies)
 }
 
-# weigh PATH SHARES: sets the cgroup's share of the CPU under contention (the default is 1024). For cgroup v2, the value is
+# weigh PATH SHARES: sets the CPU weight of a cgroup, given in cgroup v1 shares (the default is 1024). For cgroup v2, the value is
 # converted with the kubelet's formula.
 weigh() {
   if [[ -e /sys/fs/cgroup/cpu/$1/cpu.shares ]]; then
@@ -55,16 +55,16 @@ weigh() {
   fi
 }
 
-# cgroup_processes [PATH]: prints the PIDs of all processes in the cgroup and its descendants.
+# cgroup_processes [PATH]: prints the PIDs of all processes in the cgroup $cgroup/PATH and its descendants.
 cgroup_processes() {
   local top
-  top=$(cgroup_of_record)/$cgroup${1:+/$1}
+  top=$(tracking_hierarchy)/$cgroup${1:+/$1}
   [[ -d $top ]] || return 0
   find "$top" -name cgroup.procs -exec cat {} + 2>/dev/null | sort -un
 }
 
-# Prints the start time of a process, which distinguishes it from a later one with the same PID. Fails if the process has exited,
-# even if it is still a zombie.
+# Prints the start time of a process, which distinguishes it from a later process with the same PID. Fails if the process has
+# exited, even if it is still a zombie.
 start_time() {
   local stat
   stat=$(cat "/proc/$1/stat" 2>/dev/null) || return 1
@@ -72,7 +72,7 @@ start_time() {
   awk '$1 == "Z" {exit 1} {print $20}' <<<"${stat##*) }"
 }
 
-# alive NAME: whether the recorded process is still running, and its PID has not been reused.
+# alive NAME: whether the process in the PID file is still running, and its PID has not been reused.
 alive() {
   local pid started
   [[ -f $run/pids/$1 ]] || return 1
@@ -80,14 +80,14 @@ alive() {
   [[ -n $started && $(start_time "$pid") == "$started" ]]
 }
 
-# spawn NAME CGROUP COMMAND...: starts the command unless it is already running, with its output in log/NAME.log. It inherits no
-# other file descriptors, so it holds neither our lock nor a pipe whose reader waits for EOF.
+# spawn NAME CGROUP COMMAND...: starts the command unless it is already running, with its output in log/NAME.log. The command
+# inherits no other file descriptors. Otherwise it could hold this script's lock file, or a pipe whose reader waits for EOF.
 spawn() {
   local name=$1 group=$cgroup/$2 procs fd
   shift 2
   alive "$name" && return
   make_cgroup "$group"
-  procs=$(cgroup_of_record)/$group/cgroup.procs
+  procs=$(tracking_hierarchy)/$group/cgroup.procs
   (
     for fd in /proc/"$BASHPID"/fd/*; do
       fd=${fd##*/}
@@ -95,15 +95,15 @@ spawn() {
     done
     cd /
     echo "$BASHPID" >"$procs"
-    # Linux may divide CPU time among sessions (autogroup), and a concurrent build has many of them. Without this, the API server
-    # can take more than three minutes to become ready.
+    # Raise the CPU priority of the new session (nice -8). Linux may divide CPU time among sessions (autogroup), and a concurrent
+    # build has many sessions. At the default priority, the API server can take more than three minutes to become ready.
     # shellcheck disable=SC2016 # expanded in the new session
     exec setsid sh -c '{ echo -8 >/proc/self/autogroup; } 2>/dev/null; exec "$@"' sh nsenter --net="$netns" -- "$@"
   ) </dev/null >>"$run/log/$name.log" 2>&1 &
   printf '%s %s\n' $! "$(start_time $!)" >"$run/pids/$name"
 }
 
-# stop SIGNAL NAME...: sends the signal to those processes that are running.
+# stop SIGNAL NAME...: sends the signal to each named process that is running.
 stop() {
   local signal=$1 name pid
   shift
@@ -114,23 +114,24 @@ stop() {
   done
 }
 
-# await NAME SECONDS WHAT PROBE...: waits until the probe succeeds. If the process NAME exits or the timeout passes, prints the
-# tail of its log and fails.
+# await NAME SECONDS STATE PROBE...: waits until the command PROBE succeeds. If the process NAME exits or the timeout passes, prints
+# the tail of the process's log and exits. STATE describes the awaited state in the error message, for example "ready".
 await() {
-  local name=$1 seconds=$2 what=$3
+  local name=$1 seconds=$2 state=$3
   local deadline=$((SECONDS + seconds))
   shift 3
   until "$@" >/dev/null 2>&1; do
     if ! alive "$name"; then
-      explain "$name" "ended before $what"
+      die_with_log "$name" "ended before $state"
     elif ((SECONDS >= deadline)); then
-      explain "$name" "not $what after $seconds s"
+      die_with_log "$name" "not $state after $seconds s"
     fi
     sleep 0.1
   done
 }
 
-explain() {
+# die_with_log NAME MESSAGE: prints the message and the tail of the log of the process NAME, and exits.
+die_with_log() {
   {
     echo "${0##*/}: $1 $2. The end of $run/log/$1.log:"
     tail -n 25 "$run/log/$1.log" | cut -c1-400 | sed 's/^/  | /'
@@ -138,7 +139,7 @@ explain() {
   exit 1
 }
 
-# kill_cgroup [PATH]: kills the cgroup's processes until it is empty.
+# kill_cgroup [PATH]: kills the processes in the cgroup $cgroup/PATH until none is left.
 kill_cgroup() {
   local pids deadline=$((SECONDS + 20))
   while pids=$(cgroup_processes "${1:-}") && [[ -n $pids ]]; do

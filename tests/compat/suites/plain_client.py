@@ -1,4 +1,7 @@
-"""A pytest plugin that makes the tests of redis-py use the plain client. They choose the cluster client if INFO reports `cluster_enabled`."""
+"""A pytest plugin that makes redis-py's test suite use the standalone client.
+
+Without it, the suite would use the cluster client, because Annulus reports `cluster_enabled` in INFO.
+"""
 
 import pytest
 

@@ -1,5 +1,7 @@
-//! The appender, for the control experiment: it only appends to a file, syncs it, and reports how much is durable. Any data that
-//! it loses in a power failure was lost by the sandbox or the file system, not by a node.
+//! The *appender*: a process that only appends records to a file, syncs the file, and prints how many records are durable.
+//!
+//! It is the control in power failure tests. If the appender loses synced data, the fault lies with the test environment or the
+//! file system, not with Annulus.
 
 use anyhow::Context;
 use std::fs::OpenOptions;
@@ -7,8 +9,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::path::Path;
 
 const RECORD_BYTES: usize = 1000;
-/// Maximum number of records per sync.
-const RECORDS_MAX: u64 = 20;
+const RECORDS_PER_SYNC_MAX: u64 = 20;
 
 fn record(number: u64) -> Vec<u8> {
     number.to_le_bytes().repeat(RECORD_BYTES / 8)
@@ -20,24 +21,25 @@ fn record(number: u64) -> Vec<u8> {
 /// Fails if the file cannot be read.
 pub fn count_records(path: &Path) -> anyhow::Result<u64> {
     let bytes = if path.exists() { std::fs::read(path)? } else { Vec::new() };
-    let good = bytes.chunks(RECORD_BYTES).zip(0..).take_while(|(bytes, number)| **bytes == record(*number));
-    Ok(good.count() as u64)
+    let valid = bytes.chunks(RECORD_BYTES).zip(0..).take_while(|(bytes, number)| **bytes == record(*number));
+    Ok(valid.count() as u64)
 }
 
-/// Appends after the last valid record until it is killed, and prints the number of records after each sync.
+/// Appends after the last valid record until the process is killed, and prints the number of records after each sync.
 ///
 /// # Errors
 /// Fails if the disk fails.
 pub fn append(path: &Path) -> anyhow::Result<()> {
-    let mut number = count_records(path)?;
+    let mut count = count_records(path)?;
     let mut file = OpenOptions::new().create(true).append(true).open(path)?;
-    file.set_len(number * RECORD_BYTES as u64)?;
+    file.set_len(count * RECORD_BYTES as u64)?;
     loop {
-        let next = number + 1 + number % RECORDS_MAX;
-        file.write_all(&(number..next).flat_map(record).collect::<Vec<u8>>())?;
+        // Vary the size of the writes, between 1 and `RECORDS_PER_SYNC_MAX` records.
+        let new_count = count + 1 + count % RECORDS_PER_SYNC_MAX;
+        file.write_all(&(count..new_count).flat_map(record).collect::<Vec<u8>>())?;
         file.sync_data()?;
-        number = next;
-        writeln!(std::io::stdout(), "{number}")?;
+        count = new_count;
+        writeln!(std::io::stdout(), "{count}")?;
     }
 }
 

@@ -1,5 +1,8 @@
 //! Injects faults into real nodes, each with its own network and disk, while clients write and read. No acknowledged write may be
 //! lost, and no value may appear that was never written.
+//!
+//! A run prints one table row per scenario. *Lost* counts keys whose last acknowledged write is missing on some node. *Invented*
+//! counts keys with a value that was never written.
 
 mod appender;
 mod cluster;
@@ -46,7 +49,7 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    match start(Arguments::parse()) {
+    match run_all(Arguments::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             // Omit the backtrace, which would push the error out of the tail of the log.
@@ -56,8 +59,9 @@ fn main() -> ExitCode {
     }
 }
 
-fn start(arguments: Arguments) -> anyhow::Result<()> {
+fn run_all(arguments: Arguments) -> anyhow::Result<()> {
     if let Some(file) = &arguments.append {
+        // A control experiment without a node. It shows whether the test setup itself loses synced data in a power failure.
         return appender::append(file);
     }
     let chosen = choose_scenarios(&arguments)?;
@@ -65,6 +69,7 @@ fn start(arguments: Arguments) -> anyhow::Result<()> {
         chosen.iter().for_each(|scenario| println!("{:<18} {}", scenario.name, scenario.description));
         return Ok(());
     }
+    // Re-executes this program in private network, mount and PID namespaces, unless it already runs in them.
     sandbox::enter()?;
     let default_program = || Ok::<_, std::io::Error>(std::env::current_exe()?.with_file_name("annulus-node"));
     let program = arguments.node.clone().map_or_else(default_program, Ok)?;
@@ -78,12 +83,16 @@ fn start(arguments: Arguments) -> anyhow::Result<()> {
     let mut environment = Environment::new(program, arguments.released, arguments.planted);
     for scenario in &chosen {
         let started = Instant::now();
-        match runtime.block_on(run(scenario, &mut environment)) {
+        match runtime.block_on(run_scenario(scenario, &mut environment)) {
             Ok(report) => {
-                print(scenario, &report, started.elapsed().as_secs_f64());
+                print_row(scenario, &report, started.elapsed().as_secs_f64());
                 let outcome = report.outcome;
-                let stale = outcome.stale > 0 && !scenario.allows_stale_reads;
-                if outcome.lost > 0 || outcome.invented > 0 || stale || outcome.acknowledged == 0 {
+                let has_forbidden_stale_reads = outcome.stale > 0 && !scenario.allows_stale_reads;
+                if outcome.lost > 0
+                    || outcome.invented > 0
+                    || has_forbidden_stale_reads
+                    || outcome.acknowledged == 0
+                {
                     failed.push(scenario.name);
                 }
             }
@@ -97,6 +106,7 @@ fn start(arguments: Arguments) -> anyhow::Result<()> {
             }
         }
     }
+    // With a deliberate bug in the nodes, every chosen scenario is expected to fail.
     match &environment.planted {
         Some(bug) => ensure!(failed.len() == chosen.len(), "the bug {bug} was not found"),
         None => ensure!(failed.is_empty(), "failed; to rerun: make faults ONLY=\"{}\"", failed.join(" ")),
@@ -116,13 +126,14 @@ fn choose_scenarios(arguments: &Arguments) -> anyhow::Result<Vec<Scenario>> {
     Ok(all)
 }
 
-async fn run(scenario: &Scenario, environment: &mut Environment) -> anyhow::Result<Report> {
+async fn run_scenario(scenario: &Scenario, environment: &mut Environment) -> anyhow::Result<Report> {
     let directory = tempfile::tempdir().context("creating a directory for disks")?;
-    let family = if scenario.name == scenarios::IPV6 { Family::V6 } else { Family::V4 };
-    let nets = environment.networks(scenario.nodes, family)?;
-    let released = environment.released.as_ref().filter(|_| scenario.name == scenarios::UPGRADE);
+    let ip_family = if scenario.name == scenarios::IPV6 { Family::V6 } else { Family::V4 };
+    let networks = environment.networks(scenario.nodes, ip_family)?;
+    let released_program = environment.released.as_ref().filter(|_| scenario.name == scenarios::UPGRADE);
     let mut cluster =
-        Cluster::start(environment, released.unwrap_or(&environment.program), directory.path(), nets).await?;
+        Cluster::start(environment, released_program.unwrap_or(&environment.program), directory.path(), networks)
+            .await?;
     let report = (scenario.run)(&mut cluster).await;
     if report.is_err() {
         for ordinal in 0..scenario.nodes {
@@ -132,7 +143,7 @@ async fn run(scenario: &Scenario, environment: &mut Environment) -> anyhow::Resu
     report
 }
 
-fn print(scenario: &Scenario, report: &Report, seconds: f64) {
+fn print_row(scenario: &Scenario, report: &Report, seconds: f64) {
     let outcome = report.outcome;
     println!(
         "| {} | {seconds:.0} | {} | {} | {} | {} | {} | {} | {:.0} | {} |",

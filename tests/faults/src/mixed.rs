@@ -13,10 +13,14 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 const CLIENTS: u64 = 9;
+/// A client's pause between two steps of its workload.
 const THINK_TIME: Duration = Duration::from_millis(3);
-/// Attempts before a request counts as failed, and the increase of the backoff after each. Both are as in standard clients.
+/// Attempts before a request counts as failed, as in standard clients.
 const ATTEMPTS_MAX: u32 = 4;
+/// The backoff grows by this much after each attempt, as in standard clients.
 const BACKOFF_STEP: Duration = Duration::from_millis(100);
+/// Stands for the hash field of a number that is stored in a string key.
+const NO_FIELD: &str = "";
 /// Maximum time for replicas to converge after the last fault.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Releases a lock if the client still holds it.
@@ -32,7 +36,8 @@ pub struct MixedLoad {
 /// The expected final state.
 #[derive(Default)]
 struct Expected {
-    /// The allowed range of each number, by key and hash field: from the acknowledged sum to the sum of all attempts.
+    /// The allowed range of each number, by key and hash field. The low end counts only acknowledged writes, and the high end
+    /// assumes that every attempt was applied.
     numbers: BTreeMap<(String, String), (u64, u64)>,
     /// The members of each set or list, and whether each should still be present.
     members: BTreeMap<String, BTreeMap<String, bool>>,
@@ -76,7 +81,7 @@ impl MixedLoad {
     /// Stops the clients, waits until the ring has recovered, and checks that each node individually has all acknowledged writes.
     ///
     /// # Errors
-    /// Fails if the ring does not recover, or a lock had two holders.
+    /// Fails if the ring does not recover, a lock had two holders, or a transaction was partially applied.
     pub async fn stop_and_verify(mut self, cluster: &mut Cluster) -> anyhow::Result<Outcome> {
         self.stop.store(true, Ordering::Relaxed);
         let (mut expected, mut outcome) = (Expected::default(), Outcome::default());
@@ -133,14 +138,16 @@ impl Expected {
         }
     }
 
-    /// Counts the values that a node lacks locally, and those that it has although they were never written or were removed.
+    /// Reads all keys from one node with r = 1. Returns the number of *lost* values, which were acknowledged but are missing, and the
+    /// number of *invented* values, which are present although they were never written or were removed.
     async fn verify_locally(&self, address: &str) -> anyhow::Result<(u64, u64)> {
         let mut node = connect(address).await?;
-        let consistency = redis::cmd("ANNULUS").arg("CONSISTENCY").arg(1).arg(2).arg("SLOPPY").clone();
+        let (r, w) = (1, 2);
+        let consistency = redis::cmd("ANNULUS").arg("CONSISTENCY").arg(r).arg(w).arg("SLOPPY").clone();
         consistency.query_async::<()>(&mut node).await.context("setting r = 1")?;
         let (mut lost, mut invented) = (0, 0);
         for ((key, field), (low, high)) in &self.numbers {
-            let read = if field.is_empty() { command("GET", key, &[]) } else { command("HGET", key, &[field]) };
+            let read = if field == NO_FIELD { command("GET", key, &[]) } else { command("HGET", key, &[field]) };
             let number: u64 = read.query_async::<Option<u64>>(&mut node).await?.unwrap_or_default();
             if number < *low || number > *high {
                 eprintln!("{address} has {number} for {key} {field}, which is {low} to {high}");
@@ -192,6 +199,7 @@ impl Client {
             2 => {
                 let (key, member) = (format!("set:{number}"), step.to_string());
                 self.update_member("SADD", &key, member, true).await;
+                // Sometimes remove the member that was added two cycles earlier.
                 if step.is_multiple_of(3) {
                     self.update_member("SREM", &key, step.saturating_sub(16).to_string(), false).await;
                 }
@@ -202,7 +210,7 @@ impl Client {
             6 => {
                 let key = format!("count:{number}");
                 self.increment(&key).await;
-                // Modifies the same object without changing the number.
+                // `EXPIRE` writes the same key without changing its number.
                 self.query::<Value>(&[command("EXPIRE", &key, &["100000"])]).await;
             }
             _ => self.write_and_read(step).await,
@@ -212,23 +220,25 @@ impl Client {
 
     async fn increment(&mut self, key: &str) {
         let (reply, attempts) = self.query::<Value>(&[command("INCR", key, &[])]).await;
-        self.expected.add(key, "", reply.is_some(), attempts);
+        self.expected.add(key, NO_FIELD, reply.is_some(), attempts);
     }
 
-    async fn update_member(&mut self, name: &str, key: &str, member: String, is_present: bool) {
-        let (reply, _) = self.query::<Value>(&[command(name, key, &[&member])]).await;
+    /// Adds a member to a set or list, or removes one. `is_present` is whether the member should be there afterwards.
+    async fn update_member(&mut self, command_name: &str, key: &str, member: String, is_present: bool) {
+        let (reply, _) = self.query::<Value>(&[command(command_name, key, &[&member])]).await;
         if reply.is_some() {
             self.expected.members.entry(key.to_owned()).or_default().insert(member, is_present);
         }
     }
 
-    /// Writes one of the client's values, and reads another.
+    /// Writes one of the client's 20 string keys, and reads the key that is 7 places further on. Runs on every eighth step.
     async fn write_and_read(&mut self, step: u64) {
         let key = |step: u64| format!("value:{}:{}", self.number, step / 8 % 20);
         let (written, read) = (key(step), key(step + 8 * 7));
         let (reply, _) = self.query::<Value>(&[command("SET", &written, &[&step.to_string()])]).await;
-        self.expected.set(&written, "", step, reply.is_some());
-        let (low, high) = self.expected.numbers.get(&(read.clone(), String::new())).copied().unwrap_or_default();
+        self.expected.set(&written, NO_FIELD, step, reply.is_some());
+        let (low, high) =
+            self.expected.numbers.get(&(read.clone(), NO_FIELD.to_owned())).copied().unwrap_or_default();
         if let (Some(found), _) = self.query::<Option<u64>>(&[command("GET", &read, &[])]).await {
             self.outcome.stale += u64::from(!(low..=high).contains(&found.unwrap_or_default()));
         }
@@ -236,24 +246,30 @@ impl Client {
 
     /// Increments two counters in one transaction, and checks that they are equal.
     async fn transaction(&mut self) -> anyhow::Result<()> {
+        // Two clients share each pair of counters.
         let keys = ["a", "b"].map(|name| format!("{{pair:{}}}:{name}", self.number / 2));
-        let [one, other] = &keys;
+        let [first, second] = &keys;
         let both =
-            [redis::cmd("MULTI"), command("INCR", one, &[]), command("INCR", other, &[]), redis::cmd("EXEC")];
+            [redis::cmd("MULTI"), command("INCR", first, &[]), command("INCR", second, &[]), redis::cmd("EXEC")];
         let (reply, attempts) = self.query::<(u64, u64)>(&both).await;
-        keys.iter().for_each(|key| self.expected.add(key, "", reply.is_some(), attempts));
-        ensure!(reply.is_none_or(|(one, other)| one == other), "a transaction was partially applied: {reply:?}");
+        keys.iter().for_each(|key| self.expected.add(key, NO_FIELD, reply.is_some(), attempts));
+        ensure!(
+            reply.is_none_or(|(first, second)| first == second),
+            "a transaction was partially applied: {reply:?}"
+        );
         Ok(())
     }
 
     /// Reads a number and writes the next one while holding a lock, so that no increment is lost.
     async fn increment_under_lock(&mut self) -> anyhow::Result<()> {
-        let number = self.number / 3;
-        let (lock, key, owner) = (format!("lock:{number}"), format!("locked:{number}"), self.number.to_string());
+        // Three clients share each lock.
+        let group = self.number / 3;
+        let (lock, key, owner) = (format!("lock:{group}"), format!("locked:{group}"), self.number.to_string());
         let acquired =
             self.query::<Option<Value>>(&[command("SET", &lock, &[&owner, "NX", "PX", "600000"])]).await;
         let holds_lock = match acquired {
             (Some(Some(_)), _) => true,
+            // The first attempt found the lock taken.
             (Some(None), 1) => false,
             // An earlier attempt may have acquired the lock.
             _ => self.query::<Option<String>>(&[command("GET", &lock, &[])]).await.0 == Some(Some(owner.clone())),
@@ -264,7 +280,8 @@ impl Client {
         if let (Some(before), _) = self.query::<Option<u64>>(&[command("GET", &key, &[])]).await {
             let next = before.unwrap_or_default() + 1;
             let (reply, _) = self.query::<Value>(&[command("SET", &key, &[&next.to_string()])]).await;
-            self.expected.add(&key, "", reply.is_some(), 1);
+            // Count one attempt, because a retried `SET` writes the same number.
+            self.expected.add(&key, NO_FIELD, reply.is_some(), 1);
         }
         let unlock = redis::cmd("EVAL").arg(UNLOCK_SCRIPT).arg(1).arg(&lock).arg(&owner).clone();
         let (released, attempts) = self.query::<u64>(&[unlock]).await;
@@ -272,8 +289,8 @@ impl Client {
         Ok(())
     }
 
-    /// Sends the commands as a pipeline, and retries on the next node after an error. Returns the reply to the last command, and
-    /// the number of attempts.
+    /// Sends the commands as a pipeline, and retries on the next node after an error. Returns the reply to the last command
+    /// (`None` if all attempts failed), and the number of attempts.
     async fn query<T: FromRedisValue>(&mut self, commands: &[Cmd]) -> (Option<T>, u32) {
         let started = Instant::now();
         for attempts in 1..=ATTEMPTS_MAX {

@@ -1,5 +1,5 @@
-//! A sandbox in which networks and disks can fail without affecting the machine. Each node has a network namespace, on a bridge
-//! without external connectivity, and its own file system in an image file.
+//! A sandbox in which networks and disks can fail without affecting the machine. Each node has its own network namespace, and its
+//! own file system in an image file. A bridge named `ring` connects the namespaces, and has no external connectivity.
 //!
 //! Everything is created inside this program's private namespaces (see [`enter`]), so it disappears when the program exits for
 //! any reason.
@@ -11,10 +11,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 const IN_SANDBOX_VARIABLE: &str = "ANNULUS_FAULTS_INSIDE";
-/// About the minimum size of an XFS file system. Only the disk-full scenarios fill it.
+/// The size of each disk, which is close to the minimum for XFS. Only the disk-full scenarios fill a disk.
 const DISK_BYTES: &str = "400M";
 
-/// Re-executes this program in private network, mount and PID namespaces, unless it already runs in them.
+/// Re-executes this program in private network, mount and PID namespaces. When the re-executed program calls this
+/// function again, it creates the bridge and returns.
 ///
 /// # Errors
 /// Fails without root privileges.
@@ -44,7 +45,7 @@ pub fn enter() -> anyhow::Result<()> {
 /// Runs a program to completion.
 ///
 /// # Errors
-/// Fails if the program cannot be started, or with its error output if it fails.
+/// Fails if the program cannot be started or exits with a failure. In the second case, the error includes its standard error output.
 pub fn run(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
     let output = Command::new(program).args(arguments).stdin(Stdio::null()).output();
     let output = output.with_context(|| format!("{program} is missing; `make faults` installs it"))?;
@@ -89,16 +90,17 @@ impl Net {
     /// # Errors
     /// Fails if `ip` fails.
     pub fn new(ordinal: usize, family: Family) -> anyhow::Result<Self> {
-        let (address, prefix, family_letter) = match family {
+        let (address, prefix_length, family_letter) = match family {
             Family::V4 => (format!("10.199.0.{}", 10 + ordinal), 24, 'a'),
             Family::V6 => (format!("fd00:199::{}", 10 + ordinal), 64, 'b'),
         };
+        // The names of the namespace, and of the two ends of a veth pair: `outer` is on the bridge, and `inner` is in the namespace.
         let [name, outer, inner] = ["node", "o", "i"].map(|role| format!("{role}-{family_letter}{ordinal}"));
         run("ip", &["netns", "add", &name])?;
         run("ip", &["link", "add", &outer, "type", "veth", "peer", "name", &inner, "netns", &name])?;
         run("ip", &["link", "set", &outer, "master", "ring", "up"])?;
         let net = Self { name, address };
-        let address = format!("{}/{prefix}", net.address);
+        let address = format!("{}/{prefix_length}", net.address);
         // Skip duplicate address detection, so that the address is usable immediately.
         net.run("ip", &["addr", "add", &address, "dev", &inner, "nodad"])?;
         net.run("ip", &["link", "set", &inner, "up"])?;
@@ -116,7 +118,8 @@ impl Net {
         }
     }
 
-    /// Returns a command that runs in this network. It shares this program's mount namespace, so that its disk can be unmounted.
+    /// Returns a command that runs in this network namespace. The command shares this program's mount namespace, because a copy of the
+    /// mounts would keep the node's disk mounted after this program unmounts it.
     #[must_use]
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new("nsenter");
@@ -186,8 +189,8 @@ impl Disk {
     }
 
     /// Emulates a power failure: all unsynced data is lost, including the file system's log buffers. Processes that use the disk
-    /// get errors from now on, but a sync in flight may falsely report success. To prevent that, [stop
-    /// them](crate::process::wait_until_stopped) first.
+    /// get errors from now on, but a sync in flight may falsely report success. To prevent a false success, [stop the
+    /// processes](crate::process::wait_until_stopped) first.
     ///
     /// # Errors
     /// Fails if `xfs_io` fails.

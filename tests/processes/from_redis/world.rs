@@ -1,4 +1,5 @@
-//! Helpers for the migration tests: clients that modify the source, the copy process, and a comparison of both sides.
+//! Helpers for the tests that migrate data from a Redis server (the *source*) to an Annulus ring (the *target*): clients that
+//! modify the source, the process that copies the data, and a comparison of source and target.
 
 use annulus_tests::kvc::sibling_binary;
 use annulus_tests::redis_server::RedisServer;
@@ -18,17 +19,19 @@ use std::time::{Duration, Instant};
 
 /// Timeout for every wait.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
-/// The clients' keys expire either sooner than this, or much later.
-const SOON_MS: i64 = 60_000;
+/// Keys with at most this TTL are left out of comparisons. Every TTL that [`Clients`] set is either shorter, or much longer.
+const SHORT_TTL_MS_MAX: i64 = 60_000;
+/// A node's peer port is its RESP port plus this offset.
+const PEER_PORT_OFFSET: u16 = 2000;
 /// Databases that hold keys.
 const DATABASES: [u8; 2] = [0, 3];
 
-/// Writes `keys` keys of all types.
-pub fn fill(connection: &mut Connection, keys: u32) -> anyhow::Result<()> {
-    for start in (0..keys).step_by(1000) {
+/// Writes `key_count` keys of all types.
+pub fn fill(connection: &mut Connection, key_count: u32) -> anyhow::Result<()> {
+    for start in (0..key_count).step_by(1000) {
         let mut commands = pipe();
-        for number in start..(start + 1000).min(keys) {
-            let key = name(number);
+        for number in start..(start + 1000).min(key_count) {
+            let key = key_name(number);
             match number % 10 {
                 0..=5 => commands.cmd("SET").arg(key).arg(format!("value {number}")),
                 6 => commands.cmd("RPUSH").arg(key).arg(&[1, 2, number]),
@@ -44,16 +47,17 @@ pub fn fill(connection: &mut Connection, keys: u32) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn name(number: u32) -> String {
+/// Returns the name of the key with this number. The prefix follows the type that [`fill`] gives the key (`more`: a sorted set).
+fn key_name(number: u32) -> String {
     let kind = ["value", "value", "value", "value", "value", "value", "list", "set", "hash", "more"];
     let kind = if number % 20 == 19 { "stream" } else { kind[number as usize % 10] };
     format!("{kind}:{number}")
 }
 
-/// Appends a random command that modifies one of `keys` existing keys, or a new one.
-fn change(random: &mut StdRng, keys: u32, commands: &mut Pipeline) {
-    let number = random.random_range(0..keys + keys / 10);
-    let (key, value) = (name(number), random.random_range(0..100_u32));
+/// Appends a random command that modifies one of the `key_count` keys that [`fill`] has written, or a new key.
+fn append_random_write(random: &mut StdRng, key_count: u32, commands: &mut Pipeline) {
+    let number = random.random_range(0..key_count + key_count / 10);
+    let (key, value) = (key_name(number), random.random_range(0..100_u32));
     match (number % 10, random.random_range(0..10)) {
         (_, 0) => commands.cmd("DEL").arg(key),
         (_, 1) => commands.cmd("EXPIRE").arg(key).arg(5000 + value),
@@ -83,7 +87,7 @@ pub struct Clients {
 }
 
 impl Clients {
-    pub fn start(url: String, keys: u32, per_second: u32) -> Self {
+    pub fn start(url: String, key_count: u32, per_second: u32) -> Self {
         const STEP: Duration = Duration::from_millis(20);
         let stop = Arc::new(AtomicBool::new(false));
         let stop_flag = stop.clone();
@@ -92,19 +96,19 @@ impl Clients {
             let mut connection: Option<Connection> = None;
             let mut due = Instant::now();
             while !stop_flag.load(Relaxed) {
-                let Some(open) = &mut connection else {
+                let Some(connected) = &mut connection else {
                     connection = redis::Client::open(&*url)?.get_connection().ok();
                     std::thread::sleep(STEP);
                     continue;
                 };
                 let mut commands = pipe();
-                let count = per_second / 50;
+                let commands_per_step = per_second / 50;
                 let database = if random.random_ratio(1, 10) { DATABASES[1] } else { DATABASES[0] };
                 commands.cmd("SELECT").arg(database).ignore();
-                (0..count).for_each(|_| change(&mut random, keys, &mut commands));
+                (0..commands_per_step).for_each(|_| append_random_write(&mut random, key_count, &mut commands));
                 // Some commands find no key, or a key of another type.
                 commands.ignore_errors();
-                if commands.query::<Value>(open).is_err() {
+                if commands.query::<Value>(connected).is_err() {
                     connection = None;
                 }
                 due += STEP;
@@ -133,14 +137,14 @@ impl Probe {
         let stop_flag = stop.clone();
         let thread = std::thread::spawn(move || {
             let mut connection = redis::Client::open(url)?.get_connection()?;
-            let mut times = Vec::new();
+            let mut latencies = Vec::new();
             while !stop_flag.load(Relaxed) {
                 let started = Instant::now();
                 cmd("GET").arg("value:1").exec(&mut connection)?;
-                times.push(started.elapsed());
+                latencies.push(started.elapsed());
                 std::thread::sleep(Duration::from_millis(2));
             }
-            Ok(times)
+            Ok(latencies)
         });
         Self { stop, thread }
     }
@@ -149,17 +153,18 @@ impl Probe {
     pub fn stop_after(self, seconds: u64) -> anyhow::Result<String> {
         std::thread::sleep(Duration::from_secs(seconds));
         self.stop.store(true, Relaxed);
-        let mut times = self.thread.join().map_err(|_| anyhow::anyhow!("the probe panicked"))??;
-        times.sort_unstable();
-        let part = |part: usize| times.get(times.len() * part / 1000).copied().unwrap_or_default();
-        Ok(format!("{:?} (median), {:?} (99 %), {:?} (99.9 %)", part(500), part(990), part(999)))
+        let mut latencies = self.thread.join().map_err(|_| anyhow::anyhow!("the probe panicked"))??;
+        latencies.sort_unstable();
+        let quantile =
+            |permille: usize| latencies.get(latencies.len() * permille / 1000).copied().unwrap_or_default();
+        Ok(format!("{:?} (median), {:?} (99 %), {:?} (99.9 %)", quantile(500), quantile(990), quantile(999)))
     }
 }
 
 /// A running `annulus-node copy`.
 pub struct CopyProcess {
     process: Child,
-    http: u16,
+    http_port: u16,
 }
 
 impl CopyProcess {
@@ -167,39 +172,39 @@ impl CopyProcess {
         let settings: serde_json::Value =
             serde_json::from_slice(&std::fs::read(ring.dir.path().join("settings.json"))?)?;
         let cluster = settings["cluster"].as_str().context("no cluster")?;
-        let http = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
+        let http_port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
         let process = Command::new(sibling_binary("annulus-node")?)
-            .args(["copy", "--from", from, "--cluster", cluster, "--http", &format!("127.0.0.1:{http}")])
+            .args(["copy", "--from", from, "--cluster", cluster, "--http", &format!("127.0.0.1:{http_port}")])
             .arg("--peer-tls")
             .arg(ring.dir.path().join("tls"))
-            .args((0..2).map(|node| format!("--node=127.0.0.1:{}", ring.resp_port + 2000 + node)))
+            .args((0..2).map(|node| format!("--node=127.0.0.1:{}", ring.resp_port + PEER_PORT_OFFSET + node)))
             .args(flags)
             .spawn()?;
-        Ok(Self { process, http })
+        Ok(Self { process, http_port })
     }
 
-    /// Returns its progress report, or `None` if it is not listening yet.
+    /// Returns the progress report, or `None` if the process is not listening yet.
     pub fn progress(&self) -> Option<serde_json::Value> {
-        let mut stream = TcpStream::connect(("127.0.0.1", self.http)).ok()?;
+        let mut stream = TcpStream::connect(("127.0.0.1", self.http_port)).ok()?;
         stream.write_all(b"GET /progress HTTP/1.0\r\n\r\n").ok()?;
         let mut response = String::new();
         stream.read_to_string(&mut response).ok()?;
         serde_json::from_str(response.split_once("\r\n\r\n")?.1).ok()
     }
 
-    /// Waits until its progress message contains one of the `|`-separated phrases.
-    pub fn wait_for(&mut self, words: &str) -> anyhow::Result<()> {
+    /// Waits until the progress message contains one of the `|`-separated phrases.
+    pub fn wait_for(&mut self, phrases: &str) -> anyhow::Result<()> {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let progress = self.progress();
             let message = progress.as_ref().and_then(|progress| progress["message"].as_str()).unwrap_or_default();
-            if words.split('|').any(|words| message.contains(words)) {
+            if phrases.split('|').any(|phrase| message.contains(phrase)) {
                 return Ok(());
             }
             if let Some(exit_status) = self.process.try_wait()? {
                 bail!("the copy exited with {exit_status}");
             }
-            ensure!(Instant::now() < deadline, "the copy never reported {words:?}; last report: {progress:?}");
+            ensure!(Instant::now() < deadline, "the copy never reported {phrases:?}; last report: {progress:?}");
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -215,7 +220,8 @@ impl CopyProcess {
     }
 }
 
-/// Triggers the cutover as an administrator would, and returns how long it took.
+/// Ends the migration as an administrator would: setting the key `annulus:switch` on the source tells the copy process to finish.
+/// Returns how long the process took to exit.
 pub fn cut_over(source: &RedisServer, copy: CopyProcess) -> anyhow::Result<Duration> {
     let started = Instant::now();
     cmd("SET").arg(&["annulus:switch", "1"]).exec(&mut source.connect()?)?;
@@ -239,7 +245,7 @@ pub fn content(connection: &mut Connection) -> anyhow::Result<Content> {
             let (next, keys): (u64, Vec<String>) =
                 cmd("SCAN").arg(cursor).arg("COUNT").arg(1000).query(connection)?;
             if !keys.is_empty() {
-                read(connection, database, keys, &mut content)?;
+                add_to_content(connection, database, keys, &mut content)?;
             }
             cursor = next;
             if cursor == 0 {
@@ -250,7 +256,7 @@ pub fn content(connection: &mut Connection) -> anyhow::Result<Content> {
     Ok(content)
 }
 
-fn read(
+fn add_to_content(
     connection: &mut Connection,
     database: u8,
     keys: Vec<String>,
@@ -279,16 +285,16 @@ fn read(
         };
     }
     let values: Vec<Value> = reads.query(connection)?;
-    for ((key, (kind, left_ms)), value) in keys.into_iter().zip(kinds).zip(values) {
-        if left_ms == -1 || left_ms > SOON_MS {
-            let hash = hash(&kind, value);
-            content.insert(format!("{database} {key}"), (kind, left_ms > 0, hash));
+    for ((key, (kind, ttl_ms)), value) in keys.into_iter().zip(kinds).zip(values) {
+        if ttl_ms == -1 || ttl_ms > SHORT_TTL_MS_MAX {
+            let hash = hash_value(&kind, value);
+            content.insert(format!("{database} {key}"), (kind, ttl_ms > 0, hash));
         }
     }
     Ok(())
 }
 
-fn hash(kind: &str, value: Value) -> u64 {
+fn hash_value(kind: &str, value: Value) -> u64 {
     let mut parts: Vec<String> = match value {
         Value::Array(elements) if kind == "hash" => elements.chunks(2).map(|pair| format!("{pair:?}")).collect(),
         Value::Array(elements) => elements.iter().map(|element| format!("{element:?}")).collect(),
@@ -302,7 +308,7 @@ fn hash(kind: &str, value: Value) -> u64 {
     hasher.finish()
 }
 
-/// Fails unless both sides have the same data. Returns the number of keys.
+/// Fails unless source and target have the same data. Returns the number of keys.
 pub fn compare(source: &mut Connection, target: &mut Connection) -> anyhow::Result<usize> {
     let (expected, found) = (content(source)?, content(target)?);
     let keys: BTreeSet<_> = expected.keys().chain(found.keys()).collect();

@@ -1,4 +1,7 @@
 //! What an application behind its sidecar sees when nodes stop, crash or hang, or the whole store is down.
+//!
+//! `ring_and_sidecar` starts three node processes and a sidecar. It also returns the temporary directory of their ACL file, which must
+//! outlive them. The nodes run under a supervisor process, which restarts a node when it exits.
 
 use super::{Sidecar, WAIT_TIMEOUT, eventually, node_and_client_id, ring_and_sidecar};
 use annulus_tests::ring::{Ring, signal};
@@ -10,10 +13,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-/// A request waits for an unavailable store, and gets an error after a timeout.
+/// A request waits 5 seconds for an unavailable store, and then gets an error.
 #[test]
 fn request_gets_a_descriptive_error_when_the_store_is_down() -> anyhow::Result<()> {
-    let (_users, mut ring, sidecar) = ring_and_sidecar()?;
+    let (_acl_directory, mut ring, sidecar) = ring_and_sidecar()?;
     ring.stop()?;
     let mut connection = sidecar.connect_raw()?;
     let sent_at = Instant::now();
@@ -30,14 +33,15 @@ fn request_gets_a_descriptive_error_when_the_store_is_down() -> anyhow::Result<(
     sidecar.wait_for_metric("annulus_sidecar_connections_failed_total 1")
 }
 
-/// While the nodes reject connections, one connection attempt at a time is made for all clients, with backoff.
+/// While the nodes reject connections, the sidecar makes one connection attempt at a time on behalf of all clients, with backoff.
 #[test]
 fn waiting_clients_share_connection_attempts_during_an_outage() -> anyhow::Result<()> {
     const CLIENTS: usize = 20;
-    let (_users, mut ring, sidecar) = ring_and_sidecar()?;
+    let (_acl_directory, mut ring, sidecar) = ring_and_sidecar()?;
     let addresses: Vec<String> = (0..3).map(|node| ring.address(node)).collect();
     ring.stop()?;
     let attempts = Arc::new(AtomicUsize::new(0));
+    // Listen in place of the stopped nodes, count each connection, and close it.
     for address in addresses {
         let (listener, attempts) = (TcpListener::bind(address)?, attempts.clone());
         std::thread::spawn(move || {
@@ -61,8 +65,8 @@ fn waiting_clients_share_connection_attempts_during_an_outage() -> anyhow::Resul
     Ok(())
 }
 
-/// Opens connections that together reach all nodes, and returns each with the number of its node.
-fn connections_to_all(sidecar: &Sidecar) -> anyhow::Result<Vec<(u16, redis::Connection)>> {
+/// Opens enough connections through the sidecar to reach every node. Returns each connection with the number of its node.
+fn connections_to_all_nodes(sidecar: &Sidecar) -> anyhow::Result<Vec<(u16, redis::Connection)>> {
     let connect = |_| {
         let mut connection = sidecar.connect()?;
         connection.set_read_timeout(Some(WAIT_TIMEOUT))?;
@@ -83,16 +87,16 @@ fn check_echo((node, connection): &mut (u16, redis::Connection)) -> anyhow::Resu
 
 #[test]
 fn idle_clients_do_not_notice_a_node_crash() -> anyhow::Result<()> {
-    let (_users, ring, sidecar) = ring_and_sidecar()?;
-    let mut connections = connections_to_all(&sidecar)?;
+    let (_acl_directory, ring, sidecar) = ring_and_sidecar()?;
+    let mut connections = connections_to_all_nodes(&sidecar)?;
     signal(ring.pid_of(1)?, Signal::SIGKILL)?;
     connections.iter_mut().try_for_each(check_echo)
 }
 
 #[test]
 fn sidecar_fails_over_from_an_unresponsive_node() -> anyhow::Result<()> {
-    let (_users, ring, sidecar) = ring_and_sidecar()?;
-    let mut connections = connections_to_all(&sidecar)?;
+    let (_acl_directory, ring, sidecar) = ring_and_sidecar()?;
+    let mut connections = connections_to_all_nodes(&sidecar)?;
     let paused = ring.pid_of(1)?;
     signal(paused, Signal::SIGSTOP)?;
     let result = connections.iter_mut().try_for_each(check_echo);
@@ -100,11 +104,11 @@ fn sidecar_fails_over_from_an_unresponsive_node() -> anyhow::Result<()> {
     result
 }
 
-/// The stopping node has read all the requests, and has replied to none.
+/// A node is restarted after it has read a whole pipeline, but has answered none of it because the first command, `BLPOP`, blocks.
 #[test]
 fn pipeline_behind_a_blocking_command_continues_on_another_node() -> anyhow::Result<()> {
     const REQUESTS: usize = 10_000;
-    let (_users, ring, sidecar) = ring_and_sidecar()?;
+    let (_acl_directory, ring, sidecar) = ring_and_sidecar()?;
     let mut connection = sidecar.connect()?;
     let node = node_and_client_id(&mut connection)?.0;
     let mut pipeline = redis::pipe();
@@ -114,6 +118,7 @@ fn pipeline_behind_a_blocking_command_continues_on_another_node() -> anyhow::Res
     }
     let request = std::thread::spawn(move || pipeline.query::<Vec<redis::Value>>(&mut connection));
     restart(&ring, usize::from(node))?;
+    // Retry until the push succeeds. The string is the error message for a timeout.
     eventually("nothing can be pushed", || {
         redis::cmd("RPUSH").arg("queue").arg("job").exec(&mut sidecar.connect()?)
     })?;
@@ -125,18 +130,20 @@ fn pipeline_behind_a_blocking_command_continues_on_another_node() -> anyhow::Res
 }
 
 /// Number of concurrent clients that increment counters, each on its own connection.
-const COUNTERS: usize = 8;
+const COUNTING_CLIENTS: usize = 8;
 
 /// Each client increments a counter over one connection, which it never reopens. When a node stops, the sidecar fails over and
-/// sends the unanswered requests to another node exactly once. A node that had forwarded a request to the stopping node may
-/// report an unknown outcome (5 of 577 times in one run).
+/// sends the unanswered requests to another node exactly once.
+///
+/// A few requests may still have an unknown outcome, because a healthy node had forwarded them to the stopping node.
 #[test]
 fn connections_outlive_a_rolling_restart_without_duplicate_requests() -> anyhow::Result<()> {
-    let (_users, ring, sidecar) = ring_and_sidecar()?;
+    let (_acl_directory, ring, sidecar) = ring_and_sidecar()?;
     let stop = AtomicBool::new(false);
-    let count = |client: usize| -> anyhow::Result<(i64, usize)> {
+    let run_client = |client: usize| -> anyhow::Result<(i64, usize)> {
         let mut connection = sidecar.connect()?;
         let key = format!("counter-{client}");
+        // `unknown` counts the `INCR`s with an unknown outcome since the last success. Each may or may not have been applied.
         let (mut last, mut unknown, mut unknown_total) = (0, 0, 0);
         while !stop.load(Relaxed) {
             match redis::cmd("INCR").arg(&key).query::<i64>(&mut connection) {
@@ -154,7 +161,8 @@ fn connections_outlive_a_rolling_restart_without_duplicate_requests() -> anyhow:
         Ok((last, unknown_total))
     };
     std::thread::scope(|scope| {
-        let clients: Vec<_> = (0..COUNTERS).map(|client| scope.spawn(move || count(client))).collect();
+        let clients: Vec<_> =
+            (0..COUNTING_CLIENTS).map(|client| scope.spawn(move || run_client(client))).collect();
         let restarted = (0..3).try_for_each(|node| restart(&ring, node));
         stop.store(true, Relaxed);
         for client in clients {
@@ -165,16 +173,16 @@ fn connections_outlive_a_rolling_restart_without_duplicate_requests() -> anyhow:
     })
 }
 
-/// Stops a node gracefully, and waits until the supervisor has restarted it and it is serving.
+/// Stops a node gracefully, and waits until the supervisor has restarted it, the node responds, and the ring is stable.
 fn restart(ring: &Ring, node: usize) -> anyhow::Result<()> {
     std::thread::sleep(Duration::from_secs(1));
-    let before = ring.pid_of(node)?;
-    signal(before, Signal::SIGTERM)?;
+    let old_pid = ring.pid_of(node)?;
+    signal(old_pid, Signal::SIGTERM)?;
     let started = Instant::now();
     loop {
         let status = ring.status()?;
         let state = &status["nodes"][node];
-        if state["pid"] != before && state["answers"] == true && status["settled"] == true {
+        if state["pid"] != old_pid && state["answers"] == true && status["settled"] == true {
             return Ok(());
         }
         ensure!(started.elapsed() < WAIT_TIMEOUT, "node {node} does not come back: {status}");

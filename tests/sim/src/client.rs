@@ -1,4 +1,8 @@
-//! Clients that draw their requests from the seed, and record the replies in the history.
+//! The clients of the simulation. They send random requests, determined by the run's seed, and record the replies in the history.
+//!
+//! They use both RESP and the Dynamo-style gRPC API. A gRPC read returns all concurrent values (*siblings*) and a version vector (the
+//! *context*). A put replaces the siblings that its context covers, whereas an overwrite replaces all that the coordinator has. Each
+//! written value contains the ID of its operation, so a read is recorded as the IDs of the writes that it saw.
 
 use crate::check;
 use crate::history::{Kind, Op, OpId, Outcome};
@@ -24,9 +28,16 @@ use std::time::Duration;
 use tonic::transport::Channel;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// A quorum size of zero selects the cluster's default.
+const DEFAULT_QUORUM: u32 = 0;
+/// The number of the first client's random number stream. The streams of the other clients follow it.
+const FIRST_RNG_STREAM: u64 = 100;
+/// Maximum length, exclusive, of the padding that varies the size of values.
+const PADDING_BYTES_LIMIT: usize = 64;
 
 /// One client, with its connections.
 pub struct Client {
+    /// The state of the whole simulation.
     shared: Arc<Shared>,
     connector: Connector,
     rng: StdRng,
@@ -42,6 +53,7 @@ struct Request {
     kind: Kind,
     key: Bytes,
     sent_context: Option<Context>,
+    /// Whether fallbacks are excluded from the quorum.
     strict: bool,
     over_resp: bool,
 }
@@ -52,15 +64,16 @@ impl Client {
     pub fn new(shared: &Arc<Shared>, number: u64) -> Self {
         Self {
             resp: Connections::new(shared),
+            // `CLIENTS` is the simulated host on which all clients run.
             connector: sockets::connector(shared, CLIENTS),
-            rng: rng_stream(shared.scenario.seed, 100 + number),
+            rng: rng_stream(shared.scenario.seed, FIRST_RNG_STREAM + number),
             shared: shared.clone(),
             grpc: BTreeMap::new(),
             last_context: BTreeMap::new(),
         }
     }
 
-    /// Sends requests until the chaos phase ends.
+    /// Sends requests until the chaos phase, in which faults are injected, ends.
     pub async fn run(mut self) {
         while self.shared.phase() == Phase::Chaos {
             let request = self.choose_request();
@@ -70,7 +83,7 @@ impl Client {
         }
     }
 
-    /// Reads a key from all its replicas, with a limited number of retries.
+    /// Reads a key from all its replicas, through a random one of `nodes`. Returns the ID of the read, or `None` if 20 attempts fail.
     pub async fn read_from_all_replicas(&mut self, key: &Bytes, nodes: &[usize]) -> Option<OpId> {
         for _ in 0..20 {
             let node = *pick(&mut self.rng, nodes);
@@ -82,9 +95,9 @@ impl Client {
                 strict: true,
                 over_resp: false,
             };
-            let replicas = u32::from(self.shared.desired.lock().quorums.n);
+            let quorum_size = u32::from(self.shared.desired.lock().quorums.n);
             let id = self.record_start(&request);
-            let outcome = self.send_grpc(id, &request, replicas).await;
+            let outcome = self.send_grpc(id, &request, quorum_size).await;
             self.record_end(id, outcome);
             if matches!(self.shared.history.lock()[id.0 as usize].outcome, Outcome::Read { .. }) {
                 return Some(id);
@@ -104,7 +117,7 @@ impl Client {
     ) -> Outcome {
         let request = Request { node, kind, key: key.clone(), sent_context, strict: true, over_resp: false };
         let id = self.record_start(&request);
-        let outcome = self.send_grpc(id, &request, 0).await;
+        let outcome = self.send_grpc(id, &request, DEFAULT_QUORUM).await;
         self.record_end(id, outcome.clone());
         outcome
     }
@@ -116,10 +129,12 @@ impl Client {
         let response =
             tokio::time::timeout(self.shared.scenario.client_timeout, client.put(put)).await.ok()?.ok()?;
         let response = response.into_inner();
+        // The key is new, so its version vector has one entry. That entry's writer (actor) contains the low 64 bits of the ID
+        // (incarnation) of the coordinator's volume.
         let (actor, _) = Context::decode(&response.context).ok()?.iter().last()?;
         let pods = self.shared.pods.lock();
-        let is_actor = |volume: &Volume| volume.incarnation.as_u64_pair().1 == actor.incarnation;
-        let coordinator = pods.iter().position(|pod| pod.volume.as_ref().is_some_and(is_actor))?;
+        let is_coordinators_volume = |volume: &Volume| volume.incarnation.as_u64_pair().1 == actor.incarnation;
+        let coordinator = pods.iter().position(|pod| pod.volume.as_ref().is_some_and(is_coordinators_volume))?;
         Some((coordinator, response.timestamp))
     }
 
@@ -139,7 +154,7 @@ impl Client {
             _ => (Kind::Delete, None),
         };
         if kind == Kind::Get && self.shared.scenario.ring_aware_clients && number.is_multiple_of(2) {
-            // The first replica can serve the read locally, while other nodes coordinate writes.
+            // Exercise read leases: the first replica can serve this read locally, while writes still go to random nodes.
             node = self.shared.first_replica(&key).unwrap_or(node);
         }
         let over_resp = sent_context.is_none() && self.rng.random_bool(0.3);
@@ -151,7 +166,7 @@ impl Client {
         let id = self.record_start(&request);
         let outcome = match request.over_resp {
             true => self.send_resp(id, &request).await,
-            false => self.send_grpc(id, &request, 0).await,
+            false => self.send_grpc(id, &request, DEFAULT_QUORUM).await,
         };
         if let Outcome::Read { context: Some(context), .. } = &outcome {
             self.last_context.insert(request.key.clone(), context.clone());
@@ -185,18 +200,19 @@ impl Client {
             op.outcome = outcome;
             op.clone()
         };
+        // In the trace, the letter `o` marks the outcome of an operation.
         self.shared.trace.record_event(b'o', u64::from(id.0), format!("{:?}", op.outcome).as_bytes());
         check::reply(&self.shared, &op);
     }
 
-    async fn send_grpc(&mut self, id: OpId, request: &Request, replicas: u32) -> Outcome {
+    async fn send_grpc(&mut self, id: OpId, request: &Request, quorum_size: u32) -> Outcome {
         let Some(mut client) = self.grpc_client(request.node).await else {
             return Outcome::Failed(String::from("no connection"));
         };
-        let quorum = Some(Quorum { replicas, strict: request.strict });
+        let quorum = Some(Quorum { replicas: quorum_size, strict: request.strict });
         let key = request.key.clone();
         let context = request.sent_context.as_ref().map(Context::encode).unwrap_or_default();
-        let padding = self.rng.random_range(0..64);
+        let padding = self.rng.random_range(0..PADDING_BYTES_LIMIT);
         let response = tokio::time::timeout(self.shared.scenario.client_timeout, async {
             match request.kind {
                 Kind::Get => client.get(GetRequest { key, quorum }).await.map(|response| {
@@ -218,6 +234,7 @@ impl Client {
         match response.await {
             Ok(Ok(outcome)) => outcome,
             Ok(Err(status)) => {
+                // Keep the connection only if the node itself replied `Unavailable`. Any other error may mean a broken connection.
                 if status.code() != tonic::Code::Unavailable || status.message().contains("transport") {
                     self.grpc.remove(&request.node);
                 }
@@ -242,7 +259,7 @@ impl Client {
     }
 
     async fn send_resp(&mut self, id: OpId, request: &Request) -> Outcome {
-        let value = payload(id, self.rng.random_range(0..64));
+        let value = payload(id, self.rng.random_range(0..PADDING_BYTES_LIMIT));
         let arguments: &[&[u8]] = match request.kind {
             Kind::Get => &[b"GET", &request.key],
             Kind::Put | Kind::Overwrite => &[b"SET", &request.key, &value],

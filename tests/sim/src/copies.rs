@@ -1,5 +1,8 @@
 //! Tracks the copies of each key on all disks, so that when a disk drops data, the checker can immediately verify that another
 //! disk has it. Also tracks what each disk has ever stored, to verify that hints were delivered.
+//!
+//! An *object* is a key's stored state, and its `Context` is its version vector. An *event*, or `Dot`, is one write: the ID of the
+//! writer (the *actor*) and a counter. A disk's number is the low 64 bits of its node's ID, the *incarnation*.
 
 use crate::freshness::is_in_flushed_database;
 use crate::oracle::{CollectedEvents, is_collected};
@@ -22,7 +25,7 @@ pub struct CopyTracker {
     pub was_disk_destroyed: bool,
     /// Violations: data that was dropped although no other disk has it.
     pub dropped: Vec<String>,
-    /// All rings of the run.
+    /// Every version of the ring in this simulation run.
     pub rings: Vec<RingView>,
     /// Violations: hints that were removed before their targets had the data.
     pub undelivered: Vec<String>,
@@ -30,14 +33,17 @@ pub struct CopyTracker {
     highest_counters: BTreeMap<(u64, Bytes), BTreeMap<Actor, u64>>,
 }
 
-/// Whether a key was written and then fully deleted, as opposed to expiring at some time.
+/// Whether a key was written and then deleted. False for a key that expires instead.
 pub fn is_deleted(object: &Object) -> bool {
+    // `dead_from_ms` is the time from which the key is unreadable: 0 for a tombstone, and the expiry time for a value that expires.
     !object.is_empty() && object.dead_from_ms() == Some(0)
 }
 
 struct StoredCopy {
-    seen: Context,
-    /// Whether the data must be retained on some disk. False for tombstones, and for keys in the database that clients flush.
+    /// The events that the copy includes.
+    events: Context,
+    /// Whether the data must be retained on some disk. False for tombstones, and for keys in the one database on which the
+    /// simulated clients run `FLUSHDB`.
     must_survive: bool,
 }
 
@@ -59,14 +65,14 @@ impl CopyTracker {
 
     fn put(&mut self, location: Location, key: &Bytes, object: &Object) {
         let copy = StoredCopy {
-            seen: object.context(),
+            events: object.context(),
             must_survive: !is_in_flushed_database(key) && !is_deleted(object),
         };
         self.by_key.entry(key.clone()).or_default().insert(location, copy);
     }
 
-    /// Records that a disk has removed a hint. Unless the hint is for a tombstone, its data must have reached its target, or all
-    /// replicas of the key in some ring.
+    /// Records that a disk has removed a hint. If the hint's data `must_survive`, it must have reached either the node that the hint
+    /// was for (its *target*), or all of the key's replicas in some version of the ring.
     pub fn record_hint_removal(&mut self, disk: u64, hint_key: &Bytes, key: &Bytes) {
         let Some(locations) = self.by_key.get_mut(key) else { return };
         let Some(removed) = locations.remove(&(disk, Some(hint_key.clone()))) else { return };
@@ -75,10 +81,11 @@ impl CopyTracker {
         }
         let has_received = |incarnation: Uuid| {
             let highest_counters = self.highest_counters.get(&(incarnation.as_u64_pair().1, key.clone()));
-            removed.seen.iter().all(|(actor, counter)| {
+            removed.events.iter().all(|(actor, counter)| {
                 highest_counters.and_then(|counters| counters.get(&actor)) >= Some(&counter)
             })
         };
+        // A hint's key consists of the target's 16-byte incarnation, the key's position on the ring (its token), and the key.
         let target = hint_key.get(..16).and_then(|id| Uuid::from_slice(id).ok());
         let token = split_storage_key(&hint_key.slice(16.min(hint_key.len())..)).map(|(token, _)| token);
         let (Some(target), Some(token)) = (target, token) else { return };
@@ -94,19 +101,21 @@ impl CopyTracker {
         }
     }
 
-    /// Records that a disk has dropped its object for a key. Unless it is a tombstone, all its events must be on other disks.
+    /// Records that a disk has dropped its object for a key. If the object `must_survive`, each of its events must be in another
+    /// copy, unless garbage collection has removed that event (`collected`).
     pub fn record_object_removal(&mut self, disk: u64, key: &Bytes, collected: &CollectedEvents) {
         let Some(locations) = self.by_key.get_mut(key) else { return };
         let Some(removed) = locations.remove(&(disk, None)) else { return };
         if !removed.must_survive || self.was_disk_destroyed {
             return;
         }
-        let is_on_another_disk = |actor, counter| {
-            locations.values().any(|copy| copy.seen.get(actor) >= counter)
-                || is_collected(collected, key, Dot { actor, counter }, Duration::MAX)
+        let at_any_time = Duration::MAX;
+        let is_accounted_for = |actor, counter| {
+            locations.values().any(|copy| copy.events.get(actor) >= counter)
+                || is_collected(collected, key, Dot { actor, counter }, at_any_time)
         };
         if let Some((actor, counter)) =
-            removed.seen.iter().find(|&(actor, counter)| !is_on_another_disk(actor, counter))
+            removed.events.iter().find(|&(actor, counter)| !is_accounted_for(actor, counter))
         {
             let key = String::from_utf8_lossy(key);
             self.dropped
@@ -114,8 +123,8 @@ impl CopyTracker {
         }
     }
 
-    /// Records that a disk was removed because its node reported that this was safe. As for dropped objects, all its events must
-    /// be on other disks.
+    /// Records that a disk was removed after its node reported that the removal was safe. Each object on the disk is checked
+    /// as in `record_object_removal`.
     pub fn record_disk_retirement(&mut self, disk: u64, collected: &CollectedEvents) {
         let keys: Vec<Bytes> = self.by_key.keys().cloned().collect();
         for key in keys {

@@ -1,8 +1,8 @@
 //! A simulated disk and storage engine that loses unsynced data on power loss.
 //!
-//! Commits are appended to a log segment and then synced, like a journal on a file system. When a segment is full, a new file is
-//! created, which is durable only after its directory is synced too. A process crash preserves all written data. A power loss
-//! discards the unsynced commits, except for a prefix of them.
+//! Commits are appended to a log segment and then synced, like a journal on a file system. When a segment is full, a new segment file
+//! is created, which is durable only after its directory is synced too. A process crash preserves all written data. A power loss
+//! discards the unsynced commits, although the oldest few may survive.
 
 use annulus_node::storage::{Change, DiskSpace, Engine, EngineError, Keyspace, MemoryKeyspaces, Page, ScanRange};
 use bytes::Bytes;
@@ -22,7 +22,7 @@ pub struct Disk {
     state: Mutex<State>,
     on_commit: OnCommit,
     read_time_max: Duration,
-    /// Counts reads, and thereby determines the duration of the next one.
+    /// The number of reads so far. A hash of this number determines the duration of the next read.
     reads: AtomicU64,
 }
 
@@ -33,11 +33,12 @@ struct State {
     synced: MemoryKeyspaces,
     /// Commits that were written and not synced, oldest first.
     unsynced: Vec<Vec<Change>>,
+    /// Number of commits in the current segment.
     segment_commits: usize,
     /// Whether the directory entry of the current segment is durable.
-    is_segment_linked: bool,
+    is_segment_entry_durable: bool,
     space: DiskSpace,
-    failures_left: u32,
+    commit_failures_left: u32,
     /// Whether failing commits are written despite the error.
     failed_commits_are_written: bool,
     sync_policy: SyncPolicy,
@@ -68,34 +69,34 @@ impl Disk {
             synced: MemoryKeyspaces::default(),
             unsynced: Vec::new(),
             segment_commits: 0,
-            is_segment_linked: true,
+            is_segment_entry_durable: true,
             space,
-            failures_left: 0,
+            commit_failures_left: 0,
             failed_commits_are_written: false,
             sync_policy,
         };
         Arc::new(Self { state: Mutex::new(state), on_commit, read_time_max, reads: AtomicU64::new(0) })
     }
 
-    /// Simulates a power loss, which at most the first `surviving_commits` unsynced commits survive.
+    /// Simulates a power loss. Of the unsynced commits, at most the oldest `surviving_commits` survive.
     pub fn lose_power(&self, surviving_commits: usize) {
         let mut state = self.state.lock();
         let surviving_commits =
-            if state.is_segment_linked { surviving_commits.min(state.unsynced.len()) } else { 0 };
+            if state.is_segment_entry_durable { surviving_commits.min(state.unsynced.len()) } else { 0 };
         let surviving: Vec<Vec<Change>> = state.unsynced.drain(..).take(surviving_commits).collect();
         for changes in &surviving {
             state.synced.apply(changes);
         }
         state.written = state.synced.clone();
-        state.is_segment_linked = true;
+        state.is_segment_entry_durable = true;
         state.segment_commits = 0;
     }
 
-    /// Makes the next `commits` commits fail. `written` decides whether they are written despite the error.
-    pub fn fail_commits(&self, commits: u32, written: bool) {
+    /// Makes the next `commits` commits fail. `are_written` decides whether they are written despite the error.
+    pub fn fail_commits(&self, commits: u32, are_written: bool) {
         let mut state = self.state.lock();
-        state.failures_left = commits;
-        state.failed_commits_are_written = written;
+        state.commit_failures_left = commits;
+        state.failed_commits_are_written = are_written;
     }
 
     /// Sets the free space that the disk reports.
@@ -128,12 +129,12 @@ impl State {
     fn append(&mut self, changes: &[Change]) {
         if self.segment_commits == SEGMENT_COMMITS {
             self.segment_commits = 0;
-            self.is_segment_linked = self.sync_policy.syncs_directory;
+            self.is_segment_entry_durable = self.sync_policy.syncs_directory;
         }
         self.segment_commits += 1;
         self.written.apply(changes);
         self.unsynced.push(changes.to_vec());
-        if self.sync_policy.syncs && self.is_segment_linked {
+        if self.sync_policy.syncs && self.is_segment_entry_durable {
             for changes in std::mem::take(&mut self.unsynced) {
                 self.synced.apply(&changes);
             }
@@ -143,7 +144,8 @@ impl State {
 
 impl Engine for Disk {
     fn simulated_read_time(&self) -> Option<Duration> {
-        // A quarter of the reads take no time, so that requests with and without prefetching overtake each other.
+        // A read takes 0, 1, 2 or 3 thirds of `read_time_max`, pseudo-randomly. The node prefetches a key only if reads take time, so
+        // the zero case lets requests without a prefetch overtake requests with one.
         let thirds = self.reads.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 62;
         Some(self.read_time_max * thirds as u32 / 3)
     }
@@ -154,9 +156,9 @@ impl Engine for Disk {
 
     fn commit(&self, changes: &[Change]) -> Result<(), EngineError> {
         let mut state = self.state.lock();
-        let fails = state.failures_left > 0;
+        let fails = state.commit_failures_left > 0;
         if fails {
-            state.failures_left -= 1;
+            state.commit_failures_left -= 1;
         }
         if !fails || state.failed_commits_are_written {
             state.append(changes);
@@ -207,9 +209,10 @@ mod tests {
     fn power_loss_discards_only_unsynced_commits() {
         assert_eq!(keys_after_power_loss(SyncPolicy::default(), 100, 0), 100);
         assert_eq!(keys_after_power_loss(SyncPolicy { syncs: false, ..SyncPolicy::default() }, 10, 3), 3);
+        // Only the first segment survives, because the directory entry of the second was never synced.
         assert_eq!(
             keys_after_power_loss(SyncPolicy { syncs_directory: false, ..SyncPolicy::default() }, 100, 50),
-            64
+            SEGMENT_COMMITS
         );
     }
 

@@ -1,21 +1,29 @@
-//! The deliberate bugs that can be enabled, and the guarantee that each violates.
+//! The deliberate bugs that test the simulation's checkers, and the guarantee that each bug violates.
+//!
+//! A bug's name says what the code does wrong when the bug is enabled. Search the sources for the name to find that code.
+//!
+//! Terms in the names: a *list* is a partition's preference list, and a *pending* list is its second list during a move. *Leftovers*
+//! are data of partitions that have moved away. A *dot* identifies a write in a version vector, and an *actor* is the writer. A
+//! *batch* is the group of transactions in one Paxos proposal. An *intent* is a prepared write in a two-phase commit. A *transfer*
+//! moves a value between hash slots below data level 5.
 
 use crate::scripted::ScriptedScenario;
 
 /// A deliberate bug.
 #[derive(Clone, Copy, Debug)]
 pub struct Bug {
-    /// Its name in the code.
+    /// The name that enables it.
     pub name: &'static str,
     /// The guarantee that it violates.
     pub guarantee: &'static str,
-    /// The scripted scenario that finds it, if random faults are unlikely to.
+    /// A fixed sequence of requests and faults that triggers the bug. `None` if random faults are likely to trigger it.
     pub scripted: Option<ScriptedScenario>,
 }
 
 impl Bug {
     /// Returns the seeds whose runs check the violated guarantee, in ascending order.
     pub fn seeds(self) -> impl Iterator<Item = u64> {
+        // `seed % 16` selects the workload, faults and checks of a run (see `Scenario::apply_focus`). `(1, &[0])` matches every seed.
         let (modulus, remainders): (u64, &[u64]) = match self.guarantee {
             _ if self.scripted.is_some() => (1, &[0]),
             NOT_UNDONE => (16, &[3, 4, 5, 7, 11, 12, 15]),

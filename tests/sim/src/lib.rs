@@ -1,7 +1,7 @@
-//! Deterministic simulation of whole Annulus rings.
+//! Deterministic simulation of whole Annulus clusters.
 //!
 //! A seed determines everything: the cluster, the clients' requests, network delays and losses, crashes, power losses, clocks and
-//! ring changes. The nodes run the production code in one thread, on simulated sockets and disks. The same seed reproduces a run
+//! scaling. The nodes run the production code in one thread, on simulated sockets and disks. The same seed reproduces a run
 //! bit for bit. See this crate's `README.md`.
 
 pub mod anti_entropy;

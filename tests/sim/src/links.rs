@@ -1,12 +1,13 @@
-//! The links between hosts, and the faults on each. Lifting one fault leaves the others in place.
+//! The network links between simulated hosts, and the faults on each link. A link can have several faults, which are removed
+//! independently.
 
 use crate::scenario::NODES_MAX;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Host number of the operator. A node's host number is its ordinal.
+/// Host number of the operator. The Annulus nodes have the numbers below it.
 pub const OPERATOR: usize = NODES_MAX;
-/// Host number of the clients.
+/// Host number that all clients share.
 pub const CLIENTS: usize = NODES_MAX + 1;
 /// Number of hosts.
 pub const HOSTS: usize = NODES_MAX + 2;
@@ -17,13 +18,13 @@ pub type FaultId = u32;
 /// What a fault does to the packets on a link.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Effect {
-    /// Drops all of them.
+    /// Drops all packets.
     Cut,
-    /// Delivers them when the fault is lifted.
+    /// Holds packets until the fault is removed.
     Hold,
-    /// Drops each with this probability.
+    /// Drops each packet with this probability.
     Loss(f64),
-    /// Delivers each after this time.
+    /// Delivers each packet after this time.
     Delay(Duration),
 }
 
@@ -47,7 +48,7 @@ impl Links {
         self.add_one_way(fault, effect, right, left);
     }
 
-    /// Lifts a fault from all links.
+    /// Removes a fault from all links.
     pub fn remove_fault(&mut self, fault: FaultId) {
         self.0.values_mut().for_each(|faults| faults.retain(|(id, _)| *id != fault));
     }
@@ -58,7 +59,7 @@ impl Links {
     }
 }
 
-/// The hosts whose numbers are below `end`: all nodes for [`OPERATOR`], and all hosts for [`HOSTS`].
+/// Returns the host numbers below `end`. Pass [`OPERATOR`] to get all nodes, or [`HOSTS`] to get all hosts.
 #[must_use]
 pub fn hosts_below(end: usize) -> Vec<usize> {
     (0..end).collect()

@@ -1,4 +1,9 @@
-//! The nemesis injects faults drawn from the seed, and ends each after a while.
+//! The simulation's *nemesis*: injects random faults, which the run's seed determines, and ends each after a while. It also starts
+//! and stops processes, as Kubernetes would.
+//!
+//! Hosts are numbered: first the nodes, then the operator (`OPERATOR`), then the clients. `hosts_below(OPERATOR)` is therefore all
+//! nodes, `hosts_below(OPERATOR + 1)` adds the operator, and `hosts_below(HOSTS)` is all hosts. On a link, `Effect::Cut` drops
+//! packets, and `Effect::Hold` delays them until the fault ends.
 
 use crate::host;
 use crate::links::{Effect, FaultId, HOSTS, OPERATOR, hosts_below};
@@ -20,50 +25,50 @@ use std::time::Duration;
 const VOLUMES_LOST_MAX: u32 = 1;
 /// Interval between checks for processes that have exited.
 const POD_CHECK_INTERVAL: Duration = Duration::from_millis(300);
+/// Selects the nemesis's own stream of random numbers among those that derive from the seed.
+const RNG_STREAM: u64 = 3;
 const HOUR_MS: i64 = 3_600_000;
 /// Possible offsets of a wall clock from the true time.
 const SKEWS_MS: [i64; 9] = [-HOUR_MS, -2000, -50, 0, 50, 2000, 30_000, HOUR_MS, 30 * 24 * HOUR_MS];
 
 /// Injects faults.
 pub struct Nemesis {
+    /// The scenario, and the state that all parts of the simulation share.
     shared: Arc<Shared>,
     rng: StdRng,
     /// The processes of all hosts.
     pub scheduler: Scheduler,
-    next_fault: Duration,
-    next_pod_check: Duration,
+    next_fault_at: Duration,
+    next_pod_check_at: Duration,
     last_id: FaultId,
     /// Active faults, by the time at which they end.
     active_faults: BTreeMap<(Duration, FaultId), Recovery>,
     /// Hosts that are deliberately down.
     down: BTreeSet<usize>,
-    /// The hosts in `down` that a scripted scenario has crashed.
+    /// The hosts in `down` that a scripted scenario has crashed. Such a scenario has fixed steps instead of random faults.
     crashed: BTreeSet<usize>,
     /// The node that the next fault is aimed at.
     target: Option<usize>,
     /// Hosts that are paused.
     paused: BTreeSet<usize>,
-    /// When the last fault ended.
-    last_end: Duration,
-    healed: bool,
+    last_fault_ended_at: Duration,
+    /// Whether all faults have been ended for the final checks.
+    has_healed: bool,
     /// Number of faults injected, by kind.
     pub counts: BTreeMap<Fault, u32>,
 }
 
 /// How to end a fault.
 enum Recovery {
-    /// Lift it from the links.
+    /// Remove the fault from the network links.
     Links,
-    /// Lift it from the links and start the host.
+    /// Remove the fault from the network links, and start this host.
     Start(usize),
     /// Resume a paused node.
     Resume(usize),
-    /// Toggle a flapping link, `left` more times.
-    Flap {
-        a: usize,
-        b: usize,
-        left: u32,
-    },
+    /// Toggle the link between nodes `a` and `b`, `toggles_left` more times.
+    Flap { a: usize, b: usize, toggles_left: u32 },
+    /// Free the disk space of this node.
     DiskFull(usize),
 }
 
@@ -72,19 +77,19 @@ impl Nemesis {
     #[must_use]
     pub fn new(shared: &Arc<Shared>, scheduler: Scheduler) -> Self {
         Self {
-            rng: rng_stream(shared.scenario.seed, 3),
+            rng: rng_stream(shared.scenario.seed, RNG_STREAM),
             shared: shared.clone(),
             scheduler,
             crashed: BTreeSet::new(),
             target: None,
             paused: BTreeSet::new(),
-            last_end: Duration::ZERO,
-            next_fault: Duration::ZERO,
-            next_pod_check: Duration::ZERO,
+            last_fault_ended_at: Duration::ZERO,
+            next_fault_at: Duration::ZERO,
+            next_pod_check_at: Duration::ZERO,
             last_id: 0,
             active_faults: BTreeMap::new(),
             down: BTreeSet::new(),
-            healed: false,
+            has_healed: false,
             counts: BTreeMap::new(),
         }
     }
@@ -96,35 +101,37 @@ impl Nemesis {
     pub fn step(&mut self) -> std::io::Result<()> {
         let now = trace::now();
         let phase = self.shared.phase();
-        if phase >= Phase::Healing && !self.healed {
+        if phase >= Phase::Healing && !self.has_healed {
             self.heal()?;
         }
         while let Some(first) = self.active_faults.first_entry().filter(|first| first.key().0 <= now) {
             let ((_, id), recovery) = first.remove_entry();
             self.end_fault(id, recovery)?;
         }
-        if now >= self.next_pod_check {
-            self.next_pod_check = now + POD_CHECK_INTERVAL;
+        if now >= self.next_pod_check_at {
+            self.next_pod_check_at = now + POD_CHECK_INTERVAL;
             self.scale_pods();
             self.start_missing_processes()?;
         }
         self.inject_pending_power_losses();
         self.apply_scripted_crashes()?;
+        // An *intent* is the prepare record of a two-phase commit across hash slots. Some scenarios wait for one before each fault.
         let intent = self.shared.new_intent.lock().take();
-        if phase == Phase::Chaos && now >= self.next_fault {
+        if phase == Phase::Chaos && now >= self.next_fault_at {
             if self.shared.scenario.targets_intents && self.target.is_none() {
                 intent.into_iter().for_each(|intent| self.target_intent(intent));
                 return Ok(());
             }
             let interval = self.shared.scenario.fault_interval.mul_f64(self.rng.random_range(0.2..1.8));
-            self.next_fault = now + interval;
+            self.next_fault_at = now + interval;
             self.start_random_fault();
             self.target = None;
         }
         Ok(())
     }
 
-    /// Aims the next fault at the leader of an intent's slot or home slot, at some moment of the remaining steps of the commit.
+    /// Aims the next fault at the leader of either the slot that stored an intent (`participant`) or the transaction's home slot.
+    /// Schedules the fault for a random moment during the rest of the commit.
     fn target_intent(&mut self, [participant, home]: [u16; 2]) {
         let Some(view) = self.shared.view() else { return };
         let replicas = self.shared.replicas_of(&view, *pick(&mut self.rng, &[participant, home, home]));
@@ -132,15 +139,15 @@ impl Nemesis {
         self.target = replicas.into_iter().flatten().find(|node| up.contains(node) && !self.paused.contains(node));
         let scenario = &self.shared.scenario;
         let commit_time = scenario.commit_time + scenario.latency_max + scenario.tick * 3;
-        self.next_fault = trace::now() + commit_time.mul_f64(self.rng.random());
+        self.next_fault_at = trace::now() + commit_time.mul_f64(self.rng.random());
     }
 
     /// Crashes and starts nodes as a scripted scenario requests.
     fn apply_scripted_crashes(&mut self) -> std::io::Result<()> {
         let crashed = self.shared.crashed.lock().clone();
-        let before = std::mem::replace(&mut self.crashed, crashed.clone());
-        crashed.difference(&before).for_each(|&node| _ = self.stop(node));
-        for &node in before.difference(&crashed) {
+        let previously_crashed = std::mem::replace(&mut self.crashed, crashed.clone());
+        crashed.difference(&previously_crashed).for_each(|&node| _ = self.stop(node));
+        for &node in previously_crashed.difference(&crashed) {
             self.down.remove(&node);
             self.start(node)?;
         }
@@ -164,8 +171,9 @@ impl Nemesis {
         }
     }
 
+    /// Ends all active faults, and cancels the commit failures that are still pending.
     fn heal(&mut self) -> std::io::Result<()> {
-        self.healed = true;
+        self.has_healed = true;
         while let Some(((_, id), recovery)) = self.active_faults.pop_first() {
             let recovery = match recovery {
                 Recovery::Flap { .. } => Recovery::Links,
@@ -205,8 +213,8 @@ impl Nemesis {
         if let Some(recovery) = recovery {
             let duration = match (&recovery, fault) {
                 (Recovery::Flap { .. }, _) => Duration::from_millis(200),
-                // Keep this below the peers' timeout. Otherwise the held packets would arrive on streams that were already
-                // closed.
+                // Keep the duration below the timeout of peer connections. Otherwise the held packets would arrive on connections
+                // that were already closed.
                 (_, Fault::HeldLink) => Duration::from_millis(self.rng.random_range(200..950)),
                 _ => duration,
             };
@@ -214,7 +222,8 @@ impl Nemesis {
         }
     }
 
-    /// Injects a fault, and returns how to end it and a description. Returns `None` if the fault is not possible now.
+    /// Injects a fault. Returns how to end the fault, if it needs ending, and a description for the trace. Returns `None` if the fault
+    /// is not possible now.
     fn inject(&mut self, fault: Fault, id: FaultId) -> Option<(Option<Recovery>, String)> {
         match fault {
             Fault::ScaleOut => return self.scale_out().map(|nodes| (None, format!("to {nodes}"))),
@@ -230,6 +239,7 @@ impl Nemesis {
             return None;
         }
         let up = self.running_nodes();
+        // If the scenario has a `victim`, that is the only node that may have faults.
         if up.is_empty() || self.shared.scenario.victim.is_some_and(|victim| !up.contains(&victim)) {
             return None;
         }
@@ -257,7 +267,7 @@ impl Nemesis {
 
     /// Whether all faults are over, and every node has reached all its peers since.
     fn has_recovered(&self) -> bool {
-        self.active_faults.is_empty() && *self.shared.connected_at.lock() > self.last_end
+        self.active_faults.is_empty() && *self.shared.connected_at.lock() > self.last_fault_ended_at
     }
 
     /// Stops a node in the way that `fault` specifies.
@@ -278,7 +288,7 @@ impl Nemesis {
                 Some(())
             }
             _ => {
-                // The host either refuses connections, or does not respond at all, like the address of a deleted pod.
+                // A crash. Half of the time, the host does not respond at all, like a deleted pod. Otherwise it refuses connections.
                 if self.rng.random_bool(0.5) {
                     self.affect_towards(id, Effect::Hold, &hosts_below(HOSTS), node);
                 }
@@ -310,9 +320,9 @@ impl Nemesis {
                 (None, format!("{name} by {skew} ms"))
             }
             Fault::FailedCommits => {
-                let (commits, written) = (self.rng.random_range(1..4), self.rng.random_bool(0.5));
-                self.shared.volume(node).disk.fail_commits(commits, written);
-                (None, format!("{name}: {commits}, written: {written}"))
+                let (commits, are_written) = (self.rng.random_range(1..4), self.rng.random_bool(0.5));
+                self.shared.volume(node).disk.fail_commits(commits, are_written);
+                (None, format!("{name}: {commits}, written: {are_written}"))
             }
             _ => {
                 self.shared.volume(node).disk.set_free_bytes(0);
@@ -340,7 +350,7 @@ impl Nemesis {
             Fault::HeldLink => self.affect_between(id, Effect::Hold, &[node], &[peer]),
             Fault::Flapping => {
                 self.affect_between(id, Effect::Cut, &[node], &[peer]);
-                return Some(Recovery::Flap { a: node, b: peer, left: self.rng.random_range(3..12) });
+                return Some(Recovery::Flap { a: node, b: peer, toggles_left: self.rng.random_range(3..12) });
             }
             Fault::Loss => {
                 let probability = self.rng.random_range(0.001..0.05);
@@ -373,21 +383,21 @@ impl Nemesis {
             Recovery::Resume(node) => {
                 self.paused.remove(&node);
                 self.scheduler.set_frozen(node, false);
-                // Choose whether the node first handles its expired timers or its queued messages.
+                // Half of the time, hold the node's messages for one more time step, so that it handles its expired timers first.
                 if self.rng.random_bool(0.5) {
                     self.active_faults.insert((trace::now() + self.shared.scenario.tick, id), Recovery::Links);
                     return Ok(());
                 }
             }
-            Recovery::Flap { left: 0, .. } => {}
-            Recovery::Flap { a, b, left } => {
-                if left % 2 == 1 {
+            Recovery::Flap { toggles_left: 0, .. } => {}
+            Recovery::Flap { a, b, toggles_left } => {
+                if toggles_left % 2 == 1 {
                     self.shared.network.lock().remove_fault(id);
                 } else {
                     self.affect_between(id, Effect::Cut, &[a], &[b]);
                 }
                 let next = trace::now() + Duration::from_millis(self.rng.random_range(50..700));
-                self.active_faults.insert((next, id), Recovery::Flap { a, b, left: left - 1 });
+                self.active_faults.insert((next, id), Recovery::Flap { a, b, toggles_left: toggles_left - 1 });
                 return Ok(());
             }
             Recovery::DiskFull(node) => {
@@ -397,7 +407,7 @@ impl Nemesis {
             }
         }
         self.shared.network.lock().remove_fault(id);
-        self.last_end = trace::now();
+        self.last_fault_ended_at = trace::now();
         self.shared.trace.log(|| format!("fault {id} is over"));
         Ok(())
     }
@@ -419,6 +429,7 @@ impl Nemesis {
         (0..NODES_MAX).filter(|node| pods[*node].should_run && !self.down.contains(node)).collect()
     }
 
+    /// Kills a host's process and marks the host as down. Returns `None` if it was already down.
     fn stop(&mut self, host: usize) -> Option<()> {
         if !self.down.insert(host) {
             return None;
@@ -435,6 +446,7 @@ impl Nemesis {
         self.affect_between(id, Effect::Cut, &[node], &hosts_below(HOSTS));
         self.stop(node)?;
         if let Some(volume) = self.shared.pods.lock()[node].volume.take() {
+            // The oracle checks the run. It identifies a disk by the low 64 bits of the volume's UUID, the `incarnation`.
             self.shared.oracle.lock().record_disk_loss(volume.incarnation.as_u64_pair().1);
         }
         self.shared.disks_lost.fetch_add(1, Ordering::Relaxed);
@@ -471,7 +483,7 @@ impl Nemesis {
         Some(desired.quorums.n)
     }
 
-    /// Starts and stops nodes to match the count that the operator has set. Their volumes remain until the operator deletes them.
+    /// Adds and removes pods to match the count that the operator has set. Volumes remain until the operator deletes them.
     fn scale_pods(&mut self) {
         let count = self.shared.processes.lock().count as usize;
         for node in 0..NODES_MAX {
@@ -506,6 +518,7 @@ impl Nemesis {
 
     fn start(&mut self, host: usize) -> std::io::Result<()> {
         let shared = self.shared.clone();
+        // Only nodes have a clock rate, so a host without one is the operator.
         match self.shared.scenario.clock_rates.get(host) {
             Some(&rate) => self.scheduler.start(host, rate, host::run(shared, host).map(Ok)),
             None => self.scheduler.start(host, ClockRate::EXACT, operator::run(shared)),

@@ -1,9 +1,11 @@
-//! The oracle computes the expected state of a key from sets of events, independently of version vectors.
+//! The simulation's oracle: computes the expected state of a key from sets of events, without the production merge logic.
 //!
-//! An event is one write, identified by its key and its dot. The oracle learns the events, and which earlier events each had
-//! seen, from two sources: the contexts that clients sent with their writes, and each object as first committed by the node that
-//! issued the dot. It does not use the production merge logic. A value should be present unless some event had seen it, and
-//! therefore replaced it.
+//! An *event* is one write, identified by its key and its *dot*: a writer ID (`Actor`) and a counter. A *context* is a version
+//! vector, which covers a set of dots. An *object* is a key's stored state: a context and the concurrent values (*siblings*). A
+//! value should be present unless another event has seen it, and has therefore replaced it. The oracle learns what an event had
+//! seen from the context that the client sent, or from the object that the write's coordinator first committed.
+//!
+//! Each disk is identified by its node's *incarnation*, which changes when the disk is replaced.
 
 use crate::copies::{CopyTracker, is_deleted};
 use crate::history::{Kind, Op, OpId};
@@ -20,7 +22,7 @@ pub struct Event {
     pub value: Value,
     /// The client operation that wrote it. Unknown for a tombstone.
     pub op: Option<OpId>,
-    /// The object's context and siblings when the coordinator committed the event.
+    /// The object's context and siblings when the coordinator first committed the event. `None` if it has not committed the event.
     pub first_commit: Option<(Context, Vec<Dot>)>,
 }
 
@@ -31,7 +33,8 @@ pub struct Oracle {
     by_op: BTreeMap<OpId, Vec<Dot>>,
     by_key: BTreeMap<Bytes, Vec<Dot>>,
     /// The latest object for each key on the disk of each incarnation.
-    last: BTreeMap<(u64, Bytes), Object>,
+    latest_objects: BTreeMap<(u64, Bytes), Object>,
+    /// Tracks which disks have each object or hint, to detect the loss of the last copy.
     copies: CopyTracker,
     /// The events whose tombstones or version vector entries were garbage-collected from a disk, and when.
     collected: CollectedEvents,
@@ -56,6 +59,7 @@ impl Oracle {
                     known.value
                 )),
             }
+            // Only the disk of the node that issued the dot shows what the event had seen.
             if dot.actor.incarnation == incarnation
                 && let Some(event) = self.events.get_mut(&event_id)
                 && event.first_commit.is_none()
@@ -65,11 +69,12 @@ impl Oracle {
         }
     }
 
-    /// Records the latest object for a key on the disk of an incarnation.
+    /// Records the latest object for a key on the disk of an incarnation. `at` is the simulated time.
     pub fn record_object(&mut self, incarnation: u64, key: &Bytes, encoded: &Bytes, at: Duration) {
         let Ok(object) = Object::decode(encoded.clone()) else { return };
         self.copies.record_object(incarnation, key, &object);
-        let Some(before) = self.last.insert((incarnation, key.clone()), object.clone()) else { return };
+        let Some(before) = self.latest_objects.insert((incarnation, key.clone()), object.clone()) else { return };
+        // A version vector entry was garbage-collected if it is gone now, and all its values had been replaced before.
         let is_removed = |&(actor, counter): &(Actor, u64)| {
             object.counter_of(actor) == 0 && before.has_replaced(&Context::from_iter([(actor, counter)]))
         };
@@ -97,7 +102,7 @@ impl Oracle {
         self.copies.was_disk_destroyed = true;
     }
 
-    /// Records that a disk was removed after its node proved that this was safe.
+    /// Records that a disk was removed in an orderly way, after its node reported that its data is no longer needed.
     pub fn record_disk_retirement(&mut self, incarnation: u64) {
         self.copies.record_disk_retirement(incarnation, &self.collected);
     }
@@ -120,12 +125,14 @@ impl Oracle {
     /// Records the removal of a key from the disk of an incarnation.
     pub fn record_object_removal(&mut self, incarnation: u64, key: &Bytes, at: Duration) {
         self.copies.record_object_removal(incarnation, key, &self.collected);
-        let Some(last) = self.last.remove(&(incarnation, key.clone())).filter(is_deleted) else { return };
+        let Some(last) = self.latest_objects.remove(&(incarnation, key.clone())).filter(is_deleted) else {
+            return;
+        };
         self.collected.entry(key.clone()).or_default().push((at, last.context()));
     }
 
-    /// Whether a garbage-collected tombstone or version vector entry covered an event, so that no disk needs to record the event
-    /// any more.
+    /// Whether an event was covered by a tombstone or version vector entry that has been garbage-collected. No disk needs to record
+    /// such an event any more.
     #[must_use]
     pub fn is_collected(&self, key: &[u8], dot: Dot) -> bool {
         self.is_collected_by(key, dot, Duration::MAX)
@@ -137,7 +144,7 @@ impl Oracle {
         is_collected(&self.collected, key, dot, deadline)
     }
 
-    /// Returns the part of a context that has not been garbage-collected, and that disks must therefore still record.
+    /// Returns the entries of a context that have not been garbage-collected. Disks must still record them.
     #[must_use]
     pub fn without_collected(&self, key: &[u8], context: &Context) -> Context {
         context.iter().filter(|&(actor, counter)| !self.is_collected(key, Dot { actor, counter })).collect()
@@ -148,7 +155,9 @@ impl Oracle {
     pub fn without_collected_entries(&self, key: &[u8], object: &Object) -> Object {
         let seen = object.context();
         let collected = seen.iter().filter(|&(actor, counter)| self.is_collected(key, Dot { actor, counter }));
-        object.pruned(&collected.collect(), |_| false)
+        // `pruned` keeps entries that a current replica may reuse. Treat no node as a replica, so that it keeps none of them.
+        let is_replica = |_| false;
+        object.pruned(&collected.collect(), is_replica)
     }
 
     fn add(&mut self, dot: Dot, key: &[u8], value: &Value) {
@@ -161,7 +170,7 @@ impl Oracle {
         self.events.insert((key, dot), Event { value: value.clone(), op, first_commit: None });
     }
 
-    /// The events of a write's key that have a later timestamp than each event of the write.
+    /// Returns the events on the key of `op` whose timestamps are later than those of all events that `op` wrote.
     pub fn later_than<'a>(&'a self, op: &'a Op) -> impl Iterator<Item = Dot> + 'a {
         let timestamp = |dot: &Dot| self.events.get(&(op.key.clone(), *dot)).map(|event| event.value.timestamp);
         let own_timestamp = self.dots_of(op.id).iter().filter_map(timestamp).max();
@@ -169,7 +178,7 @@ impl Oracle {
         all.filter(move |dot| own_timestamp.is_some() && timestamp(dot) > own_timestamp)
     }
 
-    /// Records that a write was acknowledged because a later event had superseded it. From now on that event counts as a copy of it.
+    /// Records that `op` was acknowledged because the event `later` had superseded it. From now on, `later` counts as a dot of `op`.
     pub fn supersede(&mut self, op: OpId, later: Dot) {
         self.by_op.entry(op).or_default().push(later);
     }
@@ -181,31 +190,33 @@ impl Oracle {
         self.by_op.get(&op).map_or(&[], Vec::as_slice)
     }
 
-    /// Whether some event had seen this one, so that its value is legitimately gone.
+    /// Whether another write had seen the event `dot`, so that the value of `dot` is legitimately gone.
     #[must_use]
     pub fn is_replaced(&self, dot: Dot, ops_of_key: &[&Op]) -> bool {
+        // A delete is assumed to be stored, because a tombstone cannot be traced to its operation.
         let was_stored = |op: &Op| !op.is_put() || !self.dots_of(op.id).is_empty();
-        let by_context = |op: &&Op| {
+        let replaces_by_context = |op: &&Op| {
             op.sent_context.as_ref().is_some_and(|sent_context| sent_context.covers(dot)) && was_stored(op)
         };
-        if ops_of_key.iter().any(by_context) {
+        if ops_of_key.iter().any(replaces_by_context) {
             return true;
         }
         let Some(key) = ops_of_key.first().map(|op| &op.key) else { return false };
         let others = self.by_key.get(key).into_iter().flatten().filter(|other| **other != dot);
         others.filter_map(|other| self.events.get(&(key.clone(), *other))).any(|other| {
-            // A write with a context replaces only the events that the context covers.
+            // Writes with a context were checked above. A write without one replaces what its coordinator had seen.
             let writer = other.op.and_then(|op| ops_of_key.iter().find(|candidate| candidate.id == op));
             writer.is_none_or(|op| op.sent_context.is_none())
                 && match &other.first_commit {
                     Some((seen, siblings)) => seen.covers(dot) && !siblings.contains(&dot),
-                    // Its coordinator never committed it, so the events that it had seen are unknown.
+                    // The coordinator never committed `other`, so what it had seen is unknown. An overwrite or a delete may have
+                    // replaced `dot`.
                     None => writer.is_none_or(|op| op.kind == Kind::Overwrite),
                 }
         })
     }
 
-    /// Returns an acknowledged write that has certainly seen this event, if any.
+    /// Returns an acknowledged write that has certainly seen the event `dot`, if any.
     #[must_use]
     pub fn is_replaced_by_acknowledged<'a>(&self, dot: Dot, ops_of_key: &[&'a Op]) -> Option<&'a Op> {
         ops_of_key.iter().copied().filter(|op| op.acknowledged()).find(|op| match (&op.sent_context, op.kind) {
@@ -252,7 +263,7 @@ pub fn is_collected(collected: &CollectedEvents, key: &[u8], dot: Dot, deadline:
     collected.get(key).into_iter().flatten().any(|(at, seen)| *at <= deadline && seen.covers(dot))
 }
 
-/// Returns a payload that identifies a write: its number, followed by padding.
+/// Returns a payload that identifies a write: its `OpId` as 8 hexadecimal digits, followed by `padding` bytes.
 #[must_use]
 pub fn payload(op: OpId, padding: usize) -> Bytes {
     let mut bytes = format!("{:08x}", op.0).into_bytes();

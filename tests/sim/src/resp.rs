@@ -1,6 +1,6 @@
-//! A minimal Redis client for the workloads.
+//! A minimal Redis client for the simulation's workloads. It connects through the simulated network.
 
-use crate::host::{RESP_PORT, name};
+use crate::host::{self, RESP_PORT};
 use crate::links::CLIENTS;
 use crate::shared::Shared;
 use crate::sockets;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-/// A client's connections, by node. A connection is discarded if a reply does not arrive.
+/// A client's connections, by node number. A connection is discarded if a reply does not arrive.
 pub struct Connections {
     connector: Connector,
     timeout: Duration,
@@ -28,15 +28,15 @@ struct Connection {
 /// A RESP reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// A status or a number.
+    /// A simple string or an integer.
     Simple(String),
     /// An error.
     Error(String),
     /// A bulk string or nil.
     Bulk(Option<Bytes>),
-    /// An array of bulk strings.
+    /// An array of non-nil bulk strings.
     Array(Vec<Bytes>),
-    /// An array with elements other than bulk strings.
+    /// Any other array.
     Mixed(Vec<Reply>),
 }
 
@@ -53,7 +53,7 @@ impl Reply {
 }
 
 impl Connections {
-    /// Creates an empty set of connections.
+    /// Creates an empty set of connections from `CLIENTS`, the simulated host of all clients. `shared` is the simulation's state.
     #[must_use]
     pub fn new(shared: &Arc<Shared>) -> Self {
         Self {
@@ -75,7 +75,7 @@ impl Connections {
             let mut connection = match self.open.remove(&node) {
                 Some(connection) => connection,
                 None => {
-                    let io = (self.connector)(format!("{}:{RESP_PORT}", name(node))).await.ok()?;
+                    let io = (self.connector)(format!("{}:{RESP_PORT}", host::name(node))).await.ok()?;
                     Connection { io, buffer: BytesMut::new() }
                 }
             };

@@ -1,4 +1,6 @@
-//! The parameters that a seed determines: the cluster, the clients, and the kinds and frequency of faults.
+//! Derives the parameters of a simulation run from its seed: the cluster, the clients, and the kinds and frequency of faults.
+//!
+//! The constant tables list `(fault, weight)` pairs. A weight is the relative probability that the fault is chosen.
 
 use crate::scheduler::ClockRate;
 use crate::scripted::ScriptedScenario;
@@ -10,9 +12,15 @@ use std::time::Duration;
 
 /// Maximum number of nodes in a run.
 pub const NODES_MAX: usize = 7;
-/// The rates of the nodes' clocks. The fastest is 4.9 % faster than the slowest, and the documented limit is 5 %.
+/// The rates from which each node's clock is chosen, in milliseconds per second. The fastest is 4.9 % faster than the slowest, and
+/// the documented limit is 5 %.
 const CLOCK_RATES: [ClockRate; 5] =
     [ClockRate(976), ClockRate(976), ClockRate::EXACT, ClockRate(1024), ClockRate(1024)];
+
+// The `rng_stream` numbers from which a scenario is drawn.
+const MAIN_STREAM: u64 = 1;
+const EXTRA_STREAM: u64 = 4;
+const READ_TIME_STREAM: u64 = 9;
 
 /// All parameters of a run that are fixed before it starts.
 #[derive(Clone, Debug)]
@@ -23,7 +31,7 @@ pub struct Scenario {
     pub nodes: usize,
     /// Initial replication factor and quorums, always with r + w > n. A run may raise n, but never lowers it below this value.
     pub quorums: Quorums,
-    /// Number of partitions of the ring.
+    /// Number of partitions (token ranges) of the ring.
     pub partitions: u32,
     /// Data level of the ring. `None`: the newest.
     pub level: Option<u32>,
@@ -31,7 +39,7 @@ pub struct Scenario {
     pub tick: Duration,
     /// Maximum latency of a message without faults.
     pub latency_max: Duration,
-    /// Duration of a commit.
+    /// Duration of a commit to a node's disk.
     pub commit_time: Duration,
     /// Maximum duration of a read that misses the caches.
     pub read_time_max: Duration,
@@ -63,23 +71,25 @@ pub struct Scenario {
     pub gc_interval: Duration,
     /// Interval between the operator's reconciles.
     pub reconcile_interval: Duration,
-    /// Rate limit, in bytes per second, at which a node sends copied data, and at which it receives it.
+    /// A node's rate limit for copying data between replicas, in bytes per second. It applies to sending and to receiving.
     pub copy_bytes_per_second: u64,
     /// Whether a node's volume is deleted after scaling in. Otherwise it is retained, and reused when scaling out.
     pub deletes_volumes: bool,
-    /// Whether nodes lose power just when the operator learns that they have copied a partition.
+    /// Whether a node may lose power just after it has reported to the operator that it has copied a partition.
     pub cuts_power_after_copy: bool,
     /// Whether to run the clients that check that acknowledged writes are not undone. They need [fresh
     /// reads](Self::reads_are_fresh) and synchronized wall clocks.
     pub checks_freshness: bool,
-    /// Whether clients read from a key's first replica, as ring-aware clients do. This applies to every other key, and to the
-    /// reads before and after their writes.
+    /// Whether clients read from a key's first replica, which may hold a read lease. The ordinary clients do so for even-numbered
+    /// keys. The clients of `checks_freshness` do so before and after writing a numeric key.
     pub ring_aware_clients: bool,
     /// The only node that has faults. `None`: any node may have them.
     pub victim: Option<usize>,
-    /// Whether a fault of a node starts only when all nodes have recovered from the previous one. Ring changes overlap with faults.
+    /// Whether a node fault starts only after all nodes have recovered from the previous fault. Ring changes may still overlap
+    /// with faults.
     pub one_fault_at_a_time: bool,
-    /// Whether each fault waits for an intent of a transaction over several hash slots, and hits one of its leaders.
+    /// Whether faults are aimed at two-phase commits. Each fault waits until a replica stores an *intent* (the prepared writes of
+    /// a transaction across hash slots), and then hits the leader of one of the transaction's slots.
     pub targets_intents: bool,
     /// The scripted scenario that replaces the random clients and faults.
     pub scripted: Option<ScriptedScenario>,
@@ -100,7 +110,7 @@ pub enum Fault {
     Restart,
     /// A process is frozen, as by `SIGSTOP`. Its clock continues, and messages to it wait.
     Pause,
-    /// A node exchanges no messages with other nodes or the operator until the fault is over. Clients reach it.
+    /// A node exchanges no messages with other nodes or the operator until the fault is over. Clients still reach the node.
     Isolated,
     /// Messages from other nodes and the operator to a node are held until the fault is over.
     Deaf,
@@ -108,7 +118,7 @@ pub enum Fault {
     Mute,
     /// A network partition into two groups.
     Partition,
-    /// A node can send to the other nodes, but all their messages to it are lost.
+    /// All messages from other nodes to a node are lost. The node can still send.
     OneWay,
     /// Two groups cannot reach each other, but one node reaches both.
     Bridge,
@@ -161,8 +171,8 @@ const ALL_FAULTS: [(Fault, u32); 20] = [
     (Fault::OperatorCrash, 1),
 ];
 
-/// Long outages of links between nodes that are otherwise reachable. They produce hints for nodes that others consider up, and
-/// preference lists whose members no single node can all reach.
+/// Long outages of links between nodes that are otherwise reachable. They produce hints for nodes that other nodes still
+/// reach, and preference lists of which no node can reach every member.
 const LONG_LINK_OUTAGES: [(Fault, u32); 7] = [
     (Fault::OneWay, 6),
     (Fault::HeldLink, 8),
@@ -177,8 +187,8 @@ const LONG_LINK_OUTAGES: [(Fault, u32); 7] = [
 const RING_CHANGES: [(Fault, u32); 4] =
     [(Fault::ScaleOut, 4), (Fault::ScaleIn, 3), (Fault::ReplicationFactor, 2), (Fault::PowerLoss, 1)];
 
-/// Long outages of nodes during ring changes. They produce hints for nodes that have left the preference list, and lists whose
-/// length has changed.
+/// Long outages of nodes during ring changes. They produce hints for nodes that have left the preference list, and
+/// preference lists whose length has changed.
 const LONG_NODE_OUTAGES: [(Fault, u32); 5] = [
     (Fault::Crash, 4),
     (Fault::Partition, 4),
@@ -213,7 +223,8 @@ const SHORT_OUTAGES: [(Fault, u32); 8] = [
 /// Different ways for a single node to be down or unreachable.
 const ONE_NODE_DOWN: [(Fault, u32); 3] = [(Fault::Crash, 2), (Fault::Pause, 2), (Fault::OneWay, 2)];
 
-/// Faults of a single node. None drops packets between running nodes: a stream with a gap would stay broken after the fault is over.
+/// Faults of a single node. These faults never drop packets between running nodes, because a connection that has lost a packet
+/// would stay broken after the fault is over.
 const SINGLE_NODE: [(Fault, u32); 7] = [
     (Fault::Pause, 10),
     (Fault::Crash, 3),
@@ -224,7 +235,7 @@ const SINGLE_NODE: [(Fault, u32); 7] = [
     (Fault::DiskFull, 1),
 ];
 
-/// Faults that interrupt a two-phase commit, and ring changes that move its slots.
+/// Faults that interrupt a two-phase commit, and ring changes that move the transaction's hash slots.
 const INTERRUPTED_COMMITS: [(Fault, u32); 10] = [
     (Fault::Mute, 5),
     (Fault::OneWay, 3),
@@ -242,17 +253,17 @@ impl Scenario {
     /// The scenario of a seed.
     #[must_use]
     pub fn from_seed(seed: u64) -> Self {
-        let mut rng = rng_stream(seed, 1);
+        let mut rng = rng_stream(seed, MAIN_STREAM);
         let n = if rng.random_bool(0.8) { 3 } else { rng.random_range(2..=5) };
         let majority = n / 2 + 1;
-        // Always r + w > n. w = 1 is excluded, because such a write could be lost with a single disk.
+        // Always r + w > n. w = 1 is excluded, because the loss of one disk could then lose an acknowledged write.
         let (r, w) = match rng.random_range(0..5) {
             0 => (1, n),
             1 => (n - 1, 2),
             _ => (majority, majority),
         };
         let nodes = rng.random_range(usize::from(n)..=6);
-        let mut extra_rng = rng_stream(seed, 4);
+        let mut extra_rng = rng_stream(seed, EXTRA_STREAM);
         let mut scenario = Self {
             seed,
             nodes,
@@ -262,7 +273,7 @@ impl Scenario {
             tick: Duration::from_millis(*pick(&mut rng, &[2, 5])),
             latency_max: Duration::from_millis(*pick(&mut rng, &[3, 10, 40])),
             commit_time: Duration::from_millis(*pick(&mut rng, &[1, 3, 15, 60])),
-            read_time_max: Duration::from_millis(*pick(&mut rng_stream(seed, 9), &[0, 0, 3, 12])),
+            read_time_max: Duration::from_millis(*pick(&mut rng_stream(seed, READ_TIME_STREAM), &[0, 0, 3, 12])),
             chaos_duration: Duration::from_secs(rng.random_range(8..=16)),
             clients: rng.random_range(2..=5),
             keys: *pick(&mut rng, &[4, 16, 48]),
@@ -300,8 +311,8 @@ impl Scenario {
         !self.quorums.sloppy || self.one_fault_at_a_time
     }
 
-    /// Returns the rate of a node's wall clock. In runs that check the order of plain writes, which depends on it, the clock is
-    /// exact, as with NTP.
+    /// Returns the rate of a node's wall clock. With `checks_freshness`, the clock is exact, as with NTP, because plain writes
+    /// are ordered by their timestamps.
     #[must_use]
     pub fn wall_clock_rate(&self, node: usize) -> ClockRate {
         if self.checks_freshness { ClockRate::EXACT } else { self.clock_rates[node] }
@@ -324,7 +335,7 @@ impl Scenario {
         self.fault_duration_max = Duration::from_millis(*pick(rng, &[1500, 3000]));
         self.fault_interval = Duration::from_millis(300);
         self.reconcile_interval = Duration::from_millis(100);
-        // Clients get the replies of a node that was paused.
+        // Clients wait long enough to get the replies of a node that was paused.
         self.client_timeout = request_timeout + self.fault_duration_max;
         (self.clients, self.keys, self.think_time_max) = (2, 4, Duration::from_millis(*pick(rng, &[40, 100])));
     }
@@ -344,7 +355,7 @@ impl Scenario {
         (self.clients, self.think_time_max) = (1, Duration::from_millis(*pick(rng, &[40, 100])));
     }
 
-    /// Most seeds focus on something that is rare in the others.
+    /// Specializes the scenario, depending on its seed, for a situation that is rare with uniformly random parameters.
     fn apply_focus(&mut self, rng: &mut StdRng) {
         match self.seed % 8 {
             0 => {
@@ -354,7 +365,7 @@ impl Scenario {
             2 => {
                 self.faults = RING_CHANGES.to_vec();
                 self.cuts_power_after_copy = true;
-                // Slow commits widen the window in which data that is reported too early is not durable yet.
+                // If a node reported a copy before it was durable, slow commits would make the power loss more likely to expose that.
                 self.commit_time = Duration::from_millis(*pick(rng, &[60, 150, 300]));
                 self.reconcile_interval = Duration::from_millis(50);
             }
@@ -368,7 +379,7 @@ impl Scenario {
                 self.nodes = 3;
                 (self.clients, self.keys, self.think_time_max) = (3, 4, Duration::from_millis(20));
                 if self.seed % 16 == 3 {
-                    // No other fault may delay writes on the other nodes.
+                    // Only one node has faults, so that nothing delays writes on the other two.
                     self.faults = ONE_NODE_DOWN.to_vec();
                     self.victim = Some(rng.random_range(0..self.nodes));
                 }
@@ -390,7 +401,7 @@ impl Scenario {
                 self.checks_freshness = true;
                 let majority = self.quorums.n / 2 + 1;
                 self.quorums = Quorums { r: majority, w: majority, sloppy: false, ..self.quorums };
-                // With more nodes than replicas, some nodes forward their writes.
+                // With more nodes than replicas, some nodes have to forward writes to a replica.
                 self.nodes = self.nodes.max(usize::from(self.quorums.n) + 1);
                 // Faults rarely overlap, so that writes are acknowledged during them.
                 self.fault_interval = Duration::from_millis(*pick(rng, &[1000, 2500]));
@@ -401,8 +412,8 @@ impl Scenario {
     }
 }
 
-/// Chooses the faults of a run: all kinds, a few kinds, or ring changes with one other kind. A situation that is rare among all
-/// faults is thereby also tested in isolation.
+/// Chooses the faults of a run: all kinds, a few kinds, or ring changes with one other kind. The two smaller sets make
+/// situations frequent that are rare when all kinds are enabled.
 fn choose_faults(rng: &mut StdRng) -> Vec<(Fault, u32)> {
     let mut faults = ALL_FAULTS.to_vec();
     match rng.random_range(0..3) {
@@ -419,7 +430,7 @@ fn choose_faults(rng: &mut StdRng) -> Vec<(Fault, u32)> {
     faults
 }
 
-/// Returns the random number stream with this number for a seed.
+/// Returns one of a seed's independent random number generators. `number` selects which.
 #[must_use]
 pub fn rng_stream(seed: u64, number: u64) -> StdRng {
     StdRng::seed_from_u64(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ number.wrapping_mul(0xd134_2543_de82_ef95))

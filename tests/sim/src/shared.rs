@@ -1,4 +1,8 @@
-//! The state that all parts of a run share: disks, the history, the operator's decisions and the findings.
+//! The state that all parts of a simulation run share: disks, the history, the operator's decisions and the violations found.
+//!
+//! An *incarnation* is the UUID of a volume, and identifies the ring member that uses the volume. A *dot* is the unique ID of a write.
+//! An *intent* holds the writes of a cross-slot transaction in one slot, until the transaction's home slot decides it.
+//! `fault_injection::is_enabled` selects a deliberate bug that the simulation must detect.
 
 use crate::disk::{Disk, SyncPolicy};
 use crate::freshness;
@@ -30,6 +34,13 @@ use uuid::{Builder, Uuid};
 
 /// Wall clock at the start of every run, in milliseconds since 1970.
 const WALL_AT_START_MS: u64 = 1_800_000_000_000;
+/// Number of bytes that precede the client's key in the storage key of an object.
+const DATA_PREFIX_BYTES: usize = 8;
+/// Number of bytes that precede the client's key in the storage key of a hint.
+const HINT_PREFIX_BYTES: usize = 24;
+// Each part of the simulation draws from its own numbered stream of random numbers.
+const SHARED_RNG_STREAM: u64 = 2;
+const NETWORK_RNG_STREAM: u64 = 5;
 
 /// A violation of an invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,11 +97,11 @@ pub struct DesiredState {
     pub quorums: Quorums,
 }
 
-/// Shared by all hosts of a run.
+/// The shared state of one run.
 pub struct Shared {
     /// The parameters that the seed has determined.
     pub scenario: Scenario,
-    /// The trace of all events.
+    /// The log of the run.
     pub trace: Trace,
     /// UID of the cluster.
     pub cluster: Uuid,
@@ -100,6 +111,7 @@ pub struct Shared {
     pub pods: Mutex<Vec<Pod>>,
     /// Offset of each node's wall clock from the simulated time, in milliseconds.
     skews_ms: Vec<AtomicI64>,
+    /// For each node, the highest time that its wall clock showed before any of its jumps.
     highest_wall_ms: Vec<AtomicU64>,
     /// The operator's decisions, which Kubernetes would store: the ring and the number of nodes.
     pub processes: Mutex<Processes>,
@@ -111,32 +123,33 @@ pub struct Shared {
     pub connected_at: Mutex<Duration>,
     /// The current phase.
     pub phase: Mutex<Phase>,
-    /// All operations.
+    /// The clients' reads and plain writes.
     pub history: Mutex<Vec<Op>>,
     /// The read-modify-write commands: updates of counters, sets and hashes, and conditional writes.
     pub updates: Mutex<Vec<Update>>,
-    /// The history of the clients that check that acknowledged writes are not undone.
+    /// The history of the freshness clients, which check that no acknowledged write is undone.
     pub freshness_history: Mutex<freshness::History>,
     /// The final contents of the keys in `updates`.
     pub final_contents: Mutex<BTreeMap<Bytes, Contents>>,
     /// Transactions over several hash slots.
     pub transactions: Mutex<Vec<Transaction>>,
-    /// All events.
+    /// Observes every write that a disk commits, and computes the expected state of each key independently of the nodes.
     pub oracle: Arc<Mutex<Oracle>>,
-    /// The partitions reported to the operator as copied: incarnation, partition and placement epoch.
+    /// The partitions that nodes have reported as copied: the node's incarnation, the partition, and the ring epoch in which the
+    /// partition's replicas last changed.
     pub copied: Mutex<BTreeSet<(Uuid, u32, u64)>>,
-    /// Nodes that are to lose power in the next step.
+    /// Nodes that are to lose power in the next simulation step.
     pub pending_power_losses: Mutex<BTreeSet<usize>>,
-    /// Nodes that a scripted scenario has crashed. They stay down until it removes them from this set.
+    /// Nodes that a scripted scenario has crashed. They stay down until the scenario removes them from this set.
     pub crashed: Mutex<BTreeSet<usize>>,
-    /// An intent that a disk has stored since the last step: its hash slot and its home slot.
+    /// An intent that a disk has stored since the last simulation step: its hash slot and its home slot.
     pub new_intent: Arc<Mutex<Option<[u16; 2]>>>,
     /// Number of volumes destroyed so far.
     pub disks_lost: AtomicU32,
     /// The last incarnation of each node.
     incarnations: Mutex<BTreeMap<usize, Uuid>>,
-    /// Writes that a strict read has missed. Each is a violation unless it was being garbage-collected, which is decided at the
-    /// end of the run.
+    /// Writes that a read without fallbacks has missed. At the end of the run, each counts as a violation unless the write was being
+    /// garbage-collected at the time of the read.
     pub missed_writes: Mutex<Vec<MissedWrite>>,
     findings: Mutex<Vec<Finding>>,
     rng: Mutex<StdRng>,
@@ -158,7 +171,7 @@ impl Shared {
     /// Creates the initial state of a run.
     #[must_use]
     pub fn new(scenario: Scenario, verbose: bool) -> Arc<Self> {
-        let mut rng = rng_stream(scenario.seed, 2);
+        let mut rng = rng_stream(scenario.seed, SHARED_RNG_STREAM);
         let pods =
             (0..NODES_MAX).map(|node| Pod { should_run: node < scenario.nodes, ..Pod::default() }).collect();
         let replicas = u32::try_from(scenario.nodes).unwrap_or(u32::MAX);
@@ -167,7 +180,7 @@ impl Shared {
         Arc::new(Self {
             cluster: Uuid::from_u128(rng.random()),
             trace: Trace::new(verbose),
-            network: Mutex::new(Network::new(rng_stream(scenario.seed, 5), scenario.latency_max)),
+            network: Mutex::new(Network::new(rng_stream(scenario.seed, NETWORK_RNG_STREAM), scenario.latency_max)),
             connected_at: Mutex::default(),
             pods: Mutex::new(pods),
             skews_ms: (0..NODES_MAX).map(|_| AtomicI64::new(0)).collect(),
@@ -218,6 +231,7 @@ impl Shared {
         };
         self.incarnations.lock().insert(node, incarnation);
         let (oracle, new_intent) = (self.oracle.clone(), self.new_intent.clone());
+        // Whether the scenario aims its faults at slots that have just stored an intent.
         let targets_intents = self.scenario.targets_intents;
         let disk_id = incarnation.as_u64_pair().1;
         let on_commit = move |changes: &[Change]| {
@@ -236,8 +250,8 @@ impl Shared {
         volume
     }
 
-    /// Returns the volume on which a node starts in this pod. A retired volume is replaced by an empty one with a new
-    /// incarnation.
+    /// Returns the volume on which a node starts in this pod. If the volume's node has retired (left the ring), the volume
+    /// is replaced by an empty one with a new incarnation.
     pub fn volume_for_start(&self, node: usize) -> Volume {
         {
             let mut pods = self.pods.lock();
@@ -254,15 +268,15 @@ impl Shared {
         self.volume(node)
     }
 
-    /// Returns the disk of a host, if it belongs to this incarnation.
+    /// Returns the disk of a node, if its volume has this incarnation.
     #[must_use]
-    pub fn disk_of(&self, host: usize, incarnation: Uuid) -> Option<Arc<Disk>> {
+    pub fn disk_of(&self, node: usize, incarnation: Uuid) -> Option<Arc<Disk>> {
         let pods = self.pods.lock();
-        let volume = pods.get(host)?.volume.as_ref()?;
+        let volume = pods.get(node)?.volume.as_ref()?;
         (volume.incarnation == incarnation).then(|| volume.disk.clone())
     }
 
-    /// Returns a random number from the run's own stream.
+    /// Returns a random number that is determined by the run's seed.
     pub fn random(&self) -> u128 {
         self.rng.lock().random()
     }
@@ -301,7 +315,7 @@ impl Shared {
         self.replicas_of(&self.view()?, slot(key)).first().copied().flatten()
     }
 
-    /// The nodes in the preference list of a hash slot. `None`: the volume of that member is gone.
+    /// The nodes in the preference list of a hash slot. An entry is `None` if no pod has that member's volume any more.
     #[must_use]
     pub fn replicas_of(&self, view: &RingView, hash_slot: u16) -> Vec<Option<usize>> {
         let pods = self.pods.lock();
@@ -309,7 +323,8 @@ impl Shared {
             let incarnation = view.member(member)?.incarnation;
             pods.iter().position(|pod| pod.volume.as_ref().is_some_and(|volume| volume.incarnation == incarnation))
         };
-        let placement = view.placement(view.partition(Token(slot_tokens(hash_slot).0)));
+        let (first_token, _) = slot_tokens(hash_slot);
+        let placement = view.placement(view.partition(Token(first_token)));
         placement.iter().flat_map(|placement| &placement.preference).map(node_of).collect()
     }
 
@@ -346,53 +361,62 @@ impl Shared {
         id
     }
 
-    /// Returns, for each volume, the contexts of its durable object and hints for a key.
+    /// Returns, for each volume, the version vectors of the durable copies of a key: its object and any hints.
     #[must_use]
     pub fn contexts_on_disks(&self, key: &[u8]) -> Vec<Vec<Context>> {
         let pods = self.pods.lock();
         let volumes = pods.iter().filter_map(|pod| pod.volume.as_ref());
         volumes
             .map(|volume| {
-                let mut objects = volume.disk.synced_with_suffix(Keyspace::Data, 8, key);
-                objects.extend(volume.disk.synced_with_suffix(Keyspace::Hints, 24, key));
+                let mut objects = volume.disk.synced_with_suffix(Keyspace::Data, DATA_PREFIX_BYTES, key);
+                objects.extend(volume.disk.synced_with_suffix(Keyspace::Hints, HINT_PREFIX_BYTES, key));
                 objects.into_iter().filter_map(|object| Some(Object::decode(object).ok()?.context())).collect()
             })
             .collect()
     }
 }
 
-/// The hash slot and the home slot of the intent that a change stores.
+/// If a change stores an intent, returns the intent's hash slot and home slot.
 fn intent_in(change: &Change) -> Option<[u16; 2]> {
     let Change::Put { space: Keyspace::Slots, key, value } = change else { return None };
     let condition = Record::decode(value.clone()).ok()?.condition()?;
     Some([u16::from_be_bytes(*key.first_chunk()?), condition.home])
 }
 
-/// Reports a disk's committed changes to the oracle.
-fn notify_oracle(oracle: &Mutex<Oracle>, incarnation: u64, changes: &[Change]) {
+/// Reports a disk's committed changes to the oracle. `disk_id` is the low 64 bits of the volume's incarnation.
+fn notify_oracle(oracle: &Mutex<Oracle>, disk_id: u64, changes: &[Change]) {
     for change in changes {
         match change {
             Change::Remove { space: Keyspace::Data, key } => {
-                oracle.lock().record_object_removal(incarnation, &key.slice(8.min(key.len())..), trace::now());
+                oracle.lock().record_object_removal(
+                    disk_id,
+                    &key.slice(DATA_PREFIX_BYTES.min(key.len())..),
+                    trace::now(),
+                );
             }
             Change::Remove { space: Keyspace::Hints, key } => {
-                oracle.lock().record_hint_removal(incarnation, key, &key.slice(24.min(key.len())..));
+                oracle.lock().record_hint_removal(disk_id, key, &key.slice(HINT_PREFIX_BYTES.min(key.len())..));
             }
             _ => {}
         }
         let Change::Put { space, key, value } = change else { continue };
-        let prefix = match space {
+        let prefix_bytes = match space {
             Keyspace::Data => {
-                oracle.lock().record_object(incarnation, &key.slice(8.min(key.len())..), value, trace::now());
-                8
+                oracle.lock().record_object(
+                    disk_id,
+                    &key.slice(DATA_PREFIX_BYTES.min(key.len())..),
+                    value,
+                    trace::now(),
+                );
+                DATA_PREFIX_BYTES
             }
             Keyspace::Hints => {
-                oracle.lock().record_hint(incarnation, key, &key.slice(24.min(key.len())..), value);
-                24
+                oracle.lock().record_hint(disk_id, key, &key.slice(HINT_PREFIX_BYTES.min(key.len())..), value);
+                HINT_PREFIX_BYTES
             }
             Keyspace::Meta | Keyspace::Slots => continue,
         };
-        let key: Bytes = key.slice(prefix.min(key.len())..);
-        oracle.lock().record_events(incarnation, &key, value);
+        let key: Bytes = key.slice(prefix_bytes.min(key.len())..);
+        oracle.lock().record_events(disk_id, &key, value);
     }
 }

@@ -1,4 +1,7 @@
-//! Hashes all events of a run into one number. Two runs of a seed are identical if their hashes are.
+//! Hashes all events of a simulation run into one number, to check determinism: two runs with the same seed must have equal hashes.
+//!
+//! Also keeps the simulated time. The scheduler advances it in *steps*. In each step, it runs the simulated processes one after
+//! another, each on its own tokio clock.
 
 use parking_lot::Mutex;
 use std::cell::Cell;
@@ -15,14 +18,14 @@ pub struct Trace {
 }
 
 thread_local! {
-    /// When the current step started.
+    /// The simulated time at which the current step started.
     static STEP_START: Cell<Duration> = const { Cell::new(Duration::ZERO) };
-    /// The start of the current step by the clock of the running process, if any.
-    static STEP_START_BY_PROCESS: Cell<Option<Instant>> = const { Cell::new(None) };
+    /// The same moment on the tokio clock of the process that is running. `None` while no process is running.
+    static STEP_START_ON_PROCESS_CLOCK: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
 struct State {
-    // Uses fixed keys, unlike the hasher of a `HashMap`.
+    // `DefaultHasher::new` is deterministic, unlike the randomly seeded hasher of a `HashMap`.
     hasher: DefaultHasher,
     events: u64,
 }
@@ -47,7 +50,8 @@ impl Trace {
     /// Records a human-readable message, and prints it if the trace is verbose.
     pub fn log(&self, message: impl FnOnce() -> String) {
         let message = message();
-        self.record_event(b's', 0, message.as_bytes());
+        let (kind, no_source) = (b's', 0);
+        self.record_event(kind, no_source, message.as_bytes());
         if self.verbose {
             eprintln!("{:>9.3} {message}", now().as_secs_f64());
         }
@@ -64,7 +68,7 @@ impl Trace {
 /// Simulated time since the start of the run.
 #[must_use]
 pub fn now() -> Duration {
-    step_start() + STEP_START_BY_PROCESS.get().map_or(Duration::ZERO, |start| start.elapsed())
+    step_start() + STEP_START_ON_PROCESS_CLOCK.get().map_or(Duration::ZERO, |start| start.elapsed())
 }
 
 /// Simulated time at the start of the current step.
@@ -78,8 +82,8 @@ pub fn begin_step(start: Duration) {
     STEP_START.set(start);
 }
 
-/// Makes time within a step follow the clock of the running process, which shows `start` at the start of the step. `None` means
-/// that no process is running.
+/// Makes [`now`] advance with the clock of the process that is about to run. `start` is that clock's reading at the start of the
+/// step. Pass `None` after the process has run.
 pub fn follow_clock(start: Option<Instant>) {
-    STEP_START_BY_PROCESS.set(start);
+    STEP_START_ON_PROCESS_CLOCK.set(start);
 }

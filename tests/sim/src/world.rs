@@ -1,4 +1,8 @@
-//! A run: assembles the hosts, and steps the simulation until all checks are done.
+//! Runs one scenario of the deterministic simulation, from the start of the cluster to the final checks.
+//!
+//! In the *chaos phase*, clients send requests while the `Nemesis` injects faults. The faults then end, and the cluster must
+//! *settle*: the simulated operator must find nothing left to do. `Shared` holds the state that all simulated hosts can access,
+//! including the *trace*, a log of everything that happens in the run. `trace::now` is the simulated time.
 
 use crate::anti_entropy;
 use crate::check;
@@ -25,7 +29,7 @@ use std::time::Duration;
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long the cluster must stay settled. This is longer than it takes to detect that a peer is down.
 const SETTLED_TIME_MIN: Duration = Duration::from_millis(2500);
-/// A run that has not ended by then is stuck.
+/// A run that takes longer than this, in simulated time, is stuck.
 const RUN_TIMEOUT: Duration = Duration::from_secs(300);
 /// Interval between checks that all acknowledged writes are on the disks.
 const DURABILITY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -34,21 +38,23 @@ const REPAIR_TIME: Duration = Duration::from_secs(3);
 
 /// Number of clients that update counters, sets and hashes, and compete with conditional writes.
 const UPDATE_CLIENTS: u64 = 3;
-/// Number of clients that check that acknowledged writes are not undone, in runs that have them.
+/// Number of clients that check that acknowledged writes are not undone. They run only if the scenario sets `checks_freshness`.
 const FRESHNESS_CLIENTS: u64 = 6;
-/// Number of clients that execute transactions over several hash slots, at the newest data level.
+/// Number of clients that execute transactions over several hash slots. They run only at the newest data level.
 const TRANSACTION_CLIENTS: u64 = 3;
-/// Number of transaction clients in runs whose faults target transactions.
+/// Replaces `TRANSACTION_CLIENTS` if the scenario sets `targets_intents`, which aims faults at transactions that are committing.
 const FOCUSED_TRANSACTION_CLIENTS: u64 = 10;
 /// ID of the client that reads and writes after the faults.
 const CHECKING_CLIENT: u64 = 200;
+/// Selects the scheduler's random number stream among those derived from the seed.
+const SCHEDULER_RNG_STREAM: u64 = 6;
 
 static PANICS: AtomicU32 = AtomicU32::new(0);
 
 /// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// Trace hash.
+    /// Hash of the trace. Two runs of a seed are identical if their hashes are equal.
     pub trace: u64,
     /// Events in the trace.
     pub events: u64,
@@ -62,9 +68,9 @@ pub struct Outcome {
     pub reads: usize,
     /// Transactions over several hash slots that were acknowledged.
     pub transactions: usize,
-    /// Write events that reached a disk.
+    /// Distinct writes that reached a disk, whether or not they were acknowledged.
     pub written: usize,
-    /// Epochs published.
+    /// Number of ring versions published.
     pub epochs: u64,
     /// Simulated time.
     pub simulated: Duration,
@@ -78,7 +84,8 @@ pub fn run(scenario: Scenario, verbose: bool) -> Outcome {
     let shared = Shared::new(scenario, verbose);
     shared.trace.log(|| format!("{:?}", shared.scenario));
     count_panics();
-    let mut nemesis = Nemesis::new(&shared, Scheduler::new(rng_stream(shared.scenario.seed, 6)));
+    let mut nemesis =
+        Nemesis::new(&shared, Scheduler::new(rng_stream(shared.scenario.seed, SCHEDULER_RNG_STREAM)));
     if let Err(error) = step_until_done(&shared, &mut nemesis) {
         shared.report_violation("run-terminates", format!("{error:#}"));
     }
@@ -89,6 +96,7 @@ pub fn run(scenario: Scenario, verbose: bool) -> Outcome {
 }
 
 fn step_until_done(shared: &Arc<Shared>, nemesis: &mut Nemesis) -> anyhow::Result<()> {
+    // `CLIENTS` is the number of the simulated host on which all clients run.
     nemesis.scheduler.start(CLIENTS, ClockRate::EXACT, drive(shared.clone()))?;
     while nemesis.scheduler.is_running(CLIENTS) && shared.findings().is_empty() {
         anyhow::ensure!(trace::now() < RUN_TIMEOUT, "the run has not ended after {RUN_TIMEOUT:?}");
@@ -125,7 +133,8 @@ async fn run_chaos_phase(shared: &Arc<Shared>) -> anyhow::Result<()> {
         let freshness_clients = (1..=FRESHNESS_CLIENTS).map(|number| freshness::Client::new(shared, number).run());
         clients.extend(freshness_clients.map(tokio::task::spawn_local));
     }
-    if shared.scenario.level.is_none() {
+    let is_newest_data_level = shared.scenario.level.is_none();
+    if is_newest_data_level {
         let count =
             if shared.scenario.targets_intents { FOCUSED_TRANSACTION_CLIENTS } else { TRANSACTION_CLIENTS };
         let transaction_clients = (1..=count).map(|number| transactions::Client::new(shared, number).run());
@@ -144,6 +153,8 @@ async fn run_chaos_phase(shared: &Arc<Shared>) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// `still_durable` checks that each acknowledged write is on enough disks. `lists_hold_writes` checks that every read quorum has each
+/// acknowledged write that used a strict quorum. The last two checks run for only some seeds.
 async fn run_final_checks(shared: &Arc<Shared>) {
     shared.enter_phase(Phase::Checking);
     check::still_durable(shared);
@@ -163,6 +174,7 @@ async fn run_final_checks(shared: &Arc<Shared>) {
     }
 }
 
+/// Waits until the cluster has stayed settled for `SETTLED_TIME_MIN`. On timeout, reports a violation and returns `false`.
 async fn wait_until_settled(shared: &Arc<Shared>) -> bool {
     let deadline = trace::now() + SETTLE_TIMEOUT;
     // Discard the operator's observations from before the faults ended.
@@ -175,10 +187,10 @@ async fn wait_until_settled(shared: &Arc<Shared>) -> bool {
                 return true;
             }
             Ok(()) => {}
-            Err(remaining) if trace::now() > deadline => {
-                let remaining =
-                    format!("after {SETTLE_TIMEOUT:?}: {remaining}; on disk: {}", describe_disks(shared));
-                shared.report_violation("cluster-settles", remaining);
+            Err(remaining_work) if trace::now() > deadline => {
+                let message =
+                    format!("after {SETTLE_TIMEOUT:?}: {remaining_work}; on disk: {}", describe_disks(shared));
+                shared.report_violation("cluster-settles", message);
                 return false;
             }
             Err(_) => settled_since = None,
@@ -198,7 +210,7 @@ fn describe_disks(shared: &Shared) -> String {
     descriptions.collect::<Vec<_>>().join("; ")
 }
 
-/// Writes new keys through every node, and checks their timestamps.
+/// Writes new keys through every node, and checks that no node's timestamps were advanced by another node's wrong clock.
 async fn write_through_every_node(shared: &Arc<Shared>) {
     let nodes = shared.desired_nodes();
     let mut client = Client::new(shared, CHECKING_CLIENT);
@@ -233,14 +245,14 @@ async fn read_all_keys(shared: &Arc<Shared>) {
 fn outcome(shared: &Shared, simulated: Duration, faults: BTreeMap<Fault, u32>) -> Outcome {
     let (trace, events) = shared.trace.digest();
     let history = shared.history.lock();
-    let read = |outcome: &crate::history::Outcome| matches!(outcome, crate::history::Outcome::Read { .. });
+    let is_read = |outcome: &crate::history::Outcome| matches!(outcome, crate::history::Outcome::Read { .. });
     Outcome {
         trace,
         events,
         findings: shared.findings(),
         operations: history.len(),
         acknowledged: history.iter().filter(|op| op.acknowledged()).count(),
-        reads: history.iter().filter(|op| read(&op.outcome)).count(),
+        reads: history.iter().filter(|op| is_read(&op.outcome)).count(),
         transactions: transactions::committed_count(shared),
         written: shared.oracle.lock().len(),
         epochs: shared.epoch(),
@@ -251,9 +263,9 @@ fn outcome(shared: &Shared, simulated: Duration, faults: BTreeMap<Fault, u32>) -
 
 /// Counts panics. A panic ends only its own task, but must fail the run.
 fn count_panics() {
-    let before = std::panic::take_hook();
+    let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
         PANICS.fetch_add(1, Ordering::Relaxed);
-        before(info);
+        previous_hook(info);
     }));
 }

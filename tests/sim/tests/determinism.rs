@@ -1,11 +1,11 @@
-//! The same seed reproduces a run bit for bit, and different seeds give different runs.
+//! The same seed reproduces a simulation run bit for bit, and different seeds give different runs.
 
-#![allow(clippy::unwrap_used, reason = "tests may panic, in functions that tests share too")]
+#![allow(clippy::unwrap_used, reason = "test helpers may panic, like the tests themselves")]
 
 use std::collections::BTreeSet;
 use std::process::Command;
 
-/// Runs a seed and returns its summary line, which includes the trace hash.
+/// Runs the simulation with a seed, and returns its summary line: `seed=… trace=…` and statistics. `trace` is a hash of the run.
 fn run(seed: u64) -> String {
     let program = env!("CARGO_BIN_EXE_annulus-sim");
     let output = Command::new(program).args(["one", "--seed", &seed.to_string()]).output().unwrap();
@@ -17,12 +17,12 @@ fn run(seed: u64) -> String {
 
 #[test]
 fn three_seeds_replay_bit_for_bit() {
-    // These seeds cover all faults, broken links, and paused nodes.
+    // The seed selects the kinds of faults, and each of these three selects a different mix.
     let seeds = [1, 3, 5];
     let lines = seeds.map(run);
     for (seed, first) in seeds.into_iter().zip(&lines) {
         assert_eq!(run(seed), *first);
     }
     let traces: BTreeSet<&str> = lines.iter().filter_map(|line| line.split_whitespace().nth(1)).collect();
-    assert_eq!(traces.len(), lines.len(), "different seeds are different runs");
+    assert_eq!(traces.len(), lines.len(), "different seeds must give different runs");
 }

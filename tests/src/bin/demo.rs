@@ -1,15 +1,22 @@
 //! The demo loads a three-node cluster, scales it to five nodes and back to three under reads and writes, and reads back every
 //! acknowledged item. It prints its progress, and a table at the end.
+//!
+//! A [`Kvc`] is a handle to the `KeyValueCluster`. A cluster is *settled* when it has the desired number of nodes, all of them are
+//! ready, and no data is moving. A [`Ledger`] records which writes were sent and which were acknowledged.
 
 use annulus_operator::crd::KeyValueCluster;
 use annulus_tests::kvc::{Kvc, is_settled};
-use annulus_tests::ledger::Ledger;
+use annulus_tests::ledger::{Ledger, Tally};
 use annulus_tests::workload::{self, Counters, Shape, Workload};
 use anyhow::{Context, ensure};
 use clap::Parser;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+
+/// How long each client pauses between its requests while the cluster scales.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(2);
+const INITIAL_NODES: i32 = 3;
 
 /// Scale a cluster from 3 to 5 to 3 nodes under load, and count lost writes.
 #[derive(Parser)]
@@ -39,10 +46,13 @@ struct Arguments {
 
 /// The result of one scaling operation.
 struct Scaling {
+    /// Number of nodes before the operation.
     from: i32,
+    /// Number of nodes after the operation.
     to: i32,
     seconds: f64,
     bytes_moved: i64,
+    /// Estimated minimum of `bytes_moved` for any equally balanced placement.
     bytes_minimum: i64,
 }
 
@@ -56,27 +66,28 @@ async fn main() -> anyhow::Result<()> {
     let timeout = Duration::from_secs(arguments.settle_seconds);
     println!("kubectl apply -f {}", arguments.manifest.display());
     kvc.apply(&manifest).await?;
-    kvc.wait_until_settled(3, timeout).await?;
+    kvc.wait_until_settled(INITIAL_NODES, timeout).await?;
     println!("3 nodes are ready after {:.1} s", started.elapsed().as_secs_f64());
     println!("clients log in with the credentials in Secret {}-user", kvc.name);
     let addresses = vec![kvc.address_with_credentials(arguments.address.as_deref()).await?];
     let shape = Shape { writers: 16, keys: arguments.items, value_bytes: arguments.value_bytes };
-    let ledgers = fill(&addresses, shape).await?;
+    let ledgers = write_initial_items(&addresses, shape).await?;
 
-    let running = Workload::start(&addresses, shape, ledgers, Duration::from_millis(2)).await?;
-    let counters = running.counters.clone();
+    let load = Workload::start(&addresses, shape, ledgers, REQUEST_INTERVAL).await?;
+    let counters = load.counters.clone();
     let mut scalings = Vec::new();
     for (from, to) in [(3, 5), (5, 3)] {
         scalings.push(scale(&kvc, from, to, timeout, &counters).await?);
     }
-    let ledger = running.stop().await?;
+    let ledger = load.stop().await?;
     println!("reading every acknowledged item back");
     let tally = workload::verify(&addresses, &ledger).await?;
     report(&ledger, &counters, &scalings, tally, started.elapsed());
     check_results(&counters, &scalings, tally)
 }
 
-async fn fill(addresses: &[String], shape: Shape) -> anyhow::Result<Vec<Ledger>> {
+/// Writes every key once, and returns the ledger of each writer.
+async fn write_initial_items(addresses: &[String], shape: Shape) -> anyhow::Result<Vec<Ledger>> {
     println!("writing {} items of {} bytes", shape.keys, shape.value_bytes);
     let start = Instant::now();
     let ledgers = workload::load(addresses, shape).await?;
@@ -90,14 +101,14 @@ async fn scale(kvc: &Kvc, from: i32, to: i32, timeout: Duration, counters: &Coun
     println!("kubectl scale kvc/{} --replicas={to}   (reads and writes continue)", kvc.name);
     let start = Instant::now();
     kvc.scale(to).await?;
-    let mut last = String::new();
+    let mut last_line = String::new();
     let description = format!("settled with {to} nodes");
     let cluster = kvc
         .wait_until(&description, timeout, |cluster| {
-            let line = progress(cluster, counters);
-            if line != last {
+            let line = progress_line(cluster, counters);
+            if line != last_line {
                 println!("{:6.1} s  {line}", start.elapsed().as_secs_f64());
-                last = line;
+                last_line = line;
             }
             is_settled(cluster, to)
         })
@@ -113,7 +124,7 @@ async fn scale(kvc: &Kvc, from: i32, to: i32, timeout: Duration, counters: &Coun
     })
 }
 
-fn progress(cluster: &KeyValueCluster, counters: &Counters) -> String {
+fn progress_line(cluster: &KeyValueCluster, counters: &Counters) -> String {
     let status = cluster.status.clone().unwrap_or_default();
     let ring = status.ring.unwrap_or_default();
     let requests = counters.requests.load(Ordering::Relaxed);
@@ -146,17 +157,11 @@ fn count(counter: &AtomicU64) -> u64 {
     counter.load(Ordering::Relaxed)
 }
 
-fn ratio(scaling: &Scaling) -> f64 {
+fn moved_to_minimum_ratio(scaling: &Scaling) -> f64 {
     scaling.bytes_moved as f64 / (scaling.bytes_minimum as f64).max(1.0)
 }
 
-fn report(
-    ledger: &Ledger,
-    counters: &Counters,
-    scalings: &[Scaling],
-    tally: annulus_tests::ledger::Tally,
-    elapsed: Duration,
-) {
+fn report(ledger: &Ledger, counters: &Counters, scalings: &[Scaling], tally: Tally, elapsed: Duration) {
     println!("\n{:<34} {:>12}", "acknowledged items", ledger.keys().count());
     println!("{:<34} {:>12}", "lost", tally.lost);
     println!("{:<34} {:>12}", "wrong", tally.wrong + count(&counters.bad_reads));
@@ -165,7 +170,7 @@ fn report(
     println!("{:<34} {:>12}", "  retried by the client", count(&counters.retries));
     for scaling in scalings {
         let description = format!("{} -> {} nodes: bytes moved / minimum", scaling.from, scaling.to);
-        println!("{description:<34} {:>12.3}", ratio(scaling));
+        println!("{description:<34} {:>12.3}", moved_to_minimum_ratio(scaling));
         println!("{:<34} {:>12.1}", format!("{} -> {} nodes: seconds", scaling.from, scaling.to), scaling.seconds);
     }
     println!("{:<34} {:>12.1}", "total seconds", elapsed.as_secs_f64());
@@ -176,21 +181,17 @@ fn report(
     }
 }
 
-fn check_results(
-    counters: &Counters,
-    scalings: &[Scaling],
-    tally: annulus_tests::ledger::Tally,
-) -> anyhow::Result<()> {
+fn check_results(counters: &Counters, scalings: &[Scaling], tally: Tally) -> anyhow::Result<()> {
     ensure!(tally.lost == 0, "{} acknowledged items are lost", tally.lost);
     ensure!(tally.wrong == 0 && count(&counters.bad_reads) == 0, "some reads returned wrong values");
     ensure!(count(&counters.failed) == 0, "{} requests failed while scaling", count(&counters.failed));
     for scaling in scalings {
         ensure!(
-            ratio(scaling) <= 1.1,
+            moved_to_minimum_ratio(scaling) <= 1.1,
             "{} -> {} moved {:.3} x the minimum",
             scaling.from,
             scaling.to,
-            ratio(scaling)
+            moved_to_minimum_ratio(scaling)
         );
     }
     Ok(())

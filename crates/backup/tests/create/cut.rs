@@ -1,4 +1,7 @@
-//! Backups from a consistent cut, including with nodes that lose their snapshots or cannot take any.
+//! Backups from a consistent *cut*: one snapshot on each node, which together contain each transaction completely or not at all.
+//!
+//! Taking a cut has three steps: each node pauses cross-slot transactions, takes its snapshot, and confirms that the pause lasted.
+//! The backup then reads the data in *exports*, each of some hash slots from one node. The cluster is a fake with three nodes.
 
 use crate::memory::{KEYS, Shared, cluster};
 use crate::{check, directory, options};
@@ -6,10 +9,14 @@ use annulus_backup::{Manifest, Progress, SnapshotStep, create};
 use std::sync::Arc;
 use std::time::Duration;
 
+/// The `pages_left` argument of `cluster` with which no export fails.
+const NO_EXPORT_FAILURE: i64 = -1;
+
 /// Takes a complete backup, and calls `halfway` when half of the keys are written. Returns the manifest and the final message.
 async fn back_up(cluster: &Arc<Shared>, halfway: impl FnOnce()) -> (Manifest, String) {
-    let ((temp_dir, to), options, progress) = (directory(), options("one"), Progress::default());
-    let (manifest, ()) = tokio::join!(create(cluster.clone(), &to, &options, &progress), async {
+    let name = "one";
+    let ((temp_dir, destination), options, progress) = (directory(), options(name), Progress::default());
+    let (manifest, ()) = tokio::join!(create(cluster.clone(), &destination, &options, &progress), async {
         while progress.report().keys < KEYS as u64 / 2 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
@@ -17,19 +24,20 @@ async fn back_up(cluster: &Arc<Shared>, halfway: impl FnOnce()) -> (Manifest, St
     });
     let manifest = manifest.unwrap();
     check(&temp_dir, &manifest);
-    let files = std::fs::read_dir(temp_dir.path().join("one")).unwrap().count();
+    let files = std::fs::read_dir(temp_dir.path().join(name)).unwrap().count();
+    // The additional file is the manifest.
     assert_eq!(files, manifest.files.len() + 1, "files of an earlier cut are left");
     assert!(cluster.0.snapshots.lock().is_empty(), "snapshots are left");
     (manifest, progress.report().message)
 }
 
-/// Returns the snapshots that were read, in order, each with its number of exports.
-fn read(cluster: &Shared) -> Vec<(Option<u64>, usize)> {
-    cluster.0.read.lock().chunk_by(|one, other| one == other).map(|same| (same[0], same.len())).collect()
+/// Returns the IDs of the cuts that were read, in order, each with its number of exports. `None` stands for the live data.
+fn exports_by_cut(cluster: &Shared) -> Vec<(Option<u64>, usize)> {
+    cluster.0.read.lock().chunk_by(|left, right| left == right).map(|run| (run[0], run.len())).collect()
 }
 
 fn slow_cluster() -> Arc<Shared> {
-    cluster(-1, Duration::from_millis(5))
+    cluster(NO_EXPORT_FAILURE, Duration::from_millis(5))
 }
 
 #[tokio::test(start_paused = true)]
@@ -37,7 +45,7 @@ async fn a_backup_reads_one_cut_although_a_node_loses_its_snapshot() {
     let cluster = slow_cluster();
     let (manifest, message) = back_up(&cluster, || _ = cluster.0.snapshots.lock().pop_first()).await;
     assert!(manifest.cut.is_some() && message.is_empty(), "{message}");
-    assert!(matches!(read(&cluster)[..], [(Some(_), _)]), "{:?}", read(&cluster));
+    assert!(matches!(exports_by_cut(&cluster)[..], [(Some(_), _)]), "{:?}", exports_by_cut(&cluster));
 }
 
 #[tokio::test(start_paused = true)]
@@ -48,13 +56,16 @@ async fn a_backup_starts_again_when_a_majority_has_lost_its_snapshots() {
     let (manifest, message) =
         back_up(&cluster, || cluster.0.snapshots.lock().retain(|(node, _)| *node == 0)).await;
     assert!(manifest.cut.is_some() && message.is_empty(), "{message}");
-    let [(Some(_), _), (Some(_), exports)] = read(&cluster)[..] else { panic!("{:?}", read(&cluster)) };
-    assert_eq!(exports, read(&undisturbed)[0].1, "all slots are read from the second cut");
+    let [(Some(_), _), (Some(_), exports)] = exports_by_cut(&cluster)[..] else {
+        panic!("{:?}", exports_by_cut(&cluster))
+    };
+    assert_eq!(exports, exports_by_cut(&undisturbed)[0].1, "all slots are read from the second cut");
 }
 
 #[tokio::test(start_paused = true)]
-async fn backup_without_a_new_cut_completes_with_a_warning() {
+async fn a_backup_completes_with_a_warning_if_its_cut_is_lost_and_cannot_be_retaken() {
     let cluster = slow_cluster();
+    // Simulate full disks: all nodes drop their snapshots, and refuse to start a new cut.
     let fill_disks = || {
         cluster.0.snapshots.lock().clear();
         cluster.0.failing.lock().extend((0..3).map(|node| (node, SnapshotStep::Pause)));
@@ -66,6 +77,7 @@ async fn backup_without_a_new_cut_completes_with_a_warning() {
 #[tokio::test(start_paused = true)]
 async fn a_cut_needs_the_same_majority_in_all_steps() {
     use SnapshotStep::{Confirm, Pause, Take};
+    // `failing` lists pairs of a node and the step that fails on it.
     for (failing, is_valid) in [
         (vec![(0, Pause)], true),
         (vec![(1, Take)], true),
@@ -74,7 +86,7 @@ async fn a_cut_needs_the_same_majority_in_all_steps() {
         (vec![(0, Pause), (1, Confirm)], false),
         (vec![(0, Confirm), (1, Confirm)], false),
     ] {
-        let cluster = cluster(-1, Duration::ZERO);
+        let cluster = cluster(NO_EXPORT_FAILURE, Duration::ZERO);
         cluster.0.failing.lock().clone_from(&failing);
         let (manifest, message) = back_up(&cluster, || {}).await;
         assert_eq!((manifest.cut.is_some(), message.is_empty()), (is_valid, is_valid), "{failing:?}");

@@ -1,4 +1,7 @@
-//! Backups of an in-memory cluster to directories and to object stores that fail.
+//! Tests backups of an in-memory cluster, to directories and to object stores that fail.
+//!
+//! A backup reads from the nodes through *exports*, which are streams of pages of keys. `cluster(pages_left, page_time)` creates
+//! three nodes with `KEYS` keys. Each page takes `page_time` to read, and one export fails after a total of `pages_left` pages.
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod cut;
@@ -18,12 +21,20 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 use uuid::Uuid;
 
+/// The value of `pages_left` with which no export fails.
+const NO_FAILURE: i64 = -1;
+/// The UID of the in-memory cluster, as a number.
+const THIS_CLUSTER: u128 = 7;
+const OTHER_CLUSTER: u128 = 8;
+
+/// Creates a temporary directory, and returns it together with its location as a backup destination.
 fn directory() -> (tempfile::TempDir, Location) {
     let temp_dir = tempfile::tempdir().unwrap();
     let directory = Location::open(&format!("file://{}", temp_dir.path().display()), &BTreeMap::new()).unwrap();
     (temp_dir, directory)
 }
 
+/// Returns the options for a backup with this name, in many small files.
 fn options(name: &str) -> Options {
     Options { name: Some(String::from(name)), file_bytes: 5_000, ..Options::default() }
 }
@@ -43,6 +54,7 @@ fn keys_of(temp_dir: &tempfile::TempDir, manifest: &Manifest) -> BTreeMap<Bytes,
     keys
 }
 
+/// Asserts that a backup has as many keys as the cluster, and spot-checks their values.
 fn check(temp_dir: &tempfile::TempDir, manifest: &Manifest) {
     let keys = keys_of(temp_dir, manifest);
     assert_eq!((keys.len(), manifest.keys), (KEYS, KEYS as u64));
@@ -54,7 +66,7 @@ fn check(temp_dir: &tempfile::TempDir, manifest: &Manifest) {
 
 #[tokio::test]
 async fn backup_has_each_key_once_although_a_replica_is_killed() {
-    for pages_left in [-1, 0, 77] {
+    for pages_left in [NO_FAILURE, 0, 77] {
         let (temp_dir, to) = directory();
         let manifest =
             create(cluster(pages_left, Duration::ZERO), &to, &options("one"), &Progress::default()).await;
@@ -63,18 +75,20 @@ async fn backup_has_each_key_once_although_a_replica_is_killed() {
         check(&temp_dir, &manifest);
         assert_eq!(verify(&to.child("one"), &manifest, None).await.unwrap().len(), 0);
         let files = std::fs::read_dir(temp_dir.path().join("one")).unwrap().count();
-        assert_eq!(files, manifest.files.len() + 1, "nothing else is left");
+        assert_eq!(files, manifest.files.len() + 1, "only the data files and the manifest remain");
     }
 }
 
-/// Nodes abort exports that were started ahead and sit idle behind a slow store.
+/// A backup normally starts exports before it needs their data. If the destination is slow, these exports sit idle and nodes abort
+/// them, so reading ahead after a failure could cause the next failure.
 #[tokio::test]
 async fn nothing_is_read_ahead_after_a_failure() {
     let (_temp_dir, to) = directory();
     let cluster = cluster(77, Duration::from_millis(1));
     create(cluster.clone(), &to, &options("one"), &Progress::default()).await.unwrap();
+    // The number of concurrent exports at the start of each export. Without read-ahead there are two, for a read quorum.
     let exports = cluster.0.exports.lock();
-    assert!(exports[..8].iter().max() > Some(&2), "nothing was read ahead before: {exports:?}");
+    assert!(exports[..8].iter().max() > Some(&2), "nothing was read ahead before the failure: {exports:?}");
     let last = &exports[exports.len() - 50..];
     assert!(
         last.iter().all(|concurrent| *concurrent <= 2),
@@ -85,38 +99,40 @@ async fn nothing_is_read_ahead_after_a_failure() {
 #[tokio::test]
 async fn killed_backup_is_not_listed_and_is_resumed_by_the_next_attempt() {
     let (temp_dir, to) = directory();
-    let cluster = cluster(-1, Duration::from_millis(1));
-    let (name, progress) = (options("one"), Progress::default());
+    let cluster = cluster(NO_FAILURE, Duration::from_millis(1));
+    let (backup_options, progress) = (options("one"), Progress::default());
     tokio::select! {
-        ended = create(cluster.clone(), &to, &name, &progress) => panic!("{ended:?}"),
+        ended = create(cluster.clone(), &to, &backup_options, &progress) => panic!("{ended:?}"),
         () = async { while progress.report().keys < KEYS as u64 / 2 { tokio::task::yield_now().await } } => {}
     }
     assert!(backups(&to).await.unwrap().is_empty());
     // A killed process cannot delete its partial files.
-    for begun in ["00077.rdb.gz#1", "00077.rdb.gz.age#1", "manifest.json#1"] {
-        std::fs::write(temp_dir.path().join("one").join(begun), "half").unwrap();
+    for partial in ["00077.rdb.gz#1", "00077.rdb.gz.age#1", "manifest.json#1"] {
+        std::fs::write(temp_dir.path().join("one").join(partial), "half").unwrap();
     }
-    let complete: Vec<_> = std::fs::read_dir(temp_dir.path().join("one")).unwrap().collect();
+    let entries: Vec<_> = std::fs::read_dir(temp_dir.path().join("one")).unwrap().collect();
     let modified = |name| std::fs::metadata(temp_dir.path().join("one").join(name)).unwrap().modified().unwrap();
-    let first = modified("00001.rdb.gz");
-    assert!(complete.len() > 2);
-    let manifest = create(cluster, &to, &name, &Progress::default()).await.unwrap();
+    let first_written_at = modified("00001.rdb.gz");
+    assert!(entries.len() > 2);
+    let manifest = create(cluster, &to, &backup_options, &Progress::default()).await.unwrap();
     check(&temp_dir, &manifest);
-    assert_eq!(modified("00001.rdb.gz"), first, "it is not written again");
+    assert_eq!(modified("00001.rdb.gz"), first_written_at, "a complete file is not written again");
     let left: Vec<_> = std::fs::read_dir(temp_dir.path().join("one")).unwrap().collect();
     assert_eq!(left.len(), manifest.files.len() + 1, "{left:?}");
 }
 
-/// Data that clients move afterwards is not retained for the backup.
+/// At data level 4, a backup registers with the cluster, which then retains the data that clients move between hash slots. Once the
+/// registration is dropped, the backup may miss such data.
 #[tokio::test]
 async fn backup_whose_registration_is_dropped_completes_with_a_warning() {
     let (temp_dir, to) = directory();
-    let cluster = cluster_at(DATA_LEVEL_4, -1, Duration::from_millis(1));
-    let (name, progress) = (options("one"), Progress::default());
-    let (ended, ()) = tokio::join!(create(cluster.clone(), &to, &name, &progress), async {
+    let cluster = cluster_at(DATA_LEVEL_4, NO_FAILURE, Duration::from_millis(1));
+    let (backup_options, progress) = (options("one"), Progress::default());
+    let (ended, ()) = tokio::join!(create(cluster.clone(), &to, &backup_options, &progress), async {
         while progress.report().keys == 0 {
             tokio::task::yield_now().await;
         }
+        // The backup registered under the number 1, so its renewals now fail.
         cluster.0.number.store(2, Relaxed);
     });
     let manifest = ended.unwrap();
@@ -128,7 +144,8 @@ async fn backup_whose_registration_is_dropped_completes_with_a_warning() {
 #[tokio::test(start_paused = true)]
 async fn cluster_that_rejects_writes_is_still_backed_up() {
     let (temp_dir, to) = directory();
-    let (cluster, progress) = (cluster_at(DATA_LEVEL_4, -1, Duration::ZERO), Progress::default());
+    let (cluster, progress) = (cluster_at(DATA_LEVEL_4, NO_FAILURE, Duration::ZERO), Progress::default());
+    // Zero makes the cluster reject the write that registers the backup.
     cluster.0.number.store(0, Relaxed);
     check(&temp_dir, &create(cluster, &to, &options("one"), &progress).await.unwrap());
     assert!(progress.report().message.contains("may be missing"), "{}", progress.report().message);
@@ -137,16 +154,17 @@ async fn cluster_that_rejects_writes_is_still_backed_up() {
 #[tokio::test]
 async fn old_backups_are_deleted_after_a_new_one_and_names_are_not_reused() {
     let (_temp_dir, to) = directory();
-    let cluster = cluster(-1, Duration::ZERO);
-    let take_backup = async |name: &str, run: Option<&str>, keep| {
+    let cluster = cluster(NO_FAILURE, Duration::ZERO);
+    let take_backup = async |name: &str, run_id: Option<&str>, keep_newest| {
         cluster.0.now_ms.fetch_add(60_000, Relaxed);
-        let keep = Retention { newest: keep, days: None };
-        let options = Options { keep, run: run.map(str::to_owned), file_bytes: 1 << 20, ..options(name) };
+        let keep = Retention { newest: keep_newest, days: None };
+        let options = Options { keep, run: run_id.map(str::to_owned), file_bytes: 1 << 20, ..options(name) };
         create(cluster.clone(), &to, &options, &Progress::default()).await
     };
     for name in ["a", "c", "b"] {
         take_backup(name, Some("job"), None).await.unwrap();
     }
+    // An existing name is accepted only with the run ID that created the backup, as when a Job is retried.
     assert!(matches!(take_backup("b", None, Some(1)).await, Err(Error::Invalid(_))));
     assert!(matches!(take_backup("b", Some("other"), Some(1)).await, Err(Error::Invalid(_))));
     take_backup("b", Some("job"), Some(1)).await.unwrap();
@@ -162,15 +180,20 @@ async fn old_backups_are_deleted_after_a_new_one_and_names_are_not_reused() {
     assert_eq!(names().await, ["d", "b"]);
 }
 
-/// For example, backups of a cluster that was recreated under the same name, or from before a data loss.
+/// Retention spares a backup with more than twice as many keys as the new one, because it may predate a data loss. It also spares
+/// the backups of another cluster, such as a deleted cluster that had the same name.
 #[tokio::test]
 async fn older_backups_that_may_have_more_data_are_retained() {
     let (temp_dir, to) = directory();
-    let cluster = cluster(-1, Duration::ZERO);
+    let cluster = cluster(NO_FAILURE, Duration::ZERO);
     let now_ms = cluster.0.now_ms.load(Relaxed);
-    for (name, of, keys, days) in [("whole", 7, KEYS * 3, 3), ("small", 7, KEYS, 2), ("of-another", 8, KEYS, 1)] {
-        let begun = Manifest::new(name, Uuid::from_u128(of), now_ms - days * 24 * 3_600_000);
-        let manifest = Manifest { keys: keys as u64, ..begun };
+    for (name, cluster_uid, keys, age_days) in [
+        ("whole", THIS_CLUSTER, KEYS * 3, 3),
+        ("small", THIS_CLUSTER, KEYS, 2),
+        ("of-another", OTHER_CLUSTER, KEYS, 1),
+    ] {
+        let unfinished = Manifest::new(name, Uuid::from_u128(cluster_uid), now_ms - age_days * 24 * 3_600_000);
+        let manifest = Manifest { keys: keys as u64, ..unfinished };
         std::fs::create_dir(temp_dir.path().join(name)).unwrap();
         std::fs::write(temp_dir.path().join(name).join("manifest.json"), serde_json::to_vec(&manifest).unwrap())
             .unwrap();
@@ -183,24 +206,26 @@ async fn older_backups_that_may_have_more_data_are_retained() {
     assert!(progress.report().message.starts_with("whole from "), "{}", progress.report().message);
 }
 
-/// Each failed backup has a different name, and `keep` deletes nothing until one succeeds. A backup that is still running after a
-/// day is not abandoned.
+/// Failed backups would otherwise accumulate, because each has a different name, and retention deletes nothing until a backup
+/// succeeds. The limit is 12 hours without a write, so a backup that is still writing after a day is not deleted.
 #[tokio::test]
 async fn incomplete_backups_are_deleted_after_a_long_time_without_writes() {
     let (temp_dir, to) = directory();
-    let cluster = cluster(-1, Duration::ZERO);
+    let cluster = cluster(NO_FAILURE, Duration::ZERO);
     let now_ms = cluster.0.now_ms.load(Relaxed);
-    for (name, of, idle_hours) in [("old", 7, 13), ("in-progress", 7, 1), ("of-another", 8, 13)] {
-        let begun = Manifest::new(name, Uuid::from_u128(of), now_ms - 23 * 3_600_000);
-        let left = temp_dir.path().join(name);
-        std::fs::create_dir(&left).unwrap();
+    for (name, cluster_uid, idle_hours) in
+        [("old", THIS_CLUSTER, 13), ("in-progress", THIS_CLUSTER, 1), ("of-another", OTHER_CLUSTER, 13)]
+    {
+        let unfinished = Manifest::new(name, Uuid::from_u128(cluster_uid), now_ms - 23 * 3_600_000);
+        let backup_path = temp_dir.path().join(name);
+        std::fs::create_dir(&backup_path).unwrap();
         for (file, hours, text) in [
             ("00001.rdb.gz", idle_hours, b"data".to_vec()),
-            ("unfinished.json", 22, serde_json::to_vec(&begun).unwrap()),
+            ("unfinished.json", 22, serde_json::to_vec(&unfinished).unwrap()),
         ] {
-            std::fs::write(left.join(file), text).unwrap();
+            std::fs::write(backup_path.join(file), text).unwrap();
             let written = SystemTime::now() - Duration::from_secs(hours * 3600);
-            std::fs::File::open(left.join(file)).unwrap().set_modified(written).unwrap();
+            std::fs::File::open(backup_path.join(file)).unwrap().set_modified(written).unwrap();
         }
     }
     create(cluster, &to, &options("one"), &Progress::default()).await.unwrap();
@@ -209,7 +234,7 @@ async fn incomplete_backups_are_deleted_after_a_long_time_without_writes() {
     assert_eq!(names.collect::<BTreeSet<_>>(), BTreeSet::from(expected));
 }
 
-/// For example, the backups of another cluster, if a component of their path was given as the backup's name.
+/// A backup's name may be that of an existing directory, for example the directory that holds another cluster's backups.
 #[tokio::test]
 async fn unrelated_files_are_left_unchanged() {
     let (temp_dir, to) = directory();
@@ -218,7 +243,7 @@ async fn unrelated_files_are_left_unchanged() {
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(path, text).unwrap();
     };
-    let cluster = cluster(-1, Duration::ZERO);
+    let cluster = cluster(NO_FAILURE, Duration::ZERO);
     write("others/a/manifest.json", b"{}");
     write("texts/notes.txt", b"");
     for name in ["others", "texts"] {
@@ -230,9 +255,9 @@ async fn unrelated_files_are_left_unchanged() {
             && temp_dir.path().join("texts/notes.txt").exists()
     );
 
-    // Unrelated files next to a backup that is resumed, and later deleted.
-    let begun = Manifest::new("first", Uuid::from_u128(7), cluster.0.now_ms.load(Relaxed));
-    write("first/unfinished.json", &serde_json::to_vec(&begun).unwrap());
+    // Unrelated files in a backup's directory survive when the backup is resumed, and when retention later deletes the backup.
+    let unfinished = Manifest::new("first", Uuid::from_u128(THIS_CLUSTER), cluster.0.now_ms.load(Relaxed));
+    write("first/unfinished.json", &serde_json::to_vec(&unfinished).unwrap());
     write("first/notes.txt", b"");
     write("first/a/notes.txt", b"");
     create(cluster.clone(), &to, &options("first"), &Progress::default()).await.unwrap();
@@ -249,26 +274,27 @@ async fn unrelated_files_are_left_unchanged() {
 #[tokio::test]
 async fn foreign_manifest_is_ignored_and_corrupt_manifest_is_reported() {
     let (temp_dir, to) = directory();
-    create(cluster(-1, Duration::ZERO), &to, &options("one"), &Progress::default()).await.unwrap();
+    create(cluster(NO_FAILURE, Duration::ZERO), &to, &options("one"), &Progress::default()).await.unwrap();
     let write = |name: &str, text: &str| {
         std::fs::create_dir(temp_dir.path().join(name)).unwrap();
         std::fs::write(temp_dir.path().join(name).join("manifest.json"), text).unwrap();
     };
-    write("page", r#"{"name": "page", "icons": []}"#);
+    write("web-app", r#"{"name": "web-app", "icons": []}"#);
     write("list", "[]");
     let found: Vec<String> = backups(&to).await.unwrap().into_iter().map(|backup| backup.name).collect();
     assert_eq!(found, ["one"]);
-    // Otherwise an older backup would be mistaken for the latest.
+    // A truncated manifest must be an error. If it were ignored, an older backup would be mistaken for the latest.
     write("two", r#"{"format": "annulus backup 1", "na"#);
     assert!(backups(&to).await.unwrap_err().to_string().contains("two/manifest.json"));
 }
 
+/// After a data loss, backups are marked `after_loss` until an administrator confirms the loss.
 #[tokio::test]
 async fn retention_keeps_the_last_backup_before_a_loss_and_skips_a_corrupt_manifest() {
     let (temp_dir, to) = directory();
     std::fs::create_dir(temp_dir.path().join("corrupt")).unwrap();
     std::fs::write(temp_dir.path().join("corrupt/manifest.json"), "{").unwrap();
-    let (cluster, keep) = (cluster(-1, Duration::ZERO), Retention { newest: Some(1), days: None });
+    let (cluster, keep) = (cluster(NO_FAILURE, Duration::ZERO), Retention { newest: Some(1), days: None });
     for name in ["old", "before", "during", "confirmed", "later"] {
         cluster.0.now_ms.fetch_add(60_000, Relaxed);
         let options = Options { keep, after_loss: name == "during", file_bytes: 1 << 20, ..options(name) };
@@ -279,11 +305,12 @@ async fn retention_keeps_the_last_backup_before_a_loss_and_skips_a_corrupt_manif
     assert_eq!(left, ["before", "corrupt", "later"].map(OsString::from).into());
 }
 
+/// No backup is taken between the data loss and its confirmation, so no backup is marked `after_loss`.
 #[tokio::test]
-async fn retention_keeps_the_last_backup_before_a_loss_that_was_confirmed_before_the_next_backup() {
+async fn retention_keeps_the_backup_that_is_named_as_the_last_before_a_loss() {
     let (temp_dir, to) = directory();
-    let (cluster, keep) = (cluster(-1, Duration::ZERO), Retention { newest: Some(1), days: None });
-    // Only the operator names that backup. The last run stands for one that an administrator starts by hand.
+    let (cluster, keep) = (cluster(NO_FAILURE, Duration::ZERO), Retention { newest: Some(1), days: None });
+    // Only the operator sets `before_loss`. "later" stands for a backup that an administrator starts by hand, without that option.
     for (name, before_loss) in [("before", None), ("confirmed", Some("before")), ("later", None)] {
         cluster.0.now_ms.fetch_add(60_000, Relaxed);
         let before_loss = before_loss.map(str::to_owned);
@@ -298,34 +325,35 @@ async fn retention_keeps_the_last_backup_before_a_loss_that_was_confirmed_before
 #[tokio::test]
 async fn corrupt_files_are_reported_by_name() {
     let (temp_dir, to) = directory();
-    let manifest = create(cluster(-1, Duration::ZERO), &to, &options("one"), &Progress::default()).await.unwrap();
+    let manifest =
+        create(cluster(NO_FAILURE, Duration::ZERO), &to, &options("one"), &Progress::default()).await.unwrap();
     let path = |file: usize| temp_dir.path().join("one").join(&manifest.files[file].name);
     let mut bytes = std::fs::read(path(0)).unwrap();
     bytes[1000] ^= 4;
     std::fs::write(path(0), bytes).unwrap();
-    let cut = std::fs::read(path(2)).unwrap();
-    std::fs::write(path(2), &cut[..cut.len() / 2]).unwrap();
+    let original = std::fs::read(path(2)).unwrap();
+    std::fs::write(path(2), &original[..original.len() / 2]).unwrap();
     std::fs::remove_file(path(4)).unwrap();
     let corrupt = verify(&to.child("one"), &manifest, None).await.unwrap();
-    let named: Vec<String> = corrupt.iter().map(ToString::to_string).collect();
-    assert_eq!(named.len(), 3, "{named:?}");
-    for (why, file) in named.iter().zip([0, 2, 4]) {
-        assert!(why.contains(&manifest.files[file].name), "{why}");
+    let messages: Vec<String> = corrupt.iter().map(ToString::to_string).collect();
+    assert_eq!(messages.len(), 3, "{messages:?}");
+    for (message, file) in messages.iter().zip([0, 2, 4]) {
+        assert!(message.contains(&manifest.files[file].name), "{message}");
     }
 }
 
-/// For example, a pod on a host that appeared to be lost was replaced, but is still running.
+/// Two processes can run the same backup if a pod is replaced because its host appears to be lost, but the old pod is still running.
 #[tokio::test]
 async fn backup_stops_when_another_process_has_resumed_it() {
     let (temp_dir, to) = directory();
-    let (slow, progress) = (cluster(-1, Duration::from_millis(25)), Progress::default());
-    let run = |run: &str| Options { run: Some(run.to_owned()), ..options("one") };
-    let (first, second) = (run("first"), run("second"));
+    let (slow, progress) = (cluster(NO_FAILURE, Duration::from_millis(25)), Progress::default());
+    let with_run_id = |run_id: &str| Options { run: Some(run_id.to_owned()), ..options("one") };
+    let (first, second) = (with_run_id("first"), with_run_id("second"));
     let (first, second) = tokio::join!(create(slow, &to, &first, &progress), async {
         while progress.report().keys < KEYS as u64 / 3 {
             tokio::task::yield_now().await;
         }
-        create(cluster(-1, Duration::from_millis(2)), &to, &second, &Progress::default()).await
+        create(cluster(NO_FAILURE, Duration::from_millis(2)), &to, &second, &Progress::default()).await
     });
     let error = first.unwrap_err();
     assert!(error.is_permanent() && error.to_string().contains("another process"), "{error}");

@@ -1,10 +1,12 @@
-//! An in-memory cluster whose replicas differ, fail and recover.
+//! A fake, in-memory cluster to back up. Its replicas differ, fail and recover.
+//!
+//! A backup reads the cluster through *exports*. An export returns one node's keys in some hash slots, a *page* of keys at a time.
 
 use annulus_backup::{Cluster, MemberStatus, Pages, SnapshotStep};
 use async_trait::async_trait;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::object::{Actor, Object, Payload, Value as Written};
+use dynamo::object::{Actor, Object, Payload, Value};
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{DATA_LEVEL_MAX, Member, Placement, Ring, RingView};
 use dynamo::token::{HashKey, Token, slot_tokens};
@@ -22,35 +24,41 @@ const PAGE_ITEMS: usize = 50;
 /// Three nodes, each with a fixed set of keys.
 pub(crate) struct Memory {
     view: Arc<RingView>,
+    /// For each node, its encoded objects by token and key.
     replicas: Vec<BTreeMap<(Token, Bytes), Bytes>>,
     /// Number of pages that are served before a replica fails once. Negative if no failure is pending.
     pages_left: AtomicI64,
     /// Time that each page takes.
     page_time: Duration,
-    /// Number of concurrent exports at the start of each export.
+    /// For each export, the number of exports that were open when it started, including itself.
     pub(crate) exports: Mutex<Vec<usize>>,
     pub(crate) now_ms: AtomicU64,
-    /// Number of the registered backup. Renewals of other numbers fail, and zero means that the cluster rejects writes.
+    /// The ID that `begin_backup` assigns to a backup. `renew_backup` returns `false` for any other ID. With zero, `begin_backup`
+    /// fails as if the disks were full.
     pub(crate) number: AtomicU64,
     /// The confirmed snapshots, by replica and ID.
     pub(crate) snapshots: Mutex<BTreeSet<(u16, u64)>>,
     /// Snapshot steps that fail, each with its replica.
     pub(crate) failing: Mutex<Vec<(u16, SnapshotStep)>>,
-    /// The snapshot that each export has read.
+    /// For each export, the ID of the snapshot that it has read, or `None` if it has read the live data.
     pub(crate) read: Mutex<Vec<Option<u64>>>,
 }
 
-struct Items(Vec<(Bytes, Bytes)>, Arc<Memory>);
+struct Export {
+    /// The keys and encoded objects that have not been returned yet.
+    items: Vec<(Bytes, Bytes)>,
+    cluster: Arc<Memory>,
+}
 
 #[async_trait]
-impl Pages for Items {
+impl Pages for Export {
     async fn next_page(&mut self) -> Result<Option<Vec<(Bytes, Bytes)>>, String> {
-        tokio::time::sleep(self.1.page_time).await;
-        if self.1.pages_left.fetch_sub(1, Relaxed) == 0 {
+        tokio::time::sleep(self.cluster.page_time).await;
+        if self.cluster.pages_left.fetch_sub(1, Relaxed) == 0 {
             return Err(String::from("the node was killed"));
         }
-        let count = self.0.len().min(PAGE_ITEMS);
-        Ok((count > 0).then(|| self.0.drain(..count).collect()))
+        let count = self.items.len().min(PAGE_ITEMS);
+        Ok((count > 0).then(|| self.items.drain(..count).collect()))
     }
 
     async fn get(&mut self, _: Vec<Bytes>) -> Result<Vec<(Bytes, Bytes)>, String> {
@@ -86,8 +94,8 @@ impl Cluster for Shared {
         let all = &self.0.replicas[usize::from(member.0)];
         let of_slots = all.iter().filter(|((token, _), _)| (first..=last).contains(&token.0));
         let items = of_slots.map(|((_, key), object)| (key.clone(), object.clone())).collect();
-        let export = Items(items, self.0.clone());
-        // Each export holds one reference, and `self` holds another.
+        let export = Export { items, cluster: self.0.clone() };
+        // Count the open exports: each holds one reference to the cluster, and `self` holds one more.
         self.0.exports.lock().push(Arc::strong_count(&self.0) - 1);
         Ok(Box::new(export))
     }
@@ -127,13 +135,15 @@ impl Cluster for Shared {
     }
 }
 
-fn object(replica: u64, value: &str) -> Object {
+/// Returns a stored object with one string value. `writer` determines its timestamp and its version vector entry.
+fn object(writer: u64, value: &str) -> Object {
     let payload = Payload::Bytes(Bytes::from(value.to_owned()));
-    let written = Written { timestamp: Hlc::from_wall(1 + replica), expires_at_ms: None, payload };
-    Object::default().overwrite(Actor { incarnation: replica, birth: 1 }, written)
+    let written = Value { timestamp: Hlc::from_wall(1 + writer), expires_at_ms: None, payload };
+    Object::default().overwrite(Actor { incarnation: writer, birth: 1 }, written)
 }
 
-/// Creates a cluster in which each key is on two of the three nodes, as if the third had been down.
+/// Creates a cluster in which each key is on two of the three nodes, as if the third had been down. One export fails after
+/// `pages_left` pages have been served in total. If `pages_left` is negative, none fails.
 pub(crate) fn cluster(pages_left: i64, page_time: Duration) -> Arc<Shared> {
     cluster_at(DATA_LEVEL_MAX, pages_left, page_time)
 }
@@ -165,11 +175,11 @@ pub(crate) fn cluster_at(level: u32, pages_left: i64, page_time: Duration) -> Ar
     for number in 0..KEYS {
         let key = Bytes::from(format!("key-{number}"));
         for replica in (0..3).filter(|replica| *replica != number % 3) {
-            let temp_dir = (view.token(&key), key.clone());
-            replicas[replica].insert(temp_dir, object(1, &format!("value-{number}")).encode());
+            let (token_and_key, writer) = ((view.token(&key), key.clone()), 1);
+            replicas[replica].insert(token_and_key, object(writer, &format!("value-{number}")).encode());
         }
     }
-    // File modification times come from the system clock.
+    // Start the cluster's clock at the real time, because backups compare it with file modification times.
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis();
     let (pages_left, now_ms) = (AtomicI64::new(pages_left), AtomicU64::new(u64::try_from(now).unwrap()));
     let (exports, number) = (Mutex::default(), AtomicU64::new(1));

@@ -21,15 +21,20 @@ pub(crate) enum Action {
     Put,
     List,
     Delete,
+    /// Starts a multipart upload.
     Begin,
+    /// Uploads one part of a multipart upload.
     Part,
+    /// Completes a multipart upload.
     Complete,
+    /// Aborts a multipart upload.
     Abort,
 }
 
 /// How the server handles a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Handling {
+    /// Executed normally.
     Served,
     /// Rejected with this HTTP status and error code.
     Refused(u16, &'static str),
@@ -37,19 +42,22 @@ pub(crate) enum Handling {
     ResponseLost,
     /// Executed, but a gateway between the store and the client times out. The client retries.
     GatewayTimeout,
-    /// The store reports that the upload does not exist, but completes it together with the next one.
+    /// For `Complete` only: the store replies that the upload does not exist, but still completes it at the next `Complete` request.
     Late,
 }
 
 /// Decides how to handle a request, given its kind, its 1-based number among requests of that kind, and its headers.
 type Rule = Box<dyn Fn(Action, usize, &HeaderMap) -> Handling + Send + Sync>;
 
+/// The contents of the bucket, and a log of all requests.
 #[derive(Default)]
 pub(crate) struct Stored {
     objects: BTreeMap<String, Bytes>,
+    /// The parts of unfinished multipart uploads, by upload ID and part number.
     uploads: BTreeMap<String, BTreeMap<u32, Bytes>>,
-    late: Vec<(String, Bytes)>,
-    begun: usize,
+    /// The keys and contents of uploads that were handled as `Handling::Late`, and are not visible yet.
+    late_objects: Vec<(String, Bytes)>,
+    last_upload_id: usize,
     pub(crate) requests: Vec<Action>,
 }
 
@@ -71,7 +79,7 @@ impl ObjectStore {
     }
 
     fn count(&self, action: Action) -> usize {
-        self.stored.lock().requests.iter().filter(|requests| **requests == action).count()
+        self.stored.lock().requests.iter().filter(|logged| **logged == action).count()
     }
 }
 
@@ -82,15 +90,15 @@ pub(crate) struct Served {
 }
 
 impl Served {
-    /// Opens the backup directory on this server.
-    pub(crate) fn directory(&self, settings: &[(&str, &str)]) -> Result<Location, Error> {
-        let usual = [
+    /// Opens the backup directory on this server. `extra_variables` are added to the S3 client's environment variables.
+    pub(crate) fn directory(&self, extra_variables: &[(&str, &str)]) -> Result<Location, Error> {
+        let defaults = [
             ("AWS_ENDPOINT", self.endpoint.as_str()),
             ("AWS_ALLOW_HTTP", "true"),
             ("AWS_ACCESS_KEY_ID", "key"),
             ("AWS_SECRET_ACCESS_KEY", "secret"),
         ];
-        let environment = usual.iter().chain(settings);
+        let environment = defaults.iter().chain(extra_variables);
         let environment = environment.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         Location::open("s3://backups/demo", &environment)
     }
@@ -106,7 +114,7 @@ impl Served {
     }
 }
 
-fn refused(status: u16, code: &str) -> Response {
+fn error_response(status: u16, code: &str) -> Response {
     let body = format!("<?xml version=\"1.0\"?><Error><Code>{code}</Code><Message>It is so.</Message></Error>");
     (StatusCode::from_u16(status).unwrap(), body).into_response()
 }
@@ -138,17 +146,17 @@ async fn handle(
     store.stored.lock().requests.push(action);
     let handling = (store.rule)(action, store.count(action), &headers);
     if let Handling::Refused(status, code) = handling {
-        return refused(status, code);
+        return error_response(status, code);
     }
     let key = uri.path().trim_start_matches("/backups").trim_start_matches('/').to_owned();
-    let served = store.stored.lock().serve(action, &key, &query, &headers, &body, handling == Handling::Late);
+    let response = store.stored.lock().serve(action, &key, &query, &headers, &body, handling == Handling::Late);
     match handling {
         Handling::ResponseLost => {
-            let cut = stream::iter([Ok(Bytes::from_static(b"<")), Err(std::io::Error::other("cut off"))]);
-            ([("content-length", "100")], Body::from_stream(cut)).into_response()
+            let truncated = stream::iter([Ok(Bytes::from_static(b"<")), Err(std::io::Error::other("cut off"))]);
+            ([("content-length", "100")], Body::from_stream(truncated)).into_response()
         }
         Handling::GatewayTimeout => StatusCode::GATEWAY_TIMEOUT.into_response(),
-        _ => served,
+        _ => response,
     }
 }
 
@@ -172,39 +180,39 @@ impl Stored {
             }
             Action::Delete => self.delete(key, body),
             Action::Begin => {
-                self.begun += 1;
-                self.uploads.insert(self.begun.to_string(), BTreeMap::new());
+                self.last_upload_id += 1;
+                self.uploads.insert(self.last_upload_id.to_string(), BTreeMap::new());
                 format!(
                     "<InitiateMultipartUploadResult><UploadId>{}</UploadId></InitiateMultipartUploadResult>",
-                    self.begun
+                    self.last_upload_id
                 )
                 .into_response()
             }
             Action::Part => {
-                let Some(parts) = self.uploads.get_mut(upload) else { return refused(404, "NoSuchUpload") };
+                let Some(parts) = self.uploads.get_mut(upload) else { return error_response(404, "NoSuchUpload") };
                 parts.insert(query["partNumber"].parse().unwrap(), body.clone());
                 [("etag", "\"1\"")].into_response()
             }
             Action::Complete => {
-                self.objects.extend(self.late.drain(..));
-                let Some(parts) = self.uploads.remove(upload) else { return refused(404, "NoSuchUpload") };
+                self.objects.extend(self.late_objects.drain(..));
+                let Some(parts) = self.uploads.remove(upload) else { return error_response(404, "NoSuchUpload") };
                 let whole = Bytes::from(parts.into_values().collect::<Vec<_>>().concat());
                 if is_late {
-                    self.late.push((key.to_owned(), whole));
-                    return refused(404, "NoSuchUpload");
+                    self.late_objects.push((key.to_owned(), whole));
+                    return error_response(404, "NoSuchUpload");
                 }
                 self.objects.insert(key.to_owned(), whole);
                 "<CompleteMultipartUploadResult><ETag>1</ETag></CompleteMultipartUploadResult>".into_response()
             }
             Action::Abort => match self.uploads.remove(upload) {
                 Some(_) => StatusCode::NO_CONTENT.into_response(),
-                None => refused(404, "NoSuchUpload"),
+                None => error_response(404, "NoSuchUpload"),
             },
         }
     }
 
     fn get(&self, key: &str, headers: &HeaderMap) -> Response {
-        let Some(found) = self.objects.get(key) else { return refused(404, "NoSuchKey") };
+        let Some(found) = self.objects.get(key) else { return error_response(404, "NoSuchKey") };
         let range = headers.get("range").and_then(|range| range.to_str().ok()?.strip_prefix("bytes="));
         let Some((first, last)) = range.and_then(|range| range.split_once('-')) else {
             return found.clone().into_response();

@@ -1,5 +1,10 @@
-//! Builds an initial arrangement in which every member is at its quota. Unowned partitions are assigned first. Members that are
-//! still below quota then take partitions from members above quota. No other partition changes owner.
+//! Chooses a first owner for each partition, so that every member owns its *quota* of partitions. Later steps improve the result.
+//! Unowned partitions are assigned first. Members that are still below quota then take partitions from members above quota. No
+//! other partition changes owner.
+//!
+//! The ring has `q` partitions, and the replication factor is `n`. The *spacing rule* says that any `n` consecutive partitions
+//! should have distinct owners. Two partitions *conflict* if they have the same owner or, with `problem.distinct_zones`, owners in
+//! the same zone. `problem.old` holds the current owners. A member is identified by its position in `problem.members`, a `DenseId`.
 
 use super::matching::Matching;
 use super::optimize::Random;
@@ -8,7 +13,7 @@ use super::sequence::{sequence, shuffled};
 use super::steal::take;
 use crate::preference::{DenseId, UNOWNED};
 
-/// Returns owners such that every member is at its quota. The seed rotates the starting position on the ring.
+/// Returns the owner of each partition, such that every member is at its quota. The seed rotates the starting position on the ring.
 pub(super) fn assign(problem: &Problem, seed: u64) -> Vec<DenseId> {
     if problem.old.iter().all(|&owner| owner == UNOWNED) {
         return assign_new_ring(problem, seed);
@@ -17,6 +22,7 @@ pub(super) fn assign(problem: &Problem, seed: u64) -> Vec<DenseId> {
     assigner.assign_spaced();
     assigner.assign_rest();
     let Assigner { mut owners, deficit, surplus, start, .. } = assigner;
+    // Members with a deficit take partitions from members with a surplus.
     take(problem, &mut owners, deficit, surplus, start, &mut Random::new(seed));
     owners
 }
@@ -25,25 +31,30 @@ pub(super) fn assign(problem: &Problem, seed: u64) -> Vec<DenseId> {
 fn assign_new_ring(problem: &Problem, seed: u64) -> Vec<DenseId> {
     let mut random = Random::new(seed);
     let n = problem.rule.n;
+    // Each zone is a list of members.
     let quotas = |zone: &Vec<usize>| zone.iter().map(|&member| problem.quotas[member]).collect::<Vec<_>>();
-    let counts: Vec<usize> = problem.fair.zones.iter().map(|zone| quotas(zone).iter().sum()).collect();
-    let order = if problem.distinct_zones {
-        shuffled(&counts, n.min(counts.len() - 1), &mut random)
+    let zone_quotas: Vec<usize> = problem.fair.zones.iter().map(|zone| quotas(zone).iter().sum()).collect();
+    // `sequence(counts)` returns a list in which each index `i` occurs `counts[i]` times, evenly spread. `shuffled` also varies the
+    // order, and tries to keep equal indices the given distance apart.
+    let zone_order = if problem.distinct_zones {
+        shuffled(&zone_quotas, n.min(zone_quotas.len() - 1), &mut random)
     } else {
-        sequence(&counts)
+        sequence(&zone_quotas)
     };
-    let mut turns: Vec<Vec<usize>> = Vec::with_capacity(counts.len());
+    // For each zone, the order in which its members receive the zone's partitions.
+    let mut member_orders: Vec<Vec<usize>> = Vec::with_capacity(zone_quotas.len());
     for zone in &problem.fair.zones {
-        let share = zone.len() * n / problem.members.len() + 1;
-        turns.push(shuffled(&quotas(zone), share.min(zone.len() - 1), &mut random));
+        // One more than this zone's proportional share of `n` consecutive partitions.
+        let distance = zone.len() * n / problem.members.len() + 1;
+        member_orders.push(shuffled(&quotas(zone), distance.min(zone.len() - 1), &mut random));
     }
-    let mut next = vec![0; counts.len()];
-    let mut owner = |zone: usize| {
-        let turn = turns[zone][next[zone]];
+    let mut next = vec![0; zone_quotas.len()];
+    let mut next_owner = |zone: usize| {
+        let index_in_zone = member_orders[zone][next[zone]];
         next[zone] += 1;
-        problem.fair.zones[zone][turn] as DenseId
+        problem.fair.zones[zone][index_in_zone] as DenseId
     };
-    order.into_iter().map(&mut owner).collect()
+    zone_order.into_iter().map(&mut next_owner).collect()
 }
 
 struct Assigner<'a> {
@@ -72,22 +83,24 @@ impl<'a> Assigner<'a> {
         }
     }
 
-    /// Assigns unowned partitions to members that satisfy the spacing. The partitions of one round are at least n apart, so that
-    /// each round is an independent matching. The partitions that their neighbours constrain most come first. Where possible,
-    /// each member gets a proportional part of each round.
+    /// Assigns unowned partitions to members that satisfy the spacing rule, in rounds. The partitions of one round are at least `n`
+    /// apart, so they do not constrain each other, and the round is a bipartite matching of partitions to members.
     fn assign_spaced(&mut self) {
         let n = self.problem.rule.n;
-        let mut left: Vec<usize> = (0..self.problem.q())
+        let mut remaining: Vec<usize> = (0..self.problem.q())
             .map(|step| (self.start + step) % self.problem.q())
             .filter(|&p| self.owners[p] == UNOWNED)
             .collect();
-        while !left.is_empty() {
-            let (round, later) = self.next_round(&left);
-            let even: Vec<usize> =
-                self.deficit.iter().map(|deficit| (deficit * round.len()).div_ceil(left.len())).collect();
+        while !remaining.is_empty() {
+            let (round, later) = self.next_round(&remaining);
+            // Where possible, each member gets a part of the round that is proportional to its deficit.
+            let proportional: Vec<usize> =
+                self.deficit.iter().map(|deficit| (deficit * round.len()).div_ceil(remaining.len())).collect();
             let mut matching = Matching::new(self.problem, &round);
-            matching.extend(&self.owners, &even, n);
-            matching.extend(&self.owners, &even, n - 1);
+            // The last two arguments are the most partitions that each member may get, and the distance that must be free of
+            // conflicts. The spacing rule needs a distance of `n - 1`. Try one more first, then relax each limit in turn.
+            matching.extend(&self.owners, &proportional, n);
+            matching.extend(&self.owners, &proportional, n - 1);
             matching.extend(&self.owners, &self.deficit, n - 1);
             for (member, deficit) in self.deficit.iter_mut().enumerate() {
                 *deficit -= matching.assigned(member);
@@ -95,27 +108,29 @@ impl<'a> Assigner<'a> {
             for (p, owner) in matching.result() {
                 self.owners[p] = owner;
             }
-            left = later;
+            remaining = later;
         }
     }
 
-    /// Splits `left` into the next round and the rest. The round prefers the partitions with the fewest unowned neighbours,
-    /// unless there are so few of those that too many rounds would be needed.
-    fn next_round(&self, left: &[usize]) -> (Vec<usize>, Vec<usize>) {
+    /// Splits `remaining` into the next round and the rest. The round is drawn from the most constrained partitions, which have the
+    /// fewest unowned neighbours. If they are less than 1/(8n) of `remaining`, that would take too many rounds, so the round is
+    /// drawn from all of `remaining`.
+    fn next_round(&self, remaining: &[usize]) -> (Vec<usize>, Vec<usize>) {
         let (q, n) = (self.problem.q(), self.problem.rule.n);
-        let unowned = |p: usize| {
+        let unowned_neighbours = |p: usize| {
             let steps = (1..n.min(q)).flat_map(|step| [step, q - step]);
             steps.filter(|step| self.owners[(p + step) % q] == UNOWNED).count()
         };
-        let unowned: Vec<usize> = left.iter().map(|&p| unowned(p)).collect();
+        let unowned: Vec<usize> = remaining.iter().map(|&p| unowned_neighbours(p)).collect();
         let fewest = unowned.iter().copied().min().unwrap_or_default();
-        let (first, rest): (Vec<_>, Vec<_>) =
-            left.iter().zip(&unowned).partition(|(_, unowned)| **unowned == fewest);
-        if first.len() * 8 * n < left.len() {
-            return self.split_apart(left, n);
+        let (most_constrained, rest): (Vec<_>, Vec<_>) =
+            remaining.iter().zip(&unowned).partition(|(_, unowned)| **unowned == fewest);
+        if most_constrained.len() * 8 * n < remaining.len() {
+            return self.split_apart(remaining, n);
         }
-        let [first, rest] = [first, rest].map(|side| side.into_iter().map(|(&p, _)| p).collect::<Vec<usize>>());
-        let (round, mut later) = self.split_apart(&first, n);
+        let [most_constrained, rest] =
+            [most_constrained, rest].map(|side| side.into_iter().map(|(&p, _)| p).collect::<Vec<usize>>());
+        let (round, mut later) = self.split_apart(&most_constrained, n);
         later.extend(rest);
         later.sort_by_key(|&p| (p + q - self.start) % q);
         (round, later)
@@ -139,13 +154,14 @@ impl<'a> Assigner<'a> {
         (round, later)
     }
 
-    /// Assigns the partitions for which no member satisfies the spacing. Each goes to the member below quota whose nearest
-    /// conflict is farthest away.
+    /// Assigns the partitions that `assign_spaced` has left unowned. Of the members that are below quota, each partition goes to
+    /// the member for which the nearest conflicting partition is farthest away.
     fn assign_rest(&mut self) {
         for p in 0..self.owners.len() {
             if self.owners[p] != UNOWNED {
                 continue;
             }
+            // The distance on both sides of `p`, up to `n`, that would be free of conflicts if `member` owned `p`.
             let clearance = |member: usize| {
                 let fits = |&distance: &usize| self.problem.fits(&self.owners, p, member as DenseId, distance);
                 (1..=self.problem.rule.n).take_while(fits).count()

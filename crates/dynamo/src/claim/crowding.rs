@@ -1,45 +1,54 @@
-//! Crowding: pairs of zones (or of members, if zones are unknown) that are neighbours so often that one could not take over its
-//! share of the other's partitions.
+//! Measures *crowding*, which makes it hard to redistribute the partitions of a leaving member evenly.
 //!
-//! When a member leaves, each of its partitions goes to a member that owns no partition within distance n − 1. With more than 2n
-//! members, there always is one. With fewer, each member must be absent from the neighbourhood of enough of the others'
-//! partitions. A ring in a fixed order is the worst case, because the neighbours are always the same.
+//! Each partition has an *owner*, its first replica. Two partitions are *near* each other if they are at most n − 1 positions apart on
+//! the ring, where n is the replication factor. When a member leaves, each of its partitions goes to a member that owns no partition
+//! near it. With more than 2n members, such a member always exists. With fewer, member b can take over its share from member a only if
+//! enough of a's partitions are not near b's. Otherwise, the pair (a, b) is *crowded*. The worst case is a ring whose owners repeat
+//! in a fixed order. The counts here are by zone; if zones are unknown, each member is its own zone.
 
 use super::problem::Problem;
 use crate::preference::DenseId;
 
-/// Counts how often each pair of zones are neighbours, and by how much the counts exceed the limits that allow a member to leave.
+/// For each pair of zones, counts the partitions that are near each other, and compares the count with the limit for crowding.
 #[derive(Clone)]
 pub(super) struct Crowding {
     n: usize,
     /// Zone of each member.
     zone: Vec<usize>,
-    zones: usize,
-    /// For each pair (a, b): the number of partitions of a that have a partition of b within distance n − 1.
+    zone_count: usize,
+    /// For each pair of zones (a, b), at index `a * zone_count + b`: the number of a's partitions that are near a partition of b.
     near: Vec<usize>,
     /// For each pair: the limit for `near`. Empty if crowding does not matter.
     near_max: Vec<usize>,
+    /// The sum, over all pairs, of the amount by which `near` exceeds `near_max`.
     excess: usize,
 }
 
 impl Crowding {
     pub(super) fn new(problem: &Problem) -> Self {
-        let fair = &problem.fair;
-        let (n, zones) = (problem.rule.n, fair.zones.len());
+        let members_by_zone = &problem.fair.zones;
+        let (n, zone_count) = (problem.rule.n, members_by_zone.len());
         let mut near_max = Vec::new();
+        // `per_zone` is the number of replicas that every zone gets of each partition.
+        let has_more_zones_than_replicas = problem.rule.per_zone == 0;
         // More than 2n zones are never crowded. The limit of 64 comes from the bit set in `each_pair`.
-        if problem.rule.per_zone == 0 && (n + 2..=2 * n).contains(&zones) && zones <= 64 {
-            let owned = |zone: usize| fair.zones[zone].iter().map(|&member| problem.quotas[member]).sum::<usize>();
-            for a in 0..zones {
-                // If a member of a leaves, b takes over its partitions in proportion to b's share of the remaining ones. The
-                // limit includes a 2% margin.
-                let rest = problem.q() - owned(a) / fair.zones[a].len();
+        if has_more_zones_than_replicas && (n + 2..=2 * n).contains(&zone_count) && zone_count <= 64 {
+            // A member's quota is the number of partitions that it should own.
+            let owned =
+                |zone: usize| members_by_zone[zone].iter().map(|&member| problem.quotas[member]).sum::<usize>();
+            let partition_count = problem.q();
+            for (a, members_of_a) in members_by_zone.iter().enumerate() {
+                // If one member of zone a leaves, the other members own `rest` partitions. Zone b takes over the fraction
+                // `owned(b) / rest` of the leaving member's partitions, so that fraction of a's partitions must not be near b.
+                let rest = partition_count - owned(a) / members_of_a.len();
                 let share = |b: usize| owned(a) * owned(b) / rest.max(1);
-                let max = |b: usize| owned(a).saturating_sub(share(b) + owned(a) / 50);
-                near_max.extend((0..zones).map(max));
+                let safety_margin = owned(a) / 50;
+                let max = |b: usize| owned(a).saturating_sub(share(b) + safety_margin);
+                near_max.extend((0..zone_count).map(max));
             }
         }
-        Self { n, zone: fair.rule.zone.clone(), zones, near: vec![0; near_max.len()], near_max, excess: 0 }
+        let zone = problem.fair.rule.zone.clone();
+        Self { n, zone, zone_count, near: vec![0; near_max.len()], near_max, excess: 0 }
     }
 
     /// Returns the total by which the pairs exceed their limits.
@@ -47,7 +56,7 @@ impl Crowding {
         self.excess
     }
 
-    /// Adds partition `p` to the counts.
+    /// Adds partition `p` to the counts. `owners` has the owner of each partition, as a zero-based member number.
     pub(super) fn add(&mut self, owners: &[DenseId], p: usize) {
         self.each_pair(owners, p, |near, max, excess| {
             *near += 1;
@@ -55,7 +64,8 @@ impl Crowding {
         });
     }
 
-    /// Subtracts partition `p` from the counts. The owners around it must not have changed since it was added.
+    /// Subtracts partition `p` from the counts. The owners of `p` and of the partitions near it must not have changed since
+    /// `p` was added.
     pub(super) fn subtract(&mut self, owners: &[DenseId], p: usize) {
         self.each_pair(owners, p, |near, max, excess| {
             *excess -= usize::from(*near > max);
@@ -63,18 +73,19 @@ impl Crowding {
         });
     }
 
+    /// Calls `apply(near, near_max, excess)` for each pair of `p`'s zone and another zone that owns a partition near `p`.
     fn each_pair(&mut self, owners: &[DenseId], p: usize, apply: impl Fn(&mut usize, usize, &mut usize)) {
         if self.near_max.is_empty() {
             return;
         }
-        let q = owners.len();
+        let partition_count = owners.len();
         let zone = self.zone[owners[p] as usize];
-        let mut seen = 1_u64 << zone;
-        for step in (1..self.n.min(q)).flat_map(|step| [step, q - step]) {
-            let other = self.zone[owners[(p + step) % q] as usize];
-            if seen & 1 << other == 0 {
-                seen |= 1 << other;
-                let pair = zone * self.zones + other;
+        let mut seen_zones = 1_u64 << zone;
+        for step in (1..self.n.min(partition_count)).flat_map(|step| [step, partition_count - step]) {
+            let other = self.zone[owners[(p + step) % partition_count] as usize];
+            if seen_zones & 1 << other == 0 {
+                seen_zones |= 1 << other;
+                let pair = zone * self.zone_count + other;
                 apply(&mut self.near[pair], self.near_max[pair], &mut self.excess);
             }
         }

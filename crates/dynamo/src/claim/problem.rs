@@ -1,32 +1,36 @@
-//! The input of a claim, with densely numbered members: their current partitions and replicas, and their quotas.
+//! The input of the *claim*, the algorithm that assigns an owner to each of the Q partitions of the ring.
+//!
+//! A partition's preference list holds its n replicas, starting with its owner. Ideally it consists of the owners of n consecutive
+//! partitions. That requires *spacing*: any n consecutive partitions have distinct owners, in as many zones as possible. A window
+//! of n partitions that breaks this rule is a *spacing violation*.
 
 use super::Candidate;
 use super::movement;
 use super::shares::FairShares;
 use crate::preference::{DenseId, MemberIndex, UNOWNED, Zone, ZoneRule};
 
-/// The current assignment and the goal of a claim. Members are numbered by ascending index.
+/// The current assignment and the goal of a claim. A [`DenseId`] is a position in `members`.
 #[derive(Clone, Debug)]
 pub(super) struct Problem {
-    /// The desired members.
+    /// The desired members, sorted by their index in the ring. Current members that are missing here are leaving.
     pub(super) members: Vec<Candidate>,
-    /// Current owner of each partition; [`UNOWNED`] if there is none or it is leaving.
+    /// Current owner of each partition; [`UNOWNED`] if the partition has no owner or its owner is leaving.
     pub(super) old: Vec<DenseId>,
-    /// Current list of each partition, without the leaving members.
+    /// Current preference list of each partition, without the leaving members.
     pub(super) old_lists: Vec<Vec<DenseId>>,
-    /// The rule for building the new preference lists.
+    /// How many members a new preference list takes from each zone: `per_zone` from every zone, and one more from `extras` zones.
     pub(super) rule: ZoneRule,
     /// Whether a list uses each zone at most once. If so, the spacing rule applies to zones as well as to members.
     pub(super) distinct_zones: bool,
-    /// Whether to aim for n + 1 distinct owners in a row. True if that preserves the spacing when a member leaves.
+    /// Whether to aim for n + 1 distinct owners in a row instead of n. Set if that would preserve the spacing when a member leaves.
     pub(super) wants_headroom: bool,
-    /// Fair shares.
+    /// Each member's exact, fractional share of the replicas and partitions.
     pub(super) fair: FairShares,
     /// Number of partitions that each member should own.
     pub(super) quotas: Vec<usize>,
-    /// Total number of partitions by which members are currently below quota.
+    /// Minimum number of partitions that must change owner: the sum of the members' shortfalls from their quotas.
     pub(super) moved_min: usize,
-    /// Lower bound on the replica moves needed to reach balance.
+    /// Lower bound on the replica moves needed to reach balance. Each move copies one partition to one member.
     pub(super) replica_moves_min: usize,
     /// Best known lower bound on the number of spacing violations.
     pub(super) violations_min: usize,
@@ -41,16 +45,17 @@ impl Problem {
         };
         let old: Vec<DenseId> =
             lists.iter().map(|list| list.first().map_or(UNOWNED, |&owner| id(owner))).collect();
-        let wanted =
+        let without_leaving =
             |list: &Vec<MemberIndex>| list.iter().map(|&index| id(index)).filter(|&id| id != UNOWNED).collect();
-        let old_lists: Vec<Vec<DenseId>> = lists.iter().map(wanted).collect();
+        let old_lists: Vec<Vec<DenseId>> = lists.iter().map(without_leaving).collect();
         let mut owned = vec![0; members.len()];
         old.iter().filter(|&&owner| owner != UNOWNED).for_each(|&owner| owned[owner as usize] += 1);
         let fair = FairShares::new(old.len(), n, &members);
         let quotas = fair.quotas(&owned);
         let moved_min = quotas.iter().zip(&owned).map(|(quota, owned)| quota.saturating_sub(*owned)).sum();
         let zones: Vec<Zone> = members.iter().map(|member| member.zone).collect();
-        let rule = ZoneRule::new(&zones, &|member| quotas[member] > 0, n);
+        let owns_partitions = |member: usize| quotas[member] > 0;
+        let rule = ZoneRule::new(&zones, &owns_partitions, n);
         let distinct_zones = rule.per_zone == 0 || (rule.per_zone == 1 && rule.extras == 0);
         let replica_moves_min = movement::replica_moves_min(&fair, &old_lists);
         let violations_min = violations_min(old.len(), &rule);
@@ -75,8 +80,8 @@ impl Problem {
         self.old.len()
     }
 
-    /// Returns whether `member` can own partition `p` without a conflict within `distance` on either side. A conflict is a
-    /// partition of the same member or, if `distinct_zones` is set, of the same zone.
+    /// Returns whether `member` can own partition `p` without a conflict within `distance` partitions on either side. A partition
+    /// conflicts if `member` owns it. If `distinct_zones` is set, it also conflicts if its owner is in the same zone as `member`.
     pub(super) fn fits(&self, owners: &[DenseId], p: usize, member: DenseId, distance: usize) -> bool {
         let q = self.q();
         let conflicts = |other: DenseId| {
@@ -92,9 +97,11 @@ impl Problem {
     }
 }
 
-/// Returns a lower bound on spacing violations. If every list has exactly one member of each zone, the owners' zones must repeat
-/// with period n. That pattern wraps around the ring only if n divides Q. A single violating window cannot absorb the mismatch,
-/// because if all other windows are valid, so is that one.
+/// Returns a lower bound on spacing violations.
+///
+/// If every list has exactly one member of each zone, the owners' zones must repeat with period n. That pattern closes around the
+/// ring only if n divides Q. Otherwise there is at least one violation. For n > 2 there are at least two, because one window cannot
+/// be the only invalid one.
 fn violations_min(q: usize, rule: &ZoneRule) -> usize {
     let periodic = rule.per_zone == 1 && rule.extras == 0;
     if periodic && !q.is_multiple_of(rule.n) { 2.min(rule.n - 1) } else { 0 }

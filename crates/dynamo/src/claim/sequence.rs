@@ -1,17 +1,20 @@
-//! Interleaved sequences: the order of the owners in a new ring, and the order in which members take partitions from others.
+//! Interleaves items, such as ring members or zones, so that the occurrences of each item are spread evenly. This determines the
+//! order of the partition owners in a new ring, and the order in which members take over partitions in a rebalance.
 
 use super::optimize::Random;
 
-/// Arranges `counts[i]` occurrences (*turns*) of each item i on a circle of Σ counts positions, as evenly as possible.
+/// Arranges items on a circle, as evenly as possible. Item i occurs `counts[i]` times, and each occurrence is called a *turn*.
+/// Returns the item at each position.
 ///
 /// With k items, turn j of item i is due at the fraction `(j + i/k) / counts[i]` of the circle, and turns are sorted by that
-/// fraction. Items with equal counts keep the same order all the way round. An item with one more turn overtakes each of the
-/// others once, at positions as far apart as the phases i/k. Two turns of an item are therefore never much closer than k
+/// fraction. Items with equal counts keep the same order all the way round. An item with one extra turn overtakes each other item
+/// once, and the offsets i/k spread these events around the circle. Two turns of an item are therefore never much closer than k
 /// positions.
 pub(super) fn sequence(counts: &[usize]) -> Vec<usize> {
     let k = counts.len();
     let mut turns: Vec<(usize, usize)> =
         counts.iter().enumerate().flat_map(|(item, &count)| (0..count).map(move |turn| (item, turn))).collect();
+    // The numerator and denominator of the fraction at which a turn is due, multiplied by k.
     let due = |(item, turn): (usize, usize)| ((turn * k + item) as u64, counts[item] as u64);
     turns.sort_by(|&a, &b| {
         let ((a_num, a_den), (b_num, b_den)) = (due(a), due(b));
@@ -22,12 +25,13 @@ pub(super) fn sequence(counts: &[usize]) -> Vec<usize> {
 
 /// Like [`sequence`], but varies the order while keeping two turns of an item `distance` positions apart where possible.
 ///
-/// In a fixed order, the same few members would always be neighbours. One member would then be the fallback for all partitions of
-/// a failed neighbour, and could take over none of them when that neighbour leaves. Each position is therefore filled at random
-/// from the items that are nearly due and have no turn nearby.
+/// In a fixed order, each member would always have the same neighbours. If a member failed, a single node would be the fallback for
+/// all its partitions. If a member left, its neighbours could take over none of its partitions without owning two that are too close
+/// together. Each position is therefore filled at random from the items that are nearly due and have no turn nearby.
 pub(super) fn shuffled(counts: &[usize], distance: usize, random: &mut Random) -> Vec<usize> {
     let positions: usize = counts.iter().sum();
-    // Cap the distance at the spacing that the most frequent item can achieve. Rounding may bring a few turns closer.
+    // Cap the distance at the average spacing of the most frequent item. Adding `count_max / 8` rounds that spacing up if its
+    // fractional part is at least about 7/8, in which case a few turns end up closer than `distance`.
     let count_max = counts.iter().copied().max().unwrap_or_default().max(1);
     let distance = distance.min(counts.len().min((positions + count_max / 8) / count_max).saturating_sub(1));
     let mut assigned = vec![0; counts.len()];
@@ -39,26 +43,27 @@ pub(super) fn shuffled(counts: &[usize], distance: usize, random: &mut Random) -
             |item: usize| (2 * position) as i64 - ((2 * assigned[item] + 1) * positions / counts[item]) as i64;
         // How late or early a turn may be, in the same unit.
         let slack = |item: usize| 3 * (positions / counts[item]).saturating_sub(distance) as i64;
-        let apart = |item: usize| {
-            let before = order[position - distance.min(position)..].contains(&item);
-            let after = (position + distance).saturating_sub(positions);
-            !before && !order[..after.min(position)].contains(&item)
+        // Whether the item has no turn within `distance` of this position. Near the end, the circle wraps around to the start.
+        let is_apart = |item: usize| {
+            let is_just_before = order[position - distance.min(position)..].contains(&item);
+            let wrapped = (position + distance).saturating_sub(positions);
+            !is_just_before && !order[..wrapped.min(position)].contains(&item)
         };
         let unfinished: Vec<usize> = (0..counts.len()).filter(|&item| assigned[item] < counts[item]).collect();
-        let mut fitting: Vec<usize> = unfinished.iter().copied().filter(|&item| apart(item)).collect();
-        if fitting.is_empty() {
-            fitting = unfinished;
+        let mut candidates: Vec<usize> = unfinished.iter().copied().filter(|&item| is_apart(item)).collect();
+        if candidates.is_empty() {
+            candidates = unfinished;
         }
         let is_overdue = |&item: &usize| lateness(item) > slack(item);
-        let is_soon = |&item: &usize| lateness(item) >= -slack(item);
-        let latest =
+        let is_nearly_due = |&item: &usize| lateness(item) >= -slack(item);
+        let most_overdue =
             |items: &[usize]| items.iter().copied().max_by_key(|&item| (lateness(item), std::cmp::Reverse(item)));
-        let overdue: Vec<usize> = fitting.iter().copied().filter(is_overdue).collect();
-        let soon: Vec<usize> = fitting.iter().copied().filter(is_soon).collect();
-        let item = match (latest(&overdue), soon.len()) {
+        let overdue: Vec<usize> = candidates.iter().copied().filter(is_overdue).collect();
+        let nearly_due: Vec<usize> = candidates.iter().copied().filter(is_nearly_due).collect();
+        let item = match (most_overdue(&overdue), nearly_due.len()) {
             (Some(item), _) => item,
-            (None, 0) => latest(&fitting).unwrap_or_default(),
-            (None, drawn) => soon[random.below(drawn)],
+            (None, 0) => most_overdue(&candidates).unwrap_or_default(),
+            (None, count) => nearly_due[random.below(count)],
         };
         assigned[item] += 1;
         order.push(item);

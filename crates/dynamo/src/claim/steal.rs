@@ -1,14 +1,16 @@
-//! Members below quota take partitions from members above quota, at positions spread evenly over the ring.
+//! Rebalances the ownership of partitions. A member's *quota* is the number of partitions that it should own. Members below quota
+//! (*recipients*) take partitions from members above quota (*donors*), at positions spread evenly over the ring.
 //!
-//! Losing a partition never harms the donor's spacing, so positions are chosen for the spacing of the recipient.
+//! The ring has q partitions, each with n replicas. The *spacing rule* says that any n consecutive partitions have distinct owners.
+//! Losing a partition never makes the donor violate that rule, so positions are chosen for the spacing of the recipient.
 
 use super::optimize::Random;
 use super::problem::Problem;
 use super::sequence::shuffled;
 use crate::preference::DenseId;
 
-/// Transfers partitions from members with a `surplus` until each member has received its `deficit` count. The two sums must be
-/// equal.
+/// Changes `owners` so that each member gains its `deficit` and loses its `surplus`. Both are numbers of partitions, indexed by
+/// member, and their sums must be equal. The first transfer is near partition `start`.
 pub(super) fn take(
     problem: &Problem,
     owners: &mut [DenseId],
@@ -20,15 +22,16 @@ pub(super) fn take(
     let q = problem.q();
     let total: usize = deficit.iter().sum();
     let recipients = deficit.iter().filter(|&&deficit| deficit > 0).count();
-    let apart = ((problem.rule.n + 1) * total).div_ceil(q);
-    let turns = shuffled(&deficit, apart.min(recipients.saturating_sub(1)), random);
+    // Number of transfers that fall within n + 1 consecutive partitions. Their recipients should differ.
+    let transfers_apart = ((problem.rule.n + 1) * total).div_ceil(q);
+    let recipient_order = shuffled(&deficit, transfers_apart.min(recipients.saturating_sub(1)), random);
     let donors = surplus.iter().filter(|&&surplus| surplus > 0).count();
-    let mut take = Transfers { problem, owners, donated: vec![0; surplus.len()], surplus, donors, total };
-    for (turn, member) in turns.into_iter().enumerate() {
-        let ideal = (start + turn * q / total) % q;
-        if let Some(p) = take.best_position(member as DenseId, ideal, turn) {
-            take.donated[take.owners[p] as usize] += 1;
-            take.owners[p] = member as DenseId;
+    let mut transfers = Transfers { problem, owners, donated: vec![0; surplus.len()], surplus, donors, total };
+    for (transfer_index, recipient) in recipient_order.into_iter().enumerate() {
+        let ideal = (start + transfer_index * q / total) % q;
+        if let Some(p) = transfers.best_position(recipient as DenseId, ideal, transfer_index) {
+            transfers.donated[transfers.owners[p] as usize] += 1;
+            transfers.owners[p] = recipient as DenseId;
         }
     }
 }
@@ -36,10 +39,14 @@ pub(super) fn take(
 /// Limits the initial search radius around the ideal position, in partitions.
 const RADIUS: usize = 32;
 
-// Costs are in thousandths of a turn, which is the transfer of one partition.
-// These constants exceed any possible sum of the distance and fairness terms.
+// The unit of cost is a thousandth of a transfer: a donor that gives up a partition one transfer ahead of schedule costs 1000. The
+// following constants are meant to outweigh the terms for that schedule and for the distance from the ideal position.
+
+/// Added if the recipient would violate the spacing rule.
 const VIOLATION_COST: i64 = 100_000_000;
+/// Added if the recipient would only just satisfy the spacing rule, with two partitions exactly n apart.
 const NO_HEADROOM_COST: i64 = 100_000;
+/// Subtracted if the donor violates the spacing rule at the partition that it gives up.
 const REPAIR_BONUS: i64 = 200_000;
 
 struct Transfers<'a> {
@@ -51,13 +58,14 @@ struct Transfers<'a> {
     donated: Vec<usize>,
     /// Number of members with a surplus.
     donors: usize,
-    /// Total number of turns, each of which transfers one partition.
+    /// Total number of transfers, each of one partition.
     total: usize,
 }
 
 impl Transfers<'_> {
-    /// Returns the cheapest position near `ideal`, widening the search until a position satisfies the member's spacing.
-    fn best_position(&self, member: DenseId, ideal: usize, turn: usize) -> Option<usize> {
+    /// Returns the cheapest partition near `ideal` for `recipient` to take, widening the search until one satisfies the spacing rule.
+    /// `transfer_index` counts the transfers from zero.
+    fn best_position(&self, recipient: DenseId, ideal: usize, transfer_index: usize) -> Option<usize> {
         let q = self.problem.q();
         let mut radius = self.donors.min(RADIUS) + self.problem.rule.n;
         loop {
@@ -67,7 +75,7 @@ impl Transfers<'_> {
                 // 0, 1, −1, 2, −2 …
                 let offset = step.div_ceil(2);
                 let p = if step % 2 == 1 { (ideal + offset) % q } else { (ideal + q - offset) % q };
-                let Some(cost) = self.cost(member, p, offset, turn) else { continue };
+                let Some(cost) = self.cost(recipient, p, offset, transfer_index) else { continue };
                 if best.is_none_or(|(best_cost, _)| cost < best_cost) {
                     best = Some((cost, p));
                 }
@@ -80,24 +88,26 @@ impl Transfers<'_> {
         }
     }
 
-    /// Returns the cost of taking partition `p`, or `None` if its owner has no surplus left.
-    fn cost(&self, member: DenseId, p: usize, offset: usize, turn: usize) -> Option<i64> {
+    /// Returns the cost of taking partition `p`, which is `offset` partitions from the ideal position. Returns `None` if the owner
+    /// of `p` has no surplus left.
+    fn cost(&self, recipient: DenseId, p: usize, offset: usize, transfer_index: usize) -> Option<i64> {
         let donor = self.owners[p] as usize;
         if self.donated[donor] >= self.surplus[donor] {
             return None;
         }
-        // Number of turns by which the donor is ahead of a schedule that spreads its transfers evenly.
-        let even = ((2 * self.donated[donor] + 1) * self.total) as i64 * 500 / self.surplus[donor] as i64;
-        let ahead = even - turn as i64 * 1000;
+        // When the donor's next transfer is due, if its transfers are spread evenly among all transfers.
+        let due_at = ((2 * self.donated[donor] + 1) * self.total) as i64 * 500 / self.surplus[donor] as i64;
+        let ahead_of_schedule = due_at - transfer_index as i64 * 1000;
         let distance = (offset * self.donors * self.total) as i64 * 1000 / self.problem.q() as i64;
         let n = self.problem.rule.n;
+        // Whether `member` has no other partition within `distance` of `p`. If zones must be distinct, its whole zone counts.
         let fits = |member: DenseId, distance: usize| self.problem.fits(self.owners, p, member, distance);
-        let spacing = match (fits(member, n - 1), fits(member, n)) {
+        let spacing = match (fits(recipient, n - 1), fits(recipient, n)) {
             (false, _) => VIOLATION_COST,
             (true, false) => NO_HEADROOM_COST,
             (true, true) => 0,
         };
         let bonus = if fits(donor as DenseId, n - 1) { 0 } else { REPAIR_BONUS };
-        Some(ahead + distance + spacing - bonus)
+        Some(ahead_of_schedule + distance + spacing - bonus)
     }
 }

@@ -1,4 +1,8 @@
 //! Ring membership: creates a ring, adds and removes members, and computes the resulting target.
+//!
+//! The `Ring` is a document that lists the members and each partition's preference list (its replicas). Its version number is the
+//! *epoch*. A member is identified by its *incarnation*, the UUID of its data directory. The *claim* algorithm chooses each
+//! partition's *owner*, the first member of its list. The ring's *target* holds the owners that a rebalance works towards.
 
 use super::{Change, DesiredMember, DesiredRing, MoveError};
 use crate::claim::{self, Candidate};
@@ -8,9 +12,9 @@ use crate::token::HashKey;
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
-/// Creates the first ring document of a cluster: epoch 1, all desired members active, and no moves.
+/// Creates the first ring document of a cluster: epoch 1, all desired members active, and no rebalance in progress.
 ///
-/// `hash_key` must come from a secure random source. It never changes afterwards.
+/// `hash_key`, the secret for hashing keys onto the ring, must come from a secure random source. It never changes afterwards.
 ///
 /// # Errors
 /// Fails with [`MoveError`] if the desired ring is impossible, for example with fewer than n members.
@@ -19,15 +23,17 @@ pub fn create(cluster: Uuid, hash_key: HashKey, desired: &DesiredRing) -> Result
     let mut members = Vec::with_capacity(desired.members.len());
     for (index, desired_member) in desired.members.iter().enumerate() {
         let index = MemberIndex(u16::try_from(index).map_err(|_| MoveError::NoFreeIndex)?);
-        members.push(member(index, desired_member, MemberState::Active));
+        members.push(new_member(index, desired_member, MemberState::Active));
     }
     let mut ring = Ring {
         cluster,
         epoch: 1,
         level: desired.level,
+        // The data level at creation is recorded only from `DATA_LEVEL_ATOMIC` on.
         created_at_level: Some(desired.level).filter(|level| *level >= DATA_LEVEL_ATOMIC),
         quorums: desired.quorums,
         copy_bytes_per_second: desired.copy_bytes_per_second,
+        // The policy for client writes, if the data level supports one.
         policy: desired.policy.at_level(desired.level),
         hash_key,
         members,
@@ -60,8 +66,9 @@ pub(super) fn check(desired: &DesiredRing) -> Result<(), MoveError> {
     }
 }
 
-/// Adds members, marks them as leaving, or reinstates them, to match the desired ring. Returns whether the set of desired
-/// members, or a property that affects placement, has changed.
+/// Makes the members match `desired`: adds new members, marks undesired members as leaving, and reinstates leaving members that are
+/// desired again. Counts the newly leaving members in `change`. Returns whether the target must be recomputed, because the set of
+/// desired members, a zone or a weight has changed.
 pub(super) fn update(ring: &mut Ring, desired: &DesiredRing, change: &mut Change) -> Result<bool, MoveError> {
     let mut placement_differs = false;
     for desired_member in &desired.members {
@@ -70,7 +77,7 @@ pub(super) fn update(ring: &mut Ring, desired: &DesiredRing, change: &mut Change
             None => {
                 let index = free_index(ring)?;
                 let at = ring.members.partition_point(|member| member.index < index);
-                ring.members.insert(at, member(index, desired_member, MemberState::Joining));
+                ring.members.insert(at, new_member(index, desired_member, MemberState::Joining));
                 placement_differs = true;
             }
         }
@@ -83,13 +90,13 @@ pub(super) fn update(ring: &mut Ring, desired: &DesiredRing, change: &mut Change
             change.leaving += 1;
             placement_differs = true;
         }
-        // The flag is sticky, so the caller does not have to keep reporting the member as gone.
+        // `gone` means that the member's data no longer exists. The flag stays set, so the caller need not keep reporting it.
         member.gone |= !incarnations.contains(&member.incarnation) && desired.gone.contains(&member.incarnation);
     }
     Ok(placement_differs)
 }
 
-/// Removes the members that no longer exist and appear in neither a list nor the target.
+/// Removes the leaving members that are in `desired.gone`, unless a preference list or the target still includes them.
 pub(super) fn remove_gone(ring: &mut Ring, desired: &DesiredRing) {
     let mut in_use: BTreeSet<MemberIndex> =
         ring.partitions.iter().flat_map(|placement| placement.replicas()).collect();
@@ -101,7 +108,7 @@ pub(super) fn remove_gone(ring: &mut Ring, desired: &DesiredRing) {
     });
 }
 
-/// Runs the claim for the desired members, and makes the result the target of this epoch.
+/// Runs the claim for the members that are not leaving, and sets the result as the ring's target. `epoch` is the epoch being built.
 pub(super) fn retarget(ring: &mut Ring, epoch: u64) {
     let current: Vec<Vec<MemberIndex>> =
         ring.partitions.iter().map(|placement| placement.preference.clone()).collect();
@@ -124,6 +131,7 @@ pub(super) fn lists(ring: &Ring, owners: &[MemberIndex], n: usize) -> Vec<Vec<Me
     preference_lists(owners, n, &zone_of)
 }
 
+/// Returns the members to which the claim may assign partitions.
 fn candidates(ring: &Ring) -> Vec<Candidate> {
     ring.members
         .iter()
@@ -142,11 +150,11 @@ fn update_member(existing: &mut Member, desired_member: &DesiredMember) -> bool 
     let differs =
         is_reinstated || existing.zone != desired_member.zone || existing.weight != desired_member.weight;
     let state = if is_reinstated { MemberState::Joining } else { existing.state };
-    *existing = member(existing.index, desired_member, state);
+    *existing = new_member(existing.index, desired_member, state);
     differs
 }
 
-fn member(index: MemberIndex, desired_member: &DesiredMember, state: MemberState) -> Member {
+fn new_member(index: MemberIndex, desired_member: &DesiredMember, state: MemberState) -> Member {
     Member {
         index,
         incarnation: desired_member.incarnation,

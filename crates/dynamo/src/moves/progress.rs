@@ -1,4 +1,9 @@
 //! The progress of a rebalance, computed from the ring document alone.
+//!
+//! Each partition has a preference list: the members that store it. A rebalance moves each partition to the list that follows
+//! from the ring's *target*, the desired assignment of partitions to owners. A move has two phases. While it is *filling*, the new
+//! replicas copy the data, and reads use the old list. While it is *retiring*, reads use the new list, but the old list has not
+//! been dropped yet.
 
 use super::membership;
 use crate::preference::MemberIndex;
@@ -8,13 +13,13 @@ use std::collections::BTreeMap;
 /// Rebalance counters of a ring document, for status and metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Number of partitions Q.
+    /// Total number of partitions.
     pub partitions: usize,
-    /// Number of partitions whose lists do not match the target yet, including those that are moving.
+    /// Number of partitions that have not finished moving to the target: waiting to move, filling or retiring.
     pub left: usize,
-    /// Number of partitions whose new list is filling.
+    /// Number of partitions in the filling phase.
     pub filling: usize,
-    /// Number of partitions whose old list is retiring.
+    /// Number of partitions in the retiring phase.
     pub retiring: usize,
     /// Number of remaining replica moves. Each is one partition copied to one new replica.
     pub replica_moves_left: usize,
@@ -34,8 +39,8 @@ pub fn progress(ring: &Ring) -> Progress {
         let phase = placement.pending.as_ref().map(|pending| pending.phase);
         progress.filling += usize::from(phase == Some(Phase::Filling));
         progress.retiring += usize::from(phase == Some(Phase::Retiring));
-        let list = target_lists.as_ref().and_then(|lists| lists.get(partition));
-        let is_at_target = list.is_none_or(|list| same_set(list, &placement.preference));
+        let target_list = target_lists.as_ref().and_then(|lists| lists.get(partition));
+        let is_at_target = target_list.is_none_or(|list| same_set(list, &placement.preference));
         progress.left += usize::from(!is_at_target || phase.is_some());
     }
     progress
@@ -48,9 +53,9 @@ pub fn incoming_replicas(ring: &Ring) -> BTreeMap<MemberIndex, usize> {
     let mut incoming_replicas = BTreeMap::new();
     let Some(target) = &ring.target else { return incoming_replicas };
     let target_lists = membership::lists(ring, &target.owners, usize::from(ring.quorums.n));
-    for (placement, list) in ring.partitions.iter().zip(&target_lists) {
-        for index in list.iter().filter(|index| !placement.preference.contains(index)) {
-            *incoming_replicas.entry(*index).or_default() += 1;
+    for (placement, target_list) in ring.partitions.iter().zip(&target_lists) {
+        for member in target_list.iter().filter(|member| !placement.preference.contains(member)) {
+            *incoming_replicas.entry(*member).or_default() += 1;
         }
     }
     incoming_replicas

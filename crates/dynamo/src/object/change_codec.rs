@@ -1,11 +1,11 @@
-//! The wire format of changes and outcomes between nodes. Like the object format, it is versioned, and decoding rejects any
-//! non-canonical input.
+//! The wire format of a [`Change`], which is a read-modify-write operation on one key, and of its result, an [`Outcome`]. Nodes send
+//! both to each other. The format is versioned, and decoding rejects any input that `encode` would not produce.
 //!
 //! ```text
 //! change    = version:u8 (1)  kind:u8  arguments              see `encode`
 //! outcome   = version:u8 (1)  kind:u8  arguments
 //! bytes     = length:varint  bytes
-//! optional  = 0 | 1 …
+//! optional  = 0 (absent)  |  1 (present)  value
 //! ```
 
 use super::change::{Change, Condition, Expiry, ExpiryCondition, Outcome, Refusal};
@@ -14,24 +14,31 @@ use super::structure_codec::{unzigzag, zigzag};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 const VERSION: u8 = 1;
-/// Maximum number of bytes to preallocate.
+/// Maximum number of payload bytes to preallocate.
 const PREALLOCATION_BYTES_MAX: usize = 64 << 10;
+/// Bytes to preallocate in addition to the payload, for the version, the kind and the lengths.
+const OVERHEAD_BYTES: usize = 32;
+/// Minimum encoded size of a set member or a field name. `read_vec` uses such a size to reject an impossible element count.
+const NAME_BYTES_MIN: usize = 1;
+/// Minimum encoded size of a hash field with its value.
+const FIELD_BYTES_MIN: usize = 2;
 
 impl Change {
     /// Encodes the change.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        // Cap the capacity: for `SetRange`, `bytes` includes the offset, and so can far exceed the payload.
-        let mut out = BytesMut::with_capacity(self.bytes().min(PREALLOCATION_BYTES_MAX) + 32);
+        // Cap the capacity: for `SetRange`, `self.bytes()` is the offset plus the length, which can far exceed the payload.
+        let mut out = BytesMut::with_capacity(self.bytes().min(PREALLOCATION_BYTES_MAX) + OVERHEAD_BYTES);
         out.put_u8(VERSION);
         match self {
             Self::Increment { by } => {
                 out.put_u8(0);
                 put_varint(&mut out, zigzag(*by));
             }
-            Self::AddMembers(names) => put_names(&mut out, 1, names),
-            Self::RemoveMembers(names) => put_names(&mut out, 2, names),
-            Self::TakeMembers(names) => put_names(&mut out, 11, names),
+            Self::AddMembers(names) => put_kind_and_names(&mut out, 1, names),
+            Self::RemoveMembers(names) => put_kind_and_names(&mut out, 2, names),
+            // The `Take` variants remove all of the given elements or none.
+            Self::TakeMembers(names) => put_kind_and_names(&mut out, 11, names),
             Self::TakeFields(fields) => {
                 out.put_u8(12);
                 put_varint(&mut out, fields.len() as u64);
@@ -48,7 +55,7 @@ impl Change {
                     put_bytes(&mut out, value);
                 }
             }
-            Self::RemoveFields(names) => put_names(&mut out, 4, names),
+            Self::RemoveFields(names) => put_kind_and_names(&mut out, 4, names),
             Self::IncrementField { field, by } => {
                 out.put_u8(5);
                 put_bytes(&mut out, field);
@@ -60,9 +67,10 @@ impl Change {
                 put_optional_bytes(&mut out, expected.as_ref());
                 put_bytes(&mut out, value);
             }
+            // Here and in `Replace`, `only` is the precondition, and `read` is whether to return the key's previous string.
             Self::Expire { at_ms, only, read } => {
                 out.put_u8(7);
-                put_optional(&mut out, *at_ms);
+                put_optional_number(&mut out, *at_ms);
                 out.put_u8(encode_expiry_condition(*only));
                 out.put_u8(u8::from(*read));
             }
@@ -70,8 +78,9 @@ impl Change {
                 out.put_u8(8);
                 put_optional_bytes(&mut out, bytes.as_ref());
                 match expiry {
+                    // Tags 0 and 1 are those of the optional time below.
                     Expiry::Keep => out.put_u8(2),
-                    Expiry::At(at_ms) => put_optional(&mut out, *at_ms),
+                    Expiry::At(at_ms) => put_optional_number(&mut out, *at_ms),
                 }
                 put_condition(&mut out, only);
                 out.put_u8(u8::from(*read));
@@ -100,7 +109,9 @@ impl Change {
             0 => Self::Increment { by: unzigzag(reader.varint()?) },
             1 => Self::AddMembers(read_names(&mut reader)?),
             2 => Self::RemoveMembers(read_names(&mut reader)?),
-            3 => Self::SetFields(reader.read_vec(2, |reader| Ok((reader.bytes()?, reader.bytes()?)))?),
+            3 => {
+                Self::SetFields(reader.read_vec(FIELD_BYTES_MIN, |reader| Ok((reader.bytes()?, reader.bytes()?)))?)
+            }
             4 => Self::RemoveFields(read_names(&mut reader)?),
             5 => Self::IncrementField { field: reader.bytes()?, by: unzigzag(reader.varint()?) },
             6 => Self::ReplaceField {
@@ -109,7 +120,7 @@ impl Change {
                 value: reader.bytes()?,
             },
             7 => Self::Expire {
-                at_ms: read_optional(&mut reader)?,
+                at_ms: read_optional_number(&mut reader)?,
                 only: decode_expiry_condition(reader.byte()?)?,
                 read: reader.flag()?,
             },
@@ -126,9 +137,9 @@ impl Change {
             },
             9 => Self::Append(reader.bytes()?),
             11 => Self::TakeMembers(read_names(&mut reader)?),
-            12 => {
-                Self::TakeFields(reader.read_vec(2, |reader| Ok((reader.bytes()?, read_optional_bytes(reader)?)))?)
-            }
+            12 => Self::TakeFields(
+                reader.read_vec(FIELD_BYTES_MIN, |reader| Ok((reader.bytes()?, read_optional_bytes(reader)?)))?,
+            ),
             10 => Self::SetRange { offset: reader.varint()?, bytes: reader.bytes()? },
             _ => return Err(CodecError::NotCanonical),
         };
@@ -201,7 +212,7 @@ impl Outcome {
     }
 }
 
-fn put_names(out: &mut BytesMut, kind: u8, names: &[Bytes]) {
+fn put_kind_and_names(out: &mut BytesMut, kind: u8, names: &[Bytes]) {
     out.put_u8(kind);
     put_varint(out, names.len() as u64);
     for name in names {
@@ -210,17 +221,17 @@ fn put_names(out: &mut BytesMut, kind: u8, names: &[Bytes]) {
 }
 
 fn read_names<B: Buf>(reader: &mut Reader<B>) -> Result<Vec<Bytes>, CodecError> {
-    reader.read_vec(1, Reader::bytes)
+    reader.read_vec(NAME_BYTES_MIN, Reader::bytes)
 }
 
-fn put_optional(out: &mut BytesMut, number: Option<u64>) {
+fn put_optional_number(out: &mut BytesMut, number: Option<u64>) {
     out.put_u8(u8::from(number.is_some()));
     if let Some(number) = number {
         put_varint(out, number);
     }
 }
 
-fn read_optional<B: Buf>(reader: &mut Reader<B>) -> Result<Option<u64>, CodecError> {
+fn read_optional_number<B: Buf>(reader: &mut Reader<B>) -> Result<Option<u64>, CodecError> {
     if reader.flag()? { Ok(Some(reader.varint()?)) } else { Ok(None) }
 }
 
@@ -235,8 +246,8 @@ fn read_optional_bytes<B: Buf>(reader: &mut Reader<B>) -> Result<Option<Bytes>, 
     if reader.flag()? { Ok(Some(reader.bytes()?)) } else { Ok(None) }
 }
 
-fn encode_expiry_condition(only: ExpiryCondition) -> u8 {
-    match only {
+fn encode_expiry_condition(condition: ExpiryCondition) -> u8 {
+    match condition {
         ExpiryCondition::Always => 0,
         ExpiryCondition::Absent => 1,
         ExpiryCondition::Later => 2,
@@ -256,8 +267,8 @@ fn decode_expiry_condition(byte: u8) -> Result<ExpiryCondition, CodecError> {
     })
 }
 
-fn put_condition(out: &mut BytesMut, only: &Condition) {
-    match only {
+fn put_condition(out: &mut BytesMut, condition: &Condition) {
+    match condition {
         Condition::Always => out.put_u8(0),
         Condition::Absent => out.put_u8(1),
         Condition::Present => out.put_u8(2),

@@ -1,4 +1,7 @@
 //! The causal context that a client passes back with a write.
+//!
+//! An *actor* is a writer in a version vector. It is identified by a node and a `birth` number that the node never reuses. Each
+//! write is an *event*, and is identified by a *dot*: its actor and that actor's counter.
 
 use super::codec::{ACTOR_BYTES_MIN, CodecError, Reader, VERSION, put_actor, put_varint, varint_len};
 use super::{Actor, Dot};
@@ -6,11 +9,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 /// A version vector of the writes to a key that a reader has seen: for each actor, all events up to a counter.
 ///
-/// It is opaque to clients, which only pass it from a read to a write. Each actor of plain writes belongs to one key, so a
-/// context that is used with the wrong key covers no plain write there.
+/// It is opaque to clients, which only pass it from a read to a write. Plain writes never use the same actor for two keys. If a
+/// client passes the context of another key, it therefore covers none of this key's plain writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Context {
-    /// Ascending by actor, counters at least one.
+    /// Sorted by actor. Every counter is at least 1.
     counters: Vec<(Actor, u64)>,
 }
 
@@ -36,7 +39,8 @@ pub enum ContextError {
 impl Context {
     /// Maximum size of an encoded context, which is enough for about 3,500 actors.
     pub const BYTES_MAX: usize = 64 << 10;
-    /// Maximum accepted counter. No actor reaches it by counting, and even a forged counter leaves room for further increments.
+    /// Maximum accepted counter. No real actor reaches it. It is far below `u64::MAX`, so that a counter that a client has forged can
+    /// still be incremented without overflow.
     pub const COUNTER_MAX: u64 = 1 << 62;
 
     /// Returns whether the context covers no events.
@@ -68,12 +72,14 @@ impl Context {
         if self.is_empty() {
             return Bytes::new();
         }
-        let actors = self
+        // The smallest encoded actor is its node ID and a one-byte `birth`.
+        let node_id_bytes = ACTOR_BYTES_MIN - 1;
+        let entry_sizes = self
             .counters
             .iter()
-            .map(|(actor, counter)| ACTOR_BYTES_MIN - 1 + varint_len(actor.birth) + varint_len(*counter));
+            .map(|(actor, counter)| node_id_bytes + varint_len(actor.birth) + varint_len(*counter));
         let count = self.counters.len() as u64;
-        let mut bytes = BytesMut::with_capacity(1 + varint_len(count) + actors.sum::<usize>());
+        let mut bytes = BytesMut::with_capacity(1 + varint_len(count) + entry_sizes.sum::<usize>());
         bytes.put_u8(VERSION);
         put_varint(&mut bytes, count);
         for (actor, counter) in self.iter() {
@@ -105,13 +111,16 @@ impl Context {
         }
         let mut reader = Reader::new(bytes);
         reader.version()?;
-        let count = reader.count(ACTOR_BYTES_MIN + 1)?;
+        // An entry is an actor and a counter of at least one byte. `count` fails if that many entries cannot fit in the input.
+        let entry_bytes_min = ACTOR_BYTES_MIN + 1;
+        let count = reader.count(entry_bytes_min)?;
         if count == 0 {
             return Err(CodecError::NotCanonical.into());
         }
         let mut counters: Vec<(Actor, u64)> = Vec::with_capacity(count);
         for _ in 0..count {
-            let actor = reader.actor(counters.last().map(|(before, _)| *before))?;
+            // `actor` fails unless the actors are in ascending order.
+            let actor = reader.actor(counters.last().map(|(previous, _)| *previous))?;
             let counter = reader.counter()?;
             if counter > Self::COUNTER_MAX {
                 return Err(ContextError::Counter(counter));

@@ -1,21 +1,21 @@
 //! Objects: the state that a replica stores under a key, as a dotted version vector set.
 //!
-//! Every write is an event, identified by a [`Dot`]. An object records the events that it has seen (for each actor, all events up
-//! to a counter). It keeps the values of those events that no other seen event has replaced; these are its *siblings*. A client
-//! passes the [`Context`] of its read with a write, and the write replaces exactly the values that the context covers. The
-//! siblings are therefore exactly the concurrent writes, and merging replicas in any order, any number of times, gives the same
-//! object.
+//! Every write is an event, identified by a [`Dot`]: the [`Actor`] that issued it, and a counter. An object records the events
+//! that it has seen, as the highest counter of each actor. It also keeps the values that have not been replaced, its *siblings*.
+//! A client sends the [`Context`] (version vector) of its last read with a write, and the write replaces exactly the values that
+//! the context covers. The siblings are therefore exactly the concurrent writes. Merging replicas in any order, any number of
+//! times, gives the same object.
 //!
 //! [`Object::visible`] returns the value that a client sees, and [`Object::change`] modifies it. An object from an old data level
 //! can also hold counter increments, set members and hash fields outside its siblings: see the module `legacy`.
 //!
 //! * Preguiça, Baquero, Almeida, Fonte, Gonçalves, "Dotted Version Vectors: Efficient Causality Tracking for Distributed
-//!   Key-Value Stores" (2012): keeps the dot separate from the causal past, which distinguishes two clients that race through one
-//!   server without needing an entry for each client.
+//!   Key-Value Stores" (2012): keeps the dot separate from the version vector. Concurrent writes through one server can then be
+//!   distinguished without a vector entry for each client.
 //! * Almeida, Baquero, Gonçalves, Preguiça, Fonte, "Scalable and Accurate Causality Tracking for Eventually Consistent Stores"
 //!   (DAIS 2014): the compact set for all siblings of a key, which is used here.
-//! * Riak's issue kv679: an actor that has forgotten a key and restarts its counter reissues dots that other replicas have seen,
-//!   so a merge discards its new writes. The [`birth`](Actor::birth) of an actor prevents this.
+//! * Riak's issue kv679: if a node forgets a key and restarts its counter, it reissues dots that other replicas have seen. Those
+//!   replicas then discard its new writes. The [`birth`](Actor::birth) of an actor prevents this.
 
 mod change;
 mod change_codec;
@@ -39,33 +39,34 @@ pub use visible::{
 use crate::hlc::Hlc;
 use bytes::Bytes;
 
-/// The issuer of dots for one key, identified by a node's incarnation and a birth number.
+/// The issuer of dots for one key: an entry in that key's version vector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Actor {
-    /// The low 64 bits of the incarnation's UUID.
+    /// The low 64 bits of the node's *incarnation*, the UUID of its data directory. Complemented in an actor for transactions.
     pub incarnation: u64,
-    /// A number that the incarnation never reuses, like Riak's per-key actor epoch. A node takes a new one whenever it
-    /// coordinates a write to a key for which it has no trustworthy state: the key's first write, the first after a restart that
-    /// may have lost writes, and the first after it dropped the partition. An actor's counter therefore never restarts.
+    /// A number that the incarnation never reuses, like Riak's per-key actor epoch. A node takes a new number whenever it cannot
+    /// trust its counter for a key, so an actor's counter never restarts. That happens at the node's first write to the key, at its
+    /// first write after a restart that may have lost writes, and at its first write after it dropped the key's partition.
     pub birth: u64,
 }
 
 impl Actor {
-    /// Returns the actor for a node's transactions. Its incarnation is complemented, so that plain writes never use this actor.
-    /// They see only the local copy, and could otherwise reissue a dot that a transaction has already stored on other replicas.
+    /// Returns the actor for a node's transactions. Its incarnation is complemented, so that plain writes never use this actor. A
+    /// plain write sees only the local copy of a key, so with a shared actor it could reissue a dot that a transaction has already
+    /// stored on other replicas.
     #[must_use]
     pub fn for_transactions(incarnation: u64, birth: u64) -> Self {
         Self { incarnation: !incarnation, birth }
     }
 
-    /// Returns the low 64 bits of the incarnation of the actor's node.
+    /// Identifies the actor's node: returns `incarnation`, with the complement of a transaction actor undone.
     #[must_use]
     pub fn node(self) -> u64 {
         if self.is_transactional() { !self.incarnation } else { self.incarnation }
     }
 
-    /// Returns whether this is a transaction actor. The low half of an incarnation, which is a UUID, starts with the bits 10, so
-    /// its complement starts with 01.
+    /// Returns whether this is a transaction actor. The low 64 bits of a UUID start with the variant bits `10`, so their
+    /// complement starts with `01`.
     #[must_use]
     pub fn is_transactional(self) -> bool {
         self.incarnation >> 62 == 0b01
@@ -93,7 +94,7 @@ pub enum Payload {
 /// One sibling.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Value {
-    /// When the value was written. The latest timestamp wins if only one value can be returned.
+    /// When the value was written, by a hybrid logical clock. If only one sibling can be returned, the latest wins.
     pub timestamp: Hlc,
     /// When the value expires, in milliseconds since 1970; `None` means never.
     pub expires_at_ms: Option<u64>,

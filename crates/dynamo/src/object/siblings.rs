@@ -1,4 +1,11 @@
-//! The dotted version vector set: reads, writes and merges.
+//! Reads, writes and merges of an [`Object`], the stored state of one key, which is a dotted version vector set.
+//!
+//! Each write is an *event*, identified by a *dot*: an *actor* (the writer) and that actor's counter. An actor consists of a node's
+//! *incarnation* (the ID of its data directory) and a *birth* number, which the node renews if it may have lost its state for the
+//! key. A *context* is a version vector: it *covers* the events that a reader has seen. *Siblings* are concurrent values.
+//!
+//! Old data levels store counters, sets and hashes outside the siblings, as CRDTs: *tallies* are a counter's increments, and *cells*
+//! are set members and hash fields.
 
 use super::legacy::cells::Cells;
 use super::legacy::tally::Tallies;
@@ -6,18 +13,18 @@ use super::{Actor, Context, Dot, Payload, Value};
 use crate::hlc::Hlc;
 use std::cmp::Ordering;
 
-/// A replica's state for one key: all events that it has seen, and the values that none of those events has replaced.
+/// A replica's state for one key: all events that it has seen, and the values that have not been replaced.
 ///
 /// This is a value type: every change returns a new object, which shares the bytes of its values. The default is the object of a
 /// key that was never written.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Object {
-    /// Ascending by actor.
+    /// The version vector, with each actor's remaining values. Sorted by actor.
     pub(super) entries: Vec<Entry>,
     /// Timestamp of the newest write that replaced the whole key. Older increments and cell values are discarded, whether or not
     /// a context covers them. Never earlier than a sibling's timestamp.
     pub(super) replaced_at: Hlc,
-    /// The increments of the string, if it is a counter.
+    /// The increments, if the key is a counter.
     pub(super) tallies: Tallies,
     /// Members of the set and fields of the hash.
     pub(super) cells: Cells,
@@ -34,8 +41,8 @@ pub(super) struct CollectionExpiry {
     pub at_ms: Option<u64>,
 }
 
-/// A version vector entry: events 1 to `counter` of one actor have been seen, and the latest of them may still have values. An
-/// actor issues events in order, each on top of all its earlier ones, so the values that have not been replaced are contiguous.
+/// A version vector entry: events 1 to `counter` of one actor have been seen. A write that replaces one of these events also
+/// replaces all earlier ones, so the remaining values always belong to the latest events.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Entry {
     pub actor: Actor,
@@ -65,7 +72,8 @@ impl Object {
         entry.map_or(0, |at| self.entries[at].counter)
     }
 
-    /// Returns a marker of the actor's progress on this key. Every change by the actor increases it, and it never decreases.
+    /// Returns the actor's event counter and the time of its last increment. Every change by the actor increases this pair, and
+    /// the pair never decreases.
     #[must_use]
     pub fn progress_of(&self, actor: Actor) -> (u64, Hlc) {
         (self.counter_of(actor), self.tallies.last_increment_at(actor))
@@ -89,10 +97,10 @@ impl Object {
     /// Coordinates a write: discards the values that the context covers, and adds the new value under the actor's next dot.
     /// Covered events that have not arrived yet are recorded as seen, so that their values are discarded on arrival.
     ///
-    /// Only the actor's own node may call this, only on the newest state, and it must store the result before the next write: see
-    /// [`Actor::birth`].
+    /// Only the actor's own node may call this method. The node must call it on its newest copy of the object, and must store the
+    /// result before the next write. Otherwise a dot could be issued twice: see [`Actor::birth`].
     ///
-    /// The write also replaces the members, fields and increments that the context covers or that are older than the value.
+    /// The write also replaces the members, fields and increments that the context covers or that are older than `value`.
     #[must_use]
     pub fn put(&self, actor: Actor, context: &Context, value: Value) -> Self {
         let mut object = self.with_context(context);
@@ -116,27 +124,27 @@ impl Object {
         let at = match self.entries.binary_search_by_key(&actor, |entry| entry.actor) {
             Ok(at) => at,
             Err(at) => {
-                // A transaction actor is shared by all keys of a slot, so it may have written this key before the key was deleted
-                // and garbage-collected. Starting the counter at the timestamp keeps it from reissuing those dots.
+                // Transactions use one actor for all keys of a slot. That actor may have written this key before the key was deleted
+                // and garbage-collected. Start its counter at the timestamp, so that it does not reissue those old dots.
                 let counter = if actor.is_transactional() { timestamp.0 } else { 0 };
                 self.entries.insert(at, Entry { actor, counter, values: Vec::new() });
                 at
             }
         };
         let entry = &mut self.entries[at];
-        // This cannot overflow: increments never approach 2^64, and counters from contexts are at most 2^62.
+        // This never saturates in practice: counters from contexts are at most 2^62, and each event adds only one.
         entry.counter = entry.counter.saturating_add(1);
         entry
     }
 
-    /// Removes all data written up to and including `until`, as if a delete had followed. The version vector is kept.
+    /// Applies a `FLUSHDB` at the time `until`: removes all data written up to and including that time. The version vector is kept.
     #[must_use]
     pub fn flushed(mut self, until: Hlc) -> Self {
         if self.is_empty() {
             return self;
         }
         for entry in &mut self.entries {
-            // The newest come first.
+            // Values are sorted newest first.
             let newer = entry.values.iter().take_while(|value| value.timestamp > until).count();
             entry.values.truncate(newer);
         }
@@ -194,8 +202,9 @@ impl Object {
         self.tallies.is_empty() && self.cells.is_empty() && self.collection_expiry.is_none()
     }
 
-    /// Returns the actor that an incarnation should reuse: its trusted actor with the highest birth. Untrusted actors date from
-    /// before the node last lost its state for the key, and may have higher births.
+    /// Returns the actor that the node with this incarnation should reuse for its next write: the trusted one with the highest
+    /// birth. `is_trusted` must reject the actors from before the node last lost its state for the key, because their counters in
+    /// this object may be out of date. Such actors are skipped even if they have higher births.
     #[must_use]
     pub fn own_actor(&self, incarnation: u64, is_trusted: impl Fn(Actor) -> bool) -> Option<Actor> {
         let own = self.actors().filter(|actor| actor.incarnation == incarnation);
@@ -222,8 +231,8 @@ impl Object {
         winner.map(|(_, value)| value)
     }
 
-    /// Returns whether the winning value comes from a plain write. Unlike the result of a transaction, it may exist on only one
-    /// replica.
+    /// Returns whether the winning value comes from a plain (non-transactional) write. Unlike the result of a transaction, such a
+    /// value may exist on only one replica.
     #[must_use]
     pub fn is_winner_plain_write(&self) -> bool {
         let winner = self.siblings().max_by_key(|(dot, value)| (value.timestamp, *dot));
@@ -236,19 +245,20 @@ impl Object {
         self.replaced_at
     }
 
-    /// Moves the timestamp of a transaction's result to just after `before`, the object that it read, but not before `earliest`.
-    /// See [`timestamping`](crate::timestamping). Does nothing unless `actor` has replaced the whole key.
+    /// Backdates a transaction's result (`self`) to just after `input`, the object that the transaction read. A plain write that
+    /// the transaction did not see then sorts after the result: see [`timestamping`](crate::timestamping). The new timestamp is at
+    /// least `earliest`. Does nothing unless `actor` has replaced the whole key.
     #[must_use]
-    pub fn backdated(mut self, actor: Actor, before: &Self, earliest: Hlc) -> Self {
-        let timestamp = earliest.max(before.max_timestamp().unwrap_or_default().next());
+    pub fn backdated(mut self, actor: Actor, input: &Self, earliest: Hlc) -> Self {
+        let timestamp = earliest.max(input.max_timestamp().unwrap_or_default().next());
         let collection_expiry = self.collection_expiry.map(|collection_expiry| collection_expiry.timestamp);
-        let parts = self.tallies.newest().max(self.cells.max_timestamp()).max(collection_expiry);
-        // EXPIRE keeps the increments of a counter from an earlier data level, and advancing `replaced_at` would drop them.
-        let is_replaced = self.sibling_count() == 1
-            && self.counter_of(actor) > before.counter_of(actor)
-            && parts < Some(timestamp)
+        let newest_crdt_timestamp = self.tallies.newest().max(self.cells.max_timestamp()).max(collection_expiry);
+        let replaces_whole_key = self.sibling_count() == 1
+            && self.counter_of(actor) > input.counter_of(actor)
+            && newest_crdt_timestamp < Some(timestamp)
+            // EXPIRE keeps a counter's tallies. Do not backdate its result, because advancing `replaced_at` would drop them.
             && self.tallies.total(self.replaced_at).is_none();
-        let own = self.entries.iter_mut().find(|entry| entry.actor == actor && is_replaced);
+        let own = self.entries.iter_mut().find(|entry| entry.actor == actor && replaces_whole_key);
         if let Some(value) = own.and_then(|entry| entry.values.first_mut()) {
             value.timestamp = timestamp;
             self.replaced_at = timestamp;
@@ -277,14 +287,14 @@ impl Object {
     /// any time. `None` means that it stays readable until the next write.
     #[must_use]
     pub fn dead_from_ms(&self) -> Option<u64> {
-        let bytes = self.siblings().map(|(_, value)| value).filter(|value| value.payload != Payload::Tombstone);
+        let values = self.siblings().map(|(_, value)| value).filter(|value| value.payload != Payload::Tombstone);
         if self.is_plain() {
-            return bytes.map(Value::effective_expiry_ms).try_fold(0, |last, at_ms| Some(last.max(at_ms?)));
+            return values.map(Value::effective_expiry_ms).try_fold(0, |last, at_ms| Some(last.max(at_ms?)));
         }
-        // The object can only die at one of these times, and the passing of time never makes anything readable again.
+        // The object is either dead from time 0, or dies at one of its expiry times. Once dead, it stays dead, so take the earliest.
         let collection_expiry = self.collection_expiry.and_then(|collection_expiry| collection_expiry.at_ms);
-        let ends = bytes.filter_map(Value::effective_expiry_ms).chain(collection_expiry).chain([0]);
-        ends.filter(|&at_ms| !self.is_live_at(at_ms)).min()
+        let expiry_times = values.filter_map(Value::effective_expiry_ms).chain(collection_expiry).chain([0]);
+        expiry_times.filter(|&at_ms| !self.is_live_at(at_ms)).min()
     }
 
     /// Returns the earliest expiry among the remaining fields of a hash, in milliseconds since 1970, or `None` if no field
@@ -296,7 +306,7 @@ impl Object {
 }
 
 impl Entry {
-    /// Returns the counter up to which events have been replaced.
+    /// Returns the counter of the latest event whose value has been replaced, or zero if there is none.
     pub(super) fn replaced(&self) -> u64 {
         self.counter - self.values.len() as u64
     }

@@ -1,8 +1,12 @@
-//! The JSON format of the ring document. It is human-readable in a `ConfigMap`, and small enough to send between nodes.
+//! The JSON format of the ring. This *ring document* is human-readable in a `ConfigMap`, and small enough to send between nodes: under
+//! 64 KiB with 1024 partitions and three replicas. Its *epoch* is its version number.
 //!
-//! Each partition is one string. `"0 1 2 @9"` has been settled since epoch 9. In `"0 1 2 > 3 1 2 @17"`, list `3 1 2` has been
-//! filling since epoch 17. In `"3 1 2 < 0 1 2 @19"`, list `0 1 2` is retiring. A missing epoch defaults to the document's own,
-//! which is always safe. With Q = 1024 and n = 3, the document stays under 64 KiB.
+//! Each partition is one string, with the member indices of its preference list and the epoch in which the string last changed:
+//! * `"0 1 2 @9"`: members 0, 1 and 2 have been the replicas since epoch 9.
+//! * `"0 1 2 > 3 1 2 @17"`: the partition is moving. The new list `3 1 2` is *filling*: its members are copying the data.
+//! * `"3 1 2 < 0 1 2 @19"`: reads now use the new list, and the old list `0 1 2` is *retiring*.
+//!
+//! Without `@`, the document's epoch is assumed. That is always safe: the partition merely appears to have just changed.
 
 use super::{
     COPY_BYTES_PER_SECOND, DATA_LEVEL_1, DATA_LEVEL_ATOMIC, DATA_LEVEL_MAX, Member, PendingReplicas, Phase,
@@ -56,7 +60,7 @@ pub enum DocumentError {
         "the ring document has level {0}, but this version supports up to {DATA_LEVEL_MAX}: use the newer version again"
     )]
     Level(u32),
-    /// The target does not name one known owner for each partition.
+    /// The target, which is the assignment that a rebalance works towards, does not name one known owner for each partition.
     #[error("the target of the ring document does not match its partitions and members")]
     Target,
 }
@@ -66,7 +70,7 @@ pub enum DocumentError {
 struct Document {
     cluster: Uuid,
     epoch: u64,
-    // Nodes that support only level 1 reject unknown fields, so this is omitted at level 1.
+    // The data level. It is omitted at level 1, because nodes that support only that level reject unknown fields.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     level: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -86,10 +90,10 @@ struct Document {
     target: Option<Target>,
 }
 
-/// Serialises the document as JSON.
+/// Serialises a ring as a JSON document.
 #[must_use]
 pub fn to_json(ring: &Ring) -> String {
-    let text = Document {
+    let document = Document {
         cluster: ring.cluster,
         epoch: ring.epoch,
         level: Some(ring.level).filter(|level| *level != DATA_LEVEL_1),
@@ -106,7 +110,7 @@ pub fn to_json(ring: &Ring) -> String {
         target: ring.target.clone(),
     };
     // Serialisation fails only for maps with non-string keys and for failing writers, and there are none here.
-    serde_json::to_string(&text).unwrap_or_default()
+    serde_json::to_string(&document).unwrap_or_default()
 }
 
 /// Parses and validates a document.
@@ -114,43 +118,43 @@ pub fn to_json(ring: &Ring) -> String {
 /// # Errors
 /// Fails with [`DocumentError`] if the text is not a document that a node could use.
 pub fn from_json(json: &[u8]) -> Result<Ring, DocumentError> {
-    let text: Document = serde_json::from_slice(json)?;
-    let count = u32::try_from(text.partitions.len()).ok().and_then(|count| PartitionCount::new(count).ok());
+    let document: Document = serde_json::from_slice(json)?;
+    let count = u32::try_from(document.partitions.len()).ok().and_then(|count| PartitionCount::new(count).ok());
     if count.is_none() {
-        return Err(DocumentError::PartitionCount(text.partitions.len()));
+        return Err(DocumentError::PartitionCount(document.partitions.len()));
     }
-    let level = text.level.unwrap_or(DATA_LEVEL_1);
+    let level = document.level.unwrap_or(DATA_LEVEL_1);
     if !(DATA_LEVEL_1..=DATA_LEVEL_MAX).contains(&level) {
         return Err(DocumentError::Level(level));
     }
-    let copy_bytes_per_second = text.copy_bytes_per_second.unwrap_or(COPY_BYTES_PER_SECOND);
-    let (n, r, w) = (text.n, text.r, text.w);
+    let copy_bytes_per_second = document.copy_bytes_per_second.unwrap_or(COPY_BYTES_PER_SECOND);
+    let (n, r, w) = (document.n, document.r, document.w);
     if n == 0 || r == 0 || w == 0 || r > n || w > n {
         return Err(DocumentError::Quorums { n, r, w });
     }
-    let Document { cluster, epoch, created_at_level, hash_key, members, target, .. } = text;
+    let Document { cluster, epoch, created_at_level, hash_key, members, target, .. } = document;
     if !members.is_sorted_by(|a, b| a.index < b.index) {
         return Err(DocumentError::MemberOrder);
     }
-    let known = |index: MemberIndex| members.binary_search_by_key(&index, |member| member.index).is_ok();
-    let mut partitions = Vec::with_capacity(text.partitions.len());
-    for (partition, text) in text.partitions.into_iter().enumerate() {
+    let is_known = |index: MemberIndex| members.binary_search_by_key(&index, |member| member.index).is_ok();
+    let mut partitions = Vec::with_capacity(document.partitions.len());
+    for (partition, text) in document.partitions.into_iter().enumerate() {
         let Some(placement) = placement_from_text(&text, epoch) else {
             return Err(DocumentError::Placement { partition, text });
         };
-        check_list(partition, &placement.preference, &known)?;
+        check_list(partition, &placement.preference, &is_known)?;
         if let Some(pending) = &placement.pending {
-            check_list(partition, &pending.list, &known)?;
+            check_list(partition, &pending.list, &is_known)?;
         }
         partitions.push(placement);
     }
-    let fits = |target: &Target| {
-        target.owners.len() == partitions.len() && target.owners.iter().all(|&owner| known(owner))
+    let is_valid_target = |target: &Target| {
+        target.owners.len() == partitions.len() && target.owners.iter().all(|&owner| is_known(owner))
     };
-    if !target.as_ref().is_none_or(fits) {
+    if !target.as_ref().is_none_or(is_valid_target) {
         return Err(DocumentError::Target);
     }
-    let quorums = Quorums { n, r, w, sloppy: text.sloppy };
+    let quorums = Quorums { n, r, w, sloppy: document.sloppy };
     Ok(Ring {
         cluster,
         epoch,
@@ -158,7 +162,7 @@ pub fn from_json(json: &[u8]) -> Result<Ring, DocumentError> {
         created_at_level,
         quorums,
         copy_bytes_per_second,
-        policy: text.policy.unwrap_or_default(),
+        policy: document.policy.unwrap_or_default(),
         hash_key,
         members,
         partitions,
@@ -169,10 +173,10 @@ pub fn from_json(json: &[u8]) -> Result<Ring, DocumentError> {
 fn check_list(
     partition: usize,
     list: &[MemberIndex],
-    known: &dyn Fn(MemberIndex) -> bool,
+    is_known: &dyn Fn(MemberIndex) -> bool,
 ) -> Result<(), DocumentError> {
     for (at, &member) in list.iter().enumerate() {
-        if !known(member) || list[..at].contains(&member) {
+        if !is_known(member) || list[..at].contains(&member) {
             return Err(DocumentError::Member { partition, member });
         }
     }
@@ -207,10 +211,12 @@ fn placement_from_text(text: &str, document_epoch: u64) -> Option<Placement> {
     Some(Placement { preference: list_from_text(&lists[..at])?, pending: Some(pending), epoch })
 }
 
+/// For serde attributes: serialises a list of members as one string, such as `"0 1 2"`.
 pub(super) fn put_list<S: Serializer>(list: &[MemberIndex], to: S) -> Result<S::Ok, S::Error> {
     to.serialize_str(&list_to_text(list))
 }
 
+/// For serde attributes: parses the output of `put_list`.
 pub(super) fn list<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<MemberIndex>, D::Error> {
     list_from_text(&String::deserialize(from)?).ok_or_else(|| de::Error::custom("not a list of members"))
 }
@@ -225,6 +231,7 @@ fn list_from_text(text: &str) -> Option<Vec<MemberIndex>> {
     (!list.is_empty()).then_some(list)
 }
 
+/// For serde attributes: the default weight of a member.
 pub(super) fn one() -> u32 {
     1
 }

@@ -1,4 +1,7 @@
-//! A node's view of the ring: the document, and lookup tables that are derived from it once per epoch.
+//! A node's view of the ring: the ring *document* that the operator publishes, and lookup tables that are derived from it.
+//!
+//! Each version of the document has a number, its *epoch*. The document gives each partition up to two *lists* of replicas: the serving
+//! list (`preference`), and a pending list while the partition moves. The first member of the serving list *owns* the partition.
 
 use super::{Member, Placement, Ring};
 use crate::preference::{self, MemberIndex};
@@ -9,13 +12,14 @@ use crate::token::{self, PartitionCount, Token};
 pub struct RingView {
     ring: Ring,
     count: PartitionCount,
+    /// The owner of each partition.
     owners: Vec<MemberIndex>,
     /// Members that own a partition, ascending.
     distinct_owners: Vec<MemberIndex>,
 }
 
 impl RingView {
-    /// Derives the view. Returns `None` if the document has an invalid number of partitions.
+    /// Derives the view. Returns `None` if the document has an invalid number of partitions, or a partition without an owner.
     #[must_use]
     pub fn new(ring: Ring) -> Option<Self> {
         let count = ring.partition_count()?;
@@ -38,13 +42,13 @@ impl RingView {
         self.ring.epoch
     }
 
-    /// Number of partitions Q.
+    /// Number of partitions.
     #[must_use]
     pub fn count(&self) -> PartitionCount {
         self.count
     }
 
-    /// Token of a key in this cluster.
+    /// Token of a key: its position on this cluster's ring.
     #[must_use]
     pub fn token(&self, key: &[u8]) -> Token {
         Token::of(&self.ring.hash_key, key)
@@ -62,8 +66,8 @@ impl RingView {
         self.ring.partitions.get(partition as usize)
     }
 
-    /// Returns the epoch in which the lists of the token's partition last changed. Replicas compare it before they serve each
-    /// other's requests.
+    /// Returns the epoch in which the lists of the token's partition last changed. A replica compares this *placement epoch* with
+    /// the sender's before it serves a request.
     #[must_use]
     pub fn placement_epoch(&self, token: Token) -> u64 {
         self.placement_epoch_of(self.partition(token))
@@ -88,13 +92,13 @@ impl RingView {
     }
 
     /// Returns the members that may substitute for an unreachable replica of the partition, in clockwise order. None of them is
-    /// in either list of the partition. The walk is lazy.
+    /// in either list of the partition. The iterator is lazy.
     pub fn fallbacks(&self, partition: u32) -> impl Iterator<Item = MemberIndex> {
         self.placement(partition).into_iter().flat_map(move |placement| {
-            let listed = placement.preference.iter().filter(|&&index| self.owns(index)).count();
+            let serving_owners = placement.preference.iter().filter(|&&index| self.owns(index)).count();
             preference::fallbacks(&self.owners, partition, &placement.preference)
                 // Stop walking the ring once all owners have been found.
-                .take(self.distinct_owners.len().saturating_sub(listed))
+                .take(self.distinct_owners.len().saturating_sub(serving_owners))
                 .filter(|&index| !placement.contains(index))
         })
     }

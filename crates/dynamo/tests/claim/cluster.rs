@@ -1,4 +1,7 @@
-//! A model cluster whose members join and leave. Every claim is checked against the guarantees that always hold.
+//! A model cluster whose members join and leave. After each change it runs the *claim*, the algorithm that assigns an owner to each
+//! partition, and checks the result against the guarantees that always hold. `oracle` computes the expected values independently.
+//!
+//! A *list* is a partition's preference list: the members that store its replicas, starting with its owner.
 
 use super::oracle;
 use dynamo::claim::{Candidate, Claim, claim};
@@ -7,12 +10,16 @@ use std::collections::BTreeMap;
 
 #[derive(Clone)]
 pub struct Cluster {
+    /// Number of partitions.
     pub q: u32,
+    /// Replication factor.
     pub n: usize,
+    /// The owner of each partition, or `None` before the first claim.
     pub owners: Vec<Option<MemberIndex>>,
     pub members: Vec<Candidate>,
+    /// The zone of every member, including those that have left.
     pub zones: BTreeMap<MemberIndex, Zone>,
-    next: u16,
+    next_index: u16,
 }
 
 /// The measurements of one change.
@@ -21,16 +28,19 @@ pub struct Step {
     pub claim: Claim,
     /// Number of replica moves from the old lists to the new ones; zero for a new ring.
     pub replicas: usize,
+    /// Lower bound on `replicas` for any equally balanced placement.
     pub replicas_min: usize,
     /// Number of lists that each member is in.
     pub loads: Vec<usize>,
 }
 
 impl Step {
+    /// Returns the replica moves as a multiple of their lower bound.
     pub fn ratio(&self) -> f64 {
         self.replicas as f64 / self.replicas_min.max(1) as f64
     }
 
+    /// Returns the highest load as a multiple of the mean load.
     pub fn max_to_mean(&self) -> f64 {
         let sum: usize = self.loads.iter().sum();
         (*self.loads.iter().max().unwrap() * self.loads.len()) as f64 / sum as f64
@@ -40,7 +50,7 @@ impl Step {
 impl Cluster {
     pub fn new(q: u32, n: usize) -> Self {
         let owners = vec![None; q as usize];
-        Self { q, n, owners, members: Vec::new(), zones: BTreeMap::new(), next: 0 }
+        Self { q, n, owners, members: Vec::new(), zones: BTreeMap::new(), next_index: 0 }
     }
 
     /// A new ring of `size` members without zones.
@@ -60,21 +70,22 @@ impl Cluster {
     }
 
     pub fn join(&mut self, count: usize) {
-        (0..count).for_each(|_| self.join_as(1, None));
+        let (weight, zone) = (1, None);
+        (0..count).for_each(|_| self.join_as(weight, zone));
     }
 
     /// Adds `count` members, each to the zone with the fewest members.
     pub fn join_zones(&mut self, count: usize, zones: u16) {
         for _ in 0..count {
             let size = |zone: &u16| self.members.iter().filter(|member| member.zone == Some(*zone)).count();
-            let zone = (0..zones).min_by_key(size);
-            self.join_as(1, zone);
+            let (weight, zone) = (1, (0..zones).min_by_key(size));
+            self.join_as(weight, zone);
         }
     }
 
     pub fn join_as(&mut self, weight: u32, zone: Zone) {
-        let index = MemberIndex(self.next);
-        self.next += 1;
+        let index = MemberIndex(self.next_index);
+        self.next_index += 1;
         self.members.push(Candidate { index, weight, zone });
         self.zones.insert(index, zone);
     }
@@ -111,51 +122,52 @@ impl Cluster {
     }
 
     /// Checks that the balance is as good as whole partitions allow, that movement equals the oracle's minimum, and that
-    /// partitions move only from members above quota to members below quota.
+    /// partitions move only from members that end up with fewer partitions to members that end up with more.
     fn check_owners(&self, claim: &Claim) {
         assert_eq!(claim.owners.len(), self.owners.len());
-        let owned = |index: MemberIndex| claim.owners.iter().filter(|&&owner| owner == index).count();
-        let held = |index: MemberIndex| self.owners.iter().filter(|&&owner| owner == Some(index)).count();
+        let owned_after = |index: MemberIndex| claim.owners.iter().filter(|&&owner| owner == index).count();
+        let owned_before = |index: MemberIndex| self.owners.iter().filter(|&&owner| owner == Some(index)).count();
         let shares = oracle::fair_shares(self.q as usize, self.n, &self.members);
         for (member, share) in self.members.iter().zip(&shares) {
-            let owned = owned(member.index) as f64;
+            let owned = owned_after(member.index) as f64;
             assert!((owned - share).abs() < 1.0 + 1e-6, "{member:?} owns {owned}, its share is {share}");
         }
-        let plain = self.members.iter().all(|member| member.zone.is_none() && member.weight == 1);
-        if plain {
-            let counts: Vec<usize> = self.members.iter().map(|member| owned(member.index)).collect();
+        let is_uniform = self.members.iter().all(|member| member.zone.is_none() && member.weight == 1);
+        if is_uniform {
+            let counts: Vec<usize> = self.members.iter().map(|member| owned_after(member.index)).collect();
             assert!(counts.iter().max().unwrap() - counts.iter().min().unwrap() <= 1, "{counts:?}");
         }
         let differs = |(old, new): &(&Option<MemberIndex>, &MemberIndex)| **old != Some(**new);
         let moved: Vec<_> = self.owners.iter().zip(&claim.owners).filter(differs).collect();
         assert_eq!(claim.moved, moved.len());
         assert_eq!(claim.moved, claim.moved_min);
-        let have: Vec<usize> = self.members.iter().map(|member| held(member.index)).collect();
-        assert_eq!(claim.moved, oracle::moved_min(self.q as usize, self.n, &self.members, &have));
+        let counts_before: Vec<usize> = self.members.iter().map(|member| owned_before(member.index)).collect();
+        assert_eq!(claim.moved, oracle::moved_min(self.q as usize, self.n, &self.members, &counts_before));
         for (old, new) in moved {
-            assert!(owned(*new) > held(*new), "{new} had enough and got another partition");
+            assert!(owned_after(*new) > owned_before(*new), "{new} had enough and got another partition");
             if let Some(old) = old {
-                assert!(owned(*old) < held(*old), "{old} had no surplus but lost a partition");
+                assert!(owned_after(*old) < owned_before(*old), "{old} had no surplus but lost a partition");
             }
         }
     }
 
-    /// Checks that every list has n distinct desired members (or all owners, if there are fewer) in as many zones as possible,
-    /// and that the spacing violations are exactly the lists that are not the next n owners.
+    /// Checks that every list has n distinct current members (or all owners, if there are fewer), in as many zones as possible.
+    /// Also checks `spacing_violations`: the number of lists that are not simply the owners of the next n partitions.
     fn check_lists(&self, claim: &Claim) {
         let owners: std::collections::BTreeSet<MemberIndex> = claim.owners.iter().copied().collect();
         assert!(owners.iter().all(|owner| self.members.iter().any(|member| member.index == *owner)));
-        let zones = |list: &mut dyn Iterator<Item = &MemberIndex>| {
+        // Each member without a zone counts as a zone of its own.
+        let count_zones = |list: &mut dyn Iterator<Item = &MemberIndex>| {
             let known: Vec<Zone> = list.map(|index| self.zones[index]).collect();
             let unknown = known.iter().filter(|zone| zone.is_none()).count();
             known.into_iter().flatten().collect::<std::collections::BTreeSet<_>>().len() + unknown
         };
-        let zones_max = zones(&mut owners.iter()).min(self.n);
+        let zones_max = count_zones(&mut owners.iter()).min(self.n);
         let mut violations = 0;
         for (p, list) in self.lists(&claim.owners).iter().enumerate() {
             assert_eq!(list.len(), self.n.min(owners.len()));
             assert!((1..list.len()).all(|at| !list[..at].contains(&list[at])), "{list:?}");
-            assert_eq!(zones(&mut list.iter()), zones_max, "{list:?}");
+            assert_eq!(count_zones(&mut list.iter()), zones_max, "{list:?}");
             let next: Vec<MemberIndex> =
                 (0..list.len()).map(|step| claim.owners[(p + step) % claim.owners.len()]).collect();
             violations += usize::from(*list != next);

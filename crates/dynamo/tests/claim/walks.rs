@@ -1,42 +1,53 @@
-//! Sweeps over cluster sizes, long random walks of joins and leaves, and arbitrary initial assignments.
+//! Tests `claim`, which assigns an owner to each partition: at many cluster sizes, in *walks* (long random sequences of joins and
+//! leaves), and from arbitrary initial assignments.
+//!
+//! `q` is the number of partitions, and `n` is the replication factor. An assignment is *well spaced* if each partition's
+//! preference list is simply the owners of n consecutive partitions. `Cluster::of(size, q, n)` creates a model cluster, and
+//! `Cluster::step` runs `claim` on it, checks the balance and applies the result. In the returned `Step`, `claim.moved` counts the
+//! partitions that change owner, `replicas` counts the replicas that must be copied, and `replicas_min` is its lower bound.
 
 use super::cluster::{Cluster, Random, Step, heads};
 use dynamo::claim::{Candidate, claim};
 use dynamo::preference::MemberIndex;
 use proptest::prelude::*;
 
-/// Checks the additional guarantees for members with equal weights and no zones.
-fn check_plain(cluster: &Cluster, before: &Cluster, step: &Step, was_clean: bool) {
-    let left: Vec<MemberIndex> = before
+/// Checks that a step moved as little as possible. These guarantees hold only for members with equal weights and no zones.
+fn check_minimal_movement(cluster: &Cluster, before: &Cluster, step: &Step, was_well_spaced: bool) {
+    let leavers: Vec<MemberIndex> = before
         .members
         .iter()
         .filter(|member| !cluster.members.contains(member))
         .map(|member| member.index)
         .collect();
-    let held = before.owners.iter().filter(|owner| owner.is_some_and(|owner| left.contains(&owner))).count();
+    let owned_by_leavers =
+        before.owners.iter().filter(|owner| owner.is_some_and(|owner| leavers.contains(&owner))).count();
     let joined = cluster.members.iter().any(|member| !before.members.contains(member));
     let (n, moved) = (cluster.n, step.claim.moved);
     if !joined {
-        assert_eq!(moved, held, "only what the leavers held may move");
+        assert_eq!(moved, owned_by_leavers, "only the leavers' partitions may move");
     }
-    let floor = cluster.q as usize / cluster.members.len();
-    if left.is_empty() {
+    let share_min = cluster.q as usize / cluster.members.len();
+    if leavers.is_empty() {
         let newcomers = cluster.members.len() - before.members.len();
-        assert!((newcomers * floor..=newcomers * (floor + 1)).contains(&moved), "newcomers take their share");
+        assert!(
+            (newcomers * share_min..=newcomers * (share_min + 1)).contains(&moved),
+            "newcomers take their share"
+        );
     }
-    let is_clean = step.claim.spacing_violations == 0;
-    if was_clean && is_clean && before.members.len() >= n && cluster.members.len() >= n {
-        assert_eq!(step.replicas, n * moved, "with clean spacing a partition moves with its n lists");
+    let is_well_spaced = step.claim.spacing_violations == 0;
+    if was_well_spaced && is_well_spaced && before.members.len() >= n && cluster.members.len() >= n {
+        assert_eq!(step.replicas, n * moved, "if well spaced, each change of owner must copy exactly n replicas");
     }
     assert!(step.replicas as f64 <= 1.1 * step.replicas_min as f64 + 2.0, "{step:?}");
 }
 
-fn change(cluster: &mut Cluster, was_clean: &mut bool, change: impl FnOnce(&mut Cluster)) -> Step {
+/// Applies a membership change, runs `claim` and checks the movement. Updates `was_well_spaced` for the next call.
+fn change_and_check(cluster: &mut Cluster, was_well_spaced: &mut bool, change: impl FnOnce(&mut Cluster)) -> Step {
     let before = cluster.clone();
     change(cluster);
     let step = cluster.step();
-    check_plain(cluster, &before, &step, *was_clean);
-    *was_clean = step.claim.spacing_violations == 0;
+    check_minimal_movement(cluster, &before, &step, *was_well_spaced);
+    *was_well_spaced = step.claim.spacing_violations == 0;
     step
 }
 
@@ -45,12 +56,12 @@ fn joins_and_leaves_move_minimally_at_every_size() {
     for size in 1..=40 {
         for (q, n) in [(64, 1 + size % 5), ([256, 1024][size % 2], 1 + (size + 2) % 5), (1024, 3)] {
             let mut cluster = Cluster::of(size, q, n);
-            let mut clean = cluster.step().claim.spacing_violations == 0;
-            assert!(clean || size <= n, "a new ring of {size} with Q = {q} and n = {n}");
-            change(&mut cluster, &mut clean, |cluster| cluster.join(1));
-            change(&mut cluster, &mut clean, |cluster| cluster.leave_at(size / 2));
-            change(&mut cluster, &mut clean, |cluster| cluster.join(2 + size % 4));
-            change(&mut cluster, &mut clean, |cluster| cluster.leave(1 + size % 4));
+            let mut well_spaced = cluster.step().claim.spacing_violations == 0;
+            assert!(well_spaced || size <= n, "a new ring of {size} with Q = {q} and n = {n}");
+            change_and_check(&mut cluster, &mut well_spaced, |cluster| cluster.join(1));
+            change_and_check(&mut cluster, &mut well_spaced, |cluster| cluster.leave_at(size / 2));
+            change_and_check(&mut cluster, &mut well_spaced, |cluster| cluster.join(2 + size % 4));
+            change_and_check(&mut cluster, &mut well_spaced, |cluster| cluster.leave(1 + size % 4));
         }
     }
 }
@@ -59,9 +70,9 @@ fn joins_and_leaves_move_minimally_at_every_size() {
 fn joins_and_leaves_move_minimally_with_4096_partitions() {
     for size in [3, 7, 40, 100] {
         let mut cluster = Cluster::of(size, 4096, 3);
-        let mut clean = size > 3;
-        change(&mut cluster, &mut clean, |cluster| cluster.join(1));
-        change(&mut cluster, &mut clean, |cluster| cluster.leave_at(0));
+        let mut well_spaced = size > 3;
+        change_and_check(&mut cluster, &mut well_spaced, |cluster| cluster.join(1));
+        change_and_check(&mut cluster, &mut well_spaced, |cluster| cluster.leave_at(0));
     }
 }
 
@@ -70,12 +81,12 @@ fn walks_between_5_and_20_members_never_break_the_spacing() {
     for seed in 0..6 {
         let mut random = Random(seed);
         let mut cluster = Cluster::of(5, 1024, 3);
-        let mut clean = true;
+        let mut well_spaced = true;
         for _ in 0..25 {
             let size = cluster.members.len();
             let count = 1 + random.below(3);
             let joins = size < 5 + count || (size + count <= 20 && random.below(2) == 0);
-            let step = change(&mut cluster, &mut clean, |cluster| {
+            let step = change_and_check(&mut cluster, &mut well_spaced, |cluster| {
                 if joins {
                     cluster.join(count);
                 } else {
@@ -93,12 +104,12 @@ fn walks_up_to_100_members_move_minimally() {
     for (seed, q, n) in [(1, 64, 2), (2, 256, 3), (3, 1024, 3), (4, 1024, 5), (5, 4096, 1), (6, 256, 4)] {
         let mut random = Random(seed);
         let mut cluster = Cluster::of(n, q, n);
-        let mut clean = false;
+        let mut well_spaced = false;
         for _ in 0..25 {
             let size = cluster.members.len();
             let count = 1 + random.below(20);
             let joins = size < n + count || (size + count <= 100 && random.below(2) == 0);
-            change(&mut cluster, &mut clean, |cluster| {
+            change_and_check(&mut cluster, &mut well_spaced, |cluster| {
                 if joins {
                     cluster.join(count);
                 } else {
@@ -111,13 +122,14 @@ fn walks_up_to_100_members_move_minimally() {
 
 #[test]
 fn walks_with_zones_stay_near_minimum_moves() {
+    let (initial_size, q, n) = (3, 1024, 3);
     for (seed, zones) in [(1, 3), (2, 3), (3, 2), (4, 5)] {
         let mut random = Random(seed);
-        let mut cluster = Cluster::zoned(3, zones, 1024, 3);
+        let mut cluster = Cluster::zoned(initial_size, zones, q, n);
         for _ in 0..20 {
             let size = cluster.members.len();
             let count = 1 + random.below(3);
-            if size < 3 + count || random.below(2) == 0 {
+            if size < initial_size + count || random.below(2) == 0 {
                 cluster.join_zones(count, zones);
             } else {
                 (0..count).for_each(|_| cluster.leave_at(random.below(cluster.members.len())));
@@ -140,9 +152,9 @@ fn any_owners() -> impl Strategy<Value = Vec<Option<MemberIndex>>> {
 fn any_members() -> impl Strategy<Value = Vec<Candidate>> {
     let member = (1_u32..4, proptest::option::weighted(0.7, 0_u16..4));
     (proptest::collection::vec(member, 20), proptest::sample::subsequence((0_u16..20).collect::<Vec<_>>(), 1..=20))
-        .prop_map(|(kinds, indices)| {
+        .prop_map(|(weights_and_zones, indices)| {
             let candidate = |index: u16| {
-                let (weight, zone) = kinds[usize::from(index)];
+                let (weight, zone) = weights_and_zones[usize::from(index)];
                 Candidate { index: MemberIndex(index), weight, zone }
             };
             indices.into_iter().map(candidate).collect()
@@ -161,7 +173,7 @@ proptest! {
         cluster.members = members;
         cluster.step();
         let again = cluster.step();
-        prop_assert_eq!(again.claim.moved, 0, "what is balanced stays as it is");
+        prop_assert_eq!(again.claim.moved, 0, "a balanced assignment must not change");
     }
 
     #[test]
@@ -170,6 +182,7 @@ proptest! {
             (Just(members.clone()), Just(members).prop_shuffle())
         }), n in 1_usize..=5
     ) {
+        // `heads` builds preference lists that contain only each partition's owner.
         let current = heads(&owners);
         prop_assert_eq!(claim(&current, &members, n), claim(&current, &shuffled, n));
     }

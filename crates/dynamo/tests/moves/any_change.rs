@@ -1,6 +1,10 @@
-//! The desired ring changes at any time, and nodes install documents in any order or not at all. Two models check the effect on
-//! clients: one tracks which members have all acknowledged writes, and the other which members may still serve from outdated
-//! documents.
+//! A property test in which the desired ring changes at any time, and nodes lag behind or skip ring *documents* (versions of the ring).
+//!
+//! In a document, each partition has a serving list of replicas (`preference`), and also a `pending` list while it moves. Its
+//! *placement epoch* is the ring epoch in which either list last changed. A node is identified by a UUID, its *incarnation*.
+//!
+//! Two models check the effect on clients. `Complete` tracks which members have all acknowledged writes. `Published` tracks the
+//! outdated placements from which lagging members may still serve.
 
 use super::nodes::{Nodes, assert_placement_epochs, desired, incarnation, replicas, settle};
 use dynamo::moves::{self, DesiredRing, Step};
@@ -28,7 +32,7 @@ fn assert_reads_are_safe(ring: &Ring, complete: &Complete) {
     }
 }
 
-/// Adds to `complete` the moves of this document that the node has reported as synced.
+/// Adds to `complete` each partition that is moving in `ring`, and whose data this node has finished copying.
 fn record_complete(ring: &Ring, nodes: &Nodes, incarnation: Uuid, complete: &mut Complete) {
     let Some(me) = ring.member_by_incarnation(incarnation).map(|member| member.index) else { return };
     let Some(synced) = nodes.synced.get(&incarnation) else { return };
@@ -56,38 +60,45 @@ fn has_list(placement: &Placement, list: &[MemberIndex]) -> bool {
     lists(placement).any(|other| same_set(other, list))
 }
 
-/// If enough members still use an older document to form a quorum, checks that their reads see current writes, and that current
-/// reads see their writes.
+/// Checks each outdated placement that enough members still use to form a quorum. Reads under the outdated placement must see
+/// current writes, and current reads must see writes under the outdated placement.
 fn assert_stale_requests_are_safe(ring: &Ring, nodes: &Nodes, published: &Published) {
     for ((partition, placement_epoch), (old, quorums)) in published {
         let new = &ring.partitions[*partition as usize];
         if new.epoch == *placement_epoch {
             continue;
         }
-        let stale = |list: &[MemberIndex]| nodes.count_at_epoch(ring, list, *partition, *placement_epoch);
+        let stale_count = |list: &[MemberIndex]| nodes.count_at_epoch(ring, list, *partition, *placement_epoch);
         let details =
             format!("partition {partition} of epoch {placement_epoch}: {old:?}; in epoch {}: {new:?}", ring.epoch);
-        let reads = stale(&old.preference) >= quorums.min_for_list(old.preference.len()).0;
-        assert!(!reads || has_list(new, &old.preference), "a stale read may miss a current write; {details}");
-        let writes = lists(old).all(|list| stale(list) >= quorums.for_list(list.len()).1);
-        assert!(!writes || has_list(old, &new.preference), "a current read may miss a stale write; {details}");
+        // Transactions read only a majority, even if r is larger.
+        let (smallest_read_quorum, _) = quorums.min_for_list(old.preference.len());
+        let can_read = stale_count(&old.preference) >= smallest_read_quorum;
+        assert!(!can_read || has_list(new, &old.preference), "a stale read may miss a current write; {details}");
+        let write_quorum = |list: &[MemberIndex]| quorums.for_list(list.len()).1;
+        let can_write = lists(old).all(|list| stale_count(list) >= write_quorum(list));
+        assert!(!can_write || has_list(old, &new.preference), "a current read may miss a stale write; {details}");
     }
 }
 
-/// A scenario: desired rings, sets of nodes, and rounds that select among them. There are few rings and sets, so that they recur.
+/// A scenario: desired rings, sets of nodes, and rounds that select among them. There are few rings and sets, so that different
+/// rounds often select the same ones.
 #[derive(Clone, Debug)]
 struct Scenario {
+    /// The arguments of `ring_of` for each desired ring.
     rings: Vec<(u32, bool)>,
     node_sets: Vec<BTreeSet<u32>>,
     rounds: Vec<Round>,
 }
 
-/// One round between two documents. It selects the desired ring, the nodes that install the current document and complete its
-/// moves, and the nodes that respond to the operator.
+/// What happens before the operator tries to publish the next document.
 #[derive(Clone, Debug)]
 struct Round {
+    /// The desired ring, as an index into `rings`.
     desired: usize,
+    /// The nodes that install the current document and copy the data for its moves, as an index into `node_sets`.
     installing: usize,
+    /// The nodes whose reports reach the operator, as an index into `node_sets`.
     responding: usize,
 }
 
@@ -105,9 +116,10 @@ fn scenario() -> impl Strategy<Value = Scenario> {
     })
 }
 
-fn ring_of(size: u32, raised: bool) -> DesiredRing {
-    let n = if raised && size >= 5 { 5 } else { 3 };
-    // Plain reads query all replicas here, but transactions still use a majority.
+/// Returns a desired ring with `size` members.
+fn ring_of(size: u32, wants_five_replicas: bool) -> DesiredRing {
+    let n = if wants_five_replicas && size >= 5 { 5 } else { 3 };
+    // With r = n, plain reads query all replicas, but transactions still read only a majority.
     let quorums = Quorums { n, r: n, w: n / 2 + 1, sloppy: true };
     DesiredRing { quorums, partitions: PartitionCount::new(16).unwrap(), ..desired(0..size) }
 }
@@ -115,12 +127,13 @@ fn ring_of(size: u32, raised: bool) -> DesiredRing {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
-    /// Lists serve reads only after they are filled, nodes with an older document see the writes made under a newer one, and
-    /// documents round-trip through JSON. Once the desired ring stops changing and all nodes keep up, the ring converges to it.
+    /// A member serves reads only after it has copied the data. Nodes with an older document see the writes made under a newer one.
+    /// Documents round-trip through JSON. Once the desired ring stops changing and all nodes keep up, the ring converges to it.
     #[test]
     fn any_change_at_any_moment_is_safe_and_settles(scenario in scenario()) {
         let mut wanted = ring_of(3, false);
-        let mut ring = moves::create(Uuid::from_u128(7), HashKey([1; 16]), &wanted).unwrap();
+        let cluster_uid = Uuid::from_u128(7);
+        let mut ring = moves::create(cluster_uid, HashKey([1; 16]), &wanted).unwrap();
         let mut nodes = Nodes::default();
         nodes.install_and_sync_all(&ring);
         let mut published = Published::new();
@@ -130,8 +143,8 @@ proptest! {
             .flat_map(|(partition, placement)| placement.preference.iter().map(move |member| (partition, *member)))
             .collect();
         for Round { desired, installing, responding } in scenario.rounds {
-            let (size, raised) = scenario.rings[desired];
-            wanted = ring_of(size, raised);
+            let (size, wants_five_replicas) = scenario.rings[desired];
+            wanted = ring_of(size, wants_five_replicas);
             let member = |number: &u32| Some(incarnation(*number)).filter(|id| ring.member_by_incarnation(*id).is_some());
             let installing: Vec<Uuid> = scenario.node_sets[installing].iter().filter_map(member).collect();
             for id in &installing {
@@ -155,6 +168,7 @@ proptest! {
                 ring = *next;
             }
         }
+        // From here on, all nodes install each document and copy its data immediately.
         let settled = settle(ring, &wanted);
         let members: BTreeSet<Uuid> = wanted.members.iter().map(|member| member.incarnation).collect();
         for index in replicas(&settled) {

@@ -1,5 +1,6 @@
-//! Tests whole rebalances, with simulated nodes that report in any order and a desired ring that changes at any time.
-#![allow(clippy::unwrap_used, reason = "tests may panic, in functions that tests share too")]
+//! Tests rebalancing from start to finish. Simulated nodes report their progress in any order, and the desired membership and
+//! settings of the ring may change at any time.
+#![allow(clippy::unwrap_used, reason = "tests and their helper functions may panic")]
 
 mod any_change;
 mod nodes;

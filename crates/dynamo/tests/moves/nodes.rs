@@ -1,4 +1,8 @@
 //! Simulated nodes that report in any order, and helpers that advance a ring from their reports.
+//!
+//! The ring is published as a series of *documents*, numbered by *epoch*. Each partition has a serving list of replicas (`preference`).
+//! While the partition *moves*, it also has a `pending` list, whose new members first copy the data (`Phase::Filling`). A partition's
+//! *placement epoch* is the epoch in which either list last changed.
 
 use dynamo::moves::{self, DesiredMember, DesiredRing, Report, Reports, Step};
 use dynamo::preference::MemberIndex;
@@ -8,10 +12,12 @@ use dynamo::token::{HashKey, PartitionCount};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
+/// Returns the *incarnation* of the node with this number: the UUID of its data directory, which identifies it as a member.
 pub fn incarnation(number: u32) -> Uuid {
     Uuid::from_u128(u128::from(number) + 1)
 }
 
+/// Returns a desired ring with 64 partitions on the nodes with these numbers.
 pub fn desired(members: impl IntoIterator<Item = u32>) -> DesiredRing {
     DesiredRing {
         partitions: PartitionCount::new(64).unwrap(),
@@ -29,14 +35,17 @@ pub fn desired(members: impl IntoIterator<Item = u32>) -> DesiredRing {
     }
 }
 
-pub fn new_ring(members: u32) -> Ring {
-    moves::create(Uuid::from_u128(7), HashKey([1; 16]), &desired(0..members)).unwrap()
+pub fn new_ring(member_count: u32) -> Ring {
+    let cluster_uid = Uuid::from_u128(7);
+    moves::create(cluster_uid, HashKey([1; 16]), &desired(0..member_count)).unwrap()
 }
 
-/// Simulated nodes: each has installed some epoch, and completes its moves on request.
+/// Simulated nodes: each has installed some document, and copies the data for its moves when the test calls `sync`.
 #[derive(Default)]
 pub struct Nodes {
+    /// The document that each node has installed, by incarnation.
     pub installed: BTreeMap<Uuid, Ring>,
+    /// The moves for which each node has finished copying, as (partition, placement epoch).
     pub synced: BTreeMap<Uuid, BTreeSet<(u32, u64)>>,
 }
 
@@ -45,15 +54,17 @@ impl Nodes {
         self.installed.insert(incarnation, ring.clone());
     }
 
-    /// Completes every move that the node's installed ring assigns to it, provided that enough source replicas have installed
-    /// that move.
+    /// Copies the data of every partition that is moving to this node, according to the node's installed document. A partition is
+    /// skipped if too few of its serving replicas have installed the same placement epoch.
     pub fn sync(&mut self, incarnation: Uuid) {
         let Some(ring) = self.installed.get(&incarnation) else { return };
         let Some(me) = ring.member_by_incarnation(incarnation).map(|member| member.index) else { return };
         let mut synced = BTreeSet::new();
         for (partition, placement) in (0u32..).zip(&ring.partitions) {
             let replicas = &placement.preference;
-            let sources_needed = copy_sources_needed(replicas.len(), ring.quorums.for_list(replicas.len()).1, 0);
+            let (_, write_quorum) = ring.quorums.for_list(replicas.len());
+            let lost_replicas = 0;
+            let sources_needed = copy_sources_needed(replicas.len(), write_quorum, lost_replicas);
             if let Some(pending) = &placement.pending
                 && pending.phase == Phase::Filling
                 && pending.list.contains(&me)
@@ -73,11 +84,11 @@ impl Nodes {
         partition: u32,
         placement_epoch: u64,
     ) -> usize {
-        let serves = |index: &&MemberIndex| {
+        let is_at_epoch = |index: &&MemberIndex| {
             let installed = ring.member(**index).and_then(|member| self.installed.get(&member.incarnation));
             installed.is_some_and(|ring| ring.partitions[partition as usize].epoch == placement_epoch)
         };
-        members.iter().filter(serves).count()
+        members.iter().filter(is_at_epoch).count()
     }
 
     pub fn reports(&self) -> Reports {
@@ -104,7 +115,7 @@ impl Nodes {
     }
 }
 
-/// Returns the first document towards a desired ring, and nodes that have installed the previous document.
+/// Advances `ring` by one document towards `desired`. Returns the new document, and nodes that still have `ring` installed.
 pub fn publish_members(ring: &Ring, desired: &DesiredRing) -> (Ring, Nodes) {
     let mut nodes = Nodes::default();
     nodes.install_and_sync_all(ring);
@@ -113,15 +124,16 @@ pub fn publish_members(ring: &Ring, desired: &DesiredRing) -> (Ring, Nodes) {
 
 /// Advances by two documents: the first adds the members, and the second starts the moves.
 pub fn start_moves(ring: &Ring, desired: &DesiredRing) -> (Ring, Nodes) {
-    let (named, mut nodes) = publish_members(ring, desired);
+    let (with_members, mut nodes) = publish_members(ring, desired);
     assert!(
-        named.partitions.iter().all(|placement| placement.pending.is_none()),
+        with_members.partitions.iter().all(|placement| placement.pending.is_none()),
         "no node has connected to the joining members yet"
     );
-    nodes.install_and_sync_all(&named);
-    (published(nodes.advance(&named, desired)), nodes)
+    nodes.install_and_sync_all(&with_members);
+    (published(nodes.advance(&with_members, desired)), nodes)
 }
 
+/// Returns the document that a step publishes, and panics if there is none.
 pub fn published(step: Step) -> Ring {
     match step {
         Step::Publish(next, _) => *next,
@@ -129,7 +141,7 @@ pub fn published(step: Step) -> Ring {
     }
 }
 
-/// Advances until the ring is settled, with nodes that install and sync immediately.
+/// Advances until the ring matches `desired`, with nodes that install and sync immediately.
 pub fn settle(mut ring: Ring, desired: &DesiredRing) -> Ring {
     let mut nodes = Nodes::default();
     for _ in 0..300 {
@@ -149,6 +161,7 @@ pub fn settle(mut ring: Ring, desired: &DesiredRing) -> Ring {
 
 /// Asserts that changed lists have the new document's epoch, and that unchanged lists keep their placement epoch.
 pub fn assert_placement_epochs(before: &Ring, next: &Ring) {
+    // More than one if `next` has split each partition.
     let children = next.partitions.len() / before.partitions.len();
     for (partition, new) in next.partitions.iter().enumerate() {
         let old = &before.partitions[partition / children];
@@ -158,6 +171,7 @@ pub fn assert_placement_epochs(before: &Ring, next: &Ring) {
     }
 }
 
+/// Returns the members that are a replica of at least one partition.
 pub fn replicas(ring: &Ring) -> BTreeSet<MemberIndex> {
     ring.partitions.iter().flat_map(|placement| placement.replicas()).collect()
 }

@@ -1,4 +1,11 @@
-//! The simulation: the replicas of one slot, the network between them, and random events.
+//! Simulates `CASPaxos` on one hash slot: its replicas, the network between them, and random events.
+//!
+//! A *coordinator* takes over as the slot's leader with a new ballot, and proposes *batches*: the writes of its transactions. A
+//! *round* is one set of its requests with their replies. Replicas apply a batch to their data only once it is decided.
+//!
+//! The slot's *lists* are its preference lists. Normally there is only the *serving* list. While the slot moves to other nodes, there
+//! is a second list, and writes go to both. Each change of the lists starts a new *epoch*.
+//! Nodes are numbered by `u16`, and keys by `usize`. An `Object` is the versioned value of a key, and an `Actor` identifies a writer.
 
 mod coordinator;
 mod operator;
@@ -19,10 +26,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Maximum number of nodes that ever join.
 const NODES_MAX: u16 = 6;
+/// Maximum number of messages in flight. If there are more, half of them are dropped.
 const MESSAGES_MAX: usize = 120;
 const TRANSACTIONS_MAX: usize = 25;
-/// Round numbers from this value on belong to replicas that are catching up.
-const CATCH_UP_ROUNDS: u64 = 1 << 40;
+/// Round numbers from this value on identify the reads of a [`CatchingUp`] replica. Lower numbers belong to coordinators.
+const CATCH_UP_ROUND_MIN: u64 = 1 << 40;
 
 /// Deliberate bugs in the code that drives the proposer and the acceptor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,13 +51,14 @@ pub enum Bug {
     NothingProposedBeforeFlip,
     /// A transaction that may have been applied is executed again.
     RunAgain,
-    /// A replica drops a displaced batch without reading its keys from a quorum.
+    /// A new proposal displaces an accepted batch, and the replica does not first read that batch's keys from a quorum.
     DroppedUnread,
-    /// A coordinator immediately accepts a batch that it computed from its local copies.
+    /// A coordinator that computed a batch from its local copies accepts the batch before any other replica has.
     OwnVoteFirst,
-    /// Replicas accept a batch that was computed from copies that differ from theirs.
+    /// A replica accepts a batch although its copies of the keys differ from those from which the batch was computed.
     DifferenceIgnored,
-    /// A coordinator checks the outcome of a batch without first deciding a batch in its new ballot.
+    /// A coordinator that lost its ballot checks whether its batch was applied while that batch can still be decided. It should
+    /// first decide another batch in its new ballot.
     FateUnsettled,
 }
 
@@ -72,27 +81,32 @@ type Data = [Object; KEYS];
 
 #[derive(Clone, Default)]
 struct Node {
+    /// The Paxos acceptor state.
     record: Record,
     data: Data,
     /// The durable state, which a crash restores.
     synced: (Record, Data),
+    /// The latest epoch that the node knows.
     epoch: usize,
     coordinator: Coordinator,
     catching_up: Option<CatchingUp>,
 }
 
-/// A replica that is reading the keys that it lacks to accept a proposal.
+/// A replica that has to read keys from a quorum before it accepts `proposal`. The proposal displaces an accepted batch whose outcome
+/// the replica does not know, so the replica reads that batch's keys.
 #[derive(Clone)]
 struct CatchingUp {
     reader: Proposer,
-    /// The round number, which distinguishes its requests from those of coordinators.
-    name: u64,
+    /// The round number of the quorum read.
+    read_round: u64,
+    /// The sender of the proposal.
     coordinator: u16,
+    /// The coordinator's round, in which the proposal is answered.
     round: u64,
     epoch: usize,
     proposal: Proposal,
-    /// Keys whose local copies must match the coordinator's hashes.
-    only_if: Option<Vec<(Bytes, u64)>>,
+    /// If set, the proposal is accepted only if the local copies of these keys have these hashes.
+    expected_hashes: Option<Vec<(Bytes, u64)>>,
 }
 
 #[derive(Clone, Default)]
@@ -103,8 +117,10 @@ struct Coordinator {
     /// A proposal for the first queued transaction, made in a ballot that has ended. Its outcome is unknown.
     in_doubt: Option<Proposed>,
     queue: VecDeque<Transaction>,
+    /// The highest ballot that the coordinator has seen.
     highest: BallotNumber,
-    /// Whether other replicas had different copies. If so, the next transaction reads from a quorum.
+    /// Whether other replicas rejected a batch because their copies of the keys differed. If so, the next transaction
+    /// reads from a quorum.
     differs: bool,
 }
 
@@ -131,6 +147,7 @@ struct Proposed {
 enum Packet {
     Ask { epoch: usize, ballot: BallotNumber, round: u64, message: Message },
     Answer { ballot: BallotNumber, round: u64, answer: Answer },
+    // The reply to a packet from an earlier epoch.
     Stale { epoch: usize },
     Write { epoch: usize, id: u32, key: usize, object: Object },
     Written { id: u32 },
@@ -141,6 +158,7 @@ struct PlainWrite {
     node: u16,
     key: usize,
     epoch: usize,
+    /// The nodes that have stored the write.
     stored: BTreeSet<u16>,
 }
 
@@ -148,6 +166,7 @@ struct PlainRead {
     key: usize,
     /// For each replica, the undecided batch that the read found there and must wait for.
     blocked_on: BTreeMap<u16, Option<BatchId>>,
+    /// The transactions whose writes the read must see.
     known: BTreeSet<u32>,
     answers: BTreeMap<u16, Object>,
 }
@@ -155,15 +174,21 @@ struct PlainRead {
 /// The probabilities of the events in a history.
 struct Probabilities {
     crash: f64,
+    /// Probability that an event is an action of the operator, which moves the slot.
     operator: f64,
+    /// Probability that a message is lost.
     lost: f64,
+    /// Probability that a transaction goes to the slot's first replica instead of a random replica.
     usual_coordinator: f64,
     plain_write: f64,
+    /// Probability that a step triggers an event instead of delivering a message.
     event: f64,
-    slow: Option<u16>,
+    /// A node that loses 60 % of the messages sent to it.
+    lossy_node: Option<u16>,
     /// Probability that a transaction is computed from the coordinator's local copies, where that is allowed.
     local_copies: f64,
-    /// Probability that a coordinator decides a batch of its own during a takeover even though it does not have to.
+    /// Probability that a coordinator decides a batch of its own during a takeover even though it does not have to. Such a batch
+    /// ensures that no proposal of an earlier ballot can be decided later.
     fencing: f64,
 }
 
@@ -172,12 +197,14 @@ pub struct World {
     bug: Option<Bug>,
     probabilities: Probabilities,
     ring: Ring,
-    /// The placement in each epoch.
+    /// The slot's lists in each epoch.
     epochs: Vec<Placement>,
     nodes: Vec<Node>,
     /// Messages in flight, as (to, from, message).
     network: Vec<(u16, u16, Packet)>,
+    /// The last ID that was given to a transaction, a plain read or write, or a catch-up read.
     ids: u32,
+    /// The last number that was used to make an `Actor` unique.
     actor_ids: u64,
     writes: BTreeMap<u32, PlainWrite>,
     reads: BTreeMap<u32, PlainRead>,
@@ -185,6 +212,7 @@ pub struct World {
     copied: BTreeSet<(usize, u16, usize)>,
     /// Epochs in which a batch was decided.
     proposed_in: BTreeSet<usize>,
+    /// Records the history and checks its consistency.
     pub check: Check,
 }
 
@@ -198,7 +226,7 @@ impl World {
             usual_coordinator: *rng.pick(&[0.5, 0.8, 0.97]),
             plain_write: *rng.pick(&[0.0, 0.05, 0.15]),
             event: *rng.pick(&[0.1, 0.2, 0.35]),
-            slow: *rng.pick(&[None, None, Some(0), Some(1), Some(2)]),
+            lossy_node: *rng.pick(&[None, None, Some(0), Some(1), Some(2)]),
             local_copies: *rng.pick(&[0.0, 0.5, 1.0]),
             fencing: *rng.pick(&[0.0, 0.0, 0.5]),
         };
@@ -243,6 +271,7 @@ impl World {
         self.number() < chance
     }
 
+    /// Returns a random number in `0.0..1.0`.
     fn number(&mut self) -> f64 {
         self.rng.below(1 << 30) as f64 / f64::from(1 << 30)
     }
@@ -255,10 +284,11 @@ impl World {
         let at = self.rng.below(self.network.len());
         let (to, from, packet) = self.network.swap_remove(at);
         let roll = self.number();
-        if roll < self.probabilities.lost || (Some(to) == self.probabilities.slow && roll < 0.6) {
+        if roll < self.probabilities.lost || (Some(to) == self.probabilities.lossy_node && roll < 0.6) {
             return Ok(());
         }
         if roll > 0.97 {
+            // Duplicate the message.
             self.network.push((to, from, packet.clone()));
         }
         self.receive(to, from, packet)?;
@@ -334,6 +364,7 @@ impl World {
             },
         );
         let list = &self.epochs[epoch].preference;
+        // Read from a random quorum: all replicas but one.
         let left_out = self.rng.below(list.len());
         for (at, to) in list.iter().enumerate() {
             if at != left_out {
@@ -344,8 +375,9 @@ impl World {
 
     // Message handling.
 
-    /// Returns whether the node uses the sender's lists. Updates the node or notifies the sender if either is behind.
-    fn fence(&mut self, node: u16, sender: u16, epoch: usize) -> bool {
+    /// Returns whether the node may process a packet of `epoch`. If that epoch is newer than the node's, the node adopts it. If it is
+    /// older, the node replies with `Stale` and this returns `false`.
+    fn admit_epoch(&mut self, node: u16, sender: u16, epoch: usize) -> bool {
         let state = &mut self.nodes[usize::from(node)];
         state.epoch = state.epoch.max(epoch);
         let local_epoch = state.epoch;
@@ -358,8 +390,8 @@ impl World {
     fn receive(&mut self, to: u16, from: u16, packet: Packet) -> Result<(), String> {
         match packet {
             Packet::Ask { epoch, ballot, round, message } => {
-                // A decision is valid under any lists.
-                if matches!(message, Message::Decided(_)) || self.fence(to, from, epoch) {
+                // A decision is valid in every epoch.
+                if matches!(message, Message::Decided(_)) || self.admit_epoch(to, from, epoch) {
                     match message {
                         Message::Accept(proposal) => self.accept(to, from, epoch, round, proposal, None),
                         Message::AcceptIfCopiesMatch(proposal, keys) => {
@@ -369,7 +401,7 @@ impl World {
                     }
                 }
             }
-            Packet::Answer { round, answer, .. } if round >= CATCH_UP_ROUNDS => {
+            Packet::Answer { round, answer, .. } if round >= CATCH_UP_ROUND_MIN => {
                 self.on_catch_up_reply(to, from, round, answer);
             }
             Packet::Answer { ballot, round, answer } => {
@@ -383,7 +415,7 @@ impl World {
                 }
             }
             Packet::Write { epoch, id, key, object } => {
-                if self.fence(to, from, epoch) {
+                if self.admit_epoch(to, from, epoch) {
                     let state = &mut self.nodes[usize::from(to)];
                     state.data[key] = state.data[key].merge(&object);
                     state.sync();
@@ -393,10 +425,11 @@ impl World {
             Packet::Written { id } => {
                 let Some(write) = self.writes.get_mut(&id).filter(|write| write.node == to) else { return Ok(()) };
                 write.stored.insert(from);
-                let enough = |list: &AcceptQuorum| {
-                    list.list.iter().filter(|member| write.stored.contains(&member.0)).count() >= list.preferred
+                let has_write_quorum = |quorum: &AcceptQuorum| {
+                    quorum.list.iter().filter(|member| write.stored.contains(&member.0)).count()
+                        >= quorum.preferred
                 };
-                if ReplicaLists::of(&self.ring, &self.epochs[write.epoch]).accepting.iter().all(enough) {
+                if ReplicaLists::of(&self.ring, &self.epochs[write.epoch]).accepting.iter().all(has_write_quorum) {
                     self.check.acknowledged.insert(id, write.key);
                 }
             }
@@ -411,7 +444,7 @@ impl World {
         }
     }
 
-    /// Accepts a batch, after reading any missing keys from the other replicas.
+    /// Handles a proposal. If it displaces a batch whose outcome is unknown here, the replica first catches up: see [`CatchingUp`].
     fn accept(
         &mut self,
         node: u16,
@@ -419,36 +452,44 @@ impl World {
         epoch: usize,
         round: u64,
         mut proposal: Proposal,
-        only_if: Option<Vec<(Bytes, u64)>>,
+        expected_hashes: Option<Vec<(Bytes, u64)>>,
     ) {
         let state = &mut self.nodes[usize::from(node)];
-        let lacking = state.record.missing_keys(&proposal);
-        if lacking.is_empty() || self.bug == Some(Bug::DroppedUnread) {
-            proposal.previous_writes.extend(lacking.into_iter().map(|key| Item { key, object: Bytes::new() }));
-            return self.answer(node, coordinator, proposal.ballot, round, to_accept(proposal, only_if));
+        let missing_keys = state.record.missing_keys(&proposal);
+        if missing_keys.is_empty() || self.bug == Some(Bug::DroppedUnread) {
+            proposal
+                .previous_writes
+                .extend(missing_keys.into_iter().map(|key| Item { key, object: Bytes::new() }));
+            return self.answer(node, coordinator, proposal.ballot, round, to_accept(proposal, expected_hashes));
         }
         self.ids += 1;
-        let (name, ballot) = (CATCH_UP_ROUNDS + u64::from(self.ids), proposal.ballot);
-        let known = lacking.iter().map(|key| local_copy(key_of(key), &state.data[key_of(key)])).collect();
-        let reader = Proposer::for_catch_up(ReplicaLists::of(&self.ring, &self.epochs[epoch]), ballot, known);
+        let (read_round, ballot) = (CATCH_UP_ROUND_MIN + u64::from(self.ids), proposal.ballot);
+        let local_copies =
+            missing_keys.iter().map(|key| local_copy(key_of(key), &state.data[key_of(key)])).collect();
+        let reader =
+            Proposer::for_catch_up(ReplicaLists::of(&self.ring, &self.epochs[epoch]), ballot, local_copies);
         for (to, message) in reader.messages() {
-            self.network.push((to.0, node, Packet::Ask { epoch, ballot, round: name, message }));
+            self.network.push((to.0, node, Packet::Ask { epoch, ballot, round: read_round, message }));
         }
-        state.catching_up = Some(CatchingUp { reader, name, coordinator, round, epoch, proposal, only_if });
+        state.catching_up =
+            Some(CatchingUp { reader, read_round, coordinator, round, epoch, proposal, expected_hashes });
     }
 
-    fn on_catch_up_reply(&mut self, node: u16, from: u16, name: u64, answer: Answer) {
+    fn on_catch_up_reply(&mut self, node: u16, from: u16, read_round: u64, answer: Answer) {
         let state = &mut self.nodes[usize::from(node)];
-        let Some(catching_up) = state.catching_up.as_mut().filter(|own| own.name == name) else { return };
+        let Some(catching_up) = state.catching_up.as_mut().filter(|pending| pending.read_round == read_round)
+        else {
+            return;
+        };
         let reader = &mut catching_up.reader;
         let Step::Read(objects) = reader.on_reply(reader.round(), MemberIndex(from), Some(answer)) else {
             return;
         };
         let Some(caught_up) = state.catching_up.take() else { return };
-        let CatchingUp { coordinator, round, epoch, mut proposal, only_if, .. } = caught_up;
+        let CatchingUp { coordinator, round, epoch, mut proposal, expected_hashes, .. } = caught_up;
         proposal.previous_writes.extend(objects.iter().map(|(key, object)| item(key_of(key), object)));
         if state.epoch == epoch {
-            self.answer(node, coordinator, proposal.ballot, round, to_accept(proposal, only_if));
+            self.answer(node, coordinator, proposal.ballot, round, to_accept(proposal, expected_hashes));
         }
     }
 
@@ -467,6 +508,7 @@ impl World {
             && state.record.undecided() == blocked_on
             && self.bug != Some(Bug::NobodyIsHeldBack)
         {
+            // Wait for the batch to be decided, by delivering the read again later.
             self.network.push((to, from, Packet::Read { epoch, id }));
             return Ok(());
         }

@@ -1,5 +1,7 @@
 //! Keyspace notifications, which Redis publishes on `__keyspace@…` and `__keyevent@…`: the event names, the enabled event
 //! classes, and each node's subscriptions.
+//!
+//! Each node periodically *announces* its clients' subscriptions to all nodes, so that a node is sent only the events that it wants.
 
 use super::{Message, Subscription};
 use crate::database::Database;
@@ -17,13 +19,14 @@ use uuid::Uuid;
 const CHANNEL_PREFIX: &[u8] = b"__key";
 /// How long a node's announced subscriptions stay valid unless it announces them again.
 const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(10);
-/// Maximum time by which an announcement may be delayed behind a newer one.
+/// For this long after a node's announcement arrives, its announcements with older timestamps count as reordered, and are ignored.
 const REORDER_WINDOW: Duration = Duration::from_secs(1);
-/// Maximum number and total size of the channels and patterns that a node announces. Beyond that, it subscribes to all events.
+/// Maximum number of channels and patterns that a node announces. A node that has more announces the pattern `*` instead.
 const ANNOUNCED_NAMES_MAX: usize = 1000;
+/// Maximum total size of the announced channels and patterns. A node that exceeds it also announces `*` instead.
 const ANNOUNCED_BYTES_MAX: usize = 64 << 10;
 
-/// Event names by their class letter in `notify-keyspace-events`. Annulus has no modules.
+/// Event names by their class letter in `notify-keyspace-events`. Class `d` is accepted, although Annulus has no modules.
 const CLASSES: [(char, &str); 10] = [
     ('g', "del expire persist rename_from rename_to move_from move_to copy_to restore"),
     ('$', "set setrange append incrby incrbyfloat setbit pfadd"),
@@ -53,7 +56,7 @@ pub(crate) fn class_of(event: &str) -> Option<char> {
 /// A keyspace event.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct KeyEvent {
-    /// The key in its stored form.
+    /// The key in its stored form, which also encodes its database number.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
     /// The name of the event in Redis.
@@ -96,7 +99,8 @@ const ALL_CLASSES: u16 = (1 << CLASSES.len()) - 1;
 /// Letters of the two kinds of channels.
 const CHANNEL_KINDS: [char; 2] = ['K', 'E'];
 
-fn letters() -> impl Iterator<Item = (char, u16)> {
+/// Returns each letter of the setting, except `A`, with its bit in [`EventClasses`].
+fn letter_bits() -> impl Iterator<Item = (char, u16)> {
     CLASSES.iter().map(|(class, _)| *class).chain(CHANNEL_KINDS).zip((0..).map(|index| 1 << index))
 }
 
@@ -106,13 +110,13 @@ impl EventClasses {
     pub fn parse(text: &[u8]) -> Option<Self> {
         let bits = |byte: &u8| match char::from(*byte) {
             'A' => Some(ALL_CLASSES),
-            letter => letters().find(|(candidate, _)| *candidate == letter).map(|(_, bit)| bit),
+            letter => letter_bits().find(|(candidate, _)| *candidate == letter).map(|(_, bit)| bit),
         };
         text.iter().map(bits).try_fold(0, |all, bits| Some(all | bits?)).map(Self)
     }
 
     fn has(self, letter: char) -> bool {
-        letters().any(|(candidate, bit)| candidate == letter && self.0 & bit != 0)
+        letter_bits().any(|(candidate, bit)| candidate == letter && self.0 & bit != 0)
     }
 }
 
@@ -123,13 +127,14 @@ impl fmt::Display for EventClasses {
         if has_all {
             formatter.write_str("A")?;
         }
-        let mut single = letters().filter(|(_, bit)| self.0 & bit != 0 && !(has_all && bit & ALL_CLASSES != 0));
-        single.try_for_each(|(letter, _)| write!(formatter, "{letter}"))
+        let mut other_letters =
+            letter_bits().filter(|(_, bit)| self.0 & bit != 0 && !(has_all && bit & ALL_CLASSES != 0));
+        other_letters.try_for_each(|(letter, _)| write!(formatter, "{letter}"))
     }
 }
 
-/// Whether a subscription can match events that are caused by commands. Expiry events do not count, because no command causes
-/// them.
+/// Whether a subscription can match events that are caused by commands. A subscription to the event `expired` alone cannot, because
+/// no command causes that event.
 pub(crate) fn matches_command_events(subscription: Subscription, name: &[u8]) -> bool {
     let only_expired = name.starts_with(b"__keyevent@") && name.ends_with(b":expired");
     let may_match = match subscription {
@@ -164,7 +169,7 @@ impl EventSubscriptions {
     }
 }
 
-/// The keyspace event subscriptions on this node, each with its number of subscribers.
+/// The keyspace event subscriptions on this node: the number of subscribers for each `(is_pattern, name)`.
 #[derive(Debug, Default)]
 pub(super) struct LocalSubscriptions(BTreeMap<(bool, Bytes), usize>);
 
@@ -192,10 +197,10 @@ impl LocalSubscriptions {
                 ..EventSubscriptions::default()
             };
         }
-        let names = |patterns: bool| {
+        let names = |want_patterns: bool| {
             self.0
                 .keys()
-                .filter(move |(is_pattern, _)| *is_pattern == patterns)
+                .filter(move |(is_pattern, _)| *is_pattern == want_patterns)
                 .map(|(_, name)| name.clone())
                 .collect()
         };
@@ -216,7 +221,7 @@ pub struct EventRegistry {
 #[derive(Debug)]
 struct Announcement {
     subscriptions: EventSubscriptions,
-    /// Timestamp of the announcement.
+    /// When the announcement was made, by the sender's clock.
     timestamp: u64,
     /// When the announcement expires.
     expires_at: Instant,
@@ -224,10 +229,10 @@ struct Announcement {
 
 #[derive(Debug, Default)]
 struct Announcements {
-    /// Keyed by the incarnation of the node.
+    /// Keyed by node ID.
     nodes: BTreeMap<Uuid, Announcement>,
     classes: EventClasses,
-    /// Timestamp of `classes`.
+    /// Timestamp of the last change to `classes`.
     set_at: u64,
 }
 
@@ -253,14 +258,16 @@ impl EventRegistry {
         }
     }
 
-    /// Records a node's announced subscriptions, unless an announcement with a later timestamp has only just arrived.
+    /// Records a node's announced subscriptions. Ignores them if the node's recorded announcement has a later timestamp, and arrived
+    /// within the last `REORDER_WINDOW`.
     pub fn record_announcement(&self, node: Uuid, subscriptions: EventSubscriptions, timestamp: u64) {
         let (mut state, now) = (self.state.write(), Instant::now());
-        // An older timestamp is accepted after a while, because a node may have restarted with its clock set back.
-        let is_newer = |previous: &Announcement| {
+        // An older timestamp is accepted after `REORDER_WINDOW`, because a node may have restarted with its clock set back.
+        // The previous announcement arrived `ANNOUNCEMENT_TTL` before its `expires_at`.
+        let may_replace = |previous: &Announcement| {
             previous.timestamp <= timestamp || previous.expires_at <= now + ANNOUNCEMENT_TTL - REORDER_WINDOW
         };
-        if state.nodes.get(&node).is_none_or(is_newer) {
+        if state.nodes.get(&node).is_none_or(may_replace) {
             state
                 .nodes
                 .insert(node, Announcement { subscriptions, timestamp, expires_at: now + ANNOUNCEMENT_TTL });
@@ -277,7 +284,7 @@ impl EventRegistry {
             .store(state.nodes.values().any(|announcement| !announcement.subscriptions.is_empty()), Relaxed);
     }
 
-    /// Returns the notifications for the events in order, once for each node that is subscribed to them.
+    /// Returns the notifications for the events, in order, as `(node, message)`. A message is repeated for each subscribed node.
     #[must_use]
     pub fn messages(&self, events: &[KeyEvent]) -> Vec<(Uuid, Message)> {
         let state = self.state.read();
@@ -330,8 +337,8 @@ mod tests {
         }
     }
 
-    fn notified_channels(registry: &EventRegistry, name: &str) -> Vec<String> {
-        let messages = registry.messages(&[KeyEvent::new(Bytes::from("k"), name)]);
+    fn notified_channels(registry: &EventRegistry, event: &str) -> Vec<String> {
+        let messages = registry.messages(&[KeyEvent::new(Bytes::from("k"), event)]);
         messages.into_iter().map(|(_, message)| String::from_utf8_lossy(&message.channel).into_owned()).collect()
     }
 
@@ -340,28 +347,29 @@ mod tests {
         let (registry, node) = (EventRegistry::default(), Uuid::from_u128(1));
         assert!(!registry.has_subscribers());
         let broker = Broker::default();
-        let mailbox = std::sync::Arc::new(crate::broker::Mailbox::new(1000));
+        let (earlier, later, mailbox_bytes) = (1, 2, 1000);
+        let mailbox = std::sync::Arc::new(crate::broker::Mailbox::new(mailbox_bytes));
         broker.subscribe(Subscription::Pattern, Bytes::from("__keyevent@*"), &mailbox);
-        registry.record_announcement(node, broker.event_subscriptions(), 2);
+        registry.record_announcement(node, broker.event_subscriptions(), later);
         // An older announcement that arrives late.
-        registry.record_announcement(node, EventSubscriptions::default(), 1);
+        registry.record_announcement(node, EventSubscriptions::default(), earlier);
         assert_eq!(
             notified_channels(&registry, "del"),
             ["__keyevent@0__:del"],
             "del is published regardless of the setting"
         );
         assert!(notified_channels(&registry, "set").is_empty());
-        registry.set_classes(EventClasses::parse(b"KE$").unwrap(), 5);
-        registry.set_classes(EventClasses::default(), 4);
+        registry.set_classes(EventClasses::parse(b"KE$").unwrap(), later);
+        registry.set_classes(EventClasses::default(), earlier);
         assert_eq!(notified_channels(&registry, "set"), ["__keyevent@0__:set"], "the older setting is ignored");
         assert!(
             notified_channels(&registry, "lpush").is_empty()
                 && notified_channels(&registry, "frobnicated").is_empty()
         );
         tokio::time::advance(REORDER_WINDOW).await;
-        registry.record_announcement(node, EventSubscriptions::default(), 1);
+        registry.record_announcement(node, EventSubscriptions::default(), earlier);
         assert!(!registry.has_subscribers(), "the node has restarted with its clock set back");
-        registry.record_announcement(node, broker.event_subscriptions(), 2);
+        registry.record_announcement(node, broker.event_subscriptions(), later);
         assert!(registry.has_subscribers());
         tokio::time::advance(ANNOUNCEMENT_TTL).await;
         registry.remove_expired_announcements();

@@ -1,11 +1,11 @@
-//! The subcommands of container commands, such as CONFIG.
+//! The subcommands of *container commands*: commands such as `CONFIG`, whose first argument selects the operation.
 
 /// A container command and its subcommands.
 struct Container {
     command: &'static str,
     /// Supported subcommands, each as `name:arity`. The arity includes the command and subcommand names; -N means at least N.
     supported: &'static str,
-    /// Subcommands that only Redis supports. ACL rules may still name them.
+    /// Subcommands that Redis has but Annulus does not. They are listed because ACL rules may still name them.
     unsupported: &'static str,
 }
 

@@ -25,7 +25,7 @@ pub enum Plan {
     Local,
     /// One call to the store for each key. The call may be a transaction, as for INCR.
     PerKey,
-    /// All keys are read and written atomically, by a program that is sent to the leader of their hash slot.
+    /// The command is encoded as a *program* and sent to the leader of a hash slot, which executes it atomically on all its keys.
     Program,
     /// The command blocks until there is data to pop or read.
     Blocking,
@@ -88,9 +88,9 @@ impl Spec {
         arguments: &'a [Bytes],
     ) -> impl Iterator<Item = (&'a Bytes, KeyFlags)> + use<'a> {
         let keys = if self.id == Id::Annulus && !annulus_takes_key(arguments) { &[] } else { self.keys };
-        let by_arguments = flags_by_arguments(self.id, arguments);
+        let overriding_flags = flags_by_arguments(self.id, arguments);
         keys.iter().flat_map(move |keys| {
-            keys.extract(arguments).map(move |key| (key, by_arguments.unwrap_or(keys.flags)))
+            keys.extract(arguments).map(move |key| (key, overriding_flags.unwrap_or(keys.flags)))
         })
     }
 
@@ -111,7 +111,7 @@ impl Spec {
         is_update || (self.plan == Plan::Program && self.access == Access::Write && self.group != "scripting")
     }
 
-    /// Whether the command uses hash field expiry, which the lowest data levels do not support.
+    /// Whether the command uses hash field expiry, which requires data level 3.
     pub(crate) fn uses_field_expiry(&self) -> bool {
         matches!(
             self.id,
@@ -136,10 +136,10 @@ impl Spec {
     }
 }
 
-/// Returns the access flags of a command's keys if they depend on its options or subcommand.
+/// Returns the access flags of a command's keys if its options or subcommand override the flags in the table.
 fn flags_by_arguments(id: Id, arguments: &[Bytes]) -> Option<KeyFlags> {
-    let has_option = |first: usize, word: &[u8]| {
-        arguments.iter().skip(first).any(|argument| argument.eq_ignore_ascii_case(word))
+    let has_option = |first_index: usize, word: &[u8]| {
+        arguments.iter().skip(first_index).any(|argument| argument.eq_ignore_ascii_case(word))
     };
     match id {
         Id::Set if has_option(3, b"get") => Some(CHANGE),
@@ -172,7 +172,21 @@ const BLOCKING: Attributes = Attributes { access: Access::Write, plan: Plan::Blo
 const ALL_KEYS: Attributes = Attributes { access: Access::All, plan: Plan::PerKey, fast: false };
 
 /// Passes all commands, sorted by name, to the macro `$callback`. Each row has the name, arity, attributes, key specifications,
-/// group and summary, followed by the handler if the command needs the store.
+/// group and summary, followed by the handler if the command needs the store. The handlers are in `crate::commands`. They receive
+/// `store`, the connection's view of the data, and `args`, in which index 0 is the command name.
+///
+/// A key specification says which arguments are keys:
+/// * `at(i, flags)`: argument `i`.
+/// * `all(i, flags)`, `all_but_last(i, flags)`: the arguments from `i` on. With `with_values()`, each key is followed by a value.
+/// * `counted(i, flags)`: as many arguments from `i` on as argument `i - 1` says.
+/// * `streams(i, flags)`: the keys after the word STREAMS, which is searched for from argument `i` on.
+/// * `option(find, flags)`: the optional key that the function `find` returns, such as the destination after STORE.
+///
+/// The flags stand for those of a Redis key specification:
+/// * Read-only: `EXISTS` (RO) and `ACCESS` (RO, access).
+/// * Overwriting or removing the key: `OVERWRITE` (OW, update), `CREATE` (OW, insert) and `REMOVE` (RM, delete).
+/// * Modifying the value: `INSERT`, `UPDATE` and `DELETE` (RW with that flag), `TAKE` (RW, access, delete) and `CHANGE` (RW, access,
+///   update).
 #[rustfmt::skip]
 macro_rules! for_commands {
     ($callback:ident) => {
@@ -183,18 +197,18 @@ macro_rules! for_commands {
     Asking("asking", 1, LOCAL, [], "cluster", "Does nothing: every node serves every key."),
     Auth("auth", -2, LOCAL, [], "connection", "Authenticates the connection."),
     Bitcount("bitcount", -2, READ_SLOW, [at(1, ACCESS)], "bitmap", "Counts the bits that are set.") => bits::bitcount(store, args),
-    Bitfield("bitfield", -2, ATOMIC_SLOW, [at(1, CHANGE)], "bitmap", "Atomically reads and writes integers within a string.") => bitfield::bitfield(store, args, false),
-    BitfieldRo("bitfield_ro", -2, READ, [at(1, ACCESS)], "bitmap", "Reads integers within a string.") => bitfield::bitfield(store, args, true),
+    Bitfield("bitfield", -2, ATOMIC_SLOW, [at(1, CHANGE)], "bitmap", "Atomically reads and writes integers within a string.") => bitfield::bitfield(store, args, /* read_only */ false),
+    BitfieldRo("bitfield_ro", -2, READ, [at(1, ACCESS)], "bitmap", "Reads integers within a string.") => bitfield::bitfield(store, args, /* read_only */ true),
     Bitop("bitop", -4, ATOMIC_SLOW, [at(2, OVERWRITE), all(3, ACCESS)], "bitmap", "Performs a bitwise operation on strings and stores the result.") => multi_key::bitop(store, args),
     Bitpos("bitpos", -3, READ_SLOW, [at(1, ACCESS)], "bitmap", "Finds the first set or clear bit.") => bits::bitpos(store, args),
     Blmove("blmove", 6, BLOCKING, [at(1, TAKE), at(2, INSERT)], "list", "Moves an element to another list. Blocks until one is available.") => lists::lmove((store, &args[1]), (store, &args[2]), Some((&args[3], &args[4]))),
     Blmpop("blmpop", -5, BLOCKING, [counted(3, TAKE)], "list", "Pops elements from the first non-empty list. Blocks until one is available.") => lists::lmpop(store, &args[1..]),
     Blpop("blpop", -3, BLOCKING, [all_but_last(1, TAKE)], "list", "Pops the first element of a list. Blocks until one is available.") => lists::bpop(store, args, End::Left),
     Brpop("brpop", -3, BLOCKING, [all_but_last(1, TAKE)], "list", "Pops the last element of a list. Blocks until one is available.") => lists::bpop(store, args, End::Right),
-    Brpoplpush("brpoplpush", 4, BLOCKING, [at(1, TAKE), at(2, INSERT)], "list", "Moves the last element of a list to another list. Blocks until one is available.") => lists::lmove((store, &args[1]), (store, &args[2]), None),
+    Brpoplpush("brpoplpush", 4, BLOCKING, [at(1, TAKE), at(2, INSERT)], "list", "Moves the last element of a list to another list. Blocks until one is available.") => lists::lmove((store, &args[1]), (store, &args[2]), /* ends */ None),
     Bzmpop("bzmpop", -5, BLOCKING, [counted(3, TAKE)], "sorted-set", "Pops members from the first non-empty sorted set. Blocks until one is available.") => sorted_sets::zmpop(store, &args[1..]),
-    Bzpopmax("bzpopmax", -3, Attributes { access: Access::Write, plan: Plan::Blocking, fast: true }, [all_but_last(1, TAKE)], "sorted-set", "Pops the member with the highest score. Blocks until one is available.") => sorted_sets::bzpop(store, args, true),
-    Bzpopmin("bzpopmin", -3, Attributes { access: Access::Write, plan: Plan::Blocking, fast: true }, [all_but_last(1, TAKE)], "sorted-set", "Pops the member with the lowest score. Blocks until one is available.") => sorted_sets::bzpop(store, args, false),
+    Bzpopmax("bzpopmax", -3, Attributes { access: Access::Write, plan: Plan::Blocking, fast: true }, [all_but_last(1, TAKE)], "sorted-set", "Pops the member with the highest score. Blocks until one is available.") => sorted_sets::bzpop(store, args, /* highest */ true),
+    Bzpopmin("bzpopmin", -3, Attributes { access: Access::Write, plan: Plan::Blocking, fast: true }, [all_but_last(1, TAKE)], "sorted-set", "Pops the member with the lowest score. Blocks until one is available.") => sorted_sets::bzpop(store, args, /* highest */ false),
     Client("client", -2, LOCAL_SLOW, [], "connection", "Inspects and manages client connections."),
     Cluster("cluster", -2, LOCAL_SLOW, [], "cluster", "Describes the ring in Redis Cluster format.") => slot_keys::execute(store, args),
     Command("command", -1, LOCAL_SLOW, [], "server", "Describes the commands."),
@@ -221,7 +235,7 @@ macro_rules! for_commands {
     Expiretime("expiretime", 2, READ, [at(1, ACCESS)], "generic", "Returns a key's expiry as a Unix time in seconds.") => ttl::expiretime(store, &args[1], Unit::Seconds),
     Fcall("fcall", -3, ATOMIC_SLOW, [counted(3, CHANGE)], "scripting", "Atomically calls a library function."),
     FcallRo("fcall_ro", -3, Attributes { access: Access::Read, plan: Plan::Program, fast: false }, [counted(3, ACCESS)], "scripting", "Calls a read-only function."),
-    Flushall("flushall", -1, ALL_KEYS, [], "server", "Deletes all keys of all databases.") => scan::flush(store, None, &args[1..]),
+    Flushall("flushall", -1, ALL_KEYS, [], "server", "Deletes all keys of all databases.") => scan::flush(store, /* database */ None, &args[1..]),
     Flushdb("flushdb", -1, ALL_KEYS, [], "server", "Deletes all keys of the selected database.") => scan::flush(store, Some(store.scope.database), &args[1..]),
     Function("function", -2, WRITE_SLOW, [], "scripting", "Manages function libraries for FCALL."),
     Geoadd("geoadd", -5, ATOMIC_SLOW, [at(1, UPDATE)], "geo", "Adds members to a geospatial index.") => geo::geoadd(store, args),
@@ -284,8 +298,8 @@ macro_rules! for_commands {
     Lmpop("lmpop", -4, ATOMIC_SLOW, [counted(2, TAKE)], "list", "Pops elements from the first non-empty list.") => lists::lmpop(store, args),
     Lpop("lpop", -2, ATOMIC, [at(1, TAKE)], "list", "Removes and returns the first elements of a list.") => lists::pop(store, args, End::Left),
     Lpos("lpos", -3, READ_SLOW, [at(1, ACCESS)], "list", "Finds an element in a list.") => lists::lpos(store, args),
-    Lpush("lpush", -3, ATOMIC, [at(1, INSERT)], "list", "Prepends elements to a list.") => lists::push(store, args, End::Left, false),
-    Lpushx("lpushx", -3, ATOMIC, [at(1, INSERT)], "list", "Prepends elements to a list if it exists.") => lists::push(store, args, End::Left, true),
+    Lpush("lpush", -3, ATOMIC, [at(1, INSERT)], "list", "Prepends elements to a list.") => lists::push(store, args, End::Left, /* only_existing */ false),
+    Lpushx("lpushx", -3, ATOMIC, [at(1, INSERT)], "list", "Prepends elements to a list if it exists.") => lists::push(store, args, End::Left, /* only_existing */ true),
     Lrange("lrange", 4, READ_SLOW, [at(1, ACCESS)], "list", "Returns a range of elements of a list.") => lists::lrange(store, args),
     Lrem("lrem", 4, ATOMIC_SLOW, [at(1, DELETE)], "list", "Removes elements from a list.") => lists::lrem(store, args),
     Lset("lset", 4, ATOMIC_SLOW, [at(1, UPDATE)], "list", "Replaces an element of a list.") => lists::lset(store, args),
@@ -325,9 +339,9 @@ macro_rules! for_commands {
     RestoreAsking("restore-asking", -4, ATOMIC_SLOW, [at(1, OVERWRITE)], "generic", "A variant of RESTORE that Redis Cluster uses to migrate keys.") => dump::restore(store, args),
     Role("role", 1, LOCAL, [], "server", "Reports that this node accepts writes."),
     Rpop("rpop", -2, ATOMIC, [at(1, TAKE)], "list", "Removes and returns the last elements of a list.") => lists::pop(store, args, End::Right),
-    Rpoplpush("rpoplpush", 3, ATOMIC_SLOW, [at(1, TAKE), at(2, INSERT)], "list", "Moves the last element of a list to the head of another.") => lists::lmove((store, &args[1]), (store, &args[2]), None),
-    Rpush("rpush", -3, ATOMIC, [at(1, INSERT)], "list", "Appends elements to a list.") => lists::push(store, args, End::Right, false),
-    Rpushx("rpushx", -3, ATOMIC, [at(1, INSERT)], "list", "Appends elements to a list if it exists.") => lists::push(store, args, End::Right, true),
+    Rpoplpush("rpoplpush", 3, ATOMIC_SLOW, [at(1, TAKE), at(2, INSERT)], "list", "Moves the last element of a list to the head of another.") => lists::lmove((store, &args[1]), (store, &args[2]), /* ends */ None),
+    Rpush("rpush", -3, ATOMIC, [at(1, INSERT)], "list", "Appends elements to a list.") => lists::push(store, args, End::Right, /* only_existing */ false),
+    Rpushx("rpushx", -3, ATOMIC, [at(1, INSERT)], "list", "Appends elements to a list if it exists.") => lists::push(store, args, End::Right, /* only_existing */ true),
     Sadd("sadd", -3, ATOMIC, [at(1, INSERT)], "set", "Adds members to a set.") => sets::sadd(store, args),
     Scan("scan", -2, ALL_KEYS, [], "generic", "Iterates over the keys of the cluster.") => scan::scan(store, args),
     Scard("scard", 2, READ, [at(1, EXISTS)], "set", "Counts the members of a set.") => sets::scard(store, &args[1]),
@@ -348,8 +362,8 @@ macro_rules! for_commands {
     Smembers("smembers", 2, READ_SLOW, [at(1, ACCESS)], "set", "Returns the members of a set.") => sets::smembers(store, &args[1]),
     Smismember("smismember", -3, READ, [at(1, ACCESS)], "set", "Checks which of the given members are in a set.") => sets::smismember(store, args),
     Smove("smove", 4, ATOMIC, [at(1, TAKE), at(2, INSERT)], "set", "Moves a member from one set to another.") => multi_key::smove((store, &args[1]), (store, &args[2]), &args[3]),
-    Sort("sort", -2, ATOMIC_SLOW, [at(1, ACCESS), option(destination, OVERWRITE)], "generic", "Sorts a list, a set or a sorted set, and returns or stores the result.") => sort::sort(store, args, false),
-    SortRo("sort_ro", -2, READ_SLOW, [at(1, ACCESS)], "generic", "Returns the sorted elements of a list, a set or a sorted set.") => sort::sort(store, args, true),
+    Sort("sort", -2, ATOMIC_SLOW, [at(1, ACCESS), option(destination, OVERWRITE)], "generic", "Sorts a list, a set or a sorted set, and returns or stores the result.") => sort::sort(store, args, /* read_only */ false),
+    SortRo("sort_ro", -2, READ_SLOW, [at(1, ACCESS)], "generic", "Returns the sorted elements of a list, a set or a sorted set.") => sort::sort(store, args, /* read_only */ true),
     Spop("spop", -2, ATOMIC, [at(1, TAKE)], "set", "Atomically removes and returns random members of a set.") => sets::spop(store, args),
     Spublish("spublish", 3, WRITE, [], "pubsub", "Publishes a message to a shard channel.") => pubsub::publish(store.inner, Id::Spublish, args).map(Ok),
     Srandmember("srandmember", -2, READ_SLOW, [at(1, ACCESS)], "set", "Returns random members of a set.") => sets::srandmember(store, args),
@@ -383,43 +397,43 @@ macro_rules! for_commands {
     Xinfo("xinfo", -2, READ_SLOW, [at(2, ACCESS)], "stream", "Returns information about a stream and its consumer groups.") => stream_info::xinfo(store, args),
     Xlen("xlen", 2, READ, [at(1, EXISTS)], "stream", "Counts the entries of a stream.") => streams::xlen(store, &args[1]),
     Xpending("xpending", -3, READ_SLOW, [at(1, ACCESS)], "stream", "Returns the entries that were delivered but not acknowledged.") => stream_groups::xpending(store, args),
-    Xrange("xrange", -4, READ_SLOW, [at(1, ACCESS)], "stream", "Returns a range of entries of a stream.") => streams::xrange(store, args, false),
+    Xrange("xrange", -4, READ_SLOW, [at(1, ACCESS)], "stream", "Returns a range of entries of a stream.") => streams::xrange(store, args, /* reverse */ false),
     Xread("xread", -4, Attributes { access: Access::Read, plan: Plan::Blocking, fast: false }, [streams(1, ACCESS)], "stream", "Returns new entries of streams, optionally blocking until there are any.") => streams::xread(store, args),
     Xreadgroup("xreadgroup", -7, BLOCKING, [streams(4, ACCESS)], "stream", "Delivers entries of streams to a consumer in a group.") => stream_groups::xreadgroup(store, args),
-    Xrevrange("xrevrange", -4, READ_SLOW, [at(1, ACCESS)], "stream", "Returns a range of entries of a stream in reverse order.") => streams::xrange(store, args, true),
+    Xrevrange("xrevrange", -4, READ_SLOW, [at(1, ACCESS)], "stream", "Returns a range of entries of a stream in reverse order.") => streams::xrange(store, args, /* reverse */ true),
     Xsetid("xsetid", -3, ATOMIC, [at(1, UPDATE)], "stream", "Sets the last ID of a stream.") => streams::xsetid(store, args),
     Xtrim("xtrim", -4, ATOMIC_SLOW, [at(1, DELETE)], "stream", "Removes the oldest entries of a stream.") => streams::xtrim(store, args),
     Zadd("zadd", -4, ATOMIC, [at(1, UPDATE)], "sorted-set", "Adds members to a sorted set.") => sorted_sets::zadd(store, args),
     Zcard("zcard", 2, READ, [at(1, EXISTS)], "sorted-set", "Counts the members of a sorted set.") => sorted_sets::zcard(store, &args[1]),
-    Zcount("zcount", 4, READ, [at(1, ACCESS)], "sorted-set", "Counts the members in a range of scores.") => sorted_sets::zcount(store, args, false),
-    Zdiff("zdiff", -3, READ_SLOW, [counted(2, ACCESS)], "sorted-set", "Returns the difference of sorted sets.") => sorted_set_algebra::execute(store, &args[1..], Difference, None),
+    Zcount("zcount", 4, READ, [at(1, ACCESS)], "sorted-set", "Counts the members in a range of scores.") => sorted_sets::zcount(store, args, /* is_lex */ false),
+    Zdiff("zdiff", -3, READ_SLOW, [counted(2, ACCESS)], "sorted-set", "Returns the difference of sorted sets.") => sorted_set_algebra::execute(store, &args[1..], Difference, /* destination */ None),
     Zdiffstore("zdiffstore", -4, ATOMIC_SLOW, [at(1, OVERWRITE), counted(3, ACCESS)], "sorted-set", "Stores the difference of sorted sets.") => sorted_set_algebra::execute(store, &args[2..], Difference, Some(&args[1])),
     Zincrby("zincrby", 4, ATOMIC, [at(1, CHANGE)], "sorted-set", "Increments the score of a member.") => sorted_sets::zincrby(store, args),
-    Zinter("zinter", -3, READ_SLOW, [counted(2, ACCESS)], "sorted-set", "Returns the intersection of sorted sets.") => sorted_set_algebra::execute(store, &args[1..], Intersection, None),
+    Zinter("zinter", -3, READ_SLOW, [counted(2, ACCESS)], "sorted-set", "Returns the intersection of sorted sets.") => sorted_set_algebra::execute(store, &args[1..], Intersection, /* destination */ None),
     Zintercard("zintercard", -3, READ_SLOW, [counted(2, ACCESS)], "sorted-set", "Counts the members of the intersection of sorted sets.") => sorted_set_algebra::zintercard(store, args),
     Zinterstore("zinterstore", -4, ATOMIC_SLOW, [at(1, OVERWRITE), counted(3, ACCESS)], "sorted-set", "Stores the intersection of sorted sets.") => sorted_set_algebra::execute(store, &args[2..], Intersection, Some(&args[1])),
-    Zlexcount("zlexcount", 4, READ, [at(1, ACCESS)], "sorted-set", "Counts the members in a lexicographical range.") => sorted_sets::zcount(store, args, true),
+    Zlexcount("zlexcount", 4, READ, [at(1, ACCESS)], "sorted-set", "Counts the members in a lexicographical range.") => sorted_sets::zcount(store, args, /* is_lex */ true),
     Zmpop("zmpop", -4, ATOMIC_SLOW, [counted(2, TAKE)], "sorted-set", "Pops members from the first non-empty sorted set.") => sorted_sets::zmpop(store, args),
     Zmscore("zmscore", -3, READ, [at(1, ACCESS)], "sorted-set", "Returns the scores of members.") => sorted_sets::zmscore(store, args),
-    Zpopmax("zpopmax", -2, ATOMIC, [at(1, TAKE)], "sorted-set", "Removes and returns the members with the highest scores.") => sorted_sets::zpop(store, args, true),
-    Zpopmin("zpopmin", -2, ATOMIC, [at(1, TAKE)], "sorted-set", "Removes and returns the members with the lowest scores.") => sorted_sets::zpop(store, args, false),
+    Zpopmax("zpopmax", -2, ATOMIC, [at(1, TAKE)], "sorted-set", "Removes and returns the members with the highest scores.") => sorted_sets::zpop(store, args, /* highest */ true),
+    Zpopmin("zpopmin", -2, ATOMIC, [at(1, TAKE)], "sorted-set", "Removes and returns the members with the lowest scores.") => sorted_sets::zpop(store, args, /* highest */ false),
     Zrandmember("zrandmember", -2, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns random members of a sorted set.") => sorted_sets::zrandmember(store, args),
-    Zrange("zrange", -4, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns a range of members of a sorted set.") => sorted_sets::zrange(store, args, None, false),
-    Zrangebylex("zrangebylex", -4, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns the members in a lexicographical range.") => sorted_sets::zrange(store, args, Some(RangeBy::Lex), false),
-    Zrangebyscore("zrangebyscore", -4, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns the members in a range of scores.") => sorted_sets::zrange(store, args, Some(RangeBy::Score), false),
+    Zrange("zrange", -4, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns a range of members of a sorted set.") => sorted_sets::zrange(store, args, /* by */ None, /* reverse */ false),
+    Zrangebylex("zrangebylex", -4, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns the members in a lexicographical range.") => sorted_sets::zrange(store, args, Some(RangeBy::Lex), /* reverse */ false),
+    Zrangebyscore("zrangebyscore", -4, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns the members in a range of scores.") => sorted_sets::zrange(store, args, Some(RangeBy::Score), /* reverse */ false),
     Zrangestore("zrangestore", -5, ATOMIC_SLOW, [at(1, OVERWRITE), at(2, ACCESS)], "sorted-set", "Stores a range of members of a sorted set.") => sorted_sets::zrangestore(store, args),
-    Zrank("zrank", -3, READ, [at(1, ACCESS)], "sorted-set", "Returns the rank of a member, by ascending score.") => sorted_sets::zrank(store, args, false),
+    Zrank("zrank", -3, READ, [at(1, ACCESS)], "sorted-set", "Returns the rank of a member, by ascending score.") => sorted_sets::zrank(store, args, /* reverse */ false),
     Zrem("zrem", -3, ATOMIC, [at(1, DELETE)], "sorted-set", "Removes members from a sorted set.") => sorted_sets::zrem(store, args),
     Zremrangebylex("zremrangebylex", 4, ATOMIC_SLOW, [at(1, DELETE)], "sorted-set", "Removes the members in a lexicographical range.") => sorted_sets::zremrange(store, args, RangeBy::Lex),
     Zremrangebyrank("zremrangebyrank", 4, ATOMIC_SLOW, [at(1, DELETE)], "sorted-set", "Removes the members in a range of ranks.") => sorted_sets::zremrange(store, args, RangeBy::Rank),
     Zremrangebyscore("zremrangebyscore", 4, ATOMIC_SLOW, [at(1, DELETE)], "sorted-set", "Removes the members in a range of scores.") => sorted_sets::zremrange(store, args, RangeBy::Score),
-    Zrevrange("zrevrange", -4, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns a range of members of a sorted set in reverse order.") => sorted_sets::zrange(store, args, Some(RangeBy::Rank), true),
-    Zrevrangebylex("zrevrangebylex", -4, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns the members in a lexicographical range in reverse order.") => sorted_sets::zrange(store, args, Some(RangeBy::Lex), true),
-    Zrevrangebyscore("zrevrangebyscore", -4, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns the members in a range of scores in reverse order.") => sorted_sets::zrange(store, args, Some(RangeBy::Score), true),
-    Zrevrank("zrevrank", -3, READ, [at(1, ACCESS)], "sorted-set", "Returns the rank of a member, by descending score.") => sorted_sets::zrank(store, args, true),
+    Zrevrange("zrevrange", -4, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns a range of members of a sorted set in reverse order.") => sorted_sets::zrange(store, args, Some(RangeBy::Rank), /* reverse */ true),
+    Zrevrangebylex("zrevrangebylex", -4, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns the members in a lexicographical range in reverse order.") => sorted_sets::zrange(store, args, Some(RangeBy::Lex), /* reverse */ true),
+    Zrevrangebyscore("zrevrangebyscore", -4, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns the members in a range of scores in reverse order.") => sorted_sets::zrange(store, args, Some(RangeBy::Score), /* reverse */ true),
+    Zrevrank("zrevrank", -3, READ, [at(1, ACCESS)], "sorted-set", "Returns the rank of a member, by descending score.") => sorted_sets::zrank(store, args, /* reverse */ true),
     Zscan("zscan", -3, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Iterates over the members and scores of a sorted set.") => sorted_sets::zscan(store, args),
     Zscore("zscore", 3, READ, [at(1, ACCESS)], "sorted-set", "Returns the score of a member.") => sorted_sets::zscore(store, args),
-    Zunion("zunion", -3, READ_SLOW, [counted(2, ACCESS)], "sorted-set", "Returns the union of sorted sets.") => sorted_set_algebra::execute(store, &args[1..], Union, None),
+    Zunion("zunion", -3, READ_SLOW, [counted(2, ACCESS)], "sorted-set", "Returns the union of sorted sets.") => sorted_set_algebra::execute(store, &args[1..], Union, /* destination */ None),
     Zunionstore("zunionstore", -4, ATOMIC_SLOW, [at(1, OVERWRITE), counted(3, ACCESS)], "sorted-set", "Stores the union of sorted sets.") => sorted_set_algebra::execute(store, &args[2..], Union, Some(&args[1])),
         }
     };
@@ -428,7 +442,7 @@ pub(crate) use for_commands;
 
 /// Generates [`Id`] and [`COMMANDS`].
 macro_rules! table {
-    ($names:tt $($id:ident($name:literal, $arity:literal, $attributes:expr, $keys:expr, $group:literal, $summary:literal) $(=> $run:expr)?,)*) => {
+    ($handler_parameters:tt $($id:ident($name:literal, $arity:literal, $attributes:expr, $keys:expr, $group:literal, $summary:literal) $(=> $run:expr)?,)*) => {
         /// Identifies a supported command.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Id {
@@ -457,7 +471,7 @@ mod tests {
     use crate::protocol::unsupported;
 
     #[test]
-    fn no_command_is_both_served_and_refused() {
+    fn no_command_is_both_in_the_table_and_listed_as_unsupported() {
         for spec in COMMANDS {
             assert_eq!(unsupported::reason(spec.name.as_bytes()), None, "{}", spec.name);
         }

@@ -18,7 +18,7 @@ pub struct ConnectionLimiter {
 struct Permits {
     count: usize,
     last_id: u64,
-    /// Unauthenticated connections, the oldest first.
+    /// Unauthenticated connections by permit ID, and therefore the oldest first.
     unauthenticated: BTreeMap<u64, AbortHandle>,
 }
 
@@ -36,14 +36,15 @@ impl ConnectionLimiter {
         Arc::new(Self { max, permits: Mutex::default() })
     }
 
-    /// Acquires a permit. Returns `None` if authenticated connections hold all of them. The task that serves the connection must
-    /// be made [`Abortable`](futures::future::Abortable) with the returned registration.
+    /// Acquires a permit. At the limit, aborts the oldest unauthenticated connection, or returns `None` if there is none. The task
+    /// that serves the connection must be made [`Abortable`](futures::future::Abortable) with the returned registration.
     pub fn try_acquire(self: &Arc<Self>) -> Option<(ConnectionPermit, AbortRegistration)> {
         let (abort, registration) = AbortHandle::new_pair();
         let mut permits = self.permits.lock();
         if permits.count >= self.max {
             permits.unauthenticated.pop_first()?.1.abort();
         }
+        // The count may exceed `max` until the aborted connection drops its permit.
         permits.count += 1;
         permits.last_id += 1;
         let id = permits.last_id;

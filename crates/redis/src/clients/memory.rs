@@ -1,9 +1,9 @@
 //! Client memory: one limit for all connections.
 //!
-//! Each connection may hold a fraction of the *free* memory, so N clients that pipeline without reading get about 1/(N+64) of the
+//! Each connection may hold 1/64 of the *free* memory. N clients that pipeline without reading therefore get about 1/(N+64) of the
 //! limit each, and a later client still gets a share (Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory
-//! packet switches", 1998). Every connection is entitled to one reply of any size, so enough stalled clients can still fill the
-//! memory. They are evicted when another client needs it.
+//! packet switches", 1998). A connection's only pending reply may exceed that share, so many *stalled* clients, such as clients
+//! that do not read their replies, can still fill the memory. The `Evictor` disconnects them when another client needs memory.
 
 use super::eviction::{Candidate, Evictor, Pinned};
 use crate::config::Limits;
@@ -14,14 +14,14 @@ use std::task::Context;
 
 /// A connection may hold the free memory divided by this.
 const FREE_MEMORY_DIVISOR: usize = 64;
-/// Bytes that every connection may hold, regardless of the others.
+/// Bytes that every connection may hold, regardless of what other connections hold.
 const GUARANTEED_BYTES: usize = 16 << 10;
 /// The expected size of a reply before any has been observed, in bytes.
 const INITIAL_REPLY_ESTIMATE_BYTES: usize = 1 << 20;
 /// Number of copies of a reply that may be in memory while its command is in flight: one from the local replica and one from
-/// another.
+/// a remote replica.
 pub const REPLY_COPIES: usize = 2;
-/// The limit is divided into equal shares for at least this many connections.
+/// [`Memory::equal_share_bytes`] assumes at least this many connections.
 const SHARES_MIN: usize = 128;
 /// Lower bound of [`Memory::window_max`], however small the memory limit is.
 const WINDOW_MAX_FLOOR: usize = 32;
@@ -63,9 +63,10 @@ impl Memory {
         held_bytes <= self.connection_bytes_max()
     }
 
-    /// Whether a connection with no other reply pending may reserve `bytes` for one. It may always take its equal share. Beyond
-    /// that it may take half of the free memory, so that large replies leave space for smaller ones, or any amount while other
-    /// connections hold at most half of the limit. `own_bytes` is the connection's part of the total.
+    /// Whether a connection with no pending reply may reserve `bytes` for a reply. `own_bytes` is what the connection already holds.
+    ///
+    /// It may always reserve `GUARANTEED_BYTES` or `equal_share_bytes`. While other connections hold at most half of the limit, it
+    /// may reserve any amount. Otherwise it may reserve half of the free memory, so that large replies leave space for smaller ones.
     pub fn can_reserve_reply(&self, own_bytes: usize, bytes: usize) -> bool {
         let others = self.held_bytes.load(Relaxed).saturating_sub(own_bytes);
         bytes <= GUARANTEED_BYTES
@@ -74,19 +75,20 @@ impl Memory {
             || bytes <= self.equal_share_bytes()
     }
 
-    /// Returns the bytes that each connection may reserve for one reply even if others have filled the memory. A reservation is
-    /// [`REPLY_COPIES`] times the reply, so all such replies together use at most a quarter of the limit.
+    /// Returns the bytes that each connection may reserve for one reply even if the memory is full. These shares add up to at most
+    /// half of the limit. The replies themselves use at most a quarter, because a reservation covers [`REPLY_COPIES`] copies.
     fn equal_share_bytes(&self) -> usize {
         self.bytes_max / 2 / self.evictor.connections().max(SHARES_MIN)
     }
 
-    /// Whether a caller that holds nothing may reserve `bytes`, if necessary after stalled clients are evicted.
+    /// Whether a caller that holds nothing may reserve `bytes`. Evicts stalled clients if the reservation does not fit.
     fn admits_reply(&self, bytes: usize) -> bool {
+        // `reclaim` evicts clients and returns the bytes that they will release. Passing those as `own_bytes` counts them as free.
         self.can_reserve_reply(0, bytes) || self.can_reserve_reply(self.evictor.reclaim(), bytes)
     }
 
     /// Returns the maximum size of a connection's requests. Any size fits while other connections hold at most a quarter of the
-    /// limit. Otherwise requests must leave a quarter free for replies. `own_bytes` is the connection's part of the total.
+    /// limit. Otherwise requests must leave a quarter free for replies. `own_bytes` is what the connection already holds.
     fn request_bytes_max(&self, own_bytes: usize) -> usize {
         let others = self.held_bytes.load(Relaxed).saturating_sub(own_bytes);
         if others <= self.bytes_max / 4 {
@@ -95,7 +97,7 @@ impl Memory {
         self.connection_bytes_max().max((self.bytes_max / 4 * 3).saturating_sub(others))
     }
 
-    /// Whether a connection may hold requests of `bytes`, if necessary after stalled clients are evicted.
+    /// Whether a connection may hold requests of `bytes`. Evicts stalled clients if the requests do not fit.
     pub fn admits_request(&self, own_bytes: usize, bytes: usize) -> bool {
         bytes <= self.request_bytes_max(own_bytes)
             || bytes <= self.request_bytes_max(own_bytes + self.evictor.reclaim())
@@ -118,12 +120,13 @@ impl Memory {
         self.held_bytes.load(Relaxed) <= self.bytes_max / 2
     }
 
-    /// Whether `bytes` is so large a part of the limit that waiting for other connections to release memory is pointless.
+    /// Whether `bytes` exceeds an eighth of the limit. A connection that holds so much fails instead of waiting until it
+    /// [may read ahead](Self::may_read_ahead) again.
     pub fn is_large_share(&self, bytes: usize) -> bool {
         bytes > self.bytes_max / 8
     }
 
-    /// Updates the reply size estimate with an observed reply.
+    /// Updates `typical_bytes` with an observed reply. The estimate rises immediately, but falls by at most 1/256 per reply.
     pub fn record_reply_size(&self, bytes: usize) {
         let typical = self.typical_bytes.load(Relaxed);
         let next = bytes.max(typical - typical / 256);
@@ -146,13 +149,14 @@ impl Memory {
     }
 }
 
-/// The memory account of a connection whose requests are served independently of each other.
+/// The memory account of a connection whose requests are served independently of each other, as in gRPC.
 #[derive(Debug)]
 pub struct Account {
     memory: Arc<Memory>,
     bytes: AtomicUsize,
     /// The part of `bytes` that is in replies that the client has not read.
     unread_bytes: Mutex<usize>,
+    /// The connection's registration with the `Evictor`.
     candidate: Candidate,
 }
 
@@ -163,14 +167,14 @@ impl Account {
         Self { memory, bytes: AtomicUsize::new(0), unread_bytes: Mutex::new(0), candidate }
     }
 
-    /// Records that the unread size of a part of a reply has changed from `before` to `after` bytes.
+    /// Records that a reply buffer now has `after` unread bytes instead of `before`, and reports the new total to the `Evictor`.
     pub fn change_unread(&self, before: usize, after: usize) {
         let mut bytes = self.unread_bytes.lock();
         *bytes = *bytes + after - before;
         self.candidate.pin(Pinned { bytes: *bytes, private_bytes: *bytes, ..Pinned::default() });
     }
 
-    /// Whether the connection has been evicted because others need its memory. If not, its task is woken when that happens.
+    /// Whether the connection has been evicted to free its memory. If not, the task of `cx` is woken on eviction.
     pub fn is_evicted(&self, cx: &Context<'_>) -> bool {
         self.candidate.is_evicted(cx)
     }
@@ -205,12 +209,12 @@ pub struct MemoryReservation {
 impl MemoryReservation {
     /// Reserves `bytes` in the account.
     pub fn new(account: &Arc<Account>, bytes: usize) -> Self {
-        let held = Self { account: account.clone(), bytes: AtomicUsize::new(0) };
-        held.add(bytes);
-        held
+        let reservation = Self { account: account.clone(), bytes: AtomicUsize::new(0) };
+        reservation.add(bytes);
+        reservation
     }
 
-    /// Reserves `bytes` for a single request, outside any connection's account. Returns `None` if others hold too much memory.
+    /// Reserves `bytes` for a single request, outside any connection's account. Returns `None` if too little is free.
     pub fn try_new(memory: &Arc<Memory>, bytes: usize) -> Option<Self> {
         memory.admits_reply(bytes).then(|| Self::new(&Arc::new(Account::new(memory.clone())), bytes))
     }
@@ -291,8 +295,8 @@ mod tests {
         assert!(memory.can_reserve_reply(0, 1 << 20));
     }
 
-    /// The worst case for the number of clients in the whole-node test: no client reads, and each connects only after the earlier
-    /// ones have taken all the memory that they can get.
+    /// The worst case for 200 clients: no client reads, and each connects only after the earlier clients have taken all the memory
+    /// that they can get.
     #[test]
     fn early_clients_leave_memory_for_one_reply_to_each_later_client() {
         const REPLY_BYTES: usize = 1 << 20;

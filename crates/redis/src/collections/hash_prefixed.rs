@@ -1,13 +1,15 @@
-//! Entry keys for unordered collections. Each key starts with a hash of the name, so that an integer cursor identifies where a
-//! scan resumes, regardless of insertions and deletions in the meantime.
+//! The keys under which set members and hash fields are stored in their collection's B+tree.
+//!
+//! Such an *entry key* is a hash of the member's or field's name, followed by the name. The hash also serves as the integer cursor
+//! of `SSCAN`, `HSCAN` and `ZSCAN`, so a scan resumes at the right position regardless of insertions and deletions in the meantime.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Length of the hash prefix. Some clients parse cursors as floating-point numbers, which have only 53 bits of precision.
+/// Length of the hash prefix. It must fit in 53 bits, because some clients parse cursors as floating-point numbers.
 const HASH_BYTES: usize = 6;
 
-/// Returns the entry key of a member or field: its hash followed by its name.
+/// Returns the entry key of a member or field.
 pub(crate) fn hash_prefixed(name: &[u8]) -> Bytes {
     let mut key = BytesMut::with_capacity(HASH_BYTES + name.len());
     key.put_uint(xxh3_64(name) >> (64 - 8 * HASH_BYTES), HASH_BYTES);

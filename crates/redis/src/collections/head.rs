@@ -1,13 +1,16 @@
-//! The head of a collection, which is stored in the object of the collection's key.
+//! The *head* of a collection (a set, hash, list, sorted set or stream) is the value that is stored under the collection's own key.
+//!
+//! A collection consists of one or more B+trees, whose nodes are called *pages*. The head contains the root pages. Every other page is
+//! stored under a hidden key, which is derived from the collection's ID and the page's number.
 
 use bytes::Bytes;
 use dynamo::object::{Object, Payload, unpack_tree};
 use prost::Message;
 
-/// The root pages of a collection, and the numbers from which the keys of its other pages are derived.
+/// The head of a collection.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Head {
-    /// Distinguishes this collection's pages from those of other collections. Zero if it has only root pages.
+    /// The collection's ID, which is part of the keys of its pages. Zero if the collection has only root pages.
     #[prost(fixed64, tag = "1")]
     pub(crate) id: u64,
     /// The number to assign to the next new page.
@@ -21,11 +24,13 @@ pub(crate) struct Head {
     pub(crate) metadata: Bytes,
 }
 
-/// Returns the IDs of the collections whose pages an object references. Each of its siblings may be such a collection.
+/// Returns the IDs of the collections whose pages an object references. There may be several, because each of the object's
+/// siblings (concurrent values) may be a head.
 pub fn referenced_collections(object: &Object) -> impl Iterator<Item = u64> + '_ {
-    let trees = object.siblings().filter_map(|(_, value)| match &value.payload {
+    // `unpack_tree` returns the encoded head, or `None` for any other kind of value.
+    let encoded_heads = object.siblings().filter_map(|(_, value)| match &value.payload {
         Payload::Bytes(value) => unpack_tree(value),
         Payload::Tombstone => None,
     });
-    trees.filter_map(|tree| Head::decode(tree).ok()).map(|head| head.id).filter(|&id| id > 0)
+    encoded_heads.filter_map(|encoded| Head::decode(encoded).ok()).map(|head| head.id).filter(|&id| id > 0)
 }

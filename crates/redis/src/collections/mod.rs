@@ -1,7 +1,9 @@
-//! Collections of any size, stored as trees of pages with a separate key for each page.
+//! Redis collections (hashes, sets, lists and so on) of any size, stored as B+trees. A *page* is one node of such a tree.
 //!
-//! A small collection is a single page inside the object of its key. A larger one stores its other pages under hidden keys in the
-//! same hash slot. This module does no I/O: a tree reports which pages it needs, and the caller supplies them.
+//! The value of the collection's key is the `Head`, which contains the root pages. A small collection needs no other pages. A
+//! larger collection stores each further page under its own key, which is in the same hash slot and is hidden from clients.
+//!
+//! This module does no I/O: a tree reports which pages it needs, and the caller supplies them.
 
 mod hash_prefixed;
 mod head;

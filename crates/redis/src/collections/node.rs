@@ -1,4 +1,8 @@
-//! A B+tree page in memory: either a leaf with ordered entries, or an inner page with references to its children.
+//! One *page* of the B+tree that stores a Redis collection, in memory. A leaf page has ordered entries, and an inner page has
+//! references to its children. Each page below the root is stored under its own key.
+//!
+//! The *items* of a page are its entries or its children, and a *position* is an offset among those items. An *index* is an offset
+//! among all entries of a subtree.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::{decode_length_delimiter, encode_length_delimiter, length_delimiter_len};
@@ -6,21 +10,26 @@ use std::collections::HashMap;
 use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// A larger page is split, unless it has a single entry. The size is not part of the format.
+/// A page that exceeds this size is split, unless it has too few items. The limit can change without affecting the stored format.
 const PAGE_BYTES_MAX: usize = 4 << 10;
-/// The size limit after an insertion in the middle of a page, which rewrites the whole page. Pages of lists and streams grow at
-/// one end and stay large, because a trim can free only a limited number of pages.
+/// The lower limit that applies after an insertion in the middle of a page. Each insertion rewrites the whole page, so small pages
+/// are cheaper. Lists and streams grow at one end, and keep [`PAGE_BYTES_MAX`]. They need large pages, because one `LTRIM` or
+/// `XTRIM` can free only a limited number of pages.
 pub(super) const SMALL_PAGE_BYTES_MAX: usize = 2 << 10;
 /// Minimum number of children for an inner page to be split. Separator keys can be long, and if pages were split down to one
 /// child each, the tree would gain levels without bound.
 const CHILDREN_MIN: usize = 4;
 /// Estimated size of an entry, for preallocation.
 const ENTRY_BYTES: usize = 32;
+/// The page number of a new page, until [`Node::collect_dirty`] assigns one.
+const UNNUMBERED: u64 = 0;
+/// The first byte of an encoded page is the number of levels below the page, which for a leaf is zero.
+const LEAF_LEVEL: u8 = 0;
 
 /// An element of a collection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Entry {
-    /// The sort key, unique within the tree. Empty in lists, whose entries are ordered only by position.
+    /// The sort key, unique within the tree. Empty in lists, whose entries are ordered only by index.
     pub(crate) key: Bytes,
     /// The value associated with the key.
     pub(crate) value: Bytes,
@@ -42,7 +51,7 @@ pub(crate) struct MissingPages(pub(crate) Vec<PageRef>);
 /// Pages that were supplied to a tree but are not yet attached to their parents, by page number.
 pub(super) type SuppliedPages = HashMap<u64, Node>;
 
-/// A page.
+/// The content of a page.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Node {
     /// Total encoded size of the items.
@@ -81,26 +90,28 @@ pub(super) struct Child {
     page: PageRef,
     /// Number of entries in this subtree.
     pub(super) count: u64,
-    /// The separator key: keys in this subtree are at least this, and keys in earlier subtrees are lower. Meaningless for the
-    /// first child.
+    /// The separator key: keys in this subtree are greater than or equal to it, and keys in earlier subtrees are lower. Meaningless
+    /// for the first child.
     separator: Bytes,
     /// The child's content, if it has been loaded or modified.
     node: Option<Box<Node>>,
-    /// Whether the child is dirty and must be written.
+    /// Whether the child has been modified and must be written.
     is_dirty: bool,
 }
 
 impl Child {
     /// Returns the encoded size of this reference in the parent page, in bytes.
     fn size(&self) -> usize {
+        // The page number, the hash and the count take eight bytes each.
         24 + delimited_len(&self.separator)
     }
 
     fn new(node: Node, separator: Bytes) -> Self {
-        let page = PageRef { number: 0, hash: 0 };
+        let page = PageRef { number: UNNUMBERED, hash: 0 };
         Self { page, count: node.count(), separator, node: Some(Box::new(node)), is_dirty: true }
     }
 
+    /// Returns the child's content. If it is not in memory yet, takes it from `pages`.
     fn load(&mut self, pages: &mut SuppliedPages) -> Result<&mut Node, MissingPages> {
         if self.node.is_none() {
             self.node = pages.remove(&self.page.number).map(Box::new);
@@ -136,7 +147,7 @@ impl Node {
         }
     }
 
-    /// Returns the number of entries with lower keys, and whether this key exists.
+    /// Returns the number of entries whose keys are lower than `key`, and whether `key` exists.
     pub(super) fn rank(&mut self, key: &[u8], pages: &mut SuppliedPages) -> Result<(u64, bool), MissingPages> {
         match &mut self.items {
             Items::Leaf(entries) => {
@@ -153,7 +164,7 @@ impl Node {
     }
 
     /// Attaches the pages for a range of indexes, and adds those that are unavailable to `missing`. Leaves that lie entirely
-    /// within the range are skipped, unless `includes_covered_leaves` is set.
+    /// within the range are skipped, unless `includes_covered_leaves` is set: a removal does not need their content.
     pub(super) fn load(
         &mut self,
         mut range: Range<u64>,
@@ -250,8 +261,9 @@ impl Node {
         position > 0 && position + 1 < items
     }
 
-    /// If the page exceeds `bytes_max`, splits off its right part and returns that with its separator key. A page that grew at
-    /// either end is split at that end, so that sequential insertions leave full pages.
+    /// If the page exceeds `bytes_max`, splits off and returns its right part, with the separator key. `grown_position` is the
+    /// item that was added or grew. If that is the first or last item, the page is split next to it, so that sequential insertions
+    /// leave full pages.
     fn split(&mut self, grown_position: usize, bytes_max: usize) -> Option<(Bytes, Self)> {
         if self.bytes <= bytes_max {
             return None;
@@ -263,18 +275,18 @@ impl Node {
         if sizes.len() < if self.is_leaf() { 2 } else { CHILDREN_MIN } {
             return None;
         }
-        let half = || {
-            let mut before = 0;
-            let is_before = |size: &&usize| {
-                before += **size;
-                before <= self.bytes / 2
+        let middle_by_size = || {
+            let mut left_bytes = 0;
+            let is_in_left_half = |size: &&usize| {
+                left_bytes += **size;
+                left_bytes <= self.bytes / 2
             };
-            sizes.iter().take_while(is_before).count().clamp(1, sizes.len() - 1)
+            sizes.iter().take_while(is_in_left_half).count().clamp(1, sizes.len() - 1)
         };
         let position = match grown_position {
             0 => 1,
             last if last + 1 >= sizes.len() => sizes.len() - 1,
-            _ => half(),
+            _ => middle_by_size(),
         };
         let (separator, right) = match &mut self.items {
             Items::Leaf(entries) => {
@@ -320,7 +332,7 @@ impl Node {
                     }
                     if child.count == 0 {
                         self.bytes -= child.size();
-                        unused.extend((child.page.number > 0).then_some(child.page.number));
+                        unused.extend((child.page.number != UNNUMBERED).then_some(child.page.number));
                     }
                     child.count > 0
                 });
@@ -328,13 +340,14 @@ impl Node {
         }
     }
 
-    /// Replaces this page with its child for as long as it has only one child and that child is loaded.
+    /// While this page has a single child and that child is loaded, replaces the page with the child. Adds the numbers of those
+    /// children to `unused`.
     pub(super) fn collapse(&mut self, unused: &mut Vec<u64>) {
         while let Items::Inner(_, children) = &mut self.items {
             match &mut children[..] {
                 [] => *self = Self::default(),
                 [Child { node: only @ Some(_), page, .. }] => {
-                    unused.extend((page.number > 0).then_some(page.number));
+                    unused.extend((page.number != UNNUMBERED).then_some(page.number));
                     *self = only.take().map(|only| *only).unwrap_or_default();
                 }
                 _ => return,
@@ -349,7 +362,7 @@ impl Node {
             let Some(node) = &mut child.node else { continue };
             node.collect_dirty(next_number, written);
             let content = node.encode();
-            if child.page.number == 0 {
+            if child.page.number == UNNUMBERED {
                 child.page.number = *next_number;
                 *next_number += 1;
             }
@@ -380,7 +393,7 @@ impl Node {
         };
         match &self.items {
             Items::Leaf(entries) => {
-                content.put_u8(0);
+                content.put_u8(LEAF_LEVEL);
                 for entry in entries {
                     put(&mut content, &entry.key);
                     put(&mut content, &entry.value);
@@ -407,7 +420,7 @@ impl Node {
         };
         let level = content.try_get_u8().ok()?;
         let bytes = content.len();
-        if level == 0 {
+        if level == LEAF_LEVEL {
             let mut entries = Vec::with_capacity(bytes / ENTRY_BYTES);
             while !content.is_empty() {
                 entries.push(Entry { key: take(&mut content)?, value: take(&mut content)? });
@@ -434,8 +447,8 @@ fn clamp_index(index: u64, entries: &[Entry]) -> usize {
     usize::try_from(index).unwrap_or(usize::MAX).min(entries.len())
 }
 
-/// Returns the part of `range` that falls in the next page, which has `count` entries. Makes the rest of `range` relative to the
-/// end of that page.
+/// Returns the part of `range` that falls within a child of `count` entries. `range` is relative to the start of that child, and
+/// is updated to be relative to the start of the next child.
 fn take_overlap(range: &mut Range<u64>, count: u64) -> Range<u64> {
     let overlap = range.start.min(count)..range.end.min(count);
     *range = range.start - overlap.start..range.end - overlap.end;

@@ -1,4 +1,5 @@
-//! ANNULUS GET, an extension that has no Redis equivalent.
+//! `ANNULUS GET`, an extension that has no Redis equivalent. It returns all *siblings* of a key: the values of concurrent writes, as
+//! in Dynamo.
 
 use crate::keyspace::{Store, kind_name};
 use crate::protocol::error::CommandError;
@@ -11,9 +12,11 @@ pub(crate) fn is_get(arguments: &[Bytes]) -> bool {
     arguments.len() == 3 && arguments[1].eq_ignore_ascii_case(b"get")
 }
 
-/// `ANNULUS GET key`: returns all siblings except collections, and the causal context that covers them.
+/// `ANNULUS GET key`: returns the key's type, its siblings, and its causal context (version vector). Omits siblings that are
+/// collections, such as lists or hashes.
 pub(crate) async fn get(store: &Store<'_>, key: &Bytes) -> Result<Reply, CommandError> {
     let found = store.read(key).await?;
+    // A collection is stored as a tree.
     let is_collection =
         |value: &Value| matches!(&value.payload, Payload::Bytes(value) if unpack_tree(value).is_some());
     let values = found.object().siblings().map(|(_, value)| value).filter(|value| !is_collection(value));
@@ -22,6 +25,7 @@ pub(crate) async fn get(store: &Store<'_>, key: &Bytes) -> Result<Reply, Command
             (
                 Reply::Word("value"),
                 match &value.payload {
+                    // A stored value may start with a type marker, which is not part of the client's value.
                     Payload::Bytes(bytes) => Reply::Bulk(strip_marker(bytes)),
                     Payload::Tombstone => Reply::Null,
                 },
@@ -30,6 +34,7 @@ pub(crate) async fn get(store: &Store<'_>, key: &Bytes) -> Result<Reply, Command
             (Reply::Word("expires-at-ms"), value.expires_at_ms.map_or(Reply::Null, Reply::number)),
         ])
     });
+    // The type is that of the value which other commands see.
     let kind = found.visible().map_or("none", |visible| kind_name(visible.kind));
     Ok(Reply::Map(vec![
         (Reply::Word("type"), Reply::Word(kind)),

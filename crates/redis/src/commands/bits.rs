@@ -8,14 +8,17 @@ use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
 use bytes::{Bytes, BytesMut};
 
+/// The width of the bit field that GETBIT and SETBIT access.
+const ONE_BIT: usize = 1;
+
 /// `GETBIT key offset`
 pub(crate) async fn getbit(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let offset = parse_offset(&arguments[2])?;
     let value = store.read_string(&arguments[1]).await?.unwrap_or_default();
-    Ok(Reply::number(bitfield::read(&value, offset, 1)))
+    Ok(Reply::number(bitfield::read(&value, offset, ONE_BIT)))
 }
 
-/// `SETBIT key offset bit`, in a transaction.
+/// `SETBIT key offset bit`. It runs in a transaction, so the value cannot change between the read and the write.
 pub(crate) async fn setbit(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let offset = parse_offset(&arguments[2])?;
     let bit = match integer(&arguments[3]) {
@@ -29,12 +32,12 @@ pub(crate) async fn setbit(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     let before = store.read_string(&arguments[1]).await?.unwrap_or_default();
     let mut after = BytesMut::from(&before[..]);
     after.resize(after.len().max(offset / 8 + 1), 0);
-    let old = bitfield::read(&after, offset, 1);
-    bitfield::write(&mut after, offset, 1, bit);
+    let old_bit = bitfield::read(&after, offset, ONE_BIT);
+    bitfield::write(&mut after, offset, ONE_BIT, bit);
     if before != after {
         overwrite_keeping_ttl(store, &arguments[1], after.freeze()).await?;
     }
-    Ok(Reply::number(old))
+    Ok(Reply::number(old_bit))
 }
 
 /// `BITCOUNT key [start end [BYTE | BIT]]`
@@ -68,36 +71,37 @@ pub(crate) async fn bitcount(store: &Store<'_>, arguments: &[Bytes]) -> Result<R
 
 /// `BITPOS key bit [start [end [BYTE | BIT]]]`
 pub(crate) async fn bitpos(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let wanted = match integer(&arguments[2]).ok_or(CommandError::NotInteger)? {
+    let wanted_bit = match integer(&arguments[2]).ok_or(CommandError::NotInteger)? {
         0 => false,
         1 => true,
         _ => return Err(CommandError::Fixed("ERR The bit argument must be 1 or 0.")),
     };
-    let number =
+    let optional_integer =
         |index: usize| arguments.get(index).map(|text| integer(text).ok_or(CommandError::NotInteger)).transpose();
-    let start = number(3)?;
+    let start = optional_integer(3)?;
     let in_bits = match &arguments[3..] {
         [] | [_] | [_, _] => false,
         [_, _, unit] if unit.eq_ignore_ascii_case(b"byte") => false,
         [_, _, unit] if unit.eq_ignore_ascii_case(b"bit") => true,
         _ => return Err(CommandError::Syntax),
     };
-    let end = number(4)?;
+    let end = optional_integer(4)?;
     let Some(value) = store.read_string(&arguments[1]).await? else {
-        return Ok(Reply::Integer(if wanted { -1 } else { 0 }));
+        return Ok(Reply::Integer(if wanted_bit { -1 } else { 0 }));
     };
-    let unit = if in_bits { 1 } else { 8 };
-    let (from, to) = resolve_range(start.unwrap_or(0), end.unwrap_or(-1), value.len() * 8 / unit);
-    let found = (from * unit..to * unit).find(|bit| (value[bit / 8] >> (7 - bit % 8) & 1 == 1) == wanted);
+    let bits_per_unit = if in_bits { 1 } else { 8 };
+    let (from, to) = resolve_range(start.unwrap_or(0), end.unwrap_or(-1), value.len() * 8 / bits_per_unit);
+    let found = (from * bits_per_unit..to * bits_per_unit)
+        .find(|bit| (value[bit / 8] >> (7 - bit % 8) & 1 == 1) == wanted_bit);
     Ok(match found {
         Some(bit) => Reply::count(bit),
         // Without an explicit end, the string is treated as padded with zeros.
-        None if !wanted && end.is_none() && from < to => Reply::count(value.len() * 8),
+        None if !wanted_bit && end.is_none() && from < to => Reply::count(value.len() * 8),
         None => Reply::Integer(-1),
     })
 }
 
-/// Converts inclusive positions to a half-open range. Negative positions count from the end.
+/// Converts the inclusive positions `start` and `end` to a half-open range within `0..length`. Negative positions count from the end.
 pub(super) fn resolve_range(start: i64, end: i64, length: usize) -> (usize, usize) {
     let total = i64::try_from(length).unwrap_or(i64::MAX);
     if start < 0 && end < 0 && start > end {

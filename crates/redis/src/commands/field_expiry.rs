@@ -1,4 +1,8 @@
 //! Hash field expiry: HEXPIRE, HTTL and their variants, HPERSIST, HGETEX, HSETEX.
+//!
+//! `arguments[0]` is the command name, and `arguments[1]` is the key. Several commands call `visible_as` before they parse their
+//! other arguments, so that a WRONGTYPE error takes precedence. `entry_keys` converts field names to the keys by which a `Hash`
+//! identifies its fields.
 
 use super::hashes::{INVALID_FIELD_COUNT, parse_fields};
 use super::ttl::{Origin, Unit, parse_time_option, to_epoch_ms};
@@ -11,7 +15,7 @@ use crate::types::hash::{self, Hash};
 use bytes::Bytes;
 use dynamo::object::{ExpiryCondition, Kind};
 
-/// The latest expiry time of a field, in milliseconds since 1970. As in Redis, it is in the year 4199.
+/// The latest expiry time of a field, in milliseconds since 1970. This limit, which Redis has too, is in the year 4199.
 const EXPIRY_MS_MAX: u64 = (1 << 46) - 1;
 
 const CONFLICTING_EXPIRY: CommandError =
@@ -23,18 +27,19 @@ const CONFLICTING_CONDITIONS: CommandError =
 fn field_expires_at(
     command: &'static str,
     number: &Bytes,
-    time: (Unit, Origin),
+    unit_and_origin: (Unit, Origin),
     now_ms: u64,
 ) -> Result<u64, CommandError> {
     let number = integer(number).ok_or(CommandError::NotInteger)?;
     if number < 0 {
         return Err(CommandError::Fixed("ERR invalid expire time, must be >= 0"));
     }
-    let at_ms = u64::try_from(to_epoch_ms(command, number, time, now_ms)?).ok();
+    let at_ms = u64::try_from(to_epoch_ms(command, number, unit_and_origin, now_ms)?).ok();
     at_ms.filter(|&at_ms| at_ms <= EXPIRY_MS_MAX).ok_or(CommandError::ExpireTime(command))
 }
 
-/// `HEXPIRE key time [NX | XX | GT | LT] FIELDS numfields field [field …]` and its variants.
+/// `HEXPIRE key time [NX | XX | GT | LT] FIELDS numfields field [field …]` and its variants. `unit` is seconds or milliseconds, and
+/// `origin` says whether the time is relative to now or to 1970.
 ///
 /// Replies for each field with 1 if the expiry was set, 2 if the time is in the past and the field was deleted, 0 if the
 /// condition is not met, or -2 if the field does not exist.
@@ -49,6 +54,7 @@ pub(super) async fn hexpire(
     let at_ms = field_expires_at(command, &arguments[2], (unit, origin), store.now_ms())?;
     let condition = match arguments[3].to_ascii_lowercase().as_slice() {
         b"nx" => Some(ExpiryCondition::Absent),
+        // The field must have an expiry, but the new expiry need not be later or earlier.
         b"xx" => Some(ExpiryCondition::Present { later: false, earlier: false }),
         b"gt" => Some(ExpiryCondition::Later),
         b"lt" => Some(ExpiryCondition::Earlier),
@@ -61,7 +67,7 @@ pub(super) async fn hexpire(
     for field in &fields {
         outcomes.push(match hash.expiry(field).await? {
             None => -2,
-            Some(before) if !condition.is_none_or(|condition| condition.allows(before, Some(at_ms))) => 0,
+            Some(old_expiry) if !condition.is_none_or(|condition| condition.allows(old_expiry, Some(at_ms))) => 0,
             Some(_) => {
                 hash.expire(field, Some(at_ms)).await?;
                 if at_ms > store.now_ms() { 1 } else { 2 }
@@ -82,25 +88,25 @@ pub(super) async fn httl(
     unit: Unit,
     origin: Origin,
 ) -> Result<Reply, CommandError> {
-    let found = store.read(&arguments[1]).await?;
-    let mut hash = Hash::from_read(store, &arguments[1], &found).await?;
+    let key_read = store.read(&arguments[1]).await?;
+    let mut hash = Hash::from_read(store, &arguments[1], &key_read).await?;
     let fields = entry_keys(parse_fields(&arguments[2..], INVALID_FIELD_COUNT)?);
     hash.prefetch(&fields).await?;
-    let (base, unit_ms) =
-        (if origin == Origin::Now { found.now_ms() } else { 0 }, unit.milliseconds().unsigned_abs());
+    let (origin_ms, unit_ms) =
+        (if origin == Origin::Now { key_read.now_ms() } else { 0 }, unit.milliseconds().unsigned_abs());
     let mut times = Vec::with_capacity(fields.len());
     for field in &fields {
         times.push(match hash.expiry(field).await? {
             None => Reply::Integer(-2),
             Some(None) => Reply::Integer(-1),
-            Some(Some(at_ms)) => Reply::number((at_ms - base).div_ceil(unit_ms)),
+            Some(Some(at_ms)) => Reply::number((at_ms - origin_ms).div_ceil(unit_ms)),
         });
     }
     Ok(Reply::Array(times))
 }
 
-/// `HPERSIST key FIELDS numfields field [field …]`. Replies for each field with 1 if its expiry was removed, or with -1 or -2 as
-/// HTTL does.
+/// `HPERSIST key FIELDS numfields field [field …]`. Replies for each field with 1 if its expiry was removed, -1 if it had no
+/// expiry, or -2 if it does not exist.
 pub(super) async fn hpersist(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     store.read(&arguments[1]).await?.visible_as(Kind::Hash)?;
     let fields = entry_keys(parse_fields(&arguments[2..], INVALID_FIELD_COUNT)?);
@@ -111,7 +117,7 @@ pub(super) async fn hpersist(store: &Store<'_>, arguments: &[Bytes]) -> Result<R
             None => -2,
             Some(None) => -1,
             Some(Some(_)) => {
-                hash.expire(field, None).await?;
+                hash.expire(field, /* no expiry */ None).await?;
                 1
             }
         });
@@ -130,10 +136,12 @@ pub(super) async fn hgetex(
 ) -> Result<Reply, CommandError> {
     store.read(&arguments[1]).await?.visible_as(Kind::Hash)?;
     let option = arguments[2].to_ascii_lowercase();
+    // `expiry` is `None` to keep the expiry times, `Some(None)` to remove them, and `Some(Some(_))` to set them.
     let (expiry, rest) = match parse_time_option(&option) {
-        Some(unit) => {
-            (Some(Some(field_expires_at(command, &arguments[3], unit, store.now_ms())?)), &arguments[4..])
-        }
+        Some(unit_and_origin) => (
+            Some(Some(field_expires_at(command, &arguments[3], unit_and_origin, store.now_ms())?)),
+            &arguments[4..],
+        ),
         None if option == b"persist" => (Some(None), &arguments[3..]),
         None => (None, &arguments[2..]),
     };
@@ -161,7 +169,7 @@ pub(super) async fn hgetex(
 struct HsetexArguments<'a> {
     /// `Some(true)` if all fields must exist (FXX), and `Some(false)` if none may exist (FNX).
     must_exist: Option<bool>,
-    /// The new expiry time. The outer `None` preserves the current one.
+    /// `None` keeps the expiry times of the fields (KEEPTTL), `Some(None)` removes them, and `Some(Some(_))` sets them.
     expiry: Option<Option<u64>>,
     /// Alternating fields and values.
     pairs: &'a [Bytes],
@@ -170,35 +178,36 @@ struct HsetexArguments<'a> {
 impl<'a> HsetexArguments<'a> {
     /// Parses the arguments after the key.
     fn parse(command: &'static str, mut words: &'a [Bytes], now_ms: u64) -> Result<Self, CommandError> {
-        let arity = || CommandError::Arity(command.to_owned());
-        let (mut must_exist, mut expiry) = (None, None);
+        let arity_error = || CommandError::Arity(command.to_owned());
+        // `expiry_option` is `None` until an expiry option is found, and then contains the value for `Self::expiry`.
+        let (mut must_exist, mut expiry_option) = (None, None);
         loop {
-            let [word, rest @ ..] = words else { return Err(arity()) };
+            let [word, rest @ ..] = words else { return Err(arity_error()) };
             let option = word.to_ascii_lowercase();
             words = match (option.as_slice(), parse_time_option(&option)) {
                 (b"fields", _) => {
-                    let [count, pairs @ ..] = rest else { return Err(arity()) };
+                    let [count, pairs @ ..] = rest else { return Err(arity_error()) };
                     let count = integer(count).and_then(|count| u32::try_from(count).ok());
                     let count = count.filter(|&count| count > 0 && count <= i32::MAX.unsigned_abs());
                     let count = count.ok_or(CommandError::Fixed("ERR invalid number of fields"))?;
                     if pairs.len() as u64 != u64::from(count) * 2 {
-                        return Err(arity());
+                        return Err(arity_error());
                     }
-                    return Ok(Self { must_exist, expiry: expiry.unwrap_or(Some(None)), pairs });
+                    return Ok(Self { must_exist, expiry: expiry_option.unwrap_or(Some(None)), pairs });
                 }
                 (b"fnx" | b"fxx", _) if must_exist.is_some() => return Err(CONFLICTING_CONDITIONS),
                 (b"fnx" | b"fxx", _) => {
                     must_exist = Some(option == b"fxx");
                     rest
                 }
-                (b"keepttl", _) | (_, Some(_)) if expiry.is_some() => return Err(CONFLICTING_EXPIRY),
+                (b"keepttl", _) | (_, Some(_)) if expiry_option.is_some() => return Err(CONFLICTING_EXPIRY),
                 (b"keepttl", _) => {
-                    expiry = Some(None);
+                    expiry_option = Some(None);
                     rest
                 }
-                (_, Some(unit)) => {
-                    let [number, rest @ ..] = rest else { return Err(arity()) };
-                    expiry = Some(Some(Some(field_expires_at(command, number, unit, now_ms)?)));
+                (_, Some(unit_and_origin)) => {
+                    let [number, rest @ ..] = rest else { return Err(arity_error()) };
+                    expiry_option = Some(Some(Some(field_expires_at(command, number, unit_and_origin, now_ms)?)));
                     rest
                 }
                 _ => return Err(CommandError::Other(format!("ERR unknown argument: {}", excerpt(Some(word))))),
@@ -216,6 +225,7 @@ pub(super) async fn hsetex(
 ) -> Result<Reply, CommandError> {
     let HsetexArguments { must_exist, expiry, pairs } =
         HsetexArguments::parse(command, &arguments[2..], store.now_ms())?;
+    // `added` is the number of new fields, or `None` if the condition is not met.
     let added = hash::set(store, &arguments[1], pairs, must_exist, expiry).await?;
     Ok(Reply::Integer(i64::from(added.is_some())))
 }

@@ -1,22 +1,26 @@
 //! Encodes locations as 52-bit geohashes. They are identical to Redis's, so sorted sets can be migrated in both directions.
 //!
-//! Each step of the grid halves its cells in both directions. A cell's number interleaves the bits of its column and row, so the
-//! locations in a cell have consecutive geohashes (G. M. Morton, 1966; Gustavo Niemeyer's geohash, 2008).
+//! The map is a grid of cells. Each *step* of refinement halves the width and height of the cells, so a grid of s steps has 2^s
+//! columns and 2^s rows. A cell's number interleaves the bits of its column and row. The locations in a cell therefore have
+//! consecutive geohashes (G. M. Morton, 1966; Gustavo Niemeyer's geohash, 2008).
 
 use std::f64::consts::FRAC_PI_2;
 
 /// Number of steps of the finest grid.
 pub(super) const STEPS_MAX: u32 = 26;
-/// The coordinate limits. Web Mercator excludes the poles.
 const LONGITUDE_MAX: f64 = 180.0;
+/// The limit of the Web Mercator projection, which excludes the poles.
 const LATITUDE_MAX: f64 = 85.051_128_78;
-/// In metres: the mean radius for WGS 84, and half of the width of the projected world.
+/// The latitude of the north pole.
+const POLE_LATITUDE: f64 = 90.0;
+/// The mean radius for WGS 84, in metres.
 const EARTH_RADIUS: f64 = 6_372_797.560_856;
+/// Half the width of the Mercator map, in metres.
 const MERCATOR_MAX: f64 = 20_037_726.37;
 
 /// Maximum number of times to subdivide a cell that is only partly inside the search area.
 const DIVISIONS_MAX: u32 = 3;
-/// A margin that exceeds any rounding error, in degrees. It is about a tenth of a millimetre.
+/// Added to each side of a search's bounding box, to absorb rounding errors. It is about a tenth of a millimetre.
 const MARGIN_DEGREES: f64 = 1e-9;
 
 /// A point on the earth, in degrees.
@@ -67,25 +71,26 @@ impl Point {
         }
     }
 
+    /// Returns the cell that contains this point, in a grid of `steps` steps that covers the latitudes within ±`latitude_max`.
     fn cell(self, steps: u32, latitude_max: f64) -> Cell {
         let cells = f64::from(1_u32 << steps);
         // The last cell includes its upper boundary.
-        let cell = |degrees: f64, max: f64| ((degrees + max) / (max + max) * cells).min(cells - 1.0);
+        let index = |degrees: f64, max: f64| ((degrees + max) / (max + max) * cells).min(cells - 1.0);
         #[allow(
             clippy::cast_possible_truncation,
             clippy::cast_sign_loss,
             reason = "the index is less than the number of cells"
         )]
         let [column, row] =
-            [cell(self.longitude, LONGITUDE_MAX), cell(self.latitude, latitude_max)].map(|cell| cell as u32);
+            [index(self.longitude, LONGITUDE_MAX), index(self.latitude, latitude_max)].map(|index| index as u32);
         Cell { column, row, steps }
     }
 
     /// Returns the standard 11-character geohash string, whose grid extends to the poles.
     pub(super) fn geohash(self) -> String {
         const LETTERS: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
-        let number = self.cell(STEPS_MAX, 90.0).number();
-        // 52 bits give ten characters. As in Redis, the remaining two bits are dropped.
+        let number = self.cell(STEPS_MAX, POLE_LATITUDE).number();
+        // The top 50 of the 52 bits give ten characters. As in Redis, the other two bits are dropped and the last character is `0`.
         let letter = |index: u32| {
             char::from(LETTERS[usize::try_from(number >> (47 - 5 * index) & 0x1f).unwrap_or_default()])
         };
@@ -139,18 +144,20 @@ impl Cell {
         )
     }
 
-    /// Adds the score ranges of the parts of this cell that intersect the bounding box `within`. A cell that is only partly
-    /// inside is subdivided, at most `divisions` times.
+    /// Adds the score ranges of the parts of this cell that intersect the bounding box `within` (west, east, south, north).
+    /// A cell that is only partly inside is subdivided, at most `divisions` times.
     fn add_score_ranges(self, within: (f64, f64, f64, f64), divisions: u32, ranges: &mut Vec<(u64, u64)>) {
         let (west, east, south, north) = self.bounds();
+        let (box_west, box_east, box_south, box_north) = within;
         // Longitudes wrap around.
         let shifted = [-360.0, 0.0, 360.0].map(|offset| (west + offset, east + offset));
-        let overlaps = shifted.iter().any(|&(west, east)| west <= within.1 && east >= within.0);
-        if !overlaps || south > within.3 || north < within.2 {
+        let overlaps = shifted.iter().any(|&(west, east)| west <= box_east && east >= box_west);
+        if !overlaps || south > box_north || north < box_south {
             return;
         }
-        let is_contained = shifted.iter().any(|&(west, east)| west >= within.0 && east <= within.1);
-        if (is_contained && south >= within.2 && north <= within.3) || divisions == 0 || self.steps == STEPS_MAX {
+        let is_contained = shifted.iter().any(|&(west, east)| west >= box_west && east <= box_east);
+        if (is_contained && south >= box_south && north <= box_north) || divisions == 0 || self.steps == STEPS_MAX
+        {
             let (from, to) = self.score_range();
             match ranges.last_mut() {
                 Some((_, end)) if *end == from => *end = to,
@@ -175,16 +182,16 @@ impl Cell {
 
 /// Interleaves the bits with zeros: bit i moves to bit 2i.
 fn interleave(bits: u32) -> u64 {
-    let steps = [(16, 0x0000_ffff_0000_ffff), (8, 0x00ff_00ff_00ff_00ff), (4, 0x0f0f_0f0f_0f0f_0f0f)];
-    let steps = steps.into_iter().chain([(2, 0x3333_3333_3333_3333), (1, 0x5555_5555_5555_5555)]);
-    steps.fold(u64::from(bits), |bits, (by, mask)| (bits | bits << by) & mask)
+    let masks = [(16, 0x0000_ffff_0000_ffff), (8, 0x00ff_00ff_00ff_00ff), (4, 0x0f0f_0f0f_0f0f_0f0f)];
+    let masks = masks.into_iter().chain([(2, 0x3333_3333_3333_3333), (1, 0x5555_5555_5555_5555)]);
+    masks.fold(u64::from(bits), |bits, (shift, mask)| (bits | bits << shift) & mask)
 }
 
 /// Extracts every other bit, starting with the lowest. The inverse of `interleave`.
 fn deinterleave(bits: u64) -> u32 {
-    let steps = [(1, 0x3333_3333_3333_3333), (2, 0x0f0f_0f0f_0f0f_0f0f), (4, 0x00ff_00ff_00ff_00ff)];
-    let steps = steps.into_iter().chain([(8, 0x0000_ffff_0000_ffff), (16, 0x0000_0000_ffff_ffff)]);
-    let even_bits = steps.fold(bits & 0x5555_5555_5555_5555, |bits, (by, mask)| (bits | bits >> by) & mask);
+    let masks = [(1, 0x3333_3333_3333_3333), (2, 0x0f0f_0f0f_0f0f_0f0f), (4, 0x00ff_00ff_00ff_00ff)];
+    let masks = masks.into_iter().chain([(8, 0x0000_ffff_0000_ffff), (16, 0x0000_0000_ffff_ffff)]);
+    let even_bits = masks.fold(bits & 0x5555_5555_5555_5555, |bits, (shift, mask)| (bits | bits >> shift) & mask);
     u32::try_from(even_bits).unwrap_or_default()
 }
 
@@ -244,7 +251,8 @@ fn longitude_span(metres: f64, latitude: f64) -> f64 {
     2.0 * half.min(1.0).asin().to_degrees()
 }
 
-/// Returns the number of steps of the finest grid that is suitable for cells of this size.
+/// Returns the number of steps of the finest grid whose cells, at the equator, are at least twice as wide as the radius `metres`.
+/// The result is clamped to `1..=STEPS_MAX`.
 fn steps_for_radius(metres: f64) -> u32 {
     let halvings = (MERCATOR_MAX / metres.max(f64::MIN_POSITIVE)).log2().floor();
     #[allow(
@@ -256,14 +264,14 @@ fn steps_for_radius(metres: f64) -> u32 {
     steps
 }
 
-/// Whether a cell and its neighbours extend to each side of this bounding box, or to the edge of the map.
+/// Whether a cell and its eight neighbours cover this bounding box, ignoring any part of the box beyond ±`LATITUDE_MAX`.
 fn neighbours_cover(cell: Cell, (west, east, south, north): (f64, f64, f64, f64)) -> bool {
-    let (from_west, to_east, from_south, to_north) = cell.bounds();
-    let (width, height) = (to_east - from_west, to_north - from_south);
-    from_west - width <= west
-        && to_east + width >= east
-        && from_south - height <= south.max(-LATITUDE_MAX)
-        && to_north + height >= north.min(LATITUDE_MAX)
+    let (cell_west, cell_east, cell_south, cell_north) = cell.bounds();
+    let (width, height) = (cell_east - cell_west, cell_north - cell_south);
+    cell_west - width <= west
+        && cell_east + width >= east
+        && cell_south - height <= south.max(-LATITUDE_MAX)
+        && cell_north + height >= north.min(LATITUDE_MAX)
 }
 
 #[cfg(test)]

@@ -5,29 +5,30 @@ use super::sets::{CollectionScan, parse_sample_count, sample_indexes};
 use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
-use crate::types::hash::{Hash, decode_field, fields, set, take, values};
+use crate::types::hash::{self, Hash, decode_field};
 use bytes::Bytes;
 use dynamo::object::Kind;
 
 /// The error message for a `numfields` argument that is not a positive integer.
 pub(super) const INVALID_FIELD_COUNT: &str = "ERR Number of fields must be a positive integer";
 
-/// Parses `FIELDS numfields field [field …]` and returns the fields.
+/// Parses `FIELDS numfields field [field …]` and returns the fields. `invalid_count_error` is the error message for a
+/// `numfields` that is not a positive integer.
 pub(super) fn parse_fields<'a>(
     arguments: &'a [Bytes],
-    not_positive: &'static str,
+    invalid_count_error: &'static str,
 ) -> Result<&'a [Bytes], CommandError> {
     let [word, count, fields @ ..] = arguments else { return Err(CommandError::Syntax) };
     if !word.eq_ignore_ascii_case(b"fields") {
         return Err(CommandError::Fixed("ERR Mandatory argument FIELDS is missing or not at the right position"));
     }
-    if parse_positive(count).ok_or(CommandError::Fixed(not_positive))? != fields.len() {
+    if parse_positive(count).ok_or(CommandError::Fixed(invalid_count_error))? != fields.len() {
         return Err(CommandError::Fixed("ERR The `numfields` parameter must match the number of arguments"));
     }
     Ok(fields)
 }
 
-/// `HSET key field value [field value …]` and `HMSET`
+/// `HSET key field value [field value …]` and `HMSET`. Returns the number of new fields.
 pub(crate) async fn hset(
     store: &Store<'_>,
     command: &'static str,
@@ -37,71 +38,76 @@ pub(crate) async fn hset(
     if !pairs.len().is_multiple_of(2) {
         return Err(CommandError::Arity(command.to_owned()));
     }
-    Ok(set(store, &arguments[1], pairs, None, Some(None)).await?.unwrap_or(0))
+    // The fields may or may not exist, and they lose their expiry times.
+    let (must_exist, new_expiry) = (None, Some(None));
+    Ok(hash::set(store, &arguments[1], pairs, must_exist, new_expiry).await?.unwrap_or(0))
 }
 
 /// `HSETNX key field value`
 pub(crate) async fn hsetnx(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let added = set(store, &arguments[1], &arguments[2..], Some(false), None).await?;
+    // The field must not exist. If it does, `set` writes nothing and returns `None`.
+    let (must_exist, new_expiry) = (Some(false), None);
+    let added = hash::set(store, &arguments[1], &arguments[2..], must_exist, new_expiry).await?;
     Ok(Reply::Integer(i64::from(added.is_some())))
 }
 
 /// `HDEL key field [field …]`
 pub(crate) async fn hdel(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let removed = take(store, &arguments[1], &arguments[2..]).await?;
+    let removed = hash::take(store, &arguments[1], &arguments[2..]).await?;
     Ok(Reply::count(removed.iter().flatten().count()))
 }
 
-/// `HGETDEL key FIELDS numfields field [field …]`, in a transaction.
+/// `HGETDEL key FIELDS numfields field [field …]`
 pub(crate) async fn hgetdel(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
+    // Check the type first, so that WRONGTYPE takes precedence over syntax errors.
     store.read(&arguments[1]).await?.visible_as(Kind::Hash)?;
     let fields = parse_fields(&arguments[2..], INVALID_FIELD_COUNT)?;
-    let taken = take(store, &arguments[1], fields).await?;
+    let taken = hash::take(store, &arguments[1], fields).await?;
     Ok(Reply::Array(taken.into_iter().map(|value| value.map_or(Reply::Null, Reply::Bulk)).collect()))
 }
 
-/// Returns the value of the field in the third argument.
-async fn value(store: &Store<'_>, arguments: &[Bytes]) -> Result<Option<Bytes>, CommandError> {
+/// Returns the value of the field that `COMMAND key field` names.
+async fn field_value(store: &Store<'_>, arguments: &[Bytes]) -> Result<Option<Bytes>, CommandError> {
     let found = store.read(&arguments[1]).await?;
-    Ok(values(store, &arguments[1], &found, &arguments[2..3]).await?.pop().flatten())
+    Ok(hash::values(store, &arguments[1], &found, &arguments[2..3]).await?.pop().flatten())
 }
 
 /// `HGET key field`
 pub(crate) async fn hget(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    Ok(value(store, arguments).await?.map_or(Reply::Null, Reply::Bulk))
+    Ok(field_value(store, arguments).await?.map_or(Reply::Null, Reply::Bulk))
 }
 
 /// `HSTRLEN key field`
 pub(crate) async fn hstrlen(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    Ok(Reply::count(value(store, arguments).await?.map_or(0, |value| value.len())))
+    Ok(Reply::count(field_value(store, arguments).await?.map_or(0, |value| value.len())))
 }
 
 /// `HEXISTS key field`
 pub(crate) async fn hexists(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    Ok(Reply::Integer(i64::from(value(store, arguments).await?.is_some())))
+    Ok(Reply::Integer(i64::from(field_value(store, arguments).await?.is_some())))
 }
 
 /// `HMGET key field [field …]`
 pub(crate) async fn hmget(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let found = store.read(&arguments[1]).await?;
-    let values = values(store, &arguments[1], &found, &arguments[2..]).await?;
+    let values = hash::values(store, &arguments[1], &found, &arguments[2..]).await?;
     Ok(Reply::Array(values.into_iter().map(|value| value.map_or(Reply::Null, Reply::Bulk)).collect()))
 }
 
 /// `HGETALL key`
 pub(crate) async fn hgetall(store: &Store<'_>, key: &Bytes) -> Result<Reply, CommandError> {
-    let fields = fields(store, key).await?.into_iter();
+    let fields = hash::fields(store, key).await?.into_iter();
     Ok(Reply::Map(fields.map(|(field, value)| (Reply::Bulk(field), Reply::Bulk(value))).collect()))
 }
 
 /// `HKEYS key`
 pub(crate) async fn hkeys(store: &Store<'_>, key: &Bytes) -> Result<Reply, CommandError> {
-    Ok(Reply::Array(fields(store, key).await?.into_iter().map(|(field, _)| Reply::Bulk(field)).collect()))
+    Ok(Reply::Array(hash::fields(store, key).await?.into_iter().map(|(field, _)| Reply::Bulk(field)).collect()))
 }
 
 /// `HVALS key`
 pub(crate) async fn hvals(store: &Store<'_>, key: &Bytes) -> Result<Reply, CommandError> {
-    Ok(Reply::Array(fields(store, key).await?.into_iter().map(|(_, value)| Reply::Bulk(value)).collect()))
+    Ok(Reply::Array(hash::fields(store, key).await?.into_iter().map(|(_, value)| Reply::Bulk(value)).collect()))
 }
 
 /// `HLEN key`
@@ -111,14 +117,15 @@ pub(crate) async fn hlen(store: &Store<'_>, key: &Bytes) -> Result<Reply, Comman
 
 /// `HSCAN key cursor [MATCH pattern] [COUNT count] [NOVALUES]`
 pub(crate) async fn hscan(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let scan = CollectionScan::parse(&arguments[2..], true)?;
-    let (entries, next) = Hash::open(store, &arguments[1]).await?.scan(scan.cursor, scan.count).await?;
+    let accepts_novalues = true;
+    let scan = CollectionScan::parse(&arguments[2..], accepts_novalues)?;
+    let (entries, next_cursor) = Hash::open(store, &arguments[1]).await?.scan(scan.cursor, scan.count).await?;
     let mut items = Vec::new();
     for (name, value) in entries.into_iter().map(decode_field).filter(|(name, _)| scan.matches(name)) {
         items.push(Reply::Bulk(name));
         items.extend((!scan.names_only).then_some(Reply::Bulk(value)));
     }
-    Ok(scan.reply(next, items))
+    Ok(scan.reply(next_cursor, items))
 }
 
 /// `HRANDFIELD key [count [WITHVALUES]]`: a negative count samples with replacement.

@@ -1,4 +1,6 @@
 //! DEL, UNLINK, EXISTS, TOUCH, TYPE, DBSIZE, MEMORY USAGE.
+//!
+//! A key's *visible* value is the one that clients see: `None` if the key is missing, deleted or expired.
 
 use super::concurrent_reads::read_each;
 use super::scan;
@@ -26,7 +28,9 @@ pub(crate) async fn delete(store: &Store<'_>, keys: &[Bytes]) -> Result<Reply, C
 /// Deletes each key independently. Returns the keys that existed, and the first error.
 pub(crate) async fn delete_each(store: &Store<'_>, keys: &[Bytes]) -> (HashSet<Bytes>, Result<(), CommandError>) {
     let keys: Vec<Bytes> = keys.iter().cloned().collect::<HashSet<_>>().into_iter().collect();
-    let results = store.overwrite_all(keys.clone().into_iter().map(|key| (key, None)), None).await;
+    // Writing the value `None` deletes a key.
+    let (deletions, expires_at_ms) = (keys.clone().into_iter().map(|key| (key, None)), None);
+    let results = store.overwrite_all(deletions, expires_at_ms).await;
     let (mut deleted, mut outcome) = (HashSet::new(), Ok(()));
     for (key, result) in keys.into_iter().zip(results) {
         match result {
@@ -61,8 +65,10 @@ pub(crate) async fn dbsize(store: &Store<'_>) -> Result<Reply, CommandError> {
     Ok(Reply::number(store.key_count().await?))
 }
 
-/// `MEMORY USAGE key [SAMPLES count]`: the size in bytes of the key and its object on one replica, plus an estimate for its other
-/// pages.
+/// `MEMORY USAGE key [SAMPLES count]`: the size in bytes of the key and its stored record on one replica.
+///
+/// A large collection is stored as a tree of *pages*, and the key's record holds only the root. The size of the other pages is
+/// estimated and added.
 pub(crate) async fn memory(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     if arguments[1].eq_ignore_ascii_case(b"help") {
         return help::or_unknown("MEMORY", arguments);
@@ -84,9 +90,9 @@ pub(crate) async fn memory(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     };
     let found = store.read(key).await?;
     let Some(visible) = found.visible() else { return Ok(Reply::Null) };
-    let pages = match visible.tree() {
+    let page_bytes = match visible.tree() {
         Some(_) => Collection::from_read(store, key, visible.kind, &found)?.estimate_page_bytes().await?,
         None => 0,
     };
-    Ok(Reply::number((key.len() + found.object().encoded_len()) as u64 + pages))
+    Ok(Reply::number((key.len() + found.object().encoded_len()) as u64 + page_bytes))
 }

@@ -6,8 +6,8 @@ use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
 use bytes::Bytes;
 
-/// Maximum number of byte pairs to compare. Each pair needs four bytes of memory.
-const PAIRS_MAX: usize = 4 << 20;
+/// Maximum number of cells in the [`Table`], which has one for each pair of prefixes. Each cell needs four bytes of memory.
+const CELLS_MAX: usize = 4 << 20;
 const TOO_LONG: CommandError = CommandError::Fixed(
     "ERR the strings are too long to be compared: the product of their lengths is limited to 4194304",
 );
@@ -15,27 +15,31 @@ const NOT_STRING: CommandError = CommandError::Fixed("ERR The specified keys mus
 
 #[derive(Debug, Default)]
 struct Options {
+    /// `LEN`
     length_only: bool,
+    /// `IDX`
     with_indexes: bool,
+    /// `WITHMATCHLEN`
     with_lengths: bool,
+    /// `MINMATCHLEN`
     length_min: usize,
 }
 
 /// A run of bytes that is the same in both strings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Run {
-    first: usize,
-    second: usize,
+    start_in_first: usize,
+    start_in_second: usize,
     length: usize,
 }
 
-/// `LCS key1 key2 [LEN] [IDX] [MINMATCHLEN length] [WITHMATCHLEN]`. The two keys are read independently.
+/// `LCS key1 key2 [LEN] [IDX] [MINMATCHLEN length] [WITHMATCHLEN]`. The two keys are not read atomically.
 pub(crate) async fn lcs(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let (first, second) = futures::try_join!(store.read(&arguments[1]), store.read(&arguments[2]))?;
     let first = first.string().map_err(|_| NOT_STRING)?.unwrap_or_default();
     let second = second.string().map_err(|_| NOT_STRING)?.unwrap_or_default();
     let options = parse(&arguments[3..])?;
-    if first.len().saturating_add(1).saturating_mul(second.len() + 1) > PAIRS_MAX {
+    if first.len().saturating_add(1).saturating_mul(second.len() + 1) > CELLS_MAX {
         return Err(TOO_LONG);
     }
     let table = Table::new(&first, &second);
@@ -45,14 +49,18 @@ pub(crate) async fn lcs(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply,
     }
     let runs = table.runs(&first, &second);
     if !options.with_indexes {
-        let bytes: Vec<u8> =
-            runs.iter().rev().flat_map(|run| &first[run.first..run.first + run.length]).copied().collect();
+        let bytes: Vec<u8> = runs
+            .iter()
+            .rev()
+            .flat_map(|run| &first[run.start_in_first..run.start_in_first + run.length])
+            .copied()
+            .collect();
         return Ok(Reply::Bulk(Bytes::from(bytes)));
     }
     let matches = runs.iter().filter(|run| run.length >= options.length_min).map(|run| {
         let range_reply =
             |start: usize| Reply::Array(vec![Reply::count(start), Reply::count(start + run.length - 1)]);
-        let mut fields = vec![range_reply(run.first), range_reply(run.second)];
+        let mut fields = vec![range_reply(run.start_in_first), range_reply(run.start_in_second)];
         fields.extend(options.with_lengths.then(|| Reply::count(run.length)));
         Reply::Array(fields)
     });
@@ -130,7 +138,7 @@ impl Table {
                     Some(run) => run.length + 1,
                     None => 1,
                 };
-                runs.push(Run { first: row, second: column, length });
+                runs.push(Run { start_in_first: row, start_in_second: column, length });
                 extends_run = true;
             } else {
                 extends_run = false;

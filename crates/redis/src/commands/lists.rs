@@ -1,4 +1,7 @@
 //! Lists: LPUSH, RPOP, LRANGE and the like.
+//!
+//! A list is stored as a B-tree that is accessed by index. `open` returns an empty list if the key does not exist. `with_tree` runs
+//! an operation on the tree, and loads the parts that the operation needs. Changes are written only by `save`.
 
 use super::arguments::parse_positive;
 use crate::collections::Entry;
@@ -10,6 +13,10 @@ use crate::types::list::{End, entry, open, pop_elements, push_element};
 use bytes::Bytes;
 use std::ops::Range;
 
+/// The index of a list's only tree. Other collection types have several trees.
+const LIST_TREE: usize = 0;
+/// The range that covers every index.
+const ALL_INDEXES: Range<u64> = 0..u64::MAX;
 const NOT_POSITIVE: CommandError = CommandError::Fixed("ERR value is out of range, must be positive");
 
 impl End {
@@ -36,7 +43,7 @@ pub(crate) fn resolve_range(start: i64, end: i64, length: u64) -> Range<u64> {
     if start < end { start.unsigned_abs()..end.unsigned_abs() } else { 0..0 }
 }
 
-/// `LPUSH key element [element …]`, and `LPUSHX`, which requires the list to exist.
+/// `LPUSH key element [element …]` and `RPUSH`. With `only_existing`, `LPUSHX` and `RPUSHX`.
 pub(crate) async fn push(
     store: &Store<'_>,
     arguments: &[Bytes],
@@ -55,7 +62,7 @@ pub(crate) async fn push(
     Ok(Reply::number(length))
 }
 
-/// `LPOP key [count]`
+/// `LPOP key [count]` and `RPOP`
 pub(crate) async fn pop(store: &Store<'_>, arguments: &[Bytes], end: End) -> Result<Reply, CommandError> {
     let count = match &arguments[2..] {
         [] => None,
@@ -84,7 +91,7 @@ pub(crate) async fn lrange(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     let start = integer(&arguments[2]).ok_or(CommandError::NotInteger)?;
     let stop = integer(&arguments[3]).ok_or(CommandError::NotInteger)?;
     let mut list = open(store, &arguments[1]).await?;
-    let entries = list.entries(0, resolve_range(start, stop, list.len())).await?;
+    let entries = list.entries(LIST_TREE, resolve_range(start, stop, list.len())).await?;
     Ok(Reply::Array(entries.into_iter().map(|entry| Reply::Bulk(entry.value)).collect()))
 }
 
@@ -93,7 +100,7 @@ pub(crate) async fn lindex(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     let index = integer(&arguments[2]).ok_or(CommandError::NotInteger)?;
     let mut list = open(store, &arguments[1]).await?;
     let Some(position) = resolve_index(index, list.len()) else { return Ok(Reply::Null) };
-    let entry = list.with_tree(0, |list| list.get(position)).await?;
+    let entry = list.with_tree(LIST_TREE, |tree| tree.get(position)).await?;
     Ok(entry.map_or(Reply::Null, |entry| Reply::Bulk(entry.value)))
 }
 
@@ -106,7 +113,7 @@ pub(crate) async fn lset(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
     let index = integer(&arguments[2]).ok_or(CommandError::NotInteger)?;
     let position = resolve_index(index, list.len()).ok_or(CommandError::Fixed("ERR index out of range"))?;
     let entry = entry(&arguments[3]);
-    list.with_tree(0, |list| list.replace(position, &entry)).await?;
+    list.with_tree(LIST_TREE, |tree| tree.replace(position, &entry)).await?;
     list.save().await?;
     Ok(Reply::OK)
 }
@@ -118,18 +125,20 @@ pub(crate) async fn lrem(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
         if count == 0 { usize::MAX } else { usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX) };
     let mut list = open(store, &arguments[1]).await?;
     let mut positions = Vec::new();
-    let find = |position, entry: Entry| {
+    // `walk` continues for as long as `visit` returns `true`.
+    let visit = |position, entry: Entry| {
         positions.extend((entry.value == arguments[3]).then_some(position));
         Ok(positions.len() < matches_max)
     };
-    list.walk(0, 0..u64::MAX, count < 0, find).await?;
+    let backwards = count < 0;
+    list.walk(LIST_TREE, ALL_INDEXES, backwards, visit).await?;
     if positions.is_empty() {
         return Ok(Reply::Integer(0));
     }
     // Remove from last to first, so that the remaining indexes stay valid.
     positions.sort_unstable();
     for &position in positions.iter().rev() {
-        list.with_tree(0, |list| list.remove(position..position + 1)).await?;
+        list.with_tree(LIST_TREE, |tree| tree.remove(position..position + 1)).await?;
     }
     list.save().await?;
     Ok(Reply::count(positions.len()))
@@ -144,8 +153,8 @@ pub(crate) async fn ltrim(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
     if kept.is_empty() && list.exists {
         store.delete(arguments[1].clone()).await?;
     } else if kept != (0..length) {
-        list.with_tree(0, |list| list.remove(kept.end..length)).await?;
-        list.with_tree(0, |list| list.remove(0..kept.start)).await?;
+        list.with_tree(LIST_TREE, |tree| tree.remove(kept.end..length)).await?;
+        list.with_tree(LIST_TREE, |tree| tree.remove(0..kept.start)).await?;
         list.save().await?;
     }
     Ok(Reply::OK)
@@ -163,14 +172,15 @@ pub(crate) async fn linsert(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
         return Ok(Reply::Integer(0));
     }
     let mut pivot = None;
-    let find = |position, entry: Entry| {
+    let visit = |position, entry: Entry| {
         pivot = (entry.value == arguments[3]).then_some(position);
         Ok(pivot.is_none())
     };
-    list.walk(0, 0..u64::MAX, false, find).await?;
+    let backwards = false;
+    list.walk(LIST_TREE, ALL_INDEXES, backwards, visit).await?;
     let Some(pivot) = pivot else { return Ok(Reply::Integer(-1)) };
     let entry = entry(&arguments[4]);
-    list.with_tree(0, |list| list.insert(pivot + offset, &entry)).await?;
+    list.with_tree(LIST_TREE, |tree| tree.insert(pivot + offset, &entry)).await?;
     let length = list.len();
     list.save().await?;
     Ok(Reply::number(length))
@@ -207,7 +217,7 @@ pub(crate) async fn lpos(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
     let scan_length = if length_max == 0 { length } else { length_max.min(length) };
     let range = if rank < 0 { length - scan_length..length } else { 0..scan_length };
     let (mut to_skip, mut found, matches_max) = (rank.unsigned_abs() - 1, Vec::new(), count.unwrap_or(1));
-    let find = |position, entry: Entry| {
+    let visit = |position, entry: Entry| {
         if entry.value == arguments[2] {
             match to_skip {
                 0 => found.push(Reply::number(position)),
@@ -216,14 +226,16 @@ pub(crate) async fn lpos(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
         }
         Ok(found.len() < matches_max)
     };
-    list.walk(0, range, rank < 0, find).await?;
+    let backwards = rank < 0;
+    list.walk(LIST_TREE, range, backwards, visit).await?;
     Ok(match count {
         Some(_) => Reply::Array(found),
         None => found.into_iter().next().unwrap_or(Reply::Null),
     })
 }
 
-/// `LMOVE source destination LEFT | RIGHT LEFT | RIGHT`, also as `BLMOVE` and, with fixed ends, `RPOPLPUSH`.
+/// `LMOVE source destination LEFT | RIGHT LEFT | RIGHT`, and one non-blocking attempt of `BLMOVE`. `ends` is `None` for
+/// `RPOPLPUSH`. `source` and `destination` are each a store and a key.
 pub(crate) async fn lmove(
     source: (&Store<'_>, &Bytes),
     destination: (&Store<'_>, &Bytes),
@@ -251,7 +263,8 @@ pub(crate) async fn lmove(
     Ok(Reply::Bulk(element))
 }
 
-/// The parsed arguments of LMPOP and ZMPOP: `numkeys key [key …] END [COUNT count]`.
+/// The parsed arguments of LMPOP and ZMPOP: `numkeys key [key …] END [COUNT count]`, where `END` is `LEFT` or `RIGHT` for
+/// LMPOP, and `MIN` or `MAX` for ZMPOP.
 pub(crate) struct MultiPop<'a, T> {
     pub(crate) keys: &'a [Bytes],
     pub(crate) from: T,
@@ -264,17 +277,18 @@ impl<'a, T> MultiPop<'a, T> {
         parse_end: fn(&Bytes) -> Result<T, CommandError>,
     ) -> Result<Self, CommandError> {
         let no_keys = CommandError::Fixed("ERR numkeys should be greater than 0");
-        let keys = parse_positive(&arguments[0]).ok_or(no_keys)?;
-        let end = keys.checked_add(1).filter(|&end| end < arguments.len()).ok_or(CommandError::Syntax)?;
-        let from = parse_end(&arguments[end])?;
-        let count = match &arguments[end + 1..] {
+        let key_count = parse_positive(&arguments[0]).ok_or(no_keys)?;
+        let keys_end =
+            key_count.checked_add(1).filter(|&index| index < arguments.len()).ok_or(CommandError::Syntax)?;
+        let from = parse_end(&arguments[keys_end])?;
+        let count = match &arguments[keys_end + 1..] {
             [] => 1,
             [option, count] if option.eq_ignore_ascii_case(b"count") => {
                 parse_positive(count).ok_or(CommandError::Fixed("ERR count should be greater than 0"))?
             }
             _ => return Err(CommandError::Syntax),
         };
-        Ok(Self { keys: &arguments[1..end], from, count })
+        Ok(Self { keys: &arguments[1..keys_end], from, count })
     }
 }
 
@@ -298,7 +312,7 @@ pub(crate) async fn bpop(store: &Store<'_>, arguments: &[Bytes], end: End) -> Re
     })
 }
 
-/// Pops elements from the first of the lists that exists.
+/// Pops elements from the first key that exists. Returns that key and the elements.
 async fn pop_first<'a>(
     store: &Store<'_>,
     keys: &'a [Bytes],

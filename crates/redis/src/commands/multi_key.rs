@@ -1,6 +1,10 @@
 //! Commands that read some keys and write others: RENAME, RENAMENX, COPY, SMOVE, SINTERSTORE and the like, MSETNX.
 //!
 //! They execute in a transaction, so the values that they read cannot change before they write.
+//!
+//! A [`Store`] accesses one database, so a command that may involve two databases takes each key together with its store. A key's
+//! *visible* value is the one that clients see: `None` if the key is missing, deleted or expired. A large collection is stored as a
+//! tree of *pages*, each under its own hidden key.
 
 use super::arguments::parse_database;
 use super::sets::{self, SetOperation, combine};
@@ -12,37 +16,46 @@ use bytes::Bytes;
 use dynamo::object::{Change, Kind};
 
 const NO_SUCH_KEY: CommandError = CommandError::Fixed("ERR no such key");
+const NO_EXPIRY: Option<u64> = None;
 
 /// `RENAME key newkey`
-pub(crate) async fn rename(from: (&Store<'_>, &Bytes), to: (&Store<'_>, &Bytes)) -> Result<Reply, CommandError> {
-    let found = from.0.read(from.1).await?;
+pub(crate) async fn rename(
+    (from, source): (&Store<'_>, &Bytes),
+    (to, destination): (&Store<'_>, &Bytes),
+) -> Result<Reply, CommandError> {
+    let found = from.read(source).await?;
     if found.visible().is_none() {
         return Err(NO_SUCH_KEY);
     }
-    if from.0.stored_key(from.1) != to.0.stored_key(to.1) {
-        copy_value_to(from, &found, to, true).await?;
-        from.0.delete(from.1.clone()).await?;
+    // A stored key includes the database number.
+    if from.stored_key(source) != to.stored_key(destination) {
+        let is_moved = true;
+        copy_value_to((from, source), &found, (to, destination), is_moved).await?;
+        from.delete(source.clone()).await?;
     }
     Ok(Reply::OK)
 }
 
 /// `RENAMENX key newkey`
-pub(crate) async fn renamenx(from: (&Store<'_>, &Bytes), to: (&Store<'_>, &Bytes)) -> Result<Reply, CommandError> {
-    if from.0.read(from.1).await?.visible().is_none() {
+pub(crate) async fn renamenx(
+    (from, source): (&Store<'_>, &Bytes),
+    (to, destination): (&Store<'_>, &Bytes),
+) -> Result<Reply, CommandError> {
+    if from.read(source).await?.visible().is_none() {
         return Err(NO_SUCH_KEY);
     }
-    rename_if_absent(from, to).await
+    rename_if_absent((from, source), (to, destination)).await
 }
 
-/// Renames a key if it exists and the destination does not. Replies with 1 if it was renamed, and otherwise 0.
+/// Renames a key if it exists and the destination does not. Replies with 1 if the key was renamed, and otherwise with 0.
 pub(crate) async fn rename_if_absent(
-    from: (&Store<'_>, &Bytes),
-    to: (&Store<'_>, &Bytes),
+    (from, source): (&Store<'_>, &Bytes),
+    (to, destination): (&Store<'_>, &Bytes),
 ) -> Result<Reply, CommandError> {
-    if from.0.read(from.1).await?.visible().is_none() || to.0.read(to.1).await?.visible().is_some() {
+    if from.read(source).await?.visible().is_none() || to.read(destination).await?.visible().is_some() {
         return Ok(Reply::Integer(0));
     }
-    rename(from, to).await.map(|_| Reply::Integer(1))
+    rename((from, source), (to, destination)).await.map(|_| Reply::Integer(1))
 }
 
 /// `COPY source destination [DB database] [REPLACE]`
@@ -57,7 +70,8 @@ pub(crate) async fn copy(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
     if found.visible().is_none() || (!replace && target.read(destination).await?.visible().is_some()) {
         return Ok(Reply::Integer(0));
     }
-    copy_value_to((store, source), &found, (&target, destination), false).await?;
+    let is_moved = false;
+    copy_value_to((store, source), &found, (&target, destination), is_moved).await?;
     Ok(Reply::Integer(1))
 }
 
@@ -93,29 +107,33 @@ pub(crate) fn copy_options(
     Ok((database, replace))
 }
 
-/// Overwrites a key with the value found at another key, including its expiry time.
+/// Overwrites `destination` with `found`, the value that was read from `source`, including its expiry time. `is_moved` means that the
+/// caller deletes the source afterwards, so the pages of a collection may be reused instead of copied.
 async fn copy_value_to(
-    from: (&Store<'_>, &Bytes),
+    (from, source): (&Store<'_>, &Bytes),
     found: &ReadResult,
-    to: (&Store<'_>, &Bytes),
+    (to, destination): (&Store<'_>, &Bytes),
     is_moved: bool,
 ) -> Result<(), CommandError> {
     match found.visible() {
         Some(visible) if visible.kind == Kind::String => {
-            to.0.overwrite(to.1.clone(), visible.string(), visible.expires_at_ms).await?;
+            to.overwrite(destination.clone(), visible.string(), visible.expires_at_ms).await?;
             Ok(())
         }
-        _ => collection::copy_to(from, found, to, is_moved).await,
+        _ => collection::copy_to((from, source), found, (to, destination), is_moved).await,
     }
 }
 
-/// Overwrites a key with the visible value of an object that was computed for it. The key may also be a page of a collection.
+/// Overwrites `key` with the visible value of `found`, or deletes the key if there is no visible value. Unlike `copy_value_to`, this
+/// writes only one key, which may be the hidden key of a page.
 pub(crate) async fn write_object(store: &Store<'_>, key: &Bytes, found: &ReadResult) -> Result<(), CommandError> {
     let Some(visible) = found.visible() else { return Ok(store.delete(key.clone()).await.map(drop)?) };
+    // A collection that is encoded as a single value is copied verbatim.
     if let Some(value) = visible.value() {
         store.write_value(key, value.clone(), visible.expires_at_ms).await?;
         return Ok(());
     }
+    // What remains is a string, or a set or hash in an older format that stores each element separately.
     let change = match visible.kind {
         Kind::Set => Change::AddMembers(visible.members().cloned().collect()),
         Kind::Hash => Change::SetFields(visible.fields().map(|(field, value)| (field.clone(), value)).collect()),
@@ -138,9 +156,11 @@ pub(crate) async fn smove(
     if from.read(source).await?.visible_as(Kind::Set)?.is_none() {
         return Ok(Reply::Integer(0));
     }
+    // Fail with WRONGTYPE if the destination exists and is not a set.
     to.read(destination).await?.visible_as(Kind::Set)?;
     if from.stored_key(source) == to.stored_key(destination) {
-        return sets::sismember(from, &[Bytes::new(), source.clone(), member.clone()]).await;
+        let unused_command_name = Bytes::new();
+        return sets::sismember(from, &[unused_command_name, source.clone(), member.clone()]).await;
     }
     let member = std::slice::from_ref(member);
     let moved = set::remove(from, source, member).await?;
@@ -172,7 +192,7 @@ pub(crate) async fn msetnx(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
         }
     }
     for pair in arguments[1..].chunks_exact(2) {
-        store.overwrite(pair[0].clone(), pair[1].clone(), None).await?;
+        store.overwrite(pair[0].clone(), pair[1].clone(), NO_EXPIRY).await?;
     }
     Ok(Reply::Integer(1))
 }
@@ -199,7 +219,7 @@ pub(crate) async fn bitop(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
         .collect();
     match length {
         0 => drop(store.delete(arguments[2].clone()).await?),
-        _ => drop(store.overwrite(arguments[2].clone(), result, None).await?),
+        _ => drop(store.overwrite(arguments[2].clone(), result, NO_EXPIRY).await?),
     }
     Ok(Reply::count(length))
 }

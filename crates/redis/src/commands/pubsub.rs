@@ -11,26 +11,28 @@ use crate::protocol::reply::Reply;
 use crate::store::{KeyValue, RequestError};
 use bytes::Bytes;
 
-/// The key in the internal scripts database that stores which classes of keyspace events are published.
+/// The key that stores the setting, as Redis's flag letters. It is in `Database::SCRIPTS`, a database that clients cannot see.
 const EVENT_CLASSES_KEY: &str = "notify-keyspace-events";
 
-/// `PUBLISH channel message`, `SPUBLISH channel message`
-pub(crate) async fn publish(store: &dyn KeyValue, id: Id, arguments: &[Bytes]) -> Reply {
+/// `PUBLISH channel message`, `SPUBLISH channel message`. `command` says which of the two was sent.
+pub(crate) async fn publish(store: &dyn KeyValue, command: Id, arguments: &[Bytes]) -> Reply {
     let (channel, payload) = (arguments[1].clone(), arguments[2].clone());
-    Reply::number(store.publish(Message { channel, payload, sharded: id == Id::Spublish }).await)
+    Reply::number(store.publish(Message { channel, payload, sharded: command == Id::Spublish }).await)
 }
 
 /// `PUBSUB CHANNELS [pattern] | NUMSUB [channel …] | NUMPAT | SHARDCHANNELS [pattern] | SHARDNUMSUB [channel …]`.
 ///
-/// Reports on the whole cluster, except to clients that query every node and sum the results. Omits channels that the user may
-/// not access.
+/// Normally reports on the whole cluster. A cluster-aware client queries every node and sums the results, so it gets only this
+/// node's subscribers. Channels that the user may not access are omitted.
 pub(crate) async fn pubsub(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let subcommand = arguments[1].to_ascii_lowercase();
     let everything = Bytes::from_static(b"*");
     let sharded = subcommand.starts_with(b"shard");
     let subscription = if sharded { Subscription::ShardChannel } else { Subscription::Channel };
     let subscribers = async |subscription, names| {
-        let mut found = store.inner.subscribers(subscription, names, store.scope.client).await;
+        // The store recognizes a cluster-aware client by its IP address.
+        let client_ip = store.scope.client;
+        let mut found = store.inner.subscribers(subscription, names, client_ip).await;
         found.retain(|name, _| store.user.is_none_or(|user| user.may_access_channel(name)));
         found
     };
@@ -52,11 +54,13 @@ pub(crate) async fn pubsub(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
         (b"numpat", []) => {
             Ok(Reply::count(subscribers(Subscription::Pattern, NameFilter::Matching(everything)).await.len()))
         }
+        // Replies to `PUBSUB HELP`, and rejects anything else.
         _ => help::or_unknown("PUBSUB", arguments),
     }
 }
 
-/// Returns the classes of keyspace events that are enabled cluster-wide, and the timestamp of that setting.
+/// Returns the classes of keyspace events that are enabled cluster-wide, and the hybrid logical clock timestamp at which they
+/// were set (zero if never).
 ///
 /// # Errors
 /// Fails if too few replicas respond.
@@ -70,5 +74,6 @@ pub async fn stored_classes(store: &dyn KeyValue) -> Result<(EventClasses, u64),
 /// Stores which classes of keyspace events are enabled.
 pub(crate) async fn set_classes(store: &dyn KeyValue, classes: EventClasses) -> Result<(), RequestError> {
     let store = Store::for_database(store, Database::SCRIPTS);
-    store.overwrite(EVENT_CLASSES_KEY.into(), classes.to_string().into(), None).await.map(drop)
+    let no_expiry = None;
+    store.overwrite(EVENT_CLASSES_KEY.into(), classes.to_string().into(), no_expiry).await.map(drop)
 }

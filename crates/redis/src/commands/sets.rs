@@ -1,4 +1,7 @@
 //! Sets: SADD, SREM, SMEMBERS and the like.
+//!
+//! A set is a `Collection` that stores its members in a B-tree, whose nodes (*pages*) are read on demand. The key of a tree entry
+//! is a hash of the member followed by the member itself, which `name_of` extracts.
 
 use super::arguments::parse_positive;
 use crate::collections::{Entry, name_of};
@@ -20,8 +23,11 @@ use std::collections::BTreeSet;
 const SAMPLE_COUNT_MAX: i64 = 1 << 20;
 /// The default COUNT of SSCAN, HSCAN and ZSCAN, as in Redis.
 const SCAN_COUNT_DEFAULT: u64 = 10;
-/// The batch sizes for reading keys and for looking up members.
+/// A collection addresses its trees by index. A set has only this one.
+const MEMBERS_TREE: usize = 0;
+/// Number of keys that `combine` reads at a time.
 const BATCH_KEYS: usize = 16;
+/// Number of members that `filter_by_membership` looks up at a time.
 const BATCH_MEMBERS: usize = 4096;
 
 /// `SADD key member [member …]`
@@ -65,8 +71,8 @@ pub(crate) async fn srandmember(store: &Store<'_>, arguments: &[Bytes]) -> Resul
         _ => return Err(CommandError::Syntax),
     };
     let mut set = open(store, &arguments[1]).await?;
-    let sampled = sample_indexes(store, set.len(), count.unwrap_or(1))?;
-    let sampled = set.entries_at(0, &sampled).await?;
+    let indexes = sample_indexes(store, set.len(), count.unwrap_or(1))?;
+    let sampled = set.entries_at(MEMBERS_TREE, &indexes).await?;
     let mut members = sampled.iter().map(|entry| Reply::Bulk(name_of(&entry.key)));
     Ok(if count.is_some() { Reply::Array(members.collect()) } else { members.next().unwrap_or(Reply::Null) })
 }
@@ -100,7 +106,7 @@ pub(crate) fn sample_indexes(store: &Store<'_>, length: u64, count: i64) -> Resu
     Ok(sample(&mut random, population, sample_size).into_iter().map(|index| index as u64).collect())
 }
 
-/// `SPOP key [count]`, in a transaction.
+/// `SPOP key [count]`. Must run in a transaction.
 pub(crate) async fn spop(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let count = match &arguments[2..] {
         [] => None,
@@ -112,9 +118,9 @@ pub(crate) async fn spop(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
     };
     let mut set = open(store, &arguments[1]).await?;
     let indexes = sample_indexes(store, set.len(), count.unwrap_or(1))?;
-    let sampled = set.entries_at(0, &indexes).await?;
+    let sampled = set.entries_at(MEMBERS_TREE, &indexes).await?;
     for Entry { key, .. } in &sampled {
-        set.with_tree(0, |set| set.take(key)).await?;
+        set.with_tree(MEMBERS_TREE, |tree| tree.take(key)).await?;
     }
     if !sampled.is_empty() {
         set.save().await?;
@@ -128,9 +134,10 @@ pub(crate) async fn spop(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
 
 /// `SSCAN key cursor [MATCH pattern] [COUNT count]`
 pub(crate) async fn sscan(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let scan = CollectionScan::parse(&arguments[2..], false)?;
+    let is_hash = false;
+    let scan = CollectionScan::parse(&arguments[2..], is_hash)?;
     let mut set = open(store, &arguments[1]).await?;
-    let (entries, next) = set.scan(0, scan.cursor, scan.count).await?;
+    let (entries, next) = set.scan(MEMBERS_TREE, scan.cursor, scan.count).await?;
     let members = entries.iter().map(|entry| name_of(&entry.key)).filter(|member| scan.matches(member));
     Ok(scan.reply(next, members.map(Reply::Bulk).collect()))
 }
@@ -147,7 +154,7 @@ pub(crate) struct CollectionScan<'a> {
 }
 
 impl<'a> CollectionScan<'a> {
-    /// Parses the cursor and the options.
+    /// Parses the cursor and the options. NOVALUES is accepted only if `is_hash` is set.
     pub(crate) fn parse(arguments: &'a [Bytes], is_hash: bool) -> Result<Self, CommandError> {
         let cursor = std::str::from_utf8(&arguments[0]).ok().and_then(|cursor| cursor.parse::<u64>().ok());
         let cursor = cursor.ok_or(CommandError::Cursor)?;
@@ -175,7 +182,7 @@ impl<'a> CollectionScan<'a> {
         Ok(scan)
     }
 
-    /// Whether a name matches the MATCH pattern, if there is one.
+    /// Whether a member or field name matches the MATCH pattern. Without a pattern, every name matches.
     pub(crate) fn matches(&self, name: &[u8]) -> bool {
         self.pattern.is_none_or(|pattern| glob::matches(pattern, name))
     }
@@ -197,7 +204,7 @@ pub(crate) enum SetOperation {
     Difference,
 }
 
-/// `SINTER key [key …]` and the like. The keys are read independently.
+/// `SINTER key [key …]` and the like. Each key is read separately, not from a common snapshot.
 pub(crate) async fn reply_combined(
     store: &Store<'_>,
     keys: &[Bytes],
@@ -250,32 +257,33 @@ pub(crate) async fn combine(
         }
         for mut set in sets {
             if std::mem::take(&mut is_first) || operation == SetOperation::Union {
-                let add = |_, entry: Entry| {
-                    // Copy the member, because a slice would retain its whole page.
+                let collect_member = |_, entry: Entry| {
+                    // Copy the member, because a slice would keep its whole page in memory.
                     let member = Bytes::copy_from_slice(&name_of(&entry.key));
                     let member_bytes = member.len() + size_of::<Bytes>();
                     bytes += if combined.insert(member) { member_bytes } else { 0 };
                     if bytes > bytes_max { Err(CommandError::ReplyTooLarge { bytes_max }) } else { Ok(true) }
                 };
-                set.walk(0, 0..u64::MAX, false, add).await?;
+                let (all_indexes, backwards) = (0..u64::MAX, false);
+                set.walk(MEMBERS_TREE, all_indexes, backwards, collect_member).await?;
             } else {
-                retain(&mut combined, &mut set, operation == SetOperation::Intersection).await?;
+                filter_by_membership(&mut combined, &mut set, operation == SetOperation::Intersection).await?;
             }
         }
     }
     Ok(combined)
 }
 
-/// Retains the elements of `combined` that are in `set` if `keeps_members` is true, and otherwise those that are not.
-async fn retain(
+/// If `is_intersection` is true, intersects `combined` with `set`. Otherwise, subtracts `set` from `combined`.
+async fn filter_by_membership(
     combined: &mut BTreeSet<Bytes>,
     set: &mut Collection<'_>,
-    keeps_members: bool,
+    is_intersection: bool,
 ) -> Result<(), CommandError> {
     let candidates: Vec<Bytes> = combined.iter().cloned().collect();
     for batch in candidates.chunks(BATCH_MEMBERS) {
         for (member, exists) in batch.iter().zip(are_members(set, batch).await?) {
-            if exists != keeps_members {
+            if exists != is_intersection {
                 combined.remove(member);
             }
         }

@@ -1,4 +1,5 @@
-//! CLUSTER COUNTKEYSINSLOT and GETKEYSINSLOT. A hash slot is a contiguous range of the ring, so it is scanned in the same way.
+//! CLUSTER COUNTKEYSINSLOT and GETKEYSINSLOT. A hash slot is a contiguous range of the hash ring, so these commands use `walk`, the
+//! ring scan behind SCAN. A scan position is the number of a *block*, a small fixed-size range of the ring.
 
 use super::scan::{COUNT_MAX, Page, first_block_of_slot, walk};
 use crate::keyspace::Store;
@@ -37,6 +38,7 @@ async fn count_keys(store: &Store<'_>, slot: u16) -> Result<usize, CommandError>
     let (mut block, mut found) = (Some(first_block_of_slot(slot)), 0);
     while let Some(from) = block {
         let page = scan_slot(store, slot, from, COUNT_MAX).await?;
+        // Counts all live keys, including those that the user may not read.
         found += page.stored_keys().count();
         block = page.next;
     }
@@ -46,12 +48,13 @@ async fn count_keys(store: &Store<'_>, slot: u16) -> Result<usize, CommandError>
 async fn list_keys(store: &Store<'_>, slot: u16, limit: usize) -> Result<Reply, CommandError> {
     let bytes_max = store.limits().connection_reply_bytes_max;
     let (mut block, mut found, mut bytes) = (Some(first_block_of_slot(slot)), Vec::new(), 0);
-    let mut count = limit.min(COUNT_MAX);
+    let mut page_size = limit.min(COUNT_MAX);
     while let Some(from) = block.filter(|_| found.len() < limit) {
-        let page = scan_slot(store, slot, from, count).await?;
-        // Most keys may be deleted, or belong to other users.
-        count = (count * 4).min(COUNT_MAX);
-        let keys = page.live_keys(store.user, None, None);
+        let page = scan_slot(store, slot, from, page_size).await?;
+        // Enlarge the next page, because most scanned keys may be deleted, or not readable by this user.
+        page_size = (page_size * 4).min(COUNT_MAX);
+        let (any_pattern, any_type) = (None, None);
+        let keys = page.live_keys(store.user, any_pattern, any_type);
         bytes += keys.iter().map(Bytes::len).sum::<usize>();
         if bytes > bytes_max {
             return Err(CommandError::ReplyTooLarge { bytes_max });
@@ -63,10 +66,12 @@ async fn list_keys(store: &Store<'_>, slot: u16, limit: usize) -> Result<Reply, 
     Ok(Reply::Array(found.into_iter().map(Reply::Bulk).collect()))
 }
 
-/// Returns about `count` keys of a slot, starting at block `from`. `next` is `None` at the end of the slot.
+/// Returns about `count` keys of a slot, starting at block `from`. The page's `next` is `None` at the end of the slot.
 async fn scan_slot(store: &Store<'_>, slot: u16, from: u64, count: usize) -> Result<Page, RequestError> {
     let view = store.ring().ok_or(RequestError::NoRing)?;
-    let mut page = walk(store.inner, Some(store.scope.database), &view, from, count, 1).await?;
+    // A slot never spans partitions, but a partition may contain further slots, whose keys are dropped below.
+    let partitions_max = 1;
+    let mut page = walk(store.inner, Some(store.scope.database), &view, from, count, partitions_max).await?;
     page.items.retain(|item| view.token(&item.key).slot() == slot);
     page.next = page.next.filter(|&next| next < first_block_of_slot(slot + 1));
     Ok(page)

@@ -14,6 +14,8 @@ use std::cmp::Ordering;
 const NOT_NUMBERS: CommandError = CommandError::Fixed("ERR One or more scores can't be converted into double");
 
 /// `SORT key [BY pattern] [LIMIT offset count] [GET pattern …] [ASC | DESC] [ALPHA] [STORE destination]`
+///
+/// `read_only` is set for `SORT_RO`, which rejects `STORE`.
 pub(crate) async fn sort(store: &Store<'_>, arguments: &[Bytes], read_only: bool) -> Result<Reply, CommandError> {
     let options = SortOptions::parse(&arguments[2..])?;
     if read_only && options.destination.is_some() {
@@ -24,6 +26,7 @@ pub(crate) async fn sort(store: &Store<'_>, arguments: &[Bytes], read_only: bool
     let range = limit_range(options.limit, elements.len());
     let elements = &elements[range];
     let bytes_max = store.limits().connection_reply_bytes_max;
+    // The result has a row for each element, and a column for each GET pattern.
     let (mut columns, mut bytes) = (Vec::new(), 0);
     for pattern in &options.get {
         let column = look_up(store, pattern, elements).await?;
@@ -47,13 +50,14 @@ pub(crate) async fn sort(store: &Store<'_>, arguments: &[Bytes], read_only: bool
     Ok(Reply::count(list.len()))
 }
 
-/// Returns all elements in the requested order.
+/// Returns all elements of the list, set or sorted set at `key`, in the requested order. `found` is the result of reading `key`.
 async fn sorted_elements(
     store: &Store<'_>,
     key: &Bytes,
     found: &ReadResult,
     options: &SortOptions<'_>,
 ) -> Result<Vec<Bytes>, CommandError> {
+    // `visible` is `None` if the key is missing, deleted or expired.
     let kind = found.visible().map(|visible| visible.kind);
     let mut elements: Vec<Bytes> = match kind {
         Some(Kind::Set) => set::members(store, key, found).await?,
@@ -64,20 +68,20 @@ async fn sorted_elements(
             .collect(),
         _ => list::elements(store, key, found).await?,
     };
-    // A BY pattern without `*` disables sorting. A set has no order of its own, so it is sorted anyway.
-    let skips_sorting = options.by.is_some_and(|pattern| !pattern.contains(&b'*'));
-    if skips_sorting && kind != Some(Kind::Set) {
+    // A BY pattern without `*` disables sorting. A set has no order of its own, so it is sorted alphabetically anyway.
+    let by_disables_sorting = options.by.is_some_and(|pattern| !pattern.contains(&b'*'));
+    if by_disables_sorting && kind != Some(Kind::Set) {
         if options.descending {
             elements.reverse();
         }
         return Ok(elements);
     }
-    let weights = match options.by.filter(|_| !skips_sorting) {
+    let weights = match options.by.filter(|_| !by_disables_sorting) {
         Some(pattern) => look_up(store, pattern, &elements).await?,
         None => elements.iter().cloned().map(Some).collect(),
     };
     let order = |ordering: Ordering| if options.descending { ordering.reverse() } else { ordering };
-    if options.alphabetic || skips_sorting {
+    if options.alphabetic || by_disables_sorting {
         let mut weighted: Vec<_> = weights.into_iter().zip(elements).collect();
         weighted.sort_by(|a, b| order(a.0.cmp(&b.0)));
         return Ok(weighted.into_iter().map(|(_, element)| element).collect());
@@ -119,6 +123,7 @@ async fn look_up(
     let (mut values, mut bytes, mut concurrency) =
         (Vec::with_capacity(elements.len()), 0, ConcurrencyLimit::new(store));
     while values.len() < elements.len() {
+        // Read `concurrency.keys` keys at a time. `observe` adapts that number to the size of the values.
         let keys: Vec<Bytes> = elements[values.len()..].iter().take(concurrency.keys).map(key).collect();
         for (key, found) in keys.iter().zip(store.read_all(keys.clone()).await) {
             let found = found?;

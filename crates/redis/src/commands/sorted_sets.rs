@@ -1,4 +1,6 @@
 //! Sorted sets: ZADD, ZRANGE, ZPOPMIN and the like.
+//!
+//! A command opens a [`SortedSet`], which reads its contents on demand. Changes stay in memory until the command calls `save`.
 
 use super::lists::{self, MultiPop};
 use super::sets::{self, CollectionScan};
@@ -41,16 +43,16 @@ impl Bounds {
     }
 }
 
-/// Parses a floating-point number. Returns `None` if it overflows or underflows an `f64`.
+/// Parses a floating-point number. Returns `None` if the text is invalid or NaN, or if the number overflows or underflows an `f64`.
 pub(crate) fn parse_float(text: &[u8]) -> Option<f64> {
-    let digits = text.split(|byte| b"eE".contains(byte)).next().unwrap_or_default();
-    let is_zero = !digits.iter().any(|digit| (b'1'..=b'9').contains(digit));
-    let is_in_range = |number: &f64| number.is_finite() && (*number == 0.0) == is_zero;
+    let mantissa = text.split(|byte| b"eE".contains(byte)).next().unwrap_or_default();
+    let is_written_as_zero = !mantissa.iter().any(|digit| (b'1'..=b'9').contains(digit));
+    let is_in_range = |number: &f64| number.is_finite() && (*number == 0.0) == is_written_as_zero;
     // Infinity is accepted only if it is spelled as a word, such as `inf`.
-    parse_nearest_float(text).filter(|number| is_in_range(number) || !digits.iter().any(u8::is_ascii_digit))
+    parse_nearest_float(text).filter(|number| is_in_range(number) || !mantissa.iter().any(u8::is_ascii_digit))
 }
 
-/// Parses a number to the nearest `f64`. Rejects NaN.
+/// Parses a number to the nearest `f64`, which is infinity on overflow and zero on underflow. Rejects NaN.
 pub(super) fn parse_nearest_float(text: &[u8]) -> Option<f64> {
     let text = std::str::from_utf8(text).ok()?;
     text.parse::<f64>().ok().filter(|number| !number.is_nan())
@@ -66,15 +68,15 @@ pub(super) fn members_reply(members: Members, with_scores: bool) -> Reply {
 
 /// `ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member [score member …]`
 pub(crate) async fn zadd(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let (mut only_new, mut only_existing, mut greater, mut less, mut counts_changed, mut increments) =
+    let (mut only_new, mut only_existing, mut only_greater, mut only_less, mut counts_changed, mut increments) =
         (false, false, false, false, false, false);
     let mut rest = &arguments[2..];
     while let [option, tail @ ..] = rest {
         match option.to_ascii_lowercase().as_slice() {
             b"nx" => only_new = true,
             b"xx" => only_existing = true,
-            b"gt" => greater = true,
-            b"lt" => less = true,
+            b"gt" => only_greater = true,
+            b"lt" => only_less = true,
             b"ch" => counts_changed = true,
             b"incr" => increments = true,
             _ => break,
@@ -87,7 +89,7 @@ pub(crate) async fn zadd(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
     if only_new && only_existing {
         return Err(CommandError::Fixed("ERR XX and NX options at the same time are not compatible"));
     }
-    if (greater && less) || (only_new && (greater || less)) {
+    if (only_greater && only_less) || (only_new && (only_greater || only_less)) {
         return Err(CommandError::Fixed("ERR GT, LT, and/or NX options at the same time are not compatible"));
     }
     if increments && rest.len() > 2 {
@@ -97,44 +99,46 @@ pub(crate) async fn zadd(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
     let pairs: Members = pairs.collect::<Result<_, CommandError>>()?;
     let mut set = SortedSet::open(store, &arguments[1]).await?;
     set.prefetch(&pairs).await?;
-    let (mut added, mut updated, mut result) = (0, 0, Reply::Null);
+    let (mut added, mut updated, mut incr_reply) = (0, 0, Reply::Null);
     for (member, score) in pairs {
-        let before = set.score(&member).await?;
-        let score = if increments { before.unwrap_or(0.0) + score } else { score };
+        let old_score = set.score(&member).await?;
+        let score = if increments { old_score.unwrap_or(0.0) + score } else { score };
         if score.is_nan() {
             return Err(CommandError::Fixed("ERR resulting score is not a number (NaN)"));
         }
-        let is_allowed = match before {
+        let is_allowed = match old_score {
             None => !only_existing,
-            Some(before) => !only_new && (!greater || score > before) && (!less || score < before),
+            Some(old_score) => {
+                !only_new && (!only_greater || score > old_score) && (!only_less || score < old_score)
+            }
         };
         if !is_allowed {
             continue;
         }
-        result = Reply::Double(score);
-        match before {
+        incr_reply = Reply::Double(score);
+        match old_score {
             None => added += 1,
             // Negative zero compares equal to zero, so it is not an update.
-            Some(before) => updated += i64::from(before != score),
+            Some(old_score) => updated += i64::from(old_score != score),
         }
-        set.insert(&member, before, score).await?;
+        set.insert(&member, old_score, score).await?;
     }
     if added + updated > 0 {
         set.save().await?;
     }
-    Ok(if increments { result } else { Reply::Integer(if counts_changed { added + updated } else { added }) })
+    Ok(if increments { incr_reply } else { Reply::Integer(if counts_changed { added + updated } else { added }) })
 }
 
 /// `ZINCRBY key increment member`
 pub(crate) async fn zincrby(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let by = parse_float(&arguments[2]).ok_or(NOT_FLOAT)?;
+    let increment = parse_float(&arguments[2]).ok_or(NOT_FLOAT)?;
     let mut set = SortedSet::open(store, &arguments[1]).await?;
-    let before = set.score(&arguments[3]).await?;
-    let score = before.unwrap_or(0.0) + by;
+    let old_score = set.score(&arguments[3]).await?;
+    let score = old_score.unwrap_or(0.0) + increment;
     if score.is_nan() {
         return Err(CommandError::Fixed("ERR resulting score is not a number (NaN)"));
     }
-    set.insert(&arguments[3], before, score).await?;
+    set.insert(&arguments[3], old_score, score).await?;
     set.save().await?;
     Ok(Reply::Double(score))
 }
@@ -177,8 +181,8 @@ pub(crate) async fn zrank(store: &Store<'_>, arguments: &[Bytes], reverse: bool)
     let Some(score) = set.score(&arguments[2]).await? else {
         return Ok(if with_score { Reply::NullArray } else { Reply::Null });
     };
-    let below = set.rank(&arguments[2], score).await?;
-    let rank = Reply::number(if reverse { set.len() - 1 - below } else { below });
+    let ascending_rank = set.rank(&arguments[2], score).await?;
+    let rank = Reply::number(if reverse { set.len() - 1 - ascending_rank } else { ascending_rank });
     Ok(if with_score { Reply::Array(vec![rank, Reply::Double(score)]) } else { rank })
 }
 
@@ -202,13 +206,15 @@ pub(crate) struct RangeQuery {
     by: RangeBy,
     reverse: bool,
     with_scores: bool,
+    /// The offset and count of LIMIT. A negative count means no limit.
     limit: Option<(i64, i64)>,
 }
 
 impl RangeQuery {
-    /// Parses the options after the bounds. If `by` is `None`, as for ZRANGE, they may include BYSCORE, BYLEX and REV.
+    /// Parses the options after the bounds. `by` and `reverse` are what the command's name implies, as in ZREVRANGEBYSCORE. If
+    /// `by` is `None`, as for ZRANGE, the options may include BYSCORE, BYLEX and REV.
     pub(crate) fn parse(by: Option<RangeBy>, reverse: bool, mut options: &[Bytes]) -> Result<Self, CommandError> {
-        let accepts_mode = by.is_none();
+        let accepts_by_and_rev = by.is_none();
         let mut query = Self { by: by.unwrap_or(RangeBy::Rank), reverse, with_scores: false, limit: None };
         while let [option, rest @ ..] = options {
             options = match (option.to_ascii_lowercase().as_slice(), rest) {
@@ -221,15 +227,15 @@ impl RangeQuery {
                     query.limit = Some((number(offset)?, number(count)?));
                     rest
                 }
-                (b"byscore", rest) if accepts_mode => {
+                (b"byscore", rest) if accepts_by_and_rev => {
                     query.by = RangeBy::Score;
                     rest
                 }
-                (b"bylex", rest) if accepts_mode => {
+                (b"bylex", rest) if accepts_by_and_rev => {
                     query.by = RangeBy::Lex;
                     rest
                 }
-                (b"rev", rest) if accepts_mode => {
+                (b"rev", rest) if accepts_by_and_rev => {
                     query.reverse = true;
                     rest
                 }
@@ -302,7 +308,8 @@ pub(crate) async fn zrange(
 
 /// `ZRANGESTORE destination source start stop …`
 pub(crate) async fn zrangestore(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let query = RangeQuery::parse(None, false, &arguments[5..])?;
+    let (by, reverse) = (None, false);
+    let query = RangeQuery::parse(by, reverse, &arguments[5..])?;
     if query.with_scores {
         return Err(CommandError::Syntax);
     }
@@ -325,7 +332,8 @@ pub(super) async fn store_members(
 
 /// `ZREMRANGEBYRANK key start stop`, `ZREMRANGEBYSCORE`, `ZREMRANGEBYLEX`
 pub(crate) async fn zremrange(store: &Store<'_>, arguments: &[Bytes], by: RangeBy) -> Result<Reply, CommandError> {
-    let query = RangeQuery::parse(Some(by), false, &[])?;
+    let reverse = false;
+    let query = RangeQuery::parse(Some(by), reverse, &[])?;
     let mut set = SortedSet::open(store, &arguments[1]).await?;
     let ranks = query.rank_range(&mut set, &arguments[2], &arguments[3]).await?;
     let removed = ranks.end - ranks.start;
@@ -348,9 +356,12 @@ pub(crate) async fn zpop(store: &Store<'_>, arguments: &[Bytes], highest: bool) 
         }
         _ => return Err(CommandError::Syntax),
     };
-    let popped = pop(store, &arguments[1], count.unwrap_or(1), highest).await?;
+    let popped = pop_members(store, &arguments[1], count.unwrap_or(1), highest).await?;
     Ok(match count {
-        Some(_) => members_reply(popped, true),
+        Some(_) => {
+            let with_scores = true;
+            members_reply(popped, with_scores)
+        }
         // Without a count, the reply is a flat array, even in RESP3.
         None => Reply::Array(
             popped.into_iter().flat_map(|(member, score)| [Reply::Bulk(member), Reply::Double(score)]).collect(),
@@ -359,7 +370,12 @@ pub(crate) async fn zpop(store: &Store<'_>, arguments: &[Bytes], highest: bool) 
 }
 
 /// Pops up to `count` members with the highest or lowest scores.
-async fn pop(store: &Store<'_>, key: &Bytes, count: usize, highest: bool) -> Result<Members, CommandError> {
+async fn pop_members(
+    store: &Store<'_>,
+    key: &Bytes,
+    count: usize,
+    highest: bool,
+) -> Result<Members, CommandError> {
     let mut set = SortedSet::open(store, key).await?;
     let length = set.len();
     let count = length.min(count as u64);
@@ -395,18 +411,20 @@ pub(crate) async fn zrandmember(store: &Store<'_>, arguments: &[Bytes]) -> Resul
 
 /// `ZSCAN key cursor [MATCH pattern] [COUNT count]`
 pub(crate) async fn zscan(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let scan = CollectionScan::parse(&arguments[2..], false)?;
-    let (members, next) = SortedSet::open(store, &arguments[1]).await?.scan(scan.cursor, scan.count).await?;
+    let is_hash = false;
+    let scan = CollectionScan::parse(&arguments[2..], is_hash)?;
+    let (members, next_cursor) =
+        SortedSet::open(store, &arguments[1]).await?.scan(scan.cursor, scan.count).await?;
     let matching = members.into_iter().filter(|(member, _)| scan.matches(member));
     let pairs = matching.flat_map(|(member, score)| [Reply::Bulk(member), Reply::Text(format_double(score))]);
-    Ok(scan.reply(next, pairs.collect()))
+    Ok(scan.reply(next_cursor, pairs.collect()))
 }
 
 /// `ZMPOP numkeys key [key …] MIN | MAX [COUNT count]`
 pub(crate) async fn zmpop(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let MultiPop { keys, from: highest, count } = MultiPop::parse(&arguments[1..], parse_is_max)?;
     for key in keys {
-        let popped = pop(store, key, count, highest).await?;
+        let popped = pop_members(store, key, count, highest).await?;
         if !popped.is_empty() {
             let pair = |(member, score)| Reply::Array(vec![Reply::Bulk(member), Reply::Double(score)]);
             let popped = Reply::Array(popped.into_iter().map(pair).collect());
@@ -425,10 +443,10 @@ pub(crate) fn parse_is_max(word: &Bytes) -> Result<bool, CommandError> {
     }
 }
 
-/// `BZPOPMIN key [key …] timeout`, `BZPOPMAX`: one attempt, without blocking.
+/// `BZPOPMIN key [key …] timeout`, `BZPOPMAX`: tries each key once, without blocking. The caller does the waiting.
 pub(crate) async fn bzpop(store: &Store<'_>, arguments: &[Bytes], highest: bool) -> Result<Reply, CommandError> {
     for key in &arguments[1..arguments.len() - 1] {
-        if let Some((member, score)) = pop(store, key, 1, highest).await?.pop() {
+        if let Some((member, score)) = pop_members(store, key, 1, highest).await?.pop() {
             return Ok(Reply::Array(vec![Reply::Bulk(key.clone()), Reply::Bulk(member), Reply::Double(score)]));
         }
     }

@@ -1,4 +1,8 @@
 //! Consumer groups of streams: XGROUP, XREADGROUP, XACK, XPENDING, XCLAIM, XAUTOCLAIM.
+//!
+//! A stream's entries and pending entries are stored in *pages*, which a [`Stream`] reads on demand. Changes take effect on `save`.
+//! `stream.head` is the metadata: `last` is the last ID that was added, and `added` counts all entries ever added. `group: usize` is
+//! an index into `head.groups`. In a group, `last` is the last ID that was delivered, and `read` is Redis's entries-read counter.
 
 use super::streams::{ReadQuery, parse_bound, parse_read, streams_reply};
 use crate::catalogue::help;
@@ -12,12 +16,23 @@ use crate::types::stream::Stream;
 use crate::types::value::Entry;
 use bytes::Bytes;
 
-/// Number of pending entries that XAUTOCLAIM reads in each batch.
+/// Number of pending entries that XAUTOCLAIM reads from storage at a time.
 const BATCH_ENTRIES: usize = 100;
 /// XAUTOCLAIM examines at most COUNT times this many pending entries, as in Redis.
 const SCAN_FACTOR: usize = 10;
 /// The maximum COUNT of XAUTOCLAIM, as in Redis.
 const CLAIM_COUNT_MAX: usize = (i64::MAX / 16) as usize;
+
+/// The value of a group's entries-read counter while the true count is unknown.
+const READ_UNKNOWN: u64 = 0;
+/// The sequence number of an ID that a client gives as milliseconds only.
+const DEFAULT_SEQUENCE: u64 = 0;
+/// Makes `parse_bound` parse the start of a range.
+const RANGE_START: bool = true;
+/// Makes `parse_bound` parse the end of a range.
+const RANGE_END: bool = false;
+/// Makes `parse_read` parse XREADGROUP instead of XREAD.
+const IN_GROUP: bool = true;
 
 const MISSING_GROUP_OPTION: CommandError = CommandError::Fixed("ERR Missing GROUP option for XREADGROUP");
 
@@ -35,7 +50,8 @@ async fn deliver_new(
     let remaining = stream.len() - start - new.len() as u64;
     let (added, state) = (stream.head.added, &mut stream.head.groups[group]);
     state.last = last.id;
-    state.read = if state.read == 0 { added.saturating_sub(remaining) } else { state.read + new.len() as u64 };
+    state.read =
+        if state.read == READ_UNKNOWN { added.saturating_sub(remaining) } else { state.read + new.len() as u64 };
     if !query.no_ack {
         for entry in &new {
             let pending = Pending { consumer: consumer.clone(), delivered_ms: now_ms, delivery_count: 1 };
@@ -79,8 +95,8 @@ async fn redeliver_pending(
 struct Claim<'a> {
     consumer: &'a Bytes,
     now_ms: u64,
-    /// The minimum idle time of an entry to claim.
-    idle_ms: u64,
+    /// Only entries that have been idle for at least this long are claimed.
+    min_idle_ms: u64,
     /// The delivery time to record.
     delivered_ms: u64,
     /// The delivery count to record. If `None`, the count is incremented, unless JUSTID was given.
@@ -89,16 +105,16 @@ struct Claim<'a> {
 }
 
 impl<'a> Claim<'a> {
-    fn new(consumer: &'a Bytes, idle_ms: i64, now_ms: u64) -> Self {
-        // An entry that FORCE adds has a delivery time of zero. Capping the idle time ensures that it can always be claimed.
-        let idle_ms = u64::try_from(idle_ms).unwrap_or(0).min(now_ms);
-        Self { consumer, now_ms, idle_ms, delivered_ms: now_ms, delivery_count: None, just_id: false }
+    fn new(consumer: &'a Bytes, min_idle_ms: i64, now_ms: u64) -> Self {
+        // An entry that FORCE adds has a delivery time of zero, so its idle time is `now_ms`. The cap keeps it claimable.
+        let min_idle_ms = u64::try_from(min_idle_ms).unwrap_or(0).min(now_ms);
+        Self { consumer, now_ms, min_idle_ms, delivered_ms: now_ms, delivery_count: None, just_id: false }
     }
 
-    /// Transfers a pending entry to the consumer, and returns its part of the reply. Returns `None` if it has not been idle long
-    /// enough.
+    /// Transfers a pending entry to the consumer, and returns the entry's part of the reply. Returns `None` if the entry has not
+    /// been idle long enough.
     fn apply(&self, pending: &mut Pending, entry: &Entry) -> Option<Reply> {
-        if self.now_ms.saturating_sub(pending.delivered_ms) < self.idle_ms {
+        if self.now_ms.saturating_sub(pending.delivered_ms) < self.min_idle_ms {
             return None;
         }
         pending.consumer = self.consumer.clone();
@@ -188,8 +204,8 @@ pub(crate) async fn xgroup(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     let (last, now_ms) = (stream.head.last, store.now_ms());
     let parse_id = |id: &Bytes| match &id[..] {
         b"$" => Ok(last),
-        b"-" | b"+" if subcommand == *b"setid" => parse_bound(id, true),
-        id => EntryId::parse(id, 0),
+        b"-" | b"+" if subcommand == *b"setid" => parse_bound(id, RANGE_START),
+        id => EntryId::parse(id, DEFAULT_SEQUENCE),
     };
     let (existing, missing) = (stream.group(name), || no_such_group(key, name));
     let reply = match (subcommand.as_slice(), rest) {
@@ -198,14 +214,14 @@ pub(crate) async fn xgroup(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
             if existing.is_some() {
                 return Err(CommandError::Fixed("BUSYGROUP Consumer Group name already exists"));
             }
-            let read = options.read.unwrap_or(0);
+            let read = options.read.unwrap_or(READ_UNKNOWN);
             stream.add_group(Group::new(name.clone(), last, read));
             store.notify(key, "xgroup-create");
             Reply::OK
         }
         (b"setid", [id, ..]) => {
             let group = &mut stream.head.groups[existing.ok_or_else(missing)?];
-            (group.last, group.read) = (parse_id(id)?, options.read.unwrap_or(0));
+            (group.last, group.read) = (parse_id(id)?, options.read.unwrap_or(READ_UNKNOWN));
             store.notify(key, "xgroup-setid");
             Reply::OK
         }
@@ -215,6 +231,7 @@ pub(crate) async fn xgroup(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
         (b"delconsumer", [consumer]) => {
             Reply::count(delete_consumer(&mut stream, existing.ok_or_else(missing)?, consumer).await?)
         }
+        // DESTROY
         _ => {
             if let Some(group) = existing {
                 stream.remove_group(group).await?;
@@ -232,20 +249,22 @@ async fn delete_consumer(stream: &mut Stream<'_>, group: usize, consumer: &Bytes
     let mut owned = Vec::new();
     let visit = |id, pending: Pending| {
         owned.extend((pending.consumer == *consumer).then_some(id));
-        true
+        true // Continue to the end.
     };
     stream.visit_pending(group, EntryId::MIN, visit).await?;
     for &id in &owned {
+        // `None` removes the pending entry.
         stream.set_pending(group, id, None).await?;
     }
     stream.delete_consumer(group, consumer).await?;
     Ok(owned.len())
 }
 
-/// `XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key … id | > …`: one attempt, without
-/// blocking.
+/// `XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key … id | > …`
+///
+/// Never blocks. To implement BLOCK, the connection runs the command again when [`has_work`] returns `true`.
 pub(crate) async fn xreadgroup(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let query = parse_read(arguments, true)?;
+    let query = parse_read(arguments, IN_GROUP)?;
     let (name, consumer) = query.group.ok_or(MISSING_GROUP_OPTION)?;
     let (mut found, now_ms) = (Vec::new(), store.now_ms());
     for (key, after) in query.streams.iter().zip(query.ids) {
@@ -253,14 +272,14 @@ pub(crate) async fn xreadgroup(store: &Store<'_>, arguments: &[Bytes]) -> Result
         let missing =
             || CommandError::Other(format!("{} in XREADGROUP with GROUP option", no_such_key_or_group(key, name)));
         let group = stream.group(name).ok_or_else(missing)?;
-        let is_new = stream.touch_consumer(group, consumer, now_ms).await?;
+        let is_new_consumer = stream.touch_consumer(group, consumer, now_ms).await?;
         let entries = if *after == ">" {
             deliver_new(&mut stream, group, consumer, now_ms, &query).await?
         } else {
-            let after = EntryId::parse(after, 0)?;
+            let after = EntryId::parse(after, DEFAULT_SEQUENCE)?;
             redeliver_pending(&mut stream, group, consumer, now_ms, after, query.count).await?
         };
-        if is_new || !entries.is_empty() {
+        if is_new_consumer || !entries.is_empty() {
             stream.save().await?;
         }
         // When reading the consumer's history, the stream is included in the reply even if it has no entries.
@@ -271,23 +290,23 @@ pub(crate) async fn xreadgroup(store: &Store<'_>, arguments: &[Bytes]) -> Result
     Ok(streams_reply(found))
 }
 
-/// Whether XREADGROUP would return anything, create its consumer, or fail. If `has_waited` is set, the consumer is assumed to
-/// exist.
+/// Whether XREADGROUP would return anything, create its consumer, or fail. `has_waited` means that the client is already
+/// blocked. Its first XREADGROUP has then created the consumer, so the consumer is not looked up.
 pub(crate) async fn has_work(
     store: &Store<'_>,
     arguments: &[Bytes],
     has_waited: bool,
 ) -> Result<bool, CommandError> {
-    let query = parse_read(arguments, true)?;
+    let query = parse_read(arguments, IN_GROUP)?;
     let (name, consumer) = query.group.ok_or(MISSING_GROUP_OPTION)?;
     for (key, after) in query.streams.iter().zip(query.ids) {
         let mut stream = Stream::open(store, key).await?;
         let Some(group) = stream.group(name) else { return Ok(true) };
-        let last = stream.head.groups[group].last;
+        let last_delivered = stream.head.groups[group].last;
         let consumer_exists = has_waited || stream.consumer(group, consumer).await?.is_some();
         if *after != ">"
             || !consumer_exists
-            || last < stream.head.last && stream.count_up_to(last).await? < stream.len()
+            || last_delivered < stream.head.last && stream.count_up_to(last_delivered).await? < stream.len()
         {
             return Ok(true);
         }
@@ -297,10 +316,11 @@ pub(crate) async fn has_work(
 
 /// `XACK key group id [id …]`
 pub(crate) async fn xack(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let ids: Vec<EntryId> = arguments[3..].iter().map(|id| EntryId::parse(id, 0)).collect::<Result<_, _>>()?;
+    let ids: Vec<EntryId> =
+        arguments[3..].iter().map(|id| EntryId::parse(id, DEFAULT_SEQUENCE)).collect::<Result<_, _>>()?;
     let mut stream = Stream::open(store, &arguments[1]).await?;
     let Some(group) = stream.group(&arguments[2]) else { return Ok(Reply::Integer(0)) };
-    // Prefetch the pages for the loop below.
+    // The result is unused: this only loads, in advance, the pages that the loop below needs.
     stream.pending(group, &ids).await?;
     let mut acknowledged = 0;
     for id in ids {
@@ -316,7 +336,7 @@ pub(crate) async fn xack(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
 pub(crate) async fn xpending(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let (key, name) = (&arguments[1], &arguments[2]);
     let (mut stream, group) = open_with_group(store, key, name).await?;
-    let (idle_ms, rest) = match &arguments[3..] {
+    let (min_idle_ms, rest) = match &arguments[3..] {
         [option, idle, rest @ ..] if option.eq_ignore_ascii_case(b"idle") => {
             (u64::try_from(integer(idle).ok_or(CommandError::NotInteger)?).unwrap_or(0), rest)
         }
@@ -343,12 +363,13 @@ pub(crate) async fn xpending(store: &Store<'_>, arguments: &[Bytes]) -> Result<R
             ]))
         }
         [start, end, count, consumer @ ..] if consumer.len() <= 1 => {
-            let (start, end) = (parse_bound(start, true)?, parse_bound(end, false)?);
+            let (start, end) = (parse_bound(start, RANGE_START)?, parse_bound(end, RANGE_END)?);
             let count = usize::try_from(integer(count).ok_or(CommandError::NotInteger)?).unwrap_or(0);
             let mut replies = Vec::new();
             let visit = |id: EntryId, pending: Pending| {
                 let idle = now_ms.saturating_sub(pending.delivered_ms);
-                let is_match = consumer.iter().all(|consumer| pending.consumer == *consumer) && idle >= idle_ms;
+                let is_match =
+                    consumer.iter().all(|consumer| pending.consumer == *consumer) && idle >= min_idle_ms;
                 if is_match && id <= end && replies.len() < count {
                     replies.push(Reply::Array(vec![
                         Reply::Text(id.to_string()),
@@ -371,16 +392,17 @@ pub(crate) async fn xpending(store: &Store<'_>, arguments: &[Bytes]) -> Result<R
 pub(crate) async fn xclaim(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let (key, name, consumer, now_ms) = (&arguments[1], &arguments[2], &arguments[3], store.now_ms());
     let number = |text: &Bytes, invalid| integer(text).ok_or(CommandError::Fixed(invalid));
-    let idle_ms = number(&arguments[4], "ERR Invalid min-idle-time argument for XCLAIM")?;
-    let ids: Vec<EntryId> = arguments[5..].iter().map_while(|id| EntryId::parse(id, 0).ok()).collect();
-    let (mut claim, mut force, mut last) = (Claim::new(consumer, idle_ms, now_ms), false, EntryId::MIN);
+    let min_idle_ms = number(&arguments[4], "ERR Invalid min-idle-time argument for XCLAIM")?;
+    let ids: Vec<EntryId> =
+        arguments[5..].iter().map_while(|id| EntryId::parse(id, DEFAULT_SEQUENCE).ok()).collect();
+    let (mut claim, mut force, mut last) = (Claim::new(consumer, min_idle_ms, now_ms), false, EntryId::MIN);
     let mut rest = &arguments[5 + ids.len()..];
     while let [option, tail @ ..] = rest {
         rest = tail.get(1..).unwrap_or_default();
         match (option.to_ascii_lowercase().as_slice(), tail) {
             (b"force", _) => (force, rest) = (true, tail),
             (b"justid", _) => (claim.just_id, rest) = (true, tail),
-            // An invalid delivery time is replaced by the current time.
+            // For IDLE and TIME, a delivery time in the future or before 1970 is replaced by the current time.
             (b"idle", [ms, ..]) => {
                 let ms = u64::try_from(number(ms, "ERR Invalid IDLE option argument for XCLAIM")?).ok();
                 claim.delivered_ms = ms.and_then(|ms| now_ms.checked_sub(ms)).unwrap_or(now_ms);
@@ -393,7 +415,7 @@ pub(crate) async fn xclaim(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
                 let count = number(count, "ERR Invalid RETRYCOUNT option argument for XCLAIM")?;
                 claim.delivery_count = u64::try_from(count).ok();
             }
-            (b"lastid", [id, ..]) => last = EntryId::parse(id, 0)?,
+            (b"lastid", [id, ..]) => last = EntryId::parse(id, DEFAULT_SEQUENCE)?,
             _ => {
                 let option = excerpt(Some(option));
                 return Err(CommandError::Other(format!("ERR Unrecognized XCLAIM option '{option}'")));
@@ -405,7 +427,7 @@ pub(crate) async fn xclaim(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     let state = &mut stream.head.groups[group];
     state.last = state.last.max(last);
     let (entries, mut claimed) = (stream.find(&ids).await?, Vec::new());
-    // Prefetch the pages for the loop below.
+    // The result is unused: this only loads, in advance, the pages that the loop below needs.
     stream.pending(group, &ids).await?;
     for (id, entry) in ids.into_iter().zip(entries) {
         let Some(entry) = entry else {
@@ -430,7 +452,7 @@ pub(crate) async fn xautoclaim(store: &Store<'_>, arguments: &[Bytes]) -> Result
     let (key, name, consumer) = (&arguments[1], &arguments[2], &arguments[3]);
     let invalid = CommandError::Fixed("ERR Invalid min-idle-time argument for XAUTOCLAIM");
     let mut claim = Claim::new(consumer, integer(&arguments[4]).ok_or(invalid)?, store.now_ms());
-    let start = parse_bound(&arguments[5], true)?;
+    let start = parse_bound(&arguments[5], RANGE_START)?;
     let (mut count, mut rest) = (100, &arguments[6..]);
     while let [option, tail @ ..] = rest {
         rest = match (option.to_ascii_lowercase().as_slice(), tail) {
@@ -449,8 +471,9 @@ pub(crate) async fn xautoclaim(store: &Store<'_>, arguments: &[Bytes]) -> Result
     }
     let (mut stream, group) = open_with_group(store, key, name).await?;
     stream.touch_consumer(group, consumer, claim.now_ms).await?;
-    let (mut claimed, mut deleted, mut next, mut from) = (Vec::new(), Vec::new(), None, Some(start));
-    let mut remaining = count * SCAN_FACTOR;
+    // `cursor` is the ID at which the client should continue. `from` is the start of the next batch, if there is one.
+    let (mut claimed, mut deleted, mut cursor, mut from) = (Vec::new(), Vec::new(), None, Some(start));
+    let mut scan_budget = count * SCAN_FACTOR;
     while let Some(start) = from.take() {
         let mut batch = Vec::new();
         let visit = |id, pending: Pending| {
@@ -461,11 +484,11 @@ pub(crate) async fn xautoclaim(store: &Store<'_>, arguments: &[Bytes]) -> Result
         let ids: Vec<EntryId> = batch.iter().map(|(id, _)| *id).collect();
         let entries = stream.find(&ids).await?;
         for ((id, mut pending), entry) in batch.into_iter().zip(entries) {
-            if remaining == 0 || claimed.len() + deleted.len() >= count {
-                (next, from) = (Some(id), None);
+            if scan_budget == 0 || claimed.len() + deleted.len() >= count {
+                (cursor, from) = (Some(id), None);
                 break;
             }
-            remaining -= 1;
+            scan_budget -= 1;
             from = id.next().filter(|_| ids.len() == BATCH_ENTRIES);
             let Some(entry) = entry else {
                 stream.set_pending(group, id, None).await?;
@@ -479,6 +502,6 @@ pub(crate) async fn xautoclaim(store: &Store<'_>, arguments: &[Bytes]) -> Result
         }
     }
     stream.save().await?;
-    let next = next.unwrap_or(EntryId::MIN).to_string();
-    Ok(Reply::Array(vec![Reply::Text(next), Reply::Array(claimed), Reply::Array(deleted)]))
+    let cursor = cursor.unwrap_or(EntryId::MIN).to_string();
+    Ok(Reply::Array(vec![Reply::Text(cursor), Reply::Array(claimed), Reply::Array(deleted)]))
 }

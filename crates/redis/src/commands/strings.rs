@@ -1,4 +1,4 @@
-//! GET, MGET, MSET, GETRANGE, STRLEN, APPEND, SETRANGE.
+//! The string commands GET, MGET, MSET, GETRANGE, STRLEN, APPEND and SETRANGE. In `arguments`, index 0 is the command's name.
 
 use super::bits::resolve_range;
 use super::concurrent_reads::read_each;
@@ -10,8 +10,7 @@ use crate::protocol::reply::Reply;
 use bytes::Bytes;
 use dynamo::object::{Change, Expiry};
 
-/// `GET key` in a transaction or script. Otherwise the connection handles it directly: see `try_get` and `get_all` in
-/// `connection/execute.rs`.
+/// `GET key` in a transaction or script. Any other `GET` takes a faster path in `connection/execute.rs`.
 pub(crate) async fn get(store: &Store<'_>, key: &Bytes) -> Result<Reply, CommandError> {
     Ok(store.read_string(key).await?.map_or(Reply::Null, Reply::Bulk))
 }
@@ -36,7 +35,8 @@ pub(crate) async fn mset(store: &Store<'_>, pairs: &[Bytes]) -> Result<Reply, Co
     if !pairs.len().is_multiple_of(2) {
         return Err(CommandError::Arity(String::from("mset")));
     }
-    write_each(store, pairs, Expiry::At(None)).await?;
+    let no_expiry = Expiry::At(None);
+    write_each(store, pairs, no_expiry).await?;
     Ok(Reply::OK)
 }
 
@@ -57,10 +57,12 @@ pub(crate) async fn strlen(store: &Store<'_>, key: &Bytes) -> Result<Reply, Comm
 pub(crate) async fn append(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let (key, bytes) = (&arguments[1], arguments[2].clone());
     if bytes.is_empty() {
-        // Appending an empty string changes nothing in the store, but must still create the key.
-        setnx(store, &[Bytes::new(), key.clone(), Bytes::new()]).await?;
+        // As in Redis, appending an empty string must create a missing key. `Change::Append` would not, so run `SETNX key ""` first.
+        let (unused_command_name, empty_value) = (Bytes::new(), Bytes::new());
+        setnx(store, &[unused_command_name, key.clone(), empty_value]).await?;
     }
-    Ok(Reply::Integer(store.change_as_integer(key, Change::Append(bytes)).await?))
+    let new_length = store.change_as_integer(key, Change::Append(bytes)).await?;
+    Ok(Reply::Integer(new_length))
 }
 
 /// `SETRANGE key offset value`
@@ -72,7 +74,8 @@ pub(crate) async fn setrange(store: &Store<'_>, arguments: &[Bytes]) -> Result<R
     if !bytes.is_empty() && end > store.limits().value_bytes_max {
         return Err(CommandError::Fixed("ERR string exceeds maximum allowed size (proto-max-bulk-len)"));
     }
-    Ok(Reply::Integer(store.change_as_integer(&arguments[1], Change::SetRange { offset, bytes }).await?))
+    let new_length = store.change_as_integer(&arguments[1], Change::SetRange { offset, bytes }).await?;
+    Ok(Reply::Integer(new_length))
 }
 
 fn substring(value: &Bytes, start: i64, end: i64) -> Bytes {

@@ -1,4 +1,5 @@
-//! Executes commands, either key by key or atomically on all their keys ([`program`]).
+//! Executes commands, either key by key or as a *program*: a list of commands that is sent to a hash slot's leader, and executes there
+//! as one transaction on all their keys ([`program`]).
 
 mod blocking;
 pub(super) mod plan;
@@ -24,7 +25,11 @@ use std::collections::HashSet;
 use std::slice::from_mut;
 use transaction::{exec, watch};
 
-/// Executes a batch of commands: a single command, several GETs, or several changes to one key.
+/// How often [`run_per_key`] tries a command on a collection that keeps changing, before it falls back to a transaction.
+const PER_KEY_ATTEMPTS_MAX: u32 = 2;
+
+/// Executes a batch of commands: a single command, several GETs, or several writes to one key. Stores each result in the
+/// command's `outcome`.
 pub(super) async fn run(server: &Server, client: &Client, commands: &mut [Command]) {
     if let Some(delay) = server.store.write_delay()
         && commands.first().is_some_and(may_add_data)
@@ -38,28 +43,30 @@ pub(super) async fn run(server: &Server, client: &Client, commands: &mut [Comman
         (Id::Client, _) if lists_all_nodes(&command.arguments) => {
             return Box::pin(append_remote_clients(server, command)).await;
         }
-        // The reply is already computed, but is held back until other nodes know of the subscription.
+        // The reply is already computed, but is held back until other nodes know of the subscription or `CLIENT TRACKING`.
         (Id::Subscribe | Id::Psubscribe | Id::Client, _) => return server.store.announce_listeners().await,
-        // XREADGROUP checks for new entries before it writes, even if it does not block.
+        // XREADGROUP takes the blocking path even without BLOCK, because that path checks for new entries before it writes.
         (Id::Xreadgroup, _) | (_, Plan::Blocking) => Box::pin(blocking::wait(server, client, command)).await,
         _ => return run_without_blocking(server, commands).await,
     };
     command.outcome = Some(outcome);
 }
 
-/// Whether a command has to wait while eviction is behind. Deletions free space, so they do not.
+/// Whether a command may add data, and so has to wait while cache eviction is behind. Deletions free space, so they never wait.
 fn may_add_data(Command { spec, arguments, .. }: &Command) -> bool {
     let deletes = spec.is_flush() || matches!(spec.id, Id::Del | Id::Unlink);
     spec.id == Id::Exec || (may_write(spec, arguments) && !deletes)
 }
 
-/// Executes a batch of commands without blocking: they either have no need to block or must not, as inside a transaction.
+/// Executes a batch of commands without blocking. A blocking command such as `BLPOP` returns immediately, as it must inside a
+/// transaction.
 async fn run_without_blocking(server: &Server, commands: &mut [Command]) {
     let Some(Command { spec, plan, arguments, .. }) = commands.first() else { return };
     let is_atomic = match plan {
         Plan::Program => true,
         Plan::Blocking => spec.access == Access::Write,
-        // Keyspace events need a program, because only the node that runs it knows what a change did to its key.
+        // If keyspace events have subscribers, a read-modify-write command runs as a program. Only the node that executes such a
+        // command knows what it did to its key.
         _ => {
             server.broker.events.has_subscribers()
                 && spec.access == Access::Write
@@ -74,7 +81,8 @@ async fn run_without_blocking(server: &Server, commands: &mut [Command]) {
     }
 }
 
-/// Returns the reply to a GET if the store can answer without waiting. With `None`, the command has to be [run](run).
+/// Returns the reply to a GET if the store can answer without waiting. If this returns `None`, the caller must pass the command
+/// to [`run`].
 pub(super) fn try_get(server: &Server, Command { spec, arguments, scope, .. }: &Command) -> Option<Reply> {
     let key = arguments.get(1).filter(|_| spec.id == Id::Get)?;
     let found = Store::new(&*server.store, *scope).try_read(key)?;
@@ -110,10 +118,10 @@ async fn run_per_key(server: &Server, command: &mut Command) -> Result<Reply, Co
     let is_scan = spec.access == Access::All || spec.id == Id::Cluster;
     // The semaphore is never closed, so acquiring a permit cannot fail.
     let permit = if is_scan { server.scan_permits.acquire().await.ok() } else { None };
-    for _ in 0..2 {
+    for _ in 0..PER_KEY_ATTEMPTS_MAX {
         let store = Store { inner: &*server.store, scope: *scope, user: command.user.as_deref() };
         match dispatch::execute(&store, spec, arguments).await {
-            // A collection changed while its pages were being read.
+            // A large collection is stored as several pages, and it changed while they were being read.
             Err(CommandError::MissingPages) => {}
             reply => return reply,
         }
@@ -136,6 +144,7 @@ async fn write_and_publish_events(server: &Server, command: &Command) -> Result<
         }
         _ => (Ok(dispatch::execute(&store, spec, arguments).await?), None),
     };
+    // `None` means that the command did not write the key, which then gets no event.
     let exists_after = |key: &Bytes| match &deleted {
         Some(deleted) => deleted.contains(key).then_some(false),
         None => Some(true),

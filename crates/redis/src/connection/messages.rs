@@ -1,4 +1,7 @@
 //! Push messages: pub/sub messages, and invalidations for client-side caching.
+//!
+//! Messages wait in the client's *mailbox*, a bounded queue, until they are encoded into the connection's output buffer. A connection
+//! numbers its commands consecutively.
 
 use super::Connection;
 use super::client_timeout::Stall;
@@ -14,23 +17,24 @@ use bytes::Bytes;
 use std::io;
 use std::task::Context;
 
-/// Messages are added to the output only while it is smaller than this, in bytes. The rest stay in the mailbox.
+/// Messages are added to the output buffer only while it holds fewer bytes than this. The remaining messages stay in the mailbox.
 const MESSAGES_BYTES_MAX: usize = 256 << 10;
 
 impl<IO: ClientIo> Connection<'_, IO> {
-    /// For a client with tracking enabled, records the keys that a command reads (if the client caches them) and the keys that it
-    /// writes (which must be invalidated).
+    /// Records a command's keys for `CLIENT TRACKING`, if it is enabled. Keys that are read are recorded only if the client caches the
+    /// reply. Keys that are written are recorded so that they can be invalidated.
     pub(super) fn track_keys(&mut self, command: &Command) {
-        let (is_tracked, tracking) = (self.session.tracking.should_track_next(), &mut self.session.tracking);
+        let (caches_reply, tracking) = (self.session.tracking.should_track_next(), &mut self.session.tracking);
         if tracking.options.mode.is_none() {
             return;
         }
+        // The command itself and, for `EXEC`, the queued commands that access the store.
         let executed = || {
             let queued = command.transaction.iter().flat_map(|transaction| transaction.unanswered());
             queued.chain([command]).map(|command| (command.spec, &command.arguments))
         };
         let reads = |spec: &Spec| spec.access == Access::Read || spec.group == "scripting";
-        for (spec, arguments) in executed().filter(|(spec, _)| is_tracked && reads(spec)) {
+        for (spec, arguments) in executed().filter(|(spec, _)| caches_reply && reads(spec)) {
             spec.keys_of(arguments).for_each(|key| tracking.record_access(command.number, Access::Read, key));
         }
         for (spec, arguments) in executed().filter(|(spec, _)| spec.access == Access::Write) {
@@ -54,10 +58,11 @@ impl<IO: ClientIo> Connection<'_, IO> {
             && self.replies.output.bytes() < MESSAGES_BYTES_MAX
             && let Some(delivery) = self.client.mailbox.take()
         {
-            // The connection may have logged in as another user since.
+            // Check the permission again: the connection may have logged in as another user since it sent `MONITOR`.
             if is_monitor_line(&delivery) && !self.session.user.as_ref().is_some_and(|user| user.may_monitor()) {
                 continue;
             }
+            // A keyspace notification is sent only if the user may read its key. Other messages have no key.
             let key = notified_key(&delivery.message);
             let may_see = |(database, key): (Database, Bytes)| {
                 self.session
@@ -79,7 +84,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
             || self.session.tracking.changed_keys.as_ref().is_some_and(|changed| changed.bytes() > 0)
     }
 
-    /// Whether there are messages that may be sent. They are held back until the subscription has been confirmed to the client.
+    /// Whether there are messages that may be sent. Messages are held back until the last command that changed the subscriptions has
+    /// been answered. `confirmed_from` is the number of the command after that one.
     pub(super) fn has_messages(&self) -> bool {
         self.session.may_get_messages()
             && self.client.mailbox.bytes() > 0
@@ -89,16 +95,16 @@ impl<IO: ClientIo> Connection<'_, IO> {
     /// Sends invalidations to a tracking client, or to the connection that it redirects them to.
     ///
     /// # Errors
-    /// Fails if the queue of invalidations has overflowed, as for [messages](Self::encode_messages).
+    /// Fails if the queue of changed keys, which exists only in `BCAST` mode, has overflowed. The connection is then closed.
     pub(super) fn encode_invalidations(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let changed = self.session.tracking.changed_keys.as_ref();
         if changed.is_some_and(|changed| changed.is_full()) {
             return Err(io::Error::other(Stall::Messages));
         }
-        let all_nodes_report = changed.is_some() && self.server.store.tracks_all_changes();
+        let all_nodes_report_changes = changed.is_some() && self.server.store.tracks_all_changes();
         while self.replies.output.bytes() < MESSAGES_BYTES_MAX
             && let Some(mut invalidation) =
-                self.session.tracking.poll(cx, self.replies.first_number, all_nodes_report)
+                self.session.tracking.poll(cx, self.replies.first_number, all_nodes_report_changes)
         {
             if let Invalidation::Keys(keys) = &mut invalidation {
                 keys.retain(|key| self.session.user.as_ref().is_some_and(|user| user.may_read(key)));
@@ -109,6 +115,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
             let push = match self.session.tracking.options.redirect {
                 None => Some(vec![Reply::Word("invalidate"), invalidation.into_reply()]),
                 Some(id) if self.server.redirect_invalidation(id, invalidation) => None,
+                // The redirect target has closed. Report that only once.
                 Some(_) if std::mem::replace(&mut self.session.tracking.is_redirect_broken, true) => None,
                 Some(id) => Some(vec![Reply::Word("tracking-redir-broken"), Reply::number(id)]),
             };

@@ -3,10 +3,10 @@
 //! 1. It is read ([`input`]) and validated, and answered immediately if it does not need the store ([`requests`]).
 //! 2. It waits for memory for its reply ([`memory`]), and for earlier commands that touch its keys ([`order`]).
 //! 3. It is executed on the store ([`execute`]), concurrently with other commands ([`running`]).
-//! 4. Replies are sent in request order ([`replies`]), interleaved with [`messages`].
+//! 4. Replies are sent in request order ([`replies`]), interleaved with Pub/Sub and other push [`messages`].
 //!
-//! If a client does not read its replies, no more of its commands are executed until it does. It is disconnected after a timeout
-//! ([`client_timeout`]), or earlier if other clients need its memory.
+//! If a client does not read its replies, no more of its commands are executed until it does. Such a client is *stalled*. It is
+//! disconnected after a timeout ([`client_timeout`]), or *evicted* earlier if other clients need its memory.
 
 pub(crate) mod client_timeout;
 mod execute;
@@ -41,7 +41,8 @@ use tokio::time::Instant;
 
 /// Transferring this many bytes restarts a client's stall timeout.
 const PROGRESS_BYTES_MIN: u64 = 16 << 10;
-/// A client that has read no reply bytes for this long may be sending its whole pipeline first.
+/// If a client reads no reply bytes for this long, the connection *reads ahead*: it buffers requests that cannot start yet. The
+/// client may be sending its whole pipeline before it reads anything, and would otherwise deadlock.
 const READ_AHEAD_AFTER: Duration = Duration::from_millis(100);
 /// Maximum number of commands that a connection starts before it yields to other connections and to the streams between nodes.
 const COMMANDS_PER_POLL_MAX: u64 = 128;
@@ -55,11 +56,15 @@ struct Connection<'a, IO> {
     input: Input,
     /// A command that waits for memory for its reply, or for earlier commands to finish. All later requests wait behind it.
     deferred_command: Option<Command>,
+    /// This connection's part of the memory that all clients share.
     budget: Budget,
+    /// Tracks the commands in flight, and orders those that touch the same keys.
     scheduler: KeyScheduler,
+    /// The commands that are executing. A batch is one command, or several similar commands that start together.
     running: RunningBatches<'a>,
     replies: Replies,
     client_timeout: ClientTimeout,
+    /// Expires after `READ_AHEAD_AFTER`.
     read_ahead_timeout: ClientTimeout,
 }
 
@@ -72,6 +77,7 @@ pub(crate) async fn serve<IO: ClientIo>(io: &mut IO, server: &Server, client: &A
     let limits = server.store.limits();
     let mut session = Session::default();
     session.log_in(server.acl.anonymous(), client);
+    let any_progress_bytes = 1;
     let mut connection = Connection {
         io,
         server,
@@ -84,7 +90,7 @@ pub(crate) async fn serve<IO: ClientIo>(io: &mut IO, server: &Server, client: &A
         running: RunningBatches::new(server, client),
         replies: Replies::default(),
         client_timeout: ClientTimeout::new(limits.stalled_client_timeout, PROGRESS_BYTES_MIN),
-        read_ahead_timeout: ClientTimeout::new(READ_AHEAD_AFTER, 1),
+        read_ahead_timeout: ClientTimeout::new(READ_AHEAD_AFTER, any_progress_bytes),
     };
     std::future::poll_fn(|cx| match connection.poll(cx) {
         Poll::Pending => connection.poll_stalled(cx),
@@ -95,10 +101,12 @@ pub(crate) async fn serve<IO: ClientIo>(io: &mut IO, server: &Server, client: &A
 
 impl<IO> Drop for Connection<'_, IO> {
     fn drop(&mut self) {
+        // Reduce this connection's usage to 0 in the server's total.
         self.server.memory.update_usage(self.budget.counted_bytes, 0);
         self.session.subscriptions.clear(&self.server.broker, self.client);
         if self.session.is_monitor {
-            self.server.monitors.set(self.client, false);
+            let is_monitor = false;
+            self.server.monitors.set(self.client, is_monitor);
         }
     }
 }
@@ -106,16 +114,16 @@ impl<IO> Drop for Connection<'_, IO> {
 impl<IO: ClientIo> Connection<'_, IO> {
     /// Makes as much progress as possible. Ready when the connection has ended.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // The mailbox wakes this task for a new message, and when the connection has to close.
+        // The mailbox holds push messages for this client. It wakes this task when one arrives, or when the connection must close.
         self.client.mailbox.register(cx.waker());
         if self.budget.candidate.is_evicted(cx) {
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::OutOfMemory, Stall::Evicted)));
         }
-        let yield_at = self.replies.next_number() + COMMANDS_PER_POLL_MAX;
+        let yield_at_number = self.replies.next_number() + COMMANDS_PER_POLL_MAX;
         loop {
             self.detect_close();
             let no_input = self.poll_read(cx)?.is_pending();
-            self.start_requests(yield_at);
+            self.start_requests(yield_at_number);
             let was_backpressured = self.is_backpressured();
             while let Some(Batch { started, commands }) = self.running.poll_next(cx) {
                 commands.into_iter().for_each(|command| self.complete(command, started));
@@ -129,7 +137,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
             }
             let drained = self.replies.poll_write(self.io, cx)?.is_ready();
             self.update_accounting();
-            if self.replies.next_number() >= yield_at {
+            if self.replies.next_number() >= yield_at_number {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
@@ -137,7 +145,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
                 continue;
             }
             if self.deferred_command.is_some() && self.is_idle() {
-                // Other connections hold the memory that this command needs, so nothing else would wake this task.
+                // The command needs memory that other connections hold. Poll for that memory, because this connection has nothing in
+                // flight that would wake the task.
                 ready!(self.poll_reply_memory(cx));
                 continue;
             }
@@ -157,9 +166,10 @@ impl<IO: ClientIo> Connection<'_, IO> {
     /// Reads more input, unless earlier requests are still waiting to start.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.input.state == InputState::Open && self.input.needs_more && !self.is_backpressured() {
-            let read = ready!(self.input.poll_read(self.io, cx, self.scheduler.commands == 0));
+            let nothing_in_flight = self.scheduler.commands == 0;
+            let read = ready!(self.input.poll_read(self.io, cx, nothing_in_flight));
             if read.is_err() {
-                // Deferred replies may still reach a client that has only half-closed its connection.
+                // Try to write the remaining replies first. The client may have closed only its sending side.
                 let _ = self.replies.poll_write(self.io, cx)?;
             }
             let bytes = read?;
@@ -172,20 +182,24 @@ impl<IO: ClientIo> Connection<'_, IO> {
         Poll::Ready(Ok(()))
     }
 
-    /// Starts requests until none is left or the command number reaches `yield_at`. While a command waits for reply memory or
-    /// for admission, it holds up all later ones. Once admitted, it waits independently for earlier commands on its keys, and
-    /// then for the store.
-    fn start_requests(&mut self, yield_at: u64) {
+    /// Starts requests until none is left or the next command's sequence number reaches `yield_at_number`.
+    ///
+    /// A command first needs memory for its reply, and *admission* by the scheduler. For example, a command that touches all keys
+    /// is admitted only when nothing else is in flight. Until it has both, the command holds up all later commands. After that it
+    /// waits only for earlier commands on its own keys, and then for the store.
+    fn start_requests(&mut self, yield_at_number: u64) {
         let mut now = None;
-        while self.replies.next_number() < yield_at
+        while self.replies.next_number() < yield_at_number
             && self.may_parse_request()
-            && let Some(command) = self.deferred_command.take().or_else(|| self.next_command(yield_at))
+            && let Some(command) = self.deferred_command.take().or_else(|| self.next_command(yield_at_number))
         {
             if !self.has_memory_for_reply(&command) || !self.scheduler.can_admit(&command) {
                 self.deferred_command = Some(command);
                 return;
             }
+            // End any wait for memory.
             self.budget.waiting = None;
+            // For `CLIENT TRACKING`.
             self.track_keys(&command);
             let started = *now.get_or_insert_with(Instant::now);
             let reply = self.try_answer(&command, started);
@@ -232,7 +246,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
     fn complete(&mut self, mut command: Command, started: Instant) {
         let runnable = self.scheduler.release(&command);
         if matches!(command.outcome, Some(Err(CommandError::Unanswered))) {
-            // Close the connection without answering this blocking command, which ran exclusively, or anything sent after it.
+            // The node is shutting down, and has abandoned this blocking command. No other command is in flight. Close the
+            // connection without answering this command or any later one.
             self.replies.drop_from(command.number);
             self.deferred_command = None;
             self.input.state = InputState::Closed;
@@ -240,6 +255,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         }
         let mut reply = command.take_reply();
         if command.changes_session() {
+            // This is an `EXEC` with commands that do not use the store. They are executed now.
             self.finish_transaction(&command, &mut reply);
         }
         self.record_metrics(&command, started, &reply);
@@ -253,11 +269,13 @@ impl<IO: ClientIo> Connection<'_, IO> {
         let (duration, Command { spec, arguments, .. }) = (started.elapsed(), command);
         self.server.metrics.resp(spec).record(duration, reply.is_error());
         self.server.slow_log.record(spec, arguments, duration, || self.server.store.now_ms(), self.client);
+        // A `Local` command does not access the store, so it is neither a hit nor a miss.
         if spec.access == Access::Read && command.plan != Plan::Local {
             let counter = if reply.is_null() { &self.server.metrics.misses } else { &self.server.metrics.hits };
             counter.fetch_add(1, Relaxed);
         }
         if command.returns_data() {
+            // Update the estimate of how much memory the next replies need.
             self.observe_reply(reply);
         }
     }
@@ -270,9 +288,10 @@ impl<IO: ClientIo> Connection<'_, IO> {
             && !self.input.has_partial_request()
     }
 
-    /// Detects that the server is closing the connection, or that a blocked client has disconnected, even with unread requests
-    /// pending. In the second case those requests are never executed, as in Redis.
+    /// Stops reading if the server is closing the connection, or if a blocked client has disconnected. The disconnect is detected
+    /// even if the client's later requests are still unread. As in Redis, those requests are never executed.
     fn detect_close(&mut self) {
+        // After `Ended`, the requests that were already read are still executed. After `Closed`, they are dropped.
         if self.input.state == InputState::Open && self.client.is_stopped() {
             self.input.state = InputState::Ended;
         }

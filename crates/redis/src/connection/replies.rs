@@ -1,4 +1,5 @@
-//! Sends replies in request order.
+//! Sends a connection's replies in request order, although its commands may finish in any order. Commands are numbered
+//! consecutively as they start.
 
 use crate::protocol::output::Output;
 use crate::protocol::reply::{Protocol, Reply};
@@ -10,8 +11,8 @@ use tokio::io::AsyncWrite;
 /// The outstanding replies in request order, and the encoded output that the client has not read yet.
 #[derive(Default)]
 pub(super) struct Replies {
-    /// The front entry belongs to command number `first_number`.
-    queue: VecDeque<ReplySlot>,
+    queue: VecDeque<QueuedReply>,
+    /// The number of the command at the front of `queue`.
     pub(super) first_number: u64,
     /// Size of the replies that are ready but wait for earlier ones, in bytes.
     held_bytes: usize,
@@ -23,20 +24,21 @@ pub(super) struct Replies {
 }
 
 /// An outstanding reply.
-struct ReplySlot {
+struct QueuedReply {
     protocol: Protocol,
+    /// Whether `CLIENT REPLY OFF` or `SKIP` applies to the command.
     is_suppressed: bool,
     /// `None` while the command is in flight.
     reply: Option<Reply>,
 }
 
 impl Replies {
-    /// Returns the number of the next command.
+    /// Returns the sequence number of the next command.
     pub(super) fn next_number(&self) -> u64 {
         self.first_number + self.queue.len() as u64
     }
 
-    /// Returns the number of outstanding replies.
+    /// Returns how many replies are outstanding.
     pub(super) fn count(&self) -> usize {
         self.queue.len()
     }
@@ -49,15 +51,15 @@ impl Replies {
     /// Appends the reply of the next command. `None` reserves its position for a reply that [arrives later](Self::fill).
     pub(super) fn push(&mut self, protocol: Protocol, is_suppressed: bool, reply: Option<Reply>) {
         self.held_bytes += reply.as_ref().map_or(0, Reply::bytes);
-        self.queue.push_back(ReplySlot { protocol, is_suppressed, reply });
+        self.queue.push_back(QueuedReply { protocol, is_suppressed, reply });
     }
 
     /// Stores the reply of a command in its reserved position.
     pub(super) fn fill(&mut self, number: u64, reply: Reply) {
         let index = usize::try_from(number - self.first_number).unwrap_or(usize::MAX);
-        if let Some(slot) = self.queue.get_mut(index) {
+        if let Some(queued) = self.queue.get_mut(index) {
             self.held_bytes += reply.bytes();
-            slot.reply = Some(reply);
+            queued.reply = Some(reply);
         }
     }
 
@@ -65,26 +67,29 @@ impl Replies {
     pub(super) fn drop_from(&mut self, number: u64) {
         let retained = usize::try_from(number - self.first_number).unwrap_or(usize::MAX);
         let dropped = self.queue.drain(retained.min(self.queue.len())..);
-        self.held_bytes -= dropped.filter_map(|slot| slot.reply).map(|reply| reply.bytes()).sum::<usize>();
+        self.held_bytes -= dropped.filter_map(|queued| queued.reply).map(|reply| reply.bytes()).sum::<usize>();
     }
 
     /// Moves the ready replies at the front of the queue to the output.
     pub(super) fn encode_ready(&mut self) {
-        while let Some(ReplySlot { protocol, is_suppressed, reply: Some(reply) }) =
-            self.queue.pop_front_if(|slot| slot.reply.is_some())
+        while let Some(QueuedReply { protocol, is_suppressed, reply: Some(reply) }) =
+            self.queue.pop_front_if(|queued| queued.reply.is_some())
         {
             self.first_number += 1;
             self.held_bytes -= reply.bytes();
-            // Subscription confirmations are push messages, like the messages that follow, so CLIENT REPLY does not suppress
-            // them.
+            // `Multiple` holds the confirmations of a command such as `SUBSCRIBE`. They are push messages, which `CLIENT REPLY` does
+            // not suppress.
             if !is_suppressed || matches!(reply, Reply::Multiple(_)) {
                 reply.encode(protocol, &mut self.output);
             }
         }
     }
 
-    /// Whether to defer writing until every other ready connection has been served. A client that is woken by its reply may take
-    /// over this CPU immediately. The other clients' requests would then wait while it sends its next one.
+    /// Whether to defer writing until every other ready connection has been served. If so, wakes this task, and returns `false` on
+    /// the next call.
+    ///
+    /// A write wakes the client, and a client on the same machine may take over this CPU immediately. The other connections would
+    /// then wait while that client sends its next request.
     pub(super) fn should_defer_write(&mut self, cx: &Context<'_>) -> bool {
         self.is_write_deferred = !self.is_write_deferred && self.output.bytes() > 0;
         if self.is_write_deferred {

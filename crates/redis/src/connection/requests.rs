@@ -1,4 +1,8 @@
 //! Parses and validates requests, and answers those that do not need the store.
+//!
+//! A command's `Plan` says how it is executed. The connection itself answers *local* commands (`Plan::Local`), such as PING and
+//! SELECT. Commands are numbered in the order in which they arrive on the connection. In this file, a *transaction* is a MULTI/EXEC
+//! block.
 
 use super::Connection;
 use super::execute::plan::plan;
@@ -23,14 +27,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::time::Instant;
 
-/// Whether a command is really part of an HTTP request, as a web page can make a browser send (cross-protocol scripting). As in
-/// Redis, nothing after it is executed.
+/// Whether a command is really a line of an HTTP request. A web page can make a browser send such a request to the Redis port
+/// (cross-protocol scripting). As in Redis, nothing after this line is executed.
 fn is_http(command: &[u8]) -> bool {
     command.eq_ignore_ascii_case(b"post") || command.eq_ignore_ascii_case(b"host:")
 }
 
-/// Whether a command subscribes to keyspace events or enables broadcast tracking. Other nodes must know that before the command
-/// is answered. Otherwise the client could miss events.
+/// Whether a command subscribes to keyspace events or enables broadcast tracking. Other nodes must learn of the subscription
+/// before the command is answered. Otherwise the client could miss events.
 fn subscribes_to_key_changes(command: &Command) -> bool {
     let subscription = match command.spec.id {
         Id::Subscribe => Subscription::Channel,
@@ -49,8 +53,8 @@ fn is_client_caching(command: &Command) -> bool {
 }
 
 impl<IO: ClientIo> Connection<'_, IO> {
-    /// Returns the next command that needs the store. Earlier requests that do not need it are answered along the way, until the
-    /// command number reaches `yield_at`.
+    /// Returns the next command that needs the store. Earlier requests that do not need the store are answered along the way.
+    /// Returns `None` if no request can be parsed now, or once the command number reaches `yield_at`.
     pub(super) fn next_command(&mut self, yield_at: u64) -> Option<Command> {
         while self.input.state != InputState::Closed
             && self.may_parse_request()
@@ -59,9 +63,11 @@ impl<IO: ClientIo> Connection<'_, IO> {
             self.input.parser.authenticated = self.session.user.is_some();
             let next = self.input.next_request();
             if !self.input.needs_more {
+                // A request is complete, so reset the memory accounting for incomplete requests.
                 self.finish_request();
             }
             match next {
+                // The request is incomplete. Wait for the rest if there is memory for it. Otherwise the parser discards it.
                 Ok(None) if self.admit_incomplete_request() => return None,
                 Ok(None) => {}
                 Ok(Some(Request::Command { arguments, bytes })) => {
@@ -79,7 +85,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         None
     }
 
-    /// Validates a request. Returns its command, unless it has already been answered.
+    /// Validates a request. Returns its command, or `None` if the request needs no further execution.
     fn validate(&mut self, arguments: Vec<Bytes>, bytes: usize) -> Option<Command> {
         let Some(spec) = Spec::find(&arguments[0]) else {
             if is_http(&arguments[0]) {
@@ -114,11 +120,12 @@ impl<IO: ClientIo> Connection<'_, IO> {
             plan: plan(spec, &arguments),
             arguments,
             scope: self.session.scope(),
-            user: self.caller(spec),
+            user: self.user_if_needed(spec),
             transaction: None,
             footprint: KeyFootprint::Empty,
             outcome: None,
         });
+        // Update what CLIENT LIST shows, if the command may have changed the session.
         if prepared.is_err()
             || spec.group == "transactions"
             || spec.id == Id::Client
@@ -129,8 +136,9 @@ impl<IO: ClientIo> Connection<'_, IO> {
         prepared.map_err(|reply| self.queue_reply(Some(reply))).ok()
     }
 
-    /// The connection's user, if the command needs it while it runs: a script, or a listing of keys or channels.
-    fn caller(&self, spec: &Spec) -> Option<Arc<User>> {
+    /// Returns the connection's user if the command checks permissions while it runs. Scripts do, as do commands that list keys or
+    /// channels.
+    fn user_if_needed(&self, spec: &Spec) -> Option<Arc<User>> {
         let lists_names = spec.access == Access::All || matches!(spec.id, Id::Cluster | Id::Pubsub);
         if lists_names || spec.group == "scripting" { self.session.user.clone() } else { None }
     }
@@ -172,19 +180,22 @@ impl<IO: ClientIo> Connection<'_, IO> {
         let spec = command.spec;
         let is_queued = self.session.transaction.must_queue(spec.id);
         if is_queued || matches!(spec.id, Id::Watch | Id::Subscribe | Id::Psubscribe | Id::Ssubscribe) {
+            // The session retains these commands or their arguments, so check that there is memory for them.
             self.admit_to_session(&command)?;
         }
         if is_queued {
             return Err(self.session.transaction.push(command, bytes_max)?);
         }
         if spec.id == Id::Client && lists_all_nodes(&command.arguments) {
+            // CLIENT LIST: start with this node's clients. The clients of other nodes are appended when the command executes.
             command.outcome = Some(Ok(self.answer_locally(&command)));
         } else if command.plan == Plan::Local {
             if !subscribes_to_key_changes(&command) {
-                return Err(self.answer(&command));
+                return Err(self.answer_and_record(&command));
             }
             // The confirmation is held back until other nodes know of the subscription.
             command.outcome = Some(Ok(self.answer_locally(&command)));
+            // Pub/sub messages wait until all commands with a lower number have been answered.
             self.session.subscriptions.confirmed_from = command.number + 1;
         }
         match spec.id {
@@ -199,20 +210,21 @@ impl<IO: ClientIo> Connection<'_, IO> {
             }
             _ => {}
         }
+        // The footprint is the set of keys on which later commands of this connection wait while this command is in flight.
         command.footprint = match &command.transaction {
             Some(transaction) if spec.id == Id::Exec => {
                 let watched = transaction.watched.lock();
                 self.scheduler.transaction_footprint(transaction.unanswered(), watched.keys().map(|(_, key)| key))
             }
-            // A blocking command runs exclusively, because the commands after it may never start.
+            // Later commands must not start while a blocking command waits: the node may close the connection instead of replying, and
+            // then they must not have executed.
             _ if command.plan == Plan::Blocking => KeyFootprint::All,
             _ => self.scheduler.footprint(spec, &command.arguments),
         };
         Ok(command)
     }
 
-    /// Returns the commands queued since MULTI. Those that do not need the store are answered [after the rest has
-    /// committed](Self::finish_transaction).
+    /// Returns the commands queued since MULTI. The local commands among them are answered later, by [`Self::finish_transaction`].
     fn end_transaction(&mut self) -> Result<Transaction, CommandError> {
         let mut transaction = self.session.transaction.end()?;
         let writes = |command: &Command| may_write(command.spec, &command.arguments);
@@ -222,21 +234,22 @@ impl<IO: ClientIo> Connection<'_, IO> {
         let Session { database, consistency, .. } = self.session;
         for command in &mut transaction.commands {
             if command.plan == Plan::Local {
-                // These settings must already apply to the following commands of the transaction.
+                // These commands change settings that must apply to the following commands of the transaction. The database and
+                // the consistency are restored after the loop, because the transaction may not commit.
                 if matches!(command.spec.id, Id::Select | Id::Annulus) || is_client_caching(command) {
                     self.answer_locally(command);
                 }
+                // A placeholder, which `finish_transaction` replaces.
                 command.outcome = Some(Ok(Reply::Null));
             }
             command.scope = self.session.scope();
-            command.user = self.caller(command.spec);
+            command.user = self.user_if_needed(command.spec);
         }
         (self.session.database, self.session.consistency) = (database, consistency);
         Ok(transaction)
     }
 
-    /// Executes the commands of a transaction that do not need the store, if the rest has committed. Otherwise none of them takes
-    /// effect, as in Redis.
+    /// Executes the local commands of a transaction, if the transaction has committed. Otherwise they have no effect, as in Redis.
     pub(super) fn finish_transaction(&mut self, exec: &Command, reply: &mut Reply) {
         let (Some(transaction), Reply::Array(replies)) = (&exec.transaction, reply) else { return };
         for (command, reply) in transaction.commands.iter().zip(replies) {
@@ -255,8 +268,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
         reply.unwrap_or_else(Reply::from)
     }
 
-    /// Answers a command that does not need the store.
-    fn answer(&mut self, command: &Command) -> Reply {
+    /// Answers a local command, records its metrics, and applies its effects on the connection.
+    fn answer_and_record(&mut self, command: &Command) -> Reply {
         let (started, spec) = (Instant::now(), command.spec);
         let reply = self.answer_locally(command);
         self.record_metrics(command, started, &reply);
@@ -269,7 +282,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         reply
     }
 
-    /// An EXEC that is refused ends the transaction, as in Redis.
+    /// Rejects an EXEC and discards its transaction, as Redis does.
     fn abort_transaction(&mut self, error: &CommandError) {
         self.session.transaction = MultiState::default();
         *self.client.summary.lock() = self.session.summary();

@@ -1,4 +1,7 @@
 //! Converts between the keys of a store and the items of an RDB file, in both directions.
+//!
+//! An [`Item`] is a key as clients see it: its database, name, value and expiry time. An [`Object`] is the replicated record under one
+//! *stored key*, which encodes the database and the name. A large collection keeps its elements in further objects, its *pages*.
 
 use super::current::visible_value;
 use super::large::{Split, argument, difference, split};
@@ -22,9 +25,11 @@ use dynamo::token::hash_tag;
 use prost::Message;
 use std::collections::HashMap;
 
-/// The prefix of the temporary key to which a large collection is first written, and that key's time to live.
+/// The prefix of the temporary key to which a large collection is first written.
 const TEMPORARY_KEY_PREFIX: &str = "annulus-restore:";
 const TEMPORARY_KEY_TTL_MS: u64 = 3_600_000;
+/// The protocol version in which [`execute`] returns replies.
+const RESP2: u32 = 2;
 
 /// The reason why a key was not restored.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -48,11 +53,12 @@ impl From<RequestError> for PutError {
     }
 }
 
-/// Converts all objects of some hash slots to keys as clients see them. Multi-page collections are deferred
-/// until [`finish`](ItemConverter::finish).
+/// Converts all objects of some hash slots to items. Collections that have pages are deferred until
+/// [`finish`](ItemConverter::finish), when all their pages have been added.
 pub struct ItemConverter {
     now_ms: u64,
     libraries: Vec<Bytes>,
+    /// Serves as the source of pages for objects that have none.
     empty_store: SnapshotStore,
     deferred: Vec<(Bytes, Object)>,
     pages: HashMap<Bytes, Object>,
@@ -80,7 +86,8 @@ impl ItemConverter {
         if is_page(&stored) {
             self.pages.insert(stored, object);
         } else if Database::of_key(&stored).is_client_database() {
-            if referenced_collections(&object).next().is_none() {
+            let has_no_pages = referenced_collections(&object).next().is_none();
+            if has_no_pages {
                 return to_item(&self.empty_store, &stored, object);
             }
             self.deferred.push((stored, object));
@@ -90,8 +97,8 @@ impl ItemConverter {
         Ok(None)
     }
 
-    /// Adds a page, or a key that is deferred regardless of its size. The key may hold a value that a transfer has
-    /// [taken](super::MovedValues) from another key.
+    /// Like [`add`](ItemConverter::add), but defers even small keys, and ignores function libraries. Also accepts the internal keys
+    /// that hold a value while a command such as `RENAME` [moves](super::MovedValues) it to another hash slot.
     pub fn add_deferred(&mut self, stored: Bytes, object: Object) {
         if is_page(&stored) {
             self.pages.insert(stored, object);
@@ -135,8 +142,8 @@ pub async fn put(store: &dyn KeyValue, item: &Item) -> Result<(), PutError> {
         return Ok(());
     }
     let parts = split(key, value);
-    // An RPUSH that seemed to fail may still be executed later. Use a temporary key, so that it cannot append to another
-    // attempt's list.
+    // Write a large list to a temporary key. An RPUSH that seemed to fail may still be executed later, and must not append to the list
+    // that a retry of this function has written.
     if matches!(value, Value::List(_))
         && !parts.rest.is_empty()
         && let Some(temporary) = write_temporary(store, database, key, value).await?
@@ -154,29 +161,30 @@ pub async fn put(store: &dyn KeyValue, item: &Item) -> Result<(), PutError> {
 pub async fn put_if_absent(store: &dyn KeyValue, item: &Item) -> Result<bool, PutError> {
     let (database, value) = check_storable(item)?;
     let (key, scope) = (&item.key, Scope { database, ..Scope::default() });
-    let keyspace = Store::new(store, scope);
+    let database_view = Store::new(store, scope);
     if let Value::String(string) = value {
         let (bytes, expiry) = (Some(string.clone()), Expiry::At(item.expires_at_ms));
         let change = Change::Replace { bytes, expiry, only: Condition::Absent, read: false };
-        return match store.change(keyspace.stored_key(key), change, scope.consistency).await? {
+        return match store.change(database_view.stored_key(key), change, scope.consistency).await? {
             Outcome::Refused(refusal) => Err(refused(&CommandError::Refused(refusal))),
             outcome => Ok(matches!(outcome, Outcome::Replaced { done: true, .. })),
         };
     }
     // Check first, to avoid writing a large collection needlessly.
-    if keyspace.read(key).await?.visible().is_some() {
+    if database_view.read(key).await?.visible().is_some() {
         return Ok(false);
     }
     let Split { first, rest } = split(key, value);
     if rest.is_empty() {
-        let restore = vec![restore_command(key, &first, item.expires_at_ms, false)];
+        let replace = false;
+        let restore = vec![restore_command(key, &first, item.expires_at_ms, replace)];
         return match execute(store, database, key, restore).await {
             Err(PutError::Refused(reason)) if reason.starts_with("BUSYKEY") => Ok(false),
             written => written.map(|_| true),
         };
     }
-    // Use a temporary key, so that clients never see a partial collection and a later attempt does not mistake one for the
-    // existing key.
+    // Use a temporary key, so that `key` never holds a partial collection. Clients would see it, and a retry would conclude that the
+    // key already exists.
     let Some(temporary) = write_temporary(store, database, key, value).await? else {
         let reason =
             "it is large and has a closing brace in its name, so it can only be written by overwriting the key";
@@ -204,8 +212,8 @@ fn check_storable(item: &Item) -> Result<(Database, &Value), PutError> {
     Ok((Database::from_number(item.database).ok_or_else(no_database)?, value))
 }
 
-/// Writes a collection to a unique temporary key in the same hash slot, and returns that key. It expires unless it is renamed in
-/// time. Returns `None` if no such key can be formed, because `key` has no hash tag and cannot be used as one.
+/// Writes a collection to a unique temporary key in the same hash slot, and returns that key. The temporary key expires after
+/// `TEMPORARY_KEY_TTL_MS`. Returns `None` if `key` has no hash tag and cannot serve as one: it is empty or contains `}`.
 async fn write_temporary(
     store: &dyn KeyValue,
     database: Database,
@@ -231,7 +239,7 @@ fn expiry_command(key: &Bytes, expires_at_ms: Option<u64>) -> Vec<Bytes> {
     }
 }
 
-/// Writes a collection with one transaction for each part.
+/// Writes a collection that has been split into parts small enough for one transaction each.
 async fn write_parts(
     store: &dyn KeyValue,
     database: Database,
@@ -239,11 +247,12 @@ async fn write_parts(
     Split { first, rest }: Split,
     expires_at_ms: Option<u64>,
 ) -> Result<(), PutError> {
-    let restore_first = restore_command(key, &first, expires_at_ms, true);
-    // An interrupted write restarts with the first part, which replaces the whole key. Every step sets the expiry time again,
-    // because the key may expire between steps or may already have expired.
+    let replace = true;
+    let restore_first = restore_command(key, &first, expires_at_ms, replace);
+    // An interrupted write restarts with the first part, which replaces the whole key. Every later part sets the expiry time again:
+    // if the key has expired before that part, the part recreates it without an expiry time.
     let expire = expires_at_ms.is_some().then(|| expiry_command(key, expires_at_ms));
-    let rest = rest.into_iter().map(|step| step.into_iter().chain(expire.clone()).collect());
+    let rest = rest.into_iter().map(|part| part.into_iter().chain(expire.clone()).collect());
     for commands in std::iter::once(vec![restore_first]).chain(rest) {
         execute(store, database, key, commands).await?;
     }
@@ -270,13 +279,13 @@ pub async fn put_difference(
     commands.insert(0, vec![argument("EXISTS"), item.key.clone()]);
     match execute(store, database, &item.key, commands).await {
         Ok(replies) if replies.first().is_some_and(|exists| exists == ":1\r\n") => Ok(()),
-        // The key has expired since it was read, or the changed elements span more pages than one transaction can read.
+        // Rewrite the whole key. Either it has expired since it was read, or the changes span more pages than a transaction can read.
         Ok(_) | Err(PutError::Refused(_)) => put(store, item).await,
         Err(error) => Err(error),
     }
 }
 
-/// Executes commands on a key in one transaction, and returns their replies.
+/// Executes commands on a key in one transaction, and returns their RESP-encoded replies. Fails if any reply is an error.
 async fn execute(
     store: &dyn KeyValue,
     database: Database,
@@ -285,12 +294,13 @@ async fn execute(
 ) -> Result<Vec<Bytes>, PutError> {
     let command = |arguments| Command { arguments, database: database.number().into() };
     let commands = commands.into_iter().map(command).collect();
-    let program = Program { protocol: 2, commands, ..Program::default() };
+    // A program is the body of a transaction, in the form in which it is sent to the node that executes it.
+    let program = Program { protocol: RESP2, commands, ..Program::default() };
     let (keys, program) = (vec![database.stored_key(key)], program.encode_to_vec().into());
     let reply = store.transact(keys, program, Consistency::default()).await?;
-    let answer = ProgramResult::parse(reply).map_err(|error| refused(&error))?;
-    match answer.replies.iter().find_map(|reply| reply.strip_prefix(b"-")) {
-        None => Ok(answer.replies),
+    let result = ProgramResult::parse(reply).map_err(|error| refused(&error))?;
+    match result.replies.iter().find_map(|reply| reply.strip_prefix(b"-")) {
+        None => Ok(result.replies),
         Some(reason) => Err(PutError::Refused(String::from_utf8_lossy(reason).trim_end().to_owned())),
     }
 }
@@ -306,6 +316,7 @@ fn refused(error: &CommandError) -> PutError {
 pub async fn remove_all(store: &dyn KeyValue) -> Result<(), String> {
     remove_libraries(store).await?;
     let store = Store::new(store, Scope::default());
+    // This is `FLUSHALL` without options: `None` selects all databases.
     flush(&store, None, &[]).await.map(drop).map_err(|error| error.to_string())
 }
 
@@ -317,8 +328,8 @@ pub async fn remove_libraries(store: &dyn KeyValue) -> Result<(), String> {
     Functions::default().flush(store).await.map_err(|error| error.to_string())
 }
 
-/// Loads function libraries, atomically if possible and otherwise one by one. Returns the errors of those that were rejected, for
-/// example because the name is in use and `replace` is not set.
+/// Loads function libraries from their source code. Returns an error message for each library that was rejected, for example because
+/// its name is in use and `replace` is not set.
 ///
 /// # Errors
 /// Returns the store's [`RequestError`]. Some libraries may already have been loaded.
@@ -327,19 +338,21 @@ pub async fn put_libraries(
     codes: &[Bytes],
     replace: bool,
 ) -> Result<Vec<String>, RequestError> {
-    let (functions, mut refused) = (Functions::default(), Vec::new());
-    // Load them together, because a function may have moved from one library to another.
+    let (functions, mut errors) = (Functions::default(), Vec::new());
+    // First try to replace all libraries atomically, because a function may have moved from one library to another. Otherwise load
+    // them one by one.
     if replace && functions.put(store, codes).await.is_ok() {
-        return Ok(refused);
+        return Ok(errors);
     }
     for code in codes {
-        match functions.load(store, code, replace, None).await {
+        let client_command = None;
+        match functions.load(store, code, replace, client_command).await {
             Ok(_) => {}
             Err(CommandError::Request(error)) => return Err(error),
-            Err(error) => refused.push(error.to_string()),
+            Err(error) => errors.push(error.to_string()),
         }
     }
-    Ok(refused)
+    Ok(errors)
 }
 
 /// Reads a metadata entry stored by `set_metadata`.
@@ -351,12 +364,13 @@ pub async fn metadata(store: &dyn KeyValue, name: &str) -> Result<Option<Bytes>,
     Ok(found.visible().map(|visible| visible.string()))
 }
 
-/// Stores a metadata entry under an internal key that clients cannot see.
+/// Stores a metadata entry. It is kept in the internal database for scripts, which clients cannot see.
 ///
 /// # Errors
 /// Returns the store's [`RequestError`].
 pub async fn set_metadata(store: &dyn KeyValue, name: &str, text: Bytes) -> Result<(), RequestError> {
-    scripts_database(store).overwrite(Bytes::from(name.to_owned()), text, None).await.map(drop)
+    let expires_at_ms = None;
+    scripts_database(store).overwrite(Bytes::from(name.to_owned()), text, expires_at_ms).await.map(drop)
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
-//! Splits large values into several transactions, because a transaction can write only a few megabytes. Also computes the
-//! difference between two values, so that a mostly unchanged value need not be rewritten.
+//! Builds the commands that import a large value, for example from a backup. The value is split into *parts*, each written by its
+//! own transaction, because a transaction can write only a few megabytes.
+//!
+//! Also computes the difference between two values, so that a mostly unchanged value need not be rewritten.
 
 use crate::protocol::reply::format_double;
 use crate::types::entry_id::EntryId;
@@ -8,10 +10,11 @@ use bytes::Bytes;
 use std::cmp::Reverse;
 use std::collections::HashMap;
 
-/// Maximum size of one part in bytes, which its last element may exceed, and its maximum number of elements.
+/// A part ends with the element that brings it to this many bytes.
 const PART_BYTES_MAX: usize = 2 << 20;
+/// Maximum number of elements in a part.
 const PART_ELEMENTS_MAX: usize = 2000;
-/// Maximum number of pending entries, across all groups, in the first part of a stream.
+/// Maximum number of pending (delivered but unacknowledged) entries, across all consumer groups, in the first part of a stream.
 const PENDING_MAX: usize = 10_000;
 
 /// Creates a command argument from a static string.
@@ -23,13 +26,13 @@ pub(super) fn argument(text: &'static str) -> Bytes {
 pub(super) struct Split {
     /// The first part, which is written with RESTORE.
     pub(super) first: Value,
-    /// The commands that add the remaining parts, grouped by transaction.
+    /// The transactions that add the remaining parts. A transaction is a list of commands, and a command is a list of arguments.
     pub(super) rest: Vec<Vec<Vec<Bytes>>>,
 }
 
 /// Splits a value into parts. A small value has only one.
 pub(super) fn split(key: &Bytes, value: &Value) -> Split {
-    let add = |name: &'static str, parts: Vec<Vec<Bytes>>| {
+    let to_transactions = |name: &'static str, parts: Vec<Vec<Bytes>>| {
         let command = |part: Vec<Bytes>| [vec![argument(name), key.clone()], part].concat();
         parts.into_iter().map(|part| vec![command(part)]).collect()
     };
@@ -38,16 +41,16 @@ pub(super) fn split(key: &Bytes, value: &Value) -> Split {
         Value::List(elements) => {
             let (first, rest) = split_parts(elements, Bytes::len);
             let rest = rest.into_iter().map(<[Bytes]>::to_vec).collect();
-            Split { first: Value::List(first.to_vec()), rest: add("RPUSH", rest) }
+            Split { first: Value::List(first.to_vec()), rest: to_transactions("RPUSH", rest) }
         }
         Value::Set(members) => {
             let (first, rest) = split_parts(members, Bytes::len);
             let rest = rest.into_iter().map(<[Bytes]>::to_vec).collect();
-            Split { first: Value::Set(first.to_vec()), rest: add("SADD", rest) }
+            Split { first: Value::Set(first.to_vec()), rest: to_transactions("SADD", rest) }
         }
         Value::Hash(fields) => {
             let mut fields = fields.clone();
-            // Write the fields that expire last first, so that the key exists until then.
+            // Start with the longest-lived fields. Otherwise the key could expire with its first part, before the rest is written.
             fields.sort_by_key(|field| Reverse(field.expires_at_ms.unwrap_or(u64::MAX)));
             let (first, rest) = split_parts(&fields, |field| field.name.len() + field.value.len());
             let to_commands = |part: &[Field]| {
@@ -61,7 +64,7 @@ pub(super) fn split(key: &Bytes, value: &Value) -> Split {
             let arguments = |part: &[(Bytes, f64)]| {
                 part.iter().flat_map(|(member, score)| [format_double(*score).into(), member.clone()]).collect()
             };
-            let rest = add("ZADD", rest.into_iter().map(arguments).collect());
+            let rest = to_transactions("ZADD", rest.into_iter().map(arguments).collect());
             Split { first: Value::SortedSet(first.to_vec()), rest }
         }
         Value::Stream(stream) => split_stream(key, stream),
@@ -82,10 +85,10 @@ fn set_fields(key: &Bytes, fields: &[Field]) -> Vec<Bytes> {
     command
 }
 
-/// Returns the commands that transform `from` into `to`, if their type has named elements and only a few of them differ.
+/// Returns the commands that transform `from` into `to`. Returns `None` if the changes do not fit into one part, or if the values
+/// are not two sets, two sorted sets, or two hashes without expiring fields.
 pub(super) fn difference(key: &Bytes, from: &Value, to: &Value) -> Option<Vec<Vec<Bytes>>> {
-    // The command and arguments for additions, then those for removals.
-    let (add, added, remove, removed) = match (from, to) {
+    let (add_command, added, remove_command, removed) = match (from, to) {
         (Value::Set(from), Value::Set(to)) => {
             let pair = |member: &Bytes| (member.clone(), ());
             let (added, removed) = diff_elements(from.iter().map(pair), to.iter().map(pair))?;
@@ -110,7 +113,7 @@ pub(super) fn difference(key: &Bytes, from: &Value, to: &Value) -> Option<Vec<Ve
         (!arguments.is_empty()).then(|| [first, arguments].concat())
     };
     let commands: Vec<_> =
-        [command(add, added.concat()), command(remove, removed)].into_iter().flatten().collect();
+        [command(add_command, added.concat()), command(remove_command, removed)].into_iter().flatten().collect();
     let bytes: usize = commands.iter().flatten().map(Bytes::len).sum();
     (bytes <= PART_BYTES_MAX).then_some(commands)
 }
@@ -118,7 +121,8 @@ pub(super) fn difference(key: &Bytes, from: &Value, to: &Value) -> Option<Vec<Ve
 /// The elements to write, and the names of those to remove.
 type Difference<T> = (Vec<(Bytes, T)>, Vec<Bytes>);
 
-/// Computes the difference between two sets of elements. Returns `None` if it is so large that a full write is as fast.
+/// Computes the difference between two sets of elements. Returns `None` if so many elements differ that rewriting the whole
+/// value is as fast.
 fn diff_elements<T: PartialEq>(
     from: impl Iterator<Item = (Bytes, T)>,
     to: impl Iterator<Item = (Bytes, T)>,
@@ -140,43 +144,45 @@ fn entry_bytes(entry: &Entry) -> usize {
     entry.fields.iter().map(Bytes::len).sum()
 }
 
-/// Splits a stream. The groups are restored with the first part. If the stream's last ID belongs to a deleted entry, it is
-/// reproduced by adding and deleting a placeholder.
+/// Splits a stream. Its consumer groups are restored with the first part.
 fn split_stream(key: &Bytes, stream: &Stream) -> Split {
     let (groups, claims) = split_groups(key, stream);
     let (first, rest) = split_parts(&stream.entries, entry_bytes);
-    let Some(last) = first.last().filter(|_| !rest.is_empty()).map(|entry| entry.id) else {
+    let Some(first_part_last_id) = first.last().filter(|_| !rest.is_empty()).map(|entry| entry.id) else {
         return Split { first: Value::Stream(Stream { groups, ..stream.clone() }), rest: claims };
     };
-    let add = |entry: &Entry| {
+    let xadd = |entry: &Entry| {
         [vec![argument("XADD"), key.clone(), id_argument(entry.id)], entry.fields.clone()].concat()
     };
-    let mut steps: Vec<Vec<Vec<Bytes>>> = rest.iter().map(|part| part.iter().map(add).collect()).collect();
-    let mut added = rest.iter().map(|part| part.len() as u64).sum::<u64>();
+    let mut transactions: Vec<Vec<Vec<Bytes>>> = rest.iter().map(|part| part.iter().map(xadd).collect()).collect();
+    let mut added_later = rest.iter().map(|part| part.len() as u64).sum::<u64>();
+    // If the stream's last ID belongs to a deleted entry, reproduce that ID by adding and deleting a placeholder.
     if stream.entries.last().is_some_and(|entry| entry.id < stream.last) {
-        let deleted = Entry { id: stream.last, fields: vec![Bytes::new(), Bytes::new()] };
-        steps.push(vec![add(&deleted), vec![argument("XDEL"), key.clone(), id_argument(stream.last)]]);
-        added += 1;
+        let placeholder = Entry { id: stream.last, fields: vec![Bytes::new(), Bytes::new()] };
+        transactions.push(vec![xadd(&placeholder), vec![argument("XDEL"), key.clone(), id_argument(stream.last)]]);
+        added_later += 1;
     }
-    steps.extend(claims);
+    transactions.extend(claims);
     let first = Stream {
         entries: first.to_vec(),
-        last,
+        last: first_part_last_id,
         max_deleted: stream.max_deleted,
-        added: stream.added.saturating_sub(added),
+        // Each XADD increments the count of entries ever added, so the count ends at `stream.added`.
+        added: stream.added.saturating_sub(added_later),
         groups,
     };
-    Split { first: Value::Stream(first), rest: steps }
+    Split { first: Value::Stream(first), rest: transactions }
 }
 
-/// Returns the groups to restore with the first part, and the transactions to execute after all entries are written.
+/// Returns the consumer groups to restore with the first part, and the transactions to execute after all entries are written.
 ///
-/// If there are many pending entries, those transactions add them with XCLAIM. It cannot claim entries that were deleted from the
-/// stream, so these stay with the groups, up to `PENDING_MAX`.
+/// If there are at most `PENDING_MAX` pending entries, they stay in their groups. Otherwise the transactions add them with XCLAIM.
+/// XCLAIM cannot claim entries that were deleted from the stream, so up to `PENDING_MAX` of those stay in their groups, and the
+/// rest are dropped.
 fn split_groups(key: &Bytes, stream: &Stream) -> (Vec<Group>, Vec<Vec<Vec<Bytes>>>) {
-    let (mut groups, mut steps, mut budget) = (stream.groups.clone(), Vec::new(), PENDING_MAX);
+    let (mut groups, mut transactions, mut budget) = (stream.groups.clone(), Vec::new(), PENDING_MAX);
     if groups.iter().map(|group| group.pending.len()).sum::<usize>() <= budget {
-        return (groups, steps);
+        return (groups, transactions);
     }
     let entry = |pending: &Pending| {
         let index = stream.entries.binary_search_by_key(&pending.id, |entry| entry.id);
@@ -188,16 +194,16 @@ fn split_groups(key: &Bytes, stream: &Stream) -> (Vec<Group>, Vec<Vec<Vec<Bytes>
         group.pending = deleted;
         group.pending.truncate(budget);
         budget -= group.pending.len();
-        // XCLAIM reads the entries, so their size counts towards the limit.
+        // XCLAIM reads the entries, so their size counts towards `PART_BYTES_MAX`.
         let (first, rest) = split_parts(&existing, |pending| entry(pending).map_or(0, entry_bytes));
         for part in std::iter::once(first).chain(rest).filter(|part| !part.is_empty()) {
             let delivery =
                 |pending: &Pending| (pending.consumer.clone(), pending.delivered_ms, pending.delivery_count);
             let batches = part.chunk_by(|left, right| delivery(left) == delivery(right));
-            steps.push(batches.map(|pending| claim(key, &group.name, pending)).collect());
+            transactions.push(batches.map(|pending| claim(key, &group.name, pending)).collect());
         }
     }
-    (groups, steps)
+    (groups, transactions)
 }
 
 /// Builds the XCLAIM that assigns these pending entries, using the consumer, delivery time and delivery count of the first.
@@ -205,7 +211,8 @@ fn claim(key: &Bytes, group: &Bytes, pending: &[Pending]) -> Vec<Bytes> {
     let Pending { consumer, delivered_ms, delivery_count, .. } = &pending[0];
     let (delivery_time, delivery_count) =
         (Bytes::from(delivered_ms.to_string()), Bytes::from(delivery_count.to_string()));
-    let head = [argument("XCLAIM"), key.clone(), group.clone(), consumer.clone(), argument("0")];
+    let min_idle_ms = argument("0");
+    let head = [argument("XCLAIM"), key.clone(), group.clone(), consumer.clone(), min_idle_ms];
     let options = [
         argument("TIME"),
         delivery_time,

@@ -1,9 +1,11 @@
-//! Returns values to their source keys in a backup, if a transfer moved them to another hash slot while the backup was running.
+//! Keeps a backup from missing a value that moves between hash slots while the backup runs. The backup stores such a value under its
+//! source key. It may also contain the value in the destination slot, which is not checked. Each slot is therefore complete on its
+//! own, and its files are standard RDB files.
 //!
-//! The backup may also contain them in the destination slot, which is not checked. Each slot is therefore complete on its own,
-//! and its files are standard RDB files.
+//! A *transfer* executes a command such as `RENAME`, `LMOVE` or `SMOVE` across slots. It first *takes* the value: it moves the value
+//! from the source key to a hidden key in the same slot, and writes an *intent*, a record of the command.
 //!
-//! Transfers start only at data level 4 and below, which versions up to 0.5.0 need.
+//! Transfers start only at data level 4 and below, the levels that versions up to 0.5.0 support.
 
 use crate::database::Database;
 use crate::execution::legacy::transfer::{Origin, Part, fallback_key, is_moved_value};
@@ -13,15 +15,19 @@ use bytes::Bytes;
 use dynamo::object::{Kind, Object};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-/// Maximum number of bytes of a source key's name to include in the fallback key, which is used if a value cannot be returned to
-/// its source.
+/// A value that cannot be returned to its source key is stored under a generated name (`fallback_key`). That name ends with up to this
+/// many bytes of the source key's name.
 const NAME_BYTES_MAX: usize = 200;
 
-/// The values that transfers have taken from some hash slots. The caller passes it all objects of those slots, then the objects
-/// of its [sources](MovedValues::sources), and then the deferred [items](MovedValues::restore_to_source) in their
-/// [conversion order](MovedValues::conversion_order).
+/// The values that transfers have taken from some hash slots. A backup uses it in four steps:
+///
+/// 1. [`add`](MovedValues::add) every object of those slots.
+/// 2. Read the [sources](MovedValues::sources), and [mark](MovedValues::mark_occupied) those that have a value.
+/// 3. Convert the taken values and the collections to RDB items, in their [conversion order](MovedValues::conversion_order), and pass
+///    each item to [`restore_to_source`](MovedValues::restore_to_source).
+/// 4. Add the items from [`next_unmerged`](MovedValues::next_unmerged).
 pub struct MovedValues {
-    backup: Option<u64>,
+    backup_number: Option<u64>,
     /// The origin of each taken value, by the hidden key that holds the value.
     origins: HashMap<Bytes, Origin>,
     /// The source keys that have no value.
@@ -33,7 +39,7 @@ pub struct MovedValues {
 /// An element of a list or set, with its origin.
 type Element = (Origin, Bytes);
 
-/// The order in which deferred objects are converted to items. The highest value comes first.
+/// The order in which objects are converted to RDB items: descending, so `Element` comes before `Key`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConversionOrder {
     /// A whole key, converted after all elements.
@@ -43,28 +49,28 @@ pub enum ConversionOrder {
 }
 
 impl MovedValues {
-    /// Creates an empty set for the backup with this [number](crate::BackupRegistry). Without a number, only the values of in-flight
-    /// transfers are returned to their sources.
+    /// Starts tracking for the backup with this [number](crate::BackupRegistry). A finished transfer retains its hidden key for the
+    /// numbered backups that were running. Without a number, only the values of in-flight transfers are returned to their sources.
     #[must_use]
-    pub fn new(backup: Option<u64>) -> Self {
-        Self { backup, origins: HashMap::new(), vacant_sources: BTreeSet::new(), elements: BTreeMap::new() }
+    pub fn new(backup_number: Option<u64>) -> Self {
+        Self { backup_number, origins: HashMap::new(), vacant_sources: BTreeSet::new(), elements: BTreeMap::new() }
     }
 
     /// Records the origin of a taken value, if the object is the intent of a transfer.
-    pub fn add(&mut self, stored: &Bytes, object: &Object) {
-        if let Some((content, origin)) = Origin::of(stored, object, self.backup) {
+    pub fn add(&mut self, stored_key: &Bytes, object: &Object) {
+        if let Some((hidden_key, origin)) = Origin::of(stored_key, object, self.backup_number) {
             self.vacant_sources.insert(origin.source.clone());
-            self.origins.insert(content, origin);
+            self.origins.insert(hidden_key, origin);
         }
     }
 
     /// Whether a key holds a value that a transfer has taken from another key.
     #[must_use]
-    pub fn is_moved_value(stored: &[u8]) -> bool {
-        is_moved_value(stored)
+    pub fn is_moved_value(stored_key: &[u8]) -> bool {
+        is_moved_value(stored_key)
     }
 
-    /// Whether taken elements could be returned to a key with this object, which must be a list or a set.
+    /// Whether the object is a list or a set, the only types to which taken elements can be returned.
     #[must_use]
     pub fn may_be_source(object: &Object) -> bool {
         object.visible_ignoring_expiry().is_some_and(|visible| matches!(visible.kind, Kind::List | Kind::Set))
@@ -83,16 +89,18 @@ impl MovedValues {
 
     /// Returns when to convert a key, or `None` if its value is retained only for other backups.
     #[must_use]
-    pub fn conversion_order(&self, stored: &[u8]) -> Option<ConversionOrder> {
-        match self.origins.get(stored) {
+    pub fn conversion_order(&self, stored_key: &[u8]) -> Option<ConversionOrder> {
+        match self.origins.get(stored_key) {
             Some(origin) if origin.part != Part::Key => Some(ConversionOrder::Element),
-            None if is_moved_value(stored) => None,
+            None if is_moved_value(stored_key) => None,
             _ => Some(ConversionOrder::Key),
         }
     }
 
-    /// Returns an item as it belongs in the backup, or `None` if it will be merged into another item.
+    /// Returns the item to write to the backup. A taken whole key gets its source's name, and a list or set regains its taken
+    /// elements. Returns `None` for a taken element, which is merged into a later item.
     pub fn restore_to_source(&mut self, mut item: Item) -> Option<Item> {
+        // Hidden keys are in the internal database `TRANSFERS`.
         if item.database == u64::from(Database::TRANSFERS.number()) {
             let origin = self.origins.remove(&Database::TRANSFERS.stored_key(&item.key))?;
             if origin.part != Part::Key {
@@ -102,16 +110,16 @@ impl MovedValues {
             }
             (item.database, item.key) = self.destination(&origin);
         }
-        let stored = Database::from_number(item.database).unwrap_or_default().stored_key(&item.key);
+        let stored_key = Database::from_number(item.database).unwrap_or_default().stored_key(&item.key);
         if let Some((kind, existing)) = elements_of(&mut item)
-            && let Some(elements) = self.elements.remove(&(stored, kind))
+            && let Some(elements) = self.elements.remove(&(stored_key, kind))
         {
             *existing = merge_elements(std::mem::take(existing), elements);
         }
         Some(item)
     }
 
-    /// Returns the next collection of elements that were not merged into any item.
+    /// Returns the next list or set of taken elements whose source key no longer holds a collection of that type.
     pub fn next_unmerged(&mut self) -> Option<Item> {
         let ((_, kind), elements) = self.elements.pop_first()?;
         let (database, key) = self.destination(&elements.first()?.0);
@@ -120,12 +128,15 @@ impl MovedValues {
         Some(Item { database, key, value: Ok(value), expires_at_ms: None })
     }
 
-    /// Returns the database and key for a taken value: its source key if that is free, and otherwise a fallback key.
+    /// Returns the database and key for a taken value: its source key if that has no value, and otherwise a generated name.
     fn destination(&mut self, Origin { source, id, .. }: &Origin) -> (u64, Bytes) {
         let (database, name) = Database::decode_key(source);
-        let fallback =
+        let generated_name =
             || [&fallback_key(source, *id)[..], b":", &name[..name.len().min(NAME_BYTES_MAX)]].concat().into();
-        (database.number().into(), if self.vacant_sources.remove(source) { name.clone() } else { fallback() })
+        (
+            database.number().into(),
+            if self.vacant_sources.remove(source) { name.clone() } else { generated_name() },
+        )
     }
 }
 
@@ -137,8 +148,8 @@ fn elements_of(item: &mut Item) -> Option<(Kind, &mut Vec<Bytes>)> {
     }
 }
 
-/// Returns taken elements to a collection: list elements to the end from which they were taken, and set members unless they are
-/// present.
+/// Puts taken elements back into a collection. A list element goes to the end from which it was taken. A set member is added unless
+/// it is already present.
 fn merge_elements(existing: Vec<Bytes>, mut taken: Vec<Element>) -> Vec<Bytes> {
     taken.sort_by_key(|(origin, _)| origin.started_ms);
     let elements_from =

@@ -49,12 +49,14 @@ pub(crate) fn answer(
             }
         }
         (b"kill", filter @ [_, _, ..]) => {
-            let filter = ClientFilter::parse(filter, "ERR client-id should be greater than 0")?;
+            let invalid_id_error = "ERR client-id should be greater than 0";
+            let filter = ClientFilter::parse(filter, invalid_id_error)?;
             if let Some(user) = filter.user().filter(|user| !server.acl.has_user(user)) {
                 return Err(CommandError::Other(format!("ERR No such user '{}'", excerpt(Some(user)))));
             }
             Ok(Reply::count(kill_matching(server, client.id, &filter, now_ms)))
         }
+        // The next four subcommands are for client-side caching.
         (b"getredir", []) => Ok(redirect(&session.tracking)),
         (b"trackinginfo", []) => Ok(tracking_info(&session.tracking)),
         (b"tracking", [switch, options @ ..]) => track(server, session, switch, options),
@@ -82,11 +84,13 @@ pub(crate) fn answer(
     }
 }
 
-/// Maximum size of the list that a node sends to another one: enough for 10,000 connections with typical names.
+/// Maximum size of the `CLIENT LIST` output that a node sends to another node: enough for 10,000 connections with typical names.
 const LISTED_BYTES_MAX: usize = 4 << 20;
-/// Connections of other nodes are listed with their ID offset by a multiple of this. The result is small enough for a
-/// JavaScript number.
+/// `CLIENT LIST` adds a multiple of this stride to the IDs of other nodes' connections, a different multiple for each node. The
+/// resulting IDs still fit in a JavaScript number.
 const NODE_ID_STRIDE: u64 = 100_000_000_000;
+/// The text for an invalid ID in a filter, for callers that discard the error.
+const UNUSED_ERROR_TEXT: &str = "";
 
 /// Maximum length of a client or library name, in bytes.
 const NAME_BYTES_MAX: usize = 1024;
@@ -103,20 +107,21 @@ fn printable(text: &Bytes) -> Option<String> {
 }
 
 fn list(server: &Server, caller_id: u64, filter: &[Bytes], now_ms: u64) -> Result<Reply, CommandError> {
-    let filter = ClientFilter::parse(filter, "ERR Invalid client ID")?;
+    let (invalid_id_error, skip_me_default) = ("ERR Invalid client ID", false);
+    let filter = ClientFilter::parse(filter, invalid_id_error)?;
     let mut clients = server.clients.all();
-    clients.retain(|client| filter.matches(client, caller_id, false, now_ms));
+    clients.retain(|client| filter.matches(client, caller_id, skip_me_default, now_ms));
     let line = |client: &Client| {
         if client.id == caller_id { client.info_line(now_ms, "client|list") } else { list_line(client, now_ms) }
     };
     Ok(Reply::verbatim(clients.iter().map(|client| line(client) + "\n").collect()))
 }
 
-/// Whether a command is a CLIENT LIST that covers other nodes. An ID filter applies only to this node.
+/// Whether a `CLIENT` command is a `LIST` that includes other nodes' connections. With an `ID` filter, it lists only this node's.
 pub(crate) fn lists_all_nodes(arguments: &[Bytes]) -> bool {
     let [_, subcommand, filter @ ..] = arguments else { return false };
     subcommand.eq_ignore_ascii_case(b"list")
-        && ClientFilter::parse(filter, "").is_ok_and(|filter| !filter.has_ids())
+        && ClientFilter::parse(filter, UNUSED_ERROR_TEXT).is_ok_and(|filter| !filter.has_ids())
 }
 
 /// Appends the connections of other nodes to a reply of CLIENT LIST, up to the reply size limit.
@@ -131,22 +136,27 @@ pub(crate) async fn append_remote_clients(server: &Server, command: &mut Command
     *text = all.into();
 }
 
-/// Lists the connections of a server for other nodes.
+/// Lists this node's connections for a `CLIENT LIST` that another node has received.
 #[derive(Debug)]
 pub(crate) struct ServerClientLister(pub(crate) Weak<Server>);
 
 impl ClientLister for ServerClientLister {
-    fn list(&self, filter: &[Bytes], member: u16) -> String {
-        let (Some(server), Ok(filter)) = (self.0.upgrade(), ClientFilter::parse(filter, "")) else {
+    fn list(&self, filter: &[Bytes], own_ring_index: u16) -> String {
+        let (Some(server), Ok(filter)) = (self.0.upgrade(), ClientFilter::parse(filter, UNUSED_ERROR_TEXT)) else {
             return String::new();
         };
         let (now_ms, mut lines) = (server.store.now_ms(), String::new());
-        for client in server.clients.all().iter().filter(|client| filter.matches(client, 0, false, now_ms)) {
+        // The caller is connected to another node. No connection has ID 0.
+        let (caller_id, skip_me_default) = (0, false);
+        for client in
+            server.clients.all().iter().filter(|client| filter.matches(client, caller_id, skip_me_default, now_ms))
+        {
             if lines.len() >= LISTED_BYTES_MAX {
                 break;
             }
-            // With an unchanged ID, CLIENT KILL on the other node would close an unrelated connection there.
-            let (id, line) = (client.id + (u64::from(member) + 1) * NODE_ID_STRIDE, list_line(client, now_ms));
+            // Offset the ID. Otherwise a caller that passes it to `CLIENT KILL` would close an unrelated connection on its own node.
+            let (id, line) =
+                (client.id + (u64::from(own_ring_index) + 1) * NODE_ID_STRIDE, list_line(client, now_ms));
             lines.push_str(&format!("id={id} {}\n", line.split_once(' ').unwrap_or_default().1));
         }
         lines
@@ -191,8 +201,9 @@ fn unblock(server: &Server, id: &Bytes, reason: Unblock) -> Result<Reply, Comman
 
 /// Kills the connections that match the filter, and returns their number.
 fn kill_matching(server: &Server, caller_id: u64, filter: &ClientFilter, now_ms: u64) -> usize {
+    let skip_me_default = true;
     let mut clients = server.clients.all();
-    clients.retain(|client| filter.matches(client, caller_id, true, now_ms));
+    clients.retain(|client| filter.matches(client, caller_id, skip_me_default, now_ms));
     clients.iter().for_each(|client| client.kill());
     clients.len()
 }

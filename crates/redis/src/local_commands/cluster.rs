@@ -1,8 +1,11 @@
 //! `CLUSTER`: presents the ring as a Redis Cluster.
 //!
-//! Each of the Q partitions covers 16384 / Q hash slots. The first reachable member of its preference list is reported as the
-//! master of those slots and the others as replicas, so that a cluster client sends each key directly to a node that stores it.
-//! Any node still serves any key, so a client with a stale topology gets correct results, and never receives a `MOVED`.
+//! The ring divides the 16384 hash slots into equal ranges, its *partitions*. Each has a preference list of the members that store it.
+//! The first reachable member of the list is reported as the master of the partition's slots, and the other reachable members as
+//! replicas. A cluster client therefore sends each key directly to a node that stores it. Any node still serves any key, so a client
+//! with a stale topology gets correct results, and never receives a `MOVED`.
+//!
+//! A member's Redis node ID is derived from its *incarnation*, the UUID of its data directory's contents.
 
 use crate::catalogue::help;
 use crate::config::ClientTls;
@@ -26,6 +29,7 @@ pub(crate) fn answer(server: &Server, client: &Client, arguments: &[Bytes]) -> R
     if matches!(subcommand.as_slice(), b"slots" | b"shards" | b"nodes")
         && let Some(remote) = client.endpoints.remote
     {
+        // Remember that this is a cluster client. Such a client computes cluster-wide totals by adding up the replies of all nodes.
         server.broker.record_cluster_client(remote.ip());
     }
     let ring = || server.store.ring().ok_or(RequestError::NoRing);
@@ -42,13 +46,14 @@ pub(crate) fn answer(server: &Server, client: &Client, arguments: &[Bytes]) -> R
         (b"info", []) => Ok(Reply::verbatim(cluster_info(server))),
         (b"myid", []) => Ok(Reply::Text(node_id(server.store.overview().incarnation))),
         (b"keyslot", [key]) => Ok(Reply::Integer(i64::from(slot(key)))),
-        // There is one shard for each member that owns partitions.
+        // Each master has its own shard, so the node ID also serves as the shard ID.
         (b"myshardid", []) => Ok(Reply::Text(node_id(server.store.overview().incarnation))),
-        // NODES lists all members as masters.
+        // No member has replicas here, to be consistent with `CLUSTER NODES`, which lists all members as masters.
         (b"replicas" | b"slaves", [id]) => {
-            let known = ring()?.ring().members.iter().any(|member| node_id(member.incarnation).as_bytes() == id);
+            let is_member =
+                ring()?.ring().members.iter().any(|member| node_id(member.incarnation).as_bytes() == id);
             let unknown = || CommandError::Other(format!("ERR Unknown node {}", excerpt(Some(id))));
-            if known { Ok(Reply::Array(Vec::new())) } else { Err(unknown()) }
+            if is_member { Ok(Reply::Array(Vec::new())) } else { Err(unknown()) }
         }
         (b"links" | b"slot-stats" | b"count-failure-reports", _) => Err(CommandError::Unsupported {
             command: format!("cluster {}", excerpt(arguments.get(1)).to_ascii_lowercase()),
@@ -67,17 +72,17 @@ pub(crate) fn answer(server: &Server, client: &Client, arguments: &[Bytes]) -> R
     }
 }
 
-/// Reports one shard for each master, because clients that index shards by master would lose duplicates. Every member that shares
-/// a preference list with the master is reported as its replica.
+/// `CLUSTER SHARDS`: reports all slot ranges of a master as one shard, because some clients keep only one shard per master. The
+/// shard's replicas are the replicas of any of those ranges.
 fn shards(view: &RingView, unreachable: &[String], tls: ClientTls) -> Reply {
     let mut shards: BTreeMap<MemberIndex, (Vec<Reply>, Vec<MemberIndex>)> = BTreeMap::new();
     for range in slot_ranges(view, unreachable) {
         let Some((&master, replicas)) = range.members.split_first() else { continue };
-        let (slots, known) = shards.entry(master).or_default();
+        let (slots, shard_replicas) = shards.entry(master).or_default();
         slots.extend([Reply::Integer(i64::from(range.first)), Reply::Integer(i64::from(range.last))]);
         for &replica in replicas {
-            if !known.contains(&replica) {
-                known.push(replica);
+            if !shard_replicas.contains(&replica) {
+                shard_replicas.push(replica);
             }
         }
     }
@@ -97,7 +102,7 @@ fn shards(view: &RingView, unreachable: &[String], tls: ClientTls) -> Reply {
 fn shard_node(member: &Member, role: &'static str, unreachable: &[String], tls: ClientTls) -> Reply {
     let (host, port) = host_and_port(&member.client_address);
     let health = if unreachable.contains(&member.name) { "failed" } else { "online" };
-    // TLS and plaintext use the same port. Like Redis, omit the one that is disabled.
+    // TLS and plaintext use the same port. Like Redis, omit `port` if TLS is required, and `tls-port` if TLS is disabled.
     let plain = (tls != ClientTls::Required).then_some("port");
     let ports = plain.into_iter().chain((tls != ClientTls::None).then_some("tls-port"));
     let mut node = vec![(Reply::Word("id"), Reply::Text(node_id(member.incarnation)))];
@@ -112,8 +117,8 @@ fn shard_node(member: &Member, role: &'static str, unreachable: &[String], tls: 
     Reply::Map(node)
 }
 
-/// Returns one line for each member. All are reported as masters, because each owns partitions and none is only a replica.
-fn nodes(view: &RingView, unreachable: &[String], myself: Uuid) -> String {
+/// `CLUSTER NODES`: returns one line for each member. All members are reported as masters, because no member is a dedicated replica.
+fn nodes(view: &RingView, unreachable: &[String], own_incarnation: Uuid) -> String {
     let mut slots: BTreeMap<MemberIndex, String> = BTreeMap::new();
     for range in slot_ranges(view, unreachable) {
         let Some(master) = range.members.first() else { continue };
@@ -128,7 +133,7 @@ fn nodes(view: &RingView, unreachable: &[String], myself: Uuid) -> String {
     let mut text = String::new();
     for member in &view.ring().members {
         let (host, port) = host_and_port(&member.client_address);
-        let myself = if member.incarnation == myself { "myself," } else { "" };
+        let myself = if member.incarnation == own_incarnation { "myself," } else { "" };
         let (flags, link) = if unreachable.contains(&member.name) {
             ("master,fail?", "disconnected")
         } else {
@@ -149,14 +154,15 @@ fn cluster_info(server: &Server) -> String {
     let view = server.store.ring();
     let (state, slots) = if view.is_some() { ("ok", SLOTS) } else { ("fail", 0) };
     let members = view.as_ref().map_or(0, |view| view.ring().members.len());
-    let owners = view.as_ref().map_or(0, |view| {
+    // The owner of a partition is the first member of its preference list.
+    let owner_count = view.as_ref().map_or(0, |view| {
         let owners: std::collections::BTreeSet<MemberIndex> = view.ring().owners().into_iter().collect();
         owners.len()
     });
     let epoch = view.as_ref().map_or(0, |view| view.epoch());
     format!(
         "cluster_state:{state}\r\ncluster_slots_assigned:{slots}\r\ncluster_slots_ok:{slots}\r\n\
-         cluster_slots_pfail:0\r\ncluster_slots_fail:0\r\ncluster_known_nodes:{members}\r\ncluster_size:{owners}\r\n\
+         cluster_slots_pfail:0\r\ncluster_slots_fail:0\r\ncluster_known_nodes:{members}\r\ncluster_size:{owner_count}\r\n\
          cluster_current_epoch:{epoch}\r\ncluster_my_epoch:{epoch}\r\n"
     )
 }

@@ -1,4 +1,6 @@
 //! `COMMAND`: the command table, which clients read to find the keys of a command.
+//!
+//! A [`Spec`] is one row of that table. `Reply::Word` and `Reply::Text` are both bulk strings, of constant and of computed text.
 
 use crate::catalogue::categories::categories;
 use crate::catalogue::keys::{Extent, KeySpec};
@@ -8,6 +10,9 @@ use crate::glob;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
 use bytes::Bytes;
+
+/// The result of `key_range` for a command that has no key at a fixed position.
+const NO_KEY_RANGE: (usize, i64, usize) = (0, 0, 0);
 
 /// `COMMAND [COUNT | INFO [name …] | DOCS [name …] | LIST [FILTERBY PATTERN pattern] | GETKEYS command …]`
 pub(crate) fn answer(arguments: &[Bytes]) -> Result<Reply, CommandError> {
@@ -26,12 +31,12 @@ pub(crate) fn answer(arguments: &[Bytes]) -> Result<Reply, CommandError> {
         (b"docs", names) => {
             Ok(Reply::Map(names.iter().filter_map(|name| Spec::find(name)).map(command_docs).collect()))
         }
-        (b"list", []) => Ok(names(|_, _, _| true)),
-        (b"list", [filter, kind, name]) if filter.eq_ignore_ascii_case(b"filterby") => {
+        (b"list", []) => Ok(names_matching(|_, _, _| true)),
+        (b"list", [filter, kind, value]) if filter.eq_ignore_ascii_case(b"filterby") => {
             let kind = kind.to_ascii_lowercase();
-            let category = name.to_ascii_lowercase();
+            let category = value.to_ascii_lowercase();
             match kind.as_slice() {
-                b"pattern" => Ok(names(|_, _, candidate| glob::matches(name, candidate.as_bytes()))),
+                b"pattern" => Ok(names_matching(|_, _, candidate| glob::matches(value, candidate.as_bytes()))),
                 b"aclcat" => Ok(names_in_category(&category)),
                 // There are no modules.
                 b"module" => Ok(Reply::Array(Vec::new())),
@@ -45,21 +50,24 @@ pub(crate) fn answer(arguments: &[Bytes]) -> Result<Reply, CommandError> {
         (b"getkeysandflags", command @ [_, _, ..]) => {
             let keys = find_command_with_keys(command)?
                 .keys_with_flags(command)
-                .map(|(key, flags)| Reply::Array(vec![Reply::Bulk(key.clone()), Reply::Set(statuses(flags))]));
+                .map(|(key, flags)| Reply::Array(vec![Reply::Bulk(key.clone()), Reply::Set(to_statuses(flags))]));
             Ok(Reply::Array(keys.collect()))
         }
+        // Answer `COMMAND HELP`. Anything else is an error.
         _ => help::or_unknown("COMMAND", arguments),
     }
 }
 
 /// Returns the names of the supported commands and subcommands in an ACL category.
 pub(crate) fn names_in_category(category: &[u8]) -> Reply {
-    names(|spec, subcommand, _| categories(spec, subcommand).iter().any(|name| name.as_bytes() == category))
+    names_matching(|spec, subcommand, _| {
+        categories(spec, subcommand).iter().any(|name| name.as_bytes() == category)
+    })
 }
 
 /// Returns the names of the supported commands and subcommands that pass a filter. `filter` gets the command, the subcommand and
-/// the full name.
-fn names(filter: impl Fn(&Spec, Option<&str>, &str) -> bool) -> Reply {
+/// the full name, such as `client|list`.
+fn names_matching(filter: impl Fn(&Spec, Option<&str>, &str) -> bool) -> Reply {
     let mut names = Vec::new();
     for spec in COMMANDS {
         names.extend(filter(spec, None, spec.name).then(|| Reply::Word(spec.name)));
@@ -83,7 +91,8 @@ fn find_command_with_keys(command: &[Bytes]) -> Result<&'static Spec, CommandErr
     Ok(spec)
 }
 
-fn statuses(flags: &[&'static str]) -> Vec<Reply> {
+/// Converts flags to RESP simple strings.
+fn to_statuses(flags: &[&'static str]) -> Vec<Reply> {
     flags.iter().copied().map(Reply::Status).collect()
 }
 
@@ -104,13 +113,14 @@ fn describe_subcommand(spec: &Spec, name: &str, arity: i64) -> Reply {
         _ => vec!["loading", "stale"],
     };
     flags.extend(in_category("admin").then_some("admin"));
-    // All subcommands that take a key have it at the same position.
+    // Use the command's key positions, because all its subcommands that take a key have the key at the same position.
     let keys = if reads || writes { spec.keys } else { &[] };
-    let range = if keys.is_empty() { (0, 0, 0) } else { key_range(spec) };
+    let range = if keys.is_empty() { NO_KEY_RANGE } else { key_range(spec) };
     let name_and_arity = [Reply::Text(format!("{}|{name}", spec.name)), Reply::Integer(arity)];
     description(name_and_arity, &flags, range, &categories, keys, Vec::new())
 }
 
+/// Builds one entry of the `COMMAND INFO` reply.
 fn description(
     name_and_arity: [Reply; 2],
     flags: &[&'static str],
@@ -122,12 +132,12 @@ fn description(
     let categories = categories.iter().map(|name| Reply::StatusText(format!("@{name}")));
     let mut parts = Vec::from(name_and_arity);
     parts.extend([
-        Reply::Set(statuses(flags)),
+        Reply::Set(to_statuses(flags)),
         Reply::count(first),
         Reply::Integer(last),
         Reply::count(step),
         Reply::Set(categories.collect()),
-        // No command tips: a cluster client gets the complete answer from any one node.
+        // The command tips, which tell a cluster client to query several nodes. There are none: any node gives the complete answer.
         Reply::Array(Vec::new()),
         Reply::Array(keys.iter().map(key_specification).collect()),
         Reply::Array(subcommands),
@@ -146,20 +156,21 @@ fn flags(spec: &Spec) -> Vec<&'static str> {
     flags.extend(spec.fast.then_some("fast"));
     flags.extend(spec.is_blocking().then_some("blocking"));
     flags.extend(spec.allows_unauthenticated().then_some("no_auth"));
-    // `SORT_RO` may read other keys through its patterns.
+    // `last()` is `None` if the key positions depend on other arguments. `SORT_RO` may read further keys through its patterns.
     let has_movable_keys = spec.keys.iter().any(|keys| keys.last().is_none()) || spec.id == Id::SortRo;
     flags.extend(has_movable_keys.then_some("movablekeys"));
     flags
 }
 
-/// Returns the positions of the first and last key, and the step between keys. Cluster clients use them to choose a node.
+/// Returns the positions of the first and last key, and the step between keys. A negative position counts from the end.
+/// Cluster clients use the positions to choose a node.
 fn key_range(spec: &Spec) -> (usize, i64, usize) {
     let mut ranges = spec.keys.iter().filter_map(|keys| Some((keys.first, keys.last()?, keys.step)));
     match (spec.id, ranges.next()) {
         // A shard channel is not a key, but has a hash slot.
         (Id::Spublish, _) => (1, 1, 1),
         (Id::Ssubscribe | Id::Sunsubscribe, _) => (1, -1, 1),
-        (_, None) => (0, 0, 0),
+        (_, None) => NO_KEY_RANGE,
         (_, Some((first, last, step))) => (first, ranges.next_back().map_or(last, |(_, last, _)| last), step),
     }
 }
@@ -171,16 +182,19 @@ fn key_specification(keys: &KeySpec) -> Reply {
     let step = (text("keystep"), Reply::count(step));
     let search = |kind, fields| Reply::Map(vec![(text("type"), text(kind)), (text("spec"), Reply::Map(fields))]);
     let index = |index| search("index", vec![(text("index"), Reply::count(index))]);
-    let range = |last, limit, step| {
+    let range = |last_key, limit, step| {
         search(
             "range",
-            vec![(text("lastkey"), Reply::Integer(last)), step, (text("limit"), Reply::Integer(limit))],
+            vec![(text("lastkey"), Reply::Integer(last_key)), step, (text("limit"), Reply::Integer(limit))],
         )
     };
+    // `last_key` is relative to the first key or, if negative, to the end. With `limit` n, only the first 1/n of the remaining
+    // arguments are keys.
+    let no_limit = 0;
     let (begin, find) = match extent {
-        Extent::One => (index(first), range(0, 0, step)),
-        Extent::All => (index(first), range(-1, 0, step)),
-        Extent::AllButLast => (index(first), range(-2, 0, step)),
+        Extent::One => (index(first), range(0, no_limit, step)),
+        Extent::All => (index(first), range(-1, no_limit, step)),
+        Extent::AllButLast => (index(first), range(-2, no_limit, step)),
         Extent::Counted => {
             let fields = vec![(text("keynumidx"), Reply::Integer(0)), (text("firstkey"), Reply::Integer(1)), step];
             (index(first - 1), search("keynum", fields))
@@ -190,11 +204,11 @@ fn key_specification(keys: &KeySpec) -> Reply {
             // The keys are the first half of the remaining arguments.
             (search("keyword", fields), range(-1, 2, step))
         }
-        // Clients have to use COMMAND GETKEYS to find this key.
+        // The key follows an option, such as STORE. Clients have to use COMMAND GETKEYS to find it.
         Extent::Option(_) => (search("unknown", Vec::new()), search("unknown", Vec::new())),
     };
     Reply::Map(vec![
-        (text("flags"), Reply::Set(statuses(flags))),
+        (text("flags"), Reply::Set(to_statuses(flags))),
         (text("begin_search"), begin),
         (text("find_keys"), find),
     ])

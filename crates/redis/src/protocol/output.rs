@@ -1,4 +1,4 @@
-//! The output buffer. Small replies are copied into one buffer, and large values are written without copying.
+//! The output buffer of a client connection. Small replies are copied into one buffer, and large values are written without copying.
 
 use bytes::{Buf, Bytes, BytesMut};
 use std::collections::VecDeque;
@@ -11,17 +11,19 @@ use tokio::io::AsyncWrite;
 const ZERO_COPY_BYTES_MIN: usize = 8 << 10;
 /// Maximum number of slices in one vectored write.
 const SLICES_MAX: usize = 32;
-/// A copy buffer with a larger capacity than this is freed when it becomes empty, in bytes.
+/// When `copy_buffer` becomes empty, it is freed if its capacity exceeds this number of bytes.
 const RETAINED_BYTES_MAX: usize = 64 << 10;
 
 /// Bytes to be written, in order.
 #[derive(Debug, Default)]
 pub(crate) struct Output {
-    /// Completed chunks, which are written before `copy_buffer`.
+    /// Large values, and the copied bytes that precede each of them. The chunks are written before `copy_buffer`.
     chunks: VecDeque<Bytes>,
+    /// The bytes that were copied in after the last chunk.
     copy_buffer: BytesMut,
+    /// Total length of `chunks` and `copy_buffer`.
     bytes: usize,
-    unflushed: bool,
+    needs_flush: bool,
 }
 
 impl Output {
@@ -36,7 +38,7 @@ impl Output {
         self.bytes += bytes.len();
     }
 
-    /// Adds a value, by copying it only if it is small.
+    /// Adds a value. Only a small value is copied.
     pub(crate) fn push_value(&mut self, value: Bytes) {
         if value.len() < ZERO_COPY_BYTES_MIN {
             return self.push(&value);
@@ -77,12 +79,12 @@ impl Output {
             if written == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-            self.unflushed = true;
+            self.needs_flush = true;
             self.consume(written);
         }
-        if self.unflushed {
+        if self.needs_flush {
             ready!(Pin::new(io).poll_flush(cx))?;
-            self.unflushed = false;
+            self.needs_flush = false;
         }
         Poll::Ready(Ok(()))
     }
@@ -112,7 +114,7 @@ mod tests {
     use tokio::io::AsyncReadExt;
 
     #[tokio::test]
-    async fn pieces_arrive_in_order_through_a_narrow_pipe() {
+    async fn small_and_large_values_stay_in_order_across_partial_writes() {
         let mut output = Output::default();
         let mut expected = Vec::new();
         for index in 0..100u32 {

@@ -10,13 +10,15 @@ use bytes::{Buf, Bytes, BytesMut};
 use std::ops::Range;
 use std::time::Duration;
 
+/// Length of the `\r\n` that follows each argument.
+const CRLF_BYTES: usize = 2;
 /// Maximum length of an inline command or header line in bytes, as in Redis.
 const LINE_BYTES_MAX: usize = 64 << 10;
-/// Maximum length of an oversized argument that is skipped with an error, in bytes. A longer one closes the connection, as in
-/// Redis.
+/// An oversized argument of up to this many bytes is skipped, and its request fails. A longer argument closes the connection, as
+/// in Redis.
 const SKIP_BYTES_MAX: i64 = 512 << 20;
 
-/// Memory overhead of an argument, in bytes: its range during parsing, and then its slice.
+/// Memory overhead of an argument, in bytes: the `Range` that locates it during parsing, plus its final `Bytes` handle.
 pub(crate) const ARGUMENT_BYTES: usize = size_of::<Range<usize>>() + size_of::<Bytes>();
 
 /// The parser retains capacity for at most this many arguments between requests.
@@ -53,7 +55,7 @@ pub(crate) enum Oversize {
         /// The limit.
         bytes_max: usize,
     },
-    /// Other clients hold too much of the shared client memory.
+    /// Other clients use too much of the memory budget that all connections share.
     #[error("OVERLOADED other clients are using too much memory to accept a request of {bytes} bytes")]
     OutOfMemory {
         /// The memory that the request needs.
@@ -102,26 +104,27 @@ pub(crate) enum ProtocolError {
 /// Parser of one connection's requests.
 #[derive(Debug)]
 pub(crate) struct RequestParser {
-    bounds: Bounds,
+    limits: ParserLimits,
     /// Everything in the buffer before this offset has been parsed.
     position: usize,
-    /// There is no line ending between `position` and this offset.
+    /// The search for the next line ending resumes at this offset. There is none between `position` and here.
     searched: usize,
     /// Number of arguments of the current request that are still to come.
     arguments_left: usize,
-    /// Length of the argument whose bytes come next.
-    bulk: Option<usize>,
+    /// Length of the current argument, once its `$N` header has been parsed.
+    bulk_length: Option<usize>,
+    /// Where the completed arguments of the current request are in the buffer.
     arguments: Vec<Range<usize>>,
     /// Set once the current request is known to exceed a limit. The rest of it is discarded as it arrives.
     oversize: Option<Oversize>,
-    /// Bytes still to be dropped.
-    skip: usize,
+    /// Number of bytes of a discarded argument that have not been dropped from the input yet.
+    bytes_to_skip: usize,
     /// Whether the client has authenticated. Until then, only small requests are accepted.
     pub(crate) authenticated: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Bounds {
+struct ParserLimits {
     arguments_max: usize,
     argument_bytes_max: usize,
     request_bytes_max: usize,
@@ -130,20 +133,20 @@ struct Bounds {
 impl RequestParser {
     /// Creates a parser that enforces these limits.
     pub(crate) fn new(limits: &Limits) -> Self {
-        let bounds = Bounds {
+        let limits = ParserLimits {
             arguments_max: limits.command_arguments_max,
             argument_bytes_max: limits.value_bytes_max.max(limits.key_bytes_max),
             request_bytes_max: limits.connection_request_bytes_max,
         };
         Self {
-            bounds,
+            limits,
             position: 0,
             searched: 0,
             arguments_left: 0,
-            bulk: None,
+            bulk_length: None,
             arguments: Vec::new(),
             oversize: None,
-            skip: 0,
+            bytes_to_skip: 0,
             authenticated: true,
         }
     }
@@ -180,15 +183,17 @@ impl RequestParser {
 
     /// Returns how many more bytes the current argument needs, beyond those in the buffer.
     pub(crate) fn bytes_needed(&self, input: &BytesMut) -> usize {
-        self.bulk.map_or(0, |length| (self.position + length + 2).saturating_sub(input.len()))
+        self.bulk_length.map_or(0, |length| (self.position + length + CRLF_BYTES).saturating_sub(input.len()))
     }
 
-    /// Returns the bytes that the current request uses or has announced, including the overhead of its arguments.
+    /// Returns the memory that the current request needs so far: its parsed bytes, the declared length of the current argument,
+    /// and `ARGUMENT_BYTES` for each completed argument.
     pub(crate) fn held_bytes(&self) -> usize {
-        self.position + self.bulk.unwrap_or(0) + self.arguments.len() * ARGUMENT_BYTES
+        self.position + self.bulk_length.unwrap_or(0) + self.arguments.len() * ARGUMENT_BYTES
     }
 
-    /// Discards the incomplete request for lack of memory. It ends as [`Oversize::OutOfMemory`].
+    /// Discards the incomplete request for lack of memory. Once the rest of the request has been skipped, `next` returns
+    /// [`Oversize::OutOfMemory`], unless the request also exceeds a size limit.
     pub(crate) fn discard(&mut self, input: &mut BytesMut) {
         self.oversize = self.oversize.or(Some(Oversize::OutOfMemory { bytes: self.held_bytes() }));
         self.skip_argument(input);
@@ -203,7 +208,7 @@ impl RequestParser {
     fn parse_array_header(&mut self, input: &mut BytesMut) -> Result<bool, ProtocolError> {
         let Some(line) = self.next_line(input, ProtocolError::LongArgumentCount)? else { return Ok(false) };
         let count = integer(&input[line][1..]).ok_or(ProtocolError::ArgumentCount)?;
-        let count_max = i64::try_from(self.bounds.arguments_max).unwrap_or(i64::MAX);
+        let count_max = i64::try_from(self.limits.arguments_max).unwrap_or(i64::MAX);
         if count > count_max {
             return Err(ProtocolError::ArgumentCount);
         }
@@ -219,25 +224,25 @@ impl RequestParser {
 
     /// Parses one `$N` and its bytes. Returns `false` if more bytes are needed.
     fn parse_argument(&mut self, input: &mut BytesMut) -> Result<bool, ProtocolError> {
-        if self.bulk.is_none() && self.skip == 0 && !self.parse_bulk_header(input)? {
+        if self.bulk_length.is_none() && self.bytes_to_skip == 0 && !self.parse_bulk_header(input)? {
             return Ok(false);
         }
-        if self.skip > 0 {
-            let dropped = self.skip.min(input.len());
+        if self.bytes_to_skip > 0 {
+            let dropped = self.bytes_to_skip.min(input.len());
             input.advance(dropped);
-            self.skip -= dropped;
-            if self.skip > 0 {
+            self.bytes_to_skip -= dropped;
+            if self.bytes_to_skip > 0 {
                 return Ok(false);
             }
-        } else if let Some(length) = self.bulk {
+        } else if let Some(length) = self.bulk_length {
             let end = self.position + length;
-            if input.len() < end + 2 {
+            if input.len() < end + CRLF_BYTES {
                 return Ok(false);
             }
             self.arguments.push(self.position..end);
-            self.position = end + 2;
+            self.position = end + CRLF_BYTES;
             self.searched = self.position;
-            self.bulk = None;
+            self.bulk_length = None;
         }
         self.arguments_left -= 1;
         Ok(true)
@@ -255,8 +260,8 @@ impl RequestParser {
         if !self.authenticated && self.position + length > UNAUTHENTICATED_BYTES_MAX {
             return Err(ProtocolError::UnauthenticatedBulkLength);
         }
-        self.bulk = Some(length);
-        let Bounds { argument_bytes_max, request_bytes_max, .. } = self.bounds;
+        self.bulk_length = Some(length);
+        let ParserLimits { argument_bytes_max, request_bytes_max, .. } = self.limits;
         if length > argument_bytes_max {
             self.oversize = Some(Oversize::Argument { bytes: length, bytes_max: argument_bytes_max });
         } else if self.oversize.is_none() && self.position + length > request_bytes_max {
@@ -268,9 +273,9 @@ impl RequestParser {
         Ok(true)
     }
 
-    /// Drops what was parsed of the request, and the current argument as it arrives.
+    /// Drops the parsed part of the request. The bytes of the current argument will be dropped as they arrive.
     fn skip_argument(&mut self, input: &mut BytesMut) {
-        self.skip += self.bulk.take().map_or(0, |length| length + 2);
+        self.bytes_to_skip += self.bulk_length.take().map_or(0, |length| length + CRLF_BYTES);
         self.drop_parsed(input);
     }
 
@@ -333,12 +338,12 @@ pub(crate) fn integer(text: &[u8]) -> Option<i64> {
     }
 }
 
-/// Maximum timeout of a blocking command, in milliseconds. Redis accepts twice as much, minus the current Unix time.
+/// Maximum timeout of a blocking command, in milliseconds. Redis's limit is higher: 2^63 minus the current Unix time.
 const TIMEOUT_MS_MAX: u64 = 1 << 62;
 
 /// Parses a timeout in milliseconds. Zero means no timeout.
 pub(crate) fn parse_timeout_ms(text: &[u8]) -> Result<Duration, CommandError> {
-    timeout(integer(text).ok_or(CommandError::Fixed("ERR timeout is not an integer or out of range"))?)
+    timeout_from_ms(integer(text).ok_or(CommandError::Fixed("ERR timeout is not an integer or out of range"))?)
 }
 
 /// Parses a timeout in seconds, which may be fractional. Zero means no timeout.
@@ -347,10 +352,10 @@ pub(crate) fn parse_timeout_seconds(text: &[u8]) -> Result<Duration, CommandErro
     let seconds = seconds.filter(|seconds| !seconds.is_nan());
     let seconds = seconds.ok_or(CommandError::Fixed("ERR timeout is not a float or out of range"))?;
     // The cast saturates if the value is out of range.
-    timeout((seconds * 1000.0).ceil() as i64)
+    timeout_from_ms((seconds * 1000.0).ceil() as i64)
 }
 
-fn timeout(ms: i64) -> Result<Duration, CommandError> {
+fn timeout_from_ms(ms: i64) -> Result<Duration, CommandError> {
     match u64::try_from(ms) {
         Ok(ms) if ms <= TIMEOUT_MS_MAX => Ok(Duration::from_millis(ms)),
         Ok(_) => Err(CommandError::Fixed("ERR timeout is out of range")),

@@ -5,6 +5,9 @@ use bytes::Bytes;
 use std::fmt::Display;
 use std::io::Write as _;
 
+/// Approximate memory use of a queued reply that has no data of variable size, in bytes. Also the overhead of an array or map.
+const REPLY_OVERHEAD_BYTES: usize = 16;
+
 /// Which version of the protocol a connection speaks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Protocol {
@@ -44,7 +47,7 @@ pub(crate) enum Reply {
     Word(&'static str),
     /// A null.
     Null,
-    /// A null in place of an array.
+    /// A null in place of an array; in RESP2 `*-1` instead of `$-1`.
     NullArray,
     /// An array of replies.
     Array(Vec<Self>),
@@ -54,7 +57,7 @@ pub(crate) enum Reply {
     Multiple(Vec<Self>),
     /// A floating-point number; in RESP2 a bulk string.
     Double(f64),
-    /// Stream entries by stream name; in RESP2 an array of pairs.
+    /// The reply to `XREAD`: a map from stream names to their entries; in RESP2 an array of pairs.
     Streams(Vec<(Self, Self)>),
     /// A map; in RESP2 a flat array.
     Map(Vec<(Self, Self)>),
@@ -76,7 +79,7 @@ impl Reply {
     /// `+OK`.
     pub(crate) const OK: Self = Self::Status("OK");
 
-    /// Whether it reports a failure.
+    /// Whether this is an error reply.
     pub(crate) fn is_error(&self) -> bool {
         matches!(self, Self::Error(_))
     }
@@ -104,10 +107,10 @@ impl Reply {
             }
             Self::Text(text) | Self::Error(text) | Self::StatusText(text) => text.len(),
             Self::Array(items) | Self::Set(items) | Self::Push(items) | Self::Multiple(items) => {
-                items.iter().map(Self::bytes).sum::<usize>() + 16
+                items.iter().map(Self::bytes).sum::<usize>() + REPLY_OVERHEAD_BYTES
             }
             Self::Map(pairs) | Self::Pairs(pairs) | Self::Streams(pairs) => {
-                pairs.iter().map(|(key, value)| key.bytes() + value.bytes()).sum::<usize>() + 16
+                pairs.iter().map(|(key, value)| key.bytes() + value.bytes()).sum::<usize>() + REPLY_OVERHEAD_BYTES
             }
             Self::Status(_)
             | Self::Integer(_)
@@ -115,7 +118,7 @@ impl Reply {
             | Self::Null
             | Self::NullArray
             | Self::Boolean(_)
-            | Self::Double(_) => 16,
+            | Self::Double(_) => REPLY_OVERHEAD_BYTES,
         }
     }
 
@@ -137,8 +140,8 @@ impl Reply {
             Self::Push(items) => write_aggregate(output, if resp3 { b'>' } else { b'*' }, items, protocol),
             Self::Multiple(items) => items.into_iter().for_each(|item| item.encode(protocol, output)),
             Self::Map(pairs) => {
-                let factor = if resp3 { 1 } else { 2 };
-                write_header(output, if resp3 { b'%' } else { b'*' }, pairs.len() * factor);
+                let elements_per_pair = if resp3 { 1 } else { 2 };
+                write_header(output, if resp3 { b'%' } else { b'*' }, pairs.len() * elements_per_pair);
                 for (key, value) in pairs {
                     key.encode(protocol, output);
                     value.encode(protocol, output);
@@ -167,7 +170,7 @@ impl Reply {
                 }
             }
             Self::Verbatim(format, text) if resp3 => {
-                write_header(output, b'=', text.len() + 4);
+                write_header(output, b'=', text.len() + "txt:".len());
                 output.push(&format);
                 output.push(b":");
                 output.push_value(text);
@@ -197,7 +200,7 @@ impl Reply {
         }
     }
 
-    /// Wraps a reply that is already [encoded](Reply::encoded).
+    /// Wraps a reply that is already [encoded](Reply::encoded). An error is decoded, so that [`Reply::is_error`] recognizes it.
     pub(crate) fn from_encoded(encoded: Bytes) -> Self {
         match encoded.strip_prefix(b"-") {
             Some(error) => Self::Error(String::from_utf8_lossy(error).trim_end().to_owned()),
@@ -232,7 +235,7 @@ fn write_line(output: &mut Output, kind: u8, text: &[u8]) {
 fn write_header(output: &mut Output, kind: u8, number: impl Display) {
     let mut text = [0; 24];
     let mut rest = &mut text[..];
-    // Cannot fail: the longest number has 20 characters.
+    // Cannot fail: 24 bytes hold the type byte, a number of up to 20 characters, and CRLF.
     let _ = write!(rest, "{}{number}\r\n", char::from(kind));
     let length = 24 - rest.len();
     output.push(&text[..length]);
@@ -251,7 +254,7 @@ fn write_aggregate(output: &mut Output, kind: u8, items: Vec<Reply>, protocol: P
     }
 }
 
-/// Replaces line breaks with spaces. An error must be one line on the wire, whatever arguments it quotes.
+/// Replaces line breaks with spaces. An error or status must be one line on the wire, even if it quotes a client's arguments.
 fn one_line(text: &str) -> std::borrow::Cow<'_, str> {
     if text.contains(['\r', '\n']) { text.replace(['\r', '\n'], " ").into() } else { text.into() }
 }
@@ -261,7 +264,7 @@ mod tests {
     use super::*;
     use tokio::io::AsyncReadExt;
 
-    async fn text(reply: Reply, protocol: Protocol) -> String {
+    async fn wire_text(reply: Reply, protocol: Protocol) -> String {
         let mut output = Output::default();
         reply.encode(protocol, &mut output);
         let (mut writer, mut reader) = tokio::io::duplex(1 << 16);
@@ -290,8 +293,8 @@ mod tests {
             (Reply::Boolean(true), ":1\r\n", "#t\r\n"),
         ];
         for (reply, resp2, resp3) in cases {
-            assert_eq!(text(reply.clone(), Protocol::Resp2).await, resp2);
-            assert_eq!(text(reply, Protocol::Resp3).await, resp3);
+            assert_eq!(wire_text(reply.clone(), Protocol::Resp2).await, resp2);
+            assert_eq!(wire_text(reply, Protocol::Resp3).await, resp3);
         }
     }
 }

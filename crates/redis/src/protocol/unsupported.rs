@@ -1,9 +1,9 @@
 //! Redis commands that Annulus does not support, and the reasons.
 //!
-//! Annulus rejects a command if it cannot provide the command's guarantees. Every such error has the form `ERR ANNULUS
-//! unsupported: 'NAME' REASON`.
+//! Annulus rejects a command if it cannot provide the command's guarantees. Every such error has the form
+//! `ERR ANNULUS unsupported: 'NAME' REASON`.
 
-/// Returns why a command is not supported, or `None` if Redis does not know it either. The name is case-insensitive.
+/// Returns why a Redis command is not supported, or `None` if `FAMILIES` does not list the name. The name is case-insensitive.
 pub(crate) fn reason(name: &[u8]) -> Option<&'static str> {
     let name = std::str::from_utf8(name).ok()?.to_ascii_lowercase();
     let family = FAMILIES.iter().find(|family| family.names.split_whitespace().any(|known| known == name))?;
@@ -12,15 +12,16 @@ pub(crate) fn reason(name: &[u8]) -> Option<&'static str> {
 
 /// Commands that are unsupported for the same reason.
 struct Family {
+    /// Lowercase command names, separated by spaces.
     names: &'static str,
     reason: &'static str,
 }
 
-/// The reason for rejecting a condition on several keys.
+/// The reason for rejecting `MSETEX` with `NX` or `XX`.
 pub(crate) const MULTI_KEY_CONDITION: &str =
     "NX and XX must check several keys atomically, but no single node can read and write all of them atomically";
 
-/// The reason for rejecting hash field expiry.
+/// The reason for rejecting hash field expiry below data level 3.
 pub(crate) const EXPIRING_FIELDS: &str =
     "needs spec.dataLevel 3: set it once all nodes run this version and you will not roll back";
 

@@ -1,4 +1,5 @@
-//! Hashes and sets whose fields or members have their own expiry times. Redis, Valkey and Dragonfly each encode them differently.
+//! The RDB encodings of hashes and sets whose fields or members have their own expiry times. Redis, Valkey and Dragonfly each use
+//! different encodings.
 
 use super::RdbError;
 use super::compact::listpack;
@@ -13,31 +14,44 @@ use std::io::Read;
 #[derive(Debug, PartialEq)]
 pub(super) struct Decoded {
     pub(super) value: Value,
-    /// Members with their own expiry times, in milliseconds since 1970. Hash fields carry their own times instead, except in
-    /// KeyDB's format.
+    /// The set members that expire, each with its expiry time in milliseconds since 1970. The time of a hash field is in its
+    /// [`Field`] instead. KeyDB stores the times of both members and fields after the value, and the file reader adds them here.
     pub(super) expiring: Vec<(Bytes, u64)>,
 }
 
 /// The epoch from which Dragonfly counts seconds: February 2023.
 const DRAGONFLY_EPOCH_S: u64 = 1_675_209_600;
 
-/// Reads a value in one of these encodings. Returns `None` if `kind` is another type.
+// The RDB type bytes of these encodings. Valkey and Redis both use 22, so the RDB version must tell them apart.
+const VALKEY_HASH: u8 = 22;
+const REDIS_HASH_PRE_GA: u8 = 22;
+const REDIS_LISTPACK_HASH_PRE_GA: u8 = 23;
+const REDIS_HASH: u8 = 24;
+const REDIS_LISTPACK_HASH: u8 = 25;
+const DRAGONFLY_HASH: u8 = 31;
+const DRAGONFLY_SET: u8 = 32;
+
+/// Reads a value with the type byte `kind`, from a file with this RDB `version`. Returns `None` if `kind` is none of the types above.
 pub(super) fn read<R: Read>(input: &mut Reader<R>, kind: u8, version: u32) -> Result<Option<Decoded>, RdbError> {
     let fields = match kind {
-        22 if version >= super::VALKEY_VERSION_MIN => input.repeated(|input| {
+        VALKEY_HASH if version >= super::VALKEY_VERSION_MIN => input.repeated(|input| {
             let (name, value, at_ms) = (input.string()?, input.string()?, input.u64_le()?);
             // -1 means that the field never expires.
             Ok(field(name, value, i64::try_from(at_ms).map_or(0, i64::cast_unsigned)))
         })?,
-        22..=25 if version < super::VALKEY_VERSION_MIN => read_redis_fields(input, kind)?,
-        31 | 32 if version <= super::DRAGONFLY_VERSION_MAX => input.repeated(|input| {
-            let (name, value) = (input.string()?, if kind == 31 { input.string()? } else { Bytes::new() });
-            let at_s = u64::try_from(number(&input.string()?)?).ok();
+        REDIS_HASH_PRE_GA..=REDIS_LISTPACK_HASH if version < super::VALKEY_VERSION_MIN => {
+            read_redis_fields(input, kind)?
+        }
+        DRAGONFLY_HASH | DRAGONFLY_SET if version <= super::DRAGONFLY_VERSION_MAX => input.repeated(|input| {
+            let (name, value) =
+                (input.string()?, if kind == DRAGONFLY_HASH { input.string()? } else { Bytes::new() });
+            // A negative time means that the field never expires.
+            let at_s = u64::try_from(parse_time(&input.string()?)?).ok();
             Ok(field(name, value, at_s.map_or(0, |at_s| (DRAGONFLY_EPOCH_S + at_s).saturating_mul(1000))))
         })?,
         _ => return Ok(None),
     };
-    if kind != 32 {
+    if kind != DRAGONFLY_SET {
         return Ok(Some(Decoded { value: Value::Hash(fields), expiring: Vec::new() }));
     }
     let expiring = fields.iter().filter_map(|member| Some((member.name.clone(), member.expires_at_ms?))).collect();
@@ -50,19 +64,20 @@ fn field(name: Bytes, value: Bytes, at_ms: u64) -> Field {
     Field { name, value, expires_at_ms: Some(at_ms).filter(|&at_ms| at_ms > 0) }
 }
 
-/// Reads Redis's encodings, which store the fields individually or in a listpack. The earliest expiry time comes first, except in
-/// release candidates of Redis 7.4.
+/// Reads Redis's encodings, which store the fields individually or in a listpack. They start with the earliest expiry time, except
+/// for the `PRE_GA` types of the Redis 7.4 release candidates.
 fn read_redis_fields<R: Read>(input: &mut Reader<R>, kind: u8) -> Result<Vec<Field>, RdbError> {
-    let earliest_ms = if kind >= 24 { input.u64_le()? } else { 1 };
-    if !kind.is_multiple_of(2) {
+    // The `PRE_GA` types store absolute times. A base of 1 makes `at_ms` equal to `offset_ms` below.
+    let earliest_ms = if kind >= REDIS_HASH { input.u64_le()? } else { 1 };
+    if matches!(kind, REDIS_LISTPACK_HASH_PRE_GA | REDIS_LISTPACK_HASH) {
         let elements = listpack(input.string()?)?;
         let fields = elements.as_chunks::<3>().0.iter().cloned();
         return fields
-            .map(|[name, value, at_ms]| Ok(field(name, value, number(&at_ms)?.max(0).cast_unsigned())))
+            .map(|[name, value, at_ms]| Ok(field(name, value, parse_time(&at_ms)?.max(0).cast_unsigned())))
             .collect();
     }
     input.repeated(|input| {
-        // The offset from the earliest expiry time plus one, because 0 means that the field never expires.
+        // The file stores `at_ms - earliest_ms + 1`, because 0 means that the field never expires.
         let offset_ms = input.length()?;
         let at_ms = if offset_ms == 0 { 0 } else { earliest_ms.saturating_add(offset_ms - 1) };
         Ok(field(input.string()?, input.string()?, at_ms))
@@ -72,7 +87,7 @@ fn read_redis_fields<R: Read>(input: &mut Reader<R>, kind: u8) -> Result<Vec<Fie
 /// Writes a hash in the format of Redis 7.4 and later: the earliest expiry time, then each field with its offset from that time.
 pub(super) fn put(output: &mut BytesMut, fields: &[Field]) {
     let earliest_ms = fields.iter().filter_map(|field| field.expires_at_ms).min().unwrap_or_default();
-    output.put_u8(24);
+    output.put_u8(REDIS_HASH);
     output.put_u64_le(earliest_ms);
     put_length(output, fields.len());
     for Field { name, value, expires_at_ms } in fields {
@@ -82,6 +97,6 @@ pub(super) fn put(output: &mut BytesMut, fields: &[Field]) {
     }
 }
 
-fn number(text: &[u8]) -> Result<i64, RdbError> {
+fn parse_time(text: &[u8]) -> Result<i64, RdbError> {
     integer(text).ok_or(RdbError::Corrupt("an expiry time is not a number"))
 }

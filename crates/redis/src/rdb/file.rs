@@ -10,8 +10,24 @@ use bytes::Bytes;
 use dynamo::ring::{DATA_LEVEL_3, DATA_LEVEL_MAX};
 use std::io::Read;
 
-/// The lowest opcode. Lower bytes are value types, except for two opcodes of Redis Enterprise.
+/// Each record starts with one byte: the value type of a key, or an *opcode* for any other record. Bytes from this value up are
+/// opcodes. Lower bytes are value types, except for 107 and 121, which are opcodes of Redis Enterprise.
 const OPCODE_MIN: u8 = 200;
+
+// Opcodes.
+const DRAGONFLY_KEY_FLAGS: u8 = 220;
+const SLOT_INFO: u8 = 244;
+const MODULE_AUX: u8 = 247;
+const IDLE_TIME: u8 = 248;
+const ACCESS_FREQUENCY: u8 = 249;
+const RESIZE_DB: u8 = 251;
+const EXPIRE_TIME_MS: u8 = 252;
+const EXPIRE_TIME_SECONDS: u8 = 253;
+const SELECT_DB: u8 = 254;
+const END_OF_FILE: u8 = 255;
+
+/// The first RDB version whose files end with a checksum.
+const CHECKSUM_VERSION_MIN: u32 = 5;
 
 /// A key in an RDB file.
 #[derive(Clone, Debug, PartialEq)]
@@ -20,7 +36,7 @@ pub struct Item {
     pub database: u64,
     /// The key's name.
     pub key: Bytes,
-    /// The value or, if Annulus cannot store its type, a description of that type.
+    /// The value. If Annulus cannot store its type, `Err` has a description of the type.
     pub value: Result<Value, String>,
     /// The expiry time, in milliseconds since 1970.
     pub expires_at_ms: Option<u64>,
@@ -30,9 +46,11 @@ pub struct Item {
 pub struct File<R> {
     input: Reader<R>,
     version: u32,
+    /// Fields and members that have expired by this time are omitted. Zero omits none.
     now_ms: u64,
+    /// The data level of the cluster that will store the keys.
     level: u32,
-    /// The opcode or type byte after the last key, if it has already been read.
+    /// The opcode or type byte that follows the most recent key, if it has already been read.
     next: Option<Result<u8, RdbError>>,
     database: u64,
     libraries: Vec<Bytes>,
@@ -69,7 +87,7 @@ impl<R: Read> File<R> {
         Self { now_ms, ..self }
     }
 
-    /// Makes the reader drop the expiry times of hash fields if this data level does not support them.
+    /// Makes the reader drop the expiry times of hash fields if `level` is below data level 3, which introduced them.
     #[must_use]
     pub fn for_level(self, level: u32) -> Self {
         Self { level, ..self }
@@ -81,7 +99,8 @@ impl<R: Read> File<R> {
         &self.libraries
     }
 
-    /// Returns how many fields or members of the last key lost their own expiry times, and so will persist in Annulus.
+    /// Returns how many fields or members of the most recent key lost their own expiry times, and so will never expire in
+    /// Annulus.
     #[must_use]
     pub fn lost_expiries(&self) -> u64 {
         self.lost_expiries
@@ -98,29 +117,29 @@ impl<R: Read> File<R> {
             let next = self.next.take().unwrap_or_else(|| self.input.byte())?;
             let input = &mut self.input;
             match next {
-                252 => expires_at_ms = Some(input.u64_le()?),
-                253 => expires_at_ms = Some(u64::from(u32::from_le_bytes(input.array()?)) * 1000),
-                254 => self.database = input.length()?,
-                255 => return self.end().map(|()| None),
+                EXPIRE_TIME_MS => expires_at_ms = Some(input.u64_le()?),
+                EXPIRE_TIME_SECONDS => expires_at_ms = Some(u64::from(u32::from_le_bytes(input.array()?)) * 1000),
+                SELECT_DB => self.database = input.length()?,
+                END_OF_FILE => return self.verify_checksum().map(|()| None),
                 107 | 121 | OPCODE_MIN.. => self.skip_record(next)?,
-                kind => return self.item(kind, expires_at_ms).map(Some),
+                kind => return self.read_item(kind, expires_at_ms).map(Some),
             }
         }
     }
 
-    /// Consumes a record that is not a key.
+    /// Consumes a record that is not a key. Only function libraries are kept. `Reader::length` reads any variable-length integer.
     fn skip_record(&mut self, opcode: u8) -> Result<(), RdbError> {
         let input = &mut self.input;
         match opcode {
-            // A key's idle time, access frequency or hash slot.
-            107 | 121 | 248 => drop(input.length()?),
-            249 => drop(input.byte()?),
-            // Dragonfly's metadata for memcached clients.
-            220 => {
+            // One number about the next key, such as its idle time or hash slot.
+            107 | 121 | IDLE_TIME => drop(input.length()?),
+            ACCESS_FREQUENCY => drop(input.byte()?),
+            // A bit mask. If it has the bit with value 2, four bytes of flags for memcached clients follow.
+            DRAGONFLY_KEY_FLAGS => {
                 let flags = u32::from_le_bytes(input.array()?);
                 input.skip(if flags & 2 == 0 { 0 } else { 4 })?;
             }
-            // Valkey's record of slot migrations that were in progress.
+            // Valkey uses this opcode for slot migrations that were in progress.
             METADATA if self.version >= VALKEY_VERSION_MIN => {
                 input.string()?;
                 for _ in 0..input.length()? {
@@ -128,20 +147,19 @@ impl<R: Read> File<R> {
                     input.length()?;
                 }
             }
+            // Redis uses it for the metadata that modules attach to a key.
             METADATA => foreign::skip_metadata(input)?,
-            // The header of a hash slot.
-            244 => drop((input.length()?, input.length()?, input.length()?)),
+            SLOT_INFO => drop((input.length()?, input.length()?, input.length()?)),
             LIBRARY => self.libraries.push(input.string()?),
-            247 => drop(foreign::skip_module(input)?),
+            MODULE_AUX => drop(foreign::skip_module(input)?),
             AUX_FIELD => drop((input.string()?, input.string()?)),
-            // The database's key counts.
-            251 => drop((input.length()?, input.length()?)),
+            RESIZE_DB => drop((input.length()?, input.length()?)),
             _ => return Err(RdbError::UnknownOpcode(opcode)),
         }
         Ok(())
     }
 
-    fn item(&mut self, kind: u8, mut expires_at_ms: Option<u64>) -> Result<Item, RdbError> {
+    fn read_item(&mut self, kind: u8, mut expires_at_ms: Option<u64>) -> Result<Item, RdbError> {
         let key = self.input.string()?;
         let value = match value::read(&mut self.input, kind, self.version) {
             Err(RdbError::Unsupported(description)) => Err(description),
@@ -150,7 +168,9 @@ impl<R: Read> File<R> {
             }
             Err(error) => return Err(error),
             Ok(Decoded { mut value, mut expiring }) => {
+                // `expiring` has the members that have their own expiry times.
                 self.next = Some(self.read_keydb_expiries(&mut expiring));
+                // Remove what has already expired. Members that would expire later are kept, and counted as lost expiries.
                 self.lost_expiries = value.expire(expiring, self.now_ms);
                 if self.level < DATA_LEVEL_3 {
                     self.lost_expiries += value.persist_fields();
@@ -169,8 +189,8 @@ impl<R: Read> File<R> {
         Ok(Item { database: self.database, key, value, expires_at_ms })
     }
 
-    /// Reads the auxiliary fields in which KeyDB records the expiry times of members after a value. Returns the next opcode or
-    /// type byte.
+    /// Reads the auxiliary fields that follow a value. KeyDB stores the expiry times of the value's members there. Returns the next
+    /// opcode or type byte.
     fn read_keydb_expiries(&mut self, expiring: &mut Vec<(Bytes, u64)>) -> Result<u8, RdbError> {
         let mut member = None;
         loop {
@@ -190,8 +210,8 @@ impl<R: Read> File<R> {
         }
     }
 
-    fn end(&mut self) -> Result<(), RdbError> {
-        if self.version < 5 {
+    fn verify_checksum(&mut self) -> Result<(), RdbError> {
+        if self.version < CHECKSUM_VERSION_MIN {
             return Ok(());
         }
         let checksum = self.input.checksum();

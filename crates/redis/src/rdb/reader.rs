@@ -1,4 +1,4 @@
-//! Reads the primitives of the RDB format: lengths, integers and strings.
+//! Reads the primitives of Redis's RDB format: lengths, integers and strings.
 
 use super::{CHECKSUM, RdbError};
 use bytes::Bytes;
@@ -6,6 +6,12 @@ use std::io::{ErrorKind, Read};
 
 /// Maximum number of bytes to buffer while skipping data.
 const SKIP_CHUNK_BYTES: u64 = 1 << 20;
+
+// The special string encodings, named as in Redis (`RDB_ENC_*`).
+const ENC_INT8: u8 = 0;
+const ENC_INT16: u8 = 1;
+const ENC_INT32: u8 = 2;
+const ENC_LZF: u8 = 3;
 
 /// Reads from memory or a file, and maintains a running checksum.
 pub(super) struct Reader<R> {
@@ -26,7 +32,7 @@ impl<R: Read> Reader<R> {
         Self { input, checksum: CHECKSUM.digest(), decompressed_bytes_left: u64::MAX }
     }
 
-    /// Limits the total decompressed size. Data from clients needs this, because it can expand a hundredfold.
+    /// Limits the total decompressed size. Use this limit for data from clients, because LZF data can expand a hundredfold.
     pub(super) fn with_decompression_limit(self, bytes_max: u64) -> Self {
         Self { decompressed_bytes_left: bytes_max, ..self }
     }
@@ -80,6 +86,7 @@ impl<R: Read> Reader<R> {
 
     fn length_or_encoding(&mut self) -> Result<Length, RdbError> {
         let first = self.byte()?;
+        // The top two bits select the form: a length of 6 bits, of 14 bits, of 32 or 64 bits, or a special encoding.
         Ok(match first >> 6 {
             0 => Length::Plain(u64::from(first & 0x3f)),
             1 => Length::Plain(u64::from(first & 0x3f) << 8 | u64::from(self.byte()?)),
@@ -101,15 +108,15 @@ impl<R: Read> Reader<R> {
     pub(super) fn string(&mut self) -> Result<Bytes, RdbError> {
         match self.length_or_encoding()? {
             Length::Plain(length) => self.bytes(length),
-            Length::Encoded(0) => Ok(text(i8::from_le_bytes(self.array()?))),
-            Length::Encoded(1) => Ok(text(i16::from_le_bytes(self.array()?))),
-            Length::Encoded(2) => Ok(text(i32::from_le_bytes(self.array()?))),
-            Length::Encoded(3) => {
-                let (compressed, length) = (self.length()?, self.length()?);
+            Length::Encoded(ENC_INT8) => Ok(text(i8::from_le_bytes(self.array()?))),
+            Length::Encoded(ENC_INT16) => Ok(text(i16::from_le_bytes(self.array()?))),
+            Length::Encoded(ENC_INT32) => Ok(text(i32::from_le_bytes(self.array()?))),
+            Length::Encoded(ENC_LZF) => {
+                let (compressed_length, length) = (self.length()?, self.length()?);
                 let left = self.decompressed_bytes_left.checked_sub(length);
                 let too_large = || RdbError::Unsupported(String::from("a value of this size"));
                 self.decompressed_bytes_left = left.ok_or_else(too_large)?;
-                decompress(&self.bytes(compressed)?, length)
+                decompress(&self.bytes(compressed_length)?, length)
             }
             Length::Encoded(_) => Err(RdbError::Corrupt("unknown string encoding")),
         }
@@ -135,18 +142,22 @@ pub(super) fn text(number: impl Into<i64>) -> Bytes {
     Bytes::from(number.into().to_string())
 }
 
-/// Decompresses Marc Lehmann's LZF format, which consists of literal runs and back-references.
+/// Decompresses Marc Lehmann's LZF format, which consists of literal runs and back-references. `length` is the
+/// expected size of the output.
 fn decompress(mut input: &[u8], length: u64) -> Result<Bytes, RdbError> {
     const CORRUPT: RdbError = RdbError::Corrupt("a string cannot be decompressed");
     let mut output: Vec<u8> = Vec::new();
     while let Some((&control, rest)) = input.split_first() {
         input = rest;
         if control < 32 {
-            let (plain, rest) = input.split_at_checked(usize::from(control) + 1).ok_or(CORRUPT)?;
-            output.extend_from_slice(plain);
+            // A literal run of `control + 1` bytes.
+            let (literal, rest) = input.split_at_checked(usize::from(control) + 1).ok_or(CORRUPT)?;
+            output.extend_from_slice(literal);
             input = rest;
             continue;
         }
+        // A back-reference. The top 3 bits of `control` are its length minus 2. If they are all set, the next byte adds to the
+        // length. The low 5 bits and one more byte are its distance minus 1.
         let mut count = usize::from(control >> 5) + 2;
         if count == 9 {
             let (&more, rest) = input.split_first().ok_or(CORRUPT)?;

@@ -1,4 +1,4 @@
-//! Function libraries, which are loaded by running their code.
+//! The Lua libraries of `FUNCTION LOAD`: loads a library by running its code, and maintains the list of loaded libraries.
 
 use super::lua::{check, discover_functions, sha1_hex, wrap_library};
 use crate::protocol::error::CommandError;
@@ -7,8 +7,9 @@ use crate::protocol::reply::Reply;
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// Maximum total size of the code of all libraries in bytes, and their maximum number. Every node holds all of them in memory.
+/// Maximum total size of the code of all libraries, in bytes. Every node holds all libraries in memory.
 const BYTES_MAX: usize = 8 << 20;
+/// Maximum number of libraries.
 const LIBRARIES_MAX: usize = 500;
 
 /// A function library.
@@ -18,7 +19,8 @@ pub(crate) struct Library {
     pub(crate) code: Bytes,
     /// SHA-1 of the code.
     pub(crate) sha: String,
-    /// The script that EVAL runs to call one of the library's functions. Its last argument is the function's name.
+    /// The code, wrapped in a script that calls one of the library's functions. The script runs like an `EVAL`, with the
+    /// function's name as its last argument.
     pub(crate) script: Bytes,
     pub(crate) functions: Vec<Function>,
 }
@@ -43,6 +45,7 @@ impl Library {
             _ => Vec::new(),
         };
         let script = wrap_library(&body);
+        // Fail now if the script does not compile.
         check(&script)?;
         // Copy the code, because a slice would retain the client's whole request buffer.
         let code = Bytes::copy_from_slice(code);
@@ -50,7 +53,7 @@ impl Library {
     }
 
     /// Loads a library that another node has already accepted. If loading fails here, for example because this node is too busy,
-    /// the library has no functions on this node. Other libraries still work, and this one can still be replaced or deleted.
+    /// returns the library without functions. The other libraries then still work, and the failed library can be replaced or deleted.
     pub(crate) fn load_stored(code: &Bytes) -> Result<Self, CommandError> {
         let name = parse_name(code)?;
         Ok(Self::load(code).unwrap_or_else(|error| {
@@ -66,6 +69,7 @@ impl Library {
 }
 
 impl Function {
+    /// Parses an array of the name, the description (which may be null) and the flags.
     fn from_reply(registered: Reply) -> Option<Self> {
         let Reply::Array(parts) = registered else { return None };
         let mut parts = parts.into_iter().map(|part| if let Reply::Bulk(text) = part { Some(text) } else { None });
@@ -90,7 +94,7 @@ pub(crate) fn parse_name(code: &[u8]) -> Result<String, CommandError> {
     let (engine, options) = words.split_at(usize::from(has_engine));
     let mut name = None;
     for option in options {
-        let value = option.split_at_checked(5).filter(|(key, _)| key.eq_ignore_ascii_case("name="));
+        let value = option.split_at_checked("name=".len()).filter(|(key, _)| key.eq_ignore_ascii_case("name="));
         let Some((_, value)) = value else {
             return Err(CommandError::Other(format!("ERR Invalid metadata value given: {option}")));
         };
@@ -182,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn libraries_are_replaced_together_and_their_number_is_limited() {
+    fn put_replaces_libraries_together_and_rejects_duplicate_functions_and_too_many_libraries() {
         let library = |name: &str, function: &str| {
             let code = format!("#!lua name={name}\nredis.register_function('{function}', function() end)");
             Arc::new(load(&code).unwrap())

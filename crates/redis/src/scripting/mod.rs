@@ -1,4 +1,5 @@
-//! Lua scripts and functions: the interpreter, and the commands that store scripts and function libraries.
+//! Lua scripts and functions. `lua` is the interpreter. `scripts` implements the command SCRIPT, and `functions` the command
+//! FUNCTION. `libraries` loads a function library by running its code.
 
 pub(crate) mod functions;
 mod libraries;

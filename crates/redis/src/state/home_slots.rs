@@ -1,7 +1,7 @@
 //! Chooses the home slot, whose leader executes a transaction over several hash slots.
 //!
-//! Any of the transaction's slots would be correct. Transactions with the same home slot share batches instead of competing for
-//! locks, so the busiest slot is the best choice.
+//! Any of the transaction's slots would be correct, but the busiest slot is the fastest. A leader executes concurrent transactions of
+//! its slot together, in one consensus round, whereas transactions with different home slots compete for locks.
 
 use bytes::Bytes;
 use dynamo::token::slot;
@@ -9,20 +9,21 @@ use parking_lot::Mutex;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 
-/// How many of this node's transactions over several slots have named each slot in the current second.
+/// The current second, and a count for each slot: how many of this node's multi-slot transactions have used the slot in that second.
 #[derive(Default)]
 pub(crate) struct HomeSlots(Mutex<(u64, HashMap<u16, u32>)>);
 
 impl HomeSlots {
-    /// Moves a key of the busiest slot to the front. Ties go to the lowest slot, so that nodes make the same choice.
+    /// Moves a key of the busiest slot to the front of `keys`, because the first key determines the home slot. Ties go to the lowest
+    /// slot, so that nodes make the same choice.
     pub(crate) fn choose(&self, keys: &mut [Bytes], now_ms: u64) {
-        let positions: BTreeMap<u16, usize> =
+        let key_index_by_slot: BTreeMap<u16, usize> =
             keys.iter().enumerate().map(|(index, key)| (slot(key), index)).collect();
         let (second, uses) = &mut *self.0.lock();
         if std::mem::replace(second, now_ms / 1000) != now_ms / 1000 {
             uses.clear();
         }
-        let counted = positions.into_iter().map(|(slot, index)| {
+        let counted = key_index_by_slot.into_iter().map(|(slot, index)| {
             let count = uses.entry(slot).or_default();
             *count += 1;
             (Reverse(*count), slot, index)
@@ -38,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_home_is_the_busiest_slot_of_this_second_or_else_the_lowest() {
+    fn busiest_slot_of_the_current_second_is_chosen_and_ties_go_to_the_lowest() {
         let homes = HomeSlots::default();
         let home = |names: [&'static str; 2], now_ms| {
             let mut keys = names.map(Bytes::from);

@@ -1,4 +1,4 @@
-//! MONITOR: streams to monitoring connections the commands that clients send to this node.
+//! Implements MONITOR: each command that a client sends to this node is shown to the *monitors*, the connections that sent MONITOR.
 
 use super::clients::Client;
 use crate::broker::{Delivery, Mailbox, Message};
@@ -20,6 +20,7 @@ const SHOWN_BYTES_MAX: usize = 16 << 10;
 pub(crate) struct Monitors {
     /// Whether there are any monitors. If not, reading this flag is the only cost per command.
     is_active: AtomicBool,
+    /// Each monitor's queue of outgoing pub/sub messages, which also carries the MONITOR output.
     mailboxes: RwLock<Vec<Arc<Mailbox>>>,
 }
 
@@ -62,19 +63,20 @@ impl Monitors {
             };
             bytes_left = left;
         }
+        // `sharded` together with a pattern marks the message as MONITOR output: see `is_monitor_line`.
         let message = Message { channel: Bytes::new(), payload: line.into(), sharded: true };
         let delivery = Delivery { message, pattern: Some(Bytes::new()) };
         self.mailboxes.read().iter().for_each(|mailbox| mailbox.put(delivery.clone()));
     }
 }
 
-/// Whether a delivery is a line of MONITOR output. Those are marked as sharded and have a pattern, a combination that no
-/// published message has.
+/// Whether a delivery is a line of MONITOR output. Such a line is marked as sharded and also has a pattern. No published message
+/// has both, because sharded pub/sub (`SSUBSCRIBE`) has no patterns.
 pub(crate) fn is_monitor_line(delivery: &Delivery) -> bool {
     delivery.message.sharded && delivery.pattern.is_some()
 }
 
-/// Appends an argument with the escapes of redis-cli.
+/// Appends a space and the argument in double quotes, escaped as redis-cli does.
 fn quote(argument: &[u8], line: &mut String) {
     line.push_str(" \"");
     for byte in argument {

@@ -30,12 +30,12 @@ impl MultiState {
         self.queued.is_some() && !is_immediate
     }
 
-    /// Returns the size of the retained requests, in bytes.
+    /// Returns the size of the queued requests and of the WATCH requests, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Returns the memory used, in bytes. For short commands, that is much more than the size of their requests.
+    /// Returns the memory used, in bytes. For short commands, this is much more than [`Self::bytes`].
     pub(crate) fn held_bytes(&self) -> usize {
         self.bytes + self.queued.as_ref().map_or(0, Vec::capacity) * size_of::<Command>()
     }
@@ -55,21 +55,22 @@ impl MultiState {
         self.watched.lock().len()
     }
 
-    /// Queues a command, unless the transaction is going to be aborted anyway.
+    /// Queues a command and replies `QUEUED`. If EXEC is already bound to abort, the reply is the same but the command is dropped.
+    /// `bytes_max` is the size limit of the transaction.
     pub(crate) fn push(&mut self, mut command: Command, bytes_max: usize) -> Result<Reply, CommandError> {
         if !self.is_aborted {
             self.reserve(command.bytes, bytes_max)?;
             if command.spec.id == Id::Select {
                 self.selected = parse_database(&command.arguments[1]).ok().or(self.selected);
             }
-            // A slice would retain the whole read buffer.
+            // Copy the arguments. They are slices of the connection's read buffer, and would keep all of it allocated.
             command.arguments.iter_mut().for_each(|argument| *argument = Bytes::copy_from_slice(argument));
             self.queued.get_or_insert_default().push(command);
         }
         Ok(Reply::Status("QUEUED"))
     }
 
-    /// Counts a retained request towards the size limit of the transaction.
+    /// Counts a queued or WATCH request towards the size limit of the transaction.
     fn reserve(&mut self, bytes: usize, bytes_max: usize) -> Result<(), CommandError> {
         if self.bytes + bytes > bytes_max {
             self.mark_aborted();
@@ -88,7 +89,7 @@ impl MultiState {
         }
     }
 
-    /// `MULTI`, `DISCARD`, `UNWATCH`
+    /// Executes MULTI, DISCARD or UNWATCH, as selected by the command ID.
     pub(crate) fn answer(&mut self, id: Id) -> Result<Reply, CommandError> {
         match id {
             Id::Multi if self.queued.is_some() => {
@@ -103,12 +104,13 @@ impl MultiState {
         Ok(Reply::OK)
     }
 
-    /// Registers the keys of a WATCH. The command reads their states when it executes.
+    /// Registers the keys of a WATCH request of size `request_bytes`. Returns a `Transaction` without commands that shares the map
+    /// of watched keys. When the WATCH command executes, it reads each key and stores a hash of the key's state in that map.
     pub(crate) fn watch(
         &mut self,
         database: Database,
         keys: &[Bytes],
-        bytes: usize,
+        request_bytes: usize,
         bytes_max: usize,
     ) -> Result<Transaction, CommandError> {
         if self.queued.is_some() {
@@ -116,11 +118,11 @@ impl MultiState {
         }
         let is_new = |key: &Bytes| !self.watched.lock().contains_key(&(database, key.clone()));
         if keys.iter().any(is_new) {
-            self.reserve(bytes, bytes_max)?;
+            self.reserve(request_bytes, bytes_max)?;
         }
         let mut watched = self.watched.lock();
         for key in keys {
-            // A slice would retain the whole read buffer.
+            // Copy the key, so that it does not keep the read buffer allocated.
             watched.entry((database, Bytes::copy_from_slice(key))).or_default();
         }
         Ok(Transaction { commands: Vec::new(), watched: self.watched.clone() })
@@ -147,22 +149,25 @@ mod tests {
     use crate::keyspace::Scope;
     use crate::state::command::KeyFootprint;
 
+    const TRANSACTION_BYTES_MAX: usize = 100;
+
     #[test]
     fn watched_key_does_not_retain_the_read_buffer() {
-        let read = Bytes::from(b"a and what came with it".to_vec());
+        let buffer = Bytes::from(b"a and what came with it".to_vec());
         let mut state = MultiState::default();
-        state.watch(Database::default(), &[read.slice(..1)], 1, 100).unwrap();
-        assert!(read.is_unique());
+        let request_bytes = 1;
+        state.watch(Database::default(), &[buffer.slice(..1)], request_bytes, TRANSACTION_BYTES_MAX).unwrap();
+        assert!(buffer.is_unique());
         assert_eq!(state.watched.lock().len(), 1);
     }
 
     #[test]
     fn a_queued_command_does_not_retain_the_read_buffer() {
-        let (read, spec) = (Bytes::from(b"get a and the rest".to_vec()), Spec::find(b"get").unwrap());
+        let (buffer, spec) = (Bytes::from(b"get a and the rest".to_vec()), Spec::find(b"get").unwrap());
         let command = Command {
             number: 0,
             spec,
-            arguments: vec![read.slice(..3), read.slice(4..5)],
+            arguments: vec![buffer.slice(..3), buffer.slice(4..5)],
             bytes: 5,
             plan: spec.plan,
             scope: Scope::default(),
@@ -172,7 +177,7 @@ mod tests {
             outcome: None,
         };
         let mut state = MultiState::default();
-        state.push(command, 100).unwrap();
-        assert!(read.is_unique());
+        state.push(command, TRANSACTION_BYTES_MAX).unwrap();
+        assert!(buffer.is_unique());
     }
 }

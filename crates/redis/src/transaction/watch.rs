@@ -1,29 +1,36 @@
-//! Hashes the state of a key, so that a program can check that a watched key is unchanged.
+//! Hashes the state of a key, so that a transaction can check that a watched key is unchanged.
+//!
+//! An `Object` is everything that is stored for a key, including version metadata and tombstones. Its *visible* value is what a
+//! client reads at the time `now_ms`. A deleted or expired key has no visible value.
 
 use dynamo::object::Object;
 use xxhash_rust::xxh3::Xxh3;
 
+const NO_TIMESTAMP: u64 = 0;
+
 /// Hashes the state of a key: its visible value and latest timestamp. Ignores the metadata of earlier deletions, because replicas
-/// garbage-collect it at different times.
+/// garbage-collect that metadata at different times.
 pub(crate) fn state_hash(object: &Object, now_ms: u64) -> u64 {
-    hash_with_timestamp(object.max_timestamp().map_or(0, |timestamp| timestamp.0), object, now_ms)
+    hash_with_timestamp(object.max_timestamp().map_or(NO_TIMESTAMP, |timestamp| timestamp.0), object, now_ms)
 }
 
 /// Hashes only the visible value of a key, ignoring its timestamp.
 pub(crate) fn content_hash(object: &Object, now_ms: u64) -> u64 {
-    hash_with_timestamp(0, object, now_ms)
+    hash_with_timestamp(NO_TIMESTAMP, object, now_ms)
 }
 
-fn hash_with_timestamp(written: u64, object: &Object, now_ms: u64) -> u64 {
+fn hash_with_timestamp(timestamp: u64, object: &Object, now_ms: u64) -> u64 {
     let mut hash = Xxh3::new();
     let mut add = |part: &[u8]| {
         hash.update(&part.len().to_le_bytes());
         hash.update(part);
     };
-    add(&written.to_le_bytes());
+    add(&timestamp.to_le_bytes());
     let Some(visible) = object.visible(now_ms) else { return hash.digest() };
     add(&[visible.kind as u8]);
     add(&visible.expires_at_ms.unwrap_or(0).to_le_bytes());
+    // Each accessor is empty unless the value has its representation: a string, a collection that is encoded as a single value
+    // (`packed`), or a set or hash whose members or fields are stored individually.
     add(&visible.string());
     add(&visible.packed());
     visible.members().for_each(|member| add(member));
@@ -43,16 +50,22 @@ mod tests {
 
     #[test]
     fn state_hash_ignores_superseded_tombstones() {
-        let written = |birth, payload| {
-            let value = Value { timestamp: Hlc::from_wall(birth), expires_at_ms: None, payload };
-            Object::default().overwrite(Actor { incarnation: 1, birth }, value)
+        // Each write has its own actor (writer ID), so that a merge keeps both writes as siblings.
+        let written = |time, payload| {
+            let value = Value { timestamp: Hlc::from_wall(time), expires_at_ms: None, payload };
+            Object::default().overwrite(Actor { incarnation: 1, birth: time }, value)
         };
         let (deleted, live) =
             (written(1, Payload::Tombstone), written(2, Payload::Bytes(Bytes::from_static(b"x"))));
+        let now_ms = 0;
         let both = deleted.merge(&live);
         assert_ne!(both, live);
-        assert_eq!(state_hash(&both, 0), state_hash(&live, 0));
+        assert_eq!(state_hash(&both, now_ms), state_hash(&live, now_ms));
         let rewritten = written(3, Payload::Bytes(Bytes::from_static(b"x")));
-        assert_ne!(state_hash(&rewritten, 0), state_hash(&live, 0), "rewriting the same value counts as a change");
+        assert_ne!(
+            state_hash(&rewritten, now_ms),
+            state_hash(&live, now_ms),
+            "rewriting the same value counts as a change"
+        );
     }
 }

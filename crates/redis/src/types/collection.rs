@@ -1,8 +1,11 @@
-//! The interface through which commands access a collection. Pages are read on demand, and written together at the end.
+//! The interface through which commands access a collection: a hash, set, list, sorted set or stream.
 //!
-//! In a transaction, a page that has not been read yet aborts the command, and the transaction is retried with that page. Outside
-//! a transaction, pages are read separately, so they may have changed since the key was read. Such a change is detected by the
-//! page's hash, and the command restarts.
+//! A collection consists of one or more B-trees, whose nodes are called *pages*. The collection's key stores its `Head`: the root
+//! pages and metadata. Every other page has its own hidden key in the same hash slot. Pages are read on demand, and written together
+//! by `save`. Data level 1 has no pages: there, each tree is *flat*, a single node of any size.
+//!
+//! In a transaction, a page that has not been read yet aborts the command, and the transaction is retried with that page. Outside a
+//! transaction, a page may change after the head was read. Its hash then fails to match its parent page, and the command restarts.
 
 use super::legacy;
 use crate::collections::{
@@ -20,19 +23,25 @@ use std::ops::Range;
 
 /// Maximum number of pages to read in one batch.
 const BATCH_PAGES_MAX: usize = 256;
-/// Initial number of entries that a walk reads in each batch. The number then adapts, to keep a batch near `WALK_BYTES`.
+/// Number of entries that `walk_ranges` reads in its first batch.
 const WALK_ENTRIES: u64 = 256;
+/// Maximum number of entries that `walk_ranges` reads in one batch.
 const WALK_ENTRIES_MAX: u64 = 1 << 16;
+/// `walk_ranges` adapts the number of entries, to keep the size of a batch near this many bytes.
 const WALK_BYTES: usize = 1 << 20;
 
-/// Maximum number of unused pages that a command deletes itself. A page is read before it is deleted, and may contain an element
-/// of 8 MiB. The remaining pages are left to the garbage collector.
+/// Maximum number of unused pages that a command deletes itself. The limit is low because deleting a page reads it first, and a page
+/// may contain an element of 8 MiB. The remaining pages are left to the garbage collector.
 const PAGE_DELETES_MAX: usize = 3;
+/// The number of the page that stores the collection's key instead of a tree node.
+const OWNER_PAGE: u64 = 0;
+/// Pages never expire, even if their collection does.
+const NO_EXPIRY: Option<u64> = None;
 
 const CORRUPT: CommandError = CommandError::Fixed("ERR the collection cannot be read");
 
-/// Overwrites `key` with the collection found at `source`, including its expiry time. If `is_moved` is set and both keys are in
-/// the same hash slot, the pages are reused instead of copied.
+/// Overwrites `key` with the collection at `source`, including its expiry time. `found` is the result of reading `source`. If
+/// `is_moved` is set and both keys are in the same hash slot, the pages are reused instead of copied.
 pub(crate) async fn copy_to(
     (from, source): (&Store<'_>, &Bytes),
     found: &ReadResult,
@@ -42,6 +51,7 @@ pub(crate) async fn copy_to(
     let Some(visible) = found.visible() else { return Ok(to.delete(key.clone()).await.map(drop)?) };
     let mut collection = Collection::from_read(from, source, visible.kind, found)?;
     let reuses_pages = is_moved && slot(&collection.stored_key()) == slot(&to.stored_key(key));
+    // `tree()` is `None` for the format of data level 1. `head.id` is 0 if the collection has only root pages.
     if visible.tree().is_some() && (collection.head.id == 0 || reuses_pages) {
         (collection.store, collection.key) = (to, key);
         if collection.head.id > 0 {
@@ -59,7 +69,8 @@ pub(crate) async fn copy_to(
     copy.save().await
 }
 
-/// Pops up to `count` indexes from a stack of ranges.
+/// Removes up to `count` indexes from `remaining`, starting with its last range, and returns them as ranges. If `backwards` is set,
+/// takes the highest indexes of each range first.
 fn pop_ranges(remaining: &mut Vec<Range<u64>>, mut count: u64, backwards: bool) -> Vec<Range<u64>> {
     let mut parts = Vec::new();
     while count > 0
@@ -75,8 +86,8 @@ fn pop_ranges(remaining: &mut Vec<Range<u64>>, mut count: u64, backwards: bool) 
     parts
 }
 
-/// Creates a tree from entries in ascending order. At data level 1 it stays a single page, because level 1 nodes cannot read
-/// any other format.
+/// Creates a tree from entries in ascending order. At data level 1 the tree is flat, because nodes of that level cannot read
+/// pages.
 fn new_tree(store: &Store<'_>, entries: Vec<Entry>) -> Tree {
     if store.supports_trees() { Tree::from_entries(entries) } else { Tree::flat(entries) }
 }
@@ -85,7 +96,7 @@ fn new_head(metadata: Bytes) -> Head {
     Head { next_number: 1, metadata, ..Head::default() }
 }
 
-/// Decodes the trees of a collection, of which there is at least one, and its head.
+/// Decodes a collection's trees and head from `visible`, the value of its key. The result has at least one tree.
 pub(crate) fn decode(visible: Visible<'_>) -> Result<(Vec<Tree>, Head), CommandError> {
     let Some(tree) = visible.tree() else {
         let (trees, metadata) = legacy::read(visible)?;
@@ -97,7 +108,7 @@ pub(crate) fn decode(visible: Visible<'_>) -> Result<(Vec<Tree>, Head), CommandE
     if trees.is_empty() { Err(CORRUPT) } else { Ok((trees, head)) }
 }
 
-/// Returns the [hash_prefixed] keys of members or fields.
+/// Returns the keys under which a tree stores these members or fields: each name, [prefixed with its hash](hash_prefixed).
 pub(crate) fn entry_keys(names: &[Bytes]) -> Vec<Bytes> {
     names.iter().map(|name| hash_prefixed(name)).collect()
 }
@@ -108,16 +119,17 @@ pub(crate) struct Collection<'a> {
     key: &'a Bytes,
     kind: Kind,
     head: Head,
-    /// The data type defines the content and order of each tree.
+    /// The data type defines what each tree contains. For example, a sorted set has one tree by score and one by name. In the
+    /// methods, the parameter `tree` is an index into this list.
     trees: Vec<Tree>,
-    /// Numbers of the pages of removed trees.
-    unused: Vec<u64>,
+    /// The page numbers of removed trees. `save` frees these pages.
+    unused_pages: Vec<u64>,
     expires_at_ms: Option<u64>,
     /// The expiry times of fields, if this is a hash with expiring fields.
     pub(crate) field_expiry: Option<FieldExpiry>,
     /// Whether the key exists.
     pub(crate) exists: bool,
-    /// Bytes read since pages were last evicted.
+    /// Bytes of pages that were fetched since the last `evict_clean_pages`. `fetch` fails if they exceed the maximum reply size.
     read_bytes: usize,
 }
 
@@ -150,7 +162,7 @@ impl<'a> Collection<'a> {
             kind,
             head: new_head(Bytes::new()),
             trees: trees.into_iter().map(|entries| new_tree(store, entries)).collect(),
-            unused: Vec::new(),
+            unused_pages: Vec::new(),
             expires_at_ms: None,
             field_expiry: None,
             exists: false,
@@ -178,7 +190,7 @@ impl<'a> Collection<'a> {
         let length = self.trees[tree].len();
         self.with_tree(tree, |tree| tree.remove(0..length)).await?;
         let changes = self.trees.remove(tree).take_changes(&mut self.head.next_number);
-        self.unused.extend(changes.unused);
+        self.unused_pages.extend(changes.unused);
         Ok(())
     }
 
@@ -263,8 +275,8 @@ impl<'a> Collection<'a> {
         Ok(entries)
     }
 
-    /// Returns about `count` entries of a tree of [hash_prefixed] keys, starting at `cursor`, and the next cursor, which is zero
-    /// at the end. As in Redis, a small tree is returned in one call.
+    /// Returns about `count` entries starting at `cursor`, and the next cursor, which is zero at the end. The tree's keys must be
+    /// [hash_prefixed], because a cursor is such a hash. As in Redis, a small tree is returned in one call.
     pub(crate) async fn scan(
         &mut self,
         tree: usize,
@@ -292,7 +304,8 @@ impl<'a> Collection<'a> {
         }
     }
 
-    /// Fetches pages from the nearest replica, and falls back to a strict quorum read for those whose hash does not match.
+    /// Fetches pages from the nearest replica. If a page is missing or has the wrong hash there, reads it from a quorum, without
+    /// fallbacks or read leases.
     async fn fetch(&mut self, tree: usize, mut pages: Vec<PageRef>) -> Result<(), CommandError> {
         let bytes_max = self.store.limits().connection_reply_bytes_max;
         let nearest = Consistency { read: Some(1), ..Consistency::default() };
@@ -304,7 +317,7 @@ impl<'a> Collection<'a> {
                 for (&page, object) in pages.iter().zip(objects) {
                     let object = if consistency == nearest { object.unwrap_or_default() } else { object? };
                     self.read_bytes += object.encoded_len();
-                    // Any sibling with the expected hash is the right content, even if there are other siblings.
+                    // The page's key may have several concurrent values (siblings). `supply` accepts any that has the expected hash.
                     let is_found = object.siblings().any(|(_, value)| match &value.payload {
                         Payload::Bytes(content) => self.trees[tree].supply(page, content.clone()),
                         Payload::Tombstone => false,
@@ -407,7 +420,8 @@ impl<'a> Collection<'a> {
             entries.push(entry);
             if bytes > bytes_max { Err(CommandError::ReplyTooLarge { bytes_max }) } else { Ok(true) }
         };
-        self.walk(tree, range, false, add).await?;
+        let backwards = false;
+        self.walk(tree, range, backwards, add).await?;
         Ok(entries)
     }
 
@@ -432,7 +446,7 @@ impl<'a> Collection<'a> {
     /// Must be called in a transaction.
     pub(crate) async fn save(mut self) -> Result<(), CommandError> {
         let is_deleted = self.len() == 0 && self.kind != Kind::Stream;
-        // A collection that is already stored as a tree stays one: the node that wrote it had seen a higher data level.
+        // Use the flat format only if the collection is not paged yet. If it is, the node that wrote it had seen a higher data level.
         if !self.store.supports_trees() && self.trees.iter().all(Tree::is_flat) {
             return match is_deleted {
                 true => Ok(self.store.delete(self.key.clone()).await.map(drop)?),
@@ -464,13 +478,14 @@ impl<'a> Collection<'a> {
     /// Writes the dirty pages and deletes the unused ones.
     async fn save_pages(&mut self, is_deleted: bool) -> Result<(), CommandError> {
         let (first_new, mut written) = (self.head.next_number, Vec::new());
-        let mut unused = std::mem::take(&mut self.unused);
+        let mut unused = std::mem::take(&mut self.unused_pages);
         for tree in &mut self.trees {
             *tree = std::mem::take(tree).into_paged();
             let changes = tree.take_changes(&mut self.head.next_number);
             written.extend(changes.written);
             unused.extend(changes.unused);
         }
+        // An empty causal context declares that a page's key is new, so the transaction need not read the key before writing it.
         let first_write = || Causality::Context(Context::default());
         if !written.is_empty() && self.head.id == 0 {
             self.head.id = self.store.unique_number().max(1);
@@ -478,28 +493,30 @@ impl<'a> Collection<'a> {
         }
         for (page, content) in written {
             let causality = if page.number < first_new { Causality::Overwrite } else { first_write() };
-            self.put(self.page_key(page.number), Payload::Bytes(content), causality, None).await?;
+            self.put(self.page_key(page.number), Payload::Bytes(content), causality, NO_EXPIRY).await?;
         }
         if unused.len() > PAGE_DELETES_MAX {
             if is_deleted {
+                // Leave all pages to the garbage collector, which learns from `OWNER_PAGE` that their collection is deleted.
                 return Ok(());
             }
+            // Store the numbers of the excess pages in a *free list*, from which the garbage collector deletes them later.
             let deferred: Vec<u8> = unused.drain(PAGE_DELETES_MAX..).flat_map(u64::to_be_bytes).collect();
             let free_list = self.page(self.head.next_number).to_free_list().stored_key();
             self.head.next_number += 1;
-            self.put(free_list, Payload::Bytes(deferred.into()), first_write(), None).await?;
+            self.put(free_list, Payload::Bytes(deferred.into()), first_write(), NO_EXPIRY).await?;
         }
-        unused.extend((is_deleted && self.head.id > 0).then_some(0));
+        unused.extend((is_deleted && self.head.id > 0).then_some(OWNER_PAGE));
         for number in unused {
-            self.put(self.page_key(number), Payload::Tombstone, Causality::Overwrite, None).await?;
+            self.put(self.page_key(number), Payload::Tombstone, Causality::Overwrite, NO_EXPIRY).await?;
         }
         Ok(())
     }
 
-    /// Writes the collection's key to page zero, which lets the garbage collector identify the pages of deleted collections.
+    /// Writes the collection's key to `OWNER_PAGE`. The garbage collector reads that key to check whether the pages are still in use.
     async fn put_owner(&self, causality: Causality) -> Result<(), CommandError> {
         let key = Payload::Bytes(escape_string(self.stored_key()));
-        self.put(self.page_key(0), key, causality, None).await
+        self.put(self.page_key(OWNER_PAGE), key, causality, NO_EXPIRY).await
     }
 
     async fn put(

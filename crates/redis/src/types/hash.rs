@@ -1,4 +1,7 @@
-//! The storage of a hash: its fields and, if any of them expire, two indexes of expiry times, ordered by time and by name.
+//! The storage of a Redis hash: one B-tree of fields and, if any field has an expiry time, two B-trees of expiry times.
+//!
+//! The nodes of a tree are *pages*, which are fetched on demand. A field's *entry key* is a hash code of its name, followed by the
+//! name ([hash_prefixed]). An entry's *rank* is its position in a tree: `rank(key)` returns `(rank, exists)`.
 //!
 //! An expired field is immediately invisible to all commands. It is deleted later, in batches in the background.
 
@@ -13,33 +16,39 @@ use dynamo::object::{FieldExpiry, Kind};
 use dynamo::ring::DATA_LEVEL_FIELD_ORDER;
 use std::collections::HashMap;
 
-/// The trees of a hash: field values by name, expiring fields by time and name, and expiry times by name.
+/// The tree that maps each field's entry key to its value.
 const FIELDS: usize = 0;
+/// The tree that orders the expiring fields by time. Its keys are built by [`expiry_key`], and its values are empty.
 const EXPIRY_BY_TIME: usize = 1;
+/// The tree that maps each expiring field's entry key to its expiry time.
 const EXPIRY_BY_NAME: usize = 2;
+
+/// Size of an encoded expiry time.
+const TIME_BYTES: usize = 8;
 
 /// Number of fields to read in each batch when filtering out expired fields.
 const BATCH_FIELDS: u64 = 1024;
-/// Maximum number of expired fields to delete in one transaction, during which other commands wait.
+/// Maximum number of expired fields to delete in one transaction. It is small because other commands wait for that transaction.
 const EXPIRED_BATCH_MAX: u64 = 128;
 
 /// A field and its expiry time, in milliseconds since 1970.
 pub(crate) type EntryWithExpiry = (Entry, Option<u64>);
 
-/// A hash opened by a command. Fields are identified by their [hash_prefixed] keys.
+/// A hash opened by a command. Its methods identify fields by their entry keys.
 pub(crate) struct Hash<'a> {
     collection: Collection<'a>,
-    bytes_max: usize,
+    reply_bytes_max: usize,
     now_ms: u64,
     /// Number of fields that have expired but are still stored.
-    expired: u64,
+    expired_count: u64,
+    /// The insertion order of the fields. It is known only for small hashes.
     order: FieldOrder,
 }
 
-/// Returns a field's key in the index by time. Fields with the same expiry time are in the same order as in the other trees, so
+/// Returns a field's key in [`EXPIRY_BY_TIME`]. Fields with the same expiry time are in the same order as in the other trees, so
 /// deleting them touches neighbouring pages.
 fn expiry_key(at_ms: u64, field: &[u8]) -> Bytes {
-    let mut key = BytesMut::with_capacity(8 + field.len());
+    let mut key = BytesMut::with_capacity(TIME_BYTES + field.len());
     key.put_u64(at_ms);
     key.put_slice(field);
     key.freeze()
@@ -47,16 +56,23 @@ fn expiry_key(at_ms: u64, field: &[u8]) -> Bytes {
 
 /// Decodes the time in the first eight bytes.
 fn decode_time(bytes: &[u8]) -> u64 {
-    bytes.iter().take(8).fold(0, |time, &byte| time << 8 | u64::from(byte))
+    bytes.iter().take(TIME_BYTES).fold(0, |time, &byte| time << 8 | u64::from(byte))
 }
 
 impl<'a> Hash<'a> {
     fn new(store: &Store<'_>, collection: Collection<'a>, now_ms: u64) -> Self {
-        let stored = collection.metadata();
-        // A node that has not seen the new data level yet must still update an existing order.
-        let has_order = store.inner.level() >= DATA_LEVEL_FIELD_ORDER || !stored.is_empty();
-        let order = if has_order { FieldOrder::decode(&stored, collection.len()) } else { FieldOrder::default() };
-        Self { collection, bytes_max: store.limits().connection_reply_bytes_max, now_ms, expired: 0, order }
+        let stored_order = collection.metadata();
+        // Keep a stored order up to date even below `DATA_LEVEL_FIELD_ORDER`: this node may not have seen the raised level yet.
+        let has_order = store.inner.level() >= DATA_LEVEL_FIELD_ORDER || !stored_order.is_empty();
+        let order =
+            if has_order { FieldOrder::decode(&stored_order, collection.len()) } else { FieldOrder::default() };
+        Self {
+            collection,
+            reply_bytes_max: store.limits().connection_reply_bytes_max,
+            now_ms,
+            expired_count: 0,
+            order,
+        }
     }
 
     /// Opens the hash at a key, or an empty one if the key does not exist.
@@ -72,16 +88,16 @@ impl<'a> Hash<'a> {
     ) -> Result<Self, CommandError> {
         let mut hash = Self::new(store, Collection::from_read(store, key, Kind::Hash, found)?, found.now_ms());
         if hash.has_expiring_fields()
-            && hash.collection.field_expiry.is_some_and(|fields| fields.first_ms <= hash.now_ms)
+            && hash.collection.field_expiry.is_some_and(|expiry| expiry.first_ms <= hash.now_ms)
         {
             let first_unexpired = expiry_key(hash.now_ms.saturating_add(1), b"");
-            hash.expired =
+            hash.expired_count =
                 hash.collection.with_tree(EXPIRY_BY_TIME, |times| times.rank(&first_unexpired)).await?.0;
         }
         Ok(hash)
     }
 
-    /// Opens a hash in order to modify these fields. Prefetches their pages, and deletes any of them that have expired.
+    /// Opens a hash in order to modify these fields. Prefetches their pages, and deletes those of the fields that have expired.
     pub(crate) async fn open_for_update(
         store: &'a Store<'a>,
         key: &'a Bytes,
@@ -144,6 +160,7 @@ impl<'a> Hash<'a> {
         self.collection.save().await
     }
 
+    /// Returns the earliest expiry time and, if all fields expire, the latest. Returns `None` if no field expires.
     async fn field_expiry(&mut self) -> Result<Option<FieldExpiry>, CommandError> {
         let (fields, expiring) = (self.collection.len(), self.collection.trees()[EXPIRY_BY_TIME].len());
         let Some(first) = self.collection.with_tree(EXPIRY_BY_TIME, |times| times.get(0)).await? else {
@@ -164,7 +181,8 @@ impl<'a> Hash<'a> {
         self.collection.trees().len() > EXPIRY_BY_NAME
     }
 
-    /// Sorts all fields for a reply: in insertion order if it is known, and otherwise by name if they fit in a single page.
+    /// Sorts all unexpired fields, given in tree order, for a reply. Uses the insertion order if it is known. Otherwise, sorts a
+    /// single-page hash by name, and leaves a larger hash in tree order.
     pub(crate) async fn sort_for_reply<T>(
         &mut self,
         mut fields: Vec<T>,
@@ -176,7 +194,7 @@ impl<'a> Hash<'a> {
             }
             return Ok(fields);
         }
-        if self.expired == 0 {
+        if self.expired_count == 0 {
             return Ok(self.order.sort((0..).zip(fields)));
         }
         let keys: Vec<Bytes> = fields.iter().map(key).cloned().collect();
@@ -186,7 +204,7 @@ impl<'a> Hash<'a> {
 
     /// Returns the number of unexpired fields.
     pub(crate) fn len(&self) -> u64 {
-        self.collection.len().saturating_sub(self.expired)
+        self.collection.len().saturating_sub(self.expired_count)
     }
 
     /// Prefetches the pages needed to look up these fields.
@@ -216,7 +234,7 @@ impl<'a> Hash<'a> {
 
     /// Returns the value of a field.
     pub(crate) async fn value(&mut self, field: &Bytes) -> Result<Option<Bytes>, CommandError> {
-        if self.expired > 0 && self.stored_expiry(field).await?.is_some_and(|at_ms| at_ms <= self.now_ms) {
+        if self.expired_count > 0 && self.stored_expiry(field).await?.is_some_and(|at_ms| at_ms <= self.now_ms) {
             return Ok(None);
         }
         Ok(self.collection.with_tree(FIELDS, |fields| fields.find(field)).await?.map(|entry| entry.value))
@@ -225,7 +243,7 @@ impl<'a> Hash<'a> {
     /// Returns the values of several fields.
     pub(crate) async fn values(&mut self, fields: &[Bytes]) -> Result<Vec<Option<Bytes>>, CommandError> {
         self.collection.prefetch_keys(FIELDS, fields).await?;
-        if self.expired > 0 {
+        if self.expired_count > 0 {
             self.collection.prefetch_keys(EXPIRY_BY_NAME, fields).await?;
         }
         let mut values = Vec::with_capacity(fields.len());
@@ -258,16 +276,17 @@ impl<'a> Hash<'a> {
             if at_ms.is_none() {
                 return Ok(());
             }
+            // Create the two expiry trees.
             (EXPIRY_BY_TIME..=EXPIRY_BY_NAME).for_each(|_| self.collection.add_tree(Vec::new()));
         }
         let time = at_ms.unwrap_or_default().to_be_bytes();
-        let name = Entry { key: field.clone(), value: Bytes::copy_from_slice(&time) };
-        let set = |names: &mut Tree| if at_ms.is_some() { names.set(&name) } else { names.take(field) };
-        if let Some(before) = self.collection.with_tree(EXPIRY_BY_NAME, set).await? {
-            let before_ms = decode_time(&before.value);
-            let key = expiry_key(before_ms, field);
+        let by_name = Entry { key: field.clone(), value: Bytes::copy_from_slice(&time) };
+        let update = |names: &mut Tree| if at_ms.is_some() { names.set(&by_name) } else { names.take(field) };
+        if let Some(previous) = self.collection.with_tree(EXPIRY_BY_NAME, update).await? {
+            let previous_ms = decode_time(&previous.value);
+            let key = expiry_key(previous_ms, field);
             self.collection.with_tree(EXPIRY_BY_TIME, |times| times.take(&key)).await?;
-            self.expired = self.expired.saturating_sub(u64::from(before_ms <= self.now_ms));
+            self.expired_count = self.expired_count.saturating_sub(u64::from(previous_ms <= self.now_ms));
         }
         if let Some(at_ms) = at_ms {
             let entry = Entry { key: expiry_key(at_ms, field), value: Bytes::new() };
@@ -283,7 +302,7 @@ impl<'a> Hash<'a> {
         Ok(taken.map(|entry| entry.value))
     }
 
-    /// Removes a field, but not its expiry.
+    /// Removes a field from [`FIELDS`] and from the insertion order, but not from the expiry trees.
     async fn take_entry(&mut self, field: &Bytes) -> Result<Option<Entry>, CommandError> {
         if self.order.is_known()
             && let (rank, true) = self.collection.with_tree(FIELDS, |fields| fields.rank(field)).await?
@@ -295,22 +314,22 @@ impl<'a> Hash<'a> {
 
     /// Deletes one batch of expired fields, and returns how many remain.
     pub(crate) async fn remove_expired_batch(&mut self) -> Result<u64, CommandError> {
-        let count = self.expired.min(EXPIRED_BATCH_MAX);
+        let count = self.expired_count.min(EXPIRED_BATCH_MAX);
         let expired = self.collection.entries(EXPIRY_BY_TIME, 0..count).await?;
-        let fields: Vec<Bytes> = expired.iter().map(|entry| entry.key.slice(8..)).collect();
+        let fields: Vec<Bytes> = expired.iter().map(|entry| entry.key.slice(TIME_BYTES..)).collect();
         self.collection.with_tree(EXPIRY_BY_TIME, |times| times.remove(0..count)).await?;
         self.collection.prefetch_keys(FIELDS, &fields).await?;
         for field in &fields {
             self.take_entry(field).await?;
         }
         self.collection.map_keys(EXPIRY_BY_NAME, &fields, |names, field| names.take(field)).await?;
-        self.expired -= count;
-        Ok(self.expired)
+        self.expired_count -= count;
+        Ok(self.expired_count)
     }
 
     /// Returns all unexpired fields. Fails if they exceed the maximum reply size.
     pub(crate) async fn entries(&mut self) -> Result<Vec<Entry>, CommandError> {
-        if self.expired == 0 {
+        if self.expired_count == 0 {
             return self.collection.entries(FIELDS, 0..u64::MAX).await;
         }
         Ok(self.entries_with_expiry().await?.into_iter().map(|(entry, _)| entry).collect())
@@ -326,8 +345,8 @@ impl<'a> Hash<'a> {
                 .iter()
                 .map(|(entry, _)| entry.key.len() + entry.value.len() + size_of::<Entry>())
                 .sum::<usize>();
-            if bytes > self.bytes_max {
-                return Err(CommandError::ReplyTooLarge { bytes_max: self.bytes_max });
+            if bytes > self.reply_bytes_max {
+                return Err(CommandError::ReplyTooLarge { bytes_max: self.reply_bytes_max });
             }
             all.extend(batch);
             from += BATCH_FIELDS;
@@ -361,7 +380,7 @@ impl<'a> Hash<'a> {
             return Ok((self.sort_for_reply(entries, |entry| &entry.key).await?, 0));
         }
         let (entries, next) = self.collection.scan(FIELDS, cursor, count).await?;
-        if self.expired == 0 {
+        if self.expired_count == 0 {
             return Ok((entries, next));
         }
         Ok((self.attach_expiry(entries).await?.into_iter().map(|(entry, _)| entry).collect(), next))
@@ -369,36 +388,37 @@ impl<'a> Hash<'a> {
 
     /// Returns the fields at these indexes, counting only unexpired fields.
     pub(crate) async fn entries_at(&mut self, indexes: &[u64]) -> Result<Vec<Entry>, CommandError> {
-        let expired = self.expired_indexes().await?;
+        let expired_ranks = self.expired_ranks().await?;
         // For each expired field, the number of unexpired fields before it.
-        let before: Vec<u64> = (0..).zip(expired).map(|(number, index)| index - number).collect();
-        let stored = |&index: &u64| index + before.partition_point(|&before| before <= index) as u64;
-        let indexes: Vec<u64> = indexes.iter().map(stored).collect();
-        self.collection.entries_at(FIELDS, &indexes).await
+        let unexpired_before: Vec<u64> =
+            (0..).zip(expired_ranks).map(|(expired_before, rank)| rank - expired_before).collect();
+        let to_rank = |&index: &u64| index + unexpired_before.partition_point(|&count| count <= index) as u64;
+        let ranks: Vec<u64> = indexes.iter().map(to_rank).collect();
+        self.collection.entries_at(FIELDS, &ranks).await
     }
 
-    /// Returns the indexes of the expired fields, in ascending order.
-    async fn expired_indexes(&mut self) -> Result<Vec<u64>, CommandError> {
-        let (mut indexes, mut from) = (Vec::new(), 0);
-        while from < self.expired {
+    /// Returns the ranks of the expired fields in [`FIELDS`], in ascending order.
+    async fn expired_ranks(&mut self) -> Result<Vec<u64>, CommandError> {
+        let (mut ranks, mut from) = (Vec::new(), 0);
+        while from < self.expired_count {
             let batch =
-                self.collection.entries(EXPIRY_BY_TIME, from..self.expired.min(from + BATCH_FIELDS)).await?;
-            let fields: Vec<Bytes> = batch.iter().map(|entry| entry.key.slice(8..)).collect();
-            indexes.extend(
+                self.collection.entries(EXPIRY_BY_TIME, from..self.expired_count.min(from + BATCH_FIELDS)).await?;
+            let fields: Vec<Bytes> = batch.iter().map(|entry| entry.key.slice(TIME_BYTES..)).collect();
+            ranks.extend(
                 self.collection.map_keys(FIELDS, &fields, |fields, field| Ok(fields.rank(field)?.0)).await?,
             );
             self.collection.evict_clean_pages();
             from += BATCH_FIELDS;
         }
-        indexes.sort_unstable();
-        Ok(indexes)
+        ranks.sort_unstable();
+        Ok(ranks)
     }
 }
 
 /// Deletes one batch of a hash's expired fields, in a transaction. Returns how many remain.
 pub(crate) async fn remove_expired(store: &Store<'_>, key: &Bytes) -> Result<u64, CommandError> {
     let mut hash = Hash::open(store, key).await?;
-    if hash.expired == 0 {
+    if hash.expired_count == 0 {
         return Ok(0);
     }
     let remaining = hash.remove_expired_batch().await?;
@@ -414,11 +434,11 @@ pub(crate) fn decode_field(entry: Entry) -> Field {
     (name_of(&entry.key), entry.value)
 }
 
-/// Sets fields of a hash from alternating fields and values, with the given expiry time. `None` preserves their current
-/// expiry times, and `Some(None)` clears them.
+/// Sets fields of a hash from `pairs`, in which names and values alternate. Returns the number of new fields.
 ///
-/// `must_exist` requires that all of the fields exist (`true`) or that none do (`false`). Returns the number of new fields, or
-/// `None` if that condition fails, in which case nothing is written.
+/// * `must_exist`: `Some(true)` requires that all of the fields exist, and `Some(false)` that none do. If the requirement is not met,
+///   writes nothing and returns `None`.
+/// * `expiry`: `None` preserves the fields' expiry times, `Some(None)` clears them, and `Some(Some(at_ms))` sets them.
 pub(crate) async fn set(
     store: &Store<'_>,
     key: &Bytes,
@@ -428,16 +448,16 @@ pub(crate) async fn set(
 ) -> Result<Option<u64>, CommandError> {
     let entry = |pair: &[Bytes]| Entry { key: hash_prefixed(&pair[0]), value: pair[1].clone() };
     let entries: Vec<Entry> = pairs.chunks_exact(2).map(entry).collect();
-    let names: Vec<Bytes> = entries.iter().map(|entry| entry.key.clone()).collect();
-    let mut hash = Hash::open_for_update(store, key, &names).await?;
+    let field_keys: Vec<Bytes> = entries.iter().map(|entry| entry.key.clone()).collect();
+    let mut hash = Hash::open_for_update(store, key, &field_keys).await?;
     if let Some(must_exist) = must_exist {
-        for name in &names {
-            if hash.value(name).await?.is_some() != must_exist {
+        for field_key in &field_keys {
+            if hash.value(field_key).await?.is_some() != must_exist {
                 return Ok(None);
             }
         }
     }
-    let before = hash.len();
+    let len_before = hash.len();
     for entry in &entries {
         hash.set(entry).await?;
         if let Some(at_ms) = expiry {
@@ -445,7 +465,7 @@ pub(crate) async fn set(
         }
     }
     // An expiry time in the past deletes the fields, so the length can decrease.
-    let added = hash.len().saturating_sub(before);
+    let added = hash.len().saturating_sub(len_before);
     hash.save().await?;
     Ok(Some(added))
 }
@@ -456,11 +476,11 @@ pub(crate) async fn take(
     key: &Bytes,
     fields: &[Bytes],
 ) -> Result<Vec<Option<Bytes>>, CommandError> {
-    let names = entry_keys(fields);
-    let mut hash = Hash::open_for_update(store, key, &names).await?;
-    let mut taken = Vec::with_capacity(names.len());
-    for name in &names {
-        taken.push(hash.take(name).await?);
+    let field_keys = entry_keys(fields);
+    let mut hash = Hash::open_for_update(store, key, &field_keys).await?;
+    let mut taken = Vec::with_capacity(field_keys.len());
+    for field_key in &field_keys {
+        taken.push(hash.take(field_key).await?);
     }
     if taken.iter().any(Option::is_some) {
         hash.save().await?;
@@ -514,9 +534,9 @@ pub(crate) async fn update(
     field: &Bytes,
     compute: impl FnOnce(Option<Bytes>) -> Result<Bytes, CommandError>,
 ) -> Result<Bytes, CommandError> {
-    let name = hash_prefixed(field);
-    let mut hash = Hash::open_for_update(store, key, std::slice::from_ref(&name)).await?;
-    let entry = Entry { value: compute(hash.value(&name).await?)?, key: name };
+    let field_key = hash_prefixed(field);
+    let mut hash = Hash::open_for_update(store, key, std::slice::from_ref(&field_key)).await?;
+    let entry = Entry { value: compute(hash.value(&field_key).await?)?, key: field_key };
     hash.set(&entry).await?;
     hash.save().await?;
     Ok(entry.value)

@@ -1,9 +1,10 @@
 //! The HyperLogLog data type: a string of registers that estimates the number of distinct elements.
 //!
 //! Based on Flajolet, Fusy, Gandouet and Meunier, "`HyperLogLog`" (2007), with the estimator of Ertl, "New cardinality estimation
-//! algorithms for `HyperLogLog` sketches" (2017). The hash function and registers match Redis's, so the estimates do too. The
-//! stored string has a format specific to Annulus. Redis's format is also accepted, in case a client copies a value with GET and
-//! SET.
+//! algorithms for `HyperLogLog` sketches" (2017). The hash function and registers match Redis's, so the estimates do too.
+//!
+//! Annulus stores the registers in its own *native* format, which is either sparse or dense. It also reads Redis's format, in case
+//! a client copies a value from Redis with `GET` and `SET`. The imported module `hyperloglog` implements Redis's format.
 
 use super::encoding::hyperloglog::{self, REGISTERS};
 use crate::keyspace::Store;
@@ -18,6 +19,7 @@ const HASH_BITS: usize = 64 - REGISTER_BITS as usize;
 const REGISTER_MAX: u8 = HASH_BITS as u8 + 1;
 /// The prefix of the sparse format. It is followed by the index and value of each non-zero register.
 const SPARSE_MAGIC: &[u8] = b"HYLL\x01";
+/// Size of an entry of the sparse format: a 16-bit index and an 8-bit value.
 const ENTRY_BYTES: usize = 3;
 /// The prefix of the dense format. It is followed by all registers, one byte each.
 const DENSE_MAGIC: &[u8] = b"HYLL\x02";
@@ -26,6 +28,7 @@ const DENSE_MAGIC: &[u8] = b"HYLL\x02";
 pub(crate) struct Registers(Vec<u8>);
 
 impl Registers {
+    /// Decodes either format. `None` stands for a missing key, and yields all-zero registers.
     pub(crate) fn decode(value: Option<&Bytes>) -> Result<Self, CommandError> {
         let Some(value) = value else { return Ok(Self(vec![0; REGISTERS])) };
         let corrupt = CommandError::Fixed("INVALIDOBJ Corrupted HLL object detected");
@@ -82,6 +85,7 @@ impl Registers {
         self.0.iter_mut().zip(&other.0).for_each(|(mine, theirs)| *mine = (*mine).max(*theirs));
     }
 
+    /// Estimates the number of distinct elements, with Ertl's improved raw estimator.
     #[allow(clippy::cast_precision_loss, clippy::cast_possible_truncation, reason = "it is an estimate")]
     pub(crate) fn count(&self) -> i64 {
         let mut histogram = [0u32; HASH_BITS + 2];
@@ -94,10 +98,12 @@ impl Registers {
             sum = (sum + f64::from(count)) * 0.5;
         }
         sum += registers * sigma(f64::from(histogram[0]) / registers);
+        // The constant is 1 / (2 ln 2).
         (0.721_347_520_444_481_7 * registers * registers / sum).round() as i64
     }
 }
 
+/// Ertl's function τ, which corrects for registers that have reached the maximum.
 fn tau(mut x: f64) -> f64 {
     if x == 0.0 || x == 1.0 {
         return 0.0;
@@ -114,6 +120,7 @@ fn tau(mut x: f64) -> f64 {
     }
 }
 
+/// Ertl's function σ, which corrects for registers that are zero.
 fn sigma(mut x: f64) -> f64 {
     if x == 1.0 {
         return f64::INFINITY;
@@ -149,20 +156,20 @@ fn murmur(bytes: &[u8]) -> u64 {
     hash ^ (hash >> 47)
 }
 
-/// Converts a string in Redis's `HyperLogLog` format to the Annulus format, which nodes of every release can read. Returns other
+/// Converts a string in Redis's `HyperLogLog` format to the native format, which nodes of every release can read. Returns other
 /// strings unchanged.
 pub(crate) fn from_redis_format(string: Bytes) -> Bytes {
     let registers = if hyperloglog::has_redis_header(&string) { hyperloglog::decode(&string) } else { None };
     registers.map_or(string, |registers| Registers(registers).encode())
 }
 
-/// Converts a string in the Annulus `HyperLogLog` format to Redis's format. Returns other strings unchanged.
+/// Converts a string in the native `HyperLogLog` format to Redis's format. Returns other strings unchanged.
 pub(crate) fn to_redis_format(string: &Bytes) -> Bytes {
     let registers = if hyperloglog::has_redis_header(string) { None } else { Registers::decode_native(string) };
     registers.map_or_else(|| string.clone(), |registers| hyperloglog::encode(&registers.0))
 }
 
-/// Reads the registers at a key. Also returns whether the key exists.
+/// Returns whether a key exists, and its registers.
 pub(crate) async fn read(store: &Store<'_>, key: &Bytes) -> Result<(bool, Registers), CommandError> {
     let value = store.read_string(key).await?;
     Ok((value.is_some(), Registers::decode(value.as_ref())?))

@@ -1,7 +1,8 @@
 //! Redis's data types: how the values of each are represented, loaded and stored.
 //!
-//! Each type has a module that operates on a key, most of them through a [`collection`] of trees. [`load_value`] and [`write()`]
-//! load and store a complete value of any type. Parsing arguments and building replies is left to the commands.
+//! Each type has a module with the operations on a key of that type. Most types are stored as a [`collection`]: sorted trees whose
+//! parts are read on demand. [`load_value`] and [`write()`] load and store a complete value of any type. Parsing arguments and building
+//! replies is left to the `commands` module.
 
 pub(crate) mod collection;
 pub(crate) mod encoding;
@@ -23,7 +24,8 @@ use sorted_set::SortedSet;
 use stream::Stream;
 use value::Value;
 
-/// Returns the complete value of a key.
+/// Returns the complete value of a key, or `None` if the key is missing, deleted or expired. `found` is the result of reading the key.
+/// For a large collection, that result is only the root, and the rest is read from `store`.
 pub(crate) async fn load_value(
     store: &Store<'_>,
     key: &Bytes,

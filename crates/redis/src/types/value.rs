@@ -63,7 +63,8 @@ impl Value {
         }
     }
 
-    /// Whether the values are equivalent for clients. Ignores the order of members and the seen times of consumers.
+    /// Whether the values are equivalent for clients. Ignores the order of members and fields. For streams, also ignores the
+    /// counters, the highest deleted ID, and when entries were delivered and consumers were last seen.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         fn sorted<T: Ord>(all: &[T]) -> Vec<&T> {
@@ -96,8 +97,11 @@ impl Value {
         matches!(self, Self::Hash(fields) if fields.iter().any(|field| field.expires_at_ms.is_some()))
     }
 
-    /// Removes the fields and members that have expired by `now_ms`. Returns how many members would expire later. Those members
-    /// lose their expiry time, because Annulus supports expiry only for hash fields.
+    /// Applies expiry times to individual elements, and removes the elements that have expired by `now_ms`. `expiring` lists hash
+    /// fields or members of a set or sorted set, each with its expiry time in milliseconds since 1970.
+    ///
+    /// Annulus stores expiry times only for hash fields, so the remaining members become permanent. Returns how many members lose
+    /// their expiry time in this way.
     pub(crate) fn expire(&mut self, expiring: Vec<(Bytes, u64)>, now_ms: u64) -> u64 {
         let expiring: HashMap<_, _> = expiring.into_iter().collect();
         let is_unexpired = |member: &Bytes| expiring.get(member).is_none_or(|&at_ms| at_ms > now_ms);
@@ -138,7 +142,7 @@ pub struct Stream {
     /// Total number of entries ever added, as far as it is known.
     #[prost(uint64, tag = "4")]
     pub added: u64,
-    /// The highest ID of any deleted entry, as far as it is known. The first release does not record it.
+    /// The highest ID of any deleted entry, or 0-0 if none is known. The first release of Annulus does not record it.
     #[prost(message, required, tag = "5")]
     pub max_deleted: EntryId,
 }
@@ -203,8 +207,8 @@ pub struct Consumer {
 }
 
 impl Stream {
-    /// Whether both streams have the same entries, last ID, groups, consumers and pending entries. Delivery and seen times are
-    /// ignored.
+    /// Whether both streams have the same entries, last ID, groups, consumers and pending entries. `delivered_ms` and `seen_ms`
+    /// are ignored.
     fn is_same(&self, other: &Self) -> bool {
         let groups = |stream: &Self| {
             let summarize = |group: &Group| {

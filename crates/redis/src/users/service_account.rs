@@ -1,17 +1,17 @@
 //! Kubernetes `ServiceAccount` tokens as passwords. The user name is the one that Kubernetes uses,
 //! `system:serviceaccount:NAMESPACE:NAME`, and the ACL file defines its permissions.
 //!
-//! Tokens are verified with the API server's public keys, without contacting it. The keys are in a file:
+//! Tokens are verified with the API server's public keys, without contacting the API server. The keys are in a file:
 //!
 //! ```json
 //! {"issuer": "https://kubernetes.default.svc", "audience": "demo.shop.svc", "keys": [{"kty": "RSA", "kid": "…", "n": "…", "e": "AQAB"}]}
 //! ```
 //!
-//! If the file also contains `"before": {"issuer": "…"}`, the API server used that issuer name until recently, and its tokens are
-//! accepted too.
+//! If the file also contains `"before": {"issuer": "…"}`, the API server used that issuer name until recently. Tokens with either
+//! issuer are then accepted.
 //!
-//! A token's audience must be the store. Tokens for the API server are rejected, because an application should not send them
-//! anywhere else.
+//! A token's audience must be the file's `audience`, which is the address of this Annulus cluster (the *store*). Tokens whose audience
+//! is the API server are rejected, because an application should send such tokens only to the API server.
 
 use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};
 use jsonwebtoken::dangerous::insecure_decode;
@@ -34,8 +34,8 @@ pub(super) const PREFIX: &str = "system:serviceaccount:";
 /// Tolerated clock skew between hosts, in seconds.
 const CLOCK_TOLERANCE_SECONDS: u64 = 30;
 
-/// Why a `ServiceAccount` token was rejected. It helps to diagnose an application's setup, but reveals nothing about users: only
-/// the holder of a valid token learns that its account has no permissions.
+/// Why a `ServiceAccount` token was rejected. The reason helps to diagnose an application's setup. It does not reveal which users
+/// exist: `NoPermissions` is reported only for a valid token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// The key file does not exist.
@@ -61,7 +61,7 @@ pub enum TokenError {
     NoPermissions,
 }
 
-/// The claims of a token that are read here. The library checks the others.
+/// The only claim that this module reads: `sub`, the account name. `jsonwebtoken` checks the other claims.
 #[derive(Deserialize)]
 struct Claims {
     sub: String,
@@ -87,6 +87,7 @@ struct Issuer {
 #[derive(Debug)]
 pub(super) struct TokenKeys {
     path: PathBuf,
+    /// The file's modification time when it was last read, and the last keys that were read successfully.
     loaded: Mutex<(Option<SystemTime>, Option<Arc<Keys>>)>,
 }
 
@@ -100,7 +101,7 @@ impl TokenKeys {
     /// Uses the keys in a file, which need not exist yet.
     pub(super) fn new(path: PathBuf) -> Self {
         // This fails harmlessly if a provider is already installed.
-        let _ = RING.install_default();
+        let _ = CRYPTO_PROVIDER.install_default();
         Self { path, loaded: Mutex::default() }
     }
 
@@ -111,8 +112,8 @@ impl TokenKeys {
         if account.as_bytes() == name { Ok(()) } else { Err(TokenError::Account) }
     }
 
-    /// Returns the keys, and reloads the file if it has changed. If it has become unreadable, the previously loaded keys stay in
-    /// effect.
+    /// Returns the keys, and reloads the file if it has changed. If the file has become unreadable, the previously loaded keys
+    /// stay in effect.
     fn keys(&self) -> Option<Arc<Keys>> {
         let modified_at = std::fs::metadata(&self.path).and_then(|metadata| metadata.modified()).ok();
         let mut loaded = self.loaded.lock();
@@ -181,22 +182,22 @@ impl Keys {
     }
 }
 
-/// Verifies signatures with ring, the crypto library that is used throughout Annulus.
-static RING: CryptoProvider = CryptoProvider {
+/// Makes `jsonwebtoken` verify signatures with the `ring` crate, the crypto library that is used throughout Annulus.
+static CRYPTO_PROVIDER: CryptoProvider = CryptoProvider {
     signer_factory: |_, _| Err(ErrorKind::UnsupportedAlgorithm.into()),
-    verifier_factory: |algorithm, key| Ok(Box::new(RingVerifier(*algorithm, key.clone()))),
+    verifier_factory: |algorithm, key| Ok(Box::new(SignatureVerifier(*algorithm, key.clone()))),
     key_utils: KeyUtils::new_unimplemented(),
 };
 
-struct RingVerifier(Algorithm, DecodingKey);
+struct SignatureVerifier(Algorithm, DecodingKey);
 
-impl JwtVerifier for RingVerifier {
+impl JwtVerifier for SignatureVerifier {
     fn algorithm(&self) -> Algorithm {
         self.0
     }
 }
 
-impl Verifier<Vec<u8>> for RingVerifier {
+impl Verifier<Vec<u8>> for SignatureVerifier {
     fn verify(&self, message: &[u8], signature: &Vec<u8>) -> Result<(), SignatureError> {
         let verified = match (self.0, self.1.kind()) {
             (Algorithm::RS256, DecodingKeyKind::RsaModulusExponent { n, e }) => {
@@ -219,7 +220,8 @@ mod tests {
     use super::*;
     use serde_json::Value;
 
-    /// Tokens like those that API servers issue, valid until 2100. The private keys were deleted.
+    /// A key file (`keys`), and named tokens like those that API servers issue. The valid tokens expire in 2100. The private keys
+    /// that signed the tokens were deleted.
     const TOKENS: &str = include_str!("tokens.json");
 
     #[test]
@@ -243,10 +245,11 @@ mod tests {
         let good = tokens["rs256"].as_str().unwrap();
         assert_eq!(service_account_name(good.as_bytes()).unwrap().as_bytes(), name);
         assert_eq!(keys.check(b"system:serviceaccount:search:other", good.as_bytes()), Err(TokenError::Account));
+        // The last two cases truncate the signature, and change one character of the claims.
         for corrupt in ["", "a.b.c", &good[..good.len() - 4], &good.replace(".eyJhdWQ", ".eyJhdXQ")] {
             assert!(keys.check(name, corrupt.as_bytes()).is_err(), "{corrupt}");
         }
-        let later = TokenKeys::new(file.path().with_extension("later"));
-        assert_eq!(later.check(name, good.as_bytes()), Err(TokenError::NoKeys));
+        let without_file = TokenKeys::new(file.path().with_extension("later"));
+        assert_eq!(without_file.check(name, good.as_bytes()), Err(TokenError::NoKeys));
     }
 }

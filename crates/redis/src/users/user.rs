@@ -1,4 +1,6 @@
-//! A user: its passwords, and the commands, keys and channels that it may use.
+//! A Redis ACL user: its passwords, and the commands, keys, channels and databases that it may use.
+//!
+//! `COMMANDS` is the table of all supported commands. Each entry is a `Spec`, which describes one command.
 
 use crate::catalogue::categories::{CATEGORIES, categories};
 use crate::catalogue::keys::KeyFlags;
@@ -26,15 +28,16 @@ pub(crate) fn hash(password: &[u8]) -> PasswordHash {
 /// A user and its permissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
-    /// Its name.
+    /// The login name.
     pub(crate) name: String,
     enabled: bool,
+    /// Whether any password is accepted (`nopass`).
     any_password: bool,
     passwords: Vec<PasswordHash>,
-    /// Indexed like the command table.
+    /// The permission for each command, in the order of `COMMANDS`.
     commands: Vec<Permission>,
     keys: Vec<KeyPattern>,
-    /// Patterns of the channels that it may publish and subscribe to.
+    /// Patterns of the channels that the user may publish and subscribe to.
     channels: Vec<Bytes>,
     /// Bit mask of the databases that the user may use.
     databases: u16,
@@ -45,14 +48,16 @@ const ALL_DATABASES: u16 = u16::MAX >> (u16::BITS - Database::COUNT as u32);
 /// The pattern that matches all keys or channels.
 const MATCH_ALL: Bytes = Bytes::from_static(b"*");
 
-/// A command by its index in the table, or one of its subcommands by its index among them.
+/// Identifies a command or a subcommand: the command's index in `COMMANDS` and, for a subcommand, its index within that command.
 type CommandIndex = (usize, Option<usize>);
 
-/// The members of each of the [`CATEGORIES`]. Computed once: it takes milliseconds, and one user may name hundreds of categories.
+/// The commands and subcommands in each of the ACL [`CATEGORIES`]. This is cached because it takes milliseconds to compute, and
+/// one user may have hundreds of category rules.
 static CATEGORY_MEMBERS: LazyLock<Vec<Vec<CommandIndex>>> = LazyLock::new(|| {
     let mut members = vec![Vec::new(); CATEGORIES.len()];
     for spec in COMMANDS.iter() {
         let subcommands = subcommands::all(spec.name).enumerate().map(|(index, name)| (Some(index), Some(name)));
+        // `(None, None)` stands for the command itself.
         for (index, name) in [(None, None)].into_iter().chain(subcommands) {
             let own_categories = categories(spec, name);
             for (_, members) in
@@ -65,7 +70,7 @@ static CATEGORY_MEMBERS: LazyLock<Vec<Vec<CommandIndex>>> = LazyLock::new(|| {
     members
 });
 
-/// A user's permissions for one command.
+/// A user's permissions for one command and its subcommands.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Permission {
     /// Whether the command is allowed when no known subcommand is given.
@@ -129,7 +134,7 @@ impl User {
         let mut user = Self::without_permissions(String::from("default"));
         (user.enabled, user.any_password) = (true, true);
         (user.keys, user.channels) = (vec![KeyPattern::any()], vec![MATCH_ALL]);
-        user.allow_all(true);
+        user.set_all_commands_allowed(true);
         user
     }
 
@@ -159,11 +164,12 @@ impl User {
 
     /// Whether the user has all permissions.
     pub(crate) fn has_all_permissions(&self) -> bool {
-        let all = |permission: &Permission| permission.command && permission.subcommands.iter().all(|may| *may);
+        let is_fully_allowed =
+            |permission: &Permission| permission.command && permission.subcommands.iter().all(|allowed| *allowed);
         self.keys.contains(&KeyPattern::any())
             && self.channels.contains(&MATCH_ALL)
             && self.databases == ALL_DATABASES
-            && self.commands.iter().all(all)
+            && self.commands.iter().all(is_fully_allowed)
     }
 
     /// Applies an ACL rule. Returns `None` if the rule is unknown.
@@ -175,8 +181,8 @@ impl User {
             "resetpass" => (self.any_password, self.passwords) = (false, Vec::new()),
             "allkeys" => self.keys = vec![KeyPattern::any()],
             "resetkeys" => self.keys.clear(),
-            "allcommands" => self.allow_all(true),
-            "nocommands" => self.allow_all(false),
+            "allcommands" => self.set_all_commands_allowed(true),
+            "nocommands" => self.set_all_commands_allowed(false),
             "allchannels" => self.channels = vec![MATCH_ALL],
             "resetchannels" => self.channels.clear(),
             "alldbs" => self.databases = ALL_DATABASES,
@@ -217,22 +223,24 @@ impl User {
                 }
             }
             "&" => self.channels.push(Bytes::copy_from_slice(argument.as_bytes())),
-            "+" | "-" => self.allow(argument, kind == "+")?,
+            "+" | "-" => self.set_allowed(argument, kind == "+")?,
             _ => return None,
         }
         Some(())
     }
 
-    fn allow_all(&mut self, allowed: bool) {
+    fn set_all_commands_allowed(&mut self, allowed: bool) {
         self.commands.iter_mut().for_each(|permission| permission.set(allowed));
     }
 
-    fn allow(&mut self, target: &str, allowed: bool) -> Option<()> {
+    /// Applies `+target` or `-target`, where `target` is a command, `command|subcommand` or `@category`. Returns `None` if the
+    /// target is unknown.
+    fn set_allowed(&mut self, target: &str, allowed: bool) -> Option<()> {
         let target = target.to_ascii_lowercase();
         if target == "@all" {
-            self.allow_all(allowed);
+            self.set_all_commands_allowed(allowed);
         } else if let Some(category) = target.strip_prefix('@') {
-            self.allow_category(CATEGORIES.into_iter().position(|known| known == category)?, allowed);
+            self.set_category_allowed(CATEGORIES.into_iter().position(|known| known == category)?, allowed);
         } else if let Some((command, subcommand)) = target.split_once('|') {
             let spec = Spec::find(command.as_bytes())?;
             let (position, _) = subcommands::find(spec.name, subcommand.as_bytes())?;
@@ -240,14 +248,15 @@ impl User {
         } else {
             match Spec::find(target.as_bytes()) {
                 Some(spec) => self.commands[spec.index()].set(allowed),
-                // Accept rules for Redis commands that Annulus does not support. Those commands are rejected anyway.
+                // Accept rules for Redis commands that Annulus does not support, which are rejected anyway. `reason` returns `None`
+                // for a name that Redis does not know either.
                 None => unsupported::reason(target.as_bytes()).map(|_| ())?,
             }
         }
         Some(())
     }
 
-    fn allow_category(&mut self, category: usize, allowed: bool) {
+    fn set_category_allowed(&mut self, category: usize, allowed: bool) {
         for &(command, subcommand) in &CATEGORY_MEMBERS[category] {
             let permission = &mut self.commands[command];
             match subcommand {
@@ -267,44 +276,50 @@ impl User {
         self.keys.iter().any(|key_pattern| key_pattern.read && glob::matches(&key_pattern.pattern, key))
     }
 
-    /// Whether it may use a database.
+    /// Whether the user may use a database.
     pub(crate) fn may_access_database(&self, database: Database) -> bool {
         self.databases.checked_shr(database.number().into()).is_some_and(|bits| bits & 1 == 1)
     }
 
-    /// Whether it may use the databases that a command touches when `selected` is the connection's.
+    /// Whether the user may use all databases that a command touches. `selected` is the connection's current database.
     fn may_access_databases(&self, selected: Database, spec: &Spec, arguments: &[Bytes]) -> bool {
         if self.databases == ALL_DATABASES {
             return true;
         }
-        let is = |word: &Bytes, name: &str| word.eq_ignore_ascii_case(name.as_bytes());
+        let is_keyword = |word: &Bytes, name: &str| word.eq_ignore_ascii_case(name.as_bytes());
         // The command itself rejects an invalid database number.
         let may_use_number = |number: &Bytes| {
             integer(number).and_then(Database::from_number).is_none_or(|named| self.may_access_database(named))
         };
-        let rest = |from: usize| arguments.get(from..).unwrap_or_default();
+        let arguments_from = |index: usize| arguments.get(index..).unwrap_or_default();
         let uses_selected = match spec.id {
             Id::Flushall => return false,
-            Id::Select => return rest(1).iter().all(may_use_number),
+            Id::Select => return arguments_from(1).iter().all(may_use_number),
             // Broadcast tracking reveals the names of keys that change in any database.
             Id::Client => {
-                return !(rest(1).first().is_some_and(|word| is(word, "tracking"))
-                    && rest(2).iter().any(|word| is(word, "bcast")));
+                return !(arguments_from(1).first().is_some_and(|word| is_keyword(word, "tracking"))
+                    && arguments_from(2).iter().any(|word| is_keyword(word, "bcast")));
             }
-            Id::Move if !rest(2).iter().all(may_use_number) => return false,
-            Id::Copy if rest(3).windows(2).any(|pair| is(&pair[0], "db") && !may_use_number(&pair[1])) => {
+            Id::Move if !arguments_from(2).iter().all(may_use_number) => return false,
+            Id::Copy
+                if arguments_from(3)
+                    .windows(2)
+                    .any(|pair| is_keyword(&pair[0], "db") && !may_use_number(&pair[1])) =>
+            {
                 return false;
             }
-            Id::Cluster => {
-                rest(1).first().is_some_and(|word| is(word, "countkeysinslot") || is(word, "getkeysinslot"))
-            }
+            Id::Cluster => arguments_from(1)
+                .first()
+                .is_some_and(|word| is_keyword(word, "countkeysinslot") || is_keyword(word, "getkeysinslot")),
             Id::Annulus => spec.keys_of(arguments).next().is_some(),
+            // `Access::All` marks commands that access keys without naming them.
             _ => spec.access == Access::All || !spec.keys.is_empty(),
         };
         !uses_selected || self.may_access_database(selected)
     }
 
-    /// Whether it may see the commands of all clients: it needs MONITOR, and read access to all databases, keys and channels.
+    /// Whether the user may see the commands of all clients. This requires MONITOR, and read access to all databases, keys and
+    /// channels.
     pub(crate) fn may_monitor(&self) -> bool {
         let reads_all = self.keys.iter().any(|keys| keys.read && keys.pattern == MATCH_ALL);
         self.commands[Id::Monitor as usize].command
@@ -344,7 +359,7 @@ impl User {
         if !self.may_access_databases(selected, spec, arguments) {
             return Err(CommandError::Fixed("NOPERM No permissions to access database"));
         }
-        if !channels_of(spec, arguments).iter().all(|channel| self.may_use_channel(spec, channel)) {
+        if !channels_of(spec, arguments).iter().all(|channel| self.may_use_channel_argument(spec, channel)) {
             return Err(CommandError::Fixed("NOPERM No permissions to access a channel"));
         }
         if self.keys.contains(&KeyPattern::any()) {
@@ -356,6 +371,7 @@ impl User {
             ));
         }
         let permitted = |(key, flags): (&Bytes, KeyFlags)| {
+            // These are the flags of Redis's key specifications, in which `access` means that the command reads the value.
             let reads = flags.contains(&"access");
             let writes = flags.iter().any(|flag| matches!(*flag, "insert" | "update" | "delete"));
             // As in Redis, a single pattern has to grant all the permissions that the access needs.
@@ -371,7 +387,7 @@ impl User {
 
     /// Whether the user may use a channel in this command. A `PSUBSCRIBE` pattern must equal an allowed pattern, unless all
     /// channels are allowed.
-    fn may_use_channel(&self, spec: &Spec, channel: &Bytes) -> bool {
+    fn may_use_channel_argument(&self, spec: &Spec, channel: &Bytes) -> bool {
         match spec.id {
             Id::Psubscribe => self.channels.iter().any(|allowed| allowed == channel || *allowed == MATCH_ALL),
             _ => self.may_access_channel(channel),
@@ -416,17 +432,17 @@ impl User {
 
     /// Formats the user's command permissions as ACL rules.
     fn command_rules(&self) -> String {
-        let allowed = self.commands.iter().filter(|permission| permission.command).count();
+        let allowed_count = self.commands.iter().filter(|permission| permission.command).count();
         // Start from `+@all` or `-@all`, whichever needs fewer exceptions.
-        let all = allowed > COMMANDS.len() / 2;
+        let allowed_by_default = allowed_count > COMMANDS.len() / 2;
         let sign = |allowed: bool| if allowed { '+' } else { '-' };
-        let mut words = vec![format!("{}@all", sign(all))];
+        let mut words = vec![format!("{}@all", sign(allowed_by_default))];
         for (spec, permission) in COMMANDS.iter().zip(&self.commands) {
             let command = permission.command;
-            words.extend((command != all).then(|| format!("{}{}", sign(command), spec.name)));
+            words.extend((command != allowed_by_default).then(|| format!("{}{}", sign(command), spec.name)));
             let subcommands = subcommands::all(spec.name).zip(&permission.subcommands);
-            let others = subcommands.filter(|(_, allowed)| **allowed != command);
-            words.extend(others.map(|(name, allowed)| format!("{}{}|{name}", sign(*allowed), spec.name)));
+            let exceptions = subcommands.filter(|(_, allowed)| **allowed != command);
+            words.extend(exceptions.map(|(name, allowed)| format!("{}{}|{name}", sign(*allowed), spec.name)));
         }
         words.join(" ")
     }

@@ -1,4 +1,8 @@
-//! How the front end executes `EXEC`, scripts and blocking pops over several hash slots, by data level and setting.
+//! Tests how the Redis server executes `EXEC`, scripts and blocking pops over several hash slots, by data level and by the setting
+//! `crossSlotTransactions`. Transactions across slots are atomic from `DATA_LEVEL_ATOMIC`, which is level 5.
+//!
+//! The server runs on a `MemoryStore`, a fake cluster that counts its transactions. `exchange` sends raw requests and asserts that the
+//! replies start with the given text. The keys `a`, `b` and `c` are in different slots.
 
 use crate::memory::{MemoryStore, TestServer, exchange, open_connection, serve};
 use annulus_redis::config::{CrossSlotTransactions, Limits, RedisSettings};
@@ -12,6 +16,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 
+/// Starts a server at this data level, and connects to it. If `setting` is `None`, the default for that level applies.
 async fn start(level: u32, setting: Option<CrossSlotTransactions>) -> (TestServer, MultiplexedConnection) {
     let redis = RedisSettings { cross_slot_transactions: setting, ..RedisSettings::default() };
     let server = serve(MemoryStore::with_level(Limits { redis, ..Limits::default() }, level)).await;
@@ -38,7 +43,7 @@ async fn send_until_paused(
 #[tokio::test]
 async fn exec_atomicity_depends_on_data_level_and_setting() {
     use CrossSlotTransactions::{Atomic, Batch};
-    for (level, setting, is_watched, transactions) in [
+    for (level, setting, is_watched, expected_transactions) in [
         (DATA_LEVEL_ATOMIC, None, false, 1),
         (DATA_LEVEL_ATOMIC, Some(Atomic), false, 1),
         (DATA_LEVEL_ATOMIC, Some(Batch), false, 2),
@@ -53,12 +58,16 @@ async fn exec_atomicity_depends_on_data_level_and_setting() {
         let replies: (u32, u32) =
             pipe().atomic().rpush("a", 1).rpush("b", &[1, 2]).query_async(&mut connection).await.unwrap();
         assert_eq!(replies, (1, 2));
-        assert_eq!(server.store.transactions.load(SeqCst), transactions, "{level} {setting:?} {is_watched}");
+        assert_eq!(
+            server.store.transactions.load(SeqCst),
+            expected_transactions,
+            "{level} {setting:?} {is_watched}"
+        );
     }
 }
 
 #[tokio::test]
-async fn a_ring_that_was_raised_to_the_atomic_level_keeps_its_default() {
+async fn a_ring_upgraded_to_the_atomic_level_still_defaults_to_batch() {
     let server =
         serve(MemoryStore::with_level(Limits::default(), DATA_LEVEL_4).clone_at_level(DATA_LEVEL_ATOMIC)).await;
     let mut connection =
@@ -70,12 +79,12 @@ async fn a_ring_that_was_raised_to_the_atomic_level_keeps_its_default() {
 #[tokio::test]
 async fn a_watched_key_that_changes_during_exec_aborts_all_slots() {
     for level in [DATA_LEVEL_4, DATA_LEVEL_ATOMIC] {
-        let (server, mut other) = start(level, None).await;
+        let (server, mut other_client) = start(level, None).await;
         let mut client = TcpStream::connect(server.address).await.unwrap();
         exchange(&mut client, b"SET stock 1\r\nWATCH stock\r\n", "+OK\r\n+OK\r\n").await;
         let exec = "MULTI\r\nRPUSH orders x\r\nDECR stock\r\nEXEC\r\n";
         let resume = send_until_paused(&server, &mut client, exec, "stock").await;
-        other.decr::<_, _, ()>("stock", 1).await.unwrap();
+        other_client.decr::<_, _, ()>("stock", 1).await.unwrap();
         resume.send(()).unwrap();
         exchange(&mut client, b"", "+OK\r\n+QUEUED\r\n+QUEUED\r\n*-1\r\n").await;
         exchange(&mut client, b"GET stock\r\nLLEN orders\r\n", "$1\r\n0\r\n:0\r\n").await;
@@ -83,16 +92,17 @@ async fn a_watched_key_that_changes_during_exec_aborts_all_slots() {
 }
 
 #[tokio::test]
-async fn below_the_atomic_level_a_change_of_the_second_watched_slot_is_reported() {
-    let (server, mut other) = start(DATA_LEVEL_4, None).await;
+async fn below_the_atomic_level_a_conflict_in_the_second_watched_slot_returns_uncertain() {
+    let (server, mut other_client) = start(DATA_LEVEL_4, None).await;
     let mut client = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut client, b"WATCH a b\r\n", "+OK\r\n").await;
+    // Watched slots execute in ascending order, so `b` is already written when the transaction on `a` pauses.
     assert!(slot(b"b") < slot(b"a"));
     let resume = send_until_paused(&server, &mut client, "MULTI\r\nSET a 1\r\nSET b 1\r\nEXEC\r\n", "a").await;
-    other.set::<_, _, ()>("a", "other").await.unwrap();
+    other_client.set::<_, _, ()>("a", "other").await.unwrap();
     resume.send(()).unwrap();
     exchange(&mut client, b"", "+OK\r\n+QUEUED\r\n+QUEUED\r\n-UNCERTAIN").await;
-    assert_eq!(other.get::<_, String>("a").await.unwrap(), "other");
+    assert_eq!(other_client.get::<_, String>("a").await.unwrap(), "other");
 }
 
 #[tokio::test]
@@ -109,7 +119,7 @@ async fn oversized_exec_runs_slot_by_slot_unless_it_is_watched() {
 }
 
 #[tokio::test]
-async fn a_pipeline_of_scripts_without_keys_may_exceed_the_limits_of_a_transaction_too() {
+async fn oversized_exec_of_scripts_without_declared_keys_also_succeeds() {
     let (_server, mut connection) = start(DATA_LEVEL_ATOMIC, None).await;
     let mut large = pipe();
     for key in ["a", "b", "c"] {
@@ -123,13 +133,16 @@ async fn a_bulk_exec_that_executes_for_too_long_is_split() {
     const BUSY: &str = "while os.clock() < 0.02 do end return redis.call('INCR', KEYS[1])";
     let (server, mut connection) = start(DATA_LEVEL_ATOMIC, None).await;
     let mut bulk = pipe();
+    // An `EXEC` may be split if it has more than 64 commands and executes for more than a second.
     (0..65).for_each(|key| _ = bulk.atomic().cmd("EVAL").arg(BUSY).arg(1).arg(key));
     assert_eq!(bulk.query_async(&mut connection).await, Ok(vec![1; 65]));
+    // One abandoned attempt at the whole `EXEC`, and then one transaction for each script.
     assert_eq!(server.store.transactions.load(SeqCst), 1 + 65);
 }
 
+/// Commands on watched slots normally execute first. `SORT` must not, because `BY` reads keys that earlier commands may write.
 #[tokio::test]
-async fn a_watched_slot_is_not_moved_past_the_writes_that_its_sort_reads() {
+async fn sort_of_a_watched_key_sees_earlier_writes_of_the_same_exec() {
     let (server, _) = start(DATA_LEVEL_4, None).await;
     let mut client = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut client, b"MSET w_1 1 w_2 2\r\nRPUSH l 1 2\r\nWATCH l\r\n", "+OK\r\n:2\r\n+OK\r\n").await;
@@ -150,15 +163,15 @@ async fn a_key_that_expires_while_a_script_runs_does_not_fail_it() {
 }
 
 #[tokio::test]
-async fn scan_in_a_script_returns_about_count_keys_and_loops_find_all() {
-    const PAGE: &str = "return redis.call('SCAN', ARGV[1], 'COUNT', 20)";
+async fn scan_in_a_script_respects_count_and_eventually_returns_every_key() {
+    const SCAN_ONCE: &str = "return redis.call('SCAN', ARGV[1], 'COUNT', 20)";
     const FOLLOW_CURSOR: &str = "local cursor, count = 0, 0
         repeat
             local page = redis.call('SCAN', cursor, 'MATCH', 'key:*')
             cursor, count = tonumber(page[1]), count + #page[2]
         until cursor == 0
         return count";
-    const RESTART: &str = "repeat
+    const DELETE_UNTIL_EMPTY: &str = "repeat
             local keys = redis.call('SCAN', 0)[2]
             for _, key in ipairs(keys) do redis.call('DEL', key) end
         until #keys == 0";
@@ -169,7 +182,7 @@ async fn scan_in_a_script_returns_about_count_keys_and_loops_find_all() {
         let (mut cursor, mut found) = (0, 0);
         loop {
             let page: (u64, Vec<String>) =
-                cmd("EVAL").arg(PAGE).arg(0).arg(cursor).query_async(&mut connection).await.unwrap();
+                cmd("EVAL").arg(SCAN_ONCE).arg(0).arg(cursor).query_async(&mut connection).await.unwrap();
             assert!(page.1.len() <= 40, "{} keys", page.1.len());
             (cursor, found) = (page.0, found + page.1.len());
             if cursor == 0 {
@@ -178,7 +191,7 @@ async fn scan_in_a_script_returns_about_count_keys_and_loops_find_all() {
         }
         assert_eq!(found, 300);
         assert_eq!(cmd("EVAL").arg(FOLLOW_CURSOR).arg(0).query_async(&mut connection).await, Ok(300));
-        cmd("EVAL").arg(RESTART).arg(0).exec_async(&mut connection).await.unwrap();
+        cmd("EVAL").arg(DELETE_UNTIL_EMPTY).arg(0).exec_async(&mut connection).await.unwrap();
         assert_eq!(connection.keys::<_, Vec<String>>("*").await.unwrap(), [""; 0]);
     }
 }
@@ -188,6 +201,7 @@ async fn a_blocking_pop_writes_only_the_slot_of_the_first_key_with_an_element() 
     let (server, _) = start(DATA_LEVEL_ATOMIC, None).await;
     let mut client = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut client, b"RPUSH b 1 2\r\nRPUSH c 3\r\n", ":2\r\n:1\r\n").await;
+    // A transaction on the slot of `a` or `c` now fails.
     server.store.read_only_slots.lock().unwrap().extend([slot(b"a"), slot(b"c")]);
     exchange(&mut client, b"BLPOP a b c 0\r\n", "*2\r\n$1\r\nb\r\n$1\r\n1\r\n").await;
     exchange(&mut client, b"BLMPOP 0 3 a b c LEFT COUNT 5\r\n", "*2\r\n$1\r\nb\r\n*1\r\n$1\r\n2\r\n").await;

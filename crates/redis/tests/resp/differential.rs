@@ -1,8 +1,9 @@
-//! Differential tests: send the same commands to a Redis server and to Annulus, and compare every reply. The scripts are in
-//! `redis/`.
+//! Differential tests: send the same commands to a Redis server and to Annulus, and compare every reply. Annulus runs in this
+//! process, as its Redis front end on top of a `MemoryStore`.
 //!
-//! Each line is an inline command, with an optional prefix: `~` ignores the order of arrays, `?` compares only the reply type,
-//! `=` compares numbers by value, and `!` expects both to return an error with any text. `@wait N` pauses for N milliseconds.
+//! The test scripts are in `redis/`. Each line is an inline command, with an optional prefix that relaxes the comparison: `~`
+//! ignores the order of arrays, `?` compares only the reply type, `=` compares numbers by value, and `!` accepts any error text
+//! but requires an error from both servers. The line `@wait N` pauses for N milliseconds.
 
 use crate::memory::{MemoryStore, TestServer, serve};
 use annulus_redis::config::Limits;
@@ -30,7 +31,7 @@ impl Redis {
         Self::start_with(&[]).await
     }
 
-    /// Starts a server that loads this RDB file.
+    /// Starts a server that loads this RDB file, or an empty server if `file` is empty.
     async fn start_with(file: &[u8]) -> Option<Self> {
         let directory = tempfile::tempdir().unwrap();
         if !file.is_empty() {
@@ -80,11 +81,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 }
 
-/// A reply: its type, its text, and its elements.
+/// A RESP reply.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Reply {
+    /// The RESP type byte, such as `-` for an error.
     kind: char,
+    /// The content of a scalar. In a bulk string, special bytes are escaped, for example as `\n`.
     text: String,
+    /// The elements of an array, set or push message, or the alternating keys and values of a map.
     items: Vec<Reply>,
 }
 
@@ -124,9 +128,9 @@ impl Reply {
         self
     }
 
-    /// Sorts sets and the pairs of maps, and also arrays if `arrays` is set, so that their order is ignored.
-    fn sorted(mut self, arrays: bool) -> Self {
-        self.items = self.items.into_iter().map(|item| item.sorted(arrays)).collect();
+    /// Sorts the members of sets and the pairs of maps, so that their order is ignored. Also sorts arrays if `sorts_arrays` is true.
+    fn sorted(mut self, sorts_arrays: bool) -> Self {
+        self.items = self.items.into_iter().map(|item| item.sorted(sorts_arrays)).collect();
         match self.kind {
             '~' => self.items.sort(),
             '%' => {
@@ -134,7 +138,7 @@ impl Reply {
                 pairs.sort();
                 self.items = pairs.concat();
             }
-            '*' if arrays => self.items.sort(),
+            '*' if sorts_arrays => self.items.sort(),
             _ => {}
         }
         self
@@ -180,36 +184,38 @@ async fn replies_match_redis() {
         let script = std::fs::read_to_string(&path).unwrap();
         let memory = || MemoryStore::new(Limits::default());
         // Also test data level 1, which stores everything in the format that nodes of the first release can read.
-        for (version, memory) in
+        for (resp_version, memory) in
             [("2", memory()), ("3", memory()), ("2", MemoryStore::with_level(Limits::default(), DATA_LEVEL_1))]
         {
-            // That format rewrites the whole collection on each change, which is too slow for large ones.
+            // Data level 1 rewrites the whole collection on each change, which is too slow for large collections.
             if memory.level() == DATA_LEVEL_1 && path.ends_with("large.txt") {
                 continue;
             }
-            let first_level = if memory.level() == DATA_LEVEL_1 { ", stored as in the first release" } else { "" };
+            let level_note = if memory.level() == DATA_LEVEL_1 { ", stored as in the first release" } else { "" };
             let server = serve(memory).await;
-            // If this variable is set, test a node of a real ring instead.
+            // If `ANNULUS_ADDRESS` is set, test a node of a real ring instead.
             let node = std::env::var("ANNULUS_ADDRESS").unwrap_or_else(|_| server.address.to_string());
             let mut redis = redis_server.connect().await;
             let mut annulus = Connection(BufReader::new(TcpStream::connect(&node).await.unwrap()));
             redis.query("FLUSHALL").await;
             annulus.query("FLUSHALL").await;
-            for connection_version in
-                [redis.query(&format!("HELLO {version}")).await, annulus.query(&format!("HELLO {version}")).await]
-            {
-                assert_ne!(connection_version.kind, '-');
+            for hello_reply in [
+                redis.query(&format!("HELLO {resp_version}")).await,
+                annulus.query(&format!("HELLO {resp_version}")).await,
+            ] {
+                assert_ne!(hello_reply.kind, '-');
             }
             let found = compare(&script, &mut redis, &mut annulus).await;
             if !found.is_empty() {
-                let _ = writeln!(differences, "== {} in RESP{version}{first_level}\n{found}", path.display());
+                let _ = writeln!(differences, "== {} in RESP{resp_version}{level_note}\n{found}", path.display());
             }
         }
     }
     assert!(differences.is_empty(), "\n{differences}");
 }
 
-/// Returns the channels and payloads of the messages that a subscriber has received so far.
+/// Returns the channels and payloads of the messages that `listener` has received so far. `client` publishes a marker on the
+/// channel `end`, which shows where those messages stop.
 async fn received_events<S, L>(client: &mut Connection<S>, listener: &mut Connection<L>) -> Vec<(String, String)>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -229,7 +235,8 @@ where
     }
 }
 
-/// Runs the commands in `events.txt` with `notify-keyspace-events` set to `flags`, and compares the notifications for each.
+/// Runs the commands in `events.txt` with `notify-keyspace-events` set to `flags`, and compares each command's notifications.
+/// Returns a description of every difference.
 async fn compare_events(redis_server: &Redis, flags: &str) -> String {
     let (server, mut redis, mut annulus) = connect_to_both(redis_server).await;
     let mut redis_listener = redis_server.connect().await;
@@ -241,12 +248,12 @@ async fn compare_events(redis_server: &Redis, flags: &str) -> String {
         assert_eq!(redis_listener.query(pattern).await, annulus_listener.query(pattern).await);
     }
     let script = std::fs::read_to_string("tests/resp/events.txt").unwrap();
-    let (mut differences, mut is_queued) = (String::new(), false);
+    let (mut differences, mut is_in_multi) = (String::new(), false);
     for line in script.lines().filter(|line| !line.starts_with('#')) {
         redis.query(line).await;
         annulus.query(line).await;
-        is_queued = (is_queued || line == "MULTI") && line != "EXEC";
-        if is_queued {
+        is_in_multi = (is_in_multi || line == "MULTI") && line != "EXEC";
+        if is_in_multi {
             continue;
         }
         let mut expected = received_events(&mut redis, &mut redis_listener).await;
@@ -277,7 +284,7 @@ async fn keyspace_events_match_redis() {
     assert!(differences.is_empty(), "\n{differences}");
 }
 
-/// Starts an empty Annulus server, and returns it with connections to Redis and to it.
+/// Starts an empty Annulus server. Returns that server, a connection to Redis, and a connection to Annulus.
 async fn connect_to_both(redis_server: &Redis) -> (TestServer, Connection<UnixStream>, Connection<TcpStream>) {
     let server = serve(MemoryStore::new(Limits::default())).await;
     let annulus = Connection(BufReader::new(TcpStream::connect(&server.address).await.unwrap()));
@@ -289,13 +296,14 @@ fn known_names(reply: Reply, known: &BTreeSet<String>) -> BTreeSet<String> {
     reply.items.into_iter().map(|item| item.text).filter(|name| known.contains(name)).collect()
 }
 
-/// Returns the arity and key positions of each subcommand in a `COMMAND INFO` reply, by name.
+/// Returns the arity and key positions of each subcommand, by name. `command` is an entry of a `COMMAND INFO` reply, in which
+/// item 0 is the name, 1 the arity, 2 the flags, 3 to 5 the key positions, and 9 the subcommands.
 fn subcommands(command: &Reply) -> BTreeMap<String, Vec<Reply>> {
     let entry = |info: &Reply| (info.items[0].text.clone(), [&info.items[1..2], &info.items[3..6]].concat());
     command.items[9].items.iter().map(entry).collect()
 }
 
-/// A cluster client uses the key positions to find a command's keys, and from them the node to send it to.
+/// A cluster client uses the key positions to find a command's keys, which determine the node that gets the command.
 #[tokio::test]
 async fn key_positions_match_redis() {
     let Some(redis_server) = Redis::start().await else { return };
@@ -309,22 +317,25 @@ async fn key_positions_match_redis() {
     for (expected, found) in
         of_redis.into_iter().zip(of_annulus).filter(|(expected, _)| !expected.items.is_empty())
     {
+        // In an entry of `COMMAND INFO`, item 2 holds the flags, and items 3 to 5 the key positions.
         let summary = |command: &Reply| {
             let compared = |flag: &&Reply| ["blocking", "movablekeys", "pubsub"].contains(&flag.text.as_str());
             let flags: BTreeSet<Reply> = command.items[2].items.iter().filter(compared).cloned().collect();
             (flags, command.items[3..6].to_vec())
         };
-        let (expected_whole, found_whole) = (expected, found);
+        let (expected_info, found_info) = (expected, found);
         let (expected, found, name) =
-            (summary(&expected_whole), summary(&found_whole), &expected_whole.items[0].text);
-        // Redis reports these for each subcommand, and Annulus for the command as a whole.
+            (summary(&expected_info), summary(&found_info), &expected_info.items[0].text);
+        // For these commands, Redis reports flags and key positions only for each subcommand. Annulus reports them for the
+        // command as a whole.
         let has_subcommands = ["memory", "object", "xgroup", "xinfo"].contains(&name.as_str());
         if expected != found && !has_subcommands {
             let _ = writeln!(differences, "{name}\n  redis:   {expected:?}\n  annulus: {found:?}");
         }
-        for (subcommand, found) in subcommands(&found_whole) {
-            let Some(expected) = subcommands(&expected_whole).remove(&subcommand) else { continue };
-            // Redis 7.0 requires one more argument for these, so they cannot be used on PING there.
+        for (subcommand, found) in subcommands(&found_info) {
+            let Some(expected) = subcommands(&expected_info).remove(&subcommand) else { continue };
+            // The arity of `COMMAND GETKEYS` and `GETKEYSANDFLAGS` differs: Redis 7.0 requires one more argument, and so rejects
+            // `COMMAND GETKEYS PING`.
             if expected != found && !subcommand.starts_with("command|getkeys") {
                 let _ = writeln!(differences, "{subcommand}\n  redis:   {expected:?}\n  annulus: {found:?}");
             }
@@ -333,7 +344,6 @@ async fn key_positions_match_redis() {
     assert!(differences.is_empty(), "\n{differences}");
 }
 
-/// These are the fields that dashboards and libraries read.
 #[tokio::test]
 async fn info_has_the_fields_that_dashboards_read() {
     let Some(redis_server) = Redis::start().await else { return };
@@ -350,11 +360,11 @@ async fn info_has_the_fields_that_dashboards_read() {
     }
 }
 
-/// Returns the compared fields of a client's line in `CLIENT LIST`.
+/// Sends `CLIENT LIST` through `watcher`, and returns the fields of client `id` that must be equal on both servers.
 async fn client_fields<S: AsyncRead + AsyncWrite + Unpin>(watcher: &mut Connection<S>, id: &Reply) -> Vec<String> {
     let compared = ["name", "flags", "db", "sub", "psub", "ssub", "multi", "cmd", "user", "resp"];
     let list = watcher.query(&format!("CLIENT LIST ID {}", id.text)).await.text;
-    // The test connects to Redis through a Unix socket, for which Redis sets a flag.
+    // The test connects to Redis through a Unix socket, for which Redis sets the flag `U`. Remove that flag.
     let list = list.replace("flags=U ", "flags=N ").replace("U db=", " db=");
     let is_compared = |field: &&str| field.split('=').next().is_some_and(|name| compared.contains(&name));
     list.trim_end_matches("\\n").split(' ').filter(is_compared).map(str::to_owned).collect()
@@ -414,13 +424,15 @@ async fn function_dumps_are_compatible_with_redis_in_both_directions() {
         let long = "a".repeat(100);
         format!("#!lua name={name}\nredis.register_function('{name}', function() return '{long}' end)")
     };
-    let (mut file, mut piece) = (FileWriter::begin(), Piece::default());
+    // Build an RDB file with two libraries and one key. A `Piece` is a section of such a file.
+    let ((mut writer, header), mut piece) = (FileWriter::begin(), Piece::default());
     piece.push_library(code("first").as_bytes());
-    piece.push(0, b"key", &Value::String(Bytes::from("value")), None);
+    let (database, expires_at_ms) = (0, None);
+    piece.push(database, b"key", &Value::String(Bytes::from("value")), expires_at_ms);
     piece.push_library(code("second").as_bytes());
     let piece = piece.into_bytes();
-    file.0.add(&piece);
-    let Some(redis_server) = Redis::start_with(&[file.1, piece, file.0.end()].concat()).await else { return };
+    writer.add(&piece);
+    let Some(redis_server) = Redis::start_with(&[header, piece, writer.end()].concat()).await else { return };
     let (_server, mut redis, mut annulus) = connect_to_both(&redis_server).await;
     assert_eq!(redis.query("GET key").await.text, "value");
     let restore = |dumped: Reply, policy: &str| format!(r#"FUNCTION RESTORE "{}" {policy}"#, dumped.text);
@@ -437,7 +449,8 @@ async fn function_dumps_are_compatible_with_redis_in_both_directions() {
         assert_eq!(annulus.query(&restore(dumped, policy)).await.text, "OK");
     }
     let list = "FUNCTION LIST WITHCODE";
-    assert_eq!(annulus.query(list).await.sorted(true), redis.query(list).await.sorted(true));
+    let sorts_arrays = true;
+    assert_eq!(annulus.query(list).await.sorted(sorts_arrays), redis.query(list).await.sorted(sorts_arrays));
 }
 
 /// Each server restores the other's dumps, whatever the encoding.

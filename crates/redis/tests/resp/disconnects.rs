@@ -1,5 +1,5 @@
-//! Workers that disconnect while they are blocked: nothing is popped for them. Each case also runs against Redis, if it is
-//! installed.
+//! Tests that nothing is popped for a *worker*, a client in a blocking command such as `BLPOP`, once it has disconnected. Each test
+//! runs against Annulus with an in-memory store, and also against Redis if it is installed.
 
 use crate::memory::{MemoryStore, TestServer, serve};
 use annulus_redis::config::Limits;
@@ -50,7 +50,7 @@ impl Server {
         panic!("redis-server does not respond")
     }
 
-    /// Sends a request on a new connection. Returns as many bytes of the reply as `expected` has.
+    /// Sends a request on a new connection. Returns the first `expected.len()` bytes of the reply, without comparing them.
     async fn query(&self, request: &str, expected: &str) -> String {
         let mut connection = self.connect().await;
         connection.write_all(format!("{request}\r\n").as_bytes()).await.unwrap();
@@ -61,6 +61,7 @@ impl Server {
     async fn wait_for_blocked(&self, clients: usize) {
         let expected = format!("blocked_clients:{clients}\r\n");
         for attempt in 0.. {
+            // Read up to 2000 bytes. `QUIT` closes the connection, which ends the read.
             let info = self.query("INFO clients\r\nQUIT", &" ".repeat(2000)).await;
             if info.contains(&expected) {
                 return;
@@ -94,8 +95,12 @@ async fn read(connection: &mut dyn Stream, bytes: usize) -> String {
     String::from_utf8(reply).unwrap()
 }
 
-/// A blocking command, a command that adds the awaited element, a command that checks that the element is still there, and that
-/// command's expected reply.
+/// The fields are:
+///
+/// 1. A blocking command.
+/// 2. A command that adds the awaited element.
+/// 3. A command that checks that the element was not consumed.
+/// 4. The start of the expected reply to that check.
 type BlockingCase = (&'static str, &'static str, &'static str, &'static str);
 
 const BLOCKING_CASES: [BlockingCase; 9] = [
@@ -112,21 +117,24 @@ const BLOCKING_CASES: [BlockingCase; 9] = [
 
 #[tokio::test]
 async fn nothing_is_popped_for_a_disconnected_worker() {
-    // What each worker sends after its blocking command. `AGAIN` stands for that command, and `KEY` for its key.
-    let many = "GET KEY2\r\n".repeat(1100);
-    let suffixes = ["", "QUIT\r\n", &many, "*1\r\n:1\r\n", "*2\r\n$3\r\nGET\r\n$1", "DEL KEY\r\n", "AGAIN\r\n"];
+    let long_pipeline = "GET KEY2\r\n".repeat(1100);
+    // What a blocked worker sends just before it disconnects: nothing, `QUIT`, a long pipeline, a malformed request, an incomplete
+    // request, a write, or the blocking command again (`AGAIN`). `KEY` stands for the worker's key.
+    let suffixes =
+        ["", "QUIT\r\n", &long_pipeline, "*1\r\n:1\r\n", "*2\r\n$3\r\nGET\r\n$1", "DEL KEY\r\n", "AGAIN\r\n"];
     for server in Server::start_both().await {
         let mut workers = Vec::new();
         for (suffix, case) in suffixes.iter().flat_map(|suffix| BLOCKING_CASES.map(|case| (suffix, case))) {
             let key = format!("q{}", workers.len());
-            if case.0.starts_with("XREADGROUP") {
+            let (block, ..) = case;
+            if block.starts_with("XREADGROUP") {
                 server.query(&format!("XGROUP CREATE {key} g 0 MKSTREAM"), "+").await;
             }
             let mut worker = server.connect().await;
-            worker.write_all(format!("{}\r\n", case.0.replace("KEY", &key)).as_bytes()).await.unwrap();
+            worker.write_all(format!("{}\r\n", block.replace("KEY", &key)).as_bytes()).await.unwrap();
             workers.push((worker, key, *suffix, case));
         }
-        // A blocked reader that pops nothing must be cleaned up too.
+        // `XREAD` pops nothing, but its client must also stop counting as blocked after a disconnect.
         let mut reader = server.connect().await;
         reader.write_all(b"XREAD BLOCK 0 STREAMS s $\r\n").await.unwrap();
         server.wait_for_blocked(workers.len() + 1).await;
@@ -160,7 +168,7 @@ async fn commands_pipelined_after_a_blocking_command_wait_for_it() {
     }
 }
 
-/// This happens when a shell script pipes its commands into a connection.
+/// A connection is half-closed when, for example, a shell script pipes its commands into it.
 #[tokio::test]
 async fn available_element_is_popped_for_a_half_closed_connection() {
     for server in Server::start_both().await {

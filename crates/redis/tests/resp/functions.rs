@@ -1,5 +1,8 @@
-//! Function libraries across several nodes, and the permissions of their callers. `redis/functions.txt` compares the replies with
-//! those of Redis.
+//! Tests Lua function libraries and scripts: across several nodes, under memory limits, and with their callers' permissions. The cases
+//! in `redis/functions.txt` compare the replies with those of Redis.
+//!
+//! `connect` starts a node on an in-memory store, and `serve` starts another node on the same store. `exchange` sends a request,
+//! asserts that the reply starts with the expected text, and leaves the rest of the reply unread.
 
 use crate::memory::{acl_file, connect, exchange, serve};
 use annulus_redis::config::Limits;
@@ -12,6 +15,10 @@ use tokio::net::TcpStream;
 fn load(options: &str, body: &str) -> Vec<u8> {
     let code = format!(r"#!lua name=mine\nredis.register_function('f', function(keys, args) {body} end)");
     format!("FUNCTION LOAD {options} \"{code}\"\r\n").into_bytes()
+}
+
+async fn skip_rest_of_line(connection: &mut TcpStream) {
+    while connection.read_u8().await.unwrap() != b'\n' {}
 }
 
 #[tokio::test]
@@ -29,11 +36,12 @@ async fn replaced_library_takes_effect_on_every_node() {
     let is_persistent = |key: &Bytes| {
         server.store.object(key).visible_ignoring_expiry().is_some_and(|visible| visible.expires_at_ms.is_none())
     };
-    let left = server.store.keys().iter().filter(|key| is_persistent(key)).count();
-    assert_eq!(left, 1, "only the library index should remain");
+    let persistent_keys = server.store.keys().iter().filter(|key| is_persistent(key)).count();
+    assert_eq!(persistent_keys, 1, "only the key that lists the libraries should remain");
 }
 
-/// Cluster clients send these commands to every master.
+/// Cluster clients send `FUNCTION LOAD`, `DELETE` and `RESTORE` to every master. Annulus nodes share their libraries, so each node
+/// must accept one repetition of a command that another node has executed.
 #[tokio::test]
 async fn function_commands_repeated_on_each_node_get_the_same_reply() {
     let (server, mut first) = connect(Limits::default()).await;
@@ -45,16 +53,16 @@ async fn function_commands_repeated_on_each_node_get_the_same_reply() {
     }
     exchange(&mut first, &load("", "return 1"), already_exists).await;
     exchange(&mut other, &load("", "return 2"), already_exists).await;
-    let dumped = b"FUNCTION DUMP\r\n";
-    first.write_all(dumped).await.unwrap();
+    let dump_request = b"FUNCTION DUMP\r\n";
+    first.write_all(dump_request).await.unwrap();
     let mut dump = vec![0; 4096];
     let length = first.read(&mut dump).await.unwrap();
-    let from = dump.iter().position(|&byte| byte == b'\n').unwrap() + 1;
+    let payload_start = dump.iter().position(|&byte| byte == b'\n').unwrap() + 1;
     for connection in [&mut other, &mut first] {
         exchange(connection, b"FUNCTION DELETE mine\r\n", "+OK\r\n").await;
     }
     exchange(&mut other, b"FUNCTION DELETE mine\r\n", "-ERR Library not found\r\n").await;
-    let dump = &dump[from..length - 2];
+    let dump = &dump[payload_start..length - 2];
     let restore =
         [format!("*3\r\n$8\r\nFUNCTION\r\n$7\r\nRESTORE\r\n${}\r\n", dump.len()).as_bytes(), dump, b"\r\n"]
             .concat();
@@ -68,9 +76,11 @@ async fn function_commands_repeated_on_each_node_get_the_same_reply() {
 async fn concurrently_loaded_libraries_are_all_stored() {
     let (server, mut connection) = connect(Limits::default()).await;
     exchange(&mut connection, &load("", "return 1"), "$4\r\nmine\r\n").await;
+    // The next three transactions conflict with a simulated concurrent write, and must be retried.
     server.store.conflicts_left.store(3, SeqCst);
-    let other = b"FUNCTION LOAD \"#!lua name=other\\nredis.register_function('g', function() return 2 end)\"\r\n";
-    exchange(&mut connection, other, "$5\r\nother\r\n").await;
+    let load_other =
+        b"FUNCTION LOAD \"#!lua name=other\\nredis.register_function('g', function() return 2 end)\"\r\n";
+    exchange(&mut connection, load_other, "$5\r\nother\r\n").await;
     exchange(&mut connection, b"FCALL f 0\r\nFCALL g 0\r\n", ":1\r\n:2\r\n").await;
     // Within EXEC, a call runs the code that earlier commands have loaded.
     let exec = [b"MULTI\r\n", &load("REPLACE", "return 3")[..], b"FCALL f 1 k\r\nEXEC\r\n"].concat();
@@ -98,16 +108,16 @@ async fn function_has_the_permissions_of_its_caller() {
 #[tokio::test]
 async fn script_that_runs_out_of_memory_writes_nothing() {
     let (_server, mut connection) = connect(Limits::default()).await;
-    // The script allocates 72 MiB in one go. On a loaded machine, filling the memory gradually can exceed the script time limit.
+    // The script allocates 72 MiB in one step. If it allocated gradually, a busy machine could reach the script time limit first.
     let fill = "redis.call('set', KEYS[1], 1) local s = string.rep('x', 2^23) s = s..s..s..s..s..s..s..s..s";
     let refused = "-ERR not enough memory";
     for version in 0..3 {
         exchange(&mut connection, format!("EVAL \"{fill} -- {version}\" 1 k\r\n").as_bytes(), refused).await;
-        while connection.read_u8().await.unwrap() != b'\n' {}
+        skip_rest_of_line(&mut connection).await;
         exchange(&mut connection, b"GET k\r\n", "$-1\r\n").await;
         exchange(&mut connection, &load("REPLACE", &fill.replace("KEYS", "keys")), "$4\r\nmine\r\n").await;
         exchange(&mut connection, b"FCALL f 1 k\r\n", refused).await;
-        while connection.read_u8().await.unwrap() != b'\n' {}
+        skip_rest_of_line(&mut connection).await;
         exchange(&mut connection, b"GET k\r\n", "$-1\r\n").await;
     }
 }
@@ -135,13 +145,14 @@ async fn aborted_transaction_loads_no_library() {
 }
 
 #[tokio::test]
-async fn script_cannot_read_keys_that_its_user_may_not() {
+async fn script_cannot_read_keys_that_are_forbidden_to_its_user() {
     let (_file, limits) = acl_file("user default on nopass ~own* &* +@all\n");
     let (_server, mut connection) = connect(limits).await;
     let refused = "-ERR This Redis command is not allowed from script";
+    // `ANNULUS` is the command for Annulus's own extensions. Its subcommands must not let a script bypass the ACL.
     for call in ["'annulus', 'consistency', 'secret'", "'annulus', 'where', 'own'", "'annulus', 'ring'"] {
         exchange(&mut connection, format!("EVAL \"return redis.call({call})\" 0\r\n").as_bytes(), refused).await;
-        while connection.read_u8().await.unwrap() != b'\n' {}
+        skip_rest_of_line(&mut connection).await;
     }
     let refused = "-NOPERM No permissions to access a key";
     exchange(&mut connection, b"EVAL \"return redis.call('annulus', 'get', 'secret')\" 0\r\n", refused).await;
@@ -154,7 +165,8 @@ async fn script_has_the_permissions_of_the_user_who_sent_it() {
     let read = "EVAL \"return redis.call('get', 'secret')\" 0";
     exchange(&mut connection, b"SET secret 1\r\nAUTH low x\r\n", "+OK\r\n+OK\r\n").await;
     exchange(&mut connection, format!("{read}\r\nAUTH default x\r\n").as_bytes(), "-NOPERM").await;
-    while connection.read_u8().await.unwrap() != b'\n' {}
+    skip_rest_of_line(&mut connection).await;
+    // Read the reply to the pipelined AUTH.
     exchange(&mut connection, b"", "+OK\r\n").await;
     exchange(&mut connection, format!("{read}\r\nAUTH low x\r\n").as_bytes(), "$1\r\n1\r\n+OK\r\n").await;
     // As in Redis, queued commands run with the permissions that the connection has at EXEC.

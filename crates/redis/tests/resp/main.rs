@@ -1,4 +1,4 @@
-//! Tests of the Redis front end over an in-memory store, through real sockets.
+//! Tests of the Redis front end through real sockets. The module `memory` provides the in-memory store that they run against.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 

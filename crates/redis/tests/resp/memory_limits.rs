@@ -1,4 +1,7 @@
-//! Clients that do not read replies, announce huge requests or repeat arguments can make a node use only bounded memory.
+//! A node uses bounded memory, even if clients do not read replies, announce huge requests or repeat arguments.
+//!
+//! `connect` starts a server on an in-memory store, and returns it with one connection. `exchange` sends a request, and asserts
+//! the next bytes received. If those are only the start of a reply, a `read_u8` loop discards the rest of the line.
 
 use crate::memory::{acl_file, connect, exchange};
 use annulus_redis::config::Limits;
@@ -8,13 +11,13 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// Limits under which stalled clients stay connected, as they do during their grace period.
+/// Limits under which a stalled client is not evicted (disconnected to free its memory) during the test.
 fn without_eviction() -> Limits {
     Limits { client_eviction_delay: Duration::from_secs(3600), ..Limits::default() }
 }
 
 #[tokio::test]
-async fn reads_are_rejected_without_memory_but_every_request_gets_a_reply() {
+async fn reads_are_rejected_when_memory_is_full_but_every_request_gets_a_reply() {
     let request_timeout = Duration::from_millis(200);
     let limits = Limits { client_bytes_max: 2 << 20, request_timeout, ..without_eviction() };
     let (server, mut first) = connect(limits).await;
@@ -53,6 +56,7 @@ async fn read_waits_for_memory_even_after_the_previous_one_was_rejected() {
     let (server, mut client) =
         connect(Limits { client_bytes_max: 2 << 20, request_timeout, ..Limits::default() }).await;
     exchange(&mut client, b"SET a 1\r\n", "+OK\r\n").await;
+    // Pretend that another connection grows from 0 bytes to the whole limit. It releases the memory further down.
     server.front_metrics.memory.update_usage(0, 2 << 20);
     let refused = "-OVERLOADED overloaded: client memory is full of replies that other clients have not read yet; try again \
                    later\r\n";
@@ -64,7 +68,7 @@ async fn read_waits_for_memory_even_after_the_previous_one_was_rejected() {
     exchange(&mut client, b"", "$1\r\n1\r\n").await;
 }
 
-/// With hundreds of such clients, a node would have no time left for its peers.
+/// Otherwise, hundreds of clients with long pipelines would leave a node no time to serve other nodes.
 #[tokio::test]
 async fn long_pipeline_yields_to_other_connections() {
     for (command, field) in [("GET a\r\n", "cmdstat_get:calls="), ("ECHO a\r\n", "cmdstat_echo:calls=")] {
@@ -83,17 +87,19 @@ async fn long_pipeline_yields_to_other_connections() {
     }
 }
 
-/// The client memory limit of a node with 256Mi.
-const SMALL_BYTES: usize = 29 << 20;
+/// The client memory limit of a node with 256 MiB of memory.
+const SMALL_NODE_CLIENT_BYTES_MAX: usize = 29 << 20;
 
 #[tokio::test]
 async fn small_node_serves_many_new_clients_that_read_concurrently() {
-    let (server, mut first) = connect(Limits { client_bytes_max: SMALL_BYTES, ..Limits::default() }).await;
+    let (server, mut first) =
+        connect(Limits { client_bytes_max: SMALL_NODE_CLIENT_BYTES_MAX, ..Limits::default() }).await;
     server.store.delay_ms.store(2, SeqCst);
     let large = format!("${}\r\n{}\r\n", 1 << 20, "x".repeat(1 << 20));
     exchange(&mut first, format!("*3\r\n$3\r\nSET\r\n$5\r\nlarge\r\n{large}").as_bytes(), "+OK\r\n").await;
     exchange(&mut first, b"SET a 1\r\n", "+OK\r\n").await;
-    for _before_and_after_a_large_read in 0..2 {
+    // Run twice: the large read at the end of the first iteration raises the reply size that the server expects of new clients.
+    for _ in 0..2 {
         let mut clients = Vec::new();
         for _ in 0..200 {
             clients.push(TcpStream::connect(server.address).await.unwrap());
@@ -105,7 +111,8 @@ async fn small_node_serves_many_new_clients_that_read_concurrently() {
 
 #[tokio::test]
 async fn blocked_stream_readers_leave_memory_for_other_clients() {
-    let (server, mut first) = connect(Limits { client_bytes_max: SMALL_BYTES, ..Limits::default() }).await;
+    let (server, mut first) =
+        connect(Limits { client_bytes_max: SMALL_NODE_CLIENT_BYTES_MAX, ..Limits::default() }).await;
     let mut waiting = Vec::new();
     for _ in 0..200 {
         let mut client = TcpStream::connect(server.address).await.unwrap();
@@ -153,11 +160,11 @@ async fn unauthenticated_clients_hold_little_memory() {
     let (_directory, limits) = acl_file("user app on >secret allkeys +@all\n");
     let (server, mut first) = connect(limits).await;
     let blank_lines = [&b"\r\n".repeat(300_000)[..], b"*2\r\n$4\r\nAUTH\r\n$4000\r\n", &[b'x'; 3000]].concat();
-    let refused = b"PING\r\n".repeat(500_000);
+    let pings = b"PING\r\n".repeat(500_000);
     let mut anonymous_clients = Vec::new();
-    for request in [blank_lines, refused].iter().flat_map(|request| [request; 10]) {
+    for request in [blank_lines, pings].iter().flat_map(|request| [request; 10]) {
         let mut anonymous = TcpStream::connect(server.address).await.unwrap();
-        // The server stops reading from a client that does not read its replies.
+        // The write may never finish, because the server stops reading from a client that does not read its replies.
         let _ = tokio::time::timeout(Duration::from_millis(200), anonymous.write_all(request)).await;
         anonymous_clients.push(anonymous);
     }
@@ -270,7 +277,7 @@ async fn small_requests_for_huge_replies_are_rejected() {
     exchange(&mut connection, b"PING\r\n", "+PONG\r\n").await;
 }
 
-/// Random sampling allocates memory before any element is read.
+/// The requested count must be checked first, because random sampling allocates memory before it reads any element.
 #[tokio::test]
 async fn random_sample_is_limited_by_the_maximum_reply_size() {
     let limits = Limits { connection_reply_bytes_max: 16 << 10, ..Limits::default() };
@@ -299,8 +306,9 @@ async fn members_shared_by_several_sets_count_once_towards_the_limit() {
     exchange(&mut connection, b"SUNIONSTORE d s s s s\r\n", ":300\r\n").await;
 }
 
+/// A command retains its inputs only up to the maximum reply size, and reads the remaining inputs again when it needs them.
 #[tokio::test]
-async fn sorted_sets_that_do_not_fit_in_memory_are_read_again() {
+async fn sorted_set_inputs_may_exceed_the_maximum_reply_size() {
     let limits = Limits { connection_reply_bytes_max: 16 << 10, ..Limits::default() };
     let (_server, mut connection) = connect(limits).await;
     let members: String = (100..200).map(|member| format!(" 1 {member}")).collect();
@@ -314,30 +322,33 @@ async fn sorted_sets_that_do_not_fit_in_memory_are_read_again() {
 #[tokio::test]
 async fn script_limits_also_cover_library_functions() {
     let (_server, mut connection) = connect(Limits::default()).await;
-    let many = "local s, t = string.rep('x', 2^23), {} for i = 1, 4000 do t[i] = s end ";
-    let (too_large, too_long) = ("-ERR the result would exceed", "-ERR the script was stopped");
+    let many_strings = "local s, t = string.rep('x', 2^23), {} for i = 1, 4000 do t[i] = s end ";
+    let (too_large, too_slow) = ("-ERR the result would exceed", "-ERR the script was stopped");
     for (script, expected) in [
-        (format!("{many}return t"), "-ERR reply too large"),
-        // Each string would fit, but not the first two together. The limit must be hit early, because on a loaded machine,
-        // encoding megabytes can exceed the script time limit.
-        (format!("{many}t[1], t[2] = s:sub(1, 99), string.rep('x', 2^24 - 50) return cjson.encode(t)"), too_large),
-        (format!("{many}return cmsgpack.pack(t)"), too_large),
-        (format!("{many}return struct.pack(string.rep('s', 4000), unpack(t))"), too_large),
-        (format!("{many}return redis.call('mset', unpack(t))"), too_large),
+        (format!("{many_strings}return t"), "-ERR reply too large"),
+        // Each string fits into the result, but `t[1]` and `t[2]` together do not. `t[1]` is short so that the script fails
+        // early: on a busy machine, encoding megabytes can exceed the script time limit.
+        (
+            format!("{many_strings}t[1], t[2] = s:sub(1, 99), string.rep('x', 2^24 - 50) return cjson.encode(t)"),
+            too_large,
+        ),
+        (format!("{many_strings}return cmsgpack.pack(t)"), too_large),
+        (format!("{many_strings}return struct.pack(string.rep('s', 4000), unpack(t))"), too_large),
+        (format!("{many_strings}return redis.call('mset', unpack(t))"), too_large),
         (String::from("return #string.rep('x', 2^40)"), too_large),
         (String::from("return #string.rep('', 2^40)"), ":0\r\n"),
-        (String::from("while true do string.rep('', 2147483647) end"), too_long),
-        (String::from("while true do redis.sha1hex(string.rep('x', 2^23)) end"), too_long),
+        (String::from("while true do string.rep('', 2147483647) end"), too_slow),
+        (String::from("while true do redis.sha1hex(string.rep('x', 2^23)) end"), too_slow),
         (
             String::from(
                 "local a, b, t = string.rep('x', 2^23), string.rep('x', 2^23) .. 'y', {} \
                  for i = 1, 100000 do t[i] = i % 2 == 0 and a or b end table.sort(t)",
             ),
-            too_long,
+            too_slow,
         ),
-        (String::from("coroutine.wrap(function() while true do end end)()"), too_long),
-        (String::from("while true do coroutine.wrap(function() end)() end"), too_long),
-        (String::from("while true do pcall(coroutine.wrap(function() while true do end end)) end"), too_long),
+        (String::from("coroutine.wrap(function() while true do end end)()"), too_slow),
+        (String::from("while true do coroutine.wrap(function() end)() end"), too_slow),
+        (String::from("while true do pcall(coroutine.wrap(function() while true do end end)) end"), too_slow),
         (String::from("return unpack({}, 0, 2147483647)"), "-ERR too many results to unpack"),
         (String::from("return unpack({}, 0/0, 2147483647)"), "-ERR too many results to unpack"),
         (String::from("return {unpack({1, 2, 3}, 2)}"), "*2\r\n:2\r\n:3\r\n"),
@@ -353,7 +364,7 @@ async fn script_limits_also_cover_library_functions() {
     exchange(&mut connection, b"PING\r\n", "+PONG\r\n").await;
 }
 
-/// The writes from before the limit was reached must not be stored on their own.
+/// Even the writes that the script made before it reached the limit must be discarded.
 #[tokio::test]
 async fn transaction_that_exceeds_a_limit_writes_nothing() {
     let (_server, mut connection) = connect(Limits::default()).await;
@@ -380,25 +391,26 @@ async fn transaction_that_exceeds_a_limit_writes_nothing() {
 #[tokio::test]
 async fn too_slow_or_too_deep_lua_patterns_fail_the_script() {
     let (_server, mut connection) = connect(Limits::default()).await;
-    for (subject, pattern, expected) in [
+    for (subject_bytes, pattern, expected) in [
         (50_000, "string.rep('.-', 10) .. 'b'", "-ERR the script was stopped: it ran for longer than a second"),
         (300_000, "string.rep('a?', 300000)", "-ERR pattern too complex"),
     ] {
-        let script = format!("return string.find(string.rep('a', {subject}), {pattern})");
+        let script = format!("return string.find(string.rep('a', {subject_bytes}), {pattern})");
         exchange(&mut connection, format!("EVAL \"{script}\" 0\r\n").as_bytes(), expected).await;
         while connection.read_u8().await.unwrap() != b'\n' {}
     }
     exchange(&mut connection, b"PING\r\n", "+PONG\r\n").await;
 }
 
+/// The store lists loaded scripts in internal Redis sets, each of which is limited to `collection_bytes_max`.
 #[tokio::test]
 async fn more_scripts_than_fit_in_one_set_can_be_loaded_and_flushed() {
     let limits = Limits { collection_bytes_max: 4 << 10, ..Limits::default() };
     let (_server, mut connection) = connect(limits).await;
     for script in 100..500 {
         exchange(&mut connection, format!("SCRIPT LOAD \"return {script}\"\r\n").as_bytes(), "$40\r\n").await;
-        let mut name = [0; 42];
-        connection.read_exact(&mut name).await.unwrap();
+        let mut digest_line = [0; 42];
+        connection.read_exact(&mut digest_line).await.unwrap();
     }
     // The digests of `return 100` and `return 499`.
     let exists =

@@ -1,5 +1,8 @@
-//! Commands that the differential tests cannot cover: those newer than the `redis-server` that they use, and hash slot commands,
-//! which need cluster mode.
+//! Tests commands whose replies cannot be compared with those of a real `redis-server`, as other tests do. Some commands are newer
+//! than that server, and the hash slot commands need cluster mode. Also tests the invalidations of `CLIENT TRACKING`.
+//!
+//! `connect` starts a server with an empty in-memory store. `exchange` sends bytes, if any, and asserts which bytes arrive next.
+//! `check` does the same for a list of requests, on a new server whose clock is frozen.
 
 use crate::memory::{connect, exchange};
 use crate::raw::check;
@@ -28,8 +31,8 @@ async fn keys_of_a_hash_slot_can_be_counted_and_listed() {
     let keys = exchange_array(&mut connection, b"CLUSTER GETKEYSINSLOT 15495 100\r\n").await;
     assert_eq!(keys.len(), 49);
     assert!(keys.iter().all(|key| key.starts_with("{a}") && key != "{a}7"), "{keys:?}");
-    let few = exchange_array(&mut connection, b"CLUSTER GETKEYSINSLOT 15495 3\r\n").await;
-    assert_eq!(few, keys[..3]);
+    let first_three = exchange_array(&mut connection, b"CLUSTER GETKEYSINSLOT 15495 3\r\n").await;
+    assert_eq!(first_three, keys[..3]);
     check(&[
         ("CLUSTER COUNTKEYSINSLOT 16384", "-ERR Invalid slot"),
         ("CLUSTER COUNTKEYSINSLOT x", "-ERR Invalid or out of range slot"),
@@ -139,7 +142,7 @@ async fn tracking_client_receives_invalidations() {
     exchange(&mut connection, b"CLIENT TRACKING ON\r\nSET a 1\r\n", &format!("{refused}+OK\r\n")).await;
     exchange(&mut connection, b"HELLO 3\r\n", HELLO).await;
     let invalidation = |key| format!(">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\n{key}\r\n");
-    // The key is invalidated whether or not it changed, because no node sees every change.
+    // A key is invalidated one second after it was read, even if it has not changed, because no node sees every change.
     let expected = format!("+OK\r\n$1\r\n1\r\n{}", invalidation("a"));
     exchange(&mut connection, b"CLIENT TRACKING ON\r\nGET a\r\n", &expected).await;
     exchange(&mut connection, b"SET a 2\r\n", "+OK\r\n").await;
@@ -149,30 +152,33 @@ async fn tracking_client_receives_invalidations() {
     exchange(&mut connection, b"CLIENT CACHING NO\r\nPING\r\n", "-ERR CLIENT CACHING NO is only valid when").await;
 }
 
+/// By default, the test store does not report changed keys, like a node of an older version.
 #[tokio::test]
-async fn tracking_bcast_invalidates_everything_without_change_reports() {
+async fn tracking_bcast_invalidates_everything_if_changed_keys_are_not_reported() {
     let (_server, mut connection) = connect(Limits::default()).await;
     exchange(&mut connection, b"HELLO 3\r\n", HELLO).await;
-    // The client's own writes are invalidated immediately if they match a prefix, and everything else shortly afterwards.
+    // `a1` is invalidated immediately, because the client wrote it and it matches a prefix. A second later, a null (`_`)
+    // invalidates all keys.
     let request = b"CLIENT TRACKING ON BCAST PREFIX a PREFIX b\r\nSET a1 1\r\nSET c1 1\r\n";
     let expected =
         "+OK\r\n+OK\r\n+OK\r\n>2\r\n$10\r\ninvalidate\r\n*1\r\n$2\r\na1\r\n>2\r\n$10\r\ninvalidate\r\n_\r\n";
     exchange(&mut connection, request, expected).await;
 }
 
-/// Lettuce cannot parse the message that invalidates all keys.
+/// Keys must be invalidated by name, because the Java client Lettuce cannot parse the message that invalidates all keys.
 #[tokio::test]
 async fn tracking_bcast_invalidates_changed_keys_by_name() {
     let (server, mut connection) = connect(Limits::default()).await;
     server.store.reports_changes.store(true, SeqCst);
     exchange(&mut connection, b"HELLO 3\r\n", HELLO).await;
     exchange(&mut connection, b"CLIENT TRACKING ON BCAST PREFIX a PREFIX b\r\n", "+OK\r\n").await;
+    // Wait for more than a second, to check that the server does not invalidate all keys.
     tokio::time::sleep(std::time::Duration::from_millis(1100)).await;
-    let changed = |key| server.store.broker().invalidate(Some(&Bytes::from_static(key)));
-    [&b"a1"[..], b"c1", b"b1"].into_iter().for_each(changed);
+    let report_change = |key| server.store.broker().invalidate(Some(&Bytes::from_static(key)));
+    [&b"a1"[..], b"c1", b"b1"].into_iter().for_each(report_change);
     exchange(&mut connection, b"", ">2\r\n$10\r\ninvalidate\r\n*2\r\n$2\r\na1\r\n$2\r\nb1\r\n").await;
     exchange(&mut connection, b"CLIENT TRACKING OFF\r\n", "+OK\r\n").await;
-    changed(b"a1");
+    report_change(b"a1");
     assert!(!server.store.broker().has_tracking_clients());
     exchange(&mut connection, b"PING\r\n", "+PONG\r\n").await;
 }

@@ -1,4 +1,7 @@
-//! Memory pressure: clients that hold the most are slowed down or disconnected, and the others are served.
+//! Memory pressure: the clients that hold the most memory are slowed down or *evicted* (disconnected), and the rest are served.
+//!
+//! All connections share one limit, `client_bytes_max`, and `server.held_bytes()` is their total usage. `connect` starts a server
+//! on an in-memory store, and returns it with one connection. `exchange` sends a request, and asserts the next bytes received.
 
 use crate::memory::{TestServer, connect, exchange, is_closed};
 use annulus_redis::config::Limits;
@@ -9,6 +12,7 @@ use tokio::net::{TcpSocket, TcpStream};
 
 const MIB: usize = 1 << 20;
 
+/// Returns a RESP bulk string of this many bytes.
 fn bulk(bytes: usize) -> String {
     format!("${bytes}\r\n{}\r\n", "x".repeat(bytes))
 }
@@ -19,7 +23,7 @@ fn command_with_value(command: &str, key: &str, bytes: usize) -> String {
 
 /// A server with the keys `small` and `large` (1 MiB), and a well-behaved client that has read both.
 async fn start_server(client_bytes_max: usize) -> (TestServer, TcpStream) {
-    // Long enough that no read stops waiting for memory on a busy machine.
+    // A long timeout, so that a read that waits for memory does not fail on a busy machine.
     let request_timeout = Duration::from_secs(300);
     let (server, mut client) = connect(Limits { client_bytes_max, request_timeout, ..Limits::default() }).await;
     exchange(&mut client, b"SET small 1\r\nGET small\r\n", "+OK\r\n$1\r\n1\r\n").await;
@@ -62,27 +66,31 @@ async fn wait_until(mut condition: impl FnMut() -> bool) {
 }
 
 #[tokio::test]
-async fn small_replies_do_not_admit_a_pipeline_of_large_ones() {
-    const BOUND: usize = 80 * MIB;
+async fn pipeline_of_large_reads_stays_within_the_limit_after_small_replies() {
+    const CLIENT_BYTES_MAX: usize = 80 * MIB;
     let script = "EVAL \"return redis.call('get', KEYS[1])\" 1 large\r\n";
-    for (first, reply, times, then) in [
+    for (small_request, small_reply, times, large_request) in [
         ("GET small\r\n", "$1\r\n1\r\n", 1, "GET large\r\n"),
         ("GETRANGE small a b\r\n", "-ERR value is not an integer or out of range\r\n", 1, "GET large\r\n"),
         ("GET small\r\n", "$1\r\n1\r\n", 1000, "GET large\r\n"),
         ("GET small\r\n", "$1\r\n1\r\n", 1, script),
         ("GET small\r\n", "$1\r\n1\r\n", 1, "MULTI\r\nGET large\r\nEXEC\r\n"),
     ] {
-        let (server, mut other) = start_server(BOUND).await;
+        let (server, mut other) = start_server(CLIENT_BYTES_MAX).await;
         let mut slow = slow_client(&server).await;
-        exchange(&mut slow, first.repeat(times).as_bytes(), &reply.repeat(times)).await;
-        // As for a key on other nodes, the size of a reply is not known when the next command starts.
+        exchange(&mut slow, small_request.repeat(times).as_bytes(), &small_reply.repeat(times)).await;
+        // Delay each read, as if the key were on another node. A command then starts before the size of the previous reply is known.
         server.store.delay_ms.store(1, SeqCst);
-        slow.write_all(then.repeat(300).as_bytes()).await.unwrap();
+        slow.write_all(large_request.repeat(300).as_bytes()).await.unwrap();
         for _ in 0..60 {
             slow.read_exact(&mut [0; 16 << 10]).await.unwrap();
             tokio::time::sleep(Duration::from_millis(2)).await;
             let held = server.held_bytes();
-            assert!(held <= BOUND + 2 * MIB, "{} MiB for {then:?} after {times} × {first:?}", held / MIB);
+            assert!(
+                held <= CLIENT_BYTES_MAX + 2 * MIB,
+                "{} MiB for {large_request:?} after {times} × {small_request:?}",
+                held / MIB
+            );
         }
         assert_served(&mut other).await;
     }
@@ -100,6 +108,7 @@ async fn clients_that_never_read_are_disconnected_when_others_need_memory() {
     // Give the clients time to fill their socket buffers, and then the client memory.
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert_served(&mut other).await;
+    // `stalled` counts the connections that the server has evicted or timed out.
     wait_until(|| server.front_metrics.audit.stalled.load(SeqCst) > 0).await;
     assert_served(&mut other).await;
 }
@@ -117,21 +126,21 @@ async fn a_slow_reader_keeps_its_connection_while_there_is_memory() {
 
 #[tokio::test]
 async fn open_transactions_stay_within_the_limit_and_are_evicted() {
-    const BOUND: usize = 16 * MIB;
+    const CLIENT_BYTES_MAX: usize = 16 * MIB;
     let inline = format!("SET a {}\r\n", "x".repeat(15_000));
     for queued in [command_with_value("SET", "a", 15_000), inline] {
-        let (server, mut other) = start_server(BOUND).await;
+        let (server, mut other) = start_server(CLIENT_BYTES_MAX).await;
         let mut idle = Vec::new();
         for _ in 0..8 {
             let mut client = TcpStream::connect(server.address).await.unwrap();
-            // On a busy machine it may be evicted meanwhile.
+            // Ignore a write error: on a busy machine, the client may be evicted while it sends.
             let _ = client.write_all(format!("MULTI\r\n{}", queued.repeat(250)).as_bytes()).await;
             read_lines(&mut client, 251).await;
-            assert!(server.held_bytes() <= BOUND, "{} MiB", server.held_bytes() / MIB);
+            assert!(server.held_bytes() <= CLIENT_BYTES_MAX, "{} MiB", server.held_bytes() / MIB);
             idle.push(client);
         }
         assert_served(&mut other).await;
-        // They are disconnected only after a grace period.
+        // Wait out `client_eviction_delay`: until then, the idle clients cannot be evicted.
         tokio::time::sleep(Duration::from_millis(600)).await;
         exchange(&mut other, command_with_value("SET", "b", 6 * MIB).as_bytes(), "+OK\r\n").await;
     }
@@ -206,7 +215,7 @@ async fn large_subscriber(server: &TestServer) -> TcpStream {
 }
 
 #[tokio::test]
-async fn an_idle_subscriber_outlasts_smaller_clients_that_never_read() {
+async fn clients_that_never_read_are_evicted_before_a_larger_idle_subscriber() {
     let (server, mut other) = start_server(8 * MIB).await;
     let (mut subscriber, mut stalled) = (large_subscriber(&server).await, Vec::new());
     for _ in 0..12 {
@@ -230,7 +239,8 @@ async fn subscriptions_beyond_a_quarter_of_the_memory_are_evicted() {
     wait_until(|| server.front_metrics.audit.stalled.load(SeqCst) == 3).await;
 }
 
-/// A server whose memory is filled by replies that are not read, and a client that has read `page` (100 KB) before.
+/// Fills the client memory of a server with unread replies. Returns the server, a well-behaved client that has already read the
+/// key `page` (100 KB), and the clients that do not read.
 async fn full_server(client_eviction_delay: Duration) -> (TestServer, TcpStream, Vec<TcpStream>) {
     let limits = Limits { client_bytes_max: 64 * MIB, client_eviction_delay, ..Limits::default() };
     let (server, mut client) = connect(limits).await;
@@ -250,24 +260,25 @@ async fn full_server(client_eviction_delay: Duration) -> (TestServer, TcpStream,
     (server, client, slow)
 }
 
+/// Even when the memory is full, each connection may use a small, equal share of the limit for one reply.
 #[tokio::test]
 async fn replies_within_an_equal_share_do_not_wait_for_an_eviction() {
     let (_server, mut client, _slow) = full_server(Duration::from_secs(3600)).await;
     exchange(&mut client, b"GET page\r\nGET page\r\n", &bulk(100_000).repeat(2)).await;
 }
 
-/// On a busy node, detecting a stalled client can take more than a second.
+/// The eviction delay is 1.5 s, because a busy node can take more than a second to detect a stalled client.
 #[tokio::test]
-async fn a_large_read_waits_for_an_eviction_that_is_coming() {
+async fn a_large_read_waits_until_stalled_clients_are_evicted() {
     let (server, _client, _slow) = full_server(Duration::from_millis(1500)).await;
     let mut new = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut new, b"GET large\r\n", &bulk(MIB)).await;
 }
 
-/// Together they request twelve times the client memory limit of a node with 256 MiB.
+/// Eleven readers request 352 MiB in total. That is twelve times 29 MiB, the client memory limit of a node with 256 MiB.
 #[tokio::test]
 async fn fast_readers_of_the_largest_values_take_turns() {
-    // Only the limit that has no grace period is tested, so a busy machine cannot make a reader look stalled.
+    // Use long delays, so that a reader that only looks stalled on a busy machine is neither evicted nor timed out.
     let long = Duration::from_secs(300);
     let limits = Limits {
         client_bytes_max: 29 * MIB,
@@ -288,9 +299,9 @@ async fn fast_readers_of_the_largest_values_take_turns() {
     assert_eq!(futures::future::join_all((0..11).map(read)).await, [reply_bytes; 11]);
 }
 
-/// If they waited for memory instead, each could hold a part of it and they would deadlock.
+/// If transactions waited for memory instead of aborting, each could hold a part of the memory, and they would deadlock.
 #[tokio::test]
-async fn concurrent_transactions_beyond_the_bound_are_aborted_and_the_others_commit() {
+async fn concurrent_transactions_beyond_the_limit_are_aborted_and_the_others_commit() {
     let limits = Limits {
         client_bytes_max: 8 * MIB,
         client_eviction_delay: Duration::from_secs(300),
@@ -325,7 +336,7 @@ async fn concurrent_transactions_beyond_the_bound_are_aborted_and_the_others_com
         exchange(&mut observer, format!("STRLEN {key}\r\n").as_bytes(), length).await;
         committed += usize::from(!is_aborted);
     }
-    assert_eq!(committed, 4, "as many as fit into three quarters of the bound");
+    assert_eq!(committed, 4, "requests may use three quarters of the limit, which fits four transactions");
 }
 
 #[tokio::test]

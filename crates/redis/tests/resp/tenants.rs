@@ -1,4 +1,8 @@
-//! Users with a key prefix do not see the names of other users' keys and channels.
+//! Tests the isolation of ACL users that are limited to a key prefix or to some databases. They must not even see the names of other
+//! users' keys and channels.
+//!
+//! `connect` starts a server with an in-memory store, and opens a raw TCP connection to it. `exchange` sends a request on such a
+//! connection, and asserts the next bytes received.
 
 use crate::memory::{TestServer, acl_file, connect, exchange, open_connection};
 use redis::aio::MultiplexedConnection;
@@ -6,7 +10,7 @@ use redis::{FromRedisValue, RedisResult, Value};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
-/// These users have the rules that the operator adds for a namespace with a `keyPrefix`.
+/// `shop` and `ads` have the ACL rules that the operator adds for a namespace with a `keyPrefix`.
 const USERS: &str = "user admin on >secret ~* &* +@all\n\
     user shop on >secret ~shop:* &shop:* +@all -@admin -flushall -flushdb -function -script|flush\n\
     user ads on >secret ~ads:* &ads:* +@all -@admin -flushall -flushdb -function -script|flush\n";
@@ -19,20 +23,20 @@ async fn query<T: FromRedisValue>(client: &mut MultiplexedConnection, words: &[&
     redis::cmd(words[0]).arg(&words[1..]).query_async(client).await
 }
 
-async fn names(client: &mut MultiplexedConnection, words: &[&str]) -> Vec<String> {
+async fn query_strings(client: &mut MultiplexedConnection, words: &[&str]) -> Vec<String> {
     query(client, words).await.unwrap()
 }
 
 #[tokio::test]
 async fn listings_have_only_keys_that_the_user_may_read() {
-    let (_directory, limits) = acl_file(USERS);
-    let (server, mut raw) = connect(limits).await;
+    let (_directory, config) = acl_file(USERS);
+    let (server, mut raw) = connect(config).await;
     let sets: String = (0..200).map(|number| format!("SET session:{{s}}{number} 1\r\n")).collect();
     let request = format!("AUTH admin secret\r\nSET shop:{{s}} 1\r\n{sets}");
     exchange(&mut raw, request.as_bytes(), &"+OK\r\n".repeat(202)).await;
-    let (mut shop, own) = (login(&server, "shop").await, ["shop:{s}"]);
+    let (mut shop, own_keys) = (login(&server, "shop").await, ["shop:{s}"]);
 
-    assert_eq!(names(&mut shop, &["KEYS", "*"]).await, own);
+    assert_eq!(query_strings(&mut shop, &["KEYS", "*"]).await, own_keys);
     let (mut cursor, mut scanned) = (String::from("0"), Vec::new());
     loop {
         let (next, keys): (String, Vec<String>) = query(&mut shop, &["SCAN", &cursor]).await.unwrap();
@@ -42,27 +46,27 @@ async fn listings_have_only_keys_that_the_user_may_read() {
             break;
         }
     }
-    assert_eq!(scanned, own);
+    assert_eq!(scanned, own_keys);
     for _ in 0..5 {
-        assert_eq!(names(&mut shop, &["RANDOMKEY"]).await, own);
+        assert_eq!(query_strings(&mut shop, &["RANDOMKEY"]).await, own_keys);
     }
     let slot = dynamo::token::slot(b"s").to_string();
-    assert_eq!(names(&mut shop, &["CLUSTER", "GETKEYSINSLOT", &slot, "10"]).await, own);
+    assert_eq!(query_strings(&mut shop, &["CLUSTER", "GETKEYSINSLOT", &slot, "10"]).await, own_keys);
     for script in ["return redis.call('keys', '*')", "return redis.call('scan', 0)[2]"] {
-        assert_eq!(names(&mut shop, &["EVAL", script, "0"]).await, own);
+        assert_eq!(query_strings(&mut shop, &["EVAL", script, "0"]).await, own_keys);
     }
     let (listed,): (Vec<String>,) =
         redis::pipe().atomic().cmd("KEYS").arg("*").query_async(&mut shop).await.unwrap();
-    assert_eq!(listed, own);
+    assert_eq!(listed, own_keys);
 
     assert_eq!(query(&mut login(&server, "ads").await, &["RANDOMKEY"]).await, Ok(Value::Nil));
-    assert_eq!(names(&mut login(&server, "admin").await, &["KEYS", "*"]).await.len(), 201);
+    assert_eq!(query_strings(&mut login(&server, "admin").await, &["KEYS", "*"]).await.len(), 201);
 }
 
 #[tokio::test]
 async fn pubsub_reports_only_channels_that_the_user_may_use() {
-    let (_directory, limits) = acl_file(USERS);
-    let (server, mut subscriber) = connect(limits).await;
+    let (_directory, config) = acl_file(USERS);
+    let (server, mut subscriber) = connect(config).await;
     let subscribe = |command| format!("{command} shop:a ads:a\r\n");
     let request = ["SUBSCRIBE", "SSUBSCRIBE", "PSUBSCRIBE"].map(subscribe).concat();
     subscriber.write_all(format!("AUTH admin secret\r\n{request}PING\r\n").as_bytes()).await.unwrap();
@@ -70,9 +74,9 @@ async fn pubsub_reports_only_channels_that_the_user_may_use() {
     while lines.next_line().await.unwrap().unwrap() != "pong" {}
 
     let mut shop = login(&server, "shop").await;
-    for (channels, subscribers) in [("CHANNELS", "NUMSUB"), ("SHARDCHANNELS", "SHARDNUMSUB")] {
-        assert_eq!(names(&mut shop, &["PUBSUB", channels]).await, ["shop:a"]);
-        let counts = names(&mut shop, &["PUBSUB", subscribers, "shop:a", "ads:a"]).await;
+    for (list_command, count_command) in [("CHANNELS", "NUMSUB"), ("SHARDCHANNELS", "SHARDNUMSUB")] {
+        assert_eq!(query_strings(&mut shop, &["PUBSUB", list_command]).await, ["shop:a"]);
+        let counts = query_strings(&mut shop, &["PUBSUB", count_command, "shop:a", "ads:a"]).await;
         assert_eq!(counts, ["shop:a", "1", "ads:a", "0"]);
     }
     assert_eq!(query(&mut shop, &["PUBSUB", "NUMPAT"]).await, Ok(1));
@@ -81,8 +85,8 @@ async fn pubsub_reports_only_channels_that_the_user_may_use() {
 
 #[tokio::test]
 async fn commands_about_other_clients_are_refused() {
-    let (_directory, limits) = acl_file(USERS);
-    let (server, _) = connect(limits).await;
+    let (_directory, config) = acl_file(USERS);
+    let (server, _) = connect(config).await;
     let mut shop = login(&server, "shop").await;
     for line in ["CLIENT LIST", "CLIENT KILL ID 1", "CLIENT UNBLOCK 1", "SLOWLOG GET", "ACL LIST", "ACL USERS"] {
         let words: Vec<&str> = line.split(' ').collect();
@@ -90,29 +94,32 @@ async fn commands_about_other_clients_are_refused() {
     }
 }
 
-/// Otherwise one team could fill the mailbox of another team's connection until it is closed.
+/// If they were, one tenant could flood another tenant's connection with invalidations until the server closes that connection.
 #[tokio::test]
 async fn invalidations_are_not_redirected_to_a_user_that_may_not_read_the_key() {
-    let (_directory, limits) = acl_file(USERS);
-    let (server, mut ads) = connect(limits).await;
+    let (_directory, config) = acl_file(USERS);
+    let (server, mut ads) = connect(config).await;
     ads.write_all(b"HELLO 3 AUTH ads secret\r\nPING\r\n").await.unwrap();
     let mut lines = BufReader::new(&mut ads).lines();
     while lines.next_line().await.unwrap().unwrap() != "+PONG" {}
     let mut shop = TcpStream::connect(server.address).await.unwrap();
+    // `ads` connected first, so its client ID is 1.
     let request = b"AUTH shop secret\r\nCLIENT TRACKING ON REDIRECT 1\r\nGET shop:a\r\nSET shop:a 1\r\n";
     exchange(&mut shop, request, "+OK\r\n+OK\r\n$-1\r\n+OK\r\n").await;
+    // These exchanges fail if an invalidation arrives before either reply.
     for _ in 0..2 {
         exchange(&mut ads, b"PING\r\n", "+PONG\r\n").await;
     }
 }
 
-const BY_DATABASE: &str = "user admin on >secret ~* &* +@all\nuser app on >secret ~* &* +@all db=5 db=1,2\n";
+/// `app` may use only databases 1 and 2, because its second `db=` rule replaces the first.
+const DATABASE_USERS: &str = "user admin on >secret ~* &* +@all\nuser app on >secret ~* &* +@all db=5 db=1,2\n";
 
-/// The rules follow Valkey 9.1, except that `BCAST` is restricted too.
+/// The `db=` rule behaves as in Valkey 9.1, except that Annulus also refuses `CLIENT TRACKING ON BCAST`. `app` starts in database 0.
 #[tokio::test]
 async fn a_user_is_limited_to_its_databases() {
-    let (_directory, limits) = acl_file(BY_DATABASE);
-    let (server, _) = connect(limits).await;
+    let (_directory, config) = acl_file(DATABASE_USERS);
+    let (server, _) = connect(config).await;
     let (mut admin, mut app) = (login(&server, "admin").await, login(&server, "app").await);
     query::<()>(&mut admin, &["SET", "k", "of database 0"]).await.unwrap();
     for (line, is_allowed) in [
@@ -147,7 +154,7 @@ async fn a_user_is_limited_to_its_databases() {
         assert!(if is_allowed { reply.is_ok() } else { is_refused }, "{line}: {reply:?}");
     }
     assert_eq!(query(&mut admin, &["DBSIZE"]).await, Ok(1));
-    assert!(names(&mut admin, &["ACL", "LIST"]).await[1].contains(" db=1,2 "));
+    assert!(query_strings(&mut admin, &["ACL", "LIST"]).await[1].contains(" db=1,2 "));
 
     let mut raw = TcpStream::connect(server.address).await.unwrap();
     let request = b"AUTH app secret\r\nMULTI\r\nSELECT 2\r\nGET k\r\nEXEC\r\n";
@@ -158,8 +165,8 @@ async fn a_user_is_limited_to_its_databases() {
 
 #[tokio::test]
 async fn keyspace_notifications_are_limited_to_the_databases_of_the_user() {
-    let (_directory, limits) = acl_file(BY_DATABASE);
-    let (server, mut app) = connect(limits).await;
+    let (_directory, config) = acl_file(DATABASE_USERS);
+    let (server, mut app) = connect(config).await;
     let subscribed = "+OK\r\n*3\r\n$10\r\npsubscribe\r\n$11\r\n__keyevent*\r\n:1\r\n";
     exchange(&mut app, b"AUTH app secret\r\nPSUBSCRIBE __keyevent*\r\n", subscribed).await;
     let mut admin = login(&server, "admin").await;

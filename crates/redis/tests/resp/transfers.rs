@@ -1,4 +1,12 @@
-//! Commands and scripts over several hash slots below data level 5: moved data is in exactly one of them, despite races and failures.
+//! Commands and scripts over several hash slots below data level 5, where they are not atomic. Moved data must end up in exactly one
+//! slot, despite races and failures. The keys `a`, `b` and `c` are in different slots.
+//!
+//! A *transfer* (RENAME, LMOVE, SMOVE) first moves the value to a hidden key in the source slot, and stores the command in an *intent*
+//! record. It then writes the destination together with a *marker*, which prevents a second write. Finally it deletes its hidden keys.
+//! Any node that finds an intent can complete the transfer.
+//!
+//! A script stores its writes one slot at a time. If a key that it has read changes meanwhile, it runs again, and *corrects* or rolls
+//! back the writes that it has already stored.
 
 use crate::memory::{MemoryStore, TestServer, open_connection, serve};
 use annulus_redis::collections::PageKey;
@@ -38,7 +46,7 @@ async fn run(connection: &mut MultiplexedConnection, line: &str) -> RedisResult<
 }
 
 /// Counts how often each element occurs across all lists.
-async fn elements(connection: &mut MultiplexedConnection) -> BTreeMap<String, usize> {
+async fn count_elements(connection: &mut MultiplexedConnection) -> BTreeMap<String, usize> {
     let mut found = BTreeMap::new();
     for key in connection.keys::<_, Vec<String>>("*").await.unwrap() {
         for element in connection.lrange::<_, Vec<String>>(key, 0, -1).await.unwrap() {
@@ -48,9 +56,9 @@ async fn elements(connection: &mut MultiplexedConnection) -> BTreeMap<String, us
     found
 }
 
-/// Two clients push to a queue while a third repeatedly moves its contents to a new key, with the command that `take` builds.
+/// Two clients push to a queue while a third repeatedly moves its contents to a new key, with the command that `build_move` returns.
 /// Returns how often each acknowledged element was found, and how many moves failed.
-async fn move_during_pushes(level: u32, take: impl Fn(u32) -> redis::Cmd) -> (Vec<usize>, usize) {
+async fn move_during_pushes(level: u32, build_move: impl Fn(u32) -> redis::Cmd) -> (Vec<usize>, usize) {
     let (server, mut connection) = start(level).await;
     server.store.delay_ms.store(1, SeqCst);
     let is_done = AtomicBool::new(false);
@@ -61,19 +69,19 @@ async fn move_during_pushes(level: u32, take: impl Fn(u32) -> redis::Cmd) -> (Ve
         }
         is_done.store(true, SeqCst);
     };
-    let taking = async {
+    let moving = async {
         let (mut connection, mut failed) = (connection.clone(), 0);
         for number in 0.. {
-            let taken = take(number).query_async::<Value>(&mut connection).await;
-            failed += usize::from(taken.is_err_and(|error| !error.to_string().contains("no such key")));
+            let result = build_move(number).query_async::<Value>(&mut connection).await;
+            failed += usize::from(result.is_err_and(|error| !error.to_string().contains("no such key")));
             if is_done.load(SeqCst) {
                 return failed;
             }
         }
         failed
     };
-    let ((), (), failed) = tokio::join!(fill("a"), fill("b"), taking);
-    let found = elements(&mut connection).await;
+    let ((), (), failed) = tokio::join!(fill("a"), fill("b"), moving);
+    let found = count_elements(&mut connection).await;
     let acknowledged = ["a", "b"].iter().flat_map(|name| (0..300).map(move |number| format!("{name}{number}")));
     (acknowledged.map(|element| found.get(&element).copied().unwrap_or(0)).collect(), failed)
 }
@@ -133,8 +141,9 @@ async fn wait_until_paused(store: &MemoryStore) {
     }
 }
 
-/// Runs a script that applies `call` to `a` if `b` is 1. After the write to `a` is stored, and before that to `b`, it runs
-/// `meanwhile` and changes `b`. The script therefore runs again, and this time does nothing.
+/// Forces a script to roll back its write to `a`. If `b` is 1, the script runs `redis.call` with the arguments in `call`, and sets
+/// `b`. It is paused after `a` is stored and before `b` is. During the pause, `meanwhile` runs and `b` is set to 2. The script
+/// therefore runs again, and this time writes nothing. Returns the script's result.
 async fn force_rollback(
     (server, connection): &mut (TestServer, MultiplexedConnection),
     call: &str,
@@ -145,13 +154,13 @@ async fn force_rollback(
     script.arg(format!("if redis.call('GET', 'b') == '1' then redis.call({call}) redis.call('SET', 'b', 0) end"));
     script.arg(2).arg("a").arg("b");
     let (resume, mut second_client) = (pause_slot(&server.store, "b"), connect(server).await);
-    let others = async {
+    let interference = async {
         wait_until_paused(&server.store).await;
         meanwhile(&server.store, connection).await;
         run(connection, "SET b 2").await.unwrap();
         resume.send(()).unwrap();
     };
-    tokio::join!(script.exec_async(&mut second_client), others).0
+    tokio::join!(script.exec_async(&mut second_client), interference).0
 }
 
 #[tokio::test]
@@ -174,31 +183,33 @@ async fn script_rolls_back_only_keys_that_were_not_written_since() {
     }
 }
 
-/// The script runs three times, and corrects its stored writes twice. The first correction affects another key in the same slot.
+/// The script runs three times, because `b` changes twice. Its first correction changes only `{a}copy`. Its second correction would
+/// restore `a` to `old`, but must not: another client wrote `a` before the first correction.
 #[tokio::test]
 async fn second_correction_preserves_writes_made_before_the_first() {
     const COPY: &str = "local b = redis.call('GET', 'b')
         if b ~= '3' then redis.call('MSET', 'a', 'new', '{a}copy', b) redis.call('SET', 'b', 0) end";
     let (server, mut connection) = start(DATA_LEVEL_4).await;
     run_all(&mut connection, &["SET a old", "SET b 1"]).await;
-    let (first, mut second_client) = (pause_slot(&server.store, "b"), connect(&server).await);
-    let others = async {
+    let (resume_first_run, mut second_client) = (pause_slot(&server.store, "b"), connect(&server).await);
+    let interference = async {
         wait_until_paused(&server.store).await;
         run_all(&mut connection, &["SET a new", "SET b 2"]).await;
-        let second = pause_slot(&server.store, "b");
-        first.send(()).unwrap();
+        let resume_second_run = pause_slot(&server.store, "b");
+        resume_first_run.send(()).unwrap();
         wait_until_paused(&server.store).await;
         run(&mut connection, "SET b 3").await.unwrap();
-        second.send(()).unwrap();
+        resume_second_run.send(()).unwrap();
     };
     let mut script = cmd("EVAL");
     let (result, ()) =
-        tokio::join!(script.arg(COPY).arg(2).arg("a").arg("b").exec_async(&mut second_client), others);
+        tokio::join!(script.arg(COPY).arg(2).arg("a").arg("b").exec_async(&mut second_client), interference);
     assert_eq!(run_all(&mut connection, &["GET a", "GET {a}copy"]).await, ["new", "2"]);
     assert!(result.is_err());
 }
 
-/// Pages that no key refers to can be deleted at any time.
+/// A large collection is stored as *pages* under hidden keys. Once the script has deleted `a`, garbage collection may delete its pages
+/// at any time. `sweep` does so before the rollback.
 #[tokio::test]
 async fn rollback_does_not_restore_a_collection_without_its_pages() {
     let mut setup = start(DATA_LEVEL_4).await;
@@ -214,7 +225,8 @@ async fn rollback_does_not_restore_a_collection_without_its_pages() {
     assert!(result.unwrap_err().to_string().contains("some hash slots were applied"));
 }
 
-/// The coordinating node's clock is set back during the rename, as if another node with a slower clock completed it.
+/// The rename starts with a clock that is 50 s ahead, and is interrupted. The clock is then set back, as if another node with a slower
+/// clock completed the rename.
 #[tokio::test]
 async fn rename_completed_by_another_node_undoes_no_write_despite_clock_skew() {
     for (before, meanwhile, after) in [
@@ -232,31 +244,32 @@ async fn rename_completed_by_another_node_undoes_no_write_despite_clock_skew() {
         server.store.clock_offset_ms.store(0, SeqCst);
         run(&mut connection, meanwhile).await.unwrap();
         server.store.remove_tombstones();
-        let across_slots = CrossSlotExecutor::new(Arc::new(server.store.clone()));
-        across_slots.complete_transfer(&intents(&server.store)[0]).await.unwrap();
+        let executor = CrossSlotExecutor::new(Arc::new(server.store.clone()));
+        executor.complete_transfer(&intents(&server.store)[0]).await.unwrap();
         assert_eq!(run_all(&mut connection, &["GET a", "GET b"]).await, after, "{before}, {meanwhile}");
     }
 }
 
-/// Here the clock is set back while the coordinating node completes the rename itself, after its client may have timed out.
+/// The rename starts with a clock that is 50 s ahead, and is paused while the clock is set back. Its node completes it more than a
+/// second later. By then its client may have timed out and written `b` itself.
 #[tokio::test]
 async fn delayed_rename_undoes_no_write_despite_clock_skew() {
     let (server, mut connection) = start(DATA_LEVEL_4).await;
     run(&mut connection, "SET a moved").await.unwrap();
     server.store.clock_offset_ms.store(50_000, SeqCst);
     let (resume, mut second_client) = (pause_slot(&server.store, "a"), connect(&server).await);
-    let others = async {
+    let interference = async {
         wait_until_paused(&server.store).await;
         server.store.clock_offset_ms.store(0, SeqCst);
         tokio::time::sleep(Duration::from_millis(1100)).await;
         run(&mut connection, "SET b later").await.unwrap();
         resume.send(()).unwrap();
     };
-    tokio::join!(run(&mut second_client, "RENAME a b"), others).0.unwrap_err();
+    tokio::join!(run(&mut second_client, "RENAME a b"), interference).0.unwrap_err();
     assert_eq!(run_all(&mut connection, &["GET a", "GET b"]).await, ["moved", "later"]);
 }
 
-/// Returns the keys of the intent records of all moves.
+/// Returns the keys of all intent records, including those that finished transfers retain for backups.
 fn intents(store: &MemoryStore) -> Vec<Bytes> {
     let is_intent = |key: &Bytes| transfer_due_at_ms(key, &store.object(key)).is_some();
     store.keys().into_iter().filter(is_intent).collect()
@@ -280,7 +293,7 @@ async fn run_all(connection: &mut MultiplexedConnection, lines: &[&str]) -> Vec<
     replies
 }
 
-/// The slot of `b` rejects writes when data is moved there from `a`.
+/// The slot of `b` rejects writes while the command runs, and recovers afterwards.
 #[tokio::test]
 async fn move_to_an_unavailable_slot_completes_later() {
     for level in [DATA_LEVEL_1, DATA_LEVEL_4] {
@@ -304,15 +317,13 @@ async fn move_to_an_unavailable_slot_completes_later() {
             let key_count = u64::from(!before[1].is_empty()) + u64::from(!after[0].is_empty());
             assert_eq!(connection.keys::<_, Vec<String>>("*").await.unwrap().len() as u64, key_count, "{command}");
             server.store.read_only_slots.lock().unwrap().clear();
-            let across_slots = CrossSlotExecutor::new(Arc::new(server.store.clone()));
+            let executor = CrossSlotExecutor::new(Arc::new(server.store.clone()));
             let pending = intents(&server.store);
             assert_eq!(pending.len(), 1, "{command}");
             // Two nodes may find the intent record and complete the move concurrently.
-            let (one, other) = tokio::join!(
-                across_slots.complete_transfer(&pending[0]),
-                across_slots.complete_transfer(&pending[0])
-            );
-            assert_eq!((one, other), (Ok(()), Ok(())));
+            let (first, second) =
+                tokio::join!(executor.complete_transfer(&pending[0]), executor.complete_transfer(&pending[0]));
+            assert_eq!((first, second), (Ok(()), Ok(())));
             let range = if read_command == "LRANGE" { " 0 -1" } else { "" };
             let reads = ["a", "b"].map(|key| format!("{read_command} {key}{range}"));
             assert_eq!(run_all(&mut connection, &reads.each_ref().map(String::as_str)).await, after, "{command}");
@@ -336,39 +347,43 @@ async fn move_is_rolled_back_if_the_destination_rejects_it() {
             run(&mut connection, command).await.unwrap_err();
             server.store.read_only_slots.lock().unwrap().clear();
             run(&mut connection, meanwhile).await.unwrap();
-            let across_slots = CrossSlotExecutor::new(Arc::new(server.store.clone()));
-            across_slots.complete_transfer(&intents(&server.store)[0]).await.unwrap();
+            let executor = CrossSlotExecutor::new(Arc::new(server.store.clone()));
+            executor.complete_transfer(&intents(&server.store)[0]).await.unwrap();
             assert_eq!(run_all(&mut connection, &["LRANGE a 0 -1", "GET b"]).await, [after, "x"], "{command}");
         }
-        // The source key has been reused too.
+        // If the source key has been overwritten too, the value is saved under a new key, `annulus-moved:…`.
         let (server, mut connection) = start(level).await;
         run(&mut connection, "RPUSH a 1 2 3").await.unwrap();
         server.store.read_only_slots.lock().unwrap().insert(slot(b"b"));
         run(&mut connection, "RENAMENX a b").await.unwrap_err();
         server.store.read_only_slots.lock().unwrap().clear();
         run(&mut connection, "MSET a x b x").await.unwrap();
-        let across_slots = CrossSlotExecutor::new(Arc::new(server.store.clone()));
-        across_slots.complete_transfer(&intents(&server.store)[0]).await.unwrap();
+        let executor = CrossSlotExecutor::new(Arc::new(server.store.clone()));
+        executor.complete_transfer(&intents(&server.store)[0]).await.unwrap();
         let names: Vec<String> = connection.keys("annulus-moved:*").await.unwrap();
         assert_eq!(connection.lrange::<_, Vec<u32>>(&names[0], 0, -1).await.unwrap(), [1, 2, 3]);
     }
 }
 
-/// Returns the lists and sets in the slot of `a`, as the backup with this number sees them.
+/// Returns the lists and sets that a backup would contain for the slot of `a`. A backup returns moved values to their source keys.
+/// `number` is the backup's number in the `BackupRegistry`. With `None`, only the values of unfinished transfers are returned.
 fn backup_contents(store: &MemoryStore, number: Option<u64>) -> Vec<String> {
     let mut keys: Vec<Bytes> = store.keys().into_iter().filter(|key| slot(key) == slot(b"a")).collect();
-    let (mut taken, mut items) = (MovedValues::new(number), ItemConverter::new(store.now_ms()));
-    keys.iter().for_each(|key| taken.add(key, &store.object(key)));
+    let (mut moved, mut items) = (MovedValues::new(number), ItemConverter::new(store.now_ms()));
+    // Follow the steps of a real backup: find the moved values, note which keys still have a value, and convert each key to an RDB
+    // item.
+    keys.iter().for_each(|key| moved.add(key, &store.object(key)));
     keys.iter()
         .filter(|key| store.object(key).visible_ignoring_expiry().is_some())
-        .for_each(|key| taken.mark_occupied(key));
-    keys.sort_by_key(|key| std::cmp::Reverse(taken.conversion_order(key)));
+        .for_each(|key| moved.mark_occupied(key));
+    keys.sort_by_key(|key| std::cmp::Reverse(moved.conversion_order(key)));
     keys.iter().for_each(|key| items.add_deferred(key.clone(), store.object(key)));
-    let mut found: Vec<_> = items.finish().filter_map(|item| taken.restore_to_source(item.unwrap())).collect();
-    found.extend(std::iter::from_fn(|| taken.next_unmerged()));
+    let mut found: Vec<_> = items.finish().filter_map(|item| moved.restore_to_source(item.unwrap())).collect();
+    // Moved elements that could not be merged into an existing key form items of their own.
+    found.extend(std::iter::from_fn(|| moved.next_unmerged()));
     let text = |item: rdb::Item| {
         let Ok(rdb::Value::List(all) | rdb::Value::Set(all)) = item.value else { panic!("{item:?}") };
-        let name = if item.key.starts_with(b"annulus-moved:") { b"beside" } else { &item.key[..] };
+        let name = if item.key.starts_with(b"annulus-moved:") { b"annulus-moved" } else { &item.key[..] };
         String::from_utf8([name, b": ", &all.join(&b' ')].concat()).unwrap()
     };
     found.into_iter().map(text).collect()
@@ -386,7 +401,7 @@ async fn run_to_completion(store: &MemoryStore, connection: &mut MultiplexedConn
 }
 
 #[tokio::test]
-async fn backup_has_concurrently_moved_data_at_its_source() {
+async fn data_moved_during_a_backup_appears_at_its_source() {
     const POP: &str = "LMOVE a b LEFT LEFT";
     for level in [DATA_LEVEL_1, DATA_LEVEL_4] {
         for (lines, expected) in [
@@ -394,7 +409,7 @@ async fn backup_has_concurrently_moved_data_at_its_source() {
             (&["RPUSH a 1 2", POP, POP], &["a: 1 2"]),
             (&["RPUSH a 1 2", POP, "RENAME a c"], &["a: 1 2"]),
             (&["SADD a 1", "SMOVE a b 1", "SADD a 1", "SMOVE a b 1", "SADD a 1"], &["a: 1"]),
-            (&["RPUSH a 1", POP, "SADD a 2"], &["a: 2", "beside: 1"]),
+            (&["RPUSH a 1", POP, "SADD a 2"], &["a: 2", "annulus-moved: 1"]),
         ] {
             let (server, mut connection) = start(level).await;
             let number = BackupRegistry::begin(&server.store).await.unwrap();
@@ -414,11 +429,12 @@ async fn moved_data_is_retained_until_running_backups_end_or_time_out() {
     run_to_completion(store, &mut connection, &["LMOVE a b LEFT LEFT"]).await;
     assert_eq!([first, second].map(|number| backup_contents(store, Some(number))), [["a: 1 2 3 4"], ["a: 2 3 4"]]);
     BackupRegistry::end(store, second).await.unwrap();
+    // A backup times out 30 minutes after its last renewal. `ended_below` returns a number below which all backups have ended.
     for (minutes, is_renewed, ended_below) in [(20, true, first), (40, false, first), (60, false, second + 1)] {
         store.clock_offset_ms.store(minutes * 60_000, SeqCst);
         assert!(!is_renewed || BackupRegistry::renew(store, first).await.unwrap());
         assert_eq!(
-            BackupRegistry::ended_below(store, true).await.unwrap(),
+            BackupRegistry::ended_below(store, /* has_disk_space */ true).await.unwrap(),
             ended_below,
             "after {minutes} minutes"
         );
@@ -426,7 +442,7 @@ async fn moved_data_is_retained_until_running_backups_end_or_time_out() {
     assert!(!BackupRegistry::renew(store, first).await.unwrap(), "a backup that timed out cannot be renewed");
     let third = BackupRegistry::begin(store).await.unwrap();
     assert_eq!(
-        BackupRegistry::ended_below(store, false).await.unwrap(),
+        BackupRegistry::ended_below(store, /* has_disk_space */ false).await.unwrap(),
         third + 1,
         "all backups end when space runs out"
     );
@@ -451,12 +467,12 @@ async fn move_retained_for_a_backup_is_not_applied_twice() {
     run(&mut connection, "LMOVE a b LEFT LEFT").await.unwrap_err();
     store.read_only_slots.lock().unwrap().clear();
     store.delay_ms.store(20, SeqCst);
-    let (across_slots, intent) = (CrossSlotExecutor::new(Arc::new(store.clone())), intents(store).remove(0));
-    let mut slow = Box::pin(across_slots.complete_transfer(&intent));
+    let (executor, intent) = (CrossSlotExecutor::new(Arc::new(store.clone())), intents(store).remove(0));
+    let mut slow = Box::pin(executor.complete_transfer(&intent));
     assert!(futures::poll!(&mut slow).is_pending());
     tokio::time::sleep(Duration::from_millis(30)).await;
     assert!(futures::poll!(&mut slow).is_pending());
-    across_slots.complete_transfer(&intent).await.unwrap();
+    executor.complete_transfer(&intent).await.unwrap();
     store.remove_tombstones();
     slow.await.unwrap();
     assert_eq!(run_all(&mut connection, &["LRANGE a 0 -1", "LRANGE b 0 -1"]).await, ["", "1"]);
@@ -498,10 +514,12 @@ async fn a_large_collection_is_moved_whole() {
 async fn value_in_transit_counts_as_a_key_but_intents_and_markers_do_not() {
     let (server, mut connection) = start(DATA_LEVEL_4).await;
     let store = &server.store;
-    // A node that crashes at the end of a transfer leaves its completion marker behind.
+    // A node that crashes at the end of a transfer leaves its marker behind.
+    // The marker's key is a hash tag, an 8-byte ID, and the letter `m`.
     let marker = Database::TRANSFERS.stored_key(&Bytes::from_static(b"{c}12345678m"));
     let (timestamp, payload) = (Hlc::from_wall(store.now_ms()), Payload::Bytes(Bytes::from_static(b"+OK\r\n")));
-    store.put_blind(&marker, dynamo::object::Value { timestamp, expires_at_ms: None, payload }, 1);
+    let writer_id = 1;
+    store.put_blind(&marker, dynamo::object::Value { timestamp, expires_at_ms: None, payload }, writer_id);
     assert!(!dataset::has_keys(store).await.unwrap());
 
     run(&mut connection, "SET a moved").await.unwrap();

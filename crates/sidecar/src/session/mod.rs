@@ -2,8 +2,9 @@
 //!
 //! A node that shuts down gracefully answers every request that it has read, and then closes the connection. Unanswered requests
 //! were therefore not executed, and can be sent to the next node. If the connection ends in any other way, their outcome is
-//! unknown, and they are replayed only if they change nothing. Settings such as the selected database are replayed first. Some
-//! connections cannot fail over, such as those that have subscriptions or are inside a transaction.
+//! unknown, and they are replayed only if they change nothing. Settings such as the selected database are replayed first. A connection
+//! cannot fail over inside a transaction. Some connections, such as those with subscriptions, are *pinned* to their node: they can
+//! never fail over, so their requests are no longer tracked.
 
 mod frame;
 mod replay_buffer;
@@ -19,22 +20,25 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use timeout::{split_arguments, with_remaining_timeout};
 
-/// Maximum size of the recorded setup requests, in bytes. A connection that exceeds it cannot fail over.
+/// Maximum size of the recorded [`SetupRequest`]s, in bytes. A connection that exceeds it cannot fail over.
 const SETUP_BYTES_MAX: usize = 64 << 10;
 /// Number of bytes inspected at the start of each request. It exceeds the longest command name with its subcommand.
 const HEAD_BYTES: usize = 128;
 /// How long a node may be unresponsive before the proxy fails over, if the unanswered requests can be replayed.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a node may be unresponsive if the requests cannot be replayed. A working node answers sooner, if only with an error.
+/// How long a node may be unresponsive if the requests cannot be replayed. A working node sends a reply or an error sooner.
 const NO_REPLAY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A client connection, as seen by a proxy between the client and a node.
 #[derive(Debug)]
 pub struct Session {
+    /// Finds the boundaries of the client's requests.
     requests: FrameScanner,
+    /// Finds the boundaries of the node's replies.
     replies: FrameScanner,
-    /// The number of complete requests sent, and of replies received.
+    /// The number of complete requests sent. Requests are numbered from 0, so this is also the number of the next request.
     sent: u64,
+    /// The number of replies received, which is also the number of the oldest unanswered request.
     answered: u64,
     /// The unanswered requests.
     buffer: ReplayBuffer,
@@ -42,9 +46,9 @@ pub struct Session {
     head: Vec<u8>,
     /// The setup requests that succeeded.
     applied_setup: Vec<SetupRequest>,
-    /// The unanswered setup requests, with their sequence numbers.
+    /// The unanswered setup requests, with their request numbers.
     pending_setup: VecDeque<(u64, SetupRequest)>,
-    /// Numbers of the requests that started and ended the last transaction.
+    /// Numbers of the requests that started and ended the last transaction. The end is `None` while the transaction is open.
     transaction: Option<(u64, Option<u64>)>,
     /// Whether a MULTI is open.
     is_in_multi: bool,
@@ -80,13 +84,14 @@ impl SetupRequest {
 
 /// The effect of a request on the state of its connection.
 enum Effect {
+    /// It changes nothing that a failover must restore.
     None,
     /// It changes the setting with this name.
     ChangesSetting(Vec<u8>),
-    /// It starts a transaction. The flag is `true` for MULTI and `false` for WATCH.
-    StartsTransaction(bool),
-    /// It ends a transaction. The flag is `true` for UNWATCH, which after MULTI is only queued.
-    EndsTransaction(bool),
+    /// It starts a transaction, with MULTI or WATCH.
+    StartsTransaction { by_multi: bool },
+    /// It ends a transaction, with EXEC, DISCARD or UNWATCH. After MULTI, an UNWATCH is only queued and ends nothing.
+    EndsTransaction { by_unwatch: bool },
     /// It pins the connection to its node.
     Pins,
 }
@@ -105,7 +110,7 @@ pub enum Disconnect {
 pub enum Recovery {
     /// Fail over, and replay the unanswered requests.
     Replay,
-    /// Fail over, but the unanswered requests were too large to buffer, so tell the client that they [were not
+    /// Fail over without a replay, because the unanswered requests were too large to buffer. Tell the client that they [were not
     /// executed](Session::reject_unanswered).
     Reject,
     /// Close the client's connection too.
@@ -113,7 +118,7 @@ pub enum Recovery {
 }
 
 impl Session {
-    /// Creates a session, starting at `now`, whose replay buffer draws on a shared budget.
+    /// Creates a session, starting at `now`, whose replay buffer takes its memory from `budget`, which all sessions share.
     #[must_use]
     pub fn new(budget: &Arc<ReplayBudget>, now: Instant) -> Self {
         Self::with_buffer(ReplayBuffer::new(budget), now)
@@ -178,20 +183,20 @@ impl Session {
                     .push_back((number, SetupRequest { setting, request: request.unwrap_or_default().to_vec() }));
                 let all = self.applied_setup.iter().chain(self.pending_setup.iter().map(|(_, setup)| setup));
                 let bytes: usize = all.map(|setup| setup.request.len()).sum();
-                // A setting that is changed inside a transaction takes effect only if that commits, which is not tracked.
+                // Inside a transaction, a setting takes effect only if the transaction commits. The session does not track commits.
                 let in_transaction = self.transaction.is_some_and(|(_, end)| end.is_none());
                 if bytes > SETUP_BYTES_MAX || !is_buffered || in_transaction {
                     self.pin_to_node();
                 }
             }
-            // Pipelined transactions are treated as one.
-            Effect::StartsTransaction(by_multi) => {
+            // If the previous transaction is open or its end is unanswered, it is merged with this one.
+            Effect::StartsTransaction { by_multi } => {
                 self.is_in_multi |= by_multi;
                 let open = self.transaction.filter(|(_, end)| end.is_none_or(|end| end >= self.answered));
                 self.transaction = Some((open.map_or(number, |(start, _)| start), None));
             }
-            Effect::EndsTransaction(by_unwatch) if by_unwatch && self.is_in_multi => {}
-            Effect::EndsTransaction(_) => {
+            Effect::EndsTransaction { by_unwatch } if by_unwatch && self.is_in_multi => {}
+            Effect::EndsTransaction { .. } => {
                 self.is_in_multi = false;
                 self.transaction = self.transaction.map(|(start, end)| (start, end.or(Some(number))));
             }
@@ -208,6 +213,7 @@ impl Session {
                 self.pin_to_node();
                 break;
             };
+            // After `CLIENT KILL`, the node sends `-KILLED` to forbid a failover. That reply is for the sidecar, so do not forward it.
             if ended && self.replies.was_killed() {
                 self.pin_to_node();
                 return scanned;
@@ -255,7 +261,7 @@ impl Session {
             return Recovery::Close;
         }
         if end == Disconnect::Abrupt && self.is_waiting() {
-            // A request is replayed only once after a crash, because it may be the cause and could crash every node.
+            // A request is replayed after at most one crash, because it may have caused the crash and could crash every node in turn.
             if !self.can_replay() {
                 return Recovery::Close;
             }
@@ -269,8 +275,8 @@ impl Session {
         self.repeatable_from <= self.answered && self.interrupted_request != Some(self.answered)
     }
 
-    /// Marks all complete unanswered requests as answered, because the proxy sends the client an error for each. Returns their
-    /// number, or `None` if the connection cannot continue.
+    /// Marks all complete unanswered requests as answered, because the proxy sends the client an error for each. Returns how
+    /// many there were, or `None` if the connection cannot continue.
     pub fn reject_unanswered(&mut self) -> Option<usize> {
         if self.is_pinned || self.replies.is_incomplete() {
             return None;
@@ -298,7 +304,8 @@ impl Session {
             && !self.replies.is_incomplete()
     }
 
-    /// Returns when the node counts as unresponsive, or when to check again. Returns `None` if no reply is outstanding.
+    /// Returns the time at which the node counts as unresponsive. While a slow command is outstanding or data is being forwarded, the
+    /// timeout counts from `now`, so the result is only the time to check again. Returns `None` if no reply is outstanding.
     #[must_use]
     pub fn unresponsive_at(&self, now: Instant) -> Option<Instant> {
         let expects_fast_reply = self.fast_from <= self.answered && !self.is_forwarding;
@@ -308,11 +315,11 @@ impl Session {
     }
 
     /// Returns the setup requests that must be sent to the next node first. Their replies must not be forwarded to the client. A
-    /// new session that processes these requests and replies ends up with the same settings, unless the node rejects one.
+    /// new session that processes these requests and replies gets this session's settings, unless the node rejects a request.
     #[must_use]
     pub fn setup_requests(&self) -> Vec<u8> {
-        // A second login replaces the first and goes to the end of the list. The settings before it may require a login, so in
-        // that case it is also sent first.
+        // A later login replaces the earlier one and moves to the end of `applied_setup`. The requests before it may need a login,
+        // so unless the list starts with a login, the last login is also sent first.
         let starts_with_login = self.applied_setup.first().is_some_and(SetupRequest::is_login);
         let login = self.applied_setup.iter().rfind(|setup| setup.is_login()).filter(|_| !starts_with_login);
         login.into_iter().chain(&self.applied_setup).flat_map(|setup| &setup.request).copied().collect()
@@ -344,9 +351,11 @@ fn classify(head: &[u8], request: &[u8]) -> (Option<&'static Spec>, Effect) {
 /// Whether a command is safe to execute twice.
 fn is_repeatable(spec: &Spec) -> bool {
     match spec.access {
+        // A command without keys is safe if the node answers it without accessing the store.
         Access::None => spec.plan == Plan::Local,
         Access::Read => true,
         Access::Write => false,
+        // These commands access keys that are not among their arguments, as `SCAN` and `FLUSHDB` do.
         Access::All => !spec.is_flush(),
     }
 }
@@ -373,8 +382,8 @@ fn effect<'a>(spec: &Spec, mut words: impl Iterator<Item = &'a [u8]>, request: &
             b"tracking" | b"caching" | b"reply" => Effect::Pins,
             _ => Effect::None,
         },
-        Id::Multi | Id::Watch => Effect::StartsTransaction(spec.id == Id::Multi),
-        Id::Exec | Id::Discard | Id::Unwatch => Effect::EndsTransaction(spec.id == Id::Unwatch),
+        Id::Multi | Id::Watch => Effect::StartsTransaction { by_multi: spec.id == Id::Multi },
+        Id::Exec | Id::Discard | Id::Unwatch => Effect::EndsTransaction { by_unwatch: spec.id == Id::Unwatch },
         Id::Reset | Id::Quit => Effect::Pins,
         id if changes_subscriptions(id) => Effect::Pins,
         _ => Effect::None,

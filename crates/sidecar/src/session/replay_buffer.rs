@@ -1,4 +1,7 @@
-//! Buffers unanswered requests verbatim, so that they can be replayed on another node if this one stops before answering them.
+//! Buffers a client's unanswered requests verbatim. If the node that the sidecar forwarded them to stops before it answers, the
+//! sidecar can replay them on another node.
+//!
+//! The caller numbers the requests of a connection consecutively, and identifies each request by that `number`.
 
 use bytes::{Buf, BytesMut};
 use std::collections::VecDeque;
@@ -30,13 +33,16 @@ impl ReplayBudget {
     }
 }
 
-/// The replay buffer of one connection: its unanswered requests in order, as far as they fit.
+/// The replay buffer of one connection: its most recent unanswered requests, in order.
 #[derive(Debug, Default)]
 pub(super) struct ReplayBuffer {
+    /// `None` in a default buffer, which is limited only by `BYTES_MAX`.
     budget: Option<Arc<ReplayBudget>>,
+    /// The complete requests, followed by the received part of an incomplete request.
     bytes: BytesMut,
-    /// The lengths of the complete requests, and their sum.
+    /// The length of each complete request.
     lengths: VecDeque<usize>,
+    /// The sum of `lengths`.
     complete_bytes: usize,
     /// Requests with a lower number than this are not buffered.
     first_buffered: u64,
@@ -50,7 +56,7 @@ impl ReplayBuffer {
         buffer
     }
 
-    /// Whether this request and all later ones are buffered.
+    /// Whether request `number` and all later requests are buffered.
     pub(super) fn has(&self, number: u64) -> bool {
         self.first_buffered <= number
     }
@@ -65,7 +71,7 @@ impl ReplayBuffer {
         self.lengths.front().map(|length| &self.bytes[..*length])
     }
 
-    /// Appends a part of a request. If it does not fit, this request and all earlier ones are dropped from the buffer.
+    /// Appends a part of request `number`. If the part does not fit, that request and all earlier requests are dropped.
     pub(super) fn add(&mut self, number: u64, part: &[u8]) {
         if !self.has(number) {
             return;
@@ -135,7 +141,10 @@ mod tests {
         first.add(0, b"123456");
         assert_eq!(first.end(0), Some(&b"123456"[..]));
         second.add(0, b"12345");
-        assert!(!second.has(0) && second.has(1) && second.all().is_empty(), "it exceeds the budget");
+        assert!(
+            !second.has(0) && second.has(1) && second.all().is_empty(),
+            "request 0 exceeds the remaining budget"
+        );
         first.drop_first(0);
         assert_eq!((first.bytes.capacity(), first.lengths.capacity()), (0, 0), "no request is in flight");
         second.add(1, b"1234567890");

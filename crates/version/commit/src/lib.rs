@@ -1,7 +1,9 @@
 //! Finds the commit of the sources at compile time.
 //!
-//! This is a macro because Cargo recompiles a package's library, and all its dependents, whenever its build script reruns. A
-//! macro affects only the target that calls it. It reads Git's files directly, so the `git` program is not required.
+//! This is a macro rather than a build script. Whenever a build script reruns, Cargo recompiles the package's library and all its
+//! dependents, whereas a macro affects only the target that calls it.
+//!
+//! The macro reads Git's files directly, so the `git` program is not required.
 #![forbid(unsafe_code)]
 
 use proc_macro::TokenStream;
@@ -35,6 +37,7 @@ struct Search {
 impl Search {
     /// Returns the commit of a source archive or a checkout. Repositories above `root` belong to other projects, and are ignored.
     fn commit(&mut self, root: &Path) -> Option<String> {
+        // `git archive` writes the commit ID into `.git-commit`. In a checkout, that file contains only a placeholder.
         let archived = self.read(&root.join(".git-commit")).and_then(|id| abbreviate(&id));
         archived.or_else(|| abbreviate(&self.head(root)?))
     }
@@ -52,7 +55,8 @@ impl Search {
         if let Some(id) = self.read(&common.join(branch)) {
             return Some(id);
         }
-        // The next commit on a packed branch changes neither `HEAD` nor `packed-refs`, but it changes the reflog.
+        // Read the reflog only to record it as an input. The next commit on a packed branch changes the reflog, but neither `HEAD`
+        // nor `packed-refs`.
         self.read(&git.join("logs/HEAD"));
         let packed = self.read(&common.join("packed-refs"))?;
         let mut references = packed.lines().filter_map(|line| line.split_once(' '));
@@ -67,6 +71,7 @@ impl Search {
     }
 }
 
+/// Returns the first digits of a commit ID, or `None` if `id` is not a commit ID.
 fn abbreviate(id: &str) -> Option<String> {
     id.get(..DIGITS).filter(|id| id.bytes().all(|digit| digit.is_ascii_hexdigit())).map(str::to_owned)
 }
@@ -76,8 +81,8 @@ mod tests {
     use super::Search;
 
     const ID: &str = "0123456789abcdef0123456789abcdef01234567\n";
-    const SHORT: Option<&str> = Some("0123456789ab");
-    const ON_MAIN: &str = "ref: refs/heads/main\n";
+    const SHORT_ID: Option<&str> = Some("0123456789ab");
+    const HEAD_ON_MAIN: &str = "ref: refs/heads/main\n";
 
     /// Creates files in a temporary directory, and searches its subdirectory `src`. Returns the commit and the inputs.
     fn search(case: &str, files: &[(&str, &str)]) -> (Option<String>, Vec<String>) {
@@ -96,24 +101,28 @@ mod tests {
 
     #[test]
     fn checkout_depends_on_head_and_its_branch() {
-        let (commit, inputs) = search("branch", &[("src/.git/HEAD", ON_MAIN), ("src/.git/refs/heads/main", ID)]);
-        assert_eq!(commit.as_deref(), SHORT);
+        let (commit, inputs) =
+            search("branch", &[("src/.git/HEAD", HEAD_ON_MAIN), ("src/.git/refs/heads/main", ID)]);
+        assert_eq!(commit.as_deref(), SHORT_ID);
         assert_eq!(inputs, ["src/.git/HEAD", "src/.git/refs/heads/main"]);
     }
 
     #[test]
     fn detached_head_is_the_commit() {
         let files = [("src/.git-commit", "$Format:%H$\n"), ("src/.git/HEAD", ID)];
-        assert_eq!(search("detached", &files).0.as_deref(), SHORT);
+        assert_eq!(search("detached", &files).0.as_deref(), SHORT_ID);
     }
 
     #[test]
     fn packed_branch_also_depends_on_the_reflog() {
         let packed = format!("# pack-refs\n{} refs/heads/a\n{} refs/heads/main\n", "f".repeat(40), ID.trim());
-        let files =
-            [("src/.git/HEAD", ON_MAIN), ("src/.git/packed-refs", packed.as_str()), ("src/.git/logs/HEAD", "")];
+        let files = [
+            ("src/.git/HEAD", HEAD_ON_MAIN),
+            ("src/.git/packed-refs", packed.as_str()),
+            ("src/.git/logs/HEAD", ""),
+        ];
         let (commit, inputs) = search("packed", &files);
-        assert_eq!(commit.as_deref(), SHORT);
+        assert_eq!(commit.as_deref(), SHORT_ID);
         assert_eq!(inputs, ["src/.git/HEAD", "src/.git/logs/HEAD", "src/.git/packed-refs"]);
     }
 
@@ -121,16 +130,16 @@ mod tests {
     fn worktree_uses_the_branches_of_its_repository() {
         let files = [
             ("src/.git", "gitdir: ../git/worktrees/src\n"),
-            ("git/worktrees/src/HEAD", ON_MAIN),
+            ("git/worktrees/src/HEAD", HEAD_ON_MAIN),
             ("git/worktrees/src/commondir", "../..\n"),
             ("git/refs/heads/main", ID),
         ];
-        assert_eq!(search("worktree", &files).0.as_deref(), SHORT);
+        assert_eq!(search("worktree", &files).0.as_deref(), SHORT_ID);
     }
 
     #[test]
     fn source_archive_names_its_commit() {
-        assert_eq!(search("archive", &[("src/.git-commit", ID)]).0.as_deref(), SHORT);
+        assert_eq!(search("archive", &[("src/.git-commit", ID)]).0.as_deref(), SHORT_ID);
     }
 
     #[test]

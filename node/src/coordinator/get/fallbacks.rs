@@ -1,7 +1,8 @@
 //! Sloppy reads: fallbacks respond with the hints that they store for replicas that are down.
 //!
-//! A fallback usually has no hint, which says nothing about the key. It is therefore queried only when every replica has either
-//! responded or is confirmed to be down. A replica that waits for a transaction counts as up.
+//! A fallback usually has no hint for a key, and that does not prove that the key is absent. Fallbacks are therefore queried only when
+//! every replica has either responded or is confirmed to be down. A replica that delays its response until a transaction is decided
+//! counts as up. Only reads of a single key use fallbacks, so this module accesses only `keys[0]`.
 
 use super::QuorumRead;
 use crate::fault_injection;
@@ -14,17 +15,19 @@ use dynamo::quorum::Progress;
 use tokio::time::timeout;
 
 impl QuorumRead {
-    /// Checks whether all replicas that have not responded are down. Returns `None` if no fallback may substitute for them, or if
-    /// this node is one of those replicas.
+    /// Checks whether all replicas that have not responded are down. Returns `None` if fallbacks cannot be used: the read is not
+    /// sloppy, the partition has no fallback, or this node is itself a replica that has not responded.
     pub(super) async fn check_outage(&self) -> Option<Outage> {
         let view = &self.installed.view;
         view.fallbacks(view.partition(self.keys[0].token)).next().filter(|_| self.sloppy)?;
+        // A deliberate bug that the simulation tests must detect. It is compiled out of shipped builds.
         if fault_injection::is_enabled("fallbacks-for-live-replicas") {
             return Some(Outage::Confirmed);
         }
         let peers = &self.coordinator.parts.peers;
         let unresponsive: Vec<_> = {
             let state = self.state.lock();
+            // A replica that cannot read its disk counts as down, so it needs no probe.
             let missing =
                 state.quorum.missing().into_iter().filter(|member| !state.storage_failed.contains(member));
             missing.map(|member| peers.by_index(member)).collect::<Option<_>>()?
@@ -32,18 +35,19 @@ impl QuorumRead {
         Some(peers.check_outages(&unresponsive).await)
     }
 
-    /// Queries the fallbacks one at a time, each for a different missing replica. Returns whether the quorum is complete.
+    /// Queries the fallbacks one at a time, each for a different missing replica. Returns whether the quorum was reached.
     pub(super) async fn query_fallbacks(&self) -> bool {
         let view = &self.installed.view;
         let mut fallbacks = view.fallbacks(view.partition(self.keys[0].token));
         let missing = self.state.lock().quorum.missing();
-        for target in missing {
+        for replica in missing {
             while self.state.lock().quorum.progress() != Progress::Done {
                 let Some(fallback) = fallbacks.next() else { return false };
-                if let Some(object) = self.read_hint(fallback, target).await {
+                if let Some(object) = self.read_hint(fallback, replica).await {
                     let mut state = self.state.lock();
-                    state.responses.push((target, vec![found::Object { index: 0, object }]));
-                    state.quorum.add_response(target);
+                    // Count the hint as the missing replica's response. `index` is the key's position in `keys`.
+                    state.responses.push((replica, vec![found::Object { index: 0, object }]));
+                    state.quorum.add_response(replica);
                     state.has_fallbacks = true;
                     break;
                 }
@@ -52,10 +56,11 @@ impl QuorumRead {
         self.state.lock().quorum.progress() == Progress::Done
     }
 
-    /// Returns the hint that a fallback stores for the key and the `target` replica: empty if it has none, and `None` if it does
-    /// not respond.
+    /// Returns the hint that `fallback` stores for the key on behalf of the `target` replica. Returns empty bytes if the fallback has
+    /// no such hint, and `None` if it cannot be read.
     async fn read_hint(&self, fallback: MemberIndex, target: MemberIndex) -> Option<Bytes> {
         let (parts, key_read) = (&self.coordinator.parts, &self.keys[0]);
+        // Hints are stored under their target's incarnation: the ID of its data directory.
         let incarnation = self.installed.view.member(target)?.incarnation;
         if self.installed.me == Some(fallback) {
             parts.replica.hints.prefetch(incarnation, key_read.token, &key_read.key).await;
@@ -63,8 +68,9 @@ impl QuorumRead {
             return Some(stored.ok()?.unwrap_or_default());
         }
         let peer = parts.peers.by_index(fallback).filter(|peer| peer.is_up())?;
-        let hint = Operation::ReadHint(ReadHint { incarnation: uuid_bytes(incarnation) });
-        let response = peer.request(key_read.key.clone(), key_read.placement_epoch, hint);
+        let operation = Operation::ReadHint(ReadHint { incarnation: uuid_bytes(incarnation) });
+        // The placement epoch is the version of the key's replica list.
+        let response = peer.request(key_read.key.clone(), key_read.placement_epoch, operation);
         match timeout(parts.limits.replica_timeout, response).await {
             Ok(Ok(reply::Result::Found(mut found))) => found.objects.pop().map(|found| found.object),
             _ => None,

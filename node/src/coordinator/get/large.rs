@@ -1,8 +1,8 @@
-//! Flow control for large objects.
+//! Flow control for quorum reads of large objects. An *object* is the stored state of a key: its values and their versions.
 //!
 //! All replies from a peer share one stream, so a burst of large ones would delay every other request to that peer. A replica
-//! therefore responds to the first request for a large object with only its size. The coordinator requests it again when the
-//! stream has [capacity for it](Peer::reserve_large_reply).
+//! therefore responds to the first request for a large object with only its size. The coordinator requests the object again
+//! when the stream has [enough capacity](Peer::reserve_large_reply).
 
 use super::QuorumRead;
 use crate::peers::Peer;
@@ -10,12 +10,15 @@ use dynamo::preference::MemberIndex;
 use std::sync::Arc;
 use tokio::time::timeout_at;
 
-/// Objects up to this size are sent immediately. Larger ones take longer to transfer than the extra round trip.
+/// A replica sends objects up to this size immediately. For larger objects, the extra round trip is short compared with the transfer.
 pub(super) const SMALL_BYTES_MAX: u64 = 128 << 10;
+/// The size limit that makes a replica send the objects however large they are.
+const NO_SIZE_LIMIT: u64 = 0;
 
 impl QuorumRead {
-    /// Requests objects of this size from a replica again, once the stream has capacity. Until then, the member's response counts
-    /// as outstanding.
+    /// Repeats the read on a replica that has replied only with the size of the objects, `bytes`. `member` is that replica's index in
+    /// the ring, and `peer` is the connection to it. Waits until the stream has capacity; meanwhile the read counts the replica as
+    /// not having responded.
     pub(super) fn fetch_large(self: Arc<Self>, member: MemberIndex, peer: Arc<Peer>, bytes: u64) {
         let deadline = self.started + self.coordinator.parts.limits.request_timeout;
         // A weak reference, so that nothing is fetched for a client that already has its reply or has disconnected.
@@ -28,7 +31,7 @@ impl QuorumRead {
                 drop(permit);
                 pending_read.on_response(member, response);
             };
-            if let Err(error) = quorum_read.send(&peer, 0, on_reply) {
+            if let Err(error) = quorum_read.send(&peer, NO_SIZE_LIMIT, on_reply) {
                 quorum_read.on_response(member, Err(error));
             }
         });

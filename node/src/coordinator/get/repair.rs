@@ -1,9 +1,9 @@
-//! Merging the responses to a read, and read repair.
+//! Merges the responses to a read, and repairs stale replicas.
 //!
-//! An in-flight plain write may have reached only one replica. Once a read has returned it, later reads must not return the older
-//! value. Such a read therefore waits until the write is on a majority, and on every node with a read lease on the key (the
-//! write-back of Attiya, Bar-Noy and Dolev, "Sharing Memory Robustly in Message-Passing Systems", 1995). Other differences are
-//! repaired in the background.
+//! An in-flight plain write may have reached only one replica. Once a read has returned that write, later reads must not return the
+//! older value. Such a read therefore does a *write-back* before it replies: it waits until the write is on a majority, and on every
+//! node with a read lease on the key (Attiya, Bar-Noy and Dolev, "Sharing Memory Robustly in Message-Passing Systems", 1995). Other
+//! differences are repaired in the background.
 
 use super::{KeyRead, QuorumRead, decode_error, decode_object};
 use crate::coordinator::RequestError;
@@ -16,12 +16,14 @@ use std::sync::Arc;
 
 /// The responses that make up a quorum.
 pub(super) struct Responses {
-    /// Each replica's objects that differ from the local copies.
+    /// Each responder, with those of its objects that differ from this node's copies. Identical objects are omitted.
     objects: Vec<(MemberIndex, Vec<found::Object>)>,
-    /// Whether the responses come from several replicas and from no fallback. Otherwise the read has no ordering guarantee.
+    /// Whether the responses come from several replicas and from no fallback. If not, the read is not linearizable anyway, and
+    /// needs no write-back.
     is_strict: bool,
-    /// Whether a node with a read lease on one of the keys has not responded. It may lack a write that all the responders have.
-    lacks_lease_holder: bool,
+    /// Whether a node with a read lease on one of the keys has not responded. That node may lack a write that all the
+    /// responders have.
+    is_lease_holder_missing: bool,
 }
 
 /// The result of reading one key.
@@ -45,16 +47,18 @@ impl QuorumRead {
     pub(super) fn responses(&self) -> Responses {
         let mut state = self.state.lock();
         let objects = std::mem::take(&mut state.responses);
-        let members = || objects.iter().filter_map(|(member, _)| self.installed.view.member(*member));
-        let lacks_lease_holder = state
+        let responders = || objects.iter().filter_map(|(member, _)| self.installed.view.member(*member));
+        // A lease holder is identified by the low 64 bits of its member UUID (`incarnation`).
+        let is_lease_holder_missing = state
             .lease_holders
             .iter()
-            .any(|&holder| members().all(|member| member.incarnation.as_u64_pair().1 != holder));
-        let is_strict = self.keys[0].needed > 1 && !state.has_fallbacks;
-        Responses { objects, is_strict, lacks_lease_holder }
+            .any(|&holder| responders().all(|member| member.incarnation.as_u64_pair().1 != holder));
+        let read_quorum = self.keys[0].needed;
+        let is_strict = read_quorum > 1 && !state.has_fallbacks;
+        Responses { objects, is_strict, is_lease_holder_missing }
     }
 
-    /// Merges the responses for one of the keys, and starts read repair of stale replicas.
+    /// Merges the responses for the key at `index`, and starts read repair of stale replicas.
     pub(super) fn merge(&self, index: usize, responses: &Responses) -> Merged {
         let key_read = &self.keys[index];
         let (object, stale) = match self.compare(index, responses) {
@@ -62,9 +66,9 @@ impl QuorumRead {
             Err(error) => return Merged { object: Err(decode_error(error)), write_back: None },
         };
         let mut write_back = None;
-        // A guest (not a ring member) never repairs. Tombstone collection does not wait for guests, so their writes could
-        // resurrect deleted keys.
-        if (!stale.is_empty() || responses.lacks_lease_holder) && self.installed.me.is_some() {
+        // Only ring members repair. `installed.me` is `None` in other peers, such as backup jobs. Tombstone collection does not wait
+        // for those peers, so their writes could resurrect deleted keys.
+        if (!stale.is_empty() || responses.is_lease_holder_missing) && self.installed.me.is_some() {
             let encoded = object.encode();
             if responses.is_strict && object.is_winner_plain_write() {
                 write_back =
@@ -73,24 +77,25 @@ impl QuorumRead {
                 stale.into_iter().for_each(|member| self.repair(member, key_read, encoded.clone()));
             }
         }
+        // Hide the values that `FLUSHDB` or `FLUSHALL` has deleted, but that are still stored.
         Merged { object: Ok(self.coordinator.parts.replica.without_flushed(&key_read.key, object)), write_back }
     }
 
     /// Returns the merged object and the stale replicas.
     fn compare(&self, index: usize, responses: &Responses) -> Result<(Object, Vec<MemberIndex>), CodecError> {
-        let local_objects = self
+        let local_copy = self
             .local_objects
             .as_ref()
             .map(|local_objects| local_objects[index].value.clone())
             .unwrap_or_default();
         if responses.objects.iter().all(|(_, objects)| objects.is_empty()) {
-            return Ok((decode_object(local_objects)?, Vec::new()));
+            return Ok((decode_object(local_copy)?, Vec::new()));
         }
-        let found = |(member, objects): &(MemberIndex, Vec<found::Object>)| {
-            let other = objects.iter().find(|found| found.index as usize == index);
-            (*member, other.map_or_else(|| local_objects.clone(), |found| found.object.clone()))
+        let copy_of = |(member, objects): &(MemberIndex, Vec<found::Object>)| {
+            let differing = objects.iter().find(|found| found.index as usize == index);
+            (*member, differing.map_or_else(|| local_copy.clone(), |found| found.object.clone()))
         };
-        let copies: Vec<(MemberIndex, Bytes)> = responses.objects.iter().map(found).collect();
+        let copies: Vec<(MemberIndex, Bytes)> = responses.objects.iter().map(copy_of).collect();
         let first = copies.first().map(|(_, object)| object.clone()).unwrap_or_default();
         if copies.iter().all(|(_, object)| object.as_ptr() == first.as_ptr() || *object == first) {
             return Ok((decode_object(first)?, Vec::new()));
@@ -103,18 +108,21 @@ impl QuorumRead {
         Ok((merged, copies.iter().filter(|(_, object)| *object != encoded).map(|(member, _)| *member).collect()))
     }
 
+    /// Sends the merged object to a stale replica in the background.
     fn repair(&self, member: MemberIndex, key_read: &KeyRead, merged: Bytes) {
         let &KeyRead { ref key, token, placement_epoch, .. } = key_read;
-        let (key, operation) = (key.clone(), self.operation.clone());
+        // The guard delays tombstone collection until the repair ends, so that the repair cannot resurrect a deleted key.
+        let (key, guard) = (key.clone(), self.operation.clone());
         if self.installed.me == Some(member) {
             let replica = self.coordinator.parts.replica.clone();
             tokio::spawn(async move {
                 let _ = replica.merge(token, &key, merged, placement_epoch).await;
-                drop(operation);
+                drop(guard);
             });
         } else if let Some(peer) = self.coordinator.parts.peers.by_index(member) {
-            // Anti-entropy repairs unreachable replicas.
-            let _ = peer.send(key, placement_epoch, Operation::Store(merged), |_| drop(operation));
+            // Ignore errors: anti-entropy repairs a replica that is unreachable now. `placement_epoch` lets the replica reject the
+            // write if the key's replicas have changed.
+            let _ = peer.send(key, placement_epoch, Operation::Store(merged), |_| drop(guard));
         }
     }
 }

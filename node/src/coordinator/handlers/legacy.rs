@@ -1,5 +1,5 @@
-//! Requests from nodes of version 0.2.0, which send a change to any replica of its key. Later versions send a transaction to the
-//! leader of the key's hash slot.
+//! Handles requests from nodes of version 0.2.0. Those nodes send a *change*, an encoded read-modify-write operation such as `INCR`,
+//! to any replica of its key. Later versions send a transaction to the leader of the key's hash slot instead.
 
 use super::decode_required_acks;
 use crate::coordinator::Coordinator;
@@ -8,7 +8,8 @@ use annulus_proto::v1::{Coordinated, reply};
 use bytes::Bytes;
 
 impl Coordinator {
-    /// Executes the change in a `Coordinate` request as a transaction.
+    /// Executes the change in a `Coordinate` request as a transaction. `required_acks` is the write quorum, or 0 for the default.
+    /// Both `Ok` and `Err` contain the reply to the requesting node.
     pub(super) async fn handle_change(
         &self,
         key: &Bytes,
@@ -16,10 +17,10 @@ impl Coordinator {
         required_acks: u32,
     ) -> Result<reply::Result, reply::Result> {
         let transaction = Transaction::new(self.decode_change(change)?, decode_required_acks(required_acks));
-        let outcome = async {
+        let execution = async {
             let outcome = self.run_transaction(vec![key.clone()], transaction).await?;
             Ok(Coordinated { outcome, ..Coordinated::default() })
         };
-        self.serve_forwarded(outcome).await
+        self.serve_forwarded(execution).await
     }
 }

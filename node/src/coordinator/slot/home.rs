@@ -1,7 +1,9 @@
 //! The home slot's side of a cross-slot transaction: the coordinator of a two-phase commit. `participant.rs` is the other side.
 //!
-//! An *attempt* is one try to execute and commit a batch. It locks the other slots on their leaders as it reads them, has each
-//! slot prepare an intent, and reports the outcome. All slots that one node leads share a request.
+//! The home slot's leader executes its queued transactions together, as a *batch*. An *attempt* is one try to execute and commit a
+//! batch. The attempt locks each other slot on that slot's leader (a *participant*) when it first reads the slot. It then has each
+//! slot prepare an *intent*: writes that are replicated, but take effect only if the attempt commits. Finally it sends the outcome
+//! to the participants. Each step sends one request to each participant, for all slots that the participant leads.
 
 use super::extra_timeout;
 use super::lock::Age;
@@ -28,23 +30,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// How long the first attempt waits for locks, during which it blocks the home slot. It doubles with each retry, and each slot
-/// [adds](extra_timeout) to it.
+/// How long the first attempt waits for locks. The home slot is blocked meanwhile. The timeout doubles with each retry, and grows
+/// with the number of slots by [`extra_timeout`].
 const LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 const LOCK_TIMEOUT_DOUBLINGS_MAX: u32 = 5;
+/// A peer request normally names a key, and the version of that key's replica list (the *placement epoch*). The requests of an
+/// attempt span several slots, so they carry an empty key and this epoch.
+const NO_PLACEMENT_EPOCH: u64 = 0;
+/// In a `Prepare` request, selects the usual quorum for transactions.
+const DEFAULT_REQUIRED_ACKS: u8 = 0;
 
 /// The locks that one attempt holds on other slots. Dropping it releases them.
 pub(super) struct Locks<'a> {
     coordinator: &'a Coordinator,
     id: u64,
+    /// The batch's priority in wait-die deadlock prevention.
     age: Age,
     lock_timeout: Duration,
     deadline: Instant,
-    /// The node that receives the requests for each slot.
+    /// The presumed leader of each other slot that the attempt has needed so far.
     leaders: BTreeMap<u16, MemberIndex>,
     /// The nodes that have been sent a request, but not yet the outcome.
     participants: BTreeSet<MemberIndex>,
-    /// The size of the objects that the current execution has read.
+    /// The size of the objects that have been read from other slots. The caller resets it each time it executes the batch.
     pub(super) read_bytes: usize,
     /// The outcome that will be sent to the participants.
     pub(super) outcome: Outcome,
@@ -54,10 +62,11 @@ pub(super) struct Locks<'a> {
 #[derive(Default)]
 pub(super) struct LockedReads {
     pub(super) objects: Vec<(Bytes, Object)>,
-    /// The actor that writes the keys of each slot, which is the actor of its leader's ballot.
+    /// For each slot, the *actor* under which its keys must be written: the writer's ID in version vectors. It belongs to the
+    /// ballot of the slot's leader.
     pub(super) actors: Vec<(u16, Actor)>,
-    /// The latest of the leaders' clocks before they read. An actor's timestamps must never decrease, whichever home slot uses
-    /// the actor.
+    /// The latest time on any participant's clock before the reads. The batch's writes need later timestamps: several home slots
+    /// may write under the same actor, and an actor's timestamps must never decrease.
     pub(super) clock: Hlc,
 }
 
@@ -88,7 +97,7 @@ impl<'a> Locks<'a> {
         self.deadline + extra_timeout(self.len())
     }
 
-    /// The number of other slots.
+    /// The number of slots that the attempt involves, not counting the home slot.
     pub(super) fn len(&self) -> usize {
         self.leaders.len()
     }
@@ -107,14 +116,16 @@ impl<'a> Locks<'a> {
                 self.leaders.insert(slot, leader);
             }
         }
+        // This attempt may now wait for other locks, so younger batches that hold locks must not wait for the home slot's lock.
         self.coordinator.slot(self.age.home).lock.set_age(Some(self.age));
+        // An attempt over this many slots is slow. Keep the transactions that are queued behind it from timing out.
         if self.len() > OTHER_SLOTS_MAX {
             self.coordinator.extend_timeouts(self.age.home, self.deadline());
         }
         let (mut locked, mut bytes_left) =
             (LockedReads::default(), READ_SET_BYTES_MAX.saturating_sub(self.read_bytes));
-        // Each slot gets a share of the size limit, which bounds the memory for replies. A slot that exceeds its share reports
-        // its size, and is queried again.
+        // Each slot gets an equal share of the size limit, which bounds the memory for replies. If a slot's objects exceed the share,
+        // its leader withholds them and reports only their size. The slot is then queried again with a larger share.
         let mut slot_bytes_max = bytes_left / keys_by_slot.len().max(1);
         while !keys_by_slot.is_empty() {
             let mut withheld_bytes = 0_usize;
@@ -172,16 +183,18 @@ impl<'a> Locks<'a> {
         self.call_all(steps, self.deadline().min(Instant::now() + timeout)).await
     }
 
-    /// Has each slot confirm with a quorum that its ballot is still current. This proves that all reads reflect the same point in
-    /// time.
+    /// Has the leader of each other slot confirm with a quorum that its ballot is still current. No other leader can then have written
+    /// the slot since it was locked, so all reads reflect the same point in time.
     pub(super) async fn confirm_ballots(&mut self) -> Result<(), Blocked> {
+        // This attempt requests no more locks, so any batch may wait for the home slot's lock.
         self.coordinator.slot(self.age.home).lock.set_age(None);
         let steps = self.participants.iter().map(|&member| (member, Step::Confirm(Confirm {}))).collect();
         self.call_all(steps, self.deadline()).await.map(drop)
     }
 
-    /// Has each slot prepare an intent with its items, or an empty intent. Unless the attempt then commits, the caller must end
-    /// the ballot of the home slot.
+    /// Has each other slot prepare an intent with its part of the writes in `items`. A slot that was only read prepares an empty
+    /// intent. `condition` names the only ballot of the home slot in which the attempt can commit. If the attempt does not commit,
+    /// the caller must abandon that ballot.
     pub(super) async fn prepare(
         &mut self,
         items: Vec<Item>,
@@ -194,11 +207,12 @@ impl<'a> Locks<'a> {
             self.id = rand::random();
             Box::pin(self.read(items.iter().map(|item| item.key.clone()).collect())).await?;
         }
+        // This attempt requests no more locks, so any batch may wait for the home slot's lock.
         self.coordinator.slot(self.age.home).lock.set_age(None);
         let empty = Prepare {
             condition: condition.encode(),
             items: Vec::new(),
-            required_acks: required_acks.unwrap_or(0).into(),
+            required_acks: required_acks.unwrap_or(DEFAULT_REQUIRED_ACKS).into(),
         };
         let mut requests: BTreeMap<_, _> =
             self.participants.iter().map(|&member| (member, empty.clone())).collect();
@@ -215,13 +229,14 @@ impl<'a> Locks<'a> {
     }
 
     /// Ends the attempt. After a commit, it waits briefly for the participants to apply their writes, so that `DBSIZE` counts
-    /// them. Reads do not depend on this, because they wait for intents.
+    /// the new keys. Reads of those keys are correct without this wait, because a read waits until the key's intent is resolved.
     pub(super) async fn finish(mut self) {
         if self.outcome == Outcome::Committed && !self.is_empty() {
             self.coordinator.parts.slots.statistics.commits.inc();
             let end = |&member| self.call(member, Step::End(Outcome::Committed.into()));
             let ended = futures::future::join_all(self.participants.iter().map(end));
             if let Ok(ended) = Box::pin(timeout_at(Instant::now() + LOCK_TIMEOUT, ended)).await {
+                // Keep the participants that did not reply, so that `drop` sends them the outcome again.
                 let mut ended = ended.into_iter();
                 self.participants.retain(|_| ended.next().flatten().is_none());
             }
@@ -259,14 +274,14 @@ impl<'a> Locks<'a> {
         Blocked::retry(self.leaders.iter().filter(|(_, leader)| members.contains(leader)).map(|(slot, _)| *slot))
     }
 
-    /// Sends a request to a participant. Returns `None` if the node is down or has released the locks. A request is never sent
-    /// twice, so that lost locks are not reacquired.
+    /// Sends a request to a participant. Returns `None` if the node is down or has released the locks. This method never
+    /// retries, because a repeated request could reacquire locks that were lost in between.
     async fn call(&self, member: MemberIndex, step: Step) -> Option<AttemptReply> {
         if self.coordinator.is_me(member) {
             return self.coordinator.participate(self.build_request(step)).await.ok();
         }
         let peer = self.coordinator.parts.peers.by_index(member)?;
-        match peer.request(Bytes::new(), 0, Operation::Attempt(self.build_request(step))).await {
+        match peer.request(Bytes::new(), NO_PLACEMENT_EPOCH, Operation::Attempt(self.build_request(step))).await {
             Ok(reply::Result::Attempt(reply)) => Some(reply),
             _ => None,
         }
@@ -279,12 +294,12 @@ impl<'a> Locks<'a> {
         }
         let Some(peer) = self.coordinator.parts.peers.by_index(member) else { return };
         // This guard makes a shutdown of this node wait for the reply.
-        let operation = self.coordinator.parts.replica.grace_period_guard();
+        let in_flight_guard = self.coordinator.parts.replica.grace_period_guard();
         let request = Operation::Attempt(self.build_request(step));
         let (retry, same_peer) = (request.clone(), peer.clone());
-        let _ = peer.send(Bytes::new(), 0, request, move |response| {
+        let _ = peer.send(Bytes::new(), NO_PLACEMENT_EPOCH, request, move |response| {
             if matches!(response, Err(PeerError::Lost)) {
-                let _ = same_peer.send(Bytes::new(), 0, retry, move |_| drop(operation));
+                let _ = same_peer.send(Bytes::new(), NO_PLACEMENT_EPOCH, retry, move |_| drop(in_flight_guard));
             }
         });
     }

@@ -1,5 +1,8 @@
-//! The participant's side of a cross-slot transaction. On behalf of an attempt by another slot's batch, this node locks, reads
-//! and prepares the slots that it leads. `home.rs` is the other side.
+//! The participant's side of two-phase commit across hash slots. The *home node*, which leads the home slot, coordinates (`home.rs`).
+//!
+//! An *attempt* is one try of the home node to commit a batch of transactions. For an attempt, this node locks and reads the slots
+//! that it leads, and then *prepares* them: a quorum accepts each slot's writes as an *intent*, which takes effect only if the attempt
+//! commits. A `CommitCondition` identifies that attempt.
 //!
 //! One task serves each attempt and owns its locks. The task exits when the outcome arrives, on the first failure, or when the
 //! home node is down. A timeout never decides an outcome: a leftover intent is resolved by asking the home slot (`outcome.rs`).
@@ -35,13 +38,15 @@ const ATTEMPTS_MAX: usize = 32_768;
 const CONCURRENT_SLOTS_MAX: usize = 512;
 /// Interval at which an idle participant checks that the home node is up.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The value of `is_committed` with which the cache of outcomes records an abort.
+const ABORTED: bool = false;
 
 /// The attempts in which this node participates, by ID.
 #[derive(Default)]
 pub(super) struct Participants(Mutex<HashMap<u64, Inbox>>);
 
 struct Inbox {
-    /// Holds at most one request and the outcome.
+    /// Has capacity for two steps: the current one, and `End`. `End` carries the outcome, and may arrive at any time.
     requests: mpsc::Sender<Request>,
     /// Interrupts the wait for a lock when the outcome arrives.
     ended: CancellationToken,
@@ -51,31 +56,36 @@ type Request = (Step, oneshot::Sender<AttemptReply>);
 
 struct Participant<'a> {
     coordinator: &'a Coordinator,
+    /// The attempt's priority in wait-die deadlock prevention. An attempt retries instead of waiting for an older attempt that may
+    /// still take more locks.
     age: Age,
     ended: CancellationToken,
     slots: BTreeMap<u16, HeldSlot<'a>>,
-    /// The condition of this attempt. Set from the time that intents are proposed until they are applied.
+    /// Identifies this attempt in its intents. Set from the time that the intents are proposed until they are applied.
     condition: Option<CommitCondition>,
-    /// The conditions of intents that other attempts have left in the slots, and whose outcome is unknown.
+    /// Identifies the other attempts that have left intents in the slots. Their outcomes are unknown.
     in_doubt: Vec<CommitCondition>,
 }
 
 struct HeldSlot<'a> {
     guard: SlotGuard<'a>,
     placement: SlotPlacement,
-    /// Whether the slot has been read. From then on, the lock is valid only within the same ballot.
+    /// Whether the slot has been read. The first read starts or continues a Paxos ballot, and all later steps fail unless
+    /// that ballot is still current.
     has_ballot: bool,
     prepared: Option<Prepared>,
 }
 
 impl Coordinator {
-    /// Passes an attempt's request to its local participant. The receiver fails if there is no participant, which means that the
-    /// locks have been released.
+    /// Passes one step of an attempt to its participant task, which the first `Lock` step starts. Returns a channel for the reply.
+    /// If there is no such task, the attempt holds no locks here, and the channel closes without a reply.
     pub(in crate::coordinator) fn participate(&self, attempt: Attempt) -> oneshot::Receiver<AttemptReply> {
         let (Attempt { id, now, step }, (reply_tx, reply)) = (attempt, oneshot::channel());
         let Some(step) = step else { return reply };
+        // Advance the hybrid logical clock past the home node's time.
         self.parts.replica.observe(Hlc(now));
         let mut participants = self.parts.slots.participants.0.lock();
+        // `fault_injection::is_enabled` is always false in production. It enables deliberate bugs that the simulation must detect.
         if let Step::Lock(lock) = &step
             && (lock.is_first
                 || (fault_injection::is_enabled("lost-lock-reacquired") && !participants.contains_key(&id)))
@@ -103,7 +113,8 @@ impl Coordinator {
         mut requests: mpsc::Receiver<Request>,
         ended: CancellationToken,
     ) {
-        let operation = self.parts.replica.grace_period_guard();
+        // Delays the removal of tombstones while the attempt may hold older values of their keys.
+        let grace_period_guard = self.parts.replica.grace_period_guard();
         let (slots, in_doubt) = (BTreeMap::new(), Vec::new());
         let mut participant = Participant { coordinator: &self, age, ended, slots, condition: None, in_doubt };
         while let Some((step, reply_tx)) = self.next_request(&mut requests, home_node).await {
@@ -117,19 +128,20 @@ impl Coordinator {
         }
         self.parts.slots.participants.0.lock().remove(&id);
         let Participant { slots, condition, in_doubt, .. } = participant;
-        // This releases the locks, and ends the ballots of slots with intents.
-        let intents: Vec<u16> = slots.into_keys().filter(|_| condition.is_some()).collect();
-        drop((operation, requests));
+        // Consuming `slots` releases the locks, and ends the ballots of slots with intents.
+        let slots_with_intents: Vec<u16> = slots.into_keys().filter(|_| condition.is_some()).collect();
+        drop((grace_period_guard, requests));
         for condition in in_doubt {
             let _ = Box::pin(self.learn_outcome(condition)).await;
         }
-        // Resolve these intents now instead of leaving them to periodic recovery, because they block reads of their keys.
-        if !intents.is_empty() {
-            Box::pin(self.recover_slots(intents)).await;
+        // This attempt's intents block reads of their keys, so resolve them now instead of leaving them to periodic recovery.
+        if !slots_with_intents.is_empty() {
+            Box::pin(self.recover_slots(slots_with_intents)).await;
         }
     }
 
-    /// Waits for the next request of an attempt. Returns `None` if no more requests can be expected.
+    /// Waits for the next request of an attempt. Returns `None` if the home node is down, if this node is shutting down, or after
+    /// the request timeout.
     async fn next_request(&self, requests: &mut mpsc::Receiver<Request>, home_node: NodeId) -> Option<Request> {
         let peers = &self.parts.peers;
         let home_node_down = async {
@@ -153,8 +165,11 @@ impl Coordinator {
 }
 
 impl Participant<'_> {
+    /// Executes one step. `Blocked::retry` names the slots for which the home node should try again, and `Blocked::failed` the slots
+    /// whose transactions must fail.
     async fn execute(&mut self, step: Step) -> Result<AttemptReply, Blocked> {
         if !matches!(step, Step::Lock(_)) {
+            // The attempt will take no more locks, so waiting for it can no longer cause a deadlock.
             self.slots.values().for_each(|held| held.guard.allow_younger_waiters());
         }
         match step {
@@ -171,22 +186,24 @@ impl Participant<'_> {
         let (coordinator, mut reply) = (self.coordinator, AttemptReply::default());
         let mut keys_by_slot: BTreeMap<u16, Vec<Bytes>> = BTreeMap::new();
         keys.into_iter().for_each(|key| keys_by_slot.entry(slot(&key)).or_default().push(key));
-        let new: Vec<u16> = keys_by_slot.keys().copied().filter(|slot| !self.slots.contains_key(slot)).collect();
-        // A backup is taking its snapshots, so replicas would refuse the intents.
+        let to_lock: Vec<u16> =
+            keys_by_slot.keys().copied().filter(|slot| !self.slots.contains_key(slot)).collect();
+        // A backup pauses intents while it takes its snapshots, so replicas would refuse them.
         if coordinator.parts.replica.pauses.is_any_active()
             && !fault_injection::is_enabled("snapshot-without-pausing-intents")
         {
             return Err(Blocked::retry(keys_by_slot.into_keys()));
         }
-        // Check all locks first, so that an attempt that must retry does not delay others.
+        // Check all locks before taking any, so that an attempt that must retry does not delay other attempts.
         let held_by_older =
-            new.iter().copied().filter(|&slot| coordinator.slot(slot).lock.is_held_by_older(self.age));
+            to_lock.iter().copied().filter(|&slot| coordinator.slot(slot).lock.is_held_by_older(self.age));
         if held_by_older.clone().next().is_some() {
             return Err(Blocked::retry(held_by_older));
         }
-        for slot in new {
+        for slot in to_lock {
             let placement = coordinator.placement_if_serving(slot).ok().flatten();
             let placement = placement.ok_or_else(|| Blocked::retry([slot]))?;
+            // While this node's disk is full, another replica leads the slot.
             if let Some(member) = coordinator.leader_while_disk_full(&placement.installed, slot) {
                 reply.slots.push(slot_reply(slot, Found::RedirectTo(member.0.into())));
                 continue;
@@ -206,6 +223,7 @@ impl Participant<'_> {
         Ok(reply)
     }
 
+    /// Confirms with quorums that no other leader has taken over any of the locked slots.
     async fn confirm_ballots(&mut self) -> Result<(), Blocked> {
         let coordinator = self.coordinator;
         let confirms =
@@ -213,14 +231,15 @@ impl Participant<'_> {
         for_all_slots(confirms, &mut self.in_doubt).await.map(drop)
     }
 
+    /// Has a quorum accept an intent in each locked slot, even if the attempt only reads the slot.
     async fn prepare(&mut self, Prepare { condition, items, required_acks }: Prepare) -> Result<(), Blocked> {
         let mut by_slot: BTreeMap<u16, Vec<Item>> = BTreeMap::new();
         for KeyObject { key, object } in items {
-            // Copy the key: the leader retains the keys of its last batch, and a slice would retain the whole request.
+            // Copy the key: the leader retains the keys of its last proposal, and a slice would retain the whole request.
             by_slot.entry(slot(&key)).or_default().push(Item { key: Bytes::copy_from_slice(&key), object });
         }
-        let is_held = by_slot.keys().all(|slot| self.slots.contains_key(slot));
-        let Some(condition) = CommitCondition::decode(condition).ok().filter(|_| is_held) else {
+        let are_all_locked = by_slot.keys().all(|slot| self.slots.contains_key(slot));
+        let Some(condition) = CommitCondition::decode(condition).ok().filter(|_| are_all_locked) else {
             return Err(Blocked::retry(self.slots.keys().copied().chain(by_slot.into_keys())));
         };
         self.condition = Some(condition);
@@ -233,7 +252,7 @@ impl Participant<'_> {
         }
         let Err(blocked) = for_all_slots(prepares, &mut self.in_doubt).await else { return Ok(()) };
         // The attempt cannot commit without this participant.
-        coordinator.parts.slots.outcomes.record(condition, false);
+        coordinator.parts.slots.outcomes.record(condition, ABORTED);
         Err(match blocked {
             // Nothing was written, and the next attempt may reach enough replicas.
             Blocked::Slots { slots, error: Some(RequestError::Unavailable { .. }) } => Blocked::retry(slots),
@@ -257,13 +276,14 @@ impl Participant<'_> {
                     held.guard.leadership.proposer = held.prepared.take().map(|prepared| prepared.0);
                 }
             }
-            (Outcome::Aborted, Some(condition)) => coordinator.parts.slots.outcomes.record(condition, false),
+            (Outcome::Aborted, Some(condition)) => coordinator.parts.slots.outcomes.record(condition, ABORTED),
             (Outcome::Unknown, _) | (_, None) => {}
         }
     }
 }
 
 impl HeldSlot<'_> {
+    /// Reads keys from a quorum. If their stored size exceeds `bytes_max`, returns only that size.
     async fn read(
         &mut self,
         coordinator: &Coordinator,
@@ -273,10 +293,12 @@ impl HeldSlot<'_> {
         let (placement, leadership) = (&self.placement, &mut *self.guard.leadership);
         keys.iter().try_for_each(|key| coordinator.check_key(key))?;
         coordinator.parts.replica.prefetch(&keys).await;
+        let ballot_to_fence = None;
         let mut leader = match std::mem::replace(&mut self.has_ballot, true) {
-            false => Leader::begin(coordinator, placement, leadership, None).await?,
+            false => Leader::begin(coordinator, placement, leadership, ballot_to_fence).await?,
             true => Leader::resume(coordinator, placement, leadership)?,
         };
+        // The *actor* is the ballot's writer ID in version vectors. The home node needs it to compute this slot's writes.
         let (actor, bytes) = (leader.actor(), coordinator.stored_bytes(keys.iter())?);
         let found = if bytes > bytes_max {
             Found::WithheldBytes(bytes as u64)
@@ -287,6 +309,7 @@ impl HeldSlot<'_> {
             let (actor_incarnation, actor_birth) = (actor.incarnation, actor.birth);
             Found::Objects(Objects { objects: objects.collect(), actor_incarnation, actor_birth })
         };
+        // Dropping a `Leader` would end its ballot.
         leader.keep_ballot();
         Ok(found)
     }
@@ -309,6 +332,7 @@ impl HeldSlot<'_> {
             return Box::pin(self.confirm_ballot(coordinator)).await;
         }
         let leader = Leader::resume(coordinator, &self.placement, &mut self.guard.leadership)?;
+        // Zero means that the usual quorum is enough.
         let required_acks = leader.acks_above_quorum(required_acks).unwrap_or(0);
         self.prepared = Some(leader.prepare(items, condition, required_acks).await?);
         Ok(())
@@ -320,8 +344,8 @@ impl HeldSlot<'_> {
     }
 }
 
-/// Runs one operation for each slot. All run to completion, because cancelling one would end its ballot. The conditions of
-/// in-doubt intents are added to `in_doubt`.
+/// Runs one operation for each slot. All run to completion, because cancelling one would end its ballot. If an operation finds
+/// another attempt's intent whose outcome is unknown, the intent's condition is added to `in_doubt`.
 async fn for_all_slots<T, F: Future<Output = Result<T, BallotError>>>(
     operations: Vec<(u16, F)>,
     in_doubt: &mut Vec<CommitCondition>,
@@ -331,7 +355,7 @@ async fn for_all_slots<T, F: Future<Output = Result<T, BallotError>>>(
     }
     let operations: Vec<_> = operations.into_iter().map(with_slot).collect();
     let results: Vec<_> = stream::iter(operations).buffer_unordered(CONCURRENT_SLOTS_MAX).collect().await;
-    let (mut done, mut busy, mut failed, mut error) = (Vec::new(), Vec::new(), Vec::new(), None);
+    let (mut done, mut to_retry, mut failed, mut error) = (Vec::new(), Vec::new(), Vec::new(), None);
     for (slot, result) in results {
         let failure = match result {
             Ok(result) => {
@@ -346,13 +370,13 @@ async fn for_all_slots<T, F: Future<Output = Result<T, BallotError>>>(
             }
             Err(_) => None,
         };
-        if failure.is_some() { &mut failed } else { &mut busy }.push(slot);
+        if failure.is_some() { &mut failed } else { &mut to_retry }.push(slot);
         error = error.or(failure);
     }
     match error {
         Some(error) => Err(Blocked::failed(failed, error)),
-        None if busy.is_empty() => Ok(done),
-        None => Err(Blocked::retry(busy)),
+        None if to_retry.is_empty() => Ok(done),
+        None => Err(Blocked::retry(to_retry)),
     }
 }
 

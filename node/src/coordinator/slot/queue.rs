@@ -1,4 +1,10 @@
-//! The queue of transactions at a hash slot's leader, and the task that executes them in batches.
+//! The queue of transactions at a hash slot's leader, and the task that executes them. A *batch* is a group of queued transactions
+//! that execute together and share one Paxos proposal.
+//!
+//! A transaction is queued in its home slot, and locks any other slots that it needs. Those slots store its writes as *intents*, which
+//! take effect only if the home slot commits.
+//!
+//! `fault_injection::is_enabled` is false in production. It enables deliberate bugs that the simulation must detect.
 
 use super::batch::{BATCH_BYTES_MAX, Batch};
 use super::home::Locks;
@@ -26,16 +32,17 @@ const BATCH_LENGTH_MAX: usize = 1000;
 #[derive(Default)]
 pub(super) struct Slot {
     queue: Mutex<Queue>,
+    /// Held while a batch of this slot executes, or while a batch of another slot uses this slot.
     pub(super) lock: SlotLock,
 }
 
 #[derive(Default)]
 struct Queue {
     waiting: VecDeque<QueuedTransaction>,
-    /// Whether a task is waiting for the lock to run the next batch. At most one task waits, so that other slots' lock requests
-    /// do not starve.
+    /// Whether a task is waiting for `Slot::lock` to run the next batch. At most one task waits, so that batches of other slots
+    /// that need the lock do not starve.
     is_scheduled: bool,
-    /// The deadline of a running transaction over many slots. No transaction on this slot times out before then.
+    /// No transaction on this slot times out before this time. It is set by a batch that locks more than `OTHER_SLOTS_MAX` slots.
     busy_until: Option<Instant>,
 }
 
@@ -51,9 +58,9 @@ impl Queue {
             let is_compatible =
                 request.transaction.required_acks == first.transaction.required_acks && !request.needs_own_batch;
             let fits = is_compatible && bytes <= BATCH_BYTES_MAX && slots.len() <= OTHER_SLOTS_MAX;
-            // Transactions on the same keys share their copies, so count the size only if a key is new.
-            let new = request.keys.iter().filter(|&key| keys.insert(key)).count();
-            bytes += if new > 0 { request.home_bytes } else { 0 };
+            // A batch reads each key only once, so count a transaction's size only if it adds a key to the batch.
+            let new_keys = request.keys.iter().filter(|&key| keys.insert(key)).count();
+            bytes += if new_keys > 0 { request.home_bytes } else { 0 };
             is_first || fits
         });
         let count = batch.count();
@@ -79,8 +86,8 @@ impl Coordinator {
         }
     }
 
-    /// Extends the timeouts of a slot's transactions, so that they can wait for an attempt over many slots that ends by
-    /// `deadline`.
+    /// Extends the timeouts of a slot's transactions, so that they can wait for a batch that locks many slots. `deadline` is
+    /// the deadline of that batch's locks.
     pub(super) fn extend_timeouts(&self, slot: u16, deadline: Instant) {
         let mut queue = self.slot(slot).queue.lock();
         queue.busy_until = queue.busy_until.max(Some(deadline + self.parts.limits.request_timeout / 10));
@@ -88,10 +95,12 @@ impl Coordinator {
 
     async fn enqueue(&self, mut keys: Vec<Bytes>, transaction: Transaction) -> Result<Bytes, AttemptError> {
         let (replica, home) = (&self.parts.replica, slot(&keys[0]));
+        // Stop waiting for other slots shortly before the request times out, in time to report that nothing was written.
         let deadline = Instant::now() + self.parts.limits.request_timeout * 9 / 10;
         keys.sort_unstable();
         keys.dedup();
         replica.prefetch(keys.iter().filter(|key| slot(key) == home)).await;
+        // A client that was blocked, as in `BLPOP`, and has been woken must not overtake clients that have waited longer.
         if let Some(queue_position) = transaction.queue_position {
             replica.wait_queues.wait_for_turn(&keys, queue_position, || replica.now_ms()).await;
         }
@@ -107,6 +116,7 @@ impl Coordinator {
             retries: 0,
             needs_own_batch: false,
             reply_tx,
+            // Delays the garbage collection of tombstones, which show after a lost ballot whether the transaction committed.
             _operation: replica.grace_period_guard(),
         };
         self.update_queue(home, |queue| {
@@ -158,20 +168,25 @@ impl Coordinator {
         }
         let mut batch = Batch::new(requests, Instant::now() + self.parts.limits.request_timeout);
         let error = loop {
-            // A node that has left the serving list still leads, to learn the outcome of a batch that it has proposed.
-            let resolves_proposal =
+            // `is_serving` is false if the slot has moved to other replicas. This node then continues only if it has already
+            // proposed the batch, to learn whether that proposal was decided.
+            let must_resolve_proposal =
                 batch.proposed.is_some() && !fault_injection::is_enabled("batch-forgotten-after-slot-move");
             let placement = match self.slot_placement(slot) {
-                Ok(placement) if placement.is_serving || resolves_proposal => placement,
+                Ok(placement) if placement.is_serving || must_resolve_proposal => placement,
                 Ok(_) => break AttemptError::Retry,
                 Err(error) => break error.into(),
             };
-            let mut locks = Locks::new(&self, slot, &batch.requests);
-            let mut error = match self.run_batch(&placement, &mut guard.leadership, &mut batch, &mut locks).await {
+            let mut other_locks = Locks::new(&self, slot, &batch.requests);
+            let mut error = match self
+                .run_batch(&placement, &mut guard.leadership, &mut batch, &mut other_locks)
+                .await
+            {
                 Ok(replies) => {
+                    // If the batch was too large, only its first transactions have executed.
                     self.requeue(slot, batch.requests.split_off(replies.len()));
                     drop(guard);
-                    locks.finish().await;
+                    other_locks.finish().await;
                     return batch
                         .requests
                         .into_iter()
@@ -182,14 +197,15 @@ impl Coordinator {
                     BallotError::Preempted
                 }
                 Err(BallotError::Blocked(blocked)) => {
-                    drop(locks);
-                    return self.defer(slot, batch.requests, blocked);
+                    drop(other_locks);
+                    return self.retry_or_fail_blocked(slot, batch.requests, blocked);
                 }
                 Err(error) => error,
             };
-            drop(locks);
+            drop(other_locks);
             if let BallotError::InDoubt(condition) = error {
-                // Release the lock first, because the home slot of that intent may need an outcome from this slot.
+                // This slot has an intent whose outcome is unknown. Release this slot's lock before asking the intent's home slot,
+                // which may itself need an outcome from this slot. `then_some` drops `guard` unless the fault is enabled.
                 let held_guard = fault_injection::is_enabled("outcome-queried-under-lock").then_some(guard);
                 let learned = timeout_at(batch.deadline, Box::pin(self.learn_outcome(condition))).await;
                 drop(held_guard);
@@ -209,7 +225,7 @@ impl Coordinator {
         batch.requests.into_iter().for_each(|request| request.reply(Err(error.clone())));
     }
 
-    /// Waits until a batch may retry after its ballot has ended, or returns the error for its clients.
+    /// Waits until a batch whose ballot ended with `error` may retry. If it must not retry, returns the error for its clients.
     async fn wait_before_retry(&self, batch: &mut Batch, error: BallotError) -> Result<(), AttemptError> {
         let is_expired = Instant::now() >= batch.deadline;
         match error {
@@ -232,9 +248,9 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Handles a batch that was blocked by other slots and has written nothing. Transactions that need these slots fail, or
-    /// retry after a backoff. The others retry immediately.
-    fn defer(&self, home: u16, mut requests: Vec<QueuedTransaction>, blocked: Blocked) {
+    /// Handles a batch that was blocked by other slots and has written nothing. The transactions that need those slots fail
+    /// if `blocked` has an error, and otherwise retry after a backoff. The remaining transactions retry immediately.
+    fn retry_or_fail_blocked(&self, home: u16, mut requests: Vec<QueuedTransaction>, blocked: Blocked) {
         self.parts.slots.statistics.retries.inc();
         let (slots, error) = match blocked {
             Blocked::Slots { slots, error } => (slots, error),
@@ -245,10 +261,11 @@ impl Coordinator {
             }
         };
         let needs_blocked_slot = |request: &QueuedTransaction| !request.other_slots.is_disjoint(&slots);
+        // If no transaction is known to need one of the slots, treat them all as blocked.
         let is_cause_known = requests.iter().any(needs_blocked_slot);
-        let (blocked, others): (Vec<_>, Vec<_>) =
+        let (blocked, unaffected): (Vec<_>, Vec<_>) =
             requests.into_iter().partition(|request| !is_cause_known || needs_blocked_slot(request));
-        self.requeue(home, others);
+        self.requeue(home, unaffected);
         if let Some(error) = error {
             return blocked.into_iter().for_each(|request| request.reply(Err(error.clone().into())));
         }

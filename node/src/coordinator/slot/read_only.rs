@@ -1,8 +1,9 @@
-//! Lock-free execution of read-only programs across slots. The client's node reads the keys twice, each time from a majority.
+//! Lock-free execution of read-only *programs* (encoded transactions or scripts) across hash slots. The client's node reads the
+//! keys in two passes, each time from a majority.
 //!
-//! Each read is linearizable and waits for intents. An object never returns to an earlier state, because the operation keeps
-//! tombstones from being collected. So if both passes find the same objects, all keys had those values at a moment between the
-//! passes.
+//! Each read is linearizable, and waits for the outcome of any transaction that is committing a write to its key. A key's object
+//! never returns to an earlier state, because tombstones are not collected while the passes run. So if both passes find the same
+//! objects, all keys had those values at one moment between the passes.
 
 use crate::coordinator::{Consistency, Coordinator, RequestError};
 use crate::fault_injection;
@@ -25,8 +26,10 @@ impl Coordinator {
     ) -> Result<Option<Bytes>, RequestError> {
         self.check_transaction(keys)?;
         let replica = &self.parts.replica;
-        let _operation = replica.grace_period_guard();
+        // Delays the collection of tombstones until this function returns.
+        let _guard = replica.grace_period_guard();
         let majority = Consistency::majority(self.installed()?.view.ring().quorums);
+        // First pass: read the keys and run the program. Repeat while the program asks for keys that have not been read.
         let (mut objects, mut unread, mut bytes) = (Arc::new(BTreeMap::new()), keys.to_vec(), 0);
         let reply = loop {
             for keys in unread.chunks(CONCURRENT_READS_MAX) {
@@ -40,25 +43,28 @@ impl Coordinator {
                     }
                 }
             }
-            let context =
+            // Any writes are discarded, so the writer's identity (its actor) and the timestamp are only placeholders.
+            let write_context =
                 replica.transaction_write_context(placeholder_actor(), &mut replica.stopped_clock(), None);
+            // `slot: None` means that the program is not confined to one hash slot.
             match self
                 .parts
                 .programs
-                .run(program, &Snapshot { objects: objects.clone(), slot: None, write_context: context })
+                .run(program, &Snapshot { objects: objects.clone(), slot: None, write_context })
             {
                 ProgramOutcome::Done { reply, writes } if writes.is_empty() => break reply,
                 ProgramOutcome::Done { .. } => return Ok(None),
                 ProgramOutcome::NeedsKeys(missing) => unread = missing,
             }
         };
-        let first: Vec<(&Bytes, &Object)> = objects.iter().collect();
-        for first in first
+        // Second pass: check that no object has changed. Test builds can skip it as a deliberate bug, which the tests must detect.
+        let first_pass: Vec<(&Bytes, &Object)> = objects.iter().collect();
+        for chunk in first_pass
             .chunks(CONCURRENT_READS_MAX)
             .filter(|_| !fault_injection::is_enabled("lock-free-reads-not-validated"))
         {
-            let second = self.read_all(first.iter().map(|(key, _)| Bytes::clone(key)).collect(), majority).await;
-            if !first.iter().zip(&second).all(|((_, first), second)| second.as_ref() == Ok(first)) {
+            let reread = self.read_all(chunk.iter().map(|(key, _)| Bytes::clone(key)).collect(), majority).await;
+            if !chunk.iter().zip(&reread).all(|((_, first), second)| second.as_ref() == Ok(first)) {
                 return Ok(None);
             }
         }

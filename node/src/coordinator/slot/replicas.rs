@@ -1,4 +1,8 @@
 //! The messages between a slot's leader and its replicas: how the leader sends them, and how this node responds as a replica.
+//!
+//! The leader runs `CASPaxos`. Each proposal is a *batch*: the writes of one or more transactions. A `Proposer` is the leader's state
+//! machine, which performs no I/O. A slot's replicas are the *members* (nodes) in its preference list. While the slot moves to other
+//! nodes, it has two lists: the *serving* list, which answers reads, and a pending list. Both lists must accept a batch.
 
 use super::preference_list;
 use crate::coordinator::attempt::{AttemptError, BallotError};
@@ -24,7 +28,7 @@ use tokio::time::{Instant, timeout_at};
 pub(super) struct SlotPlacement {
     pub(super) installed: Arc<InstalledRing>,
     pub(super) slot: u16,
-    /// The epoch in which the lists last changed.
+    /// The version (epoch) of the ring in which the slot's lists last changed.
     pub(super) placement_epoch: u64,
     /// Whether this node is in the list that currently serves the slot.
     pub(super) is_serving: bool,
@@ -41,6 +45,7 @@ impl SlotPlacement {
         let placement = self.installed.placement(slot_token(self.slot));
         let mut lists = ReplicaLists::of(self.installed.view.ring(), placement);
         if fault_injection::is_enabled("transaction-without-quorum") {
+            // Reduce the read quorum and all accept quorums to one replica.
             lists.reading.1 = 1;
             lists.accepting.iter_mut().for_each(|list| (list.required, list.preferred) = (1, 1));
         }
@@ -63,18 +68,20 @@ impl Coordinator {
         Ok(SlotPlacement { installed, slot, placement_epoch, is_serving })
     }
 
-    /// Sends the proposer's messages to all replicas and passes their responses to it, until it has a result. For a batch that
-    /// was computed from local copies, the sequence is: `AcceptIfCopiesMatch` to the other replicas, one of them accepts,
-    /// `AcceptLocally`, `Decided`.
+    /// Sends the proposer's messages to all replicas and passes their responses to it, until it has a result. If a replica has
+    /// promised a higher ballot, raises `highest_ballot` to that ballot.
+    ///
+    /// If the leader computed a batch from its own copies of the keys, without a quorum read, it first sends `AcceptIfCopiesMatch`
+    /// to the other replicas. Once one of them accepts, the proposer returns `AcceptLocally`, and then `Decided`.
     pub(super) async fn run_proposer(
         &self,
         placement: &SlotPlacement,
-        highest: &mut BallotNumber,
+        highest_ballot: &mut BallotNumber,
         proposer: &mut Proposer,
     ) -> Result<Step, BallotError> {
-        let (mut newer_epoch, mut missing) = (None, Vec::new());
+        let (mut newer_epoch, mut failures) = (None, Vec::new());
         loop {
-            // Each round gets its own timeout, because both phases of a ballot may wait for slow disks.
+            // Each round of messages gets its own timeout, because both the prepare and the accept phase may wait for slow disks.
             let deadline = Instant::now() + self.parts.limits.replica_timeout * 2;
             let round = proposer.round();
             let requests = proposer
@@ -85,7 +92,7 @@ impl Coordinator {
             let (mut disk_full, mut is_uncertain, mut is_accepted) = (None, false, false);
             let step = loop {
                 let Ok(Some((member, answer))) = timeout_at(deadline, answers.next()).await else {
-                    missing.push(String::from("timed out waiting for a response"));
+                    failures.push(String::from("timed out waiting for a response"));
                     is_uncertain = true;
                     break proposer.time_out();
                 };
@@ -107,14 +114,14 @@ impl Coordinator {
                         }
                         _ => PeerError::Protocol.to_string(),
                     };
-                    missing.push(format!("{} ({reason})", placement.installed.name(member)));
+                    failures.push(format!("{} ({reason})", placement.installed.name(member)));
                 });
-                // Count replicas in either list: a new member that is the only one with the batch may decide it once its list
-                // serves.
+                // A member of the pending list counts too. Even if no other replica has accepted the batch, the batch may be decided
+                // after the pending list becomes the serving list.
                 is_accepted |= answer.is_ok();
                 match proposer.on_reply(round, member, answer.ok()) {
                     Step::Waiting => {}
-                    // Wait for the remaining responses, which will soon show whether any replica has accepted the batch.
+                    // A `DiskFull` error must say whether any replica has accepted the batch, so wait for the remaining responses.
                     Step::Failed { .. } if disk_full.is_some() && !answers.is_empty() => {}
                     Step::AcceptLocally(me, message) => answers.push(self.send_to_replica(placement, me, message)),
                     step => break step,
@@ -126,7 +133,7 @@ impl Coordinator {
                     return Ok(step);
                 }
                 Step::Preempted(promised) => {
-                    *highest = promised.max(*highest);
+                    *highest_ballot = promised.max(*highest_ballot);
                     return Err(BallotError::Preempted);
                 }
                 Step::Failed { .. } if proposer.has_mismatch() => return Err(BallotError::CopiesDiffer),
@@ -134,14 +141,15 @@ impl Coordinator {
                     if let Some(reason) = disk_full.filter(|_| newer_epoch.is_none() && !is_uncertain) {
                         return Err(BallotError::DiskFull { reason, is_accepted });
                     }
-                    let error = RequestError::Unavailable { got, need, missing: missing.join(", ") };
+                    let error = RequestError::Unavailable { got, need, missing: failures.join(", ") };
                     return Err(newer_epoch.map_or(error.into(), AttemptError::RingChanged).into());
                 }
             }
         }
     }
 
-    /// Sends a message to a replica, which may be this node, and waits for its answer. The `Err` variant holds any other reply.
+    /// Sends a message to a replica, which may be this node, and waits for its answer. `Err` holds a reply that is not a Paxos answer,
+    /// such as a failure or `StaleEpoch`.
     async fn send_to_replica(
         &self,
         placement: &SlotPlacement,
@@ -154,10 +162,11 @@ impl Coordinator {
         let answer = match self.parts.peers.by_index(member) {
             Some(peer) => {
                 let request = || placement.paxos_request(&message, self.parts.replica.now());
+                // A Paxos request names a slot, so its key is empty.
                 let send = || peer.request(Bytes::new(), placement.placement_epoch, request());
                 match send().await {
-                    // Resending is safe, because a replica gives the same answer to a duplicate. If the retry fails, it may still
-                    // have accepted the first message.
+                    // Resending is safe, because a replica gives the same answer to a duplicate. If the retry fails, keep the
+                    // `Lost` error, because the replica may have accepted the first message.
                     Err(PeerError::Lost) => match send().await {
                         Ok(reply::Result::Failure(_)) | Err(_) => Err(PeerError::Lost),
                         retried => retried,
@@ -182,6 +191,7 @@ impl Coordinator {
     async fn answer_locally(&self, placement: &SlotPlacement, message: Message) -> Result<Answer, reply::Result> {
         let coordinator = self.clone();
         let (slot, placement_epoch) = (placement.slot, placement.placement_epoch);
+        // The guard keeps garbage collection from removing a tombstone while the task may still store an older object.
         let operation = self.parts.replica.grace_period_guard();
         // Use a task, so that the local work completes even if other replicas form a quorum first.
         let answered = tokio::spawn(async move {
@@ -198,8 +208,8 @@ impl Coordinator {
         }
     }
 
-    /// Responds to a leader as a replica of its slot. The answer may be sent once the write that is returned with it is durable:
-    /// see [`Replica::handle_message`].
+    /// Responds to a leader as a replica of its slot. If the result includes a `Submitted` write, the caller must wait until that
+    /// write is durable before it sends the answer: see [`Replica::handle_message`].
     ///
     /// [`Replica::handle_message`]: crate::replica::Replica::handle_message
     pub(in crate::coordinator) async fn answer_as_replica(
@@ -209,6 +219,8 @@ impl Coordinator {
         placement_epoch: u64,
     ) -> Result<(Answer, Option<Submitted>), ReplicaError> {
         if let Message::Accept(proposal) | Message::AcceptIfCopiesMatch(proposal, _) = &mut message {
+            // The proposal may replace an accepted batch whose outcome this replica has missed. In that case, read that batch's keys
+            // from a quorum, so that its writes are not lost.
             let missing_keys = self.parts.replica.missing_keys(slot, proposal)?;
             if !missing_keys.is_empty() {
                 let objects = self.read_as_replica(slot, placement_epoch, proposal.ballot, missing_keys).await;
@@ -221,16 +233,16 @@ impl Coordinator {
             Message::Read { .. } | Message::Decided(_) => None,
         };
         let answer = self.parts.replica.handle_message(slot, message, placement_epoch).await?;
-        // Revoke leases, or a batch could be decided without a lease holder knowing of it. The leader may keep its lease, because
-        // it applies the batch before it replies to any client.
+        // Revoke the read leases that this node has granted. Otherwise a lease holder could miss a decided batch and serve stale
+        // values. The leader is exempt, because it applies the batch before it replies to any client.
         if let Some(leader) = leader.filter(|_| !fault_injection::is_enabled("batches-ignore-lease-holders")) {
             self.revoke_leases(slot, Some(leader.node())).await;
         }
         Ok(answer)
     }
 
-    /// Reads keys from a quorum, in a ballot that another node may lead. Returns `None` if too few replicas are reachable, or if
-    /// the lists or the ballot have changed.
+    /// Reads keys from a quorum, using the leader's `ballot` although this node may not be the leader. Returns `None` if too few
+    /// replicas are reachable, the lists have changed, or a replica has promised a higher ballot.
     fn read_as_replica(
         &self,
         slot: u16,

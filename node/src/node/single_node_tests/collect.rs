@@ -1,4 +1,11 @@
 //! A replica's part in garbage collection: pruning version vector entries, finishing transfers, and finding unused pages.
+//!
+//! * A *batch* is the group of transactions in one Paxos proposal. An *intent* is a batch that takes effect only if its cross-slot
+//!   transaction commits. The transaction commits by writing the *commit record*, a hidden key in its home slot.
+//! * A *transfer* moves a value between hash slots in several steps, below data level 5. A hidden record tracks its progress.
+//! * A *page* is a separately stored part of a large collection.
+//!
+//! `object(values)` builds the encoded state of a key after one transaction for each value. Each has its own version vector entry.
 
 use super::in_flight::with_gated_peers;
 use super::{NodeParts, TIMEOUT, TestNode, object};
@@ -18,8 +25,13 @@ use dynamo::transaction::{BallotNumber, BatchId, CommitCondition, Message, Propo
 use futures::FutureExt;
 use uuid::Uuid;
 
-/// Returns whether a replica must retain a key's obsolete version vector entries while an undecided batch gives the key these
-/// values.
+/// The limit for `prunable_entries`. No object here reaches it.
+const ENTRIES_MAX: usize = 256;
+/// The index of the node under test in the ring.
+const THIS_NODE: MemberIndex = MemberIndex(0);
+
+/// Stores a key with the history 1, 2, 3, and accepts an undecided batch that gives the key the history `undecided`. Returns whether
+/// the replica then refuses to prune the version vector entries of the overwritten values 1 and 2.
 async fn is_pruning_blocked_by(undecided: &[&'static str]) -> bool {
     let node = TestNode::start(net::tcp_connector()).await;
     let replica = &node.parts.replica;
@@ -27,41 +39,55 @@ async fn is_pruning_blocked_by(undecided: &[&'static str]) -> bool {
     let stored =
         replica.merge(node.view.token(key.as_bytes()), key.as_bytes(), stored_object.clone(), node.view.epoch());
     stored.await.unwrap().unwrap().await.unwrap();
-    node.accept_object(&[key], 9, object(undecided)).await;
-    let entries = Object::decode(stored_object).unwrap().prunable_entries(|_| false, 256);
+    let ballot_counter = 9;
+    node.accept_object(&[key], ballot_counter, object(undecided)).await;
+    let entries = overwritten_entries(stored_object);
     assert_eq!(entries.iter().len(), 2);
     refuses_to_prune(&node, key.into(), &entries).await
 }
 
+/// Returns the version vector entries of the values that have been overwritten in an encoded object.
+fn overwritten_entries(encoded: Bytes) -> Context {
+    let is_written_by_current_replica = |_| false;
+    Object::decode(encoded).unwrap().prunable_entries(is_written_by_current_replica, ENTRIES_MAX)
+}
+
+/// Asks the node to confirm that `entries` may be pruned from a key, and returns whether it refuses.
 async fn refuses_to_prune(node: &TestNode, key: Bytes, entries: &Context) -> bool {
     let request = CollectRequest {
         cluster: uuid_bytes(Uuid::nil()),
         incarnation: uuid_bytes(Uuid::from_u128(1)),
         epoch: node.view.epoch(),
         stage: Stage::Confirm.into(),
+        // The hash is ignored if `context_to_prune` is set.
         objects: vec![DeadObject { key, hash: 0, context_to_prune: Some(entries.encode()) }],
     };
+    // `refused` contains indices into `objects`.
     node.parts.collector.handle_request(&request).await.unwrap().refused.contains(&0)
 }
 
-/// A counter that is incremented constantly always has an undecided batch.
+/// Otherwise a counter that is incremented constantly would never be pruned, because it always has an undecided batch.
 #[tokio::test]
 async fn undecided_batch_that_covers_the_same_writes_does_not_block_pruning() {
     assert!(!is_pruning_blocked_by(&["1", "2", "3", "4"]).await);
     assert!(is_pruning_blocked_by(&["1"]).await, "the batch would resurrect the first value");
 }
 
-/// Without the ballot's version vector entry in the commit record, a committed transaction would appear aborted.
+/// The commit record's version vector entry for a ballot shows that the transaction committed in that ballot. If the entry were
+/// pruned, the transaction would appear aborted.
 #[tokio::test]
 async fn commit_record_is_not_pruned_while_an_intent_refers_to_its_ballot() {
     let node = TestNode::start(net::tcp_connector()).await;
-    let (key, stored_object) = (commit_record(7), object(&["1", "2", "3"]));
+    let (home, intent_slot) = (7, 8);
+    let (key, stored_object) = (commit_record(home), object(&["1", "2", "3"]));
     let stored = node.parts.replica.merge(node.view.token(&key), &key, stored_object.clone(), node.view.epoch());
     stored.await.unwrap().unwrap().await.unwrap();
-    let entries = Object::decode(stored_object).unwrap().prunable_entries(|_| false, 256);
+    let entries = overwritten_entries(stored_object);
     let (entry_actor, counter) = entries.iter().next().unwrap();
-    for (number, actor, is_retained) in [(1, Actor::for_transactions(99, 99), false), (2, entry_actor, true)] {
-        let ballot = BallotNumber { counter: 1, actor: Actor::for_transactions(9, 9) };
+    // An actor is the writer that a version vector entry belongs to. Each ballot has one. The IDs 9 and 99 are arbitrary.
+    let (intent_slot_leader, unrelated_actor) = (Actor::for_transactions(9, 9), Actor::for_transactions(99, 99));
+    for (number, actor, is_retained) in [(1, unrelated_actor, false), (2, entry_actor, true)] {
+        let ballot = BallotNumber { counter: 1, actor: intent_slot_leader };
         let intent = Proposal {
             ballot,
             number,
@@ -70,67 +96,76 @@ async fn commit_record_is_not_pruned_while_an_intent_refers_to_its_ballot() {
             items: Vec::new(),
             previous_batch: None,
             previous_writes: Vec::new(),
-            condition: Some(CommitCondition { home: 7, ballot: BallotNumber { counter: 1, actor }, counter }),
+            condition: Some(CommitCondition { home, ballot: BallotNumber { counter: 1, actor }, counter }),
         };
-        node.parts.replica.handle_message(8, Message::Accept(intent), node.view.epoch()).await.unwrap();
+        node.parts.replica.handle_message(intent_slot, Message::Accept(intent), node.view.epoch()).await.unwrap();
         assert_eq!(refuses_to_prune(&node, key.clone(), &entries).await, is_retained);
     }
 }
 
-/// Returns whether the collector finds an unfinished transfer between hash slots, in a slot whose leader satisfies `is_led_by`.
-async fn finds_transfer(node: &TestNode, is_led_by: impl Fn(MemberIndex) -> bool) -> bool {
+/// Stores the record of an unfinished transfer in a slot whose leader satisfies `is_wanted_leader`. Returns whether the garbage
+/// collector finds the record.
+async fn finds_transfer(node: &TestNode, is_wanted_leader: impl Fn(MemberIndex) -> bool) -> bool {
     let view = node.parts.ring.load().unwrap().view.clone();
-    let is_led = |key: &Bytes| is_led_by(view.placement(view.partition(view.token(key))).unwrap().preference[0]);
+    let has_wanted_leader =
+        |key: &Bytes| is_wanted_leader(view.placement(view.partition(view.token(key))).unwrap().preference[0]);
+    // The key of a transfer's record is a hash tag, an 8-byte ID, and the letter `n`.
     let records =
         ('a'..='z').map(|tag| Database::TRANSFERS.stored_key(&Bytes::from(format!("{{{tag}}}12345678n"))));
-    let record = records.into_iter().find(is_led).unwrap();
+    let record = records.into_iter().find(has_wanted_leader).unwrap();
     let collector = &node.parts.collector;
-    let commits = node.engine.commits.lock();
+    // While this lock is held, the storage engine cannot commit.
+    let commits_blocked = node.engine.commits.lock();
     let stored = node.parts.replica.merge(view.token(&record), &record, object(&["note"]), view.epoch());
     let stored = stored.now_or_never().unwrap().unwrap().unwrap();
     let collecting = tokio::spawn(collector.clone().run());
-    // A collector pass starts while the transfer's record is counted but not yet on disk.
+    // Let a collector pass start while the replica's in-memory counters include the record, but the disk does not have it yet.
     std::thread::sleep(2 * Limits::default().gc_interval);
-    drop(commits);
+    drop(commits_blocked);
     stored.await.unwrap();
     let found = tokio::time::timeout(TIMEOUT, collector.move_sweeps.next()).await.is_ok();
     collecting.abort();
     found
 }
 
-/// Nodes of earlier releases do not finish transfers between hash slots that other nodes have started.
+/// The slot's leader is a peer. If it runs an earlier release, it does not finish the transfers that other nodes have started.
 #[tokio::test(flavor = "multi_thread")]
 async fn replica_finishes_transfers_that_an_earlier_release_ignores() {
     let (node, response_permits) = with_gated_peers().await;
+    // Each response of the mock peers needs a permit. Let them respond freely.
     response_permits.add_permits(10_000);
-    assert!(finds_transfer(&node, |first| first != MemberIndex(0)).await);
+    assert!(finds_transfer(&node, |leader| leader != THIS_NODE).await);
 }
 
-/// The data in transit is invisible to clients until the transfer is finished.
+/// A transfer must not wait for a rebalance, because clients cannot see its value until it is finished.
 #[tokio::test(flavor = "multi_thread")]
 async fn transfer_is_finished_while_its_partition_moves() {
     let (node, response_permits) = with_gated_peers().await;
+    // Each response of the mock peers needs a permit. Let them respond freely.
     response_permits.add_permits(10_000);
     node.start_moving().await;
-    assert!(finds_transfer(&node, |first| first == MemberIndex(0)).await);
+    assert!(finds_transfer(&node, |leader| leader == THIS_NODE).await);
 }
 
-/// A node may copy the pages of a collection that was overwritten earlier, and nothing then marks the slot for garbage
-/// collection.
+/// When a partition moves, a new replica may copy the pages of a collection that has already been overwritten. That replica never
+/// sees the overwrite, so the move itself must make it look for unused pages.
 #[tokio::test]
 async fn unused_pages_are_found_after_their_partition_has_moved() {
     let node = TestNode::start(net::tcp_connector()).await;
     let NodeParts { replica, collector, ring, .. } = &*node.parts;
-    let page = PageKey { slot: slot(node.led_key().as_bytes()), tree: 7, number: 1 }.stored_key();
+    let (led_slot, collection_id) = (slot(node.led_key().as_bytes()), 7);
+    let page = PageKey { slot: led_slot, tree: collection_id, number: 1 }.stored_key();
     replica.store(node.view.token(&page), &page, object(&["page"]), node.view.epoch()).await.unwrap();
     let collecting = tokio::spawn(collector.clone().run());
     let mut moved = node.view.ring().clone();
-    // The collector compares each ring with that of its previous pass.
+    // The collector detects a move by comparing the ring with the ring of its previous pass. Raising the epoch of a partition's
+    // placement simulates a move.
     let keep_moving = async {
         loop {
             moved.epoch += 1;
             moved.partitions.iter_mut().for_each(|placement| placement.epoch = moved.epoch);
-            ring.install(SignedRing::unsigned(to_json(&moved)), || {}).await.unwrap();
+            let fence_writers = || {};
+            ring.install(SignedRing::unsigned(to_json(&moved)), fence_writers).await.unwrap();
             tokio::time::sleep(Limits::default().gc_interval).await;
         }
     };

@@ -1,4 +1,5 @@
-//! A replica whose disk is full.
+//! Tests of a replica whose disk is full. `with_responder` starts the node under test with two mock peers, whose responses come
+//! from the given closure.
 
 use super::in_flight::{Responder, default_response, with_responder};
 use super::{TIMEOUT, TestNode, object, value};
@@ -19,10 +20,12 @@ pub(super) async fn fill_disk(node: &TestNode) {
     }
 }
 
+/// The first replica of a key maintains the queue of clients that are blocked on the key, for example in `BLPOP`. While its disk
+/// is full, it forwards their `Wait` requests to the next replica.
 #[tokio::test]
 async fn next_replica_takes_over_the_wait_queues() {
-    let waits: Arc<Mutex<Vec<Bytes>>> = Arc::default();
-    let log = waits.clone();
+    let forwarded_keys: Arc<Mutex<Vec<Bytes>>> = Arc::default();
+    let log = forwarded_keys.clone();
     let responder: Responder = Arc::new(move |request: Request, peer| {
         if let Some(Operation::Wait(wait)) = &request.operation {
             log.lock().extend(wait.keys.iter().map(|awaited| awaited.key.clone()));
@@ -33,20 +36,23 @@ async fn next_replica_takes_over_the_wait_queues() {
     let node = with_responder(responder).await;
     let key = Bytes::from_static(node.led_key().as_bytes());
     let keys = vec![wait::Key { key: key.clone(), condition: Bytes::new() }];
-    let wait = Operation::Wait(Wait { keys, node: Bytes::from_static(&[7; 16]), ..Wait::default() });
+    let client_node_id = Bytes::from_static(&[7; 16]);
+    let wait = Operation::Wait(Wait { keys, node: client_node_id, ..Wait::default() });
+    // Only the second of these two requests must be forwarded.
     node.request(wait.clone()).await;
     fill_disk(&node).await;
     node.request(wait).await;
     let received = async {
-        while waits.lock().is_empty() {
+        while forwarded_keys.lock().is_empty() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
     tokio::time::timeout(TIMEOUT, received).await.unwrap();
-    assert_eq!(*waits.lock(), [key]);
+    assert_eq!(*forwarded_keys.lock(), [key]);
 }
 
-/// Otherwise the batch's keys could not be read on this node until space is freed.
+/// A *batch* is the set of writes in one Paxos proposal. Reads of its keys wait until it is applied. If a full disk prevented
+/// that, this node could not read those keys until space was freed.
 #[tokio::test]
 async fn batch_accepted_before_the_disk_filled_is_applied() {
     let node = with_responder(Arc::new(|request, peer| {
@@ -54,9 +60,11 @@ async fn batch_accepted_before_the_disk_filled_is_applied() {
         Box::pin(async { result })
     }))
     .await;
-    let batch = node.accept(&["key"], &["value", "new"]).await;
+    // The successive values of the key. The node already stores the first, and the batch writes the second.
+    let history = ["value", "new"];
+    let batch = node.accept(&["key"], &history).await;
     fill_disk(&node).await;
-    let items = vec![Item { key: Bytes::from_static(b"key"), object: object(&["value", "new"]) }];
+    let items = vec![Item { key: Bytes::from_static(b"key"), object: object(&history) }];
     node.parts.replica.apply(slot(b"key"), batch, items).await.unwrap();
     let stored = node.parts.replica.local_copy(&Bytes::from_static(b"key")).unwrap();
     assert_eq!(value(stored.item.object), "new");

@@ -1,5 +1,9 @@
-//! Reads that race with failing commits. A transaction's writes are decided, acknowledged and visible before the commit that
-//! applies them has finished. If that commit fails, the replica knows only that the batch may be decided.
+//! Reads that race with a failing disk commit. Once Paxos has decided a batch of writes, a replica makes them visible before it has
+//! committed them to disk. If that commit fails, the writes are rolled back and the replica knows only that it has accepted the batch.
+//! Reads must then wait until the batch is decided again, instead of returning the old values.
+//!
+//! The test acts as the slot's leader. It stalls the node's storage engine by holding `engine.commits`, which blocks all commits, or
+//! `engine.gets`, which blocks reads of `engine.key`.
 
 use super::{TIMEOUT, TestNode, is_stored, paxos_request, value};
 use crate::net;
@@ -10,12 +14,13 @@ use dynamo::transaction::Message;
 use futures::FutureExt;
 use std::time::Duration;
 
-/// Returns a replica in which `keys`, all of one slot, have old values, and the message that decides an accepted batch with new
-/// values.
-async fn with_new_values(keys: &[&'static str]) -> (TestNode, Message) {
+/// Starts a node in which `keys`, all of one slot, have the value `old`, and which has accepted a batch that sets them to `new`.
+/// Also returns the message that decides this batch.
+async fn start_with_accepted_batch(keys: &[&'static str]) -> (TestNode, Message) {
     let node = TestNode::start(net::tcp_connector()).await;
     let old = Message::Decided(node.accept(keys, &["old"]).await);
     assert!(is_stored(&node.request(paxos_request(keys[0], &old)).await));
+    // The list is the history of the keys. The batch writes its last value.
     let new = Message::Decided(node.accept(keys, &["old", "new"]).await);
     (node, new)
 }
@@ -23,10 +28,10 @@ async fn with_new_values(keys: &[&'static str]) -> (TestNode, Message) {
 #[tokio::test]
 async fn read_does_not_miss_a_value_that_is_being_rolled_back() {
     let keys = ["{a}1", "{a}2"];
-    let (node, decided) = with_new_values(&keys).await;
+    let (node, decided) = start_with_accepted_batch(&keys).await;
     let second = keys[1].as_bytes();
     *node.engine.key.lock() = storage_key(node.view.token(second), second);
-    let (commits, gets) = (node.engine.commits.lock(), node.engine.gets.lock());
+    let (commits_blocked, gets_blocked) = (node.engine.commits.lock(), node.engine.gets.lock());
     node.engine.memory.fail_commits(1);
     assert!(
         node.request(paxos_request(keys[0], &decided)).now_or_never().is_some_and(|response| is_stored(&response))
@@ -36,17 +41,18 @@ async fn read_does_not_miss_a_value_that_is_being_rolled_back() {
         ["new"],
         "the value is visible before it is durable"
     );
-    // Starts the deferred commit. Its timer cannot fire while this thread is blocked.
+    // The commit of a decided batch normally starts on a timer, which cannot fire while this thread is blocked. A barrier starts the
+    // commit immediately.
     drop(node.parts.replica.committer().barrier());
-    drop(commits);
-    // The first key is rolled back while the second is being read from disk.
+    drop(commits_blocked);
+    // The commit fails. Its rollback handles the first key, and then blocks as it reads the second key from disk.
     node.engine.wait_for_get();
     let mut peer_read = node.read(&keys[..1]);
     let options = Consistency { read: Some(1), ..Consistency::default() };
     let mut client_read = Box::pin(node.dispatcher.get(Bytes::from_static(keys[0].as_bytes()), options));
-    let early = ((&mut peer_read).now_or_never(), (&mut client_read).now_or_never());
-    drop(gets);
-    assert!(early.0.is_none() && early.1.is_none(), "{early:?}");
+    let early_replies = ((&mut peer_read).now_or_never(), (&mut client_read).now_or_never());
+    drop(gets_blocked);
+    assert!(early_replies.0.is_none() && early_replies.1.is_none(), "{early_replies:?}");
     node.wait_for_rollback().await;
     assert!(is_stored(&node.request(paxos_request(keys[0], &decided)).await));
     assert_eq!(tokio::time::timeout(TIMEOUT, peer_read).await.unwrap(), ["new"]);
@@ -55,21 +61,21 @@ async fn read_does_not_miss_a_value_that_is_being_rolled_back() {
 }
 
 #[tokio::test]
-async fn read_does_not_miss_a_value_that_is_rolled_back_during_it() {
-    let (node, decided) = with_new_values(&["a"]).await;
-    let other = Message::Decided(node.accept(&["b"], &["other"]).await);
-    let commits = node.engine.commits.lock();
+async fn read_does_not_miss_a_value_that_is_rolled_back_during_the_read() {
+    let (node, decided_a) = start_with_accepted_batch(&["a"]).await;
+    let decided_b = Message::Decided(node.accept(&["b"], &["other"]).await);
+    let commits_blocked = node.engine.commits.lock();
     node.engine.memory.fail_commits(1);
     assert!(
-        node.request(paxos_request("a", &decided)).now_or_never().is_some_and(|response| is_stored(&response))
+        node.request(paxos_request("a", &decided_a)).now_or_never().is_some_and(|response| is_stored(&response))
     );
     let mut reading = node.read(&["a", "b"]);
     assert!((&mut reading).now_or_never().is_none(), "the second key is undecided");
     let reading = tokio::spawn(reading);
-    drop(commits);
+    drop(commits_blocked);
     node.wait_for_rollback().await;
-    assert!(is_stored(&node.request(paxos_request("b", &other)).await));
+    assert!(is_stored(&node.request(paxos_request("b", &decided_b)).await));
     tokio::time::sleep(Duration::from_millis(100)).await;
-    assert!(is_stored(&node.request(paxos_request("a", &decided)).await));
+    assert!(is_stored(&node.request(paxos_request("a", &decided_a)).await));
     assert_eq!(tokio::time::timeout(TIMEOUT, reading).await.unwrap().unwrap(), ["new", "other"]);
 }

@@ -1,5 +1,9 @@
-//! Work that continues after the reply to a client counts as in flight until the last peer has responded. Tombstones are not
-//! collected before that, because the work could resurrect deleted keys.
+//! Tests that work which continues after the reply to a client, such as read repair, counts as in flight until the last peer has
+//! responded. Tombstone collection waits for such work, because the work could resurrect deleted keys. Also tests how a node
+//! *announces* to its peers that its clients listen for keyspace events or invalidations.
+//!
+//! `TestNode` is node 1 of a ring of three. Peers 2 and 3 are the mocks defined here. `object(&["value"])` is the encoded state of a
+//! key with that value.
 
 use super::{TIMEOUT, TestNode, is_stored, object};
 use crate::net::{BoxedIo, Connector};
@@ -21,17 +25,20 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
-const HEARTBEAT: Duration = Duration::from_millis(100);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
+/// The capacity of a mailbox, the queue of messages for one subscribed client.
+const MAILBOX_BYTES: usize = 1000;
 
 /// Returns a mock peer's response, given the request and the peer's number.
 pub(super) type Responder = Arc<dyn Fn(Request, u128) -> BoxFuture<'static, reply::Result> + Send + Sync>;
 
+/// Returns a connector that starts a mock peer for each connection. A peer's number is the port in its address.
 pub(super) fn mock_peers(hello: Hello, responder: Responder) -> Connector {
     Arc::new(move |address: String| {
-        let (near, far) = tokio::io::duplex(1 << 16);
+        let (node_end, peer_end) = tokio::io::duplex(1 << 16);
         let peer: u128 = address.rsplit(':').next().unwrap().parse().unwrap();
-        tokio::spawn(run_mock_peer(far, peer, hello.clone(), responder.clone()));
-        Box::pin(async { Ok(BoxedIo::new(near)) })
+        tokio::spawn(run_mock_peer(peer_end, peer, hello.clone(), responder.clone()));
+        Box::pin(async { Ok(BoxedIo::new(node_end)) })
     })
 }
 
@@ -40,9 +47,10 @@ async fn run_mock_peer(io: DuplexStream, peer: u128, hello: Hello, responder: Re
     let (frames, mut outgoing) = mpsc::unbounded_channel::<Frame>();
     tokio::spawn(async move {
         loop {
-            let frame = match timeout(HEARTBEAT, outgoing.recv()).await {
+            let frame = match timeout(HEARTBEAT_INTERVAL, outgoing.recv()).await {
                 Ok(Some(frame)) => frame.encode_to_vec(),
                 Ok(None) => return,
+                // An empty frame is a heartbeat.
                 Err(_) => Frame::default().encode_to_vec(),
             };
             let written = writer.write_u32(u32::try_from(frame.len()).unwrap()).await;
@@ -61,6 +69,7 @@ async fn run_mock_peer(io: DuplexStream, peer: u128, hello: Hello, responder: Re
         ..hello
     };
     let _ = frames.send(Frame { hello: Some(hello), ..Frame::default() });
+    // Skip the 8-byte preface of the stream.
     let _ = reader.read_u64().await;
     while let Ok(length) = reader.read_u32().await {
         let mut frame = vec![0; length as usize];
@@ -75,16 +84,16 @@ async fn run_mock_peer(io: DuplexStream, peer: u128, hello: Hello, responder: Re
     }
 }
 
-/// Returns the response of a peer that has no data and accepts every batch. Peer 3 makes no promises, so that a leader's quorum
-/// must include this replica, and the leader learns of the batch that it has accepted.
-pub(super) fn default_response(request: &Request, from: u128) -> reply::Result {
+/// Returns the response of a peer that has no data and accepts every write and Paxos proposal. Peer 3 fails Paxos prepare requests.
+/// The prepare quorum must therefore include the node under test, so a new leader always finds the proposal that this node has accepted.
+pub(super) fn default_response(request: &Request, peer: u128) -> reply::Result {
     let empty = found::Object { index: 0, object: Bytes::new() };
     match &request.operation {
         Some(Operation::Read(_)) => {
             reply::Result::Found(Found { objects: vec![empty], lease_holders: Vec::new() })
         }
         Some(Operation::Paxos(paxos)) => match Message::decode(paxos.message.clone()).unwrap() {
-            Message::Prepare(_) if from == 3 => reply::Result::Failure(Failure::default()),
+            Message::Prepare(_) if peer == 3 => reply::Result::Failure(Failure::default()),
             Message::Prepare(_) => reply::Result::PaxosAnswer(Answer::Promised(None).encode()),
             Message::Read { keys, .. } => {
                 reply::Result::PaxosAnswer(Answer::Objects(vec![None; keys.len()]).encode())
@@ -95,35 +104,36 @@ pub(super) fn default_response(request: &Request, from: u128) -> reply::Result {
     }
 }
 
-/// Returns a replica that stores `key`, connected to peers that need a permit for each response.
+/// Returns a node that stores the key `"key"`, and a semaphore. The node's peers take a permit from it before each response.
 pub(super) async fn with_gated_peers() -> (TestNode, Arc<Semaphore>) {
     let response_permits = Arc::new(Semaphore::new(0));
     let permits = response_permits.clone();
-    let responder = move |request: Request, from| {
+    let responder = move |request: Request, peer| {
         let permits = permits.clone();
         Box::pin(async move {
             permits.acquire().await.unwrap().forget();
-            default_response(&request, from)
+            default_response(&request, peer)
         }) as BoxFuture<'static, _>
     };
     (with_responder(Arc::new(responder)).await, response_permits)
 }
 
-/// Returns a replica that stores `key`, connected to peers of an earlier release that respond with `responder`.
+/// Like `with_hello`, with the default handshake. The peers therefore appear to run an earlier release, which lacks newer features.
 pub(super) async fn with_responder(responder: Responder) -> TestNode {
     with_hello(Hello::default(), responder).await
 }
 
-/// Returns a replica that stores `key`, connected to peers that introduce themselves with `hello` and respond with `responder`.
+/// Returns a node that stores the key `"key"`. Its peers send `hello` as their handshake, and respond with `responder`.
 pub(super) async fn with_hello(hello: Hello, responder: Responder) -> TestNode {
     connect_to_peers(TestNode::start(mock_peers(hello, responder)).await).await
 }
 
-/// Stores `key`, and waits until the replica is connected to its peers.
+/// Stores the key `"key"` on the node, and waits until the node is connected to both peers.
 pub(super) async fn connect_to_peers(node: TestNode) -> TestNode {
     let parts = &node.parts;
     let (key, epoch) = (b"key", node.view.epoch());
     let stored = parts.replica.merge(node.view.token(key), key, object(&["value"]), epoch).await;
+    // The merge must succeed and change the key. Wait for its commit.
     stored.unwrap().unwrap().await.unwrap();
     tokio::spawn(parts.peers.clone().follow_ring());
     let is_up = |member| parts.peers.by_index(MemberIndex(member)).is_some_and(|peer| peer.is_up());
@@ -147,7 +157,7 @@ async fn assert_waits_for_last_response(node: &TestNode, response_permits: &Sema
 #[tokio::test]
 async fn read_repair_is_in_flight_until_it_is_acknowledged() {
     let (node, response_permits) = with_gated_peers().await;
-    // One response for the read, and one for the repair that gives a majority the value.
+    // One response for the read, and one for the read repair that copies the value to a majority.
     response_permits.add_permits(2);
     let read = node.dispatcher.get(Bytes::from_static(b"key"), Consistency::default());
     assert_eq!(timeout(TIMEOUT, read).await.unwrap().unwrap().encode(), object(&["value"]));
@@ -179,56 +189,56 @@ async fn write_is_in_flight_until_the_last_replica_has_responded() {
     assert_waits_for_last_response(&node, &response_permits).await;
 }
 
-/// Two clients subscribe at the same time, and their node's announcement of the first arrives last.
+/// A node announces two subscriptions, one after the other. A peer that receives the announcements in reverse order must still
+/// publish events for both.
 #[tokio::test]
 async fn reordered_announcements_lose_no_subscription() {
     let announced = Arc::new(Mutex::new(Vec::new()));
     let log = announced.clone();
-    let responder = move |request: Request, from| {
-        if let (Some(Operation::Listeners(listeners)), 2) = (&request.operation, from) {
+    let responder = move |request: Request, peer| {
+        if let (Some(Operation::Listeners(listeners)), 2) = (&request.operation, peer) {
             log.lock().push(listeners.clone());
         }
-        let response = default_response(&request, from);
+        let response = default_response(&request, peer);
         Box::pin(async { response }) as BoxFuture<'static, _>
     };
-    let (node, mailbox) = (with_responder(Arc::new(responder)).await, Arc::new(Mailbox::new(1000)));
+    let (node, mailbox) = (with_responder(Arc::new(responder)).await, Arc::new(Mailbox::new(MAILBOX_BYTES)));
     for key in ["first", "second"] {
         let channel = Bytes::from(format!("__keyspace@0__:{key}"));
         node.parts.broker.subscribe(Subscription::Channel, channel, &mailbox);
         timeout(TIMEOUT, node.dispatcher.announce_listeners()).await.unwrap();
     }
-    let other = TestNode::start(mock_peers(
+    let receiver = TestNode::start(mock_peers(
         Hello::default(),
-        Arc::new(|request, from| Box::pin(async move { default_response(&request, from) })),
+        Arc::new(|request, peer| Box::pin(async move { default_response(&request, peer) })),
     ))
     .await;
     let announced = std::mem::take(&mut *announced.lock());
     assert_eq!(announced.len(), 2);
     for listeners in announced.into_iter().rev() {
-        assert!(is_stored(&other.request(Operation::Listeners(listeners)).await));
+        assert!(is_stored(&receiver.request(Operation::Listeners(listeners)).await));
     }
     let events = ["first", "second"].map(|key| KeyEvent::new(Bytes::from(key), "del"));
-    assert_eq!(other.parts.broker.events.messages(&events).len(), 2);
+    assert_eq!(receiver.parts.broker.events.messages(&events).len(), 2);
 }
 
-/// Otherwise a key that is written right after `CLIENT TRACKING ON BCAST` would stay in the client's cache.
+/// All replicas must track changes by the time `announce_listeners` returns. Otherwise a key that is written right after
+/// `CLIENT TRACKING ON BCAST` would stay in the client's cache.
 #[tokio::test]
 async fn replicas_know_of_tracking_clients_after_the_announcement() {
     let notified_peers = Arc::new(Mutex::new(Vec::new()));
     let log = notified_peers.clone();
-    let responder = move |request: Request, from| {
-        log.lock().extend(matches!(request.operation, Some(Operation::SubscribeToChanges(_))).then_some(from));
-        Box::pin(async move { default_response(&request, from) }) as BoxFuture<'static, _>
+    let responder = move |request: Request, peer| {
+        log.lock().extend(matches!(request.operation, Some(Operation::SubscribeToChanges(_))).then_some(peer));
+        Box::pin(async move { default_response(&request, peer) }) as BoxFuture<'static, _>
     };
     let node =
         with_hello(Hello { supports_change_subscriptions: true, ..Hello::default() }, Arc::new(responder)).await;
-    let mailbox = Arc::new(Mailbox::new(1000));
+    let mailbox = Arc::new(Mailbox::new(MAILBOX_BYTES));
+    // An empty list of prefixes tracks all keys.
     node.parts.broker.enable_broadcast_tracking(&[], &mailbox);
     timeout(TIMEOUT, node.dispatcher.announce_listeners()).await.unwrap();
     assert_eq!(notified_peers.lock().len(), 2);
-    assert_eq!(
-        node.parts.replica.change_tracker.rotate(super::NOW_MS).0,
-        [Uuid::from_u128(1)],
-        "this node also tracks the changes"
-    );
+    let (subscribed_nodes, _) = node.parts.replica.change_tracker.rotate(super::NOW_MS);
+    assert_eq!(subscribed_nodes, [Uuid::from_u128(1)], "this node also tracks the changes");
 }

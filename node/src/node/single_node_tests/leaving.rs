@@ -1,4 +1,5 @@
-//! A node that is leaving the ring.
+//! Tests a node that is leaving the ring. Once other nodes have all its data, its `Handover` task *retires* it: the task marks the
+//! data directory as safe to wipe.
 
 use super::{TIMEOUT, TestNode, is_stored, object};
 use crate::config::Limits;
@@ -11,30 +12,34 @@ use dynamo::ring::{MemberState, to_json};
 use std::time::Duration;
 use uuid::Uuid;
 
-/// Otherwise an acknowledged write would disappear with the node.
+/// If the node retired, the hint would be wiped, although its write has been acknowledged.
 #[tokio::test]
 async fn node_does_not_retire_while_it_is_storing_a_hint() {
     let node = TestNode::start(net::tcp_connector()).await;
     let parts = &node.parts;
-    // The peer server does this for each frame.
-    let operation = parts.replica.grace_period_guard();
+    // Register an in-flight operation, as the server does for requests from peers. `Handover` waits until the guard is dropped.
+    let in_flight_guard = parts.replica.grace_period_guard();
+    // Reserve the whole commit queue, so that the hint cannot be stored yet.
     let whole_queue = parts.replica.committer().reserve(Limits::default().commit_queue_bytes_max).await.unwrap();
-    let hint = Hint { incarnation: uuid_bytes(Uuid::from_u128(2)), object: object(&["value"]) };
-    let hinted = tokio::spawn(node.request_for_key("key", Operation::Hint(hint)));
+    let other_node_id = Uuid::from_u128(2);
+    let hint = Hint { incarnation: uuid_bytes(other_node_id), object: object(&["value"]) };
+    let hint_reply = tokio::spawn(node.request_for_key("key", Operation::Hint(hint)));
     tokio::time::sleep(Duration::from_millis(100)).await;
 
+    // The node under test is member 0. Install a ring in which it is leaving, and members 1 and 2 store all partitions.
     let mut ring = node.view.ring().clone();
     ring.epoch += 1;
     ring.members[0].state = MemberState::Leaving;
     for placement in &mut ring.partitions {
         (placement.preference, placement.epoch) = ([1, 2].map(MemberIndex).to_vec(), ring.epoch);
     }
-    parts.ring.install(SignedRing::unsigned(to_json(&ring)), || {}).await.unwrap();
+    let fence_writers = || {};
+    parts.ring.install(SignedRing::unsigned(to_json(&ring)), fence_writers).await.unwrap();
     let handover = tokio::spawn(Handover::new(parts.puller.clone()).run());
     tokio::time::sleep(Duration::from_millis(500)).await;
     drop(whole_queue);
-    assert!(is_stored(&tokio::time::timeout(TIMEOUT, hinted).await.unwrap().unwrap()));
-    drop(operation);
+    assert!(is_stored(&tokio::time::timeout(TIMEOUT, hint_reply).await.unwrap().unwrap()));
+    drop(in_flight_guard);
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert!(!parts.ring.is_retired());
     handover.abort();

@@ -1,5 +1,10 @@
-//! Writes that are retried on another replica. The first replica may still execute them after later writes have been
-//! acknowledged.
+//! Tests plain writes that are retried. If the first replica's outcome is unknown, a write is retried on another replica, but the
+//! first replica may still execute it after later writes have been acknowledged. The write's timestamp must make that harmless.
+//!
+//! Each test runs one real node, whose clock shows `NOW_MS`. Its peers are fakes: they reply through a `Responder`, or, in
+//! `with_gated_peers`, accept every request for which a permit is available. A `Coordinate` request forwards a write to a replica.
+//! Below data level 5, the replica chooses the timestamp (an `Hlc`, hybrid logical clock) within the request's *window*, from `after`
+//! to `until`. A replica's `future_timestamp` reports that the key has a timestamp that was ahead of the replica's clock.
 
 use super::in_flight::{Responder, with_gated_peers, with_responder};
 use super::{NOW_MS, TIMEOUT, ballot_number, with_value};
@@ -14,11 +19,12 @@ use dynamo::ring::DATA_LEVEL_SINGLE_TIMESTAMP;
 use parking_lot::Mutex;
 use std::sync::Arc;
 
+/// The timestamp that a fake replica reports for a successful write.
 const WRITTEN: Hlc = Hlc(7);
 
-/// Forwards a write to the key's replicas, the first of which does not report the outcome. Returns the result and the requests
-/// that they received.
-async fn write(causality: Causality, level: u32) -> (Result<Written, RequestError>, Vec<Coordinate>) {
+/// Sends a write to a node that is not a replica of the key, so that the node forwards it. The first replica replies with an error
+/// that leaves the outcome unknown. Returns the write's result, and the requests that the replicas received.
+async fn forward_write(causality: Causality, data_level: u32) -> (Result<Written, RequestError>, Vec<Coordinate>) {
     let requests = Arc::new(Mutex::new(Vec::new()));
     let log = requests.clone();
     let responder: Responder = Arc::new(move |request: Request, _| {
@@ -32,7 +38,7 @@ async fn write(causality: Causality, level: u32) -> (Result<Written, RequestErro
         Box::pin(async { response })
     });
     let node = with_responder(responder).await;
-    node.move_partitions_away_at(level).await;
+    node.move_partitions_away_at(data_level).await;
     let write = Write { payload: Payload::Bytes(Bytes::from_static(b"value")), expires_at_ms: None, causality };
     let written = node.dispatcher.put(Bytes::from_static(b"key"), write, Consistency::default());
     let written = tokio::time::timeout(TIMEOUT, written).await.unwrap();
@@ -42,31 +48,35 @@ async fn write(causality: Causality, level: u32) -> (Result<Written, RequestErro
 
 #[tokio::test]
 async fn retry_on_the_next_node_has_the_same_timestamp() {
-    let (written, requests) = write(Causality::Overwrite, DATA_LEVEL_SINGLE_TIMESTAMP).await;
+    let (written, requests) = forward_write(Causality::Overwrite, DATA_LEVEL_SINGLE_TIMESTAMP).await;
     assert_eq!(written.unwrap().timestamp, WRITTEN);
     let [first, second] = requests.as_slice() else { panic!("{requests:?}") };
+    // `is_final` forbids the replica to reject the timestamp, even if it has a later value.
     assert!(Hlc(first.timestamp).millis() == NOW_MS && !first.is_final, "{first:?}");
     assert!(second.timestamp == first.timestamp && second.is_final, "{second:?}");
 }
 
 #[tokio::test]
 async fn retry_at_earlier_data_levels_gets_a_later_timestamp() {
-    let (written, requests) = write(Causality::Overwrite, DATA_LEVEL_SINGLE_TIMESTAMP - 1).await;
+    let (written, requests) = forward_write(Causality::Overwrite, DATA_LEVEL_SINGLE_TIMESTAMP - 1).await;
     assert_eq!(written.unwrap().timestamp, WRITTEN);
     let [first, second] = requests.as_slice() else { panic!("{requests:?}") };
     assert!(first.after == 0 && first.until > Hlc::from_wall(NOW_MS).0, "{first:?}");
     assert!(second.after == first.until && second.until > second.after, "{second:?}");
 }
 
-/// A retry would create a second sibling that stays next to the first.
+/// A write with a causal context replaces only the values that the context covers. A retry would therefore not replace the first
+/// attempt's value, and the key would have both as siblings.
 #[tokio::test]
 async fn write_with_a_context_is_not_retried() {
-    let (written, requests) = write(Causality::Context(Context::default()), DATA_LEVEL_SINGLE_TIMESTAMP).await;
+    let (written, requests) =
+        forward_write(Causality::Context(Context::default()), DATA_LEVEL_SINGLE_TIMESTAMP).await;
     assert!(matches!(written, Err(RequestError::Uncertain(_))), "{written:?}");
     assert_eq!(requests.len(), 1);
 }
 
-/// Otherwise the first node could execute it after a write that has been acknowledged since.
+/// The retry's window starts where the first attempt's window ends. Otherwise the first attempt could execute late, and overwrite a
+/// write that was acknowledged after the retry.
 #[tokio::test]
 async fn retry_is_timestamped_after_the_window_of_the_earlier_attempt() {
     let (node, response_permits) = with_gated_peers().await;
@@ -84,7 +94,7 @@ async fn write_with_a_rejected_timestamp_is_not_applied() {
     let (node, response_permits) = with_gated_peers().await;
     response_permits.add_permits(10_000);
     let key = node.led_key();
-    let write = |until_ms| {
+    let set_to_9_until = |until_ms| {
         let message = Coordinate {
             value: Some(Bytes::from_static(b"9")),
             causality: Some(coordinate::Causality::Overwrite(true)),
@@ -94,25 +104,25 @@ async fn write_with_a_rejected_timestamp_is_not_applied() {
         let pending = node.request_for_key(key, Operation::Coordinate(message));
         tokio::time::timeout(TIMEOUT, pending)
     };
-    let change = |by| node.dispatcher.change(key.into(), Change::Increment { by }, Consistency::default());
-    assert!(matches!(write(NOW_MS - 1).await, Ok(reply::Result::TimestampRejected(_))), "a plain write");
+    let increment = |by| node.dispatcher.change(key.into(), Change::Increment { by }, Consistency::default());
+    assert!(matches!(set_to_9_until(NOW_MS - 1).await, Ok(reply::Result::TimestampRejected(_))), "a plain write");
     // From now on, writes to the key are transactions on its hash slot.
-    change(1).await.unwrap();
-    assert!(matches!(write(NOW_MS - 1).await, Ok(reply::Result::TimestampRejected(_))), "a transaction");
-    assert_eq!(change(1).await.unwrap(), dynamo::object::Outcome::Number(2));
-    assert!(matches!(write(NOW_MS + 2000).await, Ok(reply::Result::Coordinated(_))), "in time");
-    assert_eq!(change(1).await.unwrap(), dynamo::object::Outcome::Number(10));
+    increment(1).await.unwrap();
+    assert!(matches!(set_to_9_until(NOW_MS - 1).await, Ok(reply::Result::TimestampRejected(_))), "a transaction");
+    assert_eq!(increment(1).await.unwrap(), dynamo::object::Outcome::Number(2));
+    assert!(matches!(set_to_9_until(NOW_MS + 2000).await, Ok(reply::Result::Coordinated(_))), "in time");
+    assert_eq!(increment(1).await.unwrap(), dynamo::object::Outcome::Number(10));
 }
 
-/// While this node was down, a retried write advanced the other replicas' clocks, and they have since acknowledged a write to the
-/// key.
+/// While this node was down, a retried write advanced the other replicas' logical clocks. Those replicas then acknowledged a write to
+/// the key with a timestamp in the future. This node must repeat its own write with a later timestamp, or its write would be lost.
 #[tokio::test]
 async fn node_that_missed_a_future_timestamp_repeats_its_write() {
     let (ahead, stores) = (Hlc::from_wall(NOW_MS + 2000), Arc::new(Mutex::new(0)));
     let counter = stores.clone();
     let node = with_responder(Arc::new(move |_, _| {
         *counter.lock() += 1;
-        // Other clients keep writing.
+        // Other clients keep writing, so the key's timestamp keeps increasing.
         let future_timestamp = ahead.plus_ms(*counter.lock() / 3).0;
         Box::pin(async move { reply::Result::Stored(Stored { future_timestamp, ..Stored::default() }) })
     }))
@@ -124,8 +134,9 @@ async fn node_that_missed_a_future_timestamp_repeats_its_write() {
     assert!(*stores.lock() <= 4, "expected at most two attempts on two replicas");
 }
 
+/// The key has an undecided transaction, and the peers refuse all Paxos requests. The write therefore falls back to a sloppy quorum.
 #[tokio::test]
-async fn write_that_falls_back_from_a_transaction_is_repeated_too() {
+async fn sloppy_write_to_a_transactional_key_is_repeated_after_a_future_timestamp() {
     let ahead = Hlc::from_wall(NOW_MS + 10_000);
     let node = with_responder(Arc::new(move |request: Request, _| {
         let response = match request.operation {
@@ -149,6 +160,7 @@ async fn write_that_falls_back_from_a_transaction_is_repeated_too() {
 #[tokio::test]
 async fn replica_reports_only_timestamps_that_were_in_the_future() {
     let (node, _) = with_gated_peers().await;
+    // Replicates a value with the timestamp `ms` to the node. Returns the `future_timestamp` of the reply, or 0 if it has none.
     let store = async |key, writer, ms| {
         let object = with_value(&Object::default(), ballot_number(writer).actor, Hlc::from_wall(ms), "value");
         match node.request_for_key(key, Operation::Store(object.encode())).await {
@@ -156,8 +168,10 @@ async fn replica_reports_only_timestamps_that_were_in_the_future() {
             other => panic!("{other:?}"),
         }
     };
-    store("a", 8, NOW_MS + 1).await;
-    assert_eq!(store("a", 9, NOW_MS).await, 0, "the writes were concurrent");
-    store("b", 8, NOW_MS + 2000).await;
-    assert_eq!(store("b", 9, NOW_MS).await, NOW_MS + 2000);
+    let (first_writer, second_writer) = (8, 9);
+    // One millisecond is within the tolerated clock skew.
+    store("a", first_writer, NOW_MS + 1).await;
+    assert_eq!(store("a", second_writer, NOW_MS).await, 0, "the writes were concurrent");
+    store("b", first_writer, NOW_MS + 2000).await;
+    assert_eq!(store("b", second_writer, NOW_MS).await, NOW_MS + 2000);
 }

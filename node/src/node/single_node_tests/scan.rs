@@ -1,4 +1,7 @@
-//! A scan returns the keys that an acknowledged transaction has written, even if they are not stored yet.
+//! A scan returns the keys that an acknowledged transaction has written, even if this replica has not stored them yet.
+//!
+//! Each test acts as the Paxos leader. `TestNode::accept` has the node accept a transaction that sets the key `a`, and the message
+//! `Decided` then tells the node to apply it. `is_stored` checks that a response is an acknowledgement.
 
 use super::{TIMEOUT, TestNode, is_stored, paxos_request};
 use crate::net;
@@ -7,13 +10,15 @@ use dynamo::transaction::Message;
 use futures::FutureExt;
 use std::time::Duration;
 
-/// Starts a scan of the key's partition, gives it time to return too early, and then runs `meanwhile`. Returns the first page.
-async fn scan_during(node: &TestNode, meanwhile: impl AsyncFnOnce()) -> ScanPage {
+/// Starts a scan of the partition that contains `a`, and returns its first page of results. Calls `unblock` only after 100 ms, so
+/// a scan that does not wait misses the key.
+async fn scan_during(node: &TestNode, unblock: impl AsyncFnOnce()) -> ScanPage {
     let partition = node.view.partition(node.view.token(b"a"));
     let dispatcher = node.dispatcher.clone();
-    let scan = tokio::spawn(async move { dispatcher.scan(partition, None, 10).await });
+    let (after, items_max) = (None, 10);
+    let scan = tokio::spawn(async move { dispatcher.scan(partition, after, items_max).await });
     tokio::time::sleep(Duration::from_millis(100)).await;
-    meanwhile().await;
+    unblock().await;
     tokio::time::timeout(TIMEOUT, scan).await.unwrap().unwrap().unwrap()
 }
 
@@ -21,11 +26,12 @@ async fn scan_during(node: &TestNode, meanwhile: impl AsyncFnOnce()) -> ScanPage
 async fn scan_waits_for_queued_writes() {
     let node = TestNode::start(net::tcp_connector()).await;
     let decided = Message::Decided(node.accept(&["a"], &["value"]).await);
-    let commits = node.engine.commits.lock();
+    // The storage engine cannot commit while this lock is held, so the write stays queued.
+    let commit_lock = node.engine.commits.lock();
     assert!(
         node.request(paxos_request("a", &decided)).now_or_never().is_some_and(|response| is_stored(&response))
     );
-    let page = scan_during(&node, async || drop(commits)).await;
+    let page = scan_during(&node, async || drop(commit_lock)).await;
     assert_eq!(page.items.len(), 1);
 }
 

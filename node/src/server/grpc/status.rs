@@ -1,4 +1,4 @@
-//! Maps request errors to gRPC status codes.
+//! Maps the errors of key-value requests to gRPC status codes.
 
 use annulus_redis::store::RequestError;
 use tonic::{Code, Status};
@@ -9,11 +9,13 @@ use tonic::{Code, Status};
 /// FAILED_PRECONDITION, nothing was stored.
 pub(super) fn to_status(error: &RequestError) -> Status {
     let code = match error {
+        // `NoRing`: this node has not received the ring yet. `Uncertain`: the outcome of a write is unknown.
         RequestError::NoRing | RequestError::Unavailable { .. } | RequestError::Uncertain(_) => Code::Unavailable,
         RequestError::Overloaded(_) | RequestError::DiskFull(_) => Code::ResourceExhausted,
         RequestError::KeyTooLong { .. } | RequestError::ValueTooLong { .. } | RequestError::Invalid(_) => {
             Code::InvalidArgument
         }
+        // The key has too many concurrent versions (siblings).
         RequestError::TooManySiblings { .. } => Code::FailedPrecondition,
         RequestError::Storage(_) => Code::Internal,
         RequestError::TimedOut(_) => Code::DeadlineExceeded,

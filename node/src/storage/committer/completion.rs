@@ -1,6 +1,7 @@
-//! Delivers the outcome of a batch to all tasks that submitted changes to it.
+//! Delivers the outcome of a group commit. The *committer* writes the changes of many tasks to disk as one *batch*, and each of
+//! those tasks waits for the batch's outcome.
 //!
-//! This takes one allocation per batch, whereas oneshot channels would take one per write.
+//! The tasks share one `Completion`. It takes one allocation per batch, whereas oneshot channels would take one per write.
 
 use crate::storage::error::StorageError;
 use parking_lot::Mutex;
@@ -16,6 +17,7 @@ use tokio::runtime::Handle;
 #[derive(Debug)]
 pub struct Submitted {
     completion: Arc<Completion>,
+    /// The position of this future's waker in `Completion::waiters`, once the future has registered it.
     waiter_index: Option<usize>,
 }
 
@@ -25,10 +27,11 @@ pub trait CommitListener: Send + Sync {
     fn on_outcome(self: Arc<Self>, outcome: Result<(), StorageError>);
 }
 
+/// The outcome of one batch, and the tasks and listeners that wait for it.
 #[derive(Default)]
 pub(super) struct Completion {
     outcome: OnceLock<Result<(), StorageError>>,
-    waiting: Mutex<Vec<Waiter>>,
+    waiters: Mutex<Vec<Waiter>>,
 }
 
 enum Waiter {
@@ -37,27 +40,28 @@ enum Waiter {
 }
 
 impl Completion {
+    /// Returns a future that resolves to the outcome.
     pub(super) fn submitted(self: &Arc<Self>) -> Submitted {
         Submitted { completion: self.clone(), waiter_index: None }
     }
 
     /// Sets the outcome, unless it is already set, and notifies all waiters. Waking a task from outside its runtime costs a
-    /// system call, so several waiters are notified by one task that is spawned on `runtime`.
+    /// system call. If there are several waiters, a single task is therefore spawned on `runtime` to notify them all.
     pub(super) fn complete(&self, outcome: Result<(), StorageError>, runtime: Option<&Handle>) {
         let _ = self.outcome.set(outcome.clone());
-        let waiting = std::mem::take(&mut *self.waiting.lock());
+        let waiters = std::mem::take(&mut *self.waiters.lock());
         match runtime {
-            Some(runtime) if waiting.len() > 1 => {
-                drop(runtime.spawn(async move { notify_all(waiting, &outcome) }))
+            Some(runtime) if waiters.len() > 1 => {
+                drop(runtime.spawn(async move { notify_all(waiters, &outcome) }))
             }
-            _ => notify_all(waiting, &outcome),
+            _ => notify_all(waiters, &outcome),
         }
     }
 }
 
-fn notify_all(waiting: Vec<Waiter>, outcome: &Result<(), StorageError>) {
-    for waiting in waiting {
-        match waiting {
+fn notify_all(waiters: Vec<Waiter>, outcome: &Result<(), StorageError>) {
+    for waiter in waiters {
+        match waiter {
             Waiter::Task(waker) => waker.wake(),
             Waiter::Listener(listener) => listener.on_outcome(outcome.clone()),
         }
@@ -74,18 +78,18 @@ impl Submitted {
     /// Returns a future that has already resolved to `outcome`.
     pub(super) fn completed(outcome: Result<(), StorageError>) -> Self {
         let completion = Arc::new(Completion::default());
-        completion.complete(outcome, None);
+        completion.complete(outcome, /* runtime */ None);
         completion.submitted()
     }
 
     /// Registers a listener for the outcome. Calls it immediately if the outcome is already known.
     pub fn add_listener(self, listener: Arc<dyn CommitListener>) {
-        let mut waiting = self.completion.waiting.lock();
-        // No notification can be missed, because the committer sets the outcome before it takes this lock.
+        let mut waiters = self.completion.waiters.lock();
+        // No notification can be missed, because `complete` sets the outcome before it takes this lock.
         match self.completion.outcome.get() {
-            None => waiting.push(Waiter::Listener(listener)),
+            None => waiters.push(Waiter::Listener(listener)),
             Some(outcome) => {
-                drop(waiting);
+                drop(waiters);
                 listener.on_outcome(outcome.clone());
             }
         }
@@ -100,16 +104,16 @@ impl Future for Submitted {
         if let Some(outcome) = completion.outcome.get() {
             return Poll::Ready(outcome.clone());
         }
-        let mut waiting = completion.waiting.lock();
-        // Check again under the lock. The committer sets the outcome before it takes the lock, so no wakeup can be missed.
+        let mut waiters = completion.waiters.lock();
+        // Check again under the lock. `complete` sets the outcome before it takes the lock, so no wakeup can be missed.
         if let Some(outcome) = completion.outcome.get() {
             return Poll::Ready(outcome.clone());
         }
-        match waiter_index.and_then(|waiter_index| waiting.get_mut(waiter_index)) {
+        match waiter_index.and_then(|waiter_index| waiters.get_mut(waiter_index)) {
             Some(Waiter::Task(waker)) => waker.clone_from(context.waker()),
             _ => {
-                *waiter_index = Some(waiting.len());
-                waiting.push(Waiter::Task(context.waker().clone()));
+                *waiter_index = Some(waiters.len());
+                waiters.push(Waiter::Task(context.waker().clone()));
             }
         }
         Poll::Pending

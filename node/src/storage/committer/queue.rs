@@ -1,4 +1,5 @@
-//! The queue of batches that wait for the committer. Changes are appended to the last batch in arrival order, until it is full.
+//! The queue for group commit. The *committer* takes one batch at a time from the queue, and commits it to the storage engine.
+//! Each call of `push` is a *submission*. Its changes are appended to the last batch, or to a new batch if the last one is full.
 
 use super::completion::{Completion, Submitted};
 use crate::fault_injection;
@@ -17,12 +18,14 @@ pub(super) const BATCH_BYTES_MAX: usize = 8 << 20;
 #[derive(Default)]
 pub(super) struct Batch {
     pub(super) changes: Vec<Change>,
-    /// Entries for the change log.
+    /// Entries for the change log, from which the node restores its key counts and checksums after a crash.
     pub(super) log: Vec<u8>,
+    /// Total size of `changes`.
     pub(super) bytes: usize,
     pub(super) permits: Permits,
     /// If set, the batch fails with this error without reaching the engine.
     pub(super) rejection: Option<StorageError>,
+    /// Delivers the batch's result to the `Submitted` future of each submission.
     pub(super) completion: Arc<Completion>,
 }
 
@@ -31,9 +34,9 @@ pub(super) struct Batch {
 pub(super) struct Permits {
     /// Permits for bytes of data.
     pub(super) bytes: Option<OwnedSemaphorePermit>,
-    /// Permits for maintenance writes.
+    /// Permits for removals and small metadata records, which are accepted even while the queue is full of data.
     pub(super) maintenance: Option<OwnedSemaphorePermit>,
-    /// Whether any of the submissions was admitted as new data.
+    /// Whether any of the submissions was admitted as new data. When the disk is nearly full, such batches are rejected first.
     pub(super) has_data: bool,
     /// Whether a caller waits for any of the submissions. If not, the batch may be delayed to collect more changes.
     pub(super) is_urgent: bool,
@@ -70,7 +73,8 @@ impl Queue {
         batch.completion.submitted()
     }
 
-    /// Queues rejected changes as a batch of their own, so that `on_committed` still receives all changes in order.
+    /// Queues rejected changes as a batch of their own, because the committer's `on_committed` callback must receive all changes
+    /// in order, including failed ones.
     fn push_rejected(&mut self, changes: Vec<Change>, permits: Permits, error: StorageError) -> Submitted {
         let batch = Batch { changes, permits, rejection: Some(error), ..Batch::default() };
         let submitted = batch.completion.submitted();
@@ -78,7 +82,7 @@ impl Queue {
         submitted
     }
 
-    /// Returns whether the committer has nothing to do, and if so, records that it must be woken.
+    /// Returns whether the committer has nothing to do, and stores the result in `idle`.
     pub(super) fn is_idle(&mut self) -> bool {
         self.idle = !self.is_due() && !self.is_closed;
         self.idle
@@ -90,6 +94,7 @@ impl Queue {
             || self.batches.front().is_some_and(|batch| batch.permits.is_urgent || !batch.has_capacity())
     }
 
+    /// Marks the last batch as urgent, so that it is no longer delayed.
     pub(super) fn make_urgent(&mut self) {
         if let Some(batch) = self.batches.back_mut() {
             batch.permits.is_urgent = true;

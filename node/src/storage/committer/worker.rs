@@ -1,4 +1,5 @@
-//! Commits batches sequentially, on a dedicated thread or as a task of a simulated node.
+//! The group commit worker. It commits one *batch* of queued changes at a time to the storage engine, and notifies the tasks that
+//! wait for that batch. It runs on a dedicated thread, or as a task in a simulated node.
 
 use super::Shared;
 use super::completion::Completion;
@@ -15,6 +16,7 @@ use tokio::runtime::Handle;
 pub(super) struct Worker<F> {
     pub(super) shared: Arc<Shared>,
     pub(super) engine: Arc<dyn Engine>,
+    /// Called with the changes and the outcome of each non-empty batch. After a failure, it rolls the changes back in memory.
     pub(super) on_committed: F,
     /// The runtime of the waiting tasks, if the worker runs outside it.
     pub(super) runtime: Option<Handle>,
@@ -33,18 +35,20 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
     }
 
     fn commit(&self, mut batch: Batch) {
+        // A batch that was rejected when it was queued never reaches the engine.
         if let Some(error) = batch.rejection.clone() {
-            return self.finish(self.report(batch, Err(error)));
+            return self.notify_waiters(self.report(batch, Err(error)));
         }
-        let submitted = batch.changes.len();
+        let submitted_count = batch.changes.len();
+        // Add one more change: a log record of how this batch affects the node's counters and checksums.
         batch.changes.extend(self.shared.change_log.record(std::mem::take(&mut batch.log)));
-        match self.try_commit(&batch, submitted) {
-            Ok(()) => self.finish(self.report(batch, Ok(()))),
+        match self.try_commit(&batch, submitted_count) {
+            Ok(()) => self.notify_waiters(self.report(batch, Ok(()))),
             Err(error) => self.fail(batch, error),
         }
     }
 
-    fn try_commit(&self, batch: &Batch, submitted: usize) -> Result<(), StorageError> {
+    fn try_commit(&self, batch: &Batch, submitted_count: usize) -> Result<(), StorageError> {
         let shared = &self.shared;
         if let Some(error) = shared.broken.get() {
             return Err(error.clone());
@@ -52,6 +56,7 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
         if batch.changes.is_empty() {
             return Ok(());
         }
+        // Refuse the batch if the disk is too full. A batch with new data needs more free space than one without.
         shared.guard.check(batch.permits.has_data, batch.bytes as u64).inspect_err(|_| {
             shared.stats.refused.inc();
         })?;
@@ -63,7 +68,7 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
             Err(_) => Err(StorageError::Fatal("the storage engine panicked".to_owned())),
         };
         match &outcome {
-            Ok(()) => shared.stats.committed(submitted, batch.bytes, started.elapsed()),
+            Ok(()) => shared.stats.committed(submitted_count, batch.bytes, started.elapsed()),
             Err(error) => {
                 shared.stats.failed.inc();
                 tracing::error!(%error, "commit failed");
@@ -77,10 +82,12 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
 
     /// Fails a batch, and all queued batches, which may depend on it.
     ///
-    /// A writer computes a change from the pending value while holding the key's lock, and queues it before unlocking.
-    /// `on_committed` takes the same lock to discard the failed batch's pending values, so any change computed from them is in
-    /// the queue by then. All queued changes must therefore fail too, and later changes are computed from the engine's contents.
-    /// Tasks are notified only after the queue is drained, so that a retry is not mistaken for a dependent change.
+    /// A writer may compute its change from a key's *pending* value, which is queued but not yet committed. It holds the key's lock
+    /// until it has queued that change. `on_committed` takes the same lock to discard the failed batch's pending values. When it
+    /// returns, every change that depends on those values is therefore in the queue, and fails here. Later changes are computed
+    /// from the engine's contents.
+    ///
+    /// Waiting tasks are notified only after the queue is drained. Otherwise their retries could be queued, and fail as well.
     fn fail(&self, batch: Batch, error: StorageError) {
         let mut failed = vec![self.report(batch, Err(error.clone()))];
         loop {
@@ -93,7 +100,7 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
                 self.report(batch, Err(error))
             }));
         }
-        failed.into_iter().for_each(|reported| self.finish(reported));
+        failed.into_iter().for_each(|reported| self.notify_waiters(reported));
     }
 
     /// Reports the outcome of a batch to `on_committed`.
@@ -110,7 +117,7 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
 
     /// Notifies the tasks that wait for a batch. After a failure, call it only when all dependent batches have been rolled back
     /// too.
-    fn finish(&self, reported: Reported) {
+    fn notify_waiters(&self, reported: Reported) {
         let Reported { permits, completion, outcome } = reported;
         self.shared.mark_all_rolled_back();
         drop(permits);
@@ -120,7 +127,9 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
 
 /// A batch whose outcome has been reported to `on_committed`.
 struct Reported {
+    /// The queue capacity that the batch has reserved. Dropping it releases the capacity.
     permits: Permits,
+    /// Delivers the outcome to the waiting tasks.
     completion: Arc<Completion>,
     outcome: Result<(), StorageError>,
 }

@@ -1,8 +1,8 @@
 //! Decides when to retry delivering the hints for a member.
 //!
-//! A member that is down may have many hints, and a pass over them is slow. After a pass that delivers nothing, the
-//! next one waits until a change makes delivery possible. It is still retried with backoff, because not every cause of failure is
-//! visible here.
+//! A *pass* is one attempt to deliver all hints for one member, their *target*. A target that is down may have many hints, so a pass
+//! is slow. After a pass that delivers nothing, the next pass is delayed with exponential backoff. It starts early if the
+//! `DeliveryConditions` change. Such a change is not the only trigger, because the conditions do not cover every cause of failure.
 
 use dynamo::preference::MemberIndex;
 use dynamo::ring::RingView;
@@ -14,28 +14,29 @@ use uuid::Uuid;
 /// After passes that deliver nothing, the interval doubles up to this multiple of the initial interval.
 const BACKOFF_FACTOR_MAX: u32 = 32;
 
-/// The conditions that determine whether the hints for a member can be delivered.
+/// The conditions that determine whether the hints for a target can be delivered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct DeliveryConditions {
-    /// The partitions that the member is a replica of. Hints for other partitions go to their current replicas.
+    /// The partitions that the target is a replica of. Its hints for other partitions go to the current replicas of those partitions.
     partitions: Vec<u32>,
-    /// The reachable members among those that may receive its hints.
+    /// The target, if it is reachable. If the target is no longer in the ring, all reachable members.
     reachable: Vec<MemberIndex>,
 }
 
 impl DeliveryConditions {
+    /// `target` is the member's incarnation: the ID of its data directory.
     pub(super) fn new(view: &RingView, target: Uuid, is_reachable: impl Fn(MemberIndex) -> bool) -> Self {
         let ring = view.ring();
-        let member = ring.member_by_incarnation(target).map(|member| member.index);
+        let target_index = ring.member_by_incarnation(target).map(|member| member.index);
         let is_replica_of = |partition: &u32| {
             view.placement(*partition)
-                .is_some_and(|placement| member.is_some_and(|member| placement.contains(member)))
+                .is_some_and(|placement| target_index.is_some_and(|target| placement.contains(target)))
         };
         let members = ring.members.iter().map(|member| member.index);
         Self {
             partitions: (0..view.count().get()).filter(is_replica_of).collect(),
             reachable: members
-                .filter(|&index| member.is_none_or(|member| member == index) && is_reachable(index))
+                .filter(|&index| target_index.is_none_or(|target| target == index) && is_reachable(index))
                 .collect(),
         }
     }
@@ -57,61 +58,65 @@ pub(super) struct PassOutcome {
 
 /// The retry state of each member for which hints are stored.
 pub(super) struct Backoff {
-    interval: Duration,
-    attempts: BTreeMap<Uuid, Attempt>,
+    initial_interval: Duration,
+    latest_passes: BTreeMap<Uuid, Pass>,
 }
 
-struct Attempt {
+/// The running or most recent pass for one target.
+struct Pass {
     is_running: bool,
     /// The conditions when the pass started.
     conditions: DeliveryConditions,
+    /// The delay that the next call of `finish` applies.
     interval: Duration,
     /// When the next pass is due, if the conditions do not change.
     next_at: Instant,
+    /// The write time of the oldest hint that the last finished pass left undelivered.
     oldest_ms: Option<u64>,
 }
 
 impl Backoff {
-    /// `interval` is the interval after a pass that has delivered hints.
-    pub(super) fn new(interval: Duration) -> Self {
-        Self { interval, attempts: BTreeMap::new() }
+    /// `initial_interval` is the interval between passes without backoff.
+    pub(super) fn new(initial_interval: Duration) -> Self {
+        Self { initial_interval, latest_passes: BTreeMap::new() }
     }
 
     /// Forgets members that no longer have hints.
     pub(super) fn retain(&mut self, targets: &BTreeSet<Uuid>) {
-        self.attempts.retain(|target, attempt| attempt.is_running || targets.contains(target));
+        self.latest_passes.retain(|target, pass| pass.is_running || targets.contains(target));
     }
 
     /// Returns whether a pass is due now, and if so, marks it as started.
     pub(super) fn try_start(&mut self, target: Uuid, conditions: DeliveryConditions, now: Instant) -> bool {
-        let (mut interval, mut oldest_ms) = (self.interval, None);
-        if let Some(last) = self.attempts.get(&target) {
+        let (mut interval, mut oldest_ms) = (self.initial_interval, None);
+        if let Some(last) = self.latest_passes.get(&target) {
             let is_unchanged = last.conditions == conditions;
             if last.is_running || (is_unchanged && now < last.next_at) {
                 return false;
             }
             (interval, oldest_ms) = (if is_unchanged { last.interval } else { interval }, last.oldest_ms);
         }
-        self.attempts.insert(target, Attempt { is_running: true, conditions, interval, next_at: now, oldest_ms });
+        self.latest_passes
+            .insert(target, Pass { is_running: true, conditions, interval, next_at: now, oldest_ms });
         true
     }
 
     /// Records the result of a pass.
     pub(super) fn finish(&mut self, target: Uuid, outcome: PassOutcome, now: Instant) {
-        let Some(attempt) = self.attempts.get_mut(&target) else { return };
-        attempt.is_running = false;
-        attempt.oldest_ms = outcome.oldest_ms;
-        attempt.next_at = now + attempt.interval;
-        attempt.interval = if outcome.delivered > 0 {
-            self.interval
+        let Some(pass) = self.latest_passes.get_mut(&target) else { return };
+        pass.is_running = false;
+        pass.oldest_ms = outcome.oldest_ms;
+        pass.next_at = now + pass.interval;
+        pass.interval = if outcome.delivered > 0 {
+            self.initial_interval
         } else {
-            (attempt.interval * 2).min(self.interval * BACKOFF_FACTOR_MAX)
+            (pass.interval * 2).min(self.initial_interval * BACKOFF_FACTOR_MAX)
         };
     }
 
     /// Returns the write time of the oldest hint that a pass has left undelivered.
     pub(super) fn oldest_ms(&self) -> Option<u64> {
-        self.attempts.values().filter_map(|attempt| attempt.oldest_ms).min()
+        self.latest_passes.values().filter_map(|pass| pass.oldest_ms).min()
     }
 }
 
@@ -153,8 +158,8 @@ mod tests {
     fn delivery_to_an_unreachable_member_backs_off() {
         let (mut backoff, mut now) = (Backoff::new(INTERVAL), Instant::now());
         let down = conditions(&[1, 2], &[]);
-        let first = count_passes(&mut backoff, &mut now, 60, &down, NONE_DELIVERED);
-        assert!((4..=9).contains(&first), "{first} in the first minute");
+        let first_minute = count_passes(&mut backoff, &mut now, 60, &down, NONE_DELIVERED);
+        assert!((4..=9).contains(&first_minute), "{first_minute} in the first minute");
         let later = count_passes(&mut backoff, &mut now, 600, &down, NONE_DELIVERED);
         assert!((36..=39).contains(&later), "{later} in ten minutes");
         assert_eq!(backoff.oldest_ms(), Some(7));

@@ -1,4 +1,7 @@
-//! Derives the status of a Job from its Kubernetes status, its newest pod, and that pod's own report. Performs no I/O.
+//! Derives the `JobStatus` that the operator publishes for a backup or restore Job. Performs no I/O.
+//!
+//! The inputs are the Job's Kubernetes status, its newest pod, and the pod's own *report*, which is also a `JobStatus`. The operator
+//! queries a running pod for its report. A pod that exits writes its report to its termination message.
 
 use crate::crd::{JobPhase, JobStatus};
 use crate::validate::NODE_CONTAINER;
@@ -9,26 +12,28 @@ use kube::ResourceExt;
 
 /// Maximum length of a Job's status message, in characters.
 const MESSAGE_LENGTH_MAX: usize = 1000;
-/// A pod's host is considered lost if the pod still exists this long after its deletion deadline. Kubernetes would wait for the
+/// A pod's host is considered lost if the pod still exists this long after its `deletionTimestamp`. Kubernetes would wait for such a
 /// pod forever, without creating a replacement.
 const LOST_AFTER: SignedDuration = SignedDuration::from_mins(5);
 /// An exit code above this value means that a signal killed the process.
 const SIGNAL_EXIT_CODE_BASE: i32 = 128;
 
-/// Returns the status of a Job. `reported` is the progress that its pod has just reported.
+/// Returns the status of a Job. `reported` is the report of its running pod, if the pod has just responded.
 pub(super) fn status(job: &Job, pod: Option<&Pod>, reported: Option<JobStatus>, now: Timestamp) -> JobStatus {
     let job_status = job.status.clone().unwrap_or_default();
-    let condition = |type_: &str| {
+    let true_condition = |type_: &str| {
         let conditions = job_status.conditions.iter().flatten();
         conditions.into_iter().find(|condition| condition.type_ == type_ && condition.status == "True")
     };
-    let ended = pod.and_then(terminated);
-    let reported = reported.or_else(|| ended.and_then(final_result)).unwrap_or_default();
+    let termination = pod.and_then(container_termination);
+    let reported = reported.or_else(|| termination.and_then(final_report)).unwrap_or_default();
     let reported_message = reported.message.clone().filter(|message| !message.is_empty());
-    let is_done = condition("Complete").is_some() || pod.and_then(phase) == Some("Succeeded");
-    let (phase, message, finished_at) = match (condition("Failed"), pod, ended) {
+    let is_done = true_condition("Complete").is_some() || pod.and_then(pod_phase) == Some("Succeeded");
+    let (phase, message, finished_at) = match (true_condition("Failed"), pod, termination) {
         _ if is_done => {
-            let at = job_status.completion_time.or_else(|| ended.and_then(|ended| ended.finished_at.clone()));
+            let at = job_status
+                .completion_time
+                .or_else(|| termination.and_then(|termination| termination.finished_at.clone()));
             (JobPhase::Succeeded, reported_message, at)
         }
         (Some(failed), ..) => (
@@ -38,14 +43,15 @@ pub(super) fn status(job: &Job, pod: Option<&Pod>, reported: Option<JobStatus>, 
         ),
         (None, Some(pod), _) if is_lost(pod, now) => (JobPhase::Waiting, Some(lost_host_message(pod)), None),
         // The container has succeeded, but Kubernetes has not marked the Job as complete yet.
-        (None, _, Some(ended)) if ended.exit_code == 0 => (reported.phase, reported_message, None),
-        (None, Some(pod), Some(ended)) => {
-            let cause = reported_message.unwrap_or_else(|| exit_message(pod, ended));
+        (None, _, Some(termination)) if termination.exit_code == 0 => (reported.phase, reported_message, None),
+        (None, Some(pod), Some(termination)) => {
+            let cause = reported_message.unwrap_or_else(|| exit_message(pod, termination));
             (JobPhase::Waiting, Some(format!("it failed and is being retried: {cause}")), None)
         }
-        (None, Some(pod), None) if phase(pod) == Some("Running") => (reported.phase, reported_message, None),
+        (None, Some(pod), None) if pod_phase(pod) == Some("Running") => (reported.phase, reported_message, None),
         _ => (JobPhase::Waiting, Some(pending_message(pod)), None),
     };
+    // A pod may report a final phase before Kubernetes does. The Job counts as running until it has a finish time.
     let phase = if phase.is_final() && finished_at.is_none() { JobPhase::Running } else { phase };
     JobStatus {
         job: job.name_any(),
@@ -53,17 +59,17 @@ pub(super) fn status(job: &Job, pod: Option<&Pod>, reported: Option<JobStatus>, 
         message: message.map(|message| message.chars().take(MESSAGE_LENGTH_MAX).collect()),
         started_at: job_status.start_time.or_else(|| job.metadata.creation_timestamp.clone()),
         finished_at,
-        // Older releases report a total even if they do not know it, so drop implausible values.
+        // Pods of older releases report a total number of keys even if they do not know it, so drop implausible values.
         keys_total: reported.keys_total.filter(|total| *total > 0 && *total >= reported.keys.unwrap_or(0)),
         ..reported
     }
 }
 
-fn phase(pod: &Pod) -> Option<&str> {
+fn pod_phase(pod: &Pod) -> Option<&str> {
     pod.status.as_ref()?.phase.as_deref()
 }
 
-/// Returns whether a pod may still be running long after its deletion deadline.
+/// Returns whether a pod's host is considered lost: the pod has not ended `LOST_AFTER` after its `deletionTimestamp`.
 pub(super) fn is_lost(pod: &Pod, now: Timestamp) -> bool {
     let due = pod.metadata.deletion_timestamp.as_ref();
     !has_ended(pod) && due.is_some_and(|due| now.duration_since(due.0) > LOST_AFTER)
@@ -71,7 +77,7 @@ pub(super) fn is_lost(pod: &Pod, now: Timestamp) -> bool {
 
 /// Returns whether all containers of a pod have terminated.
 pub(super) fn has_ended(pod: &Pod) -> bool {
-    matches!(phase(pod), Some("Succeeded" | "Failed"))
+    matches!(pod_phase(pod), Some("Succeeded" | "Failed"))
 }
 
 fn lost_host_message(pod: &Pod) -> String {
@@ -82,13 +88,14 @@ fn lost_host_message(pod: &Pod) -> String {
     )
 }
 
-/// Parses the final result from the last line of the container's termination message. Any other lines are log output.
-fn final_result(ended: &ContainerStateTerminated) -> Option<JobStatus> {
-    let last = ended.message.as_deref()?.trim().lines().next_back()?;
-    serde_json::from_str(last).ok().filter(|final_result: &JobStatus| final_result.phase.is_final())
+/// Parses the pod's final report from the last line of the container's termination message. Any other lines are log output.
+fn final_report(termination: &ContainerStateTerminated) -> Option<JobStatus> {
+    let last = termination.message.as_deref()?.trim().lines().next_back()?;
+    serde_json::from_str(last).ok().filter(|final_report: &JobStatus| final_report.phase.is_final())
 }
 
-fn terminated(pod: &Pod) -> Option<&ContainerStateTerminated> {
+/// Returns how the pod's main container terminated, if it has. Ignores other containers, such as an injected proxy.
+fn container_termination(pod: &Pod) -> Option<&ContainerStateTerminated> {
     let mut containers = pod.status.as_ref()?.container_statuses.iter().flatten();
     containers.find(|container| container.name == NODE_CONTAINER)?.state.as_ref()?.terminated.as_ref()
 }
@@ -98,29 +105,30 @@ fn failure_message(failed: &JobCondition, pod: Option<&Pod>, reported_message: O
         Some("DeadlineExceeded") => Some("it exceeded its deadline and was terminated".to_owned()),
         _ => None,
     };
-    let from_pod = || pod.and_then(|pod| Some(exit_message(pod, terminated(pod)?)));
+    let from_pod = || pod.and_then(|pod| Some(exit_message(pod, container_termination(pod)?)));
     let from_job = || failed.message.clone().unwrap_or_else(|| "no reason was reported".to_owned());
     reported_message.or_else(from_reason).or_else(from_pod).unwrap_or_else(from_job)
 }
 
 /// Explains why a container exited without reporting a result.
-fn exit_message(pod: &Pod, ended: &ContainerStateTerminated) -> String {
+fn exit_message(pod: &Pod, termination: &ContainerStateTerminated) -> String {
     let is_disrupted =
         |condition: &&PodCondition| condition.type_ == "DisruptionTarget" && condition.status == "True";
     let status = pod.status.as_ref();
     let disrupted = status.and_then(|status| status.conditions.iter().flatten().find(is_disrupted));
     let evicted = status.and_then(|status: &PodStatus| status.message.clone());
-    if ended.reason.as_deref() == Some("OOMKilled") {
+    if termination.reason.as_deref() == Some("OOMKilled") {
         return "its pod was killed because it exceeded its memory limit".to_owned();
     }
     if let Some(cause) = disrupted.and_then(|disrupted| disrupted.message.clone()).or(evicted) {
         return format!("its pod was terminated: {cause}");
     }
-    let code = ended.exit_code;
+    let code = termination.exit_code;
     if code > SIGNAL_EXIT_CODE_BASE {
         return format!("its pod was killed (signal {})", code - SIGNAL_EXIT_CODE_BASE);
     }
-    let lines = || ended.message.as_deref().unwrap_or_default().lines().map(str::trim);
+    let lines = || termination.message.as_deref().unwrap_or_default().lines().map(str::trim);
+    // Quote the first error line of the log. If there is none, quote the last line. Omit the line if it looks like JSON or XML.
     let error = lines().find(|line| line.starts_with("error")).or_else(|| lines().next_back());
     match error.filter(|line| !line.is_empty() && !line.starts_with(['{', '<'])) {
         Some(line) => format!("its process exited with code {code}: {line}"),
@@ -152,8 +160,8 @@ mod tests {
 
     const NOW: &str = "2026-01-02T03:30:00Z";
 
-    fn status_of(job: &Value, pod: &Value) -> JobStatus {
-        let job = json!({"metadata": {"name": "demo-backup-1"}, "spec": {"template": {}}, "status": job});
+    fn status_of(job_status: &Value, pod: &Value) -> JobStatus {
+        let job = json!({"metadata": {"name": "demo-backup-1"}, "spec": {"template": {}}, "status": job_status});
         let (job, pod) = (serde_json::from_value(job).unwrap(), serde_json::from_value(pod.clone()).unwrap());
         status(&job, Some(&pod), None, NOW.parse().unwrap())
     }
@@ -216,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn pod_stuck_terminating_is_reported_as_on_a_lost_host() {
+    fn status_names_the_lost_host_of_a_pod_that_is_stuck_terminating() {
         let mut pod = pod("Running", &json!(null));
         for (due, expected) in [("2026-01-02T03:26:00Z", false), ("2026-01-02T03:24:00Z", true)] {
             pod["metadata"]["deletionTimestamp"] = json!(due);

@@ -1,5 +1,8 @@
-//! Fault injection: the operator crashes after any write, its requests fail, or two operators run at once. The cluster must still
-//! converge, and nothing may be removed without proof.
+//! Fault injection: the operator crashes after any write to the API server, its requests fail, or two operators run at once. The
+//! cluster must still converge to its spec.
+//!
+//! `Fixture` is a `KeyValueCluster` on a real API server, with simulated kubelets and nodes. Its method `wait_converged` also checks
+//! invariants, for example that no node was removed while it still had data.
 
 use super::faults::Faults;
 use super::fixture::{Fixture, NAME};
@@ -8,15 +11,15 @@ use kube::api::DeleteParams;
 use serde_json::{Value, json};
 use std::time::Instant;
 
-/// Returns reversible spec changes, so that each can be repeated: a description, the change, its inverse, and the stride between
-/// crash points, in writes.
+/// Returns pairs of spec changes that can be applied alternately any number of times. Each tuple is (description, forward change,
+/// backward change, stride). A stride of 3 tests a crash only after every third write.
 fn transitions() -> [(&'static str, Value, Value, usize); 4] {
     [
         ("scale 3 <-> 4, volumes deleted", json!({"replicas": 4}), json!({"replicas": 3}), 1),
-        ("n 3 <-> 2", json!({"replicationFactor": 2}), json!({"replicationFactor": 3}), 1),
+        ("replication factor 3 <-> 2", json!({"replicationFactor": 2}), json!({"replicationFactor": 3}), 1),
         ("another image and back", json!({"image": "node:2"}), json!({"image": "node:3"}), 1),
         (
-            "scale and n at once",
+            "scale and replication factor at once",
             json!({"replicas": 5, "replicationFactor": 5}),
             json!({"replicas": 3, "replicationFactor": 3}),
             3,
@@ -24,10 +27,10 @@ fn transitions() -> [(&'static str, Value, Value, usize); 4] {
     ]
 }
 
-/// Applies a spec change with an operator that crashes after `writes` writes, and lets a second operator finish. Returns the
-/// first operator's number of writes.
-async fn apply_with_crash(fixture: &mut Fixture, spec_change: &Value, writes: u64) -> u64 {
-    let faults = Faults::crash_after(writes);
+/// Applies a spec change with an operator that crashes after `crash_point` writes, and lets a second operator finish. Returns
+/// the first operator's number of writes, which is below `crash_point` if it converged without crashing.
+async fn apply_with_crash(fixture: &mut Fixture, spec_change: &Value, crash_point: u64) -> u64 {
+    let faults = Faults::crash_after(crash_point);
     fixture.start_operator(&faults).await;
     fixture.patch(spec_change.clone()).await.unwrap();
     tokio::select! {
@@ -52,14 +55,14 @@ async fn operator_crash_after_any_write_is_recovered_by_its_replacement() {
     for (description, forward, backward, stride) in transitions() {
         let started = Instant::now();
         let mut crashes = 0;
-        for writes in (1..).step_by(stride) {
-            let forward_writes = apply_with_crash(&mut fixture, &forward, writes).await;
-            let backward_writes = apply_with_crash(&mut fixture, &backward, writes).await;
-            // Neither direction reached this crash point, so all of them have been covered.
-            if forward_writes < writes && backward_writes < writes {
+        for crash_point in (1..).step_by(stride) {
+            let forward_writes = apply_with_crash(&mut fixture, &forward, crash_point).await;
+            let backward_writes = apply_with_crash(&mut fixture, &backward, crash_point).await;
+            // Neither direction reached this crash point, so every crash point has been covered.
+            if forward_writes < crash_point && backward_writes < crash_point {
                 break;
             }
-            crashes += u64::from(forward_writes >= writes) + u64::from(backward_writes >= writes);
+            crashes += u64::from(forward_writes >= crash_point) + u64::from(backward_writes >= crash_point);
         }
         println!("{description}: {crashes} crashes, {:.0} s", started.elapsed().as_secs_f64());
         assert!(crashes > 8, "{description}: too few writes to test crashes");
@@ -72,9 +75,9 @@ async fn operator_crash_after_any_write_is_recovered_by_its_replacement() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs KUBECONFIG to name an API server with the CRD applied"]
 async fn cluster_is_created_and_ring_restored_despite_operator_crashes() {
-    for writes in 1.. {
+    for crash_point in 1.. {
         let mut fixture = Fixture::new().await;
-        let faults = Faults::crash_after(writes);
+        let faults = Faults::crash_after(crash_point);
         fixture.start_operator(&faults).await;
         fixture.create(json!({})).await;
         tokio::select! {
@@ -84,17 +87,19 @@ async fn cluster_is_created_and_ring_restored_despite_operator_crashes() {
         fixture.kill_operators().await;
         fixture.start_operator(&Faults::none()).await;
         fixture.wait_converged().await;
-        let rings = fixture.api::<ConfigMap>();
+        let config_maps = fixture.api::<ConfigMap>();
         let ring = format!("{NAME}-ring");
-        let before = rings.get(&ring).await.unwrap().data;
-        rings.delete(&ring, &DeleteParams::default()).await.unwrap();
-        fixture.eventually("restoring the ring", async || rings.get_opt(&ring).await.unwrap().is_some()).await;
-        assert_eq!(rings.get(&ring).await.unwrap().data, before, "the restored ring differs");
-        let forward_writes = faults.writes();
+        let before = config_maps.get(&ring).await.unwrap().data;
+        config_maps.delete(&ring, &DeleteParams::default()).await.unwrap();
+        fixture
+            .eventually("restoring the ring", async || config_maps.get_opt(&ring).await.unwrap().is_some())
+            .await;
+        assert_eq!(config_maps.get(&ring).await.unwrap().data, before, "the restored ring differs");
+        let writes = faults.writes();
         fixture.tear_down().await;
-        if forward_writes < writes {
-            println!("cluster creation: {} crashes", writes - 1);
-            assert!(writes > 8, "cluster creation has too few writes to test crashes");
+        if writes < crash_point {
+            println!("cluster creation: {} crashes", crash_point - 1);
+            assert!(crash_point > 8, "cluster creation has too few writes to test crashes");
             return;
         }
     }
@@ -106,7 +111,8 @@ async fn cluster_is_created_and_ring_restored_despite_operator_crashes() {
 async fn two_operators_converge_with_an_unreliable_api_server() {
     let mut fixture = Fixture::new().await;
     fixture.create(json!({})).await;
-    let (first, second) = (Faults::unreliable(1, 0.1), Faults::unreliable(2, 0.1));
+    let faults_with_seed = |seed| Faults::unreliable(seed, 0.1);
+    let (first, second) = (faults_with_seed(1), faults_with_seed(2));
     fixture.start_operator(&first).await;
     fixture.start_operator(&second).await;
     fixture.wait_converged().await;

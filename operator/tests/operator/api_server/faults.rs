@@ -1,7 +1,7 @@
 //! Injects faults between the operator and the API server. This client middleware counts writes, crashes the operator after a
 //! given write, and fails requests before or after they are executed.
 
-use super::fixture::NAME;
+use super::fixture::NAME as CLUSTER_NAME;
 use futures::future::BoxFuture;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
@@ -16,6 +16,9 @@ use std::task::{Context, Poll};
 use tokio::sync::watch;
 use tower::{BoxError, Layer, Service};
 
+/// A value of `crash_after` that is never reached.
+const NEVER: u64 = u64::MAX;
+
 /// The faults to inject into one operator's requests.
 #[derive(Clone)]
 pub struct Faults(Arc<Inner>);
@@ -23,9 +26,10 @@ pub struct Faults(Arc<Inner>);
 struct Inner {
     /// Number of completed writes.
     writes: AtomicU64,
-    /// Number of reads of the `KeyValueCluster`.
+    /// Number of reconciliations, counted by the read of the `KeyValueCluster` that starts each one.
     reconciles: AtomicU64,
-    /// The operator crashes after this number of writes, without seeing the last response.
+    /// The operator crashes after this number of writes, without seeing the last response. A crash is simulated by never
+    /// answering another request.
     crash_after: u64,
     crashed: watch::Sender<bool>,
     /// The random source for failures, and the fraction of requests that fail.
@@ -35,7 +39,7 @@ struct Inner {
 impl Faults {
     /// Injects no faults.
     pub fn none() -> Self {
-        Self::new(u64::MAX, None)
+        Self::new(NEVER, None)
     }
 
     /// Crashes the operator right after the given write, counting from one.
@@ -43,10 +47,10 @@ impl Faults {
         Self::new(writes, None)
     }
 
-    /// Fails the given fraction of requests: they are rejected with 409, 429, 500 or 503, or are executed but lose their
-    /// response. Watches fail too, so the operator often sees changes late.
+    /// Fails the given fraction of requests. Most are rejected with 409, 429, 500 or 503. Some writes are executed, but answered
+    /// with 504 as if the response was lost. Watches fail too, so the operator often sees changes late.
     pub fn unreliable(seed: u64, fraction: f64) -> Self {
-        Self::new(u64::MAX, Some((Mutex::new(StdRng::seed_from_u64(seed)), fraction)))
+        Self::new(NEVER, Some((Mutex::new(StdRng::seed_from_u64(seed)), fraction)))
     }
 
     fn new(crash_after: u64, failures: Option<(Mutex<StdRng>, f64)>) -> Self {
@@ -86,7 +90,7 @@ impl Faults {
     }
 
     /// Decides whether a request fails. Returns the status code, and whether the request is executed anyway.
-    fn failure(&self, write: bool) -> Option<(StatusCode, bool)> {
+    fn choose_failure(&self, is_write: bool) -> Option<(StatusCode, bool)> {
         let (rng, fraction) = self.0.failures.as_ref()?;
         let mut rng = rng.lock().unwrap();
         if !rng.random_bool(*fraction) {
@@ -98,9 +102,10 @@ impl Faults {
             StatusCode::SERVICE_UNAVAILABLE,
             StatusCode::CONFLICT,
         ];
-        let refusal = codes[rng.random_range(0..if write { 4 } else { 3 })];
-        let lost = write && rng.random_bool(0.3);
-        Some(if lost { (StatusCode::GATEWAY_TIMEOUT, true) } else { (refusal, false) })
+        // Only a write can get the last code, `CONFLICT`.
+        let rejection = codes[rng.random_range(0..if is_write { 4 } else { 3 })];
+        let is_response_lost = is_write && rng.random_bool(0.3);
+        Some(if is_response_lost { (StatusCode::GATEWAY_TIMEOUT, true) } else { (rejection, false) })
     }
 }
 
@@ -137,18 +142,19 @@ where
         if self.faults.has_crashed() {
             return Box::pin(std::future::pending());
         }
-        let write = *request.method() != Method::GET;
-        if !write && request.uri().path().ends_with(&format!("/keyvalueclusters/{NAME}")) {
+        let is_write = *request.method() != Method::GET;
+        if !is_write && request.uri().path().ends_with(&format!("/keyvalueclusters/{CLUSTER_NAME}")) {
             self.faults.0.reconciles.fetch_add(1, Ordering::SeqCst);
         }
-        let failure = self.faults.failure(write);
+        let failure = self.faults.choose_failure(is_write);
+        // Reject the request without executing it.
         if let Some((code, false)) = failure {
             return Box::pin(async move { Ok(error_response(code)) });
         }
         let (response, faults) = (self.inner.call(request), self.faults.clone());
         Box::pin(async move {
             let response = response.await?;
-            if write {
+            if is_write {
                 faults.record_write();
             }
             if faults.has_crashed() {

@@ -1,5 +1,8 @@
-//! Simulates the kubelets and the nodes: each pod gets an IP address and becomes ready, and a fake node serves at that address.
-//! Removing a pod or volume without proof is recorded as a violation.
+//! Simulates the kubelets and the Annulus nodes: each pod gets an IP address and becomes ready, and a fake node serves there.
+//!
+//! A fake node stores no keys. It only tracks which *parts* of the ring it has data for; a part is 1/256 of the ring. A node is
+//! identified by its *incarnation*, a UUID that lasts as long as its volume. Unsafe actions of the operator are recorded as
+//! *violations*, for example deleting a volume that still has data.
 
 use super::fixture::{NAME, NAMESPACE};
 use crate::world::node::{FakeNode, has_partition};
@@ -33,34 +36,35 @@ use uuid::Uuid;
 #[derive(Default)]
 pub struct Nodes {
     /// Running nodes, by pod ordinal.
-    running: BTreeMap<u32, Running>,
+    running: BTreeMap<u32, RunningNode>,
     /// Nodes without a pod, by the UID of their PVC.
     stopped: BTreeMap<String, FakeNode>,
     /// Set while the cluster is being deleted, when pods and volumes may be removed in any order.
     pub is_tearing_down: bool,
-    /// Makes nodes copy slowly, so that a rebalance takes many epochs.
+    /// Makes nodes copy data slowly, so that a rebalance takes many epochs (versions of the ring).
     pub slow: bool,
     /// Violated invariants.
     pub violations: Vec<String>,
 }
 
-/// A node that serves at its own address. `claim` is the UID of its PVC.
-struct Running {
-    claim: String,
+/// A node whose pod exists, and the task that runs its gRPC server.
+struct RunningNode {
+    pvc_uid: String,
     node: FakeNode,
-    cluster: Uuid,
+    cluster_uid: Uuid,
     server: JoinHandle<()>,
 }
 
-type Shared = Arc<Mutex<Nodes>>;
+type SharedNodes = Arc<Mutex<Nodes>>;
 
+/// The gRPC service through which the operator controls the node with this pod ordinal.
 struct ControlService {
-    nodes: Shared,
+    nodes: SharedNodes,
     ordinal: u32,
 }
 
 impl ControlService {
-    fn with<T>(&self, action: impl FnOnce(&mut Running) -> T) -> Result<T, Status> {
+    fn with_node<T>(&self, action: impl FnOnce(&mut RunningNode) -> T) -> Result<T, Status> {
         let mut nodes = self.nodes.lock().unwrap();
         nodes.running.get_mut(&self.ordinal).map(action).ok_or_else(|| Status::unavailable("stopped"))
     }
@@ -74,8 +78,10 @@ impl Control for ControlService {
     ) -> Result<Response<InstallRingResponse>, Status> {
         let signed = request.into_inner().ring.unwrap();
         let ring = ring::from_json(&signed.document).map_err(|e| Status::invalid_argument(e.to_string()))?;
-        let (epoch, is_different_ring) = self.with(|running| {
-            let is_different_ring = running.node.ring.as_ref().is_some_and(|held| held.hash_key != ring.hash_key);
+        let (epoch, is_different_ring) = self.with_node(|running| {
+            // All epochs of a ring have the same `hash_key`, so a different key means an unrelated ring.
+            let is_different_ring =
+                running.node.ring.as_ref().is_some_and(|installed| installed.hash_key != ring.hash_key);
             if ring.epoch == 1 && running.node.ring.is_none() {
                 running.node.init_first_ring(&ring);
             }
@@ -93,12 +99,12 @@ impl Control for ControlService {
     }
 
     async fn get_ring(&self, _: Request<GetRingRequest>) -> Result<Response<GetRingResponse>, Status> {
-        let held = self.with(|running| running.node.signed.clone())?;
-        Ok(Response::new(GetRingResponse { ring: held }))
+        let signed = self.with_node(|running| running.node.signed.clone())?;
+        Ok(Response::new(GetRingResponse { ring: signed }))
     }
 
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<NodeStatus>, Status> {
-        Ok(Response::new(self.with(|running| running.node.status(running.cluster))?))
+        Ok(Response::new(self.with_node(|running| running.node.status(running.cluster_uid))?))
     }
 }
 
@@ -111,12 +117,13 @@ impl Nodes {
     /// Checks the node of a pod that was removed by scaling in: it must have no data and no undelivered hints.
     fn check_removed_node(&mut self, ordinal: u32, node: &FakeNode) {
         if !node.stored_parts.is_empty() || node.hints > 0 {
-            let holds = node.stored_parts.len();
-            self.violations.push(format!("pod {ordinal} was removed while it stored {holds} parts of the ring"));
+            let part_count = node.stored_parts.len();
+            self.violations
+                .push(format!("pod {ordinal} was removed while it stored {part_count} parts of the ring"));
         }
     }
 
-    /// Checks that every member of a partition's current preference list has its data.
+    /// Checks that every member of a partition's current preference list has that partition's data.
     fn check_data(&mut self) {
         let all: BTreeMap<Uuid, &FakeNode> = (self.running.values().map(|running| &running.node))
             .chain(self.stopped.values())
@@ -128,10 +135,10 @@ impl Nodes {
         for (partition, placement) in (0..).zip(&newest.partitions) {
             for index in &placement.preference {
                 let member = newest.member(*index).unwrap();
-                // There is no data before the first ring, so a node that has not received that ring yet lacks nothing.
-                let awaits_first = |node: &&&FakeNode| newest.epoch == 1 && node.ring.is_none();
+                // There is no data before the first ring, so a node that is still waiting for the first ring lacks nothing.
+                let awaits_first_ring = |node: &&&FakeNode| newest.epoch == 1 && node.ring.is_none();
                 let node = all.get(&member.incarnation);
-                if node.filter(awaits_first).is_some() {
+                if node.filter(awaits_first_ring).is_some() {
                     continue;
                 }
                 if !node.is_some_and(|node| has_partition(&node.stored_parts, newest, partition)) {
@@ -143,16 +150,18 @@ impl Nodes {
     }
 }
 
-/// Interval at which pods receive updates of their Secret, in loop iterations.
+/// The port at which the operator connects to nodes.
+const PEER_PORT: u16 = 7400;
+/// Interval at which pods receive updates of their Secret, in iterations of the loop in `kubelet`.
 const SECRET_SYNC_ITERATIONS: u32 = 25;
 
-/// Runs pods until the task is aborted.
-pub async fn kubelet(client: Client, nodes: Shared) {
+/// Starts and stops fake nodes as pods come and go, and lets the nodes copy data, until the task is aborted.
+pub async fn kubelet(client: Client, nodes: SharedNodes) {
     let pods: Api<Pod> = Api::namespaced(client.clone(), NAMESPACE);
     let claims: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), NAMESPACE);
-    let sets: Api<StatefulSet> = Api::namespaced(client.clone(), NAMESPACE);
+    let stateful_sets: Api<StatefulSet> = Api::namespaced(client.clone(), NAMESPACE);
     let secrets: Api<Secret> = Api::namespaced(client, NAMESPACE);
-    let ours = ListParams::default().labels(&format!("annulus.dev/cluster={NAME}"));
+    let in_cluster = ListParams::default().labels(&format!("annulus.dev/cluster={NAME}"));
     let (mut rng, tls) = (StdRng::seed_from_u64(1), Acceptor::default());
     for iteration in 0_u32.. {
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -161,31 +170,32 @@ pub async fn kubelet(client: Client, nodes: Shared) {
         {
             *tls.lock().unwrap() = acceptor(&secret);
         }
-        let (Ok(list), Ok(kept), Ok(set)) =
-            (pods.list(&ours).await, claims.list(&ours).await, sets.get_opt(NAME).await)
+        let (Ok(pod_list), Ok(claim_list), Ok(set)) =
+            (pods.list(&in_cluster).await, claims.list(&in_cluster).await, stateful_sets.get_opt(NAME).await)
         else {
             continue;
         };
         let replicas = set.and_then(|set| set.spec?.replicas).unwrap_or(0);
-        stop_removed_nodes(&nodes, &list.items, &kept.items, replicas);
-        for pod in &list.items {
+        stop_removed_nodes(&nodes, &pod_list.items, &claim_list.items, replicas);
+        for pod in &pod_list.items {
             if pod.status.as_ref().is_some_and(|status| status.pod_ip.is_some()) {
                 continue;
             }
-            let claim = kept.iter().find(|claim| claim.name_any() == format!("data-{}", pod.name_any()));
+            let claim = claim_list.iter().find(|claim| claim.name_any() == format!("data-{}", pod.name_any()));
             let Some((claim, ordinal)) = claim.zip(ordinal(pod)) else { continue };
-            let uid = claim.labels()["annulus.dev/cluster-uid"].parse().unwrap();
+            let cluster_uid = claim.labels()["annulus.dev/cluster-uid"].parse().unwrap();
             if tls.lock().unwrap().is_none() {
                 continue;
             }
-            start(&nodes, ordinal, claim.uid().unwrap(), uid, tls.clone()).await;
-            let status = running(address(ordinal));
+            start(&nodes, ordinal, claim.uid().unwrap(), cluster_uid, tls.clone()).await;
+            let status = ready_pod_status(address(ordinal));
             let _ = pods.patch_status(&pod.name_any(), &PatchParams::default(), &Patch::Merge(status)).await;
         }
         let mut nodes = nodes.lock().unwrap();
+        // In each step, a node may copy each partition that it is due to receive from a running replica that has it.
         let sources = nodes.running.values().map(|r| (r.node.incarnation, r.node.stored_parts.clone())).collect();
-        let chance = if nodes.slow { 0.02 } else { 0.5 };
-        nodes.running.values_mut().for_each(|running| running.node.step(&sources, chance, &mut rng));
+        let copy_probability = if nodes.slow { 0.02 } else { 0.5 };
+        nodes.running.values_mut().for_each(|running| running.node.step(&sources, copy_probability, &mut rng));
         if !nodes.is_tearing_down {
             nodes.check_data();
         }
@@ -196,8 +206,8 @@ fn ordinal(pod: &Pod) -> Option<u32> {
     pod.name_any().rsplit('-').next()?.parse().ok()
 }
 
-/// Stops the nodes whose pods are gone, and drops those whose volumes are gone.
-fn stop_removed_nodes(nodes: &Shared, pods: &[Pod], claims: &[PersistentVolumeClaim], replicas: i32) {
+/// Stops the nodes whose pods are gone, and forgets the nodes whose volumes are gone. `replicas` comes from the `StatefulSet`.
+fn stop_removed_nodes(nodes: &SharedNodes, pods: &[Pod], claims: &[PersistentVolumeClaim], replicas: i32) {
     let mut nodes = nodes.lock().unwrap();
     let existing: Vec<u32> = pods.iter().filter_map(ordinal).collect();
     let gone: Vec<u32> = nodes.running.keys().copied().filter(|ordinal| !existing.contains(ordinal)).collect();
@@ -207,12 +217,12 @@ fn stop_removed_nodes(nodes: &Shared, pods: &[Pod], claims: &[PersistentVolumeCl
         if !nodes.is_tearing_down && ordinal >= replicas.unsigned_abs() {
             nodes.check_removed_node(ordinal, &running.node);
         }
-        nodes.stopped.insert(running.claim, running.node);
+        nodes.stopped.insert(running.pvc_uid, running.node);
     }
-    let kept: Vec<String> = claims.iter().filter_map(ResourceExt::uid).collect();
-    let lost: Vec<String> = nodes.stopped.keys().filter(|claim| !kept.contains(claim)).cloned().collect();
-    for claim in lost {
-        let node = nodes.stopped.remove(&claim).unwrap();
+    let pvc_uids: Vec<String> = claims.iter().filter_map(ResourceExt::uid).collect();
+    let lost: Vec<String> = nodes.stopped.keys().filter(|pvc_uid| !pvc_uids.contains(pvc_uid)).cloned().collect();
+    for pvc_uid in lost {
+        let node = nodes.stopped.remove(&pvc_uid).unwrap();
         if !nodes.is_tearing_down && !node.stored_parts.is_empty() {
             nodes
                 .violations
@@ -236,28 +246,29 @@ fn acceptor(secret: &Secret) -> Option<TlsAcceptor> {
 fn decrypted(listener: TcpListener, tls: Acceptor) -> impl Stream<Item = io::Result<DuplexStream>> {
     stream::unfold((listener, tls), |(listener, tls)| async move {
         let (stream, _) = listener.accept().await.ok()?;
-        let (near, mut far) = tokio::io::duplex(64 << 10);
+        let (server_end, mut tls_end) = tokio::io::duplex(64 << 10);
         let accepting = tls.lock().unwrap().as_ref()?.accept(stream);
         tokio::spawn(async move {
             let mut stream = accepting.await?;
-            tokio::io::copy_bidirectional(&mut stream, &mut far).await
+            tokio::io::copy_bidirectional(&mut stream, &mut tls_end).await
         });
-        Some((Ok(near), (listener, tls)))
+        Some((Ok(server_end), (listener, tls)))
     })
 }
 
-async fn start(nodes: &Shared, ordinal: u32, claim: String, cluster: Uuid, tls: Acceptor) {
+/// Starts the node of a pod. If a stopped node used the same PVC, that node resumes with its data.
+async fn start(nodes: &SharedNodes, ordinal: u32, pvc_uid: String, cluster_uid: Uuid, tls: Acceptor) {
     // The pod may have been replaced between two polls.
     let earlier = nodes.lock().unwrap().running.remove(&ordinal);
     if let Some(earlier) = earlier {
         earlier.server.abort();
         let _ = earlier.server.await;
-        nodes.lock().unwrap().stopped.insert(earlier.claim, earlier.node);
+        nodes.lock().unwrap().stopped.insert(earlier.pvc_uid, earlier.node);
     }
-    let kept = nodes.lock().unwrap().stopped.remove(&claim);
-    let node = kept.unwrap_or_else(|| FakeNode::new(cluster, Uuid::new_v4()));
+    let resumed = nodes.lock().unwrap().stopped.remove(&pvc_uid);
+    let node = resumed.unwrap_or_else(|| FakeNode::new(cluster_uid, Uuid::new_v4()));
     let control = ControlService { nodes: nodes.clone(), ordinal };
-    let listen = SocketAddr::from((address(ordinal), 7400));
+    let listen = SocketAddr::from((address(ordinal), PEER_PORT));
     let server = tokio::spawn(async move {
         // The previous server at this address may take a moment to release it.
         let listener = loop {
@@ -270,11 +281,11 @@ async fn start(nodes: &Shared, ordinal: u32, claim: String, cluster: Uuid, tls: 
         let service = ControlServer::new(control);
         let _ = tonic::transport::Server::builder().add_service(service).serve_with_incoming(incoming).await;
     });
-    nodes.lock().unwrap().running.insert(ordinal, Running { claim, node, cluster, server });
+    nodes.lock().unwrap().running.insert(ordinal, RunningNode { pvc_uid, node, cluster_uid, server });
 }
 
 /// Returns the status of a running, ready pod.
-fn running(address: Ipv4Addr) -> serde_json::Value {
+fn ready_pod_status(address: Ipv4Addr) -> serde_json::Value {
     json!({"status": {
         "podIP": address.to_string(),
         "podIPs": [{"ip": address.to_string()}],

@@ -1,8 +1,8 @@
-//! Tests the operator against a real API server with its StatefulSet, garbage collection and disruption controllers, but without
-//! kubelets. The tests assign pod addresses, and simulate the nodes over gRPC.
+//! Tests the operator against a real API server and the StatefulSet, garbage collection and disruption controllers. There are no
+//! kubelets: the tests assign pod addresses themselves, and run fake Annulus nodes that answer over gRPC.
 //!
-//! They are ignored by default, because `KUBECONFIG` must point to an API server that has the CRD and no other operator in the
-//! same namespace. `make e2e` runs them before it enables the installed operator, with
+//! The tests are ignored by default, because they need `KUBECONFIG` to point to an API server that has the CRD installed. No other
+//! operator may manage their namespace. `make e2e` stops the installed operator while it runs them with:
 //! `cargo test --workspace --test operator -- --ignored --test-threads=1`
 
 mod crashes;

@@ -1,4 +1,5 @@
-//! Tests that neither objects that the API server rejects nor manual edits stop a cluster from being reconciled.
+//! Tests that the operator keeps reconciling a cluster when the API server rejects one of its objects, or a user edits one.
+//! The `Fixture` runs the operator against a real API server and a fake kubelet, with one `KeyValueCluster` called `NAME`.
 
 use super::faults::Faults;
 use super::fixture::{Fixture, NAME};
@@ -10,7 +11,7 @@ use kube::api::{ListParams, Patch, PatchParams};
 use serde_json::{Value, json};
 
 /// Returns the message of the `Valid` condition if it is false, and otherwise an empty string.
-fn invalid(status: &KeyValueClusterStatus) -> &str {
+fn validation_error(status: &KeyValueClusterStatus) -> &str {
     let valid = status.conditions.iter().find(|condition| condition.type_ == "Valid");
     valid.filter(|valid| valid.status == "False").map_or("", |valid| &valid.message)
 }
@@ -22,16 +23,19 @@ async fn rejected_field_is_reported_and_does_not_block_scaling() {
     fixture.start_operator(&Faults::none()).await;
     fixture.create(json!({})).await;
     fixture.wait_converged().await;
+    // Keep the fixture's node selector. It matches no host, so that no real kubelet runs the pods.
     let selector = json!({"annulus.dev/host": "of-a-test"});
-    let template = |extra_fields: Value| {
+    // Returns a merge patch for the spec that clears the fields used in `cases`, and then adds `extra_fields` to `podTemplate`.
+    let spec_patch = |extra_fields: Value| {
         let mut template = json!({"nodeSelector": selector, "tolerations": null, "labels": null});
         template.as_object_mut().unwrap().extend(extra_fields.as_object().unwrap().clone());
         json!({"podTemplate": template, "resources": null, "networkPolicyPeers": null})
     };
     let (limits, requests) = (json!({"memory": "1Gi"}), json!({"memory": "2Gi"}));
+    // Each case is an invalid spec patch, and the field that the status must name.
     let cases = [
-        (template(json!({"tolerations": [{"effect": "noschedule"}]})), "spec.podTemplate.tolerations[0].effect"),
-        (template(json!({"labels": {"github.com/a/b": "x"}})), "spec.podTemplate.labels"),
+        (spec_patch(json!({"tolerations": [{"effect": "noschedule"}]})), "spec.podTemplate.tolerations[0].effect"),
+        (spec_patch(json!({"labels": {"github.com/a/b": "x"}})), "spec.podTemplate.labels"),
         (json!({"resources": {"limits": limits, "requests": requests}}), "spec.resources.requests"),
         (
             json!({"networkPolicyPeers": [{"ipBlock": {"cidr": "10.0.0.0"}}]}),
@@ -44,15 +48,16 @@ async fn rejected_field_is_reported_and_does_not_block_scaling() {
         fixture
             .wait_for_status(field, |_, status| {
                 let scaled = status.ring.as_ref().is_some_and(|ring| ring.members == replicas);
-                scaled && status.replicas == replicas && invalid(status).contains(field)
+                scaled && status.replicas == replicas && validation_error(status).contains(field)
             })
             .await;
-        let message = invalid(&fixture.status().await).to_owned();
+        let message = validation_error(&fixture.status().await).to_owned();
         println!("{message}");
+        // The message must not contain the `Debug` output of the API server's error.
         assert!(!message.contains("Status {"), "{message}");
-        fixture.patch(template(json!({}))).await.unwrap();
+        fixture.patch(spec_patch(json!({}))).await.unwrap();
         fixture.wait_converged().await;
-        assert_eq!(invalid(&fixture.status().await), "");
+        assert_eq!(validation_error(&fixture.status().await), "");
     }
     fixture.tear_down().await;
 }
@@ -64,21 +69,21 @@ async fn stateful_set_edit_is_reverted_before_any_pod_restarts() {
     fixture.start_operator(&Faults::none()).await;
     fixture.create(json!({})).await;
     fixture.wait_converged().await;
-    let (sets, pods) = (fixture.api::<StatefulSet>(), fixture.api::<Pod>());
+    let (stateful_sets, pods) = (fixture.api::<StatefulSet>(), fixture.api::<Pod>());
     let cluster_selector = ListParams::default().labels(&format!("annulus.dev/cluster={NAME}"));
     let uids =
         async || pods.list(&cluster_selector).await.unwrap().iter().map(ResourceExt::uid).collect::<Vec<_>>();
-    let before = uids().await;
+    let original_pod_uids = uids().await;
     // Equivalent to `kubectl set env`.
     let env = json!({"spec": {"template": {"spec": {"containers": [{"name": "node", "env": [{"name": "RUST_LOG", "value": "debug"}]}]}}}});
     let parameters = PatchParams { field_manager: Some("kubectl-set".to_owned()), ..PatchParams::default() };
-    sets.patch(NAME, &parameters, &Patch::Strategic(env)).await.unwrap();
+    stateful_sets.patch(NAME, &parameters, &Patch::Strategic(env)).await.unwrap();
     let is_changed = async || {
-        let set = serde_json::to_value(sets.get(NAME).await.unwrap()).unwrap();
+        let set = serde_json::to_value(stateful_sets.get(NAME).await.unwrap()).unwrap();
         set["spec"]["template"].to_string().contains("RUST_LOG")
     };
     fixture.eventually("reverting the template", async || !is_changed().await).await;
     fixture.wait_converged().await;
-    assert_eq!(uids().await, before);
+    assert_eq!(uids().await, original_pod_uids);
     fixture.tear_down().await;
 }

@@ -1,5 +1,6 @@
-//! Tests which rings the operator trusts. It accepts the ring in the `ConfigMap` only with its own signature. If that ring and
-//! all keys are lost, it accepts the nodes' ring only after an administrator approves.
+//! Tests which ring documents the operator trusts. The operator signs the ring and stores it in a `ConfigMap`, and each node has
+//! a copy. A stored ring without a valid signature is rejected. If the `ConfigMap` and the Secrets with the signing and
+//! verification keys are all lost, the operator accepts the nodes' copy only after an administrator approves.
 
 use super::faults::Faults;
 use super::fixture::{Fixture, NAME};
@@ -17,15 +18,15 @@ async fn forged_ring_is_replaced_by_the_ring_of_the_nodes() {
     fixture.start_operator(&Faults::none()).await;
     fixture.create(json!({})).await;
     fixture.wait_converged().await;
-    let (rings, name) = (fixture.api::<ConfigMap>(), format!("{NAME}-ring"));
-    let before = rings.get(&name).await.unwrap().data.unwrap();
-    let mut forged = ring::from_json(before[RING_KEY].as_bytes()).unwrap();
+    let (config_maps, ring_name) = (fixture.api::<ConfigMap>(), format!("{NAME}-ring"));
+    let original = config_maps.get(&ring_name).await.unwrap().data.unwrap();
+    let mut forged = ring::from_json(original[RING_KEY].as_bytes()).unwrap();
     (forged.epoch, forged.hash_key) = (forged.epoch + 1, HashKey([7; 16]));
     let patch = Patch::Merge(json!({"data": {RING_KEY: ring::to_json(&forged)}}));
-    rings.patch(&name, &PatchParams::default(), &patch).await.unwrap();
-    let restored = async || rings.get(&name).await.unwrap().data.as_ref() == Some(&before);
-    fixture.eventually("restoring the nodes' ring", restored).await;
-    // `wait_converged` would report a violation if any node had received the forged ring.
+    config_maps.patch(&ring_name, &PatchParams::default(), &patch).await.unwrap();
+    let is_restored = async || config_maps.get(&ring_name).await.unwrap().data.as_ref() == Some(&original);
+    fixture.eventually("restoring the nodes' ring", is_restored).await;
+    // `wait_converged` also checks the fixture's invariants, so it fails if any node has received the forged ring.
     fixture.wait_converged().await;
     fixture.tear_down().await;
 }
@@ -37,29 +38,33 @@ async fn unverifiable_ring_requires_manual_approval() {
     fixture.start_operator(&Faults::none()).await;
     fixture.create(json!({})).await;
     fixture.wait_converged().await;
-    let (rings, secrets, ring) = (fixture.api::<ConfigMap>(), fixture.api::<Secret>(), format!("{NAME}-ring"));
-    let before = rings.get(&ring).await.unwrap().data;
+    let (config_maps, secrets, ring_name) =
+        (fixture.api::<ConfigMap>(), fixture.api::<Secret>(), format!("{NAME}-ring"));
+    let original = config_maps.get(&ring_name).await.unwrap().data;
     fixture.kill_operators().await;
-    rings.delete(&ring, &DeleteParams::default()).await.unwrap();
+    config_maps.delete(&ring_name, &DeleteParams::default()).await.unwrap();
+    // Between them, these Secrets hold the key that signs rings and the public keys that verify them.
     for secret in ["authority", "peers"] {
         secrets.delete(&format!("{NAME}-{secret}"), &DeleteParams::default()).await.unwrap();
     }
 
     fixture.start_operator(&Faults::none()).await;
-    let hint = "annulus.dev/trust-rings=true";
+    let approval_annotation = "annulus.dev/trust-rings=true";
     fixture
         .wait_for_status("a request for manual approval", |_, status| {
-            status.waiting.iter().any(|why| why.contains(hint))
+            status.waiting.iter().any(|why| why.contains(approval_annotation))
         })
         .await;
-    assert!(rings.get_opt(&ring).await.unwrap().is_none(), "the ring was restored without approval");
+    assert!(config_maps.get_opt(&ring_name).await.unwrap().is_none(), "the ring was restored without approval");
     let annotate = async |value| {
         let patch = Patch::Merge(json!({"metadata": {"annotations": {"annulus.dev/trust-rings": value}}}));
         fixture.clusters.patch(NAME, &PatchParams::default(), &patch).await.unwrap();
     };
     annotate(json!("true")).await;
-    fixture.eventually("restoring the ring", async || rings.get_opt(&ring).await.unwrap().is_some()).await;
-    assert_eq!(rings.get(&ring).await.unwrap().data, before, "the restored ring differs");
+    fixture
+        .eventually("restoring the ring", async || config_maps.get_opt(&ring_name).await.unwrap().is_some())
+        .await;
+    assert_eq!(config_maps.get(&ring_name).await.unwrap().data, original, "the restored ring differs");
     annotate(json!(null)).await;
     fixture.wait_converged().await;
     fixture.tear_down().await;

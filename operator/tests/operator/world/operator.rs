@@ -1,4 +1,9 @@
-//! The operator's reads and writes: observes the in-memory cluster, and applies the planner's actions to it.
+//! Simulates the operator's I/O on a `World`, an in-memory Kubernetes cluster with fake Annulus nodes. The *planner* is the operator's
+//! decision logic: given what was `Observed`, it chooses the next `Action`.
+//!
+//! The *workload* is the `StatefulSet`. The *ring* says which nodes store which partitions; the operator stores it in a `ConfigMap`,
+//! and records its version, the *epoch*, in the resource's status. An *incarnation* is the ID of a node's data on one volume.
+//! A `silent` pod does not respond.
 
 use super::{FakePod, World};
 use annulus_planner::{Action, ObjectsState, Observation, Observed, Plan, Pod, StoredRing, Volume, Workload};
@@ -12,11 +17,12 @@ const ZONES: u32 = 3;
 impl World {
     /// Returns what the operator would observe now.
     pub fn observe(&self) -> Observed {
+        // The `ConfigMap` is trusted only if it is valid and not older than the status.
         let trusted_epoch = match &self.config_map {
             Some(Ok(ring)) if ring.epoch >= self.status_epoch => ring.epoch,
             _ => 0,
         };
-        let pods = self.pods.iter().map(|(&ordinal, pod)| self.pod(ordinal, pod, trusted_epoch)).collect();
+        let pods = self.pods.iter().map(|(&ordinal, pod)| self.observe_pod(ordinal, pod, trusted_epoch)).collect();
         let volumes = self.volumes.iter().map(|(&ordinal, volume)| Volume {
             name: format!("data-demo-{ordinal}"),
             ordinal,
@@ -44,6 +50,7 @@ impl World {
             unlabelled: Vec::new(),
             predecessors: Vec::new(),
             orphaned_workload: None,
+            // A data loss is no longer reported once an administrator has abandoned all the lost incarnations.
             abandoned: self.given_up.clone(),
             loss: self
                 .loss
@@ -54,16 +61,18 @@ impl World {
         }
     }
 
-    fn pod(&self, ordinal: u32, pod: &FakePod, trusted_epoch: u64) -> Pod {
+    /// The result includes a serving node's own copy of the ring only if that copy is newer than `trusted_epoch`.
+    fn observe_pod(&self, ordinal: u32, pod: &FakePod, trusted_epoch: u64) -> Pod {
         let node = &self.volumes[&ordinal].node;
         let mut status = node.status(self.desired.cluster);
         status.disk_bytes_total = self.disk_bytes;
         status.disk_bytes_free = self.disk_bytes.saturating_sub(status.bytes);
-        let held = node.ring.clone().map(Box::new);
-        let mut message = Observation::from_status(status);
-        match &mut message {
-            Observation::Serving(answer) => answer.ring = held.filter(|ring| ring.epoch > trusted_epoch),
-            Observation::Standby(standby) => standby.ring = held.filter(|_| !node.damaged),
+        let node_ring = node.ring.clone().map(Box::new);
+        let mut observation = Observation::from_status(status);
+        match &mut observation {
+            Observation::Serving(serving) => serving.ring = node_ring.filter(|ring| ring.epoch > trusted_epoch),
+            // A node is in *standby* if it cannot serve, because its data is corrupt or belongs to another cluster.
+            Observation::Standby(standby) => standby.ring = node_ring.filter(|_| !node.damaged),
             Observation::Unreachable(why) => panic!("{why}"),
         }
         Pod {
@@ -85,11 +94,12 @@ impl World {
             zone: self.desired.zones.then(|| format!("zone-{}", ordinal % ZONES)),
             node: match pod.silent {
                 true => Observation::Unreachable("silent".to_owned()),
-                false => message,
+                false => observation,
             },
         }
     }
 
+    /// Records the ring's epoch and any data loss in the resource's status.
     pub(super) fn write_status(&mut self, plan: &Plan, observed: &Observed) {
         self.status_epoch = self.ring().map_or(self.status_epoch, |ring| ring.epoch);
         self.loss = plan.loss(observed).cloned();
@@ -104,7 +114,9 @@ impl World {
             Action::ScaleWorkload { replicas, decommissioned, .. } => {
                 self.write_workload(replicas, decommissioned)
             }
-            Action::KeepClaims { .. } | Action::DeleteWorkload { .. } => panic!("there was no earlier cluster"),
+            Action::KeepClaims { .. } | Action::DeleteWorkload { .. } => {
+                panic!("the world has no objects of an earlier cluster")
+            }
             Action::LabelPod { .. } | Action::RetryPods => {}
             Action::CreateRing(ring) => {
                 self.volumes.values_mut().for_each(|volume| volume.node.init_first_ring(&ring));
@@ -121,14 +133,15 @@ impl World {
             }
             Action::DeleteVolume { name, uid } => {
                 let ordinal: u32 = name.rsplit('-').next().unwrap().parse().unwrap();
-                assert!(!self.pods.contains_key(&ordinal), "the volume of a running pod is deleted");
+                assert!(!self.pods.contains_key(&ordinal), "the operator deleted the volume of a running pod");
                 let volume = self.volumes.remove(&ordinal).unwrap();
                 assert_eq!(volume.uid, uid);
-                assert!(volume.node.stored_parts.is_empty(), "a volume with data is deleted");
+                assert!(volume.node.stored_parts.is_empty(), "the operator deleted a volume with data");
             }
             Action::ReplaceVolume { pod, .. } => {
                 let ordinal = self.desired.ordinal(&pod).unwrap();
                 if self.volumes[&ordinal].deleted {
+                    // The PVC is already being deleted. Delete the pod, which takes three simulation steps to terminate.
                     self.pods.get_mut(&ordinal).unwrap().terminates_in = Some(3);
                     return;
                 }
@@ -159,6 +172,7 @@ impl World {
         });
     }
 
+    /// Sends the `ConfigMap`'s ring to the pods whose names `is_recipient` accepts. One in five messages is lost.
     pub(super) fn send_ring(&mut self, is_recipient: &dyn Fn(&str) -> bool) {
         let Some(ring) = self.ring().cloned() else {
             return;

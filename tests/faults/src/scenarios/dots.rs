@@ -1,5 +1,8 @@
-//! Checks that a node that loses its own writes never issues the same dot twice (Riak's kv679). Replicas that know the earlier
-//! dot would treat the new write as already seen, and silently drop it. The clients use gRPC, which exposes siblings.
+//! Checks that a node that loses its own writes never issues the same dot twice (Riak's issue kv679). A *dot* identifies a write
+//! in a version vector. Replicas that know the earlier dot would treat the new write as already seen, and silently drop it.
+//!
+//! The clients use gRPC, which exposes *siblings*: the concurrent values of a key. A write replaces the siblings that its causal
+//! context covers. A *blind* write has no context, so it adds a sibling.
 
 use super::{Report, Scenario, sleep_seconds};
 use crate::cluster::{Cluster, Wrapper};
@@ -13,14 +16,25 @@ use std::time::{Duration, Instant};
 use tonic::transport::Channel;
 
 const KEYS: usize = 300;
+const GRPC_PORT: u16 = 7379;
+/// The read quorum that makes a read query every replica.
+const ALL_REPLICAS: u32 = 3;
 /// Maximum time until deleted keys are garbage-collected.
 const COLLECTION_TIMEOUT: Duration = Duration::from_secs(60);
+
+// Values for the parameter `loses_disk` of `lose_own_writes`.
+const LOSE_DISK: bool = true;
+const ROLL_BACK_DISK: bool = false;
+// Values for the parameter `blind` of `Client::write`.
+const BLIND: bool = true;
+const WITH_CONTEXT: bool = false;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     let scenario = |name, description, nodes, run| Scenario {
         name,
         description,
         nodes,
+        // Not in the subset that `--short` runs.
         short: false,
         allows_stale_reads: false,
         run,
@@ -30,13 +44,13 @@ pub(super) fn scenarios() -> Vec<Scenario> {
             "dots-lost-disk",
             "blind writes at a node before and after it has lost its disk are siblings",
             3,
-            |cluster| Box::pin(lose_own_writes(cluster, true)),
+            |cluster| Box::pin(lose_own_writes(cluster, LOSE_DISK)),
         ),
         scenario(
             "dots-rolled-back",
             "blind writes at a node before and after its disk was rolled back are siblings",
             3,
-            |cluster| Box::pin(lose_own_writes(cluster, false)),
+            |cluster| Box::pin(lose_own_writes(cluster, ROLL_BACK_DISK)),
         ),
         scenario(
             "dots-recreated",
@@ -59,7 +73,7 @@ struct Client {
 
 impl Client {
     async fn connect_to(cluster: &Cluster, ordinal: usize) -> anyhow::Result<Self> {
-        let url = format!("http://{}", cluster.nodes[ordinal].net.endpoint(7379));
+        let url = format!("http://{}", cluster.nodes[ordinal].net.endpoint(GRPC_PORT));
         let node = KeyValueClient::connect(url).await?;
         Ok(Self { node, contexts: BTreeMap::new(), requests: 0 })
     }
@@ -87,7 +101,8 @@ impl Client {
         Ok(())
     }
 
-    /// Reads all keys with r = `replicas`. Returns how many lack an expected value, and how many have an unexpected one.
+    /// Reads all keys with r = `replicas`. Returns the number of keys that lack an expected value (`lost`), and the number
+    /// that have an unexpected value (`invented`).
     async fn verify(&mut self, replicas: u32, expected: &Expected) -> anyhow::Result<(u64, u64)> {
         let (mut lost, mut invented) = (0, 0);
         for (key, expected) in expected {
@@ -113,21 +128,23 @@ fn expect_siblings(values: &[&str]) -> Expected {
     keys().map(|key| (key, values.iter().map(|&value| value.to_owned()).collect())).collect()
 }
 
-/// A node coordinates successive overwrites, loses all or some of them, and then coordinates a blind write.
+/// Node 2 coordinates four overwrites, loses some of them, and then coordinates a blind write. If `loses_disk` is set, the node
+/// loses all four. Otherwise its disk is rolled back to a snapshot that has only the first two.
 async fn lose_own_writes(cluster: &mut Cluster, loses_disk: bool) -> anyhow::Result<Report> {
     let mut client = Client::connect_to(cluster, 2).await?;
     for value in ["first", "second"] {
-        client.write(value, false).await?;
+        client.write(value, WITH_CONTEXT).await?;
     }
     cluster.kill(2)?;
     if !loses_disk {
         cluster.nodes[2].disk.snapshot()?;
     }
+    // Restart the node without a wrapper such as `strace`, and wait until the cluster is stable.
     cluster.spawn(2, &Wrapper::None)?;
     cluster.settle().await?;
     let mut second_client = Client { contexts: client.contexts, ..Client::connect_to(cluster, 2).await? };
     for value in ["third", "fourth"] {
-        second_client.write(value, false).await?;
+        second_client.write(value, WITH_CONTEXT).await?;
     }
     cluster.kill(2)?;
     if loses_disk {
@@ -138,19 +155,20 @@ async fn lose_own_writes(cluster: &mut Cluster, loses_disk: bool) -> anyhow::Res
     cluster.spawn(2, &Wrapper::None)?;
     cluster.settle().await?;
     let mut third_client = Client::connect_to(cluster, 2).await?;
-    third_client.write("blind", true).await?;
+    third_client.write("blind", BLIND).await?;
     cluster.settle().await?;
-    let (lost, invented) = third_client.verify(3, &expect_siblings(&["fourth", "blind"])).await?;
+    let (lost, invented) = third_client.verify(ALL_REPLICAS, &expect_siblings(&["fourth", "blind"])).await?;
     let requests = client.requests + second_client.requests + third_client.requests;
     report(requests, lost, invented, format!("{KEYS} keys, each with exactly two siblings"))
 }
 
-/// With five nodes and n = 3, fallbacks store hints for a node that is down. One fallback then goes down with its hints.
+/// Checks that old hints do not resurrect deleted values. Node 3 stores hints while node 4 is down, and then goes down itself. It
+/// returns with those hints after the keys have been deleted and recreated.
 async fn recreate_keys(cluster: &mut Cluster) -> anyhow::Result<Report> {
     cluster.kill(4)?;
     sleep_seconds(2.0).await;
     let mut client = Client::connect_to(cluster, 0).await?;
-    client.write("old", false).await?;
+    client.write("old", WITH_CONTEXT).await?;
     let hints = cluster.status(3).await?.hints;
     ensure!(hints > 0, "the fallback that is about to be killed has no hints");
     cluster.kill(3)?;
@@ -159,14 +177,14 @@ async fn recreate_keys(cluster: &mut Cluster) -> anyhow::Result<Report> {
     client.delete().await?;
     // Longer than the garbage collection interval. Nothing may be collected while a node is down.
     sleep_seconds(8.0).await;
-    client.write("new", true).await?;
+    client.write("new", BLIND).await?;
     cluster.spawn(3, &Wrapper::None)?;
     cluster.settle().await?;
-    let mut errors = client.verify(3, &expect_siblings(&["new"])).await?;
+    let mut errors = client.verify(ALL_REPLICAS, &expect_siblings(&["new"])).await?;
     client.delete().await?;
     let collection_time = wait_until_collected(cluster).await?;
-    client.write("newer", true).await?;
-    let (lost, invented) = client.verify(3, &expect_siblings(&["newer"])).await?;
+    client.write("newer", BLIND).await?;
+    let (lost, invented) = client.verify(ALL_REPLICAS, &expect_siblings(&["newer"])).await?;
     errors = (errors.0 + lost, errors.1 + invented);
     let details = format!(
         "{hints} hints were unavailable; all keys were collected {:.1} s after their deletion",

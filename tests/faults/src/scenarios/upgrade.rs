@@ -14,6 +14,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         name: UPGRADE,
         description: "rolling upgrade, rollback and second upgrade: no request may fail",
         nodes: 3,
+        // Not run with `--short`.
         short: false,
         allows_stale_reads: false,
         run: |cluster| Box::pin(upgrade_and_roll_back(cluster)),
@@ -21,10 +22,12 @@ pub(super) fn scenarios() -> Vec<Scenario> {
 }
 
 async fn upgrade_and_roll_back(cluster: &mut Cluster) -> anyhow::Result<Report> {
-    let (released, current_program) = (cluster.program.clone(), cluster.current_program.clone());
-    ensure!(released != current_program, "specify the binary of an earlier release with --released");
+    // `cluster.program` is the binary with which nodes are started. At first, it is the earlier release.
+    let (released_program, current_program) = (cluster.program.clone(), cluster.current_program.clone());
+    ensure!(released_program != current_program, "specify the binary of an earlier release with --released");
+    // Starts clients that use a mix of data types, and that fail over to another node when theirs stops.
     let load = MixedLoad::start(cluster);
-    for program in [&current_program, &released, &current_program] {
+    for program in [&current_program, &released_program, &current_program] {
         sleep_seconds(1.0).await;
         cluster.program.clone_from(program);
         rolling_restart(cluster).await?;
@@ -35,14 +38,15 @@ async fn upgrade_and_roll_back(cluster: &mut Cluster) -> anyhow::Result<Report> 
     Ok(Report { outcome, details: "upgraded, rolled back and upgraded again".to_owned() })
 }
 
-/// Restarts each node gracefully, and waits until its hints are delivered before the next, as the operator does.
+/// Restarts the nodes gracefully, one at a time. Like the operator, waits until all hints are delivered before the next restart.
 async fn rolling_restart(cluster: &mut Cluster) -> anyhow::Result<()> {
     for ordinal in 0..cluster.nodes.len() {
         cluster.signal(ordinal, Signal::SIGTERM)?;
         cluster.wait_for_exit(ordinal).await?;
+        // Run the node directly, without a wrapper that injects faults.
         cluster.spawn(ordinal, &Wrapper::None)?;
         cluster.settle().await?;
-        // Both versions serve side by side.
+        // Let both versions serve side by side for a while.
         sleep_seconds(0.7).await;
     }
     Ok(())

@@ -1,8 +1,8 @@
-//! Checks that acknowledged writes are never undone. Clients set, increment and delete values, and move lists to other hash
-//! slots, while nodes are paused and receive their messages late.
+//! A simulator workload that checks that acknowledged writes are never undone. Clients set, increment and delete values, and move
+//! lists to other hash slots. Meanwhile the simulator pauses nodes, so that they receive their messages late.
 //!
-//! The model knows only when each command was sent and acknowledged. It therefore detects a fault that a durability checker
-//! misses: a write that is executed again and overwrites a later one.
+//! The checker compares each read with the times at which the writes were sent and acknowledged. It therefore detects a bug that
+//! a check for lost data would miss: a write that is executed a second time and overwrites a later write.
 
 mod check;
 mod client;
@@ -18,23 +18,23 @@ use std::time::Duration;
 /// A write command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// `SET` to a value derived from the request's number.
+    /// `SET` to a value derived from the request's index in `History::requests`.
     Set,
     /// `DEL`
     Delete,
     /// `INCR`
     Increment,
-    /// `RPUSH` of an item derived from the request's number.
+    /// `RPUSH` of an item derived from the request's index in `History::requests`.
     Push,
     /// `RENAME` of a list to a new name.
     Rename,
     /// `LMOVE` of the first item to another list.
     Move,
-    /// `FLUSHDB` of the separate database that contains some of the keys.
+    /// `FLUSHDB` of database 1, which contains the keys that start with `FLUSHED_PREFIX`.
     Flush,
 }
 
-/// Keys with this prefix are in a separate database, which clients flush.
+/// Keys with this prefix are in database 1, which clients flush. All other keys are in database 0.
 const FLUSHED_PREFIX: &str = "flushed";
 
 /// One request of a client.
@@ -48,9 +48,9 @@ pub struct Request {
     pub started: Duration,
     /// When it completed.
     pub ended: Option<Duration>,
-    /// Its outcome.
+    /// Whether it was acknowledged, was certainly not executed, or has an unknown outcome.
     pub outcome: Outcome,
-    /// When a reply first contained the value of this `SET`, or an increment of that value.
+    /// For a `SET`: when a client first read its value, either unchanged or incremented by later `INCR`s.
     pub first_read_at: Option<Duration>,
 }
 
@@ -64,41 +64,45 @@ pub struct History {
 }
 
 impl Request {
-    /// Whether it was acknowledged before this time.
+    /// Whether the request was acknowledged before `time`.
     fn acknowledged_before(&self, time: Duration) -> bool {
         matches!(self.outcome, Outcome::Acknowledged(_)) && self.ended.is_some_and(|ended| ended < time)
     }
 
-    /// The earliest time at which a client knew that it had taken effect.
+    /// The earliest time at which a client knew that the request had taken effect.
     fn took_effect_by(&self) -> Option<Duration> {
         let acknowledged = self.ended.filter(|_| matches!(self.outcome, Outcome::Acknowledged(_)));
         acknowledged.into_iter().chain(self.first_read_at).min()
     }
 }
 
-/// Whether a stored key belongs to the database that clients flush.
+/// Whether a key belongs to the database that clients flush. `stored` is the key as a node stores it, which may add a prefix.
 #[must_use]
 pub fn is_in_flushed_database(stored: &[u8]) -> bool {
     stored.windows(FLUSHED_PREFIX.len()).any(|part| part == FLUSHED_PREFIX.as_bytes())
 }
 
-/// Returns the value that a request's `SET` writes. The request's number is in the high bits, so that `INCR` preserves it.
+/// The low bits of a value are left for `INCR`. The high bits identify the `SET` that wrote the value, and survive increments.
+const INCREMENT_BITS: u32 = 20;
+
+/// Returns the value that the `SET` at this index in `History::requests` writes.
 #[must_use]
-pub fn value_of(request: usize) -> u64 {
-    (request as u64 + 1) << 20
+pub fn value_of(request_index: usize) -> u64 {
+    (request_index as u64 + 1) << INCREMENT_BITS
 }
 
-/// Returns the request whose `SET` a number derives from. `None` if the number was incremented from a missing key.
-fn origin_of(number: u64) -> Option<usize> {
-    usize::try_from(number >> 20).ok()?.checked_sub(1)
+/// Returns the index of the `SET` that wrote `value`, ignoring later increments. `None` if the value comes from `INCR`s of a
+/// missing key.
+fn origin_of(value: u64) -> Option<usize> {
+    usize::try_from(value >> INCREMENT_BITS).ok()?.checked_sub(1)
 }
 
 fn parse_number(number: &Bytes) -> Option<u64> {
     std::str::from_utf8(number).ok()?.parse().ok()
 }
 
-/// The item that `RPUSH` adds.
+/// Returns the item that the `RPUSH` at this index in `History::requests` adds.
 #[must_use]
-pub fn item_of(request: usize) -> Bytes {
-    Bytes::from(format!("item-{request}"))
+pub fn item_of(request_index: usize) -> Bytes {
+    Bytes::from(format!("item-{request_index}"))
 }

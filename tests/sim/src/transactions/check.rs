@@ -1,15 +1,17 @@
 //! Checks a history for strict serializability, by the list-append method of Elle (Kingsbury and Alvaro, 2020).
 //!
-//! The longest read of a list is its version order. From that follow the write-write, write-read and read-write dependencies between
-//! transactions. The history is strictly serializable if these and the real-time order have no cycle.
+//! Each transaction has a number of `Step`s: it appends its own `Id` to lists, reads whole lists, transfers amounts between accounts
+//! that start at 0, or reads balances. The longest read of a list therefore gives its *version order*: the order of its writers.
+//! The version orders determine the write-write, write-read and read-write dependencies between transactions. The history is
+//! strictly serializable if these dependencies, together with the real-time order, have no cycle.
 
 use super::{ACCOUNTS, Id, LISTS, Outcome, Step, Transaction};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// The name of the checker that has found a violation, and a description.
+/// The name of the check that failed, and a description of the violation.
 pub(super) type Violation = (&'static str, String);
 
-/// Why one transaction must precede another.
+/// Why one transaction must precede another. The number is the index of the list that both access.
 #[derive(Clone, Copy, Debug)]
 enum Dependency {
     WriteWrite(usize),
@@ -18,19 +20,19 @@ enum Dependency {
     RealTime,
 }
 
-/// For each transaction, those that must follow it.
+/// For each transaction, the transactions that must follow it.
 type Graph = BTreeMap<Id, BTreeMap<Id, Dependency>>;
 
 struct History<'a> {
     transactions: BTreeMap<Id, &'a Transaction>,
     /// The longest read of each list.
-    versions: [&'a [Id]; LISTS],
+    version_orders: [&'a [Id]; LISTS],
 }
 
-/// Checks the transactions of one group, and returns the first violation.
+/// Checks all transactions on one set of `LISTS` lists and `ACCOUNTS` accounts, and returns the first violation.
 pub(super) fn check(transactions: &[&Transaction]) -> Result<(), Violation> {
     let transactions = transactions.iter().map(|transaction| (transaction.id, *transaction)).collect();
-    let mut history = History { transactions, versions: [&[]; LISTS] };
+    let mut history = History { transactions, version_orders: [&[]; LISTS] };
     history.find_version_orders()?;
     history.check_elements()?;
     history.transactions.values().try_for_each(|transaction| history.check_replies(transaction))?;
@@ -42,6 +44,7 @@ pub(super) fn check(transactions: &[&Transaction]) -> Result<(), Violation> {
 }
 
 impl Transaction {
+    /// Returns the index and the elements of each list read whose reply is known.
     fn reads(&self) -> impl Iterator<Item = (usize, &[Id])> {
         self.steps.iter().filter_map(|step| match step {
             Step::Read { list, elements } => Some((*list, elements.as_deref()?)),
@@ -49,6 +52,7 @@ impl Transaction {
         })
     }
 
+    /// Returns the indexes of the lists that the transaction appends to.
     fn appends(&self) -> impl Iterator<Item = usize> {
         self.steps.iter().filter_map(|step| match step {
             Step::Append { list, .. } => Some(*list),
@@ -58,13 +62,13 @@ impl Transaction {
 }
 
 impl History<'_> {
-    /// Every read of a list is a prefix of the longest one.
+    /// Finds the longest read of each list, and checks that every other read of the list is a prefix of it.
     fn find_version_orders(&mut self) -> Result<(), Violation> {
         for transaction in self.transactions.values() {
             for (list, read) in transaction.reads() {
-                let known = self.versions[list];
+                let known = self.version_orders[list];
                 if read.starts_with(known) {
-                    self.versions[list] = read;
+                    self.version_orders[list] = read;
                 } else if !known.starts_with(read) {
                     let message = format!("list {list} was read as {known:?}, and otherwise by {transaction:?}");
                     return Err(("consistent-version-order", message));
@@ -74,10 +78,10 @@ impl History<'_> {
         Ok(())
     }
 
-    /// Every element was appended once, by a transaction that has not aborted.
+    /// Checks that every element was appended once, by a transaction that has not aborted.
     fn check_elements(&self) -> Result<(), Violation> {
-        for (list, version) in self.versions.iter().enumerate() {
-            for (index, id) in version.iter().enumerate() {
+        for (list, order) in self.version_orders.iter().enumerate() {
+            for (index, id) in order.iter().enumerate() {
                 let writer = self.transactions.get(id).filter(|writer| writer.appends().any(|to| to == list));
                 let Some(writer) = writer else {
                     return Err((
@@ -85,8 +89,8 @@ impl History<'_> {
                         format!("no transaction has appended {id} to list {list}"),
                     ));
                 };
-                if version[..index].contains(id) {
-                    return Err(("at-most-once", format!("list {list} is {version:?} after {writer:?}")));
+                if order[..index].contains(id) {
+                    return Err(("at-most-once", format!("list {list} is {order:?} after {writer:?}")));
                 }
                 if writer.outcome == Outcome::Aborted {
                     return Err(("no-aborted-write", format!("list {list} has the element of {writer:?}")));
@@ -96,30 +100,34 @@ impl History<'_> {
         Ok(())
     }
 
-    /// A transaction sees its own earlier writes and not its later ones, and `RPUSH` returns the position of its element.
+    /// Checks that each read sees the transaction's earlier appends but not its later ones, and that the length that `RPUSH` returns
+    /// matches the position of the appended element.
     fn check_replies(&self, transaction: &Transaction) -> Result<(), Violation> {
         let (id, mut appended) = (transaction.id, BTreeSet::new());
         for step in &transaction.steps {
             let is_valid = match step {
                 Step::Append { list, length } => {
                     appended.insert(*list);
-                    let version = self.versions[*list];
-                    let position = version.iter().position(|element| *element == id);
-                    length.is_none_or(|length| position.map_or(length > version.len(), |at| length == at + 1))
+                    let order = self.version_orders[*list];
+                    let position = order.iter().position(|element| *element == id);
+                    // If no read has seen the element, it must come after all elements that were read.
+                    length.is_none_or(|length| position.map_or(length > order.len(), |at| length == at + 1))
                 }
                 Step::Read { list, elements: Some(read) } if appended.contains(list) => read.last() == Some(&id),
                 Step::Read { elements: Some(read), .. } => !read.contains(&id),
                 _ => true,
             };
             if !is_valid {
-                let message = format!("{step:?} of {transaction:?} contradicts the lists {:?}", self.versions);
+                let message =
+                    format!("{step:?} of {transaction:?} contradicts the lists {:?}", self.version_orders);
                 return Err(("replies-match-lists", message));
             }
         }
         Ok(())
     }
 
-    /// The accounts add up to 0. If all lists were read too, each account is the sum of the transfers that are in them.
+    /// If `audit` has read all accounts, checks that they add up to 0. If it has also read all lists, checks each balance against
+    /// the transfers of the transactions in those lists. Every transaction that makes a transfer also appends to a list.
     fn check_balances(&self, audit: &Transaction) -> Result<(), Violation> {
         let balances = audit.steps.iter().filter_map(|step| match step {
             Step::Balance { account, balance } => Some((*account, (*balance)?)),
@@ -148,9 +156,10 @@ impl History<'_> {
         Ok(())
     }
 
-    /// The graph of the transactions that were acknowledged, or of which a write was read.
+    /// Builds the dependency graph of the transactions that are known to have committed: they were acknowledged, or a read has seen
+    /// one of their appends.
     fn dependencies(&self) -> Graph {
-        let visible: BTreeSet<&Id> = self.versions.iter().copied().flatten().collect();
+        let visible: BTreeSet<&Id> = self.version_orders.iter().copied().flatten().collect();
         let has_committed = |txn: &&Transaction| txn.outcome == Outcome::Committed || visible.contains(&txn.id);
         let committed: Vec<&Transaction> = self.transactions.values().copied().filter(has_committed).collect();
         let mut graph: Graph = committed.iter().map(|txn| (txn.id, BTreeMap::new())).collect();
@@ -159,12 +168,12 @@ impl History<'_> {
                 graph.entry(from).or_default().entry(to).or_insert(dependency);
             }
         };
-        for (list, version) in self.versions.iter().enumerate() {
-            // Appends that no read has seen follow all others, in an unknown order.
+        for (list, order) in self.version_orders.iter().enumerate() {
+            // Appends that no read has seen follow all appends that were seen, in an unknown order.
             let writers = committed.iter().filter(|txn| txn.appends().any(|to| to == list));
-            let unseen: Vec<Id> = writers.map(|txn| txn.id).filter(|id| !version.contains(id)).collect();
-            let writers_at = |index: usize| version.get(index..=index).unwrap_or(&unseen);
-            for (index, &writer) in version.iter().enumerate() {
+            let unseen: Vec<Id> = writers.map(|txn| txn.id).filter(|id| !order.contains(id)).collect();
+            let writers_at = |index: usize| order.get(index..=index).unwrap_or(&unseen);
+            for (index, &writer) in order.iter().enumerate() {
                 writers_at(index + 1).iter().for_each(|&next| add(writer, next, Dependency::WriteWrite(list)));
             }
             for reader in &committed {
@@ -199,20 +208,21 @@ impl History<'_> {
     }
 }
 
-/// A shortest cycle: each transaction, and why it precedes the next.
+/// Returns a shortest cycle, if there is one. Each entry has a transaction and the reason why it precedes the next transaction.
 fn find_cycle(graph: &Graph) -> Option<Vec<(Id, Dependency)>> {
-    // Kahn's algorithm leaves only transactions that are on a cycle, or follow one.
-    let mut predecessors: BTreeMap<Id, usize> = graph.keys().map(|id| (*id, 0)).collect();
-    graph.values().flat_map(BTreeMap::keys).for_each(|id| *predecessors.entry(*id).or_default() += 1);
-    let mut free: Vec<Id> = predecessors.iter().filter(|(_, count)| **count == 0).map(|(id, _)| *id).collect();
-    while let Some(id) = free.pop() {
+    // Kahn's algorithm (topological sort) removes all transactions except those on a cycle or reachable from a cycle.
+    let mut predecessor_counts: BTreeMap<Id, usize> = graph.keys().map(|id| (*id, 0)).collect();
+    graph.values().flat_map(BTreeMap::keys).for_each(|id| *predecessor_counts.entry(*id).or_default() += 1);
+    let mut removable: Vec<Id> =
+        predecessor_counts.iter().filter(|(_, count)| **count == 0).map(|(id, _)| *id).collect();
+    while let Some(id) = removable.pop() {
         for next in graph[&id].keys() {
-            let count = predecessors.entry(*next).or_default();
+            let count = predecessor_counts.entry(*next).or_default();
             *count -= 1;
-            free.extend((*count == 0).then_some(next));
+            removable.extend((*count == 0).then_some(next));
         }
     }
-    let remaining = predecessors.into_iter().filter(|(_, count)| *count > 0);
+    let remaining = predecessor_counts.into_iter().filter(|(_, count)| *count > 0);
     remaining.filter_map(|(id, _)| shortest_cycle_through(graph, id)).min_by_key(Vec::len)
 }
 

@@ -1,4 +1,6 @@
-//! Tests the checker against known anomalies, and against an exhaustive search of all orders.
+//! Tests the strict serializability checker against known anomalies, and against an exhaustive search of all serial orders.
+//!
+//! A transaction appends its own ID to lists and reads them, or transfers amounts between accounts and reads their balances.
 
 use super::check::check;
 use super::{Form, Id, LISTS, Outcome, Step, Transaction};
@@ -7,9 +9,12 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use std::time::Duration;
 
-/// Parses transactions such as `1-4 ok a0 r1=0,2; 2-3 ? a1`: start and end, outcome, steps. They are numbered from 0.
+/// Parses a history such as `1-4 ok a0 r1=0,2; 2-3 ? a1`. Transactions are separated by `;`, and get IDs from 0. Each consists of:
 ///
-/// `a0` appends to list 0, and `a0=2` returns 2. `r1=0,2` reads list 1. `t0=-5` adds to account 0, and `b0=-5` reads it.
+/// * Its start and end time, in seconds.
+/// * Its outcome: `ok` (committed), `?` (uncertain) or `no` (aborted).
+/// * Its steps. `a0` appends to list 0, and `a0=2` also returns the new length 2. `r1=0,2` reads the IDs 0 and 2 from list 1.
+///   `t0=-5` adds -5 to account 0, and `b0=-5` reads -5 as the balance of account 0.
 fn parse(text: &str) -> Vec<Transaction> {
     let step = |word: &str| {
         let (index, value) = word[1..].split_once('=').unwrap_or((&word[1..], ""));
@@ -36,8 +41,9 @@ fn parse(text: &str) -> Vec<Transaction> {
     text.split(';').enumerate().map(transaction).collect()
 }
 
-fn verdict(history: &[Transaction]) -> Option<&'static str> {
-    check(&history.iter().collect::<Vec<_>>()).err().map(|(checker, _)| checker)
+/// Returns the name of the check that the history fails, or `None` if it is legal.
+fn failed_check(history: &[Transaction]) -> Option<&'static str> {
+    check(&history.iter().collect::<Vec<_>>()).err().map(|(check_name, _)| check_name)
 }
 
 #[test]
@@ -51,14 +57,14 @@ fn legal_histories_pass() {
         "1-2 ok a0; 2-3 ok r0=",
         "1-2 ? t0=-5 t1=5 a0; 3-4 ok b0=-5 b1=5 b2=0 b3=0 r0=0 r1= r2= r3= r4= r5=",
     ] {
-        assert_eq!(verdict(&parse(history)), None, "{history}");
+        assert_eq!(failed_check(&parse(history)), None, "{history}");
     }
 }
 
 #[test]
 fn anomalies_are_found() {
     const CYCLE: &str = "strictly-serializable";
-    for (anomaly, checker, history) in [
+    for (anomaly, check_name, history) in [
         ("write cycle", CYCLE, "1-4 ok a0 a1; 1-4 ok a0 a1; 5-6 ok r0=0,1; 5-6 ok r1=1,0"),
         ("circular information flow", CYCLE, "1-4 ok a0 r1=1; 1-4 ok a1 r0=0"),
         ("read skew", CYCLE, "1-4 ok a0 a1; 2-3 ok r0=0 r1="),
@@ -83,7 +89,7 @@ fn anomalies_are_found() {
             "1-2 ok t0=-5 t1=5 a0; 3-4 ok b0=-10 b1=10 b2=0 b3=0 r0=0 r1= r2= r3= r4= r5=",
         ),
     ] {
-        assert_eq!(verdict(&parse(history)), Some(checker), "{anomaly}");
+        assert_eq!(failed_check(&parse(history)), Some(check_name), "{anomaly}");
     }
 }
 
@@ -95,9 +101,11 @@ fn a_cycle_is_described_step_by_step() {
     assert!(message.starts_with(cycle), "{message}");
 }
 
-/// Five concurrent transactions on two lists, and a final read. Some execute in two parts, and some read old versions.
+/// Returns five concurrent transactions on two lists, followed by a read of both lists. To produce anomalies, some transactions
+/// execute their two steps at different times, and some reads miss the last element.
 fn random_history(rng: &mut StdRng) -> Vec<Transaction> {
     let mut history = parse("0-0 ok; 0-0 ok; 0-0 ok; 0-0 ok; 0-0 ok; 99-99 ok r0= r1=");
+    // Each event is (time, transaction ID, step index). These two are the steps of the final read.
     let mut events = vec![(99, 5, 0), (99, 5, 1)];
     for transaction in &mut history[..5] {
         let mut at = rng.random_range(10..30);
@@ -127,7 +135,8 @@ fn random_history(rng: &mut StdRng) -> Vec<Transaction> {
     history
 }
 
-/// Whether the transactions have a valid serial order, by exhaustive search.
+/// Whether the `remaining` transactions have a valid serial order that starts from `lists`, by exhaustive search. Unacknowledged
+/// transactions may be left out.
 fn has_serial_order(remaining: &[&Transaction], lists: &[Vec<Id>; LISTS]) -> bool {
     let acknowledged = || remaining.iter().filter(|txn| txn.outcome == Outcome::Committed);
     let may_be_next = |next: &&Transaction| {
@@ -149,11 +158,12 @@ fn has_serial_order(remaining: &[&Transaction], lists: &[Vec<Id>; LISTS]) -> boo
 #[test]
 fn the_checker_agrees_with_a_search_of_all_orders() {
     const HISTORIES: u64 = 3000;
+    const RNG_STREAM: u64 = 0;
     let mut legal = 0;
     for seed in 0..HISTORIES {
-        let history = random_history(&mut rng_stream(seed, 0));
+        let history = random_history(&mut rng_stream(seed, RNG_STREAM));
         let is_legal = has_serial_order(&history.iter().collect::<Vec<_>>(), &Default::default());
-        assert_eq!(verdict(&history).is_none(), is_legal, "seed {seed}: {history:#?}");
+        assert_eq!(failed_check(&history).is_none(), is_legal, "seed {seed}: {history:#?}");
         legal += u64::from(is_legal);
     }
     assert!((HISTORIES / 5..HISTORIES * 4 / 5).contains(&legal), "{legal} histories are legal");

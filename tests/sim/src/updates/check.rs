@@ -1,4 +1,7 @@
-//! Checks that the contents of each key are consistent with the commands that were sent and their replies.
+//! Checks that the contents of each key are consistent with the commands that simulated clients sent, and with their replies.
+//!
+//! An `Update` is one read-modify-write command, with its start time, end time and outcome. `Shared` is the state of the simulation
+//! run, which includes all updates. A *transfer* is a script that moves an amount between two counters in one hash slot.
 
 use super::{Command, Contents, Outcome, Update, linearizability};
 use crate::shared::Shared;
@@ -8,8 +11,11 @@ use std::time::Duration;
 
 /// Maximum number of increments with an unknown outcome. With more, there are too many possible sums to search.
 const UNCERTAIN_MAX: usize = 26;
+/// The prefix of the keys that clients write with `SET NX`, `SET XX` and `SET IFEQ`. These strings are not counters.
+const CONDITIONAL_WRITE_PREFIX: &[u8] = b"owned";
 
-/// Checks the result of a read that started at `started`. A fresh read must see all writes acknowledged before then.
+/// Checks the result of a read that started at `started`. It must see all writes that were acknowledged before then. The check
+/// is skipped in scenarios that allow stale reads.
 pub fn read(shared: &Shared, key: &Bytes, contents: &Contents, started: Duration) {
     if !shared.scenario.reads_are_fresh() {
         return;
@@ -35,8 +41,9 @@ pub fn read(shared: &Shared, key: &Bytes, contents: &Contents, started: Duration
     }
 }
 
-/// Checks the balances that a transaction, started at `started`, read from the two keys of a transfer. It must see no partial
-/// transfer, and all previously acknowledged ones. This holds even with sloppy quorums, because transactions use no fallbacks.
+/// Checks the two balances that a transaction read: first that of `key`, the target of transfers, and then that of their source.
+/// The balances must sum to zero, and must include all transfers that were acknowledged before `started`. This holds even with
+/// sloppy quorums, because transactions use no fallbacks.
 pub fn balance(shared: &Shared, key: &Bytes, balances: &[Bytes], started: Duration) {
     let number = |text: &Bytes| std::str::from_utf8(text).ok()?.parse::<i64>().ok();
     let numbers: Vec<Option<i64>> = balances.iter().map(number).collect();
@@ -63,13 +70,13 @@ pub fn balance(shared: &Shared, key: &Bytes, balances: &[Bytes], started: Durati
 /// Checks the final contents of every key.
 pub fn check_final_state(shared: &Shared) {
     let (updates, contents) = (shared.updates.lock().clone(), shared.final_contents.lock().clone());
-    let mut undecided = 0;
+    let mut inconclusive = 0;
     for (key, contents) in contents {
         let numbered: Vec<(usize, &Update)> =
             updates.iter().enumerate().filter(|(_, update)| update.key == key).collect();
         let key_updates: Vec<&Update> = numbered.iter().map(|(_, update)| *update).collect();
         if let Contents::Value(value) = &contents
-            && !key.starts_with(b"owned")
+            && !key.starts_with(CONDITIONAL_WRITE_PREFIX)
             && let Some(message) = check_counter(&increments(&key_updates), value.as_ref(), None)
         {
             shared.report_violation(
@@ -77,26 +84,28 @@ pub fn check_final_state(shared: &Shared) {
                 format!("{key:?}: {message}; {}", describe_all(&key_updates)),
             );
         }
+        // Check linearizability separately for each element: a member, a field, or `None` for the whole key.
         let mut elements: BTreeSet<Option<&Bytes>> =
             key_updates.iter().map(|update| update.command.element()).collect();
         elements.extend(contents.elements().into_iter().map(Some));
         for element in elements {
-            let of_element: Vec<(usize, &Update)> =
+            let element_updates: Vec<(usize, &Update)> =
                 numbered.iter().filter(|(_, update)| update.command.element() == element).copied().collect();
-            match linearizability::is_linearizable(&of_element, contents.element(element).as_ref()) {
+            match linearizability::is_linearizable(&element_updates, contents.element(element).as_ref()) {
                 Some(true) => {}
                 Some(false) => {
                     let final_value = contents.element(element);
-                    let of_element: Vec<&Update> = of_element.into_iter().map(|(_, update)| update).collect();
+                    let element_updates: Vec<&Update> =
+                        element_updates.into_iter().map(|(_, update)| update).collect();
                     let message =
-                        format!("{key:?} {element:?} holds {final_value:?}; {}", describe_all(&of_element));
+                        format!("{key:?} {element:?} holds {final_value:?}; {}", describe_all(&element_updates));
                     shared.report_violation("updates-linearizable", message);
                 }
-                None => undecided += 1,
+                None => inconclusive += 1,
             }
         }
     }
-    shared.trace.log(|| format!("{undecided} values had too many orders of commands to tell whether one fits"));
+    shared.trace.log(|| format!("{inconclusive} values had too many orders of commands to tell whether one fits"));
 }
 
 impl Contents {
@@ -109,7 +118,8 @@ impl Contents {
         }
     }
 
-    /// Returns the value of a member, a field or the whole key, in the representation that [`linearizability`] uses.
+    /// Returns the value of a member or field, or of the whole key if `element` is `None`. As [`linearizability`] expects, a set
+    /// member has an empty value, and a list's items are joined with spaces.
     fn element(&self, element: Option<&Bytes>) -> Option<Bytes> {
         match (self, element) {
             (Self::Value(value), None) => value.clone(),
@@ -130,8 +140,9 @@ fn increments<'a>(updates: &[&'a Update]) -> Vec<(i64, &'a Update)> {
     updates.iter().filter_map(amount_of).collect()
 }
 
-/// Checks that a counter is the sum of all acknowledged increments and any subset of the uncertain ones. For a read, only
-/// increments acknowledged before `started` must be included.
+/// Checks that a counter is the sum of all acknowledged increments and any subset of the uncertain ones. Returns a message if
+/// it is not. For a read, `started` is its start time, and increments acknowledged after that count as uncertain. `None` is for
+/// the final state.
 fn check_counter(amounts: &[(i64, &Update)], value: Option<&Bytes>, started: Option<Duration>) -> Option<String> {
     let text = value.map_or(Ok("0"), |value| std::str::from_utf8(value));
     let Some(value) = text.ok().and_then(|text| text.parse::<i64>().ok()) else {
@@ -164,6 +175,7 @@ fn is_subset_sum(amounts: &[i64], sum: i64) -> Option<bool> {
         }
         sums
     };
+    // Meet in the middle: enumerate the subset sums of each half.
     let (left, right) = amounts.split_at(amounts.len() / 2);
     let left: BTreeSet<i64> = sums(left).into_iter().collect();
     Some(sums(right).into_iter().any(|right| left.contains(&(sum - right))))
@@ -187,8 +199,8 @@ fn added_names<'a>(updates: &[&'a Update]) -> impl Iterator<Item = &'a Bytes> {
     updates.iter().filter_map(|update| added_name(update)).collect::<BTreeSet<_>>().into_iter()
 }
 
-/// Whether a member must be present: an add was acknowledged before `deadline`, and started after every possible remove had finished,
-/// so that no remove can have seen it.
+/// Whether the member `name` must be present at `deadline`, or in the final state if that is `None`. It must if some add was
+/// acknowledged by then, and every remove that may have been executed had finished before that add started.
 fn must_be_present(updates: &[&Update], name: &Bytes, deadline: Option<Duration>) -> bool {
     let mut adds = updates.iter().filter(|update| {
         let in_time = deadline.is_none_or(|deadline| update.finished_before(deadline));

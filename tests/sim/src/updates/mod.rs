@@ -1,7 +1,7 @@
-//! Read-modify-write commands over RESP: the clients that send them, and the checks of their results.
+//! *Updates* in the simulation: read-modify-write commands over RESP, the clients that send them, and the checks of their results.
 //!
-//! The model knows nothing about replicas. It records when each command was sent and completed, and checks that all replies are
-//! those of a single Redis server.
+//! The clients record when each command was sent and completed. The checks know nothing about replicas: they verify that a single
+//! Redis server could have given the same replies.
 
 mod check;
 mod client;
@@ -18,7 +18,7 @@ use std::time::Duration;
 /// Errors that guarantee that nothing was written, according to `docs/redis.md`.
 const NOTHING_WRITTEN: [&str; 4] = ["LOADING", "OVERLOADED", "TRYAGAIN", "DISKFULL"];
 
-/// A write command.
+/// A write command, without its key. Except in `Replace`, a `Bytes` argument is the member or field name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// `INCRBY` or `DECRBY`.
@@ -45,7 +45,7 @@ pub enum Command {
     Create,
     /// `SET … XX`
     Overwrite,
-    /// `SET … IFEQ`, expecting the value of an earlier command.
+    /// `SET … IFEQ` with this expected value, which an earlier command wrote.
     Replace(Bytes),
     /// A script that transfers this amount to the command's key from another key in the same hash slot.
     Transfer(i64),
@@ -58,7 +58,7 @@ pub enum Outcome {
     Uncertain,
     /// An error that guarantees that the command was not executed.
     NotExecuted,
-    /// The reply. For a conditional write, it is 1 if the condition held, and 0 otherwise.
+    /// The reply, with `OK` recorded as 1. For a conditional write, it is 1 if the condition held, and 0 otherwise.
     Acknowledged(Bytes),
 }
 
@@ -67,7 +67,7 @@ impl Outcome {
     #[must_use]
     pub fn from_reply(reply: Option<Reply>) -> Self {
         match reply {
-            Some(Reply::Error(error)) if NOTHING_WRITTEN.iter().any(|known| error.starts_with(known)) => {
+            Some(Reply::Error(error)) if NOTHING_WRITTEN.iter().any(|prefix| error.starts_with(prefix)) => {
                 Self::NotExecuted
             }
             None | Some(Reply::Error(_) | Reply::Array(_) | Reply::Mixed(_)) => Self::Uncertain,
@@ -95,7 +95,8 @@ pub struct Update {
 }
 
 impl Update {
-    /// Whether it had certainly finished before this time. A command with an unknown outcome may still take effect at any time.
+    /// Whether the command had certainly finished before `time`. Never true if its outcome is uncertain, because the command may
+    /// still take effect later.
     #[must_use]
     pub fn finished_before(&self, time: Duration) -> bool {
         match self.outcome {
@@ -130,8 +131,8 @@ pub enum Contents {
     Fields(BTreeMap<Bytes, Bytes>),
 }
 
-/// Returns the unique value that the command with this number writes.
+/// Returns the unique value that an update writes. `update_index` is its position in the list of all updates of the run.
 #[must_use]
-pub fn value_of(update: usize) -> Bytes {
-    Bytes::from(format!("change-{update}"))
+pub fn value_of(update_index: usize) -> Bytes {
+    Bytes::from(format!("change-{update_index}"))
 }

@@ -1,10 +1,11 @@
-//! A resettable counter CRDT. Each actor has a *tally*: the sum of its increments, and the part of it that a write has replaced.
+//! A resettable counter CRDT, the format of counters at data levels 1 to 3. An *actor* is the identity under which a node writes a
+//! key. Each actor has a *tally*: the sum of its increments, and how much of that sum has been replaced by a write such as `SET`.
 //!
-//! A replicated counter keeps one sum for each actor, which only that actor increments (Shapiro, Preguiça, Baquero and Zawirski,
-//! "A comprehensive study of Convergent and Commutative Replicated Data Types", 2011). Such counters cannot be reset: see
-//! Baquero, Almeida and Lerche, "The problem with embedded CRDT counters and a solution" (`PaPoC` 2016). Here, sums are never
-//! rolled back. Instead, a write that replaces the counter records the current value of each sum, and increments up to that mark
-//! no longer count.
+//! The usual CRDT counter (Shapiro et al., "A comprehensive study of Convergent and Commutative Replicated Data Types", 2011) cannot
+//! be reset (Baquero et al., "The problem with embedded CRDT counters and a solution", 2016). Here, sums are never rolled back.
+//! Instead, an increment stops counting in one of two ways:
+//! * A write that replaces the counter records the current value of each sum in `cleared`. Increments up to that mark are replaced.
+//! * `replaced_at` is the timestamp of the newest write that replaced the whole key. It replaces every tally that is entirely older.
 
 use crate::hlc::Hlc;
 use crate::object::Actor;
@@ -13,8 +14,8 @@ use std::cmp::Ordering;
 /// A high-water mark: the value of an actor's sum at one point in time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(in crate::object) struct Mark {
-    /// Timestamp of the last increment. An actor's timestamps for a key increase, so a later mark includes all increments of an
-    /// earlier one.
+    /// Hybrid logical clock time of the last increment. An actor's timestamps for a key increase, so a later mark includes all
+    /// increments of an earlier mark.
     pub timestamp: Hlc,
     /// The sum of all increments, modulo 2⁶⁴.
     pub sum: i64,
@@ -24,6 +25,7 @@ pub(in crate::object) struct Mark {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(in crate::object) struct Tally {
     pub actor: Actor,
+    /// The sum after the newest known increment.
     pub latest: Mark,
     /// Increments up to this mark have been replaced by another write.
     pub cleared: Mark,
@@ -36,15 +38,14 @@ pub(in crate::object) struct Tallies(pub Vec<Tally>);
 /// The total of the increments that have not been replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::object) struct Total {
-    /// The sum, modulo 2⁶⁴ like the base value.
+    /// The sum, modulo 2⁶⁴.
     pub sum: i64,
     /// Timestamp of the last increment.
     pub newest: Hlc,
 }
 
 impl Tally {
-    /// Returns whether there are live increments: ones not replaced by a write that saw them or by a write with a later
-    /// timestamp.
+    /// Returns whether the tally still counts: its latest increment is past the `cleared` mark, and not older than `replaced_at`.
     fn is_live(&self, replaced_at: Hlc) -> bool {
         self.latest > self.cleared && self.latest.timestamp >= replaced_at
     }
@@ -55,7 +56,7 @@ impl Tallies {
         self.0.is_empty()
     }
 
-    /// Returns the total of the live increments, given that everything before `replaced_at` was replaced, or `None` if there are none.
+    /// Returns the total of the increments that have not been replaced, or `None` if there are none.
     pub(in crate::object) fn total(&self, replaced_at: Hlc) -> Option<Total> {
         let live = self.0.iter().filter(|tally| tally.is_live(replaced_at));
         live.fold(None, |total: Option<Total>, tally| {
@@ -79,7 +80,7 @@ impl Tallies {
         };
         let tally = &mut self.0[at];
         if !tally.is_live(replaced_at) {
-            // Otherwise the new timestamp would revive increments that were replaced only by being older than `replaced_at`.
+            // Clear the old increments explicitly. If only `replaced_at` excluded them, the new timestamp would make them count again.
             tally.cleared = tally.cleared.max(tally.latest);
         }
         tally.latest = Mark { timestamp, sum: tally.latest.sum.wrapping_add(delta) };

@@ -1,11 +1,19 @@
-//! A simulated operator that moves the slot between lists, and the copying of data during a move.
+//! A simulated operator that moves the simulation's only hash slot from one list of three replicas to another.
+//!
+//! `preference` is the list that serves reads. During a move, writes also go to a `pending` list. While *filling*, the pending list
+//! is the new one, and copies data. The lists then swap (a *flip*), and the old list is *retiring* until it is dropped. Each step
+//! publishes a new placement. Its index in `World::epochs` is its *epoch*, and each node has the epoch that it last learned of.
 
 use super::{Bug, NODES_MAX, Node, World};
 use crate::transaction::check::KEYS;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{PendingReplicas, Phase, Placement};
 
+/// A majority of a list of three replicas.
+const MAJORITY: usize = 2;
+
 impl World {
+    /// Takes one random step: tells a replica about the latest placement, or starts, advances or reverts a move.
     pub(super) fn operate(&mut self) {
         let epoch = self.epochs.len() - 1;
         let Placement { preference, pending, .. } = self.epochs[epoch].clone();
@@ -16,6 +24,7 @@ impl World {
             return;
         }
         match pending {
+            // Start a move that replaces one replica with a new node.
             None if self.rng.below(10) < 4 && self.nodes.len() < usize::from(NODES_MAX) => {
                 let new = MemberIndex(self.nodes.len() as u16);
                 self.nodes.push(Node::default());
@@ -25,24 +34,28 @@ impl World {
                 self.publish(preference, Some(PendingReplicas { list, phase: Phase::Filling }));
             }
             None => {}
+            // Cancel the move.
             Some(PendingReplicas { phase: Phase::Filling, .. }) if self.rng.one_in(12) => {
                 self.publish(preference, None)
             }
             Some(PendingReplicas { list, phase: Phase::Filling }) => {
                 self.copy(epoch, &preference, &list);
-                let copied =
+                let is_fully_copied =
                     |source: &&MemberIndex| (0..KEYS).all(|key| self.copied.contains(&(epoch, source.0, key)));
+                // Flip only after a Paxos proposal was decided in this epoch, unless the test has enabled the bug that skips this.
                 let ready = self.proposed_in.contains(&epoch) || self.has(Bug::NothingProposedBeforeFlip);
-                if preference.iter().filter(copied).count() >= 2 && ready {
+                if preference.iter().filter(is_fully_copied).count() >= MAJORITY && ready {
                     self.check.counts.flips += 1;
                     self.publish(list, Some(PendingReplicas { list: preference, phase: Phase::Retiring }));
                 }
             }
             Some(PendingReplicas { list, phase: Phase::Retiring }) => {
-                let serves = |member: &&MemberIndex| self.nodes[usize::from(member.0)].epoch >= epoch;
+                let knows_of_flip = |member: &&MemberIndex| self.nodes[usize::from(member.0)].epoch >= epoch;
                 if self.rng.one_in(10) {
+                    // Flip back.
                     self.publish(list, Some(PendingReplicas { list: preference, phase: Phase::Retiring }));
-                } else if preference.iter().filter(serves).count() >= 2 {
+                } else if preference.iter().filter(knows_of_flip).count() >= MAJORITY {
+                    // Finish the move.
                     self.publish(preference, None);
                 }
             }
@@ -53,7 +66,7 @@ impl World {
         self.epochs.push(Placement { preference, pending, epoch: self.epochs.len() as u64 });
     }
 
-    /// The new node copies some keys from an old one.
+    /// Copies some keys from a random member of `from` to the member that is new in `to`. `sync` makes a node's state durable.
     fn copy(&mut self, epoch: usize, from: &[MemberIndex], to: &[MemberIndex]) {
         let Some(new) = to.iter().find(|member| !from.contains(member)) else { return };
         let source = self.rng.pick(from).0;

@@ -1,12 +1,12 @@
 //! Blocking commands: BLPOP, BRPOP, BLMOVE, BZPOPMIN and the like.
 //!
-//! A blocked client joins a wait queue that it shares with the clients of all nodes, and is woken when it is first in the queue.
-//! It also polls occasionally, because a wakeup can be lost. While the cluster has nodes without wait queues, it relies on
-//! polling with backoff.
+//! A blocked client joins a wait queue for each of its keys, which it shares with the clients of all nodes. It is woken when data
+//! arrives and it is first in a queue. It also polls occasionally, because a wakeup can be lost. Nodes of earlier releases have no
+//! wait queues; while the cluster has such nodes, the client only polls, with backoff.
 //!
-//! An element that is popped for a disconnected client is lost, so the connection is checked right before each pop. No other
-//! command of the connection is in flight while one blocks. Commands pipelined after it start when it finishes, or never if the
-//! client disconnects.
+//! An element that is popped for a disconnected client is lost, so the connection is checked right before each pop. While a
+//! command blocks, no other command of its connection is in flight. Commands that are pipelined behind it start when it finishes.
+//! They never start if the client disconnects.
 
 use super::run_without_blocking;
 use crate::catalogue::table::{Id, Spec};
@@ -32,14 +32,17 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// Initial and maximum interval between polls without a wait queue.
+/// Initial interval between polls without a wait queue.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(5);
+/// The interval between polls without a wait queue grows up to this limit.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
-/// Interval between polls while in a wait queue. It is shorter than the lifetime of a queue entry.
+/// Interval between polls while in a wait queue. Each poll renews the client's queue entry before the entry expires.
 const QUEUED_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// A client that has been blocked for a while polls only the nearest replica. That replica may have missed a write, so after this
-/// many polls it does one quorum read.
+/// Once its backoff has reached [`POLL_INTERVAL_MAX`], a client polls only the nearest replica. That replica may have missed a
+/// write, so after this many polls the client does one quorum read.
 const SINGLE_REPLICA_POLLS: u32 = 9;
+/// Makes [`first_existing_key`] accept a value of any data type.
+const ANY_KIND: Option<Kind> = None;
 
 /// Executes a blocking command as soon as data is available, or returns a null reply when it times out.
 pub(super) async fn wait(server: &Server, client: &Client, command: &mut Command) -> Result<Reply, CommandError> {
@@ -53,35 +56,38 @@ pub(super) async fn wait(server: &Server, client: &Client, command: &mut Command
         _ => &arguments[arguments.len() - 1],
     })?;
     check_options(spec, arguments)?;
-    // A move pops only from its source key, so data in the destination must not trigger an attempt.
+    // `BLMOVE` and `BRPOPLPUSH` wait only for their first key, the source. Data in the destination must not trigger a pop.
     let keys_max = if matches!(spec.id, Id::Blmove | Id::Brpoplpush) { 1 } else { usize::MAX };
     let keys: Vec<Bytes> = spec.keys_of(arguments).take(keys_max).cloned().collect();
+    // Only waits on streams have a condition. A stored key is the key with its database encoded.
     let awaited =
         keys.iter().map(|key| AwaitedKey { key: scope.database.stored_key(key), condition: Bytes::new() });
     let awaited: Vec<AwaitedKey> = awaited.collect();
-    // A pop from one of several slots is a transaction on that slot only, and does not lock the empty ones.
-    let pops_from_one_slot =
+    // If the keys span several hash slots, narrow the command to the first key that has data. The pop is then a transaction on
+    // that key's slot only, and does not lock the slots of the empty keys.
+    let narrows_to_one_key =
         awaited.iter().any(|other| slot(&other.key) != slot(&awaited[0].key)) && !server.refuses_cross_slot();
     let mut schedule = PollSchedule::new(timeout, QueueMembership::new(server, client, awaited));
     loop {
         let store = Store::new(&*server.store, schedule.next_poll_scope(scope));
-        let key = match schedule.is_woken && !pops_from_one_slot {
+        let key = match schedule.is_woken && !narrows_to_one_key {
+            // A wakeup means that there is data, so skip the read.
             true => keys.first(),
-            false => first_existing_key(&store, &keys, None).await?,
+            false => first_existing_key(&store, &keys, ANY_KIND).await?,
         };
         if let Some(key) = key {
             if !schedule.may_pop(client) {
                 return schedule.result_without_data(client);
             }
-            let narrowed = pops_from_one_slot.then(|| with_only_key(spec, &command.arguments, keys.len(), key));
+            let narrowed = narrows_to_one_key.then(|| with_only_key(spec, &command.arguments, keys.len(), key));
             let original = narrowed.map(|narrowed| std::mem::replace(&mut command.arguments, narrowed));
-            let reply = attempt(server, command, schedule.queue_position()).await;
+            let reply = try_execute(server, command, schedule.queue_position()).await;
             if let Some(original) = original {
                 command.arguments = original;
             }
             if let Some(reply) = reply_with_data(reply)? {
-                // Keep waiting if a key changed to another type while the client was blocked. The error stands if a key has the
-                // awaited type, because then the destination of the move has the wrong type.
+                // If a key changed to another type while the client was blocked, ignore `WRONGTYPE` and keep waiting. But if a key
+                // has the awaited type, the error is about the destination of `BLMOVE` or `BRPOPLPUSH`, so return it.
                 let is_wrong_type = matches!(&reply, Reply::Error(text) if text.starts_with("WRONGTYPE"));
                 if !(is_wrong_type && schedule.has_waited())
                     || first_existing_key(&store, &keys, Some(awaited_kind(spec))).await?.is_some()
@@ -121,7 +127,8 @@ fn with_only_key(spec: &Spec, arguments: &[Bytes], count: usize, key: &Bytes) ->
     }
 }
 
-async fn attempt(
+/// Executes the command once, without blocking. `position` is set for a woken client: woken clients pop in queue order.
+async fn try_execute(
     server: &Server,
     command: &mut Command,
     position: Option<WaitPosition>,
@@ -135,7 +142,8 @@ fn awaited_kind(spec: &Spec) -> Kind {
     if matches!(spec.id, Id::Bzpopmin | Id::Bzpopmax | Id::Bzmpop) { Kind::SortedSet } else { Kind::List }
 }
 
-/// Returns the reply of an attempt, or `None` if it got nothing. That includes repeatedly losing the race to other clients.
+/// Returns the reply of [`try_execute`], or `None` if the command got no data. Two errors also count as no data: other clients kept
+/// writing the key (`Contended`), or a large collection changed while its parts were being read (`MissingPages`).
 fn reply_with_data(reply: Result<Reply, CommandError>) -> Result<Option<Reply>, CommandError> {
     match reply {
         Err(CommandError::Contended | CommandError::MissingPages) => Ok(None),
@@ -153,7 +161,7 @@ fn check_options(spec: &Spec, arguments: &[Bytes]) -> Result<(), CommandError> {
     }
 }
 
-/// Executes `XREAD` and `XREADGROUP`. Without `BLOCK`, it makes a single attempt.
+/// Executes `XREAD` and `XREADGROUP`. Without `BLOCK`, the command does not wait.
 async fn wait_for_entries(server: &Server, client: &Client, command: &mut Command) -> Result<Reply, CommandError> {
     let (in_group, scope) = (command.spec.id == Id::Xreadgroup, command.scope);
     let timeout = streams::parse_read(&command.arguments, in_group)?.timeout;
@@ -163,25 +171,27 @@ async fn wait_for_entries(server: &Server, client: &Client, command: &mut Comman
     }
     let wanted = streams::parse_read(&command.arguments, in_group)?;
     let awaited = wanted.streams.iter().zip(wanted.ids).map(|(key, id)| {
-        let what = match in_group {
+        let condition = match in_group {
             true => wanted.group.map_or_else(Bytes::new, |(name, _)| wait_condition::for_group(name)),
+            // An ID without a sequence number gets the sequence number 0.
             false => wait_condition::after_id(EntryId::parse(id, 0)?),
         };
-        Ok(AwaitedKey { key: scope.database.stored_key(key), condition: what })
+        Ok(AwaitedKey { key: scope.database.stored_key(key), condition })
     });
     let membership = QueueMembership::new(server, client, awaited.collect::<Result<_, CommandError>>()?);
     let mut schedule = PollSchedule::new(timeout.unwrap_or_default(), membership);
     loop {
         let store = Store::new(&*server.store, schedule.next_poll_scope(scope));
         let reply = match in_group {
-            true if !has_new(&store, &command.arguments, schedule.has_waited()).await? => None,
+            true if !group_has_work(&store, &command.arguments, schedule.has_waited()).await? => None,
             true if !schedule.may_pop(client) => return schedule.result_without_data(client),
-            true => match attempt(server, command, schedule.queue_position()).await {
+            true => match try_execute(server, command, schedule.queue_position()).await {
                 reply if timeout.is_none() => return reply,
                 reply => reply_with_data(reply)?,
             },
             false => match reserve_reply_memory(server) {
-                Some(_reservation) => match attempt(server, command, None).await {
+                // `XREAD` consumes nothing, so it needs no queue position.
+                Some(_reservation) => match try_execute(server, command, None).await {
                     Err(CommandError::WrongType) if schedule.has_waited() => None,
                     reply => reply_with_data(reply)?,
                 },
@@ -200,18 +210,19 @@ async fn wait_for_entries(server: &Server, client: &Client, command: &mut Comman
     }
 }
 
-/// Reserves memory for the reply of one read. Returns `None` if other clients hold too much. No memory is reserved between reads,
+/// Reserves memory for the reply of one read. Returns `None` if other clients hold too much memory. No memory is reserved between reads,
 /// because any number of clients may be blocked.
 fn reserve_reply_memory(server: &Server) -> Option<MemoryReservation> {
     let expected = server.memory.expected_reply_bytes() * REPLY_COPIES;
     MemoryReservation::try_new(&server.memory, expected)
 }
 
-async fn has_new(store: &Store<'_>, arguments: &[Bytes], has_waited: bool) -> Result<bool, CommandError> {
+/// Whether `XREADGROUP` would now return entries, create its consumer, or fail.
+async fn group_has_work(store: &Store<'_>, arguments: &[Bytes], has_waited: bool) -> Result<bool, CommandError> {
     match stream_groups::has_work(store, arguments, has_waited).await {
-        // The stream has just been changed.
+        // The stream changed while it was being read, so it may have new entries.
         Err(CommandError::MissingPages) => Ok(true),
-        has_new => has_new,
+        result => result,
     }
 }
 
@@ -252,7 +263,7 @@ struct PollSchedule<'a> {
     interval: Duration,
     polls: u32,
     membership: QueueMembership<'a>,
-    /// Whether a wait queue has woken the client, so that it is its turn to pop.
+    /// Whether a wait queue has woken the client, which may then pop.
     is_woken: bool,
     /// Receives the signal from `CLIENT UNBLOCK`.
     unblocked: Option<oneshot::Receiver<Unblock>>,
@@ -264,7 +275,8 @@ impl<'a> PollSchedule<'a> {
         Self { started, timeout, interval, polls: 0, membership, is_woken: false, unblocked: None }
     }
 
-    /// Returns the scope for the next poll. The poll may read a single replica, because the pop itself is a transaction.
+    /// Returns the connection's settings (`scope`) for the next poll, which may lower the read quorum to one replica. A stale read
+    /// is harmless, because the pop itself is a transaction.
     fn next_poll_scope(&mut self, mut scope: Scope) -> Scope {
         self.polls += 1;
         if !self.is_woken
@@ -292,8 +304,9 @@ impl<'a> PollSchedule<'a> {
         !self.has_waited() || !client.is_gone()
     }
 
-    /// Returns the result of a command that stops waiting without data. At shutdown, a command without a timeout gets no reply,
-    /// so that the client retries on another node. That also applies to a sidecar's command that has time left.
+    /// Returns the result of a command that stops waiting without data: normally a null reply. At shutdown, two kinds of command
+    /// get no reply (`Unanswered`), so that they are retried on another node: a command without a timeout, and a command from a
+    /// sidecar whose timeout has not expired yet.
     fn result_without_data(&self, client: &Client) -> Result<Reply, CommandError> {
         let has_time_left = self.started.elapsed() < self.timeout && client.will_fail_over();
         match has_time_left || (self.timeout.is_zero() && client.is_stopped()) {
@@ -304,7 +317,7 @@ impl<'a> PollSchedule<'a> {
 
     /// Waits until the next poll is due. Returns `false` if the command has timed out or the client is gone.
     async fn wait_for_next_poll(&mut self, client: &Client) -> Result<bool, CommandError> {
-        // Register before checking the client, so that a disconnect cannot be missed.
+        // Mark the client as blocked before checking `is_gone`, so that a disconnect cannot be missed.
         let unblocked = self.unblocked.get_or_insert_with(|| client.block());
         let remaining = self.timeout.saturating_sub(self.started.elapsed());
         if (remaining.is_zero() && !self.timeout.is_zero()) || client.is_gone() {

@@ -1,19 +1,30 @@
-//! Chooses how a command is executed.
+//! Chooses the `Plan` by which a command is executed:
+//!
+//! * `Local`: the connection replies without accessing the store.
+//! * `PerKey`: one call to the store for each key.
+//! * `Program`: one transaction on all keys, which is sent to the leader of their hash slot.
+//! * `Blocking`: the command waits until there is data to pop or read.
 
 use crate::catalogue::table::{Id, Plan, Spec};
 use crate::commands::{annulus, slot_keys, streams};
 use crate::local_commands::config;
 use bytes::Bytes;
 
-/// Returns the execution plan for a command with these arguments. The arity must have been checked.
+/// Returns the execution plan for a command with these arguments. `spec` is the command's entry in the command table, which has
+/// its default plan. The caller must have checked the number of arguments.
 pub(in crate::connection) fn plan(spec: &Spec, arguments: &[Bytes]) -> Plan {
-    let blocks = |in_group| streams::parse_read(arguments, in_group).is_ok_and(|wanted| wanted.timeout.is_some());
+    let has_block_option = || {
+        let in_group = spec.id == Id::Xreadgroup;
+        streams::parse_read(arguments, in_group).is_ok_and(|query| query.timeout.is_some())
+    };
     match spec.id {
+        // `ANNULUS GET` is the only subcommand that reads a key.
         Id::Annulus if !annulus::is_get(arguments) => Plan::Local,
         Id::Cluster if slot_keys::is_key_query(arguments) => Plan::PerKey,
+        // The only cluster-wide setting is `notify-keyspace-events`.
         Id::Config if config::is_cluster_wide(arguments) => Plan::PerKey,
-        Id::Xread if !blocks(false) => Plan::PerKey,
-        Id::Xreadgroup if !blocks(true) => Plan::Program,
+        Id::Xread if !has_block_option() => Plan::PerKey,
+        Id::Xreadgroup if !has_block_option() => Plan::Program,
         _ => spec.plan,
     }
 }

@@ -1,7 +1,8 @@
 //! `WATCH` and `EXEC`.
 //!
-//! An `EXEC` is one transaction if its keys are in one hash slot. With several slots, that depends on [`CrossSlotTransactions`].
-//! An `EXEC` that is not atomic executes slot by slot: consecutive commands on the same slot form one transaction.
+//! An `EXEC` is one transaction if its keys are in one hash slot. With several slots, [`CrossSlotTransactions`] decides
+//! whether it is atomic. An `EXEC` that is not atomic executes slot by slot: consecutive commands on the same slot form
+//! one transaction.
 
 use super::program::{
     are_in_same_slot, are_unchanged, declared_stored_keys, fail_all, run_atomically, run_commands,
@@ -27,12 +28,14 @@ use std::sync::atomic::Ordering::Relaxed;
 /// An `EXEC` without `WATCH` that has more keys than this executes slot by slot, because it might not commit within the request
 /// timeout.
 const ATOMIC_KEYS_MAX: usize = 5000;
-/// An `EXEC` with more keys, commands or bytes than these falls back to executing slot by slot if it runs out of time or memory.
-/// A smaller one fails instead.
+/// An `EXEC` with more keys or commands than this is a *bulk* `EXEC`. If it runs out of time or memory, a bulk `EXEC` falls back to
+/// executing slot by slot, whereas a smaller `EXEC` fails.
 const BULK_COUNT: usize = 64;
+/// An `EXEC` whose arguments have more bytes than this is also a bulk `EXEC`.
 const BULK_BYTES: usize = 1 << 20;
 
-/// `WATCH key [key …]`: records the state of the keys that are not watched yet. It reads from a majority, as a transaction does.
+/// `WATCH key [key …]`: records a hash of the state of each key that is not watched yet. It reads from a majority, as a
+/// transaction does.
 pub(super) async fn watch(server: &Server, command: &Command) -> Result<Reply, CommandError> {
     let database = command.scope.database;
     for key in &command.arguments[1..] {
@@ -45,18 +48,20 @@ pub(super) async fn watch(server: &Server, command: &Command) -> Result<Reply, C
     Ok(Reply::OK)
 }
 
-/// `EXEC`: executes the queued commands that need the store. The connection answers the others once this has committed.
+/// `EXEC`: executes the queued commands that need the store. Commands that do not, such as `PING`, are answered by the connection
+/// after the commit.
 pub(super) async fn exec(server: &Server, command: &mut Command) -> Result<Reply, CommandError> {
     let transaction = command.transaction.as_deref_mut();
     let Transaction { commands, watched } = transaction.ok_or(CommandError::Fixed("ERR EXEC without MULTI"))?;
-    let state = |((database, key), state): (&(Database, Bytes), &Option<u64>)| {
+    let to_watched_key = |((database, key), state): (&(Database, Bytes), &Option<u64>)| {
         state
             .map(|state| WatchedKey { key: database.stored_key(key), state, is_content_hash: false })
             .ok_or(CommandError::Fixed("EXECABORT Transaction discarded because a watched key could not be read."))
     };
-    let watched: Vec<WatchedKey> = watched.lock().iter().map(state).collect::<Result<_, _>>()?;
+    let watched: Vec<WatchedKey> = watched.lock().iter().map(to_watched_key).collect::<Result<_, _>>()?;
     let has_ring = server.store.ring().is_some();
     let mode = server.cross_slot_transactions();
+    // The keys include the watched keys. They are `None` if a command such as `KEYS` accesses keys that it does not name.
     let is_executed = match declared_stored_keys(commands, &watched) {
         Some(keys) if keys.is_empty() && mode != CrossSlotTransactions::Atomic => {
             run_slot_by_slot(server, commands, watched).await?
@@ -64,7 +69,8 @@ pub(super) async fn exec(server: &Server, command: &mut Command) -> Result<Reply
         Some(keys) if !keys.is_empty() && are_in_same_slot(&keys) => {
             run_atomically(server, commands, watched).await?
         }
-        // The ring decides whether the transaction is atomic, and could arrive between two of its commands.
+        // Atomicity across slots depends on the ring's data level. Fail if this node has no ring yet: it could receive one in the
+        // middle of the `EXEC`.
         _ if !has_ring => return Err(RequestError::NoRing.into()),
         _ if mode == CrossSlotTransactions::Refuse => return Err(CommandError::CrossSlot),
         Some(_) if !watched.is_empty() && server.is_atomic_across_slots() => {
@@ -89,16 +95,21 @@ pub(super) async fn exec(server: &Server, command: &mut Command) -> Result<Reply
     })
 }
 
-/// Executes commands as one transaction. Returns `false` if they exceed its limits, in which case nothing was written. This is
-/// not an error, because client libraries wrap pipelines of any size in `MULTI`.
-async fn try_atomically(server: &Server, commands: &mut [Command], keys: usize) -> Result<bool, CommandError> {
+/// Executes commands as one transaction. Returns `false`, with nothing written, if they exceed the limits of a transaction.
+/// Exceeding them is not an error, because client libraries wrap pipelines of any size in `MULTI`.
+async fn try_atomically(
+    server: &Server,
+    commands: &mut [Command],
+    key_count: usize,
+) -> Result<bool, CommandError> {
     let bytes: usize = commands.iter().flat_map(|command| &command.arguments).map(Bytes::len).sum();
-    if keys > ATOMIC_KEYS_MAX || bytes > WRITTEN_BYTES_MAX {
+    if key_count > ATOMIC_KEYS_MAX || bytes > WRITTEN_BYTES_MAX {
         return Ok(false);
     }
-    let is_bulk = keys.max(commands.len()) > BULK_COUNT || bytes > BULK_BYTES;
+    let is_bulk = key_count.max(commands.len()) > BULK_COUNT || bytes > BULK_BYTES;
+    // A program is the form in which commands are sent to a slot's leader. A bulk `EXEC` gets the time limit of a script.
     match run_commands(server, commands, Program { is_time_limited: is_bulk, ..Program::default() }).await {
-        // A stalled node can cause a timeout or an overload, and that must not split a small transaction.
+        // A small `EXEC` fails on a timeout or an overload instead of being split, because the cause may be just a stalled node.
         Err(CommandError::Other(reason)) if reason == lua::TIME_LIMIT_ERROR && !is_bulk => {
             Err(CommandError::Other(reason))
         }
@@ -119,7 +130,7 @@ fn may_touch_undeclared_keys(spec: &Spec) -> bool {
 /// Executes commands without a transaction around all of them. Returns `false` if a watched key has changed, in which case
 /// nothing was written.
 ///
-/// Slots with watched keys go first. Each checks its watched keys in the transaction that writes to the slot.
+/// Commands on slots with watched keys execute first. Each such slot checks its watched keys in the transaction that writes to it.
 async fn run_slot_by_slot(
     server: &Server,
     commands: &mut [Command],
@@ -128,35 +139,40 @@ async fn run_slot_by_slot(
     if !are_unchanged(server, &watched).await? {
         return Ok(false);
     }
-    // Commands on different slots commute, but none may be reordered past a command that can touch any slot.
+    // Commands on different slots commute. Only a prefix is reordered, because no command may move past one that can touch several
+    // slots. Commands with an `outcome` are already answered.
     let has_one_slot = |command: &&Command| command.slot().is_some() && !may_touch_undeclared_keys(command.spec);
-    let movable = commands.iter().take_while(|command| command.outcome.is_some() || has_one_slot(command)).count();
+    let reordered_count =
+        commands.iter().take_while(|command| command.outcome.is_some() || has_one_slot(command)).count();
     let watched_slots: HashSet<u16> = watched.iter().map(|watched| slot(&watched.key)).collect();
     let rank = |command: &Command| command.slot().filter(|slot| watched_slots.contains(slot)).unwrap_or(u16::MAX);
-    commands[..movable].sort_by_cached_key(rank);
-    let executed = execute_groups(server, commands, watched, movable).await;
+    commands[..reordered_count].sort_by_cached_key(rank);
+    let executed = execute_groups(server, commands, watched, reordered_count).await;
+    // Restore the order in which the client sent the commands.
     commands.sort_by_key(|command| command.number);
     executed
 }
 
-/// Executes each run of consecutive commands on one slot as a group. Watched keys are checked only in groups that start within
-/// the first `checked` commands, or before anything is written, because later groups could see the transaction's own writes.
+/// Executes each *group*: a run of consecutive commands on one slot. Returns `false` if a watched key has changed.
+///
+/// A group checks the watched keys of its slot if it starts within the first `reordered_count` commands, or if nothing has been
+/// written yet. Later groups skip the check, because they could mistake this `EXEC`'s own writes for a change.
 async fn execute_groups(
     server: &Server,
     commands: &mut [Command],
     mut watched: Vec<WatchedKey>,
-    checked: usize,
+    reordered_count: usize,
 ) -> Result<bool, CommandError> {
     let (mut position, mut has_written) = (0, false);
     for group in
         commands.chunk_by_mut(|previous, next| previous.slot().is_some() && previous.slot() == next.slot())
     {
-        let is_checked = position < checked || !has_written;
+        let checks_watched_keys = position < reordered_count || !has_written;
         position += group.len();
         if group[0].outcome.is_some() {
             continue;
         }
-        let group_slot = group[0].slot().filter(|_| is_checked);
+        let group_slot = group[0].slot().filter(|_| checks_watched_keys);
         let watched_in_group: Vec<WatchedKey> =
             watched.extract_if(.., |watched| Some(slot(&watched.key)) == group_slot).collect();
         match &mut *group {

@@ -1,18 +1,13 @@
-//! Executes a program whose keys are in several hash slots, without atomicity across the slots.
+//! Executes a *program* (a command, an `EXEC` or a script) whose keys are in several hash slots, without atomicity across them.
 //!
 //! The program runs on the node that received it, against the current values of its keys. Its writes are then stored one slot at
 //! a time, each in a transaction that succeeds only if that slot's keys are unchanged. On a conflict, the program runs again with
-//! that slot's new values. If the new run has different writes for a slot that is already stored, that slot is corrected,
-//! provided that no other client has written to it since. Otherwise the program fails. No update is lost, but other clients may
-//! see only some of the slots changed, and a failure may leave them that way. Single commands that move data to another slot use
-//! a [transfer](super::transfer) instead.
+//! that slot's new values. If the new run has different writes for a slot that is already stored, that slot is *corrected*. The
+//! program fails if another client has written to that slot's keys in the meantime. No update is lost, but other clients may see
+//! only some of the slots changed, and a failure may leave the slots that way.
 //!
-//! A program that must retry could be starved by faster ones, such as those that fill a queue. In slots with recent conflicts,
-//! programs on all nodes therefore acquire advisory slot locks, which are granted to the program that has waited longest.
-//!
-//! Job queues store a message first and then add its name to a list. A client that finds the name also finds the message, because
-//! slots are stored in the order in which the program wrote to them, and its read-only keys are read again after the keys that it
-//! writes.
+//! A single command that moves a value to another slot, such as `RENAME`, runs as a [transfer](super::transfer) instead: a
+//! sequence of single-slot steps that another node can resume after a crash.
 
 mod transfers;
 
@@ -43,13 +38,13 @@ use tokio::time::{Instant, timeout};
 
 /// Maximum number of times to read a program's read-only keys while other clients keep changing them.
 const READ_PASSES_MAX: usize = 4;
-/// Maximum time that a program waits for its slot locks. It then runs concurrently with the others, because they may be waiting
-/// for nodes that are down.
+/// Maximum time that a program waits for its [`SlotLocks`]. It then runs without the missing locks, because their holders may be
+/// waiting for nodes that are down.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
-/// Interval at which a waiting program renews its position in the wait queue. Shorter than the time after which a position
-/// expires.
+/// Interval at which a program renews its position in the wait queue of a slot lock. Positions expire unless they are renewed, so
+/// this must be shorter than their lifetime.
 const QUEUE_RENEW_INTERVAL: Duration = Duration::from_secs(2);
-/// How long programs keep locking a slot after the last conflict or lock there.
+/// A slot counts as contended for this long after a program on this node last had a conflict in it or requested its lock.
 const CONTENTION_WINDOW: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent reads.
 const READS_MAX: usize = 64;
@@ -64,7 +59,7 @@ const PARTIALLY_APPLIED: CommandError = CommandError::Fixed(
 pub struct CrossSlotExecutor {
     store: Arc<dyn KeyValue>,
     runner: Runner,
-    /// The slots in which a program on this node recently had a conflict, and when.
+    /// The contended slots, each with the start of its `CONTENTION_WINDOW`.
     conflicts: Mutex<HashMap<u16, Instant>>,
     transfers: Arc<Semaphore>,
 }
@@ -98,7 +93,9 @@ impl CrossSlotExecutor {
     ) -> Result<ProgramResult, CommandError> {
         let transfer = Transfer::of(&program, self.store.unique_number());
         let protocol = program.protocol;
-        match (Box::pin(self.run_locally(program, keys, consistency, transfer.is_none())).await?, transfer) {
+        // For a transfer, the local run is only a dry run. The transfer's steps do the writing.
+        let stores_writes = transfer.is_none();
+        match (Box::pin(self.run_locally(program, keys, consistency, stores_writes)).await?, transfer) {
             (RunOutcome::Unstored(objects), Some(transfer)) => {
                 self.transfer(transfer, protocol, consistency, objects).await
             }
@@ -114,7 +111,8 @@ impl CrossSlotExecutor {
         keys: Vec<Bytes>,
         consistency: Consistency,
     ) -> Result<ProgramResult, CommandError> {
-        match Box::pin(self.run_locally(program, keys, consistency, true)).await? {
+        let stores_writes = true;
+        match Box::pin(self.run_locally(program, keys, consistency, stores_writes)).await? {
             RunOutcome::Stored(answer) => Ok(answer),
             RunOutcome::Unstored(_) => Err(CommandError::Contended),
         }
@@ -129,7 +127,7 @@ impl CrossSlotExecutor {
         stores_writes: bool,
     ) -> Result<RunOutcome, CommandError> {
         let program = Bytes::from(Program { multi_slot: true, ..program }.encode_to_vec());
-        let (mut shared, mut keys_to_read, mut read_passes) = (Arc::new(ObjectMap::new()), keys, 1);
+        let (mut read_set, mut keys_to_read, mut read_passes) = (Arc::new(ObjectMap::new()), keys, 1);
         let since_ms = self.store.now_ms();
         let contended = if stores_writes { self.contended_slots(&keys_to_read) } else { BTreeSet::new() };
         let mut locks = self.acquire_locks(contended, since_ms).await;
@@ -137,17 +135,18 @@ impl CrossSlotExecutor {
         let (mut attempts, mut deadline) = (0, Instant::now() + request_timeout);
         // The time is fixed once the program has its locks, so that retries that read the same values produce the same writes.
         let mut now_ms = self.store.now_ms();
+        // The run's objects are not stored as they are, so its writer ID (`actor`) for their version vectors is only a placeholder.
         let (actor, level) = (placeholder_actor(), self.store.level());
         let mut progress = Progress { now_ms, consistency, slots: BTreeMap::new(), timestamps: HashMap::new() };
         while attempts < ATTEMPTS_MAX {
-            // No snapshot references the map any more, so this does not copy it.
-            let objects = Arc::make_mut(&mut shared);
-            // Some of the keys were read before, and are being read again.
+            // The previous run's `snapshot` has been dropped, so `make_mut` does not copy the map.
+            let objects = Arc::make_mut(&mut read_set);
+            // Discard the old values of keys that are read again, so that they do not count towards the size limit.
             keys_to_read.iter().for_each(|key| drop(objects.remove(key)));
             let read_bytes: usize = objects.values().map(Object::encoded_len).sum();
             match self.read_all(keys_to_read.clone(), READ_SET_BYTES_MAX.saturating_sub(read_bytes)).await {
                 Ok(found) => objects.extend(found),
-                // Only the first key is certainly needed. If the program needs the others, it will request them again.
+                // All keys but the first are speculative. Retry without them: the program requests them again if it needs them.
                 Err(RequestError::Invalid(_) | RequestError::KeyTooLong { .. }) if keys_to_read.len() > 1 => {
                     keys_to_read.truncate(1);
                     continue;
@@ -155,10 +154,10 @@ impl CrossSlotExecutor {
                 Err(error) => return Err(progress.classify_error(error).into()),
             }
             let write_context = WriteContext { actor, timestamp: Hlc::from_wall(now_ms), now_ms, level };
-            let snapshot = Snapshot { objects: shared.clone(), slot: None, write_context };
+            let snapshot = Snapshot { objects: read_set.clone(), slot: None, write_context };
             let outcome = self.runner.run(&program, &snapshot);
             drop(snapshot);
-            let objects = Arc::make_mut(&mut shared);
+            let objects = Arc::make_mut(&mut read_set);
             match outcome {
                 ProgramOutcome::NeedsKeys(more) if Instant::now() < deadline => keys_to_read = more,
                 ProgramOutcome::NeedsKeys(_) => break,
@@ -177,7 +176,8 @@ impl CrossSlotExecutor {
                     }
                     let conflict_slot = keys_to_read.first().map(|key| slot(key)).unwrap_or_default();
                     self.conflicts.lock().insert(conflict_slot, Instant::now());
-                    // A partly stored program retries immediately, before other clients build on its writes.
+                    // Wait for the conflicting slot's lock only if nothing is stored yet. A partly stored program retries
+                    // immediately, before other clients build on its writes.
                     if !locks.has(conflict_slot) && progress.slots.is_empty() {
                         // Release all locks and reacquire them in slot order, to avoid deadlock.
                         drop(locks);
@@ -189,8 +189,8 @@ impl CrossSlotExecutor {
                 }
             }
         }
-        // Roll back the slots that were already stored.
-        self.store_all(&shared, Vec::new(), &mut progress).await?;
+        // Storing an empty list of writes rolls back the slots that were already stored.
+        self.store_all(&read_set, Vec::new(), &mut progress).await?;
         Err(CommandError::Contended)
     }
 
@@ -207,7 +207,7 @@ impl CrossSlotExecutor {
         contended
     }
 
-    /// Waits for the lock of each of these slots. Programs that started earlier go first.
+    /// Waits for the lock of each of these slots. The program with the earliest start time, `since_ms`, goes first.
     async fn acquire_locks(&self, slots: BTreeSet<u16>, since_ms: u64) -> SlotLocks {
         let (mut locks, deadline) =
             (SlotLocks { store: self.store.clone(), positions: Vec::new() }, Instant::now() + LOCK_TIMEOUT);
@@ -215,7 +215,7 @@ impl CrossSlotExecutor {
             let awaited = [AwaitedKey::slot_lock(slot)];
             let position = WaitPosition { since_ms, number: self.store.unique_number() };
             locks.positions.push((slot, position));
-            // Nodes of earlier releases do not grant slot locks.
+            // `None` means that no node maintains the queue, as in earlier releases. The program then continues without the lock.
             while Instant::now() < deadline
                 && let Some(woken) = self.store.join_wait_queues(&awaited, position)
                 && timeout(QUEUE_RENEW_INTERVAL, woken).await.is_err()
@@ -224,8 +224,8 @@ impl CrossSlotExecutor {
         locks
     }
 
-    /// Reads again the keys of the slots without writes. Returns whether any has changed. If none has, there was a moment at
-    /// which all keys had the values that the program read.
+    /// Rereads the keys of the slots that have no `writes`. Returns whether any of those keys has changed. If none has, there was a
+    /// moment at which all keys had the values that the program read.
     async fn reread_unwritten_slots(
         &self,
         objects: &mut ObjectMap,
@@ -260,78 +260,87 @@ impl CrossSlotExecutor {
         Ok(found)
     }
 
-    /// Stores a run's writes one slot at a time, after first correcting the slots in which an earlier run stored something
-    /// different. On a conflict, returns the keys to read again, starting with those of the conflicting slot.
+    /// Stores a run's writes one slot at a time. `read_set` holds the objects that the run read. First corrects the slots in which
+    /// an earlier run stored something different. Returns `None` on success. On a conflict, returns the keys to read again,
+    /// starting with those of the conflicting slot.
+    ///
+    /// Slots are stored in the order in which the program wrote to them. Job queues rely on this: they store a message and then add
+    /// its name to a list, and a client that finds the name must find the message. If that client is a program too,
+    /// `reread_unwritten_slots` makes it read the message again after it has read the list that it changes.
     async fn store_all(
         &self,
-        before: &ObjectMap,
+        read_set: &ObjectMap,
         writes: Vec<(Bytes, Object)>,
         progress: &mut Progress,
     ) -> Result<Option<Vec<Bytes>>, CommandError> {
         let mut slots: Vec<(u16, ObjectMap)> = Vec::new();
         for (key, object) in writes {
-            let number = slot(&key);
-            match slots.iter_mut().find(|(slot, _)| *slot == number) {
+            let slot_number = slot(&key);
+            match slots.iter_mut().find(|(slot, _)| *slot == slot_number) {
                 Some((_, objects)) => drop(objects.insert(key, object)),
-                None => slots.push((number, ObjectMap::from([(key, object)]))),
+                None => slots.push((slot_number, ObjectMap::from([(key, object)]))),
             }
         }
-        for number in progress.slots.keys().copied().collect::<Vec<_>>() {
-            let index = slots.iter().position(|(slot, _)| *slot == number);
+        for slot_number in progress.slots.keys().copied().collect::<Vec<_>>() {
+            let index = slots.iter().position(|(slot, _)| *slot == slot_number);
             let written = index.map(|index| slots.remove(index).1).unwrap_or_default();
-            if let Some((watched, written)) = self.plan_correction(before, number, written, progress).await? {
-                if !self.store_if_unchanged(watched, before, &written, progress).await? {
+            if let Some((watched, written)) =
+                self.plan_correction(read_set, slot_number, written, progress).await?
+            {
+                if !self.store_if_unchanged(watched, read_set, &written, progress).await? {
                     return Err(PARTIALLY_APPLIED);
                 }
-                progress.slots.insert(number, written);
+                progress.slots.insert(slot_number, written);
             }
         }
-        for (number, written) in slots {
-            let key_in_slot = before.iter().filter(|(key, _)| slot(key) == number);
+        for (slot_number, written) in slots {
+            let read_in_slot = read_set.iter().filter(|(key, _)| slot(key) == slot_number);
             let watched: Vec<WatchedKey> =
-                key_in_slot.map(|(key, object)| self.watched(key.clone(), object)).collect();
+                read_in_slot.map(|(key, object)| self.expected_state(key.clone(), object)).collect();
             let mut keys: Vec<Bytes> = watched.iter().map(|watched| watched.key.clone()).collect();
-            if !self.store_if_unchanged(watched, before, &written, progress).await? {
+            if !self.store_if_unchanged(watched, read_set, &written, progress).await? {
                 if progress.slots.is_empty() {
-                    // The conflict may have been a flush, so read the keys of the other slots again too.
-                    keys.extend(before.keys().filter(|key| slot(key) != number).cloned());
+                    // `FLUSHDB` or `FLUSHALL` may have caused the conflict, so read the keys of the other slots again too.
+                    keys.extend(read_set.keys().filter(|key| slot(key) != slot_number).cloned());
                 }
                 return Ok(Some(keys));
             }
-            progress.slots.insert(number, written);
+            progress.slots.insert(slot_number, written);
         }
         Ok(None)
     }
 
-    /// Computes the correction for a slot that an earlier run has written: the expected states of its keys, and the objects to
-    /// write. Returns `None` if no correction is needed.
+    /// Computes the correction for a slot that an earlier run has stored. `written` holds the current run's writes to that slot.
+    /// Returns the expected states of the slot's keys and the objects to write, or `None` if no correction is needed.
     async fn plan_correction(
         &self,
-        before: &ObjectMap,
-        number: u16,
+        read_set: &ObjectMap,
+        slot_number: u16,
         mut written: ObjectMap,
         progress: &Progress,
     ) -> Result<Option<(Vec<WatchedKey>, ObjectMap)>, CommandError> {
         let hash = |object: &Object| content_hash(object, progress.now_ms);
-        let Some(earlier) = progress.slots.get(&number) else { return Ok(None) };
+        let Some(earlier) = progress.slots.get(&slot_number) else { return Ok(None) };
+        // Restore the original value of each key that only the earlier run wrote.
         for key in earlier.keys().filter(|&key| !written.contains_key(key)).cloned().collect::<Vec<_>>() {
-            let object = before.get(&key).cloned().unwrap_or_default();
+            let object = read_set.get(&key).cloned().unwrap_or_default();
             written.insert(key, object);
         }
         if written.iter().all(|(key, object)| progress.has_stored(key, object)) {
             return Ok(None);
         }
-        if references_dropped_pages(before, earlier, &written) {
+        if references_dropped_pages(read_set, earlier, &written) {
             return Err(PARTIALLY_APPLIED);
         }
-        let key_in_slot = before.keys().filter(|key| slot(key) == number);
-        let keys: BTreeSet<Bytes> = key_in_slot.chain(written.keys()).cloned().collect();
+        let read_in_slot = read_set.keys().filter(|key| slot(key) == slot_number);
+        let keys: BTreeSet<Bytes> = read_in_slot.chain(written.keys()).cloned().collect();
         let mut watched = Vec::new();
         let found = self.read_all(keys.into_iter().collect(), READ_SET_BYTES_MAX).await;
         for (key, object) in found.map_err(|error| progress.classify_error(error))? {
             let expected =
-                earlier.get(&key).or_else(|| before.get(&key)).map_or_else(|| hash(&Object::default()), hash);
-            // Also compare timestamps: another client may have written an identical value, which must not be undone either.
+                earlier.get(&key).or_else(|| read_set.get(&key)).map_or_else(|| hash(&Object::default()), hash);
+            // If the correction changes a key that an earlier run stored, also compare the timestamp. Another client may have
+            // written the same value again, and the correction must not undo that write.
             let timestamp = progress
                 .timestamps
                 .get(&key)
@@ -345,37 +354,39 @@ impl CrossSlotExecutor {
                 Some(_) => {
                     WatchedKey { key, state: state_hash(&object, self.store.now_ms()), is_content_hash: false }
                 }
-                None => self.watched(key, &object),
+                None => self.expected_state(key, &object),
             });
         }
         Ok(Some((watched, written)))
     }
 
-    /// Returns the expected state of a key. If all nodes support it, only the content is compared and not the timestamp, because
-    /// tombstones can be garbage-collected at any time.
+    /// Returns the expected state of a key, as a hash. From data level 4, the hash omits the timestamp, because garbage collection
+    /// can remove a tombstone and its timestamp at any time.
     ///
-    /// The state is computed for the current time, which the slot's leader uses too, so a key that expired while the program ran
+    /// The hash is computed at the current time, as it is on the slot's leader. A key that expired while the program ran therefore
     /// does not count as changed.
-    fn watched(&self, key: Bytes, object: &Object) -> WatchedKey {
+    fn expected_state(&self, key: Bytes, object: &Object) -> WatchedKey {
         let is_content_hash = self.store.level() >= DATA_LEVEL_4;
         let hash = if is_content_hash { content_hash } else { state_hash };
         WatchedKey { key, state: hash(object, self.store.now_ms()), is_content_hash }
     }
 
-    /// Atomically stores the objects of one slot, unless a watched key has changed or a key that was read has been flushed.
+    /// Atomically stores the objects of one slot. Returns `false`, and stores nothing, if a watched key has changed or if `FLUSHDB`
+    /// or `FLUSHALL` has removed a key in `read_set`.
     async fn store_if_unchanged(
         &self,
         watched: Vec<WatchedKey>,
-        read: &ObjectMap,
+        read_set: &ObjectMap,
         written: &ObjectMap,
         progress: &mut Progress,
     ) -> Result<bool, CommandError> {
         let keys = watched.iter().map(|watched| &watched.key).chain(written.keys()).cloned().collect();
-        // Objects that are already stored keep their timestamps, which a later correction uses to detect writes by other clients.
+        // Skip objects that are already stored, so that they keep their timestamps. A later correction uses those timestamps to
+        // detect writes by other clients.
         let writes = written.iter().filter(|(key, object)| !progress.has_stored(key, object));
         let writes = writes.map(|(key, object)| ObjectWrite::new(key, object)).collect();
         let program =
-            Program { watched, writes, sources: oldest_keys(read, progress.now_ms), ..Program::default() };
+            Program { watched, writes, sources: oldest_keys(read_set, progress.now_ms), ..Program::default() };
         let answer = self.store.transact(keys, program.encode_to_vec().into(), progress.consistency).await;
         let ProgramResult { watched_changed, write_timestamps, .. } =
             ProgramResult::parse(answer.map_err(|error| progress.classify_error(error))?)?;
@@ -386,16 +397,17 @@ impl CrossSlotExecutor {
     }
 }
 
-/// Whether a run references a large collection that an earlier run has deleted or replaced. Its pages may have been deleted
-/// since.
-fn references_dropped_pages(before: &ObjectMap, earlier: &ObjectMap, written: &ObjectMap) -> bool {
+/// Whether `written` references a large collection that the `earlier` run has deleted or replaced. The elements of such a
+/// collection are stored in separate objects, its *pages*, which may have been garbage-collected since.
+fn references_dropped_pages(read_set: &ObjectMap, earlier: &ObjectMap, written: &ObjectMap) -> bool {
     let referenced: BTreeSet<u64> = earlier.values().flat_map(referenced_collections).collect();
-    let replaced = earlier.keys().filter_map(|key| before.get(key)).flat_map(referenced_collections);
-    let dropped: BTreeSet<u64> = replaced.filter(|tree| !referenced.contains(tree)).collect();
-    written.values().flat_map(referenced_collections).any(|tree| dropped.contains(&tree))
+    let replaced = earlier.keys().filter_map(|key| read_set.get(key)).flat_map(referenced_collections);
+    let dropped: BTreeSet<u64> = replaced.filter(|id| !referenced.contains(id)).collect();
+    written.values().flat_map(referenced_collections).any(|id| dropped.contains(&id))
 }
 
-/// Returns the live key with the oldest timestamp in each database. A flush that removes any of the keys also removes that one.
+/// Returns the live key with the oldest timestamp in each database. These keys suffice to detect a `FLUSHDB` or `FLUSHALL`: if it
+/// removes any of `objects`, it also removes the oldest key of that database.
 fn oldest_keys(objects: &ObjectMap, now_ms: u64) -> Vec<KeyTimestamp> {
     let live = objects.iter().filter(|(_, object)| object.visible(now_ms).is_some());
     let mut by_database = BTreeMap::new();
@@ -407,6 +419,9 @@ fn oldest_keys(objects: &ObjectMap, now_ms: u64) -> Vec<KeyTimestamp> {
 }
 
 /// The advisory slot locks that a program holds. They exclude only other programs that request them. Released on drop.
+///
+/// Without locks, a program that must retry could be starved by faster programs, such as those that fill a job queue. Programs on
+/// all nodes therefore lock the slots with recent conflicts. A lock is granted to the program that has waited longest.
 struct SlotLocks {
     store: Arc<dyn KeyValue>,
     positions: Vec<(u16, WaitPosition)>,
@@ -428,7 +443,7 @@ impl Drop for SlotLocks {
 
 /// The writes that the runs of a program have stored so far.
 struct Progress {
-    /// The time at which the program started.
+    /// The fixed time at which the runs are evaluated.
     now_ms: u64,
     consistency: Consistency,
     /// The stored objects, by slot. Later runs still see the values that these keys had before the first run.
@@ -444,8 +459,8 @@ impl Progress {
         earlier.is_some_and(|earlier| content_hash(earlier, self.now_ms) == content_hash(object, self.now_ms))
     }
 
-    /// Converts an error to `Uncertain` if any slot has been stored. The error must not claim that nothing was written, or cause
-    /// client libraries to retry the command.
+    /// Converts an error to `Uncertain` if any slot has been stored. The original error could imply that nothing was written, or
+    /// make client libraries retry the command.
     fn classify_error(&self, error: RequestError) -> RequestError {
         match self.slots.is_empty() {
             true => error,

@@ -1,24 +1,24 @@
-//! Transfers: single commands, such as RENAME, LMOVE and SMOVE, that move a value from one hash slot to another.
+//! Transfers: single commands, such as RENAME, LMOVE and SMOVE, that move a value between hash slots below data level 5.
 //!
-//! No transaction here changes two slots. Each step persists the state that the next one needs, so that nothing is lost if a node
-//! crashes in between:
+//! At those levels, a transaction can change only one slot. A transfer therefore has three steps. Each step persists the state
+//! that the next one needs, so that nothing is lost if a node crashes in between:
 //!
-//! 1. **Take.** Atomically moves the value from its key to a hidden key in the same slot, and writes an *intent*: a record
-//!    that contains the command.
+//! 1. **Take.** Atomically moves the value from its key to a hidden *content* key in the same slot, and writes an *intent*: a
+//!    record that contains the command.
 //! 2. **Put.** Atomically writes the value to the destination key, with a *mark* that records the outcome. If the value is
 //!    refused, for example because the destination now has another type, the mark records the reason instead.
-//! 3. **Clean up.** Deletes the hidden key and the intent, or returns a refused value to its source. Then deletes the mark.
+//! 3. **Clean up** deletes the content key and the intent. After a refusal, **Revert** returns the value to its source instead.
+//!    In both cases, the mark is deleted last.
 //!
-//! A node that finds an old intent resumes at the second step, whether the original node has crashed or is only slow. The mark
-//! prevents that step from being applied twice. This holds even after the mark is deleted, because its tombstone is
-//! garbage-collected only when all operations that were in flight have ended (`dynamo::collect`).
+//! A node that finds an old intent resumes at Put, whether the original node has crashed or is only slow. The mark prevents Put
+//! from being applied twice. A deleted mark still does so, because its tombstone is garbage-collected only when all operations
+//! that were in flight have ended (`dynamo::collect`).
 //!
-//! A [backup](super::backups) that is running when the second step ends may have read the destination before that step. The
-//! hidden key and a copy of the intent are then retained until the backup ends, so that it finds the value in the source slot
-//! whenever it reads that slot.
+//! A [backup](super::backups) reads one slot at a time, so it could read the destination before Put and the source after Clean up.
+//! If a backup is running, Clean up therefore retains the content key and a copy of the intent until the backup ends.
 //!
-//! This module implements each step, which executes on the leader of its slot. `across_slots/transfers.rs` requests the steps in
-//! order.
+//! This module implements Take, Put and Revert, each of which executes on the leader of its slot. `across_slots/transfers.rs`
+//! requests the steps in order, and cleans up.
 
 use crate::catalogue::events::events;
 use crate::catalogue::table::Id;
@@ -41,11 +41,11 @@ use prost::Message;
 use std::fmt::Display;
 use std::sync::LazyLock;
 
-/// The age of an intent, in milliseconds, after which its node is presumed to have failed.
+/// The age of an intent, in milliseconds, after which the node that started the transfer is presumed to have failed.
 const RECOVERY_DELAY_MS: u64 = 10_000;
-/// The time to live of a mark, in case its node crashes just before deleting it.
+/// The time to live of a mark, in case the node that runs the transfer crashes just before deleting the mark.
 const MARK_TTL_MS: u64 = 30 * 24 * 3_600_000;
-/// The decimal numbers below this one include a hash tag for every slot.
+/// Every slot has a hash tag among the numbers `0..HASH_TAG_LIMIT`, written in decimal.
 const HASH_TAG_LIMIT: u32 = 109_758;
 
 /// Milliseconds after which a transfer is late: its client may have timed out and written the destination key itself.
@@ -55,8 +55,9 @@ const TARGET_OVERWRITTEN: CommandError =
     CommandError::Fixed("ERR the destination key was written concurrently; the source key keeps its old name");
 pub(super) const UNREADABLE: CommandError = CommandError::Fixed("ERR the transfer cannot be read");
 
-/// Returns when to [complete](crate::CrossSlotExecutor::complete_transfer) the transfer with this intent, or to check whether it must still be
-/// [retained](retained_for_backup). Returns `None` if the object is not an intent.
+/// Returns when an intent is due for recovery: its transfer must then be [completed](crate::CrossSlotExecutor::complete_transfer).
+/// For a [retained](retained_for_backup) intent, returns when to check whether a backup still needs it. Returns `None` if the object
+/// is not an intent. Here and below, `stored` is a key in its stored form, which also identifies the database.
 #[must_use]
 pub fn transfer_due_at_ms(stored: &[u8], object: &Object) -> Option<u64> {
     let is_intent = HiddenKey::Intent.is(stored) || HiddenKey::Retained.is(stored);
@@ -70,20 +71,20 @@ pub fn is_transfer_mark(stored: &[u8]) -> bool {
     HiddenKey::Mark.is(stored)
 }
 
-/// If this key is the intent of a completed transfer that is retained for backups, returns the highest number of those backups.
+/// If this key is a retained intent, returns the number of the newest backup for which it is retained. Backups are numbered in order.
 #[must_use]
 pub fn retained_for_backup(stored: &[u8]) -> Option<u64> {
     parse_retained_key(stored).map(|(backup, _)| backup)
 }
 
-/// Parses the key of a retained intent into the highest backup number and the transfer's ID.
+/// Parses the key of a retained intent into the number of the newest backup and the transfer's ID.
 pub(super) fn parse_retained_key(stored: &[u8]) -> Option<(u64, u64)> {
     let (_, name) = stored.split_last().filter(|_| HiddenKey::Retained.is(stored))?;
     let (name, id) = name.split_last_chunk()?;
     Some((u64::from_be_bytes(*name.last_chunk()?), u64::from_be_bytes(*id)))
 }
 
-/// Whether this key holds a value that a transfer has taken from another key.
+/// Whether this key is a content key, which holds a value that a transfer has taken from its source.
 pub(crate) fn is_moved_value(stored: &[u8]) -> bool {
     HiddenKey::Content.is(stored)
 }
@@ -108,8 +109,8 @@ pub(crate) enum Part {
 }
 
 impl Origin {
-    /// Parses an intent. Returns the hidden key that holds the taken value, and its origin. Returns `None` if the object is not an
-    /// intent, or is retained only for earlier backups.
+    /// Parses an intent. Returns the content key and the origin of its value. Returns `None` if the object is not an intent. A
+    /// retained intent counts only if it is retained for the backup with the number `backup`, or for a later one.
     pub(crate) fn of(stored: &[u8], object: &Object, backup: Option<u64>) -> Option<(Bytes, Self)> {
         let is_retained = retained_for_backup(stored).zip(backup).is_some_and(|(newest, backup)| newest >= backup);
         let intent = (is_retained || HiddenKey::Intent.is(stored)).then(|| object.visible_ignoring_expiry())??;
@@ -153,7 +154,7 @@ pub(super) struct MoveCommand<'a> {
 }
 
 impl Transfer {
-    /// Returns the transfer for a program that is a single command that moves a value between slots, and otherwise `None`.
+    /// Returns a transfer if `program`, the body of a transaction, is a single command that moves a value between slots.
     pub(super) fn of(program: &Program, id: u64) -> Option<Self> {
         let [command] = &program.commands[..] else { return None };
         let transfer = Self { id, command: Some(command.clone()), ..Self::default() };
@@ -176,7 +177,7 @@ impl Transfer {
         Ok(MoveCommand { command: spec.id, arguments, from: (database, &arguments[1]), to })
     }
 
-    /// Returns the name of a hidden key in the same slot as `slot_key`, relative to [`Database::TRANSFERS`].
+    /// Returns the name of a hidden key in the same slot as `slot_key`. Hidden keys are in the database [`Database::TRANSFERS`].
     fn hidden_name(&self, slot_key: &[u8], kind: HiddenKey) -> Bytes {
         key_in_slot(slot(slot_key), &[&self.id.to_be_bytes()[..], &[kind as u8]].concat())
     }
@@ -255,7 +256,7 @@ pub(in crate::execution) fn run(store: &SnapshotStore, transfer: &Transfer) -> R
     let hidden = Store::for_database(store, Database::TRANSFERS);
     let [intent, content] =
         [HiddenKey::Intent, HiddenKey::Content].map(|kind| transfer.hidden_name(&moved.source(), kind));
-    // If the database was flushed after the Take step, the value counts as having arrived before the flush, and is dropped.
+    // If the database of `key` was flushed after the Take step, the value is dropped, as if it had reached `key` before the flush.
     let is_flushed_after_take = |key: Bytes| {
         let taken = block_on(hidden.read(&content))?.object().max_timestamp();
         Ok::<_, CommandError>(taken.is_some_and(|taken| store.is_flushed(&key, taken)))
@@ -276,19 +277,22 @@ pub(in crate::execution) fn run(store: &SnapshotStore, transfer: &Transfer) -> R
         Step::Put => {
             let mark = transfer.hidden_name(&moved.target(), HiddenKey::Mark);
             let found = block_on(hidden.read(&mark))?;
+            // A mark, or its tombstone, means that Put has already been applied.
             if !found.object().is_empty() {
                 let already_finished = || Reply::from(uncertain("another node has finished the move"));
                 return Ok(found.string()?.map_or_else(already_finished, Reply::Encoded));
             }
-            let written = block_on(target.0.read(target.1))?.object().max_timestamp().unwrap_or_default();
+            let target_written = block_on(target.0.read(target.1))?.object().max_timestamp().unwrap_or_default();
             let is_late = store.now_ms() > transfer.started_ms + LATE_AFTER_MS;
-            let is_deleted = transfer.target_existed && written == Hlc::default();
+            // A destination without a timestamp has no object. If it had a value at the start, it was deleted and garbage-collected.
+            let is_deleted = transfer.target_existed && target_written == Hlc::default();
             let is_overwritten =
-                moved.moves_whole_key() && is_late && (written.0 > transfer.target_timestamp || is_deleted);
+                moved.moves_whole_key() && is_late && (target_written.0 > transfer.target_timestamp || is_deleted);
             let put = || {
                 let put = store.atomically(|| block_on(moved.execute((&hidden, &content), target)))?;
                 record_events(store, transfer).map(|()| put)
             };
+            // `refusal` is an error reply that the requesting node has already decided on, for example because the value is too large.
             let reply = match transfer.refusal.is_empty() {
                 true if is_flushed_after_take(moved.target())? => Reply::OK.encoded(Protocol::Resp2),
                 true if is_overwritten => Reply::from(TARGET_OVERWRITTEN).encoded(Protocol::Resp2),
@@ -335,7 +339,7 @@ pub(super) fn is_success(reply: &Bytes) -> bool {
     !reply.starts_with(b"-") && reply != ":0\r\n" && !Reply::Encoded(reply.clone()).is_null()
 }
 
-/// Returns a fallback key in the same slot as `stored`, for a value that cannot be returned to its source.
+/// Returns a new key name in the same slot as `stored`, for a value that cannot be returned to its source.
 pub(crate) fn fallback_key(stored: &[u8], id: u64) -> Bytes {
     /// For each slot, the lowest number whose decimal form is a hash tag for it.
     static TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
@@ -365,28 +369,32 @@ mod tests {
     use dynamo::ring::DATA_LEVEL_4;
     use std::sync::Arc;
 
+    const TRANSFER_ID: u64 = 7;
+
     /// The objects of all keys in both slots.
     #[derive(Default)]
-    struct TestStore(ObjectMap, FlushedUpTo);
-
-    /// The timestamp up to which the database was flushed.
-    type FlushedUpTo = Hlc;
+    struct TestStore {
+        objects: ObjectMap,
+        /// The timestamp up to which the database was flushed.
+        flushed_up_to: Hlc,
+    }
 
     impl Objects for TestStore {
         fn get(&self, key: &Bytes) -> Option<Object> {
-            self.0.get(key).cloned()
+            self.objects.get(key).cloned()
         }
 
         fn is_flushed(&self, _: &Bytes, written: Hlc) -> bool {
-            written <= self.1
+            written <= self.flushed_up_to
         }
     }
 
     impl TestStore {
         /// Runs a program in the slot of a key.
         fn run(&mut self, slot_key: &[u8], program: &Program) -> ProgramResult {
-            let now_ms = 1000 + self.0.len() as u64;
-            let newest = self.0.values().filter_map(Object::max_timestamp).max().unwrap_or_default();
+            let now_ms = 1000 + self.objects.len() as u64;
+            let newest = self.objects.values().filter_map(Object::max_timestamp).max().unwrap_or_default();
+            // The actor identifies the writer in version vectors. Any actor will do here.
             let write_context = WriteContext {
                 actor: Actor { incarnation: 1, birth: 1 },
                 timestamp: newest.max(Hlc::from_wall(now_ms)),
@@ -394,17 +402,17 @@ mod tests {
                 level: DATA_LEVEL_4,
             };
             loop {
-                let same_slot = self.0.iter().filter(|(key, _)| slot(key) == slot(slot_key));
+                let same_slot = self.objects.iter().filter(|(key, _)| slot(key) == slot(slot_key));
                 let objects: ObjectMap = same_slot.map(|(key, object)| (key.clone(), object.clone())).collect();
-                let objects = Arc::new(TestStore(objects, self.1));
+                let objects = Arc::new(TestStore { objects, flushed_up_to: self.flushed_up_to });
                 let snapshot = Snapshot { objects, slot: Some(slot(slot_key)), write_context };
                 match Runner::new(Arc::default()).run(&program.encode_to_vec().into(), &snapshot) {
                     ProgramOutcome::NeedsKeys(more) => {
-                        self.0.extend(more.into_iter().map(|key| (key, Object::default())))
+                        self.objects.extend(more.into_iter().map(|key| (key, Object::default())))
                     }
                     ProgramOutcome::Done { reply, writes } => {
                         assert!(writes.iter().all(|(key, _)| slot(key) == slot(slot_key)));
-                        self.0.extend(writes);
+                        self.objects.extend(writes);
                         return ProgramResult::parse(reply).unwrap();
                     }
                 }
@@ -416,6 +424,7 @@ mod tests {
             self.run(line.split(' ').nth(1).unwrap().as_bytes(), &program).replies[0].clone()
         }
 
+        /// Runs a step of a transfer from key `a` to key `b`. For Put, `moved_objects` carries the content key from the source slot.
         fn step(&mut self, transfer: &Transfer, step: Step, moved_objects: Vec<ObjectWrite>) -> Bytes {
             let slot_key = if step == Step::Put { "b" } else { "a" };
             let transfer = Some(Transfer { step: step.into(), moved_objects, ..transfer.clone() });
@@ -434,10 +443,10 @@ mod tests {
         let mut keys = TestStore::default();
         keys.command("RPUSH a 1 2");
         let program = Program { commands: vec![command("LMOVE a b LEFT LEFT")], ..Program::default() };
-        let transfer = Transfer::of(&program, 7).unwrap();
+        let transfer = Transfer::of(&program, TRANSFER_ID).unwrap();
         assert_eq!(keys.step(&transfer, Step::Take, Vec::new()), "$1\r\n1\r\n");
         let content = transfer.stored_key(b"a", HiddenKey::Content);
-        let moved_objects = vec![ObjectWrite::new(&content, &keys.0[&content])];
+        let moved_objects = vec![ObjectWrite::new(&content, &keys.objects[&content])];
         assert_eq!(keys.step(&transfer, Step::Put, moved_objects.clone()), "+OK\r\n");
         assert_eq!(keys.command("LPOP b"), "$1\r\n1\r\n");
         assert_eq!(keys.step(&transfer, Step::Put, moved_objects.clone()), "+OK\r\n");
@@ -454,11 +463,11 @@ mod tests {
         let mut keys = TestStore::default();
         keys.command("SET a old");
         let program = Program { commands: vec![command("RENAME a b")], ..Program::default() };
-        let transfer = Transfer::of(&program, 7).unwrap();
+        let transfer = Transfer::of(&program, TRANSFER_ID).unwrap();
         assert_eq!(keys.step(&transfer, Step::Take, Vec::new()), "+OK\r\n");
         keys.command("SET b new");
         let content = transfer.stored_key(b"a", HiddenKey::Content);
-        let moved_objects = vec![ObjectWrite::new(&content, &keys.0[&content])];
+        let moved_objects = vec![ObjectWrite::new(&content, &keys.objects[&content])];
         assert!(
             keys.step(&transfer, Step::Put, moved_objects).starts_with(b"-ERR the destination key was written")
         );
@@ -477,35 +486,36 @@ mod tests {
                 let mut keys = TestStore::default();
                 keys.command("RPUSH a 1");
                 let program = Program { commands: vec![command(line)], ..Program::default() };
-                let transfer = Transfer::of(&program, 7).unwrap();
+                let transfer = Transfer::of(&program, TRANSFER_ID).unwrap();
                 assert!(is_success(&keys.step(&transfer, Step::Take, Vec::new())));
-                keys.1 = keys.0.values().filter_map(Object::max_timestamp).max().unwrap();
+                keys.flushed_up_to = keys.objects.values().filter_map(Object::max_timestamp).max().unwrap();
                 keys.command("RPUSH b new");
                 (keys, transfer)
             };
             let (mut keys, transfer) = taken();
             let content = transfer.stored_key(b"a", HiddenKey::Content);
-            let moved_objects = vec![ObjectWrite::new(&content, &keys.0[&content])];
+            let moved_objects = vec![ObjectWrite::new(&content, &keys.objects[&content])];
             assert_eq!(keys.step(&transfer, Step::Put, moved_objects), "+OK\r\n");
             assert_eq!(keys.command("LRANGE b 0 -1"), "*1\r\n$3\r\nnew\r\n");
             let (mut keys, transfer) = taken();
             keys.step(&transfer, Step::Revert, Vec::new());
             assert_eq!(keys.command("EXISTS a"), ":0\r\n");
-            assert!(keys.0[&content].visible_ignoring_expiry().is_none());
+            assert!(keys.objects[&content].visible_ignoring_expiry().is_none());
         }
     }
 
     #[test]
     fn fallback_key_is_in_the_same_slot_for_every_slot() {
-        assert!((0..SLOTS).all(|number| slot(&fallback_key(&key_in_slot(number, b"key"), 7)) == number));
+        assert!((0..SLOTS).all(|number| slot(&fallback_key(&key_in_slot(number, b"key"), TRANSFER_ID)) == number));
     }
 
     #[test]
     fn only_single_moves_between_slots_are_transfers() {
         let is_transfer = |lines: &[&str]| {
             let commands = lines.iter().map(|line| command(line)).collect();
-            Transfer::of(&Program { commands, ..Program::default() }, 1).is_some()
+            Transfer::of(&Program { commands, ..Program::default() }, TRANSFER_ID).is_some()
         };
+        // In its stored form, `a}` hashes to different slots in databases 0 and 1.
         for line in ["RENAME a b", "MOVE a} 1", "SMOVE a b x", "BRPOPLPUSH a b 0"] {
             assert!(is_transfer(&[line]), "{line}");
         }

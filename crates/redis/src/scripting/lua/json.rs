@@ -1,19 +1,22 @@
-//! The Lua library `cjson`.
+//! The Lua library `cjson`, with which Redis scripts encode and decode JSON.
 
 use mlua::{Lua, Table, Value, Variadic};
 
 /// Maximum nesting depth of tables.
 const DEPTH_MAX: usize = 1000;
-/// An array is rejected as too sparse if it is longer than `SPARSE_LENGTH` and than `SPARSE_RATIO` times its number of items.
+/// An array is rejected as too sparse if its highest index exceeds its number of items by more than this factor.
 const SPARSE_RATIO: usize = 2;
+/// An array whose highest index is at most this is never too sparse.
 const SPARSE_LENGTH: usize = 10;
 
+/// Creates the `cjson` table. `super::function` wraps each function with a check of the script's time limit.
 pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
     let library = lua.create_table()?;
     library.set("null", Value::NULL)?;
     let encode = |lua: &Lua, value: Value| {
         let mut text = Vec::new();
-        write(&value, &mut text, 0)?;
+        let depth = 0;
+        write(&value, &mut text, depth)?;
         lua.create_string(text)
     };
     library.set("encode", super::function(lua, encode)?)?;
@@ -22,7 +25,8 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
         Reader { lua, text: &text.as_bytes(), offset: 0 }.read()
     };
     library.set("decode", super::function(lua, decode)?)?;
-    // These configuration functions do nothing: the values that scripts set either apply already or make no difference to them.
+    // These configuration functions only return their arguments. The settings that scripts typically choose are already in effect, or
+    // do not affect the scripts.
     for name in [
         "encode_sparse_array",
         "encode_max_depth",
@@ -47,7 +51,8 @@ struct Reader<'a> {
 
 impl Reader<'_> {
     fn read(mut self) -> mlua::Result<Value> {
-        let value = self.value(0)?;
+        let depth = 0;
+        let value = self.value(depth)?;
         match self.peek() {
             None => Ok(value),
             Some(_) => Err(self.expected("the end")),
@@ -153,10 +158,10 @@ impl Reader<'_> {
         self.offset += 1;
         loop {
             let rest = &self.text[self.offset..];
-            let plain = rest.iter().take_while(|byte| !b"\"\\\0".contains(byte)).count();
-            bytes.extend_from_slice(&rest[..plain]);
-            self.offset += plain;
-            match rest.get(plain) {
+            let unescaped_len = rest.iter().take_while(|byte| !b"\"\\\0".contains(byte)).count();
+            bytes.extend_from_slice(&rest[..unescaped_len]);
+            self.offset += unescaped_len;
+            match rest.get(unescaped_len) {
                 Some(b'"') => {
                     self.offset += 1;
                     return self.lua.create_string(bytes);
@@ -177,7 +182,7 @@ impl Reader<'_> {
             Some(b't') => b'\t',
             Some(b'u') => {
                 let (character, length) = self
-                    .character()
+                    .unicode_escape()
                     .ok_or_else(|| self.error("Expected value but found invalid unicode escape code"))?;
                 bytes.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
                 self.offset += length;
@@ -191,23 +196,24 @@ impl Reader<'_> {
     }
 
     /// Decodes a `\uXXXX` escape or a surrogate pair. Returns the character and the length of the escape.
-    fn character(&self) -> Option<(char, usize)> {
-        let unit = |offset: usize| {
+    fn unicode_escape(&self) -> Option<(char, usize)> {
+        let utf16_unit = |offset: usize| {
             let escape = self.text.get(offset..offset + 6)?.strip_prefix(b"\\u")?;
             let mut digits = escape.iter().map(|digit| char::from(*digit).to_digit(16));
             digits.try_fold(0, |unit, digit| Some(unit << 4 | digit?))
         };
-        let first = unit(self.offset)?;
+        let first = utf16_unit(self.offset)?;
         if let Some(character) = char::from_u32(first) {
             return Some((character, 6));
         }
-        let second = unit(self.offset + 6).filter(|second| (0xdc00..0xe000).contains(second))?;
+        let second = utf16_unit(self.offset + 6).filter(|second| (0xdc00..0xe000).contains(second))?;
         let character =
             0x1_0000 + (first.checked_sub(0xd800).filter(|high| *high < 0x400)? << 10) + (second - 0xdc00);
         Some((char::from_u32(character)?, 12))
     }
 }
 
+/// Appends `value` to `text` as JSON. `depth` is the number of enclosing tables.
 fn write(value: &Value, text: &mut Vec<u8>, depth: usize) -> mlua::Result<()> {
     let cannot_serialize = |reason: &str| Err(mlua::Error::runtime(format!("Cannot serialise {reason}")));
     super::check_output_size(text.len() + super::string_bytes(value))?;
@@ -266,7 +272,7 @@ fn write_table(table: &Table, text: &mut Vec<u8>, depth: usize) -> mlua::Result<
     Ok(())
 }
 
-/// Returns the length of a table whose keys are all positive integers, or `None` if it has other keys or is empty.
+/// Returns the highest key of a table whose keys are all positive integers. Returns `None` if the table has other keys or is empty.
 fn array_length(table: &Table) -> mlua::Result<Option<usize>> {
     let (mut length, mut items) = (0, 0);
     for pair in table.pairs::<Value, Value>() {
@@ -377,20 +383,20 @@ mod tests {
     #[test]
     fn decoding_matches_cjson() {
         let thread = std::thread::Builder::new().stack_size(16 << 20);
-        thread.spawn(read_texts).unwrap().join().unwrap();
+        thread.spawn(check_decoding).unwrap().join().unwrap();
     }
 
-    fn read_texts() {
+    fn check_decoding() {
         let lua = Lua::new();
         lua.globals().set("cjson", library(&lua).unwrap()).unwrap();
-        let all: Vec<u8> = (0..=u8::MAX).collect();
-        lua.globals().set("all", lua.create_string(&all).unwrap()).unwrap();
+        let all_bytes: Vec<u8> = (0..=u8::MAX).collect();
+        lua.globals().set("all", lua.create_string(&all_bytes).unwrap()).unwrap();
         let script = "local read = cjson.decode(cjson.encode({all, {[all] = all}})) return read[1] == all and read[2][all] == all";
         assert!(lua.load(script).eval::<bool>().unwrap(), "binary data round-trips");
-        let read = |text: &str| {
+        let round_trip = |text: &str| {
             lua.globals().set("text", text).unwrap();
-            let read = lua.load("return cjson.encode(cjson.decode(text))").eval::<mlua::LuaString>();
-            read.map(|read| read.to_string_lossy()).map_err(|error| error.to_string())
+            let encoded = lua.load("return cjson.encode(cjson.decode(text))").eval::<mlua::LuaString>();
+            encoded.map(|json| json.to_string_lossy()).map_err(|error| error.to_string())
         };
         for (text, expected) in [
             (" [1, -2.5e1 ,true,false,null] ", "[1,-25,true,false,null]"),
@@ -399,7 +405,7 @@ mod tests {
             ("17", "17"),
             ("\"a\tb\"", r#""a\tb""#),
         ] {
-            assert_eq!(read(text).unwrap(), expected, "{text}");
+            assert_eq!(round_trip(text).unwrap(), expected, "{text}");
         }
         for (text, expected) in [
             ("", "Expected value but found T_END at character 1"),
@@ -415,7 +421,7 @@ mod tests {
             ("nul", "Expected value"),
             ("1e", "Expected value"),
         ] {
-            assert!(read(text).unwrap_err().contains(expected), "{text}: {:?}", read(text));
+            assert!(round_trip(text).unwrap_err().contains(expected), "{text}: {:?}", round_trip(text));
         }
     }
 }

@@ -1,24 +1,35 @@
-//! The Lua library `cmsgpack`.
+//! The Lua library `cmsgpack`, as in Redis. The hexadecimal literals are type tags from the `MessagePack` specification.
+//!
+//! `super::function` wraps a closure as a Lua function that first checks the script's time limit.
 
 use bytes::Buf;
 use mlua::{Lua, LuaString, MultiValue, Table, Value, Variadic};
 
 /// Maximum nesting depth for encoding. Deeper tables are encoded as nil.
-const DEPTH_MAX: usize = 16;
+const ENCODE_DEPTH_MAX: usize = 16;
+/// Maximum nesting depth for decoding. Deeper input is an error.
+const DECODE_DEPTH_MAX: usize = 128;
+/// The nesting depth of a value that is not inside a table.
+const TOP_LEVEL: usize = 0;
 
 pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
     let library = lua.create_table()?;
     let pack = |lua: &Lua, values: Variadic<Value>| {
         let mut packed = Vec::new();
-        values.iter().try_for_each(|value| write(value, &mut packed, 0))?;
+        values.iter().try_for_each(|value| write(value, &mut packed, TOP_LEVEL))?;
         lua.create_string(packed)
     };
     library.set("pack", super::function(lua, pack)?)?;
-    let unpack = |lua: &Lua, text: LuaString| Ok(unpack_values(lua, &text.as_bytes(), usize::MAX, 0)?.1);
+    let unpack = |lua: &Lua, text: LuaString| {
+        let (count, from) = (usize::MAX, 0);
+        let (_, values) = unpack_values(lua, &text.as_bytes(), count, from)?;
+        Ok(values)
+    };
     library.set("unpack", super::function(lua, unpack)?)?;
     let unpack_limit = |lua: &Lua, (text, count, from): (LuaString, usize, Option<usize>)| {
         let text = text.as_bytes();
         let (next, mut values) = unpack_values(lua, &text, count, from.unwrap_or(0))?;
+        // The first result is the offset of the next value, or -1 at the end of the input.
         values.push_front(match next < text.len() {
             true => Value::Integer(i64::try_from(next).unwrap_or(-1)),
             false => Value::Integer(-1),
@@ -37,7 +48,7 @@ fn unpack_values(lua: &Lua, text: &[u8], count: usize, from: usize) -> mlua::Res
         text.get(from..).ok_or_else(|| mlua::Error::runtime("Start offset greater than input length."))?;
     let mut values = Vec::new();
     while !rest.is_empty() && values.len() < count {
-        values.push(read(lua, &mut rest, 0)?);
+        values.push(read(lua, &mut rest, TOP_LEVEL)?);
     }
     Ok((text.len() - rest.len(), MultiValue::from_vec(values)))
 }
@@ -45,7 +56,7 @@ fn unpack_values(lua: &Lua, text: &[u8], count: usize, from: usize) -> mlua::Res
 fn write(value: &Value, packed: &mut Vec<u8>, depth: usize) -> mlua::Result<()> {
     super::check_output_size(packed.len() + super::string_bytes(value))?;
     match value {
-        Value::Boolean(value) => packed.push(0xc2 + u8::from(*value)),
+        Value::Boolean(value) => packed.push(0xc2 + u8::from(*value)), // false, true
         Value::Integer(number) => write_integer(*number, packed),
         Value::Number(number) => {
             #[allow(clippy::cast_possible_truncation, reason = "the result is compared with the original")]
@@ -63,8 +74,8 @@ fn write(value: &Value, packed: &mut Vec<u8>, depth: usize) -> mlua::Result<()> 
             write_header(text.len(), packed, (0xa0, 32), [Some(0xd9), Some(0xda), Some(0xdb)]);
             packed.extend_from_slice(&text);
         }
-        Value::Table(table) if depth < DEPTH_MAX => return write_table(table, packed, depth),
-        _ => packed.push(0xc0),
+        Value::Table(table) if depth < ENCODE_DEPTH_MAX => return write_table(table, packed, depth),
+        _ => packed.push(0xc0), // nil
     }
     Ok(())
 }
@@ -73,6 +84,7 @@ fn write_table(table: &Table, packed: &mut Vec<u8>, depth: usize) -> mlua::Resul
     // Iterate instead of collecting: a table may have more pairs than fit on Lua's stack.
     let pairs = || table.pairs::<Value, Value>();
     let (count, length) = (pairs().count(), table.raw_len());
+    // A table whose length equals its number of pairs is encoded as an array. Any other table is encoded as a map.
     if length == count {
         write_header(length, packed, (0x90, 16), [None, Some(0xdc), Some(0xdd)]);
         return (1..=length).try_for_each(|index| write(&table.raw_get(index)?, packed, depth + 1));
@@ -85,7 +97,8 @@ fn write_table(table: &Table, packed: &mut Vec<u8>, depth: usize) -> mlua::Resul
     })
 }
 
-/// Writes a header with a length, either within the type byte or in the following one, two or four bytes.
+/// Writes the header of a string, array or map. A length below `fixed_limit` is added to `fixed_tag`. A larger length follows
+/// `tag8`, `tag16` or `tag32` as an integer of that many bits. A tag is `None` if the type has no such form.
 #[allow(clippy::cast_possible_truncation, reason = "each length is checked to fit")]
 fn write_header(
     length: usize,
@@ -114,7 +127,7 @@ fn write_integer(number: i64, packed: &mut Vec<u8>) {
         return packed.push(small.cast_unsigned());
     }
     let wide = number.to_be_bytes();
-    let (kind, bytes) = match number {
+    let (tag, bytes) = match number {
         0..=0xff => (0xcc, 1),
         0x100..=0xffff => (0xcd, 2),
         0x1_0000..=0xffff_ffff => (0xce, 4),
@@ -124,7 +137,7 @@ fn write_integer(number: i64, packed: &mut Vec<u8>) {
         -0x8000_0000..-0x8000 => (0xd2, 4),
         _ => (0xd3, 8),
     };
-    packed.push(kind);
+    packed.push(tag);
     packed.extend_from_slice(&wide[8 - bytes..]);
 }
 
@@ -133,38 +146,39 @@ fn truncated_input() -> mlua::Error {
 }
 
 fn read(lua: &Lua, rest: &mut &[u8], depth: usize) -> mlua::Result<Value> {
-    if depth > 128 {
+    if depth > DECODE_DEPTH_MAX {
         return Err(mlua::Error::runtime("Too deep."));
     }
-    let kind = rest.try_get_u8().map_err(|_| truncated_input())?;
+    let tag = rest.try_get_u8().map_err(|_| truncated_input())?;
     let number = |rest: &mut &[u8], bytes| rest.try_get_uint(bytes).map_err(|_| truncated_input());
-    Ok(match kind {
-        0..=0x7f => Value::Integer(kind.into()),
-        0x80..=0x8f => return read_map(lua, rest, u64::from(kind & 0xf), depth),
-        0x90..=0x9f => return read_array(lua, rest, u64::from(kind & 0xf), depth),
-        0xa0..=0xbf => return read_string(lua, rest, u64::from(kind & 0x1f)),
+    Ok(match tag {
+        0..=0x7f => Value::Integer(tag.into()),
+        0x80..=0x8f => return read_map(lua, rest, u64::from(tag & 0xf), depth),
+        0x90..=0x9f => return read_array(lua, rest, u64::from(tag & 0xf), depth),
+        0xa0..=0xbf => return read_string(lua, rest, u64::from(tag & 0x1f)),
         0xc0 => Value::Nil,
         0xc2 => Value::Boolean(false),
         0xc3 => Value::Boolean(true),
         0xca => Value::Number(rest.try_get_f32().map_err(|_| truncated_input())?.into()),
         0xcb => Value::Number(rest.try_get_f64().map_err(|_| truncated_input())?),
         #[allow(clippy::cast_precision_loss, reason = "numbers of Lua 5.1 are floating point")]
-        0xcc..=0xcf => Value::Number(number(rest, 1 << (kind - 0xcc))? as f64),
-        0xd0..=0xd3 => Value::Integer(rest.try_get_int(1 << (kind - 0xd0)).map_err(|_| truncated_input())?),
+        0xcc..=0xcf => Value::Number(number(rest, 1 << (tag - 0xcc))? as f64),
+        0xd0..=0xd3 => Value::Integer(rest.try_get_int(1 << (tag - 0xd0)).map_err(|_| truncated_input())?),
+        // Binary data and strings both become Lua strings. Their length has 1, 2 or 4 bytes.
         0xc4..=0xc6 | 0xd9..=0xdb => {
-            let bytes = 1 << (kind - if kind < 0xd9 { 0xc4 } else { 0xd9 });
+            let bytes = 1 << (tag - if tag < 0xd9 { 0xc4 } else { 0xd9 });
             let length = number(rest, bytes)?;
             return read_string(lua, rest, length);
         }
         0xdc | 0xdd => {
-            let length = number(rest, 2 << (kind - 0xdc))?;
+            let length = number(rest, 2 << (tag - 0xdc))?;
             return read_array(lua, rest, length, depth);
         }
         0xde | 0xdf => {
-            let length = number(rest, 2 << (kind - 0xde))?;
+            let length = number(rest, 2 << (tag - 0xde))?;
             return read_map(lua, rest, length, depth);
         }
-        0xe0.. => Value::Integer(kind.cast_signed().into()),
+        0xe0.. => Value::Integer(tag.cast_signed().into()),
         _ => return Err(mlua::Error::runtime("Bad data format in input.")),
     })
 }

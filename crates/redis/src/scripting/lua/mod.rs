@@ -2,6 +2,9 @@
 //!
 //! Each thread has an interpreter with the sandbox (`sandbox.lua`) and a cache of compiled scripts. A script cannot change the
 //! environment of other scripts, and is limited to [`TIME_MAX`] of time and [`BYTES_MAX`] of memory.
+//!
+//! A script runs against a *snapshot*: an in-memory copy of the keys that the transaction has read. If the script accesses another
+//! key, the transaction is retried with that key added. A *function library* is the code that `FUNCTION LOAD` receives.
 
 mod bits;
 mod json;
@@ -37,7 +40,8 @@ pub(crate) const TIME_LIMIT_ERROR: &str =
     "ERR the script was stopped: it ran for longer than a second; nothing was written";
 /// Maximum memory of an interpreter, in bytes.
 const BYTES_MAX: usize = 64 << 20;
-/// Maximum size in bytes of the result of one library call, and of all messages that a script publishes.
+/// Maximum size in bytes of the result of one built-in function, such as `string.rep`. The same limit applies to the total size of
+/// the messages that a script publishes.
 const OUTPUT_BYTES_MAX: usize = 16 << 20;
 /// How long a script continues speculatively after accessing a key that is not in the snapshot, to discover which other keys it
 /// needs.
@@ -55,6 +59,8 @@ const STACK_FRAMES_MAX: usize = 32;
 /// Number of instructions between checks of the time limit. It is small, because one instruction may be a call that processes
 /// megabytes.
 const HOOK_INSTRUCTIONS: u32 = 100;
+/// The value of `redis.LOG_WARNING`.
+const LOG_WARNING: i64 = 3;
 
 /// Returns the SHA-1 by which EVALSHA identifies a script, as 40 hexadecimal digits.
 pub(crate) fn sha1_hex(script: &[u8]) -> String {
@@ -64,16 +70,17 @@ pub(crate) fn sha1_hex(script: &[u8]) -> String {
 /// The state of a running script.
 struct ScriptState {
     store: SnapshotStore,
+    /// The connection's settings, such as its database and protocol version.
     scope: Scope,
     read_only: bool,
-    /// The user who sent the script, or `None` if it is unrestricted.
+    /// The user who sent the script, or `None` if no ACL rules apply.
     user: Option<Arc<User>>,
     started: Instant,
     /// When the script first accessed a key that is not in the snapshot.
     speculating_since: Option<Instant>,
     /// Total size in bytes of the messages that the script has published.
     published_bytes: usize,
-    /// Why the script was stopped. It cannot continue, even if it catches the error.
+    /// Why the script was stopped. A stopped script cannot continue, even if it catches the error.
     stopped: Option<&'static str>,
 }
 
@@ -99,9 +106,11 @@ thread_local! {
 
 struct Interpreter {
     lua: Lua,
-    run: Function,
-    /// The script that discovers which functions a library registers.
-    library: Function,
+    /// The sandbox's entry point. It calls a script with `KEYS` and `ARGV`, and returns a success flag and the result or error.
+    run_in_sandbox: Function,
+    /// The script that discovers which functions a function library registers.
+    discovery_script: Function,
+    /// Compiled scripts, by SHA-1.
     scripts: HashMap<String, Function>,
 }
 
@@ -113,13 +122,15 @@ pub(crate) fn eval(
     arguments: &[Bytes],
     user: Option<Arc<User>>,
 ) -> Result<Reply, CommandError> {
-    let keys = keys_end(arguments)?;
+    let keys_end = keys_end(arguments)?;
     let (text, flags) = without_shebang(&arguments[1])?;
     let read_only = spec.id == Id::EvalRo || flags.contains("no-writes");
     let state = ScriptState { read_only, user, ..ScriptState::new(store.clone(), scope) };
-    let (outcome, reusable) =
-        with_interpreter(|interpreter| interpreter.run(state, &text, &arguments[3..keys], &arguments[keys..]));
+    let (outcome, reusable) = with_interpreter(|interpreter| {
+        interpreter.run(state, &text, &arguments[3..keys_end], &arguments[keys_end..])
+    });
     // As in Redis, a script's own error does not roll back its earlier writes. A script that exceeds a limit writes nothing.
+    // Exceeding the time or memory limit shows as an interpreter that is not reusable.
     match &outcome {
         Err(error) if !reusable || matches!(error, CommandError::ReplyTooLarge { .. }) => {
             store.abort(error.to_string());
@@ -147,16 +158,26 @@ fn with_interpreter(run: impl FnOnce(&mut Interpreter) -> RunResult) -> RunResul
     })
 }
 
-/// Runs the code of a library, given without its first line. Returns an error reply, or the functions that it registers, each as
-/// an array of name, description and flags.
+/// Runs the code of a function library, given without its shebang line. Returns the functions that the code registers, each as an
+/// array of name, description and flags. Returns an error reply if the code is invalid.
 pub(crate) fn discover_functions(code: &Bytes) -> Result<Reply, CommandError> {
-    let state = ScriptState::new(SnapshotStore::from_objects(HashMap::new(), 0), Scope::default());
+    let state = ScriptState::new(empty_snapshot(), Scope::default());
     let arguments = std::slice::from_ref(code);
-    with_interpreter(|interpreter| interpreter.call(state, interpreter.library.clone(), ("", 0), &[], arguments)).0
+    // With an empty SHA-1, error messages name no script and no line.
+    let (sha, last_line, keys) = ("", 0, &[]);
+    with_interpreter(|interpreter| {
+        interpreter.call(state, interpreter.discovery_script.clone(), (sha, last_line), keys, arguments)
+    })
+    .0
 }
 
-/// Builds the script that calls a library's functions, from the library's code without its first line. The script's last argument
-/// is the name of the function to call.
+fn empty_snapshot() -> SnapshotStore {
+    let now_ms = 0;
+    SnapshotStore::from_objects(HashMap::new(), now_ms)
+}
+
+/// Builds the script that calls a function of a function library. `code` is the library without its shebang line. The script's last
+/// argument is the name of the function to call.
 pub(crate) fn wrap_library(code: &[u8]) -> Bytes {
     let lines = include_str!("call.lua").lines().map(str::trim).filter(|line| !line.starts_with("--"));
     let call = lines.collect::<Vec<_>>().join(" ");
@@ -206,10 +227,10 @@ fn without_shebang(script: &Bytes) -> Result<(Bytes, String), CommandError> {
 
 impl Interpreter {
     fn new() -> mlua::Result<Self> {
-        Self::with(include_str!("sandbox.lua"))
+        Self::with_sandbox(include_str!("sandbox.lua"))
     }
 
-    fn with(sandbox: &str) -> mlua::Result<Self> {
+    fn with_sandbox(sandbox: &str) -> mlua::Result<Self> {
         let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::new())?;
         lua.set_memory_limit(BYTES_MAX)?;
         let triggers = HookTriggers::new().every_nth_instruction(HOOK_INSTRUCTIONS);
@@ -223,12 +244,12 @@ impl Interpreter {
             bits::library(&lua)?,
             packing::library(&lua)?,
         );
-        let run = sandbox.call(libraries)?;
-        let library = lua.load(include_str!("library.lua")).set_name("=library").call(())?;
-        Ok(Self { lua, run, library, scripts: HashMap::new() })
+        let run_in_sandbox = sandbox.call(libraries)?;
+        let discovery_script = lua.load(include_str!("library.lua")).set_name("=library").call(())?;
+        Ok(Self { lua, run_in_sandbox, discovery_script, scripts: HashMap::new() })
     }
 
-    /// Runs a script.
+    /// Compiles a script, unless it is cached, and runs it.
     fn run(&mut self, state: ScriptState, text: &Bytes, keys: &[Bytes], arguments: &[Bytes]) -> RunResult {
         let sha = sha1_hex(text);
         match self.compile(&sha, text) {
@@ -237,6 +258,7 @@ impl Interpreter {
         }
     }
 
+    /// Runs a compiled script. `sha` and `last_line` are used only in error messages.
     fn call(
         &self,
         mut state: ScriptState,
@@ -253,8 +275,8 @@ impl Interpreter {
             self.lua.create_sequence_from(values.collect::<mlua::Result<Vec<_>>>()?)
         };
         let result = list(keys).and_then(|keys| Ok((keys, list(arguments)?)));
-        let result =
-            result.and_then(|(keys, arguments)| self.run.call::<(bool, Value)>((script, keys, arguments)));
+        let result = result
+            .and_then(|(keys, arguments)| self.run_in_sandbox.call::<(bool, Value)>((script, keys, arguments)));
         let final_state = self.lua.remove_app_data::<ScriptState>();
         let protocol = final_state.as_ref().map(|state| state.scope.protocol).unwrap_or_default();
         if let Some(reason) = final_state.and_then(|state| state.stopped) {
@@ -264,10 +286,10 @@ impl Interpreter {
             Ok((true, value)) => (values::to_reply(&value, protocol), true),
             Ok((false, error)) => {
                 let text = values::error_text(&error, sha, last_line);
-                let has_memory = !text.contains("not enough memory");
-                (Err(CommandError::Other(text)), has_memory)
+                let reusable = !text.contains("not enough memory");
+                (Err(CommandError::Other(text)), reusable)
             }
-            // Scripts cannot cause this kind of error.
+            // The sandbox catches the errors of scripts, so this error comes from outside the script.
             Err(error) => {
                 (Err(CommandError::Other(format!("ERR the script failed: {}", first_line(&error)))), false)
             }
@@ -312,8 +334,8 @@ fn first_line(error: &mlua::Error) -> String {
     text.lines().next().unwrap_or_default().to_owned()
 }
 
-/// Stops a script that has run too long. The hook then fires on every instruction, so that the script cannot continue inside a
-/// `pcall`.
+/// Stops a script that has run too long. A script that has accessed keys outside the snapshot is stopped sooner, because it will be
+/// retried anyway. From then on, this check runs on every instruction, so that the script cannot continue inside a `pcall`.
 fn check_time_limit(lua: &Lua) -> mlua::Result<VmState> {
     let Some(mut state) = lua.app_data_mut::<ScriptState>() else { return Ok(VmState::Continue) };
     let may_continue = match state.store.missing_keys() {
@@ -348,7 +370,7 @@ fn string_bytes(value: &Value) -> usize {
     if let Value::String(text) = value { text.as_bytes().len() } else { 0 }
 }
 
-/// Fails if a library call's result of this size would exceed the limit.
+/// Fails if a built-in function's result of this size would exceed [`OUTPUT_BYTES_MAX`].
 fn check_output_size(bytes: usize) -> mlua::Result<()> {
     if bytes <= OUTPUT_BYTES_MAX {
         return Ok(());
@@ -356,12 +378,13 @@ fn check_output_size(bytes: usize) -> mlua::Result<()> {
     Err(mlua::Error::runtime(format!("the result would exceed {OUTPUT_BYTES_MAX} bytes")))
 }
 
-/// Creates the native functions that back the Lua table `redis`.
+/// Creates the table of Rust functions that `sandbox.lua` uses, mainly to implement the Lua table `redis`.
 fn native(lua: &Lua) -> mlua::Result<Table> {
     let native = lua.create_table()?;
     native.set("version", REDIS_VERSION)?;
+    // `REDIS_VERSION` as a number, with one byte for each component.
     native.set("version_number", 0x0007_0405)?;
-    native.set("call", function(lua, call)?)?;
+    native.set("call", function(lua, redis_call)?)?;
     native.set("permits", function(lua, permits)?)?;
     native.set("sha1hex", function(lua, |_, text: LuaString| Ok(sha1_hex(&text.as_bytes())))?)?;
     native.set("repeated", function(lua, repeat_string)?)?;
@@ -375,6 +398,7 @@ fn native(lua: &Lua) -> mlua::Result<Table> {
     Ok(native)
 }
 
+/// Implements `string.rep`, with a limit on the size of the result.
 fn repeat_string(lua: &Lua, (text, times): (LuaString, f64)) -> mlua::Result<LuaString> {
     #[allow(
         clippy::cast_possible_truncation,
@@ -406,10 +430,11 @@ fn current_line(lua: &Lua) -> Option<usize> {
 /// Limits how many warnings scripts can log each minute.
 static LOG_LIMITER: crate::clients::audit::LogLimiter = crate::clients::audit::LogLimiter::new();
 
+/// Implements `redis.log`. In a warning, `left_out` is the number of warnings that were suppressed since the previous one.
 fn log(_: &Lua, (level, text): (i64, MultiValue)) -> mlua::Result<()> {
     let text: Vec<String> = text.iter().map(|value| value.to_string().unwrap_or_default()).collect();
     let text: String = text.join(" ").chars().take(1024).collect();
-    if level < 3 {
+    if level < LOG_WARNING {
         tracing::debug!(script = text);
     } else if let Some(left_out) = LOG_LIMITER.next(tokio::time::Instant::now()) {
         tracing::warn!(script = text, left_out);
@@ -431,8 +456,8 @@ fn set_protocol(lua: &Lua, version: f64) -> mlua::Result<bool> {
     Ok(true)
 }
 
-/// Executes a command for a script. Returns the reply, and whether it is an error.
-fn call(lua: &Lua, (count, arguments): (usize, Table)) -> mlua::Result<(Value, bool)> {
+/// Implements `redis.call` and `redis.pcall`. Returns the command's reply, and whether the reply is an error.
+fn redis_call(lua: &Lua, (count, arguments): (usize, Table)) -> mlua::Result<(Value, bool)> {
     let Some(mut state) = lua.app_data_mut::<ScriptState>() else {
         return Err(mlua::Error::runtime("no script runs"));
     };
@@ -509,15 +534,16 @@ mod tests {
         let script = wrap_library(
             b"\nredis.register_function('two', function() redis.call('GET', '{a}1') redis.call('GET', '{a}2') end)",
         );
-        let mut interpreter = Interpreter::with(include_str!("sandbox.lua")).unwrap();
-        let store = SnapshotStore::from_objects(HashMap::new(), 0);
+        let mut interpreter = Interpreter::with_sandbox(include_str!("sandbox.lua")).unwrap();
+        let store = empty_snapshot();
         let mut state = ScriptState::new(store.clone(), Scope::default());
         state.started -= 2 * SPECULATION_TIME_MAX;
         let _ = interpreter.run(state, &script, &[], &[Bytes::from("two")]);
         assert_eq!(store.missing_keys(), 2);
     }
 
-    /// The script that calls a function is executed by whichever node leads the slot of its keys, in that node's sandbox.
+    /// The script from `wrap_library` runs on the leader of its keys' hash slot, in the leader's sandbox. During an upgrade, the
+    /// leader may still run an earlier release.
     #[test]
     fn functions_run_in_the_sandbox_of_earlier_releases() {
         let earlier = include_str!("../../../../../tests/released/f66ac0f/sandbox.lua");
@@ -529,9 +555,9 @@ mod tests {
                         register('asks', function() redis.call('nosuch') end)\n";
         let script = wrap_library(library);
         for sandbox in [include_str!("sandbox.lua"), earlier] {
-            let mut interpreter = Interpreter::with(sandbox).unwrap();
+            let mut interpreter = Interpreter::with_sandbox(sandbox).unwrap();
             let mut call = |name: &'static str| {
-                let state = ScriptState::new(SnapshotStore::from_objects(HashMap::new(), 0), Scope::default());
+                let state = ScriptState::new(empty_snapshot(), Scope::default());
                 let (key, arguments) = (Bytes::from("key"), ["argument", name].map(Bytes::from));
                 interpreter.run(state, &script, &[key], &arguments).0.unwrap()
             };

@@ -1,5 +1,8 @@
-//! An implementation of Lua 5.1 patterns. Lua's own functions cannot be interrupted while matching: a short pattern can take
-//! years, and some overflow the stack, which crashes the process. Here, both cases are script errors.
+//! An implementation of Lua 5.1 patterns that replaces Lua's own, which is unsafe for untrusted scripts. Lua's matcher cannot be
+//! interrupted, although a short pattern can take years. Some patterns also overflow its stack, which crashes the process. This
+//! implementation raises a script error in both cases.
+//!
+//! `patterns.lua` builds `string.find`, `match`, `gmatch` and `gsub` from the functions that `install` passes to it.
 
 use mlua::{Lua, LuaString, MultiValue, Value};
 use std::ops::Range;
@@ -10,6 +13,8 @@ const CAPTURES_MAX: usize = 32;
 const DEPTH_MAX: usize = 200;
 /// Number of matching steps between checks of the script's time limit.
 const STEPS_PER_CHECK: usize = 1 << 16;
+/// Comparing this many bytes counts as one matching step.
+const BYTES_PER_STEP: usize = 64;
 
 /// The reason why matching failed.
 enum Failure {
@@ -41,16 +46,19 @@ enum Capture {
 
 struct Matcher<'a> {
     lua: &'a Lua,
+    /// The string that is searched.
     subject: &'a [u8],
     pattern: &'a [u8],
     captures: Vec<Capture>,
     depth: usize,
+    /// Steps since the last check of the time limit.
     steps: usize,
 }
 
 /// Replaces Lua's pattern functions with those of this module.
 pub(super) fn install(lua: &Lua) -> mlua::Result<()> {
     let native = lua.create_table()?;
+    // `super::function` wraps a function so that each call first checks the script's time limit.
     native.set("find", super::function(lua, find)?)?;
     native.set("match", super::function(lua, first_match)?)?;
     native.set("search", super::function(lua, search)?)?;
@@ -58,8 +66,10 @@ pub(super) fn install(lua: &Lua) -> mlua::Result<()> {
     lua.load(include_str!("patterns.lua")).set_name("=patterns").call(native)
 }
 
+/// The arguments of `string.find`: subject, pattern, `init` and `plain`.
 type FindArguments = (LuaString, LuaString, Option<i64>, bool);
 
+/// Implements `string.find`.
 fn find(lua: &Lua, (subject, pattern, from, plain): FindArguments) -> mlua::Result<MultiValue> {
     let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
     let from = start_offset(from, subject.len());
@@ -68,20 +78,22 @@ fn find(lua: &Lua, (subject, pattern, from, plain): FindArguments) -> mlua::Resu
     let found = if plain { matcher.find_text(&pattern, from) } else { matcher.find_from(from) };
     to_lua_result(lua, found, |(start, end)| {
         let bounds = [start + 1, end].map(|offset| Value::Integer(offset as i64));
-        let captures = if matcher.captures.is_empty() { Vec::new() } else { matcher.values(start, end)? };
+        let captures =
+            if matcher.captures.is_empty() { Vec::new() } else { matcher.capture_values(start, end)? };
         Ok(bounds.into_iter().chain(captures).collect())
     })
 }
 
+/// Implements `string.match`.
 fn first_match(lua: &Lua, (subject, pattern, from, _): FindArguments) -> mlua::Result<MultiValue> {
     let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
     let mut matcher = Matcher::new(lua, &subject, &pattern);
     let found = matcher.find_from(start_offset(from, subject.len()));
-    to_lua_result(lua, found, |(start, end)| matcher.values(start, end))
+    to_lua_result(lua, found, |(start, end)| matcher.capture_values(start, end))
 }
 
-/// Finds the next match at or after `from`, or only at `from` if `anchored` is set. Returns its zero-based start and end, and its
-/// captures.
+/// Finds the next match for `gmatch` and `gsub`. If `anchored` is set, the match must start at `from`; otherwise it may start later.
+/// Returns its zero-based start and end, and its captures.
 fn search(
     lua: &Lua,
     (subject, pattern, from, anchored): (LuaString, LuaString, usize, bool),
@@ -91,11 +103,11 @@ fn search(
     let found = matcher.search(from, anchored);
     to_lua_result(lua, found, |(start, end)| {
         let bounds = [start, end].map(|offset| Value::Integer(offset as i64));
-        Ok(bounds.into_iter().chain(matcher.values(start, end)?).collect())
+        Ok(bounds.into_iter().chain(matcher.capture_values(start, end)?).collect())
     })
 }
 
-/// Expands `%0` to `%9` in a replacement string.
+/// Expands a replacement string of `gsub`: `%0` becomes the `whole` match, and `%1` to `%9` become the captures.
 fn expand(lua: &Lua, (text, whole, captures): (LuaString, LuaString, MultiValue)) -> mlua::Result<MultiValue> {
     let (text, mut expanded, mut at) = (text.as_bytes(), Vec::new(), 0);
     while let Some(&byte) = text.get(at) {
@@ -122,7 +134,8 @@ fn expand(lua: &Lua, (text, whole, captures): (LuaString, LuaString, MultiValue)
     to_lua_result(lua, Ok(Some(())), |()| Ok(vec![Value::String(lua.create_string(&expanded)?)]))
 }
 
-/// Converts a result for Lua: `true` and the values found, or `false` and the reason why the pattern is invalid.
+/// Converts a result for `patterns.lua`. A match yields `true` followed by its `values`, and no match yields `true, nil`. An invalid
+/// pattern yields `false` and the reason.
 fn to_lua_result<T>(
     lua: &Lua,
     found: MatchResult<Option<T>>,
@@ -146,7 +159,7 @@ fn start_offset(from: Option<i64>, length: usize) -> usize {
 
 impl<'a> Matcher<'a> {
     fn new(lua: &'a Lua, subject: &'a [u8], pattern: &'a [u8]) -> Self {
-        // As in Lua, a pattern ends at a zero byte. `%z` matches one.
+        // As in Lua, a pattern ends at a zero byte. To match a zero byte, a pattern must use `%z`.
         let pattern = pattern.split(|&byte| byte == 0).next().unwrap_or_default();
         Self { lua, subject, pattern, captures: Vec::new(), depth: 0, steps: 0 }
     }
@@ -164,7 +177,7 @@ impl<'a> Matcher<'a> {
     /// Finds a literal string.
     fn find_text(&mut self, text: &[u8], from: usize) -> MatchResult<Option<(usize, usize)>> {
         for start in from..=self.subject.len().saturating_sub(text.len()) {
-            self.count_steps(1 + text.len() / 64)?;
+            self.count_steps(1 + text.len() / BYTES_PER_STEP)?;
             if self.subject[start..].starts_with(text) {
                 return Ok(Some((start, start + text.len())));
             }
@@ -183,7 +196,7 @@ impl<'a> Matcher<'a> {
     fn search(&mut self, from: usize, anchored: bool) -> MatchResult<Option<(usize, usize)>> {
         for start in from..=self.subject.len() {
             self.captures.clear();
-            if let Some(end) = self.matches(0, start)? {
+            if let Some(end) = self.match_at(0, start)? {
                 return Ok(Some((start, end)));
             }
             if anchored {
@@ -194,7 +207,7 @@ impl<'a> Matcher<'a> {
     }
 
     /// Returns the captures of a match, or the whole match if there are none.
-    fn values(&self, start: usize, end: usize) -> MatchResult<Vec<Value>> {
+    fn capture_values(&self, start: usize, end: usize) -> MatchResult<Vec<Value>> {
         let text = |start, end| Ok(Value::String(self.lua.create_string(&self.subject[start..end])?));
         if self.captures.is_empty() {
             return Ok(vec![text(start, end)?]);
@@ -208,30 +221,32 @@ impl<'a> Matcher<'a> {
     }
 
     /// Matches the pattern from offset `at` against the subject from offset `from`. Returns the end of the match.
-    fn matches(&mut self, at: usize, from: usize) -> MatchResult<Option<usize>> {
+    fn match_at(&mut self, at: usize, from: usize) -> MatchResult<Option<usize>> {
         if self.depth >= DEPTH_MAX {
             return Err(Failure::Pattern("pattern too complex"));
         }
         self.depth += 1;
-        let found = self.matches_here(at, from);
+        let found = self.match_items(at, from);
         self.depth -= 1;
         found
     }
 
-    fn matches_here(&mut self, mut at: usize, mut from: usize) -> MatchResult<Option<usize>> {
+    /// The body of `match_at`: matches one pattern item after another.
+    fn match_items(&mut self, mut at: usize, mut from: usize) -> MatchResult<Option<usize>> {
         loop {
             self.count_steps(1)?;
             match self.pattern[at..] {
                 [] => return Ok(Some(from)),
-                [b'(', b')', ..] => return self.capture(Capture::Position(from), at + 2, from),
-                [b'(', ..] => return self.capture(Capture::Open(from), at + 1, from),
-                [b')', ..] => return self.close(at + 1, from),
+                [b'(', b')', ..] => return self.start_capture(Capture::Position(from), at + 2, from),
+                [b'(', ..] => return self.start_capture(Capture::Open(from), at + 1, from),
+                [b')', ..] => return self.close_capture(at + 1, from),
                 [b'$'] => return Ok((from == self.subject.len()).then_some(from)),
                 [b'%', b'b', open, close, ..] => {
-                    let Some(end) = self.balanced(open, close, from)? else { return Ok(None) };
+                    let Some(end) = self.match_balanced(open, close, from)? else { return Ok(None) };
                     (at, from) = (at + 4, end);
                 }
                 [b'%', b'b', ..] => return Err(Failure::Pattern("unbalanced pattern")),
+                // A frontier, `%f[set]`: the previous character must not be in the set, and the current character must be.
                 [b'%', b'f', ..] => {
                     at += 2;
                     if self.pattern.get(at) != Some(&b'[') {
@@ -254,7 +269,7 @@ impl<'a> Matcher<'a> {
                     let is_match = self.matches_class(at..end, from);
                     match self.pattern.get(end) {
                         Some(b'?') => {
-                            if is_match && let Some(found) = self.matches(end + 1, from + 1)? {
+                            if is_match && let Some(found) = self.match_at(end + 1, from + 1)? {
                                 return Ok(Some(found));
                             }
                             at = end + 1;
@@ -279,7 +294,7 @@ impl<'a> Matcher<'a> {
             end += 1;
         }
         for end in (from..=end).rev() {
-            let found = self.matches(class.end + 1, end)?;
+            let found = self.match_at(class.end + 1, end)?;
             if found.is_some() {
                 return Ok(found);
             }
@@ -290,7 +305,7 @@ impl<'a> Matcher<'a> {
     /// Matches a lazy repetition: takes as few characters as are needed for the rest to match.
     fn match_lazy(&mut self, class: Range<usize>, mut from: usize) -> MatchResult<Option<usize>> {
         loop {
-            let found = self.matches(class.end + 1, from)?;
+            let found = self.match_at(class.end + 1, from)?;
             if found.is_some() || !self.matches_class(class.clone(), from) {
                 return Ok(found);
             }
@@ -298,18 +313,18 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// Whether the subject's character at `index` belongs to a class.
+    /// Whether the subject's character at `index` belongs to a character class. `class` is the position of the class in the pattern.
     fn matches_class(&self, class: Range<usize>, index: usize) -> bool {
         self.subject.get(index).is_some_and(|&byte| is_in_class(byte, &self.pattern[class]))
     }
 
     /// Starts a capture, and matches the rest of the pattern.
-    fn capture(&mut self, capture: Capture, at: usize, from: usize) -> MatchResult<Option<usize>> {
+    fn start_capture(&mut self, capture: Capture, at: usize, from: usize) -> MatchResult<Option<usize>> {
         if self.captures.len() >= CAPTURES_MAX {
             return Err(Failure::Pattern("too many captures"));
         }
         self.captures.push(capture);
-        let found = self.matches(at, from)?;
+        let found = self.match_at(at, from)?;
         if found.is_none() {
             self.captures.pop();
         }
@@ -317,12 +332,12 @@ impl<'a> Matcher<'a> {
     }
 
     /// Closes the innermost open capture, and matches the rest of the pattern.
-    fn close(&mut self, at: usize, from: usize) -> MatchResult<Option<usize>> {
+    fn close_capture(&mut self, at: usize, from: usize) -> MatchResult<Option<usize>> {
         let open = self.captures.iter().rposition(|capture| matches!(capture, Capture::Open(_)));
         let open = open.ok_or(Failure::Pattern("invalid pattern capture"))?;
         let Capture::Open(start) = self.captures[open] else { return Ok(None) };
         self.captures[open] = Capture::Closed(start, from);
-        let found = self.matches(at, from)?;
+        let found = self.match_at(at, from)?;
         if found.is_none() {
             self.captures[open] = Capture::Open(start);
         }
@@ -335,7 +350,7 @@ impl<'a> Matcher<'a> {
             usize::from(digit).checked_sub(usize::from(b'1')).and_then(|index| self.captures.get(index));
         match captured {
             Some(&Capture::Closed(start, end)) => {
-                self.count_steps((end - start) / 64)?;
+                self.count_steps((end - start) / BYTES_PER_STEP)?;
                 let same = self.subject[from..].starts_with(&self.subject[start..end]);
                 Ok(same.then_some(from + end - start))
             }
@@ -345,7 +360,7 @@ impl<'a> Matcher<'a> {
     }
 
     /// Matches `%b`. Returns the offset after the `close` character that balances the `open` character at `from`.
-    fn balanced(&mut self, open: u8, close: u8, from: usize) -> MatchResult<Option<usize>> {
+    fn match_balanced(&mut self, open: u8, close: u8, from: usize) -> MatchResult<Option<usize>> {
         if self.subject.get(from) != Some(&open) {
             return Ok(None);
         }
@@ -413,7 +428,8 @@ fn is_in_set(byte: u8, mut set: &[u8]) -> bool {
     }
 }
 
-/// Whether a byte belongs to the class that a letter denotes. An uppercase letter denotes the complement.
+/// Whether a byte belongs to the class `%letter`. An uppercase letter denotes the complement. A character that names no class
+/// matches only itself.
 fn is_in_named_class(byte: u8, letter: u8) -> bool {
     let is_member = match letter.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),
@@ -421,7 +437,7 @@ fn is_in_named_class(byte: u8, letter: u8) -> bool {
         b'd' => byte.is_ascii_digit(),
         b'l' => byte.is_ascii_lowercase(),
         b'p' => byte.is_ascii_punctuation(),
-        b's' => matches!(byte, b' ' | 9..=13),
+        b's' => matches!(byte, b' ' | b'\t'..=b'\r'),
         b'u' => byte.is_ascii_uppercase(),
         b'w' => byte.is_ascii_alphanumeric(),
         b'x' => byte.is_ascii_hexdigit(),
@@ -474,19 +490,19 @@ mod tests {
             from in -4_i64..12,
         ) {
             thread_local! {
-                static INTERPRETERS: [(Lua, Function); 2] = [false, true].map(|ours| {
+                static INTERPRETERS: [(Lua, Function); 2] = [false, true].map(|is_replaced| {
                     let lua = lua();
-                    if ours {
+                    if is_replaced {
                         install(&lua).unwrap();
                     }
                     let call_all = lua.load(CALL_ALL).into_function().unwrap();
                     (lua, call_all)
                 });
             }
-            let [theirs, ours] = INTERPRETERS.with(|interpreters| interpreters.each_ref().map(|(_, call_all)| {
+            let [builtin, ours] = INTERPRETERS.with(|interpreters| interpreters.each_ref().map(|(_, call_all)| {
                 call_all.call::<String>((&subject[..], &pattern[..], &replacement[..], from)).unwrap()
             }));
-            prop_assert_eq!(ours, theirs);
+            prop_assert_eq!(ours, builtin);
         }
     }
 }

@@ -1,4 +1,9 @@
 //! Redis's HyperLogLog format: a string with 16,384 registers, either dense (six bits each) or sparse (run-length encoded).
+//!
+//! The sparse encoding has three opcodes, each of which stores the length of its run minus one:
+//! * `00xxxxxx`: up to 64 registers that are zero.
+//! * `01xxxxxx xxxxxxxx`: up to 16,384 registers that are zero.
+//! * `1vvvvvxx`: up to 4 registers with the value `vvvvv` plus one.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -15,9 +20,10 @@ const SPARSE: u8 = 1;
 /// Maximum size of the sparse encoding in Redis's default configuration.
 const SPARSE_BYTES_MAX: usize = 3000;
 /// Maximum register value that the sparse encoding can represent.
-const RUN_REGISTER_MAX: u8 = 32;
+const SPARSE_REGISTER_MAX: u8 = 32;
 
-/// Whether a string has the header of a Redis HyperLogLog. The Annulus format never has three zero bytes after the encoding.
+/// Whether a string has the header of a Redis HyperLogLog. Annulus also has a format of its own, whose sparse variant starts with
+/// the same five bytes, but never continues with three zero bytes.
 pub(crate) fn has_redis_header(string: &[u8]) -> bool {
     match string.strip_prefix(MAGIC) {
         Some([DENSE, ..]) => string.len() == DENSE_BYTES,
@@ -26,7 +32,7 @@ pub(crate) fn has_redis_header(string: &[u8]) -> bool {
     }
 }
 
-/// Decodes the registers of a string that [has a Redis header](has_redis_header). Returns `None` if it is corrupt.
+/// Decodes the registers of a string that [has a Redis header](has_redis_header). Returns `None` if the string is corrupt.
 pub(crate) fn decode(string: &[u8]) -> Option<Vec<u8>> {
     let mut registers = Vec::with_capacity(REGISTERS);
     let mut rest = string.get(HEADER_BYTES..)?;
@@ -60,7 +66,7 @@ pub(crate) fn encode(registers: &[u8]) -> Bytes {
     let mut buffer = header(SPARSE);
     for run in registers.chunk_by(|a, b| a == b) {
         let register = run[0];
-        if register > RUN_REGISTER_MAX || buffer.len() > SPARSE_BYTES_MAX {
+        if register > SPARSE_REGISTER_MAX || buffer.len() > SPARSE_BYTES_MAX {
             return encode_dense(registers);
         }
         for part in run.chunks(if register == 0 { REGISTERS } else { 4 }) {
@@ -116,11 +122,11 @@ mod tests {
 
     #[test]
     fn redis_format_is_decoded_and_corrupt_input_is_rejected() {
-        // PFADD hll a b
+        // The value that Redis stores for `PFADD hll a b`.
         let string = b"HYLL\x01\0\0\0\0\0\0\0\0\0\0\x80q\xa6\x84K\xfb\x80BZ";
-        let found = decode(string).unwrap();
-        let set: Vec<_> = found.iter().enumerate().filter(|(_, register)| **register > 0).collect();
-        assert_eq!(set, [(12711, &2), (15780, &1)]);
+        let registers = decode(string).unwrap();
+        let nonzero: Vec<_> = registers.iter().enumerate().filter(|(_, register)| **register > 0).collect();
+        assert_eq!(nonzero, [(12711, &2), (15780, &1)]);
         assert!(
             !has_redis_header(b"HYLL\x01\x31\xa7\x02")
                 && !has_redis_header(b"HYLL\x01")

@@ -1,4 +1,8 @@
-//! The head and the tree entries of a stream.
+//! The stored format of a Redis stream.
+//!
+//! A stream is stored as a *head*, which has its metadata, and several *trees*: sorted maps whose items are `collections::Entry`
+//! key-value pairs. One tree has the stream's entries. Each consumer group has one tree for its pending entries and, from data
+//! level 4, another for its consumers. The types in `value` represent a complete stream in memory.
 
 use crate::collections;
 use crate::protocol::error::CommandError;
@@ -33,10 +37,10 @@ pub(crate) struct Group {
     /// The last delivered ID.
     #[prost(message, required, tag = "2")]
     pub(crate) last: EntryId,
-    /// Empty while the consumers are in a separate tree.
+    /// The group's consumers, if they are stored in the head. Empty if they are in a separate tree.
     #[prost(message, repeated, tag = "3")]
     pub(crate) consumers: Vec<Consumer>,
-    /// The entries-read counter: how many of all entries ever added were delivered to the group. 0 means not yet known.
+    /// Redis's `entries-read` counter: the number of entries delivered to the group since the stream was created. 0 means unknown.
     #[prost(uint64, tag = "4")]
     pub(crate) read: u64,
 }
@@ -45,6 +49,7 @@ pub(crate) struct Group {
 pub(crate) struct Consumer {
     #[prost(bytes = "bytes", tag = "1")]
     pub(crate) name: Bytes,
+    /// When the consumer was last seen, in milliseconds since 1970.
     #[prost(uint64, tag = "2")]
     pub(crate) seen_ms: u64,
     /// Number of the consumer's pending entries.
@@ -63,6 +68,7 @@ pub(crate) struct Pending {
     pub(crate) delivery_count: u64,
 }
 
+/// The field names and values of a stream entry, alternating.
 #[derive(Clone, PartialEq, Message)]
 struct Fields {
     #[prost(bytes = "bytes", repeated, tag = "1")]
@@ -76,10 +82,12 @@ impl Group {
     }
 }
 
+/// Returns the key under which a tree stores the entry with this ID.
 pub(crate) fn key_of(id: EntryId) -> Bytes {
     Bytes::copy_from_slice(&id.to_bytes())
 }
 
+/// The inverse of `key_of`.
 pub(crate) fn id_of(key: &[u8]) -> EntryId {
     key.first_chunk().copied().map_or(EntryId::MIN, EntryId::from_bytes)
 }
@@ -103,6 +111,7 @@ pub(crate) fn decode_pending(stored: collections::Entry) -> Result<(EntryId, Pen
 }
 
 pub(crate) fn encode_consumer(consumer: &Consumer) -> collections::Entry {
+    // The name is the key, so omit it from the value.
     let value = Consumer { name: Bytes::new(), ..consumer.clone() }.encode_to_vec().into();
     collections::Entry { key: consumer.name.clone(), value }
 }
@@ -112,7 +121,8 @@ pub(crate) fn decode_consumer(stored: collections::Entry) -> Result<Consumer, Co
     Ok(Consumer { name: stored.key, ..consumer })
 }
 
-/// Assembles a stream from the entries of its trees. Each group must have only one tree, with its consumers in the head.
+/// Assembles a stream from its head and the contents of its trees: first the stream's entries, then each group's pending entries.
+/// The consumers must be in the head, not in trees.
 pub(crate) fn assemble(trees: Vec<Vec<collections::Entry>>, head: &Head) -> Result<value::Stream, CommandError> {
     let mut trees = trees.into_iter();
     let entries = trees.next().unwrap_or_default().into_iter().map(decode_entry).collect::<Result<_, _>>()?;
@@ -140,7 +150,7 @@ pub(crate) fn assemble(trees: Vec<Vec<collections::Entry>>, head: &Head) -> Resu
     Ok(value::Stream { entries, last: head.last, groups, added: head.added, max_deleted })
 }
 
-/// Splits a stream into the entries of its trees and its head. The inverse of `assemble`.
+/// Splits a stream into the contents of its trees, and its head. The inverse of `assemble`.
 pub(crate) fn split_into_trees(stream: value::Stream) -> (Vec<Vec<collections::Entry>>, Head) {
     let max_deleted = Some(stream.max_deleted);
     let mut head = Head { last: stream.last, max_deleted, added: stream.added, groups: Vec::new() };

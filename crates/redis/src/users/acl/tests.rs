@@ -1,3 +1,5 @@
+//! Tests of ACL rules and of logins.
+
 use super::*;
 use crate::catalogue::table::Spec;
 use crate::users::acl_file::parse;
@@ -5,6 +7,7 @@ use bytes::Bytes;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use tracing::span::{Attributes, Id, Record};
 
+/// Returns whether `user` may run `line`, a command with space-separated arguments.
 fn permits(user: &User, line: &str) -> bool {
     let arguments: Vec<Bytes> = line.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
     user.permits(crate::database::Database::default(), Spec::find(&arguments[0]).unwrap(), &arguments).is_ok()
@@ -13,7 +16,7 @@ fn permits(user: &User, line: &str) -> bool {
 #[test]
 fn rules_apply_from_left_to_right() {
     let users = parse(
-        "# who may come in\n\nuser default off\nuser app on >secret ~app:* +@all -flushall\n\
+        "# a comment\n\nuser default off\nuser app on >secret ~app:* +@all -flushall\n\
          user reader on nopass allkeys +@read +ping\n",
     )
     .unwrap();
@@ -21,8 +24,8 @@ fn rules_apply_from_left_to_right() {
     assert!(permits(app, "set app:1 x") && permits(app, "mget app:1 app:2") && permits(app, "ping"));
     assert!(!permits(app, "get other") && !permits(app, "mset app:1 x other y") && !permits(app, "flushall"));
     assert!(permits(reader, "get a") && permits(reader, "hgetall a") && !permits(reader, "set a b"));
-    let again = parse(&app.to_acl_line()).unwrap();
-    assert_eq!(again["app"], *app, "the listed rules parse to the same user");
+    let reparsed = parse(&app.to_acl_line()).unwrap();
+    assert_eq!(reparsed["app"], *app, "`to_acl_line` must round-trip");
 }
 
 #[test]
@@ -119,11 +122,7 @@ fn subcommand_and_read_write_permissions_are_enforced() {
     assert!(permits(most, "incr both:a") && permits(most, "exists in:a out:a") && !permits(most, "exists other"));
     assert!(permits(few, "config get x") && !permits(few, "config resetstat") && !permits(few, "get a"));
     for user in [most, few] {
-        assert_eq!(
-            parse(&user.to_acl_line()).unwrap()[&user.name],
-            *user,
-            "the listed rules parse to the same user"
-        );
+        assert_eq!(parse(&user.to_acl_line()).unwrap()[&user.name], *user, "`to_acl_line` must round-trip");
     }
 }
 
@@ -145,20 +144,16 @@ fn channel_permissions_are_enforced() {
         ("spublish other x", false),
         ("subscribe app:1 other", false),
         ("ssubscribe other", false),
-        // As in Redis, a pattern must equal an allowed one. Both a wider and a narrower pattern are rejected.
+        // As in Redis, `PSUBSCRIBE` needs exactly the pattern of a rule. Both a wider and a narrower pattern are rejected.
         ("psubscribe *", false),
         ("psubscribe app:1*", false),
     ] {
         assert_eq!(permits(app, line), allowed, "{line}");
         assert!(permits(all, line), "{line}");
-        assert_eq!(permits(none, line), line.starts_with("un"), "{line}");
+        assert_eq!(permits(none, line), line.starts_with("unsubscribe"), "{line}");
     }
     for user in [app, all, none] {
-        assert_eq!(
-            parse(&user.to_acl_line()).unwrap()[&user.name],
-            *user,
-            "the listed rules parse to the same user"
-        );
+        assert_eq!(parse(&user.to_acl_line()).unwrap()[&user.name], *user, "`to_acl_line` must round-trip");
     }
 }
 
@@ -173,7 +168,7 @@ fn user_without_dangerous_commands_cannot_read_password_hashes() {
     for harmless in ["acl whoami", "client id", "client setname x", "get a", "command docs", "cluster slots"] {
         assert!(permits(app, harmless), "{harmless}");
     }
-    assert_eq!(parse(&app.to_acl_line()).unwrap()["app"], *app, "the listed rules parse to the same user");
+    assert_eq!(parse(&app.to_acl_line()).unwrap()["app"], *app, "`to_acl_line` must round-trip");
 }
 
 /// Attempts a login, always from the same address.
@@ -191,9 +186,9 @@ fn with_one_user() -> (tempfile::NamedTempFile, Acl) {
 
 /// Counts log events.
 #[derive(Clone, Default)]
-struct Log(Arc<AtomicUsize>);
+struct LogCounter(Arc<AtomicUsize>);
 
-impl tracing::Subscriber for Log {
+impl tracing::Subscriber for LogCounter {
     fn enabled(&self, _: &tracing::Metadata<'_>) -> bool {
         true
     }
@@ -219,31 +214,33 @@ impl tracing::Subscriber for Log {
 fn missing_file_is_logged_once() {
     let (file, acl) = with_one_user();
     drop(file);
-    let log = Log::default();
-    tracing::subscriber::with_default(log.clone(), || assert!((0..3).all(|_| acl.error().is_some())));
-    assert_eq!(log.0.load(Relaxed), 1);
+    let events = LogCounter::default();
+    tracing::subscriber::with_default(events.clone(), || assert!((0..3).all(|_| acl.error().is_some())));
+    assert_eq!(events.0.load(Relaxed), 1);
 }
 
+/// If a changed ACL file contains the line `# overlap`, the previous passwords stay valid for `PASSWORD_OVERLAP`.
 #[tokio::test(start_paused = true)]
 async fn replaced_password_stays_valid_during_the_overlap() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    let write = |text: &str, seconds: u64| {
+    let write = |text: &str, modified_at_seconds: u64| {
         std::fs::write(file.path(), text).unwrap();
-        let modified_at = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+        let modified_at = SystemTime::UNIX_EPOCH + Duration::from_secs(modified_at_seconds);
         file.as_file().set_modified(modified_at).unwrap();
     };
     write("user default on >first +@all\n", 1);
     let acl = Acl::open(&RedisSettings { acl_file: Some(file.path().to_owned()), ..RedisSettings::default() });
-    let before = acl.authenticate(b"default", b"first", None).unwrap();
+    let first_login = acl.authenticate(b"default", b"first", /* client address */ None).unwrap();
     write("# overlap\nuser default on >second +@all\n", 2);
     assert_eq!([login(&acl, "default", "first"), login(&acl, "default", "second")], [Ok(()), Ok(())]);
-    assert!(!acl.revocation_check()(&before));
+    // `revocation_check` returns a predicate that is true for a revoked login.
+    assert!(!acl.revocation_check()(&first_login));
     tokio::time::advance(PASSWORD_OVERLAP).await;
     assert_eq!(
         [login(&acl, "default", "first"), login(&acl, "default", "second")],
         [Err(LoginError::Wrong), Ok(())]
     );
-    assert!(acl.revocation_check()(&before));
+    assert!(acl.revocation_check()(&first_login));
     write("user default on >third +@all\n", 3);
     assert_eq!(
         [login(&acl, "default", "second"), login(&acl, "default", "third")],
@@ -251,6 +248,7 @@ async fn replaced_password_stays_valid_during_the_overlap() {
     );
 }
 
+/// The rate limit applies after 100 wrong passwords from one address, whether or not the user exists.
 #[test]
 fn failed_logins_do_not_reveal_whether_a_user_exists() {
     for name in ["app", "nobody"] {
@@ -268,7 +266,7 @@ fn invented_user_names_do_not_reset_the_rate_limit() {
     let (_file, acl) = with_one_user();
     let guess = |name: &str, times: usize| (0..times).all(|_| login(&acl, name, "wrong").is_err());
     assert!(guess("app", 100) && (0..30_000).all(|number| guess(&format!("invented{number}"), 3)));
-    // Use up the attempts that have been refilled meanwhile, at one per second.
+    // The rate limit allows one more attempt each second. Use up the attempts that have accrued during the loop above.
     assert!(guess("app", 50));
     assert_eq!(login(&acl, "app", "secret"), Err(LoginError::TooMany));
 }
@@ -276,7 +274,7 @@ fn invented_user_names_do_not_reset_the_rate_limit() {
 #[test]
 fn unknown_rules_are_errors_that_do_not_reveal_passwords() {
     const HIDDEN: &str = "; it is hidden because it may be a password, which must start with '>'";
-    let signed = format!("user a #{}", "+f".repeat(32));
+    let hash_with_plus_signs = format!("user a #{}", "+f".repeat(32));
     for (text, expected) in [
         ("user a on +@nonsense", "line 1: rule 2, '+@nonsense', is not supported"),
         ("user a on +nonsense", "line 1: rule 2, '+nonsense', is not supported"),
@@ -286,7 +284,7 @@ fn unknown_rules_are_errors_that_do_not_reveal_passwords() {
         ("user a <secret", &format!("line 1: rule 1, '<…', is not supported{HIDDEN}")),
         ("user a on secret +@all", &format!("line 1: rule 2, '…', is not supported{HIDDEN}")),
         ("user a #12", &format!("line 1: rule 1, '#…', is not supported{HIDDEN}")),
-        (&signed, &format!("line 1: rule 1, '#…', is not supported{HIDDEN}")),
+        (&hash_with_plus_signs, &format!("line 1: rule 1, '#…', is not supported{HIDDEN}")),
         ("user a on (~x +get)", "line 1: rule 2, '(~x', is not supported"),
         ("usr a on", "line 1: expected 'user NAME rules'"),
         ("user a on\nuser a off", "line 2: user 'a' appears twice"),
@@ -297,6 +295,7 @@ fn unknown_rules_are_errors_that_do_not_reveal_passwords() {
 
 #[tokio::test(start_paused = true)]
 async fn service_account_login_expires() {
+    // `tokens.json` has Kubernetes `ServiceAccount` tokens, and the public keys that verify them.
     let tokens: serde_json::Value = serde_json::from_str(include_str!("../tokens.json")).unwrap();
     let (users, keys) = (tempfile::NamedTempFile::new().unwrap(), tempfile::NamedTempFile::new().unwrap());
     std::fs::write(&users, "user system:serviceaccount:search:web on ~* +@all\n").unwrap();
@@ -320,24 +319,25 @@ async fn service_account_login_expires() {
     assert_eq!(acl.authenticate(b"app", token, None).unwrap_err(), LoginError::Wrong);
 }
 
-/// Returns an ACL with the user `app`, and the path of its file of operator-provided users.
+/// Returns an ACL with two files: the ACL file defines the user `app`, and a second file contains `operator_users`. The Kubernetes
+/// operator writes such a file for its `KeyValueUser` resources. Also returns the path of the second file.
 fn with_operator_users(directory: &Path, operator_users: &str) -> (Acl, PathBuf) {
-    let (file_users, path) = (directory.join("own.acl"), directory.join("users.acl"));
-    std::fs::write(&file_users, "user app on >secret allkeys +@all\n").unwrap();
+    let (acl_file, path) = (directory.join("own.acl"), directory.join("users.acl"));
+    std::fs::write(&acl_file, "user app on >secret allkeys +@all\n").unwrap();
     std::fs::write(&path, operator_users).unwrap();
     std::fs::File::open(&path).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
     let settings = RedisSettings {
-        acl_file: Some(file_users),
+        acl_file: Some(acl_file),
         operator_users_file: Some(path.clone()),
         ..RedisSettings::default()
     };
     (Acl::open(&settings), path)
 }
 
-/// Each pass over a user's rules logs a warning if it finds an unknown rule, so the warnings count the passes.
+/// Each pass over a user's rules logs a warning if it finds an unknown rule, so the number of warnings is the number of passes.
 #[test]
-fn unknown_rules_of_a_given_user_are_skipped_in_one_pass() {
-    let (directory, warnings) = (tempfile::tempdir().unwrap(), Arc::new(Log::default()));
+fn unknown_rules_of_an_operator_user_are_skipped_in_one_pass() {
+    let (directory, warnings) = (tempfile::tempdir().unwrap(), Arc::new(LogCounter::default()));
     let unknown: String = (0..446).map(|number| format!(" +x{number}")).collect();
     let line = format!("user a.long on ~* +@read{unknown} +set >secret\n");
     let user = tracing::subscriber::with_default(warnings.clone(), || {
