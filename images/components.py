@@ -61,7 +61,7 @@ def shared_libraries(programs: list[str]) -> list[dict]:
                 found[package] = {"type": "library", "name": package, "version": version, "purl": purl}
                 break
         else:
-            sys.exit(f"components.py: no package is known to own {path}")
+            sys.exit(f"components.py: no Debian package provides {path}")
     return [found[name] for name in sorted(found)]
 
 

@@ -105,7 +105,7 @@ struct Measurements {
 /// Fails if a server cannot be started, or a check of `--strict` fails.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     println!(
-        "| beside | server | alone, ops/s | ratio during | ratio after | errors | slowest request, ms | peak RSS, MiB | limit, MiB |"
+        "| misbehaving client | server | baseline, ops/s | ratio during | ratio after | errors | slowest request, ms | peak RSS, MiB | limit, MiB |"
     );
     println!("|---|---|---:|---:|---:|---:|---:|---:|---:|");
     let selected = if arguments.only.is_empty() { Misbehaviour::value_variants() } else { &arguments.only };

@@ -44,7 +44,7 @@ pub struct Arguments {
 /// Fails if a ring does not become ready, or does not finish rebalancing.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     println!(
-        "nodes  ready s  CPU s   idle: % of a core, each     all  MiB each   {KEYS} deletions: CPU ms of all"
+        "| nodes | startup, s | startup CPU, s | idle CPU per node, % | idle CPU in total, % | RSS per node, MiB | CPU for {KEYS} deletions, ms |"
     );
     for &nodes in &arguments.nodes {
         let data_dir = tempfile::tempdir().context("creating a directory for the data")?;
@@ -65,7 +65,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
         let extra_deletion_cpu =
             deletion_cpu_seconds(&ring, &pids)? - idle_cores * TOMBSTONE_GC_TIME.as_secs_f64();
         println!(
-            "{nodes:>5} {ready_seconds:>8.1} {startup_cpu:>6.1} {:>25.2} {:>8.1} {:>9.0} {:>27.0}",
+            "| {nodes:>5} | {ready_seconds:>10.1} | {startup_cpu:>14.1} | {:>20.2} | {:>20.1} | {:>17.0} | {:>26.0} |",
             100.0 * idle_cores / nodes as f64,
             100.0 * idle_cores,
             resident_bytes(&pids)? as f64 / MIB / nodes as f64,

@@ -37,8 +37,8 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let stats = result.with_context(|| format!("reading {}", path.display()))?;
     let ConversionStats { keys, lost_expiries, expired, unsupported, libraries } = stats;
     eprintln!(
-        "{keys} keys converted, of which {lost_expiries} lost the expiry of their fields or members; skipped: \
-         {expired} expired keys, {unsupported} that cannot be stored. {libraries} function libraries converted"
+        "{keys} keys converted, of which {lost_expiries} lost the expiry of their fields or members; \
+         {libraries} function libraries converted; skipped: {expired} expired keys, {unsupported} that cannot be stored"
     );
     Ok(())
 }

@@ -111,7 +111,9 @@ async fn main() -> anyhow::Result<()> {
         Command::Check(scope) => {
             let client = Client::try_default().await.context("cannot connect to the API server")?;
             let cluster_count = check::check(client, &scope.namespaces()).await?;
-            anstream::println!("the API server serves KeyValueClusters and lists {cluster_count}");
+            anstream::println!(
+                "the API server serves the KeyValueCluster resource; clusters found: {cluster_count}"
+            );
             Ok(())
         }
         Command::Run(options) => run_operator(*options).await,

@@ -45,8 +45,8 @@ func main() {
 
 func parseFlags(arguments []string) (options, error) {
 	flags := flag.NewFlagSet("checker", flag.ExitOnError)
-	node := flags.String("node", "annulus-node", "path of the node program")
-	directory := flags.String("out", os.TempDir(), "directory in which each run creates its own, for data, logs and findings")
+	node := flags.String("node", "annulus-node", "path of the annulus-node binary")
+	directory := flags.String("out", os.TempDir(), "parent directory for the data, logs and findings of each run")
 	minutes := flags.Float64("minutes", 0, "minimum duration of the scenario annulus; each kind of fault is injected in any case")
 	rate := flags.Float64("rate", 200, "operations per second of all clients together")
 	consistency := flags.String("consistency", "", "arguments of ANNULUS CONSISTENCY for the scenario annulus, such as \"2 2 STRICT\"")

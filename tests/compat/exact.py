@@ -90,8 +90,8 @@ for thread in threads:
 for thread in threads:
     thread.join()
 print(
-    f"exact: {acquisitions} turns, at most {holders_max} inside; "
-    f"at most {max(admitted)} of {LIMIT} let through; {failures} failed requests"
+    f"exact: {acquisitions} lock acquisitions, at most {holders_max} holders at a time; "
+    f"at most {max(admitted)} of {LIMIT} requests admitted per window; {failures} failed requests"
 )
 assert faults.returncode == 0, "the ANNULUS_TROUBLE command failed"
 assert acquisitions > 50 and holders_max == 1

@@ -137,14 +137,14 @@ impl Server<'_> {
             "median latency of cached `GET`s, ms",
             self.median_of_rounds(|| Ok(self.run_load(CACHED_READS)?.latency_ms(0.5)))?,
         );
-        let cached_latency_beside_random_reads = |clients| {
+        let cached_latency_under_random_reads = |clients| {
             let random = Load { clients, ..reads };
             self.median_of_rounds(|| {
                 Ok(join(|| self.run_load(CACHED_READS), || self.run_load(random))?.0.latency_ms(0.5))
             })
         };
-        record("the same, beside random `GET`s of 8 clients", cached_latency_beside_random_reads(8)?);
-        record("the same, beside random `GET`s of 64 clients", cached_latency_beside_random_reads(CLIENTS)?);
+        record("the same, while 8 clients `GET` random keys", cached_latency_under_random_reads(8)?);
+        record("the same, while 64 clients `GET` random keys", cached_latency_under_random_reads(CLIENTS)?);
         record(
             "`SET`s of existing keys a second, network volume",
             self.median_of_rounds(|| Ok(self.run_load(writes)?.rate()))?,

@@ -27,7 +27,7 @@ pub fn chart(rows: &[Row]) -> String {
         svg,
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" font-family=\"sans-serif\" font-size=\"12\">\n\
          <rect width=\"100%\" height=\"100%\" fill=\"white\"/>\n\
-         <text x=\"{LABEL_WIDTH}\" y=\"24\" font-weight=\"bold\">operations a second</text>\n\
+         <text x=\"{LABEL_WIDTH}\" y=\"24\" font-weight=\"bold\">operations per second</text>\n\
          <text x=\"{RIGHT_CHART_X}\" y=\"24\" font-weight=\"bold\">server CPU µs per operation</text>"
     );
     let mut y = 50.0;

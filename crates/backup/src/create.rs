@@ -165,7 +165,7 @@ pub async fn create(
     }
     let manifest = written?;
     let warnings = remove_obsolete(destination, &manifest, options).await.unwrap_or_else(|failure| {
-        tracing::warn!(left = failure);
+        tracing::warn!(error = failure, "cleanup after the backup failed");
         Some(failure)
     });
     let warnings: Vec<&str> =

@@ -118,7 +118,7 @@ fn describe_key(text: &str) -> &'static str {
     } else if starts_with_any(&["age1"]) {
         "a public key, or a part of one"
     } else {
-        "none"
+        "not a key of any known type"
     }
 }
 

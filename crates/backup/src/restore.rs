@@ -111,7 +111,7 @@ async fn follow(
 ) -> Result<(), Error> {
     if !options.may_replace {
         return Err(Error::Invalid(String::from(
-            "following deletes all keys that are not in the backups; block client access, and add --anew",
+            "--follow deletes all keys that are not in the backups; block client access, and add --anew",
         )));
     }
     let mut has_started =

@@ -89,7 +89,7 @@ fn choose<'a>(all: &'a [Manifest], standby: Option<&StandbyState>, now_ms: u64) 
     let skip_message = |Manifest { name, started_at, keys, .. }: &Manifest, why| {
         let previous_keys = standby.keys;
         format!(
-            "backup {name} from {started_at} is skipped because {why}: it has {keys} keys, and the previous one had {previous_keys}. To apply it anyway, specify this backup instead of its parent directory"
+            "backup {name} from {started_at} is skipped because {why}: it has {keys} keys, and the last restored backup had {previous_keys}. To apply it anyway, specify this backup instead of its parent directory"
         )
     };
     let (mut skip_reason, mut first_untried) = (None, 0);

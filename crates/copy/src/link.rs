@@ -103,7 +103,7 @@ impl SourceConfig {
     /// the environment.
     pub fn parse(url: &str, environment: &BTreeMap<String, String>) -> anyhow::Result<Self> {
         let uri: http::Uri = url.parse().context("it is not a valid URL")?;
-        let authority = uri.authority().context("it has no host")?.as_str();
+        let authority = uri.authority().context("the URL has no host")?.as_str();
         let (user, password) = match authority.rsplit_once('@') {
             Some((login, _)) => login.split_once(':').unwrap_or((login, "")),
             None => ("", ""),
@@ -116,8 +116,8 @@ impl SourceConfig {
             (from_url_or_env(user, "REDIS_USERNAME"), from_url_or_env(password, "REDIS_PASSWORD"));
         let login = password.map(|password| user.into_iter().chain([password]).collect());
         let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']').to_owned();
-        anyhow::ensure!(!host.is_empty(), "it has no host");
-        anyhow::ensure!(uri.path().len() < 2, "it specifies a database, but all of them are copied");
+        anyhow::ensure!(!host.is_empty(), "the URL has no host");
+        anyhow::ensure!(uri.path().len() < 2, "the URL specifies a database, but all databases are copied");
         let tls = match uri.scheme_str() {
             Some("redis") => None,
             Some("rediss") => Some(Arc::new(tls_config(environment)?)),
@@ -146,7 +146,9 @@ fn tls_config(environment: &BTreeMap<String, String>) -> anyhow::Result<ClientCo
     let builder = builder.with_root_certificates(roots);
     let Some(key) = environment.get("REDIS_KEY") else { return Ok(builder.with_no_client_auth()) };
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).context("REDIS_KEY cannot be read")?;
-    builder.with_client_auth_cert(certificates("REDIS_CERT")?, key).context("REDIS_CERT and REDIS_KEY")
+    builder
+        .with_client_auth_cert(certificates("REDIS_CERT")?, key)
+        .context("REDIS_CERT and REDIS_KEY are not a valid pair")
 }
 
 /// Percent-decodes a component of a URL.

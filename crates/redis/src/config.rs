@@ -27,12 +27,12 @@ pub struct Limits {
     pub client_bytes_max: usize,
     /// How long a client may stall before it can be disconnected to free memory for other clients.
     pub client_eviction_delay: Duration,
-    /// Timeout for a client to log in. It also applies while a RESP client sends a request, reads replies, or has an open transaction of more
-    /// than 16 KiB. Each 16 KiB that the client sends or reads restarts the timer.
+    /// How long a client may take to log in, to send a request, to read its replies, or to complete a transaction of more than 16 KiB.
+    /// Each 16 KiB that the client sends or reads restarts the timer.
     pub stalled_client_timeout: Duration,
     /// Maximum number of arguments of one RESP command.
     pub command_arguments_max: usize,
-    /// Maximum size of the writes that are queued for the committer, in bytes.
+    /// Maximum size of the writes that are waiting for the next group commit, in bytes.
     pub commit_queue_bytes_max: usize,
     /// Size of the cache of recently read or written objects, in bytes.
     pub object_cache_bytes_max: usize,
@@ -50,8 +50,8 @@ pub struct Limits {
     pub anti_entropy_interval: Duration,
     /// Minimum interval between rounds of garbage collection of deleted and expired keys. It is longer after a slow round.
     pub gc_interval: Duration,
-    /// When an object has more obsolete version-vector entries than this, the unneeded ones are pruned. Up to 15 always remain:
-    /// one for each replica except one.
+    /// When an object has more obsolete version-vector entries than this, the unneeded ones are pruned. Up to n − 1 obsolete
+    /// entries, at most 15, are still needed and always remain.
     pub obsolete_entries_max: usize,
     /// How long a client request may take before it fails with an error.
     pub request_timeout: Duration,

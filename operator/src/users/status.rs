@@ -20,7 +20,7 @@ pub enum UserNotReady {
     /// The cluster is in another namespace, and either does not exist or does not admit the user. The two cases are not
     /// distinguished, so that unauthorized users cannot probe for clusters.
     #[error(
-        "no KeyValueCluster {cluster} accepts users of namespace {namespace}; correct spec.cluster, or have {namespace} added to spec.auth.namespaces of the cluster"
+        "no KeyValueCluster {cluster} accepts users of namespace {namespace}; correct spec.cluster, or ask the cluster's owner to add {namespace} to spec.auth.namespaces"
     )]
     NotAllowed {
         /// Namespace and name of the cluster.
@@ -35,7 +35,7 @@ pub enum UserNotReady {
     UnsupportedRule,
     /// A rule grants access outside the namespace's key prefix.
     #[error(
-        "users of this namespace may only use keys and channels that begin with {prefix}, and spec.rules has {rule}; correct it, or have spec.auth.namespaces of the cluster changed"
+        "users of this namespace may only use keys and channels that begin with {prefix}, and spec.rules has {rule}; correct it, or ask the cluster's owner to change spec.auth.namespaces"
     )]
     Prefix {
         /// The offending rule in `spec.rules`.
@@ -45,7 +45,7 @@ pub enum UserNotReady {
     },
     /// A rule names databases that this namespace may not use.
     #[error(
-        "users of this namespace are limited to {allowed}, and spec.rules has {rule}; correct it, or have spec.auth.namespaces of the cluster changed"
+        "users of this namespace are limited to {allowed}, and spec.rules has {rule}; correct it, or ask the cluster's owner to change spec.auth.namespaces"
     )]
     Databases {
         /// The rule in `spec.rules`.

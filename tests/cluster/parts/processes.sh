@@ -122,9 +122,9 @@ await() {
   shift 3
   until "$@" >/dev/null 2>&1; do
     if ! alive "$name"; then
-      die_with_log "$name" "ended before $state"
+      die_with_log "$name" "exited before it was $state"
     elif ((SECONDS >= deadline)); then
-      die_with_log "$name" "not $state after $seconds s"
+      die_with_log "$name" "is not $state after $seconds s"
     fi
     sleep 0.1
   done

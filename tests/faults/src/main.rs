@@ -26,7 +26,7 @@ use std::time::Instant;
 struct Arguments {
     /// Scenarios to run (default: all).
     names: Vec<String>,
-    /// Run only the scenarios of the short set.
+    /// Run only the most important scenarios, as CI does.
     #[arg(long)]
     short: bool,
     /// List the scenarios without running them.

@@ -93,7 +93,7 @@ async fn write_initial_items(addresses: &[String], shape: Shape) -> anyhow::Resu
     let ledgers = workload::load(addresses, shape).await?;
     let seconds = start.elapsed().as_secs_f64();
     let items: usize = ledgers.iter().map(|ledger| ledger.keys().count()).sum();
-    println!("{items} items acknowledged in {seconds:.1} s ({:.0} puts/s)", items as f64 / seconds);
+    println!("{items} items acknowledged in {seconds:.1} s ({:.0} writes/s)", items as f64 / seconds);
     Ok(ledgers)
 }
 
@@ -147,7 +147,7 @@ fn progress_line(cluster: &KeyValueCluster, counters: &Counters) -> String {
             rebalance.bytes_minimum as f64 / 1e6
         ));
         if let Some(reason) = rebalance.blocked_by.first() {
-            line.push_str(&format!("; waits: {reason}"));
+            line.push_str(&format!("; blocked: {reason}"));
         }
     }
     line

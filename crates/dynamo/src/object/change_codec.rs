@@ -9,11 +9,10 @@
 //! ```
 
 use super::change::{Change, Condition, Expiry, ExpiryCondition, Outcome, Refusal};
-use super::codec::{CodecError, Reader, put_bytes, put_varint};
+use super::codec::{CodecError, Reader, VERSION, put_bytes, put_varint};
 use super::structure_codec::{unzigzag, zigzag};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-const VERSION: u8 = 1;
 /// Maximum number of payload bytes to preallocate.
 const PREALLOCATION_BYTES_MAX: usize = 64 << 10;
 /// Bytes to preallocate in addition to the payload, for the version, the kind and the lengths.

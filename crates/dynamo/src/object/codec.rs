@@ -25,8 +25,8 @@ use super::{Actor, Payload, Value};
 use crate::hlc::Hlc;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// First byte of every encoded context, and of every encoded object that is a plain string.
-pub(super) const VERSION: u8 = 1;
+/// First byte of every encoded context, change, outcome and Paxos message, and of every encoded object that is a plain string.
+pub(crate) const VERSION: u8 = 1;
 /// First byte of an encoded object that has more structure: a counter, a set or a hash.
 const VERSION_STRUCTURED: u8 = 2;
 

@@ -29,7 +29,7 @@ mod visible;
 
 pub use change::{Change, Condition, Expiry, ExpiryCondition, Outcome, Refusal, WriteContext};
 pub use codec::CodecError;
-pub(crate) use codec::{Reader, put_actor, put_bytes, put_varint};
+pub(crate) use codec::{Reader, VERSION, put_actor, put_bytes, put_varint};
 pub use context::{Context, ContextError};
 pub use siblings::Object;
 pub use visible::{

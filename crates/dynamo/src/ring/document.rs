@@ -57,7 +57,7 @@ pub enum DocumentError {
     },
     /// The data level is unknown, which means that a newer operator has published the document.
     #[error(
-        "the ring document has level {0}, but this version supports up to {DATA_LEVEL_MAX}: use the newer version again"
+        "the ring document has data level {0}, but this version supports up to {DATA_LEVEL_MAX}: upgrade this node"
     )]
     Level(u32),
     /// The target, which is the assignment that a rebalance works towards, does not name one known owner for each partition.

@@ -16,11 +16,10 @@
 //! ```
 
 use super::{Answer, BallotNumber, BatchId, CommitCondition, Item, Message, Proposal, Record};
-use crate::object::{CodecError, Context, Reader, put_actor, put_bytes, put_varint};
+use crate::object::{CodecError, Context, Reader, VERSION, put_actor, put_bytes, put_varint};
 use crate::token::SLOTS;
 use bytes::{BufMut, Bytes, BytesMut};
 
-const VERSION: u8 = 1;
 /// The tag before an intent's condition. Earlier releases reject it, because they expect the 0 or 1 of an optional field.
 const CONDITION: u8 = 2;
 

@@ -201,7 +201,7 @@ fn histories_cover_all_failure_scenarios() {
 fn a_bug_that_is_put_in_is_found() {
     for bug in Bug::ALL {
         // One bug takes thousands of histories to find, so its search starts shortly before the failing seed.
-        let first = if bug == Bug::NothingProposedBeforeFlip { 14_000 } else { 0 };
+        let first = if bug == Bug::NewListServesBeforeProposal { 14_000 } else { 0 };
         let found = first_violation(first..first + 20_000, Some(bug));
         println!("{bug:?}: {found:?}");
         assert!(found.is_some(), "{bug:?}");

@@ -36,7 +36,7 @@ const CATCH_UP_ROUND_MIN: u64 = 1 << 40;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
     /// Plain reads do not wait for an undecided batch that writes their key.
-    NobodyIsHeldBack,
+    ReadsIgnoreUndecidedBatch,
     /// A batch is applied when it is accepted.
     AppliedTooEarly,
     /// A promise is not durable.
@@ -48,7 +48,7 @@ pub enum Bug {
     /// While the slot moves, only the serving list has to accept.
     OneListCounted,
     /// The new list serves before a batch was proposed to it.
-    NothingProposedBeforeFlip,
+    NewListServesBeforeProposal,
     /// A transaction that may have been applied is executed again.
     RunAgain,
     /// A new proposal displaces an accepted batch, and the replica does not first read that batch's keys from a quorum.
@@ -59,21 +59,21 @@ pub enum Bug {
     DifferenceIgnored,
     /// A coordinator that lost its ballot checks whether its batch was applied while that batch can still be decided. It should
     /// first decide another batch in its new ballot.
-    FateUnsettled,
+    OutcomeCheckedTooEarly,
 }
 
 impl Bug {
     /// The bugs that random histories find.
     pub const ALL: [Self; 9] = [
-        Self::NobodyIsHeldBack,
+        Self::ReadsIgnoreUndecidedBatch,
         Self::AppliedTooEarly,
         Self::BallotUsedTwice,
         Self::PreviousNotSent,
         Self::OneListCounted,
-        Self::NothingProposedBeforeFlip,
+        Self::NewListServesBeforeProposal,
         Self::RunAgain,
         Self::DifferenceIgnored,
-        Self::FateUnsettled,
+        Self::OutcomeCheckedTooEarly,
     ];
 }
 
@@ -506,7 +506,7 @@ impl World {
         let blocked_on = *read.blocked_on.entry(to).or_insert_with(undecided);
         if blocked_on.is_some()
             && state.record.undecided() == blocked_on
-            && self.bug != Some(Bug::NobodyIsHeldBack)
+            && self.bug != Some(Bug::ReadsIgnoreUndecidedBatch)
         {
             // Wait for the batch to be decided, by delivering the read again later.
             self.network.push((to, from, Packet::Read { epoch, id }));

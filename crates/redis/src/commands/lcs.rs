@@ -9,7 +9,7 @@ use bytes::Bytes;
 /// Maximum number of cells in the [`Table`], which has one for each pair of prefixes. Each cell needs four bytes of memory.
 const CELLS_MAX: usize = 4 << 20;
 const TOO_LONG: CommandError = CommandError::Fixed(
-    "ERR the strings are too long to be compared: the product of their lengths is limited to 4194304",
+    "ERR the strings are too long to be compared: (length1 + 1) * (length2 + 1) is limited to 4194304",
 );
 const NOT_STRING: CommandError = CommandError::Fixed("ERR The specified keys must contain string values");
 

@@ -186,8 +186,7 @@ pub async fn put_if_absent(store: &dyn KeyValue, item: &Item) -> Result<bool, Pu
     // Use a temporary key, so that `key` never holds a partial collection. Clients would see it, and a retry would conclude that the
     // key already exists.
     let Some(temporary) = write_temporary(store, database, key, value).await? else {
-        let reason =
-            "it is large and has a closing brace in its name, so it can only be written by overwriting the key";
+        let reason = "it is large, and its name is empty or contains a closing brace, so it can only be written by overwriting the key";
         return Err(PutError::Refused(String::from(reason)));
     };
     let commands = vec![

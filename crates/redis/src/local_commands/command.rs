@@ -34,10 +34,10 @@ pub(crate) fn answer(arguments: &[Bytes]) -> Result<Reply, CommandError> {
         (b"list", []) => Ok(names_matching(|_, _, _| true)),
         (b"list", [filter, kind, value]) if filter.eq_ignore_ascii_case(b"filterby") => {
             let kind = kind.to_ascii_lowercase();
-            let category = value.to_ascii_lowercase();
+            let value = value.to_ascii_lowercase();
             match kind.as_slice() {
-                b"pattern" => Ok(names_matching(|_, _, candidate| glob::matches(value, candidate.as_bytes()))),
-                b"aclcat" => Ok(names_in_category(&category)),
+                b"pattern" => Ok(names_matching(|_, _, candidate| glob::matches(&value, candidate.as_bytes()))),
+                b"aclcat" => Ok(names_in_category(&value)),
                 // There are no modules.
                 b"module" => Ok(Reply::Array(Vec::new())),
                 _ => Err(CommandError::Syntax),

@@ -19,7 +19,7 @@ struct Family {
 
 /// The reason for rejecting `MSETEX` with `NX` or `XX`.
 pub(crate) const MULTI_KEY_CONDITION: &str =
-    "NX and XX must check several keys atomically, but no single node can read and write all of them atomically";
+    "NX, XX and GET are not supported, because the keys are written independently; use a script instead";
 
 /// The reason for rejecting hash field expiry below data level 3.
 pub(crate) const EXPIRING_FIELDS: &str =

@@ -48,7 +48,9 @@ pub enum TokenError {
     #[error("the token was not issued by this Kubernetes cluster's API server")]
     Signature,
     /// The token is for the API server, or for another store.
-    #[error("the token is not for this store: its audience must be the store's address, such as demo.shop.svc")]
+    #[error(
+        "the token is not for this cluster: its audience must be the cluster's address, such as demo.shop.svc"
+    )]
     Audience,
     /// The token has expired, or is not valid yet.
     #[error("the token has expired, or is not valid yet")]

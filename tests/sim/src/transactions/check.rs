@@ -70,7 +70,9 @@ impl History<'_> {
                 if read.starts_with(known) {
                     self.version_orders[list] = read;
                 } else if !known.starts_with(read) {
-                    let message = format!("list {list} was read as {known:?}, and otherwise by {transaction:?}");
+                    let message = format!(
+                        "list {list} was read as {known:?}, which conflicts with the read of {transaction:?}"
+                    );
                     return Err(("consistent-version-order", message));
                 }
             }

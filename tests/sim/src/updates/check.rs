@@ -105,7 +105,9 @@ pub fn check_final_state(shared: &Shared) {
             }
         }
     }
-    shared.trace.log(|| format!("{inconclusive} values had too many orders of commands to tell whether one fits"));
+    shared
+        .trace
+        .log(|| format!("{inconclusive} values were not checked for linearizability: too many possible orders"));
 }
 
 impl Contents {

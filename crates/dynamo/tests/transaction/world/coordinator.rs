@@ -67,8 +67,8 @@ impl World {
                     if used_twice { coordinator.highest } else { coordinator.highest.max(record.promised()) };
                 let ballot = BallotNumber::above(highest, Actor { incarnation: !u64::from(node), birth });
                 coordinator.highest = ballot;
-                let must_fence =
-                    (is_in_doubt && self.bug != Some(Bug::FateUnsettled)) || roll < self.probabilities.fencing;
+                let must_fence = (is_in_doubt && self.bug != Some(Bug::OutcomeCheckedTooEarly))
+                    || roll < self.probabilities.fencing;
                 (Proposer::take_over(lists, ballot, must_fence), Activity::TakingOver)
             }
         };

@@ -43,7 +43,7 @@ impl World {
                 let is_fully_copied =
                     |source: &&MemberIndex| (0..KEYS).all(|key| self.copied.contains(&(epoch, source.0, key)));
                 // Flip only after a Paxos proposal was decided in this epoch, unless the test has enabled the bug that skips this.
-                let ready = self.proposed_in.contains(&epoch) || self.has(Bug::NothingProposedBeforeFlip);
+                let ready = self.proposed_in.contains(&epoch) || self.has(Bug::NewListServesBeforeProposal);
                 if preference.iter().filter(is_fully_copied).count() >= MAJORITY && ready {
                     self.check.counts.flips += 1;
                     self.publish(list, Some(PendingReplicas { list: preference, phase: Phase::Retiring }));
