@@ -1,4 +1,5 @@
-//! Compares common commands with Redis and Kvrocks. The client is `redis-benchmark`, connected to one node.
+//! Compares the throughput of Annulus, Redis and Kvrocks for common commands. Each of these *systems* runs as three servers. The
+//! client is `redis-benchmark`, connected to the first server.
 
 use crate::process::cpu_time;
 use crate::report::median;
@@ -9,12 +10,13 @@ use std::any::Any;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Port of the first server of the first system. Those of each further system are ten higher.
+/// Port of the first server of the first system. The ports of each further system start ten higher.
 const PORT: u16 = 17701;
 const VALUE_BYTES: usize = 200;
-/// Number of requests in the initial run, which estimates the rate so that later runs take `--seconds`.
+/// Number of requests in the initial run of a workload, multiplied by the pipeline depth. That run only estimates the rate, so
+/// that later runs take `--seconds`.
 const PROBE_REQUESTS: f64 = 3200.0;
-const RATE_LIMIT: &str =
+const RATE_LIMIT_SCRIPT: &str =
     "local n = redis.call('INCR', KEYS[1]) if n == 1 then redis.call('EXPIRE', KEYS[1], 600) end return n";
 
 /// Arguments of `commands`.
@@ -47,15 +49,16 @@ pub struct Arguments {
 }
 
 /// A workload, which is one row of the table.
-struct Load {
+struct Workload {
     name: &'static str,
+    /// Number of requests that each connection sends at once.
     pipeline: u32,
     /// The command. `redis-benchmark` replaces `__rand_int__` by the number of a key.
     command: Vec<String>,
 }
 
 /// Three servers, each with a copy of all data.
-struct Servers {
+struct System {
     name: String,
     port: u16,
     pids: Vec<u32>,
@@ -66,8 +69,9 @@ struct Servers {
 /// The result of one measurement.
 #[derive(Clone, Copy)]
 struct Measurement {
+    /// Requests per second.
     rate: f64,
-    /// CPU time of all servers for each request.
+    /// CPU time per request, summed over all servers.
     cpu_micros: f64,
 }
 
@@ -76,7 +80,7 @@ struct Measurement {
 /// # Errors
 /// Fails if a system cannot be started, or a request fails.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    let names: Vec<&str> = loads().iter().map(|load| load.name).collect();
+    let names: Vec<&str> = workloads().iter().map(|workload| workload.name).collect();
     ensure!(
         arguments.only.iter().all(|name| names.contains(&name.as_str())),
         "unknown workload; choose from: {}",
@@ -90,84 +94,87 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let names: String = systems.iter().map(|system| format!(" {} | CPU, µs |", system.name)).collect();
     println!("| requests a second |{names}\n|---|{}", "---:|---:|".repeat(systems.len()));
     let is_selected =
-        |load: &Load| arguments.only.is_empty() || arguments.only.iter().any(|name| name == load.name);
-    for load in loads().into_iter().filter(is_selected) {
-        let measurements = arguments.measure_alternately(&systems, &load)?;
+        |workload: &Workload| arguments.only.is_empty() || arguments.only.iter().any(|name| name == workload.name);
+    for workload in workloads().into_iter().filter(is_selected) {
+        let measurements = arguments.measure_alternately(&systems, &workload)?;
         let cells = measurements
             .iter()
             .map(|measurement| format!(" {:.0} | {:.0} |", measurement.rate, measurement.cpu_micros));
-        println!("| {} |{}", load.name, cells.collect::<String>());
+        println!("| {} |{}", workload.name, cells.collect::<String>());
     }
     Ok(())
 }
 
-fn loads() -> Vec<Load> {
-    let value = value();
+fn workloads() -> Vec<Workload> {
+    let value = random_value();
     let pairs: String = (0..10).map(|at| format!(" m{at}:__rand_int__ v")).collect();
-    let script = ["EVAL", RATE_LIMIT, "1", "limit:__rand_int__"].map(String::from).to_vec();
+    let script = ["EVAL", RATE_LIMIT_SCRIPT, "1", "limit:__rand_int__"].map(String::from).to_vec();
     vec![
-        Load::new("GET", 1, "GET key:__rand_int__"),
-        Load::new("GET ×16", 16, "GET key:__rand_int__"),
-        Load::new("SET", 1, &format!("SET key:__rand_int__ {value}")),
-        Load::new("SET ×16", 16, &format!("SET key:__rand_int__ {value}")),
-        Load::new("MSET of 10 keys", 1, &format!("MSET{pairs}")),
-        Load::new("INCR", 1, "INCR counter:__rand_int__"),
-        Load::new("HSET", 1, &format!("HSET hash:__rand_int__ field {value}")),
-        Load::new("LPUSH to one key", 1, &format!("LPUSH queue {value}")),
-        Load::new("ZADD to one key", 1, "ZADD board __rand_int__ member:__rand_int__"),
-        Load { name: "rate-limit script", pipeline: 1, command: script },
+        Workload::new("GET", 1, "GET key:__rand_int__"),
+        Workload::new("GET ×16", 16, "GET key:__rand_int__"),
+        Workload::new("SET", 1, &format!("SET key:__rand_int__ {value}")),
+        Workload::new("SET ×16", 16, &format!("SET key:__rand_int__ {value}")),
+        Workload::new("MSET of 10 keys", 1, &format!("MSET{pairs}")),
+        Workload::new("INCR", 1, "INCR counter:__rand_int__"),
+        Workload::new("HSET", 1, &format!("HSET hash:__rand_int__ field {value}")),
+        Workload::new("LPUSH to one key", 1, &format!("LPUSH queue {value}")),
+        Workload::new("ZADD to one key", 1, "ZADD board __rand_int__ member:__rand_int__"),
+        Workload { name: "rate-limit script", pipeline: 1, command: script },
     ]
 }
 
 /// Returns random characters, which do not compress well.
-fn value() -> String {
+fn random_value() -> String {
     (0..VALUE_BYTES).map(|_| rand::random_range('a'..='z')).collect()
 }
 
-impl Load {
+impl Workload {
     fn new(name: &'static str, pipeline: u32, command: &str) -> Self {
         Self { name, pipeline, command: command.split(' ').map(String::from).collect() }
     }
 }
 
 impl Arguments {
-    fn start_all(&self, directory: &Path) -> anyhow::Result<Vec<Servers>> {
-        let mut systems = vec![Servers::annulus("Annulus", &node_binary()?, directory, PORT)?];
-        let next_port = |systems: &[Servers]| systems.last().map_or(PORT, |last| last.port + 10);
+    fn start_all(&self, directory: &Path) -> anyhow::Result<Vec<System>> {
+        let mut systems = vec![System::annulus("Annulus", &node_binary()?, directory, PORT)?];
+        let next_port = |systems: &[System]| systems.last().map_or(PORT, |last| last.port + 10);
         for program in &self.baseline {
             let name = program.file_name().unwrap_or_default().to_string_lossy();
-            systems.push(Servers::annulus(&name, program, directory, next_port(&systems))?);
+            systems.push(System::annulus(&name, program, directory, next_port(&systems))?);
         }
         if is_installed(&self.kvrocks) {
             let options = ["--rocksdb.write_options.sync", "yes"];
-            systems.push(Servers::replicated("Kvrocks", &self.kvrocks, &options, directory, next_port(&systems))?);
+            systems.push(System::replicated("Kvrocks", &self.kvrocks, &options, directory, next_port(&systems))?);
         }
         if is_installed(&self.redis) {
             let options = ["--appendonly", "yes", "--appendfsync", "always", "--save", ""];
-            systems.push(Servers::replicated("Redis", &self.redis, &options, directory, next_port(&systems))?);
+            systems.push(System::replicated("Redis", &self.redis, &options, directory, next_port(&systems))?);
         }
         Ok(systems)
     }
 
-    /// Creates the keys that are read, and increments counters, so that the hash slots of Annulus have elected their leaders.
-    fn fill(&self, system: &Servers) -> anyhow::Result<()> {
+    /// Creates the keys that `GET` reads. Also runs `INCR` on many keys, so that the hash slots of Annulus elect their leaders
+    /// before the measurements start.
+    fn fill(&self, system: &System) -> anyhow::Result<()> {
         let mut connection = connect(&address(system.port))?;
-        let (numbers, value): (Vec<u32>, _) = ((0..self.keys).collect(), value());
+        let (numbers, value): (Vec<u32>, _) = ((0..self.keys).collect(), random_value());
         for numbers in numbers.chunks(500) {
             let pairs: Vec<_> = numbers.iter().map(|number| (format!("key:{number:012}"), &value)).collect();
             redis::cmd("MSET").arg(&pairs).exec(&mut connection)?;
         }
-        self.measure(system, &Load::new("", 16, "INCR counter:__rand_int__"), f64::from(self.keys) / 2.0).map(drop)
+        self.measure(system, &Workload::new("", 16, "INCR counter:__rand_int__"), f64::from(self.keys) / 2.0)
+            .map(drop)
     }
 
-    /// Measures a workload on all systems alternately, and returns the medians of each system.
-    fn measure_alternately(&self, systems: &[Servers], load: &Load) -> anyhow::Result<Vec<Measurement>> {
-        let probe = |system| Ok(vec![self.measure(system, load, PROBE_REQUESTS * f64::from(load.pipeline))?]);
+    /// Measures a workload on each system in turn, `rounds` times. Returns the medians for each system, excluding the initial run.
+    fn measure_alternately(&self, systems: &[System], workload: &Workload) -> anyhow::Result<Vec<Measurement>> {
+        let probe =
+            |system| Ok(vec![self.measure(system, workload, PROBE_REQUESTS * f64::from(workload.pipeline))?]);
         let mut measurements = systems.iter().map(probe).collect::<anyhow::Result<Vec<_>>>()?;
         for _ in 0..self.rounds {
             for (system, measurements) in systems.iter().zip(&mut measurements) {
                 let requests = measurements.last().map_or(0.0, |last| last.rate * self.seconds);
-                measurements.push(self.measure(system, load, requests)?);
+                measurements.push(self.measure(system, workload, requests)?);
             }
         }
         let medians = |measurements: &Vec<Measurement>| {
@@ -181,12 +188,12 @@ impl Arguments {
         Ok(measurements.iter().map(medians).collect())
     }
 
-    fn measure(&self, system: &Servers, load: &Load, requests: f64) -> anyhow::Result<Measurement> {
-        let requests = requests.max(f64::from(u32::from(self.clients) * load.pipeline)).round();
+    fn measure(&self, system: &System, workload: &Workload, requests: f64) -> anyhow::Result<Measurement> {
+        let requests = requests.max(f64::from(u32::from(self.clients) * workload.pipeline)).round();
         let mut command = Command::new("redis-benchmark");
         command.args(["--csv", "-h", "127.0.0.1", "-p", &system.port.to_string(), "-n", &requests.to_string()]);
-        command.args(["-c", &self.clients.to_string(), "-P", &load.pipeline.to_string()]);
-        command.args(["-r", &self.keys.to_string()]).args(&load.command);
+        command.args(["-c", &self.clients.to_string(), "-P", &workload.pipeline.to_string()]);
+        command.args(["-r", &self.keys.to_string()]).args(&workload.command);
         let before = cpu_time(&system.pids)?;
         let output = command.output().context("running redis-benchmark")?;
         let cpu = cpu_time(&system.pids)?.saturating_sub(before);
@@ -198,7 +205,8 @@ impl Arguments {
     }
 }
 
-impl Servers {
+impl System {
+    /// Starts three Annulus nodes with `annulus-node dev`, and waits until they are ready.
     fn annulus(name: &str, program: &Path, directory: &Path, port: u16) -> anyhow::Result<Self> {
         let (mut command, directory) = (Command::new(program), directory.join(port.to_string()));
         command.args(["dev", "--nodes", "3", "--resp-port", &port.to_string(), "--dir"]).arg(&directory);
@@ -216,19 +224,19 @@ impl Servers {
         port: u16,
     ) -> anyhow::Result<Self> {
         let mut processes = Vec::new();
-        for own_port in port..port + 3 {
-            let (mut command, directory) = (Command::new(program), directory.join(own_port.to_string()));
+        for server_port in port..port + 3 {
+            let (mut command, directory) = (Command::new(program), directory.join(server_port.to_string()));
             std::fs::create_dir(&directory)?;
-            command.args(["--bind", "127.0.0.1", "--port", &own_port.to_string(), "--dir"]).arg(&directory);
-            if own_port != port {
+            command.args(["--bind", "127.0.0.1", "--port", &server_port.to_string(), "--dir"]).arg(&directory);
+            if server_port != port {
                 command.args(["--slaveof", &format!("127.0.0.1 {port}")]);
             }
             processes.push(Process::start(command.args(options), &directory.join("server.log"))?);
         }
-        for (process, own_port) in processes.iter_mut().zip(port..) {
+        for (process, server_port) in processes.iter_mut().zip(port..) {
             process.wait_until_ready(name, || {
                 let info: String =
-                    redis::cmd("INFO").arg("replication").query(&mut connect(&address(own_port))?)?;
+                    redis::cmd("INFO").arg("replication").query(&mut connect(&address(server_port))?)?;
                 let is_linked = info.contains("master_link_status:up") || info.contains("connected_slaves:2");
                 ensure!(is_linked, "the replicas are not connected");
                 Ok(())

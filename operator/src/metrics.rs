@@ -16,12 +16,13 @@ use std::time::Duration;
 /// Labels of one cluster.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, PartialOrd, Ord, EncodeLabelSet)]
 pub struct ClusterLabels {
-    /// Namespace of the resource.
+    /// Namespace of the `KeyValueCluster`.
     pub namespace: String,
-    /// Name of the resource.
+    /// Name of the `KeyValueCluster`.
     pub name: String,
 }
 
+/// Labels of the `waiting` gauge: a cluster, and one reason why the operator is waiting to make progress on it.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, PartialOrd, Ord, EncodeLabelSet)]
 struct WaitLabels {
     namespace: String,
@@ -31,15 +32,15 @@ struct WaitLabels {
     needs_help: String,
 }
 
-/// All metrics of the operator.
+/// All metrics of the operator. The help texts in `default` describe them.
 #[derive(Debug)]
 pub struct Metrics {
     registry: Registry,
     reconciles: Family<ClusterLabels, Counter>,
-    errors: Family<ClusterLabels, Counter>,
-    duration: Histogram,
-    epoch: Family<ClusterLabels, Gauge>,
-    ready: Family<ClusterLabels, Gauge>,
+    reconcile_errors: Family<ClusterLabels, Counter>,
+    reconcile_duration: Histogram,
+    ring_epoch: Family<ClusterLabels, Gauge>,
+    ready_replicas: Family<ClusterLabels, Gauge>,
     available: Family<ClusterLabels, Gauge>,
     partitions_left: Family<ClusterLabels, Gauge>,
     bytes_moved: Family<ClusterLabels, Gauge>,
@@ -48,8 +49,8 @@ pub struct Metrics {
     backup_due: Family<ClusterLabels, Gauge>,
     restore_up_to: Family<ClusterLabels, Gauge>,
     waiting: Family<WaitLabels, Gauge>,
-    /// The wait reasons last exported for each cluster, so that stale series can be removed.
-    reasons: Mutex<BTreeMap<ClusterLabels, BTreeSet<WaitLabels>>>,
+    /// The series of `waiting` that were last exported for each cluster, so that stale series can be removed.
+    exported_wait_labels: Mutex<BTreeMap<ClusterLabels, BTreeSet<WaitLabels>>>,
     leader: Gauge,
 }
 
@@ -59,10 +60,10 @@ impl Default for Metrics {
         let metrics = Self {
             registry: Registry::default(),
             reconciles: Family::default(),
-            errors: Family::default(),
-            duration: Histogram::new([0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0]),
-            epoch: Family::default(),
-            ready: Family::default(),
+            reconcile_errors: Family::default(),
+            reconcile_duration: Histogram::new([0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0]),
+            ring_epoch: Family::default(),
+            ready_replicas: Family::default(),
             available: Family::default(),
             partitions_left: Family::default(),
             bytes_moved: Family::default(),
@@ -71,14 +72,18 @@ impl Default for Metrics {
             backup_due: Family::default(),
             restore_up_to: Family::default(),
             waiting: Family::default(),
-            reasons: Mutex::default(),
+            exported_wait_labels: Mutex::default(),
             leader: Gauge::default(),
         };
         registry.register("reconciles", "Reconciliations, including failed ones", metrics.reconciles.clone());
-        registry.register("reconcile_errors", "Failed reconciliations", metrics.errors.clone());
-        registry.register("reconcile_duration_seconds", "Duration of a reconciliation", metrics.duration.clone());
-        registry.register("ring_epoch", "Epoch of the published ring", metrics.epoch.clone());
-        registry.register("ready_replicas", "Pods that are ready", metrics.ready.clone());
+        registry.register("reconcile_errors", "Failed reconciliations", metrics.reconcile_errors.clone());
+        registry.register(
+            "reconcile_duration_seconds",
+            "Duration of a reconciliation",
+            metrics.reconcile_duration.clone(),
+        );
+        registry.register("ring_epoch", "Epoch of the published ring", metrics.ring_epoch.clone());
+        registry.register("ready_replicas", "Pods that are ready", metrics.ready_replicas.clone());
         let help = "0 while some keys have too few reachable replicas for reads and writes, otherwise 1";
         registry.register("available", help, metrics.available.clone());
         let left = metrics.partitions_left.clone();
@@ -126,16 +131,17 @@ impl Metrics {
     /// Records one reconciliation.
     pub fn record_reconcile(&self, cluster: &ClusterLabels, duration: Duration, failed: bool) {
         self.reconciles.get_or_create(cluster).inc();
-        self.errors.get_or_create(cluster).inc_by(u64::from(failed));
-        self.duration.observe(duration.as_secs_f64());
+        self.reconcile_errors.get_or_create(cluster).inc_by(u64::from(failed));
+        self.reconcile_duration.observe(duration.as_secs_f64());
     }
 
     /// Updates a cluster's gauges from the result of a reconciliation.
     pub fn record_status(&self, cluster: &ClusterLabels, status: &KeyValueClusterStatus, waiting: &[Reason]) {
         let epoch = status.ring.as_ref().map_or(0, |ring| ring.epoch);
-        self.epoch.get_or_create(cluster).set(epoch);
-        self.ready.get_or_create(cluster).set(status.ready_replicas.into());
-        // Only a lost quorum counts as unavailable. Nodes keep serving if the ring's ConfigMap is missing.
+        self.ring_epoch.get_or_create(cluster).set(epoch);
+        self.ready_replicas.get_or_create(cluster).set(status.ready_replicas.into());
+        // Only a lost quorum counts as unavailable. Other problems do not: for example, nodes keep serving if the ConfigMap that
+        // stores the ring is missing.
         let lacks_quorum = |condition: &Condition| condition.reason == "PartitionsWithoutQuorum";
         self.available.get_or_create(cluster).set((!status.conditions.iter().any(lacks_quorum)).into());
         let (left, moved) = match (&status.rebalance, &status.last_rebalance) {
@@ -145,6 +151,8 @@ impl Metrics {
         self.partitions_left.get_or_create(cluster).set(left);
         self.bytes_moved.get_or_create(cluster).set(moved);
         self.record_backups(cluster, status.backup.as_ref());
+        // A standby cluster continuously restores the backups of a primary. Export its recovery point until the restore has
+        // succeeded.
         let restore = status.restore.as_ref().filter(|restore| restore.job.phase != JobPhase::Succeeded);
         match restore.and_then(|restore| restore.up_to.as_ref()) {
             Some(up_to) => _ = self.restore_up_to.get_or_create(cluster).set(up_to.0.as_second()),
@@ -161,8 +169,8 @@ impl Metrics {
         for (labels, count) in counts {
             self.waiting.get_or_create(&labels).set(count);
         }
-        let mut reasons = self.reasons.lock().unwrap_or_else(PoisonError::into_inner);
-        let previous = reasons.insert(cluster.clone(), current.clone()).unwrap_or_default();
+        let mut exported = self.exported_wait_labels.lock().unwrap_or_else(PoisonError::into_inner);
+        let previous = exported.insert(cluster.clone(), current.clone()).unwrap_or_default();
         for stale in previous.difference(&current) {
             self.waiting.remove(stale);
         }
@@ -188,19 +196,22 @@ impl Metrics {
     /// Removes the series of a deleted cluster.
     pub fn remove_cluster(&self, cluster: &ClusterLabels) {
         self.reconciles.remove(cluster);
-        self.errors.remove(cluster);
-        self.record_backups(cluster, None);
+        self.reconcile_errors.remove(cluster);
+        let no_backups = None;
+        self.record_backups(cluster, no_backups);
         self.restore_up_to.remove(cluster);
-        for family in [&self.epoch, &self.ready, &self.available, &self.partitions_left, &self.bytes_moved] {
+        for family in
+            [&self.ring_epoch, &self.ready_replicas, &self.available, &self.partitions_left, &self.bytes_moved]
+        {
             family.remove(cluster);
         }
-        let mut reasons = self.reasons.lock().unwrap_or_else(PoisonError::into_inner);
-        for stale in reasons.remove(cluster).unwrap_or_default() {
+        let mut exported = self.exported_wait_labels.lock().unwrap_or_else(PoisonError::into_inner);
+        for stale in exported.remove(cluster).unwrap_or_default() {
             self.waiting.remove(&stale);
         }
     }
 
-    /// Records whether this operator is the leader.
+    /// Records whether this operator pod holds the leader election lease.
     pub fn set_leader(&self, is_leader: bool) {
         self.leader.set(is_leader.into());
     }
@@ -208,7 +219,7 @@ impl Metrics {
     /// Encodes all metrics as text.
     ///
     /// # Errors
-    /// Fails if encoding fails, which does not depend on any input.
+    /// Fails if the Prometheus encoder reports a formatting error.
     pub fn text(&self) -> Result<String, std::fmt::Error> {
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.registry)?;

@@ -1,3 +1,5 @@
+// This file defines the histories that are checked for linearizability: the operations that clients sent, and their outcomes.
+
 package main
 
 import (
@@ -23,12 +25,13 @@ const (
 	mset
 	mget
 	incrBy // only as a step of a transaction
-	// The transactions over several slots: see transaction.go.
-	readLists
-	appendLists
-	audit
-	transfer
-	// unknownStart begins an excerpt: the key may have any value after it. No client sends it.
+	// Transactions on a group of keys in several slots: see transaction.go.
+	readLists   // reads every list of the group
+	appendLists // appends to some lists, and may read others
+	audit       // reads every counter of the group
+	transfer    // moves an amount from one counter to another
+	// unknownStart is a placeholder for the omitted operations at the start of a shortened history. After it, the key may have
+	// any value. No client sends it.
 	unknownStart
 )
 
@@ -52,11 +55,11 @@ func (c command) isPlainWrite() bool { return c == set || c == del || c == mset 
 type outcome int
 
 const (
-	// acknowledged: it took effect between its call and its return.
+	// acknowledged: the operation took effect between its call and its return.
 	acknowledged outcome = iota
-	// unknown: it may take effect at any time after its call, or never.
+	// unknown: the operation may take effect at any time after its call, or never.
 	unknown
-	// refused: it must have no effect.
+	// refused: the operation must have no effect.
 	refused
 )
 
@@ -65,18 +68,20 @@ const (
 	absent = ""
 	// separator joins the elements of a list and the values of an MGET.
 	separator = ","
-	never     = time.Duration(math.MaxInt64)
+	// never is the deadline of an operation that may take effect at any later time.
+	never = time.Duration(math.MaxInt64)
 )
 
 // operation is one request of a client. Times count from the start of the run, on the monotonic clock.
 type operation struct {
 	command  command
 	argument string
-	node     int
-	call     time.Duration
-	ret      time.Duration
+	node     int           // the node that received the request
+	call     time.Duration // when the request was sent
+	ret      time.Duration // when the request returned
 	outcome  outcome
-	// reply is a value, a number, or "1" or "0" for a conditional write; without an acknowledgement, the error.
+	// reply is the result of an acknowledged operation: a value or a number. A conditional write has "1" if it wrote, and
+	// otherwise "0". If the operation was not acknowledged, reply is the error message.
 	reply string
 }
 
@@ -113,14 +118,15 @@ func (op operation) String() string {
 	return request + " -> " + strings.Join(values, separator)
 }
 
-// history is the operations on one key, on the two keys of an MSET, or on the group of keys of transactions.
+// history is the operations that are checked together. They share one key, the two keys of an MSET, or one group of keys that
+// transactions access.
 type history []operation
 
 func (h history) without(isDropped func(operation) bool) history {
 	return slices.DeleteFunc(slices.Clone(h), isDropped)
 }
 
-// String has a line for each operation, in the order of their calls.
+// String returns a line for each operation, in the order of their calls.
 func (h history) String() string {
 	sorted := slices.Clone(h)
 	slices.SortStableFunc(sorted, func(a, b operation) int { return int(a.call - b.call) })

@@ -11,11 +11,14 @@ import (
 	"syscall"
 )
 
-// Node i listens on these ports plus i. They are always free, because a run has its own network namespace.
+// Node i listens on these ports plus i. The ports are always free, because each run of the checker has its own network namespace.
 const (
 	respPort = 7001
 	peerPort = respPort + 2000
 )
+
+// noStdin is the empty standard input for execute.
+const noStdin = ""
 
 // system is the set of servers under test.
 type system interface {
@@ -24,12 +27,13 @@ type system interface {
 	stop()
 	// size is the current number of nodes.
 	size() int
+	// sizeMax is the largest number of nodes that scaling can reach.
 	sizeMax() int
 	// port is where clients reach a node.
 	port(node int) int
 	// pid is the process of a node, as of the last awaitHealthy.
 	pid(node int) int
-	// awaitHealthy returns once every node serves and reaches the others.
+	// awaitHealthy returns once every node serves clients and can reach all other nodes.
 	awaitHealthy(ctx context.Context) error
 }
 
@@ -44,7 +48,8 @@ func (p *process) spawn(log, program string, arguments ...string) error {
 	defer output.Close()
 	p.command = exec.Command(program, arguments...)
 	p.command.Stdout, p.command.Stderr = output, output
-	p.command.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // Ctrl-C is for the checker.
+	// Use a separate process group, so that Ctrl-C reaches only the checker.
+	p.command.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	return p.command.Start()
 }
 
@@ -72,6 +77,7 @@ func (r *redisServer) awaitHealthy(ctx context.Context) error {
 	return await(ctx, "redis-server", func() bool { return c.connect() == nil })
 }
 
+// ringSize is the initial number of nodes.
 const ringSize = 5
 
 // ring is `annulus-node dev` with default settings. Its process, the supervisor, starts the nodes and scales the ring.
@@ -85,17 +91,19 @@ type ring struct {
 
 // ringStatus is the file status.json, which the supervisor keeps up to date.
 type ringStatus struct {
+	// Settled means that scaling to the requested size has finished.
 	Settled bool
 	Nodes   []struct {
-		Pid     int
+		Pid int
+		// Answers means that the node responds to the supervisor's status requests.
 		Answers bool
 	}
 }
 
 func (r *ring) start(directory string) error {
-	// A copy, because the supervisor cannot restart nodes once a build has replaced its program.
+	// Run a copy of the binary. If a rebuild replaced the running binary, the supervisor could no longer restart nodes.
 	program := filepath.Join(directory, "annulus-node")
-	if err := execute("", "cp", "--", r.program, program); err != nil {
+	if err := execute(noStdin, "cp", "--", r.program, program); err != nil {
 		return err
 	}
 	r.program, r.directory, r.nodes = program, directory, ringSize
@@ -108,10 +116,10 @@ func (r *ring) sizeMax() int      { return ringSize + 1 }
 func (r *ring) pid(node int) int  { return r.status.Nodes[node].Pid }
 func (r *ring) port(node int) int { return respPort + node }
 
-// scale requests a size, and does not wait for it.
+// scale requests a number of nodes, and returns without waiting for the ring to reach it.
 func (r *ring) scale(nodes int) error {
 	r.nodes = nodes
-	return execute("", r.program, "dev", "scale", strconv.Itoa(nodes), "--no-wait", "--dir", r.directory)
+	return execute(noStdin, r.program, "dev", "scale", strconv.Itoa(nodes), "--no-wait", "--dir", r.directory)
 }
 
 func (r *ring) awaitHealthy(ctx context.Context) error {
@@ -140,7 +148,8 @@ func (r *ring) isSettled() bool {
 	return r.status.Settled && len(r.status.Nodes) == r.nodes
 }
 
-// awaitPeers reads from all three replicas of enough keys to involve every node. The keys do not exist, so nothing is repaired.
+// awaitPeers waits until a node can reach all other nodes. It reads through that node with r = 3, and uses enough keys to involve
+// every node. The keys do not exist, so the reads cause no read repair.
 func (r *ring) awaitPeers(ctx context.Context, node int) error {
 	var keys []string
 	for i := range 24 {

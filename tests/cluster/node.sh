@@ -1,14 +1,15 @@
 #!/usr/bin/env bash
-# Crashes or restarts a node of the local cluster.
+# Crashes or restarts a Kubernetes node of the local test cluster, which up.sh creates.
 #
 #   node.sh crash NODE    power loss: kubelet, containerd and all containers of the
 #                         node are killed; its volumes remain
 #   node.sh start NODE    the node comes back, with its volumes and its pods
 #
-# NODE is node-1, node-2, and so on. The control plane and DNS do not run on a node, so any node can be crashed. As in a real
-# cluster, the API server notices within a minute.
+# NODE is node-1, node-2, and so on. The control plane and DNS run outside the nodes, so any node can be crashed. As in a real
+# cluster, Kubernetes notices the crash within a minute.
 set -euo pipefail
 folder=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
+# These files define the functions used below, $cluster (the cluster's name) and $run (its state directory).
 for part in settings processes network certificates control-plane nodes; do
   # shellcheck source=/dev/null
   source "$folder/parts/$part.sh"
@@ -26,6 +27,7 @@ case $1 in
   start)
     start_containerd "$number"
     start_kubelet "$number"
+    # Wait up to 90 seconds for node_ready to succeed. Fail early if the kubelet exits.
     await "kubelet-node-$number" 90 ready node_ready "$number"
     say "node-$number is back"
     ;;

@@ -1,4 +1,7 @@
-//! A pod label injects the sidecar, through which applications reach the store on localhost.
+//! Tests the sidecar, which is injected into pods with the label `annulus.dev/store` and serves that store on localhost.
+//!
+//! A *store* is a `KeyValueCluster`. `Kvc` is a handle to one, and `manifest` builds its YAML from a name and a spec. The last
+//! argument of `kubectl` and `kubectl_ok` is the standard input.
 
 use crate::harness::{WAIT_TIMEOUT, clean_up, connect_once, fresh_namespace, manifest};
 use annulus_tests::kvc::{Kvc, kubectl, kubectl_ok};
@@ -6,19 +9,22 @@ use anyhow::{Context, bail, ensure};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// The sidecar's port. It is not the default, as if the applications used the default ports themselves.
+/// The sidecar's port. The tests override the default, as an application that listens on port 6379 itself would have to.
 const PORT: u16 = 6380;
+/// The `replicas` of the stores that these tests create.
+const REPLICAS: i32 = 3;
 
-/// Returns a pod template with the store label. Its container runs a shell under the strictest Pod Security Standard.
-fn template(store: &str, annotations: &str, restart: &str, script: &str) -> String {
+/// Returns a pod template with the store label. Its container runs `script` under the strictest Pod Security Standard.
+/// `extra_annotations` is appended to a YAML flow mapping, so it is either empty or starts with a comma.
+fn template(store: &str, extra_annotations: &str, restart_policy: &str, script: &str) -> String {
     let script = serde_json::json!(script);
     format!(
         "template:
     metadata:
       labels: {{app: web, annulus.dev/store: {store}}}
-      annotations: {{annulus.dev/sidecar-port: \"{PORT}\", annulus.dev/sidecar-http-port: \"9191\"{annotations}}}
+      annotations: {{annulus.dev/sidecar-port: \"{PORT}\", annulus.dev/sidecar-http-port: \"9191\"{extra_annotations}}}
     spec:
-      restartPolicy: {restart}
+      restartPolicy: {restart_policy}
       terminationGracePeriodSeconds: 1
       securityContext: {{runAsNonRoot: true, runAsUser: 1000, seccompProfile: {{type: RuntimeDefault}}}}
       containers:
@@ -30,8 +36,8 @@ fn template(store: &str, annotations: &str, restart: &str, script: &str) -> Stri
     )
 }
 
-fn job(name: &str, store: &str, annotations: &str, script: &str) -> String {
-    let template = template(store, annotations, "Never", script);
+fn job(name: &str, store: &str, extra_annotations: &str, script: &str) -> String {
+    let template = template(store, extra_annotations, "Never", script);
     format!("apiVersion: batch/v1\nkind: Job\nmetadata: {{name: {name}}}\nspec:\n  backoffLimit: 0\n  {template}")
 }
 
@@ -40,8 +46,8 @@ fn request_command(request: &str) -> String {
     format!("printf '{request}\\r\\n' | nc 127.0.0.1 {PORT}")
 }
 
-/// Builds and loads the applications' image.
-fn load_shell() -> anyhow::Result<()> {
+/// Builds the image `localhost/shell`, which the test pods run, and loads it into Kubernetes.
+fn load_shell_image() -> anyhow::Result<()> {
     for script in ["../images/build.sh", "../images/load.sh"] {
         let output = Command::new(script).arg("shell").output()?;
         ensure!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
@@ -55,11 +61,12 @@ async fn wait_for_job(namespace: &str, job: &str) -> anyhow::Result<()> {
     loop {
         let path = "jsonpath={.status.succeeded},{.status.failed}";
         let state = kubectl_ok(&["-n", namespace, "get", "job", job, "-o", path], "").await?;
-        if state == "1," {
+        let (has_succeeded, has_failed) = (state == "1,", state == ",1");
+        if has_succeeded {
             println!("the Job {job} finished after {:.1} s", started.elapsed().as_secs_f64());
             return Ok(());
         }
-        if state == ",1" || started.elapsed() > WAIT_TIMEOUT {
+        if has_failed || started.elapsed() > WAIT_TIMEOUT {
             let select = format!("job-name={job}");
             let log = ["-n", namespace, "logs", "-l", &select, "--all-containers", "--prefix"];
             bail!("{job} is {state:?}: {}", String::from_utf8_lossy(&kubectl(&log, "").await?.stdout));
@@ -80,7 +87,7 @@ async fn scale_operator(replicas: u32) -> anyhow::Result<()> {
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
 async fn labelled_application_reaches_a_store_that_is_created_later() -> anyhow::Result<()> {
-    load_shell()?;
+    load_shell_image()?;
     fresh_namespace("sidecar").await?;
     let kvc = Kvc::new(kube::Client::try_default().await?, "sidecar", "kv");
     let visits = format!("while :; do {}; sleep 1; done", request_command("INCR visits"));
@@ -92,19 +99,22 @@ async fn labelled_application_reaches_a_store_that_is_created_later() -> anyhow:
     kubectl_ok(&["-n", "sidecar", "rollout", "status", "deployment/web", "--timeout=60s"], "")
         .await
         .context("an application does not start without the store")?;
-    kvc.apply(&manifest("kv", "replicas: 3\npartitions: 256\nstorage: {size: 1Gi}")).await?;
-    kvc.wait_until_settled(3, WAIT_TIMEOUT).await?;
+    kvc.apply(&manifest("kv", &format!("replicas: {REPLICAS}\npartitions: 256\nstorage: {{size: 1Gi}}"))).await?;
+    kvc.wait_until_settled(REPLICAS, WAIT_TIMEOUT).await?;
     let started = Instant::now();
     let last_line = ["-n", "sidecar", "logs", "deployment/web", "-c", "web", "--tail=1"];
+    // A successful `INCR` logs a RESP integer, which starts with a colon.
     while !kubectl_ok(&last_line, "").await?.starts_with(':') {
         ensure!(started.elapsed() < WAIT_TIMEOUT, "the application does not find the store");
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
     println!("the application has found the store {:.1} s after it was ready", started.elapsed().as_secs_f64());
 
+    // Injection must also work while the operator is down.
     scale_operator(0).await?;
-    let busy = ", annulus.dev/sidecar-cpu: 20m";
-    kvc.apply(&job("once", "kv", busy, &format!("{} | grep OK", request_command("SET done yes")))).await?;
+    let cpu_annotation = ", annulus.dev/sidecar-cpu: 20m";
+    kvc.apply(&job("once", "kv", cpu_annotation, &format!("{} | grep OK", request_command("SET done yes"))))
+        .await?;
     let result = wait_for_job("sidecar", "once").await;
     scale_operator(1).await?;
     result.context("without the operator")?;
@@ -124,19 +134,21 @@ async fn labelled_application_reaches_a_store_that_is_created_later() -> anyhow:
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
 async fn service_account_authenticates_from_another_namespace_without_a_secret() -> anyhow::Result<()> {
-    load_shell()?;
+    load_shell_image()?;
     fresh_namespace("sidecar-web").await?;
     fresh_namespace("sidecar-store").await?;
     let kvc = Kvc::new(kube::Client::try_default().await?, "sidecar-store", "kv");
     let users = "--from-literal=users.acl=user system:serviceaccount:sidecar-web:default on ~web:* +@all\n";
     kubectl_ok(&["-n", "sidecar-store", "create", "secret", "generic", "users", users], "").await?;
     let auth = "{secretName: users, namespaces: [{name: sidecar-web, keyPrefix: \"other:\"}]}";
-    let spec =
-        format!("replicas: 3\npartitions: 256\nstorage: {{size: 1Gi}}\nauth: {auth}\ntls: {{clients: Optional}}");
+    let spec = format!(
+        "replicas: {REPLICAS}\npartitions: 256\nstorage: {{size: 1Gi}}\nauth: {auth}\ntls: {{clients: Optional}}"
+    );
     kvc.apply(&manifest("kv", &spec)).await?;
     let user = "apiVersion: annulus.dev/v1alpha1\nkind: KeyValueUser\nmetadata: {name: other}\nspec:\n  cluster: {name: kv, namespace: sidecar-store}\n  rules: \"~other:* +@all\"\n";
     kubectl_ok(&["-n", "sidecar-web", "apply", "-f", "-"], user).await?;
-    kvc.wait_until_settled(3, WAIT_TIMEOUT).await?;
+    kvc.wait_until_settled(REPLICAS, WAIT_TIMEOUT).await?;
+    // By default, the sidecar logs in as the pod's service account, which may access only `web:*`.
     let script = format!(
         "until {} | grep OK; do sleep 1; done; {} | grep NOPERM",
         request_command("SET web:greeting hello"),
@@ -147,11 +159,13 @@ async fn service_account_authenticates_from_another_namespace_without_a_secret()
     wait_for_job("sidecar-web", "web").await?;
     kubectl_ok(&["-n", "sidecar-web", "wait", "kvuser/other", "--for=condition=Ready", "--timeout=300s"], "")
         .await?;
+    // With the annotation `annulus.dev/user`, the sidecar logs in as the `KeyValueUser` named `other`, which may access `other:*`.
     let script = format!("{} | grep OK", request_command("SET other:greeting hello"));
     let other = job("other", "kv.sidecar-store", ", annulus.dev/user: other", &script);
     kubectl_ok(&["-n", "sidecar-web", "apply", "-f", "-"], &other).await?;
     wait_for_job("sidecar-web", "other").await?;
 
+    // Without a sidecar, a service account token is accepted as a password only if its audience is the store.
     let client = redis::Client::open(format!("redis://{}/", kvc.address().await?))?;
     let log_in = async |audience: &[&str]| {
         let create = ["-n", "sidecar-web", "create", "token", "default"];

@@ -1,4 +1,5 @@
-//! Enforces the architecture: which crates may depend on which, and what the algorithms must not use.
+//! Enforces the architecture: which crates and modules may depend on which, and that the `dynamo` crate, which holds the
+//! replication algorithms, does no I/O and reads no clock.
 
 use anyhow::Context;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,15 +16,15 @@ fn packages() -> anyhow::Result<Vec<serde_json::Value>> {
     Ok(metadata["packages"].as_array().context("no packages")?.clone())
 }
 
-/// Dependencies of every workspace member, by package name.
+/// Returns the dependencies of every workspace member, by package name. Omits dev and build dependencies.
 fn dependencies() -> anyhow::Result<BTreeMap<String, BTreeSet<String>>> {
     let name = |value: &serde_json::Value| value["name"].as_str().unwrap_or_default().to_owned();
-    let normal = |dependency: &&serde_json::Value| dependency["kind"].is_null();
+    let is_normal = |dependency: &&serde_json::Value| dependency["kind"].is_null();
     Ok(packages()?
         .iter()
         .map(|package| {
             let dependencies = package["dependencies"].as_array().into_iter().flatten();
-            (name(package), dependencies.filter(normal).map(name).collect())
+            (name(package), dependencies.filter(is_normal).map(name).collect())
         })
         .collect())
 }
@@ -31,6 +32,7 @@ fn dependencies() -> anyhow::Result<BTreeMap<String, BTreeSet<String>>> {
 #[test]
 fn dependencies_point_one_way() -> anyhow::Result<()> {
     let dependencies = dependencies()?;
+    // Each package, with the crates that it must not depend on.
     let forbidden: &[(&str, &[&str])] = &[
         (
             "dynamo",
@@ -76,23 +78,23 @@ fn dependencies_point_one_way() -> anyhow::Result<()> {
         ("annulus-operator", &["annulus-node", "annulus-redis", "fjall"]),
         ("kubectl-annulus", &["annulus-node", "annulus-redis", "annulus-operator"]),
     ];
-    for (package, never) in forbidden {
-        let has = dependencies.get(*package).with_context(|| format!("there is no package {package}"))?;
-        for dependency in *never {
-            assert!(!has.contains(*dependency), "{package} must not depend on {dependency}");
+    for (package, forbidden_dependencies) in forbidden {
+        let actual = dependencies.get(*package).with_context(|| format!("there is no package {package}"))?;
+        for dependency in *forbidden_dependencies {
+            assert!(!actual.contains(*dependency), "{package} must not depend on {dependency}");
         }
     }
     Ok(())
 }
 
 /// Returns the path and contents of every source file below a directory.
-fn sources(folder: &str) -> anyhow::Result<Vec<(PathBuf, String)>> {
-    let (mut folders, mut sources) = (vec![PathBuf::from(folder)], Vec::new());
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(folder)? {
+fn sources(directory: &str) -> anyhow::Result<Vec<(PathBuf, String)>> {
+    let (mut directories, mut sources) = (vec![PathBuf::from(directory)], Vec::new());
+    while let Some(directory) = directories.pop() {
+        for entry in std::fs::read_dir(directory)? {
             let path = entry?.path();
             match path.is_dir() {
-                true => folders.push(path),
+                true => directories.push(path),
                 false => sources.push((path.clone(), std::fs::read_to_string(&path)?)),
             }
         }
@@ -102,6 +104,7 @@ fn sources(folder: &str) -> anyhow::Result<Vec<(PathBuf, String)>> {
 
 #[test]
 fn modules_depend_only_on_lower_layers() -> anyhow::Result<()> {
+    // Each source directory, with its modules from the lowest layer to the highest.
     let crates: [(&str, &[&str]); 2] = [
         (
             "../node/src",
@@ -152,19 +155,19 @@ fn modules_depend_only_on_lower_layers() -> anyhow::Result<()> {
             ],
         ),
     ];
-    for (folder, modules) in crates {
-        let sources = sources(folder)?;
-        for (at, module) in modules.iter().enumerate() {
-            let within = |path: &Path| {
-                path.strip_prefix(folder)
+    for (directory, modules) in crates {
+        let sources = sources(directory)?;
+        for (layer, module) in modules.iter().enumerate() {
+            let is_in_module = |path: &Path| {
+                path.strip_prefix(directory)
                     .is_ok_and(|path| path.starts_with(module) || path == Path::new(&format!("{module}.rs")))
             };
-            let files: Vec<_> = sources.iter().filter(|(path, _)| within(path)).collect();
-            assert!(!files.is_empty(), "there is no {folder}/{module}");
-            for ((path, text), above) in
-                files.iter().flat_map(|file| modules[at + 1..].iter().map(move |above| (file, above)))
+            let files: Vec<_> = sources.iter().filter(|(path, _)| is_in_module(path)).collect();
+            assert!(!files.is_empty(), "there is no {directory}/{module}");
+            for ((path, text), higher) in
+                files.iter().flat_map(|file| modules[layer + 1..].iter().map(move |higher| (file, higher)))
             {
-                assert!(!text.contains(&format!("crate::{above}::")), "{} uses {above}", path.display());
+                assert!(!text.contains(&format!("crate::{higher}::")), "{} uses {higher}", path.display());
             }
         }
     }
@@ -187,20 +190,20 @@ fn the_algorithms_read_no_clock_and_no_environment() -> anyhow::Result<()> {
 /// tests in it.
 #[test]
 fn targets_with_test_disabled_contain_no_tests() -> anyhow::Result<()> {
-    let mut untested = 0;
+    let mut targets_with_test_disabled = 0;
     for package in packages()? {
         for target in package["targets"].as_array().into_iter().flatten() {
-            let code = ["lib", "bin"].iter().any(|kind| target["kind"][0] == *kind);
-            if !code || target["test"] == true {
+            let is_lib_or_bin = ["lib", "bin"].iter().any(|kind| target["kind"][0] == *kind);
+            if !is_lib_or_bin || target["test"] == true {
                 continue;
             }
-            untested += 1;
+            targets_with_test_disabled += 1;
             let root = PathBuf::from(target["src_path"].as_str().context("no path")?);
-            let folder = root.parent().context("no folder")?;
+            let directory = root.parent().context("no directory")?;
             let text = std::fs::read_to_string(&root)?;
             let mut files = Vec::new();
             for module in text.lines().filter_map(|line| line.trim_start_matches("pub ").strip_prefix("mod ")) {
-                let module = folder.join(module.trim_end_matches(';'));
+                let module = directory.join(module.trim_end_matches(';'));
                 if module.is_dir() {
                     files.extend(sources(&module.to_string_lossy())?);
                 }
@@ -211,11 +214,15 @@ fn targets_with_test_disabled_contain_no_tests() -> anyhow::Result<()> {
             }
             files.push((root, text));
             for (path, text) in files {
-                let tests = ["#[test]", "#[tokio::test", "proptest!"].iter().any(|test| text.contains(test));
-                assert!(!tests, "the tests in {} do not run: see `test = false` in the manifest", path.display());
+                let has_tests = ["#[test]", "#[tokio::test", "proptest!"].iter().any(|test| text.contains(test));
+                assert!(
+                    !has_tests,
+                    "the tests in {} do not run: see `test = false` in the manifest",
+                    path.display()
+                );
             }
         }
     }
-    assert!(untested > 0, "no target says `test = false`, so this test can go");
+    assert!(targets_with_test_disabled > 0, "no target says `test = false`, so this test can be deleted");
     Ok(())
 }

@@ -1,4 +1,7 @@
 //! `annulus-node sidecar` in front of a ring of real processes, as seen by an application on localhost.
+//!
+//! The sidecar is a proxy. It accepts connections without a password or TLS, and forwards each to a node over an authenticated TLS
+//! connection. `Ring` runs the nodes as local processes.
 
 mod outages;
 
@@ -17,6 +20,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The password that the user `app` has at the start of each test.
+const FIRST_PASSWORD: &str = "first";
 
 /// A sidecar, with the credentials directory that its pod would have. Dropping it stops the process.
 struct Sidecar {
@@ -27,12 +32,12 @@ struct Sidecar {
 }
 
 impl Sidecar {
-    /// Starts a sidecar for the user `app` of a ring. It logs to the test's output.
+    /// Starts a sidecar for the user `app` of a ring. The sidecar logs to the test's output.
     fn start(ring: &Ring) -> anyhow::Result<Self> {
         let directory = tempfile::tempdir()?;
         symlink(ring.dir.path().join("tls/ca.crt"), directory.path().join("ca.crt"))?;
         std::fs::write(directory.path().join("user"), "app")?;
-        std::fs::write(directory.path().join("password"), "first")?;
+        std::fs::write(directory.path().join("password"), FIRST_PASSWORD)?;
         let (port, http_port) = (free_port()?, free_port()?);
         let nodes: Vec<String> = (0..3).map(|node| ring.address(node)).collect();
         let process = Command::new(sibling_binary("annulus-node")?)
@@ -50,6 +55,7 @@ impl Sidecar {
         Ok(sidecar)
     }
 
+    /// Sends an HTTP `GET` to the sidecar, and returns the whole response.
     fn page(&self, path: &str) -> anyhow::Result<String> {
         let mut connection = TcpStream::connect((Ipv4Addr::LOCALHOST, self.http_port))?;
         write!(connection, "GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")?;
@@ -58,7 +64,7 @@ impl Sidecar {
         Ok(page)
     }
 
-    /// Waits until its metrics contain this line.
+    /// Waits until the sidecar's metrics contain this line.
     fn wait_for_metric(&self, line: &str) -> anyhow::Result<()> {
         let started = Instant::now();
         while !self.page("/metrics")?.contains(&format!("{line}\n")) {
@@ -100,11 +106,12 @@ fn write_users(path: &Path, password: &str) -> anyhow::Result<()> {
     Ok(std::fs::rename(temporary, path)?)
 }
 
-/// Starts a ring that requires authentication and TLS, and a sidecar in front of it.
+/// Starts a ring that requires authentication and TLS, and a sidecar in front of it. The returned directory contains the
+/// ring's ACL file, `users.acl`.
 fn ring_and_sidecar() -> anyhow::Result<(tempfile::TempDir, Ring, Sidecar)> {
     let users = tempfile::tempdir()?;
     let file = users.path().join("users.acl");
-    write_users(&file, "first")?;
+    write_users(&file, FIRST_PASSWORD)?;
     let ring = Ring::start_with_env(
         &[("ANNULUS_REQUIRE_CLIENT_TLS", "true")],
         &["--nodes", "3", "--partitions", "64", "--acl-file", &file.display().to_string()],
@@ -118,23 +125,26 @@ fn node_and_client_id(connection: &mut redis::Connection) -> anyhow::Result<(u16
     let line: String = redis::cmd("CLIENT").arg("INFO").query(connection)?;
     let field = |name: &str| line.split_whitespace().find_map(|field| field.strip_prefix(name));
     let port: u16 = field("laddr=127.0.0.1:").context("no address")?.parse()?;
+    // The port of node 0 is a multiple of ten, and the other nodes use the following ports.
     Ok((port % 10, field("id=").context("no client ID")?.parse()?))
 }
 
-/// Retries a step until it succeeds.
-fn eventually<T>(description: &str, mut step: impl FnMut() -> redis::RedisResult<T>) -> anyhow::Result<T> {
+/// Retries a step until it succeeds. After `WAIT_TIMEOUT`, fails with `failure_message`.
+fn eventually<T>(failure_message: &str, mut step: impl FnMut() -> redis::RedisResult<T>) -> anyhow::Result<T> {
     let started = Instant::now();
     loop {
         match step() {
             Ok(done) => return Ok(done),
-            Err(error) if started.elapsed() > WAIT_TIMEOUT => return Err(error).context(description.to_owned()),
+            Err(error) if started.elapsed() > WAIT_TIMEOUT => {
+                return Err(error).context(failure_message.to_owned());
+            }
             Err(_) => std::thread::sleep(Duration::from_millis(50)),
         }
     }
 }
 
-/// Covers commands that have connection state, block, or have long replies. A proxy that interpreted commands would need to
-/// handle each.
+/// Covers the commands that would need special handling if the sidecar interpreted them: commands that change connection state,
+/// blocking commands, and commands with long replies.
 #[test]
 fn application_can_use_all_commands_without_credentials() -> anyhow::Result<()> {
     let (_users, ring, sidecar) = ring_and_sidecar()?;
@@ -147,12 +157,12 @@ fn application_can_use_all_commands_without_credentials() -> anyhow::Result<()> 
     let long = "x".repeat(3 << 20);
     redis::cmd("SET").arg("long").arg(&long).exec(connection)?;
     ensure!(redis::cmd("GET").arg("long").query::<String>(connection)? == long, "a long value was altered");
-    let mut many = redis::pipe();
+    let mut pipeline = redis::pipe();
     (0..10_000).for_each(|number| {
-        many.cmd("ECHO").arg(number);
+        pipeline.cmd("ECHO").arg(number);
     });
     ensure!(
-        many.query::<Vec<u32>>(connection)?.into_iter().eq(0..10_000),
+        pipeline.query::<Vec<u32>>(connection)?.into_iter().eq(0..10_000),
         "replies of a pipeline are not in order"
     );
     let counted: (i64, i64) = redis::pipe().atomic().incr("{a}1", 1).incr("{a}1", 1).query(connection)?;
@@ -168,7 +178,7 @@ fn application_can_use_all_commands_without_credentials() -> anyhow::Result<()> 
     let mut waiting = sidecar.connect()?;
     let popped = std::thread::spawn(move || {
         let popped = redis::cmd("BLPOP").arg("queue").arg(20).query::<(String, String)>(&mut waiting);
-        // Keep the connection open.
+        // Return the connection too, so that it stays open and the metrics below count it.
         popped.map(|popped| (popped, waiting))
     });
     let mut listening = sidecar.connect()?;
@@ -186,7 +196,8 @@ fn application_can_use_all_commands_without_credentials() -> anyhow::Result<()> 
     Ok(())
 }
 
-/// The node then closes its connection too, without a reply. The sidecar must not retry the request on another node.
+/// When a blocked client disconnects, the node closes its connection to the sidecar without a reply. The sidecar must not treat
+/// that as a node failure and retry the request on another node.
 #[test]
 fn disconnect_of_a_blocked_client_closes_its_node_connection() -> anyhow::Result<()> {
     let (_users, _ring, sidecar) = ring_and_sidecar()?;
@@ -210,9 +221,10 @@ fn pending_requests_get_replies_after_a_half_close() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// As with a direct connection, the client must reconnect. The sidecar does not fail over to another node.
+/// After a protocol error or `CLIENT KILL`, the sidecar does not fail over to another node. The client must reconnect, as it would
+/// with a direct connection.
 #[test]
-fn connection_closed_deliberately_by_a_node_is_closed_to_the_client() -> anyhow::Result<()> {
+fn client_is_disconnected_when_a_node_deliberately_closes_the_connection() -> anyhow::Result<()> {
     let (_users, _ring, sidecar) = ring_and_sidecar()?;
     let kill = encode_request(&["CLIENT", "KILL", "USER", "app", "SKIPME", "no"]);
     for (request, expected) in [
@@ -241,14 +253,15 @@ fn new_password_and_new_ca_apply_without_restart() -> anyhow::Result<()> {
     std::fs::write(sidecar.directory.path().join("password"), "second\n")?;
     ensure!(eventually("the new password does not work", read)? == "x");
 
-    // The ring creates a new CA on each start, and writes its certificate to the same file.
-    let authority = || std::fs::read(sidecar.directory.path().join("ca.crt"));
-    let before = authority()?;
+    // The ring creates a new CA on each start, and overwrites the file that the sidecar's `ca.crt` links to.
+    let read_ca = || std::fs::read(sidecar.directory.path().join("ca.crt"));
+    let old_ca = read_ca()?;
     ring.stop()?;
     // This client connects while all nodes are down, and sends its request once they are up.
     let early = sidecar.connect_raw()?;
+    // Restart the ring on its existing directory and ports.
     ring.supervisor = supervise(ring.dir.path(), ring.resp_port, &[("ANNULUS_REQUIRE_CLIENT_TLS", "true")], &[])?;
-    ensure!(authority()? != before, "the CA did not change");
+    ensure!(read_ca()? != old_ca, "the CA did not change");
     ensure!(eventually("the new CA is not trusted", read)? == "x");
     (&early).write_all(b"GET kept\r\n")?;
     let mut reply = String::new();
@@ -257,11 +270,12 @@ fn new_password_and_new_ca_apply_without_restart() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Models a Secret that is deleted and recreated, and that reaches the application pods before or after the nodes.
+/// Models a Secret that is deleted and recreated. The sidecar's files may then disappear, or change before the nodes have the new
+/// password.
 #[test]
 fn last_working_credentials_are_used_until_new_ones_work() -> anyhow::Result<()> {
     let (_users, _ring, sidecar) = ring_and_sidecar()?;
-    // Keep every connection open, so that the next one must authenticate again.
+    // Keep every connection open, so that the sidecar cannot reuse a node connection and must authenticate again.
     let mut open = vec![sidecar.connect()?];
     redis::cmd("SET").arg("kept").arg("x").exec(&mut open[0])?;
     let mut read = |when: &str| -> anyhow::Result<()> {
@@ -280,7 +294,7 @@ fn last_working_credentials_are_used_until_new_ones_work() -> anyhow::Result<()>
     Ok(())
 }
 
-/// Opening a connection costs a node more than most requests, and some languages open one for each request.
+/// Opening a connection costs a node more than most requests, and some applications open a connection for each request.
 #[test]
 fn node_connections_are_reused_without_leaking_client_state() -> anyhow::Result<()> {
     let (_users, _ring, sidecar) = ring_and_sidecar()?;
@@ -305,15 +319,15 @@ fn node_connections_are_reused_without_leaking_client_state() -> anyhow::Result<
     Ok(())
 }
 
-/// The nodes present other clients with a certificate that the sidecar does not trust. This ring also has no users, so it needs
-/// no authentication.
+/// Nodes present a custom certificate to ordinary clients. The sidecar does not trust its issuer, so nodes must present the sidecar
+/// with the certificate from the ring's own CA. This ring has no ACL file, which also tests a sidecar without authentication.
 #[test]
 fn sidecar_verifies_nodes_that_have_a_custom_client_certificate() -> anyhow::Result<()> {
     let (directory, now) = (tempfile::tempdir()?, UnixTime::now());
     let subject = Subject { role: Role::Node, dns_names: vec!["localhost".to_owned()], addresses: Vec::new() };
-    let other = Authority::create("another", now)?.issue(&subject, now, Duration::from_secs(3600))?;
-    std::fs::write(directory.path().join("tls.crt"), other.certificate)?;
-    std::fs::write(directory.path().join("tls.key"), other.key)?;
+    let custom = Authority::create("another", now)?.issue(&subject, now, Duration::from_secs(3600))?;
+    std::fs::write(directory.path().join("tls.crt"), custom.certificate)?;
+    std::fs::write(directory.path().join("tls.key"), custom.key)?;
     let environment = [("ANNULUS_CLIENT_TLS", directory.path().to_str().context("the path is not UTF-8")?)];
     let ring = Ring::start_with_env(&environment, &["--nodes", "3", "--partitions", "64"])?;
     let sidecar = Sidecar::start(&ring)?;
@@ -321,11 +335,12 @@ fn sidecar_verifies_nodes_that_have_a_custom_client_certificate() -> anyhow::Res
     Ok(())
 }
 
-/// Models a pod in another namespace, whose sidecar has only its token. Nodes reject the token until they have the API server's
-/// keys.
+/// Models a pod in another namespace, whose sidecar has a `ServiceAccount` token instead of a password. Nodes reject the token
+/// until they have the API server's public keys.
 #[test]
 fn service_account_authenticates_with_its_token() -> anyhow::Result<()> {
     let (users, ring, sidecar) = ring_and_sidecar()?;
+    // The fixture has a signed token for `account` ("rs256"), and the contents of the file that verifies it ("keys").
     let tokens: serde_json::Value =
         serde_json::from_str(&std::fs::read_to_string("../crates/redis/src/users/tokens.json")?)?;
     let account = "system:serviceaccount:search:web";
@@ -342,7 +357,7 @@ fn service_account_authenticates_with_its_token() -> anyhow::Result<()> {
     let refused = redis::cmd("SET").arg("other:a").arg("x").exec(&mut connection);
     ensure!(refused.as_ref().is_err_and(|error| error.to_string().contains("key")), "{refused:?}");
     // An obsolete password must not be tried and rejected again for each connection.
-    std::fs::write(sidecar.directory.path().join("password"), "first")?;
+    std::fs::write(sidecar.directory.path().join("password"), FIRST_PASSWORD)?;
     let errors_of_node = |_| -> redis::RedisResult<(String, String)> {
         let mut connection = sidecar.connect()?;
         let node = redis::cmd("CLUSTER").arg("MYID").query(&mut connection)?;
@@ -350,11 +365,10 @@ fn service_account_authenticates_with_its_token() -> anyhow::Result<()> {
     };
     let errors = || (0..6).map(errors_of_node).collect::<redis::RedisResult<BTreeMap<_, _>>>();
     let (before, after) = (errors()?, errors()?);
-    let is_known = |(node, errors)| before.get(node).is_none_or(|before| before == errors);
-    ensure!(after.iter().all(is_known), "{before:?} {after:?}");
+    let is_unchanged = |(node, errors)| before.get(node).is_none_or(|before| before == errors);
+    ensure!(after.iter().all(is_unchanged), "{before:?} {after:?}");
     std::fs::write(&file, "user somebody on nopass\n")?;
-    // A different error may come first, because a node closes the connection if it reloads the file while the sidecar
-    // authenticates.
+    // Retry on other errors too: a node closes the connection if it reloads the ACL file while the sidecar is authenticating.
     eventually("the account still has permissions", || {
         match redis::cmd("GET").arg("web:a").exec(&mut connection) {
             Err(error) if error.to_string().contains("service account has no permissions") => Ok(()),

@@ -1,5 +1,5 @@
-//! Helpers for the end-to-end tests and the demo: a cluster on a real Kubernetes, a workload, and a ledger that verifies its
-//! writes.
+//! Helpers for the end-to-end tests and the demo: a `KeyValueCluster` on real Kubernetes ([`kvc`]), a cluster of local processes
+//! ([`ring`]), a [`workload`], and a [`ledger`] that records the workload's writes and checks reads against them.
 
 pub mod capacity;
 pub mod kvc;

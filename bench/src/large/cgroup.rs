@@ -9,55 +9,63 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The disk that a server reads.
+/// The kind of disk that a server appears to have.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Disk {
+    /// The machine's own disk, with no added delay.
     Local,
-    /// Each read that misses the page cache takes 1 ms longer.
+    /// A simulated network disk: each read that misses the page cache takes 1 ms longer.
     Network,
 }
 
 /// A cgroup for servers. Dropping it kills its processes and removes it.
 pub struct Cgroup {
-    group: PathBuf,
-    slow_disk: PathBuf,
+    /// The directory of the cgroup, below `/sys/fs/cgroup`.
+    path: PathBuf,
+    /// The `LD_PRELOAD` library that delays reads for [`Disk::Network`].
+    slow_disk_library: PathBuf,
 }
 
 impl Cgroup {
-    /// Creates the cgroup and compiles the slow-disk library. Needs root and a C compiler.
+    /// Creates the cgroup and compiles the slow-disk library into `directory`. Needs root and a C compiler.
     pub fn new(directory: &Path, memory_bytes: u64) -> anyhow::Result<Self> {
-        let (source, slow_disk) = (directory.join("slow_disk.c"), directory.join("slow_disk.so"));
+        let (source, slow_disk_library) = (directory.join("slow_disk.c"), directory.join("slow_disk.so"));
         fs::write(&source, include_str!("slow_disk.c"))?;
         let mut compile = Command::new("cc");
         compile.args(["-O2", "-Wall", "-Werror", "-shared", "-fPIC", "-DREAD_DELAY_US=1000", "-o"]);
-        ensure!(compile.arg(&slow_disk).arg(&source).status().context("running cc")?.success(), "cc failed");
-        let groups = fs::read_to_string("/proc/self/cgroup")?;
-        let (parent, limit) = match groups.lines().find_map(|line| line.split_once(":memory:")) {
+        ensure!(
+            compile.arg(&slow_disk_library).arg(&source).status().context("running cc")?.success(),
+            "cc failed"
+        );
+        let own_cgroups = fs::read_to_string("/proc/self/cgroup")?;
+        let (parent, limit_file) = match own_cgroups.lines().find_map(|line| line.split_once(":memory:")) {
+            // With cgroup v1, use this process's own memory cgroup.
             Some((_, own)) => (format!("/sys/fs/cgroup/memory{own}"), "memory.limit_in_bytes"),
-            // With cgroup v2, a group that contains processes cannot limit its child groups, so use the root.
+            // With cgroup v2, only the root cgroup can both contain processes and limit its children, so use the root.
             None => (String::from("/sys/fs/cgroup"), "memory.max"),
         };
-        let group = Path::new(&parent).join(format!("annulus-bench-{}", std::process::id()));
-        fs::create_dir(&group).with_context(|| format!("creating {}, which needs root", group.display()))?;
-        let cgroup = Self { group, slow_disk };
-        fs::write(cgroup.group.join(limit), memory_bytes.to_string()).context("limiting memory")?;
+        let path = Path::new(&parent).join(format!("annulus-bench-{}", std::process::id()));
+        fs::create_dir(&path).with_context(|| format!("creating {}, which needs root", path.display()))?;
+        let cgroup = Self { path, slow_disk_library };
+        fs::write(cgroup.path.join(limit_file), memory_bytes.to_string()).context("limiting memory")?;
         Ok(cgroup)
     }
 
-    /// Returns a command that runs a program in the cgroup. The caller appends any `NAME=value` variables, and then the program.
+    /// Returns a shell command that joins the cgroup and then executes `env`. The caller appends the arguments of `env`: any
+    /// `NAME=value` variables, and then the program to run.
     pub fn command(&self, disk: Disk) -> Command {
         let mut command = Command::new("sh");
-        command.args(["-c", r#"echo $$ >"$0/cgroup.procs" && exec env "$@""#]).arg(&self.group);
-        command.args((disk == Disk::Network).then(|| format!("LD_PRELOAD={}", self.slow_disk.display())));
+        command.args(["-c", r#"echo $$ >"$0/cgroup.procs" && exec env "$@""#]).arg(&self.path);
+        command.args((disk == Disk::Network).then(|| format!("LD_PRELOAD={}", self.slow_disk_library.display())));
         command
     }
 
     pub fn pids(&self) -> anyhow::Result<Vec<u32>> {
-        let pids = fs::read_to_string(self.group.join("cgroup.procs"))?;
+        let pids = fs::read_to_string(self.path.join("cgroup.procs"))?;
         Ok(pids.lines().map(str::parse).collect::<Result<_, _>>()?)
     }
 
-    /// Kills all processes, as a crash would.
+    /// Sends SIGKILL to all processes in the cgroup, and repeats that until none is left.
     pub fn kill(&self) -> anyhow::Result<()> {
         wait_until_ready("the servers to exit", || {
             let pids = self.pids()?;
@@ -77,18 +85,18 @@ impl Cgroup {
 
     /// Returns the bytes that the running processes have written to disk.
     pub fn written_bytes(&self) -> anyhow::Result<u64> {
-        let of_process = |pid| {
+        let written_by = |pid| {
             let io = fs::read_to_string(format!("/proc/{pid}/io"))?;
             let bytes = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
             Ok(bytes.context("the kernel does not count I/O")?.parse::<u64>()?)
         };
-        self.pids()?.into_iter().map(of_process).sum()
+        self.pids()?.into_iter().map(written_by).sum()
     }
 }
 
 impl Drop for Cgroup {
     fn drop(&mut self) {
         let _ = self.kill();
-        let _ = fs::remove_dir(&self.group);
+        let _ = fs::remove_dir(&self.path);
     }
 }

@@ -1,4 +1,5 @@
-//! Closed-loop, non-cluster clients, each on its own thread.
+//! Benchmark clients. Each has its own thread and a standalone (not cluster-aware) connection, and waits for each reply before it
+//! sends the next request.
 
 use crate::keys::KeySpace;
 use crate::systems::connect;
@@ -9,25 +10,30 @@ use rand::{Rng, RngCore, SeedableRng};
 use std::time::Instant;
 
 pub const VALUE_BYTES: usize = 500;
-const LOADERS: u32 = 8;
-/// Keys in one `MSET`.
-const LOAD_BATCH: usize = 128;
-/// A request may time out on a busy machine, which should not abort the lengthy loading of the keys.
-const LOAD_ATTEMPTS: u32 = 5;
+/// Number of threads that write the initial keys.
+const FILL_THREADS: u32 = 8;
+const KEYS_PER_MSET: usize = 128;
+/// An `MSET` may time out on a busy machine. It is retried, because [`fill`] takes too long to start over.
+const MSET_ATTEMPTS: u32 = 5;
+/// The precision of the latency histograms.
+const SIGNIFICANT_DIGITS: u8 = 3;
 
-/// Clients that send one command at a time, each for a random key.
+/// A workload: clients that send one command at a time, each for a random key.
 #[derive(Clone, Copy)]
 pub struct Load {
     pub clients: usize,
-    /// The number of keys that they choose from, starting at the first.
+    /// The clients choose from the keys with the numbers `0..keys`.
     pub keys: u32,
+    /// Whether the clients send `SET` rather than `GET`.
     pub writes: bool,
 }
 
+/// The measurements of one run of a [`Load`].
 pub struct Outcome {
     /// Latencies of successful requests, in microseconds.
     latency: Histogram<u64>,
     seconds: f64,
+    /// One error for each client that failed.
     pub errors: Vec<String>,
 }
 
@@ -36,6 +42,7 @@ impl Outcome {
         self.latency.len()
     }
 
+    /// Returns the successful requests per second.
     pub fn rate(&self) -> f64 {
         self.requests() as f64 / self.seconds
     }
@@ -45,18 +52,19 @@ impl Outcome {
     }
 }
 
-/// Writes every key once, with values that do not compress.
-pub fn fill(address: &str, keys: u32) -> anyhow::Result<()> {
-    let fill = |loader: u32| {
-        let (mut connection, mut random) = (connect(address)?, SmallRng::seed_from_u64(loader.into()));
-        let (mut keys, mut value) = ((loader..keys).step_by(LOADERS as usize).peekable(), [0; VALUE_BYTES]);
+/// Writes each of the keys `0..key_count` once, with values that do not compress.
+pub fn fill(address: &str, key_count: u32) -> anyhow::Result<()> {
+    let fill_share = |thread: u32| {
+        let (mut connection, mut random) = (connect(address)?, SmallRng::seed_from_u64(thread.into()));
+        let (mut keys, mut value) =
+            ((thread..key_count).step_by(FILL_THREADS as usize).peekable(), [0; VALUE_BYTES]);
         while keys.peek().is_some() {
             let mut mset = redis::cmd("MSET");
-            for key in keys.by_ref().take(LOAD_BATCH) {
+            for key in keys.by_ref().take(KEYS_PER_MSET) {
                 random.fill_bytes(&mut value);
                 mset.arg(KeySpace::key(key)).arg(&value[..]);
             }
-            for attempts_left in (0..LOAD_ATTEMPTS).rev() {
+            for attempts_left in (0..MSET_ATTEMPTS).rev() {
                 match mset.exec(&mut connection) {
                     Ok(()) => break,
                     Err(error) if attempts_left > 0 => {
@@ -69,37 +77,37 @@ pub fn fill(address: &str, keys: u32) -> anyhow::Result<()> {
         anyhow::Ok(())
     };
     std::thread::scope(|threads| {
-        let loaders: Vec<_> = (0..LOADERS).map(|loader| threads.spawn(move || fill(loader))).collect();
-        loaders.into_iter().try_for_each(|loader| loader.join().ok().context("a client panicked")?)
+        let handles: Vec<_> = (0..FILL_THREADS).map(|thread| threads.spawn(move || fill_share(thread))).collect();
+        handles.into_iter().try_for_each(|thread| thread.join().ok().context("a client panicked")?)
     })
 }
 
 impl Load {
-    /// Runs until `is_over`, with the clients spread over the addresses.
+    /// Runs until `is_over` returns true, with the clients spread over the addresses.
     pub fn run(self, addresses: &[String], is_over: &(dyn Fn() -> bool + Sync)) -> anyhow::Result<Outcome> {
         let started = Instant::now();
-        let mut all = Outcome { latency: Histogram::new(3)?, seconds: 0.0, errors: Vec::new() };
+        let mut total = Outcome { latency: Histogram::new(SIGNIFICANT_DIGITS)?, seconds: 0.0, errors: Vec::new() };
         std::thread::scope(|threads| {
-            let start = |address| threads.spawn(move || self.client(address, is_over));
+            let start = |address| threads.spawn(move || self.run_client(address, is_over));
             let addresses = addresses.iter().map(String::as_str).cycle();
             let clients: Vec<_> = addresses.take(self.clients).map(start).collect();
             for client in clients {
                 let (latency, error) = client.join().ok().context("a client panicked")??;
-                all.latency.add(latency)?;
-                all.errors.extend(error);
+                total.latency.add(latency)?;
+                total.errors.extend(error);
             }
-            Ok(Outcome { seconds: started.elapsed().as_secs_f64(), ..all })
+            Ok(Outcome { seconds: started.elapsed().as_secs_f64(), ..total })
         })
     }
 
-    /// Runs one client until `is_over` or its first error. Returns its latencies and that error.
-    fn client(
+    /// Runs one client until `is_over` returns true or a request fails. Returns the latencies, and the error if there was one.
+    fn run_client(
         self,
         address: &str,
         is_over: &dyn Fn() -> bool,
     ) -> anyhow::Result<(Histogram<u64>, Option<String>)> {
         let (mut connection, mut random) = (connect(address)?, SmallRng::from_os_rng());
-        let (mut latency, mut value) = (Histogram::new(3)?, [0; VALUE_BYTES]);
+        let (mut latency, mut value) = (Histogram::new(SIGNIFICANT_DIGITS)?, [0; VALUE_BYTES]);
         let mut request = || {
             let key = KeySpace::key(random.random_range(0..self.keys));
             if self.writes {

@@ -5,11 +5,12 @@ use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Maximum time until a changed limit takes effect.
+/// Longest sleep before the limit is read again, so that a changed limit takes effect within this time.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// A rate limiter whose limit can change at any time.
 pub(crate) struct RateLimiter {
+    /// Returns the current limit.
     bytes_per_second: Box<dyn Fn() -> u64 + Send + Sync>,
     started: Instant,
     bucket: Mutex<TokenBucket>,
@@ -25,6 +26,7 @@ impl RateLimiter {
     pub(crate) async fn take(&self, bytes: u64) {
         self.bucket.lock().take(bytes);
         loop {
+            // `refill` returns how long it takes until the bucket is out of debt.
             let wait = self.bucket.lock().refill((self.bytes_per_second)(), self.started.elapsed());
             if wait.is_zero() {
                 return;

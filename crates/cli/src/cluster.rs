@@ -1,4 +1,5 @@
-//! Access to a cluster's resource, events and ring document through the API server.
+//! The `kubectl annulus` plugin's access to the Kubernetes API server. It reads a `KeyValueCluster` (short name `kvc`), its Events,
+//! its connection URL and its ring.
 
 use anyhow::Context;
 use dynamo::ring::{Ring, from_json};
@@ -16,7 +17,7 @@ pub struct Kubernetes {
     context: Option<String>,
 }
 
-/// An Event of a cluster.
+/// A Kubernetes Event of a `KeyValueCluster`.
 pub struct ClusterEvent {
     /// Timestamp of the last occurrence.
     pub at: String,
@@ -55,7 +56,7 @@ impl Kubernetes {
         &self.client
     }
 
-    /// Returns the cluster's namespace.
+    /// Returns the namespace of the `KeyValueCluster`.
     pub fn namespace(&self) -> &str {
         &self.namespace
     }
@@ -66,7 +67,7 @@ impl Kubernetes {
         Api::namespaced_with(self.client.clone(), &self.namespace, &ApiResource::from_gvk(&kind))
     }
 
-    /// Sets an annotation of the resource.
+    /// Sets an annotation of the `KeyValueCluster`.
     pub async fn annotate(&self, name: &str, annotation: &str, value: &str) -> anyhow::Result<()> {
         let patch = Patch::Merge(json!({"metadata": {"annotations": {annotation: value}}}));
         let written = self.cluster_api().patch(name, &PatchParams::default(), &patch).await;
@@ -81,7 +82,7 @@ impl Kubernetes {
             .with_context(|| format!("reading kvc/{name} in namespace {}", self.namespace))
     }
 
-    /// Returns the Events of the resource, oldest first.
+    /// Returns the Events of the `KeyValueCluster`, oldest first.
     pub async fn events(&self, name: &str) -> anyhow::Result<Vec<ClusterEvent>> {
         let api: Api<Event> = Api::namespaced(self.client.clone(), &self.namespace);
         let fields = format!("involvedObject.kind=KeyValueCluster,involvedObject.name={name}");
@@ -114,7 +115,7 @@ impl Kubernetes {
         Ok(String::from_utf8(url.0)?)
     }
 
-    /// Reads the published ring document.
+    /// Reads the ring (the members, and the replicas of each partition) from the `ConfigMap` in which the operator publishes it.
     pub async fn ring(&self, name: &str) -> anyhow::Result<Ring> {
         let api: Api<ConfigMap> = Api::namespaced(self.client.clone(), &self.namespace);
         let name = format!("{name}-ring");
@@ -128,9 +129,9 @@ impl Kubernetes {
 
 /// Adds `--context` to each kubectl command in `text`.
 fn add_context(text: &str, context: &str) -> String {
-    let is_plain = context.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:/@".contains(c));
-    let context = if is_plain { context.to_owned() } else { format!("'{}'", context.replace('\'', r"'\''")) };
-    // kubectl passes flags to a plugin only if they follow the plugin's name.
+    let is_shell_safe = context.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:/@".contains(c));
+    let context = if is_shell_safe { context.to_owned() } else { format!("'{}'", context.replace('\'', r"'\''")) };
+    // kubectl passes flags to a plugin only if they follow the plugin's name, so the second replacement moves the flag there.
     let text = text.replace("kubectl ", &format!("kubectl --context {context} "));
     text.replace(
         &format!("kubectl --context {context} annulus "),

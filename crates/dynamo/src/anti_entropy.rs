@@ -1,9 +1,9 @@
 //! Anti-entropy checksums: find where two replicas differ while exchanging few bytes.
 //!
 //! This is a Merkle tree (Dynamo §4.7) of which only the leaves are stored. The token range is divided into [`LEAVES`] equal
-//! leaves. Each leaf has the *sum* of its items' hashes, which every write updates in constant time. Sums over several leaves are
-//! computed on demand, so they work for any number of partitions. Within a leaf that differs, the items' hashes are compared
-//! individually.
+//! leaves. Each leaf stores the *sum* of the hashes of its *items* (keys with their objects), so a write updates it in constant
+//! time. The checksum of several leaves is computed on demand, so the tree does not depend on the number of partitions. Within a
+//! leaf that differs, the items' hashes are compared individually.
 //!
 //! Set reconciliation with rateless sketches (Yang, Gilad, Alizadeh, "Practical Rateless Set Reconciliation", SIGCOMM 2024) would
 //! send fewer bytes when few items differ. But each sketch needs the hash of every item in the partition, which both sides would
@@ -21,7 +21,7 @@ const LEAF_BITS: u32 = 16;
 /// Returns the index of a token's leaf, which is below [`LEAVES`].
 #[must_use]
 pub fn leaf(token: Token) -> usize {
-    // 16 bits are left.
+    // The shift leaves `LEAF_BITS` bits, so the cast cannot truncate.
     (token.0 >> (u64::BITS - LEAF_BITS)) as usize
 }
 
@@ -39,17 +39,19 @@ pub fn item_hash(storage_key: &[u8], object: &[u8]) -> u64 {
     xxh3_64_with_seed(object, xxh3_64(storage_key))
 }
 
-/// Returns the root hash of a sequence of leaves, such as those of one partition or all those that two members share. It is also
-/// defined if there are no items.
+/// Returns the root hash of a sequence of leaves, such as the leaves of one partition, or of all partitions that two members
+/// share. The leaves may be empty.
 #[must_use]
 pub fn root(leaf_sums: impl IntoIterator<Item = u64>) -> u64 {
-    // Use an ordered hash rather than another sum, so that equal sums in different leaves count as a difference.
+    // Hash the sums in order instead of adding them. Otherwise differences in two leaves could cancel out.
     let sums: Vec<[u8; 8]> = leaf_sums.into_iter().map(u64::to_le_bytes).collect();
     xxh3_64(sums.as_flattened())
 }
 
-/// Returns the replicas that take part in anti-entropy for a partition: the serving list, and the old list while it retires. A
-/// new replica that is still filling is excluded, because the move copies its data and accounts for the cost.
+/// Returns the replicas that take part in anti-entropy for a partition: those that are expected to have its data.
+///
+/// While the partition moves to other nodes, that includes the old replicas until they are retired. It excludes a new replica that
+/// is still copying the partition, because the move itself transfers that data and accounts for the cost.
 #[must_use]
 pub fn participants(placement: &Placement) -> Vec<MemberIndex> {
     let mut replicas = placement.replicas();

@@ -1,10 +1,13 @@
-//! Tests counters, sets and hashes against an oracle. Replicas modify and exchange objects in random order, and the visible value
-//! must match the explicit causal history.
+//! Tests the CRDT counters, sets and hashes of data level 1 against an oracle. An `Object` is the state of one key. Replicas modify
+//! and exchange their objects in random order, and the value that a client sees must match the oracle's.
 //!
-//! The oracle does not use dots, tallies or cells. For every change, it records the changes that the replica knew of at that
-//! time.
+//! The oracle shares no data structures with the CRDTs. It computes values from the causal history: for every change, it records
+//! the changes that the replica knew of at that time.
+//!
+//! An `Actor` identifies a writer in the version vector. It consists of a node (`incarnation`) and a `birth` number, which the node
+//! changes whenever it may have lost its state for the key.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -15,13 +18,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const REPLICAS: usize = 3;
 
-/// A client operation. Sets and hashes use few distinct names, so that operations conflict.
+/// A client operation. A *name* is a set member or a hash field. There are only four names, so that operations conflict.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Operation {
     Set(i64),
     Delete,
     Increment(i64),
+    /// `SADD` or `HSET`, with a name and a value. Sets ignore the value.
     Put(u8, u8),
+    /// `SREM` or `HDEL` of a name.
     Remove(u8),
     IncrementField(u8, i64),
 }
@@ -31,6 +36,7 @@ enum Step {
     Operation {
         replica: usize,
         operation: Operation,
+        /// How far the replica's clock lags.
         skew: u64,
     },
     Send {
@@ -38,37 +44,41 @@ enum Step {
         to: usize,
     },
     /// Saves the replica's state as a message, which may be delivered much later, to any replica and repeatedly.
-    Keep {
+    Save {
         replica: usize,
     },
+    /// Delivers one of the saved messages.
     Deliver {
         message: usize,
         to: usize,
     },
-    /// The replica switches to a new actor.
+    /// The replica switches to a new actor, with the next birth number.
     Rebirth {
         replica: usize,
     },
 }
 
+/// An operation that changed an object. Events are identified by their index in `Run::events`.
 struct Event {
     operation: Operation,
     actor: Actor,
     timestamp: Hlc,
+    /// The events that the replica knew of when it executed the operation.
     past: BTreeSet<usize>,
 }
 
 #[derive(Clone, Default)]
-struct Copy {
+struct ReplicaState {
     object: Object,
+    /// The events that `object` reflects.
     known: BTreeSet<usize>,
 }
 
 struct Run {
-    replicas: Vec<Copy>,
-    actor_ids: Vec<u64>,
+    replicas: Vec<ReplicaState>,
+    births: Vec<u64>,
     events: Vec<Event>,
-    saved: Vec<Copy>,
+    saved: Vec<ReplicaState>,
     clock: u64,
     kind: Kind,
 }
@@ -76,8 +86,8 @@ struct Run {
 impl Run {
     fn new(kind: Kind) -> Self {
         Self {
-            replicas: vec![Copy::default(); REPLICAS],
-            actor_ids: vec![1; REPLICAS],
+            replicas: vec![ReplicaState::default(); REPLICAS],
+            births: vec![1; REPLICAS],
             events: Vec::new(),
             saved: Vec::new(),
             clock: 0,
@@ -87,37 +97,38 @@ impl Run {
 
     fn step(&mut self, step: &Step) {
         match step {
-            Step::Operation { replica, operation, skew } => self.operation(*replica, operation, *skew),
+            Step::Operation { replica, operation, skew } => self.execute(*replica, operation, *skew),
             Step::Send { from, to } => {
                 let copy = self.replicas[*from].clone();
                 self.receive(&copy, *to);
             }
-            Step::Keep { replica } => self.saved.push(self.replicas[*replica].clone()),
+            Step::Save { replica } => self.saved.push(self.replicas[*replica].clone()),
             Step::Deliver { message, to } => {
                 if !self.saved.is_empty() {
                     let copy = self.saved[message % self.saved.len()].clone();
                     self.receive(&copy, *to);
                 }
             }
-            Step::Rebirth { replica } => self.actor_ids[*replica] += 1,
+            Step::Rebirth { replica } => self.births[*replica] += 1,
         }
     }
 
-    fn receive(&mut self, copy: &Copy, to: usize) {
-        let here = &mut self.replicas[to];
-        here.object = here.object.merge(&copy.object);
-        here.known.extend(&copy.known);
+    fn receive(&mut self, copy: &ReplicaState, to: usize) {
+        let local = &mut self.replicas[to];
+        local.object = local.object.merge(&copy.object);
+        local.known.extend(&copy.known);
     }
 
-    fn operation(&mut self, replica: usize, operation: &Operation, skew: u64) {
-        let here = &self.replicas[replica];
-        let actor = Actor { incarnation: replica as u64, birth: self.actor_ids[replica] };
-        // The timestamp is unique, later than all that this replica knows, and otherwise follows the replica's skewed clock.
+    fn execute(&mut self, replica: usize, operation: &Operation, skew: u64) {
+        let local = &self.replicas[replica];
+        let actor = Actor { incarnation: replica as u64, birth: self.births[replica] };
+        // The timestamp follows the replica's skewed clock, but is later than every timestamp in the replica's object. Its last three
+        // digits are the unskewed clock, which makes it unique.
         self.clock += 1;
-        let after = here.object.max_timestamp().map_or(0, |newest| newest.0 / 1000 + 1);
-        let timestamp = Hlc(after.max(self.clock.saturating_sub(skew)) * 1000 + self.clock);
+        let earliest = local.object.max_timestamp().map_or(0, |newest| newest.0 / 1000 + 1);
+        let timestamp = Hlc(earliest.max(self.clock.saturating_sub(skew)) * 1000 + self.clock);
         let name = |name: &u8| Bytes::from(vec![b'a' + name]);
-        let by = WriteContext { actor, timestamp, now_ms: 0, level: DATA_LEVEL_1 };
+        let context = WriteContext { actor, timestamp, now_ms: 0, level: DATA_LEVEL_1 };
         let (object, outcome) = match (operation, self.kind) {
             (Operation::Set(number), _) => {
                 let value = Value {
@@ -125,34 +136,34 @@ impl Run {
                     expires_at_ms: None,
                     payload: Payload::Bytes(Bytes::from(number.to_string())),
                 };
-                (Some(here.object.overwrite(actor, value)), None)
+                (Some(local.object.overwrite(actor, value)), None)
             }
             (Operation::Delete, _) => {
                 let value = Value { timestamp, expires_at_ms: None, payload: Payload::Tombstone };
-                (Some(here.object.overwrite(actor, value)), None)
+                (Some(local.object.overwrite(actor, value)), None)
             }
-            (Operation::Increment(step), _) => {
-                with_outcome(here.object.change(&Change::Increment { by: *step }, by))
+            (Operation::Increment(amount), _) => {
+                with_outcome(local.object.change(&Change::Increment { by: *amount }, context))
             }
             (Operation::Put(member, _), Kind::Set) => {
-                with_outcome(here.object.change(&Change::AddMembers(vec![name(member)]), by))
+                with_outcome(local.object.change(&Change::AddMembers(vec![name(member)]), context))
             }
             (Operation::Put(field, value), _) => {
                 let fields = vec![(name(field), Bytes::from(value.to_string()))];
-                with_outcome(here.object.change(&Change::SetFields(fields), by))
+                with_outcome(local.object.change(&Change::SetFields(fields), context))
             }
             (Operation::Remove(member), Kind::Set) => {
-                with_outcome(here.object.change(&Change::RemoveMembers(vec![name(member)]), by))
+                with_outcome(local.object.change(&Change::RemoveMembers(vec![name(member)]), context))
             }
             (Operation::Remove(field), _) => {
-                with_outcome(here.object.change(&Change::RemoveFields(vec![name(field)]), by))
+                with_outcome(local.object.change(&Change::RemoveFields(vec![name(field)]), context))
             }
-            (Operation::IncrementField(field, step), _) => {
-                let change = Change::IncrementField { field: name(field), by: *step };
-                with_outcome(here.object.change(&change, by))
+            (Operation::IncrementField(field, amount), _) => {
+                let change = Change::IncrementField { field: name(field), by: *amount };
+                with_outcome(local.object.change(&change, context))
             }
         };
-        let expected = self.expected_answer(replica, operation);
+        let expected = self.expected_reply(replica, operation);
         if let (Some(outcome), Some(expected)) = (&outcome, expected) {
             assert_eq!(*outcome, Outcome::Number(expected), "{operation:?}");
         }
@@ -164,29 +175,28 @@ impl Run {
         self.replicas[replica].known.insert(number);
     }
 
-    fn expected_answer(&self, replica: usize, operation: &Operation) -> Option<i64> {
+    fn expected_reply(&self, replica: usize, operation: &Operation) -> Option<i64> {
         let known = &self.replicas[replica].known;
         match operation {
             Operation::Set(_) | Operation::Delete => None,
-            Operation::Increment(step) => Some(self.counter(known).unwrap_or(0) + step),
-            Operation::Put(name, _) => Some(i64::from(!self.has(known, *name))),
-            Operation::Remove(name) => Some(i64::from(self.has(known, *name))),
-            Operation::IncrementField(name, step) => {
-                Some(self.field(known, *name).map_or(0, |value| value.parse().unwrap()) + step)
+            Operation::Increment(amount) => Some(self.counter(known).unwrap_or(0) + amount),
+            Operation::Put(name, _) => Some(i64::from(!self.contains(known, *name))),
+            Operation::Remove(name) => Some(i64::from(self.contains(known, *name))),
+            Operation::IncrementField(name, amount) => {
+                Some(self.field(known, *name).map_or(0, |value| value.parse().unwrap()) + amount)
             }
         }
     }
 
-    fn has(&self, known: &BTreeSet<usize>, name: u8) -> bool {
+    fn contains(&self, known: &BTreeSet<usize>, name: u8) -> bool {
         if self.kind == Kind::Set { !self.puts(known, name).is_empty() } else { self.field(known, name).is_some() }
     }
 
-    /// Returns the timestamp of the newest write that replaces the whole key.
+    /// Returns the timestamp of the newest known `Set` or `Delete`. Only these operations replace the whole key.
     fn replaced_at(&self, known: &BTreeSet<usize>) -> Hlc {
-        let replaces_key = known.iter().map(|&event| &self.events[event]);
-        let replaces_key =
-            replaces_key.filter(|event| matches!(event.operation, Operation::Set(_) | Operation::Delete));
-        replaces_key.map(|event| event.timestamp).max().unwrap_or_default()
+        let events = known.iter().map(|&event| &self.events[event]);
+        let replacing = events.filter(|event| matches!(event.operation, Operation::Set(_) | Operation::Delete));
+        replacing.map(|event| event.timestamp).max().unwrap_or_default()
     }
 
     fn replaces_key(event: &Event) -> bool {
@@ -196,12 +206,12 @@ impl Run {
     /// Returns the puts of a name that no known event has replaced.
     fn puts(&self, known: &BTreeSet<usize>, name: u8) -> Vec<&Event> {
         let replaced_at = self.replaced_at(known);
-        let of_name = |event: &Event| match event.operation {
+        let affects_name = |event: &Event| match event.operation {
             Operation::Put(other, _) | Operation::Remove(other) => other == name,
             _ => Self::replaces_key(event),
         };
         let replaced = |put: usize| {
-            known.iter().any(|&event| of_name(&self.events[event]) && self.events[event].past.contains(&put))
+            known.iter().any(|&event| affects_name(&self.events[event]) && self.events[event].past.contains(&put))
         };
         let puts = known
             .iter()
@@ -211,52 +221,56 @@ impl Run {
             .collect()
     }
 
-    /// Returns the sum of the increments that have not been replaced, or `None` if there are none.
-    fn additions(
+    /// Returns the sum of the increments that have not been replaced, or `None` if there are none. `amount_of` returns an event's
+    /// increment, if the event is a relevant one. `replaces` says whether an event replaces the increments in its past.
+    fn sum_of_increments(
         &self,
         known: &BTreeSet<usize>,
-        is_addition: &dyn Fn(&Event) -> Option<i64>,
+        amount_of: &dyn Fn(&Event) -> Option<i64>,
         replaces: &dyn Fn(&Event) -> bool,
     ) -> Option<i64> {
         let replaced_at = self.replaced_at(known);
         let mut by_actor: BTreeMap<Actor, Vec<usize>> = BTreeMap::new();
         for &event in known {
-            if is_addition(&self.events[event]).is_some() {
+            if amount_of(&self.events[event]).is_some() {
                 by_actor.entry(self.events[event].actor).or_default().push(event);
             }
         }
         let mut total = None;
-        for additions in by_actor.values() {
-            let Some(last) = additions.last() else { continue };
+        for increments in by_actor.values() {
+            let Some(last) = increments.last() else { continue };
+            // A `Set` or `Delete` that is newer than the actor's last increment discards all of them, even if it is concurrent.
             if self.events[*last].timestamp < replaced_at {
                 continue;
             }
-            for (at, &addition) in additions.iter().enumerate() {
-                let seen = known
+            for (at, &increment) in increments.iter().enumerate() {
+                let is_replaced = known
                     .iter()
-                    .any(|&event| replaces(&self.events[event]) && self.events[event].past.contains(&addition));
-                // At a later increment, the actor knew that a newer write had replaced all its earlier increments.
-                let left_behind = additions[at + 1..].iter().any(|&later| {
-                    let before = additions.iter().take_while(|&&other| other != later).last();
-                    before.is_some_and(|&before| {
-                        self.events[before].timestamp < self.replaced_at(&self.events[later].past)
+                    .any(|&event| replaces(&self.events[event]) && self.events[event].past.contains(&increment));
+                // An actor resets its sum if, when it increments, it knows of a `Set` or `Delete` that is newer than its previous
+                // increment. A reset discards all of the actor's earlier increments.
+                let is_reset = increments[at + 1..].iter().any(|&later| {
+                    let previous = increments.iter().take_while(|&&other| other != later).last();
+                    previous.is_some_and(|&previous| {
+                        self.events[previous].timestamp < self.replaced_at(&self.events[later].past)
                     })
                 });
-                if !seen && !left_behind {
-                    let step = is_addition(&self.events[addition]).unwrap();
-                    total = Some(total.unwrap_or(0) + step);
+                if !is_replaced && !is_reset {
+                    let amount = amount_of(&self.events[increment]).unwrap();
+                    total = Some(total.unwrap_or(0) + amount);
                 }
             }
         }
         total
     }
 
+    /// Returns the value that a counter must have after the `known` events.
     fn counter(&self, known: &BTreeSet<usize>) -> Option<i64> {
-        let step = |event: &Event| match event.operation {
-            Operation::Increment(step) => Some(step),
+        let amount_of = |event: &Event| match event.operation {
+            Operation::Increment(amount) => Some(amount),
             _ => None,
         };
-        let added = self.additions(known, &step, &Self::replaces_key);
+        let added = self.sum_of_increments(known, &amount_of, &Self::replaces_key);
         let replaced = |write: usize| {
             known
                 .iter()
@@ -270,16 +284,17 @@ impl Run {
         }
     }
 
+    /// Returns the value that a hash field must have after the `known` events.
     fn field(&self, known: &BTreeSet<usize>, name: u8) -> Option<String> {
-        let step = |event: &Event| match event.operation {
-            Operation::IncrementField(other, step) if other == name => Some(step),
+        let amount_of = |event: &Event| match event.operation {
+            Operation::IncrementField(other, amount) if other == name => Some(amount),
             _ => None,
         };
         let replaces = |event: &Event| match event.operation {
             Operation::Put(other, _) | Operation::Remove(other) => other == name,
             _ => Self::replaces_key(event),
         };
-        let added = self.additions(known, &step, &replaces);
+        let added = self.sum_of_increments(known, &amount_of, &replaces);
         let puts = self.puts(known, name);
         let winner = puts.iter().max_by_key(|event| event.timestamp);
         let base = winner.map(|event| match event.operation {
@@ -294,7 +309,7 @@ impl Run {
     }
 
     fn check(&self) {
-        for Copy { object, known } in &self.replicas {
+        for ReplicaState { object, known } in &self.replicas {
             let visible = object.visible_ignoring_expiry();
             match self.kind {
                 Kind::String => {
@@ -304,7 +319,7 @@ impl Run {
                 Kind::Set => {
                     let members: Vec<_> = visible.iter().flat_map(|visible| visible.members()).cloned().collect();
                     let expected: Vec<_> =
-                        (0..4).filter(|name| self.has(known, *name)).map(|name| vec![b'a' + name]).collect();
+                        (0..4).filter(|name| self.contains(known, *name)).map(|name| vec![b'a' + name]).collect();
                     assert_eq!(members, expected);
                 }
                 Kind::Hash => {
@@ -318,7 +333,7 @@ impl Run {
                         .collect();
                     assert_eq!(fields, expected);
                 }
-                Kind::List | Kind::SortedSet | Kind::Stream => unreachable!("these are kept as one value"),
+                Kind::List | Kind::SortedSet | Kind::Stream => unreachable!("these types are not CRDTs"),
             }
             let encoded = object.encode();
             assert_eq!(encoded.len(), object.encoded_len());
@@ -349,10 +364,10 @@ fn operation(kind: Kind) -> BoxedStrategy<Operation> {
             1 => Just(Operation::Delete),
             4 => (0u8..4, any::<u8>()).prop_map(|(name, value)| Operation::Put(name, value)),
             3 => (0u8..4).prop_map(Operation::Remove),
-            4 => (0u8..4, -9i64..9).prop_map(|(name, step)| Operation::IncrementField(name, step)),
+            4 => (0u8..4, -9i64..9).prop_map(|(name, amount)| Operation::IncrementField(name, amount)),
         ]
         .boxed(),
-        Kind::List | Kind::SortedSet | Kind::Stream => unreachable!("these are kept as one value"),
+        Kind::List | Kind::SortedSet | Kind::Stream => unreachable!("these types are not CRDTs"),
     }
 }
 
@@ -362,7 +377,7 @@ fn steps(kind: Kind) -> impl Strategy<Value = Vec<Step>> {
         8 => (replica.clone(), operation(kind), 0u64..8)
             .prop_map(|(replica, operation, skew)| Step::Operation { replica, operation, skew }),
         4 => (replica.clone(), replica.clone()).prop_map(|(from, to)| Step::Send { from, to }),
-        2 => replica.clone().prop_map(|replica| Step::Keep { replica }),
+        2 => replica.clone().prop_map(|replica| Step::Save { replica }),
         3 => (any::<usize>(), replica.clone()).prop_map(|(message, to)| Step::Deliver { message, to }),
         1 => replica.prop_map(|replica| Step::Rebirth { replica }),
     ];
@@ -396,7 +411,7 @@ proptest! {
         run(Kind::Hash, &steps);
     }
 
-    /// Merging is a join on the states that a run produces, for each type.
+    /// Checks these laws for each type, on the states that a random run produces.
     #[test]
     fn merging_is_commutative_associative_and_idempotent(
         (kind, steps) in prop_oneof![Just(Kind::String), Just(Kind::Set), Just(Kind::Hash)]
@@ -420,11 +435,11 @@ proptest! {
 
     /// Wherever the increments are executed, none is missing after all replicas have exchanged their state.
     #[test]
-    fn no_increment_is_lost(additions in prop::collection::vec((0..REPLICAS, -100i64..100), 1..60), order in any::<u64>()) {
+    fn no_increment_is_lost(increments in prop::collection::vec((0..REPLICAS, -100i64..100), 1..60), send_mask in any::<u64>()) {
         let mut run = Run::new(Kind::String);
-        for (at, (replica, step)) in additions.iter().enumerate() {
-            run.step(&Step::Operation { replica: *replica, operation: Operation::Increment(*step), skew: 3 });
-            if order >> (at % 64) & 1 == 1 {
+        for (at, (replica, amount)) in increments.iter().enumerate() {
+            run.step(&Step::Operation { replica: *replica, operation: Operation::Increment(*amount), skew: 3 });
+            if send_mask >> (at % 64) & 1 == 1 {
                 run.step(&Step::Send { from: *replica, to: (replica + 1) % REPLICAS });
             }
         }
@@ -434,22 +449,27 @@ proptest! {
             }
         }
         run.step(&Step::Send { from: 0, to: 1 });
-        let sum: i64 = additions.iter().map(|(_, step)| step).sum();
+        let sum: i64 = increments.iter().map(|(_, amount)| amount).sum();
         let shown = run.replicas[REPLICAS - 1].object.visible_ignoring_expiry().unwrap().string();
         prop_assert_eq!(shown, sum.to_string());
     }
 }
 
-fn by(actor: u64, timestamp: u64, now_ms: u64) -> WriteContext {
-    let (actor, timestamp) = (Actor { incarnation: actor, birth: 1 }, Hlc::from_wall(timestamp));
+fn actor_of(node: u64) -> Actor {
+    Actor { incarnation: node, birth: 1 }
+}
+
+/// Returns the context of a write by `node`. `timestamp_ms` orders the write, and `now_ms` decides what has expired.
+fn write_context(node: u64, timestamp_ms: u64, now_ms: u64) -> WriteContext {
+    let (actor, timestamp) = (actor_of(node), Hlc::from_wall(timestamp_ms));
     WriteContext { actor, timestamp, now_ms, level: DATA_LEVEL_1 }
 }
 
-fn changed(object: &Object, change: &Change, by: WriteContext) -> Object {
-    object.change(change, by).0.unwrap()
+fn changed(object: &Object, change: &Change, context: WriteContext) -> Object {
+    object.change(change, context).0.unwrap()
 }
 
-fn text(object: &Object, now_ms: u64) -> Option<Bytes> {
+fn visible_string(object: &Object, now_ms: u64) -> Option<Bytes> {
     object.visible(now_ms).map(|visible| visible.string())
 }
 
@@ -460,50 +480,50 @@ fn string(text: &'static str, timestamp: u64, expires_at_ms: Option<u64>) -> Val
 
 #[test]
 fn increment_applies_to_a_number_written_by_set() {
-    let five = Object::default().overwrite(by(1, 0, 0).actor, string("5", 10, None));
-    let (six, outcome) = five.change(&Change::Increment { by: 1 }, by(1, 20, 20));
+    let five = Object::default().overwrite(actor_of(1), string("5", 10, None));
+    let (six, outcome) = five.change(&Change::Increment { by: 1 }, write_context(1, 20, 20));
     assert_eq!(outcome, Outcome::Number(6));
-    assert_eq!(text(&six.unwrap(), 20).unwrap(), "6");
+    assert_eq!(visible_string(&six.unwrap(), 20).unwrap(), "6");
 }
 
 /// An expired counter restarts from zero, and concurrent increments after the expiry are not lost.
 #[test]
 fn expired_counter_restarts_from_zero_on_every_replica() {
-    let old = Object::default().overwrite(by(1, 0, 0).actor, string("5", 10, Some(100)));
-    let old = changed(&old, &Change::Increment { by: 2 }, by(2, 20, 20));
-    assert_eq!(text(&old, 99).unwrap(), "7");
-    assert_eq!(text(&old, 100), None);
-    let one = changed(&old, &Change::Increment { by: 1 }, by(1, 101, 101));
-    let other = changed(&old, &Change::Increment { by: 1 }, by(2, 105, 105));
-    assert_eq!(text(&one, 200).unwrap(), "1");
-    assert_eq!(text(&one.merge(&other), 200).unwrap(), "2");
-    assert_eq!(text(&one.merge(&other).merge(&old), 200).unwrap(), "2");
+    let old = Object::default().overwrite(actor_of(1), string("5", 10, Some(100)));
+    let old = changed(&old, &Change::Increment { by: 2 }, write_context(2, 20, 20));
+    assert_eq!(visible_string(&old, 99).unwrap(), "7");
+    assert_eq!(visible_string(&old, 100), None);
+    let one = changed(&old, &Change::Increment { by: 1 }, write_context(1, 101, 101));
+    let other = changed(&old, &Change::Increment { by: 1 }, write_context(2, 105, 105));
+    assert_eq!(visible_string(&one, 200).unwrap(), "1");
+    assert_eq!(visible_string(&one.merge(&other), 200).unwrap(), "2");
+    assert_eq!(visible_string(&one.merge(&other).merge(&old), 200).unwrap(), "2");
 }
 
 #[test]
 fn expire_does_not_undo_concurrent_increment_or_set() {
-    let old = Object::default().overwrite(by(1, 0, 0).actor, string("5", 10, None));
+    let old = Object::default().overwrite(actor_of(1), string("5", 10, None));
     let expire = Change::Expire { at_ms: Some(1000), only: dynamo::object::ExpiryCondition::Always, read: false };
-    let expiring = changed(&old, &expire, by(1, 30, 30));
-    let added = changed(&old, &Change::Increment { by: 1 }, by(2, 20, 20));
-    assert_eq!(text(&expiring.merge(&added), 999).unwrap(), "6");
-    assert_eq!(text(&expiring.merge(&added), 1000), None);
-    let set = old.overwrite(by(2, 0, 0).actor, string("new", 20, None));
+    let expiring = changed(&old, &expire, write_context(1, 30, 30));
+    let added = changed(&old, &Change::Increment { by: 1 }, write_context(2, 20, 20));
+    assert_eq!(visible_string(&expiring.merge(&added), 999).unwrap(), "6");
+    assert_eq!(visible_string(&expiring.merge(&added), 1000), None);
+    let set = old.overwrite(actor_of(2), string("new", 20, None));
     let both = expiring.merge(&set);
-    assert_eq!(text(&both, 1001).unwrap(), "new", "as if the expiry had been set just before");
+    assert_eq!(visible_string(&both, 1001).unwrap(), "new", "as if the expiry had been set just before");
 }
 
 #[test]
 fn expired_set_is_empty_and_keeps_later_additions() {
-    let add = |object: &Object, member: &'static str, by| {
-        changed(object, &Change::AddMembers(vec![Bytes::from_static(member.as_bytes())]), by)
+    let add = |object: &Object, member: &'static str, context| {
+        changed(object, &Change::AddMembers(vec![Bytes::from_static(member.as_bytes())]), context)
     };
     let expire = Change::Expire { at_ms: Some(100), only: dynamo::object::ExpiryCondition::Always, read: false };
-    let old = changed(&add(&Object::default(), "a", by(1, 10, 10)), &expire, by(1, 11, 11));
+    let old = changed(&add(&Object::default(), "a", write_context(1, 10, 10)), &expire, write_context(1, 11, 11));
     assert_eq!(old.visible(99).unwrap().members().count(), 1);
     assert!(old.visible(100).is_none());
-    let one = add(&old, "b", by(1, 100, 100));
-    let other = add(&old, "c", by(2, 110, 110));
+    let one = add(&old, "b", write_context(1, 100, 100));
+    let other = add(&old, "c", write_context(2, 110, 110));
     let both = one.merge(&other).merge(&old);
     let members: Vec<_> = both.visible(200).unwrap().members().cloned().collect();
     assert_eq!(members, ["b", "c"]);
@@ -511,26 +531,27 @@ fn expired_set_is_empty_and_keeps_later_additions() {
 }
 
 #[test]
-fn later_of_two_concurrent_types_wins_and_next_change_drops_the_other() {
-    let set = changed(&Object::default(), &Change::AddMembers(vec!["a".into()]), by(1, 10, 10));
+fn newer_type_wins_a_type_conflict_and_the_next_change_drops_the_older() {
+    let set = changed(&Object::default(), &Change::AddMembers(vec!["a".into()]), write_context(1, 10, 10));
     let field = vec![("f".into(), "v".into())];
-    let hash = changed(&Object::default(), &Change::SetFields(field), by(2, 20, 20));
+    let hash = changed(&Object::default(), &Change::SetFields(field), write_context(2, 20, 20));
     let both = set.merge(&hash);
     assert_eq!(both.visible(30).unwrap().kind, Kind::Hash);
-    let (_, refused) = both.change(&Change::AddMembers(vec!["b".into()]), by(1, 30, 30));
+    let (_, refused) = both.change(&Change::AddMembers(vec!["b".into()]), write_context(1, 30, 30));
     assert_eq!(refused, Outcome::Refused(dynamo::object::Refusal::WrongKind));
-    let gone = changed(&both, &Change::RemoveFields(vec!["f".into()]), by(1, 30, 30));
+    let gone = changed(&both, &Change::RemoveFields(vec!["f".into()]), write_context(1, 30, 30));
+    // `dead_from_ms` is the time from which nothing in the object is readable. Zero means that the key is deleted.
     assert!(gone.visible(30).is_none() && gone.dead_from_ms() == Some(0));
-    assert_eq!(gone.merge(&set), gone, "what was hidden is gone, too");
+    assert_eq!(gone.merge(&set), gone, "the older set does not reappear");
 }
 
 /// A delete also removes older data that its coordinator has not seen.
 #[test]
 fn delete_removes_all_older_data() {
-    let set = changed(&Object::default(), &Change::AddMembers(vec!["a".into()]), by(1, 10, 10));
-    let counted = changed(&Object::default(), &Change::Increment { by: 1 }, by(1, 10, 10));
+    let set = changed(&Object::default(), &Change::AddMembers(vec!["a".into()]), write_context(1, 10, 10));
+    let counted = changed(&Object::default(), &Change::Increment { by: 1 }, write_context(1, 10, 10));
     let tombstone = Value { timestamp: Hlc::from_wall(20), expires_at_ms: None, payload: Payload::Tombstone };
-    let deleted = Object::default().overwrite(by(2, 0, 0).actor, tombstone);
+    let deleted = Object::default().overwrite(actor_of(2), tombstone);
     for older in [set, counted] {
         let merged = deleted.merge(&older);
         assert!(merged.visible(30).is_none() && merged.dead_from_ms() == Some(0), "{merged:?}");
@@ -545,21 +566,23 @@ fn conditional_replace_checks_value_and_keeps_expiry() {
         only,
         read: true,
     };
-    let object = Object::default().overwrite(by(1, 0, 0).actor, string("a", 10, Some(500)));
-    let (none, outcome) = object.change(&replace("b", dynamo::object::Condition::Absent), by(1, 20, 20));
+    let object = Object::default().overwrite(actor_of(1), string("a", 10, Some(500)));
+    let (none, outcome) =
+        object.change(&replace("b", dynamo::object::Condition::Absent), write_context(1, 20, 20));
     assert!(none.is_none());
     assert_eq!(outcome, Outcome::Replaced { done: false, existed: true, before: Some("a".into()) });
-    let after = changed(&object, &replace("b", dynamo::object::Condition::Equal("a".into())), by(1, 20, 20));
+    let after =
+        changed(&object, &replace("b", dynamo::object::Condition::Equal("a".into())), write_context(1, 20, 20));
     assert_eq!(after.visible(20).unwrap().expires_at_ms, Some(500));
-    assert_eq!(text(&after, 499).unwrap(), "b");
-    assert_eq!(text(&after, 500), None);
+    assert_eq!(visible_string(&after, 499).unwrap(), "b");
+    assert_eq!(visible_string(&after, 500), None);
 }
 
-/// Inserting members one by one takes quadratic time: about an hour for half a million.
+/// An implementation that inserted members one by one would take quadratic time: about an hour for this test.
 #[test]
 fn adding_many_members_is_not_quadratic() {
     let members: Vec<Bytes> = (0..500_000).rev().map(|number| Bytes::from(format!("{number:06}"))).collect();
-    let set = changed(&Object::default(), &Change::AddMembers(members), by(1, 10, 10));
+    let set = changed(&Object::default(), &Change::AddMembers(members), write_context(1, 10, 10));
     let visible = set.visible(10).unwrap();
     assert!(visible.members().is_sorted() && visible.members().count() == 500_000);
 }
@@ -567,6 +590,6 @@ fn adding_many_members_is_not_quadratic() {
 #[test]
 fn last_value_wins_for_a_repeated_field() {
     let fields = [("a", "1"), ("b", "2"), ("a", "3")].map(|(field, value)| (field.into(), value.into()));
-    let hash = changed(&Object::default(), &Change::SetFields(fields.to_vec()), by(1, 10, 10));
+    let hash = changed(&Object::default(), &Change::SetFields(fields.to_vec()), write_context(1, 10, 10));
     assert_eq!(hash.visible(10).unwrap().field(b"a").as_deref(), Some(&b"3"[..]));
 }

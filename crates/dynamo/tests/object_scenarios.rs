@@ -1,4 +1,11 @@
 //! Individual races and data loss scenarios, many of them from the literature.
+//!
+//! An `Object` is the state of one key: a dotted version vector, and the concurrent values (siblings). `put` replaces the values
+//! that its causal `Context` covers, and `overwrite` replaces all values in the object. gRPC clients read all siblings, whereas
+//! Redis clients see only the value with the latest timestamp (`Hlc`).
+//!
+//! An `Actor` has one counter in the version vector. It consists of an `incarnation`, which identifies a node's data directory,
+//! and a `birth`. A node takes a new birth whenever it may have lost its state for the key, so that no counter restarts.
 
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -9,6 +16,8 @@ use dynamo::ring::DATA_LEVEL_4;
 
 const A: Actor = Actor { incarnation: 0xa, birth: 1 };
 const B: Actor = Actor { incarnation: 0xb, birth: 1 };
+/// The current time, in tests in which nothing expires.
+const NOW_MS: u64 = 0;
 
 fn value(text: &'static str, timestamp: u64) -> Value {
     Value { timestamp: Hlc(timestamp), expires_at_ms: None, payload: Payload::Bytes(Bytes::from(text)) }
@@ -18,7 +27,7 @@ fn tombstone(timestamp: u64) -> Value {
     Value { timestamp: Hlc(timestamp), expires_at_ms: None, payload: Payload::Tombstone }
 }
 
-fn texts(object: &Object) -> Vec<String> {
+fn sibling_texts(object: &Object) -> Vec<String> {
     let text = |value: &Value| match &value.payload {
         Payload::Bytes(bytes) => String::from_utf8_lossy(bytes).into_owned(),
         Payload::Tombstone => String::from("(deleted)"),
@@ -28,7 +37,7 @@ fn texts(object: &Object) -> Vec<String> {
     texts
 }
 
-/// Returns the value that a single-value reader sees: the last write, unless it is a tombstone or has expired.
+/// Returns the value that a Redis client sees: the last write, unless it is a tombstone or has expired.
 fn visible_string(object: &Object, now_ms: u64) -> Option<Bytes> {
     object.visible(now_ms).map(|visible| visible.string())
 }
@@ -39,11 +48,11 @@ fn two_clients_that_race_through_one_replica_leave_two_siblings() {
     let start = Object::default().put(A, &Context::default(), value("start", 1));
     let read = start.context();
     let raced = start.put(A, &read, value("one", 2)).put(A, &read, value("two", 3));
-    assert_eq!(texts(&raced), ["one", "two"]);
-    // A client that has read both replaces both; one that had read only "start" still replaces neither.
+    assert_eq!(sibling_texts(&raced), ["one", "two"]);
+    // A write based on both siblings replaces both. A late write based only on "start" does not replace the merged value.
     let merged = raced.put(A, &raced.context(), value("both", 4));
-    assert_eq!(texts(&merged), ["both"]);
-    assert_eq!(texts(&merged.put(B, &read, value("late", 5))), ["both", "late"]);
+    assert_eq!(sibling_texts(&merged), ["both"]);
+    assert_eq!(sibling_texts(&merged.put(B, &read, value("late", 5))), ["both", "late"]);
 }
 
 #[test]
@@ -51,57 +60,65 @@ fn concurrent_writes_stay_siblings_until_a_client_has_read_both() {
     let at_a = Object::default().put(A, &Context::default(), value("a", 1));
     let at_b = Object::default().put(B, &Context::default(), value("b", 2));
     let both = at_a.merge(&at_b);
-    assert_eq!(texts(&both), ["a", "b"]);
+    assert_eq!(sibling_texts(&both), ["a", "b"]);
     let chosen = both.put(B, &both.context(), value("chosen", 3));
-    assert_eq!(texts(&at_a.merge(&chosen)), ["chosen"], "an old copy brings nothing back");
+    assert_eq!(sibling_texts(&at_a.merge(&chosen)), ["chosen"], "an old copy brings nothing back");
 }
 
 #[test]
 fn a_blind_put_never_destroys_a_value() {
     let object = Object::default().put(A, &Context::default(), value("unseen", 1));
-    assert_eq!(texts(&object.put(A, &Context::default(), value("blind", 2))), ["blind", "unseen"]);
-    assert_eq!(texts(&object.put(B, &Context::default(), value("blind", 2))), ["blind", "unseen"]);
+    assert_eq!(sibling_texts(&object.put(A, &Context::default(), value("blind", 2))), ["blind", "unseen"]);
+    assert_eq!(sibling_texts(&object.put(B, &Context::default(), value("blind", 2))), ["blind", "unseen"]);
 }
 
-/// A client read at one replica and writes at another that does not have that value yet.
+/// A client read at one replica and writes at another replica, which has not yet received the value that the client read.
 #[test]
 fn value_replaced_before_it_arrives_is_discarded() {
     let at_a = Object::default().put(A, &Context::default(), value("old", 1));
     let at_b = Object::default().put(B, &at_a.context(), value("new", 2));
-    assert_eq!(texts(&at_b), ["new"]);
-    assert_eq!(texts(&at_b.merge(&at_a)), ["new"]);
-    assert_eq!(texts(&at_a.merge(&at_b)), ["new"]);
+    assert_eq!(sibling_texts(&at_b), ["new"]);
+    assert_eq!(sibling_texts(&at_b.merge(&at_a)), ["new"]);
+    assert_eq!(sibling_texts(&at_a.merge(&at_b)), ["new"]);
 }
 
 #[test]
 fn delete_replaces_seen_values_and_is_sibling_of_concurrent_ones() {
     let object = Object::default().put(A, &Context::default(), value("seen", 1));
     let deleted = object.put(A, &object.context(), tombstone(3));
-    assert!(deleted.dead_from_ms() == Some(0) && !deleted.is_live_at(0) && visible_string(&deleted, 0).is_none());
-    // The other write is concurrent with the delete. Timestamps pick the winner for a single-value reader, but a reader of
-    // siblings always sees the write.
+    // `dead_from_ms` is the time from which no sibling is readable: zero for a deleted key, and `None` if a sibling never expires.
+    assert!(
+        deleted.dead_from_ms() == Some(0)
+            && !deleted.is_live_at(NOW_MS)
+            && visible_string(&deleted, NOW_MS).is_none()
+    );
+    // The other write is concurrent with the delete. A Redis client sees the delete, which has the later timestamp. A gRPC
+    // client still sees the write.
     let raced = deleted.merge(&object.put(B, &object.context(), value("raced", 2)));
-    assert_eq!(texts(&raced), ["(deleted)", "raced"]);
-    assert!(raced.is_live_at(0) && visible_string(&raced, 0).is_none() && raced.dead_from_ms().is_none());
+    assert_eq!(sibling_texts(&raced), ["(deleted)", "raced"]);
+    assert!(
+        raced.is_live_at(NOW_MS) && visible_string(&raced, NOW_MS).is_none() && raced.dead_from_ms().is_none()
+    );
 }
 
-/// Riak's kv679: a replica forgets a key, its actor's counter restarts at one, and a write is lost.
+/// Riak's bug kv679: a replica forgets a key, its actor's counter restarts at one, and a write is lost.
 #[test]
 fn a_replica_that_forgot_a_key_needs_a_new_birth() {
     let before = Object::default().put(A, &Context::default(), value("first", 1)).overwrite(A, value("second", 2));
 
     let reissued = Object::default().put(A, &Context::default(), value("acknowledged", 3));
     assert_eq!(
-        texts(&before.merge(&reissued)),
+        sibling_texts(&before.merge(&reissued)),
         ["second"],
-        "with the old birth the new write is taken for an old one"
+        "with the old birth the new write is mistaken for a replaced write"
     );
 
     let reborn = Actor { birth: 2, ..A };
     let restarted = Object::default().put(reborn, &Context::default(), value("acknowledged", 3));
     let merged = before.merge(&restarted);
-    assert_eq!(texts(&merged), ["acknowledged", "second"], "with a new one nothing is lost");
-    assert_eq!(visible_string(&merged, 0).unwrap(), "acknowledged");
+    assert_eq!(sibling_texts(&merged), ["acknowledged", "second"], "with a new birth nothing is lost");
+    assert_eq!(visible_string(&merged, NOW_MS).unwrap(), "acknowledged");
+    // `own_actor` returns the actor that a node reuses for its next write. The closure says which actors the node trusts.
     assert_eq!(merged.own_actor(A.incarnation, |_| true), Some(reborn), "the new actor is reused");
     assert_eq!(merged.own_actor(0xc, |_| true), None);
 }
@@ -112,15 +129,15 @@ fn new_birth_does_not_resurrect_replaced_values() {
     let old = Object::default().put(A, &Context::default(), value("old", 1));
     let reborn = Actor { birth: 2, ..A };
     let new = Object::default().put(reborn, &old.context(), value("new", 2));
-    assert_eq!(texts(&new.merge(&old)), ["new"]);
+    assert_eq!(sibling_texts(&new.merge(&old)), ["new"]);
 }
 
 #[test]
 fn timestamp_tie_has_same_winner_on_all_replicas() {
     let at_a = Object::default().put(A, &Context::default(), value("a", 7));
     let at_b = Object::default().put(B, &Context::default(), value("b", 7));
-    assert_eq!(visible_string(&at_a.merge(&at_b), 0).unwrap(), "b");
-    assert_eq!(visible_string(&at_b.merge(&at_a), 0).unwrap(), "b");
+    assert_eq!(visible_string(&at_a.merge(&at_b), NOW_MS).unwrap(), "b");
+    assert_eq!(visible_string(&at_b.merge(&at_a), NOW_MS).unwrap(), "b");
 }
 
 #[test]
@@ -130,10 +147,11 @@ fn expired_winner_does_not_expose_an_older_value() {
         Object::default().put(A, &Context::default(), value("long", 1)).put(B, &Context::default(), expiring);
     assert_eq!(visible_string(&object, 99).unwrap(), "short");
     assert_eq!(visible_string(&object, 100), None);
-    assert!(object.is_live_at(100), "a reader of siblings still has the other");
+    assert!(object.is_live_at(100), "a gRPC client still sees the older sibling");
 }
 
-/// The key's own expiry is independent: the earlier of the two applies, but only the key's expiry is reported.
+/// A hash disappears when its last field expires (`last_ms`) or when the key expires (`expires_at_ms`), whichever is earlier. Only
+/// the key's expiry time is reported to clients.
 #[test]
 fn hash_expires_with_its_last_field() {
     for (last_ms, expires_at_ms, effective_expiry_ms) in [
@@ -143,6 +161,7 @@ fn hash_expires_with_its_last_field() {
         (None, Some(70), Some(70)),
         (None, None, None),
     ] {
+        // A real hash stores a tree of fields after the expiry times. Here, "tree" is a placeholder for it.
         let payload = Payload::Bytes(pack_expiring_hash(FieldExpiry { first_ms: 10, last_ms }, b"tree"));
         let object =
             Object::default().put(A, &Context::default(), Value { timestamp: Hlc(1), expires_at_ms, payload });
@@ -157,32 +176,40 @@ fn hash_expires_with_its_last_field() {
     }
 }
 
-/// Each transaction ballot and each node restart adds a new actor.
+/// Each transaction ballot and each node restart adds a new actor. An actor's entry is *obsolete* once its value is replaced.
 #[test]
 fn obsolete_version_vector_entries_can_be_pruned() {
-    let by = |birth, level| {
-        let actor = Actor::for_transactions(1 << 63, birth);
+    let write_context = |birth, level| {
+        // Real incarnations have the top bit set.
+        let incarnation = 1 << 63;
+        let actor = Actor::for_transactions(incarnation, birth);
         WriteContext { actor, timestamp: Hlc::from_wall(birth), now_ms: birth, level }
     };
-    let add = |object: &Object, by| object.change(&Change::Increment { by: 2 }, by).0.unwrap();
+    let add = |object: &Object, context| object.change(&Change::Increment { by: 2 }, context).0.unwrap();
+    // 99 plain writes, then 100 increments in the CRDT counter format of data level 3, then 100 increments at data level 4.
     let set = (1..100)
         .fold(Object::default(), |object, birth| object.overwrite(Actor { birth, ..A }, value("5", birth)));
-    let merged = (100..200).fold(set, |object, birth| add(&object, by(birth, DATA_LEVEL_4 - 1)));
-    let counter = (200..300).fold(merged, |object, birth| add(&object, by(birth, DATA_LEVEL_4)));
-    assert_eq!(visible_string(&counter, 0).unwrap(), "405");
+    let crdt_counter = (100..200).fold(set, |object, birth| add(&object, write_context(birth, DATA_LEVEL_4 - 1)));
+    let counter = (200..300).fold(crdt_counter, |object, birth| add(&object, write_context(birth, DATA_LEVEL_4)));
+    assert_eq!(visible_string(&counter, NOW_MS).unwrap(), "405");
     assert_eq!(counter.obsolete_entries(), 99 + 100 + 99);
 
     let is_replica = |incarnation| incarnation == A.incarnation;
     let prunable = counter.prunable_entries(is_replica, usize::MAX);
     assert!(counter.has_replaced(&prunable) && !counter.has_replaced(&counter.context()));
     let pruned = counter.pruned(&prunable, is_replica);
-    assert_eq!((visible_string(&pruned, 0).unwrap(), pruned.obsolete_entries()), (Bytes::from("405"), 1));
+    assert_eq!((visible_string(&pruned, NOW_MS).unwrap(), pruned.obsolete_entries()), (Bytes::from("405"), 1));
     assert!(pruned.encoded_len() < 60, "{} bytes", pruned.encoded_len());
-    assert_eq!(pruned.own_actor(A.incarnation, |_| true), Some(Actor { birth: 99, ..A }), "its counter continues");
+    assert_eq!(
+        pruned.own_actor(A.incarnation, |_| true),
+        Some(Actor { birth: 99, ..A }),
+        "the replica keeps its newest actor"
+    );
     assert_eq!(Object::decode(pruned.encode()), Ok(pruned));
 }
 
-/// Births start at a random number after each restart, so old births may be higher. The node must still reuse its new actor.
+/// Births start at a random number after each restart, so old births may be higher. A node does not trust actors from before the
+/// restart, and must reuse its new actor even if that has the lower birth.
 #[test]
 fn node_reuses_its_trusted_actor_despite_higher_old_births() {
     let old = Object::default().put(Actor { birth: 7, ..A }, &Context::default(), value("old", 1));
@@ -191,24 +218,25 @@ fn node_reuses_its_trusted_actor_despite_higher_old_births() {
     assert_eq!(new.own_actor(A.incarnation, |actor| actor.birth < 3), None);
 }
 
+/// `flushed(until)` applies a `FLUSHDB`: it removes all data with timestamps up to and including `until`.
 #[test]
 fn write_after_flush_starts_empty_and_old_copies_resurrect_nothing() {
     let add = |object: &Object, by, timestamp| {
-        let actor = WriteContext { actor: B, timestamp: Hlc(timestamp), now_ms: 0, level: DATA_LEVEL_4 };
-        object.change(&Change::Increment { by }, actor).0.unwrap()
+        let context = WriteContext { actor: B, timestamp: Hlc(timestamp), now_ms: NOW_MS, level: DATA_LEVEL_4 };
+        object.change(&Change::Increment { by }, context).0.unwrap()
     };
     let first = add(&Object::default(), 3, 1);
     // The key is incremented, overwritten and incremented again. One replica misses the last increment.
     let missed = first.put(A, &first.context(), value("40", 2));
     let old = add(&missed, 2, 3);
-    assert_eq!(visible_string(&old, 0).unwrap(), "42");
+    assert_eq!(visible_string(&old, NOW_MS).unwrap(), "42");
     let empty = old.clone().flushed(Hlc(3));
-    assert!(visible_string(&empty, 0).is_none() && empty.siblings().next().is_none());
+    assert!(visible_string(&empty, NOW_MS).is_none() && empty.siblings().next().is_none());
     let counted = add(&empty, 1, 8);
     for copy in [&counted, &old.merge(&counted), &missed.merge(&counted), &first.merge(&counted)] {
-        assert_eq!(visible_string(copy, 0).unwrap(), "1");
+        assert_eq!(visible_string(copy, NOW_MS).unwrap(), "1");
     }
-    assert_eq!(counted.clone().flushed(Hlc(3)), counted, "it is newer");
+    assert_eq!(counted.clone().flushed(Hlc(3)), counted, "the increment is newer than the flush");
     assert_eq!(Object::default().flushed(Hlc(3)), Object::default());
 }
 
@@ -216,9 +244,9 @@ fn write_after_flush_starts_empty_and_old_copies_resurrect_nothing() {
 fn flush_removes_older_siblings_and_keeps_newer_ones() {
     let old = Object::default().put(A, &Context::default(), value("old", 3));
     let both = old.put(B, &Context::default(), value("new", 5));
-    let left = |until| {
+    let remaining = |until| {
         let object = both.clone().flushed(Hlc(until));
         object.siblings().map(|(_, value)| value.timestamp.0).collect::<Vec<_>>()
     };
-    assert_eq!([left(2), left(3), left(4), left(5)], [vec![3, 5], vec![5], vec![5], vec![]]);
+    assert_eq!([remaining(2), remaining(3), remaining(4), remaining(5)], [vec![3, 5], vec![5], vec![5], vec![]]);
 }

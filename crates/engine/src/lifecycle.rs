@@ -1,4 +1,6 @@
-//! Starts, wakes and stops the background threads of a store, and handles their failures.
+//! Starts, wakes and stops the background threads of the node's LSM store, and handles their failures.
+//!
+//! After a failure, the store is *broken*: its background work stops, and it must be reopened.
 
 use crate::corruption::{self, is_corruption};
 use crate::engine::EngineError;
@@ -13,8 +15,10 @@ use std::time::{Duration, Instant};
 /// The kind of a background thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ThreadKind {
+    /// Flushes memtables, frees obsolete files and measures the disk.
     Maintenance,
     Compactor,
+    /// Migrates a store that has a single LSM tree to several trees (shards).
     Splitter,
 }
 
@@ -26,7 +30,8 @@ pub(super) struct Lifecycle {
     threads: Mutex<Vec<(ThreadKind, JoinHandle<()>)>>,
 }
 
-// Compaction filters must be unwind safe. A panic cannot leave the flags or the list of threads half updated.
+// Compaction filters hold a `Lifecycle`, and the LSM library (fjall) requires them to be unwind safe. This type is unwind safe,
+// because a panic cannot leave any of its fields half updated.
 impl std::panic::RefUnwindSafe for Lifecycle {}
 
 impl Lifecycle {
@@ -48,10 +53,13 @@ impl Lifecycle {
         let lifecycle = self.clone();
         let run = move || match catch_unwind(AssertUnwindSafe(work)) {
             Ok(Ok(())) => {}
-            // Closing aborts a long compaction.
+            // An error after `close` is expected, because closing aborts long compactions.
             Ok(Err(_)) if lifecycle.closed_at.get().is_some() => {}
             Ok(Err(error)) => lifecycle.fail(&format!("background work failed: {error}"), is_corruption(&error)),
-            Err(_) => lifecycle.fail("background work panicked", true),
+            Err(_) => {
+                let may_be_corrupt = true;
+                lifecycle.fail("background work panicked", may_be_corrupt);
+            }
         };
         let name = match kind {
             ThreadKind::Maintenance => "storage-flush",

@@ -1,5 +1,9 @@
 //! The maintenance thread flushes memtables. Once a second, it also checks the engine's health, frees obsolete files and measures
 //! the disk.
+//!
+//! The store consists of several LSM trees in one fjall database, which share a sequence of *journals* (write-ahead log files).
+//! All journals but the newest are *sealed*. fjall deletes a sealed journal once every tree has flushed its entries from that
+//! journal. A tree's *version* identifies its current set of tables (SSTables).
 
 use crate::accounting::{Accounting, Measurement};
 use crate::compaction::Compactions;
@@ -18,14 +22,14 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of bytes committed between two calls of [`release_obsolete`](Store::release_obsolete), which starts new journals
 /// and lets flushes drop overwritten values.
 const RELEASE_BYTES_MAX: u64 = 16 << 20;
-/// All memtables are flushed when a sealed journal has been the oldest for this long, so that idle trees do not retain journals.
+/// When the same sealed journal has been the oldest for this long, all memtables are flushed. Otherwise an idle tree would keep
+/// that journal from being deleted.
 const JOURNAL_AGE_MAX: Duration = Duration::from_secs(30);
 /// Replaces `JOURNAL_AGE_MAX` while the journals are too large or the disk is full.
 const JOURNAL_AGE_MAX_UNDER_PRESSURE: Duration = Duration::from_secs(2);
-/// The total size of sealed journals is limited to the total size of tables divided by this.
-const JOURNALS_DIVISOR: u64 = 12;
-/// A read-only store reports itself as broken, so that it is reopened for writing, once the free space exceeds the needs of
-/// compaction by this much.
+/// The limit for the total size of sealed journals is at most the total size of tables divided by this ratio.
+const TABLES_TO_JOURNALS_RATIO: u64 = 12;
+/// A store that was opened read-only for lack of space is reopened once the free space exceeds `read_only_below_bytes` by this much.
 const REOPEN_MARGIN_BYTES: u64 = 64 << 20;
 
 /// The state of the maintenance thread.
@@ -34,7 +38,8 @@ pub(super) struct Maintenance {
     compactions: Arc<Compactions>,
     accounting: Arc<Accounting>,
     journal_bytes_max: u64,
-    /// The free space that the store needs to be writable. Set only if it was opened read-only, without background work.
+    /// If the store was opened read-only for lack of disk space: the free space that it needs to be writable. A read-only store
+    /// neither flushes nor compacts. `None` if the store is writable.
     read_only_below_bytes: Option<u64>,
     /// The store's `committed_bytes` at the last call of `Store::release_obsolete`.
     released_at_bytes: u64,
@@ -68,7 +73,7 @@ impl Maintenance {
         while self.store.lifecycle.is_running() {
             let has_flushed = self.read_only_below_bytes.is_none() && self.flush_next()?;
             if self.compactions.has_progressed.swap(false, Relaxed) || checked_at.elapsed() >= INTERVAL {
-                self.check()?;
+                self.check_and_clean_up()?;
                 checked_at = Instant::now();
             } else if !has_flushed {
                 std::thread::park_timeout(INTERVAL.saturating_sub(checked_at.elapsed()));
@@ -78,6 +83,7 @@ impl Maintenance {
         Ok(())
     }
 
+    /// Flushes the memtable that most needs it, if any. Returns whether one was flushed.
     fn flush_next(&mut self) -> Result<bool, fjall::Error> {
         let store = self.store.clone();
         let Some(tree) = store.next_flush() else { return Ok(false) };
@@ -97,19 +103,22 @@ impl Maintenance {
         self.store.release_obsolete().map(drop)
     }
 
-    fn check(&mut self) -> Result<(), fjall::Error> {
+    fn check_and_clean_up(&mut self) -> Result<(), fjall::Error> {
         let (store, free_bytes) = (self.store.clone(), free_bytes(&self.store.directory).unwrap_or(u64::MAX));
         // Every commit flushes the journal's buffer, so this writes nothing. It is a health check: it fails if a fjall worker has
         // failed.
         if let Err(error) = store.database.persist(PersistMode::Buffer) {
-            // If the disk is not full, the cause may be a corrupt table.
             let reason = format!("background work failed with {free_bytes} bytes free on the disk: {error}");
-            store.lifecycle.fail(&reason, free_bytes >= 2 * HEADROOM_BYTES);
+            // If the disk is not nearly full, the cause may be a corrupt table.
+            let may_be_corrupt = free_bytes >= 2 * HEADROOM_BYTES;
+            store.lifecycle.fail(&reason, may_be_corrupt);
             return Ok(());
         }
         match self.read_only_below_bytes {
-            Some(bytes) if free_bytes >= bytes + REOPEN_MARGIN_BYTES => {
-                store.lifecycle.fail("disk space is available again", false)
+            Some(needed_bytes) if free_bytes >= needed_bytes + REOPEN_MARGIN_BYTES => {
+                // Marking the store as broken makes the node reopen it, this time for writing.
+                let may_be_corrupt = false;
+                store.lifecycle.fail("disk space is available again", may_be_corrupt)
             }
             Some(_) => {}
             None => {
@@ -125,9 +134,11 @@ impl Maintenance {
         self.accounting.measure(&store, &self.compactions)
     }
 
-    /// Flushes all trees if sealed journals are too old or too large. Returns whether it did.
+    /// If the sealed journals are too old or too large, flushes all trees so that fjall can delete those journals. Returns whether
+    /// it flushed the trees.
     fn evict_journals(&mut self) -> Result<bool, fjall::Error> {
         let journals = inspection::list_journals(&self.store.directory).unwrap_or_default();
+        // With fewer than two journals, none is sealed.
         let [oldest, _, ..] = journals[..] else { return Ok(false) };
         let since = self
             .oldest_journal
@@ -135,8 +146,9 @@ impl Maintenance {
             .map_or_else(Instant::now, |(_, since)| since);
         self.oldest_journal = Some((oldest, since));
         let Measurement { usage, writable_bytes, .. } = self.accounting.latest();
-        let bytes_max = self.journal_bytes_max.min(usage.table_bytes / JOURNALS_DIVISOR);
+        let bytes_max = self.journal_bytes_max.min(usage.table_bytes / TABLES_TO_JOURNALS_RATIO);
         let sealed_bytes = (journals.len() as u64 - 1) * inspection::SEALED_JOURNAL_BYTES_MIN;
+        // `writable_bytes` is the disk space that clients may still fill.
         let is_under_pressure = sealed_bytes > bytes_max.min(writable_bytes);
         let is_old =
             since.elapsed() >= if is_under_pressure { JOURNAL_AGE_MAX_UNDER_PRESSURE } else { JOURNAL_AGE_MAX };
@@ -149,6 +161,8 @@ impl Maintenance {
             return Ok(false);
         }
         self.oldest_journal = None;
+        // A marker is a dummy entry. fjall deletes a journal only if every tree has a flushed entry that is at least as new as its
+        // entries in that journal, and compaction may have dropped the real entries.
         self.store.commit_markers(&trees)?;
         for tree in trees {
             self.store.flush(tree)?;
@@ -156,20 +170,22 @@ impl Maintenance {
         Ok(true)
     }
 
-    /// Records the oldest journal while fjall still needs it, so that the next start can detect its loss.
+    /// Writes a file that names the oldest journal, and the version of each tree that has not flushed its entries from that journal.
+    /// If the journal is missing at the next start while one of those trees still has that version, the journal has been lost.
     fn record_needed_journal(&self) {
         let Store { directory, last_sync, .. } = &*self.store;
         let Some(&journal) = inspection::list_journals(directory).unwrap_or_default().first() else { return };
-        // Only the existing record covers commits from before the store was opened.
+        // `last_sync` knows only the commits since the store was opened. For earlier commits, rely on the existing file.
         let recorded = NeededJournal::read(directory).filter(|recorded| recorded.journal == journal);
-        let mut needed = NeededJournal::new(journal, self.store.tree(Keyspace::Slots).id());
+        let padded_tree_count = self.store.tree(Keyspace::Slots).id();
+        let mut needed = NeededJournal::new(journal, padded_tree_count);
         for tree in self.store.managed_trees() {
             // Read the version first: if a flush replaces it concurrently, the recorded version is obsolete and has no effect.
             let version = tree.version();
             let is_recorded =
                 recorded.as_ref().is_some_and(|recorded| recorded.version(tree.id()) == Some(version));
-            // Use the memtable ID, because tables cannot show whether a commit was flushed: compaction may have dropped all its
-            // entries.
+            // The tree needs the journal if the memtable that received a commit from that journal is still active. The tables
+            // cannot show whether the commit was flushed, because compaction may have dropped all of its entries.
             if is_recorded
                 || last_sync.memtable(journal, tree.id()) == Some(tree.keyspace.tree.active_memtable().id())
             {

@@ -1,4 +1,9 @@
-//! Reasons why work is waiting. Each is shown to the user in a condition, in `status.waiting` and in the log.
+//! Reasons why the operator is waiting. Each is shown to the user in a condition, in `status.waiting` and in the log.
+//!
+//! The *ring* is the signed document that lists a cluster's members and assigns partitions to them. The operator keeps it in a
+//! `ConfigMap` and publishes it to the nodes. Its *epoch* is its version number. An *incarnation* is the UUID of a node's data
+//! directory, and identifies a member: a pod that gets a new volume becomes a new member. The *planner* is this crate, which
+//! chooses the operator's next action.
 
 mod text;
 
@@ -11,11 +16,11 @@ use uuid::Uuid;
 /// The annotation with which an administrator lets the operator accept a ring that no known key has signed.
 pub const TRUST_RINGS_ANNOTATION: &str = "annulus.dev/trust-rings";
 
-/// The annotation with which an administrator abandons the data on lost or corrupt volumes, or confirms its loss. Its value is a
-/// comma-separated list of incarnations.
+/// The annotation with which an administrator accepts the loss of the data on lost or corrupt volumes. Its value is a
+/// comma-separated list of the incarnations of those volumes.
 pub const GIVE_UP_ANNOTATION: &str = "annulus.dev/give-up";
 
-/// A reason why work is waiting.
+/// A reason why the operator is waiting.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reason {
     /// `spec.paused` is set.
@@ -27,7 +32,7 @@ pub enum Reason {
         /// Why the node could not be queried.
         why: String,
     },
-    /// A joining node has not responded, so no joining node is added to the ring yet.
+    /// A joining node has not responded. Joining nodes are added to the ring together, so all of them wait.
     JoinerSilent {
         /// The pod.
         pod: String,
@@ -48,7 +53,7 @@ pub enum Reason {
     ForeignData {
         /// The pod.
         pod: String,
-        /// UID of that cluster.
+        /// UID of the other cluster.
         cluster: Uuid,
     },
     /// A node's data is corrupt, so the node is not serving.
@@ -57,7 +62,7 @@ pub enum Reason {
         pod: String,
         /// Description of the corruption.
         why: String,
-        /// The precondition for rebuilding the node, as a clause. `None` if it will not be rebuilt automatically.
+        /// Text that completes "the node will be rebuilt once …". `None` if the node will not be rebuilt automatically.
         precondition: Option<String>,
         /// The member that the data belongs to, if any.
         incarnation: Option<Uuid>,
@@ -97,27 +102,28 @@ pub enum Reason {
     DataLost {
         /// Name of the cluster.
         cluster: String,
-        /// Its namespace.
+        /// Namespace of the cluster.
         namespace: String,
         /// The lost partitions and members.
         loss: Loss,
         /// The latest backup from before the loss.
         backup: Option<Box<LastBackup>>,
     },
-    /// A restore has failed. The operator reports this reason and `NotFollowing`; the planner does not.
+    /// A restore from a backup has failed. Like `NotFollowing`, this reason is added by the operator, not by the planner.
     RestoreFailed {
         /// The source of the restore.
         from: String,
         /// Why it failed.
         why: String,
-        /// The failed Job. Deleting it creates a new one.
+        /// The failed Job. If it is deleted, the operator creates a new Job.
         job: String,
         /// Whether clients are blocked until the restore completes.
         clients_wait: bool,
-        /// Whether the cluster has been a standby, and may therefore contain parts of two backups.
+        /// Whether the cluster has been a standby (see `NotFollowing`), and may therefore contain parts of two backups.
         has_followed: bool,
     },
-    /// A standby cluster has stopped applying the primary's backups, or is waiting for nodes.
+    /// A *standby*, which is a cluster that continuously restores the backups of a primary cluster, has stopped restoring them or
+    /// is waiting for nodes.
     NotFollowing {
         /// The location of the backups.
         from: String,
@@ -126,7 +132,7 @@ pub enum Reason {
         /// Why it is not making progress.
         why: String,
     },
-    /// Another cluster was promoted in place of this one, so this one rejects clients.
+    /// A standby was promoted to replace this cluster, so this cluster rejects clients.
     TakenOver {
         /// Which cluster was promoted, and when.
         by: String,
@@ -146,7 +152,7 @@ pub enum Reason {
         pods: Vec<String>,
         /// The `PersistentVolumes`, in the same order.
         volumes: Vec<String>,
-        /// Number of partitions of which too few other replicas respond.
+        /// Number of partitions that may lack writes without these volumes, because too few of their other replicas respond.
         partitions: usize,
         /// The members that the volumes belong to.
         incarnations: Vec<Uuid>,
@@ -157,7 +163,7 @@ pub enum Reason {
         volume: String,
         /// The pod.
         pod: String,
-        /// The precondition for moving the node to a new volume, as a clause.
+        /// Text that completes "the node moves to a new volume once …".
         precondition: String,
         /// The member that the data belongs to, if its node does not respond.
         incarnation: Option<Uuid>,
@@ -178,12 +184,14 @@ pub enum Reason {
         /// The member that the volume belongs to.
         member: String,
     },
-    /// The `ConfigMap` is missing or unusable, and the ring cannot be restored until this member responds.
+    /// The ring's `ConfigMap` is missing or unusable. It cannot be recreated until this member, which may have a newer ring,
+    /// responds.
     RestoreNeeds {
         /// The member.
         member: String,
     },
-    /// The `ConfigMap` is missing or unusable, and the key that signed this member's ring is lost.
+    /// The ring's `ConfigMap` is missing or unusable, and this member's copy of the ring cannot be verified, because the signing
+    /// key is lost.
     RingUnverified {
         /// The member.
         member: String,
@@ -193,7 +201,7 @@ pub enum Reason {
         /// The last known epoch.
         epoch: u64,
     },
-    /// The `ConfigMap` is corrupt, and no node holds a ring.
+    /// The ring's `ConfigMap` is corrupt, and no node holds a ring.
     RingDamaged {
         /// Why it cannot be used.
         why: String,
@@ -202,10 +210,10 @@ pub enum Reason {
     VolumeMayHoldRing {
         /// The volume claim.
         volume: String,
-        /// The replica count at which the volume would get a pod.
+        /// The lowest `spec.replicas` at which the volume would get a pod.
         replicas: u32,
     },
-    /// The last ring was published less than a second ago.
+    /// The next ring is delayed, because the last ring was published less than a second ago.
     Pacing,
     /// There are not yet enough members for the desired replication factor.
     TooFewForFactor {
@@ -214,7 +222,7 @@ pub enum Reason {
         /// The desired replication factor.
         n: u8,
     },
-    /// A member cannot read the requested data level.
+    /// A member has not reported that it supports the requested data level.
     LevelUnread {
         /// Name of the member.
         member: String,
@@ -228,7 +236,7 @@ pub enum Reason {
         /// The error message.
         why: String,
     },
-    /// There is no proof yet that a leaving member can be removed.
+    /// It is not yet known to be safe to remove a leaving member.
     NoProof {
         /// The pod.
         pod: String,
@@ -274,7 +282,7 @@ pub enum Reason {
     LastCopy {
         /// The pod.
         pod: String,
-        /// Number of partitions of which no other replica responds.
+        /// Number of partitions on the volume that have no other responding replica.
         partitions: usize,
         /// The member that the volume belongs to.
         incarnation: Uuid,
@@ -373,7 +381,8 @@ impl Reason {
         }
     }
 
-    /// Whether the reason persists until an administrator makes a change that triggers a reconcile.
+    /// Whether only an administrator's change can clear the reason. Such a change triggers a reconcile, so the operator does not
+    /// need to poll frequently.
     #[must_use]
     pub fn is_persistent(&self) -> bool {
         matches!(self, Self::Paused | Self::DataLost { .. } | Self::VolumesReleased { .. })

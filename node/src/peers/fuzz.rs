@@ -1,4 +1,6 @@
-//! Fuzz tests for untrusted bytes on a peer stream.
+//! Fuzz test of the decoder for the stream between two nodes, which is a sequence of length-prefixed protobuf frames.
+//!
+//! The generators fill the fields with arbitrary values. Only the encoding is tested, so the meaning of a field does not matter.
 
 use super::frames::{FrameError, FrameReader, FrameWriter};
 use annulus_fuzz::{FuzzRng, fuzz, mutate, with_memory_limit};
@@ -12,7 +14,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, ReadBuf};
 
-/// A stream whose reads return these lengths, and then all remaining bytes.
+/// A stream that returns `bytes` in chunks. Each read pops its maximum size from `lengths`, and is unlimited once that is empty.
 struct ChunkedReader<'a> {
     bytes: &'a [u8],
     lengths: Vec<usize>,
@@ -32,36 +34,36 @@ impl AsyncRead for ChunkedReader<'_> {
     }
 }
 
-fn bytes(rng: &mut FuzzRng) -> Bytes {
+fn random_bytes(rng: &mut FuzzRng) -> Bytes {
     let length = *rng.pick(&[0, 1, 16, 100, 3000]);
     rng.bytes(length).into()
 }
 
-fn request(rng: &mut FuzzRng) -> Request {
+fn random_request(rng: &mut FuzzRng) -> Request {
     let causality = match rng.below(3) {
         0 => None,
         1 => Some(coordinate::Causality::Overwrite(true)),
-        _ => Some(coordinate::Causality::Context(bytes(rng))),
+        _ => Some(coordinate::Causality::Context(random_bytes(rng))),
     };
     let operation = match rng.below(8) {
         0 => None,
-        1 => Some(Operation::Store(bytes(rng))),
+        1 => Some(Operation::Store(random_bytes(rng))),
         2 => Some(Operation::Read(Read {
             bytes_max: 0,
             items: (0..rng.below(3))
                 .map(|_| read::Item {
-                    key: bytes(rng),
+                    key: random_bytes(rng),
                     placement_epoch: rng.number(),
                     requester_hash: rng.one_in(2).then(|| rng.any()),
                 })
                 .collect(),
         })),
-        3 => Some(Operation::Hint(Hint { incarnation: bytes(rng), object: bytes(rng) })),
-        4 => Some(Operation::ReadHint(ReadHint { incarnation: bytes(rng) })),
+        3 => Some(Operation::Hint(Hint { incarnation: random_bytes(rng), object: random_bytes(rng) })),
+        4 => Some(Operation::ReadHint(ReadHint { incarnation: random_bytes(rng) })),
         5 => Some(Operation::Transact(Transact {
-            keys: vec![bytes(rng); 2],
-            program: bytes(rng),
-            change: rng.one_in(2).then(|| bytes(rng)),
+            keys: vec![random_bytes(rng); 2],
+            program: random_bytes(rng),
+            change: rng.one_in(2).then(|| random_bytes(rng)),
             required_acks: rng.below(9) as u32,
             after: rng.number(),
             until: rng.number(),
@@ -69,21 +71,21 @@ fn request(rng: &mut FuzzRng) -> Request {
             is_final: rng.one_in(2),
             queue_position: rng.one_in(2).then(|| Wait {
                 number: rng.number(),
-                node: bytes(rng),
+                node: random_bytes(rng),
                 ..Wait::default()
             }),
         })),
         6 => {
-            let (slot, message) = (rng.below(20_000) as u32, bytes(rng));
+            let (slot, message) = (rng.below(20_000) as u32, random_bytes(rng));
             Some(Operation::Paxos(PaxosMessage { slot, message, now: rng.number() }))
         }
         _ => Some(Operation::Coordinate(Coordinate {
-            value: rng.one_in(2).then(|| bytes(rng)),
+            value: rng.one_in(2).then(|| random_bytes(rng)),
             expires_at_ms: rng.one_in(2).then(|| rng.number()),
             causality,
             required_acks: rng.below(9) as u32,
             strict: rng.one_in(2),
-            change: rng.one_in(2).then(|| bytes(rng)),
+            change: rng.one_in(2).then(|| random_bytes(rng)),
             after: rng.number(),
             until: rng.number(),
             timestamp: rng.number(),
@@ -92,14 +94,14 @@ fn request(rng: &mut FuzzRng) -> Request {
     };
     Request {
         id: rng.number(),
-        key: bytes(rng),
+        key: random_bytes(rng),
         placement_epoch: rng.number(),
         supports_lease_holders: rng.one_in(2),
         operation,
     }
 }
 
-fn reply(rng: &mut FuzzRng) -> Reply {
+fn random_reply(rng: &mut FuzzRng) -> Reply {
     let result = match rng.below(6) {
         0 => reply::Result::Stored(Stored {
             lease_holders: (0..rng.below(3)).map(|_| rng.any()).collect(),
@@ -107,16 +109,16 @@ fn reply(rng: &mut FuzzRng) -> Reply {
         }),
         1 => reply::Result::Found(Found {
             objects: (0..rng.below(3))
-                .map(|_| found::Object { index: rng.below(9) as u32, object: bytes(rng) })
+                .map(|_| found::Object { index: rng.below(9) as u32, object: random_bytes(rng) })
                 .collect(),
             lease_holders: (0..rng.below(3)).map(|_| rng.any()).collect(),
         }),
         2 => reply::Result::Coordinated(Coordinated {
             now: rng.number(),
             timestamp: rng.number(),
-            context: bytes(rng),
+            context: random_bytes(rng),
             existed: rng.one_in(2),
-            outcome: bytes(rng),
+            outcome: random_bytes(rng),
         }),
         3 => reply::Result::StaleEpoch(StaleEpoch { epoch: rng.number() }),
         4 => reply::Result::Failure(Failure {
@@ -129,13 +131,13 @@ fn reply(rng: &mut FuzzRng) -> Reply {
     Reply { id: rng.number(), result: Some(result) }
 }
 
-fn frame(rng: &mut FuzzRng) -> Frame {
+fn random_frame(rng: &mut FuzzRng) -> Frame {
     Frame {
         epoch: rng.number(),
         hello: rng.one_in(3).then(|| Hello {
-            cluster: bytes(rng),
-            incarnation: bytes(rng),
-            receiver: bytes(rng),
+            cluster: random_bytes(rng),
+            incarnation: random_bytes(rng),
+            receiver: random_bytes(rng),
             supports_gc_lead: rng.one_in(2),
             supports_wait_queues: rng.one_in(2),
             supports_change_subscriptions: rng.one_in(2),
@@ -148,9 +150,9 @@ fn frame(rng: &mut FuzzRng) -> Frame {
             supports_list_clients: rng.one_in(2),
             supports_slow_heartbeats: rng.one_in(2),
         }),
-        requests: (0..rng.below(4)).map(|_| request(rng)).collect(),
-        replies: (0..rng.below(4)).map(|_| reply(rng)).collect(),
-        ring: Some(SignedRing { document: bytes(rng), signature: bytes(rng) }),
+        requests: (0..rng.below(4)).map(|_| random_request(rng)).collect(),
+        replies: (0..rng.below(4)).map(|_| random_reply(rng)).collect(),
+        ring: Some(SignedRing { document: random_bytes(rng), signature: random_bytes(rng) }),
         ring_wanted: rng.one_in(2),
         leaving: rng.one_in(2),
         flushed: (0..rng.below(3)).map(|_| rng.number()).collect(),
@@ -165,9 +167,11 @@ fn encode(frames: &[Frame]) -> Vec<u8> {
     io
 }
 
-/// Reads all frames of a stream within a memory limit, and returns them with the way in which the stream ended.
-fn read(bytes: &[u8], lengths: Vec<usize>) -> (Vec<Frame>, Result<(), String>) {
-    // The read buffer grows by at most 1 MiB at a time. An empty message takes two bytes, but decodes to a whole struct.
+/// Reads all frames of a stream within a memory limit, in chunks of these `lengths`. Returns the frames, and the kind of
+/// the error that ended the stream, if any.
+fn read_frames(bytes: &[u8], lengths: Vec<usize>) -> (Vec<Frame>, Result<(), String>) {
+    // The fixed 3 MiB cover the read buffer, which grows by at most 1 MiB at a time. The factor of 300 covers decoding: an empty
+    // protobuf message takes two bytes, but decodes to a whole struct.
     let bytes_max = (3 << 20) + 300 * bytes.len();
     with_memory_limit(bytes_max, || {
         let mut reader = FrameReader::new(ChunkedReader { bytes, lengths });
@@ -193,21 +197,25 @@ fn error_kind(error: &FrameError) -> &'static str {
 #[test]
 fn any_stream_decodes_identically_for_all_read_sizes_in_bounded_memory() {
     fuzz("frames", |rng| {
-        let frames: Vec<Frame> = (0..1 + rng.below(3)).map(|_| frame(rng)).collect();
+        let frames: Vec<Frame> = (0..1 + rng.below(3)).map(|_| random_frame(rng)).collect();
         let valid = encode(&frames);
-        assert_eq!(read(&valid, Vec::new()), (frames, Ok(())));
-        let other = encode(&[frame(rng)]);
-        let mut bytes = mutate(rng, &valid, &other);
+        assert_eq!(read_frames(&valid, Vec::new()), (frames, Ok(())));
+        let splice_source = encode(&[random_frame(rng)]);
+        let mut bytes = mutate(rng, &valid, &splice_source);
         if rng.one_in(4) {
             // Corrupt the length prefix, which may then be very large.
             let length = (rng.number() as u32).to_be_bytes();
             drop(bytes.splice(..4.min(bytes.len()), length));
         }
-        let longest = *rng.pick(&[2, 50, 5000]);
-        let lengths = (0..rng.below(2000)).map(|_| 1 + rng.below(longest)).collect();
-        let whole = read(&bytes, Vec::new());
-        assert_eq!(read(&bytes, lengths), whole);
-        let encoded_again = encode(&whole.0);
-        assert_eq!(read(&encoded_again, Vec::new()), (whole.0, Ok(())), "decoded frames survive a round trip");
+        let chunk_bytes_max = *rng.pick(&[2, 50, 5000]);
+        let lengths = (0..rng.below(2000)).map(|_| 1 + rng.below(chunk_bytes_max)).collect();
+        let unchunked = read_frames(&bytes, Vec::new());
+        assert_eq!(read_frames(&bytes, lengths), unchunked);
+        let encoded_again = encode(&unchunked.0);
+        assert_eq!(
+            read_frames(&encoded_again, Vec::new()),
+            (unchunked.0, Ok(())),
+            "decoded frames survive a round trip"
+        );
     });
 }

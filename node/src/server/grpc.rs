@@ -1,8 +1,8 @@
 //! The gRPC front end: `annulus.v1.KeyValue`, `grpc.health.v1.Health` and reflection.
 //!
-//! RESP returns the value of the last write, whereas gRPC returns all siblings and the causal context for the next put. Users and
-//! permissions are the same for both. Health and reflection need no authentication: they reveal only whether the node is ready,
-//! and the API definition.
+//! RESP returns the value of the last write, whereas gRPC returns all siblings and the causal context for the next put. Both
+//! protocols have the same users and permissions. The health and reflection services need no authentication, because they reveal
+//! only the node's readiness and the API definition.
 
 mod access;
 mod connection;
@@ -35,18 +35,19 @@ use tonic_reflection::server::Error as ReflectionError;
 
 /// Allowance for the fields of a message other than its key and value, in bytes.
 const MESSAGE_OVERHEAD_BYTES: usize = 64 << 10;
-/// Maximum size of a request that needs no authentication. It contains only a name.
+/// Maximum size of a health or reflection request. Such a request contains only a name, such as that of a service.
 const ANONYMOUS_MESSAGE_BYTES_MAX: usize = 4 << 10;
 /// Maximum number of concurrent requests on one connection.
 const STREAMS_MAX: u32 = 1024;
 /// Idle time after which a connection is sent a keepalive ping.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Builds the services. Fails if the descriptors embedded in the binary cannot be parsed.
+/// Builds the services. Fails if the protobuf descriptors embedded in the binary cannot be parsed.
 fn routes(store: Arc<dyn KeyValue>, acl: Arc<Acl>, metrics: &Metrics) -> Result<Routes, ReflectionError> {
     let limits = store.limits();
     let request_timeout = limits.request_timeout;
-    // A batch, or the siblings of a key, may be as large as the request and reply buffers of a RESP connection.
+    // A message may contain several values: a multi-key request, or the siblings of a key. Allow the size of a RESP connection's
+    // buffers, but at least one value of the maximum size.
     let request_bytes_max =
         limits.connection_request_bytes_max.max(limits.value_bytes_max + MESSAGE_OVERHEAD_BYTES);
     let reply_bytes_max = limits.connection_reply_bytes_max.max(limits.value_bytes_max + MESSAGE_OVERHEAD_BYTES);
@@ -59,7 +60,7 @@ fn routes(store: Arc<dyn KeyValue>, acl: Arc<Acl>, metrics: &Metrics) -> Result<
     // Authentication is the outer layer, so that the body of an unauthenticated request is never read.
     let service =
         InterceptedService::new(service, access::Authentication::new(acl, metrics.client_metrics.clone()));
-    let descriptors = || {
+    let reflection = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
@@ -68,8 +69,8 @@ fn routes(store: Arc<dyn KeyValue>, acl: Arc<Acl>, metrics: &Metrics) -> Result<
     };
     Ok(Routes::new(service)
         .add_service(health)
-        .add_service(descriptors().build_v1()?.max_decoding_message_size(ANONYMOUS_MESSAGE_BYTES_MAX))
-        .add_service(descriptors().build_v1alpha()?.max_decoding_message_size(ANONYMOUS_MESSAGE_BYTES_MAX)))
+        .add_service(reflection().build_v1()?.max_decoding_message_size(ANONYMOUS_MESSAGE_BYTES_MAX))
+        .add_service(reflection().build_v1alpha()?.max_decoding_message_size(ANONYMOUS_MESSAGE_BYTES_MAX)))
 }
 
 /// Serves the services on all incoming connections until `shutdown` is cancelled, and then finishes in-flight requests.
@@ -85,10 +86,11 @@ pub async fn serve(
 ) -> Result<(), GrpcError> {
     let (client_metrics, login_timeout) = (metrics.client_metrics.clone(), store.limits().stalled_client_timeout);
     let admit = |io| {
-        let client = |io: &BoxedIo, permit: &Arc<ConnectionPermit>| {
+        let new_client = |io: &BoxedIo, permit: &Arc<ConnectionPermit>| {
             Client::new(io.addresses().remote, permit.clone(), &client_metrics)
         };
-        let limited = LimitedConnection::new(io, &client_metrics.limiter, login_timeout, client);
+        let limited = LimitedConnection::new(io, &client_metrics.limiter, login_timeout, new_client);
+        // `None` means that the node has reached its connection limit.
         if limited.is_none() {
             client_metrics.rejected_connections.fetch_add(1, Relaxed);
         }

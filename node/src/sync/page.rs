@@ -1,4 +1,7 @@
-//! Pages of a partition, for client scans.
+//! Fetches and serves the keys and objects of a token range, one page at a time, for client scans.
+//!
+//! A request names the *incarnation* (the UUID of the data directory) of the node that must serve it, and the minimum *epoch*
+//! (version) of the ring that the node must have.
 
 use super::handlers::ring_for_request;
 use super::packed::{Packer, unpack};
@@ -31,7 +34,8 @@ pub enum PageError {
     Checksum,
 }
 
-/// Fetches one page of keys and objects in token order, as slices of one buffer. Sets the member's incarnation in the request.
+/// Fetches one page of keys and objects from a member, in token order. They are slices of one shared buffer. The caller need not
+/// set `request.incarnation`.
 ///
 /// # Errors
 /// Fails with a [`PageError`] if the call fails or the page is corrupt.
@@ -43,23 +47,26 @@ pub async fn fetch_page(peers: &Peers, member: MemberIndex, mut request: PageReq
     Ok(Page { items, more: page.more })
 }
 
-/// Must be awaited before the first page of a token range is read locally: see [`Replica::wait_until_stored`].
+/// Waits until the storage engine contains every write to the token range that this node has acknowledged so far. Call this before
+/// reading the first page of the range locally, because pages are read directly from the engine.
 pub(crate) async fn wait_until_stored(replica: &Replica, first: Token, last: Token) -> Result<(), ReplicaError> {
     replica.wait_until_stored(first.slot()..=last.slot(), Instant::now() + DECIDE_TIMEOUT).await
 }
 
-/// Serves one page of a token range. The pages include every write in which this node took part and that was acknowledged before
-/// the first page was requested.
+/// Serves one page of a token range. Together, the pages of the range include every write that this node had acknowledged when the
+/// first page was requested.
 ///
 /// # Errors
 /// Fails with `UNAVAILABLE` while this node's ring is older than the request's epoch, and `FAILED_PRECONDITION` if the request is
 /// for another cluster or incarnation.
 pub async fn serve_page(ring: &RingState, replica: &Replica, request: PageRequest) -> Result<PageReply, Status> {
+    // Only the checks of this call are needed, not the ring that it returns.
     ring_for_request(ring, &request.cluster, &request.incarnation, request.epoch).await?;
-    if request.after.is_empty() {
+    let is_first_page = request.after.is_empty();
+    if is_first_page {
         wait_until_stored(replica, Token(request.first_token), Token(request.last_token)).await?;
     }
-    let after = (!request.after.is_empty()).then(|| request.after.clone());
+    let after = (!is_first_page).then(|| request.after.clone());
     let range = ScanRange { after, ..ScanRange::tokens(request.first_token, request.last_token) };
     let items_max = request.items_max.clamp(1, PAGE_ITEMS_MAX) as usize;
     let read = move |engine: &dyn Engine| {

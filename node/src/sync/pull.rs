@@ -1,12 +1,12 @@
-//! A pull copies to this node all data that a peer has in some partitions. Apart from client requests and hints, it is the only
+//! A *pull* copies to this node all data that a peer has in some partitions. Apart from client requests and hints, it is the only
 //! way in which data moves between nodes.
 //!
-//! It first compares checksums (see [`dynamo::anti_entropy`]), from whole partitions down to single leaves. This is a Merkle
-//! tree (Dynamo §4.7) whose upper levels are computed on demand. For each leaf that differs, this node sends the hashes of its
-//! items. The peer returns the items that are missing or different, and they are merged as they arrive.
+//! A pull walks a Merkle tree (see [`dynamo::anti_entropy`]). A *leaf* is a fixed range of tokens, and a *span* is a run of leaves
+//! in one partition. The nodes compare the checksums of ever smaller spans, down to single leaves. For each leaf that differs, this
+//! node sends the hashes of its *items* (keys with their objects). The peer returns the missing or different items in *pages*.
+//! A full copy works the same way, starting from empty leaves. An interrupted copy resumes by skipping the leaves that match.
 //!
-//! An empty leaf differs from any non-empty one, so a full copy is just a comparison, and an interrupted copy resumes by skipping
-//! the leaves that already match.
+//! Requests carry a partition's *placement epoch*, the ring version in which its replicas last changed. Both nodes must agree on it.
 
 use super::limiter::CopyLimits;
 use super::packed::unpack;
@@ -34,24 +34,27 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use uuid::Uuid;
 
-/// Timeout for a call to a peer, which may have to wait for a ring, its disk and its rate limit.
+/// Timeout for a call to a peer, which may have to wait for a newer ring, for its disk and for its rate limit.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Upper bound on the time between two pages of one pull.
+/// A peer counts as [catching up](Puller::is_catching_up) for this long after it has fetched a page that was not its last.
 const FETCH_GAP_MAX: Duration = Duration::from_secs(1);
-/// Maximum number of pages, across all pulls, that are requested but not yet durable. This is a few MiB, so that a slow disk
-/// applies backpressure.
+/// Maximum number of pages, across all pulls, that are requested but not yet durable. They total only a few MiB, so a
+/// slow disk slows down the pulls instead of filling memory.
 const PAGES_IN_FLIGHT_MAX: usize = 16;
 /// Minimum and maximum page size, in bytes. Between these, a page is 1/64 of the per-second rate limit, so that several pulls
 /// make progress concurrently at any limit.
 const PAGE_BYTES: (u64, u64) = (4 << 10, 512 << 10);
-/// Number of parts that a differing span is split into, and maximum number of spans that one call compares.
+/// Number of parts that a differing span is split into.
 const FANOUT: usize = 16;
+/// Maximum number of spans that one call compares.
 const SPANS_MAX: usize = 4096;
-/// Limits of one pull request: the number of token ranges, and the total size of the hashes of local items.
+/// Maximum number of token ranges in one `PullRequest`.
 const RANGES_MAX: usize = 1024;
+/// A `PullRequest` is sent once its hashes of local items reach this total size.
 const HASHES_BYTES_MAX: usize = 1 << 20;
-/// Bytes of local items that are read before yielding to client requests. Each item counts with some overhead.
+/// Bytes of local items that are read before yielding to client requests.
 const READ_BYTES_MAX: usize = 1 << 20;
+/// Each item counts towards `READ_BYTES_MAX` with its own size plus this overhead.
 const ITEM_OVERHEAD_BYTES: usize = 128;
 /// Number of objects that are merged before yielding to client requests.
 const ITEMS_PER_YIELD: usize = 16;
@@ -74,7 +77,7 @@ pub enum PullError {
     /// An object could not be stored.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// A commit failed during the pull, and may have rolled back data that had compared as equal.
+    /// A local disk commit failed during the pull. Its rollback may have removed data that the pull skipped as already present.
     #[error("a concurrent commit failed")]
     CommitFailed,
 }
@@ -115,10 +118,11 @@ pub struct Puller {
     pub(super) replica: Arc<Replica>,
     pub(super) peers: Arc<Peers>,
     pub(crate) limits: CopyLimits,
+    /// One permit for each page that is requested but not yet durable.
     in_flight: Arc<Semaphore>,
-    /// For each peer that is pulling many pages from this node, the time of its last request.
+    /// For each peer that has more pages to pull from this node, the time of its last request.
     last_fetches: Mutex<BTreeMap<Uuid, Instant>>,
-    /// Members that have found that their data differs from this node's.
+    /// Peers that have compared their data with this node's and found a difference.
     differing: Mutex<BTreeSet<Uuid>>,
 }
 
@@ -131,14 +135,14 @@ impl Puller {
         Arc::new(Self { ring, replica, peers, limits, in_flight, last_fetches, differing })
     }
 
-    /// Records that a member has found a difference. It may have data that this node lacks.
-    pub(super) fn record_difference(&self, member: Uuid) {
+    /// Records that a peer has found its data to differ from this node's. The peer may have data that this node lacks.
+    pub(super) fn record_difference(&self, peer: Uuid) {
         if !fault_injection::is_enabled("difference-not-recorded") {
-            self.differing.lock().insert(member);
+            self.differing.lock().insert(peer);
         }
     }
 
-    /// Returns the members that have found a difference since the last call.
+    /// Returns the peers that have found a difference since the last call.
     pub(super) fn take_differing(&self) -> BTreeSet<Uuid> {
         std::mem::take(&mut *self.differing.lock())
     }
@@ -150,7 +154,7 @@ impl Puller {
         last_fetches.insert(peer, Instant::now());
     }
 
-    /// Whether a peer is pulling many pages from this node. It is then catching up, so its data is older.
+    /// Whether a peer is in the middle of pulling several pages from this node, which suggests that the peer's data is older.
     pub(super) fn is_catching_up(&self, peer: Uuid) -> bool {
         self.last_fetches.lock().get(&peer).is_some_and(|at| at.elapsed() < FETCH_GAP_MAX)
     }
@@ -159,19 +163,24 @@ impl Puller {
     ///
     /// # Errors
     /// Fails with a [`PullError`] if the call fails.
-    pub(super) async fn is_equal(&self, view: &RingView, sum: u64, peer: MemberIndex) -> Result<bool, PullError> {
-        let all = Some(sum);
+    pub(super) async fn is_equal(
+        &self,
+        view: &RingView,
+        checksum: u64,
+        peer: MemberIndex,
+    ) -> Result<bool, PullError> {
+        let all = Some(checksum);
         let mut session = Session::new(self, view, peer, Purpose::Data).await?;
         Ok(session.request_comparison(CompareRequest { all, ..CompareRequest::default() }).await?.is_empty())
     }
 
     /// Durably copies to this node all data that a peer has in these spans. `on_page` is called for each page.
     ///
-    /// On a full disk, a pull of [`Purpose::Data`] still stores the deleted and expired objects before it fails, so that they can
-    /// be collected.
+    /// `purpose` determines what a full disk still accepts. With [`Purpose::Data`], the pull stores the tombstones and expired
+    /// objects before it fails, because garbage collection removes such an object only when all replicas have it.
     ///
     /// # Errors
-    /// Fails with a [`PullError`] if the pull is incomplete, for example because a newer ring changes the lists of one of the
+    /// Fails with a [`PullError`] if the pull is incomplete, for example because a newer ring changes the replicas of one of the
     /// partitions.
     pub(super) async fn pull(
         &self,
@@ -181,12 +190,13 @@ impl Puller {
         purpose: Purpose,
         on_page: impl Fn(Pulled) + Sync,
     ) -> Result<(), PullError> {
-        // Read this before comparing, because a later commit failure may roll back data that compared as equal.
-        let failed_commits = self.replica.wait_for_rollbacks().await;
+        // Count the failed commits before comparing. A commit that fails later may roll back data that compared as equal.
+        let failed_commits_before = self.replica.wait_for_rollbacks().await;
         let mut session = Session::new(self, view, peer, purpose).await?;
         for leaf in session.differing_leaves(spans).await? {
             let (first, last) = leaf_tokens(leaf.leaves.start);
-            let mut from = Some(first);
+            let mut next_token = Some(first);
+            // A checksum of zero means that the leaf is empty on this node, so there are no hashes to read.
             if leaf.checksum(&self.replica) == 0 {
                 let empty_range = ItemRange {
                     first_token: first,
@@ -195,16 +205,16 @@ impl Puller {
                     hashes: Bytes::new(),
                 };
                 session.request_range(empty_range, &on_page).await?;
-                from = None;
+                next_token = None;
             }
-            while let Some(first) = from {
+            while let Some(first) = next_token {
                 let placement_epoch = leaf.placement_epoch;
                 let read_hashes =
                     move |engine: &dyn Engine| Self::local_hashes(engine, first, last, placement_epoch);
                 let (range, next) = self.replica.reader().run(Work::Scan, read_hashes).await?;
                 tokio::task::yield_now().await;
                 session.request_range(range, &on_page).await?;
-                from = next;
+                next_token = next;
             }
         }
         session.fetch(&on_page).await?;
@@ -217,13 +227,13 @@ impl Puller {
         if let Some(disk_full_error) = session.disk_full_error {
             return Err(disk_full_error.into());
         }
-        // Data that compared as equal may have arrived by another path, and may not be durable yet.
+        // Data that compared as equal may come from a client write or a hint that is not durable yet. Wait until it is.
         self.replica.committer().barrier().await?;
-        if self.replica.failed_commits() == failed_commits { Ok(()) } else { Err(PullError::CommitFailed) }
+        if self.replica.failed_commits() == failed_commits_before { Ok(()) } else { Err(PullError::CommitFailed) }
     }
 
-    /// Returns the hashes of the local items in a token range, up to the limit for one read, and the token at which the rest
-    /// starts.
+    /// Hashes the local items in a token range, and stops after about `READ_BYTES_MAX`. Returns the part of the range that was
+    /// read, with its hashes, and the first token of the unread part, if any.
     fn local_hashes(
         engine: &dyn Engine,
         first_token: u64,
@@ -255,10 +265,11 @@ struct Session<'a> {
     /// The ring whose preference lists this pull uses.
     view: &'a RingView,
     client: PeerClient<Channel>,
-    /// The cluster ID, the peer's incarnation, and this node's incarnation.
+    /// The cluster ID, the peer's incarnation, and this node's incarnation. An incarnation is the UUID of a node's data directory.
     ids: [Bytes; 3],
-    /// The ranges for the next request, and the total size of their hashes.
+    /// The ranges for the next request.
     queued_ranges: Vec<ItemRange>,
+    /// The total size of the hashes in `queued_ranges`.
     hashes_bytes: usize,
     /// Pages that have been merged but are not durable yet.
     pending_commits: JoinSet<Result<(), StorageError>>,
@@ -291,7 +302,8 @@ impl<'a> Session<'a> {
 
     /// Returns, in order, the leaves of these spans in which the peer has different data.
     async fn differing_leaves(&mut self, mut spans: Vec<Span>) -> Result<Vec<Span>, PullError> {
-        // All partitions have the same number of leaves.
+        // The first pass compares whole spans. All partitions have the same number of leaves, so all spans shrink to single
+        // leaves in the same pass.
         let mut parts = 1;
         loop {
             spans = self.differing_parts(&spans, parts).await?;
@@ -302,6 +314,7 @@ impl<'a> Session<'a> {
         }
     }
 
+    /// Splits each span into `parts` parts, and returns the parts in which the peer has different data.
     async fn differing_parts(&mut self, spans: &[Span], parts: usize) -> Result<Vec<Span>, PullError> {
         let mut differing = Vec::new();
         for spans in spans.chunks(SPANS_MAX) {
@@ -315,6 +328,7 @@ impl<'a> Session<'a> {
         Ok(differing)
     }
 
+    /// Sends checksums to the peer, and returns the indexes of those that differ from its own.
     async fn request_comparison(&mut self, request: CompareRequest) -> Result<Vec<u32>, PullError> {
         let [cluster, incarnation, sender] = self.ids.clone();
         let request = CompareRequest { cluster, incarnation, sender, ..request };
@@ -346,13 +360,13 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Fetches and merges the items that this node lacks in the collected ranges.
+    /// Fetches and merges the items that this node lacks in `queued_ranges`.
     async fn fetch(&mut self, on_page: &(impl Fn(Pulled) + Sync)) -> Result<(), PullError> {
         let (mut ranges, mut after) = (std::mem::take(&mut self.queued_ranges), Bytes::new());
         self.hashes_bytes = 0;
         let limiter = &self.puller.limits.receiving;
         while !ranges.is_empty() {
-            // The semaphore is never closed.
+            // This is always `Some`, because the semaphore is never closed.
             let permit = self.puller.in_flight.clone().acquire_owned().await.ok();
             limiter.ready().await;
             let [cluster, incarnation, sender] = self.ids.clone();
@@ -365,12 +379,14 @@ impl<'a> Session<'a> {
                 after: after.clone(),
                 bytes_max,
             };
-            // Tombstone collection waits until the whole page is merged.
-            let _operation = self.puller.replica.grace_period_guard();
+            // The guard delays the garbage collection of tombstones until the page is merged. Otherwise an old value in the page
+            // could resurrect a deleted key.
+            let _guard = self.puller.replica.grace_period_guard();
             let reply = call(CALL_TIMEOUT, self.client.pull(request)).await?;
             let pulled = self.merge(reply.packed, reply.checksum, permit).await?;
             limiter.consume(pulled.bytes);
             on_page(pulled);
+            // `reply.after` is the cursor for the next page. It is empty on the last page.
             let Some((token, _)) = token_and_key(&reply.after) else { break };
             if fault_injection::is_enabled("pull-skips-last-page") {
                 break;
@@ -394,7 +410,7 @@ impl<'a> Session<'a> {
         let items = unpack(packed, checksum).ok_or(PullError::Malformed)?;
         let bytes = items.iter().map(|(key, object)| (key.len() + object.len()) as u64).sum();
         let mut pulled = Pulled { bytes, items: items.len() as u64, new_items: 0 };
-        let (replica, mut durable) = (&self.puller.replica, Vec::new());
+        let (replica, mut commits) = (&self.puller.replica, Vec::new());
         replica.prefetch(items.iter().map(|(key, _)| key)).await;
         for (index, (key, object)) in items.into_iter().enumerate() {
             if index % ITEMS_PER_YIELD == ITEMS_PER_YIELD - 1 {
@@ -412,14 +428,15 @@ impl<'a> Session<'a> {
                     }
                     merged => merged?,
                 };
+            // `merged` is the pending commit, or `None` if the object changed nothing.
             pulled.new_items += u64::from(merged.is_some());
-            durable.extend(merged);
+            commits.extend(merged);
         }
-        if !durable.is_empty() {
+        if !commits.is_empty() {
             self.pending_commits.spawn(async move {
                 let _permit = permit;
-                for submitted in durable {
-                    submitted.await?;
+                for commit in commits {
+                    commit.await?;
                 }
                 Ok(())
             });

@@ -1,4 +1,8 @@
-//! Changes to users while their clients are connected, and the limits that clients of all interfaces share.
+//! Tests of ACL users, including changes while their clients are connected, and of the limits that RESP and gRPC clients share.
+//!
+//! `connect` starts a RESP server on an in-memory store, and returns it with a raw connection. `acl_file` writes an ACL file, and
+//! returns its directory and a server configuration (`Limits`) that uses it. `exchange` sends a request, and asserts that the
+//! reply starts with the given text.
 
 use super::memory::{MemoryStore, TestServer, acl_file, connect, exchange, is_closed, serve};
 use annulus_node::server::{Metrics, grpc};
@@ -32,19 +36,21 @@ async fn channel(address: SocketAddr) -> Result<Channel, tonic::transport::Error
     Endpoint::from_shared(format!("http://{address}")).unwrap().connect().await
 }
 
-fn as_user<T>(user: &str, message: T) -> Request<T> {
+/// Builds a gRPC request with `credentials` of the form `name:password`.
+fn as_user<T>(credentials: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
-    let authorization = format!("Basic {}", BASE64_STANDARD.encode(user)).parse().unwrap();
+    let authorization = format!("Basic {}", BASE64_STANDARD.encode(credentials)).parse().unwrap();
     request.metadata_mut().insert("authorization", authorization);
     request
 }
 
-/// Opens an authenticated connection for each of `users`.
-async fn login_all(server: &TestServer, users: &[&str]) -> Vec<TcpStream> {
+/// Opens an authenticated connection for each of `logins`, which are the arguments of `AUTH`: `name password`, or only the password
+/// for the default user.
+async fn login_all(server: &TestServer, logins: &[&str]) -> Vec<TcpStream> {
     let mut connections = Vec::new();
-    for user in users {
+    for login in logins {
         let mut connection = TcpStream::connect(server.address).await.unwrap();
-        exchange(&mut connection, format!("AUTH {user}\r\n").as_bytes(), "+OK\r\n").await;
+        exchange(&mut connection, format!("AUTH {login}\r\n").as_bytes(), "+OK\r\n").await;
         connections.push(connection);
     }
     connections
@@ -53,29 +59,30 @@ async fn login_all(server: &TestServer, users: &[&str]) -> Vec<TcpStream> {
 #[tokio::test]
 async fn only_revoked_users_are_disconnected() {
     let (directory, limits) = acl_file(
-        "user gone on >a allkeys allchannels +@all\nuser disabled on >a allkeys +@all\nuser other on >a allkeys +@all\n\
-         user less on >a allkeys +@all\nuser both on >a >b allkeys +@all\nuser same on >a allkeys +@all\n",
+        "user deleted on >a allkeys allchannels +@all\nuser disabled on >a allkeys +@all\n\
+         user new-password on >a allkeys +@all\nuser demoted on >a allkeys +@all\n\
+         user two-passwords on >a >b allkeys +@all\nuser unchanged on >a allkeys +@all\n",
     );
     let (server, _) = connect(limits).await;
     let channel = channel(start_grpc(&server).await).await.unwrap();
     let mut client = KeyValueClient::new(channel);
     let get = || GetRequest { key: "a".into(), quorum: None };
-    client.get(as_user("gone:a", get())).await.unwrap();
-    let revoked = ["gone a", "disabled a", "other a", "less a", "both a"];
+    client.get(as_user("deleted:a", get())).await.unwrap();
+    let revoked = ["deleted a", "disabled a", "new-password a", "demoted a", "two-passwords a"];
     let mut revoked = login_all(&server, &revoked).await;
-    let mut kept = login_all(&server, &["both b", "same a"]).await;
+    let mut kept = login_all(&server, &["two-passwords b", "unchanged a"]).await;
     // A connection that only subscribes is closed too.
     exchange(&mut revoked[0], b"SUBSCRIBE news\r\n", "*3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n").await;
 
-    let changed = "user disabled off >a allkeys +@all\nuser other on >c allkeys +@all\n\
-                   user less on >a allkeys +@read\nuser both on >b allkeys +@all\nuser same on >a allkeys +@all\n\
-                   user new on >a allkeys +@all\n";
+    let changed = "user disabled off >a allkeys +@all\nuser new-password on >c allkeys +@all\n\
+                   user demoted on >a allkeys +@read\nuser two-passwords on >b allkeys +@all\n\
+                   user unchanged on >a allkeys +@all\nuser new on >a allkeys +@all\n";
     std::fs::write(directory.path().join("users.acl"), changed).unwrap();
     for connection in &mut revoked {
         assert!(is_closed(connection).await);
     }
-    assert_eq!(client.get(as_user("gone:a", get())).await.unwrap_err().code(), Code::Unauthenticated);
-    client.get(as_user("same:a", get())).await.unwrap();
+    assert_eq!(client.get(as_user("deleted:a", get())).await.unwrap_err().code(), Code::Unauthenticated);
+    client.get(as_user("unchanged:a", get())).await.unwrap();
     for connection in &mut kept {
         exchange(connection, b"SET a x\r\n", "+OK\r\n").await;
     }
@@ -96,6 +103,7 @@ async fn optional_login_allows_anonymous_clients_and_still_checks_users() {
     let mut users = login_all(&server, &["secret", "reader a"]).await;
     exchange(&mut users[0], b"SET a y\r\n", "+OK\r\n").await;
     exchange(&mut users[1], b"SET a z\r\n", "-NOPERM ").await;
+    // Wait until the server has checked for revoked users, which it does once a second.
     tokio::time::sleep(Duration::from_millis(1500)).await;
     let mut anonymous = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut anonymous, b"GET a\r\n", "$1\r\ny\r\n").await;
@@ -117,13 +125,13 @@ async fn connection_limit_is_shared_by_all_interfaces() {
     let server = serve(MemoryStore::new(limits)).await;
     let grpc = start_grpc(&server).await;
     let _resp = login_all(&server, &["app secret"]).await;
-    let mut user = KeyValueClient::new(channel(grpc).await.unwrap());
+    let mut first_grpc = KeyValueClient::new(channel(grpc).await.unwrap());
     let put = || PutRequest { key: "a".into(), value: "x".into(), ..PutRequest::default() };
-    user.put(as_user("app:secret", put())).await.unwrap();
-    let mut other = KeyValueClient::new(channel(grpc).await.unwrap());
-    other.put(as_user("app:secret", put())).await.unwrap();
+    first_grpc.put(as_user("app:secret", put())).await.unwrap();
+    let mut second_grpc = KeyValueClient::new(channel(grpc).await.unwrap());
+    second_grpc.put(as_user("app:secret", put())).await.unwrap();
     assert!(is_rejected(server.address).await);
-    // The connection may be closed before or after the client considers it open.
+    // The server closes a fourth connection. The client may notice that while it connects, or only at its first request.
     if let Ok(fourth) = channel(grpc).await {
         assert!(
             KeyValueClient::new(fourth).put(as_user("app:secret", put())).await.is_err(),
@@ -132,15 +140,15 @@ async fn connection_limit_is_shared_by_all_interfaces() {
     }
 
     // An unauthenticated connection times out, but an authenticated one may be idle.
-    drop(other);
+    drop(second_grpc);
     tokio::time::sleep(Duration::from_millis(200)).await;
     let mut anonymous = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut anonymous, b"PING\r\n", "-NOAUTH Authentication required.\r\n").await;
     assert!(is_closed(&mut anonymous).await);
-    user.put(as_user("app:secret", put())).await.unwrap();
+    first_grpc.put(as_user("app:secret", put())).await.unwrap();
 }
 
-/// Clients that request a lot of data and read none of it each get little memory, and other clients are still served.
+/// A client that requests a lot of data but reads none of it can hold only a little memory, and other clients are still served.
 #[tokio::test]
 async fn unread_replies_share_one_memory_limit() {
     const VALUE_BYTES: usize = 1 << 20;
@@ -254,6 +262,7 @@ async fn password_guessing_is_throttled_across_interfaces() {
     let (server, mut connection) = connect(limits).await;
     let mut client = KeyValueClient::new(channel(start_grpc(&server).await).await.unwrap());
     let get = || GetRequest { key: "a".into(), quorum: None };
+    // After 100 wrong passwords for a user, the server checks only one of that user's logins per second.
     const WRONG: &str = "-WRONGPASS invalid username-password pair or user is disabled.\r\n";
     exchange(&mut connection, &b"AUTH app wrong\r\n".repeat(100), &WRONG.repeat(100)).await;
     exchange(&mut connection, b"AUTH app secret\r\n", "-WRONGPASS too many wrong passwords ").await;
@@ -268,39 +277,39 @@ async fn no_command_bypasses_key_and_channel_permissions() {
     let (_directory, limits) =
         acl_file("user admin on >a allkeys allchannels +@all\nuser app on >a ~app:* &app:* +@all -@dangerous\n");
     let (server, _) = connect(limits).await;
-    let mut both = login_all(&server, &["admin a", "app a"]).await;
-    let [admin, app] = &mut both[..] else { panic!("two connections") };
+    let mut connections = login_all(&server, &["admin a", "app a"]).await;
+    let [admin, app] = &mut connections[..] else { panic!("two connections") };
     exchange(admin, b"SET secret x\r\nXADD stream 1-1 f v\r\n", "+OK\r\n$3\r\n1-1\r\n").await;
     exchange(admin, b"XGROUP CREATE stream streams 0\r\nSET app:1 x\r\n", "+OK\r\n+OK\r\n").await;
-    const KEY: &str = "NOPERM No permissions to access a key";
-    const CHANNEL: &str = "NOPERM No permissions to access a channel";
+    const KEY_DENIED: &str = "NOPERM No permissions to access a key";
+    const CHANNEL_DENIED: &str = "NOPERM No permissions to access a channel";
     for (command, error) in [
-        ("GET secret", KEY),
-        ("COPY secret app:2", KEY),
-        ("RENAME app:1 secret", KEY),
-        ("MOVE secret 1", KEY),
-        ("WATCH secret", KEY),
-        ("OBJECT ENCODING secret", KEY),
-        ("MEMORY USAGE secret", KEY),
-        ("ANNULUS GET secret", KEY),
-        ("BITOP OR app:2 secret", KEY),
-        ("PFMERGE app:2 secret", KEY),
-        ("SINTERCARD 1 secret", KEY),
-        ("ZUNIONSTORE app:2 1 secret", KEY),
-        ("XREADGROUP GROUP streams app:c STREAMS stream >", KEY),
-        ("XREAD STREAMS stream 0", KEY),
-        ("EVAL \"return 1\" 1 secret", KEY),
-        ("EVAL \"return redis.call('get', 'secret')\" 0", KEY),
-        ("EVAL \"return redis.call('get', KEYS[1])\" 1 secret", KEY),
-        ("EVAL \"return redis.pcall('copy', 'secret', 'app:2')\" 0", KEY),
-        ("EVAL \"return redis.call('publish', 'other', 'x')\" 0", CHANNEL),
+        ("GET secret", KEY_DENIED),
+        ("COPY secret app:2", KEY_DENIED),
+        ("RENAME app:1 secret", KEY_DENIED),
+        ("MOVE secret 1", KEY_DENIED),
+        ("WATCH secret", KEY_DENIED),
+        ("OBJECT ENCODING secret", KEY_DENIED),
+        ("MEMORY USAGE secret", KEY_DENIED),
+        ("ANNULUS GET secret", KEY_DENIED),
+        ("BITOP OR app:2 secret", KEY_DENIED),
+        ("PFMERGE app:2 secret", KEY_DENIED),
+        ("SINTERCARD 1 secret", KEY_DENIED),
+        ("ZUNIONSTORE app:2 1 secret", KEY_DENIED),
+        ("XREADGROUP GROUP streams app:c STREAMS stream >", KEY_DENIED),
+        ("XREAD STREAMS stream 0", KEY_DENIED),
+        ("EVAL \"return 1\" 1 secret", KEY_DENIED),
+        ("EVAL \"return redis.call('get', 'secret')\" 0", KEY_DENIED),
+        ("EVAL \"return redis.call('get', KEYS[1])\" 1 secret", KEY_DENIED),
+        ("EVAL \"return redis.pcall('copy', 'secret', 'app:2')\" 0", KEY_DENIED),
+        ("EVAL \"return redis.call('publish', 'other', 'x')\" 0", CHANNEL_DENIED),
         (
             "EVAL \"return redis.call('keys', '*')\" 0",
             "NOPERM User app has no permissions to run the 'keys' command",
         ),
-        ("PUBLISH other x", CHANNEL),
-        ("SUBSCRIBE app:1 other", CHANNEL),
-        ("PSUBSCRIBE *", CHANNEL),
+        ("PUBLISH other x", CHANNEL_DENIED),
+        ("SUBSCRIBE app:1 other", CHANNEL_DENIED),
+        ("PSUBSCRIBE *", CHANNEL_DENIED),
         ("CONFIG GET *", "NOPERM User app has no permissions to run the 'config|get' command"),
         ("SLOWLOG GET", "NOPERM User app has no permissions to run the 'slowlog|get' command"),
         ("FLUSHALL", "NOPERM User app has no permissions to run the 'flushall' command"),
@@ -309,6 +318,8 @@ async fn no_command_bypasses_key_and_channel_permissions() {
         // Skip the rest of the line, to which script errors append their location.
         while app.read_u8().await.unwrap() != b'\n' {}
         let queued = format!("MULTI\r\n{command}\r\n");
+        // Inside `MULTI`, a script that declares no forbidden key is queued, and fails only when it runs. Every other command is
+        // rejected immediately, which aborts the transaction.
         if command.starts_with("EVAL") && !command.ends_with("secret") {
             exchange(app, format!("{queued}EXEC\r\n").as_bytes(), &format!("+OK\r\n+QUEUED\r\n*1\r\n-{error}"))
                 .await;
@@ -327,14 +338,15 @@ async fn no_command_bypasses_key_and_channel_permissions() {
 #[tokio::test]
 async fn user_learns_nothing_about_keys_that_it_may_not_read() {
     let (_directory, limits) =
-        acl_file("user all on >a allkeys allchannels +@all\nuser app on >a ~app:* allchannels +@all\n");
+        acl_file("user admin on >a allkeys allchannels +@all\nuser app on >a ~app:* allchannels +@all\n");
     let (server, _) = connect(limits).await;
-    let mut connections = login_all(&server, &["all a", "app a", "app a"]).await;
-    let [all, app, other] = connections.as_mut_slice() else { panic!("three connections") };
-    exchange(app, b"PSUBSCRIBE __key*\r\n", "*3\r\n$10\r\npsubscribe\r\n$6\r\n__key*\r\n:1\r\n").await;
+    let mut connections = login_all(&server, &["admin a", "app a", "app a"]).await;
+    let [admin, subscriber, app] = connections.as_mut_slice() else { panic!("three connections") };
+    exchange(subscriber, b"PSUBSCRIBE __key*\r\n", "*3\r\n$10\r\npsubscribe\r\n$6\r\n__key*\r\n:1\r\n").await;
     let events = b"PUBLISH __keyevent@0__:del secret\r\nPUBLISH __keyspace@0__:secret del\r\nPUBLISH __keyevent@0__:del app:1\r\n";
-    exchange(all, events, ":1\r\n:1\r\n:1\r\n").await;
+    exchange(admin, events, ":1\r\n:1\r\n:1\r\n").await;
     let event = "*4\r\n$8\r\npmessage\r\n$6\r\n__key*\r\n$18\r\n__keyevent@0__:del\r\n$5\r\napp:1\r\n";
-    exchange(app, b"", event).await;
-    exchange(other, b"SORT app:l BY secret:*\r\n", "-ERR BY/GET option of SORT denied").await;
+    // The subscriber receives only the last of the three events, because the first two name a key that it may not read.
+    exchange(subscriber, b"", event).await;
+    exchange(app, b"SORT app:l BY secret:*\r\n", "-ERR BY/GET option of SORT denied").await;
 }

@@ -1,7 +1,10 @@
-//! The order in which blocked clients of different nodes are served. A client that responds late loses its turn, so the clock is paused.
+//! Tests the order in which clients that are blocked on different nodes, for example in `BLPOP`, are served.
+//!
+//! `VirtualRing` runs the nodes on tokio's paused clock. In real time, a busy machine could delay a woken client until it loses
+//! its place in the queue.
 
 #[path = "../../../tests/src/redis_server.rs"]
-#[allow(dead_code, reason = "other tests restart it")]
+#[allow(dead_code, reason = "only other tests restart the Redis server")]
 mod redis_server;
 
 use super::virtual_time::{VirtualRing, command, query};
@@ -15,10 +18,11 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 const NODES: usize = 3;
-/// Long enough for a woken client to pop its element, and much shorter than its polling interval.
+/// Long enough for a woken client to pop its element, but much shorter than the interval at which blocked clients also
+/// poll. A client that is served within this time was therefore woken.
 const SETTLE_TIME: Duration = Duration::from_millis(100);
 
-/// Scenarios: the blocking commands, one per client in the order in which they are sent, and the writes that follow.
+/// Each scenario is a pair: the blocking commands, which separate clients send in this order, and the writes that follow them.
 const SCENARIOS: &[(&[&str], &[&str])] = &[
     (&["BLPOP {q}1 0"; 5], &["RPUSH {q}1 a b c d e"]),
     (&["BRPOP {q}1 0", "BLPOP {q}1 0", "BRPOP {q}1 0", "BLPOP {q}1 0"], &["RPUSH {q}1 a b c"]),
@@ -32,15 +36,17 @@ const SCENARIOS: &[(&[&str], &[&str])] = &[
     (&["BLPOP {q}1 {q}2 0"], &["MULTI", "RPUSH {q}1 a", "RPUSH {q}2 b", "EXEC"]),
 ];
 
+/// Opens a connection to the node with this index.
 type Connect<'a> = &'a dyn Fn(usize) -> futures::future::LocalBoxFuture<'a, MultiplexedConnection>;
 
-struct Blocked {
+struct BlockedClient {
+    /// The result of `CLIENT ID`.
     id: u64,
     reply: JoinHandle<Value>,
 }
 
 /// Sends a command to a node, and returns once it blocks.
-async fn block(connect: Connect<'_>, node: usize, line: &str) -> Blocked {
+async fn block(connect: Connect<'_>, node: usize, line: &str) -> BlockedClient {
     let (mut client, mut watcher, command) = (connect(node).await, connect(node).await, command(line));
     let id = query(&mut client, "CLIENT ID").await;
     let reply = tokio::spawn(async move { command.query_async(&mut client).await.unwrap() });
@@ -48,12 +54,13 @@ async fn block(connect: Connect<'_>, node: usize, line: &str) -> Blocked {
         assert!(!reply.is_finished(), "{line} does not block");
         sleep(Duration::from_millis(1)).await;
     }
-    // Clients are ordered by the millisecond in which they blocked.
+    // Clients are ordered by the millisecond in which they blocked, so make sure that the next client blocks in a later one.
     sleep(Duration::from_millis(1)).await;
-    Blocked { id, reply }
+    BlockedClient { id, reply }
 }
 
-/// Blocks clients on the nodes in turn, and runs the writes. Returns the reply of each client, which is nil if it was still blocked.
+/// Sends each blocking command from a new client, choosing the nodes round-robin, and then runs the writes. Returns the reply of
+/// each client, which is nil if the client was still blocked after the writes.
 async fn run_scenario(
     connect: Connect<'_>,
     commands: &[impl AsRef<str>],
@@ -67,7 +74,7 @@ async fn run_scenario(
         let () = query(&mut writer, line.as_ref()).await;
         sleep(SETTLE_TIME).await;
     }
-    for (node, Blocked { id, reply }) in clients {
+    for (node, BlockedClient { id, reply }) in clients {
         let () = query(&mut connect(node).await, &format!("CLIENT UNBLOCK {id}")).await;
         replies.push(reply.await.unwrap());
     }
@@ -85,7 +92,8 @@ async fn the_client_that_has_blocked_longest_is_served_first() {
     let mut ring = start_ring().await;
     for (number, key) in ["a", "b", "c", "d", "e", "f", "g", "h"].into_iter().enumerate() {
         let elements = ["0", "1", "2", "3", "4", "5"];
-        let pushes = match number < 4 {
+        let is_pushed_one_by_one = number < 4;
+        let pushes = match is_pushed_one_by_one {
             true => elements.map(|element| format!("RPUSH {key} {element}")).to_vec(),
             false => vec![format!("RPUSH {key} {}", elements.join(" "))],
         };
@@ -99,7 +107,7 @@ async fn the_client_that_has_blocked_longest_is_served_first() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stream_entries_go_to_the_consumers_of_a_group_in_turn_and_to_every_reader() {
+async fn stream_entry_goes_to_one_group_consumer_and_to_every_xread_client() {
     let mut ring = start_ring().await;
     for key in ["a", "b", "c"] {
         let () = query(&mut ring.client(0).await, &format!("XGROUP CREATE {key} group $ MKSTREAM")).await;
@@ -124,9 +132,9 @@ async fn run_scenarios(connect: Connect<'_>) -> Vec<Vec<Value>> {
         let () = query(&mut client, "FLUSHALL").await;
         let mut outcome = run_scenario(connect, commands, writes).await;
         for key in ["{q}1", "{q}2"] {
-            let range =
+            let type_letter =
                 if query::<String>(&mut client, &format!("TYPE {key}")).await == "zset" { "Z" } else { "L" };
-            outcome.push(query(&mut client, &format!("{range}RANGE {key} 0 -1")).await);
+            outcome.push(query(&mut client, &format!("{type_letter}RANGE {key} 0 -1")).await);
         }
         outcomes.push(outcome);
     }
@@ -136,10 +144,11 @@ async fn run_scenarios(connect: Connect<'_>) -> Vec<Vec<Value>> {
 #[test]
 fn blocked_clients_are_served_in_the_same_order_as_by_redis() {
     let runtime = |paused| Builder::new_current_thread().enable_all().start_paused(paused).build().unwrap();
+    let (real_clock, paused_clock) = (false, true);
     let server = RedisServer::start(&[]).unwrap();
     let redis = redis::Client::open(server.url()).unwrap();
-    let expected = runtime(false).block_on(run_scenarios(&|_| Box::pin(open_connection(&redis))));
-    let outcomes = runtime(true).block_on(async {
+    let expected = runtime(real_clock).block_on(run_scenarios(&|_| Box::pin(open_connection(&redis))));
+    let outcomes = runtime(paused_clock).block_on(async {
         let mut ring = start_ring().await;
         let outcomes = run_scenarios(&|node| Box::pin(ring.client(node))).await;
         ring.stop().await;

@@ -1,4 +1,8 @@
 //! Anti-entropy makes divergent replicas converge, at a cost proportional to their differences.
+//!
+//! `Cluster::new(nodes, partitions)` runs nodes in this process, each of which stores all partitions. `preload` and `stored` access
+//! a node's storage directly. An `Object` is the state of one key, with its version vector.
+//! `with_value(object, writer, timestamp_ms, value)` returns the object with a new value.
 
 use super::cluster::{Cluster, incarnation, wait_until, wall_ms, with_value};
 use super::sender::Sender;
@@ -11,7 +15,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 const NODES: usize = 3;
-const IDLE: Duration = Duration::from_secs(10);
+/// How long traffic and CPU use are measured after the replicas have converged.
+const IDLE_PERIOD: Duration = Duration::from_secs(10);
 
 fn key(number: usize) -> Bytes {
     Bytes::from(format!("key:{number:08}"))
@@ -23,8 +28,7 @@ struct Divergence {
     bytes: usize,
 }
 
-/// Stores the same items on all nodes, except for some keys that are missing or stale on some nodes, or were written
-/// concurrently.
+/// Stores `keys` keys on the nodes. `differing` of those keys differ between the nodes, in one of four ways.
 fn diverge(cluster: &Cluster, keys: usize, differing: usize, value_bytes: usize) -> Divergence {
     let value = |number: usize, version: u8| {
         let mut value = format!("{number}.{version}.").into_bytes();
@@ -40,16 +44,20 @@ fn diverge(cluster: &Cluster, keys: usize, differing: usize, value_bytes: usize)
         if number % step == 0 && number / step < differing {
             let case = number / step;
             match case % 4 {
+                // Missing on one node.
                 0 => objects[case / 4 % NODES] = None,
+                // Missing on all nodes but one.
                 1 => {
                     objects = vec![None; NODES];
                     objects[case / 4 % NODES] = Some(first.clone());
                 }
+                // Stale on one node.
                 2 => {
                     let second = with_value(&first, 1, wall_ms() - 30_000, &value(number, 1));
                     objects[case / 4 % NODES] = Some(second.clone());
                     objects[(case / 4 + 1) % NODES] = Some(second);
                 }
+                // Overwritten concurrently on two nodes, by different writers.
                 _ => {
                     objects[0] = Some(with_value(&first, 2, wall_ms() - 30_000, &value(number, 2)));
                     objects[1] = Some(with_value(&first, 3, wall_ms() - 30_000, &value(number, 3)));
@@ -73,7 +81,7 @@ fn diverge(cluster: &Cluster, keys: usize, differing: usize, value_bytes: usize)
     divergence
 }
 
-async fn wait_until_equal(cluster: &Cluster, divergence: &Divergence, limit: Duration) -> Duration {
+async fn wait_until_equal(cluster: &Cluster, divergence: &Divergence, timeout: Duration) -> Duration {
     let started = Instant::now();
     loop {
         let differing = (0..NODES).flat_map(|node| {
@@ -86,12 +94,12 @@ async fn wait_until_equal(cluster: &Cluster, divergence: &Divergence, limit: Dur
         if differing == 0 {
             return started.elapsed();
         }
-        assert!(started.elapsed() < limit, "{differing} objects still differ");
+        assert!(started.elapsed() < timeout, "{differing} objects still differ");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Name of the threads that run the measured nodes, which distinguishes them from those of concurrent tests.
+/// Name of the threads that run the measured nodes, which distinguishes them from the threads of concurrent tests.
 const MEASURED_THREAD: &str = "measured-nodes";
 
 /// Returns the CPU time of the measured threads.
@@ -101,21 +109,22 @@ fn cpu_time() -> Duration {
     let ticks = stats.filter_map(|stat| {
         let (name, after) = stat.rsplit_once(')').unwrap();
         let fields: Vec<&str> = after.split_whitespace().collect();
-        // Fields 14 and 15 of the file are the user and system time, in ticks of 10 ms.
+        // Fields 14 and 15 of the file are the user and system time, in ticks of 10 ms. `fields` starts at field 3.
         let ticks = fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap();
         name.ends_with(MEASURED_THREAD).then_some(ticks)
     });
     Duration::from_millis(10) * u32::try_from(ticks.sum::<u64>()).unwrap()
 }
 
-/// Runs `nodes` on threads named `MEASURED_THREAD`.
-fn on_measured_threads(nodes: impl Future<Output = ()>) {
+/// Runs `test`, and the nodes that it spawns, with a runtime whose workers are named `MEASURED_THREAD`.
+fn on_measured_threads(test: impl Future<Output = ()>) {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     runtime.worker_threads(2).thread_name(MEASURED_THREAD).enable_all();
-    runtime.build().unwrap().block_on(nodes);
+    runtime.build().unwrap().block_on(test);
 }
 
-async fn measure(keys: usize, differing: usize, value_bytes: usize, limit: Duration) {
+/// Lets divergent replicas converge. Checks the traffic that the repair needs, and then the traffic and CPU use of the idle nodes.
+async fn measure(keys: usize, differing: usize, value_bytes: usize, timeout: Duration) {
     let mut cluster = Cluster::new(NODES, 1024);
     let divergence = diverge(&cluster, keys, differing, value_bytes);
     let limits = Limits { disk_reserve_bytes: 0, ..Limits::default() };
@@ -125,7 +134,7 @@ async fn measure(keys: usize, differing: usize, value_bytes: usize, limit: Durat
     }
     println!("started after {:?}", started.elapsed());
     let before = cluster.wire_bytes.load(Ordering::Relaxed);
-    let took = wait_until_equal(&cluster, &divergence, limit).await;
+    let took = wait_until_equal(&cluster, &divergence, timeout).await;
     let wire_bytes = cluster.wire_bytes.load(Ordering::Relaxed) - before;
     let ratio = wire_bytes as f64 / divergence.bytes as f64;
     println!(
@@ -133,14 +142,15 @@ async fn measure(keys: usize, differing: usize, value_bytes: usize, limit: Durat
          the wire for {} that differed: {ratio:.2}",
         divergence.bytes
     );
-    // Let the traffic finish that was in flight when the last object arrived.
+    // Wait for the remaining repair traffic to end.
     tokio::time::sleep(Duration::from_secs(3)).await;
-    let (wire_bytes, used) = (cluster.wire_bytes.load(Ordering::Relaxed), cpu_time());
-    tokio::time::sleep(IDLE).await;
-    let idle_bytes =
-        (cluster.wire_bytes.load(Ordering::Relaxed) - wire_bytes) as f64 / IDLE.as_secs_f64() / NODES as f64;
-    assert!(used > Duration::ZERO, "no thread is named {MEASURED_THREAD}");
-    let idle_cpu = (cpu_time() - used).as_secs_f64() / IDLE.as_secs_f64() / NODES as f64;
+    let (wire_bytes, cpu_before) = (cluster.wire_bytes.load(Ordering::Relaxed), cpu_time());
+    tokio::time::sleep(IDLE_PERIOD).await;
+    let idle_bytes = (cluster.wire_bytes.load(Ordering::Relaxed) - wire_bytes) as f64
+        / IDLE_PERIOD.as_secs_f64()
+        / NODES as f64;
+    assert!(cpu_before > Duration::ZERO, "no thread is named {MEASURED_THREAD}");
+    let idle_cpu = (cpu_time() - cpu_before).as_secs_f64() / IDLE_PERIOD.as_secs_f64() / NODES as f64;
     println!(
         "idle: {idle_bytes:.0} bytes/s for each pair of nodes, {:.2} % of a core for each node",
         idle_cpu * 100.0
@@ -154,15 +164,17 @@ async fn measure(keys: usize, differing: usize, value_bytes: usize, limit: Durat
 
 #[test]
 fn divergent_replicas_converge() {
-    on_measured_threads(measure(20_000, 1_000, 1_000, Duration::from_secs(60)));
+    let (keys, differing, value_bytes) = (20_000, 1_000, 1_000);
+    on_measured_threads(measure(keys, differing, value_bytes, Duration::from_secs(60)));
 }
 
-/// All keys share a hash tag, so they are in four leaves, which anti-entropy must then split.
+/// All keys share a hash tag, so they are in one hash slot, which has only four leaves in the Merkle tree. Anti-entropy compares a
+/// leaf in several parts if it is too large for one read.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn crowded_leaf_is_split() {
     let mut cluster = Cluster::new(NODES, 16);
     let tagged = |number: usize| Bytes::from(format!("{{tag}}{number}"));
-    // Use the same timestamp on all nodes, because a dot must have only one value.
+    // Use the same timestamp on all nodes, because all copies of one write must be identical.
     let now = wall_ms();
     let object = |number: usize| with_value(&Object::default(), 1, now, &[number as u8; 100]).encode();
     let mut divergence = Divergence { expected: BTreeMap::new(), bytes: 0 };
@@ -206,10 +218,11 @@ async fn empty_node_is_repaired_completely() {
 #[test]
 #[ignore = "prints measurements: a million keys take some minutes in a debug build"]
 fn a_million_keys() {
-    on_measured_threads(measure(1_000_000, 10_000, 100, Duration::from_secs(120)));
+    let (keys, differing, value_bytes) = (1_000_000, 10_000, 100);
+    on_measured_threads(measure(keys, differing, value_bytes, Duration::from_secs(120)));
 }
 
-/// Replicas that were found equal stop comparing. The one that changes must notify the other.
+/// Two replicas stop comparing their data once they find it equal. If one of them then changes, it must notify the other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write_to_one_of_two_converged_replicas_is_repaired_on_the_other() {
     let mut cluster = Cluster::new(NODES, 16);
@@ -221,13 +234,15 @@ async fn write_to_one_of_two_converged_replicas_is_repaired_on_the_other() {
     tokio::time::sleep(anti_entropy_interval * 15).await;
     let object = with_value(&Object::default(), 1, wall_ms(), b"new").encode();
     let ring = cluster.view.ring();
+    // A request carries the ring epoch in which the replicas of its key last changed.
     let placement_epoch = cluster.view.placement_epoch(cluster.view.token(&key(1)));
     let operation = Some(Operation::Store(object.clone()));
     let request = Request { id: 1, key: key(1), placement_epoch, operation, ..Request::default() };
+    // Connect to node 0 as node 1, and store the object on node 0 only. The incarnation is the ID that node 0 must have.
     let mut sender = Sender::new(&cluster, ring, incarnation(0)).await;
     sender.send(Frame { epoch: ring.epoch, requests: vec![request], ..Frame::default() }).await;
     sender.replies().await;
-    let got = || cluster.stored(2, &key(1)) == Some(object.clone());
-    wait_until("the other replica is repaired", Duration::from_secs(20), async || got()).await;
+    let is_repaired = || cluster.stored(2, &key(1)) == Some(object.clone());
+    wait_until("the other replica is repaired", Duration::from_secs(20), async || is_repaired()).await;
     cluster.stop().await;
 }

@@ -1,5 +1,11 @@
-//! A leaving node hands over the data that only it has, and retires its data directory instead of emptying it. It cancels the
-//! retirement if it is needed again.
+//! A node that leaves the ring first hands over the data that the remaining replicas lack. It then *retires*: it marks its data
+//! directory as obsolete, instead of deleting each key. A later ring that needs the node again cancels the retirement.
+//!
+//! In a node's status, `listed_partitions` counts the partitions that the ring assigns to the node. `leftover_partitions` counts
+//! the unassigned partitions that the node still stores, and drops to zero when the node retires.
+//!
+//! `Cluster` runs nodes in this process. They start with the ring in `cluster.view`. `preload` and `stored` access a node's
+//! storage directly. `with_value(object, writer, timestamp_ms, value)` returns the object with a new value.
 
 use super::cluster::{Cluster, wait_until, wall_ms, with_value};
 use annulus_node::config::Limits;
@@ -12,10 +18,14 @@ use dynamo::ring::{MemberState, Ring, RingView, to_json};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+/// Index of the leaving node, which is the last of four.
 const LEAVER: usize = 3;
+const PARTITIONS: u32 = 16;
+/// ID of the writer of all values.
+const WRITER: u64 = 1;
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Given a ring of four nodes, returns the next ring, whose preference lists of three exclude the last node.
+/// Given a ring in which all four nodes store every partition, returns the next ring, in which `LEAVER` stores none.
 fn without_leaver(ring: &Ring) -> Ring {
     let leaver = MemberIndex(LEAVER as u16);
     let mut next = ring.clone();
@@ -43,11 +53,12 @@ async fn install(cluster: &Cluster, ring: &Ring) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leaving_node_hands_over_its_data_and_retires_unless_it_is_needed_again() {
-    let mut cluster = Cluster::new(LEAVER + 1, 16);
+    let mut cluster = Cluster::new(LEAVER + 1, PARTITIONS);
     let full_ring = cluster.view.ring().clone();
     let leaving = without_leaver(&full_ring);
     cluster.view = RingView::new(leaving.clone()).unwrap();
-    let object = |number: u32| with_value(&Object::default(), 1, wall_ms() - 1000, &number.to_be_bytes()).encode();
+    let object =
+        |number: u32| with_value(&Object::default(), WRITER, wall_ms() - 1000, &number.to_be_bytes()).encode();
     let key = |number: u32| Bytes::from(format!("key {number}"));
     // All nodes have most keys, but only the leaving node has the first 20.
     for node in 0..=LEAVER {
@@ -72,7 +83,7 @@ async fn leaving_node_hands_over_its_data_and_retires_unless_it_is_needed_again(
         assert!(cluster.stored(LEAVER, &key(number)).is_some(), "the leaving node keeps its own copy");
     }
 
-    // The node is needed again. The commit that makes it a replica also makes its data valid again.
+    // The node is needed again. It cancels its retirement atomically with installing the ring that makes it a replica.
     let mut restored = full_ring.clone();
     restored.epoch = leaving.epoch + 1;
     restored.partitions.iter_mut().for_each(|placement| placement.epoch = restored.epoch);
@@ -87,20 +98,22 @@ async fn leaving_node_hands_over_its_data_and_retires_unless_it_is_needed_again(
     cluster.stop().await;
 }
 
-/// A replica confirms the handover, but is lost before the node has left.
+/// Node 0 confirms that it has received its keys, but then loses its data. The leaving node has the only copy again, and must not
+/// retire.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leaving_node_stays_while_it_has_the_last_copy() {
-    let mut cluster = Cluster::with_replicas(1, LEAVER + 1, 16);
+    let replication_factor = 1;
+    let mut cluster = Cluster::with_replicas(replication_factor, LEAVER + 1, PARTITIONS);
     let mut ring = cluster.view.ring().clone();
     ring.epoch += 1;
     ring.members[LEAVER].state = MemberState::Leaving;
-    // One replica is running, and the other starts later.
+    // Even partitions move to node 0, and odd ones to node 1. Node 1 starts later, so the handover cannot finish yet.
     for (placement, replica) in ring.partitions.iter_mut().zip([0, 1].into_iter().cycle()) {
         (placement.preference, placement.epoch) = (vec![MemberIndex(replica)], ring.epoch);
     }
     cluster.view = RingView::new(ring.clone()).unwrap();
     let items = (0..100).map(|number: u32| {
-        let object = with_value(&Object::default(), 1, wall_ms() - 1000, &number.to_be_bytes());
+        let object = with_value(&Object::default(), WRITER, wall_ms() - 1000, &number.to_be_bytes());
         (Bytes::from(format!("key {number}")), object.encode())
     });
     let items: Vec<(Bytes, Bytes)> = items.collect();
@@ -113,34 +126,34 @@ async fn leaving_node_stays_while_it_has_the_last_copy() {
     for node in [0, 2, LEAVER] {
         cluster.start(node, limits.clone()).await;
     }
-    wait_until("the first replica has its keys", TIMEOUT, async || has_its_keys(&cluster, 0)).await;
-    // Its confirmation follows a moment later.
+    wait_until("node 0 has its keys", TIMEOUT, async || has_its_keys(&cluster, 0)).await;
+    // Wait for node 0 to confirm the keys. Then mark it as `gone`, which means that its data is destroyed.
     tokio::time::sleep(Duration::from_secs(1)).await;
     (ring.epoch, ring.members[0].gone) = (ring.epoch + 1, true);
     cluster.view = RingView::new(ring.clone()).unwrap();
     let request = InstallRingRequest { ring: Some(SignedRing::unsigned(to_json(&ring))) };
     cluster.control(LEAVER).await.install_ring(request).await.unwrap();
     cluster.start(1, limits).await;
-    wait_until("the second replica has its keys", TIMEOUT, async || has_its_keys(&cluster, 1)).await;
-    // Long enough for the node to retire if it were going to.
+    wait_until("node 1 has its keys", TIMEOUT, async || has_its_keys(&cluster, 1)).await;
+    // Long enough for the leaving node to retire if it were going to.
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert!(status(&cluster, LEAVER).await.leftover_partitions > 0);
     assert!(!is_retired(cluster.engines[LEAVER].as_ref()).unwrap());
     cluster.stop().await;
 }
 
-/// Writes during the handover make every leftover key of the node differ from the replicas' copies. Querying each replica about
-/// each key would transfer far more than the keys themselves.
+/// Every key has been overwritten on the remaining replicas, so all of the leaving node's copies are stale. Querying each replica
+/// about each key would transfer far more bytes than the keys contain.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn overwritten_leftovers_are_not_compared_key_by_key() {
     const KEYS: u32 = 2000;
-    let mut cluster = Cluster::new(LEAVER + 1, 16);
+    let mut cluster = Cluster::new(LEAVER + 1, PARTITIONS);
     cluster.view = RingView::new(without_leaver(cluster.view.ring())).unwrap();
     let (mut older, mut newer) = (Vec::new(), Vec::new());
     for number in 0..KEYS {
         let key = Bytes::from(format!("key {number}"));
-        let before = with_value(&Object::default(), 1, wall_ms() - 2000, b"before");
-        newer.push((key.clone(), with_value(&before, 1, wall_ms() - 1000, b"after").encode()));
+        let before = with_value(&Object::default(), WRITER, wall_ms() - 2000, b"before");
+        newer.push((key.clone(), with_value(&before, WRITER, wall_ms() - 1000, b"after").encode()));
         older.push((key, before.encode()));
     }
     cluster.preload(LEAVER, older);
@@ -153,14 +166,14 @@ async fn overwritten_leftovers_are_not_compared_key_by_key() {
     let transferred = || counter.load(Ordering::Relaxed);
     wait_until("the nodes are connected", TIMEOUT, async || transferred() > 0).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let before = transferred();
+    let transferred_before = transferred();
     cluster.start(LEAVER, limits).await;
     wait_until("the node has handed over its data", TIMEOUT, async || {
         status(&cluster, LEAVER).await.leftover_partitions == 0
     })
     .await;
-    // Most of the traffic is checksums, because there are few keys and each is in its own leaf.
-    let per_key = (transferred() - before) / LEAVER as u64 / u64::from(KEYS);
+    // Most of the traffic is checksums: with so few keys, almost every key is alone in its leaf of the Merkle tree.
+    let per_key = (transferred() - transferred_before) / LEAVER as u64 / u64::from(KEYS);
     println!("{per_key} bytes on the wire per key and replica");
     assert!(per_key < 350, "{per_key} bytes on the wire per key and replica");
     for (key, object) in &newer {

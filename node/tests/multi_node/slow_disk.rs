@@ -1,4 +1,4 @@
-//! On a slow disk, no request and no background task reads uncached data on a runtime thread.
+//! Tests that on a slow disk, no request and no background task blocks a tokio runtime thread by reading uncached data.
 
 use super::cluster::{Cluster, wait_until, wall_ms, with_value};
 use super::virtual_time::{command, query};
@@ -13,13 +13,15 @@ use std::sync::{Arc, Mutex};
 use std::thread::ThreadId;
 use std::time::Duration;
 
+const NODES: usize = 4;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A disk with a page cache that retains each key once it has been read or written.
+/// A storage engine that simulates a slow disk. Its page cache retains each key once the key has been read or written.
 struct SlowDisk {
     memory: Arc<MemoryEngine>,
     page_cache: Mutex<HashSet<Bytes>>,
     runtime_thread: ThreadId,
+    /// Stalls are recorded only while this is set, which excludes startup and shutdown.
     is_serving: AtomicBool,
     cold_reads: AtomicUsize,
     /// Backtraces of the places where the runtime thread has waited for the disk.
@@ -27,7 +29,8 @@ struct SlowDisk {
 }
 
 impl SlowDisk {
-    fn wait(&self) {
+    /// Counts a read that misses the page cache, and records a stall if the read runs on the runtime thread.
+    fn record_cold_read(&self) {
         self.cold_reads.fetch_add(1, SeqCst);
         if self.is_serving.load(SeqCst) && std::thread::current().id() == self.runtime_thread {
             self.stalls.lock().unwrap().push(std::backtrace::Backtrace::force_capture().to_string());
@@ -37,8 +40,9 @@ impl SlowDisk {
 
 impl Engine for SlowDisk {
     fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        // The node's own metadata is exempt from the check.
         if space != Keyspace::Meta && !self.page_cache.lock().unwrap().contains(key) {
-            self.wait();
+            self.record_cold_read();
         }
         // Sleep even for cached keys, so that the node never considers the disk fast.
         std::thread::sleep(Duration::from_micros(250));
@@ -53,7 +57,7 @@ impl Engine for SlowDisk {
     }
 
     fn scan(&self, space: Keyspace, range: &ScanRange, items: usize, bytes: usize) -> Result<Page, EngineError> {
-        self.wait();
+        self.record_cold_read();
         self.memory.scan(space, range, items, bytes)
     }
 
@@ -62,6 +66,7 @@ impl Engine for SlowDisk {
     }
 
     fn simulated_read_time(&self) -> Option<Duration> {
+        // `None` tells the node that reads may block, as on a real disk.
         None
     }
 }
@@ -88,7 +93,8 @@ async fn start(cluster: &mut Cluster) -> Vec<Arc<SlowDisk>> {
     disks
 }
 
-async fn stop(cluster: &mut Cluster, disks: &[Arc<SlowDisk>]) {
+/// Asserts that every node has read uncached data, but never on the runtime thread. Then stops all nodes.
+async fn check_and_stop(cluster: &mut Cluster, disks: &[Arc<SlowDisk>]) {
     for disk in disks {
         disk.is_serving.store(false, SeqCst);
         let stalls = disk.stalls.lock().unwrap();
@@ -104,10 +110,10 @@ async fn client(cluster: &Cluster, node: usize) -> redis::aio::MultiplexedConnec
     client.get_multiplexed_async_connection_with_config(&config).await.unwrap()
 }
 
-/// Sends each command for twelve different keys, through all nodes in turn.
+/// Sends the commands twelve times, through all nodes in turn. Each time, `#` is replaced with the next number, starting at 0.
 async fn run(cluster: &Cluster, lines: &[&str]) {
     for number in 0..12 {
-        let mut client = client(cluster, number % 4).await;
+        let mut client = client(cluster, number % NODES).await;
         for line in lines.iter().map(|line| line.replace('#', &number.to_string())) {
             command(&line).exec_async(&mut client).await.unwrap_or_else(|error| panic!("{line}: {error}"));
         }
@@ -116,14 +122,16 @@ async fn run(cluster: &Cluster, lines: &[&str]) {
 
 #[tokio::test]
 async fn the_runtime_thread_never_waits_for_the_disk() {
-    let mut cluster = Cluster::with_replicas(3, 4, 16);
+    let (replication_factor, partitions) = (3, 16);
+    let mut cluster = Cluster::with_replicas(replication_factor, NODES, partitions);
     let mut ring = cluster.view.ring().clone();
     ring.quorums = Quorums::default();
     cluster.view = RingView::new(ring).unwrap();
-    // Anti-entropy has to copy this key.
-    let list = cluster.view.placement(cluster.view.partition(cluster.view.token(b"lone"))).unwrap();
-    let replicas: Vec<usize> = list.preference.iter().map(|member| member.0.into()).collect();
-    let lone = with_value(&Object::default(), 1, wall_ms() - 60_000, b"value").encode();
+    // Store the key `lone` on only one of its replicas, so that anti-entropy has to copy it.
+    let placement = cluster.view.placement(cluster.view.partition(cluster.view.token(b"lone"))).unwrap();
+    let replicas: Vec<usize> = placement.preference.iter().map(|member| member.0.into()).collect();
+    let (writer_id, written_at_ms) = (1, wall_ms() - 60_000);
+    let lone = with_value(&Object::default(), writer_id, written_at_ms, b"value").encode();
     cluster.preload(replicas[0], [(Bytes::from_static(b"lone"), lone)]);
 
     let disks = start(&mut cluster).await;
@@ -132,8 +140,9 @@ async fn the_runtime_thread_never_waits_for_the_disk() {
     let strings =
         ["MSET a# 1 b# 1 c# 1 d# 1 e# 1 f# 1 g# 1", "INCR counter#", "RPUSH list# 1", "SET expiring# 1 EX 5"];
     run(&cluster, &[&strings[..], &hashes.each_ref().map(String::as_str)].concat()).await;
-    stop(&mut cluster, &disks).await;
+    check_and_stop(&mut cluster, &disks).await;
 
+    // Restart with cold caches, and access the keys that were written above.
     let disks = start(&mut cluster).await;
     let plain =
         ["GET a#", "MGET b# c# absent#", "SET d# 2", "DEL e# deleted:hash#", "HGET read:hash# 7", "SCAN 0"];
@@ -143,9 +152,9 @@ async fn the_runtime_thread_never_waits_for_the_disk() {
     let is_repaired = async || replicas.iter().all(|&node| cluster.stored(node, b"lone").is_some());
     wait_until("anti-entropy copies a key", TIMEOUT, is_repaired).await;
     let is_collected = async || {
-        (0..4).all(|node| [&b"e0"[..], b"expiring0"].iter().all(|key| cluster.stored(node, key).is_none()))
+        (0..NODES).all(|node| [&b"e0"[..], b"expiring0"].iter().all(|key| cluster.stored(node, key).is_none()))
     };
-    wait_until("the collector removes keys", TIMEOUT, is_collected).await;
+    wait_until("garbage collection removes a deleted and an expired key", TIMEOUT, is_collected).await;
     run(&cluster, &["FLUSHALL", "DBSIZE"]).await;
-    stop(&mut cluster, &disks).await;
+    check_and_stop(&mut cluster, &disks).await;
 }

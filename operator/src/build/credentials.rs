@@ -1,4 +1,8 @@
-//! The objects that store a cluster's keys: three Secrets, and a `ConfigMap` with the CA certificates for clients.
+//! Builds the objects that store a cluster's TLS credentials: a `ConfigMap` with the CA certificates for clients, and three
+//! Secrets. The Secrets belong to the CA (*authority*), the nodes (*peers*), and the backup and restore pods (*guests*).
+//!
+//! The operator signs each ring, and nodes verify the signature. A `Bundle` contains a certificate, its private key, the trusted CA
+//! certificates, and the public keys that verify rings.
 
 use super::metadata;
 use crate::crd::KeyValueCluster;
@@ -16,9 +20,9 @@ use std::collections::BTreeMap;
 pub const CA_SECRET_KEYS: [&str; 3] = ["ca.crt", "ca.key", "ring.key"];
 /// Entry with the CA certificates in the `ConfigMap` for clients.
 pub const CA_CERTIFICATE_KEY: &str = "ca.crt";
-/// Entry with the public keys that nodes use to verify `ServiceAccount` tokens.
+/// Entry of the nodes' Secret with the public keys that nodes use to verify `ServiceAccount` tokens.
 pub const TOKEN_KEYS_FILE: &str = "service-accounts.json";
-/// Entry with the ACL file of the cluster's `KeyValueUser`s.
+/// Entry of the nodes' Secret with the ACL file of the cluster's `KeyValueUser`s.
 pub const USERS_KEY: &str = "users.acl";
 /// The annotation that records when the current set of trusted CAs was published to the nodes.
 pub const TRUSTED_SINCE_ANNOTATION: &str = "annulus.dev/trusted-since";
@@ -71,8 +75,8 @@ pub fn authority_secret(cluster: &KeyValueCluster, authority: &Authority, signer
 }
 
 /// Builds the file that nodes use to verify `ServiceAccount` tokens: the issuer, its public keys, and the audience. The audience
-/// is the cluster's address, so that a token for one cluster is not valid for another. `previous_issuer` is set if the issuer
-/// changed recently.
+/// is the cluster's address, so that a token for one cluster is not valid for another. `keys` is the API server's JWKS document.
+/// `previous_issuer` is set if the issuer changed recently, so that nodes still accept its tokens.
 #[must_use]
 pub fn token_keys(
     cluster: &KeyValueCluster,
@@ -88,7 +92,8 @@ pub fn token_keys(
     ByteString(file.to_string().into_bytes())
 }
 
-/// Builds the Secret with the nodes' credentials and, if present, the token keys and users with which they authenticate clients.
+/// Builds the Secret with the nodes' credentials. It also contains the two optional files with which nodes authenticate clients:
+/// `token_keys` and `users`.
 #[must_use]
 pub fn peers_secret(
     cluster: &KeyValueCluster,

@@ -1,36 +1,37 @@
-//! Divides the space in the nodes' users file among namespaces. Performs no I/O.
+//! Divides the space in the nodes' Redis ACL file among Kubernetes namespaces. The file has one line per user. Performs no I/O.
 //!
-//! Half of the file is reserved, in equal shares, for the namespaces that the cluster admits. The other half is a common pool for
-//! namespaces that exceed their share. Only growth is rejected, so an active user is never displaced by another.
+//! Half of the file is split into equal *shares*, one for each namespace that may define users. The other half is a common *pool*
+//! for namespaces that exceed their share. The quota rejects only growth, so it never removes an existing user.
 //!
 //! Adding a restriction such as `-del` makes a line longer. If the quota rejected that change, the user would keep revoked
-//! permissions. Small changes to active users may therefore use a reserve beyond the pool.
+//! permissions. Small changes to existing users may therefore use a *reserve* beyond the pool.
 
 use super::acl::namespace_of;
 use crate::crd::KeyValueCluster;
 use kube::ResourceExt;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Size of the reserved half, and of the pool, in bytes. Both together hold more than a thousand users.
+/// Size of each half of the file: all shares together, and the pool. The two halves hold more than a thousand users.
 const HALF_BYTES: usize = 128 << 10;
-/// Maximum size of the file without the reserve, in bytes. Adding namespaces shrinks the shares but removes no active users, so
-/// the file can exceed both halves. It must still fit in the nodes' Secret, which is limited to 1 MiB.
+/// Maximum size of the file without the reserve, in bytes. Adding namespaces shrinks the shares but removes no users, so the
+/// file can grow beyond `2 * HALF_BYTES`. The file must still fit in the nodes' Secret, which is limited to 1 MiB.
 const FILE_BYTES_MAX: usize = 3 * HALF_BYTES;
-/// Size of the reserve, and the maximum growth of a line that may use it, in bytes.
+/// Size of the reserve.
 const RESERVE_BYTES: usize = 64 << 10;
+/// A change may use the reserve only if it lengthens an existing line by at most this many bytes.
 const SMALL_CHANGE_BYTES: usize = 256;
 
-/// The lines of the users file, and the space that each namespace uses.
+/// The lines of the ACL file, and the space that each namespace uses.
 pub(super) struct UserFile {
     share_bytes: usize,
-    /// ACL lines, by login.
+    /// ACL lines, by login name (`NAMESPACE.NAME`).
     lines: BTreeMap<String, String>,
     /// Used space, by namespace.
     used_bytes: BTreeMap<String, usize>,
 }
 
-/// Returns the size that a line counts toward the quota. The previous password is excluded, so that a password can always be
-/// rotated.
+/// Returns the size that a line counts toward the quota, including its newline. During a password rotation, the line ends with a
+/// second ` #HASH` for the previous password. That hash is not counted, so that the quota never blocks a rotation.
 pub(super) fn quota_bytes(line: &str) -> usize {
     line.match_indices(" #").nth(1).map_or(line.len(), |(end, _)| end) + 1
 }
@@ -38,7 +39,8 @@ pub(super) fn quota_bytes(line: &str) -> usize {
 impl UserFile {
     /// Creates an empty file.
     pub(super) fn new(cluster: &KeyValueCluster) -> Self {
-        let admitted = cluster.spec.auth.iter().flat_map(|auth| &auth.namespaces).map(|other| other.name.clone());
+        let admitted =
+            cluster.spec.auth.iter().flat_map(|auth| &auth.namespaces).map(|namespace| namespace.name.clone());
         let namespaces: BTreeSet<String> = admitted.chain([cluster.namespace().unwrap_or_default()]).collect();
         Self { share_bytes: HALF_BYTES / namespaces.len(), lines: BTreeMap::new(), used_bytes: BTreeMap::new() }
     }

@@ -1,4 +1,10 @@
-//! Tests name conflicts with objects that the cluster does not own: they are left unchanged, and nothing else is created.
+//! Tests which Kubernetes objects the cluster `demo`, whose UID is `UID`, adopts and owns.
+//!
+//! A *foreign* object has a name that the cluster needs, but belongs to another owner. The operator reports it and writes nothing.
+//! A *leftover* object comes from an earlier cluster with the same name, and is usually adopted.
+//!
+//! `ApiServer` is an in-memory fake. `insert` stores a given object, and `put` stores an empty object with a given owner. `writes`
+//! returns the method, path and body of each create, update and patch. `owner(kind, uid)` is a reference to an owner named `demo`.
 
 use crate::fake_api::{ApiServer, UID, owner};
 use annulus_operator::apply::{ActionExecutor, ApplyError};
@@ -18,8 +24,13 @@ use kube::Api;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-const FOREIGN: &str = "7c2f0c1e-1111-4f0a-9f57-0d8a5b0c1d2e";
-const USER: &str = "/api/v1/namespaces/default/secrets/demo-user";
+/// UID of an owner other than the cluster under test.
+const FOREIGN_UID: &str = "7c2f0c1e-1111-4f0a-9f57-0d8a5b0c1d2e";
+/// The Secret with the password of the default user.
+const USER_SECRET: &str = "/api/v1/namespaces/default/secrets/demo-user";
+const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclaims";
+/// The hash key that the planner would use for a new ring. Its value does not matter here.
+const NEW_HASH_KEY: HashKey = HashKey([1; 16]);
 
 fn cluster() -> KeyValueCluster {
     serde_json::from_value(json!({
@@ -39,11 +50,12 @@ async fn reconcile(server: &ApiServer) -> Result<(), ApplyError> {
     let cluster = cluster();
     let (client, nodes) = (server.client(), NodeClient { timeout: Duration::from_secs(1), credentials: None });
     let defaults = defaults();
-    let mut snapshot = observe(&client, &nodes, &cluster, None).await.unwrap();
-    let built = build(&cluster, &defaults, None);
+    let (cached_objects, existing_pvc_size) = (None, None);
+    let mut snapshot = observe(&client, &nodes, &cluster, cached_objects).await.unwrap();
+    let built = build(&cluster, &defaults, existing_pvc_size);
     snapshot.compare(&built, &Rejections::default());
     let desired = validate(&cluster, defaults.node_image.as_deref()).unwrap();
-    let plan = plan(&desired, &snapshot.observed, HashKey([1; 16]));
+    let plan = plan(&desired, &snapshot.observed, NEW_HASH_KEY);
     assert_eq!(plan.action.as_ref().map(|action| action.code()), Some("ApplyObjects"));
     let executor = ActionExecutor {
         client: &client,
@@ -61,14 +73,14 @@ async fn foreign_objects_are_reported_and_left_unchanged() {
         ("/api/v1/namespaces/default/services/demo", "Service", "demo"),
         ("/api/v1/namespaces/default/services/demo-nodes", "Service", "demo-nodes"),
         ("/api/v1/namespaces/default/configmaps/demo-ring", "ConfigMap", "demo-ring"),
-        (USER, "Secret", "demo-user"),
+        (USER_SECRET, "Secret", "demo-user"),
         ("/apis/apps/v1/namespaces/default/statefulsets/demo", "StatefulSet", "demo"),
         ("/apis/policy/v1/namespaces/default/poddisruptionbudgets/demo", "PodDisruptionBudget", "demo"),
         ("/apis/networking.k8s.io/v1/namespaces/default/networkpolicies/demo", "NetworkPolicy", "demo"),
     ] {
         for (owner, owner_name, advice) in [
-            (owner("Deployment", FOREIGN), "Deployment demo", "or choose another name for the cluster"),
-            (owner("KeyValueCluster", FOREIGN), "KeyValueCluster demo", "this cluster will then be created"),
+            (owner("Deployment", FOREIGN_UID), "Deployment demo", "or choose another name for the cluster"),
+            (owner("KeyValueCluster", FOREIGN_UID), "KeyValueCluster demo", "this cluster will then be created"),
         ] {
             let server = ApiServer::default();
             server.put(path, name, &owner);
@@ -88,7 +100,7 @@ async fn foreign_objects_are_reported_and_left_unchanged() {
 /// Returns an object that was left behind by a cluster deleted with `--cascade=orphan`.
 fn leftover_object(name: &str, spec: &Value) -> Value {
     let labels = json!({"annulus.dev/cluster": "demo", "app.kubernetes.io/managed-by": "annulus-operator"});
-    json!({"metadata": {"name": name, "uid": "left", "resourceVersion": "7", "labels": labels}, "spec": spec})
+    json!({"metadata": {"name": name, "uid": "leftover-uid", "resourceVersion": "7", "labels": labels}, "spec": spec})
 }
 
 #[tokio::test]
@@ -100,11 +112,11 @@ async fn objects_of_an_earlier_cluster_are_adopted() {
     let (_, _, adopted) = server.writes().into_iter().find(|(_, path, _)| path == service).unwrap();
     assert_eq!(
         (&adopted["metadata"]["uid"], &adopted["metadata"]["ownerReferences"][0]["uid"]),
-        (&json!("left"), &json!(UID))
+        (&json!("leftover-uid"), &json!(UID))
     );
 }
 
-/// Otherwise the old `CronJob` would keep running every night, with credentials that no node accepts.
+/// If the operator ignored the old `CronJob`, it would keep running every night, with credentials that no node accepts.
 #[tokio::test]
 async fn backup_jobs_of_an_earlier_cluster_are_adopted_or_deleted() {
     let (cron_job, jobs_path) = ("demo-backup", "/apis/batch/v1/namespaces/default/jobs");
@@ -133,25 +145,29 @@ async fn backup_jobs_of_an_earlier_cluster_are_adopted_or_deleted() {
             desired_objects: &built,
         };
         let found = observe::jobs(&client, &cluster, Duration::from_secs(1)).await.unwrap();
-        let plan = jobs::plan(&cluster, &DesiredJobs::of(&cluster, &defaults()), &found, false, false);
+        let (has_ring, is_resync_due) = (false, false);
+        let plan = jobs::plan(&cluster, &DesiredJobs::of(&cluster, &defaults()), &found, has_ring, is_resync_due);
         executor.apply_jobs(&plan).await.unwrap();
 
-        let left_jobs: Api<Job> = Api::default_namespaced(client.clone());
-        assert!(left_jobs.get_opt("demo-restore-1").await.unwrap().is_none(), "its name may be needed");
+        let job_api: Api<Job> = Api::default_namespaced(client.clone());
+        assert!(
+            job_api.get_opt("demo-restore-1").await.unwrap().is_none(),
+            "a new Job may need the leftover Job's name"
+        );
         let cron_jobs: Api<CronJob> = Api::default_namespaced(client.clone());
-        let left = cron_jobs.get_opt(cron_job).await.unwrap();
-        assert_eq!(left.is_some(), !backup.is_null());
+        let remaining = cron_jobs.get_opt(cron_job).await.unwrap();
+        assert_eq!(remaining.is_some(), !backup.is_null());
         for (_, _, adopted) in server.writes() {
             let owner = &adopted["metadata"]["ownerReferences"][0]["uid"];
-            assert_eq!((&adopted["metadata"]["uid"], owner), (&json!("left"), &json!(UID)));
+            assert_eq!((&adopted["metadata"]["uid"], owner), (&json!("leftover-uid"), &json!(UID)));
         }
     }
 }
 
 #[tokio::test]
-async fn pods_of_an_earlier_cluster_stop_before_its_keys_are_replaced() {
+async fn pods_of_an_earlier_cluster_stop_before_its_ca_is_replaced() {
     let (server, cluster) = (ApiServer::default(), cluster());
-    let (authority, workload) = (
+    let (authority, stateful_set) = (
         "/api/v1/namespaces/default/secrets/demo-authority",
         "/apis/apps/v1/namespaces/default/statefulsets/demo",
     );
@@ -161,33 +177,32 @@ async fn pods_of_an_earlier_cluster_stop_before_its_keys_are_replaced() {
     let spec = json!({
         "persistentVolumeClaimRetentionPolicy": policy, "selector": selector, "template": {}, "serviceName": "",
     });
-    server.insert(workload, leftover_object("demo", &spec));
-    let ensure_keys = async || ensure(&server.client(), &cluster, None, None).await;
-    assert!(matches!(ensure_keys().await, Err(ApplyError::PredecessorRunning)));
+    server.insert(stateful_set, leftover_object("demo", &spec));
+    let (fingerprint_in_use, cached) = (None, None);
+    let ensure_credentials = async || ensure(&server.client(), &cluster, fingerprint_in_use, cached).await;
+    assert!(matches!(ensure_credentials().await, Err(ApplyError::PredecessorRunning)));
     assert_eq!(server.writes(), []);
     let nodes = NodeClient { timeout: Duration::from_secs(1), credentials: None };
     let observed = observe(&server.client(), &nodes, &cluster, None).await.unwrap().observed;
     let desired = validate(&cluster, Some("node:1")).unwrap();
-    let action = plan(&desired, &observed, HashKey([1; 16])).action.unwrap();
-    assert_eq!(action.code(), "KeepClaims", "the PVCs would be deleted with the StatefulSet");
-    server.remove(workload);
-    ensure_keys().await.unwrap();
+    let action = plan(&desired, &observed, NEW_HASH_KEY).action.unwrap();
+    assert_eq!(action.code(), "KeepClaims", "otherwise, deleting the StatefulSet would delete the PVCs");
+    server.remove(stateful_set);
+    ensure_credentials().await.unwrap();
     assert_eq!(server.writes()[0].0, Method::PUT, "new keys replace those in the existing Secret");
 }
-
-const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclaims";
 
 #[tokio::test]
 async fn all_foreign_pvcs_are_reported_together() {
     let server = ApiServer::default();
-    server.put(&format!("{CLAIMS}/data-demo-0"), "data-demo-0", &owner("Deployment", FOREIGN));
-    let other_labels = json!({"annulus.dev/cluster": "other", "annulus.dev/cluster-uid": FOREIGN});
+    server.put(&format!("{CLAIMS}/data-demo-0"), "data-demo-0", &owner("Deployment", FOREIGN_UID));
+    let other_labels = json!({"annulus.dev/cluster": "other", "annulus.dev/cluster-uid": FOREIGN_UID});
     let claim = json!({"metadata": {"name": "data-demo-2", "uid": "2", "labels": other_labels}});
     server.insert(&format!("{CLAIMS}/data-demo-2"), claim);
-    let error = reconcile(&server).await.expect_err("they are not the cluster's");
+    let error = reconcile(&server).await.expect_err("the PVCs are foreign");
     let message = error.to_string();
     let claims = format!(
-        "data-demo-0, which belongs to Deployment demo (UID {FOREIGN}); data-demo-2, which contains data of KeyValueCluster other (UID {FOREIGN})"
+        "data-demo-0, which belongs to Deployment demo (UID {FOREIGN_UID}); data-demo-2, which contains data of KeyValueCluster other (UID {FOREIGN_UID})"
     );
     assert!(message.contains(&claims) && !message.to_lowercase().contains("delete"), "{message}");
     assert_eq!(error.code(), "ObjectNotOwned");
@@ -197,7 +212,7 @@ async fn all_foreign_pvcs_are_reported_together() {
 #[tokio::test]
 async fn pvcs_of_an_earlier_cluster_are_adopted_and_labelled() {
     let server = ApiServer::default();
-    let labels = json!({"annulus.dev/cluster": "demo", "annulus.dev/cluster-uid": FOREIGN});
+    let labels = json!({"annulus.dev/cluster": "demo", "annulus.dev/cluster-uid": FOREIGN_UID});
     for (name, labels) in [("data-demo-0", labels), ("data-demo-1", json!({}))] {
         let claim = json!({"metadata": {"name": name, "uid": name, "labels": labels}});
         server.insert(&format!("{CLAIMS}/{name}"), claim);
@@ -213,26 +228,34 @@ async fn pvcs_of_an_earlier_cluster_are_adopted_and_labelled() {
 
 #[tokio::test]
 async fn pvcs_are_owned_by_the_cluster_instead_of_its_stateful_set() {
-    let workload = json!({
-        "metadata": {"name": "demo", "uid": "workload", "ownerReferences": [owner("KeyValueCluster", UID)]},
+    let stateful_set = json!({
+        "metadata": {"name": "demo", "uid": "stateful-set-uid", "ownerReferences": [owner("KeyValueCluster", UID)]},
         "spec": {"replicas": 0, "selector": {"matchLabels": {}}, "template": {}, "serviceName": ""},
     });
     let owner = |kind: &str, version: &str, uid: &str| json!({"apiVersion": version, "kind": kind, "name": "demo", "uid": uid});
-    let (cluster_owner, workload_owner) =
-        (owner("KeyValueCluster", "annulus.dev/v1alpha1", UID), owner("StatefulSet", "apps/v1", "workload"));
-    let leftover_owner = owner("StatefulSet", "apps/v1", "left");
-    let without = |uid: &str| json!({"$patch": "delete", "uid": uid});
+    let (cluster_owner, stateful_set_owner) = (
+        owner("KeyValueCluster", "annulus.dev/v1alpha1", UID),
+        owner("StatefulSet", "apps/v1", "stateful-set-uid"),
+    );
+    let leftover_owner = owner("StatefulSet", "apps/v1", "leftover-uid");
+    let removal_of = |uid: &str| json!({"$patch": "delete", "uid": uid});
+    // Columns: `spec.storage.onDelete`, the cluster that created the PVC, the PVC's owners, and the expected patch to the owners.
     for (on_delete, created_for, owners, expected) in [
         ("Delete", UID, json!([]), Some(json!([cluster_owner]))),
         ("Delete", UID, json!([cluster_owner]), None),
-        ("Delete", UID, json!([workload_owner]), Some(json!([without("workload"), cluster_owner]))),
-        ("Delete", FOREIGN, json!([]), None),
-        ("Delete", FOREIGN, json!([cluster_owner]), None),
-        ("Delete", FOREIGN, json!([workload_owner]), Some(json!([without("workload"), cluster_owner]))),
-        ("Delete", FOREIGN, json!([leftover_owner]), Some(json!([without("left")]))),
+        ("Delete", UID, json!([stateful_set_owner]), Some(json!([removal_of("stateful-set-uid"), cluster_owner]))),
+        ("Delete", FOREIGN_UID, json!([]), None),
+        ("Delete", FOREIGN_UID, json!([cluster_owner]), None),
+        (
+            "Delete",
+            FOREIGN_UID,
+            json!([stateful_set_owner]),
+            Some(json!([removal_of("stateful-set-uid"), cluster_owner])),
+        ),
+        ("Delete", FOREIGN_UID, json!([leftover_owner]), Some(json!([removal_of("leftover-uid")]))),
         ("Retain", UID, json!([]), None),
-        ("Retain", UID, json!([cluster_owner]), Some(json!([without(UID)]))),
-        ("Retain", UID, json!([workload_owner]), Some(json!([without("workload")]))),
+        ("Retain", UID, json!([cluster_owner]), Some(json!([removal_of(UID)]))),
+        ("Retain", UID, json!([stateful_set_owner]), Some(json!([removal_of("stateful-set-uid")]))),
     ] {
         let server = ApiServer::default();
         let labels = json!({"annulus.dev/cluster": "demo", "annulus.dev/cluster-uid": created_for});
@@ -241,7 +264,7 @@ async fn pvcs_are_owned_by_the_cluster_instead_of_its_stateful_set() {
             "status": {"phase": "Bound"},
         });
         server.insert(CLAIMS, json!({"kind": "List", "apiVersion": "v1", "metadata": {}, "items": [claim]}));
-        server.insert("/apis/apps/v1/namespaces/default/statefulsets/demo", workload.clone());
+        server.insert("/apis/apps/v1/namespaces/default/statefulsets/demo", stateful_set.clone());
         let mut cluster = cluster();
         cluster.spec.storage.on_delete = serde_json::from_value(json!(on_delete)).unwrap();
         let (client, nodes) = (server.client(), NodeClient { timeout: Duration::from_secs(1), credentials: None });
@@ -268,7 +291,7 @@ async fn pvcs_are_owned_by_the_cluster_instead_of_its_stateful_set() {
 async fn failed_read_prevents_all_writes() {
     let (server, claim) = (ApiServer::default(), "/api/v1/namespaces/default/persistentvolumeclaims/data-demo-2");
     server.insert(claim, json!("no object"));
-    let message = reconcile(&server).await.expect_err("it cannot be read").to_string();
+    let message = reconcile(&server).await.expect_err("the PVC cannot be parsed").to_string();
     let expected = "reading PersistentVolumeClaim data-demo-2 failed; nothing was changed: ";
     assert!(message.starts_with(expected), "{message}");
     assert_eq!(server.writes(), []);
@@ -284,34 +307,36 @@ async fn existing_objects_are_applied_with_their_observed_uid() {
     assert_eq!(writes.len(), 6);
     for (_, path, object) in writes {
         let uid = &object["metadata"]["uid"];
+        // `put` gave the Service the UID "there-already". The other objects are new.
         assert_eq!(uid.as_str(), (path == service).then_some("there-already"), "{path}");
     }
 }
 
-/// The pod template was edited manually, and the API server rejects the one from the spec.
+/// The pod template was edited manually, and the API server rejects the template that the operator builds from the spec.
 #[tokio::test]
 async fn rejected_pod_template_does_not_block_other_objects() {
-    let (server, workload) = (ApiServer::default(), "/apis/apps/v1/namespaces/default/statefulsets/demo");
+    let (server, stateful_set) = (ApiServer::default(), "/apis/apps/v1/namespaces/default/statefulsets/demo");
     let fields = json!({"f:spec": {"f:template": {"f:spec": {"f:containers": {}}}}});
     let edited = json!({"manager": "kubectl-set", "operation": "Update", "fieldsV1": fields});
     let owners = [owner("KeyValueCluster", UID)];
     server.insert(
-        workload,
+        stateful_set,
         json!({
             "metadata": {"name": "demo", "uid": "set", "ownerReferences": owners, "managedFields": [edited]},
             "spec": {"selector": {"matchLabels": {}}, "template": {}, "serviceName": ""},
         }),
     );
-    server.reject_writes(workload);
+    server.reject_writes(stateful_set);
     reconcile(&server).await.unwrap();
     assert!(server.writes().iter().any(|(_, path, _)| path.ends_with("/services/demo")));
 }
 
-/// The password never changes, because applications have read it. A new one is generated only if the Secret is deleted.
+/// The operator never changes the password, because applications have read it. A new password is generated only if the
+/// Secret is deleted.
 #[tokio::test]
 async fn user_secret_is_created_once_and_recreated_if_deleted() {
     let server = ApiServer::default();
-    let password = || server.get(USER)["stringData"]["password"].as_str().unwrap().to_owned();
+    let password = || server.get(USER_SECRET)["stringData"]["password"].as_str().unwrap().to_owned();
     reconcile(&server).await.unwrap();
     let first = password();
     assert!(first.len() >= 32 && first.bytes().all(|byte| byte.is_ascii_alphanumeric()), "{first}");
@@ -327,12 +352,13 @@ async fn user_secret_is_created_once_and_recreated_if_deleted() {
     reconcile(&server).await.unwrap();
     assert_eq!(password(), first);
 
-    server.remove(USER);
+    server.remove(USER_SECRET);
     reconcile(&server).await.unwrap();
     assert_ne!(password(), first);
 }
 
-/// The Secret is created before the volume claims, so adding them as owners is an update, which OpenShift checks.
+/// The Secret is created before the PVCs, so the operator adds them as owners later. On OpenShift, changing the owners of an existing
+/// object needs the `delete` permission. The fake API server enforces this rule too.
 #[tokio::test]
 async fn volumes_become_owners_of_the_existing_user_secret() {
     let server = ApiServer::default();
@@ -342,18 +368,18 @@ async fn volumes_become_owners_of_the_existing_user_secret() {
     server.insert(CLAIMS, json!({"kind": "List", "apiVersion": "v1", "metadata": {}, "items": [claim]}));
     server.remove("/apis/apps/v1/namespaces/default/statefulsets/demo");
     reconcile(&server).await.unwrap();
-    assert_eq!(server.get(USER)["metadata"]["ownerReferences"][1]["uid"], "volume");
+    assert_eq!(server.get(USER_SECRET)["metadata"]["ownerReferences"][1]["uid"], "volume");
 }
 
 #[tokio::test]
 async fn user_secret_lasts_as_long_as_the_volumes() {
     let server = ApiServer::default();
-    let labels = json!({"annulus.dev/cluster": "demo", "annulus.dev/cluster-uid": FOREIGN});
+    let labels = json!({"annulus.dev/cluster": "demo", "annulus.dev/cluster-uid": FOREIGN_UID});
     let claim = json!({"metadata": {"name": "data-demo-0", "uid": "volume", "labels": labels}, "status": {"phase": "Bound"}});
     server.insert(&format!("{CLAIMS}/data-demo-0"), claim.clone());
     server.insert(CLAIMS, json!({"kind": "List", "apiVersion": "v1", "metadata": {}, "items": [claim]}));
     reconcile(&server).await.unwrap();
-    let created = server.get(USER);
+    let created = server.get(USER_SECRET);
     let owners = created["metadata"]["ownerReferences"].as_array().unwrap();
     let owners: Vec<_> = owners.iter().map(|owner| (owner["kind"].clone(), owner["uid"].clone())).collect();
     assert_eq!(
@@ -362,12 +388,12 @@ async fn user_secret_lasts_as_long_as_the_volumes() {
     );
 
     // After the cluster is deleted, the PVC is the Secret's only remaining owner.
-    let mut left = created.clone();
-    left["metadata"]["ownerReferences"].as_array_mut().unwrap().remove(0);
-    server.insert(USER, left);
+    let mut leftover = created.clone();
+    leftover["metadata"]["ownerReferences"].as_array_mut().unwrap().remove(0);
+    server.insert(USER_SECRET, leftover);
     server.remove("/apis/apps/v1/namespaces/default/statefulsets/demo");
     reconcile(&server).await.unwrap();
-    let adopted = server.get(USER);
+    let adopted = server.get(USER_SECRET);
     assert_eq!(adopted["stringData"], created["stringData"]);
     assert_eq!(adopted["metadata"]["ownerReferences"], created["metadata"]["ownerReferences"]);
 }

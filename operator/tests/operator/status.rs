@@ -1,4 +1,8 @@
 //! Tests the status in scenarios such as scaling out, unresponsive nodes and an invalid spec.
+//!
+//! `World::new(nodes, seed)` simulates a Kubernetes cluster with Annulus nodes. `world.desired` is the spec. `tick` runs one
+//! reconciliation, and `converge` ticks until the cluster matches the spec. A `silent` pod does not respond. A ring has a `target`
+//! while it is being rebalanced.
 
 use crate::world::{PARTITIONS, World};
 use annulus_operator::crd::{
@@ -15,52 +19,61 @@ use dynamo::token::HashKey;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 
-/// Computes the status that a reconciliation would write, based on the previous one, and stores it in `cluster`.
-fn update_status(world: &World, cluster: &mut KeyValueCluster, second: i64) -> KeyValueClusterStatus {
+const SEED: u64 = 1;
+/// Size of each replica of a partition in a `World`.
+const PARTITION_BYTES: i64 = 1000;
+/// The hash key that the planner would use for a new ring. Its value does not matter here.
+const NEW_HASH_KEY: HashKey = HashKey([0; 16]);
+const NO_SPEC_ERROR: Option<&SpecError> = None;
+
+/// Computes the status that a reconciliation at `now_seconds` would write, and stores it in `cluster`. The previous status in
+/// `cluster` is one of the inputs.
+fn update_status(world: &World, cluster: &mut KeyValueCluster, now_seconds: i64) -> KeyValueClusterStatus {
     let observed = world.observe();
-    let plan = plan(&world.desired, &observed, HashKey([0; 16]));
-    update_status_with_plan(world, cluster, second, &plan, None)
+    let plan = plan(&world.desired, &observed, NEW_HASH_KEY);
+    update_status_with_plan(world, cluster, now_seconds, &plan, NO_SPEC_ERROR)
 }
 
 fn update_status_with_plan(
     world: &World,
     cluster: &mut KeyValueCluster,
-    second: i64,
+    now_seconds: i64,
     plan: &Plan,
-    invalid: Option<&SpecError>,
+    spec_error: Option<&SpecError>,
 ) -> KeyValueClusterStatus {
-    compute_status(&world.observe(), plan, invalid, cluster, second)
+    compute_status(&world.observe(), plan, spec_error, cluster, now_seconds)
 }
 
 pub fn compute_status(
     observed: &Observed,
     plan: &Plan,
-    invalid: Option<&SpecError>,
+    spec_error: Option<&SpecError>,
     cluster: &mut KeyValueCluster,
-    second: i64,
+    now_seconds: i64,
 ) -> KeyValueClusterStatus {
-    compute_status_with_leftovers(observed, plan, invalid, cluster, second, &[])
+    compute_status_with_leftovers(observed, plan, spec_error, cluster, now_seconds, &[])
 }
 
+/// `left_volumes` are volumes of an earlier cluster with the same name, which this cluster has not adopted.
 fn compute_status_with_leftovers(
     observed: &Observed,
     plan: &Plan,
-    invalid: Option<&SpecError>,
+    spec_error: Option<&SpecError>,
     cluster: &mut KeyValueCluster,
-    second: i64,
+    now_seconds: i64,
     left_volumes: &[String],
 ) -> KeyValueClusterStatus {
-    let answers = observed.pods.iter().filter_map(|pod| Some((pod.serving()?.incarnation, &pod.uid)));
-    let volumes_in_use = answers.map(|(incarnation, pod)| (incarnation, format!("pv-of-{pod}"))).collect();
+    let serving = observed.pods.iter().filter_map(|pod| Some((pod.serving()?.incarnation, &pod.uid)));
+    let volumes_in_use = serving.map(|(incarnation, pod)| (incarnation, format!("pv-of-{pod}"))).collect();
     let ring = match &observed.stored {
         StoredRing::Valid { ring, .. } => Some(&**ring),
         StoredRing::Missing | StoredRing::Corrupt { .. } => None,
     };
-    let now = Timestamp::from_second(second).unwrap();
+    let now = Timestamp::from_second(now_seconds).unwrap();
     let input = StatusInput {
         cluster,
         observed,
-        invalid,
+        invalid: spec_error,
         plan,
         failed: None,
         ring,
@@ -83,6 +96,7 @@ fn cluster() -> KeyValueCluster {
     cluster
 }
 
+/// Returns a condition's status, its reason, and the time of its last transition in seconds.
 fn condition<'a>(status: &'a KeyValueClusterStatus, type_: &str) -> (&'a str, &'a str, i64) {
     let condition = status.conditions.iter().find(|condition| condition.type_ == type_).unwrap();
     (&condition.status, &condition.reason, condition.last_transition_time.0.as_second())
@@ -90,7 +104,7 @@ fn condition<'a>(status: &'a KeyValueClusterStatus, type_: &str) -> (&'a str, &'
 
 #[test]
 fn status_tracks_the_progress_of_a_scale_out() {
-    let (mut world, mut cluster) = (World::new(3, 1), cluster());
+    let (mut world, mut cluster) = (World::new(3, SEED), cluster());
     world.converge();
     let before = update_status(&world, &mut cluster, 100);
     assert_eq!(before.phase.as_deref(), Some("Running"));
@@ -112,13 +126,13 @@ fn status_tracks_the_progress_of_a_scale_out() {
     let moves = world.ring().unwrap().target.as_ref().unwrap().replica_moves;
     let started = update_status(&world, &mut cluster, 110).rebalance.unwrap();
     assert_eq!((started.from, started.to), (3, 5));
-    assert_eq!(started.bytes_before, 3 * 1000 * i64::from(PARTITIONS));
-    assert_eq!(started.bytes_total, 1000 * i64::from(moves));
+    assert_eq!(started.bytes_before, 3 * PARTITION_BYTES * i64::from(PARTITIONS));
+    assert_eq!(started.bytes_total, PARTITION_BYTES * i64::from(moves));
 
-    // Later reconciliations can rely only on the stored objects, and must report the same initial values.
-    for second in 111..1000 {
+    // Later reconciliations must report the same start time and initial size, which they can read only from the previous status.
+    for now_seconds in 111..1000 {
         world.tick();
-        let now = update_status(&world, &mut cluster, second);
+        let now = update_status(&world, &mut cluster, now_seconds);
         assert_eq!(condition(&now, "Available").0, "True");
         let Some(rebalance) = &now.rebalance else {
             break;
@@ -130,13 +144,13 @@ fn status_tracks_the_progress_of_a_scale_out() {
     let after = update_status(&world, &mut cluster, 1001);
     let last = after.last_rebalance.clone().unwrap();
     assert_eq!(condition(&after, "Ready").0, "True");
-    assert_eq!(last.bytes_moved, 1000 * i64::from(moves));
+    assert_eq!(last.bytes_moved, PARTITION_BYTES * i64::from(moves));
     assert_eq!((last.from, last.to, last.target_epoch), (3, 5, started.target_epoch));
     assert!(last.finished_at > last.started_at);
     assert_eq!(after.ring.unwrap().members, 5);
 }
 
-/// While n grows, the preference lists get longer than when the bytes were counted. The estimate must not change.
+/// The estimate is based on the data size at the start, with three replicas. It must not change as partitions gain replicas.
 #[test]
 fn bytes_to_move_are_estimated_once_when_replication_factor_grows() {
     let (mut world, mut cluster) = (World::new(5, 3), cluster());
@@ -148,11 +162,14 @@ fn bytes_to_move_are_estimated_once_when_replication_factor_grows() {
     }
     let started = update_status(&world, &mut cluster, 110).rebalance.unwrap();
     let partitions = i64::from(PARTITIONS);
-    assert_eq!(started.bytes_before, 3 * 1000 * partitions);
-    assert_eq!((started.bytes_total, started.bytes_minimum), (2 * 1000 * partitions, 2 * 1000 * partitions));
-    for second in 111..1000 {
+    assert_eq!(started.bytes_before, 3 * PARTITION_BYTES * partitions);
+    assert_eq!(
+        (started.bytes_total, started.bytes_minimum),
+        (2 * PARTITION_BYTES * partitions, 2 * PARTITION_BYTES * partitions)
+    );
+    for now_seconds in 111..1000 {
         world.tick();
-        let Some(now) = update_status(&world, &mut cluster, second).rebalance else {
+        let Some(now) = update_status(&world, &mut cluster, now_seconds).rebalance else {
             break;
         };
         assert_eq!((now.bytes_total, now.bytes_minimum), (started.bytes_total, started.bytes_minimum));
@@ -161,10 +178,10 @@ fn bytes_to_move_are_estimated_once_when_replication_factor_grows() {
     assert_eq!((last.bytes_moved, last.bytes_minimum), (started.bytes_total, started.bytes_minimum));
 }
 
-/// The resource has a deprecated spec field, and a status field under its old name.
+/// The spec has the deprecated field `parallelMoves`. The status has only `since`, the former name of `targetEpoch`.
 #[test]
 fn resource_from_an_earlier_release_is_supported() {
-    let (mut world, mut cluster) = (World::new(3, 1), cluster());
+    let (mut world, mut cluster) = (World::new(3, SEED), cluster());
     world.converge();
     world.desired.replicas = 5;
     while world.ring().unwrap().target.is_none() {
@@ -185,7 +202,7 @@ fn resource_from_an_earlier_release_is_supported() {
 /// The estimate must include the data of nodes that are unresponsive when the rebalance starts.
 #[test]
 fn bytes_to_move_are_extrapolated_from_responding_nodes() {
-    let (mut world, mut cluster) = (World::new(3, 1), cluster());
+    let (mut world, mut cluster) = (World::new(3, SEED), cluster());
     world.converge();
     world.desired.replicas = 5;
     while world.ring().unwrap().target.is_none() {
@@ -194,25 +211,25 @@ fn bytes_to_move_are_extrapolated_from_responding_nodes() {
     world.pods.get_mut(&2).unwrap().silent = true;
     let started = update_status(&world, &mut cluster, 110).rebalance.unwrap();
     let moves = world.ring().unwrap().target.as_ref().unwrap().replica_moves;
-    assert_eq!(started.bytes_before, 3 * 1000 * i64::from(PARTITIONS));
-    assert_eq!(started.bytes_total, 1000 * i64::from(moves));
+    assert_eq!(started.bytes_before, 3 * PARTITION_BYTES * i64::from(PARTITIONS));
+    assert_eq!(started.bytes_total, PARTITION_BYTES * i64::from(moves));
 }
 
-/// The periodic reapply must not show up as a status change.
+/// The operator periodically reapplies its Kubernetes objects. Doing so must not change the status.
 #[test]
 fn reapplying_unchanged_objects_is_not_reported_as_progress() {
-    let (mut world, mut cluster) = (World::new(3, 1), cluster());
+    let (mut world, mut cluster) = (World::new(3, SEED), cluster());
     world.converge();
     let mut observed = world.observe();
     observed.objects = ObjectsState::ReapplyDue;
-    let idle_plan = plan(&world.desired, &observed, HashKey([0; 16]));
+    let idle_plan = plan(&world.desired, &observed, NEW_HASH_KEY);
     assert!(matches!(idle_plan.action, Some(Action::ApplyObjects { .. })), "{idle_plan:?}");
-    let found = compute_status(&observed, &idle_plan, None, &mut cluster, 100);
+    let found = compute_status(&observed, &idle_plan, NO_SPEC_ERROR, &mut cluster, 100);
     assert_eq!(found.phase.as_deref(), Some("Running"));
     assert_eq!(condition(&found, "Progressing"), ("False", "Settled", 100));
 
     world.desired.replicas = 5;
-    let scale_plan = plan(&world.desired, &observed, HashKey([0; 16]));
+    let scale_plan = plan(&world.desired, &observed, NEW_HASH_KEY);
     assert!(
         matches!(scale_plan.action, Some(Action::ScaleWorkload { .. })),
         "reapplying must not delay scaling: {scale_plan:?}"
@@ -220,8 +237,8 @@ fn reapplying_unchanged_objects_is_not_reported_as_progress() {
 }
 
 #[test]
-fn one_unresponsive_node_is_degraded_and_two_are_unavailable() {
-    let (mut world, mut cluster) = (World::new(3, 1), cluster());
+fn cluster_is_degraded_with_one_node_down_and_unavailable_with_two() {
+    let (mut world, mut cluster) = (World::new(3, SEED), cluster());
     world.converge();
     update_status(&world, &mut cluster, 100);
     world.pods.get_mut(&1).unwrap().silent = true;
@@ -233,7 +250,7 @@ fn one_unresponsive_node_is_degraded_and_two_are_unavailable() {
     let two = update_status(&world, &mut cluster, 102);
     assert_eq!(condition(&two, "Available"), ("False", "PartitionsWithoutQuorum", 102));
     assert_eq!(two.ready_replicas, 1);
-    assert!(two.waiting.iter().any(|waits| waits.starts_with("demo-1 is not responding")), "{:?}", two.waiting);
+    assert!(two.waiting.iter().any(|reason| reason.starts_with("demo-1 is not responding")), "{:?}", two.waiting);
 }
 
 #[test]
@@ -242,7 +259,7 @@ fn an_event_names_the_pods_that_are_removed() {
         (4, "demo-3 has handed over all its data and is being removed"),
         (5, "demo-4, demo-3 have handed over all their data and are being removed"),
     ] {
-        let mut world = World::new(replicas, 1);
+        let mut world = World::new(replicas, SEED);
         world.converge();
         world.desired.replicas = 3;
         let note = (0..1000).find_map(|_| {
@@ -254,10 +271,10 @@ fn an_event_names_the_pods_that_are_removed() {
     }
 }
 
-/// The ring in the status proves that the cluster has had one, so it must outlive the `ConfigMap`.
+/// The status must keep its ring when the ring's `ConfigMap` is lost, because that entry shows that the cluster is not new.
 #[test]
 fn a_lost_ring_stays_in_the_status() {
-    let (mut world, mut cluster) = (World::new(3, 1), cluster());
+    let (mut world, mut cluster) = (World::new(3, SEED), cluster());
     world.converge();
     let before = update_status(&world, &mut cluster, 100).ring;
     world.config_map = None;
@@ -269,62 +286,69 @@ fn a_lost_ring_stays_in_the_status() {
     assert_eq!(condition(&update_status(&world, &mut cluster, 102), "Available"), ("False", "NoRing", 102));
 }
 
-/// Otherwise Argo CD would show the cluster as degraded during each upgrade.
+/// If a restart counted as degraded, Argo CD would show the cluster as degraded during each upgrade.
 #[test]
 fn a_node_that_restarts_does_not_degrade_the_cluster() {
-    let (mut world, mut cluster) = (World::new(3, 1), cluster());
+    let (mut world, mut cluster) = (World::new(3, SEED), cluster());
     world.converge();
     let mut status_with_pods = |change: &dyn Fn(&mut Vec<Pod>)| {
         let mut observed = world.observe();
         change(&mut observed.pods);
-        let plan = plan(&world.desired, &observed, HashKey([0; 16]));
-        let found = compute_status(&observed, &plan, None, &mut cluster, 100);
+        let plan = plan(&world.desired, &observed, NEW_HASH_KEY);
+        let found = compute_status(&observed, &plan, NO_SPEC_ERROR, &mut cluster, 100);
         let (status, reason, _) = condition(&found, "Degraded");
         (found.phase.clone().unwrap(), status.to_owned(), reason.to_owned())
     };
-    let silent =
+    let silence =
         |pod: &mut Pod| (pod.node, pod.ready) = (Observation::Unreachable("it is down".to_owned()), false);
-    let restarts = ("Updating".to_owned(), "False".to_owned(), "NodeRestarts".to_owned());
+    let restarting = ("Updating".to_owned(), "False".to_owned(), "NodeRestarts".to_owned());
     let degraded = ("Degraded".to_owned(), "True".to_owned(), "NodesSilent".to_owned());
-    let ends = |pod: &mut Pod| {
-        silent(pod);
+    let terminate = |pod: &mut Pod| {
+        silence(pod);
         pod.terminating = true;
     };
-    assert_eq!(status_with_pods(&|pods| ends(&mut pods[1])), restarts);
-    assert_eq!(status_with_pods(&|pods| drop(pods.remove(1))), restarts, "its replacement is about to be created");
-    let starts = |pod: &mut Pod| {
-        silent(pod);
+    assert_eq!(status_with_pods(&|pods| terminate(&mut pods[1])), restarting);
+    assert_eq!(
+        status_with_pods(&|pods| drop(pods.remove(1))),
+        restarting,
+        "its replacement is about to be created"
+    );
+    let start = |pod: &mut Pod| {
+        silence(pod);
         pod.starting = true;
     };
-    assert_eq!(status_with_pods(&|pods| starts(&mut pods[1])), restarts);
-    assert_eq!(status_with_pods(&|pods| silent(&mut pods[1])), degraded);
+    assert_eq!(status_with_pods(&|pods| start(&mut pods[1])), restarting);
+    assert_eq!(status_with_pods(&|pods| silence(&mut pods[1])), degraded);
     assert_eq!(
-        status_with_pods(&|pods| pods[1..].iter_mut().for_each(starts)),
+        status_with_pods(&|pods| pods[1..].iter_mut().for_each(start)),
         degraded,
         "the planner never restarts two pods at once"
     );
-    let lost = |pod: &mut Pod| {
-        ends(pod);
+    let lose_host = |pod: &mut Pod| {
+        terminate(pod);
         pod.unreachable_host = Some("host".to_owned());
     };
-    assert_eq!(status_with_pods(&|pods| lost(&mut pods[1])), degraded);
+    assert_eq!(status_with_pods(&|pods| lose_host(&mut pods[1])), degraded);
 }
 
-/// A pod may temporarily run on another volume, which must not replace the member's entry.
+/// The status lists the volume of each ring member. If the member's pod temporarily runs on another volume, the status must still
+/// list the original volume.
 #[test]
 fn member_volume_stays_in_the_status_until_the_member_is_replaced() {
-    let (mut world, mut cluster) = (World::new(3, 1), cluster());
+    let (mut world, mut cluster) = (World::new(3, SEED), cluster());
     world.converge();
     let before = update_status(&world, &mut cluster, 100).volumes;
     assert_eq!(
         before.iter().map(|volume| volume.node.as_str()).collect::<Vec<_>>(),
         ["demo-0", "demo-1", "demo-2"]
     );
+    // Delete the PVCs but retain the volumes, so that the pods restart on new, empty volumes.
     world.release_volumes();
-    for second in 101..120 {
+    for now_seconds in 101..120 {
         world.tick();
-        assert_eq!(update_status(&world, &mut cluster, second).volumes, before);
+        assert_eq!(update_status(&world, &mut cluster, now_seconds).volumes, before);
     }
+    // An administrator abandons the original volumes, so the operator replaces their members.
     world.given_up = world.released.values().map(|volume| volume.node.incarnation).collect();
     world.destroyed = world.given_up.clone();
     world.converge();
@@ -334,12 +358,12 @@ fn member_volume_stays_in_the_status_until_the_member_is_replaced() {
 
 #[test]
 fn volumes_that_a_new_cluster_did_not_adopt_are_reported() {
-    let (mut world, mut cluster) = (World::new(3, 1), cluster());
+    let (mut world, mut cluster) = (World::new(3, SEED), cluster());
     cluster.metadata.namespace = Some("shop".to_owned());
     let left = ["old-0".to_owned(), "old-1".to_owned()];
     let mut update_status = |world: &World, left: &[String]| {
-        let (observed, nothing) = (world.observe(), Plan::default());
-        compute_status_with_leftovers(&observed, &nothing, None, &mut cluster, 100, left)
+        let (observed, empty_plan) = (world.observe(), Plan::default());
+        compute_status_with_leftovers(&observed, &empty_plan, NO_SPEC_ERROR, &mut cluster, 100, left)
     };
     assert_eq!(update_status(&world, &left).left_volumes.len(), 0, "the cluster may still adopt them");
     world.converge();
@@ -354,7 +378,7 @@ fn volumes_that_a_new_cluster_did_not_adopt_are_reported() {
 
 #[test]
 fn disabled_authentication_is_reported() {
-    let (mut world, mut cluster) = (World::new(3, 1), cluster());
+    let (mut world, mut cluster) = (World::new(3, SEED), cluster());
     world.converge();
     let found = update_status(&world, &mut cluster, 100);
     assert_eq!(condition(&found, "AuthRequired"), ("True", "UserCreated", 100));
@@ -367,7 +391,7 @@ fn disabled_authentication_is_reported() {
 
 #[test]
 fn invalid_certificate_is_reported() {
-    let (mut world, mut cluster) = (World::new(3, 1), cluster());
+    let (mut world, mut cluster) = (World::new(3, SEED), cluster());
     world.converge();
     let found = update_status(&world, &mut cluster, 100);
     assert_eq!(condition(&found, "CertificatesValid"), ("True", "CertificatesInUse", 100));
@@ -387,7 +411,7 @@ fn invalid_certificate_is_reported() {
 
 #[test]
 fn invalid_users_file_is_reported() {
-    let (mut world, mut cluster) = (World::new(3, 1), cluster());
+    let (mut world, mut cluster) = (World::new(3, SEED), cluster());
     world.converge();
     assert_eq!(condition(&update_status(&world, &mut cluster, 100), "UsersValid"), ("True", "UsersInUse", 100));
     cluster.spec.auth = Some(Auth { secret_name: Some("mine".to_owned()), ..Auth::default() });
@@ -404,7 +428,7 @@ fn invalid_users_file_is_reported() {
 /// During the restore, the Service selects no pods, so all connections are refused.
 #[test]
 fn conditions_explain_why_a_restore_blocks_clients() {
-    let (mut world, mut cluster) = (World::new(3, 1), cluster());
+    let (mut world, mut cluster) = (World::new(3, SEED), cluster());
     cluster.spec.restore = Some(Restore { from: "redis://old".to_owned(), ..Restore::default() });
     world.converge();
     for (phase, progressing, code) in
@@ -414,9 +438,9 @@ fn conditions_explain_why_a_restore_blocks_clients() {
         let restore =
             RestoreStatus { from: "redis://old".to_owned(), clients_wait: true, job, ..RestoreStatus::default() };
         cluster.status.get_or_insert_default().restore = Some(restore);
-        let mut plan = plan(&world.desired, &world.observe(), HashKey([0; 16]));
+        let mut plan = plan(&world.desired, &world.observe(), NEW_HASH_KEY);
         plan.waiting.extend(JobReport::previous(&cluster).waiting(&cluster));
-        let found = update_status_with_plan(&world, &mut cluster, 100, &plan, None);
+        let found = update_status_with_plan(&world, &mut cluster, 100, &plan, NO_SPEC_ERROR);
         assert_eq!(condition(&found, "Progressing"), (progressing, code, 100));
         assert_eq!(condition(&found, "Ready"), ("False", code, 100));
         assert_eq!(condition(&found, "Available"), ("False", code, 100));
@@ -424,10 +448,10 @@ fn conditions_explain_why_a_restore_blocks_clients() {
     }
 }
 
-/// Otherwise Argo CD would never report a standby as healthy.
+/// A *standby* continuously restores another cluster's backups. It must be `Ready`, so that Argo CD reports it as healthy.
 #[test]
 fn standby_is_ready_but_not_available() {
-    let (mut world, mut cluster) = (World::new(3, 1), cluster());
+    let (mut world, mut cluster) = (World::new(3, SEED), cluster());
     world.converge();
     cluster.spec.restore =
         Some(Restore { from: "s3://backups/demo".to_owned(), follow: true, ..Restore::default() });
@@ -436,8 +460,8 @@ fn standby_is_ready_but_not_available() {
     let restore =
         RestoreStatus { from: "s3://backups/demo".to_owned(), clients_wait: true, up_to, job, unobserved: false };
     cluster.status.get_or_insert_default().restore = Some(restore);
-    let plan = plan(&world.desired, &world.observe(), HashKey([0; 16]));
-    let found = update_status_with_plan(&world, &mut cluster, 100, &plan, None);
+    let plan = plan(&world.desired, &world.observe(), NEW_HASH_KEY);
+    let found = update_status_with_plan(&world, &mut cluster, 100, &plan, NO_SPEC_ERROR);
     assert_eq!(found.phase.as_deref(), Some("Following"));
     assert_eq!(condition(&found, "Ready"), ("True", "Following", 100));
     assert_eq!(condition(&found, "Available"), ("False", "Following", 100));
@@ -445,26 +469,28 @@ fn standby_is_ready_but_not_available() {
 
 #[test]
 fn the_last_backup_before_a_loss_stays_in_the_status() {
-    let (mut world, mut cluster) = (World::new(3, 1), cluster());
+    let (mut world, mut cluster) = (World::new(3, SEED), cluster());
     world.converge();
     update_status(&world, &mut cluster, 100);
-    let backed_up = |cluster: &mut KeyValueCluster, name: &str, second, after_loss| {
-        let (name, finished_at) = (Some(name.to_owned()), Some(Time(Timestamp::from_second(second).unwrap())));
+    let record_backup = |cluster: &mut KeyValueCluster, name: &str, now_seconds, after_loss| {
+        let (name, finished_at) =
+            (Some(name.to_owned()), Some(Time(Timestamp::from_second(now_seconds).unwrap())));
         let done = JobStatus { name, finished_at, after_loss, ..JobStatus::default() };
         let status = cluster.status.as_mut().unwrap();
         status.backup = Some(BackupStatus { last_success: Some(done), ..BackupStatus::default() });
     };
-    backed_up(&mut cluster, "monday", 90, false);
+    let (before_loss, after_loss) = (false, true);
+    record_backup(&mut cluster, "monday", 90, before_loss);
     (0..3).for_each(|ordinal| world.lose_volume(ordinal));
-    for second in 101..110 {
+    for now_seconds in 101..110 {
         while world.loss.is_none() {
             world.tick();
         }
-        let found = update_status(&world, &mut cluster, second);
+        let found = update_status(&world, &mut cluster, now_seconds);
         assert_eq!(found.lost_data.unwrap().last_backup.unwrap().name.as_deref(), Some("monday"));
-        backed_up(&mut cluster, "tuesday", second, true);
+        record_backup(&mut cluster, "tuesday", now_seconds, after_loss);
     }
-    let mut repaired = World::new(3, 1);
+    let mut repaired = World::new(3, SEED);
     repaired.converge();
     let found = update_status(&repaired, &mut cluster, 110);
     assert_eq!((found.lost_data, found.backup_before_loss.as_deref()), (None, Some("monday")));
@@ -472,7 +498,7 @@ fn the_last_backup_before_a_loss_stays_in_the_status() {
 
 #[test]
 fn invalid_spec_is_reported() {
-    let (mut world, mut cluster) = (World::new(3, 1), cluster());
+    let (mut world, mut cluster) = (World::new(3, SEED), cluster());
     world.converge();
     let now = update_status_with_plan(&world, &mut cluster, 100, &Plan::default(), Some(&SpecError::NoImage));
     assert_eq!(condition(&now, "Valid"), ("False", "SpecRefused", 100));
@@ -484,11 +510,11 @@ fn invalid_spec_is_reported() {
 
 #[test]
 fn the_degraded_condition_agrees_with_the_phase() {
-    let (mut world, mut cluster) = (World::new(3, 1), cluster());
+    let (mut world, mut cluster) = (World::new(3, SEED), cluster());
     world.converge();
     let loss = Loss { partitions: 1, members: vec!["demo-0".to_owned()], incarnations: Vec::new() };
     let plan = Plan { waiting: vec![loss.reason("demo", "shop", None)], ..Plan::default() };
-    let now = update_status_with_plan(&world, &mut cluster, 100, &plan, None);
+    let now = update_status_with_plan(&world, &mut cluster, 100, &plan, NO_SPEC_ERROR);
     assert_eq!((now.phase.as_deref(), condition(&now, "Degraded")), (Some("Degraded"), ("True", "DataLost", 100)));
 }
 
@@ -503,7 +529,7 @@ fn a_promoted_standby_is_available_only_once_its_nodes_accept_writes() {
     assert_eq!(condition(&update_status(&world, &mut cluster, 101), "Available"), ("True", "QuorumsUp", 101));
 }
 
-/// Nodes of earlier releases would refuse the ring.
+/// A ring's *policy* restricts client writes. Nodes of earlier releases would refuse a ring that has one.
 #[test]
 fn a_ring_of_an_earlier_data_level_has_no_policy() {
     let mut world = World::at_level(DATA_LEVEL_POLICY - 1);
@@ -513,34 +539,36 @@ fn a_ring_of_an_earlier_data_level_has_no_policy() {
 }
 
 const ALERTS: &str = include_str!("../../../charts/annulus/files/alerts.yaml");
-const PAGE: &str = include_str!("../../../docs/reference/status.md");
-const REASONS: &str = include_str!("../../../crates/planner/src/reason.rs");
+const STATUS_REFERENCE: &str = include_str!("../../../docs/reference/status.md");
+const REASON_SOURCE: &str = include_str!("../../../crates/planner/src/reason.rs");
 
-/// Each reason that needs manual action is marked as such in the reference, and has an alert.
+/// Each status reason that needs manual action (`needs_help`) is marked as such in the reference, and has an alert. The test finds
+/// the reasons by parsing the source of two functions in `reason.rs`.
 #[test]
 fn reasons_that_need_manual_action_are_documented_and_have_alerts() {
-    let part = |start: &str| REASONS.split_once(start).unwrap().1.split_once("\n    }\n").unwrap().0;
-    let (codes, manual) = (part("pub fn code("), part("pub fn needs_help("));
+    let function_body =
+        |start: &str| REASON_SOURCE.split_once(start).unwrap().1.split_once("\n    }\n").unwrap().0;
+    let (codes, manual) = (function_body("pub fn code("), function_body("pub fn needs_help("));
     let codes = codes.lines().filter_map(|line| line.trim().strip_prefix("Self::")?.split_once(" => \""));
-    let marked = PAGE.lines().find(|line| line.starts_with("| needs manual action |")).unwrap();
-    let mut checked = 0;
+    let marked = STATUS_REFERENCE.lines().find(|line| line.starts_with("| needs manual action |")).unwrap();
+    let mut manual_count = 0;
     for (variant, code) in codes {
         let (name, code) = (variant.split([' ', '(']).next().unwrap(), code.trim_end_matches("\","));
         let needs_help = manual.contains(&format!("Self::{name} "));
         assert_eq!(marked.contains(&format!("[`{code}`]")), needs_help, "{code}");
-        checked += usize::from(needs_help);
+        manual_count += usize::from(needs_help);
     }
-    assert!(checked > 10);
-    // One alert covers all these reasons, except those that have their own.
-    let others = ALERTS.split_once(r#"{needs_help="true",reason!~""#).unwrap().1.split_once('"').unwrap().0;
-    for code in others.split('|') {
+    assert!(manual_count > 10);
+    // One general alert covers all reasons that need manual action. Each reason that it excludes must have an alert of its own.
+    let excluded = ALERTS.split_once(r#"{needs_help="true",reason!~""#).unwrap().1.split_once('"').unwrap().0;
+    for code in excluded.split('|') {
         assert!(ALERTS.contains(&format!("- alert: Annulus{code}\n")), "there is no alert for {code}");
     }
 }
 
 #[test]
 fn status_reports_the_versions_of_the_operator_and_the_nodes() {
-    let mut world = World::new(3, 1);
+    let mut world = World::new(3, SEED);
     world.converge();
     let mut observed = world.observe();
     for pod in &mut observed.pods {
@@ -549,14 +577,18 @@ fn status_reports_the_versions_of_the_operator_and_the_nodes() {
         (answer.status.version, answer.status.commit) = (version.to_owned(), commit.to_owned());
     }
     let mut resource = crate::backups::cluster(&serde_json::json!({}));
-    let first = compute_status(&observed, &Plan::default(), None, &mut resource, 100);
-    assert_eq!(first.operator_version, Some(format!("{} (unknown)", env!("CARGO_PKG_VERSION"))));
-    let nodes: Vec<_> = first.node_versions.iter().map(|one| (one.node.as_str(), one.version.as_str())).collect();
+    let all_up = compute_status(&observed, &Plan::default(), NO_SPEC_ERROR, &mut resource, 100);
+    assert_eq!(all_up.operator_version, Some(format!("{} (unknown)", env!("CARGO_PKG_VERSION"))));
+    let nodes: Vec<_> =
+        all_up.node_versions.iter().map(|entry| (entry.node.as_str(), entry.version.as_str())).collect();
     assert_eq!(nodes, [("demo-0", "0.1.0"), ("demo-1", "0.1.0"), ("demo-2", "0.6.0 (0123456789ab)")]);
 
     observed.pods[2].node = Observation::Unreachable("it is down".to_owned());
-    let second = compute_status(&observed, &Plan::default(), None, &mut resource, 101);
-    assert_eq!(second.node_versions, first.node_versions);
+    let one_down = compute_status(&observed, &Plan::default(), NO_SPEC_ERROR, &mut resource, 101);
+    assert_eq!(one_down.node_versions, all_up.node_versions);
     observed.pods.pop();
-    assert_eq!(compute_status(&observed, &Plan::default(), None, &mut resource, 102).node_versions.len(), 2);
+    assert_eq!(
+        compute_status(&observed, &Plan::default(), NO_SPEC_ERROR, &mut resource, 102).node_versions.len(),
+        2
+    );
 }

@@ -1,6 +1,7 @@
-"""Libraries that people use with Redis, each as its own quick-start shows it, against any node of a ring.
+"""Tests popular Python libraries that use Redis against an Annulus node. Each use case follows the library's own quick start.
 
-Prints a line for each and fails if one of them does. Arguments are names of those to run.
+Prints one line for each use case, and exits with status 1 if any of them fails. To run only some use cases, pass their function
+names as arguments.
 """
 
 import asyncio
@@ -17,11 +18,13 @@ URL = os.environ["REDIS_URL"]
 PASSWORD = redis.connection.parse_url(URL)["password"]
 HOST, PORT = os.environ["ANNULUS_HOST"], int(os.environ["ANNULUS_PORT"])
 SERVER = {"host": HOST, "port": PORT, "password": PASSWORD}
-USES = []
+TIMEOUT_SECONDS = 40  # for each use case
+USE_CASES = []
 
 
-def use(function):
-    USES.append(function)
+def use_case(function):
+    """Registers a function for main() to run."""
+    USE_CASES.append(function)
     return function
 
 
@@ -29,7 +32,7 @@ def client(**options):
     return redis.Redis(**SERVER, **options)
 
 
-@use
+@use_case
 def redis_lock():
     first, second = client().lock("py:lock", timeout=10), client().lock("py:lock", timeout=10)
     assert first.acquire() and not second.acquire(blocking=False)
@@ -45,14 +48,14 @@ def redis_lock():
         pass
 
 
-@use
+@use_case
 def redis_pipeline():
     with client().pipeline() as pipe:
         pipe.set("py:tx:a", 1).incr("py:tx:a").get("py:tx:a").set("py:tx:b", 5)
         assert pipe.execute() == [True, 2, b"2", True]
 
 
-@use
+@use_case
 def redis_watch():
     def double(pipe):
         value = int(pipe.get("py:watched"))
@@ -66,14 +69,14 @@ def redis_watch():
     assert client().get("py:watched") == b"16"
 
 
-@use
+@use_case
 def redis_script():
     script = client().register_script("return redis.call('INCRBY', KEYS[1], ARGV[1])")
     client().delete("py:script")
     assert script(keys=["py:script"], args=[5]) == 5 and script(keys=["py:script"], args=[5]) == 10
 
 
-@use
+@use_case
 def redis_pubsub():
     listener = client().pubsub()
     listener.subscribe("py:channel")
@@ -83,15 +86,15 @@ def redis_pubsub():
     time.sleep(0.1)
     assert client().publish("py:channel", "hello") >= 1
     client().publish("py:pattern:1", "there")
-    got, until = [], time.time() + 5
-    while len(got) < 2 and time.time() < until:
+    received, deadline = [], time.time() + 5
+    while len(received) < 2 and time.time() < deadline:
         message = listener.get_message(ignore_subscribe_messages=True, timeout=0.2)
         if message:
-            got.append(message["data"])
-    assert got == [b"hello", b"there"], got
+            received.append(message["data"])
+    assert received == [b"hello", b"there"], received
 
 
-@use
+@use_case
 def redlock():
     from redlock import Redlock
 
@@ -102,7 +105,7 @@ def redlock():
     assert locks.lock("py:redlock", 100)
 
 
-@use
+@use_case
 def python_redis_lock():
     import redis_lock as library
 
@@ -110,7 +113,7 @@ def python_redis_lock():
         assert not library.Lock(client(), "py-redis-lock", expire=5).acquire(blocking=False)
 
 
-@use
+@use_case
 def flask_limiter():
     from flask import Flask
     from flask_limiter import Limiter
@@ -127,7 +130,7 @@ def flask_limiter():
     assert codes == [200] * 5 + [429] * 3, codes
 
 
-@use
+@use_case
 def limits_strategies():
     from limits import parse, storage, strategies
 
@@ -139,8 +142,8 @@ def limits_strategies():
         assert hits == [True] * 3 + [False] * 2, (strategy, hits)
 
 
-def django():
-    import django as library
+def configure_django():
+    import django
     from django.conf import settings
 
     if settings.configured:
@@ -158,12 +161,12 @@ def django():
         SESSION_ENGINE="django.contrib.sessions.backends.cache",
         INSTALLED_APPS=["django.contrib.sessions"],
     )
-    library.setup()
+    django.setup()
 
 
-@use
+@use_case
 def django_cache():
-    django()
+    configure_django()
     from django.core.cache import cache
 
     cache.set_many({"a": 1, "b": 2}, timeout=60)
@@ -175,9 +178,9 @@ def django_cache():
     assert cache.get("a") is None
 
 
-@use
+@use_case
 def django_session():
-    django()
+    configure_django()
     from django.contrib.sessions.backends.cache import SessionStore
 
     session = SessionStore()
@@ -188,9 +191,9 @@ def django_session():
     assert SessionStore(session.session_key)["user"] == 7
 
 
-@use
+@use_case
 def django_redis():
-    django()
+    configure_django()
     from django.core.cache import caches
 
     cache = caches["django_redis"]
@@ -203,10 +206,10 @@ def django_redis():
     with cache.lock("lock", timeout=5):
         pass
     assert cache.delete_pattern("k*") == 2
-    assert client().get(":1:a") is None, "it is in database 1"
+    assert client().get(":1:a") is None, "the key must be in database 1, not in database 0"
 
 
-@use
+@use_case
 def flask_caching():
     from flask import Flask
     from flask_caching import Cache
@@ -220,7 +223,7 @@ def flask_caching():
         cache.delete_many("a", "b", "c")
 
 
-@use
+@use_case
 def flask_session():
     from flask import Flask, session
     from flask_session import Session
@@ -238,7 +241,7 @@ def flask_session():
     assert [browser.get("/").text for _ in range(3)] == ["1", "2", "3"]
 
 
-@use
+@use_case
 def aiocache():
     from aiocache import RedisCache
     from aiocache.lock import RedLock
@@ -256,7 +259,7 @@ def aiocache():
     asyncio.run(main())
 
 
-@use
+@use_case
 def cashews():
     from cashews import cache
 
@@ -273,7 +276,7 @@ def cashews():
     asyncio.run(main())
 
 
-@use
+@use_case
 def fastapi_cache():
     from fastapi_cache.backends.redis import RedisBackend
     from redis import asyncio as aioredis
@@ -288,7 +291,7 @@ def fastapi_cache():
     asyncio.run(main())
 
 
-@use
+@use_case
 def dogpile():
     from dogpile.cache import make_region
 
@@ -300,24 +303,24 @@ def dogpile():
     assert region.get_or_create("dogpile" + str(time.time()), lambda: calls.append(1) or 5) == 5 and calls == [1]
 
 
-@use
+@use_case
 def pottery():
     from pottery import NextID, RedisDict, RedisSet, Redlock
 
-    red = client()
-    red.delete("pottery:dict", "pottery:set")
-    names = RedisDict({"a": 1}, redis=red, key="pottery:dict")
+    connection = client()
+    connection.delete("pottery:dict", "pottery:set")
+    names = RedisDict({"a": 1}, redis=connection, key="pottery:dict")
     names["b"] = 2
     assert dict(names) == {"a": 1, "b": 2} and names.pop("a") == 1
-    numbers = RedisSet({1, 2}, redis=red, key="pottery:set")
+    numbers = RedisSet({1, 2}, redis=connection, key="pottery:set")
     numbers.add(3)
     assert numbers == {1, 2, 3} and 1 in numbers
-    with Redlock(key="pottery:lock", masters={red}, auto_release_time=5):
+    with Redlock(key="pottery:lock", masters={connection}, auto_release_time=5):
         pass
-    assert next(NextID(key="ids", masters={red})) >= 1
+    assert next(NextID(key="ids", masters={connection})) >= 1
 
 
-@use
+@use_case
 def celery_result():
     from celery import Celery, states
 
@@ -325,17 +328,17 @@ def celery_result():
     app.backend.store_result("py-task", {"answer": 42}, states.SUCCESS)
     result = app.AsyncResult("py-task")
     assert result.get(timeout=5) == {"answer": 42} and result.state == "SUCCESS"
-    waited = []
+    late_results = []
     late = app.AsyncResult("py-late-" + str(time.time()))
-    thread = threading.Thread(target=lambda: waited.append(late.get(timeout=8)))
+    thread = threading.Thread(target=lambda: late_results.append(late.get(timeout=8)))
     thread.start()
     time.sleep(0.5)
     app.backend.store_result(late.id, 7, states.SUCCESS)
     thread.join()
-    assert waited == [7]
+    assert late_results == [7]
 
 
-@use
+@use_case
 def channels_pubsub():
     from channels_redis.pubsub import RedisPubSubChannelLayer
 
@@ -350,7 +353,7 @@ def channels_pubsub():
     asyncio.run(main())
 
 
-@use
+@use_case
 def channels_core():
     from channels_redis.core import RedisChannelLayer
 
@@ -365,30 +368,30 @@ def channels_core():
     asyncio.run(main())
 
 
-@use
+@use_case
 def socketio():
     import socketio as library
 
     async def main():
-        got = []
+        received = []
         first, second = (library.AsyncRedisManager(URL) for _ in range(2))
         for manager in (first, second):
             server = library.AsyncServer(client_manager=manager)
             manager.set_server(server)
             manager.initialize()
-        second._handle_emit = lambda message: got.append(message) or asyncio.sleep(0)
+        second._handle_emit = lambda message: received.append(message) or asyncio.sleep(0)
         await asyncio.sleep(0.5)
         await first.emit("event", {"x": 1}, room="r")
         for _ in range(50):
-            if got:
+            if received:
                 break
             await asyncio.sleep(0.1)
-        assert got
+        assert received
 
     asyncio.run(main())
 
 
-@use
+@use_case
 def rq():
     from rq import Queue, SimpleWorker
 
@@ -403,7 +406,7 @@ def rq():
     assert queue.empty() == 100 and queue.count == 0
 
 
-@use
+@use_case
 def huey():
     from huey import RedisHuey
 
@@ -414,7 +417,7 @@ def huey():
     assert result(blocking=True, timeout=5) == 3
 
 
-@use
+@use_case
 def celery_broker():
     from kombu import Connection
 
@@ -427,7 +430,7 @@ def celery_broker():
         queue.close()
 
 
-@use
+@use_case
 def celery_worker():
     from celery import Celery, chord
     from celery.contrib.testing.worker import start_worker
@@ -449,7 +452,7 @@ def celery_worker():
         assert add.apply_async((5, 5), countdown=1).get(timeout=15) == 10
 
 
-@use
+@use_case
 def dramatiq():
     import dramatiq as library
     from dramatiq.brokers.redis import RedisBroker
@@ -467,7 +470,7 @@ def dramatiq():
     worker.stop()
 
 
-@use
+@use_case
 def apscheduler():
     from apscheduler.jobstores.redis import RedisJobStore
     from apscheduler.schedulers.background import BackgroundScheduler
@@ -480,7 +483,7 @@ def apscheduler():
     scheduler.shutdown()
 
 
-@use
+@use_case
 def walrus():
     from walrus import Database
 
@@ -493,22 +496,22 @@ def walrus():
 
 
 def main():
-    wanted, failed = sys.argv[1:], []
-    for function in USES:
-        if wanted and function.__name__ not in wanted:
+    selected, failed = sys.argv[1:], []
+    for function in USE_CASES:
+        if selected and function.__name__ not in selected:
             continue
-        signal.alarm(40)
+        signal.alarm(TIMEOUT_SECONDS)
         try:
             function()
             print(f"ok      {function.__name__}", flush=True)
-        except BaseException as error:  # noqa: BLE001 (some libraries exit, and the next is tried all the same)
+        except BaseException as error:  # noqa: BLE001 (some libraries raise SystemExit, which must not end the run)
             failed.append(function.__name__)
             lines = [line for line in f"{type(error).__name__}: {error}".splitlines() if line]
             print(f"FAILED  {function.__name__}: {lines[0][:300]}", flush=True)
-            if wanted:
+            if selected:
                 traceback.print_exc()
         signal.alarm(0)
-    print(f"{len(USES if not wanted else wanted) - len(failed)} passed, {len(failed)} failed: {' '.join(failed)}")
+    print(f"{len(USE_CASES if not selected else selected) - len(failed)} passed, {len(failed)} failed: {' '.join(failed)}")
     os._exit(1 if failed else 0)
 
 

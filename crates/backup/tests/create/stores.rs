@@ -1,4 +1,8 @@
 //! Backups to object stores that execute requests but lose the response, or that grant few permissions.
+//!
+//! `ObjectStore::start` runs a fake S3 server, and returns it as a `Served`. Its closure decides how to handle each request, given
+//! the request's kind (`Action`), its 1-based number among requests of that kind, and its headers. `Begin`, `Part`, `Complete` and
+//! `Abort` are the steps of a multipart upload. `cluster` creates an in-memory Annulus cluster with `KEYS` keys.
 
 use crate::memory::{KEYS, cluster};
 use crate::object_store::{Action, Handling, ObjectStore, Served};
@@ -6,39 +10,46 @@ use annulus_backup::{Error, Manifest, Options, Progress, Retention, backups, cre
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+/// Makes the nodes of `cluster` serve all reads without failing.
+const NEVER_FAIL: i64 = -1;
+/// Makes the nodes of `cluster` respond immediately.
+const NO_DELAY: Duration = Duration::ZERO;
+
+/// Takes a backup. If `keep` is set, only that many of the newest backups are retained.
 async fn take_backup(
-    served: &Served,
+    server: &Served,
     name: &str,
     keep: Option<usize>,
     progress: &Progress,
 ) -> Result<Manifest, Error> {
-    let cluster = cluster(-1, Duration::ZERO);
-    // Backups with later names get later start times.
+    let cluster = cluster(NEVER_FAIL, NO_DELAY);
+    // Advance the clock by the first letter of the name, so that backups start in alphabetical order.
     cluster.0.now_ms.fetch_add(60_000 * u64::from(name.as_bytes()[0]), Relaxed);
     let keep = Retention { newest: keep, days: None };
     let options = Options { name: Some(name.to_owned()), keep, file_bytes: 5_000, ..Options::default() };
-    create(cluster, &served.directory(&[])?, &options, progress).await
+    create(cluster, &server.directory(&[])?, &options, progress).await
 }
 
-async fn check(served: &Served, manifest: &Manifest) {
+/// Asserts that the backup is complete and intact, and that the store contains only its data files and its manifest.
+async fn assert_only_backup(server: &Served, manifest: &Manifest) {
     assert_eq!(manifest.keys, KEYS as u64);
-    let directory = served.directory(&[]).unwrap().child(&manifest.name);
+    let directory = server.directory(&[]).unwrap().child(&manifest.name);
     let corrupt = verify(&directory, manifest, None).await.unwrap();
     assert!(corrupt.is_empty(), "{corrupt:?}");
-    assert_eq!(served.files().len(), manifest.files.len() + 1, "nothing else is left: {:?}", served.files());
+    assert_eq!(server.files().len(), manifest.files.len() + 1, "nothing else is left: {:?}", server.files());
 }
 
 #[tokio::test]
 async fn upload_succeeds_although_its_response_was_lost() {
     for lost in [Handling::ResponseLost, Handling::GatewayTimeout] {
-        let served = ObjectStore::start(move |action, number, _| match (action, number) {
+        let server = ObjectStore::start(move |action, number, _| match (action, number) {
             (Action::Complete, 2) => lost,
             _ => Handling::Served,
         });
-        let served = served.await;
-        let manifest = take_backup(&served, "one", None, &Progress::default()).await.unwrap();
-        check(&served, &manifest).await;
-        assert_eq!(served.count(Action::Begin), manifest.files.len(), "none is written again");
+        let server = server.await;
+        let manifest = take_backup(&server, "one", None, &Progress::default()).await.unwrap();
+        assert_only_backup(&server, &manifest).await;
+        assert_eq!(server.count(Action::Begin), manifest.files.len(), "no file is uploaded twice");
     }
 }
 
@@ -46,29 +57,30 @@ async fn upload_succeeds_although_its_response_was_lost() {
 #[tokio::test]
 async fn backup_tolerates_a_lost_response_to_any_request() {
     for lost in [Action::Get, Action::Put, Action::List, Action::Begin, Action::Part, Action::Delete] {
-        let served = ObjectStore::start(move |action, number, _| {
+        let server = ObjectStore::start(move |action, number, _| {
             if action == lost && number % 3 == 1 { Handling::GatewayTimeout } else { Handling::Served }
         });
-        let served = served.await;
-        take_backup(&served, "one", None, &Progress::default()).await.unwrap();
-        let manifest = take_backup(&served, "two", Some(1), &Progress::default()).await.unwrap();
-        check(&served, &manifest).await;
+        let server = server.await;
+        take_backup(&server, "one", None, &Progress::default()).await.unwrap();
+        let manifest = take_backup(&server, "two", Some(1), &Progress::default()).await.unwrap();
+        assert_only_backup(&server, &manifest).await;
     }
 }
 
+/// With `Handling::Late`, the store reports that the upload does not exist, but completes it later.
 #[tokio::test]
 async fn lost_upload_is_rewritten_under_a_new_name() {
     for handling in [Handling::Refused(404, "NoSuchUpload"), Handling::Late] {
-        let served = ObjectStore::start(move |action, number, _| match (action, number) {
+        let server = ObjectStore::start(move |action, number, _| match (action, number) {
             (Action::Complete, 3) => handling,
             _ => Handling::Served,
         });
-        let served = served.await;
-        let manifest = take_backup(&served, "one", None, &Progress::default()).await.unwrap();
-        check(&served, &manifest).await;
+        let server = server.await;
+        let manifest = take_backup(&server, "one", None, &Progress::default()).await.unwrap();
+        assert_only_backup(&server, &manifest).await;
         assert!(manifest.files[2].name != "00003.rdb.gz", "a late upload may still create that name");
         assert!(
-            served.count(Action::Begin) <= manifest.files.len() + 2,
+            server.count(Action::Begin) <= manifest.files.len() + 2,
             "the backup resumes after the last complete file"
         );
     }
@@ -76,56 +88,56 @@ async fn lost_upload_is_rewritten_under_a_new_name() {
 
 #[tokio::test]
 async fn backup_without_delete_permission_completes_and_reports_leftovers() {
-    let served = ObjectStore::start(|action, _, _| match action {
+    let server = ObjectStore::start(|action, _, _| match action {
         Action::Delete | Action::Abort => Handling::Refused(403, "AccessDenied"),
         _ => Handling::Served,
     });
-    let served = served.await;
-    take_backup(&served, "a", None, &Progress::default()).await.unwrap();
+    let server = server.await;
+    take_backup(&server, "a", None, &Progress::default()).await.unwrap();
     let progress = Progress::default();
-    take_backup(&served, "b", Some(1), &progress).await.unwrap();
+    take_backup(&server, "b", Some(1), &progress).await.unwrap();
     let message = progress.report().message;
     assert!(message.contains("is complete") && message.contains("demo/b/unfinished.json, demo/a"), "{message}");
     assert!(message.contains("AccessDenied") && !message.contains('<'), "{message}");
-    assert_eq!(backups(&served.directory(&[]).unwrap()).await.unwrap().len(), 2);
+    assert_eq!(backups(&server.directory(&[]).unwrap()).await.unwrap().len(), 2);
 }
 
 #[tokio::test]
 async fn missing_list_permission_is_explained() {
-    let served = ObjectStore::start(|action, _, _| match action {
+    let server = ObjectStore::start(|action, _, _| match action {
         Action::Get | Action::List => Handling::Refused(403, "AccessDenied"),
         _ => Handling::Served,
     });
-    let error = take_backup(&served.await, "a", None, &Progress::default()).await.unwrap_err();
+    let error = take_backup(&server.await, "a", None, &Progress::default()).await.unwrap_err();
     assert!(error.is_permanent() && error.to_string().contains("cannot list the bucket"), "{error}");
 }
 
 #[tokio::test]
 async fn buckets_with_object_lock_get_the_required_checksums() {
-    let served = ObjectStore::start(|action, _, headers| match action {
+    let server = ObjectStore::start(|action, _, headers| match action {
         Action::Put | Action::Part if !headers.contains_key("x-amz-checksum-sha256") => {
             Handling::Refused(400, "Content-MD5 OR x-amz-checksum- HTTP header is required")
         }
         _ => Handling::Served,
     });
-    let served = served.await;
-    let error = take_backup(&served, "a", None, &Progress::default()).await.unwrap_err();
+    let server = server.await;
+    let error = take_backup(&server, "a", None, &Progress::default()).await.unwrap_err();
     assert!(error.is_permanent() && error.to_string().contains("AWS_CHECKSUM_ALGORITHM=SHA256"), "{error}");
-    let directory = served.directory(&[("AWS_CHECKSUM_ALGORITHM", "SHA256")]).unwrap();
+    let directory = server.directory(&[("AWS_CHECKSUM_ALGORITHM", "SHA256")]).unwrap();
     let options = Options { name: Some(String::from("a")), ..Options::default() };
-    let manifest = create(cluster(-1, Duration::ZERO), &directory, &options, &Progress::default()).await;
-    check(&served, &manifest.unwrap()).await;
+    let manifest = create(cluster(NEVER_FAIL, NO_DELAY), &directory, &options, &Progress::default()).await;
+    assert_only_backup(&server, &manifest.unwrap()).await;
 }
 
 #[tokio::test]
 async fn backup_to_a_full_store_fails_immediately_and_deletes_its_files() {
-    let served = ObjectStore::start(|action, number, _| match action {
+    let server = ObjectStore::start(|action, number, _| match action {
         Action::Part if number > 5 => Handling::Refused(403, "QuotaExceeded"),
         _ => Handling::Served,
     });
-    let served = served.await;
-    let error = take_backup(&served, "a", None, &Progress::default()).await.unwrap_err();
+    let server = server.await;
+    let error = take_backup(&server, "a", None, &Progress::default()).await.unwrap_err();
     assert!(error.is_permanent() && error.to_string().contains("not enough space"), "{error}");
-    assert_eq!(served.files(), Vec::<String>::new());
-    assert!(served.count(Action::Part) < 10, "a full store must not be retried");
+    assert_eq!(server.files(), Vec::<String>::new());
+    assert!(server.count(Action::Part) < 10, "a full store must not be retried");
 }

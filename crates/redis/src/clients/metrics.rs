@@ -1,4 +1,5 @@
-//! Front-end metrics: requests, errors and durations by operation, and connections.
+//! Metrics of the *front ends*, the RESP and gRPC servers that clients connect to: connections, and the requests, errors and
+//! durations of each *operation* (a RESP command or a gRPC method).
 //!
 //! Counting a request takes a few relaxed atomic additions, with no lock and no allocation, so it is cheap enough for every
 //! command.
@@ -29,21 +30,24 @@ pub const GRPC_METHODS: [&str; 5] = ["get", "put", "delete", "batch", "scan"];
 pub struct FrontEndMetrics {
     /// The connection limit, shared by RESP and gRPC.
     pub limiter: Arc<ConnectionLimiter>,
-    /// The memory that clients hold.
+    /// Tracks and limits the memory that clients' requests and replies use.
     pub memory: Arc<Memory>,
     /// The audit log and its counters.
     pub audit: Audit,
+    /// The counters of each RESP command, in the order of `COMMANDS`.
     resp: Vec<Operation>,
+    /// The counters of each gRPC method, in the order of `GRPC_METHODS`.
     grpc: Vec<Operation>,
-    /// Commands rejected before execution: unknown, unsupported, wrong number of arguments, or too large.
+    /// RESP commands rejected before execution, for example because they are unknown, unsupported, not permitted or too large, or
+    /// have the wrong number of arguments.
     pub refused: AtomicU64,
-    /// `EXEC`s that executed slot by slot although the setting is `Atomic`.
+    /// `EXEC`s that executed one hash slot at a time although `spec.redis.crossSlotTransactions` is `Atomic`.
     pub non_atomic_execs: AtomicU64,
-    /// RESP connections open.
+    /// Open RESP connections.
     pub connections: AtomicI64,
     /// RESP connections accepted since the start.
     pub accepted: AtomicU64,
-    /// RESP connections rejected because of the connection limit.
+    /// RESP and gRPC connections rejected because of the connection limit.
     pub rejected_connections: AtomicU64,
     /// Bytes read from RESP connections.
     pub bytes_in: AtomicU64,
@@ -53,7 +57,7 @@ pub struct FrontEndMetrics {
     pub hits: AtomicU64,
     /// Read commands that found nothing.
     pub misses: AtomicU64,
-    /// gRPC connections open.
+    /// Open gRPC connections.
     pub grpc_connections: AtomicI64,
     /// The counter values when the `INFO` statistics were last reset. The counters themselves are not reset, because Prometheus
     /// needs them to be monotonic.
@@ -69,8 +73,9 @@ pub struct Operation {
     errors: AtomicU64,
     /// Requests rejected before execution.
     rejected: AtomicU64,
+    /// The total duration of the executed requests.
     micros: AtomicU64,
-    /// One bucket for each upper bound, and one for longer durations.
+    /// A histogram of the durations: one bucket for each upper bound in `BUCKET_MICROS`, and one for longer durations.
     buckets: [AtomicU64; BUCKET_MICROS.len() + 1],
 }
 
@@ -101,7 +106,7 @@ impl FrontEndMetrics {
         }
     }
 
-    /// Returns the counters of a RESP command.
+    /// Returns the counters of the RESP command that `spec` describes.
     pub(crate) fn resp(&self, spec: &Spec) -> &Operation {
         &self.resp[spec.index()]
     }
@@ -141,8 +146,9 @@ impl FrontEndMetrics {
     pub(crate) fn update_rates(&self) {
         let (now, totals) = (Instant::now(), self.lifetime_totals());
         let mut last_sample = self.last_sample.lock();
+        let (sampled_at, sampled_totals, _) = *last_sample;
         let rates =
-            Rates::from_increase(totals.since(last_sample.1), now.duration_since(last_sample.0).as_secs_f64());
+            Rates::from_increase(totals.since(sampled_totals), now.duration_since(sampled_at).as_secs_f64());
         *last_sample = (now, totals, rates);
     }
 
@@ -151,15 +157,16 @@ impl FrontEndMetrics {
         self.last_sample.lock().2
     }
 
-    /// Returns the statistics of each RESP command that was received since they were last reset.
+    /// Returns the statistics of each RESP command since the last `reset_statistics`. Omits commands that were not received.
     pub fn command_stats(&self) -> Vec<CommandStats> {
         let mut all_stats = self.lifetime_stats();
-        all_stats.iter_mut().zip(&self.baseline.lock().1).for_each(|(stats, before)| stats.subtract(before));
+        all_stats.iter_mut().zip(&self.baseline.lock().1).for_each(|(stats, baseline)| stats.subtract(baseline));
         all_stats.retain(|stats| stats.calls() > 0 || stats.rejected > 0);
         all_stats
     }
 
-    fn operations(&self) -> impl Iterator<Item = ([(&'static str, &'static str); 2], &Operation)> {
+    /// Returns the operations that have been executed at least once, each with its Prometheus labels.
+    fn used_operations(&self) -> impl Iterator<Item = ([(&'static str, &'static str); 2], &Operation)> {
         let resp = self.resp.iter().map(|operation| ("resp", operation));
         let all = resp.chain(self.grpc.iter().map(|operation| ("grpc", operation)));
         let counted = all.filter(|(_, operation)| operation.count() > 0);
@@ -214,13 +221,13 @@ impl Collector for FrontEndMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
         let help = "Requests that were parsed successfully but failed";
         let mut family = encoder.encode_descriptor("annulus_request_errors", help, None, MetricType::Counter)?;
-        for (labels, operation) in self.operations() {
+        for (labels, operation) in self.used_operations() {
             ConstCounter::new(operation.errors.load(Relaxed)).encode(family.encode_family(&labels)?)?;
         }
         let help = "Time from reading a request until its reply is ready";
         let mut family =
             encoder.encode_descriptor("annulus_request_duration_seconds", help, None, MetricType::Histogram)?;
-        for (labels, operation) in self.operations() {
+        for (labels, operation) in self.used_operations() {
             let bounds = BUCKET_MICROS.iter().map(|&micros| Duration::from_micros(micros).as_secs_f64());
             let counts = operation.buckets.iter().map(|bucket| bucket.load(Relaxed));
             let buckets: Vec<(f64, u64)> = bounds.chain([f64::INFINITY]).zip(counts).collect();
@@ -283,8 +290,9 @@ mod tests {
         let metrics = Arc::new(FrontEndMetrics::new(&Limits::default()));
         registry.register_collector(Box::new(metrics.clone()));
         let get = metrics.resp(Spec::find(b"get").unwrap());
-        get.record(Duration::from_micros(70), false);
-        get.record(Duration::from_secs(60), true);
+        let (success, failure) = (false, true);
+        get.record(Duration::from_micros(70), success);
+        get.record(Duration::from_secs(60), failure);
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
         for line in [
@@ -295,7 +303,7 @@ mod tests {
             r#"annulus_request_duration_seconds_bucket{le="+Inf",interface="resp",operation="get"} 2"#,
             "annulus_resp_connections 0",
         ] {
-            assert!(text.lines().any(|known| known == line), "{line} in {text}");
+            assert!(text.lines().any(|exported| exported == line), "{line} in {text}");
         }
     }
 }

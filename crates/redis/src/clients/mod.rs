@@ -1,5 +1,5 @@
-//! Shared by the RESP and gRPC front ends: limits on connections ([`connection_limiter`]) and [`memory`], client eviction, the
-//! [`audit`] log and [`metrics`].
+//! Client handling that the RESP and gRPC front ends share: the connection limit ([`connection_limiter`]), the [`memory`] limit,
+//! eviction of the clients that hold the most memory, the [`audit`] log and [`metrics`].
 
 pub mod audit;
 pub mod connection_limiter;
@@ -19,7 +19,8 @@ pub trait ClientIo: AsyncRead + AsyncWrite + Send + Unpin + 'static {
     /// detect this.
     fn is_read_closed(&self) -> bool;
 
-    /// Whether the peer is a sidecar, which can fail its own client over to another node. This is known after the first read.
+    /// Whether the client is the sidecar proxy of an application, which can move the application's connection to another node. The
+    /// result is valid only after the first read.
     fn is_sidecar(&self) -> bool {
         false
     }

@@ -1,4 +1,4 @@
-//! DIGEST and DELEX: the hash of a string, and deleting a string if it has a certain value or hash.
+//! `DIGEST`, which returns a checksum of a string, and the writes that depend on a string's value or digest, such as `DELEX`.
 
 use crate::keyspace::{ATTEMPTS_MAX, Store};
 use crate::protocol::error::CommandError;
@@ -16,9 +16,9 @@ pub(crate) enum WriteCondition {
     If(Condition),
     /// A comparison with the string's digest.
     Digest {
-        /// In lower case.
+        /// The expected digest, in lowercase hexadecimal.
         digest: Bytes,
-        /// Whether the digests must be equal, or must differ.
+        /// `true` if the string must have this digest (`IFDEQ`), `false` if it must not (`IFDNE`).
         equal: bool,
     },
 }
@@ -43,32 +43,40 @@ impl WriteCondition {
 
 const INVALID_DIGEST: CommandError = CommandError::Fixed("ERR must be exactly 16 hexadecimal characters");
 
-/// Writes a string, or deletes the key, if the condition holds.
+/// If `condition` holds, sets the key to `new_value`, or deletes the key if `new_value` is `None`. If `returns_previous` is set, the
+/// outcome includes the previous string.
 ///
 /// The store cannot evaluate digests, so a digest condition reads the string and then does a compare-and-swap on the value that
 /// it read.
 pub(crate) async fn replace_if(
     store: &Store<'_>,
     key: &Bytes,
-    bytes: Option<Bytes>,
+    new_value: Option<Bytes>,
     expiry: Expiry,
-    only: WriteCondition,
-    read: bool,
+    condition: WriteCondition,
+    returns_previous: bool,
 ) -> Result<Outcome, CommandError> {
-    let (expected, equal) = match only {
-        WriteCondition::If(only) => return store.change(key, Change::Replace { bytes, expiry, only, read }).await,
+    let (expected, equal) = match condition {
+        WriteCondition::If(only) => {
+            return store
+                .change(key, Change::Replace { bytes: new_value, expiry, only, read: returns_previous })
+                .await;
+        }
         WriteCondition::Digest { digest, equal } => (digest, equal),
     };
     for _ in 0..ATTEMPTS_MAX {
         let before = store.read_string(key).await?;
-        let is_met = before.as_ref().is_some_and(|before| digest_of(before).as_bytes() == expected) == equal;
+        let has_digest = before.as_ref().is_some_and(|before| digest_of(before).as_bytes() == expected);
+        let is_met = has_digest == equal;
         if !is_met {
             let existed = before.is_some();
-            return Ok(Outcome::Replaced { done: false, existed, before: before.filter(|_| read) });
+            return Ok(Outcome::Replaced { done: false, existed, before: before.filter(|_| returns_previous) });
         }
-        let unchanged = before.map_or(Condition::Absent, Condition::Equal);
-        let change = Change::Replace { bytes: bytes.clone(), expiry, only: unchanged, read };
+        let if_unchanged = before.map_or(Condition::Absent, Condition::Equal);
+        let change =
+            Change::Replace { bytes: new_value.clone(), expiry, only: if_unchanged, read: returns_previous };
         match store.change(key, change).await? {
+            // Another client has changed the string since it was read. Try again.
             Outcome::Replaced { done: false, .. } => {}
             outcome => return Ok(outcome),
         }
@@ -84,21 +92,22 @@ pub(crate) async fn digest(store: &Store<'_>, key: &Bytes) -> Result<Reply, Comm
 /// `DELEX key [IFEQ value | IFNE value | IFDEQ digest | IFDNE digest]`
 pub(crate) async fn delex(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let key = &arguments[1];
-    let only = match &arguments[2..] {
+    let condition = match &arguments[2..] {
         [] => return Ok(Reply::Integer(i64::from(store.delete(key.clone()).await?.existed))),
         [name, value] => WriteCondition::parse(&name.to_ascii_lowercase(), value)
             .ok_or(CommandError::Fixed("ERR Invalid condition"))??,
         _ => return Err(CommandError::Arity(String::from("delex"))),
     };
+    let (new_value, no_expiry, returns_previous) = (None, Expiry::At(None), false);
+    let outcome = replace_if(store, key, new_value, no_expiry, condition, returns_previous).await?;
     // IFNE and IFDNE hold for a missing key, but nothing is deleted then, so the reply also depends on `existed`.
-    let outcome = replace_if(store, key, None, Expiry::At(None), only, false).await?;
     Ok(Reply::Integer(i64::from(matches!(outcome, Outcome::Replaced { done: true, existed: true, .. }))))
 }
 
 /// `DELIFEQ key value`
 pub(crate) async fn delifeq(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let only = Bytes::from_static(b"ifeq");
-    delex(store, &[arguments[0].clone(), arguments[1].clone(), only, arguments[2].clone()]).await
+    let ifeq = Bytes::from_static(b"ifeq");
+    delex(store, &[arguments[0].clone(), arguments[1].clone(), ifeq, arguments[2].clone()]).await
 }
 
 /// Returns the 64-bit XXH3 hash, formatted as in Redis 8.4.
@@ -110,7 +119,7 @@ fn digest_of(value: &[u8]) -> String {
 mod tests {
     use super::digest_of;
 
-    /// The expected values come from the reference implementation.
+    /// The expected values come from the reference implementation of XXH3.
     #[test]
     fn digests_match_xxh3() {
         assert_eq!(digest_of(b""), "2d06800538d394c2");

@@ -1,4 +1,7 @@
-//! SET and its older variants, MSETEX, GETDEL.
+//! `SET`, its older variants (`SETNX`, `SETEX`, `PSETEX`, `GETSET`), `MSETEX` and `GETDEL`.
+//!
+//! `Store::overwrite` is a plain write. A `Change` is a read-modify-write operation on one key, which runs as a transaction. In
+//! `Change::Replace`, `only` is the precondition, and `read` requests the previous value. `Expiry::At(None)` means no expiry.
 
 use super::arguments::parse_positive;
 use super::digest::{WriteCondition, replace_if};
@@ -18,15 +21,15 @@ use std::collections::HashMap;
 /// `SET key value [NX | XX | IFEQ value | IFNE value | IFDEQ digest | IFDNE digest] [GET] [EX seconds |
 /// PX milliseconds | EXAT seconds | PXAT milliseconds | KEEPTTL]`
 pub(crate) async fn set(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let SetOptions { expiry, only, get } = SetOptions::parse("set", &arguments[3..], store.now_ms())?;
+    let SetOptions { expiry, condition, get } = SetOptions::parse("set", &arguments[3..], store.now_ms())?;
     let (key, value) = (&arguments[1], arguments[2].clone());
-    if let (Expiry::At(expires_at_ms), None, false) = (expiry, &only, get) {
+    if let (Expiry::At(expires_at_ms), None, false) = (expiry, &condition, get) {
         store.overwrite(key.clone(), value, expires_at_ms).await?;
         return Ok(Reply::OK);
     }
-    let only = only.unwrap_or(WriteCondition::If(Condition::Always));
+    let condition = condition.unwrap_or(WriteCondition::If(Condition::Always));
     // Boxed, so that this path does not enlarge the future of a plain SET.
-    let replaced = Box::pin(replace_if(store, key, Some(value), expiry, only, get));
+    let replaced = Box::pin(replace_if(store, key, Some(value), expiry, condition, get));
     Ok(match replaced.await? {
         Outcome::Replaced { before, .. } if get => before.map_or(Reply::Null, Reply::Bulk),
         Outcome::Replaced { done: true, .. } => Reply::OK,
@@ -40,8 +43,8 @@ pub(crate) async fn msetex(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     let count = parse_positive(&arguments[1]).ok_or(CommandError::Fixed("ERR invalid numkeys value"))?;
     let end = count.checked_mul(2).and_then(|words| words.checked_add(2)).filter(|&end| end <= arguments.len());
     let end = end.ok_or(CommandError::Fixed("ERR wrong number of key-value pairs"))?;
-    let SetOptions { expiry, only, get } = SetOptions::parse("msetex", &arguments[end..], store.now_ms())?;
-    if only.is_some() || get {
+    let SetOptions { expiry, condition, get } = SetOptions::parse("msetex", &arguments[end..], store.now_ms())?;
+    if condition.is_some() || get {
         return Err(CommandError::Unsupported {
             command: String::from("msetex"),
             reason: unsupported::MULTI_KEY_CONDITION,
@@ -69,15 +72,16 @@ pub(crate) async fn write_each(store: &Store<'_>, pairs: &[Bytes], expiry: Expir
 
 /// `GETSET key value`
 pub(crate) async fn getset(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    exchange(store, &arguments[1], Some(arguments[2].clone())).await
+    get_and_replace(store, &arguments[1], Some(arguments[2].clone())).await
 }
 
 /// `GETDEL key`
 pub(crate) async fn getdel(store: &Store<'_>, key: &Bytes) -> Result<Reply, CommandError> {
-    exchange(store, key, None).await
+    get_and_replace(store, key, None).await
 }
 
-async fn exchange(store: &Store<'_>, key: &Bytes, bytes: Option<Bytes>) -> Result<Reply, CommandError> {
+/// Writes a string, or deletes the key if `bytes` is `None`. Replies with the previous value.
+async fn get_and_replace(store: &Store<'_>, key: &Bytes, bytes: Option<Bytes>) -> Result<Reply, CommandError> {
     let change = Change::Replace { bytes, expiry: Expiry::At(None), only: Condition::Always, read: true };
     match store.change(key, change).await? {
         Outcome::Replaced { before: Some(before), .. } => Ok(Reply::Bulk(before)),
@@ -112,18 +116,20 @@ pub(crate) async fn setex(
 #[derive(Debug)]
 struct SetOptions {
     expiry: Expiry,
-    only: Option<WriteCondition>,
+    /// `NX`, `XX` or one of the `IF…` options.
+    condition: Option<WriteCondition>,
+    /// Whether to reply with the previous value.
     get: bool,
 }
 
 impl SetOptions {
     fn parse(command: &'static str, arguments: &[Bytes], now_ms: u64) -> Result<Self, CommandError> {
-        let mut options = Self { expiry: Expiry::At(None), only: None, get: false };
+        let mut options = Self { expiry: Expiry::At(None), condition: None, get: false };
         let mut time = None;
         let mut arguments = arguments.iter();
         while let Some(argument) = arguments.next() {
             let name = argument.to_ascii_lowercase();
-            let unit = match name.as_slice() {
+            let unit_and_origin = match name.as_slice() {
                 b"get" => {
                     options.get = true;
                     continue;
@@ -133,33 +139,35 @@ impl SetOptions {
                     continue;
                 }
                 b"nx" => {
-                    options.require(WriteCondition::If(Condition::Absent))?;
+                    options.set_condition(WriteCondition::If(Condition::Absent))?;
                     continue;
                 }
                 b"xx" => {
-                    options.require(WriteCondition::If(Condition::Present))?;
+                    options.set_condition(WriteCondition::If(Condition::Present))?;
                     continue;
                 }
                 b"ifeq" | b"ifne" | b"ifdeq" | b"ifdne" => {
-                    let value = arguments.next().filter(|_| options.only.is_none()).ok_or(CommandError::Syntax)?;
-                    options.only = WriteCondition::parse(&name, value).transpose()?;
+                    let value =
+                        arguments.next().filter(|_| options.condition.is_none()).ok_or(CommandError::Syntax)?;
+                    options.condition = WriteCondition::parse(&name, value).transpose()?;
                     continue;
                 }
                 option => parse_time_option(option).ok_or(CommandError::Syntax)?,
             };
             let accepts_time = options.expiry != Expiry::Keep && time.is_none();
-            time = Some((arguments.next().filter(|_| accepts_time).ok_or(CommandError::Syntax)?, unit));
+            time = Some((arguments.next().filter(|_| accepts_time).ok_or(CommandError::Syntax)?, unit_and_origin));
         }
-        if let Some((number, unit)) = time {
+        if let Some((number, unit_and_origin)) = time {
             let number = integer(number).ok_or(CommandError::NotInteger)?;
-            options.expiry = Expiry::At(Some(expires_at(command, number, unit, now_ms)?));
+            options.expiry = Expiry::At(Some(expires_at(command, number, unit_and_origin, now_ms)?));
         }
         Ok(options)
     }
 
-    fn require(&mut self, only: WriteCondition) -> Result<(), CommandError> {
-        match self.only.replace(only.clone()) {
-            Some(before) if before != only => Err(CommandError::Syntax),
+    /// Fails if a different condition is already set.
+    fn set_condition(&mut self, condition: WriteCondition) -> Result<(), CommandError> {
+        match self.condition.replace(condition.clone()) {
+            Some(previous) if previous != condition => Err(CommandError::Syntax),
             _ => Ok(()),
         }
     }

@@ -1,7 +1,8 @@
-//! EXPIRE, TTL and their variants, PERSIST, GETEX.
+//! `EXPIRE`, `TTL`, their variants, `PERSIST` and `GETEX`.
 //!
-//! An expiry time is changed atomically. The value keeps its original timestamp, so a concurrent write elsewhere wins, as if the
-//! expiry time had been changed just before that write.
+//! `Change::Expire` changes an expiry time atomically. Its `at_ms` is the new time (`None` removes the expiry), `only` is the
+//! precondition, and `read` requests the key's value. The value keeps its original write timestamp. A concurrent write through
+//! another replica therefore wins, as if the expiry time had been changed just before that write.
 
 use crate::keyspace::Store;
 use crate::protocol::error::{CommandError, excerpt};
@@ -36,18 +37,18 @@ pub(super) fn to_epoch_ms(
     now_ms: u64,
 ) -> Result<i64, CommandError> {
     let base = if origin == Origin::Now { i64::try_from(now_ms).unwrap_or(i64::MAX) } else { 0 };
-    let at_ms = number.checked_mul(unit.milliseconds()).and_then(|span| span.checked_add(base));
+    let at_ms = number.checked_mul(unit.milliseconds()).and_then(|offset_ms| offset_ms.checked_add(base));
     at_ms.ok_or(CommandError::ExpireTime(command))
 }
 
-/// Converts a time argument to milliseconds since 1970, for commands such as SET that require a positive argument.
+/// Like `to_epoch_ms`, but fails unless `number` is positive, as `SET` and similar commands require.
 pub(super) fn expires_at(
     command: &'static str,
     number: i64,
-    time: (Unit, Origin),
+    unit_and_origin: (Unit, Origin),
     now_ms: u64,
 ) -> Result<u64, CommandError> {
-    let at_ms = u64::try_from(to_epoch_ms(command, number, time, now_ms)?).ok();
+    let at_ms = u64::try_from(to_epoch_ms(command, number, unit_and_origin, now_ms)?).ok();
     at_ms.filter(|_| number > 0).ok_or(CommandError::ExpireTime(command))
 }
 
@@ -76,6 +77,7 @@ pub(crate) async fn expire(
     Ok(Reply::Integer(store.change_as_integer(&arguments[1], Change::Expire { at_ms, only, read: false }).await?))
 }
 
+/// Parses `NX`, `XX`, `GT` and `LT`. `Absent` and `Present` refer to the key's current expiry time, not to the key.
 fn parse_condition(options: &[Bytes]) -> Result<ExpiryCondition, CommandError> {
     let (mut absent, mut present, mut later, mut earlier) = (false, false, false, false);
     for option in options {
@@ -114,9 +116,9 @@ pub(crate) async fn getex(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
         [] => return Ok(store.read_string(&arguments[1]).await?.map_or(Reply::Null, Reply::Bulk)),
         [option] if option.eq_ignore_ascii_case(b"persist") => None,
         [option, number] => {
-            let time = parse_time_option(&option.to_ascii_lowercase()).ok_or(CommandError::Syntax)?;
+            let unit_and_origin = parse_time_option(&option.to_ascii_lowercase()).ok_or(CommandError::Syntax)?;
             let number = integer(number).ok_or(CommandError::NotInteger)?;
-            Some(expires_at("getex", number, time, store.now_ms())?)
+            Some(expires_at("getex", number, unit_and_origin, store.now_ms())?)
         }
         _ => return Err(CommandError::Syntax),
     };
@@ -140,6 +142,7 @@ pub(crate) async fn expiretime(store: &Store<'_>, key: &Bytes, unit: Unit) -> Re
 }
 
 impl Unit {
+    /// Returns the number of milliseconds in one unit.
     pub(super) fn milliseconds(self) -> i64 {
         match self {
             Self::Seconds => 1000,
@@ -157,6 +160,7 @@ impl Unit {
     }
 }
 
+/// `found` is the key's value as clients see it: `None` if the key is missing, deleted or expired.
 fn expiry_reply(found: Option<Visible<'_>>, convert: impl FnOnce(u64) -> i64) -> Reply {
     Reply::Integer(match found.map(|visible| visible.expires_at_ms) {
         None => -2,

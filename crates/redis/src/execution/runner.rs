@@ -1,7 +1,8 @@
-//! Executes the programs that the RESP front end submits as transactions: sequences of commands that run against a snapshot.
+//! Executes *programs*. A program is the body of a transaction: usually a sequence of Redis commands, which runs against a snapshot
+//! of the keys that it needs. If the snapshot lacks a key, the program returns `NeedsKeys` and is run again with that key.
 //!
-//! A program may be retried, so it has no side effects other than its result. The front end publishes the program's messages
-//! after the transaction commits.
+//! A program may run several times, so it has no side effects other than its result. The Pub/Sub messages of its scripts are part
+//! of that result, and are published only after the transaction commits.
 
 use super::legacy::transfer;
 use super::sweep;
@@ -27,7 +28,7 @@ use prost::Message;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Runs the programs of the RESP front end.
+/// Runs programs.
 pub struct Runner {
     limits: Arc<Limits>,
 }
@@ -46,6 +47,7 @@ impl ProgramRunner for Runner {
             Ok(program) => program,
             Err(error) => return failure(format!("ERR the transaction cannot be read: {error}")),
         };
+        // Garbage collection: delete the pages (B-tree nodes) of a large collection that no longer exists.
         if !program.pages_to_sweep.is_empty() {
             return sweep::run(&program.pages_to_sweep, snapshot);
         }
@@ -57,6 +59,7 @@ impl ProgramRunner for Runner {
             let hash = if expected.is_content_hash { content_hash } else { state_hash };
             hash(current, snapshot.write_context.now_ms) == expected.state
         };
+        // The sources are the keys from which `program.writes` were computed. `FLUSHDB` or `FLUSHALL` may have removed them since.
         let is_flushed = |source: &KeyTimestamp| snapshot.objects.is_flushed(&source.key, Hlc(source.timestamp));
         if !program.watched.iter().zip(&watched).all(is_unchanged) || program.sources.iter().any(is_flushed) {
             return without_writes(&ProgramResult { watched_changed: true, ..ProgramResult::default() });
@@ -66,13 +69,15 @@ impl ProgramRunner for Runner {
         if let Err(error) = program.writes.iter().try_for_each(|write| apply_write(&store, write)) {
             return failure(error.to_string());
         }
+        // A transfer moves a value between two hash slots, as for `RENAME`, with a separate program for each step.
         if let Some(transfer) = &program.transfer {
             let reply = transfer::run(&store, transfer).unwrap_or_else(Reply::from);
             return build_outcome(store.finish(), vec![reply.encoded(protocol)], &program, snapshot);
         }
         let user = parse_user(&program.user);
         let bytes_max = self.limits.connection_reply_bytes_max;
-        let (mut replies, mut bytes) = (Vec::with_capacity(program.commands.len()), 0);
+        let (mut replies, mut reply_bytes) = (Vec::with_capacity(program.commands.len()), 0);
+        // `expiring_hash` is the key of a hash whose expired fields are to be deleted.
         if !program.expiring_hash.is_empty() {
             replies.push(
                 sweep::remove_fields(&store, &program.expiring_hash).unwrap_or_else(Reply::from).encoded(protocol),
@@ -91,8 +96,8 @@ impl ProgramRunner for Runner {
                 _ => execute_command(&store, &mut scope, spec, arguments),
             });
             let reply = reply.unwrap_or_else(Reply::from);
-            bytes += reply.bytes();
-            if bytes > bytes_max {
+            reply_bytes += reply.bytes();
+            if reply_bytes > bytes_max {
                 store.abort(CommandError::ReplyTooLarge { bytes_max }.to_string());
                 break;
             }
@@ -110,6 +115,7 @@ fn build_outcome(
     snapshot: &Snapshot,
 ) -> ProgramOutcome {
     match effects {
+        // The sender must retry with the keys of other slots, or with the results of the `KEYS` and `SCAN` calls (listings).
         ProgramEffects { other_slot_keys, missing_listings, .. }
             if !(other_slot_keys.is_empty() && missing_listings.is_empty()) =>
         {
@@ -118,20 +124,22 @@ fn build_outcome(
         ProgramEffects { missing, .. } if !missing.is_empty() => ProgramOutcome::NeedsKeys(missing),
         ProgramEffects { abort_reason: Some(reason), .. } => failure(reason),
         ProgramEffects { mut writes, published, events, .. } => {
-            // Drop the writes to objects supplied from another slot. The next step deletes them in that slot.
+            // A transfer step writes only to its own slot. It may also have changed the objects that were passed in from the
+            // source slot. Drop those writes: the next step deletes the objects in the source slot.
             writes.retain(|(key, _)| program.transfer.as_ref().is_none_or(|transfer| transfer.writes_to(key)));
+            // Timestamp each write just after the value that it replaces, so that a concurrent plain write sorts after it.
             let writes = snapshot.backdated(writes);
-            let mut answer = ProgramResult { replies, published, events, ..ProgramResult::default() };
+            let mut result = ProgramResult { replies, published, events, ..ProgramResult::default() };
             if !program.writes.is_empty() && !program.watched.is_empty() {
-                answer.write_timestamps =
+                result.write_timestamps =
                     writes.iter().filter_map(|(key, object)| KeyTimestamp::of(key, object)).collect();
             }
-            ProgramOutcome::Done { reply: answer.encode_to_vec().into(), writes }
+            ProgramOutcome::Done { reply: result.encode_to_vec().into(), writes }
         }
     }
 }
 
-/// Writes the visible value of an object to its key.
+/// Stores the value of `write.object` (the value that a read of that object would return) at `write.key`.
 fn apply_write(store: &SnapshotStore, write: &ObjectWrite) -> Result<(), CommandError> {
     let object =
         write.object().map_err(|error| CommandError::Other(format!("ERR an object cannot be read: {error}")))?;
@@ -147,9 +155,8 @@ fn parse_user(line: &str) -> Option<Arc<User>> {
     (!line.is_empty()).then(|| parse().unwrap_or_else(|| Arc::new(User::without_permissions(String::new()))))
 }
 
-/// Builds a result without writes.
-fn without_writes(answer: &ProgramResult) -> ProgramOutcome {
-    ProgramOutcome::Done { reply: answer.encode_to_vec().into(), writes: Vec::new() }
+fn without_writes(result: &ProgramResult) -> ProgramOutcome {
+    ProgramOutcome::Done { reply: result.encode_to_vec().into(), writes: Vec::new() }
 }
 
 fn failure(reason: String) -> ProgramOutcome {

@@ -6,6 +6,9 @@ use crate::store::RequestError;
 use bytes::Bytes;
 use dynamo::object::Refusal;
 
+/// Maximum number of bytes of client input that an error quotes in one place, as in Redis.
+const QUOTED_BYTES_MAX: usize = 128;
+
 /// A failed command. The text is the whole error reply, its prefix included.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CommandError {
@@ -31,17 +34,19 @@ pub(crate) enum CommandError {
     /// The key holds a value of the wrong type for the command.
     #[error("WRONGTYPE Operation against a key holding the wrong kind of value")]
     WrongType,
-    /// The change cannot be applied to the key's current value.
+    /// The write cannot be applied to the key's current value, for example because an increment would overflow.
     #[error("{}", refusal_message(.0))]
     Refused(Refusal),
     /// On every attempt, another client wrote the key between the read and the write. Nothing was written.
     #[error("TRYAGAIN conflict with concurrent writes to the key; nothing was written")]
     Contended,
-    /// Some pages that a collection's key refers to were not found. Outside a transaction, the collection changed while its pages
-    /// were being read. Inside one, the pages have yet to be loaded. Nothing was written.
+    /// Some pages of a large collection, which are stored under separate keys, were not found. Outside a transaction, this means
+    /// that the collection changed while it was being read. Inside a transaction, it means that the pages have yet to be loaded.
+    /// Nothing was written.
     #[error("TRYAGAIN the collection changed while it was being read")]
     MissingPages,
-    /// The connection closes without a reply to this command, so no client sees this error. Nothing was written.
+    /// A blocking command was interrupted, so that its client can retry on another node. The connection closes without a reply, so
+    /// no client sees this error. Nothing was written.
     #[error("CLUSTERDOWN the node is shutting down")]
     Unanswered,
     /// Keys that must be accessed atomically are in different hash slots. Nothing was written.
@@ -83,15 +88,14 @@ impl CommandError {
         if let Some(reason) = arguments.first().and_then(|name| unsupported::reason(name)) {
             return Self::Unsupported { command: name.to_ascii_lowercase(), reason };
         }
-        // Like Redis, quote only the first 128 characters of the arguments.
         let mut quoted = String::new();
         for argument in &arguments[1..] {
-            if quoted.len() >= 128 {
+            if quoted.len() >= QUOTED_BYTES_MAX {
                 break;
             }
-            let left = 128 - quoted.len();
+            let bytes_left = QUOTED_BYTES_MAX - quoted.len();
             quoted.push('\'');
-            quoted.extend(String::from_utf8_lossy(&argument[..argument.len().min(left)]).chars());
+            quoted.extend(String::from_utf8_lossy(&argument[..argument.len().min(bytes_left)]).chars());
             quoted.push_str("' ");
         }
         Self::Other(format!("ERR unknown command '{name}', with args beginning with: {quoted}"))
@@ -119,7 +123,7 @@ impl From<CommandError> for Reply {
 
 /// Returns an argument truncated for quoting in an error.
 pub(crate) fn excerpt(argument: Option<&Bytes>) -> String {
-    let argument = argument.map_or(&[][..], |argument| &argument[..argument.len().min(128)]);
+    let argument = argument.map_or(&[][..], |argument| &argument[..argument.len().min(QUOTED_BYTES_MAX)]);
     String::from_utf8_lossy(argument).into_owned()
 }
 
@@ -135,15 +139,16 @@ fn refusal_message(refusal: &Refusal) -> String {
     }
 }
 
-/// Returns the error reply for a store error. Its prefix determines how standard clients react: those that retry at all retry
-/// LOADING, CLUSTERDOWN and TRYAGAIN after a backoff, and pass other errors to the caller. OVERLOADED is not a Redis prefix, so
-/// that retries do not add to the load. Neither is UNCERTAIN, because a library must not repeat an increment that may have been
-/// applied.
+/// Returns the error reply for a store error.
+///
+/// The prefix determines how standard clients react. A client with retries enabled retries LOADING, CLUSTERDOWN and TRYAGAIN after
+/// a backoff, and passes other errors to the application. OVERLOADED and UNCERTAIN are deliberately not Redis prefixes, so clients
+/// do not retry them. Retrying OVERLOADED would add to the load. Retrying UNCERTAIN could apply an increment twice.
 fn request_error_message(error: &RequestError) -> String {
     match error {
         RequestError::NoRing => format!("LOADING {error}"),
         RequestError::Unavailable { .. } | RequestError::TimedOut(_) => format!("CLUSTERDOWN {error}"),
-        RequestError::Uncertain(reason) => format!("UNCERTAIN {}", without_code(reason)),
+        RequestError::Uncertain(reason) => format!("UNCERTAIN {}", without_prefix(reason)),
         RequestError::Overloaded(_) => format!("OVERLOADED {error}"),
         RequestError::DiskFull(_) => format!("DISKFULL {error}"),
         RequestError::Storage(_) => format!("IOERR {error}"),
@@ -157,11 +162,11 @@ fn request_error_message(error: &RequestError) -> String {
     }
 }
 
-/// The text of an error that quotes another error reply, without that reply's code.
-fn without_code(text: &str) -> &str {
+/// Strips any leading error prefixes, such as `DISKFULL`, so that `text` can be quoted in another error reply.
+fn without_prefix(text: &str) -> &str {
     match text.split_once(' ') {
-        Some((code, rest)) if code.len() > 2 && code.bytes().all(|byte| byte.is_ascii_uppercase()) => {
-            without_code(rest)
+        Some((prefix, rest)) if prefix.len() > 2 && prefix.bytes().all(|byte| byte.is_ascii_uppercase()) => {
+            without_prefix(rest)
         }
         _ => text,
     }
@@ -172,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_that_quotes_another_has_one_code() {
+    fn an_error_that_quotes_another_has_one_prefix() {
         let quoting = |inner: RequestError| {
             CommandError::from(RequestError::Uncertain(CommandError::from(inner).to_string())).to_string()
         };

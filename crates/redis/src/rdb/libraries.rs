@@ -1,4 +1,4 @@
-//! The serialization of function libraries, in RDB files and in the payload of FUNCTION DUMP.
+//! The serialization of Redis function libraries (FUNCTION LOAD), in RDB files and in the payload of FUNCTION DUMP.
 
 use super::reader::Reader;
 use super::writer::put_string;
@@ -8,27 +8,29 @@ use bytes::{BufMut, Bytes, BytesMut};
 /// The opcode that precedes the code of a library, since Redis 7.
 pub(super) const LIBRARY: u8 = 245;
 
+/// Appends one library: its opcode and its source code.
 pub(super) fn put_library(output: &mut BytesMut, code: &[u8]) {
     output.put_u8(LIBRARY);
     put_string(output, code);
 }
 
-/// Encodes libraries as a FUNCTION DUMP payload.
-pub(crate) fn dump_libraries<'a>(codes: impl Iterator<Item = &'a Bytes>) -> Bytes {
+/// Encodes libraries as a FUNCTION DUMP payload, which ends with a footer of the RDB version and a checksum.
+pub(crate) fn dump_libraries<'a>(sources: impl Iterator<Item = &'a Bytes>) -> Bytes {
     let mut output = BytesMut::new();
-    codes.for_each(|code| put_library(&mut output, code));
+    sources.for_each(|code| put_library(&mut output, code));
     append_footer(output, VERSION_WRITTEN)
 }
 
 /// Decodes a FUNCTION DUMP payload from Annulus or Redis into the code of each library.
 pub(crate) fn restore_libraries(payload: &[u8]) -> Result<Vec<Bytes>, RdbError> {
-    let mut input = Reader::new(verify_footer(payload)?.0).with_decompression_limit(DECOMPRESSED_BYTES_MAX);
-    let mut codes = Vec::new();
+    let (data, _version) = verify_footer(payload)?;
+    let mut input = Reader::new(data).with_decompression_limit(DECOMPRESSED_BYTES_MAX);
+    let mut sources = Vec::new();
     while let Some(opcode) = input.byte_or_end()? {
         if opcode != LIBRARY {
             return Err(RdbError::UnknownOpcode(opcode));
         }
-        codes.push(input.string()?);
+        sources.push(input.string()?);
     }
-    Ok(codes)
+    Ok(sources)
 }

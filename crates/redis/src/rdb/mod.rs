@@ -38,11 +38,12 @@ const VERSION_WRITTEN: u16 = 9;
 const VERSION_EXPIRING: u16 = 12;
 /// The lowest RDB version of Valkey, which has had its own version numbers since Valkey 9.
 const VALKEY_VERSION_MIN: u32 = 80;
-/// The highest RDB version that Dragonfly writes. In later versions, Redis uses Dragonfly's type numbers for other types.
+/// The highest RDB version that Dragonfly writes. In higher versions, the type numbers of Dragonfly's own types denote
+/// Redis types instead.
 const DRAGONFLY_VERSION_MAX: u32 = 12;
 
-/// Maximum total decompressed size of the compressed strings in a value or library sent by a client. It exceeds what any
-/// transaction can write.
+/// Maximum total decompressed size of the compressed strings in a payload of `RESTORE` or `FUNCTION RESTORE`. The limit
+/// is higher than the number of bytes that a transaction can write.
 const DECOMPRESSED_BYTES_MAX: u64 = 32 << 20;
 
 /// The opcode of an auxiliary field: a name and a value that a server records alongside the keys.
@@ -107,9 +108,9 @@ fn append_footer(mut data: BytesMut, version: u16) -> Bytes {
 
 /// Verifies a payload's checksum, and returns its data and RDB version.
 fn verify_footer(payload: &[u8]) -> Result<(&[u8], u32), RdbError> {
-    let (checked, checksum) = payload.split_last_chunk::<8>().ok_or(RdbError::Checksum)?;
-    let (data, version) = checked.split_last_chunk::<2>().ok_or(RdbError::Checksum)?;
-    match CHECKSUM.checksum(checked) == u64::from_le_bytes(*checksum) {
+    let (checksummed, checksum) = payload.split_last_chunk::<8>().ok_or(RdbError::Checksum)?;
+    let (data, version) = checksummed.split_last_chunk::<2>().ok_or(RdbError::Checksum)?;
+    match CHECKSUM.checksum(checksummed) == u64::from_le_bytes(*checksum) {
         true => Ok((data, u16::from_le_bytes(*version).into())),
         false => Err(RdbError::Checksum),
     }
@@ -121,15 +122,20 @@ fn verify_footer(payload: &[u8]) -> Result<(&[u8], u32), RdbError> {
 /// Returns an [`RdbError`] if the payload is invalid or Annulus cannot store the value.
 pub fn restore(payload: &[u8]) -> Result<Value, RdbError> {
     let Decoded { mut value, expiring } = decode(payload, DECOMPRESSED_BYTES_MAX)?;
-    match value.expire(expiring, 0) {
+    // At time zero, no member has expired yet, so every set member with an expiry time is counted.
+    let lost_expiries = value.expire(expiring, 0);
+    match lost_expiries {
         0 => Ok(value),
-        // Reject the value, because the client would not learn that its members no longer expire.
+        // Members of sets cannot expire in Annulus. Reject the value instead of silently dropping their expiry times.
         _ => Err(RdbError::Unsupported(String::from("a set with expiring members"))),
     }
 }
 
-/// Decodes a DUMP payload from a Redis server, without a size limit. Omits the members that have expired by `now_ms`, in
-/// milliseconds since 1970. Also returns how many members lost their own expiry times, for the caller to report.
+/// Decodes a DUMP payload from a Redis server, without a size limit. Omits the hash fields and members that have expired by
+/// `now_ms`, in milliseconds since 1970.
+///
+/// Some servers let members of sets and sorted sets expire, but Annulus does not. Such members are kept without an expiry time,
+/// and their number is returned with the value.
 ///
 /// # Errors
 /// Returns an [`RdbError`] if the payload is invalid or Annulus cannot store the value.

@@ -1,10 +1,10 @@
 //! `CLIENT TRACKING`, for clients that cache what they read.
 //!
-//! No node sees every change of a key. So each key is invalidated [`CACHE_TTL`] after it was read, changed or not, as on a Redis
-//! server with a small tracking table. A key that the client writes itself is invalidated immediately.
+//! No node sees every change of a key, so a key is invalidated at most [`CACHE_TTL`] after it was read, even if it has not changed.
+//! Redis also invalidates unchanged keys when its tracking table is full. A key that the client writes is invalidated immediately.
 //!
-//! With `BCAST` the node does not know what the client caches, so replicas report all changed keys to it. Nodes that run older
-//! versions do not report them, so while such a node is up, the whole cache is invalidated at that interval.
+//! With `BCAST`, this node does not know which keys the client caches, so replicas report all changed keys to this node. Nodes of
+//! older versions do not report changes. While such a node is up, the client's whole cache is invalidated every [`CACHE_TTL`].
 
 use crate::broker::{Delivery, Mailbox};
 use crate::catalogue::table::Access;
@@ -65,9 +65,9 @@ pub(crate) struct Tracking {
     pub(crate) options: TrackingOptions,
     /// Whether the connection that invalidations are redirected to has closed.
     pub(crate) is_redirect_broken: bool,
-    /// The choice of `CLIENT CACHING` for the next command.
+    /// The argument of `CLIENT CACHING` (`true` for `YES`), which applies only to the next command.
     pub(crate) caching_choice: Option<bool>,
-    /// Keys of the commands in flight, in order, each with the number of its command.
+    /// Keys of the commands in flight, in order, each with its command's sequence number on this connection.
     in_flight: VecDeque<(u64, Access, Bytes)>,
     /// Keys whose values the client has been sent, and caches.
     cached: HashSet<Bytes>,
@@ -78,7 +78,7 @@ pub(crate) struct Tracking {
 }
 
 impl Tracking {
-    /// Whether the keys that the next command reads have to be tracked. This consumes the choice of `CLIENT CACHING`.
+    /// Whether the keys that the next command reads have to be tracked. Resets `caching_choice`.
     pub(crate) fn should_track_next(&mut self) -> bool {
         let caching_choice = self.caching_choice.take();
         match self.options.mode {
@@ -89,16 +89,18 @@ impl Tracking {
         }
     }
 
-    /// Records that the command with this number writes a key, or reads one that the client caches.
-    pub(crate) fn record_access(&mut self, number: u64, access: Access, key: &Bytes) {
+    /// Records that a command writes `key`, or that it reads `key` and the client will cache the value.
+    pub(crate) fn record_access(&mut self, command_number: u64, access: Access, key: &Bytes) {
         if access == Access::Read || !self.options.no_loop {
-            // A slice would retain the whole read buffer.
-            self.in_flight.push_back((number, access, Bytes::copy_from_slice(key)));
+            // Copy the key, because a clone would keep the connection's whole read buffer alive.
+            self.in_flight.push_back((command_number, access, Bytes::copy_from_slice(key)));
         }
     }
 
-    /// Returns the next invalidation, or arranges for the task to be woken when there is one. `first_unanswered` is the number of
-    /// the first unanswered command, and `all_nodes_report` whether all nodes report their changes.
+    /// Returns the next invalidation. If none is due, returns `None` and arranges for the task to be woken when one is.
+    ///
+    /// `first_unanswered` is the sequence number of the first command that has no reply yet. `all_nodes_report` is whether all
+    /// nodes report their changed keys for `BCAST`.
     pub(crate) fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -126,8 +128,8 @@ impl Tracking {
         self.changed_keys.as_ref().and_then(|changed_keys| poll_changed_keys(changed_keys, cx))
     }
 
-    /// Applies the commands before `first_unanswered`, which are answered, and returns the cached keys that they wrote. A command
-    /// in flight, which may block indefinitely, does not delay any invalidation.
+    /// Processes the accesses of the answered commands: adds the keys that they read to `cached`, and returns the keys that they
+    /// wrote and that the client may have cached. Does not wait for unanswered commands, because those may block indefinitely.
     fn finish_commands(&mut self, first_unanswered: u64) -> Vec<Bytes> {
         let (TrackingOptions { mode, prefixes, .. }, mut written) = (&self.options, Vec::new());
         while let Some((_, access, key)) = self.in_flight.pop_front_if(|(number, ..)| *number < first_unanswered) {
@@ -157,6 +159,7 @@ fn poll_changed_keys(changed_keys: &Mailbox, cx: &Context<'_>) -> Option<Invalid
     while keys.len() < INVALIDATION_KEYS_MAX
         && let Some(Delivery { message, .. }) = changed_keys.take()
     {
+        // The payload is the changed key. An empty payload stands for all keys.
         if message.payload.is_empty() {
             return Some(Invalidation::All);
         }

@@ -1,4 +1,5 @@
-//! Executes one command of a program or script against the transaction's snapshot.
+//! Executes one command of a transaction, such as a command in `MULTI` or a `redis.call` in a script. The command runs against
+//! the transaction's in-memory snapshot of its keys.
 
 use super::messages::Listing;
 use super::snapshot_store::SnapshotStore;
@@ -18,14 +19,14 @@ use std::task::{Context, Poll, Waker};
 pub(crate) const NOT_ALLOWED: CommandError =
     CommandError::Fixed("ERR This Redis command is not allowed from script");
 
-/// Looks up a command. Fails if it is unsupported or has the wrong number of arguments.
+/// Looks up a command in the command table. Fails if it is unsupported or has the wrong number of arguments.
 pub(crate) fn lookup_command(arguments: &[Bytes]) -> Result<&'static Spec, CommandError> {
     let spec = arguments.first().and_then(|name| Spec::find(name));
     let spec = spec.ok_or_else(|| CommandError::unknown_command(arguments))?;
     if spec.accepts_arity(arguments.len()) { Ok(spec) } else { Err(CommandError::Arity(spec.name.to_owned())) }
 }
 
-/// Executes one command of a program or script. Its arity has already been checked.
+/// Executes one command, whose arity has already been checked. `scope` holds the connection's settings, such as its database.
 pub(crate) fn execute_command(
     store: &SnapshotStore,
     scope: &mut Scope,
@@ -55,15 +56,18 @@ pub(crate) fn execute_command(
                 store.scan_keys(scope.database, pattern.unwrap_or(&Bytes::from_static(b"*")), cursor, count);
             Ok(scan::reply(keys, next))
         }
-        // The other subcommands are handled by the node to which the client is connected.
+        // Only `ANNULUS GET` can run in a transaction. The node to which the client is connected handles the other subcommands.
         Id::Annulus if !annulus::is_get(arguments) => Err(NOT_ALLOWED),
+        // Reject the remaining commands that access no keys (`None`), or keys that are not among their arguments (`All`).
         _ if matches!(spec.access, Access::None | Access::All) => Err(NOT_ALLOWED),
         _ => {
             let keyspace = Store::new(store, *scope);
             match store.atomically(|| block_on(dispatch::execute(&keyspace, spec, arguments))) {
-                // The program will be retried once the pages have been read. Continue, to discover what later commands need.
+                // A large collection is stored as pages, and the snapshot lacks some of them. The transaction will run again once
+                // they have been read. Continue with a placeholder reply, to discover which pages later commands need.
                 Err(CommandError::MissingPages) => Ok(Reply::Null),
                 Ok(reply) => {
+                    // Record the command's keyspace notifications.
                     store.record_events(|exists| events(scope.database, spec, arguments, exists));
                     Ok(reply)
                 }
@@ -73,7 +77,7 @@ pub(crate) fn execute_command(
     }
 }
 
-/// Polls a future to completion. It must never wait for I/O.
+/// Polls a future in a busy loop until it completes. The future must therefore never wait for I/O.
 pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     let mut future = pin!(future);
     loop {

@@ -1,4 +1,8 @@
-//! The messages that nodes exchange for a transaction: the program and its result.
+//! The messages that nodes exchange for a transaction: its body, called a [`Program`], and the program's result.
+//!
+//! A *stored key* is a client's key with its database number encoded in it. An *object* is the replicated state of a key: its
+//! versions and their timestamps. The object's *visible value* is the value that a read returns. A large collection is a tree of
+//! *pages*, each of which is stored under a hidden key in the collection's hash slot.
 
 use crate::broker;
 use crate::broker::events::KeyEvent;
@@ -25,37 +29,40 @@ pub(crate) struct Program {
     #[prost(message, repeated, tag = "4")]
     pub(crate) writes: Vec<ObjectWrite>,
     /// Whether the program may access keys of any slot. If not, it aborts when it needs a key of another slot, and returns that
-    /// key in its answer.
+    /// key in [`ProgramResult::other_slot_keys`].
     #[prost(bool, tag = "5")]
     pub(crate) multi_slot: bool,
     /// The permissions of the user who sent the program, as a line of an ACL file. They also apply to its scripts. Empty means
     /// unrestricted.
     #[prost(string, tag = "6")]
     pub(crate) user: String,
-    /// The results of the listings that earlier runs requested.
+    /// The results of the `KEYS` and `SCAN` calls that earlier runs of this program requested in `missing_listings`.
     #[prost(message, repeated, tag = "7")]
     pub(crate) listings: Vec<Listing>,
     /// The seed for the program's random numbers.
     #[prost(fixed64, tag = "8")]
     pub(crate) seed: u64,
-    /// Pages of one collection to delete, unless a key still references it. If this is set, the program does nothing else.
+    /// The keys of pages to delete, all of one collection. They are kept if a key still references the collection. If this is set,
+    /// the program does nothing else.
     #[prost(bytes = "bytes", repeated, tag = "9")]
     pub(crate) pages_to_sweep: Vec<Bytes>,
-    /// The stored key of a hash from which to delete a batch of expired fields. The reply is the number that remain.
+    /// The stored key of a hash from which to delete a batch of expired fields. The reply is the number of expired fields
+    /// that remain.
     #[prost(bytes = "bytes", tag = "10")]
     pub(crate) expiring_hash: Bytes,
-    /// A step of a transfer. If this is set, the program does nothing else. Nodes that do not support
+    /// A step of a [`Transfer`] between hash slots. If this is set, the program does nothing else. Nodes that do not support
     /// [`DATA_LEVEL_4`](dynamo::ring::DATA_LEVEL_4) ignore it.
     #[prost(message, optional, tag = "11")]
     pub(crate) transfer: Option<Transfer>,
-    /// Whether to return keyspace events, because some client listens to them. Nodes of earlier releases return none.
+    /// Whether to return keyspace events. It is set if some client listens to them. Nodes of earlier releases return no events.
     #[prost(bool, tag = "12")]
     pub(crate) returns_events: bool,
-    /// The keys from which the objects in `writes` were computed. The program does not execute if any of them has been flushed.
+    /// The keys from which the objects in `writes` were computed. The program does not execute if `FLUSHDB` or `FLUSHALL` has
+    /// removed any of these keys.
     #[prost(message, repeated, tag = "13")]
     pub(crate) sources: Vec<KeyTimestamp>,
-    /// Like `listings`, for those that are not [complete](Listing::is_complete). They need a separate field, because earlier
-    /// releases would treat them as complete.
+    /// The listings that are not [complete](Listing::is_complete). They cannot be in `listings`, because earlier releases treat
+    /// every entry of that field as complete.
     #[prost(message, repeated, tag = "14")]
     pub(crate) partial_listings: Vec<Listing>,
     /// Whether all commands together are subject to the time limit of one script.
@@ -74,7 +81,8 @@ pub(crate) struct KeyTimestamp {
     pub(crate) timestamp: u64,
 }
 
-/// A command that moves a value between hash slots, and the step to execute. See `execution/legacy/transfer.rs`.
+/// One step of a *transfer*: a command such as `RENAME` or `LMOVE` that moves a value between two hash slots, with a separate
+/// single-slot transaction for each [`Step`]. See `execution/legacy/transfer.rs`.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Transfer {
     /// The transfer's unique ID.
@@ -84,20 +92,21 @@ pub(crate) struct Transfer {
     pub(crate) command: Option<Command>,
     #[prost(enumeration = "Step", tag = "3")]
     pub(crate) step: i32,
-    /// The taken value and its pages, for the destination slot.
+    /// For `Put`: the value that `Take` removed from the source key, and its pages.
     #[prost(message, repeated, tag = "4")]
     pub(crate) moved_objects: Vec<ObjectWrite>,
     /// The encoded error reply if the value cannot be written to the destination. If empty, the write is attempted.
     #[prost(bytes = "bytes", tag = "5")]
     pub(crate) refusal: Bytes,
-    /// The start time, in milliseconds since 1970. Zero marks a step as late regardless of clocks.
+    /// When the transfer started, in milliseconds since 1970. A `Put` that runs long after this time is *late*, and does not replace
+    /// a destination key that has been written since the start. Zero makes the `Put` late regardless of clocks.
     #[prost(fixed64, tag = "6")]
     pub(crate) started_ms: u64,
     /// The timestamp of the destination key at the start, or zero if it had none.
     #[prost(fixed64, tag = "7")]
     pub(crate) target_timestamp: u64,
-    /// Whether the destination had a live value at the start. If not, its object may be garbage-collected without any client
-    /// writing the key.
+    /// Whether the destination had a live value at the start. If it had, and its object is now missing, a client has deleted the
+    /// key. Otherwise a missing object may only mean that an old tombstone was garbage-collected.
     #[prost(bool, tag = "8")]
     pub(crate) target_existed: bool,
 }
@@ -113,7 +122,8 @@ pub(crate) enum Step {
     Revert = 2,
 }
 
-/// The keys that match a pattern, for KEYS and SCAN in a script.
+/// A script's call of `KEYS` or `SCAN`, and the keys that it found. A program cannot list keys itself, so it returns the call in
+/// `missing_listings` and is run again with the result.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Listing {
     #[prost(bytes = "bytes", tag = "1")]
@@ -150,10 +160,11 @@ pub(crate) struct WatchedKey {
     /// The stored key.
     #[prost(bytes = "bytes", tag = "1")]
     pub(crate) key: Bytes,
-    /// The expected [`state_hash`](super::watch::state_hash).
+    /// The expected [`state_hash`](super::watch::state_hash), which covers the key's value and timestamp.
     #[prost(fixed64, tag = "2")]
     pub(crate) state: u64,
-    /// Whether `state` is a [`content_hash`](super::watch::content_hash) instead. Nodes below data level 4 do not support this.
+    /// Whether `state` is a [`content_hash`](super::watch::content_hash) instead, which omits the timestamp. Nodes below data level
+    /// 4 do not support this.
     #[prost(bool, tag = "3")]
     pub(crate) is_content_hash: bool,
 }
@@ -181,13 +192,14 @@ pub(crate) struct ProgramResult {
     /// The messages to publish now that the transaction has committed.
     #[prost(message, repeated, tag = "3")]
     pub(crate) published: Vec<Published>,
-    /// Keys in other slots that the program needs. If there are any, it had no effect.
+    /// Keys in other slots that the program needs. If there are any, the program had no effect.
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub(crate) other_slot_keys: Vec<Bytes>,
-    /// Listings that the program needs. If there are any, it had no effect.
+    /// Listings that the program needs. If there are any, the program had no effect.
     #[prost(message, repeated, tag = "5")]
     pub(crate) missing_listings: Vec<Listing>,
-    /// The error that prevented the program from taking effect. Empty on success, and in the cases that the fields above report.
+    /// The error that prevented the program from taking effect. Empty on success. Also empty if the cause is reported in
+    /// `watched_changed`, `other_slot_keys` or `missing_listings`.
     #[prost(string, tag = "6")]
     pub(crate) error: String,
     /// The keyspace events to publish now that the transaction has committed.
@@ -218,7 +230,7 @@ impl Listing {
 }
 
 impl KeyTimestamp {
-    /// Returns `None` if the object is empty, without even a tombstone.
+    /// Pairs a key with its object's latest timestamp. Returns `None` if the object is empty, without even a tombstone.
     pub(crate) fn of(key: &Bytes, object: &Object) -> Option<Self> {
         object.max_timestamp().map(|Hlc(timestamp)| Self { key: key.clone(), timestamp })
     }
@@ -243,8 +255,8 @@ impl ProgramResult {
     /// Fails if the program failed or its result cannot be decoded.
     pub(crate) fn parse(encoded: Bytes) -> Result<Self, CommandError> {
         let unreadable = |_| RequestError::Storage(String::from("the reply of a transaction cannot be read"));
-        let answer = Self::decode(encoded).map_err(unreadable)?;
-        if answer.error.is_empty() { Ok(answer) } else { Err(CommandError::Other(answer.error)) }
+        let result = Self::decode(encoded).map_err(unreadable)?;
+        if result.error.is_empty() { Ok(result) } else { Err(CommandError::Other(result.error)) }
     }
 
     /// Publishes the program's keyspace events and the messages of its scripts.

@@ -1,4 +1,7 @@
 //! Keyspace events cost nothing while no client is subscribed to them.
+//!
+//! A single-key write such as `INCR` normally takes a fast path. To produce events, it must run as a *program*: a general
+//! transaction, which `MemoryStore` counts in `transactions`. `exchange` sends a request and asserts how the reply starts.
 
 use crate::memory::{MemoryStore, exchange, serve};
 use annulus_redis::config::Limits;
@@ -9,14 +12,19 @@ use tokio::net::TcpStream;
 async fn change_runs_as_a_program_only_if_events_have_subscribers() {
     let server = serve(MemoryStore::new(Limits::default())).await;
     let connect = async || TcpStream::connect(server.address).await.unwrap();
-    let (mut client, mut expired, mut subscriber) = (connect().await, connect().await, connect().await);
+    let (mut client, mut expiry_subscriber, mut subscriber) = (connect().await, connect().await, connect().await);
     let programs = || server.store.transactions.load(SeqCst);
     exchange(&mut client, b"CONFIG SET notify-keyspace-events KEA\r\nINCR a\r\n", "+OK\r\n:1\r\n").await;
     let confirmation =
         |kind: &str, name: &str| format!("*3\r\n${}\r\n{kind}\r\n${}\r\n{name}\r\n:1\r\n", kind.len(), name.len());
-    // No command causes the events that this client subscribes to.
+    // Commands never cause `expired` events, so this subscription does not turn writes into programs.
     let name = "__keyevent@*__:expired";
-    exchange(&mut expired, format!("PSUBSCRIBE {name}\r\n").as_bytes(), &confirmation("psubscribe", name)).await;
+    exchange(
+        &mut expiry_subscriber,
+        format!("PSUBSCRIBE {name}\r\n").as_bytes(),
+        &confirmation("psubscribe", name),
+    )
+    .await;
     exchange(&mut client, b"INCR a\r\nSET b 1\r\n", ":2\r\n+OK\r\n").await;
     assert_eq!(programs(), 0);
     let name = "__keyspace@0__:a";

@@ -1,9 +1,11 @@
-//! The working copies of a batch's keys while it runs.
+//! The in-memory copies of the keys that a *batch* uses. A batch is a group of transactions that the leader of one hash slot, the
+//! *home slot*, executes and commits together. A *program* is the body of a transaction, such as a script.
 //!
-//! The keys are read in advance, from a quorum or locally. Pages of large collections are not, because there may be thousands: a
-//! command reads a page on demand from local storage, or from a quorum if it is missing there. Pages in other slots are always
-//! read by the leaders of those slots. A local copy could have the same content but lack later writes by the slot's actor, whose
-//! dots would then be issued twice.
+//! Keys are read in advance, from a quorum or locally. A large collection is stored as *pages*, each under its own key. Pages are
+//! read on demand, because there may be thousands: from local storage, or from a quorum if the page is missing locally.
+//!
+//! Pages in other slots are always read by the leaders of those slots. Each slot writes as its own *actor*, which has a counter in
+//! the page's version vector. A local copy could have the right content but an old counter, so a write would repeat a version.
 
 use crate::coordinator::get::decode_object;
 use crate::fault_injection;
@@ -24,20 +26,21 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// The objects that were read, updated with the writes of the batch's transactions.
 pub(super) struct WorkingCopies {
+    /// This node's local storage.
     pub(super) replica: Arc<Replica>,
-    /// The slot that executes the batch.
+    /// The home slot.
     pub(super) home: u16,
     pub(super) objects: Mutex<HashMap<Bytes, Object>>,
-    /// The actors of the other slots.
+    /// The actors of the other slots that the batch has locked.
     pub(super) actors: Mutex<HashMap<u16, Actor>>,
     /// Total size of the pages that the running transaction has read locally.
     page_bytes: AtomicUsize,
     /// Whether the running transaction is on a thread that may block on the disk.
     may_block: AtomicBool,
     has_skipped_pages: AtomicBool,
-    /// The databases of other keys whose flush times were used, such as the source of a transfer.
+    /// The databases that `is_flushed` has been asked about, such as the source database of a cross-slot `RENAME`.
     other_databases: Mutex<BTreeSet<Database>>,
-    /// The clock before anything was read.
+    /// The node's hybrid logical clock, before the batch read any key.
     started: Hlc,
 }
 
@@ -56,14 +59,14 @@ impl WorkingCopies {
         }
     }
 
-    /// Returns the local copy of a key.
+    /// Returns the local copy of a key, both encoded and decoded.
     pub(super) fn read_local(&self, key: &Bytes) -> Result<(LocalCopy, Object), ReplicaError> {
         let found = self.replica.local_copy(key)?;
         let object = decode_object(found.item.object.clone())?;
         Ok((found, object))
     }
 
-    /// Adds objects that were read, without their flushed values.
+    /// Adds objects that were read, without the values that a `FLUSHDB` or `FLUSHALL` has removed.
     pub(super) fn add(&self, objects: Vec<(Bytes, Object)>) {
         let visible = objects.into_iter().map(|(key, object)| {
             let object = self.replica.without_flushed(&key, object);
@@ -72,11 +75,11 @@ impl WorkingCopies {
         self.objects.lock().extend(visible);
     }
 
-    /// Whether a database that the batch depends on has been flushed since [`Replica::flush_version`] returned `flushes`.
-    pub(super) fn is_flushed_since(&self, flushes: u64) -> bool {
-        let (objects, others) = (self.objects.lock(), self.other_databases.lock());
-        let mut databases = objects.keys().map(|key| Database::of_key(key)).chain(others.iter().copied());
-        databases.any(|database| self.replica.last_flush_version(database) > flushes)
+    /// Whether a database that the batch depends on has been flushed since [`Replica::flush_version`] returned `version`.
+    pub(super) fn is_flushed_since(&self, version: u64) -> bool {
+        let (objects, other_databases) = (self.objects.lock(), self.other_databases.lock());
+        let mut databases = objects.keys().map(|key| Database::of_key(key)).chain(other_databases.iter().copied());
+        databases.any(|database| self.replica.last_flush_version(database) > version)
     }
 
     /// Resets the page accounting before a program runs. `may_block` is true if its thread may block on the disk.
@@ -91,20 +94,23 @@ impl WorkingCopies {
         self.has_skipped_pages.load(Ordering::Relaxed)
     }
 
-    /// Whether a key is a content-addressed page in the home slot. The local copy of such a page is valid if it is the version
-    /// that its collection refers to.
+    /// Whether a key is a page that may be read from local storage. The page must be in the home slot, and be content-addressed:
+    /// its parent page records its hash, so a stale local copy is detected.
     pub(super) fn is_local_page(&self, key: &Bytes) -> bool {
         PageKey::from_stored(key).is_some_and(|page| page.is_content_addressed() && page.slot == self.home)
     }
 
-    /// Whether the pages that the transaction has read exceed its memory limit.
+    /// Whether the pages that the transaction has read exceed the transaction's memory limit.
     pub(super) fn has_read_too_much(&self) -> bool {
         self.page_bytes.load(Ordering::Relaxed) > READ_SET_BYTES_MAX
     }
 }
 
 impl Objects for WorkingCopies {
+    /// Returns `None` if the key has to be read first. The program then runs again.
     fn get(&self, key: &Bytes) -> Option<Object> {
+        // `fault_injection` enables deliberate bugs, which tests must detect. This one hides the marker that records that a value
+        // has already been moved to this slot.
         if fault_injection::is_enabled("transfer-applied-twice") && is_transfer_mark(key) {
             return Some(Object::default());
         }
@@ -121,8 +127,8 @@ impl Objects for WorkingCopies {
         }
         let (_, page) = self.read_local(key).ok()?;
         self.page_bytes.fetch_add(page.encoded_len(), Ordering::Relaxed);
-        // A page that was never stored locally may exist on other replicas. If only the leader deleted it, it would remain there
-        // forever.
+        // If the page is missing locally, return `None` so that it is read from a quorum. Other replicas may have the page, and would
+        // keep it forever if the leader assumed that there is nothing to delete.
         Some(page).filter(|page| !page.is_empty())
     }
 
@@ -161,10 +167,11 @@ mod tests {
         let (engine, limits): (Arc<dyn Engine>, _) = (Arc::new(MemoryEngine::new()), Limits::default());
         let committer = Committer::inline(engine.clone(), &limits, Duration::ZERO, |_, _| {});
         let ring = RingState::open(Uuid::nil(), Uuid::nil(), engine.as_ref(), committer.clone(), None);
+        let (cache_bytes, random) = (0, 1);
         let [data, hints, slots] =
-            [Keyspace::Data, Keyspace::Hints, Keyspace::Slots].map(|space| Overlay::new(space, 0));
+            [Keyspace::Data, Keyspace::Hints, Keyspace::Slots].map(|space| Overlay::new(space, cache_bytes));
         let parts = ReplicaParts {
-            actor_ids: ActorIds::open(engine.clone(), 1).unwrap(),
+            actor_ids: ActorIds::open(engine.clone(), random).unwrap(),
             engine,
             committer,
             overlays: Overlays { data, hints, slots },
@@ -174,17 +181,18 @@ mod tests {
         Arc::new(Replica::open(parts, &limits).unwrap())
     }
 
-    /// Pages that are missing locally may exist elsewhere. If the leader treated a collection's pages as unused, they would be
-    /// deleted on all replicas.
+    /// A *sweep* deletes the pages of a collection that no key refers to. Page 0 names the collection's key. If the leader treated a
+    /// locally missing page 0 as nonexistent, it would consider the collection unused and delete its pages on all replicas.
     #[tokio::test]
     async fn leader_requests_pages_that_are_missing_locally() {
         let replica = empty_replica();
         let context =
             replica.transaction_write_context(replica.transaction_actor(), &mut replica.stopped_clock(), None);
         let context = WriteContext { level: DATA_LEVEL_MAX, ..context };
-        let objects = Arc::new(WorkingCopies::new(replica, 1));
-        let page = |number| PageKey { slot: 1, tree: 7, number }.stored_key();
-        let snapshot = Snapshot { objects, slot: Some(1), write_context: context };
+        let home = 1;
+        let objects = Arc::new(WorkingCopies::new(replica, home));
+        let page = |number| PageKey { slot: home, tree: 7, number }.stored_key();
+        let snapshot = Snapshot { objects, slot: Some(home), write_context: context };
         let outcome = Runner::new(Arc::default()).run(&sweep_program(vec![page(3)]), &snapshot);
         assert_eq!(outcome, ProgramOutcome::NeedsKeys(vec![page(3), page(0)]));
     }

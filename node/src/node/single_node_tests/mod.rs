@@ -1,4 +1,7 @@
-//! Tests of a single replica, on an engine that the test can block. The other replicas are mocks.
+//! Fixtures for tests of a single replica, on a storage engine that the test can block. The other replicas are mocks.
+//!
+//! A *batch* is the set of writes in one Paxos proposal for a hash slot. An *object* is the stored state of a key, and an *actor*
+//! identifies the writer of a value in it. A partition's *placement epoch* is the ring version in which its replicas last changed.
 
 mod batch;
 mod collect;
@@ -38,14 +41,18 @@ use uuid::Uuid;
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The replica's wall clock, which never advances.
 const NOW_MS: u64 = 1_000_000;
+/// The callback with which a node waits for in-flight writes when it installs a ring. These tests do not wait.
+const NO_WRITER_FENCE: fn() = || {};
 
 /// An engine whose commits and reads block while a test holds their locks.
 #[derive(Default)]
 struct BlockingEngine {
     memory: MemoryEngine,
+    /// Commits block while this is locked.
     commits: Mutex<()>,
-    /// Blocks reads of `key`.
+    /// Reads of `key` block while this is locked.
     gets: Mutex<()>,
+    /// The storage key whose reads can be blocked.
     key: Mutex<Bytes>,
     /// Whether a read of `key` has started.
     is_key_read: AtomicBool,
@@ -92,17 +99,25 @@ impl Engine for BlockingEngine {
 /// The node under test: one of three replicas.
 struct TestNode {
     engine: Arc<BlockingEngine>,
+    /// Handles the requests of peers.
     dispatcher: Arc<Dispatcher>,
+    /// The node's components, such as its replica and its coordinator.
     parts: Arc<NodeParts>,
+    /// The initial ring. It does not change when a test installs another ring.
     view: RingView,
 }
 
 impl TestNode {
+    /// Starts the node, which reaches the mock replicas through `connector`.
     async fn start(connector: Connector) -> Self {
-        Self::start_with(connector, |engine, limits| Resources::open(engine, limits, None).unwrap()).await
+        Self::start_with(connector, |engine, limits| {
+            let tls = None;
+            Resources::open(engine, limits, tls).unwrap()
+        })
+        .await
     }
 
-    async fn start_with(connector: Connector, resources: fn(Arc<dyn Engine>, &Limits) -> Resources) -> Self {
+    async fn start_with(connector: Connector, open_resources: fn(Arc<dyn Engine>, &Limits) -> Resources) -> Self {
         let member = |node: u128| DesiredMember {
             incarnation: Uuid::from_u128(node),
             name: format!("node-{node}"),
@@ -117,16 +132,19 @@ impl TestNode {
         };
         let ring = moves::create(Uuid::nil(), HashKey([9; 16]), &desired).unwrap();
         let (engine, limits) = (Arc::new(BlockingEngine::default()), Limits::default());
-        let resources =
-            Resources { wall: Arc::new(|| Duration::from_millis(NOW_MS)), ..resources(engine.clone(), &limits) };
+        let resources = Resources {
+            wall: Arc::new(|| Duration::from_millis(NOW_MS)),
+            ..open_resources(engine.clone(), &limits)
+        };
         let identity =
             Identity { cluster: Uuid::nil(), incarnation: Uuid::from_u128(1), name: String::from("node-1") };
         let stop = CancellationToken::new();
         let mut parts = assemble(identity, limits, connector, resources, &stop).unwrap();
+        // Replace the executor of transactions with a stub, which treats the body of a transaction as a key to write.
         Arc::get_mut(&mut parts.coordinator.parts).unwrap().programs = Arc::new(batch::Writer);
         let dispatcher = Dispatcher::new(parts);
         let parts = dispatcher.parts.clone();
-        parts.ring.install(SignedRing::unsigned(to_json(&ring)), || {}).await.unwrap();
+        parts.ring.install(SignedRing::unsigned(to_json(&ring)), NO_WRITER_FENCE).await.unwrap();
         Self { engine, dispatcher, parts, view: RingView::new(ring).unwrap() }
     }
 
@@ -158,7 +176,7 @@ impl TestNode {
             placement.preference = vec![MemberIndex(1), MemberIndex(2)];
             placement.epoch = ring.epoch;
         }
-        self.parts.ring.install(SignedRing::unsigned(to_json(&ring)), || {}).await.unwrap();
+        self.parts.ring.install(SignedRing::unsigned(to_json(&ring)), NO_WRITER_FENCE).await.unwrap();
     }
 
     /// Installs a ring with sloppy quorums, so that writes succeed without a majority.
@@ -166,10 +184,11 @@ impl TestNode {
         let mut ring = self.view.ring().clone();
         ring.epoch += 1;
         ring.quorums.sloppy = true;
-        self.parts.ring.install(SignedRing::unsigned(to_json(&ring)), || {}).await.unwrap();
+        self.parts.ring.install(SignedRing::unsigned(to_json(&ring)), NO_WRITER_FENCE).await.unwrap();
     }
 
-    /// Installs a ring in which all partitions are moving to new preference lists with the same members.
+    /// Installs a ring in which all partitions have started to move to a new preference list: the same members in reverse order.
+    /// In the `Filling` phase, reads still use the old list.
     async fn start_moving(&self) {
         let mut ring = self.view.ring().clone();
         ring.epoch += 1;
@@ -178,7 +197,7 @@ impl TestNode {
             placement.pending = Some(PendingReplicas { list, phase: Phase::Filling });
             placement.epoch = ring.epoch;
         }
-        self.parts.ring.install(SignedRing::unsigned(to_json(&ring)), || {}).await.unwrap();
+        self.parts.ring.install(SignedRing::unsigned(to_json(&ring)), NO_WRITER_FENCE).await.unwrap();
     }
 
     /// Waits until a commit has failed and its writes have been rolled back.
@@ -218,14 +237,15 @@ impl TestNode {
         })
     }
 
-    /// Accepts a batch that sets `keys`, which share a slot, to the last of `values`. The other values are the keys' history.
+    /// Makes the node accept a batch that sets `keys`, which share a slot, to the last of `values`. The other values are earlier
+    /// versions, which the last value overwrites.
     async fn accept(&self, keys: &[&'static str], values: &[&'static str]) -> BatchId {
         self.accept_object(keys, values.len() as u64, object(values)).await
     }
 
-    /// Accepts a batch that sets `keys`, which share a slot, to `object`.
-    async fn accept_object(&self, keys: &[&'static str], number: u64, object: Bytes) -> BatchId {
-        let ballot_number = ballot_number(number);
+    /// Makes the node accept a batch that sets `keys`, which share a slot, to `object`.
+    async fn accept_object(&self, keys: &[&'static str], ballot_counter: u64, object: Bytes) -> BatchId {
+        let ballot_number = ballot_number(ballot_counter);
         let id = BatchId { ballot: ballot_number, number: 1 };
         let item = |key: &&'static str| Item { key: Bytes::from_static(key.as_bytes()), object: object.clone() };
         let proposal = Proposal {
@@ -249,7 +269,9 @@ impl TestNode {
             placement_epoch: self.view.epoch(),
             requester_hash: None,
         };
-        let pending = self.request(Operation::Read(Read { items: keys.iter().map(item).collect(), bytes_max: 0 }));
+        let unlimited = 0;
+        let pending =
+            self.request(Operation::Read(Read { items: keys.iter().map(item).collect(), bytes_max: unlimited }));
         Box::pin(async move {
             let response = pending.await;
             let reply::Result::Found(found) = response else { panic!("{response:?}") };
@@ -267,11 +289,13 @@ async fn wait_until(description: &str, condition: impl Fn() -> bool) {
     assert!(tokio::time::timeout(TIMEOUT, polling).await.is_ok(), "timed out waiting until {description}");
 }
 
+/// Returns a ballot of a leader on another node. Each `counter` yields a different actor.
 fn ballot_number(counter: u64) -> BallotNumber {
-    BallotNumber { counter, actor: Actor::for_transactions(9, counter) }
+    let other_node = 9;
+    BallotNumber { counter, actor: Actor::for_transactions(other_node, counter) }
 }
 
-/// Returns an object to which one transaction after another has written these values.
+/// Returns an encoded object to which successive transactions have written these values.
 fn object(values: &[&'static str]) -> Bytes {
     let written = (1..).zip(values).fold(Object::default(), |object, (number, value)| {
         with_value(&object, ballot_number(number).actor, Hlc::from_wall(number), value)
@@ -284,6 +308,7 @@ fn with_value(object: &Object, actor: Actor, timestamp: Hlc, value: &'static str
     object.overwrite(actor, Value { timestamp, expires_at_ms: None, payload })
 }
 
+/// Returns the string that a read of an encoded object would return, ignoring expiry.
 fn value(object: Bytes) -> Bytes {
     Object::decode(object).unwrap().visible_ignoring_expiry().unwrap().string()
 }

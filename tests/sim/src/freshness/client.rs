@@ -1,4 +1,10 @@
-//! Clients that write sequentially through random nodes, and immediately read the result.
+//! Simulated clients for the *freshness* check, which verifies that reads are not stale and acknowledged writes are never undone.
+//!
+//! Each client sends one random command at a time to a random node. Writes are recorded in `Shared::freshness_history`, and reads
+//! are checked against that history. A write's ID is its index in the history. `value_of` and `item_of` derive the written data
+//! from the ID, so that each read can be traced to a write.
+//!
+//! Keys that start with `FLUSHED_PREFIX` are in database 1, on which clients also run `FLUSHDB`.
 
 use super::{Command, FLUSHED_PREFIX, Request, check, item_of, parse_number, value_of};
 use crate::resp::{Connections, Reply};
@@ -14,14 +20,19 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Maximum wait for interrupted moves between hash slots to complete.
+/// Maximum wait for an interrupted `RENAME` or `LMOVE` between hash slots to complete.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
-/// With one faulty node at a time, a client that waits longer than this is replaced by a new one. Otherwise all clients would
-/// soon be waiting for the faulty node.
+/// In scenarios with one faulty node at a time, a client that waits longer than this is replaced by a new one. Otherwise all
+/// clients would soon be waiting for the faulty node.
 const REPLACEMENT_TIMEOUT: Duration = Duration::from_millis(250);
+/// Each client has its own stream of random numbers. The stream's number is this offset plus the client's number.
+const RNG_STREAM_OFFSET: u64 = 2000;
+/// The letter that marks the result of a write in the simulation's trace.
+const WRITE_RESULT_EVENT: u8 = b'a';
 
 /// One client, with its connections.
 pub struct Client {
+    /// The state of the simulation: its scenario, its phase and its history.
     shared: Arc<Shared>,
     rng: StdRng,
     connections: Connections,
@@ -34,14 +45,14 @@ impl Client {
     #[must_use]
     pub fn new(shared: &Arc<Shared>, number: u64) -> Self {
         Self {
-            rng: rng_stream(shared.scenario.seed, 2000 + number),
+            rng: rng_stream(shared.scenario.seed, RNG_STREAM_OFFSET + number),
             connections: Connections::new(shared),
             flushed_database: Connections::new(shared),
             shared: shared.clone(),
         }
     }
 
-    /// Sends requests until the chaos phase ends.
+    /// Sends requests until the chaos phase, in which faults are injected, ends.
     pub async fn run(mut self) {
         let shared = self.shared.clone();
         let replacement_timeout =
@@ -73,7 +84,7 @@ impl Client {
         Self::new(&self.shared, self.rng.random::<u32>().into())
     }
 
-    /// Returns a new client and the node that it should use, after a random delay of up to the duration of a write.
+    /// Waits for a random time, at most about as long as a write takes. Then returns a new client and the node that it should use.
     fn racer(&mut self) -> impl Future<Output = (Self, usize)> + use<> {
         let scenario = &self.shared.scenario;
         let delay = ((scenario.tick + scenario.commit_time) * 3).mul_f64(self.rng.random::<f64>());
@@ -93,7 +104,7 @@ impl Client {
         self.read_number(node, &key).await;
     }
 
-    /// Races two `MSET` of two new keys in one hash slot. The same command has to win for both keys.
+    /// Races two `MSET` commands that write the same two new keys in one hash slot. The same command has to win for both keys.
     async fn race_msets(&mut self, node: usize) {
         let tag = self.rng.random::<u32>();
         let [a, b] = ["a", "b"].map(|name| format!("{{pair-{tag}}}{name}"));
@@ -124,35 +135,35 @@ impl Client {
             return self.step_in_flushed_database(node).await;
         }
         let index = self.rng.random_range(0..4);
-        // No transaction ever writes a `value` key.
-        let number = Bytes::from(format!("{}-{index}", pick(&mut self.rng, &["value", "number"])));
-        let queue = Bytes::from(format!("jobs-{}", index % 2));
+        // Both kinds of key hold numbers. Only `number-*` keys are incremented, so `value-*` keys never see a transaction.
+        let number_key = Bytes::from(format!("{}-{index}", pick(&mut self.rng, &["value", "number"])));
+        let list_key = Bytes::from(format!("jobs-{}", index % 2));
         let (key, command) = match self.rng.random_range(0..100) {
-            0..25 => (number, Command::Set),
-            25..32 => (number, Command::Delete),
+            0..25 => (number_key, Command::Set),
+            25..32 => (number_key, Command::Delete),
             32..40 => (Bytes::from(format!("number-{index}")), Command::Increment),
             40..70 => {
-                self.read_number(node, &number).await;
+                self.read_number(node, &number_key).await;
                 return;
             }
-            70..83 => (queue, Command::Push),
-            83..89 => (queue, Command::Rename),
-            89..94 => (queue, Command::Move),
+            70..83 => (list_key, Command::Push),
+            83..89 => (list_key, Command::Rename),
+            89..94 => (list_key, Command::Move),
             _ => {
-                self.read_list(node, &queue).await;
+                self.read_list(node, &list_key).await;
                 return;
             }
         };
         let is_number = matches!(command, Command::Set | Command::Delete | Command::Increment);
-        let first =
+        let first_replica =
             self.shared.first_replica(&key).filter(|_| is_number && self.shared.scenario.ring_aware_clients);
-        // The first replica serves reads locally if it has a read lease, while other nodes coordinate writes.
-        if let Some(first) = first {
-            self.read_number(first, &key).await;
+        // Test read leases: before and after the write, read from the first replica, which serves reads locally under its lease.
+        if let Some(first_replica) = first_replica {
+            self.read_number(first_replica, &key).await;
         }
         self.write(node, key.clone(), command).await;
-        if let Some(first) = first {
-            self.read_number(first, &key).await;
+        if let Some(first_replica) = first_replica {
+            self.read_number(first_replica, &key).await;
         }
     }
 
@@ -181,7 +192,7 @@ impl Client {
         if !key.starts_with(FLUSHED_PREFIX.as_bytes()) {
             return self.connections.call(node, arguments).await;
         }
-        // If `SELECT` succeeds, the next call reuses its connection. Otherwise the command is not sent.
+        // Send the command only if `SELECT` succeeds. The command then uses the same connection as `SELECT`.
         let Reply::Simple(_) = self.flushed_database.call(node, &[b"SELECT", b"1"]).await? else {
             return None;
         };
@@ -222,7 +233,7 @@ impl Client {
             request.clone()
         };
         check::write_latency(&self.shared, node, &request);
-        self.shared.trace.record_event(b'a', id as u64, format!("{request:?}").as_bytes());
+        self.shared.trace.record_event(WRITE_RESULT_EVENT, id as u64, format!("{request:?}").as_bytes());
         if let (Command::Increment, Outcome::Acknowledged(reply)) = (&request.command, &request.outcome) {
             // An increment also reads the previous value.
             let before = parse_number(reply).and_then(|reply| reply.checked_sub(1));
@@ -261,8 +272,8 @@ impl Client {
     }
 }
 
-/// Returns the name to which a request renames a list. It is in the same database and, for every other request, in the same hash
-/// slot.
+/// Returns the name to which the request with this ID renames a list. The new name is in the same database. For even IDs, a hash tag
+/// also keeps it in the same hash slot.
 fn rename_target(key: &Bytes, request: usize) -> Bytes {
     let database = if key.starts_with(FLUSHED_PREFIX.as_bytes()) { FLUSHED_PREFIX } else { "" };
     let key = String::from_utf8_lossy(key);
@@ -278,8 +289,8 @@ fn is_list(key: &Bytes) -> bool {
     ["jobs", "taken", "moved"].iter().any(|name| key.contains(name))
 }
 
-/// Reads every key from all its replicas, once the cluster has settled. Retries while items are missing, because a crashed node
-/// may have left them in transit to another hash slot.
+/// Reads every key from all its replicas, once the cluster has settled. Retries while list items are missing, because a crashed node
+/// may have interrupted a `RENAME` or `LMOVE` between hash slots.
 pub async fn read_all_keys(shared: &Arc<Shared>) {
     let deadline = trace::now() + MOVE_TIMEOUT;
     loop {
@@ -293,10 +304,10 @@ pub async fn read_all_keys(shared: &Arc<Shared>) {
 
 async fn read_once(shared: &Arc<Shared>) {
     let mut keys = BTreeSet::new();
-    for (number, request) in shared.freshness_history.lock().requests.iter().enumerate() {
+    for (id, request) in shared.freshness_history.lock().requests.iter().enumerate() {
         keys.insert(request.key.clone());
         match request.command {
-            Command::Rename => _ = keys.insert(rename_target(&request.key, number)),
+            Command::Rename => _ = keys.insert(rename_target(&request.key, id)),
             Command::Move => _ = keys.insert(Bytes::from_static(b"moved")),
             _ => {}
         }

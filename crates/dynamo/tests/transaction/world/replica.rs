@@ -1,4 +1,10 @@
-//! A simulated replica of the slot, and helpers for the contents of its keys.
+//! A simulated replica of one hash slot, which acts as a `CASPaxos` acceptor, and helpers for the contents of its keys.
+//!
+//! A node's `record` is its acceptor state. A proposal carries a *batch* of writes, which the node merges into its `data` once the
+//! batch is decided. `Bug` selects a deliberate protocol error that the tests must detect.
+//!
+//! The slot has three keys, named "a", "b" and "c", with the indexes 0 to 2. The state of each key, an `Object`, is a set that
+//! contains the ID of every write to that key. An `Item` is a key's name and its encoded object, which is empty for a missing key.
 
 use super::{Bug, Node};
 use crate::transaction::check::{Transaction, WriteId};
@@ -11,6 +17,7 @@ use dynamo::transaction::{Answer, Item, LocalCopy, Message, Proposal, Rejection}
 use std::collections::BTreeSet;
 
 impl Node {
+    /// Makes the current state survive a crash.
     pub(super) fn sync(&mut self) {
         self.synced = (self.record.clone(), self.data.clone());
     }
@@ -22,6 +29,7 @@ impl Node {
         }
     }
 
+    /// Handles a message from a coordinator. Returns `None` if the node must first read missing keys from other replicas.
     pub(super) fn answer(&mut self, message: Message, bug: Option<Bug>) -> Option<Answer> {
         Some(match message {
             Message::Prepare(ballot) => {
@@ -31,8 +39,8 @@ impl Node {
                 if bug != Some(Bug::PromiseForgotten) {
                     self.sync();
                 }
-                let present = |key: &Bytes| Ok::<_, ()>(item(key_of(key), &self.data[key_of(key)]).object);
-                Answer::Promised(self.record.last_accepted(present).unwrap())
+                let load_object = |key: &Bytes| Ok::<_, ()>(item(key_of(key), &self.data[key_of(key)]).object);
+                Answer::Promised(self.record.last_accepted(load_object).unwrap())
             }
             Message::Read { ballot, decided, keys } => {
                 if let Err(promised) = self.record.check_promise(ballot) {
@@ -40,6 +48,7 @@ impl Node {
                 }
                 let items = decided.map(|id| self.record.decide(id)).unwrap_or_default();
                 self.merge(items);
+                // Return only the objects that differ from the coordinator's copies.
                 let objects = keys.iter().map(|(key, hash)| {
                     let state = local_copy(key_of(key), &self.data[key_of(key)]);
                     (state.hash != *hash).then_some(state.item.object)
@@ -55,19 +64,20 @@ impl Node {
                 if !self.record.has_previous(&proposal) {
                     self.merge(proposal.previous_writes.clone());
                 }
-                let holds =
+                let copy_matches =
                     |(key, hash): &(Bytes, u64)| local_copy(key_of(key), &self.data[key_of(key)]).hash == *hash;
-                if !keys.iter().all(holds) && bug != Some(Bug::DifferenceIgnored) {
+                if !keys.iter().all(copy_matches) && bug != Some(Bug::DifferenceIgnored) {
                     return Some(Answer::CopiesDiffer);
                 }
                 return self.answer(Message::Accept(proposal), bug);
             }
             Message::Accept(proposal) => {
-                let items = if bug == Some(Bug::AppliedTooEarly) { proposal.items.clone() } else { Vec::new() };
+                let applied_early =
+                    if bug == Some(Bug::AppliedTooEarly) { proposal.items.clone() } else { Vec::new() };
                 match self.record.accept(proposal) {
                     Ok(decided) => {
                         self.merge(decided);
-                        self.merge(items);
+                        self.merge(applied_early);
                         self.sync();
                         Answer::Accepted
                     }
@@ -84,10 +94,12 @@ impl Node {
     }
 }
 
+/// Returns the name of the key with this index.
 pub(super) fn name_of(key: usize) -> Bytes {
     Bytes::copy_from_slice(&[b"abc"[key]])
 }
 
+/// Returns the index of the key with this name.
 pub(super) fn key_of(name: &Bytes) -> usize {
     usize::from(name[0] - b'a')
 }
@@ -102,8 +114,9 @@ pub(super) fn local_copy(key: usize, object: &Object) -> LocalCopy {
     LocalCopy { hash: item_hash(&item.key, &item.object), item }
 }
 
-pub(super) fn with_write(object: &Object, actor: Actor, name: WriteId) -> Object {
-    let (kind, id) = match name {
+/// Returns the object with a write's ID added to its set. `actor` identifies the writer in the version vector.
+pub(super) fn with_write(object: &Object, actor: Actor, write_id: WriteId) -> Object {
+    let (kind, id) = match write_id {
         WriteId::Transaction(id) => (0, id),
         WriteId::Plain(id) => (1, id),
     };
@@ -123,14 +136,15 @@ pub(super) fn write_ids(object: &Object) -> BTreeSet<WriteId> {
     members.collect()
 }
 
-/// Returns the writes of a transaction that has read these objects.
+/// Returns the items that a transaction writes, given the objects that it has read.
 pub(super) fn written(transaction: &Transaction, objects: &[(Bytes, Object)], actor: Actor) -> Vec<Item> {
     let written = objects.iter().filter(|(key, _)| transaction.writes.contains(&key_of(key)));
     let object = |object| with_write(object, actor, WriteId::Transaction(transaction.id)).encode();
     written.map(|(key, before)| Item { key: key.clone(), object: object(before) }).collect()
 }
 
-/// Builds an accept request. With `only_if`, it is conditional on these keys matching the coordinator's copies.
+/// Builds an accept request. `only_if` lists keys with the hashes of the coordinator's copies. If it is given, a replica accepts
+/// only if its own copies have the same hashes.
 pub(super) fn to_accept(proposal: Proposal, only_if: Option<Vec<(Bytes, u64)>>) -> Message {
     match only_if {
         Some(keys) => Message::AcceptIfCopiesMatch(proposal, keys),

@@ -1,11 +1,13 @@
 //! The order in which the fields of a small hash were added. Redis returns them in that order, and libraries depend on it.
 //!
-//! Fields are stored in the order of their hashes. The key's own object lists their ranks there, two bytes each, the oldest field first.
+//! Fields are stored sorted by a checksum of their names, and a field's *rank* is its index in that sorted order. The metadata of
+//! the hash records the insertion order as a list of ranks, two bytes each, with the oldest field first.
 
 use bytes::Bytes;
 use std::collections::HashMap;
 
-/// A hash that has ever had more fields has no order, as with the default `hash-max-listpack-entries` of Redis.
+/// A hash permanently loses its insertion order when it grows beyond this many fields. Redis behaves the same way with the default
+/// `hash-max-listpack-entries`.
 const FIELDS_MAX: usize = 512;
 
 /// The insertion order of a hash's fields, or `None` if it is not recorded.
@@ -13,13 +15,14 @@ const FIELDS_MAX: usize = 512;
 pub(crate) struct FieldOrder(Option<Vec<u16>>);
 
 impl FieldOrder {
-    /// The stored order of a hash with this many fields. A hash of an earlier data level has none.
-    pub(crate) fn decode(stored: &[u8], fields: u64) -> Self {
+    /// Decodes a stored order. The order is unknown unless `stored` has one rank for each of the `field_count` fields. For example,
+    /// hashes that were written at an earlier data level have no ranks.
+    pub(crate) fn decode(stored: &[u8], field_count: u64) -> Self {
         let ranks = stored.as_chunks::<2>().0.iter().map(|&rank| u16::from_be_bytes(rank));
-        Self((ranks.len() as u64 == fields).then(|| ranks.collect()))
+        Self((ranks.len() as u64 == field_count).then(|| ranks.collect()))
     }
 
-    /// The order of fields that were added in this sequence, possibly repeatedly.
+    /// Builds the order from the sort keys of the fields, given in insertion order. A repeated field keeps its first position.
     pub(crate) fn from_insertions<'k>(added: impl Iterator<Item = &'k Bytes>) -> Self {
         let (mut order, mut sorted) = (Self(Some(Vec::new())), Vec::new());
         for key in added {
@@ -42,7 +45,7 @@ impl FieldOrder {
         self.0.is_some()
     }
 
-    /// Appends a field that is inserted at this rank.
+    /// Records a new field, which has this rank, as the newest field. Forgets the order if the hash outgrows `FIELDS_MAX`.
     pub(crate) fn insert(&mut self, rank: u64) {
         self.0.take_if(|ranks| ranks.len() >= FIELDS_MAX);
         if let (Some(ranks), Ok(rank)) = (&mut self.0, u16::try_from(rank)) {
@@ -59,7 +62,7 @@ impl FieldOrder {
         }
     }
 
-    /// Sorts fields, each given with its rank, into this order.
+    /// Sorts fields, each given with its rank, into insertion order. Returns no fields if the order is unknown.
     pub(crate) fn sort<T>(&self, fields: impl Iterator<Item = (u64, T)>) -> Vec<T> {
         let mut by_rank: HashMap<u64, T> = fields.collect();
         self.0.iter().flatten().filter_map(|&rank| by_rank.remove(&u64::from(rank))).collect()
