@@ -168,15 +168,15 @@ fn divergent_replicas_converge() {
     on_measured_threads(measure(keys, differing, value_bytes, Duration::from_secs(60)));
 }
 
-/// All keys share a hash tag, so they are in one hash slot, which has only four leaves in the Merkle tree. Anti-entropy compares a
-/// leaf in several parts if it is too large for one read.
+/// All keys share a hash tag, so they are in one hash slot, which has only four leaves in the Merkle tree. Each leaf holds about
+/// 1.5 MB, but anti-entropy reads at most 1 MiB at a time, so it must compare the leaf in several parts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn crowded_leaf_is_split() {
     let mut cluster = Cluster::new(NODES, 16);
     let tagged = |number: usize| Bytes::from(format!("{{tag}}{number}"));
     // Use the same timestamp on all nodes, because all copies of one write must be identical.
     let now = wall_ms();
-    let object = |number: usize| with_value(&Object::default(), 1, now, &[number as u8; 100]).encode();
+    let object = |number: usize| with_value(&Object::default(), 1, now, &[number as u8; 600]).encode();
     let mut divergence = Divergence { expected: BTreeMap::new(), bytes: 0 };
     for node in 0..NODES {
         let missing = |number: &usize| number % 97 == node;
