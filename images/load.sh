@@ -3,25 +3,27 @@
 #
 #   load.sh [NAME...]    default: node and operator
 #
-#   ANNULUS_TARGET   local (default): every node of the local cluster
+#   ANNULUS_TARGET   local (default): every node of the cluster that tests/cluster/up.sh starts
 #                    kind: the kind cluster $KIND_CLUSTER, default annulus
-#                    context: cannot load images; prints instructions instead
+#                    context: an existing cluster, into which images cannot be loaded; prints instructions instead
 set -euo pipefail
-folder=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
+script_dir=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
+# These files define $checkout, $cluster, $run (the cluster's state directory), $images (the directory of image archives), and
+# helper functions. made_nodes prints the numbers of the cluster's nodes.
 for part in settings processes nodes; do
   # shellcheck source=/dev/null
-  source "$folder/../tests/cluster/parts/$part.sh"
+  source "$script_dir/../tests/cluster/parts/$part.sh"
 done
 
 load_local() {
-  local number name loads=()
+  local number name pid pids=()
   [[ -d $run/pids ]] || die "cluster $cluster is not up; start it by $checkout/tests/cluster/up.sh"
   for number in $(made_nodes); do
     (for name; do load_image "$number" "$images/$name.tar"; done) &
-    loads+=($!)
+    pids+=($!)
   done
-  for number in "${loads[@]}"; do wait "$number"; done
-  say "loaded $* into ${#loads[@]} nodes of cluster $cluster"
+  for pid in "${pids[@]}"; do wait "$pid"; done
+  say "loaded $* into ${#pids[@]} nodes of cluster $cluster"
 }
 
 load_kind() {
@@ -31,7 +33,7 @@ load_kind() {
   done
 }
 
-explain_foreign() {
+print_registry_instructions() {
   cat >&2 <<EOF
 This cluster pulls its images from a registry. Copy them to one that it can read:
 
@@ -45,11 +47,11 @@ EOF
 
 (($#)) || set -- node operator
 for name; do
-  [[ -f $images/$name.tar ]] || die "$images/$name.tar does not exist; build it with $folder/build.sh $name"
+  [[ -f $images/$name.tar ]] || die "$images/$name.tar does not exist; build it with $script_dir/build.sh $name"
 done
 case ${ANNULUS_TARGET:-local} in
   local) need_root && load_local "$@" ;;
   kind) load_kind "$@" ;;
-  context) explain_foreign "$@" ;;
+  context) print_registry_instructions "$@" ;;
   *) die "ANNULUS_TARGET=$ANNULUS_TARGET is not one of local, kind, context" ;;
 esac

@@ -1,14 +1,17 @@
 #!/usr/bin/env bash
-# The demo: starts a real Kubernetes, installs the operator with Helm, creates a three-node cluster, and scales it to five nodes
-# and back under load. KEEP=1 leaves everything running and prints how to connect.
+# The demo: starts a real Kubernetes cluster, installs the operator with Helm, creates a three-node Annulus cluster,
+# and scales it to five nodes and back under load.
+# KEEP=1 leaves everything running and prints how to connect.
 set -euo pipefail
-folder=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
-checkout=$(cd "$folder/.." && pwd)
+script_dir=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
+checkout=$(cd "$script_dir/.." && pwd)
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/annulus/target}
 cd "$checkout"
 
-"$folder/build.sh" build --bin annulus-node --bin annulus-operator --bin annulus-demo
-settings=$("$folder/install.sh")
+"$script_dir/build.sh" build --bin annulus-node --bin annulus-operator --bin annulus-demo
+# install.sh prints variable assignments. $IN is the prefix for commands that access Kubernetes. $ANNULUS_TARGET is the kind of
+# Kubernetes cluster: local (started by cluster/up.sh), kind, or context (an existing cluster).
+settings=$("$script_dir/install.sh")
 eval "$settings"
 
 # Remove anything left by an earlier demo.
@@ -19,8 +22,8 @@ arguments=()
 if [[ $ANNULUS_TARGET != local ]]; then
   # Services are not reachable from outside the cluster, so keep a port-forward open during the demo.
   (while sleep 1; do kubectl port-forward service/demo 16379:6379 >/dev/null 2>&1 || true; done) &
-  forward=$!
-  trap 'kill "$forward" 2>/dev/null || true' EXIT
+  forward_pid=$!
+  trap 'kill "$forward_pid" 2>/dev/null || true' EXIT
   arguments=(--address 127.0.0.1:16379)
 fi
 result=0
@@ -39,7 +42,7 @@ The cluster stays up. To talk to it:
 Remove everything: make down
 EOF
 elif [[ $ANNULUS_TARGET == local ]]; then
-  "$folder/cluster/down.sh"
+  "$script_dir/cluster/down.sh"
 else
   $IN kubectl delete kvc/demo --wait=true --timeout=120s
   $IN helm uninstall annulus --namespace annulus-system

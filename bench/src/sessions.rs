@@ -15,7 +15,11 @@ use std::time::{Duration, Instant};
 /// Port of the first node.
 const PORT: u16 = 17401;
 const NODES: usize = 3;
+const REPLICATION_FACTOR: u8 = 3;
+const PARTITIONS: u32 = 256;
+/// Number of commands in each pipeline.
 const PIPELINE: u64 = 64;
+/// A key is this prefix and 32 random hexadecimal digits.
 const KEY_BYTES: usize = "session:".len() + 32;
 /// Number of samples per key lifetime.
 const SAMPLES_PER_EXPIRY: usize = 24;
@@ -44,10 +48,11 @@ pub struct Arguments {
 struct Sample {
     /// Time since the start.
     seconds: f64,
-    /// Keys and values that have not expired. Each node stores all of them.
+    /// Size of the keys and values that have not expired. Every node stores all keys.
     live_bytes: u64,
-    /// Disk use of the fullest node, journals included.
+    /// Disk use of the fullest node, including its write-ahead logs.
     disk_bytes: u64,
+    /// Number of keys written since the start.
     written: u64,
 }
 
@@ -57,17 +62,25 @@ struct Sample {
 /// Fails if the ring does not start, or a connection fails.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let data_dir = tempfile::tempdir().context("creating a directory for the data")?;
-    let ring = Ring::start(data_dir.path().to_owned(), (NODES, 3), PORT, 256, COPY_BYTES_PER_SECOND, false)?;
+    let insecure = false;
+    let ring = Ring::start(
+        data_dir.path().to_owned(),
+        (NODES, REPLICATION_FACTOR),
+        PORT,
+        PARTITIONS,
+        COPY_BYTES_PER_SECOND,
+        insecure,
+    )?;
     let (nodes, written, failed) = (ring.status()?.nodes, AtomicU64::new(0), AtomicU64::new(0));
     let is_stopped = AtomicBool::new(false);
     let samples = std::thread::scope(|threads| {
-        let start = |client: usize| {
+        let start_client = |client: usize| {
             let (address, counters) = (&nodes[client % NODES].resp, [&written, &failed]);
             let is_stopped = &is_stopped;
-            threads.spawn(move || write(arguments, address, counters, is_stopped))
+            threads.spawn(move || write_until_stopped(arguments, address, counters, is_stopped))
         };
-        let clients: Vec<_> = (0..arguments.clients).map(start).collect();
-        let samples = sample(arguments, data_dir.path(), &written);
+        let clients: Vec<_> = (0..arguments.clients).map(start_client).collect();
+        let samples = collect_samples(arguments, data_dir.path(), &written);
         is_stopped.store(true, Relaxed);
         clients.into_iter().try_for_each(|client| client.join().ok().context("a client panicked")?)?;
         anyhow::Ok(samples)
@@ -90,7 +103,8 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     arguments.svg.iter().try_for_each(|path| Ok(std::fs::write(path, &chart)?))
 }
 
-fn write(
+/// Counts the keys that it writes in `written`, and the pipelines that return an error in `failed`.
+fn write_until_stopped(
     arguments: &Arguments,
     address: &str,
     [written, failed]: [&AtomicU64; 2],
@@ -114,12 +128,13 @@ fn write(
     Ok(())
 }
 
-fn sample(arguments: &Arguments, directory: &Path, written: &AtomicU64) -> Vec<Sample> {
+fn collect_samples(arguments: &Arguments, directory: &Path, written: &AtomicU64) -> Vec<Sample> {
     let interval = Duration::from_secs(arguments.expiry_seconds) / SAMPLES_PER_EXPIRY as u32;
     let (started, mut samples) = (Instant::now(), Vec::<Sample>::new());
     println!("seconds  live MB  disk MB");
     while started.elapsed().as_secs() < arguments.seconds {
         std::thread::sleep((interval * (samples.len() as u32 + 1)).saturating_sub(started.elapsed()));
+        // The keys that were written up to one key lifetime ago have expired.
         let expired = samples.len().checked_sub(SAMPLES_PER_EXPIRY).map_or(0, |index| samples[index].written);
         let (seconds, written) = (started.elapsed().as_secs_f64(), written.load(Relaxed));
         let live_bytes = (written - expired) * (KEY_BYTES + arguments.value_bytes) as u64;

@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-/// Maximum number of connections. A new connection evicts the oldest, so that idle connections cannot block probes.
+/// A connection is closed once this many newer ones have been accepted, so that idle connections cannot block probes.
 const CONNECTIONS_MAX: usize = 64;
 /// The operator becomes unready if the API server has not responded for this long.
 const RESPONSE_AGE_MAX: Duration = Duration::from_secs(30);
@@ -31,7 +31,7 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 pub struct HttpState {
     /// The metrics.
     pub metrics: Arc<Metrics>,
-    /// Whether the API server has responded at least once, so that the operator is the leader or a candidate.
+    /// Whether the API server has responded at least once. Readiness does not require winning the leader election.
     pub ready: Arc<AtomicBool>,
     /// When the API server last responded.
     pub last_response_time: LastResponseTime,
@@ -58,7 +58,7 @@ pub async fn serve(listener: TcpListener, state: HttpState, stop: impl Future<Ou
         .route("/healthz", get(async || "alive\n"))
         .route("/readyz", get(ready))
         .with_state(state);
-    let (mut connections, mut newest, mut stop) = (JoinSet::new(), VecDeque::new(), pin!(stop));
+    let (mut connections, mut abort_handles, mut stop) = (JoinSet::new(), VecDeque::new(), pin!(stop));
     loop {
         let accepted = tokio::select! {
             () = &mut stop => return,
@@ -69,9 +69,10 @@ pub async fn serve(listener: TcpListener, state: HttpState, stop: impl Future<Ou
             continue;
         };
         let service = TowerToHyperService::new(router.clone());
-        newest.push_back(connections.spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service)));
-        if newest.len() > CONNECTIONS_MAX {
-            newest.pop_front().inspect(tokio::task::AbortHandle::abort);
+        abort_handles
+            .push_back(connections.spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service)));
+        if abort_handles.len() > CONNECTIONS_MAX {
+            abort_handles.pop_front().inspect(tokio::task::AbortHandle::abort);
         }
         while connections.try_join_next().is_some() {}
     }
@@ -114,6 +115,6 @@ mod tests {
         let mut response = String::new();
         probe.read_to_string(&mut response).await.unwrap();
         assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("alive\n"), "{response}");
-        assert_eq!(idle[0].read(&mut [0]).await.unwrap(), 0, "the oldest connection is still open");
+        assert_eq!(idle[0].read(&mut [0]).await.unwrap(), 0, "the oldest connection must be closed");
     }
 }

@@ -1,8 +1,8 @@
 //! Leader election: only the operator that holds the Lease reconciles.
 //!
-//! Two operators may still act concurrently, for example after the leader was paused. This is safe: rings are written with
-//! compare-and-swap, pods and volumes are deleted by UID, and scaling in requires the observed resource version of the
-//! `StatefulSet`.
+//! Two operators may still act concurrently, for example after the leader was paused. This is safe because these writes are
+//! conditional: the `ConfigMap` with the ring is updated by compare-and-swap, pods and volumes are deleted by UID, and scaling in
+//! requires the observed resource version of the `StatefulSet`.
 
 use crate::api_server::LastResponseTime;
 use kube::Client;
@@ -17,8 +17,9 @@ const LEASE_SECONDS: u64 = 15;
 const RENEW_BEFORE_SECONDS: u64 = 10;
 /// Timeout for lease requests.
 pub const LEASE_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
-/// A candidate gives up after this long without a successful response. It polls at least once per lease duration, so the Lease
-/// may have been deleted, and only a restart recreates it.
+/// A candidate gives up after this long without a successful response from the API server. It polls the Lease at least every
+/// `LEASE_SECONDS`, so several requests have failed by then. The cause may be that the Lease was deleted, and only a restart of the
+/// operator recreates it.
 const RESPONSE_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// A leader election candidate, with the task that acquires and renews the lease.
@@ -29,7 +30,7 @@ pub struct Leadership {
 }
 
 impl Leadership {
-    /// Starts competing for the lease. `last_response_time` must track the responses to `client`.
+    /// Starts competing for the lease. `client` must update `last_response_time` on each successful response.
     ///
     /// # Errors
     /// Fails if the lease cannot be read or created.
@@ -74,6 +75,7 @@ impl Leadership {
 
     /// Releases the lease, so that another operator need not wait for it to expire.
     pub async fn release(self) {
+        // Dropping the receiver makes the lease task release the lease and exit.
         drop(self.is_leader);
         match self.lease_task.await {
             Ok(Ok(_)) => {}
@@ -104,9 +106,10 @@ mod tests {
             async move { Ok::<_, Infallible>(response) }
         });
         let client = Client::new(service, "default");
-        // Not connected to `client`, so that no response is ever recorded.
+        // `client` does not update this time, so it looks as if no request ever succeeds.
         let last_response_time = LastResponseTime::default();
-        let leadership = Leadership::start(client, last_response_time, "default", "lease", "this");
+        let (namespace, name, identity) = ("default", "lease", "this");
+        let leadership = Leadership::start(client, last_response_time, namespace, name, identity);
         assert!(!leadership.await.unwrap().acquire().await);
     }
 }

@@ -1,4 +1,4 @@
-//! Parses the URL of a backup location or a running Redis server, and translates it for the Job's pod.
+//! Parses the URL of a backup location or a running Redis server, and translates it for the pod of a backup or restore Job.
 
 /// Mount path of the PVC of a `pvc://` location.
 pub const CLAIM_DIRECTORY: &str = "/backup";
@@ -28,6 +28,7 @@ impl Location {
     pub fn parse(text: &str) -> Result<Self, LocationError> {
         let invalid = || LocationError(text.to_owned());
         let (scheme, rest) = text.split_once("://").ok_or_else(invalid)?;
+        // `root` is the name of the bucket, container or PVC.
         let (root, directory) = rest.split_once('/').unwrap_or((rest, ""));
         let is_allowed = |character: char| character.is_ascii_alphanumeric() || "-._".contains(character);
         let is_valid_root =
@@ -74,7 +75,8 @@ impl Location {
     }
 }
 
-/// Returns whether `text` is a valid backup name.
+/// Returns whether `text` is a valid backup name. In a restore source, `latest` means the newest backup and `.rdb` marks a Redis
+/// dump file, so neither can name a backup.
 #[must_use]
 pub fn is_backup_name(text: &str) -> bool {
     let is_allowed = |character: char| character.is_ascii_alphanumeric() || "-._".contains(character);

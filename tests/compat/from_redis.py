@@ -1,4 +1,8 @@
-"""The ways from a running Redis and back that docs/from-redis.md shows: a copy that follows, writing to both, and RIOT."""
+"""Tests the migration methods in docs/from-redis.md against a real Redis server.
+
+They are: `annulus-node copy` while clients write to Redis; an application that writes to both stores; and a copy in each direction
+with the library of RIOT, Redis's import and export tool. run.sh starts the Annulus ring and sets the environment variables.
+"""
 
 import itertools
 import json
@@ -12,19 +16,24 @@ import time
 
 import redis
 
-NEW = os.environ["REDIS_URL"]
-PORT = 17690
-OLD = f"redis://127.0.0.1:{PORT}"
+# The "new" store is Annulus, and the "old" store is the Redis server that this script starts.
+NEW_URL = os.environ["REDIS_URL"]
+REDIS_PORT = 17690
+OLD_URL = f"redis://127.0.0.1:{REDIS_PORT}"
 HERE = pathlib.Path(__file__).parent
-RING = pathlib.Path(os.environ["ANNULUS_CA"]).parents[1]
-page = (HERE.parents[1] / "docs/from-redis.md").read_text()
-[both] = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
-old, new = redis.Redis.from_url(OLD), redis.Redis.from_url(NEW)
-exec(both, documented := {"old": old, "cluster": new})  # noqa: S102, the page is our own
+# The CA certificate is RING_DIRECTORY/tls/ca.crt.
+RING_DIRECTORY = pathlib.Path(os.environ["ANNULUS_CA"]).parents[1]
+# A node's port for peers is its Redis port plus this offset.
+PEER_PORT_OFFSET = 2000
+document = (HERE.parents[1] / "docs/from-redis.md").read_text()
+# The document's only Python example defines `write`, which sends a command to both stores.
+[example] = re.findall(r"```python\n(.*?)```", document, re.DOTALL)
+old, new = redis.Redis.from_url(OLD_URL), redis.Redis.from_url(NEW_URL)
+exec(example, example_globals := {"old": old, "cluster": new})  # noqa: S102, the document is part of this repository
 
 
 def content(store):
-    """What the keys of a store hold, whatever it keeps them as, and whether they expire."""
+    """Maps each key of a store to its value and to whether it has a TTL."""
     readers = {
         b"string": store.get,
         b"list": lambda key: store.lrange(key, 0, -1),
@@ -36,15 +45,16 @@ def content(store):
     return {key: (readers[store.type(key)](key), store.ttl(key) > 0) for key in store.scan_iter(count=1000)}
 
 
-def copying(*flags):
-    """The program that copies, as a guest of the ring."""
-    cluster = json.loads((RING / "settings.json").read_text())["cluster"]
-    peer = f"127.0.0.1:{int(os.environ['ANNULUS_PORT']) + 2000}"
-    guest = ["--node", peer, "--peer-tls", RING / "tls", "--cluster", cluster]
-    return subprocess.Popen([os.environ["ANNULUS_NODE"], "copy", "--from", OLD, *flags, *guest], stderr=subprocess.PIPE)
+def start_copy(*flags):
+    """Starts `annulus-node copy`, which connects to a node's peer port without joining the ring."""
+    cluster = json.loads((RING_DIRECTORY / "settings.json").read_text())["cluster"]
+    peer = f"127.0.0.1:{int(os.environ['ANNULUS_PORT']) + PEER_PORT_OFFSET}"
+    ring_flags = ["--node", peer, "--peer-tls", RING_DIRECTORY / "tls", "--cluster", cluster]
+    return subprocess.Popen([os.environ["ANNULUS_NODE"], "copy", "--from", OLD_URL, *flags, *ring_flags], stderr=subprocess.PIPE)
 
 
 def fill():
+    """Empties both stores, and writes keys of every type to Redis."""
     for store in (old, new):
         store.flushall()
     pipeline = old.pipeline(transaction=False)
@@ -56,8 +66,8 @@ def fill():
     pipeline.execute()
 
 
-def write(send):
-    """Changes 500 keys until told to stop. Returns how."""
+def start_writer(send):
+    """Starts a thread that keeps changing keys through `send`. Returns a function that stops the thread."""
     stop = threading.Event()
 
     def run():
@@ -75,15 +85,16 @@ def write(send):
     return lambda: (stop.set(), thread.join())
 
 
-def compare(one, other, what):
-    ours, theirs = content(one), content(other)
-    different = [key for key in ours.keys() | theirs.keys() if ours.get(key) != theirs.get(key)]
-    assert not different, f"{what}: {len(different)} of {len(ours)} keys differ, such as {different[:3]}"
-    print(f"from-redis: {what}, {len(ours)} keys")
+def assert_same_content(first_store, second_store, method):
+    first, second = content(first_store), content(second_store)
+    different = [key for key in first.keys() | second.keys() if first.get(key) != second.get(key)]
+    assert not different, f"{method}: {len(different)} of {len(first)} keys differ, such as {different[:3]}"
+    print(f"from-redis: {method}, {len(first)} keys")
 
 
-with tempfile.TemporaryDirectory() as place:
-    server = subprocess.Popen(["redis-server", "--port", str(PORT), "--bind", "127.0.0.1", "--save", "", "--dir", place], stdout=subprocess.DEVNULL)
+with tempfile.TemporaryDirectory() as data_dir:
+    server_command = ["redis-server", "--port", str(REDIS_PORT), "--bind", "127.0.0.1", "--save", "", "--dir", data_dir]
+    server = subprocess.Popen(server_command, stdout=subprocess.DEVNULL)
     try:
         while True:
             try:
@@ -93,26 +104,27 @@ with tempfile.TemporaryDirectory() as place:
                 time.sleep(0.05)
 
         fill()
-        stop = write(old.execute_command)
-        copy = copying()
+        stop_writer = start_writer(old.execute_command)
+        copy = start_copy()
         time.sleep(5)
-        stop()
+        stop_writer()
+        # The copy command exits when this key appears.
         old.set("annulus:switch", 1)
         log = copy.communicate(timeout=120)[1]
         old.delete("annulus:switch")
         assert copy.returncode == 0, log.decode()
-        compare(old, new, "copied while it changes")
+        assert_same_content(old, new, "copied while it changes")
 
-        stop = write(documented["write"])
+        stop_writer = start_writer(example_globals["write"])
         time.sleep(2)
-        stop()
-        compare(old, new, "written to both")
+        stop_writer()
+        assert_same_content(old, new, "written to both")
 
-        for source, target in (OLD, NEW), (NEW, OLD):
+        for source, target in (OLD_URL, NEW_URL), (NEW_URL, OLD_URL):
             redis.Redis.from_url(target).flushall()
             program = ["java", "-cp", os.environ["ANNULUS_RIOT"] + "/*", HERE / "riot/Copy.java", source, target]
             subprocess.run(program, check=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-            compare(old, new, "copied by RIOT's library")
+            assert_same_content(old, new, "copied by RIOT's library")
     finally:
         server.terminate()
         server.wait()

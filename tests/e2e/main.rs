@@ -1,5 +1,5 @@
-//! End-to-end tests on a real Kubernetes with the operator installed. `make e2e` starts both and runs the tests with `--ignored`.
-//! A plain `cargo test` skips them, because it has no cluster.
+//! End-to-end tests on a real Kubernetes cluster with the operator installed. `make e2e` starts the cluster, installs the operator,
+//! and runs the tests with `--ignored`. A plain `cargo test` skips the tests, because it has no cluster.
 
 mod admission;
 mod adoption;

@@ -19,21 +19,21 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-const HINT: &str = "run: make reference";
-const LIMITS: &str = include_str!("../../crates/redis/src/config.rs");
-const REASONS: &str = include_str!("../../crates/planner/src/reason.rs");
-const ERRORS: &str = include_str!("../../operator/src/apply.rs");
-const CONDITIONS: &str = include_str!("../../operator/src/status/conditions.rs");
+const REGENERATE_HINT: &str = "run: make reference";
+const LIMITS_SOURCE: &str = include_str!("../../crates/redis/src/config.rs");
+const REASONS_SOURCE: &str = include_str!("../../crates/planner/src/reason.rs");
+const ERRORS_SOURCE: &str = include_str!("../../operator/src/apply.rs");
+const CONDITIONS_SOURCE: &str = include_str!("../../operator/src/status/conditions.rs");
 
 /// Compares a page with its expected text. With `WRITE_REFERENCE` set, writes the page instead.
-fn check(page: &str, expected: &str) -> anyhow::Result<()> {
+fn check_page(page: &str, expected: &str) -> anyhow::Result<()> {
     let path = Path::new("../docs/reference").join(page);
     if std::env::var_os("WRITE_REFERENCE").is_some() {
         return Ok(std::fs::write(path, expected)?);
     }
     let found = std::fs::read_to_string(&path)?;
-    let differs = found.lines().zip(expected.lines()).find(|(found, expected)| found != expected);
-    ensure!(found == expected, "{} is out of date: {differs:?}; {HINT}", path.display());
+    let first_difference = found.lines().zip(expected.lines()).find(|(found, expected)| found != expected);
+    ensure!(found == expected, "{} is out of date: {first_difference:?}; {REGENERATE_HINT}", path.display());
     Ok(())
 }
 
@@ -44,14 +44,14 @@ fn command_line_reference_matches_the_binaries() -> anyhow::Result<()> {
          variable, if it has them.\n\n| command or flag | meaning |\n|---|---|\n",
     );
     for program in ["annulus-node", "annulus-operator", "kubectl-annulus"] {
-        describe(&mut page, program, "", &mut BTreeMap::new())?;
+        add_command_rows(&mut page, program, "", &mut BTreeMap::new())?;
     }
-    check("command-line.md", &page)
+    check_page("command-line.md", &page)
 }
 
-/// Adds rows for a command, its flags and its subcommands. `listed` contains the flags already listed for other commands, which get
-/// no new row.
-fn describe(
+/// Adds rows for a command, its flags and its subcommands. A flag that an earlier command has listed gets no new row. `listed` maps
+/// each such flag, with its description, to whether it is global: a flag of the binary itself rather than of a subcommand.
+fn add_command_rows(
     page: &mut String,
     program: &str,
     command: &str,
@@ -66,26 +66,27 @@ fn describe(
     let (mut section, mut flags, mut commands) = ("", Vec::<(String, String)>::new(), Vec::new());
     for line in sections.lines().filter(|line| !line.trim().is_empty()) {
         let (text, indent) = (line.trim(), line.len() - line.trim_start().len());
-        let (first, others) = text.split_once("  ").unwrap_or((text, ""));
+        let (name, summary) = text.split_once("  ").unwrap_or((text, ""));
+        // A heading is not indented, and a flag is indented by up to six spaces. Deeper lines continue the flag's description.
         match (section, indent, flags.last_mut()) {
             (_, 0, _) => section = text,
-            ("Commands:", ..) => commands.push(first),
-            (_, 1..=6, _) => flags.push((first.to_owned(), others.trim().to_owned())),
+            ("Commands:", ..) => commands.push(name),
+            (_, 1..=6, _) => flags.push((name.to_owned(), summary.trim().to_owned())),
             (.., Some((_, description))) => {
-                let end = match text {
+                let separator = match text {
                     "Possible values:" => ".",
                     _ if text.starts_with("- ") && !description.ends_with(':') => ";",
                     _ => "",
                 };
                 *description =
-                    format!("{description}{end} {}", text.trim_start_matches("- ").replace(":  ", ": "));
+                    format!("{description}{separator} {}", text.trim_start_matches("- ").replace(":  ", ": "));
             }
             _ => {}
         }
     }
     flags.retain(|(flag, _)| !flag.contains("--help") && !flag.contains("--version"));
-    // A binary's global flags apply to all its subcommands.
     let (known, new): (Vec<_>, Vec<_>) = flags.into_iter().partition(|flag| listed.contains_key(flag));
+    // Name the repeated flags after "As above". Omit global flags, which apply to all subcommands anyway.
     let repeated = known.iter().filter(|flag| !listed[flag] && flag.0.starts_with("--"));
     let repeated: Vec<String> = repeated.map(|(flag, _)| format!("`{}`", flag_name(flag))).collect();
     let repeated = if repeated.is_empty() { String::new() } else { format!(". As above: {}", repeated.join(" ")) };
@@ -101,7 +102,7 @@ fn describe(
     commands
         .into_iter()
         .filter(|name| !name.starts_with("help"))
-        .try_for_each(|name| describe(page, program, format!("{command} {name}").trim(), listed))
+        .try_for_each(|name| add_command_rows(page, program, format!("{command} {name}").trim(), listed))
 }
 
 /// Returns a flag without its value placeholder.
@@ -128,10 +129,10 @@ fn limits_reference_matches_the_defaults() -> anyhow::Result<()> {
          If you run `annulus-node serve` directly, you can set some of them with [flags](command-line.md).\n\n\
          | limit | default | meaning |\n|---|---|---|\n",
     );
-    let (_, fields) = LIMITS.split_once("pub struct Limits {").context("struct Limits was not found")?;
+    let (_, fields) = LIMITS_SOURCE.split_once("pub struct Limits {").context("struct Limits was not found")?;
     let (fields, _) = fields.split_once("\n}").context("the closing brace was not found")?;
     let (_, defaults) =
-        LIMITS.split_once("impl Default for Limits").context("the defaults of Limits were not found")?;
+        LIMITS_SOURCE.split_once("impl Default for Limits").context("the defaults of Limits were not found")?;
     let mut description = Vec::new();
     for line in fields.lines().map(str::trim) {
         if let Some(text) = line.strip_prefix("///") {
@@ -145,15 +146,16 @@ fn limits_reference_matches_the_defaults() -> anyhow::Result<()> {
             }
         }
     }
-    check("limits.md", &page)
+    check_page("limits.md", &page)
 }
 
-/// Formats a default value for readers. Returns `None` for a group of settings.
+/// Formats a default value for readers. Returns `None` if it is neither a duration nor a number, as for a nested struct.
 fn format_default(expression: &str, name: &str) -> Option<String> {
     if let Some(duration) = expression.strip_prefix("Duration::from_") {
         let (unit, number) = duration.trim_end_matches(')').split_once('(')?;
         return Some(format!("{number} {}", if unit == "millis" { "ms" } else { "s" }));
     }
+    // Evaluate an expression such as `(64 << 10) - 1 - 24`: the first term minus all later terms.
     let number: u64 =
         expression.replace(['_', '(', ')'], "").split(" - ").enumerate().try_fold(0, |sum, (at, part)| {
             let value = match part.split_once(" << ") {
@@ -188,20 +190,22 @@ fn check_resource(page_name: &str, definition: &Value) -> anyhow::Result<()> {
     collect_rules(schema, &mut rules);
     for part in ["spec", "status"] {
         let _ = write!(page, "\n## {part}\n\n| field | type (default) | meaning |\n|---|---|---|\n");
-        fields(&mut page, part, &schema["properties"][part], &mut BTreeMap::new());
+        add_field_rows(&mut page, part, &schema["properties"][part], &mut BTreeMap::new());
     }
     page.push_str("\n## Rules\n\nThe API server rejects a resource that violates one of these rules. The error explains how to fix it.\n\n");
     for rule in rules {
+        // Keep only the rule itself, without the explanation or example that follows it.
         let rule = [";", ", for ", ", such as "]
             .iter()
-            .fold(rule.as_str(), |rule, reason| rule.split_once(reason).map_or(rule, |(rule, _)| rule));
+            .fold(rule.as_str(), |rule, separator| rule.split_once(separator).map_or(rule, |(rule, _)| rule));
         let _ = writeln!(page, "* {rule}");
     }
-    check(page_name, &page)
+    check_page(page_name, &page)
 }
 
-/// Adds a row for each field. An object with the same fields as one in `listed` refers to that one instead.
-fn fields(page: &mut String, path: &str, schema: &Value, listed: &mut BTreeMap<String, String>) {
+/// Adds a row for each field, recursively. `listed` maps the schema of each object already listed to that object's path. If a schema
+/// repeats, the row refers to the earlier path instead of listing the fields again.
+fn add_field_rows(page: &mut String, path: &str, schema: &Value, listed: &mut BTreeMap<String, String>) {
     for (name, field) in schema["properties"].as_object().into_iter().flatten() {
         let path = format!("{path}.{name}");
         // Fields of Kubernetes' own types have no description here. The Kubernetes reference covers them.
@@ -215,13 +219,13 @@ fn fields(page: &mut String, path: &str, schema: &Value, listed: &mut BTreeMap<S
         let default = default.map(|default| format!(" (`{}`)", default.to_string().trim_matches('"')));
         let _ = write!(page, "| `{path}` | {}{} | {description}", type_of(field), default.unwrap_or_default());
         let inner = field["properties"].as_object().map(|_| field["properties"].to_string());
-        if let Some(before) = inner.as_ref().and_then(|inner| listed.get(inner)) {
-            let _ = writeln!(page, " It has the same fields as `{before}`. |");
+        if let Some(earlier_path) = inner.as_ref().and_then(|inner| listed.get(inner)) {
+            let _ = writeln!(page, " It has the same fields as `{earlier_path}`. |");
             continue;
         }
         page.push_str(" |\n");
         listed.extend(inner.map(|inner| (inner, path.clone())));
-        fields(page, &path, field, listed);
+        add_field_rows(page, &path, field, listed);
     }
 }
 
@@ -246,7 +250,7 @@ fn collect_rules(schema: &Value, rules: &mut BTreeSet<String>) {
     schema["properties"].as_object().into_iter().flatten().for_each(|(_, field)| collect_rules(field, rules));
 }
 
-/// A node without a ring, which still serves metrics.
+/// A node that has not joined a ring. It serves metrics anyway.
 struct Node {
     process: Child,
     resp: String,
@@ -309,23 +313,26 @@ fn metrics_reference_matches_the_node_and_the_operator() -> anyhow::Result<()> {
     let node = Node::start()?;
     let operator = Metrics::default();
     let cluster = ClusterLabels { namespace: String::from("default"), name: String::from("demo") };
-    operator.record_reconcile(&cluster, Duration::ZERO, false);
+    // Record sample values, because a labelled metric appears only once it has a value.
+    let failed = false;
+    operator.record_reconcile(&cluster, Duration::ZERO, failed);
     let backup = crd::BackupStatus { due: Some(Time(Timestamp::UNIX_EPOCH)), ..crd::BackupStatus::default() };
     let restore = crd::RestoreStatus { up_to: Some(Time(Timestamp::UNIX_EPOCH)), ..crd::RestoreStatus::default() };
     let (backup, restore) = (Some(backup), Some(restore));
     let status = crd::KeyValueClusterStatus { backup, restore, ..crd::KeyValueClusterStatus::default() };
-    operator.record_status(&cluster, &status, &[Reason::Pacing]);
+    let wait_reasons = [Reason::Pacing];
+    operator.record_status(&cluster, &status, &wait_reasons);
     let page = format!(
         "# Metrics\n\nMetrics use the OpenMetrics text format. Counters end in `_total`; histograms have `_bucket`, `_sum` and `_count`; all others are gauges.\n\n\
          ## Nodes\n\nPort 9090, `/metrics`.\n\n{}\n## Operator\n\nPort 8080, `/metrics`.\n\n{}",
-        metrics(&node.metrics()?),
-        metrics(&operator.text()?)
+        metrics_table(&node.metrics()?),
+        metrics_table(&operator.text()?)
     );
-    check("metrics.md", &page)
+    check_page("metrics.md", &page)
 }
 
 /// Formats a binary's metrics as a table.
-fn metrics(text: &str) -> String {
+fn metrics_table(text: &str) -> String {
     let mut rows: BTreeMap<String, String> = BTreeMap::new();
     for line in text.lines() {
         let Some((name, help)) = line.strip_prefix("# HELP ").and_then(|line| line.split_once(' ')) else {
@@ -337,24 +344,24 @@ fn metrics(text: &str) -> String {
         let labels = labels.map_or("", |(labels, _)| labels).split(',').filter_map(|label| label.split_once('='));
         let labels: Vec<&str> = labels.map(|(label, _)| label).filter(|label| *label != "le").collect();
         let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
-        let (end, more) = match kind {
+        let (suffix, note) = match kind {
             "counter" => ("_total", ""),
             "histogram" => ("", " (histogram)"),
             _ => ("", ""),
         };
         let help = help.trim_end_matches('.');
-        rows.insert(name.to_owned(), format!("| `{name}{end}{labels}` | {help}{more} |\n"));
+        rows.insert(name.to_owned(), format!("| `{name}{suffix}{labels}` | {help}{note} |\n"));
     }
     let rows: String = rows.into_values().collect();
     format!("| metric | meaning |\n|---|---|\n{rows}")
 }
 
-/// Every reason and error has an entry in the documentation.
+/// Every reason or error code that the operator can report in a status has an entry in the documentation.
 #[test]
 fn every_reason_is_explained() -> anyhow::Result<()> {
     let status = std::fs::read_to_string("../docs/reference/status.md")?;
     let troubleshooting = std::fs::read_to_string("../docs/troubleshooting.md")?;
-    let reasons = codes(REASONS)?;
+    let reasons = codes(REASONS_SOURCE)?;
     ensure!(reasons.len() > 20, "only {reasons:?} were found");
     for code in reasons {
         ensure!(status.contains(&format!("[`{code}`](")), "docs/reference/status.md lacks {code}");
@@ -362,8 +369,9 @@ fn every_reason_is_explained() -> anyhow::Result<()> {
     }
     let is_code =
         |word: &&str| word.len() > 1 && word.chars().all(char::is_alphabetic) && word.contains(char::is_uppercase);
-    let of_conditions = quoted(CONDITIONS).filter(is_code).filter(|word| !["True", "False"].contains(word));
-    for code in codes(ERRORS)?.into_iter().chain(of_conditions) {
+    let condition_codes =
+        string_literals(CONDITIONS_SOURCE).filter(is_code).filter(|word| !["True", "False"].contains(word));
+    for code in codes(ERRORS_SOURCE)?.into_iter().chain(condition_codes) {
         ensure!(status.contains(&format!("`{code}`")), "docs/reference/status.md lacks {code}");
     }
     Ok(())
@@ -373,10 +381,10 @@ fn every_reason_is_explained() -> anyhow::Result<()> {
 fn codes(source: &'static str) -> anyhow::Result<Vec<&'static str>> {
     let (_, codes) = source.split_once("pub fn code(").context("fn code was not found")?;
     let (codes, _) = codes.split_once("\n    }\n").context("the closing brace was not found")?;
-    Ok(quoted(codes).collect())
+    Ok(string_literals(codes).collect())
 }
 
-fn quoted(source: &str) -> impl Iterator<Item = &str> {
+fn string_literals(source: &str) -> impl Iterator<Item = &str> {
     source.split('"').skip(1).step_by(2)
 }
 

@@ -19,7 +19,9 @@ pub use child::{Process, is_installed, wait_until_ready};
 
 /// A node that does not reply to `PING` within this time counts as down.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
-/// Name of Redis Cluster in tables.
+/// The node index of a hash slot that no node owns.
+const NO_NODE: u8 = u8::MAX;
+/// Name of Redis Cluster in the result tables.
 pub const REDIS: &str = "Redis Cluster";
 /// Name of Redis Cluster when clients pipeline `WAIT` with each write.
 pub const REDIS_PIPELINED_WAIT: &str = "Redis Cluster, pipelined WAIT";
@@ -36,11 +38,11 @@ pub fn connect(address: &str) -> anyhow::Result<::redis::Connection> {
 
 /// A running system.
 pub struct System {
-    /// Name in tables.
+    /// Name in the result tables.
     pub name: &'static str,
     /// How clients connect to it.
     pub target: Target,
-    /// The PIDs whose CPU time and memory are measured. Supervisors are excluded.
+    /// The PIDs whose CPU time and memory are measured. Processes that only supervise the servers are excluded.
     servers: Vec<u32>,
     /// Dropping the system stops these processes.
     _processes: Vec<Process>,
@@ -76,7 +78,7 @@ pub enum Target {
 pub struct RespTarget {
     /// `host:port` of each node that owns hash slots.
     pub addresses: Vec<String>,
-    /// For each key number, the index of its node in `addresses`.
+    /// The benchmark's keys are numbered. For each key number, this has the index in `addresses` of the node that owns the key.
     pub node_by_key: Arc<[u8]>,
     /// Whether clients send each request to the key's node. Otherwise each client uses one node for all keys.
     pub is_cluster_aware: bool,
@@ -121,12 +123,13 @@ impl System {
     /// # Errors
     /// Fails if the failover times out.
     pub fn pause_first_server(&self, keys: &KeySpace) -> anyhow::Result<(Self, PausedProcess)> {
-        let Target::Resp(all) = &self.target else { bail!("{} does not use the Redis protocol", self.name) };
+        let Target::Resp(original) = &self.target else { bail!("{} does not use the Redis protocol", self.name) };
         let (&first, others) = self.servers.split_first().context("a system without servers")?;
         let paused = PausedProcess::new(first)?;
         let target = wait_until_ready("the failover", || {
-            let seed = all.addresses.iter().find(|address| is_responsive(address)).context("no node responds")?;
-            let target = discover_target(seed, keys, all.wait)?;
+            let seed =
+                original.addresses.iter().find(|address| is_responsive(address)).context("no node responds")?;
+            let target = discover_target(seed, keys, original.wait)?;
             match target.addresses.iter().find(|address| !is_responsive(address)) {
                 Some(address) => bail!("{address} owns keys but does not respond"),
                 None => Ok(target),
@@ -181,7 +184,7 @@ fn discover_target(seed: &str, keys: &KeySpace, wait: WaitMode) -> anyhow::Resul
     let value: ::redis::Value = ::redis::cmd("CLUSTER").arg("SLOTS").query(&mut connection)?;
     let ranges = parse_slots(&value).context("reading CLUSTER SLOTS")?;
     let mut addresses: Vec<String> = Vec::new();
-    let mut slots = vec![u8::MAX; 16384];
+    let mut node_by_slot = vec![NO_NODE; usize::from(dynamo::token::SLOTS)];
     for (first, last, nodes) in ranges {
         let (host, port) = nodes.first().context("a slot without a node")?;
         let address = format!("{host}:{port}");
@@ -189,14 +192,14 @@ fn discover_target(seed: &str, keys: &KeySpace, wait: WaitMode) -> anyhow::Resul
             addresses.push(address);
             addresses.len() - 1
         });
-        slots[usize::from(first)..=usize::from(last)].fill(u8::try_from(node)?);
+        node_by_slot[usize::from(first)..=usize::from(last)].fill(u8::try_from(node)?);
     }
-    if slots.contains(&u8::MAX) {
+    if node_by_slot.contains(&NO_NODE) {
         bail!("some slots have no node");
     }
     let node_of = |key: u32| {
         let slot = dynamo::token::slot(KeySpace::key(key).as_bytes());
-        slots[usize::from(slot)]
+        node_by_slot[usize::from(slot)]
     };
     let node_by_key = (0..keys.count() as u32).map(node_of).collect();
     Ok(RespTarget { addresses, node_by_key, is_cluster_aware: true, wait })

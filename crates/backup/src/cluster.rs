@@ -1,4 +1,4 @@
-//! The interface through which a backup reads a cluster.
+//! The interface through which a backup reads a cluster. An *object* is the encoded value of a key, with its version metadata.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -19,8 +19,8 @@ pub trait Cluster: Send + Sync + 'static {
     async fn member_status(&self, member: MemberIndex) -> Result<MemberStatus, String>;
 
     /// Exports a member's data for some hash slots of one partition, at a single point in time. The export contains every write
-    /// that the member has acknowledged, and each transaction completely or not at all. It fails if the member's preference lists
-    /// differ from those in `view`. With a snapshot ID, it reads that snapshot instead of the current data.
+    /// that the member has acknowledged, and each transaction completely or not at all. The export fails if the preference lists
+    /// in the member's ring differ from those in `view`. If `snapshot` is an ID, that snapshot is read instead of the current data.
     async fn export(
         &self,
         view: &RingView,
@@ -29,7 +29,7 @@ pub trait Cluster: Send + Sync + 'static {
         snapshot: Option<u64>,
     ) -> Result<Box<dyn Pages>, String>;
 
-    /// Asks a member to execute one step for the snapshot with this ID, which is taken in the ring `view`.
+    /// Asks a member to execute one step for the snapshot `id`. `view` is the ring that was current when the snapshot was started.
     async fn snapshot(
         &self,
         view: &RingView,
@@ -38,29 +38,32 @@ pub trait Cluster: Send + Sync + 'static {
         step: SnapshotStep,
     ) -> Result<(), String>;
 
-    /// See [`BackupRegistry::begin`](annulus_redis::BackupRegistry::begin).
+    /// Registers a new backup in the cluster's [`BackupRegistry`](annulus_redis::BackupRegistry), and returns its number. While it
+    /// is registered, nodes retain the values that commands such as `RENAME` move between hash slots.
     async fn begin_backup(&self) -> Result<u64, String>;
 
-    /// See [`BackupRegistry::renew`](annulus_redis::BackupRegistry::renew).
+    /// Renews a backup's registration, which otherwise expires. Returns whether the backup is still registered.
     async fn renew_backup(&self, number: u64) -> Result<bool, String>;
 
-    /// See [`BackupRegistry::end`](annulus_redis::BackupRegistry::end).
+    /// Unregisters a backup.
     async fn end_backup(&self, number: u64) -> Result<(), String>;
 
     /// Returns the current time, in milliseconds since the Unix epoch.
     fn now_ms(&self) -> u64;
 }
 
-/// A step in the lifecycle of a node's snapshot. The first three take a [`Cut`](crate::Cut), and fail if the ring has changed.
+/// A step in the lifecycle of a node's snapshot. `Pause`, `Take` and `Confirm` fail if the ring has changed. Together they
+/// produce a [`Cut`](crate::Cut): one snapshot on each node, such that each transaction is included completely or not at all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotStep {
-    /// Reject new intents for a short time, and wait for the outcome of those already accepted.
+    /// Briefly reject new *intents* (the prepared writes of transactions across hash slots), and wait until the intents that were
+    /// already accepted are committed or aborted.
     Pause,
     /// Take the snapshot, during that pause.
     Take,
-    /// End the pause. Fails if it has already expired.
+    /// End the pause. Fails if the pause has already timed out.
     Confirm,
-    /// Retain the snapshot for longer. Fails if it was dropped, or never confirmed.
+    /// Retain the snapshot for longer. Fails if the snapshot was dropped, or if `Confirm` never succeeded.
     Renew,
     /// End the pause, and drop the snapshot.
     Release,
@@ -71,7 +74,7 @@ pub enum SnapshotStep {
 pub struct MemberStatus {
     /// The members for which it stores hints.
     pub hint_targets: BTreeSet<Uuid>,
-    /// Number of keys in the partitions that it owns.
+    /// Number of keys in the partitions for which it is first in the preference list.
     pub keys_owned: u64,
     /// Size of its data, in bytes.
     pub bytes: u64,
@@ -80,10 +83,11 @@ pub struct MemberStatus {
 /// A member's export, read page by page.
 #[async_trait]
 pub trait Pages: Send {
-    /// Returns the next keys in their stored form, with their objects, in ring order. Returns `None` at the end.
+    /// Returns the next keys with their objects, in token order. The keys are in their stored form, which also encodes the database.
+    /// Returns `None` at the end.
     async fn next_page(&mut self) -> Result<Option<Vec<(Bytes, Bytes)>>, String>;
 
     /// Returns the objects of `keys` at the export's point in time, in the given order. Keys that did not exist are omitted. Call
-    /// it only after the last page.
+    /// this method only after the last page.
     async fn get(&mut self, keys: Vec<Bytes>) -> Result<Vec<(Bytes, Bytes)>, String>;
 }

@@ -1,5 +1,6 @@
-//! Opens the object store for a URL, with credentials and settings from environment variables only. Metadata services and pod
-//! tokens are used only if `ANNULUS_CLOUD_IDENTITY` enables them.
+//! Opens the object store for a URL, with credentials and settings from environment variables only. If they contain no
+//! credentials, the *cloud identity* (an instance metadata service or a pod's token) is used, but only if
+//! `ANNULUS_CLOUD_IDENTITY` is `true`.
 
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
@@ -17,7 +18,7 @@ const CA_VARIABLE: &str = "ANNULUS_STORE_CA";
 /// Timeout for one request. No request transfers more than a few MiB.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Opens the store for a URL with this scheme. No request is sent yet.
+/// Opens the store for `url`, whose scheme is `scheme`. No request is sent yet.
 pub(crate) fn open(
     scheme: &str,
     url: &str,
@@ -31,7 +32,8 @@ pub(crate) fn open(
     }
 }
 
-/// Returns the environment variables that start with `prefix` and are known settings of one kind of object store.
+/// Returns the environment variables that start with `prefix`, with their names parsed as configuration keys `K`. Unknown names
+/// are skipped.
 fn settings<'a, K: FromStr>(
     environment: &'a BTreeMap<String, String>,
     prefix: &'static str,
@@ -42,7 +44,7 @@ fn settings<'a, K: FromStr>(
 
 /// Returns the HTTP client's options. The public CA certificates are embedded, because the node image has no CA bundle.
 fn client_options(environment: &BTreeMap<String, String>) -> Result<ClientOptions, String> {
-    // This fails if a provider is already installed, which is fine.
+    // Ignore the error, which only means that rustls already has a default crypto provider.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let mut options = ClientOptions::new().with_timeout(REQUEST_TIMEOUT);
     for certificate in webpki_root_certs::TLS_SERVER_ROOT_CERTS {
@@ -59,16 +61,18 @@ fn client_options(environment: &BTreeMap<String, String>) -> Result<ClientOption
 }
 
 /// Fails if no credentials are given and the cloud identity is not enabled, so that the client does not search for credentials
-/// elsewhere.
+/// elsewhere. The error tells the user to set `variable_names`.
 fn require_credentials(
     environment: &BTreeMap<String, String>,
     has_credentials: bool,
-    names: &str,
+    variable_names: &str,
 ) -> Result<(), String> {
     if has_credentials || environment.get(IDENTITY_VARIABLE).is_some_and(|value| value == "true") {
         return Ok(());
     }
-    Err(format!("no credentials: set {names}, or {IDENTITY_VARIABLE}=true to use those of this machine or pod"))
+    Err(format!(
+        "no credentials: set {variable_names}, or {IDENTITY_VARIABLE}=true to use those of this machine or pod"
+    ))
 }
 
 fn s3(url: &str, environment: &BTreeMap<String, String>) -> Result<impl ObjectStore, String> {

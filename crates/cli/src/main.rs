@@ -1,7 +1,7 @@
 //! `kubectl annulus`: shows a cluster's status, ring and rebalancing, and runs backups and restores.
 //!
-//! The binary is a kubectl plugin when it is on the PATH as `kubectl-annulus`. It reads the resource and the ring document
-//! through the API server, with the caller's own permissions.
+//! The binary is a kubectl plugin when it is on the PATH as `kubectl-annulus`. It reads the `KeyValueCluster` and the
+//! `ConfigMap` with its ring through the API server, with the caller's own permissions.
 
 mod backups;
 mod cluster;
@@ -124,7 +124,7 @@ async fn main() -> anyhow::Result<()> {
     let mut last_output = String::new();
     loop {
         let text = match &arguments.command {
-            // These commands run only once, even with `--watch`.
+            // The first four commands run only once, even with `--watch`.
             Command::Backup { name, backup } => {
                 print(&backups::backup(&kubernetes, name, backup.as_deref()).await?)?;
                 return Ok(());
@@ -142,12 +142,13 @@ async fn main() -> anyhow::Result<()> {
                 print(&loss::confirm(&kubernetes, name).await?)?;
                 return Ok(());
             }
+            // `with_context` adds the caller's `--context` flag to the kubectl commands that the text suggests.
             Command::Status { name } => kubernetes.with_context(&show::status(&kubernetes.resource(name).await?)),
             Command::Ring { name } => show::ring(&kubernetes.ring(name).await?),
             Command::Moves { name } => show::moves(&kubernetes.ring(name).await?),
             Command::Explain { name } => {
                 let (resource, events) = (kubernetes.resource(name).await?, kubernetes.events(name).await?);
-                // The ring may not exist yet, which the explanation then says.
+                // A missing ring is not an error here: the explanation says that there is none yet.
                 kubernetes.with_context(&explain::explain(
                     &resource,
                     kubernetes.ring(name).await.ok().as_ref(),
@@ -180,6 +181,7 @@ fn print(text: &str) -> std::io::Result<()> {
     }
 }
 
+/// Checks that the subcommands and flags of earlier releases are still accepted.
 #[test]
 fn the_command_line_accepts_what_releases_did() {
     released::check_compatibility(<Arguments as clap::CommandFactory>::command());

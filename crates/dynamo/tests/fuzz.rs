@@ -1,5 +1,9 @@
 //! Feeds untrusted bytes to every decoder in this crate. No decoder may panic or allocate more than a small multiple of the input
 //! size, and any input that decodes must round-trip.
+//!
+//! The decoders read objects (the stored state of a key), contexts (version vectors), changes (read-modify-write operations) and
+//! their outcomes, ring documents, and Paxos records and messages. An `Actor` identifies a writer in a version vector.
+//! `mutate` and `mutate_text` corrupt their first input, and may splice in a part of their second.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic, in functions that tests share too")]
 
@@ -20,13 +24,15 @@ use uuid::Uuid;
 
 /// Maximum size of a generated value.
 const VALUE_BYTES_MAX: usize = 4096;
+/// The current time for reading and changing decoded objects.
+const NOW_MS: u64 = 1000;
 
 /// Returns a decoder's allocation budget: a multiple of the input size, plus a constant.
 fn budget(bytes: &[u8]) -> usize {
     64 * bytes.len() + 1024
 }
 
-fn change(rng: &mut FuzzRng) -> Change {
+fn random_change(rng: &mut FuzzRng) -> Change {
     let name = |rng: &mut FuzzRng| Bytes::from(vec![b'a' + rng.below(4) as u8; 1 + rng.below(3)]);
     let by = rng.any().cast_signed() >> rng.below(64);
     match rng.below(12) {
@@ -38,8 +44,8 @@ fn change(rng: &mut FuzzRng) -> Change {
         5 => Change::IncrementField { field: name(rng), by },
         6 => Change::ReplaceField { field: name(rng), expected: None, value: name(rng) },
         7 => {
-            let only = ExpiryCondition::Present { later: rng.below(2) == 0, earlier: false };
-            let only = if rng.below(2) == 0 { ExpiryCondition::Always } else { only };
+            let if_present = ExpiryCondition::Present { later: rng.below(2) == 0, earlier: false };
+            let only = if rng.below(2) == 0 { ExpiryCondition::Always } else { if_present };
             Change::Expire { at_ms: Some(rng.any() >> rng.below(64)), only, read: rng.below(2) == 0 }
         }
         8 => Change::Replace {
@@ -54,8 +60,8 @@ fn change(rng: &mut FuzzRng) -> Change {
     }
 }
 
-/// Generates an object by applying random changes and merges.
-fn object(rng: &mut FuzzRng) -> Object {
+/// Generates an object by applying random changes and merges to three replicas of a key.
+fn random_object(rng: &mut FuzzRng) -> Object {
     let mut objects = [Object::default(), Object::default(), Object::default()];
     for _ in 0..rng.below(12) {
         let at = rng.below(3);
@@ -70,12 +76,12 @@ fn object(rng: &mut FuzzRng) -> Object {
             }
             _ => {
                 let now_ms = (1 << rng.below(40)).min(timestamp.millis());
-                let by = WriteContext { actor, timestamp, now_ms, level: DATA_LEVEL_1 };
-                let requested = change(rng);
+                let write = WriteContext { actor, timestamp, now_ms, level: DATA_LEVEL_1 };
+                let requested = random_change(rng);
                 if requested.bytes() > VALUE_BYTES_MAX {
                     continue;
                 }
-                if let (Some(changed), _) = objects[at].change(&requested, by) {
+                if let (Some(changed), _) = objects[at].change(&requested, write) {
                     objects[at] = changed;
                 }
             }
@@ -84,7 +90,9 @@ fn object(rng: &mut FuzzRng) -> Object {
     objects[0].merge(&objects[1]).merge(&objects[2])
 }
 
-fn check(bytes: &Bytes, other: &Object) {
+/// Decodes `bytes` as an object, a context, a change and an outcome. A decoded object is also merged with `other`, and a decoded
+/// change is applied to `other`.
+fn check_decoders(bytes: &Bytes, other: &Object) {
     if let Ok(object) = with_memory_limit(budget(bytes), || Object::decode(bytes.clone())) {
         assert_eq!(object.encode(), *bytes, "the object encoding must be canonical");
         let merged = object.merge(other);
@@ -92,7 +100,7 @@ fn check(bytes: &Bytes, other: &Object) {
         assert_eq!(merged.merge(other), merged);
         assert_eq!(merged.merge(&object), merged);
         assert_eq!(Object::decode(merged.encode()).as_ref(), Ok(&merged));
-        let _ = (object.visible(1000).map(|visible| visible.string()), object.dead_from_ms());
+        let _ = (object.visible(NOW_MS).map(|visible| visible.string()), object.dead_from_ms());
     }
     if let Ok(context) = with_memory_limit(budget(bytes), || Context::decode(bytes)) {
         assert_eq!(context.encode(), *bytes, "the context encoding must be canonical");
@@ -106,19 +114,20 @@ fn check(bytes: &Bytes, other: &Object) {
     }
 }
 
-/// Checks that applying a change within the size limit allocates memory only in proportion to its inputs and result.
+/// Checks that applying a change of up to `VALUE_BYTES_MAX` allocates memory only in proportion to its inputs and result.
 fn check_apply(change: &Change, object: &Object) {
     if change.bytes() > VALUE_BYTES_MAX {
         return;
     }
     let actor = Actor { incarnation: 9, birth: 9 };
-    let Some(timestamp) = object.max_timestamp().unwrap_or_default().0.max(Hlc::from_wall(1000).0).checked_add(1)
+    let Some(timestamp) =
+        object.max_timestamp().unwrap_or_default().0.max(Hlc::from_wall(NOW_MS).0).checked_add(1)
     else {
         return;
     };
     let budget = 64 * (object.encoded_len() + change.encode().len()) + 8 * VALUE_BYTES_MAX + 4096;
-    let by = WriteContext { actor, timestamp: Hlc(timestamp), now_ms: 1000, level: DATA_LEVEL_MAX };
-    if let (Some(changed), _) = with_memory_limit(budget, || object.change(change, by)) {
+    let write = WriteContext { actor, timestamp: Hlc(timestamp), now_ms: NOW_MS, level: DATA_LEVEL_MAX };
+    if let (Some(changed), _) = with_memory_limit(budget, || object.change(change, write)) {
         assert_eq!(Object::decode(changed.encode()).as_ref(), Ok(&changed));
     }
 }
@@ -126,35 +135,36 @@ fn check_apply(change: &Change, object: &Object) {
 #[test]
 fn decoders_of_objects_survive_anything() {
     fuzz("objects, contexts, changes, outcomes", |rng| {
-        let (first, second) = (object(rng), object(rng));
-        let requested = change(rng);
+        let (first, second) = (random_object(rng), random_object(rng));
+        let requested = random_change(rng);
         assert_eq!(Change::decode(requested.encode()).as_ref(), Ok(&requested));
         let actor = Actor { incarnation: 1, birth: 1 };
-        let by = WriteContext { actor, timestamp: Hlc(1 << 60), now_ms: 1, level: DATA_LEVEL_1 };
+        let write = WriteContext { actor, timestamp: Hlc(1 << 60), now_ms: 1, level: DATA_LEVEL_1 };
         let (_, outcome) = match requested.bytes() <= VALUE_BYTES_MAX {
-            true => first.change(&requested, by),
+            true => first.change(&requested, write),
             false => (None, Outcome::Number(1)),
         };
         let encodings =
             [first.encode(), first.context().encode(), requested.encode(), outcome.encode(), second.encode()];
+        let splice_source = &encodings[4];
         for good in &encodings {
-            check(good, &second);
+            check_decoders(good, &second);
             for _ in 0..8 {
-                check(&Bytes::from(mutate(rng, good, &encodings[4])), &second);
+                check_decoders(&Bytes::from(mutate(rng, good, splice_source)), &second);
             }
         }
     });
 }
 
-fn list(rng: &mut FuzzRng, members: usize) -> Vec<MemberIndex> {
+fn random_list(rng: &mut FuzzRng, members: usize) -> Vec<MemberIndex> {
     let first = rng.below(members);
     (0..1 + rng.below(members)).map(|next| MemberIndex(((first + next) % members) as u16)).collect()
 }
 
-fn ring(rng: &mut FuzzRng) -> Ring {
-    let count = 1 + rng.below(5);
+fn random_ring(rng: &mut FuzzRng) -> Ring {
+    let member_count = 1 + rng.below(5);
     let text = |rng: &mut FuzzRng| String::from_utf8_lossy(&rng.bytes(3)).into_owned();
-    let members = (0..count as u16).map(|index| Member {
+    let members = (0..member_count as u16).map(|index| Member {
         index: MemberIndex(index),
         incarnation: Uuid::from_u64_pair(rng.any(), rng.any()),
         name: text(rng),
@@ -169,15 +179,15 @@ fn ring(rng: &mut FuzzRng) -> Ring {
     let epoch = rng.number();
     let placement = |rng: &mut FuzzRng| {
         let pending = rng.one_in(3).then(|| PendingReplicas {
-            list: list(rng, count),
+            list: random_list(rng, member_count),
             phase: *rng.pick(&[Phase::Filling, Phase::Retiring]),
         });
-        Placement { preference: list(rng, count), pending, epoch: rng.number().min(epoch) }
+        Placement { preference: random_list(rng, member_count), pending, epoch: rng.number().min(epoch) }
     };
     let n = 1 + rng.below(5) as u8;
     let (r, w) = (1 + rng.below(n.into()) as u8, 1 + rng.below(n.into()) as u8);
     let target = rng.one_in(2).then(|| Target {
-        owners: (0..16).map(|_| MemberIndex(rng.below(count) as u16)).collect(),
+        owners: (0..16).map(|_| MemberIndex(rng.below(member_count) as u16)).collect(),
         epoch: rng.number(),
         replica_moves: 7,
         replica_moves_min: 5,
@@ -215,7 +225,7 @@ fn check_ring(text: &str) {
 #[test]
 fn ring_documents_survive_anything() {
     fuzz("ring documents", |rng| {
-        let (good, other) = (ring(rng), to_json(&ring(rng)));
+        let (good, other) = (random_ring(rng), to_json(&random_ring(rng)));
         let text = to_json(&good);
         assert_eq!(from_json(text.as_bytes()).unwrap(), good);
         for _ in 0..32 {
@@ -228,14 +238,14 @@ fn ring_documents_survive_anything() {
     });
 }
 
-fn proposal(rng: &mut FuzzRng) -> Proposal {
+fn random_proposal(rng: &mut FuzzRng) -> Proposal {
     let ballot = |rng: &mut FuzzRng| BallotNumber {
         counter: rng.number() >> 2,
         actor: Actor { incarnation: rng.any(), birth: rng.number() },
     };
     let id = |rng: &mut FuzzRng| BatchId { ballot: ballot(rng), number: rng.number() };
     let items = |rng: &mut FuzzRng| {
-        let item = |rng: &mut FuzzRng| Item { key: rng.bytes(3).into(), object: object(rng).encode() };
+        let item = |rng: &mut FuzzRng| Item { key: rng.bytes(3).into(), object: random_object(rng).encode() };
         (0..rng.below(3)).map(|_| item(rng)).collect()
     };
     Proposal {
@@ -257,27 +267,29 @@ fn proposal(rng: &mut FuzzRng) -> Proposal {
 #[test]
 fn decoders_of_transactions_survive_anything() {
     fuzz("records and messages of transactions", |rng| {
-        let first = proposal(rng);
+        let proposal = random_proposal(rng);
         let mut record = Record::default();
-        let _ = record.accept(first.clone());
+        let _ = record.accept(proposal.clone());
         let keys = vec![(Bytes::from(rng.bytes(3)), rng.any()); rng.below(3)];
         let good = [
             record.encode(),
-            Message::Prepare(first.ballot).encode(),
-            Message::Read { ballot: first.ballot, decided: first.previous_batch, keys: keys.clone() }.encode(),
-            Message::Accept(first.clone()).encode(),
-            Message::AcceptIfCopiesMatch(first.clone(), keys).encode(),
-            Message::Decided(first.id).encode(),
-            Answer::Promised(Some(first.clone())).encode(),
+            Message::Prepare(proposal.ballot).encode(),
+            Message::Read { ballot: proposal.ballot, decided: proposal.previous_batch, keys: keys.clone() }
+                .encode(),
+            Message::Accept(proposal.clone()).encode(),
+            Message::AcceptIfCopiesMatch(proposal.clone(), keys).encode(),
+            Message::Decided(proposal.id).encode(),
+            Answer::Promised(Some(proposal.clone())).encode(),
             Answer::Objects(vec![None, Some(rng.bytes(5).into())]).encode(),
-            Answer::Refused(first.ballot).encode(),
+            Answer::Refused(proposal.ballot).encode(),
         ];
-        assert_eq!(Record::decode(good[0].clone()), Ok(record));
-        assert_eq!(Message::decode(good[3].clone()), Ok(Message::Accept(first.clone())));
-        assert_eq!(Answer::decode(good[6].clone()), Ok(Answer::Promised(Some(first))));
+        let (encoded_record, encoded_accept, encoded_promise) = (&good[0], &good[3], &good[6]);
+        assert_eq!(Record::decode(encoded_record.clone()), Ok(record));
+        assert_eq!(Message::decode(encoded_accept.clone()), Ok(Message::Accept(proposal.clone())));
+        assert_eq!(Answer::decode(encoded_promise.clone()), Ok(Answer::Promised(Some(proposal))));
         for bytes in &good {
-            let damaged = Bytes::from(mutate(rng, bytes, &good[3]));
-            for bytes in [bytes, &damaged] {
+            let corrupted = Bytes::from(mutate(rng, bytes, encoded_accept));
+            for bytes in [bytes, &corrupted] {
                 if let Ok(record) = with_memory_limit(budget(bytes), || Record::decode(bytes.clone())) {
                     assert_eq!(record.encode(), *bytes);
                 }

@@ -1,10 +1,21 @@
 //! Tests that the encoding of objects and contexts is stable, and that decoding is safe on untrusted input.
+//!
+//! An *object* is the stored state of a key: a version vector, and the concurrent values (*siblings*). A *context* is only the
+//! version vector. The vector has an *entry* for each writer (*actor*), with a counter of the actor's writes (*events*). An actor
+//! is identified by a node's `incarnation`, and by a `birth` number that the node never reuses.
+//!
+//! A plain object is encoded as: version 1, the number of entries, and the entries. An entry is: incarnation (8 bytes), birth,
+//! counter, the number of values, and the values. A value is: flags (1 = tombstone, 2 = expires), timestamp (8 bytes), the expiry
+//! if any, and, unless it is a tombstone, length and bytes. Numbers other than incarnations and timestamps are LEB128 varints.
 
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Change, CodecError, Context, ContextError, Object, Payload, Value, WriteContext};
 use dynamo::ring::DATA_LEVEL_1;
 use proptest::prelude::*;
+
+/// The start of a plain object with one entry, up to and including the entry's actor (incarnation 0, birth 5).
+const ONE_ENTRY_PREFIX: [u8; 11] = [1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 5];
 
 fn bytes_value(bytes: &'static [u8]) -> Value {
     Value {
@@ -14,6 +25,7 @@ fn bytes_value(bytes: &'static [u8]) -> Value {
     }
 }
 
+/// A plain object with three siblings. A `put` with an empty context replaces no value; `overwrite` replaces all values.
 fn sample() -> Object {
     let first = Actor { incarnation: 0x1122_3344_5566_7788, birth: 300 };
     let second = Actor { birth: 301, ..first };
@@ -26,21 +38,22 @@ fn sample() -> Object {
         .put(second, &Context::default(), deleted)
 }
 
-/// An object with a hash that has a counter field and an expiry, merged with a concurrent set and counter.
+/// A structured object (version 2), which also has state other than siblings. It merges three concurrent writes: a hash with an
+/// incremented field and an expiry, a set, and a counter.
 fn structured() -> Object {
-    let by = |birth, timestamp| WriteContext {
+    let writer = |birth, timestamp| WriteContext {
         actor: Actor { incarnation: 0x1122_3344_5566_7788, birth },
         timestamp: Hlc(timestamp),
         now_ms: 0,
         level: DATA_LEVEL_1,
     };
-    let change = |object: &Object, change, by| object.change(&change, by).0.unwrap_or_default();
-    let hash = change(&Object::default(), Change::SetFields(vec![("f".into(), "v".into())]), by(300, 5));
-    let hash = change(&hash, Change::IncrementField { field: "n".into(), by: -2 }, by(300, 6));
-    let only = dynamo::object::ExpiryCondition::Always;
-    let hash = change(&hash, Change::Expire { at_ms: Some(128), only, read: false }, by(300, 7));
-    let set = change(&Object::default(), Change::AddMembers(vec!["a".into()]), by(301, 4));
-    hash.merge(&set).merge(&change(&Object::default(), Change::Increment { by: 1 }, by(302, 3)))
+    let apply = |object: &Object, change, writer| object.change(&change, writer).0.unwrap_or_default();
+    let hash = apply(&Object::default(), Change::SetFields(vec![("f".into(), "v".into())]), writer(300, 5));
+    let hash = apply(&hash, Change::IncrementField { field: "n".into(), by: -2 }, writer(300, 6));
+    let always = dynamo::object::ExpiryCondition::Always;
+    let hash = apply(&hash, Change::Expire { at_ms: Some(128), only: always, read: false }, writer(300, 7));
+    let set = apply(&Object::default(), Change::AddMembers(vec!["a".into()]), writer(301, 4));
+    hash.merge(&set).merge(&apply(&Object::default(), Change::Increment { by: 1 }, writer(302, 3)))
 }
 
 #[test]
@@ -48,17 +61,20 @@ fn structured_object_format_is_stable() {
     let stamp = |low: u8| [low, 0, 0, 0, 0, 0, 0, 0];
     let incarnation = [0x88, 0x77, 0x66, 0x55, 0x44, 0x33, 0x22, 0x11];
     let expected: Vec<u8> = [
-        // Two actors with three events and one event, and no siblings; `replaced_at` is zero; the expiry.
+        // Version 2, and two entries without values: birth 300 with three events, and birth 301 with one.
         &[2, 2][..],
         &incarnation,
         &[0xac, 0x02, 3, 0],
         &incarnation,
         &[0xad, 0x02, 1, 0],
+        // The time at which the whole key was last replaced: never.
         &stamp(0),
+        // The expiry: present, written at timestamp 7, due at 128 ms.
         &[2],
         &stamp(7),
         &[0x80, 0x01],
-        // The string's tallies: one, with nothing cleared.
+        // The counter has one *tally*: an actor, the timestamp and sum of its increments (zigzag-encoded, so 2 means +1), and the
+        // timestamp and sum of those that were cleared.
         &[1],
         &incarnation,
         &[0xae, 0x02],
@@ -66,12 +82,15 @@ fn structured_object_format_is_stable() {
         &[2],
         &stamp(0),
         &[0],
-        // The cells: the member, the plain field, and the incremented field.
+        // Three elements. Each has a kind (0 = set member, 1 = hash field), a name, and a list of writes. A write is an entry's
+        // index, an event number and a timestamp. First the member "a".
         &[3, 0, 1, b'a', 1, 1, 1],
         &stamp(4),
+        // The field "f", with the value "v" and no tallies.
         &[1, 1, b'f', 1, 0, 1],
         &stamp(5),
         &[1, b'v', 0],
+        // The field "n", with no writes and one tally of -2.
         &[1, 1, b'n', 0, 1],
         &incarnation,
         &[0xac, 0x02],
@@ -151,15 +170,16 @@ fn corrupt_input_yields_specific_errors() {
     assert_eq!(decode(&[&encoded[..], &[0]].concat()), Err(CodecError::Trailing(1)));
     // An entry count in two bytes where one is enough.
     assert_eq!(decode(&[1, 0x80, 0x00]), Err(CodecError::NotCanonical));
-    // A birth of 64 bits, and one of 65.
+    // Births whose varint ends in the byte `top`. Only 1 is valid: 2 needs 65 bits, and 0x81 announces an eleventh byte.
     let birth = |top: u8| [&[1, 1, 0, 0, 0, 0, 0, 0, 0, 0][..], &[0xff; 9], &[top, 1, 0]].concat();
-    assert_eq!(decode(&birth(1)).unwrap().own_actor(0, |_| true).unwrap().birth, u64::MAX);
+    let (incarnation, trust_all) = (0, |_: Actor| true);
+    assert_eq!(decode(&birth(1)).unwrap().own_actor(incarnation, trust_all).unwrap().birth, u64::MAX);
     assert_eq!(decode(&birth(2)), Err(CodecError::NotCanonical));
     assert_eq!(decode(&birth(0x81)), Err(CodecError::NotCanonical));
     let actor = [0, 0, 0, 0, 0, 0, 0, 0, 5];
     let entry = |counter: u8, values: &[u8]| [&actor[..], &[counter], values].concat();
     let object = |entries: &[Vec<u8>]| [&[1, entries.len() as u8][..], &entries.concat()].concat();
-    let value = [1, 0, 0, 0, 0, 0, 0, 0, 0];
+    let tombstone = [1, 0, 0, 0, 0, 0, 0, 0, 0];
     assert!(decode(&object(&[entry(1, &[0])])).is_ok());
     assert_eq!(decode(&object(&[entry(0, &[0])])), Err(CodecError::NotCanonical), "an actor without events");
     assert_eq!(
@@ -167,28 +187,29 @@ fn corrupt_input_yields_specific_errors() {
         Err(CodecError::NotCanonical),
         "an actor twice"
     );
-    let two_values = [&[2][..], &value, &value].concat();
+    let two_values = [&[2][..], &tombstone, &tombstone].concat();
     assert!(decode(&object(&[entry(2, &two_values)])).is_ok());
     assert_eq!(
         decode(&object(&[entry(1, &two_values)])),
         Err(CodecError::NotCanonical),
         "more values than events"
     );
-    let unknown_flag = [&[1, 4][..], &value[1..]].concat();
+    let unknown_flag = [&[1, 4][..], &tombstone[1..]].concat();
     assert_eq!(decode(&object(&[entry(1, &unknown_flag)])), Err(CodecError::NotCanonical));
 }
 
 /// Counts and lengths that exceed the input must be rejected before allocation. These would require exabytes.
 #[test]
 fn large_counts_allocate_nothing() {
-    let most = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
-    let entries = [&[1][..], &most].concat();
-    assert_eq!(Object::decode(Bytes::from(entries.clone())), Err(CodecError::Truncated));
-    assert_eq!(Context::decode(&entries), Err(ContextError::Malformed(CodecError::Truncated)));
-    let values = [&[1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 5][..], &most, &most].concat();
-    assert_eq!(Object::decode(Bytes::from(values)), Err(CodecError::Truncated));
-    let length = [&[1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 5, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0][..], &most].concat();
-    assert_eq!(Object::decode(Bytes::from(length)), Err(CodecError::Truncated));
+    let varint_max = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
+    let many_entries = [&[1][..], &varint_max].concat();
+    assert_eq!(Object::decode(Bytes::from(many_entries.clone())), Err(CodecError::Truncated));
+    assert_eq!(Context::decode(&many_entries), Err(ContextError::Malformed(CodecError::Truncated)));
+    let many_values = [&ONE_ENTRY_PREFIX[..], &varint_max, &varint_max].concat();
+    assert_eq!(Object::decode(Bytes::from(many_values)), Err(CodecError::Truncated));
+    // One event and one value, whose flags and timestamp are zero.
+    let long_value = [&ONE_ENTRY_PREFIX[..], &[1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0], &varint_max].concat();
+    assert_eq!(Object::decode(Bytes::from(long_value)), Err(CodecError::Truncated));
 }
 
 #[test]
@@ -202,12 +223,12 @@ fn contexts_are_bounded() {
     assert_eq!(Context::decode(&fits.encode()), Ok(fits));
 
     let actor = Actor { incarnation: 1, birth: 1 };
-    let most = Context::from_iter([(actor, Context::COUNTER_MAX)]);
-    assert_eq!(Context::decode(&most.encode()), Ok(most.clone()));
+    let at_limit = Context::from_iter([(actor, Context::COUNTER_MAX)]);
+    assert_eq!(Context::decode(&at_limit.encode()), Ok(at_limit.clone()));
     let beyond = Context::from_iter([(actor, Context::COUNTER_MAX + 1)]);
     assert_eq!(Context::decode(&beyond.encode()), Err(ContextError::Counter(Context::COUNTER_MAX + 1)));
     // Even after a forged maximum counter, the key can still be written.
-    let object = Object::default().put(actor, &most, bytes_value(b"x"));
+    let object = Object::default().put(actor, &at_limit, bytes_value(b"x"));
     assert_eq!(Object::decode(object.encode()), Ok(object));
 }
 
@@ -220,7 +241,8 @@ proptest! {
         let bytes = Bytes::from(bytes);
         if let Ok(object) = Object::decode(bytes.clone()) {
             prop_assert_eq!(&object.encode(), &bytes);
-            let _ = (object.context(), object.merge(&sample()), object.visible(7));
+            let now_ms = 7;
+            let _ = (object.context(), object.merge(&sample()), object.visible(now_ms));
         }
         if let Ok(context) = Context::decode(&bytes) {
             prop_assert_eq!(context.encode(), bytes);
@@ -236,7 +258,7 @@ proptest! {
     }
 }
 
-/// Generates random bytes, random bytes after a valid prefix, and valid encodings with a few bytes changed. The last kind gets
+/// Generates random bytes, random bytes after a valid prefix, and valid encodings with a few bytes changed. Changed encodings get
 /// furthest into the decoder.
 fn hostile() -> impl Strategy<Value = Vec<u8>> {
     let good = prop_oneof![
@@ -253,8 +275,8 @@ fn hostile() -> impl Strategy<Value = Vec<u8>> {
         bytes
     });
     let noise = prop::collection::vec(small_or_any(), 0..60);
-    let started = noise.clone().prop_map(|noise| [&[1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 5][..], &noise].concat());
-    prop_oneof![3 => changed, 1 => noise, 2 => started]
+    let prefixed = noise.clone().prop_map(|noise| [&ONE_ENTRY_PREFIX[..], &noise].concat());
+    prop_oneof![3 => changed, 1 => noise, 2 => prefixed]
 }
 
 fn small_or_any() -> impl Strategy<Value = u8> + Clone {

@@ -1,4 +1,5 @@
-//! Corruption of stored data: classifies errors, and maintains a marker file that reports detected corruption to the next start.
+//! Corruption of stored data: classifies errors, and maintains a marker file, so that detected corruption is still known
+//! after a restart.
 
 use nix::errno::Errno;
 use std::fs::{self, File};
@@ -6,8 +7,8 @@ use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Name of the corruption marker. Its first line is the time of detection in Unix milliseconds, and its second describes the
-/// corruption.
+/// File name of the corruption marker. The file's first line is the time of detection in Unix milliseconds. The second line
+/// describes the corruption.
 const MARKER_FILE: &str = "damage";
 
 /// The reason why a store cannot be opened.
@@ -37,7 +38,7 @@ fn is_io_corruption(error: &io::Error) -> bool {
             .is_some_and(|errno| matches!(Errno::from_raw(errno), Errno::EIO | Errno::EUCLEAN | Errno::EBADMSG))
 }
 
-/// Returns whether a fjall error means that its files are corrupt.
+/// Returns whether an error from fjall, the LSM engine, means that the engine's files are corrupt.
 pub(super) fn is_corruption(error: &fjall::Error) -> bool {
     match error {
         fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error)) => is_io_corruption(error),

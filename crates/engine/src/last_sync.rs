@@ -1,8 +1,11 @@
-//! Records the last synced commit in a file next to the journals.
+//! Records the last synced commit in a file next to the *journals*, the numbered write-ahead logs of the LSM engine fjall.
 //!
 //! Without this record, the loss of a journal's tail, or of the newest journal, would be undetectable. So each commit is recorded
 //! once it is durable. The record itself is not synced, which keeps it cheap. That is safe because an outdated record still
 //! names a commit that must exist.
+//!
+//! This module also remembers, in memory, which memtables received the commits of each journal. A journal is needed until those
+//! memtables are flushed. A *keyspace* is fjall's term for a column family.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -57,15 +60,15 @@ pub(super) struct LastSync {
     file: Option<File>,
     /// The number of the newest known journal.
     journal: AtomicU64,
-    /// For each journal and keyspace ID, the ID of the memtable that contains the last commit.
-    commits: Mutex<BTreeMap<(u64, u64), u64>>,
+    /// Maps a journal number and a keyspace ID to the ID of the memtable that received that journal's last commit to the keyspace.
+    memtable_ids: Mutex<BTreeMap<(u64, u64), u64>>,
 }
 
 impl LastSync {
     pub(super) fn open(directory: &Path, newest_journal: u64) -> Self {
         let file = OpenOptions::new().create(true).truncate(false).write(true).open(directory.join(FILE));
-        let (journal, commits) = (AtomicU64::new(newest_journal), Mutex::default());
-        Self { directory: directory.to_owned(), file: file.ok(), journal, commits }
+        let (journal, memtable_ids) = (AtomicU64::new(newest_journal), Mutex::default());
+        Self { directory: directory.to_owned(), file: file.ok(), journal, memtable_ids }
     }
 
     /// Returns a lower bound for the number of the journal that the next commit will be written to.
@@ -73,19 +76,20 @@ impl LastSync {
         self.journal.load(Ordering::Acquire)
     }
 
-    /// Returns the ID of a keyspace's memtable that is known to contain a commit from the oldest journal.
+    /// Returns the ID of the memtable that received the last recorded commit to `keyspace` in `oldest_journal`. Also forgets the
+    /// journals before `oldest_journal`, which have been deleted.
     pub(super) fn memtable(&self, oldest_journal: u64, keyspace: u64) -> Option<u64> {
-        let mut commits = self.commits.lock();
-        commits.retain(|(journal, _), _| *journal >= oldest_journal);
-        commits.get(&(oldest_journal, keyspace)).copied()
+        let mut memtable_ids = self.memtable_ids.lock();
+        memtable_ids.retain(|(journal, _), _| *journal >= oldest_journal);
+        memtable_ids.get(&(oldest_journal, keyspace)).copied()
     }
 
     /// Records that a commit is durable. `journal` is the result of [`journal`](Self::journal) before the commit, and `seqno` is
     /// the next sequence number at that time. `memtables` has a pair of keyspace ID and memtable ID for each keyspace that the
     /// commit wrote to.
     pub(super) fn record(&self, journal: u64, seqno: u64, memtables: impl IntoIterator<Item = (u64, u64)>) {
-        // fjall creates the next journal before writing to it. If it exists, the commit may be in either journal, so it is not
-        // recorded.
+        // If the next journal exists, do not record the commit, because it may be in either journal. Otherwise the commit is in
+        // `journal`, because fjall creates a journal before writing to it.
         if self.directory.join(format!("{}.jnl", journal + 1)).exists() {
             self.journal.fetch_max(journal + 1, Ordering::AcqRel);
             return;
@@ -93,7 +97,7 @@ impl LastSync {
         if let Some(file) = &self.file {
             let _ = file.write_all_at(&encode_numbers(&[journal, seqno]), 0);
         }
-        self.commits
+        self.memtable_ids
             .lock()
             .extend(memtables.into_iter().map(|(keyspace, memtable)| ((journal, keyspace), memtable)));
     }
@@ -108,18 +112,21 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let recorded = || SyncedCommit::read(temp_dir.path());
         assert_eq!(recorded(), None);
-        let last_sync = LastSync::open(temp_dir.path(), 3);
+        let newest_journal = 3;
+        let last_sync = LastSync::open(temp_dir.path(), newest_journal);
         assert_eq!(recorded(), None);
-        last_sync.record(last_sync.journal(), 70, [(2, 5)]);
+        let (unused_keyspace, keyspace) = (1, 2);
+        // Each commit has a sequence number (70, 80, 90), and goes to another memtable (5, 6, 7).
+        last_sync.record(last_sync.journal(), 70, [(keyspace, 5)]);
         assert_eq!(recorded(), Some(SyncedCommit { journal: 3, seqno: 70 }));
         fs::write(temp_dir.path().join("4.jnl"), "").unwrap();
-        last_sync.record(last_sync.journal(), 80, [(2, 6)]);
+        last_sync.record(last_sync.journal(), 80, [(keyspace, 6)]);
         assert_eq!(recorded(), Some(SyncedCommit { journal: 3, seqno: 70 }));
-        last_sync.record(last_sync.journal(), 90, [(2, 7)]);
+        last_sync.record(last_sync.journal(), 90, [(keyspace, 7)]);
         assert_eq!(recorded(), Some(SyncedCommit { journal: 4, seqno: 90 }));
-        assert_eq!([1, 2].map(|keyspace| last_sync.memtable(3, keyspace)), [None, Some(5)]);
-        assert_eq!([1, 2].map(|keyspace| last_sync.memtable(4, keyspace)), [None, Some(7)]);
-        assert_eq!(last_sync.memtable(3, 2), None, "the journal was deleted");
+        assert_eq!([unused_keyspace, keyspace].map(|id| last_sync.memtable(3, id)), [None, Some(5)]);
+        assert_eq!([unused_keyspace, keyspace].map(|id| last_sync.memtable(4, id)), [None, Some(7)]);
+        assert_eq!(last_sync.memtable(3, keyspace), None, "the journal was deleted");
         let mut bytes = fs::read(temp_dir.path().join(FILE)).unwrap();
         bytes[9] ^= 1;
         fs::write(temp_dir.path().join(FILE), bytes).unwrap();

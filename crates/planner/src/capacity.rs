@@ -8,14 +8,16 @@ use dynamo::ring::Ring;
 /// A tenth of each disk is reserved for compaction and for writes that arrive during the move.
 const RESERVE_DIVISOR: u64 = 10;
 
-/// Returns a reason for each member whose disk is too small for the data that the target of `next` assigns to it, based on the
-/// sizes that the nodes currently report. A member that does not respond is skipped, because no data moves to it either.
+/// Returns a reason for each member whose disk is too small for the data that it would receive if the ring `next` were published.
+/// The estimate is based on the sizes that the nodes currently report. A member that does not respond is skipped, because no data
+/// moves to it until it responds.
 pub(super) fn check(desired: &Desired, observed: &Observed, next: &Ring) -> Vec<Reason> {
-    let served = observed.served(observed.ring().unwrap_or(next));
+    // The total number and size of the partition replicas that the members serve now, which gives the mean size of a replica.
+    let totals = observed.served(observed.ring().unwrap_or(next));
     moves::incoming_replicas(next)
         .into_iter()
-        .filter_map(|(index, replicas)| {
-            check_member(desired, observed, next, index, served.estimate_bytes(replicas as u64))
+        .filter_map(|(index, replica_count)| {
+            check_member(desired, observed, next, index, totals.estimate_bytes(replica_count as u64))
         })
         .collect()
 }
@@ -29,16 +31,18 @@ fn check_member(
 ) -> Option<Reason> {
     let member = next.member(index)?;
     let status = &observed.serving_node(member.incarnation)?.status;
+    // The size of the disk is unknown.
     if status.disk_bytes_total == 0 {
         return None;
     }
     let volume = observed.volumes.iter().find(|volume| desired.pod(volume.ordinal) == member.name);
     let volume_bytes = desired.volume_bytes.max(volume.map_or(0, |volume| volume.actual_bytes));
     let volume_bytes = u64::try_from(volume_bytes).unwrap_or(u64::MAX);
-    // Several volumes may share one file system, which is then larger than any one volume should grow.
-    let total = status.disk_bytes_total.min(volume_bytes);
+    // A file system that several volumes share is larger than the volume. The node may use only the size of its volume.
+    let capacity = status.disk_bytes_total.min(volume_bytes);
+    let (used_bytes, reserved_bytes) = (status.bytes, capacity / RESERVE_DIVISOR);
     let available_bytes =
-        status.disk_bytes_free.min(total.saturating_sub(status.bytes)).saturating_sub(total / RESERVE_DIVISOR);
+        status.disk_bytes_free.min(capacity.saturating_sub(used_bytes)).saturating_sub(reserved_bytes);
     (needed_bytes > available_bytes).then(|| Reason::DiskTooSmall {
         pod: member.name.clone(),
         needed_bytes,

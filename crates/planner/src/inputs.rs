@@ -1,4 +1,8 @@
 //! The planner's inputs: the desired state and the observed state. Plain data, without any API client.
+//!
+//! The planner decides the operator's next action. The *ring* is the document that lists a cluster's members and assigns partitions
+//! to them, and its *epoch* is its version number. An *incarnation* is the UUID of a node's data directory. A node that loses its
+//! volume therefore gets a new incarnation.
 
 use super::{LastBackup, Loss};
 use annulus_proto::v1::{NodeStatus, standby};
@@ -19,28 +23,28 @@ pub struct Desired {
     pub namespace: String,
     /// Number of nodes.
     pub replicas: u32,
-    /// Number of partitions Q of a new ring.
+    /// Number of partitions of a new ring.
     pub partitions: PartitionCount,
     /// The data level that nodes may write: see `Ring::level`. With `None`, a new ring gets the highest level that all its
     /// members can read, and an existing ring keeps its level.
     pub level: Option<u32>,
     /// The replication factor n and the quorums r and w.
     pub quorums: Quorums,
-    /// Maximum rate, in bytes per second, at which each node sends copied data, and at which it receives it.
+    /// Maximum rate, in bytes per second, at which a node copies partitions. It applies to sending and to receiving.
     pub copy_bytes_per_second: u64,
-    /// How nodes treat client writes.
+    /// Whether client writes are refused, and whether nodes evict keys to free space.
     pub policy: Policy,
     /// Whether placement is zone-aware. If so, a node with an unknown zone may not join.
     pub zones: bool,
-    /// Weight of the nodes in each zone. The default is 1.
+    /// Weight of the nodes in each zone, which scales their share of the data. The default is 1.
     pub zone_weights: BTreeMap<String, u32>,
-    /// How long a volume must have been permanently unreachable before it is replaced.
+    /// How long a volume must have been [stranded](Volume::stranded) before it is replaced.
     pub replace_after_seconds: u64,
-    /// Whether the volume of a member that was removed with a proof is deleted after scaling in.
+    /// Whether scaling in deletes the volume of a removed member, provided that the member has reported that it stores no data.
     pub delete_on_scale_in: bool,
     /// Desired size of each volume, in bytes. 0 leaves the sizes unchanged.
     pub volume_bytes: u128,
-    /// The size up to which volumes are enlarged before they fill, in bytes. 0 disables this.
+    /// The size up to which volumes grow automatically as they fill, in bytes. 0 disables automatic growth.
     pub volume_bytes_max: u128,
     /// Whether data loss is recorded in the status before the ring changes, and reported until an administrator confirms it.
     pub records_losses: bool,
@@ -61,7 +65,7 @@ pub struct Observed {
     pub volumes: Vec<Volume>,
     /// The ring's `ConfigMap`.
     pub stored: StoredRing,
-    /// The epoch in the resource's status. A value above zero proves that this cluster has had a ring.
+    /// The ring epoch in the `KeyValueCluster`'s status. A value above zero proves that this cluster has had a ring.
     pub known_epoch: u64,
     /// Whether a ring was published less than a second ago.
     pub published_recently: bool,
@@ -71,11 +75,11 @@ pub struct Observed {
     pub predecessors: Vec<String>,
     /// The `StatefulSet` of an earlier cluster of the same name, if it has no owner.
     pub orphaned_workload: Option<OrphanedWorkload>,
-    /// Incarnations whose data an administrator has abandoned.
+    /// Incarnations whose data an administrator has declared lost.
     pub abandoned: BTreeSet<Uuid>,
     /// Data loss that the status records and that no administrator has confirmed.
     pub loss: Option<Loss>,
-    /// The latest backup or, after data loss, the latest backup from before the loss.
+    /// The latest backup. After data loss, it is the latest backup from before the loss.
     pub last_backup: Option<LastBackup>,
     /// Released `PersistentVolumes` of deleted claims, by the ordinal of the pod that used them.
     pub released: BTreeMap<u32, String>,
@@ -102,8 +106,8 @@ pub struct Workload {
     pub replicas_written: Option<u32>,
     /// Revision that new pods get.
     pub revision: String,
-    /// Incarnations whose pods were removed with a [`Proof`](crate::Proof). The operator records them in the same write that
-    /// removes the pods.
+    /// Incarnations whose pods were removed after their nodes had reported that they store no data: see [`Proof`](crate::Proof).
+    /// The operator records them in the same write that removes the pods.
     pub decommissioned: BTreeSet<Uuid>,
     /// For compare-and-swap.
     pub resource_version: String,
@@ -120,7 +124,8 @@ pub struct OrphanedWorkload {
     pub uid: String,
     /// Whether its retention policy deletes the volume claims with it.
     pub deletes_claims: bool,
-    /// Volume claims that would be deleted with it: those that it owns, and deleted claims that only its pods keep alive.
+    /// Volume claims that would disappear with the `StatefulSet`: the claims that it owns, and terminating claims that still exist
+    /// only because its pods use them.
     pub owned_claims: Vec<String>,
 }
 
@@ -179,9 +184,9 @@ pub struct ServingNode {
     pub cluster: Option<Uuid>,
     /// The complete status.
     pub status: NodeStatus,
-    /// The ring document that it holds. Fetched only if the `ConfigMap` is missing, corrupt or older.
+    /// The node's ring. Fetched only if the ring in the `ConfigMap` is missing, corrupt, or older than the node's.
     pub ring: Option<Box<Ring>>,
-    /// Whether it holds a ring that no known key has signed.
+    /// Whether the node's ring lacks a valid signature from any signing key that the operator knows.
     pub has_unverified_ring: bool,
 }
 
@@ -221,7 +226,7 @@ pub struct Volume {
     pub bytes: u128,
     /// Actual size, in bytes. 0 if it has no volume yet.
     pub actual_bytes: u128,
-    /// If the volume is permanently unreachable from every host, the reason.
+    /// Why no host can ever reach the volume again, for example because it is local to a deleted host. `None` for other volumes.
     pub stranded: Option<String>,
 }
 
@@ -260,8 +265,8 @@ impl Desired {
         name.strip_prefix(&self.name)?.strip_prefix('-')?.parse().ok()
     }
 
-    /// Whether a volume belongs to this cluster and may therefore be deleted: it was created for the cluster, or adopted with its
-    /// ring.
+    /// Whether a volume belongs to this cluster and may therefore be deleted. That is the case if the volume was created for this
+    /// cluster, or if its pod is a member of `ring`, as with volumes adopted from an earlier cluster of the same name.
     #[must_use]
     pub fn owns(&self, ring: Option<&Ring>, volume: &Volume) -> bool {
         let pod = self.pod(volume.ordinal);
@@ -274,31 +279,32 @@ impl Observation {
     /// Parses a node's status.
     #[must_use]
     pub fn from_status(status: NodeStatus) -> Self {
-        let read = match &status.standby {
+        let parsed = match &status.standby {
             Some(reported) => {
                 Standby::from_status(&status, reported).map(|standby| Self::Standby(Box::new(standby)))
             }
             None => ServingNode::from_status(status).map(|node| Self::Serving(Box::new(node))),
         };
-        read.unwrap_or_else(|error| Self::Unreachable(error.to_string()))
+        parsed.unwrap_or_else(|error| Self::Unreachable(error.to_string()))
     }
 }
 
 impl Standby {
     fn from_status(status: &NodeStatus, reported: &annulus_proto::v1::Standby) -> Result<Self, FieldError> {
-        let optional = |field, id: &[u8]| if id.is_empty() { Ok(None) } else { uuid_from(field, id).map(Some) };
+        let optional_uuid =
+            |field, id: &[u8]| if id.is_empty() { Ok(None) } else { uuid_from(field, id).map(Some) };
         Ok(Self {
             reason: reported.reason(),
             why: reported.message.clone(),
-            incarnation: optional("incarnation", &status.incarnation)?,
-            cluster: optional("cluster", &status.cluster)?,
+            incarnation: optional_uuid("incarnation", &status.incarnation)?,
+            cluster: optional_uuid("cluster", &status.cluster)?,
             holds_ring: reported.ring_epoch > 0,
             ring: None,
         })
     }
 
-    /// Whether the node's data belongs to this ring's cluster, under any UID. That is the case if the node is a member, or if its
-    /// own ring has the same hash key, which never changes in a cluster.
+    /// Whether the node's data belongs to the cluster of `ring`, even if the `KeyValueCluster` was recreated with a new UID. That is
+    /// the case if the node is a member of `ring`, or if the node's own ring has the same `hash_key`, which never changes.
     #[must_use]
     pub fn belongs_to(&self, ring: &Ring) -> bool {
         self.incarnation.is_some_and(|incarnation| ring.member_by_incarnation(incarnation).is_some())
@@ -339,14 +345,15 @@ impl Observed {
     pub fn disk_use(&self, pod: &Pod) -> Option<DiskUse> {
         let status = &pod.serving()?.status;
         let volume_bytes = self.volume(pod.ordinal).and_then(|volume| u64::try_from(volume.actual_bytes).ok());
-        // Several volumes may share one file system.
+        // The node reports the size of its file system, which exceeds the volume's size if several volumes share it.
         let capacity_bytes =
             volume_bytes.filter(|bytes| *bytes > 0).unwrap_or(u64::MAX).min(status.disk_bytes_total);
+        // Nodes of earlier releases report no `disk_bytes_used`, so fall back to the size of their keys and values.
         let used_bytes = if status.disk_bytes_used > 0 { status.disk_bytes_used } else { status.bytes };
         (capacity_bytes > 0).then_some(DiskUse { live_bytes: status.bytes, used_bytes, capacity_bytes })
     }
 
-    /// Whether this pod's volume has been permanently unreachable for at least `spec.replaceAfter`.
+    /// Whether this pod's volume has been [stranded](Volume::stranded) for at least `spec.replaceAfter`.
     pub(super) fn is_volume_lost(&self, desired: &Desired, pod: &Pod) -> bool {
         let stranded = self.volume(pod.ordinal).is_some_and(|volume| volume.stranded.is_some());
         stranded && pod.unscheduled_seconds.is_some_and(|seconds| seconds >= desired.replace_after_seconds)
@@ -373,12 +380,12 @@ impl Observed {
         self.volume(pod.ordinal).is_some_and(|volume| volume.terminating)
     }
 
-    /// Whether evictions must be blocked: some data is under-replicated, or would be if a pod with a deleted volume claim
-    /// stopped.
+    /// Whether pod evictions must be blocked. That is the case if some data is under-replicated, or if a ready pod would lose its
+    /// volume when it stops.
     #[must_use]
     pub fn must_block_evictions(&self) -> bool {
-        let mut serving = self.pods.iter().filter(|pod| pod.ready && !pod.terminating);
-        self.ring().is_some_and(Ring::has_lost_replicas) || serving.any(|pod| self.will_lose_volume(pod))
+        let mut ready = self.pods.iter().filter(|pod| pod.ready && !pod.terminating);
+        self.ring().is_some_and(Ring::has_lost_replicas) || ready.any(|pod| self.will_lose_volume(pod))
     }
 
     /// Totals the partition replicas that the responding members of `ring` serve.
@@ -398,21 +405,21 @@ impl Observed {
 /// The disk use of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskUse {
-    /// Keys and values, before compression.
+    /// Size of the keys and values, before compression.
     pub live_bytes: u64,
-    /// The node's files.
+    /// Size of the node's files.
     pub used_bytes: u64,
     /// The size of the volume, or of its file system if that is smaller. Never zero.
     pub capacity_bytes: u64,
 }
 
-/// Totals of the partition replicas that are being served. Excludes replicas that are being copied, and leftovers from an earlier
-/// rebalance.
+/// Totals of the partition replicas that are being served. Excludes replicas that are still being copied, and old replicas that
+/// a node has not dropped yet after a rebalance.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ServedTotals {
     /// Number of partition replicas.
     pub replicas: u64,
-    /// Size of their keys and objects, in bytes.
+    /// Size of their keys and values, in bytes.
     pub bytes: u64,
 }
 

@@ -1,5 +1,5 @@
 //! The gRPC contracts of Annulus: types generated from `proto/annulus/v1/*.proto`, and their conversion to and from
-//! the types of `dynamo`.
+//! the types of the `dynamo` crate.
 #![forbid(unsafe_code)]
 
 mod convert;

@@ -2,7 +2,10 @@
 //!
 //! A message is sent to every node, which delivers it to the connections that are subscribed to its channel or to a matching
 //! pattern. Delivery is at most once, and only to clients that are connected at that moment. Each connection has a bounded
-//! mailbox. If it overflows, the connection is closed, as in Redis.
+//! mailbox. If the mailbox overflows, the connection is closed, as in Redis.
+//!
+//! The broker also delivers invalidations for client-side caching, and remembers *cluster clients*: clients that have requested the
+//! cluster topology. Such a client queries every node and adds up the results, so a node must report only its own part to it.
 
 pub mod events;
 
@@ -20,7 +23,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// The channel for redirected client-side caching invalidations. The payload is one key, or empty to invalidate all keys.
+/// The channel for the invalidations of `CLIENT TRACKING … REDIRECT`. The payload is one key, or empty to invalidate all keys.
 pub(crate) const INVALIDATION_CHANNEL: &[u8] = b"__redis__:invalidate";
 
 /// Memory overhead of a message in a mailbox, in bytes.
@@ -74,7 +77,7 @@ pub struct Mailbox {
     messages: Mutex<VecDeque<Delivery>>,
     bytes: AtomicUsize,
     bytes_max: usize,
-    full: AtomicBool,
+    has_overflowed: AtomicBool,
     waker: AtomicWaker,
 }
 
@@ -82,8 +85,8 @@ impl Mailbox {
     /// Creates an empty mailbox with a capacity of `bytes_max` bytes.
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
-        let (messages, bytes, full) = (Mutex::default(), AtomicUsize::new(0), AtomicBool::new(false));
-        Self { messages, bytes, bytes_max, full, waker: AtomicWaker::new() }
+        let (messages, bytes, has_overflowed) = (Mutex::default(), AtomicUsize::new(0), AtomicBool::new(false));
+        Self { messages, bytes, bytes_max, has_overflowed, waker: AtomicWaker::new() }
     }
 
     /// Registers a waker that is woken by the next message, or when the connection has to close.
@@ -127,15 +130,15 @@ impl Mailbox {
     /// Whether the mailbox has overflowed, which means that messages were lost.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.full.load(SeqCst)
+        self.has_overflowed.load(SeqCst)
     }
 
-    /// Queues a message. If it does not fit, marks the mailbox as overflowed and drops this and all later messages.
+    /// Queues a message. If it does not fit, the mailbox overflows: this message and all later messages are dropped.
     pub(crate) fn put(&self, delivery: Delivery) {
         let bytes = delivery_bytes(&delivery);
         let mut messages = self.messages.lock();
         if self.bytes.load(SeqCst) + bytes > self.bytes_max {
-            self.full.store(true, SeqCst);
+            self.has_overflowed.store(true, SeqCst);
         } else if !self.is_full() {
             self.bytes.fetch_add(bytes, SeqCst);
             messages.push_back(delivery);
@@ -150,6 +153,7 @@ fn delivery_bytes(delivery: &Delivery) -> usize {
     message.channel.len() + message.payload.len() + pattern.as_ref().map_or(0, Bytes::len) + MESSAGE_OVERHEAD_BYTES
 }
 
+/// The mailboxes that are subscribed to each channel or pattern.
 type Listeners = HashMap<Bytes, Vec<Arc<Mailbox>>>;
 
 /// A client with broadcast tracking (`CLIENT TRACKING ON BCAST`), which is notified of changed keys whether or not it has read
@@ -158,7 +162,7 @@ type Listeners = HashMap<Bytes, Vec<Arc<Mailbox>>>;
 struct TrackingClient {
     /// Prefixes of the tracked keys. If empty, all keys are tracked.
     prefixes: Vec<Bytes>,
-    /// Dropped when the connection closes.
+    /// The connection owns the mailbox, so this reference dies when the connection closes.
     mailbox: Weak<Mailbox>,
 }
 
@@ -176,7 +180,7 @@ pub(crate) trait ClientLister: std::fmt::Debug + Send + Sync {
 /// The subscriptions on this node.
 #[derive(Debug, Default)]
 pub struct Broker {
-    /// Addresses of clients that have requested the cluster topology from this node, and when each last had a connection.
+    /// The addresses of cluster clients, and when each last had a connection.
     cluster_clients: Mutex<HashMap<IpAddr, Instant>>,
     tracking_clients: RwLock<Vec<TrackingClient>>,
     tracking_client_added: Notify,
@@ -185,6 +189,7 @@ pub struct Broker {
     channels: RwLock<Listeners>,
     patterns: RwLock<Listeners>,
     shard_channels: RwLock<Listeners>,
+    /// This node's subscriptions to keyspace events that are caused by commands, unlike `expired` events.
     local_subscriptions: Mutex<LocalSubscriptions>,
     /// The keyspace event subscriptions of all nodes.
     pub events: EventRegistry,
@@ -232,7 +237,8 @@ impl Broker {
         let (mut delivered, mut copied) = (0, None);
         let mut put = |mailboxes: &[Arc<Mailbox>], pattern: Option<&Bytes>| {
             for mailbox in mailboxes {
-                // A slice would retain the whole read buffer until the slowest subscriber has read the message.
+                // Copy the message once. It is a slice of the publisher's read buffer, which would otherwise stay in memory until the
+                // slowest subscriber has read the message.
                 let message = copied.get_or_insert_with(|| Message {
                     channel: Bytes::copy_from_slice(&message.channel),
                     payload: Bytes::copy_from_slice(&message.payload),
@@ -242,8 +248,8 @@ impl Broker {
                 delivered += 1;
             }
         };
-        let exact = if message.sharded { &self.shard_channels } else { &self.channels };
-        put(exact.read().get(&message.channel).map_or(&[], Vec::as_slice), None);
+        let channels = if message.sharded { &self.shard_channels } else { &self.channels };
+        put(channels.read().get(&message.channel).map_or(&[], Vec::as_slice), None);
         if !message.sharded {
             let patterns = self.patterns.read();
             for (pattern, mailboxes) in
@@ -301,8 +307,7 @@ impl Broker {
         }
     }
 
-    /// Records that a client has requested the cluster topology. Such a client gets cluster-wide totals by querying every node
-    /// and adding up the results.
+    /// Records that the client at this address has requested the cluster topology.
     pub(crate) fn record_cluster_client(&self, address: IpAddr) {
         let mut clients = self.cluster_clients.lock();
         if clients.len() < CLUSTER_CLIENTS_MAX {
@@ -310,7 +315,7 @@ impl Broker {
         }
     }
 
-    /// Forgets cluster clients that have had no connection for a long time. `addresses` returns the addresses of all open
+    /// Forgets cluster clients that have had no connection for `CLUSTER_CLIENT_TTL`. `addresses` returns the addresses of all open
     /// connections.
     pub(crate) fn expire_cluster_clients(&self, addresses: impl Fn() -> Vec<IpAddr>) {
         let mut clients = self.cluster_clients.lock();
@@ -324,7 +329,8 @@ impl Broker {
         }
     }
 
-    /// This node's part of `CLIENT LIST filter…` for a client of another node. `member` is this node's index in the ring.
+    /// Lists this node's connections for a `CLIENT LIST` that another node has received. `filter` is that command's arguments.
+    /// `member` is this node's index in the ring, which is used to make the listed client IDs unique across nodes.
     #[must_use]
     pub fn list_clients(&self, filter: &[Bytes], member: u16) -> String {
         self.client_lister.get().map(|lister| lister.list(filter, member)).unwrap_or_default()
@@ -358,20 +364,21 @@ impl Broker {
 mod tests {
     use super::*;
 
-    fn message(channel: &'static str, payload: &'static str, sharded: bool) -> Message {
-        Message { channel: Bytes::from(channel), payload: Bytes::from(payload), sharded }
+    fn message(channel: &'static str, payload: &'static str) -> Message {
+        Message { channel: Bytes::from(channel), payload: Bytes::from(payload), sharded: false }
     }
 
     #[test]
     fn messages_are_delivered_to_subscribers_in_order() {
         let (broker, mailbox) = (Broker::default(), Arc::new(Mailbox::new(1000)));
         let deliver = |message: Message| broker.deliver(&message);
-        assert_eq!(deliver(message("news", "0", false)), 0);
+        assert_eq!(deliver(message("news", "0")), 0);
         broker.subscribe(Subscription::Channel, Bytes::from("news"), &mailbox);
         broker.subscribe(Subscription::Pattern, Bytes::from("ne*"), &mailbox);
-        assert_eq!(deliver(message("news", "1", false)), 2);
-        assert_eq!(deliver(message("news", "2", true)), 0, "shard channels have separate subscribers");
-        assert_eq!(mailbox.take().unwrap(), Delivery { message: message("news", "1", false), pattern: None });
+        assert_eq!(deliver(message("news", "1")), 2);
+        let sharded = Message { sharded: true, ..message("news", "2") };
+        assert_eq!(deliver(sharded), 0, "shard channels have separate subscribers");
+        assert_eq!(mailbox.take().unwrap(), Delivery { message: message("news", "1"), pattern: None });
         assert_eq!(mailbox.take().unwrap().pattern.unwrap(), "ne*");
         assert!(mailbox.take().is_none() && mailbox.bytes() == 0);
         broker.unsubscribe(Subscription::Channel, &Bytes::from("news"), &mailbox);
@@ -386,10 +393,10 @@ mod tests {
     fn queued_message_does_not_retain_the_read_buffer() {
         let (broker, mailbox) = (Broker::default(), Arc::new(Mailbox::new(1000)));
         broker.subscribe(Subscription::Channel, Bytes::from("a"), &mailbox);
-        let read = Bytes::from(b"a message and what came with it".to_vec());
-        broker.deliver(&Message { channel: read.slice(..1), payload: read.slice(2..9), sharded: false });
-        assert!(read.is_unique());
-        assert_eq!(mailbox.take().unwrap().message, message("a", "message", false));
+        let buffer = Bytes::from(b"a message and what came with it".to_vec());
+        broker.deliver(&Message { channel: buffer.slice(..1), payload: buffer.slice(2..9), sharded: false });
+        assert!(buffer.is_unique());
+        assert_eq!(mailbox.take().unwrap().message, message("a", "message"));
     }
 
     #[test]
@@ -397,7 +404,7 @@ mod tests {
         let (broker, mailbox) = (Broker::default(), Arc::new(Mailbox::new(150)));
         broker.subscribe(Subscription::Channel, Bytes::from("a"), &mailbox);
         for _ in 0..3 {
-            broker.deliver(&message("a", "x", false));
+            broker.deliver(&message("a", "x"));
         }
         assert!(mailbox.is_full() && mailbox.bytes() <= 150);
     }

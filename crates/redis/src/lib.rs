@@ -1,7 +1,7 @@
 //! The Redis front end of Annulus. It serves any Redis or Redis Cluster client on top of a [store](store::KeyValue).
 //!
 //! Each connection is served by one task, and the module `connection` describes the path of a request. Each family of commands
-//! has its own file. [`clients`] and the users are shared with the node's other front ends.
+//! has its own file. The node's gRPC front end shares the client limits ([`clients`]) and the user accounts ([`Acl`]).
 #![forbid(unsafe_code)]
 
 mod accept;

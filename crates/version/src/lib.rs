@@ -1,7 +1,7 @@
 //! The version and commit of the running binary.
 //!
 //! Each binary starts with `annulus_version::init(annulus_version::source_commit!())`, and the libraries read the commit at run
-//! time. Only the binaries contain the commit, so a new commit recompiles no library.
+//! time. The commit is not compiled into any library, so the libraries need no rebuild after each commit.
 #![forbid(unsafe_code)]
 
 use std::sync::OnceLock;
@@ -12,7 +12,7 @@ pub use annulus_commit::source_commit;
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 static COMMIT: OnceLock<&str> = OnceLock::new();
-static FULL: OnceLock<String> = OnceLock::new();
+static VERSION_AND_COMMIT: OnceLock<String> = OnceLock::new();
 
 /// Records the commit that the binary was built from, if it is known. Only the first call with a commit has an effect.
 pub fn init(commit: Option<&'static str>) {
@@ -21,7 +21,7 @@ pub fn init(commit: Option<&'static str>) {
     }
 }
 
-/// Returns the abbreviated commit ID, or `unknown` if the sources had none or [`init`] was not called.
+/// Returns the abbreviated Git commit ID. Returns `unknown` if the build could not determine the commit, or [`init`] was not called.
 #[must_use]
 pub fn commit() -> &'static str {
     COMMIT.get().copied().unwrap_or("unknown")
@@ -30,7 +30,7 @@ pub fn commit() -> &'static str {
 /// Returns the version and commit as `--version` prints them. Call [`init`] first, because the result is cached.
 #[must_use]
 pub fn full() -> &'static str {
-    FULL.get_or_init(|| describe(VERSION, commit()))
+    VERSION_AND_COMMIT.get_or_init(|| describe(VERSION, commit()))
 }
 
 /// Formats a version and commit, as in `0.6.0 (0123456789ab)`. Nodes before 0.6.0 report an empty commit, which is omitted.

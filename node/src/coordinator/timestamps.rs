@@ -1,4 +1,10 @@
-//! Tracks the timestamp of one plain write across its attempts. The rules are in `dynamo::timestamping`.
+//! Tracks the timestamp of one plain write across its *attempts*: the first try and each retry, locally or on another replica.
+//!
+//! Each attempt has a [`TimestampMode`], whose rules are in `dynamo::timestamping`:
+//!
+//! * `Within`: the replica takes a timestamp from its own clock, within a *span* (a range of timestamps).
+//! * `Proposed`: a tentative timestamp. A replica that has a later value rejects the write, which then gets a new timestamp.
+//! * `Final`: a replica that has a later value keeps that value, and acknowledges the write as *superseded*.
 
 mod legacy;
 
@@ -14,9 +20,11 @@ use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Maximum number of proposals for a deletion before its timestamp becomes final. It gets several, because a superseded deletion
-/// cannot report whether the key existed.
+/// Number of rejections after which a deletion's timestamp becomes final. For other writes, the number is one. A deletion gets more
+/// proposals, because a superseded deletion cannot report whether the key existed.
 const DELETION_PROPOSALS_MAX: u8 = 8;
+/// The value of `proposals_left` for a timestamp that was chosen elsewhere: by the forwarding node, or for the whole command.
+const NO_PROPOSALS: u8 = 0;
 
 /// Determines the timestamp that the next attempt of a write may use.
 #[derive(Debug)]
@@ -31,16 +39,18 @@ pub(crate) struct SharedTimestamp {
 
 #[derive(Debug)]
 enum State {
+    /// From data level 5: an attempt whose outcome is unknown is retried with the same timestamp.
     Single(Single),
+    /// Below data level 5, and for writes that were forwarded with a span: each attempt uses a later span than the previous one.
     Spans(Spans),
 }
 
 /// A write that has a single timestamp.
 #[derive(Debug)]
 struct Single {
-    /// `Within` until the write leaves this node or enters a transaction.
+    /// `Within` until this node chooses the timestamp, at the latest when it forwards the write or runs it as a transaction.
     mode: TimestampMode,
-    /// The time at which the timestamp was chosen, or earlier.
+    /// No later than the time at which the timestamp was chosen, so that the age of the timestamp is never underestimated.
     chosen_at: Instant,
     /// Number of proposals that may still be rejected before the timestamp becomes final.
     proposals_left: u8,
@@ -50,16 +60,18 @@ struct Single {
 }
 
 impl Timestamps {
-    /// Creates the state for a client's write. `shared` is the final timestamp of the command that the write belongs to.
+    /// Creates the state for a client's write. `shared` is set if the write is one of several in a command that share a timestamp.
     pub(super) fn new(replica: &Replica, payload: &Payload, shared: Option<SharedTimestamp>) -> Self {
         if !replica.uses_single_timestamp() {
+            // The default mode is `Within` an unbounded span, so this selects `State::Spans`.
             return Self::received(TimestampMode::default());
         }
         let proposals_left = if *payload == Payload::Tombstone { DELETION_PROPOSALS_MAX } else { 1 };
         Self(Mutex::new(State::Single(match shared {
-            Some(shared) => {
-                Single { chosen_at: shared.chosen_at, ..Single::new(TimestampMode::Final(shared.timestamp), 0) }
-            }
+            Some(shared) => Single {
+                chosen_at: shared.chosen_at,
+                ..Single::new(TimestampMode::Final(shared.timestamp), NO_PROPOSALS)
+            },
             None => Single::new(TimestampMode::default(), proposals_left),
         })))
     }
@@ -68,14 +80,14 @@ impl Timestamps {
     pub(super) fn received(mode: TimestampMode) -> Self {
         Self(Mutex::new(match mode {
             TimestampMode::Within(span) => State::Spans(Spans::new(span)),
-            mode => State::Single(Single::new(mode, 0)),
+            mode => State::Single(Single::new(mode, NO_PROPOSALS)),
         }))
     }
 
     /// Returns the timestamp constraints for a local attempt.
     pub(super) fn local_mode(&self) -> TimestampMode {
         match &*self.0.lock() {
-            State::Single(single) => single.mode(),
+            State::Single(single) => single.effective_mode(),
             State::Spans(spans) => TimestampMode::Within(spans.remaining()),
         }
     }
@@ -86,9 +98,11 @@ impl Timestamps {
         match &mut *self.0.lock() {
             State::Single(single) => {
                 if single.mode.timestamp().is_none() {
-                    single.mode = TimestampMode::Proposed(replica.write_timestamp(Hlc::default()));
+                    let no_lower_bound = Hlc::default();
+                    single.mode = TimestampMode::Proposed(replica.write_timestamp(no_lower_bound));
                 }
-                let mode = single.mode();
+                let mode = single.effective_mode();
+                // If the previous attempt is still in flight, its outcome stays unknown.
                 single.may_be_applied |= std::mem::replace(&mut single.is_in_flight, true);
                 mode
             }
@@ -117,8 +131,9 @@ impl Timestamps {
     /// Checks a successful attempt against the clock of the node that responded.
     ///
     /// # Errors
-    /// Fails if the write was retried with a timestamp that no replica had accepted, and this node's clock is behind. In that
-    /// case, a write that was acknowledged before this one started may have superseded it.
+    /// Fails if a proposed timestamp was retried as final, and this node's clock is more than `SKEW_TOLERANCE_MS` behind
+    /// `peer_clock`. No replica is known to have checked that timestamp, so it may be too early. The write may then have been
+    /// superseded by a write that was acknowledged before it started.
     pub(super) fn check_skew(&self, replica: &Replica, peer_clock: Hlc) -> Result<(), RequestError> {
         let is_unchecked = matches!(
             &*self.0.lock(),
@@ -142,7 +157,8 @@ impl Timestamps {
         match &mut *self.0.lock() {
             State::Single(single) => {
                 let timestamp = replica.write_timestamp_near(latest);
-                // A delay or a slow clock would make the next proposal too old as well.
+                // Replicas also reject a proposal that is older than `PROPOSAL_AGE_MAX_MS`. The cause, a delay or a slow clock,
+                // would affect the next proposal too, so the new timestamp is final.
                 let was_too_old =
                     single.mode.timestamp().is_some_and(|old| old.plus_ms(PROPOSAL_AGE_MAX_MS) < latest);
                 (single.proposals_left, single.chosen_at) =
@@ -162,7 +178,8 @@ impl Single {
         Self { mode, chosen_at: Instant::now(), proposals_left, is_in_flight: false, may_be_applied: false }
     }
 
-    fn mode(&self) -> TimestampMode {
+    /// Returns the mode for the next attempt. A proposed timestamp is sent as final if an earlier attempt may have applied it.
+    fn effective_mode(&self) -> TimestampMode {
         match self.mode {
             TimestampMode::Proposed(timestamp) if self.may_be_applied || self.is_in_flight => {
                 TimestampMode::Final(timestamp)
@@ -178,7 +195,8 @@ pub(super) fn outcome_unknown() -> RequestError {
     RequestError::Unavailable { got: 0, need: 1, missing }
 }
 
-/// The fields of `Coordinate` and `Transact` that carry a [`TimestampMode`].
+/// The fields that carry a [`TimestampMode`] in the peer requests `Coordinate` and `Transact`. Zero means unset. If `timestamp` is
+/// unset, the mode is `Within` the span from `after` to `until`.
 #[derive(Clone, Copy, Default)]
 pub(super) struct TimestampFields {
     pub(super) after: u64,
@@ -202,6 +220,7 @@ impl From<TimestampMode> for TimestampFields {
 impl From<TimestampFields> for TimestampMode {
     fn from(TimestampFields { after, until, timestamp, is_final }: TimestampFields) -> Self {
         match (timestamp, is_final) {
+            // A deliberate bug, which tests enable to check that they detect it.
             _ if fault_injection::is_enabled("timestamp-bounds-ignored") => Self::default(),
             (0, _) => Self::Within(Span { after: Hlc(after), until: (until > 0).then_some(Hlc(until)) }),
             (_, false) => Self::Proposed(Hlc(timestamp)),

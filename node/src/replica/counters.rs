@@ -1,6 +1,10 @@
 //! Counters of this node's keys and bytes, updated incrementally with each write.
 //!
 //! They are maintained per hash slot. A slot never spans partitions, so the counters remain correct when partitions are split.
+//!
+//! An *object* is everything that is stored for one key: its concurrent values or tombstones, and its version vector. A key is *live*
+//! if it has a value, even an expired one. Timestamps are those of a hybrid logical clock, [`Hlc`]. A *flush* is a `FLUSHDB`: it
+//! hides the keys that were written up to its timestamp, and garbage collection removes them later.
 
 use annulus_redis::collections::referenced_collections;
 use annulus_redis::database::{self, Database};
@@ -12,7 +16,7 @@ use dynamo::token::{PartitionCount, SLOTS, Token, slots};
 use std::ops::Range;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering, Ordering::SeqCst};
 
-/// Exclusive upper bound for the keys or bytes of one slot. It is low enough that the sum over all slots cannot overflow.
+/// `Counters::decode` accepts only counts below this limit, so that the sum over all slots cannot overflow.
 const COUNT_LIMIT: i64 = 1 << 48;
 
 /// Number of databases that clients can select.
@@ -20,6 +24,9 @@ const DATABASES: usize = Database::COUNT as usize;
 
 /// Interval between attempts to prune an oversized version vector, in milliseconds.
 pub const PRUNE_INTERVAL_MS: u64 = 10_000;
+
+/// A due time that has always passed.
+const DUE_NOW_MS: u64 = 0;
 
 /// The counters of one hash slot.
 #[derive(Debug)]
@@ -30,11 +37,13 @@ struct SlotCounters {
     live_other_dbs: AtomicI64,
     /// Number of keys, including tombstones.
     items: AtomicI64,
+    /// Total size of the keys and encoded objects.
     bytes: AtomicI64,
-    /// Number of objects that have no live value regardless of the time, such as tombstones.
+    /// Number of *dead* objects: those without any value, such as tombstones. Expired objects are not included.
     dead: AtomicI64,
-    /// The earliest time at which the slot may need garbage collection: a key or a hash field expires, a cross-slot transfer must
-    /// be finished, or a version vector should be pruned.
+    /// The earliest time at which the slot may need garbage collection, or `u64::MAX` if it needs none. Work is due when a key or a
+    /// hash field expires, a version vector should be pruned, or an interrupted *transfer* must be finished. A transfer is a
+    /// command such as `RENAME` that moves a value to another slot in several steps.
     due_ms: AtomicU64,
     since_flush: SinceFlush,
 }
@@ -43,45 +52,48 @@ struct SlotCounters {
 /// one in total.
 #[derive(Debug, Default)]
 struct SinceFlush {
-    /// The flush's sequence number in the high bits, and the count in the low bits. Zero if the count is unknown.
-    keys: AtomicU64,
+    /// The flush's sequence number in the high bits, and the number of keys in the low `KEY_COUNT_BITS`. The whole word is zero if
+    /// the number of keys is unknown. A concurrent flush changes the sequence number, which makes an update of this word retry.
+    packed: AtomicU64,
     /// The latest timestamp written since the node started.
     newest: AtomicU64,
 }
 
-/// Number of low bits that hold the count. A concurrent flush changes the high bits, which makes an update of the count retry.
-const SINCE_FLUSH_BITS: u32 = 48;
+/// Number of low bits of `SinceFlush::packed` that hold the number of keys.
+const KEY_COUNT_BITS: u32 = 48;
 
 impl SinceFlush {
+    /// Returns the number of keys written since the last flush, or `None` if it is unknown.
     fn keys(&self) -> Option<u64> {
-        let keys = self.keys.load(SeqCst);
-        (keys > 0).then_some(keys & ((1 << SINCE_FLUSH_BITS) - 1))
+        let packed = self.packed.load(SeqCst);
+        (packed > 0).then_some(packed & ((1 << KEY_COUNT_BITS) - 1))
     }
 
     /// Restarts the count for the flush with this sequence number. The count stays unknown if a key newer than the flush has
     /// already been written.
-    fn restart(&self, number: u64, until: Hlc) {
-        // The order matters: either this sees a concurrent write, or that write sees the new sequence number.
-        self.keys.store(number << SINCE_FLUSH_BITS, SeqCst);
-        if self.newest.load(SeqCst) > until.0 {
-            self.keys.store(0, SeqCst);
+    fn restart(&self, flush_number: u64, flushed_at: Hlc) {
+        // The order matters: either the load below sees a concurrent write, or that write sees the new sequence number.
+        self.packed.store(flush_number << KEY_COUNT_BITS, SeqCst);
+        if self.newest.load(SeqCst) > flushed_at.0 {
+            self.packed.store(0, SeqCst);
         }
     }
 
+    /// Updates the count of `database` for an object that changes from `before` to `after`.
     fn replace(&self, database: u8, flush_time: &AtomicU64, before: ObjectStats, after: ObjectStats) {
-        // Update this first, so that a concurrent flush either sees this write or is seen below.
+        // Update `newest` first. Then either a concurrent flush sees this write, or the closure below sees that flush.
         self.newest.fetch_max(after.written.0, SeqCst);
-        let _ = self.keys.fetch_update(SeqCst, SeqCst, |keys| {
-            let until = Hlc(flush_time.load(SeqCst));
-            let counts = |stats: ObjectStats| {
-                u64::from(stats.live > 0 && stats.database == database && stats.written > until)
+        let _ = self.packed.fetch_update(SeqCst, SeqCst, |packed| {
+            let flushed_at = Hlc(flush_time.load(SeqCst));
+            let contribution = |stats: ObjectStats| {
+                u64::from(stats.live > 0 && stats.database == database && stats.written > flushed_at)
             };
-            let (before, after) = (counts(before), counts(after));
-            (keys > 0 && before != after).then(|| {
-                let counted = keys + after - before;
-                // On underflow the count becomes unknown. That happens if a wrong clock had timestamped a removed key after the
-                // flush, so that it was never counted.
-                if counted >> SINCE_FLUSH_BITS == keys >> SINCE_FLUSH_BITS { counted } else { 0 }
+            let (before, after) = (contribution(before), contribution(after));
+            (packed > 0 && before != after).then(|| {
+                let updated = packed + after - before;
+                // An underflow changes the high bits, and makes the count unknown. It happens when a key is removed that was never
+                // counted: the key predates the flush, but a wrong clock gave it a later timestamp.
+                if updated >> KEY_COUNT_BITS == packed >> KEY_COUNT_BITS { updated } else { 0 }
             })
         });
     }
@@ -93,12 +105,13 @@ pub struct Counters {
     slots: Vec<SlotCounters>,
     /// Number of live keys in each database. The entry for database 0 is unused, because its count is derived from the total.
     databases: [AtomicI64; DATABASES],
-    /// Objects with more [version vector entries](Object::obsolete_entries) than this are scheduled for pruning.
+    /// Objects with more [obsolete version vector entries](Object::obsolete_entries) than this are scheduled for pruning.
     obsolete_entries_max: AtomicUsize,
-    /// The keys written since the last flush, for each database except 0, which is counted per hash slot.
+    /// The keys written to each database since its last flush. The entry for database 0 is unused: see `SlotCounters::since_flush`.
     databases_since_flush: [SinceFlush; DATABASES],
-    /// The time of each database's last flush, and the number of flushes since the node started.
+    /// The timestamp of each database's last flush.
     flush_times: [AtomicU64; DATABASES],
+    /// Number of flushes since the node started.
     flushes: AtomicU64,
 }
 
@@ -115,7 +128,8 @@ pub struct Totals {
     pub bytes: u64,
 }
 
-/// The contribution of one stored object to the counters of its hash slot.
+/// The contribution of one stored object to the counters of its hash slot. `live`, `live_other_dbs` and `items` are 0 or 1. The
+/// default value stands for a missing object.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ObjectStats {
     live: i64,
@@ -132,7 +146,8 @@ pub struct ObjectStats {
     obsolete_entries: usize,
     /// The timestamp of the object's last write.
     written: Hlc,
-    /// A fingerprint of the collections whose pages the object refers to. Zero if there are none.
+    /// The XOR of the IDs of the large collections that the object refers to, or zero if there are none. A large collection keeps
+    /// its elements in *pages*, which are stored under separate keys.
     collections: u64,
 }
 
@@ -150,7 +165,7 @@ pub struct Delta {
 }
 
 impl ObjectStats {
-    /// Returns the stats of an encoded object, or zero if the object is missing or cannot be decoded.
+    /// Returns the stats of an encoded object, or the default if the object is missing or cannot be decoded.
     pub(super) fn of_stored(key: &[u8], encoded: Option<&Bytes>) -> Self {
         let object = encoded.and_then(|encoded| Some((Object::decode(encoded.clone()).ok()?, encoded.len())));
         object.map(|(object, bytes)| Self::of(key, &object, bytes)).unwrap_or_default()
@@ -185,6 +200,7 @@ impl ObjectStats {
         }
     }
 
+    /// Returns 1 if the object is dead, and otherwise 0.
     fn dead(self) -> i64 {
         i64::from(self.dead_from_ms == Some(0))
     }
@@ -219,73 +235,77 @@ impl Counters {
         let dead_from_ms = after.dead_from_ms.filter(|&due_ms| due_ms > 0);
         let needs_pruning = after.obsolete_entries > self.obsolete_entries_max.load(Ordering::Relaxed);
         let prune_at_ms = needs_pruning.then_some(after.written.millis().saturating_add(PRUNE_INTERVAL_MS));
+        // If the object no longer refers to a collection, that collection's pages are garbage.
         let orphans_pages = before.collections > 0 && before.collections != after.collections;
         let delta = Delta {
             live: after.live - before.live,
             live_other_dbs: after.live_other_dbs - before.live_other_dbs,
-            // Both belong to the same key, and a missing object has database 0.
+            // `before` and `after` have the same database, unless one is a missing object, whose `database` is 0.
             database: after.database.max(before.database),
             items: after.items - before.items,
             bytes: after.bytes - before.bytes,
             dead: after.dead() - before.dead(),
-            due_ms: [dead_from_ms, after.due_from_ms, prune_at_ms, orphans_pages.then_some(0)]
+            due_ms: [dead_from_ms, after.due_from_ms, prune_at_ms, orphans_pages.then_some(DUE_NOW_MS)]
                 .into_iter()
                 .flatten()
                 .min(),
         };
         self.apply(token.slot(), &delta);
-        let count = &self.slots[usize::from(token.slot())];
-        count.since_flush.replace(0, &self.flush_times[0], before, after);
+        let counters = &self.slots[usize::from(token.slot())];
+        // The slot's own counter is for database 0.
+        counters.since_flush.replace(0, &self.flush_times[0], before, after);
         let database = after.database.max(before.database);
-        if let Some(count) = self.databases_since_flush.get(usize::from(database)).filter(|_| database > 0) {
-            count.replace(database, &self.flush_times[usize::from(database)], before, after);
+        if let Some(since_flush) = self.databases_since_flush.get(usize::from(database)).filter(|_| database > 0) {
+            since_flush.replace(database, &self.flush_times[usize::from(database)], before, after);
         }
         delta
     }
 
     /// Adds a difference to the counters of a hash slot, except the count of keys since the last flush.
     pub(super) fn apply(&self, slot: u16, delta: &Delta) {
-        let Some(count) = self.slots.get(usize::from(slot)) else { return };
-        count.live.fetch_add(delta.live, Ordering::Relaxed);
+        let Some(counters) = self.slots.get(usize::from(slot)) else { return };
+        counters.live.fetch_add(delta.live, Ordering::Relaxed);
         if delta.live_other_dbs != 0 {
-            count.live_other_dbs.fetch_add(delta.live_other_dbs, Ordering::Relaxed);
-            if let Some(count) = self.databases.get(usize::from(delta.database)) {
-                count.fetch_add(delta.live_other_dbs, Ordering::Relaxed);
+            counters.live_other_dbs.fetch_add(delta.live_other_dbs, Ordering::Relaxed);
+            if let Some(live) = self.databases.get(usize::from(delta.database)) {
+                live.fetch_add(delta.live_other_dbs, Ordering::Relaxed);
             }
         }
-        count.items.fetch_add(delta.items, Ordering::Relaxed);
-        count.bytes.fetch_add(delta.bytes, Ordering::Relaxed);
-        count.dead.fetch_add(delta.dead, Ordering::Relaxed);
+        counters.items.fetch_add(delta.items, Ordering::Relaxed);
+        counters.bytes.fetch_add(delta.bytes, Ordering::Relaxed);
+        counters.dead.fetch_add(delta.dead, Ordering::Relaxed);
         if let Some(due_ms) = delta.due_ms {
-            count.due_ms.fetch_min(due_ms, Ordering::Relaxed);
+            counters.due_ms.fetch_min(due_ms, Ordering::Relaxed);
         }
     }
 
-    /// Records that a database was flushed at `until`, and starts counting the keys written after that. The count stays unknown
-    /// where such keys already exist.
-    pub(super) fn record_flush(&self, database: usize, until: Hlc) {
+    /// Records that a database was flushed at `flushed_at`, and starts counting the keys written after that. A count stays unknown
+    /// if a key that is newer than the flush has already been written.
+    pub(super) fn record_flush(&self, database: usize, flushed_at: Hlc) {
         let Some(flush_time) = self.flush_times.get(database) else { return };
-        flush_time.fetch_max(until.0, SeqCst);
-        let number = self.flushes.fetch_add(1, SeqCst) % u64::from(u16::MAX) + 1;
+        flush_time.fetch_max(flushed_at.0, SeqCst);
+        // The number must fit in 16 bits, and must not be zero.
+        let flush_number = self.flushes.fetch_add(1, SeqCst) % u64::from(u16::MAX) + 1;
         match database {
-            0 => self.slots.iter().for_each(|count| count.since_flush.restart(number, until)),
-            _ => self.databases_since_flush[database].restart(number, until),
+            0 => self.slots.iter().for_each(|counters| counters.since_flush.restart(flush_number, flushed_at)),
+            _ => self.databases_since_flush[database].restart(flush_number, flushed_at),
         }
     }
 
-    /// Returns empty counters for a store whose database 0 was flushed at `until`.
-    pub(super) fn flushed_at(until: Hlc) -> Self {
+    /// Returns empty counters for a store whose database 0 was flushed at `timestamp`.
+    pub(super) fn flushed_at(timestamp: Hlc) -> Self {
         let counters = Self::default();
-        counters.record_flush(0, until);
+        counters.record_flush(0, timestamp);
         counters
     }
 
-    /// Declares that all counted keys of database 0 were written after its flush at `until`, and before `now`.
-    pub(super) fn assume_all_since_flush(&self, until: Hlc, now: Hlc) {
-        self.record_flush(0, until);
-        for (slot, count) in self.slots.iter().enumerate() {
-            count.since_flush.newest.store(now.0, SeqCst);
-            count.since_flush.keys.fetch_add(self.keys(slot), SeqCst);
+    /// Counts every live key of database 0 as written since the last flush. The caller must know that all these keys were written
+    /// between `flushed_at` and `now`.
+    pub(super) fn assume_all_since_flush(&self, flushed_at: Hlc, now: Hlc) {
+        self.record_flush(0, flushed_at);
+        for (slot, counters) in self.slots.iter().enumerate() {
+            counters.since_flush.newest.store(now.0, SeqCst);
+            counters.since_flush.packed.fetch_add(self.keys(slot), SeqCst);
         }
     }
 
@@ -304,46 +324,47 @@ impl Counters {
     /// Returns the number of live keys of database 0 in a hash slot, including flushed keys that have not been removed yet.
     #[must_use]
     pub fn keys(&self, slot: usize) -> u64 {
-        let Totals { live, live_other_dbs, .. } = Totals::over(self.slots.get(slot));
+        let Totals { live, live_other_dbs, .. } = Totals::sum_of(self.slots.get(slot));
         live.saturating_sub(live_other_dbs)
     }
 
-    /// Returns the number of objects without a live value in these hash slots, not counting expired ones.
+    /// Returns the number of dead objects, such as tombstones, in these hash slots.
     #[must_use]
     pub fn dead(&self, slots: Range<usize>) -> u64 {
-        let counts = self.slots.get(slots).unwrap_or_default();
-        u64::try_from(counts.iter().map(|count| count.dead.load(Ordering::Relaxed)).sum::<i64>()).unwrap_or(0)
+        let selected = self.slots.get(slots).unwrap_or_default();
+        u64::try_from(selected.iter().map(|counters| counters.dead.load(Ordering::Relaxed)).sum::<i64>())
+            .unwrap_or(0)
     }
 
     /// Returns whether a hash slot has live keys. Expired keys count until they are garbage-collected.
     #[must_use]
     pub fn has_live(&self, slot: u16) -> bool {
-        self.slots.get(usize::from(slot)).is_some_and(|count| count.live.load(Ordering::Relaxed) > 0)
+        self.slots.get(usize::from(slot)).is_some_and(|counters| counters.live.load(Ordering::Relaxed) > 0)
     }
 
     /// Returns the hash slots in these ranges that have live keys.
     #[must_use]
     pub fn live_slots(&self, ranges: &[Range<usize>]) -> Vec<u16> {
-        self.select(ranges, |count| count.live.load(Ordering::Relaxed) > 0)
+        self.select(ranges, |counters| counters.live.load(Ordering::Relaxed) > 0)
     }
 
-    /// Returns the hash slots in these ranges that have objects without a live value, such as tombstones.
+    /// Returns the hash slots in these ranges that have dead objects, such as tombstones.
     #[must_use]
     pub fn dead_slots(&self, ranges: &[Range<usize>]) -> Vec<u16> {
-        self.select(ranges, |count| count.dead.load(Ordering::Relaxed) > 0)
+        self.select(ranges, |counters| counters.dead.load(Ordering::Relaxed) > 0)
     }
 
     /// Returns the hash slots in these ranges that are [due](Counters::is_due) for garbage collection.
     #[must_use]
     pub fn due_slots(&self, ranges: &[Range<usize>], now_ms: u64) -> Vec<u16> {
-        self.select(ranges, |count| count.due_ms.load(Ordering::Relaxed) <= now_ms)
+        self.select(ranges, |counters| counters.due_ms.load(Ordering::Relaxed) <= now_ms)
     }
 
     fn select(&self, ranges: &[Range<usize>], is_selected: impl Fn(&SlotCounters) -> bool) -> Vec<u16> {
         let mut selected = Vec::new();
         for range in ranges {
-            for (offset, count) in self.slots.get(range.clone()).unwrap_or_default().iter().enumerate() {
-                if is_selected(count) {
+            for (offset, counters) in self.slots.get(range.clone()).unwrap_or_default().iter().enumerate() {
+                if is_selected(counters) {
                     selected.extend(u16::try_from(range.start + offset));
                 }
             }
@@ -355,46 +376,46 @@ impl Counters {
     /// [due](Counters::schedule_scan).
     #[must_use]
     pub fn is_due(&self, slot: usize, now_ms: u64) -> bool {
-        self.slots.get(slot).is_some_and(|count| count.due_ms.load(Ordering::Relaxed) <= now_ms)
+        self.slots.get(slot).is_some_and(|counters| counters.due_ms.load(Ordering::Relaxed) <= now_ms)
     }
 
-    /// Sets the number of version vector entries above which an object is scheduled for pruning.
+    /// Sets the number of obsolete version vector entries above which an object is scheduled for pruning.
     pub(super) fn set_obsolete_entries_max(&self, obsolete_entries_max: usize) {
         self.obsolete_entries_max.store(obsolete_entries_max, Ordering::Relaxed);
     }
 
     /// Schedules a garbage collection scan of every hash slot that has objects.
     pub(super) fn schedule_full_scan(&self) {
-        for count in self.slots.iter().filter(|count| count.items.load(Ordering::Relaxed) > 0) {
-            count.due_ms.store(0, Ordering::Relaxed);
+        for counters in self.slots.iter().filter(|counters| counters.items.load(Ordering::Relaxed) > 0) {
+            counters.due_ms.store(DUE_NOW_MS, Ordering::Relaxed);
         }
     }
 
     /// Returns the hash slots that have live keys in database 0 (if `in_db0`) or in another database (if `in_other_dbs`).
     pub(super) fn slots_with_keys(&self, in_db0: bool, in_other_dbs: bool) -> impl Iterator<Item = u16> {
-        let has_keys = move |count: &SlotCounters| {
+        let has_keys = move |counters: &SlotCounters| {
             let (live, live_other_dbs) =
-                (count.live.load(Ordering::Relaxed), count.live_other_dbs.load(Ordering::Relaxed));
+                (counters.live.load(Ordering::Relaxed), counters.live_other_dbs.load(Ordering::Relaxed));
             (in_db0 && live > live_other_dbs) || (in_other_dbs && live_other_dbs > 0)
         };
-        (0..).zip(&self.slots).filter(move |(_, count)| has_keys(count)).map(|(slot, _)| slot)
+        (0..).zip(&self.slots).filter(move |(_, counters)| has_keys(counters)).map(|(slot, _)| slot)
     }
 
     /// Starts a garbage collection scan of a hash slot, and clears the slot's due time. The caller must visit every object, and
-    /// call [`schedule_scan`](Counters::schedule_scan) for each one that will expire. If the scan is dropped before it
-    /// [ends](SlotScan::end), the slot is due again immediately.
+    /// call [`schedule_scan`](Counters::schedule_scan) for each one that will expire. If the returned guard is dropped
+    /// without a call to [`end`](SlotScan::end), the slot is due again immediately.
     #[must_use]
     pub fn start_scan(&self, slot: usize) -> SlotScan<'_> {
-        if let Some(count) = self.slots.get(slot) {
-            count.due_ms.store(u64::MAX, Ordering::Relaxed);
+        if let Some(counters) = self.slots.get(slot) {
+            counters.due_ms.store(u64::MAX, Ordering::Relaxed);
         }
         SlotScan { counters: self, slot: Some(slot) }
     }
 
     /// Schedules a garbage collection scan of a hash slot for `at_ms`, unless one is due earlier.
     pub fn schedule_scan(&self, slot: usize, at_ms: u64) {
-        if let Some(count) = self.slots.get(slot) {
-            count.due_ms.fetch_min(at_ms, Ordering::Relaxed);
+        if let Some(counters) = self.slots.get(slot) {
+            counters.due_ms.fetch_min(at_ms, Ordering::Relaxed);
         }
     }
 
@@ -410,15 +431,15 @@ impl Counters {
         self.databases.iter().for_each(|count| bytes.put_i64_le(count.load(Ordering::Relaxed)));
     }
 
-    /// Decodes the output of [`encode`](Counters::encode). `by_database` is `false` for the format of versions 0.2.0 to
-    /// 0.4.0, which has no per-database counters. Returns `None` if the input is truncated or invalid, or lacks per-database
-    /// counters that are needed.
-    pub(super) fn decode(bytes: &mut Bytes, by_database: bool) -> Option<Self> {
+    /// Decodes the output of [`encode`](Counters::encode). `has_database_counts` is `false` for the format of versions 0.2.0 to
+    /// 0.4.0, which has no per-database counts. Returns `None` if the input is truncated or invalid. Also returns `None` for the
+    /// old format if any key is outside database 0, because the per-database counts are then unknown.
+    pub(super) fn decode(bytes: &mut Bytes, has_database_counts: bool) -> Option<Self> {
         let is_valid = |count: &i64| (0..COUNT_LIMIT).contains(count);
-        let count = |bytes: &mut Bytes| bytes.try_get_i64_le().ok().filter(is_valid).map(AtomicI64::new);
-        let mut slot = || {
-            let (live, live_other_dbs) = (count(bytes)?, count(bytes)?);
-            let (items, size, dead) = (count(bytes)?, count(bytes)?, count(bytes)?);
+        let read_count = |bytes: &mut Bytes| bytes.try_get_i64_le().ok().filter(is_valid).map(AtomicI64::new);
+        let mut read_slot = || {
+            let (live, live_other_dbs) = (read_count(bytes)?, read_count(bytes)?);
+            let (items, size, dead) = (read_count(bytes)?, read_count(bytes)?, read_count(bytes)?);
             let due_ms = AtomicU64::new(bytes.try_get_u64_le().ok()?);
             Some(SlotCounters {
                 live,
@@ -430,14 +451,14 @@ impl Counters {
                 since_flush: SinceFlush::default(),
             })
         };
-        let slots = (0..SLOTS).map(|_| slot()).collect::<Option<_>>()?;
+        let slots = (0..SLOTS).map(|_| read_slot()).collect::<Option<_>>()?;
         let mut counters = Self { slots, ..Self::default() };
-        if by_database {
+        if has_database_counts {
             for database in &mut counters.databases {
-                *database = count(bytes)?;
+                *database = read_count(bytes)?;
             }
         }
-        (by_database || counters.total().live_other_dbs == 0).then_some(counters)
+        (has_database_counts || counters.total().live_other_dbs == 0).then_some(counters)
     }
 
     /// Returns the number of live keys in each database. `total` is the result of [`total`](Counters::total).
@@ -458,20 +479,20 @@ impl Counters {
     /// Returns the sum for a range of hash slots.
     #[must_use]
     pub fn of_slots(&self, slots: Range<usize>) -> Totals {
-        Totals::over(self.slots.get(slots).unwrap_or_default())
+        Totals::sum_of(self.slots.get(slots).unwrap_or_default())
     }
 
     /// Returns the sum for all hash slots.
     #[must_use]
     pub fn total(&self) -> Totals {
-        Totals::over(&self.slots)
+        Totals::sum_of(&self.slots)
     }
 
     /// Returns the sum for the partitions that `select` accepts, in a ring of `count` partitions.
     #[must_use]
     pub fn sum(&self, count: PartitionCount, select: impl Fn(u32) -> bool) -> Totals {
         let selected = (0..count.get()).filter(|partition| select(*partition));
-        Totals::over(selected.flat_map(|partition| self.slots.get(slots(partition, count)).unwrap_or_default()))
+        Totals::sum_of(selected.flat_map(|partition| self.slots.get(slots(partition, count)).unwrap_or_default()))
     }
 }
 
@@ -479,6 +500,7 @@ impl Counters {
 #[derive(Debug)]
 pub struct SlotScan<'a> {
     counters: &'a Counters,
+    /// `None` once the scan is complete.
     slot: Option<usize>,
 }
 
@@ -492,19 +514,17 @@ impl SlotScan<'_> {
 impl Drop for SlotScan<'_> {
     fn drop(&mut self) {
         if let Some(slot) = self.slot {
-            self.counters.schedule_scan(slot, 0);
+            self.counters.schedule_scan(slot, DUE_NOW_MS);
         }
     }
 }
 
 impl Totals {
-    fn over<'a>(counts: impl IntoIterator<Item = &'a SlotCounters>) -> Self {
+    fn sum_of<'a>(slots: impl IntoIterator<Item = &'a SlotCounters>) -> Self {
         let mut sums = [0_i64; 4];
-        // Most slots of a small ring are empty.
-        for count in counts.into_iter().filter(|count| count.items.load(Ordering::Relaxed) != 0) {
-            for (sum, count) in
-                sums.iter_mut().zip([&count.live, &count.live_other_dbs, &count.items, &count.bytes])
-            {
+        // Skip empty slots, which are the majority if there are few keys.
+        for slot in slots.into_iter().filter(|slot| slot.items.load(Ordering::Relaxed) != 0) {
+            for (sum, count) in sums.iter_mut().zip([&slot.live, &slot.live_other_dbs, &slot.items, &slot.bytes]) {
                 *sum += count.load(Ordering::Relaxed);
             }
         }
@@ -521,26 +541,28 @@ mod tests {
     fn stats(key: &'static str, written_ms: u64) -> ObjectStats {
         let payload = Payload::Bytes(Bytes::from_static(b"value"));
         let value = Value { timestamp: Hlc::from_wall(written_ms), expires_at_ms: None, payload };
-        let object = Object::default().overwrite(Actor { incarnation: 1, birth: 1 }, value);
-        ObjectStats::of(key.as_bytes(), &object, 10)
+        let (any_writer, encoded_bytes) = (Actor { incarnation: 1, birth: 1 }, 10);
+        let object = Object::default().overwrite(any_writer, value);
+        ObjectStats::of(key.as_bytes(), &object, encoded_bytes)
     }
 
     #[test]
     fn keys_written_since_a_flush_are_counted() {
-        let (counters, empty, token) = (Counters::default(), ObjectStats::default(), Token(0));
+        let (counters, missing, token) = (Counters::default(), ObjectStats::default(), Token(0));
+        let database = 0;
         let keys = || counters.keys_since_flush(token.slot().into());
-        counters.replace(token, empty, stats("a", 10));
-        counters.replace(token, empty, stats("b", 10));
+        counters.replace(token, missing, stats("a", 10));
+        counters.replace(token, missing, stats("b", 10));
         assert_eq!(keys(), None, "no flush has happened");
-        counters.record_flush(0, Hlc::from_wall(20));
+        counters.record_flush(database, Hlc::from_wall(20));
         assert_eq!(keys(), Some(0));
         counters.replace(token, stats("a", 10), stats("a", 30));
-        counters.replace(token, empty, stats("late", 15));
-        counters.replace(token, stats("b", 10), empty);
+        counters.replace(token, missing, stats("late", 15));
+        counters.replace(token, stats("b", 10), missing);
         assert_eq!((keys(), counters.keys(token.slot().into())), (Some(1), 2));
-        counters.record_flush(0, Hlc::from_wall(25));
+        counters.record_flush(database, Hlc::from_wall(25));
         assert_eq!(keys(), None, "key a is newer than this flush, so the count is unknown");
-        counters.record_flush(0, Hlc::from_wall(40));
+        counters.record_flush(database, Hlc::from_wall(40));
         assert_eq!(keys(), Some(0));
     }
 }

@@ -1,5 +1,5 @@
-//! The checksums that anti-entropy compares. Each *leaf* is a token range, and its checksum is the sum of the hashes of its
-//! objects, updated incrementally with each write.
+//! The checksums that anti-entropy compares. The token space is divided into `LEAVES` ranges, the *leaves*. The checksum of a leaf
+//! is the sum of the hashes of its objects. Each write updates that sum incrementally.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use dynamo::anti_entropy::{LEAVES, item_hash, leaf};
@@ -20,14 +20,16 @@ impl Default for Leaves {
 }
 
 impl Leaves {
-    /// Updates the checksum for a changed object. Call it under the key's lock, so that no version is skipped or counted twice.
+    /// Updates the checksum for an object that changes from `before` to `after`, where `None` means absent. Call it under the key's
+    /// lock, so that no version is skipped or counted twice.
     pub fn replace(&self, storage_key: &[u8], before: Option<&Bytes>, after: Option<&Bytes>) {
+        // A storage key starts with the key's token.
         let Some(token) = storage_key.first_chunk::<8>() else { return };
         let hash = |object: Option<&Bytes>| object.map_or(0, |object| item_hash(storage_key, object));
         self.add(leaf(Token(u64::from_be_bytes(*token))), hash(after).wrapping_sub(hash(before)));
     }
 
-    /// Adds a difference of [`item_hash`]es to a leaf.
+    /// Adds `difference`, the change in the sum of the leaf's [`item_hash`] values, to the leaf's checksum. The addition wraps.
     pub(super) fn add(&self, leaf: usize, difference: u64) {
         // Relaxed ordering suffices, because no other memory access depends on a checksum.
         self.sums[leaf].fetch_add(difference, Ordering::Relaxed);

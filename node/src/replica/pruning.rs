@@ -1,5 +1,5 @@
 //! Prunes obsolete entries from version vectors. An entry is obsolete once the [garbage collector](crate::tombstones) has
-//! confirmed with all members that none of its writes remain.
+//! confirmed with all members that every write that the entry covers has been overwritten or deleted.
 
 use super::{Replica, ReplicaError, token_and_key};
 use crate::storage::Submitted;
@@ -11,14 +11,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long pruned entries are remembered, so that they are removed again if they reappear. By then, all messages that were in
+/// How long pruned entries are remembered, so that they are removed again if they reappear. After this time, all messages that were in
 /// flight during the pruning have arrived.
 const RETENTION: Duration = Duration::from_secs(10);
 /// Maximum number of keys for which pruned entries are remembered.
 const KEYS_MAX: usize = 10_000;
 
-/// Recently pruned version vector entries. Without this, in-flight writes would restore them, and a frequently written key always
-/// has writes in flight.
+/// Recently pruned version vector entries. They are remembered because a write that is in flight during the pruning still carries
+/// them, and would restore them. A frequently written key always has writes in flight, so it could otherwise never be pruned.
 #[derive(Default)]
 pub(super) struct RecentlyPruned {
     /// Whether `by_key` may have entries.
@@ -26,12 +26,15 @@ pub(super) struct RecentlyPruned {
     by_key: Mutex<HashMap<Bytes, Pruning>>,
 }
 
+/// The entries that were pruned from one key.
 #[derive(Clone)]
 struct Pruning {
     at: Instant,
+    /// The pruned entries, as a version vector.
     entries: Context,
-    /// The incarnations of the key's replicas, as the low 64 bits of their UUIDs.
-    incarnations: Vec<u64>,
+    /// The IDs of the key's replicas, as in version vectors: the low 64 bits of the UUID of each node's data directory. Entries
+    /// that these replicas may still reuse for new writes are not pruned.
+    replica_ids: Vec<u64>,
 }
 
 impl Pruning {
@@ -40,12 +43,12 @@ impl Pruning {
     }
 
     fn apply(&self, object: &Object) -> Object {
-        object.pruned(&self.entries, |incarnation| self.incarnations.contains(&incarnation))
+        object.pruned(&self.entries, |node_id| self.replica_ids.contains(&node_id))
     }
 }
 
 impl RecentlyPruned {
-    /// Returns a merged object without the entries that were recently pruned from its key.
+    /// Removes the entries that were recently pruned from `key` again. `merged` is the local object, merged with an incoming write.
     pub(super) fn reapply(&self, key: &[u8], merged: Object) -> Object {
         if !self.has_entries.load(Ordering::Relaxed) {
             return merged;
@@ -81,8 +84,9 @@ impl Replica {
         self.recently_pruned.expire();
     }
 
-    /// Prunes `entries` from an object's version vector, if the ring is still at `epoch`. `incarnations` identifies the key's
-    /// replicas by the low 64 bits of their UUIDs.
+    /// Prunes `entries` from an object's version vector, if the ring's version is still `epoch`. `replica_ids` identifies the key's
+    /// replicas by the low 64 bits of their UUIDs. Returns a future that resolves when the object is durable, or `None` if there is
+    /// nothing to wait for.
     ///
     /// # Errors
     /// Fails if the engine cannot be read or the object cannot be decoded. Nothing is removed in that case.
@@ -91,11 +95,13 @@ impl Replica {
         storage_key: &Bytes,
         epoch: u64,
         entries: Context,
-        incarnations: Vec<u64>,
+        replica_ids: Vec<u64>,
     ) -> Result<Option<Submitted>, ReplicaError> {
+        // Wait for space in the commit queue.
         let reservation = self.committer().reserve_maintenance().await;
         let Some((_, key)) = token_and_key(storage_key) else { return Ok(None) };
-        let pruning = Pruning { at: Instant::now(), entries, incarnations };
+        let pruning = Pruning { at: Instant::now(), entries, replica_ids };
+        // Returns the object to store (`None` leaves it unchanged), and a result for the caller, which is not needed here.
         let decide = |current: Option<Bytes>| {
             // Check the epoch under the key's lock, because a newer ring may assign the key to other replicas.
             let Some(current) = current.filter(|_| self.ring.epoch() == epoch) else { return Ok((None, ())) };
@@ -107,6 +113,7 @@ impl Replica {
             self.recently_pruned.add(key, pruning);
             Ok::<_, ReplicaError>((Some(after.encode()), ()))
         };
-        Ok(self.objects.update(storage_key.clone(), reservation, decide)?.1)
+        let ((), durable) = self.objects.update(storage_key.clone(), reservation, decide)?;
+        Ok(durable)
     }
 }

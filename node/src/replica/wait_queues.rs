@@ -1,5 +1,11 @@
-//! Wait queues for blocking commands such as `BLPOP`. A node maintains the queues for the keys that it replicates, and wakes its
-//! own clients when their turn comes.
+//! Wait queues for blocking commands such as `BLPOP`. A node maintains the queues for the keys that it replicates. It also has a
+//! wakeup channel for each blocked client that is connected to it.
+//!
+//! When a key has *items* (such as list elements), the clients at the front of its queue are woken. Each woken client then submits
+//! its command again, and is said to *arrive* when the command has been queued for execution. A key has one queue for each
+//! [`AwaitedKey::condition`], which distinguishes, for example, the entries that stream readers wait for.
+//!
+//! The same queues implement advisory locks on hash slots, which cross-slot transactions take when they conflict.
 
 use annulus_redis::store::AwaitedKey;
 use bytes::Bytes;
@@ -25,26 +31,28 @@ pub type QueuePosition = (u64, ClientId);
 #[derive(Default)]
 pub struct WaitQueueTable {
     queues: Mutex<BTreeMap<AwaitedKey, WaitQueue<ClientId>>>,
-    /// Whether any queue exists. Lets writes skip the locks, since writes are frequent and blocked clients are rare.
+    /// Whether any queue exists. If not, `mark_changed` skips the mutexes. It runs on every write, and blocked clients are rare.
     has_queues: AtomicBool,
     /// The queues whose key may now have an item for the first client.
     changed: Mutex<BTreeSet<AwaitedKey>>,
+    /// Notified when `changed` is not empty.
     has_work: Notify,
-    /// When to next check for clients that have disappeared or missed their turn. Activity never postpones it. `None` if there
-    /// are no queues.
+    /// When to next run `sweep`, which removes the clients that have timed out. This time only moves earlier, so a busy node still
+    /// sweeps. `None` if no sweep is scheduled.
     sweep_at: Mutex<Option<Instant>>,
-    /// Notified when a woken client submits its request or leaves its queues.
+    /// Notified when a woken client arrives or leaves its queues.
     arrived: Notify,
     /// The wakeup channels of this node's blocked clients, by client number.
     wakeups: Mutex<BTreeMap<u64, oneshot::Sender<()>>>,
 }
 
 impl WaitQueueTable {
-    /// Adds a client to the queues for `awaited`, or renews its entries.
+    /// Adds a client to the queues for `awaited`, or renews its entries, which expire after `ENTRY_TTL_MS`. `since_ms` is when the
+    /// client first blocked.
     pub fn enter(&self, awaited: &[AwaitedKey], since_ms: u64, client: ClientId, now_ms: u64) {
         let mut queues = self.queues.lock();
         for awaited in awaited {
-            let new = || {
+            let new_queue = || {
                 if awaited.is_slot_lock() {
                     WaitQueue::with_wakeup_timeout_ms(SLOT_LOCK_TIMEOUT_MS)
                 } else {
@@ -54,7 +62,7 @@ impl WaitQueueTable {
             // Copy the bytes, because a slice would retain the whole request buffer.
             let (key, condition) =
                 (Bytes::copy_from_slice(&awaited.key), Bytes::copy_from_slice(&awaited.condition));
-            queues.entry(AwaitedKey { key, condition }).or_insert_with(new).enter(since_ms, client, now_ms);
+            queues.entry(AwaitedKey { key, condition }).or_insert_with(new_queue).enter(since_ms, client, now_ms);
         }
         self.has_queues.store(!queues.is_empty(), Ordering::SeqCst);
         drop(queues);
@@ -86,10 +94,11 @@ impl WaitQueueTable {
         }
         let (queues, mut changed) = (self.queues.lock(), self.changed.lock());
         for key in keys {
+            // The empty condition sorts first among the queues of a key.
             let first = AwaitedKey { key: key.clone(), condition: Bytes::new() };
-            let of_key =
+            let queues_of_key =
                 queues.range(first..).map(|(awaited, _)| awaited).take_while(|awaited| awaited.key == *key);
-            changed.extend(of_key.cloned());
+            changed.extend(queues_of_key.cloned());
         }
         let is_any_changed = !changed.is_empty();
         drop((queues, changed));
@@ -116,14 +125,15 @@ impl WaitQueueTable {
         }
     }
 
-    /// Schedules a sweep, unless an earlier one is scheduled.
+    /// Schedules a sweep in `delay_ms`, unless an earlier one is scheduled.
     fn sweep_within(&self, delay_ms: u64) {
         let at = Instant::now() + Duration::from_millis(delay_ms);
         let mut sweep_at = self.sweep_at.lock();
         *sweep_at = Some(sweep_at.map_or(at, |earlier| earlier.min(at)));
     }
 
-    /// Removes clients that have disappeared, and returns the queues in which a client was woken.
+    /// Removes the clients that did not renew their entry, or did not leave in time after being woken. Returns the queues that had a
+    /// woken client, because the next client may have to be woken in its place.
     fn sweep(&self, now_ms: u64) -> Vec<AwaitedKey> {
         let mut queues = self.queues.lock();
         let due =
@@ -140,7 +150,8 @@ impl WaitQueueTable {
         due
     }
 
-    /// Returns the clients to wake now that a key has `items` items. `object_hash` is the hash of the key's value.
+    /// Returns the clients to wake now that a key has `items` items. `object_hash` is the hash of the key's value. If a woken
+    /// client finds nothing to take in a value, no other client is woken for that same value.
     pub fn select_to_wake(
         &self,
         awaited: &AwaitedKey,
@@ -159,8 +170,8 @@ impl WaitQueueTable {
         woken
     }
 
-    /// Delays a woken client's request until all woken clients ahead of it in the queues of `keys` have submitted theirs or timed
-    /// out. This preserves FIFO order.
+    /// Delays a woken client's command until the woken clients ahead of it in the queues of `keys` have arrived or timed out. This
+    /// preserves FIFO order.
     pub async fn wait_for_turn(
         &self,
         keys: &[Bytes],
@@ -181,20 +192,22 @@ impl WaitQueueTable {
         let _ = tokio::time::timeout(Duration::from_millis(WAKEUP_TIMEOUT_MS), wait).await;
     }
 
-    /// Records that a woken client's request has entered the transaction queue of the hash slot.
+    /// Records that a woken client has arrived: its command is queued for execution by the leader of the hash slot.
     pub fn mark_arrived(&self, keys: &[Bytes], (since_ms, client): QueuePosition) {
         self.map_queues(keys, |queue| queue.mark_arrived(since_ms, client));
         self.arrived.notify_waiters();
     }
 
+    /// Calls `f` on every queue of these keys, and returns the results.
     fn map_queues<R>(&self, keys: &[Bytes], mut f: impl FnMut(&mut WaitQueue<ClientId>) -> R) -> Vec<R> {
-        let (mut queues, mut found) = (self.queues.lock(), Vec::new());
+        let (mut queues, mut results) = (self.queues.lock(), Vec::new());
         for key in keys {
+            // The empty condition sorts first among the queues of a key.
             let first = AwaitedKey { key: key.clone(), condition: Bytes::new() };
-            let of_key = queues.range_mut(first..).take_while(|(awaited, _)| awaited.key == *key);
-            found.extend(of_key.map(|(_, queue)| f(queue)));
+            let queues_of_key = queues.range_mut(first..).take_while(|(awaited, _)| awaited.key == *key);
+            results.extend(queues_of_key.map(|(_, queue)| f(queue)));
         }
-        found
+        results
     }
 
     /// Returns whether a client holds the slot lock that this queue is for. Waking a client grants it the lock.
@@ -227,6 +240,11 @@ mod tests {
     use super::*;
     use tokio::time::sleep;
 
+    /// The time at which the clients block and enter their queues, unless a test says otherwise.
+    const START_MS: u64 = 0;
+    /// An arbitrary hash for the value of every key.
+    const OBJECT_HASH: u64 = 1;
+
     fn awaited(key: &str) -> [AwaitedKey; 1] {
         [AwaitedKey { key: Bytes::from(key.to_owned()), condition: Bytes::new() }]
     }
@@ -235,15 +253,20 @@ mod tests {
         (Uuid::nil(), number)
     }
 
-    /// Runs the queues as a node does, while the key `busy` changes every 50 ms. Only the key `full` has an item. Returns the
-    /// clients that were woken.
+    /// Runs the queues as a node does, while the key `busy` is marked as changed every 50 ms. Only the key `full` has an item.
+    /// Returns the clients that were woken.
     async fn run_while_busy(table: &WaitQueueTable, duration_ms: u64) -> Vec<ClientId> {
         let (start, mut woken) = (Instant::now(), Vec::new());
         let now_ms = || u64::try_from(start.elapsed().as_millis()).unwrap();
         let wake = async {
             loop {
                 for awaited in table.next_due(now_ms).await {
-                    woken.extend(table.select_to_wake(&awaited, usize::from(awaited.key == "full"), 1, now_ms()));
+                    woken.extend(table.select_to_wake(
+                        &awaited,
+                        usize::from(awaited.key == "full"),
+                        OBJECT_HASH,
+                        now_ms(),
+                    ));
                 }
             }
         };
@@ -260,25 +283,30 @@ mod tests {
     #[test]
     fn a_queue_is_removed_when_its_last_client_leaves() {
         let table = WaitQueueTable::default();
-        table.enter(&awaited("reply"), 0, client(1), 0);
-        table.enter(&awaited("reply"), 0, client(2), 0);
-        table.leave(&awaited("reply"), 0, client(1));
+        table.enter(&awaited("reply"), START_MS, client(1), START_MS);
+        table.enter(&awaited("reply"), START_MS, client(2), START_MS);
+        table.leave(&awaited("reply"), START_MS, client(1));
         assert_eq!(table.queues.lock().len(), 1);
-        table.leave(&awaited("reply"), 0, client(2));
+        table.leave(&awaited("reply"), START_MS, client(2));
         assert!(table.queues.lock().is_empty() && !table.has_queues.load(Ordering::SeqCst));
     }
 
     #[test]
     fn a_queue_does_not_retain_the_buffer_of_its_request() {
-        let (table, read) = (WaitQueueTable::default(), Bytes::from(b"key and the rest of the buffer".to_vec()));
-        table.enter(&[AwaitedKey { key: read.slice(..3), condition: read.slice(4..7) }], 0, client(1), 0);
-        assert!(read.is_unique());
+        let (table, buffer) = (WaitQueueTable::default(), Bytes::from(b"key and the rest of the buffer".to_vec()));
+        table.enter(
+            &[AwaitedKey { key: buffer.slice(..3), condition: buffer.slice(4..7) }],
+            START_MS,
+            client(1),
+            START_MS,
+        );
+        assert!(buffer.is_unique());
     }
 
     #[tokio::test(start_paused = true)]
     async fn abandoned_queues_are_removed_on_a_busy_node() {
         let table = WaitQueueTable::default();
-        table.enter(&awaited("reply"), 0, client(1), 0);
+        table.enter(&awaited("reply"), START_MS, client(1), START_MS);
         run_while_busy(&table, 2 * ENTRY_TTL_MS + 100).await;
         assert!(table.queues.lock().is_empty());
     }
@@ -286,8 +314,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_next_client_is_woken_on_a_busy_node_if_the_first_is_gone() {
         let table = WaitQueueTable::default();
-        table.enter(&awaited("full"), 0, client(1), 0);
-        table.enter(&awaited("full"), 1, client(2), 0);
+        table.enter(&awaited("full"), START_MS, client(1), START_MS);
+        table.enter(&awaited("full"), START_MS + 1, client(2), START_MS);
         assert_eq!(run_while_busy(&table, 3 * WAKEUP_TIMEOUT_MS).await, [client(1), client(2)]);
     }
 }

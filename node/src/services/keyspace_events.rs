@@ -1,6 +1,10 @@
-//! Keyspace notifications, on the same channels as in Redis. The node that received a command publishes its events, and sends
-//! them only to nodes with matching subscribers. The owner of a partition detects its expired keys, and publishes the `expired`
-//! events.
+//! Keyspace notifications, on the same channels as in Redis.
+//!
+//! Each node *announces* its clients' keyspace subscriptions to the other nodes. The node that receives a command sends the command's
+//! events only to nodes with matching subscriptions. Expired keys are found by the garbage collector of the first reachable replica
+//! of their hash slot, which sends them to all nodes.
+//!
+//! *Event classes* are the letters of Redis's `notify-keyspace-events`. A node is identified by a UUID, its *incarnation*.
 
 mod legacy;
 
@@ -30,6 +34,9 @@ const CHANNEL_PREFIX: &[u8] = b"__key";
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of expired keys in one request.
 const EXPIRED_MAX: usize = 1024;
+/// A request to a peer has a key, and the version of that key's replica list. Events are not routed by key, so they are sent with an
+/// empty key and this version.
+const NO_PLACEMENT_EPOCH: u64 = 0;
 
 /// Routes keyspace notifications to the nodes that have subscribers for them.
 pub(crate) struct KeyspaceEvents {
@@ -37,8 +44,11 @@ pub(crate) struct KeyspaceEvents {
     ring: Arc<RingState>,
     replica: Arc<Replica>,
     peers: Arc<Peers>,
+    /// Delivers messages to this node's subscribers.
     broker: Arc<Broker>,
+    /// The garbage collector.
     collector: Arc<Collector>,
+    /// Pub/Sub across all nodes.
     pubsub: Arc<PubSub>,
 }
 
@@ -55,7 +65,7 @@ impl KeyspaceEvents {
         }
     }
 
-    /// Publishes events for the keys that the collector finds expired or deleted, if any client may be listening.
+    /// Publishes events for the keys that the garbage collector finds expired or deleted, if any client may be listening.
     pub(crate) async fn publish_removed_keys(self: Arc<Self>) {
         loop {
             let mut removed = self.collector.next_dead_keys().await;
@@ -67,7 +77,8 @@ impl KeyspaceEvents {
             for DeadKey { key, expired_at_ms } in removed {
                 match expired_at_ms {
                     Some(at_ms) => expired.push(expired::Key { key, at_ms }),
-                    // The collector reports deletions only while a node runs version 0.4.0 or earlier.
+                    // The key was deleted. The collector reports deletions only while some node runs version 0.4.0 or earlier,
+                    // which does not publish the events of commands.
                     None => {
                         for message in KeyEvent::new(key, "del").messages(EventClasses::default()) {
                             self.pubsub.publish_to_cluster(message).await;
@@ -81,10 +92,17 @@ impl KeyspaceEvents {
         }
     }
 
+    /// Whether any client on any reachable node subscribes to a keyspace channel, or to any pattern.
     async fn has_any_subscriber(&self) -> bool {
-        let all = |prefix: &[u8]| NameFilter::Matching([prefix, b"*"].concat().into());
-        !self.pubsub.count_subscribers(Subscription::Channel, all(CHANNEL_PREFIX), None).await.is_empty()
-            || !self.pubsub.count_subscribers(Subscription::Pattern, all(b""), None).await.is_empty()
+        // Without a requesting client, `count_subscribers` always counts on all reachable nodes.
+        let client = None;
+        let starting_with = |prefix: &[u8]| NameFilter::Matching([prefix, b"*"].concat().into());
+        !self
+            .pubsub
+            .count_subscribers(Subscription::Channel, starting_with(CHANNEL_PREFIX), client)
+            .await
+            .is_empty()
+            || !self.pubsub.count_subscribers(Subscription::Pattern, starting_with(b""), client).await.is_empty()
     }
 
     /// Periodically announces this node's keyspace subscriptions to the other nodes.
@@ -94,7 +112,7 @@ impl KeyspaceEvents {
             interval.tick().await;
             let broker = &self.broker;
             let has_subscribers = !broker.event_subscriptions().is_empty();
-            // Announce one more time after the last subscriber has left.
+            // Announce once more after the last subscriber has left, so that the other nodes stop sending events.
             if has_subscribers || had_subscribers {
                 self.announce(&*store).await;
             }
@@ -110,69 +128,74 @@ impl KeyspaceEvents {
         self.deliver_expired(expired);
         let (peers, mut requests) = (self.peers.all(), Vec::new());
         for peer in peers.iter().filter(|peer| peer.is_up()) {
+            // `hello` is the handshake, in which the peer listed its capabilities.
             if peer.hello().supports_expired_events {
-                requests.push(peer.request(Bytes::new(), 0, Operation::Expired(expired.clone())));
+                requests.push(peer.request(Bytes::new(), NO_PLACEMENT_EPOCH, Operation::Expired(expired.clone())));
             } else {
                 let messages = expired.keys.iter().flat_map(expired_messages);
                 requests.extend(
-                    legacy::publish_requests(messages).map(|publish| peer.request(Bytes::new(), 0, publish)),
+                    legacy::publish_requests(messages)
+                        .map(|publish| peer.request(Bytes::new(), NO_PLACEMENT_EPOCH, publish)),
                 );
             }
         }
         let _ = tokio::time::timeout(self.limits.replica_timeout, join_all(requests)).await;
     }
 
-    /// Delivers `expired` events to this node's subscribers. Around a failover, two nodes may announce the same expiry.
+    /// Delivers `expired` events to this node's subscribers. Drops duplicates: around a failover, two nodes may report the same
+    /// expiry.
     pub(crate) fn deliver_expired(&self, expired: &Expired) -> reply::Result {
         let is_new = |expired: &&expired::Key| {
-            let token = self.ring.with_current(|installed| installed.view.token(&expired.key));
+            let token = self.ring.with_current(|ring| ring.view.token(&expired.key));
             token.is_some_and(|token| self.collector.should_deliver(token, expired.at_ms))
         };
         let messages = expired.keys.iter().filter(is_new).flat_map(expired_messages);
         reply::Result::Delivered(messages.map(|message| self.broker.deliver(&message)).sum())
     }
 
-    /// Announces this node's keyspace subscriptions, and the event classes that are enabled in `store`, to all nodes.
+    /// Announces this node's keyspace subscriptions to all nodes, together with the enabled event classes. The classes are a
+    /// cluster-wide setting, which is read from `store`.
     pub(crate) async fn announce(&self, store: &dyn KeyValue) {
         let events = &self.broker.events;
         // If this read fails, the previously known classes remain in effect.
-        let stored = tokio::time::timeout(self.limits.replica_timeout, stored_classes(store));
-        if let Ok(Ok((classes, set_at))) = stored.await {
+        let read_classes = tokio::time::timeout(self.limits.replica_timeout, stored_classes(store));
+        if let Ok(Ok((classes, set_at))) = read_classes.await {
             events.set_classes(classes, set_at);
         }
         if !legacy::all_peers_support_events(&self.peers) {
             return;
         }
-        // Several announcements may be in flight. The subscriptions are read after the timestamp is taken, so the latest
-        // announcement includes every subscription that was made before any of the others.
+        // Several announcements may be in flight, and receivers keep the one with the latest timestamp. Take the timestamp before
+        // reading the subscriptions. The latest announcement then includes every subscription that preceded any announcement.
         let announced_at = self.replica.now().0;
-        let (node, wanted) = (self.ring.incarnation(), self.broker.event_subscriptions());
+        let (node, subscriptions) = (self.ring.incarnation(), self.broker.event_subscriptions());
         let (classes, set_at) = events.classes();
         let listeners = Listeners {
             node: uuid_bytes(node),
-            channels: wanted.channels.iter().cloned().collect(),
-            patterns: wanted.patterns.iter().cloned().collect(),
+            channels: subscriptions.channels.iter().cloned().collect(),
+            patterns: subscriptions.patterns.iter().cloned().collect(),
             classes: classes.to_string(),
             set_at,
             announced_at,
         };
-        events.record_announcement(node, wanted, announced_at);
+        events.record_announcement(node, subscriptions, announced_at);
         self.peers.broadcast(&Operation::Listeners(listeners)).await;
     }
 
-    /// Records the keyspace subscriptions that another node has announced.
+    /// Records another node's announcement. `set_at` is when the event classes were last configured.
     pub(crate) fn handle_listeners(&self, listeners: Listeners) -> Result<reply::Result, FieldError> {
         let Listeners { node, channels, patterns, classes, set_at, announced_at } = listeners;
         let events = &self.broker.events;
-        let wanted = EventSubscriptions {
+        let subscriptions = EventSubscriptions {
             channels: channels.into_iter().collect(),
             patterns: patterns.into_iter().collect(),
         };
-        events.record_announcement(uuid_from("node", &node)?, wanted, announced_at);
+        events.record_announcement(uuid_from("node", &node)?, subscriptions, announced_at);
         // Parsing may fail, because a newer release may have more event classes.
         if let Some(classes) = EventClasses::parse(classes.as_bytes()) {
             events.set_classes(classes, set_at);
         }
+        // `Stored` is the plain acknowledgement.
         Ok(reply::Result::Stored(Stored::default()))
     }
 
@@ -192,12 +215,13 @@ impl KeyspaceEvents {
             for Message { channel, payload, sharded } in messages {
                 let (publish, permit) =
                     (Operation::Publish(Publish { channel, payload, sharded }), permit.clone());
-                let _ = peer.send(Bytes::new(), 0, publish, move |_| drop(permit));
+                let _ = peer.send(Bytes::new(), NO_PLACEMENT_EPOCH, publish, move |_| drop(permit));
             }
         }
     }
 }
 
+/// Returns the keyspace and keyevent messages for an expired key. Like `del`, `expired` is published even if no class is enabled.
 fn expired_messages(expired: &expired::Key) -> Vec<Message> {
     KeyEvent::new(expired.key.clone(), "expired").messages(EventClasses::default())
 }

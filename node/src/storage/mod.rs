@@ -1,7 +1,7 @@
-//! Local storage: an ordered store on one disk, group commit, and the identity of the data directory.
+//! Local storage: an ordered key-value engine on one disk, group commit, and the data directory with its identity and lock.
 //!
 //! Writes go through a [`Committer`], which makes all queued changes durable with one `fdatasync`. Reads go through a [`Reader`],
-//! which moves reads that would block on the disk to other threads.
+//! which uses another thread if a read would block on the disk.
 
 mod actor_ids;
 mod change_log;

@@ -1,4 +1,9 @@
 //! Point-in-time exports of a node's hash slots for backups: both the serving side and the reading side.
+//!
+//! The reader first fetches all keys and their *objects* (encoded values with their versions), in *pages* of about 1 MiB. It may
+//! then request specific keys from the same snapshot. Keys are stored in the order of their *tokens* (ring positions), and each
+//! hash slot is a contiguous range of tokens. A request names the *placement epoch* of its partition: the version of the ring in
+//! which the partition's replicas last changed.
 
 use super::handlers::ring_for_request;
 use super::packed::{Packer, unpack};
@@ -29,9 +34,9 @@ use tonic::{Status, Streaming};
 
 /// The page size that readers request, in bytes of keys and objects.
 const PAGE_BYTES: u32 = 1 << 20;
-/// Maximum number of keys in one request.
+/// Maximum number of keys that one request may name.
 const KEYS_MAX: usize = 4096;
-/// How long to wait for in-flight transactions to be decided.
+/// How long a new snapshot waits for in-flight transactions to be decided.
 const DECIDE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an export is retained for an idle reader.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -43,18 +48,20 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A point-in-time view of some hash slots of this node.
 struct Export {
     snapshot: Arc<Snapshot>,
-    /// The tokens of these slots. The snapshot may contain others too.
+    /// The tokens of the exported slots. The snapshot may contain other slots too.
     tokens: RangeInclusive<u64>,
-    after: Option<Bytes>,
+    /// The next page starts after this storage key. `None` means the start of the snapshot.
+    cursor: Option<Bytes>,
     _permit: OwnedSemaphorePermit,
 }
 
 /// Serves an export, one page for each request, until the reader disconnects or the export times out.
 ///
 /// # Errors
-/// Fails with `FAILED_PRECONDITION` if this is not the intended node or its preference lists differ, `UNAVAILABLE` while it has
-/// an older ring or a transaction is undecided, `RESOURCE_EXHAUSTED` if there are too many exports, and `NOT_FOUND` if the
-/// snapshot is not retained.
+/// * `FAILED_PRECONDITION`: the request is meant for another node, or this node's ring has other replicas for the partition.
+/// * `UNAVAILABLE`: this node has an older ring than the reader, or a transaction is still undecided.
+/// * `RESOURCE_EXHAUSTED`: there are too many exports.
+/// * `NOT_FOUND`: the requested snapshot is not retained.
 pub async fn serve_export(
     puller: &Puller,
     snapshots: &Snapshots,
@@ -65,15 +72,16 @@ pub async fn serve_export(
     let slots = first.slots.clone().ok_or_else(|| Status::invalid_argument("no hash slots were specified"))?;
     let deadline = Instant::now() + EXPORT_LIFETIME_MAX;
     let mut export = Export::start(puller, snapshots, &slots).await?;
-    let ((pages, replies), reader) = (mpsc::channel(1), puller.replica.reader().clone());
+    let ((pages, replies), storage_reader) = (mpsc::channel(1), puller.replica.reader().clone());
     tokio::spawn(async move {
         let mut request = first;
         loop {
+            // `export` moves into the closure, which returns it for the next iteration.
             let read_page = move |_: &dyn Engine| (export.read_page(&request), export);
             let page;
-            (page, export) = reader.run(Work::Scan, read_page).await;
-            let is_last = page.is_err();
-            if !matches!(timeout(IDLE_TIMEOUT, pages.send(page)).await, Ok(Ok(()))) || is_last {
+            (page, export) = storage_reader.run(Work::Scan, read_page).await;
+            let has_failed = page.is_err();
+            if !matches!(timeout(IDLE_TIMEOUT, pages.send(page)).await, Ok(Ok(()))) || has_failed {
                 return;
             }
             let idle_until = deadline.min(Instant::now() + IDLE_TIMEOUT);
@@ -93,6 +101,7 @@ pub async fn serve_export(
 impl Export {
     /// Opens the snapshot that the request names, or otherwise takes a new snapshot of the requested slots.
     async fn start(puller: &Puller, snapshots: &Snapshots, slots: &SlotRange) -> Result<Self, Status> {
+        // An export uses the state that the node keeps for copying data between peers.
         let Puller { ring, replica, limits, .. } = puller;
         let permit = limits.exports.clone().try_acquire_owned();
         let permit =
@@ -109,11 +118,12 @@ impl Export {
                 Arc::new(Snapshot::take(ring, replica, (first, last), Instant::now() + DECIDE_TIMEOUT).await?)
             }
         };
-        // If the lists changed before the snapshot was taken, some of the data may already have been dropped.
+        // Check the ring that was recorded with the snapshot. If the partition's replicas changed before the snapshot was taken,
+        // this node may already have dropped some of the data.
         check_replica(&snapshot.installed, first, last, slots.placement_epoch)?;
         let tokens = slot_tokens(first).0..=slot_tokens(last).1;
-        let after = tokens.start().checked_sub(1).map(|before| storage_key(Token(before), &[]));
-        Ok(Self { snapshot, tokens, after, _permit: permit })
+        let cursor = tokens.start().checked_sub(1).map(|before| storage_key(Token(before), &[]));
+        Ok(Self { snapshot, tokens, cursor, _permit: permit })
     }
 
     fn read_page(&mut self, request: &ExportRequest) -> Result<PageReply, Status> {
@@ -127,7 +137,7 @@ impl Export {
             for key in &request.keys {
                 let token = self.snapshot.installed.view.token(key);
                 let object = self.snapshot.data.get(&storage_key(token, key)).map_err(read_error_status)?;
-                if let Some(object) = object.filter(|object| self.is_visible(key, object)) {
+                if let Some(object) = object.filter(|object| self.survives_flush(key, object)) {
                     packer.push(key, &object);
                 }
             }
@@ -137,22 +147,23 @@ impl Export {
         Ok(PageReply { packed, checksum, more, epoch: self.snapshot.installed.view.epoch() })
     }
 
-    /// Whether an object is visible to clients. Flushed objects are also excluded from backups.
-    fn is_visible(&self, key: &[u8], object: &[u8]) -> bool {
-        let cutoff = Hlc(self
+    /// Whether an object was written after its database's last `FLUSHDB` or `FLUSHALL`, if any. Flushed objects may still be
+    /// stored, but must not be exported. An object that has no readable timestamp is exported.
+    fn survives_flush(&self, key: &[u8], object: &[u8]) -> bool {
+        let flushed_until = Hlc(self
             .snapshot
             .flushed_until
             .get(usize::from(Database::of_key(key).number()))
             .copied()
             .unwrap_or(0));
         let newest = || Object::decode(Bytes::copy_from_slice(object)).ok()?.max_timestamp();
-        cutoff == Hlc::default() || newest().is_none_or(|newest| newest > cutoff)
+        flushed_until == Hlc::default() || newest().is_none_or(|newest| newest > flushed_until)
     }
 
-    /// Adds the next items. Returns whether there are more.
+    /// Adds keys from the cursor onwards until the page is full, and advances the cursor. Returns whether there are more keys.
     fn fill_page(&mut self, packer: &mut Packer) -> Result<bool, EngineError> {
         let (mut last, mut more) = (Vec::new(), false);
-        self.snapshot.data.visit(self.after.as_ref(), &mut |storage_key, object| {
+        self.snapshot.data.visit(self.cursor.as_ref(), &mut |storage_key, object| {
             let Some((token, key)) = token_and_key(storage_key) else { return ControlFlow::Continue(()) };
             if token.0 > *self.tokens.end() {
                 return ControlFlow::Break(());
@@ -161,7 +172,7 @@ impl Export {
                 more = true;
                 return ControlFlow::Break(());
             }
-            if self.tokens.contains(&token.0) && self.is_visible(key, object) {
+            if self.tokens.contains(&token.0) && self.survives_flush(key, object) {
                 packer.push(key, object);
             }
             last.clear();
@@ -169,13 +180,14 @@ impl Export {
             ControlFlow::Continue(())
         })?;
         if !last.is_empty() {
-            self.after = Some(last.into());
+            self.cursor = Some(last.into());
         }
         Ok(more)
     }
 }
 
-/// Checks that this node is a replica of these slots, under the same preference lists as the reader expects.
+/// Checks that the slots `first..=last` are in one partition, that this node is one of its serving replicas, and that the partition
+/// has the reader's `placement_epoch`.
 fn check_replica(installed: &InstalledRing, first: u16, last: u16, placement_epoch: u64) -> Result<(), Status> {
     let view = &installed.view;
     let partition = |slot| view.partition(Token(slot_tokens(slot).0));
@@ -196,8 +208,8 @@ pub struct ExportReader {
 }
 
 impl ExportReader {
-    /// Starts an export of some slots of one partition from a member, and requests the first page. It reads the given snapshot,
-    /// or otherwise the current data.
+    /// Starts an export of some slots of one partition from a member, and requests the first page. `snapshot` is the ID of a
+    /// snapshot that the member retains. With `None`, the member takes a new snapshot.
     ///
     /// # Errors
     /// Fails with a [`CallError`]: see [`serve_export`].
@@ -223,7 +235,7 @@ impl ExportReader {
         Ok(Self { requests, pages, more: true })
     }
 
-    /// Returns the next items in token order, or `None` at the end. It immediately requests the following page.
+    /// Returns the keys and objects of the next page, in token order, or `None` at the end. Also prefetches the following page.
     ///
     /// # Errors
     /// Fails with a [`PageError`], which ends the export.

@@ -1,4 +1,12 @@
-//! The loop that expires keys, and scans the hash slots in which work is due. It never waits for another node.
+//! The garbage collector's loop that expires keys and scans hash slots for garbage. It never waits for another node.
+//!
+//! Each slot has a *due time*, at which it needs its next scan. A scan adds the slot's next expiries to an in-memory schedule, and
+//! queues two kinds of work for other loops. *Removals* erase dead keys from all replicas. *Sweeps* are transactions that delete
+//! expired hash fields and unused *pages* (the separately stored parts of a large collection), or that finish *transfers* (moves of
+//! a value to another slot, as by `RENAME`). A key is *flushed* if `FLUSHDB` or `FLUSHALL` has hidden it but it is still stored.
+//!
+//! Each iteration of the loop is a *pass*. Its `Budget` limits how much it scans, in the units of `scan_cost`. Finding work earns
+//! more budget (`credit`).
 
 use super::collector::{Collector, OwnedSlots, is_moving};
 use super::expiry::{DeadKey, ExpiringKeys, Expiry, Schedule, Upcoming};
@@ -16,12 +24,14 @@ use dynamo::ring::DATA_LEVEL_4;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// Maximum number of actors whose version-vector entries are removed from an object in one GC attempt.
-const ACTORS_MAX: usize = 256;
+/// Maximum number of version-vector entries that one request prunes from an object.
+const PRUNED_ENTRIES_MAX: usize = 256;
 /// Minimum interval between scans of a slot whose work is waiting for a rebalance to finish, in milliseconds.
 const MOVING_RESCAN_INTERVAL_MS: u64 = 10_000;
-/// Interval between scans of a slot that retains moved data for backups, in milliseconds.
+/// Interval between scans of a slot that retains finished transfers for backups, in milliseconds.
 const RETAINED_RESCAN_INTERVAL_MS: u64 = 5_000;
+/// A due time that has always passed.
+const IMMEDIATELY: u64 = 0;
 
 pub(super) struct DueScanner<'a> {
     collector: &'a Collector,
@@ -29,16 +39,18 @@ pub(super) struct DueScanner<'a> {
     budget: Budget,
     /// The budget for rescanning slots whose pages have not been swept yet.
     pages_budget: Budget,
-    /// For each slot with flushed keys, the number of flushes at its last scan.
+    /// For each slot with flushed keys, the replica's `flush_version` at the slot's last scan. Each flush raises the version.
     flush_version_at_scan: BTreeMap<u16, u64>,
-    /// The ring epoch of the last pass.
+    /// The ring's epoch (its version number) in the last pass.
     epoch: Option<u64>,
 }
 
 /// The inputs of a pass.
 struct Pass<'a> {
+    /// The node's current ring.
     installed: &'a InstalledRing,
-    /// Read before the due times are reset, so that scans see every key that was stored and had expired by this time.
+    /// The start of the pass. It is read before `start_scan` resets the due times, so the scans see every stored key that had
+    /// expired by then.
     now_ms: u64,
 }
 
@@ -48,13 +60,17 @@ struct Findings {
     objects: u64,
     /// The cost of scanning the flushed objects.
     flushed_units: i64,
-    /// Whether there are flushed keys, or expired keys that need no event.
+    /// Whether there are flushed keys, or expired keys for which no `expired` event remains to be published.
     has_garbage: bool,
+    /// The earliest expiries, for the schedule.
     upcoming: Upcoming,
-    /// The number of keys with an expiry time, and the cost of scanning them.
+    /// The number of keys that will expire, or whose `expired` event is still to be published.
     expiring: i64,
+    /// The cost of scanning the `expiring` keys.
     expiring_units: i64,
+    /// Unused pages and expired hash fields.
     pages: Pages,
+    /// Finished transfers whose data is retained for backups.
     retained: RetainedMoves,
 }
 
@@ -82,7 +98,7 @@ impl<'a> DueScanner<'a> {
             self.expire_scheduled(&pass, &owned).await;
             self.scan_due_slots(&pass, due).await;
             removals.start_pass();
-            self.mark_moved_slots(&installed, &owned);
+            self.mark_rebalanced_slots(&installed, &owned);
             self.scan_unswept_slots(&installed, &owned).await;
         }
     }
@@ -92,21 +108,22 @@ impl<'a> DueScanner<'a> {
         for slot in self.schedule.due_slots(pass.now_ms) {
             if !owned.contains(slot) {
                 self.schedule.remove(slot);
-                counters.schedule_scan(slot.into(), 0);
+                counters.schedule_scan(slot.into(), IMMEDIATELY);
             }
-            // In a slot that is due, unscheduled keys may have expired earlier. Its scan finds all of them, in order.
+            // Leave a due slot to its scan, which expires keys in order. Keys that are not in the schedule may have expired
+            // before the scheduled ones.
             if counters.is_due(slot.into(), pass.now_ms) {
                 continue;
             }
             let expired = self.schedule.take_expired(slot, pass.now_ms);
             if let Err(error) = self.expire(pass, expired).await {
                 tracing::warn!(%error, slot, "cannot read an expired key");
-                counters.schedule_scan(slot.into(), 0);
+                counters.schedule_scan(slot.into(), IMMEDIATELY);
             }
         }
     }
 
-    /// Announces the keys whose expiry times have not changed, and queues them for removal.
+    /// Queues an `expired` event and a removal for each key. Skips keys whose expiry time has changed since they were scheduled.
     async fn expire(&mut self, pass: &Pass<'_>, keys: ExpiringKeys) -> Result<(), EngineError> {
         let Collector { replica, removals, announced_expiries, dead_keys, stats, .. } = self.collector;
         for (at_ms, key) in keys {
@@ -125,6 +142,7 @@ impl<'a> DueScanner<'a> {
             }
             match is_removable(replica, &item.object, pass.now_ms) {
                 true => removals.push(item.removal_request()),
+                // It is too early to remove the key. Mark its slot, so that the removal loop finds the key later.
                 false => removals.marked.insert(item.token.slot()),
             }
         }
@@ -139,7 +157,8 @@ impl<'a> DueScanner<'a> {
         }
         // A scan that is dropped before it finishes leaves its slot due.
         let scans: Vec<_> = slots.into_iter().map(|slot| (slot, counters.start_scan(slot.into()))).collect();
-        // The due times of queued writes were reset too, so the scans must see those writes.
+        // Wait until all queued writes are committed, so that the scans see them. `start_scan` has just erased any due times that
+        // those writes had set.
         if replica.committer().barrier().await.is_err() {
             return;
         }
@@ -156,12 +175,13 @@ impl<'a> DueScanner<'a> {
     }
 
     /// Scans a slot, and passes the work that it finds to the schedule and the queues. `owned_objects` is the approximate number
-    /// of objects that share the schedule.
+    /// of objects in all slots that this node collects. The slot gets a proportional share of the schedule's memory.
     async fn scan(&mut self, pass: &Pass<'_>, slot: u16, owned_objects: u64) -> Result<(), EngineError> {
         let collector = self.collector;
-        let flushes = collector.replica.flush_version();
+        let flush_version = collector.replica.flush_version();
         let (mut reader, mut findings) =
             (SlotReader::new(&collector.replica, slot, &mut self.budget), Findings::default());
+        // `tracked` lists the slots whose pending work is recorded only in memory. They are scanned again after a restart.
         collector.tracked.remove(slot);
         while let Some(batch) = reader.next_batch(&mut self.budget).await? {
             batch.iter().try_for_each(|item| self.inspect(pass, item, &mut findings))?;
@@ -174,19 +194,21 @@ impl<'a> DueScanner<'a> {
         if has_garbage {
             collector.removals.marked.insert(slot);
         }
-        // A flush makes all slots due. Their first scan is not charged to the budget, so that it does not delay other work by
-        // many passes.
-        if flushed_units > 0 && self.flush_version_at_scan.insert(slot, flushes) != Some(flushes) {
+        // A flush makes all slots due, which would delay other work by many passes. A slot's first scan after a flush is therefore
+        // not charged for the flushed objects.
+        if flushed_units > 0 && self.flush_version_at_scan.insert(slot, flush_version) != Some(flush_version) {
             self.budget.refund(flushed_units);
         }
         for sweep in retained.sweeps(pages.moved_bytes, || collector.available_disk()) {
             collector.queue_sweep(slot, sweep);
         }
         pages.queue_sweeps(collector, pass.installed, slot, &mut self.budget);
-        let scheduled = self.schedule.replace(slot, upcoming, pass.now_ms, objects as f64 / owned_objects as f64);
+        let memory_share = objects as f64 / owned_objects as f64;
+        let scheduled = self.schedule.replace(slot, upcoming, pass.now_ms, memory_share);
         if let Some(at_ms) = scheduled.rescan_at_ms {
             collector.replica.counters().schedule_scan(slot.into(), at_ms);
         }
+        // Credit each newly scheduled key with the mean cost of scanning an expiring key.
         self.budget.credit(scheduled.new_keys as i64 * expiring_units / expiring.max(1));
         self.expire(pass, scheduled.expired).await
     }
@@ -204,6 +226,7 @@ impl<'a> DueScanner<'a> {
             findings.flushed_units += scan_cost(item.bytes());
             return Ok(());
         }
+        // `dead_from_ms` is 0 for a deleted key, which has no expiry.
         if let Some(at_ms) = item.object.dead_from_ms().filter(|&at_ms| at_ms > 0) {
             let expiry = Expiry { at_ms, token: item.token };
             if at_ms > pass.now_ms || announced_expiries.is_new(expiry, pass.now_ms) {
@@ -222,23 +245,26 @@ impl<'a> DueScanner<'a> {
         findings.pages.add(replica, &pass.installed.view, item)
     }
 
-    /// Finds obsolete version-vector entries, expired hash fields, and the records of moves between slots.
+    /// Finds obsolete version-vector entries, expired hash fields, and the records of transfers.
     fn inspect_live(&mut self, pass: &Pass<'_>, item: &ScannedObject, findings: &mut Findings) {
         let (collector, Pass { installed, now_ms }) = (self.collector, pass);
         let (ScannedObject { key, object, .. }, slot) = (item, item.token.slot());
         let schedule_scan = |at_ms: u64| {
-            let earliest_ms = if is_moving(installed, slot) { now_ms + MOVING_RESCAN_INTERVAL_MS } else { 0 };
+            let earliest_ms =
+                if is_moving(installed, slot) { now_ms + MOVING_RESCAN_INTERVAL_MS } else { IMMEDIATELY };
             collector.replica.counters().schedule_scan(slot.into(), at_ms.max(earliest_ms));
         };
         if object.obsolete_entries() > collector.obsolete_entries_max
             && installed.view.ring().level >= DATA_LEVEL_4
         {
-            schedule_scan(now_ms + if object.obsolete_entries() > ACTORS_MAX { 0 } else { PRUNE_INTERVAL_MS });
-            prunable_entries(installed, item).into_iter().for_each(|request| collector.removals.push(request));
+            let delay_ms = if object.obsolete_entries() > PRUNED_ENTRIES_MAX { 0 } else { PRUNE_INTERVAL_MS };
+            schedule_scan(now_ms + delay_ms);
+            prune_request(installed, item).into_iter().for_each(|request| collector.removals.push(request));
         }
-        if let Some(backup) = retained_for_backup(key) {
+        if let Some(backup_number) = retained_for_backup(key) {
             schedule_scan(now_ms + RETAINED_RESCAN_INTERVAL_MS);
-            findings.retained.add(item.owned_key(), backup >= collector.backups_ended_below.load(Relaxed));
+            let is_needed = backup_number >= collector.backups_ended_below.load(Relaxed);
+            findings.retained.add(item.owned_key(), is_needed);
         } else if let Some(from_ms) = object.first_field_expiry_ms() {
             schedule_scan(from_ms);
             if from_ms <= *now_ms {
@@ -253,11 +279,15 @@ impl<'a> DueScanner<'a> {
         }
     }
 
-    /// Marks the slots whose replicas have changed. Their previous owner may have known of unused pages that it did not sweep.
-    fn mark_moved_slots(&mut self, installed: &InstalledRing, owned: &OwnedSlots) {
+    /// Marks the slots whose replicas have changed since the last pass, so that they are scanned for unused pages. The node that
+    /// collected their garbage before may have found such pages and not swept them.
+    fn mark_rebalanced_slots(&mut self, installed: &InstalledRing, owned: &OwnedSlots) {
         let (collector, view) = (self.collector, &installed.view);
-        let Some(epoch) = self.epoch.replace(view.epoch()).filter(|&epoch| epoch < view.epoch()) else { return };
-        let has_moved = |slot: u16| view.placement_epoch(slot_token(slot)) > epoch;
+        let Some(last_epoch) = self.epoch.replace(view.epoch()).filter(|&epoch| epoch < view.epoch()) else {
+            return;
+        };
+        // `placement_epoch` is the ring epoch in which the slot's replicas last changed.
+        let has_moved = |slot: u16| view.placement_epoch(slot_token(slot)) > last_epoch;
         for slot in collector.replica.counters().live_slots(&owned.0).into_iter().filter(|&slot| has_moved(slot)) {
             collector.mark_unswept(slot);
         }
@@ -298,16 +328,17 @@ fn replication_factor(installed: &InstalledRing) -> u64 {
 }
 
 /// Returns the request to remove an object's obsolete version-vector entries, or `None` if it has none.
-fn prunable_entries(installed: &InstalledRing, item: &ScannedObject) -> Option<DeadObject> {
+fn prune_request(installed: &InstalledRing, item: &ScannedObject) -> Option<DeadObject> {
     if fault_injection::is_enabled("version-vector-not-pruned") {
         return None;
     }
-    let incarnations = installed.replica_node_ids(item.token);
-    let is_replica = |incarnation| incarnations.contains(&incarnation);
-    let entries = item.object.prunable_entries(is_replica, ACTORS_MAX);
+    let replica_ids = installed.replica_node_ids(item.token);
+    let is_replica = |node_id| replica_ids.contains(&node_id);
+    let entries = item.object.prunable_entries(is_replica, PRUNED_ENTRIES_MAX);
     let pruned = item.object.pruned(&entries, is_replica);
     (pruned != item.object).then(|| DeadObject {
         key: item.owned_key(),
+        // With `context_to_prune`, the object stays and `hash` is unused.
         hash: 0,
         context_to_prune: Some(entries.encode()),
     })

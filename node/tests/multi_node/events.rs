@@ -8,6 +8,7 @@ use redis::aio::{MultiplexedConnection, PubSub};
 use std::time::Duration;
 
 const NODES: usize = 3;
+const PARTITIONS: u32 = 64;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn send(client: &mut MultiplexedConnection, line: &str) {
@@ -15,7 +16,7 @@ async fn send(client: &mut MultiplexedConnection, line: &str) {
     redis::cmd(words[0]).arg(&words[1..]).exec_async(client).await.unwrap();
 }
 
-/// Returns the events, each with its key, up to and including `last`.
+/// Returns the received events, each as `EVENT KEY`, up to and including `last`.
 async fn receive_until(listener: &mut PubSub, last: &str) -> Vec<String> {
     let (mut messages, mut events) = (listener.on_message(), Vec::new());
     while events.last().is_none_or(|event| event != last) {
@@ -29,22 +30,22 @@ async fn receive_until(listener: &mut PubSub, last: &str) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn subscribers_receive_events_of_commands_on_other_nodes() {
-    let mut cluster = Cluster::new(NODES, 64);
+    let mut cluster = Cluster::new(NODES, PARTITIONS);
     let limits = Limits { disk_reserve_bytes: 0, gc_interval: Duration::from_millis(200), ..Limits::default() };
     for node in 0..NODES {
         cluster.start(node, limits.clone()).await;
     }
-    let open = |node| redis::Client::open(format!("redis://{}", cluster.client_address(node))).unwrap();
+    let client_for = |node| redis::Client::open(format!("redis://{}", cluster.client_address(node))).unwrap();
     // `DBSIZE` succeeds once a node can reach all others.
     for node in 0..NODES {
-        let mut client = open_connection(&open(node)).await;
+        let mut client = open_connection(&client_for(node)).await;
         wait_until("the ring serves", TIMEOUT, async || {
             redis::cmd("DBSIZE").exec_async(&mut client).await.is_ok()
         })
         .await;
     }
-    let mut client = open_connection(&open(1)).await;
-    let mut listener = open(0).get_async_pubsub().await.unwrap();
+    let mut client = open_connection(&client_for(1)).await;
+    let mut listener = client_for(0).get_async_pubsub().await.unwrap();
     listener.psubscribe("__keyevent@*").await.unwrap();
 
     // Events for deleted and expired keys need no configuration, and are published once.
@@ -53,7 +54,7 @@ async fn subscribers_receive_events_of_commands_on_other_nodes() {
     }
     assert_eq!(receive_until(&mut listener, "expired {1}expires").await, ["del {1}deleted", "expired {1}expires"]);
 
-    send(&mut open_connection(&open(2)).await, "CONFIG SET notify-keyspace-events KEA").await;
+    send(&mut open_connection(&client_for(2)).await, "CONFIG SET notify-keyspace-events KEA").await;
     // `RENAME` and `LMOVE` move data between hash slots here.
     for line in ["SET a 1", "RENAME a b", "RPUSH l 1", "LMOVE l m LEFT RIGHT", "INCR n"] {
         send(&mut client, line).await;
@@ -84,9 +85,10 @@ async fn subscribers_receive_events_of_commands_on_other_nodes() {
     cluster.stop().await;
 }
 
+/// A cluster-aware client queries every node itself, so its `CLIENT LIST` covers only the node that it asks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn client_list_covers_all_nodes_except_for_cluster_clients() {
-    let mut cluster = Cluster::new(NODES, 64);
+async fn client_list_covers_all_nodes_unless_the_caller_is_cluster_aware() {
+    let mut cluster = Cluster::new(NODES, PARTITIONS);
     let mut clients = Vec::new();
     for node in 0..NODES {
         cluster.start(node, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
@@ -98,20 +100,22 @@ async fn client_list_covers_all_nodes_except_for_cluster_clients() {
         send(&mut client, &format!("CLIENT SETNAME worker-{node}")).await;
         clients.push(client);
     }
-    let ids = async |client: &mut MultiplexedConnection| {
+    let worker_ids = async |client: &mut MultiplexedConnection| {
         let list: String = redis::cmd("CLIENT").arg("LIST").query_async(client).await.unwrap();
         let workers = list.lines().filter(|line| line.contains(" name=worker-"));
         workers.map(|line| line.split([' ', '=']).nth(1).unwrap().to_owned()).collect::<Vec<_>>()
     };
-    wait_until("all workers are listed", TIMEOUT, async || ids(&mut clients[0]).await.len() == NODES).await;
-    // The clients have the same ID on their own nodes.
-    let other = ids(&mut clients[0]).await.pop().unwrap();
+    wait_until("all workers are listed", TIMEOUT, async || worker_ids(&mut clients[0]).await.len() == NODES).await;
+    // Each worker has the same ID on its own node. The list shows a remote worker under a different ID, so that `CLIENT KILL` with
+    // that ID cannot close an unrelated local connection.
+    let remote_id = worker_ids(&mut clients[0]).await.pop().unwrap();
     let mut kill = redis::cmd("CLIENT");
     let killed =
-        kill.arg(&["KILL", "ID", other.as_str(), "SKIPME", "no"]).query_async::<u64>(&mut clients[0]).await;
+        kill.arg(&["KILL", "ID", remote_id.as_str(), "SKIPME", "no"]).query_async::<u64>(&mut clients[0]).await;
     assert_eq!(killed.unwrap(), 0);
+    // `CLUSTER SLOTS` marks the caller's IP address as cluster-aware, and all workers share that address.
     send(&mut clients[1], "CLUSTER SLOTS").await;
-    assert_eq!(ids(&mut clients[0]).await.len(), 1);
+    assert_eq!(worker_ids(&mut clients[0]).await.len(), 1);
     drop(clients);
     cluster.stop().await;
 }

@@ -1,5 +1,9 @@
-//! Quorums, including while preference lists are longer or shorter than n, as they are from a change of n until its moves are
-//! complete.
+//! Read and write quorums, including after a change of n, when preference lists are longer or shorter than n until the data has
+//! moved.
+//!
+//! `Cluster::new(nodes, PARTITIONS)` creates stopped nodes whose preference lists contain all nodes. They start with the ring in
+//! `cluster.view`. A partition that is moving also has a `pending` list. In the `Filling` phase, the members of that list are still
+//! copying the partition's data.
 
 use super::cluster::{Cluster, wait_until, wall_ms, with_value};
 use annulus_node::config::Limits;
@@ -14,6 +18,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
+const PARTITIONS: u32 = 16;
+
+/// Returns an encoded object with the string `value`, written a minute ago.
+fn old_value() -> Bytes {
+    let writer_id = 1;
+    with_value(&Object::default(), writer_id, wall_ms() - 60_000, b"value").encode()
+}
 
 /// Returns a node's reply to `GET key`.
 async fn get(cluster: &Cluster, node: usize) -> String {
@@ -28,19 +39,19 @@ async fn query(cluster: &Cluster, node: usize, command: &str) -> String {
     String::from_utf8_lossy(&reply[..bytes]).into_owned()
 }
 
-/// n was lowered from 5 to 3, but the preference lists still have five members. A write is on three of them, so a read must also
-/// query three. The two that lack the write must not report that the key is missing.
+/// n was lowered from 5 to 3, but the preference lists still have five members. A write is on three members, so a read must also
+/// query three. While only the two members without the write are up, a read must fail instead of reporting a missing key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn read_of_a_list_longer_than_n_needs_a_majority_of_the_list() {
-    let mut cluster = Cluster::new(5, 16);
+    let mut cluster = Cluster::new(5, PARTITIONS);
     let mut ring = cluster.view.ring().clone();
     ring.quorums = Quorums { n: 3, r: 2, w: 2, sloppy: false };
     cluster.view = RingView::new(ring).unwrap();
-    let value = with_value(&Object::default(), 1, wall_ms() - 60_000, b"value").encode();
+    let value = old_value();
     for node in 0..3 {
         cluster.preload(node, [(Bytes::from_static(b"key"), value.clone())]);
     }
-    // Disable anti-entropy, so that the two nodes still lack the key.
+    // Disable anti-entropy, so that nodes 3 and 4 do not receive the key.
     let limits =
         Limits { disk_reserve_bytes: 0, anti_entropy_interval: Duration::from_secs(3600), ..Limits::default() };
     for node in [3, 4] {
@@ -64,20 +75,21 @@ async fn read_of_a_list_longer_than_n_needs_a_majority_of_the_list() {
     cluster.stop().await;
 }
 
-/// A node whose disk is full forwards writes to the others, and rejects them once their disks are full too.
+/// A node whose disk is full forwards writes to the other nodes. Writes are rejected once the other disks are full too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_bypass_a_full_disk() {
-    let mut cluster = Cluster::new(3, 16);
+    let mut cluster = Cluster::new(3, PARTITIONS);
     let mut ring = cluster.view.ring().clone();
     ring.quorums = Quorums { n: 3, r: 2, w: 2, sloppy: true };
     cluster.view = RingView::new(ring).unwrap();
     for node in 0..3 {
         cluster.start(node, Limits { disk_reserve_bytes: 1000, ..Limits::default() }).await;
     }
-    let fill = |node: usize| cluster.engines[node].set_disk(DiskSpace { bytes_free: 900, bytes_total: 1 << 30 });
+    let fill_disk =
+        |node: usize| cluster.engines[node].set_disk(DiskSpace { bytes_free: 900, bytes_total: 1 << 30 });
     wait_until("the ring serves", TIMEOUT, async || query(&cluster, 0, "SET a 1").await == "+OK\r\n").await;
-    fill(0);
-    // The node briefly relies on its cached free space.
+    fill_disk(0);
+    // The node caches its free space, so it notices the full disk only after a short delay.
     wait_until("the full disk is seen", TIMEOUT, async || {
         cluster.control(0).await.status(StatusRequest {}).await.unwrap().into_inner().disk_full
     })
@@ -87,26 +99,26 @@ async fn writes_bypass_a_full_disk() {
     {
         assert_eq!(query(&cluster, 0, command).await, reply, "{command}");
     }
-    // Cover hash slots with each of the nodes as leader.
+    // Use enough keys that each node is the leader of some of their hash slots.
     for (node, number) in (0..3).cycle().zip(0..30) {
         for count in 1..4 {
             let response = query(&cluster, node, &format!("INCR count:{number}")).await;
             assert_eq!(response, format!(":{count}\r\n"), "count:{number} at node {node}");
         }
     }
-    fill(1);
+    fill_disk(1);
     wait_until("the second full disk is seen", TIMEOUT, async || {
         cluster.control(1).await.status(StatusRequest {}).await.unwrap().into_inner().disk_full
     })
     .await;
     for (node, number) in (0..3).cycle().zip(0..60) {
         let refused = query(&cluster, node, &format!("INCR count:{number}")).await;
-        // The node with free space may have accepted the write.
+        // The outcome may be `UNCERTAIN`, because node 2 still has free space and may have accepted the write.
         let is_disk_full =
             ["-DISKFULL disk full", "-UNCERTAIN disk full"].iter().any(|prefix| refused.starts_with(prefix));
         assert!(is_disk_full, "count:{number} at node {node}: {refused}");
     }
-    fill(2);
+    fill_disk(2);
     wait_until("writes are rejected", TIMEOUT, async || {
         query(&cluster, 0, "SET a 4").await.starts_with("-DISKFULL")
     })
@@ -117,7 +129,7 @@ async fn writes_bypass_a_full_disk() {
 /// A connection's consistency setting applies to every write: plain writes, read-modify-write commands, transactions and scripts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_write_waits_for_the_quorum_that_its_connection_requests() {
-    let mut cluster = Cluster::new(3, 16);
+    let mut cluster = Cluster::new(3, PARTITIONS);
     let mut ring = cluster.view.ring().clone();
     ring.quorums = Quorums { n: 3, r: 2, w: 2, sloppy: false };
     cluster.view = RingView::new(ring).unwrap();
@@ -147,10 +159,11 @@ async fn every_write_waits_for_the_quorum_that_its_connection_requests() {
     cluster.stop().await;
 }
 
-/// A leader keeps its ballot until another node leads the slot. Meanwhile, w may have been raised.
+/// A slot's leader keeps its Paxos ballot until another node takes over. If w is raised in the meantime, the leader must use the
+/// new w.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_uses_the_current_quorums() {
-    let mut cluster = Cluster::new(3, 16);
+    let mut cluster = Cluster::new(3, PARTITIONS);
     let mut ring = cluster.view.ring().clone();
     ring.quorums = Quorums { n: 3, r: 2, w: 2, sloppy: false };
     cluster.view = RingView::new(ring.clone()).unwrap();
@@ -164,18 +177,20 @@ async fn leader_uses_the_current_quorums() {
         let request = InstallRingRequest { ring: Some(SignedRing::unsigned(to_json(&ring))) };
         cluster.control(node).await.install_ring(request).await.unwrap();
     }
-    let count = query(&cluster, 0, "INCR a").await;
-    assert!(count.starts_with('-'), "two of three replicas acknowledged the increment: {count:?}");
+    let reply = query(&cluster, 0, "INCR a").await;
+    assert!(reply.starts_with('-'), "two of three replicas acknowledged the increment: {reply:?}");
     cluster.stop().await;
 }
 
-/// A write that is sent to a node that is still filling must replace the other replicas' value, and not become its sibling.
+/// A filling node may not have a key's old value yet. A write that is sent to this node must still replace the old value on the
+/// other replicas, instead of becoming a sibling of that value.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn filling_node_forwards_writes_to_another_coordinator() {
-    let mut cluster = Cluster::new(4, 16);
+    let mut cluster = Cluster::new(4, PARTITIONS);
     let mut ring = cluster.view.ring().clone();
     ring.quorums = Quorums { n: 3, r: 2, w: 2, sloppy: false };
     for placement in &mut ring.partitions {
+        // Turn the list [A, B, C, D] into a move from [A, B, C] to [B, C, D], in which D is filling.
         let list = placement.preference.split_off(1);
         placement.preference.extend(&list[..2]);
         placement.pending = Some(PendingReplicas { list, phase: Phase::Filling });
@@ -184,7 +199,7 @@ async fn filling_node_forwards_writes_to_another_coordinator() {
     let partition = cluster.view.partition(cluster.view.token(b"key"));
     let placement = cluster.view.placement(partition).unwrap();
     let (replicas, filling) = (placement.preference.clone(), placement.pending.as_ref().unwrap().list[2]);
-    let value = with_value(&Object::default(), 1, wall_ms() - 60_000, b"value").encode();
+    let value = old_value();
     for member in &replicas {
         cluster.preload(usize::from(member.0), [(Bytes::from_static(b"key"), value.clone())]);
     }
@@ -203,17 +218,17 @@ async fn filling_node_forwards_writes_to_another_coordinator() {
         let stored = || cluster.stored(usize::from(member.0), b"key");
         let description = format!("{member} receives the write");
         wait_until(&description, TIMEOUT, async || stored().is_some_and(|object| object != value)).await;
-        let values = stored().map(|object| Object::decode(object).unwrap().sibling_count());
-        assert_eq!(values, Some(1), "the write became a sibling of the old value at {member}");
+        let siblings = stored().map(|object| Object::decode(object).unwrap().sibling_count());
+        assert_eq!(siblings, Some(1), "the write became a sibling of the old value at {member}");
     }
     cluster.stop().await;
 }
 
-/// n is being lowered from 5 to 3. A write that is on both departing replicas and one remaining replica would be missed by a read
-/// of the other two. The replicas therefore synchronize before the shorter list takes effect.
+/// n is being lowered from 5 to 3. A write is on the two departing replicas and on one remaining replica. A read from the other two
+/// remaining replicas would miss it, so the replicas must synchronize before the shorter list takes effect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn remaining_replicas_of_a_shortened_list_get_the_data_of_departing_ones() {
-    let mut cluster = Cluster::new(5, 16);
+    let mut cluster = Cluster::new(5, PARTITIONS);
     let mut ring = cluster.view.ring().clone();
     ring.quorums = Quorums { n: 3, r: 2, w: 2, sloppy: false };
     for placement in &mut ring.partitions {
@@ -223,7 +238,7 @@ async fn remaining_replicas_of_a_shortened_list_get_the_data_of_departing_ones()
     cluster.view = RingView::new(ring).unwrap();
     let partition = cluster.view.partition(cluster.view.token(b"key"));
     let list = cluster.view.placement(partition).unwrap().preference.clone();
-    let value = with_value(&Object::default(), 1, wall_ms() - 60_000, b"value").encode();
+    let value = old_value();
     for member in &list[2..] {
         cluster.preload(usize::from(member.0), [(Bytes::from_static(b"key"), value.clone())]);
     }
@@ -242,17 +257,17 @@ async fn remaining_replicas_of_a_shortened_list_get_the_data_of_departing_ones()
     cluster.stop().await;
 }
 
-/// The previous process may have granted leases to other nodes.
+/// Before the restart, the node may have granted read leases to other nodes. It cannot have granted any before it first had a ring.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_node_serves_only_after_its_granted_leases_expire() {
-    let mut cluster = Cluster::new(1, 16);
-    for has_ring in [false, true] {
+    let mut cluster = Cluster::new(1, PARTITIONS);
+    for is_restart in [false, true] {
         let started = Instant::now();
         cluster.start(0, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
         assert_eq!(get(&cluster, 0).await, "$-1\r\n");
         let took = started.elapsed();
-        println!("the node serves after {took:?}; it had a ring: {has_ring}");
-        assert!(!has_ring || took >= READ_LEASE_TERM, "after {took:?}");
+        println!("the node serves after {took:?}; it had a ring: {is_restart}");
+        assert!(!is_restart || took >= READ_LEASE_TERM, "after {took:?}");
         cluster.stop().await;
     }
 }

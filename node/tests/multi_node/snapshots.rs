@@ -1,4 +1,11 @@
-//! The snapshots that nodes take for a backup, step by step on a paused clock.
+//! The snapshots that nodes take for a backup, step by step, on nodes with a simulated network and clock.
+//!
+//! A backup sends each node these steps, with the ID of the snapshot:
+//!
+//! 1. `Pause`: refuse new cross-slot transactions for a short time, and wait for those in progress.
+//! 2. `Take`: take the snapshot during the pause.
+//! 3. `Confirm`: end the pause. The snapshot becomes readable only if the pause had not expired.
+//! 4. `Renew`: retain the snapshot for longer. This fails unless the node has the snapshot and it is confirmed.
 
 use super::cluster::incarnation;
 use super::virtual_time::VirtualRing;
@@ -17,6 +24,8 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tonic::{Code, Status};
 
+const PARTITIONS: u32 = 16;
+
 async fn run_step(ring: &VirtualRing, node: usize, id: u64, step: Step) -> Result<(), Status> {
     let (cluster, incarnation) = (uuid_bytes(ring.view.ring().cluster), uuid_bytes(incarnation(node)));
     let request = SnapshotRequest { cluster, incarnation, epoch: ring.view.epoch(), id, step: step.into() };
@@ -25,16 +34,17 @@ async fn run_step(ring: &VirtualRing, node: usize, id: u64, step: Step) -> Resul
 
 /// Takes a snapshot on the first node.
 async fn take_snapshot(ring: &VirtualRing, id: u64) {
-    for each in [Step::Pause, Step::Take, Step::Confirm] {
-        run_step(ring, 0, id, each).await.unwrap();
+    for step in [Step::Pause, Step::Take, Step::Confirm] {
+        run_step(ring, 0, id, step).await.unwrap();
     }
 }
 
+/// Returns whether the first node has this confirmed snapshot. Also renews the snapshot.
 async fn is_retained(ring: &VirtualRing, id: u64) -> bool {
     run_step(ring, 0, id, Step::Renew).await.is_ok()
 }
 
-/// Returns the packed objects of keys in the token's hash slot, from a node's snapshot.
+/// Exports `keys` from a node's snapshot `id`, and returns the encoded reply. `token` is the keys' position on the ring.
 async fn export(
     ring: &VirtualRing,
     node: usize,
@@ -57,13 +67,13 @@ async fn export(
 }
 
 /// Returns a key's numeric value, merged from the snapshots of a majority of its replicas.
-async fn read(ring: &VirtualRing, id: u64, key: &str) -> i64 {
+async fn read_balance(ring: &VirtualRing, id: u64, key: &str) -> i64 {
     let (token, mut merged) = (ring.view.token(key.as_bytes()), Object::default());
     for member in &ring.view.placement(ring.view.partition(token)).unwrap().preference[..2] {
         let keys = vec![key.to_owned().into()];
         let mut packed = export(ring, usize::from(member.0), id, token, keys).await.unwrap();
         if !packed.is_empty() {
-            // Two lengths and the key precede the object.
+            // Skip the lengths of the key and the object (4 bytes each), and the key.
             packed.advance(8 + key.len());
             merged = merged.merge(&Object::decode(packed).unwrap());
         }
@@ -74,9 +84,9 @@ async fn read(ring: &VirtualRing, id: u64, key: &str) -> i64 {
 }
 
 #[tokio::test(start_paused = true)]
-async fn snapshots_at_different_times_within_a_pause_have_whole_transactions() {
+async fn snapshots_taken_during_one_pause_contain_no_partial_transaction() {
     const NODES: usize = 6;
-    let mut ring = VirtualRing::with(NODES, 16);
+    let mut ring = VirtualRing::with(NODES, PARTITIONS);
     ring.start().await;
     ring.network.latency_ms.store(5, Relaxed);
     let pairs: Vec<[String; 2]> =
@@ -90,7 +100,7 @@ async fn snapshots_at_different_times_within_a_pause_have_whole_transactions() {
             }
         });
     }
-    let mut before = 0;
+    let mut transferred_before = 0;
     for id in 0..12 {
         sleep(Duration::from_millis(200 + 7 * id)).await;
         try_join_all((0..NODES).map(|node| run_step(&ring, node, id, Step::Pause))).await.unwrap();
@@ -102,12 +112,12 @@ async fn snapshots_at_different_times_within_a_pause_have_whole_transactions() {
         sleep(Duration::from_millis(100)).await;
         let mut transferred = 0;
         for [from, to] in &pairs {
-            let balances = [read(&ring, id, from).await, read(&ring, id, to).await];
+            let balances = [read_balance(&ring, id, from).await, read_balance(&ring, id, to).await];
             assert_eq!(balances[0], -balances[1], "{from} and {to} in snapshot {id}");
             transferred += balances[1];
         }
-        assert!(transferred > before, "transactions continue after a pause");
-        before = transferred;
+        assert!(transferred > transferred_before, "transactions continue after a pause");
+        transferred_before = transferred;
     }
     assert!(clients.try_join_next().is_none(), "a transaction has failed");
     clients.shutdown().await;
@@ -115,13 +125,14 @@ async fn snapshots_at_different_times_within_a_pause_have_whole_transactions() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pause_expires_and_its_snapshot_is_never_read() {
-    let mut ring = VirtualRing::with(3, 16);
+async fn snapshot_of_an_expired_pause_is_never_readable() {
+    let mut ring = VirtualRing::with(3, PARTITIONS);
     ring.start().await;
     try_join_all((0..3).map(|node| run_step(&ring, node, 1, Step::Pause))).await.unwrap();
     run_step(&ring, 0, 1, Step::Take).await.unwrap();
     assert!(!is_retained(&ring, 1).await);
     let mut client = ring.client(0).await;
+    // This cross-slot transaction completes only after the pause has expired.
     pipe().atomic().incr("a", 1).incr("b", 1).exec_async(&mut client).await.unwrap();
     assert_eq!(run_step(&ring, 0, 1, Step::Confirm).await.unwrap_err().code(), Code::Aborted);
     assert_eq!(run_step(&ring, 1, 1, Step::Take).await.unwrap_err().code(), Code::Aborted);
@@ -131,12 +142,14 @@ async fn a_pause_expires_and_its_snapshot_is_never_read() {
 
 #[tokio::test(start_paused = true)]
 async fn snapshots_are_dropped_when_they_are_too_many_or_unused_or_the_disk_fills() {
-    let mut ring = VirtualRing::with(3, 16);
+    let mut ring = VirtualRing::with(3, PARTITIONS);
     ring.start().await;
+    // A node retains three snapshots, and evicts the least recently used.
     for id in 1..=4 {
         take_snapshot(&ring, id).await;
     }
     assert!(!is_retained(&ring, 1).await && is_retained(&ring, 2).await);
+    // A snapshot expires after 30 minutes without use. Only snapshot 4 is renewed.
     for _ in 0..2 {
         sleep(Duration::from_secs(16 * 60)).await;
         assert!(is_retained(&ring, 4).await);
@@ -149,16 +162,16 @@ async fn snapshots_are_dropped_when_they_are_too_many_or_unused_or_the_disk_fill
     ring.stop().await;
 }
 
-/// If the excess keys were ignored instead, the reader would conclude that they do not exist.
+/// If the node ignored the excess keys instead of failing, the backup would conclude that those keys do not exist.
 #[tokio::test(start_paused = true)]
 async fn export_rejects_a_request_for_too_many_keys() {
-    let mut ring = VirtualRing::with(3, 16);
+    let mut ring = VirtualRing::with(3, PARTITIONS);
     ring.start().await;
     take_snapshot(&ring, 1).await;
-    let key = Bytes::from_static(b"a");
+    let (key, keys_max) = (Bytes::from_static(b"a"), 4096);
     let token = ring.view.token(&key);
-    export(&ring, 0, 1, token, vec![key.clone(); 4096]).await.unwrap();
-    let error = export(&ring, 0, 1, token, vec![key; 4097]).await.unwrap_err();
+    export(&ring, 0, 1, token, vec![key.clone(); keys_max]).await.unwrap();
+    let error = export(&ring, 0, 1, token, vec![key; keys_max + 1]).await.unwrap_err();
     assert_eq!(error.code(), Code::InvalidArgument);
     ring.stop().await;
 }

@@ -1,4 +1,6 @@
-//! Each member has one stream to a node, and opens another only after it has abandoned the first.
+//! The streams that carry requests between nodes. A member keeps one stream to each peer, and opens another only after it has
+//! abandoned the first. Each test starts only node 0, and connects to it with a `Sender`: a mock of node 1 that uses only the
+//! protocol features of the first release.
 
 use super::cluster::{Cluster, incarnation, with_value};
 use super::sender::Sender;
@@ -11,22 +13,25 @@ use dynamo::transaction::{BallotNumber, BatchId, Item, Message, Proposal};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
+const NODES: usize = 3;
+const PARTITIONS: u32 = 16;
 
-/// A node that has lost its volume is two members at one address for a while, so a stream meant for the old one reaches the new
-/// one.
+/// A node that loses its volume rejoins at the same address with a new *incarnation* (the ID of its data directory). A stream
+/// that is meant for the old incarnation may therefore reach the new one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stream_for_another_incarnation_does_not_close_the_current_stream() {
-    let mut cluster = Cluster::new(3, 16);
+    let mut cluster = Cluster::new(NODES, PARTITIONS);
     cluster.start(0, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
     let ring = cluster.view.ring().clone();
-    let next = async |sender: &mut Sender| tokio::time::timeout(TIMEOUT, sender.frame()).await.unwrap();
+    let next_frame = async |sender: &mut Sender| tokio::time::timeout(TIMEOUT, sender.frame()).await.unwrap();
 
     let mut stream = Sender::new(&cluster, &ring, incarnation(0)).await;
-    next(&mut stream).await.unwrap();
-    let mut other = Sender::new(&cluster, &ring, incarnation(9)).await;
-    let hello = next(&mut other).await.unwrap().hello.unwrap();
+    next_frame(&mut stream).await.unwrap();
+    let wrong_receiver = incarnation(9);
+    let mut misdirected = Sender::new(&cluster, &ring, wrong_receiver).await;
+    let hello = next_frame(&mut misdirected).await.unwrap().hello.unwrap();
     assert_eq!(hello.incarnation, incarnation(0).as_bytes()[..], "the node reports its actual incarnation");
-    assert!(next(&mut other).await.is_err(), "the node then closes the stream");
+    assert!(next_frame(&mut misdirected).await.is_err(), "the node then closes the stream");
 
     let read = Some(Operation::Read(Read::default()));
     let request = Request { id: 1, placement_epoch: ring.epoch, operation: read, ..Request::default() };
@@ -34,7 +39,7 @@ async fn stream_for_another_incarnation_does_not_close_the_current_stream() {
     assert_eq!(tokio::time::timeout(TIMEOUT, stream.replies()).await.unwrap().len(), 1);
 
     let mut newer = Sender::new(&cluster, &ring, incarnation(0)).await;
-    next(&mut newer).await.unwrap();
+    next_frame(&mut newer).await.unwrap();
     let closed = async { while stream.frame().await.is_ok() {} };
     tokio::time::timeout(TIMEOUT, closed).await.expect("the previous stream is closed");
     newer.send(Frame { epoch: ring.epoch, requests: vec![request], ..Frame::default() }).await;
@@ -45,7 +50,7 @@ async fn stream_for_another_incarnation_does_not_close_the_current_stream() {
 /// A node of an earlier release closes a stream that is silent for a second.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_of_an_earlier_release_gets_continuous_heartbeats() {
-    let mut cluster = Cluster::new(3, 16);
+    let mut cluster = Cluster::new(NODES, PARTITIONS);
     cluster.start(0, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
     let ring = cluster.view.ring().clone();
     let mut old_node = Sender::new(&cluster, &ring, incarnation(0)).await;
@@ -54,7 +59,7 @@ async fn node_of_an_earlier_release_gets_continuous_heartbeats() {
         frame.expect("a heartbeat within a second").unwrap();
         old_node.send(Frame { epoch: ring.epoch, ..Frame::default() }).await;
     }
-    // The stream is also closed if that node itself is silent.
+    // The stream is also closed if the old node stops sending heartbeats.
     let closed = async { while old_node.frame().await.is_ok() {} };
     tokio::time::timeout(Duration::from_secs(3), closed).await.expect("a silent stream is closed");
     cluster.stop().await;
@@ -64,7 +69,7 @@ async fn node_of_an_earlier_release_gets_continuous_heartbeats() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiting_requests_do_not_block_later_ones_on_the_stream() {
     const READS: u64 = 200;
-    let mut cluster = Cluster::new(3, 16);
+    let mut cluster = Cluster::new(NODES, PARTITIONS);
     cluster.start(0, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
     let ring = cluster.view.ring().clone();
     let mut stream = Sender::new(&cluster, &ring, incarnation(0)).await;
@@ -77,8 +82,10 @@ async fn waiting_requests_do_not_block_later_ones_on_the_stream() {
     let frame =
         |id, operation| Frame { epoch: ring.epoch, requests: vec![request(id, operation)], ..Frame::default() };
     let key = Bytes::from_static(b"key");
+    // The node accepts a Paxos proposal for `key`, but never learns that the proposal is decided.
     let ballot = BallotNumber { counter: 1, actor: Actor::for_transactions(9, 1) };
-    let object = with_value(&Object::default(), 1, 1, b"value").encode();
+    let (writer_id, written_at_ms) = (1, 1);
+    let object = with_value(&Object::default(), writer_id, written_at_ms, b"value").encode();
     let proposal = Proposal {
         ballot,
         number: 1,
@@ -96,8 +103,9 @@ async fn waiting_requests_do_not_block_later_ones_on_the_stream() {
 
     let read = read::Item { key, placement_epoch: ring.epoch, ..read::Item::default() };
     for id in 0..READS {
-        stream.send(frame(2 + id, Operation::Read(Read { items: vec![read.clone()], bytes_max: 0 }))).await;
+        stream.send(frame(2 + id, Operation::Read(Read { items: vec![read.clone()], ..Read::default() }))).await;
     }
+    // This read names no key, so it has nothing to wait for.
     stream.send(frame(2 + READS, Operation::Read(Read::default()))).await;
     let first = tokio::time::timeout(TIMEOUT, stream.replies()).await.unwrap();
     assert_eq!(first[0].id, 2 + READS, "the earlier reads wait for the undecided proposal");

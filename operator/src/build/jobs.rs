@@ -1,4 +1,8 @@
 //! Builds the backup and restore Jobs: a `CronJob` for the schedule, and a Job for each one-off operation.
+//!
+//! The *initial restore* (`spec.restore`) loads a new cluster in one of three ways: from a backup, by *live migration* from a
+//! running Redis server, or, with `follow`, as a *standby* cluster that keeps restoring the newest backup of another cluster.
+//! The Jobs' pods are *guests*: they use the peer protocol, but are not members of the ring.
 
 use super::guest::{TASK_LABEL, Task, guest_pod};
 use super::{
@@ -22,25 +26,25 @@ pub const REQUEST_ANNOTATION: &str = "annulus.dev/request";
 
 /// Exit code for a permanent error, which is not retried.
 const PERMANENT_ERROR_EXIT_CODE: i32 = 2;
-const HOUR: i64 = 3600;
+const HOUR_SECONDS: i64 = 3600;
 /// Deadline of a backup or a `kubectl annulus` request, so that a stuck Job does not block later ones.
-const BACKUP_SECONDS_MAX: i64 = 24 * HOUR;
-/// Deadline of the initial restore.
-const RESTORE_SECONDS_MAX: i64 = 7 * 24 * HOUR;
+const BACKUP_SECONDS_MAX: i64 = 24 * HOUR_SECONDS;
+/// Deadline of an initial restore from a backup.
+const RESTORE_SECONDS_MAX: i64 = 7 * 24 * HOUR_SECONDS;
 /// Deadline of a live migration from Redis, which runs until an administrator ends it.
-const COPY_SECONDS_MAX: i64 = 365 * 24 * HOUR;
+const MIGRATION_SECONDS_MAX: i64 = 365 * 24 * HOUR_SECONDS;
 /// Deadline of a standby's restore Job. It is effectively unlimited, because the Job runs as long as both clusters exist.
-const FOLLOW_SECONDS_MAX: i64 = 100 * COPY_SECONDS_MAX;
+const FOLLOW_SECONDS_MAX: i64 = 100 * MIGRATION_SECONDS_MAX;
 /// Number of retries of a backup Job. The backoff between them doubles from 10 s up to 10 minutes.
 const BACKUP_RETRIES: i32 = 4;
-/// Number of retries of the initial restore. They last for hours, so that the restore resumes once the reported problem is fixed.
+/// Number of retries of the initial restore. Together they span hours, so that an administrator has time to fix the cause.
 const RESTORE_RETRIES: i32 = 20;
 /// Number of retries of a standby's restore Job, which runs for years. The backoff is at most ten minutes.
 const FOLLOW_RETRIES: i32 = 10_000;
 /// Number of retries for a `kubectl annulus` request, which a user is waiting for.
 const REQUEST_RETRIES: i32 = 1;
 /// Maximum delay with which a scheduled backup may still start.
-const STARTING_DEADLINE_SECONDS: i64 = HOUR;
+const STARTING_DEADLINE_SECONDS: i64 = HOUR_SECONDS;
 /// Number of successful scheduled Jobs to retain, and likewise of failed ones.
 const JOB_HISTORY_LIMIT: i32 = 3;
 /// Time after which the finished Job of a request is deleted.
@@ -152,6 +156,7 @@ pub fn cron_job(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<CronJo
         }),
         ..CronJob::default()
     };
+    // Annotate the object with a hash of its contents, so that a later reconcile can detect changes.
     set_fingerprint(&mut cron_job);
     Some(cron_job)
 }
@@ -162,8 +167,10 @@ pub fn cron_job_name(cluster: &str) -> String {
     format!("{cluster}-backup")
 }
 
-/// Builds the one-off Jobs that the spec and the request annotation ask for, even if they have already run. Also returns the ID
-/// and error of a request that cannot be executed. Invalid parts of the spec produce no Job; [`crate::validate`] reports them.
+/// Builds the one-off Jobs that the spec and the request annotation ask for, even if they have already run. Invalid parts of the
+/// spec produce no Job; [`crate::validate`] reports them.
+///
+/// If the request cannot be executed, also returns its ID and the error. The ID is empty if the annotation cannot be parsed.
 #[must_use]
 pub fn jobs(
     cluster: &KeyValueCluster,
@@ -179,6 +186,7 @@ pub fn jobs(
     }
     if let Some(restore) = &cluster.spec.restore
         && let Ok(location) = Location::parse_restore_source(&restore.from)
+        // A live migration or a standby would delete the writes of a cluster that already accepts clients.
         && !restore_would_delete_writes(cluster)
     {
         let parameters = JobParameters {
@@ -188,19 +196,19 @@ pub fn jobs(
             retries: if restore.follow { FOLLOW_RETRIES } else { RESTORE_RETRIES },
             deadline_seconds: match location.is_redis_server() {
                 _ if restore.follow => FOLLOW_SECONDS_MAX,
-                true => COPY_SECONDS_MAX,
+                true => MIGRATION_SECONDS_MAX,
                 false => RESTORE_SECONDS_MAX,
             },
             ttl_seconds: None,
         };
         let secret_name = restore.secret_name.as_deref().unwrap_or_default();
         let only_missing = if restore.only_missing { " onlyMissing" } else { "" };
-        let key = match restore.follow {
+        let name_seed = match restore.follow {
             // This Job runs for years, so its name depends on its whole spec. An upgrade or a spec change then replaces it.
             true => serde_json::to_string(&job_spec(cluster, defaults, &parameters)).unwrap_or_default(),
             false => format!("{} {secret_name}{only_missing}", restore.from),
         };
-        jobs.insert(JobPurpose::Restore, job(cluster, defaults, &parameters, &key));
+        jobs.insert(JobPurpose::Restore, job(cluster, defaults, &parameters, &name_seed));
     }
     let request_error = match request(cluster) {
         Ok(None) => None,
@@ -224,7 +232,7 @@ fn job_for_request(
     id: &str,
 ) -> Result<Job, RequestError> {
     let backup = cluster.spec.backup.as_ref();
-    // Returns the location of `spec.backup`. A Secret in the request overrides that of the spec.
+    // Returns the location and the Secret of `spec.backup`. `secret_name`, if given, overrides the Secret.
     let default_location = |secret_name: Option<String>| {
         let location =
             backup.map(|backup| (backup.to.clone(), secret_name.or_else(|| backup.secret_name.clone())));
@@ -243,8 +251,8 @@ fn job_for_request(
                 true => (from, secret_name),
                 // `from` names one of the cluster's own backups.
                 false => {
-                    let (to, secret_name) = default_location(secret_name)?;
-                    (format!("{}/{from}", to.trim_end_matches('/')), secret_name)
+                    let (directory, secret_name) = default_location(secret_name)?;
+                    (format!("{}/{from}", directory.trim_end_matches('/')), secret_name)
                 }
             };
             (Task::Restore { keys: Some(keys), only_missing, follow: false }, location)
@@ -283,9 +291,10 @@ fn backup_parameters<'a>(backup: &'a Backup, location: &'a Location, name: Optio
     }
 }
 
-/// Builds a Job whose name is derived from `key`, so that it cannot be created twice.
-fn job(cluster: &KeyValueCluster, defaults: &Defaults, parameters: &JobParameters<'_>, key: &str) -> Job {
-    let name = format!("{}-{}-{}", cluster.name_any(), parameters.task.name(), hex(&Sha256::digest(key)[..4]));
+/// Builds a Job whose name contains a hash of `name_seed`, so that the same operation cannot get a second Job.
+fn job(cluster: &KeyValueCluster, defaults: &Defaults, parameters: &JobParameters<'_>, name_seed: &str) -> Job {
+    let name =
+        format!("{}-{}-{}", cluster.name_any(), parameters.task.name(), hex(&Sha256::digest(name_seed)[..4]));
     let metadata = ObjectMeta { labels: Some(job_labels(cluster, &parameters.task)), ..metadata(cluster, name) };
     Job { metadata, spec: Some(job_spec(cluster, defaults, parameters)), ..Job::default() }
 }

@@ -53,7 +53,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 
-/// The label with the cluster's name, which all its objects have.
+/// The label with the cluster's name. All objects of the cluster have this label.
 pub const CLUSTER_LABEL: &str = "annulus.dev/cluster";
 /// The PVC label with the UID of the cluster for which the PVC was created.
 pub const CLUSTER_UID_LABEL: &str = "annulus.dev/cluster-uid";
@@ -73,7 +73,7 @@ pub struct Defaults {
     pub node_image: Option<String>,
     /// The operator's namespace, from which it connects to nodes.
     pub operator_namespace: String,
-    /// User and group ID of nodes. With `None`, the platform assigns one, as OpenShift does per namespace.
+    /// User and group ID of nodes. With `None`, the platform assigns the IDs, as OpenShift does per namespace.
     pub user: Option<i64>,
 }
 
@@ -127,18 +127,19 @@ pub struct DesiredObjects {
     pub pod_disruption_budget: PodDisruptionBudget,
     /// The `NetworkPolicy`, unless the spec disables it.
     pub network_policy: Option<NetworkPolicy>,
-    /// The `StatefulSet`, without its replica count, which the planner decides.
+    /// The `StatefulSet`, without its replica count. The planner (`annulus_planner`) decides that count as the cluster scales.
     pub stateful_set: StatefulSet,
-    /// The cert-manager `Certificate` for client connections, if the spec names an issuer. The nodes report whether it has been
-    /// issued.
+    /// The cert-manager `Certificate` for client connections, if the spec names an issuer. It has no fingerprint: the nodes
+    /// report whether the certificate has been issued.
     pub certificate: Option<Certificate>,
-    /// Name of the default user's Secret, unless the spec declares its own users. It is created once, with a random password.
+    /// Name of the default user's Secret, unless the spec declares its own users. The Secret is created once, with a random
+    /// password.
     pub user_secret: Option<String>,
 }
 
 impl DesiredObjects {
-    /// Blocks all evictions. This is needed while a node that lost its data is being rebuilt, because its pod is ready before
-    /// that finishes.
+    /// Makes the `PodDisruptionBudget` block all pod evictions. This is needed while a node that lost its data is being rebuilt,
+    /// because its pod becomes ready before the rebuild finishes.
     pub fn block_evictions(&mut self) {
         if let Some(spec) = &mut self.pod_disruption_budget.spec {
             spec.max_unavailable = Some(IntOrString::Int(0));
@@ -196,7 +197,8 @@ impl DesiredObjects {
     }
 }
 
-/// Builds all objects of a cluster except the ring's `ConfigMap`.
+/// Builds all objects of a cluster except the ring's `ConfigMap`. `claim_size` overrides the spec's size in the `StatefulSet`'s
+/// volume claim template, which cannot change once the `StatefulSet` exists.
 #[must_use]
 pub fn build(cluster: &KeyValueCluster, defaults: &Defaults, claim_size: Option<&Quantity>) -> DesiredObjects {
     let mut objects = DesiredObjects {
@@ -222,7 +224,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 /// Returns a short hash of a desired object. It is stable across runs of one operator version. If another version computes a
-/// different hash, it merely rewrites the objects once.
+/// different hash, the only effect is that the objects are rewritten once.
 fn fingerprint<T: Serialize>(object: &T) -> String {
     let text = serde_json::to_string(object).unwrap_or_default();
     let mut hasher = std::collections::hash_map::DefaultHasher::new();

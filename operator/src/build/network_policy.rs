@@ -15,18 +15,18 @@ const OPERATOR_LABEL: (&str, &str) = ("app.kubernetes.io/name", "annulus-operato
 
 /// Builds the `NetworkPolicy`, unless the spec disables it.
 ///
-/// * The peer port, over which rings are installed, accepts only the cluster's nodes, its backup and restore pods, and the
-///   operator.
-/// * The metrics port accepts all pods.
-/// * The client ports accept the sources in the spec. By default they accept all pods, or all sources if the Service is exposed
-///   externally.
+/// * The `peer` port accepts only the cluster's nodes, its *guests* (the pods of its backup and restore Jobs), and the operator,
+///   which sends new rings to this port.
+/// * The `http` port, which serves metrics, accepts all pods.
+/// * The client ports, `resp` and `grpc`, accept the sources in `spec.networkPolicyPeers`. If that field is unset, they accept all
+///   pods. If the Service is also exposed externally, they accept any source.
 #[must_use]
 pub fn network_policy(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<NetworkPolicy> {
     if !cluster.spec.network_policy {
         return None;
     }
     let name = cluster.name_any();
-    let peers = NetworkPolicyPeer {
+    let nodes = NetworkPolicyPeer {
         pod_selector: Some(match_label(CLUSTER_LABEL, &name)),
         ..NetworkPolicyPeer::default()
     };
@@ -38,19 +38,20 @@ pub fn network_policy(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<
     let any_pod =
         NetworkPolicyPeer { namespace_selector: Some(LabelSelector::default()), ..NetworkPolicyPeer::default() };
     let is_exposed = cluster.spec.service.as_ref().is_some_and(|service| service.type_ != ServiceType::ClusterIP);
-    let clients = match &cluster.spec.network_policy_peers {
+    let client_sources = match &cluster.spec.network_policy_peers {
         Some(peers) => Some(peers.clone()),
+        // A rule without `from` accepts any source.
         None if is_exposed => None,
         None => Some(vec![any_pod.clone()]),
     };
-    let clients = NetworkPolicyIngressRule { ports: Some(ports(&["resp", "grpc"])), from: clients };
-    let others = [
+    let client_rule = NetworkPolicyIngressRule { ports: Some(ports(&["resp", "grpc"])), from: client_sources };
+    let other_rules = [
         NetworkPolicyIngressRule { ports: Some(ports(&["http"])), from: Some(vec![any_pod]) },
-        NetworkPolicyIngressRule { ports: Some(ports(&["peer"])), from: Some(vec![peers, guests, operator]) },
+        NetworkPolicyIngressRule { ports: Some(ports(&["peer"])), from: Some(vec![nodes, guests, operator]) },
     ];
-    // A standby or a fenced primary needs its client ports blocked too, because some clients bypass the Service and connect to
-    // nodes by name.
-    let rules = (!is_closed_to_clients(cluster)).then_some(clients).into_iter().chain(others).collect();
+    // A standby cluster is closed to clients, and so is a former primary whose standby has been promoted. Closing the Service is not
+    // enough, because some clients connect to nodes by name. Omitting the client rule blocks those clients too.
+    let rules = (!is_closed_to_clients(cluster)).then_some(client_rule).into_iter().chain(other_rules).collect();
     Some(NetworkPolicy {
         metadata: metadata(cluster, name.clone()),
         spec: Some(NetworkPolicySpec {
@@ -62,13 +63,15 @@ pub fn network_policy(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<
     })
 }
 
-/// Name of the policy for the pods of backups and restores. No cluster can have this name.
+/// Name of the policy for the pods of backups and restores. A cluster's name cannot contain a dot, so this name cannot collide
+/// with the policy of another cluster.
 #[must_use]
 pub fn jobs_network_policy_name(cluster: &str) -> String {
     format!("{cluster}.jobs")
 }
 
-/// The policy that lets the operator read the progress of backups and restores, also in a namespace that denies traffic by default.
+/// Builds the policy that lets the operator read the progress of backups and restores, even in a namespace that denies traffic by
+/// default.
 #[must_use]
 pub fn jobs_network_policy(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<NetworkPolicy> {
     let name = cluster.name_any();

@@ -13,18 +13,19 @@ use std::collections::BTreeMap;
 
 /// The user that Redis clients log in as when they send only a password.
 const DEFAULT_USER: &str = "default";
-/// Key of the Secret entry that defines the user, in Redis ACL file format. It is the only entry that nodes mount, and contains
-/// only the password's hash. Its `# overlap` line makes nodes accept the previous password for a few more minutes.
+/// Key of the Secret entry that defines the user, in Redis ACL file format. Nodes mount only this entry, which has the
+/// password's hash instead of the password. Its `# overlap` line makes nodes accept the previous password for a few minutes after
+/// a change.
 const ACL_KEY: &str = "acl";
 /// The annotation that records when a deleted Secret was recreated with a new password.
 pub const PASSWORD_SINCE_ANNOTATION: &str = "annulus.dev/password-since";
 
-/// Returns the name of the Secret from which nodes read their users, and the key in it.
+/// Returns the location of the ACL file from which nodes read their users: the name of a Secret, and the key of the entry.
 #[must_use]
 pub fn users(cluster: &KeyValueCluster) -> (String, String) {
     let auth = cluster.spec.auth.clone().unwrap_or_default();
     match auth.secret_name {
-        Some(declared) => (declared, auth.key),
+        Some(secret_name) => (secret_name, auth.key),
         None => (format!("{}-user", cluster.name_any()), ACL_KEY.to_owned()),
     }
 }
@@ -32,8 +33,8 @@ pub fn users(cluster: &KeyValueCluster) -> (String, String) {
 /// Returns the name of the default user's Secret, or `None` if the spec declares its own users.
 #[must_use]
 pub fn user_secret_name(cluster: &KeyValueCluster) -> Option<String> {
-    let declared = cluster.spec.auth.as_ref().is_some_and(|auth| auth.secret_name.is_some());
-    (!declared).then(|| users(cluster).0)
+    let declares_users = cluster.spec.auth.as_ref().is_some_and(|auth| auth.secret_name.is_some());
+    (!declares_users).then(|| users(cluster).0)
 }
 
 /// Returns the owners of the default user's Secret: the cluster and its PVCs. Kubernetes deletes the Secret with its last owner,
@@ -47,48 +48,50 @@ pub fn user_secret_owners(cluster: &KeyValueCluster, volumes: &[Volume]) -> Vec<
         uid: volume.uid.clone(),
         ..OwnerReference::default()
     };
-    let kept = volumes.iter().filter(|volume| !volume.terminating).map(owner);
-    cluster.controller_owner_ref(&()).into_iter().chain(kept).collect()
+    let claims = volumes.iter().filter(|volume| !volume.terminating).map(owner);
+    cluster.controller_owner_ref(&()).into_iter().chain(claims).collect()
 }
 
-/// Builds the default user's Secret, without the additions of a template.
+/// Builds the default user's Secret. The additions from a Secret template in the spec are applied separately, by `apply_template`.
 #[must_use]
 pub fn user_secret(cluster: &KeyValueCluster, password: &str) -> Secret {
-    let mut data = connection_entries(cluster, DEFAULT_USER, password, 0);
+    let database = 0;
+    let mut data = connection_entries(cluster, DEFAULT_USER, password, database);
     let hash = sha256(password);
     data.insert(
         ACL_KEY.to_owned(),
         format!("# overlap\nuser {DEFAULT_USER} on #{hash} allkeys allchannels +@all\n"),
     );
-    Secret { metadata: metadata(cluster, users(cluster).0), string_data: Some(data), ..Secret::default() }
+    let (secret_name, _key) = users(cluster);
+    Secret { metadata: metadata(cluster, secret_name), string_data: Some(data), ..Secret::default() }
 }
 
-/// Returns the login name of a `KeyValueUser`: `NAMESPACE.NAME`. It is unique because namespaces cannot contain dots, and it
-/// cannot collide with `default` or a `ServiceAccount`.
+/// Returns the login name of a `KeyValueUser`: `NAMESPACE.NAME`. The name is unique, because namespaces cannot contain dots.
+/// It also cannot collide with `default`, or with the login name of a `ServiceAccount`.
 #[must_use]
 pub fn login_name(user: &KeyValueUser) -> String {
     format!("{}.{}", user.namespace().unwrap_or_default(), user.name_any())
 }
 
-/// Returns the name of a `KeyValueUser`'s Secret. It has a suffix, because applications often have their own Secret with the
-/// plain name.
+/// Returns the name of a `KeyValueUser`'s Secret. The suffix avoids a collision, because an application often has its own
+/// Secret with the same name as its `KeyValueUser`.
 #[must_use]
 pub fn key_value_user_secret_name(user: &KeyValueUser) -> String {
     format!("{}-kvuser", user.name_any())
 }
 
-/// Builds the Secret of a `KeyValueUser`, which a sidecar can mount directly. `authorities` are the CA certificates that clients
-/// use to verify nodes. `database` is the database that the URL selects.
+/// Builds the Secret of a `KeyValueUser`, which a sidecar can mount directly. Clients use `ca_certificates` to verify
+/// nodes. `database` is the Redis database that `REDIS_URL` selects.
 #[must_use]
 pub fn key_value_user_secret(
     cluster: &KeyValueCluster,
     user: &KeyValueUser,
     password: &str,
-    authorities: &str,
+    ca_certificates: &str,
     database: i32,
 ) -> Secret {
     let mut data = connection_entries(cluster, &login_name(user), password, database);
-    data.insert(CA_CERTIFICATE_KEY.to_owned(), authorities.to_owned());
+    data.insert(CA_CERTIFICATE_KEY.to_owned(), ca_certificates.to_owned());
     Secret {
         metadata: ObjectMeta {
             name: Some(key_value_user_secret_name(user)),
@@ -102,7 +105,7 @@ pub fn key_value_user_secret(
     }
 }
 
-/// Returns the SHA-256 hash in hexadecimal. Nodes use it for passwords, and to report which users file they have loaded.
+/// Returns the SHA-256 hash in hexadecimal. Nodes use the same hash for passwords, and to report which ACL file they have loaded.
 #[must_use]
 pub fn sha256(text: &str) -> String {
     hex(&Sha256::digest(text))

@@ -1,4 +1,6 @@
 //! Queries the status of all nodes concurrently.
+//!
+//! A node is in *standby* if it responds but cannot use its data, for example because the data belongs to a deleted cluster.
 
 use crate::nodes::NodeClient;
 use annulus_planner::{Observation, Pod, StoredRing};
@@ -14,10 +16,14 @@ pub async fn query_node(nodes: &NodeClient, ip: IpAddr) -> Observation {
     }
 }
 
-/// Queries every pod that has an IP address, and fetches the ring from nodes that may have a newer one than the `ConfigMap`.
+/// Queries every pod that has an IP address, and records the result in `pod.node`. Also fetches the ring from standby nodes, and
+/// from nodes that may have a newer ring than `stored`, the ring in the `ConfigMap`.
+///
+/// `known_epoch` is the ring's version in the cluster's status. If `stored` is older than that, it is treated as missing.
 pub(super) async fn query_nodes(nodes: &NodeClient, pods: &mut [Pod], stored: &StoredRing, known_epoch: u64) {
     let trusted_epoch = match stored {
         StoredRing::Valid { ring, .. } if ring.epoch >= known_epoch => ring.epoch,
+        // Epochs start at 1, so every ring counts as newer.
         StoredRing::Valid { .. } | StoredRing::Missing | StoredRing::Corrupt { .. } => 0,
     };
     join_all(pods.iter_mut().filter_map(|pod| Some((pod.ip?, pod))).map(|(ip, pod)| async move {
@@ -27,32 +33,31 @@ pub(super) async fn query_nodes(nodes: &NodeClient, pods: &mut [Pod], stored: &S
             return;
         }
         pod.node = observation;
-        let has_newer_ring = match &pod.node {
-            Observation::Serving(answer) => answer.status.epoch > trusted_epoch,
+        let should_fetch_ring = match &pod.node {
+            Observation::Serving(serving) => serving.status.epoch > trusted_epoch,
             Observation::Standby(standby) => standby.holds_ring,
             Observation::Unreachable(_) => false,
         };
-        if !has_newer_ring {
+        if !should_fetch_ring {
             return;
         }
-        let ring = match nodes.ring(ip).await {
-            Ok(ring) => ring,
+        let signed = match nodes.ring(ip).await {
+            Ok(signed) => signed,
             Err(error) => {
                 tracing::warn!(pod = pod.name, %error, "cannot read the ring of a node");
-                // A node that is not serving is identified only by its ring. If that cannot be read, treat the node as
-                // unresponsive.
+                // A standby node is identified only by its ring, so without the ring it counts as unreachable.
                 if pod.standby().is_some() {
                     pod.node = Observation::Unreachable(error.to_string());
                 }
                 return;
             }
         };
-        let held = ring::from_json(&ring.document).ok().map(Box::new);
+        let parsed = ring::from_json(&signed.document).ok().map(Box::new);
         match &mut pod.node {
-            Observation::Serving(answer) if nodes.trusts(&ring) => answer.ring = held,
-            Observation::Serving(answer) => answer.has_unverified_ring = true,
-            // This ring cannot be verified, because the earlier cluster's keys were deleted with that cluster.
-            Observation::Standby(standby) => standby.ring = held,
+            Observation::Serving(serving) if nodes.trusts(&signed) => serving.ring = parsed,
+            Observation::Serving(serving) => serving.has_unverified_ring = true,
+            // Skip the signature check: the ring may be that of a deleted cluster, whose signing keys were deleted with it.
+            Observation::Standby(standby) => standby.ring = parsed,
             Observation::Unreachable(_) => {}
         }
     }))

@@ -1,7 +1,7 @@
-//! Detects stranded volumes, which no host can ever reach again: the volume is local to a host that is gone, or is gone itself.
+//! Detects *stranded* volumes, which no host can ever reach again. A volume is stranded if it is local to a host that no longer
+//! exists, or if its `PersistentVolume` no longer exists. A *host* is a Kubernetes Node; a lowercase *node* is an Annulus server.
 //!
-//! A volume that other hosts could mount is never stranded, however long no such host exists, because a zonal or regional disk
-//! outlives its Nodes.
+//! A zonal or regional disk outlives its hosts. It is not stranded while no host can mount it, because a new host may be added.
 
 use super::{ObserveError, read_error};
 use annulus_planner::{Observed, Pod};
@@ -32,17 +32,16 @@ pub(super) async fn volumes(
     let nodes: Api<Node> = Api::all(client.clone());
     let nodes = nodes.list_metadata(&ListParams::default()).await.map_err(read_error("Nodes"))?;
     let volumes: Api<PersistentVolume> = Api::all(client.clone());
-    let read = waiting.iter().map(|claim| async {
+    let checks = waiting.iter().map(|claim| async {
         let volume = match claim.spec.as_ref().and_then(|spec| spec.volume_name.clone()) {
             Some(name) => volumes.get_opt(&name).await.map_err(read_error("PersistentVolumes"))?,
             None => None,
         };
         Ok::<_, ObserveError>(
-            stranded_reason(claim, volume.as_ref(), &nodes.items)
-                .map(|stranded_reason| (claim.name_any(), stranded_reason)),
+            stranded_reason(claim, volume.as_ref(), &nodes.items).map(|reason| (claim.name_any(), reason)),
         )
     });
-    Ok(try_join_all(read).await?.into_iter().flatten().collect())
+    Ok(try_join_all(checks).await?.into_iter().flatten().collect())
 }
 
 /// When each volume was first seen to be stranded, by the UID of its PVC.
@@ -50,14 +49,16 @@ pub(super) async fn volumes(
 pub struct StrandedSince(BTreeMap<String, Instant>);
 
 impl StrandedSince {
-    /// Caps each pod's unscheduled time at the time since its volume was first seen to be stranded. Before that, the pod may have
-    /// waited for something else, such as a host under repair. The timer is reset while no node responds, because all hosts may
-    /// have been shut down and may return one by one. It also restarts with the operator.
+    /// Caps each pod's `unscheduled_seconds` at the time since its volume was first seen to be stranded. The volume is replaced when
+    /// that value reaches `spec.replaceAfter`, so earlier waiting, such as for a host under repair, must not count.
+    ///
+    /// The timers are reset while no node responds, because all hosts may have been shut down and may return one by one. They are
+    /// also reset when the operator restarts.
     pub fn record(&mut self, observed: &mut Observed, now: Instant) {
         let Observed { pods, volumes, .. } = observed;
-        let mut before = std::mem::take(&mut self.0);
+        let mut previous = std::mem::take(&mut self.0);
         if !pods.iter().any(|pod| pod.serving().is_some() || pod.standby().is_some()) {
-            before.clear();
+            previous.clear();
         }
         for pod in pods {
             let Some(waited) = &mut pod.unscheduled_seconds else { continue };
@@ -65,7 +66,7 @@ impl StrandedSince {
             if volume.stranded.is_none() {
                 continue;
             }
-            let since = before.remove(&volume.uid).unwrap_or(now);
+            let since = previous.remove(&volume.uid).unwrap_or(now);
             *waited = now.duration_since(since).as_secs().min(*waited);
             self.0.insert(volume.uid.clone(), since);
         }
@@ -96,13 +97,13 @@ fn stranded_reason(
 
 /// Returns the single host to which a volume is local, or `None` if other hosts, including future ones, could mount it.
 fn only_host(terms: &[NodeSelectorTerm]) -> Option<&str> {
-    let mut hosts = terms.iter().map(host);
+    let mut hosts = terms.iter().map(required_host);
     let first = hosts.next()??;
     hosts.all(|host| host == Some(first)).then_some(first)
 }
 
 /// Returns the single host that a selector term requires, if there is one.
-fn host(term: &NodeSelectorTerm) -> Option<&str> {
+fn required_host(term: &NodeSelectorTerm) -> Option<&str> {
     let by_label = term.match_expressions.iter().flatten().filter(|expression| {
         let name = expression.key.rsplit('/').next().unwrap_or_default();
         HOST_LABELS.contains(&name)
@@ -117,13 +118,13 @@ fn host(term: &NodeSelectorTerm) -> Option<&str> {
 /// Returns whether a Node matches a selector term. Unknown operators and fields count as matching, so that they never cause a
 /// volume to be abandoned.
 fn matches_term(term: &NodeSelectorTerm, node: &PartialObjectMeta<Node>) -> bool {
-    let labels = term
+    let labels_match = term
         .match_expressions
         .iter()
         .flatten()
         .all(|expression| is_satisfied(expression, node.labels().get(&expression.key)));
     let name = node.name_any();
-    labels
+    labels_match
         && term
             .match_fields
             .iter()
@@ -185,6 +186,7 @@ mod tests {
         let claim = from_value(json!({"metadata": {"name": "data-demo-0", "uid": "u"}})).unwrap();
         let status = NodeStatus { incarnation: vec![1; 16].into(), ..NodeStatus::default() };
         let mut since = StrandedSince::default();
+        // Records one observation, and returns the capped `unscheduled_seconds` of the pod, which has been waiting for an hour.
         let mut waited = |stranded: bool, others_respond: bool, now: Instant| {
             let node = match others_respond {
                 true => Observation::Serving(Box::new(ServingNode::from_status(status.clone()).unwrap())),
@@ -200,16 +202,25 @@ mod tests {
             observed.pods[0].unscheduled_seconds
         };
         let (now, later) = (Instant::now(), |seconds| Instant::now() + Duration::from_secs(seconds));
-        assert_eq!(waited(false, true, now), Some(3600));
-        assert_eq!(waited(true, true, now), Some(0));
-        assert!(waited(true, true, later(60)) >= Some(60) && waited(true, true, later(60)) < Some(90));
-        assert_eq!(waited(false, true, later(70)), Some(3600), "its host is back");
-        assert_eq!(waited(true, true, later(80)), Some(0));
-        assert_eq!(waited(true, false, later(100)), Some(0), "all hosts are gone, and may all come back");
+        let (stranded, reachable) = (true, false);
+        let (others_up, others_down) = (true, false);
+        assert_eq!(waited(reachable, others_up, now), Some(3600));
+        assert_eq!(waited(stranded, others_up, now), Some(0));
+        assert!(
+            waited(stranded, others_up, later(60)) >= Some(60)
+                && waited(stranded, others_up, later(60)) < Some(90)
+        );
+        assert_eq!(waited(reachable, others_up, later(70)), Some(3600), "its host is back");
+        assert_eq!(waited(stranded, others_up, later(80)), Some(0));
         assert_eq!(
-            waited(true, true, later(110)).map(|seconds| seconds / 30),
+            waited(stranded, others_down, later(100)),
             Some(0),
-            "the others are back first"
+            "all hosts are gone, and may all come back"
+        );
+        assert_eq!(
+            waited(stranded, others_up, later(110)).map(|seconds| seconds / 30),
+            Some(0),
+            "the timer restarts when the other hosts return"
         );
     }
 
@@ -228,20 +239,21 @@ mod tests {
 
     #[test]
     fn volume_that_a_host_may_reach_is_not_stranded() {
-        let none = nodes(&["node-1"]);
-        assert_eq!(stranded_reason(&claim(None), None, &none), None, "never bound");
+        let hosts = nodes(&["node-1"]);
+        assert_eq!(stranded_reason(&claim(None), None, &hosts), None, "never bound");
         let anywhere: PersistentVolume = from_value(json!({"spec": {}})).unwrap();
-        assert_eq!(stranded_reason(&claim(Some("v")), Some(&anywhere), &none), None, "usable anywhere");
+        assert_eq!(stranded_reason(&claim(Some("v")), Some(&anywhere), &hosts), None, "usable anywhere");
         assert_eq!(
-            stranded_reason(&claim(Some("v")), Some(&volume("Gt", &["3"])), &none),
+            stranded_reason(&claim(Some("v")), Some(&volume("Gt", &["3"])), &hosts),
             None,
             "unknown operator"
         );
-        assert_eq!(stranded_reason(&claim(Some("v")), Some(&volume("Exists", &[])), &none), None);
+        assert_eq!(stranded_reason(&claim(Some("v")), Some(&volume("Exists", &[])), &hosts), None);
     }
+
     #[test]
     fn only_local_volumes_are_lost_with_their_host() {
-        let is_lost = |terms: Value| {
+        let is_stranded = |terms: Value| {
             let affinity = json!({"required": {"nodeSelectorTerms": terms}});
             let volume = from_value(json!({"spec": {"nodeAffinity": affinity}})).unwrap();
             stranded_reason(&claim(Some("v")), Some(&volume), &nodes(&["node-1"])).is_some()
@@ -250,7 +262,7 @@ mod tests {
         let labels = |expressions: Value| json!({"matchExpressions": expressions});
         let hostname = |name| is_in("kubernetes.io/hostname", &[name]);
         let zone = || is_in("topology.kubernetes.io/zone", &["a"]);
-        for (terms, lost) in [
+        for (terms, expected) in [
             (json!([labels(json!([hostname("gone")]))]), true),
             (json!([labels(json!([hostname("gone"), zone()]))]), true),
             (json!([{"matchFields": [is_in("metadata.name", &["gone"])]}]), true),
@@ -260,12 +272,12 @@ mod tests {
             (json!([labels(json!([is_in("topology.kubernetes.io/region", &["r"])]))]), false),
             (json!([labels(json!([is_in("topology.ebs.csi.aws.com/zone", &["a"])]))]), false),
             (json!([labels(json!([is_in("topology.gke.io/zone", &["a", "b"])]))]), false),
-            (json!([labels(json!([is_in("kubernetes.io/hostname", &["gone", "too"])]))]), false),
-            (json!([labels(json!([hostname("gone")])), labels(json!([hostname("too")]))]), false),
+            (json!([labels(json!([is_in("kubernetes.io/hostname", &["gone", "also-gone"])]))]), false),
+            (json!([labels(json!([hostname("gone")])), labels(json!([hostname("also-gone")]))]), false),
             (json!([labels(json!([hostname("gone")])), labels(json!([zone()]))]), false),
             (json!([]), false),
         ] {
-            assert_eq!(is_lost(terms.clone()), lost, "{terms}");
+            assert_eq!(is_stranded(terms.clone()), expected, "{terms}");
         }
     }
 }

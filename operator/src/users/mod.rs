@@ -1,8 +1,8 @@
-//! Reconciles `KeyValueUser`s: creates each user's Secret, writes the nodes' users file, and reports in the status whether the
-//! user is active.
+//! Reconciles `KeyValueUser`s: creates each user's Secret, writes the Redis ACL file that the nodes load, and reports in each user's
+//! status whether the user is active.
 //!
-//! The file is rebuilt from all existing users each time. Deleting a user therefore needs no finalizer that could block it, and
-//! leaves nothing behind in the cluster.
+//! Each reconcile rebuilds the ACL file from all existing users. A deleted user therefore disappears from the file without a
+//! finalizer, which could block the deletion.
 
 pub mod acl;
 mod quota;

@@ -1,4 +1,7 @@
-//! A ring of real nodes in the sandbox. The scenarios start and stop the nodes, and this program acts as the operator.
+//! A cluster of real node processes for the fault tests. In the [sandbox], each node has its own network namespace and disk.
+//!
+//! The test scenarios start and stop the nodes. [`Cluster`] replaces the Kubernetes operator: it runs the operator's planner, and
+//! publishes each new *ring*, the document that lists the members and their partitions. A ring's version is its *epoch*.
 
 use crate::process;
 use crate::sandbox::{self, Disk, Family, Net};
@@ -20,10 +23,15 @@ use uuid::Uuid;
 
 const CLUSTER: Uuid = Uuid::from_u128(7);
 const PARTITIONS: u32 = 64;
+/// The seed with which the cluster hashes its keys.
+const HASH_KEY: HashKey = HashKey([3; 16]);
+const REDIS_PORT: u16 = 6379;
+/// The port for other nodes and for the operator's gRPC calls.
+const PEER_PORT: u16 = 7400;
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum time for a ring to recover after the last fault.
+/// Maximum time for the cluster to recover after the last fault.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
-/// A small reserve, because the disks are small.
+/// The disk space that each node keeps free. It is only 32 MiB, because the disks are small.
 const DISK_RESERVE_BYTES: &str = "33554432";
 
 /// The environment that all scenarios share.
@@ -32,16 +40,16 @@ pub struct Environment {
     pub program: PathBuf,
     /// The node binary of an earlier release.
     pub released: Option<PathBuf>,
-    /// The deliberate bug to enable in the nodes.
+    /// The name of a deliberate bug to enable in the nodes, to check that the tests detect it.
     pub planted: Option<String>,
-    /// The IPv4 networks, by ordinal. They are reused, because the network of a killed node takes some time to disappear.
+    /// The IPv4 networks, by node ordinal. Scenarios reuse them, because a killed node's network takes some time to disappear.
     nets: Vec<Rc<Net>>,
-    /// The IPv6 networks, by ordinal.
+    /// The IPv6 networks, by node ordinal.
     ipv6_nets: Vec<Rc<Net>>,
 }
 
 impl Environment {
-    /// Creates an environment for rings of this binary.
+    /// Creates an environment without networks. They are created on first use.
     #[must_use]
     pub fn new(program: PathBuf, released: Option<PathBuf>, planted: Option<String>) -> Self {
         Self { program, released, planted, nets: Vec::new(), ipv6_nets: Vec::new() }
@@ -87,31 +95,34 @@ pub struct Node {
 }
 
 impl Node {
-    /// Returns the file to which the [appender](crate::appender) appends.
+    /// Returns the file that the process of [`Cluster::spawn_appender`] writes.
     #[must_use]
     pub fn appender_file(&self) -> PathBuf {
         self.disk.mount.join("plain")
     }
 }
 
-/// The ring.
+/// The nodes of one scenario, and the state of the planner.
 pub struct Cluster {
-    /// The binary with which nodes are started from now on.
+    /// The binary that [`Cluster::spawn`] starts. It may be that of an earlier release.
     pub program: PathBuf,
     /// The binary of the current version.
     pub current_program: PathBuf,
+    /// See [`Environment::planted`].
     planted: Option<String>,
     directory: PathBuf,
     /// The nodes, by ordinal.
     pub nodes: Vec<Node>,
-    /// The requested data level. `None`: the newest for a new ring.
+    /// The requested data level. With `None`, a new cluster uses the newest level.
     pub level: Option<u32>,
-    /// The planner's state. It counts all nodes as running, regardless of faults.
+    /// What the planner remembers between reconciles: the published ring and the number of nodes. That number includes nodes that
+    /// a fault has stopped.
     processes: Processes,
 }
 
 impl Cluster {
-    /// Starts a node with this binary in each network, with n = 3 and r = w = 2, and waits until all are serving.
+    /// Starts one node with `program` in each network, and waits until all are serving. The quorums are n = 3 and r = w = 2,
+    /// unless there is only one node.
     ///
     /// # Errors
     /// Fails if the nodes do not start.
@@ -137,10 +148,10 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Replaces the ring with an empty one at the given data level.
+    /// Discards all data, and restarts the nodes as a new cluster at the given data level.
     ///
     /// # Errors
-    /// Fails if the new ring does not start.
+    /// Fails if the new cluster does not start.
     pub async fn recreate_at_level(&mut self, level: u32) -> anyhow::Result<()> {
         (0..self.nodes.len()).try_for_each(|ordinal| self.kill(ordinal))?;
         std::fs::remove_file(self.directory.join("ring.json"))?;
@@ -156,7 +167,7 @@ impl Cluster {
     /// Returns the Redis `host:port` of each of these nodes.
     #[must_use]
     pub fn addresses(&self, ordinals: &[usize]) -> Vec<String> {
-        ordinals.iter().map(|&ordinal| self.nodes[ordinal].net.endpoint(6379)).collect()
+        ordinals.iter().map(|&ordinal| self.nodes[ordinal].net.endpoint(REDIS_PORT)).collect()
     }
 
     /// Starts a node's process.
@@ -169,7 +180,7 @@ impl Cluster {
         let mut command = match wrapper {
             Wrapper::Strace(inject) => {
                 let mut command = node.net.command("strace");
-                // With -D, the node is a child of this program instead of strace.
+                // With -D, the node's parent is this test process rather than strace.
                 command.args(["-D", "-f", "-qq", "-o", "/dev/null", "-e", "trace=fdatasync,fsync"]);
                 command.arg(format!("--inject={inject}")).arg(&self.program);
                 command
@@ -178,8 +189,8 @@ impl Cluster {
                 let mut command = node.net.command(&self.program.to_string_lossy());
                 command.env("LD_PRELOAD", sandbox::clock_library()?).env("FAKETIME_NO_CACHE", "1");
                 command.env("FAKETIME_TIMESTAMP_FILE", clock_path(&self.directory, &node.name));
-                // Leave the monotonic clock alone, so that timers and timeouts are unaffected. libfaketime uses either variable
-                // name.
+                // Leave the monotonic clock alone, so that timers and timeouts are unaffected. Set both names that libfaketime
+                // accepts for this option.
                 command.env("DONT_FAKE_MONOTONIC", "1").env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
                 command
             }
@@ -188,11 +199,12 @@ impl Cluster {
         if let Some(bug) = &self.planted {
             command.env("ANNULUS_PLANTED", bug);
         }
-        node.child = Some(serve(&mut command, node, &self.directory)?);
+        node.child = Some(spawn_server(&mut command, node, &self.directory)?);
         Ok(())
     }
 
-    /// Starts the [appender](crate::appender) instead of a node, to append to a file on the node's disk. Returns its output.
+    /// Starts the [appender](crate::appender) instead of a node, and returns its output. The appender only appends to a file on the
+    /// node's disk and syncs it, which shows whether the sandbox itself loses synced data.
     ///
     /// # Errors
     /// Fails if a process is already running for the node, or the program cannot be started.
@@ -285,7 +297,7 @@ impl Cluster {
     }
 
     async fn control(&self, ordinal: usize) -> anyhow::Result<ControlClient<tonic::transport::Channel>> {
-        let url = format!("http://{}", self.nodes[ordinal].net.endpoint(7400));
+        let url = format!("http://{}", self.nodes[ordinal].net.endpoint(PEER_PORT));
         let endpoint = Endpoint::from_shared(url)?.connect_timeout(CALL_TIMEOUT).timeout(CALL_TIMEOUT);
         Ok(ControlClient::new(endpoint.connect().await?).max_decoding_message_size(64 << 20))
     }
@@ -306,26 +318,29 @@ impl Cluster {
         }
     }
 
-    /// Reconciles once, and publishes the next ring if one is due. The error names the condition that is still unmet.
+    /// Runs the planner once, and publishes the next ring if one is due. Succeeds only if the cluster has settled. Otherwise, the
+    /// error names the condition that is still unmet.
     async fn reconcile(&mut self) -> anyhow::Result<()> {
         let mut statuses = Vec::new();
         for ordinal in 0..self.nodes.len() {
             statuses.push(self.status(ordinal).await.with_context(|| format!("node-{ordinal}"))?);
         }
-        let newest = statuses.iter().map(|status| status.epoch).max().unwrap_or(0);
+        let newest_epoch = statuses.iter().map(|status| status.epoch).max().unwrap_or(0);
         let (n, majority) = if self.nodes.len() == 1 { (1, 1) } else { (3, 2) };
         let quorums = Quorums { n, r: majority, w: majority, sloppy: true };
-        let (count, partitions) = (self.processes.count, PartitionCount::new(PARTITIONS)?);
-        let desired = Desired::for_processes(CLUSTER, "node", count, partitions, quorums, COPY_BYTES_PER_SECOND);
+        let (node_count, partitions) = (self.processes.count, PartitionCount::new(PARTITIONS)?);
+        let desired =
+            Desired::for_processes(CLUSTER, "node", node_count, partitions, quorums, COPY_BYTES_PER_SECOND);
         let desired = Desired { level: self.level, ..desired };
         let nodes = (0..).zip(self.nodes.iter().zip(&statuses)).map(|(ordinal, (node, status))| Process {
             ordinal,
-            peer_address: node.net.endpoint(7400),
-            client_address: node.net.endpoint(6379),
+            peer_address: node.net.endpoint(PEER_PORT),
+            client_address: node.net.endpoint(REDIS_PORT),
             status: Some(status.clone()),
         });
-        let observed = self.processes.observed(&desired, nodes, 0..count);
-        let plan = annulus_planner::plan(&desired, &observed, HashKey([3; 16]));
+        let ordinals_with_disks = 0..node_count;
+        let observed = self.processes.observed(&desired, nodes, ordinals_with_disks);
+        let plan = annulus_planner::plan(&desired, &observed, HASH_KEY);
         if let Some(action) = &plan.action {
             self.processes.apply(action);
         }
@@ -344,7 +359,7 @@ impl Cluster {
             let request = InstallRingRequest { ring: Some(SignedRing::unsigned(to_json(ring))) };
             self.control(ordinal).await?.install_ring(request).await?;
         }
-        ensure!(plan.action.is_none() && newest == ring.epoch, "a ring is being published");
+        ensure!(plan.action.is_none() && newest_epoch == ring.epoch, "a ring is being published");
         if let Some(reason) = plan.waiting.first() {
             bail!("{reason}");
         }
@@ -392,13 +407,14 @@ fn log_path(directory: &Path, name: &str) -> PathBuf {
     directory.join(format!("{name}.log"))
 }
 
-fn serve(command: &mut Command, node: &Node, directory: &Path) -> anyhow::Result<Child> {
+/// Adds the arguments of `annulus-node serve` to the command, and starts it.
+fn spawn_server(command: &mut Command, node: &Node, directory: &Path) -> anyhow::Result<Child> {
     let log = OpenOptions::new().create(true).append(true).open(log_path(directory, &node.name))?;
     command.arg("serve").arg("--data-dir").arg(node.disk.mount.join("data"));
     command.args(["--cluster", &CLUSTER.to_string(), "--name", &node.name]);
-    // Safe, because nothing else uses these networks.
+    // `--insecure` is safe, because nothing else uses these networks.
     command.arg("--insecure").arg("--ring-file").arg(directory.join("ring.json"));
-    for (name, port) in [("resp", 6379), ("grpc", 7379), ("peer", 7400), ("http", 9090)] {
+    for (name, port) in [("resp", REDIS_PORT), ("grpc", 7379), ("peer", PEER_PORT), ("http", 9090)] {
         command.arg(format!("--{name}")).arg(node.net.endpoint(port));
     }
     command.args(["--disk-reserve-bytes", DISK_RESERVE_BYTES]).env("TOKIO_WORKER_THREADS", "1");

@@ -1,4 +1,5 @@
-//! Runs many seeds in parallel, each in its own process.
+//! Runs the deterministic simulation with many random seeds in parallel. Each run is a separate process, in which *checkers* report
+//! violations of the guarantees.
 
 use annulus_sim::fault_injection::{BUGS, Bug};
 use anyhow::Context;
@@ -8,23 +9,30 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Runs seeds from `first` on, until `seeds` have run or `seconds` have passed. Fails if any run finds a violation.
-pub fn run_seeds(first: u64, seeds: Option<u64>, seconds: Option<u64>, jobs: usize) -> anyhow::Result<()> {
+const NO_BUG: Option<&Bug> = None;
+
+/// Runs consecutive seeds, `jobs` at a time, until `seeds_max` have run or `seconds` have passed. Fails if any run finds a violation.
+pub fn run_seeds(
+    first_seed: u64,
+    seeds_max: Option<u64>,
+    seconds: Option<u64>,
+    jobs: usize,
+) -> anyhow::Result<()> {
     let started = uptime()?;
-    let next = AtomicU64::new(first);
+    let next_seed = AtomicU64::new(first_seed);
     let stop = AtomicBool::new(false);
     let totals = Mutex::new(Totals::default());
     std::thread::scope(|scope| {
         for _ in 0..jobs.max(1) {
             scope.spawn(|| {
                 while !stop.load(Ordering::Relaxed) {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
+                    let seed = next_seed.fetch_add(1, Ordering::Relaxed);
                     let is_time_up =
                         seconds.is_some_and(|limit| uptime().map_or(true, |now| now - started > limit as f64));
-                    if is_time_up || seeds.is_some_and(|seeds| seed >= first + seeds) {
+                    if is_time_up || seeds_max.is_some_and(|count| seed >= first_seed + count) {
                         return;
                     }
-                    match run_one(seed, None) {
+                    match run_one(seed, NO_BUG) {
                         Ok(run) => lock(&totals).add(seed, run),
                         Err(error) => {
                             eprintln!("seed {seed} could not be run: {error:#}");
@@ -57,18 +65,20 @@ pub fn run_seeds(first: u64, seeds: Option<u64>, seconds: Option<u64>, jobs: usi
     Ok(())
 }
 
-/// Enables each deliberate bug in turn, and runs seeds until it is detected. Fails if a bug is not detected within `seeds` runs.
-pub fn find_planted_bugs(seeds: usize, only: &str, jobs: usize) -> anyhow::Result<()> {
+/// Tests the checkers with *planted* bugs: deliberate bugs that can be enabled one at a time. For each bug whose name contains
+/// `name_filter`, runs seeds until a checker detects the bug. Fails if a bug is not detected within `seeds_max` runs.
+pub fn find_planted_bugs(seeds_max: usize, name_filter: &str, jobs: usize) -> anyhow::Result<()> {
     anyhow::ensure!(cfg!(feature = "planted"), "planted bugs require a build with --features planted");
-    let bugs: Vec<Bug> = BUGS.iter().copied().filter(|bug| bug.name.contains(only)).collect();
-    let next = AtomicUsize::new(0);
+    let bugs: Vec<Bug> = BUGS.iter().copied().filter(|bug| bug.name.contains(name_filter)).collect();
+    let next_bug = AtomicUsize::new(0);
     let missed = Mutex::new(Vec::new());
     println!("{:<36} {:<46} {:>5}  checker", "bug", "guarantee violated", "seed");
     std::thread::scope(|scope| {
         for _ in 0..jobs.max(1) {
             scope.spawn(|| {
-                while let Some(bug) = bugs.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    let found = bug.seeds().take(seeds).find_map(|seed| match run_one(seed, Some(bug)) {
+                while let Some(bug) = bugs.get(next_bug.fetch_add(1, Ordering::Relaxed)) {
+                    // `bug.seeds()` yields the seeds whose runs check the guarantee that this bug violates.
+                    let found = bug.seeds().take(seeds_max).find_map(|seed| match run_one(seed, Some(bug)) {
                         Ok(run) => Some((seed, run.findings.first()?.0.clone())),
                         Err(error) => Some((seed, format!("could not be run: {error:#}"))),
                     });
@@ -76,7 +86,7 @@ pub fn find_planted_bugs(seeds: usize, only: &str, jobs: usize) -> anyhow::Resul
                         Some((seed, checker)) => (seed.to_string(), checker),
                         None => {
                             missed.lock().unwrap_or_else(PoisonError::into_inner).push(bug.name);
-                            (String::from("-"), format!("not found in {seeds} seeds"))
+                            (String::from("-"), format!("not found in {seeds_max} seeds"))
                         }
                     };
                     println!("{:<36} {:<46} {first_seed:>5}  {checker}", bug.name, bug.guarantee);
@@ -97,13 +107,14 @@ struct RunOutput {
     findings: Vec<(String, String)>,
 }
 
-/// Runs one seed in a process of its own.
+/// Runs one seed in a process of its own, with `bug` enabled if there is one.
 fn run_one(seed: u64, bug: Option<&Bug>) -> anyhow::Result<RunOutput> {
-    // Avoid the binary's path, because a concurrent build may be replacing that file.
+    // Start this binary through `/proc`, because a concurrent build may be replacing the file at its usual path.
     let mut command = Command::new("/proc/self/exe");
     command.args(["one", "--seed", &seed.to_string()]);
     if let Some(bug) = bug {
         command.env("ANNULUS_PLANTED", bug.name);
+        // A bug that random faults are unlikely to expose has a scripted scenario.
         if let Some(scripted) = bug.scripted.and_then(|scripted| scripted.to_possible_value()) {
             command.args(["--scenario", scripted.get_name()]);
         }
@@ -111,8 +122,9 @@ fn run_one(seed: u64, bug: Option<&Bug>) -> anyhow::Result<RunOutput> {
     let output = command.output().context("starting")?;
     let text = String::from_utf8_lossy(&output.stdout);
     let mut lines = text.lines();
-    let first = lines.next().unwrap_or_default();
-    let stats: BTreeMap<String, String> = first
+    // The first line has the statistics as `name=value`. A completed run always includes `trace`, the hash of its events.
+    let first_line = lines.next().unwrap_or_default();
+    let stats: BTreeMap<String, String> = first_line
         .split_whitespace()
         .filter_map(|word| word.split_once('='))
         .map(|(name, value)| (name.to_owned(), value.to_owned()))
@@ -132,8 +144,11 @@ fn run_one(seed: u64, bug: Option<&Bug>) -> anyhow::Result<RunOutput> {
 
 #[derive(Default)]
 struct Totals {
+    /// Number of seeds that have run.
     seeds: u64,
+    /// The sum of each statistic over all runs.
     sums: BTreeMap<String, u64>,
+    /// The seeds whose runs found a violation.
     failed: Vec<u64>,
 }
 

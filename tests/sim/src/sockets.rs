@@ -1,6 +1,7 @@
-//! The simulated network behind the node's socket interface. Every byte that is sent goes into the trace.
+//! The simulated network behind the node's socket interface. Every byte that is sent goes into the *trace*, a hash
+//! of all events that shows whether two runs were identical. `Shared` is the state that all simulated hosts share.
 
-use crate::host::name;
+use crate::host::name as host_name;
 use crate::network::{Address, SocketId};
 use crate::scenario::NODES_MAX;
 use crate::shared::Shared;
@@ -12,7 +13,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Opens connections from the host with this number to nodes.
+/// The event type of a socket write in the trace.
+const WRITE_EVENT: u8 = b'w';
+
+/// Returns the connector with which the simulated host number `host` connects to nodes.
 #[must_use]
 pub fn connector(shared: &Arc<Shared>, host: usize) -> Connector {
     let shared = shared.clone();
@@ -28,16 +32,17 @@ pub fn connector(shared: &Arc<Shared>, host: usize) -> Connector {
     })
 }
 
-/// Accepts connections at a port of the host with this number.
+/// Listens on `port` of the simulated host number `host`, and returns the incoming connections.
 #[must_use]
 pub fn incoming(shared: &Arc<Shared>, host: usize, port: u16) -> Incoming {
     shared.network.lock().listen((host, port));
     Box::pin(Listener { shared: shared.clone(), address: (host, port) })
 }
 
+/// Converts `HOSTNAME:PORT` to a host number and a port.
 fn resolve(address: &str) -> Option<Address> {
     let (host, port) = address.rsplit_once(':')?;
-    Some(((0..NODES_MAX).find(|&node| name(node) == host)?, port.parse().ok()?))
+    Some(((0..NODES_MAX).find(|&node| host_name(node) == host)?, port.parse().ok()?))
 }
 
 struct Listener {
@@ -76,7 +81,7 @@ impl AsyncRead for Stream {
 impl AsyncWrite for Stream {
     fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         self.shared.network.lock().write(self.socket, buf)?;
-        self.shared.trace.record_event(b'w', self.socket, buf);
+        self.shared.trace.record_event(WRITE_EVENT, self.socket, buf);
         Poll::Ready(Ok(buf.len()))
     }
 

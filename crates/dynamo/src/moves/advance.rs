@@ -1,4 +1,10 @@
-//! One step of a rebalance: collects all transitions that are currently safe into one ring document.
+//! One step of a rebalance: collects all transitions that are currently safe into the next version of the ring document.
+//!
+//! The ring's *target* names the desired owner of each partition, which determines the partition's desired preference list. A
+//! moving partition has two lists, and both receive writes: the *serving* list (`preference`), which also serves reads, and a
+//! *pending* list. First the new list is pending and *filling*: its members copy the data. Then reads switch to the new list, and
+//! the old list is pending and *retiring* until no node reads from it. A partition's *placement epoch* is the ring epoch (version)
+//! in which its lists last changed.
 
 use super::{Change, DesiredRing, MoveError, Reason, Reports, Step, membership, report_of};
 use crate::preference::MemberIndex;
@@ -52,6 +58,7 @@ pub fn advance(ring: &Ring, desired: &DesiredRing, reports: &Reports) -> Result<
         next = split_ring;
         change.split = true;
     }
+    // Check whether anything other than the epoch has changed.
     next.epoch = ring.epoch;
     if next == *ring {
         let reasons = blockers.reasons(ring, reports);
@@ -70,12 +77,14 @@ enum Decision {
     Start,
     /// Cancels the move, because the serving list is already the desired one.
     Cancel,
-    /// Replaces the filling list with the desired one, which starts filling.
+    /// Discards the filling list, and starts filling the desired list instead.
     Redirect,
-    /// Swaps the serving and the retiring list. Nothing has to be copied, because both have received every write since the
-    /// switch. Neither list is dropped while a node may still read from it.
+    /// Swaps the serving and the retiring list. Nothing has to be copied, because both have received every write since
+    /// `SwitchReads`. Neither list is dropped while a node may still read from it.
     Reverse,
+    /// The filled list starts serving, and the old list starts retiring.
     SwitchReads,
+    /// Drops the retiring list.
     Done,
 }
 
@@ -94,16 +103,17 @@ fn decide(
     may_start: bool,
     blockers: &mut Blockers,
 ) -> Decision {
-    let is_serving = same_set(&placement.preference, wanted);
+    let is_wanted_serving = same_set(&placement.preference, wanted);
     let Some(pending) = &placement.pending else {
-        return match (is_serving, placement.preference == wanted) {
+        return match (is_wanted_serving, placement.preference == wanted) {
             (true, true) => Decision::Stay,
             (true, false) => Decision::Reorder,
             (false, _) if is_connected(context, placement, wanted, blockers) && may_start => Decision::Start,
             (false, _) => Decision::Stay,
         };
     };
-    match (pending.phase, is_serving, same_set(&pending.list, wanted)) {
+    let is_wanted_pending = same_set(&pending.list, wanted);
+    match (pending.phase, is_wanted_serving, is_wanted_pending) {
         (Phase::Filling, true, _) => Decision::Cancel,
         (Phase::Filling, false, false) => Decision::Redirect,
         (Phase::Retiring, false, true) => Decision::Reverse,
@@ -113,8 +123,8 @@ fn decide(
     }
 }
 
-/// Returns whether the move may start: every new replica responds, and every responding member has installed the target and can
-/// reach the new replicas. This ensures that no write waits for a member to which other nodes have not connected yet.
+/// Returns whether the move may start. Every new replica must have sent a report, and every report must show a ring that includes
+/// the target, and a connection to the new replicas. Otherwise a write could wait for a replica that is not connected yet.
 fn is_connected(
     context: &PartitionContext<'_>,
     placement: &Placement,
@@ -138,7 +148,7 @@ fn is_connected(
 }
 
 /// Returns whether every new replica has reported the partition as synced. If the list shrinks, the remaining replicas must
-/// report it too: see [`Placement::must_sync`](crate::ring::Placement::must_sync).
+/// report it too, because too few of the replicas that have a write might remain.
 fn is_filled(
     context: &PartitionContext<'_>,
     placement: &Placement,
@@ -156,8 +166,8 @@ fn is_filled(
     complete
 }
 
-/// Returns whether no read can succeed on the old list alone. The epoch in which reads switched to the new list must be installed
-/// on every responding member, and on enough members of the old list that every read quorum includes one of them.
+/// Returns whether no read can succeed on the old list alone. Reads switched to the new list in `placement.epoch`. Every member
+/// that has sent a report must have installed that epoch, and so must at least one member of every read quorum of the old list.
 fn is_retired(
     context: &PartitionContext<'_>,
     placement: &Placement,
@@ -173,11 +183,14 @@ fn is_retired(
         }
     }
     let has_installed = |index: MemberIndex| epoch_of(index).is_some_and(|epoch| epoch >= placement.epoch);
-    // A destroyed member cannot serve stale reads, so it counts as informed. It may also shrink a transaction's read quorum.
+    // A member that is *gone* (its data is destroyed) cannot serve stale reads, so it counts as informed of the switch.
     let informed = pending.list.iter().filter(|&&index| has_installed(index) || context.ring.is_gone(index));
+    // The read quorum of a transaction is never larger than the number of surviving members.
     let surviving = pending.list.iter().filter(|&&index| !context.ring.is_gone(index)).count();
-    let read_quorum = context.ring.quorums.min_for_list(pending.list.len()).0.min(surviving).max(1);
+    let (read_quorum, _) = context.ring.quorums.min_for_list(pending.list.len());
+    let read_quorum = read_quorum.min(surviving).max(1);
     if informed.count() < pending.list.len() - read_quorum + 1 {
+        // Count the partition only if it is not already waiting for a member in `acknowledging`.
         blockers.unreachable += usize::from(complete);
         complete = false;
     }
@@ -194,7 +207,7 @@ fn apply(
     let Placement { preference, pending, epoch } = placement;
     let filling = |list| Some(PendingReplicas { list, phase: Phase::Filling });
     let retiring = |list| Some(PendingReplicas { list, phase: Phase::Retiring });
-    let (preference, pending, count) = match decision {
+    let (preference, pending, counter) = match decision {
         Decision::Stay => return Placement { preference, pending, epoch },
         // Reordering also gets a new placement epoch, because the new owner takes over the operations that need a single
         // coordinator.
@@ -206,8 +219,8 @@ fn apply(
         Decision::SwitchReads => (wanted, retiring(preference), Some(&mut change.switched)),
         Decision::Done => (preference, None, Some(&mut change.done)),
     };
-    if let Some(count) = count {
-        *count += 1;
+    if let Some(counter) = counter {
+        *counter += 1;
     }
     Placement { preference, pending, epoch: new_epoch }
 }
@@ -239,9 +252,9 @@ fn activate(ring: &mut Ring) {
 
 /// Returns the ring split into `wanted` partitions, if it has fewer and no move is in progress. Does not change the epoch.
 ///
-/// Each new partition inherits the lists of its parent, and the walk over the new ring finds the same members, so no key moves.
-/// The next claim redistributes the new partitions. (Dynamo never changes Q, see strategy 3 in its §6.2. The split follows linear
-/// hashing, Litwin 1980.)
+/// No key moves: each new partition inherits the lists of its parent, and deriving the lists from the new ring's owners gives the
+/// same members. The next target redistributes the new partitions. (Dynamo never changes the number of partitions: see strategy 3
+/// in §6.2 of its paper. The split follows linear hashing, Litwin 1980.)
 fn split(ring: &Ring, wanted: PartitionCount) -> Option<Ring> {
     let current = ring.partitions.len();
     let wanted = wanted.get() as usize;
@@ -258,9 +271,13 @@ fn split(ring: &Ring, wanted: PartitionCount) -> Option<Ring> {
 /// The members that block moves, collected while the transitions are decided.
 #[derive(Default)]
 struct Blockers {
+    /// For each new replica, the number of partitions that wait for all nodes to connect to it.
     connecting: BTreeMap<MemberIndex, usize>,
+    /// For each member, the number of partitions that it has yet to report as synced.
     copying: BTreeMap<MemberIndex, usize>,
+    /// For each member, an epoch that it must install before an old list can be dropped.
     acknowledging: BTreeMap<MemberIndex, u64>,
+    /// Number of partitions whose retiring list has too few members that respond.
     unreachable: usize,
 }
 

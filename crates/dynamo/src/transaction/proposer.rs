@@ -1,4 +1,9 @@
 //! The `CASPaxos` proposer: the leader of a slot's transactions, for the duration of one ballot.
+//!
+//! The leader first *takes over* the slot (Paxos phase 1), and then proposes one *batch* at a time: the *objects* (versioned values)
+//! that some transactions have written. An *intent* is a batch that holds this slot's part of a cross-slot transaction. A quorum
+//! that accepts an intent does not decide it: the transaction's home slot does. A *list* is a preference list of replicas. A slot
+//! normally has one list, but has two while its partition moves to other nodes.
 
 use super::{Answer, BallotNumber, BatchId, CommitCondition, Item, Message, Proposal};
 use crate::object::Object;
@@ -8,10 +13,13 @@ use crate::ring::{Placement, Ring};
 use bytes::Bytes;
 use std::cmp::Ordering;
 
+/// The value of `required_acks` that requires no more than the usual quorum.
+const QUORUM_ONLY: usize = 0;
+
 /// The replicas of a slot and their quorum sizes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaLists {
-    /// The epoch in which the lists last changed.
+    /// The ring's epoch (version) in which the lists last changed.
     pub placement_epoch: u64,
     /// The list that serves reads of the slot, and its read quorum.
     pub reading: (Vec<MemberIndex>, usize),
@@ -34,18 +42,20 @@ impl ReplicaLists {
     /// Returns the lists and quorums of a partition.
     ///
     /// Every quorum is at least a majority, so that any two intersect. If `r + w > n`, the read quorum also intersects the
-    /// quorums of plain writes. The leader waits for w members to accept a batch, so that plain reads see it. With sloppy
-    /// quorums, it settles for a majority if the other members are unreachable.
+    /// quorums of plain writes. The leader waits for w members to accept a batch, so that plain reads see the batch. With sloppy
+    /// quorums, the leader settles for a majority if the other members are unreachable.
     ///
-    /// Members whose data is destroyed do not vote. If a list has too few other members for a quorum, all of those must respond.
+    /// Members that are *gone* (their data is destroyed) do not vote. If too few members survive for a quorum, the quorum consists
+    /// of all survivors.
     #[must_use]
     pub fn of(ring: &Ring, placement: &Placement) -> Self {
-        let quorum = |list: &[MemberIndex], plain: usize| {
+        let quorum = |list: &[MemberIndex], at_least: usize| {
             let surviving = list.iter().filter(|&&member| !ring.is_gone(member)).count();
-            plain.max(list.len() / 2 + 1).min(surviving).max(1)
+            at_least.max(list.len() / 2 + 1).min(surviving).max(1)
         };
         let accepting = |list: &Vec<MemberIndex>| {
-            let preferred = quorum(list, ring.quorums.for_list(list.len()).1);
+            let (_, w) = ring.quorums.for_list(list.len());
+            let preferred = quorum(list, w);
             let required = if ring.quorums.sloppy { quorum(list, 0) } else { preferred };
             AcceptQuorum { list: list.clone(), required, preferred }
         };
@@ -57,9 +67,12 @@ impl ReplicaLists {
         Self { placement_epoch: placement.epoch, reading, accepting: accepting.collect() }
     }
 
-    /// Returns whether the leader may compute a batch from its local copies, to be accepted by replicas whose copies match. This
-    /// requires a single list of three: two matching replicas are then a majority, and have every write that any two replicas
-    /// have acknowledged. With five replicas, three could agree on a state that none of them should have.
+    /// Returns whether the leader may skip the quorum read, and compute a batch from its local copies. A replica accepts such a
+    /// batch only if its own copies match the leader's.
+    ///
+    /// This requires a single list of three with quorums of two. Two replicas with matching copies are then a majority, and both
+    /// have every write that any two replicas have acknowledged. With five replicas, three could match each other although their
+    /// copies are not the correct state.
     #[must_use]
     pub fn allows_local_copies(&self) -> bool {
         let [AcceptQuorum { list, required: 2, preferred: 2 }] = self.accepting.as_slice() else { return false };
@@ -67,7 +80,7 @@ impl ReplicaLists {
     }
 
     /// Returns each list with the number of its members that must accept a batch, which is at least `required_acks`.
-    fn needed(
+    fn accept_quorums(
         &self,
         required_acks: usize,
         quorum_size: impl Fn(&AcceptQuorum) -> usize,
@@ -76,7 +89,7 @@ impl ReplicaLists {
     }
 }
 
-/// The leader's local copy of a key. Replicas with an identical copy do not send theirs.
+/// The leader's local copy of a key. A read sends its hash, and a replica returns its own copy only if that differs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalCopy {
     /// The key and its object.
@@ -102,7 +115,7 @@ pub enum Step {
     Decided(BatchId, Vec<Item>),
     /// A quorum has accepted the intent. The leader must [commit](Proposer::commit) it or abandon its ballot.
     Prepared(BatchId),
-    /// The takeover found an intent, which the leader must [resolve](Proposer::resolve).
+    /// The takeover found an intent. The leader must learn its outcome from the home slot, and [resolve](Proposer::resolve) it.
     InDoubt(CommitCondition),
     /// A replica has promised a higher ballot, so this ballot has ended. A proposed batch may still be decided.
     Preempted(BallotNumber),
@@ -117,15 +130,15 @@ pub enum Step {
 
 /// The leader of a slot's transactions.
 ///
-/// It runs one round at a time: the caller sends its [`messages`](Proposer::messages), passes in the
+/// It runs one round of requests at a time: the caller sends its [`messages`](Proposer::messages), passes in the
 /// [responses](Proposer::on_reply), and then starts a [read](Proposer::read) or a [proposal](Proposer::propose). The first round
-/// is the takeover (the prepare phase), which ends with the [decision](Step::Decided) of the previous leader's last batch, if
-/// there is one.
+/// is the takeover. If the takeover finds a batch of the previous leader, it ends with the [decision](Step::Decided) of that batch.
 #[derive(Clone, Debug)]
 pub struct Proposer {
     lists: ReplicaLists,
     ballot: BallotNumber,
-    number: u64,
+    /// Number of proposals in this ballot so far.
+    proposal_count: u64,
     /// The last decided batch, its keys, and the replicas that have accepted it.
     last_decided: Option<(BatchId, Vec<Bytes>, Vec<MemberIndex>)>,
     /// Positions, in the last read, of the keys whose copies differed.
@@ -139,23 +152,28 @@ type Versions = Vec<(Bytes, Object)>;
 
 #[derive(Clone, Debug)]
 enum Phase {
-    Preparing { quorum: ReadQuorum, found: Option<Proposal>, accepted_by: Vec<MemberIndex>, must_fence: bool },
+    /// The takeover. `found` is the latest proposal among the promises so far, and `accepted_by` has the replicas that returned it.
+    TakingOver { quorum: ReadQuorum, found: Option<Proposal>, accepted_by: Vec<MemberIndex>, must_fence: bool },
+    /// A quorum read. `versions` has one element for each of the `local_copies`.
     Reading { quorum: ReadQuorum, local_copies: Vec<LocalCopy>, versions: Vec<Versions> },
-    Proposing { quorum: WriteQuorum, required_acks: usize, proposal: Proposal, from: Option<LocalBatch> },
+    /// Paxos phase 2, for a batch or an intent.
+    Proposing { quorum: WriteQuorum, required_acks: usize, proposal: Proposal, local: Option<LocalBatch> },
+    /// See [`Step::Prepared`].
     Prepared { intent: Proposal, accepted_by: Vec<MemberIndex> },
+    /// See [`Step::InDoubt`].
     InDoubt { intent: Proposal, accepted_by: Vec<MemberIndex>, must_fence: bool },
+    /// No round is in progress.
     Idle,
 }
 
 /// The state of a batch that was computed from the leader's local copies instead of a quorum read.
 #[derive(Clone, Debug)]
 struct LocalBatch {
-    /// The leader.
-    me: MemberIndex,
-    /// Hashes of the keys' objects.
-    keys: Vec<(Bytes, u64)>,
-    /// Whether the leader has been asked to accept the batch.
-    voted: bool,
+    leader: MemberIndex,
+    /// Each key, with the hash of the leader's copy.
+    key_hashes: Vec<(Bytes, u64)>,
+    /// Whether the leader, in its role as a replica, has been asked to accept the batch.
+    is_sent_to_leader: bool,
     /// Whether a replica has reported a different copy.
     differs: bool,
 }
@@ -163,21 +181,23 @@ struct LocalBatch {
 impl Proposer {
     /// Creates a leader that takes over with a new ballot.
     ///
-    /// With `must_fence`, the takeover always decides a batch in the new ballot. After that, no undecided batch of an
-    /// earlier ballot can be decided, and the keys' objects [show](Object::progress_of) whether an earlier batch was. Without it,
-    /// if the takeover finds nothing that may be undecided, earlier ballots are fenced only by the first proposal.
+    /// Deciding a batch in the new ballot *fences* all earlier ballots: their undecided batches can no longer be decided, so the
+    /// keys' objects [show](Object::progress_of) whether such a batch took effect. With `must_fence`, the takeover always decides
+    /// a batch, even an empty one. Otherwise it proposes only to recover a batch that may be undecided, and earlier ballots may
+    /// stay unfenced until the first proposal.
     #[must_use]
     pub fn take_over(lists: ReplicaLists, ballot: BallotNumber, must_fence: bool) -> Self {
         let quorum = ReadQuorum::new(&lists.reading.0, lists.reading.1);
-        let phase = Phase::Preparing { quorum, found: None, accepted_by: Vec::new(), must_fence };
-        Self { lists, ballot, number: 0, last_decided: None, differing: Vec::new(), round: 0, phase }
+        let phase = Phase::TakingOver { quorum, found: None, accepted_by: Vec::new(), must_fence };
+        Self { lists, ballot, proposal_count: 0, last_decided: None, differing: Vec::new(), round: 0, phase }
     }
 
-    /// Creates a proposer with which a replica reads the keys that it [lacks](super::Record::missing_keys) to accept a proposal, using
-    /// that proposal's ballot.
+    /// Creates a proposer that only reads. A replica uses it to fetch the keys that it [lacks](super::Record::missing_keys) before
+    /// it can accept a proposal. `ballot` is the ballot of that proposal.
     #[must_use]
     pub fn for_catch_up(lists: ReplicaLists, ballot: BallotNumber, local_copies: Vec<LocalCopy>) -> Self {
-        let mut reader = Self::take_over(lists, ballot, false);
+        let must_fence = false;
+        let mut reader = Self::take_over(lists, ballot, must_fence);
         reader.read(local_copies);
         reader
     }
@@ -192,7 +212,7 @@ impl Proposer {
     /// between batches.
     #[must_use]
     pub fn has_fenced(&self, earlier: BallotNumber) -> bool {
-        self.ballot > earlier && self.number > 0
+        self.ballot > earlier && self.proposal_count > 0
     }
 
     /// Returns the number of the current round of requests. Responses to other rounds are ignored.
@@ -228,8 +248,8 @@ impl Proposer {
         self.last_decided.as_ref().map(|(id, ..)| *id)
     }
 
-    /// Returns the keys of the last decided batch. The next [proposal](Proposer::propose) must include their current local
-    /// objects.
+    /// Returns the keys of the last decided batch. The next [proposal](Proposer::propose) must include the leader's current copies
+    /// of these keys, for replicas that missed that batch.
     #[must_use]
     pub fn previous_keys(&self) -> &[Bytes] {
         self.last_decided.as_ref().map_or(&[], |(_, keys, _)| keys)
@@ -255,19 +275,20 @@ impl Proposer {
         self.propose_batch(intent, required_acks, None);
     }
 
-    /// Decides the prepared intent, whose condition must be satisfied. Returns `None` if no intent is prepared.
+    /// Decides the prepared intent. Call this only after the home slot has committed. Returns `None` if no intent is prepared.
     pub fn commit(&mut self) -> Option<Step> {
         let Phase::Prepared { intent, accepted_by } = std::mem::replace(&mut self.phase, Phase::Idle) else {
             return None;
         };
-        Some(self.decided(intent, accepted_by))
+        Some(self.record_decision(intent, accepted_by))
     }
 
     /// Continues the takeover after [`Step::InDoubt`]. Returns `None` if the leader is not in doubt.
     ///
-    /// If the outcome is unknown, the intent is re-proposed unchanged. That fences earlier ballots, so that this slot can report
-    /// outcomes as a home slot. Otherwise two slots that are in doubt about each other would deadlock. The leader may then read,
-    /// but must abandon its ballot afterwards.
+    /// `is_committed` is the intent's outcome, or `None` if the outcome is unknown. With `None`, the intent is re-proposed
+    /// unchanged, which fences earlier ballots. This slot can then report the outcomes of the transactions whose home slot it is.
+    /// Otherwise two slots that each wait for an outcome from the other would deadlock. After `None`, the leader may read, but must
+    /// then abandon its ballot.
     pub fn resolve(&mut self, is_committed: Option<bool>) -> Option<Step> {
         let Phase::InDoubt { intent, accepted_by, must_fence } = std::mem::replace(&mut self.phase, Phase::Idle)
         else {
@@ -277,36 +298,37 @@ impl Proposer {
             Some(true) => {
                 return Some(self.recover(Proposal { condition: None, ..intent }, accepted_by, must_fence));
             }
-            // Use a new ID. Otherwise replicas that have the intent would apply it when they learn that its ID is decided.
+            // Replace the aborted intent with an empty batch that has a new ID. If the ID were reused, replicas that have the intent
+            // would apply the intent when they learn that the ID is decided.
             Some(false) => Proposal {
                 previous_batch: intent.previous_batch,
                 ..self.next_batch(Vec::new(), intent.previous_writes)
             },
             None => intent,
         };
-        self.propose_batch(batch, 0, None);
+        self.propose_batch(batch, QUORUM_ONLY, None);
         Some(Step::Send)
     }
 
-    /// Like [`propose`](Proposer::propose), for a batch that the leader `me` computed from its local copies. `keys` has the
+    /// Like [`propose`](Proposer::propose), for a batch that `leader` computed from its local copies. `key_hashes` has the
     /// hashes of those copies.
     pub fn propose_from_local(
         &mut self,
-        me: MemberIndex,
-        keys: Vec<(Bytes, u64)>,
+        leader: MemberIndex,
+        key_hashes: Vec<(Bytes, u64)>,
         items: Vec<Item>,
         previous_writes: Vec<Item>,
     ) -> BatchId {
         self.propose_batch(
             self.next_batch(items, previous_writes),
-            0,
-            Some(LocalBatch { me, keys, voted: false, differs: false }),
+            QUORUM_ONLY,
+            Some(LocalBatch { leader, key_hashes, is_sent_to_leader: false, differs: false }),
         )
     }
 
     /// Builds the batch that follows the last decided one.
     fn next_batch(&self, items: Vec<Item>, previous_writes: Vec<Item>) -> Proposal {
-        let (ballot, number, placement_epoch) = (self.ballot, self.number + 1, self.lists.placement_epoch);
+        let (ballot, number, placement_epoch) = (self.ballot, self.proposal_count + 1, self.lists.placement_epoch);
         let (id, previous_batch) = (BatchId { ballot, number }, self.last_decided_id());
         Proposal { ballot, number, placement_epoch, id, items, previous_batch, previous_writes, condition: None }
     }
@@ -314,16 +336,19 @@ impl Proposer {
     /// Returns whether a replica has rejected the current proposal because its copies differ from the leader's.
     #[must_use]
     pub fn has_mismatch(&self) -> bool {
-        matches!(&self.phase, Phase::Proposing { from: Some(LocalBatch { differs: true, .. }), .. })
+        matches!(&self.phase, Phase::Proposing { local: Some(LocalBatch { differs: true, .. }), .. })
     }
 
-    /// Proposes a batch in this ballot, even if it was first proposed in another.
-    fn propose_batch(&mut self, batch: Proposal, required_acks: usize, from: Option<LocalBatch>) -> BatchId {
-        self.number += 1;
-        let (ballot, number, placement_epoch) = (self.ballot, self.number, self.lists.placement_epoch);
+    /// Proposes a batch in this ballot, even if it was first proposed in another. `local` is `None` unless the batch was computed
+    /// from the leader's local copies.
+    fn propose_batch(&mut self, batch: Proposal, required_acks: usize, local: Option<LocalBatch>) -> BatchId {
+        self.proposal_count += 1;
+        let (ballot, number, placement_epoch) = (self.ballot, self.proposal_count, self.lists.placement_epoch);
         let (id, proposal) = (batch.id, Proposal { ballot, number, placement_epoch, ..batch });
-        let quorum = WriteQuorum::new(&self.lists.needed(required_acks, |list| list.preferred), false);
-        self.start_round(Phase::Proposing { quorum, required_acks, proposal, from });
+        let allows_hints = false;
+        let quorum =
+            WriteQuorum::new(&self.lists.accept_quorums(required_acks, |list| list.preferred), allows_hints);
+        self.start_round(Phase::Proposing { quorum, required_acks, proposal, local });
         id
     }
 
@@ -336,29 +361,32 @@ impl Proposer {
     #[must_use]
     pub fn messages(&self) -> Vec<(MemberIndex, Message)> {
         match &self.phase {
-            Phase::Preparing { quorum, .. } => broadcast(quorum.missing(), &Message::Prepare(self.ballot)),
+            Phase::TakingOver { quorum, .. } => broadcast(quorum.missing(), &Message::Prepare(self.ballot)),
             Phase::Reading { quorum, local_copies, .. } => {
                 let keys = local_copies.iter().map(|copy| (copy.item.key.clone(), copy.hash)).collect();
                 let decided = self.last_decided_id();
                 broadcast(quorum.missing(), &Message::Read { ballot: self.ballot, decided, keys })
             }
-            Phase::Proposing { quorum, proposal, from, .. } => {
-                let may_vote = |member| from.as_ref().is_none_or(|local| local.voted || local.me != member);
+            Phase::Proposing { quorum, proposal, local, .. } => {
+                // The leader receives a batch from its local copies last: see `accept_locally`.
+                let may_vote =
+                    |member| local.as_ref().is_none_or(|local| local.is_sent_to_leader || local.leader != member);
                 let recipients = quorum.missing().into_iter().filter(|&member| may_vote(member));
-                recipients.map(|member| (member, self.accept(member, proposal, from.as_ref()))).collect()
+                recipients.map(|member| (member, self.accept_request(member, proposal, local.as_ref()))).collect()
             }
             Phase::Prepared { .. } | Phase::InDoubt { .. } | Phase::Idle => Vec::new(),
         }
     }
 
     /// Builds the accept request for one replica.
-    fn accept(&self, member: MemberIndex, proposal: &Proposal, from: Option<&LocalBatch>) -> Message {
+    fn accept_request(&self, member: MemberIndex, proposal: &Proposal, local: Option<&LocalBatch>) -> Message {
         let mut proposal = proposal.clone();
+        // A replica that has accepted the previous batch needs only its keys.
         if self.last_decided.as_ref().is_some_and(|(_, _, accepted_by)| accepted_by.contains(&member)) {
             proposal.previous_writes = proposal.previous_writes.iter().map(Item::without_object).collect();
         }
-        match from {
-            Some(local) => Message::AcceptIfCopiesMatch(proposal, local.keys.clone()),
+        match local {
+            Some(local) => Message::AcceptIfCopiesMatch(proposal, local.key_hashes.clone()),
             None => Message::Accept(proposal),
         }
     }
@@ -372,7 +400,7 @@ impl Proposer {
             return Step::Preempted(promised);
         }
         let progress = match &mut self.phase {
-            Phase::Preparing { quorum, found, accepted_by, .. } => match answer {
+            Phase::TakingOver { quorum, found, accepted_by, .. } => match answer {
                 Some(Answer::Promised(theirs)) => {
                     let rank = theirs.as_ref().map(Proposal::rank);
                     match rank.cmp(&found.as_ref().map(Proposal::rank)) {
@@ -390,16 +418,16 @@ impl Proposer {
                 }
                 _ => quorum.add_failure(from),
             },
-            Phase::Proposing { quorum, required_acks, from: local, .. } => {
+            Phase::Proposing { quorum, required_acks, local, .. } => {
                 let accepted = matches!(answer, Some(Answer::Accepted));
                 if let Some(local) = local {
                     local.differs |= answer == Some(Answer::CopiesDiffer);
                 }
                 match quorum.add_result(from, if accepted { Outcome::Stored } else { Outcome::Failed }) {
                     // Fewer than `preferred` replicas are reachable, so fall back to the minimum quorum.
-                    Progress::Failed { .. } => {
-                        quorum.replace_lists(&self.lists.needed(*required_acks, |list| list.required)).progress()
-                    }
+                    Progress::Failed { .. } => quorum
+                        .replace_lists(&self.lists.accept_quorums(*required_acks, |list| list.required))
+                        .progress(),
                     progress => progress,
                 }
             }
@@ -412,15 +440,16 @@ impl Proposer {
         }
     }
 
-    /// Lets the leader accept a batch that it computed from its local copies, once another replica has accepted it.
+    /// Lets the leader accept a batch that it computed from its local copies, once another replica has accepted it. Otherwise a
+    /// leader with stale copies could accept a wrong batch alone, and the next leader would recover that batch.
     fn accept_locally(&mut self) -> Option<Step> {
-        let Phase::Proposing { quorum, from: Some(local), .. } = &mut self.phase else { return None };
-        if local.voted || quorum.acknowledged().is_empty() {
+        let Phase::Proposing { quorum, local: Some(local), .. } = &mut self.phase else { return None };
+        if local.is_sent_to_leader || quorum.acknowledged().is_empty() {
             return None;
         }
-        local.voted = true;
-        let Phase::Proposing { proposal, from: Some(local), .. } = &self.phase else { return None };
-        Some(Step::AcceptLocally(local.me, self.accept(local.me, proposal, Some(local))))
+        local.is_sent_to_leader = true;
+        let Phase::Proposing { proposal, local: Some(local), .. } = &self.phase else { return None };
+        Some(Step::AcceptLocally(local.leader, self.accept_request(local.leader, proposal, Some(local))))
     }
 
     /// Returns the positions, in the last [`Step::Read`], of the keys whose copies differed among the responding replicas.
@@ -441,16 +470,17 @@ impl Proposer {
         // Ignore late responses to the finished round.
         self.round += 1;
         match std::mem::replace(&mut self.phase, Phase::Idle) {
-            Phase::Preparing { found: None, must_fence: false, .. } => Step::TookOver,
-            Phase::Preparing { found: Some(found), accepted_by, must_fence, .. } => match found.condition {
+            Phase::TakingOver { found: None, must_fence: false, .. } => Step::TookOver,
+            Phase::TakingOver { found: Some(found), accepted_by, must_fence, .. } => match found.condition {
                 Some(condition) => {
                     self.phase = Phase::InDoubt { intent: found, accepted_by, must_fence };
                     Step::InDoubt(condition)
                 }
                 None => self.recover(found, accepted_by, must_fence),
             },
-            Phase::Preparing { found: None, .. } => {
-                self.propose(Vec::new(), Vec::new(), 0);
+            // There is nothing to recover, so fence earlier ballots with an empty batch.
+            Phase::TakingOver { found: None, .. } => {
+                self.propose(Vec::new(), Vec::new(), QUORUM_ONLY);
                 Step::Send
             }
             Phase::Reading { local_copies, versions, .. } => {
@@ -466,7 +496,7 @@ impl Proposer {
                 self.phase = Phase::Prepared { intent: proposal, accepted_by: quorum.acknowledged() };
                 Step::Prepared(id)
             }
-            Phase::Proposing { quorum, proposal, .. } => self.decided(proposal, quorum.acknowledged()),
+            Phase::Proposing { quorum, proposal, .. } => self.record_decision(proposal, quorum.acknowledged()),
             Phase::Prepared { .. } | Phase::InDoubt { .. } | Phase::Idle => Step::Waiting,
         }
     }
@@ -474,14 +504,14 @@ impl Proposer {
     /// Completes the batch that the takeover found, re-proposing it if necessary.
     fn recover(&mut self, found: Proposal, accepted_by: Vec<MemberIndex>, must_fence: bool) -> Step {
         if !must_fence && self.is_decided(&found, &accepted_by) {
-            return self.decided(found, accepted_by);
+            return self.record_decision(found, accepted_by);
         }
-        self.propose_batch(found, 0, None);
+        self.propose_batch(found, QUORUM_ONLY, None);
         Step::Send
     }
 
-    /// Returns whether a batch is known to be decided under the current lists, given that the replicas in `accepted_by` accepted it in
-    /// the same proposal.
+    /// Returns whether the proposal `found` is known to be decided: it was made for the current lists, and `accepted_by` includes
+    /// the preferred quorum of each list.
     fn is_decided(&self, found: &Proposal, accepted_by: &[MemberIndex]) -> bool {
         let enough = |list: &AcceptQuorum| {
             list.list.iter().filter(|&member| accepted_by.contains(member)).count() >= list.preferred
@@ -489,7 +519,7 @@ impl Proposer {
         found.placement_epoch == self.lists.placement_epoch && self.lists.accepting.iter().all(enough)
     }
 
-    fn decided(&mut self, batch: Proposal, accepted_by: Vec<MemberIndex>) -> Step {
+    fn record_decision(&mut self, batch: Proposal, accepted_by: Vec<MemberIndex>) -> Step {
         let keys = batch.items.iter().map(|item| item.key.clone()).collect();
         self.last_decided = Some((batch.id, keys, accepted_by));
         Step::Decided(batch.id, batch.items)
@@ -507,6 +537,7 @@ fn add_versions(local_copies: &[LocalCopy], versions: &mut [Versions], answer: &
     }
     let mut new = Vec::new();
     for (at, theirs) in answer.iter().enumerate() {
+        // `None` means that the replica's copy matches the leader's. Empty bytes mean that it has no copy.
         let theirs = theirs.clone().unwrap_or_else(|| local_copies[at].item.object.clone());
         if versions[at].iter().all(|(object, _)| *object != theirs) {
             let decoded =

@@ -1,11 +1,17 @@
-//! The user-facing message for each reason: what is waiting, and what to do about it.
+//! The user-facing message for each [`Reason`] why the operator is waiting: what is blocked, and what to do about it.
+//!
+//! A *ring* is the versioned document that lists the members and assigns the partitions; its version is the *epoch*. An
+//! *incarnation* is the UUID of a member's data: a node that gets an empty volume is a new incarnation. A *standby* is a cluster
+//! that keeps restoring the backups of another cluster.
+//!
+//! Each formatting function handles one group of reasons, and passes all other reasons to the next function.
 
 use super::{GIVE_UP_ANNOTATION, Reason, TRUST_RINGS_ANNOTATION};
 use crate::{LastBackup, Loss};
 use std::fmt;
 use uuid::Uuid;
 
-/// Returns the command that lets released `PersistentVolumes` bind to new claims of the same names.
+/// Returns the command that lets each released `PersistentVolume` bind to a new PVC with the same name as its deleted PVC.
 #[must_use]
 pub fn rebind_command(volumes: &[String]) -> String {
     let patch = r#"{"spec":{"claimRef":{"uid":null,"resourceVersion":null}}}"#;
@@ -89,7 +95,7 @@ impl Reason {
                     }
                     None => write!(f, "restore its volume")?,
                 }
-                write_abandon_hint(f, incarnation.as_slice())
+                write_how_to_accept_loss(f, incarnation.as_slice())
             }
             Self::NodeUnable { pod, why } => write!(
                 f,
@@ -152,7 +158,7 @@ impl Reason {
                     "the volumes contain the data of an earlier cluster with this name, but those of {} are missing, and {partitions} partitions may lack writes without them; restore these volumes",
                     members.join(", ")
                 )?;
-                write_abandon_hint(f, incarnations)
+                write_how_to_accept_loss(f, incarnations)
             }
             Self::DataLost { cluster, namespace, loss: Loss { partitions, members, incarnations }, backup } => {
                 let namespace_flag = namespace_flag(namespace);
@@ -187,21 +193,21 @@ impl Reason {
                     namespace_flag(namespace),
                     objects.join(" ")
                 )?;
-                write_abandon_hint(f, incarnations)
+                write_how_to_accept_loss(f, incarnations)
             }
             Self::ClaimDeleted { volume, pod, precondition, incarnation } => {
                 write!(
                     f,
                     "PVC {volume} was deleted, and its data will be lost when {pod} stops; do not restart {pod}: it moves to a new volume automatically once {precondition}"
                 )?;
-                write_abandon_hint(f, incarnation.as_slice())
+                write_how_to_accept_loss(f, incarnation.as_slice())
             }
             Self::LastCopy { pod, partitions, incarnation } => {
                 write!(
                     f,
                     "the volume of {pod} is unreachable and may contain the last copy of {partitions} partitions; bring back the volume, or another node that stores them"
                 )?;
-                write_abandon_hint(f, &[*incarnation])
+                write_how_to_accept_loss(f, &[*incarnation])
             }
             _ => self.fmt_restore_reason(f),
         }
@@ -211,17 +217,18 @@ impl Reason {
     fn fmt_restore_reason(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::RestoreFailed { from, why, job, clients_wait, has_followed } => {
-                let (prefix, suffix) = match clients_wait {
+                let (imperative, effect_of_removal) = match clients_wait {
                     true => ("Clients are blocked; correct", " to accept them with the cluster's current data"),
                     false => ("Correct", ""),
                 };
                 let why = why.trim_end_matches('.');
                 write!(
                     f,
-                    "{from} was not restored: {why}. {prefix} spec.restore, or correct its Secret and then delete job/{job}"
+                    "{from} was not restored: {why}. {imperative} spec.restore, or correct its Secret and then delete job/{job}"
                 )?;
-                // A former standby may contain parts of two backups, so removing `spec.restore` is not suggested.
-                if *has_followed { Ok(()) } else { write!(f, ", or remove spec.restore{suffix}") }
+                // `has_followed` means that the cluster has been a standby. It may then contain parts of two backups, so the
+                // message does not suggest removing `spec.restore`.
+                if *has_followed { Ok(()) } else { write!(f, ", or remove spec.restore{effect_of_removal}") }
             }
             Self::Restoring { from, progress } => {
                 write!(f, "clients are blocked until {from} is restored: {progress}")
@@ -229,6 +236,7 @@ impl Reason {
             Self::NotFollowing { from, up_to, why } => {
                 write!(f, "the standby has restored {from} up to {up_to}, and is not advancing: {why}")
             }
+            // `by` says which cluster was promoted in place of this one, and when.
             Self::TakenOver { by } => write!(
                 f,
                 "clients are blocked: {by}. Delete this cluster once the data that only it has is no longer needed; to accept clients again, remove that file and take a backup"
@@ -243,8 +251,8 @@ fn namespace_flag(namespace: &str) -> String {
     if namespace.is_empty() { String::new() } else { format!(" --namespace {namespace}") }
 }
 
-/// Appends the instructions for abandoning the data of these incarnations.
-fn write_abandon_hint(f: &mut fmt::Formatter<'_>, incarnations: &[Uuid]) -> fmt::Result {
+/// Appends a sentence that tells the user how to accept the loss of these incarnations' data. Appends nothing if there are none.
+fn write_how_to_accept_loss(f: &mut fmt::Formatter<'_>, incarnations: &[Uuid]) -> fmt::Result {
     if incarnations.is_empty() {
         return Ok(());
     }

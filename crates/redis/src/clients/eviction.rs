@@ -4,8 +4,8 @@
 //! Memory is *pinned* if only the client can release it: unread replies and messages, an incomplete request, an open transaction,
 //! a blocked command. Memory of commands that wait for the store is not pinned, so a slow disk or peer causes no eviction.
 //!
-//! Subscriptions are long-lived, so they do not indicate a stall. Subscribers are evicted for them only if subscriptions alone
-//! use too much memory.
+//! The memory of subscriptions is counted separately, because they are long-lived and do not indicate a stalled client. It causes
+//! evictions only if subscriptions alone use too much memory.
 
 use crate::config::Limits;
 use futures::task::AtomicWaker;
@@ -18,16 +18,17 @@ use std::task::Context;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A connection that pins no more than this is never evicted, in bytes.
+/// A connection that pins at most this many bytes is never evicted.
 pub(crate) const EXEMPT_BYTES_MAX: usize = 16 << 10;
-/// Minimum interval between two searches for connections to evict. Thousands of connections may wait for memory.
+/// Minimum interval between two searches for connections to evict. Thousands of connections may be waiting for memory, and
+/// each of them requests a search.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The memory that one connection pins.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Pinned {
     pub(crate) bytes: usize,
-    /// The part that no other connection refers to. A message is stored once for all its subscribers.
+    /// The part of `bytes` that no other connection shares. Pub/sub messages are shared: each is stored once for all subscribers.
     pub(crate) private_bytes: usize,
     /// The memory of its subscriptions, which is not part of `bytes`.
     pub(crate) subscription_bytes: usize,
@@ -40,11 +41,12 @@ pub(crate) struct Pinned {
 pub(crate) struct Evictor {
     /// [`Self::reclaim`] tolerates this many pinned bytes, and as many bytes of subscriptions.
     tolerated_bytes: usize,
-    /// Above this many private bytes, connections are evicted without a grace period. The limit may legitimately be exceeded by
-    /// one reply of the maximum size.
+    /// Above this many private bytes in total, connections are evicted without a grace period. The value is `client_bytes_max` plus
+    /// one reply of the maximum size, because such a reply may legitimately exceed `client_bytes_max`.
     private_bytes_max: usize,
+    /// How long a stalled connection may pin memory before [`Self::reclaim`] can evict it.
     grace_period: Duration,
-    last_id: AtomicU64,
+    next_id: AtomicU64,
     connections: AtomicUsize,
     registry: Mutex<Registry>,
 }
@@ -52,7 +54,7 @@ pub(crate) struct Evictor {
 #[derive(Debug, Default)]
 struct Registry {
     entries: BTreeMap<u64, Entry>,
-    /// Sum over the entries.
+    /// The sum of [`Pinned::private_bytes`] over all entries.
     private_bytes: usize,
     searched_at: Option<Instant>,
 }
@@ -79,8 +81,8 @@ pub(crate) struct Candidate {
     evictor: Arc<Evictor>,
     id: u64,
     signal: Arc<Signal>,
-    /// Whether the connection may have a registry entry. Most connections never do, and so never take the lock.
-    is_registered: AtomicBool,
+    /// Whether the connection may have a registry entry. Most connections never have one, and so never lock the registry.
+    may_have_entry: AtomicBool,
 }
 
 impl Evictor {
@@ -89,7 +91,7 @@ impl Evictor {
             tolerated_bytes: limits.client_bytes_max / 4,
             private_bytes_max: limits.client_bytes_max.saturating_add(limits.connection_reply_bytes_max),
             grace_period: limits.client_eviction_delay,
-            last_id: AtomicU64::new(0),
+            next_id: AtomicU64::new(0),
             connections: AtomicUsize::new(0),
             registry: Mutex::default(),
         })
@@ -97,9 +99,9 @@ impl Evictor {
 
     /// Registers a connection that pins nothing yet.
     pub(crate) fn register(self: &Arc<Self>) -> Candidate {
-        let id = self.last_id.fetch_add(1, Relaxed);
+        let id = self.next_id.fetch_add(1, Relaxed);
         self.connections.fetch_add(1, Relaxed);
-        Candidate { evictor: self.clone(), id, signal: Arc::default(), is_registered: AtomicBool::new(false) }
+        Candidate { evictor: self.clone(), id, signal: Arc::default(), may_have_entry: AtomicBool::new(false) }
     }
 
     /// The number of registered connections.
@@ -107,22 +109,24 @@ impl Evictor {
         self.connections.load(Relaxed)
     }
 
-    /// Whether enough memory is pinned that some will be released soon, either by the clients or by evicting them.
+    /// Whether some memory will be released soon. That is the case if more than `tolerated_bytes` are pinned: either the clients
+    /// release the excess, or they are evicted.
     pub(crate) fn expects_release(&self) -> bool {
         self.registry.lock().private_bytes > self.tolerated_bytes
     }
 
     /// Called when a client lacks memory. Among the connections that have pinned memory for the whole grace period, evicts the
-    /// largest until the rest pin at most a quarter of the limit. Subscriptions may use another quarter. Returns the bytes that
-    /// are about to be released.
+    /// largest until the rest pin at most `tolerated_bytes`. Then evicts the largest subscribers until subscriptions use at most
+    /// `tolerated_bytes` too. Returns the bytes that are about to be released.
     pub(crate) fn reclaim(&self) -> usize {
         let (mut registry, now) = (self.registry.lock(), Instant::now());
         if registry.searched_at.is_some_and(|at| now < at + SEARCH_INTERVAL) {
             return 0;
         }
         registry.searched_at = Some(now);
-        let overdue = |entry: &Entry| if now - entry.since >= self.grace_period { entry.pinned.bytes } else { 0 };
-        registry.evict_down_to(self.tolerated_bytes, overdue)
+        let overdue_bytes =
+            |entry: &Entry| if now - entry.since >= self.grace_period { entry.pinned.bytes } else { 0 };
+        registry.evict_down_to(self.tolerated_bytes, overdue_bytes)
             + registry.evict_down_to(self.tolerated_bytes, |entry| entry.pinned.subscription_bytes)
     }
 }
@@ -155,25 +159,26 @@ impl Registry {
 }
 
 impl Candidate {
-    /// Reports the memory that the connection pins now. The grace period restarts whenever that amount is negligible, and
-    /// whenever the client has transferred a quarter of that amount, because a busy client is not stalled.
+    /// Reports the memory that the connection pins now. The grace period restarts if the connection pins at most
+    /// `EXEMPT_BYTES_MAX`. It also restarts once the client has transferred a quarter as many bytes as it pins, because a busy
+    /// client is not stalled.
     pub(crate) fn pin(&self, pinned: Pinned) {
-        let is_registered = pinned.bytes.max(pinned.subscription_bytes) > EXEMPT_BYTES_MAX;
-        if !is_registered && !self.is_registered.load(Relaxed) {
+        let needs_entry = pinned.bytes.max(pinned.subscription_bytes) > EXEMPT_BYTES_MAX;
+        if !needs_entry && !self.may_have_entry.load(Relaxed) {
             return;
         }
         let mut registry = self.evictor.registry.lock();
-        self.is_registered.store(is_registered, Relaxed);
-        let before = registry.remove(self.id);
+        self.may_have_entry.store(needs_entry, Relaxed);
+        let previous = registry.remove(self.id);
         // An evicted connection that has not closed yet must not cause a second eviction.
-        if !is_registered || self.signal.is_evicted.load(SeqCst) {
+        if !needs_entry || self.signal.is_evicted.load(SeqCst) {
             return;
         }
-        // A subscriber has an entry even while it pins a negligible amount, and that time must not count towards the grace
+        // A subscriber may have an entry even while it pins at most `EXEMPT_BYTES_MAX`. That time must not count towards the grace
         // period.
-        let before = before.filter(|entry| entry.pinned.bytes.min(pinned.bytes) > EXEMPT_BYTES_MAX);
+        let previous = previous.filter(|entry| entry.pinned.bytes.min(pinned.bytes) > EXEMPT_BYTES_MAX);
         let progress_min = pinned.bytes as u64 / 4;
-        let (since, transferred_before) = match before {
+        let (since, transferred_before) = match previous {
             Some(entry) if pinned.transferred_bytes < entry.transferred_before + progress_min => {
                 (entry.since, entry.transferred_before)
             }
@@ -186,7 +191,7 @@ impl Candidate {
         }
     }
 
-    /// Whether the connection has been evicted. If not, its task is woken when that happens.
+    /// Whether the connection has been evicted. If not, its task will be woken when it is evicted.
     pub(crate) fn is_evicted(&self, cx: &Context<'_>) -> bool {
         self.signal.waker.register(cx.waker());
         self.signal.is_evicted.load(SeqCst)
@@ -212,7 +217,7 @@ mod tests {
         Evictor::new(&Limits { client_bytes_max: 100 * MIB, ..Limits::default() })
     }
 
-    fn private(mebibytes: usize) -> Pinned {
+    fn private_mib(mebibytes: usize) -> Pinned {
         Pinned { bytes: mebibytes * MIB, private_bytes: mebibytes * MIB, ..Pinned::default() }
     }
 
@@ -229,15 +234,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_the_largest_stalled_connections_are_evicted() {
         let evictor = evictor();
-        let [small, large, medium, reading] = [10, 30, 20, 40].map(|size| pinning(&evictor, private(size)));
+        let [small, large, medium, reading] = [10, 30, 20, 40].map(|size| pinning(&evictor, private_mib(size)));
         assert_eq!(evictor.reclaim(), 0, "all are in their grace period");
         advance(evictor.grace_period).await;
+        // `reading` drains its replies, which restarts its grace period. `large` only shrinks a little, which does not.
         reading.pin(Pinned::default());
-        reading.pin(private(40));
-        large.pin(private(29));
+        reading.pin(private_mib(40));
+        large.pin(private_mib(29));
         assert_eq!(evictor.reclaim(), 49 * MIB);
         assert_eq!([&small, &large, &medium, &reading].map(is_evicted), [false, true, true, false]);
-        large.pin(private(29));
+        large.pin(private_mib(29));
         drop(reading);
         advance(evictor.grace_period).await;
         assert_eq!(evictor.reclaim(), 0);
@@ -246,21 +252,22 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_client_that_reads_quickly_is_not_stalled() {
         let evictor = evictor();
-        let [quick, slow] = [40, 30].map(|size| pinning(&evictor, private(size)));
+        let [quick, slow] = [40, 30].map(|size| pinning(&evictor, private_mib(size)));
         advance(evictor.grace_period).await;
-        quick.pin(Pinned { transferred_bytes: 10 << 20, ..private(40) });
-        slow.pin(Pinned { transferred_bytes: 1 << 20, ..private(30) });
+        quick.pin(Pinned { transferred_bytes: 10 << 20, ..private_mib(40) });
+        slow.pin(Pinned { transferred_bytes: 1 << 20, ..private_mib(30) });
         evictor.reclaim();
         assert_eq!([&quick, &slow].map(is_evicted), [false, true]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn grace_period_is_skipped_far_above_the_limit_except_for_shared_messages() {
+    async fn exceeding_private_bytes_max_evicts_immediately_but_shared_messages_do_not_count() {
         let evictor = evictor();
         let subscriber = pinning(&evictor, Pinned { bytes: 500 * MIB, ..Pinned::default() });
-        let [large, small] = [100, 32].map(|size| pinning(&evictor, private(size)));
+        // `private_bytes_max` is 132 MiB: the limit of 100 MiB, plus a maximum reply of 32 MiB.
+        let [large, small] = [100, 32].map(|size| pinning(&evictor, private_mib(size)));
         assert!(!is_evicted(&large));
-        small.pin(private(33));
+        small.pin(private_mib(33));
         assert_eq!([&subscriber, &large, &small].map(is_evicted), [false, true, false]);
     }
 }

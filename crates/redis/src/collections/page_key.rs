@@ -1,4 +1,7 @@
 //! The hidden keys under which the pages of collections are stored. Clients cannot access them.
+//!
+//! A large collection is stored as a tree of *pages*. Each page has its own key in the internal database `Database::PAGES`, in the
+//! same hash slot as the collection. A *stored key* is the form of a key that also encodes its database.
 
 use crate::database::Database;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -8,15 +11,15 @@ use std::sync::LazyLock;
 /// Length of the hash tag, including its braces.
 const TAG_BYTES: usize = 4;
 
-/// Pages with this number or higher are free lists: they contain the numbers of unused pages.
+/// If this bit of a page number is set, the page is a *free list*: it contains the numbers of unused pages.
 const FREE_LIST_BIT: u64 = 1 << 63;
 
 /// For each hash slot, a two-byte hash tag that maps to it.
 static TAGS: LazyLock<Vec<[u8; 2]>> = LazyLock::new(|| {
     let mut tags = vec![[0; 2]; usize::from(SLOTS)];
-    // A brace would end the tag.
-    let all = (0..=u16::MAX).map(u16::to_be_bytes).filter(|tag| !tag.contains(&b'}'));
-    all.for_each(|tag| tags[usize::from(slot(&tag))] = tag);
+    // Skip tags that contain `}`, which would end the hash tag early.
+    let candidates = (0..=u16::MAX).map(u16::to_be_bytes).filter(|tag| !tag.contains(&b'}'));
+    candidates.for_each(|tag| tags[usize::from(slot(&tag))] = tag);
     tags
 });
 
@@ -25,9 +28,9 @@ static TAGS: LazyLock<Vec<[u8; 2]>> = LazyLock::new(|| {
 pub struct PageKey {
     /// The hash slot of the collection.
     pub slot: u16,
-    /// The collection's ID, which is never reused within the slot.
+    /// The ID of the collection's tree of pages, which is never reused within the slot.
     pub tree: u64,
-    /// The page number. Page zero contains the stored key of the collection.
+    /// The page number. Page 0 is special: its content is the stored key of the collection that owns the tree.
     pub number: u64,
 }
 
@@ -39,8 +42,8 @@ impl PageKey {
         Database::PAGES.stored_key(&key_in_slot(self.slot, name.as_flattened()))
     }
 
-    /// Returns the key of the free list with this number. A free list contains the numbers of unused pages, eight bytes each,
-    /// which are deleted later.
+    /// Returns this key with `FREE_LIST_BIT` set. The page under that key lists the numbers of unused pages, eight bytes each. The
+    /// listed pages are deleted later.
     #[must_use]
     pub(crate) fn to_free_list(self) -> Self {
         Self { number: self.number | FREE_LIST_BIT, ..self }
@@ -52,7 +55,8 @@ impl PageKey {
         self.number >= FREE_LIST_BIT
     }
 
-    /// Whether the parent page records this page's content hash, so that a copy from any source can be verified.
+    /// Whether the parent page records this page's content hash, so that a copy from any source can be verified. That is true
+    /// of all pages except page 0 and free lists.
     #[must_use]
     pub fn is_content_addressed(self) -> bool {
         self.number > 0 && !self.is_free_list()
@@ -62,7 +66,7 @@ impl PageKey {
     #[must_use]
     pub fn from_stored(stored: &Bytes) -> Option<Self> {
         let (database, mut key) = Database::decode_key(stored);
-        if database != Database::PAGES || key.len() != TAG_BYTES + 16 {
+        if database != Database::PAGES || key.len() != TAG_BYTES + 2 * size_of::<u64>() {
             return None;
         }
         key.advance(TAG_BYTES);
@@ -92,10 +96,12 @@ mod tests {
 
     #[test]
     fn a_page_is_in_the_slot_of_its_collection() {
-        for number in 0..SLOTS {
-            let page = PageKey { slot: number, tree: u64::from(number) << 40 | 0x7d7b, number: 7 };
+        // These bytes in the tree ID must not be mistaken for part of the hash tag.
+        let braces = u64::from(u16::from_be_bytes(*b"}{"));
+        for page_slot in 0..SLOTS {
+            let page = PageKey { slot: page_slot, tree: u64::from(page_slot) << 40 | braces, number: 7 };
             let stored = page.stored_key();
-            assert_eq!(slot(&stored), number);
+            assert_eq!(slot(&stored), page_slot);
             assert!(is_page(&stored));
             assert_eq!(PageKey::from_stored(&stored), Some(page));
         }

@@ -1,4 +1,4 @@
-//! Parses the kinds of arguments that several families of commands take.
+//! Argument parsers that several command modules share.
 
 use crate::database::Database;
 use crate::protocol::error::CommandError;
@@ -20,12 +20,12 @@ pub(crate) fn parse_database(number: &Bytes) -> Result<Database, CommandError> {
 }
 
 impl EntryId {
-    /// Parses an ID sent by a client. `sequence` is the default if the second part is omitted.
-    pub(crate) fn parse(text: &[u8], sequence: u64) -> Result<Self, CommandError> {
+    /// Parses a stream entry ID of the form `MILLISECONDS-SEQUENCE`, or `MILLISECONDS` alone, which gets `default_sequence`.
+    pub(crate) fn parse(text: &[u8], default_sequence: u64) -> Result<Self, CommandError> {
         let text = std::str::from_utf8(text).map_err(|_| INVALID_ID)?;
         let (ms, sequence) = match text.split_once('-') {
             Some((ms, sequence)) => (ms, sequence.parse().map_err(|_| INVALID_ID)?),
-            None => (text, sequence),
+            None => (text, default_sequence),
         };
         Ok(Self { ms: ms.parse().map_err(|_| INVALID_ID)?, sequence })
     }

@@ -13,29 +13,30 @@ const INVALID_TYPE: CommandError = CommandError::Fixed(
 pub(super) const INVALID_OFFSET: CommandError =
     CommandError::Fixed("ERR bit offset is not an integer or out of range");
 
-/// `BITFIELD key [GET type offset | [OVERFLOW WRAP|SAT|FAIL] SET type offset value | INCRBY type offset increment] …`: executes
-/// in a transaction, unless it is read-only.
+/// `BITFIELD key [GET type offset | [OVERFLOW WRAP|SAT|FAIL] SET type offset value | INCRBY type offset increment] …`
+///
+/// `read_only` is set for `BITFIELD_RO`. Otherwise, the caller runs this function in a transaction.
 pub(crate) async fn bitfield(
     store: &Store<'_>,
     arguments: &[Bytes],
     read_only: bool,
 ) -> Result<Reply, CommandError> {
     let operations = parse(&arguments[2..], store.limits().value_bytes_max)?;
-    let end = operations
+    let write_end_bit = operations
         .iter()
         .filter(|operation| operation.writes())
-        .map(|operation| operation.offset + operation.width.bits)
+        .map(|operation| operation.offset + operation.integer_type.bits)
         .max();
-    if read_only && end.is_some() {
+    if read_only && write_end_bit.is_some() {
         return Err(CommandError::Fixed("ERR BITFIELD_RO only supports the GET subcommand"));
     }
-    let before = store.read_string(&arguments[1]).await?.unwrap_or_default();
-    let mut bytes = BytesMut::from(&before[..]);
-    if let Some(end) = end.filter(|&end| end.div_ceil(8) > bytes.len()) {
+    let old_bytes = store.read_string(&arguments[1]).await?.unwrap_or_default();
+    let mut bytes = BytesMut::from(&old_bytes[..]);
+    if let Some(end) = write_end_bit.filter(|&end| end.div_ceil(8) > bytes.len()) {
         bytes.resize(end.div_ceil(8), 0);
     }
     let replies = operations.iter().map(|operation| operation.apply(&mut bytes)).collect();
-    if before != bytes {
+    if old_bytes != bytes {
         overwrite_keeping_ttl(store, &arguments[1], bytes.freeze()).await?;
     }
     Ok(Reply::Array(replies))
@@ -66,17 +67,18 @@ enum Action {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Operation {
     action: Action,
-    width: IntegerType,
-    /// In bits.
+    integer_type: IntegerType,
+    /// Position of the integer's first bit in the string.
     offset: usize,
     overflow: Overflow,
 }
 
+/// Parses the arguments after the key. `bytes_max` is the maximum length of a string.
 fn parse(mut words: &[Bytes], bytes_max: usize) -> Result<Vec<Operation>, CommandError> {
     let (mut operations, mut overflow) = (Vec::new(), Overflow::Wrap);
     while let [name, rest @ ..] = words {
         let name = name.to_ascii_lowercase();
-        let (action, width, offset, rest) = match (name.as_slice(), rest) {
+        let (action, integer_type, offset, rest) = match (name.as_slice(), rest) {
             (b"overflow", [kind, rest @ ..]) => {
                 overflow = match kind.to_ascii_lowercase().as_slice() {
                     b"wrap" => Overflow::Wrap,
@@ -87,35 +89,35 @@ fn parse(mut words: &[Bytes], bytes_max: usize) -> Result<Vec<Operation>, Comman
                 words = rest;
                 continue;
             }
-            (b"get", [width, offset, rest @ ..]) => (None, width, offset, rest),
-            (b"set", [width, offset, value, rest @ ..]) => {
-                (Some((Action::Set as fn(i64) -> _, value)), width, offset, rest)
+            (b"get", [integer_type, offset, rest @ ..]) => (None, integer_type, offset, rest),
+            (b"set", [integer_type, offset, value, rest @ ..]) => {
+                (Some((Action::Set as fn(i64) -> _, value)), integer_type, offset, rest)
             }
-            (b"incrby", [width, offset, value, rest @ ..]) => {
-                (Some((Action::Add as fn(i64) -> _, value)), width, offset, rest)
+            (b"incrby", [integer_type, offset, value, rest @ ..]) => {
+                (Some((Action::Add as fn(i64) -> _, value)), integer_type, offset, rest)
             }
             _ => return Err(CommandError::Syntax),
         };
-        let width = IntegerType::parse(width)?;
-        let offset = parse_bit_offset(offset, width, bytes_max)?;
+        let integer_type = IntegerType::parse(integer_type)?;
+        let offset = parse_bit_offset(offset, integer_type, bytes_max)?;
         let action = match action {
             None => Action::Get,
-            Some((action, value)) => action(integer(value).ok_or(CommandError::NotInteger)?),
+            Some((make_action, value)) => make_action(integer(value).ok_or(CommandError::NotInteger)?),
         };
-        operations.push(Operation { action, width, offset, overflow });
+        operations.push(Operation { action, integer_type, offset, overflow });
         words = rest;
     }
     Ok(operations)
 }
 
 /// Parses an offset and returns it in bits. With the prefix `#`, the offset is a multiple of the integer's width.
-fn parse_bit_offset(text: &Bytes, width: IntegerType, bytes_max: usize) -> Result<usize, CommandError> {
+fn parse_bit_offset(text: &Bytes, integer_type: IntegerType, bytes_max: usize) -> Result<usize, CommandError> {
     let (number, unit) = match text.strip_prefix(b"#") {
-        Some(number) => (number, width.bits),
+        Some(number) => (number, integer_type.bits),
         None => (&text[..], 1),
     };
     let bits = integer(number).and_then(|number| usize::try_from(number).ok()?.checked_mul(unit));
-    bits.filter(|bits| bits.saturating_add(width.bits).div_ceil(8) <= bytes_max).ok_or(INVALID_OFFSET)
+    bits.filter(|bits| bits.saturating_add(integer_type.bits).div_ceil(8) <= bytes_max).ok_or(INVALID_OFFSET)
 }
 
 impl IntegerType {
@@ -130,6 +132,7 @@ impl IntegerType {
         Ok(Self { signed, bits })
     }
 
+    /// Returns the minimum and maximum value.
     fn range(self) -> (i128, i128) {
         match self.signed {
             true => (-(1 << (self.bits - 1)), (1 << (self.bits - 1)) - 1),
@@ -137,13 +140,14 @@ impl IntegerType {
         }
     }
 
-    /// Interprets the lowest bits of `bits` as an integer of this type.
-    fn interpret(self, bits: u64) -> i128 {
-        let number = i128::from(bits) & ((1 << self.bits) - 1);
+    /// Interprets the lowest `self.bits` bits of `raw` as an integer of this type.
+    fn interpret(self, raw: u64) -> i128 {
+        let number = i128::from(raw) & ((1 << self.bits) - 1);
         if self.signed && number >> (self.bits - 1) == 1 { number - (1 << self.bits) } else { number }
     }
 
-    /// Returns `number` if it is in range, and otherwise applies the overflow policy. `None` means that nothing is written.
+    /// Returns `number` if it is in range, and otherwise applies the overflow policy. Returns `None` if the policy is `Fail`
+    /// and `number` is out of range.
     fn fit(self, number: i128, overflow: Overflow) -> Option<i128> {
         let (min, max) = self.range();
         match overflow {
@@ -162,28 +166,29 @@ impl Operation {
 
     /// Executes the operation and returns its reply. `bytes` must already be long enough for every write.
     fn apply(&self, bytes: &mut [u8]) -> Reply {
-        let before = self.width.interpret(read(bytes, self.offset, self.width.bits));
+        let before = self.integer_type.interpret(read(bytes, self.offset, self.integer_type.bits));
         let (after, returns_new_value) = match self.action {
-            Action::Get => return number(before),
+            Action::Get => return integer_reply(before),
             // For an unsigned type, the bits of a negative value are reinterpreted as unsigned.
-            Action::Set(value) if !self.width.signed => (i128::from(value.cast_unsigned()), false),
+            Action::Set(value) if !self.integer_type.signed => (i128::from(value.cast_unsigned()), false),
             Action::Set(value) => (i128::from(value), false),
             Action::Add(by) => (before + i128::from(by), true),
         };
-        match self.width.fit(after, self.overflow) {
+        match self.integer_type.fit(after, self.overflow) {
             None => Reply::Null,
             Some(after) => {
-                write(bytes, self.offset, self.width.bits, low_bits(after));
-                number(if returns_new_value { after } else { before })
+                write(bytes, self.offset, self.integer_type.bits, low_bits(after));
+                integer_reply(if returns_new_value { after } else { before })
             }
         }
     }
 }
 
-fn number(number: i128) -> Reply {
+fn integer_reply(number: i128) -> Reply {
     Reply::Integer(i64::try_from(number).unwrap_or(i64::MAX))
 }
 
+/// Returns the lowest 64 bits, in two's complement.
 fn low_bits(number: i128) -> u64 {
     // The masked value always fits.
     u64::try_from(number & i128::from(u64::MAX)).unwrap_or(u64::MAX)
@@ -197,6 +202,7 @@ pub(super) fn read(bytes: &[u8], offset: usize, bits: usize) -> u64 {
     })
 }
 
+/// Writes the lowest `bits` bits of `number` starting at `offset`, most significant first. Bits past the end are discarded.
 pub(super) fn write(bytes: &mut [u8], offset: usize, bits: usize, number: u64) {
     for index in 0..bits {
         let (position, bit) = (offset + index, number >> (bits - 1 - index) & 1);
@@ -238,16 +244,16 @@ mod tests {
             IntegerType { signed: false, bits: 8 },
             IntegerType { signed: true, bits: 64 },
         );
-        for (width, number, wrapped, saturated) in [
+        for (integer_type, number, wrapped, saturated) in [
             (i8, 128, -128, 127),
             (i8, -129, 127, -128),
             (u8, 256, 0, 255),
             (u8, -1, 255, 0),
             (i64, i128::from(i64::MAX) + 1, i128::from(i64::MIN), i128::from(i64::MAX)),
         ] {
-            assert_eq!(width.fit(number, Overflow::Wrap), Some(wrapped), "{width:?} {number}");
-            assert_eq!(width.fit(number, Overflow::Saturate), Some(saturated), "{width:?} {number}");
-            assert_eq!(width.fit(number, Overflow::Fail), None);
+            assert_eq!(integer_type.fit(number, Overflow::Wrap), Some(wrapped), "{integer_type:?} {number}");
+            assert_eq!(integer_type.fit(number, Overflow::Saturate), Some(saturated), "{integer_type:?} {number}");
+            assert_eq!(integer_type.fit(number, Overflow::Fail), None);
         }
         assert_eq!(i8.fit(127, Overflow::Fail), Some(127));
     }

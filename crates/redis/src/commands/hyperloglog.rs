@@ -4,12 +4,12 @@ use super::numbers::overwrite_keeping_ttl;
 use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
-use crate::types::hyperloglog::{Registers, read};
+use crate::types::hyperloglog::{self, Registers};
 use bytes::Bytes;
 
 /// `PFADD key [element …]`
 pub(crate) async fn pfadd(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let (existed, mut registers) = read(store, &arguments[1]).await?;
+    let (existed, mut registers) = hyperloglog::read(store, &arguments[1]).await?;
     let changed = arguments[2..].iter().fold(!existed, |changed, element| registers.add(element) || changed);
     if changed {
         overwrite_keeping_ttl(store, &arguments[1], registers.encode()).await?;
@@ -19,9 +19,11 @@ pub(crate) async fn pfadd(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
 
 /// `PFCOUNT key [key …]`: for several keys, estimates the cardinality of their union.
 pub(crate) async fn pfcount(store: &Store<'_>, keys: &[Bytes]) -> Result<Reply, CommandError> {
+    // `None` decodes as empty registers.
     let mut merged = Registers::decode(None)?;
     for key in keys {
-        merged.merge(&read(store, key).await?.1);
+        let (_existed, registers) = hyperloglog::read(store, key).await?;
+        merged.merge(&registers);
     }
     Ok(Reply::Integer(merged.count()))
 }
@@ -29,8 +31,10 @@ pub(crate) async fn pfcount(store: &Store<'_>, keys: &[Bytes]) -> Result<Reply, 
 /// `PFMERGE destination [source …]`
 pub(crate) async fn pfmerge(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let mut merged = Registers::decode(None)?;
+    // The destination is one of the inputs.
     for key in &arguments[1..] {
-        merged.merge(&read(store, key).await?.1);
+        let (_existed, registers) = hyperloglog::read(store, key).await?;
+        merged.merge(&registers);
     }
     overwrite_keeping_ttl(store, &arguments[1], merged.encode()).await?;
     Ok(Reply::OK)

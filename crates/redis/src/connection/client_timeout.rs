@@ -23,7 +23,7 @@ pub(crate) enum Stall {
     /// It has not sent the rest of the request with this number.
     #[error("the client did not complete its request {0}")]
     Request(u64),
-    /// It has not continued a large transaction. The number is that of the expected request.
+    /// It has queued a large transaction with `MULTI`, and has not sent the next request, which would have this number.
     #[error("the client did not continue its transaction with request {0}")]
     Transaction(u64),
     /// It holds memory that other clients need.
@@ -35,7 +35,7 @@ pub(crate) enum Stall {
     /// It is not reading its replies, and has sent more requests than there is memory for.
     #[error("the client exceeded its memory limit by sending requests without reading the replies")]
     RepliesWithoutMemory,
-    /// It is not reading its messages, and some have been lost.
+    /// It is not reading its Pub/Sub messages, and some have been lost.
     #[error("the client did not read its Pub/Sub messages in time")]
     Messages,
 }
@@ -47,7 +47,7 @@ pub(crate) struct ClientTimeout {
     /// A client that transfers this many bytes is making progress, which restarts the timeout.
     progress_bytes_min: u64,
     start: Option<StallStart>,
-    /// Armed on first use. The stall that it was armed for may have ended by the time it fires.
+    /// Created on first use, and not reset when a stall ends. If it fires before the current stall's deadline, `poll` rearms it.
     timer: Option<Pin<Box<Sleep>>>,
 }
 
@@ -70,8 +70,8 @@ impl ClientTimeout {
         self.start = None;
     }
 
-    /// Ready when the client has stalled for longer than the timeout. `stall` is the current stall, if any, with the total bytes
-    /// that count as progress for it since the connection was opened.
+    /// Ready when the client has stalled for longer than the timeout. `stall` is the current stall, if any, and a running total of
+    /// transferred bytes. The timeout restarts when the stall changes, or when the total has grown by `progress_bytes_min`.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>, stall: Option<(Stall, u64)>) -> Poll<Stall> {
         let Some((stall, transferred_bytes)) = stall else {
             self.start = None;
@@ -103,6 +103,7 @@ impl ClientTimeout {
 impl<IO: ClientIo> Connection<'_, IO> {
     /// Called when the connection can make no progress. Waits for the client, and fails once it has stalled for too long.
     pub(super) fn poll_stalled(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // If the server itself has postponed writing the replies, a client that has logged in is not stalling.
         if self.replies.is_write_deferred && self.session.user.is_some() {
             return Poll::Pending;
         }
@@ -111,16 +112,18 @@ impl<IO: ClientIo> Connection<'_, IO> {
         self.client_timeout.poll(cx, stall).map(|stall| Err(io::Error::new(io::ErrorKind::TimedOut, stall)))
     }
 
-    /// Keeps reading requests although none can start, if the client seems to send its whole pipeline before it reads any reply.
+    /// Buffers further requests, although none can start, once the client has read no replies for `read_ahead_timeout`. Some
+    /// clients send their whole pipeline before they read any reply, and would otherwise deadlock.
     fn poll_read_ahead(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let is_waiting_for_client = self.input.state == InputState::Open
             && self.session.user.is_some()
             && self.replies.output.bytes() > 0
             && self.is_backpressured();
-        let progress = is_waiting_for_client.then_some((Stall::Replies, self.replies.sent_bytes));
-        while self.read_ahead_timeout.poll(cx, progress).is_ready() {
+        let stall = is_waiting_for_client.then_some((Stall::Replies, self.replies.sent_bytes));
+        while self.read_ahead_timeout.poll(cx, stall).is_ready() {
             let held_bytes = self.input.read_ahead.held_bytes();
             if !self.server.memory.may_read_ahead() {
+                // Waiting for other clients to release memory is pointless if this client holds much of it.
                 if self.server.memory.is_large_share(held_bytes) {
                     return Err(io::Error::new(io::ErrorKind::OutOfMemory, Stall::RepliesWithoutMemory));
                 }
@@ -134,7 +137,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
         Ok(())
     }
 
-    /// Returns what the connection is waiting for the client to do, with the total bytes that count as progress for it.
+    /// Returns the current stall, and the running total of the bytes that count as progress. The total is always 0 if
+    /// transferring bytes must not restart the timeout.
     fn stall(&self) -> Option<(Stall, u64)> {
         if self.session.user.is_none() {
             return Some((Stall::Unauthenticated, 0));
@@ -143,12 +147,13 @@ impl<IO: ClientIo> Connection<'_, IO> {
             return Some((Stall::Replies, self.replies.sent_bytes + self.input.received_bytes));
         }
         let is_reading = self.input.state == InputState::Open && !self.is_backpressured();
-        let (number, transaction) = (self.replies.next_number(), &self.session.transaction);
+        let (request_number, transaction) = (self.replies.next_number(), &self.session.transaction);
         if is_reading && self.input.has_partial_request() {
-            return Some((Stall::Request(number), self.input.received_bytes));
+            return Some((Stall::Request(request_number), self.input.received_bytes));
         }
+        // A smaller transaction holds so little memory that it may stay open, as an idle connection may.
         let is_large = transaction.queued().is_some() && transaction.bytes() > EXEMPT_BYTES_MAX;
-        (is_reading && is_large).then_some((Stall::Transaction(number), 0))
+        (is_reading && is_large).then_some((Stall::Transaction(request_number), 0))
     }
 }
 
@@ -158,11 +163,12 @@ mod tests {
     use std::future::poll_fn;
 
     const TIMEOUT: Duration = Duration::from_secs(60);
+    const PROGRESS_BYTES_MIN: u64 = 16 << 10;
 
     /// Advances time one second at a time. Returns the second in which the timeout expired, or `None` if it did not within 1,000
     /// seconds.
     async fn seconds_until_timeout(mut stall: impl FnMut(u64) -> Option<(Stall, u64)>) -> Option<u64> {
-        let mut client_timeout = ClientTimeout::new(TIMEOUT, 16 << 10);
+        let mut client_timeout = ClientTimeout::new(TIMEOUT, PROGRESS_BYTES_MIN);
         for second in 0..1000 {
             let current = stall(second);
             let has_expired = poll_fn(|cx| Poll::Ready(client_timeout.poll(cx, current).is_ready())).await;

@@ -11,10 +11,11 @@ use std::collections::VecDeque;
 use std::task::{Context, Poll};
 use tokio::time::Instant;
 
-/// Maximum number of GETs in a batch. Their values can be large, and are not counted until the whole batch is complete.
+/// Maximum number of GETs in a batch. Their values can be large, and count towards the memory limit only when the whole batch
+/// is complete.
 const GETS_MAX: usize = 16;
 
-/// Commands that start together: a single command, several GETs, or several changes of the same kind to one key.
+/// Commands that start together: a single command, several GETs, or several writes of the same kind to one key.
 pub(super) struct Batch {
     pub(super) started: Instant,
     pub(super) commands: Vec<Command>,
@@ -26,9 +27,10 @@ pub(super) struct RunningBatches<'a> {
     client: &'a Client,
     /// Batches that are about to start, GETs first.
     scheduled: VecDeque<Batch>,
-    /// Most clients wait for each reply before sending the next request, so a single batch is polled directly with the
-    /// connection's waker. Further batches of a pipeline go into `others`, which wakes each one separately.
+    /// A batch that started while no other was running. It is polled directly with the connection's waker. This is the common
+    /// case, because most clients wait for each reply before sending the next request.
     single: Option<BoxFuture<'a, Batch>>,
+    /// The further batches of a pipeline, each with its own waker.
     others: FuturesUnordered<BoxFuture<'a, Batch>>,
 }
 
@@ -37,7 +39,8 @@ impl<'a> RunningBatches<'a> {
         Self { server, client, scheduled: VecDeque::new(), single: None, others: FuturesUnordered::new() }
     }
 
-    /// Schedules commands as one batch. GETs are merged with other GETs that are about to start.
+    /// Schedules commands as one batch. GETs join the first scheduled batch instead, if it consists of GETs with the same
+    /// `scope` (connection settings, such as the database) and is not full.
     pub(super) fn start(&mut self, mut commands: Vec<Command>, started: Instant) {
         let is_get = commands[0].spec.id == Id::Get;
         match self.scheduled.front_mut().filter(|gets| is_get && gets.commands[0].spec.id == Id::Get) {
@@ -49,7 +52,7 @@ impl<'a> RunningBatches<'a> {
         }
     }
 
-    /// Returns the next finished batch, or `None` if all remaining ones are waiting for the store.
+    /// Starts the scheduled batches as needed. Returns the next finished batch, or `None` if no batch has finished.
     pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Option<Batch> {
         loop {
             if let Some(Poll::Ready(batch)) = self.single.as_mut().map(|single| single.as_mut().poll(cx)) {
@@ -72,13 +75,13 @@ impl<'a> RunningBatches<'a> {
 
     fn run(&mut self, mut batch: Batch) {
         let (server, client) = (self.server, self.client);
-        let run = Box::pin(async move {
+        let future = Box::pin(async move {
             execute::run(server, client, &mut batch.commands).await;
             batch
         });
         match self.single.is_none() && self.others.is_empty() {
-            true => self.single = Some(run),
-            false => self.others.push(run),
+            true => self.single = Some(future),
+            false => self.others.push(future),
         }
     }
 }

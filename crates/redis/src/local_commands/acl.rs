@@ -14,6 +14,7 @@ use bytes::Bytes;
 
 /// Maximum size of a generated password, in bits.
 const PASSWORD_BITS_MAX: i64 = 4096;
+const PASSWORD_BITS_DEFAULT: usize = 256;
 
 /// `ACL WHOAMI | USERS | LIST | CAT [category] | GETUSER name | DRYRUN name command … | GENPASS [bits]`
 pub(crate) fn answer(server: &Server, session: &Session, arguments: &[Bytes]) -> Result<Reply, CommandError> {
@@ -30,10 +31,10 @@ pub(crate) fn answer(server: &Server, session: &Session, arguments: &[Bytes]) ->
                 .and_then(|name| users.get(name))
                 .map_or(Reply::Null, |user| user.describe())
         }
-        (b"dryrun", [name, command @ ..]) if !command.is_empty() => {
-            dry_run(server, session.database, name, command)?
+        (b"dryrun", [name, command_line @ ..]) if !command_line.is_empty() => {
+            dry_run(server, session.database, name, command_line)?
         }
-        (b"genpass", []) => generate_password(256),
+        (b"genpass", []) => generate_password(PASSWORD_BITS_DEFAULT),
         (b"genpass", [bits]) => {
             let bits = Some(integer(bits).ok_or(CommandError::NotInteger)?)
                 .filter(|bits| (1..=PASSWORD_BITS_MAX).contains(bits));
@@ -43,11 +44,11 @@ pub(crate) fn answer(server: &Server, session: &Session, arguments: &[Bytes]) ->
         }
         (b"cat", []) => Reply::Array(CATEGORIES.into_iter().map(Reply::Word).collect()),
         (b"cat", [category]) => {
-            let lower = category.to_ascii_lowercase();
-            if !CATEGORIES.iter().any(|known| known.as_bytes() == lower) {
+            let lowercase = category.to_ascii_lowercase();
+            if !CATEGORIES.iter().any(|known| known.as_bytes() == lowercase) {
                 return Err(CommandError::Other(format!("ERR Unknown category '{}'", excerpt(Some(category)))));
             }
-            command::names_in_category(&lower)
+            command::names_in_category(&lowercase)
         }
         (b"setuser" | b"deluser" | b"load" | b"save" | b"log", _) => {
             return Err(CommandError::Unsupported {
@@ -55,23 +56,29 @@ pub(crate) fn answer(server: &Server, session: &Session, arguments: &[Bytes]) ->
                 reason: "is not available: users are defined by the ACL file in the cluster's Secret",
             });
         }
+        // Answers `ACL HELP`. Anything else is an unknown subcommand, or has the wrong number of arguments.
         _ => return help::or_unknown("ACL", arguments),
     })
 }
 
-/// `ACL DRYRUN`: reports whether a user may execute a command.
-fn dry_run(server: &Server, database: Database, name: &Bytes, command: &[Bytes]) -> Result<Reply, CommandError> {
+/// `ACL DRYRUN`: reports whether a user may execute `command_line`, a command with its arguments, in `database`.
+fn dry_run(
+    server: &Server,
+    database: Database,
+    user_name: &Bytes,
+    command_line: &[Bytes],
+) -> Result<Reply, CommandError> {
     let users = server.acl.users();
-    let user = std::str::from_utf8(name).ok().and_then(|name| users.get(name));
-    let unknown = || CommandError::Other(format!("ERR User '{}' not found", excerpt(Some(name))));
+    let user = std::str::from_utf8(user_name).ok().and_then(|name| users.get(name));
+    let unknown = || CommandError::Other(format!("ERR User '{}' not found", excerpt(Some(user_name))));
     let user = user.ok_or_else(unknown)?;
-    let Some(spec) = Spec::find(&command[0]) else {
-        return Err(CommandError::Other(format!("ERR Command '{}' not found", excerpt(Some(&command[0])))));
+    let Some(spec) = Spec::find(&command_line[0]) else {
+        return Err(CommandError::Other(format!("ERR Command '{}' not found", excerpt(Some(&command_line[0])))));
     };
-    if !spec.accepts_arity(command.len()) {
+    if !spec.accepts_arity(command_line.len()) {
         return Err(CommandError::Arity(spec.name.to_owned()));
     }
-    Ok(match user.permits(database, spec, command) {
+    Ok(match user.permits(database, spec, command_line) {
         _ if spec.allows_unauthenticated() => Reply::OK,
         Ok(()) => Reply::OK,
         Err(error) => Reply::Text(error.to_string().trim_start_matches("NOPERM ").to_owned()),

@@ -10,28 +10,32 @@ use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::RingView;
 
-/// `ANNULUS CONSISTENCY | RING | WHERE key | HELP`: the subcommands that do not need the store.
+/// `ANNULUS CONSISTENCY | RING | WHERE key | HELP`: the subcommands that read no data.
 pub(crate) fn answer(server: &Server, session: &mut Session, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let subcommand = arguments[1].to_ascii_lowercase();
     match (subcommand.as_slice(), &arguments[2..]) {
         (b"consistency", options) => consistency(session, options),
-        (b"ring", []) => ring(server),
+        (b"ring", []) => describe_ring(server),
         (b"where", [key]) => locate(server, key),
         (b"help", []) => Ok(help()),
+        // `ANNULUS GET key` reads data and is executed elsewhere. It gets here only with the wrong number of arguments.
         (b"ring" | b"where" | b"help" | b"get", _) => Err(CommandError::subcommand_arity("annulus", &subcommand)),
         _ => Err(CommandError::UnknownSubcommand { subcommand: excerpt(arguments.get(1)), command: "ANNULUS" }),
     }
 }
 
-/// `CONSISTENCY [DEFAULT | r w STRICT | SLOPPY]`
+/// `CONSISTENCY [DEFAULT | r w STRICT | r w SLOPPY]`: sets the connection's quorums or, without options, returns them.
+///
+/// `SLOPPY` only clears `strict`, so that the cluster's setting applies. It is therefore reported as `default`.
 fn consistency(session: &mut Session, options: &[Bytes]) -> Result<Reply, CommandError> {
     session.consistency = match options {
         [] => {
             let Consistency { read, write, strict, .. } = session.consistency;
-            let replicas =
-                |replicas: Option<u8>| replicas.map_or(Reply::Word("default"), |r| Reply::Integer(i64::from(r)));
+            let quorum_reply = |quorum: Option<u8>| {
+                quorum.map_or(Reply::Word("default"), |quorum| Reply::Integer(i64::from(quorum)))
+            };
             let mode = Reply::Word(if strict { "strict" } else { "default" });
-            return Ok(Reply::Array(vec![replicas(read), replicas(write), mode]));
+            return Ok(Reply::Array(vec![quorum_reply(read), quorum_reply(write), mode]));
         }
         [option] if option.eq_ignore_ascii_case(b"default") => Consistency::default(),
         [read, write, mode] => {
@@ -40,18 +44,24 @@ fn consistency(session: &mut Session, options: &[Bytes]) -> Result<Reply, Comman
                 b"sloppy" => false,
                 _ => return Err(CommandError::Syntax),
             };
-            let replicas = |text: &Bytes| {
+            let parse_quorum = |text: &Bytes| {
                 let count = integer(text).and_then(|count| u8::try_from(count).ok()).filter(|&count| count > 0);
                 count.map(Some).ok_or(CommandError::NotInteger)
             };
-            Consistency { read: replicas(read)?, write: replicas(write)?, strict, ..Consistency::default() }
+            Consistency {
+                read: parse_quorum(read)?,
+                write: parse_quorum(write)?,
+                strict,
+                ..Consistency::default()
+            }
         }
         _ => return Err(CommandError::Syntax),
     };
     Ok(Reply::OK)
 }
 
-fn ring(server: &Server) -> Result<Reply, CommandError> {
+/// `RING`: returns the ring's epoch (its version number), number of partitions, quorums and members.
+fn describe_ring(server: &Server) -> Result<Reply, CommandError> {
     let view = server.store.ring().ok_or(RequestError::NoRing)?;
     let ring = view.ring();
     let unreachable = server.store.overview().unreachable;
@@ -74,24 +84,27 @@ fn ring(server: &Server) -> Result<Reply, CommandError> {
     ]))
 }
 
+/// `WHERE key`: returns the key's token (its position on the ring), hash slot, partition, replicas and fallbacks.
 fn locate(server: &Server, key: &Bytes) -> Result<Reply, CommandError> {
     let view = server.store.ring().ok_or(RequestError::NoRing)?;
     let token = view.token(key);
     let partition = view.partition(token);
     let placement = view.placement(partition);
     let preference = placement.map(|placement| placement.preference.clone()).unwrap_or_default();
+    // While the partition moves, it has a second list of replicas: first the new list, which is copying the data, and after the
+    // switch the old list.
     let pending = placement.and_then(|placement| placement.pending.as_ref()).map(|pending| pending.list.clone());
     Ok(Reply::Map(vec![
         (Reply::Word("token"), Reply::Text(format!("{:016x}", token.0))),
         (Reply::Word("slot"), Reply::Integer(i64::from(dynamo::token::slot(key)))),
         (Reply::Word("partition"), Reply::number(u64::from(partition))),
-        (Reply::Word("preference-list"), names(&view, &preference)),
-        (Reply::Word("moving"), names(&view, &pending.unwrap_or_default())),
-        (Reply::Word("fallbacks"), names(&view, &view.fallbacks(partition).collect::<Vec<_>>())),
+        (Reply::Word("preference-list"), member_names(&view, &preference)),
+        (Reply::Word("moving"), member_names(&view, &pending.unwrap_or_default())),
+        (Reply::Word("fallbacks"), member_names(&view, &view.fallbacks(partition).collect::<Vec<_>>())),
     ]))
 }
 
-fn names(view: &RingView, members: &[MemberIndex]) -> Reply {
+fn member_names(view: &RingView, members: &[MemberIndex]) -> Reply {
     let names = members.iter().filter_map(|&index| view.member(index)).map(|member| member.name.clone());
     Reply::Array(names.map(Reply::Text).collect())
 }

@@ -1,4 +1,5 @@
-//! `LATENCY`: command latencies on this node. Latency events are not monitored, which is also Redis's default.
+//! `LATENCY`: command latencies on this node. There is no latency monitor, so `LATEST` and `HISTORY` are always empty, as they are
+//! by default in Redis.
 
 use crate::catalogue::help;
 use crate::clients::statistics::{BUCKET_MICROS, CommandStats};
@@ -25,11 +26,13 @@ pub(crate) fn answer(server: &Server, arguments: &[Bytes]) -> Result<Reply, Comm
             command: format!("latency {}", excerpt(arguments.get(1)).to_ascii_lowercase()),
             reason: "is not available: /metrics has histograms for every command",
         }),
+        // `LATENCY HELP`, or an error for an unknown subcommand.
         _ => help::or_unknown("LATENCY", arguments),
     }
 }
 
-/// Returns the cumulative number of calls up to each bound, in microseconds. The last bucket is unbounded and covers all calls.
+/// Returns a command's cumulative histogram. Each non-empty bucket has its upper bound in microseconds, and the number of calls that
+/// took at most that long. The bound of the last bucket is `u64::MAX`.
 fn histogram(stats: &CommandStats) -> Reply {
     let bounds = BUCKET_MICROS.into_iter().chain([u64::MAX]);
     let (mut pairs, mut cumulative) = (Vec::new(), 0);

@@ -18,12 +18,12 @@ const MODE_SWITCH_ERROR: &str = "ERR You can't switch BCAST, OPTIN or OPTOUT mod
 pub(super) fn track(
     server: &Server,
     session: &mut Session,
-    switch: &Bytes,
+    on_or_off: &Bytes,
     arguments: &[Bytes],
 ) -> Result<Reply, CommandError> {
     let mut options = parse(&server.clients, arguments)?;
     let current = &session.tracking.options;
-    match switch.to_ascii_lowercase().as_slice() {
+    match on_or_off.to_ascii_lowercase().as_slice() {
         b"on" if session.protocol == Protocol::Resp2 && options.redirect.is_none() => {
             return Err(CommandError::Fixed("ERR CLIENT TRACKING needs RESP3: send HELLO 3 first"));
         }
@@ -31,15 +31,16 @@ pub(super) fn track(
             return Err(CommandError::Fixed(MODE_SWITCH_ERROR));
         }
         b"on" => {
+            // Keep the prefixes of earlier calls, in front of the new ones.
             options.prefixes.splice(0..0, current.prefixes.iter().cloned());
             check_prefixes(&options.prefixes)?;
-            // Update the existing state, because keys that the client read earlier must still be invalidated.
+            // Update `session.tracking` instead of replacing it, because keys that the client read earlier must still be invalidated.
             let tracking = &mut session.tracking;
             (tracking.options, tracking.is_redirect_broken) = (options, false);
             if tracking.options.mode == Some(TrackingMode::Broadcast) {
-                let changed =
+                let mailbox =
                     tracking.changed_keys.get_or_insert_with(|| Arc::new(Mailbox::new(MAILBOX_BYTES_MAX)));
-                server.broker.enable_broadcast_tracking(&tracking.options.prefixes, changed);
+                server.broker.enable_broadcast_tracking(&tracking.options.prefixes, mailbox);
             }
         }
         b"off" => session.tracking = Tracking::default(),
@@ -60,6 +61,7 @@ fn is_incompatible_mode(current: Option<TrackingMode>, requested: Option<Trackin
     }
 }
 
+/// Parses the options after `ON` or `OFF`. The returned `mode` is always set; in a session, `None` means that tracking is off.
 fn parse(clients: &Clients, arguments: &[Bytes]) -> Result<TrackingOptions, CommandError> {
     let (mut options, mut modes, mut arguments) = (TrackingOptions::default(), Vec::new(), arguments.iter());
     while let Some(option) = arguments.next() {
@@ -68,8 +70,8 @@ fn parse(clients: &Clients, arguments: &[Bytes]) -> Result<TrackingOptions, Comm
             b"optin" => modes.push(TrackingMode::OptIn),
             b"optout" => modes.push(TrackingMode::OptOut),
             b"noloop" => options.no_loop = true,
-            // A slice would retain the whole read buffer.
             b"prefix" => {
+                // Copy the prefix, because a slice of the request would keep the connection's whole read buffer in memory.
                 options.prefixes.push(Bytes::copy_from_slice(arguments.next().ok_or(CommandError::Syntax)?))
             }
             b"redirect" if options.redirect.is_some() => {
@@ -101,7 +103,7 @@ fn parse(clients: &Clients, arguments: &[Bytes]) -> Result<TrackingOptions, Comm
 }
 
 fn check_prefixes(prefixes: &[Bytes]) -> Result<(), CommandError> {
-    // The limits are needed because each prefix is compared with all others, and with every changed key.
+    // The limits are needed because each prefix is compared with all other prefixes, and with every changed key.
     if prefixes.len() > 1000 || prefixes.iter().map(Bytes::len).sum::<usize>() > 64 << 10 {
         return Err(CommandError::Fixed("ERR too many prefixes: a client may have 1000, of 64 KiB in total"));
     }
@@ -140,7 +142,7 @@ pub(super) fn choose_caching(session: &mut Session, choice: &Bytes) -> Result<Re
     Ok(Reply::OK)
 }
 
-/// `CLIENT GETREDIR`
+/// `CLIENT GETREDIR`: the ID of the client that receives the invalidations, 0 if they are not redirected, or -1 if tracking is off.
 pub(super) fn redirect(tracking: &Tracking) -> Reply {
     let TrackingOptions { mode, redirect, .. } = &tracking.options;
     if mode.is_some() { Reply::number(redirect.unwrap_or(0)) } else { Reply::Integer(-1) }
@@ -163,6 +165,7 @@ pub(super) fn tracking_info(tracking: &Tracking) -> Reply {
         tracking.is_redirect_broken.then_some("broken_redirect"),
     ];
     let prefixes = match mode {
+        // Broadcast mode without prefixes tracks all keys, which is reported as one empty prefix.
         Some(TrackingMode::Broadcast) if prefixes.is_empty() => vec![Reply::Bulk(Bytes::new())],
         _ => prefixes.iter().cloned().map(Reply::Bulk).collect(),
     };

@@ -10,9 +10,10 @@ pub(crate) mod unsupported;
 
 pub use request::{encode_request, write_request};
 
-/// A node's last reply to a sidecar after `CLIENT KILL`. It tells the sidecar not to fail over to another node.
+/// A node's last reply on a connection that `CLIENT KILL` closes, if the client is a sidecar (the proxy in an application's pod).
+/// The reply tells the sidecar not to fail over to another node.
 pub const KILLED: &[u8] = b"-KILLED\r\n";
 
-/// The Redis version whose commands and replies Annulus follows and reports. Clients enable features by version: some use
-/// client-side caching only from 7.4, and from 8.0 they expect modules and vector sets.
+/// The Redis version whose commands and replies Annulus follows and reports. Clients enable features by version. An older
+/// version than 7.4 would disable client-side caching in some clients. Version 8.0 would make them expect modules and vector sets.
 pub(crate) const REDIS_VERSION: &str = "7.4.5";

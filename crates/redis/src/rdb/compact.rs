@@ -2,10 +2,14 @@
 //! are decoded as strings, with integers in decimal.
 
 use super::RdbError;
-use super::reader::text;
+use super::reader::text as decimal;
 use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
 
 const CORRUPT: RdbError = RdbError::Corrupt("invalid compact encoding of a collection");
+/// The byte that terminates a listpack, ziplist or zipmap.
+const END: u8 = 0xff;
+/// In a ziplist or zipmap, this byte replaces a one-byte length, and is followed by a four-byte length.
+const LONG_LENGTH: u8 = 0xfe;
 
 impl From<TryGetError> for RdbError {
     fn from(_: TryGetError) -> Self {
@@ -19,20 +23,20 @@ fn take(input: &mut Bytes, length: usize) -> Result<Bytes, RdbError> {
 
 /// Decodes a listpack. Each element is followed by its own length, for backward traversal.
 pub(super) fn listpack(mut input: Bytes) -> Result<Vec<Bytes>, RdbError> {
-    // Skip the header with the size and element count. The terminator makes them redundant.
+    // Skip the header: the size and the element count. `END` makes both redundant.
     take(&mut input, 6)?;
     let mut elements = Vec::new();
     loop {
-        let before = input.len();
+        let remaining_before = input.len();
         let first = input.try_get_u8()?;
         elements.push(match first {
-            0xff => return Ok(elements),
-            0x00..=0x7f => text(first),
+            END => return Ok(elements),
+            0x00..=0x7f => decimal(first),
             0x80..=0xbf => take(&mut input, usize::from(first & 0x3f))?,
             0xc0..=0xdf => {
                 let number = u16::from(first & 0x1f) << 8 | u16::from(input.try_get_u8()?);
                 // A signed 13-bit integer.
-                text((number << 3).cast_signed() >> 3)
+                decimal((number << 3).cast_signed() >> 3)
             }
             0xe0..=0xef => {
                 let length = usize::from(first & 0x0f) << 8 | usize::from(input.try_get_u8()?);
@@ -42,19 +46,20 @@ pub(super) fn listpack(mut input: Bytes) -> Result<Vec<Bytes>, RdbError> {
                 let length = input.try_get_u32_le()? as usize;
                 take(&mut input, length)?
             }
-            0xf1 => text(input.try_get_i16_le()?),
-            0xf2 => text(input.try_get_int_le(3)?),
-            0xf3 => text(input.try_get_i32_le()?),
-            0xf4 => text(input.try_get_i64_le()?),
+            0xf1 => decimal(input.try_get_i16_le()?),
+            0xf2 => decimal(input.try_get_int_le(3)?),
+            0xf3 => decimal(input.try_get_i32_le()?),
+            0xf4 => decimal(input.try_get_i64_le()?),
             0xf5..=0xfe => return Err(CORRUPT),
         });
-        let length = before - input.len();
-        take(&mut input, backward_length(length).len())?;
+        let length = remaining_before - input.len();
+        // Skip the length that follows the element.
+        take(&mut input, encode_trailing_length(length).len())?;
     }
 }
 
 /// Encodes the length that follows a listpack element, with seven bits in each byte.
-fn backward_length(length: usize) -> Vec<u8> {
+fn encode_trailing_length(length: usize) -> Vec<u8> {
     let groups = match length {
         0..=127 => 1,
         128..16_383 => 2,
@@ -63,6 +68,7 @@ fn backward_length(length: usize) -> Vec<u8> {
         _ => 5,
     };
     let group = |at: u32| ((length >> (7 * at)) & 0x7f) as u8;
+    // The most significant group comes first. All later groups have their high bit set.
     (0..groups).rev().map(|at| if at + 1 == groups { group(at) } else { group(at) | 0x80 }).collect()
 }
 
@@ -75,11 +81,12 @@ pub(super) enum Element<'a> {
 /// Encodes a listpack.
 pub(super) fn put_listpack(elements: &[Element<'_>]) -> Bytes {
     let mut output = BytesMut::new();
+    // A placeholder for the total size, which is filled in at the end.
     output.put_u32_le(0);
     // `u16::MAX` means that the count is unknown, and readers must count the elements.
     output.put_u16_le(u16::try_from(elements.len()).unwrap_or(u16::MAX));
     for element in elements {
-        let before = output.len();
+        let start = output.len();
         match element {
             Element::Number(number) => match u8::try_from(*number) {
                 Ok(small) if small < 0x80 => output.put_u8(small),
@@ -99,10 +106,10 @@ pub(super) fn put_listpack(elements: &[Element<'_>]) -> Bytes {
                 output.put_slice(string);
             }
         }
-        let length = output.len() - before;
-        output.put_slice(&backward_length(length));
+        let length = output.len() - start;
+        output.put_slice(&encode_trailing_length(length));
     }
-    output.put_u8(0xff);
+    output.put_u8(END);
     let length = u32::try_from(output.len()).unwrap_or(u32::MAX);
     output[..4].copy_from_slice(&length.to_le_bytes());
     output.freeze()
@@ -114,9 +121,10 @@ pub(super) fn ziplist(mut input: Bytes) -> Result<Vec<Bytes>, RdbError> {
     take(&mut input, 10)?;
     let mut elements = Vec::new();
     loop {
+        // Skip the length of the previous element.
         match input.try_get_u8()? {
-            0xff => return Ok(elements),
-            0xfe => drop(take(&mut input, 4)?),
+            END => return Ok(elements),
+            LONG_LENGTH => drop(take(&mut input, 4)?),
             _ => {}
         }
         let first = input.try_get_u8()?;
@@ -130,12 +138,13 @@ pub(super) fn ziplist(mut input: Bytes) -> Result<Vec<Bytes>, RdbError> {
                 let length = input.try_get_u32()? as usize;
                 take(&mut input, length)?
             }
-            0xc0 => text(input.try_get_i16_le()?),
-            0xd0 => text(input.try_get_i32_le()?),
-            0xe0 => text(input.try_get_i64_le()?),
-            0xf0 => text(input.try_get_int_le(3)?),
-            0xfe => text(input.try_get_i8()?),
-            0xf1..=0xfd => text((first & 0x0f) - 1),
+            0xc0 => decimal(input.try_get_i16_le()?),
+            0xd0 => decimal(input.try_get_i32_le()?),
+            0xe0 => decimal(input.try_get_i64_le()?),
+            0xf0 => decimal(input.try_get_int_le(3)?),
+            0xfe => decimal(input.try_get_i8()?),
+            // The integers 0 to 12 are stored in the low four bits, as 1 to 13.
+            0xf1..=0xfd => decimal((first & 0x0f) - 1),
             _ => return Err(CORRUPT),
         });
     }
@@ -143,22 +152,22 @@ pub(super) fn ziplist(mut input: Bytes) -> Result<Vec<Bytes>, RdbError> {
 
 /// Decodes a zipmap into alternating names and values.
 pub(super) fn zipmap(mut input: Bytes) -> Result<Vec<Bytes>, RdbError> {
-    let length = |input: &mut Bytes| {
+    let read_length = |input: &mut Bytes| {
         Ok::<_, RdbError>(match input.try_get_u8()? {
-            0xff => None,
-            0xfe => Some(input.try_get_u32_le()? as usize),
+            END => None,
+            LONG_LENGTH => Some(input.try_get_u32_le()? as usize),
             length => Some(usize::from(length)),
         })
     };
     // Skip the entry count, which is valid only for small maps.
     take(&mut input, 1)?;
     let mut elements = Vec::new();
-    while let Some(name) = length(&mut input)? {
-        elements.push(take(&mut input, name)?);
-        let value = length(&mut input)?.ok_or(CORRUPT)?;
-        let unused = usize::from(input.try_get_u8()?);
-        elements.push(take(&mut input, value)?);
-        take(&mut input, unused)?;
+    while let Some(name_length) = read_length(&mut input)? {
+        elements.push(take(&mut input, name_length)?);
+        let value_length = read_length(&mut input)?.ok_or(CORRUPT)?;
+        let padding = usize::from(input.try_get_u8()?);
+        elements.push(take(&mut input, value_length)?);
+        take(&mut input, padding)?;
     }
     Ok(elements)
 }
@@ -170,9 +179,9 @@ pub(super) fn intset(mut input: Bytes) -> Result<Vec<Bytes>, RdbError> {
         return Err(CORRUPT);
     }
     let read = |input: &mut Bytes| match width {
-        2 => Ok(text(input.try_get_i16_le()?)),
-        4 => Ok(text(input.try_get_i32_le()?)),
-        8 => Ok(text(input.try_get_i64_le()?)),
+        2 => Ok(decimal(input.try_get_i16_le()?)),
+        4 => Ok(decimal(input.try_get_i32_le()?)),
+        8 => Ok(decimal(input.try_get_i64_le()?)),
         _ => Err(CORRUPT),
     };
     (0..count).map(|_| read(&mut input)).collect()

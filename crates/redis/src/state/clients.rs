@@ -16,6 +16,9 @@ use tokio::sync::oneshot;
 /// Maximum size of a subscriber's unread messages in bytes, as in Redis.
 pub(crate) const MAILBOX_BYTES_MAX: usize = 32 << 20;
 
+/// The value of `Client::last_command` before the first command. No command has this index.
+const NO_COMMAND: usize = usize::MAX;
+
 /// All open connections of one server.
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
@@ -30,36 +33,37 @@ pub(crate) struct Client {
     pub(crate) id: u64,
     /// Addresses of both endpoints.
     pub(crate) endpoints: Endpoints,
-    /// Its share of the connection limit. A new connection can displace it only until the client has logged in.
+    /// Counts this connection against the connection limit. At the limit, a new connection may evict one that has not logged in.
     permit: ConnectionPermit,
-    /// When it was accepted, in milliseconds since 1970.
+    /// When the connection was accepted, in milliseconds since 1970.
     pub(crate) since_ms: u64,
-    /// When it last sent a command, in milliseconds since 1970.
+    /// When the client last sent a command, in milliseconds since 1970.
     pub(crate) active_ms: AtomicU64,
-    /// Index of its last command in the command table.
+    /// Index of the client's last command in the table `COMMANDS`, or `NO_COMMAND`.
     pub(crate) last_command: AtomicUsize,
     /// The client's login, or `None` if it is unauthenticated.
     login: Mutex<Option<Login>>,
     /// The names that the client has set.
     pub(crate) names: Mutex<Names>,
-    /// Messages from channels that it has subscribed to.
+    /// Messages from channels that the client has subscribed to.
     pub(crate) mailbox: Arc<Mailbox>,
     /// The RESP version: 2 or 3.
     pub(crate) protocol: AtomicU32,
-    /// A summary of its session state.
+    /// A summary of the session state.
     pub(crate) summary: Mutex<SessionSummary>,
-    /// Its memory usage and traffic.
+    /// Memory usage and traffic.
     pub(crate) stats: ClientStats,
-    /// Unblocks its blocked command. No other command is in flight while one is blocked.
+    /// Unblocks the command that is blocked, such as `BLPOP`. One sender is enough: a blocked command is the only one in flight.
     blocked: Mutex<Option<oneshot::Sender<Unblock>>>,
+    /// Whether the connection must stop reading requests, answer those that it has read, and close.
     stop: AtomicBool,
-    /// Whether it was stopped by `CLIENT KILL`.
+    /// Whether the connection was stopped by `CLIENT KILL`.
     killed: AtomicBool,
-    /// Whether it closes after its next reply.
+    /// Whether the connection closes once all its requests are answered.
     closes_after_reply: AtomicBool,
     /// Whether the client has closed its sending side.
     read_closed: AtomicBool,
-    /// Whether it is a sidecar.
+    /// Whether the client is a sidecar: the proxy in an application's pod.
     pub(crate) sidecar: AtomicBool,
 }
 
@@ -75,7 +79,7 @@ pub(crate) enum Unblock {
 /// A connection's memory usage and traffic, for `CLIENT LIST`.
 #[derive(Debug, Default)]
 pub(crate) struct ClientStats {
-    /// Bytes of input that has been read but not started.
+    /// Bytes of requests that have been read from the socket but have not started executing.
     pub(crate) input_bytes: AtomicUsize,
     /// Capacity of the input buffers, in bytes.
     pub(crate) input_capacity_bytes: AtomicUsize,
@@ -103,7 +107,8 @@ pub(crate) struct SessionSummary {
     pub(crate) queued: Option<usize>,
     /// Number of watched keys.
     pub(crate) watched: usize,
-    /// The ID of the client that gets its invalidations, or zero for itself. `None` if tracking is off.
+    /// The ID of the connection that receives this one's invalidation messages (`CLIENT TRACKING … REDIRECT`). Zero if they are
+    /// not redirected, and `None` if tracking is off.
     pub(crate) redirect: Option<u64>,
     /// Whether tracking is in broadcast mode (`BCAST`).
     pub(crate) is_broadcast: bool,
@@ -141,7 +146,7 @@ impl Clients {
             permit,
             since_ms: now_ms,
             active_ms: AtomicU64::new(now_ms),
-            last_command: AtomicUsize::new(usize::MAX),
+            last_command: AtomicUsize::new(NO_COMMAND),
             login: Mutex::default(),
             names: Mutex::default(),
             mailbox: Arc::new(Mailbox::new(MAILBOX_BYTES_MAX)),
@@ -195,15 +200,15 @@ impl Clients {
     }
 
     /// Stops the connections whose login has been revoked, and returns them.
-    pub(crate) fn stop_revoked(&self, revoked: impl Fn(&Login) -> bool) -> Vec<Arc<Client>> {
+    pub(crate) fn stop_revoked(&self, is_revoked: impl Fn(&Login) -> bool) -> Vec<Arc<Client>> {
         let mut clients = self.all();
-        clients.retain(|client| !client.is_stopped() && client.login.lock().as_ref().is_some_and(&revoked));
+        clients.retain(|client| !client.is_stopped() && client.login.lock().as_ref().is_some_and(&is_revoked));
         clients.iter().for_each(|client| client.stop());
         clients
     }
 
-    /// Makes all connections close after their next reply. At that moment, a client that waits for each reply has no request in
-    /// flight.
+    /// Makes each connection close once all its requests are answered. This interrupts no request of a client that waits for each
+    /// reply before it sends the next request.
     pub(crate) fn close_all_after_reply(&self) {
         self.all().iter().for_each(|client| client.closes_after_reply.store(true, SeqCst));
     }
@@ -219,6 +224,7 @@ impl Client {
     pub(crate) fn stop(&self) {
         self.stop.store(true, SeqCst);
         self.unblock(Unblock::Timeout);
+        // Wake the connection's task, so that it sees the flag.
         self.mailbox.wake();
     }
 
@@ -233,7 +239,7 @@ impl Client {
         self.killed.load(SeqCst)
     }
 
-    /// Records that the client has closed its sending side, and unblocks it.
+    /// Records that the client has closed its sending side, and ends any blocked command.
     pub(crate) fn mark_read_closed(&self) {
         self.read_closed.store(true, SeqCst);
         self.unblock(Unblock::Timeout);
@@ -285,7 +291,8 @@ impl Client {
         self.closes_after_reply.load(SeqCst)
     }
 
-    /// Whether this is a stopped connection of a sidecar, which will replay its unanswered requests on another node.
+    /// Whether the client is a sidecar that will replay its unanswered requests on another node. A sidecar does so when its
+    /// connection is stopped, except by `CLIENT KILL`.
     pub(crate) fn will_fail_over(&self) -> bool {
         self.is_stopped() && !self.killed.load(SeqCst) && self.sidecar.load(Relaxed)
     }
@@ -318,8 +325,8 @@ impl Client {
         if flags.is_empty() { String::from("N") } else { flags }
     }
 
-    /// Formats the connection as a line of `CLIENT LIST`.
-    pub(crate) fn info_line(&self, now_ms: u64, command: &str) -> String {
+    /// Formats the connection as a line of `CLIENT LIST`. `last_command` is the name of the client's last command.
+    pub(crate) fn info_line(&self, now_ms: u64, last_command: &str) -> String {
         let names = self.names.lock().clone();
         let age = now_ms.saturating_sub(self.since_ms) / 1000;
         let idle = now_ms.saturating_sub(self.active_ms.load(Relaxed)) / 1000;
@@ -347,7 +354,7 @@ impl Client {
         // Writing to a string cannot fail.
         let _ = write!(
             line,
-            " events=r cmd={command} user={user} redir={} resp={} lib-name={} lib-ver={} tot-net-in={} tot-net-out={} \
+            " events=r cmd={last_command} user={user} redir={} resp={} lib-name={} lib-ver={} tot-net-in={} tot-net-out={} \
              tot-cmds={}",
             summary.redirect.map_or_else(|| String::from("-1"), |id| id.to_string()),
             self.protocol.load(Relaxed),

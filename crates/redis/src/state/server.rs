@@ -1,4 +1,6 @@
 //! State that all connections of a server share.
+//!
+//! A *program* is a sequence of commands, such as an `EXEC` or a script, that the store executes as a transaction.
 
 use super::clients::Clients;
 use super::error_counts::ErrorCounts;
@@ -51,7 +53,7 @@ pub(crate) struct Server {
     pub(crate) memory: Arc<Memory>,
     /// Limits the number of concurrent commands that scan the ring, such as SCAN, because each reads a lot of data.
     pub(crate) scan_permits: Semaphore,
-    /// Chooses where transactions over several hash slots execute.
+    /// Chooses the home slot of a transaction over several hash slots. The leader of that slot executes the transaction.
     pub(crate) home_slots: HomeSlots,
     /// Runs programs over several hash slots below data level 5.
     pub(crate) across_slots: Arc<CrossSlotExecutor>,
@@ -60,15 +62,17 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Returns the effective setting, which depends on this node's flags and on its ring.
+    /// Returns how transactions over several hash slots execute: atomically, one slot at a time (`Batch`), or not at all.
+    ///
+    /// Atomicity requires `DATA_LEVEL_ATOMIC` (5). It is the default only in a ring that was created at that level or a later one.
     pub(crate) fn cross_slot_transactions(&self) -> CrossSlotTransactions {
-        let is_new =
+        let was_created_atomic =
             || self.store.ring().is_some_and(|view| view.ring().created_at_level >= Some(DATA_LEVEL_ATOMIC));
         match self.store.limits().redis.cross_slot_transactions {
             Some(CrossSlotTransactions::Refuse) => CrossSlotTransactions::Refuse,
             _ if self.store.level() < DATA_LEVEL_ATOMIC => CrossSlotTransactions::Batch,
             Some(setting) => setting,
-            None if is_new() => CrossSlotTransactions::Atomic,
+            None if was_created_atomic() => CrossSlotTransactions::Atomic,
             None => CrossSlotTransactions::Batch,
         }
     }
@@ -78,7 +82,7 @@ impl Server {
         self.store.limits().redis.cross_slot_transactions == Some(CrossSlotTransactions::Refuse)
     }
 
-    /// Whether one program may touch any keys, as one transaction.
+    /// Whether a program can access keys in several hash slots as one atomic transaction.
     pub(crate) fn is_atomic_across_slots(&self) -> bool {
         self.store.level() >= DATA_LEVEL_ATOMIC && !self.refuses_cross_slot()
     }
@@ -92,13 +96,14 @@ impl Server {
         }
     }
 
-    /// Sends invalidations to the connection that they are redirected to, for the keys that its user may read. Returns whether it
-    /// is open.
-    pub(crate) fn redirect_invalidation(&self, id: u64, invalidation: Invalidation) -> bool {
-        let Some(client) = self.clients.find(id) else { return false };
+    /// Sends an invalidation to the connection `target_id`, for `CLIENT TRACKING … REDIRECT`. Omits keys that the target's user may
+    /// not read. Returns `false` if the target has disconnected.
+    pub(crate) fn redirect_invalidation(&self, target_id: u64, invalidation: Invalidation) -> bool {
+        let Some(client) = self.clients.find(target_id) else { return false };
         let keys = match (invalidation, client.user()) {
             (_, None) => Vec::new(),
             (Invalidation::Keys(keys), Some(user)) => keys.into_iter().filter(|key| user.may_read(key)).collect(),
+            // An empty payload invalidates all keys.
             (Invalidation::All, Some(_)) => vec![Bytes::new()],
         };
         for payload in keys {

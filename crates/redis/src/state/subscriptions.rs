@@ -15,7 +15,7 @@ use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// Memory overhead of a subscription beyond its name, here and in the broker, in bytes.
+/// Memory that a subscription takes in addition to its name, in bytes. It includes the entry in the node's Pub/Sub `Broker`.
 const SUBSCRIPTION_BYTES: usize = 192;
 
 /// The subscriptions of one connection.
@@ -25,8 +25,8 @@ pub(crate) struct Subscriptions {
     patterns: BTreeSet<Bytes>,
     shard_channels: BTreeSet<Bytes>,
     bytes: usize,
-    /// The number of the command after the last one that changed the subscriptions. Messages are held back until all earlier
-    /// commands are answered.
+    /// One more than the sequence number of the last command that changed the subscriptions. Messages are held back until every
+    /// command with a lower number has been answered, so that no message precedes the confirmation of its subscription.
     pub(crate) confirmed_from: u64,
 }
 
@@ -54,8 +54,8 @@ impl Subscriptions {
         }
     }
 
-    /// Number of subscriptions in replies: channels and patterns count together.
-    fn count(&self, subscription: Subscription) -> Reply {
+    /// Returns the count that a confirmation reports. Channels and patterns are counted together, and shard channels separately.
+    fn count_reply(&self, subscription: Subscription) -> Reply {
         match subscription {
             Subscription::ShardChannel => Reply::count(self.shard_channels.len()),
             _ => Reply::count(self.channels.len() + self.patterns.len()),
@@ -79,7 +79,7 @@ impl Subscriptions {
         client.mailbox.retain(|Delivery { message, pattern }| match pattern {
             Some(pattern) => self.patterns.contains(pattern),
             None if message.sharded => self.shard_channels.contains(&message.channel),
-            // With RESP3, invalidations arrive without a subscription.
+            // A RESP3 client receives `CLIENT TRACKING` invalidations without a subscription.
             None if message.channel == INVALIDATION_CHANNEL && client.protocol.load(Relaxed) == 3 => true,
             None => self.channels.contains(&message.channel),
         });
@@ -89,11 +89,11 @@ impl Subscriptions {
 /// Whether a command subscribes or unsubscribes.
 #[must_use]
 pub fn changes_subscriptions(id: Id) -> bool {
-    kind(id).is_some()
+    subscription_change(id).is_some()
 }
 
 /// Returns the kind of subscription that a command changes, whether it subscribes, and the first word of its replies.
-fn kind(id: Id) -> Option<(Subscription, bool, &'static str)> {
+fn subscription_change(id: Id) -> Option<(Subscription, bool, &'static str)> {
     Some(match id {
         Id::Subscribe => (Subscription::Channel, true, "subscribe"),
         Id::Psubscribe => (Subscription::Pattern, true, "psubscribe"),
@@ -113,20 +113,22 @@ pub(crate) fn update_subscriptions(
     id: Id,
     names: &[Bytes],
 ) -> Result<Reply, CommandError> {
-    let Some((subscription, subscribes, word)) = kind(id) else { return Err(CommandError::Syntax) };
+    let Some((subscription, subscribes, word)) = subscription_change(id) else { return Err(CommandError::Syntax) };
     let (broker, size) = (&server.broker, |name: &Bytes| name.len() + SUBSCRIPTION_BYTES);
-    // A connection that stays below this is not evicted for its subscriptions alone.
+    // `client_bytes_max` is the memory limit of all clients together. A quarter of it is small enough that subscriptions alone do
+    // not get a connection evicted.
     let bytes_max = server.store.limits().client_bytes_max / 4;
     if subscribes && subscriptions.bytes + names.iter().map(size).sum::<usize>() > bytes_max {
         let text = format!("ERR too many subscriptions: the limit is {bytes_max} bytes per connection");
         return Err(CommandError::Other(text));
     }
     let confirmation = |name: Reply, subscriptions: &Subscriptions| {
-        Reply::Push(vec![Reply::Word(word), name, subscriptions.count(subscription)])
+        Reply::Push(vec![Reply::Word(word), name, subscriptions.count_reply(subscription)])
     };
     let names: Vec<Bytes> = match names {
+        // Without names, the command unsubscribes from everything of this kind.
         [] => subscriptions.names_mut(subscription).iter().cloned().collect(),
-        // A slice would retain the whole read buffer.
+        // Copy the names, because a slice would retain the whole read buffer.
         names => names.iter().map(|name| Bytes::copy_from_slice(name)).collect(),
     };
     if names.is_empty() {
@@ -161,17 +163,18 @@ pub(crate) fn notified_key(message: &Message) -> Option<(Database, Bytes)> {
     Some((database, if is_event { payload.clone() } else { channel.slice_ref(&rest[end + 3..]) }))
 }
 
-/// Converts a delivery to the push message that its subscriber receives.
+/// Converts a queued message to the reply that its client receives. The message may also be a line of `MONITOR` output, or a
+/// `CLIENT TRACKING` invalidation.
 pub(crate) fn to_push_reply(delivery: Delivery, protocol: Protocol) -> Reply {
     if is_monitor_line(&delivery) {
         return Reply::StatusText(String::from_utf8_lossy(&delivery.message.payload).into_owned());
     }
     let Delivery { message: Message { channel, payload, sharded }, pattern } = delivery;
     if channel == INVALIDATION_CHANNEL {
-        let key = if payload.is_empty() { Invalidation::All } else { Invalidation::Keys(vec![payload]) };
+        let invalidation = if payload.is_empty() { Invalidation::All } else { Invalidation::Keys(vec![payload]) };
         return Reply::Push(match protocol {
-            Protocol::Resp2 => vec![Reply::Word("message"), Reply::Bulk(channel), key.into_reply()],
-            Protocol::Resp3 => vec![Reply::Word("invalidate"), key.into_reply()],
+            Protocol::Resp2 => vec![Reply::Word("message"), Reply::Bulk(channel), invalidation.into_reply()],
+            Protocol::Resp3 => vec![Reply::Word("invalidate"), invalidation.into_reply()],
         });
     }
     let (channel, payload) = (Reply::Bulk(channel), Reply::Bulk(payload));

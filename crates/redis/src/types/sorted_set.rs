@@ -1,4 +1,7 @@
 //! The storage of a sorted set: its members ordered by score and, in a large set, also indexed by name.
+//!
+//! The order and the index are each a tree of a [`Collection`]. The tree nodes below the root, the *pages*, are stored under separate
+//! keys and read on demand, which is why most methods are async. Changes stay in memory until [`SortedSet::save`].
 
 use super::collection::{Collection, entry_keys};
 use super::encoding::sorted_set::{
@@ -12,13 +15,18 @@ use bytes::{Buf, Bytes};
 use dynamo::object::Kind;
 use std::ops::Range;
 
-/// The trees of a sorted set: members by score and name, and scores by name.
+/// Index of the tree whose keys are a score followed by a member's name. Every sorted set has this tree.
 const BY_SCORE: usize = 0;
+/// Index of the tree that maps names to scores. It is added when a set grows beyond `UNINDEXED_MEMBERS_MAX` members.
 const BY_NAME: usize = 1;
 
 /// The metadata that marks a sorted set as free of NaN scores. Versions up to 0.3.0 could store NaN, as the product of an
-/// infinite score and a weight of 0. Such a score is read as 0.
+/// infinite score and a weight of 0. A stored NaN is read as 0.
 const NO_NAN: &[u8] = b"1";
+
+const ALL_RANKS: Range<u64> = 0..u64::MAX;
+/// Sorts before all other names, so a key with this name is the lowest key for its score.
+const LOWEST_NAME: &[u8] = b"";
 
 /// A sorted set opened by a command.
 pub(crate) struct SortedSet<'a>(Collection<'a>);
@@ -33,7 +41,7 @@ impl<'a> SortedSet<'a> {
         Ok(set)
     }
 
-    /// Opens the sorted set at a key that has already been read.
+    /// Opens the sorted set at a key that has already been read. Unlike `open`, this does not move members with NaN scores.
     pub(crate) fn from_read(
         store: &'a Store<'a>,
         key: &'a Bytes,
@@ -49,17 +57,20 @@ impl<'a> SortedSet<'a> {
         Self(set)
     }
 
-    /// Replaces NaN scores with 0. They sort before or after all other scores.
+    /// Moves the members that are stored with a NaN score to the score 0. A stored NaN sorts below -inf or above +inf, depending on
+    /// its sign bit.
     async fn replace_nan(&mut self) -> Result<(), CommandError> {
-        let lowest = score_key(encode_score(f64::NEG_INFINITY), b"");
-        let past_highest = score_key(encode_score(f64::INFINITY) + 1, b"");
+        let lowest = score_key(encode_score(f64::NEG_INFINITY), LOWEST_NAME);
+        let past_highest = score_key(encode_score(f64::INFINITY) + 1, LOWEST_NAME);
         self.0.prefetch_keys(BY_SCORE, &[lowest.clone(), past_highest.clone()]).await?;
         let (first, end) = (self.count_below(&lowest).await?, self.count_below(&past_highest).await?);
         for ranks in [end..self.len(), 0..first] {
             let members = self.slice(ranks.clone()).await?;
             self.0.with_tree(BY_SCORE, |by_score| by_score.remove(ranks.clone())).await?;
+            // `slice` has decoded each NaN as 0. The old entries are already removed, so there is no old score.
+            let old_score = None;
             for (member, score) in &members {
-                self.insert(member, None, *score).await?;
+                self.insert(member, old_score, *score).await?;
             }
         }
         self.0.set_metadata(Bytes::from_static(NO_NAN));
@@ -81,7 +92,7 @@ impl<'a> SortedSet<'a> {
     /// Returns the scores of several members.
     pub(crate) async fn scores(&mut self, members: &[Bytes]) -> Result<Vec<Option<f64>>, CommandError> {
         if !self.has_name_index() {
-            let all: Members = self.slice(0..u64::MAX).await?;
+            let all: Members = self.slice(ALL_RANKS).await?;
             let score = |name: &Bytes| all.iter().find(|(member, _)| member == name).map(|(_, score)| *score);
             return Ok(members.iter().map(score).collect());
         }
@@ -98,33 +109,34 @@ impl<'a> SortedSet<'a> {
     /// Prefetches the pages needed to set these scores.
     pub(crate) async fn prefetch(&mut self, members: &[(Bytes, f64)]) -> Result<(), CommandError> {
         let names: Vec<Bytes> = members.iter().map(|(member, _)| member.clone()).collect();
-        let before = self.scores(&names).await?;
-        let after = members.iter().map(|(member, score)| score_entry(member, *score).key);
-        let before = names.iter().zip(before).filter_map(|(name, score)| Some(score_entry(name, score?).key));
-        let keys: Vec<Bytes> = before.chain(after).collect();
+        let old_scores = self.scores(&names).await?;
+        let new_keys = members.iter().map(|(member, score)| score_entry(member, *score).key);
+        let old_keys =
+            names.iter().zip(old_scores).filter_map(|(name, score)| Some(score_entry(name, score?).key));
+        let keys: Vec<Bytes> = old_keys.chain(new_keys).collect();
         self.0.prefetch_keys(BY_SCORE, &keys).await
     }
 
-    /// Sets the score of a member. `before` must be its current score.
+    /// Sets the score of a member. `old_score` must be its current score, or `None` if the member is new.
     pub(crate) async fn insert(
         &mut self,
         member: &Bytes,
-        before: Option<f64>,
+        old_score: Option<f64>,
         score: f64,
     ) -> Result<(), CommandError> {
-        if let Some(before) = before {
-            if encode_score(before) == encode_score(score) {
+        if let Some(old_score) = old_score {
+            if encode_score(old_score) == encode_score(score) {
                 return Ok(());
             }
-            let before = score_entry(member, before).key;
-            self.0.with_tree(BY_SCORE, |by_score| by_score.take(&before)).await?;
+            let old_key = score_entry(member, old_score).key;
+            self.0.with_tree(BY_SCORE, |by_score| by_score.take(&old_key)).await?;
         }
         let (by_score_entry, by_name_entry) = (score_entry(member, score), name_entry(member, score));
         self.0.with_tree(BY_SCORE, |by_score| by_score.set(&by_score_entry)).await?;
         if self.has_name_index() {
             self.0.with_tree(BY_NAME, |names| names.set(&by_name_entry)).await?;
         } else if self.len() > UNINDEXED_MEMBERS_MAX {
-            let all = self.slice(0..u64::MAX).await?;
+            let all = self.slice(ALL_RANKS).await?;
             let mut names: Vec<Entry> = all.iter().map(|(member, score)| name_entry(member, *score)).collect();
             names.sort_unstable_by(|a, b| a.key.cmp(&b.key));
             self.0.add_tree(names);
@@ -134,13 +146,13 @@ impl<'a> SortedSet<'a> {
 
     /// Removes members, and returns how many existed.
     pub(crate) async fn remove(&mut self, members: &[Bytes]) -> Result<u64, CommandError> {
-        let before = self.len();
+        let old_len = self.len();
         let scores = self.scores(members).await?;
         let keys = members.iter().zip(scores).filter_map(|(member, score)| Some(score_entry(member, score?).key));
         let keys: Vec<Bytes> = keys.collect();
         self.0.map_keys(BY_SCORE, &keys, |by_score, key| by_score.take(key)).await?;
         self.remove_from_name_index(members).await?;
-        Ok(before - self.len())
+        Ok(old_len - self.len())
     }
 
     /// Removes and returns the members in a range of ranks.
@@ -164,25 +176,27 @@ impl<'a> SortedSet<'a> {
         Ok(self.0.entries(BY_SCORE, ranks).await?.iter().map(decode_member).collect())
     }
 
-    /// Calls `visit` for each member whose score is in one of these half-open ranges, until it returns `false`.
+    /// Calls `visit` for each member whose score is in one of these half-open ranges of geohashes, until `visit` returns `false`.
     pub(crate) async fn visit_score_ranges(
         &mut self,
         ranges: &[(u64, u64)],
         mut visit: impl FnMut(Bytes, f64) -> Result<bool, CommandError> + Send,
     ) -> Result<(), CommandError> {
         #[allow(clippy::cast_precision_loss, reason = "geohash scores have only 52 bits")]
-        let end = |score: u64| score_key(encode_score(score as f64), b"");
-        let ends: Vec<Bytes> = ranges.iter().flat_map(|&(from, to)| [end(from), end(to)]).collect();
-        self.0.prefetch_keys(BY_SCORE, &ends).await?;
+        let boundary_key = |score: u64| score_key(encode_score(score as f64), LOWEST_NAME);
+        let boundaries: Vec<Bytes> =
+            ranges.iter().flat_map(|&(from, to)| [boundary_key(from), boundary_key(to)]).collect();
+        self.0.prefetch_keys(BY_SCORE, &boundaries).await?;
         let mut ranks = Vec::with_capacity(ranges.len());
-        for ends in ends.chunks_exact(2) {
-            ranks.push(self.count_below(&ends[0]).await?..self.count_below(&ends[1]).await?);
+        for pair in boundaries.chunks_exact(2) {
+            ranks.push(self.count_below(&pair[0]).await?..self.count_below(&pair[1]).await?);
         }
         let visit = |_, entry: Entry| {
             let (member, score) = decode_member(&entry);
             visit(member, score)
         };
-        self.0.walk_ranges(BY_SCORE, ranks, false, visit).await
+        let backwards = false;
+        self.0.walk_ranges(BY_SCORE, ranks, backwards, visit).await
     }
 
     /// Returns the members at these ranks.
@@ -195,12 +209,13 @@ impl<'a> SortedSet<'a> {
         self.count_below(&score_entry(member, score).key).await
     }
 
+    /// Returns the number of members that sort before this key of the `BY_SCORE` tree.
     async fn count_below(&mut self, key: &Bytes) -> Result<u64, CommandError> {
         Ok(self.0.with_tree(BY_SCORE, |by_score| by_score.rank(key)).await?.0)
     }
 
-    /// Returns the number of members that would sort before `key` if all had this score. As in Redis, the result is meaningful
-    /// only if members with different scores are still in lexicographical order.
+    /// Like `count_below`, but compares only names: every member is treated as having `score`, which is also the score in `key`.
+    /// As in Redis, the result is meaningful only if the order by score is also the order by name.
     async fn count_lex_below(&mut self, key: &Bytes, score: f64) -> Result<u64, CommandError> {
         let (mut start, mut end) = (0, self.len());
         while start < end {
@@ -216,17 +231,20 @@ impl<'a> SortedSet<'a> {
     /// Returns the range of ranks between two bounds.
     pub(crate) async fn rank_range(&mut self, bounds: &Bounds) -> Result<Range<u64>, CommandError> {
         let (first, end) = match bounds {
+            // Adding 1 to an encoded score gives the next higher score.
             Bounds::Scores { min, min_open, max, max_open } => (
-                score_key(encode_score(*min) + u64::from(*min_open), b""),
-                score_key(encode_score(*max) + u64::from(!*max_open), b""),
+                score_key(encode_score(*min) + u64::from(*min_open), LOWEST_NAME),
+                score_key(encode_score(*max) + u64::from(!*max_open), LOWEST_NAME),
             ),
             Bounds::Lex { min, max } => {
-                let ends = self.members_at(&[0, self.len().saturating_sub(1)]).await?;
-                let [(_, score), .., (_, last)] = ends[..] else { return Ok(0..0) };
-                let (first, end) = (min.key(score, false), max.key(score, true));
-                if encode_score(score) < encode_score(last) {
-                    let start = self.count_lex_below(&first, score).await?;
-                    return Ok(start..self.count_lex_below(&end, score).await?.max(start));
+                let extremes = self.members_at(&[0, self.len().saturating_sub(1)]).await?;
+                let [(_, lowest_score), .., (_, highest_score)] = extremes[..] else { return Ok(0..0) };
+                let (first, end) =
+                    (min.key(lowest_score, /* is_end */ false), max.key(lowest_score, /* is_end */ true));
+                // All members normally have the same score. If they do not, the tree cannot be searched by key.
+                if encode_score(lowest_score) < encode_score(highest_score) {
+                    let start = self.count_lex_below(&first, lowest_score).await?;
+                    return Ok(start..self.count_lex_below(&end, lowest_score).await?.max(start));
                 }
                 (first, end)
             }
@@ -235,10 +253,11 @@ impl<'a> SortedSet<'a> {
         Ok(start..end.max(start))
     }
 
-    /// Returns about `count` members starting at `cursor`, and the next cursor.
+    /// Returns about `count` members starting at `cursor`, and the next cursor, which is 0 at the end. A set without a name
+    /// index is returned in one call.
     pub(crate) async fn scan(&mut self, cursor: u64, count: u64) -> Result<(Members, u64), CommandError> {
         if !self.has_name_index() {
-            return Ok((self.slice(0..u64::MAX).await?, 0));
+            return Ok((self.slice(ALL_RANKS).await?, 0));
         }
         let (entries, next) = self.0.scan(BY_NAME, cursor, count).await?;
         let member =
@@ -247,7 +266,7 @@ impl<'a> SortedSet<'a> {
     }
 }
 
-/// The bounds of a range by score, or of a lexicographical range.
+/// The bounds of a range by score, or of a lexicographical range. An *open* bound is exclusive.
 pub(crate) enum Bounds {
     Scores { min: f64, min_open: bool, max: f64, max_open: bool },
     Lex { min: LexBound, max: LexBound },
@@ -266,7 +285,7 @@ impl LexBound {
     fn key(&self, score: f64, is_end: bool) -> Bytes {
         match self {
             Self::Lowest => Bytes::new(),
-            Self::Highest => score_key(u64::MAX, b""),
+            Self::Highest => score_key(u64::MAX, LOWEST_NAME),
             Self::Closed(name) | Self::Open(name) => {
                 let is_after = matches!(self, Self::Open(_)) != is_end;
                 let key = score_key(encode_score(score), name);
@@ -283,5 +302,5 @@ pub(crate) async fn members_with_scores(
     key: &Bytes,
     found: &ReadResult,
 ) -> Result<Members, CommandError> {
-    SortedSet::from_read(store, key, found)?.slice(0..u64::MAX).await
+    SortedSet::from_read(store, key, found)?.slice(ALL_RANKS).await
 }

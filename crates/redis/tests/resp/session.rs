@@ -1,4 +1,7 @@
 //! Session state: later commands see the effects of earlier ones, but not those of aborted ones.
+//!
+//! `connect` starts a server on an in-memory store, whose operations take `delay_ms`. `exchange` sends a request, and asserts that
+//! the next bytes received are the expected ones. With an empty request, it only receives.
 
 use crate::memory::{connect, exchange, open_connection};
 use annulus_redis::config::{CrossSlotTransactions, Limits, RedisSettings};
@@ -25,6 +28,7 @@ async fn aborted_transaction_does_not_change_the_session() {
     let mut other = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut connection, b"WATCH k\r\n", "+OK\r\n").await;
     exchange(&mut other, b"SET k 1\r\n", "+OK\r\n").await;
+    // The watched key has changed, so `EXEC` aborts. The connection stays in database 0, and has no name.
     let request = b"MULTI\r\nSELECT 5\r\nCLIENT SETNAME x\r\nSET {k}x 1\r\nEXEC\r\nSET y 1\r\nCLIENT GETNAME\r\n";
     let queued = "+QUEUED\r\n".repeat(3);
     exchange(&mut connection, request, &format!("+OK\r\n{queued}*-1\r\n+OK\r\n$-1\r\n")).await;
@@ -59,34 +63,39 @@ async fn enabling_tracking_again_still_invalidates_earlier_reads() {
     exchange(&mut connection, request, &format!("+OK\r\n_\r\n+OK\r\n{INVALIDATE_A}")).await;
 }
 
-/// The client unsubscribes while messages are held back for the confirmation of its subscription.
+/// A slow `GET` delays the reply to `SUBSCRIBE`, and a message waits behind that reply. The client unsubscribes in the meantime, so
+/// it must not receive the message.
 #[tokio::test]
 async fn no_message_is_delivered_after_unsubscribing() {
-    let subscribed = |word: &str, channel: &str, count: u8| {
-        format!("*3\r\n${}\r\n{word}\r\n$1\r\n{channel}\r\n:{count}\r\n", word.len())
+    let confirmation = |command: &str, channel: &str, count: u8| {
+        format!("*3\r\n${}\r\n{command}\r\n$1\r\n{channel}\r\n:{count}\r\n", command.len())
     };
-    let (to_a, to_b) = (subscribed("subscribe", "a", 1), subscribed("subscribe", "b", 2));
+    let (subscribed_a, subscribed_b) = (confirmation("subscribe", "a", 1), confirmation("subscribe", "b", 2));
     let cases = [
-        ("UNSUBSCRIBE a\r\n", subscribed("unsubscribe", "a", 1)),
-        ("UNSUBSCRIBE a\r\nSUBSCRIBE a\r\n", subscribed("unsubscribe", "a", 1) + &subscribed("subscribe", "a", 2)),
-        ("RESET\r\nSUBSCRIBE a b\r\n", format!("+RESET\r\n{to_a}{to_b}")),
+        ("UNSUBSCRIBE a\r\n", confirmation("unsubscribe", "a", 1)),
+        (
+            "UNSUBSCRIBE a\r\nSUBSCRIBE a\r\n",
+            confirmation("unsubscribe", "a", 1) + &confirmation("subscribe", "a", 2),
+        ),
+        ("RESET\r\nSUBSCRIBE a b\r\n", format!("+RESET\r\n{subscribed_a}{subscribed_b}")),
     ];
     let run_case = async |(request, replies): (&str, String)| {
         let (server, mut connection) = connect(Limits::default()).await;
         let mut other = TcpStream::connect(server.address).await.unwrap();
         server.store.delay_ms.store(3000, SeqCst);
         connection.write_all(b"GET k\r\nSUBSCRIBE a b\r\n").await.unwrap();
+        // Publish until the subscription has taken effect.
         let published = async {
-            let mut listeners = *b":0\r\n";
-            while listeners == *b":0\r\n" {
+            let mut receiver_count = *b":0\r\n";
+            while receiver_count == *b":0\r\n" {
                 other.write_all(b"PUBLISH a old\r\n").await.unwrap();
-                other.read_exact(&mut listeners).await.unwrap();
+                other.read_exact(&mut receiver_count).await.unwrap();
             }
-            listeners
+            receiver_count
         };
         assert_eq!(tokio::time::timeout(Duration::from_secs(10), published).await, Ok(*b":1\r\n"));
         connection.write_all(request.as_bytes()).await.unwrap();
-        exchange(&mut connection, b"", &format!("$-1\r\n{to_a}{to_b}{replies}")).await;
+        exchange(&mut connection, b"", &format!("$-1\r\n{subscribed_a}{subscribed_b}{replies}")).await;
         exchange(&mut other, b"PUBLISH b new\r\n", ":1\r\n").await;
         exchange(&mut connection, b"", "*3\r\n$7\r\nmessage\r\n$1\r\nb\r\n$3\r\nnew\r\n").await;
     };
@@ -98,6 +107,7 @@ async fn resp3_connection_gets_redirected_invalidations_without_subscribing() {
     let (server, mut receiver) = connect(Limits::default()).await;
     switch_to_resp3(&mut receiver).await;
     let mut connection = TcpStream::connect(server.address).await.unwrap();
+    // `receiver` connected first, so its client ID is 1.
     let request = b"CLIENT TRACKING ON REDIRECT 1\r\nGET a\r\nSET a 1\r\n";
     exchange(&mut connection, request, "+OK\r\n$-1\r\n+OK\r\n").await;
     exchange(&mut receiver, b"", INVALIDATE_A).await;
@@ -114,8 +124,9 @@ async fn publish_in_a_transaction_returns_the_number_of_receivers() {
     exchange(&mut listener, b"", "*3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n$1\r\nx\r\n").await;
 }
 
+/// Other nodes report changed keys only after this node has announced that it has a client with broadcast tracking.
 #[tokio::test]
-async fn tracking_bcast_replies_after_announcement() {
+async fn tracking_bcast_replies_only_after_it_is_announced_to_other_nodes() {
     let (server, mut connection) = connect(Limits::default()).await;
     switch_to_resp3(&mut connection).await;
     server.store.delay_ms.store(50, SeqCst);
@@ -128,10 +139,10 @@ async fn tracking_bcast_replies_after_announcement() {
 
 #[tokio::test]
 async fn a_read_only_cluster_refuses_writes_and_serves_reads() {
-    let (server, mut queued) = connect(Limits::default()).await;
-    exchange(&mut queued, b"SET a 1\r\nMULTI\r\nSET a 2\r\n", "+OK\r\n+OK\r\n+QUEUED\r\n").await;
+    let (server, mut in_transaction) = connect(Limits::default()).await;
+    exchange(&mut in_transaction, b"SET a 1\r\nMULTI\r\nSET a 2\r\n", "+OK\r\n+OK\r\n+QUEUED\r\n").await;
     server.store.policy.lock().unwrap().read_only = true;
-    exchange(&mut queued, b"EXEC\r\n", "-EXECABORT Transaction discarded because of: READONLY").await;
+    exchange(&mut in_transaction, b"EXEC\r\n", "-EXECABORT Transaction discarded because of: READONLY").await;
     let mut connection = TcpStream::connect(server.address).await.unwrap();
     let refused = format!("-{}\r\n", annulus_redis::store::READ_ONLY);
     let single_slot = ["SET a 2", "DEL a", "INCR a", "BLPOP l 0", "FLUSHALL", "EVAL return 0", "FUNCTION FLUSH"];

@@ -1,4 +1,5 @@
-//! Shortens the timeout of a blocking request that is replayed after it has already waited on another node.
+//! Shortens the timeout of a blocking request, such as `BLPOP`, that the sidecar replays on another node after a failover. The time
+//! that the request has already waited on the first node counts towards its timeout.
 
 use annulus_redis::protocol::encode_request;
 use annulus_redis::{Id, Spec};
@@ -7,22 +8,24 @@ use std::time::Duration;
 /// The minimum timeout, in seconds. Zero would mean no timeout.
 const SECONDS_MIN: f64 = 0.001;
 
-/// Returns the request with its timeout reduced by `waited`, or `None` if it does not block or has no timeout.
+/// Returns the RESP-encoded request with its timeout reduced by `waited`. Returns `None` if the request does not block, or has no
+/// valid timeout other than zero.
 pub(super) fn with_remaining_timeout(request: &[u8], waited: Duration) -> Option<Vec<u8>> {
     let mut arguments = split_arguments(request)?;
-    let spec = Spec::find(arguments.first()?).filter(|spec| spec.is_blocking())?;
-    let (index, units_per_second) = match spec.id {
+    let command = Spec::find(arguments.first()?).filter(|command| command.is_blocking())?;
+    // The stream commands take milliseconds after `BLOCK`. All others take seconds, as their first or last argument.
+    let (timeout_index, units_per_second) = match command.id {
         Id::Xread | Id::Xreadgroup => (block_timeout_index(&arguments)?, 1000.0),
         Id::Blmpop | Id::Bzmpop => (1, 1.0),
         _ => (arguments.len() - 1, 1.0),
     };
-    let timeout: f64 = std::str::from_utf8(arguments.get(index)?).ok()?.parse().ok()?;
-    let seconds = (timeout / units_per_second - waited.as_secs_f64()).max(SECONDS_MIN);
-    let remaining = match spec.id {
-        Id::Xread | Id::Xreadgroup => format!("{:.0}", seconds * units_per_second),
-        _ => format!("{seconds:.3}"),
+    let timeout: f64 = std::str::from_utf8(arguments.get(timeout_index)?).ok()?.parse().ok()?;
+    let remaining_seconds = (timeout / units_per_second - waited.as_secs_f64()).max(SECONDS_MIN);
+    let new_timeout = match command.id {
+        Id::Xread | Id::Xreadgroup => format!("{:.0}", remaining_seconds * units_per_second),
+        _ => format!("{remaining_seconds:.3}"),
     };
-    arguments[index] = remaining.as_bytes();
+    arguments[timeout_index] = new_timeout.as_bytes();
     (timeout > 0.0).then(|| encode_request(&arguments))
 }
 
@@ -30,6 +33,7 @@ pub(super) fn with_remaining_timeout(request: &[u8], waited: Duration) -> Option
 fn block_timeout_index(arguments: &[&[u8]]) -> Option<usize> {
     let mut index = 1;
     loop {
+        // Skip each option together with its arguments.
         index += match arguments.get(index)?.to_ascii_lowercase().as_slice() {
             b"block" => return Some(index + 1),
             b"group" => 3,
@@ -40,18 +44,18 @@ fn block_timeout_index(arguments: &[&[u8]]) -> Option<usize> {
     }
 }
 
-/// Splits a complete request into its arguments.
+/// Splits a complete RESP request into its arguments.
 pub(super) fn split_arguments(request: &[u8]) -> Option<Vec<&[u8]>> {
     let (count, mut rest) = parse_length(request)?;
-    let next = |_| {
-        let (length, argument) = parse_length(rest)?;
-        rest = argument.get(length + 2..)?;
-        argument.get(..length)
+    let next_argument = |_| {
+        let (length, after_header) = parse_length(rest)?;
+        rest = after_header.get(length + "\r\n".len()..)?;
+        after_header.get(..length)
     };
-    (0..count).map(next).collect()
+    (0..count).map(next_argument).collect()
 }
 
-/// Returns the number that follows the type byte in the first line, and the input after that line.
+/// Parses a RESP header line, such as `*3` or `$5`. Returns its number, and the input after that line.
 fn parse_length(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let end = bytes.iter().position(|byte| *byte == b'\n')?;
     let digits = std::str::from_utf8(bytes.get(1..end)?).ok()?;
@@ -64,6 +68,7 @@ mod tests {
 
     #[test]
     fn replayed_request_blocks_for_its_remaining_time() {
+        let waited = Duration::from_millis(7500);
         for (before, after) in [
             ("BLPOP a b 20", Some("BLPOP a b 12.500")),
             ("blmove a b LEFT RIGHT 8.5", Some("blmove a b LEFT RIGHT 1.000")),
@@ -81,8 +86,8 @@ mod tests {
             ("SET a 20", None),
         ] {
             let encode = |line: &str| encode_request(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
-            let rest = with_remaining_timeout(&encode(before), Duration::from_millis(7500));
-            assert_eq!(rest, after.map(encode), "{before}");
+            let replayed = with_remaining_timeout(&encode(before), waited);
+            assert_eq!(replayed, after.map(encode), "{before}");
         }
         assert_eq!(with_remaining_timeout(b"*2\r\n$5\r\nBLPOP\r\n$-1\r\n", Duration::ZERO), None);
     }

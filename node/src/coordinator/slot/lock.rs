@@ -1,7 +1,8 @@
-//! The lock that a leader takes to execute a batch on a hash slot, or to reserve the slot for another slot's batch.
+//! The lock of a hash slot, on the slot's leader. It is held by one *batch*: a group of transactions that execute and commit together.
 //!
-//! Deadlocks are prevented by *wait-die* (Rosenkrantz, Stearns and Lewis, 1978): a transaction that holds locks never waits for
-//! an older one that may still request more. It releases its locks and retries with the same age, so it eventually becomes the
+//! A batch first locks its own slot, the *home slot*. If it needs keys in other slots, it locks those too. Deadlocks are prevented by
+//! *wait-die* (Rosenkrantz, Stearns and Lewis, 1978): a batch that holds locks must not wait for an older batch that may still
+//! request more locks. Instead, the younger batch releases its locks and retries. It keeps its age, so it eventually becomes the
 //! oldest.
 
 use super::leader::Leadership;
@@ -13,18 +14,20 @@ use tokio::sync::{MutexGuard, Notify};
 /// The priority of a cross-slot batch. Lower is older.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Age {
-    /// When its oldest transaction arrived, in milliseconds since 1970.
+    /// When the batch's oldest transaction arrived, in milliseconds since 1970.
     pub(super) since_ms: u64,
-    /// Its home slot.
+    /// The batch's home slot, which breaks ties.
     pub(super) home: u16,
 }
 
 /// A first-in, first-out lock around the leader's state of one slot.
 #[derive(Default)]
 pub(super) struct SlotLock {
+    /// What the leader retains between batches, such as its Paxos ballot.
     leadership: tokio::sync::Mutex<Leadership>,
-    /// The age of the owner, while it may wait for other locks.
-    age: Mutex<Option<Age>>,
+    /// The age of the batch that holds this lock, as long as that batch may request other locks. Otherwise `None`.
+    owner_age: Mutex<Option<Age>>,
+    /// Notified when `owner_age` is set to an age.
     age_set: Notify,
 }
 
@@ -40,7 +43,8 @@ impl SlotLock {
         SlotGuard { lock: self, leadership: self.leadership.lock().await }
     }
 
-    /// Waits for the lock on behalf of a batch that holds other locks. Returns `None` if an older batch holds it.
+    /// Waits for the lock on behalf of a batch that holds other locks. Returns `None` instead as soon as the lock is held by
+    /// an older batch that may request more locks.
     pub(super) async fn lock_for(&self, age: Age) -> Option<SlotGuard<'_>> {
         let taken_by_older = async {
             loop {
@@ -61,15 +65,17 @@ impl SlotLock {
         Some(guard)
     }
 
-    /// Whether a batch of this age must not wait for the lock.
+    /// Whether the lock is held by an older batch that may request more locks. If so, a batch of this age must not wait for it.
     pub(super) fn is_held_by_older(&self, age: Age) -> bool {
-        self.age.lock().is_some_and(|owner| owner < age)
+        // Tests enable the deliberate bug below to check that its effects are detected.
+        self.owner_age.lock().is_some_and(|owner_age| owner_age < age)
             && !fault_injection::is_enabled("younger-batch-waits-for-lock")
     }
 
-    /// Declares that the owner may wait for other locks, or with `None` that it no longer does. Only the owner calls this.
+    /// Records the age of the lock's owner, which may now request other locks. `None` means that it will request no more. Only the
+    /// owner calls this.
     pub(super) fn set_age(&self, age: Option<Age>) {
-        *self.age.lock() = age;
+        *self.owner_age.lock() = age;
         if age.is_some() {
             self.age_set.notify_waiters();
         }
@@ -77,7 +83,7 @@ impl SlotLock {
 }
 
 impl SlotGuard<'_> {
-    /// Lets younger batches wait for the lock, since the owner will request no other. The lock stays held.
+    /// Lets younger batches wait for the lock, since the owner will request no more locks. The lock stays held.
     pub(super) fn allow_younger_waiters(&self) {
         self.lock.set_age(None);
     }
@@ -99,10 +105,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_older_batches_wait_for_an_owner_that_is_still_locking() {
+    async fn only_older_batches_wait_while_the_owner_may_request_more_locks() {
         let lock = SlotLock::default();
         let owner = lock.lock_for(age(2)).await.unwrap();
+        // A younger batch is refused.
         assert!(lock.lock_for(age(3)).await.is_none());
+        // An older batch waits: its future is not ready.
         assert!(lock.lock_for(age(1)).now_or_never().is_none());
         owner.allow_younger_waiters();
         let mut younger = Box::pin(lock.lock_for(age(3)));

@@ -1,12 +1,12 @@
-//! Transactions that share a batch.
+//! Tests of transactions that share a *batch*: a slot's leader executes them in sequence, and commits their writes together.
 
 use super::in_flight::with_gated_peers;
 use super::{TIMEOUT, with_value};
 use annulus_redis::store::{Consistency, KeyValue, ProgramOutcome, ProgramRunner, Snapshot};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// A program runner that treats the program as a key, and writes that key three times. It replies with the first and last
-/// timestamps.
+/// Replaces the executor of transactions on the test nodes. A *program* is normally a transaction's encoded commands; here it is
+/// a key. `Writer` writes that key three times, and replies with the timestamps of the first and last write.
 pub(super) struct Writer;
 
 impl ProgramRunner for Writer {
@@ -26,20 +26,22 @@ impl ProgramRunner for Writer {
     }
 }
 
-/// A large collection's number is derived from its actor and timestamp. Otherwise, two that are created in one batch would get
-/// the same number, and share pages.
+/// A large collection is stored in pages, whose keys contain its ID. That ID is derived from the writing node and the timestamp.
+/// If timestamps in a batch overlapped, two new collections could get the same ID and overwrite each other's pages.
 #[tokio::test]
 async fn transactions_in_a_batch_get_disjoint_timestamps() {
     let (node, response_permits) = with_gated_peers().await;
+    // The mock peers need a permit for each response. Grant enough that they never wait.
     response_permits.add_permits(10_000);
+    // The hash tag `{a}` puts all keys in one slot.
     let keys = (0..100).map(|number| Bytes::from(format!("{{a}}{number}")));
-    let running = keys.map(|key| node.dispatcher.transact(vec![key.clone()], key, Consistency::default()));
-    let replies = tokio::time::timeout(TIMEOUT, futures::future::join_all(running)).await.unwrap();
-    let times = replies.into_iter().map(|reply| {
+    let transactions = keys.map(|key| node.dispatcher.transact(vec![key.clone()], key, Consistency::default()));
+    let replies = tokio::time::timeout(TIMEOUT, futures::future::join_all(transactions)).await.unwrap();
+    let timestamp_ranges = replies.into_iter().map(|reply| {
         let mut reply = reply.unwrap();
         (reply.get_u64(), reply.get_u64())
     });
-    let mut times: Vec<(u64, u64)> = times.collect();
-    times.sort_unstable();
-    assert!(times.windows(2).all(|pair| pair[0].1 < pair[1].0), "{times:?}");
+    let mut timestamp_ranges: Vec<(u64, u64)> = timestamp_ranges.collect();
+    timestamp_ranges.sort_unstable();
+    assert!(timestamp_ranges.windows(2).all(|pair| pair[0].1 < pair[1].0), "{timestamp_ranges:?}");
 }

@@ -1,4 +1,10 @@
 //! Local reads under a lease from another replica, and writes that wait for the lease holder. See `replica::read_leases`.
+//!
+//! The replica under test is node 1, and its peers 2 and 3 are mocks. The *holder* of a lease reads locally in those hash slots
+//! whose checksums match those of the *grantor*. A grantor names the holders in its reply to a write (`Store`), and the write then
+//! waits for them too. `RevokeLeases` asks a grantor to end its leases on a slot, and `DropLease` asks a holder to stop using them.
+//! A *batch* is the Paxos proposal of a transaction. `led_key` returns a key whose first replica is node 1, which may therefore
+//! hold a lease for it.
 
 use super::in_flight::{Responder, connect_to_peers, default_response, mock_peers};
 use super::{TIMEOUT, TestNode, is_stored, object, paxos_request, wait_until};
@@ -21,7 +27,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The other replica that reads under a lease, besides the one under test.
+/// The mock peer that acts as a lease holder.
 const HOLDER: u64 = 3;
 /// How long a holder relies on a lease. The grantor honours it for longer.
 const LEASE_VALIDITY: Duration = Duration::from_millis(300);
@@ -29,20 +35,22 @@ const LEASE_VALIDITY: Duration = Duration::from_millis(300);
 /// The requests that the replica's peers have received.
 type RequestLog = Arc<Mutex<Vec<Operation>>>;
 
-fn hello() -> Hello {
+/// The handshake of a peer that supports leases.
+fn hello_with_leases() -> Hello {
     Hello { supports_read_leases: true, ..Hello::default() }
 }
 
-/// Returns a replica that commits in a task. With a committer thread, the paused clock would jump ahead while the test waits for
-/// it.
-async fn with_hello(hello: Hello, responder: Responder) -> TestNode {
+/// Starts a replica whose mock peers send `hello` as their handshake, and answer requests with `responder`.
+///
+/// The replica commits writes in a task, not in a thread. The paused clock would jump ahead while the test waits for a thread.
+async fn start_replica(hello: Hello, responder: Responder) -> TestNode {
     let resources = |engine: Arc<dyn Engine>, limits: &Limits| {
-        let (overlays, actor_ids) = (overlays(limits), ActorIds::open(engine.clone(), 1).unwrap());
+        let (random_seed, commit_time) = (1, Duration::from_millis(1));
+        let (overlays, actor_ids) = (overlays(limits), ActorIds::open(engine.clone(), random_seed).unwrap());
         let callback = overlays.clone();
-        let committer =
-            Committer::inline(engine.clone(), limits, Duration::from_millis(1), move |changes, stored| {
-                callback.committed(changes, stored.is_ok());
-            });
+        let committer = Committer::inline(engine.clone(), limits, commit_time, move |changes, stored| {
+            callback.committed(changes, stored.is_ok());
+        });
         Resources {
             engine,
             committer,
@@ -55,8 +63,9 @@ async fn with_hello(hello: Hello, responder: Responder) -> TestNode {
     connect_to_peers(TestNode::start_with(mock_peers(hello, responder), resources).await).await
 }
 
-/// Returns a replica whose peers have the same data and grant it leases. One peer reads under a lease from the other.
-async fn with_leases() -> (TestNode, RequestLog) {
+/// Starts a replica whose peers have the same data and grant it leases. `HOLDER` never acknowledges a plain write, and the other
+/// peer reports that `HOLDER` has a lease from it.
+async fn start_with_leases() -> (TestNode, RequestLog) {
     let requests = RequestLog::default();
     let log = requests.clone();
     let responder: Responder = Arc::new(move |request: Request, from| {
@@ -74,7 +83,7 @@ async fn with_leases() -> (TestNode, RequestLog) {
             }
         })
     });
-    (with_hello(hello(), responder).await, requests)
+    (start_replica(hello_with_leases(), responder).await, requests)
 }
 
 /// Returns the response to a read or lease request from a peer that has the same data.
@@ -86,17 +95,17 @@ fn in_sync_response(operation: &Operation) -> Option<reply::Result> {
     }
 }
 
-/// Returns a replica whose peers have the same data, grant it leases, and accept batches. Plain writes reach them only after
-/// `arrive` is set.
-async fn with_slow_writes() -> (TestNode, RequestLog, watch::Sender<bool>) {
-    let (requests, (arrive, arrived)) = (RequestLog::default(), watch::channel(false));
+/// Starts a replica whose peers have the same data, grant it leases, and accept batches. The peers acknowledge plain writes only
+/// after `true` is sent on the returned channel.
+async fn start_with_slow_writes() -> (TestNode, RequestLog, watch::Sender<bool>) {
+    let (requests, (release_writes, released)) = (RequestLog::default(), watch::channel(false));
     let log = requests.clone();
     let responder: Responder = Arc::new(move |request: Request, from| {
         log.lock().extend(request.operation.clone());
-        let mut arrived = arrived.clone();
+        let mut released = released.clone();
         Box::pin(async move {
             if let Some(Operation::Store(_)) = &request.operation {
-                let _ = arrived.wait_for(|arrived| *arrived).await;
+                let _ = released.wait_for(|released| *released).await;
                 return reply::Result::Stored(Stored::default());
             }
             request
@@ -106,7 +115,7 @@ async fn with_slow_writes() -> (TestNode, RequestLog, watch::Sender<bool>) {
                 .unwrap_or_else(|| default_response(&request, from))
         })
     });
-    (with_hello(hello(), responder).await, requests, arrive)
+    (start_replica(hello_with_leases(), responder).await, requests, release_writes)
 }
 
 /// Returns whether the replica reads a key without querying another replica.
@@ -137,17 +146,18 @@ async fn acquire_lease(node: &TestNode, key: &'static str, requests: &RequestLog
     assert!(tokio::time::timeout(TIMEOUT, leased).await.is_ok(), "there is no lease");
 }
 
-/// Requests a lease for another replica that has the same data in the key's slot. Returns whether the lease covers that slot.
-async fn is_leased(node: &TestNode, key: &'static str) -> bool {
-    let sum = node.parts.replica.slot_checksum(slot(key.as_bytes()));
-    let ReadLease { id, different } = grant_lease(node, key, sum).await;
+/// Requests a lease for `HOLDER`, with the replica's own checksum of the key's slot. Returns whether the lease covers that slot.
+async fn grants_lease_on(node: &TestNode, key: &'static str) -> bool {
+    let checksum = node.parts.replica.slot_checksum(slot(key.as_bytes()));
+    let ReadLease { id, different } = grant_lease(node, key, checksum).await;
     assert!(id.is_some());
     different.is_empty()
 }
 
-async fn grant_lease(node: &TestNode, key: &'static str, sum: u64) -> ReadLease {
+/// Asks the replica to grant `HOLDER` a lease on the key's slot. The reply lists the slot as `different` if it is not covered.
+async fn grant_lease(node: &TestNode, key: &'static str, checksum: u64) -> ReadLease {
     let slots = vec![slot(key.as_bytes()).into()];
-    let request = GrantLease { holder: HOLDER, epoch: node.view.epoch(), slots, checksums: vec![sum] };
+    let request = GrantLease { holder: HOLDER, epoch: node.view.epoch(), slots, checksums: vec![checksum] };
     let response = node.request(Operation::GrantLease(request)).await;
     let reply::Result::Lease(lease) = response else { panic!("{response:?}") };
     lease
@@ -155,7 +165,7 @@ async fn grant_lease(node: &TestNode, key: &'static str, sum: u64) -> ReadLease 
 
 #[tokio::test(start_paused = true)]
 async fn keys_are_read_locally_while_the_lease_is_valid() {
-    let (node, requests) = with_leases().await;
+    let (node, requests) = start_with_leases().await;
     let keys: Vec<_> = node.led_keys().collect();
     let [key, other, ..] = keys[..] else { panic!("{keys:?}") };
     acquire_lease(&node, key, &requests).await;
@@ -172,7 +182,7 @@ async fn keys_are_read_locally_while_the_lease_is_valid() {
     assert!(reads_locally(&node, other, &requests).await);
     tokio::time::advance(LEASE_VALIDITY).await;
     assert!(!reads_locally(&node, other, &requests).await, "the lease has expired");
-    // This also happens after an overload, during which no renewal was answered in time.
+    // An expired lease must be acquired again. A lease also expires under overload, if no renewal is answered in time.
     acquire_lease(&node, key, &requests).await;
     assert!(reads_locally(&node, other, &requests).await);
 }
@@ -185,9 +195,10 @@ async fn no_leases_while_a_node_of_an_earlier_release_is_reachable() {
         log.lock().extend(request.operation.clone());
         Box::pin(async move { default_response(&request, from) })
     });
-    let node = with_hello(Hello::default(), responder).await;
+    let node = start_replica(Hello::default(), responder).await;
     for _ in 0..3 {
         assert!(!reads_locally(&node, node.led_key(), &requests).await);
+        // Longer than the 200 ms between lease renewals.
         tokio::time::sleep(Duration::from_millis(210)).await;
     }
     assert!(
@@ -195,13 +206,15 @@ async fn no_leases_while_a_node_of_an_earlier_release_is_reachable() {
         "{:?}",
         requests.lock()
     );
-    assert_eq!(grant_lease(&node, "key", 0).await, ReadLease::default());
+    let empty_slot_checksum = 0;
+    assert_eq!(grant_lease(&node, "key", empty_slot_checksum).await, ReadLease::default(), "no lease is granted");
 }
 
-/// It accepts neither hints nor repairs, so it would keep returning values that both other replicas have replaced.
+/// A node with a full disk accepts neither hints nor repairs, so it would keep returning values that both other
+/// replicas have replaced.
 #[tokio::test(start_paused = true)]
 async fn node_with_a_full_disk_does_not_read_locally() {
-    let (node, requests) = with_leases().await;
+    let (node, requests) = start_with_leases().await;
     acquire_lease(&node, node.led_key(), &requests).await;
     super::disk_full::fill_disk(&node).await;
     for _ in 0..50 {
@@ -212,16 +225,17 @@ async fn node_with_a_full_disk_does_not_read_locally() {
 
 #[tokio::test(start_paused = true)]
 async fn writes_do_not_wait_for_a_holder_whose_data_differs() {
-    let (node, _) = with_leases().await;
+    let (node, _) = start_with_leases().await;
     let slot = slot(b"key");
-    let lease = grant_lease(&node, "key", 1).await;
+    let wrong_checksum = 1;
+    let lease = grant_lease(&node, "key", wrong_checksum).await;
     assert!(lease.id.is_some() && lease.different == [u32::from(slot)]);
     assert!(node.parts.replica.read_leases.holders(slot, Instant::now()).is_empty());
 }
 
 #[tokio::test(start_paused = true)]
 async fn write_is_acknowledged_once_the_holder_has_it_or_the_lease_is_revoked() {
-    let (node, requests) = with_leases().await;
+    let (node, requests) = start_with_leases().await;
     let payload = Payload::Bytes(Bytes::from_static(b"value"));
     let write = Write { payload, expires_at_ms: None, causality: Causality::Overwrite };
     let written = node.dispatcher.put(Bytes::from_static(b"other"), write, Consistency::default());
@@ -230,28 +244,30 @@ async fn write_is_acknowledged_once_the_holder_has_it_or_the_lease_is_revoked() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn store_reports_lease_holders_or_waits_until_there_are_none() {
-    let (node, requests) = with_leases().await;
+async fn stored_reply_names_lease_holders_or_waits_until_there_are_none() {
+    let (node, requests) = start_with_leases().await;
     let (key, slot) = (Bytes::from_static(b"key"), slot(b"key"));
     let placement_epoch = node.view.epoch();
-    assert!(is_leased(&node, "key").await);
+    assert!(grants_lease_on(&node, "key").await);
+    // Stores an object in which `value` has overwritten an earlier "value".
     let store = |supports_lease_holders, value| {
         let operation = Some(Operation::Store(object(&["value", value])));
         node.send(Request { id: 1, key: key.clone(), placement_epoch, supports_lease_holders, operation })
     };
+    let (current_coordinator, old_coordinator) = (true, false);
     assert_eq!(
-        store(true, "new").await,
+        store(current_coordinator, "new").await,
         reply::Result::Stored(Stored { lease_holders: vec![HOLDER], future_timestamp: 0 })
     );
-    // A coordinator of version 0.4.0 would count this copy without waiting for the lease holder.
-    assert_eq!(store(false, "newer").await, reply::Result::Stored(Stored::default()));
+    // A coordinator of version 0.4.0 ignores `lease_holders`, so the replica has the holder drop its lease before it replies.
+    assert_eq!(store(old_coordinator, "newer").await, reply::Result::Stored(Stored::default()));
     assert!(requests.lock().contains(&Operation::DropLease(slot.into())), "{:?}", requests.lock());
-    assert_eq!(store(true, "newest").await, reply::Result::Stored(Stored::default()));
+    assert_eq!(store(current_coordinator, "newest").await, reply::Result::Stored(Stored::default()));
 }
 
 #[tokio::test(start_paused = true)]
 async fn local_read_does_not_miss_a_write_that_only_other_replicas_stored() {
-    let (node, requests, arrive) = with_slow_writes().await;
+    let (node, requests, release_writes) = start_with_slow_writes().await;
     let (dispatcher, key) = (node.dispatcher.clone(), node.led_key());
     acquire_lease(&node, key, &requests).await;
     node.engine.memory.fail_commits(1);
@@ -259,20 +275,23 @@ async fn local_read_does_not_miss_a_write_that_only_other_replicas_stored() {
     let write = Write { payload, expires_at_ms: None, causality: Causality::Overwrite };
     let written = tokio::spawn(async move { dispatcher.put(key.into(), write, Consistency::default()).await });
     wait_until("the local commit fails", || node.parts.replica.failed_commits() > 0).await;
-    // The other replicas still have the same data. The key itself is not read under a lease while the write is in flight.
+    // The checksums still match, so the replica gets a lease again. Use another key of the same slot, because `key` itself is not
+    // read under a lease while its write is in flight.
     acquire_lease(&node, format!("{{{key}}}neighbour").leak(), &requests).await;
-    arrive.send(true).unwrap();
+    release_writes.send(true).unwrap();
     written.await.unwrap().unwrap();
     assert!(!reads_locally(&node, key, &requests).await, "only the other replicas have the acknowledged write");
 }
 
 #[tokio::test(start_paused = true)]
 async fn local_read_does_not_miss_a_batch_that_other_replicas_apply_first() {
-    let (node, requests, _arrive) = with_slow_writes().await;
+    let (node, requests, _release_writes) = start_with_slow_writes().await;
     let (dispatcher, key) = (node.dispatcher.clone(), node.led_key());
     let write = move || {
         let (dispatcher, key) = (dispatcher.clone(), Bytes::from_static(key.as_bytes()));
-        tokio::spawn(async move { dispatcher.transact(vec![key.clone()], key, Consistency::default()).await })
+        // In these tests, a transaction's program is just the name of the key that it writes.
+        let (keys, program) = (vec![key.clone()], key);
+        tokio::spawn(async move { dispatcher.transact(keys, program, Consistency::default()).await })
     };
     let decisions_sent = || {
         let is_decision = |operation: &&Operation| match operation {
@@ -290,33 +309,34 @@ async fn local_read_does_not_miss_a_batch_that_other_replicas_apply_first() {
     wait_until("the peers learn of the second decision", || decisions_sent() == 4).await;
     assert!(reads_locally(&node, key, &requests).await, "the node has applied its own write");
 
-    // The disk stalls, and the commit queue is full.
+    // Simulate a stalled disk by reserving the whole commit queue.
     let committer = node.parts.replica.committer();
-    let full = committer.reserve(usize::MAX).await.unwrap();
+    let whole_queue = committer.reserve(usize::MAX).await.unwrap();
     let written = write();
     wait_until("the peers learn of the decision despite the stall", || decisions_sent() == 6).await;
     assert!(!reads_locally(&node, key, &requests).await, "the peers have a write that this node lacks");
-    drop(full);
+    drop(whole_queue);
     written.await.unwrap().unwrap();
 }
 
-/// Otherwise the batch could be decided and announced while the lease holder still reads the old value.
+/// If a lease remained, the batch could be decided and announced while the lease holder still reads the old value.
 #[tokio::test(start_paused = true)]
 async fn batch_is_accepted_only_after_other_leases_on_its_slot_are_dropped() {
-    let (node, requests) = with_leases().await;
+    let (node, requests) = start_with_leases().await;
     let drops = || requests.lock().iter().filter(|operation| matches!(operation, Operation::DropLease(_))).count();
-    assert!(is_leased(&node, "key").await);
+    assert!(grants_lease_on(&node, "key").await);
+    // The replica accepts a batch that changes "key" from "value" to "new".
     let batch = node.accept(&["key"], &["value", "new"]).await;
     assert_eq!(drops(), 1);
-    // Neither replica has applied the batch, but it may be decided.
-    assert!(!is_leased(&node, "another {key}").await);
+    // The batch may already be decided, although neither the replica nor `HOLDER` has applied it, so its slot gets no lease.
+    assert!(!grants_lease_on(&node, "another {key}").await);
     assert!(is_stored(&node.request(paxos_request("key", &Message::Decided(batch))).await));
-    assert!(is_leased(&node, "key").await);
+    assert!(grants_lease_on(&node, "key").await);
 }
 
 #[tokio::test(start_paused = true)]
 async fn epoch_is_reported_only_after_leases_of_earlier_epochs_expire() {
-    let (node, _) = with_leases().await;
+    let (node, _) = start_with_leases().await;
     let started = Instant::now();
     node.move_partitions_away().await;
     let status = control_service(&node.dispatcher)

@@ -16,7 +16,7 @@ pub(super) fn html() -> axum::response::Html<&'static str> {
 /// The data that the page displays.
 #[derive(Debug, Default, PartialEq, Serialize)]
 pub(super) struct RingPage {
-    /// Zero if this node has no ring yet.
+    /// The ring's version, or zero if this node has no ring yet.
     epoch: u64,
     partitions: usize,
     /// n, r and w.
@@ -34,8 +34,9 @@ struct MemberRow {
     state: &'static str,
     /// Whether the node that serves the page can reach this member.
     reachable: bool,
-    /// Number of partitions that it owns. `stored` is the number that it stores.
+    /// Number of partitions whose preference list starts with this member.
     owned: usize,
+    /// Number of partitions of which this member is a replica, including those that are moving to it or away from it.
     #[serde(rename = "held")]
     stored: usize,
     /// The member's statistics, or `None` if it did not respond in time.
@@ -48,12 +49,13 @@ struct MemberStats {
     keys: u64,
     bytes: u64,
     hints: u64,
+    /// Bytes that the member has received in rebalances since it started.
     moved_bytes: u64,
     disk_free: u64,
     disk_total: u64,
 }
 
-/// Partitions that are being copied from one member to another. `from` and `to` are indexes into `members`.
+/// Partitions that are being copied from one member to another. `from` and `to` are indexes into `RingPage::members`.
 #[derive(Debug, PartialEq, Serialize)]
 struct Flow {
     from: usize,
@@ -120,11 +122,14 @@ impl From<&NodeStatistics> for MemberStats {
     }
 }
 
-/// Counts the partitions that are being copied between each pair of members. A copy is attributed to the member that it replaces
-/// or, if the preference list only grows, to the owner.
+/// Counts the partitions that are being copied between each pair of members.
+///
+/// The page draws each copy as coming from the member that the new replica replaces. If the new replica replaces no member, the
+/// copy comes from the partition's owner.
 fn flows(ring: &Ring) -> Vec<Flow> {
     let mut counts: BTreeMap<(MemberIndex, MemberIndex), usize> = BTreeMap::new();
     for placement in &ring.partitions {
+        // `pending` is the new preference list while it copies data (`Filling`), and the old list afterwards (`Retiring`).
         let Some(filling) = placement.pending.as_ref().filter(|pending| pending.phase == Phase::Filling) else {
             continue;
         };
@@ -177,6 +182,7 @@ mod tests {
         ring.partitions[1].pending = moving(Phase::Filling, &[7, 2]);
         ring.partitions[2].pending = moving(Phase::Filling, &[2, 4, 7]);
         ring.partitions[3].pending = moving(Phase::Retiring, &[2, 7]);
+        // The members 2, 4 and 7 are at the positions 0, 1 and 2.
         let flow = |from, to, partitions| Flow { from, to, partitions };
         assert_eq!(flows(&ring), [flow(0, 2, 1), flow(1, 2, 2)]);
     }

@@ -1,3 +1,6 @@
+//! Tests of group commit. A writer reserves queue capacity, submits its changes, and awaits the returned `Submitted`. The committer
+//! passes queued changes to the engine in *batches*, each of which is one commit and one sync.
+
 use super::*;
 use crate::storage::{DiskSpace, Keyspace, MemoryEngine};
 use bytes::Bytes;
@@ -10,7 +13,8 @@ use std::time::Instant;
 struct Gated {
     memory: MemoryEngine,
     permits: Mutex<mpsc::Receiver<()>>,
-    batches: Mutex<Vec<usize>>,
+    /// The number of changes in each commit that has started.
+    batch_sizes: Mutex<Vec<usize>>,
 }
 
 impl Engine for Gated {
@@ -19,7 +23,7 @@ impl Engine for Gated {
     }
 
     fn commit(&self, changes: &[Change]) -> Result<(), crate::storage::EngineError> {
-        self.batches.lock().push(changes.len());
+        self.batch_sizes.lock().push(changes.len());
         self.permits.lock().recv().unwrap();
         self.memory.commit(changes)
     }
@@ -43,10 +47,11 @@ impl Engine for Gated {
     }
 }
 
+/// Returns a gated engine, and the sender of its permits. Each message lets one commit finish.
 fn gated() -> (Arc<Gated>, mpsc::Sender<()>) {
     let (permit, permits) = mpsc::channel();
     let memory = MemoryEngine::new();
-    (Arc::new(Gated { memory, permits: Mutex::new(permits), batches: Mutex::default() }), permit)
+    (Arc::new(Gated { memory, permits: Mutex::new(permits), batch_sizes: Mutex::default() }), permit)
 }
 
 fn put(key: &str, value: &str) -> Change {
@@ -61,11 +66,12 @@ fn is_pending(submitted: &mut Submitted) -> bool {
 
 /// Waits until the committer has started `batches` batches.
 fn wait_for_batches(engine: &Gated, batches: usize) {
-    while engine.batches.lock().len() < batches {
+    while engine.batch_sizes.lock().len() < batches {
         std::thread::yield_now();
     }
 }
 
+/// Queues a change. Awaiting the returned `Submitted` then waits for the commit, hence `.await.await` in the tests.
 async fn submit(committer: &Committer, change: Change) -> Submitted {
     let reservation = committer.reserve(change.len_bytes()).await.unwrap();
     committer.submit([change], reservation)
@@ -94,7 +100,7 @@ async fn changes_submitted_during_a_sync_form_one_batch_in_order() {
     for submitted in later {
         submitted.await.unwrap();
     }
-    assert_eq!(*engine.batches.lock(), [1, 100]);
+    assert_eq!(*engine.batch_sizes.lock(), [1, 100]);
     assert_eq!(engine.get(Keyspace::Data, b"a").unwrap().unwrap(), "100");
     assert_eq!(committer.stats().changes.get(), 101);
     committer.close().await;
@@ -114,11 +120,12 @@ async fn listener_is_called_after_its_batch_or_immediately_if_already_complete()
     let committer = Committer::start(engine, &Limits::default(), |_, _| {}).unwrap();
     let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
     let listener = Arc::new(Recorder(sender));
-    let (first, second) = (submit(&committer, put("a", "")).await, committer.barrier());
-    first.add_listener(listener.clone());
+    // A barrier is an empty submission, which completes after all earlier ones.
+    let (write, barrier) = (submit(&committer, put("a", "")).await, committer.barrier());
+    write.add_listener(listener.clone());
     assert!(receiver.try_recv().is_err());
     (0..2).for_each(|_| permit.send(()).unwrap());
-    second.await.unwrap();
+    barrier.await.unwrap();
     committer.close().await;
     assert_eq!(receiver.recv().await, Some(Ok(())));
     committer.barrier().add_listener(listener);
@@ -146,7 +153,7 @@ async fn batch_size_is_bounded_and_barrier_waits_for_all_earlier_batches() {
     permit.send(()).unwrap();
     barrier.await.unwrap();
     assert_eq!(engine.memory.len(Keyspace::Data), changes + 1);
-    assert_eq!(*engine.batches.lock(), [1, queue::BATCH_CHANGES_MAX, queue::BATCH_CHANGES_MAX, 10]);
+    assert_eq!(*engine.batch_sizes.lock(), [1, queue::BATCH_CHANGES_MAX, queue::BATCH_CHANGES_MAX, 10]);
 }
 
 #[tokio::test]
@@ -164,7 +171,8 @@ async fn the_queue_is_bounded_in_bytes() {
         async move { committer.reserve(5000).await.map(|_| ()) }
     });
     tokio::task::yield_now().await;
-    assert!(!waiting.is_finished(), "a write larger than the queue waits for all of it");
+    assert!(!waiting.is_finished(), "a write larger than the queue waits until the queue is empty");
+    // Maintenance writes (removals and small metadata records) are admitted even while data writes wait for capacity.
     let maintenance = committer.reserve_maintenance().await;
     let maintenance = committer.submit([put("u", "")], maintenance);
     permit.send(()).unwrap();
@@ -207,21 +215,26 @@ async fn failed_commit_fails_queued_changes_but_not_later_ones() {
 async fn full_disk_rejects_data_but_accepts_removals_and_recovers_automatically() {
     let engine = Arc::new(MemoryEngine::new());
     let limits = Limits { disk_reserve_bytes: 1000, ..Limits::default() };
-    let disk = |bytes_free| engine.set_disk(DiskSpace { bytes_free, bytes_total: 5000 });
-    disk(2000);
+    let set_free_bytes = |bytes_free| engine.set_disk(DiskSpace { bytes_free, bytes_total: 5000 });
+    set_free_bytes(2000);
     let committer = Committer::start(engine.clone(), &limits, |_, _| {}).unwrap();
     submit(&committer, put("a", "1")).await.await.unwrap();
+    // Two writes are admitted while there is space. The free space then drops below `disk_reserve_bytes`.
     let early = committer.reserve(10).await.unwrap();
     let late = committer.reserve(10).await.unwrap();
-    disk(751);
+    set_free_bytes(751);
     let full = StorageError::DiskFull { bytes_free: 751, bytes_reserved: 1000 };
     assert_eq!(
         committer.submit([put("b", "")], early).await,
         Ok(()),
-        "an admitted write may use a quarter of the reserve"
+        "admitted writes may use a quarter of the disk reserve"
     );
-    assert_eq!(committer.submit([put("c", "3")], late).await, Err(full), "but no more");
-    disk(999);
+    assert_eq!(
+        committer.submit([put("c", "3")], late).await,
+        Err(full),
+        "admitted writes may not use more than that quarter"
+    );
+    set_free_bytes(999);
     assert!(matches!(committer.reserve(1).await.err(), Some(StorageError::DiskFull { bytes_free: 999, .. })));
     assert!(committer.is_disk_full() && !committer.is_broken());
     assert_eq!(committer.stats().refused.get(), 2, "the alert for a full disk depends on this count");
@@ -229,11 +242,12 @@ async fn full_disk_rejects_data_but_accepts_removals_and_recovers_automatically(
     let remove = || Change::Remove { space: Keyspace::Data, key: Bytes::from_static(b"a") };
     let maintenance = committer.reserve_maintenance().await;
     committer.submit([remove()], maintenance).await.unwrap();
-    disk(200);
+    // Even removals are rejected once less than a quarter of the disk reserve is free.
+    set_free_bytes(200);
     let maintenance = committer.reserve_maintenance().await;
     let refused = committer.submit([remove()], maintenance).await;
     assert_eq!(refused, Err(StorageError::DiskFull { bytes_free: 200, bytes_reserved: 250 }));
-    disk(2000);
+    set_free_bytes(2000);
     submit(&committer, put("d", "4")).await.await.unwrap();
     assert!(!committer.is_disk_full());
     assert_eq!(engine.len(Keyspace::Data), 2);
@@ -244,16 +258,16 @@ async fn broken_engine_fails_all_waiters() {
     let engine = Arc::new(MemoryEngine::new());
     let limits = Limits { commit_queue_bytes_max: 100, ..Limits::default() };
     let committer = Committer::start(engine.clone(), &limits, |_, _| {}).unwrap();
-    let all = committer.reserve(100).await.unwrap();
+    let whole_queue = committer.reserve(100).await.unwrap();
     let waiting = tokio::spawn({
         let committer = committer.clone();
         async move { committer.reserve(1).await.map(|_| ()) }
     });
     tokio::task::yield_now().await;
     engine.set_broken(true);
-    assert!(committer.is_broken(), "the engine's health check suffices");
+    assert!(committer.is_broken(), "a failed health check is detected without a failed commit");
     assert!(matches!(waiting.await.unwrap(), Err(StorageError::Fatal(_))));
-    assert!(matches!(committer.submit([put("a", "")], all).await, Err(StorageError::Fatal(_))));
+    assert!(matches!(committer.submit([put("a", "")], whole_queue).await, Err(StorageError::Fatal(_))));
     let maintenance = committer.reserve_maintenance().await;
     assert!(matches!(committer.submit([put("a", "")], maintenance).await, Err(StorageError::Fatal(_))));
     assert!(engine.is_empty(Keyspace::Data));
@@ -319,6 +333,7 @@ async fn inline_committer_simulates_commit_time_and_batches_changes() {
 async fn deferred_write_shares_the_next_commit_or_commits_after_a_delay() {
     let (engine, permit) = gated();
     let committer = Committer::inline(engine.clone(), &Limits::default(), Duration::ZERO, |_, _| {});
+    // A deferred write does not start a commit until `DEFERRAL_MAX` has passed.
     let defer = async |key| committer.submit([put(key, "1")], committer.reserve(1).await.unwrap().deferred());
     (0..3).for_each(|_| permit.send(()).unwrap());
     let mut deferred = defer("a").await;
@@ -327,5 +342,5 @@ async fn deferred_write_shares_the_next_commit_or_commits_after_a_delay() {
     submit(&committer, put("b", "1")).await.await.unwrap();
     assert!(!is_pending(&mut deferred));
     defer("c").await.await.unwrap();
-    assert_eq!(*engine.batches.lock(), [2, 1]);
+    assert_eq!(*engine.batch_sizes.lock(), [2, 1]);
 }

@@ -1,4 +1,5 @@
-//! The test fixture: a cluster on the API server, its operators, and helpers that wait for conditions.
+//! The fixture for tests against a real Kubernetes API server: one `KeyValueCluster`, the operators that manage it, and helpers that
+//! wait for conditions. The operators run as tasks in the test process. The kubelet and the Annulus nodes are simulated.
 
 use super::faults::Faults;
 use super::kubelet::{Nodes, kubelet};
@@ -24,8 +25,10 @@ const REQUEUE_INTERVAL: Duration = Duration::from_millis(30);
 pub struct Fixture {
     pub client: Client,
     pub clusters: Api<KeyValueCluster>,
+    /// The simulated Annulus nodes. They record violations, such as the removal of a pod that still stores data.
     pub nodes: Arc<Mutex<Nodes>>,
     operators: Vec<JoinHandle<()>>,
+    /// The task that simulates the kubelet.
     kubelet: JoinHandle<()>,
 }
 
@@ -71,7 +74,7 @@ impl Fixture {
         self.clusters.create(&PostParams::default(), &cluster).await.unwrap();
     }
 
-    /// Starts an operator, in addition to any that are running.
+    /// Starts an operator, in addition to any that are running. `faults` are injected into its requests to the API server.
     pub async fn start_operator(&mut self, faults: &Faults) {
         self.start_operator_with_interval(faults, REQUEUE_INTERVAL).await;
     }
@@ -81,6 +84,7 @@ impl Fixture {
         let defaults = Defaults {
             node_image: Some("node:1".to_owned()),
             operator_namespace: NAMESPACE.to_owned(),
+            // The user and group ID of the node pods.
             user: Some(65532),
         };
         let node_timeout = Duration::from_millis(1500);
@@ -140,6 +144,7 @@ impl Fixture {
         assert!(violations.is_empty(), "{violations:#?}");
     }
 
+    /// Merges these fields into the cluster's spec.
     pub async fn patch(&self, spec: serde_json::Value) -> Result<KeyValueCluster, kube::Error> {
         let patch = Patch::Merge(json!({"spec": spec}));
         self.clusters.patch(NAME, &PatchParams::default(), &patch).await
@@ -149,6 +154,7 @@ impl Fixture {
         Api::namespaced(self.client.clone(), NAMESPACE)
     }
 
+    /// Polls until `condition` holds. Panics after `TIMEOUT`.
     pub async fn eventually(&self, description: &str, condition: impl AsyncFn() -> bool) {
         let started = Instant::now();
         while !condition().await {
@@ -160,6 +166,7 @@ impl Fixture {
     /// Deletes the cluster, and waits until its objects are gone.
     pub async fn tear_down(mut self) {
         self.assert_no_violations();
+        // From now on, removing a pod or volume that has data is not a violation.
         self.nodes.lock().unwrap().is_tearing_down = true;
         self.clusters.delete(NAME, &DeleteParams::default()).await.unwrap();
         self.eventually("deleting all objects", async || self.is_empty().await).await;

@@ -1,5 +1,5 @@
-// Libraries that people use with Redis, each as its own quick-start shows it, against any node of a ring.
-// Prints a line for each and fails if one of them does. Arguments are names of those to run.
+// Tests popular Go libraries that use Redis against the Annulus node at REDIS_URL. Each test follows the library's quick start.
+// Prints one line for each test, and exits with status 1 if any fails. Arguments select tests by name; without any, all tests run.
 package main
 
 import (
@@ -36,8 +36,12 @@ var (
 	url     = os.Getenv("REDIS_URL")
 	options = must(goredis9.ParseURL(url))
 	client  = goredis9.NewClient(options)
-	unique  = fmt.Sprint(time.Now().UnixNano())
+	// runID is part of the key names, so that runs do not affect each other.
+	runID = fmt.Sprint(time.Now().UnixNano())
 )
+
+// noExpiry is the TTL with which go-redis sets a key that never expires.
+const noExpiry = 0
 
 func must[T any](value T, err error) T {
 	if err != nil {
@@ -46,41 +50,43 @@ func must[T any](value T, err error) T {
 	return value
 }
 
-func expect(condition bool, what ...any) error {
+// expect returns an error that shows the details, unless the condition holds.
+func expect(condition bool, details ...any) error {
 	if condition {
 		return nil
 	}
-	return fmt.Errorf("unexpected: %v", what)
+	return fmt.Errorf("unexpected: %v", details)
 }
 
-var uses = []struct {
+var tests = []struct {
 	name string
 	run  func() error
 }{
 	{"goRedisTx", func() error {
 		var counter *goredis9.IntCmd
 		_, err := client.TxPipelined(ctx, func(pipe goredis9.Pipeliner) error {
-			counter = pipe.Incr(ctx, "go:tx:"+unique)
-			pipe.Expire(ctx, "go:tx:"+unique, time.Hour)
-			pipe.Set(ctx, "go:other", 1, 0)
+			counter = pipe.Incr(ctx, "go:tx:"+runID)
+			pipe.Expire(ctx, "go:tx:"+runID, time.Hour)
+			pipe.Set(ctx, "go:other", 1, noExpiry)
 			return nil
 		})
 		return errors.Join(err, expect(counter.Val() == 1, counter))
 	}},
 	{"goRedisWatch", func() error {
-		key := "go:watch:" + unique
-		client.Set(ctx, key, 1, 0)
+		key := "go:watch:" + runID
+		client.Set(ctx, key, 1, noExpiry)
 		double := func(tx *goredis9.Tx) error {
 			value, err := tx.Get(ctx, key).Int()
 			if err != nil {
 				return err
 			}
 			_, err = tx.TxPipelined(ctx, func(pipe goredis9.Pipeliner) error {
-				pipe.Set(ctx, key, value*2, 0)
+				pipe.Set(ctx, key, value*2, noExpiry)
 				return nil
 			})
 			return err
 		}
+		// Four clients each double the value once, and retry on conflicts.
 		done := make(chan error)
 		for range 4 {
 			go func() {
@@ -112,49 +118,50 @@ var uses = []struct {
 	}},
 	{"redsync", func() error {
 		locks := redsync.New(goredis.NewPool(client))
-		first := locks.NewMutex("go:redsync:" + unique)
-		second := locks.NewMutex("go:redsync:"+unique, redsync.WithTries(1))
+		first := locks.NewMutex("go:redsync:" + runID)
+		second := locks.NewMutex("go:redsync:"+runID, redsync.WithTries(1))
 		if err := first.Lock(); err != nil {
 			return err
 		}
 		if second.Lock() == nil {
 			return errors.New("locked twice")
 		}
-		extended, err := first.Extend()
-		released, other := first.Unlock()
-		return errors.Join(err, other, expect(extended && released), second.Lock())
+		extended, extendErr := first.Extend()
+		released, unlockErr := first.Unlock()
+		return errors.Join(extendErr, unlockErr, expect(extended && released), second.Lock())
 	}},
 	{"redislock", func() error {
 		locker := redislock.New(client)
-		lock, err := locker.Obtain(ctx, "go:redislock:"+unique, 2*time.Second, nil)
+		lock, err := locker.Obtain(ctx, "go:redislock:"+runID, 2*time.Second, nil)
 		if err != nil {
 			return err
 		}
-		_, taken := locker.Obtain(ctx, "go:redislock:"+unique, time.Second, nil)
-		left, err := lock.TTL(ctx)
-		return errors.Join(err, expect(errors.Is(taken, redislock.ErrNotObtained) && left > time.Second, taken, left),
+		_, secondErr := locker.Obtain(ctx, "go:redislock:"+runID, time.Second, nil)
+		ttl, err := lock.TTL(ctx)
+		return errors.Join(err, expect(errors.Is(secondErr, redislock.ErrNotObtained) && ttl > time.Second, secondErr, ttl),
 			lock.Refresh(ctx, time.Second, nil), lock.Release(ctx))
 	}},
 	{"rueidis", func() error {
-		address := rueidis.ClientOption{InitAddress: []string{options.Addr}, Password: options.Password}
-		// It keeps copies of what it reads, and is told to forget them.
-		caching, err := rueidis.NewClient(address)
+		clientOption := rueidis.ClientOption{InitAddress: []string{options.Addr}, Password: options.Password}
+		// This client caches what it reads. The server must invalidate the cached value when another client changes the key.
+		cachingClient, err := rueidis.NewClient(clientOption)
 		if err != nil {
 			return err
 		}
-		defer caching.Close()
-		key := "go:rueidis:" + unique
+		defer cachingClient.Close()
+		key := "go:rueidis:" + runID
 		for _, value := range []string{"1", "2"} {
-			client.Set(ctx, key, value, 0)
+			client.Set(ctx, key, value, noExpiry)
+			// Wait for the invalidation. Then read twice, so that the second read can come from the cache.
 			time.Sleep(1500 * time.Millisecond)
 			for range 2 {
-				got, err := caching.DoCache(ctx, caching.B().Get().Key(key).Cache(), time.Minute).ToString()
+				got, err := cachingClient.DoCache(ctx, cachingClient.B().Get().Key(key).Cache(), time.Minute).ToString()
 				if err != nil || got != value {
 					return fmt.Errorf("got %s, %w; wanted %s", got, err, value)
 				}
 			}
 		}
-		locks, err := rueidislock.NewLocker(rueidislock.LockerOption{ClientOption: address, KeyMajority: 1})
+		locks, err := rueidislock.NewLocker(rueidislock.LockerOption{ClientOption: clientOption, KeyMajority: 1})
 		if err != nil {
 			return err
 		}
@@ -184,7 +191,7 @@ var uses = []struct {
 		}
 		allowed := 0
 		for range 5 {
-			limited, _, err := limits.RateLimitCtx(ctx, unique, 1)
+			limited, _, err := limits.RateLimitCtx(ctx, runID, 1)
 			if err != nil {
 				return err
 			}
@@ -192,12 +199,13 @@ var uses = []struct {
 				allowed++
 			}
 		}
+		// The quota allows one request plus a burst of two.
 		return expect(allowed == 3, allowed)
 	}},
 	{"redisRate", func() error {
 		allowed := 0
 		for range 9 {
-			result, err := redis_rate.NewLimiter(client).Allow(ctx, "go:"+unique, redis_rate.PerMinute(5))
+			result, err := redis_rate.NewLimiter(client).Allow(ctx, "go:"+runID, redis_rate.PerMinute(5))
 			if err != nil {
 				return err
 			}
@@ -213,7 +221,7 @@ var uses = []struct {
 		limits := limiter.New(store, limiter.Rate{Period: time.Minute, Limit: 5})
 		allowed := 0
 		for range 8 {
-			state, err := limits.Get(ctx, unique)
+			state, err := limits.Get(ctx, runID)
 			if err != nil {
 				return err
 			}
@@ -225,20 +233,20 @@ var uses = []struct {
 	}},
 	{"scsRedigo", func() error {
 		pool := &redis.Pool{Dial: func() (redis.Conn, error) { return redis.DialURL(url) }}
-		return session(redisstore.New(pool))
+		return checkSessionStore(redisstore.New(pool))
 	}},
-	{"scsGoRedis", func() error { return session(goredisstore.New(client)) }},
+	{"scsGoRedis", func() error { return checkSessionStore(goredisstore.New(client)) }},
 	{"goRedisCache", func() error {
 		values := cache.New(&cache.Options{Redis: client, LocalCache: cache.NewTinyLFU(10, time.Minute)})
 		var got string
-		err := values.Once(&cache.Item{Ctx: ctx, Key: "go:cache:" + unique, Value: &got, TTL: time.Minute,
+		err := values.Once(&cache.Item{Ctx: ctx, Key: "go:cache:" + runID, Value: &got, TTL: time.Minute,
 			Do: func(*cache.Item) (any, error) { return "value", nil }})
-		return errors.Join(err, expect(got == "value", got), values.Delete(ctx, "go:cache:"+unique))
+		return errors.Join(err, expect(got == "value", got), values.Delete(ctx, "go:cache:"+runID))
 	}},
 	{"asynq", func() error {
 		options := asynq.RedisClientOpt{Addr: options.Addr, Password: options.Password}
 		done := make(chan string, 1)
-		server := asynq.NewServer(options, asynq.Config{Concurrency: 1, Queues: map[string]int{"q" + unique: 1}, LogLevel: asynq.FatalLevel})
+		server := asynq.NewServer(options, asynq.Config{Concurrency: 1, Queues: map[string]int{"q" + runID: 1}, LogLevel: asynq.FatalLevel})
 		err := server.Start(asynq.HandlerFunc(func(_ context.Context, task *asynq.Task) error {
 			done <- string(task.Payload())
 			return nil
@@ -247,7 +255,7 @@ var uses = []struct {
 			return err
 		}
 		defer server.Shutdown()
-		if _, err := asynq.NewClient(options).Enqueue(asynq.NewTask("t", []byte("x")), asynq.Queue("q"+unique)); err != nil {
+		if _, err := asynq.NewClient(options).Enqueue(asynq.NewTask("t", []byte("x")), asynq.Queue("q"+runID)); err != nil {
 			return err
 		}
 		select {
@@ -259,7 +267,8 @@ var uses = []struct {
 	}},
 }
 
-func session(store scs.Store) error {
+// checkSessionStore counts a browser's visits in an HTTP session of the scs library, and checks that the count persists.
+func checkSessionStore(store scs.Store) error {
 	manager := scs.New()
 	manager.Store = store
 	handler := manager.LoadAndSave(http.HandlerFunc(func(response http.ResponseWriter, request *http.Request) {
@@ -269,23 +278,23 @@ func session(store scs.Store) error {
 	}))
 	first := httptest.NewRecorder()
 	handler.ServeHTTP(first, httptest.NewRequest("GET", "/", nil))
-	again := httptest.NewRequest("GET", "/", nil)
+	secondRequest := httptest.NewRequest("GET", "/", nil)
 	for _, cookie := range first.Result().Cookies() {
-		again.AddCookie(cookie)
+		secondRequest.AddCookie(cookie)
 	}
 	second := httptest.NewRecorder()
-	handler.ServeHTTP(second, again)
+	handler.ServeHTTP(second, secondRequest)
 	return expect(first.Body.String() == "1" && second.Body.String() == "2", first.Body, second.Body)
 }
 
 func main() {
 	passed, failed := 0, []string{}
-	for _, use := range uses {
-		if len(os.Args) > 1 && !slices.Contains(os.Args[1:], use.name) {
+	for _, test := range tests {
+		if len(os.Args) > 1 && !slices.Contains(os.Args[1:], test.name) {
 			continue
 		}
 		done := make(chan error, 1)
-		go func() { done <- use.run() }()
+		go func() { done <- test.run() }()
 		var err error
 		select {
 		case err = <-done:
@@ -293,12 +302,12 @@ func main() {
 			err = errors.New("took too long")
 		}
 		if err != nil {
-			failed = append(failed, use.name)
-			fmt.Printf("FAILED  %s: %v\n", use.name, err)
+			failed = append(failed, test.name)
+			fmt.Printf("FAILED  %s: %v\n", test.name, err)
 			continue
 		}
 		passed++
-		fmt.Printf("ok      %s\n", use.name)
+		fmt.Printf("ok      %s\n", test.name)
 	}
 	fmt.Printf("%d passed, %d failed: %v\n", passed, len(failed), failed)
 	if len(failed) > 0 {

@@ -1,4 +1,8 @@
 //! Disks that lose power, fail, fill up, are replaced, or are rolled back.
+//!
+//! Nodes are numbered by *ordinal*, 0 to 2. `Load::start` runs clients against the nodes that it is given, and `stop_and_verify`
+//! reads their writes back. `settle` waits until the ring has recovered, and publishes new rings as the operator would.
+//! A node's *incarnation* is the ID of its data directory: a node that has lost its data rejoins with a new one.
 
 use super::{Report, Scenario, connection, sleep_seconds};
 use crate::appender;
@@ -12,12 +16,16 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Number of power failures of each disk in the control experiment. If the programs are not stopped first, 2 to 4% of the
-/// failures lose data.
+/// Number of power failures of each disk in [`power_loss_control`]. It takes many to detect a faulty setup: if
+/// `Cluster::lose_power` did not suspend the processes before it cuts the power, only 2 to 4% of the failures would lose data.
 const CONTROL_POWER_FAILURES: u32 = 60;
 
 /// Maximum time for a node to respond after it starts.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Values of `Scenario::short`: whether a run with `--short` includes the scenario.
+const SHORT_RUN: bool = true;
+const FULL_RUN_ONLY: bool = false;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     let scenario = |name, description, short, run| Scenario {
@@ -37,34 +45,40 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         run,
     };
     vec![
-        scenario("power-loss", "the power of one node fails, and comes back", false, |cluster| {
+        scenario("power-loss", "the power of one node fails, and comes back", FULL_RUN_ONLY, |cluster| {
             Box::pin(power_loss(cluster, &[1]))
         }),
-        scenario("power-loss-all", "the power of all nodes fails at once, and comes back", true, |cluster| {
+        scenario("power-loss-all", "the power of all nodes fails at once, and comes back", SHORT_RUN, |cluster| {
             Box::pin(power_loss(cluster, &[0, 1, 2]))
         }),
         scenario(
             "power-loss-plain",
             "control experiment: repeated power failures of programs that only append and sync",
-            false,
+            FULL_RUN_ONLY,
             |cluster| Box::pin(power_loss_control(cluster)),
         ),
-        scenario("disk-gone", "the disk of a node disappears while it runs, and returns", false, |cluster| {
-            Box::pin(disk_gone(cluster))
-        }),
-        scenario("fsync-error", "every fdatasync of a node starts to fail", true, |cluster| {
+        scenario(
+            "disk-gone",
+            "the disk of a node disappears while it runs, and returns",
+            FULL_RUN_ONLY,
+            |cluster| Box::pin(disk_gone(cluster)),
+        ),
+        scenario("fsync-error", "every fdatasync of a node starts to fail", SHORT_RUN, |cluster| {
             Box::pin(sync_failure(cluster))
         }),
-        scenario("kill-at-fsync", "kill -9 of a node within its 20th, 60th, 200th fdatasync", false, |cluster| {
-            Box::pin(killed_at_sync(cluster))
-        }),
-        scenario("disk-full", "the disk of a node fills up, and is emptied", false, |cluster| {
+        scenario(
+            "kill-at-fsync",
+            "kill -9 of a node within its 20th, 60th, 200th fdatasync",
+            FULL_RUN_ONLY,
+            |cluster| Box::pin(killed_at_sync(cluster)),
+        ),
+        scenario("disk-full", "the disk of a node fills up, and is emptied", FULL_RUN_ONLY, |cluster| {
             Box::pin(disk_fills_up(cluster))
         }),
         scenario(
             "disk-full-restart",
             "a node whose disk is full restarts: it serves reads, and accepts writes once space is free",
-            false,
+            FULL_RUN_ONLY,
             |cluster| Box::pin(restarted_while_full(cluster)),
         ),
         data_loss_scenario(
@@ -106,15 +120,16 @@ async fn power_loss(cluster: &mut Cluster, ordinals: &[usize]) -> anyhow::Result
     })
 }
 
-/// The control experiment. No node is involved, so any loss is caused by the test setup.
+/// The control experiment. Each node is replaced by an *appender*: a process that only appends records to a file, syncs it, and
+/// prints how many are durable. Any loss is therefore caused by the test setup.
 async fn power_loss_control(cluster: &mut Cluster) -> anyhow::Result<Report> {
     let all = [0, 1, 2];
     all.iter().try_for_each(|&ordinal| cluster.kill(ordinal))?;
     let mut outcome = Outcome::default();
-    for time in 0..CONTROL_POWER_FAILURES {
+    for failure in 0..CONTROL_POWER_FAILURES {
         let outputs = all.map(|ordinal| cluster.spawn_appender(ordinal));
         // Vary the delay, so that the power fails both between syncs and during them.
-        sleep_seconds(0.1 + f64::from(time % 7) * 0.021).await;
+        sleep_seconds(0.1 + f64::from(failure % 7) * 0.021).await;
         cluster.lose_power(&all)?;
         for (node, output) in cluster.nodes.iter().zip(outputs) {
             let (durable, syncs) = appender::parse_output(output?)?;
@@ -155,12 +170,12 @@ async fn sync_failure(cluster: &mut Cluster) -> anyhow::Result<Report> {
     };
     if status.is_ok() {
         let mut connection = connection(cluster, 2)?;
-        let refused =
+        let configured =
             redis::cmd("ANNULUS").arg("CONSISTENCY").arg(1).arg(1).arg("STRICT").query::<()>(&mut connection);
-        refused.context("choosing w = 1")?;
+        configured.context("choosing w = 1")?;
         let written = redis::cmd("SET").arg("after-the-error").arg("x").query::<()>(&mut connection);
-        let refused = written.is_err() || is_on_healthy_node(cluster, "after-the-error")?;
-        ensure!(refused, "a node whose disk has failed has acknowledged a write by itself");
+        let is_safe = written.is_err() || is_on_healthy_node(cluster, "after-the-error")?;
+        ensure!(is_safe, "a node whose disk has failed has acknowledged a write by itself");
     }
     cluster.kill(2)?;
     cluster.spawn(2, &Wrapper::None)?;
@@ -191,14 +206,14 @@ async fn killed_at_sync(cluster: &mut Cluster) -> anyhow::Result<Report> {
 async fn disk_fills_up(cluster: &mut Cluster) -> anyhow::Result<Report> {
     let load = Load::start(cluster, &[0, 1]).await?;
     sleep_seconds(1.0).await;
-    // Leave less free space than the reserve.
+    // The node rejects writes once the free space is below its `--disk-reserve-bytes`, which is more than 8 MiB.
     cluster.nodes[2].disk.fill_leaving_mib(8)?;
     sleep_seconds(4.0).await;
     let mut connection = connection(cluster, 2)?;
     redis::cmd("ANNULUS").arg("CONSISTENCY").arg(1).arg(3).arg("STRICT").query::<()>(&mut connection)?;
-    let refused = redis::cmd("SET").arg("while-full").arg("x").query::<()>(&mut connection);
+    let written = redis::cmd("SET").arg("while-full").arg("x").query::<()>(&mut connection);
     let error =
-        refused.err().context("a write with w = 3 was acknowledged although one disk is full")?.to_string();
+        written.err().context("a write with w = 3 was acknowledged although one disk is full")?.to_string();
     cluster.nodes[2].disk.free_space()?;
     let outcome = load.stop_and_verify(cluster).await?;
     ensure!(outcome.failed == 0, "{} requests failed on healthy nodes", outcome.failed);
@@ -207,20 +222,21 @@ async fn disk_fills_up(cluster: &mut Cluster) -> anyhow::Result<Report> {
 
 async fn restarted_while_full(cluster: &mut Cluster) -> anyhow::Result<Report> {
     let load = Load::start(cluster, &[0, 1]).await?;
-    let set = |cluster: &Cluster, ordinal, key: &str| {
+    let set_on_all_replicas = |cluster: &Cluster, ordinal, key: &str| {
         let mut connection = connection(cluster, ordinal)?;
         redis::cmd("ANNULUS").arg("CONSISTENCY").arg(1).arg(3).arg("STRICT").query::<()>(&mut connection)?;
         anyhow::Ok(redis::cmd("SET").arg(key).arg("x").query::<()>(&mut connection)?)
     };
-    set(cluster, 0, "before")?;
+    set_on_all_replicas(cluster, 0, "before")?;
     cluster.nodes[2].disk.fill_leaving_mib(8)?;
     for _ in 0..2 {
         cluster.kill(2)?;
         cluster.spawn(2, &Wrapper::None)?;
         let status = wait_for_status(cluster, 2).await?;
+        // `standby` would mean that the node refuses to serve its data.
         ensure!(status.disk_full && status.standby.is_none(), "the node does not report a full disk");
         ensure!(has_key_locally(cluster, 2, "before").await?, "a node with a full disk cannot be read");
-        set(cluster, 2, "while-full").err().context("a full node has acknowledged a write")?;
+        set_on_all_replicas(cluster, 2, "while-full").err().context("a full node has acknowledged a write")?;
         let mut connection = connection(cluster, 2)?;
         redis::cmd("SET")
             .arg("past-it")
@@ -233,7 +249,7 @@ async fn restarted_while_full(cluster: &mut Cluster) -> anyhow::Result<Report> {
     cluster.wait_for_exit(2).await?;
     cluster.spawn(2, &Wrapper::None)?;
     cluster.settle().await?;
-    set(cluster, 2, "after").context("writing after space was freed")?;
+    set_on_all_replicas(cluster, 2, "after").context("writing after space was freed")?;
     let outcome = load.stop_and_verify(cluster).await?;
     ensure!(outcome.failed == 0, "{} requests failed on healthy nodes", outcome.failed);
     Ok(Report { outcome, details: "local reads succeed after each of two restarts".to_owned() })
@@ -251,7 +267,7 @@ async fn wait_for_status(cluster: &Cluster, ordinal: usize) -> anyhow::Result<an
     }
 }
 
-/// Whether a node has a key locally. Retries, because a node that has just started may be waiting for its peers.
+/// Whether a node can read a key with r = 1. Retries, because a node that has just started may be waiting for its peers.
 async fn has_key_locally(cluster: &Cluster, ordinal: usize, key: &str) -> anyhow::Result<bool> {
     let read = || {
         let mut connection = connection(cluster, ordinal)?;
@@ -275,6 +291,7 @@ async fn journal_corruption(cluster: &mut Cluster) -> anyhow::Result<Report> {
     cluster.kill(2)?;
     corrupt_journal(&cluster.nodes[2].disk.mount.join("data/data/0.jnl"))?;
     cluster.spawn(2, &Wrapper::None)?;
+    // `standby` is the reason why a node refuses to serve its data.
     let standby = wait_for_status(cluster, 2).await?.standby.context("a node serves damaged data")?;
     ensure!(standby.reason() == standby::Reason::Corrupt, "{}", standby.message);
     cluster.settle().await?;
@@ -285,7 +302,7 @@ async fn journal_corruption(cluster: &mut Cluster) -> anyhow::Result<Report> {
     Ok(Report { outcome, details: "rebuilt as a new incarnation".to_owned() })
 }
 
-/// Overwrites a page in the middle of a journal's data.
+/// Overwrites 4 KiB in the middle of a journal's data.
 fn corrupt_journal(journal: &Path) -> anyhow::Result<()> {
     let written = std::fs::read(journal)?.iter().rposition(|&byte| byte != 0).context("an empty journal")?;
     let file = OpenOptions::new().write(true).open(journal)?;
@@ -312,7 +329,8 @@ fn incarnations(cluster: &Cluster) -> anyhow::Result<BTreeSet<uuid::Uuid>> {
 }
 
 async fn disk_rolled_back(cluster: &mut Cluster) -> anyhow::Result<Report> {
-    // Clients use this node, so that it coordinates writes and issues its own dots before and after the rollback.
+    // Clients use node 2, so that it coordinates writes before and after the rollback. The rollback then also rewinds the node's
+    // own counters in the keys' version vectors.
     let load = Load::start(cluster, &[2]).await?;
     sleep_seconds(1.0).await;
     cluster.kill(2)?;

@@ -1,8 +1,9 @@
-//! A linearizability checker: whether all replies for a key are consistent with one order of the commands on a single Redis
-//! server. It uses the search of Wing and Gong, "Testing and Verifying Concurrent Objects" (1993), and skips states that it has
-//! already reached with the same commands (Lowe, "Testing for Linearizability", 2017).
+//! A linearizability checker. It checks whether all replies for a key are consistent with one order of the commands on a
+//! single Redis server. It uses the search of Wing and Gong, "Testing and Verifying Concurrent Objects" (1993), and skips states that
+//! it has already reached with the same commands (Lowe, "Testing for Linearizability", 2017).
 //!
-//! A command on a set member or a hash field affects only that member or field, so the state is a single optional value.
+//! An `Update` is one command with its start time, end time and outcome. Each set member and hash field is checked separately, so the
+//! state is a single optional value. A list is modelled as one value, with its items separated by spaces.
 
 use super::{Command, Outcome, Update, value_of};
 use bytes::Bytes;
@@ -12,16 +13,20 @@ use std::time::Duration;
 /// Maximum number of states to explore. Commands with unknown outcomes can have too many possible orders.
 const STATES_MAX: usize = 10_000;
 
-/// Whether the numbered commands on one value have an order that respects real time, yields their replies, and ends with
-/// `final_value`. Returns `None` if there are too many states to decide.
+/// Whether the commands on one value have an order that respects real time, yields their replies, and ends with `final_value`.
+/// Returns `None` if there are too many states to decide.
+///
+/// Each command is paired with its number, from which `value_of` derives the unique value that it writes: `change-NUMBER`.
 pub fn is_linearizable(updates: &[(usize, &Update)], final_value: Option<&Bytes>) -> Option<bool> {
     let words = updates.len().div_ceil(64);
+    // A state is a bitset of the commands that have been applied, and the resulting value.
     let mut stack = vec![(vec![0_u64; words], None::<Bytes>)];
     let mut seen = HashSet::new();
     while let Some((applied, value)) = stack.pop() {
         let is_applied = |index: usize| applied[index / 64] & (1 << (index % 64)) != 0;
         let pending = || (0..updates.len()).filter(|&index| !is_applied(index));
         let ends = pending().filter_map(|index| updates[index].1.acknowledged_at());
+        // No command that started after `first_end` can be next. `None` means that all acknowledged commands have been applied.
         let first_end = ends.min();
         if first_end.is_none() && value.as_ref() == final_value {
             return Some(true);
@@ -71,6 +76,7 @@ impl Command {
             (if condition { Some(own_value.clone()) } else { value.cloned() }, boolean_reply(condition))
         };
         match self {
+            // `Transfer` is a script that moves `amount` from another key to this key.
             Self::Increment(amount)
             | Self::IncrementField(_, amount)
             | Self::IncrementScore(_, amount)
@@ -79,14 +85,18 @@ impl Command {
                 let after = text(before.unwrap_or(0).wrapping_add(*amount));
                 (Some(after.clone()), after)
             }
+            // `SADD`. A member that exists has an empty value.
             Self::Add(_) => (Some(Bytes::new()), boolean_reply(value.is_none())),
             Self::SetField(_) => (Some(own_value.clone()), boolean_reply(value.is_none())),
             Self::Remove(_) | Self::RemoveField(_) | Self::RemoveScore(_) => {
                 (None, boolean_reply(value.is_some()))
             }
+            // `SET NX`
             Self::Create => write_if(value.is_none()),
+            // `SET XX`
             Self::Overwrite => write_if(value.is_some()),
-            Self::Replace(before) => write_if(value == Some(before)),
+            // `SET IFEQ`
+            Self::Replace(expected) => write_if(value == Some(expected)),
             Self::Push => {
                 let all: Vec<&[u8]> =
                     std::iter::once(&own_value[..]).chain(value.into_iter().map(|value| &value[..])).collect();
@@ -109,6 +119,7 @@ impl Command {
 mod tests {
     use super::*;
 
+    /// Times are in seconds. Without a `reply`, the outcome is uncertain.
     fn update(command: Command, started: u64, ended: u64, reply: Option<&'static str>) -> Update {
         let outcome = reply.map_or(Outcome::Uncertain, |reply| Outcome::Acknowledged(reply.into()));
         let (started, ended) = (Duration::from_secs(started), Some(Duration::from_secs(ended)));

@@ -9,11 +9,12 @@ use mlua::{Lua, LuaString, Table, Value};
 /// Maximum nesting depth of a table that is returned as a reply.
 const DEPTH_MAX: usize = 128;
 
-/// Converts the arguments of `redis.call` and similar functions. The inner error describes invalid arguments.
+/// Converts the arguments of `redis.call` and similar functions. Invalid arguments yield the inner error, a `CommandError`. The outer
+/// error is a Lua error, for example for arguments that exceed `OUTPUT_BYTES_MAX` in total.
 pub(super) fn to_arguments(count: usize, values: &Table) -> mlua::Result<Result<Vec<Bytes>, CommandError>> {
     if count == 0 {
-        let none = "ERR Please specify at least one argument for this redis lib call";
-        return Ok(Err(CommandError::Fixed(none)));
+        let message = "ERR Please specify at least one argument for this redis lib call";
+        return Ok(Err(CommandError::Fixed(message)));
     }
     let (mut arguments, mut bytes) = (Vec::with_capacity(count), 0);
     for index in 1..=count {
@@ -22,8 +23,8 @@ pub(super) fn to_arguments(count: usize, values: &Table) -> mlua::Result<Result<
             Value::Integer(number) => Bytes::from(number.to_string()),
             Value::Number(number) => Bytes::from(number.to_string()),
             _ => {
-                let other = "ERR Lua redis lib command arguments must be strings or integers";
-                return Ok(Err(CommandError::Fixed(other)));
+                let message = "ERR Lua redis lib command arguments must be strings or integers";
+                return Ok(Err(CommandError::Fixed(message)));
             }
         };
         bytes += argument.len();
@@ -36,16 +37,16 @@ pub(super) fn to_arguments(count: usize, values: &Table) -> mlua::Result<Result<
 /// Converts a reply to a Lua value.
 pub(super) fn from_reply(lua: &Lua, reply: Reply, protocol: Protocol) -> mlua::Result<Value> {
     let resp3 = protocol == Protocol::Resp3;
-    let field = |name: &str, value: Value| -> mlua::Result<Value> {
+    let table_with_field = |name: &str, value: Value| -> mlua::Result<Value> {
         let table = lua.create_table()?;
         table.raw_set(name, value)?;
         Ok(Value::Table(table))
     };
     let string = |bytes: &[u8]| Ok::<_, mlua::Error>(Value::String(lua.create_string(bytes)?));
     Ok(match reply {
-        Reply::Status(text) => field("ok", string(text.as_bytes())?)?,
-        Reply::StatusText(text) => field("ok", string(text.as_bytes())?)?,
-        Reply::Error(text) => field("err", string(text.as_bytes())?)?,
+        Reply::Status(text) => table_with_field("ok", string(text.as_bytes())?)?,
+        Reply::StatusText(text) => table_with_field("ok", string(text.as_bytes())?)?,
+        Reply::Error(text) => table_with_field("err", string(text.as_bytes())?)?,
         Reply::Integer(number) => Value::Integer(number),
         Reply::Bulk(bytes) | Reply::Encoded(bytes) => string(&bytes)?,
         Reply::Text(text) => string(text.as_bytes())?,
@@ -53,14 +54,14 @@ pub(super) fn from_reply(lua: &Lua, reply: Reply, protocol: Protocol) -> mlua::R
             let table = lua.create_table()?;
             table.raw_set("format", string(&format)?)?;
             table.raw_set("string", string(&text)?)?;
-            field("verbatim_string", Value::Table(table))?
+            table_with_field("verbatim_string", Value::Table(table))?
         }
-        Reply::BigNumber(digits) if resp3 => field("big_number", string(&digits)?)?,
+        Reply::BigNumber(digits) if resp3 => table_with_field("big_number", string(&digits)?)?,
         Reply::Verbatim(_, text) | Reply::BigNumber(text) => string(&text)?,
         Reply::Boolean(flag) if resp3 => Value::Boolean(flag),
         Reply::Boolean(flag) => Value::Integer(flag.into()),
         Reply::Word(text) => string(text.as_bytes())?,
-        Reply::Double(number) if resp3 => field("double", Value::Number(number))?,
+        Reply::Double(number) if resp3 => table_with_field("double", Value::Number(number))?,
         Reply::Double(number) => string(format_double(number).as_bytes())?,
         Reply::Null | Reply::NullArray if resp3 => Value::Nil,
         Reply::Null | Reply::NullArray => Value::Boolean(false),
@@ -69,14 +70,14 @@ pub(super) fn from_reply(lua: &Lua, reply: Reply, protocol: Protocol) -> mlua::R
             for item in items {
                 members.raw_set(from_reply(lua, item, protocol)?, true)?;
             }
-            field("set", Value::Table(members))?
+            table_with_field("set", Value::Table(members))?
         }
         Reply::Map(pairs) if resp3 => {
             let fields = lua.create_table()?;
             for (key, value) in pairs {
                 fields.raw_set(from_reply(lua, key, protocol)?, from_reply(lua, value, protocol)?)?;
             }
-            field("map", Value::Table(fields))?
+            table_with_field("map", Value::Table(fields))?
         }
         Reply::Array(items) | Reply::Set(items) | Reply::Push(items) | Reply::Multiple(items) => {
             sequence(lua, items, protocol)?
@@ -110,8 +111,10 @@ pub(super) fn to_reply(value: &Value, protocol: Protocol) -> Result<Reply, Comma
     }
 }
 
+/// The state of converting one Lua value to a reply.
 struct Conversion {
-    /// The remaining size budget in bytes. A value is charged each time it occurs. If this reaches zero, the result is invalid.
+    /// How many more bytes the reply may use. A table or string that is referenced several times is charged each time. Zero means
+    /// that the reply is too large and must be discarded.
     budget: usize,
     /// Whether the protocol has booleans. In RESP2, true becomes 1 and false becomes nil.
     has_booleans: bool,
@@ -168,15 +171,15 @@ impl Conversion {
 
 /// Converts a table with a special field, such as `err` or `ok`. Returns `None` for any other table.
 fn convert_special_table(table: &Table) -> mlua::Result<Option<Reply>> {
-    let text = |name: &str| -> mlua::Result<Option<Bytes>> {
+    let string_field = |name: &str| -> mlua::Result<Option<Bytes>> {
         Ok(if let Value::String(text) = table.raw_get(name)? { Some(bytes(&text)) } else { None })
     };
-    let line = |text: Bytes| String::from_utf8_lossy(&text).into_owned();
-    if let Some(error) = text("err")? {
-        return Ok(Some(Reply::Error(line(error))));
+    let to_utf8 = |text: Bytes| String::from_utf8_lossy(&text).into_owned();
+    if let Some(error) = string_field("err")? {
+        return Ok(Some(Reply::Error(to_utf8(error))));
     }
-    if let Some(status) = text("ok")? {
-        return Ok(Some(Reply::StatusText(line(status))));
+    if let Some(status) = string_field("ok")? {
+        return Ok(Some(Reply::StatusText(to_utf8(status))));
     }
     match table.raw_get("double")? {
         Value::Number(number) => return Ok(Some(Reply::Double(number))),
@@ -184,14 +187,15 @@ fn convert_special_table(table: &Table) -> mlua::Result<Option<Reply>> {
         Value::Integer(number) => return Ok(Some(Reply::Double(number as f64))),
         _ => {}
     }
-    if let Some(digits) = text("big_number")? {
-        return Ok(Some(Reply::BigNumber(Bytes::from(line(digits).replace(['\r', '\n'], " ")))));
+    if let Some(digits) = string_field("big_number")? {
+        return Ok(Some(Reply::BigNumber(Bytes::from(to_utf8(digits).replace(['\r', '\n'], " ")))));
     }
     let Value::Table(verbatim) = table.raw_get("verbatim_string")? else { return Ok(None) };
     let (Value::String(format), Value::String(text)) = (verbatim.raw_get("format")?, verbatim.raw_get("string")?)
     else {
         return Ok(None);
     };
+    // The format has exactly three bytes, so truncate it or pad it with spaces.
     let format: Vec<u8> = format.as_bytes().iter().copied().chain(*b"   ").take(3).collect();
     Ok(Some(Reply::Verbatim(format.try_into().unwrap_or(*b"txt"), bytes(&text))))
 }
@@ -200,8 +204,8 @@ fn bytes(text: &LuaString) -> Bytes {
     Bytes::copy_from_slice(&text.as_bytes())
 }
 
-/// Formats the error that ended a script, with its line number. A tail call leaves no line number, so the last line is assumed,
-/// which is nearly always right.
+/// Formats the error that ended a script, with its line number. An error in a tail call has no line number, so the script's
+/// `last_line` is reported, which is nearly always right. `sha` is the script's SHA-1, or empty when a function library is loaded.
 pub(super) fn error_text(error: &Value, sha: &str, last_line: usize) -> String {
     let error = match error {
         Value::Table(error) => error,
