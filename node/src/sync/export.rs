@@ -89,7 +89,8 @@ pub async fn serve_export(
                 Ok(Some(Ok(request))) => request,
                 Ok(_) => return,
                 Err(_) => {
-                    let _ = pages.try_send(Err(Status::deadline_exceeded("the export was idle and timed out")));
+                    let _ =
+                        pages.try_send(Err(Status::deadline_exceeded("the export was idle or ran for too long")));
                     return;
                 }
             };

@@ -108,7 +108,7 @@ impl Reason {
             ),
             Self::ClaimsOwned { claims } => write!(
                 f,
-                "the StatefulSet of an earlier cluster with this name will be deleted once that no longer deletes its PVCs ({})",
+                "the StatefulSet of an earlier cluster with this name will be deleted once it no longer owns its PVCs ({}), so that they are kept",
                 claims.join(", ")
             ),
             Self::AdoptionNeeds { pod } => write!(
@@ -117,7 +117,7 @@ impl Reason {
             ),
             Self::VolumesSwapped { namespace, pod, member } if pod == member => write!(
                 f,
-                "{pod} is running on an abandoned volume, whose data is being rebuilt for a new one; switch it to a new volume with kubectl delete{} pvc/data-{pod} pod/{pod}",
+                "{pod} is running on an abandoned volume, and its data is being rebuilt from other replicas; give the pod a new volume with kubectl delete{} pvc/data-{pod} pod/{pod}",
                 namespace_flag(namespace)
             ),
             Self::VolumesSwapped { pod, member, .. } => {
@@ -155,7 +155,7 @@ impl Reason {
             Self::VolumesMissing { members, incarnations, partitions } => {
                 write!(
                     f,
-                    "the volumes contain the data of an earlier cluster with this name, but those of {} are missing, and {partitions} partitions may lack writes without them; restore these volumes",
+                    "the volumes contain the data of an earlier cluster with this name, but the volumes of {} are missing, so {partitions} partitions may lack writes; restore the missing volumes",
                     members.join(", ")
                 )?;
                 write_how_to_accept_loss(f, incarnations)
@@ -239,7 +239,7 @@ impl Reason {
             // `by` says which cluster was promoted in place of this one, and when.
             Self::TakenOver { by } => write!(
                 f,
-                "clients are blocked: {by}. Delete this cluster once the data that only it has is no longer needed; to accept clients again, remove that file and take a backup"
+                "clients are blocked: {by}. Copy any writes that the standby lacks, and then delete this cluster; to accept clients again, remove that file and take a backup"
             ),
             _ => write!(f, "{}", self.code()),
         }

@@ -53,7 +53,7 @@ pub(crate) fn answer(server: &Server, session: &Session, arguments: &[Bytes]) ->
         (b"setuser" | b"deluser" | b"load" | b"save" | b"log", _) => {
             return Err(CommandError::Unsupported {
                 command: format!("acl {}", excerpt(arguments.get(1)).to_ascii_lowercase()),
-                reason: "is not available: users are defined by the ACL file in the cluster's Secret",
+                reason: "is not available: users are defined by KeyValueUser resources or by the ACL file",
             });
         }
         // Answers `ACL HELP`. Anything else is an unknown subcommand, or has the wrong number of arguments.

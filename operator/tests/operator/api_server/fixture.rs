@@ -115,13 +115,12 @@ impl Fixture {
     ) {
         let started = Instant::now();
         loop {
-            if let Some(cluster) = self.clusters.get_opt(NAME).await.unwrap_or_default() {
-                let status = cluster.status.clone().unwrap_or_default();
-                if condition(&cluster, &status) {
-                    return;
-                }
-                assert!(started.elapsed() < TIMEOUT, "{description} did not happen: {status:#?}");
+            let cluster = self.clusters.get_opt(NAME).await.unwrap_or_default();
+            let status = cluster.as_ref().and_then(|cluster| cluster.status.clone()).unwrap_or_default();
+            if cluster.is_some_and(|cluster| condition(&cluster, &status)) {
+                return;
             }
+            assert!(started.elapsed() < TIMEOUT, "{description} did not happen: {status:#?}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
