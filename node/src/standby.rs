@@ -1,5 +1,9 @@
-//! Standby mode, for a node whose data is unusable. The node stays up and answers the operator and probes, but serves neither
-//! clients nor peers.
+//! Standby mode, for a node whose data is unusable, for example because it is corrupt or belongs to another cluster. The node stays
+//! up and answers the operator and Kubernetes probes, but serves neither clients nor peers. A [`Report`] says why the data is
+//! unusable.
+//!
+//! This cluster can *adopt* the data of another cluster, if the operator sends a ring that continues the ring stored with the data.
+//! This mode is unrelated to standby clusters, which follow backups.
 
 use crate::control::{RING_BYTES_MAX, check_role};
 use crate::net::Incoming;
@@ -31,57 +35,58 @@ const PROBE_CONNECTIONS_MAX: usize = 64;
 /// How long in-flight requests may take to finish.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Answers the operator and probes until `shutdown` is cancelled, or until the operator sends a ring with which the data can be
-/// adopted. Returns that ring.
+/// Answers the operator and probes until the operator sends a ring with which the data can be adopted, and returns that ring.
+/// Returns `None` if `shutdown` is cancelled first.
 pub async fn run(
     cluster: Uuid,
     report: &Report,
-    peer: Incoming,
-    http: Incoming,
+    peer_listener: Incoming,
+    http_listener: Incoming,
     tls: Option<Arc<Tls>>,
     shutdown: &CancellationToken,
 ) -> Option<SignedRing> {
     tracing::error!(reason = report.reason.as_str_name(), "this node is not serving requests: {}", report.message);
     let stop = shutdown.child_token();
     let mut tasks = JoinSet::new();
-    // The node will listen on the same port next. `open` is dropped with the listener, which signals that the port is free.
-    let closed = CancellationToken::new();
-    let open = closed.clone().drop_guard();
-    let peer: Incoming = Box::pin(peer.map(move |accepted| {
-        let _open = &open;
-        accepted
+    // After standby mode, the node listens on the peer port again. The listener owns `port_guard`, so dropping the listener cancels
+    // `port_closed`, which signals that the port is free.
+    let port_closed = CancellationToken::new();
+    let port_guard = port_closed.clone().drop_guard();
+    let peer_listener: Incoming = Box::pin(peer_listener.map(move |connection| {
+        let _owned = &port_guard;
+        connection
     }));
-    let peer = match &tls {
+    let peer_listener = match &tls {
         Some(tls) => {
             tasks.spawn(stop.clone().run_until_cancelled_owned(tls.clone().reload_periodically()).map(drop));
-            tls.accept_members(peer)
+            tls.accept_members(peer_listener)
         }
-        None => peer,
+        None => peer_listener,
     };
-    // Probes see that the process is alive but not ready. Their port is closed when the task has finished.
+    // Probes see that the process is alive but not ready. The HTTP port is closed when `serve_routes` returns.
     let not_ready = (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {}\n", report.message));
     let probes = Router::new().route("/healthz", get(async || "ok\n")).fallback(not_ready);
-    tasks.spawn(serve_routes(http, probes, PROBE_CONNECTIONS_MAX, stop.clone()));
-    let (accepted, mut rings) = mpsc::channel(1);
-    let service = Service { cluster, report: report.clone(), tls, accepted };
+    tasks.spawn(serve_routes(http_listener, probes, PROBE_CONNECTIONS_MAX, stop.clone()));
+    let (valid_rings_tx, mut valid_rings) = mpsc::channel(1);
+    let service = Service { cluster, report: report.clone(), tls, valid_rings_tx };
     let service = ControlServer::new(service).max_decoding_message_size(RING_BYTES_MAX);
     let server = tonic::transport::Server::builder().add_service(service);
     let stopped = stop.clone();
     tasks.spawn(async move {
-        let served = server.serve_with_incoming_shutdown(peer, stopped.cancelled_owned()).await;
+        let served = server.serve_with_incoming_shutdown(peer_listener, stopped.cancelled_owned()).await;
         if let Err(error) = served {
             tracing::warn!(%error, "the peer server stopped");
         }
     });
     let ring = tokio::select! {
         () = shutdown.cancelled() => None,
-        ring = rings.recv() => ring,
+        ring = valid_rings.recv() => ring,
     };
     stop.cancel();
     let all_finished = async { while tasks.join_next().await.is_some() {} };
     let _ = tokio::time::timeout(DRAIN_TIMEOUT, all_finished).await;
     tasks.shutdown().await;
-    closed.cancelled().await;
+    port_closed.cancelled().await;
     ring
 }
 
@@ -89,8 +94,8 @@ struct Service {
     cluster: Uuid,
     report: Report,
     tls: Option<Arc<Tls>>,
-    /// Receives the rings with which the data can be adopted.
-    accepted: mpsc::Sender<SignedRing>,
+    /// Passes the rings with which the data can be adopted to [`run`].
+    valid_rings_tx: mpsc::Sender<SignedRing>,
 }
 
 #[tonic::async_trait]
@@ -104,7 +109,8 @@ impl Control for Service {
         validate_ring(self.cluster, &self.report, self.tls.as_ref(), &ring)
             .map_err(Status::failed_precondition)?;
         // One ring is enough, so a full channel is not an error.
-        let _ = self.accepted.try_send(ring);
+        let _ = self.valid_rings_tx.try_send(ring);
+        // Epoch 0 means that no ring is installed yet.
         Ok(Response::new(InstallRingResponse { epoch: 0 }))
     }
 
@@ -114,12 +120,13 @@ impl Control for Service {
     }
 
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<NodeStatus>, Status> {
+        // `incarnation` is the UUID of the data directory.
         let Report { reason, message, incarnation, cluster, ring } = &self.report;
-        let id = |id: &Option<Uuid>| id.map(|id| Bytes::copy_from_slice(id.as_bytes())).unwrap_or_default();
+        let id_bytes = |id: &Option<Uuid>| id.map(|id| Bytes::copy_from_slice(id.as_bytes())).unwrap_or_default();
         let stored_ring = ring.as_ref().and_then(|ring| from_json(&ring.document).ok());
         Ok(Response::new(NodeStatus {
-            cluster: id(cluster),
-            incarnation: id(incarnation),
+            cluster: id_bytes(cluster),
+            incarnation: id_bytes(incarnation),
             version: String::from(annulus_version::VERSION),
             commit: String::from(annulus_version::commit()),
             credentials: self.tls.as_ref().map(|tls| tls.fingerprint()).unwrap_or_default(),

@@ -1,15 +1,17 @@
 #!/usr/bin/env bash
-# Installs the checker's dependencies, builds the checker and runs it.
+# Builds and runs the linearizability checker, after installing its dependencies.
 #
-#   run.sh -node PROGRAM [FLAG...]    run.sh -help lists the flags
+#   run.sh -node PROGRAM [FLAG...]    PROGRAM is the annulus-node binary to test
+#   run.sh -help                      lists the flags
 set -euo pipefail
-folder=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
+script_dir=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/annulus/checker
 
 command -v go >/dev/null || {
   echo 'the checker needs Go 1.25 or newer (https://go.dev/dl)' >&2
   exit 1
 }
-"$folder/../packages.sh" redis-server=redis-server iptables-restore=iptables ip=iproute2
-go build -C "$folder" -buildvcs=false -o "$cache/checker" .
+# For each COMMAND=PACKAGE, installs the Debian package if the command is missing.
+"$script_dir/../packages.sh" redis-server=redis-server iptables-restore=iptables ip=iproute2
+go build -C "$script_dir" -buildvcs=false -o "$cache/checker" .
 exec "$cache/checker" -out "$cache/runs" "$@"

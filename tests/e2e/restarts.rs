@@ -11,29 +11,35 @@ use tokio::task::JoinSet;
 
 /// The workload of `SET` and `GET`.
 const SHAPE: Shape = Shape { writers: 16, keys: 4_000, value_bytes: 200 };
-/// Number of clients that increment counters, and the number of counters of each.
+const NODES: i32 = 3;
+/// Number of clients that send `INCR`.
 const COUNTER_CLIENTS: usize = 8;
-const COUNTERS: usize = 500;
+const KEYS_PER_COUNTER_CLIENT: usize = 500;
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
 async fn rolling_restart_causes_no_error_replies() -> anyhow::Result<()> {
-    let kvc = cluster("restarts", 3, "").await?;
+    let extra_spec = "";
+    // `kvc` is a handle for the new KeyValueCluster, which is named `kv`.
+    let kvc = cluster("restarts", NODES, extra_spec).await?;
     let (addresses, workload) = load_with_shape(&kvc, SHAPE).await?;
     let (stop, mut counting) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
     for client in 0..COUNTER_CLIENTS {
-        counting.spawn(count(addresses[0].clone(), client, workload.counters.clone(), stop.clone()));
+        counting.spawn(increment_counters(addresses[0].clone(), client, workload.counters.clone(), stop.clone()));
     }
+    // Restart twice: first with `kubectl`, and then by changing the pod template.
+    let stdin = "";
     let rollout = ["-n", &kvc.namespace, "rollout", "restart", "statefulset/kv"];
-    restart_with(&kvc, async { kubectl_ok(&rollout, "").await.map(drop) }).await?;
+    restart_with(&kvc, async { kubectl_ok(&rollout, stdin).await.map(drop) }).await?;
     let setting = r#"{"spec": {"podTemplate": {"env": [{"name": "RUST_LOG", "value": "info"}]}}}"#;
     restart_with(&kvc, kvc.patch(setting)).await?;
     stop.store(true, Ordering::Relaxed);
-    while let Some(counted) = counting.join_next().await {
-        counted??;
+    while let Some(result) = counting.join_next().await {
+        result??;
     }
     let errors = workload.counters.error_replies.lock().map(|errors| errors.clone()).unwrap_or_default();
     println!("error replies: {errors:#?}");
+    // Check that no key is lost or wrong, and that every request succeeded, with retries if necessary.
     verify(&addresses, workload, Failures::None).await?;
     ensure!(errors.is_empty(), "error replies: {errors:#?}");
     clean_up(&kvc).await
@@ -42,33 +48,33 @@ async fn rolling_restart_causes_no_error_replies() -> anyhow::Result<()> {
 /// Applies a change that replaces all pods, and waits until they are replaced.
 pub async fn restart_with(kvc: &Kvc, change: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
     let uids = async || anyhow::Ok(kvc.pods().await?.into_iter().map(|pod| pod.metadata.uid).collect::<Vec<_>>());
-    let (before, started) = (uids().await?, Instant::now());
+    let (old_uids, started) = (uids().await?, Instant::now());
     change.await?;
-    while uids().await?.iter().any(|uid| before.contains(uid)) {
+    while uids().await?.iter().any(|uid| old_uids.contains(uid)) {
         ensure!(started.elapsed() < WAIT_TIMEOUT, "some pods were not replaced");
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
-    kvc.wait_until_settled(3, WAIT_TIMEOUT).await?;
+    kvc.wait_until_settled(NODES, WAIT_TIMEOUT).await?;
     println!("all nodes have restarted after {:.0} s", started.elapsed().as_secs_f64());
     Ok(())
 }
 
 /// Increments the client's own counters, and checks that each keeps increasing.
-async fn count(
+async fn increment_counters(
     address: String,
     client: usize,
-    counters: Arc<Counters>,
+    request_stats: Arc<Counters>,
     stop: Arc<AtomicBool>,
 ) -> anyhow::Result<()> {
-    let (mut connection, mut counted) = (connect(&address).await?, vec![0_i64; COUNTERS]);
-    for number in (0..COUNTERS).cycle() {
+    let (mut connection, mut last_values) = (connect(&address).await?, vec![0_i64; KEYS_PER_COUNTER_CLIENT]);
+    for number in (0..KEYS_PER_COUNTER_CLIENT).cycle() {
         if stop.load(Ordering::Relaxed) {
             break;
         }
         let key = format!("count:{client}:{number}");
-        if let Some(now) = request::<i64>(&mut connection, redis::cmd("INCR").arg(&key), &counters).await {
-            ensure!(now > counted[number], "{key} is {now} after {}", counted[number]);
-            counted[number] = now;
+        if let Some(value) = request::<i64>(&mut connection, redis::cmd("INCR").arg(&key), &request_stats).await {
+            ensure!(value > last_values[number], "{key} is {value} after {}", last_values[number]);
+            last_values[number] = value;
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }

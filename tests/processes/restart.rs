@@ -1,4 +1,5 @@
-//! A graceful rolling restart of all nodes, while clients keep sending requests.
+//! A graceful rolling restart of all nodes, while clients keep sending requests. The nodes are local processes, which
+//! the ring's supervisor restarts whenever they exit.
 
 use annulus_tests::ring::{Ring, signal};
 use anyhow::ensure;
@@ -9,10 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 const NODES: u16 = 4;
-/// Number of clients per node. Half of them use many keys. The others all increment one key, so that stopping and remaining nodes
-/// compete to lead its transactions.
+/// Number of clients per node. Half of them use random keys. The other half increment `HOT_KEY`, so that a node that is shutting
+/// down competes with the running nodes to lead that key's hash slot.
 const CLIENTS_PER_NODE: u64 = 6;
-/// Enough keys that each node leads the transactions of some.
+/// Number of random keys. It is large enough that each node leads the hash slots of some keys.
 const KEYS: u32 = 200;
 const HOT_KEY: &str = "{one}:count";
 const REQUEST_INTERVAL: Duration = Duration::from_millis(1);
@@ -73,9 +74,9 @@ fn run_client(ring: &Ring, node: u16, client: u64, stop: &AtomicBool) -> Tally {
             (added, Ok(())) => (tally.succeeded, tally.added) = (tally.succeeded + 1, tally.added + added),
             (added, Err(error)) => {
                 tally.uncertain += added;
-                // With overloaded CPUs, some of the clients that contend for one key time out.
-                let is_timeout = |text: &str| uses_hot_key && error.to_string().contains(text);
-                if is_timeout("timed out") || is_timeout("no response") {
+                // Tolerate timeouts on `HOT_KEY`, because some of the clients that contend for it time out if the CPUs are overloaded.
+                let is_hot_key_error = |text: &str| uses_hot_key && error.to_string().contains(text);
+                if is_hot_key_error("timed out") || is_hot_key_error("no response") {
                     println!("node {node} after {:?}: {error}", started.elapsed());
                 } else if error.code().is_some() {
                     tally.error_replies.push(format!("node {node} after {:?}: {error}", started.elapsed()));
@@ -89,7 +90,7 @@ fn run_client(ring: &Ring, node: u16, client: u64, stop: &AtomicBool) -> Tally {
     tally
 }
 
-/// Whether all nodes reach each other and have no pending hints. A rolling restart waits for this.
+/// Whether all nodes respond, reach each other and have no pending hints. The test waits for this after each restart.
 fn is_healthy(ring: &Ring) -> anyhow::Result<bool> {
     let status = ring.status()?;
     let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
@@ -104,9 +105,9 @@ fn is_healthy(ring: &Ring) -> anyhow::Result<bool> {
 
 fn restart_all(ring: &Ring) -> anyhow::Result<()> {
     for node in 0..usize::from(NODES) {
-        let (before, started) = (ring.pid_of(node)?, Instant::now());
-        signal(before, SIGTERM)?;
-        while ring.pid_of(node).ok().is_none_or(|pid| pid == before) || !is_healthy(ring)? {
+        let (old_pid, started) = (ring.pid_of(node)?, Instant::now());
+        signal(old_pid, SIGTERM)?;
+        while ring.pid_of(node).ok().is_none_or(|pid| pid == old_pid) || !is_healthy(ring)? {
             ensure!(started.elapsed() < WAIT_TIMEOUT, "node {node} does not come back: {}", ring.status()?);
             std::thread::sleep(Duration::from_millis(100));
         }
@@ -130,7 +131,7 @@ fn rolling_restart_causes_no_error_replies() -> anyhow::Result<()> {
         (restarted, clients.into_iter().map(|client| client.join().unwrap_or_default()).collect::<Vec<_>>())
     });
     restarted?;
-    let sum = |of: fn(&Tally) -> i64| tallies.iter().map(of).sum::<i64>();
+    let sum = |field: fn(&Tally) -> i64| tallies.iter().map(field).sum::<i64>();
     let (added, uncertain) = (sum(|tally| tally.added), sum(|tally| tally.uncertain));
     let succeeded: u64 = tallies.iter().map(|tally| tally.succeeded).sum();
     let closed: u64 = tallies.iter().map(|tally| tally.closed).sum();

@@ -1,4 +1,5 @@
-//! Runs a ring of any release on loopback with that release's `annulus-node dev`, and provides a client for it.
+//! Runs a ring of any release on loopback, and provides a client for the ring. The release's `annulus-node dev` command acts as
+//! the *supervisor*: it starts the node processes, and restarts those that exit.
 
 use annulus_tests::ring::free_ports;
 use anyhow::{Context, ensure};
@@ -29,7 +30,8 @@ pub struct Ring {
 }
 
 impl Ring {
-    /// Starts a ring in a directory that has [`USERS`], and waits until it serves.
+    /// Starts a ring in `dir`, which must contain the ACL file [`USERS`], and waits until the ring is ready. `program` is the
+    /// release's `annulus-node` binary.
     pub fn start(program: &Path, dir: &Path) -> anyhow::Result<Self> {
         Self::start_with(program, dir, &[])
     }
@@ -49,27 +51,27 @@ impl Ring {
             .with_context(|| format!("starting {}", program.display()))?;
         let mut ring = Self { program: program.to_owned(), dir: dir.to_owned(), port, supervisor };
         let output = ring.supervisor.stdout.take().context("no output")?;
-        let (sender, first) = mpsc::channel();
+        let (sender, lines) = mpsc::channel();
         // Keep draining the output, so that the pipe never fills up.
         std::thread::spawn(move || BufReader::new(output).lines().for_each(|line| _ = sender.send(line.ok())));
         // A timeout is needed, because nodes that cannot open their data are restarted forever.
-        let first = first.recv_timeout(WAIT_TIMEOUT).ok().flatten();
+        let first_line = lines.recv_timeout(WAIT_TIMEOUT).ok().flatten();
         ensure!(
-            first.as_deref() == Some("ready"),
+            first_line.as_deref() == Some("ready"),
             "the ring did not become ready; node-0 logged: {}",
-            ring.error(0)
+            ring.exit_error(0)
         );
         Ok(ring)
     }
 
     /// Returns the error with which a node last exited, from its log.
-    fn error(&self, node: u16) -> String {
+    fn exit_error(&self, node: u16) -> String {
         let log = std::fs::read_to_string(self.dir.join(format!("node-{node}.log"))).unwrap_or_default();
         let error = log.rfind("\nError: ").map_or("", |at| &log[at..]);
         error.lines().take(8).collect::<Vec<_>>().join("\n")
     }
 
-    /// Returns the output of `dev status`.
+    /// Returns the output of `annulus-node dev status --json`. A node's `answers` field is true if the node responds.
     pub fn status(&self) -> anyhow::Result<serde_json::Value> {
         let output =
             Command::new(&self.program).args(["dev", "status", "--json", "--dir"]).arg(&self.dir).output()?;
@@ -82,7 +84,7 @@ impl Ring {
         Ok(Pid::from_raw(i32::try_from(pid)?))
     }
 
-    /// Returns the PID of the supervisor, which restarts nodes that exit.
+    /// Returns the PID of the supervisor.
     pub fn supervisor(&self) -> anyhow::Result<Pid> {
         Ok(Pid::from_raw(i32::try_from(self.supervisor.id())?))
     }
@@ -92,7 +94,7 @@ impl Ring {
         self.port + node
     }
 
-    /// Connects to a node and authenticates.
+    /// Connects to a node, and authenticates with the password that the tests write to the ACL file.
     pub fn client(&self, node: u16) -> anyhow::Result<Client> {
         let mut client = Client::connect(self.port(node))?;
         let reply = client.execute_inline("AUTH default swordfish")?;
@@ -122,7 +124,7 @@ impl Ring {
         Ok(())
     }
 
-    /// Waits for the killed supervisor to exit.
+    /// Waits for the supervisor to exit, after the caller has killed it.
     pub fn reap(mut self) -> anyhow::Result<()> {
         self.supervisor.wait()?;
         Ok(())
@@ -145,7 +147,7 @@ pub fn wait_for_exit(process: Pid) -> anyhow::Result<()> {
     let started = Instant::now();
     loop {
         let status = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
-        // The state follows the command name, which may contain any character.
+        // Search from the end, because the process state follows the command name, which may itself contain `) `.
         if status.rsplit_once(") ").is_none_or(|(_, rest)| rest.starts_with('Z')) {
             return Ok(());
         }

@@ -1,4 +1,4 @@
-//! gRPC clients for etcd. Each has one connection, and they are spread evenly over the members.
+//! The benchmark's gRPC clients for etcd. Each client has one connection, and the clients are spread evenly over etcd's members.
 
 use super::{MEASURING, RequestGenerator, STOPPED, Shared, Stats};
 use crate::keys::KeySpace;
@@ -15,6 +15,7 @@ use tonic::transport::Channel;
 
 /// Number of writes per transaction while loading the keys. etcd allows at most 128.
 const FILL_BATCH: usize = 100;
+const OPERATIONS_PER_REQUEST: u64 = 1;
 
 /// Connects all clients and starts them.
 pub(super) async fn start(
@@ -25,7 +26,9 @@ pub(super) async fn start(
     let mut started = Vec::new();
     for client in 0..clients {
         let connection = connect(&endpoints[client % endpoints.len()]).await?;
-        let generator = RequestGenerator::new(shared.keys.clone(), shared.workload, client, None);
+        // Only RESP clients group their keys by node.
+        let resp_target = None;
+        let generator = RequestGenerator::new(shared.keys.clone(), shared.workload, client, resp_target);
         started.push(tokio::spawn(run_client(shared.clone(), generator, connection)));
     }
     Ok(started)
@@ -43,18 +46,20 @@ async fn run_client(
     let mut stats = Stats::new()?;
     let mut batch = Vec::new();
     loop {
+        // A batch has the key numbers of one pipeline. etcd is measured without pipelining, so there is only one.
         generator.next_batch(&mut batch);
-        let (key, writes) = (batch[0], generator.next_is_write());
+        let (key, is_write) = (batch[0], generator.next_is_write());
         let sent_at = Instant::now();
-        let result = if writes {
+        let result = if is_write {
             let result = connection.put(put(key, generator.value())).await;
             result.map(|_| ()).map_err(|error| error.to_string())
         } else {
             get(&mut connection, key, shared.keys.value_bytes()).await
         };
         match shared.phase.load(Ordering::Relaxed) {
-            MEASURING => stats.record(1, sent_at, result),
+            MEASURING => stats.record(OPERATIONS_PER_REQUEST, sent_at, result),
             STOPPED => break,
+            // Requests during the warm-up are not recorded.
             _ => {}
         }
     }
@@ -81,9 +86,9 @@ pub(super) async fn fill(keys: &Arc<KeySpace>, endpoints: &[String]) -> anyhow::
     let mut client = connect(&endpoints[0]).await?;
     let numbers: Vec<u32> = (0..keys.count() as u32).collect();
     for batch in numbers.chunks(FILL_BATCH) {
-        let put =
+        let put_op =
             |&key: &u32| RequestOp { request: Some(Request::RequestPut(put(key, keys.value(u64::from(key))))) };
-        client.txn(TxnRequest { success: batch.iter().map(put).collect() }).await.context("filling etcd")?;
+        client.txn(TxnRequest { success: batch.iter().map(put_op).collect() }).await.context("filling etcd")?;
     }
     Ok(())
 }

@@ -1,10 +1,13 @@
-//! Reassembles collections of several pages, which are interleaved with the other keys of their hash slot.
+//! Reassembles large collections for a backup. A large collection is stored as its own key plus *pages*, which are hidden keys. In
+//! an *export*, the stream of keys that a node sends for a backup, the pages are interleaved with the other keys of their hash
+//! slot.
 //!
-//! Pages are buffered until the slot has been read, up to a memory limit. The remaining pages are fetched again together with
-//! their collection, so that a backup needs memory for only one such collection, however many a hash slot has.
+//! Pages are buffered until the slot has been read, up to a memory limit. Pages beyond the limit are fetched again when their
+//! collection is written, so that a backup needs memory for only one such collection at a time.
 //!
-//! [Data that was moved](MovedValues) out of keys is deferred in the same way, and so are the small lists and sets that it may be
-//! returned to.
+//! [Moved values](MovedValues) are deferred in the same way. These are values that a command such as `LMOVE` took to another slot
+//! during the backup, and that the backup returns to their source keys. Small lists and sets are deferred because they may be such
+//! sources.
 
 use crate::merge::MergedExports;
 use annulus_redis::collections::{PageKey, referenced_collections};
@@ -16,11 +19,12 @@ use std::time::Duration;
 use tokio::sync::mpsc::Sender;
 use tokio::time::timeout;
 
-/// Maximum size of the buffered pages, in bytes.
+/// Maximum size of the buffered pages and moved values, in bytes.
 const BUFFER_BYTES_MAX: usize = 32 << 20;
-/// Maximum size of the buffered small lists and sets, and the overhead that is counted for each. Data that was moved out of any
-/// further ones is stored under a separate key.
+/// Maximum size of the buffered small lists and sets, in bytes. If a list or set is beyond this limit, the values that were moved
+/// out of it cannot be returned, and are backed up under a separate key.
 const SMALL_BYTES_MAX: usize = 32 << 20;
+/// Overhead that is counted for each small list or set.
 const SMALL_OVERHEAD_BYTES: usize = 128;
 /// Maximum size of the pages in one request, in bytes. It may be exceeded by one page.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
@@ -32,11 +36,14 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 /// The deferred collections and their pages.
 #[derive(Default)]
 pub(crate) struct Deferred {
-    /// The collections' stored keys. A missing object must be fetched again.
+    /// The key of each collection or moved value, and its object (the stored value). If the object is `None`, it must be fetched
+    /// again.
     collections: Vec<(Bytes, Option<Object>)>,
-    /// The pages, by collection number.
+    /// The pages, by the ID of their collection (`PageKey::tree`).
     pages: HashMap<u64, Vec<Page>>,
+    /// The size that counts towards `BUFFER_BYTES_MAX`.
     buffered_bytes: usize,
+    /// The size that counts towards `SMALL_BYTES_MAX`.
     small_bytes: usize,
 }
 
@@ -49,23 +56,24 @@ struct Page {
 
 impl Deferred {
     /// Keeps an object if it must be deferred. Otherwise, returns it.
-    pub(crate) fn defer(&mut self, stored: Bytes, object: Object) -> Option<(Bytes, Object)> {
-        if let Some(key) = PageKey::from_stored(&stored) {
+    pub(crate) fn defer(&mut self, stored_key: Bytes, object: Object) -> Option<(Bytes, Object)> {
+        if let Some(key) = PageKey::from_stored(&stored_key) {
             let (bytes, buffered) = (object.encoded_len(), self.buffer(object));
             self.pages.entry(key.tree).or_default().push(Page { key, bytes, buffered });
             return None;
         }
-        let buffered = if referenced_collections(&object).next().is_some() {
+        let has_pages = referenced_collections(&object).next().is_some();
+        let buffered = if has_pages {
             Some(detach(object))
-        } else if MovedValues::is_moved_value(&stored) && object.visible_ignoring_expiry().is_some() {
+        } else if MovedValues::is_moved_value(&stored_key) && object.visible_ignoring_expiry().is_some() {
             self.buffer(object)
         } else if self.small_bytes < SMALL_BYTES_MAX && MovedValues::may_be_source(&object) {
-            self.small_bytes += stored.len() + object.encoded_len() + SMALL_OVERHEAD_BYTES;
+            self.small_bytes += stored_key.len() + object.encoded_len() + SMALL_OVERHEAD_BYTES;
             Some(detach(object))
         } else {
-            return Some((stored, object));
+            return Some((stored_key, object));
         };
-        self.collections.push((Bytes::copy_from_slice(&stored), buffered));
+        self.collections.push((Bytes::copy_from_slice(&stored_key), buffered));
         None
     }
 
@@ -78,48 +86,52 @@ impl Deferred {
         })
     }
 
-    /// Sorts the collections, after their slots have been read. Among those of equal rank, the ones that must be fetched again come first:
-    /// no requests are sent while the others are written, and nodes abort an export that is idle for long.
+    /// Sorts the collections after their slots have been read. Moved elements come before the keys to which they are returned.
+    /// Within each of these two groups, collections that need another fetch come first. The reason is that nodes abort an export
+    /// that is idle for long, and writing a fully buffered collection sends them no request.
     pub(crate) fn sort(&mut self, moved: &MovedValues) {
         let lacks_pages = |object: &Object| {
-            let mut pages = referenced_collections(object).filter_map(|tree| self.pages.get(&tree)).flatten();
+            let mut pages = referenced_collections(object).filter_map(|id| self.pages.get(&id)).flatten();
             pages.any(|page| page.buffered.is_none())
         };
-        self.collections.retain(|(stored, _)| moved.conversion_order(stored).is_some());
-        // They are popped from the end.
-        self.collections.sort_by_cached_key(|(stored, buffered)| {
-            (moved.conversion_order(stored), buffered.as_ref().is_none_or(lacks_pages))
+        // Drop the moved values that nodes retain only for other backups.
+        self.collections.retain(|(stored_key, _)| moved.conversion_order(stored_key).is_some());
+        // `next` pops from the end, so the highest sort key comes first.
+        self.collections.sort_by_cached_key(|(stored_key, buffered)| {
+            (moved.conversion_order(stored_key), buffered.as_ref().is_none_or(lacks_pages))
         });
     }
 
-    /// Returns the next collection, or `None` at the end. If parts of it must be fetched again, first waits until `batch` and all
-    /// earlier `batches` have been written, so that only one such collection is in memory at a time.
+    /// Returns a converter that contains the next collection, or `None` at the end. If parts of the collection must be fetched
+    /// again, first sends `batch`, the keys converted so far, to the `batches` channel, and waits until the channel is empty. This
+    /// keeps only one such collection in memory at a time.
     pub(crate) async fn next<B: Default>(
         &mut self,
         now_ms: u64,
-        merged: &mut MergedExports,
+        exports: &mut MergedExports,
         batch: &mut B,
         batches: &Sender<B>,
     ) -> Result<Option<ItemConverter>, String> {
-        let Some((stored, object)) = self.collections.pop() else { return Ok(None) };
-        let (mut items, mut missing) = (ItemConverter::new(now_ms), Vec::new());
-        for page in
-            object.iter().flat_map(referenced_collections).filter_map(|tree| self.pages.get(&tree)).flatten()
-        {
+        let Some((stored_key, object)) = self.collections.pop() else { return Ok(None) };
+        let (mut converter, mut missing) = (ItemConverter::new(now_ms), Vec::new());
+        for page in object.iter().flat_map(referenced_collections).filter_map(|id| self.pages.get(&id)).flatten() {
             match &page.buffered {
-                Some(buffered) => items.add_deferred(page.key.stored_key(), buffered.clone()),
+                Some(buffered) => converter.add_deferred(page.key.stored_key(), buffered.clone()),
                 None => missing.push((page.key.stored_key(), page.bytes)),
             }
         }
         match object {
-            Some(object) => items.add_deferred(stored, object),
-            None => missing.push((stored, 0)),
+            Some(object) => converter.add_deferred(stored_key, object),
+            None => {
+                let unknown_bytes = 0;
+                missing.push((stored_key, unknown_bytes));
+            }
         }
         if let Some((key, _)) = missing.first() {
             let _ = batches.send(std::mem::take(batch)).await;
-            // Keep the export alive while waiting, because nodes abort an idle one.
+            // Wait until the channel is empty. Meanwhile, fetch a key periodically, because nodes abort an idle export.
             while timeout(KEEPALIVE_INTERVAL, batches.reserve_many(batches.max_capacity())).await.is_err() {
-                merged.refetch(vec![key.clone()]).await?;
+                exports.refetch(vec![key.clone()]).await?;
             }
         }
         while !missing.is_empty() {
@@ -130,12 +142,12 @@ impl Deferred {
                 fits
             };
             let count = missing.iter().take_while(fits).count();
-            merged.refetch(missing.drain(..count).map(|(key, _)| key).collect()).await?;
-            while let Some((stored, object)) = merged.next().await? {
-                items.add_deferred(stored, object);
+            exports.refetch(missing.drain(..count).map(|(key, _)| key).collect()).await?;
+            while let Some((stored_key, object)) = exports.next().await? {
+                converter.add_deferred(stored_key, object);
             }
         }
-        Ok(Some(items))
+        Ok(Some(converter))
     }
 }
 

@@ -1,5 +1,5 @@
-//! The existing keys of a cluster that is being synchronized with a backup. They are read in step with the backup, so that only
-//! differences are written, and keys that the backup lacks are deleted.
+//! The keys that already exist in a cluster that is being synchronized with a backup. The cluster and the backup are both read in
+//! hash slot order, so that only differences are written, and keys that the backup lacks are deleted.
 
 use crate::Error;
 use crate::cluster::Cluster;
@@ -16,8 +16,9 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Maximum number of retries for a span of hash slots, for example after a replica failed during the read.
-const ATTEMPTS_MAX: u32 = 20;
+/// Maximum number of retries for a *span*, a range of hash slots that is read at once. A read fails, for example, if a replica
+/// fails during it.
+const RETRIES_MAX: u32 = 20;
 
 /// A digest of a key's value and expiry.
 type Digest = [u8; 16];
@@ -25,11 +26,11 @@ type Digest = [u8; 16];
 /// Digests of the cluster's keys, read on demand in hash slot order.
 pub(crate) struct ExistingKeys {
     reader: Arc<Reader>,
-    /// Number of hash slots that are read at a time.
-    span: u16,
+    /// Number of hash slots in a span.
+    span_length: u16,
     /// First hash slot that has not been read.
-    next: u16,
-    /// The keys that have not appeared in the backup yet, by hash slot.
+    next_slot: u16,
+    /// The cluster's keys that have not appeared in the backup yet, by hash slot.
     keys: BTreeMap<u16, HashMap<Key, Digest>>,
     /// Source code of all function libraries that were read.
     pub(crate) libraries: Vec<Bytes>,
@@ -62,21 +63,23 @@ impl Batch for Digests {
     }
 }
 
+/// Hashes the RDB encoding of a key.
 fn digest_of(item: &Item) -> Digest {
-    let mut piece = Piece::default();
+    let mut encoded = Piece::default();
     if let Ok(value) = &item.value {
-        piece.push(item.database, &item.key, value, item.expires_at_ms);
+        encoded.push(item.database, &item.key, value, item.expires_at_ms);
     }
     let mut hash = Digest::default();
-    hash.copy_from_slice(&digest(&SHA256, &piece.into_bytes()).as_ref()[..size_of::<Digest>()]);
+    hash.copy_from_slice(&digest(&SHA256, &encoded.into_bytes()).as_ref()[..size_of::<Digest>()]);
     hash
 }
 
 /// How a key in the cluster compares with the backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Comparison {
+    /// The cluster does not have the key.
     Missing,
-    /// It has a different value, or the same elements in a different order.
+    /// The key has a different value or expiry, or the same elements in a different order.
     Different,
     Equal,
 }
@@ -88,16 +91,18 @@ impl ExistingKeys {
         wait_max: Duration,
         progress: &Progress,
     ) -> Result<Self, Error> {
-        let reader = Arc::new(Reader::new(cluster, None, wait_max));
-        let span = span_slots(reader.wait_for_replicas(progress).await?);
-        Ok(Self { reader, span, next: 0, keys: BTreeMap::new(), libraries: Vec::new() })
+        let default_rate_limit = None;
+        let reader = Arc::new(Reader::new(cluster, default_rate_limit, wait_max));
+        let cluster_bytes = reader.wait_for_replicas(progress).await?;
+        let span_length = span_slots(cluster_bytes);
+        Ok(Self { reader, span_length, next_slot: 0, keys: BTreeMap::new(), libraries: Vec::new() })
     }
 
-    /// Compares a key from the backup with the cluster. Each key may be looked up only once.
+    /// Compares a key from the backup with the cluster. Each key may be compared only once, because its digest is then discarded.
     pub(crate) async fn compare(&mut self, item: &Item) -> Result<Comparison, Error> {
         let key = Key { database: item.database, name: item.key.clone() };
         let slot = key.slot();
-        self.read_before(slot + 1).await?;
+        self.read_slots_below(slot + 1).await?;
         let found = self.keys.get_mut(&slot).and_then(|keys| keys.remove(&key));
         Ok(match found {
             None => Comparison::Missing,
@@ -106,29 +111,29 @@ impl ExistingKeys {
         })
     }
 
-    /// Removes and returns the keys in the hash slots below `end` that were not looked up.
+    /// Removes and returns the keys in the hash slots below `end` that were not passed to `compare`.
     pub(crate) async fn take_before(&mut self, end: u16) -> Result<Vec<Key>, Error> {
-        self.read_before(end).await?;
+        self.read_slots_below(end).await?;
         let later = self.keys.split_off(&end);
         let taken = std::mem::replace(&mut self.keys, later);
         Ok(taken.into_values().flat_map(HashMap::into_keys).collect())
     }
 
-    async fn read_before(&mut self, end: u16) -> Result<(), Error> {
-        let mut attempts = 0;
-        while self.next < end {
+    async fn read_slots_below(&mut self, end: u16) -> Result<(), Error> {
+        let mut retries = 0;
+        while self.next_slot < end {
             match self.read_span().await {
                 Ok(Digests { keys, libraries, .. }) => {
                     for (key, hash) in keys {
                         self.keys.entry(key.slot()).or_default().insert(key, hash);
                     }
                     self.libraries.extend(libraries);
-                    (self.next, attempts) = (self.next.saturating_add(self.span).min(SLOTS), 0);
+                    (self.next_slot, retries) = (self.next_slot.saturating_add(self.span_length).min(SLOTS), 0);
                 }
-                Err(error) if error.is_permanent() || attempts == ATTEMPTS_MAX => return Err(error),
+                Err(error) if error.is_permanent() || retries == RETRIES_MAX => return Err(error),
                 Err(error) => {
                     tracing::warn!(%error, "retrying a read of the cluster's hash slots");
-                    attempts += 1;
+                    retries += 1;
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
             }
@@ -137,10 +142,15 @@ impl ExistingKeys {
     }
 
     async fn read_span(&self) -> Result<Digests, Error> {
-        let last = self.next.saturating_add(self.span).min(SLOTS) - 1;
+        let last = self.next_slot.saturating_add(self.span_length).min(SLOTS) - 1;
         let (sender, mut batches) = mpsc::channel::<Digests>(1);
-        let reading =
-            AbortOnDropHandle::new(tokio::spawn(self.reader.clone().read(self.next..=last, None, sender)));
+        // This read is not for a backup, so it has no backup number.
+        let backup_number = None;
+        let reading = AbortOnDropHandle::new(tokio::spawn(self.reader.clone().read(
+            self.next_slot..=last,
+            backup_number,
+            sender,
+        )));
         let mut all = Digests::default();
         while let Some(batch) = batches.recv().await {
             all.keys.extend(batch.keys);

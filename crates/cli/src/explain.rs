@@ -10,6 +10,8 @@ use std::fmt::Write;
 
 /// Maximum number of recent events to show.
 const EVENTS_MAX: usize = 8;
+/// The default of `spec.replicas`, which is the number of nodes.
+const DEFAULT_NODES: i64 = 3;
 
 /// Describes the desired state, the actual state, their differences, and what the operator is waiting for.
 pub fn explain(resource: &DynamicObject, ring: Option<&Ring>, events: &[ClusterEvent]) -> String {
@@ -37,17 +39,18 @@ pub fn explain(resource: &DynamicObject, ring: Option<&Ring>, events: &[ClusterE
     }
     for condition in status["conditions"].as_array().into_iter().flatten() {
         let (kind, is_true) = (condition["type"].as_str().unwrap_or("?"), condition["status"] == "True");
-        let is_healthy = match kind {
-            // Never shown, because it only repeats the phase and `Progressing`.
+        let is_omitted = match kind {
+            // `Ready` is never shown, because it only repeats the phase and `Progressing`.
             "Ready" => true,
-            // `Valid` is also true if the spec uses a deprecated field, which should be shown.
+            // Show the warning about a deprecated field, even though `Valid` is true in that case.
             "Valid" => is_true && condition["reason"] != "FieldDeprecated",
             "Available" | "AuthRequired" | "CertificatesValid" | "UsersValid" => is_true,
             // `Progressing` is false both when there is nothing to do and when manual action is needed, so check the reason.
             "Progressing" => condition["reason"] == "Settled",
+            // The remaining conditions, such as `Degraded`, report a problem when they are true.
             _ => !is_true,
         };
-        if !is_healthy {
+        if !is_omitted {
             let message = condition["message"].as_str().unwrap_or_default();
             let _ = write!(text, "\n\n{kind}: {message}");
         }
@@ -82,12 +85,12 @@ fn describe_phase(phase: &str) -> &'static str {
     }
 }
 
-/// Appends the desired numbers of nodes and replicas, and the actual ones.
+/// Appends the number of nodes and the replication factor, both as desired and as they are.
 fn append_desired_state(text: &mut String, spec: &Value, status: &Value, ring: Option<&Ring>) {
-    let replicas = spec["replicas"].as_i64().unwrap_or(3);
+    let nodes = spec["replicas"].as_i64().unwrap_or(DEFAULT_NODES);
     let n = spec["replicationFactor"].as_i64();
     let ready = status["readyReplicas"].as_i64().unwrap_or(0);
-    let _ = write!(text, "\nDesired: {}", pluralize(replicas, "node"));
+    let _ = write!(text, "\nDesired: {}", pluralize(nodes, "node"));
     if let Some(n) = n {
         let _ = write!(text, ", and {} of each key", pluralize(n, "replica"));
     }
@@ -137,9 +140,12 @@ fn append_jobs(text: &mut String, status: &Value) {
 
 /// Appends the members that are joining, leaving or moving data, with the number of partitions moving to and from each.
 fn append_members(text: &mut String, ring: &Ring) {
+    // For each member, the numbers of incoming and outgoing partitions.
     let mut moving: BTreeMap<_, (usize, usize)> = BTreeMap::new();
     for placement in &ring.partitions {
         let Some(pending) = &placement.pending else { continue };
+        // A moving partition has a second, pending list of replicas. It is the new list while that copies the data (`Filling`), and
+        // the old list after reads have switched (`Retiring`).
         let (new, old) = match pending.phase {
             Phase::Filling => (&pending.list, &placement.preference),
             Phase::Retiring => (&placement.preference, &pending.list),
@@ -213,16 +219,19 @@ mod tests {
     fn explain_shows_conditions_that_need_manual_action() {
         let conditions = |certificates: &str, reason: &str| {
             json!({"phase": "Updating", "observedGeneration": 4, "conditions": [
-                {"type": "Ready", "status": "False", "reason": "Updating", "message": "of Progressing"},
-                {"type": "Progressing", "status": "False", "reason": reason, "message": "of Progressing"},
-                {"type": "CertificatesValid", "status": certificates, "message": "of certificates"},
+                {"type": "Ready", "status": "False", "reason": "Updating", "message": "progress message"},
+                {"type": "Progressing", "status": "False", "reason": reason, "message": "progress message"},
+                {"type": "CertificatesValid", "status": certificates, "message": "certificate message"},
             ]})
         };
         let text = explain(&resource(conditions("False", "ObjectNotOwned")), None, &[]);
-        assert!(text.contains("\n\nProgressing: of Progressing\n\nCertificatesValid: of certificates"), "{text}");
-        assert!(!text.contains("Ready: of"), "{text}");
+        assert!(
+            text.contains("\n\nProgressing: progress message\n\nCertificatesValid: certificate message"),
+            "{text}"
+        );
+        assert!(!text.contains("Ready: progress"), "{text}");
         let text = explain(&resource(conditions("True", "Settled")), None, &[]);
-        assert!(!text.contains("of certificates") && !text.contains("of Progressing"), "{text}");
+        assert!(!text.contains("certificate message") && !text.contains("progress message"), "{text}");
     }
 
     #[test]

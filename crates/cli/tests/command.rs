@@ -8,9 +8,10 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 
-/// Returns the response of an API server that has a cluster without a status, its pod, and the pod of another application.
-fn response(target: &str) -> Option<String> {
-    let (path, query) = target.split_once('?').unwrap_or((target, ""));
+/// Returns the mock API server's response body, or `None` for 404. The server has three objects: the cluster `demo`, which has no
+/// status, its pod `demo-0`, and the unrelated pod `checkout`.
+fn response(path_and_query: &str) -> Option<String> {
+    let (path, query) = path_and_query.split_once('?').unwrap_or((path_and_query, ""));
     let parameter = |name: &str| query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
     match path {
         "/apis/annulus.dev/v1alpha1/namespaces/shop/keyvalueclusters/demo" => {
@@ -37,7 +38,7 @@ fn response(target: &str) -> Option<String> {
     }
 }
 
-/// Runs `report` against a mock API server, and returns its output.
+/// Runs `kubectl-annulus report demo` against a mock API server, and returns its output.
 fn report() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -74,7 +75,7 @@ fn report() -> String {
 }
 
 #[test]
-fn report_on_a_cluster_without_status_omits_other_pods() {
+fn report_on_a_cluster_without_status_omits_unrelated_pods() {
     let report = report();
     let titles: Vec<&str> = report.lines().filter(|line| line.starts_with("===== Pod ")).collect();
     assert_eq!(titles, ["===== Pod demo-0 ====="]);
@@ -95,6 +96,7 @@ fn missing_kubeconfig_is_reported() {
 #[test]
 fn report_has_the_newest_lines_of_a_large_log() {
     let report = report();
+    // The mock log has 2,000 lines of about 1 kB each, and a report includes at most 1 MiB of a log.
     assert!(report.contains("\nline 2000 "), "the newest line is missing");
     assert!(!report.contains("\nline 900 "), "the log exceeds 1 MiB");
 }

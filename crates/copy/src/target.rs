@@ -1,4 +1,4 @@
-//! Writes, compares and deletes keys in the target cluster of a migration.
+//! Writes, compares and deletes keys during a migration from Redis (the *source*) to Annulus (the *cluster*).
 
 use super::source::SourceValue;
 use annulus_redis::dataset::{self, Key, PutError};
@@ -17,7 +17,7 @@ const EXPIRY_TOLERANCE_MS: u64 = 1000;
 /// A collection with at least this many elements is read before it is written, because much of it may already be in the cluster.
 const LARGE_ELEMENTS_MIN: usize = 1000;
 
-/// A key's value in the cluster, and its expiry.
+/// A key's value in the cluster, and its expiry time in milliseconds since 1970. `None` if the key does not exist.
 type CurrentValue = Option<(Value, Option<u64>)>;
 
 /// The result of synchronizing a key.
@@ -25,16 +25,20 @@ type CurrentValue = Option<(Value, Option<u64>)>;
 pub enum SyncOutcome {
     /// It already matched the source.
     Equal,
-    /// It was updated. `lost_expiries` is the number of fields whose expiry was lost, and `duration` is the duration of the write for a
-    /// large collection.
-    Changed { lost_expiries: u64, duration: Duration },
+    /// It was written or deleted.
+    Changed {
+        /// Number of hash fields that were copied without their expiry.
+        lost_expiries: u64,
+        /// For a large collection, the time from the start of the `write` call until the collection was stored. Otherwise zero.
+        duration: Duration,
+    },
     /// It cannot be stored in the cluster, for this reason.
     Refused(String),
     /// The write failed, and may succeed later.
     Failed(String),
 }
 
-/// Writes the source's values to the cluster. With `compare`, keys that already match are not written.
+/// Writes the source's values to the cluster. With `compare`, every key is read first, and is not written if it already matches.
 pub async fn write(
     store: &Arc<dyn KeyValue>,
     incoming: Vec<(Key, SourceValue)>,
@@ -49,9 +53,8 @@ pub async fn write(
         SourceValue::Value { value, .. } => compare || value.element_count() >= LARGE_ELEMENTS_MIN,
         _ => true,
     };
-    let (compared, others): (Vec<_>, Vec<_>) =
-        incoming.into_iter().partition(|(_, incoming)| needs_read(incoming));
-    let keys: Vec<Key> = compared.iter().map(|(key, _)| key.clone()).collect();
+    let (to_read, unread): (Vec<_>, Vec<_>) = incoming.into_iter().partition(|(_, incoming)| needs_read(incoming));
+    let keys: Vec<Key> = to_read.iter().map(|(key, _)| key.clone()).collect();
     let current = if keys.is_empty() { Vec::new() } else { dataset::read_keys(&**store, &keys).await };
     let is_equal = |incoming: &SourceValue, current: &Result<CurrentValue, String>| match (incoming, current) {
         (SourceValue::Missing, Ok(None)) => true,
@@ -65,18 +68,19 @@ pub async fn write(
         }
         _ => false,
     };
-    let others = others.into_iter().map(|(key, incoming)| (key, incoming, None));
-    let (mut outcomes, mut different) = (Vec::new(), others.collect::<Vec<_>>());
-    for ((key, incoming), current) in compared.into_iter().zip(current) {
+    // Each entry of `to_write` has the key, the source's value, and the cluster's value if that is known.
+    let unread = unread.into_iter().map(|(key, incoming)| (key, incoming, None));
+    let (mut outcomes, mut to_write) = (Vec::new(), unread.collect::<Vec<_>>());
+    for ((key, incoming), current) in to_read.into_iter().zip(current) {
         match incoming {
             SourceValue::Unsupported(why) if current == Ok(None) => {
                 outcomes.push((key, SyncOutcome::Refused(why)))
             }
             incoming if is_equal(&incoming, &current) => outcomes.push((key, SyncOutcome::Equal)),
-            incoming => different.push((key, incoming, current.ok().flatten())),
+            incoming => to_write.push((key, incoming, current.ok().flatten())),
         }
     }
-    let writes = stream::iter(different).map(|(key, incoming, current)| async {
+    let writes = stream::iter(to_write).map(|(key, incoming, current)| async {
         let outcome = replace(&**store, &key, incoming, current, started).await;
         (key, outcome)
     });
@@ -84,7 +88,7 @@ pub async fn write(
     outcomes
 }
 
-/// Drops the field expiries that a ring at this data level cannot store.
+/// Drops the expiries of hash fields if the cluster is below data level 3, and therefore cannot store them.
 fn downgrade(incoming: SourceValue, level: u32) -> SourceValue {
     match incoming {
         SourceValue::Value { mut value, expires_at_ms, lost_expiries } if level < DATA_LEVEL_3 => {
@@ -95,6 +99,7 @@ fn downgrade(incoming: SourceValue, level: u32) -> SourceValue {
     }
 }
 
+/// Replaces a key's value in the cluster with `incoming`. If `current` is known, only the difference is written.
 async fn replace(
     store: &dyn KeyValue,
     key: &Key,
@@ -124,7 +129,7 @@ async fn replace(
             lost_expiries,
             duration: if is_large { started.elapsed() } else { Duration::ZERO },
         },
-        // The cluster's old value does not match the source either, so delete it.
+        // The new value cannot be stored, and the cluster's old value is stale, so delete the key.
         Err(PutError::Refused(why)) => match dataset::remove(store, key).await {
             Ok(()) => SyncOutcome::Refused(why),
             Err(error) => SyncOutcome::Failed(error.to_string()),

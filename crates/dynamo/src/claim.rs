@@ -1,5 +1,5 @@
-//! The claim algorithm: assigns an owner to each partition, with the best balance that whole partitions allow and the minimum
-//! movement for that balance.
+//! The claim algorithm assigns an *owner*, the first member of the preference list, to each partition. It achieves the best balance
+//! that whole partitions allow, and moves as few partitions as that balance permits. Below, n is the replication factor.
 //!
 //! Consistent hashing (Karger et al., STOC 1997) bounds movement only on average, and needs many random tokens for balance. Jump
 //! hash (Lamping and Veach 2014) is exact, but can only grow and shrink at one end. With equal partitions and an explicit
@@ -7,19 +7,19 @@
 //! change. The assignment can also keep the replicas of neighbouring partitions apart, as Riak's claim functions v3 and v4 do.
 //! Starting from any assignment, the claim guarantees:
 //!
-//! * *Balance.* Every member owns its fair share of partitions, rounded down or up. That share is derived from the fair share of
-//!   *replicas*, which is proportional to weight, with two constraints: no member stores a partition twice, and every preference
-//!   list is spread over the zones (see [`crate::preference`]). The members of a small zone therefore get more each. With equal
-//!   weights, and with no zones or equal zones, each of S members owns ⌊Q/S⌋ or ⌈Q/S⌉ partitions.
-//! * *Movement.* The number of partitions that change owner is the minimum for this balance. It equals the members' total
-//!   deficit, and shares are rounded so as to minimise that deficit. A joining member takes its share from the others, and no
-//!   other partition changes owner. When a member leaves, only its partitions move.
-//! * *Spacing.* Subject to the above, any n consecutive partitions have n distinct owners, in as many zones as possible, if such
-//!   an arrangement can be found. A preference list is then simply the next n owners, and replicas are as balanced as owners.
-//!   This may be impossible after a scale-in to n or n + 1 members. Preference lists then skip partitions, and the claim
+//! * *Balance.* Every member owns its fair share of partitions, rounded down or up. With equal weights, and with no zones or equal
+//!   zones, the share is the number of partitions divided by the number of members. In general, it is derived from the member's fair
+//!   share of *replicas*. That is proportional to weight, with two constraints: no member stores a partition twice, and every
+//!   preference list is spread over the zones (see [`crate::preference`]). Each member of a small zone therefore gets a larger share.
+//! * *Movement.* The number of partitions that change owner is the minimum for this balance: the total number that members lack to
+//!   reach their shares. Shares are rounded so as to minimise this total. A joining member takes its share from the existing
+//!   members, and no other partition changes owner. When a member leaves, only its partitions move.
+//! * *Spacing.* Subject to balance and movement, any n consecutive partitions have n distinct owners, in as many zones as possible.
+//!   A preference list is then simply the next n owners, and replicas are as balanced as owners. The claim may find no such
+//!   arrangement, for example after a scale-in to n or n + 1 members. Some preference lists then have to skip owners, and the claim
 //!   minimises first the replica moves and then the load imbalance.
-//! * *Headroom.* Among otherwise equal arrangements, the claim prefers those that make the next change easy: n + 1 distinct
-//!   owners in a row or, in small clusters, no two members that are always neighbours.
+//! * *Headroom.* Among otherwise equal arrangements, the claim prefers those that make the next membership change easy: any n + 1
+//!   consecutive owners are distinct or, in small clusters, no two members are always neighbours.
 //!
 //! The claim is deterministic across machines: it uses no clock and no hash map, and its random numbers have constant seeds.
 
@@ -41,7 +41,7 @@ use problem::Problem;
 /// A member to which partitions may be assigned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidate {
-    /// The member's index in the ring document.
+    /// The member's index in the ring.
     pub index: MemberIndex,
     /// Share of the data relative to the other members; at least 1. Equal members all have weight 1.
     pub weight: u32,
@@ -56,21 +56,21 @@ pub struct Claim {
     pub owners: Vec<MemberIndex>,
     /// Number of partitions that change owner, including those that had no owner.
     pub moved: usize,
-    /// The minimum of `moved` for this balance. The two are always equal.
+    /// Lower bound on `moved` for any equally balanced assignment. The claim always reaches it, so it equals `moved`.
     pub moved_min: usize,
-    /// Number of replica moves: over all partitions, the members that are in the new list but not in the current one. Each of
-    /// them must receive a copy of the partition. Removing a member from a list costs nothing.
+    /// Number of partition copies to make: one for each member that enters a preference list. Removing a member from a list costs
+    /// nothing.
     pub replica_moves: usize,
-    /// Lower bound on `replica_moves` for any equally balanced placement. The bytes that a scale operation moves are compared to
-    /// it.
+    /// Lower bound on `replica_moves` for any equally balanced placement. It is the baseline for the amount of data that a
+    /// scale operation moves.
     pub replica_moves_min: usize,
-    /// Number of partitions whose preference list is not simply the next n owners, because those are not distinct or are not
-    /// spread over as many zones as possible.
+    /// Number of partitions whose preference list is not simply the next n owners, because those owners are not distinct or are
+    /// not spread over as many zones as possible.
     pub spacing_violations: usize,
 }
 
-/// Maximum number of seeds to try. The search stops when an arrangement is perfect or no better than the previous one, and keeps
-/// the best.
+/// Maximum number of random seeds to try, each of which yields one arrangement. The search stops early if an arrangement is perfect,
+/// or is no better than the previous arrangement.
 const SEEDS: u64 = 4;
 
 /// Assigns partitions to `members`, starting from the current preference lists.
@@ -84,8 +84,10 @@ const SEEDS: u64 = 4;
 #[must_use]
 pub fn claim(lists: &[Vec<MemberIndex>], members: &[Candidate], n: usize) -> Claim {
     let problem = Problem::new(lists, members, n);
-    let mut best = arrange(&problem, 0);
+    let first_seed = 0;
+    let mut best = arrange(&problem, first_seed);
     for seed in 1..SEEDS {
+        // The cost is a weighted sum of defects, such as spacing violations. If no partition has to move, there is no choice to make.
         if best.cost() == 0 || problem.moved_min == 0 {
             break;
         }
@@ -97,7 +99,7 @@ pub fn claim(lists: &[Vec<MemberIndex>], members: &[Candidate], n: usize) -> Cla
     }
     let moved = best.owners().iter().zip(&problem.old).filter(|(new, old)| new != old).count();
     Claim {
-        owners: best.owners().iter().map(|&id| problem.members[id as usize].index).collect(),
+        owners: best.owners().iter().map(|&position| problem.members[position as usize].index).collect(),
         moved,
         moved_min: problem.moved_min,
         replica_moves: best.replica_moves(),
@@ -106,6 +108,7 @@ pub fn claim(lists: &[Vec<MemberIndex>], members: &[Candidate], n: usize) -> Cla
     }
 }
 
+/// Computes a balanced assignment, and then improves its spacing and headroom.
 fn arrange(problem: &Problem, seed: u64) -> Layout<'_> {
     let mut layout = Layout::new(problem, assign::assign(problem, seed));
     optimize::optimize(&mut layout, seed);

@@ -4,9 +4,9 @@
 //! Distributed Databases" (2014), and uses their compact form: 48 bits of milliseconds and a 16-bit counter in one `u64`, so that
 //! timestamps compare as integers.
 //!
-//! Timestamps pick the winner among concurrent values for clients that need a single value (last write wins). Only dots, never
-//! clocks, determine which values are concurrent. A wrong clock can therefore make the wrong concurrent write win, but a write
-//! never loses to a value that it has seen.
+//! Timestamps pick the winner among concurrent values for clients that need a single value (last write wins). Version vectors,
+//! not timestamps, determine which values are concurrent. A wrong clock can therefore make the wrong concurrent write win, but a
+//! write never loses to a value that it has seen.
 
 mod legacy;
 
@@ -17,8 +17,8 @@ use std::time::Duration;
 
 /// Bits of the counter within a timestamp.
 const COUNTER_BITS: u32 = 16;
-/// Number of low counter bits that a plain write does not derive from the time. The lower half of their range identifies the
-/// node, and the upper half is reserved for transactions.
+/// Number of low counter bits that break ties between plain writes; the ten bits above them hold the microseconds. The values 0 to
+/// 31 identify the writing member. Plain writes never use 32 to 63, which leaves those timestamps for transactions.
 const TIEBREAK_BITS: u32 = 6;
 /// Largest number of milliseconds a timestamp can carry: the year 10889.
 const MILLIS_MAX: u64 = (1 << (64 - COUNTER_BITS)) - 1;
@@ -65,8 +65,8 @@ impl Hlc {
         Self(self.0.saturating_sub(Self::from_wall(ms).0))
     }
 
-    /// Returns the next timestamp that this ring member may assign to a plain write. Members whose numbers differ modulo 32 never
-    /// assign the same timestamp.
+    /// Returns a later timestamp that the ring member with the number `member` may assign to a plain write. Its tiebreak bits are
+    /// `member % 32`, so members that differ in that value never assign the same timestamp.
     #[must_use]
     pub fn next_for_member(self, member: u64) -> Self {
         let step = 1 << TIEBREAK_BITS;
@@ -90,10 +90,10 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// Maximum lead over the wall clock at which another node's timestamp still advances this clock: one minute.
+    /// The *drift limit*. Another node's timestamp advances this clock only if it is at most this far ahead of the wall clock.
     pub const DRIFT_MAX_MS: u64 = 60_000;
 
-    /// Returns a timestamp that is later than all that this method has returned before, and not earlier than the wall clock.
+    /// Returns a timestamp that is later than every earlier result of this method, and not earlier than the wall clock.
     pub fn now(&mut self, wall_ms: u64) -> Hlc {
         self.last = self.last.next().max(Hlc::from_wall(wall_ms));
         self.last
@@ -101,11 +101,11 @@ impl Clock {
 
     /// Returns a timestamp for a value that replaces one with timestamp `replaced`. It is later than both `replaced` and [`now`].
     ///
-    /// If `replaced` is ahead of the wall clock by more than the drift limit, the result is still later. Otherwise the new value
-    /// could lose to a copy of the value that it replaces. But the clock does not advance, so that a key written by a node with a
-    /// wrong clock does not affect the timestamps of other keys.
+    /// This holds even if `replaced` is ahead of the wall clock by more than the drift limit, because the new value could otherwise
+    /// lose to a copy of the old value. In that case the clock itself does not advance to `replaced`, so that a key written by a node
+    /// with a wrong clock does not affect the timestamps of other keys.
     ///
-    /// The only exception is the maximum timestamp, which is returned unchanged.
+    /// If `replaced` is the maximum timestamp, no later timestamp exists, and the result equals `replaced`.
     ///
     /// [`now`]: Clock::now
     pub fn next_after(&mut self, wall_ms: u64, replaced: Hlc) -> Hlc {
@@ -114,12 +114,13 @@ impl Clock {
     }
 
     /// Like [`next_after`](Clock::next_after), for a plain write on a ring member. It uses the wall time with microsecond
-    /// precision, because one write may start after another was acknowledged within the same millisecond.
+    /// precision, because a write may be acknowledged and the next write may start within the same millisecond.
     pub fn next_for_write(&mut self, wall: Duration, replaced: Hlc, member: u64) -> Hlc {
         let wall_ms = u64::try_from(wall.as_millis()).unwrap_or(u64::MAX);
-        let exact = Hlc(Hlc::from_wall(wall_ms).0 | u64::from(wall.subsec_micros() % 1000) << TIEBREAK_BITS);
+        let wall_with_micros =
+            Hlc(Hlc::from_wall(wall_ms).0 | u64::from(wall.subsec_micros() % 1000) << TIEBREAK_BITS);
         self.observe(replaced, wall_ms);
-        self.last = self.last.max(exact).next_for_member(member);
+        self.last = self.last.max(wall_with_micros).next_for_member(member);
         self.last.max(replaced.next_for_member(member))
     }
 
@@ -200,7 +201,7 @@ mod tests {
         let wrong = ahead.now(NOON_MS + DAY_MS);
         assert!(!clock.observe(wrong, NOON_MS));
         assert_eq!(clock.now(NOON_MS).millis(), NOON_MS);
-        // A write that replaces that node's value gets a later timestamp, but no other timestamp is affected.
+        // A write that replaces the value with the wrong timestamp gets a later timestamp, but other writes are unaffected.
         let replacing = clock.next_after(NOON_MS, wrong);
         assert_eq!(replacing, Hlc(wrong.0 + 1));
         assert_eq!(clock.now(NOON_MS + 1).millis(), NOON_MS + 1);

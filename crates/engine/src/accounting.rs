@@ -1,5 +1,8 @@
 //! Divides the free disk space among writes, deletions and compaction, and proposes the next full compaction.
 //!
+//! A store consists of several LSM trees. At data level 5, the keys are divided among 16 of them, the *shards*. A *full compaction*
+//! rewrites one whole tree to drop its *garbage*: deleted and overwritten entries.
+//!
 //! As the disk fills, writes are rejected before deletions. A write is accepted only if enough space remains to compact the
 //! largest shard, plus a quarter of that shard's size for deletions. A deletion is accepted if enough space remains for leveled
 //! compactions, and for the proposed full compaction.
@@ -17,8 +20,9 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Instant;
 
-/// The space reserved for deletions is the size of the largest shard divided by this, in addition to the node's own reserve.
+/// The size of the largest shard, divided by this number, is reserved for deletions, in addition to `node_reserve_bytes`.
 const DELETIONS_DIVISOR: u64 = 4;
+/// Time constant of the moving average of a tree's write rate.
 const RATE_WINDOW_SECONDS: f64 = 20.0;
 
 /// The disk accounting of a store.
@@ -27,6 +31,7 @@ pub(super) struct Accounting {
     latest: Mutex<Measurement>,
     /// Free bytes below which the node refuses writes.
     pub(super) node_reserve_bytes: AtomicU64,
+    /// The history of each tree, by tree ID.
     history: Mutex<HashMap<u64, TreeHistory>>,
 }
 
@@ -38,18 +43,20 @@ pub(super) struct Measurement {
     pub(super) available_bytes: u64,
     /// Bytes that clients may still write before the node rejects writes.
     pub(super) writable_bytes: u64,
+    /// `available_bytes`, minus the space reserved for compactions and deletions. Includes `node_reserve_bytes`.
     free_for_writes: u64,
+    /// `available_bytes`, minus the space for the compactions that a deletion must not block. At least `free_for_writes`.
     free_for_deletions: u64,
-    /// The store's `committed_bytes` at the time of the measurement.
+    /// Total size of the keys and values that had been committed since the store was opened.
     committed_bytes: u64,
 }
 
 /// Per-tree state that is carried from one measurement to the next.
 #[derive(Default)]
 struct TreeHistory {
-    /// Since when the tree has had enough garbage for a delayed full compaction.
+    /// Since when the tree has been *wasteful*: it has enough garbage to get a full compaction if that lasts for a while.
     wasteful_since: Option<Instant>,
-    /// The cached garbage estimate, with the tree version and the live data that it was computed from.
+    /// The cached garbage estimate, as `((tree version, live data), garbage bytes)`. It is valid while the inner pair is unchanged.
     estimate: Option<((u64, Option<LiveData>), u64)>,
     write_rate: Rate,
 }
@@ -105,15 +112,17 @@ impl Accounting {
         let (running_reserved_bytes, running_used_bytes) = compactions.measure(store);
         let disk = disk_space(&store.directory)?;
         let available_bytes = disk.bytes_free.saturating_sub(store.memtable_bytes());
-        // Running compactions write into the reserved space, so their output must not be subtracted twice.
+        // Returns the space that is free beyond a reservation. The output of running compactions is part of the reservation, but is
+        // already missing from `available_bytes`, so it must not be subtracted again.
         let free_excluding =
             |reserved: u64| available_bytes.saturating_sub(reserved.saturating_sub(running_used_bytes));
 
+        // A compaction must also leave `HEADROOM_BYTES` free, for flushes and journals.
         let leveled_bytes = store.trees().map(Tree::leveled_compaction_bytes).max().unwrap_or(0) + HEADROOM_BYTES;
         let shards = store.trees().filter(|tree| tree.is_shard());
-        let shard_bytes = shards.map(|tree| tree.keyspace.disk_space()).max().unwrap_or(0);
-        let reserved_bytes = leveled_bytes.max(shard_bytes + HEADROOM_BYTES);
-        let deletion_bytes = shard_bytes / DELETIONS_DIVISOR;
+        let largest_shard_bytes = shards.map(|tree| tree.keyspace.disk_space()).max().unwrap_or(0);
+        let reserved_bytes = leveled_bytes.max(largest_shard_bytes + HEADROOM_BYTES);
+        let deletion_bytes = largest_shard_bytes / DELETIONS_DIVISOR;
         let free_for_writes =
             free_excluding(reserved_bytes.max(running_reserved_bytes)).saturating_sub(deletion_bytes);
         let writable_bytes = free_for_writes.saturating_sub(self.node_reserve_bytes.load(Relaxed));
@@ -122,8 +131,13 @@ impl Accounting {
             leveled_bytes.max(running_reserved_bytes).max(next.map_or(0, |next| next.needed_bytes)),
         );
 
-        let replaced_bytes: u64 =
-            store.managed_trees().filter(|tree| tree.has_old_versions()).map(|tree| tree.transient_bytes(0)).sum();
+        // Count the table files that compactions have replaced, but that snapshots still keep on disk.
+        let first_table_id = 0;
+        let replaced_bytes: u64 = store
+            .managed_trees()
+            .filter(|tree| tree.has_old_versions())
+            .map(|tree| tree.transient_bytes(first_table_id))
+            .sum();
         let current_bytes: u64 = store.trees().map(|tree| tree.keyspace.disk_space()).sum();
         let usage = DiskUsage {
             table_bytes: current_bytes + replaced_bytes.max(running_used_bytes),
@@ -149,6 +163,7 @@ impl Accounting {
         Ok(())
     }
 
+    /// Describes each candidate for a full compaction: every tree except the metadata tree, which the `fjall` library compacts itself.
     fn candidates(&self, store: &Store) -> Vec<Candidate> {
         let mut history = self.history.lock();
         let candidate = |tree: &Tree| {
@@ -174,7 +189,7 @@ impl Accounting {
     }
 }
 
-/// Returns the disk space allocated to journals. Counts blocks, because the newest journal is a sparse file.
+/// Returns the disk space allocated to journals (write-ahead logs). Counts blocks, because the newest journal is a sparse file.
 fn journal_bytes(store: &Store) -> u64 {
     let files = fs::read_dir(&store.directory).into_iter().flatten().flatten();
     let journals = files.filter(|file| file.path().extension().is_some_and(|extension| extension == "jnl"));

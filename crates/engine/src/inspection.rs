@@ -1,9 +1,9 @@
-//! Checks the integrity of the engine's files before fjall opens them.
+//! Checks the integrity of the storage engine's files before fjall, the LSM library, opens them.
 //!
-//! fjall assumes that a missing file has not been created yet: it starts a new journal, and deletes keyspaces whose names
-//! it cannot look up. So this module first checks that all required files exist. It also reads all journals at every start, as
-//! fjall does afterwards. Tables are normally verified on demand, by the checksum of each block that is read. They are read in
-//! full here only if corruption has been detected before.
+//! fjall assumes that a missing file has not been created yet: it starts a new journal (write-ahead log), and deletes keyspaces
+//! (LSM trees) whose names it cannot look up. So this module first checks that all required files exist. It also reads all journals
+//! at every start, as fjall does afterwards. Tables are normally verified on demand, by the checksum of each block that is read.
+//! They are read in full here only if corruption has been detected before.
 
 use super::corruption::{self, OpenError, read_error};
 use super::journal::{Tail, read_journal};
@@ -20,12 +20,15 @@ use xxhash_rust::xxh3::Xxh3;
 
 /// The file by which fjall recognizes an existing store.
 const VERSION_FILE: &str = "version";
-/// The file that lists the keyspace IDs of the shards.
+/// The file that lists the keyspace IDs of the *shards*. At data level 5, a node's data is split from one keyspace into several
+/// shards.
 const SHARDS_FILE: &str = "shards";
-/// Number of keyspaces in a store that version 0.1.0 created: fjall's internal keyspace, and each [`Keyspace`] except `Slots`.
+/// Number of keyspaces in a store that version 0.1.0 created. Such a store has every [`Keyspace`] except `Slots`, plus fjall's
+/// internal keyspace, so the total equals the number of variants.
 const KEYSPACES_MIN: usize = Keyspace::ALL.len();
-/// fjall starts a new journal once the current one exceeds this size.
+/// fjall starts a new journal once the current one exceeds this size, so every journal but the newest has at least this size.
 pub(super) const SEALED_JOURNAL_BYTES_MIN: u64 = 64_000_000;
+/// Size of the buffer for computing the checksum of a table.
 const READ_BYTES: usize = 1 << 20;
 
 /// An incomplete last commit. It was never acknowledged, so it is safe to discard.
@@ -49,10 +52,12 @@ impl TornCommit {
 pub(super) fn inspect(directory: &Path) -> Result<Option<TornCommit>, OpenError> {
     let version = directory.join(VERSION_FILE);
     fs::metadata(&version).map_err(read_error(&version))?;
-    let synced = SyncedCommit::read(directory);
+    let last_synced = SyncedCommit::read(directory);
     let shards = read_shard_keyspaces(directory);
-    let tables = inspect_keyspaces(&directory.join("keyspaces"), synced.is_some(), &shards)?;
-    let torn = inspect_journals(directory, synced)?;
+    // Every version that records its last synced commit also creates `Keyspace::Slots`.
+    let requires_slots = last_synced.is_some();
+    let tables = inspect_keyspaces(&directory.join("keyspaces"), requires_slots, &shards)?;
+    let torn = inspect_journals(directory, last_synced)?;
     if let Some(description) = corruption::read_marker(directory) {
         tracing::warn!(damage = %description, tables = tables.len(), "verifying all tables because corruption was detected earlier");
         verify_tables(tables, &description)?;
@@ -60,7 +65,7 @@ pub(super) fn inspect(directory: &Path) -> Result<Option<TornCommit>, OpenError>
     Ok(torn)
 }
 
-/// Returns the keyspace IDs of the shards. The list is empty until the store is split.
+/// Returns the keyspace IDs of the shards. The list is empty until the store is split into shards.
 pub(super) fn read_shard_keyspaces(directory: &Path) -> Vec<u64> {
     read_numbers(&directory.join(SHARDS_FILE)).unwrap_or_default()
 }
@@ -81,18 +86,21 @@ pub(super) fn list_journals(directory: &Path) -> Result<Vec<u64>, OpenError> {
     Ok(numbers)
 }
 
-fn inspect_journals(directory: &Path, synced: Option<SyncedCommit>) -> Result<Option<TornCommit>, OpenError> {
+/// Checks that no journal and no acknowledged commit is missing. Returns the torn last commit, if there is one.
+fn inspect_journals(directory: &Path, last_synced: Option<SyncedCommit>) -> Result<Option<TornCommit>, OpenError> {
     let path = |number: u64| directory.join(format!("{number}.jnl"));
     let missing = |number: u64| OpenError::Corrupt(format!("the journal {} is missing", path(number).display()));
     let numbers = list_journals(directory)?;
     // fjall deletes journals oldest first and never deletes the newest, so at least one must exist and there must be no gaps.
-    let newest = *numbers.last().ok_or_else(|| missing(synced.map_or(0, |synced| synced.journal)))?;
+    let newest =
+        *numbers.last().ok_or_else(|| missing(last_synced.map_or(0, |last_synced| last_synced.journal)))?;
     if let Some(gap) = numbers.windows(2).find(|pair| pair[0] + 1 != pair[1]) {
         return Err(missing(gap[0] + 1));
     }
-    if let Some(synced) = synced.filter(|synced| synced.journal > newest) {
-        return Err(missing(synced.journal));
+    if let Some(last_synced) = last_synced.filter(|last_synced| last_synced.journal > newest) {
+        return Err(missing(last_synced.journal));
     }
+    // The oldest journal may be missing too. That is an error if some of its entries have not been flushed to tables.
     if let Some(needed) = NeededJournal::read(directory)
         && !numbers.contains(&needed.journal)
         && needed.is_needed(directory)?
@@ -106,6 +114,7 @@ fn inspect_journals(directory: &Path, synced: Option<SyncedCommit>) -> Result<Op
             open_on_disk(&path).and_then(|file| read_journal(file, last_seqno)).map_err(read_error(&path))?;
         let corrupt =
             |problem: String| Err(OpenError::Corrupt(format!("the journal {} {problem}", path.display())));
+        // `parsed.tail` describes the rest of the journal, from this offset on.
         let offset = parsed.valid_bytes;
         last_seqno = parsed.last_seqno;
         if let Tail::Commit(next) = parsed.tail {
@@ -114,9 +123,9 @@ fn inspect_journals(directory: &Path, synced: Option<SyncedCommit>) -> Result<Op
         if number < newest && (parsed.tail == Tail::Torn || offset < SEALED_JOURNAL_BYTES_MIN) {
             return corrupt(format!("is unreadable at byte {offset}, and there is a newer journal"));
         }
-        if synced
-            .is_some_and(|synced| synced.journal == number && last_seqno.is_none_or(|last| last < synced.seqno))
-        {
+        if last_synced.is_some_and(|last_synced| {
+            last_synced.journal == number && last_seqno.is_none_or(|last| last < last_synced.seqno)
+        }) {
             return corrupt(format!("is unreadable at byte {offset}, and later commits were acknowledged"));
         }
         torn = (parsed.tail == Tail::Torn).then_some(TornCommit { journal: path, offset });
@@ -134,9 +143,9 @@ fn inspect_keyspaces(
     let required = if requires_slots { KEYSPACES_MIN + 1 } else { KEYSPACES_MIN };
     let required =
         (0..required as u64).chain(shards.iter().copied()).map(|number| directory.join(number.to_string()));
-    let others = list_keyspaces(directory)?;
+    let existing = list_keyspaces(directory)?;
     let mut tables = Vec::new();
-    for keyspace in required.chain(others).collect::<BTreeSet<_>>() {
+    for keyspace in required.chain(existing).collect::<BTreeSet<_>>() {
         let path = |table: &Table| keyspace.join("tables").join(table.id.to_string());
         for table in manifest::read_tables(&keyspace)? {
             let path = path(&table);
@@ -151,10 +160,12 @@ fn inspect_keyspaces(
 pub(super) fn list_keyspaces(directory: &Path) -> Result<Vec<PathBuf>, OpenError> {
     let has_tables = |path: &Path| fs::read_dir(path.join("tables")).is_ok_and(|mut files| files.next().is_some());
     let paths = list_numbered(directory, None)?.into_iter().map(|number| directory.join(number.to_string()));
+    // The file `current` points to the keyspace's newest manifest.
     Ok(paths.filter(|path| path.join("current").exists() || has_tables(path)).collect())
 }
 
-/// Verifies the checksums of the tables, starting with those that the description of the earlier corruption mentions.
+/// Verifies the checksums of the tables. `description` describes the earlier corruption, and any tables that it names are verified
+/// first.
 fn verify_tables(mut tables: Vec<(PathBuf, Table)>, description: &str) -> Result<(), OpenError> {
     tables.sort_by_key(|(path, _)| !description.contains(&format!("{} ", path.display())));
     for (path, table) in tables {
@@ -185,11 +196,13 @@ fn open_on_disk(path: &Path) -> io::Result<File> {
     if let Err(error) = file.sync_data() {
         tracing::warn!(path = %path.display(), %error, "cannot flush a file before reading it");
     }
+    // An offset and a length of 0 select the whole file.
     posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
     Ok(file)
 }
 
-/// Returns the numbers of the entries in a directory that have a numeric name and this extension.
+/// Lists the entries of a directory that are named `<number>.<extension>`, or just `<number>` if `extension` is `None`. Returns
+/// their numbers.
 fn list_numbered(directory: &Path, extension: Option<&str>) -> Result<Vec<u64>, OpenError> {
     let entries = fs::read_dir(directory)
         .and_then(Iterator::collect::<io::Result<Vec<_>>>)

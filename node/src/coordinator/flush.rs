@@ -1,12 +1,12 @@
-//! Flushing a database: every node hides the database's values up to a cutoff timestamp. See `replica/flushed.rs`.
+//! `FLUSHDB` and `FLUSHALL`: every node hides the database's values up to a cutoff timestamp. See `replica/flushed.rs`.
 //!
-//! A flush has two phases. The first message announces it: each node blocks transactions on the database and returns its clock.
-//! The second message sets the cutoff to the latest of these clocks, and unblocks transactions.
+//! A flush has two phases. On `AnnounceFlush`, each node blocks transactions on the database and returns its clock. `Flush` then
+//! sets the cutoff to the latest of these clocks, and unblocks transactions.
 //!
-//! This keeps transactions from carrying flushed data into new values. A transaction takes its timestamp before it reads, and it
-//! reads from a majority, which includes at least one node that receives both messages. If the transaction read from that node
-//! before the first message, the node returned a later time, so the transaction's writes are hidden. Otherwise the transaction
-//! waited for the second message, and restarts.
+//! The two phases keep transactions from carrying flushed data into new values. A transaction takes its timestamp and then reads
+//! from a majority, which includes a node that receives both messages. If the read reached that node before `AnnounceFlush`, the
+//! cutoff is later than the transaction's timestamp, so its writes are hidden. Otherwise the transaction waits for `Flush`, and
+//! restarts.
 
 use super::attempt::forward_timeout;
 use super::{Coordinator, RequestError};
@@ -31,6 +31,8 @@ use tokio::time::{Instant, timeout};
 /// Margin between the latest reported clock and the cutoff, in milliseconds. It is needed because a transaction may issue many
 /// timestamps from one clock reading.
 const CUTOFF_MARGIN_MS: u64 = 1;
+/// The requests in this file concern no partition, so they carry an empty key and no version of a preference list.
+const NO_PLACEMENT_EPOCH: u64 = 0;
 
 /// The cutoff of a flush, computed from the clocks that the nodes reported.
 struct Cutoff {
@@ -49,49 +51,54 @@ struct Responses {
 }
 
 impl Coordinator {
-    /// Hides the contents of one database, or of all databases. Returns `false` if keys may remain, because the ring's data level
-    /// is too old for such a flush or a clock is far ahead.
+    /// Hides the contents of `database`, or of all databases if it is `None`. Returns `false` if keys may remain. That happens if
+    /// the ring's data level is below 4, or if a node's clock is far ahead.
     pub(crate) async fn flush_cluster(&self, database: Option<Database>) -> Result<bool, RequestError> {
         if self.installed()?.view.ring().level < DATA_LEVEL_4 {
             return Ok(false);
         }
-        let is_flushed = |other: Database| match database {
-            Some(database) => other == database,
-            None => other.is_client_database() || other == Database::TRANSFERS,
+        let is_flushed = |candidate: Database| match database {
+            Some(database) => candidate == database,
+            // `TRANSFERS` is the internal database for data in transit between hash slots.
+            None => candidate.is_client_database() || candidate == Database::TRANSFERS,
         };
         let (id, limits) = (rand::random(), &self.parts.limits);
-        let announced = AnnounceFlush { id, database: database.map(|database| database.number().into()) };
-        // Transactions are blocked during this phase, so use the short timeout in case a node hangs.
-        let announced = self.broadcast(&Operation::AnnounceFlush(announced), limits.replica_timeout).await?;
+        let announcement = AnnounceFlush { id, database: database.map(|database| database.number().into()) };
+        // Transactions are blocked during this phase, so in case a node hangs, wait only half as long as in the second phase.
+        let announced = self.broadcast(&Operation::AnnounceFlush(announcement), limits.replica_timeout).await?;
         if let Err(error) = self.check_majorities(&announced) {
             // Cancel the flush: hide nothing, and unblock transactions.
             self.broadcast(&Operation::Flush(Flush { id, until: Vec::new() }), limits.replica_timeout).await?;
             return Err(error);
         }
         let cutoff = Cutoff::from_clocks(announced.clocks.values().copied().collect());
+        // One cutoff per database. 0 hides nothing.
         let until = Database::all().map(|database| if is_flushed(database) { cutoff.timestamp.0 } else { 0 });
         let flush = Flush { id, until: until.collect() };
+        // The broadcast reaches only members of the ring. If this node is not a member, it applies the flush here.
         if self.installed()?.me.is_none() {
             self.parts.replica.flush(&flush.until).await?;
         }
         let mut flushed = self.broadcast(&Operation::Flush(flush), forward_timeout(limits)).await?;
-        // Do not count nodes that missed the first phase. A transaction that read from one of them may be later than the cutoff.
+        // Do not count nodes that missed the first phase. A transaction that read from such a node may have a timestamp after the
+        // cutoff.
         flushed.clocks.retain(|member, _| announced.clocks.contains_key(member));
         flushed.missing.extend(announced.missing);
         self.check_majorities(&flushed)?;
         if !flushed.missing.is_empty() {
-            // A node with a read lease learns of the flush when it renews the lease.
+            // A node that missed the flush may still serve reads under a lease. Wait until it has to renew the lease, at which
+            // point it learns of the flush.
             tokio::time::sleep(READ_LEASE_TERM).await;
         }
         Ok(cutoff.covers_all_clocks)
     }
 
-    /// Learns of all acknowledged flushes, which this node may have missed while it was paused or partitioned. Reads and
-    /// transactions learn of them from their quorums, so this is for requests without a quorum.
+    /// Learns of any acknowledged flushes that this node has missed while it was paused or partitioned. Only requests without a
+    /// quorum need this call, because reads and transactions learn of flushes from their quorums.
     ///
-    /// A flush has reached a majority of every preference list, and replies carry the flush times of their sender. Replies from
-    /// half of any one list are therefore enough, and a peer that hangs causes no delay. If too few respond, the caller continues
-    /// with the flushes that this node knows.
+    /// An acknowledged flush has reached a majority of every preference list, and every reply carries its sender's cutoffs. Replies
+    /// from half of any one list are therefore enough, and a peer that hangs causes no delay. If too few peers respond, the caller
+    /// continues with the flushes that this node knows of.
     pub(crate) async fn catch_up_on_flushes(&self, installed: &InstalledRing) {
         let (peers, is_me) = (&self.parts.peers, |member: &&MemberIndex| installed.me == Some(**member));
         let is_up =
@@ -126,8 +133,9 @@ impl Coordinator {
         Ok(responses)
     }
 
-    /// Checks that, in every partition, enough replicas have responded to accept a transaction, so that every read and write
-    /// quorum includes one of them. The other nodes learn of the flush from their first reply from a node that knows of it.
+    /// Checks that, in every partition, the replicas that have responded form a quorum for transactions. Every read and write
+    /// quorum then includes one of these replicas. A node that did not respond learns of the flush with the first reply that it
+    /// gets from an informed node.
     fn check_majorities(&self, Responses { clocks, missing }: &Responses) -> Result<(), RequestError> {
         let installed = self.installed()?;
         let ring = installed.view.ring();
@@ -152,19 +160,20 @@ impl Coordinator {
     ) -> Result<Hlc, String> {
         let is_local = installed.me == Some(member.index);
         let response = match message {
-            Operation::AnnounceFlush(announced) if is_local => self.handle_announce_flush(announced),
+            Operation::AnnounceFlush(announcement) if is_local => self.handle_announce_flush(announcement),
             Operation::Flush(flush) if is_local => self.handle_flush(&flush).await,
             message => {
                 let peer = self.parts.peers.by_incarnation(member.incarnation);
                 let peer = peer.ok_or_else(|| PeerError::Down.to_string())?;
                 if !peer.is_up() {
-                    // Send the second message anyway: a peer that only hangs may still receive the announcement when it resumes.
+                    // Send `Flush` anyway. A peer that only hangs may receive `AnnounceFlush` when it resumes, and would then block
+                    // transactions.
                     if matches!(message, Operation::Flush(_)) {
-                        let _ = peer.send(Bytes::new(), 0, message, drop);
+                        let _ = peer.send(Bytes::new(), NO_PLACEMENT_EPOCH, message, drop);
                     }
                     return Err(PeerError::Down.to_string());
                 }
-                peer.request(Bytes::new(), 0, message).await.map_err(|error| error.to_string())?
+                peer.request(Bytes::new(), NO_PLACEMENT_EPOCH, message).await.map_err(|error| error.to_string())?
             }
         };
         match response {
@@ -176,8 +185,8 @@ impl Coordinator {
 
     /// Handles the first phase: blocks transactions, and returns this node's clock.
     pub(crate) fn handle_announce_flush(&self, AnnounceFlush { id, database }: AnnounceFlush) -> reply::Result {
-        let (replica, until) = (&self.parts.replica, Instant::now() + forward_timeout(&self.parts.limits));
-        replica.announced_flushes().announce(id, database.and_then(Database::from_number), until);
+        let (replica, deadline) = (&self.parts.replica, Instant::now() + forward_timeout(&self.parts.limits));
+        replica.announced_flushes().announce(id, database.and_then(Database::from_number), deadline);
         reply::Result::Now(replica.now().0)
     }
 
@@ -199,7 +208,7 @@ impl Coordinator {
 /// Returns whether a peer responds to an empty read. The peer may have closed its stream while this node was paused, so a lost
 /// request is sent again.
 async fn ping(peer: Arc<Peer>) -> bool {
-    let request = || peer.request(Bytes::new(), 0, Operation::Read(Read::default()));
+    let request = || peer.request(Bytes::new(), NO_PLACEMENT_EPOCH, Operation::Read(Read::default()));
     match request().await {
         Err(PeerError::Lost) => request().await.is_ok(),
         response => response.is_ok(),

@@ -1,16 +1,15 @@
-//! Transactions: atomic reads and writes of keys, on quorums of their replicas.
+//! Transactions: atomic reads and writes of keys, on quorums of their replicas. The protocol is `CASPaxos` (`dynamo::transaction`).
 //!
-//! Each hash slot has a leader, the first reachable replica in its preference list. Other nodes forward their transactions to it,
-//! and the next replica takes over when it is down. Transactions wait in a [queue] and execute as a [batch]: sequentially in
-//! memory, with all their writes decided together. The [leader] proposes the writes to the other [replicas], which
-//! recover any batch that it leaves [undecided]. The protocol is `CASPaxos`: see `dynamo::transaction`.
+//! Each hash slot has a leader, the first reachable replica in its preference list. Other nodes forward their transactions to the
+//! leader. Transactions wait in a [queue] and execute as a [batch]: sequentially in memory, with all their writes decided together.
+//! The [leader] proposes the writes to the other [replicas], which recover any batch that it leaves [undecided].
 //!
 //! A batch that needs keys in other slots [locks](lock) those slots, and uses two-phase commit: its own slot is the [home] slot,
-//! and the leader of each other slot is a [participant]. A participant prepares its writes as an *intent*, which takes effect
-//! only if the home slot commits. A leader that takes over during the commit asks the home slot for the [outcome].
+//! and the leader of each other slot is a [participant]. A participant prepares its writes as an *intent*, which takes effect only
+//! if the home slot commits. A leader that takes over during the commit asks the home slot for the [outcome].
 //!
-//! Clients get their replies once a quorum has accepted the batch. They need not wait until the merged objects are durable,
-//! because a replica syncs a batch to the slot's record before it accepts it (`replica/transaction.rs`).
+//! Clients get their replies once a quorum has accepted the batch. The batch is durable by then, even if its keys are not yet
+//! updated on disk, because a replica syncs the batch with its Paxos state before it accepts (`replica/transaction.rs`).
 
 mod batch;
 mod copies;
@@ -57,9 +56,12 @@ use tokio::time::timeout;
 const KEYS_MAX: usize = 100_000;
 /// Time added to a transaction's request timeout for each other slot that it needs.
 const TIME_PER_SLOT: Duration = Duration::from_millis(2);
-/// Maximum initial backoff of a leader that another leader has preempted. It doubles with each further preemption.
+/// Base for the maximum backoff of a leader that another leader has preempted. The maximum doubles with each preemption.
 const BACKOFF: Duration = Duration::from_millis(8);
+/// Number of preemptions after which the maximum backoff stops doubling.
 const BACKOFF_DOUBLINGS_MAX: u32 = 5;
+/// The `repeatable` argument for a transaction that must not be resent if its outcome is unknown.
+const NOT_REPEATABLE: Option<&Timestamps> = None;
 
 /// A transaction, in the form in which nodes forward it.
 #[derive(Clone)]
@@ -76,16 +78,19 @@ pub(super) struct Transaction {
 /// The operation that a transaction executes.
 #[derive(Clone)]
 pub(super) enum Body {
-    /// Runs a program. The result is the program's reply.
+    /// Runs a *program*: an encoded request from the Redis layer, such as the commands of an `EXEC` or a script. The result is the
+    /// program's reply.
     Program(Bytes),
-    /// Applies a change to a single key. The result is the encoded outcome.
+    /// Applies a read-modify-write, such as an increment, to a single key. The result is the encoded [`Outcome`].
     Change(Box<Change>),
 }
 
 /// This node's leader state for all hash slots.
 pub(crate) struct Slots {
     all: Vec<Slot>,
+    /// The state of this node as a participant in the two-phase commits of other slots.
     participants: Participants,
+    /// A cache of whether recent cross-slot batches have committed.
     outcomes: Outcomes,
     statistics: Statistics,
 }
@@ -95,7 +100,7 @@ pub(crate) struct Slots {
 pub(crate) struct Statistics {
     /// Batches that this node has committed as the leader of their home slot.
     pub(crate) commits: Counter,
-    /// Attempts that were blocked by another slot.
+    /// Attempts to execute a batch that were blocked by another slot.
     pub(crate) retries: Counter,
     /// Intents that this node has resolved while taking over a slot.
     pub(crate) resolved_intents: Counter,
@@ -133,8 +138,9 @@ impl Coordinator {
         program: Bytes,
         options: Consistency,
     ) -> Result<Bytes, RequestError> {
+        // The node is identified by its incarnation, the UUID of its data directory.
         let to_queue_position =
-            |WaitPosition { since_ms, number }| (since_ms, (self.parts.ring.incarnation(), number));
+            |WaitPosition { since_ms, number: client }| (since_ms, (self.parts.ring.incarnation(), client));
         let transaction = Transaction {
             queue_position: options.wait_position.map(to_queue_position),
             ..Transaction::program(program, options)
@@ -155,7 +161,7 @@ impl Coordinator {
         self.parts.ring.with_current(|installed| installed.me == Some(member)).unwrap_or(false)
     }
 
-    /// Returns the first replica of a slot that is up, or otherwise one that is about to reconnect.
+    /// Returns the slot's first replica that is up. If none is up, returns the first replica to which this node is connecting.
     fn leader_of(&self, slot: u16) -> Result<MemberIndex, RequestError> {
         let installed = self.installed()?;
         let peer = |member: &MemberIndex| self.parts.peers.by_index(*member);
@@ -176,12 +182,12 @@ impl Coordinator {
     ) -> Result<Bytes, RequestError> {
         self.check_transaction(&keys)?;
         let time_limit = transaction.timeout_max(&self.parts);
-        let attempts = self.retry_on_new_ring(|| self.try_transaction(&keys, &transaction, None));
+        let attempts = self.retry_on_new_ring(|| self.try_transaction(&keys, &transaction, NOT_REPEATABLE));
         timeout(time_limit, attempts).await.unwrap_or_else(|_| Err(uncertain(RequestError::TimedOut(time_limit))))
     }
 
-    /// Makes one attempt on the first reachable replica. `repeatable` is set if the transaction is a plain write, which is safe
-    /// to resend.
+    /// Makes one attempt on the slot's leader. `repeatable` is set if the transaction executes a plain write, which is safe to
+    /// resend. It then tracks which timestamp each attempt of the write may use.
     pub(super) async fn try_transaction(
         &self,
         keys: &[Bytes],
@@ -197,10 +203,12 @@ impl Coordinator {
             }
             let outcome = self.transact_as_leader(&installed, keys.to_vec(), transaction).await;
             if !matches!(outcome, Err(AttemptError::Request(RequestError::Uncertain(_)))) {
+                // The outcome is known, so this attempt cannot take effect later.
                 repeatable.inspect(|timestamps| timestamps.record_not_applied());
             }
             return outcome;
         }
+        // Used only by an injected bug, which resends transactions that are not repeatable.
         let unconstrained = Timestamps::received(TimestampMode::default());
         let repeatable = repeatable.or(fault_injection::is_enabled("increment-resent").then_some(&unconstrained));
         self.forward_transaction(&installed, leader, keys, transaction, repeatable).await
@@ -227,7 +235,8 @@ impl Coordinator {
         keys.iter().try_for_each(|key| self.check_key(key))
     }
 
-    /// Checks the keys of a transaction, and returns the size of those in its home slot.
+    /// Checks the keys of a transaction, and returns the stored size of the values in its home slot, in bytes. Fails if that size
+    /// exceeds [`READ_SET_BYTES_MAX`].
     fn check_home_size(&self, home: u16, keys: &[Bytes]) -> Result<usize, RequestError> {
         self.check_transaction(keys)?;
         let bytes = self.stored_bytes(keys.iter().filter(|key| slot(key) == home))?;
@@ -246,14 +255,15 @@ impl Coordinator {
         Ok(bytes)
     }
 
-    /// Returns the replica that leads a slot in place of this node while the local disk is full, and otherwise `None`. It
-    /// is the next reachable replica, which has the batches that this node cannot accept.
+    /// While the local disk is full, returns the replica that leads a slot in place of this node: the next reachable one in the
+    /// preference list. That replica has the batches that this node cannot accept. Returns `None` if the disk has space, or if
+    /// there is no such replica.
     pub(crate) fn leader_while_disk_full(&self, installed: &InstalledRing, slot: u16) -> Option<MemberIndex> {
         if self.parts.replica.committer().has_disk_space() {
             return None;
         }
-        // Consider only replicas after this one, so that forwarding cannot loop.
         let mut replicas = preference_list(installed, slot).iter().copied();
+        // Skip past this node. Only later replicas are considered, so that forwarding cannot loop.
         replicas.find(|&member| installed.me == Some(member));
         replicas.find(|&member| self.parts.peers.by_index(member).is_some_and(|peer| peer.is_up()))
     }
@@ -267,7 +277,7 @@ impl Coordinator {
         transaction: Transaction,
     ) -> Result<Bytes, AttemptError> {
         if let Some(next) = self.leader_while_disk_full(installed, slot(&keys[0])) {
-            return self.forward_transaction(installed, next, &keys, &transaction, None).await;
+            return self.forward_transaction(installed, next, &keys, &transaction, NOT_REPEATABLE).await;
         }
         self.transact_locally(keys, transaction).await
     }
@@ -286,12 +296,12 @@ impl Transaction {
         Self::new(Body::Change(Box::new(change)), options.write)
     }
 
-    /// Returns the maximum time that any node waits for the result. The leader times out sooner, unless the transaction needs
-    /// many slots.
+    /// Returns the maximum time that any node waits for the result. For a program that may span slots, this includes extra time for
+    /// every slot. The leader adds time only for the slots that the program needs, so it usually times out sooner.
     pub(super) fn timeout_max(&self, parts: &CoordinatorParts) -> Duration {
-        let is_atomic =
+        let can_span_slots =
             parts.ring.with_current(|installed| installed.view.ring().level >= DATA_LEVEL_ATOMIC) == Some(true);
-        let slots = if is_atomic && matches!(self.body, Body::Program(_)) { SLOTS.into() } else { 0 };
+        let slots = if can_span_slots && matches!(self.body, Body::Program(_)) { SLOTS.into() } else { 0 };
         parts.limits.request_timeout + extra_timeout(slots)
     }
 
@@ -300,6 +310,7 @@ impl Transaction {
             Body::Program(program) => (program.clone(), None),
             Body::Change(change) => (Bytes::new(), Some(change.encode())),
         };
+        // In the message, 0 means the default quorum.
         let required_acks = self.required_acks.unwrap_or(0).into();
         let queue_position = self.queue_position.map(|(since_ms, (node, number))| Wait {
             since_ms,

@@ -1,8 +1,11 @@
-//! The CASPaxos acceptor: stores the transaction record of each hash slot, and answers the slots' leaders. See
-//! `dynamo::transaction`.
+//! The CASPaxos acceptor: stores each hash slot's *record* (its promised ballot and last accepted batch), and answers the slots'
+//! leaders. See `dynamo::transaction`. A *batch* is the Paxos value: the writes of a group of transactions, each an [`Item`] with a
+//! key and its whole *object* (the value with its version metadata). An *intent* is a batch that is prepared in two-phase commit. A
+//! slot's *placement epoch* is the version of the ring in which its preference lists last changed.
 //!
-//! A record is committed atomically with the objects that change with it. A batch's writes are merged like objects from any other
-//! replica, but only once the batch is decided. Until then, local reads of its keys wait.
+//! A batch's objects are merged into the local data once the batch is decided. Until then, local reads of its keys wait. A record
+//! and the objects that change with it are written in one storage *commit*. Changes are visible before their commit is durable, and
+//! are rolled back if it fails.
 
 use super::{Objects, RecordChange, Replica, ReplicaError, storage_key, token_and_key};
 use crate::fault_injection;
@@ -29,9 +32,11 @@ const RECORD_BYTES: usize = 256;
 
 /// The transaction records of all hash slots.
 pub(super) struct Records {
+    /// The storage for the encoded records, keyed by slot number.
     pub(super) objects: Objects,
-    /// For each slot, whether its last batch may be undecided. If set, the record must be read to be sure.
+    /// For each slot, a flag that is set if its last batch may be undecided. Only the record shows whether it really is.
     undecided: Arc<Vec<AtomicBool>>,
+    /// Notified when a batch is decided or replaced. See [`NOTIFIERS`].
     decided: Vec<Notify>,
 }
 
@@ -51,6 +56,7 @@ impl Records {
             }
             ControlFlow::Continue(())
         })?;
+        // A rollback may restore a record whose batch is undecided.
         objects.overlay.on_rollback({
             let undecided = undecided.clone();
             Box::new(move |key, _| mark(&undecided, key))
@@ -68,7 +74,7 @@ impl Records {
         Ok(result??)
     }
 
-    /// Clears the slot's flag unless its last batch is undecided, and wakes the tasks that wait for the slot.
+    /// Clears the slot's `undecided` flag if its last batch is decided. In either case, wakes the tasks that wait for the slot.
     fn unmark_if_decided(&self, slot: u16) -> Result<(), ReplicaError> {
         self.inspect(slot, |record| {
             if record.undecided().is_none() {
@@ -98,8 +104,8 @@ impl Records {
 }
 
 impl Replica {
-    /// Handles a message from a slot's leader, provided that the leader's placement epoch matches this node's. The answer may be
-    /// sent only after the [`Submitted`] has resolved, or immediately if there is none.
+    /// Handles a message from a slot's leader, provided that the leader's placement epoch matches this node's. If a [`Submitted`]
+    /// commit is returned, the caller must await it before sending the answer.
     ///
     /// # Errors
     /// [`ReplicaError`]. Nothing is changed in that case.
@@ -109,19 +115,22 @@ impl Replica {
         message: Message,
         placement_epoch: u64,
     ) -> Result<(Answer, Option<Submitted>), ReplicaError> {
+        // While the guard is held, later messages for the slot wait.
         let _guard = self.prefetch_for(slot, &message).await;
         match message {
             Message::Prepare(ballot) => {
                 let promise = |record: &mut Record| match record.promise(ballot) {
                     Ok(()) => {
-                        let found = record.last_accepted(|key| Ok(self.local_copy(key)?.item.object));
-                        found.map(|found| (Vec::new(), Answer::Promised(found)))
+                        let accepted = record.last_accepted(|key| Ok(self.local_copy(key)?.item.object));
+                        accepted.map(|accepted| (Vec::new(), Answer::Promised(accepted)))
                     }
                     Err(promised) => Ok((Vec::new(), Answer::Refused(promised))),
                 };
-                self.update_record(slot, Some(placement_epoch), (Purpose::Data, 0), promise).await
+                let batch_bytes = 0;
+                self.update_record(slot, Some(placement_epoch), (Purpose::Data, batch_bytes), promise).await
             }
             Message::Read { ballot, decided, keys } => {
+                // Wait for any `FLUSHDB` that is in progress on these keys.
                 self.announced_flushes().wait(keys.iter().map(key_of)).await;
                 if let Some(id) = decided.filter(|_| self.records.may_be_undecided(slot)) {
                     self.apply(slot, id, Vec::new()).await?;
@@ -134,6 +143,7 @@ impl Replica {
                     }
                     let objects = keys.iter().map(|(key, hash)| {
                         let copy = self.local_copy(key)?;
+                        // Return the object only if it differs from the leader's copy.
                         Ok((copy.hash != *hash).then_some(copy.item.object))
                     });
                     Ok(Answer::Objects(objects.collect::<Result<_, ReplicaError>>()?))
@@ -146,8 +156,8 @@ impl Replica {
                 // Apply the previous batch first, because the leader's hashes include its writes.
                 let previous_writes = proposal.previous_writes.iter().filter(|item| !item.object.is_empty());
                 let mut previous_writes: Vec<Item> = previous_writes.cloned().collect();
-                // Skip the previous batch's objects if that batch was accepted here. Even if a failed commit rolls it back,
-                // `Record::accept` still merges them.
+                // Skip the previous batch's objects if this node has accepted that batch, because the record already has them. If a
+                // failed commit rolls back that acceptance, `Record::accept` merges the objects from the proposal instead.
                 if !previous_writes.is_empty()
                     && self.records.inspect(slot, |record| record.has_previous(&proposal))?
                 {
@@ -176,10 +186,12 @@ impl Replica {
         placement_epoch: u64,
     ) -> Result<(Answer, Option<Submitted>), ReplicaError> {
         let bytes = proposal.items.iter().chain(&proposal.previous_writes).map(bytes_of).sum();
+        // The purpose determines whether the write is allowed while the disk is full.
         let purpose = self.purpose_of_proposal(&proposal)?;
         let accept = |record: &mut Record| {
-            // A pause blocks only new intents. An intent that a later ballot proposes again cannot lead to a commit, and is
-            // needed to resolve other intents.
+            // A backup briefly pauses cross-slot transactions to take its snapshot. The pause blocks only new intents. An intent
+            // that is proposed again in a later ballot is allowed: it cannot make its transaction commit, and resolving other
+            // intents may depend on it.
             let is_new_intent = proposal.condition.is_some() && proposal.id.ballot == proposal.ballot;
             if is_new_intent
                 && self.pauses.is_any_active()
@@ -202,7 +214,8 @@ impl Replica {
         self.update_record(slot, Some(placement_epoch), (purpose, bytes), accept).await
     }
 
-    /// Returns the keys whose current objects must be sent with a proposal: see [`Record::missing_keys`].
+    /// Returns the keys of the undecided batch that a proposal would displace, if the proposal lacks them. Their current objects
+    /// must be added to the proposal before it can be accepted: see [`Record::missing_keys`].
     ///
     /// # Errors
     /// Fails if the engine cannot be read.
@@ -213,9 +226,11 @@ impl Replica {
         self.records.inspect(slot, |record| record.missing_keys(proposal))
     }
 
-    /// Merges a decided batch into the local data. The epoch is not checked: if the preference list has changed, a quorum of both
-    /// the old and the new list has the batch before the new list serves requests. `items` are the batch's writes, for a leader
-    /// that may not have accepted the batch itself.
+    /// Merges a decided batch into the local data. The writes are taken from the record if this node has accepted the batch, and
+    /// otherwise from `items`, which may be empty.
+    ///
+    /// The placement epoch is not checked. Even if the preference list has changed, a quorum of both the old and the new list has
+    /// the batch before the new list serves requests.
     ///
     /// # Errors
     /// [`ReplicaError`]. Nothing is changed in that case.
@@ -226,17 +241,18 @@ impl Replica {
         }
         let (purpose, bytes) = (self.purpose_of_items(&items)?, items.iter().map(bytes_of).sum());
         let decide = |record: &mut Record| {
-            // The batch that replaces an aborted intent is the first of its ballot.
-            let has_same_id = fault_injection::is_enabled("aborted-intent-id-reused")
+            // An injected bug: mistake the batch that replaces an aborted intent, which is number 1 of its ballot, for that intent.
+            let is_mistaken_for_intent = fault_injection::is_enabled("aborted-intent-id-reused")
                 && id.number == 1
                 && record.condition().is_some();
-            let accepted = record.decide(record.undecided().filter(|_| has_same_id).unwrap_or(id));
+            let accepted = record.decide(record.undecided().filter(|_| is_mistaken_for_intent).unwrap_or(id));
             Ok((if accepted.is_empty() { items } else { accepted }, ()))
         };
         self.update_record(slot, None, (purpose, bytes), decide).await.map(drop)
     }
 
-    /// Updates a slot's record with `change`, and merges the items that it returns into the objects, in one commit.
+    /// Updates a slot's record with `change`, and merges the items that `change` returns into the local data, in one commit.
+    /// `bytes` is the size of the batch's writes. `placement_epoch` must match this node's, unless it is `None`.
     async fn update_record<R>(
         &self,
         slot: u16,
@@ -244,24 +260,25 @@ impl Replica {
         (purpose, bytes): (Purpose, usize),
         change: impl FnOnce(&mut Record) -> Result<(Vec<Item>, R), ReplicaError>,
     ) -> Result<(R, Option<Submitted>), ReplicaError> {
-        // Even on a full disk, new ballots are promised so that transactions can read, and batches that were already accepted are
-        // applied.
+        // A change with `bytes == 0` is allowed even on a full disk. This covers promises, so that transactions can still read, and
+        // applying a batch that was already accepted.
         let reservation = match bytes == 0 && !self.committer().has_disk_space() {
             true => self.committer().reserve_maintenance().await,
             false => self.committer().reserve_for(purpose, bytes + RECORD_BYTES).await?,
         };
-        // A decision is the only change without an epoch. Its commit can be deferred, because the batch is already durable in the
-        // records of a quorum.
+        // Only `apply` passes no epoch. Its commit can be deferred, because the batch is already durable in the records of a
+        // quorum.
         let reservation = if placement_epoch.is_none() { reservation.deferred() } else { reservation };
-        let (mut newest, mut is_decided, mut has_ended) = (Vec::new(), false, false);
+        let (mut incoming_objects, mut is_decided, mut is_wait_over) = (Vec::new(), false, false);
         let mut keys = Vec::new();
-        let decide = |current: Option<Bytes>| {
+        let change_record = |current: Option<Bytes>| {
             placement_epoch.map_or(Ok(()), |placement_epoch| self.admit(slot_token(slot), placement_epoch))?;
             let before = decode(current)?;
             let mut record = before.clone();
             let (items, result) = change(&mut record)?;
             is_decided = record.undecided().is_none();
-            has_ended = before.undecided().is_some_and(|before| record.undecided() != Some(before));
+            // Tasks that wait for the previously undecided batch can continue if it was decided or replaced.
+            is_wait_over = before.undecided().is_some_and(|before| record.undecided() != Some(before));
             if !is_decided {
                 self.records.undecided[usize::from(slot)].store(true, Ordering::Release);
             }
@@ -278,19 +295,21 @@ impl Replica {
             let Some((token, key)) = token_and_key(storage_key) else { return Ok(None) };
             let object = Object::decode(incoming.clone())?;
             let merged = self.merged(token, key, current, incoming, &object)?;
-            newest.push(object);
+            incoming_objects.push(object);
             keys.push(storage_key.slice_ref(key));
             Ok::<_, ReplicaError>(merged)
         };
         let changed =
-            self.records.objects.update_with(slot_key(slot), &self.objects, reservation, decide, merge)?;
-        newest.iter().for_each(|object| self.observe_object(object));
-        keys.iter().zip(&newest).for_each(|(key, object)| self.mark_if_hidden(slot, key, object));
+            self.records.objects.update_with(slot_key(slot), &self.objects, reservation, change_record, merge)?;
+        // Advance the clock past the new timestamps, and schedule garbage collection for objects that a `FLUSHDB` hides.
+        incoming_objects.iter().for_each(|object| self.observe_object(object));
+        keys.iter().zip(&incoming_objects).for_each(|(key, object)| self.mark_if_hidden(slot, key, object));
+        // Notify blocked clients (`BLPOP`) and client-side caches.
         self.wait_queues.mark_changed(&keys);
         keys.iter().for_each(|key| self.change_tracker.record(key));
         if is_decided && self.records.may_be_undecided(slot) {
             self.records.unmark_if_decided(slot)?;
-        } else if has_ended {
+        } else if is_wait_over {
             self.records.wake(slot);
         }
         Ok(changed)
@@ -302,13 +321,13 @@ impl Replica {
     /// Fails if the engine cannot be read.
     pub fn local_copy(&self, key: &Bytes) -> Result<LocalCopy, ReplicaError> {
         let hashed = self.objects.read(&storage_key(self.token_of(key), key))?.unwrap_or_default();
-        // Include the flush time in the hash, even for missing keys, so that a leader that has missed a flush differs from the
-        // other replicas. Otherwise its writes could get timestamps before the flush.
+        // Include the time of the database's last `FLUSHDB` in the hash, even for missing keys. A leader that has missed a flush
+        // then has other hashes than the replicas. Otherwise its writes could get timestamps before the flush.
         let hash = hashed.hash.wrapping_add(self.flushed.time_of(key).0);
         Ok(LocalCopy { item: Item { key: key.clone(), object: hashed.value }, hash })
     }
 
-    /// Returns the keys of the last batch that was accepted on a slot, and of the batch before it. Returns none if the record
+    /// Returns the keys of the last batch that was accepted on a slot, and of the batch before it. The list is empty if the record
     /// cannot be read.
     pub(super) fn keys_of_last_batch(&self, slot: u16) -> Vec<Bytes> {
         let found =
@@ -330,7 +349,8 @@ impl Replica {
         self.records.inspect(slot, Record::promised)
     }
 
-    /// Returns whether, by this node's record, the slot is ready for the next change of its preference lists: see
+    /// Returns whether this node has either never accepted a batch on the slot, or knows that the preference lists of
+    /// `placement_epoch` have decided its last one. The slot is then ready for the next change of its lists: see
     /// [`Record::is_decided_since`].
     ///
     /// # Errors
@@ -347,7 +367,7 @@ impl Replica {
         self.records.inspect(slot, Record::undecided)
     }
 
-    /// Returns the conditions of all undecided intents on this node.
+    /// Returns the commit conditions of all undecided intents on this node. Each condition identifies a cross-slot transaction.
     ///
     /// # Errors
     /// Fails if the engine cannot be read.
@@ -363,7 +383,7 @@ impl Replica {
         let batch = |slot| {
             let batch = self.undecided_batch(slot).ok()?;
             if batch.is_none() {
-                // The slot was only marked because of a failed commit.
+                // The slot's flag was set only because of a failed commit.
                 let _ = self.records.unmark_if_decided(slot);
             }
             batch.map(|batch| (slot, batch))
@@ -371,8 +391,8 @@ impl Replica {
         marked.filter_map(batch).collect()
     }
 
-    /// Removes the transaction record of a slot that this node no longer replicates. That is safe because the node can rejoin the
-    /// slot only as a filling replica, whose promises do not count.
+    /// Removes the record of a slot, provided that this node no longer replicates the slot. Forgetting promises is safe here: if
+    /// the node rejoins the slot, its promises do not count while it copies the slot's data.
     ///
     /// # Errors
     /// Fails if the engine cannot be read.
@@ -419,7 +439,7 @@ impl Replica {
     /// Waits until the engine contains all writes to `slots` that this node has acknowledged so far.
     ///
     /// # Errors
-    /// Fails with [`ReplicaError::Undecided`] if a batch is still undecided at `deadline`, or if the engine fails.
+    /// Fails with [`ReplicaError::Undecided`] if a batch is still undecided at `deadline`. Also fails if the engine fails.
     pub async fn wait_until_stored(
         &self,
         slots: RangeInclusive<u16>,
@@ -439,13 +459,15 @@ impl Replica {
         }
     }
 
-    /// Waits until the local copy of a key may be served. If an undecided batch writes the key, that is when the batch has been
-    /// resolved. Call it before every read for a client or another node.
+    /// Waits until the local copy of a key may be served: if an undecided batch writes the key, until that batch is decided or
+    /// replaced. Call this before every read for a client or another node.
     ///
-    /// Returns the number of failed commits. If that number is higher after the read, the value may have been rolled back.
+    /// Returns the number of failed commits so far. If `failed_commits` returns more after the read, the value that was read may
+    /// have been rolled back.
     ///
     /// # Errors
-    /// Fails with [`ReplicaError::Undecided`] after a timeout, or if the engine fails. The caller must then query other replicas.
+    /// Fails with [`ReplicaError::Undecided`] after a timeout. Also fails if the engine fails. The caller must then query other
+    /// replicas.
     pub async fn wait_until_readable(&self, key: &[u8]) -> Result<u64, ReplicaError> {
         let (failed_commits, slot) = (self.wait_for_rollbacks().await, slot(key));
         let skips_wait = fault_injection::is_enabled("reads-ignore-intents")
@@ -457,7 +479,7 @@ impl Replica {
         Ok(failed_commits)
     }
 
-    /// Waits until `find_batch` finds no undecided batch, or the batch that it found has been resolved.
+    /// If `find_batch` returns an undecided batch, waits until that batch is decided or replaced.
     async fn wait_while_undecided(
         &self,
         slot: u16,

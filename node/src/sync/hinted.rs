@@ -1,5 +1,7 @@
-//! Hinted handoff. Hints are delivered to their target member as soon as it is reachable. If the partition has moved away from
-//! that member, they go to its current replicas.
+//! Hinted handoff. Hints are delivered to their target member as soon as it is reachable. If a hint's partition has moved
+//! away from the target, the hint goes to the partition's current replicas instead.
+//!
+//! A *pass* is one scan of all hints for one target, which is identified by its UUID (its *incarnation*).
 
 mod backoff;
 
@@ -20,10 +22,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 use uuid::Uuid;
 
+/// Maximum number of hints that a pass reads from the disk at a time (one *page*).
 const PAGE_HINTS_MAX: usize = 256;
 /// Maximum number of in-flight hints for one member, which limits the load on the receiver.
 const IN_FLIGHT_MAX: usize = 32;
-/// Maximum number of members whose hints are scanned concurrently.
+/// Maximum number of concurrent passes, each for a different target.
 const PASSES_MAX: usize = 4;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -31,7 +34,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct HintedHandoff {
     /// Interval between checks for deliverable hints.
     pub interval: Duration,
-    /// Provides the hints, the peers to send them to, and the rate limit.
+    /// The state that the tasks that copy data between nodes share. It provides the hints, the ring, the peers and the rate limit.
     pub puller: Arc<Puller>,
 }
 
@@ -55,24 +58,26 @@ impl HintedHandoff {
                     passes.extend(due.into_iter().map(|target| self.run_pass(target)));
                 }
             }
+            // Publish the write time of the oldest undelivered hint.
             self.puller.replica.hints.set_oldest_ms(backoff.oldest_ms());
         }
     }
 
-    /// Returns the members whose hints are due for a delivery pass, with the reachable ones first.
+    /// Returns up to `passes_max` targets that are due for a pass, and records in `backoff` that their passes have started. Targets
+    /// whose hints have a reachable receiver come first.
     fn due_targets(&self, backoff: &mut Backoff, passes_max: usize) -> Vec<Uuid> {
         let targets = self.puller.replica.hints.targets();
         backoff.retain(&targets);
         let Some(installed) = self.puller.ring.load() else { return Vec::new() };
-        let observe = |target: Uuid| {
+        let with_conditions = |target: Uuid| {
             (
                 target,
                 DeliveryConditions::new(&installed.view, target, |index| self.is_reachable(&installed, index)),
             )
         };
-        let (reachable, others): (Vec<_>, Vec<_>) =
-            targets.into_iter().map(observe).partition(|(_, conditions)| conditions.has_receiver());
-        let (targets, now) = (reachable.into_iter().chain(others), Instant::now());
+        let (reachable, unreachable): (Vec<_>, Vec<_>) =
+            targets.into_iter().map(with_conditions).partition(|(_, conditions)| conditions.has_receiver());
+        let (targets, now) = (reachable.into_iter().chain(unreachable), Instant::now());
         targets
             .filter_map(|(target, conditions)| backoff.try_start(target, conditions, now).then_some(target))
             .take(passes_max)
@@ -83,7 +88,7 @@ impl HintedHandoff {
         installed.me == Some(index) || self.puller.peers.by_index(index).is_some_and(|peer| peer.is_up())
     }
 
-    /// Makes one delivery pass over the hints for a member.
+    /// Makes one pass over the hints for a target.
     async fn run_pass(&self, target: Uuid) -> (Uuid, PassOutcome) {
         let (mut outcome, mut after) = (PassOutcome::default(), None);
         loop {
@@ -106,8 +111,8 @@ impl HintedHandoff {
         after: Option<Bytes>,
         outcome: &mut PassOutcome,
     ) -> (u64, Option<Bytes>) {
-        // These hints count as in flight until the last one is stored.
-        let _operation = self.puller.replica.grace_period_guard();
+        // Garbage collection of tombstones waits for this guard. Otherwise a hint in transit could resurrect a deleted value.
+        let _guard = self.puller.replica.grace_period_guard();
         let page = match self.puller.replica.hints.page(target, after, PAGE_HINTS_MAX).await {
             Ok(page) => page,
             Err(error) => {
@@ -136,8 +141,7 @@ impl HintedHandoff {
         (bytes, page.next)
     }
 
-    /// Sends the object to every member that must have it before the hint is deleted. If one of them does not store it, the hint
-    /// remains and is retried later.
+    /// Sends the hint's object to all its [`receivers`]. If any receiver fails to store the object, the hint remains for a later pass.
     async fn deliver(&self, installed: &InstalledRing, target: Uuid, hint: &StoredHint) -> Handoff {
         let mut handoff = Handoff { is_complete: true, bytes: 0 };
         for receiver in receivers(installed, target, hint) {
@@ -151,6 +155,7 @@ impl HintedHandoff {
     }
 
     async fn store_at(&self, installed: &InstalledRing, receiver: MemberIndex, hint: &StoredHint) -> bool {
+        // The version of the key's preference lists, which the receiver compares with its own.
         let placement_epoch = installed.view.placement_epoch(hint.token);
         if installed.me == Some(receiver) {
             let stored = self.puller.replica.store(hint.token, &hint.key, hint.object.clone(), placement_epoch);
@@ -167,8 +172,8 @@ fn written_ms(hint: &StoredHint) -> Option<u64> {
     object.max_timestamp().map(Hlc::millis)
 }
 
-/// Returns the members that must have the object before the hint may be deleted: its target if that is still a replica of the
-/// partition, and otherwise all current replicas.
+/// Returns the members that must store a hint's object before the hint may be deleted: `target` if it is still a replica of the
+/// hint's partition, and otherwise all current replicas.
 fn receivers(installed: &InstalledRing, target: Uuid, hint: &StoredHint) -> Vec<MemberIndex> {
     let replicas = installed.placement(hint.token).replicas();
     let member = installed.view.ring().member_by_incarnation(target);

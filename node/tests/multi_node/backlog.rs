@@ -1,4 +1,7 @@
-//! The collector keeps up with clients, and garbage that it cannot remove delays nothing else. All durations are virtual.
+//! The garbage collector keeps up with clients, and garbage that it cannot remove yet does not delay its other work.
+//!
+//! A `VirtualRing` runs three nodes on tokio's paused clock, so all durations are virtual. Its `stored()` is the highest number of
+//! objects on any node, including tombstones and *pages*: the separate objects into which a large collection is divided.
 
 use super::cluster::{with_payload, with_value};
 use super::virtual_time::{START_MS, VirtualRing};
@@ -14,8 +17,12 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 const SECOND: Duration = Duration::from_secs(1);
-/// Number of objects that would occupy the collector for half a minute if each round processed only one batch.
+/// Number of garbage objects to preload. The collector would need half a minute for them if each pass processed only one batch.
 const BACKLOG: usize = 60_000;
+/// ID of the node that supposedly wrote the preloaded objects.
+const PRELOAD_WRITER: u64 = 1;
+/// Timestamp of the preloaded objects: 100 seconds before the test starts.
+const PRELOAD_TIME_MS: u64 = START_MS - 100_000;
 
 async fn start_ring() -> VirtualRing {
     let mut ring = VirtualRing::new();
@@ -31,11 +38,11 @@ async fn dbsize(client: &mut MultiplexedConnection) -> usize {
     cmd("DBSIZE").query_async(client).await.unwrap()
 }
 
-/// Sets keys that expire one after another, within `from_ms..from_ms + 10 * keys.len()`.
-async fn set_expiring(client: &mut MultiplexedConnection, keys: &[String], from_ms: u64) {
+/// Sets keys that expire 10 ms apart. The first key has a TTL of `first_ttl_ms`.
+async fn set_expiring(client: &mut MultiplexedConnection, keys: &[String], first_ttl_ms: u64) {
     let mut writes = pipe();
-    for (key, after_ms) in keys.iter().zip((from_ms..).step_by(10)) {
-        writes.pset_ex(key, "value", after_ms).ignore();
+    for (key, ttl_ms) in keys.iter().zip((first_ttl_ms..).step_by(10)) {
+        writes.pset_ex(key, "value", ttl_ms).ignore();
     }
     writes.exec_async(client).await.unwrap();
 }
@@ -83,14 +90,14 @@ async fn expired_sessions_are_removed_within_seconds_without_rescans() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn keys_expire_after_a_restart_and_at_their_latest_ttl() {
+async fn expiry_follows_ttl_changes_and_survives_a_restart() {
     let mut ring = start_ring().await;
     let mut client = ring.client(0).await;
     let mut subscriber = subscribe_to_expiry(&ring, 1).await;
     for (key, seconds) in [("{a}first", 1), ("{a}extended", 6), ("{a}persisted", 6), ("{a}late", 60)] {
         client.set_ex::<_, _, ()>(key, "value", seconds).await.unwrap();
     }
-    // By then, the slot has been scanned to expire the first key.
+    // Wait until the collector has scanned the slot to expire `{a}first`, and has therefore seen the other keys' original TTLs.
     sleep(4 * SECOND).await;
     client.expire::<_, ()>("{a}extended", 50).await.unwrap();
     client.persist::<_, ()>("{a}persisted").await.unwrap();
@@ -106,7 +113,7 @@ async fn keys_expire_after_a_restart_and_at_their_latest_ttl() {
     ring.stop().await;
 }
 
-/// Creates hashes of 9 KB, and asserts that `delete` frees their pages within `limit`.
+/// Creates hashes of 9 KB, and asserts that the command that `delete` builds frees their pages within `limit`.
 async fn assert_pages_are_removed(delete: impl FnOnce(&[String]) -> redis::Cmd, limit: Duration) {
     let mut ring = start_ring().await;
     let (mut client, keys) = (ring.client(0).await, names("hash", 2000));
@@ -137,10 +144,11 @@ async fn pages_of_flushed_hashes_are_removed_within_seconds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slot_with_more_deleted_collections_than_fit_the_queue_is_swept() {
+async fn pages_are_removed_even_if_a_slot_overflows_the_collectors_queue() {
     let mut ring = VirtualRing::new();
+    // One orphaned page for each of 17,000 deleted collections, which is more than the queue holds. `tree` is the collection's ID.
     let pages = (1..=17_000).map(|tree| PageKey { slot: 1, tree, number: 1 }.stored_key());
-    ring.preload(pages, &with_value(&Object::default(), 1, START_MS - 100_000, b"page"));
+    ring.preload(pages, &with_value(&Object::default(), PRELOAD_WRITER, PRELOAD_TIME_MS, b"page"));
     ring.start().await;
     sleep(15 * SECOND).await;
     assert_eq!(ring.stored(), 0);
@@ -150,9 +158,10 @@ async fn a_slot_with_more_deleted_collections_than_fit_the_queue_is_swept() {
 #[tokio::test(start_paused = true)]
 async fn keys_expire_while_a_node_is_down_and_tombstones_pile_up() {
     let mut ring = VirtualRing::new();
+    let no_expiry = None;
     ring.preload(
         names("planted", BACKLOG),
-        &with_payload(&Object::default(), 1, START_MS - 100_000, None, Payload::Tombstone),
+        &with_payload(&Object::default(), PRELOAD_WRITER, PRELOAD_TIME_MS, no_expiry, Payload::Tombstone),
     );
     ring.isolated.send_replace(Some(2));
     ring.start().await;
@@ -171,19 +180,23 @@ async fn keys_expire_while_a_node_is_down_and_tombstones_pile_up() {
     sleep(20 * SECOND).await;
     assert_eq!(dbsize(&mut client).await, 2);
     assert_eq!(received(&mut subscriber).await, [""; 0]);
-    // Expired keys that the third node has missed remain until anti-entropy copies them to it, and anti-entropy does not run
-    // here.
+    // The expired keys may remain. Node 2 has missed them, so they cannot be removed until anti-entropy copies them to node 2, and
+    // anti-entropy does not run in this test.
     assert!(ring.stored() <= keys.len() + 1, "{} objects are left", ring.stored());
     ring.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn moves_are_finished_while_a_node_is_down_and_flushed_keys_pile_up() {
+async fn interrupted_lmoves_are_finished_while_a_node_is_down_and_flushed_keys_pile_up() {
     const JOBS: usize = 100;
     let mut ring = VirtualRing::new();
-    // At higher data levels a move is one transaction, and leaves nothing to finish.
+    // Below data level 5, an `LMOVE` across hash slots takes several steps, which the collector finishes if they are interrupted.
+    // At level 5 it is a single transaction.
     ring.view = RingView::new(Ring { level: DATA_LEVEL_4, ..ring.view.ring().clone() }).unwrap();
-    ring.preload(names("planted", BACKLOG), &with_value(&Object::default(), 1, START_MS - 100_000, b"value"));
+    ring.preload(
+        names("planted", BACKLOG),
+        &with_value(&Object::default(), PRELOAD_WRITER, PRELOAD_TIME_MS, b"value"),
+    );
     ring.start().await;
     let (mut client, queues, taken) = (ring.client(0).await, names("queue", JOBS), names("taken", JOBS));
     let workers = join_all((0..JOBS).map(|_| ring.client(2))).await;
@@ -191,7 +204,7 @@ async fn moves_are_finished_while_a_node_is_down_and_flushed_keys_pile_up() {
     let mut pushes = pipe();
     queues.iter().for_each(|queue| _ = pushes.rpush(queue, "job").ignore());
     pushes.exec_async(&mut client).await.unwrap();
-    // Stagger the moves, so that node 2 is cut off with some at every step.
+    // Stagger the commands, so that each step of an `LMOVE` is in progress for some of them when node 2 is cut off.
     for (job, mut worker) in workers.into_iter().enumerate() {
         let lmove = cmd("LMOVE").arg(&queues[job]).arg(&taken[job]).arg(&["LEFT", "LEFT"]).clone();
         tokio::spawn(async move { lmove.exec_async(&mut worker).map(drop).await });
@@ -209,17 +222,18 @@ async fn moves_are_finished_while_a_node_is_down_and_flushed_keys_pile_up() {
     ring.stop().await;
 }
 
-/// Pauses node 2 for ten seconds, `delay` after 300 keys were set that expire within four seconds. Returns the numbers of events that
-/// arrived during and after the pause.
+/// Sets 300 keys that expire within four seconds, waits for `delay`, and then pauses node 2 for ten seconds. Returns the numbers of
+/// `expired` events that arrived during the pause and after it.
 async fn events_around_a_pause(delay: Duration) -> [usize; 2] {
     let mut ring = start_ring().await;
     let (mut client, keys) = (ring.client(0).await, names("expiring", 300));
     let mut subscriber = subscribe_to_expiry(&ring, 1).await;
     set_expiring(&mut client, &keys, 1000).await;
     sleep(delay).await;
-    // A paused node's clock does not advance. The other nodes notice the pause when they send it a message.
+    // Emulate the pause by cutting node 2 off and stopping its clock.
     ring.isolated.send_replace(Some(2));
     *ring.stopped_clock.lock().unwrap() = Some((2, ring.now_ms()));
+    // Nodes 0 and 1 notice the pause only when they send node 2 a message, so have both publish one.
     let publish = async |node| ring.client(node).await.publish::<_, _, ()>("channel", "message").await.unwrap();
     tokio::join!(publish(0), publish(1), sleep(10 * SECOND));
     let during = received(&mut subscriber).await;

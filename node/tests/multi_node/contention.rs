@@ -1,5 +1,5 @@
-//! Concurrent scripts on the same hash slots, sent to all nodes. None fails, whether the slots are locked or, below data level 5,
-//! the scripts take turns.
+//! Clients of all nodes run concurrent scripts on the same hash slots, and no script may fail. At data level 5 (`DATA_LEVEL_ATOMIC`),
+//! a script locks its slots. Below that level, it retries after a conflict, and advisory locks prevent starvation.
 
 use super::cluster::Cluster;
 use super::linearizable::start_cluster_at_level;
@@ -13,15 +13,19 @@ use std::time::Instant;
 
 const NODES: usize = 3;
 const CLIENTS: usize = 50;
-const JOBS: usize = 4;
+/// Number of jobs that each client adds and processes.
+const JOBS_PER_CLIENT: usize = 4;
 
-/// The scripts of a job queue whose keys have no hash tag: add a job, take it, and complete it.
+// The scripts of a job queue. Its keys have no hash tag, so each script spans several hash slots.
+
+/// Adds a job, and returns its ID.
 const ADD: &str = "local id = redis.call('incr', KEYS[1])
     redis.call('hset', KEYS[2], id, ARGV[1])
     redis.call('lpush', KEYS[3], id)
     redis.call('xadd', KEYS[4], '*', 'added', id)
     redis.call('zadd', KEYS[5], 0, 'marker')
     return id";
+/// Takes the oldest waiting job, locks it for the client `ARGV[1]`, and returns its ID.
 const TAKE: &str = "local id = redis.call('rpop', KEYS[1])
     if not id then return id end
     redis.call('lpush', KEYS[2], id)
@@ -29,6 +33,7 @@ const TAKE: &str = "local id = redis.call('rpop', KEYS[1])
     redis.call('xadd', KEYS[4], '*', 'active', id)
     redis.call('zrem', KEYS[5], 'marker')
     return id";
+/// Completes the job `ARGV[2]`, which the client `ARGV[1]` must have locked.
 const COMPLETE: &str = "if redis.call('get', KEYS[1]) ~= ARGV[1] then return redis.error_reply('no lock') end
     redis.call('del', KEYS[1])
     redis.call('lrem', KEYS[2], 0, ARGV[2])
@@ -41,7 +46,7 @@ async fn connect(cluster: &Cluster, node: usize) -> MultiplexedConnection {
     open_connection(&client).await
 }
 
-async fn run<T: FromRedisValue>(
+async fn eval<T: FromRedisValue>(
     client: &mut MultiplexedConnection,
     (script, keys): (&str, &[&str]),
     arguments: &[usize],
@@ -49,15 +54,15 @@ async fn run<T: FromRedisValue>(
     cmd("EVAL").arg(script).arg(keys.len()).arg(keys).arg(arguments).query_async(client).await
 }
 
-/// Adds `JOBS` jobs, and processes the same number.
-async fn work(client: &mut MultiplexedConnection, number: usize) -> Result<(), RedisError> {
-    for _ in 0..JOBS {
-        let _: usize = run(client, (ADD, &["id", "data", "wait", "events", "marker"]), &[number]).await?;
-        let taken = run(client, (TAKE, &["wait", "active", "lock:", "events", "marker"]), &[number]).await?;
+/// Repeatedly adds a job, and then takes and completes a job, which may be another client's.
+async fn work(client: &mut MultiplexedConnection, client_id: usize) -> Result<(), RedisError> {
+    for _ in 0..JOBS_PER_CLIENT {
+        let _: usize = eval(client, (ADD, &["id", "data", "wait", "events", "marker"]), &[client_id]).await?;
+        let taken = eval(client, (TAKE, &["wait", "active", "lock:", "events", "marker"]), &[client_id]).await?;
         let id: usize = Option::unwrap_or_default(taken);
         let lock = format!("lock:{id}");
         let _: usize =
-            run(client, (COMPLETE, &[&lock, "active", "data", "events", "done"]), &[number, id]).await?;
+            eval(client, (COMPLETE, &[&lock, "active", "data", "events", "done"]), &[client_id, id]).await?;
     }
     Ok(())
 }
@@ -77,18 +82,18 @@ async fn run_queue(mut cluster: Cluster) {
         workers.push(tokio::spawn(async move { work(&mut client, number).await }));
     }
     let mut failed: BTreeMap<String, usize> = BTreeMap::new();
-    for client in workers {
-        if let Err(error) = client.await.unwrap() {
+    for worker in workers {
+        if let Err(error) = worker.await.unwrap() {
             *failed.entry(error.to_string()).or_default() += 1;
         }
     }
-    println!("{} scripts in {:?}", 3 * CLIENTS * JOBS, started.elapsed());
+    println!("{} scripts in {:?}", 3 * CLIENTS * JOBS_PER_CLIENT, started.elapsed());
     assert!(failed.is_empty(), "{failed:?}");
     let mut client = connect(&cluster, 0).await;
     let mut reads = pipe();
     reads.get("id").get("done").hlen("data").llen("wait").llen("active").cmd("XLEN").arg("events");
-    let left: Vec<usize> = reads.query_async(&mut client).await.unwrap();
-    let jobs = CLIENTS * JOBS;
-    assert_eq!(left, [jobs, jobs, 0, 0, 0, 3 * jobs]);
+    let counts: Vec<usize> = reads.query_async(&mut client).await.unwrap();
+    let jobs = CLIENTS * JOBS_PER_CLIENT;
+    assert_eq!(counts, [jobs, jobs, 0, 0, 0, 3 * jobs]);
     cluster.stop().await;
 }

@@ -8,13 +8,18 @@ use dynamo::token::HashKey;
 use std::time::Duration;
 
 const NODES: usize = 3;
+/// `NODES`, in the type that the planner uses.
+const PODS: u32 = 3;
+const PARTITIONS: u32 = 16;
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Returns the planner's decision when all pods have an outdated template.
+/// Requests the status of each node, and returns what the *planner*, the operator's decision logic, would do if all pods had an
+/// outdated template. There are no real pods: `Process` and `Processes` describe the nodes to the planner as if there were.
 async fn plan_rollout(cluster: &Cluster) -> Plan {
     let ring = cluster.view.ring();
     let copy_rate = ring.copy_bytes_per_second;
-    let desired = Desired::for_processes(ring.cluster, "node", 3, cluster.view.count(), ring.quorums, copy_rate);
+    let partitions = cluster.view.count();
+    let desired = Desired::for_processes(ring.cluster, "node", PODS, partitions, ring.quorums, copy_rate);
     let mut nodes = Vec::new();
     for (ordinal, member) in (0..).zip(&ring.members) {
         let status = cluster.control(usize::from(member.index.0)).await.status(StatusRequest {}).await.unwrap();
@@ -25,8 +30,10 @@ async fn plan_rollout(cluster: &Cluster) -> Plan {
             status: Some(status.into_inner()),
         });
     }
-    let processes = Processes { count: 3, ring: Some(Box::new(ring.clone())), ..Processes::default() };
-    let mut observed = processes.observed(&desired, nodes, 0..3);
+    let processes = Processes { count: PODS, ring: Some(Box::new(ring.clone())), ..Processes::default() };
+    let ordinals_with_volumes = 0..PODS;
+    let mut observed = processes.observed(&desired, nodes, ordinals_with_volumes);
+    // Give the StatefulSet a revision that no pod has.
     observed.workload.as_mut().unwrap().revision = "new".to_owned();
     plan(&desired, &observed, HashKey([0; 16]))
 }
@@ -35,11 +42,11 @@ fn restarts_a_pod(plan: &Plan) -> bool {
     matches!(plan.action, Some(Action::RestartPod { .. }))
 }
 
-/// Idle nodes exchange few messages. Unless the status request made them probe, they would not notice a network partition for
-/// seconds, during which another pod could be restarted.
+/// A status request must make a node probe its peers. Otherwise idle nodes, which exchange few messages, would not notice a network
+/// partition for seconds, and the operator could restart a pod in the meantime.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_pod_is_restarted_while_two_idle_nodes_cannot_reach_each_other() {
-    let mut cluster = Cluster::new(NODES, 16);
+    let mut cluster = Cluster::new(NODES, PARTITIONS);
     for node in 0..NODES {
         cluster.start(node, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
     }

@@ -10,7 +10,7 @@ use crate::{build, credentials, events};
 use k8s_openapi::jiff::Timestamp;
 use std::time::{Duration, Instant};
 
-/// Interval at which a running Job's progress is polled, in requeue intervals.
+/// Interval at which a running Job's progress is polled, as a multiple of `Operator::requeue_interval`.
 const PROGRESS_POLL_INTERVALS: u32 = 3;
 
 /// The result of reconciling the Jobs.
@@ -20,7 +20,7 @@ pub(super) struct JobsOutcome {
     pub report: JobReport,
     /// The validation error of the backup or restore settings, if any.
     pub invalid: Option<SpecError>,
-    /// A failed read or write, which the next reconciliation retries.
+    /// A failed request to the API server, which the next reconciliation retries.
     pub error: Option<ApplyError>,
 }
 
@@ -49,12 +49,14 @@ pub(super) async fn reconcile_jobs(
     outcome
 }
 
-/// Returns the maximum requeue delay that the Jobs allow.
+/// Returns the longest time until the next reconciliation that the Jobs allow. `requeue_interval` is the short interval for an
+/// operation in progress, and `resync_interval` is the long interval for an idle cluster.
 pub(super) fn requeue_delay_max(operator: &Operator, cluster: &KeyValueCluster, report: &JobReport) -> Duration {
     let is_restored = report.restore.as_ref().is_some_and(|restore| restore.job.phase == JobPhase::Succeeded);
     match report.is_busy() {
-        // The next reconciliation opens the Service to clients.
+        // The restore has just succeeded. Reconcile again soon, to open the Service to clients.
         _ if is_restored && build::is_awaiting_restore(cluster) => operator.requeue_interval,
+        // Poll a running Job, except on a standby cluster, which keeps restoring (*follows*) another cluster's backups.
         true if !build::is_following(cluster) => operator.requeue_interval * PROGRESS_POLL_INTERVALS,
         _ => operator.resync_interval,
     }
@@ -72,6 +74,8 @@ async fn try_reconcile_jobs(
         observed.map_err(|error| ApplyError::Read { target: error.target.to_owned(), source: error.source })?;
     let desired = DesiredJobs::of(cluster, &operator.defaults);
     if may_write {
+        // Backup and restore pods are *guests*: they connect to the nodes with their own credentials, but are not ring members.
+        // Once per `resync_interval`, check those credentials and reapply the `CronJob`.
         let checked_at = operator.with_cache(cluster, |cache| cache.guests_checked_at);
         let is_resync_due = desired.needs_guest_credentials()
             && checked_at.is_none_or(|at| at.elapsed() >= operator.resync_interval);
@@ -79,8 +83,8 @@ async fn try_reconcile_jobs(
             credentials::ensure_guest_credentials(executor.client, cluster).await?;
             operator.with_cache(cluster, |cache| cache.guests_checked_at = Some(Instant::now()));
         }
-        let plan =
-            jobs::plan(cluster, &desired, &observed, executor.snapshot.observed.ring().is_some(), is_resync_due);
+        let has_ring = executor.snapshot.observed.ring().is_some();
+        let plan = jobs::plan(cluster, &desired, &observed, has_ring, is_resync_due);
         let applied = executor.apply_jobs(&plan).await?;
         let created = applied.created.into_iter().map(ObservedJob::just_created);
         observed.jobs.extend(created);

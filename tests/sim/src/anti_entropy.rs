@@ -18,13 +18,16 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 const KEY: &[u8] = b"alone";
 /// Time for anti-entropy to find all replicas equal before the check starts.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
-/// Shorter than the minute after which equal replicas are compared again anyway, so that the periodic comparison cannot satisfy
-/// the check.
+/// Time within which the object must spread. Replicas that were equal are compared again after a minute in any case. This timeout is
+/// shorter, so the check passes only if the new object itself triggers a comparison.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(30);
+/// The first bytes of a connection between nodes. The last byte is the protocol version.
+const PEER_PREFACE: &[u8] = b"annulus\x02";
 
 /// Stores an object on one replica, and checks that the other replicas receive it.
 pub async fn check_object_spreads(shared: &Arc<Shared>) {
     tokio::time::sleep(SETTLE_TIME).await;
+    // Returns each replica's node number, and its durable copy of the key if it has one.
     let copies = || check::replica_copies(shared, KEY);
     let Some((node, _)) = copies().into_iter().next() else { return };
     if let Err(error) = send_object(shared, node).await {
@@ -47,6 +50,7 @@ pub async fn check_object_spreads(shared: &Arc<Shared>) {
 /// Sends a node an object to merge, as a peer would.
 async fn send_object(shared: &Arc<Shared>, node: usize) -> std::io::Result<()> {
     let Some(view) = shared.view() else { return Ok(()) };
+    // An incarnation is a node's unique ID. The fake peer uses it in its handshake, and as the writer (`Actor`) of the value.
     let fake_incarnation = shared.random();
     let value = Value {
         timestamp: Hlc::from_wall(shared.wall_ms(node)),
@@ -62,12 +66,14 @@ async fn send_object(shared: &Arc<Shared>, node: usize) -> std::io::Result<()> {
     let request = Request {
         id: 1,
         key: Bytes::from_static(KEY),
+        // The version of the key's preference lists, which the receiver compares with its own.
         placement_epoch: view.placement_epoch(view.token(KEY)),
         supports_lease_holders: true,
         operation: Some(Operation::Store(object.encode())),
     };
+    // Connect from `CLIENTS`, the simulated host on which the clients run.
     let mut stream = sockets::connector(shared, CLIENTS)(format!("{}:{PEER_PORT}", name(node))).await?;
-    stream.write_all(b"annulus\x02").await?;
+    stream.write_all(PEER_PREFACE).await?;
     for frame in [
         Frame { hello: Some(hello), ..Frame::default() },
         Frame { epoch: view.epoch(), requests: vec![request], ..Frame::default() },

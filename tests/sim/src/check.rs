@@ -1,4 +1,10 @@
-//! The checkers: invariants for each reply to a client, and for the end of a run.
+//! The invariants that the simulation checks: for each reply to a client, for the nodes' disks, and at the end of a run.
+//!
+//! A *dot* identifies one write of a key, as an actor (the writer) and its counter. A *context* is a version vector, which *covers*
+//! the dots that it has seen. The *oracle* is the reference model: it knows the dots of each operation, which dots were replaced,
+//! and which were garbage-collected. A *strict* operation does not count fallbacks towards its quorum. An `Overwrite` replaces all
+//! siblings that its coordinator has, and a `Put` only those that the client's context covers; `is_put` is true for both.
+//! An *incarnation* is the UUID that identifies a node's volume, and thereby a member of the ring.
 
 use crate::copies::is_deleted;
 use crate::freshness;
@@ -20,8 +26,8 @@ use uuid::Uuid;
 /// How far a node's timestamps may be ahead of its wall clock: the maximum drift, plus a margin for the logical counter.
 const CLOCK_SLACK_MS: u64 = Clock::DRIFT_MAX_MS + 1000;
 
-/// How long after a read has missed a tombstone it may be removed from the disk. Reads already see removals that are not
-/// committed yet.
+/// A read may miss a write that is being garbage-collected, because reads see a removal before it is committed. The commit must
+/// then follow the read within this time.
 const REMOVAL_COMMIT_DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// Checks a reply at the moment at which the client receives it.
@@ -36,13 +42,13 @@ pub fn reply(shared: &Shared, op: &Op) {
     }
 }
 
-/// Checks that a write is synced to w disks when it is acknowledged.
+/// Checks that a write is synced to w disks when it is acknowledged, minus the disks destroyed since the write started.
 fn durable_when_acknowledged(shared: &Shared, op: &Op) {
     let w = usize::from(shared.scenario.quorums.w);
     let lost = shared.disks_lost.load(Ordering::Relaxed).saturating_sub(op.disks_lost) as usize;
     let disks = shared.contexts_on_disks(&op.key);
     let Some(copies) = count_copies(shared, op, &disks).filter(|copies| copies + lost < w) else { return };
-    // A repeated overwrite is not stored again if a concurrent write has superseded it. Then that write must be durable.
+    // A retried overwrite is not stored again if a concurrent write has superseded it. The superseding write must be durable instead.
     if op.kind == Kind::Overwrite && has_concurrent_write(op, shared.history.lock().iter()) {
         let is_durable = |&dot: &Dot| {
             disks.iter().filter(|contexts| contexts.iter().any(|seen| seen.covers(dot))).count() + lost >= w
@@ -56,7 +62,7 @@ fn durable_when_acknowledged(shared: &Shared, op: &Op) {
     shared.report_violation("durable-when-acknowledged", message);
 }
 
-/// Checks that each acknowledged write is still on w disks, minus those destroyed since.
+/// Checks that each acknowledged write is still on w disks, minus the disks destroyed since the write started.
 pub fn still_durable(shared: &Shared) {
     let w = usize::from(shared.scenario.quorums.w);
     let destroyed = shared.disks_lost.load(Ordering::Relaxed);
@@ -73,8 +79,8 @@ pub fn still_durable(shared: &Shared) {
     }
 }
 
-/// Checks that every read quorum of a serving preference list has each acknowledged strict write on a disk. This includes
-/// retiring lists, which still serve coordinators with an older ring.
+/// Checks that every read quorum of a key's preference list includes a disk with each acknowledged strict write. Also checks the
+/// *retiring* list, the old list of a partition that has just moved, because coordinators with an older ring still read from it.
 pub fn lists_hold_writes(shared: &Shared) {
     let Some(view) = shared.view().filter(|_| shared.disks_lost.load(Ordering::Relaxed) == 0) else { return };
     for (key, writes) in acknowledged_puts(shared) {
@@ -85,7 +91,8 @@ pub fn lists_hold_writes(shared: &Shared) {
                 .into_iter()
                 .filter_map(|(_, object)| Some(vec![Object::decode(object?).ok()?.context()]))
                 .collect();
-            let needed = list.len() + 1 - view.ring().quorums.for_list(list.len()).0;
+            let (read_quorum, _) = view.ring().quorums.for_list(list.len());
+            let needed = list.len() + 1 - read_quorum;
             for op in writes.iter().filter(|op| op.strict) {
                 if let Some(copies) = count_copies(shared, op, &disks).filter(|copies| *copies < needed) {
                     let (op, epoch) = (describe(op), view.epoch());
@@ -105,8 +112,8 @@ fn acknowledged_puts(shared: &Shared) -> BTreeMap<Bytes, Vec<Op>> {
     by_key
 }
 
-/// Checks that another node's wrong clock has not advanced this node's timestamps. They must be close to the highest time that
-/// its own wall clock has shown.
+/// Checks a timestamp that `node` has given to a new key. It may exceed the highest time that the node's own wall clock has shown
+/// by at most `CLOCK_SLACK_MS`, even if another node's clock is far ahead.
 pub fn new_timestamp(shared: &Shared, node: usize, timestamp: u64) {
     let issued_ms = Hlc(timestamp).millis();
     let highest = shared.wall_ms(node).max(shared.highest_wall_ms(node));
@@ -118,8 +125,8 @@ pub fn new_timestamp(shared: &Shared, node: usize, timestamp: u64) {
     }
 }
 
-/// Checks that the ring that a node reports is on its disk. Rebalancing advances on these reports, so a node that restarted with
-/// an older ring would use obsolete preference lists.
+/// Checks that a node has synced the ring whose `epoch` it reports. Epoch 0 means that it has no ring. A rebalance advances on these
+/// reports, so a node that restarted with an older ring would use obsolete preference lists.
 pub fn ring_is_durable(shared: &Shared, node: usize, incarnation: Uuid, epoch: u64) {
     let Some(disk) = shared.disk_of(node, incarnation).filter(|_| epoch > 0) else { return };
     let stored = disk.synced(Keyspace::Meta, RING_KEY).and_then(|json| from_json(&json).ok());
@@ -132,12 +139,13 @@ pub fn ring_is_durable(shared: &Shared, node: usize, incarnation: Uuid, epoch: u
     }
 }
 
-/// Counts the disks that have a write, given the contexts of each disk's object and hints for the key. Returns `None` if that
-/// cannot be determined.
+/// Counts the disks that have the write `op`. For each disk, `disks` has the contexts of the key's object and of its hints. Returns
+/// `None` if the disks need not show the write, for example because it has been garbage-collected.
 fn count_copies(shared: &Shared, op: &Op, disks: &[Vec<Context>]) -> Option<usize> {
     let count = |has_write: &dyn Fn(&Context) -> bool| {
         disks.iter().filter(|contexts| contexts.iter().any(has_write)).count()
     };
+    // A disk has a deletion if it has seen all dots that the client asked to delete.
     if !op.is_put() {
         let sent_context = op.sent_context.as_ref()?;
         let sent_context = shared.oracle.lock().without_collected(&op.key, sent_context);
@@ -154,7 +162,7 @@ fn count_copies(shared: &Shared, op: &Op, disks: &[Vec<Context>]) -> Option<usiz
     Some(count(&|seen| dots.iter().any(|dot| seen.covers(*dot))))
 }
 
-/// Whether any write in `all` is concurrent with `op`. Such a write may have replaced `op` before any disk stored it.
+/// Whether any write in `all` is concurrent with `op`. Such a write may have replaced `op` before any disk stored `op`.
 fn has_concurrent_write<'a>(op: &Op, mut all: impl Iterator<Item = &'a Op>) -> bool {
     all.any(|other| {
         let started_before_op_ended = op.ended.is_none_or(|ended| other.started <= ended);
@@ -181,8 +189,8 @@ fn nothing_invented(shared: &Shared, op: &Op, values: &[Option<crate::history::O
     }
 }
 
-/// Checks that a strict read sees every strict write acknowledged before it started, or a write that replaced it (r + w > n).
-/// With at most one faulty node, this applies to all reads and writes.
+/// Checks that a strict read sees each strict write that was acknowledged before the read started, or a later write that replaced
+/// it (r + w > n). Non-strict operations are checked too if the scenario has no sloppy quorums, or only one fault at a time.
 fn strict_read_sees_strict_writes(shared: &Shared, op: &Op) {
     let Outcome::Read { values, context: Some(seen) } = &op.outcome else { return };
     let is_checked = |op: &Op| op.strict || shared.scenario.reads_are_fresh();
@@ -203,6 +211,7 @@ fn strict_read_sees_strict_writes(shared: &Shared, op: &Op) {
             if !dots.is_empty() && !dots.iter().any(|dot| seen.covers(*dot)) {
                 let message = format!("{} does not see {}", describe(op), describe(write));
                 let (key, dots, read_at) = (op.key.clone(), dots.to_vec(), op.ended.unwrap_or_default());
+                // `final_state` reports this as a violation, unless the write turns out to have been garbage-collected.
                 shared.missed_writes.lock().push(MissedWrite { key, dots, read_at, message });
             }
         }
@@ -258,6 +267,7 @@ fn copies_in_list(
 /// Checks at the end of a run that all replicas of a key have the same object, and that it contains exactly the writes that were
 /// not replaced.
 pub fn final_state(shared: &Shared) {
+    // Two other workloads have their own checks: read-modify-write commands, and writes that must never be undone.
     updates::check_final_state(shared);
     freshness::check_final_state(shared);
     for message in shared.oracle.lock().take_invalid_objects() {
@@ -302,6 +312,7 @@ pub fn final_state(shared: &Shared) {
     }
 }
 
+/// Checks that each acknowledged write is in `object` unless it was replaced, and that no sibling has an acknowledged replacement.
 fn siblings_are_correct(shared: &Shared, ops: &[&Op], object: &Object) {
     let oracle = shared.oracle.lock();
     let present: BTreeSet<Dot> = object.siblings().map(|(dot, _)| dot).collect();

@@ -1,4 +1,10 @@
-//! Scenarios that follow members and lists through individual changes.
+//! Rebalancing scenarios. Each step publishes the next *document* (a version of the ring) or waits for the simulated `Nodes`.
+//!
+//! A moving partition has a second, `pending` preference list. First that is the new list, which is *filling*: it copies the data.
+//! Then the new list serves reads, and the old list is pending and *retiring*. A member is `gone` if its data is destroyed.
+//!
+//! `new_ring(3)` has the members 0 to 2, `desired(0..5)` requests the members 0 to 4, and `incarnation(3)` is the UUID of member 3.
+//! `publish_members` publishes the document that adds the new members, `start_moves` also the next, and `settle` all that remain.
 
 use super::nodes::{
     Nodes, desired, incarnation, new_ring, publish_members, published, replicas, settle, start_moves,
@@ -43,7 +49,8 @@ fn joining_members_enter_lists_and_leaving_members_exit_them() {
     assert_eq!(settle(ring, &gone).members.len(), 3);
 }
 
-/// Only the owner executes the operations that need a single coordinator, so requests from the previous owner must be rejected.
+/// A partition's *owner*, the first member of its list, executes the operations that need a single coordinator. To reject requests
+/// from a previous owner, the *placement epoch* (the ring epoch in which the lists last changed) must increase with any reordering.
 #[test]
 fn owner_change_within_same_members_bumps_placement_epoch() {
     let mut ring = new_ring(3);
@@ -57,10 +64,10 @@ fn owner_change_within_same_members_bumps_placement_epoch() {
         loop {
             nodes.install_and_sync_all(&ring);
             let Step::Publish(next, _) = nodes.advance(&ring, &desired) else { break };
-            let both = ring.partitions.iter().zip(&next.partitions);
-            let same =
-                both.filter(|(old, new)| old.pending == new.pending && same_set(&old.preference, &new.preference));
-            for (old, new) in same.filter(|(old, new)| old.preference != new.preference) {
+            let placements = ring.partitions.iter().zip(&next.partitions);
+            let same_members = placements
+                .filter(|(old, new)| old.pending == new.pending && same_set(&old.preference, &new.preference));
+            for (old, new) in same_members.filter(|(old, new)| old.preference != new.preference) {
                 assert_eq!(new.epoch, next.epoch, "{old:?} is now {new:?}");
                 reordered += 1;
             }
@@ -73,22 +80,23 @@ fn owner_change_within_same_members_bumps_placement_epoch() {
 #[test]
 fn member_stays_marked_gone_until_it_is_desired_again() {
     let replaced = DesiredRing { gone: [incarnation(3)].into(), ..desired([0, 1, 2, 4]) };
-    let (named, mut nodes) = publish_members(&new_ring(4), &replaced);
+    let (with_members, mut nodes) = publish_members(&new_ring(4), &replaced);
     let is_gone = |ring: &Ring, number| ring.member_by_incarnation(incarnation(number)).unwrap().gone;
     assert_eq!(
-        (0..5).map(|number| is_gone(&named, number)).collect::<Vec<_>>(),
+        (0..5).map(|number| is_gone(&with_members, number)).collect::<Vec<_>>(),
         [false, false, false, true, false]
     );
-    assert_eq!(from_json(to_json(&named).as_bytes()).unwrap(), named);
-    // The caller may briefly omit the member from `gone`. That must not clear the flag.
-    nodes.install_and_sync_all(&named);
-    let unsure = published(nodes.advance(&named, &desired([0, 1, 2, 4])));
-    assert!(is_gone(&unsure, 3));
-    nodes.install_and_sync_all(&unsure);
-    let back = published(nodes.advance(&unsure, &desired([0, 1, 2, 3])));
+    assert_eq!(from_json(to_json(&with_members).as_bytes()).unwrap(), with_members);
+    // The operator may briefly omit the member from `DesiredRing::gone`. The member must stay marked as gone in the ring.
+    nodes.install_and_sync_all(&with_members);
+    let after_omission = published(nodes.advance(&with_members, &desired([0, 1, 2, 4])));
+    assert!(is_gone(&after_omission, 3));
+    nodes.install_and_sync_all(&after_omission);
+    let back = published(nodes.advance(&after_omission, &desired([0, 1, 2, 3])));
     assert!(!is_gone(&back, 3));
 }
 
+/// At most 4,096 partitions move at a time.
 #[test]
 fn all_moves_start_together_up_to_the_concurrency_limit() {
     for (partitions, expected) in [(1024, 600..=1024), (8192, 4096..=4096)] {
@@ -135,11 +143,11 @@ fn move_waits_for_new_replica_and_reports_its_name() {
 
 #[test]
 fn nothing_moves_to_a_member_that_another_cannot_reach() {
-    let (named, mut nodes) = publish_members(&new_ring(3), &desired(0..4));
-    nodes.install_and_sync_all(&named);
+    let (with_members, mut nodes) = publish_members(&new_ring(3), &desired(0..4));
+    nodes.install_and_sync_all(&with_members);
     let mut reports = nodes.reports();
     reports.get_mut(&incarnation(1)).unwrap().unreachable.insert(incarnation(3));
-    let step = moves::advance(&named, &desired(0..4), &reports).unwrap();
+    let step = moves::advance(&with_members, &desired(0..4), &reports).unwrap();
     let Step::Wait(reasons) = step else { panic!("{step:?}") };
     let [Reason::Connecting { member, .. }] = reasons.as_slice() else { panic!("{reasons:?}") };
     assert_eq!(member, "node-3");
@@ -147,11 +155,11 @@ fn nothing_moves_to_a_member_that_another_cannot_reach() {
 
 #[test]
 fn old_list_retires_only_after_all_responding_members_install_the_epoch() {
-    // Even if plain reads query all three replicas, transactions read from only two.
-    [2, 3].into_iter().for_each(an_old_list_retires);
+    // The result is the same with r = 3, because transactions then still read from only two replicas.
+    [2, 3].into_iter().for_each(assert_old_list_retires_safely);
 }
 
-fn an_old_list_retires(r: u8) {
+fn assert_old_list_retires_safely(r: u8) {
     let quorums = Quorums { n: 3, r, w: 2, sloppy: true };
     let desired = |members: std::ops::Range<u32>| DesiredRing { quorums, ..desired(members) };
     let (filling, mut nodes) = start_moves(&new_ring(3), &desired(0..4));
@@ -169,7 +177,7 @@ fn an_old_list_retires(r: u8) {
     // An unresponsive node does not block the move if enough members of the old list have installed the epoch.
     nodes.installed.remove(&incarnation(0));
     published(nodes.advance(&ring, &desired(0..4)));
-    // But two unresponsive members out of three could form the quorum of a reader that has the old ring.
+    // Two unresponsive members out of three do block it, because they could form the quorum of a reader that has the old ring.
     nodes.installed.remove(&incarnation(1));
     let Step::Wait(reasons) = nodes.advance(&ring, &desired(0..4)) else {
         panic!("too few members have installed the epoch")
@@ -177,16 +185,16 @@ fn an_old_list_retires(r: u8) {
     assert!(matches!(reasons.as_slice(), [Reason::OldListsUnreachable { .. }]), "{reasons:?}");
 }
 
-/// With r = 1, any member of the old list can serve a read, so all of them must install the epoch, except for a destroyed one.
+/// With r = 1, any member of the old list can serve a read, so every member must install the new epoch, unless it is destroyed.
 #[test]
 fn a_destroyed_member_does_not_keep_an_old_list_from_retiring() {
-    let two = |members: &[u32]| {
+    let with_two_replicas = |members: &[u32]| {
         let quorums = Quorums { n: 2, r: 1, w: 2, sloppy: false };
         DesiredRing { quorums, ..desired(members.iter().copied()) }
     };
-    let ring = moves::create(Uuid::from_u128(7), HashKey([1; 16]), &two(&[0, 1, 2])).unwrap();
+    let ring = moves::create(Uuid::from_u128(7), HashKey([1; 16]), &with_two_replicas(&[0, 1, 2])).unwrap();
     let destroyed = incarnation(1);
-    let replaced = DesiredRing { gone: BTreeSet::from([destroyed]), ..two(&[0, 2, 3]) };
+    let replaced = DesiredRing { gone: BTreeSet::from([destroyed]), ..with_two_replicas(&[0, 2, 3]) };
     let mut ring = ring;
     let mut nodes = Nodes::default();
     for _ in 0..20 {
@@ -200,14 +208,14 @@ fn a_destroyed_member_does_not_keep_an_old_list_from_retiring() {
     }
     assert!(ring.target.is_none() && ring.member_by_incarnation(destroyed).is_none());
 
-    // A member that is merely unresponsive may still serve a read.
-    let silent = two(&[0, 2, 3]);
-    let mut ring = moves::create(Uuid::from_u128(7), HashKey([1; 16]), &two(&[0, 1, 2])).unwrap();
+    // If the member is not marked as gone, it is merely unresponsive. It may still serve a read, so it blocks the move.
+    let not_marked_gone = with_two_replicas(&[0, 2, 3]);
+    let mut ring = moves::create(Uuid::from_u128(7), HashKey([1; 16]), &with_two_replicas(&[0, 1, 2])).unwrap();
     let mut nodes = Nodes::default();
     let waits = loop {
         nodes.install_and_sync_all(&ring);
         nodes.installed.remove(&destroyed);
-        match nodes.advance(&ring, &silent) {
+        match nodes.advance(&ring, &not_marked_gone) {
             Step::Publish(next, _) => ring = *next,
             other => break other,
         }
@@ -229,8 +237,8 @@ fn reverting_desired_ring_while_filling_cancels_moves() {
     }
 }
 
-/// Two of the three old replicas do not know that the new list is serving. As long as they may read from the old list, it must
-/// receive writes, however often the desired ring changes.
+/// No node has installed the document in which the new list serves. The nodes may therefore still read from the old list, which
+/// must keep receiving writes, however often the desired ring changes.
 #[test]
 fn reverting_desired_ring_while_retiring_copies_nothing_and_keeps_both_lists() {
     let before = new_ring(3);
@@ -245,9 +253,9 @@ fn reverting_desired_ring_while_retiring_copies_nothing_and_keeps_both_lists() {
         };
         assert!(change.redirected == moved.len() && change.done == 0, "{change:?}");
         for (old, new) in moved.iter().map(|at| (&ring.partitions[*at], &next.partitions[*at])) {
-            let (old_also, new_also) = (old.pending.as_ref().unwrap(), new.pending.as_ref().unwrap());
-            assert_eq!(new_also.phase, Phase::Retiring, "there is nothing to copy");
-            assert!(same_set(&new.preference, &old_also.list) && same_set(&new_also.list, &old.preference));
+            let (old_pending, new_pending) = (old.pending.as_ref().unwrap(), new.pending.as_ref().unwrap());
+            assert_eq!(new_pending.phase, Phase::Retiring, "there is nothing to copy");
+            assert!(same_set(&new.preference, &old_pending.list) && same_set(&new_pending.list, &old.preference));
         }
         ring = *next;
     }
@@ -284,7 +292,7 @@ fn lost_node_is_replaced_without_its_participation() {
 }
 
 #[test]
-fn only_own_report_at_current_epoch_proves_node_is_removable() {
+fn node_is_removable_only_if_its_own_current_report_shows_no_data() {
     let ring = settle(settle(new_ring(3), &desired(0..4)), &desired(0..3));
     let (cluster, epoch) = (ring.cluster, ring.epoch);
     let report = RemovalReport {
@@ -321,12 +329,12 @@ fn only_own_report_at_current_epoch_proves_node_is_removable() {
 fn a_document_of_1024_partitions_stays_under_64_kib() {
     let wanted = |members| DesiredRing { partitions: PartitionCount::new(1024).unwrap(), ..desired(0..members) };
     let ring = moves::create(Uuid::from_u128(7), HashKey([1; 16]), &wanted(5)).unwrap();
-    let (named, mut nodes) = publish_members(&ring, &wanted(7));
-    nodes.install_and_sync_all(&named);
-    let moving = published(nodes.advance(&named, &wanted(7)));
+    let (with_members, mut nodes) = publish_members(&ring, &wanted(7));
+    nodes.install_and_sync_all(&with_members);
+    let moving = published(nodes.advance(&with_members, &wanted(7)));
     assert!(moves::progress(&moving).filling > 600);
     let (settled, moving) = (to_json(&ring).len(), to_json(&moving).len());
-    println!("Q = 1024, n = 3: {settled} bytes with 5 members, {moving} bytes while all moves to 7");
+    println!("1024 partitions, n = 3: {settled} bytes with 5 members, {moving} bytes while scaling to 7");
     assert!(settled < 64 << 10 && moving < 64 << 10);
 }
 

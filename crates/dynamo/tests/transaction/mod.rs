@@ -1,6 +1,10 @@
 //! Simulates transactions on one slot with three keys, under crashes, partition moves, and lost, delayed and duplicated messages.
 //! A random history fails if its transactions are not serialisable, or if a plain read sees an undecided transaction or misses an
-//! acknowledged one.
+//! acknowledged transaction.
+//!
+//! A `World` is the simulated ring and network, created from a seed and an optional deliberate `Bug`. A *batch* is the value of one
+//! Paxos round: the writes of one or more transactions. An *actor* identifies a writer in version vectors: `incarnation` is its node,
+//! and `birth` distinguishes the node's actors. A *flip* is the moment at which a moving partition switches to its new replicas.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
@@ -28,20 +32,21 @@ fn first_violation(seeds: std::ops::Range<u64>, bug: Option<Bug>) -> Option<(u64
     })
 }
 
-fn number(name: &str, default: u64) -> u64 {
+fn env_number(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
-/// `HISTORIES` sets the number of histories, and `SEED` the first seed.
+/// The environment variable `HISTORIES` sets the number of histories, and `SEED` the first seed.
 #[test]
 fn every_history_is_serialisable() {
-    let (first, histories) = (number("SEED", 0), number("HISTORIES", 6000));
+    let (first, histories) = (env_number("SEED", 0), env_number("HISTORIES", 6000));
     let threads = std::thread::available_parallelism().map_or(1, |threads| threads.get() as u64);
-    let part = histories.div_ceil(threads);
-    let parts = (0..threads).map(|at| first + at * part..first + (at + 1) * part);
-    let running: Vec<_> = parts.map(|seeds| std::thread::spawn(move || first_violation(seeds, None))).collect();
-    for part in running {
-        assert_eq!(part.join().unwrap(), None);
+    let per_thread = histories.div_ceil(threads);
+    let seed_ranges = (0..threads).map(|thread| first + thread * per_thread..first + (thread + 1) * per_thread);
+    let running: Vec<_> =
+        seed_ranges.map(|seeds| std::thread::spawn(move || first_violation(seeds, None))).collect();
+    for thread in running {
+        assert_eq!(thread.join().unwrap(), None);
     }
 }
 
@@ -52,20 +57,24 @@ fn the_example_writes_to_all_replicas() {
 
 #[test]
 fn ballot_counter_near_overflow_is_rejected() {
-    for (counter, is_read) in [(1 << 62, true), ((1 << 62) + 1, false), (u64::MAX, false)] {
+    for (counter, is_valid) in [(1 << 62, true), ((1 << 62) + 1, false), (u64::MAX, false)] {
         let ballot = BallotNumber { counter, ..BallotNumber::default() };
-        assert_eq!(Message::decode(Message::Prepare(ballot).encode()).is_ok(), is_read, "{counter}");
+        assert_eq!(Message::decode(Message::Prepare(ballot).encode()).is_ok(), is_valid, "{counter}");
     }
 }
 
-/// A new leader need not re-propose a batch that a quorum of the current lists has accepted in the same proposal. It need not
-/// propose anything if no batch was accepted.
+/// A new leader need not re-propose a batch if a quorum has accepted the same proposal of it, under the current preference lists.
+/// It need not propose anything if no batch was accepted. The exception is `must_fence`, which always forces a proposal, so that
+/// no batch of an earlier ballot can be decided afterwards.
 #[test]
 fn batch_known_to_be_decided_is_not_proposed_again() {
     let lists = World::new(0, None).lists();
     let actor = Actor { incarnation: 1, birth: 1 };
     let ballot = BallotNumber::above(BallotNumber::default(), actor);
-    let batch = |number, placement_epoch| {
+    // A proposal records the version of the preference lists for which it was made: its placement epoch.
+    let (current_epoch, other_epoch) = (0, 7);
+    // Returns a proposal of one fixed batch. `number` is the proposal's sequence number within the ballot.
+    let proposal = |number, placement_epoch| {
         let id = BatchId { ballot, number: 1 };
         Some(Proposal {
             ballot,
@@ -78,7 +87,8 @@ fn batch_known_to_be_decided_is_not_proposed_again() {
             condition: None,
         })
     };
-    let steps = |answers: [Option<Proposal>; 2], must_fence| {
+    // Takes over, given the proposals that two replicas report with their promises. Returns the leader's next step.
+    let take_over = |answers: [Option<Proposal>; 2], must_fence| {
         let mut proposer = Proposer::take_over(lists.clone(), BallotNumber::above(ballot, actor), must_fence);
         let answers = answers.into_iter().enumerate();
         let steps = answers.map(|(member, found)| {
@@ -87,26 +97,31 @@ fn batch_known_to_be_decided_is_not_proposed_again() {
         });
         steps.last().unwrap()
     };
-    assert!(matches!(steps([batch(1, 0), batch(1, 0)], false), Step::Decided(..)));
-    assert_eq!(steps([None, None], false), Step::TookOver);
+    let must_fence = false;
+    assert!(matches!(
+        take_over([proposal(1, current_epoch), proposal(1, current_epoch)], must_fence),
+        Step::Decided(..)
+    ));
+    assert_eq!(take_over([None, None], must_fence), Step::TookOver);
     for (answers, must_fence) in [
-        ([batch(1, 0), None], false),
-        ([None, batch(1, 0)], false),
-        ([batch(1, 0), batch(2, 0)], false),
-        ([batch(1, 7), batch(1, 7)], false),
-        ([batch(1, 0), batch(1, 0)], true),
+        ([proposal(1, current_epoch), None], false),
+        ([None, proposal(1, current_epoch)], false),
+        ([proposal(1, current_epoch), proposal(2, current_epoch)], false),
+        ([proposal(1, other_epoch), proposal(1, other_epoch)], false),
+        ([proposal(1, current_epoch), proposal(1, current_epoch)], true),
         ([None, None], true),
     ] {
-        assert_eq!(steps(answers.clone(), must_fence), Step::Send, "{answers:?} {must_fence}");
+        assert_eq!(take_over(answers.clone(), must_fence), Step::Send, "{answers:?} {must_fence}");
     }
 }
 
-/// The object shows whether a transaction's change was applied. Other actors' changes, before or after, can neither hide nor
-/// imitate it.
+/// `progress_of(actor)` shows whether the actor's change was applied to an object. Another actor's change must neither hide an
+/// applied change, nor make an unapplied change look applied.
 #[test]
 fn applied_change_stays_detectable_after_other_changes() {
     let text = |text: &'static str| Bytes::from_static(text.as_bytes());
-    let by = |birth: u64, time: u64| {
+    let (creator, own_actor, other_actor) = (1, 2, 3);
+    let context = |birth: u64, time: u64| {
         let (actor, timestamp) = (Actor::for_transactions(1 << 63, birth), Hlc::from_wall(time));
         WriteContext { actor, timestamp, now_ms: time, level: DATA_LEVEL_MAX }
     };
@@ -129,20 +144,18 @@ fn applied_change_stays_detectable_after_other_changes() {
         expire(Some(5000)),
         replace(None),
     ];
+    let actor = context(own_actor, 0).actor;
     for changes in [&string[..], &set[..], &hash[..]] {
-        let first = Object::default().change(&changes[0], by(1, 1)).0.unwrap();
-        for (own, others) in changes.iter().flat_map(|own| changes.iter().map(move |others| (own, others))) {
-            // The same actor has changed the key in an earlier batch.
-            let before = first.change(&changes[0], by(2, 2)).0.unwrap();
-            let Some(after) = before.change(own, by(2, 3)).0 else { panic!("{own:?} does nothing") };
-            let reached = after.progress_of(by(2, 0).actor);
-            let without = before.change(others, by(3, 4)).0.unwrap();
-            assert!(
-                without.progress_of(by(2, 0).actor) < reached,
-                "{own:?} is detected although it was not applied"
-            );
-            let with = after.change(others, by(3, 4)).0.unwrap_or(after);
-            assert!(with.progress_of(by(2, 0).actor) >= reached, "{others:?} hides {own:?}");
+        let first = Object::default().change(&changes[0], context(creator, 1)).0.unwrap();
+        for (own, other) in changes.iter().flat_map(|own| changes.iter().map(move |other| (own, other))) {
+            // `own_actor` has already changed the key in an earlier batch.
+            let before = first.change(&changes[0], context(own_actor, 2)).0.unwrap();
+            let Some(after) = before.change(own, context(own_actor, 3)).0 else { panic!("{own:?} does nothing") };
+            let reached = after.progress_of(actor);
+            let without_own = before.change(other, context(other_actor, 4)).0.unwrap();
+            assert!(without_own.progress_of(actor) < reached, "{own:?} is detected although it was not applied");
+            let with_own = after.change(other, context(other_actor, 4)).0.unwrap_or(after);
+            assert!(with_own.progress_of(actor) >= reached, "{other:?} hides {own:?}");
         }
     }
 }
@@ -151,8 +164,12 @@ fn applied_change_stays_detectable_after_other_changes() {
 #[test]
 fn majority_decides_with_a_replica_down_only_if_sloppy() {
     for sloppy in [true, false] {
-        let mut proposer =
-            Proposer::take_over(World::with_write_quorum_of_all(0, sloppy).lists(), BallotNumber::default(), true);
+        let (seed, must_fence) = (0, true);
+        let mut proposer = Proposer::take_over(
+            World::with_write_quorum_of_all(seed, sloppy).lists(),
+            BallotNumber::default(),
+            must_fence,
+        );
         let mut step = Step::Waiting;
         for (member, answer) in [(0, Answer::Promised(None)), (1, Answer::Promised(None))] {
             step = proposer.on_reply(proposer.round(), MemberIndex(member), Some(answer));
@@ -193,6 +210,7 @@ fn histories_cover_all_failure_scenarios() {
     let check::Counts { found_decided, run_again, flips, .. } = counts;
     let often = [answered, read_only, taken_over, plain_reads, from_local_copies];
     assert!(often.iter().all(|&count| count > 200), "{often:?}");
+    // After a leader has lost its ballot, its last batch is either `found_decided` or has to be `run_again`.
     let rare = [found_decided, run_again, flips];
     assert!(rare.iter().all(|&count| count > 20), "{rare:?}");
 }
@@ -208,30 +226,36 @@ fn a_bug_that_is_put_in_is_found() {
     }
 }
 
-/// A plain read starts after a transaction was acknowledged. One replica responds without having seen the transaction. The other
-/// has accepted it, and receives the read only after later batches have displaced it.
+/// A plain read starts after a transaction was acknowledged. Node 2 responds without having seen the transaction. Node 1 has accepted
+/// the transaction's batch, but receives the read only after a later batch has *displaced* (overwritten) it in node 1's Paxos state.
 #[test]
 fn displaced_batch_is_not_lost() {
-    for (next, bug, is_lost) in [(0, None, false), (2, None, false), (2, Some(Bug::DroppedUnread), true)] {
+    let (read_key, other_key) = (0, 1);
+    // The arguments of `deliver`: which node is down, and whether replicas are notified of decided batches.
+    let (all_up, node_1_down, node_2_down) = (None, Some(1), Some(2));
+    let (with_decisions, without_decisions) = (true, false);
+    let first_leader = 0;
+    for (next_leader, bug, is_lost) in [(0, None, false), (2, None, false), (2, Some(Bug::DroppedUnread), true)] {
         let mut world = World::new(0, bug);
-        world.transact(0, 1);
-        world.deliver(None, true).unwrap();
-        world.transact(0, 0);
-        world.deliver(Some(2), false).unwrap();
-        let read = world.start_read_of(0);
+        world.transact(first_leader, other_key);
+        world.deliver(all_up, with_decisions).unwrap();
+        world.transact(first_leader, read_key);
+        world.deliver(node_2_down, without_decisions).unwrap();
+        let read = world.start_read_of(read_key);
         world.send_read(2, read).unwrap();
         for _ in 0..2 {
-            world.transact(next, 1);
-            world.deliver(Some(1), true).unwrap();
+            world.transact(next_leader, other_key);
+            world.deliver(node_1_down, with_decisions).unwrap();
         }
-        world.transact(next, 1);
-        world.deliver(None, false).unwrap();
+        world.transact(next_leader, other_key);
+        world.deliver(all_up, without_decisions).unwrap();
         let result = world.send_read(1, read);
         assert!(world.has_read(read));
-        assert_eq!(result.is_err(), is_lost, "coordinator {next}, {bug:?}: {result:?}");
+        assert_eq!(result.is_err(), is_lost, "leader {next_leader}, {bug:?}: {result:?}");
     }
 }
 
+/// `propose_late` delivers an old proposal to a node that has since promised a higher ballot and then lost power.
 #[test]
 fn promise_persists_across_a_crash() {
     for (bug, is_wrong) in [(None, false), (Some(Bug::PromiseForgotten), true)] {

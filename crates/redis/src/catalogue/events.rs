@@ -1,4 +1,6 @@
 //! Derives the keyspace events of a command, with the event names that Redis uses.
+//!
+//! A *stored key* is a client's key with its database number encoded in it. A `Spec` is a command's entry in the command table.
 
 use super::changed_keys::{ChangedKeys, changed_keys};
 use super::table::{Id, Spec};
@@ -8,8 +10,8 @@ use crate::protocol::parse::integer;
 use bytes::Bytes;
 use std::collections::HashSet;
 
-/// Events that remove elements. If such a command empties its key, its event is published before `del`. Any other command that
-/// deletes its key would have overwritten it, and publishes only `del`.
+/// Events of commands that remove elements. If such a command empties its key, its own event is published, and then `del`. Other
+/// commands that delete their key, such as `SINTERSTORE` with an empty result, publish only `del`.
 const REMOVAL_EVENTS: &str =
     "lpop rpop lrem ltrim srem spop hdel zrem zremrangebyscore zremrangebyrank zremrangebylex zpopmin zpopmax";
 /// Events that already imply that the key is gone, so no `del` follows them.
@@ -18,8 +20,8 @@ const DELETION_EVENTS: &str = "del rename_from move_from";
 /// Returns the keyspace events of an executed command, in the same order as Redis. Excludes the events that only the command's
 /// handler can detect, which it [publishes itself](crate::store::KeyValue::publish_keyspace_events).
 ///
-/// `exists_after` takes a stored key and returns whether it exists after the command. It returns `None` if the command did not
-/// write the key, which then has no event.
+/// `exists_after` takes a stored key and returns whether the key exists after the command, or `None` if the command did not write
+/// the key. An unwritten key has no event.
 pub(crate) fn events(
     database: Database,
     spec: &Spec,
@@ -46,6 +48,7 @@ fn is_among(names: &str, name: &str) -> bool {
 
 /// Returns the stored keys that the command may write, each with the name of its event.
 fn candidate_events(database: Database, spec: &Spec, arguments: &[Bytes]) -> Vec<(Bytes, &'static str)> {
+    // Takes two pairs, each with the index of a key among the arguments and that key's event name.
     let two_events = |names: [(usize, &'static str); 2]| {
         names.map(|(index, name)| (database.stored_key(&arguments[index]), name)).to_vec()
     };
@@ -60,28 +63,31 @@ fn candidate_events(database: Database, spec: &Spec, arguments: &[Bytes]) -> Vec
         ]),
         Id::Move | Id::Copy => {
             let ChangedKeys::Keys(keys) = changed_keys(arguments) else { return Vec::new() };
-            let stored = |(number, key): (Option<u64>, Bytes)| {
-                number.map_or(Some(database), Database::from_number).unwrap_or(database).stored_key(&key)
+            // A key without a database number is in the client's current database.
+            let stored = |(database_number, key): (Option<u64>, Bytes)| {
+                database_number.map_or(Some(database), Database::from_number).unwrap_or(database).stored_key(&key)
             };
             let names = if spec.id == Id::Copy { &["copy_to"][..] } else { &["move_from", "move_to"] };
             keys.into_iter().map(stored).zip(names.iter().copied()).collect()
         }
         _ => {
             let name = event_name(spec, arguments);
+            // Every valid event name belongs to a class of `notify-keyspace-events`.
             if class_of(name).is_none() {
                 return Vec::new();
             }
-            // Only these commands write a repeated key once for each occurrence.
-            let (repeats, mut seen) = (matches!(spec.id, Id::Mset | Id::Msetnx | Id::Msetex), HashSet::new());
-            let keys = spec.keys_of(arguments).filter(|&key| repeats || seen.insert(key));
+            // If a key is given twice, the `MSET` family publishes two events for it, and other commands publish one.
+            let (keeps_duplicates, mut seen) =
+                (matches!(spec.id, Id::Mset | Id::Msetnx | Id::Msetex), HashSet::new());
+            let keys = spec.keys_of(arguments).filter(|&key| keeps_duplicates || seen.insert(key));
             keys.map(|key| (database.stored_key(key), name)).collect()
         }
     }
 }
 
-/// Returns the event name of a command. For most commands it is the command's name, which is not always a valid event.
+/// Returns the event name of a command. The default is the command's own name, so the caller must check that it is a valid event.
 fn event_name(spec: &Spec, arguments: &[Bytes]) -> &'static str {
-    // In LMPOP and similar commands, the end to pop from follows the keys.
+    // Whether a command such as LMPOP pops from the end `word`. The end is named after the keys, whose number is at `count_index`.
     let pops_from = |count_index: usize, word: &[u8]| {
         let count = arguments
             .get(count_index)
@@ -113,7 +119,7 @@ fn event_name(spec: &Spec, arguments: &[Bytes]) -> &'static str {
         Id::Hgetdel => "hdel",
         Id::Hgetex if has_option(b"persist") => "hpersist",
         Id::Hpexpire | Id::Hexpireat | Id::Hpexpireat | Id::Hgetex => "hexpire",
-        // The options end at the first score, because a score is never an option name.
+        // Look for INCR only among the options before the first score, because a member may also be named `incr`.
         Id::Zadd if arguments[2..].iter().take_while(|word| is_zadd_option(word)).any(|word| is_incr(word)) => {
             "zincr"
         }
@@ -177,7 +183,7 @@ mod tests {
         events.into_iter().map(text).collect::<Vec<_>>().join(", ")
     }
 
-    /// Other tests compare the events of the remaining commands with those of a Redis server.
+    /// Commands that Redis 7 has are tested elsewhere, by comparing their events with those of a real Redis server.
     #[test]
     fn commands_newer_than_redis_7_emit_the_events_of_similar_commands() {
         for (line, expected) in [

@@ -1,4 +1,4 @@
-//! Executes the commands that need the store, by calling their handlers from the [table](crate::catalogue::table).
+//! Executes the commands that access stored data, by calling the handlers that the [command table](crate::catalogue::table) lists.
 
 use super::legacy::check_level;
 use super::sets::SetOperation::{Difference, Intersection, Union};
@@ -24,9 +24,11 @@ pub(crate) async fn execute(
     spec: &'static Spec,
     arguments: &[Bytes],
 ) -> Result<Reply, CommandError> {
+    // Reject the command if it needs a higher data level than the cluster has.
     check_level(store.inner, spec)?;
     let reply = call_handler(spec.id, store, arguments).await?;
-    // A field that is requested a million times is in memory only once, but would be sent a million times.
+    // Limit the size of the reply. An `HMGET` that names one field a million times has its value in memory only once, but would
+    // send it a million times.
     let bytes_max = store.limits().connection_reply_bytes_max;
     match spec.access == Access::Read && reply.bytes() > bytes_max {
         true => Err(CommandError::ReplyTooLarge { bytes_max }),
@@ -34,10 +36,12 @@ pub(crate) async fn execute(
     }
 }
 
-/// Generates the function that dispatches to the handlers in the table.
+/// Generates `call_handler`. `for_commands!` invokes this macro with all rows of the command table. The `$run` expressions in those
+/// rows are the handler calls, and use the modules that this file imports.
 macro_rules! dispatcher {
     (($store:ident, $arguments:ident) $($id:ident $metadata:tt $(=> $run:expr)?,)*) => {
-        /// Calls a command's handler. The future is boxed, because otherwise it would be as large as that of the largest handler.
+        /// Calls a command's handler. The future is boxed, because otherwise every command's future would be as large as the
+        /// largest handler's.
         fn call_handler<'a>(
             id: Id,
             $store: &'a Store<'a>,

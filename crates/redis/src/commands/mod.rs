@@ -1,5 +1,9 @@
-//! Handlers of the commands that need the store, with one file for each family of commands. They parse arguments and
-//! build replies, and leave the storage of values to the [data types](crate::types).
+//! Command handlers, with one file for each family of commands. The handlers parse arguments and build replies, and leave the
+//! storage of values to the [data types](crate::types).
+//!
+//! `set` is the SET command, whereas `sets` is the data type. `annulus` is the ANNULUS GET extension, `slot_keys` lists and counts
+//! the keys of a hash slot, and `stateless` has commands such as PING that do not access the store. `legacy` supports clusters
+//! with old nodes, and `wait_condition` encodes what a client in a blocking command is waiting for.
 
 pub use wait_condition::available_items;
 

@@ -11,20 +11,26 @@ use bytes::Bytes;
 /// How a deletion treats an entry that consumer groups have not read or not acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DeletePolicy {
-    /// KEEPREF: the entry's ID stays in their pending entries lists.
+    /// KEEPREF: the entry's ID stays in the groups' pending entries lists.
     KeepRef,
-    /// DELREF: the entry's ID is also removed from their pending entries lists.
+    /// DELREF: the entry's ID is also removed from the groups' pending entries lists.
     DelRef,
     /// ACKED: the entry is deleted only if all groups have acknowledged it.
     Acked,
 }
 
-/// The result codes that the reply contains for each ID.
+// The reply contains one of these result codes for each ID.
+
+/// The entry does not exist or, for XACKDEL, is not pending in the group.
 const NOT_FOUND: i64 = -1;
 const DELETED: i64 = 1;
+/// The policy is ACKED, and some group has not read or not acknowledged the entry.
 const STILL_REFERENCED: i64 = 2;
 
-/// Parses `[KEEPREF | DELREF | ACKED] IDS count id [id …]`, in any order.
+/// The sequence number of an ID that is given without one: `5` means `5-0`.
+const DEFAULT_SEQUENCE: u64 = 0;
+
+/// Parses `[KEEPREF | DELREF | ACKED] IDS count id [id …]`. The policy may also follow the IDs.
 fn parse(mut options: &[Bytes]) -> Result<(DeletePolicy, Vec<EntryId>), CommandError> {
     let (mut policy, mut ids) = (None, None);
     while let [option, rest @ ..] = options {
@@ -40,7 +46,8 @@ fn parse(mut options: &[Bytes]) -> Result<(DeletePolicy, Vec<EntryId>), CommandE
                 let listed = rest.split_at_checked(count);
                 let (listed, rest) = listed
                     .ok_or(CommandError::Fixed("ERR The `numids` parameter must match the number of arguments"))?;
-                ids = Some(listed.iter().map(|id| EntryId::parse(id, 0)).collect::<Result<_, _>>()?);
+                ids =
+                    Some(listed.iter().map(|id| EntryId::parse(id, DEFAULT_SEQUENCE)).collect::<Result<_, _>>()?);
                 options = rest;
                 continue;
             }
@@ -72,22 +79,25 @@ pub(crate) async fn xackdel(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
     let group = stream.group(&arguments[2]);
     let mut outcomes = Vec::with_capacity(ids.len());
     for id in ids {
-        let is_acknowledged = match group {
+        // `set_pending` with `None` removes the ID from the group's pending entries list, and returns whether the ID was there.
+        let was_pending = match group {
             Some(group) => stream.set_pending(group, id, None).await?,
             None => false,
         };
-        outcomes.push(if is_acknowledged { remove(&mut stream, id, policy).await? } else { NOT_FOUND });
+        outcomes.push(if was_pending { remove(&mut stream, id, policy).await? } else { NOT_FOUND });
     }
     save_and_reply(stream, outcomes).await
 }
 
+/// Deletes an entry if `policy` allows it, and returns the result code.
 async fn remove(stream: &mut Stream<'_>, id: EntryId, policy: DeletePolicy) -> Result<i64, CommandError> {
     for group in 0..stream.head.groups.len() {
         match policy {
             DeletePolicy::KeepRef => {}
             DeletePolicy::DelRef => drop(stream.set_pending(group, id, None).await?),
             DeletePolicy::Acked => {
-                let has_read = stream.head.groups[group].last >= id;
+                let last_delivered = stream.head.groups[group].last;
+                let has_read = last_delivered >= id;
                 if !has_read || stream.pending(group, &[id]).await?[0].is_some() {
                     return Ok(STILL_REFERENCED);
                 }

@@ -5,7 +5,8 @@ use crate::protocol::parse::integer;
 use crate::state::clients::Client;
 use bytes::Bytes;
 
-/// Conditions that a connection must meet. A field that is `None` matches any connection.
+/// Conditions that a connection must meet. A field that is `None` matches any connection, except that `skip_me` then has the
+/// command's default.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct ClientFilter {
     ids: Option<Vec<u64>>,
@@ -28,8 +29,8 @@ impl ClientFilter {
             options = rest;
             match option.to_ascii_lowercase().as_slice() {
                 b"id" => {
-                    let more = rest.iter().take_while(|value| integer(value).is_some()).count();
-                    let (ids, rest) = rest.split_at(more);
+                    let further_id_count = rest.iter().take_while(|value| integer(value).is_some()).count();
+                    let (ids, rest) = rest.split_at(further_id_count);
                     options = rest;
                     for id in std::iter::once(value).chain(ids) {
                         let id = integer(id).and_then(|id| u64::try_from(id).ok()).filter(|&id| id > 0);
@@ -52,12 +53,12 @@ impl ClientFilter {
         if options.is_empty() { Ok(filter) } else { Err(CommandError::Syntax) }
     }
 
-    /// Returns a filter for the connection from this address, for the syntax of Redis before 2.8.
+    /// Returns a filter for the connection from this address. Used by `CLIENT KILL address`, the syntax of Redis before 2.8.
     pub(crate) fn for_address(address: &Bytes) -> Self {
         Self { address: Some(address.clone()), skip_me: Some(false), ..Self::default() }
     }
 
-    /// Whether it selects connections by their IDs.
+    /// Whether the filter selects connections by their IDs.
     pub(crate) fn has_ids(&self) -> bool {
         self.ids.is_some()
     }
@@ -119,13 +120,19 @@ mod tests {
         let endpoints =
             Endpoints { remote: Some(([10, 0, 0, 7], 4000).into()), local: Some(([10, 0, 0, 1], 6379).into()) };
         let limiter = ConnectionLimiter::new(2);
-        let register = |endpoints| clients.register(endpoints, limiter.try_acquire().unwrap().0, 1000);
-        let (entry, _other) = (register(endpoints), register(Endpoints::default()));
-        let client = &entry.client;
+        let (connected_ms, now_ms) = (1000, 5000);
+        let register = |endpoints| clients.register(endpoints, limiter.try_acquire().unwrap().0, connected_ms);
+        let (registration, _other) = (register(endpoints), register(Endpoints::default()));
+        let client = &registration.client;
+        // The first client gets ID 1. It is also the caller.
+        let caller_id = 1;
         let users = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(users.path(), "user app on nopass").unwrap();
         let settings = RedisSettings { acl_file: Some(users.path().to_owned()), ..RedisSettings::default() };
-        client.log_in(Acl::open(&settings).authenticate(b"app", b"", None).ok());
+        let (password, remote_address) = (b"", None);
+        client.log_in(Acl::open(&settings).authenticate(b"app", password, remote_address).ok());
+        // The defaults of `SKIPME` in `CLIENT LIST` and `CLIENT KILL`.
+        let (list_skips_me, kill_skips_me) = (false, true);
         for (line, included) in [
             ("", true),
             ("ID 1", true),
@@ -142,9 +149,12 @@ mod tests {
             ("SKIPME yes", false),
             ("SKIPME no", true),
         ] {
-            assert_eq!(parse(line).unwrap().matches(client, 1, false, 5000), included, "{line}");
+            assert_eq!(parse(line).unwrap().matches(client, caller_id, list_skips_me, now_ms), included, "{line}");
         }
-        assert!(!parse("").unwrap().matches(client, 1, true, 5000), "by default a client does not kill itself");
+        assert!(
+            !parse("").unwrap().matches(client, caller_id, kill_skips_me, now_ms),
+            "by default a client does not kill itself"
+        );
     }
 
     #[test]

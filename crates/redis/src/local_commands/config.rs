@@ -13,7 +13,7 @@ use crate::state::slow_log::SlowLog;
 use crate::store::eviction_policy;
 use bytes::Bytes;
 
-/// `CONFIG GET pattern [pattern …]`
+/// Executes `CONFIG GET`, `SET`, `RESETSTAT` or `HELP` on this node.
 pub(crate) fn answer(server: &Server, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let subcommand = arguments[1].to_ascii_lowercase();
     match (subcommand.as_slice(), &arguments[2..]) {
@@ -56,9 +56,11 @@ fn requested_event_classes(arguments: &[Bytes]) -> Option<&Bytes> {
     pairs.find(|pair| pair[0].eq_ignore_ascii_case(NOTIFICATIONS.as_bytes())).map(|pair| &pair[1])
 }
 
-/// Like [`answer`], for a command that involves the cluster-wide setting, which is persisted in the store.
+/// Like [`answer`], for a command that involves `notify-keyspace-events`. A new value is persisted in the store, and announced to
+/// the other nodes.
 pub(crate) async fn answer_cluster_wide(server: &Server, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     if !arguments[1].eq_ignore_ascii_case(b"set") {
+        // Called because it also reloads the setting from the store, so that the reply is current.
         server.store.announce_listeners().await;
         return answer(server, arguments);
     }
@@ -70,14 +72,17 @@ pub(crate) async fn answer_cluster_wide(server: &Server, arguments: &[Bytes]) ->
     Ok(reply)
 }
 
-/// `CONFIG SET`: applies all settings or none. It accepts this node's slow log settings, the event classes, Redis's encoding
-/// thresholds for small collections (which have no effect), and any other setting at its current value.
+/// `CONFIG SET`: applies all settings or none. It accepts:
+/// * the slow log settings, which it applies to this node;
+/// * `notify-keyspace-events`, which it only validates, because [`answer_cluster_wide`] applies the value;
+/// * the [`IGNORED_SETTINGS`], which have no effect;
+/// * any other known setting, if the new value equals the current one.
 fn set(server: &Server, pairs: &[Bytes]) -> Result<Reply, CommandError> {
     let settings = settings(server);
     let mut updates = Vec::new();
     for pair in pairs.chunks_exact(2) {
         let name = pair[0].to_ascii_lowercase();
-        let Some((name, value)) = settings.iter().find(|(known, _)| known.as_bytes() == name) else {
+        let Some((name, current_value)) = settings.iter().find(|(known, _)| known.as_bytes() == name) else {
             return Err(not_settable(&excerpt(Some(&pair[0])).to_ascii_lowercase()));
         };
         let failed = |reason: &str| {
@@ -97,7 +102,7 @@ fn set(server: &Server, pairs: &[Bytes]) -> Result<Reply, CommandError> {
             }
             NOTIFICATIONS => _ = EventClasses::parse(&pair[1]).ok_or_else(|| failed(UNKNOWN_CLASS))?,
             _ if IGNORED_SETTINGS.iter().any(|(known, _)| known == name) => drop(number?),
-            _ if value.as_bytes() != pair[1] => return Err(not_settable(name)),
+            _ if current_value.as_bytes() != pair[1] => return Err(not_settable(name)),
             _ => {}
         }
     }
@@ -120,12 +125,14 @@ const SLOW_LOG_LENGTH: &str = "slowlog-max-len";
 
 /// The enabled classes of keyspace events, for the whole cluster.
 const NOTIFICATIONS: &str = "notify-keyspace-events";
+/// The reason given for an invalid value of `notify-keyspace-events`.
 const UNKNOWN_CLASS: &str =
     "Invalid event class character. Use 'Ag$lshzxetdKE'; new-key and key-miss events are not supported";
 
+/// The error text that follows the command's name when a setting cannot be changed.
 const CONFIGURED_ELSEWHERE: &str = "is not available: a cluster is configured by its KeyValueCluster resource";
 
-/// Redis's encoding thresholds for small collections, with its defaults.
+/// Redis's encoding thresholds for small collections, with Redis's default values.
 const IGNORED_SETTINGS: [(&str, &str); 14] = [
     ("hash-max-listpack-entries", "512"),
     ("hash-max-listpack-value", "64"),

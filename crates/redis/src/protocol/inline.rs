@@ -2,8 +2,11 @@
 
 use bytes::Bytes;
 
-/// Splits a line into words with the quoting rules of Redis: `"…"` with `\n`, `\xHH` and the like, `'…'` with `\'`. Returns
-/// `None` if the quotes are unbalanced.
+const BELL: u8 = 7;
+const BACKSPACE: u8 = 8;
+
+/// Splits a line into words with the quoting rules of Redis. Double quotes allow escapes such as `\n` and `\xHH`. Single quotes
+/// allow only `\'`. Returns `None` if a quote is not closed, or if a closing quote is followed by anything but whitespace.
 pub(crate) fn split_words(line: &[u8]) -> Option<Vec<Bytes>> {
     let mut words = Vec::new();
     let mut rest = line;
@@ -16,6 +19,7 @@ pub(crate) fn split_words(line: &[u8]) -> Option<Vec<Bytes>> {
     }
 }
 
+/// Returns the first word, and the input that follows it.
 fn take_word(mut rest: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     let mut word = Vec::new();
     loop {
@@ -35,6 +39,7 @@ fn take_word(mut rest: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     }
 }
 
+/// Appends the unescaped text up to the closing `quote` to `word`, and returns the input after that quote.
 fn take_quoted<'a>(quote: u8, mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
     loop {
         rest = match rest {
@@ -55,8 +60,8 @@ fn take_quoted<'a>(quote: u8, mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<
                     b'n' => b'\n',
                     b'r' => b'\r',
                     b't' => b'\t',
-                    b'b' => 8,
-                    b'a' => 7,
+                    b'b' => BACKSPACE,
+                    b'a' => BELL,
                     other => *other,
                 });
                 after

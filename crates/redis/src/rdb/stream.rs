@@ -1,4 +1,6 @@
 //! The RDB encoding of streams: listpacks of entries, then the stream's metadata, then its consumer groups.
+//!
+//! RDB calls its variable-length integers *lengths*, so `length` and `put_length` read and write numbers of any meaning.
 
 use super::RdbError;
 use super::compact::{Element, listpack, put_listpack};
@@ -19,19 +21,31 @@ const SAME_NAMES: i64 = 2;
 /// Maximum number of entries to write to one listpack.
 const ENTRIES_MAX: usize = 100;
 
+/// The first RDB type with the ID of the first entry, the highest deleted ID, and the counters of added and read entries.
+const TYPE_WITH_COUNTERS: u8 = 19;
+/// The first RDB type with the active time of each consumer.
+const TYPE_WITH_ACTIVE_TIME: u8 = 21;
+/// The first RDB type with the state of idempotent producers.
+const TYPE_WITH_PRODUCERS: u8 = 26;
+/// The first RDB type with the pending entries that consumers have released.
+const TYPE_WITH_RELEASED_ENTRIES: u8 = 27;
+/// Size of an entry ID in its fixed-length encoding.
+const RAW_ID_BYTES: u64 = 16;
+
 /// Reads a stream in any of its encodings. Each newer encoding appends fields to the sections of the previous one.
-pub(super) fn read<R: Read>(input: &mut Reader<R>, kind: u8) -> Result<Stream, RdbError> {
+pub(super) fn read<R: Read>(input: &mut Reader<R>, rdb_type: u8) -> Result<Stream, RdbError> {
     let entries = input.repeated(|input| decode_entries(input.string()?, input.string()?))?.concat();
-    // Release candidates of Redis 5 could write a length that differs from the number of entries.
+    // The stream's length, which stands in for the number of added entries in the oldest encoding. Release candidates of Redis 5
+    // could write a length that differs from the number of entries.
     let mut added = input.length()?.max(entries.len() as u64);
-    let (last, mut max_deleted) = (id(input)?, EntryId::MIN);
-    if kind >= 19 {
-        // The ID of the first entry.
-        id(input)?;
-        (max_deleted, added) = (id(input)?, input.length()?);
+    let (last, mut max_deleted) = (read_id(input)?, EntryId::MIN);
+    if rdb_type >= TYPE_WITH_COUNTERS {
+        // Skip the ID of the first entry.
+        read_id(input)?;
+        (max_deleted, added) = (read_id(input)?, input.length()?);
     }
-    let groups = input.repeated(|input| read_group(input, kind, &entries))?;
-    if kind >= 26 {
+    let groups = input.repeated(|input| read_group(input, rdb_type, &entries))?;
+    if rdb_type >= TYPE_WITH_PRODUCERS {
         skip_producers(input)?;
     }
     Ok(Stream { entries, last, max_deleted, added, groups })
@@ -39,32 +53,33 @@ pub(super) fn read<R: Read>(input: &mut Reader<R>, kind: u8) -> Result<Stream, R
 
 /// Skips the state of idempotent producers, with which Redis 8.6 and later detect duplicate entries.
 fn skip_producers<R: Read>(input: &mut Reader<R>) -> Result<(), RdbError> {
-    // The retention time, and the maximum number of IDs for each producer.
-    id(input)?;
+    // Skip two integers, which are encoded like an ID: the retention time, and the maximum number of IDs for each producer.
+    read_id(input)?;
     for _ in 0..input.length()? {
         input.string()?;
         for _ in 0..input.length()? {
             input.string()?;
-            id(input)?;
+            read_id(input)?;
         }
     }
-    // The counters of added and duplicate entries.
-    id(input).map(drop)
+    // Skip two more integers: the counters of added and duplicate entries.
+    read_id(input).map(drop)
 }
 
-fn id<R: Read>(input: &mut Reader<R>) -> Result<EntryId, RdbError> {
+fn read_id<R: Read>(input: &mut Reader<R>) -> Result<EntryId, RdbError> {
     Ok(EntryId { ms: input.length()?, sequence: input.length()? })
 }
 
-/// Decodes a listpack of entries, whose IDs are stored as deltas from the master ID `first`.
-fn decode_entries(first: Bytes, entries: Bytes) -> Result<Vec<Entry>, RdbError> {
-    let first = EntryId::from_bytes(*first.first_chunk().ok_or(CORRUPT)?);
+/// Decodes a listpack of entries, whose IDs are stored as deltas from `master_id`.
+fn decode_entries(master_id: Bytes, entries: Bytes) -> Result<Vec<Entry>, RdbError> {
+    let master_id = EntryId::from_bytes(*master_id.first_chunk().ok_or(CORRUPT)?);
     let mut elements = listpack(entries)?.into_iter();
     let mut next = || elements.next().ok_or(CORRUPT);
     let number = |element: Bytes| integer(&element).ok_or(CORRUPT);
+    // The listpack starts with its master entry: the numbers of live and deleted entries, and the shared field names.
     let (live, deleted) = (unsigned(number(next()?)?)?, unsigned(number(next()?)?)?);
-    let names = unsigned(number(next()?)?)?;
-    let names = (0..names).map(|_| next()).collect::<Result<Vec<_>, _>>()?;
+    let name_count = unsigned(number(next()?)?)?;
+    let names = (0..name_count).map(|_| next()).collect::<Result<Vec<_>, _>>()?;
     // The terminator of the master entry.
     next()?;
     let mut entries = Vec::new();
@@ -83,8 +98,8 @@ fn decode_entries(first: Bytes, entries: Bytes) -> Result<Vec<Entry>, RdbError> 
         // The entry's element count, for backward traversal.
         next()?;
         if flags & DELETED == 0 {
-            let ms = first.ms.wrapping_add_signed(delta_ms);
-            let id = EntryId { ms, sequence: first.sequence.wrapping_add_signed(delta_sequence) };
+            let ms = master_id.ms.wrapping_add_signed(delta_ms);
+            let id = EntryId { ms, sequence: master_id.sequence.wrapping_add_signed(delta_sequence) };
             entries.push(Entry { id, fields });
         }
     }
@@ -95,11 +110,12 @@ fn unsigned(number: i64) -> Result<u64, RdbError> {
     u64::try_from(number).map_err(|_| CORRUPT)
 }
 
-fn read_group<R: Read>(input: &mut Reader<R>, kind: u8, entries: &[Entry]) -> Result<Group, RdbError> {
-    let (name, last) = (input.string()?, id(input)?);
-    // -1 means that the counter is unknown.
-    let read = if kind >= 19 { Some(input.length()?).filter(|read| *read != u64::MAX) } else { None };
-    // If it is unknown, count the remaining entries up to the last delivered ID.
+fn read_group<R: Read>(input: &mut Reader<R>, rdb_type: u8, entries: &[Entry]) -> Result<Group, RdbError> {
+    let (name, last) = (input.string()?, read_id(input)?);
+    // The number of entries that the group has read. `u64::MAX` (-1 in Redis) means that it is unknown.
+    let read =
+        if rdb_type >= TYPE_WITH_COUNTERS { Some(input.length()?).filter(|read| *read != u64::MAX) } else { None };
+    // If the number is unknown, count the stream's entries up to the group's last delivered ID.
     let read = read.unwrap_or_else(|| entries.partition_point(|entry| entry.id <= last) as u64);
     let mut pending = input.repeated(|input| {
         let id = EntryId::from_bytes(input.array()?);
@@ -109,7 +125,7 @@ fn read_group<R: Read>(input: &mut Reader<R>, kind: u8, entries: &[Entry]) -> Re
         pending.iter().enumerate().map(|(position, pending)| (pending.id, position)).collect();
     let mut consumers = input.repeated(|input| {
         let consumer = Consumer { name: input.string()?, seen_ms: input.u64_le()? };
-        if kind >= 21 {
+        if rdb_type >= TYPE_WITH_ACTIVE_TIME {
             // The consumer's active time, when it last received an entry.
             input.u64_le()?;
         }
@@ -119,10 +135,10 @@ fn read_group<R: Read>(input: &mut Reader<R>, kind: u8, entries: &[Entry]) -> Re
         }
         Ok(consumer)
     })?;
-    if kind >= 27 {
-        // Entries that consumers have released.
+    if rdb_type >= TYPE_WITH_RELEASED_ENTRIES {
+        // Skip the IDs of the pending entries that consumers have released.
         let count = input.length()?;
-        input.skip(count.saturating_mul(16))?;
+        input.skip(count.saturating_mul(RAW_ID_BYTES))?;
     }
     // Assign unowned pending entries to a consumer with an empty name, so that they can be claimed.
     let is_orphan = |pending: &Pending| pending.consumer.is_empty();
@@ -170,9 +186,12 @@ fn put_entries(output: &mut BytesMut, entries: &[Entry]) {
     for entry in entries {
         let delta = |value: u64, first: u64| Element::Number(value.wrapping_sub(first).cast_signed());
         let fields = entry.fields.iter().map(|field| Element::String(field));
-        elements.extend([number(0), delta(entry.id.ms, first.ms), delta(entry.id.sequence, first.sequence)]);
+        let no_flags = number(0);
+        elements.extend([no_flags, delta(entry.id.ms, first.ms), delta(entry.id.sequence, first.sequence)]);
+        // `fields` alternates between names and values.
         elements.push(number(entry.fields.len() / 2));
         elements.extend(fields);
+        // The entry's element count, which includes the flags, the two deltas and the number of fields.
         elements.push(number(entry.fields.len() + 4));
     }
     put_string(output, &put_listpack(&elements));

@@ -1,12 +1,12 @@
-//! FUNCTION, and the translation of FCALL to an EVAL, which nodes of every release support.
+//! The FUNCTION command, and the translation of FCALL to EVAL. Unlike FCALL, EVAL is supported by nodes of every release.
 //!
-//! Each library's code is stored under a key in the scripts database, as is an index that lists the libraries by SHA-1. All of
-//! these keys are in one hash slot, so that they change atomically. Each call reads the index from a majority, as a transaction
-//! does, so it never executes code that was replaced before the call arrived.
+//! Each library's code is stored under a key in the internal database for scripts. An *index* key there lists the libraries by
+//! SHA-1. All of these keys are in one hash slot, so that they change atomically. Each FCALL reads the index from a majority, as a
+//! transaction does, so it never executes code that was replaced before the FCALL arrived.
 //!
-//! Cluster clients send commands that change libraries to every master, but in Annulus the first node applies the change for all.
-//! The other nodes must then also report success. For this, a short-lived key in the same slot records that this exact command
-//! was executed, and on which node.
+//! A cluster client sends a command such as FUNCTION LOAD to every master. In Annulus, the first node applies it for the whole
+//! cluster, and the other nodes must then reply with success instead of "already exists". A short-lived *marker* key in the same
+//! slot therefore records that this exact command was executed, and on which node.
 
 use super::libraries::{Library, find, has, parse_name, put};
 use super::lua::{keys_end, sha1_hex};
@@ -31,7 +31,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use tokio::sync::Mutex;
 
-/// The key of the index. The code of a library is stored under this name in braces, followed by the code's SHA-1.
+/// The key of the index. It is also the hash tag in the keys of the libraries' code: `{functions}<SHA-1>`.
 const INDEX_KEY: &str = "functions";
 
 /// How long other nodes treat a repeated command as already executed, in milliseconds.
@@ -55,7 +55,7 @@ impl Default for Functions {
 
 #[derive(Debug, Default)]
 struct LastRead {
-    /// This result is valid for requests with lower sequence numbers, because they arrived before the read started.
+    /// This result is valid for requests with sequence numbers below this one, because they arrived before the read started.
     valid_below: u64,
     libraries: Arc<Libraries>,
     /// The error, if the libraries could not be read.
@@ -64,11 +64,12 @@ struct LastRead {
 
 #[derive(Debug, Default)]
 struct Libraries {
-    /// The [`state_hash`] of the index that lists these libraries.
-    state: u64,
+    /// The [`state_hash`] of the index that lists these libraries. It changes whenever the index is written.
+    index_hash: u64,
     all: Vec<Arc<Library>>,
 }
 
+/// Returns the name under which a key of the scripts database is stored.
 fn stored_key(key: &str) -> Bytes {
     Database::SCRIPTS.stored_key(&Bytes::from(key.to_owned()))
 }
@@ -77,16 +78,17 @@ fn code_key(sha: &str) -> Bytes {
     stored_key(&format!("{{{INDEX_KEY}}}{sha}"))
 }
 
-/// Returns the key that records which node recently executed this command.
-fn executed_key(command: &[Bytes]) -> Bytes {
+/// Returns the key of the marker that records which node recently executed this command.
+fn marker_key(command: &[Bytes]) -> Bytes {
     let parts = command.iter().flat_map(|part| [&part.len().to_be_bytes()[..], part].concat());
     stored_key(&format!("done:{{{INDEX_KEY}}}{}", sha1_hex(&parts.collect::<Vec<u8>>())))
 }
 
-/// Builds a program's write of a string, or a deletion if `text` is `None`.
+/// Builds a transaction's write of a string, or a deletion if `text` is `None`.
 fn string_write(key: Bytes, text: Option<Bytes>, now_ms: u64, expires_at_ms: Option<u64>) -> ObjectWrite {
     let payload = text.map_or(Payload::Tombstone, |text| Payload::Bytes(escape_string(text)));
     let value = Value { timestamp: Hlc::from_wall(now_ms), expires_at_ms, payload };
+    // A placeholder for the writer's ID in the version vector. The transaction takes only the value from this object.
     let actor = Actor { incarnation: 0, birth: 0 };
     ObjectWrite { key, object: Object::default().overwrite(actor, value).encode() }
 }
@@ -106,18 +108,19 @@ impl Libraries {
     /// Reads the current libraries. Returns `None` if they changed during the read.
     async fn read(store: &dyn KeyValue, cached: &Arc<Self>) -> Result<Option<Arc<Self>>, CommandError> {
         let index = read(store, stored_key(INDEX_KEY)).await?;
-        let state = state_hash(index.object(), index.now_ms());
-        if state == cached.state && cached.all.iter().all(|library| library.is_loaded()) {
+        let index_hash = state_hash(index.object(), index.now_ms());
+        // A library that failed to load on this node is read and loaded again.
+        if index_hash == cached.index_hash && cached.all.iter().all(|library| library.is_loaded()) {
             return Ok(Some(cached.clone()));
         }
-        let names = index.string()?.unwrap_or_default();
-        let names = String::from_utf8_lossy(&names);
-        let all = try_join_all(names.split_whitespace().map(|sha| cached.library(store, sha))).await?;
+        let shas = index.string()?.unwrap_or_default();
+        let shas = String::from_utf8_lossy(&shas);
+        let all = try_join_all(shas.split_whitespace().map(|sha| cached.library(store, sha))).await?;
         let all = all.into_iter().collect::<Option<Vec<_>>>();
-        Ok(all.map(|all| Arc::new(Self { state, all })))
+        Ok(all.map(|all| Arc::new(Self { index_hash, all })))
     }
 
-    /// Returns the library with this SHA-1, from this cached set or else from the store.
+    /// Returns the library with this SHA-1. It is read from the store unless `self` has it.
     async fn library(&self, store: &dyn KeyValue, sha: &str) -> Result<Option<Arc<Library>>, CommandError> {
         if let Some(library) = self.all.iter().find(|library| library.sha == sha && library.is_loaded()) {
             return Ok(Some(library.clone()));
@@ -126,27 +129,29 @@ impl Libraries {
         code.map(|code| Library::load_stored(&code).map(Arc::new)).transpose()
     }
 
-    /// Atomically replaces these libraries with `after`, and writes `record`. Returns `false` if they had changed in the
-    /// meantime.
+    /// Atomically replaces these libraries with `after`, and writes `marker`. Returns `false`, and writes nothing, if the stored
+    /// libraries have changed since `self` was read.
     async fn replace(
         &self,
         store: &dyn KeyValue,
         after: &[Arc<Library>],
-        record: Option<ObjectWrite>,
+        marker: Option<ObjectWrite>,
     ) -> Result<bool, CommandError> {
         let now_ms = store.now_ms();
-        let names: Vec<&str> = after.iter().map(|library| &library.sha[..]).collect();
+        let shas: Vec<&str> = after.iter().map(|library| &library.sha[..]).collect();
         let contains =
             |all: &[Arc<Library>], target: &Library| all.iter().any(|library| library.sha == target.sha);
         let new = after.iter().filter(|library| !contains(&self.all, library));
         let old = self.all.iter().filter(|library| !contains(after, library));
-        let index = string_write(stored_key(INDEX_KEY), Some(Bytes::from(names.join(" "))), now_ms, None);
+        let index = string_write(stored_key(INDEX_KEY), Some(Bytes::from(shas.join(" "))), now_ms, None);
         let new =
             new.map(|library| string_write(code_key(&library.sha), Some(library.code.clone()), now_ms, None));
         let old = old.map(|library| string_write(code_key(&library.sha), None, now_ms, None));
-        let writes: Vec<ObjectWrite> = std::iter::once(index).chain(new).chain(old).chain(record).collect();
+        let writes: Vec<ObjectWrite> = std::iter::once(index).chain(new).chain(old).chain(marker).collect();
         let keys = writes.iter().map(|write| write.key.clone()).collect();
-        let watched = vec![WatchedKey { key: stored_key(INDEX_KEY), state: self.state, is_content_hash: false }];
+        let watched =
+            vec![WatchedKey { key: stored_key(INDEX_KEY), state: self.index_hash, is_content_hash: false }];
+        // A transaction that applies the writes only if the index is unchanged, like WATCH.
         let program = Program { watched, writes, ..Program::default() };
         let answer = store.transact(keys, program.encode_to_vec().into(), Consistency::default()).await?;
         Ok(!ProgramResult::parse(answer)?.watched_changed)
@@ -177,8 +182,8 @@ impl Functions {
         cached.failure.clone().map_or_else(|| Ok(cached.libraries.clone()), Err)
     }
 
-    /// Changes the libraries atomically. `command` is the client's command, if any, which is used to detect repetitions on other
-    /// nodes.
+    /// Changes the libraries atomically. `command` is the client's command, if any. If `change` fails, but another node has
+    /// recently executed `command`, the result is success.
     async fn change(
         &self,
         store: &dyn KeyValue,
@@ -191,17 +196,17 @@ impl Functions {
             if let Err(error) = change(&mut after) {
                 return if self.was_executed_elsewhere(store, command).await? { Ok(()) } else { Err(error) };
             }
-            if before.replace(store, &after, command.map(|command| self.executed_record(store, command))).await? {
+            if before.replace(store, &after, command.map(|command| self.marker_write(store, command))).await? {
                 return Ok(());
             }
         }
         Err(CommandError::Contended)
     }
 
-    /// Builds the record that shows other nodes that this node has executed a command.
-    fn executed_record(&self, store: &dyn KeyValue, command: &[Bytes]) -> ObjectWrite {
+    /// Builds the write of the marker that shows other nodes that this node has executed a command.
+    fn marker_write(&self, store: &dyn KeyValue, command: &[Bytes]) -> ObjectWrite {
         let (node, now_ms) = (Bytes::from(self.node.to_string()), store.now_ms());
-        string_write(executed_key(command), Some(node), now_ms, Some(now_ms + DUPLICATE_WINDOW_MS))
+        string_write(marker_key(command), Some(node), now_ms, Some(now_ms + DUPLICATE_WINDOW_MS))
     }
 
     /// Whether another node has recently executed this exact command.
@@ -211,7 +216,7 @@ impl Functions {
         command: Option<&[Bytes]>,
     ) -> Result<bool, CommandError> {
         let Some(command) = command else { return Ok(false) };
-        let node = read(store, executed_key(command)).await?.string()?;
+        let node = read(store, marker_key(command)).await?.string()?;
         Ok(node.is_some_and(|node| node != self.node.to_string()))
     }
 
@@ -226,11 +231,13 @@ impl Functions {
         let found = find(&libraries.all, &arguments[1]);
         let (library, function) = found.ok_or(CommandError::Fixed("ERR Function not found"))?;
         integer(&arguments[2]).ok_or(CommandError::Fixed("ERR Bad number of keys provided"))?;
+        // Called only to validate the number of keys.
         keys_end(&arguments)?;
         if id == Id::FcallRo && !function.is_read_only() {
             return Err(CommandError::Fixed("ERR Can not execute a script with write flag using *_ro command."));
         }
         arguments[0] = Bytes::from_static(if function.is_read_only() { b"eval_ro" } else { b"eval" });
+        // The library's script calls the function that its last argument names.
         arguments[1] = library.script.clone();
         arguments.push(function.name.clone());
         Ok(arguments)
@@ -249,6 +256,7 @@ impl Functions {
             if !replace && has(libraries, &name) {
                 return Err(already_exists(&name));
             }
+            // `put` adds libraries, replacing those with the same names.
             put(libraries, vec![Arc::new(Library::load(code)?)])
         })
         .await?;
@@ -259,12 +267,14 @@ impl Functions {
     pub(crate) async fn put(&self, store: &dyn KeyValue, codes: &[Bytes]) -> Result<(), CommandError> {
         let added: Vec<_> =
             codes.iter().map(|code| Library::load(code).map(Arc::new)).collect::<Result<_, _>>()?;
-        self.change(store, None, |libraries| put(libraries, added.clone())).await
+        let no_command = None;
+        self.change(store, no_command, |libraries| put(libraries, added.clone())).await
     }
 
     /// Deletes all libraries.
     pub(crate) async fn flush(&self, store: &dyn KeyValue) -> Result<(), CommandError> {
-        self.change(store, None, |libraries| {
+        let no_command = None;
+        self.change(store, no_command, |libraries| {
             libraries.clear();
             Ok(())
         })
@@ -281,7 +291,8 @@ impl Functions {
                     let other = excerpt(Some(other));
                     return Err(CommandError::Other(format!("ERR Unknown option given: {other}")));
                 }
-                self.load(store, code, !options.is_empty(), Some(arguments)).await.map(Reply::Text)
+                let replace = !options.is_empty();
+                self.load(store, code, replace, Some(arguments)).await.map(Reply::Text)
             }
             (b"delete", [name]) => {
                 let delete = |libraries: &mut Vec<Arc<Library>>| {
@@ -433,7 +444,8 @@ mod tests {
             Object::default().overwrite(Actor { incarnation: 1, birth: 1 }, value)
         };
         let index = (stored_key(INDEX_KEY), object(&Bytes::from(sha.clone())));
-        let store = SnapshotStore::from_objects(HashMap::from([index, (code_key(&sha), object(&code))]), 0);
+        let now_ms = 0;
+        let store = SnapshotStore::from_objects(HashMap::from([index, (code_key(&sha), object(&code))]), now_ms);
         let arguments = ["FCALL", "F", "1", "key", "argument"].map(Bytes::from).to_vec();
         let translated = block_on(Functions::default().translate_fcall(&store, Id::Fcall, arguments)).unwrap();
         assert_eq!(

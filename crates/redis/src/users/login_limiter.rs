@@ -1,11 +1,11 @@
-//! Rate-limits password guessing. After a number of wrong passwords for a user from one address, only one login per second is
-//! checked.
+//! Rate-limits password guessing. After 100 wrong passwords for a user from one address, only one login per second is checked.
 //!
-//! A password that has previously succeeded from the same address is always checked, so that applications that share an address
-//! cannot lock each other out.
+//! The password that last succeeded for the user from the same address is always checked, so that applications that share an
+//! address cannot lock each other out.
 //!
-//! Unknown user names share one entry per address, so that invented names cannot evict the entries of real users. The error that
-//! a client gets depends on all failed logins from its address, so it does not reveal whether the user exists.
+//! Unknown user names share one cache entry per address, so that invented names cannot evict the entries of real users. The choice
+//! between `Wrong` and `TooMany` depends on all failed logins from the address, so the error does not reveal whether the user
+//! exists.
 
 use super::service_account::TokenError;
 use super::user::{PasswordHash, hash};
@@ -24,8 +24,11 @@ const REFILL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of tracked pairs of address and user.
 const SOURCES_MAX: usize = 10_000;
 
-/// An address and the hash of a user name. With `None`, the entry counts all failed logins from the address.
-type Source = (IpAddr, Option<PasswordHash>);
+/// The cache key: an address and the hash of a user name. If the hash is `None`, the entry counts all failed logins from the
+/// address.
+type Source = (IpAddr, Option<UserNameHash>);
+/// User names are hashed with the same function as passwords.
+type UserNameHash = PasswordHash;
 
 /// Why a login was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -47,6 +50,7 @@ pub enum LoginError {
 #[derive(Debug)]
 pub(super) struct LoginLimiter(Cache<Source, Arc<Mutex<Attempts>>>);
 
+/// A token bucket of failed logins.
 #[derive(Debug)]
 struct Attempts {
     remaining: u32,
@@ -61,8 +65,8 @@ impl Default for LoginLimiter {
 }
 
 impl LoginLimiter {
-    /// Runs `check` if the rate limit allows it. `check` returns `None` for a wrong password. `user` is empty if no user has the
-    /// name.
+    /// Runs `authenticate` if the rate limit allows it. `authenticate` returns `None` for a wrong password. For an unknown user
+    /// name, the caller passes an empty `user`.
     ///
     /// # Errors
     /// Fails if the password is wrong, or if the rate limit prevented checking it.
@@ -71,23 +75,23 @@ impl LoginLimiter {
         (from, user): (IpAddr, &str),
         password: &PasswordHash,
         now: Instant,
-        check: impl FnOnce() -> Option<T>,
+        authenticate: impl FnOnce() -> Option<T>,
     ) -> Result<T, LoginError> {
         let from = network(from);
         let user_attempts = self.attempts((from, Some(hash(user.as_bytes()))), now);
         let mut user_attempts = user_attempts.lock();
         if user_attempts.remaining > 0 || user_attempts.last_valid_password.as_ref() == Some(password) {
-            if let Some(checked) = check() {
+            if let Some(login) = authenticate() {
                 user_attempts.last_valid_password = Some(*password);
-                return Ok(checked);
+                return Ok(login);
             }
             user_attempts.remaining = user_attempts.remaining.saturating_sub(1);
         }
         let address_attempts = self.attempts((from, None), now);
         let mut address_attempts = address_attempts.lock();
         if address_attempts.remaining == 0 {
-            // Restart the refill, so that the address never has more attempts left than one of its users. Otherwise an unchecked
-            // password could be reported as wrong.
+            // Restart the refill interval, so that the address never has more attempts left than any of its users. Otherwise a
+            // password that was not checked could be reported as `Wrong`.
             address_attempts.refilled_at = now;
             return Err(LoginError::TooMany);
         }
@@ -131,7 +135,7 @@ mod tests {
     use super::*;
 
     /// Makes `guesses` wrong guesses, and returns how many of them were checked.
-    fn checked(limiter: &LoginLimiter, (from, user): (&str, &str), guesses: usize, now: Instant) -> usize {
+    fn count_checked(limiter: &LoginLimiter, (from, user): (&str, &str), guesses: usize, now: Instant) -> usize {
         let mut checked = 0;
         for _ in 0..guesses {
             let wrong = || {
@@ -149,7 +153,7 @@ mod tests {
         let valid_login = |from: &str, user: &str| {
             limiter.check((from.parse().unwrap(), user), &hash(b"right"), started, || Some(()))
         };
-        let guess = |from, guesses, now| checked(&limiter, (from, "app"), guesses, now);
+        let guess = |from, guesses, now| count_checked(&limiter, (from, "app"), guesses, now);
         assert_eq!(valid_login("fd00::1", "app"), Ok(()));
         assert_eq!(guess("10.0.0.1", 1000, started), FAILURES_MAX as usize);
         assert_eq!(
@@ -160,8 +164,9 @@ mod tests {
         for (from, user) in [("10.0.0.2", "app"), ("10.0.0.1", "other"), ("fd00::1", "app")] {
             assert_eq!(valid_login(from, user), Ok(()), "{user} from {from}");
         }
-        let seconds = (10..20).map(|second| guess("10.0.0.1", 50, started + Duration::from_secs(second)));
-        assert_eq!(seconds.sum::<usize>(), 19, "one a second");
+        let checked_per_second =
+            (10..20).map(|second| guess("10.0.0.1", 50, started + Duration::from_secs(second)));
+        assert_eq!(checked_per_second.sum::<usize>(), 19, "one per second since `started`");
 
         assert_eq!(guess("fd00::2", 1000, started), FAILURES_MAX as usize);
         assert_eq!(guess("fd00::3", 1, started), 0, "another address of the same host");

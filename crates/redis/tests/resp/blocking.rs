@@ -1,4 +1,6 @@
-//! Blocking commands.
+//! Tests of blocking commands, against a server with an in-memory store.
+//!
+//! `exchange` sends a request and asserts that the next bytes received are the expected ones. With an empty request, it only reads.
 
 use crate::memory::{MemoryStore, connect, exchange, open_connection, serve};
 use annulus_redis::config::Limits;
@@ -12,10 +14,10 @@ use tokio::net::TcpStream;
 async fn blocking_move_runs_no_transaction_while_its_source_is_empty() {
     let (server, mut connection) = connect(Limits::default()).await;
     exchange(&mut connection, b"RPUSH there 1\r\n", ":1\r\n").await;
-    let before = server.store.transactions.load(SeqCst);
+    let transactions_before = server.store.transactions.load(SeqCst);
     exchange(&mut connection, b"BLMOVE here there LEFT LEFT 0.1\r\n", "*-1\r\n").await;
     exchange(&mut connection, b"BRPOPLPUSH here there 0.1\r\n", "*-1\r\n").await;
-    assert_eq!(server.store.transactions.load(SeqCst), before);
+    assert_eq!(server.store.transactions.load(SeqCst), transactions_before);
     exchange(&mut connection, b"RPUSH here 2\r\nBRPOPLPUSH here there 1\r\n", ":1\r\n$1\r\n2\r\n").await;
 }
 
@@ -24,19 +26,19 @@ async fn blocking_move_runs_no_transaction_while_its_source_is_empty() {
 async fn xreadgroup_without_entries_creates_its_consumer_with_one_write() {
     let (server, mut connection) = connect(Limits::default()).await;
     exchange(&mut connection, b"XGROUP CREATE s g 0 MKSTREAM\r\n", "+OK\r\n").await;
-    let before = server.store.transactions.load(SeqCst);
+    let transactions_before = server.store.transactions.load(SeqCst);
     exchange(&mut connection, b"XREADGROUP GROUP g waits BLOCK 100 STREAMS s >\r\n", "*-1\r\n").await;
     exchange(&mut connection, b"XREADGROUP GROUP g waits STREAMS s >\r\n", "*-1\r\n").await;
-    assert_eq!(server.store.transactions.load(SeqCst) - before, 1);
+    assert_eq!(server.store.transactions.load(SeqCst) - transactions_before, 1);
     exchange(&mut connection, b"XREADGROUP GROUP g asks STREAMS s >\r\n", "*-1\r\n").await;
+    // Both consumers already exist, so each command replies 0.
     let both = b"XGROUP CREATECONSUMER s g waits\r\nXGROUP CREATECONSUMER s g asks\r\n";
     exchange(&mut connection, both, ":0\r\n:0\r\n").await;
 }
 
-/// A move to another hash slot can lose the race to other clients on every attempt.
+/// Below data level 4, an `RPOPLPUSH` across hash slots is optimistic, and may conflict with other clients on every attempt.
 #[tokio::test]
 async fn blocking_command_keeps_waiting_after_losing_a_race() {
-    // The race exists only at data levels that allow nodes of earlier releases.
     for (level, command, reply) in [
         (DATA_LEVEL_4 - 1, "RPOPLPUSH jobs done", "-TRYAGAIN conflict with concurrent writes"),
         (DATA_LEVEL_4 - 1, "BRPOPLPUSH jobs done 5", "$1\r\n1\r\n"),
@@ -45,6 +47,7 @@ async fn blocking_command_keeps_waiting_after_losing_a_race() {
         let server = serve(MemoryStore::with_level(Limits::default(), level)).await;
         let mut connection = TcpStream::connect(server.address).await.unwrap();
         exchange(&mut connection, b"RPUSH jobs 1\r\n", ":1\r\n").await;
+        // Make the next 40 transactions conflict. A command gives up after 32 attempts.
         server.store.conflicts_left.store(40, SeqCst);
         exchange(&mut connection, format!("{command}\r\n").as_bytes(), reply).await;
     }
@@ -54,6 +57,7 @@ async fn blocking_command_keeps_waiting_after_losing_a_race() {
 async fn blocked_client_can_be_unblocked() {
     let (server, mut blocked) = connect(Limits::default()).await;
     exchange(&mut blocked, b"CLIENT ID\r\n", ":1\r\n").await;
+    let blocked_id = 1;
     let client = redis::Client::open(format!("redis://{}", server.address)).unwrap();
     let mut other = open_connection(&client).await;
     for (command, mode, reply) in [
@@ -63,7 +67,7 @@ async fn blocked_client_can_be_unblocked() {
     ] {
         blocked.write_all(format!("{command}\r\n").as_bytes()).await.unwrap();
         let mut unblock = redis::cmd("CLIENT");
-        unblock.arg("UNBLOCK").arg(1).arg(mode);
+        unblock.arg("UNBLOCK").arg(blocked_id).arg(mode);
         // The client may not be blocked yet.
         let mut unblocked = false;
         for _ in 0..1000 {
@@ -97,7 +101,7 @@ async fn blocked_client_gets_no_error_when_its_key_changes_type() {
     ] {
         blocked.write_all(format!("{command}\r\n").as_bytes()).await.unwrap();
         for step in ["", "SET a text", "DEL a", add] {
-            // Give the blocked client time to poll.
+            // Give the blocked client time to check its key. The first, empty step only adds such a delay.
             tokio::time::sleep(Duration::from_millis(100)).await;
             let mut words = step.split_whitespace();
             if let Some(name) = words.next() {
@@ -107,15 +111,15 @@ async fn blocked_client_gets_no_error_when_its_key_changes_type() {
         exchange(&mut blocked, b"", reply).await;
         redis::cmd("DEL").arg("a").exec_async(&mut other).await.unwrap();
     }
-    // But the destination of a move must have the right type.
+    // In contrast, a `BLMOVE` whose destination has the wrong type gets an error.
     blocked.write_all(b"BLMOVE a text LEFT LEFT 0\r\n").await.unwrap();
     tokio::time::sleep(Duration::from_millis(100)).await;
     redis::pipe().set("text", 1).rpush("a", 1).exec_async(&mut other).await.unwrap();
     exchange(&mut blocked, b"", "-WRONGTYPE").await;
 }
 
-/// A null reply would signal a timeout, which libraries do not expect from a command without one. With no reply, clients retry on
-/// another node.
+/// A null reply means a timeout, which client libraries do not expect from a command that blocks forever. If the connection closes
+/// without a reply, they retry on another node.
 #[tokio::test]
 async fn command_blocked_without_timeout_gets_no_reply_at_shutdown() {
     for (timeout, expected) in [("0", "+OK\r\n"), ("60", "+OK\r\n*-1\r\n+PONG\r\n")] {

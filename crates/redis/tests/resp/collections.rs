@@ -1,4 +1,7 @@
-//! Large collections: their pages stay hidden, scans return every element, and data from the first release is readable.
+//! Tests of large collections, which are stored as a main object under their own key, plus *pages* under hidden keys. The pages
+//! must stay hidden, scans must return every element, and data from the first release must be readable.
+//!
+//! `put` and `put_if_absent` restore an `Item` (a key with its value and expiry, as in an RDB file) to an in-memory store.
 
 use crate::memory::{MemoryStore, TestServer, open_connection, serve};
 use annulus_redis::collections::is_page;
@@ -26,14 +29,15 @@ fn stable_members() -> BTreeSet<String> {
     (0..3000).map(|number| format!("steady-{number}")).collect()
 }
 
-/// Returns the results of a full scan, during which other members are added and removed.
+/// Returns the results of a full scan with `command`, during which other members are added and removed. `add` is the command that
+/// adds a member, and its arguments, in which `NAME` stands for the member. `remove` is the command that removes a member.
 async fn scan_during_changes(
     connection: &mut MultiplexedConnection,
     command: &str,
     add: [&str; 2],
     remove: &str,
 ) -> BTreeSet<String> {
-    let (mut cursor, mut found, mut pages) = (0_u64, BTreeSet::new(), 0);
+    let (mut cursor, mut found, mut calls) = (0_u64, BTreeSet::new(), 0);
     loop {
         let (next, items): (u64, Vec<String>) = redis::cmd(command)
             .arg("key")
@@ -44,22 +48,22 @@ async fn scan_during_changes(
             .await
             .unwrap();
         found.extend(items);
-        pages += 1;
-        assert!(pages < 1000, "{command} does not terminate");
+        calls += 1;
+        assert!(calls < 1000, "{command} does not terminate");
         if next == 0 {
-            assert!(pages > 10, "{command} returned too few pages");
+            assert!(calls > 10, "{command} finished in too few calls");
             return found;
         }
         cursor = next;
-        let transient = format!("passing-{pages}");
+        let transient = format!("passing-{calls}");
         let mut change = redis::cmd(add[0]);
         change.arg("key");
         for part in add[1].split(' ') {
             change.arg(if part == "NAME" { &transient } else { part });
         }
         change.exec_async(connection).await.unwrap();
-        let before = format!("passing-{}", pages / 2);
-        redis::cmd(remove).arg("key").arg(before).exec_async(connection).await.unwrap();
+        let earlier_transient = format!("passing-{}", calls / 2);
+        redis::cmd(remove).arg("key").arg(earlier_transient).exec_async(connection).await.unwrap();
     }
 }
 
@@ -117,19 +121,21 @@ fn length_prefixed(elements: &[&[u8]]) -> Vec<u8> {
 async fn collections_from_the_first_release_can_be_read_and_changed() {
     let memory = MemoryStore::new(Limits::default());
     let (_server, mut connection) = connect(&memory).await;
-    let old = |key: &[u8], kind, data: &[u8]| {
+    let store_old = |key: &[u8], kind, data: &[u8]| {
         let payload = Payload::Bytes(packed(kind, data));
-        memory.put_blind(key, Value { timestamp: Hlc(1), expires_at_ms: None, payload }, 7);
+        // Store the value directly, as if another replica had written it.
+        let writer_id = 7;
+        memory.put_blind(key, Value { timestamp: Hlc(1), expires_at_ms: None, payload }, writer_id);
     };
-    old(b"list", Kind::List, &length_prefixed(&[b"a", b"b", b"c"]));
+    store_old(b"list", Kind::List, &length_prefixed(&[b"a", b"b", b"c"]));
     let scored =
         [&1.5_f64.to_be_bytes()[..], &length_prefixed(&[b"x"]), &3_f64.to_be_bytes(), &length_prefixed(&[b"y"])]
             .concat();
-    old(b"scores", Kind::SortedSet, &scored);
-    // A stream with one entry, 1-1, with field f and value v. Its last ID is 1-1, and one entry was ever added.
+    store_old(b"scores", Kind::SortedSet, &scored);
+    // The protobuf of a stream with one entry, 1-1, with field f and value v. Its last ID is 1-1, and one entry was ever added.
     let stream =
         [&[0x0a, 12, 0x0a, 4, 8, 1, 16, 1, 0x12, 1, b'f', 0x12, 1, b'v'][..], &[0x12, 4, 8, 1, 16, 1, 0x20, 1]];
-    old(b"stream", Kind::Stream, &stream.concat());
+    store_old(b"stream", Kind::Stream, &stream.concat());
     let list: Vec<String> = connection.lrange("list", 0, -1).await.unwrap();
     assert_eq!(list, ["a", "b", "c"]);
     let length: u64 = connection.rpush("list", "d").await.unwrap();
@@ -148,7 +154,7 @@ async fn collections_from_the_first_release_can_be_read_and_changed() {
     );
 }
 
-/// After the data level is raised, a node that does not know that yet may execute the next command.
+/// After the data level is raised, a node that still has the old level may execute the next command.
 #[tokio::test]
 async fn node_with_a_stale_data_level_preserves_paged_collections() {
     let memory = MemoryStore::new(Limits::default());
@@ -179,6 +185,7 @@ async fn node_with_a_stale_data_level_preserves_paged_collections() {
     assert!(!connection.exists::<_, bool>("going").await.unwrap());
 }
 
+/// The first release stores sets and hashes as CRDTs, with one *cell* for each member or field.
 #[tokio::test]
 async fn sets_and_hashes_stored_as_cells_can_be_read_and_changed() {
     let memory = MemoryStore::new(Limits::default());
@@ -228,11 +235,15 @@ async fn store_large_values(memory: &MemoryStore, expires_at_ms: Option<u64>) {
 
 /// Returns all stored items, by database and key.
 fn stored_items(memory: &MemoryStore) -> BTreeMap<(u64, Bytes), Item> {
-    let mut items = ItemConverter::new(memory.now_ms());
+    let mut converter = ItemConverter::new(memory.now_ms());
     for stored in memory.keys() {
-        assert!(items.add(stored.clone(), memory.object(&stored)).unwrap().is_none(), "{stored:?} is not large");
+        // `add` returns a small value immediately, and keeps pages and large collections until `finish`.
+        assert!(
+            converter.add(stored.clone(), memory.object(&stored)).unwrap().is_none(),
+            "{stored:?} is not large"
+        );
     }
-    items.finish().map(Result::unwrap).map(|item| ((item.database, item.key.clone()), item)).collect()
+    converter.finish().map(Result::unwrap).map(|item| ((item.database, item.key.clone()), item)).collect()
 }
 
 fn assert_large_values(found: Vec<Item>) {
@@ -266,7 +277,8 @@ async fn store_nan(memory: &MemoryStore, connection: &mut MultiplexedConnection,
     add.exec_async(connection).await.unwrap();
     // Negative infinity and the NaN that sorts below it, in the order-preserving encoding of scores.
     let (infinite, nan) = (0x000f_ffff_ffff_ffff_u64.to_be_bytes(), 0x0007_ffff_ffff_ffff_u64.to_be_bytes());
-    let (mut hashes, mut keys) = (Vec::<[[u8; 8]; 2]>::new(), memory.keys());
+    let (mut changed_hashes, mut keys) = (Vec::<[[u8; 8]; 2]>::new(), memory.keys());
+    // Change the pages first, because the main object needs their new hashes.
     keys.sort_by_key(|key| !is_page(key));
     for key in keys {
         let Some(Payload::Bytes(content)) =
@@ -274,19 +286,19 @@ async fn store_nan(memory: &MemoryStore, connection: &mut MultiplexedConnection,
         else {
             continue;
         };
-        let (before, mut content) = (xxh3_64(&content), content.to_vec());
+        let (old_hash, mut content) = (xxh3_64(&content), content.to_vec());
         let mut is_changed = replace_all(&mut content, &infinite, &nan);
         if !is_page(&key) {
-            // Pages are referenced by their hashes, so update those. Also remove the marker for "no NaN scores", which earlier
-            // releases did not write.
-            for [before, after] in &hashes {
-                is_changed |= replace_all(&mut content, before, after);
+            // The main object refers to pages by their hashes, so update these references.
+            for [from, to] in &changed_hashes {
+                is_changed |= replace_all(&mut content, from, to);
             }
+            // Remove the 3-byte marker for "no NaN scores", which earlier releases did not write.
             assert!(content.ends_with(b"\x22\x011"));
             content.truncate(content.len() - 3);
         }
         if is_changed {
-            hashes.push([before, xxh3_64(&content)].map(u64::to_be_bytes));
+            changed_hashes.push([old_hash, xxh3_64(&content)].map(u64::to_be_bytes));
         }
         let write = Write {
             payload: Payload::Bytes(content.into()),
@@ -326,7 +338,7 @@ async fn large_collections_round_trip_through_rdb_items() {
     assert_large_values(found.into_values().collect());
 }
 
-/// Some pages fit, and are written before the one that exceeds the limit.
+/// Each command writes some pages successfully, and then fails on a page that exceeds `value_bytes_max`.
 #[tokio::test]
 async fn failed_command_leaves_a_large_collection_unchanged() {
     let memory = MemoryStore::new(Limits { value_bytes_max: 64 << 10, ..Limits::default() });
@@ -351,7 +363,7 @@ async fn failed_command_leaves_a_large_collection_unchanged() {
     let mut eval = redis::cmd("EVAL");
     eval.arg(script).arg(1).arg("key-0").arg(&large);
     assert_eq!(eval.query_async::<String>(&mut connection).await.unwrap(), "last");
-    // RESTORE deletes the old value first, and that must be rolled back too.
+    // `put` uses RESTORE, which deletes the old value first. That deletion must be rolled back too.
     let value = Ok(FileValue::List(vec![large.into()]));
     let item = Item { database: 3, key: Bytes::from("key-1"), value, expires_at_ms: None };
     assert!(put(&memory, &item).await.is_err());
@@ -362,7 +374,7 @@ async fn failed_command_leaves_a_large_collection_unchanged() {
 #[tokio::test]
 async fn restore_skips_a_large_collection_that_has_expired() {
     let memory = MemoryStore::new(Limits::default());
-    let (past_ms, soon_ms) = (memory.now_ms() - 1, memory.now_ms() + 1_000_000);
+    let (past_ms, future_ms) = (memory.now_ms() - 1, memory.now_ms() + 1_000_000);
     store_large_values(&memory, Some(past_ms)).await;
     for value in large_values() {
         let item = Item { database: 3, key: Bytes::from("key"), value: Ok(value), expires_at_ms: Some(past_ms) };
@@ -370,8 +382,8 @@ async fn restore_skips_a_large_collection_that_has_expired() {
     }
     assert!(stored_items(&memory).is_empty());
     // A collection that has not expired keeps its expiry time.
-    store_large_values(&memory, Some(soon_ms)).await;
-    assert!(stored_items(&memory).values().all(|item| item.expires_at_ms == Some(soon_ms)));
+    store_large_values(&memory, Some(future_ms)).await;
+    assert!(stored_items(&memory).values().all(|item| item.expires_at_ms == Some(future_ms)));
 }
 
 #[tokio::test]
@@ -404,6 +416,8 @@ async fn put_if_absent_keeps_existing_keys_and_restores_missing_ones_whole() {
     assert_eq!(connection.get::<_, String>("string").await.unwrap(), "old");
     assert_eq!(connection.smembers::<_, Vec<String>>("set").await.unwrap(), ["old"]);
 
+    // A large value is first written to a temporary key in the same hash slot. No such key can be formed if the name contains a
+    // closing brace but no hash tag.
     let large = large_values().remove(0);
     for (key, is_written) in [("{tag}x", true), ("a{b", true), ("a}b", false), ("{}", false)] {
         let written = put_if_absent(&memory, &item(key.to_owned(), large.clone())).await;
@@ -435,19 +449,20 @@ async fn large_collections_can_be_renamed_copied_and_moved() {
     assert_large_values(moved);
 }
 
-/// Every command reads and writes the stream's main object. Earlier data levels store all consumers in it.
+/// Every command reads and writes the stream's main object, so it must stay small. The stream starts at a data level that stores
+/// all consumers in the main object.
 #[tokio::test]
 async fn stream_object_stays_small_with_thousands_of_consumers() {
     const CONSUMERS: usize = 4000;
-    let before = MemoryStore::with_level(Limits::default(), DATA_LEVEL_4 - 1);
-    let (_server, mut connection) = connect(&before).await;
+    let old_level = MemoryStore::with_level(Limits::default(), DATA_LEVEL_4 - 1);
+    let (_server, mut connection) = connect(&old_level).await;
     let mut early = redis::pipe();
     early.cmd("XGROUP").arg(&["CREATE", "stream", "group", "$", "MKSTREAM"]).ignore();
     early.cmd("XGROUP").arg(&["CREATE", "stream", "other", "$"]).ignore();
     early.cmd("XADD").arg(&["stream", "1-1", "field", "value"]).ignore();
     early.cmd("XREADGROUP").arg(&["GROUP", "group", "early", "STREAMS", "stream", ">"]).ignore();
     early.exec_async(&mut connection).await.unwrap();
-    let memory = before.clone_at_level(DATA_LEVEL_MAX);
+    let memory = old_level.clone_at_level(DATA_LEVEL_MAX);
     let (_server, mut connection) = connect(&memory).await;
     for hundred in 0..CONSUMERS / 100 {
         let mut more = redis::pipe();
@@ -462,6 +477,7 @@ async fn stream_object_stays_small_with_thousands_of_consumers() {
     assert!(bytes < 16 << 10, "each command reads and writes {bytes} bytes");
     let read = ["GROUP", "group", "consumer-0007", "STREAMS", "stream", ">"];
     redis::cmd("XREADGROUP").arg(&read).exec_async(&mut connection).await.unwrap();
+    // The reply to XPENDING: the count, the lowest and highest ID, and each consumer with its number of pending entries.
     type Summary = (u64, String, String, Vec<(String, String)>);
     let summary = async |connection: &mut MultiplexedConnection| -> Summary {
         redis::cmd("XPENDING").arg(&["stream", "group"]).query_async(connection).await.unwrap()

@@ -1,4 +1,6 @@
 //! Behavior of Redis 8 that the test suites of client libraries depend on.
+//!
+//! The server under test runs on an in-memory store. `exchange` sends raw bytes, and asserts which bytes are received next.
 
 use crate::memory::{MemoryStore, TestServer, acl_file, connect, exchange, open_connection, serve};
 use annulus_redis::config::Limits;
@@ -50,7 +52,7 @@ async fn a_refused_exec_ends_the_transaction() {
 }
 
 #[tokio::test]
-async fn info_has_the_peak_percentage_and_works_in_scripts() {
+async fn info_reports_peak_memory_percentage_and_works_in_scripts() {
     let server = serve(MemoryStore::new(Limits::default())).await;
     let mut client = client(&server).await;
     let memory: String = query(&mut client, "INFO memory").await;
@@ -58,9 +60,9 @@ async fn info_has_the_peak_percentage_and_works_in_scripts() {
         memory.lines().any(|line| line.starts_with("used_memory_peak_perc:") && line.ends_with('%')),
         "{memory}"
     );
-    let whole: String = query(&mut client, "INFO").await;
+    let from_client: String = query(&mut client, "INFO").await;
     let from_script: String = query(&mut client, "EVAL return(redis.call('INFO')) 0").await;
-    assert!(from_script.lines().all(|line| whole.lines().any(|known| known == line)), "{from_script}");
+    assert!(from_script.lines().all(|line| from_client.lines().any(|known| known == line)), "{from_script}");
     let section: String = query(&mut client, "EVAL return(redis.call('INFO','server')) 1 key").await;
     assert!(section.contains("redis_version:7.") && !section.contains("role:"), "{section}");
 }
@@ -69,9 +71,10 @@ async fn info_has_the_peak_percentage_and_works_in_scripts() {
 async fn small_hashes_keep_the_order_of_insertion() {
     let server = serve(MemoryStore::new(Limits::default())).await;
     let (mut client, mut expected) = (client(&server).await, Vec::<String>::new());
-    // Values of this size spread the hash over several pages.
+    // Values of this size make the hash too large for one stored object, so it is divided into several (its pages).
     let value = "v".repeat(60);
     for step in 0..1500u32 {
+        // Pick one of 401 fields pseudorandomly. A hash keeps its order only up to 512 fields.
         let field = format!("f{}", step.wrapping_mul(2_654_435_761) % 401);
         if step % 4 == 3 {
             query::<u64>(&mut client, &format!("HDEL h {field}")).await;
@@ -98,11 +101,13 @@ async fn small_hashes_keep_the_order_of_insertion() {
     assert_eq!(query::<(u64, Vec<String>)>(&mut client, "HSCAN small 0").await.1, pairs);
 }
 
+/// The insertion order is not recorded for a hash that was created below data level 5, or that has more than 512 fields.
 #[tokio::test]
-async fn large_hashes_and_those_of_earlier_levels_return_all_fields() {
-    let earlier = serve(MemoryStore::with_level(Limits::default(), 4)).await;
+async fn hashes_without_an_insertion_order_return_all_fields() {
+    let (old_data_level, new_data_level) = (4, 5);
+    let earlier = serve(MemoryStore::with_level(Limits::default(), old_data_level)).await;
     query::<u64>(&mut client(&earlier).await, "HSET h one 1 two 2 three 3").await;
-    let server = serve(earlier.store.clone_at_level(5)).await;
+    let server = serve(earlier.store.clone_at_level(new_data_level)).await;
     let mut client = client(&server).await;
     query::<u64>(&mut client, "HSET h four 4").await;
     assert_eq!(query::<Vec<String>>(&mut client, "HKEYS h").await, ["four", "one", "three", "two"]);
@@ -113,7 +118,7 @@ async fn large_hashes_and_those_of_earlier_levels_return_all_fields() {
 }
 
 #[tokio::test]
-async fn monitor_shows_commands_without_passwords_until_reset() {
+async fn monitor_redacts_passwords_and_ends_on_reset() {
     use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
     let (_directory, limits) = acl_file("user default on nopass ~* &* +@all\nuser app on >secret ~app:* +@all\n");
     let (server, mut monitor) = connect(limits).await;

@@ -1,4 +1,7 @@
 //! Pipelines execute as concurrently as possible, but take effect in order. Also tests how connections close.
+//!
+//! The server under test runs on a `MemoryStore`, whose reads and writes each take `delay_ms`. `exchange` sends raw bytes, and
+//! asserts that the expected bytes are received next.
 
 use crate::memory::{MemoryStore, connect, exchange, open_connection, serve};
 use annulus_redis::config::Limits;
@@ -34,20 +37,20 @@ async fn commands_on_one_key_take_effect_in_their_order() {
     exchange(&mut connection, request.as_bytes(), &expected).await;
 }
 
-/// Reads that the store can answer immediately do not wait for other keys, but do wait for earlier commands on their own key.
+/// With `immediate_reads`, the store answers a `GET` without the delay. Such a read waits only for earlier commands on its own key.
 #[tokio::test]
 async fn immediate_reads_wait_for_earlier_commands_on_their_key() {
     let (server, mut connection) = connect(Limits::default()).await;
     exchange(&mut connection, b"SET b 1\r\nSADD set x\r\n", "+OK\r\n:1\r\n").await;
-    // Longer than the timeout of `exchange`.
+    // This delay exceeds the timeout of `exchange`, so the test fails unless the next two reads are immediate.
     server.store.delay_ms.store(60_000, SeqCst);
     server.store.immediate_reads.store(true, SeqCst);
     exchange(&mut connection, b"GET b\r\nGET none\r\n", "$1\r\n1\r\n$-1\r\n").await;
     server.store.delay_ms.store(100, SeqCst);
     let request = b"SET a 1\r\nGET b\r\nGET a\r\nSET a 2\r\nGET a\r\nSET b 2\r\nGET set\r\nMULTI\r\nGET b\r\nEXEC\r\nGET b\r\n";
-    let wrong = "-WRONGTYPE Operation against a key holding the wrong kind of value\r\n";
+    let wrong_type = "-WRONGTYPE Operation against a key holding the wrong kind of value\r\n";
     let transaction = "+OK\r\n+QUEUED\r\n*1\r\n$1\r\n2\r\n$1\r\n2\r\n";
-    let expected = format!("+OK\r\n$1\r\n1\r\n$1\r\n1\r\n+OK\r\n$1\r\n2\r\n+OK\r\n{wrong}{transaction}");
+    let expected = format!("+OK\r\n$1\r\n1\r\n$1\r\n1\r\n+OK\r\n$1\r\n2\r\n+OK\r\n{wrong_type}{transaction}");
     exchange(&mut connection, request, &expected).await;
 }
 
@@ -131,16 +134,16 @@ async fn client_that_does_not_read_replies_gets_backpressure() {
     let executed: u64 = line.unwrap().rsplit(' ').next().unwrap().parse().unwrap();
     assert!(executed < 3000, "{executed} commands were executed although no reply was read");
     // Execution resumes as soon as the client reads replies.
-    let mut taken = vec![0; 1 << 20];
-    let mut left = 5000 * (value.len() + 11);
-    while left > 0 {
-        left = left.saturating_sub(reader.read(&mut taken).await.unwrap());
+    let mut buffer = vec![0; 1 << 20];
+    let mut bytes_left = 5000 * (value.len() + "$100000\r\n\r\n".len());
+    while bytes_left > 0 {
+        bytes_left = bytes_left.saturating_sub(reader.read(&mut buffer).await.unwrap());
     }
     drop((reader, writing));
 }
 
-/// Sends pairs of `SET` and `GET` with values of 10 kB, without reading any reply. Returns whether the server accepted all of
-/// them.
+/// Sends pairs of `SET` and `GET` with values of 10 kB, without reading any reply. Returns whether all pairs could be
+/// written to the socket.
 async fn send_without_reading(connection: &mut TcpStream, pairs: usize) -> bool {
     let value = "x".repeat(10_000);
     let mut sent = Ok(());
@@ -153,7 +156,8 @@ async fn send_without_reading(connection: &mut TcpStream, pairs: usize) -> bool 
     sent.is_ok()
 }
 
-/// Many clients send pipelines this way. Both the requests and the replies exceed the memory of a connection that does not read.
+/// Many client libraries send pipelines this way. The unread replies stop the execution of commands long before the last request,
+/// so the server must keep reading requests that it cannot execute yet.
 #[tokio::test]
 async fn a_client_may_send_a_whole_pipeline_before_it_reads() {
     const PAIRS: usize = 3000;
@@ -164,6 +168,7 @@ async fn a_client_may_send_a_whole_pipeline_before_it_reads() {
         .await;
     exchange(&mut connection, b"", "+PONG\r\n").await;
     let started = Instant::now();
+    // The server then frees the connection's buffers.
     while server.held_bytes() > 1 << 20 {
         assert!(started.elapsed() < Duration::from_secs(10), "{} bytes are still held", server.held_bytes());
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -198,14 +203,15 @@ async fn received_requests_are_answered_at_shutdown() {
     assert!(TcpStream::connect(server.address).await.is_err(), "the listener is closed");
 }
 
-/// Clients detect a closed connection before they reuse it, but cannot handle one that closes while a request is in transit.
+/// At shutdown, the server waits briefly for one more request, and closes the connection right after the reply. Clients detect a
+/// closed connection before they reuse it, but get an error if it closes while a request is in transit.
 #[tokio::test]
 async fn connections_close_after_a_reply_at_shutdown() {
     let (server, mut client) = connect(Limits::default()).await;
     exchange(&mut client, b"PING\r\n", "+PONG\r\n").await;
     server.shutdown.cancel();
-    // Yield so that the server, which runs on this thread, starts shutting down. A sleep could outlast its wait for the next
-    // request.
+    // Yield so that the server, which runs on this thread, starts shutting down. Do not sleep, because the server could
+    // stop waiting for the next request in the meantime.
     tokio::task::yield_now().await;
     exchange(&mut client, b"PING\r\n", "+PONG\r\n").await;
     assert_eq!(client.read(&mut [0; 8]).await.unwrap(), 0);
@@ -221,6 +227,7 @@ async fn last_replies_arrive_even_if_the_client_keeps_sending() {
     exchange(&mut first, stored.as_bytes(), "+OK\r\n").await;
     drop(first);
     server.store.delay_ms.store(100, SeqCst);
+    // The first connection is closed by `QUIT`, and the second by a shutdown.
     for (request, last_reply) in [("GET a\r\nQUIT\r\n", "+OK\r\n"), ("GET a\r\n", "")] {
         // Use a small receive buffer, so that most of the reply is still unsent when the server closes the connection.
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
@@ -236,7 +243,7 @@ async fn last_replies_arrive_even_if_the_client_keeps_sending() {
         tokio::time::sleep(Duration::from_millis(300)).await;
         let mut replies = String::new();
         client.read_to_string(&mut replies).await.unwrap();
-        assert_eq!(replies.len(), value.len() + 12 + last_reply.len());
+        assert_eq!(replies.len(), value.len() + "$1048576\r\n\r\n".len() + last_reply.len());
         assert!(replies.ends_with(&format!("x\r\n{last_reply}")));
     }
     tokio::time::timeout(Duration::from_secs(2), server.task).await.unwrap().unwrap();
@@ -253,22 +260,23 @@ async fn half_closed_connection_gets_its_replies() {
     assert_eq!(replies, "+OK\r\n$1\r\n1\r\n");
 }
 
-/// A job queue stores a message and then pushes its name, in a script over two hash slots. A client that pops the name must find
-/// the message, whichever slot sorts first.
+/// A job queue's script stores a message in a hash, and then pushes the message's name to a list in another hash slot. A client
+/// that pops the name must find the message, regardless of which of the two slots has the lower number.
 #[tokio::test]
 async fn cross_slot_script_writes_become_visible_in_order() {
     const PUT: &str = "redis.call('hset', KEYS[1], ARGV[1], 1) redis.call('rpush', KEYS[2], ARGV[1])";
     const TAKE: &str =
         "local name = redis.call('lpop', KEYS[2]) return {name, name and redis.call('hget', KEYS[1], name)}";
-    // This store has no slot locks, and a script fails after losing 32 races. With fewer messages than that, none can fail.
+    // `MemoryStore` has no slot locks, so a script retries after each conflict, and fails after 32 attempts. With fewer than 32
+    // messages, no script can have that many conflicts.
     const MESSAGES: usize = 25;
     let server = serve(MemoryStore::new(Limits::default())).await;
     server.store.delay_ms.store(2, SeqCst);
     let client = redis::Client::open(format!("redis://{}", server.address)).unwrap();
-    for (messages, names) in [("a", "b"), ("c", "d"), ("f", "e"), ("h", "g")] {
+    for (hash_key, list_key) in [("a", "b"), ("c", "d"), ("f", "e"), ("h", "g")] {
         let script = |text: &str| {
             let mut command = redis::cmd("EVAL");
-            command.arg(text).arg(2).arg(messages).arg(names);
+            command.arg(text).arg(2).arg(hash_key).arg(list_key);
             command
         };
         let mut connection = open_connection(&client).await;
@@ -283,7 +291,7 @@ async fn cross_slot_script_writes_become_visible_in_order() {
             while taken < MESSAGES {
                 let found: Vec<Option<i64>> = script(TAKE).query_async(&mut connection).await.unwrap();
                 if let [Some(name), message] = found[..] {
-                    assert_eq!(message, Some(1), "{name}, which was listed in {names}");
+                    assert_eq!(message, Some(1), "{name}, which was listed in {list_key}");
                     taken += 1;
                 }
             }

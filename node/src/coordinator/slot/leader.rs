@@ -1,8 +1,11 @@
 //! The leader of a hash slot, which runs the protocol of `dynamo::transaction` with the other replicas over the network.
 //!
-//! A leader *takes over* by preparing its own ballot, which it reuses for as long as possible. The ballot ends when another
-//! replica takes over, the preference lists change, or a local commit fails. If a ballot is lost after a batch was proposed, the
-//! batch's outcome is unknown until the next ballot determines it.
+//! A leader *takes over* by running Paxos phase 1 with a new ballot. It then proposes *batches*, each with the writes of one or more
+//! transactions. The ballot ends when another replica takes over, the preference lists change, or a commit to the local disk fails.
+//! If it ends after a batch was proposed, the next ballot determines that batch's outcome.
+//!
+//! In a two-phase commit across slots, a slot's part is an *intent*: a batch that is decided only if the transaction commits in its
+//! home slot. Until the leader knows that outcome, the intent is *in doubt*. Each `fault_injection` name enables a bug for tests.
 
 use super::replicas::SlotPlacement;
 use super::unavailable;
@@ -22,9 +25,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A leader proposes without a prior quorum read only if it has heard from another replica within this time. Safety does not
-/// depend on this. It lets a partitioned leader fail a batch before proposing it, so that its clients know that nothing was
-/// written.
+/// A leader skips the quorum read before a proposal only if it has heard from another replica within this time. A partitioned
+/// leader therefore fails in the read, before it proposes anything, and its clients know that nothing was written. Safety does not
+/// depend on this limit.
 const LAST_CONTACT_MAX: Duration = Duration::from_millis(200);
 
 /// The state that a leader retains between batches.
@@ -32,7 +35,7 @@ const LAST_CONTACT_MAX: Duration = Duration::from_millis(200);
 pub(super) struct Leadership {
     /// The current ballot, or `None` if the leader must take over first.
     pub(super) proposer: Option<Box<Proposer>>,
-    /// Number of failed commits when the ballot started. A later failure may have rolled back writes that the ballot relies on.
+    /// Number of failed disk commits when the ballot started. A later failure may have rolled back the ballot's writes.
     failed_commits: u64,
     /// The highest ballot seen.
     highest: BallotNumber,
@@ -50,8 +53,8 @@ pub(super) struct Leader<'a> {
 pub(super) struct Prepared(pub(super) Box<Proposer>);
 
 impl<'a> Leader<'a> {
-    /// Continues the current ballot, or prepares a higher one. Afterwards, any batch from the ballot `fence` is either decided or
-    /// can never be decided.
+    /// Continues the current ballot, or takes over with a higher ballot. Also *fences* the ballot `fence`, if given: afterwards, each
+    /// batch of that ballot is either decided or can never be decided. Fails if the slot has an in-doubt intent.
     pub(super) async fn begin(
         coordinator: &'a Coordinator,
         placement: &'a SlotPlacement,
@@ -74,8 +77,7 @@ impl<'a> Leader<'a> {
         Ok(Self { coordinator, placement, leadership, proposer })
     }
 
-    /// Fences the ballot `fence`, so that none of its batches can be decided any more, and then reads a key. This works even
-    /// while the slot has an in-doubt intent.
+    /// Fences the ballot `fence`, and then reads a key. Unlike [`Self::begin`], this works while the slot has an in-doubt intent.
     pub(super) async fn fence_and_read(
         coordinator: &'a Coordinator,
         placement: &'a SlotPlacement,
@@ -90,7 +92,9 @@ impl<'a> Leader<'a> {
             return Err(BallotError::InDoubt(condition));
         }
         if in_doubt.is_some() && !fault_injection::is_enabled("intent-not-proposed-again") {
-            leader.proposer.resolve(None);
+            // Propose the intent again without resolving it. That fences the earlier ballots.
+            let unknown_outcome = None;
+            leader.proposer.resolve(unknown_outcome);
             let Step::Prepared(_) = leader.run_proposer().await? else { return Err(unexpected_step()) };
         }
         let (_, object) = leader.read(BTreeSet::from([key])).await?.pop().ok_or_else(unexpected_step)?;
@@ -100,8 +104,8 @@ impl<'a> Leader<'a> {
         Ok(object)
     }
 
-    /// Continues the current ballot, or prepares a higher one. If it finds an intent whose outcome this node does not know, it
-    /// also returns the intent's condition.
+    /// Continues the current ballot, or takes over with a higher ballot. If the takeover finds an in-doubt intent, the result also has
+    /// the intent's commit condition.
     async fn take_over(
         coordinator: &'a Coordinator,
         placement: &'a SlotPlacement,
@@ -109,6 +113,7 @@ impl<'a> Leader<'a> {
         fence: Option<BallotNumber>,
     ) -> Result<(Self, Option<CommitCondition>), BallotError> {
         let replica = &coordinator.parts.replica;
+        // Load the slot's Paxos state into the cache.
         replica.prefetch_record(placement.slot).await;
         let failed_commits = replica.wait_for_rollbacks().await;
         let promised = replica.promised(placement.slot)?;
@@ -157,19 +162,20 @@ impl<'a> Leader<'a> {
         self.proposer.ballot()
     }
 
-    /// Returns the actor of all writes in the ballot.
+    /// Returns the *actor* of all writes in the ballot: the ID under which version vectors record them.
     pub(super) fn actor(&self) -> Actor {
         self.ballot().actor
     }
 
-    /// Whether a batch may be computed from the local copies. At data level 1, the ring may have nodes of version 0.2.0, which
-    /// do not understand such proposals.
+    /// Whether a batch may be computed from this node's copies of its keys, without a quorum read. This is not allowed at data
+    /// level 1, where the ring may have nodes of version 0.2.0, which do not understand such proposals.
     pub(super) fn may_use_local_copies(&self) -> bool {
         let is_supported = self.placement.installed.view.ring().level > DATA_LEVEL_1;
         let (lists, peers) = (self.proposer.lists(), &self.coordinator.parts.peers);
         let is_recent = |peer: Arc<Peer>| peer.is_up() && peer.health().was_heard_within(LAST_CONTACT_MAX);
-        let mut others = lists.reading.0.iter().filter_map(|&member| peers.by_index(member));
-        is_supported && lists.allows_local_copies() && others.any(is_recent)
+        let (read_list, _) = &lists.reading;
+        let mut other_replicas = read_list.iter().filter_map(|&member| peers.by_index(member));
+        is_supported && lists.allows_local_copies() && other_replicas.any(is_recent)
     }
 
     /// Returns the required number of acknowledgements if it exceeds the quorum that every batch needs anyway.
@@ -205,8 +211,10 @@ impl<'a> Leader<'a> {
         self.run_proposer().await.map(drop)
     }
 
-    /// Proposes a batch, and applies it once a quorum has accepted it. `local_hashes` has the hashes of the keys that the batch
-    /// read, if it read local copies. `required_acks` is the number of replicas that must accept it, if that is more than a quorum.
+    /// Proposes a batch with the writes `items`, and applies it once a quorum has accepted it.
+    ///
+    /// If the batch was computed from local copies, `local_hashes` has the hash of each copy, so that replicas can compare their own.
+    /// `required_acks` is the number of replicas that must accept the batch, or 0 if a quorum is enough.
     pub(super) async fn decide(
         mut self,
         items: Vec<Item>,
@@ -222,7 +230,8 @@ impl<'a> Leader<'a> {
         self.finish(step).await
     }
 
-    /// Has a quorum accept an intent. `required_acks` is the number of replicas that must accept it, if that is more than a quorum.
+    /// Runs the first phase of two-phase commit: proposes an intent, and waits until a quorum has accepted it. `required_acks` is as
+    /// for [`Self::decide`].
     pub(super) async fn prepare(
         mut self,
         items: Vec<Item>,
@@ -233,8 +242,8 @@ impl<'a> Leader<'a> {
         self.proposer.prepare(items, previous_writes, required_acks, condition);
         let Step::Prepared(intent) = self.run_proposer().await? else { return Err(unexpected_step()) };
         let (replica, slot) = (&self.coordinator.parts.replica, self.placement.slot);
-        // The attempt may commit from now on. Local reads wait only for intents that this node has stored, so drop the read lease
-        // if it lacks this one.
+        // The transaction may commit from now on. Reads under a lease wait only for intents that this node has stored, so drop the
+        // slot's read lease if this node has not stored the intent.
         if replica.undecided_batch(slot)? != Some(intent)
             && !fault_injection::is_enabled("lease-kept-without-intent")
         {
@@ -243,7 +252,7 @@ impl<'a> Leader<'a> {
         Ok(Prepared(self.proposer))
     }
 
-    /// Applies an intent whose attempt has committed.
+    /// Applies an intent whose transaction has committed in its home slot.
     pub(super) async fn commit(
         coordinator: &'a Coordinator,
         placement: &'a SlotPlacement,
@@ -257,21 +266,21 @@ impl<'a> Leader<'a> {
     /// Applies a batch that has just been decided, and keeps the ballot.
     async fn finish(self, step: Step) -> Result<(), BallotError> {
         let Step::Decided(batch, items) = step else { return Err(unexpected_step()) };
-        // If applying fails, the local copies are not a valid base for another batch.
+        // End the ballot if applying fails, because the local copies are then not a valid base for another batch.
         if self.apply(batch, items).await.is_ok() {
             self.keep_ballot();
         }
         Ok(())
     }
 
-    /// Returns the current objects for the keys of the previous batch, for replicas that have not accepted it. `items` are the
-    /// writes of the next batch, whose keys are prefetched too.
+    /// Returns the current objects of the keys that the previous batch wrote. The next proposal carries them, for replicas that have
+    /// missed the previous batch. Also prefetches the keys of `items`, the writes of the next batch.
     async fn previous_writes(&self, items: &[Item]) -> Result<Vec<Item>, BallotError> {
         let replica = &self.coordinator.parts.replica;
         replica.prefetch(items.iter().map(|item| &item.key).chain(self.proposer.previous_keys())).await;
         let writes = self.proposer.previous_keys().iter().map(|key| Ok(replica.local_copy(key)?.item));
         let writes = writes.collect::<Result<Vec<_>, ReplicaError>>()?;
-        // After a failed commit, the objects that were read may lack the previous batch.
+        // After a failed disk commit, the objects that were read may lack the previous batch.
         if replica.failed_commits() == self.leadership.failed_commits {
             Ok(writes)
         } else {
@@ -298,19 +307,19 @@ impl<'a> Leader<'a> {
         if !matches!(immediate_result, Some(Ok(())))
             && !fault_injection::is_enabled("lease-ignores-unapplied-batch")
         {
-            // The other replicas are notified without waiting for a stalled local disk, so this node must stop serving the slot
-            // under its read lease.
+            // Stop serving the slot under the read lease. The other replicas are notified below, without waiting for the local disk,
+            // so they may expose the batch before this node has applied it.
             parts.replica.read_leases.drop_slot(placement.slot);
         }
         let decided = placement.paxos_request(&Message::Decided(batch), parts.replica.now());
         // This guard makes a shutdown of this node wait for the replies.
-        let operation = parts.replica.grace_period_guard();
+        let guard = parts.replica.grace_period_guard();
         for member in self.proposer.replicas().into_iter().filter(|&member| placement.installed.me != Some(member))
         {
             if let Some(peer) = parts.peers.by_index(member) {
                 // If this message is lost, the replica learns the decision from the next proposal or through recovery.
-                let operation = operation.clone();
-                let _ = peer.send(Bytes::new(), placement.placement_epoch, decided.clone(), |_| drop(operation));
+                let (guard, no_key) = (guard.clone(), Bytes::new());
+                let _ = peer.send(no_key, placement.placement_epoch, decided.clone(), |_| drop(guard));
             }
         }
         match immediate_result {

@@ -1,7 +1,9 @@
-//! Determines the outcome of a cross-slot transaction, for a leader that has found one of its intents.
+//! Determines whether a cross-slot transaction has committed, for a slot leader that has found one of its *intents*: writes that
+//! were prepared in two-phase commit. Each intent has a [`CommitCondition`], which identifies one *attempt* to commit the
+//! transaction by its home slot and its Paxos ballot there. The home slot commits by writing its *commit record*, a hidden key.
 //!
-//! Any copy of the home slot's commit record can prove a commit. Only the leader of the home slot can prove an abort: it fences
-//! the attempt's ballot, so that the commit can no longer be decided, and then reads the commit record from a quorum.
+//! Any copy of the commit record can prove a commit. Only the leader of the home slot can prove an abort. It first fences the
+//! attempt's ballot with a higher one, so that the attempt can no longer commit, and then reads the commit record from a quorum.
 
 use super::back_off;
 use super::leader::Leader;
@@ -21,7 +23,8 @@ use std::collections::VecDeque;
 /// Maximum number of cached outcomes.
 const OUTCOMES_MAX: usize = 256;
 
-/// A cache of recent outcomes, so that all slots of one attempt need only one query. An outcome never changes.
+/// A cache of recent outcomes (`true` means committed), so that this node queries only once for all slots of an attempt. An outcome
+/// never changes.
 #[derive(Default)]
 pub(super) struct Outcomes(Mutex<VecDeque<(CommitCondition, bool)>>);
 
@@ -40,7 +43,8 @@ impl Outcomes {
 }
 
 impl Coordinator {
-    /// Whether an attempt has committed, if this node knows without asking another.
+    /// Returns whether an attempt has committed, from the cache or the local commit record. Returns `None` if another node must be
+    /// asked.
     pub(super) async fn known_outcome(&self, condition: CommitCondition) -> Option<bool> {
         if fault_injection::is_enabled("takeover-assumes-commit")
             || fault_injection::is_enabled("takeover-assumes-abort")
@@ -54,11 +58,12 @@ impl Coordinator {
         replica.prefetch([&key]).await;
         let record = decode_object(replica.local_copy(&key).ok()?.item.object).ok()?;
         let is_met = condition.is_met_by(&record);
+        // A local copy may be stale, so it cannot prove an abort.
         (is_met || fault_injection::is_enabled("outcome-from-local-copy")).then_some(is_met)
     }
 
-    /// Determines whether an attempt has committed, so that the outcome is [known](Self::known_outcome). The caller must not hold
-    /// any slot's lock.
+    /// Finds out whether an attempt has committed, if necessary from the leader of its home slot. Caches the result for
+    /// [`known_outcome`](Self::known_outcome). The caller must not hold any slot's lock.
     pub(super) async fn learn_outcome(&self, condition: CommitCondition) -> Result<(), RequestError> {
         let query = || async {
             match self.known_outcome(condition).await {
@@ -80,7 +85,8 @@ impl Coordinator {
         condition: CommitCondition,
     ) -> Result<bool, AttemptError> {
         let peer = self.parts.peers.by_index(member).ok_or(AttemptError::Retry)?;
-        match peer.request(Bytes::new(), 0, Operation::Outcome(condition.encode())).await {
+        let (no_key, no_placement_epoch) = (Bytes::new(), 0);
+        match peer.request(no_key, no_placement_epoch, Operation::Outcome(condition.encode())).await {
             Ok(reply::Result::IsCommitted(is_committed)) => Ok(is_committed),
             Ok(reply::Result::Failure(failure)) if failure.code() != failure::Code::NotAReplica => {
                 Err(error_from_failure(failure).into())
@@ -89,13 +95,14 @@ impl Coordinator {
         }
     }
 
-    /// Determines whether an attempt has committed, as the leader of its home slot. It waits for an attempt that is still running.
+    /// Determines whether an attempt has committed, as the leader of its home slot. If the attempt is still running, waits for it
+    /// to end.
     pub(in crate::coordinator) async fn determine_outcome(
         &self,
         condition: CommitCondition,
     ) -> Result<bool, AttemptError> {
-        if let Some(next) = self.leader_while_disk_full(&*self.installed()?, condition.home) {
-            return self.request_outcome(next, condition).await;
+        if let Some(substitute) = self.leader_while_disk_full(&*self.installed()?, condition.home) {
+            return self.request_outcome(substitute, condition).await;
         }
         let mut preemptions = 0;
         loop {
@@ -103,6 +110,7 @@ impl Coordinator {
             if let Some(is_committed) = self.known_outcome(condition).await {
                 return Ok(is_committed);
             }
+            // Delay garbage collection of tombstones while this node passes values on to other replicas.
             let _operation = self.parts.replica.grace_period_guard();
             let placement = self.placement_if_serving(condition.home)?.ok_or(AttemptError::Retry)?;
             let key = commit_record(condition.home);

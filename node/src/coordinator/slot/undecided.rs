@@ -1,5 +1,8 @@
-//! Recovers batches that a crashed or partitioned leader has left undecided, and decides a slot's last batch again before its
-//! preference lists change.
+//! Recovers undecided batches. A *batch* is a group of transactions on one hash slot, which the slot's leader proposes as one Paxos
+//! value. A leader that crashes or is partitioned may leave its last batch undecided. Rebalancing also uses recovery, to decide a
+//! slot's last batch again before the slot's preference lists change.
+//!
+//! A slot's *placement epoch* is the version of the ring in which its preference lists last changed.
 
 use super::leader::Leader;
 use super::{back_off, preference_list};
@@ -18,8 +21,8 @@ const RECOVERY_INTERVAL: Duration = Duration::from_millis(500);
 pub(in crate::coordinator) const RECOVERY_CONCURRENCY: usize = 64;
 
 impl Coordinator {
-    /// Recovers a slot: ensures that the preference lists of `placement_epoch` have decided at least one batch on it, which
-    /// settles any earlier undecided batch. Takes over the slot if necessary.
+    /// Recovers a slot: if it has ever had a batch, ensures that the preference lists of `placement_epoch` have decided one. That
+    /// also settles any earlier undecided batch. Takes over as the slot's leader if necessary.
     pub(in crate::coordinator) async fn recover_slot(
         &self,
         slot: u16,
@@ -33,17 +36,20 @@ impl Coordinator {
             if is_done()? {
                 break;
             }
+            // Delay garbage collection of tombstones while this node passes values on to other replicas.
             let _operation = self.parts.replica.grace_period_guard();
             let placement =
                 self.placement_if_serving(slot)?.filter(|placement| placement.placement_epoch == placement_epoch);
             let placement = placement.ok_or(AttemptError::Retry)?;
-            // Force a takeover, which decides a batch.
+            // Force a takeover by discarding the current ballot. Passing any ballot to fence makes the takeover decide a batch.
             guard.leadership.proposer = None;
-            let any_ballot = Some(BallotNumber::default());
-            let taken_over = Leader::begin(self, &placement, &mut guard.leadership, any_ballot).await;
+            let ballot_to_fence = Some(BallotNumber::default());
+            let taken_over = Leader::begin(self, &placement, &mut guard.leadership, ballot_to_fence).await;
             let Err(error) = taken_over.map(Leader::keep_ballot) else { break };
+            // This releases the lock. Only an injected bug keeps it.
             let _held_guard = fault_injection::is_enabled("outcome-queried-under-lock").then_some(guard);
             match error {
+                // The slot has prepared writes of a cross-slot transaction. Ask its home slot whether it has committed.
                 BallotError::InDoubt(condition) => Box::pin(self.learn_outcome(condition)).await?,
                 BallotError::Preempted | BallotError::CopiesDiffer | BallotError::Blocked(_) => {
                     preemptions += 1;
@@ -71,6 +77,7 @@ impl Coordinator {
 /// Decides batches that remain undecided on this node for longer than a healthy leader takes. The leader may have crashed, or its
 /// decision may not have reached this node.
 pub(crate) async fn recover_pending_transactions(coordinator: Coordinator) {
+    // For each slot: its undecided batch and promised ballot, and the number of consecutive checks that have seen both.
     let mut previous: HashMap<u16, ((BatchId, BallotNumber), usize)> = HashMap::new();
     loop {
         tokio::time::sleep(RECOVERY_INTERVAL).await;
@@ -78,7 +85,7 @@ pub(crate) async fn recover_pending_transactions(coordinator: Coordinator) {
         let (mut current, mut overdue) = (HashMap::new(), Vec::new());
         for (slot, batch) in coordinator.parts.replica.undecided() {
             let Ok(promised) = coordinator.parts.replica.promised(slot) else { continue };
-            // A newer promise means that another leader is deciding the batch, and restarts the count.
+            // A newer promise means that another leader is deciding the batch, so `checks` restarts at 1.
             let state = (batch, promised);
             let checks =
                 previous.get(&slot).filter(|(seen, _)| *seen == state).map_or(1, |(_, checks)| checks + 1);
@@ -87,6 +94,7 @@ pub(crate) async fn recover_pending_transactions(coordinator: Coordinator) {
             if rank.is_some_and(|rank| checks > 2 * rank + 1) {
                 overdue.push(slot);
             } else if rank.is_none() {
+                // This node no longer serves the slot. Remove its Paxos state, unless the node is in another list of the slot.
                 let _ = coordinator.parts.replica.remove_transaction_record(slot).await;
             }
             current.insert(slot, (state, checks));

@@ -1,45 +1,51 @@
-//! Timestamps of plain writes below data level 5, and of writes that nodes of version 0.5.0 or earlier forward. Such a write has
-//! no single timestamp: each attempt uses a later time span than the previous one.
+//! Timestamps of plain writes below data level 5, and of writes forwarded by nodes of version 0.5.0 or earlier.
+//!
+//! Such a write gets a new timestamp in each attempt (the first try or a retry). A replica that has not responded may still execute
+//! its attempt much later, and must not overwrite newer writes then. Each attempt is therefore limited to a *span*: the timestamps
+//! above `after` and up to `until`. If the outcome of an attempt is unknown, the next attempt gets a later span.
 
 use crate::config::Limits;
 use crate::coordinator::attempt::forward_timeout;
 use crate::replica::Replica;
 use dynamo::hlc::{Hlc, Span};
 
-/// The time span that is left for the attempts of one write.
+/// Allocates the spans for the attempts of one write.
 #[derive(Debug)]
 pub(super) struct Spans {
+    /// The timestamps that are still available to the write.
     span: Span,
-    /// The end of the span of an attempt that is still in flight.
-    in_flight: Option<Hlc>,
+    /// The upper bound of the latest attempt, if a replica may still execute that attempt.
+    in_flight_until: Option<Hlc>,
 }
 
 impl Spans {
     pub(super) fn new(span: Span) -> Self {
-        Self { span, in_flight: None }
+        Self { span, in_flight_until: None }
     }
 
-    /// Returns the part of the span that an in-flight attempt cannot use.
+    /// Returns the available timestamps that are later than the span of the in-flight attempt, if there is one.
     pub(super) fn remaining(&self) -> Span {
-        Span { after: self.span.after.max(self.in_flight.unwrap_or_default()), ..self.span }
+        Span { after: self.span.after.max(self.in_flight_until.unwrap_or_default()), ..self.span }
     }
 
     /// Returns the span for the next attempt, which then counts as in flight.
     pub(super) fn start_attempt(&mut self, replica: &Replica, limits: &Limits) -> Span {
         let timeout_ms = u64::try_from(forward_timeout(limits).as_millis()).unwrap_or(u64::MAX);
         self.span = self.remaining();
-        // If this is part of a forwarded request, leave the rest of its span for the next attempt.
-        let first = self.span.for_attempt(replica.now(), timeout_ms, timeout_ms / 4);
-        self.in_flight = first.until;
-        first
+        // A write that another node has forwarded arrives with a bounded span. Reserve the end of that span for the next attempt.
+        let reserved_ms = timeout_ms / 4;
+        let attempt_span = self.span.for_attempt(replica.now(), timeout_ms, reserved_ms);
+        self.in_flight_until = attempt_span.until;
+        attempt_span
     }
 
     /// Records that the in-flight attempt has ended, and will not be executed later.
     pub(super) fn record_not_applied(&mut self) {
-        self.in_flight = None;
+        self.in_flight_until = None;
     }
 
-    /// Moves the span past `latest`, which a replica has returned with its rejection.
+    /// Records that a replica has rejected an attempt, because the timestamp that it would have assigned, `latest`, is outside the
+    /// attempt's span. The next span starts after `latest`.
     pub(super) fn record_rejection(&mut self, latest: Hlc) {
         *self = Self::new(self.remaining().after_refusal(latest));
     }

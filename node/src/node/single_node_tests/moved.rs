@@ -1,5 +1,8 @@
-//! A hash slot moves to other nodes while they are accepting its leader's proposal, and their responses are lost. The leader must
-//! determine the outcome, so that no increment is applied twice and no client gets an uncertain result.
+//! Tests a hash slot that moves away from its leader during a Paxos proposal. The real node under test is the leader, and the other
+//! two replicas are mocks, which fail the proposal whether or not they have accepted it. The leader must determine the outcome, so
+//! that no increment is applied twice and no client gets an uncertain result.
+//!
+//! A *batch* is the proposed value: the writes of a group of transactions.
 
 use super::TIMEOUT;
 use super::in_flight::{Responder, with_responder};
@@ -12,23 +15,27 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::sync::Notify;
 
-/// The result that the other replicas return for a transaction that they lead.
+/// The result that the mocks return for a transaction that is forwarded to them as the new leader.
 const NEW_LEADER_RESULT: i64 = 100;
+/// The version of the ring before the slot moves. A proposal carries this version as its `placement_epoch`.
+const EPOCH_BEFORE_MOVE: u64 = 1;
 
 #[derive(Default)]
 struct MockPeers {
-    /// Whether they accept the first batch before the slot moves.
-    accept: bool,
+    /// Whether the mocks accept the batch that is proposed before the slot moves.
+    accepts_first_batch: bool,
     /// The last accepted batch.
     accepted: Mutex<Option<Proposal>>,
+    /// Signals that a mock has received that proposal.
     proposed: Notify,
+    /// Signals that the slot has moved, so that the mocks may respond.
     moved: Notify,
 }
 
 impl MockPeers {
     fn responder(self: &Arc<Self>) -> Responder {
         let peers = self.clone();
-        Arc::new(move |request: Request, _| {
+        Arc::new(move |request: Request, _peer_number| {
             let peers = peers.clone();
             Box::pin(async move { peers.respond(request).await })
         })
@@ -52,9 +59,9 @@ impl MockPeers {
                 Answer::Objects(if objects.is_empty() { vec![None; keys.len()] } else { objects })
             }
             Message::Accept(proposal) | Message::AcceptIfCopiesMatch(proposal, _)
-                if proposal.placement_epoch == 1 =>
+                if proposal.placement_epoch == EPOCH_BEFORE_MOVE =>
             {
-                if self.accept {
+                if self.accepts_first_batch {
                     *self.accepted.lock() = Some(proposal);
                 }
                 self.proposed.notify_one();
@@ -73,11 +80,13 @@ impl MockPeers {
     }
 }
 
-/// Increments a counter whose slot this node leads, and moves the slot meanwhile.
-async fn increment(accept: bool) -> Outcome {
-    let peers = Arc::new(MockPeers { accept, ..MockPeers::default() });
+/// Increments a counter whose slot this node leads, and moves the slot during the proposal. Returns the result that the client
+/// gets.
+async fn increment_during_move(accepts_first_batch: bool) -> Outcome {
+    let peers = Arc::new(MockPeers { accepts_first_batch, ..MockPeers::default() });
+    // Start the real node, connected to the mocks.
     let node = with_responder(peers.responder()).await;
-    assert_eq!(node.view.epoch(), 1);
+    assert_eq!(node.view.epoch(), EPOCH_BEFORE_MOVE);
     let dispatcher = node.dispatcher.clone();
     let key = Bytes::from_static(node.led_key().as_bytes());
     let incrementing =
@@ -86,6 +95,7 @@ async fn increment(accept: bool) -> Outcome {
         );
     tokio::time::timeout(TIMEOUT, peers.proposed.notified()).await.unwrap();
     node.move_partitions_away().await;
+    // Wake the mocks that are waiting, and leave a permit for a mock that has not started to wait.
     peers.moved.notify_waiters();
     peers.moved.notify_one();
     tokio::time::timeout(TIMEOUT, incrementing).await.unwrap().unwrap().unwrap()
@@ -93,10 +103,12 @@ async fn increment(accept: bool) -> Outcome {
 
 #[tokio::test]
 async fn client_gets_the_result_of_a_batch_that_committed() {
-    assert_eq!(increment(true).await, Outcome::Number(1));
+    let accepts_first_batch = true;
+    assert_eq!(increment_during_move(accepts_first_batch).await, Outcome::Number(1));
 }
 
 #[tokio::test]
 async fn uncommitted_batch_is_retried_by_new_leader() {
-    assert_eq!(increment(false).await, Outcome::Number(NEW_LEADER_RESULT));
+    let accepts_first_batch = false;
+    assert_eq!(increment_during_move(accepts_first_batch).await, Outcome::Number(NEW_LEADER_RESULT));
 }

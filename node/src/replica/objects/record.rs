@@ -1,5 +1,8 @@
 //! Computes and queues every write. Each write atomically commits one *record* and any number of objects that change with
 //! it. For a transaction, the record is the Paxos state of its hash slot. For a plain write, it is the object itself.
+//!
+//! Each keyspace has an *overlay*: an in-memory map of *pending* values, which are queued but not committed yet. The overlay is
+//! divided into *shards*, and a key's lock is the mutex of its shard. A `Hashed` is a value together with its precomputed hash.
 
 use super::{Hashed, Objects, in_one_allocation};
 use crate::storage::{Change, EngineError, Reservation, Submitted};
@@ -16,7 +19,7 @@ pub struct RecordChange<R> {
 }
 
 impl Objects {
-    /// Calls `f` with the newest value of a key, while holding the key's lock.
+    /// Calls `f` with the newest value of a key, which may be pending, while holding the key's lock.
     ///
     /// # Errors
     /// Fails if the engine cannot be read.
@@ -26,67 +29,72 @@ impl Objects {
         Ok(f(current.map(|hashed| hashed.value)))
     }
 
-    /// Atomically updates a record in this keyspace and objects in the keyspace of `objects`. `decide` receives the record, and
-    /// returns its update and the incoming objects. `merge` receives the newest value of each of those objects, and returns the
-    /// value to store, or `None` to leave it unchanged.
+    /// Atomically updates the record at `key` in this keyspace, and objects in `object_space`. `reservation` is capacity in the commit
+    /// queue. Returns the result of `decide`, and a future that resolves when the update is durable. There is no future if nothing
+    /// changed and the record is already durable.
+    ///
+    /// `decide` receives the record, and returns the record's update and the incoming objects. For each incoming object, `merge`
+    /// receives the key, the key's newest value and the incoming object. It returns the value to store, or `None` for no change.
     ///
     /// Both callbacks run under the locks of their keys, as in [`Objects::update`]. The record is locked first; to avoid
-    /// deadlocks, never lock a record while holding an object's lock. Returns no future if nothing changed and the record is
-    /// already durable.
+    /// deadlocks, never lock a record while holding an object's lock.
     ///
     /// # Errors
     /// Fails if the engine cannot be read, or if `decide` or `merge` fails. Nothing is changed in that case.
     pub fn update_with<R, E: From<EngineError>>(
         &self,
         key: Bytes,
-        objects: &Self,
+        object_space: &Self,
         reservation: Reservation,
         decide: impl FnOnce(Option<Bytes>) -> Result<RecordChange<R>, E>,
         mut merge: impl FnMut(&Bytes, Option<Bytes>, Bytes) -> Result<Option<Bytes>, E>,
     ) -> Result<(R, Option<Submitted>), E> {
-        let mut shard = self.overlay.shard(&key).lock();
-        let pending = shard.pending.get(&key).cloned().flatten();
-        let before = self.current(&shard, &key)?;
+        let mut record_shard = self.overlay.shard(&key).lock();
+        let pending_record = record_shard.pending.get(&key).cloned().flatten();
+        let old_record = self.current(&record_shard, &key)?;
         let RecordChange { record, objects: incoming, result } =
-            decide(before.as_ref().map(|hashed| hashed.value.clone()))?;
+            decide(old_record.as_ref().map(|hashed| hashed.value.clone()))?;
         let mut shard_indexes: Vec<usize> =
-            incoming.iter().map(|(key, _)| objects.overlay.shard_index(key)).collect();
+            incoming.iter().map(|(key, _)| object_space.overlay.shard_index(key)).collect();
         shard_indexes.sort_unstable();
         shard_indexes.dedup();
         // Always lock shards in ascending order, to avoid deadlocks.
-        let mut shards: Vec<_> = shard_indexes.iter().map(|&index| objects.overlay.shards[index].lock()).collect();
+        let mut object_shards: Vec<_> =
+            shard_indexes.iter().map(|&index| object_space.overlay.shards[index].lock()).collect();
         let position =
-            |key: &Bytes| shard_indexes.partition_point(|&index| index < objects.overlay.shard_index(key));
+            |key: &Bytes| shard_indexes.partition_point(|&index| index < object_space.overlay.shard_index(key));
         let mut merged = Vec::with_capacity(incoming.len());
         for (key, object) in incoming {
-            let before = objects.current(&shards[position(&key)], &key)?;
-            if let Some(value) = merge(&key, before.as_ref().map(|hashed| hashed.value.clone()), object)? {
+            let old_object = object_space.current(&object_shards[position(&key)], &key)?;
+            if let Some(value) = merge(&key, old_object.as_ref().map(|hashed| hashed.value.clone()), object)? {
                 let (key, value) = in_one_allocation(&key, &value);
-                merged.push((before, Hashed::new(&key, value), key));
+                merged.push((old_object, Hashed::new(&key, value), key));
             }
         }
+        // `account` updates the counters and the anti-entropy checksums. It also appends an entry to `log`, from which they are
+        // restored after a crash.
         let (mut changes, mut log) = (Vec::with_capacity(merged.len() + 1), Vec::new());
-        for (before, hashed, key) in merged {
-            objects.account(&key, before.as_ref(), Some(&hashed), &mut log);
+        for (old_object, hashed, key) in merged {
+            object_space.account(&key, old_object.as_ref(), Some(&hashed), &mut log);
             changes.push(Change::Put {
-                space: objects.overlay.space,
+                space: object_space.overlay.space,
                 key: key.clone(),
                 value: hashed.value.clone(),
             });
-            shards[position(&key)].pending.insert(key, Some(hashed));
+            object_shards[position(&key)].pending.insert(key, Some(hashed));
         }
         let record = record.map(|record| {
             let (key, value) = in_one_allocation(&key, &record);
             let hashed = Hashed::new(&key, value);
-            self.account(&key, before.as_ref(), Some(&hashed), &mut log);
+            self.account(&key, old_record.as_ref(), Some(&hashed), &mut log);
             (hashed, key)
         });
-        // If the record is unchanged but still pending, queue it again so that the caller can wait for it. Otherwise the caller
-        // would treat a value as durable that a failed commit could still roll back.
-        if let Some((hashed, key)) = record.or(pending.map(|hashed| (hashed, key))) {
+        // If the record is unchanged but still pending, queue it again so that the caller can wait for its commit. Otherwise
+        // the caller would treat the record as durable, although a failed commit could still roll it back.
+        if let Some((hashed, key)) = record.or(pending_record.map(|hashed| (hashed, key))) {
             let value = hashed.value.clone();
             changes.push(Change::Put { space: self.overlay.space, key: key.clone(), value });
-            shard.pending.insert(key, Some(hashed));
+            record_shard.pending.insert(key, Some(hashed));
         }
         if changes.is_empty() {
             return Ok((result, None));

@@ -1,4 +1,4 @@
-//! Connection state that is available to each request.
+//! The state of a client's gRPC connection, which tonic attaches to each request on that connection.
 
 use crate::server::limited_connection::{ClientState, LimitedConnection};
 use annulus_redis::clients::connection_limiter::ConnectionPermit;
@@ -15,9 +15,10 @@ use tonic::transport::server::Connected;
 pub(super) struct Client {
     /// Remote address.
     pub(super) address: Option<SocketAddr>,
-    /// The connection's memory account.
+    /// Tracks the memory that the connection uses. The connection may be *evicted* (closed) if other connections need that memory.
     pub(super) account: Arc<Account>,
-    /// The connection's slot in the limiter. It cannot be revoked after a request has authenticated.
+    /// Counts the connection towards the connection limit. At that limit, a new connection may replace this connection, unless one
+    /// of its requests has authenticated.
     pub(super) permit: Arc<ConnectionPermit>,
     _open: Arc<OpenConnectionGuard>,
 }
@@ -40,7 +41,7 @@ impl ClientState for Client {
     }
 }
 
-/// Counts a connection as open until dropped.
+/// Decrements the metric of open gRPC connections when it is dropped.
 #[derive(Debug)]
 struct OpenConnectionGuard(Arc<FrontEndMetrics>);
 

@@ -1,9 +1,11 @@
 //! Charges gRPC requests and replies to the memory budget that all clients share. The rules are the same as for RESP: each
-//! connection may use a share of the free memory, and a connection that uses none may always have one reply.
+//! connection has an [`Account`], and may use a share of the free memory. A connection whose account is empty may exceed that share
+//! for one reply.
 //!
 //! A request is charged from its first byte until its reply starts. Each frame of a reply is charged until it is written to the
-//! socket, because HTTP/2 buffers it for a slow client. A read waits until there is memory for its reply. A request that does not
-//! fit is rejected, and writes nothing. A connection that does not read its replies is closed when others need the memory.
+//! socket, because HTTP/2 buffers it for a slow client. A `Get` or other read waits until there is memory for its reply. A request
+//! that does not fit is rejected, and changes no data. If a connection leaves replies unread, it is closed when others need the
+//! memory.
 
 use super::connection::Client;
 use super::service;
@@ -24,11 +26,12 @@ use tonic::server::NamedService;
 use tower::Service;
 
 const MEMORY_FULL_MESSAGE: &str = "the memory limit for clients is reached; nothing was written, try again later";
-/// Methods whose replies are small.
+/// The methods that write. Their replies are small, so no memory is reserved for them in advance.
 const WRITE_METHODS: [&str; 2] = ["Put", "Delete"];
 /// Number of copies of a value that may be in memory during a read: the local replica's and another replica's.
 const COPIES_PER_READ: usize = 2;
-/// Once memory is reserved for a read's reply, a request of up to this many bytes is accepted without a further check.
+/// Once memory is reserved for a read's reply, a request of up to this many bytes is accepted without checking for free memory
+/// again.
 const READ_REQUEST_BYTES: usize = 4 << 10;
 /// Interval at which a waiting read checks for free memory.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -74,16 +77,18 @@ impl Service<http::Request<Body>> for MemoryLimited {
             let is_write =
                 request.uri().path().rsplit('/').next().is_some_and(|method| WRITE_METHODS.contains(&method));
             let reservation = if is_write {
-                Some(MemoryReservation::new(&account, 0))
+                let reply_bytes = 0;
+                Some(MemoryReservation::new(&account, reply_bytes))
             } else {
                 reserve_for_read(&account, wait_timeout).await
             };
             let Some(reservation) = reservation.map(Arc::new) else {
                 return Ok(Status::resource_exhausted(MEMORY_FULL_MESSAGE).into_http());
             };
-            let admitted_bytes = if is_write { 0 } else { READ_REQUEST_BYTES };
-            let mut request = request
-                .map(|body| Body::new(RequestBody { body, reservation: reservation.clone(), admitted_bytes }));
+            let unchecked_bytes_left = if is_write { 0 } else { READ_REQUEST_BYTES };
+            let mut request = request.map(|body| {
+                Body::new(RequestBody { body, reservation: reservation.clone(), unchecked_bytes_left })
+            });
             // The handler adds the results that it accumulates to this reservation.
             request.extensions_mut().insert(reservation.clone());
             Ok(inner.call(request).await?.map(|body| Body::new(ReplyBody { body, reservation })))
@@ -110,8 +115,8 @@ async fn reserve_for_read(account: &Arc<Account>, wait_timeout: Duration) -> Opt
 struct RequestBody {
     body: Body,
     reservation: Arc<MemoryReservation>,
-    /// Number of further bytes that are accepted without a check.
-    admitted_bytes: usize,
+    /// Number of further bytes that are accepted without checking for free memory.
+    unchecked_bytes_left: usize,
 }
 
 impl HttpBody for RequestBody {
@@ -123,11 +128,12 @@ impl HttpBody for RequestBody {
         if let Some(Ok(frame)) = &frame
             && let Some(data) = frame.data_ref()
         {
-            if data.len() > self.admitted_bytes && !self.reservation.account().has_capacity_for_request(data.len())
+            if data.len() > self.unchecked_bytes_left
+                && !self.reservation.account().has_capacity_for_request(data.len())
             {
                 return Poll::Ready(Some(Err(Status::resource_exhausted(MEMORY_FULL_MESSAGE))));
             }
-            self.admitted_bytes = self.admitted_bytes.saturating_sub(data.len());
+            self.unchecked_bytes_left = self.unchecked_bytes_left.saturating_sub(data.len());
             self.reservation.add(data.len());
         }
         Poll::Ready(frame)
@@ -157,9 +163,11 @@ impl HttpBody for ReplyBody {
         let charge = |data: Bytes| {
             let account = self.reservation.account();
             account.memory().record_reply_size(data.len());
+            // The frame gets its own reservation, which replaces that of the request.
             let reservation = MemoryReservation::new(account, data.len());
             self.reservation.clear();
-            account.change_unread(0, data.len());
+            let (unread_before, unread_after) = (0, data.len());
+            account.change_unread(unread_before, unread_after);
             Bytes::from_owner(UnreadFrame { data, reservation })
         };
         Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(charge))))
@@ -182,7 +190,8 @@ struct UnreadFrame {
 
 impl Drop for UnreadFrame {
     fn drop(&mut self) {
-        self.reservation.account().change_unread(self.data.len(), 0);
+        let (unread_before, unread_after) = (self.data.len(), 0);
+        self.reservation.account().change_unread(unread_before, unread_after);
     }
 }
 

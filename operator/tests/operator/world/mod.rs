@@ -1,5 +1,8 @@
-//! An in-memory cluster to run the planner against. It has a `StatefulSet` controller, volumes, and nodes that install rings and
-//! copy and drop partitions as real ones do. Invariants are checked at each action.
+//! An in-memory cluster, the [`World`], for testing the *planner*: the pure function that chooses the operator's next action. The
+//! world has a `StatefulSet` controller, volumes, and nodes that install rings and copy and drop partitions as real ones do.
+//! Invariants are checked at each action. Pods and volumes are keyed by their `StatefulSet` ordinal.
+//!
+//! An *incarnation* is the UUID of a node's data directory, so a node with a new volume has a new incarnation.
 #![allow(dead_code)]
 
 mod invariants;
@@ -23,6 +26,7 @@ pub struct FakeVolume {
     /// UID of the cluster for which its PVC was created.
     pub cluster: Uuid,
     pub node: FakeNode,
+    /// Its capacity.
     pub bytes: u128,
     /// Whether its host, and therefore its data, is permanently lost.
     pub stranded: bool,
@@ -34,6 +38,7 @@ pub struct FakeVolume {
 pub struct FakePod {
     pub uid: String,
     pub revision: String,
+    /// Whether its node does not respond.
     pub silent: bool,
     /// Whether the pod was just created.
     pub starting: bool,
@@ -44,16 +49,22 @@ pub struct FakePod {
 }
 
 pub struct World {
+    /// The desired state, from the spec of the `KeyValueCluster`.
     pub desired: Desired,
+    /// The `StatefulSet`.
     pub workload: Option<Workload>,
+    /// Whether the Kubernetes objects that the operator generates are up to date.
     pub objects_current: bool,
     /// Pods with this template revision run, but never become ready.
     pub unready_revision: Option<String>,
+    /// The pod template revision that the operator's next write of the `StatefulSet` sets.
     pub revision: u32,
     pub pods: BTreeMap<u32, FakePod>,
     pub volumes: BTreeMap<u32, FakeVolume>,
+    /// The ring in the `ConfigMap`. `None` means that the `ConfigMap` is missing, and `Err` that it is corrupt.
     pub config_map: Option<Result<Ring, ()>>,
     pub config_map_version: u64,
+    /// The epoch (version) of the ring, as recorded in the resource's status.
     pub status_epoch: u64,
     /// Incarnations whose volumes were destroyed.
     pub destroyed: BTreeSet<Uuid>,
@@ -68,8 +79,10 @@ pub struct World {
     /// Size of every disk. Zero means that nodes do not report it.
     pub disk_bytes: u64,
     pub rng: StdRng,
+    /// The names of all actions so far.
     pub actions: Vec<&'static str>,
-    serial: u64,
+    /// The number in the last UID that was issued.
+    last_uid: u64,
 }
 
 impl World {
@@ -94,13 +107,14 @@ impl World {
             disk_bytes: 0,
             rng: StdRng::seed_from_u64(seed),
             actions: Vec::new(),
-            serial: 0,
+            last_uid: 0,
         }
     }
 
-    /// Three settled nodes at this data level. Other worlds have level 1.
+    /// Returns a converged cluster of three nodes at this data level. A world from `new` has level 1.
     pub fn at_level(level: u32) -> Self {
-        let mut world = Self::new(3, 1);
+        let (replicas, seed) = (3, 1);
+        let mut world = Self::new(replicas, seed);
         world.converge();
         world.volumes.values_mut().for_each(|volume| volume.node.level = level);
         world.desired.level = Some(level);
@@ -110,8 +124,8 @@ impl World {
     }
 
     fn next_uid(&mut self) -> String {
-        self.serial += 1;
-        format!("uid-{}", self.serial)
+        self.last_uid += 1;
+        format!("uid-{}", self.last_uid)
     }
 
     pub fn ring(&self) -> Option<&Ring> {
@@ -121,6 +135,7 @@ impl World {
     /// Runs one reconciliation, and then advances the rest of the simulation by one step.
     pub fn tick(&mut self) -> Plan {
         let observed = self.observe();
+        // The key of the hash function, in case the planner creates a ring.
         let mut key = [0; 16];
         self.rng.fill(&mut key);
         let plan = plan(&self.desired, &observed, HashKey(key));
@@ -128,13 +143,14 @@ impl World {
             self.check(&action);
             self.actions.push(action.code());
             self.perform(action);
-            // The operator may crash here, before it writes the status, which then lags by one reconciliation.
         } else {
             self.write_status(&plan, &observed);
         }
+        // After an action, the operator may crash before it writes the status. The status then lags by one reconciliation.
         if self.rng.random_bool(0.8) {
             self.write_status(&plan, &observed);
         }
+        // Send the ring again to the pods that have an older one.
         let lagging: Vec<String> = plan.lagging.clone();
         self.send_ring(&|name| lagging.iter().any(|lagging| lagging == name));
         self.stateful_set_controller();
@@ -180,10 +196,13 @@ impl World {
 
     /// Lets nodes copy and drop partitions, deliver hints, and gossip the ring.
     fn step_nodes(&mut self) {
+        // `standby` returns a reason if the node's data is corrupt or belongs to another cluster.
         let serves = |ordinal| self.volumes[ordinal].node.standby(self.desired.cluster).is_none();
         let up = self.pods.iter().filter(|(ordinal, pod)| !pod.silent && serves(ordinal));
         let up: Vec<u32> = up.map(|(ordinal, _)| *ordinal).collect();
-        let newest = up.iter().filter_map(|o| self.volumes[o].node.ring.clone()).max_by_key(|r| r.epoch);
+        let newest =
+            up.iter().filter_map(|ordinal| self.volumes[ordinal].node.ring.clone()).max_by_key(|ring| ring.epoch);
+        // The data that can be copied from each node. Nodes track their data in *parts*: 256 equal ranges of the ring.
         let sources: BTreeMap<Uuid, BTreeSet<u32>> = up
             .iter()
             .map(|ordinal| {
@@ -197,7 +216,8 @@ impl World {
             {
                 node.install(newest);
             }
-            node.step(&sources, 0.5, &mut self.rng);
+            let copy_probability = 0.5;
+            node.step(&sources, copy_probability, &mut self.rng);
         }
     }
 
@@ -224,8 +244,8 @@ impl World {
         );
     }
 
-    /// Simulates an administrator deleting an earlier cluster's stranded PVC. The operator never deletes such a PVC unless it
-    /// belongs to a ring member, even if no host can reach it.
+    /// Simulates an administrator who deletes a stranded PVC that an earlier cluster has left, and that blocks a joining node. The
+    /// operator deletes a stranded PVC only if it belongs to a ring member.
     fn follow_status_advice(&mut self, waiting: &[Reason]) {
         for reason in waiting {
             let Reason::JoinerSilent { pod } = reason else { continue };
@@ -238,6 +258,7 @@ impl World {
         }
     }
 
+    /// Whether the ring and the `StatefulSet` have the desired size, and no rebalancing is planned or in progress.
     pub fn is_converged(&self) -> bool {
         let replicas = self.desired.replicas;
         self.ring().is_some_and(|ring| {
@@ -258,7 +279,7 @@ impl World {
         self.pods.remove(&ordinal);
     }
 
-    /// Deletes and recreates the resource. Only the volumes remain.
+    /// Deletes and recreates the `KeyValueCluster`, which gets a new UID. Only the volumes remain.
     pub fn recreate(&mut self) {
         self.desired.cluster = Uuid::from_u128(self.rng.random());
         (self.workload, self.config_map, self.status_epoch, self.objects_current) = (None, None, 0, false);
@@ -282,6 +303,7 @@ impl World {
         self.pods.values_mut().filter(|pod| pod.unscheduled.is_none()).for_each(|pod| pod.silent = false);
     }
 
+    /// Destroys a volume and its pod. The recreated pod gets an empty volume.
     pub fn lose_volume(&mut self, ordinal: u32) {
         let Some(volume) = self.volumes.remove(&ordinal) else {
             return;

@@ -1,4 +1,7 @@
-//! An in-memory node: the data that it has, and the status that it would report.
+//! A fake node for the operator's tests: the data that it has, and the status that it would report.
+//!
+//! A node is *listed* for a partition if it is in the partition's current preference list, or in the second list that the partition
+//! has while it moves. A node that enters a list *fills* the partition by copying it from the current replicas.
 
 use annulus_proto::v1::{Moved, NodeStatus, SignedRing, Standby, Synced, standby};
 use dynamo::preference::MemberIndex;
@@ -8,11 +11,15 @@ use rand::rngs::StdRng;
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
-/// Number of ring parts, the unit in which a node's data is tracked. It equals the largest partition count in any scenario.
+/// Number of equal token ranges, or *parts*, in which a node's data is tracked. It equals the largest partition count in any
+/// scenario, so each partition consists of whole parts.
 pub const PARTS: u32 = 256;
+/// The data size that a node reports for each part.
+const PART_BYTES: u64 = 125;
 
 #[derive(Clone, Debug, Default)]
 pub struct FakeNode {
+    /// ID of its data directory, which identifies it as a member of the ring.
     pub incarnation: Uuid,
     /// UID of the cluster to which its data directory is bound.
     pub cluster: Uuid,
@@ -21,11 +28,12 @@ pub struct FakeNode {
     pub ring: Option<Ring>,
     /// The signed ring as it was received, in tests that use gRPC.
     pub signed: Option<SignedRing>,
-    /// The ring parts for which it has all acknowledged writes.
+    /// The parts for which it has all acknowledged writes.
     pub stored_parts: BTreeSet<u32>,
     pub hints: u64,
+    /// The amount of data that it has received in the latest rebalance.
     pub moved: Option<Moved>,
-    /// Total number of ring parts that it has copied.
+    /// Total number of parts that it has copied.
     pub copied: u64,
     /// The error that it reports for its certificates.
     pub certificate_error: String,
@@ -40,7 +48,8 @@ impl FakeNode {
         Self { incarnation, cluster, ..Self::default() }
     }
 
-    /// Returns why the node cannot serve in this cluster, if it cannot.
+    /// Returns the reason why the node is on *standby*: it cannot use its data in `cluster`, and responds only to the operator.
+    /// Returns `None` if the node can serve.
     pub fn standby(&self, cluster: Uuid) -> Option<standby::Reason> {
         // A node that never had a ring has no data, so it can join any cluster.
         match (self.damaged, self.cluster == cluster || self.ring.is_none()) {
@@ -50,14 +59,14 @@ impl FakeNode {
         }
     }
 
-    /// Initializes a member of the first ring, which starts with all its partitions, because they are empty.
+    /// Initializes a member of a new cluster's first ring. Its partitions are empty, so it has all of them without copying.
     pub fn init_first_ring(&mut self, first: &Ring) {
         self.stored_parts =
-            listed(first, self.incarnation).flat_map(|partition| parts(first, partition)).collect();
+            listed_partitions(first, self.incarnation).flat_map(|partition| parts(first, partition)).collect();
     }
 
-    /// Installs the ring if it is newer, and returns the node's epoch. If the ring continues that of the node's previous cluster,
-    /// the new cluster adopts the data.
+    /// Installs `ring` if it is newer than the node's ring. Returns the node's epoch afterwards, or 0 if the node rejects `ring`.
+    /// A node with another cluster's data accepts `ring` only if the hash key is the same, and then joins the new cluster.
     pub fn install(&mut self, ring: &Ring) -> u64 {
         if self.damaged {
             return 0;
@@ -68,15 +77,15 @@ impl FakeNode {
             }
             (self.cluster, self.ring) = (ring.cluster, None);
         }
-        let known = self.ring.as_ref().map_or(0, |ring| ring.epoch);
-        if ring.epoch > known {
+        let installed_epoch = self.ring.as_ref().map_or(0, |ring| ring.epoch);
+        if ring.epoch > installed_epoch {
             self.ring = Some(ring.clone());
         }
         self.ring.as_ref().map_or(0, |ring| ring.epoch)
     }
 
     /// Counts the partitions for which the node has data but is in no preference list.
-    fn leftovers(&self, listed: &BTreeSet<u32>) -> usize {
+    fn leftover_count(&self, listed: &BTreeSet<u32>) -> usize {
         let partitions = self.ring.as_ref().map_or(0, |ring| u32::try_from(ring.partitions.len()).unwrap());
         let held: BTreeSet<u32> = self.stored_parts.iter().map(|part| part * partitions / PARTS).collect();
         held.difference(listed).count()
@@ -96,7 +105,8 @@ impl FakeNode {
                 ..NodeStatus::default()
             };
         }
-        let listed: BTreeSet<u32> = self.ring.iter().flat_map(|r| listed(r, self.incarnation)).collect();
+        let listed: BTreeSet<u32> =
+            self.ring.iter().flat_map(|r| listed_partitions(r, self.incarnation)).collect();
         NodeStatus {
             cluster: cluster.as_bytes().to_vec().into(),
             incarnation: self.incarnation.as_bytes().to_vec().into(),
@@ -105,9 +115,9 @@ impl FakeNode {
             hints: self.hints,
             synced: self.synced(),
             moved: self.moved,
-            bytes: 125 * self.stored_parts.len() as u64,
-            serving_bytes: 125 * self.serving().count() as u64,
-            leftover_partitions: u32::try_from(self.leftovers(&listed)).unwrap(),
+            bytes: PART_BYTES * self.stored_parts.len() as u64,
+            serving_bytes: PART_BYTES * self.serving_parts().count() as u64,
+            leftover_partitions: u32::try_from(self.leftover_count(&listed)).unwrap(),
             certificate_error: self.certificate_error.clone(),
             users_error: self.users_error.clone(),
             level: self.level,
@@ -115,18 +125,19 @@ impl FakeNode {
         }
     }
 
-    /// Returns the node's parts that belong to partitions whose current preference list includes it.
-    fn serving(&self) -> impl Iterator<Item = &u32> {
-        let names = |ring: &Ring, part: u32| {
+    /// Returns the node's parts that belong to partitions whose current preference list includes the node.
+    fn serving_parts(&self) -> impl Iterator<Item = &u32> {
+        let is_replica = |ring: &Ring, part: u32| {
             let me = ring.member_by_incarnation(self.incarnation)?.index;
             let partition = part * u32::try_from(ring.partitions.len()).ok()? / PARTS;
             Some(ring.partitions.get(partition as usize)?.preference.contains(&me))
         };
         self.stored_parts
             .iter()
-            .filter(move |part| self.ring.as_ref().is_some_and(|r| names(r, **part) == Some(true)))
+            .filter(move |part| self.ring.as_ref().is_some_and(|r| is_replica(r, **part) == Some(true)))
     }
 
+    /// Returns the partitions that this node has finished filling.
     fn synced(&self) -> Vec<Synced> {
         self.filling()
             .filter(|(partition, _)| {
@@ -136,17 +147,20 @@ impl FakeNode {
             .collect()
     }
 
-    /// Returns the partitions that this node has to copy, each with the epoch of its placement.
+    /// Returns the partitions that this node has to fill, each with its *placement epoch*: the ring epoch in which the
+    /// partition's lists last changed.
     fn filling(&self) -> impl Iterator<Item = (u32, u64)> {
         let me = self.ring.as_ref().and_then(|r| r.member_by_incarnation(self.incarnation)).map(|m| m.index);
         let partitions = self.ring.iter().flat_map(|ring| (0..).zip(&ring.partitions));
         partitions.filter_map(move |(partition, placement)| {
-            fills(placement, me?).map(|placement_epoch| (partition, placement_epoch))
+            epoch_to_fill(placement, me?).map(|placement_epoch| (partition, placement_epoch))
         })
     }
 
-    /// Copies each missing partition with probability `chance`, if a current replica is up and has it. Also drops partitions that
-    /// the node should no longer have.
+    /// Advances the node's background work. `sources` has the stored parts of each node that is up, by incarnation.
+    ///
+    /// Fills each missing partition with probability `chance`, provided that a current replica in `sources` has it, or that the data
+    /// of all replicas is destroyed (`gone`). Also delivers one hint, and may drop the partitions for which the node is not listed.
     pub fn step(&mut self, sources: &BTreeMap<Uuid, BTreeSet<u32>>, chance: f64, rng: &mut StdRng) {
         let Some(ring) = self.ring.clone() else {
             return;
@@ -155,22 +169,24 @@ impl FakeNode {
         for (partition, _) in filling {
             let from = &ring.partitions[partition as usize].preference;
             let replicas = || from.iter().filter_map(|index| ring.member(*index));
-            let lost = replicas().all(|member| member.gone);
-            let source = replicas().any(|member| {
+            let is_lost = replicas().all(|member| member.gone);
+            let has_source = replicas().any(|member| {
                 sources.get(&member.incarnation).is_some_and(|source| has_partition(source, &ring, partition))
             });
-            if (source || lost) && !has_partition(&self.stored_parts, &ring, partition) && rng.random_bool(chance)
+            if (has_source || is_lost)
+                && !has_partition(&self.stored_parts, &ring, partition)
+                && rng.random_bool(chance)
             {
                 self.stored_parts.extend(parts(&ring, partition));
                 self.copied += parts(&ring, partition).count() as u64;
                 let target_epoch = ring.target.as_ref().map_or(0, |target| target.epoch);
-                let before =
+                let moved_bytes =
                     self.moved.filter(|moved| moved.target_epoch == target_epoch).map_or(0, |moved| moved.bytes);
-                self.moved = Some(Moved { target_epoch, bytes: before + 1000, items: 1 });
+                self.moved = Some(Moved { target_epoch, bytes: moved_bytes + 1000, items: 1 });
             }
         }
         if rng.random_bool(0.5) {
-            let listed = listed(&ring, self.incarnation).flat_map(|partition| parts(&ring, partition));
+            let listed = listed_partitions(&ring, self.incarnation).flat_map(|partition| parts(&ring, partition));
             let listed: BTreeSet<u32> = listed.collect();
             self.stored_parts.retain(|part| listed.contains(part));
         }
@@ -188,11 +204,12 @@ fn parts(ring: &Ring, partition: u32) -> std::ops::Range<u32> {
     partition * width..(partition + 1) * width
 }
 
-fn fills(placement: &Placement, me: MemberIndex) -> Option<u64> {
+/// Returns the placement epoch if the member `me` has to fill the partition.
+fn epoch_to_fill(placement: &Placement, me: MemberIndex) -> Option<u64> {
     placement.must_sync(me).then_some(placement.epoch)
 }
 
-fn listed(ring: &Ring, incarnation: Uuid) -> impl Iterator<Item = u32> {
+fn listed_partitions(ring: &Ring, incarnation: Uuid) -> impl Iterator<Item = u32> {
     let me = ring.member_by_incarnation(incarnation).map(|member| member.index);
     (0..)
         .zip(&ring.partitions)

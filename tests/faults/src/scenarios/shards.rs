@@ -1,4 +1,5 @@
-//! A node is killed and loses power while it splits its store and while it compacts shards.
+//! Kills a node, or cuts its power, while it splits its store into shards or compacts the shards. Below data level 5, a node stores
+//! all keys in a single LSM tree. At level 5 it splits that tree into 16 smaller trees, the *shards*.
 //!
 //! The ring has a single node, so that no other replica can repair data that a crash has lost or resurrected.
 
@@ -11,9 +12,13 @@ use dynamo::ring::{DATA_LEVEL_4, DATA_LEVEL_5};
 use std::time::Duration;
 
 const KEYS: u64 = 3000;
+/// Number of keys in each pipeline or `MGET`.
 const PIPELINE: usize = 50;
-/// Bounds of the number of crashes. With fewer, the work ended before they could interrupt it.
+const SHARDS: u64 = 16;
+const METRICS_PORT: u16 = 9090;
+/// A scenario fails with fewer crashes than this, because the split or compaction ended too early to be tested.
 const CRASHES_MIN: u64 = 4;
+/// A scenario fails if the split or compaction is still unfinished after this many crashes.
 const CRASHES_MAX: u64 = 100;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -38,33 +43,35 @@ pub(super) fn scenarios() -> Vec<Scenario> {
 
 /// The state that the node has acknowledged.
 struct Model {
-    /// For each key, the number of its value. `None`: it is deleted.
-    values: Vec<Option<u64>>,
+    /// For each key, the seed from which `value` generates its pseudorandom value, or `None` if the key is deleted.
+    seeds: Vec<Option<u64>>,
+    /// The counts of requests, and of lost and resurrected (`invented`) keys.
     outcome: Outcome,
 }
 
 impl Model {
-    /// Writes all keys.
+    /// Writes all keys, each with its own number as the seed.
     fn load(cluster: &Cluster) -> anyhow::Result<Self> {
-        let mut model = Self { values: (0..KEYS).map(|_| None).collect(), outcome: Outcome::default() };
+        let mut model = Self { seeds: (0..KEYS).map(|_| None).collect(), outcome: Outcome::default() };
         model.write(cluster, 0..KEYS, Some)?;
         model.outcome.acknowledged = KEYS;
         Ok(model)
     }
 
+    /// Sets each key to the value for the seed `seed_of(key)`, or deletes the key if that is `None`.
     fn write(
         &mut self,
         cluster: &Cluster,
         keys: impl Iterator<Item = u64>,
-        number: impl Fn(u64) -> Option<u64>,
+        seed_of: impl Fn(u64) -> Option<u64>,
     ) -> anyhow::Result<()> {
         let mut connection = connection(cluster, 0)?;
         for keys in keys.collect::<Vec<_>>().chunks(PIPELINE) {
             let mut pipeline = redis::pipe();
             for &key in keys {
-                self.values[usize::try_from(key)?] = number(key);
-                match number(key) {
-                    Some(number) => pipeline.set(key, value(number)),
+                self.seeds[usize::try_from(key)?] = seed_of(key);
+                match seed_of(key) {
+                    Some(seed) => pipeline.set(key, value(seed)),
                     None => pipeline.del(key),
                 };
             }
@@ -76,7 +83,7 @@ impl Model {
 
     fn verify(&mut self, cluster: &Cluster) -> anyhow::Result<()> {
         let mut connection = connection(cluster, 0)?;
-        for (first, expected) in (0..).step_by(PIPELINE).zip(self.values.chunks(PIPELINE)) {
+        for (first, expected) in (0..).step_by(PIPELINE).zip(self.seeds.chunks(PIPELINE)) {
             let keys: Vec<usize> = (first..first + expected.len()).collect();
             let found: Vec<Option<Vec<u8>>> = redis::cmd("MGET").arg(&keys).query(&mut connection)?;
             for (expected, found) in expected.iter().zip(found) {
@@ -87,7 +94,7 @@ impl Model {
         Ok(())
     }
 
-    /// Crashes the node repeatedly, each time after some writes and deletions, until `is_done` holds for its metrics.
+    /// Crashes the node repeatedly, each time after some writes and deletions, until `is_done` holds for the node's metrics.
     async fn crash_until(
         mut self,
         cluster: &mut Cluster,
@@ -95,6 +102,7 @@ impl Model {
     ) -> anyhow::Result<Report> {
         let mut crashes = 0;
         loop {
+            // Vary the time of the crash, and the keys that change before it. Even keys are overwritten, and odd keys are deleted.
             sleep_seconds(0.1 + (crashes % 5) as f64 * 0.17).await;
             let keys = (crashes..KEYS).step_by(211);
             self.write(cluster, keys, |key| (key % 2 == 0).then_some(key + (crashes + 1) * KEYS))?;
@@ -117,7 +125,8 @@ impl Model {
     }
 }
 
-/// Slow syncs stretch the work, and keep much of it unsynced at any moment.
+/// Runs the node under `strace`, which delays each sync by 10 ms. A split or compaction then takes longer, and much of its output
+/// is unsynced at any moment.
 fn slow_disk() -> Wrapper {
     Wrapper::Strace("fsync,fdatasync:delay_enter=10000".to_owned())
 }
@@ -129,7 +138,7 @@ async fn restart_with_slow_disk(cluster: &mut Cluster) -> anyhow::Result<()> {
 }
 
 fn metrics(cluster: &Cluster) -> anyhow::Result<Metrics> {
-    Metrics::read(&cluster.nodes[0].net.endpoint(9090))
+    Metrics::read(&cluster.nodes[0].net.endpoint(METRICS_PORT))
 }
 
 fn wait_for_metric(cluster: &Cluster, name: &str, condition: impl Fn(u64) -> bool) -> anyhow::Result<()> {
@@ -143,20 +152,21 @@ fn wait_for_metric(cluster: &Cluster, name: &str, condition: impl Fn(u64) -> boo
 async fn crash_during_split(cluster: &mut Cluster) -> anyhow::Result<Report> {
     cluster.recreate_at_level(DATA_LEVEL_4).await?;
     let mut model = Model::load(cluster)?;
-    // Too few deletions to trigger a full compaction, so the single tree has both the deleted values and the engine's tombstones.
+    // Delete too few keys to trigger a full compaction. Once the node has garbage-collected its own, replicated tombstones, the
+    // single tree still contains the deleted values, hidden by LSM tombstones.
     model.write(cluster, (0..KEYS).step_by(8), |_| None)?;
     wait_for_metric(cluster, "annulus_tombstones", |tombstones| tombstones == 0)?;
     ensure!(metrics(cluster)?.get("annulus_storage_shards")? == 0, "the store was split below data level 5");
     restart_with_slow_disk(cluster).await?;
     cluster.level = Some(DATA_LEVEL_5);
     cluster.settle().await?;
-    model.crash_until(cluster, |metrics| Ok(metrics.get("annulus_storage_shards")? == 16)).await
+    model.crash_until(cluster, |metrics| Ok(metrics.get("annulus_storage_shards")? == SHARDS)).await
 }
 
 async fn crash_during_compaction(cluster: &mut Cluster) -> anyhow::Result<Report> {
-    wait_for_metric(cluster, "annulus_storage_shards", |shards| shards == 16)?;
+    wait_for_metric(cluster, "annulus_storage_shards", |shards| shards == SHARDS)?;
     let mut model = Model::load(cluster)?;
-    // A second value for each key fills a journal, after which the node flushes all shards.
+    // Overwrite all keys to fill a journal (write-ahead log) file, which makes the node flush all shards.
     model.write(cluster, 0..KEYS, |key| Some(key + CRASHES_MAX * KEYS))?;
     let table_bytes = |metrics: &Metrics| {
         anyhow::Ok(metrics.get("annulus_disk_used_bytes")? - metrics.get("annulus_disk_journal_bytes")?)

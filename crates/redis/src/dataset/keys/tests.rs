@@ -1,4 +1,7 @@
-//! Tests of restoring keys to a store whose transactions may execute late.
+//! Tests of restoring keys from a backup, to a store whose transactions may execute late.
+//!
+//! `put` restores an `Item`: a key with its value and expiry. It splits a large collection into *parts*, and writes each part in
+//! its own transaction. `put_difference` is also given the key's current value and expiry, and writes only what has changed.
 
 use super::*;
 use crate::broker::{self, Broker, NameFilter, Subscription};
@@ -21,7 +24,7 @@ use std::time::Duration;
 
 const NOW_MS: u64 = 1_800_000_000_000;
 
-/// The objects of all keys. A key that was never written has an empty object.
+/// The objects (stored values with their version metadata) of all keys. A key that was never written has an empty object.
 #[derive(Clone, Default)]
 struct AllObjects(HashMap<Bytes, Object>);
 
@@ -31,27 +34,30 @@ impl Objects for AllObjects {
     }
 }
 
-/// A store that supports only transactions. It defers transaction number `stalls_at` and reports a timeout, and rejects number
-/// `refuses_at` as too large.
+/// A store that supports only transactions, which it numbers from 1.
 #[derive(Default)]
 struct TransactionStore {
     objects: Mutex<AllObjects>,
     limits: Limits,
+    /// Number of transactions so far.
     started: Mutex<usize>,
+    /// The number of the transaction that reports a timeout and is saved in `stalled` instead of executing. 0 means none.
     stalls_at: usize,
+    /// The number of the transaction that is rejected as too large. 0 means none.
     refuses_at: usize,
+    /// The keys and the program (the encoded commands) of the stalled transaction.
     stalled: Mutex<Option<(Vec<Bytes>, Bytes)>>,
 }
 
 impl TransactionStore {
     /// Returns the final values of all keys.
-    fn items(&self) -> HashMap<Bytes, Value> {
-        let mut items = ItemConverter::new(NOW_MS);
+    fn values(&self) -> HashMap<Bytes, Value> {
+        let mut converter = ItemConverter::new(NOW_MS);
         let mut found = Vec::new();
         for (stored, object) in self.objects.lock().0.clone() {
-            found.extend(items.add(stored, object).unwrap());
+            found.extend(converter.add(stored, object).unwrap());
         }
-        found.extend(items.finish().map(Result::unwrap));
+        found.extend(converter.finish().map(Result::unwrap));
         found.into_iter().map(|item| (item.key, item.value.unwrap())).collect()
     }
 }
@@ -73,6 +79,7 @@ impl KeyValue for TransactionStore {
         }
         let mut all = self.objects.lock();
         let timestamp = Hlc::from_wall(NOW_MS + 1000 * number as u64);
+        // An arbitrary writer ID for the version vectors.
         let actor = Actor { incarnation: 1, birth: 1 };
         let write_context = WriteContext { actor, timestamp, now_ms: NOW_MS, level: DATA_LEVEL_MAX };
         let slot = keys.first().map(|key| slot(key));
@@ -140,7 +147,7 @@ impl KeyValue for TransactionStore {
     }
 }
 
-/// A stalled slot leader executes one part after a retry has already written the whole list.
+/// The transaction that writes the second part stalls, and executes only after a retry has written the whole list.
 #[tokio::test]
 async fn late_write_does_not_duplicate_a_part_of_a_list() {
     let list = Value::List((0..5000).map(|number| Bytes::from(format!("element-{number}"))).collect());
@@ -150,16 +157,17 @@ async fn late_write_does_not_duplicate_a_part_of_a_list() {
     put(&store, &item).await.unwrap();
     let (keys, program) = store.stalled.lock().take().unwrap();
     store.transact(keys, program, Consistency::default()).await.unwrap();
-    assert!(store.items()[&item.key] == list, "a part was written twice");
+    assert!(store.values()[&item.key] == list, "a part was written twice");
 }
 
-/// There are more pending entries than fit in the stream's first part, and some refer to deleted entries.
+/// There are more pending entries than fit in the stream's first part. The first part must still carry those that refer to deleted
+/// entries, because `XCLAIM` cannot add them later.
 #[tokio::test]
 async fn stream_with_many_pending_entries_is_restored() {
     const GROUPS: u64 = 8;
     const DELETED_ENTRIES: u64 = 9;
     // Test with entries that fit in one part, and with entries that need several.
-    for last in [1500, 3000] {
+    for last_ms in [1500, 3000] {
         let id = |ms| EntryId { ms, sequence: 0 };
         let entry = |ms| Entry { id: id(ms), fields: vec![Bytes::from("name"), Bytes::from("value")] };
         let pending = |ms: u64| Pending {
@@ -171,16 +179,16 @@ async fn stream_with_many_pending_entries_is_restored() {
         let consumer = |number| Consumer { name: Bytes::from(format!("consumer-{number}")), seen_ms: 5 };
         let group = |number| Group {
             name: Bytes::from(format!("group-{number}")),
-            last: id(last),
-            read: last,
-            pending: (1..=last).map(pending).collect(),
+            last: id(last_ms),
+            read: last_ms,
+            pending: (1..=last_ms).map(pending).collect(),
             consumers: (0..4).map(consumer).collect(),
         };
         let stream = Stream {
-            entries: (DELETED_ENTRIES + 1..=last).map(entry).collect(),
-            last: id(last),
+            entries: (DELETED_ENTRIES + 1..=last_ms).map(entry).collect(),
+            last: id(last_ms),
             max_deleted: id(DELETED_ENTRIES),
-            added: last,
+            added: last_ms,
             groups: (0..GROUPS).map(group).collect(),
         };
         let (key, value) = (Bytes::from("stream"), Value::Stream(stream.clone()));
@@ -191,36 +199,40 @@ async fn stream_with_many_pending_entries_is_restored() {
         let store = TransactionStore::default();
         let item = Item { database: 0, key: key.clone(), value: Ok(value.clone()), expires_at_ms: None };
         put(&store, &item).await.unwrap();
-        let found = store.items().remove(&key).unwrap();
-        assert!(found.is_same(&value), "{last}");
+        let found = store.values().remove(&key).unwrap();
+        assert!(found.is_same(&value), "{last_ms}");
         let Value::Stream(found) = found else { panic!("expected a stream") };
         for (found, group) in found.groups.iter().zip(&stream.groups) {
-            assert!(found.pending == group.pending, "{last}");
+            assert!(found.pending == group.pending, "{last_ms}");
         }
     }
 }
 
+/// Returns the item for a set under the key `set`, and a copy of its value.
 fn set_of(members: &[&'static str], expires_at_ms: Option<u64>) -> (Item, Value) {
     let value = Value::Set(members.iter().copied().map(Bytes::from).collect());
     (Item { database: 0, key: Bytes::from("set"), value: Ok(value.clone()), expires_at_ms }, value)
 }
 
-/// Even a few elements may span more pages than one transaction can read.
+/// A large collection is stored in pages. Even a few changed elements may span more pages than one transaction can read.
 #[tokio::test]
 async fn diff_too_large_for_one_transaction_falls_back_to_a_full_write() {
-    let ((before, current), (item, value)) = (set_of(&["a", "b"], None), set_of(&["a", "c"], None));
+    let ((old_item, old_value), (item, value)) = (set_of(&["a", "b"], None), set_of(&["a", "c"], None));
     let store = TransactionStore { refuses_at: 2, ..TransactionStore::default() };
-    put(&store, &before).await.unwrap();
-    put_difference(&store, &item, &(current, None)).await.unwrap();
-    assert!(store.items()[&item.key].is_same(&value));
+    put(&store, &old_item).await.unwrap();
+    let no_expiry = None;
+    put_difference(&store, &item, &(old_value, no_expiry)).await.unwrap();
+    assert!(store.values()[&item.key].is_same(&value));
 }
 
 #[tokio::test]
-async fn key_that_expired_after_the_comparison_is_written_in_full() {
+async fn key_that_expired_after_it_was_read_is_written_in_full() {
     for members in [&["a", "b"][..], &["a"]] {
         let (store, (item, value)) = (TransactionStore::default(), set_of(members, Some(NOW_MS + 60_000)));
-        put_difference(&store, &item, &(set_of(&["a"], None).1, Some(NOW_MS - 1))).await.unwrap();
-        assert!(store.items().get(&item.key).is_some_and(|found| found.is_same(&value)), "{members:?}");
+        // The caller has read this value, but it has since expired, so the store is empty.
+        let ((_, old_value), old_expiry_ms) = (set_of(&["a"], None), Some(NOW_MS - 1));
+        put_difference(&store, &item, &(old_value, old_expiry_ms)).await.unwrap();
+        assert!(store.values().get(&item.key).is_some_and(|found| found.is_same(&value)), "{members:?}");
     }
 }
 
