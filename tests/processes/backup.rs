@@ -255,7 +255,7 @@ fn fill_with_noise(connection: &mut Connection, keys: u64) -> anyhow::Result<()>
 
 /// The failed restore has loaded part of the corrupt backup. No client was admitted, so that data can be discarded.
 #[test]
-fn a_restore_that_failed_begins_anew_from_another_backup() -> anyhow::Result<()> {
+fn failed_restore_starts_over_from_another_backup() -> anyhow::Result<()> {
     const KEYS: u64 = 2000;
     let (mut ring, mut target) = (Ring::start(&["--nodes", "3"])?, Ring::start(&["--nodes", "3"])?);
     let directory = tempfile::tempdir()?;

@@ -216,7 +216,7 @@ fn histories_cover_all_failure_scenarios() {
 }
 
 #[test]
-fn a_bug_that_is_put_in_is_found() {
+fn every_planted_bug_is_found() {
     for bug in Bug::ALL {
         // One bug takes thousands of histories to find, so its search starts shortly before the failing seed.
         let first = if bug == Bug::NewListServesBeforeProposal { 14_000 } else { 0 };

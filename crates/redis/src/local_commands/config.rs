@@ -79,7 +79,7 @@ pub(crate) async fn answer_cluster_wide(server: &Server, arguments: &[Bytes]) ->
 /// * any other known setting, if the new value equals the current one.
 fn set(server: &Server, pairs: &[Bytes]) -> Result<Reply, CommandError> {
     let settings = settings(server);
-    let mut updates = Vec::new();
+    let (mut seen_names, mut updates) = (Vec::new(), Vec::new());
     for pair in pairs.chunks_exact(2) {
         let name = pair[0].to_ascii_lowercase();
         let Some((name, current_value)) = settings.iter().find(|(known, _)| known.as_bytes() == name) else {
@@ -90,9 +90,10 @@ fn set(server: &Server, pairs: &[Bytes]) -> Result<Reply, CommandError> {
                 "ERR CONFIG SET failed (possibly related to argument '{name}') - {reason}"
             ))
         };
-        if updates.iter().any(|(earlier, _)| earlier == name) {
+        if seen_names.contains(name) {
             return Err(failed("duplicate parameter"));
         }
+        seen_names.push(*name);
         let number = integer(&pair[1]).ok_or_else(|| failed("argument couldn't be parsed into an integer"));
         match *name {
             SLOW_LOG_THRESHOLD => updates.push((SLOW_LOG_THRESHOLD, number?)),

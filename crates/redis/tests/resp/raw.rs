@@ -163,6 +163,10 @@ async fn errors_match_redis() {
             "-ERR AUTH <password> called without any password configured for the default user. \
              Are you sure your configuration is correct?",
         ),
+        (
+            "CONFIG SET notify-keyspace-events KEA notify-keyspace-events K",
+            "-ERR CONFIG SET failed (possibly related to argument 'notify-keyspace-events') - duplicate parameter",
+        ),
         ("COMMAND LIST FILTERBY PATTERN GETR*", "*1\r\n$8\r\ngetrange"),
         ("COMMAND GETKEYS mset a b c d", "*2\r\n$1\r\na\r\n$1\r\nc"),
         ("COMMAND GETKEYS ping", "-ERR The command has no key arguments"),
