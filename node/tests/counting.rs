@@ -1,4 +1,7 @@
-//! A node's counters stay correct when commits fail.
+//! Tests that a node's counts of its hints and objects stay correct across failed commits to disk, and across restarts.
+//!
+//! An *object* is a key's values with their version vector. The *committer* writes batches of changes to the storage engine. An
+//! *overlay* holds changes in memory until they are committed.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
@@ -8,6 +11,7 @@ use annulus_node::replica::{Hints, Objects, Overlay, Replica, ReplicaParts, Stor
 use annulus_node::ring_state::RingState;
 use annulus_node::storage::{ActorIds, Change, Committer, Engine, Keyspace, MemoryEngine, Reader};
 use bytes::Bytes;
+use dynamo::anti_entropy::LEAVES;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object, Payload, Value};
 use dynamo::token::Token;
@@ -15,34 +19,43 @@ use std::sync::Arc;
 use std::time::Duration;
 use uuid::Uuid;
 
-fn object(birth: u64) -> Bytes {
+/// The member for which all hints in these tests are stored.
+const TARGET: Uuid = Uuid::nil();
+/// The simulated duration of a commit.
+const COMMIT_TIME: Duration = Duration::from_millis(1);
+/// An object cache size of zero bytes.
+const NO_CACHE: usize = 0;
+
+/// Returns an encoded object. Objects with different `writer` numbers have concurrent versions.
+fn object(writer: u64) -> Bytes {
     let payload = Payload::Bytes(Bytes::from_static(b"value"));
     let value = Value { timestamp: Hlc::from_wall(1), expires_at_ms: None, payload };
-    Object::default().overwrite(Actor { incarnation: 1, birth }, value).encode()
+    Object::default().overwrite(Actor { incarnation: 1, birth: writer }, value).encode()
 }
 
 fn open_hints() -> (Arc<MemoryEngine>, Hints) {
     let engine = Arc::new(MemoryEngine::new());
-    let overlay = Overlay::new(Keyspace::Hints, 0);
+    let overlay = Overlay::new(Keyspace::Hints, NO_CACHE);
     let committer = {
         let overlay = overlay.clone();
-        Committer::inline(engine.clone(), &Limits::default(), Duration::from_millis(1), move |changes, stored| {
+        Committer::inline(engine.clone(), &Limits::default(), COMMIT_TIME, move |changes, stored| {
             overlay.committed(changes, stored.is_ok());
         })
     };
-    let objects = Objects::new(Reader::new(engine.clone(), 0).unwrap(), committer, overlay);
+    let objects = Objects::new(Reader::new(engine.clone(), NO_CACHE).unwrap(), committer, overlay);
     (engine, Hints::open(objects, &Limits::default()).unwrap())
 }
 
 /// Stores a hint, and returns whether it became durable.
 async fn store_hint(hints: &Hints, object: Bytes) -> bool {
-    let held = hints.store(Uuid::nil(), Token(7), b"key", object).await.unwrap();
-    held.unwrap().await.is_ok()
+    let commit = hints.store(TARGET, Token(7), b"key", object).await.unwrap();
+    commit.unwrap().await.is_ok()
 }
 
 fn only_hint(hints: &Hints) -> StoredHint {
-    assert!(hints.targets().into_iter().eq([Uuid::nil()]));
-    let mut page = futures::executor::block_on(hints.page(Uuid::nil(), None, 10)).unwrap();
+    assert!(hints.targets().into_iter().eq([TARGET]));
+    let (after, items_max) = (None, 10);
+    let mut page = futures::executor::block_on(hints.page(TARGET, after, items_max)).unwrap();
     assert!(page.next.is_none() && page.hints.len() == 1);
     page.hints.remove(0)
 }
@@ -55,25 +68,25 @@ async fn hints_whose_commit_failed_are_not_counted() {
     assert_eq!(hints.usage(), (0, 0), "no hint is stored");
     assert!(hints.targets().is_empty());
     assert!(store_hint(&hints, object(1)).await);
-    let held = hints.usage();
-    assert_eq!(held.0, 1);
+    let usage @ (count, _bytes) = hints.usage();
+    assert_eq!(count, 1);
 
-    // Replacing it with a newer hint fails, so the older one remains.
+    // Updating the hint fails, so its old version remains.
     engine.fail_commits(1);
     assert!(!store_hint(&hints, object(2)).await);
-    assert_eq!(hints.usage(), held);
+    assert_eq!(hints.usage(), usage);
 
-    // Removing it fails too.
+    // Removing the hint fails too.
     engine.fail_commits(1);
     assert!(hints.remove_delivered(&[only_hint(&hints)]).await.is_err());
-    assert_eq!(hints.usage(), held);
+    assert_eq!(hints.usage(), usage);
     hints.remove_delivered(&[only_hint(&hints)]).await.unwrap();
     assert_eq!(hints.usage(), (0, 0));
     assert!(hints.targets().is_empty());
 }
 
 #[tokio::test]
-async fn several_changes_of_a_hint_in_one_failed_commit_are_corrected_once() {
+async fn usage_is_restored_when_a_commit_with_two_changes_of_one_hint_fails() {
     let (engine, hints) = open_hints();
     engine.fail_commits(1);
     let (first, second) = tokio::join!(store_hint(&hints, object(1)), store_hint(&hints, object(2)));
@@ -81,21 +94,22 @@ async fn several_changes_of_a_hint_in_one_failed_commit_are_corrected_once() {
     assert_eq!(hints.usage(), (0, 0));
 }
 
+/// Opens a node's local data on `engine`, as at startup.
 pub fn open_replica(engine: &Arc<MemoryEngine>) -> (Replica, Committer) {
     let limits = Limits::default();
     let overlays = overlays(&limits);
-    let callback = overlays.clone();
-    let committer =
-        Committer::inline(engine.clone(), &limits, Duration::from_millis(1), move |changes, stored| {
-            callback.committed(changes, stored.is_ok());
-        });
-    let ring = RingState::open(Uuid::nil(), Uuid::nil(), engine.as_ref(), committer.clone(), None).unwrap();
+    let overlays_in_callback = overlays.clone();
+    let committer = Committer::inline(engine.clone(), &limits, COMMIT_TIME, move |changes, stored| {
+        overlays_in_callback.committed(changes, stored.is_ok());
+    });
+    let (cluster_id, node_id, tls, random) = (Uuid::nil(), Uuid::nil(), None, 1);
+    let ring = RingState::open(cluster_id, node_id, engine.as_ref(), committer.clone(), tls).unwrap();
     let parts = ReplicaParts {
         engine: engine.clone(),
         committer: committer.clone(),
         overlays,
         ring: Arc::new(ring),
-        actor_ids: ActorIds::open(engine.clone(), 1).unwrap(),
+        actor_ids: ActorIds::open(engine.clone(), random).unwrap(),
         wall: Arc::new(|| Duration::from_millis(1)),
     };
     (Replica::open(parts, &limits).unwrap(), committer)
@@ -113,22 +127,28 @@ async fn counts_are_restored_unless_an_earlier_release_has_run() {
     let scans = || engine.scan_stats(Keyspace::Data).scans;
 
     let (first, committer) = open_replica(&engine);
-    let (total, counted) = (first.counters().total(), scans());
-    assert!(total.items == 100 && counted > 0);
+    let (total, scans_after_count) = (first.counters().total(), scans());
+    assert!(total.items == 100 && scans_after_count > 0);
     committer.close().await;
     assert!(first.save_counters().unwrap());
 
     let (second, committer) = open_replica(&engine);
-    assert_eq!((second.counters().total(), scans()), (total, counted), "the counts are restored without a scan");
-    assert!(second.leaves().checksums(0..65536).eq(first.leaves().checksums(0..65536)));
+    assert_eq!(
+        (second.counters().total(), scans()),
+        (total, scans_after_count),
+        "the counts are restored without a scan"
+    );
+    // The checksums in the leaves of the anti-entropy Merkle tree are restored too.
+    assert!(second.leaves().checksums(0..LEAVES).eq(first.leaves().checksums(0..LEAVES)));
 
-    // An earlier release deletes this key at startup, and logs none of its writes.
+    // Simulate a rollback to release 0.5.0 or earlier, which writes objects without updating the saved counts. Such a release
+    // deletes the key `sums` at startup, and the saved counts are invalid without that key.
     drop((second, committer));
     engine
         .commit(&[Change::Remove { space: Keyspace::Meta, key: Bytes::from_static(b"sums") }, put(1000)])
         .unwrap();
     let (third, committer) = open_replica(&engine);
-    assert!(third.counters().total().items == 101 && scans() > counted, "the objects are recounted");
+    assert!(third.counters().total().items == 101 && scans() > scans_after_count, "the objects are recounted");
 
     committer.close().await;
     assert!(third.save_counters().unwrap());

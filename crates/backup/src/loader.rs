@@ -1,4 +1,7 @@
-//! Writes the keys from RDB files into a cluster.
+//! Writes the keys from RDB files into a cluster. An [`Item`] is one key from a file, with its value and expiry.
+//!
+//! To *synchronize* a cluster with a backup is to make its data equal to the backup: only keys that differ are written, and keys
+//! that the backup lacks are deleted.
 
 use crate::encryption::Identity;
 use crate::existing_keys::{Comparison, ExistingKeys};
@@ -20,14 +23,16 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Maximum number of concurrent writes, and their maximum total size in KiB.
+/// Maximum number of concurrent writes.
 const WRITES_IN_FLIGHT_MAX: usize = 256;
+/// The memory budget: the maximum total size of the items that have been read but not yet written, in KiB.
 const IN_FLIGHT_KIB_MAX: u32 = 32 << 10;
 /// How long a failing write is retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
+/// The delay before the first retry. It doubles with each retry, up to `BACKOFF_MAX`.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
-/// Maximum number of keys that are logged by name because they cannot be stored in full. Further keys are only counted.
+/// Maximum number of skipped or incompletely restored keys that are logged by name. Further keys are only counted.
 const LOGGED_KEYS_MAX: u64 = 1000;
 
 /// Writes keys into a cluster.
@@ -35,8 +40,11 @@ pub(crate) struct Loader {
     pub(crate) store: Arc<dyn KeyValue>,
     /// If set, only the keys that match this pattern are written.
     pub(crate) keys: Option<Bytes>,
+    /// Whether keys and function libraries that already exist in the cluster are left unchanged.
     pub(crate) only_missing: bool,
+    /// Keys that have expired by this time are not written.
     pub(crate) now_ms: u64,
+    /// The private key that decrypts the backup, if it is encrypted.
     pub(crate) identity: Option<Identity>,
     pub(crate) progress: Progress,
 }
@@ -50,45 +58,46 @@ enum WriteMode {
     IfDifferent,
 }
 
-/// The state of synchronizing a non-empty cluster with a backup, which is kept from one file to the next.
+/// The progress of synchronizing a non-empty cluster with a backup. It is carried over from one file to the next.
 pub(crate) struct SyncState {
     existing: ExistingKeys,
-    /// Maximum number of hash slots by which keys in the backup can be out of order.
+    /// A backup is sorted by hash slot, but only roughly: its keys can be out of order by up to this many slots.
     span_slots: u16,
     /// In all hash slots below this one, the keys that the backup lacks have been deleted from the cluster.
-    next: u16,
+    deleted_below_slot: u16,
+    /// Source code of the function libraries in the files that have been read so far.
     libraries: Vec<Bytes>,
 }
 
 impl SyncState {
     pub(crate) fn new(existing: ExistingKeys, span_slots: u16) -> Self {
-        Self { existing, span_slots, next: 0, libraries: Vec::new() }
+        Self { existing, span_slots, deleted_below_slot: 0, libraries: Vec::new() }
     }
 }
 
 impl Loader {
-    /// Restores the keys from the file at `location`, whose size is `bytes`. `file` is its manifest entry, if it belongs to a
-    /// backup. With `sync`, the keys are compared with those already in the cluster.
+    /// Restores the keys from the file at `location`, whose size is `file_bytes`. `manifest_entry` is set if the file belongs
+    /// to a backup. `sync` is set if the cluster is being synchronized with that backup.
     pub(crate) async fn restore_file(
         &self,
         location: &Location,
-        bytes: u64,
-        file: Option<DataFile>,
+        file_bytes: u64,
+        manifest_entry: Option<DataFile>,
         mut sync: Option<&mut SyncState>,
     ) -> Result<(), Error> {
-        let download = Download::start(location.download_parts(bytes));
-        let failure = download.failure();
+        let download = Download::start(location.download_parts(file_bytes));
+        let download_error = download.failure();
         let (sender, mut items) = ItemSender::new();
         let (keys, now_ms, identity) = (self.keys.clone(), self.now_ms, self.identity.clone());
-        let level = self.store.level();
+        let data_level = self.store.level();
         let wanted = move |item: &Item| {
             item.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms)
                 && keys.as_ref().is_none_or(|pattern| rdb::matches(pattern, &item.key))
         };
-        let reading = tokio::task::spawn_blocking(move || match file {
-            None => read_items(download, now_ms, level, &wanted, &sender),
-            Some(file) => read_verified(download, identity.as_ref(), &file, |input| {
-                read_items(input, now_ms, level, &wanted, &sender)
+        let reading = tokio::task::spawn_blocking(move || match manifest_entry {
+            None => read_items(download, now_ms, data_level, &wanted, &sender),
+            Some(entry) => read_verified(download, identity.as_ref(), &entry, |input| {
+                read_items(input, now_ms, data_level, &wanted, &sender)
             }),
         });
         let mut writes = JoinSet::new();
@@ -97,12 +106,13 @@ impl Loader {
                 _ if self.only_missing => WriteMode::IfAbsent,
                 None => WriteMode::Replace,
                 Some(sync) => {
-                    let complete = (key_of(&item).slot() + 1).saturating_sub(sync.span_slots);
-                    if complete >= sync.next + sync.span_slots {
-                        // Wait for in-flight writes. A large collection is first written under a temporary key, which must not be
-                        // deleted as a key that the backup lacks.
+                    // The rest of the backup has no keys in the slots below this one.
+                    let read_below_slot = (key_of(&item).slot() + 1).saturating_sub(sync.span_slots);
+                    if read_below_slot >= sync.deleted_below_slot + sync.span_slots {
+                        // Wait for in-flight writes. A large collection is first written under a temporary key, and
+                        // `delete_missing` would delete that key because the backup lacks it.
                         join_writes(&mut writes).await?;
-                        self.delete_missing(sync, complete).await?;
+                        self.delete_missing(sync, read_below_slot).await?;
                     }
                     match sync.existing.compare(&item).await? {
                         Comparison::Equal => {
@@ -121,19 +131,19 @@ impl Loader {
         }
         join_writes(&mut writes).await?;
         let read = reading.await.map_err(cluster_error)?;
-        let libraries = read.map_err(|why| failure.or_corrupt(location, why))?;
+        let libraries = read.map_err(|why| download_error.or_corrupt(location, why))?;
         match sync {
             // Libraries are synchronized together, after all files have been read.
             Some(sync) => sync.libraries.extend(libraries),
-            // A key pattern selects no libraries.
+            // Libraries are not restored if only the keys that match a pattern are wanted.
             None if self.keys.is_some() || libraries.is_empty() => {}
             None => self.put_libraries(&libraries).await?,
         }
         Ok(())
     }
 
-    /// Deletes the keys that the backup lacks from the cluster, and synchronizes the function libraries. Call it after all files
-    /// are restored.
+    /// Deletes the cluster's remaining keys that are not in the backup, and synchronizes the function libraries. Call it after
+    /// all files are restored.
     pub(crate) async fn finish_sync(&self, mut sync: SyncState) -> Result<(), Error> {
         self.delete_missing(&mut sync, SLOTS).await?;
         let (mut current, mut wanted) = (std::mem::take(&mut sync.existing.libraries), sync.libraries);
@@ -146,7 +156,7 @@ impl Loader {
         if wanted.is_empty() { Ok(()) } else { self.put_libraries(&wanted).await }
     }
 
-    /// Deletes the keys that the backup lacks from all hash slots below `end`.
+    /// In all hash slots below `end`, deletes the cluster's keys that are not in the backup.
     async fn delete_missing(&self, sync: &mut SyncState, end: u16) -> Result<(), Error> {
         let missing = sync.existing.take_before(end).await?;
         let deletes = missing.iter().map(|key| async {
@@ -154,12 +164,13 @@ impl Loader {
             with_retries(remove).await?.map_err(Error::Cluster)
         });
         stream::iter(deletes).buffer_unordered(WRITES_IN_FLIGHT_MAX).try_collect::<()>().await?;
-        sync.next = end;
+        sync.deleted_below_slot = end;
         Ok(())
     }
 
     async fn put_libraries(&self, libraries: &[Bytes]) -> Result<(), Error> {
-        let put = || async { Ok(dataset::put_libraries(&*self.store, libraries, !self.only_missing).await?) };
+        let replace = !self.only_missing;
+        let put = || async { Ok(dataset::put_libraries(&*self.store, libraries, replace).await?) };
         for why in with_retries(put).await?.unwrap_or_else(|why| vec![why]) {
             tracing::warn!(why, "a function library was not restored");
         }
@@ -192,11 +203,11 @@ struct ItemSender {
 }
 
 impl ItemSender {
-    /// Creates an outlet in the current runtime, and its receiver.
+    /// Creates a sender and its receiver. Must be called within a Tokio runtime.
     fn new() -> (Self, mpsc::Receiver<(Item, OwnedSemaphorePermit)>) {
-        let (items, download) = mpsc::channel(WRITES_IN_FLIGHT_MAX);
+        let (items, receiver) = mpsc::channel(WRITES_IN_FLIGHT_MAX);
         let budget = Arc::new(Semaphore::new(IN_FLIGHT_KIB_MAX as usize));
-        (Self { items, budget, runtime: Handle::current() }, download)
+        (Self { items, budget, runtime: Handle::current() }, receiver)
     }
 
     /// Blocks until the budget allows the item, and sends it. Returns `None` if the receiver was dropped.
@@ -211,19 +222,20 @@ impl ItemSender {
 fn read_items(
     mut input: impl Read,
     now_ms: u64,
-    level: u32,
+    data_level: u32,
     wanted: &dyn Fn(&Item) -> bool,
     sender: &ItemSender,
 ) -> Result<Vec<Bytes>, String> {
-    let mut file = File::open(&mut input).map_err(|error| error.to_string())?.as_of(now_ms).for_level(level);
-    let mut keys_without_expiry = 0;
+    let mut file = File::open(&mut input).map_err(|error| error.to_string())?.as_of(now_ms).for_level(data_level);
+    let mut keys_with_lost_expiries = 0;
     while let Some(item) = file.next_item().map_err(|error| error.to_string())? {
         if !wanted(&item) {
             continue;
         }
+        // Fields or members of this key have their own expiry times, which the cluster cannot store.
         if file.lost_expiries() > 0 {
-            keys_without_expiry += 1;
-            if keys_without_expiry <= LOGGED_KEYS_MAX {
+            keys_with_lost_expiries += 1;
+            if keys_with_lost_expiries <= LOGGED_KEYS_MAX {
                 let (key, parts) = (String::from_utf8_lossy(&item.key), file.lost_expiries());
                 tracing::warn!(%key, parts, "fields or members of a key were restored without their expiry");
             }
@@ -232,9 +244,9 @@ fn read_items(
             return Err(String::from("it was not read completely"));
         }
     }
-    if keys_without_expiry > 0 {
+    if keys_with_lost_expiries > 0 {
         tracing::warn!(
-            keys = keys_without_expiry,
+            keys = keys_with_lost_expiries,
             "some keys were restored without the expiry of their fields or members"
         );
     }
@@ -243,17 +255,18 @@ fn read_items(
     std::io::copy(&mut input, &mut std::io::sink()).map(|_| libraries).map_err(|error| error.to_string())
 }
 
-/// Retries a request with backoff, for up to `RETRY_TIMEOUT`. The inner error means that the cluster has rejected it permanently.
+/// Retries a request with backoff, for up to `RETRY_TIMEOUT`. Returns `Ok(Err(reason))` if the cluster has
+/// rejected the request permanently.
 pub(crate) async fn with_retries<T, F>(attempt: impl Fn() -> F) -> Result<Result<T, String>, Error>
 where
     F: Future<Output = Result<T, PutError>>,
 {
-    let (until, mut backoff) = (Instant::now() + RETRY_TIMEOUT, BACKOFF_MIN);
+    let (deadline, mut backoff) = (Instant::now() + RETRY_TIMEOUT, BACKOFF_MIN);
     loop {
         match attempt().await {
             Ok(done) => return Ok(Ok(done)),
             Err(PutError::Refused(why)) => return Ok(Err(why)),
-            Err(PutError::Request(error)) if Instant::now() >= until => return Err(cluster_error(error)),
+            Err(PutError::Request(error)) if Instant::now() >= deadline => return Err(cluster_error(error)),
             Err(PutError::Request(error)) => {
                 tracing::debug!(%error, "write failed; retrying");
                 tokio::time::sleep(backoff).await;
@@ -276,11 +289,10 @@ async fn put(
         match mode {
             WriteMode::Replace => dataset::put(&*store, &item).await?,
             WriteMode::IfAbsent => {
-                let was_tried = was_tried.swap(true, Relaxed);
+                let is_retry = was_tried.swap(true, Relaxed);
                 // An earlier attempt whose reply was lost may have written the value that exists now.
-                return Ok(
-                    dataset::put_if_absent(&*store, &item).await? || was_tried && has_value(&*store, &item).await
-                );
+                return Ok(dataset::put_if_absent(&*store, &item).await?
+                    || is_retry && has_same_value(&*store, &item).await);
             }
             WriteMode::IfDifferent => match read_current(&*store, &item).await {
                 Some(current) if is_same(&item, &current) => {}
@@ -297,7 +309,7 @@ async fn put(
         }),
         Err(why) => {
             if mode == WriteMode::IfDifferent {
-                // The cluster's old value does not match the backup either, so delete it.
+                // The backup's value cannot be stored. Delete the cluster's old value, because it differs from the backup.
                 let remove = || async { Ok(dataset::remove(&*store, &key_of(&item)).await?) };
                 with_retries(remove).await?.map_err(Error::Cluster)?;
             }
@@ -320,27 +332,28 @@ async fn read_current(store: &dyn KeyValue, item: &Item) -> Option<(Value, Optio
     dataset::read_keys(store, &[key_of(item)]).await.pop().and_then(|read| read.ok().flatten())
 }
 
-fn is_same(item: &Item, (current, until): &(Value, Option<u64>)) -> bool {
-    item.expires_at_ms == *until && item.value.as_ref().is_ok_and(|value| value.is_same(current))
+fn is_same(item: &Item, (current, expires_at_ms): &(Value, Option<u64>)) -> bool {
+    item.expires_at_ms == *expires_at_ms && item.value.as_ref().is_ok_and(|value| value.is_same(current))
 }
 
 /// Returns whether the key has the same value in the cluster as in the backup.
-async fn has_value(store: &dyn KeyValue, item: &Item) -> bool {
+async fn has_same_value(store: &dyn KeyValue, item: &Item) -> bool {
     let current = read_current(store, item).await;
     current.is_some_and(|(current, _)| item.value.as_ref().is_ok_and(|value| value.is_same(&current)))
 }
 
+/// Estimates the memory that an item uses. The added numbers approximate the overhead of each element.
 fn memory_bytes(item: &Item) -> usize {
-    let strings = |strings: &[Bytes]| strings.iter().map(|string| string.len() + 32).sum::<usize>();
+    let strings_bytes = |strings: &[Bytes]| strings.iter().map(|string| string.len() + 32).sum::<usize>();
     let value = match &item.value {
         Err(_) => 0,
         Ok(Value::String(string)) => string.len(),
-        Ok(Value::List(elements) | Value::Set(elements)) => strings(elements),
+        Ok(Value::List(elements) | Value::Set(elements)) => strings_bytes(elements),
         Ok(Value::Hash(fields)) => fields.iter().map(|field| field.name.len() + field.value.len() + 64).sum(),
         Ok(Value::SortedSet(members)) => members.iter().map(|(member, _)| member.len() + 40).sum(),
         Ok(Value::Stream(stream)) => {
             let pending: usize = stream.groups.iter().map(|group| group.pending.len() * 64).sum();
-            pending + stream.entries.iter().map(|entry| strings(&entry.fields) + 40).sum::<usize>()
+            pending + stream.entries.iter().map(|entry| strings_bytes(&entry.fields) + 40).sum::<usize>()
         }
     };
     item.key.len() + value
@@ -354,25 +367,29 @@ mod tests {
     #[tokio::test]
     async fn read_ahead_is_limited_by_the_memory_budget() {
         const KEYS: usize = 48;
-        let (mut writer, first) = FileWriter::begin();
+        let (mut writer, header) = FileWriter::begin();
         let (mut piece, value) = (Piece::default(), Value::String(Bytes::from(vec![7; 1 << 20])));
-        (0..KEYS).for_each(|key| piece.push(0, key.to_string().as_bytes(), &value, None));
+        let (database, expires_at_ms) = (0, None);
+        (0..KEYS).for_each(|key| piece.push(database, key.to_string().as_bytes(), &value, expires_at_ms));
         let piece = piece.into_bytes();
         writer.add(&piece);
-        let file: Vec<u8> = [first, piece, writer.end()].concat();
+        let file: Vec<u8> = [header, piece, writer.end()].concat();
         let (sender, mut items) = ItemSender::new();
-        let reading = tokio::task::spawn_blocking(move || read_items(&file[..], 0, 1, &|_: &Item| true, &sender));
+        let (now_ms, data_level) = (0, 1);
+        let reading = tokio::task::spawn_blocking(move || {
+            read_items(&file[..], now_ms, data_level, &|_: &Item| true, &sender)
+        });
         let mut waiting = Vec::new();
         while let Ok(Some(item)) = tokio::time::timeout(Duration::from_secs(1), items.recv()).await {
             waiting.push(item);
         }
-        let mut download = waiting.len();
-        assert!((1..=32).contains(&download), "{download} MiB wait to be written");
+        let mut received = waiting.len();
+        assert!((1..=32).contains(&received), "{received} MiB wait to be written");
         drop(waiting);
         while items.recv().await.is_some() {
-            download += 1;
+            received += 1;
         }
-        assert_eq!(download, KEYS);
+        assert_eq!(received, KEYS);
         reading.await.unwrap().unwrap();
     }
 }

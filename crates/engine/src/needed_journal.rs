@@ -1,8 +1,9 @@
-//! Records the oldest journal that fjall still needs, in a file next to the journals.
+//! Records the oldest journal (write-ahead log file) that fjall, the LSM engine, still needs. The record is a file next to the
+//! journals, and lets startup tell a lost journal from one that fjall has deleted.
 //!
-//! fjall deletes its oldest journal once every tree has flushed that journal's entries. At startup, a deleted journal is
-//! indistinguishable from a lost one. So the oldest journal is recorded together with the versions of the trees that have not
-//! flushed its entries. While any of those trees is still at the recorded version, fjall cannot have deleted the journal.
+//! Each keyspace is one LSM tree. A tree's *version* is the number of its newest manifest, which changes with every flush. fjall
+//! deletes its oldest journal once every tree has flushed that journal's entries. So the record also lists the versions of the
+//! trees that have not flushed them yet. While any of those trees is still at its recorded version, the journal must exist.
 
 use super::corruption::OpenError;
 use super::last_sync::{encode_numbers, read_numbers};
@@ -10,8 +11,8 @@ use super::manifest;
 use std::fs;
 use std::path::Path;
 
-const FILE: &str = "needed";
-/// Placeholder for a tree that has flushed its entries.
+const FILE_NAME: &str = "needed";
+/// Placeholder in `versions` for a tree that has no unflushed entries in the journal.
 const NO_VERSION: u64 = u64::MAX;
 
 /// A journal with entries that have not been flushed to tables.
@@ -19,31 +20,33 @@ const NO_VERSION: u64 = u64::MAX;
 pub(super) struct NeededJournal {
     /// The journal's number.
     pub(super) journal: u64,
-    /// For each keyspace ID, starting at 1, the version of its tree that has not flushed the journal's entries, or `NO_VERSION`.
+    /// Element `id - 1` belongs to the keyspace with that ID. It is the tree's version if the tree had not flushed the journal's
+    /// entries, and otherwise `NO_VERSION`.
     versions: Vec<u64>,
 }
 
 impl NeededJournal {
-    /// Creates a record without any tree. It is padded to `keyspaces` entries, because versions before 0.6.0 expect one for
-    /// each of their keyspaces.
-    pub(super) fn new(journal: u64, keyspaces: u64) -> Self {
-        Self { journal, versions: (0..keyspaces).map(|_| NO_VERSION).collect() }
+    /// Creates a record that lists no tree yet. `versions` is padded to `keyspace_count` elements, because Annulus releases before
+    /// 0.6.0 expect an element for each of their keyspaces.
+    pub(super) fn new(journal: u64, keyspace_count: u64) -> Self {
+        Self { journal, versions: (0..keyspace_count).map(|_| NO_VERSION).collect() }
     }
 
     /// Reads the record. Returns `None` if it is missing or unreadable.
     pub(super) fn read(directory: &Path) -> Option<Self> {
-        let numbers = read_numbers(&directory.join(FILE))?;
+        let numbers = read_numbers(&directory.join(FILE_NAME))?;
         let (&journal, versions) = numbers.split_first()?;
         Some(Self { journal, versions: versions.to_vec() })
     }
 
-    /// Writes the record without syncing it. That is safe: an outdated record is still true, and a lost one only means that less
-    /// corruption is detected.
+    /// Writes the record without syncing it. That is safe: an outdated record cannot cause a false alarm, because it has no effect
+    /// once its trees have newer versions. A lost record only means that the loss of a journal may go undetected.
     pub(super) fn write(&self, directory: &Path) {
-        let _ = fs::write(directory.join(FILE), encode_numbers(&[&[self.journal], &self.versions[..]].concat()));
+        let _ =
+            fs::write(directory.join(FILE_NAME), encode_numbers(&[&[self.journal], &self.versions[..]].concat()));
     }
 
-    /// Records that this version of a keyspace has not flushed the journal's entries.
+    /// Records that a keyspace's tree, at this version, has not flushed the journal's entries.
     pub(super) fn add(&mut self, keyspace: u64, version: u64) {
         let Some(index) = usize::try_from(keyspace).ok().and_then(|keyspace| keyspace.checked_sub(1)) else {
             return;
@@ -52,7 +55,7 @@ impl NeededJournal {
         self.versions[index] = version;
     }
 
-    /// Returns the recorded version of a keyspace, if it had not flushed the journal's entries.
+    /// Returns the recorded version of a keyspace's tree, if the tree had not flushed the journal's entries.
     pub(super) fn version(&self, keyspace: u64) -> Option<u64> {
         self.unflushed().find(|(id, _)| *id == keyspace).map(|(_, version)| version)
     }
@@ -64,13 +67,16 @@ impl NeededJournal {
     /// Returns whether the journal must still exist, because a tree is still at its recorded version.
     pub(super) fn is_needed(&self, directory: &Path) -> Result<bool, OpenError> {
         for (keyspace, version) in self.unflushed() {
-            if manifest::newest_manifest(&directory.join("keyspaces").join(keyspace.to_string()))?.0 == version {
+            let (current_version, _checksum) =
+                manifest::newest_manifest(&directory.join("keyspaces").join(keyspace.to_string()))?;
+            if current_version == version {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
+    /// Returns the keyspace ID and the version of each tree that had not flushed the journal's entries.
     fn unflushed(&self) -> impl Iterator<Item = (u64, u64)> {
         (1..).zip(self.versions.iter().copied()).filter(|(_, version)| *version != NO_VERSION)
     }

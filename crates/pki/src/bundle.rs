@@ -1,4 +1,5 @@
-//! A member's credentials: four files, whose names are also the keys of a Secret.
+//! The credentials of a cluster *member*, such as a node or the operator. They consist of four files. In a Kubernetes Secret,
+//! each file is stored under its file name.
 
 use crate::pem::file_reader;
 use crate::{Authority, IssuedCertificate, PkiError, RingSigner, Subject};
@@ -22,7 +23,8 @@ pub struct Bundle {
     pub certificate: String,
     /// `tls.key`: the member's private key, in PEM format.
     pub key: String,
-    /// `ring.pub`: the public keys that are trusted to sign rings, one per line. See [`crate::RingKeys`].
+    /// `ring.pub`: the public keys that verify the operator's signature on a ring (the assignment of data to nodes), one per
+    /// line. See [`crate::RingKeys`].
     pub ring_keys: String,
 }
 
@@ -37,7 +39,7 @@ impl fmt::Debug for Bundle {
 }
 
 impl Bundle {
-    /// Issues the credentials for a new member of a cluster.
+    /// Issues new credentials for `subject`. They trust only the CA `authority`, and only rings that `signer` has signed.
     ///
     /// # Errors
     /// Fails if [`Authority::issue`] fails.
@@ -58,7 +60,7 @@ impl Bundle {
     pub fn fingerprint(&self) -> String {
         let Self { authorities, certificate, key: _, ring_keys } = self;
         let mut context = ring::digest::Context::new(&ring::digest::SHA256);
-        // A NUL byte is an unambiguous separator, because no part contains one.
+        // A NUL byte is an unambiguous separator, because none of the files contains a NUL.
         [authorities, certificate, ring_keys]
             .iter()
             .for_each(|part| context.update(format!("{part}\0").as_bytes()));
@@ -73,17 +75,17 @@ impl Bundle {
         [(ca_crt, authorities), (tls_crt, certificate), (tls_key, key), (ring_pub, ring_keys)]
     }
 
-    /// Builds a bundle by calling `file` with each file name to get its contents.
+    /// Builds a bundle by calling `read_file` with each file name to get its contents.
     ///
     /// # Errors
-    /// Returns the first error from `file`.
-    pub fn from_files<E>(mut file: impl FnMut(&'static str) -> Result<String, E>) -> Result<Self, E> {
+    /// Returns the first error from `read_file`.
+    pub fn from_files<E>(mut read_file: impl FnMut(&'static str) -> Result<String, E>) -> Result<Self, E> {
         let [ca_crt, tls_crt, tls_key, ring_pub] = FILE_NAMES;
         Ok(Self {
-            authorities: file(ca_crt)?,
-            certificate: file(tls_crt)?,
-            key: file(tls_key)?,
-            ring_keys: file(ring_pub)?,
+            authorities: read_file(ca_crt)?,
+            certificate: read_file(tls_crt)?,
+            key: read_file(tls_key)?,
+            ring_keys: read_file(ring_pub)?,
         })
     }
 
@@ -95,7 +97,7 @@ impl Bundle {
         Self::from_files(file_reader(directory))
     }
 
-    /// Writes the files to a directory, creating it if necessary. Only the owner can read them.
+    /// Writes the files to a directory, creating the directory if necessary. New files are readable only by their owner.
     ///
     /// # Errors
     /// Fails with [`PkiError::File`] if a file cannot be written. The preceding files have already been written in that case.

@@ -1,4 +1,10 @@
 //! Handles requests from peers: replica reads and writes, forwarded writes and transactions, and the messages of slot leaders.
+//!
+//! An *object* is a key's encoded values with their version vector. A *token* is a key's position on the ring, which is divided
+//! into *partitions*. Each partition's replicas are its *preference list*, and the *placement epoch* is the ring version in which
+//! they last changed. Requests carry the placement epoch, so that a replica can reject a sender that assumes other replicas.
+//!
+//! `reply::Result` is the protobuf body of a reply. A handler's `Err` is a reply too: it lets the handler return early with `?`.
 
 mod legacy;
 
@@ -26,14 +32,15 @@ use dynamo::transaction::{Answer, CommitCondition, Message};
 use futures::{StreamExt, TryStreamExt};
 use std::sync::Arc;
 
-/// Maximum number of attempts at a peer's read. The read restarts if a local commit fails while it runs.
+/// Maximum number of times that a peer's read is executed. It is repeated if a commit to the local disk fails in the meantime.
 const READ_ATTEMPTS_MAX: usize = 10;
 
 /// Maximum total size of the objects in one reply.
 const REPLY_BYTES_MAX: usize = 1 << 20;
 
 impl Coordinator {
-    /// Merges a write from a coordinator into the local copy.
+    /// Merges a write from a coordinator into the local copy. The reply lists the nodes that hold a read lease from this node, so
+    /// that the coordinator can wait for them. If an older coordinator does not support that, the leases are revoked instead.
     pub(crate) async fn handle_store(
         &self,
         token: Token,
@@ -45,12 +52,13 @@ impl Coordinator {
         let replica = &self.parts.replica;
         let durable =
             replica.merge(token, key, object, placement_epoch).await.map_err(|error| self.error_reply(error))?;
+        // If the key has a value from a clock that was ahead, report its timestamp, so that the coordinator can retry after it.
         let Hlc(future_timestamp) = replica.future_timestamp(token, key, placement_epoch).unwrap_or_default();
         let lease_holders = self.lease_holders_after_write(token.slot(), supports_lease_holders).await;
         Ok(reply_when_durable(durable, Stored { lease_holders, future_timestamp }))
     }
 
-    /// Reads the hint that is stored for another member.
+    /// Reads the hint that is stored for another member. Members are identified by *incarnation*, the UUID of their data directory.
     pub(crate) async fn handle_read_hint(
         &self,
         token: Token,
@@ -73,13 +81,15 @@ impl Coordinator {
         key: &Bytes,
         hint: Hint,
     ) -> Result<Handled, reply::Result> {
-        // A sender with an old ring may not know that this node is leaving. Hints stored here could be lost when it is removed.
+        // Refuse unless this node owns a partition. A node without any may be leaving the ring, and its hints could be lost when it
+        // is removed. A sender with an old ring may not know that.
         if !installed.me.is_some_and(|me| installed.view.owns(me)) {
             return Err(failure_reply(failure::Code::NotAReplica, "this node does not accept hints"));
         }
         let target = uuid_from("incarnation", &hint.incarnation).map_err(invalid_request)?;
         let durable = self.parts.replica.hints.store(target, token, key, hint.object).await;
         let durable = durable.map_err(|error| self.error_reply(error))?;
+        // `fault_injection` enables deliberate bugs that the simulation must detect. It is compiled out of shipped builds.
         Ok(reply_when_durable(
             durable.filter(|_| !fault_injection::is_enabled("hint-counted-before-sync")),
             Stored::default(),
@@ -99,7 +109,8 @@ impl Coordinator {
                 self.parts.replica.wait_until_readable(key).await?;
             }
             let found = self.read_differing(installed, read)?;
-            // A failed commit may have rolled back the writes of an acknowledged transaction during the read.
+            // Use the result only if no commit failed during the read. The rollback of a failed commit can remove the local
+            // writes of an acknowledged transaction.
             if self.parts.replica.failed_commits() == failed_commits {
                 return Ok(found);
             }
@@ -115,6 +126,7 @@ impl Coordinator {
                 return Ok(invalid_request(error));
             }
             let token = installed.view.token(key);
+            // The hash 0 stands for a missing object.
             if let Some(requester_hash) = *requester_hash
                 && (replica.read_hash(token, key, *placement_epoch)?.unwrap_or(0) == requester_hash
                     || fault_injection::is_enabled("digest-not-compared"))
@@ -131,6 +143,7 @@ impl Coordinator {
             }
             objects.push(found::Object { index, object });
         }
+        // A `bytes_max` of 0 means no limit.
         if read.bytes_max > 0 && bytes as u64 > read.bytes_max {
             return Ok(reply::Result::TooLarge(bytes as u64));
         }
@@ -138,7 +151,7 @@ impl Coordinator {
         Ok(reply::Result::Found(Found { objects, lease_holders }))
     }
 
-    /// Coordinates a write for a node that is not a replica of its key.
+    /// Coordinates a write that another node has forwarded to this replica.
     pub(crate) async fn handle_coordinate(
         &self,
         installed: &Arc<InstalledRing>,
@@ -149,6 +162,7 @@ impl Coordinator {
         if !installed.me.is_some_and(|me| placement.contains(me)) {
             return Err(failure_reply(failure::Code::NotAReplica, "this node is not a replica of the key"));
         }
+        // A *change* is a read-modify-write operation on one key, which runs as a transaction.
         if let Some(change) = message.change {
             return self.handle_change(key, change, message.required_acks).await;
         }
@@ -158,9 +172,12 @@ impl Coordinator {
         let timestamps = Timestamps::received(timestamp_mode);
         let written = async {
             let written = self.coordinate(installed, key, &write, options, &timestamps).await;
-            // A transaction that timed out may still execute the write, so the reply must not claim that nothing was written.
             let written = written.map_err(|error| match (error, timestamps.local_mode()) {
+                // The write may have been passed to a transaction that timed out but can still commit. The reply must then not
+                // claim that nothing was written.
                 _ if timestamps.may_be_applied() => outcome_unknown().into(),
+                // Below data level 5, a write has a range (`span`) of allowed timestamps. If the start of that range has moved
+                // on this node, make the sender retry with a timestamp after the new start.
                 (AttemptError::Retry | AttemptError::RingChanged(_), remaining @ TimestampMode::Within(span))
                     if remaining != timestamp_mode =>
                 {
@@ -191,7 +208,7 @@ impl Coordinator {
             .map_err(|error| self.attempt_error_reply(&error))
     }
 
-    /// Converts the error of a local attempt into a reply.
+    /// Converts the error from executing a request on this node into a reply.
     fn attempt_error_reply(&self, error: &AttemptError) -> reply::Result {
         match error {
             AttemptError::Retry | AttemptError::RingChanged(_) => self.stale_epoch_reply(),
@@ -206,7 +223,7 @@ impl Coordinator {
         Ok(Body::Change(Box::new(change)))
     }
 
-    /// Responds to the leader of a slot as one of its replicas.
+    /// Handles a Paxos message from the leader of a slot. This node is one of the slot's acceptors.
     pub(crate) async fn handle_paxos(
         &self,
         paxos: &PaxosMessage,
@@ -215,10 +232,11 @@ impl Coordinator {
         let slot = u16::try_from(paxos.slot).ok().filter(|slot| *slot < SLOTS);
         let slot = slot.ok_or_else(|| failure_reply(failure::Code::Invalid, "there is no such hash slot"))?;
         let message = Message::decode(paxos.message.clone()).map_err(invalid_request)?;
+        // Advance the local hybrid logical clock to the sender's.
         self.parts.replica.observe(Hlc(paxos.now));
         let answered = self.answer_as_replica(slot, message, placement_epoch).await;
         let (answer, durable) = answered.map_err(|error| self.error_reply(error))?;
-        // An accepted batch is acknowledged like any stored object.
+        // The reply to an accepted proposal is the same `Stored` acknowledgement as for a plain write.
         if answer == Answer::Accepted {
             return Ok(reply_when_durable(durable, Stored::default()));
         }
@@ -228,13 +246,14 @@ impl Coordinator {
         Ok(Handled::Done(reply::Result::PaxosAnswer(answer.encode())))
     }
 
-    /// Executes one step of a cross-slot transaction as a participant.
+    /// Executes one step of the two-phase commit of a cross-slot transaction, as a participant. Each try to commit the transaction
+    /// is an *attempt* with its own locks.
     pub(crate) async fn handle_attempt(&self, attempt: Attempt) -> Result<reply::Result, reply::Result> {
         let released = |_| failure_reply(failure::Code::Unavailable, "the locks of the attempt were released");
         self.participate(attempt).await.map(reply::Result::Attempt).map_err(released)
     }
 
-    /// Reports whether a cross-slot transaction has committed, as the leader of its home slot.
+    /// Reports whether the cross-slot transaction that `condition` identifies has committed. This node leads its home slot.
     pub(crate) async fn handle_outcome(&self, condition: Bytes) -> Result<reply::Result, reply::Result> {
         let outcome = self
             .with_timeout(self.determine_outcome(CommitCondition::decode(condition).map_err(invalid_request)?))
@@ -242,18 +261,19 @@ impl Coordinator {
         outcome.map(reply::Result::IsCommitted).map_err(|error| self.attempt_error_reply(&error))
     }
 
-    /// [Recovers](Self::recover_slot) the slots of a partition, so that their transactions survive a change of the preference
-    /// lists.
+    /// [Recovers](Self::recover_slot) the slots of a partition: settles their undecided transactions on the replicas of
+    /// `placement_epoch`. This lets the transactions survive a change of the partition's replicas.
     pub(crate) async fn handle_recover_partition(
         &self,
         installed: &InstalledRing,
         partition: u32,
         placement_epoch: u64,
     ) -> Result<reply::Result, reply::Result> {
-        if partition >= installed.view.count().get() {
+        let partition_count = installed.view.count();
+        if partition >= partition_count.get() {
             return Err(failure_reply(failure::Code::Invalid, "there is no such partition"));
         }
-        let slots = slots(partition, installed.view.count()).filter_map(|slot| u16::try_from(slot).ok());
+        let slots = slots(partition, partition_count).filter_map(|slot| u16::try_from(slot).ok());
         let recovered = slots.map(|slot| self.with_timeout(self.recover_slot(slot, placement_epoch)));
         let recovered = futures::stream::iter(recovered).buffer_unordered(RECOVERY_CONCURRENCY);
         let recovered: Result<(), AttemptError> = recovered.try_collect().await;
@@ -270,15 +290,17 @@ impl Coordinator {
     ) -> Result<reply::Result, reply::Result> {
         let Transact { keys, program, change, required_acks, after, until, queue_position, timestamp, is_final } =
             message;
-        let serves =
+        let is_replica_of =
             |key: &Bytes| installed.me.is_some_and(|me| preference_list(installed, slot(key)).contains(&me));
-        if !keys.first().is_some_and(serves) {
+        if !keys.first().is_some_and(is_replica_of) {
             return Err(failure_reply(failure::Code::NotAReplica, "this node does not serve the slot"));
         }
+        // The transaction is either a single change or a *program*, an encoded list of commands.
         let body = match change {
             None => Body::Program(program),
             Some(change) => self.decode_change(change)?,
         };
+        // For a blocking command such as `BLPOP`: the client's position among the clients that wait for the key.
         let queue_position = queue_position.and_then(|Wait { since_ms, node, number, .. }| {
             Some((since_ms, (uuid_from("node", &node).ok()?, number)))
         });
@@ -316,11 +338,13 @@ impl Coordinator {
         }
     }
 
+    /// Returns the reply that tells the sender to retry with a ring that is at least as new as this node's.
     fn stale_epoch_reply(&self) -> reply::Result {
         reply::Result::StaleEpoch(StaleEpoch { epoch: self.parts.ring.epoch() })
     }
 }
 
+/// Acknowledges a write once `durable` resolves, or immediately if there is no commit to wait for.
 fn reply_when_durable(durable: Option<Submitted>, ack: Stored) -> Handled {
     match durable {
         Some(durable) => Handled::Storing(durable, ack),
@@ -334,8 +358,8 @@ fn decode_required_acks(required_acks: u32) -> Option<u8> {
 }
 
 fn write_from_message(message: Coordinate) -> Result<(Write, Consistency), dynamo::object::ContextError> {
-    let (write, strict) = (decode_required_acks(message.required_acks), message.strict);
-    let options = Consistency { write, strict, ..Consistency::default() };
+    let (write_quorum, strict) = (decode_required_acks(message.required_acks), message.strict);
+    let options = Consistency { write: write_quorum, strict, ..Consistency::default() };
     let causality = match message.causality {
         Some(coordinate::Causality::Context(context)) => Causality::Context(Context::decode(&context)?),
         Some(coordinate::Causality::Overwrite(_)) | None => Causality::Overwrite,

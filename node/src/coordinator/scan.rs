@@ -1,4 +1,7 @@
-//! Scans the keys of a partition.
+//! Scans the keys of a partition (a range of the ring), one page of results at a time.
+//!
+//! Keys are ordered by *storage key*: the key's *token*, which is its position on the ring, followed by the key. The cursor `after`
+//! is the storage key at which the previous page ended. An *object* is a key's values with their version vector.
 
 use super::get::decode_error;
 use super::{Coordinator, RequestError, ScanPage};
@@ -19,11 +22,11 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 const PAGE_BYTES_MAX: usize = 4 << 20;
-/// How long to wait for a member before also querying another one.
+/// How long to wait for a replica before also querying another replica.
 const HEDGE_DELAY: Duration = Duration::from_millis(200);
 
 impl Coordinator {
-    /// Returns one page of a partition, without the values that a flush has hidden.
+    /// Returns one page of a partition, without the values that `FLUSHDB` or `FLUSHALL` has deleted but that are still stored.
     pub(crate) async fn scan(
         &self,
         partition: u32,
@@ -38,7 +41,7 @@ impl Coordinator {
     }
 
     /// Reads one page of a partition from r replicas and merges the results, so that the page includes all previously
-    /// acknowledged writes. If fewer replicas are reachable, it reads from those.
+    /// acknowledged writes. If fewer than r replicas respond, it uses the responses that it has, and fails only if it has none.
     async fn scan_partition(
         &self,
         partition: u32,
@@ -49,13 +52,15 @@ impl Coordinator {
         let Some(placement) = installed.view.placement(partition) else {
             return Err(RequestError::Invalid(format!("there is no partition {partition}")));
         };
+        // Learn from peers about any `FLUSHDB` or `FLUSHALL` that this node has missed.
         self.catch_up_on_flushes(&installed).await;
-        let list = &placement.preference;
-        let needed = installed.view.ring().quorums.for_list(list.len()).0.max(1);
+        let replicas = &placement.preference;
+        let (read_quorum, _write_quorum) = installed.view.ring().quorums.for_list(replicas.len());
+        let needed = read_quorum.max(1);
         let read =
             |member: MemberIndex| self.scan_replica(&installed, member, partition, after.clone(), items_max);
-        let mut members = self.query_order(&installed, list).into_iter();
-        let mut reads: FuturesUnordered<_> = members.by_ref().take(needed).map(read).collect();
+        let mut unqueried = self.query_order(&installed, replicas).into_iter();
+        let mut reads: FuturesUnordered<_> = unqueried.by_ref().take(needed).map(read).collect();
         let (mut pages, mut failures) = (Vec::new(), Vec::new());
         let (started, mut hedge_at) = (Instant::now(), Instant::now() + HEDGE_DELAY);
         while pages.len() < needed && !reads.is_empty() {
@@ -66,12 +71,12 @@ impl Coordinator {
                 }
                 Ok(Some(Err(error))) => failures.push(error),
                 Ok(None) => break,
-                // A member that has not responded by now counts as unreachable.
+                // Stop waiting for the remaining replicas after three replica timeouts, provided that one replica has responded.
                 Err(_) if !pages.is_empty() && started.elapsed() >= self.parts.limits.replica_timeout * 3 => break,
                 Err(_) => hedge_at += HEDGE_DELAY,
             }
-            // Query the next member, either to replace a failed one or to hedge against a slow one.
-            reads.extend(members.next().map(read));
+            // Query the next replica, either to replace a failed replica or to hedge against a slow one.
+            reads.extend(unqueried.next().map(read));
         }
         if pages.is_empty() {
             return Err(RequestError::Unavailable { got: 0, need: 1, missing: failures.join(", ") });
@@ -79,11 +84,11 @@ impl Coordinator {
         merge_pages(pages, items_max).map_err(decode_error)
     }
 
-    /// Returns the members of a list in query order: this node if it is a member, then the members that follow it, and finally
-    /// the unreachable ones.
-    fn query_order(&self, installed: &InstalledRing, list: &[MemberIndex]) -> Vec<MemberIndex> {
-        let mut members = list.to_vec();
-        members.rotate_left(list.iter().position(|member| installed.me == Some(*member)).unwrap_or(0));
+    /// Returns the replicas in query order. The list is rotated so that this node comes first, if it is a replica. Replicas that
+    /// are down come last.
+    fn query_order(&self, installed: &InstalledRing, replicas: &[MemberIndex]) -> Vec<MemberIndex> {
+        let mut members = replicas.to_vec();
+        members.rotate_left(replicas.iter().position(|member| installed.me == Some(*member)).unwrap_or(0));
         let is_up = |member: &MemberIndex| self.parts.peers.by_index(*member).is_some_and(|peer| peer.is_up());
         members.sort_by_key(|member| installed.me != Some(*member) && !is_up(member));
         members
@@ -98,9 +103,11 @@ impl Coordinator {
         after: Option<Bytes>,
         items_max: usize,
     ) -> Result<Page, String> {
-        let count = installed.view.count();
-        let (first, last) = (token::first_token(partition, count), token::last_token(partition, count));
+        let partition_count = installed.view.count();
+        let (first, last) =
+            (token::first_token(partition, partition_count), token::last_token(partition, partition_count));
         if installed.me == Some(member) {
+            // Before the first page, wait until all acknowledged writes have reached the storage engine, which the scan reads.
             if after.is_none() {
                 let stored = sync::wait_until_stored(&self.parts.replica, first, last).await;
                 stored.map_err(|error| error.to_string())?;
@@ -117,6 +124,7 @@ impl Coordinator {
             after: after.unwrap_or_default(),
             items_max: u32::try_from(items_max).unwrap_or(u32::MAX),
             bytes_max: u32::try_from(PAGE_BYTES_MAX).unwrap_or(u32::MAX),
+            // `fetch_page` fills in the peer's incarnation, the ID of its data directory.
             incarnation: Bytes::new(),
         };
         let page = sync::fetch_page(&self.parts.peers, member, request).await;
@@ -128,7 +136,8 @@ impl Coordinator {
     }
 }
 
-/// Merges pages from several replicas. The result covers only the range that all of them cover, and has at most `items_max` keys.
+/// Merges pages from several replicas. The result has at most `items_max` keys. It ends no later than any page that has `more`
+/// keys to come, because that page's replica has not reported the later keys yet.
 fn merge_pages(pages: Vec<Page>, items_max: usize) -> Result<ScanPage, CodecError> {
     let ends = pages.iter().filter(|page| page.more).filter_map(|page| page.items.last());
     let mut last_key = ends.map(|(key, _)| key.clone()).min();
@@ -161,14 +170,19 @@ mod tests {
     use dynamo::object::{Actor, Payload, Value};
     use dynamo::token::Token;
 
-    fn object(actor: u64, text: &'static str) -> Object {
-        let value = Value { timestamp: Hlc(actor), expires_at_ms: None, payload: Payload::Bytes(text.into()) };
-        Object::default().overwrite(Actor { incarnation: actor, birth: 1 }, value)
+    const NODE_A: u64 = 1;
+    const NODE_B: u64 = 2;
+
+    /// Returns an object that the node `writer` has written. The node's number also serves as the timestamp.
+    fn object(writer: u64, text: &'static str) -> Object {
+        let value = Value { timestamp: Hlc(writer), expires_at_ms: None, payload: Payload::Bytes(text.into()) };
+        Object::default().overwrite(Actor { incarnation: writer, birth: 1 }, value)
     }
 
-    fn page_of(items: &[(u64, &'static str)], actor: u64, more: bool) -> Page {
+    /// Returns a page with the key `kN` at token N for each item `(N, value)`.
+    fn page_of(items: &[(u64, &'static str)], writer: u64, more: bool) -> Page {
         let item = |&(number, text): &(u64, &'static str)| {
-            (storage_key(Token(number), format!("k{number}").as_bytes()), object(actor, text).encode())
+            (storage_key(Token(number), format!("k{number}").as_bytes()), object(writer, text).encode())
         };
         Page { items: items.iter().map(item).collect(), more }
     }
@@ -179,34 +193,31 @@ mod tests {
 
     #[test]
     fn merged_page_contains_the_keys_of_all_replicas() {
-        let page = merge_pages(
-            vec![page_of(&[(1, "a"), (3, "c")], 1, false), page_of(&[(2, "b"), (3, "d")], 2, false)],
-            10,
-        );
-        let page = page.unwrap();
+        let (more, items_max) = (false, 10);
+        let pages =
+            vec![page_of(&[(1, "a"), (3, "c")], NODE_A, more), page_of(&[(2, "b"), (3, "d")], NODE_B, more)];
+        let page = merge_pages(pages, items_max).unwrap();
         assert_eq!(keys(&page), ["k1", "k2", "k3"]);
-        assert_eq!(page.items[2].1, object(1, "c").merge(&object(2, "d")));
+        assert_eq!(page.items[2].1, object(NODE_A, "c").merge(&object(NODE_B, "d")));
         assert_eq!(page.next, None);
     }
 
     #[test]
     fn merged_page_ends_with_the_shortest_incomplete_page() {
-        let page = merge_pages(
-            vec![page_of(&[(1, "a"), (5, "e")], 1, true), page_of(&[(2, "b"), (3, "c")], 2, true)],
-            10,
-        );
-        let page = page.unwrap();
+        let (more, items_max) = (true, 10);
+        let pages =
+            vec![page_of(&[(1, "a"), (5, "e")], NODE_A, more), page_of(&[(2, "b"), (3, "c")], NODE_B, more)];
+        let page = merge_pages(pages, items_max).unwrap();
         assert_eq!(keys(&page), ["k1", "k2", "k3"]);
         assert_eq!(page.next, Some(storage_key(Token(3), b"k3")));
     }
 
     #[test]
     fn merged_page_respects_the_item_limit() {
-        let page = merge_pages(
-            vec![page_of(&[(1, "a"), (3, "c")], 1, false), page_of(&[(2, "b"), (4, "d")], 2, false)],
-            2,
-        );
-        let page = page.unwrap();
+        let (more, items_max) = (false, 2);
+        let pages =
+            vec![page_of(&[(1, "a"), (3, "c")], NODE_A, more), page_of(&[(2, "b"), (4, "d")], NODE_B, more)];
+        let page = merge_pages(pages, items_max).unwrap();
         assert_eq!(keys(&page), ["k1", "k2"]);
         assert_eq!(page.next, Some(storage_key(Token(2), b"k2")));
     }

@@ -1,4 +1,5 @@
-//! The rate limit for copying between nodes. The current ring sets the number of bytes per second in each direction.
+//! Rate limits for background copying between nodes: rebalancing, anti-entropy and hint delivery. The limit in bytes per second is
+//! a setting in the current ring, and applies separately to sending and receiving.
 
 use crate::ring_state::RingState;
 use dynamo::limiter::TokenBucket;
@@ -10,19 +11,19 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// Maximum number of concurrent exports on a node.
+/// Maximum number of concurrent exports on a node. An *export* streams a range of hash slots to a backup.
 const EXPORTS_MAX: usize = 32;
 
-/// Maximum time before a waiter notices a changed limit.
+/// Maximum time for which [`Limiter::ready`] sleeps before it checks whether the limit has changed.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The limits that all copying on a node shares.
 pub(crate) struct CopyLimits {
-    /// Limits outgoing pages, handed-over objects and delivered hints.
+    /// Limits the data that other nodes pull from this node, and the hints that this node delivers.
     pub(super) sending: Limiter,
-    /// Limits incoming pages of partitions.
+    /// Limits the data that this node pulls from other nodes.
     pub(super) receiving: Limiter,
-    /// Limits the number of concurrent exports. The backup controls its own read rate.
+    /// Limits the number of concurrent exports. Exports have no rate limit here, because the backup controls its own read rate.
     pub(super) exports: Arc<Semaphore>,
 }
 
@@ -31,7 +32,7 @@ pub(super) struct Limiter {
     ring: Arc<RingState>,
     started: Instant,
     bucket: Mutex<TokenBucket>,
-    bytes: AtomicU64,
+    total_bytes: AtomicU64,
 }
 
 impl CopyLimits {
@@ -41,14 +42,14 @@ impl CopyLimits {
             ring: ring.clone(),
             started: Instant::now(),
             bucket: Mutex::default(),
-            bytes: AtomicU64::new(0),
+            total_bytes: AtomicU64::new(0),
         };
         Self { sending: limiter(), receiving: limiter(), exports: Arc::new(Semaphore::new(EXPORTS_MAX)) }
     }
 
     /// Bytes sent to other nodes by copying since the process started.
     pub(crate) fn sent_bytes(&self) -> u64 {
-        self.sending.bytes.load(Relaxed)
+        self.sending.total_bytes.load(Relaxed)
     }
 }
 
@@ -64,12 +65,13 @@ impl Limiter {
         }
     }
 
-    /// Counts bytes that were copied.
+    /// Charges the limiter for bytes that were already copied. If they exceed the limit, the next call of `ready` waits.
     pub(super) fn consume(&self, bytes: u64) {
-        self.bytes.fetch_add(bytes, Relaxed);
+        self.total_bytes.fetch_add(bytes, Relaxed);
         self.bucket.lock().take(bytes);
     }
 
+    /// Returns the limit from the current ring, or the default if this node has no ring yet.
     pub(super) fn bytes_per_second(&self) -> u64 {
         self.ring.load().map_or(COPY_BYTES_PER_SECOND, |installed| installed.view.ring().copy_bytes_per_second)
     }

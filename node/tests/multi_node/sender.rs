@@ -1,4 +1,6 @@
-//! A hand-written client for the peer protocol.
+//! A minimal client for the protocol between nodes, with which tests send raw frames to a real node.
+//!
+//! A node is identified by its *incarnation*, the UUID of its data directory. `incarnation(n)` is that of the test cluster's node n.
 
 use super::cluster::{Cluster, incarnation};
 use annulus_proto::v1::{Frame, Hello, Reply};
@@ -9,25 +11,28 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use uuid::Uuid;
 
-/// A mock member that uses only the protocol features of the first release.
+/// The first bytes on a connection between nodes. The last byte is the protocol version.
+const PREFACE: &[u8] = b"annulus\x02";
+
+/// A connection that poses as node 1. Its `Hello` advertises no optional features, like that of the first release.
 pub struct Sender<S = TcpStream>(S);
 
 impl Sender {
-    /// Opens a stream to the first node, and expects it to have the incarnation `expected`.
-    pub async fn new(cluster: &Cluster, ring: &Ring, expected: Uuid) -> Self {
-        Self::over(TcpStream::connect(cluster.peer_address(0)).await.unwrap(), ring, expected).await
+    /// Connects to node 0, and sends a `Hello` that is addressed to the incarnation `receiver`.
+    pub async fn new(cluster: &Cluster, ring: &Ring, receiver: Uuid) -> Self {
+        Self::over(TcpStream::connect(cluster.peer_address(0)).await.unwrap(), ring, receiver).await
     }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Sender<S> {
-    /// Opens a stream over an existing connection.
-    pub async fn over(mut stream: S, ring: &Ring, expected: Uuid) -> Self {
-        stream.write_all(b"annulus\x02").await.unwrap();
+    /// Like `new`, but uses an existing connection.
+    pub async fn over(mut stream: S, ring: &Ring, receiver: Uuid) -> Self {
+        stream.write_all(PREFACE).await.unwrap();
         let bytes = |uuid: Uuid| Bytes::copy_from_slice(uuid.as_bytes());
         let hello = Hello {
             cluster: bytes(ring.cluster),
             incarnation: bytes(incarnation(1)),
-            receiver: bytes(expected),
+            receiver: bytes(receiver),
             ..Hello::default()
         };
         let mut sender = Self(stream);

@@ -1,7 +1,7 @@
-//! The `StatefulSet` whose pods are the nodes.
+//! Builds the `StatefulSet` whose pods run the Annulus nodes. To avoid confusion, Kubernetes nodes are called *hosts*.
 //!
-//! Pods start concurrently (`Parallel`), and Kubernetes never rolls them (`OnDelete`): the planner decides when each one may
-//! restart.
+//! Pods start concurrently (`Parallel`), and Kubernetes never rolls them (`OnDelete`). The *planner*, the part of the operator that
+//! chooses the next action, decides when each pod may restart.
 
 use super::{
     CLUSTER_UID_LABEL, Defaults, client_certificate_secret, client_tls, label_selector, labels, metadata,
@@ -29,13 +29,14 @@ use uuid::Uuid;
 
 /// The annotation with the replica count that the operator last wrote.
 pub const REPLICAS_ANNOTATION: &str = "annulus.dev/replicas";
-/// The annotation that lists the nodes, by incarnation (data directory ID), whose pods were removed after handing off their data.
+/// The annotation that lists the decommissioned nodes: their pods were removed after they had proven that all their data was handed
+/// off. Each node is identified by its *incarnation*, the ID of its data directory.
 pub const PROVEN_ANNOTATION: &str = "annulus.dev/proven";
-/// The pod annotation that is set while the cluster is fenced because a standby has replaced it.
+/// The pod annotation that is set while the cluster blocks clients, because a standby cluster has been promoted to replace it.
 const FENCED_ANNOTATION: &str = "annulus.dev/closed";
 
-/// Maximum time for which a terminating node keeps serving. Services still route clients to its pod until all hosts have updated
-/// their endpoints.
+/// Maximum time for which a terminating node keeps serving. The delay is needed because Services route clients to the pod until
+/// all hosts have updated their endpoints.
 const STOP_DELAY_SECONDS_MAX: i64 = 5;
 const RING_DIRECTORY: &str = "/etc/annulus/ring";
 pub(super) const CREDENTIALS_DIRECTORY: &str = "/etc/annulus/tls";
@@ -44,13 +45,15 @@ const USERS_DIRECTORY: &str = "/etc/annulus/users";
 const USERS_FILE: &str = "users.acl";
 
 /// Builds the `StatefulSet`, except for the fields that the planner decides: see [`with_replicas`]. `claim_size` is the size in the
-/// existing `StatefulSet`'s claim template. Kubernetes does not allow changing it, so PVCs are expanded individually.
+/// existing `StatefulSet`'s claim template. That size is kept, because Kubernetes does not allow changing the template. PVCs are
+/// expanded individually instead.
 #[must_use]
 pub fn stateful_set(cluster: &KeyValueCluster, defaults: &Defaults, claim_size: Option<&Quantity>) -> StatefulSet {
     let name = cluster.name_any();
     let template = cluster.spec.pod_template.clone().unwrap_or_default();
     let retention = StatefulSetPersistentVolumeClaimRetentionPolicy {
-        // `onDelete: Delete` ties the PVCs to the cluster instead of its `StatefulSet`: see `ownership::claim_owner_patch`.
+        // PVCs always outlive the `StatefulSet`. With `spec.storage.onDelete: Delete`, the operator makes the `KeyValueCluster`
+        // their owner instead: see `ownership::claim_owner_patch`.
         when_deleted: Some("Retain".to_owned()),
         // After scaling in, the planner deletes volumes itself, once their data is proven to be handed off.
         when_scaled: Some("Retain".to_owned()),
@@ -74,7 +77,7 @@ pub fn stateful_set(cluster: &KeyValueCluster, defaults: &Defaults, claim_size: 
     }
 }
 
-/// Sets the fields that the planner decides: the replica count, and the incarnations that were proven safe to remove.
+/// Sets the fields that the planner decides: the replica count, and the incarnations of the decommissioned nodes.
 #[must_use]
 pub fn with_replicas(
     mut stateful_set: StatefulSet,
@@ -94,7 +97,7 @@ pub fn with_replicas(
 }
 
 /// Returns a merge patch that resets the pod template of the existing `StatefulSet` to the desired one, regardless of who changed
-/// it. Annotations that others have added are preserved.
+/// it. Annotations that are only in the existing template are preserved.
 #[must_use]
 pub fn template_patch(existing: &StatefulSet, desired: &StatefulSet) -> Value {
     let template = |set: &StatefulSet| json!(set.spec.as_ref().map(|spec| &spec.template));
@@ -108,11 +111,11 @@ fn merge_patch(existing: &Value, desired: &Value) -> Value {
     let (Value::Object(existing), Value::Object(desired)) = (existing, desired) else { return desired.clone() };
     let is_kept = |name: &String| desired.contains_key(name) || name == "annotations";
     let removed = existing.keys().filter(|name| !is_kept(name)).map(|name| (name.clone(), Value::Null));
-    let kept = desired.iter().map(|(name, value)| {
-        let before = existing.get(name).filter(|_| name != "annotations");
-        (name.clone(), before.map_or_else(|| value.clone(), |before| merge_patch(before, value)))
+    let updated = desired.iter().map(|(name, value)| {
+        let old_value = existing.get(name).filter(|_| name != "annotations");
+        (name.clone(), old_value.map_or_else(|| value.clone(), |old_value| merge_patch(old_value, value)))
     });
-    removed.chain(kept).collect()
+    removed.chain(updated).collect()
 }
 
 fn pod_template(cluster: &KeyValueCluster, defaults: &Defaults, template: &PodTemplate) -> PodTemplateSpec {
@@ -121,7 +124,7 @@ fn pod_template(cluster: &KeyValueCluster, defaults: &Defaults, template: &PodTe
     pod_labels.extend(labels(&name));
     let mut annotations = template.annotations.clone();
     if promoted_standby(cluster).is_some() {
-        // Changing the template restarts the pods, which closes existing client connections.
+        // The changed template makes the planner restart the pods, which closes existing client connections.
         annotations.insert(FENCED_ANNOTATION.to_owned(), "true".to_owned());
     }
     let mut containers = vec![node_container(cluster, defaults, template)];
@@ -172,7 +175,7 @@ fn pod_security_context(defaults: &Defaults, template: &PodTemplate) -> PodSecur
         fs_group: defaults.user,
         // Otherwise the kubelet would change the ownership of every file on the volume at each start.
         fs_group_change_policy: Some("OnRootMismatch".to_owned()),
-        seccomp_profile: Some(runtime_default()),
+        seccomp_profile: Some(default_seccomp_profile()),
         ..PodSecurityContext::default()
     };
     security_context.merge_from(template.security_context.clone().unwrap_or_default());
@@ -187,7 +190,7 @@ pub(super) fn base_container(cluster: &KeyValueCluster, defaults: &Defaults, tem
         read_only_root_filesystem: Some(true),
         run_as_non_root: Some(true),
         capabilities: Some(Capabilities { drop: Some(vec!["ALL".to_owned()]), add: None }),
-        seccomp_profile: Some(runtime_default()),
+        seccomp_profile: Some(default_seccomp_profile()),
         ..SecurityContext::default()
     };
     security_context.merge_from(template.container_security_context.clone().unwrap_or_default());
@@ -219,8 +222,8 @@ fn volumes(cluster: &KeyValueCluster) -> Vec<Volume> {
         ..Volume::default()
     };
     let credentials = credentials_volume(peers_secret_name(&cluster.name_any()));
-    // This volume is required, because a node that started without its users would accept all clients. From the default user's
-    // Secret, only the entry with the password hash is mounted.
+    // The users volume is not optional, because a node that started without its ACL file would accept all clients. Only the ACL
+    // entry of the Secret is mounted. In the Secret that the operator generates, that entry has the password's hash, not the password.
     let (secret_name, key) = super::users(cluster);
     let users = Volume {
         name: "users".to_owned(),
@@ -231,7 +234,7 @@ fn volumes(cluster: &KeyValueCluster) -> Vec<Volume> {
         }),
         ..Volume::default()
     };
-    // This volume is optional: until the Secret exists, nodes present the cluster's own certificate.
+    // The `client-tls` volume is optional: until its Secret exists, nodes present their certificate from the cluster's own CA.
     let certificate = client_certificate_secret(cluster).map(|secret_name| Volume {
         name: "client-tls".to_owned(),
         secret: Some(SecretVolumeSource {
@@ -263,8 +266,8 @@ fn key_as_file(key: &str) -> KeyToPath {
     KeyToPath { key: key.to_owned(), path: key.to_owned(), ..KeyToPath::default() }
 }
 
-/// Returns the topology spread constraints. The defaults spread pods across hosts, and across zones if configured. They are soft,
-/// so that the pods can still be scheduled on few hosts.
+/// Returns the topology spread constraints. The defaults spread pods across hosts, and across zones if configured. They are only
+/// preferences, so that the pods can be scheduled even if there are fewer hosts than pods.
 fn spread_constraints(cluster: &KeyValueCluster, template: &PodTemplate) -> Vec<TopologySpreadConstraint> {
     if let Some(constraints) = &template.topology_spread_constraints {
         return constraints.clone();
@@ -283,39 +286,55 @@ fn spread_constraints(cluster: &KeyValueCluster, template: &PodTemplate) -> Vec<
         .collect()
 }
 
-fn runtime_default() -> SeccompProfile {
+fn default_seccomp_profile() -> SeccompProfile {
     SeccompProfile { type_: "RuntimeDefault".to_owned(), localhost_profile: None }
 }
 
 fn node_container(cluster: &KeyValueCluster, defaults: &Defaults, template: &PodTemplate) -> Container {
     let mut env = vec![env_from_field("POD_NAME", "metadata.name")];
     env.extend(template.env.iter().cloned());
-    // An environment variable instead of a flag, because older images would reject an unknown flag.
+    // Pass the stop delay in an environment variable, because older images would reject an unknown flag.
     env.push(EnvVar {
         name: "ANNULUS_STOP_DELAY_SECONDS".to_owned(),
         value: Some((grace_period(template) / 4).min(STOP_DELAY_SECONDS_MAX).to_string()),
         ..EnvVar::default()
     });
+    let (read_only, writable) = (true, false);
     let mut mounts = template.volume_mounts.clone();
     mounts.extend([
-        mount("data", "/data", false),
-        mount("ring", RING_DIRECTORY, true),
-        mount("tls", CREDENTIALS_DIRECTORY, true),
-        mount("users", USERS_DIRECTORY, true),
+        mount("data", "/data", writable),
+        mount("ring", RING_DIRECTORY, read_only),
+        mount("tls", CREDENTIALS_DIRECTORY, read_only),
+        mount("users", USERS_DIRECTORY, read_only),
     ]);
     if client_certificate_secret(cluster).is_some() {
-        mounts.push(mount("client-tls", CLIENT_CERTIFICATE_DIRECTORY, true));
+        mounts.push(mount("client-tls", CLIENT_CERTIFICATE_DIRECTORY, read_only));
     }
     Container {
-        args: Some(arguments(cluster)),
+        args: Some(node_arguments(cluster)),
         env: Some(env),
         ports: Some([("resp", 6379), ("grpc", 7379), ("peer", 7400), ("http", 9090)].map(container_port).to_vec()),
         resources: Some(cluster.spec.resources.clone().unwrap_or_else(default_resources)),
-        // After a crash, a node scans all its data before it responds, which may take hours.
-        startup_probe: Some(probe("/healthz", 3, 1, 7 * 24 * 3600)),
-        readiness_probe: Some(probe("/readyz", 5, 3, 3)),
+        // After a crash, a node scans all its data before it responds, which may take hours. Allow a week.
+        startup_probe: Some(Probe {
+            timeout_seconds: Some(3),
+            period_seconds: Some(1),
+            failure_threshold: Some(7 * 24 * 3600),
+            ..http_probe("/healthz")
+        }),
+        readiness_probe: Some(Probe {
+            timeout_seconds: Some(5),
+            period_seconds: Some(3),
+            failure_threshold: Some(3),
+            ..http_probe("/readyz")
+        }),
         // The thresholds are generous, so that a node is not killed while it is busy recovering.
-        liveness_probe: Some(probe("/healthz", 10, 10, 12)),
+        liveness_probe: Some(Probe {
+            timeout_seconds: Some(10),
+            period_seconds: Some(10),
+            failure_threshold: Some(12),
+            ..http_probe("/healthz")
+        }),
         volume_mounts: Some(mounts),
         ..base_container(cluster, defaults, template)
     }
@@ -346,7 +365,7 @@ pub(super) fn mount(name: &str, path: &str, read_only: bool) -> VolumeMount {
     }
 }
 
-/// Returns the default resource requests of a node. Without requests, it would get CPU time only when the host's other pods are
+/// Returns the default resource requests of a node. Without requests, the node would get CPU time only when the host's other pods are
 /// idle, and would be killed first under memory pressure.
 pub(super) fn default_resources() -> ResourceRequirements {
     let requests = [("cpu", "100m"), ("memory", "256Mi")];
@@ -354,7 +373,7 @@ pub(super) fn default_resources() -> ResourceRequirements {
     ResourceRequirements { requests: Some(BTreeMap::from(requests)), ..ResourceRequirements::default() }
 }
 
-fn arguments(cluster: &KeyValueCluster) -> Vec<String> {
+fn node_arguments(cluster: &KeyValueCluster) -> Vec<String> {
     let uid = cluster.uid().unwrap_or_default();
     let ring_file = format!("{RING_DIRECTORY}/{}", super::RING_KEY);
     let mut arguments: Vec<String> = [
@@ -408,7 +427,7 @@ fn arguments(cluster: &KeyValueCluster) -> Vec<String> {
     arguments
 }
 
-fn probe(path: &str, timeout: i32, period: i32, failures: i32) -> Probe {
+fn http_probe(path: &str) -> Probe {
     Probe {
         http_get: Some(HTTPGetAction {
             path: Some(path.to_owned()),
@@ -416,9 +435,6 @@ fn probe(path: &str, timeout: i32, period: i32, failures: i32) -> Probe {
             scheme: Some("HTTP".to_owned()),
             ..HTTPGetAction::default()
         }),
-        timeout_seconds: Some(timeout),
-        period_seconds: Some(period),
-        failure_threshold: Some(failures),
         ..Probe::default()
     }
 }

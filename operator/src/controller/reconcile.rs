@@ -1,4 +1,7 @@
 //! One reconciliation of a cluster. It has six steps: observe, validate, build, plan, apply, and update the status.
+//!
+//! The *planner* chooses at most one action from the desired and the observed state. One such action is to *publish* a new ring,
+//! the assignment of data to nodes. A *predecessor* is a deleted cluster of the same name whose pods still exist.
 
 use super::cache::{
     ClusterCache, add_timing, cached_stable_objects, credentials, publish_delay, record_observations,
@@ -21,7 +24,8 @@ use kube::{Api, ResourceExt};
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Rereads a cluster from the API server and reconciles it, unless it is being deleted or a ring was published too recently.
+/// Rereads a cluster from the API server and reconciles it, unless it is being deleted. If a ring was published less than one
+/// requeue interval ago and the spec has not changed, the reconciliation is postponed.
 pub(super) async fn reconcile(
     cached: Arc<KeyValueCluster>,
     operator: Arc<Operator>,
@@ -36,7 +40,8 @@ pub(super) async fn reconcile(
     let api: Api<KeyValueCluster> =
         Api::namespaced(operator.client.clone(), &cached.namespace().unwrap_or_default());
     let live = api.get_opt(&cached.name_any()).await.map_err(|source| {
-        operator.metrics.record_reconcile(&labels(&cached), started.elapsed(), true);
+        let failed = true;
+        operator.metrics.record_reconcile(&labels(&cached), started.elapsed(), failed);
         ObserveError { target: "the KeyValueCluster", source }
     })?;
     let Some(cluster) = live.filter(|live| live.metadata.deletion_timestamp.is_none()) else {
@@ -53,21 +58,23 @@ pub(super) async fn reconcile(
 
 /// Runs one reconciliation.
 async fn reconcile_cluster(operator: &Operator, cluster: &KeyValueCluster) -> Result<Action, ReconcileError> {
+    // Stable objects are observations that rarely change, so they are cached between reconciliations.
     let (started, cached_stable) = (Instant::now(), cached_stable_objects(operator, cluster));
     // Without credentials, the operator can neither query nodes nor verify the ring. It plans nothing, and reports the error in
     // the status.
     let (credentials, credentials_error) = match credentials(operator, cluster).await {
         Ok(credentials) => (Some(credentials), None),
-        // Credentials cannot be created while an earlier cluster's pods still use the old ones. The planner removes those pods.
+        // Credentials cannot be created while a predecessor's pods still use its credentials. The planner removes those pods.
         Err(ApplyError::PredecessorRunning) => (None, None),
         Err(error) => (None, Some(error)),
     };
     let nodes = NodeClient { timeout: operator.node_timeout, credentials };
     let mut snapshot = observe(&operator.client, &nodes, cluster, cached_stable.as_ref()).await?;
     if matches!(snapshot.observed.stored, StoredRing::Corrupt { .. }) {
-        // Another operator may have signed the ring with a key that is newer than the cached credentials. Reload them and retry.
-        let take_older = |cache: &mut ClusterCache| cache.credentials.take_if(|(read_at, _)| *read_at < started);
-        if operator.with_cache(cluster, take_older).is_some() {
+        // Another operator may have signed the ring with a key that the cached credentials lack. If they were cached before this
+        // reconciliation, drop them and retry.
+        let take_stale = |cache: &mut ClusterCache| cache.credentials.take_if(|(read_at, _)| *read_at < started);
+        if operator.with_cache(cluster, take_stale).is_some() {
             return Ok(Action::requeue(Duration::ZERO));
         }
     }
@@ -78,10 +85,10 @@ async fn reconcile_cluster(operator: &Operator, cluster: &KeyValueCluster) -> Re
     if snapshot.observed.must_block_evictions() {
         desired_objects.block_evictions();
     }
-    let pods_invalid = compare_objects(operator, cluster, &mut snapshot, &mut desired_objects, &mut desired);
+    let pods_error = compare_objects(operator, cluster, &mut snapshot, &mut desired_objects, &mut desired);
     add_timing(operator, cluster, &mut snapshot);
-    let plannable = desired.as_ref().ok().filter(|_| credentials_error.is_none());
-    let mut plan = plan_action(plannable, &snapshot, &nodes);
+    let desired_if_plannable = desired.as_ref().ok().filter(|_| credentials_error.is_none());
+    let mut plan = plan_action(desired_if_plannable, &snapshot, &nodes);
 
     let executor = ActionExecutor {
         client: &operator.client,
@@ -90,53 +97,60 @@ async fn reconcile_cluster(operator: &Operator, cluster: &KeyValueCluster) -> Re
         snapshot: &snapshot,
         desired_objects: &desired_objects,
     };
-    let active = desired.as_ref().ok().filter(|desired| !desired.paused);
+    let desired_unless_paused = desired.as_ref().ok().filter(|desired| !desired.paused);
     let applied = match credentials_error {
         Some(error) => Err(error),
-        None if active.is_some() => executor.apply(&plan).await,
+        None if desired_unless_paused.is_some() => executor.apply(&plan).await,
         None => Ok(Applied::default()),
     };
     if let (Ok(applied), Some(action)) = (&applied, &plan.action) {
         record_action(operator, cluster, &snapshot, action, applied).await;
     }
+    // `plan.waiting` lists why other work has to wait. A persistent reason lasts until an administrator makes a change.
     let is_busy = plan.action.is_some() || plan.waiting.iter().any(|reason| !reason.is_persistent());
     plan.waiting.extend(snapshot.problems.iter().cloned());
     let rejections = applied.as_ref().map(|applied| applied.rejections.clone()).unwrap_or_default();
-    let rejections = operator.with_cache(cluster, |cache| {
+    // Remember the objects that the API server has rejected, and report them as an error in the spec.
+    let rejection_error = operator.with_cache(cluster, |cache| {
         cache.rejections.record(cluster, &desired_objects, rejections, Instant::now());
         cache.rejections.message().map(SpecError::Rejected)
     });
-    let may_write = applied.is_ok() && active.is_some();
-    let JobsOutcome { report: jobs, invalid: jobs_invalid, error: failed } =
+    let may_write = applied.is_ok() && desired_unless_paused.is_some();
+    // The backup and restore Jobs.
+    let JobsOutcome { report: jobs, invalid: jobs_spec_error, error: api_error } =
         jobs::reconcile_jobs(operator, &executor, may_write).await;
     plan.waiting.extend(jobs.waiting(cluster));
-    // Update the PVCs' owners even if other steps failed, because a user who deletes the cluster relies on
-    // `spec.storage.onDelete`.
-    let failed = failed.or(executor.update_claim_owners(active).await.err());
-    let applied = applied.and_then(|applied| failed.map_or(Ok(applied), Err));
-    let invalid = desired.err().or(pods_invalid).or(rejections).or(jobs_invalid);
-    let invalid = invalid.or(check_eviction(cluster, snapshot.observed.ring()).err());
-    report_status(operator, cluster, &snapshot, &plan, invalid.as_ref(), &applied, &jobs).await?;
+    // Update the PVCs' owner references even if other steps failed. They implement `spec.storage.onDelete`, on which a user who
+    // deletes the cluster relies.
+    let api_error = api_error.or(executor.update_claim_owners(desired_unless_paused).await.err());
+    let applied = applied.and_then(|applied| api_error.map_or(Ok(applied), Err));
+    let spec_error = desired.err().or(pods_error).or(rejection_error).or(jobs_spec_error);
+    // `check_eviction` concerns the eviction of keys, not of pods.
+    let spec_error = spec_error.or(check_eviction(cluster, snapshot.observed.ring()).err());
+    report_status(operator, cluster, &snapshot, &plan, spec_error.as_ref(), &applied, &jobs).await?;
     applied?;
-    // Do not requeue quickly if an invalid spec prevents creating the cluster, because only a spec change can help.
-    let is_busy = is_busy && (invalid.is_none() || snapshot.observed.workload.is_some());
+    // Do not requeue quickly if an invalid spec prevents creating the StatefulSet (`workload`), because only a spec change can help.
+    let is_busy = is_busy && (spec_error.is_none() || snapshot.observed.workload.is_some());
     let delay =
         requeue_delay(operator.requeue_interval, operator.resync_interval, is_busy, cached_stable.is_some());
     Ok(Action::requeue(delay.min(jobs::requeue_delay_max(operator, cluster, &jobs))))
 }
 
-/// Runs the planner, unless `desired` is `None`. Without credentials, it may only remove what an earlier cluster left behind.
+/// Runs the planner, unless `desired` is `None`. Without credentials, the only allowed actions are those that clean up after a
+/// predecessor.
 fn plan_action(desired: Option<&Desired>, snapshot: &Snapshot, nodes: &NodeClient) -> Plan {
     let Some(desired) = desired else { return Plan::default() };
-    let mut plan = annulus_planner::plan(desired, &snapshot.observed, HashKey(rand::random()));
+    let hash_key_for_first_ring = HashKey(rand::random());
+    let mut plan = annulus_planner::plan(desired, &snapshot.observed, hash_key_for_first_ring);
     if nodes.credentials.is_none() {
         plan.action = plan.action.filter(annulus_planner::Action::cleans_up_predecessor);
     }
     plan
 }
 
-/// Compares the observed objects with the desired ones. Objects that the API server has rejected stay unchanged, and so does the
-/// pod template if the spec's pod settings are invalid. Returns the validation error of the pod settings, if any.
+/// Compares the observed objects with the desired ones, and records the result in `snapshot`. Objects that the API server has
+/// rejected are not compared. The existing pod template is kept if the `StatefulSet` was rejected or the spec's pod settings are
+/// invalid. Returns the validation error of the pod settings, if any.
 fn compare_objects(
     operator: &Operator,
     cluster: &KeyValueCluster,
@@ -144,27 +158,32 @@ fn compare_objects(
     desired_objects: &mut DesiredObjects,
     desired: &mut Result<Desired, SpecError>,
 ) -> Option<SpecError> {
-    let invalid = check_pods(cluster, operator.defaults.node_image.as_deref()).err();
-    let (rejections, checked, crd_lacks_lost_data) = operator.with_cache(cluster, |cache| {
+    let pods_error = check_pods(cluster, operator.defaults.node_image.as_deref()).err();
+    let (rejections, checked_generation, crd_lacks_lost_data) = operator.with_cache(cluster, |cache| {
+        // Forget the rejections of objects that have changed since, or are due for a retry.
         cache.rejections.retain(cluster, desired_objects, Instant::now());
         (cache.rejections.clone(), cache.checked_generation, cache.crd_lacks_lost_data)
     });
     if let Some(existing) = &snapshot.stateful_set
-        && (invalid.is_some() || rejections.contains("StatefulSet", &cluster.name_any()))
+        && (pods_error.is_some() || rejections.contains("StatefulSet", &cluster.name_any()))
     {
         desired_objects.keep_pod_template(existing);
     }
     if let Ok(desired) = desired {
+        // An old CRD has no `status.lostData`, so data loss cannot be recorded.
         desired.records_losses = !crd_lacks_lost_data;
         if rejections.has_rejected_resize() {
+            // Zero disables resizing.
             (desired.volume_bytes, desired.volume_bytes_max) = (0, 0);
         }
     }
     snapshot.compare(desired_objects, &rejections);
-    // Force an apply, so that manual edits of the pod template are reverted before any pod is created from it.
-    let unchecked = snapshot.stateful_set.as_ref().filter(|existing| existing.metadata.generation != checked);
+    // If someone has edited the pod template since it was last checked, force an apply. That reverts the edit before any pod is
+    // created from the template.
+    let unchecked =
+        snapshot.stateful_set.as_ref().filter(|existing| existing.metadata.generation != checked_generation);
     if unchecked.and_then(template_editor).is_some() {
         snapshot.observed.objects = ObjectsState::Outdated;
     }
-    invalid
+    pods_error
 }

@@ -1,4 +1,7 @@
-//! The spec and status types of backups and restores.
+//! The spec and status types of backups and restores. Their doc comments become the descriptions in the CRD.
+//!
+//! A *standby* is a cluster that *follows* another cluster, the *primary*, by restoring each of its new backups. When the standby
+//! is promoted, it writes a *failover marker* next to the backups, from which the primary learns that it has been replaced.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::KubeSchema;
@@ -131,7 +134,7 @@ pub struct RestoreStatus {
 }
 
 impl RestoreStatus {
-    /// Whether the cluster may have applied backups as a standby, in which case it must finish restoring one before serving.
+    /// Whether the cluster may have restored backups as a standby. If so, it must finish restoring a backup before it serves clients.
     #[must_use]
     pub fn may_have_followed(&self) -> bool {
         self.up_to.is_some() || self.unobserved

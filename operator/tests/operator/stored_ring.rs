@@ -1,12 +1,12 @@
-//! Tests that the ring's `ConfigMap` is trusted only with the operator's signature, including across key rotations. Permission to
-//! write ConfigMaps therefore gives no control over the nodes' ring.
+//! Tests that the operator trusts the ring in its `ConfigMap` only if the ring has the operator's signature, also across key
+//! rotations. Permission to write ConfigMaps therefore gives no control over the ring, which assigns the data to the nodes.
 
 use crate::fake_api::{ApiServer, UID};
 use crate::world::World;
 use annulus_operator::apply::ActionExecutor;
 use annulus_operator::build::{Defaults, RING_KEY, build, ring_config_map};
 use annulus_operator::crd::KeyValueCluster;
-use annulus_operator::credentials::ensure;
+use annulus_operator::credentials::ensure as ensure_credentials;
 use annulus_operator::events;
 use annulus_operator::nodes::NodeClient;
 use annulus_operator::observe::observe;
@@ -20,9 +20,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-const RING: &str = "/api/v1/namespaces/default/configmaps/demo-ring";
-const AUTHORITY: &str = "/api/v1/namespaces/default/secrets/demo-authority";
-const PEERS: &str = "/api/v1/namespaces/default/secrets/demo-peers";
+const RING_CONFIG_MAP: &str = "/api/v1/namespaces/default/configmaps/demo-ring";
+/// The Secret with the CA and the private key that signs rings.
+const CA_SECRET: &str = "/api/v1/namespaces/default/secrets/demo-authority";
+/// The Secret with the nodes' credentials, including the public keys that verify rings.
+const NODES_SECRET: &str = "/api/v1/namespaces/default/secrets/demo-peers";
 
 fn cluster(annotations: &Value) -> KeyValueCluster {
     serde_json::from_value(json!({
@@ -33,39 +35,43 @@ fn cluster(annotations: &Value) -> KeyValueCluster {
     .unwrap()
 }
 
-/// Returns the node client of a freshly started operator.
-async fn nodes(server: &ApiServer, cluster: &KeyValueCluster) -> NodeClient {
-    let credentials = ensure(&server.client(), cluster, None, None).await.unwrap();
+/// Returns the client with which a freshly started operator queries nodes and signs rings. Recreates any missing Secret with keys.
+async fn node_client(server: &ApiServer, cluster: &KeyValueCluster) -> NodeClient {
+    let (in_use_by_nodes, cached) = (None, None);
+    let credentials = ensure_credentials(&server.client(), cluster, in_use_by_nodes, cached).await.unwrap();
     NodeClient { timeout: Duration::from_secs(1), credentials: Some(Arc::new(credentials)) }
 }
 
 /// Returns the observations of a freshly started operator.
 async fn observe_after_restart(server: &ApiServer, annotations: &Value) -> Observed {
     let cluster = cluster(annotations);
-    let nodes = nodes(server, &cluster).await;
-    observe(&server.client(), &nodes, &cluster, None).await.unwrap().observed
+    let (nodes, cached) = (node_client(server, &cluster).await, None);
+    observe(&server.client(), &nodes, &cluster, cached).await.unwrap().observed
 }
 
-/// Returns a fake API server with a published ring.
-async fn published() -> (ApiServer, Ring) {
-    let (server, cluster, mut world) = (ApiServer::default(), cluster(&json!({})), World::new(3, 1));
+/// Returns a fake API server whose `ConfigMap` contains a signed ring, and that ring.
+async fn server_with_ring() -> (ApiServer, Ring) {
+    let (replicas, seed) = (3, 1);
+    let (server, cluster, mut world) = (ApiServer::default(), cluster(&json!({})), World::new(replicas, seed));
+    // Run a simulated cluster until it is stable, only to get a realistic ring.
     world.converge();
     let ring = Ring { cluster: UID.parse().unwrap(), ..world.ring().unwrap().clone() };
-    let signed = nodes(&server, &cluster).await.sign(&ring).unwrap();
-    let config_map = ring_config_map(&cluster, ring.epoch, &signed, None);
-    server.insert(RING, serde_json::to_value(config_map).unwrap());
+    let signed = node_client(&server, &cluster).await.sign(&ring).unwrap();
+    let resource_version = None;
+    let config_map = ring_config_map(&cluster, ring.epoch, &signed, resource_version);
+    server.insert(RING_CONFIG_MAP, serde_json::to_value(config_map).unwrap());
     (server, ring)
 }
 
 #[tokio::test]
 async fn forged_ring_in_the_config_map_is_rejected() {
-    let (server, ring) = published().await;
-    let mut found = server.get(RING);
+    let (server, ring) = server_with_ring().await;
+    let mut config_map = server.get(RING_CONFIG_MAP);
     let forged = Ring { epoch: ring.epoch + 1, hash_key: HashKey([7; 16]), ..ring.clone() };
     assert!(from_json(to_json(&forged).as_bytes()).is_ok());
-    found["data"][RING_KEY] = json!(to_json(&forged));
-    server.insert(RING, found);
-    // The annotation applies only to the nodes' rings, not to the ConfigMap.
+    config_map["data"][RING_KEY] = json!(to_json(&forged));
+    server.insert(RING_CONFIG_MAP, config_map);
+    // `trust-rings` lets the operator accept an unverified ring from a node, but never from the ConfigMap.
     for annotations in [json!({}), json!({"annulus.dev/trust-rings": "true"})] {
         let observed = observe_after_restart(&server, &annotations).await;
         assert!(matches!(observed.stored, StoredRing::Corrupt { .. }), "{:?}", observed.stored);
@@ -80,14 +86,16 @@ async fn forged_ring_in_the_config_map_is_rejected() {
     }
 }
 
-/// Applications that use the old password will soon be rejected.
+/// If the ring exists but the Secret `demo-user` does not, the operator generates a new password. The status must report that,
+/// because applications that use the old password will soon be rejected.
 #[tokio::test]
 async fn regenerated_password_is_reported() {
-    let (server, ring) = published().await;
+    let (server, ring) = server_with_ring().await;
     let (client, cluster) = (server.client(), cluster(&json!({})));
-    let nodes = nodes(&server, &cluster).await;
-    let snapshot = observe(&client, &nodes, &cluster, None).await.unwrap();
-    let built = build(&cluster, &Defaults::default(), None);
+    let nodes = node_client(&server, &cluster).await;
+    let (cached, claim_size) = (None, None);
+    let snapshot = observe(&client, &nodes, &cluster, cached).await.unwrap();
+    let built = build(&cluster, &Defaults::default(), claim_size);
     let executor = ActionExecutor {
         client: &client,
         nodes: &nodes,
@@ -98,7 +106,7 @@ async fn regenerated_password_is_reported() {
     let action = Some(Action::ApplyObjects { replicas: 3, decommissioned: BTreeSet::new() });
     executor.apply(&Plan { action, ..Plan::default() }).await.unwrap();
 
-    let snapshot = observe(&client, &nodes, &cluster, None).await.unwrap();
+    let snapshot = observe(&client, &nodes, &cluster, cached).await.unwrap();
     let status = status(&StatusInput {
         cluster: &cluster,
         observed: &snapshot.observed,
@@ -121,36 +129,41 @@ async fn regenerated_password_is_reported() {
     );
 }
 
-/// Nodes reload a Secret at different times, so those that reload first must still be accepted by the others.
+/// Nodes reload their Secret at different times. A node with the new credentials and a node with the old ones must still accept
+/// each other.
 #[tokio::test]
 async fn nodes_stay_connected_when_all_secrets_are_deleted() {
-    let (server, ring) = published().await;
+    let (server, ring) = server_with_ring().await;
     let cluster = cluster(&json!({}));
-    let before = ensure(&server.client(), &cluster, None, None).await.unwrap();
+    let (in_use_by_nodes, cached) = (None, None);
+    let before = ensure_credentials(&server.client(), &cluster, in_use_by_nodes, cached).await.unwrap();
     assert!(!before.is_rotating_ca);
-    for lost in [AUTHORITY, PEERS] {
+    for lost in [CA_SECRET, NODES_SECRET] {
         server.remove(lost);
     }
-    let after = ensure(&server.client(), &cluster, None, Some(&before)).await.unwrap();
+    let cached = Some(&before);
+    let after = ensure_credentials(&server.client(), &cluster, in_use_by_nodes, cached).await.unwrap();
     assert!(after.is_rotating_ca && after.node_bundle.authorities.ends_with(&before.node_bundle.authorities));
     assert_eq!(after.node_bundle.certificate, before.node_bundle.certificate);
-    // A new operator, which has never seen the old credentials, continues from the Secret.
+    // A restarted operator has no cached credentials, but can verify the ring with the recreated Secrets.
     let observed = observe_after_restart(&server, &json!({})).await;
     assert_eq!(observed.ring(), Some(&ring));
 }
 
 #[tokio::test]
 async fn ring_stays_valid_after_its_signing_key_is_rotated() {
-    let (server, ring) = published().await;
-    // First rotate the CA, and then give the nodes credentials without any of the old keys.
-    for lost in [AUTHORITY, PEERS] {
+    let (server, ring) = server_with_ring().await;
+    // Deleting the CA's Secret creates a new signing key, with which the operator signs the ring again. Deleting the nodes' Secret
+    // afterwards removes the old public key.
+    for lost in [CA_SECRET, NODES_SECRET] {
         server.remove(lost);
         let observed = observe_after_restart(&server, &json!({})).await;
         assert_eq!(observed.ring(), Some(&ring), "without {lost}: {:?}", observed.stored);
     }
-    for lost in [AUTHORITY, PEERS] {
+    // Deleting both Secrets at the same time loses every key.
+    for lost in [CA_SECRET, NODES_SECRET] {
         server.remove(lost);
     }
     let observed = observe_after_restart(&server, &json!({})).await;
-    assert!(observed.ring().is_none(), "there is nothing left to verify it with");
+    assert!(observed.ring().is_none(), "no key is left to verify the ring");
 }

@@ -1,4 +1,7 @@
-//! The history of client operations and their outcomes.
+//! The history of the simulated clients' operations and their outcomes.
+//!
+//! As in Dynamo, concurrent values of a key are *siblings*. A read over gRPC also returns a *context*, the version vector of the
+//! siblings. A client sends the context with a later write, which then replaces only the siblings that the client has read.
 
 use bytes::Bytes;
 use dynamo::object::Context;
@@ -15,16 +18,16 @@ pub enum Kind {
     Get,
     /// Replaces the siblings that its context covers.
     Put,
-    /// Replaces all siblings that the coordinating replica knows.
+    /// Replaces all siblings that the coordinating replica has.
     Overwrite,
-    /// Deletes the siblings that its context covers or, without a context, all that the coordinating replica knows.
+    /// Deletes the siblings that its context covers. Without a context, deletes all siblings that the coordinating replica has.
     Delete,
 }
 
 /// The outcome of an operation, as its client sees it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
-    /// No reply, so far or at all. A write may or may not have been stored.
+    /// No reply has arrived. A write may or may not have been stored.
     Unknown,
     /// An error. A write may or may not have been stored.
     Failed(String),
@@ -32,9 +35,9 @@ pub enum Outcome {
     Written,
     /// The result of a read.
     Read {
-        /// The values, each identified by the write that it comes from.
+        /// For each value, the ID of the write that stored it, or `None` if the value does not contain a valid ID.
         values: Vec<Option<OpId>>,
-        /// The causal context of the values. RESP does not return one.
+        /// The context of the values, or `None` for a read over the Redis protocol (RESP).
         context: Option<Context>,
     },
 }
@@ -42,7 +45,7 @@ pub enum Outcome {
 /// One operation of a client.
 #[derive(Clone, Debug)]
 pub struct Op {
-    /// Its number.
+    /// Its ID.
     pub id: OpId,
     /// Its kind.
     pub kind: Kind,
@@ -52,13 +55,13 @@ pub struct Op {
     pub sent_context: Option<Context>,
     /// Whether fallbacks are excluded from the quorum.
     pub strict: bool,
-    /// When it started.
+    /// The simulated time at which it started.
     pub started: Duration,
-    /// When it completed.
+    /// The simulated time at which it completed, if it has.
     pub ended: Option<Duration>,
     /// Its outcome.
     pub outcome: Outcome,
-    /// Number of disks destroyed before it started.
+    /// Number of disks that the simulation had destroyed before the operation started.
     pub disks_lost: u32,
 }
 
@@ -69,7 +72,7 @@ impl Op {
         self.outcome == Outcome::Written
     }
 
-    /// Whether it writes a value, which contains the operation's number.
+    /// Whether the operation writes a value. Each written value contains the ID of its operation.
     #[must_use]
     pub fn is_put(&self) -> bool {
         matches!(self.kind, Kind::Put | Kind::Overwrite)

@@ -1,6 +1,7 @@
 //! The simulated network: ordered byte streams over links that delay, hold and drop packets.
 //!
-//! Nothing is retransmitted. A stream that has lost a packet stays silent until one of its ends closes it.
+//! Each packet carries one *segment* of a stream. Nothing is retransmitted: once a packet is lost, the receiver ignores all later
+//! segments in that direction, except for a reset. A packet is *due* at the simulated time at which it is to be delivered.
 
 use crate::links::{Effect, FaultId, Links};
 use crate::trace;
@@ -13,12 +14,12 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tokio::io::ReadBuf;
 
-/// The longest latency, as a multiple of the mean. Latencies are distributed exponentially.
+/// Latencies are distributed exponentially, and capped at this multiple of the mean.
 const LATENCY_MAX_BY_MEAN: f64 = 5.0;
 
-/// One end of a connection. The numbers of the two ends differ in their lowest bit.
+/// Identifies one end of a connection. The other end has the ID `id ^ 1`.
 pub type SocketId = u64;
-/// A host and a port.
+/// A host number and a port.
 pub type Address = (usize, u16);
 /// When a packet is due, and a serial number that orders packets which are due together.
 type Arrival = (Duration, u64);
@@ -32,19 +33,22 @@ pub struct Network {
     sockets: BTreeMap<SocketId, Socket>,
     listeners: BTreeMap<Address, Listener>,
     in_flight: BTreeMap<Arrival, Packet>,
+    /// Packets that are due, but that a fault with [`Effect::Hold`] keeps back until the fault ends.
     held: BTreeMap<Arrival, Packet>,
-    packets: u64,
-    connections: u64,
+    packet_count: u64,
+    connection_count: u64,
 }
 
 #[derive(Default)]
 struct Socket {
     host: usize,
+    /// The host at the other end.
     peer: usize,
-    /// Segments sent, and segments received without a gap.
+    /// Number of segments sent.
     sent: u64,
+    /// Number of segments received without a gap.
     received: u64,
-    /// When the last segment sent is due. The next one does not overtake it.
+    /// When the most recently sent segment is due. Later segments are not due before then, so that they stay in order.
     last_due: Duration,
     unread: VecDeque<Bytes>,
     is_read_closed: bool,
@@ -62,8 +66,10 @@ struct Listener {
 struct Packet {
     from: usize,
     to: usize,
+    /// The receiving socket.
     socket: SocketId,
-    number: u64,
+    /// The segment's position in its stream, starting at 0.
+    sequence: u64,
     segment: Segment,
 }
 
@@ -76,7 +82,7 @@ enum Segment {
 }
 
 impl Network {
-    /// A network without faults, in which a packet takes at most `latency_max`.
+    /// Creates a network without faults, in which a packet takes at most `latency_max`.
     #[must_use]
     pub fn new(rng: StdRng, latency_max: Duration) -> Self {
         Self {
@@ -87,12 +93,12 @@ impl Network {
             listeners: BTreeMap::new(),
             in_flight: BTreeMap::new(),
             held: BTreeMap::new(),
-            packets: 0,
-            connections: 0,
+            packet_count: 0,
+            connection_count: 0,
         }
     }
 
-    /// Ends a fault. The packets that it has held arrive with the next delivery.
+    /// Ends a fault. The next call of `deliver` delivers the packets that it has held, unless another fault affects them.
     pub fn remove_fault(&mut self, fault: FaultId) {
         self.links.remove_fault(fault);
         self.in_flight.append(&mut self.held);
@@ -120,7 +126,7 @@ impl Network {
         }
     }
 
-    /// Opens a port. Connections to other ports are refused.
+    /// Opens a port. Connections to ports that are not open are refused.
     pub fn listen(&mut self, address: Address) {
         self.listeners.insert(address, Listener::default());
     }
@@ -140,8 +146,8 @@ impl Network {
 
     /// Starts to open a connection.
     pub fn connect(&mut self, host: usize, (peer, port): Address) -> SocketId {
-        self.connections += 1;
-        let socket = self.connections * 2;
+        self.connection_count += 1;
+        let socket = self.connection_count * 2;
         self.sockets.insert(socket, Socket { host, peer, ..Socket::default() });
         self.send(socket, Segment::Connect { port });
         socket
@@ -149,19 +155,19 @@ impl Network {
 
     /// Ready once the other host has accepted or refused the connection.
     pub fn poll_connected(&mut self, socket: SocketId, cx: &Context<'_>) -> Poll<io::Result<()>> {
-        let socket = self.open(socket).map_err(|_| io::ErrorKind::ConnectionRefused)?;
+        let socket = self.open_socket(socket).map_err(|_| io::ErrorKind::ConnectionRefused)?;
         socket.reader = Some(cx.waker().clone());
         if socket.received > 0 { Poll::Ready(Ok(())) } else { Poll::Pending }
     }
 
-    /// Reads from the first segment that is unread.
+    /// Reads data from at most one segment. At the end of the stream, it is ready without data.
     pub fn poll_read(
         &mut self,
         socket: SocketId,
         cx: &Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let socket = self.open(socket)?;
+        let socket = self.open_socket(socket)?;
         if let Some(first) = socket.unread.front_mut() {
             let bytes = first.len().min(buf.remaining());
             buf.put_slice(&first[..bytes]);
@@ -179,7 +185,7 @@ impl Network {
     /// # Errors
     /// Fails if the connection was reset, or shut down at this end.
     pub fn write(&mut self, socket: SocketId, bytes: &[u8]) -> io::Result<()> {
-        if self.open(socket)?.is_write_closed {
+        if self.open_socket(socket)?.is_write_closed {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
         if !bytes.is_empty() {
@@ -190,7 +196,7 @@ impl Network {
 
     /// Tells the other end that no more data follows.
     pub fn shut_down(&mut self, socket: SocketId) {
-        if self.open(socket).is_ok_and(|socket| !std::mem::replace(&mut socket.is_write_closed, true)) {
+        if self.open_socket(socket).is_ok_and(|socket| !std::mem::replace(&mut socket.is_write_closed, true)) {
             self.send(socket, Segment::Close);
         }
     }
@@ -201,21 +207,24 @@ impl Network {
         self.sockets.remove(&socket);
     }
 
-    fn open(&mut self, socket: SocketId) -> io::Result<&mut Socket> {
+    /// Returns the socket, unless it has been closed or reset.
+    fn open_socket(&mut self, socket: SocketId) -> io::Result<&mut Socket> {
         let socket = self.sockets.get_mut(&socket).filter(|socket| !socket.is_reset);
         socket.ok_or_else(|| io::ErrorKind::ConnectionReset.into())
     }
 
     fn send(&mut self, id: SocketId, segment: Segment) {
         let Some(&Socket { host, peer, sent, last_due, .. }) = self.sockets.get(&id) else { return };
-        let due = self.transmit(Packet { from: host, to: peer, socket: id ^ 1, number: sent, segment }, last_due);
+        let due =
+            self.transmit(Packet { from: host, to: peer, socket: id ^ 1, sequence: sent, segment }, last_due);
         if let Some(socket) = self.sockets.get_mut(&id) {
             (socket.sent, socket.last_due) = (sent + 1, due);
         }
     }
 
-    /// Puts a packet on its link, and returns when it is due.
+    /// Puts a packet on its link, and returns the time at which it is due. If a fault drops the packet, returns `not_before`.
     fn transmit(&mut self, packet: Packet, not_before: Duration) -> Duration {
+        // An exponentially distributed fraction of `latency_max`.
         let fraction = -(1.0 - self.rng.random::<f64>()).ln() / LATENCY_MAX_BY_MEAN;
         let mut latency = self.latency_max.mul_f64(fraction.min(1.0));
         for effect in self.links.effects(packet.from, packet.to) {
@@ -226,13 +235,14 @@ impl Network {
                 Effect::Loss(_) | Effect::Hold => {}
             }
         }
+        // The simulation advances in steps, and latency is measured from the start of the current step.
         let due = not_before.max(trace::step_start() + latency);
-        self.packets += 1;
-        self.in_flight.insert((due, self.packets), packet);
+        self.packet_count += 1;
+        self.in_flight.insert((due, self.packet_count), packet);
         due
     }
 
-    fn receive(&mut self, Packet { from, to, socket: id, number, segment }: Packet) {
+    fn receive(&mut self, Packet { from, to, socket: id, sequence, segment }: Packet) {
         if let Segment::Connect { port } = segment
             && let Some(listener) = self.listeners.get_mut(&(to, port))
         {
@@ -243,14 +253,14 @@ impl Network {
         }
         let Some(socket) = self.sockets.get_mut(&id) else {
             if !matches!(segment, Segment::Close | Segment::Reset) {
-                let reset = Packet { from: to, to: from, socket: id ^ 1, number: 0, segment: Segment::Reset };
+                let reset = Packet { from: to, to: from, socket: id ^ 1, sequence: 0, segment: Segment::Reset };
                 self.transmit(reset, Duration::ZERO);
             }
             return;
         };
         match segment {
             Segment::Reset => socket.is_reset = true,
-            _ if number != socket.received => return,
+            _ if sequence != socket.received => return,
             Segment::Connect { .. } | Segment::Accept => {}
             Segment::Data(bytes) => socket.unread.push_back(bytes),
             Segment::Close => socket.is_read_closed = true,
@@ -265,9 +275,13 @@ mod tests {
     use super::*;
     use crate::scenario::rng_stream;
 
-    const SERVER: Address = (1, 80);
+    const CLIENT_HOST: usize = 0;
+    const SERVER_HOST: usize = 1;
+    const SERVER: Address = (SERVER_HOST, 80);
+    const FAULT: FaultId = 1;
     const CX: Context<'static> = Context::from_waker(Waker::noop());
 
+    /// Advances simulated time until pending packets and their replies have been delivered.
     fn wait(network: &mut Network) {
         for _ in 0..3 {
             trace::begin_step(trace::now() + Duration::from_millis(10));
@@ -275,10 +289,12 @@ mod tests {
         }
     }
 
+    /// Returns a network with one connection, and the client's and the server's socket.
     fn connected() -> (Network, SocketId, SocketId) {
-        let mut network = Network::new(rng_stream(1, 1), Duration::from_millis(10));
+        let (seed, stream) = (1, 1);
+        let mut network = Network::new(rng_stream(seed, stream), Duration::from_millis(10));
         network.listen(SERVER);
-        let client = network.connect(0, SERVER);
+        let client = network.connect(CLIENT_HOST, SERVER);
         wait(&mut network);
         assert!(matches!(network.poll_connected(client, &CX), Poll::Ready(Ok(()))));
         assert_eq!(network.poll_accept(SERVER, &CX), Poll::Ready(client ^ 1));
@@ -296,19 +312,19 @@ mod tests {
     #[test]
     fn held_data_arrives_in_order_when_the_fault_ends() {
         let (mut network, client, server) = connected();
-        network.links.add_one_way(1, Effect::Hold, &[0], &[1]);
+        network.links.add_one_way(FAULT, Effect::Hold, &[CLIENT_HOST], &[SERVER_HOST]);
         (0..100).for_each(|byte| network.write(client, &[byte]).unwrap());
         assert_eq!(read(&mut network, server), b"");
-        network.remove_fault(1);
+        network.remove_fault(FAULT);
         assert_eq!(read(&mut network, server), (0..100).collect::<Vec<u8>>());
     }
 
     #[test]
     fn a_stream_is_silent_after_a_lost_packet() {
         let (mut network, client, server) = connected();
-        network.links.add_one_way(1, Effect::Cut, &[0], &[1]);
+        network.links.add_one_way(FAULT, Effect::Cut, &[CLIENT_HOST], &[SERVER_HOST]);
         network.write(client, b"lost").unwrap();
-        network.remove_fault(1);
+        network.remove_fault(FAULT);
         network.write(client, b"later").unwrap();
         network.write(server, b"reply").unwrap();
         assert_eq!(read(&mut network, server), b"");
@@ -320,7 +336,7 @@ mod tests {
         let (mut network, client, server) = connected();
         network.stop_listening(SERVER);
         network.close(server);
-        let refused = network.connect(0, SERVER);
+        let refused = network.connect(CLIENT_HOST, SERVER);
         network.write(client, b"late").unwrap();
         wait(&mut network);
         assert!(matches!(network.poll_connected(refused, &CX), Poll::Ready(Err(_))));

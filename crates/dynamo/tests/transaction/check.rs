@@ -1,9 +1,12 @@
-//! The correctness checks for a history. Every transaction and every plain write adds its ID to the keys that it writes, so the
-//! content of a key shows which writes a reader has seen.
+//! The correctness checks for a simulated history of one hash slot. Every transaction and every plain write adds its ID to the
+//! keys that it writes, so the content of a key shows which writes a reader has seen.
+//!
+//! A leader proposes each writing transaction in its own Paxos *batch*. The batch is *decided* once a quorum has accepted it.
 
 use dynamo::transaction::BatchId;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Number of keys. A key is identified by its index.
 pub const KEYS: usize = 3;
 
 /// The write IDs that were read from each key.
@@ -19,24 +22,33 @@ pub enum WriteId {
 #[derive(Clone, Debug)]
 pub struct Transaction {
     pub id: u32,
+    /// The keys that it reads.
     pub keys: Vec<usize>,
+    /// The keys that it also writes.
     pub writes: Vec<usize>,
-    /// Plain writes acknowledged before it was sent, with their keys.
+    /// The ID and the key of each plain write that was acknowledged before this transaction was sent.
     pub seen: BTreeMap<u32, usize>,
     /// Number of transactions decided before this one was sent.
     pub after: usize,
 }
 
+/// How often each case has occurred, so that tests can check that the histories cover it.
 #[derive(Clone, Debug, Default)]
 pub struct Counts {
+    /// Writing transactions whose client got a reply.
     pub answered: u32,
+    /// Read-only transactions whose client got a reply.
     pub read_only: u32,
-    /// Number of batches of lost ballots that turned out to be decided. `run_again` counts those that no longer can be.
+    /// Batches whose leader lost its ballot, and later found that the batch had been decided.
     pub found_decided: u32,
+    /// Batches whose leader lost its ballot, and ran the transaction again because the batch could no longer be decided.
     pub run_again: u32,
+    /// Takeovers of the slot by a leader with a new ballot.
     pub taken_over: u32,
     pub plain_reads: u32,
+    /// Times that the slot switched to a new list of replicas.
     pub flips: u32,
+    /// Batches that a leader computed from its local copies, without a quorum read.
     pub from_local_copies: u32,
 }
 
@@ -53,36 +65,42 @@ impl Counts {
     }
 }
 
+/// The events of a history so far, against which each new event is checked.
 #[derive(Default)]
 pub struct Check {
     /// Every newly proposed batch, with its transaction and that transaction's reads.
     pub proposed: BTreeMap<BatchId, (Transaction, Reads)>,
     /// The decided transactions and the keys that they wrote, in decision order.
     pub order: Vec<(u32, Vec<usize>)>,
+    /// The batch in which each transaction was decided, by transaction ID.
     decided: BTreeMap<u32, BatchId>,
-    /// The transactions whose effects all future plain reads must see.
+    /// The transactions that have been acknowledged or that a plain read has seen. All later plain reads must see them.
     pub known: BTreeSet<u32>,
+    /// The ID and the key of each acknowledged plain write.
     pub acknowledged: BTreeMap<u32, usize>,
     pub counts: Counts,
 }
 
 impl Check {
-    fn writers(&self, key: usize, decided: usize) -> BTreeSet<WriteId> {
-        let order = self.order[..decided].iter().filter(|(_, writes)| writes.contains(&key));
+    /// Returns the transactions that wrote `key`, among the first `prefix_len` transactions in decision order.
+    fn writers(&self, key: usize, prefix_len: usize) -> BTreeSet<WriteId> {
+        let order = self.order[..prefix_len].iter().filter(|(_, writes)| writes.contains(&key));
         order.map(|(id, _)| WriteId::Transaction(*id)).collect()
     }
 
+    /// Records a decided batch. Checks that its transaction is decided only once, and has read the writes of exactly the
+    /// transactions that were decided before it.
     pub fn decided(&mut self, id: BatchId) -> Result<(), String> {
         let Some((transaction, reads)) = self.proposed.get(&id) else { return Ok(()) };
         match self.decided.get(&transaction.id) {
-            Some(before) if *before != id => {
+            Some(earlier_batch) if *earlier_batch != id => {
                 return Err(format!("transaction {} was executed twice", transaction.id));
             }
             Some(_) => return Ok(()),
             None => {}
         }
         for (&key, read) in reads {
-            let (read, expected) = (transactions(read), self.writers(key, self.order.len()));
+            let (read, expected) = (without_plain_writes(read), self.writers(key, self.order.len()));
             if read != expected {
                 return Err(format!("{transaction:?} read {read:?} of key {key}, not {expected:?}"));
             }
@@ -92,6 +110,8 @@ impl Check {
         Ok(())
     }
 
+    /// Checks the reply to a transaction. It must have seen all plain writes that were acknowledged before it was sent. A read-only
+    /// transaction must also have read a state that existed while it was running.
     pub fn answered(&mut self, transaction: &Transaction, reads: &Reads) -> Result<(), String> {
         for (plain, key) in &transaction.seen {
             if reads.get(key).is_some_and(|read| !read.contains(&WriteId::Plain(*plain))) {
@@ -104,35 +124,38 @@ impl Check {
             return Ok(());
         }
         self.counts.read_only += 1;
-        let fits = |decided| reads.iter().all(|(&key, read)| transactions(read) == self.writers(key, decided));
-        match (transaction.after..=self.order.len()).any(fits) {
+        let matches_prefix = |prefix_len| {
+            reads.iter().all(|(&key, read)| without_plain_writes(read) == self.writers(key, prefix_len))
+        };
+        match (transaction.after..=self.order.len()).any(matches_prefix) {
             true => Ok(()),
             false => Err(format!("{transaction:?} read {reads:?}, which is not a state in the decided order")),
         }
     }
 
-    /// Checks a plain read. `local_copy` has the transactions that had to be visible when the read started.
+    /// Checks that a plain read has seen only decided transactions. It must also have seen every transaction in `known_at_start`
+    /// that wrote the key.
     pub fn plain_read(
         &mut self,
         key: usize,
         read: &BTreeSet<WriteId>,
-        known: &BTreeSet<u32>,
+        known_at_start: &BTreeSet<u32>,
     ) -> Result<(), String> {
         self.counts.plain_reads += 1;
-        for name in transactions(read) {
-            let WriteId::Transaction(id) = name else { continue };
+        for write in without_plain_writes(read) {
+            let WriteId::Transaction(id) = write else { continue };
             if !self.decided.contains_key(&id) {
                 return Err(format!("a plain read has seen transaction {id}, which is not decided"));
             }
             self.known.insert(id);
         }
         let missed = self.order.iter().find(|(id, writes)| {
-            known.contains(id) && writes.contains(&key) && !read.contains(&WriteId::Transaction(*id))
+            known_at_start.contains(id) && writes.contains(&key) && !read.contains(&WriteId::Transaction(*id))
         });
         missed.map_or(Ok(()), |(id, _)| Err(format!("a plain read of key {key} has missed transaction {id}")))
     }
 }
 
-fn transactions(read: &BTreeSet<WriteId>) -> BTreeSet<WriteId> {
-    read.iter().filter(|name| matches!(name, WriteId::Transaction(_))).copied().collect()
+fn without_plain_writes(read: &BTreeSet<WriteId>) -> BTreeSet<WriteId> {
+    read.iter().filter(|write| matches!(write, WriteId::Transaction(_))).copied().collect()
 }

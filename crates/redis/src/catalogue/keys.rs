@@ -1,9 +1,12 @@
 //! Key specifications, as in Redis 7: which arguments of a command are keys, and how the command accesses them.
+//!
+//! Indexes count the command name as argument 0. The command table builds its specifications with `at`, `all` and the like.
 
 use crate::protocol::parse::integer;
 use bytes::Bytes;
 
-/// The access flags of a key, as reported by COMMAND GETKEYSANDFLAGS.
+/// The access flags of a key, as reported by COMMAND GETKEYSANDFLAGS. `RO` is read-only, `RW` is read-write, `OW` overwrites the
+/// value, and `RM` removes the key. `access` means that the command returns or copies the key's data.
 pub(crate) type KeyFlags = &'static [&'static str];
 
 pub(super) const EXISTS: KeyFlags = &["RO"];
@@ -20,7 +23,8 @@ pub(super) const CHANGE: KeyFlags = &["RW", "access", "update"];
 /// A key specification: a group of key arguments with the same access flags.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct KeySpec {
-    /// Index of the first key or, for [`Extent::Streams`], the index at which the search for STREAMS starts.
+    /// Index of the first key. For [`Extent::Streams`], it is the index at which the search for STREAMS starts. For
+    /// [`Extent::Option`], it does not locate the key, and is 0.
     pub(crate) first: usize,
     /// Which of the following arguments are also keys.
     pub(crate) extent: Extent,
@@ -43,10 +47,11 @@ pub(crate) enum Extent {
     Counted,
     /// The first half of the arguments after the keyword STREAMS.
     Streams,
-    /// An optional key that is the value of an option. The function finds it.
+    /// The key that follows an option such as STORE, if that option is present. The function finds the key in all the arguments.
     Option(fn(&[Bytes]) -> Option<&Bytes>),
 }
 
+/// Returns the specification of a single key at the index `first`.
 pub(super) const fn at(first: usize, flags: KeyFlags) -> KeySpec {
     KeySpec { first, extent: Extent::One, step: 1, flags }
 }
@@ -72,12 +77,13 @@ pub(super) const fn option(find: fn(&[Bytes]) -> Option<&Bytes>, flags: KeyFlags
 }
 
 impl KeySpec {
-    /// Returns this specification for keys that are each followed by a value.
+    /// Adapts this specification to arguments that alternate between key and value, as in MSET.
     pub(super) const fn with_values(self) -> Self {
         Self { step: 2, ..self }
     }
 
-    /// Returns the index of the last key, counted from the end if negative, or `None` if it depends on other arguments.
+    /// Returns the index of the last key. A negative index counts from the end. Returns `None` if the index depends on the values
+    /// of the arguments.
     pub(crate) fn last(&self) -> Option<i64> {
         match self.extent {
             Extent::One => i64::try_from(self.first).ok(),
@@ -100,8 +106,10 @@ impl KeySpec {
                 Some(&rest[..count.saturating_mul(self.step).min(rest.len())])
             }
             Extent::Streams => {
-                let word = rest.iter().position(|word| word.eq_ignore_ascii_case(b"streams"));
-                word.map(|word| &rest[word + 1..]).map(|keys_and_ids| &keys_and_ids[..keys_and_ids.len() / 2])
+                let keyword_index = rest.iter().position(|word| word.eq_ignore_ascii_case(b"streams"));
+                keyword_index
+                    .map(|index| &rest[index + 1..])
+                    .map(|keys_and_ids| &keys_and_ids[..keys_and_ids.len() / 2])
             }
             Extent::Option(find) => find(arguments).map(std::slice::from_ref),
         };
@@ -109,18 +117,20 @@ impl KeySpec {
     }
 }
 
-/// Returns the destination key of GEORADIUS, given by STORE or STOREDIST.
+/// Returns the destination key of GEORADIUS or GEORADIUSBYMEMBER, given by the last STORE or STOREDIST option.
 pub(super) fn georadius_destination(arguments: &[Bytes]) -> Option<&Bytes> {
     let is_store_option =
         |word: &Bytes| [&b"store"[..], b"storedist"].iter().any(|name| word.eq_ignore_ascii_case(name));
-    let (mut words, mut destination) = (arguments.get(5..)?.iter(), None);
+    // The options of GEORADIUSBYMEMBER start here. In GEORADIUS, this argument is the unit, which precedes the options.
+    let first_option = 5;
+    let (mut words, mut destination) = (arguments.get(first_option..)?.iter(), None);
     while let Some(word) = words.next() {
         destination = if is_store_option(word) { words.next().or(destination) } else { destination };
     }
     destination
 }
 
-/// Whether the subcommand of ANNULUS takes a key.
+/// Whether the arguments of this server's own command, ANNULUS, name a subcommand that takes a key.
 pub(super) fn annulus_takes_key(arguments: &[Bytes]) -> bool {
     arguments.get(1).is_some_and(|word| word.eq_ignore_ascii_case(b"get") || word.eq_ignore_ascii_case(b"where"))
 }

@@ -1,4 +1,6 @@
 //! Streams: XADD, XRANGE, XREAD and the like; consumer groups are in `stream_groups.rs`.
+//!
+//! `arguments` always starts with the command name. A stream's `head` is its metadata, such as the last ID that was added.
 
 use crate::keyspace::Store;
 use crate::protocol::error::{CommandError, excerpt};
@@ -10,6 +12,9 @@ use crate::types::value::Entry;
 use bytes::Bytes;
 use std::time::Duration;
 
+/// The sequence number that is assumed for an ID given as `MS` instead of `MS-SEQUENCE`, except at the end of a range.
+const DEFAULT_SEQUENCE: u64 = 0;
+
 impl Entry {
     pub(crate) fn reply(&self) -> Reply {
         let fields = self.fields.iter().cloned().map(Reply::Bulk).collect();
@@ -17,7 +22,7 @@ impl Entry {
     }
 }
 
-/// The trimming strategy, MAXLEN or MINID, and its limit.
+/// The trimming options of XADD and XTRIM.
 struct Trim {
     threshold: Threshold,
     /// Maximum number of entries to remove.
@@ -25,8 +30,10 @@ struct Trim {
 }
 
 enum Threshold {
-    Length(u64),
-    Before(EntryId),
+    /// MAXLEN: keep at most this many entries.
+    MaxLen(u64),
+    /// MINID: remove the entries with lower IDs.
+    MinId(EntryId),
 }
 
 impl Trim {
@@ -53,7 +60,8 @@ impl Trim {
             rest => (u64::MAX, rest),
         };
         if kind.eq_ignore_ascii_case(b"minid") {
-            return Ok((Self { threshold: Threshold::Before(EntryId::parse(threshold, 0)?), limit }, rest));
+            let min_id = EntryId::parse(threshold, DEFAULT_SEQUENCE)?;
+            return Ok((Self { threshold: Threshold::MinId(min_id), limit }, rest));
         }
         if !kind.eq_ignore_ascii_case(b"maxlen") {
             return Err(CommandError::Syntax);
@@ -61,13 +69,15 @@ impl Trim {
         let length = integer(threshold).ok_or(CommandError::NotInteger)?;
         let length =
             u64::try_from(length).map_err(|_| CommandError::Fixed("ERR The MAXLEN argument must be >= 0."))?;
-        Ok((Self { threshold: Threshold::Length(length), limit }, rest))
+        Ok((Self { threshold: Threshold::MaxLen(length), limit }, rest))
     }
 
+    /// Removes the oldest entries beyond the threshold, and returns their number.
     async fn apply(&self, stream: &mut Stream<'_>) -> Result<u64, CommandError> {
         let excess = match self.threshold {
-            Threshold::Length(length) => stream.len().saturating_sub(length),
-            Threshold::Before(id) => stream.rank(id).await?,
+            Threshold::MaxLen(length) => stream.len().saturating_sub(length),
+            // The rank of an ID is the number of entries with lower IDs.
+            Threshold::MinId(id) => stream.rank(id).await?,
         };
         let removed = excess.min(self.limit);
         stream.trim(removed).await?;
@@ -112,13 +122,14 @@ pub(crate) async fn xadd(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
     if let Some(trim) = trim
         && trim.apply(&mut stream).await? > 0
     {
+        // Publish the keyspace event.
         store.notify(&arguments[1], "xtrim");
     }
     stream.save().await?;
     Ok(Reply::Text(id.to_string()))
 }
 
-/// Returns the ID for a new entry from the argument, which is `*`, `MS-*` or an explicit ID.
+/// Returns the ID for a new entry. `text` is `*`, `MS-*` or an explicit ID, and `last` is the last ID added to the stream.
 fn new_id(text: &Bytes, last: EntryId, now_ms: u64) -> Result<EntryId, CommandError> {
     let exhausted =
         CommandError::Fixed("ERR The stream has exhausted the last possible ID, unable to add more items");
@@ -127,12 +138,13 @@ fn new_id(text: &Bytes, last: EntryId, now_ms: u64) -> Result<EntryId, CommandEr
         return if now > last { Ok(now) } else { last.next().ok_or(exhausted) };
     }
     let id = match text.strip_suffix(b"-*") {
-        None => EntryId::parse(text, 0)?,
+        None => EntryId::parse(text, DEFAULT_SEQUENCE)?,
         Some(ms) => {
-            let id = EntryId::parse(ms, 0)?;
+            let id = EntryId::parse(ms, DEFAULT_SEQUENCE)?;
             if id.ms == last.ms {
                 EntryId { sequence: last.sequence.saturating_add(1), ..id }
             } else {
+                // Sequence numbers start at 0, but 0-0 is not a valid ID.
                 EntryId { sequence: u64::from(id.ms == 0), ..id }
             }
         }
@@ -166,7 +178,8 @@ pub(crate) async fn xtrim(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
 
 /// `XDEL key id [id …]`
 pub(crate) async fn xdel(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let ids: Vec<EntryId> = arguments[2..].iter().map(|id| EntryId::parse(id, 0)).collect::<Result<_, _>>()?;
+    let ids: Vec<EntryId> =
+        arguments[2..].iter().map(|id| EntryId::parse(id, DEFAULT_SEQUENCE)).collect::<Result<_, _>>()?;
     let mut stream = Stream::open(store, &arguments[1]).await?;
     let removed = stream.remove(&ids).await?;
     if removed > 0 {
@@ -177,21 +190,22 @@ pub(crate) async fn xdel(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
 
 /// `XSETID key id [ENTRIESADDED count] [MAXDELETEDID id]`
 pub(crate) async fn xsetid(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let smaller =
+    let smaller_than_error =
         |than: &str| CommandError::Other(format!("ERR The ID specified in XSETID is smaller than {than}"));
-    let id = EntryId::parse(&arguments[2], 0)?;
+    let id = EntryId::parse(&arguments[2], DEFAULT_SEQUENCE)?;
     let (mut added, mut max_deleted, mut options) = (None, None, &arguments[3..]);
     while let [option, value, rest @ ..] = options {
         match option.to_ascii_lowercase().as_slice() {
             b"entriesadded" => {
                 let count = integer(value).ok_or(CommandError::NotInteger)?;
-                let positive = CommandError::Fixed("ERR entries_added must be positive");
-                added = Some(u64::try_from(count).map_err(|_| positive)?);
+                let negative_error = CommandError::Fixed("ERR entries_added must be positive");
+                added = Some(u64::try_from(count).map_err(|_| negative_error)?);
             }
             b"maxdeletedid" => {
-                max_deleted = Some(EntryId::parse(value, 0)?).filter(|&deleted| deleted > EntryId::MIN);
+                max_deleted =
+                    Some(EntryId::parse(value, DEFAULT_SEQUENCE)?).filter(|&deleted| deleted > EntryId::MIN);
                 if Some(id) < max_deleted {
-                    return Err(smaller("the provided max_deleted_entry_id"));
+                    return Err(smaller_than_error("the provided max_deleted_entry_id"));
                 }
             }
             _ => return Err(CommandError::Syntax),
@@ -206,11 +220,11 @@ pub(crate) async fn xsetid(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
         return Err(CommandError::Fixed("ERR no such key"));
     }
     if Some(id) < stream.head.max_deleted {
-        return Err(smaller("current max_deleted_entry_id"));
+        return Err(smaller_than_error("current max_deleted_entry_id"));
     }
     let length = stream.len();
     if stream.entries(length.saturating_sub(1)..length).await?.pop().is_some_and(|last| id < last.id) {
-        return Err(smaller("the target stream top item"));
+        return Err(smaller_than_error("the target stream top item"));
     }
     if added.is_some_and(|added| added < length) {
         return Err(CommandError::Fixed(
@@ -224,17 +238,18 @@ pub(crate) async fn xsetid(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     Ok(Reply::OK)
 }
 
-/// Parses a bound of a range: `-`, `+`, an ID, or an ID prefixed with `(` to exclude it.
+/// Parses a bound of a range: `-`, `+`, an ID, or an ID prefixed with `(` to exclude it. Returns an inclusive bound.
 pub(crate) fn parse_bound(text: &Bytes, is_start: bool) -> Result<EntryId, CommandError> {
+    let default_sequence = if is_start { DEFAULT_SEQUENCE } else { u64::MAX };
     match &text[..] {
         b"-" => Ok(EntryId::MIN),
         b"+" => Ok(EntryId::MAX),
         [b'(', id @ ..] => {
-            let id = EntryId::parse(id, if is_start { 0 } else { u64::MAX })?;
+            let id = EntryId::parse(id, default_sequence)?;
             let next = if is_start { id.next() } else { id.previous() };
             next.ok_or(CommandError::Fixed("ERR invalid start or end ID for the interval"))
         }
-        id => EntryId::parse(id, if is_start { 0 } else { u64::MAX }),
+        id => EntryId::parse(id, default_sequence),
     }
 }
 
@@ -281,13 +296,13 @@ pub(crate) struct ReadQuery<'a> {
     pub(crate) first_id_index: usize,
 }
 
-/// The index at which the [table](crate::catalogue::table) starts to search an XREADGROUP for the keyword STREAMS. It skips the
-/// group and consumer names, which usually come first.
+/// To find the keys of an XREADGROUP, the [command table](crate::catalogue::table) searches the arguments for the keyword STREAMS,
+/// starting at this index. The search thus skips `GROUP group consumer`, which usually comes first.
 const KEYWORD_SEARCH_START: usize = 4;
 
-/// Parses the arguments of XREAD and XREADGROUP: `[GROUP group consumer] [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key …
-/// id …`
-pub(crate) fn parse_read(arguments: &[Bytes], in_group: bool) -> Result<ReadQuery<'_>, CommandError> {
+/// Parses the arguments of XREAD and XREADGROUP:
+/// `[GROUP group consumer] [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key … id …`
+pub(crate) fn parse_read(arguments: &[Bytes], is_xreadgroup: bool) -> Result<ReadQuery<'_>, CommandError> {
     let (mut group, mut count, mut timeout, mut no_ack) = (None, u64::MAX, None, false);
     let mut position = 1;
     while let Some(option) = arguments.get(position) {
@@ -302,18 +317,18 @@ pub(crate) fn parse_read(arguments: &[Bytes], in_group: bool) -> Result<ReadQuer
                 timeout = Some(parse_timeout_ms(arguments.get(position + 1).map_or(&[], |text| &text[..]))?);
                 2
             }
-            b"group" if in_group => {
+            b"group" if is_xreadgroup => {
                 let Some([name, consumer]) = arguments.get(position + 1..position + 3) else {
                     return Err(CommandError::Syntax);
                 };
                 group = Some((name, consumer));
                 3
             }
-            b"noack" if in_group => {
+            b"noack" if is_xreadgroup => {
                 no_ack = true;
                 1
             }
-            b"noack" | b"group" if !in_group => {
+            b"noack" | b"group" if !is_xreadgroup => {
                 let option = excerpt(Some(option)).to_ascii_uppercase();
                 return Err(CommandError::Other(format!(
                     "ERR The {option} option is only supported by XREADGROUP. You called XREAD instead."
@@ -327,21 +342,22 @@ pub(crate) fn parse_read(arguments: &[Bytes], in_group: bool) -> Result<ReadQuer
                     ));
                 }
                 let (streams, ids) = rest.split_at(rest.len() / 2);
-                if !in_group && ids.iter().any(|id| *id == ">") {
+                if !is_xreadgroup && ids.iter().any(|id| *id == ">") {
                     return Err(CommandError::Fixed(
                         "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
                     ));
                 }
-                if in_group && ids.iter().any(|id| *id == "$") {
+                if is_xreadgroup && ids.iter().any(|id| *id == "$") {
                     return Err(CommandError::Fixed(
                         "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this \
                          consumer by specifying a proper ID, or use the > ID to get new messages. The $ ID would just return \
                          an empty result set.",
                     ));
                 }
-                // Reject a group or consumer named STREAMS in this position, because the table would identify the wrong keys.
+                // Reject a group or consumer that is named STREAMS and is at or after `KEYWORD_SEARCH_START`. The command table
+                // would mistake that name for the keyword, and identify the wrong keys.
                 let is_streams = |word: &Bytes| word.eq_ignore_ascii_case(b"streams");
-                if in_group && arguments.iter().take(position).skip(KEYWORD_SEARCH_START).any(is_streams) {
+                if is_xreadgroup && arguments.iter().take(position).skip(KEYWORD_SEARCH_START).any(is_streams) {
                     return Err(CommandError::Syntax);
                 }
                 let first_id_index = position + 1 + streams.len();
@@ -353,19 +369,20 @@ pub(crate) fn parse_read(arguments: &[Bytes], in_group: bool) -> Result<ReadQuer
     Err(CommandError::Syntax)
 }
 
-/// `XREAD …`: one attempt, without blocking.
+/// `XREAD …`: reads the streams once. This function never blocks, even with BLOCK.
 pub(crate) async fn xread(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let query = parse_read(arguments, false)?;
+    let is_xreadgroup = false;
+    let query = parse_read(arguments, is_xreadgroup)?;
     let bytes_max = store.limits().connection_reply_bytes_max;
     let (mut found, mut bytes) = (Vec::new(), 0);
     for (key, after) in query.streams.iter().zip(query.ids) {
         let mut stream = Stream::open(store, key).await?;
         let start = match &after[..] {
-            // `$` selects only future entries. A blocking read has already replaced it with an ID.
+            // `$` selects only future entries. Before a read that may block, `resolve_relative_ids` replaces `$` with an ID.
             b"$" => stream.len(),
             // The last entry.
             b"+" => stream.len().saturating_sub(1),
-            after => stream.count_up_to(EntryId::parse(after, 0)?).await?,
+            after => stream.count_up_to(EntryId::parse(after, DEFAULT_SEQUENCE)?).await?,
         };
         let entries = stream.entries(start..start.saturating_add(query.count)).await?;
         let entries: Vec<Reply> = entries.iter().map(Entry::reply).collect();
@@ -380,17 +397,19 @@ pub(crate) async fn xread(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
     Ok(streams_reply(found))
 }
 
-/// Builds the reply from the streams and their entries. In RESP2, each pair is an array.
+/// Builds the reply of XREAD or XREADGROUP from pairs of a stream's key and its entries.
 pub(crate) fn streams_reply(found: Vec<(Reply, Reply)>) -> Reply {
     if found.is_empty() { Reply::NullArray } else { Reply::Streams(found) }
 }
 
-/// Prepares the arguments of a blocking XREAD: replaces `$` with the stream's current last ID, and `+` with its predecessor.
+/// Prepares the arguments of an XREAD that may block. Replaces `$` with the stream's current last ID, and `+` with the ID just
+/// before the last ID.
 pub(crate) async fn resolve_relative_ids(
     store: &Store<'_>,
     mut arguments: Vec<Bytes>,
 ) -> Result<Vec<Bytes>, CommandError> {
-    let query = parse_read(&arguments, false)?;
+    let is_xreadgroup = false;
+    let query = parse_read(&arguments, is_xreadgroup)?;
     let mut ids = Vec::new();
     for (index, (key, after)) in query.streams.iter().zip(query.ids).enumerate() {
         if *after == "$" || *after == "+" {
@@ -410,10 +429,10 @@ mod tests {
     use super::*;
     use crate::catalogue::table::Spec;
 
-    /// ACL checks use the keys that the table identifies, so these must be the streams that are read.
+    /// ACL checks use the keys that the command table identifies. XREADGROUP must therefore read exactly those keys, or fail.
     #[test]
     fn parsed_streams_match_the_keys_in_the_command_table() {
-        for (line, is_read) in [
+        for (line, is_accepted) in [
             ("xreadgroup group streams streams streams a b > >", true),
             ("xreadgroup count 1 noack group g c streams a b > >", true),
             ("xreadgroup noack group g streams streams a b > >", false),
@@ -421,7 +440,7 @@ mod tests {
             let arguments: Vec<Bytes> = line.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
             let keys: Vec<Bytes> = Spec::find(&arguments[0]).unwrap().keys_of(&arguments).cloned().collect();
             let streams = parse_read(&arguments, true).ok().map(|query| query.streams.to_vec());
-            assert_eq!(streams, is_read.then_some(keys), "{line}");
+            assert_eq!(streams, is_accepted.then_some(keys), "{line}");
         }
     }
 }

@@ -9,13 +9,14 @@ use std::pin::pin;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// Size of a read-ahead chunk, in bytes. Arguments are slices of the buffer, so chunks prevent one retained argument from
-/// retaining all input.
+/// Size of one chunk of the [`ReadAhead`] buffer, in bytes. A parsed argument is a slice that keeps its buffer allocated. With a
+/// single buffer instead of chunks, one long-lived argument would keep all input in memory.
 const CHUNK_BYTES: usize = 256 << 10;
 /// Minimum spare capacity for a read into a chunk, in bytes.
 const CHUNK_SPARE_BYTES_MIN: usize = 16 << 10;
-/// Bounds of the read size, in bytes. It is small while the client sends little or has not logged in, and grows with the traffic.
+/// The initial and minimum read size, in bytes. The read size grows with the traffic, but only after the client has authenticated.
 const READ_BYTES_MIN: usize = 4 << 10;
+/// The maximum read size, in bytes.
 const READ_BYTES_MAX: usize = 256 << 10;
 
 /// Whether a connection's input is still read and executed.
@@ -34,9 +35,9 @@ pub(super) struct Input {
     pub(super) parser: RequestParser,
     /// Bytes that have been read but not parsed.
     pub(super) unparsed: BytesMut,
-    /// Whether `unparsed` contains no complete request.
+    /// Whether more input must be read before the next request can be parsed.
     pub(super) needs_more: bool,
-    /// The current read size.
+    /// The current read size: the minimum free space in `unparsed` before a read from the socket.
     read_bytes: usize,
     pub(super) read_ahead: ReadAhead,
     /// Total bytes read from the connection.
@@ -66,7 +67,8 @@ impl Input {
         Ok(next)
     }
 
-    /// Reads available input into the read-ahead buffer, while no command can start. Returns 0 at the end of the input.
+    /// Reads available input into the read-ahead buffer. Used while commands cannot start because the client is not reading its
+    /// replies. Returns 0 at the end of the input.
     ///
     /// # Errors
     /// Fails if reading from the socket fails.
@@ -81,8 +83,8 @@ impl Input {
         })
     }
 
-    /// Takes input from the read-ahead buffer, or else reads from the socket. Returns 0 at the end of the input. `is_idle` means
-    /// that the connection has no command in flight.
+    /// Appends input to `unparsed`: from the read-ahead buffer if it has any, and otherwise from the socket. Returns the number of
+    /// bytes, or 0 at the end of the input. `is_idle` means that the connection has no command in flight.
     ///
     /// # Errors
     /// Fails if reading from the socket fails.
@@ -120,11 +122,11 @@ impl Input {
     }
 }
 
-/// Unparsed requests that were read ahead, because the client reads no replies until it has sent its whole pipeline.
+/// A buffer for the requests of a client that sends its whole pipeline before it reads any reply, as many clients do.
 ///
-/// Many clients work that way. If the server stopped reading, the client would block on sending while the server waits for it to
-/// read: a deadlock. So the requests are buffered unparsed, and their commands start as the client reads replies. Clients that
-/// read while they send get backpressure instead.
+/// If the server stopped reading from such a client, they would deadlock: the client blocks on sending, while the server waits for
+/// the client to read. So the requests are buffered unparsed, and their commands start as the client reads replies. A client that
+/// reads while it sends gets backpressure instead.
 #[derive(Debug, Default)]
 pub(super) struct ReadAhead {
     chunks: VecDeque<BytesMut>,
@@ -165,8 +167,8 @@ impl ReadAhead {
         Poll::Ready(Ok(bytes))
     }
 
-    /// Appends the oldest chunk to `input`, and returns its length like a read does. Returns `None` if nothing is buffered and
-    /// the socket has to be read.
+    /// Moves the oldest chunk to the end of `input`, and returns the chunk's length. Returns `Some(0)` at the end of the input, and
+    /// `None` if nothing is buffered and the socket has to be read.
     pub(super) fn take(&mut self, input: &mut BytesMut) -> Option<usize> {
         let Some(chunk) = self.chunks.pop_front() else { return self.is_eof.then_some(0) };
         let bytes = chunk.len();
@@ -188,11 +190,11 @@ mod tests {
     #[tokio::test]
     async fn read_ahead_returns_data_in_order_and_then_eof() {
         let sent: Vec<u8> = (0..1_000_000_u32).flat_map(u32::to_be_bytes).take(3 * CHUNK_BYTES + 7).collect();
-        let (mut near, mut far) = tokio::io::duplex(1000);
+        let (mut server, mut client) = tokio::io::duplex(1000);
         let sending = sent.clone();
-        let sender = tokio::spawn(async move { far.write_all(&sending).await });
+        let sender = tokio::spawn(async move { client.write_all(&sending).await });
         let (mut read_ahead, mut input) = (ReadAhead::default(), BytesMut::from(&b"before"[..]));
-        while poll_fn(|cx| read_ahead.poll_read(&mut near, cx)).await.unwrap() > 0 {}
+        while poll_fn(|cx| read_ahead.poll_read(&mut server, cx)).await.unwrap() > 0 {}
         sender.await.unwrap().unwrap();
         assert!((sent.len()..5 * CHUNK_BYTES).contains(&read_ahead.held_bytes()), "{}", read_ahead.held_bytes());
         while read_ahead.take(&mut input).unwrap() > 0 {}

@@ -14,13 +14,17 @@ use std::time::Duration;
 
 /// The default threshold for logging a command in microseconds, as in Redis.
 const DEFAULT_THRESHOLD_MICROS: i64 = 10_000;
-/// The default number of entries, as in Redis.
+/// The default maximum number of entries, as in Redis.
 const DEFAULT_ENTRIES: usize = 128;
-/// The maximum configurable number of entries.
+/// The highest value to which the maximum number of entries can be set.
 const ENTRIES_MAX: i64 = 10_000;
 
-/// Maximum number of logged arguments per command, and of logged bytes per argument, as in Redis.
+/// The number of entries that `SLOWLOG GET` returns without a count, as in Redis.
+const DEFAULT_GET_COUNT: usize = 10;
+
+/// Maximum number of logged arguments per command, as in Redis.
 const ARGUMENTS_MAX: usize = 32;
+/// Maximum number of logged bytes per argument, as in Redis.
 const ARGUMENT_BYTES_MAX: usize = 128;
 
 /// The most recent slow commands.
@@ -50,11 +54,12 @@ struct Entry {
     duration: Duration,
     command: Vec<Bytes>,
     address: String,
-    client: String,
+    client_name: String,
 }
 
-/// Returns the index of the first argument that may contain a password. Commands that fail are logged too, so this includes
-/// those that Annulus rejects.
+/// Returns the index of the first argument that may contain a password. `arguments` starts with the command name, and `spec` is
+/// the command's entry in the command table. Subcommands and settings that Annulus rejects are covered too, because failed
+/// commands are also logged.
 fn first_secret(spec: &Spec, arguments: &[Bytes]) -> Option<usize> {
     let find = |names: &[&str]| {
         arguments.iter().position(|word| names.iter().any(|name| word.eq_ignore_ascii_case(name.as_bytes())))
@@ -75,7 +80,7 @@ fn loggable_arguments(spec: &Spec, arguments: &[Bytes]) -> Vec<Bytes> {
         return logged;
     }
     let truncate = |argument: &Bytes| match argument.len().checked_sub(ARGUMENT_BYTES_MAX) {
-        // A slice would retain the whole request.
+        // Copy the argument, because a slice would keep the whole request buffer in memory.
         None | Some(0) => Bytes::copy_from_slice(argument),
         Some(more) => {
             Bytes::from([&argument[..ARGUMENT_BYTES_MAX], format!("... ({more} more bytes)").as_bytes()].concat())
@@ -105,9 +110,9 @@ impl SlowLog {
             let mut inner = self.inner.lock();
             let id = inner.0;
             inner.0 += 1;
-            let (address, client) = (client.address(), client.names.lock().name.clone());
+            let (address, client_name) = (client.address(), client.names.lock().name.clone());
             let command = loggable_arguments(spec, arguments);
-            inner.1.push_front(Entry { id, at_ms: now_ms(), duration, command, address, client });
+            inner.1.push_front(Entry { id, at_ms: now_ms(), duration, command, address, client_name });
             inner.1.truncate(entries_max);
         }
     }
@@ -138,7 +143,7 @@ impl SlowLog {
         self.inner.lock().1.truncate(entries);
     }
 
-    /// `SLOWLOG GET [count] | LEN | RESET`
+    /// Executes `SLOWLOG GET [count] | LEN | RESET`. A count of -1 returns all entries.
     pub(crate) fn answer(&self, arguments: &[Bytes]) -> Result<Reply, CommandError> {
         let subcommand = arguments[1].to_ascii_lowercase();
         match (subcommand.as_slice(), &arguments[2..]) {
@@ -147,7 +152,7 @@ impl SlowLog {
                 self.inner.lock().1.clear();
                 Ok(Reply::OK)
             }
-            (b"get", []) => Ok(self.entries(10)),
+            (b"get", []) => Ok(self.entries(DEFAULT_GET_COUNT)),
             (b"get", [count]) => match integer(count).filter(|&count| count >= -1) {
                 Some(count) => Ok(self.entries(usize::try_from(count).unwrap_or(usize::MAX))),
                 None => Err(CommandError::Fixed("ERR count should be greater than or equal to -1")),
@@ -166,7 +171,7 @@ impl SlowLog {
                 integer(entry.duration.as_micros()),
                 Reply::Array(entry.command.iter().cloned().map(Reply::Bulk).collect()),
                 Reply::Text(entry.address.clone()),
-                Reply::Text(entry.client.clone()),
+                Reply::Text(entry.client_name.clone()),
             ])
         });
         Reply::Array(entries.collect())
@@ -192,8 +197,11 @@ mod tests {
         assert_eq!(logged("ACL SETUSER someone >secret"), "ACL SETUSER (redacted) (redacted)");
         assert_eq!(logged("CONFIG SET requirepass secret"), "CONFIG SET requirepass (redacted)");
         assert_eq!(logged("CONFIG GET requirepass"), "CONFIG GET requirepass");
-        let (bytes, more) = ("x".repeat(128), "x".repeat(130));
-        assert_eq!(logged(&format!("SET {bytes} {more}")), format!("SET {bytes} {bytes}... (2 more bytes)"));
+        let (at_limit, too_long) = ("x".repeat(128), "x".repeat(130));
+        assert_eq!(
+            logged(&format!("SET {at_limit} {too_long}")),
+            format!("SET {at_limit} {at_limit}... (2 more bytes)")
+        );
         let many: Vec<String> = (1..=40).map(|number| number.to_string()).collect();
         assert!(logged(&format!("DEL {}", many.join(" "))).ends_with(" 29 30 ... (10 more arguments)"));
     }

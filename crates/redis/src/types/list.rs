@@ -1,4 +1,5 @@
-//! The storage of a list: one tree, whose entries have no keys and are accessed by index.
+//! The storage of a list. A [`Collection`] stores a value as one or more numbered B-trees, whose entries normally have sort keys.
+//! A list uses a single tree, whose entries have only values and are accessed by index.
 
 use super::collection::Collection;
 use crate::collections::Entry;
@@ -6,6 +7,9 @@ use crate::keyspace::{ReadResult, Store};
 use crate::protocol::error::CommandError;
 use bytes::Bytes;
 use dynamo::object::Kind;
+
+/// The number of the list's only tree.
+const ELEMENTS: usize = 0;
 
 /// An end of a list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,13 +30,13 @@ pub(crate) async fn open<'a>(store: &'a Store<'a>, key: &'a Bytes) -> Result<Col
     Collection::open(store, key, Kind::List).await
 }
 
-/// Returns all elements of a list.
+/// Returns all elements of a list. `key_read` is the result of reading `key`, which the caller has already done.
 pub(crate) async fn elements(
     store: &Store<'_>,
     key: &Bytes,
-    found: &ReadResult,
+    key_read: &ReadResult,
 ) -> Result<Vec<Bytes>, CommandError> {
-    let entries = Collection::from_read(store, key, Kind::List, found)?.entries(0, 0..u64::MAX).await?;
+    let entries = Collection::from_read(store, key, Kind::List, key_read)?.entries(ELEMENTS, 0..u64::MAX).await?;
     Ok(entries.into_iter().map(|entry| entry.value).collect())
 }
 
@@ -41,17 +45,17 @@ pub(crate) async fn write(store: &Store<'_>, key: &Bytes, elements: &[Bytes]) ->
     Collection::from_trees(store, key, Kind::List, vec![elements.iter().map(entry).collect()]).save().await
 }
 
-/// Pushes an element to one end.
+/// Pushes an element to one end. The caller must save the list afterwards.
 pub(crate) async fn push_element(
     list: &mut Collection<'_>,
     end: End,
     element: &Bytes,
 ) -> Result<(), CommandError> {
     let (index, entry) = (if end == End::Left { 0 } else { list.len() }, entry(element));
-    list.with_tree(0, |list| list.insert(index, &entry)).await
+    list.with_tree(ELEMENTS, |tree| tree.insert(index, &entry)).await
 }
 
-/// Pops up to `count` elements from one end.
+/// Pops up to `count` elements from one end, and returns them in the order of popping. The caller must save the list afterwards.
 pub(crate) async fn pop_elements(
     list: &mut Collection<'_>,
     end: End,
@@ -60,9 +64,9 @@ pub(crate) async fn pop_elements(
     let length = list.len();
     let count = length.min(count as u64);
     let range = if end == End::Left { 0..count } else { length - count..length };
-    let popped = list.with_tree(0, |list| {
-        let popped = list.range(range.clone())?;
-        list.remove(range.clone()).map(|()| popped)
+    let popped = list.with_tree(ELEMENTS, |tree| {
+        let popped = tree.range(range.clone())?;
+        tree.remove(range.clone()).map(|()| popped)
     });
     let mut popped: Vec<Bytes> = popped.await?.into_iter().map(|entry| entry.value).collect();
     if end == End::Right {

@@ -1,7 +1,11 @@
 //! Scripted scenarios in which a transaction over several hash slots is interrupted at one exact step.
 //!
-//! A scripted scenario watches the disks to track a transaction's progress. It first delays the leader's messages, so that they
-//! are still in flight when the leader's own disk has a batch, and can then be dropped.
+//! The transactions are Lua scripts that append to and read Redis lists. A slot's leader proposes writes in a Paxos *batch*. The
+//! *home slot* decides the transaction. Each other slot prepares by accepting an *intent*: a batch that stays undecided until the
+//! outcome is known. A *cut* is a backup's consistent set of snapshots, one on each node.
+//!
+//! A scenario watches the disks to track a transaction's progress. It first delays the leader's messages, so that they are still in
+//! flight when the leader's own disk has the batch. The scenario can then drop those messages.
 
 use super::client::{append, key, read};
 use super::{Client, Form, Outcome, Step};
@@ -24,22 +28,25 @@ use tokio::join;
 use tokio::time::sleep;
 use tonic::transport::Channel;
 
-/// Lists in four hash slots. The first two have one preference list, and the others a disjoint one.
+// The indexes of four Redis lists, each in a different hash slot. `HOME` and `HOME_2` are stored on the same three nodes, and
+// `REMOTE` and `REMOTE_2` on three other nodes. The slot of `HOME` is usually the transaction's home slot.
 const HOME: usize = 1;
 const HOME_2: usize = 4;
 const REMOTE: usize = 2;
 const REMOTE_2: usize = 3;
-/// Long enough to intercept a message, and short enough for the first timeout of a lock request.
+
+/// A message delay that is long enough to intercept the message, but does not make a lock request time out.
 const LINK_DELAY: Duration = ms(40);
 /// Time for nodes to detect a fault, or its end.
 const SETTLE_TIME: Duration = ms(1500);
-/// Maximum number of groups to search for one whose lists have the placement that a scripted scenario needs.
+/// Maximum number of key groups that [`Fixture::new`] tries in its search for lists on suitable nodes.
 const GROUPS_MAX: u64 = 1_000_000;
 
-/// A new group of keys, and the nodes that store its lists.
+/// A new group of keys that no earlier transaction has used, and the nodes that store its lists.
 #[derive(Clone, Copy)]
 struct Fixture<'a> {
     harness: &'a Harness,
+    /// The number of the group, which is part of its key names.
     group: u64,
     /// The replicas of [`HOME`] and [`HOME_2`], the leader first.
     home: [usize; 3],
@@ -48,19 +55,21 @@ struct Fixture<'a> {
 }
 
 impl Harness {
+    /// Transactions with different home slots lock the same slots in opposite orders.
     pub(crate) async fn opposite_lock_order(&self) -> Result<()> {
         let fixture = Fixture::with_ballots(self).await?;
-        let client = async |first: usize| {
+        let run_client = async |node: usize| {
             let mut lists = [HOME, REMOTE, HOME_2, REMOTE_2];
-            lists.rotate_left(first);
+            lists.rotate_left(node);
             for _ in 0..10 {
-                fixture.commit_within(ms(1000), first, &lists.map(append)).await;
+                fixture.commit_within(ms(1000), node, &lists.map(append)).await;
             }
         };
-        join_all((0..4).map(client)).await;
+        join_all((0..4).map(run_client)).await;
         Ok(())
     }
 
+    /// A script reads a key that it has not declared, on a node that has missed the last write of that key.
     pub(crate) async fn stale_undeclared_key(&self) -> Result<()> {
         let fixture @ Fixture { home, .. } = Fixture::with_ballots(self).await?;
         fixture.crash(home[0]).await;
@@ -70,11 +79,14 @@ impl Harness {
         fixture.commit(home[0], &[append(HOME), read(HOME_2)]).await
     }
 
+    /// A participant loses its lock between two rounds of reads. A script locks and reads its declared keys in a first round, and
+    /// its other keys in a later round.
     pub(crate) async fn lost_lock(&self) -> Result<()> {
-        // The second round goes to the restarted leader, or to its successor.
+        // The second round goes to the leader of `REMOTE` if that node restarts, and otherwise to its successor.
         for restarts in [true, false] {
             let fixture @ Fixture { home, remote, .. } = Fixture::with_ballots(self).await?;
-            // The first round ends only when the home slot has been read. With a longer delay, peers would disconnect.
+            // Prolong the first round, which ends only when the home slot has been read. With a longer delay, peers would
+            // disconnect.
             fixture.slow_down(&home, &home, ms(450));
             let concurrent_write = async {
                 sleep(ms(60)).await;
@@ -83,7 +95,7 @@ impl Harness {
                     fixture.start(remote[0]);
                 }
                 fixture.commit(remote[1], &[append(REMOTE), append(REMOTE_2)]).await?;
-                // By then the replies of the first round are in flight.
+                // Wait until the replies of the first round are in flight.
                 sleep(ms(500)).await;
                 self.remove_fault(SLOW_LINKS);
                 anyhow::Ok(())
@@ -97,6 +109,7 @@ impl Harness {
         Ok(())
     }
 
+    /// A transaction aborts after a participant has accepted its intent.
     pub(crate) async fn aborted_intent(&self) -> Result<()> {
         // A participant fails after preparing. The next transaction of the home slot commits before that intent is resolved.
         for lists in [&[HOME, REMOTE][..], &[HOME, HOME_2, REMOTE]] {
@@ -111,8 +124,8 @@ impl Harness {
             join!(fixture.send_script(home[0], &steps), interrupt).1?;
             fixture.heal().await;
         }
-        // A replica is down while its intent is aborted. The first message that it receives afterwards names the batch that
-        // replaced the intent.
+        // A replica is down while its intent is aborted. The first message that the replica receives after its restart refers to
+        // the batch that replaced the intent.
         let fixture @ Fixture { home, remote, .. } = Fixture::with_ballots(self).await?;
         fixture.slow_down(&remote[..1], &home, LINK_DELAY);
         let interrupt = async {
@@ -122,7 +135,7 @@ impl Harness {
         };
         let steps = [append(HOME), append(REMOTE)];
         join!(fixture.send_script(home[0], &steps), interrupt).1?;
-        // Requests would still wait for a peer that has only just gone down.
+        // Let the nodes detect the crashes. Until then, their requests would wait for the crashed nodes.
         sleep(SETTLE_TIME).await;
         fixture.start(remote[2]);
         sleep(SETTLE_TIME).await;
@@ -133,13 +146,14 @@ impl Harness {
         Ok(())
     }
 
+    /// The home slot's leader is isolated when only its own disk has the commit.
     pub(crate) async fn lost_commit(&self) -> Result<()> {
         for step in [append(REMOTE), read(REMOTE)] {
             let fixture @ Fixture { home, remote, .. } = Fixture::with_ballots(self).await?;
             fixture.slow_down(&home[..1], &home, LINK_DELAY);
             let interrupt = async {
                 fixture.wait_until_undecided(home[0], HOME).await?;
-                self.partition(&home[..1], &hosts_below(OPERATOR));
+                self.partition(&home[..1], &all_nodes());
                 fixture.commit_within(SETTLE_TIME * 2, remote[0], &[append(REMOTE)]).await;
                 fixture.send(home[1], Form::Command, &[read(HOME)]).await;
                 fixture.heal().await;
@@ -151,6 +165,7 @@ impl Harness {
         Ok(())
     }
 
+    /// The replicas of the home slot accept a commit, but their replies to the leader are lost.
     pub(crate) async fn unacknowledged_commit(&self) -> Result<()> {
         let fixture @ Fixture { home, .. } = Fixture::with_ballots(self).await?;
         fixture.slow_down(&home[..1], &home, LINK_DELAY);
@@ -165,10 +180,11 @@ impl Harness {
         join!(fixture.send_two_key_script(home[0], &steps), interrupt).1
     }
 
+    /// A participant's leader serves reads under a read lease, although it has refused the intent and does not learn of the commit.
     pub(crate) async fn leader_without_intent(&self) -> Result<()> {
         let fixture @ Fixture { home, remote, .. } = Fixture::new(self)?;
         let mut leader = fixture.connect(remote[0]).await?;
-        fixture.slow_down(&home[..1], &hosts_below(OPERATOR), LINK_DELAY);
+        fixture.slow_down(&home[..1], &all_nodes(), LINK_DELAY);
         let read_by_lease = async {
             for _ in 0..30 {
                 fixture.send(remote[0], Form::Command, &[read(REMOTE)]).await;
@@ -180,7 +196,7 @@ impl Harness {
             fixture.send_two_key_script(home[0], &[append(HOME), append(REMOTE)]).await
         };
         let interrupt = async {
-            self.wait_until("the slot is locked", || fixture.record(remote[0], REMOTE) != Record::default())
+            self.wait_until("the slot is locked", || fixture.paxos_record(remote[0], REMOTE) != Record::default())
                 .await?;
             // A node that pauses for a backup refuses intents.
             leader.snapshot(fixture.cut_request(remote[0], CutStep::Pause)).await?;
@@ -194,8 +210,9 @@ impl Harness {
         Ok(())
     }
 
+    /// Two slots each have an intent whose home slot is the other slot.
     pub(crate) async fn mutually_dependent_intents(&self) -> Result<()> {
-        // Both leaders regain a quorum at the same time, and their requests for the outcomes cross.
+        // Both leaders regain a quorum at the same time, and each asks the other for the outcome of its intent.
         let fixture @ Fixture { home, remote, .. } = Fixture::with_mutually_dependent_intents(self).await?;
         join!(fixture.crash(home[1]), fixture.crash(home[2]));
         sleep(SETTLE_TIME).await;
@@ -205,8 +222,8 @@ impl Harness {
         let write = async |node, list| fixture.commit_within(ms(4000), node, &[append(list)]).await;
         join!(write(home[0], HOME), write(remote[0], REMOTE));
         fixture.heal().await;
-        // One leader reports an abort, and fails before it has resolved its own intent. Then the replica that has the commit
-        // returns.
+        // The leader of `REMOTE` reports that the newer transaction has aborted, and crashes before it has resolved its own intent.
+        // Then `remote[1]` restarts, which has accepted the commit of that transaction.
         let fixture @ Fixture { home, remote, .. } = Fixture::with_mutually_dependent_intents(self).await?;
         let restart = async {
             sleep(SETTLE_TIME).await;
@@ -222,18 +239,20 @@ impl Harness {
         Ok(())
     }
 
+    /// An intent stays undecided while its home slot goes through many new ballots.
     pub(crate) async fn long_undecided_intent(&self) -> Result<()> {
         let fixture @ Fixture { home, remote, .. } = Fixture::with_ballots(self).await?;
         fixture.slow_down(&home[..1], &home, LINK_DELAY);
         let interrupt = async {
             fixture.wait_until_undecided(home[0], HOME).await?;
             self.partition(&home[..1], &remote);
-            // Round trips are too slow for a new ballot, but fast enough for garbage collection.
+            // Make round trips between the replicas of `REMOTE` too slow for a new ballot, but fast enough for garbage collection.
             fixture.slow_down(&remote, &remote, ms(250));
             anyhow::Ok(())
         };
         let steps = [append(HOME), append(REMOTE)];
         join!(fixture.send_two_key_script(home[0], &steps), interrupt).1?;
+        // Restart the home slot's leader often enough for version vectors to exceed their limit. Then wait for them to be pruned.
         for _ in 0..=crate::host::VECTOR_ENTRIES_MAX {
             fixture.crash(home[0]).await;
             self.remove_fault(NETWORK_PARTITION);
@@ -247,9 +266,10 @@ impl Harness {
         Ok(())
     }
 
+    /// Transactions commit between the steps of a backup's cut.
     pub(crate) async fn commits_during_backup(&self) -> Result<()> {
         let steps = [append(HOME), append(REMOTE)];
-        // A transaction is prepared before the pause.
+        // A transaction is prepared before the nodes pause for the cut.
         let fixture @ Fixture { home, remote, .. } = Fixture::new(self)?;
         fixture.slow_down(&remote, &home, LINK_DELAY);
         let cut = async {
@@ -259,7 +279,7 @@ impl Harness {
                 sleep(ms(300)).await;
                 self.remove_fault(NETWORK_PARTITION);
             };
-            join!(fixture.cut(Duration::ZERO), release).0
+            join!(fixture.take_cut(Duration::ZERO), release).0
         };
         let (committed, cut) = join!(fixture.commit(home[0], &steps), cut);
         committed.and(cut)?;
@@ -270,9 +290,10 @@ impl Harness {
             sleep(ms(200)).await;
             fixture.commit(fixture.home[0], &steps).await
         };
-        let (committed, cut) = join!(write, fixture.cut(ms(500)));
+        let (committed, cut) = join!(write, fixture.take_cut(ms(500)));
         committed.and(cut)?;
-        // The pause of some nodes expires, and a transaction commits before the others take their snapshots.
+        // The pause of the `remote` nodes expires, and a transaction commits before the `home` nodes take their snapshots. Either
+        // `Confirm` must fail, or the cut must be consistent.
         let fixture @ Fixture { home, remote, .. } = Fixture::new(self)?;
         fixture.cut_step(&remote, CutStep::Pause).await?;
         sleep(ms(700)).await;
@@ -291,24 +312,24 @@ impl Harness {
 impl<'a> Fixture<'a> {
     fn new(harness: &'a Harness) -> Result<Self> {
         let (shared, view) = (&harness.shared, harness.shared.view().context("no ring")?);
-        let first = shared.transactions.lock().last().map_or(0, |last| last.group + 1);
+        let first_unused = shared.transactions.lock().last().map_or(0, |last| last.group + 1);
         let try_group = |group| {
-            let slots = [HOME, HOME_2, REMOTE, REMOTE_2].map(|list| slot_of(harness, group, list));
+            let [home_slot, home_2_slot, remote_slot, remote_2_slot] =
+                [HOME, HOME_2, REMOTE, REMOTE_2].map(|list| slot_of(harness, group, list));
             let replicas = |slot| -> Option<[usize; 3]> {
                 shared.replicas_of(&view, slot).into_iter().collect::<Option<Vec<_>>>()?.try_into().ok()
             };
-            let (home, remote) = (replicas(slots[0])?, replicas(slots[2])?);
+            let (home, remote) = (replicas(home_slot)?, replicas(remote_slot)?);
             let are_disjoint = !home.iter().any(|node| remote.contains(node));
-            // Of two declared keys, the lower slot becomes the home slot.
-            let is_placed = are_disjoint && slots[0] < slots[2] && slots[2] < slots[3] && slots[0] != slots[1];
-            (is_placed && replicas(slots[1])? == home && replicas(slots[3])? == remote).then_some(Self {
-                harness,
-                group,
-                home,
-                remote,
-            })
+            // The order matters: if a script declares two keys, the lower of their slots becomes the home slot.
+            let are_ordered = home_slot < remote_slot && remote_slot < remote_2_slot;
+            let is_placed = are_disjoint && are_ordered && home_slot != home_2_slot;
+            let fixture = Self { harness, group, home, remote };
+            (is_placed && replicas(home_2_slot)? == home && replicas(remote_2_slot)? == remote).then_some(fixture)
         };
-        (first..first + GROUPS_MAX).find_map(try_group).context("the ring has no two disjoint preference lists")
+        (first_unused..first_unused + GROUPS_MAX)
+            .find_map(try_group)
+            .context("the ring has no two disjoint preference lists")
     }
 
     /// Returns a fixture in which each slot has an established ballot, and all its replicas have the same data.
@@ -319,9 +340,10 @@ impl<'a> Fixture<'a> {
         Ok(fixture)
     }
 
-    /// Returns a fixture in which all replicas of [`HOME`] have an intent whose home slot is that of [`REMOTE`]. Only the first
-    /// replica of [`REMOTE`] is up, and it has an older intent whose home slot is that of [`HOME`]. The second replica has the
-    /// commit of the newer intent.
+    /// Returns a fixture with two undecided transactions:
+    ///
+    /// * The older one has its home in the slot of [`HOME`]. `remote[0]` has its intent, and is the only `remote` node that is up.
+    /// * The newer one has its home in the slot of [`REMOTE`]. All `home` nodes have its intent, and `remote[1]` has its commit.
     async fn with_mutually_dependent_intents(harness: &'a Harness) -> Result<Self> {
         let fixture @ Self { home, remote, .. } = Self::with_ballots(harness).await?;
         fixture.slow_down(&remote, &remote, ms(30));
@@ -344,7 +366,8 @@ impl<'a> Fixture<'a> {
         harness.remove_fault(SLOW_LINKS);
         fixture.start(remote[0]);
         sleep(SETTLE_TIME).await;
-        let has_intent = |node, list| fixture.record(node, list).condition().is_some();
+        // Only an intent has a commit condition.
+        let has_intent = |node, list| fixture.paxos_record(node, list).condition().is_some();
         ensure!(has_intent(home[0], HOME) && has_intent(remote[0], REMOTE), "the slots are not both in doubt");
         ensure!(!fixture.is_undecided(remote[2], REMOTE), "the third replica has an undecided batch");
         Ok(fixture)
@@ -354,20 +377,22 @@ impl<'a> Fixture<'a> {
 /// Transactions and faults.
 impl Fixture<'_> {
     async fn send(self, node: usize, form: Form, steps: &[Step]) -> Outcome {
-        let outcome = Client::new(&self.harness.shared, 0).execute(node, self.group, form, steps.to_vec()).await;
+        let client_number = 0;
+        let outcome =
+            Client::new(&self.harness.shared, client_number).execute(node, self.group, form, steps.to_vec()).await;
         self.harness.shared.trace.log(|| format!("{outcome:?} at {}: {steps:?}", name(node)));
         // The next transaction starts strictly later, so that the checker orders the two.
         sleep(ms(1)).await;
         outcome
     }
 
-    /// Sends a script whose home slot is that of its first step.
+    /// Sends a script that declares only the key of its first step, so that this key's slot is the home slot.
     async fn send_script(self, node: usize, steps: &[Step]) -> Outcome {
         self.send(node, Form::Script { declared: 1 }, steps).await
     }
 
-    /// Sends a script that declares two keys, so that the leader reads the home slot from a quorum and is the first to accept the
-    /// commit.
+    /// Sends a script that declares the keys of its first two steps. The home slot's leader then reads that slot from a quorum, and
+    /// is the first replica to accept the commit.
     async fn send_two_key_script(self, node: usize, steps: &[Step]) -> Outcome {
         self.send(node, Form::Script { declared: 2 }, steps).await
     }
@@ -379,7 +404,7 @@ impl Fixture<'_> {
         Ok(())
     }
 
-    /// Sends a script until it commits, and checks how long that takes.
+    /// Resends a script until it commits. Reports a violation if that takes longer than `limit`.
     async fn commit_within(self, limit: Duration, node: usize, steps: &[Step]) {
         let deadline = trace::now() + limit;
         while self.send_script(node, steps).await != Outcome::Committed && trace::now() <= deadline {}
@@ -389,14 +414,16 @@ impl Fixture<'_> {
         }
     }
 
-    fn record(self, node: usize, list: usize) -> Record {
+    /// Returns the Paxos state of a list's slot, as synced to a node's disk.
+    fn paxos_record(self, node: usize, list: usize) -> Record {
         let key = slot_of(self.harness, self.group, list).to_be_bytes();
         let stored = self.harness.shared.volume(node).disk.synced(Keyspace::Slots, &key);
         stored.and_then(|record| Record::decode(record).ok()).unwrap_or_default()
     }
 
+    /// Whether a node has accepted a batch for a list's slot, and does not know yet whether the batch is decided.
     fn is_undecided(self, node: usize, list: usize) -> bool {
-        self.record(node, list).undecided().is_some()
+        self.paxos_record(node, list).undecided().is_some()
     }
 
     async fn wait_until_undecided(self, node: usize, list: usize) -> Result<()> {
@@ -433,10 +460,11 @@ impl Fixture<'_> {
     }
 }
 
-/// The steps of a backup's cut, as in `crates/backup/src/cut.rs`.
+/// The steps of a backup's cut, as in `crates/backup/src/cut.rs`. `Pause` makes a node refuse new intents for at most a second.
+/// `Take` takes its snapshot. `Confirm` ends the pause, and fails if the pause has already expired.
 impl Fixture<'_> {
-    /// Takes a cut and checks it. The replicas of [`REMOTE`] take their snapshots `gap` later than the others.
-    async fn cut(self, gap: Duration) -> Result<()> {
+    /// Takes a cut and checks it. The replicas of [`REMOTE`] take their snapshots `gap` later than those of [`HOME`].
+    async fn take_cut(self, gap: Duration) -> Result<()> {
         let all = [self.home, self.remote].concat();
         self.cut_step(&all, CutStep::Pause).await?;
         self.cut_step(&self.home, CutStep::Take).await?;
@@ -458,7 +486,7 @@ impl Fixture<'_> {
         SnapshotRequest { cluster, incarnation, epoch: shared.epoch(), id: self.group, step: step.into() }
     }
 
-    /// One transaction has created [`HOME`] and [`REMOTE`], so the cut has both or neither.
+    /// Checks that the cut contains both [`HOME`] and [`REMOTE`] or neither, because a single transaction creates the two lists.
     async fn check_cut(self) -> Result<()> {
         let has_list = async |nodes: [usize; 3], list| {
             let found = try_join_all(nodes.map(|node| self.is_in_snapshot(node, list))).await?;
@@ -495,6 +523,11 @@ impl Fixture<'_> {
         let channel = net::channel(&connector, &address, SETTLE_TIME).await;
         Ok(PeerClient::new(channel.map_err(|error| anyhow::anyhow!("connecting to {address}: {error}"))?))
     }
+}
+
+/// Returns the host numbers of all nodes, which precede that of the operator.
+fn all_nodes() -> Vec<usize> {
+    hosts_below(OPERATOR)
 }
 
 fn slot_of(harness: &Harness, group: u64, list: usize) -> u16 {

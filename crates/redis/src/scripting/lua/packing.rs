@@ -1,4 +1,5 @@
-//! The Lua library `struct`, which packs numbers and strings into binary strings.
+//! The Lua library `struct`, as in Redis. It packs numbers and strings into a binary string according to a format
+//! string such as `>HBs`, and unpacks them.
 
 use mlua::{Lua, LuaString, MultiValue, Table, Value};
 
@@ -13,16 +14,20 @@ enum Field {
     Double,
     /// A zero-terminated string.
     Text,
-    /// A fixed-length string. Length 0 means the previously read number when unpacking, and the whole string when packing.
+    /// A string of this length. Length 0 is special: `pack` writes the whole string, and `unpack` uses the preceding value as the
+    /// length.
     Characters(usize),
+    /// One byte that has no value.
     Padding,
 }
 
-/// Parses a format into its fields, each with whether it is big-endian.
-fn fields(format: &[u8]) -> mlua::Result<Vec<(Field, bool)>> {
+/// Parses a format string. Returns each field together with a flag that is true if the field is big-endian.
+fn parse_format(format: &[u8]) -> mlua::Result<Vec<(Field, bool)>> {
+    // Limit the memory that the parsed fields can use.
     super::check_output_size(format.len().saturating_mul(size_of::<(Field, bool)>()))?;
     let (mut fields, mut big_endian, mut rest) = (Vec::new(), false, format);
-    let number = |rest: &mut &[u8], default: usize| {
+    // Consumes the digits at the start of `rest`. Returns `default` if they do not form a number.
+    let take_number = |rest: &mut &[u8], default: usize| {
         let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
         let (text, remainder) = rest.split_at(digits);
         *rest = remainder;
@@ -39,22 +44,23 @@ fn fields(format: &[u8]) -> mlua::Result<Vec<(Field, bool)>> {
                 big_endian = false;
                 continue;
             }
+            // The alignment option is accepted, but ignored.
             b'!' => {
-                number(&mut rest, 8);
+                take_number(&mut rest, 8);
                 continue;
             }
             b' ' => continue,
             b'b' | b'B' => Field::Integer { bytes: 1, signed: *code == b'b' },
             b'h' | b'H' => Field::Integer { bytes: 2, signed: *code == b'h' },
             b'l' | b'L' | b'T' => Field::Integer { bytes: 8, signed: *code == b'l' },
-            b'i' | b'I' => match number(&mut rest, 4) {
+            b'i' | b'I' => match take_number(&mut rest, 4) {
                 bytes @ 1..=8 => Field::Integer { bytes, signed: *code == b'i' },
                 _ => return Err(mlua::Error::runtime("integral size is larger than limit of 8")),
             },
             b'f' => Field::Float,
             b'd' | b'n' => Field::Double,
             b's' => Field::Text,
-            b'c' => Field::Characters(number(&mut rest, 1)),
+            b'c' => Field::Characters(take_number(&mut rest, 1)),
             b'x' => Field::Padding,
             _ => return Err(mlua::Error::runtime(format!("invalid format option '{}'", char::from(*code)))),
         };
@@ -63,6 +69,7 @@ fn fields(format: &[u8]) -> mlua::Result<Vec<(Field, bool)>> {
     Ok(fields)
 }
 
+/// Creates the table `struct`. Like all functions created by `super::function`, its functions check the script's time limit.
 pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
     let library = lua.create_table()?;
     library.set(
@@ -78,7 +85,7 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
     library.set(
         "size",
         super::function(lua, |_, format: LuaString| {
-            let sizes = fields(&format.as_bytes())?.into_iter().map(|(field, _)| match field {
+            let sizes = parse_format(&format.as_bytes())?.into_iter().map(|(field, _)| match field {
                 Field::Integer { bytes, .. } => Ok(bytes),
                 Field::Float => Ok(4),
                 Field::Double => Ok(8),
@@ -94,7 +101,7 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
 
 fn pack(lua: &Lua, format: &LuaString, values: MultiValue) -> mlua::Result<LuaString> {
     let (mut packed, mut values) = (Vec::new(), values.into_iter());
-    for (field, big_endian) in fields(&format.as_bytes())? {
+    for (field, big_endian) in parse_format(&format.as_bytes())? {
         if field == Field::Padding {
             packed.push(0);
             continue;
@@ -134,11 +141,12 @@ fn pack(lua: &Lua, format: &LuaString, values: MultiValue) -> mlua::Result<LuaSt
     lua.create_string(packed)
 }
 
+/// Unpacks `text`, starting at the 1-based position `from`. Returns the values, followed by the position of the first unread byte.
 fn unpack(lua: &Lua, format: &LuaString, text: &[u8], from: usize) -> mlua::Result<MultiValue> {
     let too_short = || mlua::Error::runtime("data string too short");
     let mut offset = from.checked_sub(1).ok_or_else(|| mlua::Error::runtime("offset must be 1 or greater"))?;
     let mut values: Vec<Value> = Vec::new();
-    for (field, big_endian) in fields(&format.as_bytes())? {
+    for (field, big_endian) in parse_format(&format.as_bytes())? {
         let rest = text.get(offset..).ok_or_else(too_short)?;
         let length = match field {
             Field::Integer { bytes, .. } => bytes,
@@ -166,7 +174,7 @@ fn unpack(lua: &Lua, format: &LuaString, text: &[u8], from: usize) -> mlua::Resu
         };
         let bytes = rest.get(..length).ok_or_else(too_short)?;
         offset += length + usize::from(field == Field::Text);
-        if let Some(value) = value(lua, field, big_endian, bytes)? {
+        if let Some(value) = decode_field(lua, field, big_endian, bytes)? {
             values.push(value);
         }
     }
@@ -174,24 +182,28 @@ fn unpack(lua: &Lua, format: &LuaString, text: &[u8], from: usize) -> mlua::Resu
     Ok(MultiValue::from_vec(values))
 }
 
-fn value(lua: &Lua, field: Field, big_endian: bool, bytes: &[u8]) -> mlua::Result<Option<Value>> {
-    let mut wide = [0; 8];
+/// Converts the bytes of one field to a Lua value. Returns `None` for padding.
+fn decode_field(lua: &Lua, field: Field, big_endian: bool, bytes: &[u8]) -> mlua::Result<Option<Value>> {
+    let mut little_endian = [0; 8];
     if !matches!(field, Field::Text | Field::Characters(_)) {
-        wide[..bytes.len()].copy_from_slice(bytes);
+        little_endian[..bytes.len()].copy_from_slice(bytes);
         if big_endian {
-            wide[..bytes.len()].reverse();
+            little_endian[..bytes.len()].reverse();
         }
     }
     #[allow(clippy::cast_precision_loss, reason = "numbers of Lua 5.1 are floating point")]
     Ok(Some(match field {
         Field::Padding => return Ok(None),
         Field::Integer { bytes, signed: true } => {
-            let unused = 64 - 8 * bytes;
-            Value::Number(((i64::from_le_bytes(wide) << unused) >> unused) as f64)
+            // Sign-extend to 64 bits.
+            let unused_bits = 64 - 8 * bytes;
+            Value::Number(((i64::from_le_bytes(little_endian) << unused_bits) >> unused_bits) as f64)
         }
-        Field::Integer { .. } => Value::Number(u64::from_le_bytes(wide) as f64),
-        Field::Float => Value::Number(f32::from_le_bytes([wide[0], wide[1], wide[2], wide[3]]).into()),
-        Field::Double => Value::Number(f64::from_le_bytes(wide)),
+        Field::Integer { .. } => Value::Number(u64::from_le_bytes(little_endian) as f64),
+        Field::Float => Value::Number(
+            f32::from_le_bytes([little_endian[0], little_endian[1], little_endian[2], little_endian[3]]).into(),
+        ),
+        Field::Double => Value::Number(f64::from_le_bytes(little_endian)),
         Field::Text | Field::Characters(_) => Value::String(lua.create_string(bytes)?),
     }))
 }
