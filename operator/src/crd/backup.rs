@@ -125,7 +125,7 @@ pub struct RestoreStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub up_to: Option<Time>,
     /// Whether the standby's pod ran while the operator could not read its progress. The cluster may then contain newer backups than
-    /// `upTo` indicates, or parts of two.
+    /// `upTo` indicates, or a mix of keys from two backups.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unobserved: bool,
     /// Status of the restore Job.
@@ -183,7 +183,7 @@ pub struct JobStatus {
     /// Whether the backup was taken while the cluster reported data loss.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub after_loss: bool,
-    /// The standby that has been promoted to replace this cluster, if this backup found its failover marker.
+    /// The standby that has been promoted to replace this cluster, if this backup found a record of the promotion.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub taken_over: Option<String>,
     /// The recovery point that the pod reports. It is published in `status.restore.upTo`, not here.

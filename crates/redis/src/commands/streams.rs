@@ -402,8 +402,8 @@ pub(crate) fn streams_reply(found: Vec<(Reply, Reply)>) -> Reply {
     if found.is_empty() { Reply::NullArray } else { Reply::Streams(found) }
 }
 
-/// Prepares the arguments of an XREAD that may block. Replaces `$` with the stream's current last ID, and `+` with the ID just
-/// before the last ID.
+/// Prepares the arguments of an XREAD that may block. Replaces `$` with the last ID that the stream has issued, and `+` with the ID
+/// just before the last entry that still exists.
 pub(crate) async fn resolve_relative_ids(
     store: &Store<'_>,
     mut arguments: Vec<Bytes>,
@@ -413,8 +413,12 @@ pub(crate) async fn resolve_relative_ids(
     let mut ids = Vec::new();
     for (index, (key, after)) in query.streams.iter().zip(query.ids).enumerate() {
         if *after == "$" || *after == "+" {
-            let last = Stream::open(store, key).await?.head.last;
-            let id = if *after == "+" { last.previous().unwrap_or(last) } else { last };
+            let mut stream = Stream::open(store, key).await?;
+            let mut id = stream.head.last;
+            if *after == "+" {
+                let last_entry = stream.entries(stream.len().saturating_sub(1)..stream.len()).await?.pop();
+                id = last_entry.and_then(|entry| entry.id.previous()).unwrap_or(id);
+            }
             ids.push((query.first_id_index + index, Bytes::from(id.to_string())));
         }
     }

@@ -125,6 +125,7 @@ async fn commands_of_newer_redis_versions_are_supported() {
         ("XREAD BLOCK 9 STREAMS x +", "*1\r\n*2\r\n$1\r\nx\r\n*1\r\n*2\r\n$3\r\n2-1\r\n*2\r\n$1\r\na\r\n$1\r\nb"),
         ("XDEL x 2-1", ":1"),
         ("XREAD STREAMS x +", "*1\r\n*2\r\n$1\r\nx\r\n*1\r\n*2\r\n$3\r\n1-1\r\n*2\r\n$1\r\na\r\n$1\r\nb"),
+        ("XREAD BLOCK 9 STREAMS x +", "*1\r\n*2\r\n$1\r\nx\r\n*1\r\n*2\r\n$3\r\n1-1\r\n*2\r\n$1\r\na\r\n$1\r\nb"),
         ("COMMAND GETKEYS MSETEX 2 a 1 b 2", "*2\r\n$1\r\na\r\n$1\r\nb"),
         ("COMMAND GETKEYSANDFLAGS DELEX a", "*1\r\n*2\r\n$1\r\na\r\n*2\r\n+RW\r\n+delete"),
     ])

@@ -21,11 +21,34 @@ enum Field {
     Padding,
 }
 
-/// Parses a format string. Returns each field together with a flag that is true if the field is big-endian.
-fn parse_format(format: &[u8]) -> mlua::Result<Vec<(Field, bool)>> {
+/// The options of a format. Each applies to the fields that follow it.
+#[derive(Clone, Copy)]
+struct Options {
+    big_endian: bool,
+    /// The maximum alignment of numbers in bytes, set with `!`. It is a power of two.
+    alignment: usize,
+}
+
+impl Options {
+    /// Returns the number of bytes to skip at `offset`, so that `field` is aligned.
+    fn padding_before(self, field: Field, offset: usize) -> usize {
+        let size = match field {
+            Field::Integer { bytes, .. } => bytes,
+            Field::Float => 4,
+            Field::Double => 8,
+            Field::Text | Field::Characters(_) | Field::Padding => return 0,
+        };
+        let alignment = size.min(self.alignment);
+        (alignment - (offset & (alignment - 1))) & (alignment - 1)
+    }
+}
+
+/// Parses a format string.
+fn parse_format(format: &[u8]) -> mlua::Result<Vec<(Field, Options)>> {
     // Limit the memory that the parsed fields can use.
-    super::check_output_size(format.len().saturating_mul(size_of::<(Field, bool)>()))?;
-    let (mut fields, mut big_endian, mut rest) = (Vec::new(), false, format);
+    super::check_output_size(format.len().saturating_mul(size_of::<(Field, Options)>()))?;
+    let (mut fields, mut rest) = (Vec::new(), format);
+    let mut options = Options { big_endian: false, alignment: 1 };
     // Consumes the digits at the start of `rest`. Returns `default` if they do not form a number.
     let take_number = |rest: &mut &[u8], default: usize| {
         let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
@@ -37,16 +60,19 @@ fn parse_format(format: &[u8]) -> mlua::Result<Vec<(Field, bool)>> {
         rest = remainder;
         let field = match code {
             b'>' => {
-                big_endian = true;
+                options.big_endian = true;
                 continue;
             }
             b'<' | b'=' => {
-                big_endian = false;
+                options.big_endian = false;
                 continue;
             }
-            // The alignment option is accepted, but ignored.
             b'!' => {
-                take_number(&mut rest, 8);
+                let alignment = take_number(&mut rest, 8);
+                if !alignment.is_power_of_two() {
+                    return Err(mlua::Error::runtime(format!("alignment {alignment} is not a power of 2")));
+                }
+                options.alignment = alignment;
                 continue;
             }
             b' ' => continue,
@@ -64,7 +90,7 @@ fn parse_format(format: &[u8]) -> mlua::Result<Vec<(Field, bool)>> {
             b'x' => Field::Padding,
             _ => return Err(mlua::Error::runtime(format!("invalid format option '{}'", char::from(*code)))),
         };
-        fields.push((field, big_endian));
+        fields.push((field, options));
     }
     Ok(fields)
 }
@@ -82,32 +108,36 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
             unpack(lua, &format, &text.as_bytes(), from.unwrap_or(1))
         })?,
     )?;
-    library.set(
-        "size",
-        super::function(lua, |_, format: LuaString| {
-            let sizes = parse_format(&format.as_bytes())?.into_iter().map(|(field, _)| match field {
-                Field::Integer { bytes, .. } => Ok(bytes),
-                Field::Float => Ok(4),
-                Field::Double => Ok(8),
-                Field::Padding => Ok(1),
-                Field::Characters(length @ 1..) => Ok(length),
-                Field::Characters(_) | Field::Text => Err(mlua::Error::runtime("variable-length format")),
-            });
-            sizes.sum::<mlua::Result<usize>>()
-        })?,
-    )?;
+    library.set("size", super::function(lua, |_, format: LuaString| packed_size(&format))?)?;
     Ok(library)
+}
+
+fn packed_size(format: &LuaString) -> mlua::Result<usize> {
+    let mut size = 0_usize;
+    for (field, options) in parse_format(&format.as_bytes())? {
+        let length = match field {
+            Field::Integer { bytes, .. } => bytes,
+            Field::Float => 4,
+            Field::Double => 8,
+            Field::Padding => 1,
+            Field::Characters(length @ 1..) => length,
+            Field::Characters(_) | Field::Text => return Err(mlua::Error::runtime("variable-length format")),
+        };
+        size = size.saturating_add(options.padding_before(field, size)).saturating_add(length);
+    }
+    Ok(size)
 }
 
 fn pack(lua: &Lua, format: &LuaString, values: MultiValue) -> mlua::Result<LuaString> {
     let (mut packed, mut values) = (Vec::new(), values.into_iter());
-    for (field, big_endian) in parse_format(&format.as_bytes())? {
+    for (field, options) in parse_format(&format.as_bytes())? {
         if field == Field::Padding {
             packed.push(0);
             continue;
         }
         let value = values.next().unwrap_or(Value::Nil);
-        let start = packed.len();
+        let start = packed.len() + options.padding_before(field, packed.len());
+        packed.resize(start, 0);
         match field {
             Field::Integer { bytes, .. } => {
                 #[allow(clippy::cast_possible_truncation, reason = "the higher bits are discarded")]
@@ -134,7 +164,7 @@ fn pack(lua: &Lua, format: &LuaString, values: MultiValue) -> mlua::Result<LuaSt
             }
             Field::Padding => {}
         }
-        if big_endian {
+        if options.big_endian {
             packed[start..].reverse();
         }
     }
@@ -146,7 +176,8 @@ fn unpack(lua: &Lua, format: &LuaString, text: &[u8], from: usize) -> mlua::Resu
     let too_short = || mlua::Error::runtime("data string too short");
     let mut offset = from.checked_sub(1).ok_or_else(|| mlua::Error::runtime("offset must be 1 or greater"))?;
     let mut values: Vec<Value> = Vec::new();
-    for (field, big_endian) in parse_format(&format.as_bytes())? {
+    for (field, options) in parse_format(&format.as_bytes())? {
+        offset = offset.saturating_add(options.padding_before(field, offset));
         let rest = text.get(offset..).ok_or_else(too_short)?;
         let length = match field {
             Field::Integer { bytes, .. } => bytes,
@@ -174,7 +205,7 @@ fn unpack(lua: &Lua, format: &LuaString, text: &[u8], from: usize) -> mlua::Resu
         };
         let bytes = rest.get(..length).ok_or_else(too_short)?;
         offset += length + usize::from(field == Field::Text);
-        if let Some(value) = decode_field(lua, field, big_endian, bytes)? {
+        if let Some(value) = decode_field(lua, field, options.big_endian, bytes)? {
             values.push(value);
         }
     }
